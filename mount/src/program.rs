@@ -13,6 +13,7 @@ use crate::fs::{Fs, FsConfig, Owners};
 use crate::heir::send_what_others_left;
 use crate::mounted::{End, Mounted};
 use crate::sys::attach;
+use crate::sys::control::waiting::{Note, Waits};
 use crate::sys::daemon::{Readiness, Side, daemonize};
 use crate::sys::detach::{How, detach};
 use crate::sys::guardian::{Guardian, Role};
@@ -37,7 +38,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a mount in the background waits after it has found nobody.
-const AGAIN: Duration = Duration::from_secs(5);
+pub(crate) const AGAIN: Duration = Duration::from_secs(5);
 
 /// Mount what kfs stores as a directory. Returns when it is usable.
 #[derive(Parser)]
@@ -221,7 +222,7 @@ fn prepare(call: &Call) -> anyhow::Result<Prepared> {
     layer.mount.cache = call.options.cache_bytes;
     layer.mount.cache_dir = call.options.cache_dir.clone();
     layer.mount.cache_dir_size = call.options.cache_dir_bytes;
-    layer.mount.journal = call.options.journal_bytes;
+    layer.mount.journal = call.options.journal_bytes();
     layer.mount.umount_timeout = call.options.umount_timeout;
     let config = Config::load(&layer)?;
     let mut login = Login::from_config(&config)?;
@@ -403,7 +404,7 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
 /// As [`open`]; with `bg`, and for a mount that was there before, for as long as a broker or server is away. Says whether it has
 /// had to wait for them, and has let its caller go.
 async fn open_patiently(call: &Call, prepared: &Prepared, readiness: &mut Readiness) -> anyhow::Result<(Fs, bool)> {
-    let (mut is_told, mut last) = (false, String::new());
+    let (mut is_told, mut last, mut note) = (false, String::new(), None);
     loop {
         prepared.is_wanted()?;
         let error = match open(&prepared.config, &call.options, prepared.login.clone(), &prepared.source).await {
@@ -419,7 +420,16 @@ async fn open_patiently(call: &Call, prepared: &Prepared, readiness: &mut Readin
         }
         let waited = std::mem::replace(readiness, Readiness::foreground());
         waited.ready(log_file(&prepared.login).as_ref().map(AsFd::as_fd))?;
-        let reason = crate::client::without_numbers(&format!("{error:#}"));
+        let why = format!("{error:#}");
+        let reason = crate::client::without_numbers(&why);
+        // Without a note only `kfs status` lacks it.
+        if note.is_none() {
+            note = Note::begin().ok();
+        }
+        if let Some(note) = &note {
+            let (source, mountpoint) = (call.source.to_string_lossy().into_owned(), prepared.dir.clone());
+            let _ = note.say(&Waits { source, mountpoint, pid: std::process::id(), why });
+        }
         if std::mem::replace(&mut last, reason.clone()) != reason {
             tell();
         }

@@ -6,6 +6,7 @@ use harness::tree::{self, Random};
 use harness::{Cluster, command, run, sh};
 use std::ffi::OsStr;
 use std::fs;
+use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -244,6 +245,21 @@ fn a_broker_that_comes_back_is_used_again() {
 }
 
 #[test]
+fn with_sync_all_that_returned_survives_a_kill() {
+    let cluster = cluster_with("strict");
+    let mount = cluster.mount_with("strict", "sync").unwrap();
+    let mut open = fs::File::create(mount.join("file")).unwrap();
+    for word in ["written", " and not closed"] {
+        open.write_all(word.as_bytes()).unwrap();
+    }
+    fs::create_dir(mount.join("dir")).unwrap();
+    mount.kill().unwrap();
+    let other = cluster.mount("strict").unwrap();
+    assert_eq!(fs::read_to_string(other.join("file")).unwrap(), "written and not closed");
+    assert!(other.join("dir").is_dir());
+}
+
+#[test]
 fn a_mount_in_the_background_comes_when_broker_and_server_do() {
     let mut cluster = Cluster::start_with_own_broker(&executable()).unwrap();
     cluster.user_add("early").unwrap();
@@ -258,14 +274,22 @@ fn a_mount_in_the_background_comes_when_broker_and_server_do() {
         assert!(!is_mounted(&dir));
         dirs.push(dir);
     }
-    // Programs do not wait for it.
+    // Programs do not wait for it, and are told that it does.
     fs::write(dirs[1].join("too early"), "below").unwrap();
+    let place = format!("on {} ", dirs[1].display());
+    let is_told = |cluster: &Cluster| {
+        let status = String::from_utf8(cluster.command("kfs").arg("status").output().unwrap().stdout).unwrap();
+        status.lines().skip_while(|line| !line.contains(&place)).nth(1).map(str::to_owned)
+    };
+    let told = run::wait_for("kfs status to show it", READY_BOUND, || is_told(&cluster)).unwrap();
+    assert!(told.contains("not mounted yet") && told.contains("no Kafka broker answers"), "{told}");
     cluster.broker.up().unwrap();
     // Time for it to find a broker and no server.
     std::thread::sleep(Duration::from_secs(5));
     cluster.start_server().unwrap();
     let mount = run::wait_for("the mount to come", READY_BOUND, || Mount::at(&dirs[1])).unwrap();
     fs::write(mount.join("file"), "content").unwrap();
+    assert!(!is_told(&cluster).unwrap().contains("not mounted yet"));
     assert!(!mount.join("too early").exists());
     mount.unmount().unwrap();
     assert_eq!(fs::read(dirs[1].join("too early")).unwrap(), b"below");

@@ -1,7 +1,8 @@
 //! `kfs status [DIR]`: what a running mount says of itself over its control socket.
 
 use crate::client::{set_aside, unheld_journals};
-use crate::program::journal_dir;
+use crate::program::{AGAIN, journal_dir};
+use crate::sys::control::waiting::{self, Waits};
 use crate::sys::control::{self, Connection};
 use anyhow::Context;
 use proto::outln;
@@ -23,12 +24,18 @@ pub(super) struct StatusArgs {
 }
 
 pub(super) fn run(args: StatusArgs) -> anyhow::Result<()> {
+    let mut waiting = waiting::all();
+    if let Some(dir) = &args.dir {
+        let dir = std::path::absolute(dir)?;
+        waiting.retain(|waits| waits.mountpoint == dir);
+    }
     let connections = match &args.dir {
+        Some(_) if !waiting.is_empty() => Vec::new(),
         Some(dir) => vec![control::connect_for(dir)?],
         None => control::connect_all(),
     };
     let mute = if args.dir.is_none() { control::mute(&connections)? } else { Vec::new() };
-    if connections.is_empty() && mute.is_empty() && !args.json {
+    if connections.is_empty() && mute.is_empty() && waiting.is_empty() && !args.json {
         outln!("no kfs mount of yours is running")?;
     }
     if args.dir.is_none() && !args.json {
@@ -38,6 +45,20 @@ pub(super) fn run(args: StatusArgs) -> anyhow::Result<()> {
                 return Err(error);
             }
             proto::errln!("kfs: {error:#}");
+        }
+    }
+    for waits in &waiting {
+        let Waits { source, mountpoint, pid, why } = waits;
+        let mountpoint = mountpoint.display();
+        match args.json {
+            true => outln!(
+                "{}",
+                json!({ "mountpoint": mountpoint.to_string(), "source": source, "pid": pid, "mounted": false, "waits": why })
+            )?,
+            false => outln!(
+                "{source} on {mountpoint} (pid {pid})\n  not mounted yet, and tries again every {} s: {why}",
+                AGAIN.as_secs()
+            )?,
         }
     }
     let mut failed = None;

@@ -255,8 +255,8 @@ fn replace(dead: &MountEntry, source: &OsStr, options: &MountOptions) -> io::Res
             None => fsconfig_set_flag(&context, name)?,
         }
     }
-    if options.is_read_only() {
-        fsconfig_set_flag(&context, "ro")?;
+    for name in [options.is_read_only().then_some("ro"), options.sync.then_some("sync")].into_iter().flatten() {
+        fsconfig_set_flag(&context, name)?;
     }
     fsconfig_create(&context)?;
     let mut attributes = MountAttrFlags::empty();
@@ -302,6 +302,7 @@ pub(super) fn flags(options: &MountOptions) -> MountFlags {
     flags.set(MountFlags::NOSUID, options.suid == Some(false));
     flags.set(MountFlags::NODEV, options.dev == Some(false));
     flags.set(MountFlags::NOATIME, options.noatime);
+    flags.set(MountFlags::SYNCHRONOUS, options.sync);
     flags
 }
 
@@ -372,6 +373,7 @@ fn helper_options(source: &OsStr, options: &MountOptions) -> OsString {
         (options.is_read_only(), ",ro"),
         (options.exec == Some(false), ",noexec"),
         (options.noatime, ",noatime"),
+        (options.sync, ",sync"),
     ] {
         if on {
             text.extend_from_slice(option.as_bytes());

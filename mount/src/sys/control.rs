@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::mountinfo::{MountEntry, MountIdentity, read, resolve};
 
 pub mod server;
+pub mod waiting;
 
 /// The longest line either side accepts, in bytes.
 pub const LINE_BYTES_MAX: usize = 1 << 20;
@@ -197,6 +198,12 @@ fn places(uid: u32) -> Vec<PathBuf> {
     places
 }
 
+/// Those of a user's places that are there, and that nobody else can have written to.
+fn run_dirs(uid: u32) -> impl Iterator<Item = PathBuf> {
+    let is_safe = move |dir: &PathBuf| std::fs::symlink_metadata(dir).is_ok_and(|meta| is_owned_by(&meta, uid));
+    places(uid).into_iter().filter(is_safe)
+}
+
 fn is_owned_by(meta: &Metadata, uid: u32) -> bool {
     meta.is_dir() && meta.uid() == uid && meta.mode() & 0o022 == 0
 }
@@ -263,9 +270,7 @@ pub fn mounted_at(connection: &Connection) -> Result<Option<PathBuf>, ControlErr
 
 fn connect_below(uid: u32, mountpoint: Option<&Path>) -> Vec<Connection> {
     let prefix = mountpoint.map(socket_prefix).unwrap_or_default();
-    let dirs = places(uid).into_iter();
-    let dirs = dirs.filter(|dir| std::fs::symlink_metadata(dir).is_ok_and(|meta| is_owned_by(&meta, uid)));
-    greeted(dirs.flat_map(|dir| sockets(&dir, &prefix)), uid)
+    greeted(run_dirs(uid).flat_map(|dir| sockets(&dir, &prefix)), uid)
 }
 
 fn sockets(dir: &Path, prefix: &str) -> Vec<PathBuf> {

@@ -214,6 +214,7 @@ fn flags_after(entry: &MountEntry, options: &MountOptions) -> MountFlags {
     // The daemon says whether reading moves it.
     flags.set(MountFlags::NOATIME, has("noatime"));
     flags.set(MountFlags::RELATIME, has("relatime"));
+    flags.set(MountFlags::SYNCHRONOUS, entry.super_options.split(',').any(|option| option == "sync"));
     flags
 }
 

@@ -32,7 +32,7 @@ const SIZE_BYTES_MAX: u64 = 1 << 44;
 
 /// Every option that does something, as an error message and `--help` list them.
 pub const KNOWN: &str = "ro, rw, uid=, gid=, umask=, allow_other, default_permissions, nonempty, exec, noexec, suid, \
-                         nosuid, dev, nodev, noatime, timeout=, hard, bg, umount_timeout=, cache=, cache_dir=, \
+                         nosuid, dev, nodev, noatime, sync, dirsync, timeout=, hard, bg, umount_timeout=, cache=, cache_dir=, \
                          cache_dir_size=, journal=, \
                          password_file=, credential=, config=, remount";
 
@@ -59,6 +59,10 @@ pub struct MountOptions {
     pub dev: Option<bool>,
     /// `noatime`.
     pub noatime: bool,
+    /// `sync`: a write returns when it is safe, and so does all that `dirsync` is about.
+    pub sync: bool,
+    /// `dirsync`: what makes, moves or removes names returns when the server has done it.
+    pub dirsync: bool,
     /// `timeout=`: 1 ms to 24 h.
     pub timeout: Option<Duration>,
     /// `hard`: operations wait for ever.
@@ -149,6 +153,8 @@ impl MountOptions {
             ("gid", value(&self.gid)),
             ("umask", value(&self.umask)),
             ("noatime", flag(self.noatime)),
+            ("sync", flag(self.sync)),
+            ("dirsync", flag(self.dirsync)),
             ("allow_other", flag(self.allow_other)),
             ("timeout", value(&self.timeout)),
             ("hard", flag(self.hard)),
@@ -162,6 +168,11 @@ impl MountOptions {
             ("config", value(&self.config)),
         ];
         all.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
+    }
+
+    /// `journal=`, but with `sync` and `dirsync` there is none: nothing is answered before the server has done it.
+    pub fn journal_bytes(&self) -> Option<u64> {
+        if self.sync || self.dirsync { Some(0) } else { self.journal_bytes }
     }
 
     /// Whether the mount is read-only (the default is not).
@@ -209,6 +220,9 @@ impl MountOptions {
             b"nodev" => self.dev = Some(flag("nodev", value, false)?),
             b"noatime" => self.noatime = flag("noatime", value, true)?,
             b"atime" => self.noatime = flag("atime", value, false)?,
+            b"sync" => self.sync = flag("sync", value, true)?,
+            b"async" => self.sync = flag("async", value, false)?,
+            b"dirsync" => self.dirsync = flag("dirsync", value, true)?,
             b"timeout" => self.timeout = Some(duration("timeout", value)?),
             // Whatever `timeout=` says beside it, as in fstab lines of NFS.
             b"hard" => self.hard = flag("hard", value, true)?,
@@ -241,7 +255,7 @@ impl MountOptions {
 
 /// Options that mount(8), systemd or autofs act on, and that mean nothing to us.
 fn is_for_others(name: &[u8]) -> bool {
-    const NAMES: [&[u8]; 30] = [
+    const NAMES: [&[u8]; 29] = [
         b"",
         b"_netdev",
         b"nofail",
@@ -254,7 +268,6 @@ fn is_for_others(name: &[u8]) -> bool {
         b"noauto",
         b"defaults",
         b"comment",
-        b"async",
         b"relatime",
         // Of these kfs has its own way, whatever is said, as network filesystems have.
         b"norelatime",

@@ -35,6 +35,12 @@ fn the_later_option_wins() {
 }
 
 #[test]
+fn whoever_wants_all_synced_has_no_journal() {
+    let journal = |text| parse(text).expect("known").journal_bytes();
+    assert_eq!(["sync", "dirsync,journal=1G", "sync,async"].map(journal), [Some(0), Some(0), None]);
+}
+
+#[test]
 fn by_hand_programs_of_root_and_devices_are_asked_for() {
     let by_hand = |text| parse(text).map(|options| options.by_hand()).map(|options| (options.suid, options.dev));
     assert_eq!(by_hand("allow_other"), Ok((Some(false), Some(false))));

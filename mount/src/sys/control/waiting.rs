@@ -1,0 +1,116 @@
+//! Mounts that wait for a broker or server have nothing that could be asked yet. Each keeps a note for `kfs status` beside the
+//! sockets, locked for as long as it waits.
+
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io::{self, BufRead, BufReader, Read};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::{ControlError, LINE_BYTES_MAX, RunDir, SOCKETS_MAX, run_dirs};
+
+const SUFFIX: &str = "waits";
+
+/// What a mount that waits says of itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Waits {
+    pub source: String,
+    /// Where it is to be mounted.
+    pub mountpoint: PathBuf,
+    pub pid: u32,
+    /// What was in the way the last time.
+    pub why: String,
+}
+
+/// A mount's note, which goes with this.
+#[derive(Debug)]
+pub struct Note {
+    file: File,
+    path: PathBuf,
+}
+
+impl Note {
+    /// Begins one for this process, which has nothing to say yet.
+    ///
+    /// # Errors
+    /// No directory for it, or one that cannot be written.
+    pub fn begin() -> Result<Self, ControlError> {
+        let dir = RunDir::mine()?.path;
+        let path = dir.join(format!("{}.{SUFFIX}", std::process::id()));
+        let begin = || -> io::Result<File> {
+            let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
+            file.try_lock()?;
+            Ok(file)
+        };
+        match begin() {
+            Ok(file) => Ok(Self { file, path }),
+            Err(error) => Err(ControlError::Dir { dir, why: error.to_string() }),
+        }
+    }
+
+    /// Says this from now on.
+    ///
+    /// # Errors
+    /// A full disk, above all.
+    pub fn say(&self, waits: &Waits) -> io::Result<()> {
+        // Who reads takes the first line, whatever is left of a longer one.
+        let mut line = serde_json::to_vec(waits)?;
+        line.push(b'\n');
+        self.file.write_all_at(&line, 0)
+    }
+}
+
+impl Drop for Note {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.path);
+    }
+}
+
+/// This user's mounts that wait.
+pub fn all() -> Vec<Waits> {
+    run_dirs(rustix::process::geteuid().as_raw()).flat_map(|dir| below(&dir)).collect()
+}
+
+fn below(dir: &Path) -> Vec<Waits> {
+    let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
+    let paths = entries.flatten().take(SOCKETS_MAX).map(|entry| entry.path());
+    paths.filter(|path| path.extension().is_some_and(|end| end == SUFFIX)).filter_map(|path| read(&path)).collect()
+}
+
+/// `None` of one that waits no more, whose note goes.
+fn read(path: &Path) -> Option<Waits> {
+    let file = File::open(path).ok()?;
+    if !matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
+        let _ = std::fs::remove_file(path);
+        return None;
+    }
+    let mut line = String::new();
+    BufReader::new(file.take(LINE_BYTES_MAX as u64)).read_line(&mut line).ok()?;
+    serde_json::from_str(&line).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_note_says_the_last_word_and_goes_with_its_mount() {
+        let dir = tempfile::tempdir().expect("makes a directory");
+        let path = dir.path().join("1.waits");
+        let file = File::create(&path).expect("makes a file");
+        file.try_lock().expect("nobody has it");
+        let note = Note { file, path: path.clone() };
+        assert_eq!(below(dir.path()), [], "it has said nothing");
+        let waits = |why: &str| Waits { source: "kfs:".into(), mountpoint: "/mnt".into(), pid: 1, why: why.into() };
+        for why in ["no broker answers", "no server"] {
+            note.say(&waits(why)).expect("there is room");
+            assert_eq!(below(dir.path()), [waits(why)]);
+        }
+        drop(note);
+        assert!(!path.exists());
+        std::fs::write(&path, "killed").expect("makes a file");
+        assert_eq!(below(dir.path()), []);
+        assert!(!path.exists());
+    }
+}
