@@ -130,8 +130,17 @@ impl Drop for Room {
     }
 }
 
+/// By what a mount answers for something itself.
+#[derive(Clone, Debug)]
+pub struct Own {
+    /// When it was looked what is delegated.
+    pub as_of: AsOf,
+    /// All that is delegated and that the change has to do with.
+    pub under: Vec<Promise>,
+}
+
 /// On what terms a request is sent.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Terms {
     /// When what it asks for was done.
     pub time: Time,
@@ -140,7 +149,7 @@ pub struct Terms {
     pub only_in: Option<SessionId>,
     /// Whoever asked is answered at once, since all that it touches was delegated then ([`Promises::is_delegated`]). Where
     /// something has been taken back since, it is a request like any other: see [`Submitted::may_answer`].
-    pub local: Option<AsOf>,
+    pub local: Option<Own>,
     /// For what was done a while ago: what the mount knew then.
     pub known: Option<Known>,
 }

@@ -4,7 +4,8 @@
 
 use bytes::Bytes;
 use mount::client::{
-    CallError, Client, ClientConfig, ConnectError, Invalidation, JournalConfig, Patience, Reply, Secret, Terms,
+    AsOf, CallError, Client, ClientConfig, ConnectError, Invalidation, JournalConfig, Own, Patience, Reply, Secret,
+    Terms,
 };
 use proto::chunk::ValuePurpose;
 use proto::frame::{Kind, frames};
@@ -123,6 +124,11 @@ impl Place {
         let journal = JournalConfig::new(self.dir.path().join("journal"), 64 << 20);
         ClientConfig { journal: Some(journal), ..self.config(name) }
     }
+}
+
+/// Nobody says under what.
+fn own(as_of: AsOf) -> Own {
+    Own { as_of, under: Vec::new() }
 }
 
 fn kafka(broker: &EmbeddedBroker) -> Arc<dyn Log> {
@@ -329,7 +335,8 @@ async fn what_nobody_waits_for_shares_a_record_with_what_comes_behind_it() {
     place.add_user("anna").await;
     let client = Client::connect(place.journaled("anna")).await.expect("connects");
     let local = |op, payload| {
-        let terms = Terms { time: client.now(), only_in: None, local: Some(client.promises().as_of()), known: None };
+        let terms =
+            Terms { time: client.now(), only_in: None, local: Some(own(client.promises().as_of())), known: None };
         client.submit_on(terms, op, payload)
     };
     let made = |of: &str| local(create(client.root(), of, FileKind::File), Bytes::new());
@@ -385,7 +392,7 @@ async fn nothing_is_held_back_that_no_journal_has() {
     place.add_user("anna").await;
     let client = Client::connect(place.config("anna")).await.expect("connects");
     let before = client.status().counters.records_sent;
-    let terms = Terms { time: client.now(), only_in: None, local: Some(client.promises().as_of()), known: None };
+    let terms = Terms { time: client.now(), only_in: None, local: Some(own(client.promises().as_of())), known: None };
     let made = client.submit_on(terms, create(client.root(), "a", FileKind::File), Bytes::new());
     assert_eq!(client.status().counters.records_sent, before + 1);
     made.await.expect("made");
@@ -410,7 +417,7 @@ async fn a_change_that_enters_behind_a_recall_is_not_answered_here() {
     };
     call(&b, change(0o600)).await.expect("changed");
     for (as_of, may) in [(as_of, false), (a.promises().as_of(), true)] {
-        let terms = Terms { time: a.now(), only_in: None, local: Some(as_of), known: None };
+        let terms = Terms { time: a.now(), only_in: None, local: Some(own(as_of)), known: None };
         let changed = a.submit_on(terms, change(0o640), Bytes::new());
         assert_eq!(changed.may_answer(), may);
         changed.await.expect("changed");

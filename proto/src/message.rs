@@ -36,7 +36,7 @@ pub use login::{LoginAnswer, LoginDone, LoginRequest, Ticket};
 pub use promise::{Promise, Push, PushBody};
 pub use quota::{Each, Quota, Resource, Usage};
 pub use refusal::Refusal;
-pub use server::{Activity, Heartbeat, Progress, ServerBody, ServerRecord};
+pub use server::{Activity, DiskRoom, Heartbeat, Progress, ServerBody, ServerRecord};
 pub use session::{Ended, Open, SessionOp};
 pub use snapshot::{Held, Piece as PullPiece, Pull, Pulled, Row, Stored};
 pub use upload::{

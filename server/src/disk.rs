@@ -11,6 +11,7 @@
 pub mod full;
 
 use object_store::ObjectStore;
+use proto::message::DiskRoom;
 use redb::{Database, DatabaseError};
 use std::fmt;
 use std::io;
@@ -34,9 +35,10 @@ pub trait Databases: Send + Sync {
         }
     }
 
-    /// Whether less than a twentieth of the disk that this directory is on is free. One that cannot say so is not short.
-    fn is_short(&self, dir: &Path) -> bool {
-        rustix::fs::statvfs(dir).is_ok_and(|disk| disk.f_bavail.saturating_mul(20) < disk.f_blocks)
+    /// What room is left on the disk that this directory is on. One that cannot say so has enough.
+    fn room(&self, dir: &Path) -> DiskRoom {
+        let Ok(disk) = rustix::fs::statvfs(dir) else { return DiskRoom::Enough };
+        room(disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize))
     }
 
     /// Forgets it, if there is one. Nobody has it open.
@@ -45,6 +47,21 @@ pub trait Databases: Send + Sync {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
+    }
+}
+
+/// What is kept free of a disk for the server itself, beside a fortieth of it: what it has in memory comes to be written, and what
+/// mounts have answered for comes to be sent.
+const OWN_BYTES: u64 = 256 << 20;
+
+/// Full is a disk of which less is free than a fortieth, and than [`OWN_BYTES`] or, of a small one, an eighth. It is short below twice
+/// as much.
+fn room(free: u64, total: u64) -> DiskRoom {
+    let own = (total / 40).max(OWN_BYTES.min(total / 8));
+    match free {
+        _ if free < own => DiskRoom::Full,
+        _ if free < 2 * own => DiskRoom::Short,
+        _ => DiskRoom::Enough,
     }
 }
 
@@ -151,6 +168,16 @@ impl Wait {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_disk_keeps_room_for_what_the_server_has_still_to_write() {
+        const GB: u64 = 1 << 30;
+        let rooms = |total: u64, free: [u64; 3]| free.map(|free| room(free, total));
+        let all = [DiskRoom::Full, DiskRoom::Short, DiskRoom::Enough];
+        assert_eq!(rooms(1000 * GB, [24 * GB, 49 * GB, 51 * GB]), all);
+        assert_eq!(rooms(4 * GB, [GB / 5, GB / 3, GB]), all);
+        assert_eq!(rooms(GB / 8, [GB / 65, GB / 33, GB / 31]), all);
+    }
 
     #[test]
     fn a_database_whose_making_was_cut_short_is_made_anew() {

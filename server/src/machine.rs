@@ -176,6 +176,9 @@ struct Live {
     /// Requests that have waited are free to go on, and more than one turn executes.
     #[serde(default)]
     more_are_free: bool,
+    /// Since when the answering server's disk has been full.
+    #[serde(default)]
+    disk_full_since: Option<Position>,
 }
 
 /// A machine's in-memory part at one moment. Taking it costs little, since what is
@@ -260,6 +263,7 @@ impl Machine {
             has_orphans: false,
             forsaken: BTreeSet::new(),
             more_are_free: false,
+            disk_full_since: None,
         };
         Machine::of(partition, secrets, live)
     }

@@ -42,6 +42,7 @@ use index::{Index, Where};
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStore, ObjectStoreExt};
 use proto::chunk::ChunkName;
+use proto::message::DiskRoom;
 use proto::planted::{Bug, planted};
 use proto::{Epoch, NamespaceId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -104,7 +105,8 @@ struct Shared {
     /// Where packs are, if in files, and the databases beside them.
     dir: PathBuf,
     disk: Disk,
-    is_short: AtomicBool,
+    /// When it was last looked at.
+    room: Mutex<DiskRoom>,
     /// Mostly dead packs that stay for a chunk that is damaged, and how many bytes of each were used then.
     stuck: Mutex<BTreeMap<u64, u64>>,
     /// Reads that have not come back.
@@ -147,7 +149,7 @@ impl Packs {
             no_rewrite_before: Mutex::default(),
             dir: dir.to_path_buf(),
             disk: disk.clone(),
-            is_short: AtomicBool::new(false),
+            room: Mutex::default(),
             stuck: Mutex::default(),
             reads: UnderWay::default(),
             damaged: Mutex::default(),

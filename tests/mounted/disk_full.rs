@@ -72,89 +72,72 @@ fn with_a_full_journal_closing_waits_for_the_server() {
     assert_whole(other.path(), 0..32);
 }
 
-/// Nobody gives it more room, but whoever watches it starts it again. The files are large: their content goes with its packs.
+/// A server on a small disk of its own, on which something else takes up `taken` bytes.
+fn cramped_server(size: &str, taken: u64) -> (Cluster, PathBuf) {
+    let mut cluster = Cluster::bare(&executable(), Broker::own).expect("the broker starts");
+    let disk = small_disk(&cluster, "data", size);
+    assert_eq!(disk, cluster.data());
+    let recovery = cluster.dir().join("recovery.key");
+    cluster.server_command(&["init"]).arg("--recovery").arg(recovery).finish().unwrap();
+    let ballast = fs::File::create(disk.join("ballast")).unwrap();
+    rustix::fs::fallocate(ballast, rustix::fs::FallocateFlags::empty(), 0, taken).unwrap();
+    cluster.start_server().expect("the server starts");
+    cluster.user_add("hoarder").unwrap();
+    (cluster, disk)
+}
+
 #[test]
-fn large_files_that_users_remove_make_room_on_a_full_servers_disk() {
+fn on_a_full_server_users_make_room_by_removing_files() {
     if !needs_root("mount a small file system") {
         return;
     }
-    let mut cluster = Cluster::bare(&executable(), Broker::own).expect("the broker starts");
-    small_disk(&cluster, "data", "200m");
-    let recovery = cluster.dir().join("recovery.key");
-    cluster.server_command(&["init"]).arg("--recovery").arg(recovery).finish().unwrap();
-    cluster.start_server().expect("the server starts");
-    cluster.user_add("hoarder").unwrap();
+    // An eighth of it is the server's own, and a little more is left.
+    let (mut cluster, _) = cramped_server("1g", 850 << 20);
     let mount = cluster.mount_with("hoarder", "timeout=10").unwrap();
     fs::write(mount.join("kept"), content(7)).unwrap();
     fs::create_dir(mount.join("much")).unwrap();
     let mut written = 0;
-    run::wait_for("the server's disk to be full", Duration::from_secs(240), || {
-        let _ = fs::write(mount.join(format!("much/{written}")), Random::new(written).bytes(1 << 20));
-        written += 1;
-        cluster.server().ended()
+    let full = run::wait_for("the server to be full", Duration::from_secs(240), || {
+        (0..50).find_map(|_| {
+            written += 1;
+            fs::write(mount.join(format!("much/{written}")), Random::new(written).bytes(20_000)).err()
+        })
     })
     .unwrap();
+    assert_eq!(full.kind(), std::io::ErrorKind::StorageFull, "{full}");
+    assert!(written > 100, "{written} files");
+    let other = cluster.mount_with("hoarder", "timeout=10").unwrap();
+    assert!(fs::read(other.join("kept")).unwrap() == content(7), "what is there can be read");
+    let refused = fs::write(other.join("new"), content(8)).expect_err("the disk is full");
+    assert_eq!(refused.kind(), std::io::ErrorKind::StorageFull, "{refused}");
 
-    let mut runs = false;
-    run::wait_for("the server to serve again", Duration::from_secs(240), || {
-        // It may end again, as long as what was written is still to be taken in.
-        if !runs || cluster.server().ended().is_some() {
-            runs = cluster.start_server().is_ok();
-        }
-        let _ = fs::remove_dir_all(mount.join("much"));
-        fs::write(mount.join("new"), content(8)).ok().filter(|()| !mount.join("much").exists())
-    })
-    .unwrap();
-    assert!(fs::read(mount.join("kept")).unwrap() == content(7));
-    assert!(fs::read(mount.join("new")).unwrap() == content(8));
+    fs::remove_dir_all(other.join("much")).unwrap();
+    run::wait_for("room for something new", Duration::from_secs(240), || fs::write(mount.join("new"), content(8)).ok())
+        .unwrap();
+    assert!(cluster.server().ended().is_none(), "it has served all the while");
+    assert!(fs::read(other.join("new")).unwrap() == content(8));
 }
 
 #[test]
-fn a_server_whose_disk_is_full_stops_and_goes_on_when_there_is_room() {
+fn a_server_without_any_room_says_so_and_goes_on_when_there_is_some() {
     if !needs_root("mount a small file system") {
         return;
     }
-    let mut cluster = Cluster::bare(&executable(), Broker::own).expect("the broker starts");
-    let disk = small_disk(&cluster, "data", "16m");
-    assert_eq!(disk, cluster.data());
-    let recovery = cluster.dir().join("recovery.key");
-    cluster.server_command(&["init"]).arg("--recovery").arg(recovery).finish().unwrap();
-    cluster.start_server().expect("the server starts");
-    cluster.user_add("hoarder").unwrap();
+    let (mut cluster, disk) = cramped_server("200m", 1 << 20);
     let mount = cluster.mount_with("hoarder", "timeout=10").unwrap();
-
-    let mut written = 0;
-    let ended = run::wait_for("the server's disk to be full", Duration::from_secs(240), || {
-        if fs::write(mount.join(format!("file{written}")), content(written)).is_ok() {
-            written += 1;
-        }
-        cluster.server().ended()
-    })
-    .unwrap();
-    assert_eq!(ended.code(), Some(1), "it stops by itself, with a reason");
-    assert!(written > 20, "{written} files");
-    let said = cluster.server().output();
-    assert!(said.contains("No space left on device"), "{said}");
-    // Still full: it says so again and changes nothing.
-    let again = cluster.start_server();
-    if again.is_ok() {
-        // What it could not write may have left room for what is still to come: more makes it full again.
-        run::wait_for("the server to notice", Duration::from_secs(240), || {
-            if fs::write(mount.join(format!("file{written}")), content(written)).is_ok() {
-                written += 1;
-            }
-            cluster.server().ended()
-        })
-        .unwrap();
+    for i in 0..20 {
+        fs::write(mount.join(format!("file{i}")), content(i)).unwrap();
     }
+    cluster.kill_server();
+    sh(&disk, "cat /dev/zero >> ballast || true", &[]).unwrap();
+    let refused = cluster.start_server().expect_err("it can write nothing").to_string();
+    assert!(refused.contains("No space left on device"), "{refused}");
 
-    sh(cluster.dir(), "mount -o remount,size=200m \"$1\"", &[&disk]).unwrap();
+    fs::remove_file(disk.join("ballast")).unwrap();
     cluster.start_server().expect("with room it starts");
-    run::wait_for("the mount to write again", READY_BOUND, || {
-        fs::write(mount.join(format!("file{written}")), content(written)).ok()
-    })
-    .unwrap();
-    assert_whole(mount.path(), 0..=written);
+    run::wait_for("the mount to write again", READY_BOUND, || fs::write(mount.join("file20"), content(20)).ok())
+        .unwrap();
+    assert_whole(mount.path(), 0..=20);
     let cold = cluster.mount("hoarder").unwrap();
-    assert_whole(cold.path(), 0..=written);
+    assert_whole(cold.path(), 0..=20);
 }

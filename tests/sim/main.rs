@@ -3,7 +3,7 @@
 
 mod planted;
 
-use harness::sim::{Count, Fault, Kind, Plan, Step, What, minimise, run, run_with};
+use harness::sim::{Count, Fault, Kind, Lost, Plan, Step, What, minimise, run, run_with};
 use proto::planted::Bug;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -56,7 +56,7 @@ const FOUND: &[u64] = &[
     10_060_457, 10_101_610, 10_108_189, 10_161_336, 12_083_067, 12_123_150, 12_131_110, 14_010_383, 20_000_111,
     20_000_811, 20_002_192, 20_003_978, 20_006_306, 20_008_675, 20_011_885, 20_025_528, 20_025_584, 20_046_903,
     20_067_216, 20_085_598, 20_055_729, 20_097_719, 20_101_278, 20_131_406, 20_154_074, 20_361_977, 20_372_548,
-    20_374_679,
+    20_374_679, 42_045_999,
 ];
 
 #[test]
@@ -65,19 +65,41 @@ fn seeds_that_have_found_bugs_find_none() {
     assert!(broken.is_empty(), "see `cargo sim --seed N`:\n{}", broken.join("\n"));
 }
 
+/// A seed's cluster with nothing in it, and nothing that goes wrong.
+fn quiet(seed: u64) -> Plan {
+    let mut plan = Plan::draw(seed);
+    (plan.net.slow, plan.net.lost, plan.net.no_offset, plan.net.late_ack) = (0, 0, 0, 0);
+    (plan.net.repeated, plan.net.reply_lost) = (0, 0);
+    (plan.clients, plan.faults, plan.quotas, plan.window) = (Vec::new(), Vec::new(), Vec::new(), 256);
+    (plan.journal, plan.power_goes, plan.append_time, plan.tidies_up) = (false, false, true, false);
+    (plan.servers.count, plan.servers.upkeep_ms, plan.servers.keeps_log) = (1, 30_000, false);
+    plan
+}
+
 /// It looks twice while it has a shared lock. Before it hears the second answer its session ends, and another one counts.
 #[test]
 fn whoever_was_deaf_while_its_lock_was_lost_does_not_look_under_it() {
     let count = |looks, hold_ms| Step::Count(Count { looks, kind: Kind::Range, open_ms: 0, hold_ms, give_up_ms: None });
-    let mut plan = Plan::draw(20_372_548);
+    let mut plan = quiet(20_372_548);
     plan.clients = vec![vec![], vec![vec![count(true, 12_000)]], vec![vec![count(false, 1500)]]];
     let what = What::ClientDeaf { client: 1, for_ms: 75_000, forgetful: false };
     plan.faults = vec![Fault { at_ms: 4460, server: 0, what }];
-    (plan.net.slow, plan.net.lost, plan.net.no_offset, plan.net.late_ack) = (0, 0, 0, 0);
-    (plan.net.repeated, plan.net.reply_lost) = (0, 0);
-    (plan.quotas, plan.window) = (Vec::new(), 256);
-    (plan.journal, plan.power_goes, plan.append_time, plan.tidies_up) = (false, false, true, false);
-    (plan.servers.count, plan.servers.upkeep_ms, plan.servers.keeps_log) = (1, 30_000, false);
+    assert_eq!(run(&plan, false).violation, None);
+}
+
+/// The log is lost with the server's memory of a session. The client goes on in another one, and is killed.
+#[test]
+fn what_was_answered_in_a_lost_epoch_does_not_come_again_behind_later_changes() {
+    let count = |open_ms| Step::Count(Count { looks: true, kind: Kind::Flock, open_ms, hold_ms: 80, give_up_ms: None });
+    let mut plan = quiet(50_000_824);
+    plan.clients = vec![vec![], vec![vec![count(4998), count(5667)]]];
+    let faults = [
+        (4581, What::ServerCrash { for_ms: 400 }),
+        (4792, What::LogLost { lost: Lost::All }),
+        (18_582, What::ClientCrash { client: 1, for_ms: 5000, busy: false }),
+    ];
+    plan.faults = faults.into_iter().map(|(at_ms, what)| Fault { at_ms, server: 0, what }).collect();
+    plan.journal = true;
     assert_eq!(run(&plan, false).violation, None);
 }
 

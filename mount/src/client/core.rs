@@ -36,7 +36,7 @@ use again::Again;
 use bytes::Bytes;
 use delegated::Delegated;
 use flight::{Append, Flights, RESEND_FIRST_MS, backoff_ms};
-use kernel::KernelForgets;
+use kernel::{Held, KernelForgets};
 pub(crate) use line::is_written;
 use ordered::Ordered;
 use parked::ParkedRequests;
@@ -123,6 +123,8 @@ pub(crate) struct Entry<W> {
     pub answered: bool,
     /// That was in the present session.
     pub local: bool,
+    /// What was delegated then that it has to do with.
+    pub under: Vec<Promise>,
     /// It has waited in the server and is entered once more, by another order.
     pub asked_again: bool,
     /// The highest position that had been heard of when it was done.
@@ -150,6 +152,7 @@ impl<W> Entry<W> {
             only_in: None,
             answered: false,
             local: false,
+            under: Vec::new(),
             asked_again: false,
             seen: None,
             of_earlier: false,
@@ -457,15 +460,24 @@ impl<W: Waiter> Core<W> {
         if self.again.adopting_until_ms().is_none_or(|until_ms| now_ms >= until_ms) {
             self.pushes.adopted();
         }
-        while let Some(pushes) = self.pushes.take_confirmations_behind() {
-            self.kernel.hold(pushes);
+        while let Some(pushes) = self.pushes.take_confirmations_forgotten() {
+            self.kernel.hold(Held::Ahead(pushes));
         }
-        while let Some(pushes) = self.kernel.release(now_ms) {
-            self.behind(now_ms, SessionOp::Confirm { pushes }, out);
+        while let Some(pushes) = self.pushes.take_confirmations_behind() {
+            self.kernel.hold(Held::Behind(pushes));
+        }
+        while let Some(held) = self.kernel.release(now_ms) {
+            match held {
+                Held::Ahead(pushes) => self.upkeep(now_ms, SessionOp::Confirm { pushes }, out),
+                Held::Behind(pushes) => {
+                    self.behind(now_ms, SessionOp::Confirm { pushes }, out);
+                }
+            }
         }
         if self.delegated.is_to_be_given_up() && self.kernel.is_clear(now_ms) {
             let order = self.behind(now_ms, SessionOp::Undelegated, out);
             self.delegated.giving_up(order);
+            self.promises.gave_up();
         }
         if let Some(deadline_ms) = self.kernel.deadline_ms() {
             self.wake_at(deadline_ms);
@@ -647,15 +659,23 @@ impl<W: Waiter> Core<W> {
 
     /// What was answered for stands in the log before whoever asks about it goes on.
     fn when_to_confirm(&mut self, now_ms: u64, push: &Push) -> Confirm {
-        if !matches!(push, Push::Invalidate(_)) {
-            return Confirm::AtOnce;
-        }
+        let Push::Invalidate(things) = push else { return Confirm::AtOnce };
         if let Some(until_ms) = self.again.adopting_until_ms().filter(|until_ms| now_ms < *until_ms) {
             self.wake_at(until_ms);
             return Confirm::Last;
         }
-        let is_behind = self.delegated.has_any() || self.waiting.iter().any(|entry| self.again.has(entry.order));
-        if is_behind { Confirm::Behind } else { Confirm::AtOnce }
+        let is_recall = self.promises.may_have_answered(things);
+        // Where nobody knows any more under what, it may have been under this.
+        let is_under = |entry: &Entry<W>| {
+            entry.answered && (entry.under.is_empty() || entry.under.iter().any(|thing| things.contains(thing)))
+        };
+        let is_behind = self.delegated.is_giving_up()
+            || self.waiting.iter().any(|entry| self.again.has(entry.order) || is_recall && is_under(entry));
+        match is_recall {
+            _ if is_behind => Confirm::Behind,
+            true => Confirm::Forgotten,
+            false => Confirm::AtOnce,
+        }
     }
 
     fn heard(&mut self, now_ms: u64) {

@@ -8,6 +8,7 @@
 //!   logins. All end with the last handle.
 
 mod appends;
+mod aside;
 mod connect;
 mod group;
 mod inbox;
@@ -27,6 +28,7 @@ use super::{
     CallError, ClientConfig, ConnectError, ContentKeys, Forgetter, Invalidation, Known, Reply, Shown, Terms, login,
 };
 use appends::Appends;
+use aside::Aside;
 use bytes::Bytes;
 use group::Group;
 use inodes::Inodes;
@@ -113,6 +115,7 @@ pub(super) struct Inner {
     /// The session's link once it is open.
     live: watch::Sender<Option<Arc<Link>>>,
     pub journal: Option<Arc<Journal>>,
+    aside: Aside,
     pub transfers: Transfers,
     reserves: Reserves,
     inodes: Mutex<Inodes>,
@@ -358,6 +361,7 @@ impl Inner {
             // If the server does not hear of it, the session expires by itself.
             let _ = tokio::time::timeout(CLOSE_WAIT, closed).await;
         }
+        self.set_all_aside().await;
         self.stop_tasks();
         // Closing hands every waiting entry back; what is not known to be applied stays in the journal.
         self.act(|state, now_ms, actions| state.core.close(now_ms, actions));
@@ -478,14 +482,14 @@ impl Inner {
             if let (Some(journal), Some(journaled)) = (&self.journal, entry.journaled) {
                 match &result {
                     Err(error) => match why_set_aside(&entry, journaled, error) {
-                        Some(why) => journal.conflict(journaled, &entry.op, &why),
+                        Some(why) => self.set_aside(journal, journaled, &entry.op, why),
                         None => journal.done(journaled),
                     },
                     // Others have removed the file before they could see this.
                     Ok(Reply { outcome: Outcome::Entry(Attr { nlink: 0, .. }), .. })
                         if is_written(&entry.op) && (entry.answered || journaled.is_adopted()) =>
                     {
-                        journal.conflict(journaled, &entry.op, "the file has been removed");
+                        self.set_aside(journal, journaled, &entry.op, "the file has been removed".to_owned());
                     }
                     Ok(_) => journal.applied(journaled),
                 }
@@ -559,13 +563,14 @@ impl Inner {
         }
     }
 
-    /// The results of ended sessions have been taken.
+    /// The results of ended sessions have been taken. From here on no server can tell a later mount what was applied in them; of
+    /// those from before an epoch none ever could.
     fn forget(&self, ended: Vec<Ended>) {
+        if let Some(journal) = self.journal.as_ref().filter(|_| !ended.is_empty()) {
+            journal.tell_applied();
+        }
         let ended: Vec<SessionId> = ended.into_iter().filter(|e| e.known).map(|e| e.session).collect();
         if !ended.is_empty() {
-            if let Some(journal) = &self.journal {
-                journal.tell_applied();
-            }
             self.enter(None, Op::Session(SessionOp::Forget { ended }), Bytes::new(), self.terms(), None);
         }
     }

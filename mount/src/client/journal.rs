@@ -424,13 +424,17 @@ impl Journal {
     }
 
     fn keep_conflict(&self, journaled: Journaled) -> io::Result<PathBuf> {
-        let mut state = self.state();
-        let file = state.files.get_mut(&journaled.file).ok_or(io::ErrorKind::NotFound)?;
         let dir = self.dir.join(CONFLICTS);
         make_dir(&dir)?;
         let path =
             dir.join(format!("{}-{}-{}.{SUFFIX}", self.clock.now_ms() / 1000, journaled.entry, SessionId::random()));
-        if let Err(error) = file.copy_entry(&self.key, journaled.entry, &path) {
+        let copied = {
+            let mut state = self.state();
+            let file = state.files.get_mut(&journaled.file).ok_or(io::ErrorKind::NotFound)?;
+            file.copy_entry(&self.key, journaled.entry, &path)
+        };
+        // The journal forgets it next: this one is worth waiting for the disk, which nobody else is to wait for.
+        if let Err(error) = copied.and_then(|copy| copy.sync()) {
             // It would be taken for somebody's.
             let _ = fs::remove_file(&path);
             return Err(error);

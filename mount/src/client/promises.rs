@@ -64,6 +64,8 @@ struct Table {
     granted: HashMap<Promise, Grant>,
     /// What is delegated to this session beside, while that grant counts.
     delegated: HashMap<Promise, Grant>,
+    /// Of what else was delegated nobody knows any more, since the server was last told that all is given up.
+    forgotten: bool,
     next: u64,
     /// Promises count before this moment.
     lease_end_ms: u64,
@@ -82,6 +84,7 @@ impl Default for Promises {
             table: Mutex::new(Table {
                 granted: HashMap::new(),
                 delegated: HashMap::new(),
+                forgotten: false,
                 next: 1,
                 lease_end_ms: 0,
                 changes: LruCache::new(NonZeroUsize::new(MAX_CHANGES).expect("the bound is not zero")),
@@ -159,8 +162,22 @@ impl Promises {
             }
         }
         if table.delegated.len() > MAX_PROMISES {
-            table.delegated.clear();
+            table.forget_delegated();
         }
+    }
+
+    /// Whether any of these may have been delegated since the server was last told that all is given up, so that something may have
+    /// been answered under that.
+    pub(crate) fn may_have_answered(&self, things: &[Promise]) -> bool {
+        let table = self.table();
+        table.forgotten || things.iter().any(|thing| table.delegated.contains_key(thing))
+    }
+
+    /// The server is being told that all is given up.
+    pub(crate) fn gave_up(&self) {
+        let mut table = self.table();
+        table.delegated.clear();
+        table.forgotten = false;
     }
 
     /// A change that was answered under delegations has taken effect at `at`: what it touched is as it was known here, so
@@ -197,7 +214,7 @@ impl Promises {
             lapsed = !table.granted.is_empty();
             self.ended.fetch_add(1, Ordering::Release);
             table.granted.clear();
-            table.delegated.clear();
+            table.forget_delegated();
             table.lease_from = table.lease_from.max(Some(at));
         }
         table.lease_end_ms = table.lease_end_ms.max(sent_ms.saturating_add(LEASE_MS));
@@ -218,7 +235,7 @@ impl Promises {
             }
             if table.granted.len() >= MAX_PROMISES {
                 table.granted.clear();
-                table.delegated.clear();
+                table.forget_delegated();
             }
             let next = &mut table.next;
             let grant = table.granted.entry(*promise).or_insert_with(|| {
@@ -282,7 +299,7 @@ impl Promises {
         let mut table = self.table();
         self.ended.fetch_add(1, Ordering::Release);
         table.granted.clear();
-        table.delegated.clear();
+        table.forget_delegated();
         table.floor = table.floor.max(at);
     }
 }
@@ -295,6 +312,11 @@ impl Promises {
 }
 
 impl Table {
+    fn forget_delegated(&mut self) {
+        self.forgotten |= !self.delegated.is_empty();
+        self.delegated.clear();
+    }
+
     fn changed(&mut self, promise: Promise, at: Position) {
         if let Some(changed) = self.changes.get_mut(&promise) {
             *changed = (*changed).max(at);

@@ -418,7 +418,7 @@ impl Cache {
 
     /// What may be answered here, and what then becomes of what is known, in one step.
     pub fn locally<T>(&self, promises: &Promises, act: impl FnOnce(&mut Local<'_>) -> T) -> T {
-        act(&mut Local { promises, inner: &mut self.inner() })
+        act(&mut Local { promises, inner: &mut self.inner(), under: Vec::new() })
     }
 }
 

@@ -15,12 +15,11 @@ use super::file::{Failures, Told};
 use super::pending::{Effect, Target, Touched};
 use super::writeback::lost;
 use super::{Fs, Inner};
-use crate::client::{CallError, Client, Patience, Reply, Room, Submitted, Terms};
+use crate::client::{CallError, Client, Own, Patience, Reply, Room, Submitted, Terms};
 use crate::error::FsError;
 use proto::inline;
 use proto::message::{
-    Attr, AttrChange, Cursor, Delete, FileKind, LockOp, NewInode, Op, Outcome, Promise, Refusal, RenameHow, Resource,
-    Upload,
+    Attr, AttrChange, Cursor, Delete, FileKind, LockOp, NewInode, Op, Outcome, Refusal, RenameHow, Resource, Upload,
 };
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name, Position, SessionId, Time};
@@ -330,12 +329,12 @@ impl Fs {
         self.inner.locals.progress.borrow().reshaped.get(&ino).copied()
     }
 
-    /// Whether what is written to a file may be answered for before the server has it.
-    pub(super) fn writes_locally(&self, ino: Ino) -> bool {
-        let promises = self.promises();
-        self.inner.client.may_answer()
-            && promises.is_delegated(&Promise::Content(ino))
-            && self.cache().locally(promises, |local| local.inode(ino)).is_some()
+    /// By what it may be answered for before the server has it what is written to a file, if it may.
+    pub(super) fn writes_locally(&self, ino: Ino) -> Option<Own> {
+        let as_of = self.promises().as_of();
+        let look = |local: &mut Local<'_>| local.file(ino).map(|_| std::mem::take(&mut local.under));
+        let under = self.inner.client.may_answer().then(|| self.cache().locally(self.promises(), look))??;
+        Some(Own { as_of, under })
     }
 
     /// Room for the inode is taken from `room`, or looked for.
@@ -604,7 +603,8 @@ impl Fs {
                 Err(refusal) => return Some(Err(FsError::refused(refusal))),
             };
             let only_in = lock.map(|(_, session)| session);
-            let terms = Terms { time, only_in, local: Some(as_of), known: None };
+            let own = Own { as_of, under: std::mem::take(&mut local.under) };
+            let terms = Terms { time, only_in, local: Some(own), known: None };
             let submitted = match lock {
                 Some(_) => self.inner.client.submit_answered(terms, op)?,
                 None => self.inner.client.submit_with(terms, op, room),

@@ -2,7 +2,7 @@
 //!
 //! The server is asked for it. If it has not enough, what is written here is sent first, since content
 //! that lies over other content gives room back; the others are asked for theirs, for a
-//! while. What is then left is written, and after that `EDQUOT` comes at the write. Writing over
+//! while. What is then left is written, and after that `EDQUOT` comes at the write; `ENOSPC` if the server's disk is full. Writing over
 //! what is there adds nothing and must go on in a full namespace: such a write goes through
 //! to the server, which knows what it adds, and is answered with its answer.
 
@@ -53,8 +53,12 @@ impl Fs {
 
     /// Room for an inode, if there is any.
     pub(super) async fn room_to_make(&self, patience: &Patience) -> Result<RoomToMake, FsError> {
-        let room = self.all_room(Resource::Inodes, 1, patience).await?;
-        Ok(room.map_or(RoomToMake::Missing, RoomToMake::Found))
+        match self.all_room(Resource::Inodes, 1, patience).await {
+            Ok(room) => Ok(room.map_or(RoomToMake::Missing, RoomToMake::Found)),
+            // Where the name is taken, that is what the program is to be told.
+            Err(error) if error.is(Refusal::NoSpace) => Ok(RoomToMake::Missing),
+            Err(error) => Err(error),
+        }
     }
 
     /// As much room as is asked for, or none.

@@ -353,8 +353,7 @@ impl Fs {
             let write = Op::Upload(Upload::Write { ino: file.ino, at, pieces: pieces.clone(), reserved });
             // Of when it was written, or the file's times would move once more now that it is sent.
             // What has no room reserved may be refused, and what is written under a lock counts in one session only.
-            let as_of = self.promises().as_of();
-            let local = (reserved && only_in.is_none() && self.writes_locally(file.ino)).then_some(as_of);
+            let local = if reserved && only_in.is_none() { self.writes_locally(file.ino) } else { None };
             let terms = Terms { time: state.mtime, only_in, local, known: Some(known) };
             // Before it leaves: what others write behind it ends this life.
             let life = self.cache().content_life(self.promises(), file.ino);

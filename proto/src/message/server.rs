@@ -13,6 +13,23 @@ pub struct ServerBody {
     pub record: ServerRecord,
 }
 
+/// What room is left on a server's disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DiskRoom {
+    #[default]
+    Enough,
+    /// History goes, the oldest first.
+    Short,
+    /// What is left is the server's own: nothing more is taken that adds inodes or content.
+    Full,
+}
+
+impl DiskRoom {
+    pub fn is_enough(&self) -> bool {
+        *self == DiskRoom::Enough
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServerRecord {
     /// Number 0: a start of a server (or an administrator's program); ends that
@@ -41,9 +58,9 @@ pub enum ServerRecord {
     /// its previous tick in this incarnation.
     Tick {
         elapsed_ms: u64,
-        /// The server's disk is running full: history goes, the oldest first.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        disk_short: bool,
+        /// On the server's disk.
+        #[serde(default, skip_serializing_if = "DiskRoom::is_enough")]
+        disk: DiskRoom,
     },
     /// The machine behaves as this version from here on.
     Version { version: u32 },

@@ -4,6 +4,7 @@
 use super::rows::Turn;
 use super::session::EXPIRY_MS;
 use super::{Machine, users};
+use proto::message::DiskRoom;
 use proto::planted::{Bug, planted};
 use proto::{IncarnationId, LogTime, SessionId};
 
@@ -17,7 +18,7 @@ impl Machine {
         by: IncarnationId,
         elapsed_ms: u64,
         append_time_ms: i64,
-        disk_short: bool,
+        disk: DiskRoom,
     ) {
         let live = &mut self.live;
         let Some(incarnation) = live.incarnations.get_mut(&by) else { return };
@@ -48,7 +49,8 @@ impl Machine {
         self.expire(turn, before);
         self.free_forsaken(turn);
         turn.free_orphans();
-        self.expire_history(turn, disk_short);
+        self.expire_history(turn, !disk.is_enough());
+        self.set_disk_full(turn, disk == DiskRoom::Full);
     }
 
     /// Everything that is over by now. Leases that were over `before` have been seen to.

@@ -95,8 +95,8 @@ impl Machine {
         append_time_ms: i64,
     ) -> Result<(), Stop> {
         match record {
-            ServerRecord::Tick { elapsed_ms, disk_short } => {
-                self.tick(turn, id, elapsed_ms, append_time_ms, disk_short);
+            ServerRecord::Tick { elapsed_ms, disk } => {
+                self.tick(turn, id, elapsed_ms, append_time_ms, disk);
             }
             ServerRecord::Version { version } if version > self.knows => {
                 return Err(Stop::NotUnderstood(format!(

@@ -10,6 +10,9 @@
 //! session had reserved that ended without a word stays reserved for its
 //! successor, which may still have to send what was answered, for as long as it may quote
 //! what was uploaded.
+//!
+//! While the answering server's disk is full it is the same for all, as if each namespace had a quota of nothing: what is there can
+//! be removed and read, and what was answered before comes to be kept.
 
 use super::Machine;
 use super::promise::To;
@@ -17,7 +20,7 @@ use super::rows::{ExtentRow, NamespaceRow, Turn, extent_key, namespace_key};
 use proto::message::{Each, Op, Outcome, Quota, Refusal, Resource, Upload};
 use proto::planted::{Bug, planted};
 use proto::{Ino, NamespaceId, Position, SessionId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Of what is left, a session gets at most this part beyond what it needs.
 const SHARE: u64 = 16;
@@ -34,6 +37,7 @@ pub(super) struct Room {
     /// What the session has reserved, and all sessions together.
     own: Each<u64>,
     all: Each<u64>,
+    disk_full: bool,
 }
 
 /// What a request adds at most, if it says that this was reserved.
@@ -73,6 +77,9 @@ impl Turn<'_> {
             Resource::Inodes => Bug::CreateBeyondQuota,
         };
         if amount > own && !self.room.unlimited[of] && !planted(beyond) {
+            if self.room.disk_full {
+                return Err(Refusal::NoSpace);
+            }
             let most = own.saturating_add(self.room_left(of));
             if amount > most && amount - covered(self) > most {
                 return Err(Refusal::QuotaExceeded);
@@ -110,21 +117,47 @@ impl Turn<'_> {
     pub fn quota(&mut self, namespace: NamespaceId) -> Quota {
         self.get::<NamespaceRow>(&namespace_key(namespace)).map_or(Quota::default(), |row| row.quota)
     }
-
-    /// What there is a quota of.
-    pub fn limited(&mut self, namespace: NamespaceId) -> Each<bool> {
-        let quota = self.quota(namespace);
-        Each::of(|of| quota[of].is_some())
-    }
 }
 
 impl Machine {
+    /// Of what the namespace cannot have as much as it likes.
+    pub(super) fn limited(&self, turn: &mut Turn, namespace: NamespaceId) -> Each<bool> {
+        let quota = turn.quota(namespace);
+        Each::of(|of| self.is_disk_full() || quota[of].is_some())
+    }
+
+    fn is_disk_full(&self) -> bool {
+        self.live.disk_full_since.is_some()
+    }
+
+    /// The answering server's disk is full, or is not.
+    pub(super) fn set_disk_full(&mut self, turn: &mut Turn, full: bool) {
+        if full == self.is_disk_full() {
+            return;
+        }
+        self.live.disk_full_since = full.then_some(turn.at);
+        let namespaces: BTreeSet<NamespaceId> = self
+            .live
+            .sessions
+            .values()
+            .map(|session| session.namespace)
+            .chain(self.live.reserves.keys().copied())
+            .collect();
+        for namespace in namespaces {
+            let quota = turn.quota(namespace);
+            for of in Resource::ALL.into_iter().filter(|of| quota[*of].is_none()) {
+                if full { self.limit(turn, namespace, of) } else { self.unlimit(namespace, of) }
+            }
+        }
+    }
+
     /// What a session's request may add.
     pub(super) fn room(&self, id: SessionId) -> Room {
         let Some(session) = self.live.sessions.get(&id) else { return Room::default() };
         let all = self.reserved(session.namespace);
         let own = self.live.reserves.get(&session.namespace).and_then(|reserves| reserves.get(&id));
-        Room { unlimited: session.unlimited, own: own.copied().unwrap_or_default(), all }
+        let own = own.copied().unwrap_or_default();
+        Room { unlimited: session.unlimited, own, all, disk_full: self.is_disk_full() }
     }
 
     /// What sessions have reserved in a namespace, all together.
@@ -192,6 +225,9 @@ impl Machine {
 
     /// Reserves room, and gives back what the session does not keep: unless something was not taken that it believes
     /// to have used what it had for, which its successor sends again.
+    ///
+    /// # Errors
+    /// `NoSpace`, if it needs any and the server's disk is full.
     pub(super) fn reserve(
         &mut self,
         turn: &mut Turn,
@@ -200,13 +236,14 @@ impl Machine {
         keep: u64,
         (need, extra): (u64, u64),
         part: bool,
-    ) -> Outcome {
-        let goes_on = !self.is_broken_off(to.session);
+    ) -> Result<Outcome, Refusal> {
+        let (goes_on, full) = (!self.is_broken_off(to.session), self.is_disk_full());
         let session = self.live.sessions.get_mut(&to.session).expect("a request's session lives");
         let namespace = session.namespace;
         let row: Option<NamespaceRow> = turn.get(&namespace_key(namespace));
-        let Some((used, Some(quota))) = row.map(|row| (row.used(of), row.quota[of])) else {
-            return Outcome::Reserved { amount: need.saturating_add(extra), more: false };
+        let quota = |row: &NamespaceRow| if full { Some(0) } else { row.quota[of] };
+        let Some((used, Some(quota))) = row.map(|row| (row.used(of), quota(&row))) else {
+            return Ok(Outcome::Reserved { amount: need.saturating_add(extra), more: false });
         };
         let had = turn.room.own[of];
         let is_new = goes_on && std::mem::take(&mut session.unlimited[of]);
@@ -226,10 +263,13 @@ impl Machine {
             None => 0,
         };
         self.set_reserve(namespace, to.session, of, keeps + amount);
+        if full && need > 0 {
+            return Err(Refusal::NoSpace);
+        }
         if need > free && others > 0 && !part {
             self.ask_back(turn, namespace, of, to.session);
         }
-        Outcome::Reserved { amount, more: amount < need && may_come }
+        Ok(Outcome::Reserved { amount, more: amount < need && may_come })
     }
 
     /// Whether files of the namespace have no name any more and are kept for sessions, which may not know yet that
@@ -271,6 +311,7 @@ impl Machine {
         turn.put(&key, &row);
         for of in Resource::ALL {
             match (before[of], quota[of]) {
+                (_, None) if self.is_disk_full() => {}
                 (_, None) => self.unlimit(namespace, of),
                 (None, Some(_)) => self.limit(turn, namespace, of),
                 (Some(_), Some(_)) => {}
@@ -299,11 +340,12 @@ impl Machine {
     pub(super) fn tell_room(&self, turn: &mut Turn) {
         #[cfg(feature = "simulation")]
         if let Some(row) = turn.get::<NamespaceRow>(&namespace_key(turn.namespace)) {
+            let full = Quota { bytes: Some(0), inodes: Some(0) };
             let sessions = || self.live.sessions.values().filter(|session| session.namespace == turn.namespace);
             proto::simulation::seen(&proto::simulation::Seen::Room {
                 at: turn.at,
                 namespace: turn.namespace,
-                quota: row.quota,
+                quota: if self.is_disk_full() { full } else { row.quota },
                 used: Each::of(|of| row.used(of)),
                 reserved: self.reserved(turn.namespace),
                 is_free: Each::of(|of| sessions().any(|session| session.unlimited[of])),

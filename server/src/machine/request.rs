@@ -262,9 +262,7 @@ impl Machine {
             if things.is_empty() { Ok(()) } else { Err(things) }
         };
         let may_meet = self.delegated.any_but(turn.namespace, id);
-        let is_free = &|things: &[Promise]| {
-            self.waits(things, id).is_empty() && !things.iter().any(|thing| self.is_delegated_to_other(thing, id))
-        };
+        let others = Others { machine: self, than: id };
         let (mut results, payload) = match &asked.op {
             Op::Lock(op) => {
                 let things = self.answered_elsewhere(id, op);
@@ -274,9 +272,9 @@ impl Machine {
                 (vec![self.lock_op(turn, to, op)], Bytes::new())
             }
             // When something was read is told in passing.
-            Op::Upload(Upload::Accessed { .. }) => perform_all(turn, asked, is_free),
-            _ if may_meet => turn.attempt(|turn| perform_all(turn, asked, is_free), |turn| may(self, turn))?,
-            _ => perform_all(turn, asked, is_free),
+            Op::Upload(Upload::Accessed { .. }) => perform_all(turn, asked, others),
+            _ if may_meet => turn.attempt(|turn| perform_all(turn, asked, others), |turn| may(self, turn))?,
+            _ => perform_all(turn, asked, others),
         };
         if asked.local {
             let made = asked.ops().zip(&results).filter_map(|(op, result)| match (op, result) {
@@ -305,14 +303,29 @@ impl Machine {
     }
 }
 
+/// The other sessions, as far as a view has to do with them.
+#[derive(Clone, Copy)]
+pub(super) struct Others<'a> {
+    machine: &'a Machine,
+    than: SessionId,
+}
+
+impl Others<'_> {
+    /// Whether one of them is delegated this.
+    pub fn have(self, thing: &Promise) -> bool {
+        self.machine.is_delegated_to_other(thing, self.than)
+    }
+
+    /// Whether an answer that shows these things has to wait for one of them.
+    pub fn stand_before(self, things: &[Promise]) -> bool {
+        !self.machine.waits(things, self.than).is_empty() || things.iter().any(|thing| self.have(thing))
+    }
+}
+
 /// Does all that a request asks of the rows, each change at a place and time of its own.
-fn perform_all(
-    turn: &mut Turn,
-    asked: &Asked,
-    is_free: &dyn Fn(&[Promise]) -> bool,
-) -> (Vec<Result<Outcome, Refusal>>, Bytes) {
+fn perform_all(turn: &mut Turn, asked: &Asked, others: Others<'_>) -> (Vec<Result<Outcome, Refusal>>, Bytes) {
     let (at, time, stands, room) = (turn.at, turn.time, turn.stands, turn.room);
-    let (result, payload) = perform(turn, &asked.op, is_free);
+    let (result, payload) = perform(turn, &asked.op, others);
     let mut results = Vec::with_capacity(1 + asked.then.len());
     results.push(result);
     for (number, (before, later)) in (1..).zip(asked.ops().zip(&asked.then)) {
@@ -324,19 +337,19 @@ fn perform_all(
         turn.at.index += 1;
         (turn.time, turn.stands) = (later.time, stands.of_change(number));
         turn.payload = later.payload.clone();
-        results.push(perform(turn, &later.op, is_free).0);
+        results.push(perform(turn, &later.op, others).0);
     }
     (turn.at, turn.time, turn.stands, turn.room) = (at, time, stands, room);
     (results, payload)
 }
 
 /// Does what a request asks of the rows.
-fn perform(turn: &mut Turn, op: &Op, is_free: &dyn Fn(&[Promise]) -> bool) -> Done {
+fn perform(turn: &mut Turn, op: &Op, others: Others<'_>) -> Done {
     if let Err(refusal) = turn.may_still(op) {
         return (Err(refusal), Bytes::new());
     }
     match op {
-        Op::View(view) => match turn.view(view, is_free) {
+        Op::View(view) => match turn.view(view, others) {
             Ok((outcome, payload)) => (Ok(outcome), payload),
             Err(refusal) => (Err(refusal), Bytes::new()),
         },

@@ -275,7 +275,7 @@ impl Machine {
         let mut ended = Vec::new();
         let mut waits = BTreeSet::new();
         let mut named = BTreeSet::new();
-        let limited = turn.limited(ticket.namespace);
+        let limited = self.limited(turn, ticket.namespace);
         let mut left = Left {
             lineage: vec![id],
             opened: BTreeSet::new(),
@@ -395,7 +395,8 @@ impl Machine {
     /// Of what an ended session may have added what it has not reserved, and its successor still has to send it.
     fn may_have_added_freely(&self, turn: &mut Turn, id: SessionId, row: &EndedRow) -> Each<bool> {
         let since = turn.get::<NamespaceRow>(&namespace_key(row.namespace)).map(|row| row.limited_since);
-        let heard = |of| !row.unlimited[of] && since.is_none_or(|since| since[of] < row.at);
+        let since = |of| since.map(|since| since[of]).max(self.live.disk_full_since);
+        let heard = |of| !row.unlimited[of] && since(of).is_none_or(|since| since < row.at);
         let is_in_time = self.live.quotable.contains_key(&id);
         Each::of(|of| is_in_time && !heard(of))
     }
@@ -526,7 +527,7 @@ impl Machine {
             }
             SessionOp::Reserve { of, keep, need, extra, part } => {
                 let outcome = self.reserve(turn, to, *of, *keep, (*need, *extra), *part);
-                return self.tell_once(turn, to, Ok(outcome));
+                return self.tell_once(turn, to, outcome);
             }
             SessionOp::Inodes { count } => {
                 let count = (*count).clamp(1, SessionOp::MAX_INODES);

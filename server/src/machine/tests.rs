@@ -33,9 +33,9 @@ use proto::frame::Kind;
 use proto::keys::ClusterKey;
 use proto::log::Topic;
 use proto::message::{
-    Acked, Answer, Attr, AttrChange, Delete, FileKind, Listed, Listing, Lock, LockHolder, LockKind, LockMode, LockOp,
-    LockOwner, LockRange, NewInode, Op, Open, Outcome, Owner, Piece, Promise, Push, Refusal, RenameHow, Request,
-    ServerBody, ServerRecord, SessionOp, Source, Then, Ticket, Upload, UserName, View, WriteAt,
+    Acked, Answer, Attr, AttrChange, Delete, DiskRoom, FileKind, Listed, Listing, Lock, LockHolder, LockKind, LockMode,
+    LockOp, LockOwner, LockRange, NewInode, Op, Open, Outcome, Owner, Piece, Promise, Push, Refusal, RenameHow,
+    Request, ServerBody, ServerRecord, SessionOp, Source, Then, Ticket, Upload, UserName, View, WriteAt,
 };
 use proto::seal::{Context, Direction, Head, Key, seal};
 use proto::{
@@ -158,7 +158,7 @@ impl World {
 
     fn tick(&mut self, elapsed_ms: u64) -> Vec<Effect> {
         self.append_ms += elapsed_ms as i64;
-        self.server_record(ServerRecord::Tick { elapsed_ms, disk_short: false })
+        self.server_record(ServerRecord::Tick { elapsed_ms, disk: DiskRoom::Enough })
     }
 
     /// Lets log time pass.

@@ -1,6 +1,7 @@
 //! Requests that read the state, each at its place in the log. They change
 //! nothing, so a repeat is simply executed again.
 
+use super::request::Others;
 use super::rows::{DirentRow, ExtentRow, NamespaceRow, Turn, ValueRow, covering};
 use super::rows::{after, decode, dirent_key, extent_key, inode_key, link_key, namespace_key, table, xattr_key};
 use bytes::{Bytes, BytesMut};
@@ -70,16 +71,15 @@ impl Space {
 }
 
 impl Turn<'_> {
-    /// The outcome, and content from the state that goes along. `is_free` says of things that an answer which shows them has
-    /// nobody to wait for.
-    pub fn view(&mut self, view: &View, is_free: &dyn Fn(&[Promise]) -> bool) -> Result<(Outcome, Bytes), Refusal> {
+    /// The outcome, and content from the state that goes along.
+    pub fn view(&mut self, view: &View, others: Others<'_>) -> Result<(Outcome, Bytes), Refusal> {
         let outcome = match view {
             View::Lookup { dir, name } => self.lookup(*dir, name)?,
             View::Getattr { ino } => self.getattr(*ino)?,
             View::Readdir { dir, after, limit } => {
-                Outcome::Listing(self.readdir(*dir, after.as_ref(), &mut Space::new(*limit))?)
+                Outcome::Listing(self.readdir(*dir, after.as_ref(), &mut Space::new(*limit), others)?)
             }
-            View::Walk { dirs, limit } => self.walk(dirs, *limit, is_free),
+            View::Walk { dirs, limit } => self.walk(dirs, *limit, others),
             View::Readlink { ino } => self.readlink(*ino)?,
             View::Xattrs { ino } => self.xattrs(*ino)?,
             View::Statfs => self.statfs()?,
@@ -105,7 +105,7 @@ impl Turn<'_> {
     }
 
     /// Lists these directories and what is below them, as far as there is room.
-    fn walk(&mut self, dirs: &[Ino], limit: u32, is_free: &dyn Fn(&[Promise]) -> bool) -> Outcome {
+    fn walk(&mut self, dirs: &[Ino], limit: u32, others: Others<'_>) -> Outcome {
         let mut space = Space::new(MAX_PAGE);
         let enough = (MAX_PAGE - limit.clamp(1, MAX_PAGE)) as usize;
         let mut next: Vec<Ino> = dirs.iter().rev().copied().collect();
@@ -116,8 +116,8 @@ impl Turn<'_> {
         {
             space.take(b"");
             let (reads, grants) = (self.reads.len(), self.grants.len());
-            let listing = self.readdir(dir, None, &mut space).ok();
-            let is_free = is_free(&self.reads[reads..]);
+            let listing = self.readdir(dir, None, &mut space, others).ok();
+            let is_free = !others.stand_before(&self.reads[reads..]);
             match listing {
                 Some(_) if !is_free => busy.push(dir),
                 // One that does not end has used up all the room there is. Later it may have more.
@@ -135,7 +135,13 @@ impl Turn<'_> {
         Outcome::Listings { listings, busy }
     }
 
-    fn readdir(&mut self, dir: Ino, from: Option<&Cursor>, space: &mut Space) -> Result<Listing, Refusal> {
+    fn readdir(
+        &mut self,
+        dir: Ino,
+        from: Option<&Cursor>,
+        space: &mut Space,
+        others: Others<'_>,
+    ) -> Result<Listing, Refusal> {
         self.reads.push(Promise::Dir(dir));
         let row = self.dir(dir)?;
         self.grants.push(Promise::Dir(dir));
@@ -166,10 +172,14 @@ impl Turn<'_> {
                 end = false;
                 break;
             }
-            self.reads_attr(&attr);
             let covering = covering(&attr);
-            if covering != Promise::Dir(dir) {
-                self.grants.push(covering);
+            // Whoever wants names is not to wait for those who work in a directory below: its attributes are as they are here, and not
+            // promised, so whoever needs them asks for them, and waits then.
+            if attr.kind != FileKind::Dir || !others.have(&covering) {
+                self.reads_attr(&attr);
+                if covering != Promise::Dir(dir) {
+                    self.grants.push(covering);
+                }
             }
             let target = (attr.kind == FileKind::Symlink).then(|| self.target(attr.ino));
             entries.push(Listed { name, attr, target: target.filter(|target| space.take_target(target)) });

@@ -19,9 +19,9 @@ use super::{Cut, PackError, Packs};
 use crate::limits::limits;
 use proto::chunk::ChunkName;
 use proto::log::{REQUEST_PARTITIONS, Topic};
+use proto::message::DiskRoom;
 use proto::{Epoch, LogTime, NamespaceId, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -111,19 +111,32 @@ impl Packs {
 
     /// Looks whether the disk is running full. While it is, what may go goes at once.
     pub fn look_at_disk(&self) {
-        let is_short = self.shared.disk.databases.is_short(&self.shared.dir);
-        let was_short = self.shared.is_short.swap(is_short, Ordering::Relaxed);
-        if is_short && !was_short {
-            tracing::warn!(
-                "the disk of {} is nearly full: earlier versions of files are given up, the oldest first",
-                self.shared.dir.display()
-            );
+        let (dir, room) = (self.shared.dir.display(), self.shared.disk.databases.room(&self.shared.dir));
+        let before = std::mem::replace(&mut *self.shared.room.lock().expect("nobody panics while holding it"), room);
+        match (before, room) {
+            (DiskRoom::Enough, DiskRoom::Short) => {
+                tracing::warn!(
+                    "the disk of {dir} is nearly full: earlier versions of files are given up, the oldest first"
+                );
+            }
+            (DiskRoom::Enough | DiskRoom::Short, DiskRoom::Full) => tracing::error!(
+                "the disk of {dir} is full: users get \"No space left on device\" for what is new until they remove something or the \
+                 disk is given more room"
+            ),
+            (DiskRoom::Full, DiskRoom::Enough | DiskRoom::Short) => {
+                tracing::info!("the disk of {dir} has room again: what is new is taken");
+            }
+            _ => {}
         }
     }
 
-    /// Whether the disk was running full when it was last looked at.
-    pub fn is_short(&self) -> bool {
-        self.shared.is_short.load(Ordering::Relaxed)
+    /// What room the disk had when it was last looked at.
+    pub fn disk_room(&self) -> DiskRoom {
+        *self.shared.room.lock().expect("nobody panics while holding it")
+    }
+
+    fn is_short(&self) -> bool {
+        !self.disk_room().is_enough()
     }
 
     /// At a start, before anything new is kept: on a disk that is running full all that may go goes.

@@ -541,7 +541,7 @@ impl Apply {
     fn send_due_records(&mut self, now: Instant) -> Instant {
         let mut next = now + Duration::from_secs(60);
         next = self.look_at_servers(now).map_or(next, |look| next.min(look));
-        let (answering, disk_short) = (self.answering.is_answering(), self.packs.is_short());
+        let (answering, disk) = (self.answering.is_answering(), self.packs.disk_room());
         for partition in &mut self.partitions {
             next = partition.checkpoint_due().map_or(next, |due| next.min(due));
             if !answering || !partition.machine.needs_ticks() {
@@ -557,7 +557,7 @@ impl Apply {
                 continue;
             }
             let elapsed_ms = partition.ticked.map_or(0, |ticked| now.duration_since(ticked).as_millis() as u64);
-            let Sent { number, .. } = self.own.append(partition.number, ServerRecord::Tick { elapsed_ms, disk_short });
+            let Sent { number, .. } = self.own.append(partition.number, ServerRecord::Tick { elapsed_ms, disk });
             partition.ticked = Some(now);
             partition.tick_under_way = Some(number);
             next = next.min(now + TICK_EVERY);

@@ -228,8 +228,9 @@ impl Words {
                 .with("append_time", *append_time)
                 .with("volatile", *volatile)
                 .with_some("from", from.as_ref().map(|hash| short(hash))),
-            ServerRecord::Tick { elapsed_ms, disk_short } => {
-                Words::new("tick").with("elapsed_ms", *elapsed_ms).with_some("disk_short", disk_short.then_some(true))
+            ServerRecord::Tick { elapsed_ms, disk } => {
+                let disk = (!disk.is_enough()).then(|| format!("{disk:?}").to_lowercase());
+                Words::new("tick").with("elapsed_ms", *elapsed_ms).with_some("disk", disk)
             }
             ServerRecord::Version { version } => Words::new("version").with("version", *version),
             ServerRecord::LoginAttempt { attempt, user, credential } => Words::new("login_attempt")

@@ -127,7 +127,7 @@ fn quota(history: &Inner) -> Result<(), String> {
             }
         }
         if let Some(applied) = history.applied.get(at)
-            && applied.result == Err(Refusal::QuotaExceeded)
+            && matches!(applied.result, Err(Refusal::QuotaExceeded | Refusal::NoSpace))
         {
             let (of, adds) = match &applied.op {
                 Op::Upload(Upload::Create { .. }) => (Resource::Inodes, 1),

@@ -36,17 +36,15 @@ pub const BEGINNING_MS: i64 = 1_700_000_000_000;
 /// Who looks at everything when it is over.
 const FRESH: usize = 99;
 
-/// Virtual time within which everything ends after the last fault and the last step.
-const CONVERGES_WITHIN: Duration = Duration::from_secs(900);
-
 /// How the violation begins that says so.
 pub(super) const NO_END: &str = "no end";
 
 /// A crash that is to hit a client at work waits no longer for it to have some.
 const BUSY_WITHIN_US: u64 = 5_000_000;
 
-/// What a program's write may take longer where there is a quota: it is several calls, each of which may ask the others for room.
-const ROOM_MS: u64 = 4_000;
+/// What a step may take longer where there is a quota: it writes up to four times, and each of these asks the others for room, for
+/// 1.3 s, and then once more for the rest.
+const ROOM_MS: u64 = 10_000;
 
 /// Records that no run of this size needs.
 const RECORDS: u64 = 30_000;
@@ -307,14 +305,11 @@ impl<'a> World<'a> {
                 break;
             }
             if due.is_empty() {
-                let from_us = now_us.max(self.bus.cut_until_us());
-                let until_us = *deadline_us.get_or_insert_with(|| from_us + CONVERGES_WITHIN.as_micros() as u64);
+                let (from_us, within) = (now_us.max(self.bus.cut_until_us()), self.plan.converges_within());
+                let until_us = *deadline_us.get_or_insert_with(|| from_us + within.as_micros() as u64);
                 if now_us > until_us {
                     let waiting = self.waiting();
-                    return Err(format!(
-                        "{NO_END} within {} s after the last fault: {waiting}",
-                        CONVERGES_WITHIN.as_secs()
-                    ));
+                    return Err(format!("{NO_END} within {} s after the last fault: {waiting}", within.as_secs()));
                 }
             }
             let next_us = due.first().map_or(u64::MAX, |(at_us, _)| *at_us);
@@ -469,6 +464,7 @@ impl<'a> World<'a> {
                 | What::ServerUpgrade { .. }
                 | What::ServerLongDead { .. }
                 | What::DiskFull { .. }
+                | What::DiskRunsFull { .. }
                 | What::DiskFails { .. }
                 | What::BitFlips { .. }),
             ) => {

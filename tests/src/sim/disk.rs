@@ -6,6 +6,7 @@
 
 use super::objects::{self, SimObjects};
 use super::rng::Rng;
+use proto::message::DiskRoom;
 use redb::{Database, DatabaseError, StorageBackend};
 use server::disk::{Databases, Disk};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,8 +36,8 @@ struct Wrong {
     full: bool,
     /// Failing writes and syncs in a thousand, and what decides which.
     failing: Option<(u32, Rng)>,
-    /// It says that it is running full.
-    short: bool,
+    /// What room it says that there is.
+    room: DiskRoom,
     /// There was something wrong since this was last asked for.
     was: bool,
 }
@@ -94,9 +95,9 @@ impl SimDisk {
         (wrong.full, wrong.was) = (full, true);
     }
 
-    /// From now on it says that it is running full, or no more.
-    pub fn set_short(&self, short: bool) {
-        lock(&self.trouble.0).short = short;
+    /// From now on it says that there is so much room.
+    pub fn set_room(&self, room: DiskRoom) {
+        lock(&self.trouble.0).room = room;
     }
 
     /// From now on so many writes and syncs in a thousand fail.
@@ -183,8 +184,9 @@ impl Databases for SimDisk {
         Ok(())
     }
 
-    fn is_short(&self, _dir: &Path) -> bool {
-        lock(&self.trouble.0).short
+    fn room(&self, _dir: &Path) -> DiskRoom {
+        let wrong = lock(&self.trouble.0);
+        if wrong.full { DiskRoom::Full } else { wrong.room }
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {

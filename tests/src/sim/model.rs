@@ -268,7 +268,7 @@ impl Model {
 
     fn upload(&mut self, at: Position, upload: &Upload, applied: &Applied, plain: Plain<'_>) -> Result<(), String> {
         let result = &applied.result;
-        if *result == Err(Refusal::QuotaExceeded) {
+        if matches!(result, Err(Refusal::QuotaExceeded | Refusal::NoSpace)) {
             return match upload {
                 // What had been granted may have gone with the log.
                 _ if at.epoch > FIRST_EPOCH => Ok(()),

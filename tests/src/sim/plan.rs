@@ -17,12 +17,18 @@ use proto::message::{FallocateHow, Quota};
 use scenes::Scene;
 use serde::{Deserialize, Serialize};
 pub use servers::Servers;
+use std::time::Duration;
 
 /// Directories that are there from the beginning and are never moved: the root and these below it.
 pub const DIRS: u8 = 3;
 
 /// Names that operations draw from.
 pub const NAMES: u8 = 6;
+
+/// Virtual time within which a run ends after its last fault and its last step, and how much longer it takes for each time of
+/// counting: these go one after the other, and where many records are lost each takes some 20 s.
+const CONVERGES_WITHIN: Duration = Duration::from_secs(900);
+const EACH_COUNTS_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Plan {
@@ -239,6 +245,10 @@ pub enum What {
     DiskFull {
         for_ms: u64,
     },
+    /// A server's disk has room for what it writes itself, and for nothing that users add.
+    DiskRunsFull {
+        for_ms: u64,
+    },
     /// So many in a thousand of a server's writes and syncs fail.
     DiskFails {
         for_ms: u64,
@@ -410,6 +420,14 @@ impl Plan {
                 }
             }
         }
+        let mut fuller = Rng::new(seed, "fuller disks");
+        if scene.is_none() && !is_calm && !loses_ends(&faults) && fuller.chance(60) {
+            for _ in 0..fuller.range(1, 3) {
+                let at_ms = if fuller.chance(500) { 0 } else { fuller.below(8000) };
+                let what = What::DiskRunsFull { for_ms: *fuller.pick(&[1000, 6000, 15_000]) };
+                faults.push(Fault { at_ms, server: ANSWERING, what });
+            }
+        }
         faults.sort_by_key(|fault| fault.at_ms);
         // Five minutes in which nothing but this happens: in very many runs it is seen often enough.
         let rarer = if cfg!(kfs_few_partitions) { 3 } else { 1 };
@@ -449,7 +467,13 @@ impl Plan {
 
     /// Whether partitions lose their last records, and nothing else.
     pub fn loses_ends(&self) -> bool {
-        self.faults.iter().any(|fault| matches!(fault.what, What::LogLost { lost: Lost::Ends }))
+        loses_ends(&self.faults)
+    }
+
+    /// Virtual time within which everything ends after the last fault and the last step.
+    pub fn converges_within(&self) -> Duration {
+        let counts = self.clients.iter().flatten().flatten().filter(|step| matches!(step, Step::Count(_))).count();
+        CONVERGES_WITHIN + EACH_COUNTS_WITHIN * counts as u32
     }
 
     /// How many things could be left out.
@@ -458,17 +482,20 @@ impl Plan {
     }
 }
 
+fn loses_ends(faults: &[Fault]) -> bool {
+    faults.iter().any(|fault| matches!(fault.what, What::LogLost { lost: Lost::Ends }))
+}
+
 /// In some runs there is a quota, mostly a tight one for people who write much.
 fn quotas(seed: u64, scene: Option<Scene>, clients: &mut [Vec<Vec<Step>>], faults: &[Fault]) -> Vec<(u64, Quota)> {
     let mut rng = Rng::new(seed, "quota");
-    // What stood in one place and what came to stand there cannot be told apart afterwards.
-    let loses_ends = faults.iter().any(|fault| matches!(fault.what, What::LogLost { lost: Lost::Ends }));
     let often = match scene {
         Some(Scene::Reserves) => 1000,
         Some(_) => 0,
         None => 70,
     };
-    if loses_ends || !rng.chance(often) {
+    // What stood in one place and what came to stand there cannot be told apart afterwards.
+    if loses_ends(faults) || !rng.chance(often) {
         return Vec::new();
     }
     let writes = rng.chance(600);

@@ -16,7 +16,7 @@ use kept::{is_of_version, kept, same};
 use proto::ServerId;
 use proto::clock::Clock;
 use proto::log::{Log, LogError};
-use proto::message::{Quota, UserName};
+use proto::message::{DiskRoom, Quota, UserName};
 use proto::simulation::Node;
 use server::admin::{Admin, epoch_of};
 use server::data::{DataError, Identity};
@@ -142,6 +142,8 @@ pub enum Later {
     Resume,
     /// Its disk works again.
     DiskWell,
+    /// Something was removed from its disk.
+    DiskRoom,
 }
 
 /// In so many milliseconds.
@@ -154,7 +156,7 @@ impl Servers {
         let machines = template.servers.iter().map(|home| {
             let (data, disk) = (scratch(), home.disk.copy());
             home.write(data.path());
-            disk.set_short(short.chance(200));
+            disk.set_room(if short.chance(200) { DiskRoom::Short } else { DiskRoom::Enough });
             Machine {
                 data,
                 disk,
@@ -408,6 +410,10 @@ impl Servers {
                 self.crash(number, for_ms)
             }
             What::DiskFull { for_ms } => self.fill_disk(number, for_ms),
+            What::DiskRunsFull { for_ms } => {
+                self.machines[number].disk.set_room(DiskRoom::Full);
+                Some((for_ms, Later::DiskRoom))
+            }
             What::DiskFails { for_ms, often } => self.fail_disk(number, for_ms, often),
             What::BitFlips { count } => {
                 self.flip_bits(number, count);
@@ -521,6 +527,7 @@ impl Servers {
                 self.machines[number].disk.set_full(false);
                 self.machines[number].disk.set_failing(0, self.rng.clone());
             }
+            Later::DiskRoom => self.machines[number].disk.set_room(DiskRoom::Enough),
             Later::Resume => {
                 if let Some(life) = life {
                     life.node.resume();

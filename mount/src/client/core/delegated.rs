@@ -1,8 +1,9 @@
 //! What the session has been delegated, as far as the order of its requests is concerned. Which things these are
 //! stands with the promises, since it ends with them.
 //!
-//! * A push that takes back what may be delegated is confirmed behind all that has been entered, so behind
-//!   everything that was answered under the delegation.
+//! * A push that takes back what may be delegated is confirmed behind all that has been entered, if anything of that was
+//!   answered under the delegation and waits to be sent. Any other goes before what waits: on a slow link others would wait until
+//!   all is there that somebody has unpacked elsewhere.
 //! * So it is while something is under way that an earlier session had been answered for ([`super::again`]).
 //! * Where promises end otherwise (missed pushes, a lease that ran out) the server is told, behind the same, and
 //!   what answers to requests before that delegate does not count.
@@ -49,9 +50,9 @@ impl Delegated {
         self.has |= something;
     }
 
-    /// Whether a push may take back what has been delegated.
-    pub fn has_any(&self) -> bool {
-        self.has || self.giving_up.is_some()
+    /// Whether all is being given up: what was delegated until then is not known one by one any more.
+    pub fn is_giving_up(&self) -> bool {
+        self.due || self.giving_up.is_some()
     }
 
     /// All is to be given up, if there is anything.

@@ -13,7 +13,16 @@ pub(super) struct KernelForgets {
     /// What is being forgotten, and until when at most. As many as recalls come within [`crate::client::KEEP_MS`].
     forgetting: BTreeMap<u64, u64>,
     /// Each waits for all up to that one.
-    held: VecDeque<(u64, Vec<PushNo>)>,
+    held: VecDeque<(u64, Held)>,
+}
+
+/// Pushes that are to be confirmed.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Held {
+    /// Before what waits to be sent.
+    Ahead(Vec<PushNo>),
+    /// Behind all that has been entered.
+    Behind(Vec<PushNo>),
 }
 
 impl KernelForgets {
@@ -28,7 +37,7 @@ impl KernelForgets {
     }
 
     /// These are to be confirmed when what is being forgotten now is.
-    pub fn hold(&mut self, pushes: Vec<PushNo>) {
+    pub fn hold(&mut self, pushes: Held) {
         self.held.push_back((self.next, pushes));
     }
 
@@ -38,7 +47,7 @@ impl KernelForgets {
     }
 
     /// What may be confirmed by now.
-    pub fn release(&mut self, now_ms: u64) -> Option<Vec<PushNo>> {
+    pub fn release(&mut self, now_ms: u64) -> Option<Held> {
         self.forgetting.retain(|_, until_ms| *until_ms > now_ms);
         let (upto, _) = self.held.front()?;
         let is_forgotten = self.forgetting.first_key_value().is_none_or(|(first, _)| first > upto);
@@ -70,23 +79,23 @@ mod tests {
     fn a_recall_waits_for_what_was_shown_before_it_only() {
         let mut kernel = KernelForgets::default();
         let first = kernel.begin(1000);
-        kernel.hold(vec![PushNo(1)]);
+        kernel.hold(Held::Behind(vec![PushNo(1)]));
         let second = kernel.begin(1000);
-        kernel.hold(vec![PushNo(2)]);
+        kernel.hold(Held::Behind(vec![PushNo(2)]));
         assert_eq!(kernel.release(0), None);
         kernel.done(first);
-        assert_eq!(kernel.release(0), Some(vec![PushNo(1)]));
+        assert_eq!(kernel.release(0), Some(Held::Behind(vec![PushNo(1)])));
         assert_eq!((kernel.release(0), kernel.is_clear(0)), (None, false));
         kernel.done(second);
-        assert_eq!((kernel.release(0), kernel.is_clear(0)), (Some(vec![PushNo(2)]), true));
+        assert_eq!((kernel.release(0), kernel.is_clear(0)), (Some(Held::Behind(vec![PushNo(2)])), true));
     }
 
     #[test]
     fn a_kernel_that_does_not_answer_is_waited_for_until_it_keeps_nothing() {
         let mut kernel = KernelForgets::default();
         kernel.begin(1000);
-        kernel.hold(vec![PushNo(1)]);
+        kernel.hold(Held::Behind(vec![PushNo(1)]));
         assert_eq!((kernel.release(999), kernel.deadline_ms()), (None, Some(1000)));
-        assert_eq!(kernel.release(1000), Some(vec![PushNo(1)]));
+        assert_eq!(kernel.release(1000), Some(Held::Behind(vec![PushNo(1)])));
     }
 }

@@ -35,6 +35,8 @@ pub(crate) struct Pushes {
     missing_since: Option<u64>,
     repeat: Repeat,
     confirm: Vec<PushNo>,
+    /// To be confirmed when the kernel keeps nothing of it.
+    confirm_forgotten: Vec<PushNo>,
     /// To be confirmed behind all that has been entered.
     confirm_behind: Vec<PushNo>,
     /// Likewise, when earlier mounts' journals have been entered.
@@ -47,6 +49,8 @@ pub(crate) struct Pushes {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Confirm {
     AtOnce,
+    /// When the kernel keeps nothing of it.
+    Forgotten,
     /// Behind all that has been entered.
     Behind,
     /// Behind that and all that earlier mounts' journals hold.
@@ -91,6 +95,7 @@ impl Pushes {
         if self.confirmed.insert(number) {
             let to_confirm = match confirm {
                 Confirm::AtOnce => &mut self.confirm,
+                Confirm::Forgotten => &mut self.confirm_forgotten,
                 Confirm::Behind => &mut self.confirm_behind,
                 Confirm::Last => &mut self.confirm_last,
             };
@@ -111,14 +116,19 @@ impl Pushes {
         take(&mut self.confirm)
     }
 
+    /// Likewise, those that are to be confirmed when the kernel keeps nothing of them.
+    pub(crate) fn take_confirmations_forgotten(&mut self) -> Option<Vec<PushNo>> {
+        take(&mut self.confirm_forgotten)
+    }
+
     /// Likewise, those that are to be confirmed behind all that has been entered.
     pub(crate) fn take_confirmations_behind(&mut self) -> Option<Vec<PushNo>> {
         take(&mut self.confirm_behind)
     }
 
-    /// Whether any are to be confirmed behind what has been entered, or later.
-    pub(crate) fn has_to_confirm_behind(&self) -> bool {
-        !(self.confirm_behind.is_empty() && self.confirm_last.is_empty())
+    /// Whether any recall is still to be confirmed.
+    pub(crate) fn has_to_confirm_recalls(&self) -> bool {
+        !(self.confirm_forgotten.is_empty() && self.confirm_behind.is_empty() && self.confirm_last.is_empty())
     }
 
     /// Whether confirmations wait for earlier mounts' journals.

@@ -134,6 +134,7 @@ impl<W: Waiter> Core<W> {
         self.waiting.retain(|entry| !is_upkeep(&entry.op));
         self.owed = 0;
         self.delegated.anew(self.entered);
+        self.promises.gave_up();
         self.again.begin(now_ms, self.entered);
         self.kernel.anew();
         self.predecessors.clear();

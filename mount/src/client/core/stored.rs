@@ -44,7 +44,7 @@ impl<W: Waiter> Core<W> {
     fn has_unconfirmed(&self) -> bool {
         let entries = self.flight.values().map(|flight| &flight.entry).chain(&self.waiting);
         let is_confirmation = |entry: &Entry<W>| matches!(entry.op, Op::Session(SessionOp::Confirm { .. }));
-        self.pushes.has_to_confirm_behind() || self.kernel.holds() || entries.into_iter().any(is_confirmation)
+        self.pushes.has_to_confirm_recalls() || self.kernel.holds() || entries.into_iter().any(is_confirmation)
     }
 
     /// What the log says about all that was entered up to this order and whose program has been answered.

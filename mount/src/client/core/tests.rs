@@ -370,7 +370,7 @@ impl Sim {
         if self.now_ms >= self.ticked_ms + TICK_MS {
             let elapsed_ms = self.now_ms - self.ticked_ms;
             self.ticked_ms = self.now_ms;
-            self.server_record(ServerRecord::Tick { elapsed_ms, disk_short: false });
+            self.server_record(ServerRecord::Tick { elapsed_ms, disk: proto::message::DiskRoom::Enough });
         }
         while let Some(entry) = self.events.first_entry() {
             if entry.key().0 > self.now_ms {
@@ -544,7 +544,7 @@ fn what_was_answered_is_not_safe_once_a_recall_may_be_over_that_is_not_confirmed
     let at = sim.call(0, create("before")).expect("is made").at;
     let now = sim.now_ms;
     let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
-    core.delegated.have(true);
+    core.promises.made(&[Promise::Dir(root())]);
     let until_ms = core.promises.lease_end_ms();
     core.push(now, PushNo(1), PushBody { at, push: Push::Invalidate(vec![Promise::Dir(root())]) }, &mut out);
     core.flush(now, &mut out);

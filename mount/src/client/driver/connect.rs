@@ -104,6 +104,7 @@ pub(super) async fn connect(config: ClientConfig) -> Result<Handle, ConnectError
         }),
         live: watch::Sender::new(None),
         journal,
+        aside: Aside::default(),
         transfers: Transfers::default(),
         reserves: Reserves::of(Reserve::new),
         inodes: Mutex::default(),
@@ -128,6 +129,7 @@ pub(super) async fn connect(config: ClientConfig) -> Result<Handle, ConnectError
     spawn(task::spawn(Arc::clone(&inner).keep_time()));
     spawn(task::spawn(transfer::ask_for_chunks(Arc::clone(&inner))));
     spawn(task::spawn(Arc::clone(&inner).upload_for_another_epoch()));
+    spawn(task::spawn(Arc::clone(&inner).keep_setting_aside()));
 
     let begun = async {
         inner.open_session(link, ticket).await?;
@@ -246,7 +248,7 @@ impl Inner {
         let mut sent = Vec::new();
         for entry in adopted.entries {
             if entry.is_refused {
-                journal.conflict(entry.journaled, &entry.op, "the server had refused it");
+                self.set_aside(&journal, entry.journaled, &entry.op, "the server had refused it".to_owned());
                 continue;
             }
             let fate = entry.sent.filter(|_| !planted(Bug::JournalResendsAll)).and_then(|(session, number)| {
@@ -262,13 +264,11 @@ impl Inner {
                 // Applied; whoever waited for more than that is gone.
                 Some(None) => journal.done(entry.journaled),
                 Some(Some(refusal)) => {
-                    // If it cannot be set aside now, it must not be taken for one that was never sent: the server forgets it.
-                    journal.refused(entry.journaled);
-                    journal.conflict(entry.journaled, &entry.op, &refusal.to_string());
+                    self.set_aside(&journal, entry.journaled, &entry.op, refusal.to_string());
                 }
                 // The lock that it was written under went with its session.
                 None if entry.only_in.is_some() => {
-                    journal.conflict(entry.journaled, &entry.op, LOCK_LOST);
+                    self.set_aside(&journal, entry.journaled, &entry.op, LOCK_LOST.to_owned());
                 }
                 None => {
                     let op = self.with_content(&entry.op).await.map_err(|error| ConnectError::Left { error })?;

@@ -110,7 +110,7 @@ impl Inner {
     pub(in crate::client) fn submit_answered(&self, op: Op, terms: Terms) -> Option<Submitted> {
         let (caller, mut submitted) = Submitted::new();
         (submitted.may_answer, submitted.order) = self.act(|state, now_ms, actions| {
-            let stands = terms.local == Some(self.promises.as_of());
+            let stands = terms.local.as_ref().is_some_and(|own| own.as_of == self.promises.as_of());
             stands.then(|| self.take(state, now_ms, (Some(caller), op, Bytes::new()), terms, None, actions))
         })?;
         self.counters.requests.fetch_add(1, Ordering::Relaxed);
@@ -180,7 +180,8 @@ impl Inner {
         actions: &mut Vec<Action<Caller>>,
     ) -> (bool, u64) {
         // Under the lock behind which recalls are taken in: one that came since may be confirmed before this request.
-        let local = local.is_some_and(|as_of| as_of == self.promises.as_of());
+        let own = local.filter(|own| own.as_of == self.promises.as_of());
+        let (local, under) = (own.is_some(), own.map_or(Vec::new(), |own| own.under));
         // Likewise, so that the journal has changes in the order in which they are entered.
         let outlives_session = op.outlives_session();
         let now = state.core.known();
@@ -204,6 +205,7 @@ impl Inner {
             only_in,
             answered: local,
             local,
+            under,
             asked_again: false,
             seen: known.seen,
             of_earlier: known.session != now.session,

@@ -465,7 +465,7 @@ impl JournalFile {
     }
 
     /// Copies one request and what it quotes to a file of their own.
-    pub(super) fn copy_entry(&mut self, key: &Key, entry: u64, path: &Path) -> io::Result<()> {
+    pub(super) fn copy_entry(&mut self, key: &Key, entry: u64, path: &Path) -> io::Result<JournalFile> {
         let Some(request) = self.requests.get(&entry) else { return Err(io::ErrorKind::NotFound.into()) };
         let mut copy = JournalFile::create_as(path, self.id, self.made_ms)?;
         if let Some(session) = self.session {
@@ -477,8 +477,12 @@ impl JournalFile {
             }
         }
         copy.copy(self, request.place)?;
-        // The journal forgets it next: this one is worth waiting for the disk.
-        copy.file.sync_all()
+        Ok(copy)
+    }
+
+    /// Waits until all of it is on the disk.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        self.file.sync_all()
     }
 
     /// Removes the file and lets go of it.

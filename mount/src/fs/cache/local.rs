@@ -11,9 +11,19 @@ use proto::{Ino, Name, Position};
 pub struct Local<'a> {
     pub(super) promises: &'a Promises,
     pub(super) inner: &'a mut Inner,
+    /// What was found to be delegated.
+    pub under: Vec<Promise>,
 }
 
 impl Local<'_> {
+    fn is_own(&mut self, promise: Promise) -> bool {
+        let is_own = self.promises.is_delegated(&promise);
+        if is_own && !self.under.contains(&promise) {
+            self.under.push(promise);
+        }
+        is_own
+    }
+
     /// The attributes of a directory that this mount may answer for.
     pub fn dir(&mut self, dir: Ino) -> Option<Attr> {
         self.inode(dir).filter(|attr| attr.kind == FileKind::Dir)
@@ -22,13 +32,13 @@ impl Local<'_> {
     /// The attributes of an inode that this mount may answer for. What has no name left is the server's to refuse.
     pub fn inode(&mut self, ino: Ino) -> Option<Attr> {
         let attr = self.inner.attr(self.promises, ino).filter(|attr| attr.nlink > 0)?;
-        self.promises.is_delegated(&covering(&attr)).then_some(attr)
+        self.is_own(covering(&attr)).then_some(attr)
     }
 
     /// The attributes of a file whose content, too, this mount may answer for.
     pub fn file(&mut self, ino: Ino) -> Option<Attr> {
         let attr = self.inode(ino).filter(|attr| attr.kind == FileKind::File)?;
-        self.promises.is_delegated(&Promise::Content(ino)).then_some(attr)
+        self.is_own(Promise::Content(ino)).then_some(attr)
     }
 
     /// What is known of a file's content, as far as the server has answered for it.
@@ -39,7 +49,7 @@ impl Local<'_> {
     /// The version of a file's content, if this mount may answer for what becomes of it.
     pub fn version(&mut self, ino: Ino) -> Option<Position> {
         let content = self.inner.content(self.promises, ino, 0, 0)?;
-        self.promises.is_delegated(&Promise::Content(ino)).then_some(content.version)
+        self.is_own(Promise::Content(ino)).then_some(content.version)
     }
 
     pub fn lookup(&mut self, dir: Ino, name: &Name) -> Option<Found> {

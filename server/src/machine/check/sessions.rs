@@ -129,8 +129,9 @@ impl Check<'_> {
         for (order, waiting) in &live.waiting {
             violations.check(orders.contains(order), || format!("the request {order} waits and is not parked"));
             violations.check(*order < live.next_waiting, || format!("the request {order} is still to come"));
-            let is_free = machine.is_free(*order, waiting);
-            violations.check(!is_free, || format!("the request {order} waits for nothing"));
+            // Those that are left over when many are free go on in later turns.
+            let is_left = machine.is_free(*order, waiting) && !live.more_are_free;
+            violations.check(!is_left, || format!("the request {order} waits for nothing"));
         }
     }
 

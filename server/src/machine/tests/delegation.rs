@@ -147,6 +147,22 @@ fn nobody_is_delegated_what_another_is_promised_or_may_still_rely_on() {
     world.sound();
 }
 
+/// Its attributes are not promised then, so that whoever needs them asks.
+#[test]
+fn whoever_lists_a_directory_does_not_wait_for_those_who_work_below_it() {
+    let (mut world, mut a, mut b, _, dir) = alone();
+    let list = || Op::View(View::Readdir { dir: ROOT, after: None, limit: 10 });
+    world.parks(&mut b, list());
+    assert_eq!(outcomes(&world.send(&mut a, confirm(1)), &b), [(b.number, Err(Refusal::Again))]);
+    let answer = world.answer(&mut b, list());
+    let Ok(Outcome::Listing(listing)) = &answer.result else { panic!("{answer:?}") };
+    assert_eq!((listing.entries.len(), &answer.granted[..]), (2, &[DIR_ROOT][..]));
+    assert_eq!(world.delegated_to(&a), [Promise::Dir(dir)]);
+    let effects = world.parks(&mut b, Op::View(View::Getattr { ino: dir }));
+    assert_eq!(recalls(&effects, &a), [(2, vec![Promise::Dir(dir)])]);
+    world.sound();
+}
+
 #[test]
 fn what_shows_or_changes_a_delegated_directory_waits_and_asks_it_back_once() {
     let asks = |file: Ino, dir: Ino| {
@@ -154,7 +170,7 @@ fn what_shows_or_changes_a_delegated_directory_waits_and_asks_it_back_once() {
             (lookup(ROOT, "f"), vec![DIR_ROOT]),
             (Op::View(View::Getattr { ino: file }), vec![DIR_ROOT]),
             (Op::View(View::Getattr { ino: dir }), vec![Promise::Dir(dir)]),
-            (Op::View(View::Readdir { dir: ROOT, after: None, limit: 10 }), vec![DIR_ROOT, Promise::Dir(dir)]),
+            (Op::View(View::Readdir { dir: ROOT, after: None, limit: 10 }), vec![DIR_ROOT]),
             (create(ROOT, "g", FileKind::File), vec![DIR_ROOT]),
             (create(dir, "g", FileKind::File), vec![Promise::Dir(dir)]),
             (chmod(file, 0o600), vec![DIR_ROOT]),

@@ -190,7 +190,7 @@ fn frames_of_others_do_not_come_into_a_record() {
     let frames = world.sealed_next(&mut a, &[request("a"), request("b")]);
     let other = world.sealed_next(&mut b, &[request("c")]).remove(0);
     let open = world.sealed_open(&world.ticket(3), &[]);
-    let tick = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 5, disk_short: false });
+    let tick = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 5, disk: DiskRoom::Enough });
     let rows = world.kv.clone();
     for stranger in [other, open, tick, Bytes::from_static(b"noise"), frames[1].slice(..80)] {
         let record = join(&[frames[0].clone(), stranger]);

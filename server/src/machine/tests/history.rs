@@ -134,7 +134,7 @@ fn all_of_it_goes_while_a_disk_is_running_full() {
     world.call(&mut c, truncate(ino, 0)).unwrap();
     assert_eq!(unreferenced(&world.tick(500)), []);
     world.append_ms += 500;
-    let effects = world.server_record(ServerRecord::Tick { elapsed_ms: 500, disk_short: true });
+    let effects = world.server_record(ServerRecord::Tick { elapsed_ms: 500, disk: DiskRoom::Short });
     assert_eq!((unreferenced(&effects), count(&world, table::HISTORY)), (vec![name], 0));
     audit(&world);
 }

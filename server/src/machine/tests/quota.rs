@@ -415,3 +415,42 @@ fn the_successor_of_a_session_that_vanished_makes_what_it_had_reserved() {
     world.assert_replayable();
     super::audit::audit(&world);
 }
+
+#[test]
+fn on_a_full_disk_only_what_was_answered_before_is_added() {
+    let mut world = World::new();
+    let (mut a, mut b) = (world.open(1), world.open(2));
+    let file = world.mkfile(&mut a, ROOT, "a");
+    let disk = |world: &mut World, disk| {
+        world.append_ms += 500;
+        world.server_record(ServerRecord::Tick { elapsed_ms: 500, disk })
+    };
+    let effects = disk(&mut world, DiskRoom::Full);
+    let told = [Push::Limited(Resource::Bytes), Push::Limited(Resource::Inodes)];
+    let heard: Vec<Push> = pushes(&effects, &a).into_iter().map(|(_, push)| push).collect();
+    assert_eq!(heard, told);
+    assert!(pushes(&disk(&mut world, DiskRoom::Full), &a).is_empty(), "once");
+
+    // What it had answered before it heard.
+    assert_eq!(reserved(world.call(&mut a, reserve(60, 0))), (0, false));
+    world.call_with(&mut a, put(file, 0, 60, true), b"abcd").expect("was written before");
+    for op in [reserve(0, 1), put(file, 0, 1, false), put(file, 60, 1, true)] {
+        assert_eq!(world.call_with(&mut a, op, b"abcd"), Err(Refusal::NoSpace));
+    }
+    let inode = || Op::Session(SessionOp::Reserve { of: Resource::Inodes, keep: 0, need: 1, extra: 9, part: true });
+    assert_eq!(world.call(&mut b, inode()), Err(Refusal::NoSpace));
+    assert_eq!(world.call(&mut b, create(ROOT, "b", FileKind::File)), Err(Refusal::NoSpace));
+    // Whoever comes now is told at once, and a quota that is taken away gives nobody room.
+    let mut late = world.open_ticket(&world.ticket(4), &[]);
+    set(&mut world, Some(100), None);
+    set(&mut world, None, None);
+    assert_eq!(world.call(&mut late, create(ROOT, "c", FileKind::File)), Err(Refusal::NoSpace));
+    let there = world.kv.rows.len();
+    world.send(&mut a, unlink(ROOT, "a"));
+    assert_ne!(world.kv.rows.len(), there, "that makes room");
+
+    disk(&mut world, DiskRoom::Short);
+    assert_eq!(reserved(world.call(&mut a, reserve(0, 1000))), (1000, false));
+    assert_eq!(reserved(world.call(&mut late, inode())), (10, false));
+    world.assert_replayable();
+}

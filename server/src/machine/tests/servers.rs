@@ -65,7 +65,7 @@ fn a_server_is_registered_from_its_first_heartbeat_until_it_is_deregistered() {
 fn a_server_record_of_an_epoch_that_has_not_begun_stops_the_server() {
     let mut world = World::new();
     world.epoch = Epoch(2);
-    let record = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 1, disk_short: false });
+    let record = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 1, disk: DiskRoom::Enough });
     let (rows, dump) = (world.kv.clone(), world.machine.dump());
     let error = world.machine.apply(&mut world.kv, 99, 0, &record).expect_err("it must not go on");
     assert!(matches!(error, NotApplied::NotBegun { epoch: Epoch(2), .. }), "{error}");
@@ -99,7 +99,7 @@ fn an_epoch_is_not_followed_where_the_log_is_not_known_to_go_on() {
     let restored = || Machine::restore(0, secrets.clone(), &dump).expect("a dump");
     let unproven = || restored().on_unproven_log();
     let (proven, mut started, mut applied) = (restored(), unproven(), unproven());
-    let tick = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 1, disk_short: false });
+    let tick = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 1, disk: DiskRoom::Enough });
     (world.incarnation, world.server_number) = (IncarnationId([3; 16]), 0);
     let incarnation = world.sealed_server_record(ServerRecord::Incarnation { server, supports: 1 });
     (world.incarnation, world.epoch) = (IncarnationId([2; 16]), Epoch(2));

@@ -157,11 +157,11 @@ fn log_time_is_moved_by_ticks_within_bounds() {
     assert_eq!(world.machine.log_time(), start.plus_ms(2_500));
     // A server's clock that runs ahead of the broker's is not believed.
     world.append_ms += 100;
-    world.server_record(ServerRecord::Tick { elapsed_ms: 2_000, disk_short: false });
+    world.server_record(ServerRecord::Tick { elapsed_ms: 2_000, disk: DiskRoom::Enough });
     assert_eq!(world.machine.log_time(), start.plus_ms(2_600));
     // A broker's clock set back stops time and no more.
     world.append_ms -= 10_000;
-    world.server_record(ServerRecord::Tick { elapsed_ms: 2_000, disk_short: false });
+    world.server_record(ServerRecord::Tick { elapsed_ms: 2_000, disk: DiskRoom::Enough });
     assert_eq!(world.machine.log_time(), start.plus_ms(2_600));
 }
 
@@ -169,7 +169,7 @@ fn log_time_is_moved_by_ticks_within_bounds() {
 fn a_new_incarnation_ends_the_one_before() {
     let mut world = World::new();
     world.open(1);
-    let late = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 500, disk_short: false });
+    let late = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 500, disk: DiskRoom::Enough });
     let opening = |world: &mut World| {
         world.incarnation = IncarnationId([50; 16]);
         world.server_number = 0;

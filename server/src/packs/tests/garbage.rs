@@ -6,6 +6,7 @@ use super::*;
 use crate::disk::{Databases, Files};
 use crate::limits::limits;
 use proto::LogTime;
+use proto::message::DiskRoom;
 use tokio::time::Instant;
 
 const MIB: usize = 1 << 20;
@@ -103,8 +104,8 @@ impl Databases for Short {
         Files.open(path, cache_bytes)
     }
 
-    fn is_short(&self, _: &Path) -> bool {
-        true
+    fn room(&self, _: &Path) -> DiskRoom {
+        DiskRoom::Short
     }
 }
 

@@ -243,11 +243,11 @@ async fn uploads_that_nothing_quotes_go_after_their_session() {
     server.stop().expect("stops cleanly");
 }
 
-/// Chunks that a file quotes, enough for a pack.
+/// Chunks that a file quotes, just enough for a pack: it has all of them, whenever content is written.
 pub(super) async fn a_pack_of(client: &mut Client) -> Vec<(ChunkName, Vec<u8>)> {
     let ino = file(client).await;
     let mut names = Vec::new();
-    for n in 0..10 {
+    for n in 0..9 {
         let content: Vec<u8> = (0..500_000_u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8 ^ n).collect();
         let name = client.upload(&content).await;
         assert!(client.call(quote(ino, u64::from(n) * 1000, name)).await.result.is_ok());

@@ -114,7 +114,7 @@ impl Work {
             let call = self.fs.write(handle, offset + written as u64, &bytes[written..], p);
             match self.kernel.alone(ino, call).await {
                 Ok(more) => written += more as usize,
-                Err(FsError::QuotaExceeded) => break,
+                Err(error) if has_no_room(&error) => break,
                 Err(error) => return Err(error),
             }
         }
@@ -180,8 +180,7 @@ impl Work {
                     let is_same = part().await? == before && len <= before.len() as u64;
                     Ok(is_same.then(|| vec![(u64::from(to_offset), before[..len as usize].to_vec())]))
                 }
-                // No room.
-                Err(FsError::QuotaExceeded) => Ok(None),
+                Err(error) if has_no_room(&error) => Ok(None),
                 Err(error) => Err(error),
             }
         })
@@ -249,4 +248,9 @@ impl Work {
         // Its failure would be the handle's, which was open.
         let _ = self.fs.release(opened.handle);
     }
+}
+
+/// A quota is used up, or the server's disk.
+fn has_no_room(error: &FsError) -> bool {
+    matches!(error, FsError::QuotaExceeded) || error.is(Refusal::NoSpace)
 }

@@ -88,6 +88,35 @@ fn what_the_server_waits_for_does_not_wait_for_the_window() {
     assert!(core.waiting.is_empty());
 }
 
+/// On a slow link others would wait for all that waits here.
+#[test]
+fn what_is_taken_back_is_confirmed_behind_what_was_answered_there_and_nothing_else() {
+    let mut sim = Sim::new(3, 1, QUIET);
+    sim.call(0, create("other")).expect("created");
+    let (now, core) = (sim.now_ms, &mut sim.clients[0].core);
+    let mut out = Vec::new();
+    let at = |offset| Position { epoch: EPOCH, partition: PARTITION, offset, index: 0 };
+    let (own, shared, used) = (Promise::Dir(Ino(70)), Promise::Dir(Ino(71)), Promise::Dir(root()));
+    core.delegated.delegable = true;
+    core.promises.granted(at(10), &[own, shared, used]);
+    core.promises.delegated(&[own, used]);
+    core.delegated.have(true);
+    for number in 0..20 {
+        let op = create(&format!("{number}"));
+        core.submit(now, Entry { answered: true, local: true, under: vec![used], ..Entry::own(op, now) }, &mut out);
+    }
+    let mut told = |number, thing| {
+        let push = PushBody { at: at(20 + number), push: Push::Invalidate(vec![thing]) };
+        core.push(now, PushNo(number), push, &mut out);
+        core.flush(now, &mut out);
+        let last = core.flight.last_key_value().map(|(_, flight)| &flight.entry.op);
+        (matches!(last, Some(Op::Session(SessionOp::Confirm { .. }))), core.waiting.is_empty())
+    };
+    assert_eq!(told(1, shared), (true, false));
+    assert_eq!(told(2, own), (true, false));
+    assert_eq!(told(3, used), (true, true));
+}
+
 /// On a slow link changes wait for long that nobody waits for.
 #[test]
 fn a_view_goes_before_changes_that_wait_unless_they_concern_what_it_looks_at() {

@@ -1,6 +1,7 @@
 //! Whoever waits for what another session is delegated: in which order they go on, how they end, and what is kept.
 
 use super::*;
+use crate::limits::{Limits, limits, set_limits};
 
 #[test]
 fn changes_of_one_session_to_one_inode_stay_in_order() {
@@ -58,6 +59,19 @@ fn what_is_freed_may_meet_something_else_and_waits_on() {
     let effects = world.send(&mut c, confirm(1));
     let [(number, result)] = &outcomes(&effects, &b)[..] else { panic!("{effects:?}") };
     assert_eq!((*number, entry(result.clone()).nlink), (b.number, 3));
+    world.sound();
+}
+
+#[test]
+fn where_many_are_free_some_go_on_in_later_turns() {
+    set_limits(Limits { waited_at_once: 2, ..limits() });
+    let (mut world, mut a, mut b, file, _) = alone();
+    for mode in [0o600, 0o640, 0o666] {
+        world.parks(&mut b, chmod(file, mode));
+    }
+    assert_eq!(outcomes(&world.send(&mut a, confirm(1)), &b).len(), 2);
+    world.sound();
+    assert_eq!(outcomes(&world.tick(100), &b).len(), 1);
     world.sound();
 }
 
