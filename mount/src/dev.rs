@@ -192,7 +192,8 @@ async fn open(data: &Data, brokers: &str, credential: DeviceCredential, options:
     };
     let client = Client::connect(config).await?;
     let relatime = !options.noatime && !options.is_read_only();
-    let fs_config = FsConfig { relatime, ..FsConfig::new(owners(options, client.owner_ids())) };
+    let merge_from = (!options.is_read_only()).then(Default::default);
+    let fs_config = FsConfig { relatime, merge_from, ..FsConfig::new(owners(options, client.owner_ids())) };
     let patience = client.patience();
     Ok(Fs::open_root(client, fs_config, Path::new("/"), &patience).await?)
 }

@@ -24,8 +24,10 @@ mod extents;
 mod file;
 mod flush;
 mod handles;
+mod large;
 mod local;
 mod locks;
+mod merge;
 mod names;
 mod neighbours;
 mod pack;
@@ -47,7 +49,9 @@ pub use allocate::{COPIED_HERE_BYTES, Seek};
 pub use attrs::{SetAttr, SetTime, Stat};
 pub use dir::DirEntry;
 pub use file::{CreateHow, Opened, Pages};
+pub use large::DirBounds;
 pub use locks::LockCall;
+pub use merge::MergeFrom;
 pub use names::NewNode;
 pub use unsent::Unsent;
 pub use writeback::WriteHow;
@@ -109,6 +113,10 @@ pub struct FsConfig {
     pub relatime: bool,
     /// Where downloaded content is kept on this machine's disk, if it is.
     pub tier: Option<Arc<Tier>>,
+    /// What counts as a large directory.
+    pub dirs: DirBounds,
+    /// Small extents are made one when they have been read; `None` where nothing may be written.
+    pub merge_from: Option<MergeFrom>,
 }
 
 impl FsConfig {
@@ -124,6 +132,8 @@ impl FsConfig {
             close_timeout: Duration::from_secs(30),
             relatime: false,
             tier: None,
+            merge_from: None,
+            dirs: DirBounds::default(),
         }
     }
 }
@@ -187,6 +197,7 @@ struct Inner {
     prefetches: Arc<tokio::sync::Semaphore>,
     neighbours: neighbours::Neighbours,
     ahead: ahead::Ahead,
+    merges: merge::Merges,
     statfs: std::sync::Mutex<Option<(tokio::time::Instant, Statfs)>>,
     kernel: OnceLock<Arc<dyn Kernel>>,
 }
@@ -268,7 +279,7 @@ impl Fs {
                 root: attr.ino,
                 found: attr,
                 runtime: tokio::runtime::Handle::current(),
-                cache: Cache::new(),
+                cache: Cache::new(config.dirs),
                 blocks: Blocks::new(config.cache_bytes),
                 files: Files::default(),
                 handles: Handles::default(),
@@ -280,6 +291,7 @@ impl Fs {
                 prefetches: Arc::new(tokio::sync::Semaphore::new(prefetch::PAGES)),
                 neighbours: neighbours::Neighbours::default(),
                 ahead: ahead::Ahead::default(),
+                merges: merge::Merges::default(),
                 statfs: std::sync::Mutex::new(None),
                 kernel: OnceLock::new(),
                 client,

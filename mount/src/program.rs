@@ -465,6 +465,7 @@ async fn open(config: &Config, options: &MountOptions, login: Login, source: &So
         cache_bytes: usize::try_from(config.mount.cache).unwrap_or(usize::MAX),
         close_timeout: config.mount.timeout,
         relatime: !options.noatime && !options.is_read_only(),
+        merge_from: (!options.is_read_only()).then(Default::default),
         tier: tier_config(config).map(|tier| Tier::start(&tier)).transpose()?.map(Arc::new),
         ..FsConfig::new(owners(options, client.owner_ids()))
     };

@@ -25,6 +25,7 @@ use openssl::error::ErrorStack;
 use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::fmt;
+use std::sync::LazyLock;
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
 /// The most plain content in one chunk, in bytes.
@@ -215,9 +216,13 @@ pub fn open_content(key: &ContentKey, sealed: &[u8]) -> Result<Bytes, ContentErr
 // AES-256-GCM by OpenSSL, which the Kafka client brings along: five times as fast
 // as the pure-Rust one on content of this size.
 
+/// Looked up once: otherwise OpenSSL does that for each key, which takes longer than sealing 4 KiB.
+static AES_GCM: LazyLock<Cipher> =
+    LazyLock::new(|| Cipher::fetch(None, "AES-256-GCM", None).expect("the OpenSSL that is built in has it"));
+
 fn encrypt(key: &ContentKey, text: &mut [u8]) -> Result<[u8; TAG_BYTES], ErrorStack> {
     let mut cipher = CipherCtx::new()?;
-    cipher.encrypt_init(Some(Cipher::aes_256_gcm()), Some(&key.0), Some(&CONTENT_NONCE))?;
+    cipher.encrypt_init(Some(&AES_GCM), Some(&key.0), Some(&CONTENT_NONCE))?;
     let bytes = text.len();
     cipher.cipher_update_inplace(text, bytes)?;
     cipher.cipher_final(&mut [])?;
@@ -229,7 +234,7 @@ fn encrypt(key: &ContentKey, text: &mut [u8]) -> Result<[u8; TAG_BYTES], ErrorSt
 /// Leaves `text` in no useful state if it does not authenticate.
 fn decrypt(key: &ContentKey, text: &mut [u8], tag: &[u8; TAG_BYTES]) -> Result<(), ErrorStack> {
     let mut cipher = CipherCtx::new()?;
-    cipher.decrypt_init(Some(Cipher::aes_256_gcm()), Some(&key.0), Some(&CONTENT_NONCE))?;
+    cipher.decrypt_init(Some(&AES_GCM), Some(&key.0), Some(&CONTENT_NONCE))?;
     let bytes = text.len();
     cipher.cipher_update_inplace(text, bytes)?;
     cipher.set_tag(tag)?;

@@ -12,7 +12,7 @@ pub struct Epoch(pub u32);
 
 /// Where an effect stands in a partition's order. Orders every effect in a
 /// namespace: epochs first, then offsets, then the effects of one record.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 pub struct Position {
     pub epoch: Epoch,
     pub partition: u32,
@@ -21,6 +21,13 @@ pub struct Position {
     /// counted from 0, and below that which of the frame's effects. 0 is what the frame itself asks for;
     /// requests that had to wait for it come after.
     pub index: u32,
+}
+
+/// Without names, as a [`Time`].
+impl Serialize for Position {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.epoch, self.partition, self.offset, self.index).serialize(serializer)
+    }
 }
 
 impl Position {
@@ -75,11 +82,18 @@ impl LogTime {
 }
 
 /// A point in civil time, in nanoseconds since 1970; negative before.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 pub struct Time {
     pub secs: i64,
     /// 0 to 999,999,999.
     pub nanos: u32,
+}
+
+/// Without the names of its fields, which will get no others: each entry of a listing has three times.
+impl Serialize for Time {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.secs, self.nanos).serialize(serializer)
+    }
 }
 
 impl Time {

@@ -134,7 +134,12 @@ impl Op {
 
     /// Whether it is about the tree or content, and so means the same in a later session.
     pub fn outlives_session(&self) -> bool {
-        matches!(self, Op::Upload(_) | Op::Delete(_))
+        matches!(self, Op::Upload(_) | Op::Delete(_)) && !self.is_merge()
+    }
+
+    /// Whether it is an [`Upload::Merge`], which nobody would miss.
+    pub fn is_merge(&self) -> bool {
+        matches!(self, Op::Upload(Upload::Merge { .. }))
     }
 
     /// Whether it may share its request with others ([`Request::then`]): a change of the tree or of content, which quotes nothing
@@ -145,7 +150,9 @@ impl Op {
             Op::Upload(Upload::Write { pieces, .. }) => {
                 pieces.iter().all(|piece| matches!(piece.source, Source::Inline { .. }))
             }
-            Op::Upload(upload) => !matches!(upload, Upload::Accessed { .. } | Upload::Clone { .. }),
+            Op::Upload(upload) => {
+                !matches!(upload, Upload::Accessed { .. } | Upload::Clone { .. } | Upload::Merge { .. })
+            }
             Op::Delete(_) => true,
             Op::View(_) | Op::Lock(_) | Op::Session(_) => false,
         }

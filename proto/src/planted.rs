@@ -69,6 +69,8 @@ bugs! {
     TruncateKeepsContent,
     /// machine: new content does not end the extents that it covers
     WriteKeepsExtents,
+    /// machine: small extents are merged though others stand there by now
+    MergeOverNewer,
     /// machine: a write into the middle of an extent drops what stood behind it
     CutLosesTail,
     /// machine: what stays of an extent that is cut does not count as a reference
@@ -195,6 +197,10 @@ bugs! {
     JournalResendsAll,
     /// fs: a name once absent stays absent
     AbsentForEver,
+    /// fs: a name is taken for absent though the fingerprints that have come do not reach it
+    AbsentBeyondFingerprints,
+    /// fs: names that a large directory has no more room for are taken for absent
+    DroppedNamesAbsent,
     /// fs: attributes once known are shown for ever
     AttributesForEver,
     /// fs: the content map once known is used for ever
@@ -213,6 +219,8 @@ bugs! {
     ReadMissesWritten,
     /// fs: what was cut or copied here is read before the answer says what there is
     ReadMissesCut,
+    /// fs: a read that has waited for one cut misses the next, but not what is written behind that
+    ReadWaitsOnce,
     /// fs: what was just written loses its time to a change behind it
     WrittenLosesTime,
     /// fs: extended attributes once known are shown for ever

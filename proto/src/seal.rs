@@ -319,8 +319,10 @@ pub fn seal_blob_of<T: Serialize>(
     associated: &[u8],
     value: &T,
 ) -> Result<Vec<u8>, SealError> {
-    let plain = rmp_serde::to_vec_named(value).map_err(|error| SealError::Unwritable { reason: error.to_string() })?;
-    Ok(seal_blob(key, purpose, associated, &Zeroizing::new(plain)))
+    let mut plain = Zeroizing::new(Vec::with_capacity(BODY_GUESS_BYTES));
+    rmp_serde::encode::write_named(&mut *plain, value)
+        .map_err(|error| SealError::Unwritable { reason: error.to_string() })?;
+    Ok(seal_blob(key, purpose, associated, &plain))
 }
 
 /// Opens what [`seal_blob_of`] sealed.

@@ -197,7 +197,8 @@ impl Replica {
 
     /// Whether another server would answer if this one ended: it keeps quiet, and has been heard lately.
     pub fn can_be_replaced(&self) -> bool {
-        let is_near = |other: &Other| self.observed - other.heard < self.rules.idle_silence_ms;
+        // What the state knew at the start counts as heard at 0, and may be long dead.
+        let is_near = |other: &Other| other.heard > 0 && self.observed - other.heard < self.rules.idle_silence_ms;
         self.is_answering() && self.others.values().any(|other| !other.answers && is_near(other))
     }
 

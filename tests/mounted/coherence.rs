@@ -170,3 +170,21 @@ fn another_user_sees_nothing() {
     assert!(first.join("private").is_dir());
     tree::lists(second.path(), &[OsStr::new("private")]).unwrap();
 }
+
+#[test]
+fn lines_that_two_mounts_append_as_fast_as_they_can_stay_whole() {
+    const LINES: usize = 5000;
+    let mounts = [mounted("appenders"), shared().mount("appenders").unwrap()];
+    fs::write(mounts[0].join("log"), "").unwrap();
+    let lines = ["a", "b"].map(|letter| letter.repeat(700) + "\n");
+    // Not from this process, whose children would each close the file in the middle of some write.
+    let script = format!(
+        r#"append() {{ perl -e 'syswrite(STDOUT, $ARGV[0] x 700 . "\n") or die for 1..{LINES}' "$1" >> "$2/log"; }}
+           append a . &
+           append b "$1"
+           wait $!"#
+    );
+    harness::sh(mounts[0].path(), &script, &[mounts[1].path()]).unwrap();
+    let log = fs::read_to_string(mounts[1].join("log")).unwrap();
+    assert_eq!(lines.map(|whole| log.split_inclusive('\n').filter(|line| *line == whole).count()), [LINES; 2]);
+}

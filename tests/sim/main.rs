@@ -3,7 +3,7 @@
 
 mod planted;
 
-use harness::sim::{Count, Fault, Kind, Lost, Plan, Step, What, minimise, run, run_with};
+use harness::sim::{Content, Count, Fault, Kind, Lost, Plan, Step, What, minimise, run, run_with};
 use proto::planted::Bug;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -73,6 +73,7 @@ fn quiet(seed: u64) -> Plan {
     (plan.clients, plan.faults, plan.quotas, plan.window) = (Vec::new(), Vec::new(), Vec::new(), 256);
     (plan.journal, plan.power_goes, plan.append_time, plan.tidies_up) = (false, false, true, false);
     (plan.servers.count, plan.servers.upkeep_ms, plan.servers.keeps_log) = (1, 30_000, false);
+    (plan.large_dirs, plan.merges) = (None, false);
     plan
 }
 
@@ -101,6 +102,52 @@ fn what_was_answered_in_a_lost_epoch_does_not_come_again_behind_later_changes() 
     plan.faults = faults.into_iter().map(|(at_ms, what)| Fault { at_ms, server: 0, what }).collect();
     plan.journal = true;
     assert_eq!(run(&plan, false).violation, None);
+}
+
+/// One program reads while another one makes the file longer and writes to it, again and again, far from the server.
+#[test]
+fn a_read_shows_no_write_without_the_cut_before_it() {
+    let at = (1, 0);
+    let round = |fill| [Step::Truncate(at, 1002 + 1000 * fill), Step::Write(at, Content { offset: 0, len: 100, fill })];
+    let plan = |seed| {
+        let cuts = (0..6).flat_map(|fill| {
+            [Step::SleepMs(1000), Step::Truncate(at, 502 + 1000 * fill), Step::SleepMs(50)]
+                .into_iter()
+                .chain(round(fill))
+        });
+        let reads = (0..300).flat_map(|_| [Step::Read(at), Step::SleepMs(20)]);
+        let workers = vec![[Step::Create(at)].into_iter().chain(cuts).collect(), reads.collect()];
+        let mut plan = Plan { clients: vec![workers], journal: true, pace_ms: 0, ..quiet(seed) };
+        (plan.net.delay_us, plan.servers.pause_ms) = (50_000, None);
+        plan
+    };
+    let plans: Vec<Plan> = (0..5).map(plan).collect();
+    assert_eq!(plans.iter().find_map(|plan| run(plan, false).violation), None);
+    assert!(plans.iter().any(|plan| run_with(plan, false, Some(Bug::ReadWaitsOnce)).violation.is_some()));
+}
+
+/// A mount goes on knowing the extents that it has merged, while their content leaves its memory and the server's history.
+#[test]
+fn whoever_knows_extents_that_have_been_merged_and_are_gone_reads_on() {
+    let (log, large) = ((1, 0), (2, 0));
+    let write = |at, offset, len| Step::Write(at, Content { offset, len, fill: offset });
+    let writer = vec![
+        Step::Create(log),
+        write(log, 0, 100),
+        write(log, 100, 100),
+        Step::Create(large),
+        write(large, 0, 2 << 20),
+    ];
+    let busy = |times| Step::Watch { at: (0, 0), times, every_ms: 1000 };
+    let reader = vec![busy(10), Step::Read(log), busy(5), Step::Read(large), busy(30), Step::Read(log)];
+    let plan = Plan { clients: vec![vec![writer], vec![reader]], merges: true, pace_ms: 0, ..quiet(1) };
+    let report = run(&plan, true);
+    assert_eq!(report.violation, None);
+    let count = |what| report.trace.iter().filter(|line| line.contains("client1 ") && line.contains(what)).count();
+    let last = report.trace.iter().rposition(|line| line.contains("client1 read")).expect("it reads");
+    let next = report.trace[last..].iter().find(|line| line.contains("-> reads") || line.contains("extents"));
+    assert!(next.is_some_and(|line| line.contains("-> reads")), "it asks for what is gone first: {next:?}");
+    assert_eq!(["merge", "extents", "with 200 bytes"].map(count), [1, 3, 2]);
 }
 
 #[test]

@@ -32,6 +32,7 @@ const FOUND_BY: &[(Bug, u64)] = &[
     (Bug::RemoveFullDirectory, 17),
     (Bug::TruncateKeepsContent, 10),
     (Bug::WriteKeepsExtents, 0),
+    (Bug::MergeOverNewer, 110),
     (Bug::CutLosesTail, 2),
     (Bug::CutPartNotCounted, 2),
     (Bug::UnlinkDoesNotCount, 1),
@@ -92,6 +93,8 @@ const FOUND_BY: &[(Bug, u64)] = &[
     (Bug::QuotaForgetsWritten, 2035),
     (Bug::SyncedBeforeStored, 956),
     (Bug::AbsentForEver, 2),
+    (Bug::AbsentBeyondFingerprints, 23),
+    (Bug::DroppedNamesAbsent, 3),
     (Bug::AttributesForEver, 253),
     (Bug::XattrsForEver, 2975),
     (Bug::ContentForEver, 8),
@@ -111,7 +114,7 @@ fn every_planted_bug_is_found() {
     let missed = Mutex::new(Vec::new());
     side_by_side(FOUND_BY.len() as u64, |number| {
         let (bug, seed) = FOUND_BY[number as usize];
-        let is_found = |seed| run_with(&Plan::draw(seed), false, Some(bug)).violation.is_some();
+        let is_found = |seed| run_with(&Plan::to_find(bug, seed), false, Some(bug)).violation.is_some();
         if !is_found(seed) && !(0..BOUND).any(is_found) {
             missed.lock().expect("nobody panics here").push(bug);
         }

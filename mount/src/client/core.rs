@@ -625,12 +625,15 @@ impl<W: Waiter> Core<W> {
         self.heard_ms
     }
 
-    /// Requests of callers that are not answered, in order; no looks that nobody waits for any more.
+    /// Requests of callers that are not answered, in order; no looks that nobody waits for any more, and no merges.
     pub(crate) fn unanswered(&self) -> impl Iterator<Item = &Entry<W>> {
         let flight = self.flight.values().flat_map(|flight| flight.entry.all());
         // A lock that is waited for is nothing that is still to be done; a change that waits in the server ends with the session.
         let parked = self.parked.iter().filter(|entry| entry.op.outlives_session());
-        flight.chain(parked).chain(&self.waiting).filter(|entry| !is_upkeep(&entry.op) && !entry.is_moot())
+        flight
+            .chain(parked)
+            .chain(&self.waiting)
+            .filter(|entry| !is_upkeep(&entry.op) && !entry.is_moot() && !entry.op.is_merge())
     }
 
     /// Ends everything: what was entered and not answered is handed back as closed.

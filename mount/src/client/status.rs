@@ -105,6 +105,7 @@ pub fn describe(op: &Op, path_of: impl Fn(Ino) -> Option<PathBuf>) -> String {
         Op::Upload(Upload::SetXattr { ino, .. }) => format!("set an attribute of {}", inode(ino)),
         Op::Upload(Upload::RemoveXattr { ino, .. }) => format!("remove an attribute of {}", inode(ino)),
         Op::Upload(Upload::SetAcl { ino, .. }) => format!("set an access control list of {}", inode(ino)),
+        Op::Upload(Upload::Merge { ino, .. }) => format!("merge small extents of inode {}", ino.0),
         Op::Upload(Upload::Accessed { inodes }) => format!("tell when {} inodes were read", inodes.len()),
         Op::Upload(Upload::Fallocate { ino, len, .. }) => format!("allocate or clear {len} bytes of {}", inode(ino)),
         Op::Upload(Upload::Clone { from, to, .. }) => {

@@ -27,11 +27,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use walk::{MAX_NEXT, Walk};
 
-/// Names that the first one brings along, and each later one.
-const FIRST_ENTRIES: u32 = 64;
+/// Names that each one but the first brings along.
 const MORE_ENTRIES: u32 = 1024;
-/// So often one directory's names are asked for: a larger one is looked at name by name.
-const MAX_PAGES: u32 = 8;
+/// So often one directory's names are asked for: enough for one that was taken for smaller than it is. For large ones see `large.rs`.
+const MAX_PAGES: u32 = 12;
 /// After this it may be tried again: promises have run out.
 const TRIED_FOR: Duration = Duration::from_secs(8);
 /// The same where nothing was to be kept, which is so while another mount looks on or has just done so.
@@ -123,6 +122,9 @@ impl Ahead {
 impl Fs {
     /// A name of the directory was not known: the next ones shall be.
     pub(super) fn look_around(&self, dir: Ino) {
+        if self.cache().large(self.promises(), dir, |_, _| ()).is_some() {
+            return;
+        }
         let after = match self.cache().known_of(self.promises(), dir) {
             Known::All => return,
             Known::UpTo(hash) => hash,
@@ -143,7 +145,7 @@ impl Fs {
                 *of = anew();
             }
             of.pages += 1;
-            (if of.pages == 1 { FIRST_ENTRIES } else { MORE_ENTRIES }, asking)
+            (if of.pages == 1 { self.inner.config.dirs.first_entries } else { MORE_ENTRIES }, asking)
         };
         let fs = self.clone();
         proto::task::spawn_on(&self.inner.runtime, async move {

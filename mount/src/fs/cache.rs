@@ -18,6 +18,7 @@ pub use local::Local;
 use super::bytes_lru::BytesLru;
 use super::changing::Concerned;
 use super::extents::{ExtentMap, Part};
+use super::large::{DirBounds, Large};
 use super::pending::{Pending, Target, Touched};
 use super::stamps::{Life, Stamps};
 use crate::client::{Continued, Grant, Promises, Reply};
@@ -31,8 +32,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Bytes of names, over all directories.
 pub const NAMES_BYTES: usize = 64 << 20;
-/// Bytes of names in one directory: a larger one is not kept as a whole.
-const DIR_BYTES: usize = NAMES_BYTES / 4;
 /// Bytes of attributes.
 pub const ATTRS_BYTES: usize = 64 << 20;
 /// Bytes of content maps, over all files.
@@ -47,7 +46,8 @@ const ATTR_BYTES: usize = 272;
 /// What access control lists take beside, and each user and group that they name.
 const RIGHTS_BYTES: usize = 192;
 const NAMED_BYTES: usize = 8;
-const NAME_BYTES: usize = 96;
+/// What a name takes beside its own bytes.
+pub const NAME_BYTES: usize = 96;
 /// What a directory takes at least: its names' first node has room for 11.
 const SMALL_DIR_BYTES: usize = 704;
 
@@ -108,6 +108,7 @@ pub struct Cache {
 }
 
 pub struct Inner {
+    bounds: DirBounds,
     stamps: Stamps,
     /// What was changed here and the server has not answered for.
     pending: Pending,
@@ -141,6 +142,9 @@ struct KnownDir {
     changed_at: Position,
     /// Every name up to and including this one is known.
     listed: Reach,
+    /// Where it has shown to be large.
+    large: Option<Box<Large>>,
+    /// Of the names.
     bytes: usize,
 }
 
@@ -160,9 +164,10 @@ struct KnownMap {
 }
 
 impl Cache {
-    pub fn new() -> Cache {
+    pub fn new(bounds: DirBounds) -> Cache {
         Cache {
             inner: Mutex::new(Inner {
+                bounds,
                 stamps: Stamps::default(),
                 pending: Pending::default(),
                 gone: BTreeSet::new(),
@@ -285,6 +290,20 @@ impl Cache {
         }
     }
 
+    /// Does something with a directory that is large and not known as a whole, and with the hash up to which it is.
+    pub(super) fn large<T>(&self, promises: &Promises, dir: Ino, act: impl FnOnce(&mut Large, u64) -> T) -> Option<T> {
+        let mut inner = self.inner();
+        // Hardly any is, and each lookup comes here.
+        inner.dirs.peek(&dir)?.large.as_ref()?;
+        let known = inner.dir(promises, dir)?;
+        let listed = match &known.listed {
+            Reach::Nothing => 0,
+            Reach::UpTo(cursor) => cursor.hash,
+            Reach::All => return None,
+        };
+        Some(act(known.large.as_mut()?, listed))
+    }
+
     /// Up to so many directories that stand in a directory, in the order of its listing, as far as it is known; `take` says what
     /// is taken of each.
     pub fn dirs_in<T>(&self, promises: &Promises, dir: Ino, limit: usize, take: impl Fn(&Name, Ino) -> T) -> Vec<T> {
@@ -309,6 +328,13 @@ impl Cache {
     /// What is known of a file's content in `from..to`, cut at its end.
     pub fn content(&self, promises: &Promises, ino: Ino, from: u64, to: u64) -> Option<Content> {
         self.inner().content(promises, ino, from, to)
+    }
+
+    /// A file's extents are to be asked for anew.
+    pub fn forget_extents(&self, ino: Ino) {
+        if let Some(known) = self.inner().maps.get(&ino) {
+            known.map = ExtentMap::default();
+        }
     }
 
     /// The current life of the promise of a file's content.
@@ -438,7 +464,7 @@ impl Inner {
             }
             Some(None) => Some(Found::Absent),
             None if known.listed == Reach::All => Some(Found::Absent),
-            None => None,
+            None => known.large.as_ref()?.lacks(cursor.hash).then_some(Found::Absent),
         }
     }
 
@@ -511,6 +537,7 @@ impl Inner {
             names: BTreeMap::new(),
             changed_at: Position::default(),
             listed: Reach::Nothing,
+            large: None,
             bytes: NAME_BYTES,
         };
         names.into_iter().for_each(|(name, target)| known.put(name, target));
@@ -521,7 +548,7 @@ impl Inner {
     fn sized(&mut self, dir: Ino) {
         let Some(known) = self.dirs.get(&dir) else { return };
         let (bytes, life, changed_at) = (known.takes(), known.life, known.changed_at);
-        if bytes <= DIR_BYTES {
+        if known.bytes <= self.bounds.names_bytes {
             return self.dirs.resize(&dir, bytes);
         }
         // Others may have changed since what was changed here: what is known counts.
@@ -530,9 +557,14 @@ impl Inner {
             let now = known.names.get(&(name.hash, name.name.clone()));
             now.map(|now| *target = *now).is_some()
         });
+        let mut large = known.large.take().unwrap_or_default();
+        let there = known.names.iter().filter(|(_, target)| target.is_some());
+        large.take_over(known.names.len(), there.map(|((hash, _), _)| *hash), known.listed == Reach::All);
         self.begin_dir(dir, life, changed);
         if let Some(known) = self.dirs.get(&dir) {
-            known.changed_at = changed_at;
+            (known.changed_at, known.large) = (changed_at, Some(large));
+            let bytes = known.takes();
+            self.dirs.resize(&dir, bytes);
         }
     }
 }
@@ -540,7 +572,7 @@ impl Inner {
 impl KnownDir {
     /// In bytes.
     fn takes(&self) -> usize {
-        self.bytes.max(SMALL_DIR_BYTES)
+        self.bytes.max(SMALL_DIR_BYTES) + self.large.as_ref().map_or(0, |large| large.bytes())
     }
 
     fn put(&mut self, cursor: Cursor, target: Option<(Ino, FileKind)>) {

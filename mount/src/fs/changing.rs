@@ -80,7 +80,7 @@ fn concerned(cache: &Cache, op: &Op) -> Concerned {
             | Upload::Fallocate { ino, .. }
             | Upload::Clone { to: ino, .. } => inodes.push(*ino),
             // Size and times of a file that is being written follow what is written; atime follows in its time.
-            Upload::Write { .. } | Upload::Accessed { .. } => {}
+            Upload::Write { .. } | Upload::Accessed { .. } | Upload::Merge { .. } => {}
         },
         Op::Delete(Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }) => names.push((*dir, name)),
         Op::View(_) | Op::Lock(_) | Op::Session(_) => {}
@@ -116,7 +116,7 @@ mod tests {
 
     /// A cache that knows one name of the directory.
     fn cache(promises: &Promises) -> Cache {
-        let cache = Cache::new();
+        let cache = Cache::new(Default::default());
         let at = Position { epoch: Epoch(1), partition: 0, offset: 1, index: 0 };
         let now_ms = proto::clock::monotonic_ms();
         promises.extend(now_ms, now_ms, at);

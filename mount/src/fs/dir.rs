@@ -18,7 +18,7 @@ use proto::{Ino, Name};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Entries asked for at once; the server gives fewer where they would not fit one record.
-const PAGE_ENTRIES: u32 = 1024;
+pub(super) const PAGE_ENTRIES: u32 = 1024;
 /// Entries given from the cache at once; the kernel's buffer takes fewer.
 const CACHED_ENTRIES: usize = 256;
 

@@ -11,6 +11,9 @@ use std::collections::BTreeMap;
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
 
+/// Room in a chunk that is left for the rest of a write which the kernel has cut.
+const REST_BYTES: usize = 64 << 10;
+
 /// The written ranges of one file.
 #[derive(Default)]
 pub struct Dirty {
@@ -131,16 +134,16 @@ impl Dirty {
         }
     }
 
-    /// Takes the whole chunks out. What was appended leaves from its front on
-    /// only, up to a chunk's end, so that its order stays.
+    /// Whether what was appended is to leave before so many bytes more are: others may append between two chunks, so no write is to
+    /// be spread over two that would fit into one. `may_go_on`: the rest of the program's write may follow these.
+    pub fn leaves_before(&self, len: usize, may_go_on: bool) -> bool {
+        self.appended && self.bytes + len > if may_go_on { CHUNK_BYTES - REST_BYTES } else { CHUNK_BYTES }
+    }
+
+    /// Takes the whole chunks out. What was appended leaves all at once, so that its order stays.
     pub fn take_full(&mut self) -> Vec<Segment> {
         if self.appended {
-            let Some(last) = self.segments.last_key_value().map(|(offset, _)| *offset) else { return Vec::new() };
-            let last_is_full = self.full.contains(&last);
-            self.full.clear();
-            let upto = if last_is_full { last + 1 } else { last };
-            let out: Vec<u64> = self.segments.range(..upto).map(|(offset, _)| *offset).collect();
-            return out.into_iter().map(|offset| self.take(offset)).collect();
+            return self.take_all();
         }
         let full = std::mem::take(&mut self.full);
         full.into_iter()
@@ -213,7 +216,7 @@ mod tests {
         dirty.write(1000, &vec![1; CHUNK_BYTES], true);
         assert!(dirty.is_appended());
         let taken = dirty.take_full();
-        assert_eq!(taken.len(), 1);
+        assert_eq!(taken.iter().map(|segment| segment.offset).collect::<Vec<_>>(), [1000, CHUNK]);
         assert_eq!((taken[0].offset, taken[0].data.len()), (1000, CHUNK_BYTES - 1000));
         dirty.write(CHUNK + 1000, &[2; 10], true);
         assert!(dirty.is_appended());

@@ -197,6 +197,8 @@ pub struct State {
     /// When the oldest and the newest of it was written.
     pub dirty_since: Option<Instant>,
     pub written: Option<Instant>,
+    /// The last write was appended and has ended where the kernel cuts writes: its rest may follow.
+    pub may_go_on: bool,
     /// Everything taken and not answered for, in order.
     pub packs: VecDeque<Pack>,
     pub last_seq: u64,
@@ -277,6 +279,7 @@ impl File {
                 end_life: None,
                 dirty_since: None,
                 written: None,
+                may_go_on: false,
                 packs: VecDeque::new(),
                 last_seq: 0,
                 commit_upto: 0,

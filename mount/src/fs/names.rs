@@ -6,6 +6,7 @@
 
 use super::cache::{Found, Lesson, Looked};
 use super::changing::Changing;
+use super::large::Look;
 use super::local::RoomToMake;
 use super::{Caller, Fs, Stat};
 use crate::client::{CallError, Forget, Patience, Reply};
@@ -70,11 +71,22 @@ impl Fs {
             Some(_) => self.looks_into(dir),
             None => self.look_around(dir),
         }
-        match found {
-            Some(Found::Entry(attr)) => return Ok(attr),
-            Some(Found::Absent) => return Err(FsError::refused(Refusal::NotFound)),
-            Some(Found::Inode(_)) | None => {}
-        }
+        let (look, result) = match found {
+            Some(Found::Entry(attr)) => (Look::Known, Ok(attr)),
+            Some(Found::Absent) => (Look::Known, Err(FsError::refused(Refusal::NotFound))),
+            Some(Found::Inode(_)) | None => {
+                let asked = tokio::time::Instant::now();
+                match self.ask_for_name(dir, name, patience).await {
+                    Err(error) if error.is(Refusal::NotFound) => (Look::Absent(asked.elapsed()), Err(error)),
+                    result => (Look::There(asked.elapsed()), Ok(result?)),
+                }
+            }
+        };
+        self.look_further(dir, name, look);
+        result
+    }
+
+    async fn ask_for_name(&self, dir: Ino, name: &Name, patience: &Patience) -> Result<Attr, FsError> {
         let mut left = LOOKS;
         loop {
             left -= 1;

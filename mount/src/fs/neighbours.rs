@@ -6,7 +6,7 @@
 //!
 //! * Nothing is asked for twice, and what is asked for is what a reader of the whole
 //!   directory asks for anyway.
-//! * Only in a directory that is known as a whole, so that this itself asks for nothing.
+//! * Only in a directory that is known as a whole, or whose next names are (`large.rs`), so that this itself asks for none.
 //! * Who has read through a directory goes on in the next ones, as far as they are listed: ahead (`ahead.rs`), or by a program
 //!   that has looked through the whole tree before it opens a file (rsync, `find | xargs`, git).
 //! * How many may be ahead of what is opened is learnt from how many of them were opened, over all directories: from
@@ -350,6 +350,10 @@ impl Fs {
         if walk.is_done {
             return Vec::new();
         }
+        if let Some(mut next) = self.cache().large(self.promises(), dir, |large, _| large.coming_behind(ino, wanted)) {
+            next.retain(|next| self.cache().attr(self.promises(), *next).is_some_and(|attr| self.is_unread(&attr)));
+            return next;
+        }
         let all = if by == By::Listing { None } else { self.cache().listing(self.promises(), dir, 0, MAX_SORTED) };
         match all {
             Some(mut all) if all.len() < MAX_SORTED => {
@@ -390,12 +394,14 @@ impl Fs {
         next
     }
 
-    /// A small file whose content is not known; `but` is being opened, and asked for by itself.
+    /// Whether it is to be asked for; `but` is being opened, and asked for by itself.
     fn is_ahead(&self, entry: &CachedEntry, but: Ino) -> bool {
-        entry.kind == FileKind::File
-            && entry.ino != but
-            && entry.attr.as_ref().is_some_and(is_small)
-            && self.known_version(entry.ino).is_none()
+        entry.ino != but && entry.attr.as_ref().is_some_and(|attr| self.is_unread(attr))
+    }
+
+    /// A small file whose content is not known.
+    fn is_unread(&self, attr: &Attr) -> bool {
+        attr.kind == FileKind::File && is_small(attr) && self.known_version(attr.ino).is_none()
     }
 
     fn ask_ahead(&self, inos: Vec<Ino>) {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use proto::Ino;
 use proto::chunk::INLINE_BYTES;
 use proto::message::{Outcome, StoredExtent, View};
+use proto::planted::{Bug, planted};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,13 +20,19 @@ const READ_EXTENTS: u32 = 256;
 /// After these times a file is looked at anew whose content was not there.
 const LOOK_AGAIN: [Duration; 3] = [Duration::from_millis(20), Duration::from_millis(200), Duration::from_millis(1000)];
 
+/// So many cuts and copies, each made while the one before was waited for, hold a read up.
+const CUTS_AWAITED: u32 = 64;
+
 impl Fs {
     /// Up to `len` bytes from `offset` on; fewer only at the file's end.
     pub async fn read(&self, handle: u64, offset: u64, len: u32, patience: &Patience) -> Result<Bytes, FsError> {
         for wait in LOOK_AGAIN {
             match self.read_once(handle, offset, len, patience).await {
-                // Another mount has just replaced it; that it did will be known in a moment.
-                Err(FsError::Call(CallError::ChunkMissing { .. })) => patience.wait(tokio::time::sleep(wait)).await?,
+                // Another mount has just replaced it, or it was merged with others, which nobody is told.
+                Err(FsError::Call(CallError::ChunkMissing { .. })) => {
+                    self.cache().forget_extents(self.inner.handles.file(handle)?.file.ino);
+                    patience.wait(tokio::time::sleep(wait)).await?;
+                }
                 done => return self.still_locked(handle, done?, patience).await,
             }
         }
@@ -56,7 +63,11 @@ impl Fs {
         if let Some(data) = covering(&overlay, offset, len, || self.known_size(ino)) {
             return Ok(data);
         }
-        if self.reshaped(ino, patience).await? {
+        // It may be cut again meanwhile, and what is written behind that belongs over no earlier map.
+        for _ in 0..if planted(Bug::ReadWaitsOnce) { 1 } else { CUTS_AWAITED } {
+            if !self.reshaped(ino, patience).await? {
+                break;
+            }
             (overlay, written_end) = self.written(&handle.file, offset, len, patience).await?;
         }
         let to = offset.saturating_add(u64::from(len));
@@ -74,19 +85,17 @@ impl Fs {
             let block = self.block(extent, Some(number), patience).await?;
             return slice(&block, extent.chunk_from, extent.len);
         }
-        let mut out = vec![0; len];
-        let mut at = 0;
+        let mut out = Vec::with_capacity(len);
         for part in &parts {
             match part {
-                Part::Hole { len } => at += *len as usize,
+                Part::Hole { len } => out.resize(out.len() + *len as usize, 0),
                 Part::Data(extent) => {
                     let block = self.block(extent, Some(number), patience).await?;
-                    let data = slice(&block, extent.chunk_from, extent.len)?;
-                    out[at..at + data.len()].copy_from_slice(&data);
-                    at += data.len();
+                    out.extend_from_slice(&slice(&block, extent.chunk_from, extent.len)?);
                 }
             }
         }
+        out.resize(len, 0);
         for (place, data) in overlay {
             let at = (place - offset) as usize;
             let keep = data.len().min(len.saturating_sub(at));
@@ -160,6 +169,7 @@ impl Fs {
             }
         }
         self.cache().learn(self.promises(), &reply, |l| l.extents(attr, from, extents, *end));
+        self.merge_later(attr.ino, extents, from == 0 && *end);
     }
 
     /// The plain content that an answer brought for an extent. One that does not

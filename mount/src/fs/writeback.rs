@@ -30,7 +30,7 @@ use tokio::time::Instant;
 /// How long a written range lies still before it is sent unasked, by the next look at all that lies.
 const LIE_STILL: Duration = Duration::from_millis(50);
 const LOOK: Duration = Duration::from_millis(25);
-/// How long one that is being added to may lie.
+/// How long one that is being added to may lie, and how long the rest of a write is waited for.
 const LIE_AT_MOST: Duration = Duration::from_millis(500);
 /// Requests of a file that may be unanswered before what is left lying waits for company: in an outage each line of a log
 /// would else be one of its own, and these are bounded.
@@ -39,6 +39,9 @@ const UNANSWERED: usize = 64;
 const INLINE_VOLATILE_BYTES: usize = 64 << 10;
 /// Content that one request quotes before more is waited for, in bytes.
 const COMMIT_BYTES: usize = 8 << 20;
+
+/// The kernel cuts a write behind a page that it has only in part. Larger pages are multiples of this.
+const PAGE_BYTES: u64 = 4096;
 
 /// A request for some packs.
 pub struct Sent {
@@ -177,9 +180,14 @@ impl Fs {
                     RoomFor::Written(written) => return Ok(written),
                 },
             }
-            self.inner.files.all().iter().for_each(|file| {
-                self.send_all(file);
-            });
+            for file in self.inner.files.all() {
+                // Half a line stays, or others would append behind it.
+                if file.state().may_go_on {
+                    self.pump(&file, true);
+                } else {
+                    self.send_all(&file);
+                }
+            }
             self.inner.client.somebody_waits();
             // The file may have another end by then.
             end = None;
@@ -221,11 +229,13 @@ impl Fs {
             self.inner.budget.give_back(taken);
             return Ok(Tried::NoRoom);
         };
+        let may_go_on =
+            appends && !offset.is_multiple_of(PAGE_BYTES) && (offset + data.len() as u64).is_multiple_of(PAGE_BYTES);
         let now = self.inner.client.known();
         // What is appended stands where the file ends by then, and nothing else does: they go in requests of their own. So does
         // what is written after an outage: it is not to be judged by what was known before that.
         let goes_apart = state.dirty.is_appended() != appends || state.known.session != now.session;
-        if !state.dirty.is_empty() && goes_apart {
+        if !state.dirty.is_empty() && (goes_apart || state.dirty.leaves_before(data.len(), may_go_on)) {
             self.take_all(file, &mut state);
         }
         if locked_in.is_some() || state.dirty.is_empty() {
@@ -244,6 +254,7 @@ impl Fs {
         let written = Instant::now();
         state.dirty_since.get_or_insert(written);
         state.written = Some(written);
+        state.may_go_on = may_go_on;
         state.mtime = self.inner.client.now();
         let append = state.dirty.is_appended();
         let full = if state.dirty.has_full() { state.dirty.take_full() } else { Vec::new() };
@@ -308,7 +319,7 @@ impl Fs {
         }
     }
 
-    fn inline_bytes(&self) -> usize {
+    pub(super) fn inline_bytes(&self) -> usize {
         let most = if self.inner.client.volatile() { INLINE_VOLATILE_BYTES } else { usize::MAX };
         self.inner.config.inline_bytes.min(most)
     }
@@ -496,8 +507,9 @@ impl Fs {
                     if state.answers.len() >= UNANSWERED {
                         return true;
                     }
-                    let still = state.written.is_none_or(|at| at.elapsed() >= LIE_STILL);
-                    let old = state.dirty_since.is_some_and(|at| at.elapsed() >= LIE_AT_MOST);
+                    let lies_for = if state.may_go_on { LIE_AT_MOST } else { LIE_STILL };
+                    let still = state.written.is_none_or(|at| at.elapsed() >= lies_for);
+                    let old = !state.may_go_on && state.dirty_since.is_some_and(|at| at.elapsed() >= LIE_AT_MOST);
                     if still || old {
                         self.take_all(file, &mut state);
                     }

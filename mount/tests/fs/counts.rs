@@ -1,5 +1,8 @@
 //! How many requests, reads and chunks everyday work costs: the cheapest round trip is the one that is not made.
 
+mod large;
+mod merge;
+
 use crate::place::{ME, Place, patience};
 use mount::fs::{CreateHow, DirEntry, Fs, NewNode, ROOT, SetAttr, SetTime};
 use proto::log::Topic;

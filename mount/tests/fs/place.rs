@@ -25,7 +25,7 @@ const WAIT: Duration = Duration::from_secs(30);
 
 pub const ME: Caller = Caller { uid: 0, gid: 0, umask: 0 };
 
-const OWNERS: Owners =
+pub const OWNERS: Owners =
     Owners { keep_numbers: true, uid: 1000, gid: 1001, every_uid: false, every_gid: false, umask: 0 };
 
 /// For all the calls of one test together, on a machine that may be busy with much else.
@@ -195,6 +195,13 @@ impl Place {
     pub async fn fs_refused(&self, topic: Topic) -> Fs {
         let client = self.client_on(logs::refusing(Arc::clone(&self.log), topic)).await;
         Place::made_with(client, "/", OWNERS, false).await
+    }
+
+    /// One that is set up otherwise.
+    pub async fn fs_with(&self, change: impl FnOnce(&mut FsConfig)) -> Fs {
+        let mut config = FsConfig::new(OWNERS);
+        change(&mut config);
+        Fs::open_root(self.client().await, config, Path::new("/"), &patience()).await.expect("opens")
     }
 
     async fn fs_made(&self, path: &str, owners: Owners, relatime: bool) -> Fs {

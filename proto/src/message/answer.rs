@@ -73,6 +73,11 @@ pub enum Outcome {
         listings: Vec<Listing>,
         busy: Vec<Ino>,
     },
+    /// `end` says that no name has a higher one than the last.
+    Fingerprints {
+        fingerprints: Vec<u32>,
+        end: bool,
+    },
     Link(SealedValue),
     Xattrs(Vec<(serde_bytes::ByteBuf, SealedValue)>),
     Statfs {

@@ -58,6 +58,15 @@ pub enum Upload {
     /// Gives a file what another one has, or it has elsewhere itself: both refer to the same chunks. Ends at the first
     /// one's end, or after [`Upload::MAX_CLONED`] extents. `Invalid` if the ranges overlap. → `Cloned`.
     Clone { from: Range, to: Ino, to_offset: u64 },
+    /// Puts one piece in the place of many small extents that have the same bytes, at most [`Upload::MAX_PIECES`]. Programs see no
+    /// difference, so neither times nor version move, and no promise is broken. `Overtaken` unless exactly those stand
+    /// there that `of` is the [`Upload::digest`] of; `NoSpace` where disk or history have none to spare. → `Done`.
+    Merge {
+        ino: Ino,
+        piece: Box<Piece>,
+        #[serde(with = "serde_bytes")]
+        of: [u8; 32],
+    },
 }
 
 /// That an inode was read.
@@ -79,6 +88,15 @@ pub struct Range {
 }
 
 impl Upload {
+    /// Names the bytes of extents that follow each other, each by its chunk, where it begins in that, and its length.
+    pub fn digest(extents: impl Iterator<Item = (ChunkName, u32, u32)>) -> [u8; 32] {
+        let mut digest = blake3::Hasher::new();
+        for (chunk, from, len) in extents {
+            digest.update(&chunk.to_bytes()).update(&from.to_le_bytes()).update(&len.to_le_bytes());
+        }
+        digest.finalize().into()
+    }
+
     pub const MAX_PIECES: usize = 256;
     /// Of one [`Upload::Clone`]: 4 GiB of a file written in sequence.
     pub const MAX_CLONED: usize = 8192;

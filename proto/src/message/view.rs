@@ -23,6 +23,16 @@ pub enum View {
         /// After so many entries no further directory is begun; each counts as one itself.
         limit: u32,
     },
+    /// Those of these names that are there, in this order. → `Listing`, whose `end` says that there was room to look at all of them.
+    Lookups { dir: Ino, names: Vec<Name> },
+    /// The [`Cursor::fingerprint`]s of a directory's names from this one on, rising: a name whose own is not among them is absent.
+    /// → `Fingerprints`.
+    Fingerprints {
+        dir: Ino,
+        from: u32,
+        /// Names wanted; the server gives fewer where that would take it too long.
+        limit: u32,
+    },
     /// → `Link`.
     Readlink { ino: Ino },
     /// Every extended attribute with its value. → `Xattrs`.
@@ -55,6 +65,19 @@ impl Cursor {
         let bytes: [u8; 8] = hash.as_bytes()[..8].try_into().expect("a hash has 32 bytes");
         Cursor { hash: (u64::from_be_bytes(bytes) >> 1).max(Cursor::FIRST), name: name.clone() }
     }
+
+    /// The first 32 bits of a name's hash. Among a million names one absent name in 4,000 shares them with one that is there.
+    pub fn fingerprint(hash: u64) -> u32 {
+        (hash >> 31) as u32
+    }
+
+    /// The lowest hash with this fingerprint.
+    pub fn first_with(fingerprint: u32) -> u64 {
+        u64::from(fingerprint) << 31
+    }
+
+    /// All hashes are below this.
+    pub const END: u64 = 1 << 63;
 
     /// The lowest hash: offsets below it are the mount's, for `.` and `..`.
     pub const FIRST: u64 = 16;

@@ -3,6 +3,7 @@
 //! that only speak to clients.
 
 use super::kept::result_bytes;
+use super::rows::ROW_GUESS_BYTES;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::message::{AdminAnswer, Answer, Outcome, PushBody, ServerRecord};
@@ -92,6 +93,7 @@ impl Effect {
             Ok(Outcome::Listings { listings, .. }) => {
                 listings.iter().map(|listing| (1 + listing.entries.len()) * EACH).sum()
             }
+            Ok(Outcome::Fingerprints { fingerprints, .. }) => size_of_val(&fingerprints[..]),
             Ok(Outcome::Extents { extents, .. }) => extents.len() * EACH,
             result => result_bytes(result) as usize,
         };
@@ -112,7 +114,8 @@ impl Effect {
     /// Content is known by its name, and keys are in the state already.
     pub(super) fn digest(&self, hasher: &mut blake3::Hasher) {
         fn feed<T: serde::Serialize>(hasher: &mut blake3::Hasher, part: &T) {
-            let bytes = rmp_serde::to_vec(part).expect("an effect's parts have an encoding");
+            let mut bytes = Vec::with_capacity(ROW_GUESS_BYTES);
+            rmp_serde::encode::write(&mut bytes, part).expect("an effect's parts have an encoding");
             hasher.update(&(bytes.len() as u32).to_le_bytes());
             hasher.update(&bytes);
         }

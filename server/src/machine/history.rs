@@ -95,6 +95,12 @@ impl Turn<'_> {
         true
     }
 
+    /// Whether history would take no more than half of what it may with so many bytes more.
+    pub fn has_history_to_spare(&mut self, bytes: u64) -> bool {
+        let row = self.get::<NamespaceRow>(&namespace_key(self.namespace));
+        row.is_some_and(|row| row.history_bytes.saturating_add(bytes) <= row.may_hold() / SHARE / 2)
+    }
+
     /// Frees what history need not keep any longer, after a record that added to it.
     pub(super) fn bound_history(&mut self) {
         if self.remembered > self.bounded {

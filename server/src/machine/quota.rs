@@ -37,7 +37,7 @@ pub(super) struct Room {
     /// What the session has reserved, and all sessions together.
     own: Each<u64>,
     all: Each<u64>,
-    disk_full: bool,
+    pub disk_full: bool,
 }
 
 /// What a request adds at most, if it says that this was reserved.

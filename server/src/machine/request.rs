@@ -271,8 +271,8 @@ impl Machine {
                 }
                 (vec![self.lock_op(turn, to, op)], Bytes::new())
             }
-            // When something was read is told in passing.
-            Op::Upload(Upload::Accessed { .. }) => perform_all(turn, asked, others),
+            // When something was read is told in passing, and a merge changes nothing that anybody relies on.
+            Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. }) => perform_all(turn, asked, others),
             _ if may_meet => turn.attempt(|turn| perform_all(turn, asked, others), |turn| may(self, turn))?,
             _ => perform_all(turn, asked, others),
         };

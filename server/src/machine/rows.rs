@@ -53,13 +53,17 @@ const ROW_VERSION: u8 = 1;
 /// Sealed content up to this many bytes stays in the state; more goes to the packs.
 pub const STATE_CONTENT_BYTES: usize = 4096 + 64;
 
+/// Room for a key and a value before they are written; larger ones cost a reallocation.
+const KEY_GUESS_BYTES: usize = 80;
+pub(super) const ROW_GUESS_BYTES: usize = 256;
+
 /// A key under construction.
 #[derive(Clone)]
 pub(super) struct Key(Vec<u8>);
 
 impl Key {
     pub fn new(table: u8) -> Key {
-        Key(vec![table])
+        Key(Vec::with_capacity(KEY_GUESS_BYTES)).bytes(&[table])
     }
 
     pub fn u32(mut self, n: u32) -> Key {
@@ -136,7 +140,8 @@ pub(super) fn after(prefix: &[u8]) -> Vec<u8> {
 
 /// A value as it is stored.
 pub(super) fn encode<T: Serialize>(row: &T) -> Vec<u8> {
-    let mut out = vec![ROW_VERSION];
+    let mut out = Vec::with_capacity(ROW_GUESS_BYTES);
+    out.push(ROW_VERSION);
     rmp_serde::encode::write(&mut out, row).expect("a row has an encoding");
     out
 }

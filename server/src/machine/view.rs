@@ -12,6 +12,8 @@ use std::collections::BTreeMap;
 
 /// Entries and extents of one answer.
 pub(super) const MAX_PAGE: u32 = 1000;
+/// Fingerprints of one answer: these take about as long to find as a page of entries with their attributes.
+const MAX_FINGERPRINTS: u32 = 32_768;
 /// Bytes of the listings in one answer, estimated from above.
 const LISTING_BYTES: usize = 600_000;
 /// What a listed entry takes beside its name, from above: attributes with their fields' names.
@@ -70,6 +72,11 @@ impl Space {
     }
 }
 
+/// What the keys of a directory's entries begin with.
+fn dirents_of(dir: Ino) -> Vec<u8> {
+    [&[table::DIRENT][..], &dir.0.to_be_bytes()].concat()
+}
+
 impl Turn<'_> {
     /// The outcome, and content from the state that goes along.
     pub fn view(&mut self, view: &View, others: Others<'_>) -> Result<(Outcome, Bytes), Refusal> {
@@ -80,6 +87,8 @@ impl Turn<'_> {
                 Outcome::Listing(self.readdir(*dir, after.as_ref(), &mut Space::new(*limit), others)?)
             }
             View::Walk { dirs, limit } => self.walk(dirs, *limit, others),
+            View::Lookups { dir, names } => Outcome::Listing(self.lookups(*dir, names, others)?),
+            View::Fingerprints { dir, from, limit } => self.fingerprints(*dir, *from, *limit)?,
             View::Readlink { ino } => self.readlink(*ino)?,
             View::Xattrs { ino } => self.xattrs(*ino)?,
             View::Statfs => self.statfs()?,
@@ -88,14 +97,43 @@ impl Turn<'_> {
         Ok((outcome, Bytes::new()))
     }
 
-    fn lookup(&mut self, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
+    /// Notes that the answer shows names of this directory, and promises them: those that are not there too.
+    fn looks_into(&mut self, dir: Ino) -> Result<Attr, Refusal> {
         self.reads.push(Promise::Dir(dir));
-        self.dir(dir)?;
-        // A name that is not there is promised too.
+        let row = self.dir(dir)?;
         self.grants.push(Promise::Dir(dir));
+        Ok(row.attr)
+    }
+
+    fn lookup(&mut self, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
+        self.looks_into(dir)?;
         let dirent = self.dirent(dir, name).ok_or(Refusal::NotFound)?;
         let attr = self.named(&dirent).attr;
         Ok(Outcome::Entry(self.shown(attr)))
+    }
+
+    fn lookups(&mut self, dir: Ino, names: &[Name], others: Others<'_>) -> Result<Listing, Refusal> {
+        let attr = self.looks_into(dir)?;
+        let mut space = Space::new(MAX_PAGE);
+        let fit = names.iter().take_while(|name| space.take(name.as_bytes())).count();
+        let found = names[..fit].iter().filter_map(|name| Some((name.clone(), self.dirent(dir, name)?))).collect();
+        Ok(self.listing(attr, found, fit == names.len(), &mut space, others))
+    }
+
+    fn fingerprints(&mut self, dir: Ino, from: u32, limit: u32) -> Result<Outcome, Refusal> {
+        self.looks_into(dir)?;
+        let limit = limit.clamp(1, MAX_FINGERPRINTS) as usize;
+        let all = dirents_of(dir);
+        let start = [&all[..], &Cursor::first_with(from).to_be_bytes()].concat();
+        let mut fingerprints = Vec::new();
+        self.scan(&start, &after(&all), &mut |key, _| {
+            let hash = key[all.len()..].first_chunk().expect("an entry's key has its name's hash");
+            fingerprints.push(Cursor::fingerprint(u64::from_be_bytes(*hash)));
+            fingerprints.len() <= limit
+        });
+        let end = fingerprints.len() <= limit;
+        fingerprints.truncate(limit);
+        Ok(Outcome::Fingerprints { fingerprints, end })
     }
 
     fn getattr(&mut self, ino: Ino) -> Result<Outcome, Refusal> {
@@ -142,18 +180,15 @@ impl Turn<'_> {
         space: &mut Space,
         others: Others<'_>,
     ) -> Result<Listing, Refusal> {
-        self.reads.push(Promise::Dir(dir));
-        let row = self.dir(dir)?;
-        self.grants.push(Promise::Dir(dir));
-
-        let all = [&[table::DIRENT][..], &dir.0.to_be_bytes()].concat();
+        let attr = self.looks_into(dir)?;
+        let all = dirents_of(dir);
         let start = match from {
             // No name contains a zero byte, so this is just after the cursor's own row.
             Some(cursor) => [dirent_key(dir, cursor), vec![0]].concat(),
             None => all.clone(),
         };
         let mut found = Vec::new();
-        let mut end = space.take_named(&row.attr);
+        let mut end = true;
         self.scan(&start, &after(&all), &mut |key, value| {
             // Table, directory and hash stand before the name.
             let name = &key[all.len() + 8..];
@@ -165,6 +200,19 @@ impl Turn<'_> {
             found.push((name, decode::<DirentRow>(value)));
             true
         });
+        Ok(self.listing(attr, found, end, space, others))
+    }
+
+    /// These entries of a directory with their attributes, as far as there is room for those.
+    fn listing(
+        &mut self,
+        dir: Attr,
+        found: Vec<(Name, DirentRow)>,
+        mut end: bool,
+        space: &mut Space,
+        others: Others<'_>,
+    ) -> Listing {
+        end &= space.take_named(&dir);
         let mut entries: Vec<Listed> = Vec::with_capacity(found.len());
         for (name, dirent) in found {
             let attr = self.named(&dirent).attr;
@@ -177,14 +225,14 @@ impl Turn<'_> {
             // promised, so whoever needs them asks for them, and waits then.
             if attr.kind != FileKind::Dir || !others.have(&covering) {
                 self.reads_attr(&attr);
-                if covering != Promise::Dir(dir) {
+                if covering != Promise::Dir(dir.ino) {
                     self.grants.push(covering);
                 }
             }
             let target = (attr.kind == FileKind::Symlink).then(|| self.target(attr.ino));
             entries.push(Listed { name, attr, target: target.filter(|target| space.take_target(target)) });
         }
-        Ok(Listing { dir: row.attr, entries, end })
+        Listing { dir, entries, end }
     }
 
     fn readlink(&mut self, ino: Ino) -> Result<Outcome, Refusal> {

@@ -305,7 +305,7 @@ fn named(op: &Op) -> Vec<Ino> {
             | Upload::Fallocate { ino, .. } => vec![*ino],
             Upload::Clone { from, to, .. } => vec![from.ino, *to],
             // When something was read is in nobody's way.
-            Upload::Accessed { .. } => Vec::new(),
+            Upload::Accessed { .. } | Upload::Merge { .. } => Vec::new(),
         },
         Op::Delete(Delete::Unlink { dir, .. } | Delete::Rmdir { dir, .. }) => vec![*dir],
         Op::View(_) | Op::Lock(_) | Op::Session(_) => Vec::new(),

@@ -30,6 +30,35 @@ impl Turn<'_> {
             extents.iter().map(|extent| turn.covered(old.content(), extent.offset, extent.end())).sum()
         })?;
 
+        let mut new = old.clone();
+        let freed = self.place(old.content(), &extents, pieces);
+        new.attr.allocated = (new.attr.allocated + bytes).saturating_sub(freed);
+        new.attr.size = old.attr.size.max(end);
+        Ok(Outcome::Entry(self.content_changed(old, new)))
+    }
+
+    /// Compares and swaps: see [`Upload::Merge`]. Whoever still knows the old extents reads the same by them while history keeps
+    /// their chunks, and looks anew when one is missing.
+    pub fn merge(&mut self, ino: Ino, piece: &Piece, of: &[u8; 32]) -> Result<Outcome, Refusal> {
+        let (content, pieces) = (self.file(ino)?.content(), std::slice::from_ref(piece));
+        // What is replaced goes to history, where it is not to drive out what users have changed.
+        if self.room.disk_full || !self.has_history_to_spare(u64::from(piece.len)) {
+            return Err(Refusal::NoSpace);
+        }
+        let merged = self.checked_pieces(0, pieces)?;
+        let end = piece.offset + u64::from(piece.len);
+        let (extents, _) = self.extents_in(content, piece.offset, end, Upload::MAX_PIECES);
+        let reached = extents.iter().try_fold(piece.offset, |at, extent| (extent.offset == at).then(|| extent.end()));
+        let digest = Upload::digest(extents.iter().map(|extent| (extent.chunk, extent.chunk_from, extent.len)));
+        if (reached, &digest) != (Some(end), of) && !planted(Bug::MergeOverNewer) {
+            return Err(Refusal::Overtaken);
+        }
+        self.place(content, &merged, pieces);
+        Ok(Outcome::Done)
+    }
+
+    /// Puts the extents of these pieces over what is there. Returns how many bytes lost their extent.
+    fn place(&mut self, content: Ino, extents: &[ExtentRow], pieces: &[Piece]) -> u64 {
         for (index, (extent, piece)) in extents.iter().zip(pieces).enumerate() {
             if let Source::Inline { payload_from, payload_len } = piece.source {
                 debug_assert_eq!(extent.chunk.position().effect() % 256, index as u32);
@@ -38,19 +67,16 @@ impl Turn<'_> {
                 self.keep(&extent.chunk, content);
             }
         }
-        let mut new = old.clone();
-        for extent in &extents {
-            let freed = match planted(Bug::WriteKeepsExtents) {
-                true => 0,
-                false => self.clear(old.content(), extent.offset, extent.end()),
-            };
-            self.put(&extent_key(old.content(), extent.end()), extent);
+        let mut freed = 0;
+        for extent in extents {
+            if !planted(Bug::WriteKeepsExtents) {
+                freed += self.clear(content, extent.offset, extent.end());
+            }
+            self.put(&extent_key(content, extent.end()), extent);
             self.refer(&extent.chunk, 1);
             self.uses_bytes(i64::from(extent.len));
-            new.attr.allocated = (new.attr.allocated + u64::from(extent.len)).saturating_sub(freed);
         }
-        new.attr.size = old.attr.size.max(end);
-        Ok(Outcome::Entry(self.content_changed(old, new)))
+        freed
     }
 
     /// Makes a hole, or the file longer, or both.
@@ -80,7 +106,7 @@ impl Turn<'_> {
         let source = self.file(from.ino)?;
         let old = self.file(to)?;
         let from_end = from.offset.saturating_add(from.len).min(source.attr.size);
-        let (extents, from_end) = self.extents_in(source.content(), from.offset, from_end);
+        let (extents, from_end) = self.extents_in(source.content(), from.offset, from_end, Upload::MAX_CLONED);
         let len = from_end.saturating_sub(from.offset);
         let end = to_offset.checked_add(len).filter(|end| *end <= Upload::MAX_FILE_BYTES).ok_or(Refusal::TooLarge)?;
         if from.ino == to && from.offset < end && to_offset < from_end {
@@ -118,8 +144,8 @@ impl Turn<'_> {
         Ok(Outcome::Cloned { to: attr, len })
     }
 
-    /// The extents that overlap `from..to`, and where what they tell ends if there are too many.
-    fn extents_in(&mut self, content: Ino, from: u64, to: u64) -> (Vec<ExtentRow>, u64) {
+    /// The extents that overlap `from..to`, and where what they tell ends if there are more than `most`.
+    fn extents_in(&mut self, content: Ino, from: u64, to: u64, most: usize) -> (Vec<ExtentRow>, u64) {
         let mut extents: Vec<ExtentRow> = Vec::new();
         let (start, stop) = (extent_key(content, from.saturating_add(1)), after(&extent_key(content, u64::MAX)));
         self.scan(&start, &stop, &mut |_, value| {
@@ -128,9 +154,9 @@ impl Turn<'_> {
             if inside {
                 extents.push(extent);
             }
-            inside && extents.len() < Upload::MAX_CLONED
+            inside && extents.len() < most
         });
-        let is_all = extents.len() < Upload::MAX_CLONED;
+        let is_all = extents.len() < most;
         let reached = extents.last().filter(|_| !is_all).map_or(to, |last| last.end().min(to));
         (extents, reached)
     }

@@ -460,3 +460,23 @@ proptest! {
         prop_assert!((asked + 50..=world.requests).all(|n| world.said.contains(&n)));
     }
 }
+
+#[test]
+fn a_server_that_is_only_registered_replaces_nobody() {
+    let [me, other] = [1, 2].map(|id| ServerId([id; 16]));
+    let incarnation = IncarnationId([1; 16]);
+    let dead = Registered {
+        incarnation,
+        supports: 1,
+        answers: false,
+        heard_ms: 0,
+        progressed_ms: 0,
+        progress: BTreeMap::new(),
+    };
+    let mut replica = Replica::new(me, incarnation, Rules::default(), &BTreeMap::from([(other, dead)]), 0);
+    replica.role = Role::Answering;
+    replica.look(0, true);
+    assert!(!replica.can_be_replaced());
+    replica.heard(100, Heard { server: other, incarnation, number: 1, answers: false, applied: 1, stands: 1 });
+    assert!(replica.can_be_replaced());
+}

@@ -92,6 +92,12 @@ impl Words {
             View::Walk { dirs, limit } => {
                 Words::new("walk").with("dirs", list(dirs, |dir| (*dir).into())).with("limit", *limit)
             }
+            View::Lookups { dir, names } => {
+                Words::new("lookups").with("dir", *dir).with("names", list(names, |name| name.into()))
+            }
+            View::Fingerprints { dir, from, limit } => {
+                Words::new("fingerprints").with("dir", *dir).with("from", *from).with("limit", *limit)
+            }
             View::Readlink { ino } => Words::new("readlink").with("ino", *ino),
             View::Xattrs { ino } => Words::new("xattrs").with("ino", *ino),
             View::Statfs => Words::new("statfs"),
@@ -158,6 +164,9 @@ impl Words {
                 .with_some("mode", acl.as_ref().map(|acl| format!("{:04o}", acl.shown(0))))
                 .with_some("named", acl.as_ref().map(|acl| acl.named() as u64))
                 .with_some("clear_setgid", clear_setgid.then_some(true)),
+            Upload::Merge { ino, piece, .. } => {
+                Words::new("merge").with("ino", *ino).with("offset", piece.offset).with("len", piece.len)
+            }
             Upload::Accessed { inodes } => {
                 Words::new("accessed").with("inos", list(inodes, |access| access.ino.into()))
             }
@@ -329,6 +338,9 @@ impl Words {
             Outcome::Listings { listings, busy } => Words::new("listings")
                 .with("listings", list(listings, |listing| Part::Text(Words::listing(listing).to_string())))
                 .with_some("busy", (!busy.is_empty()).then(|| list(busy, |dir| (*dir).into()))),
+            Outcome::Fingerprints { fingerprints, end } => {
+                Words::new("fingerprints").with("count", fingerprints.len() as u64).with("end", *end)
+            }
             Outcome::Link(value) => Words::new("link").with("target_bytes", value.sealed.len() as u64),
             Outcome::Xattrs(xattrs) => {
                 Words::new("xattrs").with("names", list(xattrs, |(name, _)| name.escape_ascii().to_string().into()))

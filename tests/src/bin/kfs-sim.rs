@@ -165,7 +165,7 @@ fn plant(args: &Args, name: &str) -> ExitCode {
                 while let Some(bug) = bugs.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
                     let seeds = args.from..args.from + args.seeds;
                     let found = seeds.into_iter().find_map(|seed| {
-                        let violation = run_with(&Plan::draw(seed), false, Some(*bug)).violation?;
+                        let violation = run_with(&Plan::to_find(*bug, seed), false, Some(*bug)).violation?;
                         Some((seed, violation))
                     });
                     match found {

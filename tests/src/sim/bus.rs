@@ -200,6 +200,11 @@ impl Bus {
         (Instant::now() - self.shared.begun).as_micros() as u64
     }
 
+    /// Whether anybody reads the trace.
+    pub fn is_traced(&self) -> bool {
+        self.shared.trace.is_kept
+    }
+
     pub fn trace(&self, text: std::fmt::Arguments<'_>) {
         self.shared.trace.line(self.now_us(), text);
     }

@@ -127,6 +127,7 @@ fn quota(history: &Inner) -> Result<(), String> {
             }
         }
         if let Some(applied) = history.applied.get(at)
+            && !applied.op.is_merge()
             && matches!(applied.result, Err(Refusal::QuotaExceeded | Refusal::NoSpace))
         {
             let (of, adds) = match &applied.op {
@@ -223,7 +224,8 @@ fn replay(view: &View<'_>, known: &Known<'_>) -> Result<Model, String> {
 /// A write's plain content, or that of an extended attribute, opened with the namespace's keys.
 fn plain(applied: &Applied, keys: &ContentKeys, chunks: &[Record]) -> Result<Vec<(u64, Vec<u8>)>, String> {
     let pieces = match &applied.op {
-        Op::Upload(Upload::Write { pieces, .. }) => pieces,
+        Op::Upload(Upload::Write { pieces, .. }) => &pieces[..],
+        Op::Upload(Upload::Merge { piece, .. }) => std::slice::from_ref(&**piece),
         Op::Upload(Upload::SetXattr { value, .. }) => {
             let value = keys.open_value(ValuePurpose::Xattr, value);
             return Ok(vec![(0, value.map_err(|error| format!("an attribute: {error}"))?)]);
@@ -595,7 +597,7 @@ fn written(
 }
 
 /// Whether writing the pieces once more would change nothing.
-fn is_in(content: &[u8], pieces: &[(u64, Vec<u8>)]) -> bool {
+pub(super) fn is_in(content: &[u8], pieces: &[(u64, Vec<u8>)]) -> bool {
     let mut written = content.to_vec();
     pieces.iter().all(|(offset, bytes)| {
         let from = *offset as usize;

@@ -13,7 +13,7 @@ use super::template::{Template, scratch, template};
 use super::trace::Trace;
 use super::work::{Todo, Work};
 use mount::client::{Client, ClientConfig, JournalConfig, Patience, Secret};
-use mount::fs::{Fs, FsConfig, Owners};
+use mount::fs::{DirBounds, Fs, FsConfig, MergeFrom, Owners};
 use proto::clock::Clock;
 use proto::log::{Log, Topic};
 use proto::login::DeviceCredential;
@@ -57,7 +57,7 @@ const DIRTY_BYTES: usize = 4 << 20;
 pub struct Report {
     pub seed: u64,
     pub violation: Option<String>,
-    /// The same for the same plan, always.
+    /// Of the trace: the same for the same plan, always.
     pub fingerprint: (u64, u64),
     /// Empty unless they were asked for.
     pub trace: Vec<String>,
@@ -194,6 +194,19 @@ pub fn fs_config() -> FsConfig {
     let owners = Owners { keep_numbers: true, uid: 1000, gid: 1000, every_uid: false, every_gid: false, umask: 0 };
     // Few files have 256 KiB, and what is uploaded by itself meets other faults.
     FsConfig { cache_bytes: 1 << 20, dirty_bytes: DIRTY_BYTES, inline_bytes: 64 << 10, ..FsConfig::new(owners) }
+}
+
+/// See [`Plan::large_dirs`].
+fn large_dirs(names: u8) -> DirBounds {
+    let names_bytes = 100 * (1 + usize::from(names));
+    DirBounds {
+        first_entries: 1,
+        large_above: 0,
+        names_bytes,
+        steps: 1 + u32::from(names > 4),
+        misses: 1,
+        fingerprints: 2,
+    }
 }
 
 pub fn server_config(data: &Path, disk: &SimDisk, clock: Clock, append_time: bool) -> ServerConfig {
@@ -433,10 +446,21 @@ impl<'a> World<'a> {
         let state = &mut self.clients[number];
         let clock = client_clock(&self.bus, number as u32, state.clock.clone());
         let config = client_config(Arc::new(log.clone()), &self.template.credential, clock, journal.as_deref());
+        let fs_config = FsConfig {
+            dirs: self.plan.large_dirs.map(large_dirs).unwrap_or_default(),
+            merge_from: self.plan.merges.then_some(MergeFrom { in_a_row: 2, in_all: 2 }),
+            ..fs_config()
+        };
         let client = Arc::new(Mutex::new(None));
         let working = node.spawn(
             &tokio::runtime::Handle::current(),
-            live(config, client.clone(), self.history.clone(), number, (state.todo.clone(), self.plan.pace_ms)),
+            live(
+                (config, fs_config),
+                client.clone(),
+                self.history.clone(),
+                number,
+                (state.todo.clone(), self.plan.pace_ms),
+            ),
         );
         state.life = Some(ClientLife { node, log, client, working });
     }
@@ -614,7 +638,7 @@ enum Due {
 
 /// A mount, from logging in until its programs have ended.
 async fn live(
-    config: ClientConfig,
+    (config, fs_config): (ClientConfig, FsConfig),
     place: Arc<Mutex<Option<Client>>>,
     history: History,
     number: usize,
@@ -630,7 +654,7 @@ async fn live(
         };
         *place.lock().unwrap_or_else(PoisonError::into_inner) = Some(client.clone());
         let work = loop {
-            let Ok(fs) = Fs::open_root(client.clone(), fs_config(), Path::new("/"), &patience()).await else {
+            let Ok(fs) = Fs::open_root(client.clone(), fs_config.clone(), Path::new("/"), &patience()).await else {
                 continue;
             };
             if let Ok(work) = Work::begin(fs, history.clone(), number, pace_ms).await {

@@ -371,7 +371,7 @@ impl History {
         let mut inner = self.lock();
         inner.moment += 1;
         let moment = inner.moment;
-        if let Some(bus) = &self.1 {
+        if let Some(bus) = self.1.as_ref().filter(|bus| bus.is_traced()) {
             let client = inner.operations[operation].client;
             bus.trace(format_args!("client{client} [{operation}] {}", found.short()));
         }

@@ -81,6 +81,12 @@ fn smaller(plan: &Plan) -> Vec<Plan> {
             }
         }
     }
+    if plan.large_dirs.is_some() {
+        with(&|plan| plan.large_dirs = None);
+    }
+    if plan.merges {
+        with(&|plan| plan.merges = false);
+    }
     if plan.power_goes {
         with(&|plan| plan.power_goes = false);
     }

@@ -160,6 +160,10 @@ impl Model {
     pub fn apply(&mut self, at: Position, applied: &Applied, plain: Plain<'_>) -> Result<(), String> {
         self.now = When { counts: applied.time, sent: applied.sent, last_sent: applied.sent };
         self.marks.now = Mark::of(at, applied);
+        if let Op::Upload(Upload::Merge { ino, .. }) = &applied.op {
+            // The model has no extents, by which one is refused.
+            return if applied.result.is_ok() { self.holds(*ino, &plain(applied)?) } else { Ok(()) };
+        }
         if self.was_overtaken(applied)? {
             return Ok(());
         }
@@ -169,6 +173,12 @@ impl Model {
             Op::Delete(delete) => self.delete(at, delete, &applied.result),
             Op::Lock(_) | Op::Session(_) => Ok(()),
         }
+    }
+
+    /// Whether a file has these bytes at these offsets.
+    fn holds(&self, ino: Ino, pieces: &[(u64, Vec<u8>)]) -> Result<(), String> {
+        let holds = self.inodes.get(&ino.0).is_some_and(|inode| super::check::is_in(&inode.content, pieces));
+        if holds { Ok(()) } else { Err("the model has other bytes there".into()) }
     }
 
     /// What the inode was at a place.
@@ -213,6 +223,9 @@ impl Model {
                 _ => Ok(()),
             },
             (View::Readdir { after: None, .. }, Ok(Outcome::Listing(listing))) => self.lists(listing),
+            (View::Lookups { .. }, Ok(Outcome::Listing(found))) => {
+                found.entries.iter().try_for_each(|entry| self.same(&entry.attr))
+            }
             (View::Walk { .. }, Ok(Outcome::Listings { listings, .. })) => {
                 listings.iter().try_for_each(|listing| self.lists(listing))
             }
@@ -437,7 +450,7 @@ impl Model {
                 self.note(at, ino.0);
                 self.same(attr)
             }
-            Upload::SetAcl { .. } | Upload::Accessed { .. } => Ok(()),
+            Upload::SetAcl { .. } | Upload::Accessed { .. } | Upload::Merge { .. } => Ok(()),
         }
     }
 

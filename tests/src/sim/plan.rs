@@ -14,6 +14,7 @@ use super::workload::Kind;
 use mount::fs::COPIED_HERE_BYTES;
 use proto::log::Topic;
 use proto::message::{FallocateHow, Quota};
+use proto::planted::Bug;
 use scenes::Scene;
 use serde::{Deserialize, Serialize};
 pub use servers::Servers;
@@ -43,6 +44,10 @@ pub struct Plan {
     pub servers: Servers,
     /// Requests that a client may have unanswered: where these are few, others wait for them.
     pub window: u32,
+    /// Mounts take every directory for a large one, and keep so many of its names.
+    pub large_dirs: Option<u8>,
+    /// Mounts merge any two small extents that they have read.
+    pub merges: bool,
     /// Between two steps everybody thinks for up to so long.
     pub pace_ms: u32,
     /// By client, by worker: what is done, one after the other.
@@ -449,6 +454,8 @@ impl Plan {
         }
         let mut few = Rng::new(seed, "window");
         let window = if few.chance(200) { few.range(1, 5) as u32 } else { 256 };
+        let mut large = Rng::new(seed, "large directories");
+        let large_dirs = large.chance(150).then(|| *large.pick(&[2, 4, 6, 100]));
         Plan {
             seed,
             net,
@@ -457,11 +464,21 @@ impl Plan {
             power_goes,
             servers,
             window,
+            large_dirs,
+            merges: Rng::new(seed, "merges").chance(200),
             pace_ms,
             clients,
             faults,
             quotas,
             tidies_up,
+        }
+    }
+
+    /// What `seed` draws to find a planted bug: mounts go by other bounds than in production only where it takes those.
+    pub fn to_find(bug: Bug, seed: u64) -> Plan {
+        match bug {
+            Bug::AbsentBeyondFingerprints | Bug::DroppedNamesAbsent | Bug::MergeOverNewer => Plan::draw(seed),
+            _ => Plan { large_dirs: None, merges: false, ..Plan::draw(seed) },
         }
     }
 

@@ -1,5 +1,5 @@
-//! What happened in a run: a hash of everything always, and the lines themselves
-//! when somebody wants to read them, with what records of the log say.
+//! What happened in a run: its lines, with what records of the log say, when somebody wants to read them. Otherwise none is
+//! put into words.
 
 use proto::keys::ClusterKey;
 use proto::log::{Record, Topic};
@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 #[derive(Clone)]
 pub struct Trace {
     inner: Arc<Mutex<Inner>>,
-    is_kept: bool,
+    pub is_kept: bool,
 }
 
 struct Inner {
@@ -30,13 +30,14 @@ impl Trace {
 
     /// `at_us`: virtual microseconds since the beginning.
     pub fn line(&self, at_us: u64, text: fmt::Arguments<'_>) {
+        if !self.is_kept {
+            return;
+        }
         let line = format!("{:>5}.{:06} {text}", at_us / 1_000_000, at_us % 1_000_000);
         let mut inner = self.lock();
         inner.hash.update(line.as_bytes());
         inner.count += 1;
-        if self.is_kept {
-            inner.lines.push(line);
-        }
+        inner.lines.push(line);
     }
 
     /// From now on lines tell what records say, if anybody reads them.

@@ -159,7 +159,10 @@ fn is_view<W>(entry: &Entry<W>) -> bool {
 /// goes before nothing: what is used depends on everything.
 fn looked_at(view: &View) -> Option<&[Ino]> {
     match view {
-        View::Lookup { dir, .. } | View::Readdir { dir, .. } => Some(slice::from_ref(dir)),
+        View::Lookup { dir, .. }
+        | View::Lookups { dir, .. }
+        | View::Readdir { dir, .. }
+        | View::Fingerprints { dir, .. } => Some(slice::from_ref(dir)),
         View::Walk { dirs, .. } => Some(dirs),
         View::Getattr { ino } | View::Readlink { ino } | View::Xattrs { ino } | View::Extents { ino, .. } => {
             Some(slice::from_ref(ino))
@@ -182,8 +185,8 @@ fn concerns(op: &Op, ino: Ino) -> bool {
             | Upload::SetAcl { ino: changed, .. }
             | Upload::Fallocate { ino: changed, .. }
             | Upload::Clone { to: changed, .. } => *changed == ino,
-            // Of when something was read whoever looks need not hear.
-            Upload::Accessed { .. } => false,
+            // Of when something was read whoever looks need not hear, nor of a merge.
+            Upload::Accessed { .. } | Upload::Merge { .. } => false,
         },
         Op::Delete(Delete::Unlink { dir, .. } | Delete::Rmdir { dir, .. }) => *dir == ino,
         Op::View(_) | Op::Lock(_) | Op::Session(_) => false,

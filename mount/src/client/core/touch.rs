@@ -18,8 +18,8 @@ pub(crate) fn touched(op: &Op, outcome: &Outcome) -> Vec<Promise> {
     match op {
         Op::View(_) | Op::Lock(_) | Op::Session(_) => return out,
         Op::Upload(upload) => match upload {
-            // Attributes go on as promised.
-            Upload::Accessed { .. } => {}
+            // Attributes and content go on as promised.
+            Upload::Accessed { .. } | Upload::Merge { .. } => {}
             Upload::Create { dir, .. } => out.push(Promise::Dir(*dir)),
             Upload::Link { ino, dir, .. } => {
                 out.push(Promise::Dir(*dir));

@@ -3,8 +3,9 @@
 use super::{Inner, KnownAttr, KnownDir, KnownMap, MAP_BYTES, Reach, Xattrs, covering, has_same_names};
 use crate::client::Promises;
 use crate::fs::extents::ExtentMap;
+use crate::fs::large::Large;
 use crate::fs::stamps::Life;
-use proto::message::{Attr, Cursor, FileKind, Listing, Promise, StoredExtent};
+use proto::message::{Attr, Cursor, FileKind, Listed, Listing, Promise, StoredExtent};
 use proto::{Ino, Name, Position, Time};
 use std::collections::HashMap;
 
@@ -98,6 +99,7 @@ impl Lesson<'_> {
             FileKind::Dir => {
                 if let Some(known) = self.dir(attr.ino)
                     && known.names.is_empty()
+                    && known.large.is_none()
                 {
                     known.listed = Reach::All;
                 }
@@ -148,7 +150,12 @@ impl Lesson<'_> {
         }
         // It lacks what was changed here since, which counts, and would be taken for absent where it was made.
         let since = self.inner.pending.names_of(dir.ino, self.order);
+        let large_above = self.inner.bounds.large_above;
         let Some(known) = self.dir(dir.ino) else { return };
+        if !end && known.large.is_none() {
+            let estimate = Large::estimate(after.map_or(0, |after| after.hash), entries);
+            known.large = (estimate > large_above).then(|| Large::of(estimate));
+        }
         let listed = entries.iter().map(|entry| (entry.cursor(), Some((entry.attr.ino, entry.attr.kind))));
         listed.chain(since).for_each(|(name, target)| known.put(name, target));
         let joins = match (&known.listed, after) {
@@ -165,6 +172,29 @@ impl Lesson<'_> {
             };
         }
         self.inner.sized(dir.ino);
+    }
+
+    /// Those of these names that are there.
+    pub fn lookups(&mut self, names: &[Name], Listing { dir, entries, end }: &Listing) {
+        let mut entries = entries.iter().peekable();
+        for name in names {
+            match entries.next_if(|entry| entry.name == *name) {
+                Some(Listed { attr, .. }) => {
+                    self.attr(attr);
+                    self.name(dir.ino, name, Some((attr.ino, attr.kind)));
+                }
+                None if *end => self.name(dir.ino, name, None),
+                None => {}
+            }
+        }
+    }
+
+    /// The fingerprints that were asked for. Names that were made here since are known themselves.
+    pub fn fingerprints(&mut self, dir: Ino, page: &[u32], end: bool) {
+        if let Some(large) = self.dir(dir).and_then(|known| known.large.as_mut()) {
+            large.learn(page, end);
+            self.inner.sized(dir);
+        }
     }
 
     /// A part of a file's content map, from byte `from` on.

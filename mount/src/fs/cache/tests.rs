@@ -31,7 +31,7 @@ fn xattrs(value: &'static [u8]) -> Xattrs {
 
 impl Known {
     fn new() -> Known {
-        let known = Known { cache: Cache::new(), promises: Promises::default() };
+        let known = Known { cache: Cache::new(Default::default()), promises: Promises::default() };
         let now_ms = proto::clock::monotonic_ms();
         known.promises.extend(now_ms, now_ms, at(1));
         known

@@ -298,3 +298,32 @@ fn a_symlink_keeps_its_target() {
     let op = Op::Upload(Upload::Create { dir: ROOT, name: name("m"), new: wrong });
     assert_eq!(world.call(&mut c, op), Err(Refusal::Invalid));
 }
+
+#[test]
+fn a_merge_replaces_exactly_the_extents_that_it_names_and_nobody_is_told() {
+    let mut world = World::new();
+    let (mut c, mut other) = (world.open(1), world.open(2));
+    let ino = world.mkfile(&mut c, ROOT, "f");
+    for offset in [0, 10, 20, 40] {
+        world.call_with(&mut c, write(ino, offset, 10, 4), b"line").unwrap();
+    }
+    let view = Op::View(View::Extents { ino, from: 0, limit: 10 });
+    let Ok(Outcome::Extents { attr, extents: read, .. }) = world.call(&mut c, view) else { panic!("no extents") };
+    let merge = |offset, len, of: std::ops::Range<usize>| {
+        let source = Source::Inline { payload_from: 0, payload_len: 3 };
+        let piece = Box::new(Piece { offset, len, source, chunk_from: 0, key: wrapped_key() });
+        let of = Upload::digest(read[of].iter().map(|extent| (extent.chunk, extent.chunk_from, extent.len)));
+        Op::Upload(Upload::Merge { ino, piece, of })
+    };
+    // Other content, parts of extents, a hole, and what is behind the end.
+    for wrong in [merge(0, 20, 1..3), merge(5, 15, 0..2), merge(0, 15, 0..2), merge(20, 30, 2..4), merge(50, 5, 0..0)] {
+        assert_eq!(world.call_with(&mut other, wrong, b"all"), Err(Refusal::Overtaken));
+    }
+    let effects = world.send_with(&mut other, merge(0, 30, 0..3), b"all");
+    assert_eq!(answer_of(&effects, &other).map(|answer| answer.result), Some(Ok(Outcome::Done)));
+    assert_eq!(pushes(&effects, &c), []);
+    assert_eq!(extents(&mut world, &mut c, ino), [(0, 30, 0), (40, 10, 0)]);
+    assert_eq!(world.getattr(&mut c, ino), attr);
+    assert_eq!(world.call_with(&mut c, merge(0, 30, 0..3), b"all"), Err(Refusal::Overtaken));
+    world.assert_replayable();
+}

@@ -183,3 +183,35 @@ fn a_walk_ends_where_there_is_no_more_room_and_goes_on_from_there() {
     assert!(listings.len() == 1 && listings[0].end && listings[0].entries.len() == 10);
     assert_eq!(walk(&mut world, &mut c, &[], 5), []);
 }
+
+#[test]
+fn fingerprints_come_page_by_page_and_are_of_one_directory() {
+    let mut world = World::new();
+    let mut c = world.open(1);
+    let [dir, next] = ["d", "e"].map(|at| world.mkdir(&mut c, ROOT, at));
+    world.mkfile(&mut c, next, "elsewhere");
+    let mut all = ["a", "b", "c", "d"].map(|at| {
+        world.mkfile(&mut c, dir, at);
+        Cursor::fingerprint(Cursor::of(&name(at)).hash)
+    });
+    all.sort_unstable();
+    for (from, page, end) in [(0, &all[..2], false), (all[1], &all[1..3], false), (all[1] + 1, &all[2..], true)] {
+        let told = world.call(&mut c, Op::View(View::Fingerprints { dir, from, limit: 2 }));
+        assert_eq!(told, Ok(Outcome::Fingerprints { fingerprints: page.to_vec(), end }));
+    }
+}
+
+#[test]
+fn many_names_are_looked_up_at_once_and_it_is_told_if_not_all_were() {
+    let mut world = World::new();
+    let mut c = world.open(1);
+    let made = ["7", "3", "1500"].map(|at| world.mkfile(&mut c, ROOT, at));
+    for (count, all) in [(10, true), (2000, false)] {
+        let names = (0..count).map(|number| name(&number.to_string())).collect();
+        let Ok(Outcome::Listing(found)) = world.call(&mut c, Op::View(View::Lookups { dir: ROOT, names })) else {
+            panic!("no listing");
+        };
+        let inos: Vec<Ino> = found.entries.iter().map(|entry| entry.attr.ino).collect();
+        assert_eq!((inos, found.end), (vec![made[1], made[0]], all));
+    }
+}

@@ -170,13 +170,27 @@ async fn large_directory(cluster: &Cluster, names: usize) -> Result<()> {
     Ok(())
 }
 
-/// What [`in_directory`] does with each file.
-const WORK: [&str; 4] = ["create with 4 KiB", "lookup and attributes, cold", "read 4 KiB, cold", "unlink"];
+/// What [`in_directory`] does with each file: first with names that count up, then with some that nobody can guess.
+const WORK: [&str; 8] = [
+    "create with 4 KiB",
+    "lookup and attributes, cold",
+    "read 4 KiB, cold",
+    "unlink",
+    "create, random names",
+    "lookup, random names",
+    "read, random names",
+    "unlink, random names",
+];
 
 /// Milliseconds a file of each of [`WORK`] by a mount.
 fn in_directory(cluster: &Cluster, dir: &str, files: usize) -> Result<Vec<f64>> {
+    let counted = with_names(cluster, dir, files, |number| format!("{dir}/probe{number}"))?;
+    let random = |number: usize| format!("{dir}/{}", &blake3::hash(&number.to_le_bytes()).to_hex()[..16]);
+    Ok([counted, with_names(cluster, dir, files, random)?].concat())
+}
+
+fn with_names(cluster: &Cluster, dir: &str, files: usize, name: impl Fn(usize) -> String) -> Result<Vec<f64>> {
     let content = Random::new(files as u64).bytes(4096);
-    let name = |number: usize| format!("{dir}/probe{number}");
     let each = |work: &dyn Fn(&Path) -> std::io::Result<()>| -> Result<f64> {
         // A new one knows nothing yet.
         let mount = cluster.mount(USER)?;
