@@ -12,7 +12,7 @@ const BOUND: u64 = 1000;
 /// A seed that finds each bug. Where the draws have changed since, the search goes on from seed 0.
 const FOUND_BY: &[(Bug, u64)] = &[
     (Bug::SkipDedup, 0),
-    (Bug::RepeatedViewShowsLater, 10372),
+    (Bug::RepeatedViewShowsLater, 8094),
     (Bug::ApplyAcrossGap, 13),
     (Bug::FramesShareAPlace, 0),
     (Bug::ChangesUnsettled, 28),
