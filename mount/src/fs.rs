@@ -15,7 +15,6 @@ mod attrs;
 mod blocks;
 mod budget;
 mod bypass;
-mod bytes_lru;
 mod cache;
 mod changing;
 mod dir;

@@ -1,5 +1,6 @@
 //! What crosses Kafka between `kfs-mount` and `kfs-server`, and the log it travels on.
 
+pub mod bytes_lru;
 pub mod chunk;
 pub mod clock;
 pub mod config;

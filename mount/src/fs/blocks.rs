@@ -2,11 +2,11 @@
 //! can be wrong; only the map that leads here needs a promise. Bounded in bytes.
 
 use super::Fs;
-use super::bytes_lru::BytesLru;
 use super::extents::Extent;
 use crate::client::{CallError, Patience, Reader};
 use crate::error::FsError;
 use bytes::Bytes;
+use proto::bytes_lru::BytesLru;
 use proto::chunk::{ChunkName, WrappedKey};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};

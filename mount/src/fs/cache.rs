@@ -15,7 +15,6 @@ mod paths;
 pub use lesson::{Lesson, Looked};
 pub use local::Local;
 
-use super::bytes_lru::BytesLru;
 use super::changing::Concerned;
 use super::extents::{ExtentMap, Part};
 use super::large::{DirBounds, Large};
@@ -23,6 +22,7 @@ use super::pending::{Pending, Target, Touched};
 use super::stamps::{Life, Stamps};
 use crate::client::{Continued, Grant, Promises, Reply};
 use bytes::Bytes;
+use proto::bytes_lru::BytesLru;
 use proto::message::{Attr, Cursor, FileKind, Outcome, Promise};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name, Position, Time};

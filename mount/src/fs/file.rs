@@ -3,7 +3,6 @@
 //! A [`File`] lives while a handle is open or something written is not answered
 //! for. Lock order: the table of files, then one file, then the cache.
 
-use super::bytes_lru::BytesLru;
 use super::dirty::Dirty;
 use super::locks::Owners;
 use super::names::NewNode;
@@ -15,6 +14,7 @@ use super::{Caller, Fs, Stat};
 use crate::client::{Known, Patience, Submitted};
 use crate::error::FsError;
 use bytes::Bytes;
+use proto::bytes_lru::BytesLru;
 use proto::message::{FileKind, Op, Outcome, View};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Position, SessionId, Time};

@@ -1,5 +1,5 @@
-//! A least-recently-used map bounded in bytes, not in entries: every cache of the
-//! mount is one of these, so that none grows with the size of what is mounted.
+//! A least-recently-used map bounded in bytes, not in entries: caches are made of it, so that
+//! none grows with the size of what is stored.
 
 use lru::LruCache;
 use std::borrow::Borrow;
@@ -23,7 +23,6 @@ impl<K: Hash + Eq, V> BytesLru<K, V> {
     }
 
     /// What all entries together take, in bytes.
-    #[cfg(test)]
     pub fn bytes(&self) -> usize {
         self.bytes
     }
