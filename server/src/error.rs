@@ -96,7 +96,7 @@ pub enum ServerError {
     #[error("a bug, or damage to the state, stopped the server while it {during}: {reason}")]
     Bug { during: &'static str, reason: String },
     #[error(
-        "the disk has not given what it was asked for {seconds} s ago; another server answers from here on: see to the disk \
+        "the disk has not done what it was asked {seconds} s ago; another server answers from here on: see to the disk \
          and start kfs-server again"
     )]
     DiskHangs { seconds: u64 },

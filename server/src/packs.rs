@@ -13,6 +13,7 @@
 //! * Memory: at most three buffers of [`PACK_BYTES`] and a record each. One is being
 //!   written, uploads fill another one; then they wait for the writer, and what comes in
 //!   requests has the third, so that a slow disk does not stop the loop at once.
+//!   Beside them stand chunks that several readers want (`hot.rs`).
 //!
 //! What nothing refers to any more is dropped from the index once a checkpoint is
 //! past its freeing (`garbage.rs`), mostly dead packs are written anew
@@ -21,6 +22,7 @@
 mod buffers;
 mod check;
 mod garbage;
+mod hot;
 mod index;
 mod rewrite;
 mod scrub;
@@ -38,6 +40,7 @@ use crate::disk::{Disk, Wait};
 use buffers::{Buffers, Chore};
 use bytes::Bytes;
 use garbage::Covered;
+use hot::Hot;
 use index::{Index, Where};
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStore, ObjectStoreExt};
@@ -50,6 +53,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::JoinHandle;
+use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use under_way::UnderWay;
@@ -59,6 +63,12 @@ pub const PACK_BYTES: usize = 32 << 20;
 
 /// A flush of fewer bytes goes into the index database until more has come (`limits.rs`).
 pub const TAIL_BYTES: usize = 4 << 20;
+
+/// A disk that has given nothing for so long is taken to hang. Half a megabyte is read at a time, 16 times side by side.
+const READS_WITHIN: Duration = Duration::from_secs(10);
+
+/// The same of one that takes nothing while the buffers are full: a pack in this time is a megabyte a second.
+const WRITES_WITHIN: Duration = Duration::from_secs(30);
 
 /// Why content cannot be kept or read.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -109,8 +119,9 @@ struct Shared {
     room: Mutex<DiskRoom>,
     /// Mostly dead packs that stay for a chunk that is damaged, and how many bytes of each were used then.
     stuck: Mutex<BTreeMap<u64, u64>>,
-    /// Reads that have not come back.
-    reads: UnderWay,
+    hot: Hot,
+    /// What is waited for of the disk.
+    awaited: UnderWay,
     /// Chunks that were found damaged and are to be healed, and those that nobody could.
     damaged: Mutex<BTreeSet<ChunkName>>,
     given_up: Mutex<BTreeSet<ChunkName>>,
@@ -151,7 +162,8 @@ impl Packs {
             disk: disk.clone(),
             room: Mutex::default(),
             stuck: Mutex::default(),
-            reads: UnderWay::default(),
+            hot: Hot::new(),
+            awaited: UnderWay::default(),
             damaged: Mutex::default(),
             given_up: Mutex::default(),
             wanted: Condvar::new(),
@@ -248,8 +260,12 @@ impl Packs {
             if let Some(content) = self.shared.lock().find(name) {
                 return Ok(Some(content));
             }
-            let _reading = self.shared.reads.begin();
+            let _reading = self.shared.awaited.begin(READS_WITHIN);
             let Some(place) = self.shared.index.find(name)? else { return Ok(None) };
+            // Behind the index, which alone says whether it is still kept.
+            if let Some(content) = self.shared.hot.find(name) {
+                return Ok(Some(content));
+            }
             match self.shared.content(name, place).await {
                 // Its pack may have been rewritten just now; then it stands elsewhere.
                 Err(error) if tried == Some(place) => {
@@ -259,14 +275,17 @@ impl Packs {
                     return Err(error);
                 }
                 Err(_) => tried = Some(place),
-                Ok(content) => return Ok(Some(content)),
+                Ok(content) => {
+                    self.shared.hot.was_read(*name, &content);
+                    return Ok(Some(content));
+                }
             }
         }
     }
 
-    /// Since when somebody waits for what the disk was asked for first and has not given.
-    pub fn reading_since(&self) -> Option<Instant> {
-        self.shared.reads.since()
+    /// How long the disk has been waited for, if that is so long that it is taken to hang.
+    pub fn hangs_for(&self, now: Instant) -> Option<Duration> {
+        self.shared.awaited.overdue(now)
     }
 
     /// As [`Packs::read`], but waits for a chunk that is not here yet; whoever
@@ -295,6 +314,7 @@ impl Packs {
             if !is_full(&buffers) {
                 return Ok(buffers);
             }
+            let _writing = self.shared.awaited.begin(WRITES_WITHIN);
             buffers = self.shared.write_some(buffers);
         }
     }

@@ -249,3 +249,46 @@ async fn of_what_is_here_a_snapshot_keeps_what_it_needs() {
     let error = reuse(dir.path(), CLUSTER, &Disk::default(), &needed, None).err();
     assert!(matches!(error, Some(PackError::IndexDamaged { .. })), "{error:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_was_read_twice_is_served_without_its_pack() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let (twice, once) = (chunk(1, 10), chunk(2, TAIL_BYTES));
+    let packs = open(dir.path());
+    for (name, content) in [&twice, &once] {
+        packs.keep(*name, content.clone()).expect("kept");
+    }
+    packs.flush().expect("flushed");
+    for name in [twice.0, once.0, twice.0] {
+        packs.read(&name).await.expect("reads");
+    }
+    let pack = packs.shared.index.find(&once.0).expect("reads").expect("is packed").pack;
+    packs.shared.objects.delete(&pack_path(pack)).await.expect("deletes");
+    assert_eq!(packs.read(&twice.0).await.expect("reads"), Some(twice.1));
+    assert!(packs.read(&once.0).await.is_err());
+}
+
+/// What is uploaded from then on nobody could read, though another server has it.
+#[tokio::test(flavor = "multi_thread")]
+#[allow(clippy::disallowed_methods)] // It waits for another thread.
+async fn a_disk_that_takes_nothing_while_uploads_wait_is_seen_to_hang() {
+    let (dir, disk) = (tempfile::tempdir().expect("a temporary directory"), Full::default());
+    let packs = Packs::open(dir.path(), CLUSTER, &disk.disk(), tokio::runtime::Handle::current()).expect("opens");
+    let hangs_later = || packs.hangs_for(Instant::now() + WRITES_WITHIN).is_some();
+    std::thread::scope(|scope| {
+        let (_stuck, begun) = (disk.stick(), Instant::now());
+        scope.spawn(|| {
+            for offset in 0..3 {
+                packs.ingest(3, at(offset + 1), Some(up(&chunk(offset, PACK_BYTES)))).expect("kept");
+            }
+        });
+        let mut seen = 0;
+        while seen < 10 {
+            assert!(begun.elapsed() < Duration::from_secs(60), "it is not seen");
+            std::thread::sleep(Duration::from_millis(10));
+            seen += u32::from(hangs_later());
+        }
+        assert_eq!(packs.hangs_for(begun + 2 * READS_WITHIN), None, "writing may take longer than reading");
+    });
+    assert!(!hangs_later());
+}

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// Askings under way, in the order in which they began.
@@ -12,7 +13,8 @@ pub(super) struct UnderWay(Mutex<Askings>);
 #[derive(Default)]
 struct Askings {
     last: u64,
-    since: BTreeMap<u64, Instant>,
+    /// When each began, and how long it may take.
+    since: BTreeMap<u64, (Instant, Duration)>,
 }
 
 /// Under way until this is dropped.
@@ -22,17 +24,18 @@ pub(super) struct Asking<'a> {
 }
 
 impl UnderWay {
-    pub fn begin(&self) -> Asking<'_> {
+    pub fn begin(&self, within: Duration) -> Asking<'_> {
         let mut askings = self.lock();
         askings.last += 1;
         let number = askings.last;
-        askings.since.insert(number, Instant::now());
+        askings.since.insert(number, (Instant::now(), within));
         Asking { of: self, number }
     }
 
-    /// Since when the oldest one is.
-    pub fn since(&self) -> Option<Instant> {
-        self.lock().since.values().next().copied()
+    /// For how long the oldest one is that takes longer than it may.
+    pub fn overdue(&self, now: Instant) -> Option<Duration> {
+        let askings = self.lock();
+        askings.since.values().find(|(since, within)| *since + *within <= now).map(|(since, _)| now - *since)
     }
 
     fn lock(&self) -> MutexGuard<'_, Askings> {

@@ -53,9 +53,6 @@ const WARN_EVERY: Duration = Duration::from_secs(10);
 /// How long a clean stop waits for the last answer to be sent.
 const LAST_ANSWER_WAIT: Duration = Duration::from_secs(2);
 
-/// A disk that has given nothing for so long is taken to hang. Half a megabyte is read at a time, 16 times side by side.
-const DISK_HANGS_AFTER: Duration = Duration::from_secs(10);
-
 /// What the loop has and knows.
 pub struct Apply {
     pub partitions: Vec<Partition>,
@@ -329,12 +326,12 @@ impl Apply {
         Ok(self.send_due_records(now))
     }
 
-    /// Who reads files waits for as long as this server's disk gives nothing, though the log goes on: another server is to answer.
+    /// Who reads files waits for as long as this server's disk gives or takes nothing, though the log goes on:
+    /// another server is to answer.
     fn leave_a_hanging_disk(&self, now: Instant) -> Result<(), ServerError> {
-        let waited = self.packs.reading_since().map_or(Duration::ZERO, |since| now.saturating_duration_since(since));
-        if waited < DISK_HANGS_AFTER || !self.answering.can_be_replaced() {
+        let Some(waited) = self.packs.hangs_for(now).filter(|_| self.answering.can_be_replaced()) else {
             return Ok(());
-        }
+        };
         let error = ServerError::DiskHangs { seconds: waited.as_secs() };
         // The process ends only when the disk lets go of it.
         tracing::error!("{error}");
