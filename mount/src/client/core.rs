@@ -13,6 +13,7 @@
 mod acks;
 mod again;
 pub(super) mod content;
+mod crowd;
 mod delegated;
 mod flight;
 mod gather;
@@ -240,6 +241,8 @@ pub(crate) struct Core<W> {
     owed: u64,
     /// What was entered up to this order is not held back.
     hurried: u64,
+    /// Until when what waits is held back behind a queue.
+    crowd_leaves_ms: Option<u64>,
     delegated: Delegated,
     again: Again,
     kernel: KernelForgets,
@@ -285,6 +288,7 @@ impl<W: Waiter> Core<W> {
             entered: 0,
             owed: 0,
             hurried: 0,
+            crowd_leaves_ms: None,
             delegated: Delegated::new(delegable),
             again: Again::new(!predecessors.is_empty()),
             kernel: KernelForgets::default(),

@@ -55,6 +55,9 @@ impl<W: Waiter> Core<W> {
 
     /// Numbers and sends what the window has room for.
     pub(super) fn pump(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        if self.waits_in_crowd(now_ms) {
+            return;
+        }
         while matches!(self.phase, Phase::Live)
             && !self.gathers(now_ms)
             && !self.holds_removal()

@@ -2,11 +2,21 @@
 
 use super::*;
 
+/// One client whose session is open, and nothing under way.
+fn opened() -> Sim {
+    let mut sim = Sim::new(3, 1, QUIET);
+    sim.call(0, create("other")).expect("created");
+    sim
+}
+
+fn at(offset: u64) -> Position {
+    Position { epoch: EPOCH, partition: PARTITION, offset, index: 0 }
+}
+
 /// What has been answered and stands in the journal is sealed, numbered and answered once.
 #[test]
 fn changes_that_nobody_waits_for_leave_in_one_request_and_each_has_its_own_result() {
-    let mut sim = Sim::new(3, 1, QUIET);
-    sim.call(0, create("other")).expect("created");
+    let mut sim = opened();
     let before = sim.clients[0].core.next;
     for (token, name) in [(91, "a"), (92, "a"), (93, "b")] {
         sim.answered(token, create(name));
@@ -63,11 +73,9 @@ fn what_nobody_waits_for_is_in_nobody_s_way() {
 /// Two who work in one directory fill their windows with what waits for the other one's word.
 #[test]
 fn what_the_server_waits_for_does_not_wait_for_the_window() {
-    let mut sim = Sim::new(3, 1, QUIET);
-    sim.call(0, create("other")).expect("created");
+    let mut sim = opened();
     let (now, core) = (sim.now_ms, &mut sim.clients[0].core);
     let mut out = Vec::new();
-    let at = |offset| Position { epoch: EPOCH, partition: PARTITION, offset, index: 0 };
     core.delegated.delegable = true;
     let view = Op::View(View::Lookup { dir: root(), name: Name::new(b"none").expect("valid") });
     core.submit(now, Entry { waiter: Some(Token(1)), ..Entry::own(view, now) }, &mut out);
@@ -91,11 +99,9 @@ fn what_the_server_waits_for_does_not_wait_for_the_window() {
 /// On a slow link others would wait for all that waits here.
 #[test]
 fn what_is_taken_back_is_confirmed_behind_what_was_answered_there_and_nothing_else() {
-    let mut sim = Sim::new(3, 1, QUIET);
-    sim.call(0, create("other")).expect("created");
+    let mut sim = opened();
     let (now, core) = (sim.now_ms, &mut sim.clients[0].core);
     let mut out = Vec::new();
-    let at = |offset| Position { epoch: EPOCH, partition: PARTITION, offset, index: 0 };
     let (own, shared, used) = (Promise::Dir(Ino(70)), Promise::Dir(Ino(71)), Promise::Dir(root()));
     core.delegated.delegable = true;
     core.promises.granted(at(10), &[own, shared, used]);
@@ -120,8 +126,7 @@ fn what_is_taken_back_is_confirmed_behind_what_was_answered_there_and_nothing_el
 /// On a slow link changes wait for long that nobody waits for.
 #[test]
 fn a_view_goes_before_changes_that_wait_unless_they_concern_what_it_looks_at() {
-    let mut sim = Sim::new(3, 1, QUIET);
-    sim.call(0, create("other")).expect("created");
+    let mut sim = opened();
     let (now, core) = (sim.now_ms, &mut sim.clients[0].core);
     let mut out = Vec::new();
     let mut orders = Vec::new();
@@ -149,8 +154,7 @@ fn a_view_goes_before_changes_that_wait_unless_they_concern_what_it_looks_at() {
 /// On a slow link it stands behind others for long; the server can only answer what it has.
 #[test]
 fn a_request_that_the_log_took_late_has_its_time_from_then_on() {
-    let mut sim = Sim::new(3, 1, QUIET);
-    sim.call(0, create("other")).expect("created");
+    let mut sim = opened();
     let mut out = Vec::new();
     let core = &mut sim.clients[0].core;
     let mut now = sim.now_ms;
@@ -169,8 +173,7 @@ fn a_request_that_the_log_took_late_has_its_time_from_then_on() {
 /// Or, on a slow link, the log would have none of them in time, and those that keep the session alive would stand behind.
 #[test]
 fn only_so_much_is_sent_that_the_log_has_not_told_of() {
-    let mut sim = Sim::new(3, 1, QUIET);
-    sim.call(0, create("other")).expect("created");
+    let mut sim = opened();
     let mut out = Vec::new();
     let core = &mut sim.clients[0].core;
     let now = sim.now_ms;
@@ -228,4 +231,27 @@ fn removals_that_are_entered_again_are_not_sent_while_much_waits_in_the_server()
         core.push(now, PushNo(number + 1), PushBody { at, push }, &mut out);
     }
     assert_eq!(core.next, before.next());
+}
+
+#[test]
+fn behind_a_queue_requests_wait_for_each_other_and_not_behind_what_has_been_passed() {
+    let mut sim = opened();
+    let (begun, core, out) = (sim.now_ms, &mut sim.clients[0].core, &mut Vec::new());
+    core.window = 256;
+    let asks = |core: &mut Core<Token>, after_ms| {
+        core.submit(begun + after_ms, Entry::own(create("any"), begun + after_ms), &mut Vec::new());
+        core.waiting.len()
+    };
+    assert_eq!(asks(core, 0), 0);
+    assert!((1..crowd::QUEUE).all(|_| asks(core, 320) == 0), "a few are no queue");
+    assert_eq!([asks(core, 320), asks(core, 325)], [1, 2]);
+    core.poll(begun + 329, out);
+    assert_eq!((core.waiting.len(), core.wake_ms()), (2, begun + 330));
+    core.poll(begun + 330, out);
+    assert!(core.waiting.is_empty() && core.wake_ms() > begun + 330);
+
+    // The others' answers may be held for seconds, for a session that is silent.
+    let last = *core.flight.last_key_value().expect("is sent").0;
+    core.answer(begun + 340, last, Answer::bare(at(20), PushNo(0), Err(Refusal::Exists)), Bytes::new(), out);
+    assert_eq!(asks(core, 350), 0);
 }

@@ -1,0 +1,357 @@
+//! What holds although records are lost and sessions end.
+
+use super::*;
+
+#[test]
+fn what_was_answered_is_safe_once_the_log_has_all_up_to_it_in_order() {
+    let mut sim = Sim::new(7, 1, QUIET);
+    let before = sim.call(0, create("before")).expect("is made").at.offset;
+    let now = sim.now_ms;
+    let core = &mut sim.clients[0].core;
+    let (session, mut out) = (core.session().expect("is open"), Vec::new());
+    assert_eq!(core.stored(now, core.entered()), Stored::Safe, "nothing is under way");
+    let mut enter = |core: &mut Core<Token>, answered| {
+        let entry = Entry { answered, local: answered, ..Entry::own(create("local"), now) };
+        (core.submit(now, entry, &mut out), RequestNo(core.next.0 - 1))
+    };
+    let (_, first) = enter(core, true);
+    let (_, other) = enter(core, false);
+    let (last, second) = enter(core, true);
+    let (_, later) = enter(core, true);
+    let tell = |core: &mut Core<Token>, number, offset| {
+        core.appended(now, session, number, offset);
+        core.stored(now, last)
+    };
+    assert_eq!(tell(core, first, Some(before + 1)), Stored::Awaited);
+    assert_eq!(tell(core, second, Some(before + 3)), Stored::Awaited, "one between them is not there");
+    assert_eq!(tell(core, other, Some(before + 2)), Stored::Safe);
+    assert_eq!(tell(core, later, None), Stored::Safe, "later ones do not matter");
+    assert_eq!(core.stored(now, core.entered()), Stored::Unknown, "one is perhaps not there");
+    assert_eq!(tell(core, other, Some(before + 4)), Stored::Unknown, "it counts only when it is sent again");
+    assert_eq!(tell(core, other, Some(before + 3)), Stored::Safe, "they share a record");
+    assert_eq!(tell(core, first, Some(before - 1)), Stored::Unknown, "so does this one");
+    assert_eq!(tell(core, first, Some(before + 1)), Stored::Safe);
+    assert_eq!(core.stored(now + 60_000, last), Stored::Unknown, "what was delegated may be over");
+}
+
+/// It has been confirmed, and so the server has forgotten it; the answer that it waits was lost.
+#[test]
+fn an_outcome_that_came_before_its_answer_counts_although_the_session_ends() {
+    let mut sim = Sim::new(8, 1, QUIET);
+    let Reply { at, outcome, .. } = sim.call(0, create("before")).expect("is made");
+    let Outcome::Entry(attr) = outcome else { panic!("an entry") };
+    let now = sim.now_ms;
+    let core = &mut sim.clients[0].core;
+    let (session, mut out) = (core.session().expect("is open"), Vec::new());
+    core.submit(now, Entry { waiter: Some(Token(77)), ..Entry::own(create("waits"), now) }, &mut out);
+    let number = RequestNo(core.next.0 - 1);
+    let push = Push::Outcome { number, result: Err(Refusal::Exists) };
+    core.push(now, PushNo(1), PushBody { at, push }, &mut out);
+    core.flush(now, &mut out);
+    core.ended(now, &mut out);
+    let id = SessionId([9; 16]);
+    let seal = TestSeal { key: Key::random(), session: id, ticket: Vec::new() };
+    core.open(now, id, Box::new(seal), 16, &mut out).expect("seals");
+    let ended = vec![Ended { session, known: true, last: number, results: Vec::new(), at }];
+    let opened = Outcome::Opened { root: attr, ended, now: LogTime(0), limited: Each::default() };
+    core.answer(now, RequestNo(0), Answer::bare(at, PushNo(0), Ok(opened)), Bytes::new(), &mut out);
+    let told = out.iter().find_map(|action| match action {
+        Action::Done { entry, result } if entry.waiter.as_ref().is_some_and(|token| token.0 == 77) => Some(result),
+        _ => None,
+    });
+    let is_told = matches!(told, Some(Err(CallError::Refused { refusal: Refusal::Exists, .. })));
+    assert!(is_told, "{:?}", told.map(|told| told.as_ref().err()));
+}
+
+/// The server takes what it has asked for at a moment that later answers do not put off.
+#[test]
+fn what_was_answered_is_not_safe_once_a_recall_may_be_over_that_is_not_confirmed() {
+    let mut sim = Sim::new(7, 1, QUIET);
+    let at = sim.call(0, create("before")).expect("is made").at;
+    let now = sim.now_ms;
+    let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
+    core.promises.made(&[Promise::Dir(root())]);
+    let until_ms = core.promises.lease_end_ms();
+    core.push(now, PushNo(1), PushBody { at, push: Push::Invalidate(vec![Promise::Dir(root())]) }, &mut out);
+    core.flush(now, &mut out);
+    // Answers go on to come, but not the one to the confirmation.
+    core.promises.extend(now, until_ms, at);
+    assert_eq!(core.stored(until_ms - 1, core.entered()), Stored::Safe);
+    assert_eq!(core.stored(until_ms, core.entered()), Stored::Unknown);
+}
+
+#[test]
+fn a_change_that_waits_in_the_server_is_still_to_be_done() {
+    let mut sim = Sim::new(7, 1, QUIET);
+    let at = sim.call(0, create("before")).expect("is made").at;
+    let now = sim.now_ms;
+    let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
+    core.submit(now, Entry::own(create("waits"), now), &mut out);
+    let number = RequestNo(core.next.0 - 1);
+    core.answer(now, number, Answer::bare(at, PushNo(0), Ok(Outcome::Waiting)), Bytes::new(), &mut out);
+    assert_eq!(core.unanswered().count(), 1);
+}
+
+/// The next record says that the answer has been taken, and need not be the one that asks again.
+#[test]
+fn the_journal_hears_that_a_change_is_to_be_asked_again_before_the_server_forgets_it() {
+    let mut sim = Sim::new(8, 1, QUIET);
+    let at = sim.call(0, create("before")).expect("is made").at;
+    let now = sim.now_ms;
+    let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
+    let journaled = Journaled { file: Journaled::OWN_FILE, entry: 5 };
+    core.submit(now, Entry { journaled: Some(journaled), ..Entry::own(create("waits"), now) }, &mut out);
+    let number = RequestNo(core.next.0 - 1);
+    out.clear();
+    core.answer(now, number, Answer::bare(at, PushNo(0), Err(Refusal::Again)), Bytes::new(), &mut out);
+    assert!(matches!(&out[0], Action::NotSent(told) if *told == [journaled]));
+    assert!(matches!(&out[1], Action::Send { journaled: sent, .. } if *sent == [journaled]));
+}
+
+/// The server agrees to what a session has uploaded until a day after its end.
+#[test]
+fn content_that_was_uploaded_before_a_long_outage_is_uploaded_again() {
+    for (silent_hours, is_over) in [(1, false), (30, true)] {
+        let mut sim = Sim::new(8, 1, QUIET);
+        let Reply { at, outcome, .. } = sim.call(0, create("file")).expect("is made");
+        let Outcome::Entry(attr) = outcome else { panic!("an entry") };
+        let now = sim.now_ms + silent_hours * 3_600_000;
+        let core = &mut sim.clients[0].core;
+        let (session, mut out) = (core.session().expect("is open"), Vec::new());
+        core.ended(now, &mut out);
+        let (topic, hash) = (Topic::Chunks, [0; 32]);
+        let name = ChunkName { topic, epoch: EPOCH, partition: PARTITION, offset: 1, index: 0, session, hash };
+        let key = WrappedKey { key_epoch: 1, wrapped: [0; WrappedKey::BYTES] };
+        let pieces = vec![Piece { offset: 0, len: 1, source: Source::Chunk(name), chunk_from: 0, key }];
+        let write = Upload::Write { ino: attr.ino, at: WriteAt::Offsets, pieces, reserved: false };
+        core.submit(now, Entry::own(Op::Upload(write), now), &mut out);
+        let id = SessionId([9; 16]);
+        let seal = TestSeal { key: Key::random(), session: id, ticket: Vec::new() };
+        core.open(now, id, Box::new(seal), 16, &mut out).expect("seals");
+        let ended = vec![Ended { session, known: true, last: RequestNo(1), results: Vec::new(), at }];
+        let opened = Outcome::Opened { root: attr, ended, now: LogTime(0), limited: Each::default() };
+        core.answer(now, RequestNo(0), Answer::bare(at, PushNo(0), Ok(opened)), Bytes::new(), &mut out);
+        assert_eq!(core.wants_content().contains(&name), is_over, "after {silent_hours} hours");
+        assert_eq!(core.flight.is_empty(), is_over);
+    }
+}
+
+/// Creates many names without waiting: all come about, each once, in order.
+fn every_change_once(seed: u64, trouble: Trouble) {
+    let mut sim = Sim::new(seed, 2, trouble);
+    let mut tokens = Vec::new();
+    for round in 0..120 {
+        tokens.push(sim.submit(0, create(&format!("file-{round}"))));
+        if round % 3 == 0 {
+            let name = Name::new(format!("file-{}", round / 2).as_bytes()).expect("valid");
+            sim.submit(0, Op::View(View::Lookup { dir: root(), name: name.clone() }));
+            sim.submit(1, Op::View(View::Lookup { dir: root(), name }));
+        }
+        for _ in 0..sim.random.below(2_000) {
+            sim.step();
+        }
+    }
+    let (first, second) = (sim.clients[0].next_token, sim.clients[1].next_token);
+    sim.run_until(3_000_000, |sim| {
+        sim.clients[0].results.len() as u64 == first && sim.clients[1].results.len() as u64 == second
+    });
+    let mut last = Ino(0);
+    for token in tokens {
+        match &sim.clients[0].results[&token] {
+            Ok(Reply { outcome: Outcome::Entry(attr), .. }) => {
+                assert!(attr.ino > last, "seed {seed}: applied out of order");
+                last = attr.ino;
+            }
+            other => panic!("seed {seed}: a create came to {other:?}"),
+        }
+    }
+    assert_eq!(last.0 - root().0, 120, "seed {seed}: something was created twice");
+}
+
+#[test]
+fn every_change_is_applied_once_and_in_order() {
+    every_change_once(1, QUIET);
+    for seed in 1..=8 {
+        every_change_once(seed, BAD);
+    }
+}
+
+#[test]
+fn every_change_is_applied_once_although_sessions_end() {
+    for seed in 1..=6 {
+        every_change_once(seed, AWFUL);
+    }
+}
+
+/// One client changes a file again and again, others read it and rely on their
+/// promises: nobody reads anything older than what was known to be done.
+fn no_stale_reads(seed: u64, trouble: Trouble) -> u64 {
+    let mut sim = Sim::new(seed, 3, trouble);
+    let Ok(Reply { outcome: Outcome::Entry(attr), .. }) = sim.call(0, create("shared")) else {
+        panic!("seed {seed}: cannot create")
+    };
+    let covering = Promise::Dir(root());
+    let mut done = 0;
+    let mut writing: Option<(u64, u32)> = None;
+    let mut reading: [Option<(u64, u32)>; 3] = [None; 3];
+    let mut cached: [Option<(Grant, u32)>; 3] = [None; 3];
+    let mut hits = 0;
+    let end = sim.now_ms + 150_000;
+    while sim.now_ms < end {
+        sim.step();
+        match writing {
+            Some((token, value)) => {
+                if let Some(result) = sim.clients[0].results.remove(&token) {
+                    assert!(result.is_ok(), "seed {seed}: {result:?}");
+                    done = value;
+                    writing = None;
+                }
+            }
+            None if sim.random.below(300) == 0 && done < 4000 => {
+                writing = Some((sim.submit(0, set_mode(attr.ino, done + 1)), done + 1));
+            }
+            None => {}
+        }
+        for client in 0..3 {
+            if sim.clients[client].paused_until > sim.now_ms {
+                continue;
+            }
+            if let Some((token, least)) = reading[client] {
+                if let Some(result) = sim.clients[client].results.remove(&token) {
+                    let Ok(Reply { outcome: Outcome::Entry(attr), granted, .. }) = result else {
+                        panic!("seed {seed}: {result:?}")
+                    };
+                    assert!(attr.mode >= least, "seed {seed}: an answer is stale");
+                    let grant = granted.iter().find(|(promise, _)| *promise == covering);
+                    cached[client] = grant.map(|(_, grant)| (*grant, attr.mode));
+                    reading[client] = None;
+                }
+            } else if sim.random.below(20) == 0 {
+                let now = sim.promises_of(client).grant_at(sim.now_ms, &covering);
+                match cached[client] {
+                    Some((grant, mode)) if now == Some(grant) => {
+                        assert!(mode >= done, "seed {seed} at {}: read {mode} after {done} was done", sim.now_ms);
+                        hits += 1;
+                    }
+                    _ => {
+                        reading[client] = Some((sim.submit(client, Op::View(View::Getattr { ino: attr.ino })), done));
+                    }
+                }
+            }
+        }
+    }
+    hits
+}
+
+impl Sim {
+    fn promises_of(&self, client: usize) -> &Promises {
+        &self.clients[client].promises
+    }
+}
+
+#[test]
+fn nobody_reads_what_is_older_than_a_finished_change() {
+    assert!(no_stale_reads(1, QUIET) > 1_000, "promises are of use");
+    for seed in 1..=8 {
+        no_stale_reads(seed, BAD);
+    }
+    for seed in 1..=8 {
+        no_stale_reads(seed, AWFUL);
+    }
+}
+
+#[test]
+fn a_mount_that_hears_nothing_says_so_and_recovers() {
+    let mut sim = Sim::new(5, 1, QUIET);
+    sim.call(0, create("a")).expect("created");
+    sim.trouble.lost = 100;
+    let token = sim.submit(0, create("b"));
+    for _ in 0..OFFLINE_MS + 100 {
+        sim.step();
+    }
+    assert!(sim.clients[0].core.offline_since_ms().is_some());
+    sim.trouble.lost = 0;
+    sim.run_until(60_000, |sim| sim.clients[0].results.contains_key(&token));
+    assert!(sim.clients[0].results[&token].is_ok());
+    assert!(sim.clients[0].core.offline_since_ms().is_none());
+}
+
+#[test]
+fn a_mount_whose_machine_has_slept_logs_in_at_once() {
+    let mut sim = Sim::new(5, 1, QUIET);
+    sim.call(0, create("a")).expect("created");
+    let (core, later_ms) = (&mut sim.clients[0].core, sim.now_ms + 600_000);
+    assert!(!core.wants_session());
+    let mut out = Vec::new();
+    core.submit(later_ms, Entry::own(create("b"), later_ms), &mut out);
+    core.poll(later_ms, &mut out);
+    assert!(core.wants_session() && out.iter().any(|action| matches!(action, Action::WantSession)));
+}
+
+#[test]
+fn an_idle_session_stays_alive_with_few_records() {
+    let mut sim = Sim::new(6, 1, QUIET);
+    sim.call(0, create("a")).expect("created");
+    let (sessions, records, ticks) = (sim.sessions, sim.offset, sim.server_number);
+    for _ in 0..400_000 {
+        sim.step();
+    }
+    sim.call(0, create("b")).expect("created");
+    assert_eq!(sim.sessions, sessions, "no session was replaced");
+    let sent = (sim.offset - records) - (sim.server_number - ticks);
+    assert!((15..45).contains(&sent), "{sent} records in 400 s");
+}
+
+/// What a program was told of stands in the log between the two copies of a view: the second copy's answer would show it, and
+/// it is put over that.
+#[test]
+fn a_view_that_the_log_has_again_shows_nothing_that_was_entered_after_it() {
+    let mut sim = Sim::new(3, 1, QUIET);
+    sim.call(0, create("other")).expect("created");
+    let token = sim.submit(0, Op::View(View::Lookup { dir: root(), name: Name::new(b"a").expect("valid") }));
+    sim.answered(91, create("a"));
+    sim.act(0, |core, now, out| core.hurry(now, out));
+    let changed = sim.clients[0].core.entered;
+    let sent = std::mem::take(&mut sim.events).into_values();
+    let records = sent.filter_map(|event| if let Event::ToLog { record } = event { Some(record) } else { None });
+    let records: Vec<Bytes> = records.collect();
+    assert_eq!(records.len(), 2);
+    records.iter().for_each(|record| sim.apply(record.clone()));
+    // Their answers are lost, and so is the log's word on them.
+    sim.events.clear();
+    sim.apply(records[0].clone());
+    sim.run_until(60_000, |sim| sim.clients[0].results.contains_key(&token));
+    let reply = sim.clients[0].results[&token].as_ref().expect("it has been made");
+    assert!(reply.order >= changed, "{} is not above {changed}", reply.order);
+}
+
+/// So much may be under way that the answer to the next open cannot tell how all of it went.
+#[test]
+fn what_was_answered_and_applied_in_a_session_that_has_ended_is_done() {
+    let mut sim = Sim::new(3, 1, QUIET);
+    sim.call(0, create("other")).expect("created");
+    sim.answered(91, create("a"));
+    sim.answered(92, create("b"));
+    sim.act(0, |core, now, out| {
+        let adopted = Some(Journaled { file: Journaled::OWN_FILE + 1, entry: 1 });
+        let own = Entry::own(create("c"), now);
+        core.submit(now, Entry { waiter: Some(Token(93)), journaled: adopted, ..own }, out);
+        core.hurry(now, out);
+        let session = core.session().expect("is open");
+        let last = *core.flight.last_key_value().expect("is sent").0;
+        let seal = Box::new(TestSeal { key: Key::random(), session: SessionId([9; 16]), ticket: Vec::new() });
+        core.open(now, SessionId([9; 16]), seal, 16, &mut Vec::new()).expect("seals");
+        let at = Position { epoch: EPOCH, partition: PARTITION, offset: 50, index: 0 };
+        let ended = vec![Ended { session, known: true, last, results: Vec::new(), at }];
+        let opened = Outcome::Opened {
+            root: crate::fixture::file(Time::default()),
+            ended,
+            now: LogTime(0),
+            limited: Each::default(),
+        };
+        core.answer(now, RequestNo(0), Answer::bare(at, PushNo(0), Ok(opened)), Bytes::new(), out);
+    });
+    let results = &sim.clients[0].results;
+    assert_eq!(results.len(), 3);
+    assert!(results.values().all(|result| matches!(result, Ok(Reply { outcome: Outcome::Done, .. }))));
+}
