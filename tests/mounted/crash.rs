@@ -31,8 +31,11 @@ fn is_its_own(cluster: &Cluster, mount: &Mount, dir: &str) {
         let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
         status["status"]["client"]["counters"]["waits"].as_u64().unwrap()
     };
+    // Of a name that has been tried it is known that it is absent, whatever is known of others.
+    let mut tries = 0;
     let own = || {
-        let (before, file) = (waits(), mount.join(dir).join("tried"));
+        tries += 1;
+        let (before, file) = (waits(), mount.join(dir).join(format!("tried{tries}")));
         fs::write(&file, "tried").unwrap();
         fs::remove_file(&file).unwrap();
         (waits() == before).then_some(())

@@ -148,8 +148,8 @@ impl Fs {
             (if of.pages == 1 { self.inner.config.dirs.first_entries } else { MORE_ENTRIES }, asking)
         };
         let fs = self.clone();
-        proto::task::spawn_on(&self.inner.runtime, async move {
-            // Behind the question for the name.
+        // Taken in where it is read: behind the answer to a create that follows it would be too old to be kept.
+        inline::start(&self.inner.runtime, async move {
             let asked = fs.inner.client.submit(Op::View(page_view(dir, after, limit)), Bytes::new());
             if let Some(reply) = Fs::had_ahead(asked, &fs.ahead_patience()).await {
                 let _ = fs.learn_page(after, reply);

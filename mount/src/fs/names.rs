@@ -67,16 +67,18 @@ impl Fs {
         if found.is_none() && self.listing_arrives(dir, patience).await? {
             found = self.cache().lookup(self.promises(), dir, name);
         }
-        match found {
-            Some(_) => self.looks_into(dir),
-            None => self.look_around(dir),
+        let is_unknown = found.is_none();
+        if !is_unknown {
+            self.looks_into(dir);
         }
         let (look, result) = match found {
             Some(Found::Entry(attr)) => (Look::Known, Ok(attr)),
             Some(Found::Absent) => (Look::Known, Err(FsError::refused(Refusal::NotFound))),
             Some(Found::Inode(_)) | None => {
                 let asked = tokio::time::Instant::now();
-                match self.ask_for_name(dir, name, patience).await {
+                // The listing is asked for behind the name, which is not to wait for it.
+                let around = async { is_unknown.then(|| self.look_around(dir)) };
+                match tokio::join!(biased; self.ask_for_name(dir, name, patience), around).0 {
                     Err(error) if error.is(Refusal::NotFound) => (Look::Absent(asked.elapsed()), Err(error)),
                     result => (Look::There(asked.elapsed()), Ok(result?)),
                 }

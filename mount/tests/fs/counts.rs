@@ -3,8 +3,9 @@
 mod large;
 mod merge;
 
-use crate::place::{ME, Place, patience};
-use mount::fs::{CreateHow, DirEntry, Fs, NewNode, ROOT, SetAttr, SetTime};
+use crate::place::{ME, OWNERS, Place, patience};
+use mount::client::Patience;
+use mount::fs::{CreateHow, DirEntry, Fs, FsConfig, NewNode, ROOT, SetAttr, SetTime};
 use proto::log::Topic;
 use proto::message::{FileKind, Refusal};
 use std::time::{Duration, Instant};
@@ -511,4 +512,25 @@ async fn cutting_a_file_where_it_ends_costs_nothing() {
     fs.flush(opened.handle, &p).await.expect("closes");
     fs.release(opened.handle).expect("closes");
     assert_eq!(place.fs().await.lookup(ROOT, b"extracted", &p).await.expect("is there").size, 4000);
+}
+
+/// On a busy machine the listing came too late to be kept, and for a second each new name cost a round trip.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_is_listed_beside_its_first_name_though_the_runtime_gets_no_time() {
+    let place = Place::in_memory().await;
+    let client = place.client().await;
+    let looks = move || {
+        let stands_still = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let (config, root) = (FsConfig::new(OWNERS), std::path::Path::new("/"));
+        let fs = stands_still.block_on(Fs::open_root(client, config, root, &patience())).expect("opens");
+        tokio::runtime::Handle::current().block_on(async {
+            let is_absent = async |name| {
+                let found = fs.lookup(ROOT, name, &Patience::within(Duration::from_secs(30))).await;
+                found.is_err_and(|error| error.is(Refusal::NotFound))
+            };
+            assert!(is_absent(b"one").await);
+            assert_eq!(cost(&fs, is_absent(b"two")).await, (true, NOTHING));
+        });
+    };
+    tokio::task::spawn_blocking(looks).await.expect("passes");
 }
