@@ -126,6 +126,27 @@ fn a_read_shows_no_write_without_the_cut_before_it() {
     assert!(plans.iter().any(|plan| run_with(plan, false, Some(Bug::ReadWaitsOnce)).violation.is_some()));
 }
 
+/// The answers to a listing and to a cut behind it are lost, and that to a write behind both is not. One seed in thousands draws that.
+#[test]
+fn a_listing_that_is_asked_for_again_does_not_bring_a_cut_back() {
+    let at = (1, 0);
+    let visit = |fill| {
+        let write = Step::Write(at, Content { offset: 0, len: 100, fill });
+        let looks = Step::Watch { at, times: 5, every_ms: 400 };
+        // Until nothing is promised any more.
+        [Step::Read(at), Step::Truncate(at, 0), Step::SleepMs(30), write, looks, Step::SleepMs(45_000)]
+    };
+    let plan = |seed| {
+        let steps = [Step::Create(at)].into_iter().chain((0..5).flat_map(visit)).collect();
+        let mut plan = Plan { clients: vec![vec![steps]], journal: true, pace_ms: 0, ..quiet(seed) };
+        (plan.net.reply_lost, plan.servers.pause_ms) = (300, None);
+        plan
+    };
+    let shows_it = |plan: &Plan| run_with(plan, false, Some(Bug::RepeatedViewShowsLater)).violation.is_some();
+    let plan = (0..200).map(plan).find(shows_it).expect("the bug is found");
+    assert_eq!(run(&plan, false).violation, None);
+}
+
 /// A mount goes on knowing the extents that it has merged, while their content leaves its memory and the server's history.
 #[test]
 fn whoever_knows_extents_that_have_been_merged_and_are_gone_reads_on() {

@@ -6,13 +6,13 @@ use harness::sim::{Plan, run_with};
 use proto::planted::Bug;
 use std::sync::Mutex;
 
-/// Seeds within which a bug must be found, from the one where it was found last.
+/// Runs of either kind within which a bug must be found where its own seed finds it no more.
 const BOUND: u64 = 1000;
 
-/// A seed that finds each bug. Where the draws have changed since, the search goes on from seed 0.
+/// A seed that finds each bug. One record more or less shifts all delays behind it; then the same work and faults are tried
+/// with other delays, in turn with other seeds, which help where plans are drawn otherwise.
 const FOUND_BY: &[(Bug, u64)] = &[
     (Bug::SkipDedup, 0),
-    (Bug::RepeatedViewShowsLater, 8094),
     (Bug::ApplyAcrossGap, 13),
     (Bug::FramesShareAPlace, 0),
     (Bug::ChangesUnsettled, 28),
@@ -114,8 +114,10 @@ fn every_planted_bug_is_found() {
     let missed = Mutex::new(Vec::new());
     side_by_side(FOUND_BY.len() as u64, |number| {
         let (bug, seed) = FOUND_BY[number as usize];
-        let is_found = |seed| run_with(&Plan::to_find(bug, seed), false, Some(bug)).violation.is_some();
-        if !is_found(seed) && !(0..BOUND).any(is_found) {
+        let found_by = Plan::to_find(bug, seed);
+        let others = (0..BOUND).flat_map(|seed| [Plan { seed, ..found_by.clone() }, Plan::to_find(bug, seed)]);
+        let mut plans = std::iter::once(found_by.clone()).chain(others);
+        if !plans.any(|plan| run_with(&plan, false, Some(bug)).violation.is_some()) {
             missed.lock().expect("nobody panics here").push(bug);
         }
     });
