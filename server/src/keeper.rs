@@ -55,7 +55,7 @@ pub(crate) struct Keeper {
 }
 
 /// Keeps house until the server's runtime ends, or something cannot be written;
-/// then whoever writes content finds the same, and stops the server.
+/// then the loop finds the same, and stops the server.
 pub(crate) async fn run(keeper: Keeper) {
     if let Err(error) = keeper.keep().await {
         tracing::error!("{error}; nothing is dropped, written anew or read again any more");

@@ -283,6 +283,11 @@ impl Packs {
         }
     }
 
+    /// Fails once anything could not be written: nothing is from then on.
+    pub fn failure(&self) -> Result<(), PackError> {
+        self.shared.lock().failure()
+    }
+
     /// How long the disk has been waited for, if that is so long that it is taken to hang.
     pub fn hangs_for(&self, now: Instant) -> Option<Duration> {
         self.shared.awaited.overdue(now)

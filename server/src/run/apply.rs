@@ -322,6 +322,8 @@ impl Apply {
     fn settle(&mut self, now: Instant) -> Result<Instant, ServerError> {
         self.open_when_caught_up()?;
         self.leave_a_hanging_disk(now)?;
+        // Others would else take this server for one that can answer, until its next checkpoint.
+        self.packs.failure()?;
         self.take_due_checkpoints(now);
         Ok(self.send_due_records(now))
     }

@@ -1,6 +1,8 @@
 //! Several servers over one log: who answers, takeover, trimming, and servers that
 //! differ or come too late.
 
+mod disks;
+
 use super::*;
 use crate::admin::servers::{Agreement, Role, ServerStatus};
 use crate::machine::MACHINE_VERSION;
@@ -113,52 +115,6 @@ async fn when_the_answering_server_dies_the_other_one_answers_what_it_left() {
     assert!(ended.elapsed() < Duration::from_millis(1_500), "nobody waits for silence: {:?}", ended.elapsed());
     assert_eq!(place.answering().await, place.id(&first));
     a.stop().expect("stops cleanly");
-}
-
-/// Its heartbeats go on, since nothing that the log brings needs the disk at once.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_server_whose_disk_hangs_leaves_it_to_another_one_to_answer() {
-    let place = Place::new();
-    let (first, second) = (place.data(), place.joined(2));
-    let a = place.run(first.clone());
-    let b = place.run(second.clone());
-    place.add_user("ann", b"secret").await;
-    let mut client = Client::open(&place.log, "ann", b"secret").await;
-    let mut chunk = client.upload(&[0; CHUNK_BYTES]).await;
-    for n in 1..=(TAIL_BYTES / CHUNK_BYTES) as u8 {
-        chunk = client.upload(&[n; CHUNK_BYTES]).await;
-    }
-    assert_eq!(client.download(chunk).await.0, Served::Chunk(chunk));
-    a.stop().expect("stops cleanly");
-
-    // Whoever opens this waits until somebody writes to it.
-    let files = std::fs::read_dir(first.join("packs")).expect("reads").map(|entry| entry.expect("reads").path());
-    let packs: Vec<PathBuf> = files.filter(|path| path.extension().is_none_or(|end| end != "redb")).collect();
-    assert!(!packs.is_empty());
-    let aside = |pack: &Path| place.dir.path().join(pack.file_name().expect("a name"));
-    for pack in &packs {
-        std::fs::rename(pack, aside(pack)).expect("moves away");
-        let mode = rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR;
-        rustix::fs::mknodat(rustix::fs::CWD, pack, rustix::fs::FileType::Fifo, mode, 0).expect("makes a pipe");
-    }
-    let a = place.run(first.clone());
-    b.stop().expect("stops cleanly");
-    let _b = place.run(second.clone());
-    assert_eq!(place.answering().await, place.id(&first));
-    let served = async {
-        let again = Duration::from_secs(2);
-        while tokio::time::timeout(again, client.download(chunk)).await.is_err() {}
-    };
-    tokio::time::timeout(WAIT, served).await.expect("the other one serves it");
-    assert_eq!(place.answering().await, place.id(&second));
-    // The disk goes on, so that the server can end: who waits is woken, and looks once more.
-    for pack in &packs {
-        let pipe = std::fs::OpenOptions::new().read(true).write(true).open(pack).expect("opens");
-        std::fs::rename(aside(pack), pack).expect("moves back");
-        drop(pipe);
-    }
-    let error = stopped(&a).to_string();
-    assert!(error.contains("another server answers from here on"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,0 +1,78 @@
+//! Servers whose disks hang or fail make way for others.
+
+use super::*;
+use crate::disk::full::Full;
+use crate::packs::PACK_BYTES;
+
+/// Its heartbeats go on, since nothing that the log brings needs the disk at once.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_whose_disk_hangs_leaves_it_to_another_one_to_answer() {
+    let place = Place::new();
+    let (first, second) = (place.data(), place.joined(2));
+    let a = place.run(first.clone());
+    let b = place.run(second.clone());
+    place.add_user("ann", b"secret").await;
+    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let mut chunk = client.upload(&[0; CHUNK_BYTES]).await;
+    for n in 1..=(TAIL_BYTES / CHUNK_BYTES) as u8 {
+        chunk = client.upload(&[n; CHUNK_BYTES]).await;
+    }
+    assert_eq!(client.download(chunk).await.0, Served::Chunk(chunk));
+    a.stop().expect("stops cleanly");
+
+    // Whoever opens this waits until somebody writes to it.
+    let files = std::fs::read_dir(first.join("packs")).expect("reads").map(|entry| entry.expect("reads").path());
+    let packs: Vec<PathBuf> = files.filter(|path| path.extension().is_none_or(|end| end != "redb")).collect();
+    assert!(!packs.is_empty());
+    let aside = |pack: &Path| place.dir.path().join(pack.file_name().expect("a name"));
+    for pack in &packs {
+        std::fs::rename(pack, aside(pack)).expect("moves away");
+        let mode = rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR;
+        rustix::fs::mknodat(rustix::fs::CWD, pack, rustix::fs::FileType::Fifo, mode, 0).expect("makes a pipe");
+    }
+    let a = place.run(first.clone());
+    b.stop().expect("stops cleanly");
+    let _b = place.run(second.clone());
+    assert_eq!(place.answering().await, place.id(&first));
+    let served = async {
+        let again = Duration::from_secs(2);
+        while tokio::time::timeout(again, client.download(chunk)).await.is_err() {}
+    };
+    tokio::time::timeout(WAIT, served).await.expect("the other one serves it");
+    assert_eq!(place.answering().await, place.id(&second));
+    // The disk goes on, so that the server can end: who waits is woken, and looks once more.
+    for pack in &packs {
+        let pipe = std::fs::OpenOptions::new().read(true).write(true).open(pack).expect("opens");
+        std::fs::rename(aside(pack), pack).expect("moves back");
+        drop(pipe);
+    }
+    let error = stopped(&a).to_string();
+    assert!(error.contains("another server answers from here on"), "{error}");
+}
+
+/// Until its next checkpoint, a minute later, it would count as one that can take over (seed 61023047 of `sim-many`).
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_whose_packs_cannot_be_written_stops_though_nothing_more_comes() {
+    let (place, disk) = (Place::new(), Full::default());
+    let before = place.run(place.data());
+    place.add_user("ann", b"secret").await;
+    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    before.stop().expect("no checkpoint is due any more");
+
+    let config = ServerConfig { disk: disk.disk(), ..ServerConfig::new(place.data()) };
+    let server = Server::start(config, Arc::new(place.log.clone())).expect("starts");
+    server.ready().expect("becomes ready");
+    let has_opened = async |place: &Place| {
+        let servers = place.servers().await;
+        servers[0].partitions.last().is_some_and(|last| last.checkpointed == last.applied)
+    };
+    place.until("its opening is on disk", has_opened).await;
+    for _ in 1..PACK_BYTES / CHUNK_BYTES {
+        let chunk = client.upload(&[7; CHUNK_BYTES]).await;
+        assert_eq!(client.download(chunk).await.0, Served::Chunk(chunk));
+    }
+    disk.set(true);
+    client.upload(&[7; CHUNK_BYTES]).await;
+    let error = stopped(&server);
+    assert!(matches!(error, ServerError::Packs(_)), "{error}");
+}
