@@ -499,6 +499,11 @@ impl Inner {
         match &result {
             Ok(Reply { outcome: Outcome::Removed(gone), .. }) => self.lost_a_name(gone),
             Ok(Reply { outcome: Outcome::Renamed { other: Some(gone), .. }, .. }) => self.lost_a_name(gone),
+            // Who opens or changes a file just after its last name has gone is not told of that otherwise.
+            Ok(Reply {
+                outcome: Outcome::Entry(attr) | Outcome::Extents { attr, .. } | Outcome::Cloned { to: attr, .. },
+                ..
+            }) => self.lost_a_name(attr),
             _ => {}
         }
         if let Some(caller) = entry.waiter {

@@ -122,10 +122,21 @@ impl Fs {
         patience: &Patience,
     ) -> Result<Option<u64>, FsError> {
         let handle = self.inner.handles.file(handle)?;
+        self.seek_before(&handle, offset..u64::MAX, what, patience).await
+    }
+
+    /// The same; looks no further than it takes to tell of this range.
+    pub(super) async fn seek_before(
+        &self,
+        handle: &FileHandle,
+        std::ops::Range { start: offset, end }: std::ops::Range<u64>,
+        what: Seek,
+        patience: &Patience,
+    ) -> Result<Option<u64>, FsError> {
         self.all_answered(&handle.file, patience).await?;
         self.reshaped(handle.file.ino, patience).await?;
         let (mut at, mut window) = (offset, SEEK_FIRST_BYTES);
-        loop {
+        while at < end {
             let (size, parts) = self.content(handle.file.ino, at, at.saturating_add(window), patience).await?;
             window = (window * 8).min(SEEK_WINDOW_BYTES);
             for part in parts {
@@ -142,5 +153,6 @@ impl Fs {
                 return Ok((what == Seek::Hole && offset < size).then_some(size));
             }
         }
+        Ok(None)
     }
 }

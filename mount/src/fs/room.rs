@@ -10,7 +10,7 @@ use super::budget::room;
 use super::file::FileHandle;
 use super::local::RoomToMake;
 use super::pack::{Draft, Pack, Part};
-use super::{Fs, file::State};
+use super::{Fs, Seek, file::State};
 use crate::client::{CallError, Patience, Room};
 use crate::error::FsError;
 use bytes::Bytes;
@@ -104,15 +104,35 @@ impl Fs {
         let mut written = 0;
         while written < data.len() && offset + (written as u64) < size {
             let part = &data[written..data.len().min(written + INLINE_BYTES)];
-            match self.write_through(handle, offset + written as u64, part, patience).await {
-                Ok(()) => written += part.len(),
-                Err(FsError::Call(CallError::Refused { refusal: Refusal::QuotaExceeded, .. })) => break,
+            match self.write_what_fits(handle, offset + written as u64, part, patience).await {
+                Ok(all) if all == part.len() => written += all,
+                Ok(some) => return Ok((written + some) as u32),
+                Err(error) if error.is(Refusal::QuotaExceeded) => break,
                 // What has been written is not to be lost sight of.
                 Err(_) if written > 0 => break,
                 Err(error) => return Err(error),
             }
         }
         Ok(written as u32)
+    }
+
+    /// Writes all of it through, or else as far as the file has content. With the little room that is left that would take a
+    /// round for each few bytes, since what is written over gives it back each time.
+    async fn write_what_fits(
+        &self,
+        handle: &FileHandle,
+        offset: u64,
+        data: &[u8],
+        patience: &Patience,
+    ) -> Result<usize, FsError> {
+        let refused = match self.write_through(handle, offset, data, patience).await {
+            Err(error) if error.is(Refusal::QuotaExceeded) => error,
+            done => return done.map(|()| data.len()),
+        };
+        let end = offset + data.len() as u64;
+        let hole = self.seek_before(handle, offset..end, Seek::Hole, patience).await?;
+        let len = (hole.filter(|hole| offset < *hole && *hole < end).ok_or(refused)? - offset) as usize;
+        self.write_through(handle, offset, &data[..len], patience).await.map(|()| len)
     }
 
     /// Writes with the server's answer, behind all that was written to the file before.

@@ -3,7 +3,7 @@
 use crate::place::{ME, Place, all_names, patience};
 use mount::client::Patience;
 use mount::error::FsError;
-use mount::fs::{CreateHow, Fs, ROOT, Statfs};
+use mount::fs::{CreateHow, Fs, ROOT, SetAttr, Statfs};
 use proto::log::Topic;
 use proto::message::{Quota, Resource};
 use std::time::Duration;
@@ -202,4 +202,48 @@ async fn two_mounts_make_to_the_last_inode_and_nothing_that_was_answered_is_take
     let third = place.fs().await;
     let (a, b) = (all_names(&third, a.ino).await.len(), all_names(&third, b.ino).await.len());
     assert_eq!((a, b), (by_one - 1 + 2, by_other + 1 + 2), "what was answered is there, beside . and ..");
+}
+
+/// What is written over frees as much as it has taken, so with little room left it went on for hours, a few bytes at a time (seed
+/// 62025565 of `sim-many`).
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_that_does_not_fit_goes_over_what_is_there_in_one_step() {
+    let place = limited(10_014).await;
+    let fs = place.fs().await;
+    let (_, handle) = make(&fs, "a", false).await;
+    for offset in [0, 20_000] {
+        assert_eq!(write(&fs, handle, offset, &[1; 5000]).await.0, 5000);
+    }
+    // Up to a hole, and up to the end.
+    for offset in [0, 20_000] {
+        assert_eq!(fs.write(handle, offset, &[2; 8000], &patience()).await.expect("writes"), 5000);
+    }
+    let (done, error) = write(&fs, handle, 0, &[3; 8000]).await;
+    assert!(done == 5014 && is_quota(error), "{done}");
+    close(&fs, handle).await;
+}
+
+/// Who had found it under its name a moment before is not told that this has gone.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_is_opened_or_cut_just_after_its_removal_takes_no_room_for_ever() {
+    let place = limited(10_000).await;
+    let (one, late) = (place.fs().await, place.fs().await);
+    for opens in [true, false] {
+        let (ino, handle) = make(&one, "a", false).await;
+        assert_eq!(write(&one, handle, 0, &[1; 5000]).await.0, 5000);
+        one.unlink(ROOT, b"a", &patience()).await.expect("removes");
+        assert!(late.lookup(ROOT, b"a", &patience()).await.is_err());
+        if opens {
+            close(&late, late.open(ino, false, &patience()).await.expect("opens").handle).await;
+        } else {
+            late.setattr(ino, SetAttr { size: Some(100), ..SetAttr::default() }, &patience()).await.expect("cuts");
+        }
+        close(&one, handle).await;
+        let freed = async {
+            while full(&one).await.bytes_used > 0 {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        assert!(tokio::time::timeout(Duration::from_secs(30), freed).await.is_ok(), "opens: {opens}");
+    }
 }
