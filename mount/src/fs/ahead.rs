@@ -147,11 +147,13 @@ impl Fs {
             of.pages += 1;
             (if of.pages == 1 { self.inner.config.dirs.first_entries } else { MORE_ENTRIES }, asking)
         };
-        let fs = self.clone();
+        let asked = self.inner.client.submit(Op::View(page_view(dir, after, limit)), Bytes::new());
+        let (fs, patience) = (Arc::downgrade(&self.inner), self.ahead_patience());
         // Taken in where it is read: behind the answer to a create that follows it would be too old to be kept.
         inline::start(&self.inner.runtime, async move {
-            let asked = fs.inner.client.submit(Op::View(page_view(dir, after, limit)), Bytes::new());
-            if let Some(reply) = Fs::had_ahead(asked, &fs.ahead_patience()).await {
+            let reply = Fs::had_ahead(asked, &patience).await;
+            let Some(fs) = Fs::if_there(&fs) else { return };
+            if let Some(reply) = reply {
                 let _ = fs.learn_page(after, reply);
                 fs.walk_on(dir);
             }
