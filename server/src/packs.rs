@@ -227,7 +227,7 @@ impl Packs {
         let arrival = self.shared.arrived.notified();
         tokio::pin!(arrival);
         arrival.as_mut().enable();
-        self.shared.lock().failure()?;
+        self.failure()?;
         if !self.has_ingested(partition, epoch, next_offset) {
             arrival.await;
         }

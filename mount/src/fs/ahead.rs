@@ -148,11 +148,7 @@ impl Fs {
             (if of.pages == 1 { self.inner.config.dirs.first_entries } else { MORE_ENTRIES }, asking)
         };
         let asked = self.inner.client.submit(Op::View(page_view(dir, after, limit)), Bytes::new());
-        let (fs, patience) = (Arc::downgrade(&self.inner), self.ahead_patience());
-        // Taken in where it is read: behind the answer to a create that follows it would be too old to be kept.
-        inline::start(&self.inner.runtime, async move {
-            let reply = Fs::had_ahead(asked, &patience).await;
-            let Some(fs) = Fs::if_there(&fs) else { return };
+        self.take_ahead(asked, move |fs, reply| {
             if let Some(reply) = reply {
                 let _ = fs.learn_page(after, reply);
                 fs.walk_on(dir);
@@ -165,14 +161,18 @@ impl Fs {
         });
     }
 
-    /// The answer to what nobody waits for. What cannot be had ahead will be asked for, and then says why.
-    pub(super) async fn had_ahead(submitted: Submitted, patience: &Patience) -> Option<Reply> {
-        patience.wait(submitted).await.ok()?.ok()
-    }
-
-    /// How long that is waited for.
-    pub(super) fn ahead_patience(&self) -> Patience {
-        Patience::within(self.inner.config.close_timeout)
+    /// Hands `take` the answer to what nobody waits for, or none: what cannot be had ahead will be asked for, and then says why.
+    ///
+    /// That happens where the answer is read, since behind the answer to a later change it would be too old to be kept. Until then
+    /// the filesystem is not kept, nor its journal.
+    pub(super) fn take_ahead(&self, submitted: Submitted, take: impl FnOnce(Fs, Option<Reply>) + Send + 'static) {
+        let (fs, patience) = (Arc::downgrade(&self.inner), Patience::within(self.inner.config.close_timeout));
+        inline::start(&self.inner.runtime, async move {
+            let reply = patience.wait(submitted).await.ok().and_then(Result::ok);
+            if let Some(fs) = Fs::if_there(&fs) {
+                take(fs, reply);
+            }
+        });
     }
 
     /// A program asks for a directory's listing itself, unless it has been asked for already.
@@ -259,10 +259,7 @@ impl Fs {
         let dirs = asked.iter().map(|(dir, _)| *dir).collect();
         let limit = (self.inner.ahead.walk().batch * ENTRIES_EACH) as u32;
         let submitted = self.inner.client.submit(Op::View(View::Walk { dirs, limit }), Bytes::new());
-        let (fs, patience) = (Arc::downgrade(&self.inner), self.ahead_patience());
-        inline::start(&self.inner.runtime, async move {
-            let reply = Fs::had_ahead(submitted, &patience).await;
-            let Some(fs) = Fs::if_there(&fs) else { return };
+        self.take_ahead(submitted, move |fs, reply| {
             let (listed, busy) = reply.map(|reply| fs.learn_listings(&reply)).unwrap_or_default();
             let (busy, over): (Vec<_>, Vec<_>) = asked.into_iter().partition(|(dir, _)| busy.contains(dir));
             let over: Vec<Ino> = over.into_iter().map(|(dir, _)| dir).collect();
@@ -290,10 +287,7 @@ impl Fs {
         let views = asked.iter().map(|(dir, _)| page_view(*dir, 0, MORE_ENTRIES)).collect();
         let submitted = self.inner.client.look_ahead(views);
         for ((dir, asking), submitted) in asked.into_iter().zip(submitted) {
-            let (fs, patience) = (Arc::downgrade(&self.inner), self.ahead_patience());
-            inline::start(&self.inner.runtime, async move {
-                let reply = Fs::had_ahead(submitted, &patience).await;
-                let Some(fs) = Fs::if_there(&fs) else { return };
+            self.take_ahead(submitted, move |fs, reply| {
                 let _ = reply.map(|reply| fs.learn_page(0, reply));
                 drop(asking);
                 fs.inner.ahead.walk().are_over(1);

@@ -24,10 +24,9 @@ use crate::client::Reply;
 use bytes::Bytes;
 use fingerprints::Fingerprints;
 use proto::message::{Cursor, Listed, Listing, Op, Outcome, View};
-use proto::{Ino, Name, inline};
+use proto::{Ino, Name};
 use series::Series;
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -232,9 +231,9 @@ impl Fs {
             }
         }
         let submitted = self.inner.client.submit(Op::View(view.clone()), Bytes::new());
-        let (fs, patience, sent) = (Arc::downgrade(&self.inner), self.ahead_patience(), Instant::now());
-        inline::start(&self.inner.runtime, async move {
-            if let Some((reply, fs)) = Fs::had_ahead(submitted, &patience).await.zip(Fs::if_there(&fs)) {
+        let sent = Instant::now();
+        self.take_ahead(submitted, move |fs, reply| {
+            if let Some(reply) = reply {
                 fs.learn_further(dir, &view, &reply);
                 fs.cache().large(fs.promises(), dir, |large, _| large.answered(due, &reply.outcome, sent.elapsed()));
             }

@@ -20,7 +20,6 @@ use crate::client::Patience;
 use crate::error::FsError;
 use lru::LruCache;
 use proto::chunk::CHUNK_BYTES;
-use proto::inline;
 use proto::message::{Attr, FileKind};
 use proto::{Ino, Name};
 use std::num::NonZeroUsize;
@@ -418,11 +417,9 @@ impl Fs {
         let submitted = self.inner.client.look_ahead(begun.iter().map(|(ino, _)| content_view(*ino)).collect());
         let room = Arc::new(AtomicU64::new(AT_ONCE_BYTES));
         for ((ino, asking), submitted) in begun.into_iter().zip(submitted) {
-            let (fs, patience, room) = (Arc::downgrade(&self.inner), self.ahead_patience(), Arc::clone(&room));
+            let room = Arc::clone(&room);
             // Each by itself: one that others have may come late, and whoever opens another one does not wait for it.
-            inline::start(&self.inner.runtime, async move {
-                let reply = Fs::had_ahead(submitted, &patience).await;
-                let Some(fs) = Fs::if_there(&fs) else { return };
+            self.take_ahead(submitted, move |fs, reply| {
                 if let Some(reply) = reply {
                     fs.learn_extents(0, reply);
                     let content = fs.cache().content(fs.promises(), ino, 0, SMALL_BYTES);

@@ -517,7 +517,7 @@ fn is_directory(fd: RawFd) -> bool {
 }
 
 /// Attributes, inode number, mtime and ctime.
-#[allow(clippy::type_complexity)]
+#[allow(clippy::type_complexity)] // Three things of one system call, which the line above names.
 fn stat(base: RawFd, path: &Text, flags: i32) -> Result<(Stat, u64, [(i64, u32); 2]), Errno> {
     let path = c(path);
     // SAFETY: for a struct of numbers all bits zero is a value.

@@ -476,3 +476,14 @@ fn set_mode(ino: Ino, mode: u32) -> Op {
 const QUIET: Trouble = Trouble { lost: 0, repeated: 0, delay_ms: 20, pause: 0 };
 const BAD: Trouble = Trouble { lost: 10, repeated: 10, delay_ms: 3_000, pause: 0 };
 const AWFUL: Trouble = Trouble { lost: 15, repeated: 15, delay_ms: 15_000, pause: 3 };
+
+/// One client whose session is open, and nothing under way.
+fn opened() -> Sim {
+    let mut sim = Sim::new(3, 1, QUIET);
+    sim.call(0, create("other")).expect("created");
+    sim
+}
+
+fn at(offset: u64) -> Position {
+    Position { epoch: EPOCH, partition: PARTITION, offset, index: 0 }
+}

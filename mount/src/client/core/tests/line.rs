@@ -2,17 +2,6 @@
 
 use super::*;
 
-/// One client whose session is open, and nothing under way.
-fn opened() -> Sim {
-    let mut sim = Sim::new(3, 1, QUIET);
-    sim.call(0, create("other")).expect("created");
-    sim
-}
-
-fn at(offset: u64) -> Position {
-    Position { epoch: EPOCH, partition: PARTITION, offset, index: 0 }
-}
-
 /// What has been answered and stands in the journal is sealed, numbered and answered once.
 #[test]
 fn changes_that_nobody_waits_for_leave_in_one_request_and_each_has_its_own_result() {
@@ -145,7 +134,7 @@ fn a_view_goes_before_changes_that_wait_unless_they_concern_what_it_looks_at() {
     assert_eq!(core.flight.len(), sent + 1);
 
     let number = *core.flight.last_key_value().expect("is sent").0;
-    let at = Position { epoch: EPOCH, partition: PARTITION, offset: 20, index: 0 };
+    let at = at(20);
     out.clear();
     core.answer(now, number, Answer::bare(at, PushNo(0), Err(Refusal::NotFound)), Bytes::new(), &mut out);
     assert_eq!(told_order(&out), Some(orders[sent - 1]), "it shows what was sent before, and nothing that waits");

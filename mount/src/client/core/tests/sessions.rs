@@ -306,8 +306,7 @@ fn an_idle_session_stays_alive_with_few_records() {
 /// it is put over that.
 #[test]
 fn a_view_that_the_log_has_again_shows_nothing_that_was_entered_after_it() {
-    let mut sim = Sim::new(3, 1, QUIET);
-    sim.call(0, create("other")).expect("created");
+    let mut sim = opened();
     let token = sim.submit(0, Op::View(View::Lookup { dir: root(), name: Name::new(b"a").expect("valid") }));
     sim.answered(91, create("a"));
     sim.act(0, |core, now, out| core.hurry(now, out));
@@ -328,8 +327,7 @@ fn a_view_that_the_log_has_again_shows_nothing_that_was_entered_after_it() {
 /// So much may be under way that the answer to the next open cannot tell how all of it went.
 #[test]
 fn what_was_answered_and_applied_in_a_session_that_has_ended_is_done() {
-    let mut sim = Sim::new(3, 1, QUIET);
-    sim.call(0, create("other")).expect("created");
+    let mut sim = opened();
     sim.answered(91, create("a"));
     sim.answered(92, create("b"));
     sim.act(0, |core, now, out| {
@@ -341,7 +339,7 @@ fn what_was_answered_and_applied_in_a_session_that_has_ended_is_done() {
         let last = *core.flight.last_key_value().expect("is sent").0;
         let seal = Box::new(TestSeal { key: Key::random(), session: SessionId([9; 16]), ticket: Vec::new() });
         core.open(now, SessionId([9; 16]), seal, 16, &mut Vec::new()).expect("seals");
-        let at = Position { epoch: EPOCH, partition: PARTITION, offset: 50, index: 0 };
+        let at = at(50);
         let ended = vec![Ended { session, known: true, last, results: Vec::new(), at }];
         let opened = Outcome::Opened {
             root: crate::fixture::file(Time::default()),
