@@ -8,7 +8,9 @@ use super::blocks::BlockState;
 use super::extents::{Extent, Part};
 use super::file::FileHandle;
 use crate::client::{Download, Patience, Reader};
+use proto::Ino;
 use proto::chunk::{CHUNK_BYTES, ChunkName};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
@@ -127,17 +129,9 @@ impl Fs {
         let limit = AHEAD_BYTES.min(self.inner.blocks.limit() as u64 / 4);
         let wanted = handle.sequence().read(offset, len, limit);
         let ino = handle.file.ino;
-        let (mut known, mut unknown) = (Vec::new(), Vec::new());
-        for range in wanted.into_iter().map(|range| range.start..range.end.min(size)).filter(|range| !range.is_empty())
-        {
-            let content = self.cache().content(self.promises(), ino, range.start, range.end);
-            match content.and_then(|content| content.parts.ok()) {
-                Some(parts) => known.extend(parts),
-                None => unknown.push(range),
-            }
-        }
+        let wanted = wanted.into_iter().map(|range| range.start..range.end.min(size)).filter(|range| !range.is_empty());
         // At once if it is known where that is: the reader would else come to it first, and ask chunk by chunk.
-        self.load_all(&known, None);
+        let mut unknown = self.load_known(ino, Vec::new(), wanted);
         if unknown.is_empty() {
             return;
         }
@@ -145,13 +139,33 @@ impl Fs {
         let (fs, handle) = (self.clone(), handle.clone());
         proto::task::spawn_on(&self.inner.runtime, async move {
             let patience = Patience::within(fs.inner.config.close_timeout);
-            for range in unknown {
+            while let Some(range) = unknown.pop_front() {
                 // What cannot be fetched ahead will be asked for, and then says why.
                 let Ok((_, parts)) = fs.content(ino, range.start, range.end, &patience).await else { break };
-                fs.load_all(&parts, None);
+                // One answer mostly tells of the next places too.
+                unknown = fs.load_known(ino, parts, unknown);
             }
             handle.sequence().is_map_asked = false;
         });
+    }
+
+    /// Sets `parts` on their way, together with those of `ranges` whose extents are known. Gives the other ranges.
+    fn load_known(
+        &self,
+        ino: Ino,
+        mut parts: Vec<Part>,
+        ranges: impl IntoIterator<Item = Range<u64>>,
+    ) -> VecDeque<Range<u64>> {
+        let mut unknown = VecDeque::new();
+        for range in ranges {
+            let content = self.cache().content(self.promises(), ino, range.start, range.end);
+            match content.and_then(|content| content.parts.ok()) {
+                Some(known) => parts.extend(known),
+                None => unknown.push_back(range),
+            }
+        }
+        self.load_all(&parts, None);
+        unknown
     }
 
     /// Sets every chunk of these parts on its way that is not in memory, all with one
