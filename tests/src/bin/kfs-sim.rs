@@ -31,6 +31,9 @@ struct Args {
     /// with a name, that one only.
     #[arg(long, value_name = "BUG", num_args = 0..=1, default_missing_value = "all")]
     plant: Option<String>,
+    /// Pass over seeds that draw no such fault; it is named as `--seed` shows it, for example LogLost.
+    #[arg(long, value_name = "FAULT")]
+    with: Option<String>,
     /// Go on after a violation.
     #[arg(long)]
     keep_going: bool,
@@ -83,12 +86,12 @@ fn many(args: &Args) -> ExitCode {
     let jobs = args.jobs.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
     let begun = Instant::now();
     let (next, failed) = (AtomicU64::new(args.from), Mutex::new(Vec::new()));
-    let total = Mutex::new(Counts::default());
+    let (total, done) = (Mutex::new(Counts::default()), AtomicU64::new(0));
     let end = args.from + args.seeds;
     let under_way = watched(jobs);
     std::thread::scope(|scope| {
         for mine in under_way.iter() {
-            let (next, failed, total, begun) = (&next, &failed, &total, &begun);
+            let (next, failed, total, done, begun) = (&next, &failed, &total, &done, &begun);
             scope.spawn(move || {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -96,15 +99,19 @@ fn many(args: &Args) -> ExitCode {
                     if seed >= end || is_over {
                         return;
                     }
+                    let plan = Plan::draw(seed);
+                    if args.with.as_ref().is_some_and(|fault| !format!("{:?}", plan.faults).contains(fault)) {
+                        continue;
+                    }
                     *mine.lock().expect("nobody panics here") = Some((seed, 0));
-                    let report = run(&Plan::draw(seed), false);
+                    let report = run(&plan, false);
                     *mine.lock().expect("nobody panics here") = None;
                     total.lock().expect("nobody panics here").add(&report.counts);
                     if let Some(violation) = report.violation {
                         println!("seed {seed}: VIOLATION: {violation}");
                         failed.lock().expect("nobody panics here").push(seed);
                     }
-                    let done = seed + 1 - args.from;
+                    let done = done.fetch_add(1, Ordering::Relaxed) + 1;
                     if done.is_multiple_of(1000) {
                         println!("{done} seeds in {:.0} s", begun.elapsed().as_secs_f64());
                     }
@@ -115,7 +122,7 @@ fn many(args: &Args) -> ExitCode {
     let failed = failed.into_inner().expect("nobody panics here");
     let total = total.into_inner().expect("nobody panics here");
     let seconds = begun.elapsed().as_secs_f64();
-    let done = next.load(Ordering::Relaxed).min(end) - args.from;
+    let done = done.into_inner();
     println!(
         "{done} seeds in {seconds:.1} s ({:.0} a second): {} operations, {} changes answered by mounts, {} records, \
          {} of virtual time; {} violations",
