@@ -104,6 +104,51 @@ fn what_was_answered_in_a_lost_epoch_does_not_come_again_behind_later_changes() 
     assert_eq!(run(&plan, false).violation, None);
 }
 
+/// Broker and server lose their power while a mount makes and writes files. The log forgets which numbers it was given, and gives
+/// some of them to the files of another mount.
+#[test]
+fn inodes_that_get_one_number_around_a_lost_end_are_kept_apart() {
+    let plan = |seed: u64| {
+        let content = Content { offset: 0, len: 100, fill: 1 };
+        let file = |name| [Step::Create((1, name)), Step::Write((1, name), content), Step::SleepMs(100)];
+        let mut works = vec![Step::SleepMs(1000), Step::Lookup((1, 1))];
+        works.extend((0..4).flat_map(file).chain([Step::SleepMs(20_000)]).chain((4..7).flat_map(file)));
+        let clients =
+            vec![vec![works], (0..4).map(|name| vec![Step::SleepMs(1400), Step::Create((2, name))]).collect()];
+        let mut plan = Plan { clients, journal: true, pace_ms: 0, ..quiet(seed) };
+        let faults = [What::ServerCrash { for_ms: 3000 }, What::LogLost { lost: Lost::Ends }];
+        plan.faults = faults.map(|what| Fault { at_ms: 2160 + seed % 8 * 10, server: 0, what }).into();
+        (plan.net.delay_us, plan.servers.pause_ms, plan.servers.checkpoint_ms) = (1000, None, 5000);
+        plan
+    };
+    let (met, late) = (AtomicU64::new(0), AtomicU64::new(0));
+    side_by_side(60, |seed| {
+        let report = run(&plan(seed), true);
+        assert_eq!(report.violation, None, "plan {seed}");
+        let answers = answers_to_creates(&report.trace);
+        let is_taken = |(_, answer): &(&str, &str)| answer.starts_with("refused why=Stale");
+        met.fetch_add(answers.iter().any(is_taken).into(), Ordering::Relaxed);
+        // What is made in the new epoch has a number of that: these begin at 2^24.
+        for (_, answer) in answers.iter().filter(|(create, answer)| create.contains("=n6") && answer.contains("at=2/"))
+        {
+            assert!(answer.contains("ino=1:1677"), "plan {seed}: {answer}");
+            late.fetch_add(1, Ordering::Relaxed);
+        }
+    });
+    assert!(met.into_inner() > 0, "no change has met a number that was taken");
+    assert!(late.into_inner() > 0, "nothing was made in a new epoch");
+}
+
+/// What a trace says of each create, and of its answer.
+fn answers_to_creates(trace: &[String]) -> Vec<(&str, &str)> {
+    let frames = |topic| trace.iter().filter(move |line| line.contains(topic)).flat_map(|line| line.split(" anna "));
+    let creates = frames("-> requests").filter_map(|frame| frame.split_once("create "));
+    let answer = |request| {
+        frames("-> replies").find_map(|frame| frame.strip_prefix(request).filter(|answer| answer.contains(" at=")))
+    };
+    creates.filter_map(|(request, create)| Some((create, answer(request)?))).collect()
+}
+
 /// One program reads while another one makes the file longer and writes to it, again and again, far from the server.
 #[test]
 fn a_read_shows_no_write_without_the_cut_before_it() {

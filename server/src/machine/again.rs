@@ -4,14 +4,20 @@
 //!
 //! * what changes, moves, replaces or removes a file that somebody else has changed or put there, behind all that the mount had
 //!   heard of;
-//! * what removes a file, if an earlier one of these changes was refused: that may have been the copy of this very file.
+//! * what removes a file, if an earlier one of these changes was refused: that may have been the copy of this very file;
+//! * what names an inode that the mount had numbered itself, if the log has lost that it was given the number, and what came to
+//!   stand there before the new epoch has given it to another inode.
 
 use super::Machine;
 use super::request::Asked;
 use super::rows::{Begin, InodeRow, Turn};
+use super::waiting::named;
 use proto::message::{Delete, FileKind, Op, Outcome, Promise, Refusal, Upload, WriteAt};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name, Position, SessionId};
+
+/// Numbers that are remembered as taken, for one session: more than a mount has at hand.
+const MAX_TAKEN: usize = 4096;
 
 /// What a change that is entered again is judged by.
 #[derive(Clone)]
@@ -43,6 +49,21 @@ impl Machine {
             own.retain(|of| *of == id || !may_have.contains(of));
         }
         Some(Again { seen, own, may_be_done: asked.done_in.is_some(), refused_at: session.refused_at })
+    }
+
+    /// Whether a change of an earlier epoch names an inode by a number that another one has.
+    pub(super) fn names_taken(&mut self, turn: &mut Turn, id: SessionId, asked: &Asked) -> bool {
+        let is_earlier = !asked.local && asked.seen.is_some_and(|seen| seen.epoch < self.live.epoch);
+        let Some(session) = self.live.sessions.get_mut(&id).filter(|_| is_earlier) else { return false };
+        if let Op::Upload(Upload::Create { new, .. }) = &asked.op
+            && let Some(ino) = new.ino.filter(|ino| ino.namespace() == turn.namespace)
+            && asked.done_in.is_none()
+            && session.taken.len() < MAX_TAKEN
+            && turn.exists(ino)
+        {
+            session.taken.insert(ino);
+        }
+        named(&asked.op).iter().any(|ino| session.taken.contains(ino))
     }
 
     /// Remembers that something was refused which may have been to take the place of what goes after it.

@@ -28,7 +28,7 @@ pub(super) struct Asked {
     time: Time,
     pub stands: Position,
     /// Its program has been answered already.
-    local: bool,
+    pub local: bool,
     /// What comes right behind it.
     #[serde(default)]
     pub then: Vec<Later>,
@@ -261,9 +261,11 @@ impl Machine {
             let things = machine.delegated_to_others(turn, id);
             if things.is_empty() { Ok(()) } else { Err(things) }
         };
+        let names_taken = self.names_taken(turn, id, asked);
         let may_meet = self.delegated.any_but(turn.namespace, id);
         let others = Others { machine: self, than: id };
         let (mut results, payload) = match &asked.op {
+            _ if names_taken => (vec![Err(Refusal::Stale)], Bytes::new()),
             Op::Lock(op) => {
                 let things = self.answered_elsewhere(id, op);
                 if !things.is_empty() {

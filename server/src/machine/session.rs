@@ -93,6 +93,10 @@ pub(super) struct Session {
     /// It has opened more files than are remembered: it may have any of them open.
     #[serde(default)]
     pub opens_any: bool,
+    /// Numbers that its mount had given to new inodes in an earlier epoch, and that others have. Last, since it is left out where
+    /// there are none.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub taken: BTreeSet<Ino>,
 }
 
 /// An admitted number whose answer has not been taken.
@@ -331,6 +335,7 @@ impl Machine {
             delegations: Delegations { able: open.delegable, ..Delegations::default() },
             refused_at: left.refused_at,
             opens_any: left.opens_any,
+            taken: BTreeSet::new(),
         };
         let to = To { session: id, number: RequestNo(0), request: session.open_hash };
         turn.effects.push(Effect::SessionOpened { to: session.peer(id) });

@@ -291,7 +291,7 @@ fn is_kept(op: &Op) -> bool {
 }
 
 /// The inodes that a change names.
-fn named(op: &Op) -> Vec<Ino> {
+pub(super) fn named(op: &Op) -> Vec<Ino> {
     match op {
         Op::Upload(upload) => match upload {
             Upload::Create { dir, new, .. } => [*dir].into_iter().chain(new.ino).collect(),

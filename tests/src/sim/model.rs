@@ -164,7 +164,7 @@ impl Model {
             // The model has no extents, by which one is refused.
             return if applied.result.is_ok() { self.holds(*ino, &plain(applied)?) } else { Ok(()) };
         }
-        if self.was_overtaken(applied)? {
+        if self.names_taken(applied)? || self.was_overtaken(applied)? {
             return Ok(());
         }
         match &applied.op {

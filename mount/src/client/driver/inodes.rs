@@ -1,5 +1,5 @@
 //! Inode numbers that this client may give to what it makes under a delegation. They are the namespace's, handed out
-//! once, so they outlive the session.
+//! once, so they outlive the session; but not the epoch, whose log may have lost that they were.
 
 use super::*;
 use proto::task;
@@ -12,23 +12,25 @@ const ENOUGH: u32 = 512;
 /// Numbers that have been given to nobody. At most twice [`AT_ONCE`].
 #[derive(Default)]
 pub(in crate::client) struct Inodes {
-    ranges: VecDeque<(Ino, u32)>,
+    ranges: VecDeque<(Ino, u32, Epoch)>,
     is_asking: bool,
 }
 
 impl Inner {
     /// A number for a new inode, if one is at hand.
     pub(in crate::client) fn take_ino(self: &Arc<Self>) -> Option<Ino> {
+        let epoch = self.live.borrow().as_ref().map(|link| link.epoch)?;
         let mut inodes = lock(&self.inodes);
-        let taken = inodes.ranges.front_mut().map(|(next, left)| {
+        inodes.ranges.retain(|(.., of)| *of == epoch);
+        let taken = inodes.ranges.front_mut().map(|(next, left, _)| {
             let ino = *next;
             (*next, *left) = (Ino(ino.0 + 1), *left - 1);
             ino
         });
-        if inodes.ranges.front().is_some_and(|(_, left)| *left == 0) {
+        if inodes.ranges.front().is_some_and(|(_, left, _)| *left == 0) {
             inodes.ranges.pop_front();
         }
-        let left: u32 = inodes.ranges.iter().map(|(_, left)| *left).sum();
+        let left: u32 = inodes.ranges.iter().map(|(_, left, _)| *left).sum();
         if left < ENOUGH && !inodes.is_asking {
             inodes.is_asking = true;
             task::spawn(Arc::clone(self).ask_for_inodes());
@@ -43,8 +45,8 @@ impl Inner {
         let answer = asked.await;
         let mut inodes = lock(&self.inodes);
         inodes.is_asking = false;
-        if let Ok(Reply { outcome: Outcome::Inodes { first, count }, .. }) = answer {
-            inodes.ranges.push_back((first, count));
+        if let Ok(Reply { outcome: Outcome::Inodes { first, count }, at, .. }) = answer {
+            inodes.ranges.push_back((first, count, at.epoch));
         }
     }
 }

@@ -139,3 +139,33 @@ fn what_may_have_been_copied_stays_where_the_copy_was_refused() {
     assert!(world.again(&mut next, later, unlink(ROOT, "f")).is_ok());
     world.assert_replayable();
 }
+
+/// The log has lost its end, where a mount was given numbers; another one's create has come to stand there.
+#[test]
+fn what_was_written_to_an_inode_whose_number_another_one_has_got_leaves_that_alone() {
+    let mut world = World::new();
+    let (first, mut other) = (world.open(1), world.open(2));
+    let theirs = world.mkfile(&mut other, ROOT, "theirs");
+    let seen = world.last_position();
+    world.begin_epoch(2);
+    world.after_grace();
+    let ticket = world.ticket(3);
+    let mut back = world.open_ticket(&ticket, &[first.id]);
+    let numbered = |at, ino| {
+        let mut op = create(ROOT, at, FileKind::File);
+        if let Op::Upload(Upload::Create { new, .. }) = &mut op {
+            new.ino = Some(ino);
+        }
+        op
+    };
+    assert!(world.again(&mut back, seen, numbered("mine", theirs)).is_err());
+    for op in [write(theirs, 0, 3, 3), append(theirs), chmod(theirs, 0o777), link(theirs, ROOT, "too")] {
+        assert_eq!(world.again(&mut back, seen, op), Err(Refusal::Stale));
+    }
+    let free = Ino(theirs.0 + 1);
+    for op in [numbered("next", free), write(free, 0, 3, 3)] {
+        world.again(&mut back, seen, op).expect("nobody has that number");
+    }
+    world.call(&mut back, truncate(theirs, 1)).expect("what is asked for now means what is there now");
+    world.assert_replayable();
+}

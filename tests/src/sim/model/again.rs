@@ -4,7 +4,7 @@ use super::Model;
 use crate::sim::history::Applied;
 use proto::message::{Delete, FileKind, Op, Refusal, Upload, WriteAt};
 use proto::{Ino, Name, Position, SessionId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Who has done something last, and where in the log.
 #[derive(Clone, Copy, Default)]
@@ -30,6 +30,8 @@ pub struct Marks {
     named: BTreeMap<(u64, Vec<u8>), Mark>,
     /// By session and by client, where something that was entered again was refused last.
     refused: (BTreeMap<SessionId, Position>, BTreeMap<u32, Position>),
+    /// Numbers that clients had given to inodes in a lost epoch, and that others have.
+    taken: BTreeSet<(u32, Ino)>,
 }
 
 impl Marks {
@@ -51,6 +53,37 @@ impl Marks {
 }
 
 impl Model {
+    /// Whether a change of a lost epoch was rightly refused, since it means another inode than the one that has that number.
+    pub fn names_taken(&mut self, applied: &Applied) -> Result<bool, String> {
+        let Mark { at, client, .. } = self.marks.now;
+        if applied.seen.is_none_or(|seen| seen.epoch == at.epoch) {
+            return Ok(false);
+        }
+        let named = match &applied.op {
+            Op::Upload(Upload::Create { dir, new, .. }) => {
+                let taken = new.ino.filter(|ino| self.inodes.contains_key(&ino.0));
+                self.marks.taken.extend(taken.map(|ino| (client, ino)));
+                [*dir, taken.unwrap_or(*dir)]
+            }
+            Op::Upload(Upload::Link { ino, dir, .. }) => [*ino, *dir],
+            Op::Upload(Upload::Rename { from_dir, to_dir, .. }) => [*from_dir, *to_dir],
+            Op::Upload(Upload::Clone { from, to, .. }) => [from.ino, *to],
+            Op::Delete(Delete::Unlink { dir: ino, .. } | Delete::Rmdir { dir: ino, .. })
+            | Op::Upload(
+                Upload::Write { ino, .. }
+                | Upload::Setattr { ino, .. }
+                | Upload::SetXattr { ino, .. }
+                | Upload::RemoveXattr { ino, .. }
+                | Upload::Fallocate { ino, .. },
+            ) => [*ino; 2],
+            _ => return Ok(false),
+        };
+        match named.iter().any(|ino| self.marks.taken.contains(&(client, *ino))) {
+            true if applied.result.is_ok() => Err("entered again, it has changed another inode of that number".into()),
+            is_taken => Ok(is_taken),
+        }
+    }
+
     /// Whether a request was rightly refused for what others have done since, or an earlier refusal.
     pub fn was_overtaken(&mut self, applied: &Applied) -> Result<bool, String> {
         let now = self.marks.now;
