@@ -90,6 +90,8 @@ struct State {
     trimmed: Vec<Record>,
     /// Partition, offset and hash of content that was lost.
     lost: BTreeSet<(u32, u64, [u8; 32])>,
+    /// Some of that was still on its way to a server.
+    lost_on_its_way: bool,
 }
 
 #[derive(Default)]
@@ -147,6 +149,7 @@ impl Bus {
             appends: 0,
             trimmed: Vec::new(),
             lost: BTreeSet::new(),
+            lost_on_its_way: false,
         };
         let shared = Shared { begun: Instant::now(), state: Mutex::new(state), changed: Notify::new(), trace };
         Bus { shared: Arc::new(shared) }
@@ -276,6 +279,8 @@ impl Bus {
         state.partitions = kept;
         let ends: BTreeMap<_, _> = gone.iter().map(|(place, partition)| (*place, partition.next())).collect();
         state.has_lost(gone.into_values().flat_map(|partition| partition.records).collect());
+        let is_upload = |event: &Event| matches!(event, Event::Deliver { record, .. } if record.topic == Topic::Chunks);
+        state.lost_on_its_way = lost.contains(&Topic::Chunks) && state.events.values().any(is_upload);
         state.events.retain(|_, event| match event {
             Event::Deliver { record, .. } => !lost.contains(&record.topic),
             _ => true,
@@ -334,6 +339,11 @@ impl Bus {
         self.shared.state().lost.contains(&(name.partition, name.offset, name.hash))
     }
 
+    /// Whether an upload was lost that had not come to every server yet.
+    pub fn has_lost_on_its_way(&self) -> bool {
+        self.shared.state().lost_on_its_way
+    }
+
     /// Whether a record is gone that held content which servers keep in packs.
     pub fn has_lost_content(&self) -> bool {
         self.shared.state().trimmed.iter().any(|record| match record.topic {
@@ -388,7 +398,7 @@ impl Shared {
                 }
                 let offset = state.store(now_us, topic, partition, value.clone());
                 self.trace
-                    .line(now_us, format_args!("{from} -> {}/{partition}@{offset} {}", topic.suffix(), show(&value)));
+                    .line(now_us, format_args!("{from} -> {}/{partition}@{offset} {}", topic.suffix(), Shown(&value)));
                 self.trace.says(&Record { topic, partition, offset, append_time_ms: 0, value });
                 if let Some(Told { to, after_us, without_offset }) = told {
                     let result = match without_offset {
@@ -578,7 +588,7 @@ impl Log for SimLog {
             });
             self.bus.shared.trace.line(
                 now_us,
-                format_args!("{} lost on its way to {}/{partition}: {}", self.machine, topic.suffix(), show(&value)),
+                format_args!("{} lost on its way to {}/{partition}: {}", self.machine, topic.suffix(), Shown(&value)),
             );
             state.at(now_us + after_us, Event::Ack { told: to, result });
         } else {
@@ -686,15 +696,18 @@ impl SimLog {
     }
 }
 
-/// A record's header in words; the rest is sealed.
-fn show(value: &Bytes) -> String {
-    let header = value.first_chunk::<HEADER_BYTES>().and_then(|bytes| Header::decode(bytes).ok());
-    match header {
-        Some(header) => {
-            let sender = format!("{:02x}{:02x}", header.sender[0], header.sender[1]);
-            format!("{:?} {} of {sender}, {} bytes", header.kind, header.number, value.len())
+/// A record's header in words, if anybody reads them; the rest is sealed.
+struct Shown<'a>(&'a Bytes);
+
+impl std::fmt::Display for Shown<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let bytes = self.0.len();
+        match self.0.first_chunk::<HEADER_BYTES>().and_then(|header| Header::decode(header).ok()) {
+            Some(Header { kind, number, sender, .. }) => {
+                write!(f, "{kind:?} {number} of {:02x}{:02x}, {bytes} bytes", sender[0], sender[1])
+            }
+            None => write!(f, "{bytes} bytes of no frame"),
         }
-        None => format!("{} bytes of no frame", value.len()),
     }
 }
 

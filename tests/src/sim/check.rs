@@ -405,6 +405,8 @@ fn linearizable(
         // The same where this mount itself changed one of them meanwhile, which the kernel would have kept out.
         let may_be_apart = |apart: &Apart| to > heard || is_own(&apart.dir.1) || is_own(&apart.inode.1);
         let apart = || find_places(model, &operation.found, since, to).filter(may_be_apart);
+        // As stat(2) on any disk, a lookup finds the name and then looks at the inode, which may have been renamed between.
+        let in_turn = || find_places(model, &operation.found, |_| from, to).filter(|apart| apart.dir.1 < apart.inode.1);
         let place = match &operation.found {
             Found::Nothing | Found::Counted(_) => None,
             Found::Changed(result) => {
@@ -425,7 +427,7 @@ fn linearizable(
                 result.is_ok().then_some(*at)
             }
             Found::Written { ino, wrote } => written(view, model, by_id, operation, *ino, wrote)?,
-            found => match find_place(model, found, from, to).or_else(|| apart().map(|apart| apart.first())) {
+            found => match find_place(model, found, from, to).or_else(|| Some(apart().or_else(in_turn)?.first())) {
                 Some(at) => Some(at),
                 None if is_of_many_moments(model, found, is_own, from, to) => None,
                 None if concerned(found)

@@ -315,6 +315,11 @@ impl History {
         inner.hashes.retain(|at, _| !is_lost(at));
     }
 
+    /// Whether a write to this file that had been applied stood in an end that the log has lost.
+    pub fn has_lost_write(&self, to: u64) -> bool {
+        self.lock().lost.values().any(|lost| matches!(lost.op, Op::Upload(Upload::Write { ino, .. }) if ino.0 == to))
+    }
+
     /// A client begins another life.
     pub fn born(&self, client: usize) {
         let mut inner = self.lock();

@@ -232,7 +232,9 @@ impl Work {
         let used = as_operation(operation, using).await;
         self.history.returned(operation, Found::Nothing);
         match used {
-            Ok((before, after)) if before != expected || after != expected => {
+            Ok((before, after))
+                if (before != expected || after != expected) && !self.history.has_lost_write(stat.ino) =>
+            {
                 self.history.violated(format!("{text}: inode {} is not read as it was written", stat.ino));
             }
             // An epoch ends every session.
