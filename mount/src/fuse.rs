@@ -11,14 +11,13 @@ mod convert;
 mod forgetter;
 mod invalidator;
 mod linger;
+mod serving;
+
+pub use serving::{Serving, serve, unless_gone};
 
 use crate::client::Patience;
 use crate::error::FsError;
-use crate::fs::{
-    Caller, CreateHow, DirEntry, Fs, Kernel, KernelForget, LockCall, NewNode, Pages, Seek, SetAttr, Stat, WriteHow,
-    acl_kind,
-};
-use crate::sys::attach::Attached;
+use crate::fs::{Caller, CreateHow, DirEntry, Fs, LockCall, NewNode, Pages, Seek, SetAttr, Stat, WriteHow, acl_kind};
 use crate::sys::group::{acts_as_owner, keeps_setgid, keeps_setid};
 use crate::sys::interrupt::{Kind, Watcher};
 use crate::sys::lock_call;
@@ -28,126 +27,30 @@ use convert::{
     GENERATION, allocate, attr_reply, copy_reply, data_reply, dot_attr, empty_reply, entry_reply, file_attr, file_type,
     found_reply, lock_mode, lock_reply, logged, node_kind, open_flags, seek_reply, set_time, xattr_reply,
 };
-use forgetter::{Forgetter, KernelNames};
 use fuser::{
-    AccessFlags, BackgroundSession, Config, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo,
-    InitFlags, IoctlFlags, KernelConfig, LockOwner, Notifier, OpenFlags, PollEvents, PollFlags, PollNotifier,
-    RenameFlags, ReplyAttr, ReplyBmap, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
-    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request,
-    Session, SessionACL, TimeOrNow, WriteFlags,
+    AccessFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags,
+    KernelConfig, LockOwner, OpenFlags, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyBmap,
+    ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock,
+    ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
-use invalidator::{Invalidator, KernelPages};
 use linger::Linger;
 use proto::inline;
 use proto::message::{FileKind, LockRange, Refusal, RenameHow, XattrHow};
 use std::ffi::OsStr;
-use std::fs::File;
 use std::future::Future;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
-use tokio::sync::oneshot;
 
-/// Threads that take the kernel's requests.
-const THREADS: usize = 2;
 /// The largest write that the kernel sends, in bytes; its own limit by default.
 const MAX_WRITE_BYTES: u32 = 1 << 20;
 /// Read-ahead and other background requests that the kernel keeps under way.
 const MAX_BACKGROUND: u16 = 64;
 /// The unit of `statfs`, in bytes.
 const STATFS_BLOCK_BYTES: u64 = 4096;
-
-/// A mount that is being served.
-pub struct Serving {
-    session: BackgroundSession,
-    _invalidator: Invalidator,
-    _forgetter: Forgetter,
-    /// Gone with the mount, which would hang instead of failing if anything kept its descriptor.
-    _notifier: Arc<Notifier>,
-}
-
-impl Serving {
-    /// Waits until the mount is gone. Fails with what ended it before its time.
-    pub fn join(self) -> io::Result<()> {
-        unless_gone(self.session.join())
-    }
-
-    /// Whether the mount is gone, so that [`Serving::join`] returns at once.
-    pub fn is_over(&self) -> bool {
-        self.session.guard.is_finished()
-    }
-}
-
-/// Serves `fs` on an open `/dev/fuse` that belongs to a mount. When this returns
-/// the handshake with the kernel is done. Must be called inside the runtime that
-/// is to run what waits.
-pub fn serve(fs: Fs, Attached { fd, identity }: Attached) -> io::Result<Serving> {
-    let forgets_names = Arc::new(AtomicBool::new(false));
-    let filesystem = KfsFuse {
-        fs: fs.clone(),
-        forgets_names: forgets_names.clone(),
-        maps_bypassed: false,
-        device: identity.device,
-        runtime: tokio::runtime::Handle::current(),
-        watcher: Watcher::start()?,
-        linger: Linger::on(File::from(fd.try_clone()?)),
-    };
-    let mut config = Config::default();
-    config.n_threads = Some(THREADS);
-    // The kernel itself enforces allow_other by the mount's options.
-    let device = File::from(fd.try_clone()?);
-    let session = Session::from_fd(filesystem, fd, SessionACL::All, config)?;
-    let (invalidator, pages) = invalidator::start(session.notifier())?;
-    let (forgetter, names) = forgetter::start(session.notifier(), device)?;
-    let notifier = Arc::new(session.notifier());
-    fs.set_kernel(Arc::new(KernelCaches { pages, names, notifier: Arc::downgrade(&notifier), forgets_names }));
-    Ok(Serving { session: session.spawn()?, _invalidator: invalidator, _forgetter: forgetter, _notifier: notifier })
-}
-
-/// A request that is being read in the very moment of the last unmount ends with `ECONNABORTED`; every other read says
-/// `ENODEV`, which fuser takes for the end.
-pub fn unless_gone(ended: io::Result<()>) -> io::Result<()> {
-    match ended {
-        Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Ok(()),
-        ended => ended,
-    }
-}
-
-/// What the kernel keeps.
-struct KernelCaches {
-    pages: KernelPages,
-    names: KernelNames,
-    notifier: Weak<Notifier>,
-    forgets_names: Arc<AtomicBool>,
-}
-
-impl Kernel for KernelCaches {
-    fn inval_inode(&self, ino: u64, done: Option<oneshot::Sender<()>>) {
-        self.pages.drop_pages(ino, done);
-    }
-
-    fn forget(&self, mut forget: KernelForget, done: Box<dyn FnOnce() + Send>) {
-        if !self.forgets_names() {
-            // It keeps none, and would drop what it has there with all that is mounted below.
-            forget.names.clear();
-        }
-        self.names.forget(forget, done);
-    }
-
-    fn attributes_changed(&self, ino: u64) {
-        if let Some(notifier) = self.notifier.upgrade() {
-            // What is negative names no pages, and so takes no lock. The kernel may not have the inode.
-            let _ = notifier.inval_inode(INodeNo(ino), -1, 0);
-        }
-    }
-
-    fn forgets_names(&self) -> bool {
-        self.forgets_names.load(Ordering::Relaxed)
-    }
-}
 
 struct KfsFuse {
     fs: Fs,
