@@ -5,6 +5,7 @@
 //!   that the kernel reads ahead for somebody else.
 
 use proto::chunk::ChunkName;
+use proto::log::Topic;
 use proto::turns::Turns;
 use std::collections::VecDeque;
 
@@ -47,6 +48,11 @@ impl Queue {
         self.ahead.is_empty() && self.waited.is_empty()
     }
 
+    /// Whether all of it is read ahead, and was small enough to travel in requests.
+    pub fn is_small_and_ahead(&self) -> bool {
+        !self.is_waited_for() && self.ahead.iter().all(|name| name.topic == Topic::Requests)
+    }
+
     /// Whether somebody waits for what is next.
     pub fn is_waited_for(&self) -> bool {
         !self.waited.is_empty()
@@ -56,7 +62,6 @@ impl Queue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::log::Topic;
 
     fn name(offset: u64) -> ChunkName {
         let (epoch, session) = (proto::Epoch(1), proto::SessionId::default());

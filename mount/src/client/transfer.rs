@@ -53,6 +53,10 @@ pub const UPLOADS_MOST: usize = 16;
 /// Chunks that are asked for with one record at least, where so many wait.
 const TOGETHER: usize = 12;
 
+/// How long small content that nobody waits for gathers before it is asked for, and until there is how much of it.
+const GATHER: Duration = Duration::from_millis(2);
+const GATHERED: usize = 24;
+
 /// Reads remembered for their answers' sake, at most; older ones' answers are passed over.
 const MAX_READS: usize = 4096;
 
@@ -275,6 +279,7 @@ pub(super) async fn ask_for_chunks(inner: Arc<Inner>) {
             }
             () = look => {}
         }
+        inner.transfers.gather().await;
     }
 }
 
@@ -346,6 +351,16 @@ impl Transfers {
             }
             let _ = tokio::time::timeout(ROOM_WAIT, room).await;
         }
+    }
+
+    /// Waits for more, up to [`GATHER`], while only a few small files are to be read ahead: they become known one by one.
+    async fn gather(&self) {
+        let until = Instant::now() + GATHER;
+        let is_little = || {
+            let queue = &lock(&self.downloads).queue;
+            (1..GATHERED).contains(&queue.len()) && queue.is_small_and_ahead()
+        };
+        while is_little() && tokio::time::timeout_at(until, self.asked.notified()).await.is_ok() {}
     }
 
     /// Returns whether anything is still to come.
@@ -553,11 +568,34 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 mod tests {
     use super::*;
 
+    fn chunk(topic: Topic, offset: u64) -> ChunkName {
+        let (epoch, session) = (proto::Epoch(1), proto::SessionId::default());
+        ChunkName { topic, epoch, partition: 0, offset, index: 0, session, hash: [0; 32] }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_content_gathers_until_somebody_waits_or_there_is_enough() {
+        // How long one small file is held back if these come behind it.
+        let held = async |topic, count: usize, reader| {
+            let (transfers, begun) = (Transfers::default(), Instant::now());
+            lock(&transfers.downloads).queue.push(chunk(Topic::Requests, 0), None);
+            let more = async {
+                (1..=count as u64)
+                    .for_each(|offset| lock(&transfers.downloads).queue.push(chunk(topic, offset), reader));
+                transfers.asked.notify_one();
+            };
+            tokio::join!(biased; transfers.gather(), more);
+            begun.elapsed()
+        };
+        assert_eq!(held(Topic::Requests, 1, None).await, GATHER);
+        assert_eq!(held(Topic::Requests, 1, Some(7)).await, Duration::ZERO);
+        assert_eq!(held(Topic::Requests, GATHERED, None).await, Duration::ZERO);
+        assert_eq!(held(Topic::Chunks, 1, None).await, Duration::ZERO);
+    }
+
     #[test]
     fn what_is_waited_for_goes_before_what_is_read_ahead_and_is_asked_for_once() {
-        let (epoch, session) = (proto::Epoch(1), proto::SessionId::default());
-        let name =
-            |offset| ChunkName { topic: Topic::Chunks, epoch, partition: 0, offset, index: 0, session, hash: [0; 32] };
+        let name = |offset| chunk(Topic::Chunks, offset);
         let mut downloads = Downloads::default();
         let mut begun: Vec<Download> = (0..3).map(|offset| downloads.want(&name(offset), None)).collect();
         let wanted = [(2, Some(7)), (9, Some(8)), (9, None), (2, Some(8)), (1, None)];

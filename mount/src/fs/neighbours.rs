@@ -50,7 +50,9 @@ const MAX_BEHIND: usize = 64;
 const MAX_UP: usize = 64;
 /// Asked for with one record: the first ones are not to wait for the last ones.
 const AT_ONCE: usize = 16;
-/// Of so much content as one chunk can hold a file is small; and of those with one record no more than this is fetched, in
+/// The same where a program has as many to read before it comes to these: a record costs the broker more than a file costs us.
+const AT_ONCE_LATER: usize = 64;
+/// Of so much content as one chunk can hold a file is small; and of each [`AT_ONCE`] no more than this is fetched, in
 /// bytes, unless it comes along.
 const SMALL_BYTES: u64 = CHUNK_BYTES as u64;
 const AT_ONCE_BYTES: u64 = 1 << 20;
@@ -310,6 +312,7 @@ impl Fs {
         if wanted == 0 {
             return;
         }
+        let at_once = if reads.unread.len() >= AT_ONCE_LATER { AT_ONCE_LATER } else { AT_ONCE };
         let by = reads.order.is();
         let next = self.next_in(reads.dir(dir), by, dir, ino, wanted);
         let mut next = reads.asks(dir, next);
@@ -329,7 +332,7 @@ impl Fs {
             }
         }
         drop(reads);
-        self.ask_ahead(next);
+        self.ask_ahead(next, at_once);
     }
 
     /// Whether a file comes behind another one in the listing, by age and by name: itself, or the directories that they are in,
@@ -403,11 +406,11 @@ impl Fs {
         attr.kind == FileKind::File && is_small(attr) && self.known_version(attr.ino).is_none()
     }
 
-    fn ask_ahead(&self, inos: Vec<Ino>) {
+    fn ask_ahead(&self, inos: Vec<Ino>, at_once: usize) {
         let begin = |ino: Ino| Some((ino, self.inner.neighbours.asked.begin(ino)?));
         let mut begun: Vec<_> = inos.into_iter().filter_map(begin).collect();
         while !begun.is_empty() {
-            let later = begun.split_off(begun.len().min(AT_ONCE));
+            let later = begun.split_off(begun.len().min(at_once));
             self.ask_together(begun);
             begun = later;
         }
@@ -415,7 +418,7 @@ impl Fs {
 
     fn ask_together(&self, begun: Vec<(Ino, Asking)>) {
         let submitted = self.inner.client.look_ahead(begun.iter().map(|(ino, _)| content_view(*ino)).collect());
-        let room = Arc::new(AtomicU64::new(AT_ONCE_BYTES));
+        let room = Arc::new(AtomicU64::new(AT_ONCE_BYTES * begun.len().div_ceil(AT_ONCE) as u64));
         for ((ino, asking), submitted) in begun.into_iter().zip(submitted) {
             let room = Arc::clone(&room);
             // Each by itself: one that others have may come late, and whoever opens another one does not wait for it.
