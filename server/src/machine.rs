@@ -56,7 +56,7 @@ pub use users::{StoredUser, user};
 
 use bytes::Bytes;
 use delegation::Delegated;
-use effect::{Applied, Effect, NotApplied, Peer};
+use effect::{Applied, Effect, NotApplied, Peer, Urgency};
 use incarnation::Incarnation;
 use kept::Kept;
 use kv::Kv;
@@ -347,13 +347,14 @@ impl Machine {
             Ok(frames) => frames,
             Err(_) => return Ok(self.skip(kv, at, "malformed")),
         };
-        let mut applied = Applied { effects: Vec::new(), skipped: None };
+        let mut applied = Applied { effects: Vec::new(), skipped: None, urgency: Urgency::Ahead };
         for (number, frame) in (0..=u8::MAX).zip(&frames) {
             let at = at.of_frame(if planted(Bug::FramesShareAPlace) { 0 } else { number });
             // Only servers' records and opens can stop a server, and they stand alone: no record is applied by half.
-            let Applied { effects, skipped } = self.apply_frame(kv, at, append_time_ms, frame)?;
+            let Applied { effects, skipped, urgency } = self.apply_frame(kv, at, append_time_ms, frame)?;
             applied.effects.extend(effects);
             applied.skipped = applied.skipped.or(skipped);
+            applied.urgency = applied.urgency.max(urgency);
         }
         Ok(applied)
     }
@@ -388,11 +389,12 @@ impl Machine {
                 self.tell_room(&mut turn);
                 self.quoted = self.quoted.max((at.epoch, turn.quoted_before));
                 self.live.has_orphans = turn.has_orphans;
+                let urgency = turn.urgency;
                 let (hash, effects) = turn.finish();
                 self.live.hash = self.chained(hash);
                 self.live.applied = Some(at);
                 self.tell_hash(at);
-                Ok(Applied { effects, skipped: None })
+                Ok(Applied { effects, skipped: None, urgency })
             }
             Err(Stop::Skip(why)) => {
                 drop(turn);
@@ -419,7 +421,7 @@ impl Machine {
         self.live.hash = self.chained(hash);
         self.live.applied = Some(at);
         self.tell_hash(at);
-        Applied { effects: Vec::new(), skipped: Some(why) }
+        Applied { effects: Vec::new(), skipped: Some(why), urgency: Urgency::Awaited }
     }
 
     /// Lets a simulation compare machines.

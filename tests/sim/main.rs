@@ -149,6 +149,22 @@ fn answers_to_creates(trace: &[String]) -> Vec<(&str, &str)> {
     creates.filter_map(|(request, create)| Some((create, answer(request)?))).collect()
 }
 
+/// Each fsync waits for the log alone, so nobody waits for the answers.
+#[test]
+fn answers_to_writes_that_are_synced_one_by_one_share_records() {
+    const WRITES: usize = 100;
+    let write = |fill| Step::WriteSynced((1, 0), Content { offset: 100 * fill, len: 100, fill });
+    let steps = [Step::Create((1, 0))].into_iter().chain((0..WRITES as u32).map(write)).collect();
+    let mut plan = Plan { clients: vec![vec![steps]], journal: true, pace_ms: 0, ..quiet(1) };
+    (plan.net.delay_us, plan.servers.pause_ms) = (200, None);
+    let report = run(&plan, true);
+    assert_eq!(report.violation, None);
+    let count = |way, what| report.trace.iter().filter(|line| line.contains(way) && line.contains(what)).count();
+    assert_eq!(count("-> requests", " write "), WRITES, "each has a record, and none is sent again");
+    let replies = count("-> replies", "kind=file");
+    assert!(replies < WRITES / 2, "{replies} records");
+}
+
 /// One program reads while another one makes the file longer and writes to it, again and again, far from the server.
 #[test]
 fn a_read_shows_no_write_without_the_cut_before_it() {

@@ -201,6 +201,19 @@ pub struct Applied {
     /// Why it had no effect: it does not authenticate, is malformed, foreign, void or replayed. Of
     /// several frames, the first that was skipped. Counted, and remembered by position and hash by the server.
     pub skipped: Option<&'static str>,
+    /// Of several frames, the most urgent one's.
+    pub urgency: Urgency,
+}
+
+/// How soon a request's answer is needed, as far as the request shows. No part of the state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Urgency {
+    /// Writes that a mount has answered itself, sent without the answer to the request before.
+    Ahead,
+    /// The same, sent when that had come: the mount may wait for each.
+    InStep,
+    /// All else.
+    Awaited,
 }
 
 /// What authenticates and cannot be applied here. Skipping it would let replicas

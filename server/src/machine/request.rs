@@ -2,6 +2,7 @@
 //! given back. Both ways are one here.
 
 use super::Machine;
+use super::effect::Urgency;
 use super::promise::To;
 use super::rows::Turn;
 use super::session::{Remembered, answer_effect};
@@ -179,6 +180,10 @@ impl Machine {
             then,
         };
         self.prepare(turn, id, &asked);
+        if asked.local && !repeat && asked.ops().all(|op| matches!(op, Op::Upload(Upload::Write { .. }))) {
+            let is_ahead = request.acked.floor.0.saturating_add(1) < number.0;
+            turn.urgency = if is_ahead { Urgency::Ahead } else { Urgency::InStep };
+        }
         if let Op::Session(op) = &asked.op {
             return self.session_op(turn, to, op, repeat);
         }

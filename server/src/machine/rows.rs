@@ -10,7 +10,7 @@
 mod trial;
 
 use super::again::Again;
-use super::effect::Effect;
+use super::effect::{Effect, Urgency};
 use super::kv::Kv;
 use super::quota::Room;
 use crate::limits::limits;
@@ -309,6 +309,7 @@ pub(super) struct Turn<'a> {
     pub grants: Vec<Promise>,
     /// What the session has made by its own word, and works with already.
     pub made: Vec<Promise>,
+    pub urgency: Urgency,
     /// Files that the session may have open from now on.
     pub opened: Vec<Ino>,
     /// What was read, by what covers its attributes.
@@ -357,6 +358,7 @@ impl<'a> Turn<'a> {
             changes: Vec::new(),
             grants: Vec::new(),
             made: Vec::new(),
+            urgency: Urgency::Awaited,
             opened: Vec::new(),
             accesses: Vec::new(),
             nameless: Vec::new(),

@@ -131,7 +131,7 @@ impl World {
 
     /// Applies a record that must take effect.
     fn effects(&mut self, record: &Bytes) -> Vec<Effect> {
-        let Applied { effects, skipped } = self.apply(record);
+        let Applied { effects, skipped, .. } = self.apply(record);
         assert_eq!(skipped, None);
         effects
     }

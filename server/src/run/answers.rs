@@ -3,8 +3,11 @@
 //!
 //! What one session is told share records, until the loop says that it leaves: many requests come in one record,
 //! and for each record of answers broker and client do again what costs them more than an answer itself.
+//!
+//! A program that writes and syncs again and again waits for the log alone. Its answers gather over several records, or they
+//! would take broker and processors from the next fsync.
 
-use crate::machine::effect::Peer;
+use crate::machine::effect::{Peer, Urgency};
 use bytes::Bytes;
 use proto::frame::{GROUP_BYTES, GROUP_FRAMES, Kind, join};
 use proto::keys::ClusterKey;
@@ -14,6 +17,12 @@ use proto::seal::{Context, Direction, Head, Key, seal};
 use proto::{Epoch, IncarnationId, NamespaceId, Position, PushNo, RequestNo, SessionId};
 use serde::Serialize;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// After so many records in a row that only write, their answers may gather; and for so long at most.
+const WRITES_IN_A_ROW: u32 = 8;
+const GATHER: Duration = Duration::from_millis(8);
 
 /// Frames for one session that have not left.
 #[derive(Default)]
@@ -22,6 +31,10 @@ struct Group {
     partition: u32,
     frames: Vec<Bytes>,
     bytes: usize,
+    /// Others wait until that is confirmed.
+    has_push: bool,
+    /// When it leaves, if it has outlasted a record.
+    due: Option<Instant>,
 }
 
 impl Group {
@@ -35,13 +48,15 @@ pub struct Answers {
     log: Arc<dyn Log>,
     cluster: Arc<ClusterKey>,
     group: Group,
+    /// The session that was answered last, and how many of its records in a row have only written.
+    writes: ([u8; 16], u32),
     /// The latest append, to be waited for at a clean stop.
     latest: Option<Appended>,
 }
 
 impl Answers {
     pub fn new(log: Arc<dyn Log>, cluster: Arc<ClusterKey>) -> Answers {
-        Answers { log, cluster, group: Group::default(), latest: None }
+        Answers { log, cluster, group: Group::default(), writes: Default::default(), latest: None }
     }
 
     pub fn answer(
@@ -98,6 +113,25 @@ impl Answers {
         self.leave();
     }
 
+    /// All has been said that a record brought forth.
+    pub fn end_record(&mut self, urgency: Urgency, now: Instant) {
+        let goes_on = urgency != Urgency::Awaited && self.writes.0 == self.group.sender && !self.group.has_push;
+        self.writes = (self.group.sender, if goes_on { self.writes.1.saturating_add(1) } else { 0 });
+        if urgency == Urgency::Ahead && self.writes.1 >= WRITES_IN_A_ROW && !self.group.frames.is_empty() {
+            self.group.due.get_or_insert(now + GATHER);
+        } else {
+            self.leave();
+        }
+    }
+
+    /// What has gathered for long enough leaves. Gives when the rest is to.
+    pub fn leave_due(&mut self, now: Instant) -> Option<Instant> {
+        if self.group.due.is_some_and(|due| due <= now) {
+            self.leave();
+        }
+        self.group.due
+    }
+
     /// What has gathered leaves.
     pub fn leave(&mut self) {
         let Group { partition, frames, .. } = std::mem::take(&mut self.group);
@@ -108,6 +142,7 @@ impl Answers {
 
     /// The latest append, if any is left to wait for.
     pub fn latest(&mut self) -> Option<Appended> {
+        self.leave();
         self.latest.take()
     }
 
@@ -130,6 +165,7 @@ impl Answers {
             self.leave();
             (self.group.sender, self.group.partition) = (head.sender, partition);
         }
+        self.group.has_push |= head.kind == Kind::Push;
         self.group.bytes += frame.len();
         self.group.frames.push(frame);
     }

@@ -22,7 +22,7 @@ use super::{Control, Halt, Phases, Sessions};
 use crate::data::DataDir;
 use crate::error::ServerError;
 use crate::login::Attempts;
-use crate::machine::effect::{Effect, NotApplied};
+use crate::machine::effect::{Effect, NotApplied, Urgency};
 use crate::packs::Packs;
 use proto::frame::{HEADER_BYTES, Header, Kind};
 use proto::log::{Appended, LogError, Record, Sink, Tail, Topic};
@@ -325,7 +325,8 @@ impl Apply {
         // Others would else take this server for one that can answer, until its next checkpoint.
         self.packs.failure()?;
         self.take_due_checkpoints(now);
-        Ok(self.send_due_records(now))
+        let due = self.send_due_records(now);
+        Ok(self.answers.leave_due(now).map_or(due, |answers| answers.min(due)))
     }
 
     /// Who reads files waits for as long as this server's disk gives or takes nothing, though the log goes on:
@@ -347,8 +348,8 @@ impl Apply {
                     tracing::info!("Kafka answers again; applying its log goes on");
                 }
                 let done = self.record(record, now);
-                self.answers.leave();
-                done
+                self.answers.end_record(*done.as_ref().unwrap_or(&Urgency::Awaited), now);
+                done.map(drop)
             }
             Err(error @ LogError::OutOfRange { .. }) => Err(ServerError::not_read_on(Topic::Requests, error)),
             // It passes and reading goes on by itself, or this was the last word.
@@ -368,7 +369,7 @@ impl Apply {
         self.partitions.iter().any(Partition::is_full)
     }
 
-    fn record(&mut self, record: Record, now: Instant) -> Result<(), ServerError> {
+    fn record(&mut self, record: Record, now: Instant) -> Result<Urgency, ServerError> {
         // The first frame's. Whoever writes several frames into one record is no server.
         let header = record.value.first_chunk::<HEADER_BYTES>().and_then(|bytes| Header::decode(bytes).ok());
         let by_server = header.as_ref().is_some_and(|header| header.kind == Kind::Server);
@@ -385,7 +386,7 @@ impl Apply {
             // The epoch begins from the state that this server has, not from what others
             // still write to the one that is over.
             partition.pass(&record, now);
-            return Ok(());
+            return Ok(Urgency::Awaited);
         }
         let applied = match partition.apply(&record, now, !by_server) {
             // Of an attempt of our own that was not finished.
@@ -393,11 +394,11 @@ impl Apply {
                 if self.opening.new_epoch && by == self.opening.server =>
             {
                 partition.pass(&record, now);
-                return Ok(());
+                return Ok(Urgency::Awaited);
             }
             applied => applied?,
         };
-        let Some(applied) = applied else { return Ok(()) };
+        let Some(applied) = applied else { return Ok(Urgency::Awaited) };
 
         let epoch = partition.machine.epoch();
         if self.state.opening_sent && epoch > self.own.epoch(record.partition) {
@@ -418,7 +419,7 @@ impl Apply {
         if let Some(reason) = applied.skipped {
             self.skipped(&record, reason, now);
         }
-        Ok(())
+        Ok(applied.urgency)
     }
 
     /// `offset` is the record's that it comes from.

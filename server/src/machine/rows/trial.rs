@@ -77,6 +77,7 @@ impl Turn<'_> {
             kv: _,
             at: _,
             now: _,
+            urgency: _,
             time: _,
             by: _,
             namespace: _,

@@ -199,7 +199,7 @@ fn frames_of_others_do_not_come_into_a_record() {
     assert_eq!(world.kv, rows);
     // What is forged takes nothing along.
     let forged = world.sealed(&Client { key: Key::from_bytes([66; 32]), ..a.clone() }, 3, request("d").0, &[]);
-    let Applied { effects, skipped } = world.apply(&join(&[frames[0].clone(), forged, frames[1].clone()]));
+    let Applied { effects, skipped, .. } = world.apply(&join(&[frames[0].clone(), forged, frames[1].clone()]));
     assert_eq!(skipped, Some("not authentic"));
     let done = answers(&effects, a.id);
     assert!(done.len() == 2 && done.iter().all(|(_, answer)| answer.result.is_ok()), "{done:?}");

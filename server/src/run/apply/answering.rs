@@ -306,6 +306,8 @@ impl Apply {
     }
 
     fn send_heartbeat(&mut self, answers: bool, ends: bool, now: Instant) {
+        // It says how far has been answered.
+        self.answers.leave();
         let servers = self.partitions[0].machine.servers();
         let heartbeat = self.answering.heartbeat(&self.partitions, servers, (answers, ends), now);
         let sent = self.own.append(0, ServerRecord::Heartbeat(heartbeat));
