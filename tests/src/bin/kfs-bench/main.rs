@@ -21,7 +21,6 @@ use proto::Ino;
 use proto::message::{Op, View};
 use std::os::unix::fs::MetadataExt;
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 /// How fast kfs is beside what it stands on, and beside other remote directories.
@@ -50,9 +49,9 @@ struct RawArgs {
     /// Rounds, each raw and kfs; medians are printed.
     #[arg(long, default_value_t = 3, value_parser = at_least(1))]
     rounds: usize,
-    /// Files whose attributes are asked for, in each round.
+    /// Getattrs that are asked for one by one, in each round.
     #[arg(long, default_value_t = 2000, value_parser = at_least(64))]
-    files: usize,
+    getattrs: usize,
     /// Size of the file written and read, in MiB.
     #[arg(long = "bulk", value_name = "MIB", default_value_t = 256, value_parser = at_least(1))]
     bulk_mib: usize,
@@ -107,39 +106,26 @@ fn measure(args: &RawArgs) -> Result<()> {
     cluster.user_add("bench")?;
     let raw = raw::Raw::start(&cluster.broker.bootstrap())?;
 
-    {
-        let mount = cluster.mount("bench")?;
-        std::fs::create_dir(mount.join("many"))?;
-        for i in 0..args.files {
-            std::fs::write(mount.join(format!("many/file{i}")), b"x")?;
-        }
-        mount.unmount()?;
-    }
-
     let mut one = Pair::new("one uncached getattr, ms", "<= 1.5 x");
-    let mut library = Pair::new("the same by the client library, ms", "");
     let mut parallel = Pair::new("64 parallel uncached getattrs, 1/s", ">= 0.5 x");
-    let mut library_parallel = Pair::new("the same by the client library, 1/s", "");
-    let mut write = Pair::new("sequential write and fsync, MB/s", ">= 0.4 x");
-    let mut read = Pair::new("cold sequential read, MB/s", ">= 0.4 x");
+    let mut write = Pair::new("sequential write and fsync, MB/s", ">= 0.8 x");
+    let mut read = Pair::new("cold sequential read, MB/s", ">= 0.8 x");
     // The broker is Java: what it does often is compiled while it runs, and that takes the
     // processors from whatever is measured meanwhile.
     eprintln!("warming up");
     let warm = Instant::now();
     while warm.elapsed() < WARM_UP {
-        raw.pipelined(20 * args.files, WINDOW)?;
+        raw.pipelined(20 * args.getattrs, WINDOW)?;
         raw.bulk(args.bulk_mib.min(64))?;
-        by_the_library(&cluster, args.files)?;
+        by_the_library(&cluster, args.getattrs)?;
     }
     for round in 1..=args.rounds {
         eprintln!("round {round} of {}", args.rounds);
-        let raw_trip = raw.round_trip(args.files.min(2000))?;
-        one.push(raw_trip, stats_one_by_one(&cluster, args.files)?);
-        let raw_rate = raw.pipelined(20 * args.files, WINDOW)?;
-        parallel.push(raw_rate, stats_in_parallel(&cluster, args.files)?);
-        let (trip, rate) = by_the_library(&cluster, args.files)?;
-        library.push(raw_trip, trip);
-        library_parallel.push(raw_rate, rate);
+        let raw_trip = raw.round_trip(args.getattrs.min(2000))?;
+        let raw_rate = raw.pipelined(20 * args.getattrs, WINDOW)?;
+        let (trip, rate) = by_the_library(&cluster, args.getattrs)?;
+        one.push(raw_trip, trip);
+        parallel.push(raw_rate, rate);
         let raw_bulk = raw.bulk(args.bulk_mib)?;
         let (kfs_write, kfs_read) = bulk(&cluster, args.bulk_mib, round)?;
         write.push(raw_bulk, kfs_write);
@@ -148,7 +134,7 @@ fn measure(args: &RawArgs) -> Result<()> {
     // Before the broker that its echo reads from.
     drop(raw);
     println!("{:<40} {:>10} {:>10} {:>8}   goal", "medians", "raw Kafka", "kfs", "ratio");
-    for pair in [one, library, parallel, library_parallel, write, read] {
+    for pair in [one, parallel, write, read] {
         pair.print();
     }
     if args.through_mib > 0 {
@@ -190,51 +176,9 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
     values[values.len() / 2]
 }
 
-/// Median of stat(2) on files that a fresh mount has never heard of, in milliseconds.
-fn stats_one_by_one(cluster: &Cluster, files: usize) -> Result<f64> {
-    let mount = cluster.mount("bench")?;
-    // The directory itself is known, so that each stat is about its file alone.
-    std::fs::symlink_metadata(mount.join("many"))?;
-    let mut times = Vec::with_capacity(files);
-    for i in 0..files {
-        let start = Instant::now();
-        std::fs::symlink_metadata(mount.join(format!("many/file{i}")))?;
-        times.push(start.elapsed().as_secs_f64() * 1000.0);
-    }
-    mount.unmount()?;
-    Ok(median(times.into_iter()))
-}
-
-/// stat(2) a second on files that a fresh mount has never heard of, by 64 threads.
-fn stats_in_parallel(cluster: &Cluster, files: usize) -> Result<f64> {
-    let mount = cluster.mount("bench")?;
-    std::fs::symlink_metadata(mount.join("many"))?;
-    let next = AtomicUsize::new(0);
-    let start = Instant::now();
-    std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..WINDOW)
-            .map(|_| {
-                scope.spawn(|| -> std::io::Result<()> {
-                    loop {
-                        let i = next.fetch_add(1, Ordering::Relaxed);
-                        if i >= files {
-                            return Ok(());
-                        }
-                        std::fs::symlink_metadata(mount.join(format!("many/file{i}")))?;
-                    }
-                })
-            })
-            .collect();
-        threads.into_iter().try_for_each(|thread| thread.join().expect("no thread panics"))
-    })?;
-    let rate = files as f64 / start.elapsed().as_secs_f64();
-    mount.unmount()?;
-    Ok(rate)
-}
-
 /// Getattr requests without a kernel in between: median milliseconds one by one,
 /// and requests a second with 64 in flight.
-fn by_the_library(cluster: &Cluster, files: usize) -> Result<(f64, f64)> {
+fn by_the_library(cluster: &Cluster, getattrs: usize) -> Result<(f64, f64)> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(async {
         let client = cluster.client("bench").await?;
@@ -242,8 +186,8 @@ fn by_the_library(cluster: &Cluster, files: usize) -> Result<(f64, f64)> {
         let getattr = async |client: &Client, ino: Ino| {
             client.call(Op::View(View::Getattr { ino }), Default::default(), &client.patience()).await
         };
-        let mut times = Vec::with_capacity(files);
-        for _ in 0..files {
+        let mut times = Vec::with_capacity(getattrs);
+        for _ in 0..getattrs {
             let start = Instant::now();
             getattr(&client, ino).await?;
             times.push(start.elapsed().as_secs_f64() * 1000.0);
@@ -253,7 +197,7 @@ fn by_the_library(cluster: &Cluster, files: usize) -> Result<(f64, f64)> {
         for _ in 0..WINDOW {
             let client = client.clone();
             tasks.spawn(async move {
-                for _ in 0..10 * files / WINDOW {
+                for _ in 0..10 * getattrs / WINDOW {
                     client.call(Op::View(View::Getattr { ino }), Default::default(), &client.patience()).await?;
                 }
                 Ok::<_, mount::client::CallError>(())
@@ -262,7 +206,7 @@ fn by_the_library(cluster: &Cluster, files: usize) -> Result<(f64, f64)> {
         while let Some(done) = tasks.join_next().await {
             done??;
         }
-        let rate = (10 * files / WINDOW * WINDOW) as f64 / start.elapsed().as_secs_f64();
+        let rate = (10 * getattrs / WINDOW * WINDOW) as f64 / start.elapsed().as_secs_f64();
         client.close().await;
         Ok((median(times.into_iter()), rate))
     })
