@@ -12,6 +12,7 @@ mod memory;
 mod sshfs;
 mod work;
 
+use super::raw::Raw;
 use super::{executable, median};
 use anyhow::{Context, Result};
 use harness::broker::Broker;
@@ -116,10 +117,12 @@ pub fn measure(args: &PeersArgs) -> Result<()> {
     // Whatever is compiled, cached or allocated once.
     round(&mut kfs, &material, 0)?;
     round(&mut *peer, &material, 0)?;
-    let mut rounds = Vec::new();
+    let raw = Raw::start(&kfs.cluster.broker.bootstrap())?;
+    let (mut rounds, mut acknowledged) = (Vec::new(), Vec::new());
     for number in 1..=args.rounds {
         eprintln!("round {number} of {}", args.rounds);
         rounds.push((round(&mut kfs, &material, number)?, round(&mut *peer, &material, number)?));
+        acknowledged.push(raw.acknowledged(work::SINGLE, work::SMALL_BYTES)?);
     }
 
     let (name, goal_of): (_, fn(&Row) -> _) = match (args.beside, args.distance()) {
@@ -134,6 +137,7 @@ pub fn measure(args: &PeersArgs) -> Result<()> {
         let ratio = median(rounds.iter().map(|(kfs, peer)| row.better_by(kfs[index], peer[index])));
         println!("{:<34} {kfs:>12.2} {peer:>12.2} {ratio:>7.2}x   {}", row.what, goal_of(row));
     }
+    println!("Kafka alone acknowledges 4 KiB from near by in {:.2} ms", median(acknowledged.into_iter()));
     Ok(())
 }
 

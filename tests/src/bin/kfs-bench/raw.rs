@@ -2,7 +2,7 @@
 //! thread, and records of 512 KiB passing through. Settings are those that the design
 //! measured as best for request and reply.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use harness::tree::Random;
 use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
@@ -121,6 +121,23 @@ impl Raw {
             }
         }
         Ok(super::median(times.into_iter()))
+    }
+
+    /// Median time until a record of `bytes` that nobody reads is acknowledged, in milliseconds: no fsync can take less.
+    pub fn acknowledged(&self, count: usize, bytes: usize) -> Result<f64> {
+        let (writing, value) = (producer(&self.bootstrap, "all")?, Random::new(1).bytes(bytes));
+        let once = |_| {
+            let start = Instant::now();
+            send(&writing, BULK, &value)?;
+            while writing.in_flight_count() > 0 {
+                ensure!(start.elapsed() < LATE, "a raw record was not acknowledged within {LATE:?}");
+                // A poll that waits does so for whole milliseconds.
+                writing.poll(Duration::ZERO);
+                std::thread::yield_now();
+            }
+            Ok(start.elapsed().as_secs_f64() * 1000.0)
+        };
+        Ok(super::median((0..count).map(once).collect::<Result<Vec<_>>>()?.into_iter()))
     }
 
     /// Round trips a second with `window` in flight.

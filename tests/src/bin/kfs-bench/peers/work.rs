@@ -13,11 +13,11 @@ use std::process::Command;
 use std::time::Instant;
 
 /// Of each small file, in bytes.
-const SMALL_BYTES: usize = 4096;
+pub const SMALL_BYTES: usize = 4096;
 /// Who make files side by side.
 const MAKERS: usize = 4;
 /// Appends that are synced one by one, and names that are looked at one by one.
-const SINGLE: usize = 200;
+pub const SINGLE: usize = 200;
 
 /// One row of the table.
 pub struct Row {
