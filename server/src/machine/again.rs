@@ -17,7 +17,7 @@ use proto::planted::{Bug, planted};
 use proto::{Ino, Name, Position, SessionId};
 
 /// Numbers that are remembered as taken, for one session: more than a mount has at hand.
-const MAX_TAKEN: usize = 4096;
+pub(super) const MAX_TAKEN: usize = 4096;
 
 /// What a change that is entered again is judged by.
 #[derive(Clone)]
@@ -53,8 +53,10 @@ impl Machine {
 
     /// Whether a change of an earlier epoch names an inode by a number that another one has.
     pub(super) fn names_taken(&mut self, turn: &mut Turn, id: SessionId, asked: &Asked) -> bool {
-        let is_earlier = !asked.local && asked.seen.is_some_and(|seen| seen.epoch < self.live.epoch);
-        let Some(session) = self.live.sessions.get_mut(&id).filter(|_| is_earlier) else { return false };
+        if asked.local || asked.seen.is_none_or(|seen| seen.epoch >= self.live.epoch) {
+            return false;
+        }
+        let Some(session) = self.live.sessions.get_mut(&id) else { return false };
         if let Op::Upload(Upload::Create { new, .. }) = &asked.op
             && let Some(ino) = new.ino.filter(|ino| ino.namespace() == turn.namespace)
             && asked.done_in.is_none()

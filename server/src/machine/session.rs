@@ -5,6 +5,7 @@
 //! answer itself if the record changed something; so whatever the bus repeats or
 //! reorders, each change happens once.
 
+use super::again::MAX_TAKEN;
 use super::delegation::Delegations;
 use super::effect::{Effect, Peer};
 use super::kept::weight;
@@ -189,8 +190,27 @@ struct EndedRow {
     at: Position,
     until: LogTime,
     /// Last, since it is left out where there is nothing: rows have no fields' names.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    refused_at: Option<Position>,
+    #[serde(default, skip_serializing_if = "Refused::is_empty")]
+    refused: Refused,
+}
+
+/// What has been refused of that which was entered again: [`Session::refused_at`] and [`Session::taken`]. What a successor
+/// enters again stands behind it.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Refused {
+    at: Option<Position>,
+    taken: BTreeSet<Ino>,
+}
+
+impl Refused {
+    fn is_empty(&self) -> bool {
+        self.at.is_none() && self.taken.is_empty()
+    }
+
+    fn add(&mut self, other: &Refused) {
+        self.at = self.at.max(other.at);
+        self.taken.extend(other.taken.iter().take(MAX_TAKEN.saturating_sub(self.taken.len())));
+    }
 }
 
 /// What the sessions that one replaces leave to it.
@@ -202,7 +222,7 @@ struct Left {
     unlimited: Each<bool>,
     /// What they were delegated to the end.
     delegated: BTreeSet<Promise>,
-    refused_at: Option<Position>,
+    refused: Refused,
 }
 
 fn ended_key(id: SessionId) -> Vec<u8> {
@@ -286,7 +306,7 @@ impl Machine {
             opens_any: false,
             unlimited: Each::of(|of| !limited[of]),
             delegated: BTreeSet::new(),
-            refused_at: None,
+            refused: Refused::default(),
         };
         for predecessor in open.predecessors.into_iter().take(Open::MAX_PREDECESSORS) {
             if !named.insert(predecessor) {
@@ -333,9 +353,9 @@ impl Machine {
             barred_until: LogTime(0),
             unlimited: left.unlimited,
             delegations: Delegations { able: open.delegable, ..Delegations::default() },
-            refused_at: left.refused_at,
+            refused_at: left.refused.at,
             opens_any: left.opens_any,
-            taken: BTreeSet::new(),
+            taken: left.refused.taken,
         };
         let to = To { session: id, number: RequestNo(0), request: session.open_hash };
         turn.effects.push(Effect::SessionOpened { to: session.peer(id) });
@@ -366,7 +386,7 @@ impl Machine {
         match turn.get::<EndedRow>(&ended_key(id)) {
             Some(row) if (&row.user, row.namespace) == (&by.user, by.namespace) => {
                 left.lineage.extend(&row.lineage);
-                left.refused_at = left.refused_at.max(row.refused_at);
+                left.refused.add(&row.refused);
                 for ino in &row.opened {
                     // A session that has just been ended tells of it twice: as it lived, and by its row.
                     if !left.opened.contains(ino) && turn.exists(*ino) {
@@ -437,7 +457,7 @@ impl Machine {
             unlimited: session.unlimited,
             at: turn.at,
             until,
-            refused_at: session.refused_at,
+            refused: Refused { at: session.refused_at, taken: session.taken },
         };
         turn.put(&ended_key(id), &row);
         turn.put(&ended_time_key(until, id), &());

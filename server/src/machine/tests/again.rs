@@ -162,6 +162,10 @@ fn what_was_written_to_an_inode_whose_number_another_one_has_got_leaves_that_alo
     for op in [write(theirs, 0, 3, 3), append(theirs), chmod(theirs, 0o777), link(theirs, ROOT, "too")] {
         assert_eq!(world.again(&mut back, seen, op), Err(Refusal::Stale));
     }
+    // Its mount is killed before it has sent the rest.
+    let ticket = world.ticket(4);
+    let mut back = world.open_ticket(&ticket, &[back.id]);
+    assert_eq!(world.again(&mut back, seen, write(theirs, 3, 3, 3)), Err(Refusal::Stale));
     let free = Ino(theirs.0 + 1);
     for op in [numbered("next", free), write(free, 0, 3, 3)] {
         world.again(&mut back, seen, op).expect("nobody has that number");
