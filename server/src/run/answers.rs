@@ -119,6 +119,7 @@ impl Answers {
         self.writes = (self.group.sender, if goes_on { self.writes.1.saturating_add(1) } else { 0 });
         if urgency == Urgency::Ahead && self.writes.1 >= WRITES_IN_A_ROW && !self.group.frames.is_empty() {
             self.group.due.get_or_insert(now + GATHER);
+            self.leave_due(now);
         } else {
             self.leave();
         }
