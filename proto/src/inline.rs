@@ -35,6 +35,11 @@ pub struct Task {
 /// Polls `work` at once, here, and lets it go on by itself if it has to wait.
 pub fn start(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
     let work: Work = Box::pin(work);
+    #[cfg(feature = "simulation")]
+    let work: Work = match crate::simulation::Node::current() {
+        Some(node) => Box::pin(node.own(work)),
+        None => work,
+    };
     let task = Task { work: Mutex::new(Some(work)), runtime: runtime.clone(), is_woken: AtomicBool::new(true) };
     Arc::new(task).poll();
 }

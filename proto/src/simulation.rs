@@ -200,7 +200,7 @@ impl Node {
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
-        let task = runtime.spawn(OnNode { node: self.clone(), future: Some(Box::pin(future)) });
+        let task = runtime.spawn(self.own(future));
         let mut tasks = lock(&self.inner.tasks);
         if tasks.len() >= 64 && tasks.len().is_power_of_two() {
             tasks.retain(|task| !task.is_finished());
@@ -210,6 +210,11 @@ impl Node {
             task.abort();
         }
         task
+    }
+
+    /// Work that stands still with this machine and does not go on after its death, whoever polls it.
+    pub(crate) fn own<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
+        OnNode { node: self.clone(), future: Some(Box::pin(future)) }
     }
 
     /// Runs `work` as this machine.
