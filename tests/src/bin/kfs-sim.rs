@@ -133,6 +133,10 @@ fn many(args: &Args) -> ExitCode {
         hours(total.virtual_ms),
         failed.len()
     );
+    if let Some(fault) = args.with.as_ref().filter(|_| done == 0) {
+        eprintln!("none of these seeds draws the fault {fault}: take more seeds, or its name as `--seed N` shows it");
+        return ExitCode::FAILURE;
+    }
     if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
