@@ -5,8 +5,9 @@ use super::bus::Bus;
 use super::counting::Counted;
 use super::model::Times;
 use bytes::Bytes;
+use proto::chunk::ChunkName;
 use proto::log::Topic;
-use proto::message::{Each, FileKind, Op, Outcome, Quota, Refusal, Resource, Upload};
+use proto::message::{Each, FileKind, Op, Outcome, Piece, Quota, Refusal, Resource, Source, Upload};
 use proto::simulation::Seen;
 use proto::{Position, SessionId, Time};
 use std::cell::Cell;
@@ -318,6 +319,24 @@ impl History {
     /// Whether a write to this file that had been applied stood in an end that the log has lost.
     pub fn has_lost_write(&self, to: u64) -> bool {
         self.lock().lost.values().any(|lost| matches!(lost.op, Op::Upload(Upload::Write { ino, .. }) if ino.0 == to))
+    }
+
+    /// The files that such an upload was written or copied to.
+    pub fn files_with(&self, is_such: impl Fn(&ChunkName) -> bool) -> BTreeSet<u64> {
+        let inner = self.lock();
+        let mut applied: Vec<&Applied> = inner.applied.values().chain(inner.lost.values()).collect();
+        applied.sort_by_key(|applied| applied.moment);
+        let has_such = |piece: &Piece| matches!(&piece.source, Source::Chunk(name) if is_such(name));
+        let mut files = BTreeSet::new();
+        for applied in applied.into_iter().filter(|applied| applied.result.is_ok()) {
+            files.extend(match &applied.op {
+                Op::Upload(Upload::Write { ino, pieces, .. }) if pieces.iter().any(has_such) => Some(ino.0),
+                Op::Upload(Upload::Merge { ino, piece, .. }) if has_such(piece) => Some(ino.0),
+                Op::Upload(Upload::Clone { from, to, .. }) if files.contains(&from.ino.0) => Some(to.0),
+                _ => None,
+            });
+        }
+        files
     }
 
     /// A client begins another life.

@@ -382,8 +382,8 @@ impl Work {
     }
 
     /// Everything that is there, looked at once more by somebody who knows nothing yet.
-    /// What cannot be read at all is a violation, unless the only copy may have been damaged.
-    pub async fn look_at_all(&self, may_have_lost: bool) {
+    /// What cannot be read at all is a violation, unless `may_be_lost` says so of its inode.
+    pub async fn look_at_all(&self, may_be_lost: impl Fn(u64) -> bool) {
         let mut dirs = VecDeque::from([ROOT]);
         let mut seen = BTreeSet::new();
         self.stat(ROOT).await;
@@ -397,7 +397,7 @@ impl Work {
                 match stat.kind {
                     FileKind::Dir if seen.insert(stat.ino) => dirs.push_back(stat.ino),
                     FileKind::File
-                        if seen.insert(stat.ino) && self.read(stat.ino).await.is_none() && !may_have_lost =>
+                        if seen.insert(stat.ino) && self.read(stat.ino).await.is_none() && !may_be_lost(stat.ino) =>
                     {
                         self.history.violated(format!("inode {} cannot be read when all faults are over", stat.ino));
                     }
