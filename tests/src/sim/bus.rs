@@ -4,7 +4,7 @@
 //! * Order within a partition is kept for one machine's appends, and for every
 //!   reader; nothing else is in order.
 //! * Everything is an event at a virtual moment. One task carries them out one by
-//!   one and lets all other tasks run in between.
+//!   one and lets all other tasks run after each that a machine can notice.
 //! * What a machine appends after it was killed is nothing; what it had on its way
 //!   may still arrive.
 
@@ -112,6 +112,17 @@ enum Event {
     Deliver { reader: u64, record: Record },
 }
 
+impl Event {
+    /// Whether it can wake a task. A turn of the runtime costs more than most events do.
+    fn is_noticed(&self) -> bool {
+        match self {
+            Event::Arrive { .. } => false,
+            Event::Ack { told, .. } => !told.is_closed(),
+            Event::Deliver { .. } => true,
+        }
+    }
+}
+
 /// How the writer hears of an arrival.
 struct Told {
     to: oneshot::Sender<Result<u64, LogError>>,
@@ -164,7 +175,11 @@ impl Bus {
                 match state.events.first_key_value() {
                     Some((&(at_us, _), _)) if at_us <= now_us => {
                         let (due, event) = state.events.pop_first().expect("there is one");
+                        let is_noticed = event.is_noticed();
                         self.shared.carry_out(&mut state, now_us, due, event);
+                        if !is_noticed {
+                            continue;
+                        }
                         0
                     }
                     Some((&(at_us, _), _)) => at_us - now_us,
@@ -400,7 +415,7 @@ impl Shared {
                 self.trace
                     .line(now_us, format_args!("{from} -> {}/{partition}@{offset} {}", topic.suffix(), Shown(&value)));
                 self.trace.says(&Record { topic, partition, offset, append_time_ms: 0, value });
-                if let Some(Told { to, after_us, without_offset }) = told {
+                if let Some(Told { to, after_us, without_offset }) = told.filter(|told| !told.to.is_closed()) {
                     let result = match without_offset {
                         true => Err(LogError::NotAppended {
                             topic: topic.suffix().to_owned(),

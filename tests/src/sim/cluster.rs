@@ -42,6 +42,11 @@ pub(super) const NO_END: &str = "no end";
 /// A crash that is to hit a client at work waits no longer for it to have some.
 const BUSY_WITHIN_US: u64 = 5_000_000;
 
+/// How often servers and clients are looked after, how often for some time after a fault's beginning or end, and for how long.
+const LOOKS_US: u64 = 250_000;
+const LOOKS_STIRRED_US: u64 = 20_000;
+const STIRRED_FOR_US: u64 = 2_000_000;
+
 /// What a step may take longer where there is a quota: it writes up to four times, and each of these asks the others for room, for
 /// 1.3 s, and then once more for the rest.
 const ROOM_MS: u64 = 10_000;
@@ -297,12 +302,13 @@ impl<'a> World<'a> {
             .iter()
             .map(|fault| (fault.at_ms * 1000, Due::Begin(fault.server, fault.what.clone())))
             .collect();
-        let mut deadline_us = None;
+        let (mut deadline_us, mut stirred_us) = (None, 0);
         loop {
             due.sort_by_key(|(at_us, _)| *at_us);
             let now_us = self.bus.now_us();
             if due.first().is_some_and(|(at_us, _)| *at_us <= now_us) {
                 let (_, next) = due.remove(0);
+                stirred_us = now_us;
                 if let Some(after) = self.carry_out(next)? {
                     due.push(after);
                 }
@@ -326,7 +332,8 @@ impl<'a> World<'a> {
                 }
             }
             let next_us = due.first().map_or(u64::MAX, |(at_us, _)| *at_us);
-            let wait_us = (next_us - now_us).min(20_000);
+            let every_us = if now_us < stirred_us + STIRRED_FOR_US { LOOKS_STIRRED_US } else { LOOKS_US };
+            let wait_us = (next_us - now_us).min(every_us);
             tokio::time::sleep(Duration::from_micros(wait_us.max(1))).await;
         }
         self.look_back().await
@@ -369,14 +376,15 @@ impl<'a> World<'a> {
         let clock = client_clock(&self.bus, FRESH as u32, Arc::default());
         let config = client_config(log, &self.template.credential, clock, None);
         let history = self.history.clone();
-        let may_have_lost = self.servers.may_have_lost() || self.servers.has_lost_uploads();
+        let is_damaged = self.servers.may_have_lost();
+        let lost = history.files_with(|chunk| self.servers.has_lost_uploads() && self.bus.has_lost(chunk));
         let mut looking = node.spawn(&tokio::runtime::Handle::current(), async move {
             let client = Client::connect(config).await.map_err(|error| format!("cannot log in any more: {error}"))?;
             let fs = Fs::open_root(client.clone(), fs_config(), Path::new("/"), &patience()).await;
             let fs = fs.map_err(|error| format!("cannot see the root any more: {error}"))?;
             let work = Work::begin(fs, history, FRESH, 0).await;
             let work = work.map_err(|error| format!("cannot find the first directories: {error}"))?;
-            work.look_at_all(may_have_lost).await;
+            work.look_at_all(|ino| is_damaged || lost.contains(&ino)).await;
             Ok::<Client, String>(client)
         });
         let mut seconds = 0;
