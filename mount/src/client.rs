@@ -435,8 +435,8 @@ impl Client {
     /// Uploads sealed content as a chunk and gives its name. Waits while too many
     /// uploaded bytes are not yet quoted by an answered request. Where the log
     /// cannot tell the offset it is uploaded again.
-    pub async fn upload_chunk(&self, sealed: Bytes, patience: &Patience) -> Result<ChunkName, CallError> {
-        patience.wait_for_content(transfer::upload(&self.inner, sealed), self.gone_up()).await?
+    pub async fn upload_chunk(&self, content: &SealedContent, patience: &Patience) -> Result<ChunkName, CallError> {
+        patience.wait_for_content(transfer::upload(&self.inner, content), self.gone_up()).await?
     }
 
     /// What rises while chunks are uploaded, and while requests get to the log that were entered before the last one until

@@ -180,7 +180,7 @@ async fn make_file(client: &Client, of: &str) -> Ino {
 /// Uploads `content` as a chunk; gives the write that puts it at the file's start.
 async fn chunk_write(client: &Client, ino: Ino, content: &[u8]) -> Op {
     let sealed = client.keys().seal_content(content).expect("seals");
-    let chunk = client.upload_chunk(sealed.sealed, &client.patience()).await.expect("uploads");
+    let chunk = client.upload_chunk(&sealed, &client.patience()).await.expect("uploads");
     let piece =
         Piece { offset: 0, len: content.len() as u32, source: Source::Chunk(chunk), chunk_from: 0, key: sealed.key };
     Op::Upload(Upload::Write { ino, at: WriteAt::Offsets, pieces: vec![piece], reserved: false })

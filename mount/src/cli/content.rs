@@ -156,14 +156,12 @@ async fn seal_and_upload(client: Client, offset: u64, plain: Vec<u8>) -> anyhow:
     let len = plain.len() as u32;
     let sealing = client.clone();
     let sealed = tokio::task::spawn_blocking(move || sealing.keys().seal_content(&plain)).await??;
-    let key = sealed.key;
-    let content = sealed.sealed;
-    if content.len() <= INLINE_BYTES + SEALED_OVERHEAD_BYTES {
-        let source = Source::Inline { payload_from: 0, payload_len: content.len() as u32 };
-        return Ok((Piece { offset, len, source, chunk_from: 0, key }, content));
-    }
-    let chunk = client.upload_chunk(content, &client.patience()).await?;
-    Ok((Piece { offset, len, source: Source::Chunk(chunk), chunk_from: 0, key }, Bytes::new()))
+    let (source, payload) = if sealed.sealed.len() <= INLINE_BYTES + SEALED_OVERHEAD_BYTES {
+        (Source::Inline { payload_from: 0, payload_len: sealed.sealed.len() as u32 }, sealed.sealed)
+    } else {
+        (Source::Chunk(client.upload_chunk(&sealed, &client.patience()).await?), Bytes::new())
+    };
+    Ok((Piece { offset, len, source, chunk_from: 0, key: sealed.key }, payload))
 }
 
 async fn download_and_open(client: Client, payload: Bytes, extent: StoredExtent) -> anyhow::Result<Vec<u8>> {

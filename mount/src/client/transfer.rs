@@ -14,12 +14,13 @@ use super::core::content::quotes;
 use super::driver::{Inner, Link};
 use super::queue::{Queue, Reader};
 use super::window::Window;
+use super::{CallError, SealedContent};
 use bytes::Bytes;
 use proto::chunk::{self, ChunkName, SEALED_MAX_BYTES};
 use proto::frame::{Frame, Kind};
 use proto::log::{LogError, Topic};
 use proto::message::{self, Op, Served};
-use proto::seal::{Context, Direction, Head, hash_of, open, seal};
+use proto::seal::{Context, Direction, Head, open, seal};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -162,10 +163,10 @@ impl Drop for Appending<'_> {
 }
 
 /// Uploads sealed content; see [`super::Client::upload_chunk`].
-pub(super) async fn upload(inner: &Arc<Inner>, sealed: Bytes) -> Result<ChunkName, CallError> {
-    let name = upload_again(inner, sealed.clone()).await?;
+pub(super) async fn upload(inner: &Arc<Inner>, content: &SealedContent) -> Result<ChunkName, CallError> {
+    let name = upload_again(inner, content.sealed.clone(), content.hash).await?;
     if let Some(journal) = &inner.journal
-        && journal.keep(&name, &sealed)
+        && journal.keep(&name, &content.sealed)
         && let Some(unquoted) = lock(&inner.transfers.uploads).unquoted.get_mut(&name)
     {
         unquoted.sealed = None;
@@ -173,9 +174,8 @@ pub(super) async fn upload(inner: &Arc<Inner>, sealed: Bytes) -> Result<ChunkNam
     Ok(name)
 }
 
-/// [`upload`] of content that the journal holds already.
-pub(super) async fn upload_again(inner: &Arc<Inner>, sealed: Bytes) -> Result<ChunkName, CallError> {
-    let hash = hash_of(&sealed);
+/// [`upload`] of content that the journal holds already, and whose BLAKE3 is `hash`.
+pub(super) async fn upload_again(inner: &Arc<Inner>, sealed: Bytes, hash: [u8; 32]) -> Result<ChunkName, CallError> {
     let mut reserved = inner.transfers.reserve(inner, sealed.len() as u64).await?;
     loop {
         let link = live(inner).await?;

@@ -101,7 +101,7 @@ impl Fs {
             let (fs, file) = (self.clone(), file.clone());
             let mut upload = Box::pin(async move {
                 let stage = match sealed {
-                    Ok(sealed) => match fs.inner.client.upload_chunk(sealed.sealed, &Patience::for_ever()).await {
+                    Ok(sealed) => match fs.inner.client.upload_chunk(&sealed, &Patience::for_ever()).await {
                         Ok(name) => Ok(Stage::Chunk(name, sealed.key)),
                         Err(error) => Err(FsError::from(error)),
                     },

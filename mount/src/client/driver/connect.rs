@@ -310,7 +310,7 @@ impl Inner {
             let mut names = BTreeMap::new();
             for name in wanted {
                 let again = match self.content_of(&name) {
-                    Some(content) => transfer::upload_again(&self, content).await.ok(),
+                    Some(content) => transfer::upload_again(&self, content, name.hash).await.ok(),
                     None => None,
                 };
                 names.insert(name, again);
@@ -331,7 +331,8 @@ impl Inner {
         for name in content::quotes(op) {
             if let Some(content) = self.content_of(&name) {
                 let uploaded = || self.counters.uploaded.load(Ordering::Relaxed);
-                let again = self.patience().wait_for_content(transfer::upload_again(self, content), uploaded).await??;
+                let again = transfer::upload_again(self, content, name.hash);
+                let again = self.patience().wait_for_content(again, uploaded).await??;
                 names.insert(name, Some(again));
             }
         }

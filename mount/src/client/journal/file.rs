@@ -58,6 +58,9 @@ const SENT_PURPOSE: &str = "kfs journal sending v1";
 /// What a file is written anew as, before it takes the old one's place.
 pub(super) const REWRITTEN: &str = "rewritten";
 
+/// Up to so many bytes are copied behind the head of their record: that costs less than a write of their own.
+const COPIED_BYTES: usize = 64 << 10;
+
 /// How many answered requests are told in one record.
 const OVER_TOGETHER: usize = 256;
 
@@ -495,19 +498,21 @@ impl JournalFile {
     fn append(&mut self, key: &Key, entry: &Entry, raw: &[u8]) -> io::Result<Place> {
         let sealed = seal_blob_of(key, RECORD_PURPOSE, &self.id, entry)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error.to_string()))?;
-        let mut record = Vec::with_capacity(PREFIX_BYTES + sealed.len() + raw.len());
+        let (copied, apart) = raw.split_at(if raw.len() <= COPIED_BYTES { raw.len() } else { 0 });
+        let mut record = Vec::with_capacity(PREFIX_BYTES + sealed.len() + copied.len());
         record.extend_from_slice(&(sealed.len() as u32).to_le_bytes());
         record.extend_from_slice(&(raw.len() as u32).to_le_bytes());
         record.push(PENDING);
         record.extend_from_slice(&[0; SENT_BYTES]);
         record.extend_from_slice(&sealed);
-        record.extend_from_slice(raw);
-        self.append_record(&record)
+        record.extend_from_slice(copied);
+        self.append_record(&record, apart)
     }
 
-    fn append_record(&mut self, record: &[u8]) -> io::Result<Place> {
-        let place = Place { at: self.end, bytes: record.len() as u64 };
-        if let Err(error) = self.file.write_all_at(record, place.at) {
+    fn append_record(&mut self, record: &[u8], rest: &[u8]) -> io::Result<Place> {
+        let place = Place { at: self.end, bytes: (record.len() + rest.len()) as u64 };
+        let written = self.file.write_all_at(record, place.at);
+        if let Err(error) = written.and_then(|()| self.file.write_all_at(rest, place.at + record.len() as u64)) {
             // A part of it may be there: it would end the file for a successor.
             let _ = self.file.set_len(place.at);
             return Err(error);
@@ -519,7 +524,7 @@ impl JournalFile {
     fn copy(&mut self, from: &JournalFile, place: Place) -> io::Result<Place> {
         let mut record = vec![0; place.bytes as usize];
         from.file.read_exact_at(&mut record, place.at)?;
-        self.append_record(&record)
+        self.append_record(&record, &[])
     }
 
     fn kept(&mut self, entry: u64, place: Place, quotes: BTreeSet<ChunkName>) {
