@@ -8,7 +8,6 @@
 //! * Names that are asked for together travel together; asks for one chunk are one.
 //! * Nothing is handed on whose hash is not its name's.
 
-use super::CallError;
 use super::coming::{Coming, PROBES};
 use super::core::content::quotes;
 use super::driver::{Inner, Link};
@@ -416,11 +415,11 @@ impl Transfers {
         };
         let mut downloads = lock(&self.downloads);
         let (Served::Chunk(name) | Served::Missing(name)) = &opened.body;
-        let (now, under_way) = (Instant::now(), downloads.under_way);
+        let now = Instant::now();
         tracing::debug!(took = ?(now - read.at), is_wanted = downloads.chunks.contains_key(name), "content has come");
         downloads.coming.came(now, read.at);
         if let Served::Chunk(_) = &opened.body {
-            downloads.window.came(now, read.at, frame.payload().len(), under_way, link.most_chunks());
+            downloads.came(now, read.at, frame.payload().len(), link.most_chunks());
         }
         match opened.body {
             Served::Chunk(name) if opened.payload_hash == name.hash => {
@@ -535,6 +534,12 @@ impl Downloads {
         }
     }
 
+    /// Tells the window of a chunk that is still counted as under way. A fetch brings many at once: with the last of these hardly
+    /// any is, however many more are wanted.
+    fn came(&mut self, now: Instant, asked: Instant, bytes: usize, most: usize) {
+        self.window.came(now, asked, bytes, self.under_way + self.queue.len(), most);
+    }
+
     fn finish(&mut self, name: &ChunkName, content: Result<Bytes, CallError>) {
         let Some(ask) = self.chunks.remove(name) else { return };
         self.under_way -= usize::from(ask.asked.is_some());
@@ -565,54 +570,4 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn chunk(topic: Topic, offset: u64) -> ChunkName {
-        let (epoch, session) = (proto::Epoch(1), proto::SessionId::default());
-        ChunkName { topic, epoch, partition: 0, offset, index: 0, session, hash: [0; 32] }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn small_content_gathers_until_somebody_waits_or_there_is_enough() {
-        // How long one small file is held back if these come behind it.
-        let held = async |topic, count: usize, reader| {
-            let (transfers, begun) = (Transfers::default(), Instant::now());
-            lock(&transfers.downloads).queue.push(chunk(Topic::Requests, 0), None);
-            let more = async {
-                (1..=count as u64)
-                    .for_each(|offset| lock(&transfers.downloads).queue.push(chunk(topic, offset), reader));
-                transfers.asked.notify_one();
-            };
-            tokio::join!(biased; transfers.gather(), more);
-            begun.elapsed()
-        };
-        assert_eq!(held(Topic::Requests, 1, None).await, GATHER);
-        assert_eq!(held(Topic::Requests, 1, Some(7)).await, Duration::ZERO);
-        assert_eq!(held(Topic::Requests, GATHERED, None).await, Duration::ZERO);
-        assert_eq!(held(Topic::Chunks, 1, None).await, Duration::ZERO);
-    }
-
-    #[test]
-    fn what_is_waited_for_goes_before_what_is_read_ahead_and_is_asked_for_once() {
-        let name = |offset| chunk(Topic::Chunks, offset);
-        let mut downloads = Downloads::default();
-        let mut begun: Vec<Download> = (0..3).map(|offset| downloads.want(&name(offset), None)).collect();
-        let wanted = [(2, Some(7)), (9, Some(8)), (9, None), (2, Some(8)), (1, None)];
-        begun.extend(wanted.map(|(offset, reader)| downloads.want(&name(offset), reader)));
-        downloads.hurry(&name(1), 7);
-        // Nobody downloads that.
-        downloads.hurry(&name(5), 7);
-        assert_eq!(downloads.chunks[&name(2)].readers.len(), 3);
-        let order: Vec<u64> = std::iter::from_fn(|| downloads.queue.pop()).map(|name| name.offset).collect();
-        assert_eq!(order, [2, 9, 1, 0]);
-        // What is on its way already is not asked for again.
-        downloads.chunks.get_mut(&name(0)).expect("is there").asked = Some(Instant::now());
-        downloads.under_way = 1;
-        begun.push(downloads.want(&name(0), Some(7)));
-        assert!(downloads.queue.is_empty());
-        // Unless it is lost; then it is waited for still.
-        downloads.ask_again(true);
-        assert!(downloads.queue.is_waited_for());
-    }
-}
+mod tests;

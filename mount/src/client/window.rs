@@ -51,8 +51,8 @@ impl Window {
         }
     }
 
-    /// A chunk of so many bytes has come that was asked for then; `under_way` were, it included, and `most` may be at all.
-    pub fn came(&mut self, now: Instant, asked: Instant, bytes: usize, under_way: usize, most: usize) {
+    /// A chunk of so many bytes has come that was asked for then; `wanted` were, it included, and `most` may be under way at all.
+    pub fn came(&mut self, now: Instant, asked: Instant, bytes: usize, wanted: usize, most: usize) {
         let took = now.duration_since(asked);
         if bytes >= SHOWS_BYTES {
             self.room = self.room.max((QUEUED.as_secs_f64() / took.as_secs_f64()).min(AT_ONCE));
@@ -61,7 +61,7 @@ impl Window {
         let queued = (took - self.way).as_secs_f64() / QUEUED.as_secs_f64();
         if queued <= 1.0 {
             // What was not filled has shown nothing.
-            if under_way + 1 >= self.room() {
+            if wanted + 1 >= self.room() {
                 self.room += 1.0 - queued;
             }
         } else if self.shrunk.is_none_or(|shrunk| asked >= shrunk) {

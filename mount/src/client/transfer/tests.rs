@@ -1,0 +1,65 @@
+//! What is downloaded first, and how much at once.
+
+use super::*;
+
+fn chunk(topic: Topic, offset: u64) -> ChunkName {
+    let (epoch, session) = (proto::Epoch(1), proto::SessionId::default());
+    ChunkName { topic, epoch, partition: 0, offset, index: 0, session, hash: [0; 32] }
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_content_gathers_until_somebody_waits_or_there_is_enough() {
+    // How long one small file is held back if these come behind it.
+    let held = async |topic, count: usize, reader| {
+        let (transfers, begun) = (Transfers::default(), Instant::now());
+        lock(&transfers.downloads).queue.push(chunk(Topic::Requests, 0), None);
+        let more = async {
+            (1..=count as u64).for_each(|offset| lock(&transfers.downloads).queue.push(chunk(topic, offset), reader));
+            transfers.asked.notify_one();
+        };
+        tokio::join!(biased; transfers.gather(), more);
+        begun.elapsed()
+    };
+    assert_eq!(held(Topic::Requests, 1, None).await, GATHER);
+    assert_eq!(held(Topic::Requests, 1, Some(7)).await, Duration::ZERO);
+    assert_eq!(held(Topic::Requests, GATHERED, None).await, Duration::ZERO);
+    assert_eq!(held(Topic::Chunks, 1, None).await, Duration::ZERO);
+}
+
+#[test]
+fn the_window_doubles_though_all_of_a_round_trip_comes_at_once() {
+    let (mut downloads, asked) = (Downloads::default(), Instant::now());
+    (0..1000).for_each(|offset| downloads.queue.push(chunk(Topic::Requests, offset), None));
+    let round_trip = |_| {
+        downloads.under_way = downloads.window.room();
+        while downloads.under_way > 0 {
+            downloads.came(asked + Duration::from_millis(20), asked, 8000, 64);
+            downloads.under_way -= 1;
+        }
+        downloads.window.room()
+    };
+    assert_eq!([(); 6].map(round_trip), [4, 8, 16, 32, 64, 64]);
+}
+
+#[test]
+fn what_is_waited_for_goes_before_what_is_read_ahead_and_is_asked_for_once() {
+    let name = |offset| chunk(Topic::Chunks, offset);
+    let mut downloads = Downloads::default();
+    let mut begun: Vec<Download> = (0..3).map(|offset| downloads.want(&name(offset), None)).collect();
+    let wanted = [(2, Some(7)), (9, Some(8)), (9, None), (2, Some(8)), (1, None)];
+    begun.extend(wanted.map(|(offset, reader)| downloads.want(&name(offset), reader)));
+    downloads.hurry(&name(1), 7);
+    // Nobody downloads that.
+    downloads.hurry(&name(5), 7);
+    assert_eq!(downloads.chunks[&name(2)].readers.len(), 3);
+    let order: Vec<u64> = std::iter::from_fn(|| downloads.queue.pop()).map(|name| name.offset).collect();
+    assert_eq!(order, [2, 9, 1, 0]);
+    // What is on its way already is not asked for again.
+    downloads.chunks.get_mut(&name(0)).expect("is there").asked = Some(Instant::now());
+    downloads.under_way = 1;
+    begun.push(downloads.want(&name(0), Some(7)));
+    assert!(downloads.queue.is_empty());
+    // Unless it is lost; then it is waited for still.
+    downloads.ask_again(true);
+    assert!(downloads.queue.is_waited_for());
+}
