@@ -37,6 +37,7 @@ mod read;
 mod room;
 mod seal;
 mod stamps;
+mod statfs;
 mod unsent;
 mod upload;
 mod watch;
@@ -52,6 +53,7 @@ pub use large::DirBounds;
 pub use locks::LockCall;
 pub use merge::MergeFrom;
 pub use names::NewNode;
+pub use statfs::Statfs;
 pub use unsent::Unsent;
 pub use writeback::WriteHow;
 
@@ -69,7 +71,7 @@ use file::Files;
 use handles::Handles;
 use local::Locals;
 use proto::chunk::INLINE_BYTES;
-use proto::message::{Attr, FileKind, Op, Outcome, Owner, Promise, Resource, View};
+use proto::message::{Attr, FileKind, Op, Outcome, Owner, Promise, View};
 use proto::{Ino, Name};
 use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
@@ -197,7 +199,7 @@ struct Inner {
     neighbours: neighbours::Neighbours,
     ahead: ahead::Ahead,
     merges: merge::Merges,
-    statfs: std::sync::Mutex<Option<(tokio::time::Instant, Statfs)>>,
+    statfs: statfs::LastStatfs,
     kernel: OnceLock<Arc<dyn Kernel>>,
 }
 
@@ -239,20 +241,6 @@ impl Showing {
 /// How often whoever waits for the server, and need not, looks whether it is heard.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// How full the namespace is.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Statfs {
-    pub bytes_total: u64,
-    pub bytes_used: u64,
-    pub inodes_total: u64,
-    pub inodes_used: u64,
-}
-
-impl Statfs {
-    /// How long one answer is repeated.
-    const GOOD_FOR: Duration = Duration::from_secs(1);
-}
-
 impl Fs {
     /// For work that goes on by itself and must not keep a filesystem that nobody uses any more.
     fn if_there(fs: &Weak<Inner>) -> Option<Fs> {
@@ -291,7 +279,7 @@ impl Fs {
                 neighbours: neighbours::Neighbours::default(),
                 ahead: ahead::Ahead::default(),
                 merges: merge::Merges::default(),
-                statfs: std::sync::Mutex::new(None),
+                statfs: statfs::LastStatfs::default(),
                 kernel: OnceLock::new(),
                 client,
                 config,
@@ -342,30 +330,6 @@ impl Fs {
     /// The root directory's number, as callers of these functions see it.
     pub fn root(&self) -> u64 {
         ROOT
-    }
-
-    pub async fn statfs(&self, patience: &Patience) -> Result<Statfs, FsError> {
-        let lock = || self.inner.statfs.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        let is_limited = Resource::ALL.into_iter().any(|of| self.inner.client.is_limited(of));
-        self.inner.client.free_unused();
-        if let Some((when, statfs)) = *lock()
-            && when.elapsed() < Statfs::GOOD_FOR
-            && !is_limited
-        {
-            return Ok(statfs);
-        }
-        let asked = async {
-            match self.view(View::Statfs, patience).await?.outcome {
-                Outcome::Statfs { bytes_total, bytes_used, inodes_total, inodes_used } => {
-                    let statfs = Statfs { bytes_total, bytes_used, inodes_total, inodes_used };
-                    *lock() = Some((tokio::time::Instant::now(), statfs));
-                    Ok(statfs)
-                }
-                _ => Err(FsError::WrongAnswer { op: "statfs" }),
-            }
-        };
-        // df leaves out what has no size.
-        self.or_known(asked, || lock().map(|(_, statfs)| statfs).unwrap_or_default()).await
     }
 
     /// Waits for `asked` while the server is heard and lets this mount in; then what is `known` has to do.

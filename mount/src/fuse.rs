@@ -500,18 +500,23 @@ impl Filesystem for KfsFuse {
         self.answer("fsyncdir", reply, async move { fs.fsyncdir(fh.0, &patience).await }, empty_reply);
     }
 
-    fn statfs(&self, req: &Request, _ino: INodeNo, reply: ReplyStatfs) {
+    fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
-        self.answer("statfs", reply, async move { fs.statfs(&patience).await }, |reply, result| match result {
-            Ok(full) => {
-                let blocks = full.bytes_total / STATFS_BLOCK_BYTES;
-                let free = blocks.saturating_sub(full.bytes_used.div_ceil(STATFS_BLOCK_BYTES));
-                let inodes_free = full.inodes_total.saturating_sub(full.inodes_used);
-                let unit = STATFS_BLOCK_BYTES as u32;
-                reply.statfs(blocks, free, free, full.inodes_total, inodes_free, unit, 255, unit);
-            }
-            Err(errno) => reply.error(errno),
-        });
+        self.answer(
+            "statfs",
+            reply,
+            async move { fs.statfs_at(ino.0, &patience).await },
+            |reply, result| match result {
+                Ok(full) => {
+                    let blocks = full.bytes_total / STATFS_BLOCK_BYTES;
+                    let free = blocks.saturating_sub(full.bytes_used.div_ceil(STATFS_BLOCK_BYTES));
+                    let inodes_free = full.inodes_total.saturating_sub(full.inodes_used);
+                    let unit = STATFS_BLOCK_BYTES as u32;
+                    reply.statfs(blocks, free, free, full.inodes_total, inodes_free, unit, 255, unit);
+                }
+                Err(errno) => reply.error(errno),
+            },
+        );
     }
 
     fn setxattr(

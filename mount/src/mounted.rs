@@ -64,6 +64,7 @@ impl Mounted {
         umount_timeout: Duration,
         guardian: &mut Guardian,
     ) -> anyhow::Result<Mounted> {
+        fs.ask_statfs_ahead();
         let attached = attach::attach(source, dir, options)?;
         let identity = attached.identity.clone();
         let undo = |error: anyhow::Error| {

@@ -16,6 +16,8 @@ use crate::error::FsError;
 use proto::message::{Attr, Cursor, FileKind, Listed, Listing, Outcome, View};
 use proto::{Ino, Name};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Entries asked for at once; the server gives fewer where they would not fit one record.
 pub(super) const PAGE_ENTRIES: u32 = 1024;
@@ -48,6 +50,8 @@ struct Place {
     /// Where a listing that goes through the handle has been told that nothing follows: it says so again, whatever has
     /// come since, until it begins anew.
     end: Option<u64>,
+    /// When entries were last asked for.
+    read: Option<Instant>,
     /// The page after that one.
     ahead: Option<tokio::task::JoinHandle<Result<Page, FsError>>>,
 }
@@ -101,6 +105,12 @@ impl Fs {
         self.inner.handles.remove_dir(handle).map(drop)
     }
 
+    /// Whether a directory is open, and entries of it were asked for within that time.
+    pub(super) fn is_being_listed(&self, dir: Ino, within: Duration) -> bool {
+        let handles = self.inner.handles.of_dir(dir);
+        handles.iter().any(|handle| handle.place().read.is_some_and(|read| read.elapsed() < within))
+    }
+
     /// Some entries behind `offset`; none at the end. With `stats` every entry
     /// brings its attributes.
     pub async fn readdir(
@@ -114,6 +124,7 @@ impl Fs {
         self.accessed(handle.dir);
         {
             let mut place = handle.place();
+            place.read = Some(Instant::now());
             if offset == 0 {
                 place.end = None;
             }

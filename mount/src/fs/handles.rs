@@ -3,6 +3,7 @@
 use super::dir::DirHandle;
 use super::file::FileHandle;
 use crate::error::FsError;
+use proto::Ino;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -40,6 +41,12 @@ impl Handles {
     pub fn dir(&self, number: u64) -> Result<Arc<DirHandle>, FsError> {
         let dirs = self.dirs.read().unwrap_or_else(PoisonError::into_inner);
         dirs.get(&number).cloned().ok_or(FsError::BadHandle(number))
+    }
+
+    /// All that are open on one directory.
+    pub fn of_dir(&self, dir: Ino) -> Vec<Arc<DirHandle>> {
+        let dirs = self.dirs.read().unwrap_or_else(PoisonError::into_inner);
+        dirs.values().filter(|handle| handle.dir == dir).cloned().collect()
     }
 
     pub fn remove_dir(&self, number: u64) -> Result<Arc<DirHandle>, FsError> {

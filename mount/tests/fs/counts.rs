@@ -336,6 +336,22 @@ async fn walk(fs: &Fs, dir: u64) -> usize {
     count
 }
 
+/// They want to know what kind of filesystem it is; df wants to know how full.
+#[tokio::test(flavor = "multi_thread")]
+async fn find_and_rm_do_not_wait_to_be_told_how_full_it_is() {
+    let (_place, fs, top) = tree(2, 1).await;
+    fs.ask_statfs_ahead();
+    let inside = entries(&fs, top).await[0].ino;
+    fs.mkdir(ME, ROOT, b"later", 0o755, &patience()).await.expect("makes");
+    let handle = fs.opendir(top);
+    fs.readdir(handle, 0, true, &patience()).await.expect("lists");
+    let before = waits(&fs);
+    assert_eq!(fs.statfs_at(inside, &patience()).await.expect("tells").inodes_used, 6);
+    fs.statfs_at(top, &patience()).await.expect("tells");
+    assert_eq!(waits(&fs), before);
+    assert_eq!(fs.statfs_at(ROOT, &patience()).await.expect("tells").inodes_used, 7);
+}
+
 /// As grep -r does.
 #[tokio::test(flavor = "multi_thread")]
 async fn reading_through_a_tree_waits_for_few_of_its_files() {
