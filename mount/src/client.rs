@@ -25,6 +25,7 @@ mod transfer;
 mod trouble;
 mod window;
 
+pub use core::Trips;
 pub use driver::{First, Submitted};
 pub use journal::{SetAside, set_aside, unheld as unheld_journals};
 pub use keys::{ContentKeys, KeyError, SealedContent, part};
@@ -498,6 +499,11 @@ impl Client {
     /// Whether what is submitted now is sent at once, and not behind much else.
     pub fn sends_at_once(&self) -> bool {
         self.inner.sends_at_once()
+    }
+
+    /// How long requests take until they are answered.
+    pub fn trips(&self) -> Trips {
+        self.inner.trips()
     }
 
     /// Bytes of content that may be uploaded and not yet quoted by an answered

@@ -48,7 +48,7 @@ pub use acls::acl_kind;
 pub use allocate::{COPIED_HERE_BYTES, Seek};
 pub use attrs::{SetAttr, SetTime, Stat};
 pub use dir::DirEntry;
-pub use file::{CreateHow, Opened, Pages};
+pub use file::{CreateHow, OpenHow, Opened, Pages};
 pub use large::DirBounds;
 pub use locks::LockCall;
 pub use merge::MergeFrom;

@@ -17,7 +17,9 @@ pub use serving::{Serving, serve, unless_gone};
 
 use crate::client::Patience;
 use crate::error::FsError;
-use crate::fs::{Caller, CreateHow, DirEntry, Fs, LockCall, NewNode, Pages, Seek, SetAttr, Stat, WriteHow, acl_kind};
+use crate::fs::{
+    Caller, CreateHow, DirEntry, Fs, LockCall, NewNode, OpenHow, Pages, Seek, SetAttr, Stat, WriteHow, acl_kind,
+};
 use crate::sys::group::{acts_as_owner, keeps_setgid, keeps_setid};
 use crate::sys::interrupt::{Kind, Watcher};
 use crate::sys::lock_call;
@@ -313,7 +315,7 @@ impl Filesystem for KfsFuse {
         let reads = flags.0 & libc::O_ACCMODE != libc::O_WRONLY;
         let keeps_atime = flags.0 & libc::O_NOATIME != 0;
         let work = async move {
-            let opened = fs.open(ino.0, append, &patience).await?;
+            let opened = fs.open_as(ino.0, OpenHow { append, reads }, &patience).await?;
             if keeps_atime {
                 fs.keep_atime(opened.handle);
             } else if reads && opened.pages == Pages::Keep {

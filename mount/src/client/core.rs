@@ -26,9 +26,12 @@ mod replace;
 mod stored;
 mod timers;
 mod touch;
+mod trips;
 
 #[cfg(test)]
 mod tests;
+
+pub use trips::Trips;
 
 use super::promises::Promises;
 use super::{CallError, Invalidation, Known, Reply};
@@ -266,6 +269,8 @@ pub(crate) struct Core<W> {
     seen: Option<Position>,
     /// Where the last one stands of this session's requests that have been answered.
     answered_offset: u64,
+    /// Of this session, once something has been answered.
+    pub trips: Option<Trips>,
     open_inodes: usize,
     heard_ms: u64,
     /// When a new number was last sent.
@@ -309,6 +314,7 @@ impl<W: Waiter> Core<W> {
             recalled_until_ms: None,
             seen: None,
             answered_offset: 0,
+            trips: None,
             open_inodes: 0,
             heard_ms: 0,
             numbered_ms: 0,
@@ -384,6 +390,7 @@ impl<W: Waiter> Core<W> {
         }
         self.seen = self.seen.max(Some(answer.at));
         self.answered_offset = self.answered_offset.max(answer.at.offset);
+        self.trips = Some(Trips::after(self.trips, now_ms.saturating_sub(flight.first_sent_ms)));
         self.acks.answered(number);
         self.ordinary -= usize::from(!is_upkeep(&flight.entry.op));
         if self.overtakes_change(number) {

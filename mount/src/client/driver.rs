@@ -16,7 +16,7 @@ mod inodes;
 mod reserve;
 mod submit;
 
-use super::core::{Action, Core, Entry, Journaled, is_written};
+use super::core::{Action, Core, Entry, Journaled, Trips, is_written};
 use super::journal::Journal;
 use super::patience::Patience;
 use super::promises::Promises;
@@ -222,6 +222,10 @@ impl Inner {
 
     pub(super) fn sends_at_once(&self) -> bool {
         self.state().core.sends_at_once()
+    }
+
+    pub(super) fn trips(&self) -> Trips {
+        self.state().core.trips.unwrap_or_default()
     }
 
     pub(super) fn window_bytes(&self) -> u64 {

@@ -75,6 +75,11 @@ impl Asked {
         }
     }
 
+    /// How many are under way.
+    pub fn count(&self) -> usize {
+        self.table().len()
+    }
+
     pub fn is_under_way(&self, ino: Ino) -> bool {
         self.table().contains_key(&ino)
     }

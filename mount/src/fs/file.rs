@@ -419,17 +419,22 @@ impl Files {
 }
 
 impl Fs {
-    /// Opens a file; a file of another mount's making is as its last close left it.
+    /// Opens a file to read and write it; a file of another mount's making is as its last close left it.
     pub async fn open(&self, ino: u64, append: bool, patience: &Patience) -> Result<Opened, FsError> {
+        self.open_as(ino, OpenHow { append, reads: true }, patience).await
+    }
+
+    /// The same for a program that may say that it will read nothing.
+    pub async fn open_as(&self, ino: u64, how: OpenHow, patience: &Patience) -> Result<Opened, FsError> {
         let ino = self.ino(ino);
         // Before asking, so that the server's "its last name is gone" finds it open.
         let file = self.hold(ino);
         let version = match self.known_version(ino) {
             Some(version) => {
-                self.read_neighbours(ino, false);
+                self.read_neighbours(ino, how, false);
                 Ok(version)
             }
-            None => self.awaited_version(ino, patience).await,
+            None => self.awaited_version(ino, how, patience).await,
         };
         match version {
             Ok(version) => {
@@ -443,7 +448,7 @@ impl Fs {
                     true => (Pages::Bypass, Arc::default()),
                     false => self.inner.files.open_pages(ino, version),
                 };
-                let handle = FileHandle::new(file, append, bypasses, dropped);
+                let handle = FileHandle::new(file, how.append, bypasses, dropped);
                 Ok(Opened { handle: self.inner.handles.add_file(handle), pages })
             }
             Err(error) => {
@@ -459,10 +464,10 @@ impl Fs {
     }
 
     /// The version of a file's content, from what is being asked ahead about it, or by asking.
-    async fn awaited_version(&self, ino: Ino, patience: &Patience) -> Result<Position, FsError> {
+    async fn awaited_version(&self, ino: Ino, how: OpenHow, patience: &Patience) -> Result<Position, FsError> {
         // What a program waits for goes first, by itself.
         let asked = (!self.is_neighbour_asked(ino)).then(|| self.ask_version(ino));
-        self.read_neighbours(ino, true);
+        self.read_neighbours(ino, how, true);
         let asked = match asked {
             Some(asked) => asked,
             None => {
@@ -581,6 +586,15 @@ impl Fs {
 /// Asks for what opening a file takes.
 pub(super) fn content_view(ino: Ino) -> View {
     View::Extents { ino, from: 0, limit: OPEN_EXTENTS }
+}
+
+/// How a file is opened.
+#[derive(Clone, Copy, Debug)]
+pub struct OpenHow {
+    /// `O_APPEND`.
+    pub append: bool,
+    /// Not `O_WRONLY`: content is worth fetching ahead.
+    pub reads: bool,
 }
 
 /// How a file is created.

@@ -10,14 +10,20 @@
 //! * Who has read through a directory goes on in the next ones, as far as they are listed: ahead (`ahead.rs`), or by a program
 //!   that has looked through the whole tree before it opens a file (rsync, `find | xargs`, git).
 //! * How many may be ahead of what is opened is learnt from how many of them were opened, over all directories: from
-//!   [`BATCH_FIRST`] to [`UNREAD_MAX`]. Who reads here and there is left alone for longer and longer.
+//!   [`BATCH_FIRST`] to [`UNREAD_NEAR`], and more far from the server. Who reads here and there is left alone for longer and
+//!   longer, but for what `around.rs` guesses.
+//! * Of a large file the first chunk comes. Empty ones are asked for like others but count for nothing: tar and git never open them.
+//! * Who only writes (cp over a tree, touch) gets what opening takes, and no content.
+
+mod around;
 
 use super::Fs;
 use super::ahead::{Asked, Asking};
 use super::cache::CachedEntry;
-use super::file::content_view;
+use super::file::{OpenHow, content_view};
 use crate::client::Patience;
 use crate::error::FsError;
+use around::Around;
 use lru::LruCache;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Attr, FileKind};
@@ -34,8 +40,17 @@ const MISSED_MAX: u32 = 4;
 /// Files asked for at once, at first and at most.
 const BATCH_FIRST: usize = 8;
 const BATCH_MAX: usize = 128;
-/// Files that have been asked for and not opened.
-const UNREAD_MAX: usize = 256;
+/// Files that have been asked for and not opened: near the server, more for each millisecond of a round trip (content takes two, and
+/// a program reads some ten files in one), and at most.
+const UNREAD_NEAR: usize = 256;
+const UNREAD_EACH_MS: usize = 32;
+const UNREAD_MAX: usize = 1024;
+/// Bytes of the cache for each of them.
+const UNREAD_BYTES: usize = 128 << 10;
+/// While so many have not been answered no more are asked for: what a program waits for would stand behind them.
+const UNDER_WAY_MAX: usize = 256;
+/// Where fewer were found than wanted, so many files are opened before the tree is searched again.
+const RESTS_FOR: u32 = 16;
 /// Directories in which it is known what was opened.
 const MAX_DIRS: usize = 64;
 /// Of a directory with more entries the order in which they were made is not looked at.
@@ -52,9 +67,8 @@ const MAX_UP: usize = 64;
 const AT_ONCE: usize = 16;
 /// The same where a program has as many to read before it comes to these: a record costs the broker more than a file costs us.
 const AT_ONCE_LATER: usize = 64;
-/// Of so much content as one chunk can hold a file is small; and of each [`AT_ONCE`] no more than this is fetched, in
-/// bytes, unless it comes along.
-const SMALL_BYTES: u64 = CHUNK_BYTES as u64;
+/// So much of a file is fetched ahead; and of each [`AT_ONCE`] no more than this, in bytes, unless it comes along.
+const FIRST_BYTES: u64 = CHUNK_BYTES as u64;
 const AT_ONCE_BYTES: u64 = 1 << 20;
 
 /// Who opens what. Pure.
@@ -63,12 +77,17 @@ struct Reads {
     dirs: LruCache<Ino, Walk>,
     /// Asked for ahead, and not opened since, each with its directory; the oldest ones first.
     unread: LruCache<Ino, Ino>,
-    /// How many of those asked for were opened, less those that were not; from 0 to [`BATCH_MAX`].
+    /// How many of those asked for were opened, less those that were not; up to half of `depth`.
     score: usize,
+    /// How many may be unread at most.
+    depth: usize,
+    /// Files that are still to be opened before more is looked for, unless one is waited for.
+    rests: u32,
     /// Files waited for since something was last asked for in vain, and how many it takes to ask again.
     waited: u32,
     begin_after: u32,
     order: Order,
+    around: Around,
 }
 
 /// In which order files are opened, over all directories.
@@ -143,9 +162,12 @@ impl Default for Reads {
             dirs: LruCache::new(NonZeroUsize::new(MAX_DIRS).expect("the bound is not zero")),
             unread: LruCache::unbounded(),
             score: 0,
+            depth: UNREAD_NEAR,
+            rests: 0,
             waited: 0,
             begin_after: BEGIN_AFTER,
             order: Order::default(),
+            around: Around::default(),
         }
     }
 }
@@ -160,7 +182,7 @@ impl Reads {
         let was_ahead = self.unread.pop(&ino).is_some();
         self.waited += u32::from(waited);
         if was_ahead {
-            (self.score, self.begin_after) = ((self.score + 1).min(BATCH_MAX), BEGIN_AFTER);
+            (self.score, self.begin_after) = ((self.score + 1).min(self.depth / 2), BEGIN_AFTER);
         }
         let is_trusted = self.is_trusted();
         let walk = self.dir(dir);
@@ -178,8 +200,9 @@ impl Reads {
         // together, not a few for each.
         let is_due_here = walk.ahead <= walk.batch / 2 && !(was_ahead && is_trusted);
         let mut batch = if walk.batch == 0 { BATCH_FIRST } else { (walk.batch * 2).min(BATCH_MAX) };
-        let most = (BATCH_FIRST + 2 * self.score).min(UNREAD_MAX);
-        let is_due_anywhere = is_trusted && self.unread.len() <= most / 2;
+        let most = (BATCH_FIRST + 2 * self.score).min(self.depth);
+        self.rests = if waited { 0 } else { self.rests.saturating_sub(1) };
+        let is_due_anywhere = is_trusted && self.rests == 0 && self.unread.len() + (most / 2).min(BATCH_MAX) <= most;
         if !(was_ahead || waited) || !(is_due_here || is_due_anywhere) || self.waited < self.begin_after {
             return 0;
         }
@@ -243,11 +266,6 @@ impl Reads {
     }
 }
 
-/// Its content may come before it is asked for.
-fn is_small(attr: &Attr) -> bool {
-    attr.size > 0 && attr.size <= SMALL_BYTES
-}
-
 /// The directories that come next in the order of the tree, as far as it is known: a program may list them as it goes, or have
 /// listed all of them before it opens a file. Looks at no more than [`MAX_BEHIND`], and goes up no more than [`MAX_UP`]: what is
 /// above may be known from different times, and then even stand in itself.
@@ -294,45 +312,79 @@ impl Fs {
     }
 
     /// Notes that a file has been opened, and sets on its way what will be opened next.
-    pub(super) fn read_neighbours(&self, ino: Ino, waited: bool) {
-        let Some((dir, is_small)) = self.cache().attr_once(ino).and_then(|attr| Some((attr.parent?, is_small(&attr))))
-        else {
-            return;
-        };
-        // Others are never asked for ahead, so that one is waited for says nothing.
-        let waited = waited && is_small;
+    pub(super) fn read_neighbours(&self, ino: Ino, how: OpenHow, waited: bool) {
+        let Some(Attr { parent: Some(dir), size, .. }) = self.cache().attr_once(ino) else { return };
+        let trips = self.inner.client.trips();
         let mut reads = self.inner.neighbours.reads.lock().unwrap_or_else(PoisonError::into_inner);
+        let far = UNREAD_NEAR + UNREAD_EACH_MS * trips.least_ms as usize;
+        reads.depth = far.min(UNREAD_MAX).min(self.inner.blocks.limit() / UNREAD_BYTES).max(UNREAD_NEAR);
+        if reads.around.opened(ino) {
+            // A right guess counts as any file that was asked for ahead.
+            reads.asks(dir, vec![ino]);
+        }
+        let waited = waited && size > 0;
+        let is_missed = waited && !reads.unread.contains(&ino);
         let last = std::mem::replace(&mut reads.order.last, (dir, ino));
         // The first ones all tell it, or it would be known only when what was thought to come has been given up.
-        let tells = reads.order.all <= ORDER_OPENS_MIN || (waited && !reads.unread.contains(&ino));
+        let tells = reads.order.all <= ORDER_OPENS_MIN || is_missed;
         if tells && let Some(is_behind) = self.is_behind(last, (dir, ino)) {
             reads.order.count(is_behind);
         }
         let wanted = reads.opened(dir, ino, waited);
-        if wanted == 0 {
+        let guesses = if is_missed { reads.around.missed(proto::clock::monotonic_ms(), trips) } else { 0 };
+        if wanted + guesses == 0 || self.inner.neighbours.asked.count() >= UNDER_WAY_MAX {
             return;
         }
         let at_once = if reads.unread.len() >= AT_ONCE_LATER { AT_ONCE_LATER } else { AT_ONCE };
-        let by = reads.order.is();
-        let next = self.next_in(reads.dir(dir), by, dir, ino, wanted);
-        let mut next = reads.asks(dir, next);
-        if next.len() < wanted {
-            let dirs_in = |dir| {
-                let named = |name: &Name, ino| (name.clone(), ino);
-                let mut dirs = self.cache().dirs_in(self.promises(), dir, MAX_SORTED, named);
-                by.sort(&mut dirs, |(name, ino)| (name, *ino));
-                dirs.into_iter().map(|(_, ino)| ino).collect()
-            };
-            for behind in behind(dir, |dir| self.parent(dir), dirs_in) {
-                let more = self.next_in(reads.dir(behind), by, behind, ino, wanted - next.len());
-                next.extend(reads.asks(behind, more));
-                if next.len() >= wanted {
-                    break;
-                }
-            }
-        }
+        let mut next = self.coming(&mut reads, dir, ino, wanted);
+        let guessed = self.guessed(dir, ino, &next, guesses);
+        reads.around.asks(&guessed);
         drop(reads);
-        self.ask_ahead(next, at_once);
+        next.extend(guessed);
+        self.ask_ahead(next, at_once, if how.reads { AT_ONCE_BYTES } else { 0 });
+    }
+
+    /// So many files that come behind one, in its directory and in the next ones. They count as asked for.
+    fn coming(&self, reads: &mut Reads, dir: Ino, ino: Ino, wanted: usize) -> Vec<Ino> {
+        let by = reads.order.is();
+        let dirs_in = |dir| {
+            let named = |name: &Name, ino| (name.clone(), ino);
+            let mut dirs = self.cache().dirs_in(self.promises(), dir, MAX_SORTED, named);
+            by.sort(&mut dirs, |(name, ino)| (name, *ino));
+            dirs.into_iter().map(|(_, ino)| ino).collect()
+        };
+        let others = std::iter::once_with(|| behind(dir, |dir| self.parent(dir), dirs_in));
+        let mut dirs = std::iter::once(dir).chain(others.flatten());
+        let mut coming = Vec::new();
+        while coming.len() < wanted {
+            let Some(dir) = dirs.next() else {
+                reads.rests = RESTS_FOR;
+                break;
+            };
+            let next = self.next_in(reads.dir(dir), by, dir, ino, wanted - coming.len());
+            let is_empty = |ino: &Ino| self.cache().attr_once(*ino).is_some_and(|attr| attr.size == 0);
+            let (empty, others): (Vec<Ino>, _) = next.into_iter().partition(is_empty);
+            coming.extend(reads.asks(dir, others));
+            coming.extend(empty.into_iter().filter(|ino| !self.is_neighbour_asked(*ino)));
+        }
+        coming
+    }
+
+    /// So many small files of a directory, but for one that is being opened and those that are `coming` anyway. In a directory
+    /// with many more entries than that hardly any guess would be right.
+    fn guessed(&self, dir: Ino, but: Ino, coming: &[Ino], wanted: usize) -> Vec<Ino> {
+        let most = 4 * wanted;
+        let all = if most == 0 { None } else { self.cache().listing(self.promises(), dir, 0, most) };
+        let all = all.filter(|all| all.len() < most).unwrap_or_default();
+        let is_new = |ino| !coming.contains(&ino) && !self.is_neighbour_asked(ino);
+        let unread = all.iter().filter(|entry| self.is_ahead(entry, but) && is_new(entry.ino));
+        let small = unread.filter_map(|entry| entry.attr.as_ref()).filter(|attr| attr.size <= around::FILE_BYTES);
+        let mut room = around::BATCH_BYTES;
+        let fits = |attr: &Attr| {
+            room = room.checked_sub(attr.size)?;
+            Some(attr.ino)
+        };
+        small.map_while(fits).take(wanted).collect()
     }
 
     /// Whether a file comes behind another one in the listing, by age and by name: itself, or the directories that they are in,
@@ -401,34 +453,35 @@ impl Fs {
         entry.ino != but && entry.attr.as_ref().is_some_and(|attr| self.is_unread(attr))
     }
 
-    /// A small file whose content is not known.
+    /// A file whose content is not known.
     fn is_unread(&self, attr: &Attr) -> bool {
-        attr.kind == FileKind::File && is_small(attr) && self.known_version(attr.ino).is_none()
+        attr.kind == FileKind::File && self.known_version(attr.ino).is_none()
     }
 
-    fn ask_ahead(&self, inos: Vec<Ino>, at_once: usize) {
+    /// Of each [`AT_ONCE`] files up to `bytes` of content are fetched.
+    fn ask_ahead(&self, inos: Vec<Ino>, at_once: usize, bytes: u64) {
         let begin = |ino: Ino| Some((ino, self.inner.neighbours.asked.begin(ino)?));
         let mut begun: Vec<_> = inos.into_iter().filter_map(begin).collect();
         while !begun.is_empty() {
             let later = begun.split_off(begun.len().min(at_once));
-            self.ask_together(begun);
+            self.ask_together(begun, bytes);
             begun = later;
         }
     }
 
-    fn ask_together(&self, begun: Vec<(Ino, Asking)>) {
+    fn ask_together(&self, begun: Vec<(Ino, Asking)>, bytes: u64) {
         let submitted = self.inner.client.look_ahead(begun.iter().map(|(ino, _)| content_view(*ino)).collect());
-        let room = Arc::new(AtomicU64::new(AT_ONCE_BYTES * begun.len().div_ceil(AT_ONCE) as u64));
+        let room = Arc::new(AtomicU64::new(bytes * begun.len().div_ceil(AT_ONCE) as u64));
         for ((ino, asking), submitted) in begun.into_iter().zip(submitted) {
             let room = Arc::clone(&room);
             // Each by itself: one that others have may come late, and whoever opens another one does not wait for it.
             self.take_ahead(submitted, move |fs, reply| {
                 if let Some(reply) = reply {
                     fs.learn_extents(0, reply);
-                    let content = fs.cache().content(fs.promises(), ino, 0, SMALL_BYTES);
+                    let content = fs.cache().content(fs.promises(), ino, 0, FIRST_BYTES);
                     let take =
                         |size| room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |room| room.checked_sub(size));
-                    if let Some(content) = content.filter(|content| take(content.size).is_ok()) {
+                    if let Some(content) = content.filter(|content| take(content.size.min(FIRST_BYTES)).is_ok()) {
                         // What did not come along.
                         fs.load_all(&content.parts.unwrap_or_default(), None);
                     }
@@ -440,127 +493,4 @@ impl Fs {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Opens a file, and asks for as many after `from` as are due. Gives how many.
-    fn open(reads: &mut Reads, (dir, ino): (u64, u64), waited: bool, from: u64) -> u64 {
-        let more = reads.opened(Ino(dir), Ino(ino), waited) as u64;
-        reads.asks(Ino(dir), (from..from + more).map(Ino).collect()).len() as u64
-    }
-
-    #[test]
-    fn who_opens_one_file_after_the_other_gets_more_and_more_ahead() {
-        let mut reads = Reads::default();
-        assert_eq!([1, 2].map(|ino| open(&mut reads, (1, ino), true, 0)), [0, 0]);
-        let mut end = 4 + open(&mut reads, (1, 3), true, 4);
-        assert_eq!(end, 4 + BATCH_FIRST as u64);
-        for ino in 4..400 {
-            assert!(ino < end, "it was not asked for in time");
-            end += open(&mut reads, (1, ino), false, end);
-        }
-        assert!(end >= 399 + BATCH_MAX as u64 / 2, "{end}");
-    }
-
-    #[test]
-    fn who_opens_others_costs_little_more() {
-        let mut reads = Reads::default();
-        let mut asked = 0;
-        for ino in 0..10_000 {
-            asked += open(&mut reads, (1 + ino % 7, ino), true, 1_000_000 + asked);
-        }
-        assert!(asked <= 1000, "{asked}");
-        // After a walk too.
-        let mut reads = Reads::default();
-        let mut end = 4;
-        for ino in 1..1000 {
-            end += open(&mut reads, (1, ino), ino < 4, end);
-        }
-        let before = end;
-        for ino in 0..10_000 {
-            end += open(&mut reads, (2, 1_000_000 + ino), true, end);
-        }
-        assert!(end - before <= 1000, "{}", end - before);
-    }
-
-    #[test]
-    fn what_was_learnt_in_one_directory_counts_in_the_next() {
-        let mut reads = Reads::default();
-        let mut end = 4;
-        for ino in 1..40 {
-            end += open(&mut reads, (1, ino), ino < 4, end);
-        }
-        assert_eq!(open(&mut reads, (2, 900), true, 901), BATCH_FIRST as u64, "from the first file on");
-        // And where it was left for another one.
-        assert_eq!(open(&mut reads, (1, 40), false, end), 0, "enough are ahead");
-        // What is known already needs nobody's help.
-        let mut reads = Reads::default();
-        assert!((0..100).all(|ino| open(&mut reads, (1, ino), false, 0) == 0));
-    }
-
-    #[test]
-    fn one_file_that_is_none_of_those_ahead_changes_nothing() {
-        let mut reads = Reads::default();
-        for ino in 1..4 {
-            open(&mut reads, (1, ino), true, 4);
-        }
-        open(&mut reads, (1, 900), true, 0);
-        assert_eq!(reads.unread.len(), BATCH_FIRST);
-        assert_eq!(open(&mut reads, (1, 4), false, 1000), 0);
-        assert_eq!((reads.unread.len(), reads.score), (BATCH_FIRST - 1, 1));
-    }
-
-    #[test]
-    fn a_wrong_guess_is_soon_given_up() {
-        let mut reads = Reads::default();
-        for ino in 1..3 {
-            open(&mut reads, (1, ino), true, 0);
-        }
-        assert_eq!(open(&mut reads, (1, 3), true, 1000), BATCH_FIRST as u64, "and these are never opened");
-        let mut end = 4;
-        for ino in 4..100 {
-            end = end.max(ino + 1);
-            end += open(&mut reads, (1, ino), ino + 1 == end, end);
-        }
-        assert!(end > 100 + BATCH_MAX as u64 / 2, "{end}");
-    }
-
-    #[test]
-    fn what_is_inside_comes_before_what_is_beside_and_above() {
-        let tree = |dir: Ino| match dir.0 {
-            1 => vec![Ino(2), Ino(3), Ino(4)],
-            3 => vec![Ino(31), Ino(32)],
-            31 => vec![Ino(310)],
-            _ => vec![],
-        };
-        let parent = |dir: Ino| Some(Ino((dir.0 / 10).max(1)));
-        assert_eq!(behind(Ino(3), parent, tree), [31, 310, 32, 4].map(Ino));
-        assert_eq!(behind(Ino(310), parent, tree), [32, 4].map(Ino));
-        assert_eq!(behind(Ino(4), parent, tree), []);
-    }
-
-    /// One was moved into the other, and of that only where it was before is known.
-    #[test]
-    fn directories_that_seem_to_stand_in_each_other_end_the_search() {
-        let parent = |dir: Ino| Some(Ino(3 - dir.0));
-        assert_eq!(behind(Ino(1), parent, |_| vec![]), []);
-        let inside = |dir: Ino| vec![Ino(3 - dir.0)];
-        assert_eq!(behind(Ino(1), parent, inside).len(), MAX_BEHIND);
-    }
-
-    #[test]
-    fn the_order_of_opening_is_noticed() {
-        let (listed, made, named) = ([true, false, false], [false, true, false], [false, false, true]);
-        let mut order = Order::default();
-        let mut after = |counts: &[[bool; 3]]| {
-            counts.iter().for_each(|is_behind| order.count(*is_behind));
-            order.is()
-        };
-        assert_eq!(after(&[named; 4]), By::Listing, "that is too few");
-        assert_eq!(after(&[named, listed, [true; 3]]), By::Name);
-        // And so is another one after it.
-        assert_eq!(after(&[made; 12]), By::Age);
-        assert_eq!(after(&[[false, true, true]; 100]), By::Age, "they are the same");
-        assert_eq!(after(&[listed; 12]), By::Listing);
-    }
-}
+mod tests;

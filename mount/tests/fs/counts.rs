@@ -2,6 +2,7 @@
 
 mod large;
 mod merge;
+mod neighbours;
 
 use crate::place::{ME, OWNERS, Place, patience};
 use mount::client::Patience;

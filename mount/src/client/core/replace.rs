@@ -142,6 +142,7 @@ impl<W: Waiter> Core<W> {
         self.ordinary = 0;
         self.next = RequestNo(1);
         self.answered_offset = 0;
+        self.trips = None;
         self.acks = Acks::default();
         self.pushes = Pushes::default();
         self.recalled_until_ms = None;
