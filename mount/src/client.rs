@@ -459,6 +459,11 @@ impl Client {
         self.inner.transfers.uploads_at_once()
     }
 
+    /// Whether uploads wait until earlier ones are quoted by an answered request.
+    pub fn uploads_wait(&self) -> bool {
+        self.inner.transfers.uploads_wait()
+    }
+
     /// Downloads sealed content, for who waits for it or to have it ahead; its hash is verified. Asks for the same chunk
     /// at the same time are one; bytes under way are bounded.
     pub async fn download(

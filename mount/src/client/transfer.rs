@@ -302,6 +302,10 @@ impl Transfers {
         lock(&self.uploads).window.room().min(UPLOADS_MOST)
     }
 
+    pub(super) fn uploads_wait(&self) -> bool {
+        self.turn.try_lock().is_err()
+    }
+
     /// A request was answered: what it quotes is no longer under way.
     pub(super) fn quoted(&self, op: &Op) {
         let names = quotes(op);

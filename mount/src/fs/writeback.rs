@@ -494,8 +494,15 @@ impl Fs {
     /// Looks after what programs have written and left lying, as long as there is any. One task for all: most files are
     /// written and closed within a look.
     async fn look_after_lying(self) {
+        let mut forced = Instant::now();
         loop {
             tokio::time::sleep(LOOK).await;
+            // Uploaded chunks wait for those behind them, or each look would cost a request. Not for long, since others are to see
+            // them, and not while uploads wait for the room that they take.
+            let force = forced.elapsed() >= LIE_AT_MOST || self.inner.client.uploads_wait();
+            if force {
+                forced = Instant::now();
+            }
             let mut files = std::mem::take(&mut self.lying().files);
             files.retain(|file| {
                 {
@@ -514,7 +521,7 @@ impl Fs {
                         self.take_all(file, &mut state);
                     }
                 }
-                self.pump(file, true);
+                self.pump(file, force);
                 true
             });
             let mut lying = self.lying();

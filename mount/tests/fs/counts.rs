@@ -168,6 +168,18 @@ async fn a_large_file_costs_little_beside_its_chunks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn chunks_that_go_slowly_are_not_quoted_one_by_one() {
+    const CHUNKS: usize = 32;
+    let place = Place::lasting().await;
+    let fs = place.fs_slow_on(Topic::Chunks, Duration::from_millis(30)).await;
+    let begun = Instant::now();
+    let ((), cost) = cost(&fs, make_files(&fs, ROOT, 1, |_| vec![7; CHUNKS * CHUNK as usize])).await;
+    assert_eq!(cost.chunks, CHUNKS as u64);
+    let late = begun.elapsed().as_millis() as u64 / 500;
+    assert!(cost.requests <= 8 + late, "{cost:?}, {late}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn small_files_are_there_before_they_are_opened() {
     const NAMES: usize = 60;
     let place = Place::in_memory().await;

@@ -24,11 +24,11 @@ pub fn refusing(log: Arc<dyn Log>, topic: Topic) -> Arc<dyn Log> {
     }))
 }
 
-/// One to which each record of requests takes its time, one after the other.
-pub fn slow(log: Arc<dyn Log>, each: Duration) -> Arc<dyn Log> {
+/// One to which each record of a topic takes its time, one after the other.
+pub fn slow(log: Arc<dyn Log>, topic: Topic, each: Duration) -> Arc<dyn Log> {
     let way: Arc<tokio::sync::Mutex<()>> = Arc::default();
     Arc::new(Altered::new(log).appends(move |log, of, partition, value| {
-        if of != Topic::Requests {
+        if of != topic {
             return log.append(of, partition, value);
         }
         let (log, way) = (Arc::clone(log), Arc::clone(&way));

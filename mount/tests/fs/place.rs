@@ -174,7 +174,12 @@ impl Place {
 
     /// One whose requests take so long to the log, one record after the other.
     pub async fn fs_slow(&self, each: Duration) -> Fs {
-        let client = self.client_on(logs::slow(Arc::clone(&self.log), each)).await;
+        self.fs_slow_on(Topic::Requests, each).await
+    }
+
+    /// The same of another topic's records.
+    pub async fn fs_slow_on(&self, topic: Topic, each: Duration) -> Fs {
+        let client = self.client_on(logs::slow(Arc::clone(&self.log), topic, each)).await;
         Place::made_with(client, "/", OWNERS, true).await
     }
 
