@@ -4,6 +4,8 @@
 //!
 //! * Whoever is delegated a thing is promised it too, unless it is being asked back; nobody else is.
 //! * Nobody else's request shows or changes what is delegated before it is given back ([`super::waiting`]).
+//! * But what a session has answered itself does not wait for a file's content: its own delegations would be given back meanwhile,
+//!   and others come first. Nor need it: whoever has the content without what covers the file answers for nothing but locks.
 //! * It is asked back by the push that breaks the promise. The session confirms that only when all that it has
 //!   answered itself stands in the log before the confirmation: then the delegation is over, and nothing is lost.
 //! * One that ends otherwise is *forfeited*: by a deadline, or when somebody wants anything that is delegated to a session
@@ -216,13 +218,14 @@ impl Machine {
         self.live.contended.retain(|_, at| now < at.plus_ms(CONTENDED_MS));
     }
 
-    /// What a request of this session has touched and others are delegated.
-    pub(super) fn delegated_to_others(&self, turn: &Turn, id: SessionId) -> BTreeSet<Promise> {
+    /// What a request of this session has touched and others are delegated, as far as it has to wait for that.
+    pub(super) fn stands_in_way(&self, turn: &Turn, id: SessionId, is_local: bool) -> BTreeSet<Promise> {
         if planted(Bug::IgnoreDelegations) {
             return BTreeSet::new();
         }
         let touched = turn.reads.iter().chain(&turn.changes).chain(&turn.grants);
-        touched.filter(|thing| self.is_delegated_to_other(thing, id)).copied().collect()
+        let counts = |thing: &&Promise| !(is_local && matches!(thing, Promise::Content(_)));
+        touched.filter(counts).filter(|thing| self.is_delegated_to_other(thing, id)).copied().collect()
     }
 
     /// Of the session's own namespace: nobody else is disturbed by who guesses a number.

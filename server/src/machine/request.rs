@@ -263,7 +263,7 @@ impl Machine {
             return Ok((Err(Refusal::NotDelegated), Bytes::new()));
         }
         let may = |machine: &Machine, turn: &Turn| {
-            let things = machine.delegated_to_others(turn, id);
+            let things = machine.stands_in_way(turn, id, asked.local);
             if things.is_empty() { Ok(()) } else { Err(things) }
         };
         let names_taken = self.names_taken(turn, id, asked);
@@ -284,6 +284,7 @@ impl Machine {
             _ => perform_all(turn, asked, others),
         };
         if asked.local {
+            turn.grants.retain(|thing| !self.is_delegated_to_other(thing, id));
             let made = asked.ops().zip(&results).filter_map(|(op, result)| match (op, result) {
                 (Op::Upload(Upload::Create { .. }), Ok(Outcome::Entry(attr))) => Promise::inside(attr.ino, attr.kind),
                 _ => None,

@@ -288,3 +288,54 @@ fn a_removal_that_is_entered_again_waits_for_all_before_it() {
     assert_eq!(outcomes(&effects, &b), (b.number - 2..).zip(ended).collect::<Vec<_>>());
     world.sound();
 }
+
+/// One session is delegated the root, and another one still the content of a file there.
+fn directory_and_content_apart() -> (World, Client, Client, Ino) {
+    let mut world = World::new();
+    let (mut a, mut b) = (world.open(DELEGABLE), world.open(DELEGABLE + 1));
+    let file = world.mkfile(&mut b, ROOT, "f");
+    world.parks(&mut a, lookup(ROOT, "nothing"));
+    world.send(&mut b, confirm(1));
+    world.send(&mut a, lookup(ROOT, "nothing"));
+    world.pass_ms(1_000);
+    assert_eq!(world.answer(&mut a, lookup(ROOT, "nothing")).delegated, [DIR_ROOT]);
+    assert_eq!(world.machine.delegated.holder(&Promise::Content(file)), Some(b.id));
+    (world, a, b, file)
+}
+
+/// An editor saves while the mount that has read the file last is silent. If that waited, the directory would be given back before it.
+#[test]
+fn what_was_answered_under_a_directory_is_not_overtaken_while_another_has_a_files_content() {
+    let (mut world, mut a, _, file) = directory_and_content_apart();
+    let mut c = world.open(1);
+    let [(recall, _)] = recalls(&world.parks(&mut c, create(ROOT, "f~", FileKind::File)), &a)[..] else { panic!() };
+    world.send_local(&mut a, rename((ROOT, "f"), (ROOT, "f~")));
+    let effects = world.send(&mut a, confirm(recall));
+    assert_eq!(outcomes(&effects, &c), [], "the name is taken, by a file whose content is another's");
+    assert_eq!(world.call(&mut c, lookup(ROOT, "f")), Err(Refusal::NotFound));
+    assert!(world.machine.delegated.holder(&Promise::Content(file)).is_some());
+    world.sound();
+}
+
+#[test]
+fn what_was_answered_and_changes_anothers_content_is_done_at_once_and_asks_it_back() {
+    let touch = |ino| {
+        let change = AttrChange { mtime: Some(Time::from_millis(5)), ..AttrChange::default() };
+        Op::Upload(Upload::Setattr { ino, change })
+    };
+    for change in [touch, |_| unlink(ROOT, "f")] {
+        let (mut world, mut a, mut b, file) = directory_and_content_apart();
+        let effects = world.send_local(&mut a, change(file));
+        assert!(world.machine.live.waiting.is_empty());
+        let (recall, things) = recalls(&effects, &b).remove(0);
+        assert!(things.contains(&Promise::Content(file)));
+        audit(&world);
+        // It may have answered that before it heard.
+        let locked = world.send_local(&mut b, try_lock(file));
+        let effects = [locked, world.send(&mut b, confirm(recall))].concat();
+        assert!(answers(&effects, b.id).iter().all(|(_, answer)| answer.result.is_ok()), "{effects:?}");
+        let (_, answer) = answers(&effects, a.id).remove(0);
+        assert!(answer.result.is_ok() && !answer.granted.contains(&Promise::Content(file)), "{answer:?}");
+        world.sound();
+    }
+}
