@@ -80,10 +80,19 @@ pub fn check(history: &Inner, known: &Known<'_>) -> Result<(), String> {
         let model = replay(view, known)?;
         let by_id = exactly_once(view)?;
         in_order(view, &by_id, &history.waited, known.journal)?;
+        never_parked(view, &history.waited)?;
         let ahead = Ahead::of(view, &by_id, &history.lives);
         linearizable(view, &model, &ahead, &by_id, &history.waited, known.fresh)?;
         if known.kept.is_none() { nothing_lost(view, &by_id, history, known.power_goes) } else { Ok(()) }
     })
+}
+
+/// What a mount has answered for itself takes effect where it stands in the log, before the word that gives its place back.
+fn never_parked(view: &View<'_>, waited: &BTreeSet<ChangeId>) -> Result<(), String> {
+    match view.applied.iter().find(|(_, applied)| applied.local && waited.contains(&applied.id)) {
+        Some((at, applied)) => Err(format!("what its mount had answered had to wait until {at}: {:?}", applied.op)),
+        None => Ok(()),
+    }
 }
 
 /// What mounts had answered for themselves has come to the server: of one whose journal was lost, what stood before an
@@ -118,9 +127,9 @@ fn quota(history: &Inner) -> Result<(), String> {
             before = None;
         }
         for of in Resource::ALL {
-            let Some(before) = before.filter(|before| before.quota == room.quota && !before.is_free[of]) else {
-                continue;
-            };
+            // Between two requests the limit may have gone and come back: then nobody has heard of it.
+            let is_heard = |before: &Room| before.quota == room.quota && !before.is_free[of] && !room.is_free[of];
+            let Some(before) = before.filter(is_heard) else { continue };
             let (was, is) = (before.full(of), room.full(of));
             if room.quota[of].is_some_and(|quota| is > quota.max(was)) {
                 return Err(format!("at {at} more is used and reserved than the quota allows: {before:?}, {room:?}"));
@@ -365,7 +374,6 @@ fn linearizable(
             changed.entry(*at).or_default().push(*ino);
         }
     }
-    let changes = |at: Position, ino: u64| changed.get(&at).is_some_and(|inodes| inodes.contains(&ino));
     // The highest place of anything that had returned by each moment: of what the same client had
     // done, and of what anybody had done with the same inode. Two changes that have nothing in common
     // have no order for anybody who has seen neither (Herlihy and Wing: linearizability is local).
@@ -430,12 +438,6 @@ fn linearizable(
             found => match find_place(model, found, from, to).or_else(|| Some(apart().or_else(in_turn)?.first())) {
                 Some(at) => Some(at),
                 None if is_of_many_moments(model, found, is_own, from, to) => None,
-                None if concerned(found)
-                    .iter()
-                    .any(|ino| was_passed(view, by_id, waited, operation, |at| changes(at, *ino))) =>
-                {
-                    None
-                }
                 None => {
                     return wrong(format!(
                         "{}, which is nowhere between {from} and {to}; {}",
@@ -478,25 +480,6 @@ fn names(change: &Op, ino: u64) -> bool {
         Op::Delete(Delete::Unlink { dir, .. } | Delete::Rmdir { dir, .. }) => dir.0 == ino,
         _ => true,
     }
-}
-
-/// Whether a mount looked at an inode while one of its own changes to it waited for what others were delegated, and a later one passed
-/// that: the log has never had the first without the second then, which is what the mount shows.
-fn was_passed(
-    view: &View<'_>,
-    by_id: &BTreeMap<ChangeId, Position>,
-    waited: &BTreeSet<ChangeId>,
-    look: &Operation,
-    changes: impl Fn(Position) -> bool,
-) -> bool {
-    let own = view.entered.iter().filter(|entered| entered.id.client() as usize == look.client);
-    let placed = own.filter_map(|entered| Some((entered, *by_id.get(&entered.id)?)));
-    let placed: Vec<_> = placed.filter(|(_, at)| changes(*at)).collect();
-    placed.iter().filter(|(first, _)| first.is_local && waited.contains(&first.id)).any(|(first, first_at)| {
-        let was_waiting =
-            look.returned.is_some_and(|end| end > first.moment) && look.invoked < view.applied[first_at].moment;
-        was_waiting && placed.iter().any(|(second, at)| second.moment > first.moment && at < first_at)
-    })
 }
 
 /// What mounts have answered for themselves, before the server had it.
