@@ -302,12 +302,13 @@ async fn a_tree_costs_a_few_requests() {
     assert!(requests <= 6 && waits <= 4, "{requests} requests, {waits} waits");
 }
 
-/// Each directory is asked for once, and hardly any is waited for. A few more requests are made in vain: while the maker works in a
-/// directory, a listing of those above does not ask it back.
+/// Each directory is asked for once, after one walk in vain, and few are waited for. A listing does not ask back the directories in it,
+/// and so their attributes are not kept before their own listings have come. A program that is quicker than those asks for each of
+/// the 13 above them once more, and may wait for that and for the first one inside.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tree_that_another_mount_has_made_costs_a_request_for_each_directory() {
     let (requests, waits) = walk_through(false).await;
-    assert!(requests <= 157 + 10 && waits <= 10, "{requests} requests, {waits} waits");
+    assert!(requests <= 157 + 1 + 13 && waits <= 2 * 13, "{requests} requests, {waits} waits");
 }
 
 /// Goes through a tree of 157 directories, whose maker may have gone. Gives requests and waits.
