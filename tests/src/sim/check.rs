@@ -19,7 +19,7 @@ use mount::client::ContentKeys;
 use proto::chunk::{ChunkName, ValuePurpose};
 use proto::frame::Frame;
 use proto::log::{Record, Topic};
-use proto::message::{Delete, Op, Refusal, Resource, Source, Upload};
+use proto::message::{Op, Refusal, Resource, Source, Upload};
 use proto::{Epoch, Ino, Position};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -82,7 +82,7 @@ pub fn check(history: &Inner, known: &Known<'_>) -> Result<(), String> {
         in_order(view, &by_id, &history.waited, known.journal)?;
         never_parked(view, &history.waited)?;
         let ahead = Ahead::of(view, &by_id, &history.lives);
-        linearizable(view, &model, &ahead, &by_id, &history.waited, known.fresh)?;
+        linearizable(view, &model, &ahead, &by_id, known.fresh)?;
         if known.kept.is_none() { nothing_lost(view, &by_id, history, known.power_goes) } else { Ok(()) }
     })
 }
@@ -337,7 +337,6 @@ fn linearizable(
     model: &Model,
     ahead: &Ahead,
     by_id: &BTreeMap<ChangeId, Position>,
-    waited: &BTreeSet<ChangeId>,
     fresh: usize,
 ) -> Result<(), String> {
     let mut by_operation: BTreeMap<usize, Vec<Position>> = BTreeMap::new();
@@ -450,17 +449,11 @@ fn linearizable(
         let Some(place) = place else { continue };
         // What it names can have changed by its own word since, and the directory by another one that it has not heard of.
         let apart = if place > heard || is_own_local(&place) { apart() } else { None };
-        // What waits is passed by later changes to inodes that it does not name.
-        let may_be_passed = |ino: u64| {
-            let change = view.applied.get(&place).filter(|change| place > heard && waited.contains(&change.id));
-            change.is_some_and(|change| !names(&change.op, ino))
-        };
         for whose in whose() {
             let place = match (whose, &apart) {
                 // That it stands ahead of the log, or did until an answer that is still on its way, says nothing about what else
                 // its client sees, nor that the directory of its name does, or the other way round.
                 (Whose::Client(_), _) if place > heard || is_own_local(&place) => continue,
-                (Whose::Inode(ino), _) if may_be_passed(ino) => continue,
                 (Whose::Inode(ino), Some(apart)) if ino == apart.dir.0 => apart.dir.1,
                 (Whose::Inode(ino), Some(apart)) if ino == apart.inode.0 => apart.inode.1,
                 _ => place,
@@ -471,15 +464,6 @@ fn linearizable(
         }
     }
     Ok(())
-}
-
-/// Whether a change that waits keeps later ones to this inode behind it. A rename or a removal names directories, not what stands there.
-fn names(change: &Op, ino: u64) -> bool {
-    match change {
-        Op::Upload(Upload::Rename { from_dir, to_dir, .. }) => [from_dir.0, to_dir.0].contains(&ino),
-        Op::Delete(Delete::Unlink { dir, .. } | Delete::Rmdir { dir, .. }) => dir.0 == ino,
-        _ => true,
-    }
 }
 
 /// What mounts have answered for themselves, before the server had it.
