@@ -149,7 +149,7 @@ pub struct Terms {
     /// [`CallError::SessionLost`], and what the journal holds of it is set aside.
     pub only_in: Option<SessionId>,
     /// Whoever asked is answered at once, since all that it touches was delegated then ([`Promises::is_delegated`]). Where
-    /// something has been taken back since, it is a request like any other: see [`Submitted::may_answer`].
+    /// something has been taken back since, or an earlier change may keep it waiting, it is a request like any other: see [`Submitted::may_answer`].
     pub local: Option<Own>,
     /// For what was done a while ago: what the mount knew then.
     pub known: Option<Known>,
@@ -348,9 +348,10 @@ impl Client {
         self.inner.submit(op, payload, terms)
     }
 
-    /// The same if whoever asked may be answered at once on these terms, and else not at all.
-    pub fn submit_answered(&self, terms: Terms, op: Op) -> Option<Submitted> {
-        self.inner.submit_answered(op, terms)
+    /// The same if whoever asked may be answered at once on these terms, and else not at all. It uses this room.
+    pub fn submit_answered(&self, terms: Terms, op: Op, room: Option<Room>) -> Option<Submitted> {
+        let Some(room) = room else { return self.inner.submit_answered(op, terms) };
+        self.inner.submit_answered_reserved(terms, op, (room.of, room.amount)).inspect(|_| room.keep())
     }
 
     /// Enters looks that nobody waits for yet, in as few records as they fit in.

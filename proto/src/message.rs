@@ -44,7 +44,7 @@ pub use upload::{
 };
 pub use view::{Cursor, View};
 
-use crate::ids::{Position, RequestNo, SessionId, Time};
+use crate::ids::{Ino, Position, RequestNo, SessionId, Time};
 use serde::{Deserialize, Serialize};
 
 /// The body of a frame of kind `Request`.
@@ -156,6 +156,30 @@ impl Op {
             Op::Delete(_) => true,
             Op::View(_) | Op::Lock(_) | Op::Session(_) => false,
         }
+    }
+
+    /// The inodes that a change names. Changes of one session that name the same one take effect in their order, also where the
+    /// earlier one has to wait.
+    pub fn named(&self) -> impl Iterator<Item = Ino> + use<> {
+        let (first, second) = match self {
+            Op::Upload(upload) => match upload {
+                Upload::Create { dir, new, .. } => (Some(*dir), new.ino),
+                Upload::Link { ino, dir, .. } => (Some(*ino), Some(*dir)),
+                Upload::Rename { from_dir, to_dir, .. } => (Some(*from_dir), Some(*to_dir)),
+                Upload::Setattr { ino, .. }
+                | Upload::Write { ino, .. }
+                | Upload::SetXattr { ino, .. }
+                | Upload::RemoveXattr { ino, .. }
+                | Upload::SetAcl { ino, .. }
+                | Upload::Fallocate { ino, .. } => (Some(*ino), None),
+                Upload::Clone { from, to, .. } => (Some(from.ino), Some(*to)),
+                // When something was read is in nobody's way.
+                Upload::Accessed { .. } | Upload::Merge { .. } => (None, None),
+            },
+            Op::Delete(Delete::Unlink { dir, .. } | Delete::Rmdir { dir, .. }) => (Some(*dir), None),
+            Op::View(_) | Op::Lock(_) | Op::Session(_) => (None, None),
+        };
+        first.into_iter().chain(second)
     }
 
     /// Bytes that it takes in a request, without its payload.

@@ -183,6 +183,8 @@ bugs! {
     LeaseFromAnswer,
     /// client: a view goes before a change of what it looks at
     ViewOvertakesAll,
+    /// client: a change is answered here behind one that has to wait in the server
+    AnsweredBehindParked,
     /// client: content is buffered beyond what is reserved for it
     WriteUnreserved,
     /// client: something is made beyond what is reserved for it

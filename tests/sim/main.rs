@@ -3,7 +3,7 @@
 
 mod planted;
 
-use harness::sim::{Content, Count, Fault, Kind, Lost, Plan, Step, What, minimise, run, run_with};
+use harness::sim::{Content, Count, Fault, Kind, Lost, Plan, Range, Step, What, minimise, run, run_with};
 use proto::planted::Bug;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -73,7 +73,7 @@ fn quiet(seed: u64) -> Plan {
     (plan.clients, plan.faults, plan.quotas, plan.window) = (Vec::new(), Vec::new(), Vec::new(), 256);
     (plan.journal, plan.power_goes, plan.append_time, plan.tidies_up) = (false, false, true, false);
     (plan.servers.count, plan.servers.upkeep_ms, plan.servers.keeps_log) = (1, 30_000, false);
-    (plan.large_dirs, plan.merges) = (None, false);
+    (plan.large_dirs, plan.merges, plan.holds_ms) = (None, false, None);
     plan
 }
 
@@ -185,6 +185,34 @@ fn a_read_shows_no_write_without_the_cut_before_it() {
     let plans: Vec<Plan> = (0..5).map(plan).collect();
     assert_eq!(plans.iter().find_map(|plan| run(plan, false).violation), None);
     assert!(plans.iter().any(|plan| run_with(plan, false, Some(Bug::ReadWaitsOnce)).violation.is_some()));
+}
+
+/// A program has had files open for six seconds, and what it does then waits for what another mount has been delegated meanwhile. The
+/// mode of one of them is set right behind that, in a directory which its mount has for itself.
+#[test]
+fn nothing_is_answered_behind_a_change_that_waits() {
+    use Step::{Chmod, Create, Lookup, Read, SleepMs};
+    let (mine, theirs) = ((1, 0), (2, 0));
+    let write = |at, fill| Step::Write(at, Content { offset: 0, len: 100, fill });
+    let plan = |holds, other, beside: Vec<Step>| {
+        let first = vec![Create(mine), write(mine, 1), Create(theirs), holds];
+        let takes_dir = [SleepMs(2000), Lookup(mine), SleepMs(2000), Create((1, 1)), SleepMs(1000), Create((1, 2))];
+        let clients = vec![vec![first, takes_dir.into_iter().chain(beside).collect()], vec![other]];
+        let mut plan = Plan { clients, journal: true, pace_ms: 0, holds_ms: Some(6000), ..quiet(1) };
+        (plan.net.delay_us, plan.servers.pause_ms) = (20_000, None);
+        plan
+    };
+    let takes = |first, last| vec![SleepMs(1200), first, SleepMs(2200), last];
+    // The writer sets the mode itself; beside a copy another program does.
+    let writes = vec![plan(write(mine, 6), takes(Lookup(mine), Read(mine)), Vec::new())];
+    let copy = || Step::Clone(mine, Range { offset: 0, len: 1 << 20 }, theirs, 0);
+    let beside = |step: u32| vec![SleepMs(800 + 25 * step), Chmod(mine, 0o600)];
+    let copies = (0..30).map(|step| plan(copy(), takes(write(theirs, 1), write(theirs, 1)), beside(step))).collect();
+    for (what, plans) in [("write", writes), ("copy", copies)] {
+        let planted = |plan| run_with(plan, false, Some(Bug::AnsweredBehindParked)).violation;
+        assert!(plans.iter().filter_map(planted).any(|violation| violation.contains("had to wait")), "{what}");
+        assert_eq!(plans.iter().find_map(|plan| run(plan, false).violation), None, "{what}");
+    }
 }
 
 /// The answers to a listing and to a cut behind it are lost, and that to a write behind both is not. One seed in thousands draws that.

@@ -29,4 +29,4 @@ mod workload;
 pub use cluster::{Counts, Report, run, run_with};
 pub use counting::{Count, Kind};
 pub use minimise::minimise;
-pub use plan::{Content, Fault, Lost, Plan, Step, What};
+pub use plan::{Content, Fault, Lost, Plan, Range, Step, What};

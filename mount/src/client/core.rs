@@ -253,6 +253,8 @@ pub(crate) struct Core<W> {
     /// Whose numbers `flight` has.
     flight_session: Option<SessionId>,
     parked: ParkedRequests<W>,
+    /// A change may be under way that was not answered here, and so may be parked: most of the time none is, and none is looked for.
+    may_have_asked: bool,
     ordered: Ordered<W>,
     /// Requests in flight that are not upkeep.
     ordinary: usize,
@@ -304,6 +306,7 @@ impl<W: Waiter> Core<W> {
             flight: Flights::default(),
             flight_session: None,
             parked: ParkedRequests::default(),
+            may_have_asked: false,
             ordered: Ordered::default(),
             ordinary: 0,
             predecessors,
@@ -337,6 +340,7 @@ impl<W: Waiter> Core<W> {
             out.push(Action::Done { entry, result: Err(CallError::Overloaded) });
         } else {
             self.last_submit_ms = now_ms;
+            self.may_have_asked |= entry.may_be_parked();
             self.line_up(entry);
             self.pump(now_ms, out);
         }

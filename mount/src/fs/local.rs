@@ -2,8 +2,8 @@
 //!
 //! * Looking, submitting and bringing the cache up to date are one step under the cache's lock, so that what one program
 //!   was told is what the next one finds.
-//! * What is answered stands in the journal, and in the stream before the word that gives the place back; where it does not,
-//!   the program waits for the server after all.
+//! * What is answered takes effect before the word that gives the place back; where it might not, the server is asked. It stands in
+//!   the journal; where it does not, the program waits for the server after all.
 //! * One task takes the server's answers, in the order of the requests, where they are read. One that is not a yes (the
 //!   delegation had ended, and others have changed something) costs what is known of the places concerned; what was
 //!   asked for is set aside in the journal's `conflicts/`.
@@ -160,8 +160,7 @@ impl RoomToMake {
 /// A change that may be answered here: what is sent, what it does to what is known, and what whoever asked is told.
 pub(super) struct Plan<T> {
     op: Op,
-    /// It is about locks on this file: it only counts in this session, and is not sent at all where it may not be answered
-    /// here.
+    /// It is about locks on this file: it only counts in this session.
     lock: Option<(Ino, SessionId)>,
     inodes: Vec<(Ino, Effect)>,
     names: Vec<(Ino, Name, Target)>,
@@ -605,10 +604,7 @@ impl Fs {
             let only_in = lock.map(|(_, session)| session);
             let own = Own { as_of, under: std::mem::take(&mut local.under) };
             let terms = Terms { time, only_in, local: Some(own), known: None };
-            let submitted = match lock {
-                Some(_) => self.inner.client.submit_answered(terms, op)?,
-                None => self.inner.client.submit_with(terms, op, room),
-            };
+            let submitted = self.inner.client.submit_answered(terms, op, room)?;
             let order = submitted.order();
             let mut touched = Touched {
                 inodes: inodes.iter().map(|(ino, _)| *ino).collect(),

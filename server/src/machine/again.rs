@@ -11,7 +11,6 @@
 use super::Machine;
 use super::request::Asked;
 use super::rows::{Begin, InodeRow, Turn};
-use super::waiting::named;
 use proto::message::{Delete, FileKind, Op, Outcome, Promise, Refusal, Upload, WriteAt};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name, Position, SessionId};
@@ -65,7 +64,7 @@ impl Machine {
         {
             session.taken.insert(ino);
         }
-        named(&asked.op).iter().any(|ino| session.taken.contains(ino))
+        asked.op.named().any(|ino| session.taken.contains(&ino))
     }
 
     /// Remembers that something was refused which may have been to take the place of what goes after it.

@@ -283,8 +283,11 @@ impl Machine {
             _ if may_meet => turn.attempt(|turn| perform_all(turn, asked, others), |turn| may(self, turn))?,
             _ => perform_all(turn, asked, others),
         };
-        if asked.local {
+        if asked.local && may_meet {
+            // It has not waited for another's content, and nobody else may be promised what is delegated.
             turn.grants.retain(|thing| !self.is_delegated_to_other(thing, id));
+        }
+        if asked.local {
             let made = asked.ops().zip(&results).filter_map(|(op, result)| match (op, result) {
                 (Op::Upload(Upload::Create { .. }), Ok(Outcome::Entry(attr))) => Promise::inside(attr.ino, attr.kind),
                 _ => None,

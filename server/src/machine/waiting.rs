@@ -4,7 +4,8 @@
 //! * A view is not kept. When nothing stands in its way any more it ends with `Again`, and its client asks again.
 //! * A change, or a request about locks, is kept whole and is executed when nothing stands in its way any more, at the end of
 //!   the turn that saw to that, at a position of its own. It may meet something else that is delegated by then, and waits on.
-//! * Changes of one session that name the same inode stay in order: the later one waits for the earlier one.
+//! * Changes of one session that name the same inode stay in order: the later one waits for the earlier one. So a mount does
+//!   not answer for a change itself behind one that may have to wait.
 //! * A removal that is entered again waits for all earlier changes of its session that put something somewhere (see
 //!   [`super::again`]), and its session's views wait for it: what is to go would be shown and used once more.
 //! * Those that are free go on in the order of their coming.
@@ -17,7 +18,7 @@ use super::rows::Turn;
 use super::shared::Shared;
 use crate::limits::limits;
 use bytes::Bytes;
-use proto::message::{Delete, Op, Outcome, Promise, Refusal, Upload};
+use proto::message::{Op, Outcome, Promise, Refusal};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Position, RequestNo, SessionId};
 use serde::{Deserialize, Serialize};
@@ -98,7 +99,7 @@ impl Waiting {
 
     /// The inodes that it names, if it is a change.
     fn names(&self) -> impl Iterator<Item = Ino> + '_ {
-        self.change.iter().flat_map(Asked::ops).flat_map(named)
+        self.change.iter().flat_map(Asked::ops).flat_map(Op::named)
     }
 }
 
@@ -118,7 +119,7 @@ impl Machine {
         if !is_kept(&asked.op) || planted(Bug::WaitingOvertaken) {
             return BTreeSet::new();
         }
-        asked.ops().flat_map(named).filter_map(|ino| self.waits.last(id, ino)).collect()
+        asked.ops().flat_map(Op::named).filter_map(|ino| self.waits.last(id, ino)).collect()
     }
 
     /// Whether something of a session waits that removals must not overtake.
@@ -288,26 +289,4 @@ impl Machine {
 /// Whether it is kept while it waits.
 fn is_kept(op: &Op) -> bool {
     matches!(op, Op::Upload(_) | Op::Delete(_) | Op::Lock(_))
-}
-
-/// The inodes that a change names.
-pub(super) fn named(op: &Op) -> Vec<Ino> {
-    match op {
-        Op::Upload(upload) => match upload {
-            Upload::Create { dir, new, .. } => [*dir].into_iter().chain(new.ino).collect(),
-            Upload::Link { ino, dir, .. } => vec![*ino, *dir],
-            Upload::Rename { from_dir, to_dir, .. } => vec![*from_dir, *to_dir],
-            Upload::Setattr { ino, .. }
-            | Upload::Write { ino, .. }
-            | Upload::SetXattr { ino, .. }
-            | Upload::RemoveXattr { ino, .. }
-            | Upload::SetAcl { ino, .. }
-            | Upload::Fallocate { ino, .. } => vec![*ino],
-            Upload::Clone { from, to, .. } => vec![from.ino, *to],
-            // When something was read is in nobody's way.
-            Upload::Accessed { .. } | Upload::Merge { .. } => Vec::new(),
-        },
-        Op::Delete(Delete::Unlink { dir, .. } | Delete::Rmdir { dir, .. }) => vec![*dir],
-        Op::View(_) | Op::Lock(_) | Op::Session(_) => Vec::new(),
-    }
 }

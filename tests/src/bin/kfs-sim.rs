@@ -31,8 +31,8 @@ struct Args {
     /// with a name, that one only.
     #[arg(long, value_name = "BUG", num_args = 0..=1, default_missing_value = "all")]
     plant: Option<String>,
-    /// Pass over seeds that draw no such fault; it is named as `--seed` shows it, for example LogLost.
-    #[arg(long, value_name = "FAULT")]
+    /// Pass over seeds whose plan lacks this; it is named as `--seed` shows it, for example LogLost or 'holds_ms: Some'.
+    #[arg(long, value_name = "TEXT")]
     with: Option<String>,
     /// Go on after a violation.
     #[arg(long)]
@@ -100,7 +100,7 @@ fn many(args: &Args) -> ExitCode {
                         return;
                     }
                     let plan = Plan::draw(seed);
-                    if args.with.as_ref().is_some_and(|fault| !format!("{:?}", plan.faults).contains(fault)) {
+                    if args.with.as_ref().is_some_and(|text| !format!("{plan:?}").contains(text)) {
                         continue;
                     }
                     *mine.lock().expect("nobody panics here") = Some((seed, 0));
@@ -133,8 +133,8 @@ fn many(args: &Args) -> ExitCode {
         hours(total.virtual_ms),
         failed.len()
     );
-    if let Some(fault) = args.with.as_ref().filter(|_| done == 0) {
-        eprintln!("none of these seeds draws the fault {fault}: take more seeds, or its name as `--seed N` shows it");
+    if let Some(text) = args.with.as_ref().filter(|_| done == 0) {
+        eprintln!("none of these seeds draws {text}: take more seeds, or its name as `--seed N` shows it");
         return ExitCode::FAILURE;
     }
     if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }

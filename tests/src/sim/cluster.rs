@@ -11,7 +11,7 @@ use super::servers::{self, Later, Servers};
 use super::sound::{GARBAGE_GOES_WITHIN, SHORT};
 use super::template::{Template, scratch, template};
 use super::trace::Trace;
-use super::work::{Todo, Work};
+use super::work::{Pace, Todo, Work};
 use mount::client::{Client, ClientConfig, JournalConfig, Patience, Secret};
 use mount::fs::{DirBounds, Fs, FsConfig, MergeFrom, Owners};
 use proto::clock::Clock;
@@ -382,7 +382,7 @@ impl<'a> World<'a> {
             let client = Client::connect(config).await.map_err(|error| format!("cannot log in any more: {error}"))?;
             let fs = Fs::open_root(client.clone(), fs_config(), Path::new("/"), &patience()).await;
             let fs = fs.map_err(|error| format!("cannot see the root any more: {error}"))?;
-            let work = Work::begin(fs, history, FRESH, 0).await;
+            let work = Work::begin(fs, history, FRESH, Pace::default()).await;
             let work = work.map_err(|error| format!("cannot find the first directories: {error}"))?;
             work.look_at_all(|ino| is_damaged || lost.contains(&ino)).await;
             Ok::<Client, String>(client)
@@ -436,6 +436,8 @@ impl<'a> World<'a> {
         if !self.plan.quotas.is_empty() {
             most_ms += ROOM_MS;
         }
+        // That is the program's own time.
+        most_ms += u64::from(self.plan.holds_ms.unwrap_or(0));
         let history = self.history.lock();
         let (took_us, operation) = history.longest;
         if took_us <= most_ms * 1000 {
@@ -467,7 +469,7 @@ impl<'a> World<'a> {
                 client.clone(),
                 self.history.clone(),
                 number,
-                (state.todo.clone(), self.plan.pace_ms),
+                (state.todo.clone(), Pace { pace_ms: self.plan.pace_ms, holds_ms: self.plan.holds_ms }),
             ),
         );
         state.life = Some(ClientLife { node, log, client, working });
@@ -650,7 +652,7 @@ async fn live(
     place: Arc<Mutex<Option<Client>>>,
     history: History,
     number: usize,
-    (todo, pace_ms): (Vec<Todo>, u32),
+    (todo, pace): (Vec<Todo>, Pace),
 ) {
     loop {
         let client = match Client::connect(config.clone()).await {
@@ -665,7 +667,7 @@ async fn live(
             let Ok(fs) = Fs::open_root(client.clone(), fs_config.clone(), Path::new("/"), &patience()).await else {
                 continue;
             };
-            if let Ok(work) = Work::begin(fs, history.clone(), number, pace_ms).await {
+            if let Ok(work) = Work::begin(fs, history.clone(), number, pace).await {
                 break work;
             }
         };

@@ -87,6 +87,9 @@ fn smaller(plan: &Plan) -> Vec<Plan> {
     if plan.merges {
         with(&|plan| plan.merges = false);
     }
+    if plan.holds_ms.is_some() {
+        with(&|plan| plan.holds_ms = None);
+    }
     if plan.power_goes {
         with(&|plan| plan.power_goes = false);
     }

@@ -50,6 +50,9 @@ pub struct Plan {
     pub merges: bool,
     /// Between two steps everybody thinks for up to so long.
     pub pace_ms: u32,
+    /// Half of the writes and copies come so long after their files were opened, as a log's do; by then others may be delegated
+    /// these. And some programs set a file's mode before they close it.
+    pub holds_ms: Option<u32>,
     /// By client, by worker: what is done, one after the other.
     pub clients: Vec<Vec<Vec<Step>>>,
     pub faults: Vec<Fault>,
@@ -456,6 +459,8 @@ impl Plan {
         let window = if few.chance(200) { few.range(1, 5) as u32 } else { 256 };
         let mut large = Rng::new(seed, "large directories");
         let large_dirs = large.chance(150).then(|| *large.pick(&[2, 4, 6, 100]));
+        let mut held = Rng::new(seed, "held files");
+        let holds_ms = held.chance(150).then(|| *held.pick(&[200, 1500, 3000]));
         Plan {
             seed,
             net,
@@ -467,6 +472,7 @@ impl Plan {
             large_dirs,
             merges: Rng::new(seed, "merges").chance(200),
             pace_ms,
+            holds_ms,
             clients,
             faults,
             quotas,
@@ -474,11 +480,16 @@ impl Plan {
         }
     }
 
-    /// What `seed` draws to find a planted bug: mounts go by other bounds than in production only where it takes those.
+    /// What `seed` draws to find a planted bug: mounts go by other bounds than in production, and programs hold files, only where it takes
+    /// that.
     pub fn to_find(bug: Bug, seed: u64) -> Plan {
+        let plan = Plan::draw(seed);
         match bug {
-            Bug::AbsentBeyondFingerprints | Bug::DroppedNamesAbsent | Bug::MergeOverNewer => Plan::draw(seed),
-            _ => Plan { large_dirs: None, merges: false, ..Plan::draw(seed) },
+            Bug::AnsweredBehindParked => plan,
+            Bug::AbsentBeyondFingerprints | Bug::DroppedNamesAbsent | Bug::MergeOverNewer => {
+                Plan { holds_ms: None, ..plan }
+            }
+            _ => Plan { large_dirs: None, merges: false, holds_ms: None, ..plan },
         }
     }
 

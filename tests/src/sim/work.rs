@@ -31,6 +31,13 @@ pub type Todo = Arc<Mutex<VecDeque<Step>>>;
 /// How long a step waits for its turn.
 const TURN: Duration = Duration::from_secs(15);
 
+/// How long programs take: see the fields of these names in [`Plan`](super::Plan).
+#[derive(Clone, Copy, Default)]
+pub struct Pace {
+    pub pace_ms: u32,
+    pub holds_ms: Option<u32>,
+}
+
 /// One mount's programs.
 #[derive(Clone)]
 pub struct Work {
@@ -38,8 +45,7 @@ pub struct Work {
     kernel: Kernel,
     pub history: History,
     pub client: usize,
-    /// Between two steps everybody thinks for up to so long.
-    pub pace_ms: u32,
+    pace: Pace,
     /// The root, and the directories below it that steps name.
     pub dirs: Vec<u64>,
     /// Files that this mount is writing or may have written without an answer: what it
@@ -57,13 +63,13 @@ struct Own {
 
 impl Work {
     /// Finds the directories that are there from the beginning.
-    pub async fn begin(fs: Fs, history: History, client: usize, pace_ms: u32) -> Result<Work, FsError> {
+    pub async fn begin(fs: Fs, history: History, client: usize, pace: Pace) -> Result<Work, FsError> {
         let mut found = vec![ROOT];
         for number in 1..DIRS {
             found.push(fs.lookup(ROOT, &dir_name(number), &Patience::within(PATIENCE)).await?.ino);
         }
-        let kernel = Kernel::before(&fs, client, pace_ms);
-        Ok(Work { fs, kernel, history, client, pace_ms, dirs: found, own: Arc::default() })
+        let kernel = Kernel::before(&fs, client, pace.pace_ms);
+        Ok(Work { fs, kernel, history, client, pace, dirs: found, own: Arc::default() })
     }
 
     /// Does what is to be done until nothing is left.
@@ -75,10 +81,10 @@ impl Work {
             };
             let Some(step) = step else { return };
             self.kernel.serve(&self.fs, self.step(&step)).await;
-            if self.pace_ms > 0 {
+            if self.pace.pace_ms > 0 {
                 // By what is left, so that leaving out a step moves no other's pause.
-                let mut rng = Rng::new(u64::from(self.pace_ms) << 32 | (self.client << 16 | left) as u64, "pace");
-                tokio::time::sleep(Duration::from_millis(rng.range(0, u64::from(self.pace_ms)))).await;
+                let mut rng = Rng::new(u64::from(self.pace.pace_ms) << 32 | (self.client << 16 | left) as u64, "pace");
+                tokio::time::sleep(Duration::from_millis(rng.range(0, u64::from(self.pace.pace_ms)))).await;
             }
         }
     }
@@ -123,8 +129,7 @@ impl Work {
             }
             Step::Chmod(at, mode) => {
                 if let Some(found) = self.lookup(at).await {
-                    let set = SetAttr { mode: Some(u32::from(*mode)), ..SetAttr::default() };
-                    self.change(text(), self.kernel.alone(found.ino, fs.setattr(found.ino, set, p))).await;
+                    self.chmod(text(), found.ino, u32::from(*mode)).await;
                 }
             }
             Step::Mark(at, mark) => {
@@ -196,6 +201,11 @@ impl Work {
                 self.history.pass_to(turn + 1);
             }
         }
+    }
+
+    async fn chmod(&self, text: String, ino: u64, mode: u32) {
+        let (set, p) = (SetAttr { mode: Some(mode), ..SetAttr::default() }, &Patience::within(PATIENCE));
+        self.change(text, self.kernel.alone(ino, self.fs.setattr(ino, set, p))).await;
     }
 
     /// Does something in directories that steps have made, as far as they are there.

@@ -3,6 +3,7 @@
 use super::{Action, Core, Entry, Waiter};
 use bytes::Bytes;
 use proto::message::{Answer, Op, Outcome, Refusal, SessionOp};
+use proto::planted::{Bug, planted};
 use proto::{Position, PushNo, RequestNo};
 use std::collections::BTreeMap;
 
@@ -37,7 +38,29 @@ impl<W> ParkedRequests<W> {
     }
 }
 
+impl<W> Entry<W> {
+    /// Whether it is a change that may meet what others are delegated, and keep later ones behind it.
+    pub(super) fn may_be_parked(&self) -> bool {
+        !self.local && self.op.named().next().is_some()
+    }
+}
+
 impl<W: Waiter> Core<W> {
+    /// Whether this change, entered now, may be parked behind an earlier one ([`Op::named`]). Then it must not be answered here:
+    /// its place would be given back while it waits, and others come first.
+    pub(crate) fn may_park_behind(&mut self, op: &Op) -> bool {
+        if !self.may_have_asked || planted(Bug::AnsweredBehindParked) {
+            return false;
+        }
+        let earlier = || self.unanswered().filter(|entry| entry.may_be_parked());
+        if earlier().any(|entry| entry.op.named().any(|one| op.named().any(|other| one == other))) {
+            return true;
+        }
+        let has_asked = earlier().next().is_some();
+        self.may_have_asked = has_asked;
+        false
+    }
+
     /// Whether what is to be sent next is a removal for which too much waits already.
     pub(super) fn holds_removal(&self) -> bool {
         let is_removal = |entry: &Entry<W>| entry.of_earlier && matches!(entry.op, Op::Delete(_));

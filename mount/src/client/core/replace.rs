@@ -131,6 +131,7 @@ impl<W: Waiter> Core<W> {
         for entry in &mut self.waiting {
             (entry.local, entry.of_earlier) = (false, true);
         }
+        self.may_have_asked = true;
         self.waiting.retain(|entry| !is_upkeep(&entry.op));
         self.owed = 0;
         self.delegated.anew(self.entered);

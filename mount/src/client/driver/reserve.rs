@@ -64,6 +64,17 @@ impl Inner {
         self.submit(op, payload, terms)
     }
 
+    /// The same if it may be answered on these terms; else the room stays taken.
+    pub(in crate::client) fn submit_answered_reserved(
+        &self,
+        terms: Terms,
+        op: Op,
+        (of, amount): (Resource, u64),
+    ) -> Option<Submitted> {
+        let mut ledger = self.ledger(of);
+        self.submit_answered(op, terms).inspect(|_| ledger.spend(amount))
+    }
+
     /// Asks the server for so much room, or with `part` for what there is. What is taken for a caller that has
     /// given up is free again.
     pub(in crate::client) async fn ask_for_room(

@@ -1,7 +1,7 @@
 //! How requests enter the core, and how whoever asks hears of their end.
 
 use super::super::core::{Action, Entry, Journaled, Waiter};
-use super::super::{CallError, Known, Reply, Terms};
+use super::super::{CallError, Known, Own, Reply, Terms};
 use super::{Inner, State};
 use bytes::Bytes;
 use proto::message::{Op, View};
@@ -110,7 +110,7 @@ impl Inner {
     pub(in crate::client) fn submit_answered(&self, op: Op, terms: Terms) -> Option<Submitted> {
         let (caller, mut submitted) = Submitted::new();
         (submitted.may_answer, submitted.order) = self.act(|state, now_ms, actions| {
-            let stands = terms.local.as_ref().is_some_and(|own| own.as_of == self.promises.as_of());
+            let stands = terms.local.as_ref().is_some_and(|own| self.stands(state, own, &op));
             stands.then(|| self.take(state, now_ms, (Some(caller), op, Bytes::new()), terms, None, actions))
         })?;
         self.counters.requests.fetch_add(1, Ordering::Relaxed);
@@ -169,6 +169,12 @@ impl Inner {
         self.act(|state, now_ms, actions| self.take(state, now_ms, (waiter, op, payload), terms, adopted, actions))
     }
 
+    /// Whether what is entered now takes effect before its place is given back. Under the lock behind which recalls are taken in:
+    /// one that came since it was looked may be confirmed before this request.
+    fn stands(&self, state: &mut State, own: &Own, op: &Op) -> bool {
+        own.as_of == self.promises.as_of() && !state.core.may_park_behind(op)
+    }
+
     /// Gives whether whoever asked may be answered, and the request's order.
     fn take(
         &self,
@@ -179,10 +185,9 @@ impl Inner {
         adopted: Option<(Journaled, Option<SessionId>)>,
         actions: &mut Vec<Action<Caller>>,
     ) -> (bool, u64) {
-        // Under the lock behind which recalls are taken in: one that came since may be confirmed before this request.
-        let own = local.filter(|own| own.as_of == self.promises.as_of());
+        let own = local.filter(|own| self.stands(state, own, &op));
         let (local, under) = (own.is_some(), own.map_or(Vec::new(), |own| own.under));
-        // Likewise, so that the journal has changes in the order in which they are entered.
+        // Under the lock, so that the journal has changes in the order in which they are entered.
         let outlives_session = op.outlives_session();
         let now = state.core.known();
         let known = known.unwrap_or(now);

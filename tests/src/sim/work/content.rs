@@ -45,12 +45,17 @@ impl Work {
 
     pub(super) async fn write(&self, text: String, at: &Place, contents: &[Content], append: bool, synced: bool) {
         let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::File) else { return };
+        let (fill, sets_mode) = (contents.first().map_or(1, |content| content.fill), format!("{text}: chmod"));
         self.writing(text, found.ino, append, async |handle| {
+            self.hold(fill).await;
             let mut pieces = Vec::new();
             for content in contents {
                 let mut bytes = content.bytes();
                 bytes.truncate(self.write_all((found.ino, handle), u64::from(content.offset), &bytes).await?);
                 pieces.push((u64::from(content.offset), bytes));
+            }
+            if self.pace.holds_ms.is_some() && fill.is_multiple_of(3) {
+                self.chmod(sets_mode, found.ino, fill % 0o1000).await;
             }
             if synced {
                 let begun = self.history.moment();
@@ -60,6 +65,13 @@ impl Work {
             Ok(Some(pieces))
         })
         .await;
+    }
+
+    /// Lets time pass with files open, in runs that do, if this number of a step is even.
+    async fn hold(&self, number: u32) {
+        if let Some(ms) = self.pace.holds_ms.filter(|_| number.is_multiple_of(2)) {
+            tokio::time::sleep(Duration::from_millis(ms.into())).await;
+        }
     }
 
     /// Opens a file, has it written to, and closes it. `write` says what it has written, if it knows.
@@ -153,6 +165,7 @@ impl Work {
             let target = self.fs.open(to.ino, false, p).await;
             let copied = match &target {
                 Ok(target) => {
+                    self.hold(to_offset).await;
                     let (source, target) = ((source, range.offset.into()), (target.handle, to_offset.into()));
                     self.alone(to.ino, self.fs.copy_range(source, target, range.len.into(), p)).await
                 }
