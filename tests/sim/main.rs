@@ -215,6 +215,36 @@ fn nothing_is_answered_behind_a_change_that_waits() {
     }
 }
 
+/// What a mount has answered goes with the log's end. It comes again as a request like any other, and another mount has the directory by
+/// then: that is no answered change that is parked.
+#[test]
+fn what_comes_again_after_a_lost_end_may_wait() {
+    let plan = |seed| {
+        let works = vec![Step::Create((0, 0)), Step::SleepMs(700), Step::Create((0, 1)), Step::SleepMs(25_000)];
+        let mut plan = Plan { clients: vec![vec![], vec![works]], journal: true, pace_ms: 0, ..quiet(seed) };
+        let faults = [
+            (1007, What::ClientMute { client: 0, for_ms: 13_000 }),
+            (2988, What::ServerCrash { for_ms: 50 }),
+            (3028, What::LogLost { lost: Lost::Ends }),
+            (5000, What::ClientCrash { client: 1, for_ms: 16_000, busy: false }),
+            (15_037, What::ClientCrash { client: 0, for_ms: 1500, busy: false }),
+        ];
+        plan.faults = faults.into_iter().map(|(at_ms, what)| Fault { at_ms, server: 0, what }).collect();
+        (plan.net.delay_us, plan.servers.pause_ms, plan.servers.checkpoint_ms) = (200, None, 5000);
+        plan
+    };
+    let met = AtomicU64::new(0);
+    side_by_side(30, |seed| {
+        let report = run(&plan(seed), true);
+        assert_eq!(report.violation, None, "plan {seed}");
+        let answers = answers_to_creates(&report.trace);
+        let was_answered = answers.iter().any(|(create, _)| create.contains("=n1") && create.contains("local=true"));
+        let waits = answers.iter().any(|(create, answer)| create.contains("=n1") && answer.starts_with("waiting"));
+        met.fetch_add((was_answered && waits).into(), Ordering::Relaxed);
+    });
+    assert!(met.into_inner() > 0, "nothing that had been answered has waited when it came again");
+}
+
 /// The answers to a listing and to a cut behind it are lost, and that to a write behind both is not. One seed in thousands draws that.
 #[test]
 fn a_listing_that_is_asked_for_again_does_not_bring_a_cut_back() {

@@ -88,8 +88,10 @@ pub fn check(history: &Inner, known: &Known<'_>) -> Result<(), String> {
 }
 
 /// What a mount has answered for itself takes effect where it stands in the log, before the word that gives its place back.
-fn never_parked(view: &View<'_>, waited: &BTreeSet<ChangeId>) -> Result<(), String> {
-    match view.applied.iter().find(|(_, applied)| applied.local && waited.contains(&applied.id)) {
+fn never_parked(view: &View<'_>, waited: &BTreeMap<ChangeId, u64>) -> Result<(), String> {
+    // Where the log has lost it, it may wait afterwards: it comes again as a request like any other.
+    let has_waited = |applied: &Applied| waited.get(&applied.id).is_some_and(|moment| *moment < applied.moment);
+    match view.applied.iter().find(|(_, applied)| applied.local && has_waited(applied)) {
         Some((at, applied)) => Err(format!("what its mount had answered had to wait until {at}: {:?}", applied.op)),
         None => Ok(()),
     }
@@ -289,7 +291,7 @@ fn exactly_once(view: &View<'_>) -> Result<BTreeMap<ChangeId, Position>, String>
 fn in_order(
     view: &View<'_>,
     by_id: &BTreeMap<ChangeId, Position>,
-    waited: &BTreeSet<ChangeId>,
+    waited: &BTreeMap<ChangeId, u64>,
     journal: bool,
 ) -> Result<(), String> {
     // By client; without a journal by its life too, since what the one before had on its way comes whenever it comes.
@@ -305,7 +307,7 @@ fn in_order(
         let client = entered.id.client();
         let Some(at) = by_id.get(&entered.id) else {
             // One that had to wait until its session's end comes once more, if its client lives or its journal does.
-            if !entered.is_bound && !waited.contains(&entered.id) {
+            if !entered.is_bound && !waited.contains_key(&entered.id) {
                 missing.entry((client, entered.life)).or_insert(entered.id);
             }
             continue;
@@ -317,7 +319,7 @@ fn in_order(
         }
         // It had to wait for what others were delegated, maybe until its session's end, and then came once more: nothing
         // that was entered since depends on it.
-        if waited.contains(&entered.id) {
+        if waited.contains_key(&entered.id) {
             continue;
         }
         let life = if journal { 0 } else { entered.life };

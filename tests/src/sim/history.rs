@@ -36,8 +36,8 @@ pub struct Inner {
     /// Whose turn it is, among steps that take turns.
     turn: watch::Sender<u32>,
     pub applied: BTreeMap<Position, Applied>,
-    /// Changes that have waited in a machine.
-    pub waited: BTreeSet<ChangeId>,
+    /// Changes that have waited in a machine, each with the moment at which it first did.
+    pub waited: BTreeMap<ChangeId, u64>,
     pub hashes: BTreeMap<Position, [u8; 32]>,
     pub operations: Vec<Operation>,
     /// How many virtual microseconds one of them took that has ended, and which one.
@@ -273,7 +273,7 @@ impl History {
                 inner.applied.insert(*at, applied);
             }
             Seen::Waits { sent, op } => {
-                inner.waited.insert(ChangeId::of(*sent, op));
+                inner.waited.entry(ChangeId::of(*sent, op)).or_insert(moment);
             }
             Seen::Room { at, quota, used, reserved, is_free, .. } => {
                 let room = Room { quota: *quota, used: *used, reserved: *reserved, is_free: *is_free };
