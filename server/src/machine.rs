@@ -404,7 +404,7 @@ impl Machine {
             Err(Stop::NotUnderstood(reason)) => Err(NotApplied::NotUnderstood { at, reason }),
             Err(Stop::NotBegun(epoch)) => Err(NotApplied::NotBegun { at, epoch }),
             Err(Stop::OtherState { epoch, by, from }) => {
-                Err(NotApplied::OtherState { at, epoch, by, from, here: self.live.hash })
+                Err(NotApplied::OtherState { at, epoch, by, from, here: self.dump_hash() })
             }
             Err(Stop::Unproven { epoch, by }) => Err(NotApplied::Unproven { at, epoch, by }),
         }
@@ -449,6 +449,12 @@ impl Machine {
     /// A chain over everything applied so far: equal on machines that are equal.
     pub fn state_hash(&self) -> [u8; 32] {
         self.live.hash
+    }
+
+    /// What an epoch is said to begin from: [`Machine::state_hash`] and all that is in memory. That alone is the same after two
+    /// different records which change no row and tell nobody anything, as two ticks do. It costs a dump.
+    pub fn dump_hash(&self) -> [u8; 32] {
+        *blake3::hash(&self.dump()).as_bytes()
     }
 
     /// 0 before the first `Epoch` record.

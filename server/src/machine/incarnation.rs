@@ -55,7 +55,7 @@ impl Machine {
                 if self.unproven.is_some() {
                     return Err(Stop::Unproven { epoch: header.epoch, by: server });
                 }
-                if let Some(from) = from.filter(|from| *from != self.live.hash) {
+                if let Some(from) = from.filter(|from| *from != self.dump_hash()) {
                     return Err(Stop::OtherState { epoch: header.epoch, by: server, from });
                 }
                 self.begin_epoch(turn, header.epoch, append_time, volatile);

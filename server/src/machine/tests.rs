@@ -113,7 +113,7 @@ impl World {
         self.epoch = Epoch(epoch);
         self.incarnation = IncarnationId([epoch as u8; 16]);
         self.server_number = 0;
-        let (server, from) = (self.server, Some(self.machine.state_hash()));
+        let (server, from) = (self.server, Some(self.machine.dump_hash()));
         self.server_record(ServerRecord::Epoch { server, supports: 1, append_time: true, volatile: false, from })
     }
 

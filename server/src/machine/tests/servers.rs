@@ -88,12 +88,31 @@ fn an_epoch_from_another_state_stops_the_server() {
     assert_eq!((world.kv, world.machine.dump()), (rows, dump));
 }
 
+/// The last record of a lost end and the one that came to stand in its place have changed no row and told nobody anything.
+#[test]
+fn an_epoch_from_a_state_that_differs_in_memory_alone_stops_the_server() {
+    let mut world = World::new();
+    world.tick(0);
+    let (mut rows, dump) = (world.kv.clone(), world.machine.dump());
+    let mut other = Machine::restore(0, world.secrets.clone(), &dump).expect("a dump");
+    let [lost, instead] = [100, 200]
+        .map(|elapsed_ms| world.sealed_server_record(ServerRecord::Tick { elapsed_ms, disk: DiskRoom::Enough }));
+    other.apply(&mut rows, 98, 0, &lost).expect("applies");
+    world.machine.apply(&mut world.kv, 98, 0, &instead).expect("applies");
+    (world.incarnation, world.server_number, world.epoch) = (IncarnationId([2; 16]), 0, Epoch(2));
+    let (server, from) = (world.server, Some(other.dump_hash()));
+    let record = ServerRecord::Epoch { server, supports: 1, append_time: true, volatile: false, from };
+    let record = world.sealed_server_record(record);
+    let error = world.machine.apply(&mut world.kv, 99, 0, &record).expect_err("it must not go on");
+    assert!(matches!(error, NotApplied::OtherState { .. }), "{error}");
+}
+
 /// The last record that was applied has been trimmed, so nothing shows whether the epoch began before it and stands here
 /// only because it was sent twice.
 #[test]
 fn an_epoch_is_not_followed_where_the_log_is_not_known_to_go_on() {
     let mut world = World::new();
-    let (from, server) = (Some(world.machine.state_hash()), world.server);
+    let (from, server) = (Some(world.machine.dump_hash()), world.server);
     let dump = world.machine.dump();
     let secrets = world.secrets.clone();
     let restored = || Machine::restore(0, secrets.clone(), &dump).expect("a dump");
@@ -123,6 +142,6 @@ fn an_epoch_is_not_followed_where_the_log_is_not_known_to_go_on() {
     assert!(matches!(error, NotApplied::Unproven { .. }), "{error}");
     let kv = &mut world.kv.clone();
     applied.apply(kv, 99, 0, &tick).expect("one of the epoch");
-    let record = epoch(&mut world, Some(applied.state_hash()));
+    let record = epoch(&mut world, Some(applied.dump_hash()));
     applied.apply(kv, 100, 0, &record).expect("what came before was of this log");
 }

@@ -99,7 +99,7 @@ impl Apply {
         } else {
             // Where the log is still what was applied, the epoch follows all that stands before it.
             let foreign = Some(&self.partitions[partition as usize]).filter(|partition| partition.is_foreign);
-            let from = foreign.map(|partition| partition.machine.state_hash());
+            let from = foreign.map(|partition| partition.machine.dump_hash());
             ServerRecord::Epoch { server, supports, append_time, volatile, from }
         };
         self.state.opening.push((partition, self.own.open(partition, epoch, record).appended));
