@@ -444,6 +444,7 @@ impl<W: Waiter> Core<W> {
         if confirm != Confirm::AtOnce {
             self.recalled();
         }
+        let is_late = self.pushes.is_late(number);
         if self.pushes.came(now_ms, number, confirm) {
             self.lost(now_ms, out);
         }
@@ -451,6 +452,10 @@ impl<W: Waiter> Core<W> {
             Push::Invalidate(promises) => {
                 if !planted(Bug::IgnorePush) {
                     self.promises.broken(body.at, &promises);
+                }
+                // What it names may have been delegated anew since, and is then still to be recalled.
+                if !is_late {
+                    self.promises.recalled(&promises);
                 }
                 out.push(Action::Invalidate(Invalidation::Promises(promises)));
             }

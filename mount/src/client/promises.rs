@@ -253,8 +253,15 @@ impl Promises {
         self.ended.fetch_add(1, Ordering::Release);
         for promise in promises {
             table.granted.remove(promise);
-            table.delegated.remove(promise);
             table.changed(*promise, at);
+        }
+    }
+
+    /// The push that has broken these ends their delegations in the server too, so no later one recalls them.
+    pub(crate) fn recalled(&self, promises: &[Promise]) {
+        let mut table = self.table();
+        for promise in promises {
+            table.delegated.remove(promise);
         }
     }
 

@@ -81,6 +81,11 @@ impl Pushes {
         missed
     }
 
+    /// Whether a push that comes now has been heard of before, or a later one has.
+    pub(crate) fn is_late(&self, number: PushNo) -> bool {
+        number <= self.told
+    }
+
     /// A push has come. Returns whether it shows that an earlier one was lost.
     pub(crate) fn came(&mut self, now_ms: u64, number: PushNo, confirm: Confirm) -> bool {
         let lost = number > self.floor.next() && !self.beyond.contains(&number);

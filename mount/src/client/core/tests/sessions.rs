@@ -353,3 +353,26 @@ fn what_was_answered_and_applied_in_a_session_that_has_ended_is_done() {
     assert_eq!(results.len(), 3);
     assert!(results.values().all(|result| matches!(result, Ok(Reply { outcome: Outcome::Done, .. }))));
 }
+
+/// A server that takes over says again what was said before, and by then the place may be delegated anew.
+#[test]
+fn an_old_recall_that_comes_again_does_not_let_the_next_one_be_confirmed_early() {
+    let mut sim = opened();
+    let (now_ms, dir) = (sim.now_ms, Promise::Dir(root()));
+    let TestClient { core, promises, .. } = &mut sim.clients[0];
+    let confirms_at_once = |core: &mut Core<Token>, number, offset| {
+        let mut out = Vec::new();
+        core.push(now_ms, PushNo(number), PushBody { at: at(offset), push: Push::Invalidate(vec![dir]) }, &mut out);
+        core.flush(now_ms, &mut out);
+        out.iter().any(|action| matches!(action, Action::Send { .. }))
+    };
+    assert!(confirms_at_once(core, 1, 100));
+    promises.granted(at(101), &[dir]);
+    promises.delegated(&[dir]);
+    assert!(!confirms_at_once(core, 1, 100), "it has been confirmed");
+    let forgets = core.kernel_forgets(now_ms + 1000);
+    assert!(!confirms_at_once(core, 2, 102), "the kernel still shows it");
+    let mut out = Vec::new();
+    core.kernel_forgot(now_ms, forgets, &mut out);
+    assert!(matches!(out[..], [Action::Send { .. }]));
+}
