@@ -451,7 +451,7 @@ impl Machine {
         self.live.hash
     }
 
-    /// What an epoch is said to begin from: [`Machine::state_hash`] and all that is in memory. That alone is the same after two
+    /// What an epoch is said to begin from: [`Machine::state_hash`] and all that is in memory. The chain alone is the same after two
     /// different records which change no row and tell nobody anything, as two ticks do. It costs a dump.
     pub fn dump_hash(&self) -> [u8; 32] {
         *blake3::hash(&self.dump()).as_bytes()

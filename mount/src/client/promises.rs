@@ -247,21 +247,17 @@ impl Promises {
         out
     }
 
-    /// These things have changed at `at`, by someone else: the promises are over.
-    pub(crate) fn broken(&self, at: Position, promises: &[Promise]) {
+    /// These things have changed at `at`, by someone else: the promises are over. So are their delegations in the server, which
+    /// no later push recalls; but what a push names that `is_late` may have been delegated anew since.
+    pub(crate) fn broken(&self, at: Position, promises: &[Promise], is_late: bool) {
         let mut table = self.table();
         self.ended.fetch_add(1, Ordering::Release);
         for promise in promises {
             table.granted.remove(promise);
             table.changed(*promise, at);
-        }
-    }
-
-    /// The push that has broken these ends their delegations in the server too, so no later one recalls them.
-    pub(crate) fn recalled(&self, promises: &[Promise]) {
-        let mut table = self.table();
-        for promise in promises {
-            table.delegated.remove(promise);
+            if !is_late {
+                table.delegated.remove(promise);
+            }
         }
     }
 
@@ -359,7 +355,7 @@ mod tests {
         let first = p.granted(at(1), &[D])[0].1;
         assert_eq!(p.grant_at(10, &D), Some(first));
         assert_eq!(p.granted(at(2), &[D]), [(D, first)], "a promise kept is one grant");
-        p.broken(at(3), &[D]);
+        p.broken(at(3), &[D], false);
         assert_eq!(p.grant_at(10, &D), None);
         assert!(p.granted(at(2), &[D]).is_empty(), "an answer older than the change grants nothing");
         assert_ne!(p.granted(at(4), &[D])[0].1, first);
@@ -397,7 +393,7 @@ mod tests {
         let [(_, dir), (_, content)] = p.granted(at(1), &[D, C])[..] else { panic!("both are granted") };
         assert_eq!(p.settled(at(2), &[D, C], &[D]), [(C, content), (D, dir)]);
         assert_eq!(p.settled(at(3), &[C], &[]), [(C, content)], "whatever the answer grants");
-        p.broken(at(4), &[C]);
+        p.broken(at(4), &[C], false);
         assert_eq!(p.settled(at(5), &[D, C], &[]), [(D, dir)]);
     }
 

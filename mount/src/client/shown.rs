@@ -198,7 +198,7 @@ mod tests {
         assert!(kept > Duration::from_millis(KEEP_MS / 2) && kept <= Duration::from_millis(KEEP_MS), "{kept:?}");
         assert!(!shown.attributes(&promises, since, D, Ino(7)).is_zero());
         assert!(shown.recall(&[Promise::Dir(Ino(2))]).is_empty());
-        promises.broken(Position::default(), &[D]);
+        promises.broken(Position::default(), &[D], false);
         let forget = shown.recall(&[D]);
         assert_eq!((forget.inodes, forget.names), (vec![Ino(7)], vec![(Ino(1), name())]));
         assert!(shown.recall(&[D]).is_empty(), "once");

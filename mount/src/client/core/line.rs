@@ -9,7 +9,7 @@ use super::acks::MAX_AHEAD;
 use super::flight::{Append, Flight, RESEND_FIRST_MS};
 use super::{Action, CallError, Core, Entry, MAX_WAITING, MAX_WRITTEN_WAITING, Phase, Waiter, gather, is_upkeep};
 use proto::Ino;
-use proto::message::{Acked, Delete, Op, SessionOp, Upload, View};
+use proto::message::{Acked, Op, SessionOp, Upload, View};
 use proto::planted::{Bug, planted};
 use std::slice;
 
@@ -177,21 +177,8 @@ fn looked_at(view: &View) -> Option<&[Ino]> {
 /// Whether a request makes this inode, or changes it, its content or its entries.
 fn concerns(op: &Op, ino: Ino) -> bool {
     match op {
-        Op::Upload(upload) => match upload {
-            Upload::Create { dir, new, .. } => *dir == ino || new.ino == Some(ino),
-            Upload::Link { ino: linked, dir, .. } => *linked == ino || *dir == ino,
-            Upload::Rename { from_dir, to_dir, .. } => *from_dir == ino || *to_dir == ino,
-            Upload::Setattr { ino: changed, .. }
-            | Upload::Write { ino: changed, .. }
-            | Upload::SetXattr { ino: changed, .. }
-            | Upload::RemoveXattr { ino: changed, .. }
-            | Upload::SetAcl { ino: changed, .. }
-            | Upload::Fallocate { ino: changed, .. }
-            | Upload::Clone { to: changed, .. } => *changed == ino,
-            // Of when something was read whoever looks need not hear, nor of a merge.
-            Upload::Accessed { .. } | Upload::Merge { .. } => false,
-        },
-        Op::Delete(Delete::Unlink { dir, .. } | Delete::Rmdir { dir, .. }) => *dir == ino,
-        Op::View(_) | Op::Lock(_) | Op::Session(_) => false,
+        // A copy leaves its source as it is.
+        Op::Upload(Upload::Clone { to, .. }) => *to == ino,
+        _ => op.named().any(|named| named == ino),
     }
 }

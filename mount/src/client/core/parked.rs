@@ -52,13 +52,12 @@ impl<W: Waiter> Core<W> {
         if !self.may_have_asked || planted(Bug::AnsweredBehindParked) {
             return false;
         }
-        let earlier = || self.unanswered().filter(|entry| entry.may_be_parked());
-        if earlier().any(|entry| entry.op.named().any(|one| op.named().any(|other| one == other))) {
-            return true;
-        }
-        let has_asked = earlier().next().is_some();
+        let mut has_asked = false;
+        let mut earlier = self.unanswered().filter(|entry| entry.may_be_parked()).inspect(|_| has_asked = true);
+        let is_behind = earlier.any(|entry| entry.op.named().any(|one| op.named().any(|other| one == other)));
+        drop(earlier);
         self.may_have_asked = has_asked;
-        false
+        is_behind
     }
 
     /// Whether what is to be sent next is a removal for which too much waits already.

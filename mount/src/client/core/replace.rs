@@ -3,6 +3,7 @@
 
 use super::timers::RENEW_ACTIVE_MS;
 use super::*;
+use proto::PushNo;
 use proto::planted::{Bug, planted};
 
 /// After so long without a word from the server, in milliseconds, the content that was uploaded in the session is uploaded again:

@@ -8,12 +8,14 @@ mod sessions;
 
 use super::*;
 use crate::client::promises::{Grant, Promises};
+use proto::PushNo;
 use proto::chunk::{ChunkName, SealedValue, WrappedKey};
 use proto::frame::Kind;
 use proto::keys::ClusterKey;
 use proto::log::Topic;
 use proto::message::{AttrChange, FileKind, NewInode, Owner, Promise, ServerBody, ServerRecord, Ticket, UserName};
 use proto::message::{Piece, Source, Upload, View, WriteAt, XattrHow};
+use proto::message::{Push, PushBody};
 use proto::seal::{Context, Direction, Head, Key, seal};
 use proto::{Epoch, IncarnationId, Ino, LogTime, Name, NamespaceId, ServerId};
 use server::machine::Machine;

@@ -163,10 +163,13 @@ impl Inner {
         waiter: Option<Caller>,
         op: Op,
         payload: Bytes,
-        terms: Terms,
+        mut terms: Terms,
         adopted: Option<(Journaled, Option<SessionId>)>,
     ) -> (bool, u64) {
-        self.act(|state, now_ms, actions| self.take(state, now_ms, (waiter, op, payload), terms, adopted, actions))
+        self.act(|state, now_ms, actions| {
+            terms.local.take_if(|own| !self.stands(state, own, &op));
+            self.take(state, now_ms, (waiter, op, payload), terms, adopted, actions)
+        })
     }
 
     /// Whether what is entered now takes effect before its place is given back. Under the lock behind which recalls are taken in:
@@ -175,7 +178,7 @@ impl Inner {
         own.as_of == self.promises.as_of() && !state.core.may_park_behind(op)
     }
 
-    /// Gives whether whoever asked may be answered, and the request's order.
+    /// Gives whether whoever asked may be answered, and the request's order. What is `local` stands ([`Inner::stands`]).
     fn take(
         &self,
         state: &mut State,
@@ -185,8 +188,7 @@ impl Inner {
         adopted: Option<(Journaled, Option<SessionId>)>,
         actions: &mut Vec<Action<Caller>>,
     ) -> (bool, u64) {
-        let own = local.filter(|own| self.stands(state, own, &op));
-        let (local, under) = (own.is_some(), own.map_or(Vec::new(), |own| own.under));
+        let (local, under) = (local.is_some(), local.map_or(Vec::new(), |own| own.under));
         // Under the lock, so that the journal has changes in the order in which they are entered.
         let outlives_session = op.outlives_session();
         let now = state.core.known();
