@@ -1,8 +1,8 @@
-//! Makes a failing plan smaller while it goes on failing: fewer clients, workers,
+//! Makes a failing plan smaller while it goes on failing the same check: fewer clients, workers,
 //! steps and faults, and a kinder network.
 
 use super::bus::Net;
-use super::cluster::{NO_END, run_with};
+use super::cluster::run_with;
 use super::plan::Plan;
 use proto::planted::Bug;
 
@@ -10,9 +10,8 @@ use proto::planted::Bug;
 pub fn minimise(plan: &Plan, bug: Option<Bug>, tries: usize) -> Plan {
     let mut best = plan.clone();
     let mut left = tries;
-    // A plan that cannot come to its end says nothing about another violation.
-    let is_endless = |plan: &Plan| Some(run_with(plan, false, bug).violation?.starts_with(NO_END));
-    let Some(was_endless) = is_endless(plan) else { return best };
+    let fails = |plan: &Plan| run_with(plan, false, bug).violation.as_deref().map(kind);
+    let Some(failed) = fails(plan) else { return best };
     loop {
         let mut is_smaller = false;
         for candidate in smaller(&best) {
@@ -20,7 +19,7 @@ pub fn minimise(plan: &Plan, bug: Option<Bug>, tries: usize) -> Plan {
                 return best;
             }
             left -= 1;
-            if is_endless(&candidate) == Some(was_endless) {
+            if fails(&candidate).as_ref() == Some(&failed) {
                 best = candidate;
                 is_smaller = true;
                 break;
@@ -30,6 +29,14 @@ pub fn minimise(plan: &Plan, bug: Option<Bug>, tries: usize) -> Plan {
             return best;
         }
     }
+}
+
+/// The check that has failed: the words of a violation up to its details, without who, where and what is quoted. A plan
+/// that lacks its second server, say, fails another check, and shows nothing about this one.
+fn kind(violation: &str) -> String {
+    let unquoted: String = violation.split('`').step_by(2).collect();
+    let head = unquoted.split(": ").next().unwrap_or_default();
+    head.split_whitespace().filter(|word| word.chars().all(char::is_alphabetic)).collect()
 }
 
 /// Plans with something left out, the most first.
@@ -106,4 +113,11 @@ fn smaller(plan: &Plan) -> Vec<Plan> {
         }
     }
     out
+}
+
+#[test]
+fn violations_of_one_check_are_of_one_kind() {
+    let wrong = kind("client 0 was given a wrong answer to `Stat((0, 1))`: it shows size 3");
+    assert_eq!(wrong, kind("client 2 was given a wrong answer to `Mark { at: (1, 1) }`: no such file"));
+    assert_ne!(wrong, kind("`Stat((0, 1))` took 5000 ms, and nothing but one server had died"));
 }
