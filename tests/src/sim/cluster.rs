@@ -36,9 +36,6 @@ pub const BEGINNING_MS: i64 = 1_700_000_000_000;
 /// Who looks at everything when it is over.
 const FRESH: usize = 99;
 
-/// How the violation begins that says so.
-pub(super) const NO_END: &str = "no end";
-
 /// A crash that is to hit a client at work waits no longer for it to have some.
 const BUSY_WITHIN_US: u64 = 5_000_000;
 
@@ -328,7 +325,7 @@ impl<'a> World<'a> {
                 let until_us = *deadline_us.get_or_insert_with(|| from_us + within.as_micros() as u64);
                 if now_us > until_us {
                     let waiting = self.waiting();
-                    return Err(format!("{NO_END} within {} s after the last fault: {waiting}", within.as_secs()));
+                    return Err(format!("no end within {} s after the last fault: {waiting}", within.as_secs()));
                 }
             }
             let next_us = due.first().map_or(u64::MAX, |(at_us, _)| *at_us);
@@ -436,8 +433,6 @@ impl<'a> World<'a> {
         if !self.plan.quotas.is_empty() {
             most_ms += ROOM_MS;
         }
-        // That is the program's own time.
-        most_ms += u64::from(self.plan.holds_ms.unwrap_or(0));
         let history = self.history.lock();
         let (took_us, operation) = history.longest;
         if took_us <= most_ms * 1000 {

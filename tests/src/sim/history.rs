@@ -139,8 +139,8 @@ pub struct Operation {
     pub client: usize,
     pub text: String,
     pub invoked: u64,
-    /// In virtual microseconds.
-    pub invoked_us: u64,
+    /// When it began, in virtual microseconds, and later by the time that it has let pass itself.
+    pub timed_from_us: u64,
     /// `None` while it has no result, and for ever if its client was killed.
     pub returned: Option<u64>,
     /// It waits for what others do, however long they take.
@@ -376,18 +376,25 @@ impl History {
         let mut inner = self.lock();
         inner.moment += 1;
         let invoked = inner.moment;
-        let invoked_us = self.1.as_ref().map_or(0, Bus::now_us);
+        let timed_from_us = self.1.as_ref().map_or(0, Bus::now_us);
         if let Some(bus) = &self.1 {
             bus.trace(format_args!("client{client} {text} [{}]", inner.operations.len()));
         }
         let (returned, waits, found) = (None, false, Found::Nothing);
-        inner.operations.push(Operation { client, text, invoked, invoked_us, returned, waits, found });
+        inner.operations.push(Operation { client, text, invoked, timed_from_us, returned, waits, found });
         inner.operations.len() - 1
     }
 
     /// How long an operation takes is up to others.
     pub fn waits(&self, operation: usize) {
         self.lock().operations[operation].waits = true;
+    }
+
+    /// The operation that is being polled has let this time pass by itself, which is no pause.
+    pub fn held(&self, ms: u32) {
+        if let Some(operation) = OPERATION.get() {
+            self.lock().operations[operation].timed_from_us += u64::from(ms) * 1000;
+        }
     }
 
     /// It has a result.
@@ -400,7 +407,7 @@ impl History {
             bus.trace(format_args!("client{client} [{operation}] {}", found.short()));
         }
         let now_us = self.1.as_ref().map_or(0, Bus::now_us);
-        let took_us = now_us - inner.operations[operation].invoked_us;
+        let took_us = now_us - inner.operations[operation].timed_from_us;
         if took_us > inner.longest.0 && !inner.operations[operation].waits {
             inner.longest = (took_us, operation);
         }

@@ -71,6 +71,7 @@ impl Work {
     async fn hold(&self, number: u32) {
         if let Some(ms) = self.pace.holds_ms.filter(|_| number.is_multiple_of(2)) {
             tokio::time::sleep(Duration::from_millis(ms.into())).await;
+            self.history.held(ms);
         }
     }
 
