@@ -87,6 +87,11 @@ pub enum ServerError {
     Superseded { server: ServerId },
     #[error("the epoch {} has begun while this server served the one before; start it again", .epoch.0)]
     EpochOver { epoch: Epoch },
+    #[error(
+        "the epoch {} has begun in some partitions only: let `kfs-server epoch --from DIR` come to its end, or run it again if \
+         it was interrupted; then start this server", .epoch.0
+    )]
+    EpochHalfBegun { epoch: Epoch },
     #[error("cannot restore partition {partition} from its checkpoint: {reason}")]
     Restore { partition: u32, reason: String },
     #[error("the log did not take this server's record in partition {partition} of epoch {}: {reason}", .epoch.0)]

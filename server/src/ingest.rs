@@ -34,7 +34,7 @@ pub(crate) struct Uploads {
 /// The partitions that cannot be those which were ingested, and why.
 #[derive(Default)]
 pub(crate) struct Changed {
-    partitions: BTreeSet<u32>,
+    pub partitions: BTreeSet<u32>,
     /// The first one of the newest epoch that was ingested: only there it was not to be expected.
     pub of_newest: Option<ServerError>,
 }
@@ -122,7 +122,12 @@ pub(crate) fn start(
                 if !begins {
                     holds(partition, (first, end), 0)?;
                 }
-                packs.ingest(partition, Reached { epoch, next_offset: first, last: None }, None)?;
+                // A log that was never trimmed holds what was uploaded in all of its epochs.
+                let since = if first < end { Epoch(1) } else { epoch };
+                if since < epoch {
+                    earlier.insert(partition, (since, end));
+                }
+                packs.ingest(partition, Reached { epoch: since, next_offset: first, last: None }, None)?;
                 first
             }
         };

@@ -114,6 +114,8 @@ pub struct Machine {
     /// Nothing has shown yet that the log is the one that this state comes from; what is to show it is a further record
     /// of one of these incarnations.
     unproven: Option<BTreeSet<IncarnationId>>,
+    /// Whose packs hold the content that the state refers to, where a server runs it.
+    server: Option<ServerId>,
 }
 
 /// The part of the state that lives in memory.
@@ -228,6 +230,11 @@ enum Stop {
         epoch: Epoch,
         by: ServerId,
     },
+    /// Another server's epoch that goes on without uploads which the log has lost.
+    UploadsLost {
+        epoch: Epoch,
+        by: ServerId,
+    },
 }
 
 impl Machine {
@@ -284,6 +291,7 @@ impl Machine {
             kept: Kept::default(),
             is_freed: false,
             unproven: None,
+            server: None,
         }
     }
 
@@ -294,6 +302,11 @@ impl Machine {
     pub fn on_unproven_log(self) -> Machine {
         let known = self.live.incarnations.keys().copied().collect();
         Machine { unproven: Some(known), ..self }
+    }
+
+    /// The same as this server runs it: it follows no other one's epoch in which content is only where that begins.
+    pub fn of_server(self, server: ServerId) -> Machine {
+        Machine { server: Some(server), ..self }
     }
 
     /// The in-memory part as it is now, to be kept with the rows as they are now.
@@ -407,6 +420,7 @@ impl Machine {
                 Err(NotApplied::OtherState { at, epoch, by, from, here: self.dump_hash() })
             }
             Err(Stop::Unproven { epoch, by }) => Err(NotApplied::Unproven { at, epoch, by }),
+            Err(Stop::UploadsLost { epoch, by }) => Err(NotApplied::UploadsLost { at, epoch, by }),
         }
     }
 

@@ -319,6 +319,7 @@ impl Parts {
         let (speaking, speaks) = watch::channel(false);
         let own = Arc::new(OwnRecords::new(log.clone(), cluster.clone(), IncarnationId::random()));
         let (checkpoints, checkpoints_wanted) = mpsc::unbounded_channel();
+        let uploads_lost = plan.uploads.partitions.clone();
         let services = Services {
             data: data.clone(),
             log: log.clone(),
@@ -358,6 +359,7 @@ impl Parts {
                 supports: config.supports,
                 new_epoch,
                 begun,
+                uploads_lost,
                 data: data.clone(),
                 append_time: config.append_time,
                 volatile: config.volatile,

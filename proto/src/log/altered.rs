@@ -15,6 +15,7 @@ pub struct Altered {
     append: Box<Append>,
     read: Box<Read>,
     bounds: Box<Bounds>,
+    may_trim: bool,
 }
 
 impl Altered {
@@ -24,6 +25,7 @@ impl Altered {
             append: Box::new(|log, topic, partition, value| log.append(topic, partition, value)),
             read: Box::new(|log, starts| log.read_from(starts)),
             bounds: Box::new(|log, topic, partition| log.bounds(topic, partition)),
+            may_trim: true,
         }
     }
 
@@ -44,6 +46,11 @@ impl Altered {
                 log.append(topic, partition, value).await
             })
         })
+    }
+
+    /// One whose user has no right to delete records.
+    pub fn untrimmed(log: Arc<dyn Log>) -> Altered {
+        Altered { may_trim: false, ..Altered::new(log) }
     }
 
     pub fn appends(
@@ -87,6 +94,9 @@ impl Log for Altered {
     }
 
     fn trim(&self, topic: Topic, partition: u32, before: u64) -> Result<(), LogError> {
+        if !self.may_trim {
+            return Err(LogError::Refused { tried: "delete records".into(), reason: "not authorised".into() });
+        }
         self.log.trim(topic, partition, before)
     }
 }

@@ -53,6 +53,10 @@ pub enum ServerRecord {
         /// `None` where the partition's log is intact: whoever has applied it has that state.
         #[serde(default)]
         from: Option<[u8; 32]>,
+        /// The partition's uploads are not what `server` has ingested. Another one may come to the same state and lack content
+        /// that this refers to, so it takes a snapshot.
+        #[serde(default)]
+        uploads_lost: bool,
     },
     /// Log time may move by at most this much: the server's monotonic time since
     /// its previous tick in this incarnation.

@@ -238,6 +238,11 @@ pub enum NotApplied {
          it has applied, since that was trimmed: take a snapshot of that server with `kfs-server bootstrap`", .epoch.0
     )]
     Unproven { at: Position, epoch: Epoch, by: ServerId },
+    #[error(
+        "the epoch {} begins at {at} by the server {by} on a log that has lost uploads, so this server may lack content of \
+         files: take a snapshot of that server with `kfs-server bootstrap`", .epoch.0
+    )]
+    UploadsLost { at: Position, epoch: Epoch, by: ServerId },
 }
 
 /// As much of a hash as a person compares.

@@ -48,7 +48,7 @@ impl Machine {
         let id = IncarnationId(header.sender);
         let opens = header.epoch == self.live.epoch;
         match record {
-            ServerRecord::Epoch { server, supports, append_time, volatile, from } => {
+            ServerRecord::Epoch { server, supports, append_time, volatile, from, uploads_lost } => {
                 if header.number != 0 || opens {
                     return Err(Stop::Skip("an epoch that is not a new one"));
                 }
@@ -57,6 +57,9 @@ impl Machine {
                 }
                 if let Some(from) = from.filter(|from| *from != self.dump_hash()) {
                     return Err(Stop::OtherState { epoch: header.epoch, by: server, from });
+                }
+                if uploads_lost && self.server.is_some_and(|this| this != server) {
+                    return Err(Stop::UploadsLost { epoch: header.epoch, by: server });
                 }
                 self.begin_epoch(turn, header.epoch, append_time, volatile);
                 self.begin_incarnation(turn, id, server, supports);

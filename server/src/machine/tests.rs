@@ -114,7 +114,14 @@ impl World {
         self.incarnation = IncarnationId([epoch as u8; 16]);
         self.server_number = 0;
         let (server, from) = (self.server, Some(self.machine.dump_hash()));
-        self.server_record(ServerRecord::Epoch { server, supports: 1, append_time: true, volatile: false, from })
+        self.server_record(ServerRecord::Epoch {
+            server,
+            supports: 1,
+            append_time: true,
+            volatile: false,
+            from,
+            uploads_lost: false,
+        })
     }
 
     fn apply(&mut self, record: &Bytes) -> Applied {

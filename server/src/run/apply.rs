@@ -29,7 +29,7 @@ use proto::log::{Appended, LogError, Record, Sink, Tail, Topic};
 use proto::message::ServerRecord;
 use proto::planted::{Bug, planted};
 use proto::{Epoch, Position, ServerId, task};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -79,6 +79,8 @@ pub struct Opening {
     pub new_epoch: bool,
     /// An epoch that was begun before and not finished: the new one is above it.
     pub begun: Option<Epoch>,
+    /// The partitions whose uploads are not what was ingested.
+    pub uploads_lost: BTreeSet<u32>,
     pub data: Arc<DataDir>,
     pub append_time: bool,
     pub volatile: bool,

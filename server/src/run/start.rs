@@ -85,7 +85,9 @@ pub fn plan(
         NewLog::NewEpochOnly | NewLog::NewEpochAnyway => {
             let told = told(cluster, log)?;
             let here = reached.values().map(|(_, next)| next).sum();
+            // Where one has begun from here, offsets may be those of the new log.
             if config.on_new_log == NewLog::NewEpochOnly
+                && begun.is_none()
                 && let Some((there, at_ms)) = told.most.filter(|(there, _)| *there > here)
             {
                 return Err(ServerError::OtherHadMore { there, here, at_ms });
@@ -111,9 +113,10 @@ pub fn plan(
         let is_foreign = changed.contains_key(&number);
         // Who begins an epoch knows what it begins from.
         let is_trimmed = checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.next_offset == first);
-        let machine = match is_trimmed && config.on_new_log == NewLog::Refuse {
-            true => machine.on_unproven_log(),
-            false => machine,
+        let machine = match config.on_new_log {
+            NewLog::Refuse if is_trimmed => machine.of_server(data.identity.server).on_unproven_log(),
+            NewLog::Refuse => machine.of_server(data.identity.server),
+            _ => machine,
         };
         let (next, last_hash) = match checkpoint {
             // Nothing that such a log holds already belongs to the epoch that begins.

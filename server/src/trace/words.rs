@@ -231,12 +231,13 @@ impl Words {
             ServerRecord::Incarnation { server, supports } => {
                 Words::new("incarnation").with("server", short(&server.0)).with("supports", *supports)
             }
-            ServerRecord::Epoch { server, supports, append_time, volatile, from } => Words::new("epoch")
+            ServerRecord::Epoch { server, supports, append_time, volatile, from, uploads_lost } => Words::new("epoch")
                 .with("server", short(&server.0))
                 .with("supports", *supports)
                 .with("append_time", *append_time)
                 .with("volatile", *volatile)
-                .with_some("from", from.as_ref().map(|hash| short(hash))),
+                .with_some("from", from.as_ref().map(|hash| short(hash)))
+                .with_some("uploads_lost", uploads_lost.then_some(true)),
             ServerRecord::Tick { elapsed_ms, disk } => {
                 let disk = (!disk.is_enough()).then(|| format!("{disk:?}").to_lowercase());
                 Words::new("tick").with("elapsed_ms", *elapsed_ms).with_some("disk", disk)

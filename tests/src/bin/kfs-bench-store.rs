@@ -171,6 +171,7 @@ impl World {
             append_time: false,
             volatile: true,
             from: None,
+            uploads_lost: false,
         };
         let head = head(Kind::Server, NamespaceId(0), IncarnationId::random().0, 0);
         let key = world.cluster.server_key(EPOCH);

@@ -187,6 +187,7 @@ impl Sim {
             append_time: false,
             volatile: false,
             from: None,
+            uploads_lost: false,
         };
         sim.server_record(epoch);
         for client in 0..clients {

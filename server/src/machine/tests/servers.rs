@@ -80,7 +80,8 @@ fn an_epoch_from_another_state_stops_the_server() {
     world.server_number = 0;
     let from = Some([1; 32]);
     let server = world.server;
-    let record = ServerRecord::Epoch { server, supports: 1, append_time: true, volatile: false, from };
+    let record =
+        ServerRecord::Epoch { server, supports: 1, append_time: true, volatile: false, from, uploads_lost: false };
     let record = world.sealed_server_record(record);
     let (rows, dump) = (world.kv.clone(), world.machine.dump());
     let error = world.machine.apply(&mut world.kv, 99, 0, &record).expect_err("it must not go on");
@@ -101,7 +102,8 @@ fn an_epoch_from_a_state_that_differs_in_memory_alone_stops_the_server() {
     world.machine.apply(&mut world.kv, 98, 0, &instead).expect("applies");
     (world.incarnation, world.server_number, world.epoch) = (IncarnationId([2; 16]), 0, Epoch(2));
     let (server, from) = (world.server, Some(other.dump_hash()));
-    let record = ServerRecord::Epoch { server, supports: 1, append_time: true, volatile: false, from };
+    let record =
+        ServerRecord::Epoch { server, supports: 1, append_time: true, volatile: false, from, uploads_lost: false };
     let record = world.sealed_server_record(record);
     let error = world.machine.apply(&mut world.kv, 99, 0, &record).expect_err("it must not go on");
     assert!(matches!(error, NotApplied::OtherState { .. }), "{error}");
@@ -124,7 +126,8 @@ fn an_epoch_is_not_followed_where_the_log_is_not_known_to_go_on() {
     (world.incarnation, world.epoch) = (IncarnationId([2; 16]), Epoch(2));
     let epoch = |world: &mut World, from| {
         world.server_number = 0;
-        let record = ServerRecord::Epoch { server, supports: 1, append_time: true, volatile: false, from };
+        let record =
+            ServerRecord::Epoch { server, supports: 1, append_time: true, volatile: false, from, uploads_lost: false };
         world.sealed_server_record(record)
     };
     let record = epoch(&mut world, from);

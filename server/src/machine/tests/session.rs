@@ -259,7 +259,14 @@ fn only_a_volatile_log_that_had_no_sessions_begins_an_epoch_without_waiting() {
         let (server, from) = (world.server, None);
         world.epoch = Epoch(2);
         (world.incarnation, world.server_number) = (IncarnationId([2; 16]), 0);
-        world.server_record(ServerRecord::Epoch { server, supports: 1, append_time: true, volatile, from });
+        world.server_record(ServerRecord::Epoch {
+            server,
+            supports: 1,
+            append_time: true,
+            volatile,
+            from,
+            uploads_lost: false,
+        });
         let ticket = world.ticket(1);
         let open = world.sealed_open(&ticket, &[]);
         assert_eq!(answers(&world.effects(&open), ticket.session).is_empty(), !volatile);

@@ -30,6 +30,10 @@ impl Apply {
         let epoch = match known.max(self.opening.begun.unwrap_or_default()) {
             highest if self.opening.new_epoch => Epoch(highest.0 + 1),
             _ if known == Epoch(0) => Epoch(1),
+            // The first one begins from nothing, whoever begins it.
+            _ if known > Epoch(1) && self.partitions.iter().any(|partition| partition.machine.epoch() < known) => {
+                return Err(ServerError::EpochHalfBegun { epoch: known });
+            }
             _ => known,
         };
         if self.opening.new_epoch {
@@ -100,7 +104,8 @@ impl Apply {
             // Where the log is still what was applied, the epoch follows all that stands before it.
             let foreign = Some(&self.partitions[partition as usize]).filter(|partition| partition.is_foreign);
             let from = foreign.map(|partition| partition.machine.dump_hash());
-            ServerRecord::Epoch { server, supports, append_time, volatile, from }
+            let uploads_lost = self.opening.uploads_lost.contains(&partition);
+            ServerRecord::Epoch { server, supports, append_time, volatile, from, uploads_lost }
         };
         self.state.opening.push((partition, self.own.open(partition, epoch, record).appended));
     }

@@ -50,6 +50,14 @@ async fn only(log: &MemoryLog, is_kept: impl Fn(&Record) -> bool) -> MemoryLog {
     rest
 }
 
+/// With the rules of production, on a log that is never trimmed.
+fn run(place: &Place, dir: &Path, on_new_log: NewLog) -> Result<Server, ServerError> {
+    let log = Altered::untrimmed(Arc::new(place.log.clone()));
+    let server = Server::start(ServerConfig { on_new_log, ..ServerConfig::new(dir) }, Arc::new(log))?;
+    server.ready()?;
+    Ok(server)
+}
+
 fn begin_epoch(place: &Place) -> Result<(), ServerError> {
     let server = place.try_start(NewLog::NewEpochOnly)?;
     server.ready()?;
@@ -147,18 +155,89 @@ async fn an_epoch_goes_on_where_only_uploads_are_lost() {
     goes_on_in_a_new_epoch(&place, ino, kept).await;
 }
 
+/// Uploads content, and has a file quote it.
+async fn a_file_with_content(place: &Place) -> ChunkName {
+    place.add_user("ann", b"secret").await;
+    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let (ino, name) = (file(&mut client).await, client.upload(&[7; 100_000]).await);
+    assert!(client.call(quote(ino, 0, name)).await.result.is_ok());
+    assert_eq!(client.download(name).await.0, Served::Chunk(name));
+    name
+}
+
+async fn has(server: &Server, name: ChunkName) {
+    let read = tokio::time::timeout(WAIT, server.packs.read_when_there(&name)).await;
+    read.expect("the content comes").expect("it is whole");
+}
+
+/// It would come to the same state, and lack content that the state refers to.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_was_away_does_not_follow_an_epoch_whose_log_lacks_uploads() {
+    let mut place = Place::new();
+    let dirs = [place.data(), place.joined(2)];
+    let [a, b] = dirs.each_ref().map(|dir| run(&place, dir, NewLog::Refuse).expect("becomes ready"));
+    b.stop().expect("stops cleanly");
+    let name = a_file_with_content(&place).await;
+    a.stop().expect("stops cleanly");
+    place.log = without(&place.log, |topic, _| topic == Topic::Chunks).await;
+    run(&place, &dirs[0], NewLog::NewEpochOnly).expect("begins").stop().expect("stops cleanly");
+
+    let error = run(&place, &dirs[1], NewLog::Refuse).err().expect("refused").to_string();
+    assert!(error.contains("lost uploads") && error.contains("kfs-server bootstrap"), "{error}");
+    let a = run(&place, &dirs[0], NewLog::Refuse).expect("becomes ready");
+    place.bootstrap(&dirs[1]).await.expect("takes it");
+    let b = run(&place, &dirs[1], NewLog::Refuse).expect("becomes ready");
+    has(&b, name).await;
+    b.stop().expect("stops cleanly");
+    a.stop().expect("stops cleanly");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_server_that_replays_a_whole_log_has_the_content_of_all_its_epochs() {
+    let place = Place::new();
+    let a = run(&place, &place.data(), NewLog::Refuse).expect("becomes ready");
+    let name = a_file_with_content(&place).await;
+    a.stop().expect("stops cleanly");
+    run(&place, &place.data(), NewLog::NewEpochAnyway).expect("begins").stop().expect("stops cleanly");
+
+    let b = run(&place, &place.joined(2), NewLog::Refuse).expect("becomes ready");
+    has(&b, name).await;
+    b.stop().expect("stops cleanly");
+}
+
+/// It would begin from its own state where the other one's record has not come yet.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_starts_meanwhile_does_not_finish_anothers_epoch() {
+    let place = Place::new();
+    let dirs = [place.data(), place.joined(2)];
+    for dir in &dirs {
+        run(&place, dir, NewLog::Refuse).expect("becomes ready").stop().expect("stops cleanly");
+    }
+    let (hold, is_held) = watch::channel(true);
+    let log = Arc::new(Altered::untrimmed(Arc::new(place.log.clone())));
+    let log = Altered::held(log, |topic, of| (topic, of) == (Topic::Requests, 1), is_held);
+    let config = ServerConfig { on_new_log: NewLog::NewEpochAnyway, ..ServerConfig::new(&dirs[0]) };
+    let before = place.log.records(Topic::Requests, 0).len();
+    let a = Server::start(config, Arc::new(log)).expect("starts");
+    let deadline = Instant::now() + WAIT;
+    while place.log.records(Topic::Requests, 0).len() == before {
+        assert!(Instant::now() < deadline, "the epoch does not begin");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+
+    let error = run(&place, &dirs[1], NewLog::Refuse).err().expect("refused").to_string();
+    assert!(error.contains("has begun in some partitions only"), "{error}");
+    hold.send_replace(false);
+    a.ready().expect("begins");
+    a.stop().expect("stops cleanly");
+    run(&place, &dirs[1], NewLog::Refuse).expect("follows").stop().expect("stops cleanly");
+}
+
 /// The other server had applied what is lost, this one had not.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_that_has_lost_its_end_is_known_by_what_another_server_has_said() {
     let mut place = Place::new();
     let dirs = [place.data(), place.joined(2)];
-    // With the rules of production: nothing is trimmed so soon.
-    let run = |place: &Place, dir: &Path, on_new_log: NewLog| -> Result<Server, ServerError> {
-        let config = ServerConfig { on_new_log, ..ServerConfig::new(dir) };
-        let server = Server::start(config, Arc::new(place.log.clone()))?;
-        server.ready()?;
-        Ok(server)
-    };
     let [a, b] = dirs.each_ref().map(|dir| run(&place, dir, NewLog::Refuse).expect("becomes ready"));
     place.add_user("ann", b"secret").await;
     let mut client = Client::open(&place.log, "ann", b"secret").await;
@@ -247,13 +326,7 @@ async fn left_out_of_a_snapshot(damage: fn(&Place), left: fn(u64) -> u64) {
 async fn a_snapshot_keeps_content_that_only_its_taker_still_has() {
     let mut place = Place::new();
     let dirs = [place.data(), place.joined(2)];
-    // With the rules of production: nothing is trimmed so soon.
-    let run = |place: &Place, dir: &Path| {
-        let server = Server::start(ServerConfig::new(dir), Arc::new(place.log.clone())).expect("starts");
-        server.ready().expect("becomes ready");
-        server
-    };
-    let [a, b] = dirs.each_ref().map(|dir| run(&place, dir));
+    let [a, b] = dirs.each_ref().map(|dir| run(&place, dir, NewLog::Refuse).expect("becomes ready"));
     place.add_user("ann", b"secret").await;
     let mut client = Client::open(&place.log, "ann", b"secret").await;
     let chunks = a_pack_of(&mut client).await;
@@ -266,7 +339,7 @@ async fn a_snapshot_keeps_content_that_only_its_taker_still_has() {
     begin_epoch(&place).expect("begins");
     flip_a_bit(&place);
 
-    let a = run(&place, &dirs[0]);
+    let a = run(&place, &dirs[0], NewLog::Refuse).expect("becomes ready");
     let taken = place.bootstrap(&dirs[1]).await.expect("takes it");
     assert_eq!(taken.chunks, chunks.len() as u64 - 1);
     a.stop().expect("stops cleanly");

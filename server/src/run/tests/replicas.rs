@@ -457,7 +457,7 @@ async fn no_epoch_begins_unasked_from_a_server_that_was_away_while_another_worke
     };
     let error = begin(NewLog::NewEpochOnly).err().expect("refused").to_string();
     assert!(error.contains("another server had more") && error.contains("--anyway"), "{error}");
-    let server = begin(NewLog::NewEpochAnyway).expect("begins");
+    let server = begin(how(&dirs[1])).expect("begins");
     server.ready().expect("becomes ready");
     server.stop().expect("stops cleanly");
 }

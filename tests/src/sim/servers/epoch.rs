@@ -47,6 +47,7 @@ fn concerns_the_log(error: &ServerError) -> bool {
             | ServerError::RecordsGone { .. }
             | ServerError::New { .. }
             | ServerError::EpochOver { .. }
+            | ServerError::EpochHalfBegun { .. }
     ) || is_of_another_state(error)
 }
 
@@ -55,7 +56,10 @@ pub(super) fn is_of_another_state(error: &ServerError) -> bool {
     matches!(
         error,
         ServerError::NotApplied(
-            NotApplied::OtherState { .. } | NotApplied::Unproven { .. } | NotApplied::NotBegun { .. }
+            NotApplied::OtherState { .. }
+                | NotApplied::Unproven { .. }
+                | NotApplied::NotBegun { .. }
+                | NotApplied::UploadsLost { .. }
         )
     )
 }
