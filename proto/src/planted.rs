@@ -119,6 +119,8 @@ bugs! {
     OvertakenApplied,
     /// machine: what is entered again removes a file though the copy of it was refused
     RemovedAfterRefused,
+    /// machine: what is entered again overtakes an earlier change of that kind which waits
+    AgainOvertaken,
     /// loop: a checkpoint says that it holds one record more than it does
     CheckpointOffByOne,
     /// loop: a record that a replayed server has applied already is applied again

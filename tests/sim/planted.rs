@@ -55,6 +55,7 @@ const FOUND_BY: &[(Bug, u64)] = &[
     (Bug::ForfeitedGoesOn, 2364),
     (Bug::OvertakenApplied, 62),
     (Bug::RemovedAfterRefused, 62),
+    (Bug::AgainOvertaken, 62),
     (Bug::CheckpointOffByOne, 2),
     (Bug::ReplayOneTwice, 0),
     (Bug::LostLogUnsaved, 11),

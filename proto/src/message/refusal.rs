@@ -64,7 +64,7 @@ pub enum Refusal {
     /// Others have changed what it was done to, since its mount last heard of them ([`super::Request::seen`]).
     #[error("somebody else has changed it since")]
     Overtaken,
-    /// It would remove something, and a change that its program made before that was refused: maybe the copy of it.
+    /// It would remove or replace something, and a change that its program made before that was refused: maybe the copy of it.
     #[error("something that was done before it could not be done any more")]
     NotWithoutEarlier,
     /// The session has given up waiting ([`super::SessionOp::Cancel`]).

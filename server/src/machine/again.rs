@@ -2,16 +2,17 @@
 //! could not be reached. Their programs have gone on since, and others have worked meanwhile. What would undo that is refused,
 //! and the mount sets it aside:
 //!
-//! * what changes, moves, replaces or removes a file that somebody else has changed or put there, behind all that the mount had
+//! * what changes, copies, moves, replaces or removes a file that somebody else has changed or put there, behind all that the mount had
 //!   heard of;
 //! * what removes a file, if an earlier one of these changes was refused: that may have been the copy of this very file;
+//! * what replaces a file by another one, if one of these changes was refused since that got its name: it may have been its content;
 //! * what names an inode that the mount had numbered itself, if the log has lost that it was given the number, and what came to
 //!   stand there before the new epoch has given it to another inode.
 
 use super::Machine;
 use super::request::Asked;
-use super::rows::{Begin, InodeRow, Turn};
-use proto::message::{Delete, FileKind, Op, Outcome, Promise, Refusal, Upload, WriteAt};
+use super::rows::{Begin, DirentRow, InodeRow, Turn};
+use proto::message::{Delete, FileKind, Op, Outcome, Promise, Range, Refusal, RenameHow, Upload, WriteAt};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name, Position, SessionId};
 
@@ -92,7 +93,7 @@ impl Machine {
 
 impl Asked {
     /// Whether it is entered again, and puts a name or content somewhere.
-    pub fn puts_again(&self) -> bool {
+    fn puts_again(&self) -> bool {
         let puts = |upload: &Upload| {
             matches!(
                 upload,
@@ -106,9 +107,11 @@ impl Asked {
         self.seen.is_some() && matches!(&self.op, Op::Upload(upload) if puts(upload))
     }
 
-    /// Whether it is entered again, and removes something: nothing that puts something may come behind it which stood before.
-    pub fn removes_again(&self) -> bool {
-        self.seen.is_some() && matches!(self.op, Op::Delete(_))
+    /// Whether it waits behind all that its session has entered again. What was answered under a delegation finds nothing of that
+    /// waiting: the delegation came with the answer to a request that has waited.
+    pub fn follows_again(&self) -> bool {
+        let has_a_place = matches!(self.op, Op::View(_)) || self.op.named().next().is_some();
+        has_a_place && !self.local && !planted(Bug::AgainOvertaken)
     }
 }
 
@@ -130,10 +133,21 @@ impl Turn<'_> {
                 if let Ok(inode) = self.inode(*ino) {
                     is_overtaken = self.has_changed(&again, &inode);
                 }
+                if let Op::Upload(Upload::Clone { from, .. }) = op {
+                    is_overtaken |= self.has_other_content(&again, from);
+                }
             }
-            Op::Upload(Upload::Rename { from_dir, from, to_dir, to, .. }) => {
+            Op::Upload(Upload::Rename { from_dir, from, to_dir, to, how }) => {
                 // An editor moves what it replaces out of the way first.
                 is_overtaken = self.is_others_file(&again, *from_dir, from) || self.is_others_file(&again, *to_dir, to);
+                if let Some(at) = again.refused_at.filter(|at| again.seen < *at)
+                    && !is_overtaken
+                    && *how == RenameHow::Replace
+                    && self.entry_in(*from_dir, from).is_some_and(|moved| moved.begin.at < at)
+                    && self.entry_in(*to_dir, to).is_some()
+                {
+                    return Err(Refusal::NotWithoutEarlier);
+                }
             }
             Op::Delete(Delete::Unlink { dir, name }) => {
                 is_overtaken = self.is_others_file(&again, *dir, name);
@@ -149,10 +163,26 @@ impl Turn<'_> {
         if is_overtaken && !planted(Bug::OvertakenApplied) { Err(Refusal::Overtaken) } else { Ok(()) }
     }
 
+    /// Whether others have changed a file's content, unless all of this range is seen to stand as it stood.
+    fn has_other_content(&mut self, again: &Again, range: &Range) -> bool {
+        let Ok(inode) = self.inode(range.ino) else { return false };
+        if !self.has_changed(again, &inode) || inode.attr.version <= again.seen {
+            return false;
+        }
+        let end = range.offset.saturating_add(range.len);
+        let (extents, _) = self.extents_in(inode.content(), range.offset, end, Upload::MAX_CLONED);
+        let own = extents.iter().filter(|extent| !again.is_others(&extent.begin));
+        own.map(|extent| extent.end().min(end) - extent.offset.max(range.offset)).sum::<u64>() < range.len
+    }
+
+    fn entry_in(&mut self, dir: Ino, name: &Name) -> Option<DirentRow> {
+        self.dir(dir).ok().and_then(|_| self.dirent(dir, name))
+    }
+
     /// Whether others have changed a file, or put it under this name.
     fn is_others_file(&mut self, again: &Again, dir: Ino, name: &Name) -> bool {
         self.reads.push(Promise::Dir(dir));
-        let Some(dirent) = self.dir(dir).ok().and_then(|_| self.dirent(dir, name)) else { return false };
+        let Some(dirent) = self.entry_in(dir, name) else { return false };
         let inode = self.named(&dirent);
         self.has_changed(again, &inode) || (inode.attr.kind != FileKind::Dir && again.is_others(&dirent.begin))
     }

@@ -4,7 +4,7 @@
 //!
 //! * Whoever is delegated a thing is promised it too, unless it is being asked back; nobody else is.
 //! * Nobody else's request shows or changes what is delegated before it is given back ([`super::waiting`]).
-//! * But what a session has answered itself does not wait for a file's content: its own delegations would be given back meanwhile,
+//! * But what a session has answered itself, or enters again, does not wait for a file's content: its own delegations would be given back meanwhile,
 //!   and others come first. Nor need it: whoever has the content without what covers the file answers for nothing but locks.
 //! * It is asked back by the push that breaks the promise. The session confirms that only when all that it has
 //!   answered itself stands in the log before the confirmation: then the delegation is over, and nothing is lost.
@@ -14,8 +14,8 @@
 //!   (`Undelegated`). Once something was not taken, nothing that follows it is, answered or not, until the session is
 //!   replaced: what takes effect is a prefix of what it has entered.
 //! * What a session is still delegated when another one replaces it goes to that one and is asked back at once: nobody else
-//!   looks before its client has sent again what had been answered and had not come. Nothing is answered under these, so
-//!   they end without anything being forfeited.
+//!   looks before its client has sent again what had been answered and had not come, and that has taken effect.
+//!   Nothing is answered under these, so they end without anything being forfeited.
 
 use super::Machine;
 use super::rows::Turn;
@@ -46,6 +46,9 @@ pub(super) struct Delegations {
     pub word: Word,
     /// The session ends as soon as it has given everything back, at the latest then.
     pub ends: Option<LogTime>,
+    /// Pushes that ask for what it has inherited, and that it has confirmed while something waited that it has entered again.
+    #[serde(default)]
+    pub put_off: BTreeSet<PushNo>,
 }
 
 /// What counts of what a session says.
@@ -139,6 +142,39 @@ impl Machine {
         self.recall(turn, &things);
     }
 
+    /// The session confirms a push. What it has inherited it keeps, until that push's deadline at most, while something waits that
+    /// it has entered again: who comes first in its place may take a name that a program has been given.
+    pub(super) fn confirm_or_put_off(&mut self, turn: &mut Turn, id: SessionId, number: PushNo) {
+        if self.has_waiting_again(id)
+            && let Some(session) = self.live.sessions.get_mut(&id).filter(|session| session.asks_for_inherited(number))
+        {
+            session.delegations.put_off.insert(number);
+            self.confirm_put_off(turn, id);
+        } else {
+            self.confirm(turn, id, number);
+        }
+    }
+
+    /// Lets confirmations count that were put off, if their time has come; whether there were any.
+    pub(super) fn confirm_put_off(&mut self, turn: &mut Turn, id: SessionId) -> bool {
+        let has_put_off =
+            |id| self.live.sessions.get(&id).is_some_and(|session| !session.delegations.put_off.is_empty());
+        // Two that wait for each other would do so until their deadlines.
+        let may_be_crossed = || {
+            self.awaited(id)
+                .filter_map(|thing| self.delegated.holder(thing))
+                .any(|holder| holder != id && has_put_off(holder))
+        };
+        // What has been refused for a forfeit its successor enters again, and inherits these for.
+        let is_due = has_put_off(id) && !self.is_broken_off(id) && (!self.has_waiting_again(id) || may_be_crossed());
+        if is_due && let Some(session) = self.live.sessions.get_mut(&id) {
+            for number in std::mem::take(&mut session.delegations.put_off) {
+                self.confirm(turn, id, number);
+            }
+        }
+        is_due
+    }
+
     /// Ends those sessions whose time has come by that.
     pub(super) fn end_given_back(&mut self, turn: &mut Turn) {
         let has_nothing = |id: &SessionId| self.live.sessions[id].delegations.has.is_empty();
@@ -172,6 +208,8 @@ impl Machine {
         }
         if is_ending {
             self.recall(turn, &delegated.iter().copied().collect());
+            // The push may come before the answer, which would then delegate anew what is given back.
+            delegated.clear();
         }
         delegated
     }
@@ -219,12 +257,12 @@ impl Machine {
     }
 
     /// What a request of this session has touched and others are delegated, as far as it has to wait for that.
-    pub(super) fn stands_in_way(&self, turn: &Turn, id: SessionId, is_local: bool) -> BTreeSet<Promise> {
+    pub(super) fn stands_in_way(&self, turn: &Turn, id: SessionId, passes_content: bool) -> BTreeSet<Promise> {
         if planted(Bug::IgnoreDelegations) {
             return BTreeSet::new();
         }
         let touched = turn.reads.iter().chain(&turn.changes).chain(&turn.grants);
-        let counts = |thing: &&Promise| !(is_local && matches!(thing, Promise::Content(_)));
+        let counts = |thing: &&Promise| !(passes_content && matches!(thing, Promise::Content(_)));
         touched.filter(counts).filter(|thing| self.is_delegated_to_other(thing, id)).copied().collect()
     }
 
@@ -337,9 +375,13 @@ impl Machine {
         self.live.sessions.get(&id).map(|session| session.delegations.word).unwrap_or_default()
     }
 
-    /// The session begins anew: all that it has answered itself stands before this, or is lost.
+    /// The session begins anew: all that it has answered itself stands before this, or is lost. What it has entered again may
+    /// still wait: see [`Machine::confirm_or_put_off`].
     pub(super) fn undelegated(&mut self, id: SessionId) {
-        let all = self.delegations(id);
+        let mut all = self.delegations(id);
+        if self.has_waiting_again(id) {
+            all.retain(|thing| !self.live.sessions[&id].has_inherited(thing));
+        }
         self.end_delegations(id, &all);
         if let Some(session) = self.live.sessions.get_mut(&id).filter(|s| s.delegations.word == Word::Unanswered) {
             session.delegations.word = Word::All;

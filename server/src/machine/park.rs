@@ -70,6 +70,7 @@ impl Machine {
             Parked::Delegation(order) => self.stop_waiting(order),
         }
         self.decide(turn, id, number, Err(Refusal::Cancelled), &[]);
+        self.confirm_put_off(turn, id);
     }
 
     /// The session has ended: nobody is told.

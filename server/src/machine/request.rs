@@ -97,6 +97,12 @@ impl Asked {
         std::iter::once((&self.op, self.sent, self.time, &self.payload)).chain(later)
     }
 
+    /// Whether it does not wait for a session that is delegated a file's content without what covers the file. A copy that is
+    /// entered again has to: in a new epoch nothing else of its source is looked at.
+    fn passes_content(&self) -> bool {
+        self.local || self.seen.is_some() && !matches!(self.op, Op::Upload(Upload::Clone { .. }))
+    }
+
     /// All that is to be done, in its order.
     pub fn ops(&self) -> impl Iterator<Item = &Op> {
         std::iter::once(&self.op).chain(self.then.iter().map(|later| &later.op))
@@ -191,7 +197,7 @@ impl Machine {
             return self.answer(turn, to, Err(Refusal::NotDelegated), Bytes::new(), true);
         }
         let behind = self.behind(id, &asked);
-        if !behind.is_empty() || asked.removes_again() && self.has_waiting_puts(id) {
+        if !behind.is_empty() || self.has_waiting_again(id) && asked.follows_again() {
             return self.wait(turn, to, asked, BTreeSet::new(), behind);
         }
         match self.execute_or_wait(turn, to, &asked, repeat) {
@@ -263,7 +269,7 @@ impl Machine {
             return Ok((Err(Refusal::NotDelegated), Bytes::new()));
         }
         let may = |machine: &Machine, turn: &Turn| {
-            let things = machine.stands_in_way(turn, id, asked.local);
+            let things = machine.stands_in_way(turn, id, asked.passes_content());
             if things.is_empty() { Ok(()) } else { Err(things) }
         };
         let names_taken = self.names_taken(turn, id, asked);
@@ -283,7 +289,7 @@ impl Machine {
             _ if may_meet => turn.attempt(|turn| perform_all(turn, asked, others), |turn| may(self, turn))?,
             _ => perform_all(turn, asked, others),
         };
-        if asked.local && may_meet {
+        if asked.passes_content() && may_meet {
             // It has not waited for another's content, and nobody else may be promised what is delegated.
             turn.grants.retain(|thing| !self.is_delegated_to_other(thing, id));
         }

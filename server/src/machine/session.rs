@@ -37,8 +37,8 @@ const TICKET_MS: u64 = 60_000;
 const RESULTS_MS: u64 = 400 * 24 * 3_600_000;
 /// Ended sessions remembered by id.
 pub(super) const MAX_ENDED: usize = 65_536;
-/// Sessions whose chunks a session may quote, itself included.
-const MAX_LINEAGE: usize = 64;
+/// Sessions whose chunks a session may quote, itself included: all that it can name, at least.
+const MAX_LINEAGE: usize = Open::MAX_PREDECESSORS + 1;
 /// Results of replaced sessions in one answer, encoded; older sessions' are left out first.
 const RESULTS_BYTES: usize = 500_000;
 const TICKET_PURPOSE: &str = "kfs session ticket v1";
@@ -135,8 +135,12 @@ impl Session {
     /// Whether it is delegated this since its beginning: it was asked for then.
     pub fn has_inherited(&self, thing: &Promise) -> bool {
         let recall = self.delegations.has.get(thing).copied().flatten();
-        let push = recall.and_then(|number| self.pending.get(&number));
-        push.is_some_and(|push| push.body.at == self.opened_answer.at)
+        recall.is_some_and(|number| self.asks_for_inherited(number))
+    }
+
+    /// Whether this push is of its beginning, and not confirmed.
+    pub fn asks_for_inherited(&self, number: PushNo) -> bool {
+        self.pending.get(&number).is_some_and(|push| push.body.at == self.opened_answer.at)
     }
 
     /// Forgets answers that have been taken; says what they weighed.
@@ -215,7 +219,8 @@ impl Refused {
 
 /// What the sessions that one replaces leave to it.
 struct Left {
-    lineage: Vec<SessionId>,
+    /// Each one's, oldest first.
+    lineages: Vec<Vec<SessionId>>,
     /// Files that they had open.
     opened: BTreeSet<Ino>,
     opens_any: bool,
@@ -301,7 +306,7 @@ impl Machine {
         let mut named = BTreeSet::new();
         let limited = self.limited(turn, ticket.namespace);
         let mut left = Left {
-            lineage: vec![id],
+            lineages: Vec::new(),
             opened: BTreeSet::new(),
             opens_any: false,
             unlimited: Each::of(|of| !limited[of]),
@@ -315,7 +320,6 @@ impl Machine {
             waits.extend(self.waits_of_session(predecessor));
             ended.push(self.replace(turn, predecessor, &ticket, &mut left));
         }
-        left.lineage.truncate(MAX_LINEAGE);
         // All of them share one answer, which is to stay below a record's size.
         let mut room = RESULTS_BYTES;
         for session in ended.iter_mut().rev() {
@@ -341,7 +345,7 @@ impl Machine {
             opened_held: false,
             admitted: RequestNo(0),
             admitted_at: self.live.now,
-            lineage: left.lineage,
+            lineage: lineage(id, &left.lineages),
             remembered: BTreeMap::new(),
             opened: left.opened,
             pushed: PushNo(0),
@@ -385,7 +389,7 @@ impl Machine {
         }
         match turn.get::<EndedRow>(&ended_key(id)) {
             Some(row) if (&row.user, row.namespace) == (&by.user, by.namespace) => {
-                left.lineage.extend(&row.lineage);
+                left.lineages.push(row.lineage.clone());
                 left.refused.add(&row.refused);
                 for ino in &row.opened {
                     // A session that has just been ended tells of it twice: as it lived, and by its row.
@@ -521,7 +525,7 @@ impl Machine {
             SessionOp::Confirm { .. } | SessionOp::Undelegated if self.is_broken_off(to.session) => {}
             SessionOp::Confirm { pushes } => {
                 for number in pushes {
-                    self.confirm(turn, to.session, *number);
+                    self.confirm_or_put_off(turn, to.session, *number);
                 }
             }
             SessionOp::Repeat { from } => self.repeat_pushes(turn, to.session, *from),
@@ -601,6 +605,13 @@ impl Machine {
         let answer = Answer::bare(turn.at, session.pushed, result);
         turn.effects.push(answer_effect(session.peer(to.session), to.number, to.request, answer));
     }
+}
+
+/// A session and those that it follows, the nearest first: those that it replaces, the newest first, then those that these had replaced.
+fn lineage(id: SessionId, replaced: &[Vec<SessionId>]) -> Vec<SessionId> {
+    let before = (0..MAX_LINEAGE).flat_map(|depth| replaced.iter().rev().filter_map(move |lineage| lineage.get(depth)));
+    let mut once = BTreeSet::new();
+    std::iter::once(id).chain(before.copied()).filter(|id| once.insert(*id)).take(MAX_LINEAGE).collect()
 }
 
 /// An answer that leaves now.

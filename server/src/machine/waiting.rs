@@ -6,8 +6,8 @@
 //!   the turn that saw to that, at a position of its own. It may meet something else that is delegated by then, and waits on.
 //! * Changes of one session that name the same inode stay in order: the later one waits for the earlier one. So a mount does
 //!   not answer for a change itself behind one that may have to wait.
-//! * A removal that is entered again waits for all earlier changes of its session that put something somewhere (see
-//!   [`super::again`]), and its session's views wait for it: what is to go would be shown and used once more.
+//! * Behind a change that is entered again ([`super::again`]) all later changes and views of its session wait: its program has
+//!   gone on, and nobody knows what relies on it.
 //! * Those that are free go on in the order of their coming.
 
 use super::Machine;
@@ -50,27 +50,22 @@ pub(super) struct Waits {
     pub bytes: u64,
     /// The inodes that changes of each session name, with the changes' places among those that wait.
     named: BTreeSet<(SessionId, Ino, u64)>,
-    /// What of each session puts something somewhere, and what removes something, if it is entered again.
-    puts: BTreeSet<(SessionId, u64)>,
-    removals: BTreeSet<(SessionId, u64)>,
+    /// What of each session is entered again.
+    again: BTreeSet<(SessionId, u64)>,
 }
 
 impl Waits {
     fn insert(&mut self, order: u64, waiting: &Waiting) {
         self.bytes += waiting.bytes;
-        if waiting.change.as_ref().is_some_and(Asked::puts_again) {
-            self.puts.insert((waiting.to.session, order));
-        }
-        if waiting.removes_again() {
-            self.removals.insert((waiting.to.session, order));
+        if waiting.change.as_ref().is_some_and(|change| change.seen.is_some()) {
+            self.again.insert((waiting.to.session, order));
         }
         self.named.extend(waiting.names().map(|ino| (waiting.to.session, ino, order)));
     }
 
     fn remove(&mut self, order: u64, waiting: &Waiting) {
         self.bytes -= waiting.bytes;
-        self.puts.remove(&(waiting.to.session, order));
-        self.removals.remove(&(waiting.to.session, order));
+        self.again.remove(&(waiting.to.session, order));
         for ino in waiting.names() {
             self.named.remove(&(waiting.to.session, ino, order));
         }
@@ -81,22 +76,13 @@ impl Waits {
         self.named.range((id, ino, 0)..=(id, ino, u64::MAX)).next_back().map(|(.., order)| *order)
     }
 
-    /// The first change of a session that puts something somewhere and is entered again.
-    fn first_put(&self, id: SessionId) -> Option<u64> {
-        self.puts.range((id, 0)..=(id, u64::MAX)).next().map(|(_, order)| *order)
-    }
-
-    /// The last removal of a session that is entered again.
-    fn last_removal(&self, id: SessionId) -> Option<u64> {
-        self.removals.range((id, 0)..=(id, u64::MAX)).next_back().map(|(_, order)| *order)
+    /// The first change of a session that is entered again.
+    fn first_again(&self, id: SessionId) -> Option<u64> {
+        self.again.range((id, 0)..=(id, u64::MAX)).next().map(|(_, order)| *order)
     }
 }
 
 impl Waiting {
-    fn removes_again(&self) -> bool {
-        self.change.as_ref().is_some_and(Asked::removes_again)
-    }
-
     /// The inodes that it names, if it is a change.
     fn names(&self) -> impl Iterator<Item = Ino> + '_ {
         self.change.iter().flat_map(Asked::ops).flat_map(Op::named)
@@ -110,21 +96,17 @@ impl Machine {
         self.live.waiting.iter().for_each(|(order, waiting)| self.waits.insert(*order, waiting));
     }
 
-    /// The changes of a session that wait and that this one must not overtake: the last for each inode that it names, and for a
-    /// view the last removal.
+    /// The changes of a session that wait and that this one must not overtake: the last for each inode that it names.
     pub(super) fn behind(&self, id: SessionId, asked: &Asked) -> BTreeSet<u64> {
-        if matches!(asked.op, Op::View(_)) {
-            return self.waits.last_removal(id).into_iter().collect();
-        }
         if !is_kept(&asked.op) || planted(Bug::WaitingOvertaken) {
             return BTreeSet::new();
         }
         asked.ops().flat_map(Op::named).filter_map(|ino| self.waits.last(id, ino)).collect()
     }
 
-    /// Whether something of a session waits that removals must not overtake.
-    pub(super) fn has_waiting_puts(&self, id: SessionId) -> bool {
-        self.waits.first_put(id).is_some()
+    /// Whether something waits that a session has entered again.
+    pub(super) fn has_waiting_again(&self, id: SessionId) -> bool {
+        self.waits.first_again(id).is_some()
     }
 
     /// Whether there is room for a change of the session that is to wait.
@@ -193,7 +175,6 @@ impl Machine {
         }
         self.end_given_back(turn);
         let (mut from, mut left) = (0, limits().waited_at_once);
-        // Whoever goes on can free later ones of its session only.
         while left > 0
             && let Some(order) = self.next_free(from)
         {
@@ -215,9 +196,12 @@ impl Machine {
     pub(super) fn is_free(&self, order: u64, waiting: &Waiting) -> bool {
         let id = waiting.to.session;
         let is_delegated = |thing| self.delegated.holder(thing).is_some_and(|holder| holder != id);
-        let is_behind_put = || waiting.removes_again() && self.waits.first_put(id).is_some_and(|first| first < order);
+        let is_behind_again = || {
+            self.waits.first_again(id).is_some_and(|first| first < order)
+                && waiting.change.as_ref().is_none_or(Asked::follows_again)
+        };
         let is_behind = |order: &u64| self.live.waiting.contains_key(order);
-        !(waiting.things.iter().any(is_delegated) || waiting.behind.iter().any(is_behind) || is_behind_put())
+        !(waiting.things.iter().any(is_delegated) || waiting.behind.iter().any(is_behind) || is_behind_again())
     }
 
     fn go_on_with(&mut self, turn: &mut Turn, order: u64) {
@@ -262,6 +246,11 @@ impl Machine {
             Parked::Delegation(order) => Some(order),
             Parked::Lock(_) => None,
         })
+    }
+
+    /// What others were delegated that requests of a session wait for.
+    pub(super) fn awaited(&self, id: SessionId) -> impl Iterator<Item = &Promise> + '_ {
+        self.waiting_of(id).filter_map(|order| self.live.waiting.get(&order)).flat_map(|waiting| &waiting.things)
     }
 
     /// The changes of a session that wait.

@@ -145,7 +145,7 @@ impl Turn<'_> {
     }
 
     /// The extents that overlap `from..to`, and where what they tell ends if there are more than `most`.
-    fn extents_in(&mut self, content: Ino, from: u64, to: u64, most: usize) -> (Vec<ExtentRow>, u64) {
+    pub(super) fn extents_in(&mut self, content: Ino, from: u64, to: u64, most: usize) -> (Vec<ExtentRow>, u64) {
         let mut extents: Vec<ExtentRow> = Vec::new();
         let (start, stop) = (extent_key(content, from.saturating_add(1)), after(&extent_key(content, u64::MAX)));
         self.scan(&start, &stop, &mut |_, value| {

@@ -20,7 +20,7 @@ use proto::chunk::{ChunkName, ValuePurpose};
 use proto::frame::Frame;
 use proto::log::{Record, Topic};
 use proto::message::{Op, Refusal, Resource, Source, Upload};
-use proto::{Epoch, Ino, Position};
+use proto::{Epoch, Ino, Position, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The epoch in which a run begins.
@@ -298,6 +298,8 @@ fn in_order(
     let mut last: BTreeMap<(u32, usize), (Position, ChangeId)> = BTreeMap::new();
     // By client and life, the first change that never came to the server.
     let mut missing: BTreeMap<(u32, usize), ChangeId> = BTreeMap::new();
+    // By session, where the last change stands that it has entered again.
+    let mut last_again: BTreeMap<SessionId, Position> = BTreeMap::new();
     let mut seen = BTreeSet::new();
     for entered in view.entered {
         // What a journal held is entered once more, behind itself.
@@ -315,6 +317,13 @@ fn in_order(
         if let Some(before) = missing.get(&(client, entered.life)) {
             return Err(format!(
                 "client {client}'s change of {before:?} is missing, though a later one took effect at {at}"
+            ));
+        }
+        if let Some(applied) = view.applied.get(at).filter(|applied| applied.seen.is_some())
+            && let Some(before) = last_again.insert(applied.session, *at).filter(|before| before > at)
+        {
+            return Err(format!(
+                "client {client} entered two changes again, and they took effect at {before} and {at}"
             ));
         }
         // It had to wait for what others were delegated, maybe until its session's end, and then came once more: nothing

@@ -49,6 +49,22 @@ fn what_only_its_own_sessions_have_changed_it_changes_again() {
     world.assert_replayable();
 }
 
+/// Each sleep of a laptop is one.
+#[test]
+fn very_many_sessions_before_do_not_push_out_the_last_one() {
+    let (mut world, mut first, _, file, _) = left();
+    for id in 10..80 {
+        let ticket = world.ticket(id);
+        first = world.open_ticket(&ticket, &[first.id]);
+    }
+    let (seen, ticket) = (world.last_position(), world.ticket(80));
+    let mut second = world.open_ticket(&ticket, &[first.id]);
+    world.again(&mut second, seen, write(file, 0, 3, 3)).expect("nobody else has changed it");
+    let ticket = world.ticket(81);
+    let mut third = world.open_ticket(&ticket, &[first.id, second.id]);
+    world.again(&mut third, seen, write(file, 3, 3, 3)).expect("nobody else has changed it");
+}
+
 /// As what the first session may have done.
 fn again_after(world: &World, seen: Position, op: Op) -> Request {
     let done_in = Some(SessionId([1; 16]));
@@ -137,6 +153,43 @@ fn what_may_have_been_copied_stays_where_the_copy_was_refused() {
     let mut next = world.open_ticket(&ticket, &[back.id]);
     assert_eq!(world.again(&mut next, seen, unlink(ROOT, "f")), Err(Refusal::NotWithoutEarlier));
     assert!(world.again(&mut next, later, unlink(ROOT, "f")).is_ok());
+    world.assert_replayable();
+}
+
+#[test]
+fn a_copy_is_not_made_of_what_somebody_else_has_changed_since() {
+    let (mut world, mut back, mut other, file, seen) = left();
+    let to = world.mkfile(&mut back, ROOT, "copy");
+    let from = proto::message::Range { ino: file, offset: 0, len: 3 };
+    let copy = Op::Upload(Upload::Clone { from, to, to_offset: 0 });
+    world.pass_ms(LEASE_MS);
+    for (harmless, payload) in [(chmod(file, 0o600), &b""[..]), (append(file), b"new")] {
+        world.call_with(&mut other, harmless, payload).expect("is done");
+        world.pass_ms(LEASE_MS);
+        assert!(world.again(&mut back, seen, copy.clone()).is_ok());
+        world.pass_ms(LEASE_MS);
+    }
+    world.call(&mut other, truncate(file, 0)).expect("is cut");
+    assert_eq!(world.again(&mut back, seen, copy), Err(Refusal::Overtaken));
+    world.assert_replayable();
+}
+
+/// `cp source new && mv new f`, where the copy cannot be made any more.
+#[test]
+fn what_was_not_filled_takes_no_files_place() {
+    let (mut world, mut back, _, _, seen) = left();
+    let new = entry(world.again(&mut back, seen, create(ROOT, "new", FileKind::File))).ino;
+    assert!(world.again(&mut back, seen, write(new, 0, 3, 4000)).is_err());
+    world.again(&mut back, seen, chmod(new, 0o600)).expect("undoes nothing");
+    assert_eq!(world.again(&mut back, seen, rename((ROOT, "new"), (ROOT, "f"))), Err(Refusal::NotWithoutEarlier));
+    // What is saved behind that has nothing to do with it, and under a free name nothing is lost.
+    for op in [
+        create(ROOT, "next", FileKind::File),
+        rename((ROOT, "next"), (ROOT, "f")),
+        rename((ROOT, "new"), (ROOT, "free")),
+    ] {
+        assert!(world.again(&mut back, seen, op.clone()).is_ok(), "{op:?}");
+    }
     world.assert_replayable();
 }
 

@@ -1,6 +1,7 @@
 //! Delegations: who is delegated what, how it is asked back and given back, who waits for that, and what becomes of
 //! what a session has answered itself.
 
+mod again;
 mod locks;
 mod waiting;
 
@@ -578,7 +579,10 @@ fn a_session_that_is_ended_from_outside_gives_back_first_and_what_it_has_answere
     let effects = world.server_record(ended(1));
     assert!(!lives(&world, &b), "it is delegated nothing");
     assert_eq!(recalls(&effects, &a).len(), 1);
-    let made = entry(world.local(&mut a, create(ROOT, "saved", FileKind::Dir))).ino;
+    let effects = world.send_local(&mut a, create(ROOT, "saved", FileKind::Dir));
+    let answer = answer_of(&effects, &a).expect("answered at once");
+    assert_eq!(answer.delegated, [], "it may come behind the push that asks for it back");
+    let made = entry(answer.result).ino;
     assert!(world.local(&mut a, create(made, "within", FileKind::File)).is_ok());
     // What it makes it works in until it has heard that this is asked back, too.
     world.send(&mut a, confirm(1));

@@ -2,7 +2,7 @@
 
 use super::Model;
 use crate::sim::history::Applied;
-use proto::message::{Delete, FileKind, Op, Refusal, Upload, WriteAt};
+use proto::message::{Delete, FileKind, Op, Refusal, RenameHow, Upload, WriteAt};
 use proto::{Ino, Name, Position, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -104,23 +104,41 @@ impl Model {
             Op::Delete(Delete::Unlink { dir, name }) => self.marks_of(*dir, name).collect(),
             _ => Vec::new(),
         };
+        // Whether what is copied is among what has changed there is not looked at here.
+        let source = match &applied.op {
+            Op::Upload(Upload::Clone { from, .. }) => self.marks.changed.get(&from.ino.0),
+            _ => None,
+        };
         let since = |mark: &&Mark| self.marks.is_since(mark, seen);
         let is_unlink = matches!(applied.op, Op::Delete(Delete::Unlink { .. }));
+        // Where what takes another one's place got its name.
+        let replaces = match &applied.op {
+            Op::Upload(Upload::Rename { from_dir, from, to_dir, to, how: RenameHow::Replace })
+                if self.named(*to_dir, to.as_bytes()).is_some() && self.named(*from_dir, from.as_bytes()).is_some() =>
+            {
+                Some(self.marks.named.get(&(from_dir.0, from.as_bytes().to_vec())).copied().unwrap_or_default().at)
+            }
+            _ => None,
+        };
         let refused = &self.marks.refused;
         let is_behind = |at: Option<&Position>| at.is_some_and(|at| seen < *at && at.epoch == seen.epoch);
+        let depends =
+            |at: Option<&Position>| is_behind(at) && (is_unlink || replaces.is_some_and(|named| Some(&named) < at));
         match &applied.result {
-            Err(Refusal::Overtaken) if !marks.iter().filter(since).any(|mark| mark.session != now.session) => {
+            Err(Refusal::Overtaken)
+                if !marks.iter().chain(source).filter(since).any(|mark| mark.session != now.session) =>
+            {
                 return Err("refused, though nobody else has changed that since".into());
             }
-            Err(Refusal::NotWithoutEarlier) if !is_unlink || !is_behind(refused.1.get(&now.client)) => {
+            Err(Refusal::NotWithoutEarlier) if !depends(refused.1.get(&now.client)) => {
                 return Err("refused, though nothing before it was".into());
             }
             Ok(_) if marks.iter().filter(since).any(|mark| mark.client != now.client) => {
                 return Err("entered again, it has undone what somebody else had done since".into());
             }
-            Ok(_) if is_unlink && is_behind(refused.0.get(&now.session)) => {
+            Ok(_) if depends(refused.0.get(&now.session)) => {
                 return Err(
-                    "entered again, it has removed what may have been copied by a change that was refused".into()
+                    "entered again, it has removed or replaced what may depend on a change that was refused".into()
                 );
             }
             _ => {}

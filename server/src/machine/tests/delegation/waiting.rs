@@ -281,16 +281,14 @@ fn a_removal_that_is_entered_again_waits_for_all_before_it() {
     world.parks(&mut b, lookup(own, "f"));
     world.restart();
     assert!(world.local(&mut a, create(theirs, "f", FileKind::File)).is_ok());
-    assert_eq!(outcomes(&world.send(&mut a, confirm(1)), &b), []);
-    // What it meets there is still a's.
-    let effects = world.send(&mut a, confirm(2));
+    let effects = world.send(&mut a, confirm(1));
     let ended = [Refusal::Exists, Refusal::NotWithoutEarlier, Refusal::Again].map(Err);
     assert_eq!(outcomes(&effects, &b), (b.number - 2..).zip(ended).collect::<Vec<_>>());
     world.sound();
 }
 
 /// One session is delegated the root, and another one still the content of a file there.
-fn directory_and_content_apart() -> (World, Client, Client, Ino) {
+pub(super) fn directory_and_content_apart() -> (World, Client, Client, Ino) {
     let mut world = World::new();
     let (mut a, mut b) = (world.open(DELEGABLE), world.open(DELEGABLE + 1));
     let file = world.mkfile(&mut b, ROOT, "f");
