@@ -170,19 +170,19 @@ impl Packs {
             written: Condvar::new(),
             arrived: Notify::new(),
         });
-        if disk.is_inline() {
-            return Ok(Packs { shared, writer: None });
-        }
-        let writer = std::thread::Builder::new().name("kfs-packs".into()).spawn({
+        let writer = (!disk.is_inline()).then(|| {
             let shared = shared.clone();
-            move || shared.write_until_stopped()
+            std::thread::Builder::new().name("kfs-packs".into()).spawn(move || shared.write_until_stopped())
         });
-        let writer = writer.map_err(|e| PackError::Index {
+        let writer = writer.transpose().map_err(|e| PackError::Index {
             tried: "start the writer of",
             path: dir.display().to_string(),
             reason: e.to_string(),
         })?;
-        Ok(Packs { shared, writer: Some(writer) })
+        let packs = Packs { shared, writer };
+        // What is in memory is served as it is.
+        packs.flush()?;
+        Ok(packs)
     }
 
     /// Keeps content that has come in a request; a name that is kept already changes

@@ -178,11 +178,14 @@ impl Machine {
         while left > 0
             && let Some(order) = self.next_free(from)
         {
-            from = order + 1;
-            let changes =
-                self.live.waiting.get(&order).and_then(|waiting| Some(waiting.change.as_ref()?.ops().count()));
-            left = left.saturating_sub(changes.unwrap_or(1));
+            let waiting = &self.live.waiting[&order];
+            let id = waiting.to.session;
+            left = left.saturating_sub(waiting.change.as_ref().map_or(1, |change| change.ops().count()));
+            // It must not quote what one before it has freed.
+            self.mark_freed(turn);
             self.go_on_with(turn, order);
+            // Unless something is given back by that, it has freed later ones of its session only.
+            from = if self.confirm_put_off(turn, id) { 0 } else { order + 1 };
         }
         self.live.more_are_free = left == 0;
         self.is_freed = false;

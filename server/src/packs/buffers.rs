@@ -46,7 +46,7 @@ pub(super) struct Buffers {
     /// What requests have brought behind a partition's last checkpoint, as an earlier run has kept it,
     /// and what has been applied since does not hold: of at most what is applied between two checkpoints.
     ahead: BTreeMap<u32, BTreeSet<ChunkName>>,
-    /// What the log has lost of it, as it seems: it may come once more, to the same place, until the next cut.
+    /// What the log has lost of it, as it seems: it may come once more, to the same place, until a cut is behind that.
     lost: BTreeMap<u32, BTreeSet<ChunkName>>,
     /// By partition, where the last request stands that has brought content since the start.
     kept: BTreeMap<u32, Position>,
@@ -71,6 +71,8 @@ pub(super) struct Buffer {
     bytes: usize,
     /// The first of `order` that does not stand in the index database's tail.
     untailed: usize,
+    /// Some of it does not have its hash. That is looked for, and healed, in packs.
+    is_damaged: bool,
 }
 
 /// What goes into the index together with content.
@@ -118,14 +120,16 @@ pub(super) enum Chore {
 }
 
 impl Buffers {
-    /// With the tail that an earlier run has left in the index database, and how far that has ingested.
+    /// With the tail that an earlier run has left in the index database, and how far that has ingested. A damaged tail
+    /// becomes a pack by the next flush.
     pub fn new(tail: Vec<(ChunkName, Bytes)>, reached: Ingested) -> Buffers {
         let mut filling = Buffer::default();
         for (name, content) in tail {
+            filling.is_damaged |= *blake3::hash(&content).as_bytes() != name.hash;
             filling.insert(name, content);
         }
         filling.untailed = filling.order.len();
-        Buffers { filling, reached, ..Buffers::default() }
+        Buffers { added: filling.is_damaged.into(), filling, reached, ..Buffers::default() }
     }
 
     /// What stopped writing, for good.
@@ -225,11 +229,14 @@ impl Buffers {
         self.lost.insert(partition, lost);
     }
 
-    /// All that has been freed in a partition was freed before this. Says whether anything was.
-    pub fn cut(&mut self, cut: Cut) -> bool {
-        let lost = self.lost.remove(&cut.partition).unwrap_or_default();
+    /// All that has been freed in a partition was freed before this. Says whether anything was. What `waits` to be executed is not lost.
+    pub fn cut(&mut self, cut: Cut, waits: impl Fn(&ChunkName) -> bool) -> bool {
         let mut names = self.freed.remove(&cut.partition).unwrap_or_default();
-        names.extend(lost);
+        if let Some(lost) = self.lost.get_mut(&cut.partition) {
+            let may_come = |name: &ChunkName| (name.epoch, name.offset) >= (cut.epoch, cut.upto) || waits(name);
+            names.extend(lost.iter().filter(|name| !may_come(name)));
+            lost.retain(may_come);
+        }
         if names.is_empty() {
             return false;
         }
@@ -273,7 +280,7 @@ impl Buffers {
                 None => {}
             }
         }
-        let what = if self.filling.bytes >= limits().tail_bytes {
+        let what = if self.filling.bytes >= limits().tail_bytes || self.filling.is_damaged {
             let full = Arc::new(std::mem::take(&mut self.filling));
             self.writing = Some(full.clone());
             What::Pack(full)

@@ -38,9 +38,10 @@ impl Packs {
         self.shared.lock().note_freed(partition, name);
     }
 
-    /// The partition's state is set aside, with everything before the cut applied.
-    pub fn cut(&self, cut: Cut) {
-        self.shared.lock().cut(cut);
+    /// The partition's state is set aside, with everything before the cut applied but for changes that wait: `waits`
+    /// says whether content has come with one of these.
+    pub fn cut(&self, cut: Cut, waits: impl Fn(&ChunkName) -> bool) {
+        self.shared.lock().cut(cut, waits);
     }
 
     /// A checkpoint that reaches up to the cut is safe.

@@ -113,6 +113,22 @@ async fn the_tail_survives_and_joins_a_pack_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn damage_in_the_tail_is_not_served() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let ((damaged, _), whole) = (chunk(1, 10), chunk(2, 10));
+    let packs = open(dir.path());
+    packs.keep(damaged, Bytes::from_static(b"other bytes")).expect("kept");
+    packs.keep(whole.0, whole.1.clone()).expect("kept");
+    packs.flush().expect("flushed");
+    drop(packs);
+
+    let packs = open(dir.path());
+    let read = packs.read(&damaged).await;
+    assert!(matches!(read, Err(PackError::Damaged { .. })), "{read:?}");
+    assert_eq!(packs.read(&whole.0).await.expect("reads"), Some(whole.1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn full_buffers_become_packs_by_themselves_and_memory_stays_bounded() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let packs = open(dir.path());

@@ -592,7 +592,7 @@ impl Apply {
     fn begin_checkpoints(&mut self, wanted: impl Fn(&Partition) -> bool) {
         for partition in self.partitions.iter_mut().filter(|partition| wanted(partition)) {
             if let Some(begun) = partition.begin_checkpoint() {
-                self.packs.cut(begun.cut);
+                self.packs.cut(begun.cut, |name| partition.machine.is_waiting(name.position()));
                 // Whoever writes them ends only with the loop, or after an error that stops it.
                 let _ = self.checkpoints.send(begun);
             }

@@ -202,6 +202,22 @@ fn what_was_freed_is_dead_for_good() {
 }
 
 #[test]
+fn what_is_freed_by_a_change_that_has_waited_is_dead_for_the_next_one() {
+    let mut world = World::new();
+    let (mut c, mut holder) = (world.open(1), world.open(DELEGABLE));
+    let (ino, name) = (world.mkfile(&mut c, ROOT, "f"), chunk(c.id, 7));
+    world.call(&mut c, quote(ino, 0, name)).unwrap();
+    world.pass_ms(LEASE_MS);
+    world.call(&mut holder, lookup(ROOT, "nothing")).unwrap_err();
+    for op in [truncate(ino, 0), quote(ino, 0, name)] {
+        assert_eq!(world.call(&mut c, op), Ok(Outcome::Waiting));
+    }
+    let effects = world.send(&mut holder, Op::Session(SessionOp::Undelegated));
+    assert_eq!(unreferenced(&effects), [name]);
+    assert!(!crate::machine::is_referenced(&mut world.kv, NAMESPACE, &name));
+}
+
+#[test]
 fn a_successor_quotes_for_a_while() {
     set_limits(LIMITS);
     let mut world = World::new();

@@ -30,7 +30,7 @@ pub(super) fn free(packs: &Packs, chunks: &[(ChunkName, Bytes)], upto: u64) {
     for (name, _) in chunks {
         packs.freed(3, *name);
     }
-    packs.cut(cut(upto));
+    packs.cut(cut(upto), |_| false);
     packs.flush().expect("flushed");
     let now = Instant::now();
     packs.covered(cut(upto), now);
@@ -56,7 +56,7 @@ async fn what_was_freed_goes_once_a_checkpoint_is_past_it() {
 
     // Without a checkpoint nothing goes, however long it takes.
     packs.freed(3, chunks[0].0);
-    packs.cut(cut(30));
+    packs.cut(cut(30), |_| false);
     packs.flush().expect("flushed");
     assert_eq!(packs.collect(1000, Instant::now() + 2 * limits().grace).expect("collects"), 0);
     free(&packs, &[chunks[1].clone(), small.clone(), late.clone()], 40);
@@ -81,7 +81,7 @@ async fn what_was_freed_before_it_has_come_goes_after_that() {
     let late = chunk(50, 10);
     packs.ingest(3, at(10), None).expect("noted");
     packs.freed(3, late.0);
-    packs.cut(cut(60));
+    packs.cut(cut(60), |_| false);
     packs.flush().expect("flushed");
     let (now, grace) = (Instant::now(), limits().grace);
     packs.covered(cut(60), now);
@@ -119,7 +119,7 @@ async fn a_full_disk_does_not_wait_for_what_has_not_come() {
     packs.ingest(3, at(10), None).expect("noted");
     for (name, upto) in [(late.0, 60), (chunks[0].0, 70)] {
         packs.freed(3, name);
-        packs.cut(cut(upto));
+        packs.cut(cut(upto), |_| false);
     }
     packs.flush().expect("flushed");
     drop(packs);
@@ -140,9 +140,9 @@ async fn a_crash_before_the_checkpoint_forgets_the_freeing_and_one_after_it_does
     let packs = open(dir.path());
     let chunks = filled(&packs);
     packs.freed(3, chunks[0].0);
-    packs.cut(cut(40));
+    packs.cut(cut(40), |_| false);
     packs.freed(3, chunks[1].0);
-    packs.cut(cut(50));
+    packs.cut(cut(50), |_| false);
     packs.flush().expect("flushed");
     drop(packs);
 
@@ -186,7 +186,7 @@ async fn what_came_in_requests_that_the_log_has_lost_goes_after_the_replay() {
     packs.keep(other.0, other.1.clone()).expect("kept");
     for partition in 2..=4 {
         packs.replayed(partition);
-        packs.cut(Cut { partition, epoch: Epoch(5), upto: 60 });
+        packs.cut(Cut { partition, epoch: Epoch(5), upto: 60 }, |_| false);
         packs.covered(Cut { partition, epoch: Epoch(5), upto: 60 }, now);
     }
     packs.flush().expect("flushed");
@@ -211,10 +211,15 @@ async fn what_the_log_seemed_to_have_lost_stays_if_it_comes_once_more() {
     let packs = open(dir.path());
     packs.recover(&BTreeMap::from([(3, (Epoch(1), 40))])).expect("recovers");
     packs.replayed(3);
-    // Its client sends it again, and it comes to stand where it stood.
+    // Its client sends it again, and it comes to stand where it stood; there it has to wait.
+    for (upto, waits) in [(41, false), (50, true)] {
+        let cut = Cut { partition: 3, epoch: Epoch(1), upto };
+        packs.cut(cut, |_| waits);
+        packs.covered(cut, Instant::now());
+    }
     packs.keep(name, content.clone()).expect("kept already");
     let (now, cut) = (Instant::now(), Cut { partition: 3, epoch: Epoch(1), upto: 60 });
-    packs.cut(cut);
+    packs.cut(cut, |_| false);
     packs.flush().expect("flushed");
     packs.covered(cut, now);
     assert_eq!(packs.collect(1000, now + limits().grace).expect("collects"), 0);
@@ -227,7 +232,7 @@ async fn a_restart_drops_what_was_due_before_anything_new_is_kept() {
     let packs = open(dir.path());
     let chunks = filled(&packs);
     packs.freed(3, chunks[0].0);
-    packs.cut(cut(40));
+    packs.cut(cut(40), |_| false);
     packs.flush().expect("flushed");
     drop(packs);
 
