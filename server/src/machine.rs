@@ -452,6 +452,7 @@ impl Machine {
         has_sessions
             || !live.buckets.is_empty()
             || live.grace_until.is_some()
+            || live.disk_full_since.is_some()
             || live.has_orphans
             || !live.forsaken.is_empty()
     }

@@ -130,8 +130,15 @@ fn a_server_without_any_room_says_so_and_goes_on_when_there_is_some() {
     }
     cluster.kill_server();
     sh(&disk, "cat /dev/zero >> ballast || true", &[]).unwrap();
-    let refused = cluster.start_server().expect_err("it can write nothing").to_string();
-    assert!(refused.contains("No space left on device"), "{refused}");
+    // It is ready before its first checkpoint fails, or after.
+    let said = match cluster.start_server() {
+        Err(refused) => refused.to_string(),
+        Ok(()) => {
+            cluster.kill_server();
+            cluster.server().output()
+        }
+    };
+    assert!(said.contains("No space left on device"), "{said}");
 
     fs::remove_file(disk.join("ballast")).unwrap();
     cluster.start_server().expect("with room it starts");

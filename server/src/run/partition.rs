@@ -152,7 +152,12 @@ impl Partition {
         self.last = Some((record.append_time_ms, record.value.clone()));
         let (since, client) = self.changed.unwrap_or((now, false));
         // What changes no row, such as that a session goes on, is soon said again.
-        self.changed = Some((since, client || (by_client && self.store.changes() > changes)));
+        let has_changed = self.store.changes() > changes;
+        self.changed = Some((since, client || (by_client && has_changed)));
+        // A user must be on disk before what that user writes is: should the log be lost, the next one would get the namespace.
+        if has_changed && applied.effects.iter().any(|effect| matches!(effect, Effect::Admin { .. })) {
+            self.checkpoint_soon(now);
+        }
         Ok(Some(applied))
     }
 

@@ -416,6 +416,17 @@ fn the_successor_of_a_session_that_vanished_makes_what_it_had_reserved() {
     super::audit::audit(&world);
 }
 
+/// Only a tick says so.
+#[test]
+fn a_partition_that_nobody_works_in_hears_that_the_disk_has_room_again() {
+    let mut world = World::new();
+    for (disk, needs_ticks) in [(DiskRoom::Full, true), (DiskRoom::Short, false)] {
+        world.append_ms += 500;
+        world.server_record(ServerRecord::Tick { elapsed_ms: 500, disk });
+        assert_eq!(world.machine.needs_ticks(), needs_ticks);
+    }
+}
+
 #[test]
 fn on_a_full_disk_only_what_was_answered_before_is_added() {
     let mut world = World::new();

@@ -433,8 +433,36 @@ pub(super) async fn while_time_passes<T>(log: &MemoryLog, work: impl Future<Outp
     }
 }
 
+/// Should the log be lost, a user's files would else be there without the user, and be the next one's.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_user_is_on_disk_soon() {
+    let place = Place::new();
+    let server = place.run(place.data());
+    let checkpointed = async |place: &Place| place.servers().await[0].partitions[0].checkpointed;
+    place.until("its opening is on disk", async |place| checkpointed(place).await > 0).await;
+    let (_, before) = place.log.bounds(Topic::Requests, 0).expect("bounds");
+    place.add_user("ann", b"secret").await;
+    place.until("the user is on disk", async |place| checkpointed(place).await > before).await;
+    server.stop().expect("stops cleanly");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn no_epoch_begins_unasked_from_a_server_that_was_away_while_another_worked() {
+    begins_from_who_was_away(|_| NewLog::NewEpochAnyway).await;
+}
+
+/// Where it has begun, offsets are those of another log: what it had before cannot be compared any more.
+#[tokio::test(flavor = "multi_thread")]
+async fn half_an_epoch_is_finished_whatever_others_had() {
+    begins_from_who_was_away(|dir| {
+        data::DataDir::open(dir, None).expect("opens").begin_epoch(proto::Epoch(2)).expect("noted");
+        NewLog::NewEpochOnly
+    })
+    .await;
+}
+
+/// It is refused, and then begun `how` that says for its directory.
+async fn begins_from_who_was_away(how: fn(&Path) -> NewLog) {
     let place = Place::new();
     let dirs = [place.data(), place.joined(2)];
     let (a, b) = (place.run(dirs[0].clone()), place.run(dirs[1].clone()));
