@@ -520,10 +520,10 @@ impl Downloads {
         }
         let mut asked: Vec<(Instant, ChunkName)> = asked().collect();
         asked.sort_by_key(|(asked, _)| *asked);
-        let probes = if is_silent { PROBES } else { 0 };
+        let mut probes = if is_silent { PROBES } else { 0 };
         tracing::debug!(under_way = self.under_way, all, is_silent, "some content is asked for again");
-        for (number, (asked, name)) in asked.into_iter().enumerate() {
-            if !(all || number < probes || self.coming.is_overtaken(asked)) {
+        for (asked, name) in asked {
+            if !(all || probes > 0 || self.coming.is_overtaken(asked)) {
                 continue;
             }
             let Some(ask) = self.chunks.get_mut(&name) else { continue };
@@ -534,6 +534,7 @@ impl Downloads {
                 self.chunks.remove(&name);
             } else {
                 self.queue.push(name, ask.reader);
+                probes = probes.saturating_sub(1);
             }
         }
     }

@@ -63,3 +63,17 @@ fn what_is_waited_for_goes_before_what_is_read_ahead_and_is_asked_for_once() {
     downloads.ask_again(true);
     assert!(downloads.queue.is_waited_for());
 }
+
+#[tokio::test(start_paused = true)]
+async fn after_a_silence_something_is_asked_for_again_that_is_still_wanted() {
+    let mut downloads = Downloads::default();
+    let mut begun: Vec<Download> = (0..3).map(|offset| downloads.want(&chunk(Topic::Chunks, offset), None)).collect();
+    while let Some(name) = downloads.queue.pop() {
+        downloads.chunks.get_mut(&name).expect("is there").asked = Some(Instant::now());
+        downloads.under_way += 1;
+    }
+    begun.drain(..2);
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    downloads.ask_again(false);
+    assert_eq!(downloads.queue.pop(), Some(chunk(Topic::Chunks, 2)));
+}
