@@ -25,7 +25,7 @@ use bytes::Bytes;
 use file::{Content, JournalFile, Pending, Request};
 use proto::chunk::ChunkName;
 use proto::clock::Clock;
-use proto::message::{Op, Open};
+use proto::message::{Ended, Op, Open};
 use proto::planted::{Bug, planted};
 use proto::seal::{Key, hash_of};
 use proto::{Position, RequestNo, SessionId, Time};
@@ -99,6 +99,23 @@ pub(super) struct AdoptedEntry {
     /// The machine may have lost its power since, and with it what was noted last: above all that this was sent, in this session or
     /// one before.
     pub may_lack_notes_of: Option<SessionId>,
+    /// The last session in which its file knows something to have been sent.
+    pub file_sent_in: Option<SessionId>,
+}
+
+impl AdoptedEntry {
+    /// The last session that may have applied it without a note of that, given what the server tells of those that have `ended`: see
+    /// [`proto::message::Request::done_in`].
+    pub fn done_in(&self, ended: &[Ended]) -> Option<SessionId> {
+        let last_number =
+            |session| ended.iter().find(|ended| ended.session == session && ended.known).map(|ended| ended.last);
+        let noted = self.may_lack_notes_of?;
+        // One that was never opened, or has had no request, has sent nothing again.
+        let has_worked = last_number(noted).is_some_and(|last| last > RequestNo(0));
+        let last = self.file_sent_in.filter(|_| !has_worked).unwrap_or(noted);
+        let is_told = self.sent.is_some_and(|(session, _)| session == last) && last_number(last).is_some();
+        (!is_told).then_some(last)
+    }
 }
 
 /// The journals in `dir` that no client holds: what they have not sent the next mount of the same user and cluster sends.
@@ -192,9 +209,11 @@ impl Journal {
     pub(super) fn session(&self, session: SessionId) {
         let mut state = self.state();
         state.session = Some(session);
-        for file in state.files.values_mut() {
+        for (number, file) in &mut state.files {
+            // What is adopted may be on the disk: after a power cut it must not seem that nothing has been sent since.
+            let sync = |file: &JournalFile| if *number == Journaled::OWN_FILE { Ok(()) } else { file.sync() };
             // Where this fails, the entries themselves still name it.
-            if let Err(error) = file.note_session(&self.key, session) {
+            if let Err(error) = file.note_session(&self.key, session).and_then(|()| sync(file)) {
                 tracing::warn!("cannot note the session in {}: {error}", file.path().display());
             }
         }
@@ -483,7 +502,7 @@ impl State {
                 }
             };
             let sent_under = requests.iter().filter_map(|pending| pending.sent.map(|(session, _)| session));
-            let mut new: Vec<SessionId> = sent_under.chain(file.session()).collect();
+            let mut new: Vec<SessionId> = sent_under.chain(file.sent_in()).chain(file.session()).collect();
             new.retain(|session| !seen.contains(session));
             let mut once = HashSet::new();
             new.retain(|session| once.insert(*session));
@@ -510,6 +529,7 @@ impl State {
                     seen: request.seen,
                     is_refused,
                     may_lack_notes_of,
+                    file_sent_in: file.sent_in(),
                 });
             }
             self.files.insert(number, file);

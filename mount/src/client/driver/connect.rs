@@ -257,9 +257,7 @@ impl Inner {
                 let is_decided = number <= ended.last && !answer.is_some_and(Answer::is_void);
                 is_decided.then(|| answer.and_then(Answer::refusal))
             });
-            let is_known =
-                entry.sent.is_some_and(|(of, _)| ended.iter().any(|ended| ended.session == of && ended.known));
-            let done_in = entry.may_lack_notes_of.filter(|_| !is_known);
+            let done_in = entry.done_in(&ended);
             match fate {
                 // Applied; whoever waited for more than that is gone.
                 Some(None) => journal.done(entry.journaled),

@@ -122,6 +122,8 @@ pub(super) struct JournalFile {
     over: Vec<(u64, Place)>,
     /// The last session noted.
     session: Option<SessionId>,
+    /// The last one in which something was sent, of a file that has been read: the open of a later one may never have arrived.
+    sent_in: Option<SessionId>,
 }
 
 #[derive(Clone, Copy)]
@@ -177,6 +179,7 @@ impl JournalFile {
             contents: BTreeMap::new(),
             over: Vec::new(),
             session: None,
+            sent_in: None,
         })
     }
 
@@ -201,10 +204,11 @@ impl JournalFile {
             fs::remove_file(path)?;
             return Ok(None);
         }
-        let adopted = JournalFile::scanned(file, path, key)?;
+        let mut adopted = JournalFile::scanned(file, path, key)?;
         if adopted.boot == ENDED {
             // It is written to again.
-            adopted.file.write_all_at(&this_boot(), BOOT_AT)?;
+            adopted.boot = this_boot();
+            adopted.file.write_all_at(&adopted.boot, BOOT_AT)?;
         }
         Ok(Some(adopted))
     }
@@ -236,6 +240,7 @@ impl JournalFile {
             contents: BTreeMap::new(),
             over: Vec::new(),
             session: None,
+            sent_in: None,
         };
         scanned.scan(key, length)?;
         Ok(scanned)
@@ -290,6 +295,10 @@ impl JournalFile {
     /// The session noted last.
     pub(super) fn session(&self) -> Option<SessionId> {
         self.session
+    }
+
+    pub(super) fn sent_in(&self) -> Option<SessionId> {
+        self.sent_in
     }
 
     pub(super) fn note_session(&mut self, key: &Key, session: SessionId) -> io::Result<()> {
@@ -558,6 +567,7 @@ impl JournalFile {
                 }
                 Entry::Request(_) => {}
                 Entry::Sent(session, numbers) => {
+                    self.sent_in = Some(session);
                     for (entry, number) in numbers {
                         if let Some(request) = self.requests.get_mut(&entry) {
                             request.sent = Some((session, number));

@@ -112,6 +112,66 @@ fn a_journal_of_an_earlier_start_of_the_machine_may_lack_notes() {
     }
 }
 
+#[test]
+fn a_journal_that_two_mounts_have_ended_in_order_is_whole_after_a_reboot() {
+    let dir = Dir::new();
+    let (journal, _) = dir.open();
+    journal.session(S1);
+    keep(&journal, &unlink("a"), b"");
+    journal.close();
+    dir.open().0.close();
+    let file = fs::read(dir.files().pop().expect("there is one")).expect("reads");
+    assert_eq!(file[32..48], [0; 16]);
+}
+
+#[test]
+fn after_a_power_cut_a_change_may_have_been_done_in_the_last_session_that_has_worked() {
+    let ended = |session, last| Ended {
+        session,
+        known: true,
+        last: RequestNo(last),
+        results: Vec::new(),
+        at: Position::default(),
+    };
+    let (sent, worked) = (Some((S1, RequestNo(9))), ended(S1, 5));
+    for (sent, second, done_in) in [
+        (None, None, Some(S1)),
+        (None, Some(ended(S2, 3)), Some(S2)),
+        (sent, None, None),
+        (sent, Some(ended(S2, 0)), None),
+        (sent, Some(ended(S2, 3)), Some(S2)),
+    ] {
+        let entry = AdoptedEntry {
+            journaled: Journaled { file: 1, entry: 1 },
+            sent,
+            op: unlink("a"),
+            payload: Bytes::new(),
+            time: Time::default(),
+            only_in: None,
+            seen: None,
+            is_refused: false,
+            may_lack_notes_of: Some(S2),
+            file_sent_in: Some(S1),
+        };
+        let ended: Vec<Ended> = [worked.clone()].into_iter().chain(second).collect();
+        assert_eq!(entry.done_in(&ended), done_in, "{sent:?} {ended:?}");
+    }
+}
+
+/// What it has applied would else be taken for somebody else's, and what follows be refused.
+#[test]
+fn the_last_session_that_has_sent_something_is_named_though_another_was_to_be_opened() {
+    let dir = Dir::new();
+    let (journal, _) = dir.open();
+    journal.session(S1);
+    let [first, _] = ["a", "b"].map(|name| keep(&journal, &unlink(name), b""));
+    journal.sent(S1, &[(first, RequestNo(1))]);
+    journal.done(first);
+    journal.session(S2);
+    drop(journal);
+    assert_eq!(dir.open().1.sessions, [S1, S2]);
+}
+
 /// It had to wait in the server, and is to be asked again.
 #[test]
 fn what_nothing_has_come_of_comes_back_as_if_it_had_not_been_sent() {
