@@ -16,7 +16,8 @@ use proto::log::kafka::{KafkaLog, KafkaSettings};
 use proto::log::memory::MemoryLog;
 use proto::log::{Log, REQUEST_PARTITIONS, Start, Topic};
 use proto::message::{
-    Delete, FileKind, NewInode, Op, Outcome, Owner, Piece, Promise, Refusal, Source, Upload, UserName, View, WriteAt,
+    Delete, FileKind, NewInode, Op, Outcome, Owner, Piece, Promise, Quota, Refusal, Resource, Source, Upload, UserName,
+    View, WriteAt,
 };
 use proto::{Ino, Name};
 use server::admin::Admin;
@@ -547,20 +548,34 @@ async fn nobody_begins_before_what_was_left_can_be_sent() {
     let place = Place::in_memory();
     let _server = place.server();
     place.add_user("anna").await;
+    let quota = Quota { bytes: Some(400_000), inodes: None };
+    place.admin().await.user_quota(&user("anna"), |_| quota).await.expect("is set");
+    let gets_room = async |client: &Client| {
+        let asked = client.ask_for_room(Resource::Bytes, 300_000, false, &client.patience()).await;
+        asked.ok().and_then(|(room, _)| room)
+    };
     let (cut, is_cut) = watch::channel(false);
     let without = |topic| Arc::new(Altered::held(place.another_log(), move |of, _| of == topic, is_cut.clone()));
     let config = ClientConfig { log: without(Topic::Requests), ..place.journaled("anna") };
     let client = Client::connect(config).await.expect("connects");
     let (file, content) = (make_file(&client, "file").await, pattern(300_000));
+    let room = gets_room(&client).await.expect("fits");
     cut.send_replace(true);
-    let written = client.submit(chunk_write(&client, file, &content).await, Bytes::new());
-    drop((written, client));
+    let mut write = chunk_write(&client, file, &content).await;
+    if let Op::Upload(Upload::Write { reserved, .. }) = &mut write {
+        *reserved = true;
+    }
+    let written = client.submit(write, Bytes::new());
+    drop((written, room, client));
     tokio::time::sleep(Duration::from_millis(300)).await;
 
     let config =
         ClientConfig { log: without(Topic::Chunks), timeout: Duration::from_secs(5), ..place.journaled("anna") };
     let refused = Client::connect(config).await.err();
     assert!(matches!(refused, Some(ConnectError::Left { .. })), "{refused:?}");
+    let other = Client::connect(place.config("anna")).await.expect("connects");
+    assert!(gets_room(&other).await.is_none(), "it is reserved for what was left");
+    other.close().await;
     place.set_password("anna").await;
     let next = Client::connect(place.journaled("anna")).await.expect("connects");
     assert_eq!(read(&next, file).await, content);

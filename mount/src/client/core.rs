@@ -44,13 +44,12 @@ use flight::{Append, Flights, RESEND_FIRST_MS, backoff_ms};
 use kernel::KernelForgets;
 pub(crate) use line::is_written;
 use ordered::Ordered;
-use parked::ParkedRequests;
 use proto::message::{Answer, Each, Ended, Op, Open, Outcome, Promise, Refusal, Request, Resource, SessionOp};
 use proto::planted::{Bug, planted};
 use proto::seal::SealError;
-use proto::{Epoch, Position, RequestNo, SessionId, Time};
+use proto::{Epoch, Position, PushNo, RequestNo, SessionId, Time};
 use pushes::Pushes;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 pub(super) use stored::Stored;
 
@@ -251,7 +250,7 @@ pub(crate) struct Core<W> {
     flight: Flights<W>,
     /// Whose numbers `flight` has.
     flight_session: Option<SessionId>,
-    parked: ParkedRequests<W>,
+    parked: BTreeMap<RequestNo, Entry<W>>,
     /// A change may be under way that was not answered here, and so may be parked: most of the time none is, and none is looked for.
     may_have_asked: bool,
     ordered: Ordered<W>,
@@ -259,13 +258,13 @@ pub(crate) struct Core<W> {
     ordinary: usize,
     /// Sessions to be replaced by the next open, oldest first.
     predecessors: Vec<SessionId>,
-    /// Sessions that ended so long ago that nothing may quote their content any more; one for each outage that was as long.
-    long_over: BTreeSet<SessionId>,
+    /// The last sessions that have lived, oldest first, each with when the server was last heard in it: see [`content`].
+    lived: VecDeque<(SessionId, u64)>,
     next: RequestNo,
     acks: Acks,
     pushes: Pushes,
-    /// Until when the delegations counted that the first recall has asked for which is not confirmed: see [`stored`].
-    recalled_until_ms: Option<u64>,
+    /// Recalls whose confirmation is not answered, each with until when delegations counted as it came: see [`stored`].
+    recalls: BTreeMap<PushNo, u64>,
     /// The highest position heard of.
     seen: Option<Position>,
     /// Where the last one stands of this session's requests that have been answered.
@@ -304,16 +303,16 @@ impl<W: Waiter> Core<W> {
             waiting: VecDeque::new(),
             flight: Flights::default(),
             flight_session: None,
-            parked: ParkedRequests::default(),
+            parked: BTreeMap::new(),
             may_have_asked: false,
             ordered: Ordered::default(),
             ordinary: 0,
             predecessors,
-            long_over: BTreeSet::new(),
+            lived: VecDeque::new(),
             next: RequestNo(1),
             acks: Acks::default(),
             pushes: Pushes::default(),
-            recalled_until_ms: None,
+            recalls: BTreeMap::new(),
             seen: None,
             answered_offset: 0,
             trips: None,
@@ -402,8 +401,9 @@ impl<W: Waiter> Core<W> {
         if self.pushes.told(now_ms, answer.pushed) {
             self.lost(now_ms, out);
         }
-        match flight.entry.op {
+        match &flight.entry.op {
             Op::Session(SessionOp::Repeat { .. }) => self.pushes.repeated(now_ms, answer.pushed),
+            Op::Session(SessionOp::Confirm { pushes }) => self.confirmed(now_ms, pushes, out),
             Op::Session(SessionOp::Undelegated) => self.delegated.given_up(flight.entry.order),
             _ => {}
         }
@@ -423,7 +423,7 @@ impl<W: Waiter> Core<W> {
             self.wake_at(deadline_ms);
         }
         match answer.result {
-            Ok(Outcome::Waiting) => self.park(now_ms, number, flight.entry, out),
+            Ok(Outcome::Waiting) => self.park(number, flight.entry),
             Err(Refusal::Again) => self.ask_again(flight.entry, out),
             _ => self.finish_in_order(now_ms, number, flight.entry, (answer, payload), out),
         }
@@ -555,7 +555,7 @@ impl<W: Waiter> Core<W> {
     pub(crate) fn unanswered(&self) -> impl Iterator<Item = &Entry<W>> {
         let flight = self.flight.values().flat_map(|flight| flight.entry.all());
         // A lock that is waited for is nothing that is still to be done; a change that waits in the server ends with the session.
-        let parked = self.parked.iter().filter(|entry| entry.op.outlives_session());
+        let parked = self.parked().filter(|entry| entry.op.outlives_session());
         flight
             .chain(parked)
             .chain(&self.waiting)
@@ -569,7 +569,7 @@ impl<W: Waiter> Core<W> {
         self.promises.drop_all(self.seen);
         self.ordinary = 0;
         let flight = self.flight.take().into_values().map(|flight| flight.entry);
-        let parked = self.parked.take().0.into_values();
+        let parked = std::mem::take(&mut self.parked).into_values();
         for entry in flight.chain(parked).flat_map(Entry::apart).chain(std::mem::take(&mut self.waiting)) {
             out.push(Action::Done { entry, result: Err(CallError::Closed) });
         }

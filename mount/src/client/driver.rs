@@ -365,6 +365,11 @@ impl Inner {
             // If the server does not hear of it, the session expires by itself.
             let _ = tokio::time::timeout(CLOSE_WAIT, closed).await;
         }
+        self.leave().await;
+    }
+
+    /// The same without a word to the server: what the session has reserved and is delegated is left to a successor.
+    pub(super) async fn leave(&self) {
         self.set_all_aside().await;
         self.stop_tasks();
         // Closing hands every waiting entry back; what is not known to be applied stays in the journal.

@@ -3,18 +3,38 @@
 //! that quote it wait for that, in their order.
 
 use super::{Action, CallError, Core, Phase, Waiter};
+use proto::SessionId;
 use proto::chunk::ChunkName;
 use proto::log::Topic;
 use proto::message::{Op, Source, Upload};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// So long after the server was last heard in a session, in milliseconds, the content that was uploaded in it is uploaded again:
+/// the server agrees to it until 24 h after the session's end.
+const QUOTABLE_MS: u64 = 12 * 3_600_000;
+
+/// Sessions that are remembered for that: more than the server lets one quote from.
+const MAX_LIVED: usize = 128;
+
 impl<W: Waiter> Core<W> {
+    /// A session that was open is left.
+    pub(super) fn has_lived(&mut self, session: SessionId) {
+        if self.lived.len() == MAX_LIVED {
+            self.lived.pop_front();
+        }
+        self.lived.push_back((session, self.heard_ms));
+    }
+
+    fn is_long_over(&self, session: SessionId) -> bool {
+        self.lived.iter().any(|(lived, heard_ms)| *lived == session && self.heard_ms >= heard_ms + QUOTABLE_MS)
+    }
+
     /// Chunks to be uploaded again before anything else can be sent; empty if there are none.
     pub(crate) fn wants_content(&self) -> BTreeSet<ChunkName> {
         match (&self.phase, &self.session, self.waiting.front()) {
             (Phase::Live, Some((_, seal)), Some(entry)) => {
                 let mut names = quotes(&entry.op);
-                let is_over = |name: &ChunkName| name.epoch != seal.epoch() || self.long_over.contains(&name.session);
+                let is_over = |name: &ChunkName| name.epoch != seal.epoch() || self.is_long_over(name.session);
                 names.retain(|name| name.topic == Topic::Chunks && is_over(name));
                 names
             }
@@ -68,7 +88,7 @@ mod tests {
     use super::*;
     use proto::chunk::WrappedKey;
     use proto::message::{Piece, WriteAt};
-    use proto::{Epoch, Ino, SessionId};
+    use proto::{Epoch, Ino};
 
     fn chunk(epoch: u32, offset: u64) -> ChunkName {
         let session = SessionId([7; 16]);

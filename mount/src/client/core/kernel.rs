@@ -41,11 +41,6 @@ impl KernelForgets {
         self.held.push_back((self.next, pushes));
     }
 
-    /// Whether any confirmation waits.
-    pub fn holds(&self) -> bool {
-        !self.held.is_empty()
-    }
-
     /// What may be confirmed by now.
     pub fn release(&mut self, now_ms: u64) -> Option<Held> {
         self.forgetting.retain(|_, until_ms| *until_ms > now_ms);

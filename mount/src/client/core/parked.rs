@@ -5,38 +5,12 @@ use bytes::Bytes;
 use proto::message::{Answer, Op, Outcome, Refusal, SessionOp};
 use proto::planted::{Bug, planted};
 use proto::{Position, PushNo, RequestNo};
-use std::collections::BTreeMap;
 
-/// Outcomes that came before their request's answer are kept for it; at most so many.
-const MAX_EARLY: usize = 1024;
-
-/// Removals that are entered again wait in the machine for all that stands before them, which ends the session where more than 1024
-/// requests wait. So while this many do, no such removal is sent.
-const PARKED_BEFORE_REMOVALS: usize = 512;
-
-pub(super) struct ParkedRequests<W> {
-    waiting: BTreeMap<RequestNo, Entry<W>>,
-    early: Early,
-}
-
-pub(super) type Early = BTreeMap<RequestNo, (Position, Result<Outcome, Refusal>)>;
-
-impl<W> Default for ParkedRequests<W> {
-    fn default() -> Self {
-        ParkedRequests { waiting: BTreeMap::new(), early: BTreeMap::new() }
-    }
-}
-
-impl<W> ParkedRequests<W> {
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Entry<W>> {
-        self.waiting.values().flat_map(Entry::all)
-    }
-
-    /// All that wait, and outcomes that came before their request's answer; nothing waits any more.
-    pub(super) fn take(&mut self) -> (BTreeMap<RequestNo, Entry<W>>, Early) {
-        (std::mem::take(&mut self.waiting), std::mem::take(&mut self.early))
-    }
-}
+/// What is entered again waits in the machine for all that stands before it, which ends the session where more than 1024 requests
+/// wait, or too many bytes. So while this many do, no more of it is sent; what is under way by then comes on top.
+const PARKED_BEFORE_AGAIN: usize = 128;
+const PARKED_BYTES_BEFORE_AGAIN: usize = 1 << 20;
+const _: () = assert!(PARKED_BEFORE_AGAIN as u64 + super::acks::MAX_AHEAD < 1024);
 
 impl<W> Entry<W> {
     /// Whether it is a change that may meet what others are delegated, and keep later ones behind it.
@@ -46,6 +20,11 @@ impl<W> Entry<W> {
 }
 
 impl<W: Waiter> Core<W> {
+    /// All that waits in the machine.
+    pub(super) fn parked(&self) -> impl Iterator<Item = &Entry<W>> {
+        self.parked.values().flat_map(Entry::all)
+    }
+
     /// Whether this change, entered now, may be parked behind an earlier one ([`Op::named`]). Then it must not be answered here:
     /// its place would be given back while it waits, and others come first.
     pub(crate) fn may_park_behind(&mut self, op: &Op) -> bool {
@@ -60,28 +39,28 @@ impl<W: Waiter> Core<W> {
         is_behind
     }
 
-    /// Whether what is to be sent next is a removal for which too much waits already.
-    pub(super) fn holds_removal(&self) -> bool {
-        let is_removal = |entry: &Entry<W>| entry.of_earlier && matches!(entry.op, Op::Delete(_));
-        self.parked.waiting.len() >= PARKED_BEFORE_REMOVALS && self.waiting.front().is_some_and(is_removal)
+    /// Whether what is to be sent next is entered again, and too much waits already.
+    pub(super) fn holds_again(&self) -> bool {
+        // Not who waits for a lock: that may be for one whose end stands in this very line.
+        let changes = || self.parked().filter(|entry| entry.op.outlives_session());
+        self.waiting.front().is_some_and(|entry| entry.of_earlier)
+            && (changes().count() >= PARKED_BEFORE_AGAIN
+                || changes().map(|entry| entry.payload.len()).sum::<usize>() >= PARKED_BYTES_BEFORE_AGAIN)
     }
 
     /// The request waits.
-    pub(super) fn park(&mut self, now_ms: u64, number: RequestNo, mut entry: Entry<W>, out: &mut Vec<Action<W>>) {
-        if let Some((at, result)) = self.parked.early.remove(&number) {
-            return self.end_parked(now_ms, at, entry, result, out);
-        }
+    pub(super) fn park(&mut self, number: RequestNo, mut entry: Entry<W>) {
         if let (Some(waiter), Some((session, _))) = (&mut entry.waiter, &self.session) {
             waiter.parked(*session, number);
         }
-        self.parked.waiting.insert(number, entry);
+        self.parked.insert(number, entry);
     }
 
-    /// A request that waited has ended.
+    /// A request that waited has ended, as this push says.
     pub(super) fn outcome(
         &mut self,
         now_ms: u64,
-        at: Position,
+        (pushed, at): (PushNo, Position),
         number: RequestNo,
         result: Result<Outcome, Refusal>,
         out: &mut Vec<Action<W>>,
@@ -90,22 +69,21 @@ impl<W: Waiter> Core<W> {
             // As when an answer says so: it is among what is entered again.
             return self.ended(now_ms, out);
         }
-        match self.parked.waiting.remove(&number) {
-            Some(entry) => {
-                self.end_parked(now_ms, at, entry, result, out);
-                self.pump(now_ms, out);
-            }
-            // Its answer is lost or late; what is not under way has been told before.
-            None if self.flight.contains_key(&number) && self.parked.early.len() < MAX_EARLY => {
-                self.parked.early.insert(number, (at, result));
-            }
-            None => {}
+        if self.flight.contains_key(&number) {
+            // Its answer is lost or late. The server forgets the outcome when it is confirmed, so it cannot wait for that.
+            self.answer(now_ms, number, Answer::bare(at, pushed, Ok(Outcome::Waiting)), Bytes::new(), out);
         }
+        let Some(entry) = self.parked.remove(&number) else { return };
+        match result {
+            Err(Refusal::Again) => self.ask_again(entry, out),
+            _ => self.finish(now_ms, entry, Answer::bare(at, PushNo(0), result), Bytes::new(), out),
+        }
+        self.pump(now_ms, out);
     }
 
     /// Asks the server to let a waiting request end.
     pub(crate) fn cancel(&mut self, now_ms: u64, number: RequestNo, out: &mut Vec<Action<W>>) {
-        if self.parked.waiting.contains_key(&number) {
+        if self.parked.contains_key(&number) {
             self.upkeep(now_ms, SessionOp::Cancel { number }, out);
         }
     }
@@ -118,19 +96,5 @@ impl<W: Waiter> Core<W> {
         for entry in entry.apart().rev() {
             self.waiting.push_front(Entry { order, asked_again: true, ..entry });
         }
-    }
-
-    fn end_parked(
-        &mut self,
-        now_ms: u64,
-        at: Position,
-        entry: Entry<W>,
-        result: Result<Outcome, Refusal>,
-        out: &mut Vec<Action<W>>,
-    ) {
-        if result == Err(Refusal::Again) {
-            return self.ask_again(entry, out);
-        }
-        self.finish(now_ms, entry, Answer::bare(at, PushNo(0), result), Bytes::new(), out);
     }
 }

@@ -86,6 +86,11 @@ impl Pushes {
         number <= self.told
     }
 
+    /// Whether a push that comes now is not confirmed once more.
+    pub(crate) fn is_confirmed(&self, number: PushNo) -> bool {
+        self.confirmed.contains(&number)
+    }
+
     /// A push has come. Returns whether it shows that an earlier one was lost.
     pub(crate) fn came(&mut self, now_ms: u64, number: PushNo, confirm: Confirm) -> bool {
         let lost = number > self.floor.next() && !self.beyond.contains(&number);
@@ -97,8 +102,11 @@ impl Pushes {
             self.floor = self.beyond.pop_first().unwrap_or(self.floor);
         }
         self.settle(now_ms);
+        // Nobody knows any more whether its confirmation still waits behind something.
+        let may_be_known = self.confirmed.len() >= MAX_CONFIRMED && self.confirmed.first() > Some(&number);
         if self.confirmed.insert(number) {
             let to_confirm = match confirm {
+                Confirm::AtOnce | Confirm::Forgotten if may_be_known => &mut self.confirm_behind,
                 Confirm::AtOnce => &mut self.confirm,
                 Confirm::Forgotten => &mut self.confirm_forgotten,
                 Confirm::Behind => &mut self.confirm_behind,
@@ -129,11 +137,6 @@ impl Pushes {
     /// Likewise, those that are to be confirmed behind all that has been entered.
     pub(crate) fn take_confirmations_behind(&mut self) -> Option<Vec<PushNo>> {
         take(&mut self.confirm_behind)
-    }
-
-    /// Whether any recall is still to be confirmed.
-    pub(crate) fn has_to_confirm_recalls(&self) -> bool {
-        !(self.confirm_forgotten.is_empty() && self.confirm_behind.is_empty() && self.confirm_last.is_empty())
     }
 
     /// Whether confirmations wait for earlier mounts' journals.
@@ -230,6 +233,18 @@ mod tests {
         p.came(500, PushNo(1), Confirm::AtOnce);
         p.came(501, PushNo(1), Confirm::AtOnce);
         assert_eq!(p.take_confirmations(), Some(vec![PushNo(1)]));
+    }
+
+    #[test]
+    fn a_recall_that_comes_again_behind_very_many_does_not_overtake_its_confirmation() {
+        let mut p = Pushes::default();
+        p.came(0, PushNo(1), Confirm::Behind);
+        for number in 2..=1 + MAX_CONFIRMED as u64 {
+            p.came(0, PushNo(number), Confirm::AtOnce);
+        }
+        while p.take_confirmations().is_some() {}
+        p.came(1000, PushNo(1), Confirm::AtOnce);
+        assert_eq!(p.take_confirmations(), None);
     }
 
     #[test]

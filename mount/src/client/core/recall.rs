@@ -5,7 +5,7 @@ use super::kernel::Held;
 use super::pushes::Confirm;
 use super::{Action, Core, Entry, Invalidation, Phase, Waiter};
 use proto::PushNo;
-use proto::message::{Push, PushBody, SessionOp};
+use proto::message::{Push, PushBody, Resource, SessionOp};
 use proto::planted::{Bug, planted};
 
 impl<W: Waiter> Core<W> {
@@ -18,8 +18,8 @@ impl<W: Waiter> Core<W> {
         self.seen = self.seen.max(Some(body.at));
         // First of all: an outcome may show what a push takes back that has not come.
         let confirm = self.when_to_confirm(now_ms, &body.push);
-        if confirm != Confirm::AtOnce {
-            self.recalled();
+        if confirm != Confirm::AtOnce && !self.pushes.is_confirmed(number) {
+            self.recalls.entry(number).or_insert(self.promises.lease_end_ms());
         }
         let is_late = self.pushes.is_late(number);
         if self.pushes.came(now_ms, number, confirm) {
@@ -36,9 +36,10 @@ impl<W: Waiter> Core<W> {
                 out.push(Action::Invalidate(Invalidation::Accessed { at: body.at, inodes }));
             }
             Push::LastNameGone(ino) => out.push(Action::Invalidate(Invalidation::LastNameGone(ino))),
+            Push::Limited(of) if self.again.puts_off_limit(of) => {}
             Push::Limited(of) => out.push(Action::Limited(of)),
             Push::GiveBack(of) => out.push(Action::GiveBack(of)),
-            Push::Outcome { number, result } => self.outcome(now_ms, body.at, number, result, out),
+            Push::Outcome { number: of, result } => self.outcome(now_ms, (number, body.at), of, result, out),
         }
     }
 
@@ -82,7 +83,8 @@ impl<W: Waiter> Core<W> {
 
     /// All that earlier mounts' journals hold has been entered.
     pub(crate) fn adopted(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
-        self.again.adopted(self.entered);
+        let limited = self.again.adopted(self.entered);
+        out.extend(Resource::ALL.into_iter().filter(|of| limited[*of]).map(Action::Limited));
         self.flush(now_ms, out);
     }
 

@@ -3,12 +3,7 @@
 
 use super::timers::RENEW_ACTIVE_MS;
 use super::*;
-use proto::PushNo;
 use proto::planted::{Bug, planted};
-
-/// After so long without a word from the server, in milliseconds, the content that was uploaded in the session is uploaded again:
-/// the server agrees to it until 24 h after the session's end.
-const QUOTABLE_MS: u64 = 12 * 3_600_000;
 
 impl<W: Waiter> Core<W> {
     /// A login has succeeded: opens its session, naming those it replaces.
@@ -58,8 +53,8 @@ impl<W: Waiter> Core<W> {
     fn leave_session(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         self.release_all_held(now_ms, out);
         if let Some((session, _)) = self.session.take() {
-            if now_ms >= self.heard_ms + QUOTABLE_MS {
-                self.long_over.insert(session);
+            if self.is_live() {
+                self.has_lived(session);
             }
             self.predecessors.push(session);
             // The first ones are what matters: requests were numbered in them.
@@ -89,12 +84,10 @@ impl<W: Waiter> Core<W> {
             fate.filter(|fate| fate.known && !planted(Bug::ResendWithoutAsking)).map_or(RequestNo(0), |fate| fate.last);
         let mut again = Vec::new();
         let flight = self.flight.take().into_iter().map(|(number, flight)| (number, flight.entry));
-        let (parked, mut early) = self.parked.take();
+        let parked = std::mem::take(&mut self.parked);
         let unfinished: BTreeMap<RequestNo, Entry<W>> = flight.chain(parked).collect();
         for (number, entry) in unfinished {
-            // It has been confirmed, so the server need not have it any more.
-            let told = early.remove(&number).map(|(at, result)| Answer::bare(at, PushNo(0), result));
-            match told.or_else(|| results.remove(&number)) {
+            match results.remove(&number) {
                 _ if is_upkeep(&entry.op) => {}
                 // A lock went with the session; what was written under one may come too late.
                 _ if matches!(entry.op, Op::Lock(_)) => {
@@ -147,7 +140,7 @@ impl<W: Waiter> Core<W> {
         self.trips = None;
         self.acks = Acks::default();
         self.pushes = Pushes::default();
-        self.recalled_until_ms = None;
+        self.recalls.clear();
         self.gap_filled = (RequestNo(0), 0);
         self.numbered_ms = now_ms;
         self.silent_since = None;

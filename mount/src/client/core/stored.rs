@@ -12,8 +12,8 @@
 
 use super::content::quotes;
 use super::flight::Append;
-use super::{Core, Entry, Phase, Waiter};
-use proto::message::{Op, SessionOp};
+use super::{Action, Core, Entry, Phase, Waiter};
+use proto::PushNo;
 use proto::planted::{Bug, planted};
 
 /// What is known about requests in the log.
@@ -33,18 +33,13 @@ impl<W: Waiter> Core<W> {
         self.entered
     }
 
-    /// Delegations are asked back.
-    pub(super) fn recalled(&mut self) {
-        let until_ms = self.promises.lease_end_ms();
-        let before = self.recalled_until_ms.filter(|_| self.has_unconfirmed());
-        self.recalled_until_ms = Some(before.map_or(until_ms, |before| before.min(until_ms)));
-    }
-
-    /// Whether the server has not answered that a recall is confirmed.
-    fn has_unconfirmed(&self) -> bool {
-        let entries = self.flight.values().map(|flight| &flight.entry).chain(&self.waiting);
-        let is_confirmation = |entry: &Entry<W>| matches!(entry.op, Op::Session(SessionOp::Confirm { .. }));
-        self.pushes.has_to_confirm_recalls() || self.kernel.holds() || entries.into_iter().any(is_confirmation)
+    /// The server has answered the confirmation of these. If that may have come behind a recall's deadline, it takes nothing more
+    /// that was answered here until it is told that all is given up.
+    pub(super) fn confirmed(&mut self, now_ms: u64, pushes: &[PushNo], out: &mut Vec<Action<W>>) {
+        let first_ms = pushes.iter().filter_map(|number| self.recalls.remove(number)).min();
+        if first_ms.is_some_and(|until_ms| now_ms >= until_ms) {
+            self.lost(now_ms, out);
+        }
     }
 
     /// What the log says about all that was entered up to this order and whose program has been answered.
@@ -53,8 +48,9 @@ impl<W: Waiter> Core<W> {
             return Stored::Safe;
         }
         let is_meant = |entry: &Entry<W>| entry.answered && (entry.order <= upto || entry.asked_again);
-        let is_behind = self.waiting.iter().chain(self.parked.iter()).any(is_meant);
-        let may_be_over = self.recalled_until_ms.is_some_and(|until_ms| now_ms >= until_ms) && self.has_unconfirmed();
+        let is_behind = self.waiting.iter().chain(self.parked()).any(is_meant);
+        let is_late = self.recalls.values().any(|until_ms| now_ms >= *until_ms);
+        let may_be_over = is_late || self.delegated.is_giving_up();
         if !matches!(self.phase, Phase::Live) || !self.promises.count(now_ms) || is_behind || may_be_over {
             return Stored::Unknown;
         }

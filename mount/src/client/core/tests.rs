@@ -8,7 +8,6 @@ mod sessions;
 
 use super::*;
 use crate::client::promises::{Grant, Promises};
-use proto::PushNo;
 use proto::chunk::{ChunkName, SealedValue, WrappedKey};
 use proto::frame::Kind;
 use proto::keys::ClusterKey;

@@ -150,7 +150,10 @@ pub(super) async fn connect(config: ClientConfig) -> Result<Handle, ConnectError
         Err(error) => {
             // Whoever connects next finds the journals as they were, and what was sent by now is known to the server. Until they are
             // let go of it is still this one's turn.
-            inner.close().await;
+            match error {
+                ConnectError::Left { .. } => inner.leave().await,
+                _ => inner.close().await,
+            }
             return Err(error);
         }
     };

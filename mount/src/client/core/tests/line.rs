@@ -200,20 +200,19 @@ fn told_order(out: &[Action<Token>]) -> Option<u64> {
 
 /// They would wait there too, and end the session when there are too many.
 #[test]
-fn removals_that_are_entered_again_are_not_sent_while_much_waits_in_the_server() {
+fn what_is_entered_again_is_not_sent_while_much_waits_in_the_server() {
     let mut sim = Sim::new(7, 1, QUIET);
     let at = sim.call(0, create("before")).expect("is made").at;
     let now = sim.now_ms;
     let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
     let first = core.next;
-    for number in 0..600 {
+    for number in 0..200 {
         core.submit(now, Entry::own(create(&format!("waits{number}")), now), &mut out);
         let waits = Answer::bare(at, PushNo(0), Ok(Outcome::Waiting));
         core.answer(now, RequestNo(first.0 + number), waits, Bytes::new(), &mut out);
     }
     let before = core.next;
-    let unlink = Op::Delete(proto::message::Delete::Unlink { dir: root(), name: Name::new(b"before").expect("valid") });
-    core.submit(now, Entry { of_earlier: true, ..Entry::own(unlink, now) }, &mut out);
+    core.submit(now, Entry { of_earlier: true, ..Entry::own(create("again"), now) }, &mut out);
     assert_eq!(core.next, before);
     for number in 0..100 {
         let push = Push::Outcome { number: RequestNo(first.0 + number), result: Err(Refusal::Exists) };

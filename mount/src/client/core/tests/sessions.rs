@@ -34,33 +34,20 @@ fn what_was_answered_is_safe_once_the_log_has_all_up_to_it_in_order() {
     assert_eq!(core.stored(now + 60_000, last), Stored::Unknown, "what was delegated may be over");
 }
 
-/// It has been confirmed, and so the server has forgotten it; the answer that it waits was lost.
+/// The server forgets it when it is confirmed, and this process may be killed; the answer that it waits was lost.
 #[test]
-fn an_outcome_that_came_before_its_answer_counts_although_the_session_ends() {
+fn an_outcome_that_comes_before_its_answer_counts_before_it_is_confirmed() {
     let mut sim = Sim::new(8, 1, QUIET);
-    let Reply { at, outcome, .. } = sim.call(0, create("before")).expect("is made");
-    let Outcome::Entry(attr) = outcome else { panic!("an entry") };
+    let at = sim.call(0, create("before")).expect("is made").at;
     let now = sim.now_ms;
-    let core = &mut sim.clients[0].core;
-    let (session, mut out) = (core.session().expect("is open"), Vec::new());
+    let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
     core.submit(now, Entry { waiter: Some(Token(77)), ..Entry::own(create("waits"), now) }, &mut out);
-    let number = RequestNo(core.next.0 - 1);
-    let push = Push::Outcome { number, result: Err(Refusal::Exists) };
+    let push = Push::Outcome { number: RequestNo(core.next.0 - 1), result: Err(Refusal::Exists) };
     core.push(now, PushNo(1), PushBody { at, push }, &mut out);
-    core.flush(now, &mut out);
-    core.ended(now, &mut out);
-    let id = SessionId([9; 16]);
-    let seal = TestSeal { key: Key::random(), session: id, ticket: Vec::new() };
-    core.open(now, id, Box::new(seal), 16, &mut out).expect("seals");
-    let ended = vec![Ended { session, known: true, last: number, results: Vec::new(), at }];
-    let opened = Outcome::Opened { root: attr, ended, now: LogTime(0), limited: Each::default() };
-    core.answer(now, RequestNo(0), Answer::bare(at, PushNo(0), Ok(opened)), Bytes::new(), &mut out);
-    let told = out.iter().find_map(|action| match action {
-        Action::Done { entry, result } if entry.waiter.as_ref().is_some_and(|token| token.0 == 77) => Some(result),
-        _ => None,
-    });
-    let is_told = matches!(told, Some(Err(CallError::Refused { refusal: Refusal::Exists, .. })));
-    assert!(is_told, "{:?}", told.map(|told| told.as_ref().err()));
+    let told = |action: &Action<Token>| {
+        matches!(action, Action::Done { result: Err(CallError::Refused { refusal: Refusal::Exists, .. }), .. })
+    };
+    assert!(out.iter().any(told) && core.flight.is_empty());
 }
 
 /// The server takes what it has asked for at a moment that later answers do not put off.
@@ -78,6 +65,38 @@ fn what_was_answered_is_not_safe_once_a_recall_may_be_over_that_is_not_confirmed
     core.promises.extend(now, until_ms, at);
     assert_eq!(core.stored(until_ms - 1, core.entered()), Stored::Safe);
     assert_eq!(core.stored(until_ms, core.entered()), Stored::Unknown);
+}
+
+/// The server then takes nothing more that was answered here, and says so only when it refuses some of it.
+#[test]
+fn all_is_given_up_where_a_recall_may_have_been_confirmed_too_late() {
+    for is_late in [false, true] {
+        let mut sim = Sim::new(7, 1, QUIET);
+        let at = sim.call(0, create("before")).expect("is made").at;
+        let now = sim.now_ms;
+        let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
+        let (recalled, other) = (Promise::Dir(root()), Promise::Content(root()));
+        core.promises.made(&[recalled, other]);
+        core.delegated.have(true);
+        let until_ms = core.promises.lease_end_ms();
+        core.push(now, PushNo(1), PushBody { at, push: Push::Invalidate(vec![recalled]) }, &mut out);
+        core.flush(now, &mut out);
+        core.promises.extend(now, until_ms, at);
+        let mut answer = |core: &mut Core<Token>, now_ms, pushed| {
+            let done = Answer::bare(at, PushNo(pushed), Ok(Outcome::Done));
+            core.answer(now_ms, RequestNo(core.next.0 - 1), done, Bytes::new(), &mut out);
+            core.flush(now_ms, &mut out);
+            let is_delegated = core.promises.delegated_until_ms(now_ms, &other).is_some();
+            (is_delegated, core.stored(now_ms, core.entered()) == Stored::Safe)
+        };
+        assert_eq!(answer(core, until_ms - u64::from(!is_late), 1), (!is_late, !is_late));
+        if !is_late {
+            // That recall is nothing to the next push.
+            core.push(until_ms, PushNo(2), PushBody { at, push: Push::LastNameGone(root()) }, &mut Vec::new());
+            core.flush(until_ms, &mut Vec::new());
+        }
+        assert_eq!(answer(core, until_ms + 1, 1 + u64::from(!is_late)), (!is_late, true));
+    }
 }
 
 #[test]
@@ -111,14 +130,14 @@ fn the_journal_hears_that_a_change_is_to_be_asked_again_before_the_server_forget
 /// The server agrees to what a session has uploaded until a day after its end.
 #[test]
 fn content_that_was_uploaded_before_a_long_outage_is_uploaded_again() {
-    for (silent_hours, is_over) in [(1, false), (30, true)] {
+    for (silent_hours, ends_before, is_over) in [(1, false, false), (30, false, true), (30, true, true)] {
         let mut sim = Sim::new(8, 1, QUIET);
         let Reply { at, outcome, .. } = sim.call(0, create("file")).expect("is made");
         let Outcome::Entry(attr) = outcome else { panic!("an entry") };
-        let now = sim.now_ms + silent_hours * 3_600_000;
+        let (before, now) = (sim.now_ms, sim.now_ms + silent_hours * 3_600_000);
         let core = &mut sim.clients[0].core;
         let (session, mut out) = (core.session().expect("is open"), Vec::new());
-        core.ended(now, &mut out);
+        core.ended(if ends_before { before } else { now }, &mut out);
         let (topic, hash) = (Topic::Chunks, [0; 32]);
         let name = ChunkName { topic, epoch: EPOCH, partition: PARTITION, offset: 1, index: 0, session, hash };
         let key = WrappedKey { key_epoch: 1, wrapped: [0; WrappedKey::BYTES] };
@@ -134,6 +153,22 @@ fn content_that_was_uploaded_before_a_long_outage_is_uploaded_again() {
         assert_eq!(core.wants_content().contains(&name), is_over, "after {silent_hours} hours");
         assert_eq!(core.flight.is_empty(), is_over);
     }
+}
+
+/// The answer to that ends what an earlier mount had room for, before its writes have come.
+#[test]
+fn a_quota_is_acted_on_behind_what_journals_hold() {
+    let mut sim = Sim::new(7, 1, QUIET);
+    let at = sim.call(0, create("before")).expect("is made").at;
+    let now = sim.now_ms;
+    let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
+    core.again = Again::new(true);
+    let is_limited =
+        |out: &[Action<Token>]| out.iter().any(|action| matches!(action, Action::Limited(Resource::Bytes)));
+    core.push(now, PushNo(1), PushBody { at, push: Push::Limited(Resource::Bytes) }, &mut out);
+    assert!(!is_limited(&out));
+    core.adopted(now, &mut out);
+    assert!(is_limited(&out));
 }
 
 /// Creates many names without waiting: all come about, each once, in order.
