@@ -73,31 +73,41 @@ impl Fs {
             // It may give up an exclusive one.
             self.all_answered(file, patience).await?;
         }
+        let mut unwanted = file.owners().unwanted();
         self.nothing_open(file, patience).await?;
         let had = file.owners().has(lock.owner, lock.range);
-        loop {
-            self.check_locks(&handle)?;
-            let version = match self.lock_here(number, &handle, lock, wait) {
-                Some(version) => version?,
-                None => {
-                    let asked = Asked::new(self, number, &handle, lock);
-                    let op = Op::Lock(LockOp::Lock { ino: file.ino, lock, wait });
-                    match asked.answer(self.inner.client.submit(op, Bytes::new()), wait, patience).await {
-                        // Nothing is known to be had; if something else has been lost, the check says so.
-                        Err(FsError::Call(CallError::SessionLost)) => continue,
-                        answer => asked.note(answer)?.version,
+        let mut was_given = false;
+        let taking = async {
+            loop {
+                self.check_locks(&handle)?;
+                let version = match self.lock_here(number, &handle, lock, wait) {
+                    Some(version) => version?,
+                    None => {
+                        let asked = Asked::new(self, number, &handle, lock);
+                        let op = Op::Lock(LockOp::Lock { ino: file.ino, lock, wait });
+                        match asked.answer(self.inner.client.submit(op, Bytes::new()), wait, patience).await {
+                            // Nothing is known to be had; if something else has been lost, the check says so.
+                            Err(FsError::Call(CallError::SessionLost)) => continue,
+                            answer => asked.note(answer)?.version,
+                        }
                     }
+                };
+                was_given = true;
+                let before = std::mem::replace(&mut unwanted, file.owners().unwanted());
+                if before == unwanted {
+                    // Else it would read what is older.
+                    return self.fresh_pages(file, version, patience).await;
                 }
-            };
-            if let Err(error) = self.fresh_pages(file, version, patience).await {
-                // Under its lock it would read what is older. What the owner had before must not go with it.
-                if !had {
-                    self.give_up_behind(file, vec![lock.owner], lock.range);
-                }
-                return Err(error);
+                // It may go with what another thread has not waited for.
+                self.nothing_open(file, patience).await?;
             }
-            return self.check_locks(&handle);
+        };
+        let taken = taking.await;
+        // What the owner had before must not go with it.
+        if taken.is_err() && was_given && !had {
+            self.give_up_behind(file, vec![lock.owner], lock.range);
         }
+        taken.and_then(|()| self.check_locks(&handle))
     }
 
     /// Answers for a lock, and gives the version of the content then. `None` says that the server is to be asked.
@@ -453,8 +463,8 @@ impl Asked {
                     }
                 }
             };
-            let had = handle.file.owners().has(lock.owner, lock.range);
-            if asked.note(answer.map_err(FsError::from)).is_ok() && !had {
+            let is_unwanted = answer.is_ok() && handle.file.owners().is_unwanted(lock);
+            if asked.note(answer.map_err(FsError::from)).is_ok() && is_unwanted {
                 for submitted in fs.submit_unlocks(&handle.file, vec![lock.owner], lock.range) {
                     let _ = submitted.await;
                 }

@@ -210,6 +210,38 @@ async fn whoever_is_interrupted_has_no_lock_and_is_in_nobody_s_way() {
     assert!(!try_lock(&two, b, of(2, Flock)).await);
 }
 
+/// Two threads wait for one lock; one is interrupted, and the server gives it to both before it hears of that.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_given_up_for_an_interrupted_thread_is_not_anothers_lock() {
+    let place = Place::in_memory().await;
+    let (one, (two, held), p) = (place.fs().await, place.fs_held(Topic::Requests).await, &patience());
+    let (ino, a) = make(&one, "f", CreateHow::default()).await;
+    let b = two.open(ino, false, p).await.expect("opens").handle;
+    let after = |ms| tokio::time::sleep(Duration::from_millis(ms));
+    for _ in 0..5 {
+        one.lock(a, of(1, Process), Exclusive, true, p).await.expect("locks");
+        let soon = patience().or(Arc::new(move || Box::pin(after(200))));
+        let interrupted = async {
+            two.lock(b, of(2, Process), Exclusive, true, &soon).await.expect_err("gives up");
+            one.unlock(a, of(1, Process), p).await.expect("gives it up");
+            after(100).await;
+            held.send_replace(false);
+        };
+        let other = async {
+            after(50).await;
+            two.lock(b, of(2, Process), Exclusive, true, p).await.expect("locks");
+        };
+        let hold = async {
+            after(100).await;
+            held.send_replace(true);
+        };
+        tokio::join!(interrupted, other, hold);
+        two.client().drain(WAIT).await;
+        assert!(!try_lock(&one, a, of(1, Process)).await);
+        two.unlock(b, of(2, Process), p).await.expect("gives it up");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn closing_gives_up_what_it_should() {
     let place = Place::in_memory().await;

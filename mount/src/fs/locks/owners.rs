@@ -16,6 +16,8 @@ pub struct Owners {
     /// How many locks this mount has, on all files.
     total: Arc<AtomicUsize>,
     asking: Asking,
+    /// How often a lock was to be given up because its caller had not waited for it.
+    unwanted: u64,
 }
 
 /// Kept while the server is asked for a lock, until what it says is noted.
@@ -49,7 +51,7 @@ pub enum Here {
 
 impl Owners {
     pub fn new(total: Arc<AtomicUsize>) -> Owners {
-        Owners { owners: BTreeMap::new(), table: FileLocks::default(), total, asking: Asking::default() }
+        Owners { owners: BTreeMap::new(), table: FileLocks::default(), total, asking: Asking::default(), unwanted: 0 }
     }
 
     /// The session that has locks here, if there are any.
@@ -111,6 +113,18 @@ impl Owners {
     /// Whether an owner has anything within a range.
     pub fn has(&self, of: LockOwner, range: LockRange) -> bool {
         self.table.held().iter().any(|held| held.lock.owner == of && held.lock.range.overlaps(range))
+    }
+
+    /// Whether a lock is to be given up that has come when nobody waited for it any more: not if the owner had something there.
+    pub fn is_unwanted(&mut self, lock: &Lock) -> bool {
+        let is_unwanted = !self.has(lock.owner, lock.range);
+        self.unwanted += u64::from(is_unwanted);
+        is_unwanted
+    }
+
+    /// How many were. What another thread of such an owner was given meanwhile may go with one.
+    pub fn unwanted(&self) -> u64 {
+        self.unwanted
     }
 
     /// The owners with this number that are of one of these kinds.
