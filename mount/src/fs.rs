@@ -388,7 +388,7 @@ impl Fs {
                 // What was answered here before it is taken in before it: some answers say only what they have changed.
                 if let Err(error) = self.settled(answer.order, patience).await {
                     changing.given_up();
-                    changing.came_late();
+                    changing.came_late(Some(&answer));
                     return Err(error);
                 }
                 Ok((answer, changing))
@@ -397,8 +397,7 @@ impl Fs {
                 // It may still take effect, at any moment.
                 changing.given_up();
                 proto::task::spawn_on(&self.inner.runtime, async move {
-                    let _ = submitted.await;
-                    changing.came_late();
+                    changing.came_late(submitted.await.ok().as_ref());
                     drop(changing);
                 });
                 Err(error.into())

@@ -356,11 +356,13 @@ impl Cache {
         self.inner().targets.insert(ino, target, bytes);
     }
 
-    /// These were read by somebody: as of `at` their atime is this.
+    /// These were read by somebody: as of `at` their atime is this, unless one is set here behind that.
     pub fn accessed(&self, at: Position, inodes: &[(Ino, Time)]) {
         let mut inner = self.inner();
         for (ino, time) in inodes {
-            if let Some(known) = inner.attrs.get(ino).filter(|known| known.at < at) {
+            if !inner.pending.sets_atime(*ino)
+                && let Some(known) = inner.attrs.get(ino).filter(|known| known.at < at)
+            {
                 known.attr.atime = known.attr.atime.max(*time);
             }
         }

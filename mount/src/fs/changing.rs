@@ -5,8 +5,9 @@
 
 use super::Fs;
 use super::cache::{Cache, covering};
+use crate::client::Reply;
 use proto::Ino;
-use proto::message::{Delete, Op, Promise, Upload};
+use proto::message::{Delete, Op, Outcome, Promise, Upload};
 
 /// Ends when it is dropped.
 pub struct Changing {
@@ -40,7 +41,11 @@ impl Changing {
 
     /// It has come about, or may have, and who asked for it was told otherwise: the kernel, which drops its pages of what
     /// was done, has kept them.
-    pub fn came_late(&self) {
+    pub fn came_late(&self, reply: Option<&Reply>) {
+        // A link into another directory leaves the promise standing under which the inode was known.
+        if let Some(Reply { at, order, outcome: Outcome::Entry(attr), .. }) = reply {
+            self.fs.cache().learn_from(self.fs.promises(), *at, *order, &[], &[], |l| l.attr(attr));
+        }
         if let Some(ino) = self.reshaped {
             self.fs.inval_pages(ino);
         }

@@ -252,8 +252,18 @@ impl State {
     /// Most files have nothing appended, and then the promise's life need not be looked up.
     pub fn may_stand_elsewhere(&self, life: impl FnOnce() -> Option<Life>) -> bool {
         let is_waiting = |pack: &Pack| pack.append && !matches!(pack.stage, Stage::Sent { .. } | Stage::Failed);
-        let has_appended = !self.dirty.is_empty() && self.dirty.is_appended() || self.packs.iter().any(is_waiting);
-        has_appended && life().is_none_or(|life| self.end_life != Some(life))
+        let lies = !self.dirty.is_empty() && self.dirty.is_appended();
+        if !lies && !self.packs.iter().any(is_waiting) {
+            return false;
+        }
+        let life = life();
+        lies && (life.is_none() || self.end_life != life)
+            || self.packs.iter().any(|pack| is_waiting(pack) && !pack.is_in_place(life))
+    }
+
+    /// Whether others' changes may have moved something that was written here, or stand over it.
+    pub fn is_in_doubt(&self, life: impl Fn() -> Option<Life>) -> bool {
+        self.may_stand_elsewhere(&life) || !self.packs.is_empty() && self.overtaken(life()).is_some()
     }
 
     /// The last pack that has left in no life of the content's promise, or in another one than this.
@@ -315,10 +325,14 @@ impl File {
 
     /// What was written in a range and is not answered for, oldest first, and
     /// where everything written ends.
-    pub fn overlay(&self, offset: u64, len: u64) -> (Vec<(u64, Bytes)>, u64) {
+    /// `None` if that is in doubt, in this life of the content's promise.
+    pub fn overlay(&self, offset: u64, len: u64, life: impl Fn() -> Option<Life>) -> Option<(Vec<(u64, Bytes)>, u64)> {
         let state = self.state();
+        if state.is_in_doubt(life) {
+            return None;
+        }
         let Some(pending) = state.pending().filter(|_| !planted(Bug::ReadMissesWritten)) else {
-            return (Vec::new(), 0);
+            return Some((Vec::new(), 0));
         };
         let end = offset.saturating_add(len);
         let mut out = Vec::new();
@@ -332,7 +346,7 @@ impl File {
             }
         }
         out.extend(state.dirty.parts(offset, len).map(|(at, data)| (at, Bytes::copy_from_slice(data))));
-        (out, pending.end)
+        Some((out, pending.end))
     }
 }
 

@@ -152,7 +152,8 @@ impl Fs {
         }
     }
 
-    /// The same for a name, and for every file if the name is not known here.
+    /// The same for a name, and for every file if the name is not known here. The server keeps no order between a change of that
+    /// and a write that has to wait there, so what is not under a delegation is answered for first.
     pub(super) async fn before_publishing_name(
         &self,
         dir: Ino,
@@ -163,16 +164,15 @@ impl Fs {
         if self.inner.budget.used() == 0 {
             return Ok(());
         }
-        match self.cache().lookup(self.promises(), dir, name) {
-            Some(Found::Absent) => Ok(()),
-            Some(Found::Entry(Attr { ino, .. }) | Found::Inode(ino)) => self.before_publishing(ino, patience).await,
-            None => {
-                for file in self.inner.files.all() {
-                    self.all_sent(&file, patience).await?;
-                }
-                Ok(())
-            }
+        let files = match self.cache().lookup(self.promises(), dir, name) {
+            Some(Found::Absent) => Vec::new(),
+            Some(Found::Entry(Attr { ino, .. }) | Found::Inode(ino)) => Vec::from_iter(self.inner.files.get(ino)),
+            None => self.inner.files.all(),
+        };
+        for file in files {
+            self.wait_for(&file, patience, Progress::is_safe).await?;
         }
+        Ok(())
     }
 
     /// Before a file gets another size: all that was written is answered for, so that nothing old shows up when it grows again. What

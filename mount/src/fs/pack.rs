@@ -33,11 +33,18 @@ pub struct Pack {
     pub known: Known,
     /// Its one range stood at the file's end when it was written, wherever that is.
     pub append: bool,
+    /// Of the content's promise, when that end was known.
+    pub end_life: Option<Life>,
     /// It has no room reserved: its request goes alone, and this one is told what came of it.
     pub through: Option<Through>,
 }
 
 impl Pack {
+    /// Whether it is known to stand where its parts say, in this life of the content's promise.
+    pub fn is_in_place(&self, life: Option<Life>) -> bool {
+        !self.append || life.is_some() && self.end_life == life
+    }
+
     /// What it takes of the buffer, as its ranges did before.
     pub fn room(&self) -> usize {
         room(self.plain.len(), self.parts.len())
@@ -250,6 +257,7 @@ mod tests {
             only_in: None,
             known: Known::default(),
             append: false,
+            end_life: None,
             through: None,
         }
     }

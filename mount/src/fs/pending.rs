@@ -136,6 +136,12 @@ impl Pending {
         self.attrs.get(&ino).is_some_and(|effects| effects.iter().any(|(at, _)| *at > order))
     }
 
+    /// Whether any change says what an inode's atime is to be.
+    pub fn sets_atime(&self, ino: Ino) -> bool {
+        let sets = |effect: &Effect| matches!(effect, Effect::Set { change, .. } if change.atime.is_some());
+        self.attrs.get(&ino).is_some_and(|effects| effects.iter().any(|(_, effect)| sets(effect)))
+    }
+
     /// What the last change after `order` has made of a name, if there is one.
     pub fn name_after(&self, dir: Ino, name: &Cursor, order: u64) -> Option<Target> {
         let (last, target) = self.names.get(&(dir, name.clone()))?.back()?;

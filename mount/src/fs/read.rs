@@ -113,7 +113,14 @@ impl Fs {
         patience: &Patience,
     ) -> Result<(Vec<(u64, Bytes)>, u64), FsError> {
         self.not_overtaken(file, patience).await?;
-        Ok(file.overlay(offset, u64::from(len)))
+        if let Some(written) =
+            file.overlay(offset, u64::from(len), || self.cache().content_life(self.promises(), file.ino))
+        {
+            return Ok(written);
+        }
+        // It is written to all the time, and what comes after this wait is younger than the read.
+        self.all_answered(file, patience).await?;
+        Ok((Vec::new(), 0))
     }
 
     /// Where a file ends, with all that was done to it here.

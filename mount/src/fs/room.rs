@@ -178,7 +178,17 @@ impl Fs {
         state.last_seq += 1;
         let (seq, only_in, known) = (state.last_seq, state.only_in, self.inner.client.known());
         let Draft { parts, plain, .. } = draft;
-        state.packs.push_back(Pack { seq, parts, plain, stage, only_in, known, append: false, through: Some(through) });
+        state.packs.push_back(Pack {
+            seq,
+            parts,
+            plain,
+            stage,
+            only_in,
+            known,
+            append: false,
+            end_life: None,
+            through: Some(through),
+        });
         state.commit_upto = seq;
         state.mtime = self.inner.client.now();
     }

@@ -290,7 +290,7 @@ impl Fs {
         // A write elsewhere says nothing of the end, which may lie behind it.
         let life = self.cache().content_life(self.promises(), file.ino);
         let known = self.cache().content(self.promises(), file.ino, 0, 0).map(|c| c.size).or(known_end)?;
-        Some((known.max(pending.unwrap_or(0)), life))
+        Some((known.max(pending.unwrap_or(0)), life.filter(|_| !state.is_in_doubt(|| life))))
     }
 
     /// Takes ranges out of the buffer: inline ones are ready at once, others are
@@ -309,9 +309,9 @@ impl Fs {
                     Stage::Uploading
                 }
             };
-            let (only_in, known) = (state.only_in, state.known);
+            let (only_in, known, end_life) = (state.only_in, state.known, state.end_life);
             let Draft { parts, plain, .. } = draft;
-            state.packs.push_back(Pack { seq, parts, plain, stage, only_in, known, append, through: None });
+            state.packs.push_back(Pack { seq, parts, plain, stage, only_in, known, append, end_life, through: None });
         }
         if !state.uploads.is_empty() && !state.uploading {
             state.uploading = true;
@@ -358,6 +358,10 @@ impl Fs {
             }
             let (at, pieces, payload) = pack::write_request(state.packs.range(batch.packs.clone()));
             let hashes = inline_hashes(&pieces, state.packs.range(batch.packs.clone()));
+            // Before it leaves: what others write behind it ends this life. So has what they had appended since its end was known.
+            let is_in_place =
+                |life: &Life| state.packs.range(batch.packs.clone()).all(|pack| pack.is_in_place(Some(*life)));
+            let life = self.cache().content_life(self.promises(), file.ino).filter(is_in_place);
             let first = &mut state.packs[batch.packs.start];
             let (only_in, known, through) = (first.only_in, first.known, first.through.take());
             let reserved = through.is_none();
@@ -366,8 +370,6 @@ impl Fs {
             // What has no room reserved may be refused, and what is written under a lock counts in one session only.
             let local = if reserved && only_in.is_none() { self.writes_locally(file.ino) } else { None };
             let terms = Terms { time: state.mtime, only_in, local, known: Some(known) };
-            // Before it leaves: what others write behind it ends this life.
-            let life = self.cache().content_life(self.promises(), file.ino);
             // Under the file's lock: requests enter the stream in the order of the packs.
             let submitted = match reserved {
                 true => self.inner.client.submit_reserved(terms, write, payload, (Resource::Bytes, batch.bytes)),

@@ -5,7 +5,7 @@ use mount::client::Patience;
 use mount::fs::{CreateHow, Fs, Pages, ROOT, Seek, SetAttr, SetTime, WriteHow};
 use proto::Time;
 use proto::log::Topic;
-use proto::message::{AclKind, FallocateHow, XattrHow};
+use proto::message::{AclKind, FallocateHow, RenameHow, XattrHow};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -424,6 +424,74 @@ async fn what_another_mount_has_appended_and_closed_is_read_before_what_lies_her
     let read = read_all(&one, ino).await;
     assert!(read == b"two\none\n" || read == b"one\ntwo\n", "{read:?}");
     assert_eq!(size, 8);
+}
+
+/// It leaves under a promise that is newer than what was known of the file's end; so does what is appended behind it, while a read
+/// waits or before.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_another_mount_has_appended_is_read_before_what_is_on_its_way() {
+    for is_before in [false, true] {
+        let place = Place::in_memory().await;
+        let ((one, held), two, p) = (place.fs_held(Topic::Requests).await, place.fs().await, &patience());
+        let (ino, a) = make(&one, "log", CreateHow { append: true, ..CreateHow::default() }).await;
+        let b = two.open(ino, true, p).await.expect("opens").handle;
+        write_all(&one, a, 0, b"one\n").await;
+        write_all(&two, b, 0, b"two\n").await;
+        two.flush(b, p).await.expect("closed");
+        let reader = one.open(ino, false, p).await.expect("opens").handle;
+        held.send_replace(true);
+        let _ = one.flush(a, &Patience::within(Duration::from_millis(50))).await;
+        if is_before {
+            write_all(&one, reader, 3, b"\n").await;
+            write_all(&one, a, 0, b"new\n").await;
+        }
+        let (read, ()) = tokio::join!(one.read(reader, 0, 8, p), async {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            write_all(&one, a, 0, b"end\n").await;
+            held.send_replace(false);
+        });
+        assert_eq!(read.expect("reads")[..], read_all(&two, ino).await[..8], "{is_before}");
+    }
+}
+
+/// A write may have to wait in the server, where a rename does not wait for it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_gets_another_name_only_when_what_was_written_to_it_is_answered_for() {
+    let place = Place::in_memory().await;
+    let ((one, held), two, p) = (place.fs_held(Topic::Requests).await, place.fs().await, &patience());
+    let (ino, handle) = make(&one, "f", CreateHow::default()).await;
+    two.open(ino, false, p).await.expect("opens");
+    held.send_replace(true);
+    write_all(&one, handle, 0, b"content").await;
+    let (renamed, sent) = tokio::join!(one.rename((ROOT, b"f"), (ROOT, b"g"), RenameHow::Replace, p), async {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        let sent = format!("{:?}", one.client().unanswered()).to_lowercase();
+        held.send_replace(false);
+        sent
+    });
+    renamed.expect("renames");
+    assert!(!sent.contains("rename"), "{sent}");
+}
+
+/// The file is another promise's from then on, and nobody is told of an own change.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_link_that_nobody_has_waited_for_is_counted() {
+    let place = Place::in_memory().await;
+    let ((fs, held), p) = (place.fs_held(Topic::Requests).await, &patience());
+    let dir = fs.mkdir(ME, ROOT, b"dir", 0o755, p).await.expect("makes").ino;
+    let (ino, handle) = make(&fs, "f", CreateHow::default()).await;
+    close(&fs, handle).await;
+    // So the link is not answered here.
+    let other = place.fs().await;
+    other.lookup(dir, b"g", p).await.expect_err("is not there");
+    assert_eq!(fs.getattr(ino, p).await.expect("is there").nlink, 1);
+    held.send_replace(true);
+    fs.link(ino, dir, b"g", &Patience::within(Duration::from_millis(50))).await.expect_err("gives up");
+    held.send_replace(false);
+    fs.client().drain(Duration::from_secs(60)).await;
+    // Until its answer is taken in, the server would be asked.
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert_eq!(fs.getattr(ino, p).await.expect("is there").nlink, 2);
 }
 
 /// A write elsewhere in the file says nothing of its end, nor does it take along what is to be appended.

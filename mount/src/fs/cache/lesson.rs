@@ -41,11 +41,14 @@ impl Lesson<'_> {
             // What has been known of it since has been forgotten, or it is gone altogether.
             return;
         }
-        let mut attr = attr.clone();
+        let (mut attr, before) = (attr.clone(), known.and_then(|known| known.life));
         let is_put_over = self.inner.pending.put_over(&mut attr, self.order);
         let promise = covering(&attr);
         let life = match self.lives.get(&promise) {
-            None if is_put_over => self.inner.stamps.life(self.promises, &promise),
+            // What was known with that change goes on; in a later life others may have changed it since.
+            None if is_put_over => {
+                self.inner.stamps.life(self.promises, &promise).filter(|life| before == Some((promise, *life)))
+            }
             life => life.copied(),
         };
         self.inner.put_attr(KnownAttr { attr, at: self.at, life: life.map(|life| (promise, life)) });

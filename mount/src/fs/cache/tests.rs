@@ -66,6 +66,37 @@ fn extended_attributes_from_before_a_change_are_not_kept() {
     assert_eq!(known.value().as_deref(), Some(&b"two"[..]));
 }
 
+/// Answers a change of the file's attributes here.
+fn set_here(known: &Known, order: u64, change: AttrChange) {
+    let effect = Effect::Set { change, time: Time { secs: 2, nanos: 0 } };
+    known.cache.locally(&known.promises, |local| local.changed(order, FILE, effect));
+}
+
+#[test]
+fn an_old_answer_under_a_later_own_change_does_not_count_under_a_new_promise() {
+    let known = Known::new();
+    let promise = Promise::Dir(DIR);
+    known.learn(2, 1, &[promise], |l| l.attr(&attr(DIR)));
+    for order in [2, 3] {
+        set_here(&known, order, AttrChange { mode: Some(0o600), ..AttrChange::default() });
+    }
+    // Both are applied, and another mount changes the file; then something else in the directory is looked at.
+    known.promises.broken(at(5), &[promise], false);
+    known.learn(7, 4, &[promise], |_| ());
+    known.learn(3, 2, &[promise], |l| l.attr(&attr(DIR)));
+    assert_eq!(known.cache.attr(&known.promises, FILE), None);
+}
+
+#[test]
+fn a_read_that_is_told_late_does_not_move_an_atime_that_was_set_here() {
+    let known = Known::new();
+    known.learn(2, 1, &[Promise::Dir(DIR)], |l| l.attr(&attr(DIR)));
+    let atime = Time { secs: 0, nanos: 7 };
+    set_here(&known, 2, AttrChange { atime: Some(atime), ..AttrChange::default() });
+    known.cache.accessed(at(3), &[(FILE, Time { secs: 9, nanos: 0 })]);
+    assert_eq!(known.cache.attr(&known.promises, FILE).expect("is known").atime, atime);
+}
+
 #[test]
 fn a_directory_has_the_time_that_the_server_has_corrected() {
     let known = Known::new();
