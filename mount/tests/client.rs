@@ -608,7 +608,13 @@ async fn what_a_killed_client_left_is_done_by_the_next() {
     let next = Client::connect(place.journaled("anna")).await.expect("connects");
     assert_eq!(read(&next, kept).await, content);
     call(&next, lookup(next.root(), "late")).await.expect("created once");
-    assert_eq!(next.status().journal.expect("there is one").entries, 0);
+    // What was refused leaves the journal when its copy is on disk.
+    let emptied = async {
+        while next.status().journal.expect("there is one").entries > 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(WAIT, emptied).await.expect("nothing stays in the journal");
     next.close().await;
     let left: Vec<_> = std::fs::read_dir(place.dir.path().join("journal"))
         .expect("there")

@@ -129,18 +129,15 @@ fn a_server_without_any_room_says_so_and_goes_on_when_there_is_some() {
         fs::write(mount.join(format!("file{i}")), content(i)).unwrap();
     }
     cluster.kill_server();
-    sh(&disk, "cat /dev/zero >> ballast || true", &[]).unwrap();
-    // It is ready before its first checkpoint fails, or after.
-    let said = match cluster.start_server() {
-        Err(refused) => refused.to_string(),
-        Ok(()) => {
-            cluster.kill_server();
-            cluster.server().output()
-        }
-    };
-    assert!(said.contains("No space left on device"), "{said}");
+    // Databases give pages back as they shrink, but no inode.
+    let fill = r#"cat /dev/zero >> ballast || true
+        mount -o remount,nr_inodes=64 "$1"
+        for i in $(seq 64); do touch ballast$i || break; done"#;
+    sh(&disk, fill, &[&disk]).unwrap();
+    let refused = cluster.start_server().expect_err("it can write nothing").to_string();
+    assert!(refused.contains("No space left on device"), "{refused}");
 
-    fs::remove_file(disk.join("ballast")).unwrap();
+    sh(&disk, "rm ballast*", &[]).unwrap();
     cluster.start_server().expect("with room it starts");
     run::wait_for("the mount to write again", READY_BOUND, || fs::write(mount.join("file20"), content(20)).ok())
         .unwrap();

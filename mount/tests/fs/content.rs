@@ -1,5 +1,6 @@
 //! Reading and writing.
 
+use crate::locks::SlowKernel;
 use crate::place::{ME, Place, patience};
 use mount::client::Patience;
 use mount::fs::{CreateHow, Fs, Pages, ROOT, Seek, SetAttr, SetTime, WriteHow};
@@ -7,6 +8,7 @@ use proto::Time;
 use proto::log::Topic;
 use proto::message::{AclKind, FallocateHow, RenameHow, XattrHow};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Numbers that only the seed decides.
@@ -98,9 +100,19 @@ async fn pages_are_kept_only_once_an_open_that_drops_them_has_returned() {
     let (fs, other) = (place.fs().await, place.fs().await);
     let p = patience();
     let (ino, handle) = make(&other, "f", CreateHow::default()).await;
+    // Of a file that is open the kernel is told when another's write has been taken in, a moment after that has returned.
+    let is_told = Arc::<AtomicBool>::default();
+    fs.set_kernel(Arc::new(SlowKernel(Arc::clone(&is_told), Duration::ZERO)));
+    fs.open(ino, false, &p).await.expect("opens");
     for content in [b"old", b"new"] {
         write_all(&other, handle, 0, content).await;
         other.flush(handle, &p).await.expect("is sent");
+        let told = async {
+            while !is_told.swap(false, Ordering::AcqRel) {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(30), told).await.expect("the kernel is told");
         let (first, second) = (fs.open(ino, false, &p).await, fs.open(ino, false, &p).await);
         let (first, second) = (first.expect("opens"), second.expect("opens"));
         assert_eq!([first.pages, second.pages], [Pages::Drop; 2]);

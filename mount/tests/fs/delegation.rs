@@ -77,8 +77,15 @@ async fn own_dir(fs: &Fs, name: &str) -> u64 {
     dir
 }
 
-/// Everything that was answered here has been answered by the server too.
+/// Everything that was answered here has been answered by the server too, and what it says is known: the filesystem takes that in
+/// a moment after the client.
 async fn sent(fs: &Fs) {
+    drained(fs).await;
+    fs.sync_all(Duration::from_secs(60)).await.expect("nothing is refused");
+}
+
+/// The same of the client alone, which costs no wait and no record.
+async fn drained(fs: &Fs) {
     fs.client().drain(Duration::from_secs(60)).await;
     let left = fs.client().unanswered();
     assert!(left.is_empty(), "{left:?}");
@@ -91,7 +98,7 @@ async fn costs_at_most(fs: &Fs, most: u64, mut work: impl AsyncFnMut(u64)) {
     for round in 0..10 {
         let ((), (records, waits)) = cost(fs, async {
             work(round).await;
-            sent(fs).await;
+            drained(fs).await;
         })
         .await;
         assert!(waits <= 10, "{waits} waits, {records} records");
@@ -262,7 +269,7 @@ async fn a_tree_is_removed_without_waiting() {
         }
         assert!(fs.rmdir(top, b"none", p).await.expect_err("is not there").is(Refusal::NotFound));
         fs.rmdir(top, b"dir", p).await.expect("removes");
-        sent(&fs).await;
+        drained(&fs).await;
     })
     .await;
     assert!(waits <= 10 && records <= FILES + 1, "{waits} waits, {records} records for {FILES} files");

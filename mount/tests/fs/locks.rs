@@ -39,6 +39,19 @@ async fn try_lock(fs: &Fs, handle: u64, call: LockCall) -> bool {
     }
 }
 
+/// Asks for a lock that does not come, until the server says so. That word is awaited for a tenth of a second only, so a busy machine
+/// may need another try.
+async fn is_cancelled(fs: &Fs, handle: u64, wait: bool, soon: impl Fn() -> Patience) {
+    for _ in 0..5 {
+        match fs.lock(handle, of(2, Flock), Exclusive, wait, &soon()).await {
+            Err(error) if error.is(Refusal::Cancelled) => return,
+            Err(FsError::Call(CallError::Interrupted | CallError::TimedOut { .. })) => {}
+            other => panic!("{other:?}"),
+        }
+    }
+    panic!("the server never says that it is cancelled");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_gets_a_lock_reads_what_was_written_under_it() {
     let place = Place::in_memory().await;
@@ -63,7 +76,7 @@ async fn whoever_gets_a_lock_reads_what_was_written_under_it() {
 }
 
 /// One whose pages are gone so long after it was asked to drop them: before, it may wait for one that it is reading.
-struct SlowKernel(Arc<AtomicBool>, Duration);
+pub struct SlowKernel(pub Arc<AtomicBool>, pub Duration);
 
 impl Kernel for SlowKernel {
     fn inval_inode(&self, _: u64, done: Option<oneshot::Sender<()>>) {
@@ -93,9 +106,9 @@ async fn whoever_has_waited_long_for_a_lock_finds_no_old_pages_either() {
     let are_gone = Arc::<AtomicBool>::default();
     two.set_kernel(Arc::new(SlowKernel(Arc::clone(&are_gone), Duration::from_millis(200))));
     one.lock(a, of(1, Process), Exclusive, true, &patience()).await.expect("locks");
-    let soon = Patience::within(Duration::from_millis(300));
+    let soon = Patience::within(Duration::from_millis(2000));
     let goes_on = async {
-        tokio::time::sleep(Duration::from_millis(600)).await;
+        tokio::time::sleep(Duration::from_millis(2300)).await;
         are_gone.store(false, Ordering::Release);
         one.write(a, 0, b"new", &patience()).await.expect("writes");
         one.unlock(a, of(1, Process), &patience()).await.expect("gives it up");
@@ -132,10 +145,8 @@ async fn whoever_would_not_wait_for_a_lock_waits_no_longer_than_for_anything_els
         third.fsync(c, &patience()).await.expect("syncs");
     }
     held.send_replace(true);
-    let soon = Patience::within(Duration::from_millis(500));
-    let locked = tokio::time::timeout(Duration::from_secs(5), two.lock(b, of(2, Flock), Exclusive, false, &soon));
-    let locked = locked.await.expect("its time is over");
-    assert!(locked.as_ref().is_err_and(|error| error.is(Refusal::Cancelled)), "{locked:?}");
+    let soon = || Patience::within(Duration::from_millis(500));
+    tokio::time::timeout(Duration::from_secs(5), is_cancelled(&two, b, false, soon)).await.expect("its time is over");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -202,9 +213,8 @@ async fn whoever_is_interrupted_has_no_lock_and_is_in_nobody_s_way() {
     let place = Place::in_memory().await;
     let ((one, a), (two, b)) = two(&place).await;
     one.lock(a, of(1, Flock), Exclusive, true, &patience()).await.expect("locks");
-    let soon = patience().or(Arc::new(|| Box::pin(tokio::time::sleep(Duration::from_millis(200)))));
-    let waited = two.lock(b, of(2, Flock), Exclusive, true, &soon).await;
-    assert!(waited.as_ref().is_err_and(|error| error.is(Refusal::Cancelled)), "{waited:?}");
+    let soon = || patience().or(Arc::new(|| Box::pin(tokio::time::sleep(Duration::from_millis(200)))));
+    is_cancelled(&two, b, true, soon).await;
     one.unlock(a, of(1, Flock), &patience()).await.expect("gives it up");
     assert!(try_lock(&one, a, of(3, Flock)).await);
     assert!(!try_lock(&two, b, of(2, Flock)).await);

@@ -36,6 +36,10 @@ fn waiter(dir: &Path, what: &str, file: &str, caught: libc::c_int, restart: &str
     let mut lines = BufReader::new(child.stdout.take().expect("piped")).lines();
     assert_eq!(lines.next().expect("a line").expect("read"), "ready");
     let mut waiter = Waiter { child, lines };
+    let call = if what == "flock" { libc::SYS_flock } else { libc::SYS_read };
+    let doing = format!("/proc/{}/syscall", waiter.child.id());
+    let has_called = || std::fs::read_to_string(&doing).is_ok_and(|doing| doing.starts_with(&format!("{call} ")));
+    assert!(eventually(30, has_called), "it does not come to its {what}");
     std::thread::sleep(Duration::from_millis(120));
     assert!(waiter.child.try_wait().expect("asked").is_none(), "it waits");
     waiter

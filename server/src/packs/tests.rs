@@ -6,6 +6,8 @@ mod garbage;
 use super::*;
 use crate::disk::Databases;
 use crate::disk::full::Full;
+use object_store::memory::InMemory;
+use object_store::throttle::{ThrottleConfig, ThrottledStore};
 use proto::SessionId;
 use proto::log::Topic;
 
@@ -288,23 +290,29 @@ async fn what_was_read_twice_is_served_without_its_pack() {
 #[tokio::test(flavor = "multi_thread")]
 #[allow(clippy::disallowed_methods)] // It waits for another thread.
 async fn a_disk_that_takes_nothing_while_uploads_wait_is_seen_to_hang() {
-    let (dir, disk) = (tempfile::tempdir().expect("a temporary directory"), Full::default());
-    let packs = Packs::open(dir.path(), CLUSTER, &disk.disk(), tokio::runtime::Handle::current()).expect("opens");
-    let hangs_later = || packs.hangs_for(Instant::now() + WRITES_WITHIN).is_some();
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    // Not the index: who waits for that holds the buffers, so the loop stands still too, and others take over for its silence.
+    let slow = ThrottleConfig { wait_put_per_call: Duration::from_secs(3), ..ThrottleConfig::default() };
+    let disk = Disk { objects: Some(Arc::new(ThrottledStore::new(InMemory::new(), slow))), ..Disk::default() };
+    let packs = Packs::open(dir.path(), CLUSTER, &disk, tokio::runtime::Handle::current()).expect("opens");
+    let chunks = [0, 1, 2].map(|offset| chunk(offset, PACK_BYTES));
+    // It takes two looks.
+    let hangs_at = |at: Instant| packs.hangs_for(at).or(packs.hangs_for(at + Duration::from_secs(2))).is_some();
     std::thread::scope(|scope| {
-        let (_stuck, begun) = (disk.stick(), Instant::now());
-        scope.spawn(|| {
-            for offset in 0..3 {
-                packs.ingest(3, at(offset + 1), Some(up(&chunk(offset, PACK_BYTES)))).expect("kept");
+        let begun = Instant::now();
+        let ingests = scope.spawn(|| {
+            for chunk in &chunks {
+                packs.ingest(3, at(chunk.0.offset + 1), Some(up(chunk))).expect("kept");
             }
         });
-        let mut seen = 0;
-        while seen < 10 {
-            assert!(begun.elapsed() < Duration::from_secs(60), "it is not seen");
+        loop {
+            assert!(!ingests.is_finished(), "it is not seen");
             std::thread::sleep(Duration::from_millis(10));
-            seen += u32::from(hangs_later());
+            assert!(!hangs_at(begun + 2 * READS_WITHIN), "writing may take longer than reading");
+            if hangs_at(Instant::now() + WRITES_WITHIN) {
+                break;
+            }
         }
-        assert_eq!(packs.hangs_for(begun + 2 * READS_WITHIN), None, "writing may take longer than reading");
     });
-    assert!(!hangs_later());
+    assert!(!hangs_at(Instant::now() + WRITES_WITHIN));
 }

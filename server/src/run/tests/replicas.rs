@@ -346,11 +346,15 @@ async fn the_log_is_kept_for_who_takes_a_snapshot_for_days() {
     let place = Place::new();
     let (first, new) = (place.data(), place.joined(2));
     let a = place.run(first);
+    // The new one can show as much progress as it finds checkpointed: these are two records each, and a new user is on disk soon.
+    for _ in 0..50 {
+        place.servers().await;
+    }
     place.add_user("ann", b"secret").await;
-    // Somebody who works there lets the servers speak often, and the new one can show as much progress as it finds.
+    // Somebody who works there lets the servers speak often.
     let mut client = Client::open(&place.log, "ann", b"secret").await;
     let begun = Instant::now();
-    while place.servers().await[0].partitions[0].checkpointed < 8 {
+    while place.servers().await[0].partitions[0].checkpointed < 100 {
         assert!(client.root().await.result.is_ok());
         assert!(begun.elapsed() < Duration::from_secs(300), "{:?}", place.servers().await);
         tokio::time::sleep(Duration::from_millis(50)).await;
