@@ -479,8 +479,10 @@ impl Fs {
 
     /// The version of a file's content, from what is being asked ahead about it, or by asking.
     async fn awaited_version(&self, ino: Ino, how: OpenHow, patience: &Patience) -> Result<Position, FsError> {
+        // In this order: an answer is known before it stops being asked for.
+        let is_seen_to = self.is_neighbour_asked(ino) || self.known_version(ino).is_some();
         // What a program waits for goes first, by itself.
-        let asked = (!self.is_neighbour_asked(ino)).then(|| self.ask_version(ino));
+        let asked = (!is_seen_to).then(|| self.ask_version(ino));
         self.read_neighbours(ino, how, true);
         let asked = match asked {
             Some(asked) => asked,

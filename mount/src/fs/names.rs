@@ -63,8 +63,9 @@ impl Fs {
 
     pub(super) async fn lookup_attr(&self, dir: Ino, name: &Name, patience: &Patience) -> Result<Attr, FsError> {
         let mut found = self.cache().lookup(self.promises(), dir, name);
-        // It may be among those that are on their way.
-        if found.is_none() && self.listing_arrives(dir, patience).await? {
+        // It may be among those that are on their way, or have come just now.
+        if found.is_none() {
+            self.listing_arrives(dir, patience).await?;
             found = self.cache().lookup(self.promises(), dir, name);
         }
         let is_unknown = found.is_none();
@@ -244,10 +245,10 @@ impl Fs {
             return Ok(target);
         }
         // Whoever follows it has looked for its name, which brings the listing along.
-        if let Some(dir) = self.parent(ino)
-            && self.listing_arrives(dir, patience).await?
-            && let Some(target) = self.cache().target(ino)
-        {
+        if let Some(dir) = self.parent(ino) {
+            self.listing_arrives(dir, patience).await?;
+        }
+        if let Some(target) = self.cache().target(ino) {
             return Ok(target);
         }
         match self.view(View::Readlink { ino }, patience).await?.outcome {

@@ -112,10 +112,12 @@ impl Fs {
         len: u32,
         patience: &Patience,
     ) -> Result<(Vec<(u64, Bytes)>, u64), FsError> {
+        let overlay = || file.overlay(offset, u64::from(len), || self.cache().content_life(self.promises(), file.ino));
+        if let Some(written) = overlay() {
+            return Ok(written);
+        }
         self.not_overtaken(file, patience).await?;
-        if let Some(written) =
-            file.overlay(offset, u64::from(len), || self.cache().content_life(self.promises(), file.ino))
-        {
+        if let Some(written) = overlay() {
             return Ok(written);
         }
         // It is written to all the time, and what comes after this wait is younger than the read.
