@@ -133,6 +133,14 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     }
 }
 
+/// Work that waits for a pipe or a local disk hears no signal; a while after one, the process ends without it.
+async fn end_if_stuck(mut signals: Signals) {
+    const HEARD_WITHIN: std::time::Duration = std::time::Duration::from_secs(5);
+    signals.next().await;
+    tokio::time::sleep(HEARD_WITHIN).await;
+    std::process::exit(1);
+}
+
 /// Logs in, works, and logs out again, so that nothing of the session stays behind: else others might have to wait until it
 /// has expired. A Ctrl-C ends the work and not the process; a second one ends that.
 fn with_remote(access: Access, work: impl AsyncFnOnce(&remote::Remote) -> anyhow::Result<()>) -> anyhow::Result<()> {
@@ -145,10 +153,12 @@ fn with_remote(access: Access, work: impl AsyncFnOnce(&remote::Remote) -> anyhow
             connected = remote::Remote::connect(login) => connected?,
             _ = signals.next() => anyhow::bail!("interrupted"),
         };
+        let stuck = tokio::spawn(end_if_stuck(Signals::listen()?));
         let done = tokio::select! {
             done = work(&remote) => done,
             _ = signals.next() => Err(anyhow::anyhow!("interrupted")),
         };
+        stuck.abort();
         tokio::select! {
             () = remote.close() => {}
             _ = signals.next() => {}

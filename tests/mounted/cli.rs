@@ -4,6 +4,7 @@ use crate::{mounted, shared};
 use harness::tree::{self, Depth};
 use harness::{Process, Scratch, run};
 use std::fs;
+use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
@@ -138,6 +139,16 @@ fn what_is_there_already_gives_way_as_it_does_to_cp() {
         "{line}"
     );
 
+    // The same where the tree itself goes.
+    fs::remove_dir_all(scratch.join("back/tree")).unwrap();
+    std::os::unix::fs::symlink("../live", scratch.join("back/tree")).unwrap();
+    kfs(&["get", "-r", "/tree"]).arg(scratch.join("back")).finish().unwrap();
+    assert_eq!(fs::read_dir(scratch.join("live")).unwrap().count(), 0);
+
+    // Several files do not take one's place in turn.
+    let line = kfs(&["put"]).arg(scratch.join("other")).arg(&link).arg("/tree/link").refused(1).unwrap();
+    assert!(line.contains("no such directory"), "{line}");
+
     // Who may read it stays as it is, on either side.
     let (secret, mode) = (scratch.join("secret"), |meta: fs::Metadata| meta.permissions().mode() & 0o777);
     fs::write(&secret, "mine").unwrap();
@@ -167,6 +178,8 @@ fn what_is_there_already_gives_way_as_it_does_to_cp() {
         let line = refused.refused(1).unwrap();
         assert!(line.contains("not a file"), "{line}");
     }
+    let line = kfs(&["shell"]).input(&format!("UPLOAD {} fifo\n", fifo.display())).run().unwrap().stderr;
+    assert!(line.contains("not a file"), "{line}");
     assert!(!fs::symlink_metadata(&fifo).unwrap().is_file());
     let line = kfs(&["rm", "-r", "/tree/."]).refused(1).unwrap();
     assert!(line.contains("cannot be removed"), "{line}");
@@ -201,6 +214,23 @@ fn nobody_has_to_read_what_is_printed() {
         let output = kfs.stdout(writer).stderr(Stdio::piped()).spawn().unwrap().wait_with_output().unwrap();
         assert!(output.status.success() && output.stderr.is_empty(), "{args:?}: {output:?}");
     }
+
+    // A script is done to its end.
+    let scratch = Scratch::new("unread");
+    fs::write(scratch.join("script"), "UPLOAD script one\nUPLOAD script two\n").unwrap();
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut shell = cluster.kfs("unread", &["shell"]).command;
+    shell.current_dir(scratch.path()).stdin(fs::File::open(scratch.join("script")).unwrap()).stdout(writer);
+    assert!(shell.status().unwrap().success() && mount.join("two").exists());
+
+    // Who waits for a reader can be ended.
+    fs::write(mount.join("large"), vec![7; 1 << 20]).unwrap();
+    let (mut reader, writer) = std::io::pipe().unwrap();
+    let mut get = cluster.kfs("unread", &["get", "/large", "-"]).command.stdout(writer).spawn().unwrap();
+    reader.read_exact(&mut [0]).unwrap();
+    rustix::process::kill_process(rustix::process::Pid::from_child(&get), rustix::process::Signal::TERM).unwrap();
+    run::wait_for("kfs get to end", Duration::from_secs(60), || get.try_wait().unwrap()).unwrap();
 }
 
 #[test]

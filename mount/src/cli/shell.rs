@@ -54,10 +54,10 @@ pub(super) async fn run(remote: &Remote) -> anyhow::Result<()> {
             Ok(line) => execute(remote, line).await,
             Err(reason) => Err(anyhow::anyhow!(reason)),
         };
-        if let Err(error) = done {
-            if matches!(error.downcast_ref(), Some(PrintError::Closed)) {
-                return Err(error);
-            }
+        // That nobody reads what was done is no reason to leave the rest undone.
+        if let Err(error) = done
+            && !matches!(error.downcast_ref(), Some(PrintError::Closed))
+        {
             failed += 1;
             proto::errln!("{error:#}");
         }

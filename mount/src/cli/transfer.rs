@@ -40,20 +40,15 @@ pub(super) async fn put(remote: &Remote, args: &TransferArgs) -> anyhow::Result<
     let (to, files) = args.paths.split_last().context("there is nothing to upload")?;
     let into_dir = match remote.resolve(to).await {
         Ok(attr) => attr.kind == FileKind::Dir,
-        Err(RemoteError::NotFound { .. }) if files.len() > 1 => {
-            anyhow::bail!("{}: no such directory to put several files into", printable(to.as_bytes()))
-        }
         Err(RemoteError::NotFound { .. }) => false,
         // It may be one.
         Err(error) => return Err(error.into()),
     };
+    let shown = printable(to.as_bytes());
+    anyhow::ensure!(into_dir || files.len() == 1, "{shown}: no such directory to put several files into");
     for file in files {
         if file == STANDARD {
-            anyhow::ensure!(
-                !into_dir && !means_directory(to),
-                "{}: name the file to put it into",
-                printable(to.as_bytes())
-            );
+            anyhow::ensure!(!into_dir && !means_directory(to), "{shown}: name the file to put it into");
             remote.write_file(to, standard_input()?, 0o666 & !umask(), |_| ()).await?;
             continue;
         }
@@ -109,7 +104,6 @@ pub(super) async fn get(remote: &Remote, args: &TransferArgs) -> anyhow::Result<
         // What somebody names leads where it leads. Below that the tree says what stands where, and a symlink that it has brought
         // before must not say by its name what else is written.
         let target = if std::fs::metadata(&target).is_ok() && !args.recursive { followed(&target) } else { target };
-        let named = target.clone();
         let mut left: Vec<(OsString, PathBuf)> = vec![(name.clone(), target)];
         while let Some((name, target)) = left.pop() {
             let attr = remote.resolve(&name).await?;
@@ -120,7 +114,7 @@ pub(super) async fn get(remote: &Remote, args: &TransferArgs) -> anyhow::Result<
                         "{} is a directory; -r downloads directories",
                         printable(name.as_bytes())
                     );
-                    if target != named && std::fs::symlink_metadata(&target).is_ok_and(|there| there.is_symlink()) {
+                    if target != to && std::fs::symlink_metadata(&target).is_ok_and(|there| there.is_symlink()) {
                         std::fs::remove_file(&target)
                             .with_context(|| format!("cannot replace {}", target.display()))?;
                     }
@@ -198,7 +192,9 @@ async fn print_one(remote: &Remote, name: &OsStr) -> anyhow::Result<()> {
 
 /// Uploads one file over whatever file has the name now.
 pub(super) async fn put_one(remote: &Remote, file: &Path, name: &OsStr, quiet: bool) -> anyhow::Result<()> {
-    let local = std::fs::File::open(file).with_context(|| format!("cannot read {}", file.display()))?;
+    // Else opening a fifo would wait for its writer.
+    let local = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(file);
+    let local = local.with_context(|| format!("cannot read {}", file.display()))?;
     let meta = local.metadata()?;
     anyhow::ensure!(meta.is_file(), "{} is not a file", file.display());
     let bar = progress(meta.len(), printable(name.as_bytes()), quiet);
