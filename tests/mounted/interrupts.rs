@@ -163,12 +163,14 @@ fn who_waits_dies_of_what_kills_and_gets_eintr_of_what_it_catches() {
         // SAFETY: a plain system call on a descriptor that the child has too, into a byte that is its own.
         errno(unsafe { libc::pread(fd, (&raw mut byte).cast(), 1, 200_000) } as i64)
     };
-    let child = Child::start(Some((libc::SIGINT, 0)), &mut read);
-    child.waits("a read");
-    child.signal(libc::SIGINT);
-    child.waits("a read with a signal that is caught");
-    child.signal(libc::SIGKILL);
-    assert!(libc::WIFSIGNALED(child.ends("a read")));
+    for kills in [libc::SIGKILL, libc::SIGTERM] {
+        let child = Child::start(Some((libc::SIGINT, 0)), &mut read);
+        child.waits("a read");
+        child.signal(libc::SIGINT);
+        child.waits("a read with a signal that is caught");
+        child.signal(kills);
+        assert!(libc::WIFSIGNALED(child.ends("a read")));
+    }
 
     cluster.server().signal(libc::SIGCONT);
     // What was given up took effect once or not at all: it is one thing of its kind, or it is not there.

@@ -346,9 +346,12 @@ impl Caller {
         }
         let open = !signals.blocked & !signals.ignored;
         let fatal = DUMPS_CORE & !signals.caught;
+        // The kernel turns these into SIGKILL, but not for a sleeper that has another signal pending.
+        let kills = ASKS_TO_END & !DUMPS_CORE & !signals.caught;
         let ends = match kind {
-            Kind::BufferedRead => 0,
-            Kind::Flush | Kind::Parting => open & fatal,
+            Kind::BufferedRead => open & kills,
+            Kind::Flush => open & (fatal | kills),
+            Kind::Parting => open & fatal,
             Kind::Ordinary => open & (ASKS_TO_END | fatal),
             Kind::BlockingLock => open & (ASKS_TO_END | fatal | signals.caught),
         };
@@ -455,6 +458,13 @@ mod tests {
         state.judge(7, &pending);
         assert_eq!(ended.try_recv(), Ok(Why::Signal(15)));
         assert!(state.waits.is_empty());
+    }
+
+    #[test]
+    fn an_uncaught_sigterm_behind_another_signal_ends_reads_and_closes() {
+        let (term, usr1) = (set(&[libc::SIGTERM]), set(&[libc::SIGUSR1]));
+        let pending = caller(|s| (s.pending_process, s.caught) = (term | usr1, usr1));
+        assert_eq!(ALL.map(|kind| pending.verdict(kind) != Verdict::Wait), [true, true, true, true, false]);
     }
 
     /// The kernel turns these into no SIGKILL, since a core is to be written first.
