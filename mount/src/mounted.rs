@@ -25,7 +25,9 @@ use crate::tier::Tier;
 use anyhow::Context;
 use serde_json::json;
 use std::ffi::OsStr;
+use std::io;
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
@@ -174,11 +176,7 @@ impl Mounted {
                     say(&format!("not sent within {} s: {}", self.umount_timeout.as_secs(), unsent.what));
                 }
             }
-            () = at_once(signals) => {
-                // Lazily, since nobody waits for anything any more.
-                let _ = detach(&self.identity, How::Lazy);
-                return false;
-            }
+            () = at_once(signals) => return self.end_at_once(),
         }
         match detach(&self.identity, How::Idle) {
             Ok(_) => {}
@@ -190,6 +188,12 @@ impl Mounted {
                 let users = users.unwrap_or_default();
                 for user in &users {
                     say(&format!("{dir} is still in use: {user}"));
+                }
+                tokio::select! {
+                    written = write_mapped(self.identity.mountpoint()) => if let Err(error) = written {
+                        say(&format!("what was stored through mappings in {dir} and not synced may be lost: {error}"));
+                    },
+                    () = at_once(signals) => return self.end_at_once(),
                 }
                 say(&format!("detaching {dir} all the same; what uses it gets errors from now on"));
                 if let Err(error) = detach(&self.identity, How::Lazy) {
@@ -205,9 +209,33 @@ impl Mounted {
         }
     }
 
+    /// Gives what [`Self::stop`] does then.
+    fn end_at_once(&self) -> bool {
+        // Lazily, since nobody waits for anything any more.
+        let _ = detach(&self.identity, How::Lazy);
+        false
+    }
+
     async fn left(&self) -> Vec<Unsent> {
         drain(&self.fs, Duration::ZERO).await
     }
+}
+
+/// Has the kernel write what programs have stored through mappings, which it would do when nobody takes it any more. By another
+/// process: a thread that waits in the kernel for this very daemon could keep that from ending.
+async fn write_mapped(mountpoint: &Path) -> io::Result<()> {
+    let mut sync = Command::new("sync");
+    let mut sync = sync.arg("-f").arg(mountpoint).stdin(Stdio::null()).stderr(Stdio::null()).spawn()?;
+    let deadline = Instant::now() + GOODBYE;
+    while Instant::now() < deadline {
+        match sync.try_wait()? {
+            Some(status) if status.success() => return Ok(()),
+            Some(status) => return Err(io::Error::other(format!("sync -f has failed ({status})"))),
+            None => tokio::time::sleep(Duration::from_millis(10)).await,
+        }
+    }
+    // It ends with the mount at the latest.
+    Err(io::Error::other(format!("the kernel has not written it within {} s", GOODBYE.as_secs())))
 }
 
 async fn at_once(signals: &mut Signals) {

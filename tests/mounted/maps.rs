@@ -96,6 +96,18 @@ fn what_is_mapped_and_synced_is_on_the_server() {
 }
 
 #[test]
+fn what_is_stored_through_a_mapping_is_sent_by_a_mount_that_is_stopped() {
+    let mount = mounted("maps-stopped");
+    fs::write(mount.join("file"), vec![b'.'; LEN]).unwrap();
+    let mut map = Map::of(&mount.join("file"), LEN, MapFlags::SHARED);
+    map.set(LEN / 2, b"stored");
+    mount.signal(libc::SIGTERM);
+    mount.wait_gone().unwrap();
+    let next = shared().mount("maps-stopped").unwrap();
+    assert_eq!(&fs::read(next.join("file")).unwrap()[LEN / 2..][..6], b"stored");
+}
+
+#[test]
 fn maps_reads_and_writes_of_one_mount_are_one() {
     let mount = mounted("one-map");
     let path = mount.join("file");

@@ -53,6 +53,25 @@ pub fn in_namespace_within(bound: Duration, user: &str, script: &str) -> String 
 }
 
 #[test]
+fn umount_does_not_wait_for_a_bind_mount() {
+    if !needs_root("run mount(8) with a type") {
+        return;
+    }
+    in_namespace(
+        "bound",
+        r#"
+        mount -t kfs "$SOURCE" "$DIR" -o "$OPTIONS,umount_timeout=600"
+        mkdir "$SCRATCH/bound"
+        mount --bind "$DIR" "$SCRATCH/bound"
+        echo content > "$DIR/file"
+        timeout 60 umount "$DIR" 2>&1 | grep "bind mount"
+        [ "$(cat "$SCRATCH/bound/file")" = content ]
+        umount "$SCRATCH/bound"
+        "#,
+    );
+}
+
+#[test]
 fn mount_and_umount_work() {
     if !needs_root("run mount(8) with a type") {
         return;

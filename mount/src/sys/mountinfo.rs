@@ -160,7 +160,9 @@ impl MountIdentity {
 
     /// Whether both are one mount, which may have been moved in between.
     pub fn is_same(&self, other: &Self) -> bool {
-        (self.id, self.unique, self.device) == (other.id, other.unique, other.device)
+        // Of a plain user's mount not even root is told the unique number.
+        let is_newer = self.unique.zip(other.unique).is_some_and(|(one, other)| one != other);
+        (self.id, self.device) == (other.id, other.device) && !is_newer
     }
 
     /// Where it was mounted.
@@ -361,6 +363,13 @@ pub fn resolve(dir: &Path, mounts: &[MountEntry]) -> io::Result<(PathBuf, Option
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn who_is_not_told_the_unique_number_knows_a_mount_by_the_others() {
+        let mount = |id, unique| MountIdentity { id, unique, device: Default::default(), mountpoint: Vec::new() };
+        let others = [mount(7, Some(70)), mount(7, None), mount(7, Some(71)), mount(8, None)];
+        assert_eq!(others.map(|other| mount(7, Some(70)).is_same(&other)), [true, true, false, false]);
+    }
 
     const SAMPLE: &[u8] = b"22 27 0:21 / /proc rw,relatime - proc proc rw\n\
         40 27 0:44 / /mnt/with\\040space\\134x rw,nosuid shared:5 master:1 - fuse.kfs ann@h:1/a\\040b rw,user_id=7\n\

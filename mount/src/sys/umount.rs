@@ -22,6 +22,8 @@ use super::users_of::{User, users_of};
 const USERS_NAMED_MAX: usize = 5;
 /// So long a daemon that nobody waits for may take to send the last of it before somebody is told.
 const SOON: Duration = Duration::from_millis(500);
+/// A daemon that has nothing to send or to serve ends within this time: it waits 2 s for the server to hear of that.
+const ENDS_WITHIN: Duration = Duration::from_secs(3);
 
 /// What umount(8) asks for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -73,6 +75,8 @@ pub enum Step {
     Unmounted,
     /// It is unmounted, but the daemon has not ended within the time; it goes on in the background.
     StillDraining { pid: u32 },
+    /// It is unmounted and all is sent, but the daemon goes on.
+    MountedElsewhere { pid: u32 },
     /// It is unmounted, and nobody waits for this.
     LeftBehind { pid: u32, left: Pending },
     /// It was busy and has been made read-only (`-r`).
@@ -92,6 +96,12 @@ impl std::fmt::Display for Step {
             Self::Unmounted => write!(f, "unmounted"),
             Self::StillDraining { pid } => {
                 write!(f, "unmounted; pid {pid} goes on sending in the background: kfs status")
+            }
+            Self::MountedElsewhere { pid } => {
+                write!(
+                    f,
+                    "unmounted, and all is sent; pid {pid} goes on, as it does while a bind mount or a container has it"
+                )
             }
             Self::LeftBehind { pid, left } => {
                 write!(f, "unmounted; pid {pid} goes on sending {left} in the background: kfs status")
@@ -145,13 +155,23 @@ pub fn umount(call: &UmountCall, mut tell: impl FnMut(&Step)) -> Result<(), Umou
         Err(DetachError::Busy(dir)) => return Err(UmountError::Busy { dir, users: named(&users_of(&identity)) }),
         Err(e) => return Err(UmountError::Detach(e)),
     }
-    match connection {
-        Some(connection) if !connection.wait_for_end(timeout.saturating_sub(begin.elapsed())) => {
-            tell(&Step::StillDraining { pid: connection.hello().pid });
-        }
-        _ => tell(&Step::Unmounted),
-    }
+    tell(&connection.map_or(Step::Unmounted, |daemon| await_end(daemon, begin + timeout)));
     Ok(())
+}
+
+/// Waits for the daemon of what has been unmounted, but not for one that has nothing to send and goes on serving.
+fn await_end(mut daemon: Connection, deadline: Instant) -> Step {
+    let pid = daemon.hello().pid;
+    let left = || deadline.saturating_duration_since(Instant::now());
+    if daemon.wait_for_end(left().min(ENDS_WITHIN)) {
+        return Step::Unmounted;
+    }
+    let has_sent = !left().is_zero() && daemon.drain(left(), |_| ()).is_ok_and(|left| left == Pending::default());
+    match daemon.wait_for_end(if has_sent { left().min(ENDS_WITHIN) } else { left() }) {
+        true => Step::Unmounted,
+        false if has_sent => Step::MountedElsewhere { pid },
+        false => Step::StillDraining { pid },
+    }
 }
 
 /// What the daemon of a mount that has been detached still has to send, if that is not over soon.
