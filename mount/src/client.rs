@@ -208,6 +208,8 @@ pub type Forgetter = Box<dyn Fn(Forget, Box<dyn FnOnce() + Send>) + Send + Sync>
 pub enum ConnectError {
     #[error("cannot log in as {user}: wrong user name or password")]
     WrongLogin { user: UserName },
+    #[error("{user} has been removed and added again, with other files and keys than this mount has; mount anew")]
+    AnotherUser { user: UserName },
     #[error("cannot log in as {user}: too many failed attempts; try again in {} s", retry.as_secs_f64().ceil())]
     SlowDown { user: UserName, retry: Duration },
     #[error(

@@ -542,6 +542,26 @@ async fn an_ended_session_is_replaced_and_nothing_happens_twice() {
     client.close().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_does_not_go_on_as_another_user_of_the_same_name_and_password() {
+    let place = Place::in_memory();
+    let _server = place.server();
+    place.add_user("anna").await;
+    let client = Client::connect(place.config("anna")).await.expect("connects");
+    make_file(&client, "before").await;
+    let (session, begun) = (client.status().session, Instant::now());
+    place.admin().await.user_remove(&user("anna")).await.expect("removes");
+    place.add_user("anna").await;
+    let error = loop {
+        assert!(begun.elapsed() < WAIT, "it goes on");
+        if let Err(error) = client.call(lookup(client.root(), "before"), Bytes::new(), &client.patience()).await {
+            break error;
+        }
+    };
+    assert!(matches!(error, CallError::ShutOut), "{error}");
+    assert!(client.status().session.is_none() || client.status().session == session);
+}
+
 /// What whoever begins then does would come before it, and be undone by it.
 #[tokio::test(flavor = "multi_thread")]
 async fn nobody_begins_before_what_was_left_can_be_sent() {

@@ -47,7 +47,7 @@ impl Waits {
     fn after(&mut self, error: &ConnectError) -> Duration {
         let next = self.next();
         match error {
-            ConnectError::WrongLogin { .. } => {
+            ConnectError::WrongLogin { .. } | ConnectError::AnotherUser { .. } => {
                 let refused = self.refused;
                 self.refused = (refused * 2).min(LOGIN_REFUSED_MAX);
                 refused
@@ -200,9 +200,8 @@ impl Inner {
                 self.wanted.notified().await;
                 waits = Waits::default();
             }
-            let wait = match login::login(&self.config, LOGIN_TIMEOUT).await {
-                Ok(login) => {
-                    let (_, link, ticket) = login.into();
+            let wait = match self.log_in_again().await {
+                Ok((link, ticket)) => {
                     // The server may have been heard meanwhile: then the session goes on.
                     if !self.state().core.wants_session() {
                         continue;
@@ -223,6 +222,16 @@ impl Inner {
         }
     }
 
+    /// Only as who this client is: nobody could open what it seals for another user of the same name.
+    async fn log_in_again(&self) -> Result<(Link, Vec<u8>), ConnectError> {
+        let (identity, link, ticket): (Identity, _, _) = login::login(&self.config, LOGIN_TIMEOUT).await?.into();
+        let who = |identity: &Identity| (identity.namespace, *identity.keys.journal_key().as_bytes());
+        match who(&identity) == who(&self.identity) {
+            true => Ok((link, ticket)),
+            false => Err(ConnectError::AnotherUser { user: self.config.user.clone() }),
+        }
+    }
+
     fn failed_to_replace(&self, error: &ConnectError, waits: &mut Waits) -> Duration {
         let reason = match error {
             // They were there, and nobody is to make them anew.
@@ -232,7 +241,7 @@ impl Inner {
             _ => error.to_string(),
         };
         self.trouble.tell(self.now_ms(), format!("the session has ended and could not be replaced yet: {reason}"));
-        self.shut_out.send_replace(matches!(error, ConnectError::WrongLogin { .. }));
+        self.shut_out.send_replace(matches!(error, ConnectError::WrongLogin { .. } | ConnectError::AnotherUser { .. }));
         waits.after(error)
     }
 
