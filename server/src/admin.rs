@@ -162,7 +162,11 @@ impl Admin {
     ) -> Result<Option<AdminAnswer>, AdminError> {
         let request = AdminRequest { replies_partition: self.replies_partition, admin };
         let Sent { number, record, appended } = self.own.append(partition, ServerRecord::Admin(request));
-        appended.await?;
+        match appended.await {
+            // It may stand in the log all the same: only an answer tells.
+            Err(error @ LogError::NotAppended { .. }) => tracing::warn!("{error}"),
+            appended => drop(appended?),
+        }
         asked.push((number, record_hash(&record)));
         while let Some(frame) = next_frame(&mut self.replies, until).await {
             let header = frame.header();

@@ -143,8 +143,8 @@ enum User {
     },
     /// Give a user another password. It needs the recovery key: the old password
     /// alone opens the user's private key, so a new one is made, and every namespace
-    /// key is sealed to it anew. The user's sessions and device credentials end, and what a mount
-    /// has not sent by then is lost: unmount first if you can.
+    /// key is sealed to it anew. The user's sessions and device credentials end; what a mount
+    /// has not sent by then stays in its journal, for the next mount.
     Passwd {
         name: String,
         /// The recovery private key that `init` wrote.
@@ -484,14 +484,15 @@ fn users(user: User) -> anyhow::Result<()> {
                 if let (Some(file), Some(device)) = (&credential, &device) {
                     device.write(file)?;
                 }
-                let changed = async {
-                    let pair = admin.user_passwd(&name, &password, &pair).await?;
-                    match &device {
-                        Some(device) => admin.device_add(&name, device, &pair).await,
-                        None => Ok(()),
-                    }
-                };
-                kept_if_used(changed.await, credential.as_deref())
+                let pair = admin.user_passwd(&name, &password, &pair).await.inspect_err(|_| {
+                    // Whatever becomes of the password, this has not been sent.
+                    let _ = credential.as_ref().map(std::fs::remove_file);
+                })?;
+                let Some(device) = &device else { return Ok(()) };
+                let added = kept_if_used(admin.device_add(&name, device, &pair).await, credential.as_deref());
+                added.map_err(|error| {
+                    error.context("the password was changed and earlier credentials have ended, but the new one was not confirmed")
+                })
             })?;
             outln!("changed the password of {name}; its sessions and earlier device credentials have ended")?;
             tell_credential(credential.as_deref())

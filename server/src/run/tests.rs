@@ -434,6 +434,27 @@ async fn a_login_sent_once_more_forgives_no_guesses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_change_that_kafka_has_not_acknowledged_is_judged_by_its_answer() {
+    let place = Place::new();
+    let server = place.start();
+    let is_unsure = Arc::new(std::sync::atomic::AtomicBool::new(false));
+    let log = Altered::new(Arc::new(place.log.clone())).appends({
+        let is_unsure = is_unsure.clone();
+        move |log, topic, partition, value| {
+            let appended = log.append(topic, partition, value);
+            let unsure = LogError::NotAppended { topic: topic.suffix().into(), partition, reason: "timed out".into() };
+            let is_unsure = is_unsure.load(std::sync::atomic::Ordering::Relaxed);
+            Box::pin(async move { appended.await.and_then(|offset| if is_unsure { Err(unsure) } else { Ok(offset) }) })
+        }
+    });
+    let identity = Identity::read(&place.data(), None).expect("reads");
+    let mut admin = Admin::connect(&identity, Epoch(1), Arc::new(log), WAIT).await.expect("connects");
+    is_unsure.store(true, std::sync::atomic::Ordering::Relaxed);
+    admin.user_add(&[spec("ann", b"secret")]).await.expect("adds");
+    server.stop().expect("stops cleanly");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn users_are_imported_all_or_none() {
     let place = Place::new();
     let server = place.start();
