@@ -105,7 +105,7 @@ pub enum LoginError {
     #[error("the login took longer than {} s; try again", HALF_STATE_MS / 1000)]
     Expired,
     /// Another server began it, and this one has not got so far in the log: it cannot say who may log in by now.
-    #[error("the login was begun at a later log time than this server's")]
+    #[error("the login was begun by a server that has come further in the log")]
     Ahead,
     #[error("not a {0} of this login: damaged, forged, or of another login or cluster")]
     Malformed(&'static str),
@@ -214,6 +214,16 @@ pub struct ServerStarted {
     pub half_state: Vec<u8>,
 }
 
+/// How far a server has come in partition 0, which has the users.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct AsOf {
+    /// It stands still while nothing there can expire.
+    pub time: LogTime,
+    pub epoch: crate::Epoch,
+    /// The first offset that it has not applied.
+    pub applied: u64,
+}
+
 /// What the server has to know again at its second step. Everything of a fixed
 /// length but the names that the client sent, so that it tells nothing by its length.
 #[derive(Serialize, Deserialize)]
@@ -224,6 +234,10 @@ struct HalfState {
     version: [u8; 8],
     #[serde(with = "serde_bytes")]
     issued_ms: [u8; 8],
+    #[serde(with = "serde_bytes")]
+    epoch: [u8; 4],
+    #[serde(with = "serde_bytes")]
+    applied: [u8; 8],
     #[serde(with = "serde_bytes")]
     ke1_hash: [u8; 32],
     #[serde(with = "serde_bytes")]
@@ -242,7 +256,7 @@ pub fn server_start(
     credential: &CredentialId,
     known: Option<Known<'_>>,
     ke1: &[u8],
-    now: LogTime,
+    now: AsOf,
 ) -> Result<ServerStarted, LoginError> {
     let request = CredentialRequest::deserialize(ke1).map_err(|_| LoginError::Malformed("first message"))?;
     let record = match known {
@@ -258,7 +272,9 @@ pub fn server_start(
         user: user.to_owned(),
         credential: credential.clone(),
         version: known.map_or(0, |k| k.version).to_le_bytes(),
-        issued_ms: now.0.to_le_bytes(),
+        issued_ms: now.time.0.to_le_bytes(),
+        epoch: now.epoch.0.to_le_bytes(),
+        applied: now.applied.to_le_bytes(),
         ke1_hash: hash_of(ke1),
         ke2_hash: hash_of(&ke2),
         opaque: started.state.serialize().to_vec(),
@@ -285,14 +301,17 @@ pub fn server_finish(
     half_state: &[u8],
     ke1: &[u8],
     ke3: &[u8],
-    now: LogTime,
+    now: AsOf,
 ) -> Result<ServerDone, LoginError> {
     let half: HalfState = open_blob_of(&cluster.half_state_key(), HALF_STATE_PURPOSE, &[], half_state)
         .map_err(|_| LoginError::Malformed("half-state"))?;
     if half.ke1_hash != hash_of(ke1) {
         return Err(LoginError::Malformed("first message"));
     }
-    let age_ms = now.0.checked_sub(u64::from_le_bytes(half.issued_ms)).ok_or(LoginError::Ahead)?;
+    if (now.epoch.0, now.applied) < (u32::from_le_bytes(half.epoch), u64::from_le_bytes(half.applied)) {
+        return Err(LoginError::Ahead);
+    }
+    let age_ms = now.time.0.checked_sub(u64::from_le_bytes(half.issued_ms)).ok_or(LoginError::Ahead)?;
     if age_ms > HALF_STATE_MS {
         return Err(LoginError::Expired);
     }

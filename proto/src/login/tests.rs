@@ -4,7 +4,7 @@ use super::*;
 use crate::keys::KeyFileError;
 use std::sync::LazyLock;
 
-const NOW: LogTime = LogTime(1_000_000);
+const NOW: AsOf = AsOf { time: LogTime(1_000_000), epoch: crate::Epoch(1), applied: 70 };
 
 static CLUSTER: LazyLock<ClusterKey> = LazyLock::new(ClusterKey::generate);
 
@@ -104,11 +104,15 @@ fn a_half_state_is_good_once_begun_and_for_a_minute() {
     let finish =
         |half: &[u8], ke1: &[u8], ke3: &[u8], now| server_finish(&CLUSTER, half, ke1, ke3, now).map(|d| d.session);
 
-    let session = finish(&server.half_state, &ke1, &ke3, NOW.plus_ms(HALF_STATE_MS)).expect("in time");
+    let session =
+        finish(&server.half_state, &ke1, &ke3, AsOf { time: NOW.time.plus_ms(HALF_STATE_MS), ..NOW }).expect("in time");
     assert_eq!(finish(&server.half_state, &ke1, &ke3, NOW), Ok(session), "the same messages, the same session");
-    let late = NOW.plus_ms(HALF_STATE_MS + 1);
+    let late = AsOf { time: NOW.time.plus_ms(HALF_STATE_MS + 1), ..NOW };
     assert_eq!(finish(&server.half_state, &ke1, &ke3, late), Err(LoginError::Expired));
-    assert_eq!(finish(&server.half_state, &ke1, &ke3, LogTime(NOW.0 - 1)), Err(LoginError::Ahead));
+    for behind in [AsOf { time: LogTime(NOW.time.0 - 1), ..NOW }, AsOf { applied: NOW.applied - 1, ..NOW }] {
+        assert_eq!(finish(&server.half_state, &ke1, &ke3, behind), Err(LoginError::Ahead));
+    }
+    assert_eq!(finish(&server.half_state, &ke1, &ke3, AsOf { epoch: crate::Epoch(2), applied: 3, ..NOW }), Ok(session));
 
     let (_, other_ke1) = ClientLogin::start(b"secret").expect("starts");
     assert!(matches!(finish(&server.half_state, &other_ke1, &ke3, NOW), Err(LoginError::Malformed(_))));

@@ -8,6 +8,7 @@ use crate::machine::StoredUser;
 use crate::store::snapshot::StoreReader;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
+use proto::login::AsOf;
 use proto::message::UserName;
 use proto::planted::{Bug, planted};
 use proto::{LogTime, NamespaceId, SessionId};
@@ -47,8 +48,8 @@ pub(crate) enum Ask {
 
 /// What a login needs to know of the state.
 pub(crate) struct LoginView {
-    /// Log time of partition 0, which logins are bound to.
-    pub now: LogTime,
+    /// What logins are bound to.
+    pub now: AsOf,
     /// `None` if there is no such user.
     pub home: Option<UserView>,
 }
@@ -81,7 +82,9 @@ impl Apply {
     pub(super) fn asked(&mut self, ask: Ask) -> Result<(), ServerError> {
         match ask {
             Ask::User { user, reply } => {
-                let now = self.partitions[0].machine.log_time();
+                let zero = &self.partitions[0];
+                let now =
+                    AsOf { time: zero.machine.log_time(), epoch: zero.machine.epoch(), applied: zero.next_offset };
                 let _ = reply.send(LoginView { now, home: self.user(&user) });
             }
             Ask::Live { partition, applied, sessions, reply } => {
