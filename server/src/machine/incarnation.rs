@@ -166,6 +166,7 @@ impl Machine {
         for key in seen {
             turn.delete(&key);
         }
+        self.users_into_epoch(turn, epoch.0.saturating_sub(self.live.epoch.0), self.live.epoch > Epoch(0) && !volatile);
         let live = &mut self.live;
         live.epoch = epoch;
         live.append_time = append_time;

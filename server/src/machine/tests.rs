@@ -110,18 +110,14 @@ impl World {
     }
 
     fn begin_epoch(&mut self, epoch: u32) -> Vec<Effect> {
-        self.epoch = Epoch(epoch);
-        self.incarnation = IncarnationId([epoch as u8; 16]);
-        self.server_number = 0;
-        let (server, from) = (self.server, Some(self.machine.dump_hash()));
-        self.server_record(ServerRecord::Epoch {
-            server,
-            supports: 1,
-            append_time: true,
-            volatile: false,
-            from,
-            uploads_lost: false,
-        })
+        let record = self.epoch_record(epoch, Some(self.machine.dump_hash()), false);
+        self.server_record(record)
+    }
+
+    /// The first record of another incarnation, by which an epoch begins.
+    fn epoch_record(&mut self, epoch: u32, from: Option<[u8; 32]>, volatile: bool) -> ServerRecord {
+        (self.epoch, self.incarnation, self.server_number) = (Epoch(epoch), IncarnationId([epoch as u8; 16]), 0);
+        ServerRecord::Epoch { server: self.server, supports: 1, append_time: true, volatile, from, uploads_lost: false }
     }
 
     fn apply(&mut self, record: &Bytes) -> Applied {

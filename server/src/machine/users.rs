@@ -37,6 +37,10 @@ const USERS_PAGE_BYTES: usize = 600_000;
 /// Users of one import.
 const MAX_IMPORT: usize = 1_000_000;
 
+/// Namespaces that are left out with each epoch. Its state may lack the last users that were added, and have their files.
+/// Not more: from namespace 8192 on inode numbers exceed 2^53, which programs that keep them as doubles cannot tell apart.
+const EPOCH_SKIPS: u32 = 256;
+
 /// A user as kept in partition 0.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredUser {
@@ -205,6 +209,20 @@ impl Machine {
     /// tell it, not times: log time stands still between two ticks.
     pub(super) fn is_user_ended(&self, turn: &mut Turn, user: &UserName, seen: Position) -> bool {
         turn.get::<UserEndedRow>(&user_ended_key(user)).is_some_and(|row| seen < row.decision)
+    }
+
+    /// An epoch begins, so many after the state's. Partition 0 may have lost decisions that other partitions have seen.
+    pub(super) fn users_into_epoch(&mut self, turn: &mut Turn, epochs: u32, may_lack_users: bool) {
+        // Earlier tickets are void anyway, and a user whose last change was lost could never log in behind it.
+        for (key, _) in turn.rows::<UserEndedRow>(&[table::USER_ENDED], usize::MAX) {
+            turn.delete(&key);
+        }
+        if self.partition == 0 && may_lack_users {
+            let mut counts = self.users(turn);
+            let next = counts.next_namespace.0.saturating_add(epochs.saturating_mul(EPOCH_SKIPS));
+            counts.next_namespace = NamespaceId(next.min(NamespaceId::MAX.0));
+            turn.put(&users_key(), &counts);
+        }
     }
 
     pub(super) fn landed(&mut self, turn: &mut Turn, decision: Position) {

@@ -75,13 +75,7 @@ fn a_server_record_of_an_epoch_that_has_not_begun_stops_the_server() {
 #[test]
 fn an_epoch_from_another_state_stops_the_server() {
     let mut world = World::new();
-    world.epoch = Epoch(2);
-    world.incarnation = IncarnationId([2; 16]);
-    world.server_number = 0;
-    let from = Some([1; 32]);
-    let server = world.server;
-    let record =
-        ServerRecord::Epoch { server, supports: 1, append_time: true, volatile: false, from, uploads_lost: false };
+    let record = world.epoch_record(2, Some([1; 32]), false);
     let record = world.sealed_server_record(record);
     let (rows, dump) = (world.kv.clone(), world.machine.dump());
     let error = world.machine.apply(&mut world.kv, 99, 0, &record).expect_err("it must not go on");
@@ -100,10 +94,7 @@ fn an_epoch_from_a_state_that_differs_in_memory_alone_stops_the_server() {
         .map(|elapsed_ms| world.sealed_server_record(ServerRecord::Tick { elapsed_ms, disk: DiskRoom::Enough }));
     other.apply(&mut rows, 98, 0, &lost).expect("applies");
     world.machine.apply(&mut world.kv, 98, 0, &instead).expect("applies");
-    (world.incarnation, world.server_number, world.epoch) = (IncarnationId([2; 16]), 0, Epoch(2));
-    let (server, from) = (world.server, Some(other.dump_hash()));
-    let record =
-        ServerRecord::Epoch { server, supports: 1, append_time: true, volatile: false, from, uploads_lost: false };
+    let record = world.epoch_record(2, Some(other.dump_hash()), false);
     let record = world.sealed_server_record(record);
     let error = world.machine.apply(&mut world.kv, 99, 0, &record).expect_err("it must not go on");
     assert!(matches!(error, NotApplied::OtherState { .. }), "{error}");
@@ -123,11 +114,8 @@ fn an_epoch_is_not_followed_where_the_log_is_not_known_to_go_on() {
     let tick = world.sealed_server_record(ServerRecord::Tick { elapsed_ms: 1, disk: DiskRoom::Enough });
     (world.incarnation, world.server_number) = (IncarnationId([3; 16]), 0);
     let incarnation = world.sealed_server_record(ServerRecord::Incarnation { server, supports: 1 });
-    (world.incarnation, world.epoch) = (IncarnationId([2; 16]), Epoch(2));
     let epoch = |world: &mut World, from| {
-        world.server_number = 0;
-        let record =
-            ServerRecord::Epoch { server, supports: 1, append_time: true, volatile: false, from, uploads_lost: false };
+        let record = world.epoch_record(2, from, false);
         world.sealed_server_record(record)
     };
     let record = epoch(&mut world, from);

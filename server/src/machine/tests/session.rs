@@ -256,17 +256,8 @@ fn an_answer_that_waits_for_others_does_not_leave_when_an_epoch_begins() {
 fn only_a_volatile_log_that_had_no_sessions_begins_an_epoch_without_waiting() {
     for volatile in [false, true] {
         let mut world = World::new();
-        let (server, from) = (world.server, None);
-        world.epoch = Epoch(2);
-        (world.incarnation, world.server_number) = (IncarnationId([2; 16]), 0);
-        world.server_record(ServerRecord::Epoch {
-            server,
-            supports: 1,
-            append_time: true,
-            volatile,
-            from,
-            uploads_lost: false,
-        });
+        let record = world.epoch_record(2, None, volatile);
+        world.server_record(record);
         let ticket = world.ticket(1);
         let open = world.sealed_open(&ticket, &[]);
         assert_eq!(answers(&world.effects(&open), ticket.session).is_empty(), !volatile);

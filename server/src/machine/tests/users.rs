@@ -143,6 +143,22 @@ fn a_login_after_the_decision_outlives_its_landing() {
     world.assert_replayable();
 }
 
+/// Partition 0 has lost that a user was added, and that another one's password was changed. Their partitions have not.
+#[test]
+fn an_epoch_gives_no_namespace_twice_and_locks_nobody_out() {
+    let mut world = World::new();
+    world.admin(Admin::UserAdd { first_namespace: NamespaceId(1), users: vec![new_user("a")] }).unwrap();
+    let (user, user_seen) = (user_name("a"), world.seen("a"));
+    let decision = Position { offset: 1_000, ..user_seen };
+    world.server_record(ServerRecord::UserEnded { user: user.clone(), decision });
+    world.begin_epoch(2);
+    world.after_grace();
+    world.open_ticket(&Ticket { user, user_seen, ..world.ticket(1) }, &[]);
+    assert_eq!(world.machine.sessions().count(), 1);
+    let add = Admin::UserAdd { first_namespace: NamespaceId(2), users: vec![new_user("c")] };
+    assert_eq!(world.admin(add), Err(Refusal::Conflict));
+}
+
 #[test]
 fn devices_come_beside_the_password_and_go_with_a_new_key_pair() {
     let mut world = World::new();
