@@ -1,6 +1,7 @@
 //! Databases in files whose disk can be full or slow, for tests.
 
-use super::{Databases, Disk};
+use super::{Databases, Disk, Files};
+use proto::message::DiskRoom;
 use redb::backends::FileBackend;
 use redb::{Database, DatabaseError, StorageBackend};
 use std::fs::OpenOptions;
@@ -47,6 +48,29 @@ impl Databases for Full {
         let file = options.read(true).write(true).create(true).truncate(false).open(path)?;
         let backend = Backend { file: FileBackend::new(file)?, disk: self.clone() };
         Database::builder().set_cache_size(cache_bytes).create_with_backend(backend)
+    }
+}
+
+/// A disk that is running full.
+pub struct Short;
+
+impl Short {
+    pub fn disk() -> Disk {
+        Disk { databases: Arc::new(Short), ..Disk::default() }
+    }
+}
+
+impl Databases for Short {
+    fn exists(&self, path: &Path) -> bool {
+        Files.exists(path)
+    }
+
+    fn open(&self, path: &Path, cache_bytes: usize) -> Result<redb::Database, redb::DatabaseError> {
+        Files.open(path, cache_bytes)
+    }
+
+    fn room(&self, _: &Path) -> DiskRoom {
+        DiskRoom::Short
     }
 }
 

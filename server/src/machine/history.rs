@@ -11,6 +11,7 @@
 //! a tick at most [`PER_TICK`] rows of one namespace ([`PER_TICK_SHORT`] while a disk is running full), namespaces in turn.
 
 use super::Machine;
+use super::kv::Kv;
 use super::rows::{Begin, ExtentRow, Key, NamespaceRow, Turn, after, decode, namespace_key, table};
 use crate::limits::limits;
 use proto::{LogTime, NamespaceId};
@@ -145,6 +146,16 @@ impl Turn<'_> {
 }
 
 impl Machine {
+    /// Whether any namespace has history, which ticks would free while a disk is running full.
+    pub fn has_history(kv: &mut dyn Kv) -> bool {
+        let mut found = false;
+        kv.scan(&[table::PAST], &after(&[table::PAST]), &mut |_, _| {
+            found = true;
+            false
+        });
+        found
+    }
+
     /// Frees old history of one namespace, the next in turn.
     pub(super) fn expire_history(&mut self, turn: &mut Turn, disk_short: bool) {
         let Some(namespace) = next_with_history(turn, self.live.history_turn) else { return };

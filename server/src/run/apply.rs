@@ -546,7 +546,7 @@ impl Apply {
         let (answering, disk) = (self.answering.is_answering(), self.packs.disk_room());
         for partition in &mut self.partitions {
             next = partition.checkpoint_due().map_or(next, |due| next.min(due));
-            if !answering || !partition.machine.needs_ticks() {
+            if !answering || !partition.needs_ticks(disk) {
                 // The next tick's time begins when ticking does.
                 partition.ticked = None;
                 continue;

@@ -10,6 +10,7 @@ use crate::packs::Cut;
 use crate::store::{Checkpoint, Frozen, PartitionStore, StoreError, Written};
 use bytes::Bytes;
 use proto::log::{Record, Topic};
+use proto::message::DiskRoom;
 use proto::planted::{Bug, planted};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -43,7 +44,7 @@ pub struct Partition {
     last: Option<(i64, Bytes)>,
     last_hash: Option<[u8; 32]>,
     /// When the first change since the last checkpoint was applied, and whether a
-    /// client's record was among them.
+    /// client's record was among them, or one that freed content.
     changed: Option<(Instant, bool)>,
     /// The offset that the last written checkpoint, and the one being written, has reached.
     safe_offset: u64,
@@ -59,6 +60,8 @@ pub struct Partition {
     /// When the last tick was sent, and its number while it has not been applied.
     pub ticked: Option<Instant>,
     pub tick_under_way: Option<u64>,
+    /// Whether the rows have history, if that was looked up since the last record.
+    has_history: Option<bool>,
 }
 
 /// A checkpoint of one partition, to be written beside the loop.
@@ -111,6 +114,7 @@ impl Partition {
             opened_again: false,
             ticked: None,
             tick_under_way: None,
+            has_history: None,
         }
     }
 
@@ -153,12 +157,21 @@ impl Partition {
         let (since, client) = self.changed.unwrap_or((now, false));
         // What changes no row, such as that a session goes on, is soon said again.
         let has_changed = self.store.changes() > changes;
-        self.changed = Some((since, client || (by_client && has_changed)));
+        // Content that a tick has freed gives room only behind a checkpoint.
+        let frees = || applied.effects.iter().any(|effect| matches!(effect, Effect::Unreferenced { .. }));
+        self.changed = Some((since, client || (has_changed && (by_client || frees()))));
+        self.has_history = None;
         // A user must be on disk before what that user writes is: should the log be lost, the next one would get the namespace.
         if has_changed && applied.effects.iter().any(|effect| matches!(effect, Effect::Admin { .. })) {
             self.checkpoint_soon(now);
         }
         Ok(Some(applied))
+    }
+
+    /// Whether log time must move here: something can expire, or there is history that a disk needs the room of.
+    pub fn needs_ticks(&mut self, disk: DiskRoom) -> bool {
+        self.machine.needs_ticks()
+            || !disk.is_enough() && *self.has_history.get_or_insert_with(|| Machine::has_history(&mut self.store))
     }
 
     /// Moves on by a record that the state is to know nothing of.

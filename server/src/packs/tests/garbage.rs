@@ -3,10 +3,9 @@
 #![allow(clippy::disallowed_methods)] // Moments are given to what is tested.
 
 use super::*;
-use crate::disk::{Databases, Files};
+use crate::disk::full::Short;
 use crate::limits::limits;
 use proto::LogTime;
-use proto::message::DiskRoom;
 use tokio::time::Instant;
 
 const MIB: usize = 1 << 20;
@@ -92,27 +91,10 @@ async fn what_was_freed_before_it_has_come_goes_after_that() {
     assert_eq!(packs.read(&late.0).await.expect("reads"), None);
 }
 
-/// A disk that is running full.
-struct Short;
-
-impl Databases for Short {
-    fn exists(&self, path: &Path) -> bool {
-        Files.exists(path)
-    }
-
-    fn open(&self, path: &Path, cache_bytes: usize) -> Result<redb::Database, redb::DatabaseError> {
-        Files.open(path, cache_bytes)
-    }
-
-    fn room(&self, _: &Path) -> DiskRoom {
-        DiskRoom::Short
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_does_not_wait_for_what_has_not_come() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let disk = Disk { databases: Arc::new(Short), ..Disk::default() };
+    let disk = Short::disk();
     let open = || Packs::open(dir.path(), CLUSTER, &disk, tokio::runtime::Handle::current()).expect("opens");
     let (packs, late) = (open(), chunk(50, 10));
     let chunks = filled(&packs);

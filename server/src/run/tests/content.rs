@@ -2,7 +2,7 @@
 //! what happens when the disk is full.
 
 use super::*;
-use crate::disk::full::Full;
+use crate::disk::full::{Full, Short};
 use crate::keeper::{Keeper, Logged};
 use crate::limits::{Limits, limits, set_limits};
 use proto::Position;
@@ -111,6 +111,36 @@ async fn a_full_disk_stops_the_server_and_nothing_is_lost() {
     assert_eq!(client.call(mkdir(root, "b")).await.result, Err(proto::message::Refusal::Exists));
     assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
     assert_eq!(client.download(name).await.0, Served::Chunk(name));
+    server.stop().expect("stops cleanly");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn history_makes_room_where_nobody_has_a_session() {
+    let mut place = Place::new();
+    let server = place.start();
+    place.add_user("ann", b"secret").await;
+    let mut writer = Client::open(&place.log, "ann", b"secret").await;
+    let (ino, name) = (file(&mut writer).await, writer.upload(&[7; 100_000]).await);
+    assert!(writer.call(quote(ino, 0, name)).await.result.is_ok());
+    // What another session has written stays in history.
+    let mut cutter = Client::open(&place.log, "ann", b"secret").await;
+    assert!(cutter.call(truncate(ino)).await.result.is_ok());
+    for client in [&mut writer, &mut cutter] {
+        assert!(client.call(Op::Session(SessionOp::Close)).await.result.is_ok());
+    }
+    server.stop().expect("stops cleanly");
+
+    // A new epoch forgets sessions that have ended, as a day does.
+    place.log = stamping_log();
+    let config = ServerConfig { on_new_log: NewLog::BeginEpoch, ..ServerConfig::embedded(place.data()) };
+    let server = Server::start(ServerConfig { disk: Short::disk(), ..config }, Arc::new(place.log.clone()));
+    let server = server.expect("starts");
+    let deadline = Instant::now() + WAIT;
+    while server.packs.read(&name).await.expect("reads").is_some() {
+        assert!(Instant::now() < deadline, "it stays");
+        collect(&server);
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
     server.stop().expect("stops cleanly");
 }
 
