@@ -145,6 +145,8 @@ bugs! {
     NeverTakesOver,
     /// servers: of two that answer neither yields
     NeverYields,
+    /// servers: nobody takes over from one that reads the heartbeats and not all requests
+    LagInPartitionZeroOnly,
     /// servers: a new answerer does not say what the old one may not have said
     TakeoverSaysNothing,
     /// servers: one is given up by the broker's clock alone

@@ -10,6 +10,8 @@
 //!   hears nobody. The others see it: each heartbeat is a record, so whoever applies has come further by the next one. To a
 //!   claim that shows no progress nobody yields, and after [`STALLED_MS`] of it nobody counts what that server says. The same
 //!   goes for one that is as far behind, since it was cut off, however fast it comes on: until it has, it answers what is long over.
+//!   One partition is enough for that: its leader may be a broker that only this server cannot reach. Who hears that it is
+//!   so far behind yields, whatever its id: its tickets would be out of date, and its sessions too.
 //! * What a quiet server would have said waits in [`unsaid`], to be said at a takeover;
 //!   [`hashes`] finds servers that differ; [`upkeep`] is what only the answering one does.
 //! * A server that was paused has not *observed* the silence: time counts only as far
@@ -23,6 +25,7 @@ pub mod upkeep;
 mod tests;
 
 use crate::machine::Registered;
+use proto::log::REQUEST_PARTITIONS;
 use proto::planted::{Bug, planted};
 use proto::{IncarnationId, ServerId};
 use std::collections::{BTreeMap, VecDeque};
@@ -36,6 +39,15 @@ const ACTIVE_MS: u64 = 5_000;
 /// A server has stalled whose heartbeats show no progress for this long: more than a checkpoint may hold up applying on a busy
 /// disk, or a consumer take to go on after an outage.
 const STALLED_MS: u64 = 10_000;
+
+/// By partition: the first offset that a server has not applied, where it has told of that.
+pub type Offsets = [Option<u64>; REQUEST_PARTITIONS as usize];
+
+/// Whether somebody has not come as far as that in some partition.
+fn lacks(applied: &Offsets, of: &Offsets) -> bool {
+    let compared = if planted(Bug::LagInPartitionZeroOnly) { 1 } else { applied.len() };
+    applied.iter().zip(of).take(compared).any(|(applied, of)| applied.is_some() && applied < of)
+}
 
 /// The times of the design's section 6, changed by tests only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,8 +119,10 @@ struct Other {
     heard: u64,
     answers: bool,
     /// How far it has come in the partition of the heartbeats, and when it was first heard to be there.
-    applied: u64,
+    applied: Option<u64>,
     moved: u64,
+    /// When it was first heard to be where this server has not come yet, and where that is.
+    ahead: Option<(u64, Offsets)>,
 }
 
 /// A heartbeat that has been applied.
@@ -118,10 +132,10 @@ pub struct Heard {
     pub incarnation: IncarnationId,
     pub number: u64,
     pub answers: bool,
-    /// How far that server had come, when it sent this, in the partition of the heartbeats.
-    pub applied: u64,
-    /// Where it stands there.
-    pub stands: u64,
+    /// How far that server had come when it sent this.
+    pub there: Offsets,
+    /// How far this one had come by its own last heartbeat before that: also who reads heartbeats late compares like with like.
+    pub here: Offsets,
 }
 
 /// One server's view of who answers. It begins once the server is open everywhere.
@@ -131,9 +145,9 @@ pub struct Replica {
     rules: Rules,
     role: Role,
     others: BTreeMap<ServerId, Other>,
-    /// Where heartbeats stood that have been applied here, and when: one of each [`LATE_MS`], up to the first before
+    /// When heartbeats were applied, and how far this server had come then: one of each [`LATE_MS`], up to the first before
     /// [`STALLED_MS`].
-    stood: VecDeque<(u64, u64)>,
+    stood: VecDeque<(u64, Offsets)>,
     /// How much time has been observed, and the clock's and the planned next look.
     observed: u64,
     looked_ms: u64,
@@ -160,8 +174,9 @@ impl Replica {
             incarnation: known.incarnation,
             heard: 0,
             answers: known.answers,
-            applied: known.applied(),
+            applied: known.applied()[0],
             moved: 0,
+            ahead: None,
         };
         Replica {
             me,
@@ -216,9 +231,9 @@ impl Replica {
 
     /// A heartbeat has been applied, this server's own ones too.
     pub fn heard(&mut self, now_ms: u64, heard: Heard) -> Option<Turn> {
-        let Heard { server, incarnation, number, answers, applied, stands } = heard;
+        let Heard { server, incarnation, number, answers, there, here } = heard;
         self.observe(now_ms);
-        let is_behind = self.is_behind(applied, stands);
+        let (applied, is_behind) = (there[0], self.is_behind(&there, here));
         if server == self.me {
             if incarnation == self.incarnation
                 && answers
@@ -238,7 +253,11 @@ impl Replica {
             return None;
         }
         let moved = stands_since.unwrap_or(self.observed);
-        self.others.insert(server, Other { incarnation, heard: self.observed, answers, applied, moved });
+        let not_reached = |ahead: &(u64, Offsets)| lacks(&here, &ahead.1);
+        let ahead = before.and_then(|before| before.ahead).filter(not_reached);
+        let ahead = ahead.or(Some((self.observed, there)).filter(not_reached));
+        let lags = ahead.is_some_and(|(since, _)| self.observed >= since + STALLED_MS);
+        self.others.insert(server, Other { incarnation, heard: self.observed, answers, applied, moved, ahead });
         if before.is_none() {
             // A start of a server: it wants to know who answers.
             self.active_until = self.observed + ACTIVE_MS;
@@ -250,7 +269,7 @@ impl Replica {
         match self.role {
             Role::Quiet => None,
             _ if stands_since.is_some() => None,
-            Role::Claiming { .. } | Role::Answering if server > self.me || planted(Bug::NeverYields) => {
+            Role::Claiming { .. } | Role::Answering if server > self.me && !lags || planted(Bug::NeverYields) => {
                 // It yields as soon as it hears this.
                 self.urgent = true;
                 None
@@ -266,15 +285,15 @@ impl Replica {
         }
     }
 
-    /// Whether somebody who says that now, at this place, has not come as far as this server had long ago.
-    fn is_behind(&mut self, applied: u64, stands: u64) -> bool {
-        let is_old = |(at, _): &(u64, u64)| self.observed >= at + STALLED_MS;
+    /// Whether somebody who says that now has somewhere not come as far as this server had long ago.
+    fn is_behind(&mut self, there: &Offsets, here: Offsets) -> bool {
+        let is_old = |(at, _): &(u64, Offsets)| self.observed >= at + STALLED_MS;
         while self.stood.get(1).is_some_and(is_old) {
             self.stood.pop_front();
         }
-        let is_behind = self.stood.front().is_some_and(|first| is_old(first) && applied < first.1);
+        let is_behind = self.stood.front().is_some_and(|first| is_old(first) && lacks(there, &first.1));
         if self.stood.back().is_none_or(|(at, _)| self.observed >= at + LATE_MS) {
-            self.stood.push_back((self.observed, stands));
+            self.stood.push_back((self.observed, here));
         }
         is_behind
     }

@@ -3,7 +3,9 @@
 
 mod planted;
 
-use harness::sim::{Content, Count, Fault, Kind, Lost, Plan, Range, Step, What, minimise, run, run_with};
+use harness::sim::{
+    ANSWERING, Content, Count, Fault, Kind, Lost, Plan, Range, Step, Unread, What, minimise, run, run_with,
+};
 use proto::planted::Bug;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -243,6 +245,21 @@ fn what_comes_again_after_a_lost_end_may_wait() {
         met.fetch_add((was_answered && waits).into(), Ordering::Relaxed);
     });
     assert!(met.into_inner() > 0, "nothing that had been answered has waited when it came again");
+}
+
+/// It goes on with its heartbeats, and reads them: they stand in another partition.
+#[test]
+fn another_server_takes_over_from_one_that_cannot_read_a_namespace() {
+    for seed in 0..4 {
+        let steps = (0..6).flat_map(|name| [Step::Create((0, name)), Step::SleepMs(3000)]).collect();
+        let mut plan = Plan { clients: vec![vec![steps]], pace_ms: 0, ..quiet(seed) };
+        let what = What::ServerDeaf { unread: Unread::Others, for_ms: 40_000 };
+        plan.faults = vec![Fault { at_ms: 5000, server: ANSWERING, what }];
+        (plan.net.delay_us, plan.servers.count, plan.servers.pause_ms) = (1000, 2 + seed as u8 % 2, Some(14_000));
+        assert_eq!(run(&plan, false).violation, None, "plan {seed}");
+        let planted = run_with(&plan, false, Some(Bug::LagInPartitionZeroOnly)).violation;
+        assert!(planted.as_ref().is_some_and(|violation| violation.contains("took")), "plan {seed}: {planted:?}");
+    }
 }
 
 /// The answers to a listing and to a cut behind it are lost, and that to a write behind both is not. One seed in thousands draws that.

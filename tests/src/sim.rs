@@ -26,7 +26,8 @@ mod trace;
 mod work;
 mod workload;
 
+pub use bus::Unread;
 pub use cluster::{Counts, Report, run, run_with};
 pub use counting::{Count, Kind};
 pub use minimise::minimise;
-pub use plan::{Content, Fault, Lost, Plan, Range, Step, What};
+pub use plan::{ANSWERING, Content, Fault, Lost, Plan, Range, Step, What};

@@ -191,6 +191,9 @@ pub struct ServerInfo {
     pub supports: u32,
     /// Whether that heartbeat claimed to answer.
     pub answers: bool,
+    /// Whether it said that the server does not run.
+    #[serde(default)]
+    pub ended: bool,
     /// When it was heard last, in milliseconds of the broker's time (of log time where
     /// the broker stamps no records).
     pub heard_ms: i64,

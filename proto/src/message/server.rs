@@ -94,7 +94,7 @@ pub enum ServerRecord {
 pub struct Heartbeat {
     /// The server answers clients, or begins to with this record.
     pub answers: bool,
-    /// The server stops now, in good order: nobody needs to wait for its silence.
+    /// The server stops now, in good order, or takes a snapshot and does not run yet: nobody is to count on it.
     #[serde(default)]
     pub ends: bool,
     /// The partitions where something has changed since this incarnation's heartbeat

@@ -55,7 +55,7 @@ pub struct ServerStatus {
 pub enum Role {
     Answering,
     Quiet,
-    /// Registered, and not heard lately.
+    /// Registered, and not heard lately, or it has said that it does not run.
     Down,
 }
 
@@ -124,7 +124,7 @@ impl Admin {
 fn server_status(info: ServerInfo, now_ms: i64, ends: &BTreeMap<u32, u64>) -> ServerStatus {
     let silent_ms = now_ms.saturating_sub(info.heard_ms).max(0);
     let role = match info.answers {
-        _ if silent_ms > SILENT_MS => Role::Down,
+        _ if info.ended || silent_ms > SILENT_MS => Role::Down,
         true => Role::Answering,
         false => Role::Quiet,
     };

@@ -33,12 +33,15 @@ pub struct Registered {
     pub progressed_ms: i64,
     /// What it has said last of each partition.
     pub progress: BTreeMap<u32, Progress>,
+    /// It has said that it does not run ([`Heartbeat::ends`]).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ended: bool,
 }
 
 impl Registered {
-    /// How far it has come in the partition that has the heartbeats.
-    pub fn applied(&self) -> u64 {
-        self.progress.get(&0).map_or(0, |progress| progress.applied)
+    /// By partition: the first offset that it has not applied, where it has told of that.
+    pub fn applied(&self) -> [Option<u64>; REQUEST_PARTITIONS as usize] {
+        std::array::from_fn(|at| self.progress.get(&(at as u32)).map(|progress| progress.applied))
     }
 }
 
@@ -79,11 +82,13 @@ impl Machine {
             heard_ms: now_ms,
             progressed_ms: now_ms,
             progress: BTreeMap::new(),
+            ended: ends,
         };
         let known = servers.entry(server).or_insert(new);
         known.incarnation = id;
         known.supports = supports;
         known.answers = answers;
+        known.ended = ends;
         known.heard_ms = now_ms;
         for progress in partitions {
             if progress.partition >= REQUEST_PARTITIONS {
@@ -112,6 +117,7 @@ impl Machine {
             server: *server,
             supports: known.supports,
             answers: known.answers,
+            ended: known.ended,
             heard_ms: known.heard_ms,
             progressed_ms: known.progressed_ms,
             partitions: known.progress.values().cloned().collect(),

@@ -219,7 +219,8 @@ impl World {
             let answering = up.replica.is_answering().then_some(&mut self.said);
             apply(&mut up.known, &mut up.unsaid, offset, record, answering);
             let &Record::Heartbeat { server, incarnation, number, answers, applied, .. } = record else { continue };
-            match up.replica.heard(now_ms, Heard { server, incarnation, number, answers, applied, stands: offset }) {
+            let (there, here) = (at_offset(applied), at_offset(offset + 1));
+            match up.replica.heard(now_ms, Heard { server, incarnation, number, answers, there, here }) {
                 Some(Turn::Begin) => {
                     self.said.extend(std::iter::from_fn(|| up.unsaid.pop().map(|(_, request)| request)));
                     up.said_at_heartbeat = None;
@@ -277,6 +278,7 @@ fn apply(
                 heard_ms: 0,
                 progressed_ms: 0,
                 progress: BTreeMap::from([(0, progress)]),
+                ended: false,
             };
             known.insert(*server, registered);
             if *answers {
@@ -288,6 +290,11 @@ fn apply(
             None => unsaid.keep(0, offset, 1, *request),
         },
     }
+}
+
+/// In this world all records stand in partition 0.
+fn at_offset(next: u64) -> Offsets {
+    std::array::from_fn(|partition| (partition == 0).then_some(next))
 }
 
 const CALM: Trouble = Trouble { delay_ms: 40, lost: 0, crash_answering: 0, crash_any: 0, pause: 0, stall: 0 };
@@ -344,7 +351,10 @@ fn one_that_says_that_it_ends_is_followed_at_once() {
     let (a, b) = (ServerId([1; 16]), ServerId([2; 16]));
     let inc = IncarnationId([1; 16]);
     let mut quiet = Replica::new(b, inc, Rules::default(), &BTreeMap::new(), 0);
-    quiet.heard(10, Heard { server: a, incarnation: inc, number: 1, answers: true, applied: 5, stands: 6 });
+    quiet.heard(
+        10,
+        Heard { server: a, incarnation: inc, number: 1, answers: true, there: at_offset(5), here: at_offset(7) },
+    );
     quiet.look(20, true);
     quiet.sent(1);
     quiet.ended(a);
@@ -405,6 +415,26 @@ fn nobody_yields_to_one_that_is_far_behind() {
         }
         world.run_for(30_000);
         assert_eq!(world.answering().len(), 1, "it has come, and one yields");
+    }
+}
+
+/// Both read the heartbeats; the lower one, which answers, reads no other partition.
+#[test]
+fn who_hears_that_it_is_far_behind_in_one_partition_yields_to_a_higher_one() {
+    let [me, other] = [1, 2].map(|id| ServerId([id; 16]));
+    let incarnation = IncarnationId([1; 16]);
+    for reads in [true, false] {
+        let mut replica = Replica::new(me, incarnation, Rules::default(), &BTreeMap::new(), 0);
+        replica.role = Role::Answering;
+        let yields_at = (1..100).find(|number| {
+            let [mut there, mut here] = [*number, number + 1].map(at_offset);
+            (there[3], here[3]) = (Some(*number), Some(if reads { number - 1 } else { 0 }));
+            replica.look(number * 500, true);
+            replica
+                .heard(number * 500, Heard { server: other, incarnation, number: *number, answers: true, there, here })
+                == Some(Turn::End { to: other })
+        });
+        assert_eq!(yields_at, (!reads).then_some(1 + STALLED_MS / 500));
     }
 }
 
@@ -472,11 +502,15 @@ fn a_server_that_is_only_registered_replaces_nobody() {
         heard_ms: 0,
         progressed_ms: 0,
         progress: BTreeMap::new(),
+        ended: false,
     };
     let mut replica = Replica::new(me, incarnation, Rules::default(), &BTreeMap::from([(other, dead)]), 0);
     replica.role = Role::Answering;
     replica.look(0, true);
     assert!(!replica.can_be_replaced());
-    replica.heard(100, Heard { server: other, incarnation, number: 1, answers: false, applied: 1, stands: 1 });
+    replica.heard(
+        100,
+        Heard { server: other, incarnation, number: 1, answers: false, there: at_offset(1), here: at_offset(2) },
+    );
     assert!(replica.can_be_replaced());
 }

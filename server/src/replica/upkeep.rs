@@ -136,6 +136,7 @@ mod tests {
             (partition, Progress { partition, checkpointed, ingested, ..Progress::default() })
         };
         Registered {
+            ended: false,
             incarnation: IncarnationId([0; 16]),
             supports,
             answers: false,

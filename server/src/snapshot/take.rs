@@ -268,7 +268,7 @@ impl Needs {
 
     async fn tell(&mut self) -> Result<(), LogError> {
         self.told = Instant::now();
-        let heartbeat = Heartbeat { answers: false, ends: false, partitions: self.partitions.clone() };
+        let heartbeat = Heartbeat { answers: false, ends: true, partitions: self.partitions.clone() };
         self.own.append(0, ServerRecord::Heartbeat(heartbeat)).appended.await?;
         Ok(())
     }

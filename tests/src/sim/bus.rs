@@ -48,6 +48,26 @@ pub struct Net {
     pub reply_lost: u32,
 }
 
+/// Partitions whose leader a server cannot read from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum Unread {
+    /// The first of the requests, with the heartbeats.
+    First,
+    /// The other requests.
+    Others,
+    Uploads,
+}
+
+impl Unread {
+    fn has(self, record: &Record) -> bool {
+        match self {
+            Unread::First => record.topic == Topic::Requests && record.partition == 0,
+            Unread::Others => record.topic == Topic::Requests && record.partition > 0,
+            Unread::Uploads => record.topic == Topic::Chunks,
+        }
+    }
+}
+
 /// The broker.
 #[derive(Clone)]
 pub struct Bus {
@@ -74,6 +94,8 @@ struct State {
     /// Machines that nothing reaches before this, and whether the broker has forgotten by then
     /// what it does not keep for long.
     deaf_until_us: BTreeMap<String, (u64, bool)>,
+    /// Machines that some partitions do not reach before this.
+    unread_until_us: Vec<(String, Unread, u64)>,
     /// The broker answers nobody before this.
     down_until_us: u64,
     /// The end of the last time that anybody is mute or deaf or the broker down.
@@ -151,6 +173,7 @@ impl Bus {
             next_reader: 0,
             subscribed: BTreeMap::new(),
             deaf_until_us: BTreeMap::new(),
+            unread_until_us: Vec::new(),
             down_until_us: 0,
             cut_until_us: 0,
             is_frozen: false,
@@ -443,9 +466,11 @@ impl Shared {
                     return;
                 }
                 let machine = state.readers.get(&reader).map(|reader| reader.machine.as_str()).unwrap_or_default();
-                if let Some(&(until_us, forgetful)) =
-                    state.deaf_until_us.get(machine).filter(|(until, _)| *until > due_us)
-                {
+                let unread =
+                    state.unread_until_us.iter().filter(|(of, unread, _)| of == machine && unread.has(&record));
+                let deaf = state.deaf_until_us.get(machine).copied();
+                let mut waits = deaf.into_iter().chain(unread.map(|(.., until_us)| (*until_us, false)));
+                if let Some((until_us, forgetful)) = waits.find(|(until_us, _)| *until_us > due_us) {
                     // Under its old number, so that the order stays.
                     if record.topic.is_durable() || !forgetful {
                         state.events.insert((until_us, number), Event::Deliver { reader, record });
@@ -578,6 +603,14 @@ impl SimLog {
         // What was put off until a later moment must not come after what follows it.
         let deaf = state.deaf_until_us.entry(self.machine.clone()).or_default();
         *deaf = (deaf.0.max(until_us), forgetful);
+    }
+
+    /// Nothing of these partitions arrives for so long.
+    pub fn unread_for(&self, us: u64, unread: Unread) {
+        let until_us = self.bus.now_us() + us;
+        let mut state = self.bus.shared.state();
+        state.cut_until_us = state.cut_until_us.max(until_us);
+        state.unread_until_us.push((self.machine.clone(), unread, until_us));
     }
 }
 

@@ -487,6 +487,7 @@ impl<'a> World<'a> {
                 | What::ServerRestart { .. }
                 | What::ServerPause { .. }
                 | What::ServerCut { .. }
+                | What::ServerDeaf { .. }
                 | What::ServerClock { .. }
                 | What::ServerLost { .. }
                 | What::ServerGivenUp { .. }

@@ -7,7 +7,7 @@ mod relay;
 mod scenes;
 mod servers;
 
-use super::bus::Net;
+use super::bus::{Net, Unread};
 use super::counting::{self, Count};
 use super::rng::Rng;
 use super::workload::Kind;
@@ -220,6 +220,11 @@ pub enum What {
     ServerCut {
         for_ms: u64,
     },
+    /// All that it sends arrives, and all that it is sent but this.
+    ServerDeaf {
+        unread: Unread,
+        for_ms: u64,
+    },
     BrokerDown {
         for_ms: u64,
     },
@@ -300,7 +305,11 @@ impl What {
     pub fn takes_memory(&self) -> bool {
         matches!(
             self,
-            What::ServerCrash { .. } | What::DiskFull { .. } | What::DiskFails { .. } | What::ServerCut { .. }
+            What::ServerCrash { .. }
+                | What::DiskFull { .. }
+                | What::DiskFails { .. }
+                | What::ServerCut { .. }
+                | What::ServerDeaf { .. }
         ) || self.is_of_servers_that_differ()
     }
 
@@ -436,6 +445,15 @@ impl Plan {
                 faults.push(Fault { at_ms, server: ANSWERING, what });
             }
         }
+        let mut deaf = Rng::new(seed, "deaf servers");
+        if !is_calm && deaf.chance(80) {
+            for _ in 0..deaf.range(1, 2) {
+                let unread = *deaf.pick(&[Unread::First, Unread::Others, Unread::Others, Unread::Uploads]);
+                let what = What::ServerDeaf { unread, for_ms: *deaf.pick(&[3_000, 14_000, 25_000, 75_000]) };
+                let server = if deaf.chance(700) { ANSWERING } else { deaf.below(u64::from(servers.count)) as u8 };
+                faults.push(Fault { at_ms: deaf.range(100, 6000), server, what });
+            }
+        }
         faults.sort_by_key(|fault| fault.at_ms);
         // Five minutes in which nothing but this happens: in very many runs it is seen often enough.
         let rarer = if cfg!(kfs_few_partitions) { 3 } else { 1 };
@@ -481,9 +499,10 @@ impl Plan {
     }
 
     /// What `seed` draws to find a planted bug: mounts go by other bounds than in production, and programs hold files, only where it takes
-    /// that.
+    /// that. No server is deaf.
     pub fn to_find(bug: Bug, seed: u64) -> Plan {
-        let plan = Plan::draw(seed);
+        let mut plan = Plan::draw(seed);
+        plan.faults.retain(|fault| !matches!(fault.what, What::ServerDeaf { .. }));
         match bug {
             Bug::AnsweredBehindParked => plan,
             Bug::AbsentBeyondFingerprints | Bug::DroppedNamesAbsent | Bug::MergeOverNewer => {

@@ -393,6 +393,10 @@ impl Servers {
             }
             What::ServerPause { for_ms } => self.pause(number, for_ms),
             What::ServerCut { for_ms } => self.cut(number, for_ms),
+            What::ServerDeaf { unread, for_ms } => {
+                self.machines[number].life.as_ref()?.log.unread_for(for_ms * 1000, unread);
+                None
+            }
             What::ServerLost { for_ms } => {
                 let due = self.crash(number, for_ms);
                 self.machines[number].disk = SimDisk::new();

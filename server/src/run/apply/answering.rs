@@ -229,9 +229,11 @@ impl Apply {
                 }
             }
         }
-        let (applied, stands) = (known.map_or(0, Registered::applied), self.partitions[0].next_offset - 1);
         let Some(replica) = &mut answering.replica else { return Ok(()) };
-        let turn = replica.heard(ms, Heard { server, incarnation, number, answers, applied, stands });
+        let own = self.partitions[0].machine.servers().get(&answering.server);
+        let [there, mut here] = [known, own].map(|told| told.map(Registered::applied).unwrap_or_default());
+        here[0] = Some(self.partitions[0].next_offset);
+        let turn = replica.heard(ms, Heard { server, incarnation, number, answers, there, here });
         if ends {
             replica.ended(server);
         }

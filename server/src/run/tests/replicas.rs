@@ -409,6 +409,18 @@ async fn half_a_snapshot_is_no_state_to_start_from() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn no_snapshot_is_asked_of_who_has_stopped_or_only_taken_one() {
+    let place = Place::new();
+    let a = place.run(place.data());
+    place.run(place.joined(2)).stop().expect("stops cleanly");
+    for new in [3, 4] {
+        assert_eq!(place.bootstrap(&place.joined(new)).await.expect("takes it").of, place.id(&place.data()));
+    }
+    assert_eq!(place.servers().await.iter().filter(|server| server.role == Role::Down).count(), 3);
+    a.stop().expect("stops cleanly");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn who_is_given_nothing_keeps_what_there_is() {
     let place = Place::new();
     let a = place.run(place.data());
