@@ -189,8 +189,10 @@ impl Mounted {
                 for user in &users {
                     say(&format!("{dir} is still in use: {user}"));
                 }
+                // It may have been moved.
+                let now = self.identity.now();
                 tokio::select! {
-                    written = write_mapped(self.identity.mountpoint()) => if let Err(error) = written {
+                    written = write_mapped(now.as_ref().unwrap_or(&self.identity).mountpoint()) => if let Err(error) = written {
                         say(&format!("what was stored through mappings in {dir} and not synced may be lost: {error}"));
                     },
                     () = at_once(signals) => return self.end_at_once(),

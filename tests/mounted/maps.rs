@@ -95,6 +95,7 @@ fn what_is_mapped_and_synced_is_on_the_server() {
     assert_eq!(&fs::read(other.join("file")).unwrap()[100..107], b"durable");
 }
 
+/// Only when it runs alone is this sure to show a loss: a test beside it that forks has the mapping written by its child's end.
 #[test]
 fn what_is_stored_through_a_mapping_is_sent_by_a_mount_that_is_stopped() {
     let mount = mounted("maps-stopped");
