@@ -4,7 +4,7 @@
 mod planted;
 
 use harness::sim::{
-    ANSWERING, Content, Count, Fault, Kind, Lost, Plan, Range, Step, Unread, What, minimise, run, run_with,
+    ANSWERING, Content, Count, Fault, How, Kind, Lost, Plan, Range, Step, Unread, What, minimise, run, run_with,
 };
 use proto::planted::Bug;
 use std::sync::Mutex;
@@ -260,6 +260,29 @@ fn another_server_takes_over_from_one_that_cannot_read_a_namespace() {
         let planted = run_with(&plan, false, Some(Bug::LagInPartitionZeroOnly)).violation;
         assert!(planted.as_ref().is_some_and(|violation| violation.contains("took")), "plan {seed}: {planted:?}");
     }
+}
+
+/// A directory's new mode waits for a mount that is deaf, which still shows the old one. That a third one has renamed a file
+/// onto itself behind that, and looked into the directory above, has shown nobody the new mode (seed 90024641 of `sim-many`).
+#[test]
+fn a_change_of_nothing_puts_nobody_behind_other_changes() {
+    use Step::{Chmod, Create, Lookup, Mkdir, SleepMs};
+    let (dir, beside) = ((1, 0), (1, 1));
+    let changes = vec![Mkdir(dir), SleepMs(2000), Chmod(dir, 0o700)];
+    let is_deaf = vec![SleepMs(1000), Lookup(dir), SleepMs(2000), Lookup(dir)];
+    let third = vec![
+        Create(beside),
+        SleepMs(1000),
+        Lookup(beside),
+        SleepMs(1500),
+        Step::Rename(beside, beside, How::Replace),
+        Lookup(beside),
+    ];
+    let mut plan = Plan { clients: vec![vec![changes], vec![is_deaf], vec![third]], pace_ms: 0, ..quiet(1) };
+    plan.faults =
+        vec![Fault { at_ms: 2500, server: 0, what: What::ClientDeaf { client: 1, for_ms: 3000, forgetful: false } }];
+    (plan.net.delay_us, plan.servers.pause_ms) = (200, None);
+    assert_eq!(run(&plan, false).violation, None);
 }
 
 /// The answers to a listing and to a cut behind it are lost, and that to a write behind both is not. One seed in thousands draws that.

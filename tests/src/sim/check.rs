@@ -441,8 +441,8 @@ fn linearizable(
                 if *at < from || *at > to {
                     return wrong(format!("it took effect at {at}, which is not between {from} and {to}"));
                 }
-                // What was refused could have been refused earlier just as well.
-                result.is_ok().then_some(*at)
+                // What was refused, or has changed nothing (a rename onto itself), could have been done earlier just as well.
+                (result.is_ok() && changed.contains_key(at)).then_some(*at)
             }
             Found::Written { ino, wrote } => written(view, model, by_id, operation, *ino, wrote)?,
             found => match find_place(model, found, from, to).or_else(|| Some(apart().or_else(in_turn)?.first())) {
