@@ -555,7 +555,7 @@ impl<W: Waiter> Core<W> {
     pub(crate) fn unanswered(&self) -> impl Iterator<Item = &Entry<W>> {
         let flight = self.flight.values().flat_map(|flight| flight.entry.all());
         // A lock that is waited for is nothing that is still to be done; a change that waits in the server ends with the session.
-        let parked = self.parked().filter(|entry| entry.op.outlives_session());
+        let parked = self.parked_changes();
         flight
             .chain(parked)
             .chain(&self.waiting)

@@ -25,6 +25,11 @@ impl<W: Waiter> Core<W> {
         self.parked.values().flat_map(Entry::all)
     }
 
+    /// The changes among that, without whoever waits for a lock.
+    pub(super) fn parked_changes(&self) -> impl Iterator<Item = &Entry<W>> {
+        self.parked().filter(|entry| entry.op.outlives_session())
+    }
+
     /// Whether this change, entered now, may be parked behind an earlier one ([`Op::named`]). Then it must not be answered here:
     /// its place would be given back while it waits, and others come first.
     pub(crate) fn may_park_behind(&mut self, op: &Op) -> bool {
@@ -42,10 +47,9 @@ impl<W: Waiter> Core<W> {
     /// Whether what is to be sent next is entered again, and too much waits already.
     pub(super) fn holds_again(&self) -> bool {
         // Not who waits for a lock: that may be for one whose end stands in this very line.
-        let changes = || self.parked().filter(|entry| entry.op.outlives_session());
         self.waiting.front().is_some_and(|entry| entry.of_earlier)
-            && (changes().count() >= PARKED_BEFORE_AGAIN
-                || changes().map(|entry| entry.payload.len()).sum::<usize>() >= PARKED_BYTES_BEFORE_AGAIN)
+            && (self.parked_changes().count() >= PARKED_BEFORE_AGAIN
+                || self.parked_changes().map(|entry| entry.payload.len()).sum::<usize>() >= PARKED_BYTES_BEFORE_AGAIN)
     }
 
     /// The request waits.

@@ -25,6 +25,11 @@ const LOGIN_AGAIN_MAX: Duration = Duration::from_secs(10);
 const LOGIN_REFUSED: Duration = Duration::from_secs(60);
 const LOGIN_REFUSED_MAX: Duration = Duration::from_secs(15 * 60);
 
+/// Whether the server does not take this client for who it was any more.
+fn shuts_out(error: &ConnectError) -> bool {
+    matches!(error, ConnectError::WrongLogin { .. } | ConnectError::AnotherUser { .. })
+}
+
 /// How long to wait between logins that fail.
 struct Waits {
     again: Duration,
@@ -47,7 +52,7 @@ impl Waits {
     fn after(&mut self, error: &ConnectError) -> Duration {
         let next = self.next();
         match error {
-            ConnectError::WrongLogin { .. } | ConnectError::AnotherUser { .. } => {
+            _ if shuts_out(error) => {
                 let refused = self.refused;
                 self.refused = (refused * 2).min(LOGIN_REFUSED_MAX);
                 refused
@@ -241,7 +246,7 @@ impl Inner {
             _ => error.to_string(),
         };
         self.trouble.tell(self.now_ms(), format!("the session has ended and could not be replaced yet: {reason}"));
-        self.shut_out.send_replace(matches!(error, ConnectError::WrongLogin { .. } | ConnectError::AnotherUser { .. }));
+        self.shut_out.send_replace(shuts_out(error));
         waits.after(error)
     }
 
