@@ -140,8 +140,11 @@ impl Config {
         let mut files = Vec::new();
         match flags.config.as_ref().or(environment.config.as_ref()) {
             Some(named) => {
-                layers.replace_by(file::read(named)?);
-                files.push(named.clone());
+                // Paths in it count from its directory, and a daemon leaves the caller's.
+                let named = std::path::absolute(named)
+                    .map_err(|error| ConfigError::Unreadable { file: named.clone(), reason: error.to_string() })?;
+                layers.replace_by(file::read(&named)?);
+                files.push(named);
             }
             None => {
                 for usual in std::iter::once(around.system_file.to_owned()).chain(around.user_file()) {

@@ -206,6 +206,17 @@ fn a_named_file_is_the_only_one_and_must_be_there() {
 }
 
 #[test]
+fn paths_in_a_file_that_is_named_relatively_hold_in_any_directory() {
+    let mut home = Home::new();
+    let named = home.write("named.toml", "[mount]\ncache_dir = \"pieces\"");
+    let here = std::env::current_dir().expect("is there");
+    let up: PathBuf = here.components().skip(1).map(|_| "..").collect();
+    home.variables.insert("KFS_CONFIG", up.join(named.strip_prefix("/").expect("absolute")).into());
+    let dir = home.load(&Options::default()).expect("right").mount.cache_dir.expect("is named");
+    assert!(dir.is_absolute() && dir.with_file_name("named.toml").exists(), "{}", dir.display());
+}
+
+#[test]
 fn a_wrong_variable_is_named() {
     let mut home = Home::new();
     home.variables.insert("KFS_BROKERS", "kafka".into());
