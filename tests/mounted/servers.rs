@@ -48,6 +48,14 @@ fn a_server_joins_comes_back_from_a_snapshot_takes_over_and_leaves() {
         shown.contains("answering") && shown.contains("quiet") && shown.contains(&id_of(&cluster, second)),
         "{shown}"
     );
+    let has_come_far = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [server, applied, hashed, hash] if server == id_of(&cluster, 0) => {
+            let [applied, hashed] = [applied, hashed].map(|records| records.parse::<u64>().unwrap());
+            applied > 0 && applied >= hashed && hash.len() == if hashed == 0 { 1 } else { 16 }
+        }
+        _ => false,
+    };
+    assert!(shown.lines().any(has_come_far) && shown.lines().all(|line| line.len() <= 120), "{shown}");
 
     // While it runs, its directory is its own.
     let bootstrap = |cluster: &Cluster| {

@@ -159,6 +159,17 @@ fn server_status(info: ServerInfo, now_ms: i64, ends: &BTreeMap<u32, u64>) -> Se
     }
 }
 
+impl ServerStatus {
+    /// One for all partitions. Those of two servers are the same only if they were taken equally far in each.
+    fn hash(&self) -> String {
+        let mut all = blake3::Hasher::new();
+        for of in self.partitions.iter().filter(|of| of.hash_at > 0) {
+            all.update(&of.partition.to_le_bytes()).update(&of.hash_at.to_le_bytes()).update(of.hash.as_bytes());
+        }
+        all.finalize().to_hex()[..16].to_owned()
+    }
+}
+
 /// The status as a person reads it.
 impl std::fmt::Display for Status {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -189,6 +200,13 @@ impl std::fmt::Display for Status {
                 self.version,
                 server.supports,
             )?;
+        }
+        writeln!(f, "\n{:<32}  {:>12}  {:>12}  HASH", "SERVER", "APPLIED", "HASHED")?;
+        for server in &self.servers {
+            let applied: u64 = server.partitions.iter().map(|of| of.applied).sum();
+            let hashed: u64 = server.partitions.iter().map(|of| of.hash_at).sum();
+            let hash = if hashed == 0 { "-".to_owned() } else { server.hash() };
+            writeln!(f, "{:<32}  {applied:>12}  {hashed:>12}  {hash}", server.server)?;
         }
         // The same everywhere, but for who is behind.
         let answering = self.servers.iter().find(|server| server.role == Role::Answering);
