@@ -164,7 +164,7 @@ impl TierConfig {
                 return Err(TierError::NotOwn { dir: self.dir.clone(), owner });
             }
         }
-        OpenOptions::new().create(true).append(true).mode(0o600).open(inside.join("lock")).map_err(unusable)?;
+        lock_file(&inside).map_err(unusable)?;
         Ok(())
     }
 }
@@ -279,6 +279,11 @@ impl Shelf {
     }
 }
 
+/// What is locked by who makes room. For writing, or NFS refuses the lock; and made anew if somebody has tidied it away.
+fn lock_file(dir: &Path) -> io::Result<File> {
+    OpenOptions::new().create(true).append(true).mode(0o600).open(dir.join("lock"))
+}
+
 /// What a file of this length takes.
 fn taken(len: u64) -> u64 {
     len.div_ceil(BLOCK_BYTES) * BLOCK_BYTES
@@ -352,8 +357,9 @@ impl Writer {
 
     /// Looks at all that is there, and takes away what was not used for longest, if it is more than that.
     fn make_room(&mut self, max_bytes: u64) -> io::Result<()> {
-        let lock = File::open(self.shelf.dir.join("lock"))?;
-        if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err() {
+        let lock = lock_file(&self.shelf.dir)?;
+        // On a disk without locks it goes on without: two that make room at once only take away too much.
+        if flock(&lock, FlockOperation::NonBlockingLockExclusive) == Err(rustix::io::Errno::WOULDBLOCK) {
             // Another mount is at it.
             self.added = 0;
             return Ok(());

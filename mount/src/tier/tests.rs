@@ -110,6 +110,18 @@ async fn it_stays_within_its_bounds_and_what_is_used_stays() {
 }
 
 #[tokio::test]
+async fn room_is_made_after_the_lock_file_was_removed() {
+    const MAX: u64 = 1 << 18;
+    let dir = tempfile::tempdir().unwrap();
+    let tier = tier(dir.path(), MAX);
+    fs::remove_file(tier.shelf.dir.join("lock")).unwrap();
+    for number in 0..20 {
+        put(&tier, &[piece(number, 32_768)]).await;
+    }
+    assert!(bytes_in(&tier.shelf.dir) <= MAX + 32_768);
+}
+
+#[tokio::test]
 async fn on_a_full_disk_it_gives_way_to_others() {
     let dir = tempfile::tempdir().unwrap();
     let pieces: Vec<_> = (0..16).map(|number| piece(number, 4096)).collect();
@@ -130,7 +142,8 @@ async fn a_directory_that_cannot_be_used_is_named_with_the_reason() {
     let error = Tier::start(&config(dir.path(), MAX_PIECES as u64)).expect_err("it is a file").to_string();
     assert!(error.contains("/cache: ") && error.contains("cache_dir="), "{error}");
     fs::remove_file(dir.path().join("cache")).unwrap();
-    fails(&tier(dir.path(), 1 << 30), || fs::remove_dir_all(dir.path().join("cache")).unwrap()).await;
+    // In one step: its thread may be making the lock file.
+    fails(&tier(dir.path(), 1 << 30), || fs::rename(dir.path().join("cache"), dir.path().join("gone")).unwrap()).await;
 }
 
 /// Keeps nothing, and says why.
