@@ -220,8 +220,8 @@ pub struct Connection {
     process: Option<OwnedFd>,
 }
 
-/// Connects to the daemon of the mount on `dir`; to one that still drains after a detach if nothing
-/// of ours is mounted there. Never touches the mount itself.
+/// Connects to the daemon of the mount on `dir`, which may be a bind mount; to one that still drains after a detach if
+/// nothing of ours is mounted there. Never touches the mount itself.
 pub fn connect_for(dir: &Path) -> Result<Connection, ControlError> {
     let mounts = read().map_err(ControlError::Mounts)?;
     // A directory that is gone can still have a daemon that drains.
@@ -241,8 +241,12 @@ pub fn connect_for(dir: &Path) -> Result<Connection, ControlError> {
     }
     match best {
         Some(connection) if is_now(&connection) => Ok(connection),
-        // It may have been mounted elsewhere, and moved.
-        other => found(None).find(is_now).or(other).ok_or(ControlError::Mute(path)),
+        // It may have been mounted elsewhere, and moved or bound here. Older daemons of a device have had its number before.
+        other => found(None)
+            .filter(|connection| entry.as_ref().is_some_and(|entry| connection.hello.mount.device == entry.device))
+            .max_by_key(|connection| (connection.hello.mount.unique, is_now(connection)))
+            .or(other)
+            .ok_or(ControlError::Mute(path)),
     }
 }
 

@@ -32,6 +32,8 @@ pub const TESTS: &[Test] = &[
     ("users_of::names_programs_without_touching_the_mount", Mounting, users),
     ("umount::drains_then_unmounts_and_waits", Mounting, drains_then_unmounts),
     ("umount::drains_a_mount_that_was_moved", Mounting, drains_moved),
+    ("umount::drains_with_the_last_bind_mount", Mounting, drains_last_bound),
+    ("umount::does_not_take_a_dead_mount_for_an_older_one", Mounting, dead_is_not_older),
     ("umount::is_bounded_and_says_what_is_left", Mounting, is_bounded),
     ("umount::tells_of_what_nobody_waits_for", Mounting, tells_what_is_left),
     ("umount::a_busy_mount_names_its_users", Mounting, busy),
@@ -229,6 +231,40 @@ fn drains_moved(dir: &Path) {
     assert_eq!(mounted_at(&connection).expect("readable"), Some(moved.clone()));
     umount(&call(&[moved.as_os_str()]), |_| ()).expect("unmounts");
     assert_eq!((served.daemon.left.load(Ordering::Relaxed), entry_at(&moved)), (0, None));
+}
+
+fn drains_last_bound(dir: &Path) {
+    let served = served(dir, 4, false, Duration::from_secs(3));
+    let [first, last] = ["bound-first", "bound-last"].map(|name| subdir(dir.parent().expect("scratch"), name));
+    for bound in [&first, &last] {
+        rustix::mount::mount_bind(dir, bound).expect("binds");
+    }
+    detach(&served.mounted, How::Idle).expect("unmounts");
+    let mut steps = Vec::new();
+    umount(&call(&[first.as_os_str()]), |step| steps.push(step.clone())).expect("unmounts");
+    assert_eq!((served.daemon.left.load(Ordering::Relaxed), &steps[..]), (4, &[Step::Unmounted][..]));
+    umount(&call(&[last.as_os_str()]), |step| steps.push(step.clone())).expect("unmounts");
+    assert_eq!((served.daemon.left.load(Ordering::Relaxed), entry_at(&last)), (0, None));
+    // This process is the daemon, so it does not end.
+    assert_eq!(steps.last(), Some(&Step::StillDraining { pid: std::process::id() }));
+}
+
+/// The kernel gives a new mount the numbers of one that has gone, whose daemon may still be sending.
+fn dead_is_not_older(dir: &Path) {
+    mount(Some(c"run"), Path::new("/run"), Some(c"tmpfs"), 0, Some(c"mode=755"));
+    let Attached { fd, mut identity } = attach(OsStr::new("h:1"), dir, &MountOptions::default()).expect("mounts");
+    drop(fd);
+    // Before Linux 6.8 nothing tells them apart.
+    let has_older = identity.unique.is_some();
+    identity.unique = identity.unique.map(|unique| unique - 1);
+    let hello = Hello::new(&identity, OsStr::new("h:1"), Duration::from_millis(700));
+    let server = ControlServer::bind(&RunDir::mine().expect("ours"), hello).expect("binds");
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("runtime");
+    runtime.spawn(server.serve(Arc::new(Sending(Arc::new(Fake { left: 4.into(), stuck: false })))));
+    let mut steps = Vec::new();
+    umount(&call(&[dir.as_os_str()]), |step| steps.push(step.clone())).expect("unmounts");
+    let _ = rustix::mount::unmount("/run", rustix::mount::UnmountFlags::DETACH);
+    assert!(!has_older || steps == [Step::Unmounted], "{steps:?}");
 }
 
 fn is_bounded(dir: &Path) {
