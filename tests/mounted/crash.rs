@@ -543,8 +543,8 @@ fn what_can_no_longer_be_stored_is_given_back() {
     for times in 1..=2 {
         let back = cluster.dir().join("back");
         let told = kfs(&["recover"]).arg(&back).finish().unwrap().text();
-        let files: Vec<Vec<u8>> =
-            fs::read_dir(&back).unwrap().map(|entry| fs::read(entry.unwrap().path()).unwrap()).collect();
+        let found = sh(&back, "find . -type f", &[]).unwrap();
+        let files: Vec<Vec<u8>> = found.lines().map(|file| fs::read(back.join(file)).unwrap()).collect();
         for written in [&content[..], b"newer"] {
             assert_eq!(files.iter().filter(|file| *file == written).count(), times, "{told}");
         }

@@ -29,6 +29,7 @@ mod owners;
 mod plain_user;
 mod programs;
 mod quota;
+mod recover;
 mod refusals;
 mod rights;
 mod secured;

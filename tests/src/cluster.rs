@@ -10,7 +10,7 @@ use crate::process::Process;
 use crate::programs::Programs;
 use crate::run::{self, Scratch};
 use anyhow::{Context, Result, bail, ensure};
-use mount::client::{Client, ClientConfig, Secret};
+use mount::client::{Client, ClientConfig, JournalConfig, Secret};
 use proto::clock::Clock;
 use proto::log::kafka::{KafkaLog, KafkaSettings};
 use proto::message::UserName;
@@ -158,6 +158,11 @@ impl Cluster {
 
     /// The user's namespace by the client library, without a mount and without a journal.
     pub async fn client(&self, user: &str) -> Result<Client> {
+        self.client_with(user, None).await
+    }
+
+    /// The same, with this journal.
+    pub async fn client_with(&self, user: &str, journal: Option<JournalConfig>) -> Result<Client> {
         let settings = KafkaSettings::new(self.broker.bootstrap(), self.prefix());
         let log = tokio::task::spawn_blocking(|| KafkaLog::connect(settings)).await??;
         let config = ClientConfig {
@@ -168,7 +173,7 @@ impl Cluster {
             secret: Secret::Password(Cluster::password(user).into()),
             timeout: COMMAND_BOUND,
             hard: false,
-            journal: None,
+            journal,
             clock: Clock::default(),
         };
         Ok(Client::connect(config).await?)

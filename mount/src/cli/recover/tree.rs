@@ -1,0 +1,145 @@
+//! Where what is recovered goes: into the directories and under the names that the changes tell of, else under `inode-N`.
+//!
+//! Everything is made under a name that nothing had, and only in directories that were made here: so nothing is written over,
+//! and no symbolic link leads out. A [`Name`] cannot, either.
+
+use anyhow::Context;
+use proto::message::{Delete, Op, RenameHow, Upload};
+use proto::{Ino, Name};
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::fs::DirBuilder;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+/// What that whose making or linking was set aside would be called by now.
+#[derive(Default)]
+pub(super) struct Names(BTreeMap<(Ino, Name), Ino>);
+
+impl Names {
+    pub fn follow(&mut self, op: &Op) {
+        match op {
+            Op::Upload(Upload::Create { dir, name, new }) => {
+                self.0.extend(new.ino.map(|ino| ((*dir, name.clone()), ino)));
+            }
+            Op::Upload(Upload::Link { ino, dir, name }) => {
+                self.0.insert((*dir, name.clone()), *ino);
+            }
+            Op::Upload(Upload::Rename { from_dir, from, to_dir, to, how }) => {
+                let (from, to) = ((*from_dir, from.clone()), (*to_dir, to.clone()));
+                let (moved, replaced) = (self.0.remove(&from), self.0.remove(&to));
+                self.0.extend(moved.map(|ino| (to, ino)));
+                self.0.extend(replaced.filter(|_| *how == RenameHow::Exchange).map(|ino| (from, ino)));
+            }
+            Op::Delete(Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }) => {
+                self.0.remove(&(*dir, name.clone()));
+            }
+            _ => {}
+        }
+    }
+}
+
+/// What is made in the local directory.
+pub(super) struct Tree<'a> {
+    top: &'a Path,
+    /// One directory and name of each that has any.
+    pub names: BTreeMap<Ino, (Ino, Name)>,
+    dirs: BTreeMap<Ino, PathBuf>,
+}
+
+impl Tree<'_> {
+    pub fn new(top: &Path, names: Names) -> Tree<'_> {
+        Tree { top, names: names.0.into_iter().map(|(name, ino)| (ino, name)).collect(), dirs: BTreeMap::new() }
+    }
+
+    /// Where this directory is; it is made if need be, with those above it.
+    pub fn dir(&mut self, ino: Ino) -> anyhow::Result<PathBuf> {
+        let (mut unmade, mut next) = (Vec::new(), Some(ino));
+        // Where only some of its renames were set aside, a directory may seem to be within itself.
+        while let Some(dir) = next.filter(|dir| self.made(*dir).is_none() && !unmade.contains(dir)) {
+            unmade.push(dir);
+            next = self.names.get(&dir).map(|(above, _)| *above);
+        }
+        for dir in unmade.into_iter().rev() {
+            let path = self.place(dir, |path| DirBuilder::new().mode(0o700).create(path))?;
+            self.dirs.insert(dir, path);
+        }
+        Ok(self.made(ino).unwrap_or(self.top).to_owned())
+    }
+
+    /// Has something made where it belongs. `make` must fail on a name that is taken.
+    pub fn make(&mut self, ino: Ino, make: impl Fn(&Path) -> io::Result<()>) -> anyhow::Result<PathBuf> {
+        if let Some((dir, _)) = self.names.get(&ino) {
+            self.dir(*dir)?;
+        }
+        self.place(ino, make)
+    }
+
+    fn made(&self, dir: Ino) -> Option<&Path> {
+        if dir == Ino::root(dir.namespace()) { Some(self.top) } else { self.dirs.get(&dir).map(PathBuf::as_path) }
+    }
+
+    /// This disk may not take a name, or no suffix behind it, or no path so long.
+    fn place(&self, ino: Ino, make: impl Fn(&Path) -> io::Result<()>) -> anyhow::Result<PathBuf> {
+        let number = OsString::from(format!("inode-{}", ino.0));
+        if let Some((dir, name)) = self.names.get(&ino) {
+            let dir = self.made(*dir).unwrap_or(self.top);
+            let named = anew(dir, OsStr::from_bytes(name.as_bytes()), &make);
+            if let Ok(path) = named.or_else(|_| anew(dir, &number, &make)) {
+                return Ok(path);
+            }
+        }
+        anew(self.top, &number, &make).with_context(|| format!("cannot make {}", self.top.join(&number).display()))
+    }
+}
+
+/// Makes `name`, or else the first of `name.2`, `name.3` and so on that is free.
+fn anew(dir: &Path, name: &OsStr, make: impl Fn(&Path) -> io::Result<()>) -> io::Result<PathBuf> {
+    let mut another = 1;
+    loop {
+        let mut name = name.to_owned();
+        if another > 1 {
+            name.push(format!(".{another}"));
+        }
+        let path = dir.join(name);
+        match make(&path) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => another += 1,
+            made => return made.map(|()| path),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::message::{FileKind, NewInode, Owner};
+
+    #[test]
+    fn files_are_called_as_they_were_last() {
+        let (dir, ino) = (Ino(1), Ino(2));
+        let name = |name: &str| Name::new(name.as_bytes()).expect("a name");
+        let new = NewInode {
+            kind: FileKind::File,
+            mode: 0o600,
+            umask: 0,
+            uid: Owner::Namespace,
+            gid: Owner::Namespace,
+            rdev: 0,
+            target: None,
+            ino: Some(ino),
+            reserved: true,
+        };
+        let rename = |from, to, how| {
+            Op::Upload(Upload::Rename { from_dir: dir, from: name(from), to_dir: dir, to: name(to), how })
+        };
+        let mut names = Names::default();
+        names.follow(&Op::Upload(Upload::Create { dir, name: name("unfinished"), new }));
+        names.follow(&rename("unfinished", "draft", RenameHow::Replace));
+        names.follow(&rename("report", "draft", RenameHow::Exchange));
+        assert_eq!(names.0, BTreeMap::from([((dir, name("report")), ino)]));
+        names.follow(&Op::Delete(Delete::Unlink { dir, name: name("report") }));
+        assert!(names.0.is_empty());
+    }
+}
