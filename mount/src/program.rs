@@ -469,7 +469,9 @@ async fn open(config: &Config, options: &MountOptions, login: Login, source: &So
         tier: tier_config(config).map(|tier| Tier::start(&tier)).transpose()?.map(Arc::new),
         ..FsConfig::new(owners(options, client.owner_ids()))
     };
-    let opened = Fs::open_root(client.clone(), fs_config, Path::new(&source.path), &client.patience()).await;
+    // `hard` is for a mount that is there: whoever mounts is told in time.
+    let patience = client.patience().bounded(client.timeout());
+    let opened = Fs::open_root(client.clone(), fs_config, Path::new(&source.path), &patience).await;
     match opened {
         Ok(fs) => Ok(fs),
         Err(error) => {

@@ -589,9 +589,10 @@ async fn nobody_begins_before_what_was_left_can_be_sent() {
     drop((written, room, client));
     tokio::time::sleep(Duration::from_millis(300)).await;
 
-    let config =
-        ClientConfig { log: without(Topic::Chunks), timeout: Duration::from_secs(5), ..place.journaled("anna") };
-    let refused = Client::connect(config).await.err();
+    // Also who waits for ever once it has begun.
+    let (log, timeout) = (without(Topic::Chunks), Duration::from_secs(5));
+    let config = ClientConfig { log, timeout, hard: true, ..place.journaled("anna") };
+    let refused = tokio::time::timeout(WAIT * 2, Client::connect(config)).await.expect("gives up").err();
     assert!(matches!(refused, Some(ConnectError::Left { .. })), "{refused:?}");
     let other = Client::connect(place.config("anna")).await.expect("connects");
     assert!(gets_room(&other).await.is_none(), "it is reserved for what was left");

@@ -347,7 +347,8 @@ impl Inner {
             if let Some(content) = self.content_of(&name) {
                 let uploaded = || self.counters.uploaded.load(Ordering::Relaxed);
                 let again = transfer::upload_again(self, content, name.hash);
-                let again = self.patience().wait_for_content(again, uploaded).await??;
+                // `hard` is for a mount that is there: whoever mounts is told in time.
+                let again = self.patience().bounded(self.config.timeout).wait_for_content(again, uploaded).await??;
                 names.insert(name, Some(again));
             }
         }
