@@ -193,6 +193,8 @@ struct Prepared {
     dir: PathBuf,
     login: Login,
     config: Config,
+    /// Where journals and the log are, also for a mount that keeps no journal; that one does without if there is no such place.
+    journals: Option<PathBuf>,
     /// The dead mount that this one is to take the place of.
     dead: Option<MountIdentity>,
 }
@@ -242,7 +244,8 @@ fn prepare(call: &Call) -> anyhow::Result<Prepared> {
         tier.is_outside(&dir)?;
         tier.prepare()?;
     }
-    Ok(Prepared { source, dir, login, config, dead: None })
+    let journals = journal_dir().filter(|journals| !attach::covers(&dir, journals));
+    Ok(Prepared { source, dir, login, config, journals, dead: None })
 }
 
 fn tier_config(config: &Config) -> Option<TierConfig> {
@@ -300,7 +303,7 @@ fn run(mut call: Call) -> ExitCode {
                 }
                 dead.mountpoint().clone_into(&mut prepared.dir);
                 prepared.dead = Some(dead);
-                readiness = readiness.of_successor(log_file(&prepared.login));
+                readiness = readiness.of_successor(log_file(&prepared));
                 // It was empty, or was to be hidden: whatever is there now must not keep the mount away.
                 call.options.nonempty = true;
                 call.options.background = true;
@@ -385,7 +388,7 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
             let (source, dir) = (call.source.display(), prepared.dir.display());
             crate::logs::say(format_args!("{}: {source} mounted on {dir}", call.name));
         }
-        if readiness.ready(log_file(&prepared.login).as_ref().map(AsFd::as_fd)).is_err() {
+        if readiness.ready(log_file(&prepared).as_ref().map(AsFd::as_fd)).is_err() {
             // Whoever started it has gone: signalled, or killed. Nothing is left behind.
             mounted.give_up().await;
             return Err(());
@@ -419,7 +422,7 @@ async fn open_patiently(call: &Call, prepared: &Prepared, readiness: &mut Readin
             tell();
         }
         let waited = std::mem::replace(readiness, Readiness::foreground());
-        waited.ready(log_file(&prepared.login).as_ref().map(AsFd::as_fd))?;
+        waited.ready(log_file(prepared).as_ref().map(AsFd::as_fd))?;
         let why = format!("{error:#}");
         let reason = crate::client::without_numbers(&why);
         // Without a note only `kfs status` lacks it.
@@ -496,8 +499,8 @@ pub(crate) fn owners(options: &MountOptions, namespace_owner: (u32, u32)) -> Own
 }
 
 /// What the daemon logs once nobody watches its stderr, beside the journals.
-fn log_file(login: &Login) -> Option<File> {
-    log_in(&login.journal.as_ref()?.dir)
+fn log_file(prepared: &Prepared) -> Option<File> {
+    log_in(prepared.journals.as_ref()?)
 }
 
 /// Begun anew beyond 1 MiB. It names files, so it is the user's alone.
