@@ -32,8 +32,13 @@ pub async fn send_what_others_left(client: Client, login: Login) {
         if let Some(journal) = left.iter().find(|journal| before.contains(journal) && !tried.contains(journal)) {
             match send(login.clone()).await {
                 Ok(()) => {
-                    tracing::warn!("sent what another mount had left in {}", journal.display());
-                    tried.clone_from(&left);
+                    let all = left.clone();
+                    let gone = tokio::task::spawn_blocking(move || gone(all)).await.unwrap_or_default();
+                    for journal in &gone {
+                        tracing::warn!("sent what another mount had left in {}", journal.display());
+                    }
+                    // One client takes only so many: as long as some go, the rest may be next.
+                    tried = if gone.is_empty() { left.clone() } else { Vec::new() };
                 }
                 // The mount itself tells of brokers and servers that are away.
                 Err(error) => {
@@ -48,6 +53,12 @@ pub async fn send_what_others_left(client: Client, login: Login) {
         }
         before = left;
     }
+}
+
+/// Those that are not there any more: a client passes over what it cannot take.
+fn gone(mut journals: Vec<PathBuf>) -> Vec<PathBuf> {
+    journals.retain(|journal| journal.try_exists().is_ok_and(|is_there| !is_there));
+    journals
 }
 
 async fn send(login: Login) -> anyhow::Result<()> {
