@@ -46,7 +46,7 @@ use proto::log::{Log, LogError};
 use proto::login::DeviceCredential;
 use proto::message::{Op, Outcome, Promise, Refusal, Resource, SessionOp, UserName, View};
 use proto::{Ino, NamespaceId, Position, RequestNo, SessionId, Time};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -552,10 +552,10 @@ impl Client {
         self.inner.set_closed(ino);
     }
 
-    /// The journals of clients of this user and cluster that have ended since this one began, with changes that nobody sends: the
-    /// next client that connects does. Reads a directory.
-    pub fn left_journals(&self) -> std::io::Result<Vec<PathBuf>> {
-        self.inner.left_journals()
+    /// The journals in `dir` of clients of this user and cluster that have ended, with changes that nobody sends: the next
+    /// client that connects with a journal there does. Reads the directory.
+    pub fn left_journals(&self, dir: &Path) -> std::io::Result<Vec<PathBuf>> {
+        journal::left(dir, self.keys().journal_key(), &self.inner.config.prefix)
     }
 
     pub fn status(&self) -> ClientStatus {

@@ -1,8 +1,8 @@
 //! What a mount could not send while it had time lies in its journal, and the next mount of the same user sends it. One
 //! that had begun before that has not seen the journal. So each mount looks for such journals now and then, and has what is
-//! in them sent by a client that does nothing else.
+//! in them sent by a client that does nothing else. A mount without a journal adopts none, so it does the same before it begins.
 
-use crate::client::{Client, ConnectError};
+use crate::client::{CallError, Client, ConnectError};
 use crate::connect::Login;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,17 +20,31 @@ const SLOW_FOR: Duration = Duration::from_secs(60);
 /// How long the client that sends it may take at a time. What is left then stays for the next look.
 const SENDS_FOR: Duration = Duration::from_secs(3600);
 
-/// Looks as long as the mount runs.
+/// Sends what is left by now in the directory of `login`'s journal: what `client` does would else come before it.
+///
+/// # Errors
+/// [`ConnectError::Left`] if that is not done within the timeout, or why there is no client for it.
+pub async fn send_first(client: &Client, login: Login) -> anyhow::Result<()> {
+    let mut left = left_for(client, &login).await.unwrap_or_default();
+    while !left.is_empty() {
+        send(login.clone(), login.timeout).await?;
+        if tokio::task::spawn_blocking(move || gone(left)).await?.is_empty() {
+            break;
+        }
+        left = left_for(client, &login).await.unwrap_or_default();
+    }
+    Ok(())
+}
+
+/// Looks in the directory of `login`'s journal as long as the mount runs.
 pub async fn send_what_others_left(client: Client, login: Login) {
     // Those of the last look, and those that have been seen to and are there still: they cannot be read.
     let (mut before, mut tried): (Vec<PathBuf>, Vec<PathBuf>) = Default::default();
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
-        let look = client.clone();
-        // The disk may hang.
-        let Ok(Ok(left)) = tokio::task::spawn_blocking(move || look.left_journals()).await else { continue };
+        let Some(left) = left_for(&client, &login).await else { continue };
         if let Some(journal) = left.iter().find(|journal| before.contains(journal) && !tried.contains(journal)) {
-            match send(login.clone()).await {
+            match send(login.clone(), SENDS_FOR).await {
                 Ok(()) => {
                     let all = left.clone();
                     let gone = tokio::task::spawn_blocking(move || gone(all)).await.unwrap_or_default();
@@ -55,19 +69,26 @@ pub async fn send_what_others_left(client: Client, login: Login) {
     }
 }
 
+/// The journals that nobody sends; `None` if that cannot be told.
+async fn left_for(client: &Client, login: &Login) -> Option<Vec<PathBuf>> {
+    let (client, dir) = (client.clone(), login.journal.as_ref()?.dir.clone());
+    // The disk may hang.
+    tokio::task::spawn_blocking(move || client.left_journals(&dir)).await.ok()?.ok()
+}
+
 /// Those that are not there any more: a client passes over what it cannot take.
 fn gone(mut journals: Vec<PathBuf>) -> Vec<PathBuf> {
     journals.retain(|journal| journal.try_exists().is_ok_and(|is_there| !is_there));
     journals
 }
 
-async fn send(login: Login) -> anyhow::Result<()> {
+async fn send(login: Login, limit: Duration) -> anyhow::Result<()> {
     let config = tokio::task::spawn_blocking(move || login.connect()).await??;
     // It adopts all that nobody holds.
     let client = Client::connect(config).await?;
-    client.drain(SENDS_FOR).await;
+    client.drain(limit).await;
     let left = client.unanswered();
     client.close().await;
-    anyhow::ensure!(left.is_empty(), "{} changes were not answered", left.len());
+    anyhow::ensure!(left.is_empty(), ConnectError::Left { error: CallError::TimedOut { waited: limit } });
     Ok(())
 }

@@ -10,7 +10,7 @@ use crate::client::{CallError, Client, ConnectError, JournalConfig};
 use crate::connect::Login;
 use crate::error::FsError;
 use crate::fs::{Fs, FsConfig, Owners};
-use crate::heir::send_what_others_left;
+use crate::heir::{send_first, send_what_others_left};
 use crate::mounted::{End, Mounted};
 use crate::sys::attach;
 use crate::sys::control::waiting::{Note, Waits};
@@ -200,6 +200,12 @@ struct Prepared {
 }
 
 impl Prepared {
+    /// For a client that sends what other mounts have left: only one with a journal adopts theirs.
+    fn heir(&self) -> Login {
+        let journal = self.journals.clone().map(|dir| JournalConfig::new(dir, self.config.mount.journal));
+        Login { journal, ..self.login.clone() }
+    }
+
     /// Fails if somebody has unmounted what was to be mounted again, or has been quicker.
     fn is_wanted(&self) -> anyhow::Result<()> {
         let is_wanted = self.dead.as_ref().is_none_or(|dead| dead.now().is_some());
@@ -366,7 +372,7 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
                 }
             }
             let mounted = Mounted::start(fs, source, dir, &options, umount_timeout, &mut guardian)?;
-            tokio::spawn(send_what_others_left(client, prepared.login.clone()));
+            tokio::spawn(send_what_others_left(client, prepared.heir()));
             Ok((mounted, signals))
         };
         let (mounted, mut signals) = match started.await {
@@ -410,7 +416,7 @@ async fn open_patiently(call: &Call, prepared: &Prepared, readiness: &mut Readin
     let (mut is_told, mut last, mut note) = (false, String::new(), None);
     loop {
         prepared.is_wanted()?;
-        let error = match open(&prepared.config, &call.options, prepared.login.clone(), &prepared.source).await {
+        let error = match open(prepared, &call.options).await {
             Err(error) if call.options.background && is_away(&error, is_told || prepared.dead.is_some()) => error,
             done => return Ok((done?, is_told)),
         };
@@ -461,9 +467,16 @@ fn is_away(error: &anyhow::Error, was_there: bool) -> bool {
 }
 
 /// Logs in and looks at the directory that is to be mounted.
-async fn open(config: &Config, options: &MountOptions, login: Login, source: &Source) -> anyhow::Result<Fs> {
+async fn open(prepared: &Prepared, options: &MountOptions) -> anyhow::Result<Fs> {
+    let (config, source, login) = (&prepared.config, &prepared.source, prepared.login.clone());
     let client_config = tokio::task::spawn_blocking(move || login.connect()).await??;
     let client = Client::connect(client_config).await?;
+    if prepared.login.journal.is_none()
+        && let Err(error) = send_first(&client, prepared.heir()).await
+    {
+        client.close().await;
+        return Err(error);
+    }
     let fs_config = FsConfig {
         cache_bytes: usize::try_from(config.mount.cache).unwrap_or(usize::MAX),
         close_timeout: config.mount.timeout,

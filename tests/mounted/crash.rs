@@ -4,11 +4,13 @@ use crate::{executable, needs_root};
 use harness::cluster::{Mount, READY_BOUND, is_mounted, is_root};
 use harness::tree::{self, Random};
 use harness::{Cluster, command, run, sh};
+use mount::client::unheld_journals;
 use std::ffi::OsStr;
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -494,9 +496,25 @@ fn a_killed_mount_that_cannot_go_yet_comes_back_when_it_has() {
     sh(cluster.dir(), "umount state-disk", &[]).unwrap();
 }
 
-/// Who mounts while another mount still tries to send has not seen its journal.
 #[test]
-fn what_a_mount_could_not_send_is_sent_by_one_that_began_before_it_gave_up() {
+fn what_a_mount_could_not_send_goes_before_one_without_a_journal_begins() {
+    let mut cluster = cluster_with("strict");
+    let first = cluster.mount("strict").unwrap();
+    is_its_own(&cluster, &first, "");
+    cluster.kill_server();
+    fs::write(first.join("unsent"), "unsent").unwrap();
+    first.kill().unwrap();
+    // The last of its threads lets go of the journal.
+    let journals = cluster.dir().join("state/kfs");
+    run::wait_for("its journal to be free", READY_BOUND, || unheld_journals(&journals).unwrap().pop()).unwrap();
+    cluster.start_server().unwrap();
+    let second = cluster.mount_with("strict", "sync").unwrap();
+    assert_eq!(unheld_journals(&journals).unwrap().pop(), None);
+    assert_eq!(fs::read_to_string(second.join("unsent")).unwrap(), "unsent");
+}
+
+/// Who mounts while another mount still tries to send has not seen its journal.
+fn is_sent_by_one_that_runs(options: &str) {
     let mut cluster = cluster_with("heir");
     let first = cluster.mount("heir").unwrap();
     fs::write(first.join("sent"), "sent").unwrap();
@@ -505,13 +523,38 @@ fn what_a_mount_could_not_send_is_sent_by_one_that_began_before_it_gave_up() {
     fs::write(first.join("unsent"), "unsent").unwrap();
     first.signal(libc::SIGSTOP);
     cluster.start_server().unwrap();
-    let second = cluster.mount("heir").unwrap();
+    let journals = cluster.dir().join("state/kfs");
+    let mut paths = fs::read_dir(&journals).unwrap().map(|entry| entry.unwrap().path());
+    let journal = paths.find(|path| path.extension().is_some_and(|end| end == "journal")).unwrap();
+    let second = cluster.mount_with("heir", options).unwrap();
     assert_eq!(fs::read_to_string(second.join("sent")).unwrap(), "sent");
+
+    // What cannot be read is tried, and not said to be sent.
+    let unreadable = journal.with_extension("other.journal");
+    fs::write(&unreadable, [b'?'; 1000]).unwrap();
+    let is_logged =
+        |line: String| fs::read_to_string(journals.join("mount.log")).unwrap().contains(&line).then_some(());
+    let is_tried = || is_logged(format!("cannot adopt the journal {}", unreadable.display()));
+    run::wait_for("a try at what cannot be read", 2 * READY_BOUND, is_tried).unwrap();
+
     sh(cluster.dir(), "umount -i -l \"$1\" || fusermount3 -u -z \"$1\"", &[first.path()]).unwrap();
     first.signal(libc::SIGKILL);
     run::wait_for("what the first one had left", 2 * READY_BOUND, || fs::read_to_string(second.join("unsent")).ok())
         .unwrap();
     first.wait_gone().unwrap();
+    let is_said = |journal: &Path| is_logged(format!("sent what another mount had left in {}", journal.display()));
+    run::wait_for("the log to tell of it", READY_BOUND, || is_said(&journal)).unwrap();
+    assert_eq!(is_said(&unreadable), None);
+}
+
+#[test]
+fn what_a_mount_could_not_send_is_sent_by_one_that_began_before_it_gave_up() {
+    is_sent_by_one_that_runs("");
+}
+
+#[test]
+fn what_a_mount_could_not_send_is_sent_and_logged_by_one_without_a_journal_too() {
+    is_sent_by_one_that_runs("sync");
 }
 
 /// A directory is removed by others while a mount that has made a file there cannot be heard.

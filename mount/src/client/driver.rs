@@ -40,7 +40,6 @@ use proto::seal::{Context, Direction, Head, Key, SealError, seal};
 use proto::{Epoch, Ino, NamespaceId, RequestNo, SessionId, Time};
 use reserve::{Reserve, Reserves};
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
@@ -337,11 +336,6 @@ impl Inner {
                 chunks_downloaded: load(&self.counters.downloaded),
             },
         }
-    }
-
-    /// See [`Journal::left`].
-    pub(super) fn left_journals(&self) -> std::io::Result<Vec<PathBuf>> {
-        self.journal.as_ref().map_or(Ok(Vec::new()), |journal| journal.left())
     }
 
     /// Changes that are not answered, in order. Of a look that was not answered nothing is lost.

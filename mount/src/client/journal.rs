@@ -52,8 +52,6 @@ const MAKE_AGAIN_MS: i64 = 10_000;
 /// The journals of one client: its own, and those that it has adopted.
 pub(super) struct Journal {
     dir: PathBuf,
-    /// What the names of this user's and cluster's files begin with.
-    tag: String,
     own_path: PathBuf,
     max_bytes: u64,
     leaves_bytes: u64,
@@ -141,6 +139,16 @@ pub fn unheld(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
+/// Those of them that are this user's and cluster's.
+///
+/// # Errors
+/// See [`unheld`].
+pub(super) fn left(dir: &Path, key: &Key, prefix: &str) -> io::Result<Vec<PathBuf>> {
+    let (mut left, tag) = (unheld(dir)?, tag_of(key, prefix));
+    left.retain(|path| has_tag(path, &tag));
+    Ok(left)
+}
+
 /// The right to send what earlier clients have left. While somebody has it no other client begins: what that did would come before
 /// older changes, and be undone by them.
 pub(super) struct Turn {
@@ -191,7 +199,6 @@ impl Journal {
         }
         let journal = Journal {
             dir: config.dir.clone(),
-            tag,
             own_path,
             max_bytes: config.max_bytes,
             leaves_bytes: config.leaves_bytes,
@@ -429,17 +436,6 @@ impl Journal {
             }
             Err(_) => Some(now_ms + MAKE_AGAIN_MS),
         };
-    }
-
-    /// The journals beside the own one that no client holds any more, of this user and cluster: their mounts have ended
-    /// since this client began, which adopted what there was.
-    ///
-    /// # Errors
-    /// See [`unheld`].
-    pub(super) fn left(&self) -> io::Result<Vec<PathBuf>> {
-        let mut left = unheld(&self.dir)?;
-        left.retain(|path| has_tag(path, &self.tag));
-        Ok(left)
     }
 
     fn keep_conflict(&self, journaled: Journaled) -> io::Result<PathBuf> {
