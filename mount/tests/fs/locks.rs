@@ -39,17 +39,14 @@ async fn try_lock(fs: &Fs, handle: u64, call: LockCall) -> bool {
     }
 }
 
-/// Asks for a lock that does not come, until the server says so. That word is awaited for a tenth of a second only, so a busy machine
-/// may need another try.
-async fn is_cancelled(fs: &Fs, handle: u64, wait: bool, soon: impl Fn() -> Patience) {
-    for _ in 0..5 {
-        match fs.lock(handle, of(2, Flock), Exclusive, wait, &soon()).await {
-            Err(error) if error.is(Refusal::Cancelled) => return,
-            Err(FsError::Call(CallError::Interrupted | CallError::TimedOut { .. })) => {}
-            other => panic!("{other:?}"),
-        }
+/// Asks for a lock that does not come, and gives up. The server's word on that is awaited for a tenth of a second only: on a busy
+/// machine it comes behind the caller's back.
+async fn gives_up(fs: &Fs, handle: u64, wait: bool, soon: Patience) {
+    match fs.lock(handle, of(2, Flock), Exclusive, wait, &soon).await {
+        Err(error) if error.is(Refusal::Cancelled) => {}
+        Err(FsError::Call(CallError::Interrupted | CallError::TimedOut { .. })) => {}
+        other => panic!("{other:?}"),
     }
-    panic!("the server never says that it is cancelled");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,7 +132,7 @@ async fn whoever_would_read_old_pages_under_a_lock_does_not_get_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_would_not_wait_for_a_lock_waits_no_longer_than_for_anything_else() {
     let place = Place::in_memory().await;
-    let ((_one, _), (two, b)) = two(&place).await;
+    let ((one, a), (two, b)) = two(&place).await;
     let (third, held) = place.fs_held(Topic::Requests).await;
     let ino = third.lookup(third.root(), b"f", &patience()).await.expect("looks").ino;
     let c = third.open(ino, false, &patience()).await.expect("opens").handle;
@@ -145,8 +142,12 @@ async fn whoever_would_not_wait_for_a_lock_waits_no_longer_than_for_anything_els
         third.fsync(c, &patience()).await.expect("syncs");
     }
     held.send_replace(true);
-    let soon = || Patience::within(Duration::from_millis(500));
-    tokio::time::timeout(Duration::from_secs(5), is_cancelled(&two, b, false, soon)).await.expect("its time is over");
+    let soon = Patience::within(Duration::from_millis(500));
+    tokio::time::timeout(Duration::from_secs(5), gives_up(&two, b, false, soon)).await.expect("its time is over");
+    held.send_replace(false);
+    let p = patience();
+    let locked = tokio::time::timeout(WAIT, one.lock(a, of(1, Flock), Exclusive, true, &p)).await;
+    locked.expect("who has given up does not have it").expect("locks");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -213,8 +214,10 @@ async fn whoever_is_interrupted_has_no_lock_and_is_in_nobody_s_way() {
     let place = Place::in_memory().await;
     let ((one, a), (two, b)) = two(&place).await;
     one.lock(a, of(1, Flock), Exclusive, true, &patience()).await.expect("locks");
-    let soon = || patience().or(Arc::new(|| Box::pin(tokio::time::sleep(Duration::from_millis(200)))));
-    is_cancelled(&two, b, true, soon).await;
+    let soon = patience().or(Arc::new(|| Box::pin(tokio::time::sleep(Duration::from_millis(200)))));
+    gives_up(&two, b, true, soon).await;
+    // The next call on the file waits until that request has ended, which only a cancel can do while the other has the lock.
+    assert!(!tokio::time::timeout(WAIT, try_lock(&two, b, of(2, Flock))).await.expect("the server has cancelled it"));
     one.unlock(a, of(1, Flock), &patience()).await.expect("gives it up");
     assert!(try_lock(&one, a, of(3, Flock)).await);
     assert!(!try_lock(&two, b, of(2, Flock)).await);
