@@ -9,6 +9,7 @@ use harness::tree::Random;
 use harness::{Cluster, Mount, run};
 use std::fmt::Debug;
 use std::fs;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -56,6 +57,20 @@ impl Client<'_> {
         self.timed(("write", path), || fs::write(path, content));
     }
 
+    fn write_and_sync(&self, path: &Path, content: &[u8]) {
+        let mut file = self.timed(("create", path), || fs::File::create(path));
+        self.timed(("write", path), || file.write_all(content));
+        self.timed(("fsync", path), || file.sync_all());
+        self.timed(("close", path), || {
+            drop(file);
+            Ok(())
+        });
+    }
+
+    fn misses(&self, path: &Path) {
+        assert!(!self.timed(("look for", path), || path.try_exists()), "{path:?} is there");
+    }
+
     fn reads(&self, path: &Path, content: &[u8]) {
         let read = self.timed(("read", path), || fs::read(path));
         assert!(read == content, "{path:?} has {} bytes that are not the {} written", read.len(), content.len());
@@ -73,8 +88,11 @@ fn files(client: &Client, writing: &Mount, reading: &Mount) -> usize {
     let mut i = 0;
     while client.goes_on() {
         let name = format!("files/{i}");
-        assert!(!reading.join(&name).exists());
-        client.write(&writing.join(&name), &content(i));
+        client.misses(&reading.join(&name));
+        match i % 3 {
+            0 => client.write_and_sync(&writing.join(&name), &content(i)),
+            _ => client.write(&writing.join(&name), &content(i)),
+        }
         client.reads(&reading.join(&name), &content(i));
         i += 1;
     }
@@ -90,7 +108,7 @@ fn renames(client: &Client, mounts: [&Mount; 2]) -> usize {
         client.write(&one.join("new"), text.as_bytes());
         client.timed(("rename", turn), || fs::rename(one.join("new"), one.join("current")));
         client.reads(&other.join("current"), text.as_bytes());
-        assert!(!other.join("new").exists(), "turn {turn}");
+        client.misses(&other.join("new"));
         turn += 1;
     }
     turn
