@@ -2,7 +2,10 @@
 //! over the embedded broker: logging in, changes and views, content both ways,
 //! promises between two clients, and everything going away and coming back.
 
+mod checked;
+
 use bytes::Bytes;
+use checked::Checked;
 use mount::client::{
     AsOf, CallError, Client, ClientConfig, ConnectError, Invalidation, JournalConfig, Own, Patience, Reply, Secret,
     Terms,
@@ -35,7 +38,7 @@ const WAIT: Duration = Duration::from_secs(20);
 
 /// A cluster: its log, its data, perhaps its broker.
 struct Place {
-    dir: tempfile::TempDir,
+    dir: Checked,
     log: Arc<dyn Log>,
     broker: Option<EmbeddedBroker>,
 }
@@ -56,7 +59,7 @@ impl Place {
         let _ = tracing_subscriber::fmt().with_test_writer().try_init();
         let dir = tempfile::tempdir().expect("a temporary directory");
         data::init(&dir.path().join("data"), &dir.path().join("recovery.key")).expect("initialises");
-        Place { dir, log, broker }
+        Place { dir: Checked(dir), log, broker }
     }
 
     fn data(&self) -> PathBuf {

@@ -67,6 +67,19 @@ impl Dev {
     }
 }
 
+impl Drop for Dev {
+    /// However a test ends it, what its server keeps must be sound.
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            return;
+        }
+        let mut check = self.programs.command("kfs-server");
+        check.arg("check").arg("--data").arg(self.scratch.join("share/kfs/dev/server"));
+        check.env("HOME", self.scratch.join("home")).env_remove("KFS_CONFIG");
+        command::run(&mut check, Duration::from_secs(60)).unwrap().done().expect("what the server keeps is sound");
+    }
+}
+
 #[test]
 fn everything_works_in_one_command_and_stays_for_the_next_time() {
     let dev = Dev::new();

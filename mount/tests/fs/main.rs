@@ -3,6 +3,8 @@
 
 mod accessed;
 mod acls;
+#[path = "../checked/mod.rs"]
+mod checked;
 mod content;
 mod counts;
 mod delegation;

@@ -1,5 +1,6 @@
 //! A cluster in this process: its log, its data, its server, one user.
 
+use crate::checked::Checked;
 use crate::logs::{self, Losing};
 use mount::client::{Client, ClientConfig, JournalConfig, Patience, Secret};
 use mount::fs::{Caller, Fs, FsConfig, Owners};
@@ -38,7 +39,7 @@ pub struct Place {
     _server: Server,
     log: Arc<dyn Log>,
     broker: Option<EmbeddedBroker>,
-    pub dir: tempfile::TempDir,
+    pub dir: Checked,
 }
 
 impl Place {
@@ -105,7 +106,7 @@ impl Place {
                 server
             }
         });
-        let place = Place { dir, log, broker, _server: server.await.expect("starts") };
+        let place = Place { dir: Checked(dir), log, broker, _server: server.await.expect("starts") };
         let identity = data::Identity::read(&data, None).expect("reads");
         let epoch = data::epoch(&data).expect("known");
         let mut admin = Admin::connect(&identity, epoch, Arc::clone(&place.log), WAIT).await.expect("connects");
