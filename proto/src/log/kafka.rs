@@ -89,6 +89,10 @@ pub(crate) fn is_secret(property: &str) -> bool {
 const SLICE_MIN: Duration = Duration::from_millis(250);
 const SLICE_MAX: Duration = Duration::from_secs(8);
 
+/// Between two attempts: at first, and at most, since all clients ask at once while Kafka chooses leaders.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
 /// What lanes and tails share.
 pub(crate) struct Cluster {
     settings: KafkaSettings,
@@ -242,18 +246,51 @@ fn bounds<C: ClientContext>(
     timeout: Duration,
 ) -> Result<(u64, u64), LogError> {
     let name = cluster.name(topic);
-    let asked =
-        retried(cluster, trouble, timeout, |slice| match client.fetch_watermarks(name, partition as i32, slice) {
-            Err(error) if client::is_no_topic(&error) => Ok(None),
-            other => other.map(Some),
-        })?;
-    let (first, next) = asked.ok_or_else(|| cluster.no_topic(topic))?;
+    let ask = |slice| client.fetch_watermarks(name, partition as i32, slice);
+    let (first, next) = asked_of_leaders(cluster, client, trouble, &[(topic, partition)], timeout, ask)?;
     Ok((first.max(0) as u64, next.max(0) as u64))
 }
 
+/// As [`retried`], for what the leaders of these partitions answer. librdkafka takes them from metadata that it keeps for 15
+/// minutes, also where those name none, and calls a partition without a leader unknown. So after each failure the metadata
+/// are asked for anew, and only they say that a topic is missing.
+fn asked_of_leaders<C: ClientContext, T>(
+    cluster: &Cluster,
+    client: &Client<C>,
+    trouble: &Trouble,
+    partitions: &[(Topic, u32)],
+    timeout: Duration,
+    mut ask: impl FnMut(Duration) -> Result<T, KafkaError>,
+) -> Result<T, LogError> {
+    let deadline = Instant::now() + timeout;
+    retried(cluster, trouble, timeout, |slice| {
+        let error = match ask(slice) {
+            Ok(answer) => return Ok(Ok(answer)),
+            Err(error) if client::is_no_topic(&error) => {
+                KafkaError::MetadataFetch(RDKafkaErrorCode::LeaderNotAvailable)
+            }
+            Err(error) if error.rdkafka_error_code().is_some_and(client::is_passing) => error,
+            Err(error) => return Err(error),
+        };
+        for of_topic in partitions.chunk_by(|one, other| one.0 == other.0) {
+            let topic = of_topic[0].0;
+            let within = slice.min(deadline.saturating_duration_since(Instant::now()));
+            // This creates no topic: `allow.auto.create.topics` is off.
+            let metadata = client.fetch_metadata(Some(cluster.name(topic)), within)?;
+            let Some(found) = metadata.topics().first() else { continue };
+            // Of a topic that is being created no partitions may be told yet.
+            let may_pass = found.error().is_some_and(|code| client::is_passing(code.into()));
+            if !may_pass && of_topic.iter().any(|&(_, partition)| partition as usize >= found.partitions().len()) {
+                return Ok(Err(cluster.no_topic(topic)));
+            }
+        }
+        Err(error)
+    })?
+}
+
 /// Asks again until there is an answer, the timeout has passed, or Kafka has
-/// refused for good. In slices, so that a refusal is noticed soon. Each is twice as long as
-/// the one before: an answer that comes later than its slice is lost, and the connection with
+/// refused for good. In slices, so that a refusal is noticed soon. One that has run out is followed by one
+/// twice as long: an answer that comes later than its slice is lost, and the connection with
 /// it (librdkafka's `socket.max.fails`), so a broker that is far away or busy would never
 /// be heard. What was enough is begun with the next time.
 fn retried<T>(
@@ -264,8 +301,10 @@ fn retried<T>(
 ) -> Result<T, LogError> {
     let deadline = Instant::now() + timeout;
     let mut slice = Duration::from_millis(cluster.slice_ms.load(Ordering::Relaxed));
+    let mut pause = PAUSE_MIN;
     loop {
-        let left = deadline.saturating_duration_since(Instant::now());
+        let began = Instant::now();
+        let left = deadline.saturating_duration_since(began);
         let error = match ask(left.min(slice)) {
             Ok(answer) => {
                 cluster.slice_ms.store(slice.as_millis() as u64, Ordering::Relaxed);
@@ -284,9 +323,12 @@ fn retried<T>(
         if Instant::now() >= deadline {
             return Err(cluster.unreachable(trouble));
         }
-        slice = (slice * 2).min(SLICE_MAX);
-        // Some failures come back at once; this keeps the loop from spinning.
-        std::thread::sleep(Duration::from_millis(10).min(left));
+        // Some failures come back at once: their slice was not too short, and the loop must not spin.
+        if began.elapsed() >= slice / 2 {
+            slice = (slice * 2).min(SLICE_MAX);
+        }
+        std::thread::sleep(pause.min(deadline.saturating_duration_since(Instant::now())));
+        pause = (pause * 2).min(PAUSE_MAX);
     }
 }
 

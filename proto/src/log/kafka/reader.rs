@@ -18,7 +18,7 @@
 
 use super::client::{self, Trouble, Watch, refusal};
 use super::stalled::Stalled;
-use super::{Cluster, bounds, retried};
+use super::{Cluster, asked_of_leaders, bounds};
 use crate::log::tail::{Poller, Sink};
 use crate::log::{LogError, Record, Start, Tail, Topic};
 use bytes::Bytes;
@@ -194,30 +194,17 @@ fn edges(
     if partitions.is_empty() {
         return Ok(BTreeMap::new());
     }
-    let asked = |slice: Duration| -> Result<Option<TopicPartitionList>, KafkaError> {
+    let timeout = cluster.settings.timeout;
+    let list = asked_of_leaders(cluster, consumer.client(), trouble, partitions, timeout, |slice| {
         take_events(consumer);
-        match ask_edges(cluster, consumer, partitions, edge, slice) {
-            Err(error) if client::is_no_topic(&error) => Ok(None),
-            Err(error) => Err(error),
-            Ok(list) => {
-                for element in list.elements() {
-                    match element.error() {
-                        Err(error) if client::is_no_topic(&error) => return Ok(None),
-                        other => other?,
-                    }
-                }
-                Ok(Some(list))
-            }
-        }
-    };
-    let Some(list) = retried(cluster, trouble, cluster.settings.timeout, asked)? else {
-        return Err(absent(cluster, consumer, partitions));
-    };
+        let list = ask_edges(cluster, consumer, partitions, edge, slice)?;
+        list.elements().iter().try_for_each(|element| element.error())?;
+        Ok(list)
+    })?;
     let mut edges = told(cluster, &list, partitions);
     for &(topic, partition) in partitions {
         // An empty partition's "time" has no offset on some brokers; its watermarks do.
         if let Entry::Vacant(edge_of) = edges.entry((topic, partition)) {
-            let timeout = cluster.settings.timeout;
             let (first, next) = bounds(cluster, consumer.client(), trouble, topic, partition, timeout)?;
             edge_of.insert(if edge == Offset::End { next } else { first });
         }
@@ -258,18 +245,6 @@ fn ask_edges(
         list.add_partition_offset(cluster.name(topic), partition as i32, edge)?;
     }
     consumer.offsets_for_times(list, within)
-}
-
-/// Which of the topics is not there.
-fn absent(cluster: &Cluster, consumer: &BaseConsumer<Watch>, partitions: &[(Topic, u32)]) -> LogError {
-    let is_there = |topic: Topic, partition: u32| {
-        let found = consumer.fetch_metadata(Some(cluster.name(topic)), Duration::from_secs(1));
-        found.is_ok_and(|metadata| {
-            metadata.topics().first().is_some_and(|topic| topic.partitions().len() > partition as usize)
-        })
-    };
-    let missing = partitions.iter().find(|&&(topic, partition)| !is_there(topic, partition));
-    cluster.no_topic(missing.unwrap_or(&partitions[0]).0)
 }
 
 struct Reader {
@@ -627,12 +602,18 @@ fn set_epochs(list: &mut TopicPartitionList, epochs: impl Iterator<Item = Option
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::log::kafka::tests::connected;
     use crate::log::kafka::{KafkaLog, KafkaSettings};
     use crate::log::{Log, block_on, embedded::EmbeddedBroker};
     use std::io::{Read, Write};
 
     /// The mark that Kafka itself writes where a transaction was committed: a record batch of version 2 (KIP-98).
     fn mark() -> Vec<u8> {
+        mark_packed_by(0)
+    }
+
+    /// The same, which claims to be compressed by a codec and is not; 0 is none.
+    fn mark_packed_by(codec: u8) -> Vec<u8> {
         let value = [&[0, 0][..], &[0; 4]].concat();
         let key = [0, 0, 0, 1];
         // Lengths are zigzag numbers.
@@ -644,7 +625,7 @@ mod tests {
         record.insert(0, 2 * record.len() as u8);
 
         // Transactional and control; last offset; two times.
-        let mut sealed = [&[0, 0x30][..], &[0; 4], &[0; 16]].concat();
+        let mut sealed = [&[0, 0x30 | codec][..], &[0; 4], &[0; 16]].concat();
         // Producer, its epoch, sequence, count of records.
         sealed.extend([&[0; 8][..], &[0; 2], &[0xff; 4], &[0, 0, 0, 1]].concat());
         sealed.extend(record);
@@ -707,15 +688,11 @@ mod tests {
     }
 
     /// Kafka may have it whole, and others may have read it.
-    #[test]
-    fn nobody_reads_past_a_record_that_comes_damaged() {
-        let broker = EmbeddedBroker::start("t").expect("a broker starts");
-        let log = KafkaLog::connect(KafkaSettings::new(broker.bootstrap_servers(), "t")).expect("the broker answers");
+    fn assert_not_read_past(damaged: &[u8]) {
+        let (broker, log) = connected();
         let append = |value| block_on(log.append(Topic::Requests, 3, Bytes::from_static(value))).expect("appended");
         append(b"first");
-        let mut damaged = mark();
-        *damaged.last_mut().expect("not empty") ^= 1;
-        produce(&broker, "t.requests", 3, &damaged);
+        produce(&broker, "t.requests", 3, damaged);
         append(b"second");
         let mut tail = log.read_from(&[(Topic::Requests, 3, Start::At(0))]).expect("readable");
         let record = tail.blocking_next().expect("it does not end").expect("no trouble");
@@ -726,25 +703,35 @@ mod tests {
         }
     }
 
+    #[test]
+    fn nobody_reads_past_a_record_that_comes_damaged() {
+        let mut damaged = mark();
+        *damaged.last_mut().expect("not empty") ^= 1;
+        assert_not_read_past(&damaged);
+    }
+
     /// Nothing more is at hand.
     fn assert_at_end(tail: &mut Tail) {
         std::thread::sleep(3 * STOP_SEEN);
         assert!(tail.try_next().is_none());
     }
 
-    #[test]
-    fn a_partition_that_librdkafka_has_forgotten_is_read_on() {
-        let broker = EmbeddedBroker::start("t").expect("a broker starts");
-        let log = KafkaLog::connect(KafkaSettings::new(broker.bootstrap_servers(), "t")).expect("the broker answers");
-        let starts = [0, 1].map(|partition| (Topic::Requests, partition, Start::At(0)));
+    /// Of partitions 0 to 2, of which librdkafka does not read 1; it looks every second.
+    fn forgetful(log: &KafkaLog) -> Reader {
+        let starts = [0, 1, 2].map(|partition| (Topic::Requests, partition, Start::At(0)));
         let mut reader = reader(&log.cluster, &starts).expect("readable");
         reader.look_every = Duration::from_secs(1);
         // Like one that it has stopped for a reason of its own, which nothing tells either.
         let mut forgotten = TopicPartitionList::new();
         forgotten.add_partition(log.cluster.name(Topic::Requests), 1);
         reader.consumer.pause(&forgotten).expect("it can pause");
-        drop(forgotten);
-        let mut tail = Tail::polled(Box::new(reader));
+        reader
+    }
+
+    #[test]
+    fn a_partition_that_librdkafka_has_forgotten_is_read_on() {
+        let (_broker, log) = connected();
+        let mut tail = Tail::polled(Box::new(forgetful(&log)));
         for (partition, value) in [(1, "first"), (1, "second"), (0, "other")] {
             block_on(log.append(Topic::Requests, partition, Bytes::from(value))).expect("appended");
         }

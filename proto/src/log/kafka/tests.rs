@@ -9,14 +9,14 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Mutex;
 
-fn connected() -> (EmbeddedBroker, KafkaLog) {
+pub(super) fn connected() -> (EmbeddedBroker, KafkaLog) {
     let broker = EmbeddedBroker::start("t").expect("a broker starts");
     let log = KafkaLog::connect(KafkaSettings::new(broker.bootstrap_servers(), "t")).expect("the broker answers");
     (broker, log)
 }
 
 /// Each thread of a tail holds the cluster, so its end shows here.
-fn assert_only_holder(log: &KafkaLog, within: Duration) {
+pub(super) fn assert_only_holder(log: &KafkaLog, within: Duration) {
     let deadline = Instant::now() + within;
     while Arc::strong_count(&log.cluster) > 1 {
         assert!(Instant::now() < deadline, "a thread goes on");
@@ -156,6 +156,48 @@ fn the_user_replaces_what_no_promise_rests_on() {
 
 type Broker = MockCluster<'static, DefaultProducerContext>;
 
+/// A broker that can be told to fail, with `t.requests` alone.
+pub(super) fn mocked() -> (Broker, KafkaLog) {
+    let broker = MockCluster::new(1).expect("a broker starts");
+    broker.create_topic("t.requests", Topic::Requests.partitions() as i32, 1).expect("a new topic");
+    let log = KafkaLog::connect(KafkaSettings::new(broker.bootstrap_servers(), "t")).expect("it answers");
+    (broker, log)
+}
+
+/// Asks while partition 0 has no leader, which it gets a second later.
+fn asked_without_a_leader<T: Send>(ask: impl FnOnce(&KafkaLog) -> T + Send) -> T {
+    let (broker, log) = mocked();
+    broker.partition_leader("t.requests", 0, None).expect("it is a partition");
+    std::thread::scope(|scope| {
+        let asking = scope.spawn(|| ask(&log));
+        std::thread::sleep(Duration::from_secs(1));
+        broker.partition_leader("t.requests", 0, Some(1)).expect("it is a broker");
+        asking.join().expect("no panic")
+    })
+}
+
+#[test]
+fn a_partition_without_a_leader_is_not_a_missing_topic() {
+    assert_eq!(asked_without_a_leader(|log| log.bounds(Topic::Requests, 0)).expect("it has got one"), (0, 0));
+    asked_without_a_leader(|log| log.read_from(&[(Topic::Requests, 0, Start::End)]).map(drop)).expect("it has got one");
+}
+
+#[test]
+fn a_leader_that_comes_late_is_heard_of() {
+    let starts: Vec<_> = (0..Topic::Requests.partitions()).map(|n| (Topic::Requests, n, Start::At(0))).collect();
+    asked_without_a_leader(|log| log.read_from(&starts).map(drop)).expect("all have one");
+}
+
+#[test]
+fn a_missing_topic_is_named_and_not_created_by_asking() {
+    let (_broker, log) = mocked();
+    let starts = [Topic::Requests, Topic::Auth].map(|topic| (topic, 0, Start::End));
+    for absent in [log.bounds(Topic::Auth, 0).err(), log.read_from(&starts).err()] {
+        assert!(matches!(&absent, Some(LogError::NoTopic { topic, .. }) if topic == "t.auth"), "{absent:?}");
+    }
+    assert!(missing_topics(&log.cluster.settings).expect("it answers").contains(&Topic::Auth));
+}
+
 /// A port that leads to one broker after the other, each of which seems to be there.
 struct Way {
     port: u16,
@@ -211,23 +253,23 @@ fn hand_on_answers(mut from: TcpStream, mut to: TcpStream, own: u16, other: u16)
     }
 }
 
+/// A broker with these records in partition 0, written after so many changes of its leader.
+fn holding(values: &[&'static str], leaders: u32) -> Broker {
+    let (broker, log) = mocked();
+    for _ in 0..leaders {
+        broker.partition_leader("t.requests", 0, Some(1)).expect("it is a broker");
+    }
+    for value in values {
+        block_on(log.append(Topic::Requests, 0, Bytes::from(*value))).expect("appended");
+    }
+    broker
+}
+
 /// A log is read to its end, then cut before its last record, and grows further than it was. Either nobody is there
 /// meanwhile, and leader epochs are what they were; or there is a new leader at once.
 fn cut_log_is_not_read_on(is_outage: bool) {
-    let broker = |values: &[&'static str], leaders: u32| {
-        let broker = MockCluster::new(1).expect("a broker starts");
-        broker.create_topic("t.requests", Topic::Requests.partitions() as i32, 1).expect("a new topic");
-        for _ in 0..leaders {
-            broker.partition_leader("t.requests", 0, Some(1)).expect("it is a broker");
-        }
-        let log = KafkaLog::connect(KafkaSettings::new(broker.bootstrap_servers(), "t")).expect("it answers");
-        for value in values {
-            block_on(log.append(Topic::Requests, 0, Bytes::from(*value))).expect("appended");
-        }
-        broker
-    };
-    let before = broker(&["kept", "lost"], 0);
-    let after = broker(&["kept", "other", "new"], u32::from(!is_outage));
+    let before = holding(&["kept", "lost"], 0);
+    let after = holding(&["kept", "other", "new"], u32::from(!is_outage));
     let way = Way::new();
     way.lead(Some(&before));
     let log = KafkaLog::connect(KafkaSettings::new(format!("127.0.0.1:{}", way.port), "t")).expect("it is led there");
