@@ -106,6 +106,8 @@ pub(super) fn is_passing(code: RDKafkaErrorCode) -> bool {
             | UnknownLeaderEpoch
             | NotController
             | UnknownBroker
+            | DestroyBroker
+            | KafkaStorageError
             | Authentication
             | SSL
     )

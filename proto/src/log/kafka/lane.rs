@@ -293,6 +293,8 @@ impl Receipt {
             Some(QueueFull) => {
                 self.not_appended("too much is waiting to be sent already; the broker is slow or away".to_owned())
             }
+            // It may pass, but a broker has answered, and what it said is worth telling.
+            Some(code @ KafkaStorageError) => self.not_appended(code.to_string()),
             Some(code) if client::is_passing(code) => cluster.unreachable(trouble),
             Some(code) => self.not_appended(code.to_string()),
             None => self.not_appended(error.to_string()),

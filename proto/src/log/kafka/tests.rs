@@ -5,6 +5,7 @@ use super::*;
 use crate::log::embedded::EmbeddedBroker;
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
+use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Mutex;
@@ -196,6 +197,13 @@ fn a_missing_topic_is_named_and_not_created_by_asking() {
         assert!(matches!(&absent, Some(LogError::NoTopic { topic, .. }) if topic == "t.auth"), "{absent:?}");
     }
     assert!(missing_topics(&log.cluster.settings).expect("it answers").contains(&Topic::Auth));
+}
+
+#[test]
+fn a_broker_whose_disk_fails_is_asked_again() {
+    let (broker, log) = mocked();
+    broker.request_errors(RDKafkaApiKey::ListOffsets, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_KAFKA_STORAGE_ERROR; 2]);
+    assert_eq!(log.bounds(Topic::Requests, 0).expect("it has passed"), (0, 0));
 }
 
 /// A port that leads to one broker after the other, each of which seems to be there.
