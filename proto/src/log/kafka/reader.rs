@@ -400,7 +400,7 @@ impl Reader {
             return ControlFlow::Continue(());
         };
         match code {
-            AutoOffsetReset | OffsetOutOfRange | LogTruncation => self.out_of_range(sink),
+            AutoOffsetReset | OffsetOutOfRange | LogTruncation => self.out_of_range(sink, stop),
             // It may be over by now, or concern one broker of several.
             AllBrokersDown | BrokerTransportFailure | Authentication | SSL if !self.has_leaders(LEADERS_WITHIN) => {
                 self.report(sink, self.cluster.unreachable(&self.trouble))?;
@@ -544,7 +544,7 @@ impl Reader {
     }
 
     /// librdkafka does not say which partition it has stopped reading, so all are looked at.
-    fn out_of_range(&mut self, sink: &mut dyn Sink) -> ControlFlow<()> {
+    fn out_of_range(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
         let timeout = self.cluster.settings.timeout;
         for (&(topic, partition), expected) in &mut self.next {
             let offset = expected.offset;
@@ -556,6 +556,11 @@ impl Reader {
                     return ControlFlow::Break(());
                 }
                 Ok((first, _)) => expected.compare(first),
+                // What is out of range will be so for the next instance too.
+                Err(error @ LogError::Unreachable { .. }) => {
+                    self.report(sink, error)?;
+                    return self.read_anew(sink, stop);
+                }
                 Err(error) => {
                     sink.take(Err(error))?;
                     return ControlFlow::Break(());
@@ -602,9 +607,10 @@ fn set_epochs(list: &mut TopicPartitionList, epochs: impl Iterator<Item = Option
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::kafka::tests::connected;
+    use crate::log::kafka::tests::{connected, mocked, next, next_but_outages};
     use crate::log::kafka::{KafkaLog, KafkaSettings};
     use crate::log::{Log, block_on, embedded::EmbeddedBroker};
+    use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
     use std::io::{Read, Write};
 
     /// The mark that Kafka itself writes where a transaction was committed: a record batch of version 2 (KIP-98).
@@ -695,10 +701,10 @@ mod tests {
         produce(&broker, "t.requests", 3, damaged);
         append(b"second");
         let mut tail = log.read_from(&[(Topic::Requests, 3, Start::At(0))]).expect("readable");
-        let record = tail.blocking_next().expect("it does not end").expect("no trouble");
+        let record = next(&mut tail).expect("no trouble");
         assert_eq!((record.offset, &record.value[..]), (0, &b"first"[..]));
         for _ in 0..2 {
-            let error = tail.blocking_next().expect("it does not end").expect_err("the next one is damaged");
+            let error = next(&mut tail).expect_err("the next one is damaged");
             assert!(matches!(error, LogError::Damaged { .. }), "{error}");
         }
     }
@@ -741,5 +747,23 @@ mod tests {
             read.push((record.partition, String::from_utf8(record.value.to_vec()).expect("text")));
         }
         assert_eq!(read, [(0, "other".into()), (1, "first".into()), (1, "second".into())]);
+    }
+
+    #[test]
+    fn a_tail_outlasts_an_outage_while_it_asks_what_is_out_of_range() {
+        let (broker, log) = mocked();
+        let mut reader = reader(&log.cluster, &[(Topic::Requests, 0, Start::At(0))]).expect("readable");
+        let hasty = KafkaSettings { timeout: Duration::from_secs(2), ..log.cluster.settings.clone() };
+        reader.cluster = Arc::new(Cluster { embedded: true, ..Cluster::new(hasty) });
+        let not_leader = RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_LEADER_FOR_PARTITION;
+        broker.request_errors(RDKafkaApiKey::ListOffsets, &[not_leader; 1000]);
+        reader.next.insert((Topic::Requests, 0), Next { offset: 5, last: None, again: false });
+        reader.assign().expect("it can be assigned");
+        let mut tail = Tail::polled(Box::new(reader));
+        let outage = next(&mut tail).expect_err("nobody tells the offsets");
+        assert!(matches!(outage, LogError::Unreachable { .. }), "{outage}");
+        broker.clear_request_errors(RDKafkaApiKey::ListOffsets);
+        let cut = next_but_outages(&mut tail).expect_err("there is no offset 5");
+        assert!(matches!(cut, LogError::OutOfRange { offset: 5, next: 0, .. }), "{cut}");
     }
 }

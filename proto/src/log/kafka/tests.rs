@@ -10,6 +10,32 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Mutex;
 
+/// For what comes within a second or two, on a machine that has much else to do. Less than two looks for what has
+/// stalled, which would make up for much.
+pub(super) const SURELY: Duration = Duration::from_secs(45);
+
+/// A tail that stays silent is a failure, not a test without end.
+pub(super) fn next(tail: &mut Tail) -> Result<crate::log::Record, LogError> {
+    let deadline = Instant::now() + SURELY;
+    loop {
+        if let Some(item) = tail.try_next() {
+            return item;
+        }
+        assert!(Instant::now() < deadline, "the tail says nothing");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+/// The next item that does not tell of an outage.
+pub(super) fn next_but_outages(tail: &mut Tail) -> Result<crate::log::Record, LogError> {
+    loop {
+        match next(tail) {
+            Err(LogError::Unreachable { .. }) => {}
+            item => return item,
+        }
+    }
+}
+
 pub(super) fn connected() -> (EmbeddedBroker, KafkaLog) {
     let broker = EmbeddedBroker::start("t").expect("a broker starts");
     let log = KafkaLog::connect(KafkaSettings::new(broker.bootstrap_servers(), "t")).expect("the broker answers");
