@@ -15,6 +15,8 @@
 //! * The thread ends within [`STOP_SEEN`] after the tail was dropped, at the latest, or
 //!   [`LEADERS_WITHIN`] or [`LOOK_MAX`] while no broker answers; while the tail's queue is full or its sink is
 //!   busy it does not poll, and librdkafka stops fetching at its own bound.
+//! * The look for what has stalled is asked on a thread of its own, one at a time for an instance, so that reading goes on
+//!   meanwhile. Nobody waits for that thread; it ends within [`LOOK_MAX_BULK`], and closes the instance if that was given up.
 
 use super::client::{self, Trouble, Watch, refusal};
 use super::stalled::Stalled;
@@ -30,6 +32,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -58,6 +61,9 @@ const LOOK_BULK: Duration = Duration::from_secs(60);
 /// link: a look that is not answered in time costs the connection, and what was on its way.
 const LOOK_MAX: Duration = Duration::from_secs(5);
 const LOOK_MAX_BULK: Duration = Duration::from_secs(10);
+
+/// How often a tail that is never idle asks whether it has passed marks that nothing stands behind.
+const MARKS_EVERY: Duration = Duration::from_millis(100);
 
 /// Before what came damaged is asked for again.
 const DAMAGED_AGAIN: Duration = Duration::from_secs(1);
@@ -97,7 +103,7 @@ fn reader(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> Result<Read
     let next = resolve(cluster, &consumer, &trouble, starts)?;
     let reader = Reader {
         cluster: Arc::clone(cluster),
-        consumer,
+        consumer: Arc::new(consumer),
         trouble,
         next,
         bulk,
@@ -105,7 +111,9 @@ fn reader(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> Result<Read
         stalled: Stalled::default(),
         looked: Instant::now(),
         look_every: if bulk { LOOK_BULK } else { LOOK },
+        look: None,
         unseen: None,
+        marks_passed: Instant::now(),
     };
     reader.assign()?;
     Ok(reader)
@@ -249,7 +257,8 @@ fn ask_edges(
 
 struct Reader {
     cluster: Arc<Cluster>,
-    consumer: BaseConsumer<Watch>,
+    /// Shared with a look that is under way.
+    consumer: Arc<BaseConsumer<Watch>>,
     trouble: Trouble,
     /// For each partition read.
     next: BTreeMap<(Topic, u32), Next>,
@@ -260,8 +269,19 @@ struct Reader {
     /// When it was last looked for what has stalled, and how often that is done.
     looked: Instant,
     look_every: Duration,
+    look: Option<Look>,
     /// Kafka did not tell its ends at the last look, when so much had been read.
     unseen: Option<u64>,
+    /// When [`Reader::pass_last_marks`] was last done.
+    marks_passed: Instant,
+}
+
+/// An offset of each partition.
+type Offsets = BTreeMap<(Topic, u32), u64>;
+
+/// A question for the log's ends that is under way.
+struct Look {
+    ends: JoinHandle<Result<Offsets, KafkaError>>,
 }
 
 impl Poller for Reader {
@@ -296,14 +316,12 @@ impl Reader {
                 None if taken > 0 => {
                     taken = 0;
                     self.stalled.ran_dry();
-                    sink.rest()?;
+                    self.rest(sink, stop)?;
                 }
                 None => {
                     self.stalled.ran_dry();
-                    self.pass_last_marks(sink)?;
                     self.look_for_end_of_outage();
-                    sink.rest()?;
-                    self.look_for_stalled(sink, stop)?;
+                    self.rest(sink, stop)?;
                 }
                 Some(Ok(message)) => {
                     let record = self.record(&message);
@@ -319,14 +337,24 @@ impl Reader {
                     }
                     if taken >= Tail::BATCH {
                         taken = 0;
-                        sink.rest()?;
-                        self.look_for_stalled(sink, stop)?;
+                        self.rest(sink, stop)?;
                     }
                 }
                 Some(Err(error)) => self.trouble(&error, sink, stop)?,
             }
         }
         ControlFlow::Continue(())
+    }
+
+    /// Lets the sink rest, and does what is due from time to time. At every rest, since a steady trickle of records neither
+    /// fills a batch nor lets the tail be idle.
+    fn rest(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
+        if self.marks_passed.elapsed() >= MARKS_EVERY {
+            self.marks_passed = Instant::now();
+            self.pass_last_marks(sink)?;
+        }
+        sink.rest()?;
+        self.look_for_stalled(sink, stop)
     }
 
     /// Gives an empty record for each offset before this one that has none, as every reader of the partition does.
@@ -459,7 +487,7 @@ impl Reader {
                 if has_leaders {
                     self.outage = false;
                     self.trouble.clear();
-                    let firsts = self.edges_at_once(Offset::Beginning).unwrap_or_default();
+                    let firsts = self.question(Offset::Beginning)().unwrap_or_default();
                     for (partition, next) in &mut self.next {
                         // Of one that is not told the record may be gone, and that is told too.
                         next.compare(firsts.get(partition).copied().unwrap_or(0));
@@ -481,13 +509,15 @@ impl Reader {
                 return ControlFlow::Break(());
             }
         };
-        let given_up = std::mem::replace(&mut self.consumer, consumer);
+        let given_up = std::mem::replace(&mut self.consumer, Arc::new(consumer));
         self.trouble = trouble;
         // Its end waits for librdkafka's threads, and nobody shall wait for what may be in no good state.
         if let Err(error) = std::thread::Builder::new().name("kfs-tail-end".to_owned()).spawn(|| drop(given_up)) {
             tracing::debug!(target: "kafka", "closed here for want of a thread: {error}");
         }
         self.stalled = Stalled::default();
+        self.looked = Instant::now();
+        self.look = None;
         self.unseen = None;
         ControlFlow::Continue(())
     }
@@ -507,20 +537,33 @@ impl Reader {
         })
     }
 
-    /// The log's first offsets or next ones, as far as Kafka tells them at once.
-    fn edges_at_once(&self, edge: Offset) -> Result<BTreeMap<(Topic, u32), u64>, KafkaError> {
+    /// Asks, on whichever thread calls it, for the log's first offsets or next ones, as far as Kafka tells them at once.
+    fn question(&self, edge: Offset) -> impl FnOnce() -> Result<Offsets, KafkaError> + use<> {
+        let (cluster, consumer) = (Arc::clone(&self.cluster), Arc::clone(&self.consumer));
         let partitions: Vec<(Topic, u32)> = self.next.keys().copied().collect();
         let within = if self.bulk { LOOK_MAX_BULK } else { LOOK_MAX };
-        let edges = ask_edges(&self.cluster, &self.consumer, &partitions, edge, within)?;
-        Ok(told(&self.cluster, &edges, &partitions))
+        move || Ok(told(&cluster, &ask_edges(&cluster, &consumer, &partitions, edge, within)?, &partitions))
     }
 
-    /// Looks at the log's ends, if it was not done for so long, and reads anew what stands still before them.
+    /// Has the log's ends asked for. The answer comes behind a waiting fetch, or not at all, and no record shall wait for it.
+    fn begin_look(&mut self) {
+        self.looked = Instant::now();
+        match std::thread::Builder::new().name("kfs-tail-look".to_owned()).spawn(self.question(Offset::End)) {
+            Ok(ends) => self.look = Some(Look { ends }),
+            Err(error) => tracing::debug!(target: "kafka", "no look for want of a thread: {error}"),
+        }
+    }
+
+    /// Looks at the log's ends, if it was not done for so long. Once they are told, reads anew what stands still before them.
     fn look_for_stalled(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
-        if self.outage || self.looked.elapsed() < self.look_every {
+        if self.outage {
             return ControlFlow::Continue(());
         }
-        let ends = self.edges_at_once(Offset::End);
+        if self.look.is_none() && self.looked.elapsed() >= self.look_every {
+            self.begin_look();
+        }
+        let Some(look) = self.look.take_if(|look| look.ends.is_finished()) else { return ControlFlow::Continue(()) };
+        let ends = look.ends.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         self.looked = Instant::now();
         let Ok(ends) = ends else {
             // Kafka may be slow. Or the instance has lost sight of it, for good.
@@ -607,7 +650,7 @@ fn set_epochs(list: &mut TopicPartitionList, epochs: impl Iterator<Item = Option
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::kafka::tests::{connected, mocked, next, next_but_outages};
+    use crate::log::kafka::tests::{SURELY, assert_only_holder, connected, mocked, next, next_but_outages};
     use crate::log::kafka::{KafkaLog, KafkaSettings};
     use crate::log::{Log, block_on, embedded::EmbeddedBroker};
     use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
@@ -750,6 +793,27 @@ mod tests {
     }
 
     #[test]
+    fn steady_records_of_one_partition_hide_nothing_of_the_others() {
+        let (broker, log) = connected();
+        let mut tail = Tail::polled(Box::new(forgetful(&log)));
+        let append = |partition| block_on(log.append(Topic::Requests, partition, Bytes::new())).expect("appended");
+        append(1);
+        produce(&broker, "t.requests", 2, &mark());
+        let deadline = Instant::now() + SURELY;
+        let mut awaited = vec![1, 2];
+        while !awaited.is_empty() {
+            assert!(Instant::now() < deadline, "nothing has come of {awaited:?}");
+            // Not waited for: its report may take as long as a tail needs to be idle.
+            drop(log.append(Topic::Requests, 0, Bytes::new()));
+            std::thread::sleep(Duration::from_millis(10));
+            while let Some(item) = tail.try_next() {
+                let record = item.expect("no trouble");
+                awaited.retain(|partition| *partition != record.partition);
+            }
+        }
+    }
+
+    #[test]
     fn a_tail_outlasts_an_outage_while_it_asks_what_is_out_of_range() {
         let (broker, log) = mocked();
         let mut reader = reader(&log.cluster, &[(Topic::Requests, 0, Start::At(0))]).expect("readable");
@@ -765,5 +829,32 @@ mod tests {
         broker.clear_request_errors(RDKafkaApiKey::ListOffsets);
         let cut = next_but_outages(&mut tail).expect_err("there is no offset 5");
         assert!(matches!(cut, LogError::OutOfRange { offset: 5, next: 0, .. }), "{cut}");
+    }
+
+    struct Unused;
+
+    impl Sink for Unused {
+        fn take(&mut self, item: Result<Record, LogError>) -> ControlFlow<()> {
+            panic!("nothing is read, but there is {item:?}");
+        }
+
+        fn rest(&mut self) -> ControlFlow<()> {
+            ControlFlow::Continue(())
+        }
+    }
+
+    #[test]
+    fn a_look_that_is_not_answered_is_not_waited_for_and_outlives_no_tail_for_long() {
+        let (broker, log) = connected();
+        let mut reader = reader(&log.cluster, &[(Topic::Requests, 0, Start::End)]).expect("readable");
+        reader.look_every = Duration::ZERO;
+        broker.round_trip(10 * SURELY).expect("it can be slow");
+        // Had it waited for two in vain, it would begin anew, which a tail that was dropped ends at.
+        let (_, dropped) = watch::channel(());
+        for _ in 0..3 {
+            assert!(reader.look_for_stalled(&mut Unused, &dropped).is_continue());
+        }
+        drop(reader);
+        assert_only_holder(&log, SURELY);
     }
 }
