@@ -281,6 +281,8 @@ type Offsets = BTreeMap<(Topic, u32), u64>;
 
 /// A question for the log's ends that is under way.
 struct Look {
+    /// What came next when it was asked. No end can be before that, while what is read meanwhile may be behind it.
+    stood: Offsets,
     ends: JoinHandle<Result<Offsets, KafkaError>>,
 }
 
@@ -444,7 +446,11 @@ impl Reader {
                 self.read_anew(sink, stop)
             }
             UnknownTopicOrPartition | UnknownTopic | UnknownPartition => match self.next.keys().next() {
-                Some(&(topic, _)) => self.report(sink, self.cluster.no_topic(topic)),
+                Some(&(topic, _)) => {
+                    self.report(sink, self.cluster.no_topic(topic))?;
+                    // This instance would take the leader epochs of a topic that is made anew for outdated, and stay silent.
+                    self.read_anew(sink, stop)
+                }
                 None => ControlFlow::Continue(()),
             },
             // One broker of several, the unused group, a request that is tried again.
@@ -548,8 +554,9 @@ impl Reader {
     /// Has the log's ends asked for. The answer comes behind a waiting fetch, or not at all, and no record shall wait for it.
     fn begin_look(&mut self) {
         self.looked = Instant::now();
+        let stood = self.next.iter().map(|(partition, next)| (*partition, next.offset)).collect();
         match std::thread::Builder::new().name("kfs-tail-look".to_owned()).spawn(self.question(Offset::End)) {
-            Ok(ends) => self.look = Some(Look { ends }),
+            Ok(ends) => self.look = Some(Look { stood, ends }),
             Err(error) => tracing::debug!(target: "kafka", "no look for want of a thread: {error}"),
         }
     }
@@ -574,6 +581,10 @@ impl Reader {
             };
         };
         self.unseen = None;
+        // The log is another one, as that of a topic which was made anew. Another instance finds out, and tells.
+        if look.stood.iter().any(|(partition, stood)| ends.get(partition).is_some_and(|end| end < stood)) {
+            return self.read_anew(sink, stop);
+        }
         let next = self.next.iter().map(|(partition, next)| (*partition, next.offset));
         let Some(((topic, partition), offset, end)) = self.stalled.look(next, &ends) else {
             return ControlFlow::Continue(());
@@ -811,6 +822,16 @@ mod tests {
                 awaited.retain(|partition| *partition != record.partition);
             }
         }
+    }
+
+    /// As of a topic that was made anew, of which librdkafka neither reads nor says anything.
+    #[test]
+    fn a_log_that_ends_before_a_silent_partition_is_told() {
+        let (_broker, log) = connected();
+        let mut reader = forgetful(&log);
+        reader.next.insert((Topic::Requests, 1), Next { offset: 5, last: None, again: false });
+        let cut = next(&mut Tail::polled(Box::new(reader))).expect_err("there is no offset 5");
+        assert!(matches!(cut, LogError::OutOfRange { partition: 1, offset: 5, next: 0, .. }), "{cut}");
     }
 
     #[test]

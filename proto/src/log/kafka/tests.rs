@@ -336,3 +336,30 @@ fn a_log_that_was_cut_in_an_outage_is_not_read_on_though_it_has_grown_again() {
 fn a_log_that_a_new_leader_has_cut_is_not_read_on_though_it_has_grown_again() {
     cut_log_is_not_read_on(false);
 }
+
+/// Its leader epochs begin anew too, which an instance that knows the old ones takes for outdated.
+#[test]
+fn a_topic_that_was_made_anew_is_not_read_on() {
+    let before = holding(&["old", "older"], 3);
+    let after = holding(&["new", "newer", "newest"], 0);
+    let way = Way::new();
+    way.lead(Some(&before));
+    let mut settings = KafkaSettings::new(format!("127.0.0.1:{}", way.port), "t");
+    // This broker goes on answering fetches of a topic that it says is gone, so nothing else makes the client ask.
+    settings.properties.insert("topic.metadata.refresh.interval.ms".to_owned(), "200".to_owned());
+    settings.properties.insert("metadata.max.age.ms".to_owned(), "900000".to_owned());
+    settings.properties.insert("topic.metadata.propagation.max.ms".to_owned(), "0".to_owned());
+    let log = KafkaLog::connect(settings).expect("it is led there");
+    let mut tail = log.read_from(&[(Topic::Requests, 0, Start::At(0))]).expect("readable");
+    for value in ["old", "older"] {
+        assert_eq!(next(&mut tail).expect("no trouble").value, value);
+    }
+    before.topic_error("t.requests", RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_TOPIC_OR_PART).expect("it is a topic");
+    let gone = next(&mut tail).expect_err("the topic is gone");
+    assert!(matches!(gone, LogError::NoTopic { .. }), "{gone}");
+    std::thread::sleep(Duration::from_secs(1));
+    assert!(tail.try_next().is_none(), "it is told once");
+    way.lead(Some(&after));
+    let other = next_but_outages(&mut tail).expect_err("what comes next is of another log");
+    assert!(matches!(other, LogError::OutOfRange { offset: 2, first: 0, next: 3, .. }), "{other}");
+}
