@@ -439,8 +439,8 @@ impl Reader {
             TopicAuthorizationFailed | ClusterAuthorizationFailed => {
                 self.report(sink, refusal(format!("let us read from {}", self.topics()), error))
             }
-            // librdkafka would go on behind it.
-            BadMessage => {
+            // librdkafka would go on behind it. A batch's version is not under its checksum: damaged, it is "not implemented".
+            BadMessage | NotImplemented | BadCompression => {
                 self.report(sink, LogError::Damaged { topics: self.topics(), reason: error.to_string() })?;
                 std::thread::sleep(DAMAGED_AGAIN);
                 self.read_anew(sink, stop)
@@ -768,6 +768,32 @@ mod tests {
         let mut damaged = mark();
         *damaged.last_mut().expect("not empty") ^= 1;
         assert_not_read_past(&damaged);
+    }
+
+    #[test]
+    fn nobody_reads_past_a_batch_whose_version_comes_damaged() {
+        let (broker, log) = connected();
+        let mut damaged = mark();
+        // Its offset and its version.
+        (damaged[7], damaged[16]) = (1, 3);
+        // The broker looks only at the first batch of a request, and counts no other: the next one takes that offset.
+        produce(&broker, "t.requests", 3, &[mark(), damaged].concat());
+        produce(&broker, "t.requests", 3, &mark());
+        block_on(log.append(Topic::Requests, 3, Bytes::from_static(b"behind"))).expect("appended");
+        let mut tail = log.read_from(&[(Topic::Requests, 3, Start::At(0))]).expect("readable");
+        let error = loop {
+            match next(&mut tail) {
+                Ok(record) => assert_eq!(record.offset, 0),
+                Err(error) => break error,
+            }
+        };
+        assert!(matches!(error, LogError::Damaged { .. }), "{error}");
+    }
+
+    #[test]
+    fn nobody_reads_past_a_batch_that_cannot_be_unpacked() {
+        const SNAPPY: u8 = 2;
+        assert_not_read_past(&mark_packed_by(SNAPPY));
     }
 
     /// Nothing more is at hand.
