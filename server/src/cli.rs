@@ -360,7 +360,8 @@ fn make_topics(kafka: &KafkaSettings) -> anyhow::Result<()> {
                 .spawn(move || odd_topics(&kafka).iter().for_each(|warning| tracing::warn!("{warning}")))?;
             Ok(())
         }
-        Err(error @ LogError::Refused { .. }) => {
+        // What was refused may be our login as well, and then nothing is known of the topics.
+        Err(error @ LogError::Refused { .. }) if missing_topics(kafka).is_ok_and(|missing| !missing.is_empty()) => {
             let commands = topic_commands(kafka).join("\n  ");
             bail!("{error}\nthe topics are missing; have them created with\n  {commands}");
         }

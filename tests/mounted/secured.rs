@@ -37,6 +37,11 @@ fn a_broker_that_wants_tls_and_a_password_gets_both_from_the_configuration() {
         let line = mounting.refused(1).unwrap();
         assert!(line.to_lowercase().contains(word), "{line}");
         assert!(!line.contains(PASSWORD) && !line.contains("another password"), "{line}");
+        // A server that is not let in knows nothing of the topics.
+        let finished = cluster.server_command(&["run", "--timeout", "15s"]).env("KFS_CONFIG", &file).run().unwrap();
+        assert_eq!(finished.code(), 1, "{finished:?}");
+        assert!(finished.stderr.to_lowercase().contains(word), "{finished:?}");
+        assert!(!finished.stderr.contains("topics are missing"), "{finished:?}");
     }
     assert_eq!(fs::metadata(mount.join("file")).unwrap().len(), 300_000);
 }
