@@ -1,7 +1,10 @@
 //! The log on paper, and what an administrator needs to read it or to speak into it.
 
 use crate::{executable, shared};
+use harness::broker::Kind;
 use harness::{Cluster, Scratch};
+use proto::log::kafka::{KafkaLog, KafkaSettings};
+use proto::log::{Log, Topic};
 use serde_json::Value;
 use std::fs;
 
@@ -54,6 +57,33 @@ fn the_log_reads_as_what_was_done_and_tells_no_content() {
     assert!(one.contains("name=\"a directory\""), "{one}");
     let line = cluster.server_command(&["log", "dump", "--namespace", "never-there"]).refused(1).unwrap();
     assert!(line.contains("never-there"), "{line}");
+}
+
+/// As on every cluster that has run for a minute.
+#[test]
+fn a_session_whose_open_was_trimmed_is_read_while_the_server_runs() {
+    if Kind::asked_for() == Kind::Embedded {
+        eprintln!("nothing to test without real Kafka: set KFS_TEST_BROKER=kafka");
+        return;
+    }
+    let mut cluster = Cluster::start(&executable()).unwrap();
+    cluster.user_add("trimmed").unwrap();
+    let mount = cluster.mount_with("trimmed", "sync,timeout=60").unwrap();
+    fs::create_dir(mount.join("before")).unwrap();
+    let dump = |cluster: &Cluster| cluster.server_command(&["log", "dump", "--json"]).finish().unwrap().text();
+    let lines = dump(&cluster);
+    let create =
+        lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()).find(|line| line["what"] == "create");
+    let [partition, offset] = ["partition", "offset"].map(|of| create.as_ref().unwrap()[of].as_u64().unwrap());
+    // A clean end is a checkpoint.
+    cluster.stop_server().unwrap();
+    cluster.start_server().unwrap();
+    let log = KafkaLog::connect(KafkaSettings::new(cluster.broker.bootstrap(), cluster.prefix())).unwrap();
+    log.trim(Topic::Requests, partition as u32, offset).unwrap();
+
+    fs::create_dir(mount.join("after")).unwrap();
+    let lines = dump(&cluster);
+    assert!(lines.contains(r#""name":"after""#) && !lines.contains(r#""unread""#), "{lines}");
 }
 
 #[test]

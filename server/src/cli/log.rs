@@ -1,14 +1,15 @@
 //! `kfs-server log dump`: the request log on paper, for whoever holds the cluster key.
 //!
-//! It needs no server, writes nothing, and reads each partition from its first record
-//! on, whatever is to be shown: a session can be read once its open has been seen.
-//! Where opens have been trimmed already, the sessions of the data directory's own
-//! checkpoint help out, if no server is using it.
+//! It needs no server, and reads each partition from its first record on, whatever is
+//! to be shown: a session can be read once its open has been seen. Where opens have
+//! been trimmed already, the sessions of a checkpoint help out: the data directory's
+//! own if no server is using it, else one that a running server gives.
 
 use super::{Cluster, Setting};
 use crate::data::{DataDir, Identity};
 use crate::disk::Disk;
 use crate::machine::{Machine, user};
+use crate::snapshot::take::machines;
 use crate::store::PartitionStore;
 use crate::trace::{Line, Said, Trace};
 use anyhow::bail;
@@ -21,9 +22,13 @@ use proto::message::UserName;
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Cached rows of a partition while its sessions are looked up, in bytes.
 const CACHE_BYTES: usize = 4 << 20;
+
+/// How long it takes to find that no server runs.
+const SERVER_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(Subcommand)]
 pub(super) enum LogCommand {
@@ -61,7 +66,9 @@ pub(super) fn run(command: LogCommand) -> anyhow::Result<()> {
     let setting = dump.cluster.setting()?;
     let identity = Identity::read(&setting.data, setting.key_file.as_deref())?;
     let log: Arc<dyn Log> = Arc::new(KafkaLog::connect(setting.kafka.clone())?);
-    let mut reading = Reading { trace: Trace::new(identity.cluster_key.clone()), log, kept: Kept::new(setting) };
+    let trace = Trace::new(identity.cluster_key.clone());
+    let kept = Kept { setting, identity, log: log.clone(), data: None, given: None };
+    let mut reading = Reading { trace, log, kept };
 
     let namespace = dump.namespace.as_deref().map(|wanted| reading.namespace(wanted)).transpose()?;
     let partitions = match (namespace, dump.partition) {
@@ -212,26 +219,35 @@ impl Reading {
     }
 }
 
-/// What the data directory's checkpoint can tell, unless a server is using it.
+/// What checkpoints can tell.
 struct Kept {
     setting: Setting,
-    /// Held only from the first question on.
+    identity: Identity,
+    log: Arc<dyn Log>,
+    /// Held only from the first question on, and unless a server is using it.
     data: Option<Option<DataDir>>,
+    /// By partition, once a running server has been asked.
+    given: Option<Vec<Machine>>,
 }
 
 impl Kept {
-    fn new(setting: Setting) -> Kept {
-        Kept { setting, data: None }
-    }
-
     fn data(&mut self) -> Option<&DataDir> {
         let Setting { data, key_file, .. } = &self.setting;
-        let open = || {
-            DataDir::open(data, key_file.as_deref())
-                .inspect_err(|error| tracing::warn!("sessions whose open was trimmed cannot be read: {error}"))
-                .ok()
+        self.data.get_or_insert_with(|| DataDir::open(data, key_file.as_deref()).ok()).as_ref()
+    }
+
+    fn given(&mut self, partition: u32) -> Option<&Machine> {
+        let ask = || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            anyhow::Ok(runtime.block_on(machines(&self.identity, self.log.clone(), SERVER_ANSWERS_WITHIN))?)
         };
-        self.data.get_or_insert_with(open).as_ref()
+        let without = |error| {
+            tracing::warn!(
+                "sessions whose open was trimmed cannot be read without a server or its data directory: {error}"
+            );
+            Vec::new()
+        };
+        self.given.get_or_insert_with(|| ask().unwrap_or_else(without)).get(partition as usize)
     }
 
     fn store(&mut self, partition: u32) -> Option<(PartitionStore, Option<Machine>)> {
@@ -248,7 +264,8 @@ impl Kept {
     }
 
     fn tell_sessions(&mut self, partition: u32, trace: &mut Trace) {
-        if let Some((_, Some(machine))) = self.store(partition) {
+        let own = self.store(partition).and_then(|(_, machine)| machine);
+        if let Some(machine) = own.as_ref().or_else(|| self.given(partition)) {
             for (session, key) in machine.session_keys() {
                 trace.know(partition, session, key);
             }

@@ -112,7 +112,7 @@ pub async fn take(
     let epoch = admin::epoch_of(&cluster, log.as_ref()).await?.ok_or(SnapshotError::NoCluster)?;
     let mut admin = Admin::connect(&identity, epoch, log.clone(), PATIENCE).await?;
     let servers = admin.status(log.as_ref()).await?.servers;
-    let of = giver(&servers, me).ok_or(SnapshotError::NoServer)?;
+    let of = giver(&servers, Some(me)).ok_or(SnapshotError::NoServer)?;
 
     let data = DataDir::open_unfinished(&config.data, config.key_file.as_deref())?;
     let mut pulls = Pulls::open(log.clone(), cluster.clone(), epoch, of)?;
@@ -169,6 +169,26 @@ pub async fn take(
     Ok(taken)
 }
 
+/// Only the machines of a running server's last checkpoints, by partition. Nothing is kept for who asks, so it may be anybody who has
+/// the cluster key. `patience` is for the first answer.
+pub(crate) async fn machines(
+    identity: &data::Identity,
+    log: Arc<dyn Log>,
+    patience: Duration,
+) -> Result<Vec<Machine>, SnapshotError> {
+    let cluster = Arc::new(identity.cluster_key.clone());
+    let epoch = admin::epoch_of(&cluster, log.as_ref()).await?.ok_or(SnapshotError::NoCluster)?;
+    let servers = Admin::connect(identity, epoch, log.clone(), patience).await?.status(log.as_ref()).await?.servers;
+    let mut pulls = Pulls::open(log, cluster, epoch, giver(&servers, None).ok_or(SnapshotError::NoServer)?)?;
+    let (partitions, _) = begin(&mut pulls).await?;
+    let mut machines = Vec::new();
+    for (partition, held) in (0..).zip(&partitions) {
+        machines.push(pulls.machine(partition, held).await?.1);
+    }
+    pulls.pull(PullPiece::End).await?;
+    Ok(machines)
+}
+
 async fn begin(pulls: &mut Pulls) -> Result<(Vec<Held>, Ingested), SnapshotError> {
     let deadline = Instant::now() + PATIENCE;
     while Instant::now() < deadline {
@@ -190,11 +210,11 @@ async fn begin(pulls: &mut Pulls) -> Result<(Vec<Held>, Ingested), SnapshotError
     Err(SnapshotError::Refused { of: pulls.of, reason })
 }
 
-/// A running server other than this one, best one that has nothing else to say.
-fn giver(servers: &[ServerStatus], me: ServerId) -> Option<ServerId> {
+/// A running server, best one that has nothing else to say.
+fn giver(servers: &[ServerStatus], but: Option<ServerId>) -> Option<ServerId> {
     let with = |role| servers.iter().filter(move |server| server.role == role);
     let ids = with(Role::Quiet).chain(with(Role::Answering)).filter_map(|server| data::unhex(&server.server));
-    ids.map(ServerId).find(|id| *id != me)
+    ids.map(ServerId).find(|id| Some(*id) != but)
 }
 
 /// Forgets the rows that an earlier life or an earlier snapshot has left.
@@ -342,16 +362,7 @@ async fn take_partition(
     held: &Held,
     (taken, needed): (&mut Taken, &mut Needed),
 ) -> Result<(), SnapshotError> {
-    let mut dump = Vec::new();
-    while (dump.len() as u64) < held.dump_bytes {
-        let piece = PullPiece::Dump { partition, from: dump.len() as u64 };
-        match pulls.pull(piece).await? {
-            Pulled::Dump(part) if !part.is_empty() => dump.extend_from_slice(&part),
-            _ => return Err(pulls.unusable("it did not send the dump")),
-        }
-    }
-    let restored = Machine::restore(partition, cluster.clone(), &dump);
-    restored.map_err(|e| pulls.unusable(&e.to_string()))?;
+    let (dump, _) = pulls.machine(partition, held).await?;
     taken.bytes += dump.len() as u64;
 
     let mut writer = StoreWriter::create(&data.state(), partition, cluster.id().0, CACHE_BYTES, &config.disk)?;
@@ -446,6 +457,19 @@ impl Pulls {
 
     fn unusable(&self, reason: &str) -> SnapshotError {
         SnapshotError::Unusable { of: self.of, reason: reason.to_owned() }
+    }
+
+    /// A partition's machine, as its dump and restored from that.
+    async fn machine(&mut self, partition: u32, held: &Held) -> Result<(Vec<u8>, Machine), SnapshotError> {
+        let mut dump = Vec::new();
+        while (dump.len() as u64) < held.dump_bytes {
+            match self.pull(PullPiece::Dump { partition, from: dump.len() as u64 }).await? {
+                Pulled::Dump(part) if !part.is_empty() => dump.extend_from_slice(&part),
+                _ => return Err(self.unusable("it did not send the dump")),
+            }
+        }
+        let machine = Machine::restore(partition, self.cluster.clone(), &dump);
+        Ok((dump, machine.map_err(|e| self.unusable(&e.to_string()))?))
     }
 
     async fn pull(&mut self, what: PullPiece) -> Result<Pulled, SnapshotError> {
