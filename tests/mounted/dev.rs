@@ -3,7 +3,7 @@
 use crate::{executable, needs_root};
 use harness::cluster::is_mounted;
 use harness::programs::Programs;
-use harness::tree::{self, Depth};
+use harness::tree::{self, Depth, Random};
 use harness::{Process, Scratch, command, run, sh};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -171,8 +171,13 @@ fn when_the_server_ends_so_does_everything() {
     fs::write(dev.dir().join("file"), "content").unwrap();
     fs::File::open(dev.dir().join("file")).unwrap().sync_all().unwrap();
     sh(&disk, "cat /dev/zero > ballast || true", &[]).unwrap();
-    // Whether this is told of depends on what comes first.
-    let _ = fs::create_dir(dev.dir().join("late"));
+    // Nothing new is taken once the server has seen that, and little fits into pages that its database has used before. Extended
+    // attributes are taken all the same; whether that is told of depends on what comes first.
+    for path in [dev.dir(), dev.dir().join("file")] {
+        for name in ["user.a", "user.b", "user.c", "user.d"] {
+            let _ = rustix::fs::setxattr(&path, name, &Random::new(1).bytes(60_000), rustix::fs::XattrFlags::empty());
+        }
+    }
 
     let status = process.wait(Duration::from_secs(60)).unwrap();
     assert_eq!(status.code(), Some(1), "{}", process.output());
