@@ -233,7 +233,8 @@ impl State {
         if self.is_clean() {
             return None;
         }
-        let packs_end = self.packs.iter().flat_map(|p| &p.parts).map(|part| part.end()).max();
+        let packs_end =
+            self.packs.iter().filter(|p| !p.may_not_fit).flat_map(|p| &p.parts).map(|part| part.end()).max();
         let packs_bytes: usize = self.packs.iter().map(|p| p.plain.len()).sum();
         Some(Pending {
             end: packs_end.max(self.dirty.end()).unwrap_or(0),

@@ -37,6 +37,8 @@ pub struct Pack {
     pub end_life: Option<Life>,
     /// It has no room reserved: its request goes alone, and this one is told what came of it.
     pub through: Option<Through>,
+    /// It was such a one, whether or not it has left: it may be refused, so it does not make the file longer yet.
+    pub may_not_fit: bool,
 }
 
 impl Pack {
@@ -259,6 +261,7 @@ mod tests {
             append: false,
             end_life: None,
             through: None,
+            may_not_fit: false,
         }
     }
 

@@ -188,6 +188,7 @@ impl Fs {
             append: false,
             end_life: None,
             through: Some(through),
+            may_not_fit: true,
         });
         state.commit_upto = seq;
         state.mtime = self.inner.client.now();

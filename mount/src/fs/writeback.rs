@@ -311,7 +311,19 @@ impl Fs {
             };
             let (only_in, known, end_life) = (state.only_in, state.known, state.end_life);
             let Draft { parts, plain, .. } = draft;
-            state.packs.push_back(Pack { seq, parts, plain, stage, only_in, known, append, end_life, through: None });
+            let (through, may_not_fit) = (None, false);
+            state.packs.push_back(Pack {
+                seq,
+                parts,
+                plain,
+                stage,
+                only_in,
+                known,
+                append,
+                end_life,
+                through,
+                may_not_fit,
+            });
         }
         if !state.uploads.is_empty() && !state.uploading {
             state.uploading = true;
@@ -379,7 +391,8 @@ impl Fs {
                 file.progress.send_modify(|p| p.undelegated = last);
             }
             let answer = Waiting::For(submitted);
-            let start = state.leave(last, life);
+            // What may be refused is in doubt until it is answered: nobody is to read it before.
+            let start = state.leave(last, life.filter(|_| reserved));
             state.expect(file, Sent { last, at, pieces, hashes, start, answer, through });
         }
         let begins = !state.answers.is_empty() && !std::mem::replace(&mut state.answering, true);
