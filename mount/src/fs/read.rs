@@ -23,6 +23,20 @@ const LOOK_AGAIN: [Duration; 3] = [Duration::from_millis(20), Duration::from_mil
 /// So many cuts and copies, each made while the one before was waited for, hold a read up.
 const CUTS_AWAITED: u32 = 64;
 
+/// So often a read looks anew at what was written here, if that has moved on while the map was waited for.
+const WRITTEN_AGAIN: u32 = 2;
+
+/// What was written here in a range, and is not answered for.
+#[derive(Default)]
+struct Written {
+    /// The oldest first.
+    overlay: Vec<(u64, Bytes)>,
+    /// Where everything written ends.
+    end: u64,
+    /// The file's last packs that had been sent and answered by then.
+    as_of: (u64, u64),
+}
+
 impl Fs {
     /// Up to `len` bytes from `offset` on; fewer only at the file's end.
     pub async fn read(&self, handle: u64, offset: u64, len: u32, patience: &Patience) -> Result<Bytes, FsError> {
@@ -59,20 +73,13 @@ impl Fs {
             self.accessed(ino);
         }
         // First what was written here: what leaves it meanwhile is in the map by then.
-        let (mut overlay, mut written_end) = self.written(&handle.file, offset, len, patience).await?;
-        if let Some(data) = covering(&overlay, offset, len, || self.known_size(ino)) {
+        let written = self.written(&handle.file, offset, len, patience).await?;
+        if let Some(data) = covering(&written.overlay, offset, len, || self.known_size(ino)) {
             return Ok(data);
         }
-        // It may be cut again meanwhile, and what is written behind that belongs over no earlier map.
-        for _ in 0..if planted(Bug::ReadWaitsOnce) { 1 } else { CUTS_AWAITED } {
-            if !self.reshaped(ino, patience).await? {
-                break;
-            }
-            (overlay, written_end) = self.written(&handle.file, offset, len, patience).await?;
-        }
-        let to = offset.saturating_add(u64::from(len));
-        let (size, parts) = self.content(ino, offset, to, patience).await?;
-        let size = size.max(written_end);
+        let (Written { overlay, end, .. }, size, parts) =
+            self.below(written, &handle.file, offset, len, patience).await?;
+        let size = size.max(end);
         let len = size.saturating_sub(offset).min(u64::from(len)) as usize;
         if len == 0 {
             return Ok(Bytes::new());
@@ -104,15 +111,46 @@ impl Fs {
         Ok(Bytes::from(out))
     }
 
-    /// What was written in a range and is not answered for, and where everything written ends.
-    async fn written(
+    /// The file's size on the server and what makes up a range there, with what was written here and belongs over just that.
+    async fn below(
         &self,
+        mut written: Written,
         file: &Arc<File>,
         offset: u64,
         len: u32,
         patience: &Patience,
-    ) -> Result<(Vec<(u64, Bytes)>, u64), FsError> {
-        let overlay = || file.overlay(offset, u64::from(len), || self.cache().content_life(self.promises(), file.ino));
+    ) -> Result<(Written, u64, Vec<Part>), FsError> {
+        let mut again = 0;
+        loop {
+            // It may be cut again meanwhile, and what is written behind that belongs over no earlier map.
+            for _ in 0..if planted(Bug::ReadWaitsOnce) { 1 } else { CUTS_AWAITED } {
+                if !self.reshaped(file.ino, patience).await? {
+                    break;
+                }
+                written = self.written(file, offset, len, patience).await?;
+            }
+            let (size, parts) = self.content(file.ino, offset, offset.saturating_add(len.into()), patience).await?;
+            // The map may have what came behind it: later writes, also of others, or a cut.
+            if written.end == 0 || self.overtaken(file).is_none() && written.as_of == as_of(file) {
+                return Ok((written, size, parts));
+            }
+            if again == WRITTEN_AGAIN {
+                return Ok((Written::default(), size, parts));
+            }
+            again += 1;
+            if again == WRITTEN_AGAIN {
+                // It is written to all the time. What comes after this wait is younger than the read, and need not be in it.
+                self.all_answered(file, patience).await?;
+            }
+            written = self.written(file, offset, len, patience).await?;
+        }
+    }
+
+    async fn written(&self, file: &Arc<File>, offset: u64, len: u32, patience: &Patience) -> Result<Written, FsError> {
+        let overlay = || {
+            let (as_of, life) = (as_of(file), || self.cache().content_life(self.promises(), file.ino));
+            file.overlay(offset, u64::from(len), life).map(|(overlay, end)| Written { overlay, end, as_of })
+        };
         if let Some(written) = overlay() {
             return Ok(written);
         }
@@ -122,7 +160,7 @@ impl Fs {
         }
         // It is written to all the time, and what comes after this wait is younger than the read.
         self.all_answered(file, patience).await?;
-        Ok((Vec::new(), 0))
+        Ok(Written::default())
     }
 
     /// Where a file ends, with all that was done to it here.
@@ -195,6 +233,12 @@ impl Fs {
         let plain = self.inner.client.keys().open_content(&extent.key, &extent.chunk.hash, sealed).ok()?;
         Some(plain)
     }
+}
+
+/// See [`Written::as_of`].
+fn as_of(file: &File) -> (u64, u64) {
+    let progress = file.progress.borrow();
+    (progress.sent, progress.answered)
 }
 
 /// The range, or what there is of it before the file's end, as one piece of what was written here, if one piece has all of it
