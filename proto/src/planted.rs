@@ -131,6 +131,8 @@ bugs! {
     CheckpointKeepsDeleted,
     /// store: a checkpoint leaves out one row
     CheckpointLosesRow,
+    /// store: a checkpoint's rows are committed before the offset that they are of
+    CheckpointInTwoSteps,
     /// store: rows that are being written are not seen
     FrozenUnseen,
     /// store: after a checkpoint the old rows are read on
@@ -213,6 +215,8 @@ bugs! {
     ContentForEver,
     /// fs: a rename does not forget what stood at its target
     RenameForgetsTarget,
+    /// fs: a name is not found for its removal if its attributes are not at hand
+    RemovedNotFound,
     /// client: an fsync returns before the log has what was written
     SyncedBeforeStored,
     /// fs: close returns before what was written is answered for
@@ -225,6 +229,8 @@ bugs! {
     ReadMissesWritten,
     /// fs: what was cut or copied here is read before the answer says what there is
     ReadMissesCut,
+    /// fs: what was written here is read over what others have written behind it
+    ReadOverOthers,
     /// fs: a read that has waited for one cut misses the next, but not what is written behind that
     ReadWaitsOnce,
     /// fs: what was just written loses its time to a change behind it

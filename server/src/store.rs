@@ -270,8 +270,12 @@ impl Frozen {
                         None => drop(rows.remove(key)?),
                     }
                 }
-                write.open_table(META)?.insert(CHECKPOINT, stored.as_slice())?;
             }
+            if planted(Bug::CheckpointInTwoSteps) {
+                write.commit()?;
+                write = database.begin_write()?;
+            }
+            write.open_table(META)?.insert(CHECKPOINT, stored.as_slice())?;
             write.commit()?;
             Ok(())
         };

@@ -6,6 +6,7 @@ mod planted;
 use harness::sim::{
     ANSWERING, Content, Count, Fault, How, Kind, Lost, Plan, Range, Step, Unread, What, minimise, run, run_with,
 };
+use proto::message::Quota;
 use proto::planted::Bug;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -75,7 +76,7 @@ fn quiet(seed: u64) -> Plan {
     (plan.clients, plan.faults, plan.quotas, plan.window) = (Vec::new(), Vec::new(), Vec::new(), 256);
     (plan.journal, plan.power_goes, plan.append_time, plan.tidies_up) = (false, false, true, false);
     (plan.servers.count, plan.servers.upkeep_ms, plan.servers.keeps_log) = (1, 30_000, false);
-    (plan.large_dirs, plan.merges, plan.holds_ms) = (None, false, None);
+    (plan.large_dirs, plan.merges, plan.holds_ms, plan.reads_back) = (None, false, None, false);
     plan
 }
 
@@ -187,6 +188,65 @@ fn a_read_shows_no_write_without_the_cut_before_it() {
     let plans: Vec<Plan> = (0..5).map(plan).collect();
     assert_eq!(plans.iter().find_map(|plan| run(plan, false).violation), None);
     assert!(plans.iter().any(|plan| run_with(plan, false, Some(Bug::ReadWaitsOnce)).violation.is_some()));
+}
+
+/// What a mount has written stands in the log and is not answered, and another one writes over a part of it.
+#[test]
+fn what_was_written_here_is_not_read_over_what_others_wrote_behind_it() {
+    let at = (1, 0);
+    let write = |offset, fill| Step::Write(at, Content { offset, len: 200, fill });
+    let plan = |seed| {
+        let mine = [Step::Create(at)].into_iter().chain((0..10).map(|fill| write(0, fill))).collect();
+        let theirs = (10..40).map(|fill| write(100, fill)).collect();
+        let reads = vec![Step::Read(at); 60];
+        let mut plan =
+            Plan { clients: vec![vec![mine, reads], vec![theirs]], pace_ms: 100, reads_back: true, ..quiet(seed) };
+        (plan.net.delay_us, plan.net.reply_lost, plan.servers.pause_ms) = (1000, 200, None);
+        plan
+    };
+    let planted = |plan: &Plan| run_with(plan, false, Some(Bug::ReadOverOthers)).violation;
+    let plan = (0..50).map(plan).find(|plan| planted(plan).is_some_and(|violation| violation.contains("own writes")));
+    assert_eq!(run(&plan.expect("the bug is found"), false).violation, None);
+}
+
+/// A read finds something written here, and the answer about the rest of the file is lost. When that comes at last, the file has
+/// been cut (seed 107453 of `sim-many`).
+#[test]
+fn what_was_written_here_is_not_read_over_a_later_cut() {
+    let at = (1, 0);
+    let on_beat = |ms, step| Step::OnBeat(ms, Box::new(step));
+    let round = |fill: u32| {
+        // It is written 200 ms after the open.
+        let write = Step::Write(at, Content { offset: 0, len: 2000, fill: 2 * fill });
+        [Step::Truncate(at, 5000), on_beat(0, write), Step::Truncate(at, 100)]
+    };
+    side_by_side(20, |seed| {
+        let writes = [Step::Create(at)].into_iter().chain((0..30).flat_map(round)).collect();
+        let reads = |ms| vec![on_beat(ms, Step::Read(at)); 60];
+        // It takes the map away between the opens and the read.
+        let other = vec![on_beat(190, Step::Write(at, Content { offset: 0, len: 1, fill: 1 })); 60];
+        let clients = vec![vec![writes, reads(70), reads(205), reads(225)], vec![other]];
+        let mut plan = Plan { clients, pace_ms: 0, reads_back: true, holds_ms: Some(200), ..quiet(seed) };
+        (plan.net.delay_us, plan.net.reply_lost, plan.servers.pause_ms) = (1000, 300, None);
+        assert_eq!(run(&plan, false).violation, None, "plan {seed}");
+    });
+}
+
+/// Under a quota that is used up it is for the server to say whether a write fits, and this one is into a hole (seed 22749 of
+/// `sim-many`).
+#[test]
+fn a_write_that_is_refused_is_never_read() {
+    let at = (1, 0);
+    let write = Step::Write(at, Content { offset: 0, len: 10_000, fill: 1 });
+    let writes = vec![Step::Create(at), Step::Truncate(at, 20_000), Step::SleepMs(2000), write];
+    let reads = (0..400).flat_map(|_| [Step::Read(at), Step::SleepMs(10)]).collect();
+    let mut plan = Plan { clients: vec![vec![writes, reads]], pace_ms: 0, ..quiet(1) };
+    plan.quotas = vec![(0, Quota { bytes: Some(1000), inodes: None })];
+    (plan.net.delay_us, plan.servers.pause_ms) = (50_000, None);
+    let report = run(&plan, true);
+    assert_eq!(report.violation, None);
+    let refused = report.trace.iter().position(|line| line.contains("why=QuotaExceeded")).expect("it is refused");
+    assert!(report.trace[refused..].iter().any(|line| line.contains("client0 read")), "it is read until then");
 }
 
 /// A program has had files open for six seconds, and what it does then waits for what another mount has been delegated meanwhile. The

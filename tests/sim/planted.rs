@@ -61,6 +61,7 @@ const FOUND_BY: &[(Bug, u64)] = &[
     (Bug::LostLogUnsaved, 11),
     (Bug::CheckpointKeepsDeleted, 2),
     (Bug::CheckpointLosesRow, 0),
+    (Bug::CheckpointInTwoSteps, 39),
     (Bug::FrozenUnseen, 2),
     (Bug::ThawReadsOld, 0),
     (Bug::IngestOffByOne, 3),
@@ -92,7 +93,7 @@ const FOUND_BY: &[(Bug, u64)] = &[
     (Bug::LeaseForever, 298),
     (Bug::LateAnswerRevives, 847),
     (Bug::QuotaForgetsWritten, 2035),
-    (Bug::SyncedBeforeStored, 1619),
+    (Bug::SyncedBeforeStored, 0),
     (Bug::AbsentForEver, 2),
     (Bug::AbsentBeyondFingerprints, 23),
     (Bug::DroppedNamesAbsent, 3),
@@ -100,6 +101,7 @@ const FOUND_BY: &[(Bug, u64)] = &[
     (Bug::XattrsForEver, 2975),
     (Bug::ContentForEver, 8),
     (Bug::RenameForgetsTarget, 14),
+    (Bug::RemovedNotFound, 419),
     (Bug::CloseDoesNotWait, 1),
     (Bug::UnlockDoesNotWait, 8),
     (Bug::OlderWriteWins, 10),
@@ -118,7 +120,9 @@ fn every_planted_bug_is_found() {
         let found_by = Plan::to_find(bug, seed);
         let others = (0..BOUND).flat_map(|seed| [Plan { seed, ..found_by.clone() }, Plan::to_find(bug, seed)]);
         let mut plans = std::iter::once(found_by.clone()).chain(others);
-        if !plans.any(|plan| run_with(&plan, false, Some(bug)).violation.is_some()) {
+        // A plan that fails without the bug says nothing of it.
+        let fails = |plan: &Plan, bug| run_with(plan, false, bug).violation.is_some();
+        if !plans.any(|plan| fails(&plan, Some(bug)) && !fails(&plan, None)) {
             missed.lock().expect("nobody panics here").push(bug);
         }
     });

@@ -329,7 +329,7 @@ impl File {
     /// `None` if that is in doubt, in this life of the content's promise.
     pub fn overlay(&self, offset: u64, len: u64, life: impl Fn() -> Option<Life>) -> Option<(Vec<(u64, Bytes)>, u64)> {
         let state = self.state();
-        if state.is_in_doubt(life) {
+        if state.is_in_doubt(life) && !planted(Bug::ReadOverOthers) {
             return None;
         }
         let Some(pending) = state.pending().filter(|_| !planted(Bug::ReadMissesWritten)) else {

@@ -413,7 +413,7 @@ impl Fs {
             let attr = match local.lookup(dir, name)? {
                 Found::Absent => return Some(Err(Refusal::NotFound)),
                 Found::Entry(attr) => attr,
-                Found::Inode(_) => return None,
+                Found::Inode(_) => return planted(Bug::RemovedNotFound).then_some(Err(Refusal::NotFound)),
             };
             let is_dir = attr.kind == FileKind::Dir;
             let mut inodes = Vec::new();

@@ -30,6 +30,8 @@ pub struct PacksReport {
     pub awaited: u64,
     /// Referred to, and neither kept nor to come: a violation each.
     pub missing: Vec<ChunkName>,
+    /// In a pack, and without their hash: a violation each.
+    pub damaged: Vec<ChunkName>,
     pub violations: Violations,
 }
 
@@ -126,7 +128,10 @@ impl Check<'_> {
         for (name, place) in held {
             let (from, to) = (place.offset as usize, place.offset as usize + place.bytes as usize);
             let whole = content.get(from..to).is_some_and(|part| *blake3::hash(part).as_bytes() == name.hash);
-            self.report.violations.check(whole, || format!("the chunk {name} in pack {pack} does not have its hash"));
+            if !whole {
+                self.report.violations.add(|| format!("the chunk {name} in pack {pack} does not have its hash"));
+                self.report.damaged.push(*name);
+            }
             self.report.violations.check(from >= end, || format!("chunks overlap in pack {pack} at {from}"));
             end = to;
         }

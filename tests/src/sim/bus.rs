@@ -96,6 +96,8 @@ struct State {
     deaf_until_us: BTreeMap<String, (u64, bool)>,
     /// Machines that some partitions do not reach before this.
     unread_until_us: Vec<(String, Unread, u64)>,
+    /// Machines whose records take so much longer, either way, before this.
+    slow_until_us: Vec<(String, u64, u64)>,
     /// The broker answers nobody before this.
     down_until_us: u64,
     /// The end of the last time that anybody is mute or deaf or the broker down.
@@ -174,6 +176,7 @@ impl Bus {
             subscribed: BTreeMap::new(),
             deaf_until_us: BTreeMap::new(),
             unread_until_us: Vec::new(),
+            slow_until_us: Vec::new(),
             down_until_us: 0,
             cut_until_us: 0,
             is_frozen: false,
@@ -399,6 +402,11 @@ impl Bus {
         self.shared.state().partitions.get(&(topic, partition)).map_or(0, |found| found.first)
     }
 
+    /// The offset of its next record.
+    pub fn end(&self, topic: Topic, partition: u32) -> u64 {
+        self.shared.state().partitions.get(&(topic, partition)).map_or(0, Partition::next)
+    }
+
     /// What the partition holds.
     pub fn records(&self, topic: Topic, partition: u32) -> Vec<Record> {
         let state = self.shared.state();
@@ -512,6 +520,11 @@ impl State {
         self.rng.range(0, delay_us)
     }
 
+    fn slower_us(&self, machine: &str, now_us: u64) -> u64 {
+        let slow = self.slow_until_us.iter().filter(|(of, _, until_us)| of == machine && now_us < *until_us);
+        slow.map(|(_, by_us, _)| *by_us).max().unwrap_or(0)
+    }
+
     fn store(&mut self, now_us: u64, topic: Topic, partition: u32, value: Bytes) -> u64 {
         self.appends += 1;
         assert!(self.appends <= RECORDS_EVER, "more than {RECORDS_EVER} records, and no end");
@@ -561,7 +574,8 @@ impl State {
     }
 
     fn schedule(&mut self, now_us: u64, reader: u64, record: Record) {
-        let delay_us = self.delay_us();
+        let slower_us = self.readers.get(&reader).map_or(0, |reader| self.slower_us(&reader.machine, now_us));
+        let delay_us = self.delay_us() + slower_us;
         let Some(found) = self.readers.get_mut(&reader) else { return };
         let ready_us = found.ready_us.entry((record.topic, record.partition)).or_default();
         *ready_us = (*ready_us).max(now_us + delay_us);
@@ -605,6 +619,14 @@ impl SimLog {
         *deaf = (deaf.0.max(until_us), forgetful);
     }
 
+    /// For so long all that it sends or is sent takes `by_us` longer.
+    pub fn slow_for(&self, us: u64, by_us: u64) {
+        let until_us = self.bus.now_us() + us;
+        let mut state = self.bus.shared.state();
+        state.cut_until_us = state.cut_until_us.max(until_us + by_us);
+        state.slow_until_us.push((self.machine.clone(), by_us, until_us));
+    }
+
     /// Nothing of these partitions arrives for so long.
     pub fn unread_for(&self, us: u64, unread: Unread) {
         let until_us = self.bus.now_us() + us;
@@ -640,7 +662,7 @@ impl Log for SimLog {
             );
             state.at(now_us + after_us, Event::Ack { told: to, result });
         } else {
-            let delay_us = state.delay_us();
+            let delay_us = state.delay_us() + state.slower_us(&self.machine, now_us);
             let last = way.last_arrival_us.get(&(topic, partition)).copied().unwrap_or(0);
             let at_us = (now_us + delay_us).max(last).max(way.mute_until_us);
             way.last_arrival_us.insert((topic, partition), at_us);
@@ -713,7 +735,7 @@ impl Log for SimLog {
 
     fn trim(&self, topic: Topic, partition: u32, before: u64) -> Result<(), LogError> {
         let mut state = self.reached()?;
-        if state.keeps_all {
+        if state.keeps_all || self.node.is_dead() {
             return Ok(());
         }
         let found = state.partitions.entry((topic, partition)).or_default();

@@ -8,13 +8,17 @@
 //!   what there is of a killed client's changes is a prefix of them.
 //! * What a mount has answered for itself comes about, though it was killed; if its machine's power went, what an fsync
 //!   had covered.
+//! * Requests bring what programs have written, and until then it is read over what the server has ([`written`]).
+//! * Nothing fails but for a fault that explains it.
 
 mod places;
+mod written;
 
 use self::places::{Apart, concerned, find_place, find_places, is_of_many_moments, nearby, show};
+use self::written::Writes;
 use super::counting;
-use super::history::{Applied, ChangeId, Entered, Found, Inner, Operation, Room, Wrote};
-use super::model::Model;
+use super::history::{Applied, ChangeId, Entered, Failure, Found, Inner, Operation, Room, Synced};
+use super::model::{Model, Pieces};
 use mount::client::ContentKeys;
 use proto::chunk::{ChunkName, ValuePurpose};
 use proto::frame::Frame;
@@ -46,7 +50,16 @@ pub struct Known<'a> {
     pub power_goes: bool,
     /// Whether a server can have lost what it had applied and not brought to disk.
     pub may_lose: bool,
+    /// Whether nothing has gone wrong that a program may notice.
+    pub is_calm: bool,
+    /// Whether content was damaged or lost.
+    pub may_lack_content: bool,
+    /// Whether there was a quota, or a disk has run full.
+    pub may_lack_room: bool,
 }
+
+/// Where each change took effect, or was refused.
+type ById = BTreeMap<ChangeId, Position>;
 
 /// Who has seen something, or what was seen.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,6 +78,14 @@ struct View<'a> {
     gone: BTreeSet<ChangeId>,
 }
 
+impl<'a> View<'a> {
+    /// What a journal held is entered once more, behind itself: this gives each change once.
+    fn first_entered(&self) -> impl Iterator<Item = &'a Entered> + use<'a> {
+        let mut seen = BTreeSet::new();
+        self.entered.iter().filter(move |entered| seen.insert(entered.id))
+    }
+}
+
 /// Says what is wrong, if anything is.
 pub fn check(history: &Inner, known: &Known<'_>) -> Result<(), String> {
     if let Some(violation) = &history.violation {
@@ -72,18 +93,25 @@ pub fn check(history: &Inner, known: &Known<'_>) -> Result<(), String> {
     }
     quota(history)?;
     counting::check(history)?;
+    explained(history, known)?;
     let views = views(history, known);
     if let Some(view) = views.last().filter(|view| !view.gone.is_empty() && !known.may_lose) {
         return Err(format!("{} changes went with the log, though a server had applied them", view.gone.len()));
     }
-    views.iter().try_for_each(|view| {
+    views.iter().enumerate().try_for_each(|(number, view)| {
         let model = replay(view, known)?;
         let by_id = exactly_once(view)?;
         in_order(view, &by_id, &history.waited, known.journal)?;
         never_parked(view, &history.waited)?;
         let ahead = Ahead::of(view, &by_id, &history.lives);
-        linearizable(view, &model, &ahead, &by_id, known.fresh)?;
-        if known.kept.is_none() { nothing_lost(view, &by_id, history, known.power_goes) } else { Ok(()) }
+        let writes = Writes { view, model: &model, by_id: &by_id, history };
+        linearizable(&writes, &ahead, known.fresh)?;
+        if number + 1 < views.len() {
+            // What it lacks may have come in the new epoch.
+            return Ok(());
+        }
+        nothing_lost(view, &by_id, history, known.power_goes)?;
+        history.synced.iter().try_for_each(|synced| writes.were_in_log(synced))
     })
 }
 
@@ -97,23 +125,46 @@ fn never_parked(view: &View<'_>, waited: &BTreeMap<ChangeId, u64>) -> Result<(),
     }
 }
 
-/// What mounts had answered for themselves has come to the server: of one whose journal was lost, what stood before an
-/// fsync.
-fn nothing_lost(
-    view: &View<'_>,
-    by_id: &BTreeMap<ChangeId, Position>,
-    history: &Inner,
-    power_goes: bool,
-) -> Result<(), String> {
-    let missing = view.entered.iter().filter(|entered| entered.is_local && !by_id.contains_key(&entered.id));
-    for entered in missing.filter(|entered| !entered.is_bound) {
+/// What mounts had answered for themselves has come to the server. What stood before an fsync, but for other files' content, was
+/// in the log when that returned, so it has though the journal was lost.
+fn nothing_lost(view: &View<'_>, by_id: &ById, history: &Inner, power_goes: bool) -> Result<(), String> {
+    for entered in view.first_entered().filter(|entered| entered.is_local && !entered.is_bound) {
         let client = entered.id.client() as usize;
-        let synced = history.synced.iter().any(|(of, at)| {
-            let born = history.lives.get(&client).map_or(0, |lives| lives.iter().filter(|born| *born < at).count());
-            *of == client && *at > entered.moment && born == entered.life
-        });
-        if synced || !power_goes {
-            return Err(format!("client {client}'s change of {:?} was answered, and is lost", entered.id));
+        let covers = |synced: &&Synced| {
+            synced.client == client
+                && synced.begun > entered.moment
+                && entered.writes.is_none_or(|ino| ino == synced.ino)
+                && history.life(client, synced.begun) == entered.life
+                && history.is_past_loss(client, entered.moment)
+        };
+        let is_kept = match (by_id.get(&entered.id), history.synced.iter().find(covers)) {
+            (Some(at), Some(synced)) => at.offset < synced.log_end,
+            (Some(_), None) => true,
+            (None, Some(_)) => false,
+            (None, None) => power_goes || view.gone.contains(&entered.id),
+        };
+        if !is_kept {
+            return Err(format!("client {client}'s change of {:?} was answered, and is lost or late", entered.id));
+        }
+    }
+    Ok(())
+}
+
+/// Nothing fails but for a fault that explains it.
+fn explained(history: &Inner, known: &Known<'_>) -> Result<(), String> {
+    for operation in &history.operations {
+        let Found::Failed(failure) = &operation.found else { continue };
+        let is_explained = match failure {
+            Failure::NoAnswer | Failure::Lost => !known.is_calm && operation.client != known.fresh,
+            Failure::NoContent => known.may_lack_content,
+            Failure::NoRoom => known.may_lack_room,
+            Failure::Other(_) => false,
+        };
+        if !is_explained {
+            return Err(format!(
+                "`{}` has failed for no reason: client {}, {failure:?}",
+                operation.text, operation.client
+            ));
         }
     }
     Ok(())
@@ -190,11 +241,6 @@ fn views<'a>(history: &'a Inner, known: &Known<'_>) -> Vec<View<'a>> {
     let Some(lost_at) = history.log_lost.filter(|_| !gone.is_empty()) else {
         return vec![View { applied: kept().collect(), operations: operations().collect(), entered, gone }];
     };
-    // From when on each client has been heard in the new epoch, and so trusts nothing from before.
-    let mut heard: BTreeMap<usize, u64> = BTreeMap::new();
-    for (_, applied) in applied().filter(|(at, _)| at.epoch > FIRST_EPOCH) {
-        heard.entry(applied.id.client() as usize).or_insert(applied.moment);
-    }
     // What has come after the loss may stand in the place of something that was lost.
     let was_applied =
         |at: &Position, applied: &Applied| at.epoch == FIRST_EPOCH && (!known.lost_ends || applied.moment < lost_at);
@@ -207,10 +253,9 @@ fn views<'a>(history: &'a Inner, known: &Known<'_>) -> Vec<View<'a>> {
         entered,
         gone: BTreeSet::new(),
     };
-    let knows = |one: &Operation| heard.get(&one.client).is_some_and(|heard| one.invoked > *heard);
     let is = View {
         applied: kept().collect(),
-        operations: operations().filter(|(_, one)| knows(one)).collect(),
+        operations: operations().filter(|(_, one)| history.is_past_loss(one.client, one.invoked)).collect(),
         entered,
         gone,
     };
@@ -233,7 +278,7 @@ fn replay(view: &View<'_>, known: &Known<'_>) -> Result<Model, String> {
 }
 
 /// A write's plain content, or that of an extended attribute, opened with the namespace's keys.
-fn plain(applied: &Applied, keys: &ContentKeys, chunks: &[Record]) -> Result<Vec<(u64, Vec<u8>)>, String> {
+fn plain(applied: &Applied, keys: &ContentKeys, chunks: &[Record]) -> Result<Pieces, String> {
     let pieces = match &applied.op {
         Op::Upload(Upload::Write { pieces, .. }) => &pieces[..],
         Op::Upload(Upload::Merge { piece, .. }) => std::slice::from_ref(&**piece),
@@ -274,8 +319,7 @@ fn uploaded(name: &ChunkName, chunks: &[Record]) -> Result<bytes::Bytes, String>
     found.ok_or_else(|| format!("the chunk {name} is not in the log"))
 }
 
-/// Where each change took effect, or was refused.
-fn exactly_once(view: &View<'_>) -> Result<BTreeMap<ChangeId, Position>, String> {
+fn exactly_once(view: &View<'_>) -> Result<ById, String> {
     let mut by_id = BTreeMap::new();
     for (at, applied) in view.applied.iter().filter(|(_, applied)| applied.op.outlives_session()) {
         // Even if it is refused then: it can have been refused for what it did itself.
@@ -288,22 +332,15 @@ fn exactly_once(view: &View<'_>) -> Result<BTreeMap<ChangeId, Position>, String>
 
 /// One client's changes take effect in the order in which it entered them, and of
 /// those of a life that was cut short the first ones.
-fn in_order(
-    view: &View<'_>,
-    by_id: &BTreeMap<ChangeId, Position>,
-    waited: &BTreeMap<ChangeId, u64>,
-    journal: bool,
-) -> Result<(), String> {
+fn in_order(view: &View<'_>, by_id: &ById, waited: &BTreeMap<ChangeId, u64>, journal: bool) -> Result<(), String> {
     // By client; without a journal by its life too, since what the one before had on its way comes whenever it comes.
     let mut last: BTreeMap<(u32, usize), (Position, ChangeId)> = BTreeMap::new();
     // By client and life, the first change that never came to the server.
     let mut missing: BTreeMap<(u32, usize), ChangeId> = BTreeMap::new();
     // By session, where the last change stands that it has entered again.
     let mut last_again: BTreeMap<SessionId, Position> = BTreeMap::new();
-    let mut seen = BTreeSet::new();
-    for entered in view.entered {
-        // What a journal held is entered once more, behind itself.
-        if !seen.insert(entered.id) || view.gone.contains(&entered.id) && !by_id.contains_key(&entered.id) {
+    for entered in view.first_entered() {
+        if view.gone.contains(&entered.id) && !by_id.contains_key(&entered.id) {
             continue;
         }
         let client = entered.id.client();
@@ -343,15 +380,10 @@ fn in_order(
     Ok(())
 }
 
-fn linearizable(
-    view: &View<'_>,
-    model: &Model,
-    ahead: &Ahead,
-    by_id: &BTreeMap<ChangeId, Position>,
-    fresh: usize,
-) -> Result<(), String> {
+fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), String> {
+    let Writes { view, model, by_id, .. } = *writes;
     let mut by_operation: BTreeMap<usize, Vec<Position>> = BTreeMap::new();
-    let is_change = |operation: &Operation| matches!(operation.found, Found::Changed(_));
+    let is_change = |operation: &Operation| matches!(operation.found, Found::Changed(_) | Found::Refused { .. });
     let changes: BTreeSet<usize> =
         view.operations.iter().filter(|(_, operation)| is_change(operation)).map(|(number, _)| *number).collect();
     for entered in view.entered {
@@ -425,8 +457,16 @@ fn linearizable(
         let apart = || find_places(model, &operation.found, since, to).filter(may_be_apart);
         // As stat(2) on any disk, a lookup finds the name and then looks at the inode, which may have been renamed between.
         let in_turn = || find_places(model, &operation.found, |_| from, to).filter(|apart| apart.dir.1 < apart.inode.1);
+        if let Found::Entry { entry: Some(entry), .. } | Found::Inode { entry: Some(entry), .. } = &operation.found
+            && let Some(size) = entry.own_size
+            && let Some(unsent) = writes.unsent(operation, entry.ino)
+            && unsent.find_place(since(entry.ino), to, |whole| whole.len() as u64 == size).is_none()
+        {
+            let nearby = nearby(model, &operation.found, from, to);
+            return wrong(format!("size {size}, which its own writes make of nothing up to {to}; {nearby}"));
+        }
         let place = match &operation.found {
-            Found::Nothing | Found::Counted(_) => None,
+            Found::Nothing | Found::Failed(_) | Found::Counted(_) => None,
             Found::Changed(result) => {
                 // A change that was sent before it, so that its data comes first, is not its own.
                 let Some(at) = by_operation.get(&number).and_then(|places| places.last()) else {
@@ -444,7 +484,18 @@ fn linearizable(
                 // What was refused, or has changed nothing (a rename onto itself), could have been done earlier just as well.
                 (result.is_ok() && changed.contains_key(at)).then_some(*at)
             }
-            Found::Written { ino, wrote } => written(view, model, by_id, operation, *ino, wrote)?,
+            Found::Written { spell } => writes.were_sent(*spell, operation)?,
+            Found::Content { ino, range, content } if writes.meanwhile(operation, *ino).next().is_some() => {
+                // Nobody knows what became of all that was written.
+                let Some(unsent) = writes.unsent(operation, *ino) else { continue };
+                let Some(at) = unsent.find_place(from, to, |whole| range.of(whole) == content) else {
+                    let (found, nearby) = (show(&operation.found), nearby(model, &operation.found, from, to));
+                    return wrong(format!(
+                        "{found}, which its own writes make of nothing between {from} and {to}; {nearby}"
+                    ));
+                };
+                Some(at)
+            }
             found => match find_place(model, found, from, to).or_else(|| Some(apart().or_else(in_turn)?.first())) {
                 Some(at) => Some(at),
                 None if is_of_many_moments(model, found, is_own, from, to) => None,
@@ -488,7 +539,7 @@ struct Ahead {
 }
 
 impl Ahead {
-    fn of(view: &View<'_>, by_id: &BTreeMap<ChangeId, Position>, lives: &BTreeMap<usize, Vec<u64>>) -> Ahead {
+    fn of(view: &View<'_>, by_id: &ById, lives: &BTreeMap<usize, Vec<u64>>) -> Ahead {
         let mut ahead = Ahead { places: BTreeMap::new(), doubtful: BTreeMap::new(), void: BTreeSet::new() };
         for entered in view.entered.iter().filter(|entered| entered.is_local) {
             let client = entered.id.client() as usize;
@@ -531,57 +582,4 @@ impl Ahead {
 /// The highest place that any of these have been seen at.
 fn whose_since(whose: &[Whose], highest: &impl Fn(Whose) -> Option<Position>) -> Position {
     whose.iter().filter_map(|whose| highest(*whose)).max().unwrap_or_default()
-}
-
-/// Where everything that the mount had written to a file before took effect.
-fn written(
-    view: &View<'_>,
-    model: &Model,
-    by_id: &BTreeMap<ChangeId, Position>,
-    operation: &Operation,
-    ino: u64,
-    wrote: &Wrote,
-) -> Result<Option<Position>, String> {
-    let end = operation.returned.expect("only those are looked at");
-    let (mut last, mut requests) = (None, 0);
-    for entered in view.entered.iter().filter(|entered| entered.moment > operation.invoked && entered.moment < end) {
-        if entered.writes != Some(ino) || entered.id.client() as usize != operation.client {
-            continue;
-        }
-        match by_id.get(&entered.id) {
-            Some(at) if view.applied[at].moment < end || entered.is_local => {
-                last = last.max(Some(*at));
-                requests += 1;
-            }
-            _ => return Err(format!("`{}` ended before what it wrote was applied", operation.text)),
-        }
-    }
-    // What it sent in several requests can have been written over in between.
-    if let (Some(at), 1) = (last, requests)
-        && let Some(inode) = model.version(ino, at)
-    {
-        let is_there = match wrote.appended {
-            true => wrote
-                .pieces
-                .iter()
-                .rev()
-                .try_fold(&inode.content[..], |rest, (_, bytes)| rest.strip_suffix(&bytes[..]))
-                .is_some(),
-            false => is_in(&inode.content, &wrote.pieces),
-        };
-        if !is_there {
-            return Err(format!("`{}` ended, and at {at} the file does not hold what it wrote", operation.text));
-        }
-    }
-    Ok(last)
-}
-
-/// Whether writing the pieces once more would change nothing.
-pub(super) fn is_in(content: &[u8], pieces: &[(u64, Vec<u8>)]) -> bool {
-    let mut written = content.to_vec();
-    pieces.iter().all(|(offset, bytes)| {
-        let from = *offset as usize;
-        let place = written.get_mut(from..from + bytes.len());
-        place.map(|place| place.copy_from_slice(bytes)).is_some()
-    }) && written == content
 }

@@ -412,6 +412,9 @@ impl<'a> World<'a> {
             power_goes: self.plan.power_goes,
             // Of several, none need be ahead of the others in every partition.
             may_lose: self.plan.servers.count > 1 || self.plan.faults.iter().any(|fault| fault.what.takes_memory()),
+            is_calm: self.plan.is_calm(),
+            may_lack_content: self.servers.has_flipped() || self.servers.has_lost_uploads(),
+            may_lack_room: self.plan.may_lack_room(),
         };
         check(&self.history.lock(), &known)?;
         self.pauses()?;
@@ -456,16 +459,11 @@ impl<'a> World<'a> {
             merge_from: self.plan.merges.then_some(MergeFrom { in_a_row: 2, in_all: 2 }),
             ..fs_config()
         };
-        let client = Arc::new(Mutex::new(None));
+        let Plan { pace_ms, holds_ms, reads_back, .. } = *self.plan;
+        let (client, pace) = (Arc::new(Mutex::new(None)), Pace { pace_ms, holds_ms, reads_back });
         let working = node.spawn(
             &tokio::runtime::Handle::current(),
-            live(
-                (config, fs_config),
-                client.clone(),
-                self.history.clone(),
-                number,
-                (state.todo.clone(), Pace { pace_ms: self.plan.pace_ms, holds_ms: self.plan.holds_ms }),
-            ),
+            live((config, fs_config), client.clone(), self.history.clone(), number, (state.todo.clone(), pace)),
         );
         state.life = Some(ClientLife { node, log, client, working });
     }
@@ -484,6 +482,8 @@ impl<'a> World<'a> {
             Due::Begin(
                 number,
                 ref what @ (What::ServerCrash { .. }
+                | What::ServerCrashWriting { .. }
+                | What::ServerSlow { .. }
                 | What::ServerRestart { .. }
                 | What::ServerPause { .. }
                 | What::ServerCut { .. }

@@ -1,7 +1,7 @@
 //! A number in a file that everybody counts up under a lock: whoever reads it under a lock must see what
 //! the one before wrote, and nobody's count may be lost as long as the session that had the lock lived.
 
-use super::history::{Found, Inner, as_operation};
+use super::history::{Found, Inner, Operation, as_operation};
 use super::rng::Rng;
 use super::work::{ME, PATIENCE, Work};
 use mount::client::{CallError, Patience};
@@ -122,14 +122,16 @@ impl Work {
     }
 }
 
-/// Nobody has a lock while another one has it exclusively, and no count is lost. What went with a lost log is
-/// not counted; what a session's end interrupted may have counted or not.
+/// Nobody has a lock while another one has it exclusively, and no count is lost. That holds before a log is lost and
+/// behind it, not across that; what a session's end interrupted may have counted or not.
 pub fn check(history: &Inner) -> Result<(), String> {
-    if history.log_lost.is_some() {
-        return Ok(());
-    }
+    check_some(history, |operation| operation.returned < history.log_lost)?;
+    check_some(history, |operation| history.is_past_loss(operation.client, operation.invoked))
+}
+
+fn check_some(history: &Inner, is_meant: impl Fn(&Operation) -> bool) -> Result<(), String> {
     let counted = history.operations.iter().filter_map(|operation| match &operation.found {
-        Found::Counted(counted) => Some((counted, operation)),
+        Found::Counted(counted) if is_meant(operation) => Some((counted, operation)),
         _ => None,
     });
     let mut counted: Vec<_> = counted.collect();

@@ -1,5 +1,5 @@
 //! A simulated machine's disk: databases in memory that lose and tear what was not
-//! synced when the machine crashes, and objects that are whole or not there. It can be
+//! synced when the machine crashes, also in the middle of a commit, and objects that are whole or not there. It can be
 //! full, and writes to it can fail.
 //!
 //! Pages are shared between copies of a disk, so a prepared one costs nothing.
@@ -7,6 +7,7 @@
 use super::objects::{self, SimObjects};
 use super::rng::Rng;
 use proto::message::DiskRoom;
+use proto::simulation::Node;
 use redb::{Database, DatabaseError, StorageBackend};
 use server::disk::{Databases, Disk};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +26,18 @@ pub struct SimDisk {
     files: Arc<Mutex<BTreeMap<PathBuf, SimFile>>>,
     objects: Arc<SimObjects>,
     trouble: Trouble,
+    doom: Arc<Mutex<Doom>>,
+}
+
+/// What ends a machine while it writes.
+#[derive(Default)]
+enum Doom {
+    #[default]
+    Spared,
+    /// After so many more writes and syncs.
+    Due { steps: u32, node: Node, rng: Rng },
+    /// With what is left of the disk. The task that wrote runs on until it waits, on a disk that nobody will see again.
+    Struck(SimDisk),
 }
 
 /// What is wrong with a disk. Clones are of the same disk.
@@ -86,7 +99,12 @@ struct Pages {
 impl SimDisk {
     pub fn new() -> SimDisk {
         let trouble = Trouble::default();
-        SimDisk { files: Arc::default(), objects: Arc::new(SimObjects::new(trouble.clone())), trouble }
+        SimDisk {
+            files: Arc::default(),
+            objects: Arc::new(SimObjects::new(trouble.clone())),
+            trouble,
+            doom: Arc::default(),
+        }
     }
 
     /// From now on nothing new can be written, or everything again.
@@ -129,21 +147,58 @@ impl SimDisk {
     }
 
     /// The machine loses power, or is killed: whatever was not synced is there, or not, or in part.
-    pub fn crash(&self, rng: &mut Rng, keeps_all: bool) {
+    pub fn crash(&self, rng: &mut Rng) {
+        // A kill -9 loses nothing that was written; a power failure does.
+        let keeps_all = rng.chance(300);
         for file in lock(&self.files).values() {
             lock(&file.0).crash(rng, keeps_all);
         }
     }
 
+    /// The same after so many more writes and syncs of its databases: [`SimDisk::left`] tells of it.
+    pub fn crash_after(&self, steps: u32, node: Node, rng: Rng) {
+        *lock(&self.doom) = Doom::Due { steps, node, rng };
+    }
+
+    /// That does not happen any more.
+    pub fn spare(&self) {
+        *lock(&self.doom) = Doom::Spared;
+    }
+
+    /// What stands in its place, if that has happened.
+    pub fn left(&self) -> Option<SimDisk> {
+        let Doom::Struck(left) = &*lock(&self.doom) else { return None };
+        Some(left.clone())
+    }
+
+    /// Something is about to be written or synced.
+    fn step(&self) {
+        let mut doom = lock(&self.doom);
+        match &mut *doom {
+            Doom::Due { node, .. } if node.is_dead() => *doom = Doom::Spared,
+            Doom::Due { steps: 0, node, rng } => {
+                node.kill();
+                let left = self.copy_with(self.trouble.clone());
+                left.crash(rng);
+                *doom = Doom::Struck(left);
+            }
+            Doom::Due { steps, .. } => *steps -= 1,
+            Doom::Spared | Doom::Struck(_) => {}
+        }
+    }
+
     /// A disk with the same content.
     pub fn copy(&self) -> SimDisk {
+        self.copy_with(Trouble::default())
+    }
+
+    fn copy_with(&self, trouble: Trouble) -> SimDisk {
         let files = lock(&self.files)
             .iter()
             .map(|(path, file)| (path.clone(), SimFile(Arc::new(Mutex::new(lock(&file.0).clone())))))
             .collect();
-        let trouble = Trouble::default();
         let objects = Arc::new(self.objects.copy(trouble.clone()));
-        SimDisk { files: Arc::new(Mutex::new(files)), objects, trouble }
+        SimDisk { files: Arc::new(Mutex::new(files)), objects, trouble, doom: Arc::default() }
     }
 }
 
@@ -171,7 +226,7 @@ impl Databases for SimDisk {
         Database::builder().set_cache_size(cache_bytes).create_with_backend(Opened {
             file,
             generation,
-            trouble: self.trouble.clone(),
+            disk: self.clone(),
         })
     }
 
@@ -238,7 +293,7 @@ impl Content {
 struct Opened {
     file: SimFile,
     generation: u64,
-    trouble: Trouble,
+    disk: SimDisk,
 }
 
 impl std::fmt::Debug for Opened {
@@ -276,7 +331,7 @@ impl StorageBackend for Opened {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let Some(mut content) = self.content() else { return Ok(()) };
         if len > content.now.bytes {
-            self.trouble.room()?;
+            self.disk.trouble.room()?;
         }
         if len < content.now.bytes {
             let from = len.div_ceil(PAGE_BYTES as u64);
@@ -287,8 +342,9 @@ impl StorageBackend for Opened {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        self.disk.step();
         let Some(mut content) = self.content() else { return Ok(()) };
-        self.trouble.works()?;
+        self.disk.trouble.works()?;
         let content = &mut *content;
         for page in std::mem::take(&mut content.dirty) {
             if let Some(bytes) = content.now.pages.get(&page) {
@@ -304,11 +360,12 @@ impl StorageBackend for Opened {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.disk.step();
         let Some(mut content) = self.content() else { return Ok(()) };
-        self.trouble.works()?;
+        self.disk.trouble.works()?;
         for (page, from, range) in pages_of(offset, data.len()) {
             if !content.now.pages.contains_key(&page) {
-                self.trouble.room()?;
+                self.disk.trouble.room()?;
             }
             let bytes = content.now.pages.entry(page).or_insert_with(|| Arc::new([0; PAGE_BYTES]));
             Arc::make_mut(bytes)[from..from + range.len()].copy_from_slice(&data[range]);

@@ -2,8 +2,10 @@
 //! and what each operation of the workload gave, all in one order.
 
 use super::bus::Bus;
+use super::check::FIRST_EPOCH;
 use super::counting::Counted;
 use super::model::Times;
+use super::plan::Range;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::log::Topic;
@@ -46,8 +48,9 @@ pub struct Inner {
     pub entered: Vec<Entered>,
     /// When clients began their lives.
     pub lives: BTreeMap<usize, Vec<u64>>,
-    /// When fsyncs that have returned were begun, and whose.
-    pub synced: Vec<(usize, u64)>,
+    /// Fsyncs that have returned.
+    pub synced: Vec<Synced>,
+    pub spells: Vec<Spell>,
     /// When the log lost what it held.
     pub log_lost: Option<u64>,
     /// What the namespace held and had reserved after each record.
@@ -134,6 +137,39 @@ pub struct Entered {
     pub is_local: bool,
 }
 
+/// A time in which programs of one mount had a file open to write to it, one or several.
+pub struct Spell {
+    pub client: usize,
+    pub ino: u64,
+    pub begun: u64,
+    /// When the last of them had closed it. `None` for ever if one has failed, or does not know what it has written.
+    pub ended: Option<u64>,
+    /// In the order in which the kernel let them through.
+    pub calls: Vec<Call>,
+}
+
+/// A write(2) that has returned.
+#[derive(Clone)]
+pub struct Call {
+    pub begun: u64,
+    pub returned: u64,
+    /// `None` at the file's end.
+    pub offset: Option<u64>,
+    pub bytes: Arc<[u8]>,
+}
+
+/// An fsync that has returned.
+pub struct Synced {
+    pub client: usize,
+    pub ino: u64,
+    pub begun: u64,
+    pub returned: u64,
+    /// Where its namespace's partition ended then.
+    pub log_end: u64,
+    /// What its program had written.
+    pub calls: Vec<Call>,
+}
+
 /// One operation of the workload.
 pub struct Operation {
     pub client: usize,
@@ -151,10 +187,16 @@ pub struct Operation {
 /// What an operation gave.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// Nothing is known: no answer in time, or its client was killed.
+    /// Nothing is known: its client was killed, say.
     Nothing,
+    Failed(Failure),
     /// A change, which the server agreed to or refused.
     Changed(Result<(), Refusal>),
+    /// A change that its mount has refused for what stands under one of its names, each in a directory.
+    Refused {
+        refusal: Refusal,
+        names: Vec<(u64, Vec<u8>)>,
+    },
     Entry {
         dir: u64,
         name: Vec<u8>,
@@ -168,8 +210,10 @@ pub enum Found {
         dir: u64,
         names: BTreeMap<Vec<u8>, u64>,
     },
+    /// What there is of a range.
     Content {
         ino: u64,
+        range: Range,
         content: Vec<u8>,
     },
     /// What [`MARK`](super::work::MARK) is set to.
@@ -177,22 +221,25 @@ pub enum Found {
         ino: u64,
         mark: Option<Vec<u8>>,
     },
-    /// What was written to the file before has been answered for.
+    /// It has ended a spell, by number: all that was written in that has been answered for.
     Written {
-        ino: u64,
-        wrote: Wrote,
+        spell: usize,
     },
     /// The number in the shared file, under a lock.
     Counted(Counted),
 }
 
-/// What a program wrote.
+/// An error that says nothing about the tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wrote {
-    /// Each with its offset, one after the other.
-    pub pieces: Vec<(u64, Vec<u8>)>,
-    /// At the file's end, whatever the offsets.
-    pub appended: bool,
+pub enum Failure {
+    /// In time.
+    NoAnswer,
+    NoContent,
+    NoRoom,
+    /// What was written before could not be stored.
+    Lost,
+    /// No fault explains it.
+    Other(String),
 }
 
 /// What is compared of an inode's attributes.
@@ -204,7 +251,9 @@ pub struct Entry {
     pub nlink: u32,
     /// Of a file, if nothing that is written here may be shown in it before the server has it.
     pub size: Option<u64>,
-    /// Of a file, the same.
+    /// Of a file otherwise.
+    pub own_size: Option<u64>,
+    /// Of a file, as `size`.
     pub times: Option<Times>,
 }
 
@@ -212,16 +261,12 @@ impl Found {
     /// For people.
     pub fn short(&self) -> String {
         match self {
-            Found::Content { ino, content } => {
+            Found::Content { ino, content, .. } => {
                 let hash = blake3::hash(content).to_hex();
                 format!("inode {ino} with {} bytes, {}", content.len(), &hash[..8])
             }
             Found::Entry { entry: None, .. } => "nothing there".to_owned(),
             Found::Entry { entry: Some(entry), .. } => format!("{entry:?}"),
-            Found::Written { ino, wrote } => {
-                let bytes: usize = wrote.pieces.iter().map(|(_, bytes)| bytes.len()).sum();
-                format!("{bytes} bytes in inode {ino}")
-            }
             other => format!("{other:?}"),
         }
     }
@@ -231,6 +276,11 @@ impl History {
     /// One that writes operations into the bus's trace.
     pub fn traced(bus: Bus) -> History {
         History(Arc::default(), Some(bus))
+    }
+
+    /// Virtual microseconds since the run began.
+    pub fn now_us(&self) -> u64 {
+        self.1.as_ref().map_or(0, Bus::now_us)
     }
 
     /// Tells whose turn it is.
@@ -292,7 +342,7 @@ impl History {
                         Op::Upload(Upload::Write { ino, .. }) => Some(ino.0),
                         _ => None,
                     };
-                    let life = inner.lives.get(&(client_of(*time) as usize)).map_or(0, Vec::len);
+                    let life = inner.life(client_of(*time) as usize, moment);
                     let (id, is_bound, is_local) = (ChangeId::of(*time, op), *is_bound, *is_local);
                     let operation = OPERATION.get();
                     inner.entered.push(Entered { moment, id, operation, writes, life, is_bound, is_local });
@@ -348,15 +398,24 @@ impl History {
     }
 
     /// An fsync that was begun at a moment has returned.
-    pub fn synced(&self, client: usize, begun: u64) {
-        self.lock().synced.push((client, begun));
+    pub fn synced(&self, client: usize, (partition, ino): (u32, u64), begun: u64, calls: Vec<Call>) {
+        let (returned, log_end) = (self.moment(), self.1.as_ref().map_or(0, |bus| bus.end(Topic::Requests, partition)));
+        self.lock().synced.push(Synced { client, ino, begun, returned, log_end, calls });
+    }
+
+    /// A spell begins; gives its number.
+    pub fn spell(&self, client: usize, ino: u64) -> usize {
+        let begun = self.moment();
+        let mut inner = self.lock();
+        inner.spells.push(Spell { client, ino, begun, ended: None, calls: Vec::new() });
+        inner.spells.len() - 1
     }
 
     /// Whether a client has entered a change that no machine has executed yet; with `synced` one that it has answered
     /// itself, and an fsync that was begun since has returned.
     pub fn is_busy(&self, client: usize, synced: bool) -> bool {
         let inner = self.lock();
-        let last_synced = inner.synced.iter().rfind(|(of, _)| *of == client).map_or(0, |(_, begun)| *begun);
+        let last_synced = inner.synced.iter().rfind(|synced| synced.client == client).map_or(0, |synced| synced.begun);
         inner.entered.iter().rev().take(4).any(|entered| {
             entered.id.client() as usize == client
                 && (!synced || entered.is_local && entered.moment < last_synced)
@@ -376,7 +435,7 @@ impl History {
         let mut inner = self.lock();
         inner.moment += 1;
         let invoked = inner.moment;
-        let timed_from_us = self.1.as_ref().map_or(0, Bus::now_us);
+        let timed_from_us = self.now_us();
         if let Some(bus) = &self.1 {
             bus.trace(format_args!("client{client} {text} [{}]", inner.operations.len()));
         }
@@ -406,8 +465,7 @@ impl History {
             let client = inner.operations[operation].client;
             bus.trace(format_args!("client{client} [{operation}] {}", found.short()));
         }
-        let now_us = self.1.as_ref().map_or(0, Bus::now_us);
-        let took_us = now_us - inner.operations[operation].timed_from_us;
+        let took_us = self.now_us() - inner.operations[operation].timed_from_us;
         if took_us > inner.longest.0 && !inner.operations[operation].waits {
             inner.longest = (took_us, operation);
         }
@@ -429,6 +487,19 @@ impl Inner {
     /// The first violation counts.
     pub fn violated(&mut self, text: String) {
         self.violation.get_or_insert(text);
+    }
+
+    /// Which of its lives a client was in at a moment.
+    pub fn life(&self, client: usize, moment: u64) -> usize {
+        self.lives.get(&client).map_or(0, |lives| lives.partition_point(|born| *born < moment))
+    }
+
+    /// Whether a client trusted nothing from a lost log at a moment: none was lost, or it had been heard in the new epoch.
+    pub fn is_past_loss(&self, client: usize, moment: u64) -> bool {
+        let heard = |(at, applied): (&Position, &Applied)| {
+            at.epoch > FIRST_EPOCH && applied.id.client() as usize == client && applied.moment < moment
+        };
+        self.log_lost.is_none() || self.applied.iter().any(heard)
     }
 }
 

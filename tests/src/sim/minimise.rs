@@ -97,6 +97,9 @@ fn smaller(plan: &Plan) -> Vec<Plan> {
     if plan.holds_ms.is_some() {
         with(&|plan| plan.holds_ms = None);
     }
+    if plan.reads_back {
+        with(&|plan| plan.reads_back = false);
+    }
     if plan.power_goes {
         with(&|plan| plan.power_goes = false);
     }

@@ -12,8 +12,17 @@ use proto::{Ino, Position, Time};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Opens a write's pieces: offset and plain content of each, in order.
-pub type Plain<'a> = &'a dyn Fn(&Applied) -> Result<Vec<(u64, Vec<u8>)>, String>;
+/// Offset and plain content of each, in order.
+pub type Pieces = Vec<(u64, Vec<u8>)>;
+
+/// Opens a write's pieces.
+pub type Plain<'a> = &'a dyn Fn(&Applied) -> Result<Pieces, String>;
+
+/// Writes to a file's content, which grows if it must.
+pub fn put(content: &mut Vec<u8>, from: usize, bytes: &[u8]) {
+    content.resize(content.len().max(from + bytes.len()), 0);
+    content[from..from + bytes.len()].copy_from_slice(bytes);
+}
 
 /// One namespace.
 #[derive(Default)]
@@ -21,6 +30,8 @@ pub struct Model {
     pub inodes: BTreeMap<u64, Inode>,
     /// By inode, what it was from each place on, in order.
     pub versions: BTreeMap<u64, Vec<(Position, Arc<Inode>)>>,
+    /// What each write brought that has taken effect.
+    pub writes: BTreeMap<Position, (WriteAt, Pieces)>,
     /// When the request that is taken in was made.
     now: When,
     marks: Marks,
@@ -177,7 +188,11 @@ impl Model {
 
     /// Whether a file has these bytes at these offsets.
     fn holds(&self, ino: Ino, pieces: &[(u64, Vec<u8>)]) -> Result<(), String> {
-        let holds = self.inodes.get(&ino.0).is_some_and(|inode| super::check::is_in(&inode.content, pieces));
+        let holds = self.inodes.get(&ino.0).is_some_and(|inode| {
+            pieces
+                .iter()
+                .all(|(from, bytes)| inode.content.get(*from as usize..).is_some_and(|rest| rest.starts_with(bytes)))
+        });
         if holds { Ok(()) } else { Err("the model has other bytes there".into()) }
     }
 
@@ -371,13 +386,10 @@ impl Model {
                 let inode = self.inodes.get_mut(&ino.0).expect("it was judged to be there");
                 let content = Arc::make_mut(&mut inode.content);
                 let base = if *place == WriteAt::End { content.len() } else { 0 };
-                for (offset, bytes) in pieces {
-                    let from = base + offset as usize;
-                    if content.len() < from + bytes.len() {
-                        content.resize(from + bytes.len(), 0);
-                    }
-                    content[from..from + bytes.len()].copy_from_slice(&bytes);
+                for (offset, bytes) in &pieces {
+                    put(content, base + *offset as usize, bytes);
                 }
+                self.writes.insert(at, (*place, pieces));
                 inode.written(self.now);
                 self.marks.change(ino.0, applied.seen);
                 self.note(at, ino.0);
@@ -427,9 +439,7 @@ impl Model {
                 }
                 if *len > 0 {
                     let inode = self.inodes.get_mut(&to.0).expect("it was judged to be there");
-                    let content = Arc::make_mut(&mut inode.content);
-                    content.resize(content.len().max(end), 0);
-                    content[*to_offset as usize..end].copy_from_slice(part);
+                    put(Arc::make_mut(&mut inode.content), *to_offset as usize, part);
                     inode.written(self.now);
                     self.marks.change(to.0, applied.seen);
                     self.note(at, to.0);

@@ -3,6 +3,7 @@
 //! one can be made smaller piece by piece, and printed.
 
 mod apart;
+mod extras;
 mod relay;
 mod scenes;
 mod servers;
@@ -53,6 +54,8 @@ pub struct Plan {
     /// Half of the writes and copies come so long after their files were opened, as a log's do; by then others may be delegated
     /// these. And some programs set a file's mode before they close it.
     pub holds_ms: Option<u32>,
+    /// Programs read what they have written before they close it, and some files have been open for a while when they are read.
+    pub reads_back: bool,
     /// By client, by worker: what is done, one after the other.
     pub clients: Vec<Vec<Vec<Step>>>,
     pub faults: Vec<Fault>,
@@ -94,7 +97,7 @@ pub enum Step {
     /// As `Write`, with an fsync before the close.
     WriteSynced(Place, Content),
     Append(Place, Content),
-    /// Opens, writes one after the other, reads all of it back, closes.
+    /// Opens, writes one after the other, closes.
     WriteSome(Place, Vec<Content>),
     /// Opens, removes the name, writes and reads through the handle.
     Unlinked(Place, Content),
@@ -102,6 +105,7 @@ pub enum Step {
     Stat(Place),
     List(u8),
     Read(Place),
+    ReadPart(Place, Range),
     StatDir(u8),
     /// Looks at a place again and again, as `watch` and a file manager do.
     Watch {
@@ -116,6 +120,8 @@ pub enum Step {
     Deep(Vec<u8>, Deep),
     /// Waits for its turn among the steps of all clients.
     InTurn(u32, Box<Step>),
+    /// Waits until so many milliseconds after the next full second, as other clients may.
+    OnBeat(u16, Box<Step>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,6 +145,14 @@ impl Step {
 pub struct Range {
     pub offset: u32,
     pub len: u32,
+}
+
+impl Range {
+    /// What there is of it in a file.
+    pub fn of(self, content: &[u8]) -> &[u8] {
+        let rest = content.get(self.offset as usize..).unwrap_or_default();
+        &rest[..rest.len().min(self.len as usize)]
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -183,7 +197,16 @@ pub enum What {
     ServerCrash {
         for_ms: u64,
     },
+    /// The same after so many more writes and syncs of its databases, if these come soon.
+    ServerCrashWriting {
+        steps: u32,
+    },
     ServerPause {
+        for_ms: u64,
+    },
+    /// All that it sends or is sent takes longer.
+    ServerSlow {
+        by_ms: u64,
         for_ms: u64,
     },
     /// Stopped cleanly, and started again.
@@ -306,6 +329,8 @@ impl What {
         matches!(
             self,
             What::ServerCrash { .. }
+                | What::ServerCrashWriting { .. }
+                | What::ServerSlow { .. }
                 | What::DiskFull { .. }
                 | What::DiskFails { .. }
                 | What::ServerCut { .. }
@@ -328,6 +353,10 @@ impl What {
 impl Plan {
     /// What `seed` draws. Faults stop coming at some moment, so that everything can converge.
     pub fn draw(seed: u64) -> Plan {
+        extras::add(Plan::plain(seed))
+    }
+
+    fn plain(seed: u64) -> Plan {
         let mut rng = Rng::new(seed, "plan");
         let clients = match rng.below(10) {
             0..2 => 1,
@@ -491,6 +520,7 @@ impl Plan {
             merges: Rng::new(seed, "merges").chance(200),
             pace_ms,
             holds_ms,
+            reads_back: false,
             clients,
             faults,
             quotas,
@@ -498,18 +528,31 @@ impl Plan {
         }
     }
 
-    /// What `seed` draws to find a planted bug: mounts go by other bounds than in production, and programs hold files, only where it takes
-    /// that. No server is deaf.
+    /// What `seed` draws to find a planted bug: mounts go by other bounds than in production, programs hold files, and there are
+    /// [`extras`], only where it takes that. No server is deaf.
     pub fn to_find(bug: Bug, seed: u64) -> Plan {
-        let mut plan = Plan::draw(seed);
+        let mut plan = Plan::plain(seed);
         plan.faults.retain(|fault| !matches!(fault.what, What::ServerDeaf { .. }));
         match bug {
             Bug::AnsweredBehindParked => plan,
+            Bug::CheckpointInTwoSteps | Bug::ReadOverOthers => extras::add(plan),
             Bug::AbsentBeyondFingerprints | Bug::DroppedNamesAbsent | Bug::MergeOverNewer => {
                 Plan { holds_ms: None, ..plan }
             }
             _ => Plan { large_dirs: None, merges: false, holds_ms: None, ..plan },
         }
+    }
+
+    /// Whether nothing goes wrong that a program may notice: no record is lost or late, and at most a server dies beside another one.
+    pub fn is_calm(&self) -> bool {
+        self.net == Net { delay_us: self.net.delay_us, slow_us: self.net.slow_us, ..Net::default() }
+            && (self.faults.is_empty() || self.servers.pause_ms.is_some())
+    }
+
+    /// Whether anything may be refused for lack of room.
+    pub fn may_lack_room(&self) -> bool {
+        let fills = |fault: &Fault| matches!(fault.what, What::DiskFull { .. } | What::DiskRunsFull { .. });
+        !self.quotas.is_empty() || self.faults.iter().any(fills)
     }
 
     /// Whether partitions lose their last records, and nothing else.

@@ -14,6 +14,7 @@ use super::template::{Template, scratch};
 use epoch::{First, NewEpoch};
 use kept::{is_of_version, kept, same};
 use proto::ServerId;
+use proto::chunk::ChunkName;
 use proto::clock::Clock;
 use proto::log::{Log, LogError};
 use proto::message::{DiskRoom, Quota, UserName};
@@ -47,6 +48,9 @@ const SNAPSHOT_AGAIN_US: u64 = 1_000_000;
 /// A server that is well brings something to disk at least once in this time; whoever waits for one that
 /// is not counts from then.
 const PROGRESSES_WITHIN_MS: u64 = 65_000;
+
+/// A crash that is to hit a server while it writes waits no longer for that: more than is between two checkpoints.
+const WRITES_WITHIN_MS: u64 = 6_000;
 
 /// How long a program of an administrator's waits for an answer.
 const ADMIN_WAIT: Duration = Duration::from_secs(10);
@@ -144,6 +148,8 @@ pub enum Later {
     DiskWell,
     /// Something was removed from its disk.
     DiskRoom,
+    /// It has not crashed while it wrote.
+    Spare,
 }
 
 /// In so many milliseconds.
@@ -297,6 +303,7 @@ impl Servers {
     /// Starts again what systemd or somebody would. A server that ended by itself for any other
     /// reason is a violation.
     pub fn look_after(&mut self) -> Result<(), String> {
+        (0..self.machines.len()).for_each(|number| self.look_for_crash(number));
         self.look_after_epoch()?;
         for number in 0..self.machines.len() {
             self.tell_of_answering(number);
@@ -384,7 +391,13 @@ impl Servers {
         if number >= self.machines.len() {
             return None;
         }
+        self.look_for_crash(number);
         match *what {
+            What::ServerCrashWriting { steps } => self.crash_writing(number, steps),
+            What::ServerSlow { by_ms, for_ms } => {
+                self.machines[number].life.as_ref()?.log.slow_for(for_ms * 1000, by_ms * 1000);
+                None
+            }
             What::ServerCrash { for_ms } => self.crash(number, for_ms),
             What::ServerRestart { for_ms } => self.restart(number, for_ms),
             What::ServerUpgrade { for_ms } => {
@@ -460,10 +473,25 @@ impl Servers {
         if !self.kill(number) {
             return None;
         }
-        // A kill -9 loses nothing that was written; a power failure does.
-        let keeps_all = self.rng.chance(300);
-        self.machines[number].disk.crash(&mut self.rng, keeps_all);
+        self.machines[number].disk.crash(&mut self.rng);
         Some((for_ms, Later::Start))
+    }
+
+    /// Of one that serves: while it starts it writes files that are not on the simulated disk.
+    fn crash_writing(&mut self, number: usize, steps: u32) -> Due {
+        let machine = &self.machines[number];
+        let node = machine.life.as_ref().filter(|_| machine.is_ready())?.node.clone();
+        machine.disk.crash_after(steps, node, Rng::new(self.rng.next(), "writing"));
+        Some((WRITES_WITHIN_MS, Later::Spare))
+    }
+
+    /// Sees to a server that has crashed while it wrote, before anything else is done with it.
+    fn look_for_crash(&mut self, number: usize) {
+        let Some(left) = self.machines[number].disk.left() else { return };
+        self.bus.trace(format_args!("server {number} has crashed while it wrote"));
+        self.kill(number);
+        self.machines[number].disk = left;
+        self.machines[number].again_at_us = Some(self.bus.now_us() + START_AGAIN_US);
     }
 
     fn restart(&mut self, number: usize, for_ms: u64) -> Due {
@@ -502,6 +530,10 @@ impl Servers {
         }
     }
 
+    pub fn has_flipped(&self) -> bool {
+        self.has_flipped
+    }
+
     /// Whether content may have been damaged and be in no log any more.
     pub fn may_have_lost(&self) -> bool {
         self.has_flipped && self.bus.has_lost_content()
@@ -515,8 +547,10 @@ impl Servers {
     }
 
     pub fn carry_out(&mut self, number: usize, later: Later) -> Result<Due, String> {
+        self.look_for_crash(number);
         let life = &self.machines[number].life;
         match later {
+            Later::Spare => self.machines[number].disk.spare(),
             Later::Start if life.is_none() && self.machines[number].again_at_us.is_none() => self.start(number)?,
             Later::Start => {}
             Later::Replace => {
@@ -623,8 +657,11 @@ impl Servers {
         // Their tasks are dropped meanwhile, and let go of their data.
         tokio::time::sleep(Duration::from_millis(1)).await;
         let may_have_lost = self.may_have_lost();
-        let check = |machine: &Machine| check_server(machine.data.path(), &machine.disk, settled, &self.bus);
-        if may_have_lost { Ok(()) } else { self.machines.iter().try_for_each(check) }
+        // What the log has lost before it was ingested is nobody's fault, nor what could not be healed from it.
+        let is_excused = |name: &ChunkName| may_have_lost || self.bus.has_lost(name);
+        self.machines
+            .iter()
+            .try_for_each(|machine| check_server(machine.data.path(), &machine.disk, settled, is_excused))
     }
 
     /// Nothing of them goes on.

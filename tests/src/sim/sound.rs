@@ -1,7 +1,7 @@
 //! What a server leaves behind when everything is over: sound, and without garbage.
 
-use super::bus::Bus;
 use super::disk::SimDisk;
+use proto::chunk::ChunkName;
 use server::limits::Limits;
 use std::path::Path;
 use std::time::Duration;
@@ -30,12 +30,17 @@ pub const GARBAGE_GOES_WITHIN: Duration = Duration::from_secs(300);
 
 /// Checks the data directory of a server that has been stopped or killed, as
 /// `kfs-server check` does. `settled`: it lived for so long that no garbage may be left.
-/// What the log has lost before it was ingested is nobody's fault.
-pub fn check_server(data: &Path, disk: &SimDisk, settled: bool, bus: &Bus) -> Result<(), String> {
+/// Some chunks may be excused for being missing or damaged.
+pub fn check_server(
+    data: &Path,
+    disk: &SimDisk,
+    settled: bool,
+    is_excused: impl Fn(&ChunkName) -> bool,
+) -> Result<(), String> {
     let report = server::check::check(data, None, &disk.disk());
     let report = report.map_err(|error| format!("what the server keeps cannot be checked: {error}"))?;
     let violations = report.violations();
-    let lost = report.packs.missing.iter().filter(|name| bus.has_lost(name)).count() as u64;
+    let lost = report.packs.missing.iter().chain(&report.packs.damaged).filter(|name| is_excused(name)).count() as u64;
     if violations.count > lost
         && let Some(first) = violations.told.first()
     {

@@ -3,7 +3,7 @@
 
 mod content;
 
-use super::history::{Entry, Found, History, as_operation};
+use super::history::{Entry, Failure, Found, History, as_operation};
 use super::kernel::Kernel;
 use super::model::Times;
 use super::plan::{DIRS, Deep, How, Place, Step};
@@ -11,8 +11,8 @@ use super::rng::Rng;
 use mount::client::{CallError, Patience};
 use mount::error::FsError;
 use mount::fs::{Caller, Fs, NewNode, ROOT, SetAttr, Stat};
-use proto::Ino;
 use proto::message::{FileKind, Refusal, RenameHow, XattrHow};
+use proto::{Ino, Position};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -28,6 +28,9 @@ pub const ME: Caller = Caller { uid: 1000, gid: 1000, umask: 0 };
 /// What one worker still has to do; outlives crashes of its client.
 pub type Todo = Arc<Mutex<VecDeque<Step>>>;
 
+/// A directory, and a name in it.
+type Named = (u64, Vec<u8>);
+
 /// How long a step waits for its turn.
 const TURN: Duration = Duration::from_secs(15);
 
@@ -36,6 +39,7 @@ const TURN: Duration = Duration::from_secs(15);
 pub struct Pace {
     pub pace_ms: u32,
     pub holds_ms: Option<u32>,
+    pub reads_back: bool,
 }
 
 /// One mount's programs.
@@ -48,8 +52,8 @@ pub struct Work {
     pace: Pace,
     /// The root, and the directories below it that steps name.
     pub dirs: Vec<u64>,
-    /// Files that this mount is writing or may have written without an answer: what it
-    /// shows of them is its own business.
+    /// Files that this mount is writing or may have written without an answer: which times it shows
+    /// of them is its own business.
     own: Arc<Mutex<BTreeMap<u64, Own>>>,
 }
 
@@ -59,6 +63,9 @@ struct Own {
     now: u32,
     /// Since the beginning; changes of its content that are no writes count too.
     ever: u32,
+    /// The number of the last spell, and whether something was written in it that is not known.
+    spell: usize,
+    is_unknown: bool,
 }
 
 impl Work {
@@ -96,35 +103,45 @@ impl Work {
         match step {
             Step::Create(at) => {
                 let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
-                self.make(text(), fs.mknod(ME, self.dir(at), &name(at), node, p)).await;
+                self.make(text(), self.named(at), fs.mknod(ME, self.dir(at), &name(at), node, p)).await;
             }
             Step::CreateIn(at, number) => {
                 if let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::Dir) {
                     let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
-                    self.make(text(), fs.mknod(ME, found.ino, &inner_name(*number), node, p)).await;
+                    let name = inner_name(*number);
+                    self.make(text(), (found.ino, name.clone()), fs.mknod(ME, found.ino, &name, node, p)).await;
                 }
             }
             Step::UnlinkIn(at, number) => {
                 if let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::Dir) {
-                    self.change(text(), fs.unlink(found.ino, &inner_name(*number), p)).await;
+                    let name = inner_name(*number);
+                    self.change_names(text(), vec![(found.ino, name.clone())], fs.unlink(found.ino, &name, p)).await;
                 }
             }
-            Step::Mkdir(at) => self.make(text(), fs.mkdir(ME, self.dir(at), &name(at), 0o755, p)).await,
-            Step::Symlink(at) => self.make(text(), fs.symlink(ME, self.dir(at), &name(at), b"target", p)).await,
-            Step::Unlink(at) => self.change(text(), fs.unlink(self.dir(at), &name(at), p)).await,
-            Step::Rmdir(at) => self.change(text(), fs.rmdir(self.dir(at), &name(at), p)).await,
+            Step::Mkdir(at) => self.make(text(), self.named(at), fs.mkdir(ME, self.dir(at), &name(at), 0o755, p)).await,
+            Step::Symlink(at) => {
+                self.make(text(), self.named(at), fs.symlink(ME, self.dir(at), &name(at), b"target", p)).await
+            }
+            Step::Unlink(at) => {
+                self.change_names(text(), vec![self.named(at)], fs.unlink(self.dir(at), &name(at), p)).await
+            }
+            Step::Rmdir(at) => {
+                self.change_names(text(), vec![self.named(at)], fs.rmdir(self.dir(at), &name(at), p)).await
+            }
             Step::Rename(from, to, how) => {
                 let how = match how {
                     How::Replace => RenameHow::Replace,
                     How::NoReplace => RenameHow::NoReplace,
                     How::Exchange => RenameHow::Exchange,
                 };
-                let (from, from_name, to, to_name) = (self.dir(from), name(from), self.dir(to), name(to));
-                self.change(text(), fs.rename((from, &from_name), (to, &to_name), how, p)).await;
+                let (from, to) = (self.named(from), self.named(to));
+                let names = vec![from.clone(), to.clone()];
+                self.change_names(text(), names, fs.rename((from.0, &from.1), (to.0, &to.1), how, p)).await;
             }
             Step::Link(from, to) => {
                 if let Some(found) = self.lookup(from).await {
-                    self.change(text(), fs.link(found.ino, self.dir(to), &name(to), p)).await;
+                    self.change_names(text(), vec![self.named(to)], fs.link(found.ino, self.dir(to), &name(to), p))
+                        .await;
                 }
             }
             Step::Chmod(at, mode) => {
@@ -187,12 +204,22 @@ impl Work {
                     drop(self.read(found.ino).await);
                 }
             }
+            Step::ReadPart(at, range) => {
+                if let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::File) {
+                    drop(self.read_part(found.ino, *range).await);
+                }
+            }
             Step::Watch { at, times, every_ms } => {
                 self.watch(at, *times, Duration::from_millis((*every_ms).into())).await
             }
             Step::Count(count) => self.count(text(), *count).await,
             Step::SleepMs(ms) => tokio::time::sleep(Duration::from_millis(u64::from(*ms))).await,
             Step::Deep(path, what) => self.deep(text(), path, *what).await,
+            Step::OnBeat(ms, step) => {
+                let wait_us = 1_000_000 - self.history.now_us() % 1_000_000 + u64::from(*ms) * 1000;
+                tokio::time::sleep(Duration::from_micros(wait_us)).await;
+                Box::pin(self.step(step)).await;
+            }
             Step::InTurn(turn, step) => {
                 let mut turns = self.history.turns();
                 // Nobody waits for a client that has died.
@@ -220,10 +247,10 @@ impl Work {
         }
         let (name, patience) = (name(&(0, *last)), Patience::within(PATIENCE));
         match what {
-            Deep::Mkdir => self.make(text, self.fs.mkdir(ME, dir, &name, 0o755, &patience)).await,
+            Deep::Mkdir => self.make(text, (dir, name.clone()), self.fs.mkdir(ME, dir, &name, 0o755, &patience)).await,
             Deep::Create => {
                 let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
-                self.make(text, self.fs.mknod(ME, dir, &name, node, &patience)).await;
+                self.make(text, (dir, name.clone()), self.fs.mknod(ME, dir, &name, node, &patience)).await;
             }
             Deep::Look => {
                 self.lookup_name(dir, &name).await;
@@ -252,6 +279,10 @@ impl Work {
 
     fn dir(&self, place: &Place) -> u64 {
         self.dirs[usize::from(place.0)]
+    }
+
+    fn named(&self, place: &Place) -> Named {
+        (self.dir(place), name(place))
     }
 
     /// The number that the cluster knows an inode by.
@@ -283,6 +314,16 @@ impl Work {
     }
 
     fn change<T>(&self, text: String, work: impl Future<Output = Result<T, FsError>>) -> impl Future<Output = ()> {
+        self.change_names(text, Vec::new(), work)
+    }
+
+    /// A change that may be refused for what stands under these names.
+    fn change_names<T>(
+        &self,
+        text: String,
+        names: Vec<Named>,
+        work: impl Future<Output = Result<T, FsError>>,
+    ) -> impl Future<Output = ()> {
         let work = Box::pin(work);
         let work = async {
             // It keeps what lists out of a directory that is being changed.
@@ -293,15 +334,28 @@ impl Work {
         };
         let changed = self.operation(text, work, |result| match result {
             Ok(_) => Found::Changed(Ok(())),
-            Err(error) => refusal(error).map_or(Found::Nothing, |refusal| Found::Changed(Err(refusal))),
+            Err(FsError::NoAttribute) => Found::Changed(Err(Refusal::NoAttribute)),
+            // No request has a place.
+            Err(FsError::Call(CallError::Refused { refusal, at, .. }))
+                if *at == Position::default() && !names.is_empty() && *refusal != Refusal::NotPermitted =>
+            {
+                let names = names.into_iter().map(|(dir, name)| (self.true_ino(dir), name)).collect();
+                Found::Refused { refusal: *refusal, names }
+            }
+            Err(error) => not_changed(error),
         });
         async { drop(changed.await) }
     }
 
     /// A change that makes an inode, which the kernel is shown.
-    fn make(&self, text: String, work: impl Future<Output = Result<Stat, FsError>>) -> impl Future<Output = ()> {
+    fn make(
+        &self,
+        text: String,
+        named: Named,
+        work: impl Future<Output = Result<Stat, FsError>>,
+    ) -> impl Future<Output = ()> {
         let work = Box::pin(work);
-        self.change(text, async { work.await.inspect(|made| self.kernel.refer_to(made.ino)) })
+        self.change_names(text, vec![named], async { work.await.inspect(|made| self.kernel.refer_to(made.ino)) })
     }
 
     async fn lookup(&self, at: &Place) -> Option<Stat> {
@@ -319,7 +373,7 @@ impl Work {
                 let entry = found.as_ref().map(|stat| self.entry(stat, &own));
                 Found::Entry { dir: true_dir, name: name.to_vec(), entry }
             }
-            Err(_) => Found::Nothing,
+            Err(error) => failed(true_dir, error),
         })
         .await
         .flatten()
@@ -332,7 +386,9 @@ impl Work {
         let is_shared = own.now == 0 && own == self.own(stat.ino);
         let size = (is_file && is_shared).then_some(stat.size);
         let times = (!is_file || is_shared).then_some(Times { mtime: stat.mtime, ctime: stat.ctime });
-        Entry { ino: self.true_ino(stat.ino), kind: stat.kind, mode: stat.mode, nlink: stat.nlink, size, times }
+        let own_size = (is_file && !is_shared).then_some(stat.size);
+        let Stat { kind, mode, nlink, .. } = *stat;
+        Entry { ino: self.true_ino(stat.ino), kind, mode, nlink, size, own_size, times }
     }
 
     pub async fn stat(&self, ino: u64) {
@@ -342,10 +398,7 @@ impl Work {
         let own = self.all_own();
         self.operation(text, self.kernel.getattr(&self.fs, ino, &patience), |result| match result {
             Ok(stat) => Found::Inode { ino: true_ino, entry: Some(self.entry(stat, &own)) },
-            Err(error) => match refusal(error) {
-                Some(Refusal::Stale) => Found::Inode { ino: true_ino, entry: None },
-                _ => Found::Nothing,
-            },
+            Err(error) => failed(true_ino, error),
         })
         .await;
     }
@@ -361,7 +414,7 @@ impl Work {
         };
         self.operation(format!("mark of {true_ino}"), looking, |result| match result {
             Ok(mark) => Found::Mark { ino: true_ino, mark: mark.as_deref().map(<[u8]>::to_vec) },
-            Err(_) => Found::Nothing,
+            Err(error) => failed(true_ino, error),
         })
         .await;
     }
@@ -386,7 +439,7 @@ impl Work {
         };
         self.operation(format!("list {true_dir}"), listing, |result| match result {
             Ok(names) => Found::Names { dir: true_dir, names: names.clone() },
-            Err(_) => Found::Nothing,
+            Err(error) => failed(true_dir, error),
         })
         .await
     }
@@ -404,6 +457,7 @@ impl Work {
             };
             for name in names.keys() {
                 let Some(stat) = self.lookup_name(dir, name).await else { continue };
+                self.marked(stat.ino).await;
                 match stat.kind {
                     FileKind::Dir if seen.insert(stat.ino) => dirs.push_back(stat.ino),
                     FileKind::File
@@ -417,11 +471,14 @@ impl Work {
         }
     }
 
-    fn owned(&self, ino: u64) -> Own {
+    /// One more program writes to a file.
+    fn owned(&self, ino: u64) {
         let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
         let own = own.entry(ino).or_default();
-        *own = Own { now: own.now + 1, ever: own.ever + 1 };
-        *own
+        if own.now == 0 {
+            (own.spell, own.is_unknown) = (self.history.spell(self.client, ino), false);
+        }
+        (own.now, own.ever) = (own.now + 1, own.ever + 1);
     }
 
     /// A call that changes a file's content otherwise than by writing. Who writes to it meanwhile may find it between two of
@@ -435,11 +492,15 @@ impl Work {
         })
     }
 
-    fn disowned(&self, ino: u64) {
+    /// One has closed it, which may know what it has written. Gives the spell, if that is over and all of it is known.
+    fn disowned(&self, ino: u64, is_known: bool) -> Option<usize> {
         let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(own) = own.get_mut(&ino) {
-            own.now -= 1;
-        }
+        let own = own.get_mut(&ino)?;
+        (own.now, own.is_unknown) = (own.now - 1, own.is_unknown || !is_known);
+        let spell = (own.now == 0 && !own.is_unknown).then_some(own.spell)?;
+        let ended = self.history.moment();
+        self.history.lock().spells[spell].ended = Some(ended);
+        Some(spell)
     }
 
     fn all_own(&self) -> BTreeMap<u64, Own> {
@@ -448,10 +509,6 @@ impl Work {
 
     fn own(&self, ino: u64) -> Own {
         self.own.lock().unwrap_or_else(PoisonError::into_inner).get(&ino).copied().unwrap_or_default()
-    }
-
-    fn is_own(&self, ino: u64) -> bool {
-        self.own(ino).now > 0
     }
 }
 
@@ -469,10 +526,29 @@ fn inner_name(number: u8) -> Vec<u8> {
     format!("in{number}").into_bytes()
 }
 
-/// The server's no, if it is one.
-fn refusal(error: &FsError) -> Option<Refusal> {
+/// What the error of a change says.
+fn not_changed(error: &FsError) -> Found {
     match error {
-        FsError::Call(CallError::Refused { refusal, .. }) => Some(*refusal),
-        _ => None,
+        FsError::Call(CallError::Refused { refusal, .. }) => Found::Changed(Err(*refusal)),
+        FsError::Lost { .. } => Found::Failed(Failure::Lost),
+        error => Found::Failed(failure(error)),
+    }
+}
+
+/// What the error of anything else says that was done with an inode.
+fn failed(ino: u64, error: &FsError) -> Found {
+    match i32::from(error.errno()) {
+        libc::ESTALE => Found::Inode { ino, entry: None },
+        _ => Found::Failed(failure(error)),
+    }
+}
+
+fn failure(error: &FsError) -> Failure {
+    match (error, i32::from(error.errno())) {
+        (_, libc::ETIMEDOUT) => Failure::NoAnswer,
+        (_, libc::EDQUOT | libc::ENOSPC) => Failure::NoRoom,
+        (FsError::Call(CallError::ChunkMissing { .. }), _) => Failure::NoContent,
+        (FsError::Lost { .. }, _) => Failure::Lost,
+        _ => Failure::Other(error.to_string()),
     }
 }

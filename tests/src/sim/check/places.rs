@@ -3,10 +3,11 @@
 use crate::sim::history::Found;
 use crate::sim::model::Model;
 use proto::Position;
+use proto::message::{FileKind, Refusal};
 use std::collections::BTreeSet;
 
 /// Where an inode became another one behind `from`, up to `to`.
-fn changes(model: &Model, ino: u64, from: Position, to: Position) -> impl Iterator<Item = Position> {
+pub fn changes(model: &Model, ino: u64, from: Position, to: Position) -> impl Iterator<Item = Position> {
     let versions = model.versions.get(&ino).into_iter().flatten();
     versions.map(|(at, _)| *at).filter(move |at| *at > from && *at <= to)
 }
@@ -17,11 +18,18 @@ pub fn find_place(model: &Model, found: &Found, from: Position, to: Position) ->
         return Some(from);
     }
     let mut places = Vec::new();
-    for ino in concerned(found) {
+    for ino in concerned(found).into_iter().chain(ever_named(model, found)) {
         places.extend(changes(model, ino, from, to));
     }
     places.sort_unstable();
     places.into_iter().find(|at| matches(model, found, *at))
+}
+
+/// All that has stood under the names of a refused change.
+fn ever_named(model: &Model, found: &Found) -> BTreeSet<u64> {
+    let Found::Refused { names, .. } = found else { return BTreeSet::new() };
+    let versions = |dir| model.versions.get(dir).into_iter().flatten();
+    names.iter().flat_map(|(dir, name)| versions(dir).filter_map(|(_, dir)| dir.entries.get(name).copied())).collect()
 }
 
 /// Whether a listing, while which its own mount changed the directory (`is_own` says which changes are), has of each name
@@ -75,7 +83,8 @@ pub fn concerned(found: &Found) -> Vec<u64> {
         }
         Found::Inode { ino, .. } | Found::Content { ino, .. } | Found::Mark { ino, .. } => vec![*ino],
         Found::Names { dir, .. } => vec![*dir],
-        Found::Nothing | Found::Changed(_) | Found::Written { .. } | Found::Counted(_) => Vec::new(),
+        Found::Refused { names, .. } => names.iter().map(|(dir, _)| *dir).collect(),
+        Found::Nothing | Found::Failed(_) | Found::Changed(_) | Found::Written { .. } | Found::Counted(_) => Vec::new(),
     }
 }
 
@@ -100,14 +109,27 @@ fn matches(model: &Model, found: &Found, at: Position) -> bool {
         }
         Found::Mark { ino, mark } => model.version(*ino, at).is_some_and(|inode| inode.mark == *mark),
         Found::Names { dir, names } => model.version(*dir, at).is_some_and(|dir| dir.entries == *names),
-        Found::Content { ino, content } => model.version(*ino, at).is_some_and(|inode| *inode.content == *content),
-        Found::Nothing | Found::Changed(_) | Found::Written { .. } | Found::Counted(_) => true,
+        Found::Content { ino, range, content } => {
+            model.version(*ino, at).is_some_and(|inode| range.of(&inode.content) == content)
+        }
+        Found::Refused { refusal, names } => names.iter().any(|(dir, name)| {
+            let named = model.version(*dir, at).and_then(|dir| model.version(*dir.entries.get(name)?, at));
+            match refusal {
+                Refusal::NotFound => named.is_none(),
+                Refusal::Exists => named.is_some(),
+                Refusal::IsDirectory => named.is_some_and(|inode| inode.kind == FileKind::Dir),
+                Refusal::NotDirectory => named.is_some_and(|inode| inode.kind != FileKind::Dir),
+                Refusal::NotEmpty => named.is_some_and(|inode| !inode.entries.is_empty()),
+                _ => false,
+            }
+        }),
+        Found::Nothing | Found::Failed(_) | Found::Changed(_) | Found::Written { .. } | Found::Counted(_) => true,
     }
 }
 
 pub fn show(found: &Found) -> String {
     match found {
-        Found::Content { ino, content } => format!("inode {ino} with {}", short(content)),
+        Found::Content { ino, range, content } => format!("inode {ino} with {} in {range:?}", short(content)),
         other => format!("{other:?}"),
     }
 }

@@ -88,6 +88,7 @@ fn dirs(step: &mut Step) -> Vec<&mut u8> {
         | Step::Lookup((dir, _))
         | Step::Stat((dir, _))
         | Step::Read((dir, _))
+        | Step::ReadPart((dir, _), _)
         | Step::Watch { at: (dir, _), .. }
         | Step::List(dir)
         | Step::StatDir(dir) => vec![dir],
@@ -95,6 +96,6 @@ fn dirs(step: &mut Step) -> Vec<&mut u8> {
         | Step::Link((from, _), (to, _))
         | Step::Clone((from, _), _, (to, _), _) => vec![from, to],
         // All count in one place, and take turns in one.
-        Step::Count(_) | Step::SleepMs(_) | Step::Deep(..) | Step::InTurn(..) => Vec::new(),
+        Step::Count(_) | Step::SleepMs(_) | Step::Deep(..) | Step::InTurn(..) | Step::OnBeat(..) => Vec::new(),
     }
 }

@@ -1,11 +1,13 @@
 //! What programs do with a file's content.
 
-use super::{ME, PATIENCE, Work, refusal};
-use crate::sim::history::{Found, Wrote, as_operation};
+use super::{ME, PATIENCE, Work, failed, not_changed};
+use crate::sim::history::{Call, Found, as_operation};
 use crate::sim::plan::{Content, Place, Range};
+use crate::sim::rng::Rng;
 use mount::client::Patience;
 use mount::error::FsError;
 use mount::fs::{COPIED_HERE_BYTES, CreateHow, Stat};
+use proto::log::REQUEST_PARTITIONS;
 use proto::message::{FallocateHow, FileKind, Refusal};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -13,58 +15,95 @@ use tokio::time::Instant;
 /// A session lasts at least this long after its last request was applied.
 const SESSION_LASTS: Duration = Duration::from_secs(60);
 
-/// No step makes a larger one, in bytes.
-const LARGEST_FILE: u32 = 8 << 20;
+/// No step makes a larger file. It is read in one piece: between two, another mount's write may come.
+const WHOLE: Range = Range { offset: 0, len: 8 << 20 };
 
-/// What was written where, one after the other.
-type Pieces = Vec<(u64, Vec<u8>)>;
+/// An open file.
+#[derive(Clone, Copy)]
+struct Open {
+    ino: u64,
+    handle: u64,
+    appends: bool,
+}
 
 impl Work {
     pub async fn read(&self, ino: u64) -> Option<Vec<u8>> {
-        let is_own = self.is_own(ino);
+        self.read_part(ino, WHOLE).await
+    }
+
+    pub(super) async fn read_part(&self, ino: u64, range: Range) -> Option<Vec<u8>> {
+        let early = Box::pin(self.open_early(ino)).await;
         let reading = async {
-            let p = &Patience::within(PATIENCE);
-            let opened = self.fs.open(ino, false, p).await?;
-            let content = self.read_all(opened.handle).await;
-            self.fs.release(opened.handle)?;
+            let handle = match early {
+                Some(handle) => handle,
+                None => self.fs.open(ino, false, &Patience::within(PATIENCE)).await?.handle,
+            };
+            let content = self.read_from(handle, range).await;
+            self.fs.release(handle)?;
             content
         };
         self.operation(format!("read {ino}"), reading, |result| match result {
-            // What is written here meanwhile is shown here at once.
-            Ok(content) if !is_own && !self.is_own(ino) => Found::Content { ino, content: content.clone() },
-            _ => Found::Nothing,
+            Ok(content) => Found::Content { ino, range, content: content.clone() },
+            Err(error) => failed(ino, error),
         })
         .await
     }
 
-    async fn read_all(&self, handle: u64) -> Result<Vec<u8>, FsError> {
-        // In one piece: between two, another mount's write may come.
-        let read = self.fs.read(handle, 0, LARGEST_FILE, &Patience::within(PATIENCE)).await?;
+    /// In runs that read back, half of the reads are of a file that has been open for a while: what came with the open may be gone.
+    async fn open_early(&self, ino: u64) -> Option<u64> {
+        let mut rng = Rng::new(self.history.now_us(), "open early");
+        if !self.pace.reads_back || rng.chance(500) {
+            return None;
+        }
+        let handle = self.fs.open(ino, false, &Patience::within(PATIENCE)).await.ok()?.handle;
+        let ms = rng.range(1, 200) as u32;
+        tokio::time::sleep(Duration::from_millis(ms.into())).await;
+        self.history.held(ms);
+        Some(handle)
+    }
+
+    async fn read_from(&self, handle: u64, range: Range) -> Result<Vec<u8>, FsError> {
+        let read = self.fs.read(handle, range.offset.into(), range.len, &Patience::within(PATIENCE)).await?;
         Ok(read.to_vec())
     }
 
     pub(super) async fn write(&self, text: String, at: &Place, contents: &[Content], append: bool, synced: bool) {
         let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::File) else { return };
         let (fill, sets_mode) = (contents.first().map_or(1, |content| content.fill), format!("{text}: chmod"));
-        self.writing(text, found.ino, append, async |handle| {
+        self.writing(text, found.ino, append, async |open| {
             self.hold(fill).await;
-            let mut pieces = Vec::new();
+            let mut calls = Vec::new();
             for content in contents {
-                let mut bytes = content.bytes();
-                bytes.truncate(self.write_all((found.ino, handle), u64::from(content.offset), &bytes).await?);
-                pieces.push((u64::from(content.offset), bytes));
+                calls.extend(self.write_all(open, u64::from(content.offset), &content.bytes()).await?);
+                if self.pace.reads_back {
+                    self.read_back(found.ino, content).await;
+                }
             }
             if self.pace.holds_ms.is_some() && fill.is_multiple_of(3) {
                 self.chmod(sets_mode, found.ino, fill % 0o1000).await;
             }
             if synced {
                 let begun = self.history.moment();
-                self.fs.fsync(handle, &Patience::within(PATIENCE)).await?;
-                self.history.synced(self.client, begun);
+                self.fs.fsync(open.handle, &Patience::within(PATIENCE)).await?;
+                let partition = self.fs.client().namespace().0 % REQUEST_PARTITIONS;
+                self.history.synced(self.client, (partition, found.ino), begun, calls);
             }
-            Ok(Some(pieces))
+            Ok(true)
         })
         .await;
+    }
+
+    /// Reads the file that was just written to, or what is around that: at once, or when it is about to leave or has left.
+    async fn read_back(&self, ino: u64, content: &Content) {
+        let mut rng = Rng::new(content.fill.into(), "read back");
+        let ms = *rng.pick(&[0, 0, 60, 80, 110, 300]);
+        tokio::time::sleep(Duration::from_millis(ms.into())).await;
+        self.history.held(ms);
+        let around = Range { offset: content.offset + rng.below(content.len.into()) as u32 / 2, len: content.len };
+        if rng.chance(300) {
+            Box::pin(self.stat(ino)).await;
+        }
+        Box::pin(self.read_part(ino, if rng.chance(700) { WHOLE } else { around })).await;
     }
 
     /// Lets time pass with files open, in runs that do, if this number of a step is even.
@@ -75,63 +114,65 @@ impl Work {
         }
     }
 
-    /// Opens a file, has it written to, and closes it. `write` says what it has written, if it knows.
+    /// Opens a file, has it written to, and closes it. `write` says whether it knows all that it has written.
     async fn writing(
         &self,
         text: String,
         ino: u64,
-        append: bool,
-        write: impl AsyncFnOnce(u64) -> Result<Option<Pieces>, FsError>,
+        appends: bool,
+        write: impl AsyncFnOnce(Open) -> Result<bool, FsError>,
     ) {
-        let own = self.owned(ino);
+        self.owned(ino);
         let writing = async {
             let p = &Patience::within(PATIENCE);
-            let opened = self.fs.open(ino, append, p).await?;
+            let handle = self.fs.open(ino, appends, p).await?.handle;
             let written = async {
-                let pieces = write(opened.handle).await?;
-                self.fs.flush(opened.handle, p).await?;
-                Ok(pieces)
+                let is_known = write(Open { ino, handle, appends }).await?;
+                self.fs.flush(handle, p).await?;
+                Ok(is_known)
             };
             let written = written.await;
-            self.fs.release(opened.handle)?;
+            self.fs.release(handle)?;
             written
         };
-        let written = self
-            .operation(text, writing, |result| match result {
-                // With another writer beside it, what is written is not its own alone.
-                Ok(Some(pieces)) if own.now == 1 && self.own(ino) == own => {
-                    let pieces = pieces.iter().filter(|(_, bytes)| !bytes.is_empty()).cloned().collect();
-                    Found::Written { ino, wrote: Wrote { pieces, appended: append } }
+        self.operation(text, writing, |result| match result {
+            Ok(is_known) => self.disowned(ino, *is_known).map_or(Found::Nothing, |spell| Found::Written { spell }),
+            // What has not been answered for stays this mount's own for good.
+            Err(error) => {
+                // What had been granted may have gone with the log.
+                if i32::from(error.errno()) == libc::EDQUOT && self.history.lock().log_lost.is_none() {
+                    self.history.violated(format!("the quota is told of after the write: {error}"));
                 }
-                Err(error) if i32::from(error.errno()) == libc::EDQUOT => {
-                    // What had been granted may have gone with the log.
-                    if self.history.lock().log_lost.is_none() {
-                        self.history.violated(format!("the quota is told of after the write: {error}"));
-                    }
-                    Found::Nothing
-                }
-                _ => Found::Nothing,
-            })
-            .await;
-        // What has not been answered for stays this mount's own for good.
-        if written.is_some() {
-            self.disowned(ino);
-        }
+                failed(ino, error)
+            }
+        })
+        .await;
     }
 
-    /// As programs write: until all is written, or there is no room. Says how much was.
-    async fn write_all(&self, (ino, handle): (u64, u64), offset: u64, bytes: &[u8]) -> Result<usize, FsError> {
+    /// As programs write: until all is written, or there is no room.
+    async fn write_all(&self, open: Open, offset: u64, bytes: &[u8]) -> Result<Vec<Call>, FsError> {
         let p = &Patience::within(PATIENCE);
-        let mut written = 0;
+        let (mut calls, mut written) = (Vec::new(), 0);
         while written < bytes.len() {
-            let call = self.fs.write(handle, offset + written as u64, &bytes[written..], p);
-            match self.kernel.alone(ino, call).await {
-                Ok(more) => written += more as usize,
+            let (begun, offset, rest) = (self.history.moment(), offset + written as u64, &bytes[written..]);
+            let more = match self.kernel.alone(open.ino, self.fs.write(open.handle, offset, rest, p)).await {
+                Ok(more) => more as usize,
                 Err(error) if has_no_room(&error) => break,
                 Err(error) => return Err(error),
-            }
+            };
+            let (returned, offset) = (self.history.moment(), (!open.appends).then_some(offset));
+            calls.push(self.wrote(open.ino, Call { begun, returned, offset, bytes: rest[..more].into() }));
+            written += more;
         }
-        Ok(written)
+        Ok(calls)
+    }
+
+    /// Notes a call in its file's spell.
+    fn wrote(&self, ino: u64, call: Call) -> Call {
+        let (spell, mut history) = (self.own(ino).spell, self.history.lock());
+        let calls = &mut history.spells[spell].calls;
+        calls.insert(calls.partition_point(|before| before.returned < call.returned), call.clone());
+        call
     }
 
     pub(super) async fn fallocate(&self, text: String, at: &Place, range: Range, how: FallocateHow) {
@@ -187,14 +228,18 @@ impl Work {
         let part = async || self.fs.read(source.handle, range.offset.into(), range.len, p).await;
         self.writing(text, to, false, async |target| {
             let before = part().await?;
-            let target = (target, u64::from(to_offset));
+            let (begun, target) = (self.history.moment(), (target.handle, u64::from(to_offset)));
             let copying = self.fs.copy_range((source.handle, range.offset.into()), target, range.len.into(), p);
             match self.kernel.alone(to, copying).await {
                 Ok(len) => {
-                    let is_same = part().await? == before && len <= before.len() as u64;
-                    Ok(is_same.then(|| vec![(u64::from(to_offset), before[..len as usize].to_vec())]))
+                    let (returned, offset) = (self.history.moment(), Some(target.1));
+                    let is_known = part().await? == before && len <= before.len() as u64;
+                    if is_known && len > 0 {
+                        self.wrote(to, Call { begun, returned, offset, bytes: before[..len as usize].into() });
+                    }
+                    Ok(is_known)
                 }
-                Err(error) if has_no_room(&error) => Ok(None),
+                Err(error) if has_no_room(&error) => Ok(false),
                 Err(error) => Err(error),
             }
         })
@@ -212,11 +257,7 @@ impl Work {
         let begun = Instant::now();
         let operation = self.history.invoked(self.client, format!("{text}: create"));
         let created = as_operation(operation, self.fs.create(ME, self.dir(at), &private, 0o600, how, p)).await;
-        let found = match &created {
-            Ok(_) => Found::Changed(Ok(())),
-            Err(error) => refusal(error).map_or(Found::Nothing, |refusal| Found::Changed(Err(refusal))),
-        };
-        self.history.returned(operation, found);
+        self.history.returned(operation, created.as_ref().map_or_else(not_changed, |_| Found::Changed(Ok(()))));
         let Ok((stat, opened)) = created else { return };
         self.owned(stat.ino);
         self.kernel.refer_to(stat.ino);
@@ -234,13 +275,15 @@ impl Work {
         let using = async {
             let (from, half) = (content.offset as usize, content.len as usize / 2);
             for bytes in [&content.bytes(), &expected[from..from + half]] {
-                if self.write_all((stat.ino, opened.handle), from as u64, bytes).await? < bytes.len() {
+                let open = Open { ino: stat.ino, handle: opened.handle, appends: false };
+                let calls = self.write_all(open, from as u64, bytes).await?;
+                if calls.iter().map(|call| call.bytes.len()).sum::<usize>() < bytes.len() {
                     return Err(FsError::QuotaExceeded);
                 }
             }
-            let before = self.read_all(opened.handle).await?;
+            let before = self.read_from(opened.handle, WHOLE).await?;
             self.fs.flush(opened.handle, p).await?;
-            Ok::<_, FsError>((before, self.read_all(opened.handle).await?))
+            Ok::<_, FsError>((before, self.read_from(opened.handle, WHOLE).await?))
         };
         let operation = self.history.invoked(self.client, format!("{text}: use"));
         let used = as_operation(operation, using).await;
