@@ -131,7 +131,8 @@ impl Fs {
             }
             let (size, parts) = self.content(file.ino, offset, offset.saturating_add(len.into()), patience).await?;
             // The map may have what came behind it: later writes, also of others, or a cut.
-            if written.end == 0 || self.overtaken(file).is_none() && written.as_of == as_of(file) {
+            let is_as_it_was = || self.overtaken(file).is_none() && written.as_of == as_of(file);
+            if written.end == 0 || is_as_it_was() || planted(Bug::ReadWaitsOnce) || planted(Bug::ReadOverOthers) {
                 return Ok((written, size, parts));
             }
             if again == WRITTEN_AGAIN {

@@ -425,11 +425,14 @@ fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), 
         if ahead.is_doubtful(number, operation, end) {
             continue;
         }
-        let highest = |whose: Whose| {
+        let highest_by = |whose: Whose, moment: u64| {
             let places = returned.get(&whose)?;
-            let index = places.partition_point(|(at, _)| *at < operation.invoked);
+            let index = places.partition_point(|(at, _)| *at < moment);
             index.checked_sub(1).map(|index| places[index].1)
         };
+        let highest = |whose: Whose| highest_by(whose, operation.invoked);
+        let unsent =
+            |ino| writes.unsent(operation, ino, |moment| highest_by(Whose::Inode(ino), moment).unwrap_or_default());
         let inodes = match by_operation.get(&number).and_then(|places| places.last()) {
             Some(at) => changed.get(at).cloned().unwrap_or_default(),
             None => concerned(&operation.found),
@@ -459,7 +462,7 @@ fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), 
         let in_turn = || find_places(model, &operation.found, |_| from, to).filter(|apart| apart.dir.1 < apart.inode.1);
         if let Found::Entry { entry: Some(entry), .. } | Found::Inode { entry: Some(entry), .. } = &operation.found
             && let Some(size) = entry.own_size
-            && let Some(unsent) = writes.unsent(operation, entry.ino)
+            && let Some(unsent) = unsent(entry.ino)
             && unsent.find_place(since(entry.ino), to, |whole| whole.len() as u64 == size).is_none()
         {
             let nearby = nearby(model, &operation.found, from, to);
@@ -487,7 +490,7 @@ fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), 
             Found::Written { spell } => writes.were_sent(*spell, operation)?,
             Found::Content { ino, range, content } if writes.meanwhile(operation, *ino).next().is_some() => {
                 // Nobody knows what became of all that was written.
-                let Some(unsent) = writes.unsent(operation, *ino) else { continue };
+                let Some(unsent) = unsent(*ino) else { continue };
                 let Some(at) = unsent.find_place(from, to, |whole| range.of(whole) == content) else {
                     let (found, nearby) = (show(&operation.found), nearby(model, &operation.found, from, to));
                     return wrong(format!(

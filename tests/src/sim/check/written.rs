@@ -139,7 +139,8 @@ impl<'a> Writes<'a> {
     }
 
     /// What a read may have found of these beside what the server has, if all of it is known.
-    pub fn unsent(&self, read: &Operation, ino: u64) -> Option<Unsent<'a>> {
+    /// `seen_by` gives the highest place at which the file had been seen by a moment.
+    pub fn unsent(&self, read: &Operation, ino: u64, seen_by: impl Fn(u64) -> Position) -> Option<Unsent<'a>> {
         let (mut calls, mut requests) = (Vec::new(), Vec::new());
         for spell in self.meanwhile(read, ino) {
             calls.extend(&spell.calls);
@@ -147,7 +148,8 @@ impl<'a> Writes<'a> {
         }
         let least = calls.partition_point(|call| call.returned < read.invoked);
         calls.truncate(begun_before(&calls, read.returned?));
-        Some(Unsent { model: self.model, ino, calls, least, requests })
+        let behind = calls.iter().map(|call| seen_by(call.begun)).collect();
+        Some(Unsent { model: self.model, ino, calls, least, behind, requests })
     }
 }
 
@@ -163,6 +165,8 @@ pub struct Unsent<'a> {
     /// All that it may have seen; it must have seen the first `least`.
     calls: Vec<&'a Call>,
     least: usize,
+    /// For each of them, the place of what was done to the file before it: it is seen over nothing earlier.
+    behind: Vec<Position>,
     requests: Vec<Request<'a>>,
 }
 
@@ -173,8 +177,9 @@ impl Unsent<'_> {
             // No request has a call that was begun after it was entered.
             let last = self.requests.iter().filter(|request| request.at <= *at).map(|request| request.entered).max();
             let sent = begun_before(&self.calls, last.unwrap_or(0));
-            let mut ranges =
-                (self.least..=self.calls.len()).flat_map(|end| (0..=sent.min(end)).map(move |first| (first, end)));
+            let mut ranges = (self.least..=self.calls.len())
+                .filter(|end| self.behind[self.least..*end].iter().all(|behind| behind <= at))
+                .flat_map(|end| (0..=sent.min(end)).map(move |first| (first, end)));
             ranges.any(|(first, end)| self.over(*at, first, end).is_some_and(|content| is_found(&content)))
         })
     }
