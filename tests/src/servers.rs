@@ -45,7 +45,16 @@ impl Cluster {
         init.arg("init").arg("--data").arg(self.data_of(server)).arg("--join").arg(self.data());
         crate::command::run(&mut init, READY_BOUND)?.done()?;
         self.servers.push(None);
-        self.start_server_at(server)?;
+        match self.start_server_at(server) {
+            // The log has been trimmed already, which even a cluster that has just begun may have done.
+            Err(error) if error.to_string().contains("kfs-server bootstrap") => {
+                let mut bootstrap = self.command("kfs-server");
+                bootstrap.arg("bootstrap").arg("--data").arg(self.data_of(server));
+                crate::command::run(&mut bootstrap, READY_BOUND)?.done()?;
+                self.start_server_at(server)?;
+            }
+            started => started?,
+        }
         Ok(server)
     }
 
