@@ -175,6 +175,8 @@ bugs! {
     ResendWithoutAsking,
     /// client: a request that is sent again gets a new number
     ResendRenumbered,
+    /// client: what a session has uploaded is quoted however long ago it has ended
+    QuotedForEver,
     /// client: a push is confirmed, and what it broke is relied on
     IgnorePush,
     /// client: a recall is confirmed while the kernel still keeps what it was shown there

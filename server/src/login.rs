@@ -266,6 +266,7 @@ impl Service {
             volatile,
             window_requests: limits().window_requests,
             window_bytes: if volatile { WINDOW_BYTES_VOLATILE } else { WINDOW_BYTES },
+            quote_ms: limits().quote_ms,
             server_time_ms: self.clock.now_ms(),
         };
         Ok(LoginAnswer::Done { sealed: answer.seal(&done.session_secret.login_key())? })

@@ -232,6 +232,24 @@ fn what_was_written_here_is_not_read_over_a_later_cut() {
     });
 }
 
+/// The link goes between an upload and the request that quotes it, for longer than its session may be quoted from (seed 93904 of
+/// `sim-many`).
+#[test]
+fn what_was_uploaded_before_a_long_outage_is_written_after_it() {
+    let at = (1, 0);
+    let write = |fill| Step::Write(at, Content { offset: 0, len: 600_000, fill });
+    let plan = |seed: u64| {
+        let writes = [Step::Create(at)].into_iter().chain((0..10).map(write)).chain([Step::Read(at)]).collect();
+        let what = What::ClientCut { client: 0, for_ms: 150_000, forgetful: true };
+        let faults = vec![Fault { at_ms: 1000 + 30 * seed, server: 0, what }];
+        let mut plan = Plan { clients: vec![vec![writes]], journal: true, pace_ms: 0, faults, ..quiet(seed) };
+        (plan.net.delay_us, plan.servers.pause_ms) = (50_000, None);
+        plan
+    };
+    let plan = (0..40).map(plan).find(|plan| run_with(plan, false, Some(Bug::QuotedForEver)).violation.is_some());
+    assert_eq!(run(&plan.expect("the bug is found"), false).violation, None);
+}
+
 /// Under a quota that is used up it is for the server to say whether a write fits, and this one is into a hole (seed 22749 of
 /// `sim-many`).
 #[test]

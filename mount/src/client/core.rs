@@ -86,6 +86,15 @@ pub(crate) trait Seal: Send {
     fn request(&mut self, number: RequestNo, body: &Request, payload: &[u8]) -> Result<Bytes, SealError>;
 }
 
+/// What the server lets a session do, as the login has told.
+#[derive(Clone, Copy)]
+pub(crate) struct SessionLimits {
+    /// Requests that may be unanswered.
+    pub window: usize,
+    /// See [`proto::message::LoginDone::quote_ms`].
+    pub quote_ms: u64,
+}
+
 /// Whoever waits for an answer.
 pub(crate) trait Waiter {
     /// Nobody will look at the answer any more.
@@ -235,7 +244,7 @@ pub(crate) struct Core<W> {
     phase: Phase,
     /// The session that is open or being opened, and what seals its records.
     session: Option<(SessionId, Box<dyn Seal>)>,
-    window: usize,
+    limits: SessionLimits,
     waiting: VecDeque<Entry<W>>,
     /// The order of the last request entered, and of the last among these that the server waits for.
     entered: u64,
@@ -299,7 +308,7 @@ impl<W: Waiter> Core<W> {
             kernel: KernelForgets::default(),
             phase: Phase::Login,
             session: None,
-            window: 1,
+            limits: SessionLimits { window: 1, quote_ms: 0 },
             waiting: VecDeque::new(),
             flight: Flights::default(),
             flight_session: None,
@@ -437,7 +446,7 @@ impl<W: Waiter> Core<W> {
 
     /// Whether what is entered now is sent at once, or behind little that is only held back to gather.
     pub(crate) fn sends_at_once(&self) -> bool {
-        let is_free = self.flight.have_room() && self.ordinary < self.window && self.waiting.len() <= GATHERED;
+        let is_free = self.flight.have_room() && self.ordinary < self.limits.window && self.waiting.len() <= GATHERED;
         is_free && self.waiting.iter().map(|entry| entry.payload.len()).sum::<usize>() <= GATHERED_BYTES
     }
 

@@ -16,7 +16,7 @@ mod inodes;
 mod reserve;
 mod submit;
 
-use super::core::{Action, Core, Entry, Journaled, Trips, is_written};
+use super::core::{Action, Core, Entry, Journaled, SessionLimits, Trips, is_written};
 use super::journal::Journal;
 use super::patience::Patience;
 use super::promises::Promises;
@@ -88,7 +88,7 @@ pub(super) struct Link {
     pub partition: u32,
     pub replies_partition: u32,
     pub bulk_partition: u32,
-    pub window_requests: usize,
+    pub limits: SessionLimits,
     pub window_bytes: u64,
     /// What the server's time was ahead of this machine's steady one.
     pub server_ahead_ms: i64,
@@ -733,7 +733,7 @@ impl From<login::LoggedIn> for (Identity, Link, Vec<u8>) {
             partition: done.partition,
             replies_partition: done.replies_partition,
             bulk_partition: done.bulk_partition,
-            window_requests: done.window_requests as usize,
+            limits: SessionLimits { window: done.window_requests as usize, quote_ms: done.quote_ms },
             window_bytes: done.window_bytes,
             server_ahead_ms: login.server_ahead_ms,
         };

@@ -84,6 +84,8 @@ pub struct LoginDone {
     /// Bytes of chunks that may be uploaded and not yet quoted by an answered
     /// request, and likewise asked for and not yet served.
     pub window_bytes: u64,
+    /// For so many milliseconds after a session's end its successors may quote what it has uploaded.
+    pub quote_ms: u64,
     /// The server's clock, in milliseconds since 1970.
     pub server_time_ms: i64,
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// and little content is enough for packs.
 pub const SHORT: Limits = Limits {
     history_ms: 10_000,
-    quote_ms: 20_000,
+    quote_ms: 40_000,
     bytes_total: 1 << 50,
     grace: Duration::from_secs(3),
     sweep_every: Duration::from_secs(5),

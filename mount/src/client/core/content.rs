@@ -7,11 +7,8 @@ use proto::SessionId;
 use proto::chunk::ChunkName;
 use proto::log::Topic;
 use proto::message::{Op, Source, Upload};
+use proto::planted::{Bug, planted};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// So long after the server was last heard in a session, in milliseconds, the content that was uploaded in it is uploaded again:
-/// the server agrees to it until 24 h after the session's end.
-const QUOTABLE_MS: u64 = 12 * 3_600_000;
 
 /// Sessions that are remembered for that: more than the server lets one quote from.
 const MAX_LIVED: usize = 128;
@@ -25,8 +22,10 @@ impl<W: Waiter> Core<W> {
         self.lived.push_back((session, self.heard_ms));
     }
 
+    /// The server counts from the session's end, which is after it was last heard there. Half of its time is left for the request's way.
     fn is_long_over(&self, session: SessionId) -> bool {
-        self.lived.iter().any(|(lived, heard_ms)| *lived == session && self.heard_ms >= heard_ms + QUOTABLE_MS)
+        let is_long_ago = |heard_ms: u64| self.heard_ms.saturating_sub(heard_ms) >= self.limits.quote_ms / 2;
+        !planted(Bug::QuotedForEver) && self.lived.iter().any(|(lived, at_ms)| *lived == session && is_long_ago(*at_ms))
     }
 
     /// Chunks to be uploaded again before anything else can be sent; empty if there are none.

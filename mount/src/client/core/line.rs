@@ -61,7 +61,7 @@ impl<W: Waiter> Core<W> {
         while matches!(self.phase, Phase::Live)
             && !self.gathers(now_ms)
             && !self.holds_again()
-            && (self.ordinary < self.window || self.owes_word())
+            && (self.ordinary < self.limits.window || self.owes_word())
             && (self.flight.have_room() || self.waiting.front().is_some_and(is_view))
             && self.next.0 - self.acks.floor().0 <= MAX_AHEAD
         {

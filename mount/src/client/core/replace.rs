@@ -7,13 +7,12 @@ use proto::planted::{Bug, planted};
 
 impl<W: Waiter> Core<W> {
     /// A login has succeeded: opens its session, naming those it replaces.
-    /// `window` is how many requests may be unanswered.
     pub(crate) fn open(
         &mut self,
         now_ms: u64,
         session: SessionId,
         mut seal: Box<dyn Seal>,
-        window: usize,
+        limits: SessionLimits,
         out: &mut Vec<Action<W>>,
     ) -> Result<(), SealError> {
         if matches!(self.phase, Phase::Closed) {
@@ -30,7 +29,7 @@ impl<W: Waiter> Core<W> {
             sends: 1,
         };
         self.session = Some((session, seal));
-        self.window = window.max(1);
+        self.limits = SessionLimits { window: limits.window.max(1), ..limits };
         self.silent_since.get_or_insert(now_ms);
         self.wake_at(now_ms + RESEND_FIRST_MS);
         let journaled = Vec::new();

@@ -26,6 +26,7 @@ const NAMESPACE: NamespaceId = NamespaceId(3);
 const PARTITION: u32 = 3;
 const EPOCH: Epoch = Epoch(1);
 const TICK_MS: u64 = 500;
+const LIMITS: SessionLimits = SessionLimits { window: 16, quote_ms: 24 * 3_600_000 };
 
 /// What can go wrong, in percent of the records, and delays in milliseconds.
 #[derive(Clone, Copy)]
@@ -344,7 +345,7 @@ impl Sim {
         };
         let ticket = server::machine::seal_ticket(&self.secrets, &ticket).expect("seals");
         let seal = Box::new(TestSeal { key, session, ticket });
-        self.act(client, |core, now, out| core.open(now, session, seal, 16, out).expect("seals"));
+        self.act(client, |core, now, out| core.open(now, session, seal, LIMITS, out).expect("seals"));
     }
 
     fn submit(&mut self, client: usize, op: Op) -> u64 {

@@ -192,7 +192,7 @@ impl Inner {
             state.readers.push(task::spawn(inbox::replies(Arc::clone(self), Arc::clone(&link), replies)));
             state.readers.push(task::spawn(inbox::served(Arc::clone(self), Arc::clone(&link), bulk)));
             state.link = Some(Arc::clone(&link));
-            state.core.open(now_ms, link.session, seal, link.window_requests, actions)
+            state.core.open(now_ms, link.session, seal, link.limits, actions)
         })
         .map_err(|error| ConnectError::Protocol { reason: error.to_string() })
     }

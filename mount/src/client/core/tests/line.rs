@@ -225,7 +225,7 @@ fn what_is_entered_again_is_not_sent_while_much_waits_in_the_server() {
 fn behind_a_queue_requests_wait_for_each_other_and_not_behind_what_has_been_passed() {
     let mut sim = opened();
     let (begun, core, out) = (sim.now_ms, &mut sim.clients[0].core, &mut Vec::new());
-    core.window = 256;
+    core.limits.window = 256;
     let asks = |core: &mut Core<Token>, after_ms| {
         core.submit(begun + after_ms, Entry::own(create("any"), begun + after_ms), &mut Vec::new());
         core.waiting.len()

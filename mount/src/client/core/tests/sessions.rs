@@ -146,7 +146,7 @@ fn content_that_was_uploaded_before_a_long_outage_is_uploaded_again() {
         core.submit(now, Entry::own(Op::Upload(write), now), &mut out);
         let id = SessionId([9; 16]);
         let seal = TestSeal { key: Key::random(), session: id, ticket: Vec::new() };
-        core.open(now, id, Box::new(seal), 16, &mut out).expect("seals");
+        core.open(now, id, Box::new(seal), LIMITS, &mut out).expect("seals");
         let ended = vec![Ended { session, known: true, last: RequestNo(1), results: Vec::new(), at }];
         let opened = Outcome::Opened { root: attr, ended, now: LogTime(0), limited: Each::default() };
         core.answer(now, RequestNo(0), Answer::bare(at, PushNo(0), Ok(opened)), Bytes::new(), &mut out);
@@ -373,7 +373,7 @@ fn what_was_answered_and_applied_in_a_session_that_has_ended_is_done() {
         let session = core.session().expect("is open");
         let last = *core.flight.last_key_value().expect("is sent").0;
         let seal = Box::new(TestSeal { key: Key::random(), session: SessionId([9; 16]), ticket: Vec::new() });
-        core.open(now, SessionId([9; 16]), seal, 16, &mut Vec::new()).expect("seals");
+        core.open(now, SessionId([9; 16]), seal, LIMITS, &mut Vec::new()).expect("seals");
         let at = at(50);
         let ended = vec![Ended { session, known: true, last, results: Vec::new(), at }];
         let opened = Outcome::Opened {
