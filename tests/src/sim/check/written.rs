@@ -7,6 +7,7 @@ use crate::sim::history::{Call, Entered, Inner, Operation, Spell, Synced};
 use crate::sim::model::{Model, Pieces, put};
 use proto::Position;
 use proto::message::WriteAt;
+use std::collections::BTreeSet;
 
 /// A part of the history, and what has been found out about it.
 #[derive(Clone, Copy)]
@@ -173,7 +174,10 @@ pub struct Unsent<'a> {
 impl Unsent<'_> {
     /// The first place of those allowed where the file, with what was written and comes behind that place, is what was found.
     pub fn find_place(&self, from: Position, to: Position, is_found: impl Fn(&[u8]) -> bool) -> Option<Position> {
-        [from].into_iter().chain(changes(self.model, self.ino, from, to)).find(|at| {
+        // What stands before a call need not be a change of this file.
+        let behind = self.behind.iter().copied().filter(|behind| (from..=to).contains(behind));
+        let places: BTreeSet<Position> = changes(self.model, self.ino, from, to).chain(behind).chain([from]).collect();
+        places.into_iter().find(|at| {
             // No request has a call that was begun after it was entered.
             let last = self.requests.iter().filter(|request| request.at <= *at).map(|request| request.entered).max();
             let sent = begun_before(&self.calls, last.unwrap_or(0));
