@@ -73,7 +73,13 @@ pub struct Shown {
     pub last_sent: Times,
     /// By one that has not sent yet what it was written, which may be older than the last change of anything else.
     pub held: Times,
+    /// By one that has had no answer to writes whose own times are long before the file's, as when the log's clock was set back:
+    /// what the file had before the first of them. It may have heard of some.
+    pub late: Option<Times>,
 }
+
+/// A write is long before its file's last change from so many seconds on: no request may be further ahead of the log.
+const LONG_BEFORE_SECS: i64 = 10;
 
 impl Shown {
     /// Each of the two by itself: one correction may have been heard of. What was written here and has not been answered for is shown
@@ -81,8 +87,13 @@ impl Shown {
     fn may_be(&self, times: Times) -> bool {
         let all = [self.counts, self.sent, self.last_sent, self.held];
         let is_written = self.sent.mtime > self.counts.ctime && times.ctime == self.sent.mtime;
-        all.iter().any(|known| known.mtime == times.mtime)
-            && (is_written || all.iter().any(|known| known.ctime == times.ctime))
+        let is_late = |late: Times| {
+            (late.mtime..=self.counts.mtime).contains(&times.mtime)
+                && (late.ctime..=self.counts.ctime).contains(&times.ctime)
+        };
+        self.late.is_some_and(is_late)
+            || all.iter().any(|known| known.mtime == times.mtime)
+                && (is_written || all.iter().any(|known| known.ctime == times.ctime))
     }
 }
 
@@ -112,7 +123,7 @@ impl Inode {
     fn modified(&mut self, now: When) {
         let both = |time| Times { mtime: time, ctime: time };
         let (sent, last_sent) = (both(now.sent), both(now.last_sent));
-        self.times = Some(Shown { counts: both(now.counts), sent, last_sent, held: sent });
+        self.times = Some(Shown { counts: both(now.counts), sent, last_sent, held: sent, late: None });
     }
 
     /// The same of a file's. What was written is told later than it was done, and its times never go back.
@@ -126,6 +137,8 @@ impl Inode {
         }));
         if let (Some(times), Some(before)) = (&mut self.times, before) {
             times.held = Times { mtime: now.sent, ctime: now.sent.max(before.sent.ctime) };
+            let is_long_before = now.sent.secs + LONG_BEFORE_SECS < before.counts.ctime.secs;
+            times.late = is_long_before.then(|| before.late.unwrap_or(before.counts));
         }
     }
 
@@ -136,6 +149,7 @@ impl Inode {
             sent: Times { ctime: now.sent, ..before.sent },
             last_sent: Times { ctime: now.sent, ..before.last_sent },
             held: Times { ctime: now.sent, ..before.held },
+            late: None,
         });
     }
 
