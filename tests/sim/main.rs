@@ -4,7 +4,8 @@
 mod planted;
 
 use harness::sim::{
-    ANSWERING, Content, Count, Fault, How, Kind, Lost, Plan, Range, Step, Unread, What, minimise, run, run_with,
+    ANSWERING, Content, Count, Fault, How, INLINE_BYTES, Kind, Lost, Plan, Range, Step, Unread, What, minimise, run,
+    run_with,
 };
 use proto::message::Quota;
 use proto::planted::Bug;
@@ -77,6 +78,7 @@ fn quiet(seed: u64) -> Plan {
     (plan.journal, plan.power_goes, plan.append_time, plan.tidies_up) = (false, false, true, false);
     (plan.servers.count, plan.servers.upkeep_ms, plan.servers.keeps_log) = (1, 30_000, false);
     (plan.large_dirs, plan.merges, plan.holds_ms, plan.reads_back) = (None, false, None, false);
+    plan.inline_bytes = INLINE_BYTES;
     plan
 }
 

@@ -30,4 +30,4 @@ pub use bus::Unread;
 pub use cluster::{Counts, Report, run, run_with};
 pub use counting::{Count, Kind};
 pub use minimise::minimise;
-pub use plan::{ANSWERING, Content, Fault, How, Lost, Plan, Range, Step, What};
+pub use plan::{ANSWERING, Content, Fault, How, INLINE_BYTES, Lost, Plan, Range, Step, What};

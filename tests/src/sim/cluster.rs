@@ -194,8 +194,7 @@ pub fn client_config(
 
 pub fn fs_config() -> FsConfig {
     let owners = Owners { keep_numbers: true, uid: 1000, gid: 1000, every_uid: false, every_gid: false, umask: 0 };
-    // Few files have 256 KiB, and what is uploaded by itself meets other faults.
-    FsConfig { cache_bytes: 1 << 20, dirty_bytes: DIRTY_BYTES, inline_bytes: 64 << 10, ..FsConfig::new(owners) }
+    FsConfig { cache_bytes: 1 << 20, dirty_bytes: DIRTY_BYTES, ..FsConfig::new(owners) }
 }
 
 /// See [`Plan::large_dirs`].
@@ -457,6 +456,7 @@ impl<'a> World<'a> {
         let fs_config = FsConfig {
             dirs: self.plan.large_dirs.map(large_dirs).unwrap_or_default(),
             merge_from: self.plan.merges.then_some(MergeFrom { in_a_row: 2, in_all: 2 }),
+            inline_bytes: self.plan.inline_bytes,
             ..fs_config()
         };
         let Plan { pace_ms, holds_ms, reads_back, .. } = *self.plan;

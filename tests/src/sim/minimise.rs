@@ -3,7 +3,7 @@
 
 use super::bus::Net;
 use super::cluster::run_with;
-use super::plan::Plan;
+use super::plan::{INLINE_BYTES, Plan};
 use proto::planted::Bug;
 
 /// The smallest plan found within `tries` runs, each with `bug` planted.
@@ -96,6 +96,9 @@ fn smaller(plan: &Plan) -> Vec<Plan> {
     }
     if plan.holds_ms.is_some() {
         with(&|plan| plan.holds_ms = None);
+    }
+    if plan.inline_bytes < INLINE_BYTES {
+        with(&|plan| plan.inline_bytes = INLINE_BYTES);
     }
     if plan.reads_back {
         with(&|plan| plan.reads_back = false);

@@ -27,6 +27,9 @@ pub const DIRS: u8 = 3;
 /// Names that operations draw from.
 pub const NAMES: u8 = 6;
 
+/// [`Plan::inline_bytes`] in most runs: few files have the 256 KiB of production.
+pub const INLINE_BYTES: usize = 64 << 10;
+
 /// Virtual time within which a run ends after its last fault and its last step, and how much longer it takes for each time of
 /// counting: these go one after the other, and where many records are lost each takes some 20 s.
 const CONVERGES_WITHIN: Duration = Duration::from_secs(900);
@@ -56,6 +59,8 @@ pub struct Plan {
     pub holds_ms: Option<u32>,
     /// Programs read what they have written before they close it, and some files have been open for a while when they are read.
     pub reads_back: bool,
+    /// Mounts upload what is larger than this, instead of putting it into its request.
+    pub inline_bytes: usize,
     /// By client, by worker: what is done, one after the other.
     pub clients: Vec<Vec<Vec<Step>>>,
     pub faults: Vec<Fault>,
@@ -521,6 +526,7 @@ impl Plan {
             pace_ms,
             holds_ms,
             reads_back: false,
+            inline_bytes: INLINE_BYTES,
             clients,
             faults,
             quotas,

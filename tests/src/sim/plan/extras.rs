@@ -1,8 +1,9 @@
 //! What is drawn on top of a plan that is whole without it. Each has draws of its own, so a seed that finds a planted bug without
 //! them goes on finding it.
 
-use super::{ANSWERING, Content, DIRS, Fault, How, NAMES, Plan, Range, Step, What};
+use super::{ANSWERING, Content, DIRS, Fault, How, NAMES, Place, Plan, Range, Step, What};
 use crate::sim::rng::Rng;
+use std::collections::BTreeSet;
 
 /// Writes in a run with a huge file are so many times as long and as far out: up to 1.2 MB, in a file of seven chunks.
 const HUGE: u32 = 6;
@@ -10,6 +11,8 @@ const HUGE: u32 = 6;
 pub fn add(mut plan: Plan) -> Plan {
     plan.reads_back = Rng::new(plan.seed, "read back").chance(300);
     vary_content(&mut plan);
+    upload_little(&mut plan);
+    make_files_first(&mut plan);
     add_crossings(&mut plan);
     if !plan.is_calm() {
         add_faults(&mut plan);
@@ -40,6 +43,29 @@ fn vary_content(plan: &mut Plan) {
             }
             _ => {}
         }
+    }
+}
+
+/// By their size alone writes are uploads in one run of fifty, and uploads meet faults of their own.
+fn upload_little(plan: &mut Plan) {
+    let mut rng = Rng::new(plan.seed, "uploads");
+    if rng.chance(300) {
+        plan.inline_bytes = *rng.pick(&[100, 100, 1000]);
+    }
+}
+
+/// Everybody begins by making the first files that it is to write. Elsewhere four writes in ten find no file.
+fn make_files_first(plan: &mut Plan) {
+    if !Rng::new(plan.seed, "files first").chance(400) {
+        return;
+    }
+    for steps in plan.clients.iter_mut().flatten() {
+        let written = steps.iter().filter_map(|step| match step {
+            Step::Write(at, _) | Step::WriteSynced(at, _) | Step::WriteSome(at, _) | Step::Append(at, _) => Some(*at),
+            _ => None,
+        });
+        let first: BTreeSet<Place> = written.take(4).collect();
+        steps.splice(..0, first.into_iter().map(Step::Create));
     }
 }
 
