@@ -278,6 +278,10 @@ fn asked_of_leaders<C: ClientContext, T>(
             // This creates no topic: `allow.auto.create.topics` is off.
             let metadata = client.fetch_metadata(Some(cluster.name(topic)), within)?;
             let Some(found) = metadata.topics().first() else { continue };
+            if let Some(code @ RDKafkaErrorCode::TopicAuthorizationFailed) = found.error().map(Into::into) {
+                let tried = format!("let us use the topic {}", cluster.name(topic));
+                return Ok(Err(refusal(tried, &KafkaError::MetadataFetch(code))));
+            }
             // Of a topic that is being created no partitions may be told yet.
             let may_pass = found.error().is_some_and(|code| client::is_passing(code.into()));
             if !may_pass && of_topic.iter().any(|&(_, partition)| partition as usize >= found.partitions().len()) {

@@ -191,6 +191,17 @@ pub(super) fn mocked() -> (Broker, KafkaLog) {
     (broker, log)
 }
 
+#[test]
+fn a_topic_that_is_forbidden_is_not_said_to_be_missing() {
+    let (broker, log) = mocked();
+    broker.topic_error("t.chunks", RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_AUTHORIZATION_FAILED).expect("a topic");
+    let reading = log.read_from(&[(Topic::Chunks, 0, Start::End)]).map(drop);
+    for refused in [log.bounds(Topic::Chunks, 0).map(drop), reading] {
+        let said = refused.expect_err("it is forbidden").to_string();
+        assert!(said.contains("t.chunks") && said.contains("authorization failed"), "{said}");
+    }
+}
+
 /// Asks while partition 0 has no leader, which it gets a second later.
 fn asked_without_a_leader<T: Send>(ask: impl FnOnce(&KafkaLog) -> T + Send) -> T {
     let (broker, log) = mocked();
