@@ -826,6 +826,8 @@ mod tests {
             let record = tail.blocking_next().expect("it does not end").expect("no trouble");
             read.push((record.partition, String::from_utf8(record.value.to_vec()).expect("text")));
         }
+        // Partitions have no order among them.
+        read.sort_by_key(|(partition, _)| *partition);
         assert_eq!(read, [(0, "other".into()), (1, "first".into()), (1, "second".into())]);
     }
 
