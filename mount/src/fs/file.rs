@@ -337,7 +337,7 @@ impl File {
         };
         let end = offset.saturating_add(len);
         let mut out = Vec::new();
-        for pack in state.packs.iter().filter(|p| !matches!(p.stage, Stage::Failed)) {
+        for pack in state.packs.iter().filter(|p| !p.may_not_fit && !matches!(p.stage, Stage::Failed)) {
             for part in &pack.parts {
                 let (from, to) = (offset.max(part.offset), end.min(part.end()));
                 if from < to {
@@ -622,4 +622,28 @@ pub struct CreateHow {
     /// Nothing is read or mapped through the handle, and no write through it waits until it is stored (`O_SYNC`), so it
     /// may go past the kernel's pages.
     pub may_bypass: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fs::pack::Part;
+
+    #[test]
+    fn a_write_that_a_quota_may_refuse_is_not_read_before_it_has_left() {
+        let file = File::new(Ino(2), Arc::default());
+        file.state().packs.push_back(Pack {
+            seq: 1,
+            parts: vec![Part { offset: 10, from: 0, len: 3 }],
+            plain: Bytes::from_static(b"new"),
+            stage: Stage::Inline(Vec::new()),
+            only_in: None,
+            known: Known::default(),
+            append: false,
+            end_life: None,
+            through: None,
+            may_not_fit: true,
+        });
+        assert_eq!(file.overlay(0, 100, || None), Some((Vec::new(), 0)));
+    }
 }
