@@ -115,6 +115,22 @@ fn versions_are_kept_apart_and_what_is_only_a_part_is_said_to_be() {
 }
 
 #[test]
+fn all_comes_back_though_nobody_reads_what_is_said() {
+    let aside = Aside::new();
+    aside.create(1, "fifo", FileKind::Fifo, 100);
+    aside.file(1, "one", 101, "one");
+    aside.file(1, "two", 102, "two");
+    aside.runtime.block_on(aside.client.clone().close());
+    let (back, (reader, writer)) = (aside.cluster.dir().join("back"), std::io::pipe().unwrap());
+    drop(reader);
+    let status = aside.cluster.kfs("aside", &["recover"]).command.arg(&back).stdout(writer).status().unwrap();
+    assert!(status.success(), "{status}");
+    for name in ["one", "two"] {
+        assert_eq!(fs::read_to_string(back.join(name)).unwrap(), name);
+    }
+}
+
+#[test]
 fn a_tree_comes_back_as_one() {
     let aside = Aside::new();
     aside.create(1, "src", FileKind::Dir, 100);

@@ -12,9 +12,11 @@ use crate::program::journal_dir;
 use anyhow::Context;
 use proto::chunk::ValuePurpose;
 use proto::message::{FileKind, NewInode, Op, Upload};
+use proto::print::{self, PrintError};
 use proto::{Ino, Time, outln};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
+use std::fmt::Arguments;
 use std::fs::OpenOptions;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{OpenOptionsExt, symlink};
@@ -96,7 +98,7 @@ fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<us
     let mut tell = |ino: Ino, done: anyhow::Result<(PathBuf, usize)>, remark: &str| match done {
         Ok((path, lacks)) => {
             missing += lacks;
-            outln!("recovered {}{remark}", path.display())
+            say(format_args!("recovered {}{remark}", path.display()))
         }
         Err(error) => {
             missing += 1;
@@ -117,7 +119,7 @@ fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<us
                 target.and_then(|target| tree.make(*ino, |path| symlink(OsStr::from_bytes(&target), path)))
             }
             _ => {
-                outln!("passed over {name:?}: a fifo, socket or device has no content")?;
+                say(format_args!("passed over {name:?}: a fifo, socket or device has no content"))?;
                 continue;
             }
         };
@@ -138,6 +140,14 @@ fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<us
             tell(ino, written, version.remark())?;
         }
     }
-    outln!("what was set aside stays where it is until you remove it")?;
+    say(format_args!("what was set aside stays where it is until you remove it"))?;
     Ok(missing)
+}
+
+/// That nobody reads what was recovered is no reason to leave the rest where it is.
+fn say(line: Arguments<'_>) -> Result<(), PrintError> {
+    match print::out(line) {
+        Err(PrintError::Closed) => Ok(()),
+        said => said,
+    }
 }
