@@ -27,7 +27,7 @@ mod window;
 
 pub use core::Trips;
 pub use driver::{First, Submitted};
-pub use journal::{SetAside, set_aside, unheld as unheld_journals};
+pub use journal::{SetAside, Turn, set_aside, unheld as unheld_journals};
 pub use keys::{ContentKeys, KeyError, SealedContent, part};
 pub use patience::{Interrupt, Patience};
 pub use promises::{AsOf, Continued, Grant, LEASE_MS, Promises};
@@ -556,6 +556,16 @@ impl Client {
     /// client that connects with a journal there does. Reads the directory.
     pub fn left_journals(&self, dir: &Path) -> std::io::Result<Vec<PathBuf>> {
         journal::left(dir, self.keys().journal_key(), &self.inner.config.prefix)
+    }
+
+    /// Waits until no other client sends such journals, and keeps all from beginning with that. A client with a journal does so
+    /// as it connects.
+    ///
+    /// # Errors
+    /// [`ConnectError::Left`] after this client's timeout.
+    pub async fn turn(&self, journals: &JournalConfig) -> Result<Turn, ConnectError> {
+        let ClientConfig { prefix, timeout, .. } = &self.inner.config;
+        Turn::wait(journals, self.keys().journal_key(), prefix, tokio::time::Instant::now(), *timeout).await
     }
 
     pub fn status(&self) -> ClientStatus {

@@ -25,15 +25,20 @@ const SENDS_FOR: Duration = Duration::from_secs(3600);
 /// # Errors
 /// [`ConnectError::Left`] if that is not done within the timeout, or why there is no client for it.
 pub async fn send_first(client: &Client, login: Login) -> anyhow::Result<()> {
-    let mut left = left_for(client, &login).await.unwrap_or_default();
-    while !left.is_empty() {
+    let Some(journals) = &login.journal else { return Ok(()) };
+    loop {
+        // A journal that another client is sending does not show as left.
+        let turn = client.turn(journals).await?;
+        let left = left_for(client, &login).await.unwrap_or_default();
+        drop(turn);
+        if left.is_empty() {
+            return Ok(());
+        }
         send(login.clone(), login.timeout).await?;
         if tokio::task::spawn_blocking(move || gone(left)).await?.is_empty() {
-            break;
+            return Ok(());
         }
-        left = left_for(client, &login).await.unwrap_or_default();
     }
-    Ok(())
 }
 
 /// Looks in the directory of `login`'s journal as long as the mount runs.

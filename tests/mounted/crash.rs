@@ -513,6 +513,20 @@ fn what_a_mount_could_not_send_goes_before_one_without_a_journal_begins() {
     assert_eq!(fs::read_to_string(second.join("unsent")).unwrap(), "unsent");
 }
 
+#[test]
+fn no_mount_without_a_journal_begins_while_another_one_sends_what_was_left() {
+    let cluster = cluster_with("second");
+    cluster.mount("second").unwrap().unmount().unwrap();
+    let mut files = fs::read_dir(cluster.dir().join("state/kfs")).unwrap().map(|entry| entry.unwrap().path());
+    // As whoever sends it does.
+    let turn = fs::File::open(files.find(|path| path.extension() == Some(OsStr::new("turn"))).unwrap()).unwrap();
+    turn.lock().unwrap();
+    let Err(error) = cluster.mount_with("second", "timeout=10,sync") else { panic!("it has begun") };
+    assert!(format!("{error:#}").contains("has to go first"), "{error:#}");
+    turn.unlock().unwrap();
+    cluster.mount_with("second", "sync").unwrap();
+}
+
 /// Who mounts while another mount still tries to send has not seen its journal.
 fn is_sent_by_one_that_runs(options: &str) {
     let mut cluster = cluster_with("heir");

@@ -17,10 +17,10 @@ mod tests;
 
 pub use aside::{SetAside, set_aside};
 
-use super::JournalConfig;
 use super::core::Journaled;
 use super::core::content::quotes;
 use super::status::JournalStatus;
+use super::{CallError, ConnectError, JournalConfig};
 use bytes::Bytes;
 use file::{Content, JournalFile, Pending, Request};
 use proto::chunk::ChunkName;
@@ -36,6 +36,11 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How often a client that is to begin looks whether another one has sent all that earlier ones have left.
+const TURN_AGAIN: Duration = Duration::from_millis(100);
 
 /// Files end in this; their names begin with a tag of the user and cluster.
 const SUFFIX: &str = "journal";
@@ -131,7 +136,11 @@ pub fn unheld(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let is_held = |ino: u64| locks.lines().any(|line| line.contains("FLOCK") && line.contains(&format!(":{ino} ")));
     let mut found = Vec::new();
     for entry in entries {
-        let (path, meta) = entry.and_then(|entry| Ok((entry.path(), entry.metadata()?)))?;
+        let (path, meta) = match entry.and_then(|entry| Ok((entry.path(), entry.metadata()?))) {
+            // Its mount has just ended.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            found => found?,
+        };
         if path.extension().is_some_and(|end| end == SUFFIX) && meta.len() > file::EMPTY_BYTES && !is_held(meta.ino()) {
             found.push(path);
         }
@@ -151,13 +160,33 @@ pub(super) fn left(dir: &Path, key: &Key, prefix: &str) -> io::Result<Vec<PathBu
 
 /// The right to send what earlier clients have left. While somebody has it no other client begins: what that did would come before
 /// older changes, and be undone by them.
-pub(super) struct Turn {
+pub struct Turn {
     _lock: Option<fs::File>,
 }
 
 impl Turn {
+    /// Waits while another client has it, at most until `timeout` after `started`.
+    pub(super) async fn wait(
+        config: &JournalConfig,
+        key: &Key,
+        prefix: &str,
+        started: Instant,
+        timeout: Duration,
+    ) -> Result<Turn, ConnectError> {
+        loop {
+            if let Some(turn) = Turn::take(config, key, prefix) {
+                return Ok(turn);
+            }
+            let waited = started.elapsed();
+            if waited >= timeout {
+                return Err(ConnectError::Left { error: CallError::TimedOut { waited } });
+            }
+            tokio::time::sleep(TURN_AGAIN).await;
+        }
+    }
+
     /// `None` while another client has it. Where the disk cannot tell there is no journal either, which says so itself.
-    pub(super) fn take(config: &JournalConfig, key: &Key, prefix: &str) -> Option<Turn> {
+    fn take(config: &JournalConfig, key: &Key, prefix: &str) -> Option<Turn> {
         let path = config.dir.join(format!("{}.turn", tag_of(key, prefix)));
         let open = || fs::OpenOptions::new().create(true).append(true).mode(0o600).open(&path);
         let Ok(lock) = make_dir(&config.dir).and_then(|()| open()) else { return Some(Turn { _lock: None }) };

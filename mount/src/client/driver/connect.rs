@@ -14,9 +14,6 @@ use proto::task;
 /// How long one login that replaces a session may take.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How often a client that is to begin looks whether another one has sent all that earlier ones have left.
-const TURN_AGAIN: Duration = Duration::from_millis(100);
-
 /// Between logins that failed: first, and at most.
 const LOGIN_AGAIN: Duration = Duration::from_millis(500);
 const LOGIN_AGAIN_MAX: Duration = Duration::from_secs(10);
@@ -71,16 +68,7 @@ pub(super) async fn connect(config: ClientConfig) -> Result<Handle, ConnectError
     let (journal, adopted, mut turn) = match &config.journal {
         Some(journal) => {
             let key = identity.keys.journal_key();
-            let turn = loop {
-                if let Some(turn) = Turn::take(journal, key, &config.prefix) {
-                    break turn;
-                }
-                let waited = started.elapsed();
-                if waited >= timeout {
-                    return Err(ConnectError::Left { error: CallError::TimedOut { waited } });
-                }
-                tokio::time::sleep(TURN_AGAIN).await;
-            };
+            let turn = Turn::wait(journal, key, &config.prefix, started, timeout).await?;
             let (journal, adopted) = Journal::open(journal, key, &config.prefix, &config.clock);
             let turn = (!adopted.entries.is_empty()).then_some(turn);
             (Some(Arc::new(journal)), adopted, turn)
