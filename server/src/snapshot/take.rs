@@ -179,13 +179,16 @@ pub(crate) async fn machines(
     let cluster = Arc::new(identity.cluster_key.clone());
     let epoch = admin::epoch_of(&cluster, log.as_ref()).await?.ok_or(SnapshotError::NoCluster)?;
     let servers = Admin::connect(identity, epoch, log.clone(), patience).await?.status(log.as_ref()).await?.servers;
-    let mut pulls = Pulls::open(log, cluster, epoch, giver(&servers, None).ok_or(SnapshotError::NoServer)?)?;
+    // It has just answered; a quiet one may have been dead for some seconds.
+    let answering = with_role(&servers, Role::Answering).next();
+    let mut pulls = Pulls::open(log, cluster, epoch, answering.ok_or(SnapshotError::NoServer)?)?;
     let (partitions, _) = begin(&mut pulls).await?;
     let mut machines = Vec::new();
     for (partition, held) in (0..).zip(&partitions) {
         machines.push(pulls.machine(partition, held).await?.1);
     }
-    pulls.pull(PullPiece::End).await?;
+    // Unless it hears this, it lets go after a minute.
+    let _ = pulls.pull(PullPiece::End).await;
     Ok(machines)
 }
 
@@ -212,9 +215,12 @@ async fn begin(pulls: &mut Pulls) -> Result<(Vec<Held>, Ingested), SnapshotError
 
 /// A running server, best one that has nothing else to say.
 fn giver(servers: &[ServerStatus], but: Option<ServerId>) -> Option<ServerId> {
-    let with = |role| servers.iter().filter(move |server| server.role == role);
-    let ids = with(Role::Quiet).chain(with(Role::Answering)).filter_map(|server| data::unhex(&server.server));
-    ids.map(ServerId).find(|id| Some(*id) != but)
+    with_role(servers, Role::Quiet).chain(with_role(servers, Role::Answering)).find(|id| Some(*id) != but)
+}
+
+fn with_role(servers: &[ServerStatus], role: Role) -> impl Iterator<Item = ServerId> {
+    let such = servers.iter().filter(move |server| server.role == role);
+    such.filter_map(|server| data::unhex(&server.server).map(ServerId))
 }
 
 /// Forgets the rows that an earlier life or an earlier snapshot has left.
