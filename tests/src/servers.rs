@@ -45,9 +45,11 @@ impl Cluster {
         init.arg("init").arg("--data").arg(self.data_of(server)).arg("--join").arg(self.data());
         crate::command::run(&mut init, READY_BOUND)?.done()?;
         self.servers.push(None);
+        // A server whose state differs is told to take a snapshot too, and that is a failure.
+        const TRIMMED: [&str; 2] = ["this server is new, and", "that it needs were deleted"];
         match self.start_server_at(server) {
             // The log has been trimmed already, which even a cluster that has just begun may have done.
-            Err(error) if error.to_string().contains("kfs-server bootstrap") => {
+            Err(error) if TRIMMED.iter().any(|words| error.to_string().contains(words)) => {
                 let mut bootstrap = self.command("kfs-server");
                 bootstrap.arg("bootstrap").arg("--data").arg(self.data_of(server));
                 crate::command::run(&mut bootstrap, READY_BOUND)?.done()?;
