@@ -29,6 +29,7 @@ use std::io;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 
@@ -81,25 +82,25 @@ impl Mounted {
             tracing::debug!("{error}");
         }
         let (ended, over) = oneshot::channel();
-        std::thread::Builder::new()
+        let joining = std::thread::Builder::new()
             .name("kfs-serving".to_owned())
-            .spawn(move || ended.send(serving.join()))
+            .spawn(move || drop(ended.send(serving.join())))
             .context("cannot start a thread")
             .map_err(undo)?;
         let mounted = Mounted { fs, identity: identity.clone(), umount_timeout, over };
-        mounted.answer_control(source, options);
+        mounted.answer_control(source, options, joining);
         Ok(mounted)
     }
 
     /// Who may ask about the mount is told by the socket's own rules. Without a
     /// place for sockets the mount works all the same, only unasked.
-    fn answer_control(&self, source: &OsStr, options: &MountOptions) {
+    fn answer_control(&self, source: &OsStr, options: &MountOptions, serving: JoinHandle<()>) {
         let hello = Hello::new(&self.identity, source, self.umount_timeout);
         let hello = Hello { options: options.of_daemon(), ..hello };
         let bound = RunDir::mine().map_err(anyhow::Error::from);
         match bound.and_then(|dir| ControlServer::bind(&dir, hello).map_err(anyhow::Error::from)) {
             Ok(server) => {
-                let controlled = Arc::new(Control { fs: self.fs.clone(), identity: self.identity.clone() });
+                let controlled = Arc::new(Control { fs: self.fs.clone(), identity: self.identity.clone(), serving });
                 tokio::spawn(server.serve(controlled));
             }
             Err(error) => tracing::warn!("{error:#}; `kfs status` will not find this mount"),
@@ -258,6 +259,8 @@ async fn drain(fs: &Fs, limit: Duration) -> Vec<Unsent> {
 struct Control {
     fs: Fs,
     identity: MountIdentity,
+    /// Ends when the kernel has let go of the filesystem.
+    serving: JoinHandle<()>,
 }
 
 impl Control {
@@ -268,6 +271,10 @@ impl Control {
 }
 
 impl Controlled for Control {
+    fn is_served(&self) -> bool {
+        !self.serving.is_finished()
+    }
+
     fn status(&self) -> serde_json::Value {
         let client = self.fs.client().status();
         let users: Vec<String> = users_of(&self.identity).iter().map(ToString::to_string).collect();

@@ -66,6 +66,7 @@ fn umount_does_not_wait_for_a_bind_mount() {
         echo content > "$DIR/file"
         timeout 60 umount "$DIR" 2>&1 | grep "bind mount"
         [ "$(cat "$SCRATCH/bound/file")" = content ]
+        kfs status "$SCRATCH/bound" | grep " on $SCRATCH/bound "
         umount "$SCRATCH/bound"
         "#,
     );

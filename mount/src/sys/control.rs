@@ -58,6 +58,9 @@ pub struct Hello {
     /// [`MountOptions::of_daemon`](super::options::MountOptions::of_daemon) of what it was mounted with.
     #[serde(default)]
     pub options: BTreeMap<String, String>,
+    /// The kernel still has the filesystem, at `mount` or a bind mount. Afterwards it gives its device number to the next one.
+    #[serde(default)]
+    pub is_served: bool,
 }
 
 impl Hello {
@@ -71,7 +74,13 @@ impl Hello {
             umount_timeout_ms: u64::try_from(umount_timeout.as_millis()).unwrap_or(u64::MAX),
             mount: mount.clone(),
             options: BTreeMap::new(),
+            is_served: true,
         }
+    }
+
+    /// Whether this daemon serves `entry`, which may be a bind mount.
+    pub fn serves(&self, entry: &MountEntry) -> bool {
+        self.is_served && entry.device == self.mount.device
     }
 }
 
@@ -241,10 +250,9 @@ pub fn connect_for(dir: &Path) -> Result<Connection, ControlError> {
     }
     match best {
         Some(connection) if is_now(&connection) => Ok(connection),
-        // It may have been mounted elsewhere, and moved or bound here. Older daemons of a device have had its number before.
+        // It may have been mounted elsewhere, and moved or bound here.
         other => found(None)
-            .filter(|connection| entry.as_ref().is_some_and(|entry| connection.hello.mount.device == entry.device))
-            .max_by_key(|connection| (connection.hello.mount.unique, is_now(connection)))
+            .find(|connection| entry.as_ref().is_some_and(|entry| connection.hello.serves(entry)))
             .or(other)
             .ok_or(ControlError::Mute(path)),
     }
@@ -260,16 +268,17 @@ pub fn mute(connections: &[Connection]) -> Result<Vec<PathBuf>, ControlError> {
     let uid = rustix::process::geteuid().as_raw();
     let mounts = read().map_err(ControlError::Mounts)?;
     let is_mute = |entry: &&MountEntry| {
-        let speaks = |connection: &Connection| connection.hello.mount.device == entry.device;
+        let speaks = |connection: &Connection| connection.hello.mount.is_entry(entry) || connection.hello.serves(entry);
         entry.is_kfs() && entry.user_id() == Some(uid) && !connections.iter().any(speaks)
     };
     Ok(mounts.iter().filter(is_mute).map(|entry| entry.mountpoint.clone()).collect())
 }
 
-/// Where what `connection` speaks for is mounted now, if it is.
+/// Where what `connection` speaks for is mounted now, if it is: its own mount, else a bind mount.
 pub fn mounted_at(connection: &Connection) -> Result<Option<PathBuf>, ControlError> {
     let mounts = read().map_err(ControlError::Mounts)?;
-    Ok(connection.hello.mount.find(&mounts).map(|entry| entry.mountpoint.clone()))
+    let bound = || mounts.iter().find(|entry| connection.hello.serves(entry));
+    Ok(connection.hello.mount.find(&mounts).or_else(bound).map(|entry| entry.mountpoint.clone()))
 }
 
 fn connect_below(uid: u32, mountpoint: Option<&Path>) -> Vec<Connection> {

@@ -205,7 +205,7 @@ fn find(what: &Path) -> Result<MountEntry, UmountError> {
 fn drain(entry: &MountEntry, identity: &MountIdentity, tell: &mut impl FnMut(&Step)) -> (Option<Connection>, Duration) {
     let mut connection = match connect_for(&entry.mountpoint) {
         Ok(connection) if connection.hello().mount.is_same(identity) => connection,
-        Ok(connection) if is_last_bound(entry, &connection.hello().mount) => connection,
+        Ok(connection) if connection.hello().serves(entry) && is_last(entry) => connection,
         // Its daemon is dead, goes on for other mounts, or is not one that we may ask.
         Ok(_) | Err(ControlError::NoDaemon(_) | ControlError::Mute(_)) => return (None, UMOUNT_TIMEOUT_DEFAULT),
         Err(e) => {
@@ -231,11 +231,10 @@ fn drain(entry: &MountEntry, identity: &MountIdentity, tell: &mut impl FnMut(&St
     (Some(connection), timeout)
 }
 
-/// Whether `entry` is a bind mount of `original`, and the last that is seen of it. One with the original's own id is a newer
-/// mount that was given its numbers.
-fn is_last_bound(entry: &MountEntry, original: &MountIdentity) -> bool {
+/// Whether `entry` is the last mount that is seen of its filesystem.
+fn is_last(entry: &MountEntry) -> bool {
     let is_beside = |other: &MountEntry| other.device == entry.device && other.id != entry.id;
-    entry.device == original.device && entry.id != original.id && read().is_ok_and(|all| !all.iter().any(is_beside))
+    read().is_ok_and(|all| !all.iter().any(is_beside))
 }
 
 /// Users for an error message.

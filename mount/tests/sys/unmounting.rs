@@ -33,7 +33,8 @@ pub const TESTS: &[Test] = &[
     ("umount::drains_then_unmounts_and_waits", Mounting, drains_then_unmounts),
     ("umount::drains_a_mount_that_was_moved", Mounting, drains_moved),
     ("umount::drains_with_the_last_bind_mount", Mounting, drains_last_bound),
-    ("umount::does_not_take_a_dead_mount_for_an_older_one", Mounting, dead_is_not_older),
+    ("umount::does_not_take_a_dead_mount_for_an_older_one", Mounting, |dir| dead_is_not_older(dir, false)),
+    ("umount::nor_for_a_bind_mount_of_an_older_one", Mounting, |dir| dead_is_not_older(dir, true)),
     ("umount::is_bounded_and_says_what_is_left", Mounting, is_bounded),
     ("umount::tells_of_what_nobody_waits_for", Mounting, tells_what_is_left),
     ("umount::a_busy_mount_names_its_users", Mounting, busy),
@@ -48,11 +49,16 @@ pub const TESTS: &[Test] = &[
 struct Fake {
     left: AtomicU64,
     stuck: bool,
+    is_served: bool,
 }
 
 struct Sending(Arc<Fake>);
 
 impl Controlled for Sending {
+    fn is_served(&self) -> bool {
+        self.0.is_served
+    }
+
     fn status(&self) -> serde_json::Value {
         if self.0.stuck {
             std::thread::sleep(Duration::from_secs(1));
@@ -88,7 +94,7 @@ fn served(dir: &Path, left: u64, stuck: bool, umount_timeout: Duration) -> Serve
     // A tmpfs per test stands in for /run, so that no daemon of the machine is ever met.
     mount(Some(c"run"), Path::new("/run"), Some(c"tmpfs"), 0, Some(c"mode=755"));
     let Attached { fd, identity } = attach(OsStr::new("h:1"), dir, &MountOptions::default()).expect("mounts");
-    let daemon = Arc::new(Fake { left: left.into(), stuck });
+    let daemon = Arc::new(Fake { left: left.into(), stuck, is_served: true });
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("runtime");
     serve(fd);
     let hello = Hello::new(&identity, OsStr::new("h:1"), umount_timeout);
@@ -240,6 +246,7 @@ fn drains_last_bound(dir: &Path) {
         rustix::mount::mount_bind(dir, bound).expect("binds");
     }
     detach(&served.mounted, How::Idle).expect("unmounts");
+    assert_eq!(mounted_at(&connect_for(&last).expect("found")).expect("readable").as_ref(), Some(&first));
     let mut steps = Vec::new();
     umount(&call(&[first.as_os_str()]), |step| steps.push(step.clone())).expect("unmounts");
     assert_eq!((served.daemon.left.load(Ordering::Relaxed), &steps[..]), (4, &[Step::Unmounted][..]));
@@ -250,17 +257,18 @@ fn drains_last_bound(dir: &Path) {
 }
 
 /// The kernel gives a new mount the numbers of one that has gone, whose daemon may still be sending.
-fn dead_is_not_older(dir: &Path) {
+fn dead_is_not_older(dir: &Path, is_id_other: bool) {
     mount(Some(c"run"), Path::new("/run"), Some(c"tmpfs"), 0, Some(c"mode=755"));
     let Attached { fd, mut identity } = attach(OsStr::new("h:1"), dir, &MountOptions::default()).expect("mounts");
     drop(fd);
-    // Before Linux 6.8 nothing tells them apart.
-    let has_older = identity.unique.is_some();
+    // Before Linux 6.8 nothing tells them apart where the id is the same too.
+    let has_older = identity.unique.is_some() || is_id_other;
+    identity.id += if is_id_other { 1000 } else { 0 };
     identity.unique = identity.unique.map(|unique| unique - 1);
     let hello = Hello::new(&identity, OsStr::new("h:1"), Duration::from_millis(700));
     let server = ControlServer::bind(&RunDir::mine().expect("ours"), hello).expect("binds");
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("runtime");
-    runtime.spawn(server.serve(Arc::new(Sending(Arc::new(Fake { left: 4.into(), stuck: false })))));
+    runtime.spawn(server.serve(Arc::new(Sending(Arc::new(Fake { left: 4.into(), stuck: false, is_served: false })))));
     let mut steps = Vec::new();
     umount(&call(&[dir.as_os_str()]), |step| steps.push(step.clone())).expect("unmounts");
     let _ = rustix::mount::unmount("/run", rustix::mount::UnmountFlags::DETACH);

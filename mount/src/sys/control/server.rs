@@ -33,6 +33,9 @@ pub type Draining = Pin<Box<dyn Future<Output = Result<Pending, String>> + Send>
 
 /// What a mount tells and does when asked.
 pub trait Controlled: Send + Sync + 'static {
+    /// See [`Hello::is_served`].
+    fn is_served(&self) -> bool;
+
     /// The state for `kfs status`. May wait: it is called on a thread for that, not on one that serves the mount.
     fn status(&self) -> serde_json::Value;
 
@@ -76,7 +79,6 @@ impl ControlServer {
     /// Answers until dropped. Needs a tokio runtime with I/O and time.
     pub async fn serve(self, controlled: Arc<dyn Controlled>) -> io::Result<()> {
         let listener = UnixListener::from_std(self.listener.try_clone()?)?;
-        let hello = Arc::new(line(&self.hello)?);
         let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         loop {
             let place = places.clone().acquire_owned().await.expect("never closed");
@@ -89,7 +91,8 @@ impl ControlServer {
                     continue;
                 }
             };
-            let (controlled, hello) = (controlled.clone(), hello.clone());
+            let hello = line(&Hello { is_served: controlled.is_served(), ..self.hello.clone() })?;
+            let controlled = controlled.clone();
             tokio::spawn(async move {
                 if let Err(e) = converse(stream, &hello, &controlled).await {
                     tracing::debug!("a control connection ended: {e}");
