@@ -4,12 +4,14 @@
 //! * Only a session that lives is served: its key opens the request and seals what
 //!   is served. Content itself stays sealed as its writer sealed it.
 //! * A chunk that is not ingested yet is waited for, at most [`PATIENCE`]. One that has
-//!   come and gone is told of at once: whoever asks has seen an older state of its file.
+//!   come and gone is told of at once: whoever asks has seen an older state of its file. So is, after
+//!   [`LATE`], one that lies beyond the log's end ([`ends`]).
 //! * Bounds: [`SERVED_AT_ONCE`] chunks are read and sent at a time, each until Kafka
 //!   has taken it, and sessions take turns; so many of each may be asked for and not served ([`asked`]).
 #![allow(clippy::disallowed_methods)] // Patience is measured here.
 
 mod asked;
+mod ends;
 mod slots;
 
 use crate::live::Live;
@@ -18,6 +20,7 @@ use crate::packs::{PackError, Packs};
 use crate::run::{Ask, Asker, Sessions};
 use asked::Asked;
 use bytes::Bytes;
+use ends::Ends;
 use proto::chunk::ChunkName;
 use proto::frame::{Frame, Kind};
 use proto::log::{Log, LogError, Record, Topic};
@@ -33,6 +36,9 @@ use tokio::time::{Instant, timeout};
 
 /// How long a chunk that is not here is waited for.
 const PATIENCE: Duration = Duration::from_secs(10);
+
+/// After so long a wait the broker is asked whether it has the chunk at all.
+const LATE: Duration = Duration::from_secs(1);
 
 const SERVED_AT_ONCE: usize = 16;
 
@@ -68,6 +74,7 @@ struct Serving {
     asker: Asker,
     epoch: Epoch,
     at_once: Arc<Slots>,
+    ends: Ends,
 }
 
 /// Requests seen while another server answers, to be served after a takeover.
@@ -94,7 +101,7 @@ pub(crate) async fn serve(downloads: Downloads) {
     let Downloads { log, packs, sessions, asker, epoch, mut asks, pulls, mut speaks } = downloads;
     let asked = Arc::new(Asked::default());
     let at_once = Slots::new(SERVED_AT_ONCE);
-    let serving = Arc::new(Serving { log, packs, asker, epoch, at_once });
+    let serving = Arc::new(Serving { log, packs, asker, epoch, at_once, ends: Ends::default() });
     let mut seen = Seen { records: VecDeque::new() };
     loop {
         let records = tokio::select! {
@@ -219,13 +226,23 @@ impl Serving {
         } else {
             self.packs.has_ingested(name.partition, name.epoch, name.offset.saturating_add(1))
         };
-        if !has_come {
-            // Whether it came in time shows when it is read.
-            let _ = timeout(PATIENCE, self.packs.read_when_there(name)).await;
-        }
+        let cannot_come = has_come
+            || tokio::select! {
+                biased;
+                // Whether it came in time shows when it is read.
+                _ = timeout(PATIENCE, self.packs.read_when_there(name)) => false,
+                true = self.is_lost(name) => true,
+            };
         // It may have come just now; what had come before and is not here has gone, and nothing brings it back.
         let slot = self.at_once.take(session).await;
         let found = self.packs.read(name).await;
-        (has_come || !matches!(found, Ok(None))).then_some((slot, found))
+        (cannot_come || !matches!(found, Ok(None))).then_some((slot, found))
+    }
+
+    /// Whether the log has lost an upload that is late.
+    async fn is_lost(&self, name: &ChunkName) -> bool {
+        let asked = Instant::now();
+        tokio::time::sleep(LATE).await;
+        (name.topic, name.epoch) == (Topic::Chunks, self.epoch) && self.ends.lack(&self.log, name, asked).await
     }
 }

@@ -252,6 +252,22 @@ fn what_was_uploaded_before_a_long_outage_is_written_after_it() {
     assert_eq!(run(&plan.expect("the bug is found"), false).violation, None);
 }
 
+/// The server has had no upload on its disk, so it finds nothing wrong with a log that has lost them all. Whoever reads them gets an
+/// error, and does not wait for ever (seed 460345 of `sim-many`).
+#[test]
+fn nobody_waits_for_an_upload_that_was_lost_unnoticed() {
+    let at = (1, 0);
+    let steps = vec![Step::Create(at), Step::Write(at, Content { offset: 0, len: 2000, fill: 1 })];
+    let fault = |at_ms, what| Fault { at_ms, server: 0, what };
+    let faults =
+        vec![fault(2000, What::ServerCrash { for_ms: 500 }), fault(2100, What::LogLost { lost: Lost::Uploads })];
+    let mut plan = Plan { clients: vec![vec![steps]], pace_ms: 0, inline_bytes: 100, faults, ..quiet(1) };
+    (plan.net.delay_us, plan.servers.pause_ms, plan.servers.checkpoint_ms) = (1000, None, 5000);
+    let report = run(&plan, true);
+    assert_eq!(report.violation, None);
+    assert!(report.trace.iter().any(|line| line.contains("client99") && line.contains("Failed(")), "it is lost");
+}
+
 /// Under a quota that is used up it is for the server to say whether a write fits, and this one is into a hole (seed 22749 of
 /// `sim-many`).
 #[test]

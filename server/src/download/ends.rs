@@ -1,0 +1,42 @@
+//! Whether a chunk that is waited for can still come. A log that has lost uploads before any server had them on disk looks
+//! whole to all of them, and requests that quote those stay applied.
+
+use proto::chunk::ChunkName;
+use proto::log::{Log, REQUEST_PARTITIONS, Topic};
+use proto::task::offload;
+use std::sync::Arc;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+/// When the broker was asked where a partition ends, and what it said.
+type Look = (Instant, Option<u64>);
+
+/// Where the partitions of `chunks` were last seen to end. The broker is asked by one at a time, for all who wait.
+#[derive(Default)]
+pub struct Ends(Arc<Mutex<[Option<Look>; REQUEST_PARTITIONS as usize]>>);
+
+impl Ends {
+    /// Whether the log ends before a chunk of its epoch that somebody asked for at `asked`: its upload was acknowledged before
+    /// that. `false` where Kafka does not tell.
+    pub async fn lack(&self, log: &Arc<dyn Log>, name: &ChunkName, asked: Instant) -> bool {
+        let (log, ChunkName { partition, offset, .. }) = (log.clone(), *name);
+        // Held by the thread that asks, also when nobody waits for it any more.
+        let mut looks = self.0.clone().lock_owned().await;
+        let lack = move || {
+            let look = looks.get_mut(partition as usize)?;
+            if let Some((_, end)) = look.filter(|(at, _)| *at >= asked) {
+                return Some(end? <= offset);
+            }
+            let (_, end) =
+                *look.insert((Instant::now(), log.bounds(Topic::Chunks, partition).ok().map(|(_, end)| end)));
+            let end = end.filter(|end| *end <= offset)?;
+            tracing::warn!(
+                "content at {}/{partition}@{offset} is asked for, and the partition ends at {end}: if Kafka has lost records, \
+                 the files that had them give EIO until they are written again",
+                Topic::Chunks.suffix()
+            );
+            Some(true)
+        };
+        matches!(offload(lack).await, Ok(Some(true)))
+    }
+}
