@@ -19,6 +19,7 @@
 //! # fn fuse_session(fd: std::os::fd::OwnedFd) -> std::io::Result<()> { Ok(()) }
 //! # struct Mine;
 //! # impl mount::sys::control::server::Controlled for Mine {
+//! #     fn is_served(&self) -> bool { true }
 //! #     fn status(&self) -> serde_json::Value { serde_json::Value::Null }
 //! #     fn drain(&self, _: tokio::sync::mpsc::Sender<mount::sys::control::Pending>)
 //! #         -> mount::sys::control::server::Draining { Box::pin(async { Ok(Default::default()) }) }
