@@ -7,7 +7,7 @@ use harness::sim::{
     ANSWERING, Content, Count, Fault, How, INLINE_BYTES, Kind, Lost, Plan, Range, Step, Unread, What, minimise, run,
     run_with,
 };
-use proto::message::Quota;
+use proto::message::{FallocateHow, Quota};
 use proto::planted::Bug;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -283,6 +283,33 @@ fn a_write_that_is_refused_is_never_read() {
     assert_eq!(report.violation, None);
     let refused = report.trace.iter().position(|line| line.contains("why=QuotaExceeded")).expect("it is refused");
     assert!(report.trace[refused..].iter().any(|line| line.contains("client0 read")), "it is read until then");
+}
+
+/// A mount does not hear that its change is done, while another one reads the result (seed 1032410 of `sim-many`).
+#[test]
+fn what_others_have_read_of_an_own_change_is_read_too() {
+    let (at, beside) = ((1, 0), (1, 1));
+    let write = |at, fill| Step::Write(at, Content { offset: 0, len: 2000, fill });
+    let all = Range { offset: 0, len: 1 << 20 };
+    for change in
+        [Step::Fallocate(at, all, FallocateHow::Clear), Step::Truncate(at, 10), Step::Clone(beside, all, at, 0)]
+    {
+        let made = [Step::Create(at), write(at, 1), Step::Create(beside), write(beside, 2)];
+        let changes = made.into_iter().chain([Step::SleepMs(3000), change.clone()]).collect();
+        // Half of these read a file that they have had open for a while, without a look at its name.
+        let reads = |worker: u32| {
+            [Step::SleepMs(2500 + 7 * worker)]
+                .into_iter()
+                .chain((0..30).flat_map(|_| [Step::Read(at), Step::SleepMs(3)]))
+                .collect()
+        };
+        let clients = vec![(0..4).map(reads).chain([changes]).collect(), (4..8).map(reads).collect()];
+        let mut plan = Plan { clients, pace_ms: 0, reads_back: true, ..quiet(1) };
+        let what = What::ClientDeaf { client: 0, for_ms: 2000, forgetful: false };
+        plan.faults = vec![Fault { at_ms: 3800, server: 0, what }];
+        (plan.net.delay_us, plan.servers.pause_ms) = (200, None);
+        assert_eq!(run(&plan, false).violation, None, "{change:?}");
+    }
 }
 
 /// A program has had files open for six seconds, and what it does then waits for what another mount has been delegated meanwhile. The

@@ -228,7 +228,7 @@ impl Cache {
         inner.dirs.get(&dir)?.names.get(&(cursor.hash, cursor.name))?.map(|(ino, _)| ino)
     }
 
-    /// From now on names and attributes that these cover are not answered for.
+    /// From now on names, attributes and content that these cover are not answered for.
     pub fn begin_changing(&self, concerned: &Concerned) {
         let mut inner = self.inner();
         inner.changing_any += u32::from(concerned.any_inode);
@@ -489,9 +489,8 @@ impl Inner {
     fn content(&mut self, promises: &Promises, ino: Ino, from: u64, to: u64) -> Option<Content> {
         let life = self.stamps.life(promises, &Promise::Content(ino));
         let known = self.maps.get(&ino).filter(|m| Some(m.life) == life || planted(Bug::ContentForEver))?;
-        // An own change is on its way that somebody has seen already, by the file's size or times.
-        let is_changing = self.changing.contains_key(&Promise::Inode(ino));
-        if is_changing && self.attrs.get(&ino).is_some_and(|seen| seen.attr.version > known.version) {
+        // Other mounts may have read what comes of an own change before its answer is here.
+        if self.changing.contains_key(&Promise::Content(ino)) {
             return None;
         }
         let to = to.min(known.size);

@@ -16,7 +16,7 @@ pub struct Changing {
     reshaped: Option<Ino>,
 }
 
-/// What covers the names and attributes that a change may touch.
+/// What covers the names, attributes and content that a change may touch.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Concerned {
     pub things: Vec<Promise>,
@@ -100,6 +100,7 @@ fn concerned(cache: &Cache, op: &Op) -> Concerned {
     }
     let of_inode = |ino: Ino| [Some(Promise::Inode(ino)), cache.attr_once(ino).as_ref().map(covering)];
     things.extend(inodes.into_iter().flat_map(of_inode).flatten());
+    things.extend(reshaped(op).map(Promise::Content));
     things.sort_unstable();
     things.dedup();
     Concerned { things, any_inode }

@@ -351,21 +351,19 @@ fn a_map_of_another_version_takes_the_place_of_what_was_known() {
     assert_eq!(parts(0, 4), Some(false));
 }
 
-/// The answer to it waits for the one before, while another program looks at the file and then reads it.
 #[test]
-fn what_somebody_has_seen_of_an_own_change_is_read_too() {
+fn content_is_not_answered_for_while_an_own_change_to_it_is_on_its_way() {
     let known = Known::new();
     let (dir, content) = (Promise::Dir(DIR), Promise::Content(FILE));
     let size = || known.cache.content(&known.promises, FILE, 0, 0).map(|content| content.size);
     known.learn(2, 1, &[dir, content], |l| l.extents(&attr(DIR), 0, &[], true));
-    let grows = Concerned { things: vec![Promise::Inode(FILE)], any_inode: false };
-    known.cache.begin_changing(&grows);
+    let [chmod, cut] = [Promise::Inode(FILE), content].map(|thing| Concerned { things: vec![thing], any_inode: false });
+    known.cache.begin_changing(&chmod);
     assert_eq!(size(), Some(8));
-    let grown = Attr { size: 9, version: at(3), ..attr(DIR) };
-    known.learn(4, 3, &[dir], |l| l.attr(&grown));
+    known.cache.begin_changing(&cut);
     assert_eq!(size(), None, "the server is asked");
-    known.learn(5, 4, &[dir, content], |l| l.extents(&grown, 0, &[], true));
-    assert_eq!(size(), Some(9));
+    known.cache.end_changing(&cut);
+    assert_eq!(size(), Some(8));
 }
 
 /// A directory that was made and removed here before the server has answered for either.
