@@ -132,7 +132,9 @@ impl Fs {
             let (size, parts) = self.content(file.ino, offset, offset.saturating_add(len.into()), patience).await?;
             // The map may have what came behind it: later writes, also of others, or a cut.
             let is_as_it_was = || self.overtaken(file).is_none() && written.as_of == as_of(file);
-            if written.end == 0 || is_as_it_was() || planted(Bug::ReadWaitsOnce) || planted(Bug::ReadOverOthers) {
+            let is_elsewhere = written.overlay.is_empty() && offset.saturating_add(len.into()) <= size;
+            let adds_nothing = written.end == 0 || is_elsewhere;
+            if adds_nothing || is_as_it_was() || planted(Bug::ReadWaitsOnce) || planted(Bug::ReadOverOthers) {
                 return Ok((written, size, parts));
             }
             if again == WRITTEN_AGAIN {
