@@ -6,7 +6,7 @@
 use super::dirty::Dirty;
 use super::locks::Owners;
 use super::names::NewNode;
-use super::pack::{Pack, Stage};
+use super::pack::{Draft, Pack, Stage, Through};
 use super::prefetch::Sequence;
 use super::stamps::Life;
 use super::writeback::Sent;
@@ -229,12 +229,25 @@ impl State {
         self.dirty.is_empty() && self.packs.is_empty()
     }
 
+    /// Puts a pack behind the others, as of what is known of the last writes, and gives its number.
+    pub fn push_pack(&mut self, draft: Draft, stage: Stage, append: bool, through: Option<Through>) -> u64 {
+        self.last_seq += 1;
+        let (Draft { parts, plain, .. }, may_not_fit) = (draft, through.is_some());
+        let State { last_seq: seq, only_in, known, end_life, .. } = *self;
+        self.packs.push_back(Pack { seq, parts, plain, stage, only_in, known, append, end_life, through, may_not_fit });
+        seq
+    }
+
+    /// The packs that count as written: not those that may be refused.
+    fn written_packs(&self) -> impl Iterator<Item = &Pack> {
+        self.packs.iter().filter(|pack| !pack.may_not_fit)
+    }
+
     pub fn pending(&self) -> Option<Pending> {
         if self.is_clean() {
             return None;
         }
-        let packs_end =
-            self.packs.iter().filter(|p| !p.may_not_fit).flat_map(|p| &p.parts).map(|part| part.end()).max();
+        let packs_end = self.written_packs().flat_map(|p| &p.parts).map(|part| part.end()).max();
         let packs_bytes: usize = self.packs.iter().map(|p| p.plain.len()).sum();
         Some(Pending {
             end: packs_end.max(self.dirty.end()).unwrap_or(0),
@@ -337,7 +350,7 @@ impl File {
         };
         let end = offset.saturating_add(len);
         let mut out = Vec::new();
-        for pack in state.packs.iter().filter(|p| !p.may_not_fit && !matches!(p.stage, Stage::Failed)) {
+        for pack in state.written_packs().filter(|p| !matches!(p.stage, Stage::Failed)) {
             for part in &pack.parts {
                 let (from, to) = (offset.max(part.offset), end.min(part.end()));
                 if from < to {
@@ -632,18 +645,10 @@ mod tests {
     #[test]
     fn a_write_that_a_quota_may_refuse_is_not_read_before_it_has_left() {
         let file = File::new(Ino(2), Arc::default());
-        file.state().packs.push_back(Pack {
-            seq: 1,
-            parts: vec![Part { offset: 10, from: 0, len: 3 }],
-            plain: Bytes::from_static(b"new"),
-            stage: Stage::Inline(Vec::new()),
-            only_in: None,
-            known: Known::default(),
-            append: false,
-            end_life: None,
-            through: None,
-            may_not_fit: true,
-        });
+        let parts = vec![Part { offset: 10, from: 0, len: 3 }];
+        let draft = Draft { parts, plain: Bytes::from_static(b"new"), inline: true };
+        let (through, _answer) = tokio::sync::oneshot::channel();
+        file.state().push_pack(draft, Stage::Inline(Vec::new()), false, Some(through));
         assert_eq!(file.overlay(0, 100, || None), Some((Vec::new(), 0)));
     }
 }

@@ -9,7 +9,7 @@
 use super::budget::room;
 use super::file::FileHandle;
 use super::local::RoomToMake;
-use super::pack::{Draft, Pack, Part};
+use super::pack::{Draft, Part, Through};
 use super::{Fs, Seek, file::State};
 use crate::client::{CallError, Patience, Room};
 use crate::error::FsError;
@@ -171,26 +171,12 @@ impl Fs {
         patience.wait(answer).await?.unwrap_or(Err(FsError::Call(CallError::Closed)))
     }
 
-    fn put_through(&self, state: &mut State, offset: u64, plain: Bytes, through: super::pack::Through) {
+    fn put_through(&self, state: &mut State, offset: u64, plain: Bytes, through: Through) {
         let part = Part { offset, from: 0, len: plain.len() as u32 };
         let draft = Draft { parts: vec![part], plain, inline: true };
         let stage = self.seal_inline(state, &draft);
-        state.last_seq += 1;
-        let (seq, only_in, known) = (state.last_seq, state.only_in, self.inner.client.known());
-        let Draft { parts, plain, .. } = draft;
-        state.packs.push_back(Pack {
-            seq,
-            parts,
-            plain,
-            stage,
-            only_in,
-            known,
-            append: false,
-            end_life: None,
-            through: Some(through),
-            may_not_fit: true,
-        });
-        state.commit_upto = seq;
+        state.known = self.inner.client.known();
+        state.commit_upto = state.push_pack(draft, stage, false, Some(through));
         state.mtime = self.inner.client.now();
     }
 }

@@ -11,7 +11,7 @@
 use super::dirty::{Dirty, Segment};
 use super::extents::Extent;
 use super::file::{File, FileHandle, State};
-use super::pack::{self, Draft, Pack, Stage, Through};
+use super::pack::{self, Pack, Stage, Through};
 use super::room::RoomFor;
 use super::stamps::Life;
 use super::{Fs, Inner};
@@ -300,30 +300,10 @@ impl Fs {
             state.dirty_since = None;
         }
         for draft in pack::drafts(segments, self.inline_bytes()) {
-            state.last_seq += 1;
-            let seq = state.last_seq;
-            let stage = match draft.inline {
-                true => self.seal_inline(state, &draft),
-                false => {
-                    state.uploads.push_back((seq, draft.plain.clone()));
-                    Stage::Uploading
-                }
-            };
-            let (only_in, known, end_life) = (state.only_in, state.known, state.end_life);
-            let Draft { parts, plain, .. } = draft;
-            let (through, may_not_fit) = (None, false);
-            state.packs.push_back(Pack {
-                seq,
-                parts,
-                plain,
-                stage,
-                only_in,
-                known,
-                append,
-                end_life,
-                through,
-                may_not_fit,
-            });
+            let stage = if draft.inline { self.seal_inline(state, &draft) } else { Stage::Uploading };
+            let upload = (!draft.inline).then(|| draft.plain.clone());
+            let seq = state.push_pack(draft, stage, append, None);
+            state.uploads.extend(upload.map(|plain| (seq, plain)));
         }
         if !state.uploads.is_empty() && !state.uploading {
             state.uploading = true;
