@@ -24,19 +24,20 @@ impl Ends {
         let mut looks = self.0.clone().lock_owned().await;
         let lack = move || {
             let look = looks.get_mut(partition as usize)?;
-            if let Some((_, end)) = look.filter(|(at, _)| *at >= asked) {
-                return Some(end? <= offset);
+            let is_first = look.is_none_or(|(at, _)| at < asked);
+            if is_first {
+                *look = Some((Instant::now(), log.bounds(Topic::Chunks, partition).ok().map(|(_, end)| end)));
             }
-            let (_, end) =
-                *look.insert((Instant::now(), log.bounds(Topic::Chunks, partition).ok().map(|(_, end)| end)));
-            let end = end.filter(|end| *end <= offset)?;
-            tracing::warn!(
-                "content at {}/{partition}@{offset} is asked for, and the partition ends at {end}: if Kafka has lost records, \
-                 the files that had them give EIO until they are written again",
-                Topic::Chunks.suffix()
-            );
-            Some(true)
+            let end = (*look)?.1.filter(|end| *end <= offset)?;
+            if is_first {
+                tracing::warn!(
+                    "content at {}/{partition}@{offset} is asked for, and the partition ends at {end}: if Kafka has lost \
+                     records, the files that had them give EIO until they are written again",
+                    Topic::Chunks.suffix()
+                );
+            }
+            Some(())
         };
-        matches!(offload(lack).await, Ok(Some(true)))
+        matches!(offload(lack).await, Ok(Some(())))
     }
 }
