@@ -6,7 +6,7 @@
 //! own if no server is using it, else one that a running server gives.
 
 use super::{Cluster, Setting};
-use crate::data::{DataDir, Identity};
+use crate::data::{DataDir, DataError, Identity};
 use crate::disk::Disk;
 use crate::machine::{Machine, user};
 use crate::snapshot::take::machines;
@@ -233,7 +233,16 @@ struct Kept {
 impl Kept {
     fn data(&mut self) -> Option<&DataDir> {
         let Setting { data, key_file, .. } = &self.setting;
-        self.data.get_or_insert_with(|| DataDir::open(data, key_file.as_deref()).ok()).as_ref()
+        let open = || match DataDir::open(data, key_file.as_deref()) {
+            Ok(data) => Some(data),
+            // The server that uses it is asked instead.
+            Err(DataError::InUse { .. }) => None,
+            Err(error) => {
+                tracing::warn!("{error}");
+                None
+            }
+        };
+        self.data.get_or_insert_with(open).as_ref()
     }
 
     fn given(&mut self, partition: u32) -> Option<&Machine> {
