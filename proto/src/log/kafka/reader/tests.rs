@@ -1,0 +1,246 @@
+use super::*;
+use crate::log::kafka::tests::{SURELY, assert_only_holder, connected, mocked, next, next_but_outages};
+use crate::log::kafka::{KafkaLog, KafkaSettings};
+use crate::log::{Log, block_on, embedded::EmbeddedBroker};
+use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+use std::io::{Read, Write};
+
+/// The mark that Kafka itself writes where a transaction was committed: a record batch of version 2 (KIP-98).
+fn mark() -> Vec<u8> {
+    mark_packed_by(0)
+}
+
+/// The same, which claims to be compressed by a codec and is not; 0 is none.
+fn mark_packed_by(codec: u8) -> Vec<u8> {
+    let value = [&[0, 0][..], &[0; 4]].concat();
+    let key = [0, 0, 0, 1];
+    // Lengths are zigzag numbers.
+    let mut record = vec![0, 0, 0, 2 * key.len() as u8];
+    record.extend(key);
+    record.push(2 * value.len() as u8);
+    record.extend(value);
+    record.push(0);
+    record.insert(0, 2 * record.len() as u8);
+
+    // Transactional and control; last offset; two times.
+    let mut sealed = [&[0, 0x30 | codec][..], &[0; 4], &[0; 16]].concat();
+    // Producer, its epoch, sequence, count of records.
+    sealed.extend([&[0; 8][..], &[0; 2], &[0xff; 4], &[0, 0, 0, 1]].concat());
+    sealed.extend(record);
+    // Leader epoch, version, checksum.
+    let batch = [&[0; 4][..], &[2], &crc32c(&sealed).to_be_bytes(), &sealed].concat();
+    [&[0; 8][..], &(batch.len() as u32).to_be_bytes(), &batch].concat()
+}
+
+/// Castagnoli's, bit by bit.
+fn crc32c(bytes: &[u8]) -> u32 {
+    let step = |crc: u32, _| if crc & 1 == 0 { crc >> 1 } else { crc >> 1 ^ 0x82f6_3b78 };
+    !bytes.iter().fold(!0, |crc: u32, byte| (0..8).fold(crc ^ u32::from(*byte), step))
+}
+
+/// Puts a batch into a partition as it is, which no client library does.
+fn produce(broker: &EmbeddedBroker, topic: &str, partition: u32, batch: &[u8]) {
+    let text = |text: &str| [&(text.len() as u16).to_be_bytes()[..], text.as_bytes()].concat();
+    let request = [
+        // A `Produce` of version 7, with a number and whom it is of.
+        &[0, 0, 0, 7, 0, 0, 0, 1][..],
+        &text("test"),
+        // No transaction, acks of all, some time.
+        &[0xff, 0xff, 0xff, 0xff, 0, 0, 0x27, 0x10],
+        &[0, 0, 0, 1],
+        &text(topic),
+        &[0, 0, 0, 1],
+        &partition.to_be_bytes(),
+        &(batch.len() as u32).to_be_bytes(),
+        batch,
+    ]
+    .concat();
+    let mut way = std::net::TcpStream::connect(broker.bootstrap_servers()).expect("it listens");
+    way.write_all(&(request.len() as u32).to_be_bytes()).expect("it takes it");
+    way.write_all(&request).expect("it takes it");
+    way.read_exact(&mut [0; 8]).expect("it answers");
+}
+
+#[test]
+fn the_mark_of_a_transactions_end_is_an_empty_record() {
+    let broker = EmbeddedBroker::start("t").expect("a broker starts");
+    let log = KafkaLog::connect(KafkaSettings::new(broker.bootstrap_servers(), "t")).expect("the broker answers");
+    let append = |value| block_on(log.append(Topic::Requests, 3, Bytes::from_static(value))).expect("appended");
+    append(b"first");
+    produce(&broker, "t.requests", 3, &mark());
+    produce(&broker, "t.requests", 3, &mark());
+    append(b"second");
+    produce(&broker, "t.requests", 3, &mark());
+    assert_eq!(log.bounds(Topic::Requests, 3).expect("it answers"), (0, 5));
+
+    let expected: [&[u8]; 5] = [b"first", b"", b"", b"second", b""];
+    // From the beginning, and from a mark on, behind which nothing but marks may come.
+    for from in [0, 1, 2, 4] {
+        let mut tail = log.read_from(&[(Topic::Requests, 3, Start::At(from))]).expect("readable");
+        for (offset, value) in (0..).zip(expected).skip(from as usize) {
+            let record = tail.blocking_next().expect("it does not end").expect("no trouble");
+            assert_eq!((record.offset, &record.value[..]), (offset, value));
+        }
+        assert_at_end(&mut tail);
+    }
+}
+
+/// Kafka may have it whole, and others may have read it.
+fn assert_not_read_past(damaged: &[u8]) {
+    let (broker, log) = connected();
+    let append = |value| block_on(log.append(Topic::Requests, 3, Bytes::from_static(value))).expect("appended");
+    append(b"first");
+    produce(&broker, "t.requests", 3, damaged);
+    append(b"second");
+    let mut tail = log.read_from(&[(Topic::Requests, 3, Start::At(0))]).expect("readable");
+    let record = next(&mut tail).expect("no trouble");
+    assert_eq!((record.offset, &record.value[..]), (0, &b"first"[..]));
+    for _ in 0..2 {
+        let error = next(&mut tail).expect_err("the next one is damaged");
+        assert!(matches!(error, LogError::Damaged { .. }), "{error}");
+    }
+}
+
+#[test]
+fn nobody_reads_past_a_record_that_comes_damaged() {
+    let mut damaged = mark();
+    *damaged.last_mut().expect("not empty") ^= 1;
+    assert_not_read_past(&damaged);
+}
+
+#[test]
+fn nobody_reads_past_a_batch_whose_version_comes_damaged() {
+    let (broker, log) = connected();
+    let mut damaged = mark();
+    // Its offset and its version.
+    (damaged[7], damaged[16]) = (1, 3);
+    // The broker looks only at the first batch of a request, and counts no other: the next one takes that offset.
+    produce(&broker, "t.requests", 3, &[mark(), damaged].concat());
+    produce(&broker, "t.requests", 3, &mark());
+    block_on(log.append(Topic::Requests, 3, Bytes::from_static(b"behind"))).expect("appended");
+    let mut tail = log.read_from(&[(Topic::Requests, 3, Start::At(0))]).expect("readable");
+    let error = loop {
+        match next(&mut tail) {
+            Ok(record) => assert_eq!(record.offset, 0),
+            Err(error) => break error,
+        }
+    };
+    assert!(matches!(error, LogError::Damaged { .. }), "{error}");
+}
+
+#[test]
+fn nobody_reads_past_a_batch_that_cannot_be_unpacked() {
+    const SNAPPY: u8 = 2;
+    assert_not_read_past(&mark_packed_by(SNAPPY));
+}
+
+/// Nothing more is at hand.
+fn assert_at_end(tail: &mut Tail) {
+    std::thread::sleep(3 * STOP_SEEN);
+    assert!(tail.try_next().is_none());
+}
+
+/// Of partitions 0 to 2, of which librdkafka does not read 1; it looks every second.
+fn forgetful(log: &KafkaLog) -> Reader {
+    let starts = [0, 1, 2].map(|partition| (Topic::Requests, partition, Start::At(0)));
+    let mut reader = reader(&log.cluster, &starts).expect("readable");
+    reader.look_every = Duration::from_secs(1);
+    // Like one that it has stopped for a reason of its own, which nothing tells either.
+    let mut forgotten = TopicPartitionList::new();
+    forgotten.add_partition(log.cluster.name(Topic::Requests), 1);
+    reader.consumer.pause(&forgotten).expect("it can pause");
+    reader
+}
+
+#[test]
+fn a_partition_that_librdkafka_has_forgotten_is_read_on() {
+    let (_broker, log) = connected();
+    let mut tail = Tail::polled(Box::new(forgetful(&log)));
+    for (partition, value) in [(1, "first"), (1, "second"), (0, "other")] {
+        block_on(log.append(Topic::Requests, partition, Bytes::from(value))).expect("appended");
+    }
+    let mut read = Vec::new();
+    while read.len() < 3 {
+        let record = tail.blocking_next().expect("it does not end").expect("no trouble");
+        read.push((record.partition, String::from_utf8(record.value.to_vec()).expect("text")));
+    }
+    // Partitions have no order among them.
+    read.sort_by_key(|(partition, _)| *partition);
+    assert_eq!(read, [(0, "other".into()), (1, "first".into()), (1, "second".into())]);
+}
+
+#[test]
+fn steady_records_of_one_partition_hide_nothing_of_the_others() {
+    let (broker, log) = connected();
+    let mut tail = Tail::polled(Box::new(forgetful(&log)));
+    let append = |partition| block_on(log.append(Topic::Requests, partition, Bytes::new())).expect("appended");
+    append(1);
+    produce(&broker, "t.requests", 2, &mark());
+    let deadline = Instant::now() + SURELY;
+    let mut awaited = vec![1, 2];
+    while !awaited.is_empty() {
+        assert!(Instant::now() < deadline, "nothing has come of {awaited:?}");
+        // Not waited for: its report may take as long as a tail needs to be idle.
+        drop(log.append(Topic::Requests, 0, Bytes::new()));
+        std::thread::sleep(Duration::from_millis(10));
+        while let Some(item) = tail.try_next() {
+            let record = item.expect("no trouble");
+            awaited.retain(|partition| *partition != record.partition);
+        }
+    }
+}
+
+/// As of a topic that was made anew, of which librdkafka neither reads nor says anything.
+#[test]
+fn a_log_that_ends_before_a_silent_partition_is_told() {
+    let (_broker, log) = connected();
+    let mut reader = forgetful(&log);
+    reader.next.insert((Topic::Requests, 1), Next { offset: 5, last: None, again: false });
+    let cut = next(&mut Tail::polled(Box::new(reader))).expect_err("there is no offset 5");
+    assert!(matches!(cut, LogError::OutOfRange { partition: 1, offset: 5, next: 0, .. }), "{cut}");
+}
+
+#[test]
+fn a_tail_outlasts_an_outage_while_it_asks_what_is_out_of_range() {
+    let (broker, log) = mocked();
+    let mut reader = reader(&log.cluster, &[(Topic::Requests, 0, Start::At(0))]).expect("readable");
+    let hasty = KafkaSettings { timeout: Duration::from_secs(2), ..log.cluster.settings.clone() };
+    reader.cluster = Arc::new(Cluster { embedded: true, ..Cluster::new(hasty) });
+    let not_leader = RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_LEADER_FOR_PARTITION;
+    broker.request_errors(RDKafkaApiKey::ListOffsets, &[not_leader; 1000]);
+    reader.next.insert((Topic::Requests, 0), Next { offset: 5, last: None, again: false });
+    reader.assign().expect("it can be assigned");
+    let mut tail = Tail::polled(Box::new(reader));
+    let outage = next(&mut tail).expect_err("nobody tells the offsets");
+    assert!(matches!(outage, LogError::Unreachable { .. }), "{outage}");
+    broker.clear_request_errors(RDKafkaApiKey::ListOffsets);
+    let cut = next_but_outages(&mut tail).expect_err("there is no offset 5");
+    assert!(matches!(cut, LogError::OutOfRange { offset: 5, next: 0, .. }), "{cut}");
+}
+
+struct Unused;
+
+impl Sink for Unused {
+    fn take(&mut self, item: Result<Record, LogError>) -> ControlFlow<()> {
+        panic!("nothing is read, but there is {item:?}");
+    }
+
+    fn rest(&mut self) -> ControlFlow<()> {
+        ControlFlow::Continue(())
+    }
+}
+
+#[test]
+fn a_look_that_is_not_answered_is_not_waited_for_and_outlives_no_tail_for_long() {
+    let (broker, log) = connected();
+    let mut reader = reader(&log.cluster, &[(Topic::Requests, 0, Start::End)]).expect("readable");
+    reader.look_every = Duration::ZERO;
+    broker.round_trip(10 * SURELY).expect("it can be slow");
+    // Had it waited for two in vain, it would begin anew, which a tail that was dropped ends at.
+    let (_, dropped) = watch::channel(());
+    for _ in 0..3 {
+        assert!(reader.look_for_stalled(&mut Unused, &dropped).is_continue());
+    }
+    drop(reader);
+    assert_only_holder(&log, SURELY);
+}
