@@ -58,15 +58,10 @@ fn a_server_joins_comes_back_from_a_snapshot_takes_over_and_leaves() {
     assert!(shown.lines().any(has_come_far) && shown.lines().all(|line| line.len() <= 120), "{shown}");
 
     // While it runs, its directory is its own.
-    let bootstrap = |cluster: &Cluster| {
-        let mut bootstrap = cluster.command("kfs-server");
-        bootstrap.arg("bootstrap").arg("--data").arg(cluster.data_of(second));
-        command::run(&mut bootstrap, COMMAND_BOUND).unwrap()
-    };
-    let refused = bootstrap(&cluster);
+    let refused = cluster.bootstrap(second).unwrap();
     assert_eq!(refused.code(), 1);
     cluster.kill_server_at(second);
-    let taken = bootstrap(&cluster).done().unwrap().text();
+    let taken = cluster.bootstrap(second).unwrap().done().unwrap().text();
     assert!(taken.contains("took a snapshot of the server") && taken.contains(&id_of(&cluster, 0)), "{taken}");
     cluster.start_server_at(second).unwrap();
 

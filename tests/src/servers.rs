@@ -1,6 +1,7 @@
 //! The servers of a [`Cluster`]: the one that made it, and others that have joined.
 
 use crate::cluster::{COMMAND_BOUND, Cluster, READY_BOUND};
+use crate::command::Finished;
 use crate::process::Process;
 use crate::run;
 use anyhow::{Context, Result, bail, ensure};
@@ -50,14 +51,19 @@ impl Cluster {
         match self.start_server_at(server) {
             // The log has been trimmed already, which even a cluster that has just begun may have done.
             Err(error) if TRIMMED.iter().any(|words| error.to_string().contains(words)) => {
-                let mut bootstrap = self.command("kfs-server");
-                bootstrap.arg("bootstrap").arg("--data").arg(self.data_of(server));
-                crate::command::run(&mut bootstrap, READY_BOUND)?.done()?;
+                self.bootstrap(server)?.done()?;
                 self.start_server_at(server)?;
             }
             started => started?,
         }
         Ok(server)
+    }
+
+    /// `kfs-server bootstrap` of the server with this index.
+    pub fn bootstrap(&self, server: usize) -> Result<Finished> {
+        let mut bootstrap = self.command("kfs-server");
+        bootstrap.arg("bootstrap").arg("--data").arg(self.data_of(server));
+        crate::command::run(&mut bootstrap, COMMAND_BOUND)
     }
 
     pub fn start_server_at(&mut self, server: usize) -> Result<()> {
