@@ -106,7 +106,7 @@ pub struct Touched {
     pub names: Vec<(Ino, Cursor)>,
 }
 
-/// The changes that are not answered for, by what they touch. As many as the filesystem lets be under way at once.
+/// The changes that are not answered for, by what they touch, in their order. As many as the filesystem lets be under way at once.
 #[derive(Default)]
 pub struct Pending {
     attrs: BTreeMap<Ino, VecDeque<(u64, Effect)>>,
@@ -133,7 +133,7 @@ impl Pending {
 
     /// Whether a change after `order` has touched an inode.
     pub fn has_touched(&self, ino: Ino, order: u64) -> bool {
-        self.attrs.get(&ino).is_some_and(|effects| effects.iter().any(|(at, _)| *at > order))
+        self.attrs.get(&ino).is_some_and(|effects| effects.back().is_some_and(|(at, _)| *at > order))
     }
 
     /// Whether any change says what an inode's atime is to be.
@@ -175,7 +175,9 @@ impl Pending {
 
 fn settle<K: Ord, T>(all: &mut BTreeMap<K, VecDeque<(u64, T)>>, key: &K, order: u64) {
     let Some(effects) = all.get_mut(key) else { return };
-    effects.retain(|(at, _)| *at != order);
+    // A directory has one for each change in it, thousands, and the first is answered for first.
+    let [from, to] = [order, order + 1].map(|order| effects.partition_point(|(at, _)| *at < order));
+    effects.drain(from..to);
     if effects.is_empty() {
         all.remove(key);
     }
