@@ -11,11 +11,11 @@
 //! * Nothing counts later than [`LEASE_MS`] after the sending of the last record
 //!   that has been answered.
 
+use foldhash::HashMap;
 use lru::LruCache;
 use proto::Position;
 use proto::message::Promise;
 use proto::planted::{Bug, planted};
-use std::collections::HashMap;
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -82,8 +82,8 @@ impl Default for Promises {
             ended: AtomicU64::new(0),
             last_used_ms: AtomicU64::new(0),
             table: Mutex::new(Table {
-                granted: HashMap::new(),
-                delegated: HashMap::new(),
+                granted: HashMap::default(),
+                delegated: HashMap::default(),
                 forgotten: false,
                 next: 1,
                 lease_end_ms: 0,

@@ -8,10 +8,10 @@
 //! * Bounded: at most [`MAX_SHOWN`] names and inodes; others are to be asked for again each time.
 
 use super::promises::Promises;
+use foldhash::{HashMap, HashSet};
 use proto::message::Promise;
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name};
-use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 

@@ -3,8 +3,8 @@
 use super::dir::DirHandle;
 use super::file::FileHandle;
 use crate::error::FsError;
+use foldhash::HashMap;
 use proto::Ino;
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 

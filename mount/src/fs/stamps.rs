@@ -7,8 +7,8 @@
 //! comes back.
 
 use crate::client::{Continued, Grant, Promises};
+use foldhash::HashMap;
 use proto::message::Promise;
-use std::collections::HashMap;
 
 /// One unbroken stretch of a promise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

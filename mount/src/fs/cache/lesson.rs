@@ -5,9 +5,9 @@ use crate::client::Promises;
 use crate::fs::extents::ExtentMap;
 use crate::fs::large::Large;
 use crate::fs::stamps::Life;
+use foldhash::HashMap;
 use proto::message::{Attr, Cursor, FileKind, Listed, Listing, Promise, StoredExtent};
 use proto::{Ino, Name, Position, Time};
-use std::collections::HashMap;
 
 /// One answer on its way into the cache.
 pub struct Lesson<'a> {
