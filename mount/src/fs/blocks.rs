@@ -1,8 +1,12 @@
 //! Plain content of chunks, kept by name. A chunk never changes, so nothing here
 //! can be wrong; only the map that leads here needs a promise. Bounded in bytes.
+//!
+//! A file that would take most of it only passes through when it is read or written in sequence: it would drive everything else
+//! out, its own beginning too, and the kernel has its pages.
 
 use super::Fs;
 use super::extents::Extent;
+use super::prefetch::AHEAD_BYTES;
 use crate::client::{CallError, Patience, Reader};
 use crate::error::FsError;
 use bytes::Bytes;
@@ -60,6 +64,15 @@ impl Blocks {
     pub fn insert(&self, name: ChunkName, plain: Bytes) {
         let bytes = plain.len() + BLOCK_BYTES;
         self.lock().ready.insert(name, plain, bytes);
+    }
+
+    pub fn remove(&self, name: &ChunkName) {
+        self.lock().ready.remove(name);
+    }
+
+    /// Whether a file of so many bytes only passes through.
+    pub fn passes(&self, size: u64) -> bool {
+        size > AHEAD_BYTES.max(self.limit() as u64 / 2)
     }
 
     /// How many bytes fit.

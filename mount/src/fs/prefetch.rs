@@ -30,6 +30,10 @@ const TRUST: u64 = 4;
 /// Kernel read-ahead arrives side by side, so out of order by this much, in bytes.
 const DISORDER_BYTES: u64 = 1 << 20;
 
+/// More than the kernel has reads under way for, in bytes. So much of a file that only passes through the block cache stays behind
+/// a sequential reader.
+const BEHIND_BYTES: u64 = 20 << 20;
+
 /// So many distances alike, one after the other, are thought to go on; for how many more, as a multiple, and at most.
 const ALIKE: u32 = 2;
 const STRIDES_TRUST: u32 = 4;
@@ -53,7 +57,9 @@ impl Sequence {
     /// A read has come. What should be fetched now, with at most `limit` bytes ahead.
     pub fn read(&mut self, offset: u64, len: u64, limit: u64) -> Vec<Range<u64>> {
         let end = offset + len;
-        if offset > self.next + DISORDER_BYTES || offset + DISORDER_BYTES < self.next {
+        // One of the kernel's reads may be overtaken by all that it has under way.
+        let late = self.run.clamp(DISORDER_BYTES, BEHIND_BYTES);
+        if offset > self.next + DISORDER_BYTES || offset + late < self.next {
             let piece = std::mem::replace(&mut self.run, len);
             (self.next, self.ahead) = (end, end);
             return self.stride.goes_to(offset, piece, if self.is_map_asked { 0 } else { limit });
@@ -129,6 +135,10 @@ impl Fs {
         let limit = AHEAD_BYTES.min(self.inner.blocks.limit() as u64 / 4);
         let wanted = handle.sequence().read(offset, len, limit);
         let ino = handle.file.ino;
+        if handle.sequence().run >= BEHIND_BYTES + len && self.inner.blocks.passes(size) {
+            let from = offset.saturating_sub(BEHIND_BYTES);
+            self.drop_blocks(ino, from..from + len);
+        }
         let wanted = wanted.into_iter().map(|range| range.start..range.end.min(size)).filter(|range| !range.is_empty());
         // At once if it is known where that is: the reader would else come to it first, and ask chunk by chunk.
         let mut unknown = self.load_known(ino, Vec::new(), wanted);
@@ -147,6 +157,16 @@ impl Fs {
             }
             handle.sequence().is_map_asked = false;
         });
+    }
+
+    /// Takes a range of a file out of memory, as far as its extents are known.
+    fn drop_blocks(&self, ino: Ino, range: Range<u64>) {
+        let content = self.cache().content(self.promises(), ino, range.start, range.end);
+        for part in content.and_then(|content| content.parts.ok()).into_iter().flatten() {
+            if let Part::Data(extent) = part {
+                self.inner.blocks.remove(&extent.chunk);
+            }
+        }
     }
 
     /// Sets `parts` on their way, together with those of `ranges` whose extents are known. Gives the other ranges.
@@ -269,6 +289,15 @@ mod tests {
             sequence.read(offset, 128 * KIB, AHEAD_BYTES);
         }
         assert_eq!(sequence.run, 512 * KIB);
+    }
+
+    #[test]
+    fn a_large_read_that_is_overtaken_does_not_end_a_sequence() {
+        let mut sequence = Sequence::default();
+        for mib in (0..10).chain([11, 12, 13, 10, 14]) {
+            sequence.read(mib << 20, 1 << 20, AHEAD_BYTES);
+        }
+        assert_eq!(sequence.run, 15 << 20);
     }
 
     #[test]

@@ -19,7 +19,7 @@ use crate::client::{CallError, Patience, Reply, Room, Submitted, Terms};
 use crate::error::FsError;
 use bytes::Bytes;
 use proto::Ino;
-use proto::chunk::ChunkName;
+use proto::chunk::{CHUNK_BYTES, ChunkName};
 use proto::inline;
 use proto::log::Topic;
 use proto::message::{Op, Outcome, Piece, Resource, Source, Upload, WriteAt};
@@ -429,7 +429,12 @@ impl Fs {
                 (offset, extent, offset + u64::from(piece.len))
             })
             .collect();
-        self.keep_blocks(file, &extents, start, base, at);
+        // Whole chunks are what is written in sequence.
+        let is_chunk =
+            |extent: &Option<Extent>| extent.as_ref().is_some_and(|extent| extent.len as usize == CHUNK_BYTES);
+        if !(self.inner.blocks.passes(attr.size) && extents.iter().any(|(_, extent, _)| is_chunk(extent))) {
+            self.keep_blocks(file, &extents, start, base, at);
+        }
         let mut before = None;
         self.cache().learn(self.promises(), reply, |l| {
             before = l.content_changed(attr, |map| {

@@ -168,6 +168,42 @@ async fn a_large_file_costs_little_beside_its_chunks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_is_too_large_for_the_cache_drives_nothing_out() {
+    const CACHE: u64 = 48 << 20;
+    let place = Place::in_memory().await;
+    let with_cache = async || place.fs_with(|config| config.cache_bytes = CACHE as usize).await;
+    let write = async |fs: &Fs, name: &[u8], size: u64| {
+        let (stat, opened) = fs.create(ME, ROOT, name, 0o644, CreateHow::default(), &patience()).await.expect("makes");
+        for offset in (0..size).step_by(CHUNK as usize) {
+            fs.write(opened.handle, offset, &vec![7; CHUNK as usize], &patience()).await.expect("writes");
+        }
+        fs.sync_all(Duration::from_secs(600)).await.expect("syncs");
+        fs.release(opened.handle).expect("closes");
+        (stat.ino, size)
+    };
+    // How many chunks are downloaded for it.
+    let read = async |fs: &Fs, (ino, size): (u64, u64)| {
+        let downloaded = || fs.client().status().counters.chunks_downloaded;
+        let (before, handle) = (downloaded(), fs.open(ino, false, &patience()).await.expect("opens").handle);
+        for offset in (0..size).step_by(CHUNK as usize) {
+            assert!(
+                fs.read(handle, offset, CHUNK as u32, &patience()).await.expect("reads") == vec![7; CHUNK as usize]
+            );
+        }
+        fs.release(handle).expect("closes");
+        downloaded() - before
+    };
+    let writer = with_cache().await;
+    let (small, large) = (write(&writer, b"small", CHUNK).await, write(&writer, b"large", LARGE).await);
+    assert_eq!(read(&writer, small).await, 0);
+
+    let reader = with_cache().await;
+    assert!(read(&reader, small).await >= 1);
+    assert!(read(&reader, large).await >= LARGE / CHUNK);
+    assert_eq!(read(&reader, small).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn chunks_that_go_slowly_are_not_quoted_one_by_one() {
     const CHUNKS: usize = 32;
     let place = Place::lasting().await;
