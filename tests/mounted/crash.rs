@@ -28,11 +28,7 @@ fn cluster_with(user: &str) -> Cluster {
 
 /// Waits until the mount answers for what happens in a directory itself.
 fn is_its_own(cluster: &Cluster, mount: &Mount, dir: &str) {
-    let waits = || {
-        let status = cluster.command("kfs").args(["status", "--json"]).arg(mount.path()).output().unwrap().stdout;
-        let status: serde_json::Value = serde_json::from_slice(&status).unwrap();
-        status["status"]["client"]["counters"]["waits"].as_u64().unwrap()
-    };
+    let waits = || cluster.counter(mount, "waits").unwrap();
     // Of a name that has been tried it is known that it is absent, whatever is known of others.
     let mut tries = 0;
     let own = || {

@@ -7,6 +7,7 @@ mod atime;
 mod check;
 mod cli;
 mod coherence;
+mod counts;
 mod crash;
 mod dev;
 mod differential;

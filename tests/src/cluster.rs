@@ -179,6 +179,13 @@ impl Cluster {
         Ok(Client::connect(config).await?)
     }
 
+    /// One of a mount's counters, as `kfs status` tells it.
+    pub fn counter(&self, mount: &Mount, name: &str) -> Result<u64> {
+        let status = self.command("kfs").args(["status", "--json"]).arg(mount.path()).output()?.stdout;
+        let status: serde_json::Value = serde_json::from_slice(&status)?;
+        status["status"]["client"]["counters"][name].as_u64().with_context(|| format!("no {name} in {status}"))
+    }
+
     /// `USER@HOST:PORT`
     pub fn source(&self, user: &str) -> String {
         format!("{user}@{}", self.broker.bootstrap_of_mounts())

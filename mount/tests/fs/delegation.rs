@@ -180,6 +180,24 @@ async fn all_that_is_done_to_a_small_file_is_one_record() {
     costs_at_most(&fs, 1, async |round| unpack(&fs, top, &format!("file {round}")).await).await;
 }
 
+/// Where this process gets no time for 8 s its delegation lapses, so there is more than one try.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_small_file_costs_no_wait_and_an_fsync_one() {
+    let place = Place::lasting().await;
+    let (fs, p) = (place.fs().await, &patience());
+    let dir = own_dir(&fs, "dir").await;
+    let (_, log) = fs.create(ME, dir, b"log", 0o644, CreateHow::default(), p).await.expect("makes");
+    let mut tries = Vec::new();
+    while tries.last() != Some(&(0, 1)) {
+        assert!(tries.len() < 10, "{tries:?}");
+        let ((), (_, unpacked)) = cost(&fs, unpack(&fs, dir, &format!("f{}", tries.len()))).await;
+        fs.write(log.handle, 0, &content("log"), p).await.expect("writes");
+        let (synced, (_, waits)) = cost(&fs, fs.fsync(log.handle, p)).await;
+        synced.expect("syncs");
+        tries.push((unpacked, waits));
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_small_file_is_copied_as_one_record() {
     let place = Place::lasting().await;

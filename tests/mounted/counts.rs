@@ -1,0 +1,50 @@
+//! What real programs cost through the kernel, in records and waits. `mount/tests/fs` counts the same more closely without it.
+
+use crate::{mounted, shared};
+use harness::{Mount, Scratch, sh};
+use std::path::Path;
+
+const FILES: u64 = 200;
+const DIRS: u64 = 10;
+
+/// Runs a script, with its round as `$2`, until these counters grow by no more than so much: where the mount gets no time for 8 s,
+/// its promises lapse.
+fn costs_at_most(mount: &Mount, (before, script): (&str, &str), archive: &Path, most: &[(&str, u64)]) {
+    let counters = || Vec::from_iter(most.iter().map(|(name, _)| shared().counter(mount, name).unwrap()));
+    let mut costs = Vec::new();
+    for round in 0..5 {
+        let run = |script| sh(mount.path(), script, &[archive, round.to_string().as_ref()]).unwrap();
+        run(before);
+        let then = counters();
+        run(script);
+        let cost = Vec::from_iter(counters().iter().zip(then).map(|(now, then)| now - then));
+        if cost.iter().zip(most).all(|(cost, (_, most))| cost <= most) {
+            return;
+        }
+        costs.push(cost);
+    }
+    panic!("`{script}` costs {costs:?}, and not {most:?}");
+}
+
+#[test]
+fn tar_rm_ls_and_git_status_cost_what_they_may() {
+    let scratch = Scratch::new("counts");
+    let make = format!(
+        "mkdir tree && cd tree && for n in $(seq {FILES}); do d=d$((n % {DIRS})); mkdir -p $d; seq $n > $d/f$n; done
+         tar -cf ../tree.tar ."
+    );
+    sh(scratch.path(), &make, &[]).unwrap();
+    let (mount, archive) = (mounted("counts"), scratch.join("tree.tar"));
+
+    let unpacks = ("mkdir t$2", "tar -xf \"$1\" -C t$2 && sync t$2");
+    costs_at_most(&mount, unpacks, &archive, &[("records_sent", FILES * 12 / 10 + DIRS), ("waits", 10 + 1)]);
+    let removes = ("mkdir r$2 && tar -xf \"$1\" -C r$2 && sync r$2", "rm -rf r$2 && sync .");
+    costs_at_most(&mount, removes, &archive, &[("records_sent", FILES + DIRS), ("waits", 10 + 1)]);
+
+    // Else git would write its index.
+    const LOOKS: &str = "ls -lR t0 && cat t0/d1/* && ! stat t0/absent && git -C t0 --no-optional-locks status";
+    let commit = "git init -q && git add . && git commit -qm 1";
+    sh(&mount.join("t0"), commit, &[]).unwrap();
+    costs_at_most(&mount, (LOOKS, LOOKS), &archive, &[("requests", 0), ("reads", 0), ("waits", 0)]);
+    mount.unmount().unwrap();
+}
