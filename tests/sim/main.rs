@@ -312,6 +312,47 @@ fn what_others_have_read_of_an_own_change_is_read_too() {
     }
 }
 
+/// The kernel drops what it keeps of a directory when it makes a file there, the simulated one too (seed 1110978 of `sim-many`).
+#[test]
+fn a_directory_has_other_times_when_the_counter_is_made() {
+    let count = Count { looks: false, kind: Kind::Range, open_ms: 0, hold_ms: 0, give_up_ms: None };
+    let steps = vec![Step::Lookup((0, 0)), Step::StatDir(0), Step::Count(count), Step::List(0), Step::StatDir(0)];
+    let mut plan = Plan { clients: vec![vec![steps]], journal: true, pace_ms: 0, ..quiet(1) };
+    (plan.net.delay_us, plan.servers.pause_ms) = (1000, None);
+    assert_eq!(run(&plan, false).violation, None);
+}
+
+/// Two mounts have a directory each and rename in it all the time. In one moment each moves a file to the other's.
+#[test]
+fn recalls_cross_while_their_holders_rename() {
+    use Step::{Create, Lookup, OnBeat, Rename, SleepMs};
+    let plan = |seed: u64| {
+        let workers = |own: u8, other: u8, late_ms: u16| {
+            let looks = [SleepMs(2000), Lookup((own, 0)), SleepMs(2000)];
+            let makes = looks.into_iter().chain([Create((own, 0)), SleepMs(1000), Create((own, 1)), SleepMs(300)]);
+            let moves = OnBeat(late_ms, Box::new(Rename((own, 0), (other, 3), How::Replace)));
+            let dance = [(1, 2), (2, 1)].map(|(from, to)| [Rename((own, from), (own, to), How::Replace), SleepMs(7)]);
+            let dances = dance.into_iter().flatten().cycle().take(240);
+            vec![makes.chain([moves]).collect(), [SleepMs(5400)].into_iter().chain(dances).collect()]
+        };
+        let clients = vec![workers(1, 2, 0), workers(2, 1, seed as u16 % 4)];
+        let mut plan = Plan { clients, journal: true, pace_ms: 0, ..quiet(seed) };
+        (plan.net.delay_us, plan.net.reply_lost, plan.servers.pause_ms) = (3000, seed as u32 / 8 * 100, None);
+        plan
+    };
+    let met = AtomicU64::new(0);
+    side_by_side(16, |seed| {
+        let report = run(&plan(seed), true);
+        assert_eq!(report.violation, None, "plan {seed}");
+        // From the first move on: both wait, and renames that were answered stand before the first confirmation.
+        let moved = report.trace.iter().skip_while(|line| !line.contains("to=n3"));
+        let lines = Vec::from_iter(moved.take_while(|line| !line.contains("confirm")));
+        let count = |words| lines.iter().filter(|line| line.contains(words)).count();
+        met.fetch_add((count("waiting") >= 2 && count("local=true") > 0).into(), Ordering::Relaxed);
+    });
+    assert!(met.into_inner() > 0, "no two moves have crossed");
+}
+
 /// A program has had files open for six seconds, and what it does then waits for what another mount has been delegated meanwhile. The
 /// mode of one of them is set right behind that, in a directory which its mount has for itself.
 #[test]

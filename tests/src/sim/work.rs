@@ -46,7 +46,7 @@ pub struct Pace {
 #[derive(Clone)]
 pub struct Work {
     pub fs: Fs,
-    kernel: Kernel,
+    pub kernel: Kernel,
     pub history: History,
     pub client: usize,
     pace: Pace,

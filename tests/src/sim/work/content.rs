@@ -226,7 +226,7 @@ impl Work {
         let p = &Patience::within(PATIENCE);
         let Ok(source) = self.fs.open(from, false, p).await else { return };
         let part = async || self.fs.read(source.handle, range.offset.into(), range.len, p).await;
-        self.writing(text, to, false, async |target| {
+        let copy = async |target: Open| {
             let before = part().await?;
             let (begun, target) = (self.history.moment(), (target.handle, u64::from(to_offset)));
             let copying = self.fs.copy_range((source.handle, range.offset.into()), target, range.len.into(), p);
@@ -242,6 +242,13 @@ impl Work {
                 Err(error) if has_no_room(&error) => Ok(false),
                 Err(error) => Err(error),
             }
+        };
+        self.writing(text, to, false, async |target| match copy(target).await {
+            // That says nothing of the target if it is the source that has gone, which is checked as of any read.
+            Err(error) if error.is(Refusal::Stale) && Box::pin(self.read_part(from, range)).await.is_none() => {
+                Ok(false)
+            }
+            copied => copied,
         })
         .await;
         // Nothing was written through it.
