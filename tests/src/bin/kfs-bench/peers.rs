@@ -46,6 +46,9 @@ pub struct PeersArgs {
     /// Files of the source tree.
     #[arg(long, default_value_t = 1500, value_parser = super::at_least(10))]
     tree: usize,
+    /// A tar archive of a real source tree without symbolic links, instead of a tree that is made up.
+    #[arg(long, value_name = "FILE", conflicts_with = "tree")]
+    archive: Option<PathBuf>,
     /// Size of the large file, in MiB.
     #[arg(long = "bulk", value_name = "MIB", default_value_t = 256, value_parser = super::at_least(1))]
     bulk_mib: usize,
@@ -107,7 +110,7 @@ impl Remote for Kfs {
 pub fn measure(args: &PeersArgs) -> Result<()> {
     let scratch = Scratch::new("material");
     eprintln!("making what is worked with");
-    let material = Material::make(&scratch, args.files, args.tree, args.bulk_mib)?;
+    let material = Material::make(&scratch, args)?;
     let mut kfs = Kfs::start(args.distance())?;
     let mut peer: Box<dyn Remote> = match args.beside {
         Peer::Sshfs => Box::new(Sshfs::start(args.distance())?),
@@ -130,12 +133,12 @@ pub fn measure(args: &PeersArgs) -> Result<()> {
         (Peer::Sshfs, Some(_)) => ("sshfs", |row| row.far_goal),
         (Peer::Memory, _) => ("memory", |row| row.ceiling_goal),
     };
-    println!("{:<34} {:>12} {:>12} {:>8}   goal", "medians", "kfs", name, "ratio");
+    println!("{:<42} {:>12} {:>12} {:>8}   goal", "medians", "kfs", name, "ratio");
     for (index, row) in WORK.iter().enumerate() {
         let kfs = median(rounds.iter().map(|(kfs, _)| kfs[index]));
         let peer = median(rounds.iter().map(|(_, peer)| peer[index]));
         let ratio = median(rounds.iter().map(|(kfs, peer)| row.better_by(kfs[index], peer[index])));
-        println!("{:<34} {kfs:>12.2} {peer:>12.2} {ratio:>7.2}x   {}", row.what, goal_of(row));
+        println!("{:<42} {kfs:>12.2} {peer:>12.2} {ratio:>7.2}x   {}", row.what, goal_of(row));
     }
     println!("Kafka alone acknowledges 4 KiB from near by in {:.2} ms", median(acknowledged.into_iter()));
     Ok(())
@@ -150,9 +153,15 @@ fn round(remote: &mut dyn Remote, material: &Material, number: usize) -> Result<
 }
 
 /// A tree like a source tree, as a directory, as an archive, and as a repository.
-fn source_tree(dir: &Path, files: usize) -> Result<(PathBuf, PathBuf, PathBuf)> {
+fn source_tree(dir: &Path, args: &PeersArgs) -> Result<(PathBuf, PathBuf, PathBuf)> {
     let (plain, archive, repository) = (dir.join("tree"), dir.join("tree.tar"), dir.join("tree.git"));
-    tree::make(&plain, files, 7)?;
+    match &args.archive {
+        Some(given) => {
+            let given = std::path::absolute(given)?;
+            harness::command::sh(dir, r#"mkdir "$1" && tar -xf "$2" -C "$1""#, &[&plain, &given])?;
+        }
+        None => tree::make(&plain, args.tree, 7)?,
+    }
     let script = r#"
         # tar cannot unpack symbolic links on sshfs (which sets their targets' times), and cp cannot read them there.
         find "$1" -type l -delete

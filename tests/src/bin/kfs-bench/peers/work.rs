@@ -1,16 +1,17 @@
 //! What people do with a directory, each measured once.
 
-use super::super::{median, through};
-use super::Remote;
+use super::super::through;
+use super::{PeersArgs, Remote};
 use anyhow::{Context, Result, ensure};
 use harness::command::{self, SCRIPT_BOUND};
 use harness::run::Scratch;
 use harness::tree::Random;
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Of each small file, in bytes.
 pub const SMALL_BYTES: usize = 4096;
@@ -18,6 +19,8 @@ pub const SMALL_BYTES: usize = 4096;
 const MAKERS: usize = 4;
 /// Appends that are synced one by one, and names that are looked at one by one.
 pub const SINGLE: usize = 200;
+/// The large file is read or written at random for so long, unless each page has had its turn before.
+const AT_RANDOM_FOR: Duration = Duration::from_secs(10);
 
 /// One row of the table.
 pub struct Row {
@@ -55,7 +58,7 @@ impl Row {
 }
 
 /// In the order in which [`all`] measures.
-pub const WORK: [Row; 17] = [
+pub const WORK: [Row; 24] = [
     Row::rate("create 4 KiB files, files/s", ">= 5 x").ceiling(">= 0.5 x"),
     Row::rate("the same by four side by side, files/s", ">= 5 x"),
     Row::rate("untar, files/s", ">= 5 x").far(">= 50 x").ceiling(">= 0.5 x"),
@@ -66,13 +69,20 @@ pub const WORK: [Row; 17] = [
     Row::rate("ls -lR, cold, entries/s", ">= 2 x"),
     Row::rate("grep -r, cold, MB/s", ">= 2 x"),
     Row::rate("read 4 KiB files, cold, files/s", ">= 2 x"),
+    Row::rate("list and stat these, cold, files/s", ">= 1 x"),
     Row::time("stat, cold, median us", ">= 2 x"),
+    Row::time("the same, 99th percentile", ">= 1 x"),
     Row::rate("unlink, files/s", ">= 2 x"),
     Row::time("git clone, s", ">= 2 x").far(">= 50 x"),
     Row::time("git status, cold, s", ">= 2 x"),
+    Row::time("git status, warm, s", ">= 1 x"),
     Row::time("append 4 KiB and fsync, median ms", ">= 1.4 x"),
+    Row::time("the same, 99th percentile", ">= 1 x"),
     Row::rate("write in sequence and fsync, MB/s", ">= 1 x").far("80 % of the link"),
     Row::rate("read in sequence, cold, MB/s", ">= 1 x").far("80 % of the link"),
+    Row::rate("the same, warm", ">= 1 x"),
+    Row::rate("read 4 KiB at random, cold, 1/s", ">= 1 x"),
+    Row::rate("write 4 KiB at random, one fsync, 1/s", ">= 1 x"),
 ];
 
 /// One figure for each of [`WORK`].
@@ -89,8 +99,9 @@ pub struct Material {
 }
 
 impl Material {
-    pub fn make(scratch: &Scratch, files: usize, tree: usize, bulk_mib: usize) -> Result<Material> {
-        let (plain, archive, repository) = super::source_tree(scratch.path(), tree)?;
+    pub fn make(scratch: &Scratch, args: &PeersArgs) -> Result<Material> {
+        let PeersArgs { files, bulk_mib, .. } = *args;
+        let (plain, archive, repository) = super::source_tree(scratch.path(), args)?;
         let mut tree = Size::default();
         tree.add(&plain)?;
         Ok(Material { files, bulk_mib, content: Random::new(3).bytes(SMALL_BYTES), archive, repository, tree })
@@ -163,11 +174,14 @@ pub fn all(remote: &mut dyn Remote, name: &str, material: &Material) -> Result<W
     };
     works.push(files as f64 / timed(|| (0..files).try_for_each(read))?);
     cold(remote)?;
+    let listed = || fs::read_dir(&small)?.try_for_each(|entry| Ok(fs::symlink_metadata(entry?.path()).map(|_| ())?));
+    works.push(files as f64 / timed(listed)?);
+    cold(remote)?;
     fs::symlink_metadata(&small)?;
     // Not one behind the other, as a listing has them.
     let stat = |number: usize| timed(|| Ok(fs::symlink_metadata(file(number * 7919 % files)).map(|_| ())?));
     let times: Result<Vec<f64>> = (0..SINGLE.min(files)).map(stat).collect();
-    works.push(median(times?.into_iter()) * 1e6);
+    works.extend(median_and_tail(times?).map(|secs| secs * 1e6));
     works.push(files as f64 / timed(|| (0..files).try_for_each(|number| Ok(fs::remove_file(file(number))?)))?);
 
     let git = |args: &[&Path]| {
@@ -177,7 +191,8 @@ pub fn all(remote: &mut dyn Remote, name: &str, material: &Material) -> Result<W
     let cloned = || git(&["clone".as_ref(), "-q".as_ref(), "--no-hardlinks".as_ref(), &material.repository, &clone]);
     works.push(timed(cloned)?);
     cold(remote)?;
-    works.push(timed(|| git(&["-C".as_ref(), &clone, "status".as_ref(), "--porcelain".as_ref()]))?);
+    let status = || timed(|| git(&["-C".as_ref(), &clone, "status".as_ref(), "--porcelain".as_ref()]));
+    works.extend([status()?, status()?]);
 
     let mut appended = File::options().append(true).create(true).open(dir.join("appended"))?;
     let mut append = || {
@@ -187,14 +202,20 @@ pub fn all(remote: &mut dyn Remote, name: &str, material: &Material) -> Result<W
         })
     };
     let times: Result<Vec<f64>> = (0..SINGLE).map(|_| append()).collect();
-    works.push(median(times?.into_iter()) * 1e3);
+    works.extend(median_and_tail(times?).map(|secs| secs * 1e3));
     // What is open keeps a mount from being unmounted.
     drop(appended);
 
     let (bulk, megabytes) = (dir.join("bulk"), (material.bulk_mib << 20) as f64 / 1e6);
     works.push(megabytes / timed(|| through::write_file(&bulk, material.bulk_mib, 1))?);
     cold(remote)?;
-    works.push(megabytes / timed(|| through::read_file(&bulk, material.bulk_mib, 1))?);
+    let read = || timed(|| through::read_file(&bulk, material.bulk_mib, 1));
+    works.extend([megabytes / read()?, megabytes / read()?]);
+    cold(remote)?;
+    let (bulk, mut page) = (File::options().read(true).write(true).open(bulk)?, [0; SMALL_BYTES]);
+    let pages = (material.bulk_mib << 20) / SMALL_BYTES;
+    works.push(at_random(pages, |offset| bulk.read_exact_at(&mut page, offset), || Ok(()))?);
+    works.push(at_random(pages / 4, |offset| bulk.write_all_at(&material.content, offset), || bulk.sync_all())?);
     ensure!(works.len() == WORK.len(), "a figure for each row");
     Ok(works)
 }
@@ -204,6 +225,30 @@ fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
     let begun = Instant::now();
     work()?;
     Ok(begun.elapsed().as_secs_f64())
+}
+
+/// The median and the 99th percentile.
+fn median_and_tail(mut times: Vec<f64>) -> [f64; 2] {
+    times.sort_by(f64::total_cmp);
+    [times[times.len() / 2], times[(times.len() * 99).div_ceil(100) - 1]]
+}
+
+/// Works at the offsets of so many pages in a random order, then ends. Gives pages a second.
+fn at_random(
+    pages: usize,
+    mut work: impl FnMut(u64) -> io::Result<()>,
+    end: impl FnOnce() -> io::Result<()>,
+) -> Result<f64> {
+    let (mut offsets, mut random) =
+        (Vec::from_iter((0..pages).map(|page| (page * SMALL_BYTES) as u64)), Random::new(5));
+    offsets.sort_by_cached_key(|_| random.number());
+    let (begun, mut done) = (Instant::now(), 0);
+    for offset in offsets.into_iter().take_while(|_| begun.elapsed() < AT_RANDOM_FOR) {
+        work(offset)?;
+        done += 1;
+    }
+    end()?;
+    Ok(f64::from(done) / begun.elapsed().as_secs_f64())
 }
 
 fn side_by_side(dir: &Path, files: usize, content: &[u8]) -> Result<()> {
