@@ -132,6 +132,7 @@ struct Phase {
     checkpoints: Vec<Duration>,
     freezes: Vec<Duration>,
     stalled: Duration,
+    longest_stall: Duration,
 }
 
 impl Phase {
@@ -143,6 +144,7 @@ impl Phase {
             checkpoints: Vec::new(),
             freezes: Vec::new(),
             stalled: Duration::ZERO,
+            longest_stall: Duration::ZERO,
         })
     }
 }
@@ -285,6 +287,7 @@ impl World {
             let started = Instant::now();
             let done = if full { Some(writing.recv()?) } else { writing.try_recv().ok() };
             self.phase.stalled += started.elapsed();
+            self.phase.longest_stall = self.phase.longest_stall.max(started.elapsed());
             if let Some(done) = done {
                 let (written, took) = done?;
                 self.store.thaw(written);
@@ -325,11 +328,13 @@ impl World {
         let written = disk_bytes()?.saturating_sub(phase.disk_bytes);
         println!("{what} ({:.2} GB database)", size(dir)? as f64 / 1e9);
         println!(
-            "  {:.0}/s with sealing the requests; apply p50 {:.1} us, p99 {:.1} us; waited {:.1} s for checkpoints",
+            "  {:.0}/s with sealing the requests; apply p50 {:.1} us, p99 {:.1} us; \
+             waited {:.1} s for checkpoints, at most {:.0} ms at once",
             count as f64 / took.as_secs_f64(),
             quantile(&mut phase.applies, 0.5) * 1e6,
             quantile(&mut phase.applies, 0.99) * 1e6,
             phase.stalled.as_secs_f64(),
+            phase.longest_stall.as_secs_f64() * 1e3,
         );
         println!(
             "  {} checkpoints: p50 {:.0} ms, max {:.0} ms beside the loop, max {:.1} ms in it; {:.0} bytes to disk each",
