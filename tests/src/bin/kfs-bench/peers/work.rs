@@ -19,7 +19,7 @@ pub const SMALL_BYTES: usize = 4096;
 const MAKERS: usize = 4;
 /// Appends that are synced one by one, and names that are looked at one by one.
 pub const SINGLE: usize = 200;
-/// The large file is read or written at random for so long, unless each page has had its turn before.
+/// A large file is read or written at random for so long, unless each page has had its turn before.
 const AT_RANDOM_FOR: Duration = Duration::from_secs(10);
 
 /// One row of the table.
@@ -212,10 +212,12 @@ pub fn all(remote: &mut dyn Remote, name: &str, material: &Material) -> Result<W
     let read = || timed(|| through::read_file(&bulk, material.bulk_mib, 1));
     works.extend([megabytes / read()?, megabytes / read()?]);
     cold(remote)?;
-    let (bulk, mut page) = (File::options().read(true).write(true).open(bulk)?, [0; SMALL_BYTES]);
-    let pages = (material.bulk_mib << 20) / SMALL_BYTES;
-    works.push(at_random(pages, |offset| bulk.read_exact_at(&mut page, offset), || Ok(()))?);
-    works.push(at_random(pages / 4, |offset| bulk.write_all_at(&material.content, offset), || bulk.sync_all())?);
+    let (bulk, mut page) = (File::open(bulk)?, [0; SMALL_BYTES]);
+    works.push(at_random(material.bulk_mib, |offset| bulk.read_exact_at(&mut page, offset), || Ok(()))?);
+    let (written, mib) = (dir.join("written"), material.bulk_mib.div_ceil(4));
+    through::write_file(&written, mib, 2)?;
+    let written = File::options().write(true).open(written)?;
+    works.push(at_random(mib, |offset| written.write_all_at(&material.content, offset), || written.sync_all())?);
     ensure!(works.len() == WORK.len(), "a figure for each row");
     Ok(works)
 }
@@ -233,14 +235,13 @@ fn median_and_tail(mut times: Vec<f64>) -> [f64; 2] {
     [times[times.len() / 2], times[(times.len() * 99).div_ceil(100) - 1]]
 }
 
-/// Works at the offsets of so many pages in a random order, then ends. Gives pages a second.
+/// Works at the offsets of the pages of so many MiB in a random order, then ends. Gives pages a second.
 fn at_random(
-    pages: usize,
+    mib: usize,
     mut work: impl FnMut(u64) -> io::Result<()>,
     end: impl FnOnce() -> io::Result<()>,
 ) -> Result<f64> {
-    let (mut offsets, mut random) =
-        (Vec::from_iter((0..pages).map(|page| (page * SMALL_BYTES) as u64)), Random::new(5));
+    let (mut offsets, mut random) = (Vec::from_iter((0..(mib as u64) << 20).step_by(SMALL_BYTES)), Random::new(5));
     offsets.sort_by_cached_key(|_| random.number());
     let (begun, mut done) = (Instant::now(), 0);
     for offset in offsets.into_iter().take_while(|_| begun.elapsed() < AT_RANDOM_FOR) {
