@@ -1,8 +1,8 @@
 //! Plain content of chunks, kept by name. A chunk never changes, so nothing here
 //! can be wrong; only the map that leads here needs a promise. Bounded in bytes.
 //!
-//! A file that would take most of it only passes through when it is read or written in sequence: it would drive everything else
-//! out, its own beginning too, and the kernel has its pages.
+//! A file of more than half of it only passes through when it is read in sequence, or written on beyond that size: it would drive
+//! everything else out, its own beginning too, and the kernel has its pages.
 
 use super::Fs;
 use super::extents::Extent;
@@ -66,8 +66,15 @@ impl Blocks {
         self.lock().ready.insert(name, plain, bytes);
     }
 
-    pub fn remove(&self, name: &ChunkName) {
-        self.lock().ready.remove(name);
+    /// Drops the block that this extent ends. One of scattered writes has parts from all over its file, in their order.
+    pub fn passed(&self, extent: &Extent) {
+        let ready = &mut self.lock().ready;
+        if ready
+            .peek(&extent.chunk)
+            .is_some_and(|block| block.len() <= extent.chunk_from as usize + extent.len as usize)
+        {
+            ready.remove(&extent.chunk);
+        }
     }
 
     /// Whether a file of so many bytes only passes through.

@@ -47,6 +47,8 @@ pub struct Sequence {
     next: u64,
     /// Bytes read in sequence.
     run: u64,
+    /// Bytes of that sequence which later reads have overtaken, and which are still to come.
+    skipped: u64,
     /// How far has been asked for.
     ahead: u64,
     /// Where the content of what comes next is stored is being asked: once at a time.
@@ -58,13 +60,17 @@ impl Sequence {
     pub fn read(&mut self, offset: u64, len: u64, limit: u64) -> Vec<Range<u64>> {
         let end = offset + len;
         // One of the kernel's reads may be overtaken by all that it has under way.
-        let late = self.run.clamp(DISORDER_BYTES, BEHIND_BYTES);
+        let late = if self.skipped >= len { BEHIND_BYTES } else { DISORDER_BYTES };
         if offset > self.next + DISORDER_BYTES || offset + late < self.next {
             let piece = std::mem::replace(&mut self.run, len);
-            (self.next, self.ahead) = (end, end);
+            (self.next, self.ahead, self.skipped) = (end, end, 0);
             return self.stride.goes_to(offset, piece, if self.is_map_asked { 0 } else { limit });
         }
         self.run += len;
+        self.skipped = match offset.checked_sub(self.next) {
+            Some(gap) => (self.skipped + gap).min(DISORDER_BYTES.max(len)),
+            None => self.skipped.saturating_sub(len),
+        };
         self.next = self.next.max(end);
         if self.is_map_asked || self.stride.covers(self.run) {
             return Vec::new();
@@ -159,12 +165,12 @@ impl Fs {
         });
     }
 
-    /// Takes a range of a file out of memory, as far as its extents are known.
+    /// A reader in sequence is past a range of a file: that leaves memory, as far as its extents are known.
     fn drop_blocks(&self, ino: Ino, range: Range<u64>) {
         let content = self.cache().content(self.promises(), ino, range.start, range.end);
         for part in content.and_then(|content| content.parts.ok()).into_iter().flatten() {
             if let Part::Data(extent) = part {
-                self.inner.blocks.remove(&extent.chunk);
+                self.inner.blocks.passed(&extent);
             }
         }
     }
@@ -298,6 +304,8 @@ mod tests {
             sequence.read(mib << 20, 1 << 20, AHEAD_BYTES);
         }
         assert_eq!(sequence.run, 15 << 20);
+        sequence.read(0, 1 << 20, AHEAD_BYTES);
+        assert_eq!(sequence.run, 1 << 20, "who goes back begins anew");
     }
 
     #[test]
