@@ -1,3 +1,5 @@
+//! Reading what Kafka, or a way to it, has marked, cut or damaged.
+
 use super::*;
 use crate::log::kafka::tests::{SURELY, assert_only_holder, connected, mocked, next, next_but_outages};
 use crate::log::kafka::{KafkaLog, KafkaSettings};
