@@ -32,6 +32,11 @@ impl Work {
     }
 
     pub(super) async fn read_part(&self, ino: u64, range: Range) -> Option<Vec<u8>> {
+        self.read_or_gone(ino, range).await.0
+    }
+
+    /// The same, and whether the read was refused as stale.
+    async fn read_or_gone(&self, ino: u64, range: Range) -> (Option<Vec<u8>>, bool) {
         let early = Box::pin(self.open_early(ino)).await;
         let reading = async {
             let handle = match early {
@@ -42,11 +47,15 @@ impl Work {
             self.fs.release(handle)?;
             content
         };
-        self.operation(format!("read {ino}"), reading, |result| match result {
+        let mut is_gone = false;
+        let read = self.operation(format!("read {ino}"), reading, |result| match result {
             Ok(content) => Found::Content { ino, range, content: content.clone() },
-            Err(error) => failed(ino, error),
-        })
-        .await
+            Err(error) => {
+                is_gone = error.is(Refusal::Stale);
+                failed(ino, error)
+            }
+        });
+        (read.await, is_gone)
     }
 
     /// In runs that read back, half of the reads are of a file that has been open for a while: what came with the open may be gone.
@@ -245,9 +254,7 @@ impl Work {
         };
         self.writing(text, to, false, async |target| match copy(target).await {
             // That says nothing of the target if it is the source that has gone, which is checked as of any read.
-            Err(error) if error.is(Refusal::Stale) && Box::pin(self.read_part(from, range)).await.is_none() => {
-                Ok(false)
-            }
+            Err(error) if error.is(Refusal::Stale) && Box::pin(self.read_or_gone(from, range)).await.1 => Ok(false),
             copied => copied,
         })
         .await;
