@@ -108,6 +108,7 @@ fn reader(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> Result<Read
         next,
         bulk,
         outage: false,
+        lost_broker: false,
         stalled: Stalled::default(),
         looked: Instant::now(),
         look_every: if bulk { LOOK_BULK } else { LOOK },
@@ -232,7 +233,7 @@ fn told(cluster: &Cluster, list: &TopicPartitionList, partitions: &[(Topic, u32)
     partitions.iter().filter_map(offset).collect()
 }
 
-/// Log lines and errors come with polling; no record does before something is assigned.
+/// Log lines and errors come with polling; no record does before something is assigned. It ends at a log line, which polls as nothing.
 fn take_events(consumer: &BaseConsumer<Watch>) {
     while let Some(event) = consumer.poll(Duration::ZERO) {
         drop(event);
@@ -265,6 +266,8 @@ struct Reader {
     bulk: bool,
     /// Whether an outage has been reported and not ended.
     outage: bool,
+    /// Whether librdkafka has told of a lost connection since Kafka was last asked about that.
+    lost_broker: bool,
     stalled: Stalled,
     /// When it was last looked for what has stalled, and how often that is done.
     looked: Instant,
@@ -313,8 +316,8 @@ impl Reader {
         let mut taken = 0;
         while stop.has_changed().is_ok() {
             // What is at hand comes first, then a rest, then what there is to wait for.
-            let polled = if taken > 0 { self.consumer.poll(Duration::ZERO) } else { self.consumer.poll(STOP_SEEN) };
-            match polled {
+            let wait = if taken > 0 || self.lost_broker { Duration::ZERO } else { STOP_SEEN };
+            match self.consumer.poll(wait) {
                 None if taken > 0 => {
                     taken = 0;
                     self.stalled.ran_dry();
@@ -356,6 +359,11 @@ impl Reader {
             self.pass_last_marks(sink)?;
         }
         sink.rest()?;
+        // It may be over by now, or concern one broker of several.
+        if std::mem::take(&mut self.lost_broker) && !self.has_leaders(LEADERS_WITHIN) {
+            self.report(sink, self.cluster.unreachable(&self.trouble))?;
+            return self.read_anew(sink, stop);
+        }
         self.look_for_stalled(sink, stop)
     }
 
@@ -431,10 +439,10 @@ impl Reader {
         };
         match code {
             AutoOffsetReset | OffsetOutOfRange | LogTruncation => self.out_of_range(sink, stop),
-            // It may be over by now, or concern one broker of several.
-            AllBrokersDown | BrokerTransportFailure | Authentication | SSL if !self.has_leaders(LEADERS_WITHIN) => {
-                self.report(sink, self.cluster.unreachable(&self.trouble))?;
-                self.read_anew(sink, stop)
+            // Hundreds of these may stand before a record, and a question waits behind a fetch: one is asked for all, at the next rest.
+            AllBrokersDown | BrokerTransportFailure | Authentication | SSL => {
+                self.lost_broker = true;
+                ControlFlow::Continue(())
             }
             TopicAuthorizationFailed | ClusterAuthorizationFailed => {
                 self.report(sink, refusal(format!("let us read from {}", self.topics()), error))
@@ -517,6 +525,7 @@ impl Reader {
         };
         let given_up = std::mem::replace(&mut self.consumer, Arc::new(consumer));
         self.trouble = trouble;
+        self.lost_broker = false;
         // Its end waits for librdkafka's threads, and nobody shall wait for what may be in no good state.
         if let Err(error) = std::thread::Builder::new().name("kfs-tail-end".to_owned()).spawn(|| drop(given_up)) {
             tracing::debug!(target: "kafka", "closed here for want of a thread: {error}");

@@ -220,6 +220,25 @@ fn a_tail_outlasts_an_outage_while_it_asks_what_is_out_of_range() {
     assert!(matches!(cut, LogError::OutOfRange { offset: 5, next: 0, .. }), "{cut}");
 }
 
+/// An instance that has reached no broker yet tells of each attempt, 40 a second, and records stand behind all that.
+#[test]
+fn what_was_told_of_an_outage_that_is_over_holds_no_record_up() {
+    let (broker, log) = mocked();
+    let mut reader = reader(&log.cluster, &[(Topic::Requests, 0, Start::At(0))]).expect("readable");
+    broker.broker_down(1).expect("it is a broker");
+    assert!(reader.open_another(&mut Unused).is_continue());
+    // Nobody polls, as while a sink is busy or Kafka is asked for leaders.
+    std::thread::sleep(Duration::from_secs(8));
+    broker.broker_up(1).expect("it is a broker");
+    block_on(log.append(Topic::Requests, 0, Bytes::from_static(b"after"))).expect("appended");
+    assert!(reader.has_leaders(SURELY));
+    reader.assign().expect("it can be assigned");
+    // A real broker answers a question behind the fetch that waits.
+    broker.broker_round_trip_time(1, Duration::from_millis(300)).expect("it is a broker");
+    let record = next_but_outages(&mut Tail::polled(Box::new(reader))).expect("no trouble");
+    assert_eq!(record.value, "after");
+}
+
 struct Unused;
 
 impl Sink for Unused {
