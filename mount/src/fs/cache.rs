@@ -201,7 +201,8 @@ impl Cache {
     }
 
     /// What is known by now of an inode that was found, and whether that is known to be right. Where its names are others
-    /// by now only its content is taken from there: the rest would not fit the name that it was found under.
+    /// by now only a file's content is taken from there: the rest would not fit the name that it was found under, and a directory's
+    /// times go with its links.
     pub fn newest(&self, promises: &Promises, found: &Attr) -> (Attr, bool) {
         let mut inner = self.inner();
         let known = match inner.attr(promises, found.ino) {
@@ -213,7 +214,7 @@ impl Cache {
             }
         };
         let mut attr = found.clone();
-        if let Some(known) = known {
+        if let Some(known) = known.filter(|_| found.kind == FileKind::File) {
             (attr.size, attr.allocated, attr.version) = (known.size, known.allocated, known.version);
             // The names may have moved the last ctime.
             (attr.mtime, attr.ctime) = (known.mtime, attr.ctime.max(known.mtime.min(known.ctime)));

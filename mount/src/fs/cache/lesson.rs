@@ -60,7 +60,15 @@ impl Lesson<'_> {
         match self.inner.attrs.get(&attr.ino).filter(|known| known.at > self.at) {
             // An own change that was under way has been answered since.
             Some(known) => *attr = known.attr.clone(),
-            None => drop(self.inner.pending.put_over(attr, self.order)),
+            None => self.put_over(attr),
+        }
+    }
+
+    /// Puts over what this answer says what was changed here since, unless the server has answered a change that stands between.
+    fn put_over(&mut self, attr: &mut Attr) {
+        let is_between = |known: &mut KnownAttr| known.at <= self.at && known.attr.version > self.at;
+        if !self.inner.attrs.get(&attr.ino).is_some_and(is_between) {
+            self.inner.pending.put_over(attr, self.order);
         }
     }
 
@@ -83,10 +91,17 @@ impl Lesson<'_> {
 
     /// An own change has moved the directory's times, and its links by so many.
     pub fn dir_changed(&mut self, dir: Ino, time: Time, links: i32) {
+        let promise = Promise::Dir(dir);
+        let life = self.inner.stamps.life(self.promises, &promise).map(|life| (promise, life));
         if let Some(known) = self.inner.attrs.get(&dir)
             && known.at < self.at
         {
             let attr = &mut known.attr;
+            if life.is_none() || known.life != life {
+                // Others may have changed it between: it stays what it was once, and no answer from before this is kept.
+                (known.life, attr.version) = (None, attr.version.max(self.at));
+                return;
+            }
             // Also if they stood in the future, where utimens(2) had put them.
             if attr.version < self.at {
                 (attr.mtime, attr.ctime, attr.version) = (time, time, self.at);
@@ -131,7 +146,7 @@ impl Lesson<'_> {
         match self.inner.pending.name_after(dir, &Cursor::of(name), self.order) {
             Some(None) => return Looked::Gone,
             // What stands there now was not looked at.
-            Some(Some((ino, _))) if ino != attr.ino => return Looked::Entry(attr),
+            Some(Some((ino, _))) if ino != attr.ino => return Looked::Before(attr),
             _ => {}
         }
         let known = self.inner.attrs.get(&attr.ino).filter(|known| known.at > self.at);
@@ -139,7 +154,7 @@ impl Lesson<'_> {
             // The same as for [`Lesson::seen`].
             Some(known) if has_same_names(&known, &attr) => Looked::Entry(known),
             known => {
-                self.inner.pending.put_over(&mut attr, self.order);
+                self.put_over(&mut attr);
                 if known.is_some() { Looked::Before(attr) } else { Looked::Entry(attr) }
             }
         }

@@ -9,6 +9,8 @@ use proto::{Epoch, SessionId};
 const DIR: Ino = Ino(1);
 const ELSEWHERE: Ino = Ino(2);
 const FILE: Ino = Ino(7);
+/// Than the times of [`attr`].
+const LATER: Time = Time { secs: 2, nanos: 0 };
 
 /// A cache, and promises that count.
 struct Known {
@@ -149,16 +151,64 @@ fn a_listing_that_comes_late_takes_no_link_away() {
 #[test]
 fn what_was_found_is_not_shown_with_the_time_at_which_it_lost_its_name() {
     let known = Known::new();
-    let promise = Promise::Dir(FILE);
-    let found = Attr { kind: FileKind::Dir, ..attr(DIR) };
-    known.learn(2, 1, &[promise], |l| l.attr(&found));
+    let found = Attr { nlink: 2, parent: None, ..attr(DIR) };
+    known.learn(2, 1, &[Promise::Inode(FILE)], |l| l.attr(&found));
     let change = |order, effect| known.cache.locally(&known.promises, |local| local.changed(order, FILE, effect));
-    // It was emptied first, while it had its name.
-    let emptied = Time { secs: 2, nanos: 0 };
-    change(2, Effect::Entry { time: emptied, links: 0 });
+    // It was written first, while it had its name.
+    let written = Time { secs: 2, nanos: 0 };
+    change(2, Effect::Written { time: written });
     change(3, Effect::Unlinked { time: Time { secs: 3, nanos: 0 } });
     let (newest, _) = known.cache.newest(&known.promises, &found);
-    assert_eq!(newest, Attr { mtime: emptied, ctime: emptied, ..found });
+    assert_eq!(newest, Attr { mtime: written, ctime: written, ..found });
+}
+
+/// The answer to a stat comes after that to a later mkdir, and after the lease (seed 1205083 of `sim-many`).
+#[test]
+fn a_directory_is_not_shown_with_the_times_of_a_mkdir_and_the_links_from_before() {
+    let known = Known::new();
+    let found = Attr { kind: FileKind::Dir, nlink: 2, ..attr(DIR) };
+    known.learn(2, 1, &[], |l| l.attr(&found));
+    known.learn(4, 3, &[], |l| l.attr(&Attr { nlink: 3, mtime: LATER, ctime: LATER, version: at(4), ..found.clone() }));
+    assert_eq!(known.cache.newest(&known.promises, &found), (found, false));
+}
+
+/// What a late answer to the second request, a stat that stands at 3, is shown as.
+fn seen_late(known: &Known, dir: &Attr) -> (u32, Time) {
+    let mut seen = dir.clone();
+    known.learn(3, 2, &[], |l| l.seen(&mut seen));
+    (seen.nlink, seen.mtime)
+}
+
+/// Others may have made directories before it.
+#[test]
+fn an_own_mkdir_is_not_put_over_what_nothing_is_promised_of() {
+    let known = Known::new();
+    let dir = Attr { kind: FileKind::Dir, nlink: 2, ..attr(DIR) };
+    known.learn(4, 3, &[], |l| l.attr(&dir));
+    known.learn(7, 4, &[], |l| l.dir_changed(FILE, LATER, 1));
+    assert_eq!(seen_late(&known, &dir), (2, dir.mtime));
+}
+
+#[test]
+fn what_was_made_here_is_not_put_over_an_answer_that_lacks_a_mkdir_before_it() {
+    let known = Known::new();
+    let dir = Attr { kind: FileKind::Dir, nlink: 2, ..attr(DIR) };
+    known.learn(2, 1, &[Promise::Dir(FILE)], |l| l.attr(&dir));
+    known.learn(5, 3, &[], |l| l.dir_changed(FILE, LATER, 1));
+    let created = Effect::Entry { time: Time { secs: 3, nanos: 0 }, links: 0 };
+    known.cache.locally(&known.promises, |local| local.changed(4, FILE, created));
+    assert_eq!(seen_late(&known, &dir), (2, dir.mtime));
+}
+
+/// What it was of may lack changes that were made here before the lookup, which has overtaken them.
+#[test]
+fn a_name_that_was_given_to_another_inode_here_is_looked_up_again() {
+    let known = Known::new();
+    let name = Name::new(b"name").expect("is a name");
+    known.cache.locally(&known.promises, |local| local.named(4, DIR, &name, Some((Ino(8), FileKind::File))));
+    let mut found = Looked::Gone;
+    known.learn(3, 3, &[], |l| found = l.found(DIR, &name, attr(DIR)));
+    assert_eq!(found, Looked::Before(attr(DIR)));
 }
 
 /// A directory's links are those in it.
@@ -364,6 +414,14 @@ fn content_is_not_answered_for_while_an_own_change_to_it_is_on_its_way() {
     assert_eq!(size(), None, "the server is asked");
     known.cache.end_changing(&cut);
     assert_eq!(size(), Some(8));
+
+    // What the server has said meanwhile is kept for afterwards.
+    known.cache.begin_changing(&cut);
+    let grown = Attr { size: 9, version: at(3), ..attr(DIR) };
+    known.learn(4, 3, &[dir, content], |l| l.extents(&grown, 0, &[], true));
+    assert_eq!(size(), None, "the change may be behind that");
+    known.cache.end_changing(&cut);
+    assert_eq!(size(), Some(9));
 }
 
 /// A directory that was made and removed here before the server has answered for either.
