@@ -174,11 +174,12 @@ fn looked_at(view: &View) -> Option<&[Ino]> {
     }
 }
 
-/// Whether a request makes this inode, or changes it, its content or its entries.
+/// Whether a request makes this inode, may free it, or changes it, its content or its entries.
 fn concerns(op: &Op, ino: Ino) -> bool {
     match op {
         // A copy leaves its source as it is.
         Op::Upload(Upload::Clone { to, .. }) => *to == ino,
+        Op::Session(SessionOp::Release { inos }) => inos.contains(&ino),
         _ => op.named().any(|named| named == ino),
     }
 }

@@ -59,6 +59,18 @@ fn what_nobody_waits_for_is_in_nobody_s_way() {
     assert!(!turned_away(1, Entry::own(Op::Upload(write), 0)), "a program was told that it is written");
 }
 
+/// Else a program opens a file without a name which the server frees right afterwards (seed 1106701 of `sim-many`).
+#[test]
+fn an_open_does_not_go_before_the_release_of_its_inode() {
+    let mut core: Core<Token> = Core::new(Arc::default(), Vec::new(), true);
+    let release = Op::Session(SessionOp::Release { inos: vec![Ino(7)] });
+    let [released, other] = [7, 8].map(|ino| Op::View(View::Extents { ino: Ino(ino), from: 0, limit: 1 }));
+    for op in [&release, &released, &other] {
+        core.submit(0, Entry::own(op.clone(), 0), &mut Vec::new());
+    }
+    assert_eq!(Vec::from_iter(core.waiting.iter().map(|entry| &entry.op)), [&other, &release, &released]);
+}
+
 /// Two who work in one directory fill their windows with what waits for the other one's word.
 #[test]
 fn what_the_server_waits_for_does_not_wait_for_the_window() {
