@@ -86,6 +86,12 @@ impl Sequence {
         self.ahead = to;
         std::iter::once(from..to).collect()
     }
+
+    /// What no read in sequence will come back to, now that this one has been noted.
+    fn left_behind(&self, offset: u64, len: u64) -> Option<Range<u64>> {
+        let from = offset.saturating_sub(BEHIND_BYTES);
+        (self.run >= BEHIND_BYTES + len).then_some(from..from + len)
+    }
 }
 
 /// Places at even distances, either way.
@@ -139,11 +145,13 @@ impl Fs {
     /// Notes a read, and sets on its way what the reader will want next.
     pub(super) fn read_ahead(&self, handle: &Arc<FileHandle>, offset: u64, len: u64, size: u64) {
         let limit = AHEAD_BYTES.min(self.inner.blocks.limit() as u64 / 4);
-        let wanted = handle.sequence().read(offset, len, limit);
+        let (wanted, behind) = {
+            let mut sequence = handle.sequence();
+            (sequence.read(offset, len, limit), sequence.left_behind(offset, len))
+        };
         let ino = handle.file.ino;
-        if handle.sequence().run >= BEHIND_BYTES + len && self.inner.blocks.passes(size) {
-            let from = offset.saturating_sub(BEHIND_BYTES);
-            self.drop_blocks(ino, from..from + len);
+        if let Some(behind) = behind.filter(|_| self.inner.blocks.passes(size)) {
+            self.drop_blocks(ino, behind);
         }
         let wanted = wanted.into_iter().map(|range| range.start..range.end.min(size)).filter(|range| !range.is_empty());
         // At once if it is known where that is: the reader would else come to it first, and ask chunk by chunk.

@@ -430,11 +430,10 @@ impl Fs {
             })
             .collect();
         // Whole chunks are what is written in sequence.
-        let is_chunk =
-            |extent: &Option<Extent>| extent.as_ref().is_some_and(|extent| extent.len as usize == CHUNK_BYTES);
-        if !(self.inner.blocks.passes(attr.size) && extents.iter().any(|(_, extent, _)| is_chunk(extent))) {
-            self.keep_blocks(file, &extents, start, base, at);
-        }
+        let passes = self.inner.blocks.passes(attr.size);
+        let known = extents.iter().filter_map(|(offset, extent, _)| Some((*offset, extent.as_ref()?)));
+        let kept = known.filter(|(_, extent)| !(passes && extent.len as usize == CHUNK_BYTES));
+        self.keep_blocks(file, kept, start, base, at);
         let mut before = None;
         self.cache().learn(self.promises(), reply, |l| {
             before = l.content_changed(attr, |map| {
@@ -455,12 +454,18 @@ impl Fs {
     }
 
     /// What was written stays in memory as plain content of its chunks.
-    fn keep_blocks(&self, file: &File, extents: &[(u64, Option<Extent>, u64)], start: u64, base: u64, at: WriteAt) {
+    fn keep_blocks<'a>(
+        &self,
+        file: &File,
+        extents: impl Iterator<Item = (u64, &'a Extent)>,
+        start: u64,
+        base: u64,
+        at: WriteAt,
+    ) {
         let state = file.state();
-        for (offset, extent, _) in extents {
-            let Some(extent) = extent else { continue };
+        for (offset, extent) in extents {
             // Where the pack believes it to be.
-            let offset = if at == WriteAt::End { offset - base + start } else { *offset };
+            let offset = if at == WriteAt::End { offset - base + start } else { offset };
             let found = state.packs.iter().find_map(|pack| {
                 let part = pack.parts.iter().find(|part| part.offset == offset && part.len == extent.len)?;
                 (matches!(pack.stage, Stage::Sent { .. })).then_some((pack, part))
