@@ -39,7 +39,7 @@ fn tar_rm_ls_and_git_status_cost_what_they_may() {
     let unpacks = ("mkdir t$2", "tar -xf \"$1\" -C t$2 && sync t$2");
     costs_at_most(&mount, unpacks, &archive, &[("records_sent", FILES * 12 / 10 + DIRS), ("waits", 10 + 1)]);
     let removes = ("mkdir r$2 && tar -xf \"$1\" -C r$2 && sync r$2", "rm -rf r$2 && sync .");
-    costs_at_most(&mount, removes, &archive, &[("records_sent", FILES + DIRS), ("waits", 10 + 1)]);
+    costs_at_most(&mount, removes, &archive, &[("records_sent", FILES + DIRS), ("waits", 10)]);
 
     // Else git would write its index.
     const LOOKS: &str = "ls -lR t0 && cat t0/d1/* && ! stat t0/absent && git -C t0 --no-optional-locks status";

@@ -63,7 +63,7 @@ impl Cluster {
     pub fn bootstrap(&self, server: usize) -> Result<Finished> {
         let mut bootstrap = self.command("kfs-server");
         bootstrap.arg("bootstrap").arg("--data").arg(self.data_of(server));
-        crate::command::run(&mut bootstrap, COMMAND_BOUND)
+        crate::command::run(&mut bootstrap, READY_BOUND)
     }
 
     pub fn start_server_at(&mut self, server: usize) -> Result<()> {
