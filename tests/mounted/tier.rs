@@ -28,13 +28,8 @@ fn reads_all(mount: &Mount) {
     }
 }
 
-fn status(user: &str, mount: &Mount) -> Value {
-    let text = shared().kfs(user, &["status", "--json"]).arg(mount.path()).finish().unwrap().text();
-    serde_json::from_str(&text).unwrap()
-}
-
-fn downloaded(user: &str, mount: &Mount) -> u64 {
-    status(user, mount)["status"]["client"]["counters"]["chunks_downloaded"].as_u64().unwrap()
+fn downloaded(mount: &Mount) -> u64 {
+    shared().counter(mount, "chunks_downloaded").unwrap()
 }
 
 /// Every file below a directory.
@@ -55,8 +50,8 @@ fn what_was_read_once_is_not_downloaded_again() {
     let mounts = || shared().mount_with(user, &format!("cache_dir={}", dir.display())).unwrap();
     let first = mounts();
     reads_all(&first);
-    assert!(downloaded(user, &first) >= 12, "the large file is more than that");
-    let tier = status(user, &first)["status"]["tier"].clone();
+    assert!(downloaded(&first) >= 12, "the large file is more than that");
+    let tier = shared().mount_status(&first).unwrap()["tier"].take();
     assert_eq!((tier["broken"].clone(), tier["hits"].as_u64()), (Value::Null, Some(0)), "{tier}");
     // What is being written is there soon.
     run::wait_for("all that was downloaded to be kept", WAIT, || {
@@ -67,7 +62,7 @@ fn what_was_read_once_is_not_downloaded_again() {
     first.unmount().unwrap();
     let second = mounts();
     reads_all(&second);
-    assert_eq!(downloaded(user, &second), 0);
+    assert_eq!(downloaded(&second), 0);
     let text = shared().kfs(user, &["status"]).arg(second.path()).finish().unwrap().text();
     assert!(text.contains("disk cache: 6") && text.contains(&format!("in {}", dir.display())), "{text}");
     for file in files(&dir) {
@@ -84,7 +79,7 @@ fn what_was_read_once_is_not_downloaded_again() {
     fs::write(writer.join("small3"), Random::new(5).bytes(SMALL)).unwrap();
     let third = mounts();
     reads_all(&third);
-    assert!(downloaded(user, &third) >= 12);
+    assert!(downloaded(&third) >= 12);
 }
 
 #[test]

@@ -179,11 +179,16 @@ impl Cluster {
         Ok(Client::connect(config).await?)
     }
 
-    /// One of a mount's counters, as `kfs status` tells it.
+    /// What `kfs status --json` tells of a mount.
+    pub fn mount_status(&self, mount: &Mount) -> Result<serde_json::Value> {
+        let told = self.command("kfs").args(["status", "--json"]).arg(mount.path()).output()?.stdout;
+        Ok(serde_json::from_slice::<serde_json::Value>(&told)?["status"].take())
+    }
+
+    /// One of a mount's counters.
     pub fn counter(&self, mount: &Mount, name: &str) -> Result<u64> {
-        let status = self.command("kfs").args(["status", "--json"]).arg(mount.path()).output()?.stdout;
-        let status: serde_json::Value = serde_json::from_slice(&status)?;
-        status["status"]["client"]["counters"][name].as_u64().with_context(|| format!("no {name} in {status}"))
+        let status = self.mount_status(mount)?;
+        status["client"]["counters"][name].as_u64().with_context(|| format!("no {name} in {status}"))
     }
 
     /// `USER@HOST:PORT`

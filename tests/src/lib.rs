@@ -13,6 +13,7 @@ pub mod distance;
 pub mod kafka;
 pub mod process;
 pub mod programs;
+pub mod quantile;
 pub mod recorded;
 pub mod run;
 pub mod servers;

@@ -323,7 +323,7 @@ impl World {
             self.store.thaw(written);
             self.phase.checkpoints.push(took);
         }
-        let mut phase = std::mem::replace(&mut self.phase, Phase::begin()?);
+        let phase = std::mem::replace(&mut self.phase, Phase::begin()?);
         let count = phase.applies.len().max(1);
         let written = disk_bytes()?.saturating_sub(phase.disk_bytes);
         println!("{what} ({:.2} GB database)", size(dir)? as f64 / 1e9);
@@ -331,17 +331,17 @@ impl World {
             "  {:.0}/s with sealing the requests; apply p50 {:.1} us, p99 {:.1} us; \
              waited {:.1} s for checkpoints, at most {:.0} ms at once",
             count as f64 / took.as_secs_f64(),
-            quantile(&mut phase.applies, 0.5) * 1e6,
-            quantile(&mut phase.applies, 0.99) * 1e6,
+            within(&phase.applies, 0.5) * 1e6,
+            within(&phase.applies, 0.99) * 1e6,
             phase.stalled.as_secs_f64(),
             phase.longest_stall.as_secs_f64() * 1e3,
         );
         println!(
             "  {} checkpoints: p50 {:.0} ms, max {:.0} ms beside the loop, max {:.1} ms in it; {:.0} bytes to disk each",
             phase.checkpoints.len(),
-            quantile(&mut phase.checkpoints, 0.5) * 1e3,
-            quantile(&mut phase.checkpoints, 1.0) * 1e3,
-            quantile(&mut phase.freezes, 1.0) * 1e3,
+            within(&phase.checkpoints, 0.5) * 1e3,
+            within(&phase.checkpoints, 1.0) * 1e3,
+            within(&phase.freezes, 1.0) * 1e3,
             written as f64 / count as f64,
         );
         Ok(())
@@ -357,8 +357,6 @@ fn context(direction: Direction) -> Context {
 }
 
 /// Seconds that this share of the times stays within.
-fn quantile(times: &mut [Duration], share: f64) -> f64 {
-    times.sort_unstable();
-    let at = ((times.len() as f64 * share) as usize).min(times.len().saturating_sub(1));
-    times.get(at).map_or(0.0, Duration::as_secs_f64)
+fn within(times: &[Duration], share: f64) -> f64 {
+    harness::quantile::quantile(times.iter().map(Duration::as_secs_f64), share)
 }

@@ -234,7 +234,7 @@ async fn asked(cluster: &Cluster, all: &[(Ino, Name, Ino)]) -> Result<Vec<f64>> 
             view(&client, if lookup { View::Lookup { dir, name } } else { View::Getattr { ino } }).await?;
             times.push(started.elapsed().as_secs_f64() * 1000.0);
         }
-        found.push(median(times.into_iter()));
+        found.push(median(times));
     }
     let started = Instant::now();
     let mut tasks = JoinSet::new();

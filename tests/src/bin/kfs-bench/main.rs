@@ -15,6 +15,7 @@ mod through;
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
 use harness::broker::Broker;
+use harness::quantile::median;
 use harness::{Cluster, Mount};
 use mount::client::Client;
 use proto::Ino;
@@ -170,12 +171,6 @@ impl Pair {
     }
 }
 
-fn median(values: impl Iterator<Item = f64>) -> f64 {
-    let mut values: Vec<f64> = values.collect();
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
-}
-
 /// Getattr requests without a kernel in between: median milliseconds one by one,
 /// and requests a second with 64 in flight.
 fn by_the_library(cluster: &Cluster, getattrs: usize) -> Result<(f64, f64)> {
@@ -208,7 +203,7 @@ fn by_the_library(cluster: &Cluster, getattrs: usize) -> Result<(f64, f64)> {
         }
         let rate = (10 * getattrs / WINDOW * WINDOW) as f64 / start.elapsed().as_secs_f64();
         client.close().await;
-        Ok((median(times.into_iter()), rate))
+        Ok((median(times), rate))
     })
 }
 

@@ -140,7 +140,7 @@ pub fn measure(args: &PeersArgs) -> Result<()> {
         let ratio = median(rounds.iter().map(|(kfs, peer)| row.better_by(kfs[index], peer[index])));
         println!("{:<42} {kfs:>12.2} {peer:>12.2} {ratio:>7.2}x   {}", row.what, goal_of(row));
     }
-    println!("Kafka alone acknowledges 4 KiB from near by in {:.2} ms", median(acknowledged.into_iter()));
+    println!("Kafka alone acknowledges 4 KiB from near by in {:.2} ms", median(acknowledged));
     Ok(())
 }
 

@@ -120,7 +120,7 @@ impl Raw {
                 times.push(start.elapsed().as_secs_f64() * 1000.0);
             }
         }
-        Ok(super::median(times.into_iter()))
+        Ok(super::median(times))
     }
 
     /// Median time until a record of `bytes` that nobody reads is acknowledged, in milliseconds: no fsync can take less.
@@ -137,7 +137,7 @@ impl Raw {
             }
             Ok(start.elapsed().as_secs_f64() * 1000.0)
         };
-        Ok(super::median((0..count).map(once).collect::<Result<Vec<_>>>()?.into_iter()))
+        Ok(super::median((0..count).map(once).collect::<Result<Vec<_>>>()?))
     }
 
     /// Round trips a second with `window` in flight.

@@ -4,6 +4,7 @@ use super::super::through;
 use super::{PeersArgs, Remote};
 use anyhow::{Context, Result, ensure};
 use harness::command::{self, SCRIPT_BOUND};
+use harness::quantile::quantile;
 use harness::run::Scratch;
 use harness::tree::Random;
 use std::fs::{self, File};
@@ -230,9 +231,8 @@ fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
 }
 
 /// The median and the 99th percentile.
-fn median_and_tail(mut times: Vec<f64>) -> [f64; 2] {
-    times.sort_by(f64::total_cmp);
-    [times[times.len() / 2], times[(times.len() * 99).div_ceil(100) - 1]]
+fn median_and_tail(times: Vec<f64>) -> [f64; 2] {
+    [0.5, 0.99].map(|share| quantile(times.iter().copied(), share))
 }
 
 /// Works at the offsets of the pages of so many MiB in a random order, then ends. Gives pages a second.
