@@ -181,8 +181,10 @@ impl Cluster {
 
     /// What `kfs status --json` tells of a mount.
     pub fn mount_status(&self, mount: &Mount) -> Result<serde_json::Value> {
-        let told = self.command("kfs").args(["status", "--json"]).arg(mount.path()).output()?.stdout;
-        Ok(serde_json::from_slice::<serde_json::Value>(&told)?["status"].take())
+        let mut status = self.command("kfs");
+        status.args(["status", "--json"]).arg(mount.path());
+        let told = crate::command::run(&mut status, COMMAND_BOUND)?.done()?.text();
+        Ok(serde_json::from_str::<serde_json::Value>(&told)?["status"].take())
     }
 
     /// One of a mount's counters.
