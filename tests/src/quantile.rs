@@ -1,13 +1,13 @@
 //! What benchmarks say of many measurements.
 
-/// The least value that more than this share (0 to 1) of them stays within, or else the greatest; 0 of none.
-pub fn quantile(values: impl IntoIterator<Item = f64>, share: f64) -> f64 {
+/// The least value that more than this share (0 to 1) of them stays within, or else the greatest.
+pub fn quantile(values: impl IntoIterator<Item = f64>, share: f64) -> Option<f64> {
     let mut values = Vec::from_iter(values);
     values.sort_by(f64::total_cmp);
-    values.get((values.len() as f64 * share) as usize).or(values.last()).copied().unwrap_or(0.0)
+    values.get((values.len() as f64 * share) as usize).or(values.last()).copied()
 }
 
-/// Of an even number of values, the greater one in the middle.
+/// Of an even number of values, the greater one in the middle. Panics where there is none.
 pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
-    quantile(values, 0.5)
+    quantile(values, 0.5).expect("something was measured")
 }

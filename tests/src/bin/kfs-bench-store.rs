@@ -358,5 +358,5 @@ fn context(direction: Direction) -> Context {
 
 /// Seconds that this share of the times stays within.
 fn within(times: &[Duration], share: f64) -> f64 {
-    harness::quantile::quantile(times.iter().map(Duration::as_secs_f64), share)
+    harness::quantile::quantile(times.iter().map(Duration::as_secs_f64), share).unwrap_or(0.0)
 }

@@ -232,7 +232,7 @@ fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
 
 /// The median and the 99th percentile.
 fn median_and_tail(times: Vec<f64>) -> [f64; 2] {
-    [0.5, 0.99].map(|share| quantile(times.iter().copied(), share))
+    [0.5, 0.99].map(|share| quantile(times.iter().copied(), share).expect("something was measured"))
 }
 
 /// Works at the offsets of the pages of so many MiB in a random order, then ends. Gives pages a second.
