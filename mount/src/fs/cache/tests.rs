@@ -162,6 +162,17 @@ fn what_was_found_is_not_shown_with_the_time_at_which_it_lost_its_name() {
     assert_eq!(newest, Attr { mtime: written, ctime: written, ..found });
 }
 
+#[test]
+fn a_directory_that_was_emptied_and_removed_here_is_shown_as_it_was_found() {
+    let known = Known::new();
+    let found = Attr { kind: FileKind::Dir, ..attr(DIR) };
+    known.learn(2, 1, &[Promise::Dir(FILE)], |l| l.attr(&found));
+    let change = |order, effect| known.cache.locally(&known.promises, |local| local.changed(order, FILE, effect));
+    change(2, Effect::Entry { time: LATER, links: 0 });
+    change(3, Effect::Unlinked { time: Time { secs: 3, nanos: 0 } });
+    assert_eq!(known.cache.newest(&known.promises, &found), (found, false));
+}
+
 /// The answer to a stat comes after that to a later mkdir, and after the lease (seed 1205083 of `sim-many`).
 #[test]
 fn a_directory_is_not_shown_with_the_times_of_a_mkdir_and_the_links_from_before() {
