@@ -2,6 +2,7 @@
 
 use super::Fs;
 use super::cache::{Cache, covering};
+use super::file::Pending;
 use crate::client::{Patience, Reply};
 use crate::error::FsError;
 use proto::message::{Attr, AttrChange, FileKind, Op, Outcome, Owner, Promise, Upload, View};
@@ -147,7 +148,7 @@ impl Fs {
         }
         {
             let mut state = file.state();
-            if state.dirty.is_empty() {
+            if state.dirty.is_empty() || state.is_in_doubt(|| self.content_life(ino)) {
                 return None;
             }
             state.mtime = self.inner.client.now();
@@ -182,12 +183,10 @@ impl Fs {
 
     /// The same as [`Fs::stat`], after the answer to what was written here, if that is no longer the newest there is.
     pub(super) async fn shown(&self, found: &Attr, patience: &Patience) -> Result<Stat, FsError> {
-        if let FileKind::File = found.kind
-            && let Some(file) = self.inner.files.get(found.ino)
-        {
-            self.not_overtaken(&file, patience).await?;
-        }
-        Ok(self.stat(found))
+        let file = self.inner.files.get(found.ino).filter(|_| found.kind == FileKind::File);
+        let Some(file) = file else { return Ok(self.stat(found)) };
+        let stat = self.beyond_doubt(&file, patience, || (!self.is_in_doubt(&file)).then(|| self.stat(found))).await?;
+        Ok(stat.unwrap_or_else(|| Stat { covering: None, ..self.stat_below(found, None) }))
     }
 
     /// What a program is shown of an inode that has been found: what is known of it by now, and over that what is still
@@ -199,6 +198,10 @@ impl Fs {
             FileKind::File => self.inner.files.get(found.ino).and_then(|file| file.pending()),
             _ => None,
         };
+        self.stat_below(found, pending)
+    }
+
+    fn stat_below(&self, found: &Attr, pending: Option<Pending>) -> Stat {
         let (attr, is_right) = self.cache().newest(self.promises(), found);
         let mut stat = Stat {
             ino: self.shown_ino(attr.ino),

@@ -2,6 +2,7 @@
 
 use super::Fs;
 use super::file::{File, FileHandle, Progress};
+use super::stamps::Life;
 use crate::client::{CallError, Patience};
 use crate::error::FsError;
 use proto::message::Attr;
@@ -189,27 +190,40 @@ impl Fs {
         self.wait_for(file, patience, |p, last| p.sent >= last).await
     }
 
-    /// Before what was written here is read back: what has left may stand in the log by now, and others' content behind
-    /// it, unless what was promised when it left still is. Otherwise its answer is awaited.
-    pub(super) async fn not_overtaken(&self, file: &Arc<File>, patience: &Patience) -> Result<(), FsError> {
-        // Where something appended stands, and so where the file ends, is told by its answer.
-        if file.state().may_stand_elsewhere(|| self.cache().content_life(self.promises(), file.ino)) {
-            return self.all_answered(file, patience).await;
+    /// Looks at what was written here. `look` finds nothing while that is in doubt; then the answers that tell are waited for.
+    /// `None` where it is written to all the time: what is left by then is younger than this call.
+    pub(super) async fn beyond_doubt<T>(
+        &self,
+        file: &Arc<File>,
+        patience: &Patience,
+        look: impl Fn() -> Option<T>,
+    ) -> Result<Option<T>, FsError> {
+        if let Some(found) = look() {
+            return Ok(Some(found));
         }
-        match self.overtaken(file) {
-            Some(last) => self.reach(file, last, patience, Progress::is_answered).await,
-            None => Ok(()),
+        // Where something appended stands is told by its answer alone. For the rest, what has left is enough.
+        let overtaken = {
+            let (state, life) = (file.state(), self.content_life(file.ino));
+            state.overtaken(life).filter(|_| !state.may_stand_elsewhere(|| life))
+        };
+        if let Some(last) = overtaken {
+            self.reach(file, last, patience, Progress::is_answered).await?;
+            if let Some(found) = look() {
+                return Ok(Some(found));
+            }
         }
+        self.all_answered(file, patience).await?;
+        Ok(look())
     }
 
-    /// The last pack of a file that others' changes may stand behind.
-    pub(super) fn overtaken(&self, file: &File) -> Option<u64> {
-        let state = file.state();
-        // Most files have nothing on its way, and then the promise need not be looked up.
-        if state.packs.is_empty() {
-            return None;
-        }
-        state.overtaken(self.cache().content_life(self.promises(), file.ino))
+    /// Whether others' changes may have moved something that was written here, or stand over it.
+    pub(super) fn is_in_doubt(&self, file: &File) -> bool {
+        file.state().is_in_doubt(|| self.content_life(file.ino))
+    }
+
+    /// Of the promise about a file's content, if that counts.
+    pub(super) fn content_life(&self, ino: Ino) -> Option<Life> {
+        self.cache().content_life(self.promises(), ino)
     }
 
     /// Before content is changed or asked about in the file's map: all that was written is answered for.

@@ -130,8 +130,8 @@ impl Fs {
                 written = self.written(file, offset, len, patience).await?;
             }
             let (size, parts) = self.content(file.ino, offset, offset.saturating_add(len.into()), patience).await?;
-            // The map may have what came behind it: later writes, also of others, or a cut.
-            let is_as_it_was = || self.overtaken(file).is_none() && written.as_of == as_of(file);
+            // The map may have what came behind it (later writes, also of others, or a cut), or another end to append at.
+            let is_as_it_was = || !self.is_in_doubt(file) && written.as_of == as_of(file);
             let is_elsewhere = written.overlay.is_empty() && offset.saturating_add(len.into()) <= size;
             let adds_nothing = written.end == 0 || is_elsewhere;
             if adds_nothing || is_as_it_was() || planted(Bug::ReadWaitsOnce) || planted(Bug::ReadOverOthers) {
@@ -151,19 +151,10 @@ impl Fs {
 
     async fn written(&self, file: &Arc<File>, offset: u64, len: u32, patience: &Patience) -> Result<Written, FsError> {
         let overlay = || {
-            let (as_of, life) = (as_of(file), || self.cache().content_life(self.promises(), file.ino));
+            let (as_of, life) = (as_of(file), || self.content_life(file.ino));
             file.overlay(offset, u64::from(len), life).map(|(overlay, end)| Written { overlay, end, as_of })
         };
-        if let Some(written) = overlay() {
-            return Ok(written);
-        }
-        self.not_overtaken(file, patience).await?;
-        if let Some(written) = overlay() {
-            return Ok(written);
-        }
-        // It is written to all the time, and what comes after this wait is younger than the read.
-        self.all_answered(file, patience).await?;
-        Ok(Written::default())
+        Ok(self.beyond_doubt(file, patience, overlay).await?.unwrap_or_default())
     }
 
     /// Where a file ends, with all that was done to it here.
@@ -240,8 +231,9 @@ impl Fs {
 
 /// See [`Written::as_of`].
 fn as_of(file: &File) -> (u64, u64) {
-    let progress = file.progress.borrow();
-    (progress.sent, progress.answered)
+    // By the packs themselves: one that is answered for goes a moment before its progress is told.
+    let state = file.state();
+    (file.progress.borrow().sent, state.packs.front().map_or(state.last_seq, |pack| pack.seq - 1))
 }
 
 /// The range, or what there is of it before the file's end, as one piece of what was written here, if one piece has all of it

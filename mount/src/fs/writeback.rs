@@ -288,7 +288,7 @@ impl Fs {
             return pending.map(|end| (end, state.end_life));
         }
         // A write elsewhere says nothing of the end, which may lie behind it.
-        let life = self.cache().content_life(self.promises(), file.ino);
+        let life = self.content_life(file.ino);
         let known = self.cache().content(self.promises(), file.ino, 0, 0).map(|c| c.size).or(known_end)?;
         Some((known.max(pending.unwrap_or(0)), life.filter(|_| !state.is_in_doubt(|| life))))
     }
@@ -353,7 +353,7 @@ impl Fs {
             // Before it leaves: what others write behind it ends this life. So has what they had appended since its end was known.
             let is_in_place =
                 |life: &Life| state.packs.range(batch.packs.clone()).all(|pack| pack.is_in_place(Some(*life)));
-            let life = self.cache().content_life(self.promises(), file.ino).filter(is_in_place);
+            let life = self.content_life(file.ino).filter(is_in_place);
             let first = &mut state.packs[batch.packs.start];
             let (only_in, known, through) = (first.only_in, first.known, first.through.take());
             let reserved = through.is_none();
