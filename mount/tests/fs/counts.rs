@@ -1,5 +1,6 @@
 //! How many requests, reads and chunks everyday work costs: the cheapest round trip is the one that is not made.
 
+mod bulk;
 mod large;
 mod merge;
 mod neighbours;
@@ -11,7 +12,6 @@ use proto::log::Topic;
 use proto::message::{FileKind, Refusal};
 use std::time::{Duration, Instant};
 
-/// Of a file as large as the goals speak of, a quarter: this also runs in a debug build.
 const LARGE: u64 = 64 << 20;
 const CHUNK: u64 = 512 << 10;
 
@@ -35,6 +35,13 @@ async fn cost<T>(fs: &Fs, work: impl Future<Output = T>) -> (T, Cost) {
         chunks: after.chunks_uploaded - before.chunks_uploaded,
     };
     (done, cost)
+}
+
+/// How often work has waited for an answer.
+async fn waited<T>(fs: &Fs, work: impl Future<Output = T>) -> (T, u64) {
+    let before = waits(fs);
+    let done = work.await;
+    (done, waits(fs) - before)
 }
 
 /// What is known and promised costs nothing. Where this process gets no time for 8 s promises lapse, and the next
@@ -108,9 +115,9 @@ async fn a_listing_costs_a_request_for_each_thousand_names_and_nothing_the_secon
     }
 
     let fs = place.fs().await;
-    let (count, first) = cost(&fs, list(&fs, dir)).await;
+    let ((count, first), waits) = waited(&fs, cost(&fs, list(&fs, dir))).await;
     assert_eq!(count as u64, NAMES);
-    assert!(first.requests <= 1 + NAMES.div_ceil(1000), "{first:?}");
+    assert!(first.requests.max(waits) <= 1 + NAMES / 1000, "{first:?}, {waits} waits");
     costs_nothing(&fs, async || assert_eq!(list(&fs, dir).await as u64, NAMES)).await;
     costs_nothing(&fs, async || {
         for number in 0..NAMES {
@@ -121,50 +128,6 @@ async fn a_listing_costs_a_request_for_each_thousand_names_and_nothing_the_secon
         }
     })
     .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_large_file_costs_little_beside_its_chunks() {
-    let place = Place::lasting().await;
-    let fs = place.fs().await;
-    let data: Vec<u8> = (0..CHUNK).map(|at| (at % 251) as u8 ^ (at >> 11) as u8).collect();
-    let written = async {
-        let how = CreateHow::default();
-        let (stat, opened) = fs.create(ME, ROOT, b"large", 0o644, how, &patience()).await.expect("makes");
-        for offset in (0..LARGE).step_by(CHUNK as usize) {
-            fs.write(opened.handle, offset, &data, &patience()).await.expect("writes");
-        }
-        fs.fsync(opened.handle, &patience()).await.expect("syncs");
-        fs.flush(opened.handle, &patience()).await.expect("closes");
-        fs.release(opened.handle).expect("closes");
-        stat.ino
-    };
-    let begun = Instant::now();
-    let (ino, cost_of_writing) = cost(&fs, written).await;
-    assert_eq!(cost_of_writing.chunks, LARGE / CHUNK);
-    // 40 for 256 MiB: one for each 8 MiB, and what a slow moment sends earlier: nothing lies for longer than half a second.
-    let late = begun.elapsed().as_millis() as u64 / 500;
-    assert!(cost_of_writing.requests <= 8 + LARGE / (8 << 20) + late, "{cost_of_writing:?}, {late}");
-
-    let read = async |fs: &Fs| {
-        let opened = fs.open(ino, false, &patience()).await.expect("opens");
-        let mut offset = 0;
-        while offset < LARGE {
-            let read = fs.read(opened.handle, offset, 128 << 10, &patience()).await.expect("reads");
-            assert!(read[..] == data[(offset % CHUNK) as usize..][..read.len()], "at {offset}");
-            offset += read.len() as u64;
-        }
-        fs.release(opened.handle).expect("closes");
-    };
-    let cold = place.fs().await;
-    let begun = Instant::now();
-    let (_, cost_of_reading) = cost(&cold, read(&cold)).await;
-    // Its map is asked for too, which is one request while that is promised. What takes long to come, as on a slow link, is
-    // asked for in smaller parts, and so are the first chunks, until it is known that they do not: for 256 MiB that is 54, fewer
-    // than one for each 4 MiB.
-    let late = begun.elapsed().as_millis() as u64 / 100;
-    assert!(cost_of_reading.reads <= 12 + LARGE / (6 << 20) + late, "{cost_of_reading:?}, {late}");
-    costs_nothing(&cold, async || read(&cold).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

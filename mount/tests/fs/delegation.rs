@@ -182,6 +182,31 @@ async fn all_that_is_done_to_a_small_file_is_one_record() {
     costs_at_most(&fs, 1, async |round| unpack(&fs, top, &format!("file {round}")).await).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn mode_and_times_that_are_set_behind_the_close_are_in_that_record_too() {
+    let place = Place::lasting().await;
+    let (fs, p) = (place.fs().await, &patience());
+    let top = own_dir(&fs, "top").await;
+    let mut tries = Vec::new();
+    while tries.last() != Some(&(1, 0)) {
+        assert!(tries.len() < 10, "{tries:?}");
+        let name = format!("file {}", tries.len());
+        let work = async {
+            let how = CreateHow::default();
+            let (stat, opened) = fs.create(ME, top, name.as_bytes(), 0o600, how, p).await.expect("makes");
+            fs.write(opened.handle, 0, &content(&name), p).await.expect("writes");
+            fs.flush(opened.handle, p).await.expect("closes");
+            fs.release(opened.handle).expect("closes");
+            fs.setattr(stat.ino, SetAttr { mode: Some(0o640), ..SetAttr::default() }, p).await.expect("sets the mode");
+            let times = SetAttr { mtime: Some(SetTime::At(LONG_AGO)), ..SetAttr::default() };
+            fs.setattr(stat.ino, times, p).await.expect("sets times");
+            drained(&fs).await;
+        };
+        tries.push(cost(&fs, work).await.1);
+        is_unpacked(&fs, top, &name).await;
+    }
+}
+
 /// Where this process gets no time for 8 s its delegation lapses, so there is more than one try.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_small_file_costs_no_wait_and_an_fsync_one() {

@@ -1,0 +1,116 @@
+//! What a large file costs that is written and read in sequence.
+
+use super::{CHUNK, cost, costs_nothing, waited};
+use crate::content::make;
+use crate::place::{Place, patience};
+use mount::fs::{CreateHow, Fs};
+use proto::log::Topic;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+const MIB: u64 = 1 << 20;
+
+/// What each chunk holds.
+fn chunk() -> Vec<u8> {
+    (0..CHUNK).map(|at| (at % 251) as u8 ^ (at >> 11) as u8).collect()
+}
+
+async fn write(fs: &Fs, handle: u64, size: u64) {
+    let data = chunk();
+    for offset in (0..size).step_by(CHUNK as usize) {
+        fs.write(handle, offset, &data, &patience()).await.expect("writes");
+    }
+}
+
+async fn read(fs: &Fs, handle: u64, range: Range<u64>, data: &[u8]) {
+    const PIECE: usize = 128 << 10;
+    for offset in range.step_by(PIECE) {
+        let read = fs.read(handle, offset, PIECE as u32, &patience()).await.expect("reads");
+        assert!(read[..] == data[(offset % CHUNK) as usize..][..PIECE], "at {offset}");
+    }
+}
+
+async fn open(fs: &Fs, ino: u64) -> u64 {
+    fs.open(ino, false, &patience()).await.expect("opens").handle
+}
+
+/// Waits until a counter is that high; whether it comes to be.
+async fn reaches(least: u64, counter: impl Fn() -> u64) -> bool {
+    let begun = Instant::now();
+    while counter() < least && begun.elapsed() < Duration::from_secs(60) {
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    counter() >= least
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_file_costs_little_beside_its_chunks() {
+    const SIZE: u64 = 256 * MIB;
+    let place = Place::lasting().await;
+    let (fs, data) = (place.fs().await, chunk());
+    let written = async {
+        let (ino, handle) = make(&fs, "large", CreateHow::default()).await;
+        write(&fs, handle, SIZE).await;
+        let (synced, waits) = waited(&fs, fs.fsync(handle, &patience())).await;
+        synced.expect("syncs");
+        fs.release(handle).expect("closes");
+        (ino, waits)
+    };
+    let begun = Instant::now();
+    let ((ino, waits), writing) = cost(&fs, written).await;
+    assert_eq!(writing.chunks, SIZE / CHUNK);
+    // One for each 8 MiB, and what a slow moment sends earlier: nothing lies for longer than half a second.
+    let late = begun.elapsed().as_millis() as u64 / 500;
+    println!("{writing:?}, {late} for the time that it took, {waits} waits of the fsync");
+    assert!(writing.requests <= 40 + late);
+    // A request names chunks by where the log has put them, so the last one leaves when they are there.
+    assert!(waits <= 2);
+
+    let cold = place.fs().await;
+    let begun = Instant::now();
+    let (handle, reading) = cost(&cold, async {
+        let handle = open(&cold, ino).await;
+        read(&cold, handle, 0..SIZE, &data).await;
+        handle
+    })
+    .await;
+    // What takes long to come, as on a slow link, is asked for in smaller parts.
+    let late = begun.elapsed().as_millis() as u64 / 100;
+    println!("{reading:?}, {late} for the time that it took");
+    assert!(reading.reads + reading.requests <= SIZE / (4 * MIB) + late);
+    costs_nothing(&cold, async || read(&cold, handle, SIZE - 8 * MIB..SIZE, &data).await).await;
+}
+
+/// No request gets through, so nothing is answered.
+#[tokio::test(flavor = "multi_thread")]
+async fn chunks_leave_while_their_writer_goes_on_and_waits_for_nothing() {
+    const SIZE: u64 = 16 * MIB;
+    let place = Place::lasting().await;
+    let (fs, held) = place.fs_held(Topic::Requests).await;
+    let (_, handle) = make(&fs, "large", CreateHow::default()).await;
+    held.send_replace(true);
+    assert_eq!(waited(&fs, write(&fs, handle, SIZE)).await.1, 0);
+    assert!(reaches(SIZE / CHUNK, || fs.client().status().counters.chunks_uploaded).await);
+    held.send_replace(false);
+    fs.fsync(handle, &patience()).await.expect("syncs");
+}
+
+/// Nobody knows at its first bytes that all of a file will be read: this holds from the fourth MiB on.
+#[tokio::test(flavor = "multi_thread")]
+async fn eight_mib_are_asked_for_before_a_reader_wherever_it_is() {
+    const SIZE: u64 = 64 * MIB;
+    let place = Place::lasting().await;
+    let (fs, data) = (place.fs().await, chunk());
+    let (ino, handle) = make(&fs, "large", CreateHow::default()).await;
+    write(&fs, handle, SIZE).await;
+    fs.fsync(handle, &patience()).await.expect("syncs");
+
+    let cold = place.fs().await;
+    let handle = open(&cold, ino).await;
+    read(&cold, handle, 0..3 * MIB, &data).await;
+    for mib in 4..=SIZE / MIB - 8 {
+        read(&cold, handle, (mib - 1) * MIB..mib * MIB, &data).await;
+        let downloaded = || cold.client().status().counters.chunks_downloaded;
+        assert!(reaches((mib + 8) * MIB / CHUNK, downloaded).await, "{} chunks at {mib} MiB", downloaded());
+    }
+}
