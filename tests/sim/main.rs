@@ -351,6 +351,30 @@ fn recalls_cross_while_their_holders_rename() {
         met.fetch_add((count("waiting") >= 2 && count("local=true") > 0).into(), Ordering::Relaxed);
     });
     assert!(met.into_inner() > 0, "no two moves have crossed");
+    assert!((0..16).any(|seed| run_with(&plan(seed), false, Some(Bug::RecallDoesNotWait)).violation.is_some()));
+}
+
+/// One mount works in a directory and then rests. Another one that comes there soon has to wait until it is given back, and one
+/// that comes late has not, wherever that is between two renewals.
+#[test]
+fn what_is_delegated_is_given_back_when_its_holder_is_idle() {
+    use Step::{Create, Lookup, SleepMs};
+    let waits_after = |ms: u32| {
+        let works = vec![SleepMs(2000), Lookup((1, 0)), SleepMs(2000), Create((1, 0)), SleepMs(1000), Create((1, 1))];
+        let clients = vec![vec![works], vec![vec![SleepMs(5000 + ms), Create((1, 2))]]];
+        let mut plan = Plan { clients, journal: true, pace_ms: 0, ..quiet(1) };
+        (plan.net.delay_us, plan.servers.pause_ms) = (1000, None);
+        let report = run(&plan, true);
+        assert_eq!(report.violation, None);
+        let comes = report.trace.iter().skip_while(|line| !(line.contains("client1 ") && line.contains("n2")));
+        let lines = Vec::from_iter(comes.take_while(|line| !line.contains("steps are over")));
+        assert!(!lines.is_empty());
+        lines.iter().any(|line| line.contains("-> replies") && line.contains("waiting"))
+    };
+    assert!(waits_after(2000));
+    for ms in (60_000..80_000).step_by(3000) {
+        assert!(!waits_after(ms), "{ms} ms later");
+    }
 }
 
 /// A program has had files open for six seconds, and what it does then waits for what another mount has been delegated meanwhile. The
