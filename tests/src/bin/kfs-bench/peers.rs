@@ -9,6 +9,7 @@
 //!   page cache has a record, as Kafka does by default.
 
 mod memory;
+mod scripted;
 mod sshfs;
 mod work;
 
@@ -20,6 +21,7 @@ use harness::distance::Distance;
 use harness::run::Scratch;
 use harness::{Cluster, Mount, tree};
 use memory::Memory;
+use scripted::Scripted;
 use sshfs::Sshfs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -37,7 +39,11 @@ pub struct PeersArgs {
     /// Beside what.
     #[arg(long, value_enum, default_value_t = Peer::Sshfs)]
     beside: Peer,
-    /// Rounds, each kfs and the other; medians are printed.
+    /// Beside this one too, on loopback: a program that is called with `up`, `mnt` (it prints the mountpoint), `remount` (as one that
+    /// knows nothing) and `down`. May be given several times; a goal is one for the least of a row's ratios.
+    #[arg(long = "also", value_name = "PROGRAM", conflicts_with_all = ["beside", "distance_ms"])]
+    others: Vec<PathBuf>,
+    /// Rounds, each kfs and the others; medians are printed.
     #[arg(long, default_value_t = 3, value_parser = super::at_least(1))]
     rounds: usize,
     /// Small files of 4 KiB.
@@ -112,33 +118,46 @@ pub fn measure(args: &PeersArgs) -> Result<()> {
     eprintln!("making what is worked with");
     let material = Material::make(&scratch, args)?;
     let mut kfs = Kfs::start(args.distance())?;
-    let mut peer: Box<dyn Remote> = match args.beside {
-        Peer::Sshfs => Box::new(Sshfs::start(args.distance())?),
-        Peer::Memory => Box::new(Memory::start()?),
+    let mut peers: Vec<(String, Box<dyn Remote>)> = match args.beside {
+        Peer::Sshfs => vec![("sshfs".to_owned(), Box::new(Sshfs::start(args.distance())?))],
+        Peer::Memory => vec![("memory".to_owned(), Box::new(Memory::start()?))],
+    };
+    for program in &args.others {
+        let peer = Scripted::start(program)?;
+        peers.push((peer.name(), Box::new(peer)));
+    }
+    let mut all = |kfs: &mut Kfs, number| -> Result<(Works, Vec<Works>)> {
+        let ours = round(kfs, &material, number)?;
+        let theirs = peers.iter_mut().map(|(name, peer)| round(&mut **peer, &material, number).context(name.clone()));
+        Ok((ours, theirs.collect::<Result<_>>()?))
     };
 
     // Whatever is compiled, cached or allocated once.
-    round(&mut kfs, &material, 0)?;
-    round(&mut *peer, &material, 0)?;
+    all(&mut kfs, 0)?;
     let raw = Raw::start(&kfs.cluster.broker.bootstrap())?;
     let (mut rounds, mut acknowledged) = (Vec::new(), Vec::new());
     for number in 1..=args.rounds {
         eprintln!("round {number} of {}", args.rounds);
-        rounds.push((round(&mut kfs, &material, number)?, round(&mut *peer, &material, number)?));
+        rounds.push(all(&mut kfs, number)?);
         acknowledged.push(raw.acknowledged(work::SINGLE, work::SMALL_BYTES)?);
     }
 
-    let (name, goal_of): (_, fn(&Row) -> _) = match (args.beside, args.distance()) {
-        (Peer::Sshfs, None) => ("sshfs", |row| row.goal),
-        (Peer::Sshfs, Some(_)) => ("sshfs", |row| row.far_goal),
-        (Peer::Memory, _) => ("memory", |row| row.ceiling_goal),
+    let goal_of = |row: &Row| match (args.beside, args.distance()) {
+        (Peer::Sshfs, None) => row.goal,
+        (Peer::Sshfs, Some(_)) => row.far_goal,
+        (Peer::Memory, _) => row.ceiling_goal,
     };
-    println!("{:<42} {:>12} {:>12} {:>8}   goal", "medians", "kfs", name, "ratio");
+    print!("{:<42} {:>12}", "medians", "kfs");
+    peers.iter().for_each(|(name, _)| print!(" {name:>18} {:>8}", "ratio"));
+    println!("   goal");
     for (index, row) in WORK.iter().enumerate() {
-        let kfs = median(rounds.iter().map(|(kfs, _)| kfs[index]));
-        let peer = median(rounds.iter().map(|(_, peer)| peer[index]));
-        let ratio = median(rounds.iter().map(|(kfs, peer)| row.better_by(kfs[index], peer[index])));
-        println!("{:<42} {kfs:>12.2} {peer:>12.2} {ratio:>7.2}x   {}", row.what, goal_of(row));
+        print!("{:<42} {:>12.2}", row.what, median(rounds.iter().map(|(kfs, _)| kfs[index])));
+        for peer in 0..peers.len() {
+            let theirs = median(rounds.iter().map(|(_, peers)| peers[peer][index]));
+            let ratio = median(rounds.iter().map(|(kfs, peers)| row.better_by(kfs[index], peers[peer][index])));
+            print!(" {theirs:>18.2} {ratio:>7.2}x");
+        }
+        println!("   {}", goal_of(row));
     }
     println!("Kafka alone acknowledges 4 KiB from near by in {:.2} ms", median(acknowledged));
     Ok(())
