@@ -81,7 +81,7 @@ pub fn measure(args: &GrowthArgs) -> Result<()> {
         } else {
             print!(" {:>10} {:>8}", "", "");
         }
-        println!("   <= 1.3x");
+        println!("   {}", if *row == MEMORY { "bounded" } else { "<= 1.3x" });
     }
     let (small, large) = (resident_mib(empty.server().pid())?, resident_mib(full.server().pid())?);
     println!("the server's memory, MiB: {small:.0} with next to nothing, {large:.0} full");
@@ -171,18 +171,21 @@ async fn large_directory(cluster: &Cluster, names: usize) -> Result<()> {
 }
 
 /// What [`in_directory`] does with each file: first with names that count up, then with some that nobody can guess.
-const WORK: [&str; 8] = [
+const WORK: [&str; 10] = [
     "create with 4 KiB",
     "lookup and attributes, cold",
     "read 4 KiB, cold",
     "unlink",
+    MEMORY,
     "create, random names",
     "lookup, random names",
     "read, random names",
     "unlink, random names",
+    MEMORY,
 ];
+const MEMORY: &str = "MiB of the largest mount";
 
-/// Milliseconds a file of each of [`WORK`] by a mount.
+/// A figure for each of [`WORK`]: milliseconds a file by a mount, and its memory.
 fn in_directory(cluster: &Cluster, dir: &str, files: usize) -> Result<Vec<f64>> {
     let counted = with_names(cluster, dir, files, |number| format!("{dir}/probe{number}"))?;
     let random = |number: usize| format!("{dir}/{}", &blake3::hash(&number.to_le_bytes()).to_hex()[..16]);
@@ -191,7 +194,8 @@ fn in_directory(cluster: &Cluster, dir: &str, files: usize) -> Result<Vec<f64>> 
 
 fn with_names(cluster: &Cluster, dir: &str, files: usize, name: impl Fn(usize) -> String) -> Result<Vec<f64>> {
     let content = Random::new(files as u64).bytes(4096);
-    let each = |work: &dyn Fn(&Path) -> std::io::Result<()>| -> Result<f64> {
+    let mut most_mib = 0.0;
+    let mut each = |work: &dyn Fn(&Path) -> std::io::Result<()>| -> Result<f64> {
         // A new one knows nothing yet.
         let mount = cluster.mount(USER)?;
         if !mount.join(dir).try_exists()? {
@@ -202,6 +206,7 @@ fn with_names(cluster: &Cluster, dir: &str, files: usize, name: impl Fn(usize) -
             work(&mount.join(name(number))).with_context(|| name(number))?;
         }
         let took = started.elapsed().as_secs_f64() * 1000.0 / files as f64;
+        most_mib = resident_mib(mount.pid())?.max(most_mib);
         mount.unmount()?;
         Ok(took)
     };
@@ -210,6 +215,7 @@ fn with_names(cluster: &Cluster, dir: &str, files: usize, name: impl Fn(usize) -
         each(&|path| std::fs::symlink_metadata(path).map(drop))?,
         each(&|path| std::fs::read(path).map(drop))?,
         each(&|path| std::fs::remove_file(path))?,
+        most_mib,
     ])
 }
 
