@@ -4,7 +4,7 @@
 //! and kfs in turn, several rounds, and prints medians and their ratios beside
 //! the goals. It judges nothing by its exit code: ratios move with the machine's load.
 //! `kfs-bench peers` does the same beside other remote directories (`peers.rs`), `growth` a large tree beside an empty
-//! one, `sessions` many sessions beside one.
+//! one, `sessions` many sessions beside one, `all` each of these in turn.
 
 mod growth;
 mod peers;
@@ -42,6 +42,18 @@ enum Beside {
     Growth(growth::GrowthArgs),
     /// Many sessions beside one.
     Sessions(sessions::SessionsArgs),
+    /// All that there are goals for, one table after the other; more than an hour.
+    All(AllArgs),
+}
+
+#[derive(clap::Args)]
+struct AllArgs {
+    /// Files of the large tree.
+    #[arg(long, default_value_t = 10_000_000, value_parser = at_least(1000))]
+    grown: usize,
+    /// Options of `peers`, for the table on loopback.
+    #[arg(last = true)]
+    peers: Vec<String>,
 }
 
 /// Beside raw Kafka on the same broker.
@@ -74,20 +86,45 @@ fn main() -> ExitCode {
     if let Some(code) = harness::programs::dispatch() {
         return code;
     }
-    let args = Args::parse();
-    let done = match &args.beside {
-        Some(Beside::Peers(peers)) => peers::measure(peers),
-        Some(Beside::Growth(growth)) => growth::measure(growth),
-        Some(Beside::Sessions(sessions)) => sessions::measure(sessions),
-        None => measure(&args.raw),
-    };
-    match done {
+    match run(&Args::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("kfs-bench: {error:#}");
             ExitCode::FAILURE
         }
     }
+}
+
+fn run(args: &Args) -> Result<()> {
+    match &args.beside {
+        Some(Beside::Peers(peers)) => peers::measure(peers),
+        Some(Beside::Growth(growth)) => growth::measure(growth),
+        Some(Beside::Sessions(sessions)) => sessions::measure(sessions),
+        Some(Beside::All(all)) => measure_all(all),
+        None => measure(&args.raw),
+    }
+}
+
+fn measure_all(all: &AllArgs) -> Result<()> {
+    // sshfs would take hours for more.
+    const FAR: &str = "peers --distance 20 --bulk 64 --files 100 --tree 150";
+    let words = |line: &str| Vec::from_iter(line.split_whitespace().map(str::to_owned));
+    let tables = [
+        Vec::new(),
+        [words("peers"), all.peers.clone()].concat(),
+        words("peers --beside memory --bulk 64"),
+        words("sessions"),
+        words(&format!("growth --tree {}", all.grown)),
+        words(FAR),
+        words(&format!("{FAR} --rate 100")),
+    ]
+    .map(|table| [words("kfs-bench"), table].concat());
+    // A wrong option is told of before anything is measured.
+    for (args, table) in tables.each_ref().map(Args::parse_from).iter().zip(&tables) {
+        println!("\n{}", table.join(" "));
+        run(args)?;
+    }
+    Ok(())
 }
 
 /// This program, by whose path the programs that it measures are made.
