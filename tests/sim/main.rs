@@ -234,6 +234,42 @@ fn what_was_written_here_is_not_read_over_a_later_cut() {
     });
 }
 
+/// The kernel is shown a file while a copy into it has not left yet. The answer to that is lost, and a read brings its result.
+#[test]
+fn the_kernel_keeps_no_size_from_before_a_copy_that_has_been_read() {
+    let (at, source) = ((1, 0), (1, 1));
+    let write = |at, len| Step::Write(at, Content { offset: 0, len, fill: len });
+    side_by_side(20, |seed| {
+        let makes = [Step::SleepMs(2000), Step::Create(at), write(at, 51), Step::Create(source), write(source, 999)];
+        let mut workers = vec![makes.to_vec()];
+        for round in 1..9 {
+            let after = |ms| Step::SleepMs(10_000 + 3000 * round + ms);
+            // The files are open for 200 ms before.
+            workers.push(vec![after(0), Step::Clone(source, Range { offset: 0, len: 1 << 20 }, at, 10 * round)]);
+            workers.push(vec![after(100), Step::Lookup(at), Step::SleepMs(150), Step::Read(at), Step::Lookup(at)]);
+        }
+        let mut plan = Plan { clients: vec![workers], journal: true, pace_ms: 0, holds_ms: Some(200), ..quiet(seed) };
+        (plan.net.delay_us, plan.net.reply_lost, plan.servers.pause_ms) = (1000, 200, None);
+        assert_eq!(run(&plan, false).violation, None, "plan {seed}");
+    });
+}
+
+/// A file is cut where what lies in the buffer ends, for which a mount sends no request of its own.
+#[test]
+fn a_cut_at_the_end_of_what_was_just_written_need_not_be_in_the_log() {
+    let at = (1, 0);
+    let on_beat = |ms, step| Step::OnBeat(ms, Box::new(step));
+    let writes = (1..10).map(|round| on_beat(0, Step::Write(at, Content { offset: 0, len: 100 * round, fill: round })));
+    let cuts = (1..10).map(|round| on_beat(20, Step::Truncate(at, 100 * round)));
+    let workers = vec![
+        [Step::Create(at)].into_iter().chain(writes).collect(),
+        [Step::SleepMs(100)].into_iter().chain(cuts).collect(),
+    ];
+    let mut plan = Plan { clients: vec![workers], pace_ms: 0, reads_back: true, ..quiet(1) };
+    (plan.net.delay_us, plan.servers.pause_ms) = (1000, None);
+    assert_eq!(run(&plan, false).violation, None);
+}
+
 /// The link goes between an upload and the request that quotes it, for longer than its session may be quoted from (seed 93904 of
 /// `sim-many`).
 #[test]

@@ -2,11 +2,12 @@
 
 use super::Fs;
 use super::cache::{Cache, covering};
-use super::file::Pending;
+use super::file::{File, Pending};
 use crate::client::{Patience, Reply};
 use crate::error::FsError;
 use proto::message::{Attr, AttrChange, FileKind, Op, Outcome, Owner, Promise, Upload, View};
 use proto::{Ino, Time};
+use std::sync::Arc;
 
 /// Attributes as a program sees them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,8 +50,7 @@ pub enum SetTime {
 
 impl Fs {
     pub async fn getattr(&self, ino: u64, patience: &Patience) -> Result<Stat, FsError> {
-        let attr = self.attr(self.ino(ino), patience).await?;
-        self.shown(&attr, patience).await
+        self.shown(|| self.attr(self.ino(ino), patience), patience).await
     }
 
     /// The attributes of the root directory: as they were last known while the server is not heard. Whoever looks at a
@@ -58,8 +58,7 @@ impl Fs {
     pub async fn mountpoint(&self, patience: &Patience) -> Result<Stat, FsError> {
         let root = self.inner.root;
         let known = || self.cache().attr_once(root).unwrap_or_else(|| self.inner.found.clone());
-        let attr = self.or_known(self.attr(root, patience), known).await?;
-        self.shown(&attr, patience).await
+        Ok(self.stat(&self.or_known(self.attr(root, patience), known).await?))
     }
 
     /// The kernel does not know an inode any more.
@@ -181,12 +180,28 @@ impl Fs {
         }
     }
 
-    /// The same as [`Fs::stat`], after the answer to what was written here, if that is no longer the newest there is.
-    pub(super) async fn shown(&self, found: &Attr, patience: &Patience) -> Result<Stat, FsError> {
-        let file = self.inner.files.get(found.ino).filter(|_| found.kind == FileKind::File);
-        let Some(file) = file else { return Ok(self.stat(found)) };
-        let stat = self.beyond_doubt(&file, patience, || (!self.is_in_doubt(&file)).then(|| self.stat(found))).await?;
-        Ok(stat.unwrap_or_else(|| Stat { covering: None, ..self.stat_below(found, None) }))
+    /// [`Fs::stat`] of what `find` finds. Where what was written here is in doubt its answer is waited for, and the inode is
+    /// found anew: anything may have happened meanwhile.
+    pub(super) async fn shown<F>(&self, find: impl Fn() -> F, patience: &Patience) -> Result<Stat, FsError>
+    where
+        F: Future<Output = Result<Attr, FsError>>,
+    {
+        let (mut round, mut is_young) = (0, false);
+        loop {
+            let found = find().await?;
+            let Some(file) = self.in_doubt(&found) else { return Ok(self.stat(&found)) };
+            if is_young {
+                return Ok(Stat { covering: None, ..self.stat_below(&found, None) });
+            }
+            round += 1;
+            is_young = self.clear_doubt(&file, round, patience).await?;
+        }
+    }
+
+    /// The file, if this is one and what was written to it here is in doubt.
+    pub(super) fn in_doubt(&self, found: &Attr) -> Option<Arc<File>> {
+        let file = (found.kind == FileKind::File).then(|| self.inner.files.get(found.ino))?;
+        file.filter(|file| self.is_in_doubt(file))
     }
 
     /// What a program is shown of an inode that has been found: what is known of it by now, and over that what is still

@@ -29,7 +29,12 @@ impl Changing {
     pub fn begin(fs: &Fs, op: &Op) -> Changing {
         let concerned = concerned(fs.cache(), op);
         fs.cache().begin_changing(&concerned);
-        Changing { fs: fs.clone(), concerned, reshaped: reshaped(op) }
+        let reshaped = reshaped(op);
+        // A read may bring the result before the answer does, and the kernel lets others look at the size meanwhile.
+        if let (Some(ino), Some(kernel)) = (reshaped, fs.inner.kernel.get()) {
+            kernel.attributes_changed(fs.shown_ino(ino));
+        }
+        Changing { fs: fs.clone(), concerned, reshaped }
     }
 
     /// Whoever asked for it has given up: the kernel, which has seen to what it concerns until now, must ask.

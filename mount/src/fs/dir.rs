@@ -215,10 +215,9 @@ impl Fs {
 
     /// What is listed of an inode with its name. What an answer has to be waited for is asked for again when it is needed.
     fn listed_stat(&self, attr: &Attr) -> Stat {
-        let file = self.inner.files.get(attr.ino).filter(|_| attr.kind == FileKind::File);
-        match file.is_some_and(|file| self.is_in_doubt(&file)) {
-            true => Stat { covering: None, ..self.stat(attr) },
-            false => self.stat(attr),
+        match self.in_doubt(attr) {
+            Some(_) => Stat { covering: None, ..self.stat(attr) },
+            None => self.stat(attr),
         }
     }
 

@@ -11,6 +11,9 @@ use proto::{Ino, Name};
 use std::sync::Arc;
 use std::time::Duration;
 
+/// So often a file that is written to all the time is found in doubt before all of its buffer is waited for.
+const DOUBTS: u32 = 3;
+
 impl Fs {
     /// close(): waits until what was written is answered for, or under a delegation in the stream, bounded even where
     /// everything else waits for ever.
@@ -190,30 +193,20 @@ impl Fs {
         self.wait_for(file, patience, |p, last| p.sent >= last).await
     }
 
-    /// Looks at what was written here. `look` finds nothing while that is in doubt; then the answers that tell are waited for.
-    /// `None` where it is written to all the time: what is left by then is younger than this call.
-    pub(super) async fn beyond_doubt<T>(
-        &self,
-        file: &Arc<File>,
-        patience: &Patience,
-        look: impl Fn() -> Option<T>,
-    ) -> Result<Option<T>, FsError> {
-        if let Some(found) = look() {
-            return Ok(Some(found));
-        }
-        // Where something appended stands is told by its answer alone. For the rest, what has left is enough.
-        let overtaken = {
+    /// Waits for the answers that tell what became of what is in doubt, for the `round`th time from 1. `true` if that were all to
+    /// what has been written, as in round [`DOUBTS`]: what is in doubt then is younger than the call.
+    pub(super) async fn clear_doubt(&self, file: &Arc<File>, round: u32, patience: &Patience) -> Result<bool, FsError> {
+        let (overtaken, is_all) = {
             let (state, life) = (file.state(), self.content_life(file.ino));
-            state.overtaken(life).filter(|_| !state.may_stand_elsewhere(|| life))
+            // Where something appended stands is told by its own answer alone.
+            (state.overtaken(life), round >= DOUBTS || state.may_stand_elsewhere(|| life))
         };
-        if let Some(last) = overtaken {
+        if is_all {
+            self.all_answered(file, patience).await?;
+        } else if let Some(last) = overtaken {
             self.reach(file, last, patience, Progress::is_answered).await?;
-            if let Some(found) = look() {
-                return Ok(Some(found));
-            }
         }
-        self.all_answered(file, patience).await?;
-        Ok(look())
+        Ok(is_all)
     }
 
     /// Whether others' changes may have moved something that was written here, or stand over it.

@@ -35,8 +35,8 @@ pub struct NewNode {
 
 impl Fs {
     pub async fn lookup(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
-        let attr = self.lookup_attr(self.ino(dir), &Name::new(name)?, patience).await?;
-        self.shown(&attr, patience).await
+        let (dir, name) = (self.ino(dir), Name::new(name)?);
+        self.shown(|| self.lookup_attr(dir, &name, patience), patience).await
     }
 
     /// The same, but that a directory is shown as it was last known once the server is not heard any more: whoever is on the way to

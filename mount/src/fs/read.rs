@@ -154,7 +154,15 @@ impl Fs {
             let (as_of, life) = (as_of(file), || self.content_life(file.ino));
             file.overlay(offset, u64::from(len), life).map(|(overlay, end)| Written { overlay, end, as_of })
         };
-        Ok(self.beyond_doubt(file, patience, overlay).await?.unwrap_or_default())
+        let (mut round, mut is_young) = (0, false);
+        loop {
+            match overlay() {
+                Some(written) => return Ok(written),
+                None if is_young => return Ok(Written::default()),
+                None => round += 1,
+            }
+            is_young = self.clear_doubt(file, round, patience).await?;
+        }
     }
 
     /// Where a file ends, with all that was done to it here.

@@ -543,6 +543,23 @@ async fn what_was_appended_is_not_read_at_an_end_that_has_moved_while_the_map_wa
     assert!(right.contains(&read.to_vec()), "{read:?}");
 }
 
+/// The answer to a write is lost, and a stat waits until it has been asked for again.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stat_that_has_waited_is_of_one_moment() {
+    let (place, losing) = Place::losing().await;
+    let (fs, other, p) = (place.fs().await, place.fs().await, &patience());
+    let (ino, handle) = make(&fs, "f", CreateHow::default()).await;
+    cut_by(&other, &fs, ino, 1).await;
+    losing.loses_while(write_all(&fs, handle, 0, b"lost")).await;
+    cut_by(&other, &fs, ino, 3).await;
+    let (stat, _) = tokio::join!(fs.getattr(ino, p), async {
+        other.link(ino, ROOT, b"g", p).await.expect("links");
+        cut_by(&other, &fs, ino, 9).await
+    });
+    let stat = stat.expect("is there");
+    assert!(stat.nlink == 2 || stat.size < 9, "{stat:?}");
+}
+
 /// A write may have to wait in the server, where a rename does not wait for it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_gets_another_name_only_when_what_was_written_to_it_is_answered_for() {

@@ -430,6 +430,11 @@ impl History {
         inner.moment
     }
 
+    /// Whether the operation that asks has entered a change.
+    pub fn has_entered(&self) -> bool {
+        self.lock().entered.iter().rev().any(|entered| entered.operation == OPERATION.get())
+    }
+
     /// An operation begins.
     pub fn invoked(&self, client: usize, text: String) -> usize {
         let mut inner = self.lock();

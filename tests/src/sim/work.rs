@@ -172,8 +172,7 @@ impl Work {
             }
             Step::Truncate(at, size) => {
                 if let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::File) {
-                    let set = SetAttr { size: Some(u64::from(*size)), ..SetAttr::default() };
-                    self.change(text(), self.alone(found.ino, fs.setattr(found.ino, set, p))).await;
+                    Box::pin(self.truncate(text(), found.ino, u64::from(*size))).await;
                     // At once, as its answer may still be on its way.
                     match size % 4 {
                         0 => self.stat(found.ino).await,
@@ -324,6 +323,30 @@ impl Work {
         names: Vec<Named>,
         work: impl Future<Output = Result<T, FsError>>,
     ) -> impl Future<Output = ()> {
+        self.change_as(text, names, work, |_| Found::Changed(Ok(())))
+    }
+
+    /// A cut where what lies in the buffer ends needs no request. Then it has only looked, and must have found that size.
+    async fn truncate(&self, text: String, ino: u64, size: u64) {
+        let (own, set) = (self.all_own(), SetAttr { size: Some(size), ..SetAttr::default() });
+        let cut = async {
+            let stat = self.alone(ino, self.fs.setattr(ino, set, &Patience::within(PATIENCE))).await?;
+            Ok((!self.history.has_entered()).then_some(Stat { size, ..stat }))
+        };
+        let done = |seen: &Option<Stat>| match seen {
+            Some(stat) => Found::Inode { ino: self.true_ino(ino), entry: Some(self.entry(stat, &own)) },
+            None => Found::Changed(Ok(())),
+        };
+        self.change_as(text, Vec::new(), cut, done).await;
+    }
+
+    fn change_as<T>(
+        &self,
+        text: String,
+        names: Vec<Named>,
+        work: impl Future<Output = Result<T, FsError>>,
+        done: impl FnOnce(&T) -> Found,
+    ) -> impl Future<Output = ()> {
         let work = Box::pin(work);
         let work = async {
             // It keeps what lists out of a directory that is being changed.
@@ -333,7 +356,7 @@ impl Work {
             result
         };
         let changed = self.operation(text, work, |result| match result {
-            Ok(_) => Found::Changed(Ok(())),
+            Ok(result) => done(result),
             Err(FsError::NoAttribute) => Found::Changed(Err(Refusal::NoAttribute)),
             // No request has a place.
             Err(FsError::Call(CallError::Refused { refusal, at, .. }))

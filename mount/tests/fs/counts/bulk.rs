@@ -95,9 +95,10 @@ async fn chunks_leave_while_their_writer_goes_on_and_waits_for_nothing() {
     fs.fsync(handle, &patience()).await.expect("syncs");
 }
 
-/// Nobody knows at its first bytes that all of a file will be read: this holds from the fourth MiB on.
+/// Nobody knows at its first bytes that all of a file will be read: this holds from the fourth MiB on. How much of it is under way
+/// at once is the matter of `client/window.rs`.
 #[tokio::test(flavor = "multi_thread")]
-async fn eight_mib_are_asked_for_before_a_reader_wherever_it_is() {
+async fn eight_mib_are_fetched_ahead_of_a_reader_wherever_it_is() {
     const SIZE: u64 = 64 * MIB;
     let place = Place::lasting().await;
     let (fs, data) = (place.fs().await, chunk());

@@ -110,7 +110,7 @@ fn measure_all(all: &AllArgs) -> Result<()> {
     const FAR: &str = "peers --distance 20 --bulk 64 --files 100 --tree 150";
     let words = |line: &str| Vec::from_iter(line.split_whitespace().map(str::to_owned));
     let tables = [
-        Vec::new(),
+        words("--through 10240"),
         [words("peers"), all.peers.clone()].concat(),
         words("peers --beside memory --bulk 64"),
         words("sessions"),

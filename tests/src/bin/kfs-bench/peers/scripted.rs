@@ -1,7 +1,8 @@
 //! Any other remote filesystem, which a program of the user's sets up.
 
 use super::Remote;
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+use harness::cluster::is_mounted;
 use harness::command::{self, SCRIPT_BOUND};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,6 +17,8 @@ impl Scripted {
         let mut peer = Scripted { program: std::path::absolute(program)?, mount: PathBuf::new() };
         peer.call("up")?;
         peer.mount = peer.call("mnt")?.trim_end().into();
+        // The local disk would be measured.
+        ensure!(is_mounted(&peer.mount), "{program:?} names {:?}, where nothing is mounted", peer.mount);
         Ok(peer)
     }
 
