@@ -229,6 +229,15 @@ impl Cache {
         inner.dirs.get(&dir)?.names.get(&(cursor.hash, cursor.name))?.map(|(ino, _)| ino)
     }
 
+    /// The same, if no other mount can have changed that since. Own changes may be on their way.
+    pub fn name_promised(&self, promises: &Promises, dir: Ino, name: &Name) -> Option<Ino> {
+        let cursor = Cursor::of(name);
+        let mut inner = self.inner();
+        let life = inner.stamps.life(promises, &Promise::Dir(dir))?;
+        let known = inner.dirs.get(&dir).filter(|known| known.life == life)?;
+        known.names.get(&(cursor.hash, cursor.name))?.map(|(ino, _)| ino)
+    }
+
     /// From now on names, attributes and content that these cover are not answered for.
     pub fn begin_changing(&self, concerned: &Concerned) {
         let mut inner = self.inner();
@@ -484,7 +493,7 @@ impl Inner {
         }
         let (promise, life, xattrs) = self.xattrs.get(&attr.ino)?;
         let (promise, life, xattrs) = (*promise, *life, xattrs.clone());
-        (self.stamps.life(promises, &promise) == Some(life) || planted(Bug::XattrsForEver)).then_some(xattrs)
+        (self.life(promises, &promise) == Some(life) || planted(Bug::XattrsForEver)).then_some(xattrs)
     }
 
     fn content(&mut self, promises: &Promises, ino: Ino, from: u64, to: u64) -> Option<Content> {

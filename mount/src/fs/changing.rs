@@ -5,7 +5,7 @@
 
 use super::Fs;
 use super::cache::{Cache, covering};
-use crate::client::Reply;
+use crate::client::{Promises, Reply};
 use proto::Ino;
 use proto::message::{Delete, Op, Outcome, Promise, Upload};
 
@@ -27,7 +27,7 @@ pub struct Concerned {
 
 impl Changing {
     pub fn begin(fs: &Fs, op: &Op) -> Changing {
-        let concerned = concerned(fs.cache(), op);
+        let concerned = concerned(fs.cache(), fs.promises(), op);
         fs.cache().begin_changing(&concerned);
         let reshaped = reshaped(op);
         // A read may bring the result before the answer does, and the kernel lets others look at the size meanwhile.
@@ -72,7 +72,7 @@ pub fn reshaped(op: &Op) -> Option<Ino> {
     }
 }
 
-fn concerned(cache: &Cache, op: &Op) -> Concerned {
+fn concerned(cache: &Cache, promises: &Promises, op: &Op) -> Concerned {
     // What is made finds nothing under its name, or changes nothing.
     let (mut made, mut names, mut inodes) = (Vec::new(), Vec::new(), Vec::new());
     match op {
@@ -98,7 +98,7 @@ fn concerned(cache: &Cache, op: &Op) -> Concerned {
     let mut things: Vec<Promise> = made.iter().chain(&names).map(|(dir, _)| Promise::Dir(*dir)).collect();
     let mut any_inode = false;
     for (dir, name) in names {
-        match cache.name_once(dir, name) {
+        match cache.name_promised(promises, dir, name) {
             Some(ino) => inodes.push(ino),
             None => any_inode = true,
         }
@@ -114,7 +114,6 @@ fn concerned(cache: &Cache, op: &Op) -> Concerned {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::Promises;
     use proto::message::{FileKind, RenameHow};
     use proto::{Epoch, Name, Position};
 
@@ -142,7 +141,7 @@ mod tests {
     fn nothing_is_answered_for_while_a_change_to_an_unknown_inode_is_on_its_way() {
         let promises = Promises::default();
         let cache = cache(&promises);
-        let unlink = |of: &str| concerned(&cache, &Op::Delete(Delete::Unlink { dir: DIR, name: name(of) }));
+        let unlink = |of: &str| concerned(&cache, &promises, &Op::Delete(Delete::Unlink { dir: DIR, name: name(of) }));
         let known = unlink("known");
         assert_eq!((known.things.contains(&Promise::Inode(FILE)), known.any_inode), (true, false));
         let rename = Upload::Rename {
@@ -152,7 +151,7 @@ mod tests {
             to: name("other"),
             how: RenameHow::Replace,
         };
-        assert!(concerned(&cache, &Op::Upload(rename)).any_inode);
+        assert!(concerned(&cache, &promises, &Op::Upload(rename)).any_inode);
         let unknown = unlink("other");
         assert!(unknown.any_inode);
 

@@ -584,10 +584,9 @@ async fn take_answers(fs: Weak<Inner>, file: Arc<File>) {
             Err(error) if sent.through.is_some() => Some(error),
             Err(error) => Some(lost(file.ino, &error)),
         };
-        if let Some(through) = sent.through
-            && through.send(failure.clone().map_or(Ok(()), Err)).is_ok()
-        {
-            failure = None;
+        if let Some(through) = sent.through {
+            // Nobody was told that it is written, so nobody else is told that it is not, even if its writer has given up.
+            let _ = through.send(failure.take().map_or(Ok(()), Err));
         }
         if let Some(failure) = &failure {
             tracing::warn!(ino = file.ino.0, error = %failure, "written content is lost");
