@@ -254,6 +254,60 @@ fn the_kernel_keeps_no_size_from_before_a_copy_that_has_been_read() {
     });
 }
 
+/// One mount has two directories. A rename from one to the other is refused there while a create in the first is held back, and
+/// another mount changes the second before that has left.
+#[test]
+fn what_a_mount_refuses_itself_puts_no_directory_ahead_of_the_log() {
+    use Step::{Create, Lookup, OnBeat, Rename, SleepMs};
+    let takes = [SleepMs(2000), Lookup((1, 0)), Lookup((2, 0)), SleepMs(2000), Create((1, 1)), Create((2, 2))];
+    let knows =
+        [SleepMs(1000), Step::List(1), Step::List(2), Create((2, 3)), Create((1, 2)), Create((1, 3)), SleepMs(100)];
+    let works = knows.into_iter().chain([OnBeat(0, Box::new(Create((1, 0)))), Rename((1, 5), (2, 0), How::Replace)]);
+    let other = vec![SleepMs(5100), OnBeat(2, Box::new(Create((2, 1))))];
+    let clients = vec![vec![takes.into_iter().chain(works).collect()], vec![other]];
+    let mut plan = Plan { clients, journal: true, pace_ms: 0, ..quiet(1) };
+    (plan.net.delay_us, plan.servers.pause_ms) = (200, None);
+    assert_eq!(run(&plan, false).violation, None);
+}
+
+/// The answer to a new extended attribute waits behind a lost one to a change in a delegated directory.
+#[test]
+fn an_old_extended_attribute_is_not_shown_with_the_time_of_the_new_one() {
+    use Step::{Create, Lookup, Mark, Marked, SleepMs, Unlink};
+    let (own, shared) = ((1, 0), (2, 0));
+    side_by_side(20, |seed| {
+        let round = |round: u16| {
+            let change = if round % 2 == 0 { Create(own) } else { Unlink(own) };
+            [Lookup(own), change, SleepMs(30), Mark(shared, Some(round)), SleepMs(1500)]
+        };
+        let marks = [SleepMs(2000), Create(shared)].into_iter().chain((0..12).flat_map(round)).collect();
+        let looks = (0..200).flat_map(|_| [Marked(shared), SleepMs(100)]).collect();
+        let clients = vec![vec![marks, looks], vec![vec![Step::Watch { at: shared, times: 100, every_ms: 200 }]]];
+        let mut plan = Plan { clients, journal: true, pace_ms: 0, ..quiet(seed) };
+        (plan.net.delay_us, plan.net.reply_lost, plan.servers.pause_ms) = (1000, 200, None);
+        assert_eq!(run(&plan, false).violation, None, "plan {seed}");
+    });
+}
+
+/// A mount removes a name that has become another file's since it looked, and does not hear the answer.
+#[test]
+fn links_are_not_shown_from_before_the_removal_of_a_name_that_was_another_file_once() {
+    use Step::{Create, Link, Lookup, SleepMs, Unlink};
+    let (name, file) = ((1, 0), (2, 0));
+    let at = |ms, step| vec![SleepMs(ms), step];
+    let removes = vec![at(1000, Lookup(name)), at(3500, Lookup(file)), at(5000, Unlink(name)), at(5400, Lookup(file))];
+    let other = vec![
+        vec![Create(name), Create(file), SleepMs(2000), Unlink(name), Link(file, name)],
+        at(4000, Lookup(file)),
+        at(5200, Lookup(file)),
+    ];
+    let mut plan = Plan { clients: vec![removes, other], journal: true, pace_ms: 0, ..quiet(1) };
+    let what = What::ClientDeaf { client: 0, for_ms: 2000, forgetful: false };
+    plan.faults = vec![Fault { at_ms: 5500, server: 0, what }];
+    (plan.net.delay_us, plan.servers.pause_ms) = (200, None);
+    assert_eq!(run(&plan, false).violation, None);
+}
+
 /// A file is cut where what lies in the buffer ends, for which a mount sends no request of its own.
 #[test]
 fn a_cut_at_the_end_of_what_was_just_written_need_not_be_in_the_log() {

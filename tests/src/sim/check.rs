@@ -386,10 +386,17 @@ fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), 
     let is_change = |operation: &Operation| matches!(operation.found, Found::Changed(_) | Found::Refused { .. });
     let changes: BTreeSet<usize> =
         view.operations.iter().filter(|(_, operation)| is_change(operation)).map(|(number, _)| *number).collect();
+    let written = |(number, operation): &(usize, &Operation)| match operation.found {
+        Found::Written { spell } => Some((*number, writes.history.spells[spell].ino)),
+        _ => None,
+    };
+    let written: BTreeMap<usize, u64> = view.operations.iter().filter_map(written).collect();
     for entered in view.entered {
         if let (Some(operation), Some(at)) = (entered.operation, by_id.get(&entered.id)) {
             // What was written and had to go first is not the change itself, which may have been refused before it was sent.
-            if entered.writes.is_none() || !changes.contains(&operation) {
+            // Nor is it a write to another file, which has made room under a quota.
+            let is_own = |ino| !changes.contains(&operation) && written.get(&operation).is_none_or(|own| *own == ino);
+            if entered.writes.is_none_or(is_own) {
                 by_operation.entry(operation).or_default().push(*at);
             }
         }
@@ -512,6 +519,10 @@ fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), 
             },
         };
         let Some(place) = place else { continue };
+        // One of its directories may be ahead of the log, which says nothing about the other.
+        if matches!(operation.found, Found::Refused { .. }) && (place > heard || is_own_local(&place)) {
+            continue;
+        }
         // What it names can have changed by its own word since, and the directory by another one that it has not heard of.
         let apart = if place > heard || is_own_local(&place) { apart() } else { None };
         for whose in whose() {

@@ -71,9 +71,7 @@ impl Work {
 
     async fn counting(&self, count: Count) -> Result<Counted, FsError> {
         let (fs, p) = (&self.fs, &Patience::within(PATIENCE));
-        self.kernel.changed();
-        let made = fs.create(ME, ROOT, NAME, 0o600, CreateHow::default(), p).await;
-        self.kernel.changed();
+        let made = self.kernel.changing(fs.create(ME, ROOT, NAME, 0o600, CreateHow::default(), p)).await;
         let opened = match made {
             // The kernel looks again, and opens what it finds.
             Err(error) if error.is(Refusal::Exists) => fs.open(fs.lookup(ROOT, NAME, p).await?.ino, false, p).await?,

@@ -156,6 +156,17 @@ impl Kernel {
         state.inodes.clear();
     }
 
+    /// A change of names or of a mode. Linux has the directories locked all the while, so that no program sees the new state and then the old
+    /// one; this forgets all at each step, the one with which the request leaves too.
+    pub fn changing<T>(&self, change: impl Future<Output = T>) -> impl Future<Output = T> {
+        let mut change = Box::pin(change);
+        std::future::poll_fn(move |context| {
+            let polled = change.as_mut().poll(context);
+            self.changed();
+            polled
+        })
+    }
+
     /// One call that writes to an inode, changes its attributes or reserves or copies content: only one at a time. It
     /// keeps no attributes of it then.
     pub fn alone<T>(&self, ino: u64, call: impl Future<Output = T>) -> impl Future<Output = T> {

@@ -159,7 +159,7 @@ impl Work {
                             None => fs.removexattr(found.ino, MARK, p).await,
                         }
                     });
-                    self.change(text(), self.kernel.alone(found.ino, marking)).await;
+                    self.change(text(), self.kernel.changing(self.kernel.alone(found.ino, marking))).await;
                     if mark.is_some_and(|mark| mark % 3 == 0) {
                         self.marked(found.ino).await;
                     }
@@ -231,7 +231,7 @@ impl Work {
 
     async fn chmod(&self, text: String, ino: u64, mode: u32) {
         let (set, p) = (SetAttr { mode: Some(mode), ..SetAttr::default() }, &Patience::within(PATIENCE));
-        self.change(text, self.kernel.alone(ino, self.fs.setattr(ino, set, p))).await;
+        self.change(text, self.kernel.changing(self.kernel.alone(ino, self.fs.setattr(ino, set, p)))).await;
     }
 
     /// Does something in directories that steps have made, as far as they are there.
@@ -313,7 +313,7 @@ impl Work {
     }
 
     fn change<T>(&self, text: String, work: impl Future<Output = Result<T, FsError>>) -> impl Future<Output = ()> {
-        self.change_names(text, Vec::new(), work)
+        self.change_as(text, Vec::new(), work, |_| Found::Changed(Ok(())))
     }
 
     /// A change that may be refused for what stands under these names.
@@ -323,7 +323,7 @@ impl Work {
         names: Vec<Named>,
         work: impl Future<Output = Result<T, FsError>>,
     ) -> impl Future<Output = ()> {
-        self.change_as(text, names, work, |_| Found::Changed(Ok(())))
+        self.change_as(text, names, self.kernel.changing(work), |_| Found::Changed(Ok(())))
     }
 
     /// A cut where what lies in the buffer ends needs no request. Then it has only looked, and must have found that size.
@@ -572,6 +572,7 @@ fn failure(error: &FsError) -> Failure {
         (_, libc::EDQUOT | libc::ENOSPC) => Failure::NoRoom,
         (FsError::Call(CallError::ChunkMissing { .. }), _) => Failure::NoContent,
         (FsError::Lost { .. }, _) => Failure::Lost,
+        _ if error.is(Refusal::Overtaken) => Failure::Lost,
         _ => Failure::Other(error.to_string()),
     }
 }

@@ -270,12 +270,13 @@ impl Work {
         let private = format!("t{}-{}", self.client, content.fill).into_bytes();
         let begun = Instant::now();
         let operation = self.history.invoked(self.client, format!("{text}: create"));
-        let created = as_operation(operation, self.fs.create(ME, self.dir(at), &private, 0o600, how, p)).await;
+        let creating = self.kernel.changing(self.fs.create(ME, self.dir(at), &private, 0o600, how, p));
+        let created = as_operation(operation, creating).await;
         self.history.returned(operation, created.as_ref().map_or_else(not_changed, |_| Found::Changed(Ok(()))));
         let Ok((stat, opened)) = created else { return };
         self.owned(stat.ino);
         self.kernel.refer_to(stat.ino);
-        self.change(format!("{text}: unlink"), self.fs.unlink(self.dir(at), &private, p)).await;
+        self.change_names(format!("{text}: unlink"), Vec::new(), self.fs.unlink(self.dir(at), &private, p)).await;
         self.stat(stat.ino).await;
         let expected = {
             let mut expected = vec![0; content.offset as usize];
