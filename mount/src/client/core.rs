@@ -267,7 +267,7 @@ pub(crate) struct Core<W> {
     ordinary: usize,
     /// Sessions to be replaced by the next open, oldest first.
     predecessors: Vec<SessionId>,
-    /// The last sessions that have lived, oldest first, each with when the server was last heard in it: see [`content`].
+    /// The last sessions that have lived, oldest first, each with its `alive_ms`: see [`content`].
     lived: VecDeque<(SessionId, u64)>,
     next: RequestNo,
     acks: Acks,
@@ -282,6 +282,8 @@ pub(crate) struct Core<W> {
     pub trips: Option<Trips>,
     open_inodes: usize,
     heard_ms: u64,
+    /// The session lived at this time or later: the newest request that has been answered in it was sent then.
+    alive_ms: u64,
     /// When a new number was last sent.
     numbered_ms: u64,
     last_submit_ms: u64,
@@ -327,6 +329,7 @@ impl<W: Waiter> Core<W> {
             trips: None,
             open_inodes: 0,
             heard_ms: 0,
+            alive_ms: 0,
             numbered_ms: 0,
             last_submit_ms: 0,
             silent_since: None,
@@ -384,7 +387,8 @@ impl<W: Waiter> Core<W> {
         if let Err(Refusal::SessionEnded) = answer.result {
             return self.ended(now_ms, out);
         }
-        if matches!(self.phase, Phase::Opening { .. }) {
+        if let Phase::Opening { since_ms, .. } = self.phase {
+            self.alive_ms = since_ms;
             return self.opened(now_ms, answer, out);
         }
         if let Ok(Outcome::Gap { expected }) = answer.result {
@@ -396,6 +400,7 @@ impl<W: Waiter> Core<W> {
             return self.ended(now_ms, out);
         }
         let Some(flight) = self.flight.remove(&number) else { return };
+        self.alive_ms = self.alive_ms.max(flight.first_sent_ms);
         if self.flight.is_empty() {
             self.silent_since = None;
         }

@@ -19,12 +19,12 @@ impl<W: Waiter> Core<W> {
         if self.lived.len() == MAX_LIVED {
             self.lived.pop_front();
         }
-        self.lived.push_back((session, self.heard_ms));
+        self.lived.push_back((session, self.alive_ms));
     }
 
-    /// The server counts from the session's end, which is after it was last heard there. Half of its time is left for the request's way.
+    /// The server counts from the session's end, which is after it is last known to have lived. Half of its time is left for the request's way.
     fn is_long_over(&self, session: SessionId) -> bool {
-        let is_long_ago = |heard_ms: u64| self.heard_ms.saturating_sub(heard_ms) >= self.limits.quote_ms / 2;
+        let is_long_ago = |alive_ms: u64| self.heard_ms.saturating_sub(alive_ms) >= self.limits.quote_ms / 2;
         !planted(Bug::QuotedForEver) && self.lived.iter().any(|(lived, at_ms)| *lived == session && is_long_ago(*at_ms))
     }
 
