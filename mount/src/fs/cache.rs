@@ -229,15 +229,6 @@ impl Cache {
         inner.dirs.get(&dir)?.names.get(&(cursor.hash, cursor.name))?.map(|(ino, _)| ino)
     }
 
-    /// The same, if no other mount can have changed that since. Own changes may be on their way.
-    pub fn name_promised(&self, promises: &Promises, dir: Ino, name: &Name) -> Option<Ino> {
-        let cursor = Cursor::of(name);
-        let mut inner = self.inner();
-        let life = inner.stamps.life(promises, &Promise::Dir(dir))?;
-        let known = inner.dirs.get(&dir).filter(|known| known.life == life)?;
-        known.names.get(&(cursor.hash, cursor.name))?.map(|(ino, _)| ino)
-    }
-
     /// From now on names, attributes and content that these cover are not answered for.
     pub fn begin_changing(&self, concerned: &Concerned) {
         let mut inner = self.inner();
@@ -484,7 +475,7 @@ impl Inner {
         let known = self.attrs.get(&ino)?;
         let (promise, life) = known.life?;
         let attr = known.attr.clone();
-        (self.life(promises, &promise) == Some(life)).then_some(attr)
+        (self.life_of(promises, ino, &promise) == Some(life)).then_some(attr)
     }
 
     fn xattrs(&mut self, promises: &Promises, attr: &Attr) -> Option<Xattrs> {
@@ -493,7 +484,7 @@ impl Inner {
         }
         let (promise, life, xattrs) = self.xattrs.get(&attr.ino)?;
         let (promise, life, xattrs) = (*promise, *life, xattrs.clone());
-        (self.life(promises, &promise) == Some(life) || planted(Bug::XattrsForEver)).then_some(xattrs)
+        (self.life_of(promises, attr.ino, &promise) == Some(life) || planted(Bug::XattrsForEver)).then_some(xattrs)
     }
 
     fn content(&mut self, promises: &Promises, ino: Ino, from: u64, to: u64) -> Option<Content> {
@@ -517,6 +508,11 @@ impl Inner {
     /// The life of names and attributes that the promise covers.
     fn life(&self, promises: &Promises, promise: &Promise) -> Option<Life> {
         if self.is_changing(promise) { None } else { self.stamps.life(promises, promise) }
+    }
+
+    /// The same of what covers an inode, which may have come under another promise since a change of it has left.
+    fn life_of(&self, promises: &Promises, ino: Ino, covering: &Promise) -> Option<Life> {
+        self.life(promises, covering).filter(|_| !self.is_changing(&Promise::Inode(ino)))
     }
 
     fn is_changing(&self, promise: &Promise) -> bool {

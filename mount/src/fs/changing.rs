@@ -4,10 +4,10 @@
 //! later change and then, from the cache, a directory as it was before an earlier one.
 
 use super::Fs;
-use super::cache::{Cache, covering};
+use super::cache::{Cache, Found, covering};
 use crate::client::{Promises, Reply};
 use proto::Ino;
-use proto::message::{Delete, Op, Outcome, Promise, Upload};
+use proto::message::{Attr, Delete, Op, Outcome, Promise, Upload};
 
 /// Ends when it is dropped.
 pub struct Changing {
@@ -98,9 +98,10 @@ fn concerned(cache: &Cache, promises: &Promises, op: &Op) -> Concerned {
     let mut things: Vec<Promise> = made.iter().chain(&names).map(|(dir, _)| Promise::Dir(*dir)).collect();
     let mut any_inode = false;
     for (dir, name) in names {
-        match cache.name_promised(promises, dir, name) {
-            Some(ino) => inodes.push(ino),
-            None => any_inode = true,
+        match cache.lookup(promises, dir, name) {
+            Some(Found::Entry(Attr { ino, .. }) | Found::Inode(ino)) => inodes.push(ino),
+            // Something may come to stand there before this does.
+            Some(Found::Absent) | None => any_inode = true,
         }
     }
     let of_inode = |ino: Ino| [Some(Promise::Inode(ino)), cache.attr_once(ino).as_ref().map(covering)];
