@@ -1,9 +1,11 @@
 //! Reading and writing.
 
+mod doubt;
+
 use crate::locks::SlowKernel;
 use crate::place::{ME, Place, patience};
 use mount::client::Patience;
-use mount::fs::{CreateHow, Fs, Pages, ROOT, Seek, SetAttr, SetTime, Stat, WriteHow};
+use mount::fs::{CreateHow, Fs, Pages, ROOT, Seek, SetAttr, SetTime, WriteHow};
 use proto::Time;
 use proto::log::Topic;
 use proto::message::{AclKind, FallocateHow, RenameHow, XattrHow};
@@ -464,100 +466,6 @@ async fn what_another_mount_has_appended_is_read_before_what_is_on_its_way() {
         });
         assert_eq!(read.expect("reads")[..], read_all(&two, ino).await[..8], "{is_before}");
     }
-}
-
-/// A file of 100 bytes, and ten more that one mount has appended and keeps for half a second: the rest of that write may follow.
-async fn with_ten_lying(fs: &Fs) -> (u64, u64) {
-    let (ino, log) = make(fs, "log", CreateHow { append: true, ..CreateHow::default() }).await;
-    write_all(fs, log, 0, &[1; 100]).await;
-    fs.fsync(log, &patience()).await.expect("syncs");
-    write_all(fs, log, 4086, &[2; 10]).await;
-    (ino, log)
-}
-
-/// Gives a file another size from another mount. This one lists the directory, and so knows that size without sending anything.
-async fn cut_by(other: &Fs, fs: &Fs, ino: u64, size: u64) -> Stat {
-    let p = &patience();
-    other.setattr(ino, SetAttr { size: Some(size), ..SetAttr::default() }, p).await.expect("cuts");
-    let listed = fs.readdir(fs.opendir(ROOT), 0, true, p).await.expect("lists");
-    listed.into_iter().find(|entry| entry.ino == ino).and_then(|entry| entry.stat).expect("it is listed")
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_size_without_what_was_appended_is_not_kept() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
-    let (ino, _) = with_ten_lying(&fs).await;
-    let listed = cut_by(&other, &fs, ino, 150).await;
-    assert!(listed.covering.is_none() || listed.size == read_all(&fs, ino).await.len() as u64, "{listed:?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cut_where_an_append_was_thought_to_end_is_made() {
-    let place = Place::in_memory().await;
-    let (fs, other) = (place.fs().await, place.fs().await);
-    let (ino, log) = with_ten_lying(&fs).await;
-    cut_by(&other, &fs, ino, 105).await;
-    fs.setattr(ino, SetAttr { size: Some(110), ..SetAttr::default() }, &patience()).await.expect("cuts");
-    close(&fs, log).await;
-    assert_eq!(read_all(&fs, ino).await.len(), 110);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn what_is_appended_while_a_size_is_waited_for_does_not_count_from_an_old_end() {
-    let place = Place::in_memory().await;
-    let ((fs, held), other, p) = (place.fs_held(Topic::Requests).await, place.fs().await, &patience());
-    let (ino, log) = with_ten_lying(&fs).await;
-    cut_by(&other, &fs, ino, 0).await;
-    held.send_replace(true);
-    let (stat, ()) = tokio::join!(fs.getattr(ino, p), async {
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        write_all(&fs, log, 4086, &[3; 10]).await;
-        held.send_replace(false);
-    });
-    let size = stat.expect("is there").size;
-    assert!(size <= 20, "{size}");
-}
-
-/// After its own cut a mount knows where the file ends, and not what is in it (seed 1655507 of `sim-many`).
-#[tokio::test(flavor = "multi_thread")]
-async fn what_was_appended_is_not_read_at_an_end_that_has_moved_while_the_map_was_waited_for() {
-    let place = Place::in_memory().await;
-    let ((fs, held), other, p) = (place.fs_held(Topic::Requests).await, place.fs().await, &patience());
-    let (ino, theirs) = make(&other, "log", CreateHow::default()).await;
-    let log = fs.open(ino, true, p).await.expect("opens").handle;
-    write_all(&other, theirs, 0, &[1; 200]).await;
-    other.fsync(theirs, p).await.expect("syncs");
-    fs.setattr(ino, SetAttr { size: Some(100), ..SetAttr::default() }, p).await.expect("cuts");
-    write_all(&fs, log, 4086, &[2; 10]).await;
-    held.send_replace(true);
-    let (read, ()) = tokio::join!(fs.read(log, 0, 200, p), async {
-        write_all(&other, theirs, 0, &[3; 120]).await;
-        // It stands in the log, and its answer waits for the mount that is held.
-        let _ = other.flush(theirs, &Patience::within(Duration::from_millis(100))).await;
-        held.send_replace(false);
-    });
-    let read = read.expect("reads");
-    // Where this process gets no time for half a second, the append is first.
-    let right = [[&[3; 120][..], &[2; 10]].concat(), [&[1; 100][..], &[2; 10]].concat(), vec![3; 120]];
-    assert!(right.contains(&read.to_vec()), "{read:?}");
-}
-
-/// The answer to a write is lost, and a stat waits until it has been asked for again.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_stat_that_has_waited_is_of_one_moment() {
-    let (place, losing) = Place::losing().await;
-    let (fs, other, p) = (place.fs().await, place.fs().await, &patience());
-    let (ino, handle) = make(&fs, "f", CreateHow::default()).await;
-    cut_by(&other, &fs, ino, 1).await;
-    losing.loses_while(write_all(&fs, handle, 0, b"lost")).await;
-    cut_by(&other, &fs, ino, 3).await;
-    let (stat, _) = tokio::join!(fs.getattr(ino, p), async {
-        other.link(ino, ROOT, b"g", p).await.expect("links");
-        cut_by(&other, &fs, ino, 9).await
-    });
-    let stat = stat.expect("is there");
-    assert!(stat.nlink == 2 || stat.size < 9, "{stat:?}");
 }
 
 /// A write may have to wait in the server, where a rename does not wait for it.

@@ -97,7 +97,7 @@ impl Model {
                 | Upload::Setattr { ino, .. }
                 | Upload::Fallocate { ino, .. }
                 | Upload::Clone { to: ino, .. },
-            ) => self.marks.changed.get(&ino.0).copied().into_iter().collect(),
+            ) => self.marks.changed.get(&ino.0).copied().filter(|_| !self.is_dir(ino.0)).into_iter().collect(),
             Op::Upload(Upload::Rename { from_dir, from, to_dir, to, .. }) => {
                 self.marks_of(*from_dir, from).chain(self.marks_of(*to_dir, to)).collect()
             }
