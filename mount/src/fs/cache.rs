@@ -229,6 +229,16 @@ impl Cache {
         inner.dirs.get(&dir)?.names.get(&(cursor.hash, cursor.name))?.map(|(ino, _)| ino)
     }
 
+    /// The same, if nothing can have changed that since. Own changes in other directories are no matter, even of inodes that are not
+    /// known: else one of these would make the next one such, and nothing would be answered for as long as they overlap.
+    pub fn name_promised(&self, promises: &Promises, dir: Ino, name: &Name) -> Option<Ino> {
+        let (cursor, promise) = (Cursor::of(name), Promise::Dir(dir));
+        let mut inner = self.inner();
+        let life = inner.stamps.life(promises, &promise).filter(|_| !inner.changing.contains_key(&promise))?;
+        let known = inner.dirs.get(&dir).filter(|known| known.life == life)?;
+        known.names.get(&(cursor.hash, cursor.name))?.map(|(ino, _)| ino)
+    }
+
     /// From now on names, attributes and content that these cover are not answered for.
     pub fn begin_changing(&self, concerned: &Concerned) {
         let mut inner = self.inner();

@@ -4,10 +4,10 @@
 //! later change and then, from the cache, a directory as it was before an earlier one.
 
 use super::Fs;
-use super::cache::{Cache, Found, covering};
+use super::cache::{Cache, covering};
 use crate::client::{Promises, Reply};
 use proto::Ino;
-use proto::message::{Attr, Delete, Op, Outcome, Promise, Upload};
+use proto::message::{Delete, Op, Outcome, Promise, Upload};
 
 /// Ends when it is dropped.
 pub struct Changing {
@@ -98,10 +98,9 @@ fn concerned(cache: &Cache, promises: &Promises, op: &Op) -> Concerned {
     let mut things: Vec<Promise> = made.iter().chain(&names).map(|(dir, _)| Promise::Dir(*dir)).collect();
     let mut any_inode = false;
     for (dir, name) in names {
-        match cache.lookup(promises, dir, name) {
-            Some(Found::Entry(Attr { ino, .. }) | Found::Inode(ino)) => inodes.push(ino),
-            // Something may come to stand there before this does.
-            Some(Found::Absent) | None => any_inode = true,
+        match cache.name_promised(promises, dir, name) {
+            Some(ino) => inodes.push(ino),
+            None => any_inode = true,
         }
     }
     let of_inode = |ino: Ino| [Some(Promise::Inode(ino)), cache.attr_once(ino).as_ref().map(covering)];
@@ -166,5 +165,18 @@ mod tests {
         assert!(!looks());
         cache.end_changing(&unknown);
         assert!(looks());
+    }
+
+    #[test]
+    fn a_name_is_known_beside_changes_in_other_directories_only() {
+        let promises = Promises::default();
+        let cache = cache(&promises);
+        let unlink = |dir| concerned(&cache, &promises, &Op::Delete(Delete::Unlink { dir, name: name("known") }));
+        let elsewhere = unlink(Ino(9));
+        cache.begin_changing(&elsewhere);
+        let first = unlink(DIR);
+        assert!(elsewhere.any_inode && !first.any_inode);
+        cache.begin_changing(&first);
+        assert!(unlink(DIR).any_inode);
     }
 }
