@@ -334,8 +334,10 @@ impl Work {
             Ok((!self.history.has_entered()).then_some(Stat { size, ..stat }))
         };
         let done = |seen: &Option<Stat>| match seen {
-            Some(stat) => Found::Inode { ino: self.true_ino(ino), entry: Some(self.entry(stat, &own)) },
-            None => Found::Changed(Ok(())),
+            Some(stat) if self.own(ino).now > 0 => {
+                Found::Inode { ino: self.true_ino(ino), entry: Some(self.entry(stat, &own)) }
+            }
+            _ => Found::Changed(Ok(())),
         };
         self.change_as(text, Vec::new(), cut, done).await;
     }
