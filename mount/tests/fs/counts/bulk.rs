@@ -98,7 +98,7 @@ async fn chunks_leave_while_their_writer_goes_on_and_waits_for_nothing() {
 /// Nobody knows at its first bytes that all of a file will be read: this holds from the fourth MiB on. How much of it is under way
 /// at once is the matter of `client/window.rs`.
 #[tokio::test(flavor = "multi_thread")]
-async fn eight_mib_are_fetched_ahead_of_a_reader_wherever_it_is() {
+async fn eight_mib_are_fetched_ahead_of_a_reader_and_a_second_one_costs_nothing() {
     const SIZE: u64 = 64 * MIB;
     let place = Place::lasting().await;
     let (fs, data) = (place.fs().await, chunk());
@@ -114,4 +114,12 @@ async fn eight_mib_are_fetched_ahead_of_a_reader_wherever_it_is() {
         let downloaded = || cold.client().status().counters.chunks_downloaded;
         assert!(reaches((mib + 8) * MIB / CHUNK, downloaded).await, "{} chunks at {mib} MiB", downloaded());
     }
+    read(&cold, handle, SIZE - 8 * MIB..SIZE, &data).await;
+    cold.release(handle).expect("closes");
+    costs_nothing(&cold, async || {
+        let handle = open(&cold, ino).await;
+        read(&cold, handle, 0..SIZE, &data).await;
+        cold.release(handle).expect("closes");
+    })
+    .await;
 }
