@@ -365,6 +365,13 @@ impl Fs {
         if ino == self.inner.root { ROOT } else { ino.0 }
     }
 
+    /// See [`Kernel::attributes_changed`].
+    fn attributes_changed(&self, ino: Ino) {
+        if let Some(kernel) = self.inner.kernel.get() {
+            kernel.attributes_changed(self.shown_ino(ino));
+        }
+    }
+
     async fn view(&self, view: View, patience: &Patience) -> Result<Reply, FsError> {
         Ok(call(&self.inner.client, view, patience).await?)
     }

@@ -98,10 +98,8 @@ impl Fs {
         if let Ok(handle) = self.inner.handles.file(handle) {
             let ino = handle.file.ino;
             // Of a read that comes here it knows itself.
-            if self.accessed(ino)
-                && let Some(kernel) = self.inner.kernel.get()
-            {
-                kernel.attributes_changed(self.shown_ino(ino));
+            if self.accessed(ino) {
+                self.attributes_changed(ino);
             }
         }
     }

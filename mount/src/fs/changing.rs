@@ -31,8 +31,8 @@ impl Changing {
         fs.cache().begin_changing(&concerned);
         let reshaped = reshaped(op);
         // A read may bring the result before the answer does, and the kernel lets others look at the size meanwhile.
-        if let (Some(ino), Some(kernel)) = (reshaped, fs.inner.kernel.get()) {
-            kernel.attributes_changed(fs.shown_ino(ino));
+        if let Some(ino) = reshaped {
+            fs.attributes_changed(ino);
         }
         Changing { fs: fs.clone(), concerned, reshaped }
     }

@@ -79,10 +79,8 @@ impl Fs {
             return Ok(());
         }
         self.setattr(ino, SetAttr { mode: Some(mode), ..SetAttr::default() }, patience).await?;
-        if let Some(kernel) = self.inner.kernel.get() {
-            // It learns nothing from the answer to a write.
-            kernel.attributes_changed(ino);
-        }
+        // The kernel learns nothing from the answer to a write.
+        self.attributes_changed(self.ino(ino));
         Ok(())
     }
 

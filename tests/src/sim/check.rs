@@ -461,7 +461,7 @@ fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), 
         let is_own = |at: &Position| {
             view.applied.get(at).is_some_and(|applied| applied.id.client() as usize == operation.client)
         };
-        let is_own_local = |at: &Position| is_own(at) && view.applied[at].local;
+        let is_ahead = |at: Position| at > heard || is_own(&at) && view.applied[&at].local;
         // The same where this mount itself changed one of them meanwhile, which the kernel would have kept out.
         let may_be_apart = |apart: &Apart| to > heard || is_own(&apart.dir.1) || is_own(&apart.inode.1);
         let apart = || find_places(model, &operation.found, since, to).filter(may_be_apart);
@@ -520,16 +520,16 @@ fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), 
         };
         let Some(place) = place else { continue };
         // One of its directories may be ahead of the log, which says nothing about the other.
-        if matches!(operation.found, Found::Refused { .. }) && (place > heard || is_own_local(&place)) {
+        if matches!(operation.found, Found::Refused { .. }) && is_ahead(place) {
             continue;
         }
         // What it names can have changed by its own word since, and the directory by another one that it has not heard of.
-        let apart = if place > heard || is_own_local(&place) { apart() } else { None };
+        let apart = if is_ahead(place) { apart() } else { None };
         for whose in whose() {
             let place = match (whose, &apart) {
                 // That it stands ahead of the log, or did until an answer that is still on its way, says nothing about what else
                 // its client sees, nor that the directory of its name does, or the other way round.
-                (Whose::Client(_), _) if place > heard || is_own_local(&place) => continue,
+                (Whose::Client(_), _) if is_ahead(place) => continue,
                 (Whose::Inode(ino), Some(apart)) if ino == apart.dir.0 => apart.dir.1,
                 (Whose::Inode(ino), Some(apart)) if ino == apart.inode.0 => apart.inode.1,
                 _ => place,
