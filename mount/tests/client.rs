@@ -7,8 +7,8 @@ mod checked;
 use bytes::Bytes;
 use checked::Checked;
 use mount::client::{
-    AsOf, CallError, Client, ClientConfig, ConnectError, Invalidation, JournalConfig, Own, Patience, Reply, Secret,
-    Terms,
+    AsOf, CallError, Client, ClientConfig, ConnectError, Invalidation, JournalConfig, Known, Own, Patience, Reply,
+    Secret, Terms,
 };
 use proto::chunk::ValuePurpose;
 use proto::frame::{Kind, frames};
@@ -406,7 +406,7 @@ async fn nothing_is_held_back_that_no_journal_has() {
 
 /// Others may have been told by then of how it was.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_that_enters_behind_a_recall_is_not_answered_here() {
+async fn a_change_that_enters_behind_a_recall_or_in_a_later_session_is_not_answered_here() {
     let place = Place::in_memory();
     let _server = place.server();
     place.add_user("anna").await;
@@ -420,8 +420,11 @@ async fn a_change_that_enters_behind_a_recall_is_not_answered_here() {
         Op::Upload(Upload::Setattr { ino: file, change })
     };
     call(&b, change(0o600)).await.expect("changed");
-    for (as_of, may) in [(as_of, false), (a.promises().as_of(), true)] {
-        let terms = Terms { time: a.now(), only_in: None, local: Some(own(as_of)), known: None };
+    let (now, of_another_session) = (a.promises().as_of(), Some(Known::default()));
+    let cases =
+        [(as_of, None, false), (now, of_another_session, false), (now, Some(a.known()), true), (now, None, true)];
+    for (as_of, known, may) in cases {
+        let terms = Terms { time: a.now(), only_in: None, local: Some(own(as_of)), known };
         let changed = a.submit_on(terms, change(0o640), Bytes::new());
         assert_eq!(changed.may_answer(), may);
         changed.await.expect("changed");

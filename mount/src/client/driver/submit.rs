@@ -167,7 +167,9 @@ impl Inner {
         adopted: Option<(Journaled, Option<SessionId>)>,
     ) -> (bool, u64) {
         self.act(|state, now_ms, actions| {
-            terms.local.take_if(|own| !self.stands(state, own, &op));
+            // What was done in an earlier session is judged by what was known then, and may be refused.
+            let is_earlier = terms.known.is_some_and(|known| known.session != state.core.known().session);
+            terms.local.take_if(|own| is_earlier || !self.stands(state, own, &op));
             self.take(state, now_ms, (waiter, op, payload), terms, adopted, actions)
         })
     }
