@@ -611,12 +611,13 @@ impl<W: Waiter> Core<W> {
             touched.sort_unstable();
             touched.dedup();
         }
+        let promised: &[Promise] = if self.again.is_before_answered(last) { &[] } else { &answer.granted };
         let (granted, continued) = if touched.is_empty() {
-            (self.promises.granted(at, &answer.granted), Vec::new())
+            (self.promises.granted(at, promised), Vec::new())
         } else if entry.local {
-            (self.promises.settled(at, &touched, &answer.granted), Vec::new())
+            (self.promises.settled(at, &touched, promised), Vec::new())
         } else {
-            self.promises.changed_here(now_ms, at, &touched, &answer.granted)
+            self.promises.changed_here(now_ms, at, &touched, promised)
         };
         if self.delegated.takes(last) {
             let mut delegated = answer.delegated;

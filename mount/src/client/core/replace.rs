@@ -129,7 +129,8 @@ impl<W: Waiter> Core<W> {
         self.owed = 0;
         self.delegated.anew(self.entered);
         self.promises.gave_up();
-        self.again.begin(now_ms, self.entered);
+        let answered = self.waiting.iter().filter(|entry| entry.answered).map(|entry| entry.order).max();
+        self.again.begin(now_ms, self.entered, answered.unwrap_or(0));
         self.kernel.anew();
         self.predecessors.clear();
         self.flight_session = None;

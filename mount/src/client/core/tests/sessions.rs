@@ -411,3 +411,27 @@ fn an_old_recall_that_comes_again_does_not_let_the_next_one_be_confirmed_early()
     core.kernel_forgot(now_ms, forgets, &mut out);
     assert!(matches!(out[..], [Action::Send { .. }]));
 }
+
+/// What was answered here is put over the answers before it, and in another session it may be refused.
+#[test]
+fn nothing_is_promised_before_what_was_answered_in_an_earlier_session() {
+    for first in [Op::View(View::Getattr { ino: root() }), create("a")] {
+        for answered in [false, true] {
+            let mut sim = opened();
+            let (now, core, out) = (sim.now_ms, &mut sim.clients[0].core, &mut Vec::new());
+            core.submit(now, Entry { waiter: Some(Token(1)), ..Entry::own(first.clone(), now) }, out);
+            core.submit(now, Entry { answered, local: answered, ..Entry::own(create("b"), now) }, out);
+            let (session, id) = (core.session().expect("is open"), SessionId([9; 16]));
+            let seal = Box::new(TestSeal { key: Key::random(), session: id, ticket: Vec::new() });
+            core.open(now, id, seal, LIMITS, out).expect("seals");
+            let attr = crate::fixture::file(Time::default());
+            let ended = vec![Ended { session, known: true, last: RequestNo(1), results: Vec::new(), at: at(50) }];
+            let open = Outcome::Opened { root: attr.clone(), ended, now: LogTime(0), limited: Each::default() };
+            core.answer(now, RequestNo(0), Answer::bare(at(50), PushNo(0), Ok(open)), Bytes::new(), out);
+            let dir = Promise::Dir(root());
+            let done = Answer { granted: vec![dir], ..Answer::bare(at(51), PushNo(0), Ok(Outcome::Entry(attr))) };
+            core.answer(now, RequestNo(1), done, Bytes::new(), out);
+            assert_eq!(core.promises.grant_at(now, &dir).is_some(), !answered, "{first:?}");
+        }
+    }
+}
