@@ -186,15 +186,16 @@ impl Fs {
     where
         F: Future<Output = Result<Attr, FsError>>,
     {
-        let (mut round, mut is_young) = (0, false);
+        // The file of which all is answered that was written before this call; a name may lead to another one by now.
+        let (mut round, mut young) = (0, None);
         loop {
             let found = find().await?;
             let Some(file) = self.in_doubt(&found) else { return Ok(self.stat(&found)) };
-            if is_young {
+            if young == Some(found.ino) {
                 return Ok(Stat { covering: None, ..self.stat_below(&found, None) });
             }
             round += 1;
-            is_young = self.clear_doubt(&file, round, patience).await?;
+            young = self.clear_doubt(&file, round, patience).await?.then_some(found.ino);
         }
     }
 

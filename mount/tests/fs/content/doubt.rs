@@ -5,11 +5,12 @@ use crate::place::{Place, patience};
 use mount::client::Patience;
 use mount::fs::{CreateHow, Fs, ROOT, SetAttr, Stat};
 use proto::log::Topic;
+use proto::message::RenameHow;
 use std::time::Duration;
 
 /// A file of 100 bytes, and ten more that one mount has appended and keeps for half a second: the rest of that write may follow.
-async fn with_ten_lying(fs: &Fs) -> (u64, u64) {
-    let (ino, log) = make(fs, "log", CreateHow { append: true, ..CreateHow::default() }).await;
+async fn with_ten_lying(fs: &Fs, name: &str) -> (u64, u64) {
+    let (ino, log) = make(fs, name, CreateHow { append: true, ..CreateHow::default() }).await;
     write_all(fs, log, 0, &[1; 100]).await;
     fs.fsync(log, &patience()).await.expect("syncs");
     write_all(fs, log, 4086, &[2; 10]).await;
@@ -28,7 +29,7 @@ async fn cut_by(other: &Fs, fs: &Fs, ino: u64, size: u64) -> Stat {
 async fn a_size_without_what_was_appended_is_not_kept() {
     let place = Place::in_memory().await;
     let (fs, other) = (place.fs().await, place.fs().await);
-    let (ino, _) = with_ten_lying(&fs).await;
+    let (ino, _) = with_ten_lying(&fs, "log").await;
     let listed = cut_by(&other, &fs, ino, 150).await;
     assert!(listed.covering.is_none() || listed.size == read_all(&fs, ino).await.len() as u64, "{listed:?}");
 }
@@ -37,7 +38,7 @@ async fn a_size_without_what_was_appended_is_not_kept() {
 async fn a_cut_where_an_append_was_thought_to_end_is_made() {
     let place = Place::in_memory().await;
     let (fs, other) = (place.fs().await, place.fs().await);
-    let (ino, log) = with_ten_lying(&fs).await;
+    let (ino, log) = with_ten_lying(&fs, "log").await;
     cut_by(&other, &fs, ino, 105).await;
     fs.setattr(ino, SetAttr { size: Some(110), ..SetAttr::default() }, &patience()).await.expect("cuts");
     close(&fs, log).await;
@@ -48,7 +49,7 @@ async fn a_cut_where_an_append_was_thought_to_end_is_made() {
 async fn what_is_appended_while_a_size_is_waited_for_does_not_count_from_an_old_end() {
     let place = Place::in_memory().await;
     let ((fs, held), other, p) = (place.fs_held(Topic::Requests).await, place.fs().await, &patience());
-    let (ino, log) = with_ten_lying(&fs).await;
+    let (ino, log) = with_ten_lying(&fs, "log").await;
     cut_by(&other, &fs, ino, 0).await;
     held.send_replace(true);
     let (stat, ()) = tokio::join!(fs.getattr(ino, p), async {
@@ -58,6 +59,24 @@ async fn what_is_appended_while_a_size_is_waited_for_does_not_count_from_an_old_
     });
     let size = stat.expect("is there").size;
     assert!(size <= 20, "{size}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_that_gets_a_name_while_its_size_is_waited_for_is_shown_with_what_was_appended() {
+    let place = Place::in_memory().await;
+    let ((fs, held), other, p) = (place.fs_held(Topic::Requests).await, place.fs().await, &patience());
+    let ((old, _), (new, _)) = (with_ten_lying(&fs, "old").await, with_ten_lying(&fs, "new").await);
+    cut_by(&other, &fs, old, 150).await;
+    cut_by(&other, &fs, new, 150).await;
+    held.send_replace(true);
+    let (stat, ()) = tokio::join!(fs.lookup(ROOT, b"old", p), async {
+        // It stands in the log, and its answer waits for the mount that is held.
+        let soon = Patience::within(Duration::from_millis(100));
+        let _ = other.rename((ROOT, b"new"), (ROOT, b"old"), RenameHow::Exchange, &soon).await;
+        held.send_replace(false);
+    });
+    let stat = stat.expect("is there");
+    assert_eq!(stat.size, read_all(&fs, stat.ino).await.len() as u64);
 }
 
 /// After its own cut a mount knows where the file ends, and not what is in it (seed 1655507 of `sim-many`).
