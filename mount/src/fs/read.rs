@@ -55,14 +55,16 @@ impl Fs {
     }
 
     /// What was read under a lock is given to the program only while that is sure to be held: an answer that comes late
-    /// may be older than the session's end, which the next one tells.
+    /// may be older than the session's end, which the next one tells; or it may be of the next session.
     async fn still_locked(&self, handle: u64, data: Bytes, patience: &Patience) -> Result<Bytes, FsError> {
         let handle = self.inner.handles.file(handle)?;
-        while handle.file.owners().session().is_some() && !self.promises().count(proto::clock::monotonic_ms()) {
-            self.view(View::Getattr { ino: handle.file.ino }, patience).await?;
+        loop {
             self.check_locks(&handle)?;
+            if handle.file.owners().session().is_none() || self.promises().count(proto::clock::monotonic_ms()) {
+                return Ok(data);
+            }
+            self.view(View::Getattr { ino: handle.file.ino }, patience).await?;
         }
-        Ok(data)
     }
 
     async fn read_once(&self, number: u64, offset: u64, len: u32, patience: &Patience) -> Result<Bytes, FsError> {

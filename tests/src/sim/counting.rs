@@ -103,14 +103,14 @@ impl Work {
         let value = self.counter(handle, p).await?;
         tokio::time::sleep(Duration::from_millis(count.hold_ms.into())).await;
         let again = if count.looks { self.counter(handle, p).await? } else { value };
+        if again != value {
+            self.history.violated(format!("under a lock the counter was {value} and then {again}"));
+        }
         if !count.looks {
             self.fs.write(handle, 0, &(value + 1).to_le_bytes(), p).await?;
         }
         let to = self.history.moment();
         self.fs.unlock(handle, call, p).await?;
-        if again != value {
-            self.history.violated(format!("under a lock the counter was {value} and then {again}"));
-        }
         Ok(Counted { value, looked: count.looks, from, to })
     }
 
