@@ -35,8 +35,8 @@ pub(crate) struct Uploads {
 #[derive(Default)]
 pub(crate) struct Changed {
     pub partitions: BTreeSet<u32>,
-    /// The first one of the newest epoch that was ingested: only there it was not to be expected.
-    pub of_newest: Option<ServerError>,
+    /// The first one where that was not to be expected: it was ingested in the newest epoch, or records have gone unread.
+    pub unexpected: Option<ServerError>,
 }
 
 /// Compares the log with what was ingested.
@@ -59,10 +59,12 @@ pub(crate) fn changed(log: &dyn Log, packs: &Packs) -> Result<Changed, ServerErr
         }
     }
     errors.extend(last::compare(log, Topic::Chunks, lasts, mark)?);
-    let of_newest = |partition: &u32| Some(ingested[partition].epoch) == newest;
-    let first = errors.keys().find(|partition| of_newest(partition)).copied();
+    let is_unexpected = |(partition, error): &(&u32, &ServerError)| {
+        Some(ingested[*partition].epoch) == newest || matches!(error, ServerError::RecordsGone { .. })
+    };
+    let first = errors.iter().find(is_unexpected).map(|(partition, _)| *partition);
     let partitions = errors.keys().copied().collect();
-    Ok(Changed { partitions, of_newest: first.and_then(|first| errors.remove(&first)) })
+    Ok(Changed { partitions, unexpected: first.and_then(|first| errors.remove(&first)) })
 }
 
 /// What tells a record apart from any other: of a chunk what is sealed, which names its content.

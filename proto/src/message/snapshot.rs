@@ -104,7 +104,8 @@ pub struct Stored {
     pub name: ChunkName,
     /// Its session may still quote it; the namespace that it is for.
     pub fresh: Option<NamespaceId>,
-    pub content: Bytes,
+    /// `None`: the giving server cannot read it, and the log has it no longer.
+    pub content: Option<Bytes>,
 }
 
 impl Pull {

@@ -82,12 +82,18 @@ pub fn bootstrap(cluster: &Cluster) -> anyhow::Result<()> {
     if shown {
         proto::errln!("");
     }
-    let Taken { of, rows, chunks, bytes, .. } = taken?;
+    let Taken { of, rows, chunks, left_out, bytes, .. } = taken?;
     outln!(
         "took a snapshot of the server {of} for {}: {rows} rows, {chunks} chunks, {} MB",
         identity.server,
         bytes / 1_000_000
     )?;
+    if left_out > 0 {
+        bail!(
+            "{left_out} chunks are missing here, since the server {of} could not read them; its log says why. \
+             Keep its data, mend that and take the snapshot again; or run this one without them"
+        );
+    }
     outln!("next: kfs-server run --brokers {} --data {}", setting.kafka.brokers, setting.data.display())?;
     Ok(())
 }

@@ -68,10 +68,10 @@ pub fn plan(
         return Err(error);
     }
     let mut uploads = ingest::changed(log, packs)?;
-    let is_other = !changed.is_empty() || uploads.of_newest.is_some() || begun.is_some();
+    let is_other = !changed.is_empty() || uploads.unexpected.is_some() || begun.is_some();
     let new_epoch = is_other || config.on_new_log == NewLog::NewEpochAnyway;
     if config.on_new_log == NewLog::Refuse {
-        if let Some(error) = changed.pop_first().map(|(_, error)| error).or(uploads.of_newest.take()) {
+        if let Some(error) = changed.pop_first().map(|(_, error)| error).or(uploads.unexpected.take()) {
             return Err(error);
         }
         if begun.is_some() {

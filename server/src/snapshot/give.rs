@@ -171,20 +171,20 @@ impl Giver {
                             continue;
                         }
                         let content = match self.keeper.packs.read(&name).await {
-                            Ok(Some(content)) => content,
+                            Ok(Some(content)) => Some(content),
                             // Dropped since it was listed: nobody needs it.
                             Ok(None) => continue,
                             Err(error) => match self.mended(name, &error).await? {
-                                Logged::Content(content) => content,
+                                Logged::Content(content) => Some(content),
                                 // Else no server could ever be set up from this one again.
                                 Logged::Gone => {
                                     tracing::warn!("a snapshot is given without it: {error}");
-                                    continue;
+                                    None
                                 }
                                 Logged::Unknown(_) => return Err(error.into()),
                             },
                         };
-                        bytes += content.len() + PER_CHUNK_BYTES;
+                        bytes += content.as_ref().map_or(0, |content| content.len()) + PER_CHUNK_BYTES;
                         if bytes > Pull::MAX_BYTES && !chunks.is_empty() {
                             break 'listed false;
                         }

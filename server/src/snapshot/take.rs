@@ -20,7 +20,7 @@ use proto::chunk::ChunkName;
 use proto::frame::{Kind, record_hash};
 use proto::keys::ClusterKey;
 use proto::log::{Log, LogError, REPLY_PARTITIONS, REQUEST_PARTITIONS, Start, Tail, Topic};
-use proto::message::{Heartbeat, Held, Progress, Pull, PullPiece, Pulled, ServerRecord};
+use proto::message::{Heartbeat, Held, Progress, Pull, PullPiece, Pulled, ServerRecord, Stored};
 use proto::seal::{SealError, open, random, seal};
 use proto::{Epoch, IncarnationId, ServerId};
 use std::path::Path;
@@ -94,6 +94,8 @@ pub struct Taken {
     pub epoch: Epoch,
     pub rows: u64,
     pub chunks: u64,
+    /// Chunks that the giving server could not read and that are not here either.
+    pub left_out: u64,
     pub bytes: u64,
 }
 
@@ -128,7 +130,7 @@ pub async fn take(
     // That may have taken longer than anything is held for. What is given now is no older.
     let (partitions, ingested) = begin(&mut pulls).await?;
 
-    let mut taken = Taken { of, epoch, rows: 0, chunks: 0, bytes: 0 };
+    let mut taken = Taken { of, epoch, rows: 0, chunks: 0, left_out: 0, bytes: 0 };
     let mut needed = Needed::default();
     for (partition, held) in (0..).zip(&partitions) {
         take_partition(config, &data, &cluster, &mut pulls, partition, held, (&mut taken, &mut needed)).await?;
@@ -416,14 +418,18 @@ async fn take_content(
         if chunks.last().map(|stored| stored.name) <= after && !end {
             return Err(pulls.unusable("its content does not come in order"));
         }
-        for stored in chunks {
-            if *blake3::hash(&stored.content).as_bytes() != stored.name.hash {
-                return Err(pulls.unusable(&format!("the chunk {} does not have its hash", stored.name)));
+        for Stored { name, fresh, content } in chunks {
+            after = Some(name);
+            let Some(content) = content else {
+                taken.left_out += u64::from(!matches!(packs.read(&name).await, Ok(Some(_))));
+                continue;
+            };
+            if *blake3::hash(&content).as_bytes() != name.hash {
+                return Err(pulls.unusable(&format!("the chunk {name} does not have its hash")));
             }
-            after = Some(stored.name);
             taken.chunks += 1;
-            taken.bytes += stored.content.len() as u64;
-            packs.adopt(stored.name, stored.fresh, stored.content).await?;
+            taken.bytes += content.len() as u64;
+            packs.adopt(name, fresh, content).await?;
         }
         // What was here and is not needed makes room, little by little: the other server waits.
         if let Some(sparse) = packs.sparse().await? {

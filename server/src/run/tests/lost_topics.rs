@@ -3,6 +3,7 @@
 use super::content::{a_pack_of, file, first_pack, flip_a_bit, quote};
 use super::replicas::while_time_passes;
 use super::*;
+use crate::packs::{Packs, Reached};
 
 /// The log with all that it holds but these partitions, which begin anew.
 async fn without(log: &MemoryLog, is_lost: impl Fn(Topic, u32) -> bool) -> MemoryLog {
@@ -314,7 +315,8 @@ async fn left_out_of_a_snapshot(damage: fn(&Place), left: fn(u64) -> u64) {
     let server = place.start();
     let new = place.joined(2);
     let taken = place.bootstrap(&new).await.expect("takes the rest");
-    assert_eq!(taken.chunks, left(chunks.len() as u64));
+    let all = chunks.len() as u64;
+    assert_eq!((taken.chunks, taken.left_out), (left(all), all - left(all)));
     server.stop().expect("stops cleanly");
     // What is left is checked to be whole.
     std::fs::write(first_pack(&place), whole).expect("restored");
@@ -341,10 +343,26 @@ async fn a_snapshot_keeps_content_that_only_its_taker_still_has() {
 
     let a = run(&place, &dirs[0], NewLog::Refuse).expect("becomes ready");
     let taken = place.bootstrap(&dirs[1]).await.expect("takes it");
-    assert_eq!(taken.chunks, chunks.len() as u64 - 1);
+    assert_eq!((taken.chunks, taken.left_out), (chunks.len() as u64 - 1, 0));
     a.stop().expect("stops cleanly");
     // What the other one has is checked to be whole.
     flip_a_bit(&place);
     let report = crate::check::check(&dirs[1], None, &Disk::default()).expect("checks");
     assert_eq!((report.violations().count, report.packs.orphans), (0, 0), "{report}");
+}
+
+/// It follows an epoch and is behind with one partition of uploads, which the other server trims before it has heard of this one.
+#[tokio::test(flavor = "multi_thread")]
+async fn uploads_that_were_trimmed_unread_are_missed_in_whichever_epoch() {
+    let (dir, log) = (tempfile::tempdir().expect("a temporary directory"), stamping_log());
+    let packs = Packs::open(dir.path(), [1; 16], &Disk::default(), tokio::runtime::Handle::current()).expect("opens");
+    for (partition, epoch) in [(0, Epoch(1)), (1, Epoch(2))] {
+        packs.ingest(partition, Reached { epoch, next_offset: 0, last: None }, None).expect("noted");
+    }
+    packs.flush().expect("flushed");
+    log.append(Topic::Chunks, 0, Bytes::from_static(b"an upload")).await.expect("appended");
+    let changed = || crate::ingest::changed(&log, &packs).expect("compares").unexpected;
+    assert!(changed().is_none());
+    log.trim(Topic::Chunks, 0, 1).expect("trims");
+    assert!(matches!(changed(), Some(ServerError::RecordsGone { partition: 0, .. })));
 }
