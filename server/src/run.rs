@@ -307,7 +307,8 @@ impl Parts {
         data.expect_content()?;
         let packs = Arc::new(Packs::open(&data.packs(), cluster.id().0, &config.disk, runtime.clone())?);
         let plan = start::plan(&data, config, &cluster, &packs, log.as_ref())?;
-        packs.recover(&plan.checkpoints)?;
+        let waiting = plan.partitions.iter().flat_map(|partition| partition.machine.waiting_frames()).collect();
+        packs.recover(&plan.checkpoints, &waiting)?;
         packs.make_room(Instant::now())?;
 
         let phases = Arc::new(Phases::default());

@@ -263,8 +263,12 @@ impl Machine {
 
     /// Whether the request in this frame is a change that waits: what came with it is not kept yet.
     pub fn is_waiting(&self, at: Position) -> bool {
-        let changes = self.live.waiting.values().filter_map(|waiting| waiting.change.as_ref());
-        changes.map(|change| change.stands).any(|stands| stands == at.of_frame(at.frame()))
+        self.waiting_frames().any(|stands| stands == at.of_frame(at.frame()))
+    }
+
+    /// The frames of all such requests.
+    pub fn waiting_frames(&self) -> impl Iterator<Item = Position> + '_ {
+        self.live.waiting.values().filter_map(|waiting| Some(waiting.change.as_ref()?.stands))
     }
 
     /// The changes of a session that wait, by their numbers, and so have not been executed.

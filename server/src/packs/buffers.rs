@@ -43,11 +43,9 @@ pub(super) struct Buffers {
     reached: Ingested,
     /// What records of a partition have freed since its last cut.
     freed: BTreeMap<u32, Vec<ChunkName>>,
-    /// What requests have brought behind a partition's last checkpoint, as an earlier run has kept it,
-    /// and what has been applied since does not hold: of at most what is applied between two checkpoints.
+    /// What an earlier run has kept of requests that a partition's last checkpoint has not executed, and that has not come again:
+    /// of at most what is applied between two checkpoints. Once a cut is behind it, the log has lost it.
     ahead: BTreeMap<u32, BTreeSet<ChunkName>>,
-    /// What the log has lost of it, as it seems: it may come once more, to the same place, until a cut is behind that.
-    lost: BTreeMap<u32, BTreeSet<ChunkName>>,
     /// By partition, where the last request stands that has brought content since the start.
     kept: BTreeMap<u32, Position>,
     /// Counts what has been added; it is safe up to `safe`.
@@ -206,7 +204,7 @@ impl Buffers {
         self.freed.entry(partition).or_default().push(name);
     }
 
-    /// An earlier run has kept these, which came in a partition's requests behind its last checkpoint.
+    /// An earlier run has kept these, which came in requests that a partition's last checkpoint has not executed.
     pub fn note_ahead(&mut self, partition: u32, names: BTreeSet<ChunkName>) {
         self.ahead.insert(partition, names);
     }
@@ -218,24 +216,15 @@ impl Buffers {
         if let Some(ahead) = self.ahead.get_mut(&name.partition) {
             ahead.remove(name);
         }
-        if let Some(lost) = self.lost.get_mut(&name.partition) {
-            lost.remove(name);
-        }
-    }
-
-    /// The log, as it was at the start, has been applied: what is left is of records that it has lost.
-    pub fn note_replayed(&mut self, partition: u32) {
-        let lost = self.ahead.remove(&partition).unwrap_or_default();
-        self.lost.insert(partition, lost);
     }
 
     /// All that has been freed in a partition was freed before this. Says whether anything was. What `waits` to be executed is not lost.
     pub fn cut(&mut self, cut: Cut, waits: impl Fn(&ChunkName) -> bool) -> bool {
         let mut names = self.freed.remove(&cut.partition).unwrap_or_default();
-        if let Some(lost) = self.lost.get_mut(&cut.partition) {
+        if let Some(ahead) = self.ahead.get_mut(&cut.partition) {
             let may_come = |name: &ChunkName| (name.epoch, name.offset) >= (cut.epoch, cut.upto) || waits(name);
-            names.extend(lost.iter().filter(|name| !may_come(name)));
-            lost.retain(may_come);
+            names.extend(ahead.iter().filter(|name| !may_come(name)));
+            ahead.retain(may_come);
         }
         if names.is_empty() {
             return false;

@@ -8,8 +8,8 @@
 //! * After a crash, what was cut off and covered goes on; what was cut off before a
 //!   checkpoint that never came to be is forgotten: it will be freed again.
 //! * A log may lose its end, and records with it that were applied here. What those
-//!   brought is in the index and nothing frees it: what an earlier run has kept behind
-//!   the last checkpoint, and the replay does not bring again, counts as freed.
+//!   brought is in the index and nothing frees it: what an earlier run has kept of requests
+//!   that the last checkpoint has not executed, and the replay does not bring again, counts as freed.
 //! * What was uploaded and never quoted is found by its session: the index lists
 //!   fresh uploads, and somebody who knows the state looks at those whose session is
 //!   over (`keeper.rs`).
@@ -20,7 +20,7 @@ use crate::limits::limits;
 use proto::chunk::ChunkName;
 use proto::log::{REQUEST_PARTITIONS, Topic};
 use proto::message::DiskRoom;
-use proto::{Epoch, LogTime, NamespaceId, SessionId};
+use proto::{Epoch, LogTime, NamespaceId, Position, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -52,8 +52,12 @@ impl Packs {
 
     /// At a start: what was cut off before these checkpoints, one for each partition
     /// that has any, is due, since nobody reads on through a restart; what was cut off later is forgotten. What is kept of
-    /// requests behind a checkpoint is remembered until [`Packs::replayed`].
-    pub fn recover(&self, checkpoints: &BTreeMap<u32, (Epoch, u64)>) -> Result<(), PackError> {
+    /// requests behind a checkpoint, or of those that are `waiting` in it, is remembered until it comes again or a cut is behind it.
+    pub fn recover(
+        &self,
+        checkpoints: &BTreeMap<u32, (Epoch, u64)>,
+        waiting: &BTreeSet<Position>,
+    ) -> Result<(), PackError> {
         for cut in self.shared.index.cuts()? {
             if checkpoints.get(&cut.partition).is_some_and(|reached| (cut.epoch, cut.upto) <= *reached) {
                 self.shared.covered.lock().expect("nobody panics while holding it").insert(cut, None);
@@ -62,16 +66,17 @@ impl Packs {
             }
         }
         for partition in 0..REQUEST_PARTITIONS {
-            let (epoch, offset) = checkpoints.get(&partition).copied().unwrap_or_default();
-            let ahead = self.shared.index.of_requests(partition, epoch, offset)?;
+            let reached = checkpoints.get(&partition).copied().unwrap_or_default();
+            let waits = waiting.iter().filter(|at| at.partition == partition);
+            let (epoch, offset) = waits.map(|at| (at.epoch, at.offset)).fold(reached, Ord::min);
+            let mut ahead = self.shared.index.of_requests(partition, epoch, offset)?;
+            ahead.retain(|name| {
+                let at = name.position();
+                (at.epoch, at.offset) >= reached || waiting.contains(&at.of_frame(at.frame()))
+            });
             self.shared.lock().note_ahead(partition, ahead);
         }
         Ok(())
-    }
-
-    /// All that the partition's log had at the start is applied.
-    pub fn replayed(&self, partition: u32) {
-        self.shared.lock().note_replayed(partition);
     }
 
     /// Drops chunks whose time has come, at most `limit` or a few more. Gives how many.

@@ -107,7 +107,7 @@ async fn a_full_disk_does_not_wait_for_what_has_not_come() {
     drop(packs);
 
     let packs = open();
-    packs.recover(&BTreeMap::from([(3, (Epoch(1), 70))])).expect("recovers");
+    packs.recover(&BTreeMap::from([(3, (Epoch(1), 70))]), &BTreeSet::new()).expect("recovers");
     packs.make_room(Instant::now()).expect("ends");
     assert_eq!(packs.read(&chunks[0].0).await.expect("reads"), None);
     packs.ingest(3, at(51), Some(up(&late))).expect("kept");
@@ -131,7 +131,7 @@ async fn a_crash_before_the_checkpoint_forgets_the_freeing_and_one_after_it_does
     // The checkpoint up to 40 is there, the one up to 50 never came to be.
     let packs = open(dir.path());
     let now = Instant::now();
-    packs.recover(&BTreeMap::from([(3, (Epoch(1), 40))])).expect("recovers");
+    packs.recover(&BTreeMap::from([(3, (Epoch(1), 40))]), &BTreeSet::new()).expect("recovers");
     assert_eq!(packs.collect(1000, now + limits().grace).expect("collects"), 1);
     assert_eq!(packs.read(&chunks[0].0).await.expect("reads"), None);
     assert_eq!(packs.read(&chunks[1].0).await.expect("reads"), Some(chunks[1].1.clone()));
@@ -151,7 +151,9 @@ async fn what_came_in_requests_that_the_log_has_lost_goes_after_the_replay() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let packs = open(dir.path());
     let covered = [inline(3, 1, 39), inline(2, 1, 70), inline(4, 1, 50)];
-    let ahead = [inline(3, 1, 40), inline(3, 1, 41), inline(3, 2, 5), inline(3, 4, 1), inline(5, 1, 0)];
+    let waited = inline(3, 1, 30);
+    let waiting = BTreeSet::from([waited.0.position()]);
+    let ahead = [inline(3, 1, 40), inline(3, 1, 41), inline(3, 2, 5), inline(3, 4, 1), waited, inline(5, 1, 0)];
     for (name, content) in covered.iter().chain(&ahead) {
         packs.keep(*name, content.clone()).expect("kept");
     }
@@ -161,22 +163,21 @@ async fn what_came_in_requests_that_the_log_has_lost_goes_after_the_replay() {
     let packs = open(dir.path());
     let now = Instant::now();
     let checkpoints = BTreeMap::from([(2, (Epoch(1), 71)), (3, (Epoch(1), 40)), (4, (Epoch(1), 51))]);
-    packs.recover(&checkpoints).expect("recovers");
+    packs.recover(&checkpoints, &waiting).expect("recovers");
     // Of partition 3 the log has one of them still, and another record where a lost one was.
     packs.keep(ahead[0].0, ahead[0].1.clone()).expect("kept already");
     let other = (ChunkName { session: SessionId([2; 16]), ..ahead[1].0 }, ahead[1].1.clone());
     packs.keep(other.0, other.1.clone()).expect("kept");
     for partition in 2..=4 {
-        packs.replayed(partition);
         packs.cut(Cut { partition, epoch: Epoch(5), upto: 60 }, |_| false);
         packs.covered(Cut { partition, epoch: Epoch(5), upto: 60 }, now);
     }
     packs.flush().expect("flushed");
-    assert_eq!(packs.collect(1000, now + limits().grace).expect("collects"), 3);
-    for (name, content) in covered.iter().chain([&ahead[0], &other, &ahead[4]]) {
+    assert_eq!(packs.collect(1000, now + limits().grace).expect("collects"), 4);
+    for (name, content) in covered.iter().chain([&ahead[0], &other, &ahead[5]]) {
         assert_eq!(packs.read(name).await.expect("reads"), Some(content.clone()), "{name}");
     }
-    for (name, _) in &ahead[1..4] {
+    for (name, _) in &ahead[1..5] {
         assert_eq!(packs.read(name).await.expect("reads"), None, "{name}");
     }
 }
@@ -191,8 +192,7 @@ async fn what_the_log_seemed_to_have_lost_stays_if_it_comes_once_more() {
     drop(packs);
 
     let packs = open(dir.path());
-    packs.recover(&BTreeMap::from([(3, (Epoch(1), 40))])).expect("recovers");
-    packs.replayed(3);
+    packs.recover(&BTreeMap::from([(3, (Epoch(1), 40))]), &BTreeSet::new()).expect("recovers");
     // Its client sends it again, and it comes to stand where it stood; there it has to wait.
     for (upto, waits) in [(41, false), (50, true)] {
         let cut = Cut { partition: 3, epoch: Epoch(1), upto };
@@ -219,7 +219,7 @@ async fn a_restart_drops_what_was_due_before_anything_new_is_kept() {
     drop(packs);
 
     let packs = open(dir.path());
-    packs.recover(&BTreeMap::from([(3, (Epoch(1), 40))])).expect("recovers");
+    packs.recover(&BTreeMap::from([(3, (Epoch(1), 40))]), &BTreeSet::new()).expect("recovers");
     assert_eq!(packs.collect(1000, Instant::now()).expect("collects"), 1);
 }
 
