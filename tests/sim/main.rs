@@ -1,6 +1,7 @@
 //! Whole clusters from seeds, and whether the checks that hold them to their promises would
 //! find a bug. A violation names its seed; `cargo sim --seed N` tells all that happened there.
 
+mod lost;
 mod own;
 mod planted;
 
@@ -109,41 +110,6 @@ fn what_was_answered_in_a_lost_epoch_does_not_come_again_behind_later_changes() 
     assert_eq!(run(&plan, false).violation, None);
 }
 
-/// Broker and server lose their power while a mount makes and writes files. The log forgets which numbers it was given, and gives
-/// some of them to the files of another mount.
-#[test]
-fn inodes_that_get_one_number_around_a_lost_end_are_kept_apart() {
-    let plan = |seed: u64| {
-        let content = Content { offset: 0, len: 100, fill: 1 };
-        let file = |name| [Step::Create((1, name)), Step::Write((1, name), content), Step::SleepMs(100)];
-        let mut works = vec![Step::SleepMs(1000), Step::Lookup((1, 1))];
-        works.extend((0..4).flat_map(file).chain([Step::SleepMs(20_000)]).chain((4..7).flat_map(file)));
-        let clients =
-            vec![vec![works], (0..4).map(|name| vec![Step::SleepMs(1400), Step::Create((2, name))]).collect()];
-        let mut plan = Plan { clients, journal: true, pace_ms: 0, ..quiet(seed) };
-        let faults = [What::ServerCrash { for_ms: 3000 }, What::LogLost { lost: Lost::Ends }];
-        plan.faults = faults.map(|what| Fault { at_ms: 2160 + seed % 8 * 10, server: 0, what }).into();
-        (plan.net.delay_us, plan.servers.pause_ms, plan.servers.checkpoint_ms) = (1000, None, 5000);
-        plan
-    };
-    let (met, late) = (AtomicU64::new(0), AtomicU64::new(0));
-    side_by_side(60, |seed| {
-        let report = run(&plan(seed), true);
-        assert_eq!(report.violation, None, "plan {seed}");
-        let answers = answers_to_creates(&report.trace);
-        let is_taken = |(_, answer): &(&str, &str)| answer.starts_with("refused why=Stale");
-        met.fetch_add(answers.iter().any(is_taken).into(), Ordering::Relaxed);
-        // What is made in the new epoch has a number of that: these begin at 2^24.
-        for (_, answer) in answers.iter().filter(|(create, answer)| create.contains("=n6") && answer.contains("at=2/"))
-        {
-            assert!(answer.contains("ino=1:1677"), "plan {seed}: {answer}");
-            late.fetch_add(1, Ordering::Relaxed);
-        }
-    });
-    assert!(met.into_inner() > 0, "no change has met a number that was taken");
-    assert!(late.into_inner() > 0, "nothing was made in a new epoch");
-}
-
 /// What a trace says of each create, and of its answer.
 fn answers_to_creates(trace: &[String]) -> Vec<(&str, &str)> {
     let frames = |topic| trace.iter().filter(move |line| line.contains(topic)).flat_map(|line| line.split(" anna "));
@@ -219,22 +185,6 @@ fn what_was_uploaded_before_a_long_outage_is_written_after_it() {
         let plan = (0..40).map(|seed| plan(seed, for_ms)).find(shows_it).expect("the bug is found");
         assert_eq!(run(&plan, false).violation, None, "{for_ms} ms");
     }
-}
-
-/// The server has had no upload on its disk, so it finds nothing wrong with a log that has lost them all. Whoever reads them gets an
-/// error, and does not wait for ever (seed 460345 of `sim-many`).
-#[test]
-fn nobody_waits_for_an_upload_that_was_lost_unnoticed() {
-    let at = (1, 0);
-    let steps = vec![Step::Create(at), Step::Write(at, Content { offset: 0, len: 2000, fill: 1 })];
-    let fault = |at_ms, what| Fault { at_ms, server: 0, what };
-    let faults =
-        vec![fault(2000, What::ServerCrash { for_ms: 500 }), fault(2100, What::LogLost { lost: Lost::Uploads })];
-    let mut plan = Plan { clients: vec![vec![steps]], pace_ms: 0, inline_bytes: 100, faults, ..quiet(1) };
-    (plan.net.delay_us, plan.servers.pause_ms, plan.servers.checkpoint_ms) = (1000, None, 5000);
-    let report = run(&plan, true);
-    assert_eq!(report.violation, None);
-    assert!(report.trace.iter().any(|line| line.contains("client99") && line.contains("Failed(")), "it is lost");
 }
 
 /// Two mounts have a directory each and rename in it all the time. In one moment each moves a file to the other's.

@@ -158,6 +158,7 @@ fn explained(history: &Inner, known: &Known<'_>) -> Result<(), String> {
             Failure::NoAnswer | Failure::Lost => !known.is_calm && operation.client != known.fresh,
             Failure::NoContent => known.may_lack_content,
             Failure::NoRoom => known.may_lack_room,
+            Failure::OtherKind(ino) => history.is_given_twice(*ino),
             Failure::Other(_) => false,
         };
         if !is_explained {

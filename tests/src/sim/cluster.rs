@@ -364,8 +364,7 @@ impl<'a> World<'a> {
                 }
             }
         }
-        self.servers.heal().await;
-        self.servers.look_after()?;
+        self.servers.heal().await?;
         self.servers.settle().await?;
         let node = Node::new();
         let log = Arc::new(self.bus.log("fresh", node.clone()));
@@ -421,8 +420,7 @@ impl<'a> World<'a> {
         if self.plan.tidies_up {
             self.kill_clients();
             self.bus.trace(format_args!("everybody has gone"));
-            tokio::time::sleep(GARBAGE_GOES_WITHIN).await;
-            self.servers.look_after()?;
+            self.servers.look_after_for(GARBAGE_GOES_WITHIN).await?;
         }
         self.kill_clients();
         self.servers.compare().await?;

@@ -238,6 +238,8 @@ pub enum Failure {
     NoRoom,
     /// What was written before could not be stored.
     Lost,
+    /// This inode is not of the kind that it was found to be.
+    OtherKind(u64),
     /// No fault explains it.
     Other(String),
 }
@@ -497,6 +499,17 @@ impl Inner {
     /// Which of its lives a client was in at a moment.
     pub fn life(&self, client: usize, moment: u64) -> usize {
         self.lives.get(&client).map_or(0, |lives| lives.partition_point(|born| *born < moment))
+    }
+
+    /// Whether two creates have had this number, which only a lost end brings about.
+    pub fn is_given_twice(&self, ino: u64) -> bool {
+        let gives = |applied: &&Applied| match (&applied.op, &applied.result) {
+            (Op::Upload(Upload::Create { .. }), Ok(Outcome::Entry(attr))) => attr.ino.0 == ino,
+            (Op::Upload(Upload::Create { new, .. }), _) => new.ino.is_some_and(|given| given.0 == ino),
+            _ => false,
+        };
+        let creates = self.applied.values().chain(self.lost.values()).filter(gives);
+        self.log_lost.is_some() && creates.map(|applied| applied.id).collect::<BTreeSet<_>>().len() > 1
     }
 
     /// Whether a client trusted nothing from a lost log at a moment: none was lost, or it had been heard in the new epoch.

@@ -331,7 +331,8 @@ impl Model {
                     return Ok(());
                 }
                 let Ok(Outcome::Entry(attr)) = result else { return Err(format!("gave {result:?}")) };
-                if self.versions.contains_key(&attr.ino.0) {
+                let is_of_lost_epoch = new.ino.is_some() && applied.seen.is_some_and(|seen| seen.epoch < at.epoch);
+                if self.versions.contains_key(&attr.ino.0) && !is_of_lost_epoch {
                     return Err(format!("inode {} was used before", attr.ino.0));
                 }
                 let mut inode = Inode::new(new.kind, new.mode);

@@ -39,6 +39,9 @@ const START_AGAIN_US: u64 = 1_000_000;
 /// Virtual time within which all packs have been read again, and what was damaged healed.
 const HEALS_WITHIN: Duration = Duration::from_secs(120);
 
+/// How often servers are looked after while time only has to pass.
+const IDLE_LOOKS: Duration = Duration::from_secs(5);
+
 /// Virtual time within which a server that needs a snapshot has taken one, however often it tries.
 const BOOTSTRAPS_WITHIN: Duration = Duration::from_secs(300);
 
@@ -67,6 +70,8 @@ pub struct Servers {
     base_ms: i64,
     machines: Vec<Machine>,
     has_flipped: bool,
+    /// A server may stop or die before it has an upload on its disk.
+    may_miss_uploads: bool,
     /// What is done about the log, if it is lost.
     new_epoch: Option<NewEpoch>,
 }
@@ -185,6 +190,10 @@ impl Servers {
             base_ms: BEGINNING_MS + (template.ends_us / 1000) as i64,
             machines: machines.collect(),
             has_flipped: false,
+            may_miss_uploads: plan
+                .faults
+                .iter()
+                .any(|fault| fault.what.takes_memory() || matches!(fault.what, What::ServerRestart { .. })),
             new_epoch: None,
         }
     }
@@ -540,10 +549,17 @@ impl Servers {
     }
 
     /// Damage is found and healed meanwhile, as far as the log goes.
-    pub async fn heal(&self) {
-        if self.has_flipped {
-            tokio::time::sleep(HEALS_WITHIN).await;
+    pub async fn heal(&mut self) -> Result<(), String> {
+        self.look_after_for(if self.has_flipped { HEALS_WITHIN } else { Duration::ZERO }).await
+    }
+
+    /// So much time passes, and whoever ends meanwhile is started again: a late record of an earlier life does that, and a disk's last error.
+    pub async fn look_after_for(&mut self, time: Duration) -> Result<(), String> {
+        for _ in 0..time.as_secs() / IDLE_LOOKS.as_secs() {
+            tokio::time::sleep(IDLE_LOOKS).await;
+            self.look_after()?;
         }
+        Ok(())
     }
 
     pub fn carry_out(&mut self, number: usize, later: Later) -> Result<Due, String> {

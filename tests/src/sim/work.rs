@@ -564,6 +564,7 @@ fn not_changed(error: &FsError) -> Found {
 fn failed(ino: u64, error: &FsError) -> Found {
     match i32::from(error.errno()) {
         libc::ESTALE => Found::Inode { ino, entry: None },
+        libc::EISDIR | libc::ENOTDIR | libc::EINVAL => Found::Failed(Failure::OtherKind(ino)),
         _ => Found::Failed(failure(error)),
     }
 }

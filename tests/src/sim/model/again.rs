@@ -1,6 +1,6 @@
 //! What a change that is entered again must leave alone: what others have done behind all that its mount had heard of.
 
-use super::Model;
+use super::{Inode, Model};
 use crate::sim::history::Applied;
 use proto::message::{Delete, FileKind, Op, Refusal, RenameHow, Upload, WriteAt};
 use proto::{Ino, Name, Position, SessionId};
@@ -61,7 +61,9 @@ impl Model {
         }
         let named = match &applied.op {
             Op::Upload(Upload::Create { dir, new, .. }) => {
-                let taken = new.ino.filter(|ino| self.inodes.contains_key(&ino.0));
+                // One without a name may have been freed.
+                let is_there = |inode: &Inode| inode.nlink > 0 || applied.result.is_err();
+                let taken = new.ino.filter(|ino| self.inodes.get(&ino.0).is_some_and(is_there));
                 self.marks.taken.extend(taken.map(|ino| (client, ino)));
                 [*dir, taken.unwrap_or(*dir)]
             }

@@ -79,8 +79,9 @@ impl Servers {
 
     /// Whether content that no server had ingested may have gone, though requests quote it.
     pub fn has_lost_uploads(&self) -> bool {
-        self.new_epoch.as_ref().is_some_and(|epoch| matches!(epoch.lost, Lost::Uploads | Lost::Ends))
-            || self.bus.has_lost_on_its_way()
+        let takes_some =
+            |lost| matches!(lost, Lost::Uploads | Lost::Ends) || lost == Lost::All && self.may_miss_uploads;
+        self.new_epoch.as_ref().is_some_and(|epoch| takes_some(epoch.lost)) || self.bus.has_lost_on_its_way()
     }
 
     pub(super) fn is_epoch_due(&self) -> bool {
