@@ -16,6 +16,7 @@ pub fn add(mut plan: Plan) -> Plan {
     add_crossings(&mut plan);
     if !plan.is_calm() {
         add_faults(&mut plan);
+        crash_late(&mut plan);
     }
     plan
 }
@@ -107,6 +108,25 @@ fn add_faults(plan: &mut Plan) {
     if rng.chance(80) {
         let (by_ms, for_ms) = (*rng.pick(&[300, 900, 2500, 6000]), *rng.pick(&[3_000, 14_000, 30_000]));
         add(&mut rng, What::ServerSlow { by_ms, for_ms });
+    }
+    plan.faults.sort_by_key(|fault| fault.at_ms);
+}
+
+/// Servers crash when history ends, chunks are dropped, packs rewritten and uploads swept: other faults have begun by then. Mostly
+/// in runs that see whether all garbage goes.
+fn crash_late(plan: &mut Plan) {
+    let mut rng = Rng::new(plan.seed, "late crashes");
+    if !rng.chance(if plan.tidies_up { 700 } else { 40 }) {
+        return;
+    }
+    for _ in 0..rng.range(2, 5) {
+        let what = match rng.chance(750) {
+            true => What::ServerCrashWriting { steps: rng.below(40) as u32 },
+            false => What::ServerCrash { for_ms: *rng.pick(&[50, 3_000]) },
+        };
+        let latest_ms = *rng.pick(&[35_000, 35_000, 80_000]);
+        let (at_ms, server) = (rng.range(12_000, latest_ms), rng.below(plan.servers.count.into()) as u8);
+        plan.faults.push(Fault { at_ms, server, what });
     }
     plan.faults.sort_by_key(|fault| fault.at_ms);
 }
