@@ -1,17 +1,13 @@
 //! Around a log that is lost: plans for what few seeds draw.
 
-use super::{answers_to_creates, quiet, side_by_side};
+use super::{answers_to_creates, faults_at, quiet, side_by_side};
 use harness::sim::{Content, Fault, Lost, Plan, Step, Unread, What, run};
 use std::sync::atomic::{AtomicU64, Ordering};
-
-fn faults(faults: impl IntoIterator<Item = (u64, What)>) -> Vec<Fault> {
-    faults.into_iter().map(|(at_ms, what)| Fault { at_ms, server: 0, what }).collect()
-}
 
 /// Broker and server lose their power, and the log forgets which numbers it has given to inodes.
 fn with_a_lost_end(seed: u64, clients: Vec<Vec<Vec<Step>>>) -> Plan {
     let lost = [What::ServerCrash { for_ms: 3000 }, What::LogLost { lost: Lost::Ends }];
-    let faults = faults(lost.map(|what| (2160 + seed % 8 * 10, what)));
+    let faults = faults_at(lost.map(|what| (2160 + seed % 8 * 10, what)));
     let mut plan = Plan { clients, faults, journal: true, pace_ms: 0, ..quiet(seed) };
     (plan.net.delay_us, plan.servers.pause_ms, plan.servers.checkpoint_ms) = (1000, None, 5000);
     plan
@@ -55,7 +51,7 @@ fn a_create_that_comes_again_may_get_a_number_that_was_taken_and_freed() {
         let other = |name| vec![Step::SleepMs(1400), Step::Create((2, name)), Step::Unlink((2, name))];
         let clients = vec![vec![works.chain([Step::SleepMs(50_000)]).collect()], (0..4).map(other).collect()];
         let mut plan = with_a_lost_end(seed, clients);
-        plan.faults.extend(faults([(2500, What::ClientMute { client: 0, for_ms: 40_000 })]));
+        plan.faults.extend(faults_at([(2500, What::ClientMute { client: 0, for_ms: 40_000 })]));
         assert_eq!(run(&plan, false).violation, None, "plan {seed}");
     });
 }
@@ -87,13 +83,16 @@ fn loses_an_upload(faults: Vec<Fault>) {
 /// The server has had no upload on its disk, so it finds nothing wrong with a log that has lost them all (seed 460345 of `sim-many`).
 #[test]
 fn nobody_waits_for_an_upload_that_was_lost_unnoticed() {
-    loses_an_upload(faults([(2000, What::ServerCrash { for_ms: 500 }), (2100, What::LogLost { lost: Lost::Uploads })]));
+    loses_an_upload(faults_at([
+        (2000, What::ServerCrash { for_ms: 500 }),
+        (2100, What::LogLost { lost: Lost::Uploads }),
+    ]));
 }
 
 /// The write that quotes it is in a checkpoint, and the server is not running when the log goes.
 #[test]
 fn an_upload_that_no_server_has_read_goes_with_the_log() {
-    loses_an_upload(faults([
+    loses_an_upload(faults_at([
         (100, What::ServerDeaf { unread: Unread::Uploads, for_ms: 2500 }),
         (2200, What::ServerRestart { for_ms: 5000 }),
         (4000, What::LogLost { lost: Lost::All }),

@@ -83,6 +83,11 @@ fn quiet(seed: u64) -> Plan {
     plan
 }
 
+/// Each at its millisecond; those of a server come over the first one.
+fn faults_at(faults: impl IntoIterator<Item = (u64, What)>) -> Vec<Fault> {
+    faults.into_iter().map(|(at_ms, what)| Fault { at_ms, server: 0, what }).collect()
+}
+
 /// It looks twice while it has a shared lock. Before it hears the second answer its session ends, and another one counts.
 #[test]
 fn whoever_was_deaf_while_its_lock_was_lost_does_not_look_under_it() {
@@ -105,7 +110,7 @@ fn what_was_answered_in_a_lost_epoch_does_not_come_again_behind_later_changes() 
         (4792, What::LogLost { lost: Lost::All }),
         (18_582, What::ClientCrash { client: 1, for_ms: 5000, busy: false }),
     ];
-    plan.faults = faults.into_iter().map(|(at_ms, what)| Fault { at_ms, server: 0, what }).collect();
+    plan.faults = faults_at(faults);
     plan.journal = true;
     assert_eq!(run(&plan, false).violation, None);
 }
@@ -284,7 +289,7 @@ fn what_comes_again_after_a_lost_end_may_wait() {
             (5000, What::ClientCrash { client: 1, for_ms: 16_000, busy: false }),
             (15_037, What::ClientCrash { client: 0, for_ms: 1500, busy: false }),
         ];
-        plan.faults = faults.into_iter().map(|(at_ms, what)| Fault { at_ms, server: 0, what }).collect();
+        plan.faults = faults_at(faults);
         (plan.net.delay_us, plan.servers.pause_ms, plan.servers.checkpoint_ms) = (200, None, 5000);
         plan
     };
