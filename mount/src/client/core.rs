@@ -272,7 +272,7 @@ pub(crate) struct Core<W> {
     next: RequestNo,
     acks: Acks,
     pushes: Pushes,
-    /// Recalls whose confirmation is not answered, each with until when delegations counted as it came: see [`stored`].
+    /// What may be recalls whose confirmation is not answered, each with until when delegations counted as it came: see [`stored`].
     recalls: BTreeMap<PushNo, u64>,
     /// The highest position heard of.
     seen: Option<Position>,

@@ -18,7 +18,8 @@ impl<W: Waiter> Core<W> {
         self.seen = self.seen.max(Some(body.at));
         // First of all: an outcome may show what a push takes back that has not come.
         let confirm = self.when_to_confirm(now_ms, &body.push);
-        if confirm != Confirm::AtOnce && !self.pushes.is_confirmed(number) {
+        // Any may be a recall: the server also counts as delegated what an answer says that was not taken in here.
+        if matches!(body.push, Push::Invalidate(_)) && !self.pushes.is_confirmed(number) {
             self.recalls.entry(number).or_insert(self.promises.lease_end_ms());
         }
         let is_late = self.pushes.is_late(number);

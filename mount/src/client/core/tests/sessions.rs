@@ -50,21 +50,24 @@ fn an_outcome_that_comes_before_its_answer_counts_before_it_is_confirmed() {
     assert!(out.iter().any(told) && core.flight.is_empty());
 }
 
-/// The server takes what it has asked for at a moment that later answers do not put off.
+/// The server takes what it has asked for at a moment that later answers do not put off, whether or not it is known here to
+/// be delegated (seed 2951207 of `sim-many`).
 #[test]
 fn what_was_answered_is_not_safe_once_a_recall_may_be_over_that_is_not_confirmed() {
-    let mut sim = Sim::new(7, 1, QUIET);
-    let at = sim.call(0, create("before")).expect("is made").at;
-    let now = sim.now_ms;
-    let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
-    core.promises.made(&[Promise::Dir(root())]);
-    let until_ms = core.promises.lease_end_ms();
-    core.push(now, PushNo(1), PushBody { at, push: Push::Invalidate(vec![Promise::Dir(root())]) }, &mut out);
-    core.flush(now, &mut out);
-    // Answers go on to come, but not the one to the confirmation.
-    core.promises.extend(now, until_ms, at);
-    assert_eq!(core.stored(until_ms - 1, core.entered()), Stored::Safe);
-    assert_eq!(core.stored(until_ms, core.entered()), Stored::Unknown);
+    for recalled in [Promise::Dir(root()), Promise::Content(root())] {
+        let mut sim = Sim::new(7, 1, QUIET);
+        let at = sim.call(0, create("before")).expect("is made").at;
+        let now = sim.now_ms;
+        let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
+        core.promises.made(&[Promise::Dir(root())]);
+        let until_ms = core.promises.lease_end_ms();
+        core.push(now, PushNo(1), PushBody { at, push: Push::Invalidate(vec![recalled]) }, &mut out);
+        core.flush(now, &mut out);
+        // Answers go on to come, but not the one to the confirmation.
+        core.promises.extend(now, until_ms, at);
+        assert_eq!(core.stored(until_ms - 1, core.entered()), Stored::Safe);
+        assert_eq!(core.stored(until_ms, core.entered()), Stored::Unknown, "{recalled:?}");
+    }
 }
 
 /// The server then takes nothing more that was answered here, and says so only when it refuses some of it.
