@@ -26,6 +26,10 @@ const CUTS_AWAITED: u32 = 64;
 /// So often a read looks anew at what was written here, if that has moved on while the map was waited for.
 const WRITTEN_AGAIN: u32 = 2;
 
+/// So often a map that takes several answers is begun anew because the file has changed between them. Then the read goes on
+/// with parts of several versions, or it would never end while another mount writes.
+const MAP_AGAIN: u32 = 4;
+
 /// What was written here in a range, and is not answered for.
 #[derive(Default)]
 struct Written {
@@ -187,7 +191,7 @@ impl Fs {
         }
         // Asked page by page; kept here too, for the case that nothing is promised.
         let mut map = ExtentMap::default();
-        let mut next = from;
+        let (mut next, mut version, mut again) = (from, None, 0);
         loop {
             let reply = self.view(View::Extents { ino, from: next, limit: READ_EXTENTS }, patience).await?;
             let Outcome::Extents { attr, extents, end } = &reply.outcome else {
@@ -195,6 +199,12 @@ impl Fs {
             };
             let size = attr.size;
             self.promised_or_leaves(ino, &reply);
+            let has_changed = version.replace(attr.version).is_some_and(|before| before != attr.version);
+            if has_changed && again < MAP_AGAIN {
+                self.learn_extents(next, reply);
+                (map, next, version, again) = (ExtentMap::default(), from, None, again + 1);
+                continue;
+            }
             let reached = map.learn(next, extents, *end);
             let stuck = reached <= next;
             self.learn_extents(next, reply);

@@ -6,6 +6,7 @@ use mount::client::Patience;
 use mount::fs::{CreateHow, Fs, ROOT, SetAttr, Stat};
 use proto::log::Topic;
 use proto::message::RenameHow;
+use std::task::Poll;
 use std::time::Duration;
 
 /// A file of 100 bytes, and ten more that one mount has appended and keeps for half a second: the rest of that write may follow.
@@ -118,4 +119,26 @@ async fn a_stat_that_has_waited_is_of_one_moment() {
     });
     let stat = stat.expect("is there");
     assert!(stat.nlink == 2 || stat.size < 9, "{stat:?}");
+}
+
+/// The file has more extents than one answer tells of, and is written to between the first answer and the next question.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_that_needs_several_answers_is_of_one_version() {
+    let place = Place::in_memory().await;
+    let (fs, other, p) = (place.fs().await, place.fs().await, &patience());
+    let (ino, theirs) = make(&other, "pieces", CreateHow::default()).await;
+    for offset in (0..600).step_by(2) {
+        write_all(&other, theirs, offset, &[1]).await;
+    }
+    other.fsync(theirs, p).await.expect("syncs");
+    let handle = fs.open(ino, false, p).await.expect("opens").handle;
+    let mut read = std::pin::pin!(fs.read(handle, 0, 599, p));
+    // It asks, and gets no further while it is not polled.
+    assert!(std::future::poll_fn(|context| Poll::Ready(read.as_mut().poll(context))).await.is_pending());
+    fs.statfs(p).await.expect("is answered behind it");
+    write_all(&other, theirs, 1, &[2]).await;
+    write_all(&other, theirs, 597, &[2]).await;
+    other.fsync(theirs, p).await.expect("syncs");
+    let read = read.await.expect("reads");
+    assert_ne!((read[1], read[597]), (0, 2), "the later write is there without the earlier one");
 }
