@@ -40,10 +40,15 @@ impl Position {
         Position { index: u32::from(frame) << Position::EFFECT_BITS, ..self }
     }
 
+    /// Where the frame begins that this place is in.
+    pub fn frame_start(self) -> Position {
+        self.of_frame(self.frame())
+    }
+
     /// The place by which content is named that came with a frame's change of this number, from 0; of each there are at
     /// most 256 pieces.
     pub fn of_change(self, change: u8) -> Position {
-        let frame = self.of_frame(self.frame());
+        let frame = self.frame_start();
         Position { index: frame.index + (u32::from(change) << 8), ..frame }
     }
 

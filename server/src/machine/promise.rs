@@ -154,7 +154,7 @@ impl Machine {
         let delegated = self.delegate(turn, to.session, &granted);
         let session = self.live.sessions.get_mut(&to.session).expect("a request's session lives");
         // A request is answered where it stands, whatever it had done behind that.
-        let at = turn.at.of_frame(turn.at.frame());
+        let at = turn.at.frame_start();
         let answer = Answer { at, pushed: session.pushed, result, granted, delegated };
         if remember && let Some(remembered) = session.remembered.get_mut(&to.number) {
             let before = remembered.weight();

@@ -263,7 +263,7 @@ impl Machine {
 
     /// Whether the request in this frame is a change that waits: what came with it is not kept yet.
     pub fn is_waiting(&self, at: Position) -> bool {
-        self.waiting_frames().any(|stands| stands == at.of_frame(at.frame()))
+        self.waiting_frames().any(|stands| stands == at.frame_start())
     }
 
     /// The frames of all such requests.

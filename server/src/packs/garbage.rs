@@ -72,7 +72,7 @@ impl Packs {
             let mut ahead = self.shared.index.of_requests(partition, epoch, offset)?;
             ahead.retain(|name| {
                 let at = name.position();
-                (at.epoch, at.offset) >= reached || waiting.contains(&at.of_frame(at.frame()))
+                (at.epoch, at.offset) >= reached || waiting.contains(&at.frame_start())
             });
             self.shared.lock().note_ahead(partition, ahead);
         }

@@ -17,6 +17,7 @@ pub fn add(mut plan: Plan) -> Plan {
     if !plan.is_calm() {
         add_faults(&mut plan);
         crash_late(&mut plan);
+        plan.faults.sort_by_key(|fault| fault.at_ms);
     }
     plan
 }
@@ -109,7 +110,6 @@ fn add_faults(plan: &mut Plan) {
         let (by_ms, for_ms) = (*rng.pick(&[300, 900, 2500, 6000]), *rng.pick(&[3_000, 14_000, 30_000]));
         add(&mut rng, What::ServerSlow { by_ms, for_ms });
     }
-    plan.faults.sort_by_key(|fault| fault.at_ms);
 }
 
 /// Servers crash when history ends, chunks are dropped, packs rewritten and uploads swept: other faults have begun by then. Mostly
@@ -128,5 +128,4 @@ fn crash_late(plan: &mut Plan) {
         let (at_ms, server) = (rng.range(12_000, latest_ms), rng.below(plan.servers.count.into()) as u8);
         plan.faults.push(Fault { at_ms, server, what });
     }
-    plan.faults.sort_by_key(|fault| fault.at_ms);
 }
