@@ -388,6 +388,21 @@ fn whoever_knows_extents_that_have_been_merged_and_are_gone_reads_on() {
     assert_eq!(["merge", "extents", "with 200 bytes"].map(count), [1, 3, 2]);
 }
 
+/// The chmod waits for the first client, which has not heard of it. Meanwhile the second one, which has been further on in the log
+/// with other things, looks at a file that has not changed. The first one looks at that too, and then at the old mode.
+#[test]
+fn a_look_at_one_inode_makes_no_change_of_another_one_seen() {
+    use Step::{Chmod, Create, CreateIn, Mkdir, SleepMs, Stat};
+    let (file, dir, elsewhere) = ((2, 0), (2, 1), (1, 1));
+    let caches = vec![Mkdir(dir), Create(file), Stat(dir), SleepMs(2000), Stat(file), Stat(dir)];
+    let changes = vec![SleepMs(1200), Chmod(dir, 0o700)];
+    let looks = vec![SleepMs(600), Mkdir(elsewhere), SleepMs(900), CreateIn(elsewhere, 0), Stat(file)];
+    let mut plan = Plan { clients: vec![vec![caches], vec![changes, looks]], pace_ms: 0, ..quiet(4_613_675) };
+    (plan.net.delay_us, plan.servers.pause_ms) = (1000, None);
+    plan.faults = faults_at([(2000, What::ClientDeaf { client: 0, for_ms: 2000, forgetful: false })]);
+    assert_eq!(run(&plan, false).violation, None);
+}
+
 #[test]
 fn one_seed_is_one_run() {
     side_by_side(40, |number| {

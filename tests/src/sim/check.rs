@@ -14,7 +14,7 @@
 mod places;
 mod written;
 
-use self::places::{Apart, concerned, find_place, find_places, is_of_many_moments, nearby, show};
+use self::places::{Apart, concerned, find_place, find_places, is_of_many_moments, last_change, nearby, show};
 use self::written::Writes;
 use super::counting;
 use super::history::{Applied, ChangeId, Entered, Failure, Found, Inner, Operation, Room, Synced};
@@ -425,7 +425,7 @@ fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), 
         }
     }
     // The highest place of anything that had returned by each moment: of what the same client had
-    // done, and of what anybody had done with the same inode. Two changes that have nothing in common
+    // done, and of the changes of an inode that anybody had made or seen. Two changes that have nothing in common
     // have no order for anybody who has seen neither (Herlihy and Wing: linearizability is local).
     let mut returned: BTreeMap<Whose, Vec<(u64, Position)>> = BTreeMap::new();
     for (number, operation) in order {
@@ -531,9 +531,10 @@ fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), 
                 // That it stands ahead of the log, or did until an answer that is still on its way, says nothing about what else
                 // its client sees, nor that the directory of its name does, or the other way round.
                 (Whose::Client(_), _) if is_ahead(place) => continue,
-                (Whose::Inode(ino), Some(apart)) if ino == apart.dir.0 => apart.dir.1,
-                (Whose::Inode(ino), Some(apart)) if ino == apart.inode.0 => apart.inode.1,
-                _ => place,
+                (Whose::Client(_), _) => place,
+                (Whose::Inode(ino), Some(apart)) if ino == apart.dir.0 => last_change(model, ino, apart.dir.1),
+                (Whose::Inode(ino), Some(apart)) if ino == apart.inode.0 => last_change(model, ino, apart.inode.1),
+                (Whose::Inode(ino), _) => last_change(model, ino, place),
             };
             let places = returned.entry(whose).or_default();
             let before = places.last().map_or(Position::default(), |(_, place)| *place);

@@ -140,7 +140,7 @@ impl<'a> Writes<'a> {
     }
 
     /// What a read may have found of these beside what the server has, if all of it is known.
-    /// `seen_by` gives the highest place at which the file had been seen by a moment.
+    /// `seen_by` gives the last change of the file that had been seen by a moment.
     pub fn unsent(&self, read: &Operation, ino: u64, seen_by: impl Fn(u64) -> Position) -> Option<Unsent<'a>> {
         let (mut calls, mut requests) = (Vec::new(), Vec::new());
         for spell in self.meanwhile(read, ino) {
@@ -174,9 +174,7 @@ pub struct Unsent<'a> {
 impl Unsent<'_> {
     /// The first place of those allowed where the file, with what was written and comes behind that place, is what was found.
     pub fn find_place(&self, from: Position, to: Position, is_found: impl Fn(&[u8]) -> bool) -> Option<Position> {
-        // What stands before a call need not be a change of this file.
-        let behind = self.behind.iter().copied().filter(|behind| (from..=to).contains(behind));
-        let places: BTreeSet<Position> = changes(self.model, self.ino, from, to).chain(behind).chain([from]).collect();
+        let places: BTreeSet<Position> = changes(self.model, self.ino, from, to).chain([from]).collect();
         places.into_iter().find(|at| {
             // No request has a call that was begun after it was entered.
             let last = self.requests.iter().filter(|request| request.at <= *at).map(|request| request.entered).max();
