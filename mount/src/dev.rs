@@ -217,7 +217,7 @@ Work without a mount:
 See what is pending:
   {kfs} status {dir}
 
-Ctrl-C ends everything; the files are there again next time.",
+Ctrl-C ends this mount and its server; unmount a second one before that. The files are there again next time.",
         source = source.display(),
         data = data.dir().display(),
         dir = quoted(dir.as_os_str()),
