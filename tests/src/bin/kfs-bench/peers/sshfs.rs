@@ -46,8 +46,10 @@ impl Sshfs {
             at("authorized_keys")
         );
         std::fs::write(dir.join("config"), config)?;
-        let mut sshd = Command::new(sshd.trim());
-        sshd.args(["-D", "-e", "-f"]).arg(dir.join("config"));
+        // sshd writes its title over its environment, so the janitor finds no mark: the kernel ends it with this thread instead.
+        let program = sshd.trim();
+        let mut sshd = Command::new("setpriv");
+        sshd.args(["--pdeathsig", "KILL", program, "-D", "-e", "-f"]).arg(dir.join("config"));
         let sshd = Process::start("sshd", &mut sshd, &dir.join("sshd.log"))?;
         run::wait_for("sshd", READY_BOUND, || TcpStream::connect(("127.0.0.1", port)).ok())?;
         let far = distance.map(|distance| Far::from(port, distance)).transpose()?;
