@@ -26,6 +26,8 @@ fn a_mount_lives_through_the_loss_of_the_whole_log() {
     for i in 0..10 {
         write(i).unwrap();
     }
+    // Enough for a pack: less stays in the index.
+    write(200).unwrap();
     let mut open = fs::File::open(mount.join("file9")).unwrap();
 
     // Everything acknowledged is on the server's disk when it ends in order.
@@ -54,9 +56,31 @@ fn a_mount_lives_through_the_loss_of_the_whole_log() {
     open.read_to_end(&mut again).unwrap();
     assert!(again == content(9), "a file that was open is read on");
     let other = cluster.mount("survivor").unwrap();
-    (0..=10).for_each(|i| whole(i, other.path()));
+    (0..=10).chain([200]).for_each(|i| whole(i, other.path()));
     fs::rename(other.join("file10"), other.join("file11")).unwrap();
     assert!(!mount.join("file10").exists() && mount.join("file11").exists());
     drop(open);
     mount.unmount().unwrap();
+    other.unmount().unwrap();
+
+    a_snapshot_says_what_it_lacks(&mut cluster);
+}
+
+/// Packs are all that has the content from before the epoch, so nothing heals them.
+fn a_snapshot_says_what_it_lacks(cluster: &mut Cluster) {
+    cluster.stop_server().unwrap();
+    let files = fs::read_dir(cluster.data().join("packs")).unwrap().map(|entry| entry.unwrap().path());
+    let packs = files.filter(|path| path.extension().is_some_and(|end| end == "pack"));
+    let packs: Vec<_> = packs.map(|path| (fs::read(&path).unwrap(), path)).collect();
+    assert!(!packs.is_empty());
+    packs.iter().for_each(|(_, path)| fs::write(path, "").unwrap());
+    cluster.start_server().unwrap();
+
+    cluster.join(1).unwrap();
+    let taken = cluster.bootstrap(1).unwrap();
+    assert!(taken.code() == 1 && taken.stderr.contains("chunks are missing here"), "{taken:?}");
+
+    // A cluster ends with a check of its servers' data.
+    cluster.stop_server().unwrap();
+    packs.iter().for_each(|(whole, path)| fs::write(path, whole).unwrap());
 }

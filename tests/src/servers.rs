@@ -42,9 +42,7 @@ impl Cluster {
     /// Joins one more server to the cluster, waits until it is ready, and gives its index.
     pub fn add_server(&mut self) -> Result<usize> {
         let server = self.servers.len();
-        let mut init = self.command("kfs-server");
-        init.arg("init").arg("--data").arg(self.data_of(server)).arg("--join").arg(self.data());
-        crate::command::run(&mut init, READY_BOUND)?.done()?;
+        self.join(server)?;
         self.servers.push(None);
         // A server whose state differs is told to take a snapshot too, and that is a failure.
         const TRIMMED: [&str; 2] = ["this server is new, and", "that it needs were deleted"];
@@ -57,6 +55,13 @@ impl Cluster {
             started => started?,
         }
         Ok(server)
+    }
+
+    /// `kfs-server init --join` of the data directory with this index.
+    pub fn join(&self, server: usize) -> Result<Finished> {
+        let mut init = self.command("kfs-server");
+        init.arg("init").arg("--data").arg(self.data_of(server)).arg("--join").arg(self.data());
+        crate::command::run(&mut init, READY_BOUND)?.done()
     }
 
     /// `kfs-server bootstrap` of the server with this index.
