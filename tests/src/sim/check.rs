@@ -14,7 +14,7 @@
 mod places;
 mod written;
 
-use self::places::{Apart, concerned, find_place, find_places, is_of_many_moments, last_change, nearby, show};
+use self::places::{Apart, concerned, find_place, find_places, is_of_many_moments, nearby, show};
 use self::written::Writes;
 use super::counting;
 use super::history::{Applied, ChangeId, Entered, Failure, Found, Inner, Operation, Room, Synced};
@@ -532,9 +532,9 @@ fn linearizable(writes: &Writes<'_>, ahead: &Ahead, fresh: usize) -> Result<(), 
                 // its client sees, nor that the directory of its name does, or the other way round.
                 (Whose::Client(_), _) if is_ahead(place) => continue,
                 (Whose::Client(_), _) => place,
-                (Whose::Inode(ino), Some(apart)) if ino == apart.dir.0 => last_change(model, ino, apart.dir.1),
-                (Whose::Inode(ino), Some(apart)) if ino == apart.inode.0 => last_change(model, ino, apart.inode.1),
-                (Whose::Inode(ino), _) => last_change(model, ino, place),
+                (Whose::Inode(ino), Some(apart)) if ino == apart.dir.0 => model.last_change(ino, apart.dir.1),
+                (Whose::Inode(ino), Some(apart)) if ino == apart.inode.0 => model.last_change(ino, apart.inode.1),
+                (Whose::Inode(ino), _) => model.last_change(ino, place),
             };
             let places = returned.entry(whose).or_default();
             let before = places.last().map_or(Position::default(), |(_, place)| *place);

@@ -212,9 +212,17 @@ impl Model {
 
     /// What the inode was at a place.
     pub fn version(&self, ino: u64, at: Position) -> Option<&Arc<Inode>> {
+        self.version_since(ino, at).map(|(_, inode)| inode)
+    }
+
+    /// Where an inode became what it is at a place. Whoever has seen it there has seen no more than this.
+    pub fn last_change(&self, ino: u64, at: Position) -> Position {
+        self.version_since(ino, at).map(|(from, _)| *from).unwrap_or_default()
+    }
+
+    fn version_since(&self, ino: u64, at: Position) -> Option<&(Position, Arc<Inode>)> {
         let versions = self.versions.get(&ino)?;
-        let index = versions.partition_point(|(from, _)| *from <= at);
-        versions.get(index.checked_sub(1)?).map(|(_, inode)| inode)
+        versions[..versions.partition_point(|(from, _)| *from <= at)].last()
     }
 
     fn note(&mut self, at: Position, ino: u64) {

@@ -12,11 +12,6 @@ pub fn changes(model: &Model, ino: u64, from: Position, to: Position) -> impl It
     versions.map(|(at, _)| *at).filter(move |at| *at > from && *at <= to)
 }
 
-/// Where an inode became what it is at a place. Whoever has seen it there has seen no more than this.
-pub fn last_change(model: &Model, ino: u64, at: Position) -> Position {
-    changes(model, ino, Position::default(), at).last().unwrap_or_default()
-}
-
 /// The first place of those allowed where the model has what was found.
 pub fn find_place(model: &Model, found: &Found, from: Position, to: Position) -> Option<Position> {
     if matches(model, found, from) {
