@@ -29,8 +29,7 @@ fn a_data_directory_is_checked_while_no_server_runs_on_it() {
     assert!(report["packs"]["packs"].as_u64().unwrap() >= 1, "{json}");
 
     // A flipped bit is found and told of, with its pack and chunk.
-    let packs = fs::read_dir(cluster.data().join("packs")).unwrap().map(|entry| entry.unwrap().path());
-    let pack = packs.filter(|path| path.extension().is_some_and(|end| end == "pack")).min().unwrap();
+    let pack = cluster.packs().unwrap().into_iter().min().unwrap();
     let mut bytes = fs::read(&pack).unwrap();
     bytes[1000] ^= 1;
     fs::write(&pack, &bytes).unwrap();

@@ -69,9 +69,7 @@ fn a_mount_lives_through_the_loss_of_the_whole_log() {
 /// Packs are all that has the content from before the epoch, so nothing heals them.
 fn a_snapshot_says_what_it_lacks(cluster: &mut Cluster) {
     cluster.stop_server().unwrap();
-    let files = fs::read_dir(cluster.data().join("packs")).unwrap().map(|entry| entry.unwrap().path());
-    let packs = files.filter(|path| path.extension().is_some_and(|end| end == "pack"));
-    let packs: Vec<_> = packs.map(|path| (fs::read(&path).unwrap(), path)).collect();
+    let packs: Vec<_> = cluster.packs().unwrap().into_iter().map(|path| (fs::read(&path).unwrap(), path)).collect();
     assert!(!packs.is_empty());
     packs.iter().for_each(|(_, path)| fs::write(path, "").unwrap());
     cluster.start_server().unwrap();

@@ -17,6 +17,14 @@ impl Cluster {
         }
     }
 
+    /// The first server's pack files, in no order.
+    pub fn packs(&self) -> Result<Vec<PathBuf>> {
+        let entries = std::fs::read_dir(self.data().join("packs"))?;
+        let mut files = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+        files.retain(|path| path.extension().is_some_and(|end| end == "pack"));
+        Ok(files)
+    }
+
     /// Starts the first server and waits until it says that it serves.
     pub fn start_server(&mut self) -> Result<()> {
         self.start_server_at(0)
