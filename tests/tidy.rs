@@ -123,7 +123,9 @@ fn nothing_is_unfinished_or_switched_off() {
     let words: Vec<String> = ["to|do!(", "unimple|mented!(", "#[ig|nore", "FIX|ME", "XX|X", "db|g!("]
         .map(|word| word.replace('|', ""))
         .into();
-    let found = offenders(&rust_files(), |line| words.iter().any(|word| line.contains(word.as_str())));
+    // `.ci/run` runs the ignored tests that state a prerequisite.
+    let is_off = |line: &str| words.iter().any(|word| line.contains(word.as_str())) && !line.contains("= \"needs ");
+    let found = offenders(&rust_files(), is_off);
     assert_none("is unfinished or switched off", found);
 }
 

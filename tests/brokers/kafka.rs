@@ -1,6 +1,5 @@
 //! A real broker keeps what it has acknowledged over an orderly restart and a kill -9.
 
-use crate::kafka_or_explain;
 use harness::kafka::Kafka;
 use rdkafka::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
@@ -43,8 +42,9 @@ fn read_all(kafka: &Kafka, topic: &str, count: usize) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs Apache Kafka"]
 fn one_broker_keeps_acknowledged_records_over_restart_and_kill() {
-    let Some(mut kafka) = kafka_or_explain(1) else { return };
+    let mut kafka = Kafka::start(1).unwrap();
     produce(&kafka, "t", &["a", "b"]);
     assert_eq!(read_all(&kafka, "t", 2), ["a", "b"]);
 

@@ -2,7 +2,6 @@
 //! Kafka: topics are created with `LogAppendTime`, records come back in order,
 //! trimming is noticed, and an outage ends by itself.
 
-use crate::kafka_or_explain;
 use harness::kafka::Kafka;
 use proto::log::kafka::{KafkaLog, KafkaSettings, create_topics, mending_commands, missing_topics};
 use proto::log::{Log, LogError, MAX_RECORD_BYTES, Record, Start, Tail, Topic};
@@ -32,8 +31,9 @@ async fn next_in_time(tail: &mut Tail) -> Option<Record> {
 }
 
 #[test]
+#[ignore = "needs Apache Kafka"]
 fn the_log_keeps_its_promises_on_real_kafka() {
-    let Some(mut kafka) = kafka_or_explain(1) else { return };
+    let mut kafka = Kafka::start(1).unwrap();
     let mut settings = KafkaSettings::new(kafka.bootstrap(), "shop");
     // A broker that recovers after a kill on a busy machine takes longer than users would wait.
     settings.timeout = 2 * BOUND;
@@ -102,8 +102,9 @@ fn the_log_keeps_its_promises_on_real_kafka() {
 /// Whoever may write to a topic could else stop all who read it with one small batch: librdkafka asks again for what unpacks to
 /// more than it takes.
 #[test]
+#[ignore = "needs Apache Kafka"]
 fn what_unpacks_to_too_much_does_not_stop_readers() {
-    let Some(kafka) = kafka_or_explain(1) else { return };
+    let kafka = Kafka::start(1).unwrap();
     let settings = KafkaSettings { timeout: 2 * BOUND, ..KafkaSettings::new(kafka.bootstrap(), "shop") };
     create_topics(&settings).expect("topics can be created");
     let producer: BaseProducer = ClientConfig::new()
@@ -127,8 +128,9 @@ fn what_unpacks_to_too_much_does_not_stop_readers() {
 }
 
 #[test]
+#[ignore = "needs Apache Kafka"]
 fn a_topic_that_somebody_has_changed_is_noticed() {
-    let Some(kafka) = kafka_or_explain(1) else { return };
+    let kafka = Kafka::start(1).unwrap();
     let settings = KafkaSettings { timeout: 2 * BOUND, ..KafkaSettings::new(kafka.bootstrap(), "shop") };
     create_topics(&settings).expect("topics can be created");
     assert_eq!(mending_commands(&settings), Vec::<String>::new());
@@ -153,8 +155,9 @@ fn a_topic_that_somebody_has_changed_is_noticed() {
 
 /// The server logs what it is told, and there may be nobody for days who makes the topic anew.
 #[test]
+#[ignore = "needs Apache Kafka"]
 fn a_topic_that_is_gone_is_told_of_once() {
-    let Some(kafka) = kafka_or_explain(1) else { return };
+    let kafka = Kafka::start(1).unwrap();
     let settings = KafkaSettings { timeout: 2 * BOUND, ..KafkaSettings::new(kafka.bootstrap(), "shop") };
     create_topics(&settings).expect("topics can be created");
     let log = KafkaLog::connect(settings.clone()).expect("Kafka answers");
@@ -173,8 +176,9 @@ fn a_topic_that_is_gone_is_told_of_once() {
 }
 
 #[test]
+#[ignore = "needs Apache Kafka"]
 fn three_brokers_keep_three_copies_and_lose_nothing_with_one_of_them() {
-    let Some(mut kafka): Option<Kafka> = kafka_or_explain(3) else { return };
+    let mut kafka = Kafka::start(3).unwrap();
     let mut settings = KafkaSettings::new(kafka.bootstrap(), "kfs");
     // The brokers wait some 9 s for the copy of a killed one before they do without it. An append
     // that gives its request up sooner sends it again, so that here records do come repeated.
@@ -208,10 +212,11 @@ fn three_brokers_keep_three_copies_and_lose_nothing_with_one_of_them() {
 
 /// Many clients, since only some of them ask a broker that has just woken up, and tells them of no broker at all.
 #[test]
+#[ignore = "needs Apache Kafka"]
 fn whoever_meets_a_broker_that_has_slept_goes_on_by_itself() {
     const LOGS: usize = 40;
     const SLEEPS: u64 = 3;
-    let Some(mut kafka) = kafka_or_explain(1) else { return };
+    let mut kafka = Kafka::start(1).unwrap();
     let mut settings = KafkaSettings::new(kafka.bootstrap(), "shop");
     settings.timeout = Duration::from_secs(10);
     create_topics(&settings).expect("topics can be created");
@@ -251,10 +256,11 @@ fn whoever_meets_a_broker_that_has_slept_goes_on_by_itself() {
 /// Many readers, since it is rare that one of them meets a broker that has just started and
 /// does not know yet who leads what.
 #[test]
+#[ignore = "needs Apache Kafka"]
 fn readers_of_many_partitions_all_go_on_after_a_broker_has_restarted() {
     const TAILS: usize = 60;
     const RESTARTS: u64 = 3;
-    let Some(mut kafka) = kafka_or_explain(1) else { return };
+    let mut kafka = Kafka::start(1).unwrap();
     let mut settings = KafkaSettings::new(kafka.bootstrap(), "shop");
     settings.timeout = 2 * BOUND;
     create_topics(&settings).expect("topics can be created");

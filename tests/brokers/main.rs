@@ -3,15 +3,3 @@
 
 mod kafka;
 mod log;
-
-use harness::broker::Kind;
-use harness::kafka::Kafka;
-
-/// Kafka, or `None` where this run is to do without Java and Maven.
-fn kafka_or_explain(n_brokers: usize) -> Option<Kafka> {
-    if Kind::asked_for() == Kind::Embedded {
-        eprintln!("nothing to test without real Kafka: set KFS_TEST_BROKER=kafka");
-        return None;
-    }
-    Some(Kafka::start(n_brokers).expect("Kafka starts"))
-}

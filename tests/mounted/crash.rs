@@ -1,6 +1,6 @@
 //! What is killed or goes away comes back, and nothing that was acknowledged is lost.
 
-use crate::{executable, needs_root};
+use crate::{executable};
 use harness::cluster::{Mount, READY_BOUND, is_mounted, is_root};
 use harness::tree::{self, Random};
 use harness::{Cluster, command, run, sh};
@@ -166,10 +166,8 @@ fn what_a_killed_mount_had_answered_for_is_all_there_for_others() {
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to remount")]
 fn a_killed_mount_comes_back_where_it_is_and_as_it_is_by_then() {
-    if !needs_root("remount") {
-        return;
-    }
     let cluster = cluster_with("moved");
     let above = cluster.mountpoint().unwrap();
     fs::create_dir(above.join("before")).unwrap();
@@ -299,10 +297,8 @@ fn a_mount_in_the_background_comes_when_broker_and_server_do() {
 
 /// To the kernel a name that cannot be looked up is gone, and what is mounted below it with it.
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to mount inside of a mount")]
 fn what_is_mounted_inside_stays_while_the_server_is_away() {
-    if !needs_root("mount inside of a mount") {
-        return;
-    }
     let mut cluster = cluster_with("carrying");
     let mount = cluster.mount_with("carrying", "timeout=2").unwrap();
     let inner = mount.join("above/inner");
@@ -383,10 +379,8 @@ fn while_the_server_is_away_waits_are_bounded_and_interruptible() {
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to call umount")]
 fn a_hard_mount_can_be_looked_at_and_unmounted_while_there_is_no_server() {
-    if !needs_root("call umount") {
-        return;
-    }
     let mut cluster = cluster_with("hard");
     let mount = cluster.mount_with("hard", "hard,umount_timeout=3").unwrap();
     cluster.user_add("unused").unwrap();
@@ -453,10 +447,8 @@ fn a_second_server_on_one_data_directory_is_refused() {
 
 /// Its disk hangs, and with it a thread that is writing the journal: nobody could end that process, nor take its journal over.
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to freeze a file system")]
 fn a_killed_mount_that_cannot_go_yet_comes_back_when_it_has() {
-    if !needs_root("freeze a file system") {
-        return;
-    }
     let cluster = cluster_with("frozen");
     sh(
         cluster.dir(),

@@ -1,6 +1,6 @@
 //! `kfs dev`: everything in one process, files that stay, and an end that cleans up.
 
-use crate::{executable, needs_root};
+use crate::{executable};
 use harness::cluster::is_mounted;
 use harness::programs::Programs;
 use harness::tree::{self, Depth, Random};
@@ -159,10 +159,8 @@ fn one_that_is_still_starting_can_be_ended() {
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to mount a small file system")]
 fn when_the_server_ends_so_does_everything() {
-    if !needs_root("mount a small file system") {
-        return;
-    }
     let dev = Dev::new();
     let disk = dev.scratch.join("share");
     fs::create_dir(&disk).unwrap();

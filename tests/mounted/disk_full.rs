@@ -1,6 +1,6 @@
 //! Disks that fill up: below a mount's journal, and below the server.
 
-use crate::{executable, needs_root};
+use crate::{executable};
 use harness::broker::Broker;
 use harness::cluster::{Mount, READY_BOUND};
 use harness::tree::Random;
@@ -35,10 +35,8 @@ fn assert_whole(dir: &Path, files: impl IntoIterator<Item = usize>) {
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to mount a small file system")]
 fn with_a_full_journal_closing_waits_for_the_server() {
-    if !needs_root("mount a small file system") {
-        return;
-    }
     let mut cluster = Cluster::start(&executable()).expect("the cluster starts");
     cluster.user_add("cramped").unwrap();
     let disk = small_disk(&cluster, "small-state", "300k");
@@ -87,10 +85,8 @@ fn cramped_server(size: &str, taken: u64) -> (Cluster, PathBuf) {
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to mount a small file system")]
 fn on_a_full_server_users_make_room_by_removing_files() {
-    if !needs_root("mount a small file system") {
-        return;
-    }
     // An eighth of it is the server's own, and a little more is left.
     let (mut cluster, _) = cramped_server("1g", 850 << 20);
     let mount = cluster.mount_with("hoarder", "timeout=10").unwrap();
@@ -119,10 +115,8 @@ fn on_a_full_server_users_make_room_by_removing_files() {
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to mount a small file system")]
 fn a_server_without_any_room_says_so_and_goes_on_when_there_is_some() {
-    if !needs_root("mount a small file system") {
-        return;
-    }
     let (mut cluster, disk) = cramped_server("200m", 1 << 20);
     let mount = cluster.mount_with("hoarder", "timeout=10").unwrap();
     for i in 0..20 {

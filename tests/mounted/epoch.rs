@@ -2,7 +2,7 @@
 //! from it while mounts live on.
 
 use crate::executable;
-use harness::broker::{Broker, Kind};
+use harness::broker::Broker;
 use harness::cluster::READY_BOUND;
 use harness::tree::Random;
 use harness::{Cluster, run};
@@ -14,11 +14,8 @@ fn content(i: usize) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs Apache Kafka"]
 fn a_mount_lives_through_the_loss_of_the_whole_log() {
-    if Kind::asked_for() == Kind::Embedded {
-        eprintln!("nothing to test without real Kafka: set KFS_TEST_BROKER=kafka");
-        return;
-    }
     let mut cluster = Cluster::start_with(&executable(), Broker::own_kafka).expect("the cluster starts");
     cluster.user_add("survivor").unwrap();
     let mount = cluster.mount_with("survivor", "timeout=10").unwrap();

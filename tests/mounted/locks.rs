@@ -1,7 +1,7 @@
 //! Locks of programs, on one mount and across mounts: byte ranges of processes and of open files,
 //! flock, waiting, deadlocks, kills, and what becomes of a lock whose session ends.
 
-use crate::{executable, mounted, needs_root, shared};
+use crate::{executable, mounted, shared};
 use harness::{Cluster, command, run};
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -313,10 +313,8 @@ fn the_program_flock_works_across_mounts() {
 /// One mount is killed, one is not heard of for so long that its session ends: others get what they had
 /// locked, and whoever relied on a lock that is lost is told.
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to stop and go on a daemon that it did not start itself")]
 fn locks_end_with_their_session_and_whoever_had_them_is_told() {
-    if !needs_root("stop and go on a daemon that it did not start itself") {
-        return;
-    }
     let cluster = Cluster::start(&executable()).unwrap();
     cluster.user_add("lost").unwrap();
     let [killed, stopped, other] = [(); 3].map(|()| cluster.mount("lost").unwrap());

@@ -1,7 +1,6 @@
 //! The log on paper, and what an administrator needs to read it or to speak into it.
 
 use crate::{executable, shared};
-use harness::broker::Kind;
 use harness::{Cluster, Scratch};
 use proto::log::kafka::{KafkaLog, KafkaSettings};
 use proto::log::{Log, Topic};
@@ -61,11 +60,8 @@ fn the_log_reads_as_what_was_done_and_tells_no_content() {
 
 /// As on every cluster that has run for a minute.
 #[test]
+#[ignore = "needs Apache Kafka"]
 fn a_session_whose_open_was_trimmed_is_read_while_the_server_runs() {
-    if Kind::asked_for() == Kind::Embedded {
-        eprintln!("nothing to test without real Kafka: set KFS_TEST_BROKER=kafka");
-        return;
-    }
     let mut cluster = Cluster::start(&executable()).unwrap();
     cluster.user_add("trimmed").unwrap();
     let mount = cluster.mount_with("trimmed", "sync,timeout=60").unwrap();

@@ -63,12 +63,3 @@ fn mounted(user: &str) -> Mount {
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name}={value} is no number")))
 }
-
-/// Whether the test may go on; says why if not.
-fn needs_root(why: &str) -> bool {
-    let is_root = harness::cluster::is_root();
-    if !is_root {
-        eprintln!("nothing to test as a plain user: only root may {why}");
-    }
-    is_root
-}

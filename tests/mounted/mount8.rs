@@ -1,7 +1,7 @@
 //! mount(8), fstab and umount(8) through the helpers in `packaging/`, which are
 //! put into /sbin in a mount namespace that only the test sees.
 
-use crate::{needs_root, shared};
+use crate::{shared};
 use harness::{Scratch, command};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -53,10 +53,8 @@ pub fn in_namespace_within(bound: Duration, user: &str, script: &str) -> String 
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to run mount(8) with a type")]
 fn umount_does_not_wait_for_a_bind_mount() {
-    if !needs_root("run mount(8) with a type") {
-        return;
-    }
     in_namespace(
         "bound",
         r#"
@@ -73,10 +71,8 @@ fn umount_does_not_wait_for_a_bind_mount() {
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to run mount(8) with a type")]
 fn mount_and_umount_work() {
-    if !needs_root("run mount(8) with a type") {
-        return;
-    }
     in_namespace(
         "mount8",
         r#"
@@ -111,10 +107,8 @@ fn mount_and_umount_work() {
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to run mount -a")]
 fn an_fstab_line_works() {
-    if !needs_root("run mount -a") {
-        return;
-    }
     in_namespace(
         "fstab",
         r#"

@@ -1,6 +1,6 @@
 //! Who owns what on a real mount, as root and as a plain user.
 
-use crate::{executable, mounted, needs_root, shared};
+use crate::{executable, mounted, shared};
 use harness::Cluster;
 use harness::cluster::is_root;
 use rustix::process::{getegid, geteuid};
@@ -60,10 +60,8 @@ fn options_say_who_is_shown() {
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to see other owners than itself")]
 fn a_root_mount_shows_the_owner_as_the_numbers_of_its_adding() {
-    if !needs_root("see other owners than itself") {
-        return;
-    }
     let cluster = Cluster::start(&executable()).unwrap();
     let file = cluster.password_file("numbered");
     fs::write(&file, Cluster::password("numbered")).unwrap();

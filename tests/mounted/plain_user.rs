@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::Duration;
 
-/// Which tests; those that only root can do anything in say so themselves.
+/// Name filters of the tests to run.
 const SAMPLE: [&str; 10] = [
     "jobs::git_works",
     "files::",
@@ -22,12 +22,13 @@ const SAMPLE: [&str; 10] = [
     "refusals::a_mountpoint",
 ];
 
+/// Tests of the sample that need root. Root built this binary, so it does not ignore them.
+const ROOT_ONLY: [&str; 3] =
+    ["owners::a_root_mount", "crash::a_killed_mount_comes_back_where", "crash::a_killed_mount_that_cannot_go"];
+
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to act as another user")]
 fn a_plain_user_can_do_the_same() {
-    if !harness::cluster::is_root() {
-        eprintln!("nothing to test: all the other tests run as a plain user already");
-        return;
-    }
     let scratch = Scratch::new("u");
     // Where everybody reaches them: the target directory may lie in root's home.
     let (tests, programs) = (scratch.join("tests"), scratch.join("kfs-programs"));
@@ -50,6 +51,7 @@ fn a_plain_user_can_do_the_same() {
     let mut shell = Command::new("unshare");
     shell.args(["--mount", "--propagation", "private", "bash", "-euc", script, "script"]);
     shell.arg(&tests).args(["--test-threads", "2"]).args(SAMPLE);
+    shell.args(ROOT_ONLY.iter().flat_map(|name| ["--skip", name]));
     shell.env("HOME", &home).env("TMPDIR", scratch.path()).env("KFS_TEST_EXECUTABLE", &programs);
     shell.env_remove("XDG_CACHE_HOME").env_remove("XDG_RUNTIME_DIR");
     // Java and what Maven has fetched may be root's alone; any user can reach a broker.

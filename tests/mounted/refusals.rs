@@ -1,8 +1,8 @@
 //! What bad input and a wrong environment get: one line that says what is wrong
 //! and what to do, exit code 1, and nothing left running or mounted.
 
-use crate::{executable, needs_root, shared};
-use harness::broker::{Broker, Kind};
+use crate::{executable, shared};
+use harness::broker::Broker;
 use harness::cluster::{is_mounted, is_root, reason};
 use harness::{Cluster, Scratch, command};
 use std::fs;
@@ -128,11 +128,8 @@ fn the_data_of_another_cluster_is_refused() {
 
 #[test]
 fn topics_that_are_missing_and_cannot_be_created_are_named() {
-    if Kind::asked_for() == Kind::Kafka {
-        eprintln!("nothing to test: this broker creates topics for everyone");
-        return;
-    }
-    let cluster = Cluster::bare(&executable(), Broker::own).unwrap();
+    // The embedded broker does not let clients create topics.
+    let cluster = Cluster::bare(&executable(), Broker::embedded).unwrap();
     cluster.server_command(&["init"]).arg("--recovery").arg(cluster.dir().join("recovery.key")).finish().unwrap();
     let finished = cluster.server_command(&["run", "--prefix", "absent", "--timeout", "5s"]).run().unwrap();
     assert_eq!(finished.code(), 1, "{finished:?}");
@@ -184,10 +181,8 @@ const OPEN_NODE: &str = "mkdir $SCRATCH/node; mount -t tmpfs tmpfs $SCRATCH/node
 const CLOSED_NODE: &str = "mkdir $SCRATCH/node; mount -t tmpfs tmpfs $SCRATCH/node; mknod -m 600 $SCRATCH/node/fuse c 10 229; mount --bind $SCRATCH/node/fuse /dev/fuse;";
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to make a machine lack something")]
 fn what_is_missing_on_the_machine_is_named() {
-    if !needs_root("make a machine lack something") {
-        return;
-    }
     let no_device = "mkdir $SCRATCH/dev; mount -t tmpfs tmpfs $SCRATCH/dev; cp -a /dev/null /dev/zero /dev/urandom /dev/random $SCRATCH/dev/; mount --bind $SCRATCH/dev /dev;";
     assert_told(in_namespace("no-device", no_device, false, ""), &["/dev/fuse"]);
     assert_told(in_namespace("closed-device", CLOSED_NODE, true, ""), &["/dev/fuse"]);

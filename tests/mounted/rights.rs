@@ -1,7 +1,7 @@
 //! Who may do what: access control lists, setuid, setgid and sticky bits, groups. One script is run on a local disk
 //! and on a mount, and must tell the same.
 
-use crate::{mounted, needs_root, shared};
+use crate::{mounted, shared};
 use harness::Scratch;
 use harness::tree::Random;
 use rustix::fs::{XattrFlags, getxattr, listxattr, removexattr, setxattr};
@@ -40,10 +40,8 @@ fn same_as_on_a_disk(user: &str, script: &str) -> String {
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to act as other users")]
 fn access_control_lists_are_as_on_a_local_disk() {
-    if !needs_root("act as other users") {
-        return;
-    }
     let told = same_as_on_a_disk(
         "acls",
         r#"
@@ -100,10 +98,8 @@ fn access_control_lists_are_as_on_a_local_disk() {
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to act as other users")]
 fn special_bits_and_groups_are_as_on_a_local_disk() {
-    if !needs_root("act as other users") {
-        return;
-    }
     let told = same_as_on_a_disk(
         "special-bits",
         r#"
@@ -169,10 +165,8 @@ fn special_bits_and_groups_are_as_on_a_local_disk() {
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to set attributes that only root sees")]
 fn attributes_of_all_namespaces_are_as_on_a_local_disk() {
-    if !needs_root("set attributes that only root sees") {
-        return;
-    }
     let told = same_as_on_a_disk(
         "namespaces",
         r#"

@@ -2,16 +2,13 @@
 
 use crate::executable;
 use harness::Cluster;
-use harness::broker::{Broker, Kind};
+use harness::broker::Broker;
 use harness::kafka::PASSWORD;
 use std::fs;
 
 #[test]
+#[ignore = "needs Apache Kafka"]
 fn a_broker_that_wants_tls_and_a_password_gets_both_from_the_configuration() {
-    if Kind::asked_for() == Kind::Embedded {
-        eprintln!("nothing to test without real Kafka: set KFS_TEST_BROKER=kafka");
-        return;
-    }
     let cluster = Cluster::start_with(&executable(), Broker::secured_kafka).expect("the cluster starts");
     cluster.user_add("secure").unwrap();
     let mount = cluster.mount("secure").unwrap();

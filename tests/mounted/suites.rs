@@ -4,7 +4,7 @@
 //! `KFS_TEST_SEEDS` and `KFS_TEST_OPERATIONS` say how many seeds of how many operations `fsx` plays.
 
 use crate::mount8::{in_namespace, in_namespace_within};
-use crate::{needs_root, number};
+use crate::{number};
 use harness::command;
 use std::time::Duration;
 
@@ -23,10 +23,8 @@ const PROLOGUE: &str = r#"
 "#;
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to act as other users")]
 fn pjdfstest_passes() {
-    if !needs_root("act as other users") {
-        return;
-    }
     let script = r#"
         installed pjdfstest 0.2.2
         mount -t tmpfs none /mnt/other
@@ -67,10 +65,8 @@ fn pjdfstest_passes() {
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to run mount(8) with a type")]
 fn fsx_finds_nothing() {
-    if !needs_root("run mount(8) with a type") {
-        return;
-    }
     let script = r#"
         installed fsx 0.3.2
         cat > "$SCRATCH/fsx.toml" <<-'TOML'

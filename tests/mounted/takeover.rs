@@ -4,7 +4,7 @@
 //! A minute of it, or as many as `KFS_TEST_MINUTES` says; on real Kafka only.
 
 use crate::executable;
-use harness::broker::{Broker, Kind};
+use harness::broker::Broker;
 use harness::tree::Random;
 use harness::{Cluster, Mount, run};
 use std::fmt::Debug;
@@ -159,11 +159,8 @@ fn strike_the_answering(cluster: &mut Cluster, kill: bool) {
 }
 
 #[test]
+#[ignore = "needs Apache Kafka"]
 fn killing_the_answering_server_under_load_is_a_short_pause_and_loses_nothing() {
-    if Kind::asked_for() == Kind::Embedded {
-        eprintln!("nothing to test without real Kafka: set KFS_TEST_BROKER=kafka");
-        return;
-    }
     let mut cluster = Cluster::start_with(&executable(), Broker::replicated_kafka).expect("the cluster starts");
     cluster.add_server().expect("a second server joins");
     for user in ["one", "another"] {

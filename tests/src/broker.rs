@@ -41,10 +41,15 @@ enum Inner {
 impl Broker {
     /// A broker that this test may also stop.
     pub fn own(prefix: &str) -> Result<Broker> {
-        Ok(Broker(match Kind::asked_for() {
-            Kind::Embedded => Inner::Embedded(EmbeddedBroker::start(prefix)?),
-            Kind::Kafka => Inner::Own(Kafka::start(1)?),
-        }))
+        match Kind::asked_for() {
+            Kind::Embedded => Broker::embedded(prefix),
+            Kind::Kafka => Broker::own_kafka(prefix),
+        }
+    }
+
+    /// The embedded broker, regardless of the environment.
+    pub fn embedded(prefix: &str) -> Result<Broker> {
+        Ok(Broker(Inner::Embedded(EmbeddedBroker::start(prefix)?)))
     }
 
     /// Real Kafka of its own, whatever the environment asks for.

@@ -4,7 +4,6 @@
 
 use super::{Child, SOON, cluster, errno, tick};
 use crate::executable;
-use harness::broker::Kind;
 use harness::{Cluster, Mount, run};
 use std::fs::File;
 use std::io::{PipeReader, PipeWriter, Write};
@@ -183,11 +182,8 @@ fn while_the_server_is_away_who_waits_for_content_can_be_killed_and_the_content_
 /// Nothing can be uploaded, so no journal has large content: who is killed does not wait for that. On real Kafka only:
 /// children of other tests inherit the embedded broker's socket, and it aborts if its place is taken when it comes back.
 #[test]
+#[ignore = "needs Apache Kafka"]
 fn while_the_broker_is_away_who_waits_for_content_can_be_killed_and_the_content_stays() {
-    if Kind::asked_for() == Kind::Embedded {
-        eprintln!("nothing to test without real Kafka: set KFS_TEST_BROKER=kafka");
-        return;
-    }
     let mut cluster = Cluster::start_with_own_broker(&executable()).unwrap();
     cluster.user_add("written").unwrap();
     let away = |cluster: &mut Cluster, is_away| match is_away {

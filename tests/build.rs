@@ -1,0 +1,12 @@
+//! Sets `cfg(unprivileged)` unless root builds the tests, so that tests which need root report themselves as ignored.
+
+use std::os::unix::fs::MetadataExt;
+
+fn main() -> std::io::Result<()> {
+    println!("cargo::rustc-check-cfg=cfg(unprivileged)");
+    println!("cargo::rerun-if-env-changed=USER");
+    if std::fs::metadata("/proc/self")?.uid() != 0 {
+        println!("cargo::rustc-cfg=unprivileged");
+    }
+    Ok(())
+}
