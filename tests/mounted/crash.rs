@@ -1,6 +1,6 @@
 //! What is killed or goes away comes back, and nothing that was acknowledged is lost.
 
-use crate::{executable};
+use crate::executable;
 use harness::cluster::{Mount, READY_BOUND, is_mounted, is_root};
 use harness::tree::{self, Random};
 use harness::{Cluster, command, run, sh};

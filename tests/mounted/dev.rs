@@ -1,6 +1,6 @@
 //! `kfs dev`: everything in one process, files that stay, and an end that cleans up.
 
-use crate::{executable};
+use crate::executable;
 use harness::cluster::is_mounted;
 use harness::programs::Programs;
 use harness::tree::{self, Depth, Random};

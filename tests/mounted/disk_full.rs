@@ -1,6 +1,6 @@
 //! Disks that fill up: below a mount's journal, and below the server.
 
-use crate::{executable};
+use crate::executable;
 use harness::broker::Broker;
 use harness::cluster::{Mount, READY_BOUND};
 use harness::tree::Random;

@@ -1,7 +1,7 @@
 //! mount(8), fstab and umount(8) through the helpers in `packaging/`, which are
 //! put into /sbin in a mount namespace that only the test sees.
 
-use crate::{shared};
+use crate::shared;
 use harness::{Scratch, command};
 use std::path::{Path, PathBuf};
 use std::process::Command;

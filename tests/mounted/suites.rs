@@ -4,7 +4,7 @@
 //! `KFS_TEST_SEEDS` and `KFS_TEST_OPERATIONS` say how many seeds of how many operations `fsx` plays.
 
 use crate::mount8::{in_namespace, in_namespace_within};
-use crate::{number};
+use crate::number;
 use harness::command;
 use std::time::Duration;
 

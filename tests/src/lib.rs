@@ -17,6 +17,7 @@ pub mod quantile;
 pub mod recorded;
 pub mod run;
 pub mod servers;
+#[cfg(feature = "simulation")]
 pub mod sim;
 pub mod tree;
 
