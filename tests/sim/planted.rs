@@ -1,5 +1,5 @@
 //! The checks are checked: each of these bugs, planted into the real code, is found.
-//! The table of `tests/README.md` is made by `cargo sim --plant`.
+//! `cargo sim --plant` searches for such seeds.
 
 use crate::side_by_side;
 use harness::sim::{Plan, run_with};

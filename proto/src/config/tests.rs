@@ -60,7 +60,7 @@ fn every_key_is_read() {
 
 #[test]
 fn the_example_in_the_readme_is_right() {
-    let readme = include_str!("../../README.md");
+    let readme = include_str!("../../../mount/USAGE.md");
     let (_, example) = readme.split_once("```toml\n").expect("there is an example");
     let (example, _) = example.split_once("```").expect("it ends");
     parse(example).expect("all of it is right");

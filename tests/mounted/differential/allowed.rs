@@ -1,5 +1,5 @@
 //! The differences in what an operation comes to that are allowed, each with its reason. They and those that the
-//! generator keeps away from stand in `mount/README.md`.
+//! generator keeps away from stand in `mount/SEMANTICS.md`.
 
 use super::op::Op;
 use super::world::{Errno, Outcome};
