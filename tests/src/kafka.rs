@@ -23,6 +23,8 @@ pub const PASSWORD: &str = "a password for the broker";
 const START_BOUND: Duration = Duration::from_secs(90);
 const STOP_BOUND: Duration = Duration::from_secs(30);
 const INSTALL: &str = "install both with `apt-get install -y openjdk-17-jre-headless maven`";
+/// The optimising compiler costs a short test more CPU than it saves. Benchmarks, built in release, need it.
+const JIT_LEVEL: &str = if cfg!(debug_assertions) { "-XX:TieredStopAtLevel=1" } else { "-XX:TieredStopAtLevel=4" };
 
 /// The newest 4.x that Maven knows of, and a logger that prints.
 const POM: &str = r#"<project xmlns="http://maven.apache.org/POM/4.0.0">
@@ -218,7 +220,7 @@ impl Kafka {
     fn launch(&mut self, i: usize) -> Result<()> {
         let broker = &mut self.brokers[i];
         let mut command = java(&self.class_path);
-        command.args(["-Xms256m", "-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=4"]);
+        command.args(["-Xms256m", "-Xmx512m", "-XX:+UseSerialGC", JIT_LEVEL]);
         command.args([
             "-Dorg.slf4j.simpleLogger.defaultLogLevel=info",
             "-Dorg.slf4j.simpleLogger.log.state.change.logger=warn",
