@@ -60,7 +60,7 @@ impl fmt::Debug for Clock {
 /// promised before.
 pub fn monotonic_ms() -> u64 {
     #[cfg(feature = "simulation")]
-    if let Some(ms) = crate::simulation::monotonic_ms() {
+    if let Some(ms) = crate::virtual_world::monotonic_ms() {
         return ms;
     }
     boot_time().as_millis() as u64

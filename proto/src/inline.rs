@@ -36,7 +36,7 @@ pub struct Task {
 pub fn start(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
     let work: Work = Box::pin(work);
     #[cfg(feature = "simulation")]
-    let work: Work = match crate::simulation::Node::current() {
+    let work: Work = match crate::virtual_world::Node::current() {
         Some(node) => Box::pin(node.own(work)),
         None => work,
     };

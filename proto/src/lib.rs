@@ -4,6 +4,7 @@ pub mod bytes_lru;
 pub mod chunk;
 pub mod clock;
 pub mod config;
+mod credential;
 pub mod frame;
 pub mod ids;
 pub mod inline;
@@ -22,6 +23,8 @@ pub mod seal;
 pub mod simulation;
 pub mod task;
 pub mod turns;
+#[cfg(feature = "simulation")]
+mod virtual_world;
 
 pub use ids::{
     Epoch, IncarnationId, Ino, LogTime, Name, NameError, NamespaceId, Position, PushNo, RequestNo, ServerId, SessionId,

@@ -11,20 +11,19 @@
 
 mod device;
 
+pub use crate::credential::{CredentialId, Suite};
 pub use device::{DeviceCredential, DeviceSecret};
 
+use crate::credential::bound_identity;
 use crate::ids::{LogTime, SessionId};
 use crate::keys::{ClusterKey, ExportKey, SessionSecret};
 use crate::random::Source;
 use crate::seal::{Key, derive_key, hash_of, open_blob_of, seal_blob_of};
-use opaque_ke::argon2::{Algorithm, Argon2, Params, Version};
 use opaque_ke::{
-    CipherSuite, ClientLoginFinishParameters, ClientRegistration, ClientRegistrationFinishParameters,
-    CredentialFinalization, CredentialRequest, CredentialResponse, Identifiers, Ristretto255, ServerLogin,
-    ServerLoginParameters, ServerRegistration, TripleDh,
+    ClientLoginFinishParameters, ClientRegistration, ClientRegistrationFinishParameters, CredentialFinalization,
+    CredentialRequest, CredentialResponse, Identifiers, ServerLogin, ServerLoginParameters, ServerRegistration,
 };
 use serde::{Deserialize, Serialize};
-use std::fmt;
 
 /// How long a login may take between the server's two steps, in milliseconds of log time.
 pub const HALF_STATE_MS: u64 = 60_000;
@@ -32,63 +31,9 @@ pub const HALF_STATE_MS: u64 = 60_000;
 /// The longest password, in bytes.
 pub const MAX_PASSWORD_BYTES: usize = 4096;
 
-/// OPAQUE's primitives.
-pub struct Suite;
-
-impl CipherSuite for Suite {
-    type OprfCs = Ristretto255;
-    type KeyExchange = TripleDh<Ristretto255, sha2::Sha512>;
-    type Ksf = Argon2<'static>;
-}
-
 /// Bound into every registration and login.
 const SERVER: &[u8] = b"kfs";
 const CONTEXT: &[u8] = b"kfs login v1";
-
-/// Which of a user's credentials: a user has one password and any number of devices.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum CredentialId {
-    Password,
-    /// A machine's own, by its id: any string.
-    Device(String),
-}
-
-impl CredentialId {
-    /// How the secret is stretched. Part of what is stored: a changed parameter
-    /// would lock out everyone who registered before.
-    fn stretching(&self) -> Argon2<'static> {
-        let (memory_kib, passes) = match self {
-            // RFC 9106's second recommendation, on one lane: a tenth of a second.
-            CredentialId::Password => (64 * 1024, 3),
-            // 32 random bytes cannot be guessed, so there is nothing to slow down.
-            CredentialId::Device(_) => (Params::MIN_M_COST, 1),
-        };
-        let params = Params::new(memory_kib, passes, 1, None).expect("constants within Argon2's bounds");
-        Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
-    }
-}
-
-impl fmt::Display for CredentialId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            CredentialId::Password => f.write_str("password"),
-            CredentialId::Device(id) => write!(f, "device {id}"),
-        }
-    }
-}
-
-/// User and credential as one unambiguous string of bytes, for whatever is bound to both.
-pub(crate) fn bound_identity(user: &str, credential: &CredentialId) -> Vec<u8> {
-    let (number, id) = match credential {
-        CredentialId::Password => (0, ""),
-        CredentialId::Device(id) => (1, id.as_str()),
-    };
-    let mut identity = vec![number];
-    identity.extend_from_slice(&(user.len() as u32).to_le_bytes());
-    identity.extend_from_slice(user.as_bytes());
-    identity.extend_from_slice(id.as_bytes());
-    identity
-}
 
 fn identifiers(identity: &[u8]) -> Identifiers<'_> {
     Identifiers { client: Some(identity), server: Some(SERVER) }

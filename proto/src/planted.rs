@@ -241,10 +241,21 @@ bugs! {
     XattrsForEver,
 }
 
+#[cfg(feature = "simulation")]
+thread_local! {
+    static PLANTED: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };
+}
+
+/// Replaces the bug that is planted on this thread.
+#[cfg(feature = "simulation")]
+pub(crate) fn set(bug: Option<Bug>) {
+    PLANTED.set(bug);
+}
+
 /// Whether this bug is planted on this thread.
 #[cfg(feature = "simulation")]
 pub fn planted(bug: Bug) -> bool {
-    crate::simulation::planted() == Some(bug)
+    PLANTED.get() == Some(bug)
 }
 
 /// Whether this bug is planted on this thread: never.

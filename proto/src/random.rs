@@ -6,7 +6,7 @@
 /// Fills `bytes` at random.
 pub fn fill(bytes: &mut [u8]) {
     #[cfg(feature = "simulation")]
-    if crate::simulation::fill(bytes) {
+    if crate::virtual_world::fill(bytes) {
         return;
     }
     getrandom::fill(bytes).expect("the kernel's random source does not fail once seeded");

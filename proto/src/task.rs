@@ -24,7 +24,7 @@ where
     F: Future<Output: Send + 'static> + Send + 'static,
 {
     #[cfg(feature = "simulation")]
-    if let Some(node) = crate::simulation::Node::current() {
+    if let Some(node) = crate::virtual_world::Node::current() {
         return node.spawn(runtime, future);
     }
     runtime.spawn(future)
@@ -43,7 +43,7 @@ enum Where<T> {
 /// Begins `work` on another thread. Must be called inside a runtime.
 pub fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Offloaded<T> {
     #[cfg(feature = "simulation")]
-    if crate::simulation::is_on() {
+    if crate::virtual_world::is_on() {
         return Offloaded(Where::Here(Some(work())));
     }
     Offloaded(Where::Thread(tokio::task::spawn_blocking(work)))

@@ -1,8 +1,8 @@
 //! The cluster key: what every server of a cluster holds, and nobody else.
 
 use super::file::{KeyFileError, SecretFile, encode};
+use crate::credential::Suite;
 use crate::ids::{Epoch, SessionId};
-use crate::login::Suite;
 use crate::random::Source;
 use crate::seal::{Key, derive_key};
 use opaque_ke::ServerSetup;

@@ -2,8 +2,8 @@
 //! namespaces' keys in their epochs.
 
 use super::file::{KeyFileError, SecretFile, encode};
+use crate::credential::{CredentialId, bound_identity};
 use crate::ids::NamespaceId;
-use crate::login::{CredentialId, bound_identity};
 use crate::random::Source;
 use crate::seal::{Key, derive_key, open_blob, random, seal_blob};
 use hpke::aead::ChaCha20Poly1305;

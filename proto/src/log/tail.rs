@@ -177,7 +177,7 @@ impl Tail {
     pub fn hand_to(self, name: &str, mut sink: impl Sink + 'static) -> Result<Handing, LogError> {
         let (stop, stopped) = watch::channel(());
         #[cfg(feature = "simulation")]
-        if crate::simulation::is_on() {
+        if crate::virtual_world::is_on() {
             crate::task::spawn(async move { self.pump(&mut sink, stopped).await });
             return Ok(Handing { _stop: stop, reading: Reading::Task });
         }

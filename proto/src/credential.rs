@@ -1,0 +1,60 @@
+//! Credential identities and the OPAQUE cipher suite, shared by `keys` and `login`.
+
+use opaque_ke::argon2::{Algorithm, Argon2, Params, Version};
+use opaque_ke::{CipherSuite, Ristretto255, TripleDh};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// OPAQUE's primitives.
+pub struct Suite;
+
+impl CipherSuite for Suite {
+    type OprfCs = Ristretto255;
+    type KeyExchange = TripleDh<Ristretto255, sha2::Sha512>;
+    type Ksf = Argon2<'static>;
+}
+
+/// Which of a user's credentials: a user has one password and any number of devices.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum CredentialId {
+    Password,
+    /// A machine's own, by its id: any string.
+    Device(String),
+}
+
+impl CredentialId {
+    /// How the secret is stretched. Part of what is stored: a changed parameter
+    /// would lock out everyone who registered before.
+    pub(crate) fn stretching(&self) -> Argon2<'static> {
+        let (memory_kib, passes) = match self {
+            // RFC 9106's second recommendation, on one lane: a tenth of a second.
+            CredentialId::Password => (64 * 1024, 3),
+            // 32 random bytes cannot be guessed, so there is nothing to slow down.
+            CredentialId::Device(_) => (Params::MIN_M_COST, 1),
+        };
+        let params = Params::new(memory_kib, passes, 1, None).expect("constants within Argon2's bounds");
+        Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
+    }
+}
+
+impl fmt::Display for CredentialId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            CredentialId::Password => f.write_str("password"),
+            CredentialId::Device(id) => write!(f, "device {id}"),
+        }
+    }
+}
+
+/// User and credential as one unambiguous string of bytes, for whatever is bound to both.
+pub(crate) fn bound_identity(user: &str, credential: &CredentialId) -> Vec<u8> {
+    let (number, id) = match credential {
+        CredentialId::Password => (0, ""),
+        CredentialId::Device(id) => (1, id.as_str()),
+    };
+    let mut identity = vec![number];
+    identity.extend_from_slice(&(user.len() as u32).to_le_bytes());
+    identity.extend_from_slice(user.as_bytes());
+    identity.extend_from_slice(id.as_bytes());
+    identity
+}
