@@ -28,7 +28,7 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Try everything: embedded broker, server, a user and a mounted DIR.
+    /// Try kfs: run an embedded broker and a server, and mount DIR.
     Dev(crate::dev::DevArgs),
     /// List a directory.
     Ls(list::LsArgs),
@@ -38,21 +38,21 @@ enum Command {
     Get(transfer::TransferArgs),
     /// Remove files or, with -r, directories.
     Rm(RmArgs),
-    /// Make directories.
+    /// Create directories.
     Mkdir(MkdirArgs),
     /// Move or rename.
     Mv(MvArgs),
-    /// Show everything that is known of a file.
+    /// Show a file's attributes.
     Stat(list::StatArgs),
-    /// Add up sizes.
+    /// Show the total size of a directory tree.
     Du(list::DuArgs),
-    /// UPLOAD, DOWNLOAD, DELETE, VIEW and EXIT, one command a line.
+    /// Run UPLOAD, DOWNLOAD, DELETE, VIEW and EXIT commands, one per line.
     Shell(shell::ShellArgs),
-    /// List or give back what mounts had taken and could not store any more.
+    /// List or retrieve changes that mounts saved locally as conflicts.
     Recover(recover::RecoverArgs),
-    /// What a mount has pending, and whether it is connected.
+    /// Show a mount's connection state and pending changes.
     Status(status::StatusArgs),
-    /// How fast a mount is, or any other directory.
+    /// Measure the speed of a mount or any other directory.
     Bench(bench::BenchArgs),
 }
 
@@ -60,9 +60,10 @@ enum Command {
 struct RmArgs {
     #[command(flatten)]
     access: Access,
-    /// Remove directories and all that is in them.
+    /// Remove directories and their contents.
     #[arg(short, long)]
     recursive: bool,
+    /// Remote paths.
     #[arg(required = true)]
     paths: Vec<OsString>,
 }
@@ -71,9 +72,10 @@ struct RmArgs {
 struct MkdirArgs {
     #[command(flatten)]
     access: Access,
-    /// Make missing parents; a directory that exists is no error.
+    /// Create missing parents, and accept existing directories.
     #[arg(short, long)]
     parents: bool,
+    /// Remote paths.
     #[arg(required = true)]
     paths: Vec<OsString>,
 }
@@ -82,6 +84,7 @@ struct MkdirArgs {
 struct MvArgs {
     #[command(flatten)]
     access: Access,
+    /// The remote path to move.
     from: OsString,
     /// A new name, or a directory to move into.
     to: OsString,

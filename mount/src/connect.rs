@@ -31,7 +31,7 @@ pub struct Access {
     /// A file with the password on its first line, or - for stdin.
     #[arg(long, value_name = "FILE")]
     pub password_file: Option<PathBuf>,
-    /// A device credential, as `kfs-server user add --credential` writes it.
+    /// A device credential from `kfs-server user add --credential`.
     #[arg(long, value_name = "FILE")]
     pub credential: Option<PathBuf>,
     /// The only configuration file to read.
@@ -40,7 +40,7 @@ pub struct Access {
     /// The cluster's topic prefix [default: kfs].
     #[arg(long)]
     pub prefix: Option<String>,
-    /// Longest wait for brokers and server, such as 30s [default: 30s].
+    /// Timeout for Kafka and the server [default: 30s].
     #[arg(long, value_name = "DURATION", value_parser = proto::config::parse_duration)]
     pub timeout: Option<Duration>,
 }
@@ -127,7 +127,7 @@ impl Login {
 }
 
 fn user_name(name: &str) -> anyhow::Result<UserName> {
-    UserName::new(name).with_context(|| format!("`{name}` cannot be a user"))
+    UserName::new(name).with_context(|| format!("`{name}` is not a valid user name"))
 }
 
 /// The password: from a file's first line, stdin (`-`) or a prompt.
@@ -147,7 +147,7 @@ fn password(file: Option<&Path>, user: &UserName) -> anyhow::Result<Zeroizing<St
         None => {
             anyhow::ensure!(
                 std::io::stdin().is_terminal(),
-                "no password for {user}: nobody is here to type one; give a credential or a password file"
+                "no password for {user}: stdin is not a terminal; use a credential or a password file"
             );
             let typed = rpassword::prompt_password(format!("kfs password for {user}: "));
             return Ok(Zeroizing::new(typed.context("cannot read the password")?));

@@ -43,10 +43,10 @@ const JOURNAL_BYTES: u64 = 256 << 20;
 
 #[derive(clap::Args)]
 pub struct DevArgs {
-    /// Where to mount: created if missing, refused if it has content.
+    /// The mountpoint: an empty directory, created if missing.
     #[arg(default_value = "kfs-dev")]
     dir: PathBuf,
-    /// Where files and keys are kept [default: $XDG_DATA_HOME/kfs/dev].
+    /// The directory for files and keys [default: $XDG_DATA_HOME/kfs/dev].
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
 }
@@ -59,7 +59,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
     // Before anything is made there.
     anyhow::ensure!(
         !real_place.starts_with(&real) && !real.starts_with(&real_place),
-        "the directory {} and the data in {} must not lie within one another",
+        "the mountpoint {} and the data directory {} must not contain each other",
         dir.display(),
         place.display()
     );
@@ -98,7 +98,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
         let say = |line: &str| crate::logs::say(format_args!("kfs dev: {line}"));
         let lost = async {
             if let Ok(error) = server_failed.await {
-                say(&format!("the server has ended: {error}"));
+                say(&format!("the server stopped: {error}"));
             }
         };
         anyhow::Ok(mounted.until_end(&mut signals, &mut guardian, lost, say).await)
@@ -110,7 +110,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
         for unsent in &left {
             crate::logs::say(format_args!("kfs dev: {unsent}"));
         }
-        anyhow::bail!("ended before everything was sent; the journal is in {}", data.journal().display());
+        anyhow::bail!("stopped with unsent changes; the journal is in {}", data.journal().display());
     }
     Ok(stopped?)
 }
@@ -125,14 +125,14 @@ fn without_links(path: &Path) -> PathBuf {
 fn prepare(dir: &Path, options: &MountOptions) -> anyhow::Result<PathBuf> {
     match std::fs::symlink_metadata(dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            std::fs::create_dir_all(dir).with_context(|| format!("cannot make the directory {}", dir.display()))?;
+            std::fs::create_dir_all(dir).with_context(|| format!("cannot create the directory {}", dir.display()))?;
         }
         // What is wrong with it is said below, a dead mount of ours is mended there.
         _ => {}
     }
     attach::preflight(dir, options).map_err(|error| match error {
         AttachError::NotEmpty(dir) => {
-            anyhow::anyhow!("{} is not empty; name an empty directory, or one that is not there yet", dir.display())
+            anyhow::anyhow!("{} is not empty; choose an empty or new directory", dir.display())
         }
         error => error.into(),
     })
@@ -163,7 +163,7 @@ async fn ensure_user(data: &Data, log: Arc<dyn Log>) -> anyhow::Result<DeviceCre
         credential.write(&file)?;
         credential
     };
-    let user = UserName::new(&credential.user).with_context(|| format!("{} names no user", file.display()))?;
+    let user = UserName::new(&credential.user).with_context(|| format!("{} has no valid user name", file.display()))?;
     let identity = server::data::Identity::read(&data.server(), None)?;
     let epoch = server::data::epoch(&data.server())?;
     let mut admin = Admin::connect(&identity, epoch, log, TIMEOUT).await?;
@@ -208,16 +208,16 @@ fn greeting(data: &Data, dir: &Path, source: &OsStr, brokers: &str) -> anyhow::R
     let (second, shown) = (quoted(&second), dir.display());
     Ok(format!(
         "kfs dev: {source} is mounted on {shown}
-Files and keys are kept in {data}; the embedded broker's log is in memory, so this is for trying, not for keeping data.
+Files and keys are kept in {data}; the embedded broker's log is in memory, so use this for evaluation only.
 
 Mount it a second time:
   mkdir -p {second} && {kfs_mount} -o credential={credential} {source} {second}
 Work without a mount:
   {kfs} ls -l --brokers {brokers} --credential {credential} /
-See what is pending:
+Show pending changes:
   {kfs} status {dir}
 
-Ctrl-C ends this mount and its server; unmount a second one before that. The files are there again next time.",
+Ctrl-C stops this mount and its server; unmount any second mount first. The files are kept for the next run.",
         source = source.display(),
         data = data.dir().display(),
         dir = quoted(dir.as_os_str()),
@@ -246,7 +246,7 @@ mod tests {
         std::os::unix::fs::symlink("real", at("link")).expect("makes");
         for (dir, data) in [("x", "x/data"), ("x/dir", "x"), ("x", "x"), ("real", "link/data")] {
             let refused = run(DevArgs { dir: at(dir), data: Some(at(data)) }).expect_err("refused").to_string();
-            assert!(refused.contains("within one another"), "{refused}");
+            assert!(refused.contains("must not contain each other"), "{refused}");
         }
         assert!(!at("x").exists() && std::fs::read_dir(at("real")).expect("reads").next().is_none());
     }

@@ -15,16 +15,16 @@ pub enum FsError {
     #[error(transparent)]
     Name(#[from] NameError),
     /// Something written or changed earlier could not be kept by the server.
-    #[error("what was done to inode {ino} before could not be saved and is lost: {reason}")]
+    #[error("an earlier change to inode {ino} could not be saved and is lost: {reason}")]
     Lost { ino: u64, reason: String, errno: i32 },
     /// Its locks went with the session.
     #[error("a lock taken on this open file was lost; open the file again")]
     LockLost,
-    #[error("{0} is not open (any more)")]
+    #[error("{0} is not open")]
     BadHandle(u64),
     #[error("the write buffer has been full for {waited:?}; kfs status shows what is pending")]
     BufferFull { waited: Duration },
-    #[error("the quota is used up")]
+    #[error("quota exceeded")]
     QuotaExceeded,
     #[error("only the mounting user may own files here; mount as root to keep other owners")]
     Owner,
@@ -34,24 +34,24 @@ pub enum FsError {
     NoAttribute,
     #[error("an extended attribute's name or value is too large")]
     AttributeTooLarge,
-    #[error("not an access control list")]
+    #[error("invalid access control list")]
     BadAcl,
-    #[error("the value has {0} bytes and the buffer fewer")]
+    #[error("the buffer is too small for the value of {0} bytes")]
     BufferTooSmall(usize),
     #[error("a file cannot be larger than {max} bytes")]
     FileTooLarge { max: u64 },
     #[error("a symlink's target has more than 4095 bytes")]
     TargetTooLong,
-    #[error("{what} does not open with this namespace's keys: {reason}")]
+    #[error("cannot decrypt {what} with this namespace's keys: {reason}")]
     Sealed { what: &'static str, reason: String },
-    #[error("{op} got an answer meant for another operation")]
+    #[error("{op} got a reply meant for another operation")]
     WrongAnswer { op: &'static str },
     #[error("not a directory")]
     NotDirectory,
     /// The kernel is to keep what it knows of the name.
-    #[error("a name could not be looked up, and something may be mounted there")]
+    #[error("cannot look up a name that may be a mountpoint")]
     NotLookedUp,
-    #[error("a flag that means nothing here")]
+    #[error("unsupported flag")]
     BadFlags,
 }
 

@@ -54,14 +54,14 @@ pub async fn send_what_others_left(client: Client, login: Login) {
                     let all = left.clone();
                     let gone = tokio::task::spawn_blocking(move || gone(all)).await.unwrap_or_default();
                     for journal in &gone {
-                        tracing::warn!("sent what another mount had left in {}", journal.display());
+                        tracing::warn!("replayed another mount's journal in {}", journal.display());
                     }
                     // One client takes only so many: as long as some go, the rest may be next.
                     tried = if gone.is_empty() { left.clone() } else { Vec::new() };
                 }
                 // The mount itself tells of brokers and servers that are away.
                 Err(error) => {
-                    tracing::info!("cannot send what is left in {} yet: {error:#}", journal.display());
+                    tracing::info!("cannot replay the journal in {} yet: {error:#}", journal.display());
                     match error.downcast_ref() {
                         Some(ConnectError::WrongLogin { .. }) => tokio::time::sleep(REFUSED_FOR).await,
                         Some(ConnectError::SlowDown { retry, .. }) => tokio::time::sleep((*retry).min(SLOW_FOR)).await,

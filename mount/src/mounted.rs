@@ -75,7 +75,7 @@ impl Mounted {
             let _ = detach(&identity, How::Lazy);
             error
         };
-        guardian.watch(&identity).context("cannot guard the mount").map_err(undo)?;
+        guardian.watch(&identity).context("cannot supervise the mount").map_err(undo)?;
         let serving = fuse::serve(fs.clone(), attached).context("cannot serve the mount").map_err(undo)?;
         if let Err(error) = attach::set_read_ahead(&identity) {
             // Plain users may not; the mount's own read-ahead carries them.
@@ -169,7 +169,7 @@ impl Mounted {
     /// Drains and detaches. `false` when it was told to end at once instead.
     async fn stop(&mut self, signals: &mut Signals, say: &impl Fn(&str)) -> bool {
         let dir = self.identity.mountpoint().display().to_string();
-        say(&format!("stopping: sending what is pending in {dir} (press Ctrl-C again to end at once)"));
+        say(&format!("stopping: sending pending changes in {dir} (press Ctrl-C again to exit immediately)"));
         tokio::select! {
             // Whoever stops a service kills it, and its guardian, soon after.
             left = tokio::time::timeout(self.umount_timeout, drain(&self.fs, self.umount_timeout)) => {
@@ -194,11 +194,11 @@ impl Mounted {
                 let now = self.identity.now();
                 tokio::select! {
                     written = write_mapped(now.as_ref().unwrap_or(&self.identity).mountpoint()) => if let Err(error) = written {
-                        say(&format!("what was stored through mappings in {dir} and not synced may be lost: {error}"));
+                        say(&format!("unsynced writes to memory-mapped files in {dir} may be lost: {error}"));
                     },
                     () = at_once(signals) => return self.end_at_once(),
                 }
-                say(&format!("detaching {dir} all the same; what uses it gets errors from now on"));
+                say(&format!("detaching {dir} anyway; programs that use it will get errors"));
                 if let Err(error) = detach(&self.identity, How::Lazy) {
                     say(&error.to_string());
                 }
@@ -233,12 +233,12 @@ async fn write_mapped(mountpoint: &Path) -> io::Result<()> {
     while Instant::now() < deadline {
         match sync.try_wait()? {
             Some(status) if status.success() => return Ok(()),
-            Some(status) => return Err(io::Error::other(format!("sync -f has failed ({status})"))),
+            Some(status) => return Err(io::Error::other(format!("sync -f failed ({status})"))),
             None => tokio::time::sleep(Duration::from_millis(10)).await,
         }
     }
     // It ends with the mount at the latest.
-    Err(io::Error::other(format!("the kernel has not written it within {} s", GOODBYE.as_secs())))
+    Err(io::Error::other(format!("the kernel did not flush them within {} s", GOODBYE.as_secs())))
 }
 
 async fn at_once(signals: &mut Signals) {

@@ -40,15 +40,16 @@ use std::time::Duration;
 /// How long a mount in the background waits after it has found nobody.
 pub(crate) const AGAIN: Duration = Duration::from_secs(5);
 
-/// Mount what kfs stores as a directory. Returns when it is usable.
+/// Mount a kfs file tree on a directory. Returns when the mount is usable.
 #[derive(Parser)]
 #[command(name = "kfs-mount", version, max_term_width = 100, override_usage = "kfs-mount [OPTIONS] SOURCE DIR")]
+#[command(after_help = OPTIONS_HELP)]
 struct Args {
     /// Stay in the foreground.
     #[arg(short = 'f', long)]
     foreground: bool,
     /// Mount options, separated by commas.
-    #[arg(short = 'o', value_name = "OPTIONS", long_help = options_help())]
+    #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<OsString>,
     /// [USER@]HOST:PORT[,HOST:PORT][/PATH]; not needed with `-o remount`.
     source: OsString,
@@ -56,12 +57,7 @@ struct Args {
     dir: Option<PathBuf>,
 }
 
-fn options_help() -> String {
-    format!(
-        "Mount options, separated by commas: {}. Those of mount(8) that only fstab reads are accepted and ignored.",
-        crate::sys::options::KNOWN
-    )
-}
+const OPTIONS_HELP: &str = include_str!("sys/options/help.txt");
 
 /// What is to be mounted, whoever asked.
 struct Call {
@@ -104,7 +100,7 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
         return remount("kfs-mount", &args.dir.unwrap_or_else(|| args.source.into()), &options, 1);
     }
     let Some(dir) = args.dir else {
-        let missing = "the directory to mount on is missing behind the source";
+        let missing = "the directory to mount on is missing after the source";
         let _ = Args::command().error(ErrorKind::MissingRequiredArgument, missing).print();
         return ExitCode::from(2);
     };
@@ -129,7 +125,7 @@ fn mount_helper(args: &[OsString]) -> ExitCode {
     };
     let MountCall { source, dir, options, fake, verbose, namespace } = call;
     for skipped in &options.skipped {
-        proto::errln!("mount.kfs: unknown option `{skipped}` passed over (-s)");
+        proto::errln!("mount.kfs: ignoring unknown option `{skipped}` (-s)");
     }
     if let Some(namespace) = namespace
         && let Err(error) = helper::enter_namespace(&namespace)
@@ -209,7 +205,7 @@ impl Prepared {
     /// Fails if somebody has unmounted what was to be mounted again, or has been quicker.
     fn is_wanted(&self) -> anyhow::Result<()> {
         let is_wanted = self.dead.as_ref().is_none_or(|dead| dead.now().is_some());
-        anyhow::ensure!(is_wanted, "{} is not mounted again: the dead mount there has gone", self.dir.display());
+        anyhow::ensure!(is_wanted, "not restarting the mount on {}: it was unmounted or replaced", self.dir.display());
         Ok(())
     }
 }
@@ -235,12 +231,13 @@ fn prepare(call: &Call) -> anyhow::Result<Prepared> {
     let config = Config::load(&layer)?;
     let mut login = Login::from_config(&config)?;
     if config.mount.journal > 0 {
-        let journals = journal_dir()
-            .context("neither XDG_STATE_HOME nor HOME is set: no place for the journal (journal=0 does without)")?;
+        let journals = journal_dir().context(
+            "no directory for the journal; set XDG_STATE_HOME or HOME, or disable the journal with journal=0",
+        )?;
         anyhow::ensure!(
             !attach::covers(&dir, &journals),
-            "cannot keep the journal in {}: that is within what is to be mounted; set XDG_STATE_HOME to another place \
-             (journal=0 does without)",
+            "cannot keep the journal in {}: it is inside the mountpoint; set XDG_STATE_HOME to another directory, or \
+             disable the journal with journal=0",
             journals.display()
         );
         login.journal = Some(JournalConfig::new(journals, config.mount.journal));
@@ -367,7 +364,7 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
                 if std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
                     let dir = dir.display();
                     tracing::warn!(
-                        "what was saved in {dir} before it could be mounted is below the mount; unmount to get at it"
+                        "files saved in {dir} before it was mounted are hidden below the mount; unmount to reach them"
                     );
                 }
             }
@@ -533,6 +530,17 @@ mod tests {
     use super::*;
     use std::io::Write;
     use std::os::unix::fs::PermissionsExt;
+
+    #[test]
+    fn help_explains_every_mount_option() {
+        let help = Args::command().render_long_help().to_string();
+        let first_column = help.lines().filter_map(|line| line.strip_prefix("  ")?.split("  ").next());
+        let explained: Vec<&str> =
+            first_column.flat_map(|names| names.split(", ")).filter_map(|name| name.split('=').next()).collect();
+        for option in crate::sys::options::KNOWN.split(", ") {
+            assert!(explained.contains(&option.trim_end_matches('=')), "--help does not explain {option}");
+        }
+    }
 
     #[test]
     fn the_log_is_the_users_alone_and_begins_anew_when_it_is_large() {

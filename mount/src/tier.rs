@@ -68,11 +68,11 @@ pub struct TierConfig {
 /// Why a directory cannot be used; the text is one line for the user.
 #[derive(Debug, thiserror::Error)]
 pub enum TierError {
-    #[error("cannot keep content in {}: {reason}; name another directory with cache_dir=, or leave it out", dir.display())]
+    #[error("cannot use the disk cache {}: {reason}; choose another directory with cache_dir=, or omit the option", dir.display())]
     Unusable { dir: PathBuf, reason: io::Error },
-    #[error("cannot keep content in {}: it belongs to uid {owner}, and only one's own is trusted; name another directory with cache_dir=", dir.display())]
+    #[error("cannot use the disk cache {}: it belongs to uid {owner}; choose a directory that you own with cache_dir=", dir.display())]
     NotOwn { dir: PathBuf, owner: u32 },
-    #[error("cannot keep content in {}: that is within what is to be mounted; name another directory with cache_dir=", dir.display())]
+    #[error("cannot use the disk cache {}: it is inside the mountpoint; choose another directory with cache_dir=", dir.display())]
     Within { dir: PathBuf },
 }
 
@@ -260,7 +260,7 @@ impl Shelf {
         let mut sealed = Vec::with_capacity(metadata.len().min(SEALED_MAX_BYTES as u64) as usize);
         let read = (&mut file).take(SEALED_MAX_BYTES as u64 + 1).read_to_end(&mut sealed);
         if read.is_err() || blake3::hash(&sealed) != *hash {
-            tracing::warn!("{} is not what it was; it is thrown away and asked for again", place.display());
+            tracing::warn!("the cache file {} is damaged; downloading its content again", place.display());
             let _ = fs::remove_file(&place);
             return None;
         }
@@ -309,7 +309,10 @@ impl Writer {
         match &why {
             // Once, and again after it has worked.
             Some(why) if !shelf.is_warned.swap(true, Ordering::Relaxed) => {
-                tracing::warn!("cannot keep content in {}: {why}; it is read from the server", shelf.given.display());
+                tracing::warn!(
+                    "cannot write to the disk cache {}: {why}; reading from the server instead",
+                    shelf.given.display()
+                );
             }
             Some(_) => {}
             None => shelf.is_warned.store(false, Ordering::Relaxed),

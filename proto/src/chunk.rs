@@ -73,7 +73,7 @@ pub struct ChunkName {
 
 /// Bytes that are no chunk's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a chunk's name is of the topic {topic}, which holds no content")]
+#[error("invalid chunk name: the topic {topic} holds no content")]
 pub struct ChunkNameError {
     topic: u8,
 }
@@ -156,14 +156,14 @@ impl fmt::Debug for ContentKey {
 /// Why content or its key cannot be opened, or is not sealed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ContentError {
-    #[error("{bytes} bytes are more than a chunk's {CHUNK_BYTES}")]
+    #[error("{bytes} bytes exceed the chunk size limit of {CHUNK_BYTES}")]
     TooLarge { bytes: usize },
-    #[error("the content does not authenticate: damaged, exchanged, or not of this key")]
+    #[error("the content failed authentication: it is damaged, was replaced, or uses another key")]
     Forged,
     /// Authentic, but not content: its writer is broken, or of another version.
     #[error("the content is authentic but malformed: {reason}")]
     Malformed { reason: &'static str },
-    #[error("sealed under key epoch {needed} of the namespace, and the key at hand is of {have}")]
+    #[error("encrypted under namespace key epoch {needed}, but the available key is for epoch {have}")]
     KeyEpoch { needed: u32, have: u32 },
 }
 

@@ -154,7 +154,7 @@ impl Config {
                             files.push(usual);
                         }
                         Err(error) if !is_there_for_us(&usual) => {
-                            tracing::debug!("passed over: {error}");
+                            tracing::debug!("skipped: {error}");
                         }
                         Err(error) => return Err(error),
                     }
@@ -170,7 +170,7 @@ impl Config {
     pub fn brokers(&self) -> Result<&str, ConfigError> {
         self.brokers.as_deref().ok_or(ConfigError::Missing {
             what: "Kafka broker",
-            how: "name one with --brokers HOST:PORT, KFS_BROKERS, or `brokers` in the configuration file",
+            how: "set one with --brokers HOST:PORT, KFS_BROKERS, or `brokers` in the configuration file",
         })
     }
 

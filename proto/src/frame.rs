@@ -169,21 +169,21 @@ pub enum FrameError {
     TooShort { bytes: usize },
     #[error("the record is not from kfs: something else writes to this topic")]
     Foreign,
-    #[error("the frame has format version {version}, this program knows {}; a newer kfs writes here", MAGIC[3])]
+    #[error("the frame has format version {version}, but this program supports {}; upgrade kfs", MAGIC[3])]
     Version { version: u8 },
     #[error("the frame has the unknown kind {kind}")]
     Kind { kind: u8 },
     #[error("the frame's reserved bits are set")]
     Reserved,
-    #[error("the frame says that it has {bytes} bytes, more than {MAX_RECORD_BYTES}")]
+    #[error("the frame declares {bytes} bytes; the limit is {MAX_RECORD_BYTES}")]
     TooLarge { bytes: u64 },
     #[error("the frame's lengths add up to {said} bytes, the record has {is}")]
     Length { said: u64, is: usize },
-    #[error("the frame's body is too short to be sealed")]
+    #[error("the frame's body is too short for its authentication tag")]
     Unsealed,
     #[error("the record has more than {MAX_FRAMES} frames")]
     TooMany,
-    #[error("the record's frames are neither all requests of one session nor all answers and pushes to one")]
+    #[error("the record's frames are neither all requests of one session nor all replies and notifications to one")]
     Mixed,
 }
 

@@ -230,7 +230,7 @@ pub struct Name(Vec<u8>);
 pub enum NameError {
     #[error("a name has at most {} bytes", Name::MAX_BYTES)]
     TooLong,
-    #[error("a name is not empty, not `.` or `..`, and has no `/` and no NUL")]
+    #[error("a name must not be empty, `.` or `..`, or contain `/` or NUL")]
     Invalid,
 }
 

@@ -23,6 +23,6 @@ static SETTINGS: &[u8; 20] = b"dirty_decay_ms:1000\0";
 pub fn give_back_when_idle() {
     if let Err(error) = tikv_jemalloc_ctl::background_thread::write(true) {
         // It costs memory only.
-        tracing::debug!("freed memory is not given back while nothing happens: {error}");
+        tracing::debug!("cannot enable the release of unused memory while idle: {error}");
     }
 }

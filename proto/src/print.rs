@@ -10,7 +10,7 @@ use std::io::{self, Write};
 #[derive(Debug, thiserror::Error)]
 pub enum PrintError {
     /// Whoever read it has had enough, or is gone. That is no failure of the command.
-    #[error("nobody reads what is printed")]
+    #[error("standard output is closed")]
     Closed,
     #[error("cannot print: {0}")]
     Failed(io::Error),

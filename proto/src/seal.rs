@@ -125,12 +125,12 @@ pub enum SealError {
     Malformed(#[from] FrameError),
     /// Forged, damaged, moved from elsewhere, or under another key. Such records
     /// are counted and skipped.
-    #[error("does not authenticate: forged, damaged, out of its place, or sealed under another key")]
+    #[error("failed authentication: forged, damaged, misplaced, or encrypted with another key")]
     Forged,
     /// Whoever holds the key wrote it, and this program does not understand it. Must not be skipped.
-    #[error("authentic, but not understood (written by another version of kfs?): {reason}")]
+    #[error("authentic, but cannot be decoded (written by another version of kfs?): {reason}")]
     Unreadable { reason: String },
-    #[error("sealing would give a record of {bytes} bytes, more than {MAX_RECORD_BYTES}")]
+    #[error("the encrypted record would have {bytes} bytes; the limit is {MAX_RECORD_BYTES}")]
     TooLarge { bytes: usize },
     /// A bug of the caller: a body that MessagePack cannot express.
     #[error("cannot encode the body: {reason}")]
@@ -250,7 +250,7 @@ fn read_body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, SealError> {
     match IgnoredAny::deserialize(&mut decoder) {
         // There is not even the first byte of another value.
         Err(rmp_serde::decode::Error::InvalidMarkerRead(_)) => Ok(body),
-        _ => Err(unreadable("more bytes follow the body".into())),
+        _ => Err(unreadable("unexpected bytes after the body".into())),
     }
 }
 

@@ -202,7 +202,7 @@ impl Serving {
                 Ok(_) | Err(LogError::Unreachable { .. } | LogError::NotAppended { .. }) => {}
                 Err(error) => tracing::warn!("{error}"),
             },
-            Err(error) => tracing::error!("cannot seal the chunk {name}: {error}"),
+            Err(error) => tracing::error!("cannot encrypt the reply for the chunk {name}: {error}"),
         }
     }
 

@@ -13,96 +13,97 @@ pub enum ServerError {
     #[error(transparent)]
     Data(#[from] Arc<DataError>),
     /// Requests wait safely in Kafka meanwhile.
-    #[error("{0}; nothing is applied any more, requests wait in Kafka: see to it and start kfs-server again")]
+    #[error("{0}; the server stopped and requests remain in Kafka; fix the cause and restart kfs-server")]
     Store(StoreError),
-    #[error("{0}; nothing is applied any more, requests wait in Kafka: see to it and start kfs-server again")]
+    #[error("{0}; the server stopped and requests remain in Kafka; fix the cause and restart kfs-server")]
     Packs(PackError),
     #[error(transparent)]
     Log(#[from] LogError),
     #[error(
-        "reading the log has ended: {reason}; nothing is applied any more, requests wait in Kafka: see to it and start \
-         kfs-server again"
+        "cannot read the log: {reason}; the server stopped and requests remain in Kafka; fix the cause and restart \
+         kfs-server"
     )]
     ReadingEnded { reason: String },
     #[error(
-        "the topic {topic} does not stamp its records with their append time, so no time passes here and no lease would \
-         ever expire. Set that with `kafka-configs.sh --bootstrap-server BROKERS --alter --entity-type topics \
-         --entity-name PREFIX.{topic} --add-config message.timestamp.type=LogAppendTime`, and start kfs-server again"
+        "the topic {topic} does not stamp records with their append time, so leases would never expire. Run \
+         `kafka-configs.sh --bootstrap-server BROKERS --alter --entity-type topics --entity-name PREFIX.{topic} \
+         --add-config message.timestamp.type=LogAppendTime` and restart kfs-server"
     )]
     NoAppendTime { topic: &'static str },
     #[error(
-        "{topic}/{partition} is not the log that this server has applied: {reason}. Was the topic recreated, truncated \
-         or rolled back? Nothing was changed here; put the topic's old records back, or go on from the server that has \
-         the newest state with `kfs-server epoch --from DIR`, and let the others take a snapshot of it"
+        "{topic}/{partition} is not the log that this server has applied: {reason}. The topic may have been \
+         recreated, truncated or rolled back. Nothing was changed. Restore the topic, or run `kfs-server epoch \
+         --from DIR` on the server with the newest state and let the others take a snapshot of it"
     )]
     LogChanged { topic: &'static str, partition: u32, reason: String },
     #[error(
-        "{topic}/{partition} ends at offset {end}, but the server {by} has applied it before {applied}: the log has lost \
-         its end. Nothing was changed here; put the topic's old records back, or go on without them from the server that \
-         has the newest state with `kfs-server epoch --from DIR --anyway`, and let the others take a snapshot of it"
+        "{topic}/{partition} ends at offset {end}, but the server {by} has applied it up to {applied}: Kafka has \
+         lost its newest records. Nothing was changed. Restore them, or run `kfs-server epoch --from DIR --anyway` \
+         on the server with the newest state and let the others take a snapshot of it"
     )]
     EndLost { topic: &'static str, partition: u32, end: u64, applied: u64, by: ServerId },
     #[error(
-        "{topic}/{partition} begins at offset {first}, but this server has applied it only before {wanted}: records \
-         that it needs were deleted (too short a retention, a server away for too long, or an old copy of its data). Nothing \
-         was changed here. Take a snapshot of another server with `kfs-server bootstrap`, or, if no data directory is left \
-         that has more than this one, go on from it without what came since: `kfs-server epoch --from DIR`"
+        "{topic}/{partition} begins at offset {first}, but this server must continue at {wanted}: records that it \
+         needs were deleted (short retention, long downtime, or an old backup). Nothing was changed. Take a snapshot \
+         of another server with `kfs-server bootstrap`. If no newer data directory exists, discard the missing \
+         changes with `kfs-server epoch --from DIR`"
     )]
     RecordsGone { topic: &'static str, partition: u32, first: u64, wanted: u64 },
     #[error(
-        "this server is new, and {topic}/{partition} is kept from offset {first} on only, for those that have applied what was \
-         before: take a snapshot of a running server with `kfs-server bootstrap`, then start this one. Nothing was changed"
+        "this server is new, and {topic}/{partition} has been trimmed to offset {first}: take a snapshot of a \
+         running server with `kfs-server bootstrap`, then start this server. Nothing was changed"
     )]
     New { topic: &'static str, partition: u32, first: u64 },
     #[error(
-        "{topic}/{partition} has {records} records and none of this cluster: another kfs cluster uses these topics; \
+        "{topic}/{partition} has {records} records, none from this cluster: another kfs cluster uses these topics; \
          choose another prefix, or use that cluster's data directory or cluster.key"
     )]
     OtherCluster { topic: &'static str, partition: u32, records: u64 },
     #[error(transparent)]
     NotApplied(#[from] NotApplied),
     #[error(
-        "the state of partition {partition} before offset {at} is {} here and {} on the server {by}, which answers: one of \
-         the two is damaged or runs another program. This one stops. See which one it is, with `kfs-server check` while that \
-         server is stopped; then let the damaged one take a snapshot of the other with `kfs-server bootstrap`",
+        "the state hash of partition {partition} before offset {at} is {} here and {} on the active server {by}: one \
+         of them is damaged or runs different code. This server stopped. Find the damaged server with `kfs-server \
+         check`, then run `kfs-server bootstrap` on it",
         short(.here), short(.there)
     )]
     Differs { partition: u32, at: u64, here: [u8; 32], there: [u8; 32], by: ServerId },
     #[error(
-        "the log is the one that this server has applied, so no new epoch is needed: start it with `kfs-server run`. If \
-         records are known to be lost that it had not applied, begin one with --anyway"
+        "the log matches this server's state, so no new epoch is needed; start the server with `kfs-server run`. If \
+         you know that unapplied records were lost, add --anyway"
     )]
     SameLog,
     #[error(
-        "another server had more of this log on disk ({there} records, this one {here}) when it was last heard, {}. Begin the \
-         epoch from that one's data directory; only if it is lost, go on from here without what it had, with --anyway",
+        "another server had more of this log on disk ({there} records, this server {here}) at its last heartbeat, \
+         {}. Start the epoch from that server's data directory. If that directory is lost, add --anyway to discard \
+         its newer changes",
         civil(*.at_ms)
     )]
     OtherHadMore { there: u64, here: u64, at_ms: i64 },
     #[error(
-        "another process has started as the server {server}, with a copy of this data directory, and goes on where this one \
-         stops. Keep that copy: what is written from now on is only there. For a second server make a directory of its own \
-         with `kfs-server init --join`"
+        "another process has started as the server {server} with a copy of this data directory, so this process \
+         stopped. Keep that copy: only it receives new changes. To add a standby, create its directory with \
+         `kfs-server init --join`"
     )]
     Superseded { server: ServerId },
-    #[error("the epoch {} has begun while this server served the one before; start it again", .epoch.0)]
+    #[error("epoch {} started while this server was running; restart kfs-server", .epoch.0)]
     EpochOver { epoch: Epoch },
     #[error(
-        "the epoch {} has begun in some partitions only: let `kfs-server epoch --from DIR` come to its end, or run it again if \
-         it was interrupted; then start this server", .epoch.0
+        "epoch {} has started in some partitions only; wait for `kfs-server epoch --from DIR`, or run it again if it \
+         was interrupted; then start this server", .epoch.0
     )]
     EpochHalfBegun { epoch: Epoch },
     #[error("cannot restore partition {partition} from its checkpoint: {reason}")]
     Restore { partition: u32, reason: String },
-    #[error("the log did not take this server's record in partition {partition} of epoch {}: {reason}", .epoch.0)]
+    #[error("this server's record was not accepted in partition {partition} of epoch {}: {reason}", .epoch.0)]
     NotOpened { partition: u32, epoch: Epoch, reason: String },
     #[error("cannot {tried}: {reason}")]
     System { tried: &'static str, reason: String },
     #[error("a bug, or damage to the state, stopped the server while it {during}: {reason}")]
     Bug { during: &'static str, reason: String },
     #[error(
-        "the disk has not done what it was asked {seconds} s ago; another server answers from here on: see to the disk \
-         and start kfs-server again"
+        "the disk has not responded for {seconds} s; this server stopped so that a standby can take over; check the \
+         disk and restart kfs-server"
     )]
     DiskHangs { seconds: u64 },
     #[error("the server was stopped")]
@@ -132,7 +133,7 @@ impl ServerError {
         }
         let reason = match next < offset {
             true => format!("it now ends at offset {next}, before {offset}"),
-            false => format!("the record before offset {offset} is not the one that was read there"),
+            false => format!("the record before offset {offset} has changed since it was read"),
         };
         ServerError::LogChanged { topic, partition, reason }
     }

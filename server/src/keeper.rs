@@ -58,7 +58,7 @@ pub(crate) struct Keeper {
 /// then the loop finds the same, and stops the server.
 pub(crate) async fn run(keeper: Keeper) {
     if let Err(error) = keeper.keep().await {
-        tracing::error!("{error}; nothing is dropped, written anew or read again any more");
+        tracing::error!("{error}; garbage collection and scrubbing have stopped");
     }
 }
 
@@ -134,7 +134,7 @@ impl Keeper {
         let (_, end) = match self.log.bounds(Topic::Requests, partition) {
             Ok(bounds) => bounds,
             Err(error) => {
-                tracing::warn!("{error}; uploads are looked at later");
+                tracing::warn!("{error}; the cleanup of unreferenced uploads is postponed");
                 return Ok(Some(()));
             }
         };
@@ -193,7 +193,7 @@ impl Keeper {
         let mut damaged = self.packs.take_damaged().into_iter();
         while let Some(name) = damaged.next() {
             if let Logged::Unknown(reason) = self.heal_one(name).await? {
-                tracing::warn!("cannot ask the log yet for the damaged chunk {name}: {reason}");
+                tracing::warn!("cannot fetch the damaged chunk {name} from Kafka yet: {reason}");
                 for name in damaged.by_ref().chain([name]) {
                     self.packs.note_damaged(name);
                 }
@@ -210,11 +210,11 @@ impl Keeper {
         match &logged {
             Logged::Content(content) => {
                 self.packs.heal(name, content.clone())?;
-                tracing::info!("the chunk {name} was damaged, and is kept anew as the log has it");
+                tracing::info!("repaired the damaged chunk {name} from Kafka");
             }
             Logged::Gone => {
                 self.packs.give_up(name);
-                tracing::error!("the chunk {name} is damaged, and the log has it no longer; it is not served");
+                tracing::error!("the chunk {name} is damaged and Kafka no longer has it; reads of it will fail");
             }
             Logged::Unknown(_) => {}
         }
@@ -236,8 +236,8 @@ impl Keeper {
             Ok(Some(Ok(record))) => record,
             Ok(Some(Err(LogError::OutOfRange { .. }))) => return Logged::Gone,
             Ok(Some(Err(error))) => return Logged::Unknown(error.to_string()),
-            Ok(None) => return Logged::Unknown("the log has ended".into()),
-            Err(_) => return Logged::Unknown(format!("no record came within {} s", HEAL_WAIT.as_secs())),
+            Ok(None) => return Logged::Unknown("the Kafka consumer has stopped".into()),
+            Err(_) => return Logged::Unknown(format!("no record arrived within {} s", HEAL_WAIT.as_secs())),
         };
         let found = if name.topic == Topic::Chunks {
             let verified = ingest::verified(&record, &self.cluster, name.epoch..=name.epoch);
@@ -286,6 +286,8 @@ async fn offload<T: Send + Unpin + 'static>(
 ) -> Result<T, ServerError> {
     match task::offload(work).await {
         Ok(done) => Ok(done?),
-        Err(error) => Err(ServerError::System { tried: "keep house", reason: error.to_string() }),
+        Err(error) => {
+            Err(ServerError::System { tried: "run garbage collection or scrubbing", reason: error.to_string() })
+        }
     }
 }

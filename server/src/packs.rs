@@ -82,7 +82,8 @@ pub enum PackError {
     #[error("cannot read the pack {pack} from {objects}: {reason}")]
     Read { pack: u64, objects: String, reason: String },
     #[error(
-        "the pack {pack} in {objects} is damaged: the chunk {name} does not have its hash; restore the pack from a backup"
+        "the pack {pack} in {objects} is damaged: the chunk {name} does not match its hash; restore the pack from a \
+         backup"
     )]
     Damaged { pack: u64, objects: String, name: ChunkName },
 }
@@ -427,7 +428,7 @@ fn remove_unfinished(dir: &Path) {
         if path.extension().is_some_and(|extension| extension.as_encoded_bytes().starts_with(b"pack#"))
             && let Err(error) = std::fs::remove_file(&path)
         {
-            tracing::warn!("cannot delete {}, which was left by a kill: {error}", path.display());
+            tracing::warn!("cannot delete the incomplete file {}: {error}", path.display());
         }
     }
 }

@@ -49,7 +49,7 @@ fn lacks(applied: &Offsets, of: &Offsets) -> bool {
     applied.iter().zip(of).take(compared).any(|(applied, of)| applied.is_some() && applied < of)
 }
 
-/// The times of the design's section 6, changed by tests only.
+/// Failover timing: a timeout spans several heartbeats, so one late heartbeat causes no failover. Only tests change it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules {
     /// Between heartbeats while there are sessions, or something is happening.

@@ -313,7 +313,8 @@ impl Place {
         let Some(bytes) = read().map_err(|e| self.error("read", &e))? else { return Ok(None) };
         let stored: StoredCheckpoint = rmp_serde::from_slice(&bytes).map_err(|e| self.error("understand", &e))?;
         if stored.format != FORMAT {
-            let reason = format!("it has format {}, this kfs-server knows {FORMAT}; run a newer one", stored.format);
+            let reason =
+                format!("it has format {}, but this kfs-server supports {FORMAT}; upgrade kfs-server", stored.format);
             return Err(self.error("use", &reason));
         }
         if stored.cluster != self.cluster {

@@ -36,7 +36,7 @@ fn a_data_directory_is_checked_while_no_server_runs_on_it() {
     let finished = cluster.server_command(&["check"]).run().unwrap();
     assert_eq!(finished.code(), 1);
     let text = finished.text();
-    assert!(text.contains("VIOLATION") && text.contains("does not have its hash"), "{text}");
+    assert!(text.contains("VIOLATION") && text.contains("does not match its hash"), "{text}");
     assert!(finished.stderr.contains("1 violations"), "{}", finished.stderr);
     // The cluster is checked again at its end.
     bytes[1000] ^= 1;

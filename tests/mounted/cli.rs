@@ -58,7 +58,7 @@ fn files_are_put_listed_moved_fetched_and_removed() {
     let input = |to| kfs(&["put", "-", to]).input("typed\n");
     input("/a/typed").finish().unwrap();
     assert_eq!(text(&["get", "/a/typed", "-"]), "typed\n");
-    assert!(input("/a").refused(1).unwrap().contains("name the file"));
+    assert!(input("/a").refused(1).unwrap().contains("specify a target file name"));
     let whole = kfs(&["get", "/a/holes", "-"]).finish().unwrap().text();
     assert!(whole.as_bytes() == fs::read(&sparse).unwrap());
     fs::hard_link(mount.join("a/holes"), mount.join("a/b/again")).unwrap();
@@ -287,7 +287,7 @@ fn status_says_how_a_mount_is() {
     let all = shared().kfs("status", &["status"]).run();
     rustix::process::kill_process(pid, rustix::process::Signal::CONT).unwrap();
     let all = format!("{all:?}");
-    assert!(all.contains(mount.path().to_str().unwrap()) && all.contains("does not answer"), "{all}");
+    assert!(all.contains(mount.path().to_str().unwrap()) && all.contains("does not respond"), "{all}");
 }
 
 #[test]

@@ -406,7 +406,7 @@ fn a_hard_mount_can_be_looked_at_and_unmounted_while_there_is_no_server() {
     let unmounted = command::run(&mut helper, bound).unwrap();
     assert!(!is_mounted(mount.path()));
     let said = unmounted.stderr;
-    assert!(said.contains("changes, ") && !said.contains("did not answer"), "{said}");
+    assert!(said.contains("changes, ") && !said.contains("did not respond"), "{said}");
     mount.wait_gone().unwrap();
     assert!(status(&cluster).contains("unsent changes"), "{}", status(&cluster));
     cluster.start_server().unwrap();
@@ -536,7 +536,7 @@ fn is_sent_by_one_that_runs(options: &str) {
     fs::write(&unreadable, [b'?'; 1000]).unwrap();
     let is_logged =
         |line: String| fs::read_to_string(journals.join("mount.log")).unwrap().contains(&line).then_some(());
-    let is_tried = || is_logged(format!("cannot adopt the journal {}", unreadable.display()));
+    let is_tried = || is_logged(format!("cannot recover the journal {}", unreadable.display()));
     run::wait_for("a try at what cannot be read", 2 * READY_BOUND, is_tried).unwrap();
 
     sh(cluster.dir(), "umount -i -l \"$1\" || fusermount3 -u -z \"$1\"", &[first.path()]).unwrap();
@@ -544,7 +544,7 @@ fn is_sent_by_one_that_runs(options: &str) {
     run::wait_for("what the first one had left", 2 * READY_BOUND, || fs::read_to_string(second.join("unsent")).ok())
         .unwrap();
     first.wait_gone().unwrap();
-    let is_said = |journal: &Path| is_logged(format!("sent what another mount had left in {}", journal.display()));
+    let is_said = |journal: &Path| is_logged(format!("replayed another mount's journal in {}", journal.display()));
     run::wait_for("the log to tell of it", READY_BOUND, || is_said(&journal)).unwrap();
     assert_eq!(is_said(&unreadable), None);
 }

@@ -179,7 +179,7 @@ fn when_the_server_ends_so_does_everything() {
 
     let status = process.wait(Duration::from_secs(60)).unwrap();
     assert_eq!(status.code(), Some(1), "{}", process.output());
-    assert!(process.output().contains("the server has ended: "), "{}", process.output());
+    assert!(process.output().contains("the server stopped: "), "{}", process.output());
     assert!(process.output().contains("No space left on device"), "{}", process.output());
     assert!(!is_mounted(&dev.dir()));
 

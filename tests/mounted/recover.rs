@@ -104,7 +104,7 @@ fn versions_are_kept_apart_and_what_is_only_a_part_is_said_to_be() {
         (inode(100), "the second and more", ""),
         (inode(100) + ".2", "the first, which is long", ": an earlier version"),
         (inode(101), "\0\0edit", ": only the ranges that were changed, with zeros for the rest"),
-        (inode(102), "appended", ": only what was appended"),
+        (inode(102), "appended", ": only the appended data"),
         ("holes".to_owned(), "fill\0\0\0\0", ""),
     ] {
         let path = back.join(name);

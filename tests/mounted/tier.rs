@@ -91,12 +91,12 @@ fn a_directory_that_cannot_be_used_is_named_before_anything_is_mounted() {
     shared().user_add("tier-refused").unwrap();
     let refused = |options: &str| shared().mount_command("tier-refused", options, &dir).refused(1).unwrap();
     let why = refused(&options);
-    assert!(why.contains("cannot keep content in") && why.contains("cache_dir="), "{why}");
+    assert!(why.contains("cannot use the disk cache") && why.contains("cache_dir="), "{why}");
     // Each look at it would be one at the mount.
     let why = refused(&format!("nonempty,cache_dir={}", dir.join("inside").display()));
-    assert!(why.contains("within what is to be mounted") && !dir.join("inside").exists(), "{why}");
+    assert!(why.contains("inside the mountpoint") && !dir.join("inside").exists(), "{why}");
     let journals = dir.join("state");
     let mounting = shared().mount_command("tier-refused", "nonempty", &dir).env("XDG_STATE_HOME", &journals);
     let why = mounting.refused(1).unwrap();
-    assert!(why.contains("cannot keep the journal") && why.contains("within what is to be mounted"), "{why}");
+    assert!(why.contains("cannot keep the journal") && why.contains("inside the mountpoint"), "{why}");
 }

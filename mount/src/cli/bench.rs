@@ -29,16 +29,16 @@ const SENT_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(clap::Args)]
 pub(super) struct BenchArgs {
-    /// A JSON object instead of a table.
+    /// Print JSON instead of a table.
     #[arg(long)]
     json: bool,
-    /// How many small files, of 4 KiB each.
+    /// Number of 4 KiB files.
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     files: u32,
-    /// How large the large file is.
+    /// Size of the large file.
     #[arg(long, value_name = "SIZE", default_value = "64M", value_parser = parse_size)]
     size: u64,
-    /// The directory to work in: a mount, or any other one to compare it with.
+    /// The directory to measure, on any filesystem.
     dir: PathBuf,
 }
 
@@ -78,7 +78,7 @@ struct Bench {
 pub(super) fn run(args: BenchArgs) -> anyhow::Result<()> {
     let interrupted = listen().context("cannot listen for signals")?;
     let place = args.dir.join(format!(".kfs-bench-{}", std::process::id()));
-    fs::create_dir(&place).with_context(|| format!("cannot make {}", place.display()))?;
+    fs::create_dir(&place).with_context(|| format!("cannot create {}", place.display()))?;
     let mount = control::connect_for(&args.dir).ok();
     let mut bench = Bench { place: Place(place), mount, rows: Vec::new(), interrupted };
     bench.small_files(args.files)?;
@@ -115,7 +115,7 @@ fn listen() -> io::Result<Arc<AtomicBool>> {
 impl Bench {
     fn small_files(&mut self, count: u32) -> anyhow::Result<()> {
         let dir = self.place.0.join("small");
-        fs::create_dir(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let path = |number: u32| dir.join(format!("file-{number}"));
         let mut content = Noise(1);
         self.row("create, write 4 KiB, close", count, |number| fs::write(path(number), content.bytes(SMALL_BYTES)))?;
@@ -123,7 +123,7 @@ impl Bench {
         self.row("stat of an absent name", count, |number| match fs::metadata(path(number + count)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(error),
-            Ok(_) => Err(io::Error::other("somebody else works here")),
+            Ok(_) => Err(io::Error::other("another program is using the benchmark directory")),
         })?;
         self.row("list with attributes", 1, |_| fs::read_dir(&dir)?.try_for_each(|entry| entry?.metadata().map(drop)))?;
         self.row("read 4 KiB", count, |number| fs::read(path(number)).map(drop))?;
@@ -133,7 +133,7 @@ impl Bench {
 
     fn large_file(&mut self, size: u64) -> anyhow::Result<()> {
         let path = self.place.0.join("large");
-        let mut file = File::create(&path).with_context(|| format!("cannot make {}", path.display()))?;
+        let mut file = File::create(&path).with_context(|| format!("cannot create {}", path.display()))?;
         let mut content = Noise(2);
         self.row("append 4 KiB, fsync", SYNCED as u32, |_| {
             file.write_all(&content.bytes(SMALL_BYTES))?;

@@ -77,7 +77,7 @@ impl Remote {
         let mut ended = false;
         while !ended || !uploads.is_empty() || !pieces.is_empty() {
             while !ended && uploads.len() < at_once {
-                let plain = next_chunk().await.context("cannot read what is to be uploaded")?;
+                let plain = next_chunk().await.context("cannot read the data to upload")?;
                 ended = plain.len() < CHUNK_BYTES;
                 if plain.is_empty() {
                     break;
@@ -166,7 +166,7 @@ async fn seal_and_upload(client: Client, offset: u64, plain: Vec<u8>) -> anyhow:
 
 async fn download_and_open(client: Client, payload: Bytes, extent: StoredExtent) -> anyhow::Result<Vec<u8>> {
     let sealed = match extent.inline {
-        Some((from, len)) => part(&payload, from, len).context("the server's answer is malformed")?,
+        Some((from, len)) => part(&payload, from, len).context("the server's reply is malformed")?,
         None => client.download(&extent.chunk, Some(0), &client.patience()).await?,
     };
     tokio::task::spawn_blocking(move || {

@@ -14,12 +14,13 @@ use std::os::unix::ffi::OsStrExt;
 pub(super) struct LsArgs {
     #[command(flatten)]
     pub access: Access,
-    /// One line for each entry with mode, links, owner, size and time.
+    /// Show each entry's mode, links, owner, size and time.
     #[arg(short, long)]
     long: bool,
-    /// One JSON object a line.
+    /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
+    /// The remote path.
     #[arg(default_value = "/")]
     path: OsString,
 }
@@ -28,8 +29,10 @@ pub(super) struct LsArgs {
 pub(super) struct StatArgs {
     #[command(flatten)]
     pub access: Access,
+    /// Print JSON.
     #[arg(long)]
     json: bool,
+    /// Remote paths.
     #[arg(required = true)]
     paths: Vec<OsString>,
 }
@@ -38,8 +41,10 @@ pub(super) struct StatArgs {
 pub(super) struct DuArgs {
     #[command(flatten)]
     pub access: Access,
+    /// Print JSON.
     #[arg(long)]
     json: bool,
+    /// The remote path.
     #[arg(default_value = "/")]
     path: OsString,
 }

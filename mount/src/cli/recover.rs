@@ -27,7 +27,7 @@ use tree::{Names, Tree};
 pub(super) struct RecoverArgs {
     #[command(flatten)]
     pub access: Access,
-    /// Write what can be given back into this local directory [default: only list it].
+    /// Write the saved content to this local directory [default: only list the conflicts].
     to: Option<PathBuf>,
 }
 
@@ -47,8 +47,7 @@ impl Change {
 }
 
 pub(super) fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Result<()> {
-    let journals =
-        journal_dir().context("neither XDG_STATE_HOME nor HOME is set: it is not known where journals are")?;
+    let journals = journal_dir().context("cannot locate the journals; set XDG_STATE_HOME or HOME")?;
     let paths = set_aside(&journals).with_context(|| format!("cannot list {}", journals.display()))?;
     let keys = remote.client.keys();
     let (mut changes, mut sealed, mut failed) = (BTreeMap::new(), 0, 0);
@@ -65,12 +64,14 @@ pub(super) fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Result<()>
         }
     }
     if sealed > 0 {
-        proto::errln!("kfs: {sealed} more are other users', or from before this one got new keys");
+        proto::errln!(
+            "kfs: skipped {sealed} conflicts that are encrypted with another user's keys or with earlier keys"
+        );
     }
     if changes.is_empty() && failed == 0 {
-        outln!("nothing {}is set aside in {}", if sealed > 0 { "else " } else { "" }, journals.display())?;
+        outln!("no {}conflicts are saved in {}", if sealed > 0 { "other " } else { "" }, journals.display())?;
         if !rustix::process::geteuid().is_root() {
-            outln!("what mounts by root or fstab set aside is in /var/lib/kfs: run this as root for that")?;
+            outln!("root and fstab mounts save conflicts in /var/lib/kfs; run this command as root to list them")?;
         }
         return Ok(());
     }
@@ -82,10 +83,10 @@ pub(super) fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Result<()>
             for Change { path, op, time } in &changes {
                 outln!("{}  {}, in {}", civil(*time), describe(op, |_| None), path.display())?;
             }
-            outln!("`kfs recover DIR` writes what was written to files into DIR")?;
+            outln!("run `kfs recover DIR` to write the saved content to DIR")?;
         }
     }
-    anyhow::ensure!(failed == 0, "{failed} things could not be recovered");
+    anyhow::ensure!(failed == 0, "{failed} items could not be recovered");
     Ok(())
 }
 
@@ -93,7 +94,7 @@ pub(super) fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Result<()>
 fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<usize> {
     let mut names = Names::default();
     changes.iter().for_each(|change| names.follow(&change.op));
-    std::fs::create_dir_all(to).with_context(|| format!("cannot make {}", to.display()))?;
+    std::fs::create_dir_all(to).with_context(|| format!("cannot create {}", to.display()))?;
     let (mut tree, mut missing) = (Tree::new(to, names), 0);
     let mut tell = |ino: Ino, done: anyhow::Result<(PathBuf, usize)>, remark: &str| match done {
         Ok((path, lacks)) => {
@@ -102,7 +103,7 @@ fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<us
         }
         Err(error) => {
             missing += 1;
-            proto::errln!("kfs: inode {} is not recovered: {error:#}", ino.0);
+            proto::errln!("kfs: cannot recover inode {}: {error:#}", ino.0);
             Ok(())
         }
     };
@@ -115,11 +116,12 @@ fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<us
             (FileKind::File, _) => continue,
             (FileKind::Dir, _) => tree.dir(*ino),
             (FileKind::Symlink, Some(target)) => {
-                let target = keys.open_value(ValuePurpose::SymlinkTarget, target).context("cannot open its target");
+                let target =
+                    keys.open_value(ValuePurpose::SymlinkTarget, target).context("cannot decrypt the symlink's target");
                 target.and_then(|target| tree.make(*ino, |path| symlink(OsStr::from_bytes(&target), path)))
             }
             _ => {
-                say(format_args!("passed over {name:?}: a fifo, socket or device has no content"))?;
+                say(format_args!("skipped {name:?}: a fifo, socket or device has no content"))?;
                 continue;
             }
         };
@@ -140,7 +142,7 @@ fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<us
             tell(ino, written, version.remark())?;
         }
     }
-    say(format_args!("what was set aside stays where it is until you remove it"))?;
+    say(format_args!("the saved conflicts are kept until you delete them"))?;
     Ok(missing)
 }
 

@@ -26,11 +26,11 @@ pub(crate) enum RemoteError {
     NotPermitted { path: String },
     #[error("{path}: {refusal}")]
     Refused { path: String, refusal: Refusal },
-    #[error("{path}: is a directory; -r removes directories and all that is in them")]
+    #[error("{path}: is a directory; -r removes directories and their contents")]
     IsDirectory { path: String },
     #[error("{path}: cannot be moved into itself")]
     IntoItself { path: String },
-    #[error("{path}: cannot be a name ({reason})")]
+    #[error("{path}: invalid name ({reason})")]
     BadName { path: String, reason: &'static str },
     #[error("{path}: {why}")]
     Failed { path: String, why: CallError },
@@ -228,7 +228,7 @@ impl Remote {
     /// `rm`: with `recursive` directories too, deepest first.
     pub async fn remove(&self, path: &OsStr, recursive: bool) -> Result<(), RemoteError> {
         if path.as_bytes().split(|b| *b == b'/').rfind(|part| !part.is_empty()) == Some(b".") {
-            let reason = "`.` cannot be removed; name the directory";
+            let reason = "`.` cannot be removed; give the directory's name";
             return Err(RemoteError::BadName { path: printable(path.as_bytes()), reason });
         }
         let (dir, name) = self.parent(path).await?;
@@ -289,7 +289,7 @@ fn names(path: &OsStr) -> Result<Vec<Name>, RemoteError> {
     for part in path.as_bytes().split(|b| *b == b'/').filter(|part| !part.is_empty() && *part != b".") {
         let bad = |reason| RemoteError::BadName { path: printable(path.as_bytes()), reason };
         if part == b".." {
-            return Err(bad("`..` is not understood here"));
+            return Err(bad("`..` is not supported"));
         }
         names.push(Name::new(part).map_err(|_| bad("a name has at most 255 bytes and no NUL"))?);
     }

@@ -118,22 +118,22 @@ fn parse(line: &str) -> Result<Line, String> {
         "DELETE" => 1..=1,
         "VIEW" => 0..=1,
         "EXIT" => 0..=0,
-        _ => return Err(format!("unknown command {command}; there are {COMMANDS}")),
+        _ => return Err(format!("unknown command {command}; the commands are {COMMANDS}")),
     };
     if !allowed.contains(&args.len()) {
-        return Err(format!("{command} takes other arguments; the commands are {COMMANDS}"));
+        return Err(format!("wrong arguments for {command}; the commands are {COMMANDS}"));
     }
     let second = (args.len() == 2).then(|| args.remove(1));
     let first = args.pop();
     Ok(match (command.as_str(), first) {
         ("UPLOAD", Some(file)) => {
             let name = second.or_else(|| Path::new(&file).file_name().map(OsString::from));
-            let name = name.ok_or_else(|| "UPLOAD: that is not a file's name".to_owned())?;
+            let name = name.ok_or_else(|| "UPLOAD: invalid file name".to_owned())?;
             Line::Upload { file, name }
         }
         ("DOWNLOAD", Some(name)) => {
             let file = second.or_else(|| Path::new(&name).file_name().map(OsString::from));
-            let file = file.ok_or_else(|| "DOWNLOAD: that is not a file's name".to_owned())?;
+            let file = file.ok_or_else(|| "DOWNLOAD: invalid file name".to_owned())?;
             Line::Download { name, file }
         }
         ("DELETE", Some(name)) => Line::Delete { name },

@@ -16,10 +16,10 @@ const ENDING: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args)]
 pub(super) struct StatusArgs {
-    /// One JSON object a mount, a line each.
+    /// Print one line of JSON per mount.
     #[arg(long)]
     json: bool,
-    /// The mounted directory [default: all mounts of yours].
+    /// The mountpoint [default: all your mounts].
     dir: Option<PathBuf>,
 }
 
@@ -56,7 +56,7 @@ pub(super) fn run(args: StatusArgs) -> anyhow::Result<()> {
                 json!({ "mountpoint": mountpoint.to_string(), "source": source, "pid": pid, "mounted": false, "waits": why })
             )?,
             false => outln!(
-                "{source} on {mountpoint} (pid {pid})\n  not mounted yet, and tries again every {} s: {why}",
+                "{source} on {mountpoint} (pid {pid})\n  not mounted yet; retrying every {} s: {why}",
                 AGAIN.as_secs()
             )?,
         }
@@ -81,15 +81,13 @@ fn show_left(dir: &Path) -> anyhow::Result<()> {
     let unread = || format!("cannot look for journals in {}", dir.display());
     for journal in unheld_journals(dir).with_context(unread)? {
         outln!(
-            "a mount that has ended may have left unsent changes in {}; the next mount of the same user sends them",
+            "an earlier mount may have left unsent changes in {}; the next mount of the same user sends them",
             journal.display()
         )?;
     }
     match set_aside(dir).with_context(unread)?.len() {
         0 => {}
-        changes => {
-            outln!("{changes} changes could not be stored any more and were set aside; `kfs recover` lists them")?
-        }
+        changes => outln!("{changes} changes were not applied and are saved locally; list them with `kfs recover`")?,
     }
     Ok(())
 }
@@ -109,11 +107,11 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
     let seconds = |value: &Value| number(value) as f64 / 1000.0;
     let mut lines = vec![format!("{} on {} (pid {})", hello.source, mountpoint, hello.pid)];
     if place.is_none() {
-        lines.push("  unmounted, sending what is left in the background".to_owned());
+        lines.push("  unmounted, sending pending changes in the background".to_owned());
     }
     lines.push(match &client["offline_ms"] {
         Value::Null => format!("  online; last heard from the server {:.1} s ago", seconds(&client["last_heard_ms"])),
-        since => format!("  OFFLINE for {:.0} s: what is cached is shown as of then, the rest waits", seconds(since)),
+        since => format!("  OFFLINE for {:.0} s: cached data may be stale, and other operations wait", seconds(since)),
     });
     lines.push(format!(
         "  pending: {} requests{}, {} of written content",
@@ -152,12 +150,12 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
             hits + misses
         ));
         if let Some(why) = tier["broken"].as_str() {
-            lines.push(format!("  the disk cache does not keep what comes: {why}"));
+            lines.push(format!("  cannot write to the disk cache: {why}"));
         }
     }
     if let trouble @ Value::Object(_) = &client["last_trouble"] {
         let ago = indicatif::HumanDuration(Duration::from_millis(number(&trouble["ago_ms"])));
-        lines.push(format!("  last trouble, {ago} ago: {}", trouble["what"].as_str().unwrap_or("?")));
+        lines.push(format!("  last error, {ago} ago: {}", trouble["what"].as_str().unwrap_or("?")));
     }
     for user in status["used_by"].as_array().into_iter().flatten().filter_map(Value::as_str) {
         lines.push(format!("  used by {user}"));

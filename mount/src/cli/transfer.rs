@@ -25,13 +25,13 @@ const STANDARD: &str = "-";
 pub(super) struct TransferArgs {
     #[command(flatten)]
     pub access: Access,
-    /// Directories too, and all that is in them.
+    /// Copy directories and their contents.
     #[arg(short, long)]
     recursive: bool,
-    /// No progress bar.
+    /// Hide the progress bar.
     #[arg(short, long)]
     quiet: bool,
-    /// What to copy, then the name or directory to copy it to. Here `-` is standard input or output; a file of that name is `./-`.
+    /// Sources, then the target file or directory. `-` is standard input or output; use `./-` for a file of that name.
     #[arg(required = true, num_args = 2..)]
     paths: Vec<OsString>,
 }
@@ -45,10 +45,13 @@ pub(super) async fn put(remote: &Remote, args: &TransferArgs) -> anyhow::Result<
         Err(error) => return Err(error.into()),
     };
     let shown = printable(to.as_bytes());
-    anyhow::ensure!(into_dir || files.len() == 1, "{shown}: no such directory to put several files into");
+    anyhow::ensure!(
+        into_dir || files.len() == 1,
+        "{shown}: no such directory; uploading several files needs a target directory"
+    );
     for file in files {
         if file == STANDARD {
-            anyhow::ensure!(!into_dir && !means_directory(to), "{shown}: name the file to put it into");
+            anyhow::ensure!(!into_dir && !means_directory(to), "{shown}: specify a target file name");
             remote.write_file(to, standard_input()?, 0o666 & !umask(), |_| ()).await?;
             continue;
         }
@@ -80,7 +83,7 @@ pub(super) async fn put(remote: &Remote, args: &TransferArgs) -> anyhow::Result<
                 put_one(remote, &file, &target, args.quiet).await?;
             } else {
                 anyhow::ensure!(args.recursive, "{} is not a file", file.display());
-                proto::errln!("kfs: {} is no file, directory or symlink: left out", file.display());
+                proto::errln!("kfs: skipped {}: not a file, directory or symlink", file.display());
             }
         }
     }
@@ -97,7 +100,11 @@ pub(super) async fn get(remote: &Remote, args: &TransferArgs) -> anyhow::Result<
     }
     let to = Path::new(to);
     let into_dir = to.is_dir();
-    anyhow::ensure!(into_dir || names.len() == 1, "{}: no such directory to get several files into", to.display());
+    anyhow::ensure!(
+        into_dir || names.len() == 1,
+        "{}: no such directory; downloading several files needs a target directory",
+        to.display()
+    );
     for name in names {
         let target = local_name(Path::new(name)).ok().filter(|_| into_dir);
         let target = target.map_or_else(|| to.to_owned(), |name| to.join(name));
@@ -122,7 +129,7 @@ pub(super) async fn get(remote: &Remote, args: &TransferArgs) -> anyhow::Result<
                         // Its owner fills it, whatever it was open to.
                         let mode = (attr.mode & 0o777) | 0o700;
                         let made = std::fs::DirBuilder::new().mode(mode).create(&target);
-                        made.with_context(|| format!("cannot make {}", target.display()))?;
+                        made.with_context(|| format!("cannot create {}", target.display()))?;
                     }
                     remote
                         .each_entry(attr.ino, |entry| {
@@ -137,18 +144,18 @@ pub(super) async fn get(remote: &Remote, args: &TransferArgs) -> anyhow::Result<
                     let link = remote.readlink(attr.ino).await?;
                     anyhow::ensure!(
                         args.recursive,
-                        "{} is a symlink to {}; name that, or download the link itself with -r",
+                        "{} is a symlink to {}; download its target, or the link itself with -r",
                         printable(name.as_bytes()),
                         printable(&link)
                     );
                     gives_way(&target)?;
                     let partial = partial_name(&target);
                     std::os::unix::fs::symlink(OsStr::from_bytes(&link), &partial)
-                        .with_context(|| format!("cannot make the symlink {}", target.display()))?;
+                        .with_context(|| format!("cannot create the symlink {}", target.display()))?;
                     let _gone_at_the_end = Partial(&partial);
                     std::fs::rename(&partial, &target).with_context(|| format!("cannot write {}", target.display()))?;
                 }
-                _ => proto::errln!("kfs: {} is no file, directory or symlink: left out", printable(name.as_bytes())),
+                _ => proto::errln!("kfs: skipped {}: not a file, directory or symlink", printable(name.as_bytes())),
             }
         }
     }
@@ -220,7 +227,7 @@ pub(super) async fn get_one(remote: &Remote, name: &OsStr, file: &Path, quiet: b
 /// Fails if something is there that neither a file nor a symlink may take the place of: a directory, a device, a pipe.
 fn gives_way(target: &Path) -> anyhow::Result<()> {
     let is_other = std::fs::symlink_metadata(target).is_ok_and(|there| !there.is_file() && !there.is_symlink());
-    anyhow::ensure!(!is_other, "{} is not a file: nothing is written there", target.display());
+    anyhow::ensure!(!is_other, "{} is not a file; refusing to overwrite it", target.display());
     Ok(())
 }
 
@@ -279,7 +286,7 @@ fn progress(bytes: u64, name: String, quiet: bool) -> ProgressBar {
 }
 
 fn local_name(path: &Path) -> anyhow::Result<&OsStr> {
-    path.file_name().with_context(|| format!("{} is not a file's name", path.display()))
+    path.file_name().with_context(|| format!("{} is not a valid file name", path.display()))
 }
 
 fn join(dir: &OsStr, name: &OsStr) -> OsString {

@@ -221,7 +221,7 @@ impl Journal {
             }
             Err(error) => {
                 let reason = format!("cannot keep a journal in {}: {error}", config.dir.display());
-                tracing::warn!("{reason}; closing a file waits for the server meanwhile");
+                tracing::warn!("{reason}; close() waits for the server until the journal works again");
                 state.broken = Some(reason);
                 state.make_at_ms = Some(clock.now_ms() + MAKE_AGAIN_MS);
             }
@@ -250,7 +250,7 @@ impl Journal {
             let sync = |file: &JournalFile| if *number == Journaled::OWN_FILE { Ok(()) } else { file.sync() };
             // Where this fails, the entries themselves still name it.
             if let Err(error) = file.note_session(&self.key, session).and_then(|()| sync(file)) {
-                tracing::warn!("cannot note the session in {}: {error}", file.path().display());
+                tracing::warn!("cannot record the session in {}: {error}", file.path().display());
             }
         }
     }
@@ -302,7 +302,7 @@ impl Journal {
             if let Some(file) = state.files.get_mut(&together[0].0.file)
                 && let Err(error) = file.sent(&self.key, session, &entries)
             {
-                tracing::warn!("cannot note a sending in {}: {error}", file.path().display());
+                tracing::warn!("cannot record a sent request in {}: {error}", file.path().display());
             }
         }
     }
@@ -313,7 +313,7 @@ impl Journal {
         if let Some(file) = self.state().files.get_mut(&journaled.file)
             && let Err(error) = file.refused(journaled.entry)
         {
-            tracing::warn!("cannot note a refusal in {}: {error}", file.path().display());
+            tracing::warn!("cannot record a rejection in {}: {error}", file.path().display());
         }
     }
 
@@ -336,7 +336,7 @@ impl Journal {
         if let Some(file) = self.state().files.get_mut(&Journaled::OWN_FILE)
             && let Err(error) = file.tell_over(&self.key)
         {
-            tracing::warn!("cannot note answers in {}: {error}", file.path().display());
+            tracing::warn!("cannot record replies in {}: {error}", file.path().display());
         }
     }
 
@@ -345,7 +345,7 @@ impl Journal {
         let session = state.session;
         let Some(file) = state.files.get_mut(&journaled.file) else { return };
         if let Err(error) = note(file) {
-            tracing::warn!("cannot note an answer in {}: {error}", file.path().display());
+            tracing::warn!("cannot record a reply in {}: {error}", file.path().display());
         }
         if !file.is_idle() {
             return;
@@ -367,14 +367,15 @@ impl Journal {
         match self.keep_conflict(journaled) {
             Ok(path) => {
                 tracing::warn!(
-                    "could not finish to {what}, and now it no longer applies ({reason}); kept in {}, and `kfs recover` gives it back",
+                    "could not {what} ({reason}); the change is saved as a conflict in {}; retrieve it with `kfs \
+                     recover`",
                     path.display()
                 );
                 self.done(journaled);
             }
             // It stays in its journal, for the next start to try again.
             Err(error) => {
-                tracing::warn!("could not finish to {what} ({reason}), and it cannot be set aside: {error}");
+                tracing::warn!("could not {what} ({reason}), and cannot save the change as a conflict: {error}");
             }
         }
     }
@@ -440,7 +441,7 @@ impl Journal {
             Err(error) => {
                 let reason = format!("cannot write {}: {error}", file.path().display());
                 if state.broken.as_ref() != Some(&reason) {
-                    tracing::warn!("{reason}; closing a file waits for the server meanwhile");
+                    tracing::warn!("{reason}; close() waits for the server until the journal works again");
                 }
                 state.broken = Some(reason);
                 None
@@ -512,7 +513,7 @@ impl State {
                 Ok(Some(file)) => found.push(file),
                 // Another client's, running.
                 Ok(None) => {}
-                Err(error) => tracing::warn!("cannot adopt the journal {}: {error}", path.display()),
+                Err(error) => tracing::warn!("cannot recover the journal {}: {error}", path.display()),
             }
         }
         // Two made in one millisecond, or by a clock that was set back: by name, in whatever order the directory is.
@@ -532,7 +533,10 @@ impl State {
             let mut once = HashSet::new();
             new.retain(|session| once.insert(*session));
             if seen.len() + new.len() > Open::MAX_PREDECESSORS {
-                tracing::warn!("{} is left for the next start: too many journals at once", file.path().display());
+                tracing::warn!(
+                    "too many journals to replay at once; {} is left for the next start",
+                    file.path().display()
+                );
                 continue;
             }
             seen.extend(once);

@@ -29,7 +29,7 @@ pub struct SealedContent {
 /// Why something of the namespace cannot be opened or sealed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    #[error("it needs key epoch {needed} of the namespace, which this login did not get; mount again")]
+    #[error("this login lacks the namespace key for key epoch {needed}; mount again")]
     NoEpoch { needed: u32 },
     #[error(transparent)]
     Content(#[from] ContentError),
@@ -48,7 +48,9 @@ impl ContentKeys {
             }
         }
         let Some(oldest) = epochs.values().next() else {
-            return Err("the server has no key of the namespace for this user; set the password again".to_owned());
+            return Err(
+                "the server has no namespace key for this user; ask the administrator to reset the password".to_owned()
+            );
         };
         // Every login gets that one, whatever came later.
         let journal = oldest.journal_key(user.as_str());

@@ -58,7 +58,7 @@ async fn try_once(config: &ClientConfig, deadline: Instant, patience: Duration) 
             return Err(ConnectError::SlowDown { user: config.user.clone(), retry: Duration::from_millis(retry_ms) });
         }
         LoginAnswer::Refused => return Err(ConnectError::WrongLogin { user: config.user.clone() }),
-        LoginAnswer::Done { .. } => return Err(protocol("a login ended before it began")),
+        LoginAnswer::Done { .. } => return Err(protocol("the login result arrived before the challenge")),
     };
     let (secret, user) = (config.secret.clone(), config.user.clone());
     let for_thread = credential.clone();
@@ -75,7 +75,7 @@ async fn try_once(config: &ClientConfig, deadline: Instant, patience: Duration) 
         LoginAnswer::SlowDown { retry_ms } => {
             return Err(ConnectError::SlowDown { user: config.user.clone(), retry: Duration::from_millis(retry_ms) });
         }
-        LoginAnswer::Challenge { .. } => return Err(protocol("a login was asked for its beginning twice")),
+        LoginAnswer::Challenge { .. } => return Err(protocol("the login challenge arrived twice")),
     };
     let answered_ms = proto::clock::monotonic_ms() as i64;
     let done = LoginDone::open(&finished.session_secret.login_key(), finished.session, &sealed)
@@ -119,7 +119,7 @@ impl<'a> Attempt<'a> {
             Err(_) => {
                 return Err(ConnectError::Log(LogError::Unreachable {
                     brokers: config.brokers.clone(),
-                    reason: format!("no answer within {} s", patience.as_secs()),
+                    reason: format!("no reply within {} s", patience.as_secs()),
                 }));
             }
         };
@@ -161,7 +161,7 @@ impl<'a> Attempt<'a> {
                             return Err(error.into());
                         }
                         Some(Err(_)) => {}
-                        None => return Err(protocol("the log has ended")),
+                        None => return Err(protocol("the Kafka consumer has stopped")),
                     },
                     () = tokio::time::sleep_until(again) => break,
                 }

@@ -91,7 +91,7 @@ pub fn describe(op: &Op, path_of: impl Fn(Ino) -> Option<PathBuf>) -> String {
         None => format!("{name:?} in directory {}", dir.0),
     };
     match op {
-        Op::View(_) => "a look at the namespace".to_owned(),
+        Op::View(_) => "read metadata".to_owned(),
         Op::Upload(Upload::Create { dir, name, .. }) => format!("create {}", named(dir, name)),
         Op::Upload(Upload::Link { dir, name, .. }) => format!("link {}", named(dir, name)),
         Op::Upload(Upload::Rename { from_dir, from, to_dir, to, .. }) => {
@@ -106,7 +106,7 @@ pub fn describe(op: &Op, path_of: impl Fn(Ino) -> Option<PathBuf>) -> String {
         Op::Upload(Upload::RemoveXattr { ino, .. }) => format!("remove an attribute of {}", inode(ino)),
         Op::Upload(Upload::SetAcl { ino, .. }) => format!("set an access control list of {}", inode(ino)),
         Op::Upload(Upload::Merge { ino, .. }) => format!("merge small extents of inode {}", ino.0),
-        Op::Upload(Upload::Accessed { inodes }) => format!("tell when {} inodes were read", inodes.len()),
+        Op::Upload(Upload::Accessed { inodes }) => format!("update access times of {} inodes", inodes.len()),
         Op::Upload(Upload::Fallocate { ino, len, .. }) => format!("allocate or clear {len} bytes of {}", inode(ino)),
         Op::Upload(Upload::Clone { from, to, .. }) => {
             format!("copy {} bytes of {} to {}", from.len, inode(&from.ino), inode(to))
@@ -115,7 +115,7 @@ pub fn describe(op: &Op, path_of: impl Fn(Ino) -> Option<PathBuf>) -> String {
         Op::Delete(Delete::Rmdir { dir, name }) => format!("remove directory {}", named(dir, name)),
         Op::Lock(LockOp::Lock { ino, .. }) => format!("lock {}", inode(ino)),
         Op::Lock(LockOp::Unlock { ino, .. }) => format!("unlock {}", inode(ino)),
-        Op::Lock(LockOp::Test { ino, .. }) => format!("a look at the locks of {}", inode(ino)),
-        Op::Session(_) => "a record about the session".to_owned(),
+        Op::Lock(LockOp::Test { ino, .. }) => format!("query the locks of {}", inode(ino)),
+        Op::Session(_) => "update the session".to_owned(),
     }
 }

@@ -397,7 +397,7 @@ impl Transfers {
             if !are_repeated {
                 inner.counters.reads.fetch_add(1, Ordering::Relaxed);
             }
-            tracing::debug!(chunks = chunks.len(), under_way = downloads.under_way, room, "content is asked for");
+            tracing::debug!(chunks = chunks.len(), under_way = downloads.under_way, room, "requested content");
             downloads.send(inner, link, chunks);
         }
     }
@@ -420,7 +420,7 @@ impl Transfers {
         let mut downloads = lock(&self.downloads);
         let (Served::Chunk(name) | Served::Missing(name)) = &opened.body;
         let now = Instant::now();
-        tracing::debug!(took = ?(now - read.at), is_wanted = downloads.chunks.contains_key(name), "content has come");
+        tracing::debug!(took = ?(now - read.at), is_wanted = downloads.chunks.contains_key(name), "received content");
         downloads.coming.came(now, read.at);
         if let Served::Chunk(_) = &opened.body {
             downloads.came(now, read.at, frame.payload().len(), link.most_chunks());
@@ -506,7 +506,7 @@ impl Downloads {
                 drop(inner.config.log.append(Topic::Reads, link.partition, sealed.record));
             }
             // Names of a fixed length, at most 64: it always fits.
-            Err(error) => tracing::error!("cannot ask for chunks: {error}"),
+            Err(error) => tracing::error!("cannot request chunks: {error}"),
         }
     }
 
@@ -521,7 +521,7 @@ impl Downloads {
         let mut asked: Vec<(Instant, ChunkName)> = asked().collect();
         asked.sort_by_key(|(asked, _)| *asked);
         let mut probes = if is_silent { PROBES } else { 0 };
-        tracing::debug!(under_way = self.under_way, all, is_silent, "some content is asked for again");
+        tracing::debug!(under_way = self.under_way, all, is_silent, "requesting content again");
         for (asked, name) in asked {
             if !(all || probes > 0 || self.coming.is_overtaken(asked)) {
                 continue;

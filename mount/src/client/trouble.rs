@@ -79,7 +79,7 @@ impl LastTrouble {
     /// The server was last heard then.
     pub fn heard(&self, heard_ms: u64) {
         if self.ends(heard_ms) {
-            tracing::warn!("the server answers again");
+            tracing::warn!("the server is reachable again");
         }
     }
 

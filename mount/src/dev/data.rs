@@ -20,7 +20,7 @@ impl Data {
             .recursive(true)
             .mode(0o700)
             .create(&dir)
-            .with_context(|| format!("cannot make the data directory {}", dir.display()))?;
+            .with_context(|| format!("cannot create the data directory {}", dir.display()))?;
         let path = dir.join("lock");
         let mut lock = OpenOptions::new()
             .read(true)
@@ -37,7 +37,7 @@ impl Data {
                 // The holder's pid is for people; the lock itself is what counts.
                 let _ = lock.read_to_string(&mut pid);
                 anyhow::bail!(
-                    "another `kfs dev` (pid {}) uses {}; end it, or give this one a directory of its own with --data",
+                    "another `kfs dev` (pid {}) uses {}; stop it, or choose another directory with --data",
                     pid.trim(),
                     dir.display()
                 );
@@ -75,9 +75,9 @@ impl Data {
     /// Programs of this very build under their own names, so that the commands
     /// printed work wherever `kfs` was started from.
     pub fn link_program(&self, name: &str) -> anyhow::Result<PathBuf> {
-        let program = std::env::current_exe().context("cannot tell where this program is")?;
+        let program = std::env::current_exe().context("cannot find the path of this program")?;
         let bin = self.dir.join("bin");
-        std::fs::create_dir_all(&bin).with_context(|| format!("cannot make {}", bin.display()))?;
+        std::fs::create_dir_all(&bin).with_context(|| format!("cannot create {}", bin.display()))?;
         let link = bin.join(name);
         match std::fs::remove_file(&link) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -85,7 +85,7 @@ impl Data {
             }
             _ => {}
         }
-        std::os::unix::fs::symlink(program, &link).with_context(|| format!("cannot make {}", link.display()))?;
+        std::os::unix::fs::symlink(program, &link).with_context(|| format!("cannot create {}", link.display()))?;
         Ok(link)
     }
 }
@@ -103,7 +103,7 @@ fn default_dir() -> anyhow::Result<PathBuf> {
         Some(dir) => dir,
         None => {
             let home = std::env::var_os("HOME").filter(|home| !home.is_empty());
-            PathBuf::from(home.context("neither XDG_DATA_HOME nor HOME is set; name a directory with --data")?)
+            PathBuf::from(home.context("neither XDG_DATA_HOME nor HOME is set; choose a directory with --data")?)
                 .join(".local/share")
         }
     };

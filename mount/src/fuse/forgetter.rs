@@ -53,7 +53,7 @@ fn told(result: io::Result<()>, ino: u64) {
     match result {
         // The kernel does not have it.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => tracing::debug!(ino, %error, "the kernel was not told to ask again"),
+        Err(error) => tracing::debug!(ino, %error, "cannot invalidate the kernel's cached metadata"),
         Ok(()) => {}
     }
 }

@@ -48,7 +48,7 @@ pub(super) fn start(notifier: Notifier) -> io::Result<(Invalidator, KernelPages)
         let (notifier, tasks) = (notifier.clone(), tasks.clone());
         worker.add_thread("kfs-invalidate", Inodes::next, move |(ino, told)| {
             if let Err(error) = notifier.inval_inode(INodeNo(ino), 0, 0) {
-                tracing::debug!(ino, %error, "the kernel's pages were not dropped");
+                tracing::debug!(ino, %error, "cannot invalidate the kernel's cached pages");
             }
             for done in told {
                 // Whoever has given up does not look.

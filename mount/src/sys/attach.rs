@@ -48,13 +48,13 @@ pub struct Attached {
 pub enum AttachError {
     #[error("mountpoint {} does not exist; create it: mkdir -p {}", .0.display(), .0.display())]
     Missing(PathBuf),
-    #[error("mountpoint {} is not a directory; name a directory", .0.display())]
+    #[error("mountpoint {} is not a directory", .0.display())]
     NotADirectory(PathBuf),
-    #[error("mountpoint {} is not empty; name an empty directory, or hide its content with -o nonempty", .0.display())]
+    #[error("mountpoint {} is not empty; choose an empty directory, or hide its content with -o nonempty", .0.display())]
     NotEmpty(PathBuf),
     #[error("{} is already mounted on {}; unmount it first: umount {}", .what.to_string_lossy(), .dir.display(), .dir.display())]
     AlreadyMounted { dir: PathBuf, what: OsString },
-    #[error("mountpoint {} is a {fstype} mount that does not answer; unmount it first: umount -l {}", .dir.display(), .dir.display())]
+    #[error("mountpoint {} is a {fstype} mount that does not respond; unmount it first: umount -l {}", .dir.display(), .dir.display())]
     DeadForeign { dir: PathBuf, fstype: String },
     #[error("mountpoint {} is a dead kfs mount that cannot be detached: {why}; as its owner or root: umount -l {}", .dir.display(), .dir.display())]
     DeadKfs { dir: PathBuf, why: String },
@@ -62,21 +62,19 @@ pub enum AttachError {
     NotPermitted { dir: PathBuf, why: String },
     #[error("{DEV_FUSE} does not exist, so nothing can be mounted; load the module: modprobe fuse")]
     NoDevFuse,
-    #[error("{DEV_FUSE} may not be opened by uid {uid}; let an administrator allow it: chmod 666 {DEV_FUSE}")]
+    #[error("uid {uid} may not open {DEV_FUSE}; ask an administrator to run: chmod 666 {DEV_FUSE}")]
     DevFuseNotPermitted { uid: u32 },
     #[error("cannot open {DEV_FUSE}: {0}; load the module: modprobe fuse")]
     DevFuse(io::Error),
     #[error("fusermount3 is not installed, and only root can mount without it; install it: apt install fuse3")]
     NoFusermount,
-    #[error(
-        "allow_other is not allowed to plain users here; put the line user_allow_other into /etc/fuse.conf, or mount as root"
-    )]
+    #[error("allow_other is disabled for unprivileged users; add user_allow_other to /etc/fuse.conf, or mount as root")]
     AllowOther,
-    #[error("mount option `{0}` is for root alone; leave it out")]
+    #[error("mount option `{0}` requires root; remove it, or mount as root")]
     RootOnly(&'static str),
     #[error("fusermount3 could not mount on {}: {said}", .dir.display())]
     Fusermount { dir: PathBuf, said: String },
-    #[error("the source holds a NUL byte")]
+    #[error("the source contains a NUL byte")]
     SourceNul,
     #[error("cannot mount on {}: {why}", .dir.display())]
     Other { dir: PathBuf, why: io::Error },
@@ -109,7 +107,7 @@ pub fn preflight(dir: &Path, options: &MountOptions) -> Result<PathBuf, AttachEr
 /// Mounts. Checks the directory again, as [`preflight`] does.
 pub fn attach(source: &OsStr, dir: &Path, options: &MountOptions) -> Result<Attached, AttachError> {
     // Without a place for that it works all the same, as long as nobody else mounts there now.
-    let _alone = mount_alone().inspect_err(|e| tracing::debug!("others may be mounting: {e}"));
+    let _alone = mount_alone().inspect_err(|e| tracing::debug!("cannot lock out concurrent mounts: {e}"));
     let (dir, dead) = usable_mountpoint(dir, options)?;
     let fd = match dead {
         None => mount(source, &dir, options)?,
@@ -120,11 +118,11 @@ pub fn attach(source: &OsStr, dir: &Path, options: &MountOptions) -> Result<Atta
             if is_root()
                 && let Err(e) = super::utab::add(source, &dir)
             {
-                tracing::debug!("no entry in utab, so umount(8) may not drain: {e}");
+                tracing::debug!("cannot update utab, so umount(8) may not wait for pending changes: {e}");
             }
             Ok(Attached { fd, identity })
         }
-        Ok(_) => Err(AttachError::Other { dir, why: io::Error::other("the mount has gone again") }),
+        Ok(_) => Err(AttachError::Other { dir, why: io::Error::other("the new mount has disappeared") }),
         Err(why) => Err(AttachError::Other { dir, why }),
     }
 }
@@ -167,8 +165,7 @@ fn mount_in_place_of(
         && entries.next().is_some()
     {
         tracing::warn!(
-            "there are files in the directory below the mount on {}: what was saved in the moment between the dead mount and \
-             this one is there; unmount it to get at them",
+            "files are hidden below the mount on {}, possibly saved while it restarted; unmount to reach them",
             dir.display()
         );
     }
@@ -209,7 +206,7 @@ fn not_permitted_or_other(dir: &Path, why: io::Error) -> AttachError {
     let dir = dir.to_owned();
     match why.kind() {
         io::ErrorKind::PermissionDenied => {
-            AttachError::NotPermitted { dir, why: format!("{why}; name a directory of your own") }
+            AttachError::NotPermitted { dir, why: format!("{why}; choose a directory that you own") }
         }
         _ => AttachError::Other { dir, why },
     }
@@ -348,7 +345,7 @@ fn mount_by_helper(source: &OsStr, dir: &Path, options: &MountOptions) -> Result
         let mut child = child;
         // It runs as root, so this may not reach it; then it ends by itself once its socket has gone.
         let _ = child.kill();
-        let said = format!("it did not answer within {FUSERMOUNT_TIMEOUT:?}");
+        let said = format!("timed out after {FUSERMOUNT_TIMEOUT:?}");
         return Err(AttachError::Fusermount { dir: dir.to_owned(), said });
     }
     let output = child.wait_with_output().map_err(other)?;
@@ -414,12 +411,13 @@ fn helper_error(dir: &Path, stderr: &str) -> AttachError {
     } else if has("failed to open /dev/fuse") {
         AttachError::DevFuseNotPermitted { uid: rustix::process::getuid().as_raw() }
     } else if has("no write access to mountpoint") || has("not owner of mountpoint") || has("bad mount point") {
-        AttachError::NotPermitted { dir, why: format!("{said}; name a directory of your own") }
+        AttachError::NotPermitted { dir, why: format!("{said}; choose a directory that you own") }
     } else if has("mount failed: Operation not permitted") {
-        let why = "fusermount3 has no right to mount; it must be installed setuid root (apt install --reinstall fuse3)";
+        let why =
+            "fusermount3 is not permitted to mount; it must be installed setuid root (apt install --reinstall fuse3)";
         AttachError::NotPermitted { dir, why: why.to_owned() }
     } else if said.is_empty() {
-        AttachError::Fusermount { dir, said: "it ended without a word".to_owned() }
+        AttachError::Fusermount { dir, said: "it exited without an error message".to_owned() }
     } else {
         AttachError::Fusermount { dir, said }
     }
@@ -448,6 +446,6 @@ mod tests {
         assert!(of("fusermount3: user has no write access to mountpoint /d\n").contains("not permitted"));
         assert!(of("fusermount3: mount failed: Operation not permitted\n").contains("setuid root"));
         assert!(of("fusermount3: odd\nthing\n").ends_with("odd; thing"));
-        assert!(of("").contains("without a word"));
+        assert!(of("").contains("without an error message"));
     }
 }

@@ -118,19 +118,19 @@ enum Answer {
 /// Why a running mount could not be asked.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
-    #[error("no kfs mount of yours runs on {}; see what is mounted: kfs status", .0.display())]
+    #[error("no kfs mount of yours runs on {}; list your mounts with `kfs status`", .0.display())]
     NoDaemon(PathBuf),
-    #[error("the mount on {} does not answer: its process has been stopped or killed, or it is not yours", .0.display())]
+    #[error("the mount on {} does not respond: its process was stopped or killed, or belongs to another user", .0.display())]
     Mute(PathBuf),
     #[error("cannot use {} for control sockets: {why}", .dir.display())]
     Dir { dir: PathBuf, why: String },
-    #[error("the mount on {mountpoint} (pid {pid}) did not answer within {waited:?}")]
+    #[error("the mount on {mountpoint} (pid {pid}) did not respond within {waited:?}")]
     Silent { mountpoint: String, pid: u32, waited: Duration },
-    #[error("the mount on {mountpoint} (pid {pid}) says: {said}")]
+    #[error("the mount on {mountpoint} (pid {pid}) reports: {said}")]
     Refused { mountpoint: String, pid: u32, said: String },
     #[error("cannot talk to the mount on {mountpoint} (pid {pid}): {why}")]
     Broken { mountpoint: String, pid: u32, why: io::Error },
-    #[error("cannot read what is mounted: {0}")]
+    #[error("cannot read the mount table: {0}")]
     Mounts(io::Error),
 }
 
@@ -335,7 +335,7 @@ impl Called {
         let mut stream = BufReader::new(self.stream);
         let hello: Hello = serde_json::from_str(&read_line(&mut stream, deadline)?)?;
         if hello.version != VERSION {
-            return Err(io::Error::other(format!("it speaks version {} of the control lines", hello.version)));
+            return Err(io::Error::other(format!("unsupported control protocol version {}", hello.version)));
         }
         Ok(Connection { stream, hello, process: self.process })
     }
@@ -406,7 +406,7 @@ impl Connection {
         let (mountpoint, pid) = (self.hello.mountpoint.clone(), self.hello.pid);
         match answer {
             Ok(Answer::Error(said)) => ControlError::Refused { mountpoint, pid, said },
-            Ok(_) => ControlError::Broken { mountpoint, pid, why: io::Error::other("it answered something else") },
+            Ok(_) => ControlError::Broken { mountpoint, pid, why: io::Error::other("unexpected reply") },
             Err(e) if e.kind() == io::ErrorKind::TimedOut => ControlError::Silent { mountpoint, pid, waited },
             Err(why) => ControlError::Broken { mountpoint, pid, why },
         }
@@ -428,7 +428,7 @@ fn read_line(stream: &mut BufReader<UnixStream>, deadline: Instant) -> io::Resul
                 line.pop();
                 return String::from_utf8(line).map_err(io::Error::other);
             }
-            Ok(_) if line.len() >= LINE_BYTES_MAX => return Err(io::Error::other("its line is too long")),
+            Ok(_) if line.len() >= LINE_BYTES_MAX => return Err(io::Error::other("the reply is too long")),
             Ok(_) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Err(io::ErrorKind::TimedOut.into()),

@@ -59,11 +59,11 @@ pub struct Readiness {
 /// Why there is no second process.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
-    #[error("cannot fork after {0} threads have started; this is a mistake in the program")]
+    #[error("cannot fork after {0} threads have started; this is a bug in kfs")]
     Threads(usize),
     #[error("cannot start a process in the background: {0}; free some memory or processes, or use -f")]
     Fork(io::Error),
-    #[error("the caller ended before the mount was usable")]
+    #[error("the calling process exited before the mount was usable")]
     CallerGone,
 }
 
@@ -269,13 +269,13 @@ fn how_ended(child: libc::pid_t) -> String {
         // ended or is about to.
         match unsafe { libc::waitpid(child, &mut status, 0) } {
             -1 if io::Error::last_os_error().kind() == io::ErrorKind::Interrupted => {}
-            -1 => return "ended without saying why".to_owned(),
+            -1 => return "exited without an error message".to_owned(),
             _ => break,
         }
     }
     let status = ExitStatus::from_raw(status);
     match status.signal() {
-        Some(signal) => format!("was ended by signal {signal} before the mount was usable"),
-        None => format!("ended with code {} before the mount was usable", status.code().unwrap_or(1)),
+        Some(signal) => format!("was killed by signal {signal} before the mount was usable"),
+        None => format!("exited with code {} before the mount was usable", status.code().unwrap_or(1)),
     }
 }

@@ -41,11 +41,11 @@ pub enum Detached {
 /// Why it is still mounted.
 #[derive(Debug, thiserror::Error)]
 pub enum DetachError {
-    #[error("{} is in use; end what uses it (kfs status names it), or detach it: umount -l {}", .0.display(), .0.display())]
+    #[error("{} is in use; stop the processes that `kfs status` lists, or detach it: umount -l {}", .0.display(), .0.display())]
     Busy(PathBuf),
     #[error("{} is covered by another mount; unmount that one first: umount {}", .0.display(), .0.display())]
     Covered(PathBuf),
-    #[error("not permitted to unmount {}: {why}; do it as root or as who mounted it", .dir.display())]
+    #[error("not permitted to unmount {}: {why}; try as root or as the user who mounted it", .dir.display())]
     NotPermitted { dir: PathBuf, why: String },
     #[error("fusermount3 is not installed, and only root can unmount without it; install it: apt install fuse3")]
     NoFusermount,

@@ -88,7 +88,7 @@ impl Guardian {
         line.push(b'\n');
         self.pipe
             .write_all(&line)
-            .map_err(|e| io::Error::new(e.kind(), format!("the guardian (pid {}) has gone: {e}", self.pid)))
+            .map_err(|e| io::Error::new(e.kind(), format!("the supervisor process (pid {}) has exited: {e}", self.pid)))
     }
 
     /// The mount has gone. The kernel may give its numbers to the next one, and before Linux 6.8 nothing tells them apart.

@@ -77,7 +77,7 @@ pub enum UsageError {
     Value(String, &'static str),
     #[error("expected {1} but got {0} arguments; usage: {2}")]
     Count(usize, &'static str, &'static str),
-    #[error("type `{0}` is not ours; allowed are kfs and fuse.kfs")]
+    #[error("unsupported filesystem type `{0}`; use kfs or fuse.kfs")]
     Type(String),
     #[error(transparent)]
     Options(#[from] OptionError),
@@ -163,7 +163,7 @@ impl CommandLine {
 pub enum RemountError {
     #[error("{} is not mounted; mount it without -o remount", .0.display())]
     NotMounted(PathBuf),
-    #[error("{} is a {fstype} mount, not one of kfs", .dir.display())]
+    #[error("{} is a {fstype} mount, not a kfs mount", .dir.display())]
     NotKfs { dir: PathBuf, fstype: String },
     #[error("only root may remount {}", .0.display())]
     NotPermitted(PathBuf),

@@ -91,22 +91,23 @@ impl std::fmt::Display for Step {
                 write!(f, "sending {left}; waiting at most {seconds} s (umount -l does not wait)")
             }
             Self::NotDrained(why) => {
-                write!(f, "not everything was sent: {why}; what stays in the journal is sent by the next mount")
+                write!(f, "not everything was sent: {why}; the next mount sends the changes in the journal")
             }
             Self::Unmounted => write!(f, "unmounted"),
             Self::StillDraining { pid } => {
-                write!(f, "unmounted; pid {pid} goes on sending in the background: kfs status")
+                write!(f, "unmounted; pid {pid} continues sending in the background; see `kfs status`")
             }
             Self::MountedElsewhere { pid } => {
                 write!(
                     f,
-                    "unmounted, and all is sent; pid {pid} goes on, as it does while a bind mount or a container has it"
+                    "unmounted, and all changes are sent; pid {pid} keeps running while a bind mount or a container \
+                     uses it"
                 )
             }
             Self::LeftBehind { pid, left } => {
-                write!(f, "unmounted; pid {pid} goes on sending {left} in the background: kfs status")
+                write!(f, "unmounted; pid {pid} continues sending {left} in the background; see `kfs status`")
             }
-            Self::MadeReadOnly => write!(f, "busy, so it was made read-only"),
+            Self::MadeReadOnly => write!(f, "the mount is busy, so it was made read-only"),
         }
     }
 }
@@ -116,9 +117,9 @@ impl std::fmt::Display for Step {
 pub enum UmountError {
     #[error("{} is not mounted", .0.display())]
     NotMounted(PathBuf),
-    #[error("{} is a {fstype} mount, not one of kfs; unmount it: umount -i {}", .dir.display(), .dir.display())]
+    #[error("{} is a {fstype} mount, not a kfs mount; unmount it: umount -i {}", .dir.display(), .dir.display())]
     NotKfs { dir: PathBuf, fstype: String },
-    #[error("{} is in use: {users}; end that, or detach it: umount -l {}", .dir.display(), .dir.display())]
+    #[error("{} is in use: {users}; stop those processes, or detach it: umount -l {}", .dir.display(), .dir.display())]
     Busy { dir: PathBuf, users: String },
     #[error(transparent)]
     Detach(DetachError),

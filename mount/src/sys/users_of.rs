@@ -47,7 +47,7 @@ pub enum Use {
 impl std::fmt::Display for User {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let how = match self.how {
-            Use::CurrentDirectory => "is in it",
+            Use::CurrentDirectory => "has its working directory in it",
             Use::Root => "has its root in it",
             Use::Program => "runs from it",
             Use::OpenFile => "has a file open in it",

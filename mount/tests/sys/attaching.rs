@@ -126,7 +126,7 @@ fn a_dead_foreign_mount_is_left_alone(dir: &Path) {
     mount(Some(c"s"), dir, Some(c"fuse.other"), 0, Some(&data));
     drop(fuse);
     let error = preflight(dir, &MountOptions::default()).expect_err("refused");
-    assert!(error.to_string().contains("fuse.other mount that does not answer"), "{error}");
+    assert!(error.to_string().contains("fuse.other mount that does not respond"), "{error}");
     assert_eq!(entry_at(dir).expect("still there").fstype, "fuse.other");
 }
 

@@ -99,7 +99,7 @@ fn failures_reach_the_caller(dir: &Path) {
     assert_eq!((output.status.code(), stderr(&output).as_str()), (Some(3), "two lines\n"));
     let output = daemon("h:1", &at, "crash", &dir.join("f")).output().expect("runs");
     assert_eq!(output.status.code(), Some(1));
-    assert!(stderr(&output).contains("ended by signal 9"), "{}", stderr(&output));
+    assert!(stderr(&output).contains("killed by signal 9"), "{}", stderr(&output));
     assert_eq!(entry_at(&at), None);
     let output = daemon("h:1", &dir.join("none"), "background", &dir.join("f")).output().expect("runs");
     assert!(stderr(&output).contains("does not exist"), "{}", stderr(&output));

@@ -112,16 +112,16 @@ fn refusals(dir: &Path) {
     let facts = home.join("f");
     with_dev_fuse(dir, 0o600, || {
         let said = stderr(daemon("h:1", &at, "", &facts));
-        assert!(said.contains("/dev/fuse may not be opened by uid 65534") && said.contains("chmod 666"), "{said}");
+        assert!(said.contains("uid 65534 may not open /dev/fuse") && said.contains("chmod 666"), "{said}");
     });
     std::fs::remove_file(dir.join("fuse")).expect("there");
     with_dev_fuse(dir, 0o666, || {
         let said = stderr(daemon("h:1", &at, "allow_other", &facts));
-        assert!(said.contains("user_allow_other into /etc/fuse.conf"), "{said}");
+        assert!(said.contains("user_allow_other to /etc/fuse.conf"), "{said}");
         let said = stderr(daemon("h:1", &roots, "", &facts));
-        assert!(said.contains("not permitted to mount on") && said.contains("of your own"), "{said}");
+        assert!(said.contains("not permitted to mount on") && said.contains("that you own"), "{said}");
         let said = stderr(daemon("h:1", &at, "dev", &facts));
-        assert!(said.contains("`dev` is for root alone"), "{said}");
+        assert!(said.contains("`dev` requires root"), "{said}");
         let nothing = dir.join("nothing");
         std::fs::write(&nothing, "").expect("written");
         let nothing = std::ffi::CString::new(nothing.to_str().expect("text")).expect("no NUL");

@@ -280,7 +280,7 @@ fn is_bounded(dir: &Path) {
     let (mut steps, begin) = (Vec::new(), Instant::now());
     umount(&call(&[dir.as_os_str()]), |step| steps.push(step.to_string())).expect("unmounts all the same");
     assert!(begin.elapsed() < Duration::from_secs(2), "{:?}", begin.elapsed());
-    assert!(steps.iter().any(|step| step.contains("stays in the journal")), "{steps:?}");
+    assert!(steps.iter().any(|step| step.contains("the next mount sends the changes in the journal")), "{steps:?}");
     assert_eq!(entry_at(dir), None);
 }
 

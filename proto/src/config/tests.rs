@@ -143,7 +143,7 @@ fn nothing_said_means_the_defaults() {
     assert_eq!(config.mount.timeout, Duration::from_secs(30));
     assert!(config.files.is_empty());
     let complaint = config.kafka_settings().expect_err("there are no brokers").to_string();
-    assert!(complaint.starts_with("no Kafka broker is given; name one with --brokers"), "{complaint}");
+    assert!(complaint.starts_with("no Kafka broker is given; set one with --brokers"), "{complaint}");
 }
 
 #[test]

@@ -15,12 +15,13 @@ const MAX_BYTES: u64 = 64 * 1024;
 /// Why a file with a secret cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyFileError {
-    #[error("{path} exists; it is never overwritten, move it away if it is not needed")]
+    #[error("{path} exists and is never overwritten; move it, or choose another path")]
     Exists { path: PathBuf },
     #[error("cannot {tried} {path}: {why}")]
     Io { tried: &'static str, path: PathBuf, why: std::io::Error },
     #[error(
-        "{path} can be read by others (mode {mode:04o}): the secret in it may be known; if not, `chmod 600 {path}`"
+        "{path} can be read by others (mode {mode:04o}); run `chmod 600 {path}`, and replace the secret if it may \
+         have leaked"
     )]
     Readable { path: PathBuf, mode: u32 },
     #[error("{path} is not a {title}: {reason}")]
@@ -59,7 +60,7 @@ impl SecretFile {
             return Err(io("write", error));
         }
         let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        File::open(parent).and_then(|d| d.sync_all()).map_err(|e| io("make durable", e))
+        File::open(parent).and_then(|d| d.sync_all()).map_err(|e| io("sync", e))
     }
 
     /// Reads a file that only its owner can read.

@@ -60,7 +60,7 @@ impl DeviceCredential {
         fields.extend(self.brokers.as_deref().map(|brokers| ("brokers", brokers)));
         for (name, value) in &fields {
             if value.is_empty() || value.trim() != *value || value.contains(char::is_control) {
-                let reason = format!("its {name} would be empty, or have control characters or spaces at an end");
+                let reason = format!("its {name} is empty, or has control characters or surrounding spaces");
                 return Err(KeyFileError::Format { path: path.to_owned(), title: FILE.title, reason });
             }
         }

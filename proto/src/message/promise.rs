@@ -1,4 +1,4 @@
-//! Promises, and the pushes that break them (the design's section 5).
+//! Cache leases (promises) and the notifications that invalidate them, so that clients can cache without polling.
 
 use super::answer::Outcome;
 use super::attr::FileKind;

@@ -4,13 +4,13 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    #[error("no such name")]
+    #[error("no such file or directory")]
     NotFound,
-    #[error("the name is taken")]
+    #[error("the name already exists")]
     Exists,
     #[error("not a directory")]
     NotDirectory,
-    #[error("a directory")]
+    #[error("is a directory")]
     IsDirectory,
     #[error("the directory is not empty")]
     NotEmpty,
@@ -19,7 +19,7 @@ pub enum Refusal {
     Stale,
     #[error("not valid for this inode")]
     Invalid,
-    #[error("another namespace")]
+    #[error("the inode belongs to another namespace")]
     CrossNamespace,
     #[error("too many links")]
     TooManyLinks,
@@ -27,20 +27,20 @@ pub enum Refusal {
     NoAttribute,
     #[error("too large")]
     TooLarge,
-    #[error("the session has no right to do this")]
+    #[error("permission denied for this session")]
     NotPermitted,
     /// A write quotes a chunk that its session did not upload.
-    #[error("not a chunk of this session")]
+    #[error("the chunk is not available to this session")]
     ForeignChunk,
     #[error("the namespace is full")]
     NoSpace,
-    #[error("the quota is used up")]
+    #[error("quota exceeded")]
     QuotaExceeded,
     /// The number was used before with other content.
-    #[error("the request number was used for something else")]
+    #[error("the request number was already used for another request")]
     NumberReused,
     /// Authentic, but its body is none that this version of the cluster reads.
-    #[error("the servers do not understand the request: they are older than the client, or the client is faulty")]
+    #[error("the server cannot decode the request: it is older than the client, or the client is faulty")]
     NotUnderstood,
     /// The session has ended (expired, replaced, closed, revoked); log in again.
     #[error("the session has ended")]
@@ -59,13 +59,13 @@ pub enum Refusal {
     NotDelegated,
     /// It has not been executed, since it had to wait for what another session is delegated and is not kept so long, or
     /// its own session has ended meanwhile, or since it is a view that came again behind changes: it is to be asked again.
-    #[error("ask again")]
+    #[error("the request must be retried")]
     Again,
     /// Others have changed what it was done to, since its mount last heard of them ([`super::Request::seen`]).
-    #[error("somebody else has changed it since")]
+    #[error("conflicts with another client's change")]
     Overtaken,
     /// It would remove or replace something, and a change that its program made before that was refused: maybe the copy of it.
-    #[error("something that was done before it could not be done any more")]
+    #[error("rejected because an earlier change failed")]
     NotWithoutEarlier,
     /// The session has given up waiting ([`super::SessionOp::Cancel`]).
     #[error("cancelled")]
@@ -75,6 +75,6 @@ pub enum Refusal {
     #[error("no such user")]
     NoSuchUser,
     /// What the administrator's program assumed has changed meanwhile; ask and try again.
-    #[error("changed meanwhile")]
+    #[error("changed concurrently; try again")]
     Conflict,
 }

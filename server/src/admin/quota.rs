@@ -66,7 +66,7 @@ impl Admin {
 
     /// What these users' namespaces hold.
     pub async fn usages(&mut self, users: &[UserInfo]) -> Result<BTreeMap<NamespaceId, Usage>, AdminError> {
-        let tried = "ask what namespaces hold";
+        let tried = "query namespace usage";
         let mut by_partition: BTreeMap<u32, Vec<NamespaceId>> = BTreeMap::new();
         for user in users {
             by_partition.entry(user.partition).or_default().push(user.namespace);

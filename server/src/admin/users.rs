@@ -95,7 +95,7 @@ impl Admin {
                 resealed.push(seal_to(&key, &pair.public(), info.namespace).map_err(|e| keys(&e))?);
             }
             if resealed.is_empty() {
-                let reason = "the recovery key is not this cluster's: no key of the namespace is sealed to it";
+                let reason = "the recovery key is not this cluster's: it decrypts none of the namespace's keys";
                 return Err(keys(&reason));
             }
             let change = message::Admin::UserPasswd {
@@ -256,7 +256,7 @@ impl Registered {
     fn user(&self, recovery: &PublicKey, namespace: NamespaceId) -> Result<NewUser, AdminError> {
         let sealed = |to| {
             seal_to(&self.namespace_key, to, namespace).map_err(|e| AdminError::Keys {
-                tried: format!("seal the namespace's key of {}", self.name),
+                tried: format!("encrypt the namespace key of {}", self.name),
                 reason: e.to_string(),
             })
         };

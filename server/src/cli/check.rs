@@ -26,7 +26,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let server = ServerOptions { data: args.data.clone(), key_file: args.key_file.clone() };
     let config = Config::load(&Options { config: args.config.clone(), server, ..Options::default() })?;
     let Some(data) = config.server.data else {
-        bail!("no data directory is given; name one with --data DIR, or `data` in [server] of the configuration");
+        bail!("no data directory is given; set one with --data DIR, or `data` in [server] of the configuration");
     };
     let report = crate::check::check(&data, config.server.key_file.as_deref(), &Disk::default())?;
     let printed = match args.json {
@@ -36,7 +36,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     match report.violations().count {
         0 => Ok(printed?),
         count => bail!(
-            "{} is not sound, {count} violations; nothing was changed: take a snapshot of another server with `kfs-server bootstrap`, or restore a backup",
+            "{} failed the check with {count} violations; nothing was changed: take a snapshot of another server \
+             with `kfs-server bootstrap`, or restore a backup",
             data.display()
         ),
     }

@@ -24,7 +24,7 @@ pub fn inodes(text: &str) -> Result<Limit, String> {
         // A namespace has its root.
         _ => match text.parse() {
             Ok(inodes @ 1..) => Ok(Limit(Some(inodes))),
-            _ => Err(format!("`{text}` is not a number of inodes; write one, at least 1, or none")),
+            _ => Err(format!("`{text}` is not a number of inodes; use an integer of at least 1, or none")),
         },
     }
 }

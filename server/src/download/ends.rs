@@ -31,8 +31,8 @@ impl Ends {
             let end = (*look)?.1.filter(|end| *end <= offset)?;
             if is_first {
                 tracing::warn!(
-                    "content at {}/{partition}@{offset} is asked for, and the partition ends at {end}: if Kafka has lost \
-                     records, the files that had them give EIO until they are written again",
+                    "a client requested content at {}/{partition}@{offset}, but the partition ends at {end}; if \
+                     Kafka has lost records, the affected files give EIO until they are rewritten",
                     Topic::Chunks.suffix()
                 );
             }

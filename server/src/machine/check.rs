@@ -176,7 +176,7 @@ impl Check<'_> {
         let mut counted: BTreeMap<ChunkName, u64> = BTreeMap::new();
         self.rows::<u64>(&prefix, |violations, key, count| match counted_chunk(key) {
             Some(name) => drop(counted.insert(name, count)),
-            None => violations.add(|| format!("a count of references for no chunk's name: {}", hex(key))),
+            None => violations.add(|| format!("a reference count has an invalid chunk name: {}", hex(key))),
         });
         for (name, count) in &counted {
             let found = references.get(name).copied().unwrap_or(0);
@@ -211,10 +211,10 @@ impl Check<'_> {
             match name_in(&key[1..]) {
                 Some(name) if name.topic == Topic::Requests => {
                     let whole = *blake3::hash(content).as_bytes() == name.hash;
-                    violations.check(whole, || format!("the content {name} does not have its hash"));
+                    violations.check(whole, || format!("the content {name} does not match its hash"));
                     names.push(name);
                 }
-                _ => violations.add(|| format!("content under no request's name: {}", hex(key))),
+                _ => violations.add(|| format!("inline content has an invalid name: {}", hex(key))),
             }
             true
         });

@@ -220,27 +220,27 @@ pub enum Urgency {
 /// diverge, so the server stops.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum NotApplied {
-    #[error("the record at {at} is authentic but cannot be understood ({reason}); run a newer kfs-server")]
+    #[error("the record at {at} is authentic but cannot be decoded ({reason}); run a newer kfs-server")]
     NotUnderstood { at: Position, reason: String },
     #[error(
-        "the record at {at} is of epoch {}, which begins nowhere in the log before it: the log is not the one that \
-         this server has applied; take a snapshot of another server with `kfs-server bootstrap`", .epoch.0
+        "the record at {at} belongs to epoch {}, whose start is missing: the log is not the one that this server has \
+         applied; take a snapshot of another server with `kfs-server bootstrap`", .epoch.0
     )]
     NotBegun { at: Position, epoch: Epoch },
     #[error(
-        "the epoch {} begins at {at} from the state {} of the server {by}, this server has the state {}: \
-         take a snapshot of that server with `kfs-server bootstrap`",
+        "epoch {} starts at {at} from the state {} of the server {by}, but this server has the state {}: take a \
+         snapshot of that server with `kfs-server bootstrap`",
         .epoch.0, short(.from), short(.here)
     )]
     OtherState { at: Position, epoch: Epoch, by: ServerId, from: [u8; 32], here: [u8; 32] },
     #[error(
-        "the epoch {} begins at {at} by the server {by}, and this server cannot tell whether the log before that is what \
-         it has applied, since that was trimmed: take a snapshot of that server with `kfs-server bootstrap`", .epoch.0
+        "epoch {} was started at {at} by the server {by}, and this server cannot verify the earlier log because it \
+         was trimmed: take a snapshot of that server with `kfs-server bootstrap`", .epoch.0
     )]
     Unproven { at: Position, epoch: Epoch, by: ServerId },
     #[error(
-        "the epoch {} begins at {at} by the server {by} on a log that has lost uploads, so this server may lack content of \
-         files: take a snapshot of that server with `kfs-server bootstrap`", .epoch.0
+        "epoch {} was started at {at} by the server {by} on a log that has lost uploads, so this server may lack \
+         file content: take a snapshot of that server with `kfs-server bootstrap`", .epoch.0
     )]
     UploadsLost { at: Position, epoch: Epoch, by: ServerId },
 }

@@ -19,7 +19,7 @@ const MAX_INCARNATIONS: usize = 1024;
 
 /// Why a server's record is skipped once a later start of the same server has ended
 /// the incarnation that wrote it.
-pub const OF_NO_INCARNATION: &str = "of no living incarnation";
+pub const OF_NO_INCARNATION: &str = "sent by an unknown or ended server run";
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Incarnation {
@@ -50,7 +50,7 @@ impl Machine {
         match record {
             ServerRecord::Epoch { server, supports, append_time, volatile, from, uploads_lost } => {
                 if header.number != 0 || opens {
-                    return Err(Stop::Skip("an epoch that is not a new one"));
+                    return Err(Stop::Skip("outdated epoch"));
                 }
                 if self.unproven.is_some() {
                     return Err(Stop::Unproven { epoch: header.epoch, by: server });
@@ -69,7 +69,7 @@ impl Machine {
             _ if !opens => return Err(Stop::NotBegun(header.epoch)),
             ServerRecord::Incarnation { server, supports } => {
                 if header.number != 0 || turn.get_bytes(&seen_key(id)).is_some() {
-                    return Err(Stop::Skip("an incarnation seen before"));
+                    return Err(Stop::Skip("duplicate server start"));
                 }
                 self.begin_incarnation(turn, id, server, supports);
                 return Ok(());
@@ -79,7 +79,7 @@ impl Machine {
 
         let incarnation = self.live.incarnations.get_mut(&id).ok_or(Stop::Skip(OF_NO_INCARNATION))?;
         if header.number <= incarnation.last_number {
-            return Err(Stop::Skip("a server record seen before"));
+            return Err(Stop::Skip("duplicate server record"));
         }
         incarnation.last_number = header.number;
         incarnation.last_offset = turn.at.offset;
@@ -103,7 +103,7 @@ impl Machine {
             }
             ServerRecord::Version { version } if version > self.knows => {
                 return Err(Stop::NotUnderstood(format!(
-                    "the log asks for machine version {version}, this program knows {}",
+                    "the log requires state machine version {version}, but this program supports {}",
                     self.knows
                 )));
             }

@@ -2,7 +2,7 @@
 //!
 //! The store gives it a write transaction, tests a `BTreeMap`. A `put` is seen by
 //! every later `get` and `scan`. Reading cannot fail from the machine's view: a
-//! store that fails to read stops the server (the design's section 6), since a
+//! store that fails to read stops the server, since a
 //! machine that skips what it cannot read would no longer be the same everywhere.
 
 use std::collections::BTreeMap;

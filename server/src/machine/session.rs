@@ -254,11 +254,11 @@ impl Machine {
             && ticket.namespace <= NamespaceId::MAX
             && id == SessionId(header.sender);
         if !fits {
-            return Err(Stop::Skip("an open with a ticket for something else"));
+            return Err(Stop::Skip("session open with a mismatched ticket"));
         }
         if let Some(session) = self.live.sessions.get(&id) {
             if session.open_hash != frame.hash() {
-                return Err(Stop::Skip("a second open of a session"));
+                return Err(Stop::Skip("duplicate session open"));
             }
             if !session.opened_held {
                 let answer = session.opened_answer.clone();

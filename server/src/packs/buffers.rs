@@ -281,7 +281,7 @@ impl Buffers {
 
     pub fn done(&mut self, job: Job, outcome: Result<(), PackError>) {
         if let Err(error) = outcome {
-            tracing::error!("{error}; nothing is applied any more");
+            tracing::error!("{error}; the server has stopped applying requests");
             self.failed = Some(error);
             return;
         }

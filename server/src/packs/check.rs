@@ -74,7 +74,7 @@ impl Check<'_> {
             self.report.tail_chunks += 1;
             self.report.tail_bytes += content.len() as u64;
             let whole = *blake3::hash(&content).as_bytes() == name.hash;
-            self.report.violations.check(whole, || format!("the chunk {name} in the index does not have its hash"));
+            self.report.violations.check(whole, || format!("the chunk {name} in the index does not match its hash"));
             self.count(&name, content.len() as u64, &mut found);
         }
         let mut by_pack: BTreeMap<u64, Vec<(ChunkName, Where)>> = BTreeMap::new();
@@ -129,7 +129,7 @@ impl Check<'_> {
             let (from, to) = (place.offset as usize, place.offset as usize + place.bytes as usize);
             let whole = content.get(from..to).is_some_and(|part| *blake3::hash(part).as_bytes() == name.hash);
             if !whole {
-                self.report.violations.add(|| format!("the chunk {name} in pack {pack} does not have its hash"));
+                self.report.violations.add(|| format!("the chunk {name} in pack {pack} does not match its hash"));
                 self.report.damaged.push(*name);
             }
             self.report.violations.check(from >= end, || format!("chunks overlap in pack {pack} at {from}"));
@@ -146,7 +146,7 @@ impl Check<'_> {
                 && reached.is_none_or(|reached| reached.is_before(name.epoch, name.offset.saturating_add(1)));
             self.report.awaited += u64::from(to_come);
             if !to_come {
-                self.report.violations.add(|| format!("the chunk {name} is referred to, and is not kept"));
+                self.report.violations.add(|| format!("the chunk {name} is referenced but missing"));
                 self.report.missing.push(*name);
             }
         }

@@ -121,16 +121,14 @@ impl Packs {
         let before = std::mem::replace(&mut *self.shared.room.lock().expect("nobody panics while holding it"), room);
         match (before, room) {
             (DiskRoom::Enough, DiskRoom::Short) => {
-                tracing::warn!(
-                    "the disk of {dir} is nearly full: earlier versions of files are given up, the oldest first"
-                );
+                tracing::warn!("the disk of {dir} is nearly full: deleting earlier versions of files, oldest first");
             }
             (DiskRoom::Enough | DiskRoom::Short, DiskRoom::Full) => tracing::error!(
-                "the disk of {dir} is full: users get \"No space left on device\" for what is new until they remove something or the \
-                 disk is given more room"
+                "the disk of {dir} is full: writes fail with \"No space left on device\" until users delete files or \
+                 the disk is enlarged"
             ),
             (DiskRoom::Full, DiskRoom::Enough | DiskRoom::Short) => {
-                tracing::info!("the disk of {dir} has room again: what is new is taken");
+                tracing::info!("the disk of {dir} has free space again; accepting writes");
             }
             _ => {}
         }

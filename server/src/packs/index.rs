@@ -122,7 +122,9 @@ impl Index {
             let chunks = read.open_table(CHUNKS)?;
             Ok(chunks.get(name.to_bytes().as_slice())?.map(|value| Where::decode(value.value())))
         })?
-        .map(|place| place.ok_or_else(|| self.error("understand", &"an entry has another length; run a newer one")))
+        .map(|place| {
+            place.ok_or_else(|| self.error("understand", &"an entry has an unexpected length; run a newer kfs-server"))
+        })
         .transpose()
     }
 
@@ -354,7 +356,8 @@ impl Index {
         self.read(|read| {
             for row in read.open_table(CHUNKS)?.iter()? {
                 let (name, place) = row?;
-                let place = Where::decode(place.value()).ok_or_else(|| self.error("understand", &"a place's length"));
+                let place = Where::decode(place.value())
+                    .ok_or_else(|| self.error("understand", &"a chunk location has an invalid length"));
                 match place.and_then(|place| Ok((self.name(name.value())?, place))) {
                     Ok((name, place)) => visit(name, place),
                     Err(error) => return Ok(Err(error)),

@@ -162,7 +162,7 @@ pub async fn run(
         {
             // What it has applied of a log that is no more may be nowhere else.
             if let Err(unsaved) = checkpoint_all(&shared, &mut control).await {
-                tracing::error!("{unsaved}; what was applied since the last checkpoint is lost");
+                tracing::error!("{unsaved}; changes applied since the last checkpoint are lost");
             }
             Err(error)
         }
@@ -311,7 +311,7 @@ impl Drop for Records {
             let State { over, trouble, failed, .. } = &mut apply.state;
             if !*over {
                 // Without records heartbeats would go on, and no other server would take over.
-                let reason = trouble.take().map_or_else(|| "no reason is known".into(), |error| error.to_string());
+                let reason = trouble.take().map_or_else(|| "unknown reason".into(), |error| error.to_string());
                 failed.get_or_insert(ServerError::ReadingEnded { reason });
             }
         }
@@ -347,7 +347,7 @@ impl Apply {
         match item {
             Ok(record) => {
                 if self.state.trouble.take().is_some() {
-                    tracing::info!("Kafka answers again; applying its log goes on");
+                    tracing::info!("Kafka is reachable again; resuming");
                 }
                 let done = self.record(record, now);
                 self.answers.end_record(*done.as_ref().unwrap_or(&Urgency::Awaited), now);

@@ -68,7 +68,7 @@ impl Checkpoints {
         let end = match log.bounds(Topic::Chunks, partition) {
             Ok((_, end)) => end,
             Err(error) => {
-                tracing::warn!("{error}; a checkpoint is taken without looking at {chunks}/{partition}");
+                tracing::warn!("{error}; writing a checkpoint without checking {chunks}/{partition}");
                 return false;
             }
         };
@@ -81,7 +81,7 @@ impl Checkpoints {
                 Ok(Err(_)) | Err(_) => break,
             }
         }
-        tracing::warn!("content at {chunks}/{partition} is not ingested; a checkpoint is taken without");
+        tracing::warn!("content in {chunks}/{partition} is not stored yet; writing a checkpoint without it");
         false
     }
 }

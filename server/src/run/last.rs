@@ -35,13 +35,16 @@ pub(crate) fn compare(
                 continue;
             }
             None => {
-                return Err(ServerError::System { tried: "read the log again", reason: format!("{topic} has ended") });
+                return Err(ServerError::System {
+                    tried: "read the log again",
+                    reason: format!("the consumer of {topic} has stopped"),
+                });
             }
         };
         // Later records of partitions that are compared already.
         let Some((offset, marked)) = lasts.remove(&record.partition) else { continue };
         if record.offset != offset || mark(&record) != marked {
-            let reason = format!("the record at offset {offset} is not the one that was read there");
+            let reason = format!("the record at offset {offset} has changed since it was read");
             let partition = record.partition;
             changed.insert(partition, ServerError::LogChanged { topic, partition, reason });
         }

@@ -132,7 +132,7 @@ impl Partition {
             return Err(ServerError::LogChanged {
                 topic: Topic::Requests.suffix(),
                 partition: self.number,
-                reason: format!("after offset {} comes {}", self.next_offset.saturating_sub(1), record.offset),
+                reason: format!("offset {} is followed by {}", self.next_offset.saturating_sub(1), record.offset),
             });
         }
 

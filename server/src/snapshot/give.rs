@@ -83,7 +83,7 @@ pub(crate) async fn serve(giver: Giver, mut pulls: mpsc::Receiver<Frame>) {
         let pulled = match giver.pulled(&mut holdings, sender, pull.hold, pull.what).await {
             Ok(pulled) => pulled,
             Err(error) => {
-                tracing::error!("cannot give a snapshot: {error}");
+                tracing::error!("cannot serve a snapshot: {error}");
                 Pulled::Failed { reason: error.to_string() }
             }
         };
@@ -112,7 +112,7 @@ impl Giver {
                 // Before the rows: content that came in after this is asked of the log.
                 let ingested = self.keeper.packs.ingested()?;
                 let Some(stores) = self.hold().await? else { return Ok(Pulled::NotYet) };
-                tracing::info!("giving a snapshot of this server to another one");
+                tracing::info!("sending a snapshot to another server");
                 let held = |held: &HeldRows| Held {
                     epoch: held.checkpoint.epoch,
                     next_offset: held.checkpoint.next_offset + u64::from(planted(Bug::SnapshotOffByOne)),
@@ -178,7 +178,7 @@ impl Giver {
                                 Logged::Content(content) => Some(content),
                                 // Else no server could ever be set up from this one again.
                                 Logged::Gone => {
-                                    tracing::warn!("a snapshot is given without it: {error}");
+                                    tracing::warn!("omitting a chunk from the snapshot: {error}");
                                     None
                                 }
                                 Logged::Unknown(_) => return Err(error.into()),
@@ -242,7 +242,7 @@ impl Giver {
                     tracing::warn!("{error}");
                 }
             }
-            Err(error) => tracing::error!("cannot seal a part of a snapshot: {error}"),
+            Err(error) => tracing::error!("cannot encrypt a part of a snapshot: {error}"),
         }
     }
 }

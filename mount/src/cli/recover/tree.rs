@@ -91,7 +91,7 @@ impl Tree<'_> {
                 return Ok(path);
             }
         }
-        anew(self.top, &number, &make).with_context(|| format!("cannot make {}", self.top.join(&number).display()))
+        anew(self.top, &number, &make).with_context(|| format!("cannot create {}", self.top.join(&number).display()))
     }
 }
 

@@ -78,8 +78,8 @@ impl Version<'_> {
             (Known::Ranges, true) => {
                 ": only the ranges that were changed in an earlier version, with zeros for the rest"
             }
-            (Known::Appended, false) => ": only what was appended",
-            (Known::Appended, true) => ": only what was appended to an earlier version",
+            (Known::Appended, false) => ": only the appended data",
+            (Known::Appended, true) => ": only the data appended to an earlier version",
         }
     }
 

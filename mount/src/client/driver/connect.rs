@@ -201,7 +201,7 @@ impl Inner {
                     }
                     match self.open_session(link, ticket).await {
                         Ok(()) => {
-                            tracing::info!("opened another session in place of one that had ended");
+                            tracing::info!("the session ended; opened a new one");
                             self.trouble.is_over();
                             self.shut_out.send_replace(false);
                             waits.next()
@@ -229,7 +229,7 @@ impl Inner {
         let reason = match error {
             // They were there, and nobody is to make them anew.
             ConnectError::Log(LogError::NoTopic { topic, .. }) => {
-                format!("Kafka does not know the topic {topic}, as for some seconds after it has started")
+                format!("Kafka does not know the topic {topic}; this is normal just after a broker starts")
             }
             _ => error.to_string(),
         };
@@ -253,7 +253,7 @@ impl Inner {
         let mut sent = Vec::new();
         for entry in adopted.entries {
             if entry.is_refused {
-                self.set_aside(&journal, entry.journaled, &entry.op, "the server had refused it".to_owned());
+                self.set_aside(&journal, entry.journaled, &entry.op, "the server rejected the change".to_owned());
                 continue;
             }
             let fate = entry.sent.filter(|_| !planted(Bug::JournalResendsAll)).and_then(|(session, number)| {
@@ -288,7 +288,7 @@ impl Inner {
         }
         self.act(|state, now_ms, actions| state.core.adopted(now_ms, actions));
         if !sent.is_empty() {
-            tracing::info!("sent {} requests again that an earlier mount could not finish", sent.len());
+            tracing::info!("replayed {} requests from an earlier mount's journal", sent.len());
         }
         let (inner, turn) = (Arc::clone(self), turn.take());
         let finishing = async move {

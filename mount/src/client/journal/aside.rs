@@ -20,7 +20,7 @@ pub struct SetAside {
 /// Why content of a change cannot be given back.
 #[derive(Debug, thiserror::Error)]
 pub enum ContentLost {
-    #[error("the journal had no room for this content")]
+    #[error("the journal had no space for this content")]
     NotKept,
     #[error("this content is damaged")]
     Damaged,

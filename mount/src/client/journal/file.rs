@@ -583,7 +583,7 @@ impl JournalFile {
             self.end = place.at + place.bytes;
         }
         if self.end < length {
-            tracing::warn!("{} ends in a record that was cut off; the rest of it is ignored", self.path.display());
+            tracing::warn!("ignoring a truncated record at the end of {}", self.path.display());
         }
         Ok(())
     }

@@ -64,8 +64,9 @@ impl ControlServer {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}
         }
-        let listener = StdListener::bind(&path)
-            .map_err(|e| io::Error::new(e.kind(), format!("cannot make the control socket {}: {e}", path.display())))?;
+        let listener = StdListener::bind(&path).map_err(|e| {
+            io::Error::new(e.kind(), format!("cannot create the control socket {}: {e}", path.display()))
+        })?;
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
         listener.set_nonblocking(true)?;
         Ok(Self { listener, path, hello })
@@ -118,7 +119,7 @@ fn line(value: &impl serde::Serialize) -> io::Result<Vec<u8>> {
 async fn converse(stream: UnixStream, hello: &[u8], controlled: &Arc<dyn Controlled>) -> io::Result<()> {
     let peer = stream.peer_cred()?.uid();
     if peer != 0 && peer != rustix::process::geteuid().as_raw() {
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("uid {peer} may not ask")));
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("permission denied for uid {peer}")));
     }
     let mut stream = BufReader::new(stream);
     send(&mut stream, hello).await?;
@@ -137,7 +138,7 @@ async fn converse(stream: UnixStream, hello: &[u8], controlled: &Arc<dyn Control
             }
             Ok(Ask::Drain) => drain(&mut stream, controlled.as_ref()).await?,
             Err(e) => {
-                answer(&mut stream, &Answer::Error(format!("not understood: {e}"))).await?;
+                answer(&mut stream, &Answer::Error(format!("invalid request: {e}"))).await?;
                 return Ok(());
             }
         }

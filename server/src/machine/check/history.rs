@@ -42,11 +42,11 @@ impl Check<'_> {
                 format!("history lists {} for {} bytes, which takes {weight:?}", hex(&past.key), past.bytes)
             });
             violations.check(ended(key).is_some_and(|ended| ended <= now), || {
-                format!("history lists {} as ended later than now", hex(&past.key))
+                format!("the history entry {} ends in the future", hex(&past.key))
             });
         });
         for key in rows.keys() {
-            self.report.violations.add(|| format!("no list of history has {}", hex(key)));
+            self.report.violations.add(|| format!("the history index lacks {}", hex(key)));
         }
         bytes
     }

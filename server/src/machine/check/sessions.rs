@@ -16,37 +16,47 @@ impl Check<'_> {
         let violations = &mut self.report.violations;
         for (id, session) in &live.sessions {
             let lives_only = !live.ended.contains_key(id) && !live.quotable.contains_key(id);
-            violations.check(lives_only, || format!("session {id} lives and has ended"));
-            violations.check(session.lineage.first() == Some(id), || format!("session {id} does not follow itself"));
-            violations.check(session.admitted_at <= live.now, || format!("session {id} was heard later than now"));
+            violations.check(lives_only, || format!("session {id} is both live and ended"));
+            violations.check(session.lineage.first() == Some(id), || {
+                format!("session {id} is not the first entry of its own lineage")
+            });
+            violations.check(session.admitted_at <= live.now, || format!("session {id} was last active in the future"));
             let number = session.remembered.last_key_value().map(|(number, _)| *number);
             violations.check(number.is_none_or(|number| number <= session.admitted), || {
                 format!("session {id} has a result of {number:?}, and was admitted up to {:?}", session.admitted)
             });
             let push = session.pending.last_key_value().map(|(number, _)| *number);
             violations.check(push.is_none_or(|push| push <= session.pushed), || {
-                format!("session {id} has the push {push:?} to confirm, and was pushed {:?}", session.pushed)
+                format!(
+                    "session {id} has the unconfirmed notification {push:?}, but the last one sent is {:?}",
+                    session.pushed
+                )
             });
             let ordered: BTreeSet<_> =
                 session.promise_order.iter().map(|(order, promise)| (*promise, *order)).collect();
             let promised: BTreeSet<_> = session.promises.iter().map(|(promise, order)| (*promise, *order)).collect();
-            violations.check(ordered == promised, || format!("session {id} has promises without their order"));
+            violations
+                .check(ordered == promised, || format!("session {id} has leases that do not match its lease order"));
             let delegations = &session.delegations;
             for (thing, recall) in &delegations.has {
                 let is_promised = session.promises.contains_key(thing);
                 violations.check(is_promised == recall.is_none(), || {
-                    format!("session {id} is delegated {thing:?} and not promised it, or not asked for it back")
+                    format!(
+                        "session {id} has a delegation of {thing:?} that is inconsistent with its leases and recalls"
+                    )
                 });
                 let is_asked = recall.is_none_or(|number| session.pending.get(&number).is_some_and(|p| p.open));
-                violations.check(is_asked, || format!("session {id} is asked for {thing:?} by no push"));
+                violations.check(is_asked, || format!("session {id} has a recall of {thing:?} without a notification"));
                 let is_alone = machine.holders_of(*thing).all(|holder| holder == *id);
-                violations
-                    .check(is_alone, || format!("session {id} is delegated {thing:?}, which others are promised"));
+                violations.check(is_alone, || {
+                    format!("session {id} has a delegation of {thing:?}, but other sessions have leases on it")
+                });
                 let is_its = machine.delegated.holder(thing) == Some(*id);
-                violations.check(is_its, || format!("session {id} is delegated {thing:?}, and so is another"));
+                violations
+                    .check(is_its, || format!("session {id} and another session both have a delegation of {thing:?}"));
             }
             let may_have = delegations.has.is_empty() || delegations.able;
-            violations.check(may_have, || format!("session {id} is delegated something and cannot answer for it"));
+            violations.check(may_have, || format!("session {id} has a delegation but is not eligible for one"));
         }
         for (ino, holders) in &live.nameless {
             for id in holders {
@@ -56,26 +66,27 @@ impl Check<'_> {
                     .check(has, || format!("inode {} is kept for session {id}, which does not have it open", ino.0));
             }
             violations.check(!holders.is_empty() || live.forsaken.contains(ino), || {
-                format!("inode {} is kept for nobody", ino.0)
+                format!("inode {} is retained for no session", ino.0)
             });
         }
         for id in live.reserves.values().flat_map(std::collections::BTreeMap::keys) {
             let may_use = live.sessions.contains_key(id) || live.quotable.contains_key(id);
-            violations.check(may_use, || format!("room is reserved for session {id}, which nobody can use"));
+            violations.check(may_use, || format!("session {id} has an unusable quota reservation"));
         }
         let order: BTreeSet<_> = live.ended.iter().map(|(id, mark)| (mark.at, *id)).collect();
-        violations.check(order == live.ended_order, || "the order of sessions' ends is not theirs".into());
+        violations.check(order == live.ended_order, || "the session expiry index is inconsistent".into());
         match Machine::restore(machine.partition, machine.secrets.clone(), &machine.dump()) {
             Ok(again) => {
-                violations.check(again.holders == machine.holders, || "the index of promises is another one".into());
-                violations.check(again.things == machine.things, || "the index of pushes is another one".into());
-                violations.check(again.holdings == machine.holdings, || "the index of locks is another one".into());
+                violations.check(again.holders == machine.holders, || "the lease index is inconsistent".into());
+                violations.check(again.things == machine.things, || "the notification index is inconsistent".into());
+                violations.check(again.holdings == machine.holdings, || "the lock index is inconsistent".into());
                 violations
-                    .check(again.delegated == machine.delegated, || "the index of delegations is another one".into());
-                violations.check(again.waits == machine.waits, || "the index of what waits is another one".into());
-                violations.check(again.kept == machine.kept, || "the count of what is kept is another one".into());
+                    .check(again.delegated == machine.delegated, || "the delegation index is inconsistent".into());
+                violations
+                    .check(again.waits == machine.waits, || "the index of waiting requests is inconsistent".into());
+                violations.check(again.kept == machine.kept, || "the size of retained replies is inconsistent".into());
                 violations.check(again.quotable_order == machine.quotable_order, || {
-                    "the order of sessions to quote from is another one".into()
+                    "the upload expiry index is inconsistent".into()
                 });
             }
             Err(error) => violations.add(|| error.to_string()),
@@ -103,13 +114,13 @@ impl Check<'_> {
                 waiting.insert((waiter.wants.session, waiter.number));
                 let is_blocked = file.blockers(&waiter.wants).next().is_some();
                 violations
-                    .check(is_blocked, || format!("somebody waits for inode {} though nobody is in the way", ino.0));
+                    .check(is_blocked, || format!("a request waits for inode {} without a conflicting lock", ino.0));
             }
             violations.check(!file.is_empty(), || format!("inode {} has an empty list of locks", ino.0));
         }
         let parked = live.parked.iter().filter(|(_, what)| matches!(what, Parked::Lock(_)));
         let parked: BTreeSet<_> = parked.map(|(request, _)| *request).collect();
-        violations.check(waiting == parked, || "who waits for locks is not who is parked".into());
+        violations.check(waiting == parked, || "lock waiters do not match the queued requests".into());
     }
 
     /// That who waits for what others are delegated is parked, lives, and has something to wait for.
@@ -118,17 +129,20 @@ impl Check<'_> {
         let violations = &mut self.report.violations;
         let mut orders = BTreeSet::new();
         for (request, what) in &live.parked {
-            violations
-                .check(live.sessions.contains_key(&request.0), || format!("session {} waits and has ended", request.0));
+            violations.check(live.sessions.contains_key(&request.0), || {
+                format!("session {} has ended but still has a waiting request", request.0)
+            });
             if let Parked::Delegation(order) = what {
                 let waits = live.waiting.get(order).map(|waiting| (waiting.to.session, waiting.to.number));
-                violations.check(waits == Some(*request), || format!("{request:?} is parked and does not wait"));
+                violations.check(waits == Some(*request), || format!("{request:?} is queued but not waiting"));
                 orders.insert(*order);
             }
         }
         for (order, waiting) in &live.waiting {
-            violations.check(orders.contains(order), || format!("the request {order} waits and is not parked"));
-            violations.check(*order < live.next_waiting, || format!("the request {order} is still to come"));
+            violations.check(orders.contains(order), || format!("the request {order} is waiting but not queued"));
+            violations.check(*order < live.next_waiting, || {
+                format!("the request {order} has a queue number that was not issued yet")
+            });
             // Those that are left over when many are free go on in later turns.
             let is_left = machine.is_free(*order, waiting) && !live.more_are_free;
             violations.check(!is_left, || format!("the request {order} waits for nothing"));
@@ -144,9 +158,7 @@ impl Check<'_> {
         self.rows::<IgnoredAny>(&[table::ENDED_BY_TIME], |_, key, _| {
             by_time.insert(key.get(9..).unwrap_or_default().to_vec());
         });
-        self.report
-            .violations
-            .check(by_id == by_time, || "what ended sessions have left is not listed by its time".into());
+        self.report.violations.check(by_id == by_time, || "the expiry index of ended sessions is inconsistent".into());
     }
 
     /// That chunks are marked as freed only while somebody might quote them again.
@@ -156,11 +168,11 @@ impl Check<'_> {
             let session: Option<&[u8; 16]> = key.get(1..).and_then(<[u8]>::first_chunk);
             let name = key.get(17..).and_then(name_in);
             let Some((session, name)) = session.map(|id| SessionId(*id)).zip(name) else {
-                return violations.add(|| "a mark of a freed chunk has no chunk's name".into());
+                return violations.add(|| "a freed-chunk marker has an invalid chunk name".into());
             };
             let quotable = live.sessions.contains_key(&session) || live.quotable.contains_key(&session);
             violations.check(quotable && name.session == session, || {
-                format!("the chunk {name} is marked as freed, and nobody could quote it")
+                format!("the chunk {name} is marked as freed, but no session could reference it")
             });
         });
     }
@@ -168,11 +180,15 @@ impl Check<'_> {
     fn users(&mut self) {
         let mut namespaces = BTreeSet::new();
         self.rows::<crate::machine::StoredUser>(&[table::USER], |violations, key, user| {
-            violations.check(&key[1..] == user.name.as_str().as_bytes(), || format!("{} has another's key", user.name));
+            violations.check(&key[1..] == user.name.as_str().as_bytes(), || {
+                format!("{} is stored under the wrong key", user.name)
+            });
             violations.check(namespaces.insert(user.namespace), || format!("{} shares a namespace", user.name));
         });
         let partition = self.machine.partition;
         let stray = partition != 0 && !namespaces.is_empty();
-        self.report.violations.check(!stray, || format!("partition {partition} has users, which belong into 0"));
+        self.report
+            .violations
+            .check(!stray, || format!("partition {partition} has users, which belong in partition 0"));
     }
 }

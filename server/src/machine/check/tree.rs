@@ -76,10 +76,14 @@ impl Check<'_> {
                 let other = owners.insert(content, attr.ino);
                 violations.check(other.is_none(), || format!("inode {} has the content of {other:?}", attr.ino.0));
             }
-            violations.check(u64_at(&key[1..]) == attr.ino.0, || format!("inode {} has another's key", attr.ino.0));
+            violations.check(u64_at(&key[1..]) == attr.ino.0, || {
+                format!("inode {} is stored under the wrong key", attr.ino.0)
+            });
             let begun = row.begin.time <= now && is_applied(row.begin.at) && is_applied(attr.version);
-            violations.check(begun, || format!("inode {} began later than now: {:?}", attr.ino.0, row.begin));
-            violations.check(agrees(&attr), || format!("inode {} has rights that its mode contradicts", attr.ino.0));
+            violations.check(begun, || {
+                format!("inode {} has a version that starts in the future: {:?}", attr.ino.0, row.begin)
+            });
+            violations.check(agrees(&attr), || format!("inode {} has an ACL that contradicts its mode", attr.ino.0));
             let own = Own {
                 kind: attr.kind,
                 nlink: attr.nlink,
@@ -129,12 +133,14 @@ impl Check<'_> {
         let mut orphaned = BTreeSet::new();
         self.rows::<Begin>(&prefix(table::ORPHANED, namespace), |violations, key, _| {
             let content = Ino(u64_at(&key[1..]));
-            violations.check(!owners.contains_key(&content), || format!("content {} has ended and is used", content.0));
+            violations.check(!owners.contains_key(&content), || {
+                format!("content {} was deleted but is still in use", content.0)
+            });
             orphaned.insert(content);
         });
         let violations = &mut self.report.violations;
         violations.check(orphaned.is_empty() || self.machine.live.has_orphans, || {
-            format!("namespace {} has extents that nobody would take out", namespace.0)
+            format!("namespace {} has orphaned extents that are not scheduled for removal", namespace.0)
         });
 
         let (mut count, mut last) = (0, (Ino(0), 0));
@@ -273,7 +279,7 @@ impl Check<'_> {
         });
         let next = Ino::new(namespace, row.next.min((1 << Ino::COUNTER_BITS) - 1));
         let last = inodes.last_key_value().map_or(Ino(0), |(ino, _)| *ino);
-        violations.check(last < next, || format!("namespace {number} would give inode {} again", last.0));
+        violations.check(last < next, || format!("namespace {number} would reuse inode {}", last.0));
     }
 }
 

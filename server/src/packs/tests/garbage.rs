@@ -318,7 +318,7 @@ async fn a_check_tells_what_is_missing_damaged_and_in_nobodys_use() {
     assert_eq!((found.violations.count, found.orphans, found.orphan_bytes), (0, 2, 8 * MIB as u64));
     let found = report_of(&[&names[..], &[absent, to_come]].concat());
     assert_eq!((found.violations.count, found.awaited), (1, 1));
-    assert!(found.violations.told[0].contains("is not kept"), "{found:?}");
+    assert!(found.violations.told[0].contains("is referenced but missing"), "{found:?}");
 
     let path = dir.path().join(pack_path(1).as_ref());
     let mut bytes = std::fs::read(&path).expect("reads");

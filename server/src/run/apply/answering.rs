@@ -253,7 +253,7 @@ impl Apply {
         if server == self.answering.server {
             tracing::warn!("this server was deregistered; its next heartbeat registers it again");
         } else {
-            tracing::info!("the server {server} was deregistered: the log is kept for it no longer");
+            tracing::info!("the server {server} was deregistered: the log is no longer retained for it");
         }
         if let Some(replica) = &mut self.answering.replica {
             replica.ended(server);
@@ -266,7 +266,7 @@ impl Apply {
         servers.values().for_each(|known| answering.learn(&known.progress));
         answering.said = None;
         tracing::info!(
-            "answering from here on; {} answers are said that may not have been, {} were dropped before",
+            "this server is now active; resending {} buffered replies ({} were dropped from the buffer)",
             answering.unsaid.len(),
             answering.unsaid.dropped(),
         );
@@ -281,7 +281,7 @@ impl Apply {
     }
 
     fn end_answering(&mut self, to: ServerId) {
-        tracing::info!("the server {to} answers from here on");
+        tracing::info!("the server {to} is now active");
         self.answering.said = None;
         self.answering.speaking.send_replace(false);
         self.state.deliveries.clear();
@@ -341,20 +341,21 @@ impl Apply {
         let Due { trims, deregister, warn, version } = self.answering.upkeep.due(ms, &self.answering.rules, &known);
         for (server, left_ms) in warn {
             tracing::warn!(
-                "the log is kept for the server {server}, which has brought nothing to disk for long: start it, or \
-                 `kfs-server deregister {server}`; in {} min that happens by itself, and it then needs a snapshot",
+                "the server {server} has no recent checkpoint, which prevents log trimming; start it, or run \
+                 `kfs-server deregister {server}`; in {} min it will be deregistered and need a snapshot",
                 left_ms / 60_000
             );
         }
         for server in deregister {
             tracing::warn!(
-                "the server {server} has brought nothing to disk for {} h; deregistering it: it then needs a snapshot",
+                "the server {server} has written no checkpoint for {} h; deregistering it; it needs `kfs-server \
+                 bootstrap` to rejoin",
                 self.answering.rules.deregister_after_ms / 3_600_000
             );
             drop(self.own.append(0, ServerRecord::Deregister { server }));
         }
         if let Some(version) = version {
-            tracing::info!("every server can run the machine's version {version}; raising it");
+            tracing::info!("all servers support state machine version {version}; upgrading the cluster");
             let below = |partition: &&Partition| {
                 partition.machine.version() < version && (partition.number == 0 || !planted(Bug::VersionInOnePartition))
             };

@@ -103,7 +103,7 @@ async fn a_full_disk_stops_the_server_and_nothing_is_lost() {
     let waiter = server.waiter();
     let failed = tokio::task::spawn_blocking(move || waiter.failed());
     let failed = tokio::time::timeout(WAIT, failed).await.expect("in time").expect("runs").to_string();
-    assert!(failed.contains("requests wait in Kafka"), "{failed}");
+    assert!(failed.contains("requests remain in Kafka"), "{failed}");
     server.crash();
 
     full.set(false);

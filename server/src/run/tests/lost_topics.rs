@@ -33,7 +33,7 @@ async fn the_very_last_record_that_came_once_more_is_not_taken_for_itself() {
     }
     place.log = rest;
     let error = place.try_start(NewLog::Refuse).err().expect("refused").to_string();
-    assert!(error.contains("is not the one that was read there"), "{error}");
+    assert!(error.contains("has changed since it was read"), "{error}");
 }
 
 /// The log with these records, of which each partition must keep the first ones.
@@ -227,7 +227,7 @@ async fn a_server_that_starts_meanwhile_does_not_finish_anothers_epoch() {
     }
 
     let error = run(&place, &dirs[1], NewLog::Refuse).err().expect("refused").to_string();
-    assert!(error.contains("has begun in some partitions only"), "{error}");
+    assert!(error.contains("has started in some partitions only"), "{error}");
     hold.send_replace(false);
     a.ready().expect("begins");
     a.stop().expect("stops cleanly");

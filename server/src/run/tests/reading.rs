@@ -34,7 +34,7 @@ async fn a_server_that_can_read_no_more_stops_and_says_why() {
     server.ready().expect("becomes ready");
     refuse.send_replace(true);
     let error = stopped(&server).to_string();
-    assert!(error.contains("reading the log has ended: Kafka refused to assign partitions: no more memory"), "{error}");
+    assert!(error.contains("cannot read the log: Kafka refused to assign partitions: no more memory"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -157,7 +157,10 @@ async fn a_server_whose_state_differs_stops() {
         other.append(0, ServerRecord::Heartbeat(heartbeat)).appended.await.expect("appends");
     }
     let error = stopped(&a).to_string();
-    assert!(error.contains("the state of partition 3 before offset") && error.contains("0909090909090909"), "{error}");
+    assert!(
+        error.contains("the state hash of partition 3 before offset") && error.contains("0909090909090909"),
+        "{error}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,6 +1,6 @@
 //! What raw Kafka can do here: a ping-pong through two topics by way of an echo
-//! thread, and records of 512 KiB passing through. Settings are those that the design
-//! measured as best for request and reply.
+//! thread, and records of 512 KiB passing through. The settings minimise round-trip time,
+//! so that the baseline does not flatter kfs.
 
 use anyhow::{Context, Result, bail, ensure};
 use harness::tree::Random;

@@ -47,7 +47,7 @@ async fn a_server_whose_disk_hangs_leaves_it_to_another_one_to_answer() {
         drop(pipe);
     }
     let error = stopped(&a).to_string();
-    assert!(error.contains("another server answers from here on"), "{error}");
+    assert!(error.contains("stopped so that a standby can take over"), "{error}");
 }
 
 /// Until its next checkpoint, a minute later, it would count as one that can take over (seed 61023047 of `sim-many`).
