@@ -11,6 +11,7 @@
 mod coming;
 pub(crate) mod core;
 mod driver;
+mod extension;
 mod journal;
 mod keys;
 mod login;
@@ -27,6 +28,7 @@ mod window;
 
 pub use core::Trips;
 pub use driver::{First, Submitted};
+pub use extension::ExtensionError;
 pub use journal::{SetAside, Turn, set_aside, unheld as unheld_journals};
 pub use keys::{ContentKeys, KeyError, SealedContent, part};
 pub use patience::{Interrupt, Patience};

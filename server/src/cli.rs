@@ -13,6 +13,7 @@ mod servers;
 use crate::admin::users::UserSpec;
 use crate::admin::{self, Admin, AdminError};
 use crate::data::{self, DataError, Identity};
+use crate::machine::MACHINE_VERSION;
 use crate::{NewLog, Server, ServerConfig, ServerError, Waiter};
 use accounts::Accounts;
 use anyhow::{Context, bail};
@@ -61,6 +62,11 @@ enum Command {
     },
     /// Serve until SIGTERM or Ctrl-C.
     Run {
+        /// Do not raise the cluster above this state machine version. A raise cannot be undone; 1 keeps a downgrade to
+        /// kfs 0.1.0 possible and disables newer features.
+        #[arg(long, value_name = "N", default_value_t = MACHINE_VERSION)]
+        #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(MACHINE_VERSION)))]
+        machine_version: u32,
         #[command(flatten)]
         cluster: Cluster,
     },
@@ -261,7 +267,7 @@ fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Init { data, recovery, join: None, .. } => init(&data, &recovery),
         Command::Init { data, join: Some(from), key_file, .. } => servers::join(&data, &from, key_file.as_deref()),
-        Command::Run { cluster } => serve(&cluster),
+        Command::Run { machine_version, cluster } => serve(&cluster, machine_version),
         Command::Check(args) => check::run(&args),
         Command::Topics { create, print, cluster } => topics(create, print, &cluster),
         Command::User(user) => users(user),
@@ -322,13 +328,13 @@ impl Cluster {
     }
 }
 
-fn serve(cluster: &Cluster) -> anyhow::Result<()> {
+fn serve(cluster: &Cluster, machine_version: u32) -> anyhow::Result<()> {
     let setting = cluster.setting()?;
-    let server = start(&setting, NewLog::Refuse)?;
+    let server = start(&setting, NewLog::Refuse, machine_version)?;
     wait_for_end(server, &setting.kafka)
 }
 
-fn start(setting: &Setting, on_new_log: NewLog) -> anyhow::Result<Server> {
+fn start(setting: &Setting, on_new_log: NewLog, machine_version: u32) -> anyhow::Result<Server> {
     // Before Kafka is asked anything: what is wrong here is known at once.
     Identity::read(&setting.data, setting.key_file.as_deref())?;
     make_topics(&setting.kafka)?;
@@ -337,6 +343,7 @@ fn start(setting: &Setting, on_new_log: NewLog) -> anyhow::Result<Server> {
     let mut config = ServerConfig::new(&setting.data);
     config.key_file = setting.key_file.clone();
     config.on_new_log = on_new_log;
+    config.supports = machine_version;
     config.volatile = embedded;
     config.append_time = !embedded;
     Ok(Server::start(config, Arc::new(log))?)

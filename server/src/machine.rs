@@ -22,6 +22,8 @@ mod again;
 mod clock;
 mod delegation;
 mod delete;
+mod dump;
+mod extension;
 mod history;
 mod incarnation;
 mod kept;
@@ -83,13 +85,10 @@ use waiting::{Waiting, Waits};
 
 /// The newest behaviour that this program knows; a `Version` record raises the
 /// state's own up to it.
-pub const MACHINE_VERSION: u32 = 1;
+pub const MACHINE_VERSION: u32 = 2;
 
 /// One more than that where upgrades are tested; it only chains hashes another way.
 const TESTED_VERSION: u32 = if cfg!(any(test, feature = "simulation")) { MACHINE_VERSION + 1 } else { MACHINE_VERSION };
-
-/// The format of [`Image::dump`].
-const DUMP_VERSION: u8 = 2;
 
 /// One partition's machine. Its rows are given to each call.
 pub struct Machine {
@@ -181,6 +180,9 @@ struct Live {
     /// Since when the answering server's disk has been full.
     #[serde(default)]
     disk_full_since: Option<Position>,
+    /// Dumped separately, because the version-1 layout above is frozen.
+    #[serde(skip)]
+    v2: dump::LiveV2,
 }
 
 /// A machine's in-memory part at one moment. Taking it costs little, since what is
@@ -192,14 +194,6 @@ impl Image {
     /// the cluster key and nowhere else.
     pub fn dump(&self) -> Vec<u8> {
         self.0.dump()
-    }
-}
-
-impl Live {
-    fn dump(&self) -> Vec<u8> {
-        let mut out = vec![DUMP_VERSION];
-        rmp_serde::encode::write(&mut out, self).expect("the state has an encoding");
-        out
     }
 }
 
@@ -271,6 +265,7 @@ impl Machine {
             forsaken: BTreeSet::new(),
             more_are_free: false,
             disk_full_since: None,
+            v2: dump::LiveV2::default(),
         };
         Machine::of(partition, secrets, live)
     }
@@ -321,12 +316,7 @@ impl Machine {
 
     /// The machine that was dumped, given the rows of that moment.
     pub fn restore(partition: u32, secrets: Arc<ClusterKey>, dump: &[u8]) -> Result<Machine, DumpError> {
-        let error = |reason: String| DumpError { partition, reason };
-        let live: Live = match dump.split_first() {
-            Some((&DUMP_VERSION, rest)) => rmp_serde::from_slice(rest).map_err(|e| error(e.to_string()))?,
-            Some((version, _)) => return Err(error(format!("unknown version {version}"))),
-            None => return Err(error("it is empty".into())),
-        };
+        let live = Live::from_dump(dump).map_err(|reason| DumpError { partition, reason })?;
         let mut machine = Machine::of(partition, secrets, live);
         machine.index_promises();
         machine.index_quotes();
@@ -388,6 +378,7 @@ impl Machine {
         let mut turn = Turn::new(kv, &self.live.hash, at, self.live.now);
         turn.time = proto::Time::from_millis(append_time_ms);
         turn.has_orphans = self.live.has_orphans;
+        turn.version = self.live.version;
         let done = match frame.header().kind {
             Kind::Open => self.apply_open(&mut turn, frame),
             Kind::Request => self.apply_request(&mut turn, frame, append_time_ms),
@@ -569,7 +560,7 @@ impl Machine {
         if frame.header().namespace != session.namespace {
             return Err(Stop::Skip("of a session of another namespace"));
         }
-        let request = self.open(&session.key, frame)?;
+        let request = self.decode_request(&session.key, frame)?;
         self.request(turn, id, frame, request, append_time_ms);
         Ok(())
     }

@@ -198,9 +198,14 @@ impl Trace {
                 let Some(known) = self.sessions.known.get(&(partition, session)) else {
                     return Err("sealed under the key of a session whose open is not there".to_owned());
                 };
-                let request: Request = said(&known.key, frame, partition, Direction::ToServer)?;
+                let words = match said::<Request>(&known.key, frame, partition, Direction::ToServer) {
+                    Ok(request) => Words::request(&request),
+                    Err(error) => {
+                        vec![Words::envelope(&said(&known.key, frame, partition, Direction::ToServer).or(Err(error))?)]
+                    }
+                };
                 user.clone_from(&known.user);
-                Ok(Words::request(&request))
+                Ok(words)
             }
             _ => Err("of a kind that does not belong into the request log".to_owned()),
         }

@@ -44,7 +44,9 @@ use flight::{Append, Flights, RESEND_FIRST_MS, backoff_ms};
 use kernel::KernelForgets;
 pub(crate) use line::is_written;
 use ordered::Ordered;
-use proto::message::{Answer, Each, Ended, Op, Open, Outcome, Promise, Refusal, Request, Resource, SessionOp};
+use proto::message::{
+    Answer, Each, Ended, Envelope, Extension, Mark, Op, Open, Outcome, Promise, Refusal, Request, Resource, SessionOp,
+};
 use proto::planted::{Bug, planted};
 use proto::seal::SealError;
 use proto::{Epoch, Position, PushNo, RequestNo, SessionId, Time};
@@ -84,6 +86,7 @@ pub(crate) trait Seal: Send {
     fn epoch(&self) -> Epoch;
     fn open(&mut self, body: &Open) -> Result<Bytes, SealError>;
     fn request(&mut self, number: RequestNo, body: &Request, payload: &[u8]) -> Result<Bytes, SealError>;
+    fn envelope(&mut self, number: RequestNo, body: &Envelope, payload: &[u8]) -> Result<Bytes, SealError>;
 }
 
 /// What the server lets a session do, as the login has told.
@@ -125,6 +128,7 @@ pub(crate) struct Entry<W> {
     /// `None` for what the core itself sends.
     pub waiter: Option<W>,
     pub op: Op,
+    pub extension: Option<Box<Extension>>,
     pub payload: Bytes,
     pub time: Time,
     pub journaled: Option<Journaled>,
@@ -157,6 +161,7 @@ impl<W> Entry<W> {
         Entry {
             waiter: None,
             op,
+            extension: None,
             payload: Bytes::new(),
             time: Time::default(),
             journaled: None,
@@ -280,6 +285,8 @@ pub(crate) struct Core<W> {
     answered_offset: u64,
     /// Of this session, once something has been answered.
     pub trips: Option<Trips>,
+    /// See [`super::Client::pin`].
+    pub pinned: Option<Mark>,
     open_inodes: usize,
     heard_ms: u64,
     /// The session lived at this time or later: the newest request that has been answered in it was sent then.
@@ -327,6 +334,7 @@ impl<W: Waiter> Core<W> {
             seen: None,
             answered_offset: 0,
             trips: None,
+            pinned: None,
             open_inodes: 0,
             heard_ms: 0,
             alive_ms: 0,
@@ -344,6 +352,9 @@ impl<W: Waiter> Core<W> {
     pub(crate) fn submit(&mut self, now_ms: u64, mut entry: Entry<W>, out: &mut Vec<Action<W>>) -> u64 {
         self.entered += 1;
         entry.order = self.entered;
+        if let Some(mark) = self.pinned.filter(|_| !matches!(entry.op, Op::Session(_))) {
+            entry.extension.get_or_insert_with(|| Box::new(Extension::At { mark, cache: true }));
+        }
         if matches!(self.phase, Phase::Closed) {
             out.push(Action::Done { entry, result: Err(CallError::Closed) });
         } else if !self.has_room_for(&entry.op) {

@@ -35,7 +35,7 @@ use inodes::Inodes;
 use proto::chunk::SEALED_MAX_BYTES;
 use proto::frame::Kind;
 use proto::log::{LogError, Topic};
-use proto::message::{Attr, Each, Ended, FileKind, Op, Open, Outcome, Request, Resource, SessionOp};
+use proto::message::{Attr, Each, Ended, Envelope, FileKind, Op, Open, Outcome, Request, Resource, SessionOp};
 use proto::seal::{Context, Direction, Head, Key, SealError, seal};
 use proto::{Epoch, Ino, NamespaceId, RequestNo, SessionId, Time};
 use reserve::{Reserve, Reserves};
@@ -709,6 +709,10 @@ impl super::core::Seal for SessionSeal {
 
     fn open(&mut self, body: &Open) -> Result<Bytes, SealError> {
         self.seal(Kind::Open, RequestNo(0), body, &self.ticket)
+    }
+
+    fn envelope(&mut self, number: RequestNo, body: &Envelope, payload: &[u8]) -> Result<Bytes, SealError> {
+        self.seal(Kind::Request, number, body, payload)
     }
 
     fn request(&mut self, number: RequestNo, body: &Request, payload: &[u8]) -> Result<Bytes, SealError> {

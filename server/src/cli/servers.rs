@@ -3,6 +3,7 @@
 
 use super::{Cluster, connected, connected_by, start};
 use crate::data::{self, Identity};
+use crate::machine::MACHINE_VERSION;
 use crate::snapshot::take::{Taken, take};
 use crate::{NewLog, ServerConfig};
 use anyhow::bail;
@@ -34,7 +35,7 @@ pub fn epoch(from: PathBuf, anyway: bool, cluster: Cluster) -> anyhow::Result<()
         );
     }
     setting.kafka.timeout = timeout;
-    let server = start(&setting, if anyway { NewLog::NewEpochAnyway } else { NewLog::NewEpochOnly })?;
+    let server = start(&setting, if anyway { NewLog::NewEpochAnyway } else { NewLog::NewEpochOnly }, MACHINE_VERSION)?;
     server.ready()?;
     server.stop()?;
     outln!("began epoch {} from the state in {}", data::epoch(&setting.data)?.0, setting.data.display())?;

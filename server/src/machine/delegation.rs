@@ -82,6 +82,12 @@ impl Delegated {
         self.counts.range(all).any(|((_, holder), _)| *holder != id)
     }
 
+    /// The delegations that other sessions hold in a namespace.
+    pub fn of_others(&self, within: NamespaceId, id: SessionId) -> BTreeSet<Promise> {
+        let others = self.holders.iter().filter(|(thing, holder)| **holder != id && namespace(**thing) == within);
+        others.map(|(thing, _)| *thing).collect()
+    }
+
     fn insert(&mut self, thing: Promise, id: SessionId) {
         if self.holders.insert(thing, id).is_none() {
             *self.counts.entry((namespace(thing), id)).or_default() += 1;

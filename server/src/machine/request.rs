@@ -3,12 +3,13 @@
 
 use super::Machine;
 use super::effect::Urgency;
+use super::extension::Decoded;
 use super::promise::To;
 use super::rows::Turn;
 use super::session::{Remembered, answer_effect};
 use bytes::Bytes;
 use proto::frame::Frame;
-use proto::message::{Op, Outcome, Promise, Refusal, Request, Then, Upload};
+use proto::message::{Extension, Op, Outcome, Promise, Refusal, Request, Then, Upload};
 use proto::planted::{Bug, planted};
 use proto::{Position, RequestNo, SessionId, Time};
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,9 @@ pub(super) struct Asked {
     /// See [`Request::done_in`].
     #[serde(default)]
     pub done_in: Option<SessionId>,
+    /// Omitted when absent, which keeps version-1 dumps unchanged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub extension: Option<Box<Extension>>,
 }
 
 /// One of several changes in a request, but for the first.
@@ -110,7 +114,7 @@ impl Asked {
 }
 
 /// An outcome, and content from the state that goes along.
-type Done = (Result<Outcome, Refusal>, Bytes);
+pub(super) type Done = (Result<Outcome, Refusal>, Bytes);
 
 impl Machine {
     /// A request that authenticates, at its place in the log. One that cannot be read
@@ -120,7 +124,7 @@ impl Machine {
         turn: &mut Turn,
         id: SessionId,
         frame: &Frame,
-        request: Result<Request, Refusal>,
+        request: Decoded,
         append_time_ms: i64,
     ) {
         let now = self.live.now;
@@ -150,7 +154,7 @@ impl Machine {
         } else {
             session.admitted = number;
             session.admitted_at = now;
-            let mut forgotten = request.as_ref().map_or(0, |request| session.acknowledge(&request.acked));
+            let mut forgotten = request.as_ref().map_or(0, |(request, _)| session.acknowledge(&request.acked));
             session.remembered.insert(number, Remembered { hash, answer: None, held: false });
             if session.remembered.len() > MAX_REMEMBERED
                 && let Some((_, first)) = session.remembered.pop_first()
@@ -160,7 +164,7 @@ impl Machine {
             self.kept.remove(id, forgotten);
         }
 
-        let request = match request {
+        let (request, extension) = match request {
             Ok(request) => request,
             Err(refusal) => return self.answer(turn, to, Err(refusal), Bytes::new(), true),
         };
@@ -183,6 +187,7 @@ impl Machine {
             local: request.local,
             seen: request.seen,
             done_in: request.done_in,
+            extension,
             then,
         };
         self.prepare(turn, id, &asked);
@@ -268,6 +273,9 @@ impl Machine {
             self.break_off(id);
             return Ok((Err(Refusal::NotDelegated), Bytes::new()));
         }
+        if let Some(extension) = asked.extension.as_deref().filter(|_| !asked.op.is_change()) {
+            return self.execute_extension(turn, asked, extension);
+        }
         let may = |machine: &Machine, turn: &Turn| {
             let things = machine.stands_in_way(turn, id, asked.passes_content());
             if things.is_empty() { Ok(()) } else { Err(things) }
@@ -342,7 +350,10 @@ impl Others<'_> {
 /// Does all that a request asks of the rows, each change at a place and time of its own.
 fn perform_all(turn: &mut Turn, asked: &Asked, others: Others<'_>) -> (Vec<Result<Outcome, Refusal>>, Bytes) {
     let (at, time, stands, room) = (turn.at, turn.time, turn.stands, turn.room);
-    let (result, payload) = perform(turn, &asked.op, others);
+    let (result, payload) = match turn.check_precondition(asked) {
+        Ok(()) => perform(turn, &asked.op, others),
+        Err(refusal) => (Err(refusal), Bytes::new()),
+    };
     let mut results = Vec::with_capacity(1 + asked.then.len());
     results.push(result);
     for (number, (before, later)) in (1..).zip(asked.ops().zip(&asked.then)) {

@@ -290,6 +290,8 @@ pub(super) fn covering(attr: &Attr) -> Promise {
 pub(super) struct Turn<'a> {
     kv: &'a mut dyn Kv,
     digest: blake3::Hasher,
+    /// The machine version in force.
+    pub version: u32,
     pub at: Position,
     pub now: LogTime,
     /// Civil time of the request.
@@ -346,6 +348,7 @@ impl<'a> Turn<'a> {
         Turn {
             kv,
             digest,
+            version: 1,
             at,
             now,
             time: Time::default(),

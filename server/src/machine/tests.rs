@@ -7,6 +7,7 @@ mod again;
 mod audit;
 mod delegation;
 mod delete;
+mod extension;
 mod group;
 mod history;
 mod hostile;

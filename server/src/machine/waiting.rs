@@ -125,14 +125,17 @@ impl Machine {
         behind: BTreeSet<u64>,
     ) {
         turn.touch_nothing();
-        self.note_contended(&things);
+        // A barrier does not use what it recalls, so the holder may have it back at once.
+        if !asked.is_barrier() {
+            self.note_contended(&things);
+        }
         self.recall(turn, &things);
         let is_change = asked.op.is_change();
         let copied = |mut asked: Asked| {
             asked.own_payloads();
             asked
         };
-        let change = is_kept(&asked.op).then(|| copied(asked));
+        let change = (asked.is_barrier() || is_kept(&asked.op)).then(|| copied(asked));
         let bytes = change.as_ref().map_or(0, Asked::bytes);
         if !self.may_park(to.session) || !self.may_keep(to.session, bytes) {
             let refusal = match change {
@@ -215,7 +218,9 @@ impl Machine {
             self.stop_waiting(order);
             return self.decide(turn, to.session, to.number, Err(Refusal::Again), &[]);
         };
-        self.note_contended(things);
+        if !asked.is_barrier() {
+            self.note_contended(things);
+        }
         // The frame's number above it is never reached: a change takes more than four of the bytes that may wait.
         turn.at.index += 1;
         self.prepare(turn, to.session, asked);

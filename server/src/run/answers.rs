@@ -12,7 +12,7 @@ use bytes::Bytes;
 use proto::frame::{GROUP_BYTES, GROUP_FRAMES, Kind, join};
 use proto::keys::ClusterKey;
 use proto::log::{Appended, Log, Topic};
-use proto::message::{AdminAnswer, Answer, PushBody, Refusal};
+use proto::message::{AdminAnswer, Answer, PushBody, Refusal, Response};
 use proto::seal::{Context, Direction, Head, Key, seal};
 use proto::{Epoch, IncarnationId, NamespaceId, Position, PushNo, RequestNo, SessionId};
 use serde::Serialize;
@@ -69,7 +69,8 @@ impl Answers {
         payload: &Bytes,
     ) {
         let head = Head { kind: Kind::Answer, namespace: to.namespace, epoch, sender: to.session.0, number: number.0 };
-        self.send(&to.key, &head, to.replies_partition, Some(request), answer, payload);
+        let payload = Response::encrypt_payload(&to.key, answer, payload.clone());
+        self.send(&to.key, &head, to.replies_partition, Some(request), answer, &payload);
     }
 
     pub fn push(&mut self, epoch: Epoch, to: &Peer, number: PushNo, body: &PushBody) {

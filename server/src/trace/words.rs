@@ -3,9 +3,9 @@
 
 use proto::chunk::ChunkName;
 use proto::message::{
-    Acked, Admin, Answer, Attr, AttrChange, Delete, Heartbeat, Listing, Lock, LockOp, LockOwner, LockRange, Locked,
-    NewUser, Op, Open, Outcome, Owner, Piece, Progress, Promise, Push, Quota, Refusal, Request, Resource, ServerRecord,
-    SessionOp, Source, Ticket, Upload, View, WriteAt,
+    Acked, Admin, Answer, Attr, AttrChange, Delete, Envelope, Extension, Heartbeat, Listing, Lock, LockOp, LockOwner,
+    LockRange, Locked, NewUser, Op, Open, Outcome, Owner, Piece, Progress, Promise, Push, Quota, Refusal, Request,
+    Resource, ServerRecord, SessionOp, Source, Ticket, Upload, View, WriteAt,
 };
 use proto::{Ino, Name, Time};
 use serde::Serialize;
@@ -68,6 +68,16 @@ impl Words {
             .with_some("seen", request.seen.map(|seen| seen.to_string()));
         let then = request.then.iter().map(|then| Words::op(&then.op).with("local", true));
         std::iter::once(first).chain(then).collect()
+    }
+
+    pub(super) fn envelope(envelope: &Envelope) -> Words {
+        match &envelope.extension {
+            Extension::At { mark, .. } => Words::op(&envelope.request.op).with("mark", mark.id.0),
+            Extension::Checked(_) => Words::op(&envelope.request.op).with("checked", true),
+            Extension::History(request) => Words::new("history").with("request", format!("{request:?}")),
+            Extension::Barrier => Words::new("barrier"),
+            _ => Words::new("extension"),
+        }
     }
 
     pub fn op(op: &Op) -> Words {

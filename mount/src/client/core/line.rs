@@ -9,7 +9,7 @@ use super::acks::MAX_AHEAD;
 use super::flight::{Append, Flight, RESEND_FIRST_MS};
 use super::{Action, CallError, Core, Entry, MAX_WAITING, MAX_WRITTEN_WAITING, Phase, Waiter, gather, is_upkeep};
 use proto::Ino;
-use proto::message::{Acked, Op, SessionOp, Upload, View};
+use proto::message::{Acked, Envelope, Op, SessionOp, Upload, View};
 use proto::planted::{Bug, planted};
 use std::slice;
 
@@ -109,7 +109,10 @@ impl<W: Waiter> Core<W> {
         let acked: Acked = self.acks.tell(number);
         gather::join(&mut entry, &mut self.waiting);
         let (request, payload) = entry.request(acked);
-        let sealed = seal.request(number, &request, &payload);
+        let sealed = match entry.extension.as_deref() {
+            Some(extension) => seal.envelope(number, &Envelope::new(request.clone(), extension.clone()), &payload),
+            None => seal.request(number, &request, &payload),
+        };
         entry.restore(request);
         let record = match sealed {
             Ok(record) => record,

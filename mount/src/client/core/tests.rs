@@ -103,6 +103,9 @@ impl Seal for TestSeal {
     fn open(&mut self, body: &Open) -> Result<Bytes, SealError> {
         self.seal(Kind::Open, 0, body, &self.ticket)
     }
+    fn envelope(&mut self, number: RequestNo, body: &Envelope, payload: &[u8]) -> Result<Bytes, SealError> {
+        self.seal(Kind::Request, number.0, body, payload)
+    }
     fn request(&mut self, number: RequestNo, body: &Request, payload: &[u8]) -> Result<Bytes, SealError> {
         self.seal(Kind::Request, number.0, body, payload)
     }

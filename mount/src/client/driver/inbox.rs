@@ -10,7 +10,7 @@ use super::*;
 use proto::frame::{Frame, frames};
 use proto::inline;
 use proto::log::{Record, Sink, Start, Tail};
-use proto::message::{Answer, Push, PushBody, Refusal};
+use proto::message::{Answer, Push, PushBody, Refusal, Response};
 use proto::seal::{Opened, open};
 use proto::{PushNo, RequestNo, task};
 use std::ops::ControlFlow;
@@ -199,8 +199,10 @@ impl Inner {
                         None
                     })?,
                 };
+                let payload = Response::decrypt_payload(&link.key, &answer, frame.payload());
+                let payload = payload.inspect_err(|error| self.quarantined(error)).ok()?;
                 self.counters.answers.fetch_add(1, Ordering::Relaxed);
-                Some(Told::Answer { number: RequestNo(header.number), hash, answer, payload: frame.payload() })
+                Some(Told::Answer { number: RequestNo(header.number), hash, answer, payload })
             }
             Kind::Push => match open::<PushBody>(&link.key, frame, &context(None)) {
                 Ok(Opened { body, .. }) => {

@@ -4,7 +4,7 @@ use super::super::core::{Action, Entry, Journaled, Waiter};
 use super::super::{CallError, Known, Own, Reply, Terms};
 use super::{Inner, State};
 use bytes::Bytes;
-use proto::message::{Op, View};
+use proto::message::{Extension, Mark, Op, View};
 use proto::{Position, RequestNo, SessionId, Time};
 use std::future::Future;
 use std::pin::Pin;
@@ -104,6 +104,25 @@ impl Inner {
         let (caller, mut submitted) = Submitted::new();
         (submitted.may_answer, submitted.order) = self.enter(Some(caller), op, payload, terms, None);
         submitted
+    }
+
+    /// Submits a request in an envelope, bypassing the journal.
+    pub(in crate::client) fn submit_extended(&self, op: Op, extension: Extension) -> Submitted {
+        self.counters.requests.fetch_add(1, Ordering::Relaxed);
+        let (caller, submitted) = Submitted::new();
+        let (waiter, extension, time) = (Some(caller), Some(Box::new(extension)), self.now());
+        let order = self.act(|state, now_ms, actions| {
+            state.core.submit(now_ms, Entry { waiter, extension, time, ..Entry::own(op, now_ms) }, actions)
+        });
+        Submitted { order, ..submitted }
+    }
+
+    pub(in crate::client) fn pin(&self, mark: Mark) {
+        self.state().core.pinned = Some(mark);
+    }
+
+    pub(in crate::client) fn pinned(&self) -> Option<Mark> {
+        self.state().core.pinned
     }
 
     /// Enters what may be answered on these terms, or nothing.
@@ -208,6 +227,7 @@ impl Inner {
         let entry = Entry {
             waiter,
             op,
+            extension: None,
             payload,
             time,
             journaled,

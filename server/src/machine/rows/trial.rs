@@ -64,6 +64,7 @@ impl Turn<'_> {
         let mut overlay = Overlay { under: &mut *self.kv, changed: BTreeMap::new() };
         let mut trial = Turn::new(&mut overlay, &[0; 32], self.at, self.now);
         trial.digest = self.digest.clone();
+        trial.version = self.version;
         (trial.time, trial.by, trial.namespace) = (self.time, self.by, self.namespace);
         (trial.lineage, trial.payload) = (self.lineage.clone(), self.payload.clone());
         (trial.stands, trial.room, trial.again) = (self.stands, self.room, self.again.clone());
@@ -75,6 +76,7 @@ impl Turn<'_> {
         // No `..`: what is added to a turn must be thought of here.
         let Turn {
             kv: _,
+            version: _,
             at: _,
             now: _,
             urgency: _,

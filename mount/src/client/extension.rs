@@ -1,0 +1,62 @@
+//! Sends the requests that machine version 2 adds.
+
+use super::{CallError, Client, ClientConfig, ConnectError, Patience, Reply};
+use proto::message::{Extension, Mark, Op, Refusal, Response};
+
+/// Why an extended request failed.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ExtensionError {
+    #[error(
+        "the cluster does not support this request, which needs machine version 2; upgrade all servers and run them \
+         without --machine-version (`kfs-server status` shows their versions)"
+    )]
+    Unsupported,
+    #[error(transparent)]
+    Call(CallError),
+}
+
+impl From<CallError> for ExtensionError {
+    fn from(error: CallError) -> ExtensionError {
+        match error.refusal() {
+            Some(Refusal::NotUnderstood) => ExtensionError::Unsupported,
+            _ => ExtensionError::Call(error),
+        }
+    }
+}
+
+impl Client {
+    /// Sends a call after all earlier requests and waits for its response.
+    pub async fn request(&self, call: Extension, patience: &Patience) -> Result<Response, ExtensionError> {
+        let reply = self.call_extended(Extension::CARRIER, call, patience).await?;
+        Ok(Response::decode(&reply.payload).ok_or(CallError::WrongAnswer { op: "extension" })?)
+    }
+
+    /// [`Client::call`] with a modifier. The request is not journaled.
+    pub async fn call_extended(
+        &self,
+        op: Op,
+        extension: Extension,
+        patience: &Patience,
+    ) -> Result<Reply, ExtensionError> {
+        let submitted = self.inner.submit_extended(op, extension);
+        self.inner.somebody_waits();
+        Ok(self.wait(submitted, patience).await??)
+    }
+
+    /// From now on views read the tree at `mark`, and changes and locks are refused. Call it before the first view, on a
+    /// client without a journal.
+    pub fn pin(&self, mark: Mark) {
+        self.inner.pin(mark);
+    }
+
+    /// The mark given to [`Client::pin`].
+    pub fn pinned(&self) -> Option<Mark> {
+        self.inner.pinned()
+    }
+
+    /// Opens another session for the same user, without a journal.
+    pub async fn sibling(&self) -> Result<Client, ConnectError> {
+        Client::connect(ClientConfig { journal: None, hard: false, ..self.inner.config.clone() }).await
+    }
+}

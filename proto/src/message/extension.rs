@@ -1,0 +1,83 @@
+//! Requests that machine version 2 adds. The version-1 types are frozen, so an [`Envelope`] wraps them.
+//!
+//! A version-1 state machine cannot decode an envelope and refuses it with `NotUnderstood`. It therefore never
+//! executes the wrapped request without its extension.
+
+use super::history::{Expected, HistoryRequest, HistoryResponse, Mark};
+use super::{Answer, Op, Outcome, Request, View};
+use crate::seal::{Key, SealError, open_blob, seal_blob};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// The body of a `Request` frame that carries an extension.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Envelope {
+    /// Decides ordering, retries and parking. It must be neither `local` nor a session operation.
+    pub request: Request,
+    pub extension: Extension,
+}
+
+impl Envelope {
+    pub fn new(request: Request, extension: Extension) -> Envelope {
+        Envelope { request, extension }
+    }
+}
+
+/// Either a call, which wraps [`Extension::CARRIER`] and returns a [`Response`], or a modifier of the wrapped operation.
+///
+/// The server executes a resent call again, so calls are idempotent. Clients never journal an extension.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Extension {
+    /// Call: versions, snapshots and retention.
+    History(HistoryRequest),
+    /// Modifier: a view reads the tree at `mark`, or fails with `Stale` if the mark has expired. With `cache`, the
+    /// reply grants leases that the server never invalidates; such a client must read no other tree.
+    At { mark: Mark, cache: bool },
+    /// Modifier: a rename or removal fails with `Conflict` unless its target is as expected.
+    Checked(Expected),
+    /// Modifier of [`Extension::CARRIER`]: returns `Done` once other sessions have sent what they completed locally.
+    Barrier,
+}
+
+impl Extension {
+    /// The operation that a call wraps. Clients order it after all their earlier requests.
+    pub const CARRIER: Op = Op::View(View::Statfs);
+}
+
+/// The result of a call. It is the payload of an answer with the outcome `Done`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Response {
+    History(HistoryResponse),
+}
+
+impl Response {
+    const PURPOSE: &str = "kfs response v2";
+
+    pub fn encode(&self) -> Bytes {
+        rmp_serde::to_vec_named(self).expect("a response has an encoding").into()
+    }
+
+    pub fn decode(payload: &[u8]) -> Option<Response> {
+        rmp_serde::from_slice(payload).ok()
+    }
+
+    /// Encrypts an answer's payload if it is a response: frames only authenticate payloads, and responses contain names.
+    pub fn encrypt_payload(key: &Key, answer: &Answer, payload: Bytes) -> Bytes {
+        if is_response(answer, &payload) { seal_blob(key, Response::PURPOSE, &[], &payload).into() } else { payload }
+    }
+
+    /// Reverses [`Response::encrypt_payload`].
+    pub fn decrypt_payload(key: &Key, answer: &Answer, payload: Bytes) -> Result<Bytes, SealError> {
+        if !is_response(answer, &payload) {
+            return Ok(payload);
+        }
+        Ok(Bytes::copy_from_slice(&open_blob(key, Response::PURPOSE, &[], &payload)?))
+    }
+}
+
+fn is_response(answer: &Answer, payload: &[u8]) -> bool {
+    !payload.is_empty() && matches!(answer.result, Ok(Outcome::Done))
+}

@@ -1,0 +1,148 @@
+//! Requests that read and manage a namespace's history.
+
+use super::Attr;
+use crate::ids::{Ino, Name, Position, Time};
+use serde::{Deserialize, Serialize};
+
+/// Numbers a namespace's marks from 1, in log order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct MarkId(pub u64);
+
+impl MarkId {
+    /// Stands for any position before the first mark. Version-1 history has gaps, so only single files are readable there.
+    pub const LEGACY: MarkId = MarkId(0);
+}
+
+/// A point in the log at which the server can show the whole tree.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Mark {
+    pub id: MarkId,
+    /// The mark shows all changes before this position.
+    pub at: Position,
+    /// The time of the last change that it shows.
+    pub time: Time,
+    /// When the mark was set. The tree did not change between `time` and this.
+    pub until: Time,
+}
+
+impl Mark {
+    pub fn new(id: MarkId, at: Position, time: Time, until: Time) -> Mark {
+        Mark { id, at, time, until }
+    }
+}
+
+/// Selects a mark.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum When {
+    Now,
+    /// The last mark that shows no later change.
+    Time(Time),
+    Mark(MarkId),
+    Snapshot(String),
+    /// See [`MarkId::LEGACY`].
+    Legacy(Position),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum HistoryRequest {
+    /// → `Mark`, or `NotFound`. Sets a mark if the current tree is selected and has none.
+    Resolve(When),
+    /// What a path has named, oldest first, from a position on. → `Versions`.
+    Versions { path: Vec<Name>, from: Position },
+    /// The names removed from a directory, in listing order. → `Deleted`.
+    Deleted { dir: Ino, after: Option<Name> },
+    /// → `Snapshots`, oldest first.
+    Snapshots,
+    /// → `Usage`. `Exists` if the name belongs to another mark, `TooLarge` beyond [`Snapshot::MAX_COUNT`],
+    /// `QuotaExceeded` if snapshots keep too much.
+    CreateSnapshot { name: String, mark: Mark },
+    /// → `Usage`, whether or not the snapshot existed.
+    DeleteSnapshot { name: String },
+    /// → `Usage`.
+    Usage,
+    /// → `Usage`.
+    SetRetention { retention_ms: u64 },
+    /// Expires all marks before this one, or all marks. Snapshots stay. → `Usage`.
+    Purge { before: Option<Mark> },
+}
+
+/// A page may be empty; a listing continues from `next` until that is `None`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum HistoryResponse {
+    Mark(Mark),
+    Versions { versions: Vec<Version>, next: Option<Position> },
+    Deleted { entries: Vec<(Name, Version)>, next: Option<Name> },
+    Snapshots(Vec<Snapshot>),
+    Usage(HistoryUsage),
+}
+
+/// An inode as a run of marks shows it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Version {
+    pub first: Mark,
+    pub last: Mark,
+    /// Without `rights`, which could overflow a page.
+    pub attr: Attr,
+}
+
+impl Version {
+    pub fn new(first: Mark, last: Mark, attr: Attr) -> Version {
+        Version { first, last, attr: Attr { rights: None, ..attr } }
+    }
+}
+
+/// A named mark that never expires.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Snapshot {
+    pub name: String,
+    pub mark: Mark,
+    pub created: Time,
+}
+
+impl Snapshot {
+    /// Per namespace. The list fits one record.
+    pub const MAX_COUNT: usize = 1000;
+    pub const MAX_NAME_BYTES: usize = 128;
+
+    pub fn new(name: String, mark: Mark, created: Time) -> Snapshot {
+        Snapshot { name, mark, created }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct HistoryUsage {
+    /// History that can expire: its rows and the content that they reference.
+    pub bytes: u64,
+    /// Expired history that snapshots keep.
+    pub pinned_bytes: u64,
+    /// The limit for each of the two, if the namespace has a quota.
+    pub limit_bytes: Option<u64>,
+    pub retention_ms: u64,
+    /// The earliest time that [`When::Time`] can select.
+    pub oldest: Time,
+    /// The server is still freeing rows.
+    pub is_freeing: bool,
+}
+
+/// What a name must refer to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Expected {
+    Absent,
+    Inode { ino: Ino, version: Position },
+}
+
+impl Expected {
+    /// Expects the result of a lookup to still hold.
+    pub fn of(found: Option<&Attr>) -> Expected {
+        found.map_or(Expected::Absent, |attr| Expected::Inode { ino: attr.ino, version: attr.version })
+    }
+}

@@ -1,0 +1,38 @@
+//! Encodes the in-memory state for checkpoints.
+//!
+//! The dump is hashed, so a version-1 state keeps its format byte for byte. Later states use a format number that
+//! version-1 programs refuse.
+
+use super::Live;
+use serde::{Deserialize, Serialize};
+
+const FORMAT_V1: u8 = 2;
+const FORMAT_V2: u8 = 3;
+/// MessagePack's header for an array of two elements.
+const PAIR: u8 = 0x92;
+
+/// In-memory state that machine version 2 adds. It must keep its default value until the version is raised.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct LiveV2 {}
+
+impl Live {
+    pub(super) fn dump(&self) -> Vec<u8> {
+        let mut out = if self.version < 2 { vec![FORMAT_V1] } else { vec![FORMAT_V2, PAIR] };
+        rmp_serde::encode::write(&mut out, self).expect("the state has an encoding");
+        if self.version >= 2 {
+            rmp_serde::encode::write_named(&mut out, &self.v2).expect("the state has an encoding");
+        }
+        out
+    }
+
+    pub(super) fn from_dump(dump: &[u8]) -> Result<Live, String> {
+        let live = match dump.split_first() {
+            Some((&FORMAT_V1, rest)) => rmp_serde::from_slice(rest),
+            Some((&FORMAT_V2, rest)) => rmp_serde::from_slice(rest).map(|(live, v2)| Live { v2, ..live }),
+            Some((version, _)) => return Err(format!("unknown version {version}")),
+            None => return Err("it is empty".into()),
+        };
+        live.map_err(|error| error.to_string())
+    }
+}

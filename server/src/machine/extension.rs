@@ -1,0 +1,74 @@
+//! Decodes and dispatches the requests that machine version 2 adds.
+
+use super::request::{Asked, Done};
+use super::rows::Turn;
+use super::{Machine, Stop};
+use bytes::Bytes;
+use proto::frame::Frame;
+use proto::message::{Delete, Envelope, Expected, Extension, Op, Outcome, Promise, Refusal, Request, Upload};
+use proto::seal::Key;
+use std::collections::BTreeSet;
+
+/// A request with its extension, or the reason to refuse it.
+pub(super) type Decoded = Result<(Request, Option<Box<Extension>>), Refusal>;
+
+impl Machine {
+    /// Before the raise an envelope is refused exactly as a version-1 program refuses it, so that replicas agree.
+    pub(super) fn decode_request(&self, key: &Key, frame: &Frame) -> Result<Decoded, Stop> {
+        match self.open::<Request>(key, frame)? {
+            Err(_) if self.live.version >= 2 => Ok(self.open(key, frame)?.and_then(unwrap_envelope)),
+            plain => Ok(plain.map(|request| (request, None))),
+        }
+    }
+
+    /// Executes an extension in place of the operation that it wraps. `Err` lists delegations to recall first.
+    pub(super) fn execute_extension(
+        &mut self,
+        turn: &mut Turn,
+        asked: &Asked,
+        extension: &Extension,
+    ) -> Result<Done, BTreeSet<Promise>> {
+        match extension {
+            Extension::Barrier => {
+                // A parked barrier ignores newer delegations, or a busy writer would starve it.
+                let has_waited = turn.at != asked.stands;
+                let held = if has_waited { BTreeSet::new() } else { self.delegated.of_others(turn.namespace, turn.by) };
+                if held.is_empty() { Ok((Ok(Outcome::Done), Bytes::new())) } else { Err(held) }
+            }
+            _ => Ok((Err(Refusal::NotUnderstood), Bytes::new())),
+        }
+    }
+}
+
+fn unwrap_envelope(Envelope { request, extension, .. }: Envelope) -> Decoded {
+    let fits = match (&extension, &request.op) {
+        (Extension::At { .. }, Op::View(_)) => true,
+        (Extension::At { .. }, _) => return Err(Refusal::NotPermitted),
+        (Extension::Checked(_), op) => matches!(op, Op::Upload(Upload::Rename { .. }) | Op::Delete(_)),
+        (_, op) => *op == Extension::CARRIER,
+    };
+    if fits && !request.local { Ok((request, Some(Box::new(extension)))) } else { Err(Refusal::Invalid) }
+}
+
+impl Asked {
+    pub fn is_barrier(&self) -> bool {
+        self.extension.as_deref() == Some(&Extension::Barrier)
+    }
+}
+
+impl Turn<'_> {
+    /// Checks the request's [`Extension::Checked`], if it has one.
+    pub fn check_precondition(&mut self, asked: &Asked) -> Result<(), Refusal> {
+        let Some(Extension::Checked(expected)) = asked.extension.as_deref() else { return Ok(()) };
+        let (Op::Upload(Upload::Rename { to_dir: dir, to: name, .. })
+        | Op::Delete(Delete::Unlink { dir, name } | Delete::Rmdir { dir, name })) = &asked.op
+        else {
+            return Err(Refusal::Invalid);
+        };
+        self.reads.push(Promise::Dir(*dir));
+        self.dir(*dir)?;
+        let found = self.dirent(*dir, name).map(|dirent| self.named(&dirent).attr);
+        found.iter().for_each(|attr| self.reads_attr(attr));
+        if Expected::of(found.as_ref()) == *expected { Ok(()) } else { Err(Refusal::Conflict) }
+    }
+}
