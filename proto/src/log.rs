@@ -5,12 +5,14 @@
 pub mod altered;
 pub mod embedded;
 pub mod kafka;
+mod layout;
 pub mod memory;
 mod tail;
 
 #[cfg(test)]
 mod tests;
 
+pub use layout::Layout;
 pub use tail::{Handing, Sink, Tail};
 
 use crate::numbered::numbered;
@@ -46,7 +48,7 @@ impl Topic {
         }
     }
 
-    /// Partitions that the topic is created with.
+    /// The partition count in the standard layout; see [`Layout::partitions`].
     pub fn partitions(self) -> u32 {
         match self {
             Topic::Requests | Topic::Chunks | Topic::Reads => REQUEST_PARTITIONS,

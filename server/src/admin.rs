@@ -15,7 +15,7 @@ use crate::live::next_frame;
 use crate::run::own::{OwnRecords, Sent};
 use proto::frame::{Frame, Kind, record_hash};
 use proto::keys::{ClusterKey, PublicKey};
-use proto::log::{Log, LogError, REPLY_PARTITIONS, Start, Tail, Topic};
+use proto::log::{Log, LogError, Start, Tail, Topic};
 use proto::message::{self, AdminAnswer, AdminOutcome, AdminRequest, Refusal, ServerRecord};
 use proto::seal::{Context, Direction, SealError, open, random};
 use proto::{Epoch, IncarnationId, ServerId};
@@ -115,7 +115,7 @@ impl Admin {
         log: Arc<dyn Log>,
         timeout: Duration,
     ) -> Result<Admin, AdminError> {
-        let replies_partition = u32::from_le_bytes(random()) % REPLY_PARTITIONS;
+        let replies_partition = u32::from_le_bytes(random()) % identity.cluster_key.layout().reply_partitions();
         let replies = log.read_from(&[(Topic::Replies, replies_partition, Start::End)])?;
         let cluster = Arc::new(identity.cluster_key.clone());
         let own = OwnRecords::new(log, cluster.clone(), IncarnationId::random());

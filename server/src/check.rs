@@ -14,7 +14,6 @@ use crate::machine::check::{StateReport, Violations, check as check_state};
 use crate::packs::PacksReport;
 use crate::store::PartitionStore;
 use proto::chunk::ChunkName;
-use proto::log::REQUEST_PARTITIONS;
 use serde::Serialize;
 use std::fmt;
 use std::path::Path;
@@ -52,7 +51,7 @@ pub fn check(data: &Path, key_file: Option<&Path>, disk: &Disk) -> Result<Report
     let cluster = Arc::new(data.identity.cluster_key.clone());
     let mut report = Report::default();
     let mut referred: Vec<ChunkName> = Vec::new();
-    for partition in 0..REQUEST_PARTITIONS {
+    for partition in 0..cluster.layout().request_partitions() {
         let (mut store, checkpoint) =
             PartitionStore::open(&data.state(), partition, cluster.id().0, CACHE_BYTES, disk)?;
         let Some(checkpoint) = checkpoint else { continue };

@@ -16,6 +16,7 @@
 
 use crate::packs;
 use proto::keys::{ClusterId, ClusterKey, KeyFileError, KeyPair, PublicKey};
+use proto::log::Layout;
 use proto::{Epoch, ServerId};
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
@@ -24,8 +25,8 @@ use std::io::{Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// The layout of the directory. Another number is refused.
-const FORMAT: u32 = 1;
+/// The newest format of the directory. Format 2 adds clusters whose layout is not the standard one.
+const FORMAT: u32 = 2;
 
 /// Why a data directory cannot be made or used.
 #[derive(Debug, thiserror::Error)]
@@ -95,12 +96,17 @@ pub struct DataDir {
 /// Makes a data directory for the first server of a new cluster. The recovery
 /// key's private half goes to `recovery`; neither is ever written over.
 pub fn init(path: &Path, recovery: &Path) -> Result<Identity, DataError> {
+    init_with_layout(path, recovery, Layout::Standard)
+}
+
+/// As [`init`], for a cluster with the given partition counts.
+pub fn init_with_layout(path: &Path, recovery: &Path, layout: Layout) -> Result<Identity, DataError> {
     make_empty(path)?;
     let pair = KeyPair::generate();
     // First, since it is the one place outside: nothing is left behind if it cannot be written.
     pair.write_recovery(recovery)?;
-    let identity =
-        Identity { server: ServerId::random(), cluster_key: ClusterKey::generate(), recovery: pair.public() };
+    let cluster_key = ClusterKey::generate_with_layout(layout);
+    let identity = Identity { server: ServerId::random(), cluster_key, recovery: pair.public() };
     fill(path, &identity).inspect_err(|_| drop(std::fs::remove_file(recovery)))?;
     Ok(identity)
 }
@@ -145,7 +151,8 @@ fn fill(path: &Path, identity: &Identity) -> Result<(), DataError> {
         }
         write_new(&path.join("recovery.pub"), &format!("{}\n", identity.recovery))?;
         let file = ServerFile {
-            format: FORMAT,
+            // A program that assumes the standard layout must refuse any other.
+            format: if identity.cluster_key.layout() == Layout::Standard { 1 } else { FORMAT },
             server: identity.server.to_string(),
             cluster: identity.cluster_key.id().to_string(),
         };
@@ -181,7 +188,7 @@ impl Identity {
             Err(e) => return Err(DataError::Io { tried: "read", path: file, reason: e.to_string() }),
         };
         let stored: ServerFile = toml::from_str(&text).map_err(|e| damaged(&file, &e.message()))?;
-        if stored.format != FORMAT {
+        if !(1..=FORMAT).contains(&stored.format) {
             return Err(DataError::Format { path: path.into(), format: stored.format });
         }
         let server = unhex(&stored.server).ok_or_else(|| damaged(&file, &"`server` is not 32 hex digits"))?;
@@ -403,6 +410,30 @@ mod tests {
         let third = dir.path().join("third");
         assert!(matches!(join(&third, dir.path(), None), Err(DataError::NotInitialised { .. })));
         assert!(!third.exists());
+    }
+
+    #[test]
+    fn only_the_small_layout_needs_format_2() {
+        for (layout, format) in [(Layout::Standard, "format = 1"), (Layout::Small, "format = 2")] {
+            let (dir, data, recovery) = fresh();
+            init_with_layout(&data, &recovery, layout).expect("initialises");
+            let joined = dir.path().join("joined");
+            join(&joined, &data, None).expect("joins");
+            for path in [data, joined] {
+                assert_eq!(Identity::read(&path, None).expect("reads").cluster_key.layout(), layout);
+                assert!(std::fs::read_to_string(path.join("server.toml")).expect("reads").contains(format));
+            }
+        }
+    }
+
+    #[test]
+    fn a_key_with_an_edited_layout_is_refused() {
+        let (_dir, data, recovery) = fresh();
+        init_with_layout(&data, &recovery, Layout::Small).expect("initialises");
+        let key = data.join("cluster.key");
+        let edited = std::fs::read_to_string(&key).expect("reads").replace("layout = small", "layout = standard");
+        std::fs::write(&key, edited).expect("writes");
+        assert!(matches!(Identity::read(&data, None), Err(DataError::OtherCluster { .. })));
     }
 
     #[test]

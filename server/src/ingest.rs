@@ -13,7 +13,7 @@ use bytes::Bytes;
 use proto::chunk::{ChunkName, verify_chunk};
 use proto::frame::Frame;
 use proto::keys::ClusterKey;
-use proto::log::{Log, LogError, Record, Start, Tail, Topic};
+use proto::log::{Layout, Log, LogError, Record, Start, Tail, Topic};
 use proto::{Epoch, NamespaceId, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -92,6 +92,7 @@ fn holds(partition: u32, (first, end): (u64, u64), next: u64) -> Result<(), Serv
 /// epoch, and so with whatever there is.
 pub(crate) fn start(
     log: &dyn Log,
+    layout: Layout,
     packs: &Packs,
     epoch: Epoch,
     begins: bool,
@@ -100,7 +101,7 @@ pub(crate) fn start(
     let ingested = packs.ingested()?;
     let mut starts = Vec::new();
     let mut earlier = BTreeMap::new();
-    for partition in 0..Topic::Chunks.partitions() {
+    for partition in 0..layout.partitions(Topic::Chunks) {
         let (first, end) = log.bounds(Topic::Chunks, partition)?;
         let next = match ingested.get(&partition) {
             Some(reached) if reached.epoch == epoch => {

@@ -3,7 +3,7 @@
 #![allow(clippy::disallowed_methods)] // Attempts are spaced here.
 
 use proto::frame::Frame;
-use proto::log::{Log, LogError, Record, Start, Tail, Topic};
+use proto::log::{Layout, Log, LogError, Record, Start, Tail, Topic};
 use proto::task::offload;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +21,8 @@ pub(crate) struct Live {
 
 impl Live {
     /// Blocks as [`Log::read_from`].
-    pub fn open(log: Arc<dyn Log>, topic: Topic) -> Result<Live, LogError> {
-        let starts: Vec<_> = (0..topic.partitions()).map(|partition| (topic, partition, Start::End)).collect();
+    pub fn open(log: Arc<dyn Log>, layout: Layout, topic: Topic) -> Result<Live, LogError> {
+        let starts: Vec<_> = (0..layout.partitions(topic)).map(|partition| (topic, partition, Start::End)).collect();
         let tail = log.read_from(&starts)?;
         Ok(Live { log, starts, tail })
     }
@@ -75,7 +75,7 @@ mod tests {
     #[tokio::test]
     async fn a_topic_that_was_cut_is_read_on_from_its_end() {
         let log = MemoryLog::new();
-        let mut live = Live::open(Arc::new(log.clone()), Topic::Auth).expect("opens");
+        let mut live = Live::open(Arc::new(log.clone()), Layout::Standard, Topic::Auth).expect("opens");
         for n in 0..3 {
             log.append(Topic::Auth, 0, Bytes::from(vec![n])).await.expect("appends");
         }

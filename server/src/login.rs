@@ -16,7 +16,7 @@ use lru::LruCache;
 use proto::clock::Clock;
 use proto::frame::{Frame, Kind};
 use proto::keys::ClusterKey;
-use proto::log::{Log, REPLY_PARTITIONS, Topic};
+use proto::log::{Log, Topic};
 use proto::login::{CredentialId, Known, LoginError, ServerDone, public_key, server_finish, server_start};
 use proto::message::{LoginAnswer, LoginDone, LoginRequest, ServerRecord, Ticket, UserName};
 use proto::seal::{Context, Direction, Head, open, random, seal};
@@ -234,7 +234,7 @@ impl Service {
         let UserView { user, log_time, volatile } = home;
         let StoredUser { name, uid, gid, namespace, partition, public_key, namespace_keys, seen, .. } = user;
         // A client reads the same number of `replies` and `bulk`; sessions may share one.
-        let replies_partition = u32::from_le_bytes(random()) % REPLY_PARTITIONS;
+        let replies_partition = u32::from_le_bytes(random()) % self.cluster.layout().reply_partitions();
         let ticket = Ticket {
             session: done.session,
             user: name,

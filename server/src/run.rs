@@ -445,9 +445,11 @@ impl Services {
     /// Starts logins and downloads; gives the content that is to be ingested.
     fn begin(&self, epoch: Epoch) -> Result<ingest::Uploads, ServerError> {
         let asker = Asker { control: self.control.clone() };
-        let reads = Live::open(self.log.clone(), Topic::Reads)?;
-        let auth = Live::open(self.log.clone(), Topic::Auth)?;
-        let chunks = ingest::start(self.log.as_ref(), &self.packs, epoch, self.begins_epoch, &self.uploads_changed)?;
+        let layout = self.cluster.layout();
+        let reads = Live::open(self.log.clone(), layout, Topic::Reads)?;
+        let auth = Live::open(self.log.clone(), layout, Topic::Auth)?;
+        let chunks =
+            ingest::start(self.log.as_ref(), layout, &self.packs, epoch, self.begins_epoch, &self.uploads_changed)?;
         let (pulls, pulled) = mpsc::channel(give::PULLS_WAITING);
         let keeper = Keeper {
             log: self.log.clone(),

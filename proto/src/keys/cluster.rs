@@ -3,6 +3,7 @@
 use super::file::{KeyFileError, SecretFile, encode};
 use crate::credential::Suite;
 use crate::ids::{Epoch, SessionId};
+use crate::log::Layout;
 use crate::random::Source;
 use crate::seal::{Key, derive_key};
 use opaque_ke::ServerSetup;
@@ -28,18 +29,33 @@ const FILE: SecretFile = SecretFile {
 pub struct ClusterKey {
     secret: Key,
     opaque: ServerSetup<Suite>,
+    /// Stored with the key because every server and administrative command needs both, and neither ever changes.
+    layout: Layout,
 }
 
 impl ClusterKey {
     /// A new cluster's.
     pub fn generate() -> ClusterKey {
-        ClusterKey { secret: Key::random(), opaque: ServerSetup::new(&mut Source) }
+        ClusterKey::generate_with_layout(Layout::Standard)
+    }
+
+    /// The key of a new cluster with the given partition counts.
+    pub fn generate_with_layout(layout: Layout) -> ClusterKey {
+        ClusterKey { secret: Key::random(), opaque: ServerSetup::new(&mut Source), layout }
+    }
+
+    /// The cluster's partition counts.
+    pub fn layout(&self) -> Layout {
+        self.layout
     }
 
     /// Writes the key file, mode 0600; never over an existing one.
     pub fn write(&self, path: &Path) -> Result<(), KeyFileError> {
         let opaque = Zeroizing::new(self.opaque.serialize().to_vec());
-        FILE.write(path, &[("secret", &encode(self.secret.as_bytes())), ("opaque", &encode(&opaque))])
+        let (secret, opaque, layout) = (encode(self.secret.as_bytes()), encode(&opaque), self.stored_layout());
+        let mut fields = vec![("secret", secret.as_str()), ("opaque", opaque.as_str())];
+        fields.extend(layout.as_deref().map(|layout| ("layout", layout)));
+        FILE.write(path, &fields)
     }
 
     /// Reads a key file; refuses one that others can read.
@@ -47,12 +63,15 @@ impl ClusterKey {
         let fields = FILE.read(path)?;
         let opaque = ServerSetup::deserialize(&fields.bytes("opaque")?)
             .map_err(|_| fields.malformed("the value of `opaque` is damaged".into()))?;
-        Ok(ClusterKey { secret: Key::from_bytes(*fields.array("secret")?), opaque })
+        let layout = fields.find("layout").map_or(Ok(Layout::Standard), str::parse);
+        let layout = layout.map_err(|reason| fields.malformed(reason))?;
+        Ok(ClusterKey { secret: Key::from_bytes(*fields.array("secret")?), opaque, layout })
     }
 
     /// Says which cluster this is without telling anything of its secret.
     pub fn id(&self) -> ClusterId {
-        let hash = self.derive("kfs 2026-11 cluster id v1", &[]);
+        // The id covers the layout, so a data directory refuses a key file whose layout was edited.
+        let hash = self.derive("kfs 2026-11 cluster id v1", self.stored_layout().unwrap_or_default().as_bytes());
         ClusterId(hash.as_bytes()[..16].try_into().expect("16 bytes"))
     }
 
@@ -85,6 +104,11 @@ impl ClusterKey {
 
     pub(crate) fn opaque(&self) -> &ServerSetup<Suite> {
         &self.opaque
+    }
+
+    /// The standard layout is implied, as in key files that predate layouts.
+    fn stored_layout(&self) -> Option<String> {
+        (self.layout != Layout::Standard).then(|| self.layout.to_string())
     }
 
     fn derive(&self, context: &'static str, input: &[u8]) -> Key {

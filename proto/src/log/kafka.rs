@@ -17,7 +17,7 @@ mod stalled;
 mod tests;
 pub mod topics;
 
-use crate::log::{Appended, Log, LogError, MAX_RECORD_BYTES, Start, Tail, Topic, block_on};
+use crate::log::{Appended, Layout, Log, LogError, MAX_RECORD_BYTES, Start, Tail, Topic, block_on};
 use bytes::Bytes;
 use client::{Trouble, refusal};
 use lane::Lane;
@@ -32,6 +32,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 pub use topics::{create_topics, mending_commands, missing_topics, topic_commands};
+
+/// Properties that start with `kfs.` are settings of kfs itself and never reach librdkafka.
+const LAYOUT_PROPERTY: &str = "kfs.layout";
 
 /// What it takes to reach a cluster.
 #[derive(Clone)]
@@ -55,6 +58,17 @@ impl KafkaSettings {
             properties: BTreeMap::new(),
             timeout: Duration::from_secs(30),
         }
+    }
+
+    /// Sets the layout with which topics are created and checked.
+    pub fn with_layout(mut self, layout: Layout) -> Self {
+        self.properties.insert(LAYOUT_PROPERTY.to_owned(), layout.to_string());
+        self
+    }
+
+    /// The layout from [`KafkaSettings::with_layout`], by default the standard one.
+    pub fn layout(&self) -> Layout {
+        self.properties.get(LAYOUT_PROPERTY).and_then(|name| name.parse().ok()).unwrap_or_default()
     }
 
     /// The topic's full name.
@@ -121,7 +135,7 @@ impl Cluster {
     }
 
     fn no_topic(&self, topic: Topic) -> LogError {
-        LogError::NoTopic { topic: self.name(topic).to_owned(), partitions: topic.partitions() }
+        LogError::NoTopic { topic: self.name(topic).to_owned(), partitions: self.settings.layout().partitions(topic) }
     }
 }
 

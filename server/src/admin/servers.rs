@@ -5,7 +5,7 @@
 
 use super::{Admin, AdminError};
 use proto::ServerId;
-use proto::log::{Log, REQUEST_PARTITIONS, Topic};
+use proto::log::{Log, Topic};
 use proto::message::{self, Activity, AdminOutcome, Progress, ServerInfo, ServerRecord};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -98,7 +98,7 @@ impl Admin {
             return Err(AdminError::WrongAnswer { tried: tried.into() });
         };
         let mut partitions = Vec::new();
-        for partition in 0..REQUEST_PARTITIONS {
+        for partition in 0..self.cluster.layout().request_partitions() {
             let (first, end) = log.bounds(Topic::Requests, partition)?;
             partitions.push(PartitionStatus { partition, first, end });
         }

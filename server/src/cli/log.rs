@@ -65,6 +65,10 @@ pub(super) fn run(command: LogCommand) -> anyhow::Result<()> {
     let LogCommand::Dump(dump) = command;
     let setting = dump.cluster.setting()?;
     let identity = Identity::read(&setting.data, setting.key_file.as_deref())?;
+    let layout = identity.cluster_key.layout();
+    if let Some(partition) = dump.partition.filter(|partition| *partition >= layout.request_partitions()) {
+        bail!("the {layout} layout has no request partition {partition}; omit --partition");
+    }
     let log: Arc<dyn Log> = Arc::new(KafkaLog::connect(setting.kafka.clone())?);
     let trace = Trace::new(identity.cluster_key.clone());
     let kept = Kept { setting, identity, log: log.clone(), data: None, given: None };
@@ -72,9 +76,9 @@ pub(super) fn run(command: LogCommand) -> anyhow::Result<()> {
 
     let namespace = dump.namespace.as_deref().map(|wanted| reading.namespace(wanted)).transpose()?;
     let partitions = match (namespace, dump.partition) {
-        (Some(namespace), _) => vec![namespace.0 % REQUEST_PARTITIONS],
+        (Some(namespace), _) => vec![layout.partition_of(namespace)],
         (None, Some(partition)) => vec![partition],
-        (None, None) => (0..REQUEST_PARTITIONS).collect(),
+        (None, None) => (0..layout.request_partitions()).collect(),
     };
     let mut out = std::io::stdout().lock();
     let shown = reading.each(&partitions, dump.to, dump.follow, |trace, record| {
@@ -201,7 +205,7 @@ impl Reading {
         }
         let name = UserName::new(wanted)?;
         let mut found = None;
-        let all: Vec<u32> = (0..REQUEST_PARTITIONS).collect();
+        let all: Vec<u32> = (0..self.kept.identity.cluster_key.layout().request_partitions()).collect();
         self.each(&all, None, false, |trace, record| {
             if let Some((user, namespace)) = trace.opened(record)
                 && user == name

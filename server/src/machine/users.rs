@@ -11,7 +11,6 @@ use super::kv::Kv;
 use super::rows::{Key, NamespaceRow, Turn, after, decode, namespace_key, table};
 use super::session::Session;
 use proto::frame::Frame;
-use proto::log::REQUEST_PARTITIONS;
 use proto::login::CredentialId;
 use proto::message::{
     Admin, AdminAnswer, AdminOutcome, AdminRequest, NewCredential, NewUser, Quota, Refusal, SealedNamespaceKey,
@@ -334,7 +333,7 @@ impl Machine {
                 uid: user.uid,
                 gid: user.gid,
                 namespace,
-                partition: namespace.0 % REQUEST_PARTITIONS,
+                partition: self.secrets.layout().partition_of(namespace),
                 credentials: user.credentials,
                 public_key: user.public_key,
                 namespace_keys: user.namespace_keys,

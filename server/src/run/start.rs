@@ -13,7 +13,7 @@ use crate::packs::Packs;
 use crate::store::{Checkpoint, PartitionStore};
 use proto::Epoch;
 use proto::keys::ClusterKey;
-use proto::log::{Log, LogError, REQUEST_PARTITIONS, Start, Tail, Topic};
+use proto::log::{Log, LogError, Start, Tail, Topic};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -41,14 +41,14 @@ pub fn plan(
     log: &dyn Log,
 ) -> Result<Plan, ServerError> {
     let (dir, begun) = (data.state(), data.half_an_epoch()?);
-    let cache_bytes = config.cache_bytes / REQUEST_PARTITIONS as usize;
-    let opened: Result<Vec<_>, ServerError> = (0..REQUEST_PARTITIONS)
+    let count = cluster.layout().request_partitions();
+    let cache_bytes = config.cache_bytes / count as usize;
+    let opened: Result<Vec<_>, ServerError> = (0..count)
         .map(|number| Ok(PartitionStore::open(&dir, number, cluster.id().0, cache_bytes, &config.disk)?))
         .collect();
     let opened = opened?;
     // Partition 0 first: what servers say there of the other partitions is compared with where these end.
-    let bounds: Result<Vec<_>, LogError> =
-        (0..REQUEST_PARTITIONS).map(|number| log.bounds(Topic::Requests, number)).collect();
+    let bounds: Result<Vec<_>, LogError> = (0..count).map(|number| log.bounds(Topic::Requests, number)).collect();
     let bounds = bounds?;
 
     let reached: BTreeMap<_, _> = (0..)

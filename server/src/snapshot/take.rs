@@ -19,7 +19,7 @@ use crate::store::{Checkpoint, StoreError};
 use proto::chunk::ChunkName;
 use proto::frame::{Kind, record_hash};
 use proto::keys::ClusterKey;
-use proto::log::{Log, LogError, REPLY_PARTITIONS, REQUEST_PARTITIONS, Start, Tail, Topic};
+use proto::log::{Log, LogError, Start, Tail, Topic};
 use proto::message::{Heartbeat, Held, Progress, Pull, PullPiece, Pulled, ServerRecord, Stored};
 use proto::seal::{SealError, open, random, seal};
 use proto::{Epoch, IncarnationId, ServerId};
@@ -200,9 +200,8 @@ async fn begin(pulls: &mut Pulls) -> Result<(Vec<Held>, Ingested), SnapshotError
         match pulls.pull(PullPiece::Begin).await? {
             Pulled::Begun { hold, partitions, ingested } => {
                 pulls.hold = hold;
-                let epoch = pulls.epoch;
-                if partitions.len() != REQUEST_PARTITIONS as usize || partitions.iter().any(|held| held.epoch != epoch)
-                {
+                let (epoch, count) = (pulls.epoch, pulls.cluster.layout().request_partitions());
+                if partitions.len() != count as usize || partitions.iter().any(|held| held.epoch != epoch) {
                     return Err(pulls.unusable("it has other partitions, or another epoch"));
                 }
                 return Ok((partitions, ingested));
@@ -227,7 +226,7 @@ fn with_role(servers: &[ServerStatus], role: Role) -> impl Iterator<Item = Serve
 
 /// Forgets the rows that an earlier life or an earlier snapshot has left.
 fn forget_rows(config: &ServerConfig, data: &DataDir) -> Result<(), SnapshotError> {
-    for partition in 0..REQUEST_PARTITIONS {
+    for partition in 0..data.identity.cluster_key.layout().request_partitions() {
         let path = data.state().join(format!("{partition}.redb"));
         config.disk.databases.remove(&path).map_err(|e| remove_error(&path, &e))?;
     }
@@ -460,7 +459,7 @@ struct Pulls {
 
 impl Pulls {
     fn open(log: Arc<dyn Log>, cluster: Arc<ClusterKey>, epoch: Epoch, of: ServerId) -> Result<Pulls, LogError> {
-        let bulk_partition = u32::from_le_bytes(random()) % REPLY_PARTITIONS;
+        let bulk_partition = u32::from_le_bytes(random()) % cluster.layout().reply_partitions();
         let bulk = log.read_from(&[(Topic::Bulk, bulk_partition, Start::End)])?;
         let (sender, number, hold) = (random(), 0, 0);
         let again_after = ASK_AGAIN_AFTER;

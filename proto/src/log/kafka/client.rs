@@ -44,7 +44,7 @@ pub(super) fn config(settings: &KafkaSettings, ours: &[(&str, &str)], fixed: &[(
     for (key, value) in COMMON.iter().chain(ours) {
         config.set(*key, *value);
     }
-    for (key, value) in &settings.properties {
+    for (key, value) in settings.properties.iter().filter(|(key, _)| !key.starts_with("kfs.")) {
         config.set(key.as_str(), value.as_str());
     }
     config.set("bootstrap.servers", settings.brokers.as_str());

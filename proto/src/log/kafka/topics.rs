@@ -82,7 +82,11 @@ pub fn create_topics(settings: &KafkaSettings) -> Result<Created, LogError> {
         .iter()
         .zip(&names)
         .map(|(&topic, name)| {
-            let new = NewTopic::new(name, topic.partitions() as i32, TopicReplication::Fixed(replication as i32));
+            let new = NewTopic::new(
+                name,
+                settings.layout().partitions(topic) as i32,
+                TopicReplication::Fixed(replication as i32),
+            );
             properties(topic, replication).into_iter().fold(new, |new, (key, value)| new.set(key, value))
         })
         .collect();
@@ -147,7 +151,7 @@ fn await_topics(settings: &KafkaSettings) -> Result<(), LogError> {
     let log = KafkaLog::connect(settings.clone())?;
     let all: Vec<(Topic, u32, Start)> = Topic::ALL
         .into_iter()
-        .flat_map(|topic| (0..topic.partitions()).map(move |partition| (topic, partition, Start::End)))
+        .flat_map(|topic| (0..settings.layout().partitions(topic)).map(move |partition| (topic, partition, Start::End)))
         .collect();
     loop {
         match log.read_from(&all) {
@@ -172,7 +176,7 @@ fn commands(settings: &KafkaSettings, replication: u32) -> Vec<String> {
             "kafka-topics.sh --bootstrap-server {}{login} --create --if-not-exists --topic {} --partitions {} --replication-factor {replication}",
             settings.brokers,
             settings.topic_name(topic),
-            topic.partitions(),
+            settings.layout().partitions(topic),
         );
         for (key, value) in properties(topic, replication) {
             line.push_str(&format!(" --config {key}={value}"));
@@ -247,7 +251,7 @@ fn survey(settings: &KafkaSettings) -> Result<Survey, LogError> {
     for topic in Topic::ALL {
         match metadata.topics().iter().find(|found| found.name() == cluster.name(topic)) {
             None => missing.push(topic),
-            Some(found) if found.partitions().len() < topic.partitions() as usize => {
+            Some(found) if found.partitions().len() < settings.layout().partitions(topic) as usize => {
                 return Err(cluster.no_topic(topic));
             }
             Some(found) if topic.is_durable() => {

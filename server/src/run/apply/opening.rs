@@ -6,7 +6,7 @@ use crate::error::ServerError;
 use crate::machine;
 use crate::run::partition::Partition;
 use proto::Epoch;
-use proto::log::{REQUEST_PARTITIONS, Topic};
+use proto::log::Topic;
 use proto::message::ServerRecord;
 
 impl Apply {
@@ -41,7 +41,7 @@ impl Apply {
         }
 
         self.state.opening_epoch = epoch;
-        for partition in 0..REQUEST_PARTITIONS {
+        for partition in 0..self.partitions.len() as u32 {
             self.open_partition(partition);
         }
         self.tell_epoch();
