@@ -14,6 +14,8 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use proto::config::{parse_duration, parse_size};
+
 use super::mountinfo::MountEntry;
 
 /// How long an operation waits for broker or server when neither `timeout=` nor `hard` is given.
@@ -346,36 +348,16 @@ fn umask(value: Option<&[u8]>) -> Result<u32, OptionError> {
 fn duration(name: &'static str, value: Option<&[u8]>) -> Result<Duration, OptionError> {
     let allowed = "TIME from 1ms to 24h, like 30, 30s, 500ms or 2m (plain numbers are seconds)";
     let value = needed(name, value, allowed)?;
-    let (number, unit) = split_unit(value);
-    let unit_ms = match unit {
-        b"ms" => Some(1),
-        b"" | b"s" => Some(1000),
-        b"m" | b"min" => Some(60_000),
-        b"h" => Some(3_600_000),
-        _ => None,
-    };
-    decimal(number)
-        .zip(unit_ms)
-        .and_then(|(number, unit_ms)| number.checked_mul(unit_ms))
-        .map(Duration::from_millis)
-        .filter(|time| !time.is_zero() && *time <= DURATION_MAX)
+    word(value)
+        .and_then(|word| parse_duration(word).ok())
+        .filter(|time| *time <= DURATION_MAX)
         .ok_or_else(|| OptionError::BadValue { name, value: text(value), allowed })
 }
 
 fn size(name: &'static str, value: Option<&[u8]>, min: u64, allowed: &'static str) -> Result<u64, OptionError> {
     let value = needed(name, value, allowed)?;
-    let (number, unit) = split_unit(value);
-    let shift = match unit.to_ascii_uppercase().as_slice() {
-        b"" | b"B" => Some(0),
-        b"K" | b"KB" | b"KIB" => Some(10),
-        b"M" | b"MB" | b"MIB" => Some(20),
-        b"G" | b"GB" | b"GIB" => Some(30),
-        b"T" | b"TB" | b"TIB" => Some(40),
-        _ => None,
-    };
-    decimal(number)
-        .zip(shift)
-        .and_then(|(number, shift)| number.checked_mul(1 << shift))
+    word(value)
+        .and_then(|word| parse_size(word).ok())
         .filter(|bytes| (min..=SIZE_BYTES_MAX).contains(bytes))
         .ok_or_else(|| OptionError::BadValue { name, value: text(value), allowed })
 }
@@ -390,8 +372,9 @@ fn path(name: &'static str, value: Option<&[u8]>) -> Result<PathBuf, OptionError
     })
 }
 
-fn split_unit(value: &[u8]) -> (&[u8], &[u8]) {
-    value.split_at(value.iter().position(|b| !b.is_ascii_digit()).unwrap_or(value.len()))
+/// Mount options allow no whitespace in a number, unlike the configuration file.
+fn word(value: &[u8]) -> Option<&str> {
+    str::from_utf8(value).ok().filter(|text| !text.contains(char::is_whitespace))
 }
 
 fn decimal(digits: &[u8]) -> Option<u64> {

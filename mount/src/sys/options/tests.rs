@@ -98,6 +98,8 @@ fn bad_values_are_refused() {
         "cache=1K",
         "cache=17T",
         "cache=x",
+        "cache=64 M",
+        "timeout=5 s",
         "cache=18446744073709551615T",
         "journal=-1",
         "ro=1",
