@@ -17,9 +17,9 @@ mod budget;
 mod bypass;
 mod cache;
 mod changing;
+mod context;
 mod dir;
 mod dirty;
-mod extents;
 mod file;
 mod flush;
 mod handles;
@@ -35,7 +35,6 @@ mod prefetch;
 mod privileges;
 mod read;
 mod room;
-mod seal;
 mod stamps;
 mod statfs;
 mod unsent;
@@ -47,31 +46,29 @@ mod xattrs;
 pub use acls::acl_kind;
 pub use allocate::{COPIED_HERE_BYTES, Seek};
 pub use attrs::{SetAttr, SetTime, Stat};
+pub use context::{DirBounds, FsConfig, MergeFrom, Owners};
 pub use dir::DirEntry;
 pub use file::{CreateHow, OpenHow, Opened, Pages};
-pub use large::DirBounds;
 pub use locks::LockCall;
-pub use merge::MergeFrom;
 pub use names::NewNode;
 pub use statfs::Statfs;
 pub use unsent::Unsent;
 pub use writeback::WriteHow;
 
-use crate::client::{CallError, Client, Forget, Patience, Reply, Room, Since, Terms};
+use crate::client::{Client, Forget, Patience, Reply, Room, Since, Terms};
 use crate::error::FsError;
 use crate::tier::Tier;
 use accessed::Accessed;
 use blocks::Blocks;
 use budget::Budget;
 use bypass::Making;
-use bytes::Bytes;
 use cache::Cache;
 use changing::Changing;
+use context::{Context, call, entry};
 use file::Files;
 use handles::Handles;
 use local::Locals;
-use proto::chunk::INLINE_BYTES;
-use proto::message::{Attr, FileKind, Op, Outcome, Owner, Promise, View};
+use proto::message::{Attr, FileKind, Op, Owner, Promise, View};
 use proto::{Ino, Name};
 use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
@@ -81,63 +78,6 @@ use upload::Slots;
 
 /// The inode number of a mount's root, whatever directory it shows.
 pub const ROOT: u64 = 1;
-
-/// How a mount shows and keeps owners.
-#[derive(Clone, Copy, Debug)]
-pub struct Owners {
-    /// A root mount keeps callers' numbers; a plain user's mount keeps
-    /// [`Owner::Namespace`] and lets nobody else own anything.
-    pub keep_numbers: bool,
-    /// What [`Owner::Namespace`] is shown as.
-    pub uid: u32,
-    pub gid: u32,
-    /// Show `uid` or `gid` for every inode, as the options `uid=` and `gid=` of a plain mount ask.
-    pub every_uid: bool,
-    pub every_gid: bool,
-    /// Permission bits that are not shown.
-    pub umask: u32,
-}
-
-/// What a filesystem is made with.
-#[derive(Clone, Debug)]
-pub struct FsConfig {
-    pub owners: Owners,
-    /// Plain content kept in memory, in bytes.
-    pub cache_bytes: usize,
-    /// Written content that the server does not have yet, in bytes; a writer waits for room.
-    pub dirty_bytes: usize,
-    /// The most content that travels in the request that writes it, in bytes; up to [`INLINE_BYTES`].
-    pub inline_bytes: usize,
-    /// How long close() waits at most, also where everything else waits for ever.
-    pub close_timeout: Duration,
-    /// Whether reading moves atime, as relatime has it.
-    pub relatime: bool,
-    /// Where downloaded content is kept on this machine's disk, if it is.
-    pub tier: Option<Arc<Tier>>,
-    /// What counts as a large directory.
-    pub dirs: DirBounds,
-    /// Small extents are made one when they have been read; `None` where nothing may be written.
-    pub merge_from: Option<MergeFrom>,
-}
-
-impl FsConfig {
-    pub const CACHE_BYTES: usize = 256 << 20;
-    pub const DIRTY_BYTES: usize = 64 << 20;
-
-    pub fn new(owners: Owners) -> FsConfig {
-        FsConfig {
-            owners,
-            cache_bytes: FsConfig::CACHE_BYTES,
-            dirty_bytes: FsConfig::DIRTY_BYTES,
-            inline_bytes: INLINE_BYTES,
-            close_timeout: Duration::from_secs(30),
-            relatime: false,
-            tier: None,
-            merge_from: None,
-            dirs: DirBounds::default(),
-        }
-    }
-}
 
 /// Who asks, for what the asker comes to own.
 #[derive(Clone, Copy, Debug)]
@@ -179,12 +119,10 @@ pub struct Fs {
 }
 
 struct Inner {
-    client: Client,
-    config: FsConfig,
     root: Ino,
     /// The root directory as it was when it was mounted.
     found: Attr,
-    runtime: tokio::runtime::Handle,
+    context: Arc<Context>,
     cache: Cache,
     blocks: Blocks,
     files: Files,
@@ -213,7 +151,7 @@ pub struct Showing {
 impl Showing {
     /// An inode's attributes.
     pub fn attributes(&self, stat: &Stat) -> Duration {
-        let (client, ino) = (&self.fs.inner.client, self.fs.ino(stat.ino));
+        let (client, ino) = (self.fs.client(), self.fs.ino(stat.ino));
         let Some(covering) = stat.covering else { return Duration::ZERO };
         if self.fs.inner.kernel.get().is_none() || self.fs.cache().is_changing(&covering) {
             return Duration::ZERO;
@@ -228,7 +166,7 @@ impl Showing {
 
     /// What a name in a directory is, or that it is absent.
     pub fn name(&self, dir: u64, name: &[u8]) -> Duration {
-        let client = &self.fs.inner.client;
+        let client = self.fs.client();
         let (dir, Ok(name)) = (self.fs.ino(dir), Name::new(name)) else { return Duration::ZERO };
         let forgets = self.fs.inner.kernel.get().is_some_and(|kernel| kernel.forgets_names());
         if !forgets || self.fs.cache().is_changing(&Promise::Dir(dir)) {
@@ -237,9 +175,6 @@ impl Showing {
         client.shown().name(client.promises(), self.since, dir, &name)
     }
 }
-
-/// How often whoever waits for the server, and need not, looks whether it is heard.
-const LOOK: Duration = Duration::from_millis(250);
 
 impl Fs {
     /// For work that goes on by itself and must not keep a filesystem that nobody uses any more.
@@ -260,19 +195,19 @@ impl Fs {
         if attr.kind != FileKind::Dir {
             return Err(FsError::NotDirectory);
         }
+        let context = Arc::new(Context::new(client, config));
         let fs = Fs {
             inner: Arc::new(Inner {
                 locals: Locals::new(),
                 root: attr.ino,
                 found: attr,
-                runtime: tokio::runtime::Handle::current(),
-                cache: Cache::new(config.dirs),
-                blocks: Blocks::new(config.cache_bytes),
+                cache: Cache::new(context.config().dirs),
+                blocks: Blocks::new(context.config().cache_bytes),
                 files: Files::default(),
                 handles: Handles::default(),
                 accessed: Accessed::default(),
                 making: Making::default(),
-                budget: Budget::new(config.dirty_bytes),
+                budget: Budget::new(context.config().dirty_bytes),
                 lying: std::sync::Mutex::default(),
                 uploads: Slots::default(),
                 prefetches: Arc::new(tokio::sync::Semaphore::new(prefetch::PAGES)),
@@ -281,8 +216,7 @@ impl Fs {
                 merges: merge::Merges::default(),
                 statfs: statfs::LastStatfs::default(),
                 kernel: OnceLock::new(),
-                client,
-                config,
+                context,
             }),
         };
         fs.watch_invalidations();
@@ -290,18 +224,18 @@ impl Fs {
     }
 
     pub fn client(&self) -> &Client {
-        &self.inner.client
+        self.inner.context.client()
     }
 
     pub fn tier(&self) -> Option<&Tier> {
-        self.inner.config.tier.as_deref()
+        self.config().tier.as_deref()
     }
 
     /// Where the kernel is told what it must not keep any longer; only the first one counts.
     pub fn set_kernel(&self, kernel: Arc<dyn Kernel>) {
         let _ = self.inner.kernel.set(kernel);
         let inner = Arc::downgrade(&self.inner);
-        self.inner.client.set_forgetter(Box::new(move |forget, done| {
+        self.client().set_forgetter(Box::new(move |forget, done| {
             if let Some(fs) = Fs::if_there(&inner) {
                 fs.have_forgotten(forget, done);
             }
@@ -318,7 +252,7 @@ impl Fs {
 
     /// To be taken before an operation looks at anything: what it finds may then be kept by the kernel as long as that says.
     pub fn showing(&self) -> Showing {
-        Showing { fs: self.clone(), since: self.inner.client.shown().since() }
+        Showing { fs: self.clone(), since: self.client().shown().since() }
     }
 
     /// Bytes written and not yet answered for.
@@ -330,29 +264,6 @@ impl Fs {
     /// The root directory's number, as callers of these functions see it.
     pub fn root(&self) -> u64 {
         ROOT
-    }
-
-    /// Waits for `asked` while the server is heard and lets this mount in; then what is `known` has to do.
-    async fn or_known<T>(
-        &self,
-        asked: impl Future<Output = Result<T, FsError>>,
-        known: impl FnOnce() -> T,
-    ) -> Result<T, FsError> {
-        tokio::select! {
-            biased;
-            answer = asked => match answer {
-                Err(FsError::Call(CallError::ShutOut)) => Ok(known()),
-                answer => answer,
-            },
-            () = self.unheard() => Ok(known()),
-        }
-    }
-
-    /// Ends when nothing is heard of the server.
-    async fn unheard(&self) {
-        while !self.inner.client.is_offline() {
-            tokio::time::sleep(LOOK).await;
-        }
     }
 
     /// The kfs number behind a kernel's.
@@ -372,10 +283,6 @@ impl Fs {
         }
     }
 
-    async fn view(&self, view: View, patience: &Patience) -> Result<Reply, FsError> {
-        Ok(call(&self.inner.client, view, patience).await?)
-    }
-
     /// Asks for a change of names or attributes. What it concerns is not answered from the
     /// cache before the guard is dropped, which is after the answer is taken in: a later request
     /// may have been answered before, and whoever saw that must not be shown what was before this.
@@ -386,10 +293,10 @@ impl Fs {
     /// The same with room for what it adds.
     async fn change_with(&self, op: Op, room: Option<Room>, patience: &Patience) -> Result<(Reply, Changing), FsError> {
         let changing = Changing::begin(self, &op);
-        let terms = Terms { time: self.inner.client.now(), only_in: self.locked_in(&op), local: None, known: None };
-        let mut submitted = self.inner.client.submit_with(terms, op, room);
-        self.inner.client.somebody_waits();
-        match self.inner.client.wait(&mut submitted, patience).await {
+        let terms = Terms { time: self.client().now(), only_in: self.locked_in(&op), local: None, known: None };
+        let mut submitted = self.client().submit_with(terms, op, room);
+        self.client().somebody_waits();
+        match self.client().wait(&mut submitted, patience).await {
             Ok(answer) => {
                 let answer = answer?;
                 // What was answered here before it is taken in before it: some answers say only what they have changed.
@@ -403,7 +310,7 @@ impl Fs {
             Err(error) => {
                 // It may still take effect, at any moment.
                 changing.given_up();
-                proto::task::spawn_on(&self.inner.runtime, async move {
+                proto::task::spawn_on(self.inner.context.runtime(), async move {
                     changing.came_late(submitted.await.ok().as_ref());
                     drop(changing);
                 });
@@ -413,7 +320,7 @@ impl Fs {
     }
 
     fn shown_uid(&self, owner: Owner) -> u32 {
-        let owners = &self.inner.config.owners;
+        let owners = &self.config().owners;
         match owner {
             Owner::Number(uid) if !owners.every_uid => uid,
             _ => owners.uid,
@@ -421,22 +328,14 @@ impl Fs {
     }
 
     fn shown_gid(&self, owner: Owner) -> u32 {
-        let owners = &self.inner.config.owners;
+        let owners = &self.config().owners;
         match owner {
             Owner::Number(gid) if !owners.every_gid => gid,
             _ => owners.gid,
         }
     }
-}
 
-async fn call(client: &Client, view: View, patience: &Patience) -> Result<Reply, CallError> {
-    client.call(Op::View(view), Bytes::new(), patience).await
-}
-
-/// The attributes that an answer consists of.
-fn entry(reply: Reply, op: &'static str) -> Result<Attr, FsError> {
-    match reply.outcome {
-        Outcome::Entry(attr) => Ok(attr),
-        _ => Err(FsError::WrongAnswer { op }),
+    fn config(&self) -> &FsConfig {
+        self.inner.context.config()
     }
 }

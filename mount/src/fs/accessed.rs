@@ -4,7 +4,8 @@
 //! time later for all: nothing waits for it, and what cannot be told is dropped. Many inodes share one request, and
 //! one that is read again and again between writes is told of once in [`LAZY`].
 
-use super::{Fs, Stat};
+use super::Fs;
+use super::attrs::Stat;
 use crate::error::FsError;
 use bytes::Bytes;
 use proto::message::{Access, Op, Outcome, Upload};
@@ -58,13 +59,13 @@ impl Accessed {
 impl Fs {
     /// The inode is being read: its atime moves if it is due. Whether it did. Never waits.
     pub(super) fn accessed(&self, ino: Ino) -> bool {
-        if !self.inner.config.relatime {
+        if !self.config().relatime {
             return false;
         }
         // One of which nothing is known is read by a program that has never looked at it.
         let Some(attr) = self.cache().attr_once(ino) else { return false };
         let stat = self.stat(&attr);
-        let now = self.inner.client.now();
+        let now = self.client().now();
         if !is_due(&stat, now) {
             return false;
         }
@@ -76,7 +77,7 @@ impl Fs {
         state.waiting.insert(ino, Access { ino, atime: now, ctime: stat.ctime });
         if !std::mem::replace(&mut state.sending, true) {
             let inner = std::sync::Arc::downgrade(&self.inner);
-            proto::task::spawn_on(&self.inner.runtime, async move {
+            proto::task::spawn_on(self.inner.context.runtime(), async move {
                 loop {
                     tokio::time::sleep(LAZY).await;
                     // A filesystem that nobody uses any more has been told of at its end.
@@ -120,7 +121,7 @@ impl Fs {
                 return Ok(());
             }
             let op = Op::Upload(Upload::Accessed { inodes: batch.clone() });
-            let told = self.inner.client.submit(op, Bytes::new()).await;
+            let told = self.client().submit(op, Bytes::new()).await;
             if let Ok(reply) = &told
                 && let Outcome::Accessed(moved) = &reply.outcome
             {

@@ -51,7 +51,7 @@ impl Fs {
         let mut acl = acl.clone();
         if which == AclKind::Access {
             // What is not shown of the mode is not shown here: the kernel goes by the list where there is one.
-            acl.chmod(acl.shown(0) & !self.inner.config.owners.umask);
+            acl.chmod(acl.shown(0) & !self.config().owners.umask);
         }
         Ok(Bytes::from(formatted(&acl)))
     }
@@ -84,7 +84,7 @@ impl Fs {
     ) -> Result<(), FsError> {
         let ino = self.ino(ino);
         let has = |attr: Attr| attr.rights.is_some_and(|rights| rights.acl(which).is_some());
-        if acl.is_none() && self.cache().attr(self.promises(), ino).is_some_and(|attr| !has(attr)) {
+        if acl.is_none() && self.cache().attr(self.inner.context.promises(), ino).is_some_and(|attr| !has(attr)) {
             return Ok(());
         }
         self.before_publishing(ino, patience).await?;
@@ -95,7 +95,7 @@ impl Fs {
         let op = Op::Upload(Upload::SetAcl { ino, which, acl, clear_setgid });
         let (reply, _changing) = self.change(op, patience).await?;
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "setxattr" }) };
-        self.cache().learn(self.promises(), &reply, |l| l.attr(attr));
+        self.cache().learn(self.inner.context.promises(), &reply, |l| l.attr(attr));
         Ok(())
     }
 

@@ -15,9 +15,8 @@ use crate::client::{Patience, Reply, Submitted};
 use crate::error::FsError;
 use bytes::Bytes;
 use lru::LruCache;
-use proto::Ino;
-use proto::inline;
 use proto::message::{Op, Outcome, View};
+use proto::{Ino, inline};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::num::NonZeroUsize;
@@ -127,10 +126,10 @@ impl Ahead {
 impl Fs {
     /// A name of the directory was not known: the next ones shall be.
     pub(super) fn look_around(&self, dir: Ino) {
-        if self.cache().large(self.promises(), dir, |_, _| ()).is_some() {
+        if self.cache().large(self.inner.context.promises(), dir, |_, _| ()).is_some() {
             return;
         }
-        let after = match self.cache().known_of(self.promises(), dir) {
+        let after = match self.cache().known_of(self.inner.context.promises(), dir) {
             Known::All => return,
             Known::UpTo(hash) => hash,
             Known::Nothing => 0,
@@ -150,15 +149,15 @@ impl Fs {
                 *of = anew();
             }
             of.pages += 1;
-            (if of.pages == 1 { self.inner.config.dirs.first_entries } else { MORE_ENTRIES }, asking)
+            (if of.pages == 1 { self.config().dirs.first_entries } else { MORE_ENTRIES }, asking)
         };
-        let asked = self.inner.client.submit(Op::View(page_view(dir, after, limit)), Bytes::new());
+        let asked = self.client().submit(Op::View(page_view(dir, after, limit)), Bytes::new());
         self.take_ahead(asked, move |fs, reply| {
             if let Some(reply) = reply {
                 let _ = fs.learn_page(after, reply);
                 fs.walk_on(dir);
             }
-            let is_kept = !matches!(fs.cache().known_of(fs.promises(), dir), Known::Nothing);
+            let is_kept = !matches!(fs.cache().known_of(fs.inner.context.promises(), dir), Known::Nothing);
             if !is_kept && let Some(of) = fs.inner.ahead.looked().get_mut(&dir) {
                 *of = Looked { pages: MAX_PAGES, until: Instant::now() + BUSY_FOR };
             }
@@ -171,8 +170,8 @@ impl Fs {
     /// That happens where the answer is read, since behind the answer to a later change it would be too old to be kept. Until then
     /// the filesystem is not kept, nor its journal.
     pub(super) fn take_ahead(&self, submitted: Submitted, take: impl FnOnce(Fs, Option<Reply>) + Send + 'static) {
-        let (fs, patience) = (Arc::downgrade(&self.inner), Patience::within(self.inner.config.close_timeout));
-        inline::start(&self.inner.runtime, async move {
+        let (fs, patience) = (Arc::downgrade(&self.inner), Patience::within(self.config().close_timeout));
+        inline::start(self.inner.context.runtime(), async move {
             let reply = patience.wait(submitted).await.ok().and_then(Result::ok);
             if let Some(fs) = Fs::if_there(&fs) {
                 take(fs, reply);
@@ -228,7 +227,7 @@ impl Fs {
     }
 
     fn walk_finds(&self, dir: Ino) {
-        let dirs = self.cache().dirs_in(self.promises(), dir, MAX_NEXT, |_, ino| ino);
+        let dirs = self.cache().dirs_in(self.inner.context.promises(), dir, MAX_NEXT, |_, ino| ino);
         self.inner.ahead.walk().found(dir, &dirs);
     }
 
@@ -263,7 +262,7 @@ impl Fs {
     fn list_together(&self, asked: Vec<(Ino, Asking)>) {
         let dirs = asked.iter().map(|(dir, _)| *dir).collect();
         let limit = (self.inner.ahead.walk().batch * ENTRIES_EACH) as u32;
-        let submitted = self.inner.client.submit(Op::View(View::Walk { dirs, limit }), Bytes::new());
+        let submitted = self.client().submit(Op::View(View::Walk { dirs, limit }), Bytes::new());
         self.take_ahead(submitted, move |fs, reply| {
             let (listed, busy) = reply.map(|reply| fs.learn_listings(&reply)).unwrap_or_default();
             let (busy, over): (Vec<_>, Vec<_>) = asked.into_iter().partition(|(dir, _)| busy.contains(dir));
@@ -290,7 +289,7 @@ impl Fs {
     /// Asks for the listing of each of these, in as few records as they fit in.
     fn list_each(&self, asked: Vec<(Ino, Asking)>) {
         let views = asked.iter().map(|(dir, _)| page_view(*dir, 0, MORE_ENTRIES)).collect();
-        let submitted = self.inner.client.look_ahead(views);
+        let submitted = self.client().look_ahead(views);
         for ((dir, asking), submitted) in asked.into_iter().zip(submitted) {
             self.take_ahead(submitted, move |fs, reply| {
                 let _ = reply.map(|reply| fs.learn_page(0, reply));
@@ -304,12 +303,13 @@ impl Fs {
     /// Takes many listings in. Says which, and which are missing because somebody has to be waited for.
     fn learn_listings(&self, reply: &Reply) -> (Vec<Ino>, Vec<Ino>) {
         let Outcome::Listings { listings, busy } = &reply.outcome else { return Default::default() };
-        self.cache().learn(self.promises(), reply, |l| listings.iter().for_each(|listing| l.page(None, listing)));
+        self.cache()
+            .learn(self.inner.context.promises(), reply, |l| listings.iter().for_each(|listing| l.page(None, listing)));
         listings.iter().for_each(|listing| self.learn_targets(listing));
         (listings.iter().map(|listing| listing.dir.ino).collect(), busy.clone())
     }
 
     fn is_listed(&self, dir: Ino) -> bool {
-        matches!(self.cache().known_of(self.promises(), dir), Known::All)
+        matches!(self.cache().known_of(self.inner.context.promises(), dir), Known::All)
     }
 }

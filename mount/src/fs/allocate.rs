@@ -2,10 +2,10 @@
 //!
 //! Nothing is set aside for a range that is allocated; it only counts as part of the file.
 
-use super::extents::Part;
+use super::Fs;
+use super::context::{Part, entry};
 use super::file::FileHandle;
 use super::writeback::WriteHow;
-use super::{Fs, entry};
 use crate::client::Patience;
 use crate::error::FsError;
 use proto::message::{FallocateHow, Op, Outcome, Range, Upload};
@@ -43,7 +43,7 @@ impl Fs {
         let (reply, _changing) = self.change(Op::Upload(Upload::Fallocate { ino, offset, len, how }), patience).await?;
         let mut before = None;
         if let Outcome::Entry(attr) = &reply.outcome {
-            self.cache().learn(self.promises(), &reply, |l| {
+            self.cache().learn(self.inner.context.promises(), &reply, |l| {
                 before = l.content_changed(attr, |map| {
                     if how.clears() {
                         map.clear(offset, end);
@@ -104,7 +104,7 @@ impl Fs {
             return Err(FsError::WrongAnswer { op: "copy_file_range" });
         };
         let mut before = None;
-        self.cache().learn(self.promises(), &reply, |l| {
+        self.cache().learn(self.inner.context.promises(), &reply, |l| {
             before = l.content_changed(attr, |map| map.forget(to_offset, to_offset.saturating_add(*len)));
         });
         // The kernel has dropped its pages of the range itself.

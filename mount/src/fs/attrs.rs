@@ -58,7 +58,7 @@ impl Fs {
     pub async fn mountpoint(&self, patience: &Patience) -> Result<Stat, FsError> {
         let root = self.inner.root;
         let known = || self.cache().attr_once(root).unwrap_or_else(|| self.inner.found.clone());
-        Ok(self.stat(&self.or_known(self.attr(root, patience), known).await?))
+        Ok(self.stat(&self.inner.context.or_known(self.attr(root, patience), known).await?))
     }
 
     /// The kernel does not know an inode any more.
@@ -68,12 +68,13 @@ impl Fs {
 
     /// The attributes as they are now.
     pub(super) async fn attr(&self, ino: Ino, patience: &Patience) -> Result<Attr, FsError> {
-        if let Some(attr) = self.cache().attr(self.promises(), ino) {
+        if let Some(attr) = self.cache().attr(self.inner.context.promises(), ino) {
             return Ok(attr);
         }
-        match self.view(View::Getattr { ino }, patience).await? {
+        match self.inner.context.view(View::Getattr { ino }, patience).await? {
             Reply { outcome: Outcome::Entry(mut attr), at, order, granted, continued, .. } => {
-                self.cache().learn_from(self.promises(), at, order, &granted, &continued, |l| l.seen(&mut attr));
+                self.cache()
+                    .learn_from(self.inner.context.promises(), at, order, &granted, &continued, |l| l.seen(&mut attr));
                 Ok(attr)
             }
             _ => Err(FsError::WrongAnswer { op: "getattr" }),
@@ -122,7 +123,7 @@ impl Fs {
         let (reply, _changing) = self.change(Op::Upload(Upload::Setattr { ino, change }), patience).await?;
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "setattr" }) };
         let mut before = None;
-        self.cache().learn(self.promises(), &reply, |l| match size {
+        self.cache().learn(self.inner.context.promises(), &reply, |l| match size {
             Some(size) => before = l.content_changed(attr, |map| map.truncate(size)),
             None => l.attr(attr),
         });
@@ -139,7 +140,7 @@ impl Fs {
         let is_now = !matches!(set.mtime, Some(SetTime::At(_)));
         let is_cut_alone = is_now && *set == SetAttr { size: set.size, mtime: set.mtime, ..SetAttr::default() };
         let file = self.inner.files.get(ino)?;
-        let attr = self.cache().attr(self.promises(), ino)?;
+        let attr = self.cache().attr(self.inner.context.promises(), ino)?;
         // Cutting takes privileges away.
         if !is_cut_alone || attr.mode & 0o6000 != 0 || attr.rights.is_some() || Some(self.stat(&attr).size) != set.size
         {
@@ -150,21 +151,21 @@ impl Fs {
             if state.dirty.is_empty() || state.is_in_doubt(|| self.content_life(ino)) {
                 return None;
             }
-            state.mtime = self.inner.client.now();
+            state.mtime = self.client().now();
         }
         Some(self.stat(&attr))
     }
 
     fn stored_change(&self, set: &SetAttr) -> Result<AttrChange, FsError> {
-        let now = self.inner.client.now();
+        let now = self.client().now();
         let time = |time| match time {
             SetTime::Now => now,
             SetTime::At(time) => time,
         };
         Ok(AttrChange {
             mode: set.mode.map(|mode| mode & 0o7777),
-            uid: set.uid.map(|uid| self.stored_owner(uid, self.inner.config.owners.uid)).transpose()?,
-            gid: set.gid.map(|gid| self.stored_owner(gid, self.inner.config.owners.gid)).transpose()?,
+            uid: set.uid.map(|uid| self.stored_owner(uid, self.config().owners.uid)).transpose()?,
+            gid: set.gid.map(|gid| self.stored_owner(gid, self.config().owners.gid)).transpose()?,
             size: set.size,
             atime: set.atime.map(time),
             mtime: set.mtime.map(time),
@@ -173,7 +174,7 @@ impl Fs {
 
     /// How a number that a program gives is kept. A plain user's mount knows only its own.
     fn stored_owner(&self, number: u32, own: u32) -> Result<Owner, FsError> {
-        match self.inner.config.owners.keep_numbers {
+        match self.config().owners.keep_numbers {
             true => Ok(Owner::Number(number)),
             false if number == own => Ok(Owner::Namespace),
             false => Err(FsError::Owner),
@@ -218,13 +219,13 @@ impl Fs {
     }
 
     fn stat_below(&self, found: &Attr, pending: Option<Pending>) -> Stat {
-        let (attr, is_right) = self.cache().newest(self.promises(), found);
+        let (attr, is_right) = self.cache().newest(self.inner.context.promises(), found);
         let mut stat = Stat {
             ino: self.shown_ino(attr.ino),
             kind: attr.kind,
             mode: match attr.kind {
                 FileKind::Symlink => attr.mode,
-                _ => attr.mode & !self.inner.config.owners.umask,
+                _ => attr.mode & !self.config().owners.umask,
             },
             uid: self.shown_uid(attr.uid),
             gid: self.shown_gid(attr.gid),
@@ -254,9 +255,5 @@ impl Fs {
 
     pub(super) fn cache(&self) -> &Cache {
         &self.inner.cache
-    }
-
-    pub(super) fn promises(&self) -> &crate::client::Promises {
-        self.inner.client.promises()
     }
 }

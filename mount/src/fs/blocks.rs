@@ -5,7 +5,7 @@
 //! everything else out, its own beginning too, and the kernel has its pages.
 
 use super::Fs;
-use super::extents::Extent;
+use super::context::Extent;
 use super::prefetch::AHEAD_BYTES;
 use crate::client::{CallError, Patience, Reader};
 use crate::error::FsError;
@@ -136,12 +136,12 @@ impl Fs {
     }
 
     async fn sealed(&self, name: &ChunkName, reader: Option<Reader>, patience: &Patience) -> Result<Bytes, CallError> {
-        if let Some(tier) = &self.inner.config.tier
+        if let Some(tier) = &self.config().tier
             && let Some(sealed) = tier.get(name).await
         {
             return Ok(sealed);
         }
-        self.kept(name, self.inner.client.download(name, reader, patience)).await
+        self.kept(name, self.client().download(name, reader, patience)).await
     }
 
     /// What is downloaded, which is then kept on this machine's disk.
@@ -151,7 +151,7 @@ impl Fs {
         download: impl Future<Output = Result<Bytes, CallError>>,
     ) -> Result<Bytes, CallError> {
         let sealed = download.await?;
-        if let Some(tier) = &self.inner.config.tier {
+        if let Some(tier) = &self.config().tier {
             tier.put(name, &sealed);
         }
         Ok(sealed)
@@ -172,18 +172,18 @@ impl Fs {
         let cell = waiting.cell.as_ref().expect("taken only when dropped");
         let load =
             cell.get_or_try_init(|| async { self.open_block(&extent.chunk, &extent.key, download.await?).await });
-        let moved = || self.inner.client.downloaded_chunks();
+        let moved = || self.client().downloaded_chunks();
         Ok(patience.wait_for_content(load, moved).await??.clone())
     }
 
     /// Opens sealed content, on a worker thread unless it is small.
-    pub(super) async fn open_block(&self, name: &ChunkName, key: &WrappedKey, sealed: Bytes) -> Result<Bytes, FsError> {
+    async fn open_block(&self, name: &ChunkName, key: &WrappedKey, sealed: Bytes) -> Result<Bytes, FsError> {
         let fail = |reason: String| FsError::Sealed { what: "content", reason };
         let opened = match sealed.len() <= OPEN_HERE_BYTES {
-            true => self.inner.client.keys().open_content(key, &name.hash, &sealed),
+            true => self.inner.context.keys().open_content(key, &name.hash, &sealed),
             false => {
-                let (client, key, hash) = (self.inner.client.clone(), key.clone(), name.hash);
-                let open = move || client.keys().open_content(&key, &hash, &sealed);
+                let (context, key, hash) = (self.inner.context.clone(), key.clone(), name.hash);
+                let open = move || context.keys().open_content(&key, &hash, &sealed);
                 proto::task::offload(open).await.map_err(|e| fail(e.to_string()))?
             }
         };

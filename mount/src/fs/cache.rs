@@ -16,8 +16,8 @@ pub use lesson::{Lesson, Looked};
 pub use local::Local;
 
 use super::changing::Concerned;
-use super::extents::{ExtentMap, Part};
-use super::large::{DirBounds, Large};
+use super::context::{DirBounds, ExtentMap, NAMES_BYTES, Part};
+use super::large::Large;
 use super::pending::{Pending, Target, Touched};
 use super::stamps::{Life, Stamps};
 use crate::client::{Continued, Grant, Promises, Reply};
@@ -30,8 +30,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Bytes of names, over all directories.
-pub const NAMES_BYTES: usize = 64 << 20;
 /// Bytes of attributes.
 pub const ATTRS_BYTES: usize = 64 << 20;
 /// Bytes of content maps, over all files.

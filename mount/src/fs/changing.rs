@@ -27,7 +27,7 @@ pub struct Concerned {
 
 impl Changing {
     pub fn begin(fs: &Fs, op: &Op) -> Changing {
-        let concerned = concerned(fs.cache(), fs.promises(), op);
+        let concerned = concerned(fs.cache(), fs.inner.context.promises(), op);
         fs.cache().begin_changing(&concerned);
         let reshaped = reshaped(op);
         // A read may bring the result before the answer does, and the kernel lets others look at the size meanwhile.
@@ -49,7 +49,7 @@ impl Changing {
     pub fn came_late(&self, reply: Option<&Reply>) {
         // A link into another directory leaves the promise standing under which the inode was known.
         if let Some(Reply { at, order, outcome: Outcome::Entry(attr), .. }) = reply {
-            self.fs.cache().learn_from(self.fs.promises(), *at, *order, &[], &[], |l| l.attr(attr));
+            self.fs.cache().learn_from(self.fs.inner.context.promises(), *at, *order, &[], &[], |l| l.attr(attr));
         }
         if let Some(ino) = self.reshaped {
             self.fs.inval_pages(ino);

@@ -8,9 +8,10 @@
 //! nothing follows: a listing that was given at once shows one moment, and its
 //! last call, which finds nothing, costs nothing.
 
-use super::cache::Found;
-use super::file::Told;
-use super::{Fs, Stat};
+use super::Fs;
+use super::attrs::Stat;
+use super::cache::{CachedEntry, Found};
+use super::context::Told;
 use crate::client::{Patience, Reply};
 use crate::error::FsError;
 use proto::message::{Attr, Cursor, FileKind, Listed, Listing, Outcome, View};
@@ -198,7 +199,7 @@ impl Fs {
 
     /// What by now stands under a name that a page has, as far as that is known: it may have been changed here since.
     fn listed_entry(&self, dir: Ino, listed: &Listed, stats: bool) -> Option<DirEntry> {
-        let stat = match self.cache().lookup(self.promises(), dir, &listed.name) {
+        let stat = match self.cache().lookup(self.inner.context.promises(), dir, &listed.name) {
             Some(Found::Entry(attr)) => self.listed_stat(&attr),
             Some(Found::Absent) => return None,
             // The kernel is to ask for it again.
@@ -241,11 +242,11 @@ impl Fs {
 
     /// From the cache, if the directory is known as a whole; and whether nothing follows.
     fn cached_entries(&self, dir: Ino, offset: u64, stats: bool) -> Option<(Vec<DirEntry>, bool)> {
-        let entries = self.cache().listing(self.promises(), dir, offset, CACHED_ENTRIES)?;
+        let entries = self.cache().listing(self.inner.context.promises(), dir, offset, CACHED_ENTRIES)?;
         if stats && entries.iter().any(|e| e.attr.is_none()) {
             return None;
         }
-        let shown = |e: super::cache::CachedEntry| DirEntry {
+        let shown = |e: CachedEntry| DirEntry {
             ino: self.shown_ino(e.ino),
             kind: e.kind,
             offset: e.hash,
@@ -274,7 +275,7 @@ impl Fs {
         };
         let page = match ahead {
             // One that was given up (the timeout of its own) is asked for again.
-            Some(ahead) => match self.inner.client.wait(ahead, patience).await? {
+            Some(ahead) => match self.client().wait(ahead, patience).await? {
                 Ok(Ok(page)) => page,
                 _ => self.fetch_page(handle.dir, offset, PAGE_ENTRIES, patience).await?,
             },
@@ -285,16 +286,16 @@ impl Fs {
         place.page = Some(page.clone());
         if let Some(next) = page.next() {
             let (fs, dir) = (self.clone(), handle.dir);
-            let patience = Patience::within(self.inner.config.close_timeout);
+            let patience = Patience::within(self.config().close_timeout);
             let fetch = async move { fs.fetch_page(dir, next, PAGE_ENTRIES, &patience).await };
-            place.ahead = Some(proto::task::spawn_on(&self.inner.runtime, fetch));
+            place.ahead = Some(proto::task::spawn_on(self.inner.context.runtime(), fetch));
         }
         Ok(page)
     }
 
     /// Up to so many entries behind an offset.
     async fn fetch_page(&self, dir: Ino, offset: u64, limit: u32, patience: &Patience) -> Result<Page, FsError> {
-        let reply = self.view(page_view(dir, offset, limit), patience).await?;
+        let reply = self.inner.context.view(page_view(dir, offset, limit), patience).await?;
         self.learn_page(offset, reply)
     }
 
@@ -304,7 +305,7 @@ impl Fs {
         let Outcome::Listing(listing) = &reply.outcome else {
             return Err(FsError::WrongAnswer { op: "readdir" });
         };
-        self.cache().learn(self.promises(), &reply, |l| l.page(after.as_ref(), listing));
+        self.cache().learn(self.inner.context.promises(), &reply, |l| l.page(after.as_ref(), listing));
         self.learn_targets(listing);
         match reply.outcome {
             // A page without entries that is not the end would be asked for for ever.

@@ -3,6 +3,8 @@
 //! A [`File`] lives while a handle is open or something written is not answered
 //! for. Lock order: the table of files, then one file, then the cache.
 
+use super::attrs::Stat;
+use super::context::{Failures, Told};
 use super::dirty::Dirty;
 use super::locks::Owners;
 use super::names::NewNode;
@@ -10,7 +12,7 @@ use super::pack::{Draft, Pack, Stage, Through};
 use super::prefetch::Sequence;
 use super::stamps::Life;
 use super::writeback::Sent;
-use super::{Caller, Fs, Stat};
+use super::{Caller, Fs};
 use crate::client::{Known, Patience, Submitted};
 use crate::error::FsError;
 use bytes::Bytes;
@@ -19,7 +21,7 @@ use proto::message::{FileKind, Op, Outcome, View};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Position, SessionId, Time};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -94,59 +96,6 @@ impl FileHandle {
     pub fn sequence(&self) -> MutexGuard<'_, Sequence> {
         // Each read's note is whole; a panic elsewhere must not end reading.
         self.sequence.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// What has gone wrong behind programs' backs. Whoever has the file open is told of the last of it, as on Linux (`errseq_t`):
-/// once by a write or an fsync, and until then by each close, which may be another program's.
-#[derive(Default)]
-pub struct Failures {
-    count: u64,
-    last: Option<FsError>,
-    /// Somebody has been told of the last one.
-    is_told: bool,
-}
-
-impl Failures {
-    pub fn add(&mut self, failure: FsError) {
-        *self = Failures { count: self.count + 1, last: Some(failure), is_told: false };
-    }
-
-    pub fn last(&self) -> Option<&FsError> {
-        self.last.as_ref()
-    }
-
-    /// The last one, if nobody has been told of it.
-    pub fn untold(&self) -> Option<&FsError> {
-        self.last().filter(|_| !self.is_told)
-    }
-}
-
-/// How many of these the program knows of that has something open.
-pub struct Told(AtomicU64);
-
-impl Told {
-    /// Of what is opened now: what others have been told of is no matter.
-    pub fn new(failures: &Failures) -> Told {
-        Told(AtomicU64::new(failures.count - u64::from(failures.untold().is_some())))
-    }
-
-    /// Fails with what has gone wrong since the program was told last.
-    pub fn untold(&self, failures: &mut Failures) -> Result<(), FsError> {
-        match &failures.last {
-            Some(last) if self.0.load(Ordering::Relaxed) < failures.count => {
-                failures.is_told = true;
-                Err(last.clone())
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// The same, and the program is told by that.
-    pub fn tell(&self, failures: &mut Failures) -> Result<(), FsError> {
-        let untold = self.untold(failures);
-        self.0.store(failures.count, Ordering::Relaxed);
-        untold
     }
 }
 
@@ -488,7 +437,7 @@ impl Fs {
 
     /// The version of a file's content, if that is known without asking.
     pub(super) fn known_version(&self, ino: Ino) -> Option<Position> {
-        self.cache().content(self.promises(), ino, 0, 0).map(|content| content.version)
+        self.cache().content(self.inner.context.promises(), ino, 0, 0).map(|content| content.version)
     }
 
     /// The version of a file's content, from what is being asked ahead about it, or by asking.
@@ -513,14 +462,14 @@ impl Fs {
 
     /// Asks for it, and for what comes along; somebody waits for that.
     fn ask_version(&self, ino: Ino) -> Submitted {
-        let asked = self.inner.client.submit(Op::View(content_view(ino)), Bytes::new());
-        self.inner.client.somebody_waits();
+        let asked = self.client().submit(Op::View(content_view(ino)), Bytes::new());
+        self.client().somebody_waits();
         asked
     }
 
     /// Takes in the answer.
     async fn content_version(&self, asked: Submitted, patience: &Patience) -> Result<Position, FsError> {
-        let reply = self.inner.client.wait(asked, patience).await??;
+        let reply = self.client().wait(asked, patience).await??;
         let Outcome::Extents { attr, .. } = &reply.outcome else { return Err(FsError::WrongAnswer { op: "open" }) };
         let version = attr.version;
         self.learn_extents(0, reply);
@@ -563,7 +512,7 @@ impl Fs {
     fn hold(&self, ino: Ino) -> Arc<File> {
         let mut open = self.inner.files.open();
         let file = open.entry(ino).or_insert_with(|| {
-            self.inner.client.set_open(ino);
+            self.client().set_open(ino);
             Arc::new(File::new(ino, self.inner.files.locks.clone()))
         });
         file.state().handles += 1;
@@ -571,7 +520,7 @@ impl Fs {
     }
 
     /// One holder less.
-    pub(super) fn let_go(&self, file: &Arc<File>) {
+    fn let_go(&self, file: &Arc<File>) {
         file.state().handles -= 1;
         self.forget_if_done(file);
     }
@@ -585,7 +534,7 @@ impl Fs {
         if done && open.get(&file.ino).is_some_and(|known| Arc::ptr_eq(known, file)) {
             open.remove(&file.ino);
             drop(state);
-            self.inner.client.set_closed(file.ino);
+            self.client().set_closed(file.ino);
         }
     }
 

@@ -1,6 +1,7 @@
 //! Who waits for what was written, and until it has got how far: close, fsync, and whatever is to come behind it.
 
 use super::Fs;
+use super::cache::Found;
 use super::file::{File, FileHandle, Progress};
 use super::stamps::Life;
 use crate::client::{CallError, Patience};
@@ -35,7 +36,7 @@ impl Fs {
         if planted(Bug::CloseDoesNotWait) {
             return Ok(());
         }
-        let bounded = |patience: &Patience| patience.clone().bounded(self.inner.config.close_timeout);
+        let bounded = |patience: &Patience| patience.clone().bounded(self.config().close_timeout);
         match self.wait_for(&handle.file, &bounded(patience), Progress::is_safe).await {
             Err(FsError::Call(CallError::Interrupted)) => self.all_sent(&handle.file, &bounded(parting)).await,
             Ok(()) => handle.told.untold(&mut handle.file.state().failures),
@@ -48,29 +49,29 @@ impl Fs {
         let handle = self.inner.handles.file(handle)?;
         self.check_locks(&handle)?;
         self.write_back(&handle, patience, Progress::is_safe).await?;
-        if !self.inner.client.stored(patience).await? {
+        if !self.client().stored(patience).await? {
             self.write_back(&handle, patience, Progress::is_answered).await?;
             self.all_settled(patience).await?;
         }
         self.check_locks(&handle)?;
-        Ok(self.inner.client.sync(patience).await?)
+        Ok(self.client().sync(patience).await?)
     }
 
     /// Directories are changed by requests that have been answered, but for what was answered here. Fails, once for each that is
     /// open, if any of that was refused after all.
     pub async fn fsyncdir(&self, handle: u64, patience: &Patience) -> Result<(), FsError> {
         let handle = self.inner.handles.dir(handle)?;
-        if !self.inner.client.stored(patience).await? {
+        if !self.client().stored(patience).await? {
             self.all_settled(patience).await?;
         }
         self.inner.locals.tell(handle.dir, &handle.told)?;
-        Ok(self.inner.client.sync(patience).await?)
+        Ok(self.client().sync(patience).await?)
     }
 
     /// Everything written so far, by anyone, is answered for, within `limit`. Gives the first failure; the program that has the
     /// file open is told of its own all the same.
     pub async fn sync_all(&self, limit: Duration) -> Result<(), FsError> {
-        let patience = self.inner.client.patience().at_most(limit);
+        let patience = self.client().patience().at_most(limit);
         let files = self.inner.files.all();
         files.iter().for_each(|file| {
             self.send_all(file);
@@ -121,7 +122,7 @@ impl Fs {
         reached: impl Fn(&Progress, u64) -> bool,
     ) -> Result<(), FsError> {
         if !reached(&file.progress.borrow(), last) {
-            self.inner.client.somebody_waits();
+            self.client().somebody_waits();
         }
         // What its requests stand behind is known when they are entered.
         self.progress(file, last, patience, |p| p.sent >= last || reached(p, last)).await?;
@@ -138,7 +139,7 @@ impl Fs {
     ) -> Result<(), FsError> {
         let mut progress = file.progress.subscribe();
         let done = progress.wait_for(|p| reached(p));
-        let gone_up = self.inner.client.gone_up();
+        let gone_up = self.client().gone_up();
         let moved = || {
             let progress = *file.progress.borrow();
             gone_up() + progress.sent.min(last) + progress.answered.min(last)
@@ -164,11 +165,10 @@ impl Fs {
         name: &Name,
         patience: &Patience,
     ) -> Result<(), FsError> {
-        use super::cache::Found;
         if self.inner.budget.used() == 0 {
             return Ok(());
         }
-        let files = match self.cache().lookup(self.promises(), dir, name) {
+        let files = match self.cache().lookup(self.inner.context.promises(), dir, name) {
             Some(Found::Absent) => Vec::new(),
             Some(Found::Entry(Attr { ino, .. }) | Found::Inode(ino)) => Vec::from_iter(self.inner.files.get(ino)),
             None => self.inner.files.all(),
@@ -216,7 +216,7 @@ impl Fs {
 
     /// Of the promise about a file's content, if that counts.
     pub(super) fn content_life(&self, ino: Ino) -> Option<Life> {
-        self.cache().content_life(self.promises(), ino)
+        self.cache().content_life(self.inner.context.promises(), ino)
     }
 
     /// Before content is changed or asked about in the file's map: all that was written is answered for.

@@ -18,7 +18,8 @@ mod fingerprints;
 mod series;
 
 use super::Fs;
-use super::cache::{NAME_BYTES, NAMES_BYTES};
+use super::cache::NAME_BYTES;
+use super::context::DirBounds;
 use super::dir::{PAGE_ENTRIES, page_view};
 use crate::client::Reply;
 use bytes::Bytes;
@@ -36,36 +37,6 @@ const MAX_COMING: usize = 2048;
 const NEAR_ENTRIES: u64 = 64;
 /// What is counted for a large directory beside its fingerprints, in bytes: its series, and what is expected.
 const LARGE_BYTES: usize = 4096 + MAX_COMING * size_of::<Ino>();
-
-/// From when on a directory is large, and what is asked for then. Simulations, whose directories are small, choose others.
-#[derive(Clone, Copy, Debug)]
-pub struct DirBounds {
-    /// Entries that the first name which is not known brings along; they tell about how many there are.
-    pub first_entries: u32,
-    /// A directory with more entries is large.
-    pub large_above: u64,
-    /// Bytes of names that are kept of one directory. Beyond that only their fingerprints stay.
-    pub names_bytes: usize,
-    /// After so many steps in a row a program is thought to go on like that.
-    pub steps: u32,
-    /// So many names are asked for one by one before fingerprints are, and before each page of the whole listing.
-    pub misses: u32,
-    /// Fingerprints in a page.
-    pub fingerprints: u32,
-}
-
-impl Default for DirBounds {
-    fn default() -> DirBounds {
-        DirBounds {
-            first_entries: 64,
-            large_above: 7000,
-            names_bytes: NAMES_BYTES / 4,
-            steps: 3,
-            misses: 16,
-            fingerprints: 32_768,
-        }
-    }
-}
 
 /// How a program has come to know about a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -218,31 +189,33 @@ impl Large {
 impl Fs {
     /// A program has looked at a name. If the directory is a large one, sets on its way what it will miss next.
     pub(super) fn look_further(&self, dir: Ino, name: &Name, look: Look) {
-        let bounds = &self.inner.config.dirs;
-        let asked = self.cache().large(self.promises(), dir, |large, listed| {
+        let bounds = &self.config().dirs;
+        let asked = self.cache().large(self.inner.context.promises(), dir, |large, listed| {
             let due = large.looked(name, look, bounds)?;
             Some((self.asks_for_listing(dir)?, due, large.ask(dir, due, listed, bounds)))
         });
         let Some((asking, due, mut view)) = asked.flatten() else { return };
         if let View::Lookups { names, .. } = &mut view {
-            names.retain(|name| self.cache().lookup(self.promises(), dir, name).is_none());
+            names.retain(|name| self.cache().lookup(self.inner.context.promises(), dir, name).is_none());
             if names.is_empty() {
                 return;
             }
         }
-        let submitted = self.inner.client.submit(Op::View(view.clone()), Bytes::new());
+        let submitted = self.client().submit(Op::View(view.clone()), Bytes::new());
         let sent = Instant::now();
         self.take_ahead(submitted, move |fs, reply| {
             if let Some(reply) = reply {
                 fs.learn_further(dir, &view, &reply);
-                fs.cache().large(fs.promises(), dir, |large, _| large.answered(due, &reply.outcome, sent.elapsed()));
+                fs.cache().large(fs.inner.context.promises(), dir, |large, _| {
+                    large.answered(due, &reply.outcome, sent.elapsed())
+                });
             }
             drop(asking);
         });
     }
 
     fn learn_further(&self, dir: Ino, view: &View, reply: &Reply) {
-        self.cache().learn(self.promises(), reply, |l| match (view, &reply.outcome) {
+        self.cache().learn(self.inner.context.promises(), reply, |l| match (view, &reply.outcome) {
             (View::Lookups { names, .. }, Outcome::Listing(found)) => l.lookups(names, found),
             (View::Readdir { after, .. }, Outcome::Listing(page)) => l.page(after.as_ref(), page),
             (_, Outcome::Fingerprints { fingerprints, end }) => l.fingerprints(dir, fingerprints, *end),

@@ -10,19 +10,16 @@
 //! * At most [`UNDER_WAY`] are not answered for; further ones wait until one of them is ([`Fs::one_more`]).
 
 use super::cache::{Found, Local};
-use super::extents::{ExtentMap, Part};
-use super::file::{Failures, Told};
+use super::context::{ExtentMap, Failures, Part, Told, lost};
 use super::pending::{Effect, Target, Touched};
-use super::writeback::lost;
 use super::{Fs, Inner};
 use crate::client::{CallError, Client, Own, Patience, Reply, Room, Submitted, Terms};
 use crate::error::FsError;
-use proto::inline;
 use proto::message::{
     Attr, AttrChange, Cursor, Delete, FileKind, LockOp, NewInode, Op, Outcome, Refusal, RenameHow, Resource, Upload,
 };
 use proto::planted::{Bug, planted};
-use proto::{Ino, Name, Position, SessionId, Time};
+use proto::{Ino, Name, Position, SessionId, Time, inline};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -282,7 +279,7 @@ impl Fs {
     pub(super) async fn all_settled(&self, patience: &Patience) -> Result<(), FsError> {
         let last = self.inner.locals.progress.borrow().orders.back().copied();
         let Some(last) = last else { return Ok(()) };
-        self.inner.client.somebody_waits();
+        self.client().somebody_waits();
         self.settled(last, patience).await
     }
 
@@ -290,9 +287,9 @@ impl Fs {
     pub(super) async fn one_more(&self, patience: &Patience) -> Result<(), FsError> {
         let slots = &self.inner.locals.slots;
         if slots.available_permits() == 0 {
-            self.inner.client.somebody_waits();
+            self.client().somebody_waits();
             // Whoever takes it before this one does will be waited for.
-            drop(self.inner.client.wait(slots.acquire(), patience).await?);
+            drop(self.client().wait(slots.acquire(), patience).await?);
         }
         Ok(())
     }
@@ -318,7 +315,7 @@ impl Fs {
     pub(super) async fn reshaped(&self, ino: Ino, patience: &Patience) -> Result<bool, FsError> {
         let last = self.last_reshaped(ino).filter(|_| !planted(Bug::ReadMissesCut));
         let Some(order) = last else { return Ok(false) };
-        self.inner.client.somebody_waits();
+        self.client().somebody_waits();
         self.settled(order, patience).await?;
         Ok(true)
     }
@@ -330,9 +327,9 @@ impl Fs {
 
     /// By what it may be answered for before the server has it what is written to a file, if it may.
     pub(super) fn writes_locally(&self, ino: Ino) -> Option<Own> {
-        let as_of = self.promises().as_of();
+        let as_of = self.inner.context.promises().as_of();
         let look = |local: &mut Local<'_>| local.file(ino).map(|_| std::mem::take(&mut local.under));
-        let under = self.inner.client.may_answer().then(|| self.cache().locally(self.promises(), look))??;
+        let under = self.client().may_answer().then(|| self.cache().locally(self.inner.context.promises(), look))??;
         Some(Own { as_of, under })
     }
 
@@ -350,10 +347,10 @@ impl Fs {
                 Found::Absent => {}
                 Found::Entry(_) | Found::Inode(_) => return Some(Err(Refusal::Exists)),
             }
-            if !room.find(&fs.inner.client) {
+            if !room.find(fs.client()) {
                 return None;
             }
-            let ino = fs.inner.client.take_ino()?;
+            let ino = fs.client().take_ino()?;
             let new = NewInode { ino: Some(ino), reserved: true, ..new.clone() };
             let attr = Attr::made(ino, &parent, &new, time, Position::default());
             let is_dir = attr.kind == FileKind::Dir;
@@ -509,7 +506,7 @@ impl Fs {
         len: u64,
     ) -> Option<Result<Done<u64>, FsError>> {
         // Under a quota room would have to be reserved for it.
-        if from == to || self.inner.client.is_limited(Resource::Bytes) {
+        if from == to || self.client().is_limited(Resource::Bytes) {
             return None;
         }
         self.locally(|_, local, time| {
@@ -590,13 +587,13 @@ impl Fs {
         &self,
         plan: impl FnOnce(&Fs, &mut Local<'_>, Time) -> Option<Result<Plan<T>, Refusal>>,
     ) -> Option<Result<Done<T>, FsError>> {
-        if !self.inner.client.may_answer() {
+        if !self.client().may_answer() {
             return None;
         }
         let slot = self.inner.locals.slots.clone().try_acquire_owned().ok()?;
-        let as_of = self.promises().as_of();
-        let done = self.cache().locally(self.promises(), |local| {
-            let time = self.inner.client.now();
+        let as_of = self.inner.context.promises().as_of();
+        let done = self.cache().locally(self.inner.context.promises(), |local| {
+            let time = self.client().now();
             let Plan { op, lock, inodes, names, made, reshaped, room, value } = match plan(self, local, time)? {
                 Ok(plan) => plan,
                 Err(refusal) => return Some(Err(FsError::refused(refusal))),
@@ -604,7 +601,7 @@ impl Fs {
             let only_in = lock.map(|(_, session)| session);
             let own = Own { as_of, under: std::mem::take(&mut local.under) };
             let terms = Terms { time, only_in, local: Some(own), known: None };
-            let submitted = self.inner.client.submit_answered(terms, op, room)?;
+            let submitted = self.client().submit_answered(terms, op, room)?;
             let order = submitted.order();
             let mut touched = Touched {
                 inodes: inodes.iter().map(|(ino, _)| *ino).collect(),
@@ -644,7 +641,7 @@ impl Fs {
             !unanswered.sent.is_empty() && !std::mem::replace(&mut unanswered.answering, true)
         };
         if begins {
-            inline::start(&self.inner.runtime, take_answers(Arc::downgrade(&self.inner)));
+            inline::start(self.inner.context.runtime(), take_answers(Arc::downgrade(&self.inner)));
         }
         done
     }
@@ -652,7 +649,7 @@ impl Fs {
     /// A change that was answered here has taken effect.
     fn settle(&self, order: u64, reply: &Reply, touched: &Touched, reshaped: Option<&Reshaped>) {
         let mut before = None;
-        self.cache().settle(self.promises(), order, reply, touched, |l| match &reply.outcome {
+        self.cache().settle(self.inner.context.promises(), order, reply, touched, |l| match &reply.outcome {
             Outcome::Entry(attr) | Outcome::Cloned { to: attr, .. } if let Some(reshaped) = reshaped => {
                 before = l.content_changed(attr, |map| reshaped.apply(map));
             }

@@ -15,6 +15,8 @@
 
 mod owners;
 
+pub use owners::Owners;
+
 use super::Fs;
 use super::changing::reshaped;
 use super::file::{File, FileHandle};
@@ -23,7 +25,6 @@ use crate::client::{CallError, First, Patience, Reply, Submitted};
 use crate::error::FsError;
 use crate::sys::holder;
 use bytes::Bytes;
-pub(super) use owners::Owners;
 use owners::{Asking, Here};
 use proto::locks::Held;
 use proto::message::{
@@ -85,7 +86,7 @@ impl Fs {
                     None => {
                         let asked = Asked::new(self, number, &handle, lock);
                         let op = Op::Lock(LockOp::Lock { ino: file.ino, lock, wait });
-                        match asked.answer(self.inner.client.submit(op, Bytes::new()), wait, patience).await {
+                        match asked.answer(self.client().submit(op, Bytes::new()), wait, patience).await {
                             // Nothing is known to be had; if something else has been lost, the check says so.
                             Err(FsError::Call(CallError::SessionLost)) => continue,
                             answer => asked.note(answer)?.version,
@@ -122,7 +123,7 @@ impl Fs {
         let mut owners = handle.file.owners();
         let done = self.locally(|fs, local, _| {
             let version = local.version(ino)?;
-            let session = fs.inner.client.sends_in().filter(|_| fs.inner.client.sends_at_once())?;
+            let session = fs.client().sends_in().filter(|_| fs.client().sends_at_once())?;
             match owners.find(&Held { session, lock }) {
                 Here::Free => {}
                 Here::Taken if !wait => return Some(Err(Refusal::WouldBlock)),
@@ -161,14 +162,14 @@ impl Fs {
         let handle = self.inner.handles.file(handle)?;
         self.check_locks(&handle)?;
         let (ino, lock) = (handle.file.ino, call.lock(mode));
-        if let Some(session) = self.inner.client.sends_in()
-            && self.promises().is_delegated(&Promise::Content(ino))
+        if let Some(session) = self.client().sends_in()
+            && self.inner.context.promises().is_delegated(&Promise::Content(ino))
             && let Some(holder) = handle.file.owners().holder(&Held { session, lock })
         {
             return Ok(holder);
         }
         let op = Op::Lock(LockOp::Test { ino, lock });
-        match self.inner.client.call(op, Bytes::new(), patience).await?.outcome {
+        match self.client().call(op, Bytes::new(), patience).await?.outcome {
             Outcome::Holder(holder) => Ok(holder),
             _ => Err(FsError::WrongAnswer { op: "getlk" }),
         }
@@ -187,7 +188,7 @@ impl Fs {
         let file = self.inner.handles.file(handle)?.file.clone();
         let owners = file.owners().of(owner, &[LockKind::Process, LockKind::Unknown]);
         if !owners.is_empty() {
-            let bounded = patience.clone().bounded(self.inner.config.close_timeout);
+            let bounded = patience.clone().bounded(self.config().close_timeout);
             // It goes on by itself; what close() says is what became of the data.
             let _ = self.give_up(&file, owners, LockRange::WHOLE, &bounded).await;
         }
@@ -221,7 +222,7 @@ impl Fs {
         }
         let submitted = self.submit_unlocks(file, owners, range);
         for submitted in submitted {
-            match self.inner.client.wait(submitted, patience).await? {
+            match self.client().wait(submitted, patience).await? {
                 // It went with its session.
                 Ok(_) | Err(CallError::SessionLost) => {}
                 Err(error) => return Err(error.into()),
@@ -243,7 +244,7 @@ impl Fs {
             }
             fs.is_settled(&file);
         };
-        proto::task::spawn_on(&self.inner.runtime, work);
+        proto::task::spawn_on(self.inner.context.runtime(), work);
     }
 
     /// Something that callers had left behind on this file has come to its end.
@@ -259,7 +260,7 @@ impl Fs {
             let op = LockOp::Unlock { ino: file.ino, owner, range };
             let is_done = noted.has_room() && self.unlock_here(file.ino, op.clone());
             noted.remove(owner, range);
-            (!is_done).then(|| self.inner.client.submit(Op::Lock(op), Bytes::new()))
+            (!is_done).then(|| self.client().submit(Op::Lock(op), Bytes::new()))
         };
         owners.into_iter().filter_map(submit).collect()
     }
@@ -268,7 +269,7 @@ impl Fs {
     fn unlock_here(&self, ino: Ino, op: LockOp) -> bool {
         let done = self.locally(|fs, local, _| {
             local.version(ino)?;
-            Some(Ok(Plan::lock(ino, fs.inner.client.sends_in()?, op, ())))
+            Some(Ok(Plan::lock(ino, fs.client().sends_in()?, op, ())))
         });
         matches!(done, Some(Ok(_)))
     }
@@ -316,7 +317,7 @@ impl Fs {
     /// Locks of a session that is over are lost. Everything written under them leaves, to be set aside.
     pub(super) fn find_lost_locks(&self, file: &Arc<File>) {
         if file.owners().session().is_some() {
-            self.lose_locks(file, self.inner.client.sends_in());
+            self.lose_locks(file, self.client().sends_in());
         }
     }
 
@@ -326,8 +327,8 @@ impl Fs {
         let fs = self.clone();
         // Whoever submits it may be the first to hear, and holds what is needed for this.
         let is_over = matches!(error, CallError::SessionLost);
-        proto::task::spawn_on(&self.inner.runtime, async move {
-            let session = is_over.then(|| fs.inner.client.sends_in()).flatten();
+        proto::task::spawn_on(self.inner.context.runtime(), async move {
+            let session = is_over.then(|| fs.client().sends_in()).flatten();
             fs.lose_locks(&file, session);
         });
     }
@@ -347,7 +348,7 @@ impl Fs {
             return;
         }
         // Where the session goes on, the server has those of them that were not refused.
-        let living = self.inner.client.sends_in();
+        let living = self.client().sends_in();
         let had: Vec<LockOwner> =
             lost.iter().filter(|lost| Some(lost.session) == living).map(|lost| lost.owner).collect();
         for lost in lost {
@@ -361,7 +362,7 @@ impl Fs {
 
     /// For people: which process has lost its lock, and on what.
     fn tell_lost(&self, file: &File, pid: u32) {
-        let (ino, runtime) = (self.shown_ino(file.ino), &self.inner.runtime);
+        let (ino, runtime) = (self.shown_ino(file.ino), self.inner.context.runtime());
         let tell = move || {
             let path = holder::path_of(pid, ino).map_or_else(|| "?".to_owned(), |path| path.display().to_string());
             tracing::warn!(
@@ -398,7 +399,7 @@ impl Asked {
 
     /// Waits for the answer. With `wait` the server may take as long as it likes once it has said that the request waits.
     async fn answer(&self, mut submitted: Submitted, wait: bool, patience: &Patience) -> Result<Reply, FsError> {
-        let (session, number) = match self.fs.inner.client.wait(submitted.first(), patience).await {
+        let (session, number) = match self.fs.client().wait(submitted.first(), patience).await {
             Ok(First::Answer(answer)) => return Ok((*answer)?),
             Ok(First::Parked(session, number)) => (session, number),
             Err(error) => {
@@ -415,7 +416,7 @@ impl Asked {
             }
             Err(gave_up) => gave_up,
         };
-        self.fs.inner.client.cancel(session, number);
+        self.fs.client().cancel(session, number);
         match tokio::time::timeout(CANCEL_WAIT, &mut submitted).await {
             // The lock may have come first: then it is had.
             Ok(answer) => Ok(answer?),
@@ -458,7 +459,7 @@ impl Asked {
                 match submitted.first().await {
                     First::Answer(answer) => break *answer,
                     First::Parked(session, number) => {
-                        fs.inner.client.cancel(session, number);
+                        fs.client().cancel(session, number);
                         cancelled = true;
                     }
                 }
@@ -471,6 +472,6 @@ impl Asked {
             }
             fs.is_settled(&handle.file);
         };
-        proto::task::spawn_on(&self.fs.inner.runtime, work);
+        proto::task::spawn_on(self.fs.inner.context.runtime(), work);
     }
 }

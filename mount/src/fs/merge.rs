@@ -5,6 +5,7 @@
 //! * Nobody waits for it, it stands in no journal, and where the file has changed since it is refused ([`Upload::Merge`]).
 //! * One request is under way, for no more than a fifth of the time.
 
+use super::context::MergeFrom;
 use super::{Fs, Inner};
 use crate::client::{Submitted, part};
 use proto::Ino;
@@ -23,21 +24,6 @@ const MAX_RUNS: usize = 512;
 const BEGIN_AFTER: Duration = Duration::from_secs(1);
 /// Between two requests passes so many times what one has taken.
 const PAUSES: u32 = 4;
-
-/// From how many extents on they are merged.
-#[derive(Clone, Copy, Debug)]
-pub struct MergeFrom {
-    /// Small ones that follow each other; 2 at least.
-    pub in_a_row: usize,
-    /// Of a file that one answer tells all of. Small content comes along with it, and would have to be downloaded once it is merged.
-    pub in_all: usize,
-}
-
-impl Default for MergeFrom {
-    fn default() -> MergeFrom {
-        MergeFrom { in_a_row: 16, in_all: 128 }
-    }
-}
 
 /// Small extents without a gap, as [`Upload::digest`] takes them.
 type Run = Vec<(ChunkName, u32, u32)>;
@@ -83,18 +69,18 @@ fn runs(extents: &[StoredExtent], most: usize) -> impl Iterator<Item = &[StoredE
 impl Fs {
     /// These extents of a file have been asked for, to be read; `are_all` that it has.
     pub(super) fn merge_later(&self, ino: Ino, extents: &[StoredExtent], are_all: bool) {
-        let Some(MergeFrom { in_a_row, in_all }) = self.inner.config.merge_from else { return };
+        let Some(MergeFrom { in_a_row, in_all }) = self.config().merge_from else { return };
         if extents.len() < if are_all { in_all } else { in_a_row } {
             return;
         }
-        let runs = runs(extents, self.inline_bytes()).flat_map(|run| run.chunks(Upload::MAX_PIECES));
+        let runs = runs(extents, self.inner.context.inline_bytes()).flat_map(|run| run.chunks(Upload::MAX_PIECES));
         let mut due = self.inner.merges.due();
         for run in runs.filter(|run| run.len() >= in_a_row).take(MAX_RUNS - due.runs.len()) {
             let parts = run.iter().map(|extent| (extent.chunk, extent.chunk_from, extent.len));
             due.runs.insert((ino, run[0].offset), parts.collect());
         }
         if !due.runs.is_empty() && !std::mem::replace(&mut due.is_seen_to, true) {
-            proto::task::spawn_on(&self.inner.runtime, merge_all(Arc::downgrade(&self.inner)));
+            proto::task::spawn_on(self.inner.context.runtime(), merge_all(Arc::downgrade(&self.inner)));
         }
     }
 
@@ -102,11 +88,11 @@ impl Fs {
     fn merge(&self, (ino, offset): (Ino, u64), run: Run) -> Option<Submitted> {
         let parts = run.iter().map(|(chunk, from, len)| part(&self.inner.blocks.get(chunk)?, *from, *len));
         let plain = parts.collect::<Option<Vec<_>>>()?.concat();
-        let sealed = self.inner.client.keys().seal_content(&plain).ok()?;
+        let sealed = self.inner.context.keys().seal_content(&plain).ok()?;
         let source = Source::Inline { payload_from: 0, payload_len: sealed.sealed.len() as u32 };
         let piece = Box::new(Piece { offset, len: plain.len() as u32, source, chunk_from: 0, key: sealed.key });
         let merge = Upload::Merge { ino, piece, of: Upload::digest(run.into_iter()) };
-        Some(self.inner.client.submit(Op::Upload(merge), sealed.sealed))
+        Some(self.client().submit(Op::Upload(merge), sealed.sealed))
     }
 }
 

@@ -4,11 +4,12 @@
 //! it touched; what it did to the directories beside is the same everywhere
 //! (times, links), so it is noted without asking.
 
+use super::attrs::Stat;
 use super::cache::{Found, Lesson, Looked};
 use super::changing::Changing;
 use super::large::Look;
 use super::local::RoomToMake;
-use super::{Caller, Fs, Stat};
+use super::{Caller, Fs};
 use crate::client::{CallError, Forget, Patience, Reply};
 use crate::error::FsError;
 use bytes::Bytes;
@@ -47,7 +48,7 @@ impl Fs {
         tokio::select! {
             biased;
             found = &mut asked => return found,
-            () = self.unheard() => {}
+            () = self.inner.context.unheard() => {}
         }
         match self.last_known(dir, name).filter(|known| known.kind == FileKind::Dir) {
             Some(known) => Ok(known),
@@ -61,12 +62,12 @@ impl Fs {
         Some(Stat { covering: None, ..self.stat(&self.cache().attr_once(ino)?) })
     }
 
-    pub(super) async fn lookup_attr(&self, dir: Ino, name: &Name, patience: &Patience) -> Result<Attr, FsError> {
-        let mut found = self.cache().lookup(self.promises(), dir, name);
+    async fn lookup_attr(&self, dir: Ino, name: &Name, patience: &Patience) -> Result<Attr, FsError> {
+        let mut found = self.cache().lookup(self.inner.context.promises(), dir, name);
         // It may be among those that are on their way, or have come just now.
         if found.is_none() {
             self.listing_arrives(dir, patience).await?;
-            found = self.cache().lookup(self.promises(), dir, name);
+            found = self.cache().lookup(self.inner.context.promises(), dir, name);
         }
         let is_unknown = found.is_none();
         if !is_unknown {
@@ -103,14 +104,14 @@ impl Fs {
 
     /// Asks what a name is of.
     async fn look_up(&self, dir: Ino, name: &Name, patience: &Patience) -> Result<Looked, FsError> {
-        match self.view(View::Lookup { dir, name: name.clone() }, patience).await {
+        match self.inner.context.view(View::Lookup { dir, name: name.clone() }, patience).await {
             Ok(Reply { outcome: Outcome::Entry(attr), at, order, granted, continued, .. }) => {
                 let mut looked = Looked::Gone;
-                self.cache().learn_from(self.promises(), at, order, &granted, &continued, |l| {
+                self.cache().learn_from(self.inner.context.promises(), at, order, &granted, &continued, |l| {
                     looked = l.found(dir, name, attr);
                 });
                 // It may have been changed here since it was asked for.
-                Ok(match self.cache().lookup(self.promises(), dir, name) {
+                Ok(match self.cache().lookup(self.inner.context.promises(), dir, name) {
                     Some(Found::Entry(newer)) => Looked::Entry(newer),
                     Some(Found::Absent) => Looked::Gone,
                     Some(Found::Inode(_)) | None => looked,
@@ -119,7 +120,9 @@ impl Fs {
             Ok(_) => Err(FsError::WrongAnswer { op: "lookup" }),
             Err(error) => {
                 if let FsError::Call(CallError::Refused { refusal: Refusal::NotFound, at, order, granted }) = &error {
-                    self.cache().learn_from(self.promises(), *at, *order, granted, &[], |l| l.name(dir, name, None));
+                    self.cache().learn_from(self.inner.context.promises(), *at, *order, granted, &[], |l| {
+                        l.name(dir, name, None)
+                    });
                 }
                 Err(error)
             }
@@ -179,7 +182,7 @@ impl Fs {
         patience: &Patience,
     ) -> Result<Attr, FsError> {
         let name = Name::new(name)?;
-        let (uid, gid) = match self.inner.config.owners.keep_numbers {
+        let (uid, gid) = match self.config().owners.keep_numbers {
             true => (Owner::Number(who.uid), Owner::Number(who.gid)),
             false => (Owner::Namespace, Owner::Namespace),
         };
@@ -190,7 +193,7 @@ impl Fs {
             uid,
             gid,
             rdev: node.rdev,
-            target: target.map(|target| self.seal_target(target)),
+            target: target.map(|target| self.inner.context.seal_target(target)),
             ino: None,
             reserved: false,
         };
@@ -207,7 +210,7 @@ impl Fs {
         }
         let (reply, _changing) = self.make_there(dir, &name, new, (room, has_asked), patience).await?;
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "create" }) };
-        self.cache().learn(self.promises(), &reply, |l| {
+        self.cache().learn(self.inner.context.promises(), &reply, |l| {
             l.created(attr);
             l.name(dir, &name, Some((attr.ino, attr.kind)));
             l.dir_changed(dir, attr.ctime, i32::from(attr.kind == FileKind::Dir));
@@ -225,7 +228,7 @@ impl Fs {
         patience: &Patience,
     ) -> Result<(Reply, Changing), FsError> {
         loop {
-            let has_room = room.find(&self.inner.client);
+            let has_room = room.find(self.client());
             let new = NewInode { reserved: has_room, ..new.clone() };
             let create = Op::Upload(Upload::Create { dir, name: name.clone(), new });
             match self.change_with(create, room.take(), patience).await {
@@ -251,9 +254,9 @@ impl Fs {
         if let Some(target) = self.cache().target(ino) {
             return Ok(target);
         }
-        match self.view(View::Readlink { ino }, patience).await?.outcome {
+        match self.inner.context.view(View::Readlink { ino }, patience).await?.outcome {
             Outcome::Link(sealed) => {
-                let target = Bytes::from(self.open_target(&sealed)?);
+                let target = Bytes::from(self.inner.context.open_target(&sealed)?);
                 self.cache().set_target(ino, target.clone());
                 Ok(target)
             }
@@ -267,7 +270,7 @@ impl Fs {
             if let Some(sealed) = target
                 && self.cache().target(attr.ino).is_none()
                 // Whoever asks for one that cannot be opened is told why.
-                && let Ok(target) = self.open_target(sealed)
+                && let Ok(target) = self.inner.context.open_target(sealed)
             {
                 self.cache().set_target(attr.ino, Bytes::from(target));
             }
@@ -292,7 +295,7 @@ impl Fs {
         }
         let (reply, _changing) = self.change(Op::Delete(delete), patience).await?;
         let Outcome::Removed(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "remove" }) };
-        self.cache().learn(self.promises(), &reply, |l| {
+        self.cache().learn(self.inner.context.promises(), &reply, |l| {
             l.name(dir, name, None);
             l.attr(attr);
             l.dir_changed(dir, attr.ctime, -i32::from(attr.kind == FileKind::Dir));
@@ -311,7 +314,7 @@ impl Fs {
         let (reply, _changing) =
             self.change(Op::Upload(Upload::Link { ino, dir, name: name.clone() }), patience).await?;
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "link" }) };
-        self.cache().learn(self.promises(), &reply, |l| {
+        self.cache().learn(self.inner.context.promises(), &reply, |l| {
             l.attr(attr);
             l.name(dir, &name, Some((attr.ino, attr.kind)));
             l.dir_changed(dir, attr.ctime, 0);
@@ -342,7 +345,7 @@ impl Fs {
         let Outcome::Renamed { moved, other } = &reply.outcome else {
             return Err(FsError::WrongAnswer { op: "rename" });
         };
-        self.cache().learn(self.promises(), &reply, |l| {
+        self.cache().learn(self.inner.context.promises(), &reply, |l| {
             renamed(l, (from_dir, &from), (to_dir, &to), how, moved, other.as_deref());
         });
         self.moved((from_dir, &from), (to_dir, &to), how);

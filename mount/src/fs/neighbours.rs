@@ -314,7 +314,7 @@ impl Fs {
     /// Notes that a file has been opened, and sets on its way what will be opened next.
     pub(super) fn read_neighbours(&self, ino: Ino, how: OpenHow, waited: bool) {
         let Some(Attr { parent: Some(dir), size, .. }) = self.cache().attr_once(ino) else { return };
-        let trips = self.inner.client.trips();
+        let trips = self.client().trips();
         let mut reads = self.inner.neighbours.reads.lock().unwrap_or_else(PoisonError::into_inner);
         let far = UNREAD_NEAR + UNREAD_EACH_MS * trips.least_ms as usize;
         reads.depth = far.min(UNREAD_MAX).min(self.inner.blocks.limit() / UNREAD_BYTES).max(UNREAD_NEAR);
@@ -349,7 +349,7 @@ impl Fs {
         let by = reads.order.is();
         let dirs_in = |dir| {
             let named = |name: &Name, ino| (name.clone(), ino);
-            let mut dirs = self.cache().dirs_in(self.promises(), dir, MAX_SORTED, named);
+            let mut dirs = self.cache().dirs_in(self.inner.context.promises(), dir, MAX_SORTED, named);
             by.sort(&mut dirs, |(name, ino)| (name, *ino));
             dirs.into_iter().map(|(_, ino)| ino).collect()
         };
@@ -374,7 +374,7 @@ impl Fs {
     /// with many more entries than that hardly any guess would be right.
     fn guessed(&self, dir: Ino, but: Ino, coming: &[Ino], wanted: usize) -> Vec<Ino> {
         let most = 4 * wanted;
-        let all = if most == 0 { None } else { self.cache().listing(self.promises(), dir, 0, most) };
+        let all = if most == 0 { None } else { self.cache().listing(self.inner.context.promises(), dir, 0, most) };
         let all = all.filter(|all| all.len() < most).unwrap_or_default();
         let is_new = |ino| !coming.contains(&ino) && !self.is_neighbour_asked(ino);
         let unread = all.iter().filter(|entry| self.is_ahead(entry, but) && is_new(entry.ino));
@@ -395,7 +395,7 @@ impl Fs {
         let (dir, last, next) = way(file)
             .find_map(|(dir, next)| way(last).find(|(of, _)| *of == dir).map(|(_, last)| (dir, last, next)))?;
         let [(last_hash, last_name), (hash, name)] =
-            self.cache().names_of(self.promises(), dir, [last, next], MAX_SORTED)?;
+            self.cache().names_of(self.inner.context.promises(), dir, [last, next], MAX_SORTED)?;
         (last != next).then_some([hash > last_hash, next > last, name > last_name])
     }
 
@@ -404,11 +404,19 @@ impl Fs {
         if walk.is_done {
             return Vec::new();
         }
-        if let Some(mut next) = self.cache().large(self.promises(), dir, |large, _| large.coming_behind(ino, wanted)) {
-            next.retain(|next| self.cache().attr(self.promises(), *next).is_some_and(|attr| self.is_unread(&attr)));
+        if let Some(mut next) =
+            self.cache().large(self.inner.context.promises(), dir, |large, _| large.coming_behind(ino, wanted))
+        {
+            next.retain(|next| {
+                self.cache().attr(self.inner.context.promises(), *next).is_some_and(|attr| self.is_unread(&attr))
+            });
             return next;
         }
-        let all = if by == By::Listing { None } else { self.cache().listing(self.promises(), dir, 0, MAX_SORTED) };
+        let all = if by == By::Listing {
+            None
+        } else {
+            self.cache().listing(self.inner.context.promises(), dir, 0, MAX_SORTED)
+        };
         match all {
             Some(mut all) if all.len() < MAX_SORTED => {
                 by.sort(&mut all, |entry| (&entry.name, entry.ino));
@@ -430,7 +438,7 @@ impl Fs {
         let mut next = Vec::new();
         while next.len() < wanted
             && !walk.is_done
-            && let Some(entries) = self.cache().listing(self.promises(), dir, walk.after, BATCH_MAX)
+            && let Some(entries) = self.cache().listing(self.inner.context.promises(), dir, walk.after, BATCH_MAX)
         {
             let Some(last) = entries.last() else {
                 walk.is_done = true;
@@ -470,7 +478,7 @@ impl Fs {
     }
 
     fn ask_together(&self, begun: Vec<(Ino, Asking)>, bytes: u64) {
-        let submitted = self.inner.client.look_ahead(begun.iter().map(|(ino, _)| content_view(*ino)).collect());
+        let submitted = self.client().look_ahead(begun.iter().map(|(ino, _)| content_view(*ino)).collect());
         let room = Arc::new(AtomicU64::new(bytes * begun.len().div_ceil(AT_ONCE) as u64));
         for ((ino, asking), submitted) in begun.into_iter().zip(submitted) {
             let room = Arc::clone(&room);
@@ -478,7 +486,7 @@ impl Fs {
             self.take_ahead(submitted, move |fs, reply| {
                 if let Some(reply) = reply {
                     fs.learn_extents(0, reply);
-                    let content = fs.cache().content(fs.promises(), ino, 0, FIRST_BYTES);
+                    let content = fs.cache().content(fs.inner.context.promises(), ino, 0, FIRST_BYTES);
                     let take =
                         |size| room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |room| room.checked_sub(size));
                     if let Some(content) = content.filter(|content| take(content.size.min(FIRST_BYTES)).is_ok()) {

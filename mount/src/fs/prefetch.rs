@@ -5,7 +5,7 @@
 
 use super::Fs;
 use super::blocks::BlockState;
-use super::extents::{Extent, Part};
+use super::context::{Extent, Part};
 use super::file::FileHandle;
 use crate::client::{Download, Patience, Reader};
 use proto::Ino;
@@ -161,8 +161,8 @@ impl Fs {
         }
         handle.sequence().is_map_asked = true;
         let (fs, handle) = (self.clone(), handle.clone());
-        proto::task::spawn_on(&self.inner.runtime, async move {
-            let patience = Patience::within(fs.inner.config.close_timeout);
+        proto::task::spawn_on(self.inner.context.runtime(), async move {
+            let patience = Patience::within(fs.config().close_timeout);
             while let Some(range) = unknown.pop_front() {
                 // What cannot be fetched ahead will be asked for, and then says why.
                 let Ok((_, parts)) = fs.content(ino, range.start, range.end, &patience).await else { break };
@@ -175,7 +175,7 @@ impl Fs {
 
     /// A reader in sequence is past a range of a file: that leaves memory, as far as its extents are known.
     fn drop_blocks(&self, ino: Ino, range: Range<u64>) {
-        let content = self.cache().content(self.promises(), ino, range.start, range.end);
+        let content = self.cache().content(self.inner.context.promises(), ino, range.start, range.end);
         for part in content.and_then(|content| content.parts.ok()).into_iter().flatten() {
             if let Part::Data(extent) = part {
                 self.inner.blocks.passed(&extent);
@@ -192,7 +192,7 @@ impl Fs {
     ) -> VecDeque<Range<u64>> {
         let mut unknown = VecDeque::new();
         for range in ranges {
-            let content = self.cache().content(self.promises(), ino, range.start, range.end);
+            let content = self.cache().content(self.inner.context.promises(), ino, range.start, range.end);
             match content.and_then(|content| content.parts.ok()) {
                 Some(known) => parts.extend(known),
                 None => unknown.push_back(range),
@@ -216,16 +216,16 @@ impl Fs {
             }
         }
         if let Some(reader) = reader.filter(|_| !fetched.is_empty()) {
-            self.inner.client.hurry(&fetched, reader);
+            self.client().hurry(&fetched, reader);
         }
         let slots: Vec<_> = missing.iter().map_while(|extent| self.room_ahead(extent.len as usize)).collect();
         let missing: Vec<_> = missing.into_iter().cloned().zip(slots).collect();
         if missing.is_empty() {
             return;
         }
-        let Some(tier) = self.inner.config.tier.clone() else { return self.download_all(missing, reader) };
+        let Some(tier) = self.config().tier.clone() else { return self.download_all(missing, reader) };
         let fs = self.clone();
-        proto::task::spawn_on(&self.inner.runtime, async move {
+        proto::task::spawn_on(self.inner.context.runtime(), async move {
             let names: Vec<_> = missing.iter().map(|(extent, _)| extent.chunk).collect();
             let mut seen = tier.seen(&names).await.into_iter();
             let (here, there): (Vec<_>, _) = missing.into_iter().partition(|_| seen.next().unwrap_or(false));
@@ -243,7 +243,7 @@ impl Fs {
     /// Asks the server for all of these with as few records as they fit in.
     fn download_all(&self, missing: Vec<(Extent, OwnedSemaphorePermit)>, reader: Option<Reader>) {
         let names: Vec<_> = missing.iter().map(|(extent, _)| extent.chunk).collect();
-        let downloads = self.inner.client.download_all(&names, reader);
+        let downloads = self.client().download_all(&names, reader);
         missing.into_iter().zip(downloads).for_each(|(ahead, download)| self.load_ahead(ahead, Some(download), reader));
     }
 
@@ -255,12 +255,12 @@ impl Fs {
         reader: Option<Reader>,
     ) {
         let fs = self.clone();
-        proto::task::spawn_on(&self.inner.runtime, async move {
-            let patience = Patience::within(fs.inner.config.close_timeout);
+        proto::task::spawn_on(self.inner.context.runtime(), async move {
+            let patience = Patience::within(fs.config().close_timeout);
             // What cannot be fetched ahead will be asked for, and then says why.
             let _ = match download {
                 Some(download) => {
-                    let download = fs.kept(&extent.chunk, fs.inner.client.downloaded(download, &patience));
+                    let download = fs.kept(&extent.chunk, fs.client().downloaded(download, &patience));
                     fs.block_from(&extent, download, &patience).await
                 }
                 None => fs.block(&extent, reader, &patience).await,

@@ -3,7 +3,8 @@
 //! The kernel leaves this to us (`FUSE_HANDLE_KILLPRIV_V2`). If it saw to it itself it would ask for `security.capability`
 //! before every single write, and for the attributes before every change of an owner.
 
-use super::{Fs, SetAttr, SetTime};
+use super::Fs;
+use super::attrs::{SetAttr, SetTime};
 use crate::client::Patience;
 use crate::error::FsError;
 use proto::message::{Attr, FileKind, Refusal, Rights};

@@ -2,7 +2,7 @@
 //! memory or on the server. Nothing is read whole; holes are zeros.
 
 use super::Fs;
-use super::extents::{ExtentMap, Part};
+use super::context::{ExtentMap, Part};
 use super::file::File;
 use crate::client::{CallError, Patience, Reply, part};
 use crate::error::FsError;
@@ -64,10 +64,12 @@ impl Fs {
         let handle = self.inner.handles.file(handle)?;
         loop {
             self.check_locks(&handle)?;
-            if handle.file.owners().session().is_none() || self.promises().count(proto::clock::monotonic_ms()) {
+            if handle.file.owners().session().is_none()
+                || self.inner.context.promises().count(proto::clock::monotonic_ms())
+            {
                 return Ok(data);
             }
-            self.view(View::Getattr { ino: handle.file.ino }, patience).await?;
+            self.inner.context.view(View::Getattr { ino: handle.file.ino }, patience).await?;
         }
     }
 
@@ -173,7 +175,7 @@ impl Fs {
 
     /// Where a file ends, with all that was done to it here.
     fn known_size(&self, ino: Ino) -> Option<u64> {
-        Some(self.stat(&self.cache().attr(self.promises(), ino)?).size)
+        Some(self.stat(&self.cache().attr(self.inner.context.promises(), ino)?).size)
     }
 
     /// The file's size on the server, and what makes up `from..to` before its end.
@@ -184,7 +186,7 @@ impl Fs {
         to: u64,
         patience: &Patience,
     ) -> Result<(u64, Vec<Part>), FsError> {
-        if let Some(content) = self.cache().content(self.promises(), ino, from, to)
+        if let Some(content) = self.cache().content(self.inner.context.promises(), ino, from, to)
             && let Ok(parts) = content.parts
         {
             return Ok((content.size, parts));
@@ -193,7 +195,8 @@ impl Fs {
         let mut map = ExtentMap::default();
         let (mut next, mut version, mut again) = (from, None, 0);
         loop {
-            let reply = self.view(View::Extents { ino, from: next, limit: READ_EXTENTS }, patience).await?;
+            let reply =
+                self.inner.context.view(View::Extents { ino, from: next, limit: READ_EXTENTS }, patience).await?;
             let Outcome::Extents { attr, extents, end } = &reply.outcome else {
                 return Err(FsError::WrongAnswer { op: "read" });
             };
@@ -229,7 +232,7 @@ impl Fs {
                 self.inner.blocks.insert(extent.chunk, plain);
             }
         }
-        self.cache().learn(self.promises(), &reply, |l| l.extents(attr, from, extents, *end));
+        self.cache().learn(self.inner.context.promises(), &reply, |l| l.extents(attr, from, extents, *end));
         self.merge_later(attr.ino, extents, from == 0 && *end);
     }
 
@@ -244,7 +247,7 @@ impl Fs {
         if sealed.len() > INLINE_BYTES || *blake3::hash(sealed).as_bytes() != extent.chunk.hash {
             return None;
         }
-        let plain = self.inner.client.keys().open_content(&extent.key, &extent.chunk.hash, sealed).ok()?;
+        let plain = self.inner.context.keys().open_content(&extent.key, &extent.chunk.hash, sealed).ok()?;
         Some(plain)
     }
 }

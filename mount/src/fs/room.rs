@@ -6,11 +6,12 @@
 //! what is there adds nothing and must go on in a full namespace: such a write goes through
 //! to the server, which knows what it adds, and is answered with its answer.
 
+use super::Fs;
+use super::allocate::Seek;
 use super::budget::room;
-use super::file::FileHandle;
+use super::file::{FileHandle, State};
 use super::local::RoomToMake;
 use super::pack::{Draft, Part, Through};
-use super::{Fs, Seek, file::State};
 use crate::client::{CallError, Patience, Room};
 use crate::error::FsError;
 use bytes::Bytes;
@@ -45,7 +46,7 @@ impl Fs {
         if !appends && let written @ 1.. = self.write_over(handle, offset, data, patience).await? {
             return Ok(RoomFor::Written(written));
         }
-        match self.inner.client.ask_for_room(Resource::Bytes, data.len(), true, patience).await? {
+        match self.client().ask_for_room(Resource::Bytes, data.len(), true, patience).await? {
             (Some(room), _) => Ok(RoomFor::Reserved(room)),
             (None, _) => Err(FsError::QuotaExceeded),
         }
@@ -66,7 +67,7 @@ impl Fs {
         let mut wait = ASK_AGAIN;
         let mut has_sent = of == Resource::Inodes;
         loop {
-            let (room, more) = self.inner.client.ask_for_room(of, amount, false, patience).await?;
+            let (room, more) = self.client().ask_for_room(of, amount, false, patience).await?;
             if let Some(room) = room.filter(|room| room.amount() == amount) {
                 return Ok(Some(room));
             }
@@ -175,8 +176,8 @@ impl Fs {
         let part = Part { offset, from: 0, len: plain.len() as u32 };
         let draft = Draft { parts: vec![part], plain, inline: true };
         let stage = self.seal_inline(state, &draft);
-        state.known = self.inner.client.known();
+        state.known = self.client().known();
         state.commit_upto = state.push_pack(draft, stage, false, Some(through));
-        state.mtime = self.inner.client.now();
+        state.mtime = self.client().now();
     }
 }

@@ -50,20 +50,20 @@ impl Fs {
     /// How full the namespace is. Without a quota one answer is repeated for a second; so is the last one while the server is away,
     /// for whoever asks of every mount on the machine.
     pub async fn statfs(&self, patience: &Patience) -> Result<Statfs, FsError> {
-        self.inner.client.free_unused();
+        self.client().free_unused();
         let is_fresh = self.last_statfs().waited.is_some_and(|when| when.elapsed() < GOOD_FOR);
         if let Some(statfs) = self.known_statfs().filter(|_| is_fresh) {
             return Ok(statfs);
         }
         let asked = async {
-            let reply = self.view(View::Statfs, patience).await?;
+            let reply = self.inner.context.view(View::Statfs, patience).await?;
             let statfs = Statfs::of(&reply).ok_or(FsError::WrongAnswer { op: "statfs" })?;
             let mut last = self.last_statfs();
             (last.told, last.waited) = (Some(statfs), Some(Instant::now()));
             Ok(statfs)
         };
         // df leaves out what has no size.
-        self.or_known(asked, || self.last_statfs().told.unwrap_or_default()).await
+        self.inner.context.or_known(asked, || self.last_statfs().told.unwrap_or_default()).await
     }
 
     /// The same for who asks about an inode, which may be a directory that is being listed, or stand in one.
@@ -84,7 +84,7 @@ impl Fs {
         if std::mem::replace(&mut self.last_statfs().is_asked, true) {
             return;
         }
-        self.take_ahead(self.inner.client.submit(Op::View(View::Statfs), Bytes::new()), |fs, reply| {
+        self.take_ahead(self.client().submit(Op::View(View::Statfs), Bytes::new()), |fs, reply| {
             let mut last = fs.last_statfs();
             (last.told, last.is_asked) = (reply.as_ref().and_then(Statfs::of).or(last.told), false);
         });
@@ -92,7 +92,7 @@ impl Fs {
 
     /// What was told last, unless there is a limit: then programs go by the rest.
     fn known_statfs(&self) -> Option<Statfs> {
-        let is_limited = Resource::ALL.into_iter().any(|of| self.inner.client.is_limited(of));
+        let is_limited = Resource::ALL.into_iter().any(|of| self.client().is_limited(of));
         self.last_statfs().told.filter(|_| !is_limited)
     }
 

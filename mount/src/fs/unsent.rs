@@ -33,7 +33,7 @@ impl Fs {
     /// What the server has not answered for, the oldest first, and behind that what was written and is in no request yet.
     pub fn unsent(&self) -> Vec<Unsent> {
         let path_of = |ino: Ino| self.cache().path_once(self.inner.root, ino);
-        let changes = self.inner.client.unanswered();
+        let changes = self.client().unanswered();
         let files = self.inner.files.all();
         let written: Vec<(Ino, usize)> =
             files.iter().map(|file| (file.ino, file.state().unsent_bytes())).filter(|(_, bytes)| *bytes > 0).collect();

@@ -6,13 +6,12 @@
 //! file asks in the order of the packs.
 
 use super::Fs;
+use super::context::lost;
 use super::file::{File, State};
 use super::pack::{self, Sealed, Stage};
-use super::writeback::lost;
 use crate::client::{KeyError, Patience, UPLOADS_MOST};
 use crate::error::FsError;
 use std::collections::VecDeque;
-use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Waker};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -53,7 +52,7 @@ impl Fs {
     pub(super) fn seal_inline(&self, state: &mut State, draft: &pack::Draft) -> Stage {
         let seal = |part: &pack::Part| {
             let plain = &draft.plain[part.from as usize..(part.from + part.len) as usize];
-            let sealed = self.inner.client.keys().seal_content(plain)?;
+            let sealed = self.inner.context.keys().seal_content(plain)?;
             Ok::<_, KeyError>(Sealed { sealed: sealed.sealed, hash: sealed.hash, key: sealed.key })
         };
         match draft.parts.iter().map(seal).collect() {
@@ -88,8 +87,8 @@ impl Fs {
                     next
                 };
                 let Some((seq, plain)) = next else { break };
-                let client = self.inner.client.clone();
-                let sealed = proto::task::offload(move || client.keys().seal_content(&plain));
+                let context = self.inner.context.clone();
+                let sealed = proto::task::offload(move || context.keys().seal_content(&plain));
                 sealing.push_back((seq, sealed, slot));
             }
             let Some((seq, sealed, slot)) = sealing.pop_front() else { continue };
@@ -101,18 +100,18 @@ impl Fs {
             let (fs, file) = (self.clone(), file.clone());
             let mut upload = Box::pin(async move {
                 let stage = match sealed {
-                    Ok(sealed) => match fs.inner.client.upload_chunk(&sealed, &Patience::for_ever()).await {
+                    Ok(sealed) => match fs.client().upload_chunk(&sealed, &Patience::for_ever()).await {
                         Ok(name) => Ok(Stage::Chunk(name, sealed.key)),
                         Err(error) => Err(FsError::from(error)),
                     },
                     Err(reason) => Err(FsError::Sealed { what: "written content", reason }),
                 };
-                fs.inner.uploads.give_back(slot, fs.inner.client.uploads_at_once());
+                fs.inner.uploads.give_back(slot, fs.client().uploads_at_once());
                 fs.uploaded(&file, seq, stage);
             });
             // The first look puts it into the client's queue for room, behind the pack before it.
             if upload.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-                proto::task::spawn_on(&self.inner.runtime, upload);
+                proto::task::spawn_on(self.inner.context.runtime(), upload);
             }
         }
     }

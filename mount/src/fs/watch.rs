@@ -16,10 +16,10 @@ const UNPROMISED_FOR: Duration = Duration::from_millis(250);
 
 impl Fs {
     pub(super) fn watch_invalidations(&self) {
-        let mut invalidations = self.inner.client.invalidations();
+        let mut invalidations = self.client().invalidations();
         // Weak: a filesystem that nobody uses any more ends.
         let inner = Arc::downgrade(&self.inner);
-        proto::task::spawn_on(&self.inner.runtime, async move {
+        proto::task::spawn_on(self.inner.context.runtime(), async move {
             loop {
                 let received = invalidations.recv().await;
                 let Some(fs) = Fs::if_there(&inner) else { return };
@@ -67,7 +67,7 @@ impl Fs {
             return;
         }
         let fs = Arc::downgrade(&self.inner);
-        proto::task::spawn_on(&self.inner.runtime, async move {
+        proto::task::spawn_on(self.inner.context.runtime(), async move {
             tokio::time::sleep(UNPROMISED_FOR).await;
             // First: what is read from now on may come behind it.
             file.is_leaving.store(false, Ordering::Release);

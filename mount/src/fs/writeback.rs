@@ -8,8 +8,8 @@
 //! * What has left the buffer is sent for ever; only waiting for it is bounded.
 //! * A failure is kept, and told to whoever has the file open ([`super::file::Failures`]).
 
+use super::context::{Extent, lost};
 use super::dirty::{Dirty, Segment};
-use super::extents::Extent;
 use super::file::{File, FileHandle, State};
 use super::pack::{self, Pack, Stage, Through};
 use super::room::RoomFor;
@@ -18,7 +18,6 @@ use super::{Fs, Inner};
 use crate::client::{CallError, Patience, Reply, Room, Submitted, Terms};
 use crate::error::FsError;
 use bytes::Bytes;
-use proto::Ino;
 use proto::chunk::{CHUNK_BYTES, ChunkName};
 use proto::inline;
 use proto::log::Topic;
@@ -35,8 +34,6 @@ const LIE_AT_MOST: Duration = Duration::from_millis(500);
 /// Requests of a file that may be unanswered before what is left lying waits for company: in an outage each line of a log
 /// would else be one of its own, and these are bounded.
 const UNANSWERED: usize = 64;
-/// The most content that travels in its request where the broker keeps little of a partition, in bytes.
-const INLINE_VOLATILE_BYTES: usize = 64 << 10;
 /// Content that one request quotes before more is waited for, in bytes.
 const COMMIT_BYTES: usize = 8 << 20;
 
@@ -188,10 +185,10 @@ impl Fs {
                     self.send_all(&file);
                 }
             }
-            self.inner.client.somebody_waits();
+            self.client().somebody_waits();
             // The file may have another end by then.
             end = None;
-            match patience.wait_for_content(freed, self.inner.client.gone_up()).await {
+            match patience.wait_for_content(freed, self.client().gone_up()).await {
                 Ok(()) => {}
                 Err(CallError::TimedOut { .. }) => return Err(FsError::BufferFull { waited: started.elapsed() }),
                 Err(error) => return Err(error.into()),
@@ -225,13 +222,13 @@ impl Fs {
         if !self.inner.budget.try_take(taken) {
             return Ok(Tried::BufferFull);
         }
-        let Some(room) = room.take().or_else(|| self.inner.client.take_room(Resource::Bytes, data.len())) else {
+        let Some(room) = room.take().or_else(|| self.client().take_room(Resource::Bytes, data.len())) else {
             self.inner.budget.give_back(taken);
             return Ok(Tried::NoRoom);
         };
         let may_go_on =
             appends && !offset.is_multiple_of(PAGE_BYTES) && (offset + data.len() as u64).is_multiple_of(PAGE_BYTES);
-        let now = self.inner.client.known();
+        let now = self.client().known();
         // What is appended stands where the file ends by then, and nothing else does: they go in requests of their own. So does
         // what is written after an outage: it is not to be judged by what was known before that.
         let goes_apart = state.dirty.is_appended() != appends || state.known.session != now.session;
@@ -250,12 +247,12 @@ impl Fs {
         room.keep();
         // What was overwritten takes no more room.
         self.inner.budget.give_back(before.0 + taken - state.dirty.room());
-        self.inner.client.return_room(before.1 + data.len() - state.dirty.bytes());
+        self.client().return_room(before.1 + data.len() - state.dirty.bytes());
         let written = Instant::now();
         state.dirty_since.get_or_insert(written);
         state.written = Some(written);
         state.may_go_on = may_go_on;
-        state.mtime = self.inner.client.now();
+        state.mtime = self.client().now();
         let append = state.dirty.is_appended();
         let full = if state.dirty.has_full() { state.dirty.take_full() } else { Vec::new() };
         self.enqueue(file, &mut state, full, append);
@@ -289,7 +286,8 @@ impl Fs {
         }
         // A write elsewhere says nothing of the end, which may lie behind it.
         let life = self.content_life(file.ino);
-        let known = self.cache().content(self.promises(), file.ino, 0, 0).map(|c| c.size).or(known_end)?;
+        let known =
+            self.cache().content(self.inner.context.promises(), file.ino, 0, 0).map(|c| c.size).or(known_end)?;
         Some((known.max(pending.unwrap_or(0)), life.filter(|_| !state.is_in_doubt(|| life))))
     }
 
@@ -299,7 +297,7 @@ impl Fs {
         if state.dirty.is_empty() {
             state.dirty_since = None;
         }
-        for draft in pack::drafts(segments, self.inline_bytes()) {
+        for draft in pack::drafts(segments, self.inner.context.inline_bytes()) {
             let stage = if draft.inline { self.seal_inline(state, &draft) } else { Stage::Uploading };
             let upload = (!draft.inline).then(|| draft.plain.clone());
             let seq = state.push_pack(draft, stage, append, None);
@@ -307,20 +305,15 @@ impl Fs {
         }
         if !state.uploads.is_empty() && !state.uploading {
             state.uploading = true;
-            proto::task::spawn_on(&self.inner.runtime, self.clone().upload_all(file.clone()));
+            proto::task::spawn_on(self.inner.context.runtime(), self.clone().upload_all(file.clone()));
         }
-    }
-
-    pub(super) fn inline_bytes(&self) -> usize {
-        let most = if self.inner.client.volatile() { INLINE_VOLATILE_BYTES } else { usize::MAX };
-        self.inner.config.inline_bytes.min(most)
     }
 
     /// Sends what can leave, in order. Small batches wait for the packs behind
     /// them unless `force` or nothing is to come.
     pub(super) fn pump(&self, file: &Arc<File>, force: bool) {
         // Well before uploads have to wait for these to be quoted.
-        let enough = COMMIT_BYTES.min(self.inner.client.window_bytes() as usize / 4);
+        let enough = COMMIT_BYTES.min(self.client().window_bytes() as usize / 4);
         let mut state = file.state();
         loop {
             let failed = state
@@ -334,7 +327,7 @@ impl Fs {
                 let pack = state.packs.iter_mut().find(|p| p.seq == seq);
                 let (bytes, through) = pack.map_or((0, None), |p| (p.plain.len(), p.through.take()));
                 if through.is_none() {
-                    self.inner.client.return_room(bytes);
+                    self.client().return_room(bytes);
                 }
                 let start = state.leave(seq, None);
                 state.expect(file, Sent { last: seq, at: WriteAt::Offsets, pieces, hashes, start, answer, through });
@@ -364,8 +357,8 @@ impl Fs {
             let terms = Terms { time: state.mtime, only_in, local, known: Some(known) };
             // Under the file's lock: requests enter the stream in the order of the packs.
             let submitted = match reserved {
-                true => self.inner.client.submit_reserved(terms, write, payload, (Resource::Bytes, batch.bytes)),
-                false => self.inner.client.submit_on(terms, write, payload),
+                true => self.client().submit_reserved(terms, write, payload, (Resource::Bytes, batch.bytes)),
+                false => self.client().submit_on(terms, write, payload),
             };
             if !submitted.may_answer() {
                 file.progress.send_modify(|p| p.undelegated = last);
@@ -378,7 +371,7 @@ impl Fs {
         let begins = !state.answers.is_empty() && !std::mem::replace(&mut state.answering, true);
         drop(state);
         if begins {
-            inline::start(&self.inner.runtime, take_answers(Arc::downgrade(&self.inner), file.clone()));
+            inline::start(self.inner.context.runtime(), take_answers(Arc::downgrade(&self.inner), file.clone()));
         }
     }
 
@@ -405,7 +398,7 @@ impl Fs {
             WriteAt::End => attr.size.saturating_sub(len),
         };
         let moved = at == WriteAt::End && base != start;
-        let session = self.inner.client.session();
+        let session = self.client().session();
         let extents: Vec<(u64, Option<Extent>, u64)> = pieces
             .into_iter()
             .zip(hashes)
@@ -435,7 +428,7 @@ impl Fs {
         let kept = known.filter(|(_, extent)| !(passes && extent.len as usize == CHUNK_BYTES));
         self.keep_blocks(file, kept, start, base, at);
         let mut before = None;
-        self.cache().learn(self.promises(), reply, |l| {
+        self.cache().learn(self.inner.context.promises(), reply, |l| {
             before = l.content_changed(attr, |map| {
                 for (offset, extent, end) in extents {
                     match extent {
@@ -492,7 +485,7 @@ impl Fs {
         let mut lying = self.lying();
         lying.files.push(file);
         if !std::mem::replace(&mut lying.is_looked_after, true) {
-            proto::task::spawn_on(&self.inner.runtime, self.clone().look_after_lying());
+            proto::task::spawn_on(self.inner.context.runtime(), self.clone().look_after_lying());
         }
     }
 
@@ -504,7 +497,7 @@ impl Fs {
             tokio::time::sleep(LOOK).await;
             // Uploaded chunks wait for those behind them, or each look would cost a request. Not for long, since others are to see
             // them, and not while uploads wait for the room that they take.
-            let force = forced.elapsed() >= LIE_AT_MOST || self.inner.client.uploads_wait();
+            let force = forced.elapsed() >= LIE_AT_MOST || self.client().uploads_wait();
             if force {
                 forced = Instant::now();
             }
@@ -606,13 +599,6 @@ async fn take_answers(fs: Weak<Inner>, file: Arc<File>) {
     }
     if let Some(fs) = Fs::if_there(&fs) {
         fs.forget_if_done(&file);
-    }
-}
-
-pub(super) fn lost(ino: Ino, error: &FsError) -> FsError {
-    match error {
-        FsError::Lost { .. } => error.clone(),
-        _ => FsError::Lost { ino: ino.0, reason: error.to_string(), errno: i32::from(error.errno()) },
     }
 }
 

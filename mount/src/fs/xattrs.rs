@@ -92,7 +92,9 @@ impl Fs {
     ) -> Result<(), FsError> {
         self.before_publishing(ino, patience).await?;
         let upload = match value {
-            Some((value, how)) => Upload::SetXattr { ino, name: name.to_vec(), value: self.seal_xattr(value), how },
+            Some((value, how)) => {
+                Upload::SetXattr { ino, name: name.to_vec(), value: self.inner.context.seal_xattr(value), how }
+            }
             None => Upload::RemoveXattr { ino, name: name.to_vec() },
         };
         self.one_more(patience).await?;
@@ -101,7 +103,7 @@ impl Fs {
         }
         let (reply, _changing) = self.change(Op::Upload(upload), patience).await?;
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "setxattr" }) };
-        self.cache().learn(self.promises(), &reply, |l| {
+        self.cache().learn(self.inner.context.promises(), &reply, |l| {
             l.attr(attr);
             l.xattrs_changed(ino);
         });
@@ -139,15 +141,16 @@ impl Fs {
 
     async fn xattrs(&self, ino: Ino, patience: &Patience) -> Result<Xattrs, FsError> {
         let attr = self.attr(ino, patience).await?;
-        if let Some(xattrs) = self.cache().xattrs(self.promises(), &attr) {
+        if let Some(xattrs) = self.cache().xattrs(self.inner.context.promises(), &attr) {
             return Ok(xattrs);
         }
-        let reply = self.view(View::Xattrs { ino }, patience).await?;
+        let reply = self.inner.context.view(View::Xattrs { ino }, patience).await?;
         let Outcome::Xattrs(sealed) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "getxattr" }) };
-        let open =
-            |(name, value): &(serde_bytes::ByteBuf, _)| Ok((name.to_vec(), Bytes::from(self.open_xattr(value)?)));
+        let open = |(name, value): &(serde_bytes::ByteBuf, _)| {
+            Ok((name.to_vec(), Bytes::from(self.inner.context.open_xattr(value)?)))
+        };
         let xattrs: Xattrs = Arc::new(sealed.iter().map(open).collect::<Result<_, FsError>>()?);
-        self.cache().learn(self.promises(), &reply, |l| l.xattrs(covering(&attr), ino, xattrs.clone()));
+        self.cache().learn(self.inner.context.promises(), &reply, |l| l.xattrs(covering(&attr), ino, xattrs.clone()));
         Ok(xattrs)
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Inner, KnownAttr, KnownDir, KnownMap, MAP_BYTES, Reach, Xattrs, covering, has_same_names};
 use crate::client::Promises;
-use crate::fs::extents::ExtentMap;
+use crate::fs::context::ExtentMap;
 use crate::fs::large::Large;
 use crate::fs::stamps::Life;
 use foldhash::HashMap;

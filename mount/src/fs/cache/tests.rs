@@ -1,8 +1,8 @@
 //! Answers that come late, or after others. Whole mounts show the rest.
 
-use super::super::pending::Effect;
 use super::*;
 use crate::fixture;
+use crate::fs::pending::Effect;
 use proto::message::{AttrChange, FileKind, Listed, Listing, StoredExtent};
 use proto::{Epoch, SessionId};
 

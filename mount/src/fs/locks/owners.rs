@@ -1,6 +1,6 @@
 //! What has been locked on one file through this mount.
 
-use super::super::file::FileHandle;
+use crate::fs::file::FileHandle;
 use proto::SessionId;
 use proto::locks::{FileLocks, Held, MAX_HELD_BY_SESSION, MAX_HELD_ON_FILE};
 use proto::message::{Lock, LockHolder, LockKind, LockOwner, LockRange};

@@ -2,7 +2,7 @@
 //! which are holes, and which have not been asked about yet. Pure.
 //!
 //! Extents do not overlap; every extent lies in the known part; what is known
-//! and has no extent is a hole. The owner ([`super::cache`]) says until when it
+//! and has no extent is a hole. The owner (`cache`) says until when it
 //! may be believed.
 
 use proto::chunk::{ChunkName, WrappedKey};

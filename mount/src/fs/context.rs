@@ -1,0 +1,102 @@
+//! What every component of a volume shares: the client, its keys, the settings and the runtime.
+//!
+//! A `Context` keeps the session and its journal open, so a task that only waits for a reply must not hold one.
+
+mod config;
+mod extents;
+mod failures;
+mod seal;
+
+pub use config::{DirBounds, FsConfig, MergeFrom, NAMES_BYTES, Owners};
+pub use extents::{Extent, ExtentMap, Part};
+pub use failures::{Failures, Told, lost};
+
+use crate::client::{CallError, Client, ContentKeys, Patience, Promises, Reply};
+use crate::error::FsError;
+use bytes::Bytes;
+use proto::message::{Attr, Op, Outcome, View};
+use std::time::Duration;
+
+/// How often whoever waits for the server, and need not, looks whether it is heard.
+const LOOK: Duration = Duration::from_millis(250);
+/// The most content that travels in its request where the broker keeps little of a partition, in bytes.
+const INLINE_VOLATILE_BYTES: usize = 64 << 10;
+
+/// The connection and settings of one volume.
+pub struct Context {
+    client: Client,
+    config: FsConfig,
+    runtime: tokio::runtime::Handle,
+}
+
+impl Context {
+    /// Background tasks run on the current tokio runtime.
+    pub fn new(client: Client, config: FsConfig) -> Context {
+        Context { client, config, runtime: tokio::runtime::Handle::current() }
+    }
+
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    pub fn config(&self) -> &FsConfig {
+        &self.config
+    }
+
+    pub fn runtime(&self) -> &tokio::runtime::Handle {
+        &self.runtime
+    }
+
+    /// The keys for all encryption in this volume.
+    pub fn keys(&self) -> &ContentKeys {
+        self.client.keys()
+    }
+
+    pub fn promises(&self) -> &Promises {
+        self.client.promises()
+    }
+
+    pub fn inline_bytes(&self) -> usize {
+        let most = if self.client.volatile() { INLINE_VOLATILE_BYTES } else { usize::MAX };
+        self.config.inline_bytes.min(most)
+    }
+
+    pub async fn view(&self, view: View, patience: &Patience) -> Result<Reply, FsError> {
+        Ok(call(&self.client, view, patience).await?)
+    }
+
+    /// Waits for `asked` while the server is heard and lets this mount in; then what is `known` has to do.
+    pub async fn or_known<T>(
+        &self,
+        asked: impl Future<Output = Result<T, FsError>>,
+        known: impl FnOnce() -> T,
+    ) -> Result<T, FsError> {
+        tokio::select! {
+            biased;
+            answer = asked => match answer {
+                Err(FsError::Call(CallError::ShutOut)) => Ok(known()),
+                answer => answer,
+            },
+            () = self.unheard() => Ok(known()),
+        }
+    }
+
+    /// Ends when nothing is heard of the server.
+    pub async fn unheard(&self) {
+        while !self.client.is_offline() {
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+}
+
+pub async fn call(client: &Client, view: View, patience: &Patience) -> Result<Reply, CallError> {
+    client.call(Op::View(view), Bytes::new(), patience).await
+}
+
+/// The attributes that an answer consists of.
+pub fn entry(reply: Reply, op: &'static str) -> Result<Attr, FsError> {
+    match reply.outcome {
+        Outcome::Entry(attr) => Ok(attr),
+        _ => Err(FsError::WrongAnswer { op }),
+    }
+}
