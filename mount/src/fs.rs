@@ -14,7 +14,6 @@ mod allocate;
 mod attrs;
 mod blocks;
 mod budget;
-mod bypass;
 mod cache;
 mod changing;
 mod context;
@@ -23,6 +22,7 @@ mod dirty;
 mod file;
 mod flush;
 mod handles;
+mod kernel;
 mod large;
 mod local;
 mod locks;
@@ -48,36 +48,33 @@ pub use allocate::{COPIED_HERE_BYTES, Seek};
 pub use attrs::{SetAttr, SetTime, Stat};
 pub use context::{DirBounds, FsConfig, MergeFrom, Owners};
 pub use dir::DirEntry;
-pub use file::{CreateHow, OpenHow, Opened, Pages};
+pub use file::{CreateHow, OpenHow, Opened};
+pub use kernel::{Kernel, KernelForget, Pages, ROOT};
 pub use locks::LockCall;
 pub use names::NewNode;
 pub use statfs::Statfs;
 pub use unsent::Unsent;
 pub use writeback::WriteHow;
 
-use crate::client::{Client, Forget, Patience, Reply, Room, Since, Terms};
+use crate::client::{Client, Patience, Reply, Room, Since, Terms};
 use crate::error::FsError;
 use crate::tier::Tier;
 use accessed::Accessed;
 use blocks::Blocks;
 use budget::Budget;
-use bypass::Making;
 use cache::Cache;
 use changing::Changing;
 use context::{Context, call, entry};
 use file::Files;
 use handles::Handles;
+use kernel::KernelCache;
 use local::Locals;
 use proto::message::{Attr, FileKind, Op, Owner, Promise, View};
 use proto::{Ino, Name};
 use std::path::Path;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::oneshot;
 use upload::Slots;
-
-/// The inode number of a mount's root, whatever directory it shows.
-pub const ROOT: u64 = 1;
 
 /// Who asks, for what the asker comes to own.
 #[derive(Clone, Copy, Debug)]
@@ -86,30 +83,6 @@ pub struct Caller {
     pub gid: u32,
     /// Permission bits that it does not mean for what it makes.
     pub umask: u32,
-}
-
-/// What the filesystem tells the kernel unasked. Called from tasks, so it must
-/// only queue, never wait.
-pub trait Kernel: Send + Sync {
-    /// The pages that the kernel keeps of this inode may be wrong. Whoever wants to know is told
-    /// when they are gone.
-    fn inval_inode(&self, ino: u64, done: Option<oneshot::Sender<()>>);
-
-    /// The kernel may keep these no longer. Says when it has forgotten them.
-    fn forget(&self, forget: KernelForget, done: Box<dyn FnOnce() + Send>);
-
-    /// The kernel is to ask for these attributes when it needs them next. Done when this returns; never waits.
-    fn attributes_changed(&self, ino: u64);
-
-    /// Whether it can forget names.
-    fn forgets_names(&self) -> bool;
-}
-
-/// What the kernel is to forget, by its own numbers: attributes, and names in directories.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KernelForget {
-    pub inodes: Vec<u64>,
-    pub names: Vec<(u64, Name)>,
 }
 
 /// One namespace, or a directory of it, as a filesystem. Clones share it.
@@ -122,13 +95,13 @@ struct Inner {
     root: Ino,
     /// The root directory as it was when it was mounted.
     found: Attr,
+    kernel: Arc<KernelCache>,
     context: Arc<Context>,
     cache: Cache,
     blocks: Blocks,
     files: Files,
     handles: Handles,
     accessed: Accessed,
-    making: Making,
     locals: Locals,
     budget: Budget,
     lying: std::sync::Mutex<writeback::Lying>,
@@ -138,7 +111,6 @@ struct Inner {
     ahead: ahead::Ahead,
     merges: merge::Merges,
     statfs: statfs::LastStatfs,
-    kernel: OnceLock<Arc<dyn Kernel>>,
 }
 
 /// Says how long the kernel may keep what an operation has found. It does only where the mount is told before anyone
@@ -153,7 +125,7 @@ impl Showing {
     pub fn attributes(&self, stat: &Stat) -> Duration {
         let (client, ino) = (self.fs.client(), self.fs.ino(stat.ino));
         let Some(covering) = stat.covering else { return Duration::ZERO };
-        if self.fs.inner.kernel.get().is_none() || self.fs.cache().is_changing(&covering) {
+        if !self.fs.inner.kernel.is_attached() || self.fs.cache().is_changing(&covering) {
             return Duration::ZERO;
         }
         client.shown().attributes(client.promises(), self.since, covering, ino)
@@ -168,7 +140,7 @@ impl Showing {
     pub fn name(&self, dir: u64, name: &[u8]) -> Duration {
         let client = self.fs.client();
         let (dir, Ok(name)) = (self.fs.ino(dir), Name::new(name)) else { return Duration::ZERO };
-        let forgets = self.fs.inner.kernel.get().is_some_and(|kernel| kernel.forgets_names());
+        let forgets = self.fs.inner.kernel.forgets_names();
         if !forgets || self.fs.cache().is_changing(&Promise::Dir(dir)) {
             return Duration::ZERO;
         }
@@ -196,17 +168,18 @@ impl Fs {
             return Err(FsError::NotDirectory);
         }
         let context = Arc::new(Context::new(client, config));
+        let kernel = Arc::new(KernelCache::new(attr.ino, context.runtime().clone()));
         let fs = Fs {
             inner: Arc::new(Inner {
                 locals: Locals::new(),
                 root: attr.ino,
                 found: attr,
+                kernel,
                 cache: Cache::new(context.config().dirs),
                 blocks: Blocks::new(context.config().cache_bytes),
                 files: Files::default(),
                 handles: Handles::default(),
                 accessed: Accessed::default(),
-                making: Making::default(),
                 budget: Budget::new(context.config().dirty_bytes),
                 lying: std::sync::Mutex::default(),
                 uploads: Slots::default(),
@@ -215,7 +188,6 @@ impl Fs {
                 ahead: ahead::Ahead::default(),
                 merges: merge::Merges::default(),
                 statfs: statfs::LastStatfs::default(),
-                kernel: OnceLock::new(),
                 context,
             }),
         };
@@ -233,21 +205,13 @@ impl Fs {
 
     /// Where the kernel is told what it must not keep any longer; only the first one counts.
     pub fn set_kernel(&self, kernel: Arc<dyn Kernel>) {
-        let _ = self.inner.kernel.set(kernel);
+        self.inner.kernel.attach(kernel);
         let inner = Arc::downgrade(&self.inner);
         self.client().set_forgetter(Box::new(move |forget, done| {
             if let Some(fs) = Fs::if_there(&inner) {
-                fs.have_forgotten(forget, done);
+                fs.inner.kernel.have_forgotten(forget, done);
             }
         }));
-    }
-
-    /// The kernel must not keep these any longer. Only queues.
-    fn have_forgotten(&self, forget: Forget, done: Box<dyn FnOnce() + Send>) {
-        let Some(kernel) = self.inner.kernel.get() else { return };
-        let inodes = forget.inodes.into_iter().map(|ino| self.shown_ino(ino)).collect();
-        let names = forget.names.into_iter().map(|(dir, name)| (self.shown_ino(dir), name)).collect();
-        kernel.forget(KernelForget { inodes, names }, done);
     }
 
     /// To be taken before an operation looks at anything: what it finds may then be kept by the kernel as long as that says.
@@ -264,23 +228,6 @@ impl Fs {
     /// The root directory's number, as callers of these functions see it.
     pub fn root(&self) -> u64 {
         ROOT
-    }
-
-    /// The kfs number behind a kernel's.
-    fn ino(&self, ino: u64) -> Ino {
-        if ino == ROOT { self.inner.root } else { Ino(ino) }
-    }
-
-    /// The kernel's number of an inode.
-    fn shown_ino(&self, ino: Ino) -> u64 {
-        if ino == self.inner.root { ROOT } else { ino.0 }
-    }
-
-    /// See [`Kernel::attributes_changed`].
-    fn attributes_changed(&self, ino: Ino) {
-        if let Some(kernel) = self.inner.kernel.get() {
-            kernel.attributes_changed(self.shown_ino(ino));
-        }
     }
 
     /// Asks for a change of names or attributes. What it concerns is not answered from the
@@ -337,5 +284,10 @@ impl Fs {
 
     fn config(&self) -> &FsConfig {
         self.inner.context.config()
+    }
+
+    /// The inode that a kernel inode number refers to.
+    fn ino(&self, ino: u64) -> Ino {
+        self.inner.kernel.ino(ino)
     }
 }

@@ -100,7 +100,7 @@ impl Fs {
             let ino = handle.file.ino;
             // Of a read that comes here it knows itself.
             if self.accessed(ino) {
-                self.attributes_changed(ino);
+                self.inner.kernel.attributes_changed(ino);
             }
         }
     }

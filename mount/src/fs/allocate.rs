@@ -53,7 +53,7 @@ impl Fs {
         }
         let attr = entry(reply, "fallocate")?;
         // The kernel has dropped its pages of a hole itself.
-        self.inner.files.pages_follow(ino, before, attr.version);
+        self.inner.kernel.pages_follow(ino, before, attr.version);
         Ok(())
     }
 
@@ -90,7 +90,7 @@ impl Fs {
             let safe = done?.safe(patience).await;
             if safe.is_err() {
                 // It is copied none the less, and the kernel keeps what was there.
-                self.inval_pages(ino);
+                self.inner.kernel.inval_pages(ino);
             }
             return safe;
         }
@@ -108,7 +108,7 @@ impl Fs {
             before = l.content_changed(attr, |map| map.forget(to_offset, to_offset.saturating_add(*len)));
         });
         // The kernel has dropped its pages of the range itself.
-        self.inner.files.pages_follow(ino, before, attr.version);
+        self.inner.kernel.pages_follow(ino, before, attr.version);
         Ok(*len)
     }
 

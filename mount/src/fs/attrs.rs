@@ -116,7 +116,7 @@ impl Fs {
             let safe = done?.safe(patience).await;
             if size.is_some() && safe.is_err() {
                 // It is cut none the less, and the kernel keeps what was there.
-                self.inval_pages(ino);
+                self.inner.kernel.inval_pages(ino);
             }
             return Ok(self.stat(&safe?));
         }
@@ -129,7 +129,7 @@ impl Fs {
         });
         if size.is_some() {
             // The kernel has cut its pages itself.
-            self.inner.files.pages_follow(ino, before, attr.version);
+            self.inner.kernel.pages_follow(ino, before, attr.version);
         }
         Ok(self.stat(attr))
     }
@@ -221,7 +221,7 @@ impl Fs {
     fn stat_below(&self, found: &Attr, pending: Option<Pending>) -> Stat {
         let (attr, is_right) = self.cache().newest(self.inner.context.promises(), found);
         let mut stat = Stat {
-            ino: self.shown_ino(attr.ino),
+            ino: self.inner.kernel.shown_ino(attr.ino),
             kind: attr.kind,
             mode: match attr.kind {
                 FileKind::Symlink => attr.mode,

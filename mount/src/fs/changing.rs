@@ -32,7 +32,7 @@ impl Changing {
         let reshaped = reshaped(op);
         // A read may bring the result before the answer does, and the kernel lets others look at the size meanwhile.
         if let Some(ino) = reshaped {
-            fs.attributes_changed(ino);
+            fs.inner.kernel.attributes_changed(ino);
         }
         Changing { fs: fs.clone(), concerned, reshaped }
     }
@@ -41,7 +41,7 @@ impl Changing {
     pub fn given_up(&self) {
         let shown = self.fs.client().shown();
         let forget = if self.concerned.any_inode { shown.recall_all() } else { shown.recall(&self.concerned.things) };
-        self.fs.have_forgotten(forget, Box::new(|| ()));
+        self.fs.inner.kernel.have_forgotten(forget, Box::new(|| ()));
     }
 
     /// It has come about, or may have, and who asked for it was told otherwise: the kernel, which drops its pages of what
@@ -52,7 +52,7 @@ impl Changing {
             self.fs.cache().learn_from(self.fs.inner.context.promises(), *at, *order, &[], &[], |l| l.attr(attr));
         }
         if let Some(ino) = self.reshaped {
-            self.fs.inval_pages(ino);
+            self.fs.inner.kernel.inval_pages(ino);
         }
     }
 }

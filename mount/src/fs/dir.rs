@@ -225,7 +225,7 @@ impl Fs {
     fn dots(&self, dir: Ino, offset: u64, out: &mut Vec<DirEntry>) {
         let dot = |name: &[u8], ino, offset| DirEntry {
             name: name.to_vec(),
-            ino: self.shown_ino(ino),
+            ino: self.inner.kernel.shown_ino(ino),
             kind: FileKind::Dir,
             offset,
             stat: None,
@@ -247,7 +247,7 @@ impl Fs {
             return None;
         }
         let shown = |e: CachedEntry| DirEntry {
-            ino: self.shown_ino(e.ino),
+            ino: self.inner.kernel.shown_ino(e.ino),
             kind: e.kind,
             offset: e.hash,
             stat: e.attr.filter(|_| stats).map(|attr| self.listed_stat(&attr)),

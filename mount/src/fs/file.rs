@@ -6,6 +6,7 @@
 use super::attrs::Stat;
 use super::context::{Failures, Told};
 use super::dirty::Dirty;
+use super::kernel::{Pages, PagesDropped};
 use super::locks::Owners;
 use super::names::NewNode;
 use super::pack::{Draft, Pack, Stage, Through};
@@ -16,7 +17,6 @@ use super::{Caller, Fs};
 use crate::client::{Known, Patience, Submitted};
 use crate::error::FsError;
 use bytes::Bytes;
-use proto::bytes_lru::BytesLru;
 use proto::message::{FileKind, Op, Outcome, View};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Position, SessionId, Time};
@@ -28,26 +28,12 @@ use tokio::time::Instant;
 
 /// Extents asked for when a file is opened: most files have fewer.
 const OPEN_EXTENTS: u32 = 64;
-/// Inodes whose kernel pages are known by version, in bytes of memory.
-const PAGES_BYTES: usize = 4 << 20;
-const PAGE_ENTRY_BYTES: usize = 144;
 
 /// A file that has just been opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Opened {
     pub handle: u64,
     pub pages: Pages,
-}
-
-/// What the kernel is to do with the pages that it has of a file that has just been opened.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pages {
-    /// They are still right.
-    Keep,
-    /// They may be wrong.
-    Drop,
-    /// Reads and writes go past them (`bypass.rs`).
-    Bypass,
 }
 
 /// One open() of a file.
@@ -63,12 +49,12 @@ pub struct FileHandle {
     pub lost: AtomicBool,
     /// Of the file's [`Failures`].
     pub told: Told,
-    /// Shared with [`KernelPages`]: those by which its open(2) was answered.
-    dropped: Arc<AtomicBool>,
+    /// Confirmed by the first use of this handle.
+    dropped: PagesDropped,
 }
 
 impl FileHandle {
-    fn new(file: Arc<File>, append: bool, bypasses: bool, dropped: Arc<AtomicBool>) -> FileHandle {
+    fn new(file: Arc<File>, append: bool, bypasses: bool, dropped: PagesDropped) -> FileHandle {
         let told = Told::new(&file.state().failures);
         FileHandle {
             file,
@@ -84,7 +70,7 @@ impl FileHandle {
 
     /// A program uses it, so its open(2) has returned, and the kernel has dropped the pages that it was to drop.
     pub fn used(&self) {
-        self.dropped.store(true, Ordering::Release);
+        self.dropped.confirm();
     }
 
     /// Whether its reads move no atime.
@@ -107,8 +93,6 @@ pub struct File {
     owners: Mutex<Owners>,
     /// Requests about locks that nobody waits for any more and whose end is not known.
     pub unsettled: watch::Sender<u32>,
-    /// What was read or written without a promise is about to leave the kernel's pages (`watch.rs`).
-    pub is_leaving: AtomicBool,
 }
 
 /// Packs up to these have left, and have been answered.
@@ -267,7 +251,6 @@ impl File {
             progress: watch::Sender::new(Progress::default()),
             owners: Mutex::new(Owners::new(locks)),
             unsettled: watch::Sender::new(0),
-            is_leaving: AtomicBool::new(false),
         }
     }
 
@@ -313,35 +296,17 @@ impl File {
     }
 }
 
-/// Every [`File`], and which version the kernel's pages of an inode are of.
+/// The table of open files.
+#[derive(Default)]
 pub struct Files {
     open: Mutex<BTreeMap<Ino, Arc<File>>>,
-    pages: Mutex<BytesLru<Ino, KernelPages>>,
     /// How many locks programs have on all of them.
     locks: Arc<AtomicUsize>,
-}
-
-/// The kernel's pages of an inode are of this version.
-struct KernelPages {
-    version: Position,
-    /// All others are gone. The kernel drops them when the program that has opened the file runs again, and another one
-    /// may open it before.
-    dropped: Arc<AtomicBool>,
-}
-
-impl Default for Files {
-    fn default() -> Files {
-        Files { open: Mutex::default(), pages: Mutex::new(BytesLru::new(PAGES_BYTES)), locks: Arc::default() }
-    }
 }
 
 impl Files {
     fn open(&self) -> MutexGuard<'_, BTreeMap<Ino, Arc<File>>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn pages(&self) -> MutexGuard<'_, BytesLru<Ino, KernelPages>> {
-        self.pages.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn get(&self, ino: Ino) -> Option<Arc<File>> {
@@ -350,48 +315,6 @@ impl Files {
 
     pub fn all(&self) -> Vec<Arc<File>> {
         self.open().values().cloned().collect()
-    }
-
-    /// Whether the kernel's pages are of this version.
-    pub fn has_pages_of(&self, ino: Ino, version: Position) -> bool {
-        let mut pages = self.pages();
-        pages.get(&ino).is_some_and(|known| known.version == version && known.dropped.load(Ordering::Acquire))
-    }
-
-    /// The kernel has no pages but of this version.
-    pub fn pages_are(&self, ino: Ino, version: Position) {
-        let dropped = Arc::new(AtomicBool::new(true));
-        self.pages().insert(ino, KernelPages { version, dropped }, PAGE_ENTRY_BYTES);
-    }
-
-    /// A file of this version is opened. What the kernel is to do with its pages, and what tells that it has.
-    fn open_pages(&self, ino: Ino, version: Position) -> (Pages, Arc<AtomicBool>) {
-        let mut pages = self.pages();
-        if let Some(known) = pages.get(&ino).filter(|known| known.version == version) {
-            let pages = if known.dropped.load(Ordering::Acquire) { Pages::Keep } else { Pages::Drop };
-            return (pages, Arc::clone(&known.dropped));
-        }
-        let dropped = Arc::<AtomicBool>::default();
-        pages.insert(ino, KernelPages { version, dropped: Arc::clone(&dropped) }, PAGE_ENTRY_BYTES);
-        (Pages::Drop, dropped)
-    }
-
-    /// A change of our own, which the kernel's pages know, has led from one version to the next.
-    pub fn pages_follow(&self, ino: Ino, before: Option<Position>, now: Position) {
-        let mut pages = self.pages();
-        match (pages.get(&ino), before) {
-            (Some(known), Some(before)) if known.version == before => known.version = now,
-            _ => drop(pages.remove(&ino)),
-        }
-    }
-
-    /// The kernel's pages may be wrong.
-    pub fn pages_unknown(&self, ino: Ino) {
-        self.pages().remove(&ino);
-    }
-
-    pub fn all_pages_unknown(&self) {
-        *self.pages() = BytesLru::new(PAGES_BYTES);
     }
 }
 
@@ -422,8 +345,8 @@ impl Fs {
                     bypasses
                 };
                 let (pages, dropped) = match bypasses {
-                    true => (Pages::Bypass, Arc::default()),
-                    false => self.inner.files.open_pages(ino, version),
+                    true => (Pages::Bypass, PagesDropped::default()),
+                    false => self.inner.kernel.open_pages(ino, version),
                 };
                 let handle = FileHandle::new(file, how.append, bypasses, dropped);
                 Ok(Opened { handle: self.inner.handles.add_file(handle), pages })
@@ -487,7 +410,7 @@ impl Fs {
         patience: &Patience,
     ) -> Result<(Stat, Opened), FsError> {
         let node = NewNode { kind: FileKind::File, mode, rdev: 0 };
-        let bypasses = self.inner.making.makes(Instant::now()) && how.may_bypass;
+        let bypasses = self.inner.kernel.count_create() && how.may_bypass;
         match self.make(who, self.ino(dir), name, node, None, patience).await {
             Ok(attr) => {
                 let file = self.hold(attr.ino);
@@ -495,7 +418,7 @@ impl Fs {
                 let pages = if bypasses { Pages::Bypass } else { Pages::Keep };
                 if !bypasses {
                     // There are no pages of it, so whatever there is is right.
-                    self.inner.files.pages_are(attr.ino, attr.version);
+                    self.inner.kernel.pages_are(attr.ino, attr.version);
                 }
                 Ok((self.stat(&attr), Opened { handle: self.add_handle(file, how.append, bypasses), pages }))
             }
@@ -505,7 +428,7 @@ impl Fs {
 
     /// Of a file that has just been made. One that bypasses the kernel's pages is counted as such.
     fn add_handle(&self, file: Arc<File>, append: bool, bypasses: bool) -> u64 {
-        self.inner.handles.add_file(FileHandle::new(file, append, bypasses, Arc::default()))
+        self.inner.handles.add_file(FileHandle::new(file, append, bypasses, PagesDropped::default()))
     }
 
     /// One holder more.
@@ -513,6 +436,7 @@ impl Fs {
         let mut open = self.inner.files.open();
         let file = open.entry(ino).or_insert_with(|| {
             self.client().set_open(ino);
+            self.inner.kernel.file_opened(ino);
             Arc::new(File::new(ino, self.inner.files.locks.clone()))
         });
         file.state().handles += 1;
@@ -535,6 +459,7 @@ impl Fs {
             open.remove(&file.ino);
             drop(state);
             self.client().set_closed(file.ino);
+            self.inner.kernel.file_closed(file.ino);
         }
     }
 

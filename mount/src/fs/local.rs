@@ -258,7 +258,7 @@ async fn take_answers(fs: Weak<Inner>) {
                     fs.inner.locals.refused(&touched, &error);
                     if let Some(file) = reshaped.as_ref().and_then(|reshaped| fs.inner.files.get(reshaped.ino)) {
                         file.state().failures.add(lost(file.ino, &error.clone().into()));
-                        fs.inval_pages(file.ino);
+                        fs.inner.kernel.inval_pages(file.ino);
                     }
                 }
                 fs.cache().unsettle(order, &touched);
@@ -668,7 +668,7 @@ impl Fs {
             && (before.is_some() || reshaped.is_some())
         {
             // The kernel has dropped its pages of what changed itself.
-            self.inner.files.pages_follow(attr.ino, before, attr.version);
+            self.inner.kernel.pages_follow(attr.ino, before, attr.version);
         }
     }
 }

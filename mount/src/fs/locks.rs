@@ -35,7 +35,6 @@ use proto::{Ino, Position, SessionId};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::oneshot;
 
 /// How long an interrupted caller waits for the server's word on what became of its request.
 const CANCEL_WAIT: Duration = Duration::from_millis(100);
@@ -97,7 +96,7 @@ impl Fs {
                 let before = std::mem::replace(&mut unwanted, file.owners().unwanted());
                 if before == unwanted {
                     // Else it would read what is older.
-                    return self.fresh_pages(file, version, patience).await;
+                    return self.inner.kernel.fresh_pages(file.ino, version, patience).await;
                 }
                 // It may go with what another thread has not waited for.
                 self.nothing_open(file, patience).await?;
@@ -284,21 +283,6 @@ impl Fs {
         Ok(())
     }
 
-    /// Drops the kernel's pages unless they are of this version, and waits for that.
-    async fn fresh_pages(&self, file: &File, version: Position, patience: &Patience) -> Result<(), FsError> {
-        let Some(kernel) = self.inner.kernel.get() else { return Ok(()) };
-        if self.inner.files.has_pages_of(file.ino, version) {
-            return Ok(());
-        }
-        let (tell, told) = oneshot::channel();
-        kernel.inval_inode(self.shown_ino(file.ino), Some(tell));
-        // One that is not told has lost the kernel.
-        if patience.wait(told).await?.is_ok() {
-            self.inner.files.pages_are(file.ino, version);
-        }
-        Ok(())
-    }
-
     /// The session whose lock a change of content is made under, if there is one.
     pub(super) fn locked_in(&self, op: &Op) -> Option<SessionId> {
         self.inner.files.get(reshaped(op)?)?.owners().session()
@@ -362,7 +346,7 @@ impl Fs {
 
     /// For people: which process has lost its lock, and on what.
     fn tell_lost(&self, file: &File, pid: u32) {
-        let (ino, runtime) = (self.shown_ino(file.ino), self.inner.context.runtime());
+        let (ino, runtime) = (self.inner.kernel.shown_ino(file.ino), self.inner.context.runtime());
         let tell = move || {
             let path = holder::path_of(pid, ino).map_or_else(|| "?".to_owned(), |path| path.display().to_string());
             tracing::warn!(

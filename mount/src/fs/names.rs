@@ -357,10 +357,11 @@ impl Fs {
     fn moved(&self, from: (Ino, &Name), to: (Ino, &Name), how: RenameHow) {
         let names = if how == RenameHow::Exchange { vec![to, from] } else { vec![to] };
         let inodes = names.iter().filter_map(|(dir, name)| self.cache().name_once(*dir, name)).collect();
-        let is_kept =
-            |(dir, name): &(Ino, &Name)| !self.showing().name(self.shown_ino(*dir), name.as_bytes()).is_zero();
+        let is_kept = |(dir, name): &(Ino, &Name)| {
+            !self.showing().name(self.inner.kernel.shown_ino(*dir), name.as_bytes()).is_zero()
+        };
         let names = names.into_iter().filter(|name| !is_kept(name)).map(|(dir, name)| (dir, name.clone())).collect();
-        self.have_forgotten(Forget { inodes, names, until_ms: 0 }, Box::new(|| ()));
+        self.inner.kernel.have_forgotten(Forget { inodes, names, until_ms: 0 }, Box::new(|| ()));
     }
 }
 

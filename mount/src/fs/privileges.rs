@@ -81,7 +81,7 @@ impl Fs {
         }
         self.setattr(ino, SetAttr { mode: Some(mode), ..SetAttr::default() }, patience).await?;
         // The kernel learns nothing from the answer to a write.
-        self.attributes_changed(self.ino(ino));
+        self.inner.kernel.attributes_changed(self.ino(ino));
         Ok(())
     }
 

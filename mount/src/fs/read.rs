@@ -201,7 +201,7 @@ impl Fs {
                 return Err(FsError::WrongAnswer { op: "read" });
             };
             let size = attr.size;
-            self.promised_or_leaves(ino, &reply);
+            self.inner.kernel.promised_or_leaves(ino, &reply);
             let has_changed = version.replace(attr.version).is_some_and(|before| before != attr.version);
             if has_changed && again < MAP_AGAIN {
                 self.learn_extents(next, reply);

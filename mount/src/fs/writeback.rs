@@ -263,7 +263,7 @@ impl Fs {
         drop(state);
         // The kernel has put the data where it thought the end was, or nowhere.
         if at != offset || others_map {
-            self.inval_pages(file.ino);
+            self.inner.kernel.inval_pages(file.ino);
         }
         Ok(Tried::Written(data.len() as u32))
     }
@@ -438,10 +438,10 @@ impl Fs {
                 }
             });
         });
-        self.inner.files.pages_follow(file.ino, before, attr.version);
-        self.promised_or_leaves(file.ino, reply);
+        self.inner.kernel.pages_follow(file.ino, before, attr.version);
+        self.inner.kernel.promised_or_leaves(file.ino, reply);
         if moved {
-            self.inval_pages(file.ino);
+            self.inner.kernel.inval_pages(file.ino);
         }
         Ok(())
     }
@@ -583,7 +583,7 @@ async fn take_answers(fs: Weak<Inner>, file: Arc<File>) {
         }
         if let Some(failure) = &failure {
             tracing::warn!(ino = file.ino.0, error = %failure, "written content is lost");
-            fs.inval_pages(file.ino);
+            fs.inner.kernel.inval_pages(file.ino);
         }
         let mut state = file.state();
         if let Some(failure) = failure {

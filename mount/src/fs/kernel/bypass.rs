@@ -22,7 +22,7 @@ const WITHIN: Duration = Duration::from_secs(1);
 
 /// When the last files were made.
 #[derive(Default)]
-pub(super) struct Making(Mutex<VecDeque<Instant>>);
+pub struct Making(Mutex<VecDeque<Instant>>);
 
 impl Making {
     /// A file is made. Whether many have been just now.
