@@ -12,10 +12,10 @@ mod acls;
 mod ahead;
 mod allocate;
 mod attrs;
-mod blocks;
 mod budget;
 mod cache;
 mod changing;
+mod chunks;
 mod context;
 mod dir;
 mod dirty;
@@ -26,7 +26,6 @@ mod kernel;
 mod large;
 mod local;
 mod locks;
-mod merge;
 mod names;
 mod neighbours;
 mod pack;
@@ -60,10 +59,10 @@ use crate::client::{Client, Patience, Reply, Room, Since, Terms};
 use crate::error::FsError;
 use crate::tier::Tier;
 use accessed::Accessed;
-use blocks::Blocks;
 use budget::Budget;
 use cache::Cache;
 use changing::Changing;
+use chunks::Chunks;
 use context::{Context, call, entry};
 use file::Files;
 use handles::Handles;
@@ -95,10 +94,10 @@ struct Inner {
     root: Ino,
     /// The root directory as it was when it was mounted.
     found: Attr,
+    chunks: Arc<Chunks>,
     kernel: Arc<KernelCache>,
     context: Arc<Context>,
     cache: Cache,
-    blocks: Blocks,
     files: Files,
     handles: Handles,
     accessed: Accessed,
@@ -106,10 +105,8 @@ struct Inner {
     budget: Budget,
     lying: std::sync::Mutex<writeback::Lying>,
     uploads: Slots,
-    prefetches: Arc<tokio::sync::Semaphore>,
     neighbours: neighbours::Neighbours,
     ahead: ahead::Ahead,
-    merges: merge::Merges,
     statfs: statfs::LastStatfs,
 }
 
@@ -169,24 +166,23 @@ impl Fs {
         }
         let context = Arc::new(Context::new(client, config));
         let kernel = Arc::new(KernelCache::new(attr.ino, context.runtime().clone()));
+        let chunks = Arc::new(Chunks::new(context.clone()));
         let fs = Fs {
             inner: Arc::new(Inner {
                 locals: Locals::new(),
                 root: attr.ino,
                 found: attr,
+                chunks,
                 kernel,
                 cache: Cache::new(context.config().dirs),
-                blocks: Blocks::new(context.config().cache_bytes),
                 files: Files::default(),
                 handles: Handles::default(),
                 accessed: Accessed::default(),
                 budget: Budget::new(context.config().dirty_bytes),
                 lying: std::sync::Mutex::default(),
                 uploads: Slots::default(),
-                prefetches: Arc::new(tokio::sync::Semaphore::new(prefetch::PAGES)),
                 neighbours: neighbours::Neighbours::default(),
                 ahead: ahead::Ahead::default(),
-                merges: merge::Merges::default(),
                 statfs: statfs::LastStatfs::default(),
                 context,
             }),

@@ -317,7 +317,7 @@ impl Fs {
         let trips = self.client().trips();
         let mut reads = self.inner.neighbours.reads.lock().unwrap_or_else(PoisonError::into_inner);
         let far = UNREAD_NEAR + UNREAD_EACH_MS * trips.least_ms as usize;
-        reads.depth = far.min(UNREAD_MAX).min(self.inner.blocks.limit() / UNREAD_BYTES).max(UNREAD_NEAR);
+        reads.depth = far.min(UNREAD_MAX).min(self.inner.chunks.capacity_bytes() / UNREAD_BYTES).max(UNREAD_NEAR);
         if reads.around.opened(ino) {
             // A right guess counts as any file that was asked for ahead.
             reads.asks(dir, vec![ino]);
@@ -491,7 +491,7 @@ impl Fs {
                         |size| room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |room| room.checked_sub(size));
                     if let Some(content) = content.filter(|content| take(content.size.min(FIRST_BYTES)).is_ok()) {
                         // What did not come along.
-                        fs.load_all(&content.parts.unwrap_or_default(), None);
+                        fs.inner.chunks.load_all(&content.parts.unwrap_or_default(), None);
                     }
                 }
                 drop(asking);

@@ -4,25 +4,16 @@
 //! [`AHEAD_BYTES`] of what follows on their way into the block cache.
 
 use super::Fs;
-use super::blocks::BlockState;
-use super::context::{Extent, Part};
+use super::chunks::AHEAD_BYTES;
+use super::context::Part;
 use super::file::FileHandle;
-use crate::client::{Download, Patience, Reader};
+use crate::client::Patience;
 use proto::Ino;
-use proto::chunk::{CHUNK_BYTES, ChunkName};
+use proto::chunk::CHUNK_BYTES;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
-use tokio::sync::OwnedSemaphorePermit;
 
-/// What is kept on its way before a sequential reader, in bytes; the client's
-/// window bounds it further.
-pub const AHEAD_BYTES: u64 = 20 << 20;
-/// Content on its way ahead, in pages, at most: 32 MiB.
-pub const PAGES: usize = (32 << 20) / PAGE_BYTES;
-const PAGE_BYTES: usize = 4096;
-/// What a chunk counts for at least: little of it may be wanted, but all of it comes. So 512 are on their way at most.
-const PAGES_MIN: usize = 16;
 /// The least worth asking for, in bytes.
 const AHEAD_MIN_BYTES: u64 = 1 << 20;
 /// How much further than it has read a sequential reader is trusted to go on, as a multiple.
@@ -144,13 +135,13 @@ impl Stride {
 impl Fs {
     /// Notes a read, and sets on its way what the reader will want next.
     pub(super) fn read_ahead(&self, handle: &Arc<FileHandle>, offset: u64, len: u64, size: u64) {
-        let limit = AHEAD_BYTES.min(self.inner.blocks.limit() as u64 / 4);
+        let limit = AHEAD_BYTES.min(self.inner.chunks.capacity_bytes() as u64 / 4);
         let (wanted, behind) = {
             let mut sequence = handle.sequence();
             (sequence.read(offset, len, limit), sequence.left_behind(offset, len))
         };
         let ino = handle.file.ino;
-        if let Some(behind) = behind.filter(|_| self.inner.blocks.passes(size)) {
+        if let Some(behind) = behind.filter(|_| self.inner.chunks.is_streamed(size)) {
             self.drop_blocks(ino, behind);
         }
         let wanted = wanted.into_iter().map(|range| range.start..range.end.min(size)).filter(|range| !range.is_empty());
@@ -178,7 +169,7 @@ impl Fs {
         let content = self.cache().content(self.inner.context.promises(), ino, range.start, range.end);
         for part in content.and_then(|content| content.parts.ok()).into_iter().flatten() {
             if let Part::Data(extent) = part {
-                self.inner.blocks.passed(&extent);
+                self.inner.chunks.evict_behind(&extent);
             }
         }
     }
@@ -198,75 +189,8 @@ impl Fs {
                 None => unknown.push_back(range),
             }
         }
-        self.load_all(&parts, None);
+        self.inner.chunks.load_all(&parts, None);
         unknown
-    }
-
-    /// Sets every chunk of these parts on its way that is not in memory, all with one
-    /// record, as far as there is room for them: for who waits for them, or to have them ahead.
-    pub(super) fn load_all(&self, parts: &[Part], reader: Option<Reader>) {
-        let (mut missing, mut fetched): (Vec<&Extent>, Vec<ChunkName>) = (Vec::new(), Vec::new());
-        for part in parts {
-            let Part::Data(extent) = part else { continue };
-            match self.inner.blocks.state(&extent.chunk) {
-                Some(BlockState::Ready) => {}
-                Some(BlockState::Fetched) => fetched.push(extent.chunk),
-                None if missing.last().is_some_and(|last| last.chunk == extent.chunk) => {}
-                None => missing.push(extent),
-            }
-        }
-        if let Some(reader) = reader.filter(|_| !fetched.is_empty()) {
-            self.client().hurry(&fetched, reader);
-        }
-        let slots: Vec<_> = missing.iter().map_while(|extent| self.room_ahead(extent.len as usize)).collect();
-        let missing: Vec<_> = missing.into_iter().cloned().zip(slots).collect();
-        if missing.is_empty() {
-            return;
-        }
-        let Some(tier) = self.config().tier.clone() else { return self.download_all(missing, reader) };
-        let fs = self.clone();
-        proto::task::spawn_on(self.inner.context.runtime(), async move {
-            let names: Vec<_> = missing.iter().map(|(extent, _)| extent.chunk).collect();
-            let mut seen = tier.seen(&names).await.into_iter();
-            let (here, there): (Vec<_>, _) = missing.into_iter().partition(|_| seen.next().unwrap_or(false));
-            here.into_iter().for_each(|ahead| fs.load_ahead(ahead, None, reader));
-            fs.download_all(there, reader);
-        });
-    }
-
-    /// Room for so many bytes on their way ahead.
-    fn room_ahead(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let pages = bytes.div_ceil(PAGE_BYTES).max(PAGES_MIN);
-        self.inner.prefetches.clone().try_acquire_many_owned(pages as u32).ok()
-    }
-
-    /// Asks the server for all of these with as few records as they fit in.
-    fn download_all(&self, missing: Vec<(Extent, OwnedSemaphorePermit)>, reader: Option<Reader>) {
-        let names: Vec<_> = missing.iter().map(|(extent, _)| extent.chunk).collect();
-        let downloads = self.client().download_all(&names, reader);
-        missing.into_iter().zip(downloads).for_each(|(ahead, download)| self.load_ahead(ahead, Some(download), reader));
-    }
-
-    /// Brings a chunk into memory, from a download that has begun, or as a reader would.
-    fn load_ahead(
-        &self,
-        (extent, slot): (Extent, OwnedSemaphorePermit),
-        download: Option<Download>,
-        reader: Option<Reader>,
-    ) {
-        let fs = self.clone();
-        proto::task::spawn_on(self.inner.context.runtime(), async move {
-            let patience = Patience::within(fs.config().close_timeout);
-            // What cannot be fetched ahead will be asked for, and then says why.
-            let _ = match download {
-                Some(download) => {
-                    let download = fs.kept(&extent.chunk, fs.client().downloaded(download, &patience));
-                    fs.block_from(&extent, download, &patience).await
-                }
-                None => fs.block(&extent, reader, &patience).await,
-            };
-            drop(slot);
-        });
     }
 }
 

@@ -8,8 +8,7 @@ use crate::client::{CallError, Patience, Reply, part};
 use crate::error::FsError;
 use bytes::Bytes;
 use proto::Ino;
-use proto::chunk::INLINE_BYTES;
-use proto::message::{Outcome, StoredExtent, View};
+use proto::message::{Outcome, View};
 use proto::planted::{Bug, planted};
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,12 +91,12 @@ impl Fs {
         if len == 0 {
             return Ok(Bytes::new());
         }
-        self.load_all(&parts, Some(number));
+        self.inner.chunks.load_all(&parts, Some(number));
         self.read_ahead(&handle, offset, len as u64, size);
         if let ([Part::Data(extent)], true) = (&parts[..], overlay.is_empty())
             && extent.len as usize == len
         {
-            let block = self.block(extent, Some(number), patience).await?;
+            let block = self.inner.chunks.block(extent, Some(number), patience).await?;
             return slice(&block, extent.chunk_from, extent.len);
         }
         let mut out = Vec::with_capacity(len);
@@ -105,7 +104,7 @@ impl Fs {
             match part {
                 Part::Hole { len } => out.resize(out.len() + *len as usize, 0),
                 Part::Data(extent) => {
-                    let block = self.block(extent, Some(number), patience).await?;
+                    let block = self.inner.chunks.block(extent, Some(number), patience).await?;
                     out.extend_from_slice(&slice(&block, extent.chunk_from, extent.len)?);
                 }
             }
@@ -227,28 +226,9 @@ impl Fs {
     pub(super) fn learn_extents(&self, from: u64, reply: Reply) {
         let Outcome::Extents { attr, extents, end } = &reply.outcome else { return };
         // Content first: whoever finds the map before its content asks for that by name.
-        for extent in extents {
-            if let Some(plain) = self.came_along(extent, &reply.payload) {
-                self.inner.blocks.insert(extent.chunk, plain);
-            }
-        }
+        self.inner.chunks.cache_inline(extents, &reply.payload);
         self.cache().learn(self.inner.context.promises(), &reply, |l| l.extents(attr, from, extents, *end));
-        self.merge_later(attr.ino, extents, from == 0 && *end);
-    }
-
-    /// The plain content that an answer brought for an extent. One that does not
-    /// open is asked for by name, which then says why.
-    fn came_along(&self, extent: &StoredExtent, payload: &Bytes) -> Option<Bytes> {
-        let (from, len) = extent.inline?;
-        if self.inner.blocks.contains(&extent.chunk) {
-            return None;
-        }
-        let sealed = payload.get(from as usize..from.checked_add(len)? as usize)?;
-        if sealed.len() > INLINE_BYTES || *blake3::hash(sealed).as_bytes() != extent.chunk.hash {
-            return None;
-        }
-        let plain = self.inner.context.keys().open_content(&extent.key, &extent.chunk.hash, sealed).ok()?;
-        Some(plain)
+        self.inner.chunks.merge_later(attr.ino, extents, from == 0 && *end);
     }
 }
 

@@ -423,7 +423,7 @@ impl Fs {
             })
             .collect();
         // Whole chunks are what is written in sequence.
-        let passes = self.inner.blocks.passes(attr.size);
+        let passes = self.inner.chunks.is_streamed(attr.size);
         let known = extents.iter().filter_map(|(offset, extent, _)| Some((*offset, extent.as_ref()?)));
         let kept = known.filter(|(_, extent)| !(passes && extent.len as usize == CHUNK_BYTES));
         self.keep_blocks(file, kept, start, base, at);
@@ -471,7 +471,7 @@ impl Fs {
                 }
                 _ => pack.plain.clone(),
             };
-            self.inner.blocks.insert(extent.chunk, plain);
+            self.inner.chunks.cache_chunk(extent.chunk, plain);
         }
     }
 

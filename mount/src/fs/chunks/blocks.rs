@@ -4,11 +4,11 @@
 //! A file of more than half of it only passes through when it is read in sequence, or written on beyond that size: it would drive
 //! everything else out, its own beginning too, and the kernel has its pages.
 
-use super::Fs;
-use super::context::Extent;
-use super::prefetch::AHEAD_BYTES;
+use super::Chunks;
+use super::load::AHEAD_BYTES;
 use crate::client::{CallError, Patience, Reader};
 use crate::error::FsError;
+use crate::fs::context::Extent;
 use bytes::Bytes;
 use proto::bytes_lru::BytesLru;
 use proto::chunk::{ChunkName, WrappedKey};
@@ -124,24 +124,19 @@ impl Drop for Waiting<'_> {
     }
 }
 
-impl Fs {
+impl Chunks {
     /// The plain content of an extent's chunk, from memory, from this machine's disk or from the server.
-    pub(super) async fn block(
-        &self,
-        extent: &Extent,
-        reader: Option<Reader>,
-        patience: &Patience,
-    ) -> Result<Bytes, FsError> {
+    pub async fn block(&self, extent: &Extent, reader: Option<Reader>, patience: &Patience) -> Result<Bytes, FsError> {
         self.block_from(extent, self.sealed(&extent.chunk, reader, patience), patience).await
     }
 
     async fn sealed(&self, name: &ChunkName, reader: Option<Reader>, patience: &Patience) -> Result<Bytes, CallError> {
-        if let Some(tier) = &self.config().tier
+        if let Some(tier) = &self.context.config().tier
             && let Some(sealed) = tier.get(name).await
         {
             return Ok(sealed);
         }
-        self.kept(name, self.client().download(name, reader, patience)).await
+        self.kept(name, self.context.client().download(name, reader, patience)).await
     }
 
     /// What is downloaded, which is then kept on this machine's disk.
@@ -151,7 +146,7 @@ impl Fs {
         download: impl Future<Output = Result<Bytes, CallError>>,
     ) -> Result<Bytes, CallError> {
         let sealed = download.await?;
-        if let Some(tier) = &self.config().tier {
+        if let Some(tier) = &self.context.config().tier {
             tier.put(name, &sealed);
         }
         Ok(sealed)
@@ -164,7 +159,7 @@ impl Fs {
         download: impl Future<Output = Result<Bytes, CallError>>,
         patience: &Patience,
     ) -> Result<Bytes, FsError> {
-        let blocks = &self.inner.blocks;
+        let blocks = &self.blocks;
         if let Some(plain) = blocks.get(&extent.chunk) {
             return Ok(plain);
         }
@@ -172,7 +167,7 @@ impl Fs {
         let cell = waiting.cell.as_ref().expect("taken only when dropped");
         let load =
             cell.get_or_try_init(|| async { self.open_block(&extent.chunk, &extent.key, download.await?).await });
-        let moved = || self.client().downloaded_chunks();
+        let moved = || self.context.client().downloaded_chunks();
         Ok(patience.wait_for_content(load, moved).await??.clone())
     }
 
@@ -180,9 +175,9 @@ impl Fs {
     async fn open_block(&self, name: &ChunkName, key: &WrappedKey, sealed: Bytes) -> Result<Bytes, FsError> {
         let fail = |reason: String| FsError::Sealed { what: "content", reason };
         let opened = match sealed.len() <= OPEN_HERE_BYTES {
-            true => self.inner.context.keys().open_content(key, &name.hash, &sealed),
+            true => self.context.keys().open_content(key, &name.hash, &sealed),
             false => {
-                let (context, key, hash) = (self.inner.context.clone(), key.clone(), name.hash);
+                let (context, key, hash) = (self.context.clone(), key.clone(), name.hash);
                 let open = move || context.keys().open_content(&key, &hash, &sealed);
                 proto::task::offload(open).await.map_err(|e| fail(e.to_string()))?
             }

@@ -5,9 +5,9 @@
 //! * Nobody waits for it, it stands in no journal, and where the file has changed since it is refused ([`Upload::Merge`]).
 //! * One request is under way, for no more than a fifth of the time.
 
-use super::context::MergeFrom;
-use super::{Fs, Inner};
+use super::Chunks;
 use crate::client::{Submitted, part};
+use crate::fs::context::MergeFrom;
 use proto::Ino;
 use proto::chunk::ChunkName;
 use proto::message::{Op, Piece, Source, StoredExtent, Upload};
@@ -30,7 +30,7 @@ type Run = Vec<(ChunkName, u32, u32)>;
 
 /// What is to be merged.
 #[derive(Default)]
-pub(super) struct Merges(Mutex<Due>);
+pub struct Merges(Mutex<Due>);
 
 #[derive(Default)]
 struct Due {
@@ -66,41 +66,41 @@ fn runs(extents: &[StoredExtent], most: usize) -> impl Iterator<Item = &[StoredE
     })
 }
 
-impl Fs {
+impl Chunks {
     /// These extents of a file have been asked for, to be read; `are_all` that it has.
-    pub(super) fn merge_later(&self, ino: Ino, extents: &[StoredExtent], are_all: bool) {
-        let Some(MergeFrom { in_a_row, in_all }) = self.config().merge_from else { return };
+    pub fn merge_later(self: &Arc<Self>, ino: Ino, extents: &[StoredExtent], are_all: bool) {
+        let Some(MergeFrom { in_a_row, in_all }) = self.context.config().merge_from else { return };
         if extents.len() < if are_all { in_all } else { in_a_row } {
             return;
         }
-        let runs = runs(extents, self.inner.context.inline_bytes()).flat_map(|run| run.chunks(Upload::MAX_PIECES));
-        let mut due = self.inner.merges.due();
+        let runs = runs(extents, self.context.inline_bytes()).flat_map(|run| run.chunks(Upload::MAX_PIECES));
+        let mut due = self.merges.due();
         for run in runs.filter(|run| run.len() >= in_a_row).take(MAX_RUNS - due.runs.len()) {
             let parts = run.iter().map(|extent| (extent.chunk, extent.chunk_from, extent.len));
             due.runs.insert((ino, run[0].offset), parts.collect());
         }
         if !due.runs.is_empty() && !std::mem::replace(&mut due.is_seen_to, true) {
-            proto::task::spawn_on(self.inner.context.runtime(), merge_all(Arc::downgrade(&self.inner)));
+            proto::task::spawn_on(self.context.runtime(), merge_all(Arc::downgrade(self)));
         }
     }
 
     /// `None` where some of it is not in memory.
     fn merge(&self, (ino, offset): (Ino, u64), run: Run) -> Option<Submitted> {
-        let parts = run.iter().map(|(chunk, from, len)| part(&self.inner.blocks.get(chunk)?, *from, *len));
+        let parts = run.iter().map(|(chunk, from, len)| part(&self.blocks.get(chunk)?, *from, *len));
         let plain = parts.collect::<Option<Vec<_>>>()?.concat();
-        let sealed = self.inner.context.keys().seal_content(&plain).ok()?;
+        let sealed = self.context.keys().seal_content(&plain).ok()?;
         let source = Source::Inline { payload_from: 0, payload_len: sealed.sealed.len() as u32 };
         let piece = Box::new(Piece { offset, len: plain.len() as u32, source, chunk_from: 0, key: sealed.key });
         let merge = Upload::Merge { ino, piece, of: Upload::digest(run.into_iter()) };
-        Some(self.client().submit(Op::Upload(merge), sealed.sealed))
+        Some(self.context.client().submit(Op::Upload(merge), sealed.sealed))
     }
 }
 
 /// Ends with the filesystem, which it does not keep.
-async fn merge_all(fs: Weak<Inner>) {
+async fn merge_all(chunks: Weak<Chunks>) {
     sleep(BEGIN_AFTER).await;
-    let next = |fs: Fs| fs.inner.merges.next().map(|(place, run)| fs.merge(place, run));
-    while let Some(merge) = Fs::if_there(&fs).and_then(next) {
+    let next = |chunks: Arc<Chunks>| chunks.merges.next().map(|(place, run)| chunks.merge(place, run));
+    while let Some(merge) = chunks.upgrade().and_then(next) {
         let Some(submitted) = merge else { continue };
         let sent = Instant::now();
         if let Err(error) = submitted.await {
