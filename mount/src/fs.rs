@@ -26,6 +26,7 @@ mod kernel;
 mod large;
 mod local;
 mod locks;
+mod locktable;
 mod names;
 mod neighbours;
 mod pack;
@@ -68,6 +69,7 @@ use file::Files;
 use handles::Handles;
 use kernel::KernelCache;
 use local::Locals;
+use locktable::LockTable;
 use proto::message::{Attr, FileKind, Op, Owner, Promise, View};
 use proto::{Ino, Name};
 use std::path::Path;
@@ -94,6 +96,7 @@ struct Inner {
     root: Ino,
     /// The root directory as it was when it was mounted.
     found: Attr,
+    locktable: Arc<LockTable>,
     chunks: Arc<Chunks>,
     kernel: Arc<KernelCache>,
     context: Arc<Context>,
@@ -167,11 +170,13 @@ impl Fs {
         let context = Arc::new(Context::new(client, config));
         let kernel = Arc::new(KernelCache::new(attr.ino, context.runtime().clone()));
         let chunks = Arc::new(Chunks::new(context.clone()));
+        let locktable = Arc::new(LockTable::default());
         let fs = Fs {
             inner: Arc::new(Inner {
                 locals: Locals::new(),
                 root: attr.ino,
                 found: attr,
+                locktable,
                 chunks,
                 kernel,
                 cache: Cache::new(context.config().dirs),

@@ -79,7 +79,7 @@ impl Fs {
                 false => Ok(self.write_as(to, to_offset, &data, WriteHow::default(), patience).await?.into()),
             };
         }
-        let is_plain = |handle: &FileHandle| handle.file.state().is_clean() && handle.file.owners().session().is_none();
+        let is_plain = |handle: &FileHandle| handle.file.state().is_clean() && handle.file.locks().session().is_none();
         for handle in [&source, &target] {
             self.check_locks(handle)?;
         }

@@ -7,7 +7,7 @@ use super::attrs::Stat;
 use super::context::{Failures, Told};
 use super::dirty::Dirty;
 use super::kernel::{Pages, PagesDropped};
-use super::locks::Owners;
+use super::locktable::{InodeLocks, LostFlag};
 use super::names::NewNode;
 use super::pack::{Draft, Pack, Stage, Through};
 use super::prefetch::Sequence;
@@ -21,7 +21,7 @@ use proto::message::{FileKind, Op, Outcome, View};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Position, SessionId, Time};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -46,7 +46,7 @@ pub struct FileHandle {
     keeps_atime: AtomicBool,
     sequence: Mutex<Sequence>,
     /// A lock that was taken through it has been lost.
-    pub lost: AtomicBool,
+    lost: LostFlag,
     /// Of the file's [`Failures`].
     pub told: Told,
     /// Confirmed by the first use of this handle.
@@ -62,7 +62,7 @@ impl FileHandle {
             bypasses,
             keeps_atime: AtomicBool::new(false),
             sequence: Mutex::default(),
-            lost: AtomicBool::new(false),
+            lost: LostFlag::default(),
             told,
             dropped,
         }
@@ -83,6 +83,10 @@ impl FileHandle {
         // Each read's note is whole; a panic elsewhere must not end reading.
         self.sequence.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
+    pub fn lost_flag(&self) -> &LostFlag {
+        &self.lost
+    }
 }
 
 /// What all handles on an inode share.
@@ -90,9 +94,7 @@ pub struct File {
     pub ino: Ino,
     state: Mutex<State>,
     pub progress: watch::Sender<Progress>,
-    owners: Mutex<Owners>,
-    /// Requests about locks that nobody waits for any more and whose end is not known.
-    pub unsettled: watch::Sender<u32>,
+    locks: InodeLocks,
 }
 
 /// Packs up to these have left, and have been answered.
@@ -224,7 +226,7 @@ impl State {
 }
 
 impl File {
-    fn new(ino: Ino, locks: Arc<AtomicUsize>) -> File {
+    fn new(ino: Ino, locks: InodeLocks) -> File {
         File {
             ino,
             state: Mutex::new(State {
@@ -249,15 +251,8 @@ impl File {
                 mtime: Time::default(),
             }),
             progress: watch::Sender::new(Progress::default()),
-            owners: Mutex::new(Owners::new(locks)),
-            unsettled: watch::Sender::new(0),
+            locks,
         }
-    }
-
-    /// What is locked here; never held together with [`File::state`].
-    pub fn owners(&self) -> MutexGuard<'_, Owners> {
-        // Changed in steps that each leave it whole.
-        self.owners.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
@@ -294,14 +289,16 @@ impl File {
         out.extend(state.dirty.parts(offset, len).map(|(at, data)| (at, Bytes::copy_from_slice(data))));
         Some((out, pending.end))
     }
+
+    pub fn locks(&self) -> &InodeLocks {
+        &self.locks
+    }
 }
 
 /// The table of open files.
 #[derive(Default)]
 pub struct Files {
     open: Mutex<BTreeMap<Ino, Arc<File>>>,
-    /// How many locks programs have on all of them.
-    locks: Arc<AtomicUsize>,
 }
 
 impl Files {
@@ -437,7 +434,7 @@ impl Fs {
         let file = open.entry(ino).or_insert_with(|| {
             self.client().set_open(ino);
             self.inner.kernel.file_opened(ino);
-            Arc::new(File::new(ino, self.inner.files.locks.clone()))
+            Arc::new(File::new(ino, self.inner.locktable.new_inode()))
         });
         file.state().handles += 1;
         file.clone()
@@ -454,7 +451,7 @@ impl Fs {
     pub(super) fn forget_if_done(&self, file: &Arc<File>) {
         let mut open = self.inner.files.open();
         let state = file.state();
-        let done = state.handles == 0 && state.is_clean() && *file.unsettled.borrow() == 0;
+        let done = state.handles == 0 && state.is_clean() && file.locks().is_idle();
         if done && open.get(&file.ino).is_some_and(|known| Arc::ptr_eq(known, file)) {
             open.remove(&file.ino);
             drop(state);
@@ -514,11 +511,12 @@ pub struct CreateHow {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fs::locktable::LockTable;
     use crate::fs::pack::Part;
 
     #[test]
     fn a_write_that_a_quota_may_refuse_is_not_read_before_it_has_left() {
-        let file = File::new(Ino(2), Arc::default());
+        let file = File::new(Ino(2), LockTable::default().new_inode());
         let parts = vec![Part { offset: 10, from: 0, len: 3 }];
         let draft = Draft { parts, plain: Bytes::from_static(b"new"), inline: true };
         let (through, _answer) = tokio::sync::oneshot::channel();

@@ -532,7 +532,7 @@ impl Fs {
     pub(super) fn set_locally(&self, ino: Ino, change: &AttrChange) -> Option<Result<Done<Attr>, FsError>> {
         let file = self.inner.files.get(ino);
         // A cut under a lock is made in its session or not at all, so the server answers for it.
-        if change.size.is_some() && file.as_ref().is_some_and(|file| file.owners().session().is_some()) {
+        if change.size.is_some() && file.as_ref().is_some_and(|file| file.locks().session().is_some()) {
             return None;
         }
         // Before the cache's lock.

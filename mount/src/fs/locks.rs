@@ -13,19 +13,15 @@
 //! * A caller that has given up is not waited for; what becomes of its request is seen to behind its back,
 //!   and later calls on the file wait for that.
 
-mod owners;
-
-pub use owners::Owners;
-
 use super::Fs;
 use super::changing::reshaped;
 use super::file::{File, FileHandle};
 use super::local::Plan;
+use super::locktable::{Asking, Here};
 use crate::client::{CallError, First, Patience, Reply, Submitted};
 use crate::error::FsError;
 use crate::sys::holder;
 use bytes::Bytes;
-use owners::{Asking, Here};
 use proto::locks::Held;
 use proto::message::{
     Lock, LockHolder, LockKind, LockMode, LockOp, LockOwner, LockRange, Locked, Op, Outcome, Promise, Refusal,
@@ -33,7 +29,6 @@ use proto::message::{
 use proto::planted::{Bug, planted};
 use proto::{Ino, Position, SessionId};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How long an interrupted caller waits for the server's word on what became of its request.
@@ -73,9 +68,9 @@ impl Fs {
             // It may give up an exclusive one.
             self.all_answered(file, patience).await?;
         }
-        let mut unwanted = file.owners().unwanted();
-        self.nothing_open(file, patience).await?;
-        let had = file.owners().has(lock.owner, lock.range);
+        let mut unwanted = file.locks().with_owners(|owners| owners.unwanted());
+        file.locks().wait_idle(patience).await?;
+        let had = file.locks().with_owners(|owners| owners.has(lock.owner, lock.range));
         let mut was_given = false;
         let taking = async {
             loop {
@@ -93,13 +88,13 @@ impl Fs {
                     }
                 };
                 was_given = true;
-                let before = std::mem::replace(&mut unwanted, file.owners().unwanted());
+                let before = std::mem::replace(&mut unwanted, file.locks().with_owners(|owners| owners.unwanted()));
                 if before == unwanted {
                     // Else it would read what is older.
                     return self.inner.kernel.fresh_pages(file.ino, version, patience).await;
                 }
                 // It may go with what another thread has not waited for.
-                self.nothing_open(file, patience).await?;
+                file.locks().wait_idle(patience).await?;
             }
         };
         let taken = taking.await;
@@ -119,23 +114,24 @@ impl Fs {
         wait: bool,
     ) -> Option<Result<Position, FsError>> {
         let ino = handle.file.ino;
-        let mut owners = handle.file.owners();
-        let done = self.locally(|fs, local, _| {
-            let version = local.version(ino)?;
-            let session = fs.client().sends_in().filter(|_| fs.client().sends_at_once())?;
-            match owners.find(&Held { session, lock }) {
-                Here::Free => {}
-                Here::Taken if !wait => return Some(Err(Refusal::WouldBlock)),
-                Here::Taken | Here::Unknown => return None,
-            }
-            let op = LockOp::Lock { ino, lock, wait: false };
-            Some(Ok(Plan::lock(ino, session, op, (session, version))))
-        })?;
-        Some(done.map(|done| {
-            let (session, version) = done.value;
-            owners.add(lock, session, number, Arc::downgrade(handle));
-            version
-        }))
+        handle.file.locks().with_owners(|owners| {
+            let done = self.locally(|fs, local, _| {
+                let version = local.version(ino)?;
+                let session = fs.client().sends_in().filter(|_| fs.client().sends_at_once())?;
+                match owners.find(&Held { session, lock }) {
+                    Here::Free => {}
+                    Here::Taken if !wait => return Some(Err(Refusal::WouldBlock)),
+                    Here::Taken | Here::Unknown => return None,
+                }
+                let op = LockOp::Lock { ino, lock, wait: false };
+                Some(Ok(Plan::lock(ino, session, op, (session, version))))
+            })?;
+            Some(done.map(|done| {
+                let (session, version) = done.value;
+                owners.add(lock, session, number, handle.lost_flag().clone());
+                version
+            }))
+        })
     }
 
     /// Gives up what an owner has within a range, after everything written is answered for.
@@ -146,7 +142,7 @@ impl Fs {
             Some(kind) => vec![kind, LockKind::Unknown],
             None => LockKind::ALL.to_vec(),
         };
-        let owners = handle.file.owners().of(call.owner, &kinds);
+        let owners = handle.file.locks().with_owners(|owners| owners.of(call.owner, &kinds));
         self.give_up(&handle.file, owners, call.range, patience).await
     }
 
@@ -163,7 +159,7 @@ impl Fs {
         let (ino, lock) = (handle.file.ino, call.lock(mode));
         if let Some(session) = self.client().sends_in()
             && self.inner.context.promises().is_delegated(&Promise::Content(ino))
-            && let Some(holder) = handle.file.owners().holder(&Held { session, lock })
+            && let Some(holder) = handle.file.locks().with_owners(|owners| owners.holder(&Held { session, lock }))
         {
             return Ok(holder);
         }
@@ -185,7 +181,7 @@ impl Fs {
     ) -> Result<(), FsError> {
         let flushed = self.flush_unless_gone(handle, patience, parting).await;
         let file = self.inner.handles.file(handle)?.file.clone();
-        let owners = file.owners().of(owner, &[LockKind::Process, LockKind::Unknown]);
+        let owners = file.locks().with_owners(|owners| owners.of(owner, &[LockKind::Process, LockKind::Unknown]));
         if !owners.is_empty() {
             let bounded = patience.clone().bounded(self.config().close_timeout);
             // It goes on by itself; what close() says is what became of the data.
@@ -197,7 +193,7 @@ impl Fs {
     /// The open file is gone, and with it what it had locked.
     pub(super) fn unlock_handle(&self, number: u64, handle: &FileHandle) {
         let file = &handle.file;
-        let owners = file.owners().of_handle(number);
+        let owners = file.locks().with_owners(|owners| owners.of_handle(number));
         if !owners.is_empty() {
             self.give_up_behind(file, owners, LockRange::WHOLE);
         }
@@ -234,7 +230,7 @@ impl Fs {
     /// server until somebody gives back what it is delegated, and an unlock would overtake it.
     fn give_up_behind(&self, file: &Arc<File>, owners: Vec<LockOwner>, range: LockRange) {
         let (fs, file) = (self.clone(), file.clone());
-        file.unsettled.send_modify(|count| *count += 1);
+        file.locks().begin_background();
         let work = async move {
             // With nobody's patience it ends only with the client, and then the locks have gone too.
             let _ = fs.all_answered(&file, &Patience::for_ever()).await;
@@ -248,20 +244,21 @@ impl Fs {
 
     /// Something that callers had left behind on this file has come to its end.
     fn is_settled(&self, file: &Arc<File>) {
-        file.unsettled.send_modify(|count| *count -= 1);
+        file.locks().end_background();
         self.forget_if_done(file);
     }
 
     /// Gives those requests that have to be waited for: others may find the locks until they are answered.
     fn submit_unlocks(&self, file: &File, owners: Vec<LockOwner>, range: LockRange) -> Vec<Submitted> {
-        let mut noted = file.owners();
-        let submit = |owner: LockOwner| {
-            let op = LockOp::Unlock { ino: file.ino, owner, range };
-            let is_done = noted.has_room() && self.unlock_here(file.ino, op.clone());
-            noted.remove(owner, range);
-            (!is_done).then(|| self.client().submit(Op::Lock(op), Bytes::new()))
-        };
-        owners.into_iter().filter_map(submit).collect()
+        file.locks().with_owners(|noted| {
+            let submit = |owner: LockOwner| {
+                let op = LockOp::Unlock { ino: file.ino, owner, range };
+                let is_done = noted.has_room() && self.unlock_here(file.ino, op.clone());
+                noted.remove(owner, range);
+                (!is_done).then(|| self.client().submit(Op::Lock(op), Bytes::new()))
+            };
+            owners.into_iter().filter_map(submit).collect()
+        })
     }
 
     /// Whether a lock's end is answered for here.
@@ -273,26 +270,16 @@ impl Fs {
         matches!(done, Some(Ok(_)))
     }
 
-    /// Waits until what callers have left behind on this file has come to its end.
-    async fn nothing_open(&self, file: &File, patience: &Patience) -> Result<(), FsError> {
-        let mut unsettled = file.unsettled.subscribe();
-        if *unsettled.borrow_and_update() > 0 {
-            let settled = patience.wait(unsettled.wait_for(|count| *count == 0)).await?.map(drop);
-            settled.map_err(|_| FsError::BadHandle(file.ino.0))?;
-        }
-        Ok(())
-    }
-
     /// The session whose lock a change of content is made under, if there is one.
     pub(super) fn locked_in(&self, op: &Op) -> Option<SessionId> {
-        self.inner.files.get(reshaped(op)?)?.owners().session()
+        self.inner.files.get(reshaped(op)?)?.locks().session()
     }
 
     /// What each use of an open file begins with. Fails if that had a lock that has been lost.
     pub(super) fn check_locks(&self, handle: &FileHandle) -> Result<(), FsError> {
         handle.used();
         self.find_lost_locks(&handle.file);
-        match handle.lost.load(Ordering::Acquire) {
+        match handle.lost_flag().is_set() {
             true => Err(FsError::LockLost),
             false => Ok(()),
         }
@@ -300,7 +287,7 @@ impl Fs {
 
     /// Locks of a session that is over are lost. Everything written under them leaves, to be set aside.
     pub(super) fn find_lost_locks(&self, file: &Arc<File>) {
-        if file.owners().session().is_some() {
+        if file.locks().session().is_some() {
             self.lose_locks(file, self.client().sends_in());
         }
     }
@@ -319,15 +306,7 @@ impl Fs {
 
     /// All locks on a file are lost but those of this session.
     fn lose_locks(&self, file: &Arc<File>, session: Option<SessionId>) {
-        let lost = {
-            let mut owners = file.owners();
-            let lost = owners.take_lost(session);
-            // Whoever sees the locks gone sees this.
-            for handle in lost.iter().flat_map(|lost| &lost.handles) {
-                handle.lost.store(true, Ordering::Release);
-            }
-            lost
-        };
+        let lost = file.locks().with_owners(|owners| owners.take_lost(session));
         if lost.is_empty() {
             return;
         }
@@ -377,7 +356,7 @@ struct Asked {
 impl Asked {
     /// Before it is submitted.
     fn new(fs: &Fs, number: u64, handle: &Arc<FileHandle>, lock: Lock) -> Asked {
-        let _asking = handle.file.owners().ask();
+        let _asking = handle.file.locks().with_owners(|owners| owners.ask());
         Asked { fs: fs.clone(), number, handle: handle.clone(), lock, _asking }
     }
 
@@ -418,14 +397,14 @@ impl Asked {
             && lock.owner.kind == LockKind::Flock
         {
             // Whoever converts one gives up what it had first.
-            file.owners().remove(lock.owner, LockRange::WHOLE);
+            file.locks().with_owners(|owners| owners.remove(lock.owner, LockRange::WHOLE));
         }
         let Reply { outcome: Outcome::Locked(locked), session: Some(session), .. } = answer? else {
             return Err(FsError::WrongAnswer { op: "setlk" });
         };
         // What another session had is not this one's.
         self.fs.find_lost_locks(file);
-        file.owners().add(lock, session, self.number, Arc::downgrade(&self.handle));
+        file.locks().with_owners(|owners| owners.add(lock, session, self.number, self.handle.lost_flag().clone()));
         Ok(locked)
     }
 
@@ -433,7 +412,7 @@ impl Asked {
     /// the owner had something there before, which must not go with it.
     fn see_to(&self, mut submitted: Submitted, mut cancelled: bool) {
         let asked = self.clone();
-        asked.handle.file.unsettled.send_modify(|count| *count += 1);
+        asked.handle.file.locks().begin_background();
         let work = async move {
             let Asked { fs, handle, lock, .. } = &asked;
             let answer = loop {
@@ -448,7 +427,7 @@ impl Asked {
                     }
                 }
             };
-            let is_unwanted = answer.is_ok() && handle.file.owners().is_unwanted(lock);
+            let is_unwanted = answer.is_ok() && handle.file.locks().with_owners(|owners| owners.is_unwanted(lock));
             if asked.note(answer.map_err(FsError::from)).is_ok() && is_unwanted {
                 for submitted in fs.submit_unlocks(&handle.file, vec![lock.owner], lock.range) {
                     let _ = submitted.await;

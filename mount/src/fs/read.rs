@@ -63,7 +63,7 @@ impl Fs {
         let handle = self.inner.handles.file(handle)?;
         loop {
             self.check_locks(&handle)?;
-            if handle.file.owners().session().is_none()
+            if handle.file.locks().session().is_none()
                 || self.inner.context.promises().count(proto::clock::monotonic_ms())
             {
                 return Ok(data);

@@ -157,7 +157,7 @@ impl Fs {
         let (through, answer) = oneshot::channel();
         let file = &handle.file;
         // In this order, as every write.
-        let locked_in = file.owners().session();
+        let locked_in = file.locks().session();
         if let Err(lost) = self.check_locks(handle) {
             self.inner.budget.give_back(taken);
             return Err(lost);

@@ -206,7 +206,7 @@ impl Fs {
     ) -> Result<Tried, FsError> {
         let file = &handle.file;
         // In this order: a lock that is lost in between must not let the write pass as one without a lock.
-        let locked_in = file.owners().session();
+        let locked_in = file.locks().session();
         self.check_locks(handle)?;
         if offset.saturating_add(data.len() as u64) > Upload::MAX_FILE_BYTES {
             return Err(FsError::FileTooLarge { max: Upload::MAX_FILE_BYTES });

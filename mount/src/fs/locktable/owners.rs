@@ -1,12 +1,11 @@
 //! What has been locked on one file through this mount.
 
-use crate::fs::file::FileHandle;
 use proto::SessionId;
 use proto::locks::{FileLocks, Held, MAX_HELD_BY_SESSION, MAX_HELD_ON_FILE};
 use proto::message::{Lock, LockHolder, LockKind, LockOwner, LockRange};
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// What owners have locked on one file through this mount. As long as nobody else has to do with the file and the server is
 /// not being asked for anything, it has the same locks there once it has all that was sent.
@@ -29,7 +28,17 @@ struct Owner {
     /// The session that has the locks.
     session: SessionId,
     /// The open files that they were taken through, by handle.
-    handles: BTreeMap<u64, Weak<FileHandle>>,
+    handles: BTreeMap<u64, LostFlag>,
+}
+
+/// Set for a file handle when a lock taken through it is lost.
+#[derive(Clone, Default)]
+pub struct LostFlag(Arc<AtomicBool>);
+
+impl LostFlag {
+    pub fn is_set(&self) -> bool {
+        self.0.load(Ordering::Acquire)
+    }
 }
 
 /// Locks that went with their session.
@@ -37,7 +46,6 @@ pub struct Lost {
     pub owner: LockOwner,
     pub session: SessionId,
     pub pid: u32,
-    pub handles: Vec<Arc<FileHandle>>,
 }
 
 /// What is known here of whether a lock can be had.
@@ -96,7 +104,7 @@ impl Owners {
         self.is_whole(wants.session).then(|| self.table.holder(wants))
     }
 
-    pub fn add(&mut self, lock: Lock, session: SessionId, number: u64, handle: Weak<FileHandle>) {
+    pub fn add(&mut self, lock: Lock, session: SessionId, number: u64, handle: LostFlag) {
         self.edit(|table| table.take(Held { session, lock }));
         let new = || Owner { pid: lock.pid, session, handles: BTreeMap::new() };
         self.owners.entry(lock.owner).or_insert_with(new).handles.insert(number, handle);
@@ -148,8 +156,9 @@ impl Owners {
         let take = |of: &LockOwner| {
             let owner = self.owners.remove(of)?;
             self.edit(|table| table.give_up(owner.session, *of, LockRange::WHOLE));
-            let handles = owner.handles.values().filter_map(Weak::upgrade).collect();
-            Some(Lost { owner: *of, session: owner.session, pid: owner.pid, handles })
+            // Set under the mutex, so a thread that finds the locks gone also finds the flags set.
+            owner.handles.values().for_each(|lost| lost.0.store(true, Ordering::Release));
+            Some(Lost { owner: *of, session: owner.session, pid: owner.pid })
         };
         lost.iter().filter_map(take).collect()
     }
@@ -180,7 +189,7 @@ mod tests {
     }
 
     fn add(owners: &mut Owners, lock: Lock) {
-        owners.add(lock, SESSION, 1, Weak::new());
+        owners.add(lock, SESSION, 1, LostFlag::default());
     }
 
     fn find(owners: &Owners, lock: Lock) -> Here {
