@@ -13,29 +13,26 @@ mod ahead;
 mod allocate;
 mod attrs;
 mod budget;
-mod cache;
-mod changing;
 mod chunks;
 mod context;
+mod delegated;
 mod dir;
 mod dirty;
 mod file;
 mod flush;
+mod further;
 mod handles;
 mod kernel;
-mod large;
-mod local;
 mod locks;
 mod locktable;
+mod meta;
 mod names;
 mod neighbours;
 mod pack;
-mod pending;
 mod prefetch;
 mod privileges;
 mod read;
 mod room;
-mod stamps;
 mod statfs;
 mod unsent;
 mod upload;
@@ -56,21 +53,19 @@ pub use statfs::Statfs;
 pub use unsent::Unsent;
 pub use writeback::WriteHow;
 
-use crate::client::{Client, Patience, Reply, Room, Since, Terms};
+use crate::client::{Client, Patience, Reply, Since};
 use crate::error::FsError;
 use crate::tier::Tier;
 use accessed::Accessed;
 use budget::Budget;
-use cache::Cache;
-use changing::Changing;
 use chunks::Chunks;
-use context::{Context, call, entry};
+use context::{Context, call};
 use file::Files;
 use handles::Handles;
 use kernel::KernelCache;
-use local::Locals;
 use locktable::LockTable;
-use proto::message::{Attr, FileKind, Op, Owner, Promise, View};
+use meta::Meta;
+use proto::message::{Attr, FileKind, Outcome, Owner, Promise, View};
 use proto::{Ino, Name};
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -96,15 +91,14 @@ struct Inner {
     root: Ino,
     /// The root directory as it was when it was mounted.
     found: Attr,
+    meta: Arc<Meta>,
     locktable: Arc<LockTable>,
     chunks: Arc<Chunks>,
     kernel: Arc<KernelCache>,
     context: Arc<Context>,
-    cache: Cache,
     files: Files,
     handles: Handles,
     accessed: Accessed,
-    locals: Locals,
     budget: Budget,
     lying: std::sync::Mutex<writeback::Lying>,
     uploads: Slots,
@@ -125,7 +119,7 @@ impl Showing {
     pub fn attributes(&self, stat: &Stat) -> Duration {
         let (client, ino) = (self.fs.client(), self.fs.ino(stat.ino));
         let Some(covering) = stat.covering else { return Duration::ZERO };
-        if !self.fs.inner.kernel.is_attached() || self.fs.cache().is_changing(&covering) {
+        if !self.fs.inner.kernel.is_attached() || self.fs.inner.meta.is_changing(&covering) {
             return Duration::ZERO;
         }
         client.shown().attributes(client.promises(), self.since, covering, ino)
@@ -141,7 +135,7 @@ impl Showing {
         let client = self.fs.client();
         let (dir, Ok(name)) = (self.fs.ino(dir), Name::new(name)) else { return Duration::ZERO };
         let forgets = self.fs.inner.kernel.forgets_names();
-        if !forgets || self.fs.cache().is_changing(&Promise::Dir(dir)) {
+        if !forgets || self.fs.inner.meta.is_changing(&Promise::Dir(dir)) {
             return Duration::ZERO;
         }
         client.shown().name(client.promises(), self.since, dir, &name)
@@ -171,15 +165,15 @@ impl Fs {
         let kernel = Arc::new(KernelCache::new(attr.ino, context.runtime().clone()));
         let chunks = Arc::new(Chunks::new(context.clone()));
         let locktable = Arc::new(LockTable::default());
+        let meta = Arc::new(Meta::new(context.clone(), kernel.clone(), chunks.clone()));
         let fs = Fs {
             inner: Arc::new(Inner {
-                locals: Locals::new(),
                 root: attr.ino,
                 found: attr,
+                meta,
                 locktable,
                 chunks,
                 kernel,
-                cache: Cache::new(context.config().dirs),
                 files: Files::default(),
                 handles: Handles::default(),
                 accessed: Accessed::default(),
@@ -231,42 +225,6 @@ impl Fs {
         ROOT
     }
 
-    /// Asks for a change of names or attributes. What it concerns is not answered from the
-    /// cache before the guard is dropped, which is after the answer is taken in: a later request
-    /// may have been answered before, and whoever saw that must not be shown what was before this.
-    async fn change(&self, op: Op, patience: &Patience) -> Result<(Reply, Changing), FsError> {
-        self.change_with(op, None, patience).await
-    }
-
-    /// The same with room for what it adds.
-    async fn change_with(&self, op: Op, room: Option<Room>, patience: &Patience) -> Result<(Reply, Changing), FsError> {
-        let changing = Changing::begin(self, &op);
-        let terms = Terms { time: self.client().now(), only_in: self.locked_in(&op), local: None, known: None };
-        let mut submitted = self.client().submit_with(terms, op, room);
-        self.client().somebody_waits();
-        match self.client().wait(&mut submitted, patience).await {
-            Ok(answer) => {
-                let answer = answer?;
-                // What was answered here before it is taken in before it: some answers say only what they have changed.
-                if let Err(error) = self.settled(answer.order, patience).await {
-                    changing.given_up();
-                    changing.came_late(Some(&answer));
-                    return Err(error);
-                }
-                Ok((answer, changing))
-            }
-            Err(error) => {
-                // It may still take effect, at any moment.
-                changing.given_up();
-                proto::task::spawn_on(self.inner.context.runtime(), async move {
-                    changing.came_late(submitted.await.ok().as_ref());
-                    drop(changing);
-                });
-                Err(error.into())
-            }
-        }
-    }
-
     fn shown_uid(&self, owner: Owner) -> u32 {
         let owners = &self.config().owners;
         match owner {
@@ -290,5 +248,13 @@ impl Fs {
     /// The inode that a kernel inode number refers to.
     fn ino(&self, ino: u64) -> Ino {
         self.inner.kernel.ino(ino)
+    }
+}
+
+/// The attributes that an answer consists of.
+fn entry(reply: Reply, op: &'static str) -> Result<Attr, FsError> {
+    match reply.outcome {
+        Outcome::Entry(attr) => Ok(attr),
+        _ => Err(FsError::WrongAnswer { op }),
     }
 }

@@ -63,7 +63,7 @@ impl Fs {
             return false;
         }
         // One of which nothing is known is read by a program that has never looked at it.
-        let Some(attr) = self.cache().attr_once(ino) else { return false };
+        let Some(attr) = self.inner.meta.last_attr(ino) else { return false };
         let stat = self.stat(&attr);
         let now = self.client().now();
         if !is_due(&stat, now) {
@@ -125,7 +125,7 @@ impl Fs {
             if let Ok(reply) = &told
                 && let Outcome::Accessed(moved) = &reply.outcome
             {
-                self.cache().accessed(reply.at, moved);
+                self.inner.meta.set_atimes(reply.at, moved);
             }
             let mut state = self.inner.accessed.state();
             for access in &batch {

@@ -3,13 +3,10 @@
 //! with every answer that brings attributes, so that the kernel, which asks constantly, costs no request.
 
 use super::Fs;
-use super::local::Done;
-use super::pending::Effect;
 use crate::client::Patience;
 use crate::error::FsError;
 use bytes::Bytes;
-use proto::Ino;
-use proto::message::{Acl, AclKind, Attr, FileKind, Op, Outcome, Refusal, Upload};
+use proto::message::{Acl, AclKind, Attr};
 
 /// The attributes' names.
 const ACCESS: &[u8] = b"system.posix_acl_access";
@@ -46,7 +43,7 @@ pub(super) fn acl_name(which: AclKind) -> &'static [u8] {
 impl Fs {
     pub(super) async fn acl(&self, ino: u64, which: AclKind, patience: &Patience) -> Result<Bytes, FsError> {
         // As of the last look at the inode: the kernel has just taken one, and keeps what it is told until the next.
-        let attr = self.attr_once(self.ino(ino), patience).await?;
+        let attr = self.inner.meta.attr_once(self.ino(ino), patience).await?;
         let acl = attr.rights.as_ref().and_then(|rights| rights.acl(which)).ok_or(FsError::NoAttribute)?;
         let mut acl = acl.clone();
         if which == AclKind::Access {
@@ -84,40 +81,17 @@ impl Fs {
     ) -> Result<(), FsError> {
         let ino = self.ino(ino);
         let has = |attr: Attr| attr.rights.is_some_and(|rights| rights.acl(which).is_some());
-        if acl.is_none() && self.cache().attr(self.inner.context.promises(), ino).is_some_and(|attr| !has(attr)) {
+        if acl.is_none() && self.inner.meta.cached_attr(ino).is_some_and(|attr| !has(attr)) {
             return Ok(());
         }
         self.before_publishing(ino, patience).await?;
-        self.one_more(patience).await?;
-        if let Some(done) = self.set_acl_locally(ino, which, acl.as_ref(), clear_setgid) {
+        self.inner.meta.one_more(patience).await?;
+        if let Some(done) =
+            self.inner.meta.set_acl_locally(ino, which, acl.as_ref(), clear_setgid, self.when_written(ino))
+        {
             return done?.safe(patience).await;
         }
-        let op = Op::Upload(Upload::SetAcl { ino, which, acl, clear_setgid });
-        let (reply, _changing) = self.change(op, patience).await?;
-        let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "setxattr" }) };
-        self.cache().learn(self.inner.context.promises(), &reply, |l| l.attr(attr));
-        Ok(())
-    }
-
-    /// Answered here, if it may be.
-    fn set_acl_locally(
-        &self,
-        ino: Ino,
-        which: AclKind,
-        acl: Option<&Acl>,
-        clear_setgid: bool,
-    ) -> Option<Result<Done<()>, FsError>> {
-        self.change_locally(ino, |_, attr, time| {
-            match (attr.kind, which) {
-                (FileKind::Symlink, _) => return Some(Err(Refusal::Invalid)),
-                (FileKind::Dir, _) | (_, AclKind::Access) => {}
-                (_, AclKind::Default) if acl.is_some() => return Some(Err(Refusal::NotDirectory)),
-                (_, AclKind::Default) => {}
-            }
-            let acl = acl.cloned();
-            let upload = Upload::SetAcl { ino, which, acl: acl.clone(), clear_setgid };
-            Some(Ok((upload, Effect::Acl { which, acl, clear_setgid, time })))
-        })
+        self.inner.meta.set_acl_remotely(ino, which, acl, clear_setgid, patience).await
     }
 }
 

@@ -9,13 +9,12 @@
 mod walk;
 
 use super::Fs;
-use super::cache::Known;
-use super::dir::page_view;
+use super::meta::{Known, page_view};
 use crate::client::{Patience, Reply, Submitted};
 use crate::error::FsError;
 use bytes::Bytes;
 use lru::LruCache;
-use proto::message::{Op, Outcome, View};
+use proto::message::{Op, View};
 use proto::{Ino, inline};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -126,10 +125,10 @@ impl Ahead {
 impl Fs {
     /// A name of the directory was not known: the next ones shall be.
     pub(super) fn look_around(&self, dir: Ino) {
-        if self.cache().large(self.inner.context.promises(), dir, |_, _| ()).is_some() {
+        if self.inner.meta.with_large_dir(dir, |_, _| ()).is_some() {
             return;
         }
-        let after = match self.cache().known_of(self.inner.context.promises(), dir) {
+        let after = match self.inner.meta.cached_reach(dir) {
             Known::All => return,
             Known::UpTo(hash) => hash,
             Known::Nothing => 0,
@@ -144,7 +143,7 @@ impl Fs {
                 return;
             }
             let Some(asking) = self.inner.ahead.listings.begin(dir) else { return };
-            self.inner.ahead.walk().looks_into(dir, self.parent(dir));
+            self.inner.ahead.walk().looks_into(dir, self.inner.meta.parent(dir));
             if is_over {
                 *of = anew();
             }
@@ -154,10 +153,10 @@ impl Fs {
         let asked = self.client().submit(Op::View(page_view(dir, after, limit)), Bytes::new());
         self.take_ahead(asked, move |fs, reply| {
             if let Some(reply) = reply {
-                let _ = fs.learn_page(after, reply);
+                let _ = fs.inner.meta.learn_page(after, reply);
                 fs.walk_on(dir);
             }
-            let is_kept = !matches!(fs.cache().known_of(fs.inner.context.promises(), dir), Known::Nothing);
+            let is_kept = !matches!(fs.inner.meta.cached_reach(dir), Known::Nothing);
             if !is_kept && let Some(of) = fs.inner.ahead.looked().get_mut(&dir) {
                 *of = Looked { pages: MAX_PAGES, until: Instant::now() + BUSY_FOR };
             }
@@ -196,20 +195,16 @@ impl Fs {
             if !walk.is_unread(dir) {
                 return;
             }
-            walk.looks_into(dir, self.parent(dir));
+            walk.looks_into(dir, self.inner.meta.parent(dir));
         }
         self.walk_on(dir);
-    }
-
-    pub(super) fn parent(&self, dir: Ino) -> Option<Ino> {
-        self.cache().attr_once(dir).and_then(|attr| attr.parent)
     }
 
     /// A program begins to list a directory: who follows it through the tree is to find the next ones listed.
     pub(super) fn walks(&self, dir: Ino, was_known: bool) {
         {
             let mut walk = self.inner.ahead.walk();
-            let parent = self.parent(dir);
+            let parent = self.inner.meta.parent(dir);
             // What was known all along needs nobody's help.
             if was_known && !walk.is_unread(dir) {
                 walk.goes_to(dir, parent);
@@ -227,7 +222,7 @@ impl Fs {
     }
 
     fn walk_finds(&self, dir: Ino) {
-        let dirs = self.cache().dirs_in(self.inner.context.promises(), dir, MAX_NEXT, |_, ino| ino);
+        let dirs = self.inner.meta.cached_subdirs(dir, MAX_NEXT, |_, ino| ino);
         self.inner.ahead.walk().found(dir, &dirs);
     }
 
@@ -264,7 +259,7 @@ impl Fs {
         let limit = (self.inner.ahead.walk().batch * ENTRIES_EACH) as u32;
         let submitted = self.client().submit(Op::View(View::Walk { dirs, limit }), Bytes::new());
         self.take_ahead(submitted, move |fs, reply| {
-            let (listed, busy) = reply.map(|reply| fs.learn_listings(&reply)).unwrap_or_default();
+            let (listed, busy) = reply.map(|reply| fs.inner.meta.learn_listings(&reply)).unwrap_or_default();
             let (busy, over): (Vec<_>, Vec<_>) = asked.into_iter().partition(|(dir, _)| busy.contains(dir));
             let over: Vec<Ino> = over.into_iter().map(|(dir, _)| dir).collect();
             // Those above others come first.
@@ -292,7 +287,7 @@ impl Fs {
         let submitted = self.client().look_ahead(views);
         for ((dir, asking), submitted) in asked.into_iter().zip(submitted) {
             self.take_ahead(submitted, move |fs, reply| {
-                let _ = reply.map(|reply| fs.learn_page(0, reply));
+                let _ = reply.map(|reply| fs.inner.meta.learn_page(0, reply));
                 drop(asking);
                 fs.inner.ahead.walk().are_over(1);
                 fs.walk_on(dir);
@@ -300,16 +295,7 @@ impl Fs {
         }
     }
 
-    /// Takes many listings in. Says which, and which are missing because somebody has to be waited for.
-    fn learn_listings(&self, reply: &Reply) -> (Vec<Ino>, Vec<Ino>) {
-        let Outcome::Listings { listings, busy } = &reply.outcome else { return Default::default() };
-        self.cache()
-            .learn(self.inner.context.promises(), reply, |l| listings.iter().for_each(|listing| l.page(None, listing)));
-        listings.iter().for_each(|listing| self.learn_targets(listing));
-        (listings.iter().map(|listing| listing.dir.ino).collect(), busy.clone())
-    }
-
     fn is_listed(&self, dir: Ino) -> bool {
-        matches!(self.cache().known_of(self.inner.context.promises(), dir), Known::All)
+        matches!(self.inner.meta.cached_reach(dir), Known::All)
     }
 }

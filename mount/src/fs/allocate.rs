@@ -3,12 +3,12 @@
 //! Nothing is set aside for a range that is allocated; it only counts as part of the file.
 
 use super::Fs;
-use super::context::{Part, entry};
+use super::context::Part;
 use super::file::FileHandle;
 use super::writeback::WriteHow;
 use crate::client::Patience;
 use crate::error::FsError;
-use proto::message::{FallocateHow, Op, Outcome, Range, Upload};
+use proto::message::{FallocateHow, Range, Upload};
 
 /// Bytes of a file whose map is looked at in one go: first, since most that is looked for is near, and at most.
 const SEEK_FIRST_BYTES: u64 = 1 << 20;
@@ -40,21 +40,7 @@ impl Fs {
         let max = Upload::MAX_FILE_BYTES;
         let end = offset.checked_add(len).filter(|end| *end <= max).ok_or(FsError::FileTooLarge { max })?;
         self.all_answered(&handle.file, patience).await?;
-        let (reply, _changing) = self.change(Op::Upload(Upload::Fallocate { ino, offset, len, how }), patience).await?;
-        let mut before = None;
-        if let Outcome::Entry(attr) = &reply.outcome {
-            self.cache().learn(self.inner.context.promises(), &reply, |l| {
-                before = l.content_changed(attr, |map| {
-                    if how.clears() {
-                        map.clear(offset, end);
-                    }
-                });
-            });
-        }
-        let attr = entry(reply, "fallocate")?;
-        // The kernel has dropped its pages of a hole itself.
-        self.inner.kernel.pages_follow(ino, before, attr.version);
-        Ok(())
+        self.inner.meta.allocate_remotely(ino, offset..end, how, self.locked_in(ino), patience).await
     }
 
     /// Copies bytes between two files, or within one. Gives how many: fewer where the first one ends, or has too many
@@ -85,7 +71,8 @@ impl Fs {
         }
         if is_plain(&source)
             && is_plain(&target)
-            && let Some(done) = self.copy_locally((from_ino, offset), (ino, to_offset), len)
+            && let Some(done) =
+                self.inner.meta.copy_locally((from_ino, offset), (ino, to_offset), len, self.refusal_handler(ino))
         {
             let safe = done?.safe(patience).await;
             if safe.is_err() {
@@ -98,18 +85,7 @@ impl Fs {
             self.all_answered(&handle.file, patience).await?;
         }
         let range = Range { ino: from_ino, offset, len };
-        let op = Op::Upload(Upload::Clone { from: range, to: ino, to_offset });
-        let (reply, _changing) = self.change(op, patience).await?;
-        let Outcome::Cloned { to: attr, len } = &reply.outcome else {
-            return Err(FsError::WrongAnswer { op: "copy_file_range" });
-        };
-        let mut before = None;
-        self.cache().learn(self.inner.context.promises(), &reply, |l| {
-            before = l.content_changed(attr, |map| map.forget(to_offset, to_offset.saturating_add(*len)));
-        });
-        // The kernel has dropped its pages of the range itself.
-        self.inner.kernel.pages_follow(ino, before, attr.version);
-        Ok(*len)
+        self.inner.meta.copy_remotely(range, (ino, to_offset), self.locked_in(ino), patience).await
     }
 
     /// Where, from `offset` on, there is content or a hole; the file's end is a hole. `None` behind the end, and where
@@ -134,10 +110,11 @@ impl Fs {
         patience: &Patience,
     ) -> Result<Option<u64>, FsError> {
         self.all_answered(&handle.file, patience).await?;
-        self.reshaped(handle.file.ino, patience).await?;
+        self.inner.meta.reshaped(handle.file.ino, patience).await?;
         let (mut at, mut window) = (offset, SEEK_FIRST_BYTES);
         while at < end {
-            let (size, parts) = self.content(handle.file.ino, at, at.saturating_add(window), patience).await?;
+            let (size, parts) =
+                self.inner.meta.content(handle.file.ino, at, at.saturating_add(window), patience).await?;
             window = (window * 8).min(SEEK_WINDOW_BYTES);
             for part in parts {
                 let (is_hole, len) = match part {

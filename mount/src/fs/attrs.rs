@@ -1,11 +1,11 @@
 //! Attributes: looking at them and changing them.
 
 use super::Fs;
-use super::cache::{Cache, covering};
 use super::file::{File, Pending};
-use crate::client::{Patience, Reply};
+use super::meta::covering;
+use crate::client::Patience;
 use crate::error::FsError;
-use proto::message::{Attr, AttrChange, FileKind, Op, Outcome, Owner, Promise, Upload, View};
+use proto::message::{Attr, AttrChange, FileKind, Owner, Promise, Upload};
 use proto::{Ino, Time};
 use std::sync::Arc;
 
@@ -50,44 +50,20 @@ pub enum SetTime {
 
 impl Fs {
     pub async fn getattr(&self, ino: u64, patience: &Patience) -> Result<Stat, FsError> {
-        self.shown(|| self.attr(self.ino(ino), patience), patience).await
+        self.shown(|| self.inner.meta.attr(self.ino(ino), patience), patience).await
     }
 
     /// The attributes of the root directory: as they were last known while the server is not heard. Whoever looks at a
     /// mountpoint from outside, as umount(8) does, wants nothing of it, and must not hang.
     pub async fn mountpoint(&self, patience: &Patience) -> Result<Stat, FsError> {
         let root = self.inner.root;
-        let known = || self.cache().attr_once(root).unwrap_or_else(|| self.inner.found.clone());
-        Ok(self.stat(&self.inner.context.or_known(self.attr(root, patience), known).await?))
+        let known = || self.inner.meta.last_attr(root).unwrap_or_else(|| self.inner.found.clone());
+        Ok(self.stat(&self.inner.context.or_known(self.inner.meta.attr(root, patience), known).await?))
     }
 
     /// The kernel does not know an inode any more.
     pub fn forgotten(&self, ino: u64) {
-        self.cache().forgotten(self.ino(ino));
-    }
-
-    /// The attributes as they are now.
-    pub(super) async fn attr(&self, ino: Ino, patience: &Patience) -> Result<Attr, FsError> {
-        if let Some(attr) = self.cache().attr(self.inner.context.promises(), ino) {
-            return Ok(attr);
-        }
-        match self.inner.context.view(View::Getattr { ino }, patience).await? {
-            Reply { outcome: Outcome::Entry(mut attr), at, order, granted, continued, .. } => {
-                self.cache()
-                    .learn_from(self.inner.context.promises(), at, order, &granted, &continued, |l| l.seen(&mut attr));
-                Ok(attr)
-            }
-            _ => Err(FsError::WrongAnswer { op: "getattr" }),
-        }
-    }
-
-    /// The attributes as they were once, if that is known, else as they are now:
-    /// for what never changes, and what is only asked about an open file.
-    pub(super) async fn attr_once(&self, ino: Ino, patience: &Patience) -> Result<Attr, FsError> {
-        match self.cache().attr_once(ino) {
-            Some(attr) => Ok(attr),
-            None => self.attr(ino, patience).await,
-        }
+        self.inner.meta.forget_inode(self.ino(ino));
     }
 
     /// Changes attributes. Data written before leaves before, so that a size or a
@@ -111,8 +87,8 @@ impl Fs {
         if change.atime.is_some() {
             self.inner.accessed.forget(ino);
         }
-        self.one_more(patience).await?;
-        if let Some(done) = self.set_locally(ino, &change) {
+        self.inner.meta.one_more(patience).await?;
+        if let Some(done) = self.setattr_locally(ino, &change) {
             let safe = done?.safe(patience).await;
             if size.is_some() && safe.is_err() {
                 // It is cut none the less, and the kernel keeps what was there.
@@ -120,18 +96,9 @@ impl Fs {
             }
             return Ok(self.stat(&safe?));
         }
-        let (reply, _changing) = self.change(Op::Upload(Upload::Setattr { ino, change }), patience).await?;
-        let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "setattr" }) };
-        let mut before = None;
-        self.cache().learn(self.inner.context.promises(), &reply, |l| match size {
-            Some(size) => before = l.content_changed(attr, |map| map.truncate(size)),
-            None => l.attr(attr),
-        });
-        if size.is_some() {
-            // The kernel has cut its pages itself.
-            self.inner.kernel.pages_follow(ino, before, attr.version);
-        }
-        Ok(self.stat(attr))
+        let locked_in = size.and_then(|_| self.locked_in(ino));
+        let (attr, _changing) = self.inner.meta.set_remotely(ino, change, locked_in, patience).await?;
+        Ok(self.stat(&attr))
     }
 
     /// A file that is cut where it ends gets another time and no more, and what was written to it and is not sent yet takes that
@@ -140,7 +107,7 @@ impl Fs {
         let is_now = !matches!(set.mtime, Some(SetTime::At(_)));
         let is_cut_alone = is_now && *set == SetAttr { size: set.size, mtime: set.mtime, ..SetAttr::default() };
         let file = self.inner.files.get(ino)?;
-        let attr = self.cache().attr(self.inner.context.promises(), ino)?;
+        let attr = self.inner.meta.cached_attr(ino)?;
         // Cutting takes privileges away.
         if !is_cut_alone || attr.mode & 0o6000 != 0 || attr.rights.is_some() || Some(self.stat(&attr).size) != set.size
         {
@@ -148,7 +115,7 @@ impl Fs {
         }
         {
             let mut state = file.state();
-            if state.dirty.is_empty() || state.is_in_doubt(|| self.content_life(ino)) {
+            if state.dirty.is_empty() || state.is_in_doubt(|| self.inner.meta.content_life(ino)) {
                 return None;
             }
             state.mtime = self.client().now();
@@ -219,7 +186,7 @@ impl Fs {
     }
 
     fn stat_below(&self, found: &Attr, pending: Option<Pending>) -> Stat {
-        let (attr, is_right) = self.cache().newest(self.inner.context.promises(), found);
+        let (attr, is_right) = self.inner.meta.newest_attr(found);
         let mut stat = Stat {
             ino: self.inner.kernel.shown_ino(attr.ino),
             kind: attr.kind,
@@ -251,9 +218,5 @@ impl Fs {
             stat.atime = stat.atime.max(accessed);
         }
         stat
-    }
-
-    pub(super) fn cache(&self) -> &Cache {
-        &self.inner.cache
     }
 }

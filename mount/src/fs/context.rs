@@ -14,7 +14,7 @@ pub use failures::{Failures, Told, lost};
 use crate::client::{CallError, Client, ContentKeys, Patience, Promises, Reply};
 use crate::error::FsError;
 use bytes::Bytes;
-use proto::message::{Attr, Op, Outcome, View};
+use proto::message::{Op, View};
 use std::time::Duration;
 
 /// How often whoever waits for the server, and need not, looks whether it is heard.
@@ -91,12 +91,4 @@ impl Context {
 
 pub async fn call(client: &Client, view: View, patience: &Patience) -> Result<Reply, CallError> {
     client.call(Op::View(view), Bytes::new(), patience).await
-}
-
-/// The attributes that an answer consists of.
-pub fn entry(reply: Reply, op: &'static str) -> Result<Attr, FsError> {
-    match reply.outcome {
-        Outcome::Entry(attr) => Ok(attr),
-        _ => Err(FsError::WrongAnswer { op }),
-    }
 }

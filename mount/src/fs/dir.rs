@@ -10,18 +10,16 @@
 
 use super::Fs;
 use super::attrs::Stat;
-use super::cache::{CachedEntry, Found};
 use super::context::Told;
-use crate::client::{Patience, Reply};
+use super::meta::{CachedEntry, Found, PAGE_ENTRIES, Page};
+use crate::client::Patience;
 use crate::error::FsError;
-use proto::message::{Attr, Cursor, FileKind, Listed, Listing, Outcome, View};
-use proto::{Ino, Name};
+use proto::Ino;
+use proto::message::{Attr, Cursor, FileKind, Listed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Entries asked for at once; the server gives fewer where they would not fit one record.
-pub(super) const PAGE_ENTRIES: u32 = 1024;
 /// Entries given from the cache at once; the kernel's buffer takes fewer.
 const CACHED_ENTRIES: usize = 256;
 
@@ -65,29 +63,6 @@ impl Drop for Place {
     }
 }
 
-pub(super) struct Page {
-    /// The offset that this page was asked for with; 0 is the beginning.
-    after: u64,
-    entries: Vec<Listed>,
-    end: bool,
-}
-
-impl Page {
-    /// The entries behind `offset`, if the page knows them.
-    fn behind(&self, offset: u64) -> Option<&[Listed]> {
-        let last = self.entries.last().map_or(self.after, |e| e.cursor().hash);
-        if offset < self.after || (offset >= last && !self.end) {
-            return None;
-        }
-        let from = self.entries.partition_point(|e| e.cursor().hash <= offset);
-        Some(&self.entries[from..])
-    }
-
-    fn next(&self) -> Option<u64> {
-        (!self.end).then(|| self.entries.last().map_or(self.after, |e| e.cursor().hash))
-    }
-}
-
 impl DirHandle {
     fn place(&self) -> std::sync::MutexGuard<'_, Place> {
         // Pages are replaced whole.
@@ -98,7 +73,7 @@ impl DirHandle {
 impl Fs {
     pub fn opendir(&self, ino: u64) -> u64 {
         let dir = self.ino(ino);
-        let told = self.inner.locals.told_of(dir);
+        let told = self.inner.meta.refusals_seen(dir);
         self.inner.handles.add_dir(DirHandle { dir, told, place: Mutex::default() })
     }
 
@@ -191,15 +166,15 @@ impl Fs {
                 listed.iter().filter_map(|listed| self.listed_entry(handle.dir, listed, stats)).collect();
             match listed.last() {
                 // Nothing of it is left, and no entries would mean the end.
-                Some(last) if shown.is_empty() && !page.end => offset = last.cursor().hash,
-                _ => return Ok((shown, page.end)),
+                Some(last) if shown.is_empty() && !page.is_last() => offset = last.cursor().hash,
+                _ => return Ok((shown, page.is_last())),
             }
         }
     }
 
     /// What by now stands under a name that a page has, as far as that is known: it may have been changed here since.
     fn listed_entry(&self, dir: Ino, listed: &Listed, stats: bool) -> Option<DirEntry> {
-        let stat = match self.cache().lookup(self.inner.context.promises(), dir, &listed.name) {
+        let stat = match self.inner.meta.cached_name(dir, &listed.name) {
             Some(Found::Entry(attr)) => self.listed_stat(&attr),
             Some(Found::Absent) => return None,
             // The kernel is to ask for it again.
@@ -235,14 +210,14 @@ impl Fs {
         }
         let parent = match dir == self.inner.root {
             true => dir,
-            false => self.cache().attr_once(dir).and_then(|attr| attr.parent).unwrap_or(dir),
+            false => self.inner.meta.last_attr(dir).and_then(|attr| attr.parent).unwrap_or(dir),
         };
         out.push(dot(b"..", parent, 2));
     }
 
     /// From the cache, if the directory is known as a whole; and whether nothing follows.
     fn cached_entries(&self, dir: Ino, offset: u64, stats: bool) -> Option<(Vec<DirEntry>, bool)> {
-        let entries = self.cache().listing(self.inner.context.promises(), dir, offset, CACHED_ENTRIES)?;
+        let entries = self.inner.meta.cached_listing(dir, offset, CACHED_ENTRIES)?;
         if stats && entries.iter().any(|e| e.attr.is_none()) {
             return None;
         }
@@ -277,9 +252,9 @@ impl Fs {
             // One that was given up (the timeout of its own) is asked for again.
             Some(ahead) => match self.client().wait(ahead, patience).await? {
                 Ok(Ok(page)) => page,
-                _ => self.fetch_page(handle.dir, offset, PAGE_ENTRIES, patience).await?,
+                _ => self.inner.meta.fetch_page(handle.dir, offset, PAGE_ENTRIES, patience).await?,
             },
-            None => self.fetch_page(handle.dir, offset, PAGE_ENTRIES, patience).await?,
+            None => self.inner.meta.fetch_page(handle.dir, offset, PAGE_ENTRIES, patience).await?,
         };
         let page = Arc::new(page);
         let mut place = handle.place();
@@ -287,76 +262,9 @@ impl Fs {
         if let Some(next) = page.next() {
             let (fs, dir) = (self.clone(), handle.dir);
             let patience = Patience::within(self.config().close_timeout);
-            let fetch = async move { fs.fetch_page(dir, next, PAGE_ENTRIES, &patience).await };
+            let fetch = async move { fs.inner.meta.fetch_page(dir, next, PAGE_ENTRIES, &patience).await };
             place.ahead = Some(proto::task::spawn_on(self.inner.context.runtime(), fetch));
         }
         Ok(page)
-    }
-
-    /// Up to so many entries behind an offset.
-    async fn fetch_page(&self, dir: Ino, offset: u64, limit: u32, patience: &Patience) -> Result<Page, FsError> {
-        let reply = self.inner.context.view(page_view(dir, offset, limit), patience).await?;
-        self.learn_page(offset, reply)
-    }
-
-    /// Takes in what stands behind an offset.
-    pub(super) fn learn_page(&self, offset: u64, reply: Reply) -> Result<Page, FsError> {
-        let after = cursor_behind(offset);
-        let Outcome::Listing(listing) = &reply.outcome else {
-            return Err(FsError::WrongAnswer { op: "readdir" });
-        };
-        self.cache().learn(self.inner.context.promises(), &reply, |l| l.page(after.as_ref(), listing));
-        self.learn_targets(listing);
-        match reply.outcome {
-            // A page without entries that is not the end would be asked for for ever.
-            Outcome::Listing(Listing { entries, end, .. }) => {
-                Ok(Page { after: offset, end: end || entries.is_empty(), entries })
-            }
-            _ => unreachable!("matched above"),
-        }
-    }
-}
-
-/// Asks for up to so many entries behind an offset.
-pub(super) fn page_view(dir: Ino, offset: u64, limit: u32) -> View {
-    View::Readdir { dir, after: cursor_behind(offset), limit }
-}
-
-fn cursor_behind(offset: u64) -> Option<Cursor> {
-    (offset > 0).then(|| Cursor { hash: offset, name: last_name() })
-}
-
-/// The name that sorts behind all others: a cursor with it stands behind every
-/// entry of its hash.
-fn last_name() -> Name {
-    Name::new(&[0xff; Name::MAX_BYTES]).expect("it is as long as a name may be, and has no slash")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::fixture;
-    use proto::Time;
-
-    fn listed(name: &str) -> Listed {
-        let name = Name::new(name.as_bytes()).expect("a name");
-        Listed { name, attr: fixture::file(Time::default()), target: None }
-    }
-
-    #[test]
-    fn a_page_knows_what_stands_behind_an_offset() {
-        let mut entries: Vec<Listed> = (0..10).map(|i| listed(&format!("n{i}"))).collect();
-        entries.sort_by_key(Listed::cursor);
-        let hashes: Vec<u64> = entries.iter().map(|e| e.cursor().hash).collect();
-        let mut page = Page { after: 0, entries, end: false };
-        assert_eq!(page.behind(0).map(<[Listed]>::len), Some(10));
-        assert_eq!(page.behind(hashes[3]).map(<[Listed]>::len), Some(6));
-        // An offset between two entries, as after a removal, loses and repeats nothing.
-        assert_eq!(page.behind(hashes[3] + 1).map(<[Listed]>::len), Some(6));
-        assert!(page.behind(hashes[9]).is_none(), "that is the next page's");
-        assert_eq!(page.next(), Some(hashes[9]));
-        page.end = true;
-        assert_eq!(page.behind(hashes[9]).map(<[Listed]>::len), Some(0));
-        assert_eq!(page.next(), None);
     }
 }

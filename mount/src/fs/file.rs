@@ -8,16 +8,16 @@ use super::context::{Failures, Told};
 use super::dirty::Dirty;
 use super::kernel::{Pages, PagesDropped};
 use super::locktable::{InodeLocks, LostFlag};
+use super::meta::Life;
 use super::names::NewNode;
 use super::pack::{Draft, Pack, Stage, Through};
 use super::prefetch::Sequence;
-use super::stamps::Life;
 use super::writeback::Sent;
 use super::{Caller, Fs};
-use crate::client::{Known, Patience, Submitted};
+use crate::client::{Known, Patience};
 use crate::error::FsError;
 use bytes::Bytes;
-use proto::message::{FileKind, Op, Outcome, View};
+use proto::message::FileKind;
 use proto::planted::{Bug, planted};
 use proto::{Ino, Position, SessionId, Time};
 use std::collections::{BTreeMap, VecDeque};
@@ -25,9 +25,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 use tokio::time::Instant;
-
-/// Extents asked for when a file is opened: most files have fewer.
-const OPEN_EXTENTS: u32 = 64;
 
 /// A file that has just been opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -326,7 +323,7 @@ impl Fs {
         let ino = self.ino(ino);
         // Before asking, so that the server's "its last name is gone" finds it open.
         let file = self.hold(ino);
-        let version = match self.known_version(ino) {
+        let version = match self.inner.meta.known_version(ino) {
             Some(version) => {
                 self.read_neighbours(ino, how, false);
                 Ok(version)
@@ -355,45 +352,24 @@ impl Fs {
         }
     }
 
-    /// The version of a file's content, if that is known without asking.
-    pub(super) fn known_version(&self, ino: Ino) -> Option<Position> {
-        self.cache().content(self.inner.context.promises(), ino, 0, 0).map(|content| content.version)
-    }
-
     /// The version of a file's content, from what is being asked ahead about it, or by asking.
     async fn awaited_version(&self, ino: Ino, how: OpenHow, patience: &Patience) -> Result<Position, FsError> {
         // In this order: an answer is known before it stops being asked for.
-        let is_seen_to = self.is_neighbour_asked(ino) || self.known_version(ino).is_some();
+        let is_seen_to = self.is_neighbour_asked(ino) || self.inner.meta.known_version(ino).is_some();
         // What a program waits for goes first, by itself.
-        let asked = (!is_seen_to).then(|| self.ask_version(ino));
+        let asked = (!is_seen_to).then(|| self.inner.meta.ask_version(ino));
         self.read_neighbours(ino, how, true);
         let asked = match asked {
             Some(asked) => asked,
             None => {
                 self.neighbour_arrives(ino, patience).await?;
-                if let Some(version) = self.known_version(ino) {
+                if let Some(version) = self.inner.meta.known_version(ino) {
                     return Ok(version);
                 }
-                self.ask_version(ino)
+                self.inner.meta.ask_version(ino)
             }
         };
-        self.content_version(asked, patience).await
-    }
-
-    /// Asks for it, and for what comes along; somebody waits for that.
-    fn ask_version(&self, ino: Ino) -> Submitted {
-        let asked = self.client().submit(Op::View(content_view(ino)), Bytes::new());
-        self.client().somebody_waits();
-        asked
-    }
-
-    /// Takes in the answer.
-    async fn content_version(&self, asked: Submitted, patience: &Patience) -> Result<Position, FsError> {
-        let reply = self.client().wait(asked, patience).await??;
-        let Outcome::Extents { attr, .. } = &reply.outcome else { return Err(FsError::WrongAnswer { op: "open" }) };
-        let version = attr.version;
-        self.learn_extents(0, reply);
-        Ok(version)
+        self.inner.meta.content_version(asked, patience).await
     }
 
     /// Makes a file and opens it. One that somebody else has made meanwhile is `Exists`.
@@ -482,11 +458,11 @@ impl Fs {
         self.let_go(&handle.file);
         Ok(())
     }
-}
 
-/// Asks for what opening a file takes.
-pub(super) fn content_view(ino: Ino) -> View {
-    View::Extents { ino, from: 0, limit: OPEN_EXTENTS }
+    /// The session that holds a lock on the file, if any.
+    pub(super) fn locked_in(&self, ino: Ino) -> Option<SessionId> {
+        self.inner.files.get(ino)?.locks().session()
+    }
 }
 
 /// How a file is opened.

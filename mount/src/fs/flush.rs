@@ -1,9 +1,8 @@
 //! Who waits for what was written, and until it has got how far: close, fsync, and whatever is to come behind it.
 
 use super::Fs;
-use super::cache::Found;
 use super::file::{File, FileHandle, Progress};
-use super::stamps::Life;
+use super::meta::Found;
 use crate::client::{CallError, Patience};
 use crate::error::FsError;
 use proto::message::Attr;
@@ -51,7 +50,7 @@ impl Fs {
         self.write_back(&handle, patience, Progress::is_safe).await?;
         if !self.client().stored(patience).await? {
             self.write_back(&handle, patience, Progress::is_answered).await?;
-            self.all_settled(patience).await?;
+            self.inner.meta.all_settled(patience).await?;
         }
         self.check_locks(&handle)?;
         Ok(self.client().sync(patience).await?)
@@ -62,9 +61,9 @@ impl Fs {
     pub async fn fsyncdir(&self, handle: u64, patience: &Patience) -> Result<(), FsError> {
         let handle = self.inner.handles.dir(handle)?;
         if !self.client().stored(patience).await? {
-            self.all_settled(patience).await?;
+            self.inner.meta.all_settled(patience).await?;
         }
-        self.inner.locals.tell(handle.dir, &handle.told)?;
+        self.inner.meta.report_refusals(handle.dir, &handle.told)?;
         Ok(self.client().sync(patience).await?)
     }
 
@@ -85,7 +84,7 @@ impl Fs {
             written = written.and(file.state().failures.untold().cloned().map_or(Ok(()), Err));
         }
         waited?;
-        self.all_settled(&patience).await?;
+        self.inner.meta.all_settled(&patience).await?;
         patience.wait(self.tell_accessed()).await??;
         written
     }
@@ -168,7 +167,7 @@ impl Fs {
         if self.inner.budget.used() == 0 {
             return Ok(());
         }
-        let files = match self.cache().lookup(self.inner.context.promises(), dir, name) {
+        let files = match self.inner.meta.cached_name(dir, name) {
             Some(Found::Absent) => Vec::new(),
             Some(Found::Entry(Attr { ino, .. }) | Found::Inode(ino)) => Vec::from_iter(self.inner.files.get(ino)),
             None => self.inner.files.all(),
@@ -197,7 +196,7 @@ impl Fs {
     /// what has been written, as in round [`DOUBTS`]: what is in doubt then is younger than the call.
     pub(super) async fn clear_doubt(&self, file: &Arc<File>, round: u32, patience: &Patience) -> Result<bool, FsError> {
         let (overtaken, is_all) = {
-            let (state, life) = (file.state(), self.content_life(file.ino));
+            let (state, life) = (file.state(), self.inner.meta.content_life(file.ino));
             // Where something appended stands is told by its own answer alone.
             (state.overtaken(life), round >= DOUBTS || state.may_stand_elsewhere(|| life))
         };
@@ -211,12 +210,7 @@ impl Fs {
 
     /// Whether others' changes may have moved something that was written here, or stand over it.
     pub(super) fn is_in_doubt(&self, file: &File) -> bool {
-        file.state().is_in_doubt(|| self.content_life(file.ino))
-    }
-
-    /// Of the promise about a file's content, if that counts.
-    pub(super) fn content_life(&self, ino: Ino) -> Option<Life> {
-        self.cache().content_life(self.inner.context.promises(), ino)
+        file.state().is_in_doubt(|| self.inner.meta.content_life(file.ino))
     }
 
     /// Before content is changed or asked about in the file's map: all that was written is answered for.

@@ -14,9 +14,7 @@
 //!   and later calls on the file wait for that.
 
 use super::Fs;
-use super::changing::reshaped;
 use super::file::{File, FileHandle};
-use super::local::Plan;
 use super::locktable::{Asking, Here};
 use crate::client::{CallError, First, Patience, Reply, Submitted};
 use crate::error::FsError;
@@ -115,19 +113,17 @@ impl Fs {
     ) -> Option<Result<Position, FsError>> {
         let ino = handle.file.ino;
         handle.file.locks().with_owners(|owners| {
-            let done = self.locally(|fs, local, _| {
-                let version = local.version(ino)?;
-                let session = fs.client().sends_in().filter(|_| fs.client().sends_at_once())?;
+            let op = LockOp::Lock { ino, lock, wait: false };
+            let done = self.inner.meta.lock_locally(ino, op, self.loss_handler(ino), |version| {
+                let session = self.client().sends_in().filter(|_| self.client().sends_at_once())?;
                 match owners.find(&Held { session, lock }) {
                     Here::Free => {}
                     Here::Taken if !wait => return Some(Err(Refusal::WouldBlock)),
                     Here::Taken | Here::Unknown => return None,
                 }
-                let op = LockOp::Lock { ino, lock, wait: false };
-                Some(Ok(Plan::lock(ino, session, op, (session, version))))
+                Some(Ok((session, (session, version))))
             })?;
-            Some(done.map(|done| {
-                let (session, version) = done.value;
+            Some(done.map(|(session, version)| {
                 owners.add(lock, session, number, handle.lost_flag().clone());
                 version
             }))
@@ -263,16 +259,9 @@ impl Fs {
 
     /// Whether a lock's end is answered for here.
     fn unlock_here(&self, ino: Ino, op: LockOp) -> bool {
-        let done = self.locally(|fs, local, _| {
-            local.version(ino)?;
-            Some(Ok(Plan::lock(ino, fs.client().sends_in()?, op, ())))
-        });
+        let decide = |_| Some(Ok((self.client().sends_in()?, ())));
+        let done = self.inner.meta.lock_locally(ino, op, self.loss_handler(ino), decide);
         matches!(done, Some(Ok(_)))
-    }
-
-    /// The session whose lock a change of content is made under, if there is one.
-    pub(super) fn locked_in(&self, op: &Op) -> Option<SessionId> {
-        self.inner.files.get(reshaped(op)?)?.locks().session()
     }
 
     /// What each use of an open file begins with. Fails if that had a lock that has been lost.
@@ -293,7 +282,7 @@ impl Fs {
     }
 
     /// What was answered for here about a file's locks did not get to the server.
-    pub(super) fn locks_unsent(&self, ino: Ino, error: &CallError) {
+    fn locks_unsent(&self, ino: Ino, error: &CallError) {
         let Some(file) = self.inner.files.get(ino).filter(|_| !matches!(error, CallError::Closed)) else { return };
         let fs = self.clone();
         // Whoever submits it may be the first to hear, and holds what is needed for this.
@@ -340,6 +329,16 @@ impl Fs {
             // A panic in it would only cost the message.
             let _ = proto::task::offload(tell).await;
         });
+    }
+
+    /// A callback for a locally completed lock request that fails on the server.
+    fn loss_handler(&self, ino: Ino) -> impl FnOnce(&CallError) + Send + use<> {
+        let fs = Arc::downgrade(&self.inner);
+        move |error: &CallError| {
+            if let Some(fs) = Fs::if_there(&fs) {
+                fs.locks_unsent(ino, error);
+            }
+        }
     }
 }
 

@@ -5,25 +5,16 @@
 //! (times, links), so it is noted without asking.
 
 use super::attrs::Stat;
-use super::cache::{Found, Lesson, Looked};
-use super::changing::Changing;
-use super::large::Look;
-use super::local::RoomToMake;
+use super::meta::{Found, Look, RoomToMake};
 use super::{Caller, Fs};
-use crate::client::{CallError, Forget, Patience, Reply};
+use crate::client::{Forget, Patience};
 use crate::error::FsError;
 use bytes::Bytes;
-use proto::message::{
-    Attr, Delete, FileKind, Listed, Listing, NewInode, Op, Outcome, Owner, Refusal, RenameHow, Upload, View,
-};
-use proto::planted::{Bug, planted};
+use proto::message::{Attr, Delete, FileKind, NewInode, Owner, Refusal, RenameHow};
 use proto::{Ino, Name};
 
 /// Linux allows no longer one.
 const MAX_TARGET_BYTES: usize = 4095;
-
-/// How often a name is looked up while what it is of is given other names by this mount.
-const LOOKS: u32 = 4;
 
 /// What a new inode is to be.
 #[derive(Clone, Copy, Debug)]
@@ -58,16 +49,16 @@ impl Fs {
 
     /// What was last known of a name, for whoever cannot be told what it is now. Nobody is to keep it.
     pub fn last_known(&self, dir: u64, name: &[u8]) -> Option<Stat> {
-        let ino = self.cache().name_once(self.ino(dir), &Name::new(name).ok()?)?;
-        Some(Stat { covering: None, ..self.stat(&self.cache().attr_once(ino)?) })
+        let ino = self.inner.meta.last_inode(self.ino(dir), &Name::new(name).ok()?)?;
+        Some(Stat { covering: None, ..self.stat(&self.inner.meta.last_attr(ino)?) })
     }
 
     async fn lookup_attr(&self, dir: Ino, name: &Name, patience: &Patience) -> Result<Attr, FsError> {
-        let mut found = self.cache().lookup(self.inner.context.promises(), dir, name);
+        let mut found = self.inner.meta.cached_name(dir, name);
         // It may be among those that are on their way, or have come just now.
         if found.is_none() {
             self.listing_arrives(dir, patience).await?;
-            found = self.cache().lookup(self.inner.context.promises(), dir, name);
+            found = self.inner.meta.cached_name(dir, name);
         }
         let is_unknown = found.is_none();
         if !is_unknown {
@@ -80,7 +71,7 @@ impl Fs {
                 let asked = tokio::time::Instant::now();
                 // The listing is asked for behind the name, which is not to wait for it.
                 let around = async { is_unknown.then(|| self.look_around(dir)) };
-                match tokio::join!(biased; self.ask_for_name(dir, name, patience), around).0 {
+                match tokio::join!(biased; self.inner.meta.ask_for_name(dir, name, patience), around).0 {
                     Err(error) if error.is(Refusal::NotFound) => (Look::Absent(asked.elapsed()), Err(error)),
                     result => (Look::There(asked.elapsed()), Ok(result?)),
                 }
@@ -88,45 +79,6 @@ impl Fs {
         };
         self.look_further(dir, name, look);
         result
-    }
-
-    async fn ask_for_name(&self, dir: Ino, name: &Name, patience: &Patience) -> Result<Attr, FsError> {
-        let mut left = LOOKS;
-        loop {
-            left -= 1;
-            match self.look_up(dir, name, patience).await? {
-                Looked::Before(_) if left > 0 => {}
-                Looked::Entry(attr) | Looked::Before(attr) => return Ok(attr),
-                Looked::Gone => return Err(FsError::refused(Refusal::NotFound)),
-            }
-        }
-    }
-
-    /// Asks what a name is of.
-    async fn look_up(&self, dir: Ino, name: &Name, patience: &Patience) -> Result<Looked, FsError> {
-        match self.inner.context.view(View::Lookup { dir, name: name.clone() }, patience).await {
-            Ok(Reply { outcome: Outcome::Entry(attr), at, order, granted, continued, .. }) => {
-                let mut looked = Looked::Gone;
-                self.cache().learn_from(self.inner.context.promises(), at, order, &granted, &continued, |l| {
-                    looked = l.found(dir, name, attr);
-                });
-                // It may have been changed here since it was asked for.
-                Ok(match self.cache().lookup(self.inner.context.promises(), dir, name) {
-                    Some(Found::Entry(newer)) => Looked::Entry(newer),
-                    Some(Found::Absent) => Looked::Gone,
-                    Some(Found::Inode(_)) | None => looked,
-                })
-            }
-            Ok(_) => Err(FsError::WrongAnswer { op: "lookup" }),
-            Err(error) => {
-                if let FsError::Call(CallError::Refused { refusal: Refusal::NotFound, at, order, granted }) = &error {
-                    self.cache().learn_from(self.inner.context.promises(), *at, *order, granted, &[], |l| {
-                        l.name(dir, name, None)
-                    });
-                }
-                Err(error)
-            }
-        }
     }
 
     /// Files, fifos, sockets and devices; an open file is [`Fs::create`].
@@ -168,7 +120,7 @@ impl Fs {
         }
         let node = NewNode { kind: FileKind::Symlink, mode: 0o777, rdev: 0 };
         let attr = self.make(who, self.ino(dir), name, node, Some(target), patience).await?;
-        self.cache().set_target(attr.ino, Bytes::copy_from_slice(target));
+        self.inner.meta.set_symlink_target(attr.ino, Bytes::copy_from_slice(target));
         Ok(self.stat(&attr))
     }
 
@@ -197,25 +149,18 @@ impl Fs {
             ino: None,
             reserved: false,
         };
-        self.one_more(patience).await?;
+        self.inner.meta.one_more(patience).await?;
         let (mut room, mut has_asked) = (RoomToMake::NotLookedFor, false);
-        if let Some(done) = self.make_locally(dir, &name, &new, &mut room) {
+        if let Some(done) = self.inner.meta.make_locally(dir, &name, &new, &mut room) {
             return done?.safe(patience).await;
         }
         if matches!(room, RoomToMake::Missing) {
             (room, has_asked) = (self.room_to_make(patience).await?, true);
-            if let Some(done) = self.make_locally(dir, &name, &new, &mut room) {
+            if let Some(done) = self.inner.meta.make_locally(dir, &name, &new, &mut room) {
                 return done?.safe(patience).await;
             }
         }
-        let (reply, _changing) = self.make_there(dir, &name, new, (room, has_asked), patience).await?;
-        let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "create" }) };
-        self.cache().learn(self.inner.context.promises(), &reply, |l| {
-            l.created(attr);
-            l.name(dir, &name, Some((attr.ino, attr.kind)));
-            l.dir_changed(dir, attr.ctime, i32::from(attr.kind == FileKind::Dir));
-        });
-        Ok(attr.clone())
+        self.make_there(dir, &name, new, (room, has_asked), patience).await
     }
 
     /// Lets the server make something, with room for it or without.
@@ -226,12 +171,11 @@ impl Fs {
         new: NewInode,
         (mut room, mut has_asked): (RoomToMake, bool),
         patience: &Patience,
-    ) -> Result<(Reply, Changing), FsError> {
+    ) -> Result<Attr, FsError> {
         loop {
             let has_room = room.find(self.client());
             let new = NewInode { reserved: has_room, ..new.clone() };
-            let create = Op::Upload(Upload::Create { dir, name: name.clone(), new });
-            match self.change_with(create, room.take(), patience).await {
+            match self.inner.meta.make_remotely(dir, name, new, room.take(), patience).await {
                 // There may be some that others have reserved; where the name is taken none is needed.
                 Err(error) if error.is(Refusal::QuotaExceeded) && !has_room && !has_asked => {
                     (room, has_asked) = (self.room_to_make(patience).await?, true);
@@ -244,37 +188,17 @@ impl Fs {
     pub async fn readlink(&self, ino: u64, patience: &Patience) -> Result<Bytes, FsError> {
         let ino = self.ino(ino);
         self.accessed(ino);
-        if let Some(target) = self.cache().target(ino) {
+        if let Some(target) = self.inner.meta.symlink_target(ino) {
             return Ok(target);
         }
         // Whoever follows it has looked for its name, which brings the listing along.
-        if let Some(dir) = self.parent(ino) {
+        if let Some(dir) = self.inner.meta.parent(ino) {
             self.listing_arrives(dir, patience).await?;
         }
-        if let Some(target) = self.cache().target(ino) {
+        if let Some(target) = self.inner.meta.symlink_target(ino) {
             return Ok(target);
         }
-        match self.inner.context.view(View::Readlink { ino }, patience).await?.outcome {
-            Outcome::Link(sealed) => {
-                let target = Bytes::from(self.inner.context.open_target(&sealed)?);
-                self.cache().set_target(ino, target.clone());
-                Ok(target)
-            }
-            _ => Err(FsError::WrongAnswer { op: "readlink" }),
-        }
-    }
-
-    /// Remembers where the symlinks of a listing point to.
-    pub(super) fn learn_targets(&self, listing: &Listing) {
-        for Listed { attr, target, .. } in &listing.entries {
-            if let Some(sealed) = target
-                && self.cache().target(attr.ino).is_none()
-                // Whoever asks for one that cannot be opened is told why.
-                && let Ok(target) = self.inner.context.open_target(sealed)
-            {
-                self.cache().set_target(attr.ino, Bytes::from(target));
-            }
-        }
+        self.inner.meta.fetch_target(ino, patience).await
     }
 
     pub async fn unlink(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<(), FsError> {
@@ -289,37 +213,23 @@ impl Fs {
 
     async fn remove(&self, dir: Ino, name: &Name, delete: Delete, patience: &Patience) -> Result<(), FsError> {
         self.before_publishing_name(dir, name, patience).await?;
-        self.one_more(patience).await?;
-        if let Some(done) = self.remove_locally(&delete) {
+        self.inner.meta.one_more(patience).await?;
+        if let Some(done) = self.inner.meta.remove_locally(&delete, self.when_named_written(dir, name)) {
             return done?.safe(patience).await;
         }
-        let (reply, _changing) = self.change(Op::Delete(delete), patience).await?;
-        let Outcome::Removed(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "remove" }) };
-        self.cache().learn(self.inner.context.promises(), &reply, |l| {
-            l.name(dir, name, None);
-            l.attr(attr);
-            l.dir_changed(dir, attr.ctime, -i32::from(attr.kind == FileKind::Dir));
-        });
-        Ok(())
+        self.inner.meta.remove_remotely(dir, name, delete, patience).await
     }
 
     pub async fn link(&self, ino: u64, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
         let (ino, dir, name) = (self.ino(ino), self.ino(dir), Name::new(name)?);
         self.before_publishing(ino, patience).await?;
-        self.one_more(patience).await?;
-        if let Some(done) = self.link_locally(ino, dir, &name) {
+        self.inner.meta.one_more(patience).await?;
+        if let Some(done) = self.inner.meta.link_locally(ino, dir, &name, self.when_written(ino)) {
             let attr = done?.safe(patience).await?;
             return Ok(self.stat(&attr));
         }
-        let (reply, _changing) =
-            self.change(Op::Upload(Upload::Link { ino, dir, name: name.clone() }), patience).await?;
-        let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "link" }) };
-        self.cache().learn(self.inner.context.promises(), &reply, |l| {
-            l.attr(attr);
-            l.name(dir, &name, Some((attr.ino, attr.kind)));
-            l.dir_changed(dir, attr.ctime, 0);
-        });
-        Ok(self.stat(attr))
+        let (attr, _changing) = self.inner.meta.link_remotely(ino, dir, &name, patience).await?;
+        Ok(self.stat(&attr))
     }
 
     pub async fn rename(
@@ -334,20 +244,14 @@ impl Fs {
         // Whoever finds a file under its new name finds all of it; and what is replaced may be open.
         self.before_publishing_name(from_dir, &from, patience).await?;
         self.before_publishing_name(to_dir, &to, patience).await?;
-        self.one_more(patience).await?;
-        if let Some(done) = self.rename_locally((from_dir, &from), (to_dir, &to), how) {
+        self.inner.meta.one_more(patience).await?;
+        let written = [self.when_named_written(from_dir, &from), self.when_named_written(to_dir, &to)];
+        if let Some(done) = self.inner.meta.rename_locally((from_dir, &from), (to_dir, &to), how, written) {
             done?.safe(patience).await?;
             self.moved((from_dir, &from), (to_dir, &to), how);
             return Ok(());
         }
-        let op = Upload::Rename { from_dir, from: from.clone(), to_dir, to: to.clone(), how };
-        let (reply, _changing) = self.change(Op::Upload(op), patience).await?;
-        let Outcome::Renamed { moved, other } = &reply.outcome else {
-            return Err(FsError::WrongAnswer { op: "rename" });
-        };
-        self.cache().learn(self.inner.context.promises(), &reply, |l| {
-            renamed(l, (from_dir, &from), (to_dir, &to), how, moved, other.as_deref());
-        });
+        let _changing = self.inner.meta.rename_remotely((from_dir, &from), (to_dir, &to), how, patience).await?;
         self.moved((from_dir, &from), (to_dir, &to), how);
         Ok(())
     }
@@ -356,44 +260,11 @@ impl Fs {
     /// delegation now.
     fn moved(&self, from: (Ino, &Name), to: (Ino, &Name), how: RenameHow) {
         let names = if how == RenameHow::Exchange { vec![to, from] } else { vec![to] };
-        let inodes = names.iter().filter_map(|(dir, name)| self.cache().name_once(*dir, name)).collect();
+        let inodes = names.iter().filter_map(|(dir, name)| self.inner.meta.last_inode(*dir, name)).collect();
         let is_kept = |(dir, name): &(Ino, &Name)| {
             !self.showing().name(self.inner.kernel.shown_ino(*dir), name.as_bytes()).is_zero()
         };
         let names = names.into_iter().filter(|name| !is_kept(name)).map(|(dir, name)| (dir, name.clone())).collect();
         self.inner.kernel.have_forgotten(Forget { inodes, names, until_ms: 0 }, Box::new(|| ()));
-    }
-}
-
-/// What a rename says of the names and inodes that it has touched.
-fn renamed(
-    l: &mut Lesson<'_>,
-    from: (Ino, &Name),
-    to: (Ino, &Name),
-    how: RenameHow,
-    moved: &Attr,
-    other: Option<&Attr>,
-) {
-    let is_dir = |attr: &Attr| attr.kind == FileKind::Dir;
-    l.attr(moved);
-    if !planted(Bug::RenameForgetsTarget) {
-        l.name(to.0, to.1, Some((moved.ino, moved.kind)));
-    }
-    // Two names of one inode, or one name: POSIX lets all stay.
-    if other.is_some_and(|other| other.ino == moved.ino) {
-        return;
-    }
-    if let Some(other) = other {
-        l.attr(other);
-    }
-    let left = other.filter(|_| how == RenameHow::Exchange);
-    l.name(from.0, from.1, left.map(|other| (other.ino, other.kind)));
-    for dir in [from.0, to.0] {
-        // Links of directories move only where a directory is involved, which is
-        // rare; then they are asked about again.
-        match is_dir(moved) || other.is_some_and(is_dir) {
-            true => l.attr_changed(dir),
-            false => l.dir_changed(dir, moved.ctime, 0),
-        }
     }
 }

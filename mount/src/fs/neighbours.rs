@@ -19,8 +19,8 @@ mod around;
 
 use super::Fs;
 use super::ahead::{Asked, Asking};
-use super::cache::CachedEntry;
-use super::file::{OpenHow, content_view};
+use super::file::OpenHow;
+use super::meta::{CachedEntry, content_view};
 use crate::client::Patience;
 use crate::error::FsError;
 use around::Around;
@@ -313,7 +313,7 @@ impl Fs {
 
     /// Notes that a file has been opened, and sets on its way what will be opened next.
     pub(super) fn read_neighbours(&self, ino: Ino, how: OpenHow, waited: bool) {
-        let Some(Attr { parent: Some(dir), size, .. }) = self.cache().attr_once(ino) else { return };
+        let Some(Attr { parent: Some(dir), size, .. }) = self.inner.meta.last_attr(ino) else { return };
         let trips = self.client().trips();
         let mut reads = self.inner.neighbours.reads.lock().unwrap_or_else(PoisonError::into_inner);
         let far = UNREAD_NEAR + UNREAD_EACH_MS * trips.least_ms as usize;
@@ -349,11 +349,11 @@ impl Fs {
         let by = reads.order.is();
         let dirs_in = |dir| {
             let named = |name: &Name, ino| (name.clone(), ino);
-            let mut dirs = self.cache().dirs_in(self.inner.context.promises(), dir, MAX_SORTED, named);
+            let mut dirs = self.inner.meta.cached_subdirs(dir, MAX_SORTED, named);
             by.sort(&mut dirs, |(name, ino)| (name, *ino));
             dirs.into_iter().map(|(_, ino)| ino).collect()
         };
-        let others = std::iter::once_with(|| behind(dir, |dir| self.parent(dir), dirs_in));
+        let others = std::iter::once_with(|| behind(dir, |dir| self.inner.meta.parent(dir), dirs_in));
         let mut dirs = std::iter::once(dir).chain(others.flatten());
         let mut coming = Vec::new();
         while coming.len() < wanted {
@@ -362,7 +362,7 @@ impl Fs {
                 break;
             };
             let next = self.next_in(reads.dir(dir), by, dir, ino, wanted - coming.len());
-            let is_empty = |ino: &Ino| self.cache().attr_once(*ino).is_some_and(|attr| attr.size == 0);
+            let is_empty = |ino: &Ino| self.inner.meta.last_attr(*ino).is_some_and(|attr| attr.size == 0);
             let (empty, others): (Vec<Ino>, _) = next.into_iter().partition(is_empty);
             coming.extend(reads.asks(dir, others));
             coming.extend(empty.into_iter().filter(|ino| !self.is_neighbour_asked(*ino)));
@@ -374,7 +374,7 @@ impl Fs {
     /// with many more entries than that hardly any guess would be right.
     fn guessed(&self, dir: Ino, but: Ino, coming: &[Ino], wanted: usize) -> Vec<Ino> {
         let most = 4 * wanted;
-        let all = if most == 0 { None } else { self.cache().listing(self.inner.context.promises(), dir, 0, most) };
+        let all = if most == 0 { None } else { self.inner.meta.cached_listing(dir, 0, most) };
         let all = all.filter(|all| all.len() < most).unwrap_or_default();
         let is_new = |ino| !coming.contains(&ino) && !self.is_neighbour_asked(ino);
         let unread = all.iter().filter(|entry| self.is_ahead(entry, but) && is_new(entry.ino));
@@ -390,12 +390,11 @@ impl Fs {
     /// Whether a file comes behind another one in the listing, by age and by name: itself, or the directories that they are in,
     /// where their ways part. `None` where that is not known.
     fn is_behind(&self, last: (Ino, Ino), file: (Ino, Ino)) -> Option<[bool; 3]> {
-        let up = |(dir, _): &(Ino, Ino)| Some((self.parent(*dir).filter(|parent| parent != dir)?, *dir));
+        let up = |(dir, _): &(Ino, Ino)| Some((self.inner.meta.parent(*dir).filter(|parent| parent != dir)?, *dir));
         let way = |from| std::iter::successors(Some(from), up).take(MAX_UP);
         let (dir, last, next) = way(file)
             .find_map(|(dir, next)| way(last).find(|(of, _)| *of == dir).map(|(_, last)| (dir, last, next)))?;
-        let [(last_hash, last_name), (hash, name)] =
-            self.cache().names_of(self.inner.context.promises(), dir, [last, next], MAX_SORTED)?;
+        let [(last_hash, last_name), (hash, name)] = self.inner.meta.cached_names_of(dir, [last, next], MAX_SORTED)?;
         (last != next).then_some([hash > last_hash, next > last, name > last_name])
     }
 
@@ -404,19 +403,11 @@ impl Fs {
         if walk.is_done {
             return Vec::new();
         }
-        if let Some(mut next) =
-            self.cache().large(self.inner.context.promises(), dir, |large, _| large.coming_behind(ino, wanted))
-        {
-            next.retain(|next| {
-                self.cache().attr(self.inner.context.promises(), *next).is_some_and(|attr| self.is_unread(&attr))
-            });
+        if let Some(mut next) = self.inner.meta.with_large_dir(dir, |large, _| large.coming_behind(ino, wanted)) {
+            next.retain(|next| self.inner.meta.cached_attr(*next).is_some_and(|attr| self.is_unread(&attr)));
             return next;
         }
-        let all = if by == By::Listing {
-            None
-        } else {
-            self.cache().listing(self.inner.context.promises(), dir, 0, MAX_SORTED)
-        };
+        let all = if by == By::Listing { None } else { self.inner.meta.cached_listing(dir, 0, MAX_SORTED) };
         match all {
             Some(mut all) if all.len() < MAX_SORTED => {
                 by.sort(&mut all, |entry| (&entry.name, entry.ino));
@@ -438,7 +429,7 @@ impl Fs {
         let mut next = Vec::new();
         while next.len() < wanted
             && !walk.is_done
-            && let Some(entries) = self.cache().listing(self.inner.context.promises(), dir, walk.after, BATCH_MAX)
+            && let Some(entries) = self.inner.meta.cached_listing(dir, walk.after, BATCH_MAX)
         {
             let Some(last) = entries.last() else {
                 walk.is_done = true;
@@ -463,7 +454,7 @@ impl Fs {
 
     /// A file whose content is not known.
     fn is_unread(&self, attr: &Attr) -> bool {
-        attr.kind == FileKind::File && self.known_version(attr.ino).is_none()
+        attr.kind == FileKind::File && self.inner.meta.known_version(attr.ino).is_none()
     }
 
     /// Of each [`AT_ONCE`] files up to `bytes` of content are fetched.
@@ -485,8 +476,8 @@ impl Fs {
             // Each by itself: one that others have may come late, and whoever opens another one does not wait for it.
             self.take_ahead(submitted, move |fs, reply| {
                 if let Some(reply) = reply {
-                    fs.learn_extents(0, reply);
-                    let content = fs.cache().content(fs.inner.context.promises(), ino, 0, FIRST_BYTES);
+                    fs.inner.meta.learn_extents(0, reply);
+                    let content = fs.inner.meta.cached_content(ino, 0, FIRST_BYTES);
                     let take =
                         |size| room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |room| room.checked_sub(size));
                     if let Some(content) = content.filter(|content| take(content.size.min(FIRST_BYTES)).is_ok()) {

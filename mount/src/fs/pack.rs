@@ -7,7 +7,7 @@
 
 use super::budget::room;
 use super::dirty::Segment;
-use super::stamps::Life;
+use super::meta::Life;
 use crate::client::Known;
 use crate::error::FsError;
 use bytes::{Bytes, BytesMut};

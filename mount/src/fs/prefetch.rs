@@ -156,7 +156,7 @@ impl Fs {
             let patience = Patience::within(fs.config().close_timeout);
             while let Some(range) = unknown.pop_front() {
                 // What cannot be fetched ahead will be asked for, and then says why.
-                let Ok((_, parts)) = fs.content(ino, range.start, range.end, &patience).await else { break };
+                let Ok((_, parts)) = fs.inner.meta.content(ino, range.start, range.end, &patience).await else { break };
                 // One answer mostly tells of the next places too.
                 unknown = fs.load_known(ino, parts, unknown);
             }
@@ -166,7 +166,7 @@ impl Fs {
 
     /// A reader in sequence is past a range of a file: that leaves memory, as far as its extents are known.
     fn drop_blocks(&self, ino: Ino, range: Range<u64>) {
-        let content = self.cache().content(self.inner.context.promises(), ino, range.start, range.end);
+        let content = self.inner.meta.cached_content(ino, range.start, range.end);
         for part in content.and_then(|content| content.parts.ok()).into_iter().flatten() {
             if let Part::Data(extent) = part {
                 self.inner.chunks.evict_behind(&extent);
@@ -183,7 +183,7 @@ impl Fs {
     ) -> VecDeque<Range<u64>> {
         let mut unknown = VecDeque::new();
         for range in ranges {
-            let content = self.cache().content(self.inner.context.promises(), ino, range.start, range.end);
+            let content = self.inner.meta.cached_content(ino, range.start, range.end);
             match content.and_then(|content| content.parts.ok()) {
                 Some(known) => parts.extend(known),
                 None => unknown.push_back(range),

@@ -47,7 +47,7 @@ impl Fs {
         if uid == 0 {
             return Ok(());
         }
-        let attr = self.attr(self.ino(ino), patience).await?;
+        let attr = self.inner.meta.attr(self.ino(ino), patience).await?;
         // Kernels before Linux 5.11 take these bits away themselves, in the name of who writes.
         let is_disarmed =
             set.mode.is_some_and(|mode| mode != attr.mode && mode | attr.mode & (SETUID | SETGID) == attr.mode);
@@ -59,7 +59,7 @@ impl Fs {
 
     /// Whether a write to this file, which is open, may have to take something from it first: [`Fs::disarm`].
     pub fn is_armed(&self, ino: u64) -> bool {
-        let known = self.cache().attr_once(self.ino(ino));
+        let known = self.inner.meta.last_attr(self.ino(ino));
         known.is_none_or(|attr| disarmed(attr.mode) != attr.mode || has_capability(&attr))
     }
 
@@ -71,7 +71,7 @@ impl Fs {
         keeps_setid: impl FnOnce() -> bool,
         patience: &Patience,
     ) -> Result<(), FsError> {
-        let attr = self.attr_once(self.ino(ino), patience).await?;
+        let attr = self.inner.meta.attr_once(self.ino(ino), patience).await?;
         if has_capability(&attr) {
             self.removexattr(ino, Rights::CAPABILITY, patience).await?;
         }
@@ -98,7 +98,7 @@ impl Fs {
         if set.mode.is_some() || !(changes_owner || set.size.is_some()) {
             return Ok(set);
         }
-        let attr = self.attr_once(self.ino(ino), patience).await?;
+        let attr = self.inner.meta.attr_once(self.ino(ino), patience).await?;
         let mode = disarmed(attr.mode);
         if attr.kind == FileKind::Dir || mode == attr.mode || (!changes_owner && keeps_setid()) {
             return Ok(set);

@@ -2,19 +2,16 @@
 //! memory or on the server. Nothing is read whole; holes are zeros.
 
 use super::Fs;
-use super::context::{ExtentMap, Part};
+use super::context::Part;
 use super::file::File;
-use crate::client::{CallError, Patience, Reply, part};
+use crate::client::{CallError, Patience, part};
 use crate::error::FsError;
 use bytes::Bytes;
 use proto::Ino;
-use proto::message::{Outcome, View};
+use proto::message::View;
 use proto::planted::{Bug, planted};
 use std::sync::Arc;
 use std::time::Duration;
-
-/// Extents asked for at once: 128 MiB of a file written in sequence.
-const READ_EXTENTS: u32 = 256;
 
 /// After these times a file is looked at anew whose content was not there.
 const LOOK_AGAIN: [Duration; 3] = [Duration::from_millis(20), Duration::from_millis(200), Duration::from_millis(1000)];
@@ -24,10 +21,6 @@ const CUTS_AWAITED: u32 = 64;
 
 /// So often a read looks anew at what was written here, if that has moved on while the map was waited for.
 const WRITTEN_AGAIN: u32 = 2;
-
-/// So often a map that takes several answers is begun anew because the file has changed between them. Then the read goes on
-/// with parts of several versions, or it would never end while another mount writes.
-const MAP_AGAIN: u32 = 4;
 
 /// What was written here in a range, and is not answered for.
 #[derive(Default)]
@@ -47,7 +40,7 @@ impl Fs {
             match self.read_once(handle, offset, len, patience).await {
                 // Another mount has just replaced it, or it was merged with others, which nobody is told.
                 Err(FsError::Call(CallError::ChunkMissing { .. })) => {
-                    self.cache().forget_extents(self.inner.handles.file(handle)?.file.ino);
+                    self.inner.meta.forget_extents(self.inner.handles.file(handle)?.file.ino);
                     patience.wait(tokio::time::sleep(wait)).await?;
                 }
                 done => return self.still_locked(handle, done?, patience).await,
@@ -131,12 +124,13 @@ impl Fs {
         loop {
             // It may be cut again meanwhile, and what is written behind that belongs over no earlier map.
             for _ in 0..if planted(Bug::ReadWaitsOnce) { 1 } else { CUTS_AWAITED } {
-                if !self.reshaped(file.ino, patience).await? {
+                if !self.inner.meta.reshaped(file.ino, patience).await? {
                     break;
                 }
                 written = self.written(file, offset, len, patience).await?;
             }
-            let (size, parts) = self.content(file.ino, offset, offset.saturating_add(len.into()), patience).await?;
+            let (size, parts) =
+                self.inner.meta.content(file.ino, offset, offset.saturating_add(len.into()), patience).await?;
             // The map may have what came behind it (later writes, also of others, or a cut), or another end to append at.
             let is_as_it_was = || !self.is_in_doubt(file) && written.as_of == as_of(file);
             let is_elsewhere = written.overlay.is_empty() && offset.saturating_add(len.into()) <= size;
@@ -158,7 +152,7 @@ impl Fs {
 
     async fn written(&self, file: &Arc<File>, offset: u64, len: u32, patience: &Patience) -> Result<Written, FsError> {
         let overlay = || {
-            let (as_of, life) = (as_of(file), || self.content_life(file.ino));
+            let (as_of, life) = (as_of(file), || self.inner.meta.content_life(file.ino));
             file.overlay(offset, u64::from(len), life).map(|(overlay, end)| Written { overlay, end, as_of })
         };
         let (mut round, mut is_young) = (0, false);
@@ -174,61 +168,7 @@ impl Fs {
 
     /// Where a file ends, with all that was done to it here.
     fn known_size(&self, ino: Ino) -> Option<u64> {
-        Some(self.stat(&self.cache().attr(self.inner.context.promises(), ino)?).size)
-    }
-
-    /// The file's size on the server, and what makes up `from..to` before its end.
-    pub(super) async fn content(
-        &self,
-        ino: Ino,
-        from: u64,
-        to: u64,
-        patience: &Patience,
-    ) -> Result<(u64, Vec<Part>), FsError> {
-        if let Some(content) = self.cache().content(self.inner.context.promises(), ino, from, to)
-            && let Ok(parts) = content.parts
-        {
-            return Ok((content.size, parts));
-        }
-        // Asked page by page; kept here too, for the case that nothing is promised.
-        let mut map = ExtentMap::default();
-        let (mut next, mut version, mut again) = (from, None, 0);
-        loop {
-            let reply =
-                self.inner.context.view(View::Extents { ino, from: next, limit: READ_EXTENTS }, patience).await?;
-            let Outcome::Extents { attr, extents, end } = &reply.outcome else {
-                return Err(FsError::WrongAnswer { op: "read" });
-            };
-            let size = attr.size;
-            self.inner.kernel.promised_or_leaves(ino, &reply);
-            let has_changed = version.replace(attr.version).is_some_and(|before| before != attr.version);
-            if has_changed && again < MAP_AGAIN {
-                self.learn_extents(next, reply);
-                (map, next, version, again) = (ExtentMap::default(), from, None, again + 1);
-                continue;
-            }
-            let reached = map.learn(next, extents, *end);
-            let stuck = reached <= next;
-            self.learn_extents(next, reply);
-            let to = to.min(size);
-            if from >= to {
-                return Ok((size, Vec::new()));
-            }
-            match map.parts(from, to) {
-                Ok(parts) => return Ok((size, parts)),
-                Err(_) if stuck => return Err(FsError::WrongAnswer { op: "read" }),
-                Err(_) => next = reached,
-            }
-        }
-    }
-
-    /// Takes an answer about extents into the caches, with the content that came along.
-    pub(super) fn learn_extents(&self, from: u64, reply: Reply) {
-        let Outcome::Extents { attr, extents, end } = &reply.outcome else { return };
-        // Content first: whoever finds the map before its content asks for that by name.
-        self.inner.chunks.cache_inline(extents, &reply.payload);
-        self.cache().learn(self.inner.context.promises(), &reply, |l| l.extents(attr, from, extents, *end));
-        self.inner.chunks.merge_later(attr.ino, extents, from == 0 && *end);
+        Some(self.stat(&self.inner.meta.cached_attr(ino)?).size)
     }
 }
 

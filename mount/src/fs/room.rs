@@ -10,7 +10,7 @@ use super::Fs;
 use super::allocate::Seek;
 use super::budget::room;
 use super::file::{FileHandle, State};
-use super::local::RoomToMake;
+use super::meta::RoomToMake;
 use super::pack::{Draft, Part, Through};
 use crate::client::{CallError, Patience, Room};
 use crate::error::FsError;
@@ -101,7 +101,7 @@ impl Fs {
         patience: &Patience,
     ) -> Result<u32, FsError> {
         self.all_answered(&handle.file, patience).await?;
-        let size = self.attr(handle.file.ino, patience).await?.size;
+        let size = self.inner.meta.attr(handle.file.ino, patience).await?.size;
         let mut written = 0;
         while written < data.len() && offset + (written as u64) < size {
             let part = &data[written..data.len().min(written + INLINE_BYTES)];

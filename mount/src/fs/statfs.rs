@@ -69,7 +69,7 @@ impl Fs {
     /// The same for who asks about an inode, which may be a directory that is being listed, or stand in one.
     pub async fn statfs_at(&self, ino: u64, patience: &Patience) -> Result<Statfs, FsError> {
         let ino = self.ino(ino);
-        let mut dirs = std::iter::once(ino).chain(self.parent(ino));
+        let mut dirs = std::iter::once(ino).chain(self.inner.meta.parent(ino));
         match self.known_statfs().filter(|_| dirs.any(|dir| self.is_being_listed(dir, LISTED_WITHIN))) {
             Some(statfs) => {
                 self.ask_statfs_ahead();

@@ -32,7 +32,7 @@ impl fmt::Display for Unsent {
 impl Fs {
     /// What the server has not answered for, the oldest first, and behind that what was written and is in no request yet.
     pub fn unsent(&self) -> Vec<Unsent> {
-        let path_of = |ino: Ino| self.cache().path_once(self.inner.root, ino);
+        let path_of = |ino: Ino| self.inner.meta.last_path(self.inner.root, ino);
         let changes = self.client().unanswered();
         let files = self.inner.files.all();
         let written: Vec<(Ino, usize)> =

@@ -11,9 +11,9 @@
 use super::context::{Extent, lost};
 use super::dirty::{Dirty, Segment};
 use super::file::{File, FileHandle, State};
+use super::meta::Life;
 use super::pack::{self, Pack, Stage, Through};
 use super::room::RoomFor;
-use super::stamps::Life;
 use super::{Fs, Inner};
 use crate::client::{CallError, Patience, Reply, Room, Submitted, Terms};
 use crate::error::FsError;
@@ -164,8 +164,8 @@ impl Fs {
                 Tried::Written(written) => return Ok(written),
                 Tried::BufferFull => {}
                 Tried::EndUnknown => {
-                    self.reshaped(handle.file.ino, patience).await?;
-                    end = Some(self.attr(handle.file.ino, patience).await?.size);
+                    self.inner.meta.reshaped(handle.file.ino, patience).await?;
+                    end = Some(self.inner.meta.attr(handle.file.ino, patience).await?.size);
                     continue;
                 }
                 Tried::NoRoom => match self.room_for(handle, (offset, appends), data, patience).await? {
@@ -271,7 +271,7 @@ impl Fs {
     /// Where what is appended stands, as far as is known here, and in which life of the content's promise that was known;
     /// `known_end` is what was asked for. What a copy or a cut has left is not known before that is answered for.
     fn end_to_append_at(&self, file: &File, state: &State, known_end: Option<u64>) -> Option<(u64, Option<Life>)> {
-        if self.last_reshaped(file.ino).is_some() {
+        if self.inner.meta.last_reshaped(file.ino).is_some() {
             return None;
         }
         // What follows on something appended stands behind that, wherever it comes to stand: others may have appended before it.
@@ -285,9 +285,8 @@ impl Fs {
             return pending.map(|end| (end, state.end_life));
         }
         // A write elsewhere says nothing of the end, which may lie behind it.
-        let life = self.content_life(file.ino);
-        let known =
-            self.cache().content(self.inner.context.promises(), file.ino, 0, 0).map(|c| c.size).or(known_end)?;
+        let life = self.inner.meta.content_life(file.ino);
+        let known = self.inner.meta.cached_content(file.ino, 0, 0).map(|c| c.size).or(known_end)?;
         Some((known.max(pending.unwrap_or(0)), life.filter(|_| !state.is_in_doubt(|| life))))
     }
 
@@ -346,14 +345,14 @@ impl Fs {
             // Before it leaves: what others write behind it ends this life. So has what they had appended since its end was known.
             let is_in_place =
                 |life: &Life| state.packs.range(batch.packs.clone()).all(|pack| pack.is_in_place(Some(*life)));
-            let life = self.content_life(file.ino).filter(is_in_place);
+            let life = self.inner.meta.content_life(file.ino).filter(is_in_place);
             let first = &mut state.packs[batch.packs.start];
             let (only_in, known, through) = (first.only_in, first.known, first.through.take());
             let reserved = through.is_none();
             let write = Op::Upload(Upload::Write { ino: file.ino, at, pieces: pieces.clone(), reserved });
             // Of when it was written, or the file's times would move once more now that it is sent.
             // What has no room reserved may be refused, and what is written under a lock counts in one session only.
-            let local = if reserved && only_in.is_none() { self.writes_locally(file.ino) } else { None };
+            let local = if reserved && only_in.is_none() { self.inner.meta.writes_locally(file.ino) } else { None };
             let terms = Terms { time: state.mtime, only_in, local, known: Some(known) };
             // Under the file's lock: requests enter the stream in the order of the packs.
             let submitted = match reserved {
@@ -427,18 +426,14 @@ impl Fs {
         let known = extents.iter().filter_map(|(offset, extent, _)| Some((*offset, extent.as_ref()?)));
         let kept = known.filter(|(_, extent)| !(passes && extent.len as usize == CHUNK_BYTES));
         self.keep_blocks(file, kept, start, base, at);
-        let mut before = None;
-        self.cache().learn(self.inner.context.promises(), reply, |l| {
-            before = l.content_changed(attr, |map| {
-                for (offset, extent, end) in extents {
-                    match extent {
-                        Some(extent) => map.put(offset, extent),
-                        None => map.forget(offset, end),
-                    }
+        self.inner.meta.content_changed(reply, attr, |map| {
+            for (offset, extent, end) in extents {
+                match extent {
+                    Some(extent) => map.put(offset, extent),
+                    None => map.forget(offset, end),
                 }
-            });
+            }
         });
-        self.inner.kernel.pages_follow(file.ino, before, attr.version);
         self.inner.kernel.promised_or_leaves(file.ino, reply);
         if moved {
             self.inner.kernel.inval_pages(file.ino);
@@ -566,8 +561,8 @@ async fn take_answers(fs: Weak<Inner>, file: Arc<File>) {
             Waiting::Nothing(error) => (0, Err(error)),
         };
         // The answer to what has cut the file before is here, and may still be being taken in on another thread.
-        let reshaped = Fs::if_there(&fs).filter(|fs| fs.last_reshaped(file.ino).is_some());
-        if let Some(settled) = reshaped.map(|fs| fs.when_settled(order)) {
+        let reshaped = Fs::if_there(&fs).filter(|fs| fs.inner.meta.last_reshaped(file.ino).is_some());
+        if let Some(settled) = reshaped.map(|fs| fs.inner.meta.when_settled(order)) {
             settled.await;
         }
         let Some(fs) = Fs::if_there(&fs) else { return };

@@ -3,17 +3,12 @@
 
 use super::Fs;
 use super::acls::{acl_kind, acl_name};
-use super::cache::{Xattrs, covering};
-use super::local::Done;
-use super::pending::Effect;
 use super::privileges::has_capability;
 use crate::client::Patience;
 use crate::error::FsError;
 use bytes::Bytes;
 use proto::Ino;
-use proto::chunk::SealedValue;
-use proto::message::{AclKind, Op, Outcome, Refusal, Rights, Upload, View, XattrHow};
-use std::sync::Arc;
+use proto::message::{AclKind, Rights, Upload, XattrHow};
 
 /// What attributes' names may begin with, beside the two of access control lists: as ext4 has it.
 const NAMESPACES: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
@@ -30,10 +25,10 @@ impl Fs {
         may_be(name)?;
         let ino = self.ino(ino);
         // The kernel asks this one before it takes it away, whatever became of the promise.
-        if name == Rights::CAPABILITY && !has_capability(&self.attr_once(ino, patience).await?) {
+        if name == Rights::CAPABILITY && !has_capability(&self.inner.meta.attr_once(ino, patience).await?) {
             return Err(FsError::NoAttribute);
         }
-        let xattrs = self.xattrs(ino, patience).await?;
+        let xattrs = self.inner.meta.xattrs(ino, patience).await?;
         match xattrs.iter().find(|(n, _)| n == name) {
             Some((_, value)) => Ok(value.clone()),
             // Then `ls -l` asks of no other file.
@@ -45,8 +40,8 @@ impl Fs {
     /// The names, each with a NUL behind it; those in `trusted.` only if asked for.
     pub async fn listxattr(&self, ino: u64, trusted: bool, patience: &Patience) -> Result<Vec<u8>, FsError> {
         let ino = self.ino(ino);
-        let xattrs = self.xattrs(ino, patience).await?;
-        let rights = self.attr_once(ino, patience).await?.rights.unwrap_or_default();
+        let xattrs = self.inner.meta.xattrs(ino, patience).await?;
+        let rights = self.inner.meta.attr_once(ino, patience).await?.rights.unwrap_or_default();
         let acls = [AclKind::Access, AclKind::Default].into_iter().filter(|which| rights.acl(*which).is_some());
         let mut names = Vec::new();
         let mut add = |name: &[u8]| {
@@ -97,61 +92,11 @@ impl Fs {
             }
             None => Upload::RemoveXattr { ino, name: name.to_vec() },
         };
-        self.one_more(patience).await?;
-        if let Some(done) = self.set_xattr_locally(ino, name, value, &upload) {
+        self.inner.meta.one_more(patience).await?;
+        if let Some(done) = self.inner.meta.set_xattr_locally(ino, name, value, &upload, self.when_written(ino)) {
             return done?.safe(patience).await;
         }
-        let (reply, _changing) = self.change(Op::Upload(upload), patience).await?;
-        let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "setxattr" }) };
-        self.cache().learn(self.inner.context.promises(), &reply, |l| {
-            l.attr(attr);
-            l.xattrs_changed(ino);
-        });
-        Ok(())
-    }
-
-    /// Answered here, if it may be: all that the inode has is known.
-    fn set_xattr_locally(
-        &self,
-        ino: Ino,
-        name: &[u8],
-        value: Option<(&[u8], XattrHow)>,
-        upload: &Upload,
-    ) -> Option<Result<Done<()>, FsError>> {
-        self.change_locally(ino, |local, attr, time| {
-            let mut xattrs = local.xattrs(&attr)?.to_vec();
-            // Sorted, as the server gives them.
-            match (value, xattrs.binary_search_by(|(known, _)| known[..].cmp(name))) {
-                (None | Some((_, XattrHow::Replace)), Err(_)) => return Some(Err(Refusal::NoAttribute)),
-                (Some((_, XattrHow::Create)), Ok(_)) => return Some(Err(Refusal::Exists)),
-                (Some((value, _)), Ok(known)) => xattrs[known].1 = Bytes::copy_from_slice(value),
-                (Some((value, _)), Err(place)) => xattrs.insert(place, (name.to_vec(), Bytes::copy_from_slice(value))),
-                (None, Ok(known)) => drop(xattrs.remove(known)),
-            }
-            let bytes = xattrs.iter().map(|(name, value)| name.len() + value.len() + SealedValue::OVERHEAD_BYTES);
-            if bytes.sum::<usize>() > Upload::MAX_XATTRS_BYTES {
-                return Some(Err(Refusal::NoSpace));
-            }
-            let capability = (name == Rights::CAPABILITY).then_some(value.is_some());
-            let effect = Effect::Xattrs { has_xattrs: !xattrs.is_empty(), capability, time };
-            local.put_xattrs(&attr, Arc::new(xattrs));
-            Some(Ok((upload.clone(), effect)))
-        })
-    }
-
-    async fn xattrs(&self, ino: Ino, patience: &Patience) -> Result<Xattrs, FsError> {
-        let attr = self.attr(ino, patience).await?;
-        if let Some(xattrs) = self.cache().xattrs(self.inner.context.promises(), &attr) {
-            return Ok(xattrs);
-        }
-        let reply = self.inner.context.view(View::Xattrs { ino }, patience).await?;
-        let Outcome::Xattrs(sealed) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "getxattr" }) };
-        let open = |(name, value): &(serde_bytes::ByteBuf, _)| {
-            Ok((name.to_vec(), Bytes::from(self.inner.context.open_xattr(value)?)))
-        };
-        let xattrs: Xattrs = Arc::new(sealed.iter().map(open).collect::<Result<_, FsError>>()?);
-        self.cache().learn(self.inner.context.promises(), &reply, |l| l.xattrs(covering(&attr), ino, xattrs.clone()));
-        Ok(xattrs)
+        self.inner.meta.set_xattr_remotely(ino, upload, patience).await
     }
 }
 

@@ -17,19 +17,15 @@
 mod fingerprints;
 mod series;
 
-use super::Fs;
 use super::cache::NAME_BYTES;
-use super::context::DirBounds;
-use super::dir::{PAGE_ENTRIES, page_view};
-use crate::client::Reply;
-use bytes::Bytes;
+use super::listing::{PAGE_ENTRIES, page_view};
+use crate::fs::context::DirBounds;
 use fingerprints::Fingerprints;
-use proto::message::{Cursor, Listed, Listing, Op, Outcome, View};
+use proto::message::{Cursor, Listed, Listing, Outcome, View};
 use proto::{Ino, Name};
 use series::Series;
 use std::collections::VecDeque;
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// Files of which it is remembered that they are expected next.
 const MAX_COMING: usize = 2048;
@@ -40,7 +36,7 @@ const LARGE_BYTES: usize = 4096 + MAX_COMING * size_of::<Ino>();
 
 /// How a program has come to know about a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Look {
+pub enum Look {
     Known,
     /// The server was asked, which took so long, and it is there.
     There(Duration),
@@ -50,7 +46,7 @@ pub(super) enum Look {
 
 /// What is to be asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Due {
+pub enum Due {
     Series,
     /// The entries behind this hash, where a program goes along the listing.
     Behind(u64),
@@ -68,7 +64,7 @@ impl Due {
 
 /// What is known of a large directory beside names, and how programs go through it. Pure.
 #[derive(Debug, Default)]
-pub(super) struct Large {
+pub struct Large {
     /// About how many it has.
     entries: u64,
     fingerprints: Fingerprints,
@@ -127,7 +123,7 @@ impl Large {
         self.coming.drain(..self.coming.len().min(passed + wanted)).skip(passed).collect()
     }
 
-    fn answered(&mut self, due: Due, outcome: &Outcome, took: Duration) {
+    pub fn answered(&mut self, due: Due, outcome: &Outcome, took: Duration) {
         if due.is_of_all() {
             self.unpaid = took / 2;
         } else if let Outcome::Listing(Listing { entries, .. }) = outcome {
@@ -136,7 +132,7 @@ impl Large {
         }
     }
 
-    fn looked(&mut self, name: &Name, look: Look, bounds: &DirBounds) -> Option<Due> {
+    pub fn looked(&mut self, name: &Name, look: Look, bounds: &DirBounds) -> Option<Due> {
         self.series.looked(name);
         if let Look::There(took) | Look::Absent(took) = look {
             self.unpaid = self.unpaid.saturating_sub(took);
@@ -170,7 +166,7 @@ impl Large {
     }
 
     /// What is due is asked for. The listing is known up to the hash `listed`.
-    fn ask(&mut self, dir: Ino, due: Due, listed: u64, bounds: &DirBounds) -> View {
+    pub fn ask(&mut self, dir: Ino, due: Due, listed: u64, bounds: &DirBounds) -> View {
         match due {
             Due::Series => View::Lookups { dir, names: self.series.ask() },
             Due::Behind(hash) => page_view(dir, hash, PAGE_ENTRIES),
@@ -182,48 +178,6 @@ impl Large {
                 self.there = 0;
                 page_view(dir, listed, PAGE_ENTRIES)
             }
-        }
-    }
-}
-
-impl Fs {
-    /// A program has looked at a name. If the directory is a large one, sets on its way what it will miss next.
-    pub(super) fn look_further(&self, dir: Ino, name: &Name, look: Look) {
-        let bounds = &self.config().dirs;
-        let asked = self.cache().large(self.inner.context.promises(), dir, |large, listed| {
-            let due = large.looked(name, look, bounds)?;
-            Some((self.asks_for_listing(dir)?, due, large.ask(dir, due, listed, bounds)))
-        });
-        let Some((asking, due, mut view)) = asked.flatten() else { return };
-        if let View::Lookups { names, .. } = &mut view {
-            names.retain(|name| self.cache().lookup(self.inner.context.promises(), dir, name).is_none());
-            if names.is_empty() {
-                return;
-            }
-        }
-        let submitted = self.client().submit(Op::View(view.clone()), Bytes::new());
-        let sent = Instant::now();
-        self.take_ahead(submitted, move |fs, reply| {
-            if let Some(reply) = reply {
-                fs.learn_further(dir, &view, &reply);
-                fs.cache().large(fs.inner.context.promises(), dir, |large, _| {
-                    large.answered(due, &reply.outcome, sent.elapsed())
-                });
-            }
-            drop(asking);
-        });
-    }
-
-    fn learn_further(&self, dir: Ino, view: &View, reply: &Reply) {
-        self.cache().learn(self.inner.context.promises(), reply, |l| match (view, &reply.outcome) {
-            (View::Lookups { names, .. }, Outcome::Listing(found)) => l.lookups(names, found),
-            (View::Readdir { after, .. }, Outcome::Listing(page)) => l.page(after.as_ref(), page),
-            (_, Outcome::Fingerprints { fingerprints, end }) => l.fingerprints(dir, fingerprints, *end),
-            // Whoever needs it asks, and is told what is wrong.
-            _ => {}
-        });
-        if let Outcome::Listing(listing) = &reply.outcome {
-            self.learn_targets(listing);
         }
     }
 }

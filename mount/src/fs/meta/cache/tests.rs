@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::fixture;
-use crate::fs::pending::Effect;
+use crate::fs::meta::pending::Effect;
 use proto::message::{AttrChange, FileKind, Listed, Listing, StoredExtent};
 use proto::{Epoch, SessionId};
 

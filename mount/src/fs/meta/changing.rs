@@ -3,15 +3,16 @@
 //! answers come in any order; without this a program could be shown the result of a
 //! later change and then, from the cache, a directory as it was before an earlier one.
 
-use super::Fs;
+use super::Meta;
 use super::cache::{Cache, covering};
 use crate::client::{Promises, Reply};
 use proto::Ino;
 use proto::message::{Delete, Op, Outcome, Promise, Upload};
+use std::sync::Arc;
 
 /// Ends when it is dropped.
 pub struct Changing {
-    fs: Fs,
+    meta: Arc<Meta>,
     concerned: Concerned,
     reshaped: Option<Ino>,
 }
@@ -26,45 +27,45 @@ pub struct Concerned {
 }
 
 impl Changing {
-    pub fn begin(fs: &Fs, op: &Op) -> Changing {
-        let concerned = concerned(fs.cache(), fs.inner.context.promises(), op);
-        fs.cache().begin_changing(&concerned);
+    pub(super) fn begin(meta: &Arc<Meta>, op: &Op) -> Changing {
+        let concerned = concerned(&meta.cache, meta.context.promises(), op);
+        meta.cache.begin_changing(&concerned);
         let reshaped = reshaped(op);
         // A read may bring the result before the answer does, and the kernel lets others look at the size meanwhile.
         if let Some(ino) = reshaped {
-            fs.inner.kernel.attributes_changed(ino);
+            meta.kernel.attributes_changed(ino);
         }
-        Changing { fs: fs.clone(), concerned, reshaped }
+        Changing { meta: meta.clone(), concerned, reshaped }
     }
 
     /// Whoever asked for it has given up: the kernel, which has seen to what it concerns until now, must ask.
-    pub fn given_up(&self) {
-        let shown = self.fs.client().shown();
+    pub(super) fn given_up(&self) {
+        let shown = self.meta.context.client().shown();
         let forget = if self.concerned.any_inode { shown.recall_all() } else { shown.recall(&self.concerned.things) };
-        self.fs.inner.kernel.have_forgotten(forget, Box::new(|| ()));
+        self.meta.kernel.have_forgotten(forget, Box::new(|| ()));
     }
 
     /// It has come about, or may have, and who asked for it was told otherwise: the kernel, which drops its pages of what
     /// was done, has kept them.
-    pub fn came_late(&self, reply: Option<&Reply>) {
+    pub(super) fn came_late(&self, reply: Option<&Reply>) {
         // A link into another directory leaves the promise standing under which the inode was known.
         if let Some(Reply { at, order, outcome: Outcome::Entry(attr), .. }) = reply {
-            self.fs.cache().learn_from(self.fs.inner.context.promises(), *at, *order, &[], &[], |l| l.attr(attr));
+            self.meta.cache.learn_from(self.meta.context.promises(), *at, *order, &[], &[], |l| l.attr(attr));
         }
         if let Some(ino) = self.reshaped {
-            self.fs.inner.kernel.inval_pages(ino);
+            self.meta.kernel.inval_pages(ino);
         }
     }
 }
 
 impl Drop for Changing {
     fn drop(&mut self) {
-        self.fs.cache().end_changing(&self.concerned);
+        self.meta.cache.end_changing(&self.concerned);
     }
 }
 
 /// The file whose content a change is about, if it brings none.
-pub fn reshaped(op: &Op) -> Option<Ino> {
+fn reshaped(op: &Op) -> Option<Ino> {
     match op {
         Op::Upload(Upload::Fallocate { ino, .. } | Upload::Clone { to: ino, .. }) => Some(*ino),
         Op::Upload(Upload::Setattr { ino, change }) if change.size.is_some() => Some(*ino),

@@ -3,7 +3,7 @@
 use super::{Content, Found, Inner, KnownAttr, KnownMap, Reach, Xattrs, covering};
 use crate::client::Promises;
 use crate::fs::context::ExtentMap;
-use crate::fs::pending::{Effect, Target};
+use crate::fs::meta::pending::{Effect, Target};
 use proto::message::{Attr, Cursor, FileKind, Promise};
 use proto::{Ino, Name, Position};
 

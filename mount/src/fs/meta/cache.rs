@@ -16,11 +16,11 @@ pub use lesson::{Lesson, Looked};
 pub use local::Local;
 
 use super::changing::Concerned;
-use super::context::{DirBounds, ExtentMap, NAMES_BYTES, Part};
 use super::large::Large;
 use super::pending::{Pending, Target, Touched};
 use super::stamps::{Life, Stamps};
 use crate::client::{Continued, Grant, Promises, Reply};
+use crate::fs::context::{DirBounds, ExtentMap, NAMES_BYTES, Part};
 use bytes::Bytes;
 use proto::bytes_lru::BytesLru;
 use proto::message::{Attr, Cursor, FileKind, Outcome, Promise};

@@ -3,8 +3,8 @@
 use super::{Inner, KnownAttr, KnownDir, KnownMap, MAP_BYTES, Reach, Xattrs, covering, has_same_names};
 use crate::client::Promises;
 use crate::fs::context::ExtentMap;
-use crate::fs::large::Large;
-use crate::fs::stamps::Life;
+use crate::fs::meta::large::Large;
+use crate::fs::meta::stamps::Life;
 use foldhash::HashMap;
 use proto::message::{Attr, Cursor, FileKind, Listed, Listing, Promise, StoredExtent};
 use proto::{Ino, Name, Position, Time};

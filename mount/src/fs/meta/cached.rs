@@ -1,0 +1,90 @@
+//! The metadata cache's interface to other components. Nothing here waits or sends a request.
+//!
+//! `cached_*` methods return only what a valid lease covers. `last_*` methods may return stale values.
+//! [`Cache`](super::cache::Cache) documents each query.
+
+use super::Meta;
+use super::cache::{CachedEntry, Content, Found, Known};
+use super::large::Large;
+use bytes::Bytes;
+use proto::message::{Attr, Promise};
+use proto::{Ino, Name, Position, Time};
+use std::path::PathBuf;
+
+impl Meta {
+    pub fn cached_attr(&self, ino: Ino) -> Option<Attr> {
+        self.cache.attr(self.context.promises(), ino)
+    }
+
+    pub fn cached_name(&self, dir: Ino, name: &Name) -> Option<Found> {
+        self.cache.lookup(self.context.promises(), dir, name)
+    }
+
+    pub fn cached_listing(&self, dir: Ino, after: u64, limit: usize) -> Option<Vec<CachedEntry>> {
+        self.cache.listing(self.context.promises(), dir, after, limit)
+    }
+
+    pub fn cached_reach(&self, dir: Ino) -> Known {
+        self.cache.known_of(self.context.promises(), dir)
+    }
+
+    pub fn cached_subdirs<T>(&self, dir: Ino, limit: usize, take: impl Fn(&Name, Ino) -> T) -> Vec<T> {
+        self.cache.dirs_in(self.context.promises(), dir, limit, take)
+    }
+
+    pub fn cached_names_of(&self, dir: Ino, inos: [Ino; 2], limit: usize) -> Option<[(u64, Name); 2]> {
+        self.cache.names_of(self.context.promises(), dir, inos, limit)
+    }
+
+    pub fn cached_content(&self, ino: Ino, from: u64, to: u64) -> Option<Content> {
+        self.cache.content(self.context.promises(), ino, from, to)
+    }
+
+    pub fn last_attr(&self, ino: Ino) -> Option<Attr> {
+        self.cache.attr_once(ino)
+    }
+
+    pub fn last_inode(&self, dir: Ino, name: &Name) -> Option<Ino> {
+        self.cache.name_once(dir, name)
+    }
+
+    pub fn last_path(&self, root: Ino, ino: Ino) -> Option<PathBuf> {
+        self.cache.path_once(root, ino)
+    }
+
+    pub fn newest_attr(&self, found: &Attr) -> (Attr, bool) {
+        self.cache.newest(self.context.promises(), found)
+    }
+
+    pub fn with_large_dir<T>(&self, dir: Ino, act: impl FnOnce(&mut Large, u64) -> T) -> Option<T> {
+        self.cache.large(self.context.promises(), dir, act)
+    }
+
+    pub fn is_changing(&self, promise: &Promise) -> bool {
+        self.cache.is_changing(promise)
+    }
+
+    pub fn symlink_target(&self, ino: Ino) -> Option<Bytes> {
+        self.cache.target(ino)
+    }
+
+    pub fn set_symlink_target(&self, ino: Ino, target: Bytes) {
+        self.cache.set_target(ino, target);
+    }
+
+    pub fn set_atimes(&self, at: Position, inodes: &[(Ino, Time)]) {
+        self.cache.accessed(at, inodes);
+    }
+
+    pub fn forget_extents(&self, ino: Ino) {
+        self.cache.forget_extents(ino);
+    }
+
+    pub fn forget_inode(&self, ino: Ino) {
+        self.cache.forgotten(ino);
+    }
+
+    pub fn parent(&self, dir: Ino) -> Option<Ino> {
+        self.cache.attr_once(dir).and_then(|attr| attr.parent)
+    }
+}
