@@ -12,14 +12,9 @@ mod acls;
 mod ahead;
 mod allocate;
 mod attrs;
-mod budget;
 mod chunks;
 mod context;
-mod delegated;
 mod dir;
-mod dirty;
-mod file;
-mod flush;
 mod further;
 mod handles;
 mod kernel;
@@ -28,16 +23,17 @@ mod locktable;
 mod meta;
 mod names;
 mod neighbours;
-mod pack;
+mod open;
 mod prefetch;
 mod privileges;
 mod read;
 mod room;
 mod statfs;
+mod sync;
 mod unsent;
-mod upload;
 mod watch;
-mod writeback;
+mod write;
+mod writes;
 mod xattrs;
 
 pub use acls::acl_kind;
@@ -45,22 +41,20 @@ pub use allocate::{COPIED_HERE_BYTES, Seek};
 pub use attrs::{SetAttr, SetTime, Stat};
 pub use context::{DirBounds, FsConfig, MergeFrom, Owners};
 pub use dir::DirEntry;
-pub use file::{CreateHow, OpenHow, Opened};
 pub use kernel::{Kernel, KernelForget, Pages, ROOT};
 pub use locks::LockCall;
 pub use names::NewNode;
+pub use open::{CreateHow, OpenHow, Opened};
 pub use statfs::Statfs;
 pub use unsent::Unsent;
-pub use writeback::WriteHow;
+pub use writes::WriteHow;
 
 use crate::client::{Client, Patience, Reply, Since};
 use crate::error::FsError;
 use crate::tier::Tier;
 use accessed::Accessed;
-use budget::Budget;
 use chunks::Chunks;
 use context::{Context, call};
-use file::Files;
 use handles::Handles;
 use kernel::KernelCache;
 use locktable::LockTable;
@@ -70,7 +64,7 @@ use proto::{Ino, Name};
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use upload::Slots;
+use write::Writer;
 
 /// Who asks, for what the asker comes to own.
 #[derive(Clone, Copy, Debug)]
@@ -91,17 +85,13 @@ struct Inner {
     root: Ino,
     /// The root directory as it was when it was mounted.
     found: Attr,
+    writer: Arc<Writer>,
     meta: Arc<Meta>,
-    locktable: Arc<LockTable>,
     chunks: Arc<Chunks>,
     kernel: Arc<KernelCache>,
     context: Arc<Context>,
-    files: Files,
     handles: Handles,
     accessed: Accessed,
-    budget: Budget,
-    lying: std::sync::Mutex<writeback::Lying>,
-    uploads: Slots,
     neighbours: neighbours::Neighbours,
     ahead: ahead::Ahead,
     statfs: statfs::LastStatfs,
@@ -166,20 +156,17 @@ impl Fs {
         let chunks = Arc::new(Chunks::new(context.clone()));
         let locktable = Arc::new(LockTable::default());
         let meta = Arc::new(Meta::new(context.clone(), kernel.clone(), chunks.clone()));
+        let writer = Arc::new(Writer::new(context.clone(), kernel.clone(), chunks.clone(), locktable, meta.clone()));
         let fs = Fs {
             inner: Arc::new(Inner {
                 root: attr.ino,
                 found: attr,
+                writer,
                 meta,
-                locktable,
                 chunks,
                 kernel,
-                files: Files::default(),
                 handles: Handles::default(),
                 accessed: Accessed::default(),
-                budget: Budget::new(context.config().dirty_bytes),
-                lying: std::sync::Mutex::default(),
-                uploads: Slots::default(),
                 neighbours: neighbours::Neighbours::default(),
                 ahead: ahead::Ahead::default(),
                 statfs: statfs::LastStatfs::default(),
@@ -216,7 +203,7 @@ impl Fs {
 
     /// Bytes written and not yet answered for.
     pub fn dirty_bytes(&self) -> usize {
-        let pending = self.inner.files.all().into_iter().filter_map(|file| file.pending());
+        let pending = self.inner.writer.all_files().into_iter().filter_map(|file| file.pending());
         pending.map(|pending| pending.bytes as usize).sum()
     }
 

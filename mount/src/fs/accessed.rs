@@ -97,7 +97,7 @@ impl Fs {
     /// A file whose pages the kernel has kept is opened to be read: the reads themselves may never come here.
     pub fn opened_to_read(&self, handle: u64) {
         if let Ok(handle) = self.inner.handles.file(handle) {
-            let ino = handle.file.ino;
+            let ino = handle.ino();
             // Of a read that comes here it knows itself.
             if self.accessed(ino) {
                 self.inner.kernel.attributes_changed(ino);

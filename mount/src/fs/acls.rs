@@ -84,10 +84,10 @@ impl Fs {
         if acl.is_none() && self.inner.meta.cached_attr(ino).is_some_and(|attr| !has(attr)) {
             return Ok(());
         }
-        self.before_publishing(ino, patience).await?;
+        self.inner.writer.before_publishing(ino, patience).await?;
         self.inner.meta.one_more(patience).await?;
         if let Some(done) =
-            self.inner.meta.set_acl_locally(ino, which, acl.as_ref(), clear_setgid, self.when_written(ino))
+            self.inner.meta.set_acl_locally(ino, which, acl.as_ref(), clear_setgid, self.inner.writer.when_written(ino))
         {
             return done?.safe(patience).await;
         }

@@ -4,8 +4,8 @@
 
 use super::Fs;
 use super::context::Part;
-use super::file::FileHandle;
-use super::writeback::WriteHow;
+use super::write::FileHandle;
+use super::writes::WriteHow;
 use crate::client::Patience;
 use crate::error::FsError;
 use proto::message::{FallocateHow, Range, Upload};
@@ -36,11 +36,11 @@ impl Fs {
     ) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
         self.check_locks(&handle)?;
-        let ino = handle.file.ino;
+        let ino = handle.ino();
         let max = Upload::MAX_FILE_BYTES;
         let end = offset.checked_add(len).filter(|end| *end <= max).ok_or(FsError::FileTooLarge { max })?;
-        self.all_answered(&handle.file, patience).await?;
-        self.inner.meta.allocate_remotely(ino, offset..end, how, self.locked_in(ino), patience).await
+        self.inner.writer.all_answered(handle.file(), patience).await?;
+        self.inner.meta.allocate_remotely(ino, offset..end, how, self.inner.writer.locked_in(ino), patience).await
     }
 
     /// Copies bytes between two files, or within one. Gives how many: fewer where the first one ends, or has too many
@@ -56,7 +56,7 @@ impl Fs {
         patience: &Patience,
     ) -> Result<u64, FsError> {
         let (source, target) = (self.inner.handles.file(from)?, self.inner.handles.file(to)?);
-        let (from_ino, ino) = (source.file.ino, target.file.ino);
+        let (from_ino, ino) = (source.ino(), target.ino());
         if from_ino != ino && len <= COPIED_HERE_BYTES {
             let data = self.read(from, offset, len as u32, patience).await?;
             return match data.is_empty() {
@@ -65,14 +65,18 @@ impl Fs {
                 false => Ok(self.write_as(to, to_offset, &data, WriteHow::default(), patience).await?.into()),
             };
         }
-        let is_plain = |handle: &FileHandle| handle.file.state().is_clean() && handle.file.locks().session().is_none();
+        let is_plain = |handle: &FileHandle| handle.file().is_clean() && handle.file().locks().session().is_none();
         for handle in [&source, &target] {
             self.check_locks(handle)?;
         }
         if is_plain(&source)
             && is_plain(&target)
-            && let Some(done) =
-                self.inner.meta.copy_locally((from_ino, offset), (ino, to_offset), len, self.refusal_handler(ino))
+            && let Some(done) = self.inner.meta.copy_locally(
+                (from_ino, offset),
+                (ino, to_offset),
+                len,
+                self.inner.writer.refusal_handler(ino),
+            )
         {
             let safe = done?.safe(patience).await;
             if safe.is_err() {
@@ -82,10 +86,10 @@ impl Fs {
             return safe;
         }
         for handle in [&source, &target] {
-            self.all_answered(&handle.file, patience).await?;
+            self.inner.writer.all_answered(handle.file(), patience).await?;
         }
         let range = Range { ino: from_ino, offset, len };
-        self.inner.meta.copy_remotely(range, (ino, to_offset), self.locked_in(ino), patience).await
+        self.inner.meta.copy_remotely(range, (ino, to_offset), self.inner.writer.locked_in(ino), patience).await
     }
 
     /// Where, from `offset` on, there is content or a hole; the file's end is a hole. `None` behind the end, and where
@@ -109,12 +113,11 @@ impl Fs {
         what: Seek,
         patience: &Patience,
     ) -> Result<Option<u64>, FsError> {
-        self.all_answered(&handle.file, patience).await?;
-        self.inner.meta.reshaped(handle.file.ino, patience).await?;
+        self.inner.writer.all_answered(handle.file(), patience).await?;
+        self.inner.meta.reshaped(handle.ino(), patience).await?;
         let (mut at, mut window) = (offset, SEEK_FIRST_BYTES);
         while at < end {
-            let (size, parts) =
-                self.inner.meta.content(handle.file.ino, at, at.saturating_add(window), patience).await?;
+            let (size, parts) = self.inner.meta.content(handle.ino(), at, at.saturating_add(window), patience).await?;
             window = (window * 8).min(SEEK_WINDOW_BYTES);
             for part in parts {
                 let (is_hole, len) = match part {

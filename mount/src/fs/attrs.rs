@@ -1,13 +1,12 @@
 //! Attributes: looking at them and changing them.
 
 use super::Fs;
-use super::file::{File, Pending};
 use super::meta::covering;
+use super::write::Pending;
 use crate::client::Patience;
 use crate::error::FsError;
 use proto::message::{Attr, AttrChange, FileKind, Owner, Promise, Upload};
 use proto::{Ino, Time};
-use std::sync::Arc;
 
 /// Attributes as a program sees them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,15 +79,15 @@ impl Fs {
             if let Some(stat) = self.cut_at_end(ino, &set) {
                 return Ok(stat);
             }
-            self.before_truncate(ino, patience).await?;
+            self.inner.writer.before_truncate(ino, patience).await?;
         } else {
-            self.before_publishing(ino, patience).await?;
+            self.inner.writer.before_publishing(ino, patience).await?;
         }
         if change.atime.is_some() {
             self.inner.accessed.forget(ino);
         }
         self.inner.meta.one_more(patience).await?;
-        if let Some(done) = self.setattr_locally(ino, &change) {
+        if let Some(done) = self.inner.writer.setattr_locally(ino, &change) {
             let safe = done?.safe(patience).await;
             if size.is_some() && safe.is_err() {
                 // It is cut none the less, and the kernel keeps what was there.
@@ -96,7 +95,7 @@ impl Fs {
             }
             return Ok(self.stat(&safe?));
         }
-        let locked_in = size.and_then(|_| self.locked_in(ino));
+        let locked_in = size.and_then(|_| self.inner.writer.locked_in(ino));
         let (attr, _changing) = self.inner.meta.set_remotely(ino, change, locked_in, patience).await?;
         Ok(self.stat(&attr))
     }
@@ -106,21 +105,14 @@ impl Fs {
     fn cut_at_end(&self, ino: Ino, set: &SetAttr) -> Option<Stat> {
         let is_now = !matches!(set.mtime, Some(SetTime::At(_)));
         let is_cut_alone = is_now && *set == SetAttr { size: set.size, mtime: set.mtime, ..SetAttr::default() };
-        let file = self.inner.files.get(ino)?;
+        let file = self.inner.writer.file(ino)?;
         let attr = self.inner.meta.cached_attr(ino)?;
         // Cutting takes privileges away.
         if !is_cut_alone || attr.mode & 0o6000 != 0 || attr.rights.is_some() || Some(self.stat(&attr).size) != set.size
         {
             return None;
         }
-        {
-            let mut state = file.state();
-            if state.dirty.is_empty() || state.is_in_doubt(|| self.inner.meta.content_life(ino)) {
-                return None;
-            }
-            state.mtime = self.client().now();
-        }
-        Some(self.stat(&attr))
+        self.inner.writer.touch_dirty(&file).then(|| self.stat(&attr))
     }
 
     fn stored_change(&self, set: &SetAttr) -> Result<AttrChange, FsError> {
@@ -158,19 +150,13 @@ impl Fs {
         let (mut round, mut young) = (0, None);
         loop {
             let found = find().await?;
-            let Some(file) = self.in_doubt(&found) else { return Ok(self.stat(&found)) };
+            let Some(file) = self.inner.writer.in_doubt(&found) else { return Ok(self.stat(&found)) };
             if young == Some(found.ino) {
                 return Ok(Stat { covering: None, ..self.stat_below(&found, None) });
             }
             round += 1;
-            young = self.clear_doubt(&file, round, patience).await?.then_some(found.ino);
+            young = self.inner.writer.clear_doubt(&file, round, patience).await?.then_some(found.ino);
         }
-    }
-
-    /// The file, if this is one and what was written to it here is in doubt.
-    pub(super) fn in_doubt(&self, found: &Attr) -> Option<Arc<File>> {
-        let file = (found.kind == FileKind::File).then(|| self.inner.files.get(found.ino))?;
-        file.filter(|file| self.is_in_doubt(file))
     }
 
     /// What a program is shown of an inode that has been found: what is known of it by now, and over that what is still
@@ -179,7 +165,7 @@ impl Fs {
         // First what was written here: what is answered for has left the file, and the file has been forgotten, after
         // it entered the cache; and that may be later than `found` was taken from there.
         let pending = match found.kind {
-            FileKind::File => self.inner.files.get(found.ino).and_then(|file| file.pending()),
+            FileKind::File => self.inner.writer.file(found.ino).and_then(|file| file.pending()),
             _ => None,
         };
         self.stat_below(found, pending)

@@ -191,7 +191,7 @@ impl Fs {
 
     /// What is listed of an inode with its name. What an answer has to be waited for is asked for again when it is needed.
     fn listed_stat(&self, attr: &Attr) -> Stat {
-        match self.in_doubt(attr) {
+        match self.inner.writer.in_doubt(attr) {
             Some(_) => Stat { covering: None, ..self.stat(attr) },
             None => self.stat(attr),
         }

@@ -1,7 +1,8 @@
 //! What programs have open. Numbers are never used twice.
 
 use super::dir::DirHandle;
-use super::file::FileHandle;
+use super::prefetch::ReadPattern;
+use super::write::FileHandle;
 use crate::error::FsError;
 use foldhash::HashMap;
 use proto::Ino;
@@ -10,7 +11,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 #[derive(Default)]
 pub struct Handles {
-    files: RwLock<HashMap<u64, Arc<FileHandle>>>,
+    files: RwLock<HashMap<u64, (Arc<FileHandle>, ReadPattern)>>,
     dirs: RwLock<HashMap<u64, Arc<DirHandle>>>,
     next: AtomicU64,
 }
@@ -18,18 +19,26 @@ pub struct Handles {
 impl Handles {
     pub fn add_file(&self, handle: FileHandle) -> u64 {
         let number = self.next.fetch_add(1, Ordering::Relaxed) + 1;
-        self.files.write().unwrap_or_else(PoisonError::into_inner).insert(number, Arc::new(handle));
+        self.files
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(number, (Arc::new(handle), ReadPattern::default()));
         number
     }
 
     pub fn file(&self, number: u64) -> Result<Arc<FileHandle>, FsError> {
+        let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
+        files.get(&number).map(|(handle, _)| handle.clone()).ok_or(FsError::BadHandle(number))
+    }
+
+    pub fn file_to_read(&self, number: u64) -> Result<(Arc<FileHandle>, ReadPattern), FsError> {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         files.get(&number).cloned().ok_or(FsError::BadHandle(number))
     }
 
     pub fn remove_file(&self, number: u64) -> Result<Arc<FileHandle>, FsError> {
         let mut files = self.files.write().unwrap_or_else(PoisonError::into_inner);
-        files.remove(&number).ok_or(FsError::BadHandle(number))
+        files.remove(&number).map(|(handle, _)| handle).ok_or(FsError::BadHandle(number))
     }
 
     pub fn add_dir(&self, handle: DirHandle) -> u64 {

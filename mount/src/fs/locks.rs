@@ -14,8 +14,8 @@
 //!   and later calls on the file wait for that.
 
 use super::Fs;
-use super::file::{File, FileHandle};
 use super::locktable::{Asking, Here};
+use super::write::{File, FileHandle};
 use crate::client::{CallError, First, Patience, Reply, Submitted};
 use crate::error::FsError;
 use crate::sys::holder;
@@ -61,10 +61,10 @@ impl Fs {
         patience: &Patience,
     ) -> Result<(), FsError> {
         let (number, handle) = (handle, self.inner.handles.file(handle)?);
-        let (file, lock) = (&handle.file, call.lock(mode));
+        let (file, lock) = (handle.file(), call.lock(mode));
         if mode == LockMode::Shared {
             // It may give up an exclusive one.
-            self.all_answered(file, patience).await?;
+            self.inner.writer.all_answered(file, patience).await?;
         }
         let mut unwanted = file.locks().with_owners(|owners| owners.unwanted());
         file.locks().wait_idle(patience).await?;
@@ -77,7 +77,7 @@ impl Fs {
                     Some(version) => version?,
                     None => {
                         let asked = Asked::new(self, number, &handle, lock);
-                        let op = Op::Lock(LockOp::Lock { ino: file.ino, lock, wait });
+                        let op = Op::Lock(LockOp::Lock { ino: file.ino(), lock, wait });
                         match asked.answer(self.client().submit(op, Bytes::new()), wait, patience).await {
                             // Nothing is known to be had; if something else has been lost, the check says so.
                             Err(FsError::Call(CallError::SessionLost)) => continue,
@@ -89,7 +89,7 @@ impl Fs {
                 let before = std::mem::replace(&mut unwanted, file.locks().with_owners(|owners| owners.unwanted()));
                 if before == unwanted {
                     // Else it would read what is older.
-                    return self.inner.kernel.fresh_pages(file.ino, version, patience).await;
+                    return self.inner.kernel.fresh_pages(file.ino(), version, patience).await;
                 }
                 // It may go with what another thread has not waited for.
                 file.locks().wait_idle(patience).await?;
@@ -111,8 +111,8 @@ impl Fs {
         lock: Lock,
         wait: bool,
     ) -> Option<Result<Position, FsError>> {
-        let ino = handle.file.ino;
-        handle.file.locks().with_owners(|owners| {
+        let ino = handle.ino();
+        handle.file().locks().with_owners(|owners| {
             let op = LockOp::Lock { ino, lock, wait: false };
             let done = self.inner.meta.lock_locally(ino, op, self.loss_handler(ino), |version| {
                 let session = self.client().sends_in().filter(|_| self.client().sends_at_once())?;
@@ -138,8 +138,8 @@ impl Fs {
             Some(kind) => vec![kind, LockKind::Unknown],
             None => LockKind::ALL.to_vec(),
         };
-        let owners = handle.file.locks().with_owners(|owners| owners.of(call.owner, &kinds));
-        self.give_up(&handle.file, owners, call.range, patience).await
+        let owners = handle.file().locks().with_owners(|owners| owners.of(call.owner, &kinds));
+        self.give_up(handle.file(), owners, call.range, patience).await
     }
 
     /// A lock of somebody else's that stands in the way of this one.
@@ -152,10 +152,10 @@ impl Fs {
     ) -> Result<Option<LockHolder>, FsError> {
         let handle = self.inner.handles.file(handle)?;
         self.check_locks(&handle)?;
-        let (ino, lock) = (handle.file.ino, call.lock(mode));
+        let (ino, lock) = (handle.ino(), call.lock(mode));
         if let Some(session) = self.client().sends_in()
             && self.inner.context.promises().is_delegated(&Promise::Content(ino))
-            && let Some(holder) = handle.file.locks().with_owners(|owners| owners.holder(&Held { session, lock }))
+            && let Some(holder) = handle.file().locks().with_owners(|owners| owners.holder(&Held { session, lock }))
         {
             return Ok(holder);
         }
@@ -176,7 +176,7 @@ impl Fs {
         parting: &Patience,
     ) -> Result<(), FsError> {
         let flushed = self.flush_unless_gone(handle, patience, parting).await;
-        let file = self.inner.handles.file(handle)?.file.clone();
+        let file = self.inner.handles.file(handle)?.file().clone();
         let owners = file.locks().with_owners(|owners| owners.of(owner, &[LockKind::Process, LockKind::Unknown]));
         if !owners.is_empty() {
             let bounded = patience.clone().bounded(self.config().close_timeout);
@@ -188,7 +188,7 @@ impl Fs {
 
     /// The open file is gone, and with it what it had locked.
     pub(super) fn unlock_handle(&self, number: u64, handle: &FileHandle) {
-        let file = &handle.file;
+        let file = handle.file();
         let owners = file.locks().with_owners(|owners| owners.of_handle(number));
         if !owners.is_empty() {
             self.give_up_behind(file, owners, LockRange::WHOLE);
@@ -206,7 +206,7 @@ impl Fs {
             return Ok(());
         }
         if !planted(Bug::UnlockDoesNotWait)
-            && let Err(error) = self.all_answered(file, patience).await
+            && let Err(error) = self.inner.writer.all_answered(file, patience).await
         {
             self.give_up_behind(file, owners, range);
             return Err(error);
@@ -229,7 +229,7 @@ impl Fs {
         file.locks().begin_background();
         let work = async move {
             // With nobody's patience it ends only with the client, and then the locks have gone too.
-            let _ = fs.all_answered(&file, &Patience::for_ever()).await;
+            let _ = fs.inner.writer.all_answered(&file, &Patience::for_ever()).await;
             for submitted in fs.submit_unlocks(&file, owners, range) {
                 let _ = submitted.await;
             }
@@ -241,15 +241,15 @@ impl Fs {
     /// Something that callers had left behind on this file has come to its end.
     fn is_settled(&self, file: &Arc<File>) {
         file.locks().end_background();
-        self.forget_if_done(file);
+        self.inner.writer.forget_if_done(file);
     }
 
     /// Gives those requests that have to be waited for: others may find the locks until they are answered.
     fn submit_unlocks(&self, file: &File, owners: Vec<LockOwner>, range: LockRange) -> Vec<Submitted> {
         file.locks().with_owners(|noted| {
             let submit = |owner: LockOwner| {
-                let op = LockOp::Unlock { ino: file.ino, owner, range };
-                let is_done = noted.has_room() && self.unlock_here(file.ino, op.clone());
+                let op = LockOp::Unlock { ino: file.ino(), owner, range };
+                let is_done = noted.has_room() && self.unlock_here(file.ino(), op.clone());
                 noted.remove(owner, range);
                 (!is_done).then(|| self.client().submit(Op::Lock(op), Bytes::new()))
             };
@@ -267,7 +267,7 @@ impl Fs {
     /// What each use of an open file begins with. Fails if that had a lock that has been lost.
     pub(super) fn check_locks(&self, handle: &FileHandle) -> Result<(), FsError> {
         handle.used();
-        self.find_lost_locks(&handle.file);
+        self.find_lost_locks(handle.file());
         match handle.lost_flag().is_set() {
             true => Err(FsError::LockLost),
             false => Ok(()),
@@ -283,7 +283,7 @@ impl Fs {
 
     /// What was answered for here about a file's locks did not get to the server.
     fn locks_unsent(&self, ino: Ino, error: &CallError) {
-        let Some(file) = self.inner.files.get(ino).filter(|_| !matches!(error, CallError::Closed)) else { return };
+        let Some(file) = self.inner.writer.file(ino).filter(|_| !matches!(error, CallError::Closed)) else { return };
         let fs = self.clone();
         // Whoever submits it may be the first to hear, and holds what is needed for this.
         let is_over = matches!(error, CallError::SessionLost);
@@ -306,7 +306,7 @@ impl Fs {
         for lost in lost {
             self.tell_lost(file, lost.pid);
         }
-        self.send_all(file);
+        self.inner.writer.send_all(file);
         if !had.is_empty() {
             self.give_up_behind(file, had, LockRange::WHOLE);
         }
@@ -314,7 +314,7 @@ impl Fs {
 
     /// For people: which process has lost its lock, and on what.
     fn tell_lost(&self, file: &File, pid: u32) {
-        let (ino, runtime) = (self.inner.kernel.shown_ino(file.ino), self.inner.context.runtime());
+        let (ino, runtime) = (self.inner.kernel.shown_ino(file.ino()), self.inner.context.runtime());
         let tell = move || {
             let path = holder::path_of(pid, ino).map_or_else(|| "?".to_owned(), |path| path.display().to_string());
             tracing::warn!(
@@ -340,6 +340,14 @@ impl Fs {
             }
         }
     }
+
+    /// Fails if the handle has lost a lock. Otherwise returns the session that a write is bound to, if any.
+    pub(super) fn session_for_write(&self, handle: &FileHandle) -> Result<Option<SessionId>, FsError> {
+        // In this order: a lock that is lost in between must not let the write pass as one without a lock.
+        let locked_in = handle.file().locks().session();
+        self.check_locks(handle)?;
+        Ok(locked_in)
+    }
 }
 
 /// One request for a lock.
@@ -355,7 +363,7 @@ struct Asked {
 impl Asked {
     /// Before it is submitted.
     fn new(fs: &Fs, number: u64, handle: &Arc<FileHandle>, lock: Lock) -> Asked {
-        let _asking = handle.file.locks().with_owners(|owners| owners.ask());
+        let _asking = handle.file().locks().with_owners(|owners| owners.ask());
         Asked { fs: fs.clone(), number, handle: handle.clone(), lock, _asking }
     }
 
@@ -391,7 +399,7 @@ impl Asked {
 
     /// Notes what the server has said.
     fn note(&self, answer: Result<Reply, FsError>) -> Result<Locked, FsError> {
-        let (file, lock) = (&self.handle.file, self.lock);
+        let (file, lock) = (self.handle.file(), self.lock);
         if let Err(FsError::Call(CallError::Refused { .. })) = &answer
             && lock.owner.kind == LockKind::Flock
         {
@@ -411,7 +419,7 @@ impl Asked {
     /// the owner had something there before, which must not go with it.
     fn see_to(&self, mut submitted: Submitted, mut cancelled: bool) {
         let asked = self.clone();
-        asked.handle.file.locks().begin_background();
+        asked.handle.file().locks().begin_background();
         let work = async move {
             let Asked { fs, handle, lock, .. } = &asked;
             let answer = loop {
@@ -426,13 +434,13 @@ impl Asked {
                     }
                 }
             };
-            let is_unwanted = answer.is_ok() && handle.file.locks().with_owners(|owners| owners.is_unwanted(lock));
+            let is_unwanted = answer.is_ok() && handle.file().locks().with_owners(|owners| owners.is_unwanted(lock));
             if asked.note(answer.map_err(FsError::from)).is_ok() && is_unwanted {
-                for submitted in fs.submit_unlocks(&handle.file, vec![lock.owner], lock.range) {
+                for submitted in fs.submit_unlocks(handle.file(), vec![lock.owner], lock.range) {
                     let _ = submitted.await;
                 }
             }
-            fs.is_settled(&handle.file);
+            fs.is_settled(handle.file());
         };
         proto::task::spawn_on(self.fs.inner.context.runtime(), work);
     }

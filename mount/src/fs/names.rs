@@ -212,9 +212,9 @@ impl Fs {
     }
 
     async fn remove(&self, dir: Ino, name: &Name, delete: Delete, patience: &Patience) -> Result<(), FsError> {
-        self.before_publishing_name(dir, name, patience).await?;
+        self.inner.writer.before_publishing_name(dir, name, patience).await?;
         self.inner.meta.one_more(patience).await?;
-        if let Some(done) = self.inner.meta.remove_locally(&delete, self.when_named_written(dir, name)) {
+        if let Some(done) = self.inner.meta.remove_locally(&delete, self.inner.writer.when_named_written(dir, name)) {
             return done?.safe(patience).await;
         }
         self.inner.meta.remove_remotely(dir, name, delete, patience).await
@@ -222,9 +222,9 @@ impl Fs {
 
     pub async fn link(&self, ino: u64, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
         let (ino, dir, name) = (self.ino(ino), self.ino(dir), Name::new(name)?);
-        self.before_publishing(ino, patience).await?;
+        self.inner.writer.before_publishing(ino, patience).await?;
         self.inner.meta.one_more(patience).await?;
-        if let Some(done) = self.inner.meta.link_locally(ino, dir, &name, self.when_written(ino)) {
+        if let Some(done) = self.inner.meta.link_locally(ino, dir, &name, self.inner.writer.when_written(ino)) {
             let attr = done?.safe(patience).await?;
             return Ok(self.stat(&attr));
         }
@@ -242,10 +242,11 @@ impl Fs {
         let (from_dir, from) = (self.ino(from.0), Name::new(from.1)?);
         let (to_dir, to) = (self.ino(to.0), Name::new(to.1)?);
         // Whoever finds a file under its new name finds all of it; and what is replaced may be open.
-        self.before_publishing_name(from_dir, &from, patience).await?;
-        self.before_publishing_name(to_dir, &to, patience).await?;
+        self.inner.writer.before_publishing_name(from_dir, &from, patience).await?;
+        self.inner.writer.before_publishing_name(to_dir, &to, patience).await?;
         self.inner.meta.one_more(patience).await?;
-        let written = [self.when_named_written(from_dir, &from), self.when_named_written(to_dir, &to)];
+        let written =
+            [self.inner.writer.when_named_written(from_dir, &from), self.inner.writer.when_named_written(to_dir, &to)];
         if let Some(done) = self.inner.meta.rename_locally((from_dir, &from), (to_dir, &to), how, written) {
             done?.safe(patience).await?;
             self.moved((from_dir, &from), (to_dir, &to), how);

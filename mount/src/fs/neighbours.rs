@@ -19,8 +19,8 @@ mod around;
 
 use super::Fs;
 use super::ahead::{Asked, Asking};
-use super::file::OpenHow;
 use super::meta::{CachedEntry, content_view};
+use super::open::OpenHow;
 use crate::client::Patience;
 use crate::error::FsError;
 use around::Around;

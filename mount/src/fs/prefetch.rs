@@ -6,13 +6,12 @@
 use super::Fs;
 use super::chunks::AHEAD_BYTES;
 use super::context::Part;
-use super::file::FileHandle;
 use crate::client::Patience;
 use proto::Ino;
 use proto::chunk::CHUNK_BYTES;
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The least worth asking for, in bytes.
 const AHEAD_MIN_BYTES: u64 = 1 << 20;
@@ -29,6 +28,16 @@ const BEHIND_BYTES: u64 = 20 << 20;
 const ALIKE: u32 = 2;
 const STRIDES_TRUST: u32 = 4;
 const STRIDES_MAX: u64 = 64;
+
+/// The access pattern of one file handle. Clones share it.
+#[derive(Clone, Default)]
+pub struct ReadPattern(Arc<Mutex<Sequence>>);
+
+impl ReadPattern {
+    fn sequence(&self) -> MutexGuard<'_, Sequence> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 /// Where a handle has been reading. Pure.
 #[derive(Debug, Default)]
@@ -134,13 +143,12 @@ impl Stride {
 
 impl Fs {
     /// Notes a read, and sets on its way what the reader will want next.
-    pub(super) fn read_ahead(&self, handle: &Arc<FileHandle>, offset: u64, len: u64, size: u64) {
+    pub(super) fn read_ahead(&self, ino: Ino, pattern: &ReadPattern, offset: u64, len: u64, size: u64) {
         let limit = AHEAD_BYTES.min(self.inner.chunks.capacity_bytes() as u64 / 4);
         let (wanted, behind) = {
-            let mut sequence = handle.sequence();
+            let mut sequence = pattern.sequence();
             (sequence.read(offset, len, limit), sequence.left_behind(offset, len))
         };
-        let ino = handle.file.ino;
         if let Some(behind) = behind.filter(|_| self.inner.chunks.is_streamed(size)) {
             self.drop_blocks(ino, behind);
         }
@@ -150,8 +158,8 @@ impl Fs {
         if unknown.is_empty() {
             return;
         }
-        handle.sequence().is_map_asked = true;
-        let (fs, handle) = (self.clone(), handle.clone());
+        pattern.sequence().is_map_asked = true;
+        let (fs, pattern) = (self.clone(), pattern.clone());
         proto::task::spawn_on(self.inner.context.runtime(), async move {
             let patience = Patience::within(fs.config().close_timeout);
             while let Some(range) = unknown.pop_front() {
@@ -160,7 +168,7 @@ impl Fs {
                 // One answer mostly tells of the next places too.
                 unknown = fs.load_known(ino, parts, unknown);
             }
-            handle.sequence().is_map_asked = false;
+            pattern.sequence().is_map_asked = false;
         });
     }
 

@@ -3,7 +3,7 @@
 
 use super::Fs;
 use super::context::Part;
-use super::file::File;
+use super::write::File;
 use crate::client::{CallError, Patience, part};
 use crate::error::FsError;
 use bytes::Bytes;
@@ -40,7 +40,7 @@ impl Fs {
             match self.read_once(handle, offset, len, patience).await {
                 // Another mount has just replaced it, or it was merged with others, which nobody is told.
                 Err(FsError::Call(CallError::ChunkMissing { .. })) => {
-                    self.inner.meta.forget_extents(self.inner.handles.file(handle)?.file.ino);
+                    self.inner.meta.forget_extents(self.inner.handles.file(handle)?.ino());
                     patience.wait(tokio::time::sleep(wait)).await?;
                 }
                 done => return self.still_locked(handle, done?, patience).await,
@@ -56,36 +56,36 @@ impl Fs {
         let handle = self.inner.handles.file(handle)?;
         loop {
             self.check_locks(&handle)?;
-            if handle.file.locks().session().is_none()
+            if handle.file().locks().session().is_none()
                 || self.inner.context.promises().count(proto::clock::monotonic_ms())
             {
                 return Ok(data);
             }
-            self.inner.context.view(View::Getattr { ino: handle.file.ino }, patience).await?;
+            self.inner.context.view(View::Getattr { ino: handle.ino() }, patience).await?;
         }
     }
 
     async fn read_once(&self, number: u64, offset: u64, len: u32, patience: &Patience) -> Result<Bytes, FsError> {
-        let handle = self.inner.handles.file(number)?;
+        let (handle, pattern) = self.inner.handles.file_to_read(number)?;
         self.check_locks(&handle)?;
-        let ino = handle.file.ino;
+        let ino = handle.ino();
         if !handle.keeps_atime() {
             self.accessed(ino);
         }
         // First what was written here: what leaves it meanwhile is in the map by then.
-        let written = self.written(&handle.file, offset, len, patience).await?;
+        let written = self.written(handle.file(), offset, len, patience).await?;
         if let Some(data) = covering(&written.overlay, offset, len, || self.known_size(ino)) {
             return Ok(data);
         }
         let (Written { overlay, end, .. }, size, parts) =
-            self.below(written, &handle.file, offset, len, patience).await?;
+            self.below(written, handle.file(), offset, len, patience).await?;
         let size = size.max(end);
         let len = size.saturating_sub(offset).min(u64::from(len)) as usize;
         if len == 0 {
             return Ok(Bytes::new());
         }
         self.inner.chunks.load_all(&parts, Some(number));
-        self.read_ahead(&handle, offset, len as u64, size);
+        self.read_ahead(ino, &pattern, offset, len as u64, size);
         if let ([Part::Data(extent)], true) = (&parts[..], overlay.is_empty())
             && extent.len as usize == len
         {
@@ -124,15 +124,15 @@ impl Fs {
         loop {
             // It may be cut again meanwhile, and what is written behind that belongs over no earlier map.
             for _ in 0..if planted(Bug::ReadWaitsOnce) { 1 } else { CUTS_AWAITED } {
-                if !self.inner.meta.reshaped(file.ino, patience).await? {
+                if !self.inner.meta.reshaped(file.ino(), patience).await? {
                     break;
                 }
                 written = self.written(file, offset, len, patience).await?;
             }
             let (size, parts) =
-                self.inner.meta.content(file.ino, offset, offset.saturating_add(len.into()), patience).await?;
+                self.inner.meta.content(file.ino(), offset, offset.saturating_add(len.into()), patience).await?;
             // The map may have what came behind it (later writes, also of others, or a cut), or another end to append at.
-            let is_as_it_was = || !self.is_in_doubt(file) && written.as_of == as_of(file);
+            let is_as_it_was = || !self.inner.writer.is_in_doubt(file) && written.as_of == file.as_of();
             let is_elsewhere = written.overlay.is_empty() && offset.saturating_add(len.into()) <= size;
             let adds_nothing = written.end == 0 || is_elsewhere;
             if adds_nothing || is_as_it_was() || planted(Bug::ReadWaitsOnce) || planted(Bug::ReadOverOthers) {
@@ -144,7 +144,7 @@ impl Fs {
             again += 1;
             if again == WRITTEN_AGAIN {
                 // It is written to all the time. What comes after this wait is younger than the read, and need not be in it.
-                self.all_answered(file, patience).await?;
+                self.inner.writer.all_answered(file, patience).await?;
             }
             written = self.written(file, offset, len, patience).await?;
         }
@@ -152,7 +152,7 @@ impl Fs {
 
     async fn written(&self, file: &Arc<File>, offset: u64, len: u32, patience: &Patience) -> Result<Written, FsError> {
         let overlay = || {
-            let (as_of, life) = (as_of(file), || self.inner.meta.content_life(file.ino));
+            let (as_of, life) = (file.as_of(), || self.inner.meta.content_life(file.ino()));
             file.overlay(offset, u64::from(len), life).map(|(overlay, end)| Written { overlay, end, as_of })
         };
         let (mut round, mut is_young) = (0, false);
@@ -162,7 +162,7 @@ impl Fs {
                 None if is_young => return Ok(Written::default()),
                 None => round += 1,
             }
-            is_young = self.clear_doubt(file, round, patience).await?;
+            is_young = self.inner.writer.clear_doubt(file, round, patience).await?;
         }
     }
 
@@ -170,13 +170,6 @@ impl Fs {
     fn known_size(&self, ino: Ino) -> Option<u64> {
         Some(self.stat(&self.inner.meta.cached_attr(ino)?).size)
     }
-}
-
-/// See [`Written::as_of`].
-fn as_of(file: &File) -> (u64, u64) {
-    // By the packs themselves: one that is answered for goes a moment before its progress is told.
-    let state = file.state();
-    (file.progress.borrow().sent, state.packs.front().map_or(state.last_seq, |pack| pack.seq - 1))
 }
 
 /// The range, or what there is of it before the file's end, as one piece of what was written here, if one piece has all of it

@@ -8,17 +8,13 @@
 
 use super::Fs;
 use super::allocate::Seek;
-use super::budget::room;
-use super::file::{FileHandle, State};
 use super::meta::RoomToMake;
-use super::pack::{Draft, Part, Through};
-use crate::client::{CallError, Patience, Room};
+use super::write::FileHandle;
+use crate::client::{Patience, Room};
 use crate::error::FsError;
-use bytes::Bytes;
 use proto::chunk::INLINE_BYTES;
 use proto::message::{Refusal, Resource};
 use std::time::Duration;
-use tokio::sync::oneshot;
 
 /// Between askings while others may give room back: first, and at most; 1.3 s together.
 const ASK_AGAIN: Duration = Duration::from_millis(20);
@@ -71,9 +67,9 @@ impl Fs {
             if let Some(room) = room.filter(|room| room.amount() == amount) {
                 return Ok(Some(room));
             }
-            if !has_sent && self.inner.budget.used() > 0 {
+            if !has_sent && self.inner.writer.has_buffered_data() {
                 has_sent = true;
-                self.send_everything(patience).await?;
+                self.inner.writer.send_everything(patience).await?;
                 continue;
             }
             if !more || wait > ASK_AGAIN_MAX {
@@ -84,14 +80,6 @@ impl Fs {
         }
     }
 
-    /// All that was written here is in requests.
-    async fn send_everything(&self, patience: &Patience) -> Result<(), FsError> {
-        for file in self.inner.files.all() {
-            self.all_sent(&file, patience).await?;
-        }
-        Ok(())
-    }
-
     /// Writes over what a file has, as far as that adds nothing that does not fit: says how much that is.
     async fn write_over(
         &self,
@@ -100,8 +88,8 @@ impl Fs {
         data: &[u8],
         patience: &Patience,
     ) -> Result<u32, FsError> {
-        self.all_answered(&handle.file, patience).await?;
-        let size = self.inner.meta.attr(handle.file.ino, patience).await?.size;
+        self.inner.writer.all_answered(handle.file(), patience).await?;
+        let size = self.inner.meta.attr(handle.ino(), patience).await?.size;
         let mut written = 0;
         while written < data.len() && offset + (written as u64) < size {
             let part = &data[written..data.len().min(written + INLINE_BYTES)];
@@ -126,58 +114,14 @@ impl Fs {
         data: &[u8],
         patience: &Patience,
     ) -> Result<usize, FsError> {
-        let refused = match self.write_through(handle, offset, data, patience).await {
+        let check_locks = || self.session_for_write(handle);
+        let refused = match self.inner.writer.write_through(handle, offset, data, check_locks, patience).await {
             Err(error) if error.is(Refusal::QuotaExceeded) => error,
             done => return done.map(|()| data.len()),
         };
         let end = offset + data.len() as u64;
         let hole = self.seek_before(handle, offset..end, Seek::Hole, patience).await?;
         let len = (hole.filter(|hole| offset < *hole && *hole < end).ok_or(refused)? - offset) as usize;
-        self.write_through(handle, offset, &data[..len], patience).await.map(|()| len)
-    }
-
-    /// Writes with the server's answer, behind all that was written to the file before.
-    async fn write_through(
-        &self,
-        handle: &FileHandle,
-        offset: u64,
-        data: &[u8],
-        patience: &Patience,
-    ) -> Result<(), FsError> {
-        let taken = room(data.len(), 1);
-        loop {
-            let freed = self.inner.budget.freed();
-            tokio::pin!(freed);
-            freed.as_mut().enable();
-            if self.inner.budget.try_take(taken) {
-                break;
-            }
-            patience.wait(freed).await?;
-        }
-        let (through, answer) = oneshot::channel();
-        let file = &handle.file;
-        // In this order, as every write.
-        let locked_in = file.locks().session();
-        if let Err(lost) = self.check_locks(handle) {
-            self.inner.budget.give_back(taken);
-            return Err(lost);
-        }
-        {
-            let mut state = file.state();
-            self.take_all(file, &mut state);
-            state.only_in = locked_in;
-            self.put_through(&mut state, offset, Bytes::copy_from_slice(data), through);
-        }
-        self.pump(file, true);
-        patience.wait(answer).await?.unwrap_or(Err(FsError::Call(CallError::Closed)))
-    }
-
-    fn put_through(&self, state: &mut State, offset: u64, plain: Bytes, through: Through) {
-        let part = Part { offset, from: 0, len: plain.len() as u32 };
-        let draft = Draft { parts: vec![part], plain, inline: true };
-        let stage = self.seal_inline(state, &draft);
-        state.known = self.client().known();
-        state.commit_upto = state.push_pack(draft, stage, false, Some(through));
-        state.mtime = self.client().now();
+        self.inner.writer.write_through(handle, offset, &data[..len], check_locks, patience).await.map(|()| len)
     }
 }

@@ -34,9 +34,9 @@ impl Fs {
     pub fn unsent(&self) -> Vec<Unsent> {
         let path_of = |ino: Ino| self.inner.meta.last_path(self.inner.root, ino);
         let changes = self.client().unanswered();
-        let files = self.inner.files.all();
+        let files = self.inner.writer.all_files();
         let written: Vec<(Ino, usize)> =
-            files.iter().map(|file| (file.ino, file.state().unsent_bytes())).filter(|(_, bytes)| *bytes > 0).collect();
+            files.iter().map(|file| (file.ino(), file.unsent_bytes())).filter(|(_, bytes)| *bytes > 0).collect();
         in_words(&changes, &written, path_of)
     }
 }

@@ -85,7 +85,7 @@ impl Fs {
         value: Option<(&[u8], XattrHow)>,
         patience: &Patience,
     ) -> Result<(), FsError> {
-        self.before_publishing(ino, patience).await?;
+        self.inner.writer.before_publishing(ino, patience).await?;
         let upload = match value {
             Some((value, how)) => {
                 Upload::SetXattr { ino, name: name.to_vec(), value: self.inner.context.seal_xattr(value), how }
@@ -93,7 +93,9 @@ impl Fs {
             None => Upload::RemoveXattr { ino, name: name.to_vec() },
         };
         self.inner.meta.one_more(patience).await?;
-        if let Some(done) = self.inner.meta.set_xattr_locally(ino, name, value, &upload, self.when_written(ino)) {
+        if let Some(done) =
+            self.inner.meta.set_xattr_locally(ino, name, value, &upload, self.inner.writer.when_written(ino))
+        {
             return done?.safe(patience).await;
         }
         self.inner.meta.set_xattr_remotely(ino, upload, patience).await

@@ -5,12 +5,12 @@
 //! waiting for. The client gives room in the order of asking, and one task per
 //! file asks in the order of the packs.
 
-use super::Fs;
-use super::context::lost;
+use super::Writer;
 use super::file::{File, State};
 use super::pack::{self, Sealed, Stage};
 use crate::client::{KeyError, Patience, UPLOADS_MOST};
 use crate::error::FsError;
+use crate::fs::context::lost;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Waker};
@@ -21,7 +21,7 @@ const SEALING: usize = 4;
 
 /// Packs that are being sealed and uploaded, over all files: as many as the way takes. Who waits for a slot gets it in
 /// turn, so that a file of one pack does not wait for all of a large one.
-pub(super) struct Slots {
+pub struct Slots {
     free: Arc<Semaphore>,
     /// Those in use included.
     total: Mutex<usize>,
@@ -47,12 +47,12 @@ impl Slots {
     }
 }
 
-impl Fs {
+impl Writer {
     /// Seals little content here and now.
     pub(super) fn seal_inline(&self, state: &mut State, draft: &pack::Draft) -> Stage {
         let seal = |part: &pack::Part| {
             let plain = &draft.plain[part.from as usize..(part.from + part.len) as usize];
-            let sealed = self.inner.context.keys().seal_content(plain)?;
+            let sealed = self.context.keys().seal_content(plain)?;
             Ok::<_, KeyError>(Sealed { sealed: sealed.sealed, hash: sealed.hash, key: sealed.key })
         };
         match draft.parts.iter().map(seal).collect() {
@@ -65,11 +65,11 @@ impl Fs {
     }
 
     /// Uploads a file's packs until none is queued.
-    pub(super) async fn upload_all(self, file: Arc<File>) {
+    pub(super) async fn upload_all(self: Arc<Self>, file: Arc<File>) {
         let mut sealing = VecDeque::new();
         loop {
             while sealing.len() < SEALING {
-                let slots = self.inner.uploads.free.clone();
+                let slots = self.uploads.free.clone();
                 let slot = match sealing.is_empty() {
                     true => slots.acquire_owned().await.expect("never closed"),
                     false => match slots.try_acquire_owned() {
@@ -87,7 +87,7 @@ impl Fs {
                     next
                 };
                 let Some((seq, plain)) = next else { break };
-                let context = self.inner.context.clone();
+                let context = self.context.clone();
                 let sealed = proto::task::offload(move || context.keys().seal_content(&plain));
                 sealing.push_back((seq, sealed, slot));
             }
@@ -97,26 +97,26 @@ impl Fs {
                 Ok(Err(error)) => Err(error.to_string()),
                 Err(panic) => Err(panic.to_string()),
             };
-            let (fs, file) = (self.clone(), file.clone());
+            let (writer, file) = (self.clone(), file.clone());
             let mut upload = Box::pin(async move {
                 let stage = match sealed {
-                    Ok(sealed) => match fs.client().upload_chunk(&sealed, &Patience::for_ever()).await {
+                    Ok(sealed) => match writer.context.client().upload_chunk(&sealed, &Patience::for_ever()).await {
                         Ok(name) => Ok(Stage::Chunk(name, sealed.key)),
                         Err(error) => Err(FsError::from(error)),
                     },
                     Err(reason) => Err(FsError::Sealed { what: "written content", reason }),
                 };
-                fs.inner.uploads.give_back(slot, fs.client().uploads_at_once());
-                fs.uploaded(&file, seq, stage);
+                writer.uploads.give_back(slot, writer.context.client().uploads_at_once());
+                writer.uploaded(&file, seq, stage);
             });
             // The first look puts it into the client's queue for room, behind the pack before it.
             if upload.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-                proto::task::spawn_on(self.inner.context.runtime(), upload);
+                proto::task::spawn_on(self.context.runtime(), upload);
             }
         }
     }
 
-    fn uploaded(&self, file: &Arc<File>, seq: u64, stage: Result<Stage, FsError>) {
+    fn uploaded(self: &Arc<Self>, file: &Arc<File>, seq: u64, stage: Result<Stage, FsError>) {
         let mut state = file.state();
         let stage = stage.unwrap_or_else(|error| {
             state.failures.add(lost(file.ino, &error));

@@ -7,9 +7,9 @@
 
 use super::budget::room;
 use super::dirty::Segment;
-use super::meta::Life;
 use crate::client::Known;
 use crate::error::FsError;
+use crate::fs::meta::Life;
 use bytes::{Bytes, BytesMut};
 use proto::SessionId;
 use proto::chunk::{CHUNK_BYTES, ChunkName, INLINE_BYTES, WrappedKey};

@@ -4,24 +4,24 @@
 //!   as they fill; what is left lying leaves after [`LIE_STILL`], at close, or before
 //!   an operation that publishes it.
 //! * Packs of a file are sealed and uploaded side by side, on worker threads, and
-//!   quoted by requests strictly in order ([`Fs::pump`]).
+//!   quoted by requests strictly in order (`pump`).
 //! * What has left the buffer is sent for ever; only waiting for it is bounded.
-//! * A failure is kept, and told to whoever has the file open ([`super::file::Failures`]).
+//! * A failure is kept, and told to whoever has the file open (`Failures`).
 
-use super::context::{Extent, lost};
+use super::Writer;
 use super::dirty::{Dirty, Segment};
-use super::file::{File, FileHandle, State};
-use super::meta::Life;
+use super::file::{File, State};
+use super::handle::FileHandle;
 use super::pack::{self, Pack, Stage, Through};
-use super::room::RoomFor;
-use super::{Fs, Inner};
-use crate::client::{CallError, Patience, Reply, Room, Submitted, Terms};
+use crate::client::{Reply, Room, Submitted, Terms};
 use crate::error::FsError;
+use crate::fs::context::{Extent, lost};
+use crate::fs::meta::Life;
 use bytes::Bytes;
 use proto::chunk::{CHUNK_BYTES, ChunkName};
-use proto::inline;
 use proto::log::Topic;
 use proto::message::{Op, Outcome, Piece, Resource, Source, Upload, WriteAt};
+use proto::{SessionId, inline};
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -74,18 +74,8 @@ impl State {
     }
 }
 
-/// What the kernel says of a write: its program may have changed that since the file was opened.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct WriteHow {
-    /// To the file's end, whatever the offset. What was written through a mapping stands where it was mapped, however the file
-    /// was opened.
-    pub appends: bool,
-    /// It is to be as safe as after an fsync. The kernel sees to that itself, but not past its pages.
-    pub syncs: bool,
-}
-
 /// What came of a write that waits for nothing.
-enum Tried {
+pub enum Tried {
     Written(u32),
     /// The buffer is full.
     BufferFull,
@@ -97,7 +87,7 @@ enum Tried {
 
 /// Files that may have content left lying. Locked behind a file's own state.
 #[derive(Default)]
-pub(super) struct Lying {
+pub struct Lying {
     files: Vec<Arc<File>>,
     is_looked_after: bool,
 }
@@ -108,106 +98,18 @@ enum Waiting {
     Nothing(FsError),
 }
 
-impl Fs {
-    /// Writes from the thread that asks, if nothing has to be waited for; `None`
-    /// says that it has to.
-    pub fn write_now(&self, handle: u64, offset: u64, data: &[u8], how: WriteHow) -> Result<Option<u32>, FsError> {
-        let handle = self.inner.handles.file(handle)?;
-        if how.syncs && handle.bypasses {
-            return Ok(None);
-        }
-        match self.write_with(&handle, (offset, how.appends), data, None, &mut None)? {
-            Tried::Written(written) => Ok(Some(written)),
-            Tried::BufferFull | Tried::NoRoom | Tried::EndUnknown => Ok(None),
-        }
-    }
-
-    /// Writes as the handle was opened: with `O_APPEND` to the end, whatever the offset.
-    pub async fn write(&self, handle: u64, offset: u64, data: &[u8], patience: &Patience) -> Result<u32, FsError> {
-        let how = WriteHow { appends: self.inner.handles.file(handle)?.append, syncs: false };
-        self.write_as(handle, offset, data, how, patience).await
-    }
-
-    /// Writes; waits for room in the buffer, and under the quota, if there is none. Where the quota leaves room for a part only,
-    /// that is written.
-    pub async fn write_as(
-        &self,
-        number: u64,
-        offset: u64,
-        data: &[u8],
-        how: WriteHow,
-        patience: &Patience,
-    ) -> Result<u32, FsError> {
-        let handle = self.inner.handles.file(number)?;
-        let written = self.write_to(&handle, (offset, how.appends), data, patience).await?;
-        if how.syncs && handle.bypasses {
-            self.fsync(number, patience).await?;
-        }
-        Ok(written)
-    }
-
-    async fn write_to(
-        &self,
+impl Writer {
+    /// Buffers a write or reports what it lacks. Never waits. `locked_in` is the session that holds a lock on the file.
+    pub fn try_write(
+        self: &Arc<Self>,
         handle: &FileHandle,
-        (offset, appends): (u64, bool),
-        data: &[u8],
-        patience: &Patience,
-    ) -> Result<u32, FsError> {
-        let started = Instant::now();
-        let (mut data, mut room, mut end) = (data, None, None);
-        loop {
-            let freed = self.inner.budget.freed();
-            tokio::pin!(freed);
-            // Registered before looking, so that no release in between is missed.
-            freed.as_mut().enable();
-            match self.write_with(handle, (offset, appends), data, end, &mut room)? {
-                Tried::Written(written) => return Ok(written),
-                Tried::BufferFull => {}
-                Tried::EndUnknown => {
-                    self.inner.meta.reshaped(handle.file.ino, patience).await?;
-                    end = Some(self.inner.meta.attr(handle.file.ino, patience).await?.size);
-                    continue;
-                }
-                Tried::NoRoom => match self.room_for(handle, (offset, appends), data, patience).await? {
-                    RoomFor::Reserved(reserved) => {
-                        data = &data[..reserved.amount()];
-                        (room, end) = (Some(reserved), None);
-                        continue;
-                    }
-                    RoomFor::Written(written) => return Ok(written),
-                },
-            }
-            for file in self.inner.files.all() {
-                // Half a line stays, or others would append behind it.
-                if file.state().may_go_on {
-                    self.pump(&file, true);
-                } else {
-                    self.send_all(&file);
-                }
-            }
-            self.client().somebody_waits();
-            // The file may have another end by then.
-            end = None;
-            match patience.wait_for_content(freed, self.client().gone_up()).await {
-                Ok(()) => {}
-                Err(CallError::TimedOut { .. }) => return Err(FsError::BufferFull { waited: started.elapsed() }),
-                Err(error) => return Err(error.into()),
-            }
-        }
-    }
-
-    fn write_with(
-        &self,
-        handle: &FileHandle,
+        locked_in: Option<SessionId>,
         (offset, appends): (u64, bool),
         data: &[u8],
         known_end: Option<u64>,
         room: &mut Option<Room>,
     ) -> Result<Tried, FsError> {
         let file = &handle.file;
-        // In this order: a lock that is lost in between must not let the write pass as one without a lock.
-        let locked_in = file.locks().session();
-        self.check_locks(handle)?;
         if offset.saturating_add(data.len() as u64) > Upload::MAX_FILE_BYTES {
             return Err(FsError::FileTooLarge { max: Upload::MAX_FILE_BYTES });
         }
@@ -219,16 +121,16 @@ impl Fs {
         };
         let Some((at, end_life)) = at else { return Ok(Tried::EndUnknown) };
         let taken = Dirty::room_for(at, data.len());
-        if !self.inner.budget.try_take(taken) {
+        if !self.budget.try_take(taken) {
             return Ok(Tried::BufferFull);
         }
-        let Some(room) = room.take().or_else(|| self.client().take_room(Resource::Bytes, data.len())) else {
-            self.inner.budget.give_back(taken);
+        let Some(room) = room.take().or_else(|| self.context.client().take_room(Resource::Bytes, data.len())) else {
+            self.budget.give_back(taken);
             return Ok(Tried::NoRoom);
         };
         let may_go_on =
             appends && !offset.is_multiple_of(PAGE_BYTES) && (offset + data.len() as u64).is_multiple_of(PAGE_BYTES);
-        let now = self.client().known();
+        let now = self.context.client().known();
         // What is appended stands where the file ends by then, and nothing else does: they go in requests of their own. So does
         // what is written after an outage: it is not to be judged by what was known before that.
         let goes_apart = state.dirty.is_appended() != appends || state.known.session != now.session;
@@ -246,13 +148,13 @@ impl Fs {
         state.dirty.write(at, data, appends);
         room.keep();
         // What was overwritten takes no more room.
-        self.inner.budget.give_back(before.0 + taken - state.dirty.room());
-        self.client().return_room(before.1 + data.len() - state.dirty.bytes());
+        self.budget.give_back(before.0 + taken - state.dirty.room());
+        self.context.client().return_room(before.1 + data.len() - state.dirty.bytes());
         let written = Instant::now();
         state.dirty_since.get_or_insert(written);
         state.written = Some(written);
         state.may_go_on = may_go_on;
-        state.mtime = self.client().now();
+        state.mtime = self.context.client().now();
         let append = state.dirty.is_appended();
         let full = if state.dirty.has_full() { state.dirty.take_full() } else { Vec::new() };
         self.enqueue(file, &mut state, full, append);
@@ -263,7 +165,7 @@ impl Fs {
         drop(state);
         // The kernel has put the data where it thought the end was, or nowhere.
         if at != offset || others_map {
-            self.inner.kernel.inval_pages(file.ino);
+            self.kernel.inval_pages(file.ino);
         }
         Ok(Tried::Written(data.len() as u32))
     }
@@ -271,7 +173,7 @@ impl Fs {
     /// Where what is appended stands, as far as is known here, and in which life of the content's promise that was known;
     /// `known_end` is what was asked for. What a copy or a cut has left is not known before that is answered for.
     fn end_to_append_at(&self, file: &File, state: &State, known_end: Option<u64>) -> Option<(u64, Option<Life>)> {
-        if self.inner.meta.last_reshaped(file.ino).is_some() {
+        if self.meta.last_reshaped(file.ino).is_some() {
             return None;
         }
         // What follows on something appended stands behind that, wherever it comes to stand: others may have appended before it.
@@ -285,18 +187,18 @@ impl Fs {
             return pending.map(|end| (end, state.end_life));
         }
         // A write elsewhere says nothing of the end, which may lie behind it.
-        let life = self.inner.meta.content_life(file.ino);
-        let known = self.inner.meta.cached_content(file.ino, 0, 0).map(|c| c.size).or(known_end)?;
+        let life = self.meta.content_life(file.ino);
+        let known = self.meta.cached_content(file.ino, 0, 0).map(|c| c.size).or(known_end)?;
         Some((known.max(pending.unwrap_or(0)), life.filter(|_| !state.is_in_doubt(|| life))))
     }
 
     /// Takes ranges out of the buffer: inline ones are ready at once, others are
     /// queued for the file's uploader.
-    fn enqueue(&self, file: &Arc<File>, state: &mut State, segments: Vec<Segment>, append: bool) {
+    fn enqueue(self: &Arc<Self>, file: &Arc<File>, state: &mut State, segments: Vec<Segment>, append: bool) {
         if state.dirty.is_empty() {
             state.dirty_since = None;
         }
-        for draft in pack::drafts(segments, self.inner.context.inline_bytes()) {
+        for draft in pack::drafts(segments, self.context.inline_bytes()) {
             let stage = if draft.inline { self.seal_inline(state, &draft) } else { Stage::Uploading };
             let upload = (!draft.inline).then(|| draft.plain.clone());
             let seq = state.push_pack(draft, stage, append, None);
@@ -304,15 +206,15 @@ impl Fs {
         }
         if !state.uploads.is_empty() && !state.uploading {
             state.uploading = true;
-            proto::task::spawn_on(self.inner.context.runtime(), self.clone().upload_all(file.clone()));
+            proto::task::spawn_on(self.context.runtime(), self.clone().upload_all(file.clone()));
         }
     }
 
     /// Sends what can leave, in order. Small batches wait for the packs behind
     /// them unless `force` or nothing is to come.
-    pub(super) fn pump(&self, file: &Arc<File>, force: bool) {
+    pub(super) fn pump(self: &Arc<Self>, file: &Arc<File>, force: bool) {
         // Well before uploads have to wait for these to be quoted.
-        let enough = COMMIT_BYTES.min(self.client().window_bytes() as usize / 4);
+        let enough = COMMIT_BYTES.min(self.context.client().window_bytes() as usize / 4);
         let mut state = file.state();
         loop {
             let failed = state
@@ -326,7 +228,7 @@ impl Fs {
                 let pack = state.packs.iter_mut().find(|p| p.seq == seq);
                 let (bytes, through) = pack.map_or((0, None), |p| (p.plain.len(), p.through.take()));
                 if through.is_none() {
-                    self.client().return_room(bytes);
+                    self.context.client().return_room(bytes);
                 }
                 let start = state.leave(seq, None);
                 state.expect(file, Sent { last: seq, at: WriteAt::Offsets, pieces, hashes, start, answer, through });
@@ -345,19 +247,19 @@ impl Fs {
             // Before it leaves: what others write behind it ends this life. So has what they had appended since its end was known.
             let is_in_place =
                 |life: &Life| state.packs.range(batch.packs.clone()).all(|pack| pack.is_in_place(Some(*life)));
-            let life = self.inner.meta.content_life(file.ino).filter(is_in_place);
+            let life = self.meta.content_life(file.ino).filter(is_in_place);
             let first = &mut state.packs[batch.packs.start];
             let (only_in, known, through) = (first.only_in, first.known, first.through.take());
             let reserved = through.is_none();
             let write = Op::Upload(Upload::Write { ino: file.ino, at, pieces: pieces.clone(), reserved });
             // Of when it was written, or the file's times would move once more now that it is sent.
             // What has no room reserved may be refused, and what is written under a lock counts in one session only.
-            let local = if reserved && only_in.is_none() { self.inner.meta.writes_locally(file.ino) } else { None };
+            let local = if reserved && only_in.is_none() { self.meta.writes_locally(file.ino) } else { None };
             let terms = Terms { time: state.mtime, only_in, local, known: Some(known) };
             // Under the file's lock: requests enter the stream in the order of the packs.
             let submitted = match reserved {
-                true => self.client().submit_reserved(terms, write, payload, (Resource::Bytes, batch.bytes)),
-                false => self.client().submit_on(terms, write, payload),
+                true => self.context.client().submit_reserved(terms, write, payload, (Resource::Bytes, batch.bytes)),
+                false => self.context.client().submit_on(terms, write, payload),
             };
             if !submitted.may_answer() {
                 file.progress.send_modify(|p| p.undelegated = last);
@@ -370,7 +272,7 @@ impl Fs {
         let begins = !state.answers.is_empty() && !std::mem::replace(&mut state.answering, true);
         drop(state);
         if begins {
-            inline::start(self.inner.context.runtime(), take_answers(Arc::downgrade(&self.inner), file.clone()));
+            inline::start(self.context.runtime(), take_answers(Arc::downgrade(self), file.clone()));
         }
     }
 
@@ -397,7 +299,7 @@ impl Fs {
             WriteAt::End => attr.size.saturating_sub(len),
         };
         let moved = at == WriteAt::End && base != start;
-        let session = self.client().session();
+        let session = self.context.client().session();
         let extents: Vec<(u64, Option<Extent>, u64)> = pieces
             .into_iter()
             .zip(hashes)
@@ -422,11 +324,11 @@ impl Fs {
             })
             .collect();
         // Whole chunks are what is written in sequence.
-        let passes = self.inner.chunks.is_streamed(attr.size);
+        let passes = self.chunks.is_streamed(attr.size);
         let known = extents.iter().filter_map(|(offset, extent, _)| Some((*offset, extent.as_ref()?)));
         let kept = known.filter(|(_, extent)| !(passes && extent.len as usize == CHUNK_BYTES));
         self.keep_blocks(file, kept, start, base, at);
-        self.inner.meta.content_changed(reply, attr, |map| {
+        self.meta.content_changed(reply, attr, |map| {
             for (offset, extent, end) in extents {
                 match extent {
                     Some(extent) => map.put(offset, extent),
@@ -434,9 +336,9 @@ impl Fs {
                 }
             }
         });
-        self.inner.kernel.promised_or_leaves(file.ino, reply);
+        self.kernel.promised_or_leaves(file.ino, reply);
         if moved {
-            self.inner.kernel.inval_pages(file.ino);
+            self.kernel.inval_pages(file.ino);
         }
         Ok(())
     }
@@ -466,33 +368,33 @@ impl Fs {
                 }
                 _ => pack.plain.clone(),
             };
-            self.inner.chunks.cache_chunk(extent.chunk, plain);
+            self.chunks.cache_chunk(extent.chunk, plain);
         }
     }
 
     fn lying(&self) -> MutexGuard<'_, Lying> {
         // The list is whole after each step.
-        self.inner.lying.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lying.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A file has content that may be left lying.
-    fn lies(&self, file: Arc<File>) {
+    fn lies(self: &Arc<Self>, file: Arc<File>) {
         let mut lying = self.lying();
         lying.files.push(file);
         if !std::mem::replace(&mut lying.is_looked_after, true) {
-            proto::task::spawn_on(self.inner.context.runtime(), self.clone().look_after_lying());
+            proto::task::spawn_on(self.context.runtime(), self.clone().look_after_lying());
         }
     }
 
     /// Looks after what programs have written and left lying, as long as there is any. One task for all: most files are
     /// written and closed within a look.
-    async fn look_after_lying(self) {
+    async fn look_after_lying(self: Arc<Self>) {
         let mut forced = Instant::now();
         loop {
             tokio::time::sleep(LOOK).await;
             // Uploaded chunks wait for those behind them, or each look would cost a request. Not for long, since others are to see
             // them, and not while uploads wait for the room that they take.
-            let force = forced.elapsed() >= LIE_AT_MOST || self.client().uploads_wait();
+            let force = forced.elapsed() >= LIE_AT_MOST || self.context.client().uploads_wait();
             if force {
                 forced = Instant::now();
             }
@@ -526,7 +428,7 @@ impl Fs {
         }
     }
 
-    pub(super) fn take_all(&self, file: &Arc<File>, state: &mut State) -> u64 {
+    pub(super) fn take_all(self: &Arc<Self>, file: &Arc<File>, state: &mut State) -> u64 {
         let append = state.dirty.is_appended();
         let segments = state.dirty.take_all();
         self.enqueue(file, state, segments, append);
@@ -535,16 +437,39 @@ impl Fs {
     }
 
     /// Sets everything that was written on its way; gives the last pack's number.
-    pub(super) fn send_all(&self, file: &Arc<File>) -> u64 {
+    pub fn send_all(self: &Arc<Self>, file: &Arc<File>) -> u64 {
         let last = self.take_all(file, &mut file.state());
         self.pump(file, false);
         last
+    }
+
+    /// Sends the buffered data of all files, because a writer waits for buffer space.
+    pub fn free_buffer(self: &Arc<Self>) {
+        for file in self.files.all() {
+            // Half a line stays, or others would append behind it.
+            if file.state().may_go_on {
+                self.pump(&file, true);
+            } else {
+                self.send_all(&file);
+            }
+        }
+        self.context.client().somebody_waits();
+    }
+
+    /// Sets the mtime of buffered data to now. Returns false if there is none, or if its position is in doubt.
+    pub fn touch_dirty(&self, file: &File) -> bool {
+        let mut state = file.state();
+        if state.dirty.is_empty() || state.is_in_doubt(|| self.meta.content_life(file.ino)) {
+            return false;
+        }
+        state.mtime = self.context.client().now();
+        true
     }
 }
 
 /// Takes the answers to a file's requests, in their order, where they are read. Ends with the filesystem, which it does
 /// not keep.
-async fn take_answers(fs: Weak<Inner>, file: Arc<File>) {
+async fn take_answers(writer: Weak<Writer>, file: Arc<File>) {
     loop {
         let sent = {
             let mut state = file.state();
@@ -561,14 +486,14 @@ async fn take_answers(fs: Weak<Inner>, file: Arc<File>) {
             Waiting::Nothing(error) => (0, Err(error)),
         };
         // The answer to what has cut the file before is here, and may still be being taken in on another thread.
-        let reshaped = Fs::if_there(&fs).filter(|fs| fs.inner.meta.last_reshaped(file.ino).is_some());
-        if let Some(settled) = reshaped.map(|fs| fs.inner.meta.when_settled(order)) {
+        let reshaped = writer.upgrade().filter(|writer| writer.meta.last_reshaped(file.ino).is_some());
+        if let Some(settled) = reshaped.map(|writer| writer.meta.when_settled(order)) {
             settled.await;
         }
-        let Some(fs) = Fs::if_there(&fs) else { return };
+        let Some(writer) = writer.upgrade() else { return };
         let (last, start) = (sent.last, sent.start);
         let mut failure = match answer {
-            Ok(reply) => fs.answered(&file, &reply, sent.at, sent.pieces, sent.hashes, start).err(),
+            Ok(reply) => writer.answered(&file, &reply, sent.at, sent.pieces, sent.hashes, start).err(),
             Err(error) if sent.through.is_some() => Some(error),
             Err(error) => Some(lost(file.ino, &error)),
         };
@@ -578,7 +503,7 @@ async fn take_answers(fs: Weak<Inner>, file: Arc<File>) {
         }
         if let Some(failure) = &failure {
             tracing::warn!(ino = file.ino.0, error = %failure, "written content is lost");
-            fs.inner.kernel.inval_pages(file.ino);
+            writer.kernel.inval_pages(file.ino);
         }
         let mut state = file.state();
         if let Some(failure) = failure {
@@ -589,11 +514,11 @@ async fn take_answers(fs: Weak<Inner>, file: Arc<File>) {
             freed += state.packs.pop_front().map_or(0, |pack| pack.room());
         }
         drop(state);
-        fs.inner.budget.give_back(freed);
+        writer.budget.give_back(freed);
         file.progress.send_modify(|p| p.answered = p.answered.max(last));
     }
-    if let Some(fs) = Fs::if_there(&fs) {
-        fs.forget_if_done(&file);
+    if let Some(writer) = writer.upgrade() {
+        writer.forget_if_done(&file);
     }
 }
 

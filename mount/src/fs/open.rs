@@ -1,0 +1,119 @@
+//! Opens, creates and releases file handles.
+
+use super::attrs::Stat;
+use super::kernel::Pages;
+use super::names::NewNode;
+use super::{Caller, Fs};
+use crate::client::Patience;
+use crate::error::FsError;
+use proto::message::FileKind;
+use proto::{Ino, Position};
+
+/// How a file is opened.
+#[derive(Clone, Copy, Debug)]
+pub struct OpenHow {
+    /// `O_APPEND`.
+    pub append: bool,
+    /// Not `O_WRONLY`: content is worth fetching ahead.
+    pub reads: bool,
+}
+
+/// How a file is created.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CreateHow {
+    /// `O_APPEND`.
+    pub append: bool,
+    /// Nothing is read or mapped through the handle, and no write through it waits until it is stored (`O_SYNC`), so it
+    /// may go past the kernel's pages.
+    pub may_bypass: bool,
+}
+
+/// A file that has just been opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Opened {
+    pub handle: u64,
+    pub pages: Pages,
+}
+
+impl Fs {
+    /// Opens a file to read and write it; a file of another mount's making is as its last close left it.
+    pub async fn open(&self, ino: u64, append: bool, patience: &Patience) -> Result<Opened, FsError> {
+        self.open_as(ino, OpenHow { append, reads: true }, patience).await
+    }
+
+    /// The same for a program that may say that it will read nothing.
+    pub async fn open_as(&self, ino: u64, how: OpenHow, patience: &Patience) -> Result<Opened, FsError> {
+        let ino = self.ino(ino);
+        // Before asking, so that the server's "its last name is gone" finds it open.
+        let file = self.inner.writer.hold(ino);
+        let version = match self.inner.meta.known_version(ino) {
+            Some(version) => {
+                self.read_neighbours(ino, how, false);
+                Ok(version)
+            }
+            None => self.awaited_version(ino, how, patience).await,
+        };
+        match version {
+            Ok(version) => {
+                let (handle, pages) = self.inner.writer.open_handle(file, version, how.append);
+                Ok(Opened { handle: self.inner.handles.add_file(handle), pages })
+            }
+            Err(error) => {
+                self.inner.writer.let_go(&file);
+                Err(error)
+            }
+        }
+    }
+
+    /// The version of a file's content, from what is being asked ahead about it, or by asking.
+    async fn awaited_version(&self, ino: Ino, how: OpenHow, patience: &Patience) -> Result<Position, FsError> {
+        // In this order: an answer is known before it stops being asked for.
+        let is_seen_to = self.is_neighbour_asked(ino) || self.inner.meta.known_version(ino).is_some();
+        // What a program waits for goes first, by itself.
+        let asked = (!is_seen_to).then(|| self.inner.meta.ask_version(ino));
+        self.read_neighbours(ino, how, true);
+        let asked = match asked {
+            Some(asked) => asked,
+            None => {
+                self.neighbour_arrives(ino, patience).await?;
+                if let Some(version) = self.inner.meta.known_version(ino) {
+                    return Ok(version);
+                }
+                self.inner.meta.ask_version(ino)
+            }
+        };
+        self.inner.meta.content_version(asked, patience).await
+    }
+
+    /// Makes a file and opens it. One that somebody else has made meanwhile is `Exists`.
+    pub async fn create(
+        &self,
+        who: Caller,
+        dir: u64,
+        name: &[u8],
+        mode: u32,
+        how: CreateHow,
+        patience: &Patience,
+    ) -> Result<(Stat, Opened), FsError> {
+        let node = NewNode { kind: FileKind::File, mode, rdev: 0 };
+        let bypasses = self.inner.kernel.count_create() && how.may_bypass;
+        let attr = self.make(who, self.ino(dir), name, node, None, patience).await?;
+        let (handle, pages) = self.inner.writer.create_handle(&attr, how.append, bypasses);
+        Ok((self.stat(&attr), Opened { handle: self.inner.handles.add_file(handle), pages }))
+    }
+
+    /// `O_NOATIME`: what is read through this handle moves no atime.
+    pub fn keep_atime(&self, handle: u64) {
+        if let Ok(handle) = self.inner.handles.file(handle) {
+            handle.keep_atime();
+        }
+    }
+
+    /// The last close() of a handle has long returned; what is left goes by itself.
+    pub fn release(&self, handle: u64) -> Result<(), FsError> {
+        let (number, handle) = (handle, self.inner.handles.remove_file(handle)?);
+        self.unlock_handle(number, &handle);
+        self.inner.writer.close_handle(&handle);
+        Ok(())
+    }
+}
