@@ -9,22 +9,19 @@
 
 mod accessed;
 mod acls;
-mod ahead;
 mod allocate;
 mod attrs;
 mod chunks;
 mod context;
 mod dir;
-mod further;
 mod handles;
 mod kernel;
 mod locks;
 mod locktable;
+mod lookahead;
 mod meta;
 mod names;
-mod neighbours;
 mod open;
-mod prefetch;
 mod privileges;
 mod read;
 mod room;
@@ -58,6 +55,7 @@ use context::{Context, call};
 use handles::Handles;
 use kernel::KernelCache;
 use locktable::LockTable;
+use lookahead::Lookahead;
 use meta::Meta;
 use proto::message::{Attr, FileKind, Outcome, Owner, Promise, View};
 use proto::{Ino, Name};
@@ -85,6 +83,7 @@ struct Inner {
     root: Ino,
     /// The root directory as it was when it was mounted.
     found: Attr,
+    lookahead: Arc<Lookahead>,
     writer: Arc<Writer>,
     meta: Arc<Meta>,
     chunks: Arc<Chunks>,
@@ -92,8 +91,6 @@ struct Inner {
     context: Arc<Context>,
     handles: Handles,
     accessed: Accessed,
-    neighbours: neighbours::Neighbours,
-    ahead: ahead::Ahead,
     statfs: statfs::LastStatfs,
 }
 
@@ -157,18 +154,18 @@ impl Fs {
         let locktable = Arc::new(LockTable::default());
         let meta = Arc::new(Meta::new(context.clone(), kernel.clone(), chunks.clone()));
         let writer = Arc::new(Writer::new(context.clone(), kernel.clone(), chunks.clone(), locktable, meta.clone()));
+        let lookahead = Arc::new(Lookahead::new(context.clone(), chunks.clone(), meta.clone()));
         let fs = Fs {
             inner: Arc::new(Inner {
                 root: attr.ino,
                 found: attr,
+                lookahead,
                 writer,
                 meta,
                 chunks,
                 kernel,
                 handles: Handles::default(),
                 accessed: Accessed::default(),
-                neighbours: neighbours::Neighbours::default(),
-                ahead: ahead::Ahead::default(),
                 statfs: statfs::LastStatfs::default(),
                 context,
             }),

@@ -11,10 +11,12 @@ pub use config::{DirBounds, FsConfig, MergeFrom, NAMES_BYTES, Owners};
 pub use extents::{Extent, ExtentMap, Part};
 pub use failures::{Failures, Told, lost};
 
-use crate::client::{CallError, Client, ContentKeys, Patience, Promises, Reply};
+use crate::client::{CallError, Client, ContentKeys, Patience, Promises, Reply, Submitted};
 use crate::error::FsError;
 use bytes::Bytes;
+use proto::inline;
 use proto::message::{Op, View};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How often whoever waits for the server, and need not, looks whether it is heard.
@@ -86,6 +88,25 @@ impl Context {
         while !self.client.is_offline() {
             tokio::time::sleep(LOOK).await;
         }
+    }
+
+    /// Hands `take` the answer to what nobody waits for, or none: what cannot be had ahead will be asked for, and then says why.
+    ///
+    /// That happens where the answer is read, since behind the answer to a later change it would be too old to be kept. Until then
+    /// the filesystem is not kept, nor its journal.
+    pub fn take_ahead<T: Send + Sync + 'static>(
+        &self,
+        owner: &Arc<T>,
+        submitted: Submitted,
+        take: impl FnOnce(Arc<T>, Option<Reply>) + Send + 'static,
+    ) {
+        let (owner, patience) = (Arc::downgrade(owner), Patience::within(self.config.close_timeout));
+        inline::start(&self.runtime, async move {
+            let reply = patience.wait(submitted).await.ok().and_then(Result::ok);
+            if let Some(owner) = owner.upgrade() {
+                take(owner, reply);
+            }
+        });
     }
 }
 

@@ -134,17 +134,17 @@ impl Fs {
         loop {
             if let Some(cached) = self.cached_entries(handle.dir, offset, stats) {
                 if begins {
-                    self.walks(handle.dir, was_known);
+                    self.inner.lookahead.walks(handle.dir, was_known);
                 }
                 return Ok(cached);
             }
             if asking.is_some() || !was_known {
                 break;
             }
-            asking = self.asks_for_listing(handle.dir);
+            asking = self.inner.lookahead.asks_for_listing(handle.dir);
             // Whoever has waited once, and still does not know it, asks as well: it is not to be kept.
             if asking.is_none() {
-                was_known = !self.listing_arrives(handle.dir, patience).await?;
+                was_known = !self.inner.lookahead.listing_arrives(handle.dir, patience).await?;
             }
         }
         if offset == 0 {
@@ -155,7 +155,7 @@ impl Fs {
             let page = self.page(handle, offset, patience).await?;
             drop(asking.take());
             if begins {
-                self.walks(handle.dir, false);
+                self.inner.lookahead.walks(handle.dir, false);
             }
             // The page may lack what was done here since it was asked for; and what follows will come from there as well.
             if let Some(cached) = self.cached_entries(handle.dir, offset, stats) {

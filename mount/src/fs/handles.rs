@@ -1,7 +1,7 @@
 //! What programs have open. Numbers are never used twice.
 
 use super::dir::DirHandle;
-use super::prefetch::ReadPattern;
+use super::lookahead::ReadPattern;
 use super::write::FileHandle;
 use crate::error::FsError;
 use foldhash::HashMap;

@@ -5,7 +5,7 @@
 //! (times, links), so it is noted without asking.
 
 use super::attrs::Stat;
-use super::meta::{Found, Look, RoomToMake};
+use super::meta::RoomToMake;
 use super::{Caller, Fs};
 use crate::client::{Forget, Patience};
 use crate::error::FsError;
@@ -28,7 +28,7 @@ pub struct NewNode {
 impl Fs {
     pub async fn lookup(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
         let (dir, name) = (self.ino(dir), Name::new(name)?);
-        self.shown(|| self.lookup_attr(dir, &name, patience), patience).await
+        self.shown(|| self.inner.lookahead.lookup_attr(dir, &name, patience), patience).await
     }
 
     /// The same, but that a directory is shown as it was last known once the server is not heard any more: whoever is on the way to
@@ -51,34 +51,6 @@ impl Fs {
     pub fn last_known(&self, dir: u64, name: &[u8]) -> Option<Stat> {
         let ino = self.inner.meta.last_inode(self.ino(dir), &Name::new(name).ok()?)?;
         Some(Stat { covering: None, ..self.stat(&self.inner.meta.last_attr(ino)?) })
-    }
-
-    async fn lookup_attr(&self, dir: Ino, name: &Name, patience: &Patience) -> Result<Attr, FsError> {
-        let mut found = self.inner.meta.cached_name(dir, name);
-        // It may be among those that are on their way, or have come just now.
-        if found.is_none() {
-            self.listing_arrives(dir, patience).await?;
-            found = self.inner.meta.cached_name(dir, name);
-        }
-        let is_unknown = found.is_none();
-        if !is_unknown {
-            self.looks_into(dir);
-        }
-        let (look, result) = match found {
-            Some(Found::Entry(attr)) => (Look::Known, Ok(attr)),
-            Some(Found::Absent) => (Look::Known, Err(FsError::refused(Refusal::NotFound))),
-            Some(Found::Inode(_)) | None => {
-                let asked = tokio::time::Instant::now();
-                // The listing is asked for behind the name, which is not to wait for it.
-                let around = async { is_unknown.then(|| self.look_around(dir)) };
-                match tokio::join!(biased; self.inner.meta.ask_for_name(dir, name, patience), around).0 {
-                    Err(error) if error.is(Refusal::NotFound) => (Look::Absent(asked.elapsed()), Err(error)),
-                    result => (Look::There(asked.elapsed()), Ok(result?)),
-                }
-            }
-        };
-        self.look_further(dir, name, look);
-        result
     }
 
     /// Files, fifos, sockets and devices; an open file is [`Fs::create`].
@@ -193,7 +165,7 @@ impl Fs {
         }
         // Whoever follows it has looked for its name, which brings the listing along.
         if let Some(dir) = self.inner.meta.parent(ino) {
-            self.listing_arrives(dir, patience).await?;
+            self.inner.lookahead.listing_arrives(dir, patience).await?;
         }
         if let Some(target) = self.inner.meta.symlink_target(ino) {
             return Ok(target);

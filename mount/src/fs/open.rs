@@ -7,7 +7,6 @@ use super::{Caller, Fs};
 use crate::client::Patience;
 use crate::error::FsError;
 use proto::message::FileKind;
-use proto::{Ino, Position};
 
 /// How a file is opened.
 #[derive(Clone, Copy, Debug)]
@@ -46,14 +45,7 @@ impl Fs {
         let ino = self.ino(ino);
         // Before asking, so that the server's "its last name is gone" finds it open.
         let file = self.inner.writer.hold(ino);
-        let version = match self.inner.meta.known_version(ino) {
-            Some(version) => {
-                self.read_neighbours(ino, how, false);
-                Ok(version)
-            }
-            None => self.awaited_version(ino, how, patience).await,
-        };
-        match version {
+        match self.inner.lookahead.open_version(ino, how.reads, patience).await {
             Ok(version) => {
                 let (handle, pages) = self.inner.writer.open_handle(file, version, how.append);
                 Ok(Opened { handle: self.inner.handles.add_file(handle), pages })
@@ -63,26 +55,6 @@ impl Fs {
                 Err(error)
             }
         }
-    }
-
-    /// The version of a file's content, from what is being asked ahead about it, or by asking.
-    async fn awaited_version(&self, ino: Ino, how: OpenHow, patience: &Patience) -> Result<Position, FsError> {
-        // In this order: an answer is known before it stops being asked for.
-        let is_seen_to = self.is_neighbour_asked(ino) || self.inner.meta.known_version(ino).is_some();
-        // What a program waits for goes first, by itself.
-        let asked = (!is_seen_to).then(|| self.inner.meta.ask_version(ino));
-        self.read_neighbours(ino, how, true);
-        let asked = match asked {
-            Some(asked) => asked,
-            None => {
-                self.neighbour_arrives(ino, patience).await?;
-                if let Some(version) = self.inner.meta.known_version(ino) {
-                    return Ok(version);
-                }
-                self.inner.meta.ask_version(ino)
-            }
-        };
-        self.inner.meta.content_version(asked, patience).await
     }
 
     /// Makes a file and opens it. One that somebody else has made meanwhile is `Exists`.

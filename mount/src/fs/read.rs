@@ -85,7 +85,7 @@ impl Fs {
             return Ok(Bytes::new());
         }
         self.inner.chunks.load_all(&parts, Some(number));
-        self.read_ahead(ino, &pattern, offset, len as u64, size);
+        self.inner.lookahead.read_ahead(ino, &pattern, offset, len as u64, size);
         if let ([Part::Data(extent)], true) = (&parts[..], overlay.is_empty())
             && extent.len as usize == len
         {

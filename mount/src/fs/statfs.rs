@@ -84,7 +84,9 @@ impl Fs {
         if std::mem::replace(&mut self.last_statfs().is_asked, true) {
             return;
         }
-        self.take_ahead(self.client().submit(Op::View(View::Statfs), Bytes::new()), |fs, reply| {
+        let submitted = self.client().submit(Op::View(View::Statfs), Bytes::new());
+        self.inner.context.take_ahead(&self.inner, submitted, |inner, reply| {
+            let fs = Fs { inner };
             let mut last = fs.last_statfs();
             (last.told, last.is_asked) = (reply.as_ref().and_then(Statfs::of).or(last.told), false);
         });

@@ -8,14 +8,14 @@
 
 mod walk;
 
-use super::Fs;
-use super::meta::{Known, page_view};
-use crate::client::{Patience, Reply, Submitted};
+use super::Lookahead;
+use crate::client::Patience;
 use crate::error::FsError;
+use crate::fs::meta::{Known, page_view};
 use bytes::Bytes;
 use lru::LruCache;
+use proto::Ino;
 use proto::message::{Op, View};
-use proto::{Ino, inline};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::num::NonZeroUsize;
@@ -41,10 +41,10 @@ const ENTRIES_EACH: usize = 16;
 
 /// What is being asked for, so that nobody asks for it once more.
 #[derive(Clone, Default)]
-pub(super) struct Asked(Arc<Mutex<BTreeMap<Ino, watch::Receiver<()>>>>);
+pub struct Asked(Arc<Mutex<BTreeMap<Ino, watch::Receiver<()>>>>);
 
 /// One of these. It is over when this is dropped, which is to be after the answer has been learnt.
-pub(super) struct Asking {
+pub struct Asking {
     ino: Ino,
     all: Asked,
     _over: watch::Sender<()>,
@@ -99,7 +99,7 @@ struct Looked {
     until: Instant,
 }
 
-pub(super) struct Ahead {
+pub struct Ahead {
     looked: Mutex<LruCache<Ino, Looked>>,
     walk: Mutex<Walk>,
     listings: Asked,
@@ -122,19 +122,19 @@ impl Ahead {
     }
 }
 
-impl Fs {
+impl Lookahead {
     /// A name of the directory was not known: the next ones shall be.
-    pub(super) fn look_around(&self, dir: Ino) {
-        if self.inner.meta.with_large_dir(dir, |_, _| ()).is_some() {
+    pub(super) fn look_around(self: &Arc<Self>, dir: Ino) {
+        if self.meta.with_large_dir(dir, |_, _| ()).is_some() {
             return;
         }
-        let after = match self.inner.meta.cached_reach(dir) {
+        let after = match self.meta.cached_reach(dir) {
             Known::All => return,
             Known::UpTo(hash) => hash,
             Known::Nothing => 0,
         };
         let (limit, asking) = {
-            let mut looked = self.inner.ahead.looked();
+            let mut looked = self.ahead.looked();
             let now = Instant::now();
             let anew = || Looked { pages: 0, until: now + TRIED_FOR };
             let of = looked.get_or_insert_mut(dir, anew);
@@ -142,69 +142,55 @@ impl Fs {
             if of.pages >= MAX_PAGES && !is_over {
                 return;
             }
-            let Some(asking) = self.inner.ahead.listings.begin(dir) else { return };
-            self.inner.ahead.walk().looks_into(dir, self.inner.meta.parent(dir));
+            let Some(asking) = self.ahead.listings.begin(dir) else { return };
+            self.ahead.walk().looks_into(dir, self.meta.parent(dir));
             if is_over {
                 *of = anew();
             }
             of.pages += 1;
-            (if of.pages == 1 { self.config().dirs.first_entries } else { MORE_ENTRIES }, asking)
+            (if of.pages == 1 { self.context.config().dirs.first_entries } else { MORE_ENTRIES }, asking)
         };
-        let asked = self.client().submit(Op::View(page_view(dir, after, limit)), Bytes::new());
-        self.take_ahead(asked, move |fs, reply| {
+        let asked = self.context.client().submit(Op::View(page_view(dir, after, limit)), Bytes::new());
+        self.context.take_ahead(self, asked, move |lookahead, reply| {
             if let Some(reply) = reply {
-                let _ = fs.inner.meta.learn_page(after, reply);
-                fs.walk_on(dir);
+                let _ = lookahead.meta.learn_page(after, reply);
+                lookahead.walk_on(dir);
             }
-            let is_kept = !matches!(fs.inner.meta.cached_reach(dir), Known::Nothing);
-            if !is_kept && let Some(of) = fs.inner.ahead.looked().get_mut(&dir) {
+            let is_kept = !matches!(lookahead.meta.cached_reach(dir), Known::Nothing);
+            if !is_kept && let Some(of) = lookahead.ahead.looked().get_mut(&dir) {
                 *of = Looked { pages: MAX_PAGES, until: Instant::now() + BUSY_FOR };
             }
             drop(asking);
         });
     }
 
-    /// Hands `take` the answer to what nobody waits for, or none: what cannot be had ahead will be asked for, and then says why.
-    ///
-    /// That happens where the answer is read, since behind the answer to a later change it would be too old to be kept. Until then
-    /// the filesystem is not kept, nor its journal.
-    pub(super) fn take_ahead(&self, submitted: Submitted, take: impl FnOnce(Fs, Option<Reply>) + Send + 'static) {
-        let (fs, patience) = (Arc::downgrade(&self.inner), Patience::within(self.config().close_timeout));
-        inline::start(self.inner.context.runtime(), async move {
-            let reply = patience.wait(submitted).await.ok().and_then(Result::ok);
-            if let Some(fs) = Fs::if_there(&fs) {
-                take(fs, reply);
-            }
-        });
-    }
-
     /// A program asks for a directory's listing itself, unless it has been asked for already.
-    pub(super) fn asks_for_listing(&self, dir: Ino) -> Option<Asking> {
-        self.inner.ahead.listings.begin(dir)
+    pub fn asks_for_listing(&self, dir: Ino) -> Option<Asking> {
+        self.ahead.listings.begin(dir)
     }
 
     /// Waits for a listing that has been asked for, if it is under way. Whether it was.
-    pub(super) async fn listing_arrives(&self, dir: Ino, patience: &Patience) -> Result<bool, FsError> {
-        self.inner.ahead.listings.arrives(dir, patience).await
+    pub async fn listing_arrives(&self, dir: Ino, patience: &Patience) -> Result<bool, FsError> {
+        self.ahead.listings.arrives(dir, patience).await
     }
 
     /// A program looks for a name in a directory that is known: it may have been asked for ahead.
-    pub(super) fn looks_into(&self, dir: Ino) {
+    pub(super) fn looks_into(self: &Arc<Self>, dir: Ino) {
         {
-            let mut walk = self.inner.ahead.walk();
+            let mut walk = self.ahead.walk();
             if !walk.is_unread(dir) {
                 return;
             }
-            walk.looks_into(dir, self.inner.meta.parent(dir));
+            walk.looks_into(dir, self.meta.parent(dir));
         }
         self.walk_on(dir);
     }
 
     /// A program begins to list a directory: who follows it through the tree is to find the next ones listed.
-    pub(super) fn walks(&self, dir: Ino, was_known: bool) {
+    pub fn walks(self: &Arc<Self>, dir: Ino, was_known: bool) {
         {
-            let mut walk = self.inner.ahead.walk();
-            let parent = self.inner.meta.parent(dir);
+            let mut walk = self.ahead.walk();
+            let parent = self.meta.parent(dir);
             // What was known all along needs nobody's help.
             if was_known && !walk.is_unread(dir) {
                 walk.goes_to(dir, parent);
@@ -216,28 +202,28 @@ impl Fs {
     }
 
     /// The directory is known: those in it may be next.
-    fn walk_on(&self, dir: Ino) {
+    fn walk_on(self: &Arc<Self>, dir: Ino) {
         self.walk_finds(dir);
         self.walk_ahead();
     }
 
     fn walk_finds(&self, dir: Ino) {
-        let dirs = self.inner.meta.cached_subdirs(dir, MAX_NEXT, |_, ino| ino);
-        self.inner.ahead.walk().found(dir, &dirs);
+        let dirs = self.meta.cached_subdirs(dir, MAX_NEXT, |_, ino| ino);
+        self.ahead.walk().found(dir, &dirs);
     }
 
     /// Asks for what is due.
-    fn walk_ahead(&self) {
+    fn walk_ahead(self: &Arc<Self>) {
         loop {
-            let due = self.inner.ahead.walk().due();
+            let due = self.ahead.walk().due();
             if due.is_empty() {
                 return;
             }
             // First it begins: a program that asks itself meanwhile has learnt the answer by the time that it begins.
-            let begin = |dir: &Ino| Some((*dir, self.inner.ahead.listings.begin(*dir)?));
+            let begin = |dir: &Ino| Some((*dir, self.ahead.listings.begin(*dir)?));
             let (known, unknown): (Vec<_>, Vec<_>) =
                 due.iter().filter_map(begin).partition(|(dir, _)| self.is_listed(*dir));
-            self.inner.ahead.walk().are_over(due.len() - unknown.len());
+            self.ahead.walk().are_over(due.len() - unknown.len());
             // Nobody will miss these; what is below may be.
             known.iter().for_each(|(dir, _)| self.walk_finds(*dir));
             if !unknown.is_empty() {
@@ -247,28 +233,28 @@ impl Fs {
     }
 
     /// Asks for the listings of these directories, in the way that has shown to be the quicker one.
-    fn list_ahead(&self, asked: Vec<(Ino, Asking)>) {
-        let is_shared = self.inner.ahead.walk().is_shared;
+    fn list_ahead(self: &Arc<Self>, asked: Vec<(Ino, Asking)>) {
+        let is_shared = self.ahead.walk().is_shared;
         if is_shared { self.list_each(asked) } else { self.list_together(asked) }
     }
 
     /// Asks for the listings of these directories and of what is below them. Those that somebody has to be waited for are then
     /// asked for by themselves.
-    fn list_together(&self, asked: Vec<(Ino, Asking)>) {
+    fn list_together(self: &Arc<Self>, asked: Vec<(Ino, Asking)>) {
         let dirs = asked.iter().map(|(dir, _)| *dir).collect();
-        let limit = (self.inner.ahead.walk().batch * ENTRIES_EACH) as u32;
-        let submitted = self.client().submit(Op::View(View::Walk { dirs, limit }), Bytes::new());
-        self.take_ahead(submitted, move |fs, reply| {
-            let (listed, busy) = reply.map(|reply| fs.inner.meta.learn_listings(&reply)).unwrap_or_default();
+        let limit = (self.ahead.walk().batch * ENTRIES_EACH) as u32;
+        let submitted = self.context.client().submit(Op::View(View::Walk { dirs, limit }), Bytes::new());
+        self.context.take_ahead(self, submitted, move |lookahead, reply| {
+            let (listed, busy) = reply.map(|reply| lookahead.meta.learn_listings(&reply)).unwrap_or_default();
             let (busy, over): (Vec<_>, Vec<_>) = asked.into_iter().partition(|(dir, _)| busy.contains(dir));
             let over: Vec<Ino> = over.into_iter().map(|(dir, _)| dir).collect();
             // Those above others come first.
             for dir in &listed {
-                fs.inner.ahead.walk().mark(*dir, true);
-                fs.walk_finds(*dir);
+                lookahead.ahead.walk().mark(*dir, true);
+                lookahead.walk_finds(*dir);
             }
             {
-                let mut walk = fs.inner.ahead.walk();
+                let mut walk = lookahead.ahead.walk();
                 if !listed.is_empty() {
                     // There was no room for the others.
                     over.iter().filter(|dir| !listed.contains(dir)).for_each(|dir| walk.mark(*dir, false));
@@ -276,26 +262,26 @@ impl Fs {
                 walk.is_shared |= listed.is_empty() && !busy.is_empty();
                 walk.are_over(over.len());
             }
-            fs.list_each(busy);
-            fs.walk_ahead();
+            lookahead.list_each(busy);
+            lookahead.walk_ahead();
         });
     }
 
     /// Asks for the listing of each of these, in as few records as they fit in.
-    fn list_each(&self, asked: Vec<(Ino, Asking)>) {
+    fn list_each(self: &Arc<Self>, asked: Vec<(Ino, Asking)>) {
         let views = asked.iter().map(|(dir, _)| page_view(*dir, 0, MORE_ENTRIES)).collect();
-        let submitted = self.client().look_ahead(views);
+        let submitted = self.context.client().look_ahead(views);
         for ((dir, asking), submitted) in asked.into_iter().zip(submitted) {
-            self.take_ahead(submitted, move |fs, reply| {
-                let _ = reply.map(|reply| fs.inner.meta.learn_page(0, reply));
+            self.context.take_ahead(self, submitted, move |lookahead, reply| {
+                let _ = reply.map(|reply| lookahead.meta.learn_page(0, reply));
                 drop(asking);
-                fs.inner.ahead.walk().are_over(1);
-                fs.walk_on(dir);
+                lookahead.ahead.walk().are_over(1);
+                lookahead.walk_on(dir);
             });
         }
     }
 
     fn is_listed(&self, dir: Ino) -> bool {
-        matches!(self.inner.meta.cached_reach(dir), Known::All)
+        matches!(self.meta.cached_reach(dir), Known::All)
     }
 }

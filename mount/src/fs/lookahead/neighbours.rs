@@ -17,12 +17,11 @@
 
 mod around;
 
-use super::Fs;
+use super::Lookahead;
 use super::ahead::{Asked, Asking};
-use super::meta::{CachedEntry, content_view};
-use super::open::OpenHow;
 use crate::client::Patience;
 use crate::error::FsError;
+use crate::fs::meta::{CachedEntry, content_view};
 use around::Around;
 use lru::LruCache;
 use proto::chunk::CHUNK_BYTES;
@@ -300,24 +299,24 @@ pub struct Neighbours {
     asked: Asked,
 }
 
-impl Fs {
+impl Lookahead {
     /// Whether something about a file is being asked ahead.
     pub(super) fn is_neighbour_asked(&self, ino: Ino) -> bool {
-        self.inner.neighbours.asked.is_under_way(ino)
+        self.neighbours.asked.is_under_way(ino)
     }
 
     /// Waits for what has been asked ahead about a file, if something has.
     pub(super) async fn neighbour_arrives(&self, ino: Ino, patience: &Patience) -> Result<(), FsError> {
-        self.inner.neighbours.asked.arrives(ino, patience).await.map(|_| ())
+        self.neighbours.asked.arrives(ino, patience).await.map(|_| ())
     }
 
     /// Notes that a file has been opened, and sets on its way what will be opened next.
-    pub(super) fn read_neighbours(&self, ino: Ino, how: OpenHow, waited: bool) {
-        let Some(Attr { parent: Some(dir), size, .. }) = self.inner.meta.last_attr(ino) else { return };
-        let trips = self.client().trips();
-        let mut reads = self.inner.neighbours.reads.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn read_neighbours(self: &Arc<Self>, ino: Ino, wants_data: bool, waited: bool) {
+        let Some(Attr { parent: Some(dir), size, .. }) = self.meta.last_attr(ino) else { return };
+        let trips = self.context.client().trips();
+        let mut reads = self.neighbours.reads.lock().unwrap_or_else(PoisonError::into_inner);
         let far = UNREAD_NEAR + UNREAD_EACH_MS * trips.least_ms as usize;
-        reads.depth = far.min(UNREAD_MAX).min(self.inner.chunks.capacity_bytes() / UNREAD_BYTES).max(UNREAD_NEAR);
+        reads.depth = far.min(UNREAD_MAX).min(self.chunks.capacity_bytes() / UNREAD_BYTES).max(UNREAD_NEAR);
         if reads.around.opened(ino) {
             // A right guess counts as any file that was asked for ahead.
             reads.asks(dir, vec![ino]);
@@ -332,7 +331,7 @@ impl Fs {
         }
         let wanted = reads.opened(dir, ino, waited);
         let guesses = if is_missed { reads.around.missed(proto::clock::monotonic_ms(), trips) } else { 0 };
-        if wanted + guesses == 0 || self.inner.neighbours.asked.count() >= UNDER_WAY_MAX {
+        if wanted + guesses == 0 || self.neighbours.asked.count() >= UNDER_WAY_MAX {
             return;
         }
         let at_once = if reads.unread.len() >= AT_ONCE_LATER { AT_ONCE_LATER } else { AT_ONCE };
@@ -341,7 +340,7 @@ impl Fs {
         reads.around.asks(&guessed);
         drop(reads);
         next.extend(guessed);
-        self.ask_ahead(next, at_once, if how.reads { AT_ONCE_BYTES } else { 0 });
+        self.ask_ahead(next, at_once, if wants_data { AT_ONCE_BYTES } else { 0 });
     }
 
     /// So many files that come behind one, in its directory and in the next ones. They count as asked for.
@@ -349,11 +348,11 @@ impl Fs {
         let by = reads.order.is();
         let dirs_in = |dir| {
             let named = |name: &Name, ino| (name.clone(), ino);
-            let mut dirs = self.inner.meta.cached_subdirs(dir, MAX_SORTED, named);
+            let mut dirs = self.meta.cached_subdirs(dir, MAX_SORTED, named);
             by.sort(&mut dirs, |(name, ino)| (name, *ino));
             dirs.into_iter().map(|(_, ino)| ino).collect()
         };
-        let others = std::iter::once_with(|| behind(dir, |dir| self.inner.meta.parent(dir), dirs_in));
+        let others = std::iter::once_with(|| behind(dir, |dir| self.meta.parent(dir), dirs_in));
         let mut dirs = std::iter::once(dir).chain(others.flatten());
         let mut coming = Vec::new();
         while coming.len() < wanted {
@@ -362,7 +361,7 @@ impl Fs {
                 break;
             };
             let next = self.next_in(reads.dir(dir), by, dir, ino, wanted - coming.len());
-            let is_empty = |ino: &Ino| self.inner.meta.last_attr(*ino).is_some_and(|attr| attr.size == 0);
+            let is_empty = |ino: &Ino| self.meta.last_attr(*ino).is_some_and(|attr| attr.size == 0);
             let (empty, others): (Vec<Ino>, _) = next.into_iter().partition(is_empty);
             coming.extend(reads.asks(dir, others));
             coming.extend(empty.into_iter().filter(|ino| !self.is_neighbour_asked(*ino)));
@@ -374,7 +373,7 @@ impl Fs {
     /// with many more entries than that hardly any guess would be right.
     fn guessed(&self, dir: Ino, but: Ino, coming: &[Ino], wanted: usize) -> Vec<Ino> {
         let most = 4 * wanted;
-        let all = if most == 0 { None } else { self.inner.meta.cached_listing(dir, 0, most) };
+        let all = if most == 0 { None } else { self.meta.cached_listing(dir, 0, most) };
         let all = all.filter(|all| all.len() < most).unwrap_or_default();
         let is_new = |ino| !coming.contains(&ino) && !self.is_neighbour_asked(ino);
         let unread = all.iter().filter(|entry| self.is_ahead(entry, but) && is_new(entry.ino));
@@ -390,11 +389,11 @@ impl Fs {
     /// Whether a file comes behind another one in the listing, by age and by name: itself, or the directories that they are in,
     /// where their ways part. `None` where that is not known.
     fn is_behind(&self, last: (Ino, Ino), file: (Ino, Ino)) -> Option<[bool; 3]> {
-        let up = |(dir, _): &(Ino, Ino)| Some((self.inner.meta.parent(*dir).filter(|parent| parent != dir)?, *dir));
+        let up = |(dir, _): &(Ino, Ino)| Some((self.meta.parent(*dir).filter(|parent| parent != dir)?, *dir));
         let way = |from| std::iter::successors(Some(from), up).take(MAX_UP);
         let (dir, last, next) = way(file)
             .find_map(|(dir, next)| way(last).find(|(of, _)| *of == dir).map(|(_, last)| (dir, last, next)))?;
-        let [(last_hash, last_name), (hash, name)] = self.inner.meta.cached_names_of(dir, [last, next], MAX_SORTED)?;
+        let [(last_hash, last_name), (hash, name)] = self.meta.cached_names_of(dir, [last, next], MAX_SORTED)?;
         (last != next).then_some([hash > last_hash, next > last, name > last_name])
     }
 
@@ -403,11 +402,11 @@ impl Fs {
         if walk.is_done {
             return Vec::new();
         }
-        if let Some(mut next) = self.inner.meta.with_large_dir(dir, |large, _| large.coming_behind(ino, wanted)) {
-            next.retain(|next| self.inner.meta.cached_attr(*next).is_some_and(|attr| self.is_unread(&attr)));
+        if let Some(mut next) = self.meta.with_large_dir(dir, |large, _| large.coming_behind(ino, wanted)) {
+            next.retain(|next| self.meta.cached_attr(*next).is_some_and(|attr| self.is_unread(&attr)));
             return next;
         }
-        let all = if by == By::Listing { None } else { self.inner.meta.cached_listing(dir, 0, MAX_SORTED) };
+        let all = if by == By::Listing { None } else { self.meta.cached_listing(dir, 0, MAX_SORTED) };
         match all {
             Some(mut all) if all.len() < MAX_SORTED => {
                 by.sort(&mut all, |entry| (&entry.name, entry.ino));
@@ -429,7 +428,7 @@ impl Fs {
         let mut next = Vec::new();
         while next.len() < wanted
             && !walk.is_done
-            && let Some(entries) = self.inner.meta.cached_listing(dir, walk.after, BATCH_MAX)
+            && let Some(entries) = self.meta.cached_listing(dir, walk.after, BATCH_MAX)
         {
             let Some(last) = entries.last() else {
                 walk.is_done = true;
@@ -454,12 +453,12 @@ impl Fs {
 
     /// A file whose content is not known.
     fn is_unread(&self, attr: &Attr) -> bool {
-        attr.kind == FileKind::File && self.inner.meta.known_version(attr.ino).is_none()
+        attr.kind == FileKind::File && self.meta.known_version(attr.ino).is_none()
     }
 
     /// Of each [`AT_ONCE`] files up to `bytes` of content are fetched.
-    fn ask_ahead(&self, inos: Vec<Ino>, at_once: usize, bytes: u64) {
-        let begin = |ino: Ino| Some((ino, self.inner.neighbours.asked.begin(ino)?));
+    fn ask_ahead(self: &Arc<Self>, inos: Vec<Ino>, at_once: usize, bytes: u64) {
+        let begin = |ino: Ino| Some((ino, self.neighbours.asked.begin(ino)?));
         let mut begun: Vec<_> = inos.into_iter().filter_map(begin).collect();
         while !begun.is_empty() {
             let later = begun.split_off(begun.len().min(at_once));
@@ -468,21 +467,21 @@ impl Fs {
         }
     }
 
-    fn ask_together(&self, begun: Vec<(Ino, Asking)>, bytes: u64) {
-        let submitted = self.client().look_ahead(begun.iter().map(|(ino, _)| content_view(*ino)).collect());
+    fn ask_together(self: &Arc<Self>, begun: Vec<(Ino, Asking)>, bytes: u64) {
+        let submitted = self.context.client().look_ahead(begun.iter().map(|(ino, _)| content_view(*ino)).collect());
         let room = Arc::new(AtomicU64::new(bytes * begun.len().div_ceil(AT_ONCE) as u64));
         for ((ino, asking), submitted) in begun.into_iter().zip(submitted) {
             let room = Arc::clone(&room);
             // Each by itself: one that others have may come late, and whoever opens another one does not wait for it.
-            self.take_ahead(submitted, move |fs, reply| {
+            self.context.take_ahead(self, submitted, move |lookahead, reply| {
                 if let Some(reply) = reply {
-                    fs.inner.meta.learn_extents(0, reply);
-                    let content = fs.inner.meta.cached_content(ino, 0, FIRST_BYTES);
+                    lookahead.meta.learn_extents(0, reply);
+                    let content = lookahead.meta.cached_content(ino, 0, FIRST_BYTES);
                     let take =
                         |size| room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |room| room.checked_sub(size));
                     if let Some(content) = content.filter(|content| take(content.size.min(FIRST_BYTES)).is_ok()) {
                         // What did not come along.
-                        fs.inner.chunks.load_all(&content.parts.unwrap_or_default(), None);
+                        lookahead.chunks.load_all(&content.parts.unwrap_or_default(), None);
                     }
                 }
                 drop(asking);

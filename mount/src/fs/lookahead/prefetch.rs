@@ -3,10 +3,10 @@
 //! sequence, and reads at even distances (a column of a table, the index of each part of an archive), and keeps up to
 //! [`AHEAD_BYTES`] of what follows on their way into the block cache.
 
-use super::Fs;
-use super::chunks::AHEAD_BYTES;
-use super::context::Part;
+use super::Lookahead;
 use crate::client::Patience;
+use crate::fs::chunks::AHEAD_BYTES;
+use crate::fs::context::Part;
 use proto::Ino;
 use proto::chunk::CHUNK_BYTES;
 use std::collections::VecDeque;
@@ -141,15 +141,15 @@ impl Stride {
     }
 }
 
-impl Fs {
+impl Lookahead {
     /// Notes a read, and sets on its way what the reader will want next.
-    pub(super) fn read_ahead(&self, ino: Ino, pattern: &ReadPattern, offset: u64, len: u64, size: u64) {
-        let limit = AHEAD_BYTES.min(self.inner.chunks.capacity_bytes() as u64 / 4);
+    pub fn read_ahead(self: &Arc<Self>, ino: Ino, pattern: &ReadPattern, offset: u64, len: u64, size: u64) {
+        let limit = AHEAD_BYTES.min(self.chunks.capacity_bytes() as u64 / 4);
         let (wanted, behind) = {
             let mut sequence = pattern.sequence();
             (sequence.read(offset, len, limit), sequence.left_behind(offset, len))
         };
-        if let Some(behind) = behind.filter(|_| self.inner.chunks.is_streamed(size)) {
+        if let Some(behind) = behind.filter(|_| self.chunks.is_streamed(size)) {
             self.drop_blocks(ino, behind);
         }
         let wanted = wanted.into_iter().map(|range| range.start..range.end.min(size)).filter(|range| !range.is_empty());
@@ -159,14 +159,16 @@ impl Fs {
             return;
         }
         pattern.sequence().is_map_asked = true;
-        let (fs, pattern) = (self.clone(), pattern.clone());
-        proto::task::spawn_on(self.inner.context.runtime(), async move {
-            let patience = Patience::within(fs.config().close_timeout);
+        let (lookahead, pattern) = (self.clone(), pattern.clone());
+        proto::task::spawn_on(self.context.runtime(), async move {
+            let patience = Patience::within(lookahead.context.config().close_timeout);
             while let Some(range) = unknown.pop_front() {
                 // What cannot be fetched ahead will be asked for, and then says why.
-                let Ok((_, parts)) = fs.inner.meta.content(ino, range.start, range.end, &patience).await else { break };
+                let Ok((_, parts)) = lookahead.meta.content(ino, range.start, range.end, &patience).await else {
+                    break;
+                };
                 // One answer mostly tells of the next places too.
-                unknown = fs.load_known(ino, parts, unknown);
+                unknown = lookahead.load_known(ino, parts, unknown);
             }
             pattern.sequence().is_map_asked = false;
         });
@@ -174,10 +176,10 @@ impl Fs {
 
     /// A reader in sequence is past a range of a file: that leaves memory, as far as its extents are known.
     fn drop_blocks(&self, ino: Ino, range: Range<u64>) {
-        let content = self.inner.meta.cached_content(ino, range.start, range.end);
+        let content = self.meta.cached_content(ino, range.start, range.end);
         for part in content.and_then(|content| content.parts.ok()).into_iter().flatten() {
             if let Part::Data(extent) = part {
-                self.inner.chunks.evict_behind(&extent);
+                self.chunks.evict_behind(&extent);
             }
         }
     }
@@ -191,13 +193,13 @@ impl Fs {
     ) -> VecDeque<Range<u64>> {
         let mut unknown = VecDeque::new();
         for range in ranges {
-            let content = self.inner.meta.cached_content(ino, range.start, range.end);
+            let content = self.meta.cached_content(ino, range.start, range.end);
             match content.and_then(|content| content.parts.ok()) {
                 Some(known) => parts.extend(known),
                 None => unknown.push_back(range),
             }
         }
-        self.inner.chunks.load_all(&parts, None);
+        self.chunks.load_all(&parts, None);
         unknown
     }
 }
