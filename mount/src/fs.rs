@@ -16,6 +16,7 @@ mod context;
 mod dir;
 mod handles;
 mod kernel;
+mod locking;
 mod locks;
 mod locktable;
 mod lookahead;
@@ -54,6 +55,7 @@ use chunks::Chunks;
 use context::{Context, call};
 use handles::Handles;
 use kernel::KernelCache;
+use locks::Locks;
 use locktable::LockTable;
 use lookahead::Lookahead;
 use meta::Meta;
@@ -83,6 +85,7 @@ struct Inner {
     root: Ino,
     /// The root directory as it was when it was mounted.
     found: Attr,
+    locks: Arc<Locks>,
     lookahead: Arc<Lookahead>,
     writer: Arc<Writer>,
     meta: Arc<Meta>,
@@ -155,10 +158,12 @@ impl Fs {
         let meta = Arc::new(Meta::new(context.clone(), kernel.clone(), chunks.clone()));
         let writer = Arc::new(Writer::new(context.clone(), kernel.clone(), chunks.clone(), locktable, meta.clone()));
         let lookahead = Arc::new(Lookahead::new(context.clone(), chunks.clone(), meta.clone()));
+        let locks = Arc::new(Locks::new(context.clone(), kernel.clone(), meta.clone(), writer.clone()));
         let fs = Fs {
             inner: Arc::new(Inner {
                 root: attr.ino,
                 found: attr,
+                locks,
                 lookahead,
                 writer,
                 meta,

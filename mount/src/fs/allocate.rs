@@ -35,7 +35,7 @@ impl Fs {
         patience: &Patience,
     ) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
-        self.check_locks(&handle)?;
+        self.inner.locks.check_locks(&handle)?;
         let ino = handle.ino();
         let max = Upload::MAX_FILE_BYTES;
         let end = offset.checked_add(len).filter(|end| *end <= max).ok_or(FsError::FileTooLarge { max })?;
@@ -67,7 +67,7 @@ impl Fs {
         }
         let is_plain = |handle: &FileHandle| handle.file().is_clean() && handle.file().locks().session().is_none();
         for handle in [&source, &target] {
-            self.check_locks(handle)?;
+            self.inner.locks.check_locks(handle)?;
         }
         if is_plain(&source)
             && is_plain(&target)

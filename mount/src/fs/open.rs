@@ -84,7 +84,7 @@ impl Fs {
     /// The last close() of a handle has long returned; what is left goes by itself.
     pub fn release(&self, handle: u64) -> Result<(), FsError> {
         let (number, handle) = (handle, self.inner.handles.remove_file(handle)?);
-        self.unlock_handle(number, &handle);
+        self.inner.locks.unlock_handle(number, &handle);
         self.inner.writer.close_handle(&handle);
         Ok(())
     }

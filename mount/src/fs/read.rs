@@ -55,7 +55,7 @@ impl Fs {
     async fn still_locked(&self, handle: u64, data: Bytes, patience: &Patience) -> Result<Bytes, FsError> {
         let handle = self.inner.handles.file(handle)?;
         loop {
-            self.check_locks(&handle)?;
+            self.inner.locks.check_locks(&handle)?;
             if handle.file().locks().session().is_none()
                 || self.inner.context.promises().count(proto::clock::monotonic_ms())
             {
@@ -67,7 +67,7 @@ impl Fs {
 
     async fn read_once(&self, number: u64, offset: u64, len: u32, patience: &Patience) -> Result<Bytes, FsError> {
         let (handle, pattern) = self.inner.handles.file_to_read(number)?;
-        self.check_locks(&handle)?;
+        self.inner.locks.check_locks(&handle)?;
         let ino = handle.ino();
         if !handle.keeps_atime() {
             self.accessed(ino);

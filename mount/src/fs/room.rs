@@ -114,7 +114,7 @@ impl Fs {
         data: &[u8],
         patience: &Patience,
     ) -> Result<usize, FsError> {
-        let check_locks = || self.session_for_write(handle);
+        let check_locks = || self.inner.locks.session_for_write(handle);
         let refused = match self.inner.writer.write_through(handle, offset, data, check_locks, patience).await {
             Err(error) if error.is(Refusal::QuotaExceeded) => error,
             done => return done.map(|()| data.len()),

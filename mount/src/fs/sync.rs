@@ -24,7 +24,7 @@ impl Fs {
         parting: &Patience,
     ) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
-        self.check_locks(&handle)?;
+        self.inner.locks.check_locks(&handle)?;
         if planted(Bug::CloseDoesNotWait) {
             return Ok(());
         }
@@ -41,13 +41,13 @@ impl Fs {
     /// Waits until everything written is as safe as the cluster makes it: in the log under delegations, or answered for.
     pub async fn fsync(&self, handle: u64, patience: &Patience) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
-        self.check_locks(&handle)?;
+        self.inner.locks.check_locks(&handle)?;
         self.inner.writer.write_back(&handle, patience, Progress::is_safe).await?;
         if !self.client().stored(patience).await? {
             self.inner.writer.write_back(&handle, patience, Progress::is_answered).await?;
             self.inner.meta.all_settled(patience).await?;
         }
-        self.check_locks(&handle)?;
+        self.inner.locks.check_locks(&handle)?;
         Ok(self.client().sync(patience).await?)
     }
 

@@ -36,7 +36,7 @@ impl Fs {
     fn all_invalidated(&self) {
         self.inner.kernel.all_pages_unknown();
         for file in self.inner.writer.all_files() {
-            self.find_lost_locks(&file);
+            self.inner.locks.find_lost_locks(&file);
             self.inner.kernel.inval_pages(file.ino());
         }
     }

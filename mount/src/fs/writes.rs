@@ -25,7 +25,7 @@ impl Fs {
         if how.syncs && handle.bypasses() {
             return Ok(None);
         }
-        let locked_in = self.session_for_write(&handle)?;
+        let locked_in = self.inner.locks.session_for_write(&handle)?;
         match self.inner.writer.try_write(&handle, locked_in, (offset, how.appends), data, None, &mut None)? {
             Tried::Written(written) => Ok(Some(written)),
             Tried::BufferFull | Tried::NoRoom | Tried::EndUnknown => Ok(None),
@@ -70,7 +70,7 @@ impl Fs {
             tokio::pin!(freed);
             // Registered before looking, so that no release in between is missed.
             freed.as_mut().enable();
-            let locked_in = self.session_for_write(handle)?;
+            let locked_in = self.inner.locks.session_for_write(handle)?;
             match self.inner.writer.try_write(handle, locked_in, (offset, appends), data, end, &mut room)? {
                 Tried::Written(written) => return Ok(written),
                 Tried::BufferFull => {}

@@ -1,0 +1,56 @@
+//! The lock calls. Each resolves its handle and calls the lock protocol.
+
+use super::Fs;
+use super::locks::LockCall;
+use crate::client::Patience;
+use crate::error::FsError;
+use proto::message::{LockHolder, LockMode};
+
+impl Fs {
+    /// Takes a lock, or gives an owner's lock another mode. With `wait` it waits in the server for as long as
+    /// that takes: only an interrupt ends it.
+    pub async fn lock(
+        &self,
+        handle: u64,
+        call: LockCall,
+        mode: LockMode,
+        wait: bool,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        let open = self.inner.handles.file(handle)?;
+        self.inner.locks.lock(handle, &open, call, mode, wait, patience).await
+    }
+
+    /// Gives up what an owner has within a range, after everything written is answered for.
+    pub async fn unlock(&self, handle: u64, call: LockCall, patience: &Patience) -> Result<(), FsError> {
+        let open = self.inner.handles.file(handle)?;
+        self.inner.locks.unlock(&open, call, patience).await
+    }
+
+    /// A lock of somebody else's that stands in the way of this one.
+    pub async fn test_lock(
+        &self,
+        handle: u64,
+        call: LockCall,
+        mode: LockMode,
+        patience: &Patience,
+    ) -> Result<Option<LockHolder>, FsError> {
+        let open = self.inner.handles.file(handle)?;
+        self.inner.locks.test_lock(&open, call, mode, patience).await
+    }
+
+    /// close() by a process: [`Fs::flush`], then its own locks on the file go, whichever of its
+    /// open files they were taken through.
+    pub async fn flush_and_unlock(
+        &self,
+        handle: u64,
+        owner: u64,
+        patience: &Patience,
+        parting: &Patience,
+    ) -> Result<(), FsError> {
+        let flushed = self.flush_unless_gone(handle, patience, parting).await;
+        let file = self.inner.handles.file(handle)?.file().clone();
+        self.inner.locks.unlock_process(&file, owner, patience).await;
+        flushed
+    }
+}
