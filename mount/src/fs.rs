@@ -25,6 +25,7 @@ mod names;
 mod open;
 mod privileges;
 mod read;
+mod reads;
 mod room;
 mod statfs;
 mod sync;
@@ -35,7 +36,7 @@ mod writes;
 mod xattrs;
 
 pub use acls::acl_kind;
-pub use allocate::{COPIED_HERE_BYTES, Seek};
+pub use allocate::COPIED_HERE_BYTES;
 pub use attrs::{SetAttr, SetTime, Stat};
 pub use context::{DirBounds, FsConfig, MergeFrom, Owners};
 pub use dir::DirEntry;
@@ -43,6 +44,7 @@ pub use kernel::{Kernel, KernelForget, Pages, ROOT};
 pub use locks::LockCall;
 pub use names::NewNode;
 pub use open::{CreateHow, OpenHow, Opened};
+pub use read::Seek;
 pub use statfs::Statfs;
 pub use unsent::Unsent;
 pub use writes::WriteHow;
@@ -61,6 +63,7 @@ use lookahead::Lookahead;
 use meta::Meta;
 use proto::message::{Attr, FileKind, Outcome, Owner, Promise, View};
 use proto::{Ino, Name};
+use read::FileReader;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -85,11 +88,11 @@ struct Inner {
     root: Ino,
     /// The root directory as it was when it was mounted.
     found: Attr,
+    reader: Arc<FileReader>,
     locks: Arc<Locks>,
     lookahead: Arc<Lookahead>,
     writer: Arc<Writer>,
     meta: Arc<Meta>,
-    chunks: Arc<Chunks>,
     kernel: Arc<KernelCache>,
     context: Arc<Context>,
     handles: Handles,
@@ -159,15 +162,16 @@ impl Fs {
         let writer = Arc::new(Writer::new(context.clone(), kernel.clone(), chunks.clone(), locktable, meta.clone()));
         let lookahead = Arc::new(Lookahead::new(context.clone(), chunks.clone(), meta.clone()));
         let locks = Arc::new(Locks::new(context.clone(), kernel.clone(), meta.clone(), writer.clone()));
+        let reader = Arc::new(FileReader::new(chunks, meta.clone(), writer.clone(), lookahead.clone()));
         let fs = Fs {
             inner: Arc::new(Inner {
                 root: attr.ino,
                 found: attr,
+                reader,
                 locks,
                 lookahead,
                 writer,
                 meta,
-                chunks,
                 kernel,
                 handles: Handles::default(),
                 accessed: Accessed::default(),

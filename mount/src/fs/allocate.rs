@@ -3,26 +3,15 @@
 //! Nothing is set aside for a range that is allocated; it only counts as part of the file.
 
 use super::Fs;
-use super::context::Part;
+use super::read::Seek;
 use super::write::FileHandle;
 use super::writes::WriteHow;
 use crate::client::Patience;
 use crate::error::FsError;
 use proto::message::{FallocateHow, Range, Upload};
 
-/// Bytes of a file whose map is looked at in one go: first, since most that is looked for is near, and at most.
-const SEEK_FIRST_BYTES: u64 = 1 << 20;
-const SEEK_WINDOW_BYTES: u64 = 1 << 30;
-
 /// So much is read and written to copy it, in bytes; of more the server makes a copy.
 pub const COPIED_HERE_BYTES: u64 = 64 << 10;
-
-/// What lseek(2) looks for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Seek {
-    Data,
-    Hole,
-}
 
 impl Fs {
     /// Sees to a range of a file. What was written before is sent before.
@@ -102,37 +91,6 @@ impl Fs {
         patience: &Patience,
     ) -> Result<Option<u64>, FsError> {
         let handle = self.inner.handles.file(handle)?;
-        self.seek_before(&handle, offset..u64::MAX, what, patience).await
-    }
-
-    /// The same; looks no further than it takes to tell of this range.
-    pub(super) async fn seek_before(
-        &self,
-        handle: &FileHandle,
-        std::ops::Range { start: offset, end }: std::ops::Range<u64>,
-        what: Seek,
-        patience: &Patience,
-    ) -> Result<Option<u64>, FsError> {
-        self.inner.writer.all_answered(handle.file(), patience).await?;
-        self.inner.meta.reshaped(handle.ino(), patience).await?;
-        let (mut at, mut window) = (offset, SEEK_FIRST_BYTES);
-        while at < end {
-            let (size, parts) = self.inner.meta.content(handle.ino(), at, at.saturating_add(window), patience).await?;
-            window = (window * 8).min(SEEK_WINDOW_BYTES);
-            for part in parts {
-                let (is_hole, len) = match part {
-                    Part::Hole { len } => (true, len),
-                    Part::Data(extent) => (false, u64::from(extent.len)),
-                };
-                if is_hole == (what == Seek::Hole) {
-                    return Ok(Some(at));
-                }
-                at += len;
-            }
-            if at >= size {
-                return Ok((what == Seek::Hole && offset < size).then_some(size));
-            }
-        }
-        Ok(None)
+        self.inner.reader.seek_before(&handle, offset..u64::MAX, what, patience).await
     }
 }

@@ -1,26 +1,30 @@
-//! Reads: what was written here over what the content map says, from blocks in
-//! memory or on the server. Nothing is read whole; holes are zeros.
+//! Assembles file data: chunks from the extent map, zeros for holes, and this mount's unacknowledged writes on top.
 
-use super::Fs;
-use super::context::Part;
-use super::write::File;
-use crate::client::{CallError, Patience, part};
+use crate::client::{Patience, Reader, part};
 use crate::error::FsError;
+use crate::fs::chunks::Chunks;
+use crate::fs::context::Part;
+use crate::fs::lookahead::{Lookahead, ReadPattern};
+use crate::fs::meta::Meta;
+use crate::fs::write::{File, FileHandle, Writer};
 use bytes::Bytes;
-use proto::Ino;
-use proto::message::View;
 use proto::planted::{Bug, planted};
 use std::sync::Arc;
-use std::time::Duration;
-
-/// After these times a file is looked at anew whose content was not there.
-const LOOK_AGAIN: [Duration; 3] = [Duration::from_millis(20), Duration::from_millis(200), Duration::from_millis(1000)];
 
 /// So many cuts and copies, each made while the one before was waited for, hold a read up.
 const CUTS_AWAITED: u32 = 64;
-
 /// So often a read looks anew at what was written here, if that has moved on while the map was waited for.
 const WRITTEN_AGAIN: u32 = 2;
+/// Bytes of a file whose map is looked at in one go: first, since most that is looked for is near, and at most.
+const SEEK_FIRST_BYTES: u64 = 1 << 20;
+const SEEK_WINDOW_BYTES: u64 = 1 << 30;
+
+/// What lseek(2) looks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Seek {
+    Data,
+    Hole,
+}
 
 /// What was written here in a range, and is not answered for.
 #[derive(Default)]
@@ -33,63 +37,46 @@ struct Written {
     as_of: (u64, u64),
 }
 
-impl Fs {
-    /// Up to `len` bytes from `offset` on; fewer only at the file's end.
-    pub async fn read(&self, handle: u64, offset: u64, len: u32, patience: &Patience) -> Result<Bytes, FsError> {
-        for wait in LOOK_AGAIN {
-            match self.read_once(handle, offset, len, patience).await {
-                // Another mount has just replaced it, or it was merged with others, which nobody is told.
-                Err(FsError::Call(CallError::ChunkMissing { .. })) => {
-                    self.inner.meta.forget_extents(self.inner.handles.file(handle)?.ino());
-                    patience.wait(tokio::time::sleep(wait)).await?;
-                }
-                done => return self.still_locked(handle, done?, patience).await,
-            }
-        }
-        let data = self.read_once(handle, offset, len, patience).await?;
-        self.still_locked(handle, data, patience).await
+/// Reads the files of one volume. It has no state of its own.
+pub struct FileReader {
+    chunks: Arc<Chunks>,
+    meta: Arc<Meta>,
+    writer: Arc<Writer>,
+    lookahead: Arc<Lookahead>,
+}
+
+impl FileReader {
+    pub fn new(chunks: Arc<Chunks>, meta: Arc<Meta>, writer: Arc<Writer>, lookahead: Arc<Lookahead>) -> FileReader {
+        FileReader { chunks, meta, writer, lookahead }
     }
 
-    /// What was read under a lock is given to the program only while that is sure to be held: an answer that comes late
-    /// may be older than the session's end, which the next one tells; or it may be of the next session.
-    async fn still_locked(&self, handle: u64, data: Bytes, patience: &Patience) -> Result<Bytes, FsError> {
-        let handle = self.inner.handles.file(handle)?;
-        loop {
-            self.inner.locks.check_locks(&handle)?;
-            if handle.file().locks().session().is_none()
-                || self.inner.context.promises().count(proto::clock::monotonic_ms())
-            {
-                return Ok(data);
-            }
-            self.inner.context.view(View::Getattr { ino: handle.ino() }, patience).await?;
-        }
-    }
-
-    async fn read_once(&self, number: u64, offset: u64, len: u32, patience: &Patience) -> Result<Bytes, FsError> {
-        let (handle, pattern) = self.inner.handles.file_to_read(number)?;
-        self.inner.locks.check_locks(&handle)?;
-        let ino = handle.ino();
-        if !handle.keeps_atime() {
-            self.accessed(ino);
-        }
+    /// Reads up to `len` bytes for the handle with this number and access pattern.
+    pub async fn read(
+        &self,
+        file: &Arc<File>,
+        (number, pattern): (Reader, &ReadPattern),
+        offset: u64,
+        len: u32,
+        patience: &Patience,
+    ) -> Result<Bytes, FsError> {
+        let ino = file.ino();
         // First what was written here: what leaves it meanwhile is in the map by then.
-        let written = self.written(handle.file(), offset, len, patience).await?;
-        if let Some(data) = covering(&written.overlay, offset, len, || self.known_size(ino)) {
+        let written = self.written(file, offset, len, patience).await?;
+        if let Some(data) = covering(&written.overlay, offset, len, || self.known_size(file)) {
             return Ok(data);
         }
-        let (Written { overlay, end, .. }, size, parts) =
-            self.below(written, handle.file(), offset, len, patience).await?;
+        let (Written { overlay, end, .. }, size, parts) = self.below(written, file, offset, len, patience).await?;
         let size = size.max(end);
         let len = size.saturating_sub(offset).min(u64::from(len)) as usize;
         if len == 0 {
             return Ok(Bytes::new());
         }
-        self.inner.chunks.load_all(&parts, Some(number));
-        self.inner.lookahead.read_ahead(ino, &pattern, offset, len as u64, size);
+        self.chunks.load_all(&parts, Some(number));
+        self.lookahead.read_ahead(ino, pattern, offset, len as u64, size);
         if let ([Part::Data(extent)], true) = (&parts[..], overlay.is_empty())
             && extent.len as usize == len
         {
-            let block = self.inner.chunks.block(extent, Some(number), patience).await?;
+            let block = self.chunks.block(extent, Some(number), patience).await?;
             return slice(&block, extent.chunk_from, extent.len);
         }
         let mut out = Vec::with_capacity(len);
@@ -97,7 +84,7 @@ impl Fs {
             match part {
                 Part::Hole { len } => out.resize(out.len() + *len as usize, 0),
                 Part::Data(extent) => {
-                    let block = self.inner.chunks.block(extent, Some(number), patience).await?;
+                    let block = self.chunks.block(extent, Some(number), patience).await?;
                     out.extend_from_slice(&slice(&block, extent.chunk_from, extent.len)?);
                 }
             }
@@ -109,6 +96,37 @@ impl Fs {
             out[at..at + keep].copy_from_slice(&data[..keep]);
         }
         Ok(Bytes::from(out))
+    }
+
+    /// Finds the next data or hole. Fetches no more of the extent map than the range needs.
+    pub async fn seek_before(
+        &self,
+        handle: &FileHandle,
+        std::ops::Range { start: offset, end }: std::ops::Range<u64>,
+        what: Seek,
+        patience: &Patience,
+    ) -> Result<Option<u64>, FsError> {
+        self.writer.all_answered(handle.file(), patience).await?;
+        self.meta.reshaped(handle.ino(), patience).await?;
+        let (mut at, mut window) = (offset, SEEK_FIRST_BYTES);
+        while at < end {
+            let (size, parts) = self.meta.content(handle.ino(), at, at.saturating_add(window), patience).await?;
+            window = (window * 8).min(SEEK_WINDOW_BYTES);
+            for part in parts {
+                let (is_hole, len) = match part {
+                    Part::Hole { len } => (true, len),
+                    Part::Data(extent) => (false, u64::from(extent.len)),
+                };
+                if is_hole == (what == Seek::Hole) {
+                    return Ok(Some(at));
+                }
+                at += len;
+            }
+            if at >= size {
+                return Ok((what == Seek::Hole && offset < size).then_some(size));
+            }
+        }
+        Ok(None)
     }
 
     /// The file's size on the server and what makes up a range there, with what was written here and belongs over just that.
@@ -124,15 +142,15 @@ impl Fs {
         loop {
             // It may be cut again meanwhile, and what is written behind that belongs over no earlier map.
             for _ in 0..if planted(Bug::ReadWaitsOnce) { 1 } else { CUTS_AWAITED } {
-                if !self.inner.meta.reshaped(file.ino(), patience).await? {
+                if !self.meta.reshaped(file.ino(), patience).await? {
                     break;
                 }
                 written = self.written(file, offset, len, patience).await?;
             }
             let (size, parts) =
-                self.inner.meta.content(file.ino(), offset, offset.saturating_add(len.into()), patience).await?;
+                self.meta.content(file.ino(), offset, offset.saturating_add(len.into()), patience).await?;
             // The map may have what came behind it (later writes, also of others, or a cut), or another end to append at.
-            let is_as_it_was = || !self.inner.writer.is_in_doubt(file) && written.as_of == file.as_of();
+            let is_as_it_was = || !self.writer.is_in_doubt(file) && written.as_of == file.as_of();
             let is_elsewhere = written.overlay.is_empty() && offset.saturating_add(len.into()) <= size;
             let adds_nothing = written.end == 0 || is_elsewhere;
             if adds_nothing || is_as_it_was() || planted(Bug::ReadWaitsOnce) || planted(Bug::ReadOverOthers) {
@@ -144,7 +162,7 @@ impl Fs {
             again += 1;
             if again == WRITTEN_AGAIN {
                 // It is written to all the time. What comes after this wait is younger than the read, and need not be in it.
-                self.inner.writer.all_answered(file, patience).await?;
+                self.writer.all_answered(file, patience).await?;
             }
             written = self.written(file, offset, len, patience).await?;
         }
@@ -152,7 +170,7 @@ impl Fs {
 
     async fn written(&self, file: &Arc<File>, offset: u64, len: u32, patience: &Patience) -> Result<Written, FsError> {
         let overlay = || {
-            let (as_of, life) = (file.as_of(), || self.inner.meta.content_life(file.ino()));
+            let (as_of, life) = (file.as_of(), || self.meta.content_life(file.ino()));
             file.overlay(offset, u64::from(len), life).map(|(overlay, end)| Written { overlay, end, as_of })
         };
         let (mut round, mut is_young) = (0, false);
@@ -162,13 +180,16 @@ impl Fs {
                 None if is_young => return Ok(Written::default()),
                 None => round += 1,
             }
-            is_young = self.inner.writer.clear_doubt(file, round, patience).await?;
+            is_young = self.writer.clear_doubt(file, round, patience).await?;
         }
     }
 
     /// Where a file ends, with all that was done to it here.
-    fn known_size(&self, ino: Ino) -> Option<u64> {
-        Some(self.stat(&self.inner.meta.cached_attr(ino)?).size)
+    fn known_size(&self, file: &File) -> Option<u64> {
+        let attr = self.meta.cached_attr(file.ino())?;
+        // Pending writes first: an acknowledged write enters the cache before it leaves the buffer.
+        let written_end = file.pending().map_or(0, |pending| pending.end);
+        Some(self.meta.newest_attr(&attr).0.size.max(written_end))
     }
 }
 

@@ -7,8 +7,8 @@
 //! to the server, which knows what it adds, and is answered with its answer.
 
 use super::Fs;
-use super::allocate::Seek;
 use super::meta::RoomToMake;
+use super::read::Seek;
 use super::write::FileHandle;
 use crate::client::{Patience, Room};
 use crate::error::FsError;
@@ -120,7 +120,7 @@ impl Fs {
             done => return done.map(|()| data.len()),
         };
         let end = offset + data.len() as u64;
-        let hole = self.seek_before(handle, offset..end, Seek::Hole, patience).await?;
+        let hole = self.inner.reader.seek_before(handle, offset..end, Seek::Hole, patience).await?;
         let len = (hole.filter(|hole| offset < *hole && *hole < end).ok_or(refused)? - offset) as usize;
         self.inner.writer.write_through(handle, offset, &data[..len], check_locks, patience).await.map(|()| len)
     }

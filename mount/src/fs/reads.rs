@@ -1,0 +1,54 @@
+//! The read call: checks locks, records the access, and retries if a chunk has been replaced.
+
+use super::Fs;
+use crate::client::{CallError, Patience};
+use crate::error::FsError;
+use bytes::Bytes;
+use proto::message::View;
+use std::time::Duration;
+
+/// After these times a file is looked at anew whose content was not there.
+const LOOK_AGAIN: [Duration; 3] = [Duration::from_millis(20), Duration::from_millis(200), Duration::from_millis(1000)];
+
+impl Fs {
+    /// Up to `len` bytes from `offset` on; fewer only at the file's end.
+    pub async fn read(&self, handle: u64, offset: u64, len: u32, patience: &Patience) -> Result<Bytes, FsError> {
+        for wait in LOOK_AGAIN {
+            match self.read_once(handle, offset, len, patience).await {
+                // Another mount has just replaced it, or it was merged with others, which nobody is told.
+                Err(FsError::Call(CallError::ChunkMissing { .. })) => {
+                    self.inner.meta.forget_extents(self.inner.handles.file(handle)?.ino());
+                    patience.wait(tokio::time::sleep(wait)).await?;
+                }
+                done => return self.still_locked(handle, done?, patience).await,
+            }
+        }
+        let data = self.read_once(handle, offset, len, patience).await?;
+        self.still_locked(handle, data, patience).await
+    }
+
+    /// What was read under a lock is given to the program only while that is sure to be held: an answer that comes late
+    /// may be older than the session's end, which the next one tells; or it may be of the next session.
+    async fn still_locked(&self, handle: u64, data: Bytes, patience: &Patience) -> Result<Bytes, FsError> {
+        let handle = self.inner.handles.file(handle)?;
+        loop {
+            self.inner.locks.check_locks(&handle)?;
+            if handle.file().locks().session().is_none()
+                || self.inner.context.promises().count(proto::clock::monotonic_ms())
+            {
+                return Ok(data);
+            }
+            self.inner.context.view(View::Getattr { ino: handle.ino() }, patience).await?;
+        }
+    }
+
+    async fn read_once(&self, number: u64, offset: u64, len: u32, patience: &Patience) -> Result<Bytes, FsError> {
+        let (handle, pattern) = self.inner.handles.file_to_read(number)?;
+        self.inner.locks.check_locks(&handle)?;
+        let ino = handle.ino();
+        if !handle.keeps_atime() {
+            self.accessed(ino);
+        }
+        self.inner.reader.read(handle.file(), (number, &pattern), offset, len, patience).await
+    }
+}
