@@ -2,12 +2,12 @@
 //!
 //! Nothing is set aside for a range that is allocated; it only counts as part of the file.
 
-use super::Fs;
-use super::read::Seek;
-use super::write::FileHandle;
-use super::writes::WriteHow;
+use super::write::WriteHow;
 use crate::client::Patience;
 use crate::error::FsError;
+use crate::fs::Fs;
+use crate::fs::read::Seek;
+use crate::fs::write::FileHandle;
 use proto::message::{FallocateHow, Range, Upload};
 
 /// So much is read and written to copy it, in bytes; of more the server makes a copy.
@@ -24,12 +24,13 @@ impl Fs {
         patience: &Patience,
     ) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
-        self.inner.locks.check_locks(&handle)?;
+        let volume = self.volume(handle.ino());
+        volume.locks().check_locks(&handle)?;
         let ino = handle.ino();
         let max = Upload::MAX_FILE_BYTES;
         let end = offset.checked_add(len).filter(|end| *end <= max).ok_or(FsError::FileTooLarge { max })?;
-        self.inner.writer.all_answered(handle.file(), patience).await?;
-        self.inner.meta.allocate_remotely(ino, offset..end, how, self.inner.writer.locked_in(ino), patience).await
+        volume.writer().all_answered(handle.file(), patience).await?;
+        volume.meta().allocate_remotely(ino, offset..end, how, volume.writer().locked_in(ino), patience).await
     }
 
     /// Copies bytes between two files, or within one. Gives how many: fewer where the first one ends, or has too many
@@ -55,16 +56,17 @@ impl Fs {
             };
         }
         let is_plain = |handle: &FileHandle| handle.file().is_clean() && handle.file().locks().session().is_none();
+        let volume = self.volume(ino);
         for handle in [&source, &target] {
-            self.inner.locks.check_locks(handle)?;
+            volume.locks().check_locks(handle)?;
         }
         if is_plain(&source)
             && is_plain(&target)
-            && let Some(done) = self.inner.meta.copy_locally(
+            && let Some(done) = volume.meta().copy_locally(
                 (from_ino, offset),
                 (ino, to_offset),
                 len,
-                self.inner.writer.refusal_handler(ino),
+                volume.writer().refusal_handler(ino),
             )
         {
             let safe = done?.safe(patience).await;
@@ -75,10 +77,10 @@ impl Fs {
             return safe;
         }
         for handle in [&source, &target] {
-            self.inner.writer.all_answered(handle.file(), patience).await?;
+            volume.writer().all_answered(handle.file(), patience).await?;
         }
         let range = Range { ino: from_ino, offset, len };
-        self.inner.meta.copy_remotely(range, (ino, to_offset), self.inner.writer.locked_in(ino), patience).await
+        volume.meta().copy_remotely(range, (ino, to_offset), volume.writer().locked_in(ino), patience).await
     }
 
     /// Where, from `offset` on, there is content or a hole; the file's end is a hole. `None` behind the end, and where
@@ -91,6 +93,6 @@ impl Fs {
         patience: &Patience,
     ) -> Result<Option<u64>, FsError> {
         let handle = self.inner.handles.file(handle)?;
-        self.inner.reader.seek_before(&handle, offset..u64::MAX, what, patience).await
+        self.volume(handle.ino()).reader().seek_before(&handle, offset..u64::MAX, what, patience).await
     }
 }

@@ -1,9 +1,9 @@
 //! What programs have open. Numbers are never used twice.
 
 use super::dir::DirHandle;
-use super::lookahead::ReadPattern;
-use super::write::FileHandle;
 use crate::error::FsError;
+use crate::fs::lookahead::ReadPattern;
+use crate::fs::write::FileHandle;
 use foldhash::HashMap;
 use proto::Ino;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,9 +1,9 @@
 //! The lock calls. Each resolves its handle and calls the lock protocol.
 
-use super::Fs;
-use super::locks::LockCall;
 use crate::client::Patience;
 use crate::error::FsError;
+use crate::fs::Fs;
+use crate::fs::locks::LockCall;
 use proto::message::{LockHolder, LockMode};
 
 impl Fs {
@@ -18,13 +18,13 @@ impl Fs {
         patience: &Patience,
     ) -> Result<(), FsError> {
         let open = self.inner.handles.file(handle)?;
-        self.inner.locks.lock(handle, &open, call, mode, wait, patience).await
+        self.volume(open.ino()).locks().lock(handle, &open, call, mode, wait, patience).await
     }
 
     /// Gives up what an owner has within a range, after everything written is answered for.
     pub async fn unlock(&self, handle: u64, call: LockCall, patience: &Patience) -> Result<(), FsError> {
         let open = self.inner.handles.file(handle)?;
-        self.inner.locks.unlock(&open, call, patience).await
+        self.volume(open.ino()).locks().unlock(&open, call, patience).await
     }
 
     /// A lock of somebody else's that stands in the way of this one.
@@ -36,7 +36,7 @@ impl Fs {
         patience: &Patience,
     ) -> Result<Option<LockHolder>, FsError> {
         let open = self.inner.handles.file(handle)?;
-        self.inner.locks.test_lock(&open, call, mode, patience).await
+        self.volume(open.ino()).locks().test_lock(&open, call, mode, patience).await
     }
 
     /// close() by a process: [`Fs::flush`], then its own locks on the file go, whichever of its
@@ -50,7 +50,7 @@ impl Fs {
     ) -> Result<(), FsError> {
         let flushed = self.flush_unless_gone(handle, patience, parting).await;
         let file = self.inner.handles.file(handle)?.file().clone();
-        self.inner.locks.unlock_process(&file, owner, patience).await;
+        self.volume(file.ino()).locks().unlock_process(&file, owner, patience).await;
         flushed
     }
 }

@@ -5,10 +5,10 @@
 //! (times, links), so it is noted without asking.
 
 use super::attrs::Stat;
-use super::meta::RoomToMake;
-use super::{Caller, Fs};
 use crate::client::{Forget, Patience};
 use crate::error::FsError;
+use crate::fs::meta::RoomToMake;
+use crate::fs::{Caller, Fs};
 use bytes::Bytes;
 use proto::message::{Attr, Delete, FileKind, NewInode, Owner, Refusal, RenameHow};
 use proto::{Ino, Name};
@@ -28,7 +28,7 @@ pub struct NewNode {
 impl Fs {
     pub async fn lookup(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
         let (dir, name) = (self.ino(dir), Name::new(name)?);
-        self.shown(|| self.inner.lookahead.lookup_attr(dir, &name, patience), patience).await
+        self.shown(|| self.volume(dir).lookahead().lookup_attr(dir, &name, patience), patience).await
     }
 
     /// The same, but that a directory is shown as it was last known once the server is not heard any more: whoever is on the way to
@@ -39,7 +39,7 @@ impl Fs {
         tokio::select! {
             biased;
             found = &mut asked => return found,
-            () = self.inner.context.unheard() => {}
+            () = self.volume(self.ino(dir)).context().unheard() => {}
         }
         match self.last_known(dir, name).filter(|known| known.kind == FileKind::Dir) {
             Some(known) => Ok(known),
@@ -49,8 +49,10 @@ impl Fs {
 
     /// What was last known of a name, for whoever cannot be told what it is now. Nobody is to keep it.
     pub fn last_known(&self, dir: u64, name: &[u8]) -> Option<Stat> {
-        let ino = self.inner.meta.last_inode(self.ino(dir), &Name::new(name).ok()?)?;
-        Some(Stat { covering: None, ..self.stat(&self.inner.meta.last_attr(ino)?) })
+        let dir = self.ino(dir);
+        let volume = self.volume(dir);
+        let ino = volume.meta().last_inode(dir, &Name::new(name).ok()?)?;
+        Some(Stat { covering: None, ..self.stat(&volume.meta().last_attr(ino)?) })
     }
 
     /// Files, fifos, sockets and devices; an open file is [`Fs::create`].
@@ -92,7 +94,7 @@ impl Fs {
         }
         let node = NewNode { kind: FileKind::Symlink, mode: 0o777, rdev: 0 };
         let attr = self.make(who, self.ino(dir), name, node, Some(target), patience).await?;
-        self.inner.meta.set_symlink_target(attr.ino, Bytes::copy_from_slice(target));
+        self.volume(attr.ino).meta().set_symlink_target(attr.ino, Bytes::copy_from_slice(target));
         Ok(self.stat(&attr))
     }
 
@@ -110,6 +112,7 @@ impl Fs {
             true => (Owner::Number(who.uid), Owner::Number(who.gid)),
             false => (Owner::Namespace, Owner::Namespace),
         };
+        let volume = self.volume(dir);
         let new = NewInode {
             kind: node.kind,
             mode: node.mode & 0o7777,
@@ -117,18 +120,18 @@ impl Fs {
             uid,
             gid,
             rdev: node.rdev,
-            target: target.map(|target| self.inner.context.seal_target(target)),
+            target: target.map(|target| volume.context().seal_target(target)),
             ino: None,
             reserved: false,
         };
-        self.inner.meta.one_more(patience).await?;
+        volume.meta().one_more(patience).await?;
         let (mut room, mut has_asked) = (RoomToMake::NotLookedFor, false);
-        if let Some(done) = self.inner.meta.make_locally(dir, &name, &new, &mut room) {
+        if let Some(done) = volume.meta().make_locally(dir, &name, &new, &mut room) {
             return done?.safe(patience).await;
         }
         if matches!(room, RoomToMake::Missing) {
-            (room, has_asked) = (self.room_to_make(patience).await?, true);
-            if let Some(done) = self.inner.meta.make_locally(dir, &name, &new, &mut room) {
+            (room, has_asked) = (self.room_to_make(dir, patience).await?, true);
+            if let Some(done) = volume.meta().make_locally(dir, &name, &new, &mut room) {
                 return done?.safe(patience).await;
             }
         }
@@ -144,13 +147,14 @@ impl Fs {
         (mut room, mut has_asked): (RoomToMake, bool),
         patience: &Patience,
     ) -> Result<Attr, FsError> {
+        let volume = self.volume(dir);
         loop {
-            let has_room = room.find(self.client());
+            let has_room = room.find(volume.client());
             let new = NewInode { reserved: has_room, ..new.clone() };
-            match self.inner.meta.make_remotely(dir, name, new, room.take(), patience).await {
+            match volume.meta().make_remotely(dir, name, new, room.take(), patience).await {
                 // There may be some that others have reserved; where the name is taken none is needed.
                 Err(error) if error.is(Refusal::QuotaExceeded) && !has_room && !has_asked => {
-                    (room, has_asked) = (self.room_to_make(patience).await?, true);
+                    (room, has_asked) = (self.room_to_make(dir, patience).await?, true);
                 }
                 made => return made,
             }
@@ -160,17 +164,18 @@ impl Fs {
     pub async fn readlink(&self, ino: u64, patience: &Patience) -> Result<Bytes, FsError> {
         let ino = self.ino(ino);
         self.accessed(ino);
-        if let Some(target) = self.inner.meta.symlink_target(ino) {
+        let volume = self.volume(ino);
+        if let Some(target) = volume.meta().symlink_target(ino) {
             return Ok(target);
         }
         // Whoever follows it has looked for its name, which brings the listing along.
-        if let Some(dir) = self.inner.meta.parent(ino) {
-            self.inner.lookahead.listing_arrives(dir, patience).await?;
+        if let Some(dir) = volume.meta().parent(ino) {
+            volume.lookahead().listing_arrives(dir, patience).await?;
         }
-        if let Some(target) = self.inner.meta.symlink_target(ino) {
+        if let Some(target) = volume.meta().symlink_target(ino) {
             return Ok(target);
         }
-        self.inner.meta.fetch_target(ino, patience).await
+        volume.meta().fetch_target(ino, patience).await
     }
 
     pub async fn unlink(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<(), FsError> {
@@ -184,23 +189,25 @@ impl Fs {
     }
 
     async fn remove(&self, dir: Ino, name: &Name, delete: Delete, patience: &Patience) -> Result<(), FsError> {
-        self.inner.writer.before_publishing_name(dir, name, patience).await?;
-        self.inner.meta.one_more(patience).await?;
-        if let Some(done) = self.inner.meta.remove_locally(&delete, self.inner.writer.when_named_written(dir, name)) {
+        let volume = self.volume(dir);
+        volume.writer().before_publishing_name(dir, name, patience).await?;
+        volume.meta().one_more(patience).await?;
+        if let Some(done) = volume.meta().remove_locally(&delete, volume.writer().when_named_written(dir, name)) {
             return done?.safe(patience).await;
         }
-        self.inner.meta.remove_remotely(dir, name, delete, patience).await
+        volume.meta().remove_remotely(dir, name, delete, patience).await
     }
 
     pub async fn link(&self, ino: u64, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
         let (ino, dir, name) = (self.ino(ino), self.ino(dir), Name::new(name)?);
-        self.inner.writer.before_publishing(ino, patience).await?;
-        self.inner.meta.one_more(patience).await?;
-        if let Some(done) = self.inner.meta.link_locally(ino, dir, &name, self.inner.writer.when_written(ino)) {
+        let volume = self.volume(ino);
+        volume.writer().before_publishing(ino, patience).await?;
+        volume.meta().one_more(patience).await?;
+        if let Some(done) = volume.meta().link_locally(ino, dir, &name, volume.writer().when_written(ino)) {
             let attr = done?.safe(patience).await?;
             return Ok(self.stat(&attr));
         }
-        let (attr, _changing) = self.inner.meta.link_remotely(ino, dir, &name, patience).await?;
+        let (attr, _changing) = volume.meta().link_remotely(ino, dir, &name, patience).await?;
         Ok(self.stat(&attr))
     }
 
@@ -213,18 +220,19 @@ impl Fs {
     ) -> Result<(), FsError> {
         let (from_dir, from) = (self.ino(from.0), Name::new(from.1)?);
         let (to_dir, to) = (self.ino(to.0), Name::new(to.1)?);
+        let volume = self.volume(from_dir);
         // Whoever finds a file under its new name finds all of it; and what is replaced may be open.
-        self.inner.writer.before_publishing_name(from_dir, &from, patience).await?;
-        self.inner.writer.before_publishing_name(to_dir, &to, patience).await?;
-        self.inner.meta.one_more(patience).await?;
+        volume.writer().before_publishing_name(from_dir, &from, patience).await?;
+        volume.writer().before_publishing_name(to_dir, &to, patience).await?;
+        volume.meta().one_more(patience).await?;
         let written =
-            [self.inner.writer.when_named_written(from_dir, &from), self.inner.writer.when_named_written(to_dir, &to)];
-        if let Some(done) = self.inner.meta.rename_locally((from_dir, &from), (to_dir, &to), how, written) {
+            [volume.writer().when_named_written(from_dir, &from), volume.writer().when_named_written(to_dir, &to)];
+        if let Some(done) = volume.meta().rename_locally((from_dir, &from), (to_dir, &to), how, written) {
             done?.safe(patience).await?;
             self.moved((from_dir, &from), (to_dir, &to), how);
             return Ok(());
         }
-        let _changing = self.inner.meta.rename_remotely((from_dir, &from), (to_dir, &to), how, patience).await?;
+        let _changing = volume.meta().rename_remotely((from_dir, &from), (to_dir, &to), how, patience).await?;
         self.moved((from_dir, &from), (to_dir, &to), how);
         Ok(())
     }
@@ -233,7 +241,7 @@ impl Fs {
     /// delegation now.
     fn moved(&self, from: (Ino, &Name), to: (Ino, &Name), how: RenameHow) {
         let names = if how == RenameHow::Exchange { vec![to, from] } else { vec![to] };
-        let inodes = names.iter().filter_map(|(dir, name)| self.inner.meta.last_inode(*dir, name)).collect();
+        let inodes = names.iter().filter_map(|(dir, name)| self.volume(to.0).meta().last_inode(*dir, name)).collect();
         let is_kept = |(dir, name): &(Ino, &Name)| {
             !self.showing().name(self.inner.kernel.shown_ino(*dir), name.as_bytes()).is_zero()
         };

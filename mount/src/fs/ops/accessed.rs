@@ -4,9 +4,9 @@
 //! time later for all: nothing waits for it, and what cannot be told is dropped. Many inodes share one request, and
 //! one that is read again and again between writes is told of once in [`LAZY`].
 
-use super::Fs;
 use super::attrs::Stat;
 use crate::error::FsError;
+use crate::fs::Fs;
 use bytes::Bytes;
 use proto::message::{Access, Op, Outcome, Upload};
 use proto::{Ino, Time};
@@ -62,10 +62,11 @@ impl Fs {
         if !self.config().relatime {
             return false;
         }
+        let volume = self.volume(ino);
         // One of which nothing is known is read by a program that has never looked at it.
-        let Some(attr) = self.inner.meta.last_attr(ino) else { return false };
+        let Some(attr) = volume.meta().last_attr(ino) else { return false };
         let stat = self.stat(&attr);
-        let now = self.client().now();
+        let now = volume.client().now();
         if !is_due(&stat, now) {
             return false;
         }
@@ -77,7 +78,7 @@ impl Fs {
         state.waiting.insert(ino, Access { ino, atime: now, ctime: stat.ctime });
         if !std::mem::replace(&mut state.sending, true) {
             let inner = std::sync::Arc::downgrade(&self.inner);
-            proto::task::spawn_on(self.inner.context.runtime(), async move {
+            proto::task::spawn_on(volume.context().runtime(), async move {
                 loop {
                     tokio::time::sleep(LAZY).await;
                     // A filesystem that nobody uses any more has been told of at its end.
@@ -125,7 +126,7 @@ impl Fs {
             if let Ok(reply) = &told
                 && let Outcome::Accessed(moved) = &reply.outcome
             {
-                self.inner.meta.set_atimes(reply.at, moved);
+                self.root_volume().meta().set_atimes(reply.at, moved);
             }
             let mut state = self.inner.accessed.state();
             for access in &batch {

@@ -2,9 +2,9 @@
 //! `system.posix_acl_access` and `system.posix_acl_default`; the server knows them with mode and owner. They come
 //! with every answer that brings attributes, so that the kernel, which asks constantly, costs no request.
 
-use super::Fs;
 use crate::client::Patience;
 use crate::error::FsError;
+use crate::fs::Fs;
 use bytes::Bytes;
 use proto::message::{Acl, AclKind, Attr};
 
@@ -42,8 +42,9 @@ pub(super) fn acl_name(which: AclKind) -> &'static [u8] {
 
 impl Fs {
     pub(super) async fn acl(&self, ino: u64, which: AclKind, patience: &Patience) -> Result<Bytes, FsError> {
+        let ino = self.ino(ino);
         // As of the last look at the inode: the kernel has just taken one, and keeps what it is told until the next.
-        let attr = self.inner.meta.attr_once(self.ino(ino), patience).await?;
+        let attr = self.volume(ino).meta().attr_once(ino, patience).await?;
         let acl = attr.rights.as_ref().and_then(|rights| rights.acl(which)).ok_or(FsError::NoAttribute)?;
         let mut acl = acl.clone();
         if which == AclKind::Access {
@@ -81,17 +82,18 @@ impl Fs {
     ) -> Result<(), FsError> {
         let ino = self.ino(ino);
         let has = |attr: Attr| attr.rights.is_some_and(|rights| rights.acl(which).is_some());
-        if acl.is_none() && self.inner.meta.cached_attr(ino).is_some_and(|attr| !has(attr)) {
+        let volume = self.volume(ino);
+        if acl.is_none() && volume.meta().cached_attr(ino).is_some_and(|attr| !has(attr)) {
             return Ok(());
         }
-        self.inner.writer.before_publishing(ino, patience).await?;
-        self.inner.meta.one_more(patience).await?;
+        volume.writer().before_publishing(ino, patience).await?;
+        volume.meta().one_more(patience).await?;
         if let Some(done) =
-            self.inner.meta.set_acl_locally(ino, which, acl.as_ref(), clear_setgid, self.inner.writer.when_written(ino))
+            volume.meta().set_acl_locally(ino, which, acl.as_ref(), clear_setgid, volume.writer().when_written(ino))
         {
             return done?.safe(patience).await;
         }
-        self.inner.meta.set_acl_remotely(ino, which, acl, clear_setgid, patience).await
+        volume.meta().set_acl_remotely(ino, which, acl, clear_setgid, patience).await
     }
 }
 

@@ -1,10 +1,10 @@
 //! The write calls, and the one loop that waits for whatever a write lacks.
 
-use super::Fs;
 use super::room::RoomFor;
-use super::write::{FileHandle, Tried};
 use crate::client::{CallError, Patience};
 use crate::error::FsError;
+use crate::fs::Fs;
+use crate::fs::write::{FileHandle, Tried};
 use tokio::time::Instant;
 
 /// What the kernel says of a write: its program may have changed that since the file was opened.
@@ -25,8 +25,9 @@ impl Fs {
         if how.syncs && handle.bypasses() {
             return Ok(None);
         }
-        let locked_in = self.inner.locks.session_for_write(&handle)?;
-        match self.inner.writer.try_write(&handle, locked_in, (offset, how.appends), data, None, &mut None)? {
+        let volume = self.volume(handle.ino());
+        let locked_in = volume.locks().session_for_write(&handle)?;
+        match volume.writer().try_write(&handle, locked_in, (offset, how.appends), data, None, &mut None)? {
             Tried::Written(written) => Ok(Some(written)),
             Tried::BufferFull | Tried::NoRoom | Tried::EndUnknown => Ok(None),
         }
@@ -65,18 +66,19 @@ impl Fs {
     ) -> Result<u32, FsError> {
         let started = Instant::now();
         let (mut data, mut room, mut end) = (data, None, None);
+        let volume = self.volume(handle.ino());
         loop {
-            let freed = self.inner.writer.buffer_freed();
+            let freed = volume.writer().buffer_freed();
             tokio::pin!(freed);
             // Registered before looking, so that no release in between is missed.
             freed.as_mut().enable();
-            let locked_in = self.inner.locks.session_for_write(handle)?;
-            match self.inner.writer.try_write(handle, locked_in, (offset, appends), data, end, &mut room)? {
+            let locked_in = volume.locks().session_for_write(handle)?;
+            match volume.writer().try_write(handle, locked_in, (offset, appends), data, end, &mut room)? {
                 Tried::Written(written) => return Ok(written),
                 Tried::BufferFull => {}
                 Tried::EndUnknown => {
-                    self.inner.meta.reshaped(handle.ino(), patience).await?;
-                    end = Some(self.inner.meta.attr(handle.ino(), patience).await?.size);
+                    volume.meta().reshaped(handle.ino(), patience).await?;
+                    end = Some(volume.meta().attr(handle.ino(), patience).await?.size);
                     continue;
                 }
                 Tried::NoRoom => match self.room_for(handle, (offset, appends), data, patience).await? {
@@ -88,10 +90,10 @@ impl Fs {
                     RoomFor::Written(written) => return Ok(written),
                 },
             }
-            self.inner.writer.free_buffer();
+            volume.writer().free_buffer();
             // The file may have another end by then.
             end = None;
-            match patience.wait_for_content(freed, self.client().gone_up()).await {
+            match patience.wait_for_content(freed, volume.client().gone_up()).await {
                 Ok(()) => {}
                 Err(CallError::TimedOut { .. }) => return Err(FsError::BufferFull { waited: started.elapsed() }),
                 Err(error) => return Err(error.into()),

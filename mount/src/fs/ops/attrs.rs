@@ -1,10 +1,10 @@
 //! Attributes: looking at them and changing them.
 
-use super::Fs;
-use super::meta::covering;
-use super::write::Pending;
 use crate::client::Patience;
 use crate::error::FsError;
+use crate::fs::Fs;
+use crate::fs::meta::covering;
+use crate::fs::write::Pending;
 use proto::message::{Attr, AttrChange, FileKind, Owner, Promise, Upload};
 use proto::{Ino, Time};
 
@@ -49,20 +49,23 @@ pub enum SetTime {
 
 impl Fs {
     pub async fn getattr(&self, ino: u64, patience: &Patience) -> Result<Stat, FsError> {
-        self.shown(|| self.inner.meta.attr(self.ino(ino), patience), patience).await
+        let ino = self.ino(ino);
+        self.shown(|| self.volume(ino).meta().attr(ino, patience), patience).await
     }
 
     /// The attributes of the root directory: as they were last known while the server is not heard. Whoever looks at a
     /// mountpoint from outside, as umount(8) does, wants nothing of it, and must not hang.
     pub async fn mountpoint(&self, patience: &Patience) -> Result<Stat, FsError> {
         let root = self.inner.root;
-        let known = || self.inner.meta.last_attr(root).unwrap_or_else(|| self.inner.found.clone());
-        Ok(self.stat(&self.inner.context.or_known(self.inner.meta.attr(root, patience), known).await?))
+        let volume = self.root_volume();
+        let known = || volume.meta().last_attr(root).unwrap_or_else(|| self.inner.found.clone());
+        Ok(self.stat(&volume.context().or_known(volume.meta().attr(root, patience), known).await?))
     }
 
     /// The kernel does not know an inode any more.
     pub fn forgotten(&self, ino: u64) {
-        self.inner.meta.forget_inode(self.ino(ino));
+        let ino = self.ino(ino);
+        self.volume(ino).meta().forget_inode(ino);
     }
 
     /// Changes attributes. Data written before leaves before, so that a size or a
@@ -72,6 +75,7 @@ impl Fs {
         let ino = self.ino(ino);
         let change = self.stored_change(&set)?;
         let size = change.size;
+        let volume = self.volume(ino);
         if let Some(size) = size {
             if size > Upload::MAX_FILE_BYTES {
                 return Err(FsError::FileTooLarge { max: Upload::MAX_FILE_BYTES });
@@ -79,15 +83,15 @@ impl Fs {
             if let Some(stat) = self.cut_at_end(ino, &set) {
                 return Ok(stat);
             }
-            self.inner.writer.before_truncate(ino, patience).await?;
+            volume.writer().before_truncate(ino, patience).await?;
         } else {
-            self.inner.writer.before_publishing(ino, patience).await?;
+            volume.writer().before_publishing(ino, patience).await?;
         }
         if change.atime.is_some() {
             self.inner.accessed.forget(ino);
         }
-        self.inner.meta.one_more(patience).await?;
-        if let Some(done) = self.inner.writer.setattr_locally(ino, &change) {
+        volume.meta().one_more(patience).await?;
+        if let Some(done) = volume.writer().setattr_locally(ino, &change) {
             let safe = done?.safe(patience).await;
             if size.is_some() && safe.is_err() {
                 // It is cut none the less, and the kernel keeps what was there.
@@ -95,8 +99,8 @@ impl Fs {
             }
             return Ok(self.stat(&safe?));
         }
-        let locked_in = size.and_then(|_| self.inner.writer.locked_in(ino));
-        let (attr, _changing) = self.inner.meta.set_remotely(ino, change, locked_in, patience).await?;
+        let locked_in = size.and_then(|_| volume.writer().locked_in(ino));
+        let (attr, _changing) = volume.meta().set_remotely(ino, change, locked_in, patience).await?;
         Ok(self.stat(&attr))
     }
 
@@ -105,14 +109,15 @@ impl Fs {
     fn cut_at_end(&self, ino: Ino, set: &SetAttr) -> Option<Stat> {
         let is_now = !matches!(set.mtime, Some(SetTime::At(_)));
         let is_cut_alone = is_now && *set == SetAttr { size: set.size, mtime: set.mtime, ..SetAttr::default() };
-        let file = self.inner.writer.file(ino)?;
-        let attr = self.inner.meta.cached_attr(ino)?;
+        let volume = self.volume(ino);
+        let file = volume.writer().file(ino)?;
+        let attr = volume.meta().cached_attr(ino)?;
         // Cutting takes privileges away.
         if !is_cut_alone || attr.mode & 0o6000 != 0 || attr.rights.is_some() || Some(self.stat(&attr).size) != set.size
         {
             return None;
         }
-        self.inner.writer.touch_dirty(&file).then(|| self.stat(&attr))
+        volume.writer().touch_dirty(&file).then(|| self.stat(&attr))
     }
 
     fn stored_change(&self, set: &SetAttr) -> Result<AttrChange, FsError> {
@@ -150,12 +155,12 @@ impl Fs {
         let (mut round, mut young) = (0, None);
         loop {
             let found = find().await?;
-            let Some(file) = self.inner.writer.in_doubt(&found) else { return Ok(self.stat(&found)) };
+            let Some(file) = self.volume(found.ino).writer().in_doubt(&found) else { return Ok(self.stat(&found)) };
             if young == Some(found.ino) {
                 return Ok(Stat { covering: None, ..self.stat_below(&found, None) });
             }
             round += 1;
-            young = self.inner.writer.clear_doubt(&file, round, patience).await?.then_some(found.ino);
+            young = self.volume(found.ino).writer().clear_doubt(&file, round, patience).await?.then_some(found.ino);
         }
     }
 
@@ -165,14 +170,14 @@ impl Fs {
         // First what was written here: what is answered for has left the file, and the file has been forgotten, after
         // it entered the cache; and that may be later than `found` was taken from there.
         let pending = match found.kind {
-            FileKind::File => self.inner.writer.file(found.ino).and_then(|file| file.pending()),
+            FileKind::File => self.volume(found.ino).writer().file(found.ino).and_then(|file| file.pending()),
             _ => None,
         };
         self.stat_below(found, pending)
     }
 
     fn stat_below(&self, found: &Attr, pending: Option<Pending>) -> Stat {
-        let (attr, is_right) = self.inner.meta.newest_attr(found);
+        let (attr, is_right) = self.volume(found.ino).meta().newest_attr(found);
         let mut stat = Stat {
             ino: self.inner.kernel.shown_ino(attr.ino),
             kind: attr.kind,
@@ -204,5 +209,21 @@ impl Fs {
             stat.atime = stat.atime.max(accessed);
         }
         stat
+    }
+
+    pub(super) fn shown_uid(&self, owner: Owner) -> u32 {
+        let owners = &self.config().owners;
+        match owner {
+            Owner::Number(uid) if !owners.every_uid => uid,
+            _ => owners.uid,
+        }
+    }
+
+    fn shown_gid(&self, owner: Owner) -> u32 {
+        let owners = &self.config().owners;
+        match owner {
+            Owner::Number(gid) if !owners.every_gid => gid,
+            _ => owners.gid,
+        }
     }
 }

@@ -1,9 +1,9 @@
 //! Close, fsync and the final flush before an unmount.
 
-use super::Fs;
-use super::write::Progress;
 use crate::client::{CallError, Patience};
 use crate::error::FsError;
+use crate::fs::Fs;
+use crate::fs::write::Progress;
 use proto::planted::{Bug, planted};
 use std::time::Duration;
 
@@ -24,14 +24,15 @@ impl Fs {
         parting: &Patience,
     ) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
-        self.inner.locks.check_locks(&handle)?;
+        let volume = self.volume(handle.ino());
+        volume.locks().check_locks(&handle)?;
         if planted(Bug::CloseDoesNotWait) {
             return Ok(());
         }
         let bounded = |patience: &Patience| patience.clone().bounded(self.config().close_timeout);
-        match self.inner.writer.wait_for(handle.file(), &bounded(patience), Progress::is_safe).await {
+        match volume.writer().wait_for(handle.file(), &bounded(patience), Progress::is_safe).await {
             Err(FsError::Call(CallError::Interrupted)) => {
-                self.inner.writer.all_sent(handle.file(), &bounded(parting)).await
+                volume.writer().all_sent(handle.file(), &bounded(parting)).await
             }
             Ok(()) => handle.check_failures(),
             other => other,
@@ -41,33 +42,36 @@ impl Fs {
     /// Waits until everything written is as safe as the cluster makes it: in the log under delegations, or answered for.
     pub async fn fsync(&self, handle: u64, patience: &Patience) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
-        self.inner.locks.check_locks(&handle)?;
-        self.inner.writer.write_back(&handle, patience, Progress::is_safe).await?;
-        if !self.client().stored(patience).await? {
-            self.inner.writer.write_back(&handle, patience, Progress::is_answered).await?;
-            self.inner.meta.all_settled(patience).await?;
+        let volume = self.volume(handle.ino());
+        volume.locks().check_locks(&handle)?;
+        volume.writer().write_back(&handle, patience, Progress::is_safe).await?;
+        if !volume.client().stored(patience).await? {
+            volume.writer().write_back(&handle, patience, Progress::is_answered).await?;
+            volume.meta().all_settled(patience).await?;
         }
-        self.inner.locks.check_locks(&handle)?;
-        Ok(self.client().sync(patience).await?)
+        volume.locks().check_locks(&handle)?;
+        Ok(volume.client().sync(patience).await?)
     }
 
     /// Directories are changed by requests that have been answered, but for what was answered here. Fails, once for each that is
     /// open, if any of that was refused after all.
     pub async fn fsyncdir(&self, handle: u64, patience: &Patience) -> Result<(), FsError> {
         let handle = self.inner.handles.dir(handle)?;
-        if !self.client().stored(patience).await? {
-            self.inner.meta.all_settled(patience).await?;
+        let volume = self.volume(handle.dir);
+        if !volume.client().stored(patience).await? {
+            volume.meta().all_settled(patience).await?;
         }
-        self.inner.meta.report_refusals(handle.dir, &handle.told)?;
-        Ok(self.client().sync(patience).await?)
+        volume.meta().report_refusals(handle.dir, &handle.told)?;
+        Ok(volume.client().sync(patience).await?)
     }
 
     /// Everything written so far, by anyone, is answered for, within `limit`. Gives the first failure; the program that has the
     /// file open is told of its own all the same.
     pub async fn sync_all(&self, limit: Duration) -> Result<(), FsError> {
         let patience = self.client().patience().at_most(limit);
-        let failure = self.inner.writer.drain(&patience).await?;
-        self.inner.meta.all_settled(&patience).await?;
+        let volume = self.root_volume();
+        let failure = volume.writer().drain(&patience).await?;
+        volume.meta().all_settled(&patience).await?;
         patience.wait(self.tell_accessed()).await??;
         failure.map_or(Ok(()), Err)
     }

@@ -3,10 +3,10 @@
 //! The kernel leaves this to us (`FUSE_HANDLE_KILLPRIV_V2`). If it saw to it itself it would ask for `security.capability`
 //! before every single write, and for the attributes before every change of an owner.
 
-use super::Fs;
 use super::attrs::{SetAttr, SetTime};
 use crate::client::Patience;
 use crate::error::FsError;
+use crate::fs::Fs;
 use proto::message::{Attr, FileKind, Refusal, Rights};
 
 const SETUID: u32 = 0o4000;
@@ -44,10 +44,11 @@ impl Fs {
         acts_as_owner: impl FnOnce() -> bool,
         patience: &Patience,
     ) -> Result<(), FsError> {
+        let ino = self.ino(ino);
         if uid == 0 {
             return Ok(());
         }
-        let attr = self.inner.meta.attr(self.ino(ino), patience).await?;
+        let attr = self.volume(ino).meta().attr(ino, patience).await?;
         // Kernels before Linux 5.11 take these bits away themselves, in the name of who writes.
         let is_disarmed =
             set.mode.is_some_and(|mode| mode != attr.mode && mode | attr.mode & (SETUID | SETGID) == attr.mode);
@@ -59,7 +60,8 @@ impl Fs {
 
     /// Whether a write to this file, which is open, may have to take something from it first: [`Fs::disarm`].
     pub fn is_armed(&self, ino: u64) -> bool {
-        let known = self.inner.meta.last_attr(self.ino(ino));
+        let ino = self.ino(ino);
+        let known = self.volume(ino).meta().last_attr(ino);
         known.is_none_or(|attr| disarmed(attr.mode) != attr.mode || has_capability(&attr))
     }
 
@@ -71,7 +73,7 @@ impl Fs {
         keeps_setid: impl FnOnce() -> bool,
         patience: &Patience,
     ) -> Result<(), FsError> {
-        let attr = self.inner.meta.attr_once(self.ino(ino), patience).await?;
+        let attr = self.volume(self.ino(ino)).meta().attr_once(self.ino(ino), patience).await?;
         if has_capability(&attr) {
             self.removexattr(ino, Rights::CAPABILITY, patience).await?;
         }
@@ -94,11 +96,12 @@ impl Fs {
         keeps_setid: impl FnOnce() -> bool,
         patience: &Patience,
     ) -> Result<SetAttr, FsError> {
+        let ino = self.ino(ino);
         let changes_owner = set.uid.is_some() || set.gid.is_some() || set == SetAttr::default();
         if set.mode.is_some() || !(changes_owner || set.size.is_some()) {
             return Ok(set);
         }
-        let attr = self.inner.meta.attr_once(self.ino(ino), patience).await?;
+        let attr = self.volume(ino).meta().attr_once(ino, patience).await?;
         let mode = disarmed(attr.mode);
         if attr.kind == FileKind::Dir || mode == attr.mode || (!changes_owner && keeps_setid()) {
             return Ok(set);

@@ -1,18 +1,18 @@
 //! What others change while it is in use here: caches need no telling (their
 //! promise is over), but the kernel's pages do.
 
-use super::Fs;
 use crate::client::Invalidation;
+use crate::fs::Fs;
 use proto::message::Promise;
 use std::sync::Arc;
 use tokio::sync::broadcast::error::RecvError;
 
 impl Fs {
-    pub(super) fn watch_invalidations(&self) {
+    pub(in crate::fs) fn watch_invalidations(&self) {
         let mut invalidations = self.client().invalidations();
         // Weak: a filesystem that nobody uses any more ends.
         let inner = Arc::downgrade(&self.inner);
-        proto::task::spawn_on(self.inner.context.runtime(), async move {
+        proto::task::spawn_on(self.root_volume().context().runtime(), async move {
             loop {
                 let received = invalidations.recv().await;
                 let Some(fs) = Fs::if_there(&inner) else { return };
@@ -25,7 +25,7 @@ impl Fs {
                         }
                     }
                     Ok(Invalidation::All) | Err(RecvError::Lagged(_)) => fs.all_invalidated(),
-                    Ok(Invalidation::Accessed { at, inodes }) => fs.inner.meta.set_atimes(at, &inodes),
+                    Ok(Invalidation::Accessed { at, inodes }) => fs.root_volume().meta().set_atimes(at, &inodes),
                     Ok(Invalidation::LastNameGone(_)) => {}
                     Err(RecvError::Closed) => return,
                 }
@@ -35,8 +35,9 @@ impl Fs {
 
     fn all_invalidated(&self) {
         self.inner.kernel.all_pages_unknown();
-        for file in self.inner.writer.all_files() {
-            self.inner.locks.find_lost_locks(&file);
+        let volume = self.root_volume();
+        for file in volume.writer().all_files() {
+            volume.locks().find_lost_locks(&file);
             self.inner.kernel.inval_pages(file.ino());
         }
     }

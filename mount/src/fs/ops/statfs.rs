@@ -3,9 +3,9 @@
 //! find, du, rm and grep ask too, about one of the first directories that they list: they want to know what kind of filesystem it
 //! is on (gnulib's fts). Without a quota they are told what was known last, and wait for nothing.
 
-use super::Fs;
 use crate::client::{Patience, Reply};
 use crate::error::FsError;
+use crate::fs::Fs;
 use bytes::Bytes;
 use proto::message::{Op, Outcome, Resource, View};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -35,7 +35,7 @@ impl Statfs {
 }
 
 #[derive(Default)]
-pub(super) struct LastStatfs(Mutex<Last>);
+pub struct LastStatfs(Mutex<Last>);
 
 #[derive(Default)]
 struct Last {
@@ -55,21 +55,22 @@ impl Fs {
         if let Some(statfs) = self.known_statfs().filter(|_| is_fresh) {
             return Ok(statfs);
         }
+        let volume = self.root_volume();
         let asked = async {
-            let reply = self.inner.context.view(View::Statfs, patience).await?;
+            let reply = volume.context().view(View::Statfs, patience).await?;
             let statfs = Statfs::of(&reply).ok_or(FsError::WrongAnswer { op: "statfs" })?;
             let mut last = self.last_statfs();
             (last.told, last.waited) = (Some(statfs), Some(Instant::now()));
             Ok(statfs)
         };
         // df leaves out what has no size.
-        self.inner.context.or_known(asked, || self.last_statfs().told.unwrap_or_default()).await
+        volume.context().or_known(asked, || self.last_statfs().told.unwrap_or_default()).await
     }
 
     /// The same for who asks about an inode, which may be a directory that is being listed, or stand in one.
     pub async fn statfs_at(&self, ino: u64, patience: &Patience) -> Result<Statfs, FsError> {
         let ino = self.ino(ino);
-        let mut dirs = std::iter::once(ino).chain(self.inner.meta.parent(ino));
+        let mut dirs = std::iter::once(ino).chain(self.volume(ino).meta().parent(ino));
         match self.known_statfs().filter(|_| dirs.any(|dir| self.is_being_listed(dir, LISTED_WITHIN))) {
             Some(statfs) => {
                 self.ask_statfs_ahead();
@@ -85,7 +86,7 @@ impl Fs {
             return;
         }
         let submitted = self.client().submit(Op::View(View::Statfs), Bytes::new());
-        self.inner.context.take_ahead(&self.inner, submitted, |inner, reply| {
+        self.root_volume().context().take_ahead(&self.inner, submitted, |inner, reply| {
             let fs = Fs { inner };
             let mut last = fs.last_statfs();
             (last.told, last.is_asked) = (reply.as_ref().and_then(Statfs::of).or(last.told), false);

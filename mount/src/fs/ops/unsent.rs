@@ -1,7 +1,7 @@
 //! What has not reached the server, in words: for `kfs status`, and for a mount that ends before it has sent everything.
 
-use super::Fs;
 use crate::client::{Unanswered, describe, describe_inode};
+use crate::fs::Fs;
 use proto::Ino;
 use serde::Serialize;
 use std::fmt;
@@ -32,12 +32,19 @@ impl fmt::Display for Unsent {
 impl Fs {
     /// What the server has not answered for, the oldest first, and behind that what was written and is in no request yet.
     pub fn unsent(&self) -> Vec<Unsent> {
-        let path_of = |ino: Ino| self.inner.meta.last_path(self.inner.root, ino);
+        let volume = self.root_volume();
+        let path_of = |ino: Ino| volume.meta().last_path(self.inner.root, ino);
         let changes = self.client().unanswered();
-        let files = self.inner.writer.all_files();
+        let files = volume.writer().all_files();
         let written: Vec<(Ino, usize)> =
             files.iter().map(|file| (file.ino(), file.unsent_bytes())).filter(|(_, bytes)| *bytes > 0).collect();
         in_words(&changes, &written, path_of)
+    }
+
+    /// Bytes written and not yet answered for.
+    pub fn dirty_bytes(&self) -> usize {
+        let pending = self.root_volume().writer().all_files().into_iter().filter_map(|file| file.pending());
+        pending.map(|pending| pending.bytes as usize).sum()
     }
 }
 

@@ -8,12 +8,12 @@
 //! nothing follows: a listing that was given at once shows one moment, and its
 //! last call, which finds nothing, costs nothing.
 
-use super::Fs;
 use super::attrs::Stat;
-use super::context::Told;
-use super::meta::{CachedEntry, Found, PAGE_ENTRIES, Page};
 use crate::client::Patience;
 use crate::error::FsError;
+use crate::fs::Fs;
+use crate::fs::context::Told;
+use crate::fs::meta::{CachedEntry, Found, PAGE_ENTRIES, Page};
 use proto::Ino;
 use proto::message::{Attr, Cursor, FileKind, Listed};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -73,7 +73,7 @@ impl DirHandle {
 impl Fs {
     pub fn opendir(&self, ino: u64) -> u64 {
         let dir = self.ino(ino);
-        let told = self.inner.meta.refusals_seen(dir);
+        let told = self.volume(dir).meta().refusals_seen(dir);
         self.inner.handles.add_dir(DirHandle { dir, told, place: Mutex::default() })
     }
 
@@ -131,20 +131,21 @@ impl Fs {
         let begins = offset == 0;
         let mut offset = if offset < Cursor::FIRST { 0 } else { offset };
         let (mut was_known, mut asking) = (true, None);
+        let volume = self.volume(handle.dir);
         loop {
             if let Some(cached) = self.cached_entries(handle.dir, offset, stats) {
                 if begins {
-                    self.inner.lookahead.walks(handle.dir, was_known);
+                    volume.lookahead().walks(handle.dir, was_known);
                 }
                 return Ok(cached);
             }
             if asking.is_some() || !was_known {
                 break;
             }
-            asking = self.inner.lookahead.asks_for_listing(handle.dir);
+            asking = volume.lookahead().asks_for_listing(handle.dir);
             // Whoever has waited once, and still does not know it, asks as well: it is not to be kept.
             if asking.is_none() {
-                was_known = !self.inner.lookahead.listing_arrives(handle.dir, patience).await?;
+                was_known = !volume.lookahead().listing_arrives(handle.dir, patience).await?;
             }
         }
         if offset == 0 {
@@ -155,7 +156,7 @@ impl Fs {
             let page = self.page(handle, offset, patience).await?;
             drop(asking.take());
             if begins {
-                self.inner.lookahead.walks(handle.dir, false);
+                volume.lookahead().walks(handle.dir, false);
             }
             // The page may lack what was done here since it was asked for; and what follows will come from there as well.
             if let Some(cached) = self.cached_entries(handle.dir, offset, stats) {
@@ -174,7 +175,7 @@ impl Fs {
 
     /// What by now stands under a name that a page has, as far as that is known: it may have been changed here since.
     fn listed_entry(&self, dir: Ino, listed: &Listed, stats: bool) -> Option<DirEntry> {
-        let stat = match self.inner.meta.cached_name(dir, &listed.name) {
+        let stat = match self.volume(dir).meta().cached_name(dir, &listed.name) {
             Some(Found::Entry(attr)) => self.listed_stat(&attr),
             Some(Found::Absent) => return None,
             // The kernel is to ask for it again.
@@ -191,7 +192,7 @@ impl Fs {
 
     /// What is listed of an inode with its name. What an answer has to be waited for is asked for again when it is needed.
     fn listed_stat(&self, attr: &Attr) -> Stat {
-        match self.inner.writer.in_doubt(attr) {
+        match self.volume(attr.ino).writer().in_doubt(attr) {
             Some(_) => Stat { covering: None, ..self.stat(attr) },
             None => self.stat(attr),
         }
@@ -210,14 +211,14 @@ impl Fs {
         }
         let parent = match dir == self.inner.root {
             true => dir,
-            false => self.inner.meta.last_attr(dir).and_then(|attr| attr.parent).unwrap_or(dir),
+            false => self.volume(dir).meta().last_attr(dir).and_then(|attr| attr.parent).unwrap_or(dir),
         };
         out.push(dot(b"..", parent, 2));
     }
 
     /// From the cache, if the directory is known as a whole; and whether nothing follows.
     fn cached_entries(&self, dir: Ino, offset: u64, stats: bool) -> Option<(Vec<DirEntry>, bool)> {
-        let entries = self.inner.meta.cached_listing(dir, offset, CACHED_ENTRIES)?;
+        let entries = self.volume(dir).meta().cached_listing(dir, offset, CACHED_ENTRIES)?;
         if stats && entries.iter().any(|e| e.attr.is_none()) {
             return None;
         }
@@ -248,22 +249,23 @@ impl Fs {
                 }
             }
         };
+        let volume = self.volume(handle.dir);
         let page = match ahead {
             // One that was given up (the timeout of its own) is asked for again.
-            Some(ahead) => match self.client().wait(ahead, patience).await? {
+            Some(ahead) => match volume.client().wait(ahead, patience).await? {
                 Ok(Ok(page)) => page,
-                _ => self.inner.meta.fetch_page(handle.dir, offset, PAGE_ENTRIES, patience).await?,
+                _ => volume.meta().fetch_page(handle.dir, offset, PAGE_ENTRIES, patience).await?,
             },
-            None => self.inner.meta.fetch_page(handle.dir, offset, PAGE_ENTRIES, patience).await?,
+            None => volume.meta().fetch_page(handle.dir, offset, PAGE_ENTRIES, patience).await?,
         };
         let page = Arc::new(page);
         let mut place = handle.place();
         place.page = Some(page.clone());
         if let Some(next) = page.next() {
-            let (fs, dir) = (self.clone(), handle.dir);
+            let (meta, dir) = (volume.meta().clone(), handle.dir);
             let patience = Patience::within(self.config().close_timeout);
-            let fetch = async move { fs.inner.meta.fetch_page(dir, next, PAGE_ENTRIES, &patience).await };
-            place.ahead = Some(proto::task::spawn_on(self.inner.context.runtime(), fetch));
+            let fetch = async move { meta.fetch_page(dir, next, PAGE_ENTRIES, &patience).await };
+            place.ahead = Some(proto::task::spawn_on(volume.context().runtime(), fetch));
         }
         Ok(page)
     }

@@ -1,11 +1,11 @@
 //! Opens, creates and releases file handles.
 
 use super::attrs::Stat;
-use super::kernel::Pages;
 use super::names::NewNode;
-use super::{Caller, Fs};
 use crate::client::Patience;
 use crate::error::FsError;
+use crate::fs::kernel::Pages;
+use crate::fs::{Caller, Fs};
 use proto::message::FileKind;
 
 /// How a file is opened.
@@ -43,15 +43,16 @@ impl Fs {
     /// The same for a program that may say that it will read nothing.
     pub async fn open_as(&self, ino: u64, how: OpenHow, patience: &Patience) -> Result<Opened, FsError> {
         let ino = self.ino(ino);
+        let volume = self.volume(ino);
         // Before asking, so that the server's "its last name is gone" finds it open.
-        let file = self.inner.writer.hold(ino);
-        match self.inner.lookahead.open_version(ino, how.reads, patience).await {
+        let file = volume.writer().hold(ino);
+        match volume.lookahead().open_version(ino, how.reads, patience).await {
             Ok(version) => {
-                let (handle, pages) = self.inner.writer.open_handle(file, version, how.append);
+                let (handle, pages) = volume.writer().open_handle(file, version, how.append);
                 Ok(Opened { handle: self.inner.handles.add_file(handle), pages })
             }
             Err(error) => {
-                self.inner.writer.let_go(&file);
+                volume.writer().let_go(&file);
                 Err(error)
             }
         }
@@ -70,7 +71,7 @@ impl Fs {
         let node = NewNode { kind: FileKind::File, mode, rdev: 0 };
         let bypasses = self.inner.kernel.count_create() && how.may_bypass;
         let attr = self.make(who, self.ino(dir), name, node, None, patience).await?;
-        let (handle, pages) = self.inner.writer.create_handle(&attr, how.append, bypasses);
+        let (handle, pages) = self.volume(attr.ino).writer().create_handle(&attr, how.append, bypasses);
         Ok((self.stat(&attr), Opened { handle: self.inner.handles.add_file(handle), pages }))
     }
 
@@ -84,8 +85,9 @@ impl Fs {
     /// The last close() of a handle has long returned; what is left goes by itself.
     pub fn release(&self, handle: u64) -> Result<(), FsError> {
         let (number, handle) = (handle, self.inner.handles.remove_file(handle)?);
-        self.inner.locks.unlock_handle(number, &handle);
-        self.inner.writer.close_handle(&handle);
+        let volume = self.volume(handle.ino());
+        volume.locks().unlock_handle(number, &handle);
+        volume.writer().close_handle(&handle);
         Ok(())
     }
 }

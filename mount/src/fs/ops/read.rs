@@ -1,8 +1,8 @@
 //! The read call: checks locks, records the access, and retries if a chunk has been replaced.
 
-use super::Fs;
 use crate::client::{CallError, Patience};
 use crate::error::FsError;
+use crate::fs::Fs;
 use bytes::Bytes;
 use proto::message::View;
 use std::time::Duration;
@@ -17,7 +17,8 @@ impl Fs {
             match self.read_once(handle, offset, len, patience).await {
                 // Another mount has just replaced it, or it was merged with others, which nobody is told.
                 Err(FsError::Call(CallError::ChunkMissing { .. })) => {
-                    self.inner.meta.forget_extents(self.inner.handles.file(handle)?.ino());
+                    let ino = self.inner.handles.file(handle)?.ino();
+                    self.volume(ino).meta().forget_extents(ino);
                     patience.wait(tokio::time::sleep(wait)).await?;
                 }
                 done => return self.still_locked(handle, done?, patience).await,
@@ -31,24 +32,26 @@ impl Fs {
     /// may be older than the session's end, which the next one tells; or it may be of the next session.
     async fn still_locked(&self, handle: u64, data: Bytes, patience: &Patience) -> Result<Bytes, FsError> {
         let handle = self.inner.handles.file(handle)?;
+        let volume = self.volume(handle.ino());
         loop {
-            self.inner.locks.check_locks(&handle)?;
+            volume.locks().check_locks(&handle)?;
             if handle.file().locks().session().is_none()
-                || self.inner.context.promises().count(proto::clock::monotonic_ms())
+                || volume.context().promises().count(proto::clock::monotonic_ms())
             {
                 return Ok(data);
             }
-            self.inner.context.view(View::Getattr { ino: handle.ino() }, patience).await?;
+            volume.context().view(View::Getattr { ino: handle.ino() }, patience).await?;
         }
     }
 
     async fn read_once(&self, number: u64, offset: u64, len: u32, patience: &Patience) -> Result<Bytes, FsError> {
         let (handle, pattern) = self.inner.handles.file_to_read(number)?;
-        self.inner.locks.check_locks(&handle)?;
+        let volume = self.volume(handle.ino());
+        volume.locks().check_locks(&handle)?;
         let ino = handle.ino();
         if !handle.keeps_atime() {
             self.accessed(ino);
         }
-        self.inner.reader.read(handle.file(), (number, &pattern), offset, len, patience).await
+        volume.reader().read(handle.file(), (number, &pattern), offset, len, patience).await
     }
 }

@@ -6,12 +6,13 @@
 //! what is there adds nothing and must go on in a full namespace: such a write goes through
 //! to the server, which knows what it adds, and is answered with its answer.
 
-use super::Fs;
-use super::meta::RoomToMake;
-use super::read::Seek;
-use super::write::FileHandle;
 use crate::client::{Patience, Room};
 use crate::error::FsError;
+use crate::fs::Fs;
+use crate::fs::meta::RoomToMake;
+use crate::fs::read::Seek;
+use crate::fs::write::FileHandle;
+use proto::Ino;
 use proto::chunk::INLINE_BYTES;
 use proto::message::{Refusal, Resource};
 use std::time::Duration;
@@ -36,21 +37,21 @@ impl Fs {
         data: &[u8],
         patience: &Patience,
     ) -> Result<RoomFor, FsError> {
-        if let Some(room) = self.all_room(Resource::Bytes, data.len(), patience).await? {
+        if let Some(room) = self.all_room(handle.ino(), Resource::Bytes, data.len(), patience).await? {
             return Ok(RoomFor::Reserved(room));
         }
         if !appends && let written @ 1.. = self.write_over(handle, offset, data, patience).await? {
             return Ok(RoomFor::Written(written));
         }
-        match self.client().ask_for_room(Resource::Bytes, data.len(), true, patience).await? {
+        match self.volume(handle.ino()).client().ask_for_room(Resource::Bytes, data.len(), true, patience).await? {
             (Some(room), _) => Ok(RoomFor::Reserved(room)),
             (None, _) => Err(FsError::QuotaExceeded),
         }
     }
 
     /// Room for an inode, if there is any.
-    pub(super) async fn room_to_make(&self, patience: &Patience) -> Result<RoomToMake, FsError> {
-        match self.all_room(Resource::Inodes, 1, patience).await {
+    pub(super) async fn room_to_make(&self, dir: Ino, patience: &Patience) -> Result<RoomToMake, FsError> {
+        match self.all_room(dir, Resource::Inodes, 1, patience).await {
             Ok(room) => Ok(room.map_or(RoomToMake::Missing, RoomToMake::Found)),
             // Where the name is taken, that is what the program is to be told.
             Err(error) if error.is(Refusal::NoSpace) => Ok(RoomToMake::Missing),
@@ -59,17 +60,24 @@ impl Fs {
     }
 
     /// As much room as is asked for, or none.
-    async fn all_room(&self, of: Resource, amount: usize, patience: &Patience) -> Result<Option<Room>, FsError> {
+    async fn all_room(
+        &self,
+        ino: Ino,
+        of: Resource,
+        amount: usize,
+        patience: &Patience,
+    ) -> Result<Option<Room>, FsError> {
         let mut wait = ASK_AGAIN;
         let mut has_sent = of == Resource::Inodes;
+        let volume = self.volume(ino);
         loop {
-            let (room, more) = self.client().ask_for_room(of, amount, false, patience).await?;
+            let (room, more) = volume.client().ask_for_room(of, amount, false, patience).await?;
             if let Some(room) = room.filter(|room| room.amount() == amount) {
                 return Ok(Some(room));
             }
-            if !has_sent && self.inner.writer.has_buffered_data() {
+            if !has_sent && volume.writer().has_buffered_data() {
                 has_sent = true;
-                self.inner.writer.send_everything(patience).await?;
+                volume.writer().send_everything(patience).await?;
                 continue;
             }
             if !more || wait > ASK_AGAIN_MAX {
@@ -88,8 +96,9 @@ impl Fs {
         data: &[u8],
         patience: &Patience,
     ) -> Result<u32, FsError> {
-        self.inner.writer.all_answered(handle.file(), patience).await?;
-        let size = self.inner.meta.attr(handle.ino(), patience).await?.size;
+        let volume = self.volume(handle.ino());
+        volume.writer().all_answered(handle.file(), patience).await?;
+        let size = volume.meta().attr(handle.ino(), patience).await?.size;
         let mut written = 0;
         while written < data.len() && offset + (written as u64) < size {
             let part = &data[written..data.len().min(written + INLINE_BYTES)];
@@ -114,14 +123,15 @@ impl Fs {
         data: &[u8],
         patience: &Patience,
     ) -> Result<usize, FsError> {
-        let check_locks = || self.inner.locks.session_for_write(handle);
-        let refused = match self.inner.writer.write_through(handle, offset, data, check_locks, patience).await {
+        let volume = self.volume(handle.ino());
+        let check_locks = || volume.locks().session_for_write(handle);
+        let refused = match volume.writer().write_through(handle, offset, data, check_locks, patience).await {
             Err(error) if error.is(Refusal::QuotaExceeded) => error,
             done => return done.map(|()| data.len()),
         };
         let end = offset + data.len() as u64;
-        let hole = self.inner.reader.seek_before(handle, offset..end, Seek::Hole, patience).await?;
+        let hole = volume.reader().seek_before(handle, offset..end, Seek::Hole, patience).await?;
         let len = (hole.filter(|hole| offset < *hole && *hole < end).ok_or(refused)? - offset) as usize;
-        self.inner.writer.write_through(handle, offset, &data[..len], check_locks, patience).await.map(|()| len)
+        volume.writer().write_through(handle, offset, &data[..len], check_locks, patience).await.map(|()| len)
     }
 }

@@ -1,11 +1,11 @@
 //! Extended attributes. All of an inode's come with one answer and are kept
 //! together; most inodes have none, which their attributes already say.
 
-use super::Fs;
 use super::acls::{acl_kind, acl_name};
 use super::privileges::has_capability;
 use crate::client::Patience;
 use crate::error::FsError;
+use crate::fs::Fs;
 use bytes::Bytes;
 use proto::Ino;
 use proto::message::{AclKind, Rights, Upload, XattrHow};
@@ -24,11 +24,12 @@ impl Fs {
         }
         may_be(name)?;
         let ino = self.ino(ino);
+        let volume = self.volume(ino);
         // The kernel asks this one before it takes it away, whatever became of the promise.
-        if name == Rights::CAPABILITY && !has_capability(&self.inner.meta.attr_once(ino, patience).await?) {
+        if name == Rights::CAPABILITY && !has_capability(&volume.meta().attr_once(ino, patience).await?) {
             return Err(FsError::NoAttribute);
         }
-        let xattrs = self.inner.meta.xattrs(ino, patience).await?;
+        let xattrs = volume.meta().xattrs(ino, patience).await?;
         match xattrs.iter().find(|(n, _)| n == name) {
             Some((_, value)) => Ok(value.clone()),
             // Then `ls -l` asks of no other file.
@@ -40,8 +41,9 @@ impl Fs {
     /// The names, each with a NUL behind it; those in `trusted.` only if asked for.
     pub async fn listxattr(&self, ino: u64, trusted: bool, patience: &Patience) -> Result<Vec<u8>, FsError> {
         let ino = self.ino(ino);
-        let xattrs = self.inner.meta.xattrs(ino, patience).await?;
-        let rights = self.inner.meta.attr_once(ino, patience).await?.rights.unwrap_or_default();
+        let volume = self.volume(ino);
+        let xattrs = volume.meta().xattrs(ino, patience).await?;
+        let rights = volume.meta().attr_once(ino, patience).await?.rights.unwrap_or_default();
         let acls = [AclKind::Access, AclKind::Default].into_iter().filter(|which| rights.acl(*which).is_some());
         let mut names = Vec::new();
         let mut add = |name: &[u8]| {
@@ -85,20 +87,21 @@ impl Fs {
         value: Option<(&[u8], XattrHow)>,
         patience: &Patience,
     ) -> Result<(), FsError> {
-        self.inner.writer.before_publishing(ino, patience).await?;
+        let volume = self.volume(ino);
+        volume.writer().before_publishing(ino, patience).await?;
         let upload = match value {
             Some((value, how)) => {
-                Upload::SetXattr { ino, name: name.to_vec(), value: self.inner.context.seal_xattr(value), how }
+                Upload::SetXattr { ino, name: name.to_vec(), value: volume.context().seal_xattr(value), how }
             }
             None => Upload::RemoveXattr { ino, name: name.to_vec() },
         };
-        self.inner.meta.one_more(patience).await?;
+        volume.meta().one_more(patience).await?;
         if let Some(done) =
-            self.inner.meta.set_xattr_locally(ino, name, value, &upload, self.inner.writer.when_written(ino))
+            volume.meta().set_xattr_locally(ino, name, value, &upload, volume.writer().when_written(ino))
         {
             return done?.safe(patience).await;
         }
-        self.inner.meta.set_xattr_remotely(ino, upload, patience).await
+        volume.meta().set_xattr_remotely(ino, upload, patience).await
     }
 }
 

@@ -1,0 +1,36 @@
+//! The public operations of [`Fs`](super::Fs). Each resolves its handle or inode, then calls the volume's components.
+//!
+//! The only state here belongs to the mount: open handles, unsent access times and the last statfs reply.
+
+mod accessed;
+mod acls;
+mod allocate;
+mod attrs;
+mod dir;
+mod handles;
+mod locks;
+mod names;
+mod open;
+mod privileges;
+mod read;
+mod room;
+mod showing;
+mod statfs;
+mod sync;
+mod unsent;
+mod watch;
+mod write;
+mod xattrs;
+
+pub use accessed::Accessed;
+pub use acls::acl_kind;
+pub use allocate::COPIED_HERE_BYTES;
+pub use attrs::{SetAttr, SetTime, Stat};
+pub use dir::DirEntry;
+pub use handles::Handles;
+pub use names::NewNode;
+pub use open::{CreateHow, OpenHow, Opened};
+pub use showing::Showing;
+pub use statfs::{LastStatfs, Statfs};
+pub use unsent::Unsent;
+pub use write::WriteHow;
