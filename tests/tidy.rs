@@ -3,6 +3,7 @@
 //! Looks at what is committed (`git ls-files`), so that scratch files of the
 //! moment do not matter. Each test prints every offender, not only the first.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -143,4 +144,114 @@ fn every_link_in_a_document_leads_to_a_file() {
         }
     }
     assert_none("links to nothing", found);
+}
+
+/// The components of `mount/src/fs`, and the components that each may use besides `context`.
+const COMPONENTS: [(&str, &[&str]); 9] = [
+    ("context", &[]),
+    ("kernel", &[]),
+    ("chunks", &[]),
+    ("locktable", &[]),
+    ("meta", &["kernel", "chunks"]),
+    ("write", &["kernel", "chunks", "locktable", "meta"]),
+    ("lookahead", &["meta", "chunks"]),
+    ("locks", &["write", "meta", "locktable", "kernel"]),
+    ("read", &["write", "lookahead", "meta", "chunks"]),
+];
+
+/// A source file below some parent module.
+struct Source {
+    path: String,
+    /// The child of the parent module that the file belongs to.
+    module: String,
+    /// How many `super::` lead from the file to the parent module.
+    depth: usize,
+    /// The text without comments and unit tests.
+    code: String,
+}
+
+impl Source {
+    fn all_in(directory: &str) -> Vec<Source> {
+        let source = |path: String| {
+            let parts: Vec<&str> = path.strip_prefix(directory)?.strip_suffix(".rs")?.split('/').collect();
+            let text = text(&path).filter(|_| !parts.contains(&"tests"))?;
+            let lines: Vec<&str> = text.lines().take_while(|line| *line != "mod tests {").map(code).collect();
+            Some(Source { module: parts[0].to_owned(), depth: parts.len(), code: lines.join("\n"), path })
+        };
+        let sources: Vec<Source> = rust_files().into_iter().filter_map(source).collect();
+        assert!(!sources.is_empty(), "{directory} has moved; update this test");
+        sources
+    }
+
+    /// The items of the parent module that the file names. `parent` is its absolute path, such as `crate::`.
+    fn imports(&self, parent: &str) -> BTreeSet<String> {
+        let code = self.code.replace(&"super::".repeat(self.depth), parent);
+        code.split(parent).skip(1).flat_map(first_segments).filter(|name| *name != self.module).collect()
+    }
+}
+
+/// The first segment of the path that `text` starts with, or of each path in a `{...}` group.
+fn first_segments(text: &str) -> Vec<String> {
+    let first =
+        |text: &str| text.trim_start().chars().take_while(|c| c.is_alphanumeric() || "_*".contains(*c)).collect();
+    let (mut names, mut depth): (Vec<String>, i32) = (vec![first(text)], 0);
+    for (at, c) in text.char_indices() {
+        depth += i32::from(c == '{') - i32::from(c == '}');
+        match (depth, c) {
+            (0, _) => break,
+            (1, '{' | ',') => names.push(first(&text[at + 1..])),
+            _ => {}
+        }
+    }
+    names.retain(|name| !name.is_empty());
+    names
+}
+
+#[test]
+fn the_import_scanner_finds_absolute_relative_and_grouped_paths() {
+    let code = "use crate::{a::{x, y}, b}; use super::super::c::Z; use super::sibling; crate::d::f(crate::own::G);";
+    let source = Source { path: String::new(), module: "own".to_owned(), depth: 2, code: code.to_owned() };
+    assert_eq!(Vec::from_iter(source.imports("crate::")), ["a", "b", "c", "d"]);
+}
+
+#[test]
+fn filesystem_components_use_only_their_listed_dependencies() {
+    let mut found = Vec::new();
+    for source in Source::all_in("mount/src/fs/") {
+        let allowed = match COMPONENTS.iter().find(|(name, _)| *name == source.module) {
+            Some((_, allowed)) => [*allowed, &["context"]].concat(),
+            None if source.module == "volume" => COMPONENTS.map(|(name, _)| name).to_vec(),
+            None if source.module == "ops" => continue,
+            None => panic!("{} belongs to no component; add it to COMPONENTS", source.path),
+        };
+        let forbidden = source.imports("crate::fs::").into_iter().filter(|name| !allowed.contains(&name.as_str()));
+        found.extend(forbidden.map(|name| format!("{}: {name}", source.path)));
+    }
+    assert_none("uses a module that its component may not depend on", found);
+}
+
+#[test]
+fn filesystem_components_do_not_name_the_facade_or_export_a_mutex_guard() {
+    let sources = Source::all_in("mount/src/fs/").into_iter().filter(|source| source.module != "ops");
+    let paths: Vec<String> = sources.map(|source| source.path).collect();
+    let names_facade = |line: &str| code(line).split(|c: char| !c.is_alphanumeric()).any(|word| word == "Fs");
+    assert_none("names `Fs` outside fs.rs and ops/", offenders(&paths, names_facade));
+    assert_none("exports a guard", offenders(&paths, |line| line.contains("pub fn") && line.contains("Guard<")));
+}
+
+#[test]
+fn the_modules_of_proto_have_no_dependency_cycle() {
+    let mut graph: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for source in Source::all_in("proto/src/") {
+        // The types at the crate's root are re-exports from `ids`.
+        let module = |name: String| if name.starts_with(char::is_uppercase) { "ids".to_owned() } else { name };
+        let imports = source.imports("crate::").into_iter().map(module);
+        graph.entry(source.module).or_default().extend(imports);
+    }
+    while let Some(leaf) = graph.keys().find(|name| graph[*name].iter().all(|used| !graph.contains_key(used))).cloned()
+    {
+        graph.remove(&leaf);
+    }
+    let found = graph.iter().map(|(name, imports)| format!("{name} uses {imports:?}")).collect();
+    assert_none("is part of a cycle, or depends on one", found);
 }
