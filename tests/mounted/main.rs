@@ -30,6 +30,7 @@ mod owners;
 mod plain_user;
 mod programs;
 mod quota;
+mod readme;
 mod recover;
 mod refusals;
 mod rights;
