@@ -210,21 +210,22 @@ pub type Forgetter = Box<dyn Fn(Forget, Box<dyn FnOnce() + Send>) + Send + Sync>
 pub enum ConnectError {
     #[error("cannot log in as {user}: wrong user name or password")]
     WrongLogin { user: UserName },
-    #[error("{user} has been removed and added again, with other files and keys than this mount has; mount anew")]
+    #[error("{user} was removed and added again, so this mount's keys are invalid; mount again")]
     AnotherUser { user: UserName },
     #[error("cannot log in as {user}: too many failed attempts; try again in {} s", retry.as_secs_f64().ceil())]
     SlowDown { user: UserName, retry: Duration },
     #[error(
-        "Kafka answers at {brokers}, but no kfs-server with prefix {prefix:?} did within {} s; start kfs-server, or check the prefix",
+        "Kafka is reachable at {brokers}, but no kfs-server with prefix {prefix:?} replied within {} s; start \
+         kfs-server, or check the prefix",
         waited.as_secs()
     )]
     NoServer { brokers: String, prefix: String, waited: Duration },
-    #[error("the server's answer cannot be used ({reason}); server and mount may be of different versions")]
+    #[error("invalid reply from the server ({reason}); check that the server and client versions are compatible")]
     Protocol { reason: String },
-    #[error("cannot open the keys of {user}: {reason}")]
+    #[error("cannot decrypt the keys of {user}: {reason}")]
     Keys { user: UserName, reason: String },
     /// It may pass.
-    #[error("what an earlier mount could not finish has to go first, and stays in its journal for now: {error}")]
+    #[error("cannot replay an earlier mount's journal: {error}; its changes are kept")]
     Left { error: CallError },
     #[error(transparent)]
     Log(#[from] LogError),
@@ -237,30 +238,30 @@ pub enum CallError {
     /// absent stays so until further notice).
     #[error("{refusal}")]
     Refused { refusal: Refusal, at: Position, order: u64, granted: Vec<(Promise, Grant)> },
-    #[error("no answer within {} s; it may still take effect", waited.as_secs_f32())]
+    #[error("no reply within {} s; the operation may still take effect", waited.as_secs_f32())]
     TimedOut { waited: Duration },
-    #[error("interrupted; it may still take effect")]
+    #[error("interrupted; the operation may still take effect")]
     Interrupted,
     /// The user was removed or has another password by now.
-    #[error("the server does not take this mount's password or credential any more; mount anew with one that it takes")]
+    #[error("authentication failed; mount again with a valid password or credential")]
     ShutOut,
     /// It was applied, but the session ended and its result is not known.
     #[error("the session ended before the result was known")]
     SessionLost,
     #[error("the client is closed")]
     Closed,
-    #[error("{} requests wait already", core::MAX_WAITING)]
+    #[error("too many pending requests (the limit is {})", core::MAX_WAITING)]
     Overloaded,
     #[error(transparent)]
     Log(LogError),
     /// The request cannot be put into a record.
-    #[error("cannot be sent: {reason}")]
+    #[error("cannot send the request: {reason}")]
     Unsendable { reason: String },
-    #[error("{op} got an answer meant for another operation")]
+    #[error("{op} got a reply meant for another operation")]
     WrongAnswer { op: &'static str },
-    #[error("the server does not have the content {chunk}")]
+    #[error("the server does not have the chunk {chunk}")]
     ChunkMissing { chunk: ChunkName },
-    #[error("the content {chunk} came damaged again and again")]
+    #[error("the chunk {chunk} failed verification repeatedly")]
     Corrupt { chunk: ChunkName },
 }
 

@@ -22,7 +22,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 numbered! {
-    /// The topics of a cluster (the design's section 3). The number is part of what
+    /// The topics of a cluster. The number is part of what
     /// a frame's seal binds, so it never changes its meaning.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
     pub enum Topic {
@@ -104,7 +104,7 @@ pub enum Start {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LogError {
     /// Nobody answers; it may pass. Whether an append took effect is unknown.
-    #[error("no Kafka broker answers at {brokers}: {reason}")]
+    #[error("no Kafka broker is reachable at {brokers}: {reason}")]
     Unreachable { brokers: String, reason: String },
     /// Kafka refused for good: authentication, authorisation, a wrong setting.
     #[error("Kafka refused to {tried}: {reason}")]
@@ -115,16 +115,17 @@ pub enum LogError {
     NoTopic { topic: String, partitions: u32 },
     /// The log does not have the offset: trimmed, truncated or recreated. Where it has, the log was cut before it and has
     /// grown again.
-    #[error("{topic}/{partition} does not go on at offset {offset} as it was read (it has {first}..{next})")]
+    #[error(
+        "cannot continue reading {topic}/{partition} at offset {offset}: records were deleted or replaced (it has \
+         {first}..{next})"
+    )]
     OutOfRange { topic: String, partition: u32, offset: u64, first: u64, next: u64 },
     /// The record was not stored, or stored at an offset that the broker did not
     /// tell (a retried duplicate). It may be in the log all the same.
     #[error("the append to {topic}/{partition} failed: {reason}")]
     NotAppended { topic: String, partition: u32, reason: String },
     /// What came does not have its checksum, and is read again until it has.
-    #[error(
-        "a record came damaged from {topics} and is read again ({reason}); if this goes on, the broker's disk has damaged it"
-    )]
+    #[error("received a corrupt record from {topics} ({reason}); retrying; if this persists, check the broker's disk")]
     Damaged { topics: String, reason: String },
     #[error("a record of {bytes} bytes is larger than {MAX_RECORD_BYTES}")]
     TooLarge { bytes: usize },

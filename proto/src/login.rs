@@ -50,9 +50,9 @@ pub enum LoginError {
     #[error("the login took longer than {} s; try again", HALF_STATE_MS / 1000)]
     Expired,
     /// Another server began it, and this one has not got so far in the log: it cannot say who may log in by now.
-    #[error("the login was begun by a server that has come further in the log")]
+    #[error("the login was started by a server that is further ahead in the log")]
     Ahead,
-    #[error("not a {0} of this login: damaged, forged, or of another login or cluster")]
+    #[error("invalid login {0}: damaged, forged, or from another login or cluster")]
     Malformed(&'static str),
     /// The server's own state is damaged, or of another cluster key.
     #[error("the stored credential cannot be used: it is damaged, or was made with another cluster key")]

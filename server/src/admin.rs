@@ -31,15 +31,15 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_secs(2);
 pub enum AdminError {
     #[error(transparent)]
     Log(#[from] LogError),
-    #[error("no kfs-server answered within {} s; is one running on this cluster?{}", waited.as_secs(), if *.change { " The change may still take effect: see `kfs-server user list`" } else { "" })]
+    #[error("no kfs-server replied within {} s; is one running on this cluster?{}", waited.as_secs(), if *.change { " The change may still take effect: see `kfs-server user list`" } else { "" })]
     NoServer { waited: Duration, change: bool },
     #[error("cannot {tried}: {reason}")]
     Refused { tried: String, reason: Refusal },
-    #[error("the server answered {tried} with something else; do kfs-server and this program have the same version?")]
+    #[error("cannot {tried}: unexpected reply; check that the server and this program have the same version")]
     WrongAnswer { tried: String },
     #[error("cannot {tried}: {reason}")]
     Keys { tried: String, reason: String },
-    #[error("{file}: {problems} of its lines cannot be imported, nothing was\n{list}")]
+    #[error("{file}: {problems} of its lines cannot be imported, so no users were added\n{list}")]
     Import { file: String, problems: usize, list: String },
 }
 

@@ -98,7 +98,7 @@ impl fmt::Display for Report {
         let packs = &self.packs;
         writeln!(
             f,
-            "{} packs of {} bytes hold {} chunks; {} chunks ({} bytes) wait in the index for company",
+            "{} packs of {} bytes hold {} chunks; {} chunks ({} bytes) wait in the index to be packed",
             packs.packs, packs.pack_bytes, packs.chunks, packs.tail_chunks, packs.tail_bytes
         )?;
         writeln!(

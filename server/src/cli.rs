@@ -35,7 +35,7 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 use zeroize::Zeroizing;
 
-/// The server of kfs: stores what mounts ask for over Apache Kafka.
+/// The kfs storage server. It serves clients through Apache Kafka.
 #[derive(Parser)]
 #[command(name = "kfs-server", version, arg_required_else_help = true)]
 struct Cli {
@@ -45,12 +45,12 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Make a data directory: with a new cluster's keys, or for one more server of a cluster.
+    /// Create a data directory for a new cluster, or for another server of an existing cluster.
     Init {
-        /// The directory to make; empty, or not there yet.
+        /// The data directory; it must be empty or new.
         #[arg(long, value_name = "DIR")]
         data: PathBuf,
-        /// Where the recovery private key goes. Move it offline: it opens every user's content.
+        /// Write the recovery private key to this file. Move it offline: it can decrypt every user's content.
         #[arg(long, value_name = "FILE", default_value = "kfs-recovery.key", conflicts_with = "join")]
         recovery: PathBuf,
         /// Join the cluster of this data directory, or of a copy of its cluster.key, recovery.pub and server.toml.
@@ -73,47 +73,49 @@ enum Command {
     /// Add, change, remove and list users, through a running server.
     #[command(subcommand)]
     User(User),
-    /// Show every server: which one answers, how far each is behind, when it brought its state to disk;
-    /// and how many sessions, locks, waiting requests and reserved bytes there are.
+    /// Show each server's role, lag and last checkpoint, and the cluster's sessions, locks and quota reservations.
     Status {
-        /// As JSON, with every partition.
+        /// Print JSON, with details for each partition.
         #[arg(long)]
         json: bool,
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// After topics were recreated, truncated or rolled back: go on from what this server has. What it has not
-    /// applied is given up, and every other server has to take a snapshot of it.
+    /// Continue from one server's state after Kafka lost records, or after restoring a backup.
+    ///
+    /// Changes that this server lacks are discarded. Afterwards, run `bootstrap` on every other server.
     Epoch {
         /// The data directory of the server with the newest state; it must not be running.
         #[arg(long, value_name = "DIR")]
         from: PathBuf,
-        /// Even if the log is what this server has applied: records are lost that it had not applied.
+        /// Proceed even if the log looks intact or a server had newer data. Needed to restore a backup.
         #[arg(long)]
         anyway: bool,
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Take a snapshot of another server that runs, into the data directory of one that is new (`init --join`) or
-    /// was away for so long that records which it needs are gone. What was in it is replaced.
+    /// Replace this data directory's state with a snapshot of a running server.
+    ///
+    /// Use it for a server that is new (`init --join`), damaged, or too far behind to catch up from the log.
     Bootstrap {
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Wait no longer for a server that is gone for good, so that the log can be trimmed.
-    /// A running one registers itself again; one that comes back later needs a snapshot.
+    /// Remove a retired server from the cluster, so that the log can be trimmed.
+    ///
+    /// A running server registers itself again. A server that returns later needs `bootstrap`.
     Deregister {
-        /// As `status` shows it.
+        /// The server's id, as shown by `status`.
         #[arg(value_parser = servers::server_id)]
         server: ServerId,
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Check everything that a server keeps, while it does not run: exit code 1 if anything is wrong.
+    /// Verify a stopped server's data directory; exit with 1 if it is damaged.
     Check(check::Args),
     /// Show which topics are missing, create them, or print the commands that do.
     Topics {
-        /// Create what is missing.
+        /// Create the missing topics.
         #[arg(long, conflicts_with = "print")]
         create: bool,
         /// Print the commands for a Kafka administrator.
@@ -122,7 +124,7 @@ enum Command {
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Look at what stands in the log.
+    /// Inspect the request log.
     #[command(subcommand)]
     Log(log::LogCommand),
 }
@@ -131,15 +133,16 @@ enum Command {
 enum User {
     /// Add a user with an empty tree.
     Add {
+        /// The user's name.
         name: String,
-        /// The number that root mounts show as owner of what the user's plain mounts make. Default: that of this machine's account
-        /// of the same name, else yours.
+        /// The owner that root mounts show for files created by unprivileged mounts
+        /// [default: the local account of the same name, else your uid].
         #[arg(long)]
         uid: Option<u32>,
-        /// Likewise the group.
+        /// The group of those files [default: chosen like --uid].
         #[arg(long)]
         gid: Option<u32>,
-        /// Also write a device credential, for mounts that nobody types a password for.
+        /// Also write a device credential, for logins without a password.
         #[arg(long, value_name = "FILE")]
         credential: Option<PathBuf>,
         #[command(flatten)]
@@ -147,16 +150,17 @@ enum User {
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Give a user another password. It needs the recovery key: the old password
-    /// alone opens the user's private key, so a new one is made, and every namespace
-    /// key is sealed to it anew. The user's sessions and device credentials end; what a mount
-    /// has not sent by then stays in its journal, for the next mount.
+    /// Reset a user's password with the recovery key.
+    ///
+    /// This ends the user's sessions and revokes all device credentials. Unsent changes stay in each mount's journal
+    /// for the next mount.
     Passwd {
+        /// The user's name.
         name: String,
         /// The recovery private key that `init` wrote.
         #[arg(long, value_name = "FILE")]
         recovery: PathBuf,
-        /// Also write a new device credential, for mounts that nobody types a password for.
+        /// Also write a new device credential, for logins without a password.
         #[arg(long, value_name = "FILE")]
         credential: Option<PathBuf>,
         #[command(flatten)]
@@ -164,16 +168,20 @@ enum User {
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Take a user away for good: nobody can read the user's files any more. To lock somebody out and keep the files, use
-    /// `passwd`.
+    /// Remove a user. The user's files become permanently unreadable.
+    ///
+    /// To lock a user out and keep the files, use `passwd`.
     Remove {
+        /// The user's name.
         name: String,
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Show what a user's namespace holds and may hold, or limit it. Content that is there stays, and what is
-    /// kept of earlier versions does not count.
+    /// Show or set a user's quota.
+    ///
+    /// Lowering a quota deletes nothing. Earlier versions of files do not count.
     Quota {
+        /// The user's name.
         name: String,
         /// Bytes of content, such as 500M or 10G; `none` for no limit.
         #[arg(long, value_name = "SIZE", value_parser = quota::bytes)]
@@ -189,13 +197,14 @@ enum User {
         #[command(flatten)]
         cluster: Cluster,
     },
-    /// Add the users of a file with lines `name:password`, all or none.
+    /// Add users from a file of `name:password` lines. One invalid line rejects the whole file.
     Import {
-        /// `-` for standard input.
+        /// The list of users, or `-` for standard input.
         file: PathBuf,
-        /// As for `user add`, for all of them.
+        /// The uid for all imported users; see `user add`.
         #[arg(long)]
         uid: Option<u32>,
+        /// The gid for all imported users; see `user add`.
         #[arg(long)]
         gid: Option<u32>,
         #[command(flatten)]
@@ -205,7 +214,7 @@ enum User {
 
 #[derive(Args)]
 struct Password {
-    /// Read the password from this file's first line, `-` for standard input. Without it: asked for.
+    /// Read the password from this file's first line, `-` for standard input. Default: prompt.
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
 }
@@ -283,7 +292,7 @@ fn init(data: &Path, recovery: &Path) -> anyhow::Result<()> {
     let identity = data::init(data, recovery)?;
     outln!("initialised {} for the cluster {}", data.display(), identity.cluster_key.id())?;
     outln!(
-        "the recovery private key is in {}: move it offline; it gives back content when a password is lost",
+        "the recovery private key is in {}: move it offline; it resets passwords and can decrypt all files",
         recovery.display()
     )?;
     outln!("next: kfs-server run --brokers HOST:PORT --data {}", data.display())?;
@@ -322,7 +331,7 @@ impl Cluster {
         let config = self.config()?;
         let kafka = self.kafka(&config)?;
         let Some(data) = config.server.data else {
-            bail!("no data directory is given; name one with --data DIR, or `data` in [server] of the configuration");
+            bail!("no data directory is given; set one with --data DIR, or `data` in [server] of the configuration");
         };
         Ok(Setting { kafka, data, key_file: config.server.key_file })
     }
@@ -370,7 +379,7 @@ fn make_topics(kafka: &KafkaSettings) -> anyhow::Result<()> {
         // What was refused may be our login as well, and then nothing is known of the topics.
         Err(error @ LogError::Refused { .. }) if missing_topics(kafka).is_ok_and(|missing| !missing.is_empty()) => {
             let commands = topic_commands(kafka).join("\n  ");
-            bail!("{error}\nthe topics are missing; have them created with\n  {commands}");
+            bail!("{error}\nthe topics are missing; ask a Kafka administrator to run\n  {commands}");
         }
         Err(error) => Err(error.into()),
     }
@@ -378,9 +387,7 @@ fn make_topics(kafka: &KafkaSettings) -> anyhow::Result<()> {
 
 /// What an administrator should know of topics that are not set as they must be, a line each.
 fn odd_topics(kafka: &KafkaSettings) -> Vec<String> {
-    let say = |command| {
-        format!("a topic is not set as kfs needs it: records may be lost, or stop all servers; mend it with: {command}")
-    };
+    let say = |command| format!("a topic's settings can lose records or stop all servers; fix them with: {command}");
     mending_commands(kafka).into_iter().map(say).collect()
 }
 
@@ -410,7 +417,7 @@ fn wait_for_end(server: Server, kafka: &KafkaSettings) -> anyhow::Result<()> {
             Err(error.into())
         }
         None => {
-            tracing::info!("stopping: checkpointing everything applied");
+            tracing::info!("stopping: writing a final checkpoint");
             server.stop()?;
             tracing::info!("stopped");
             Ok(())
@@ -443,7 +450,7 @@ fn topics(create: bool, print: bool, cluster: &Cluster) -> anyhow::Result<()> {
             outln!("created {} with {} partitions", kafka.topic_name(*topic), topic.partitions())?;
         }
         if created.topics.is_empty() {
-            outln!("nothing to create: all topics are there")?;
+            outln!("nothing to create: all topics exist")?;
         }
         if let Some(warning) = created.warning {
             proto::errln!("kfs-server: warning: {warning}");
@@ -479,7 +486,7 @@ fn users(user: User) -> anyhow::Result<()> {
                 }
                 kept_if_used(admin.user_add(std::slice::from_ref(&spec)).await, credential.as_deref())
             })?;
-            outln!("added the user {name}, whose files are uid {uid}'s and gid {gid}'s on mounts by root")?;
+            outln!("added the user {name}; root mounts show uid {uid} and gid {gid} as the default owner")?;
             tell_credential(credential.as_deref())
         }
         User::Passwd { name, recovery, credential, password, cluster } => {
@@ -499,10 +506,13 @@ fn users(user: User) -> anyhow::Result<()> {
                 let Some(device) = &device else { return Ok(()) };
                 let added = kept_if_used(admin.device_add(&name, device, &pair).await, credential.as_deref());
                 added.map_err(|error| {
-                    error.context("the password was changed and earlier credentials have ended, but the new one was not confirmed")
+                    error.context(
+                        "the password was changed and earlier credentials were revoked, but the new credential was \
+                         not confirmed",
+                    )
                 })
             })?;
-            outln!("changed the password of {name}; its sessions and earlier device credentials have ended")?;
+            outln!("changed the password of {name}; the user's sessions and earlier device credentials are revoked")?;
             tell_credential(credential.as_deref())
         }
         User::Remove { name, cluster } => {
@@ -607,7 +617,7 @@ fn kept_if_used(done: Result<(), AdminError>, credential: Option<&Path>) -> anyh
     let Err(error) = done else { return Ok(()) };
     let Some(file) = credential else { return Err(error.into()) };
     if let AdminError::NoServer { change: true, .. } = error {
-        let kept = format!("the device credential stays in {}, in case it does", file.display());
+        let kept = format!("the device credential stays in {}, in case the change takes effect", file.display());
         return Err(anyhow::Error::from(error).context(kept));
     }
     let _ = std::fs::remove_file(file);
@@ -616,7 +626,7 @@ fn kept_if_used(done: Result<(), AdminError>, credential: Option<&Path>) -> anyh
 
 fn tell_credential(credential: Option<&Path>) -> anyhow::Result<()> {
     match credential {
-        Some(file) => Ok(outln!("its device credential is in {}", file.display())?),
+        Some(file) => Ok(outln!("the device credential is in {}", file.display())?),
         None => Ok(()),
     }
 }

@@ -33,33 +33,29 @@ const FORMAT: u32 = 2;
 pub enum DataError {
     #[error("cannot {tried} {path}: {reason}")]
     Io { tried: &'static str, path: PathBuf, reason: String },
-    #[error("{path} is initialised already; use it with `kfs-server run --data {path}`, or name another directory")]
+    #[error("{path} is initialised already; use it with `kfs-server run --data {path}`, or choose another directory")]
     Initialised { path: PathBuf },
-    #[error("{path} is not empty; name a directory that is empty or does not exist")]
+    #[error("{path} is not empty; choose an empty or new directory")]
     NotEmpty { path: PathBuf },
-    #[error("{path} is no data directory of kfs-server; make one with `kfs-server init --data {path}`")]
+    #[error("{path} is not a kfs-server data directory; create one with `kfs-server init --data {path}`")]
     NotInitialised { path: PathBuf },
-    #[error("{path} is in use by a kfs-server{}; stop that one first", .pid.as_ref().map_or(String::new(), |pid| format!(" (process {pid})")))]
+    #[error("{path} is in use by a kfs-server{}; stop that server first", .pid.as_ref().map_or(String::new(), |pid| format!(" (process {pid})")))]
     InUse { path: PathBuf, pid: Option<String> },
     #[error(
-        "{path} belongs to the cluster {here}, the key {key_file} to the cluster {other}; give the key that belongs to it"
+        "{path} belongs to the cluster {here}, but the key {key_file} belongs to {other}; use the matching cluster key"
     )]
     OtherCluster { path: PathBuf, here: String, key_file: PathBuf, other: ClusterId },
-    #[error(
-        "{path} has the format {format}, this kfs-server knows {FORMAT}; run the kfs-server that made it or a newer one"
-    )]
+    #[error("{path} has format {format}, but this kfs-server supports {FORMAT}; upgrade kfs-server")]
     Format { path: PathBuf, format: u32 },
-    #[error(
-        "a snapshot into {path} was begun and has not ended; take it again with `kfs-server bootstrap --data {path}`"
-    )]
+    #[error("the snapshot in {path} is incomplete; take it again with `kfs-server bootstrap --data {path}`")]
     HalfASnapshot { path: PathBuf },
-    #[error("a new epoch was begun from {path} and not finished; finish it with `kfs-server epoch --from {path}`")]
+    #[error("starting a new epoch from {path} was interrupted; finish it with `kfs-server epoch --from {path}`")]
     HalfAnEpoch { path: PathBuf },
     #[error("no kfs-server has opened the log with {path} yet; start `kfs-server run` first")]
     NoEpoch { path: PathBuf },
     #[error(
-        "{path} has no index though files were served from here: is the disk with their content not mounted there? Nothing was \
-         changed; if the content is lost, take a snapshot of another server with `kfs-server bootstrap`"
+        "{path} has no index, but this server has stored files; check that the content disk is mounted. Nothing was \
+         changed. If the content is lost, take a snapshot of another server with `kfs-server bootstrap`"
     )]
     NoContent { path: PathBuf },
     #[error("{path} is damaged: {reason}")]

@@ -179,7 +179,10 @@ pub(crate) async fn run(
             // It passes: reading goes on by itself.
             Some(Err(error)) => tracing::warn!("{error}; waiting for Kafka"),
             None => {
-                return Err(ServerError::System { tried: "read uploaded content", reason: "the log has ended".into() });
+                return Err(ServerError::System {
+                    tried: "read uploaded content",
+                    reason: "the Kafka consumer has stopped".into(),
+                });
             }
         }
     }
@@ -195,7 +198,7 @@ pub(crate) fn verified(
     let frame = Frame::parse(record.value.clone()).map_err(|e| e.to_string())?;
     let epoch = frame.header().epoch;
     if !epochs.contains(&epoch) {
-        return Err(format!("of epoch {}", epoch.0));
+        return Err(format!("belongs to epoch {}", epoch.0));
     }
     let hash = verify_chunk(&frame, cluster, record.partition).map_err(|e| e.to_string())?;
     let name = ChunkName {

@@ -154,7 +154,7 @@ impl Service {
         match seal(&public_key(), &head, &context, &answer, &[]) {
             // A lost answer is asked for again.
             Ok(sealed) => drop(self.log.append(Topic::Auth, 0, sealed.record)),
-            Err(error) => tracing::error!("cannot answer a login: {error}"),
+            Err(error) => tracing::error!("cannot reply to a login: {error}"),
         }
     }
 
@@ -170,7 +170,7 @@ impl Service {
         let decision = self.attempts.wait_for(attempt)?;
         let record = ServerRecord::LoginAttempt { attempt, user: user.clone(), credential: credential.clone() };
         if let Err(error) = self.own.append(0, record).appended.await {
-            tracing::warn!("a login of {user} cannot be answered: {error}");
+            tracing::warn!("cannot process the login of {user}: {error}");
             return None;
         }
         let verdict = timeout(DECISION_WAIT, decision).await.ok()?.ok()?;
@@ -204,7 +204,7 @@ impl Service {
         let Some(home) = self.view(&user).await?.home else { return Some(LoginAnswer::Refused) };
         let Some(found) = home.user.credential(&done.credential) else { return Some(LoginAnswer::Refused) };
         if version(&found.record) != done.credential_version {
-            tracing::info!("a login of {user} failed: its {} was changed meanwhile", done.credential);
+            tracing::info!("a login of {user} failed: the {} changed during the login", done.credential);
             return Some(LoginAnswer::Refused);
         }
         let wrapped = found.wrapped_private_key.clone();
@@ -220,7 +220,7 @@ impl Service {
             drop(self.own.append(0, record));
         }
         self.grant(&done, home, wrapped)
-            .inspect_err(|error| tracing::error!("cannot answer the login of {user}: {error}"))
+            .inspect_err(|error| tracing::error!("cannot reply to the login of {user}: {error}"))
             .ok()
     }
 

@@ -200,7 +200,8 @@ impl Image {
 /// A dump that cannot be read back.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "cannot read the checkpoint's dump of partition {partition}: {reason}; restore a snapshot, or run the kfs-server that wrote it"
+    "cannot read the checkpoint of partition {partition}: {reason}; restore a snapshot, or run the kfs-server \
+     version that wrote it"
 )]
 pub struct DumpError {
     partition: u32,
@@ -373,7 +374,7 @@ impl Machine {
         if frame.header().kind == Kind::Server && frame.header().epoch > self.live.epoch {
             at.epoch = frame.header().epoch;
         } else if frame.header().epoch != self.live.epoch {
-            return Ok(self.skip(kv, at, "of another epoch"));
+            return Ok(self.skip(kv, at, "belongs to another epoch"));
         }
         let mut turn = Turn::new(kv, &self.live.hash, at, self.live.now);
         turn.time = proto::Time::from_millis(append_time_ms);
@@ -383,7 +384,7 @@ impl Machine {
             Kind::Open => self.apply_open(&mut turn, frame),
             Kind::Request => self.apply_request(&mut turn, frame, append_time_ms),
             Kind::Server => self.apply_server(&mut turn, frame, append_time_ms),
-            _ => Err(Stop::Skip("of a kind that does not belong into the request log")),
+            _ => Err(Stop::Skip("invalid record kind for the request log")),
         };
         match done {
             Ok(()) => {
@@ -542,9 +543,10 @@ impl Machine {
 
     fn apply_open(&mut self, turn: &mut Turn, frame: &Frame) -> Result<(), Stop> {
         if frame.header().number != 0 {
-            return Err(Stop::Skip("an open with a number"));
+            return Err(Stop::Skip("session open with a nonzero number"));
         }
-        let ticket = open_ticket(&self.secrets, &frame.payload()).map_err(by_server("an open without a ticket"))?;
+        let ticket =
+            open_ticket(&self.secrets, &frame.payload()).map_err(by_server("session open without a ticket"))?;
         let body = self.open(&ticket.key, frame)?;
         self.open_session(turn, frame, ticket, body)
     }
@@ -556,9 +558,9 @@ impl Machine {
             turn.effects.push(mark.tell(id, frame, turn.at));
             return Ok(());
         }
-        let session = self.live.sessions.get(&id).ok_or(Stop::Skip("of no session"))?;
+        let session = self.live.sessions.get(&id).ok_or(Stop::Skip("unknown session"))?;
         if frame.header().namespace != session.namespace {
-            return Err(Stop::Skip("of a session of another namespace"));
+            return Err(Stop::Skip("the session belongs to another namespace"));
         }
         let request = self.decode_request(&session.key, frame)?;
         self.request(turn, id, frame, request, append_time_ms);

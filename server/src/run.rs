@@ -389,7 +389,7 @@ impl ApplyParts {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .build()
-            .map_err(|e| ServerError::System { tried: "start the loop", reason: e.to_string() })?;
+            .map_err(|e| ServerError::System { tried: "start the apply loop", reason: e.to_string() })?;
         runtime.block_on(self.attend())
     }
 

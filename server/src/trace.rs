@@ -196,7 +196,7 @@ impl Trace {
             Kind::Request => {
                 self.asked.remember((session, header.number, frame.hash()), ());
                 let Some(known) = self.sessions.known.get(&(partition, session)) else {
-                    return Err("sealed under the key of a session whose open is not there".to_owned());
+                    return Err("encrypted for a session whose first record is missing".to_owned());
                 };
                 let words = match said::<Request>(&known.key, frame, partition, Direction::ToServer) {
                     Ok(request) => Words::request(&request),
@@ -207,7 +207,7 @@ impl Trace {
                 user.clone_from(&known.user);
                 Ok(words)
             }
-            _ => Err("of a kind that does not belong into the request log".to_owned()),
+            _ => Err("invalid record kind for the request log".to_owned()),
         }
     }
 
@@ -223,7 +223,7 @@ impl Trace {
                 user.clone_from(&known.user);
                 known.key.clone()
             }
-            None => return Err("sealed under the key of a session whose open is not there".to_owned()),
+            None => return Err("encrypted for a session whose first record is missing".to_owned()),
         };
         let context = |answers| Context { direction: Direction::ToClient, topic: Topic::Replies, partition, answers };
         match header.kind {
@@ -237,9 +237,9 @@ impl Trace {
                     .filter_map(|hash| open::<Answer>(&key, frame, &context(Some(hash))).ok())
                     .map(|opened| Words::answer(&opened.body))
                     .next()
-                    .ok_or_else(|| "answers a request that is not there".to_owned())
+                    .ok_or_else(|| "reply to an unknown request".to_owned())
             }
-            _ => Err("neither an answer nor a push to a session".to_owned()),
+            _ => Err("neither a reply nor a notification to a session".to_owned()),
         }
     }
 }

@@ -18,7 +18,7 @@ fn a_data_directory_is_checked_while_no_server_runs_on_it() {
     mount.unmount().unwrap();
 
     let line = cluster.server_command(&["check"]).refused(1).unwrap();
-    assert!(line.contains("in use") && line.contains("stop that one first"), "{line}");
+    assert!(line.contains("in use") && line.contains("stop that server first"), "{line}");
     cluster.stop_server().unwrap();
     let text = cluster.server_command(&["check"]).finish().unwrap().text();
     assert!(text.contains("sound: no violation"), "{text}");

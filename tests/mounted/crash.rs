@@ -269,7 +269,7 @@ fn a_mount_in_the_background_comes_when_broker_and_server_do() {
         let dir = cluster.mountpoint().unwrap();
         let finished = cluster.mount_command("early", options, &dir).run().unwrap();
         assert_eq!(finished.code(), code, "{}", finished.stderr);
-        assert!(finished.stderr.contains("no Kafka broker answers"), "{}", finished.stderr);
+        assert!(finished.stderr.contains("no Kafka broker is reachable"), "{}", finished.stderr);
         assert!(!is_mounted(&dir));
         dirs.push(dir);
     }
@@ -281,7 +281,7 @@ fn a_mount_in_the_background_comes_when_broker_and_server_do() {
         status.lines().skip_while(|line| !line.contains(&place)).nth(1).map(str::to_owned)
     };
     let told = run::wait_for("kfs status to show it", READY_BOUND, || is_told(&cluster)).unwrap();
-    assert!(told.contains("not mounted yet") && told.contains("no Kafka broker answers"), "{told}");
+    assert!(told.contains("not mounted yet") && told.contains("no Kafka broker is reachable"), "{told}");
     cluster.broker.up().unwrap();
     // Time for it to find a broker and no server.
     std::thread::sleep(Duration::from_secs(5));
@@ -510,7 +510,7 @@ fn no_mount_without_a_journal_begins_while_another_one_sends_what_was_left() {
     let turn = fs::File::open(files.find(|path| path.extension() == Some(OsStr::new("turn"))).unwrap()).unwrap();
     turn.lock().unwrap();
     let Err(error) = cluster.mount_with("second", "timeout=10,sync") else { panic!("it has begun") };
-    assert!(format!("{error:#}").contains("has to go first"), "{error:#}");
+    assert!(format!("{error:#}").contains("cannot replay an earlier mount's journal"), "{error:#}");
     turn.unlock().unwrap();
     cluster.mount_with("second", "sync").unwrap();
 }

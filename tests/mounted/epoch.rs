@@ -73,7 +73,7 @@ fn a_snapshot_says_what_it_lacks(cluster: &mut Cluster) {
 
     cluster.join(1).unwrap();
     let taken = cluster.bootstrap(1).unwrap();
-    assert!(taken.code() == 1 && taken.stderr.contains("chunks are missing here"), "{taken:?}");
+    assert!(taken.code() == 1 && taken.stderr.contains("chunks are missing because"), "{taken:?}");
 
     // A cluster ends with a check of its servers' data.
     cluster.stop_server().unwrap();

@@ -78,7 +78,7 @@ fn a_server_joins_comes_back_from_a_snapshot_takes_over_and_leaves() {
     let mut epoch = cluster.command("kfs-server");
     epoch.arg("epoch").arg("--from").arg(cluster.data_of(0));
     let refused = command::run(&mut epoch, COMMAND_BOUND).unwrap();
-    assert!(refused.code() == 1 && refused.stderr.contains("a server of this cluster answers"), "{refused:?}");
+    assert!(refused.code() == 1 && refused.stderr.contains("a server of this cluster is active"), "{refused:?}");
     let first = id_of(&cluster, 0);
     cluster.server_command(&["deregister", &first]).finish().unwrap();
     assert!(!servers(&cluster).iter().any(|server| server["server"] == first.as_str()));

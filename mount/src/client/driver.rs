@@ -631,7 +631,7 @@ impl Inner {
 }
 
 /// Why what was written under a lock is not sent in another session.
-const LOCK_LOST: &str = "the lock that it was written under was lost";
+const LOCK_LOST: &str = "the lock that protected the write was lost";
 
 /// Why a change that was not applied is kept beside the journals, if it is.
 fn why_set_aside(entry: &Entry<Caller>, journaled: Journaled, error: &CallError) -> Option<String> {

@@ -97,7 +97,7 @@ pub struct MountOptions {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OptionError {
     /// Not one of ours.
-    #[error("unknown mount option `{0}`; allowed are: {KNOWN}")]
+    #[error("unknown mount option `{0}`; valid options: {KNOWN}")]
     Unknown(String),
     /// `timeout` without `=VALUE`.
     #[error("mount option `{name}` needs a value: {name}={allowed}")]
@@ -106,10 +106,10 @@ pub enum OptionError {
     #[error("mount option `{name}` takes no value, but got `{value}`; write just `{name}`")]
     TakesNoValue { name: &'static str, value: String },
     /// A value that is no such thing, or outside the bounds.
-    #[error("mount option `{name}={value}` is not usable; allowed is {allowed}")]
+    #[error("mount option `{name}={value}` is invalid; expected {allowed}")]
     BadValue { name: &'static str, value: String, allowed: &'static str },
     /// `"` without its partner.
-    #[error("mount options `{0}` have a double quote without its partner")]
+    #[error("mount options `{0}` have an unmatched double quote")]
     Quote(String),
 }
 
@@ -408,12 +408,13 @@ pub enum SourceError {
     #[error("source `{source_text}`: port `{port}` is not a number from 1 to 65535")]
     BadPort { source_text: String, port: String },
     #[error(
-        "source `{source_text}`: `{broker}` is not a usable host; write HOST:PORT, an IPv6 address in brackets: [::1]:9092"
+        "source `{source_text}`: `{broker}` is not a valid host; write HOST:PORT, with an IPv6 address in brackets: \
+         [::1]:9092"
     )]
     BadHost { source_text: String, broker: String },
-    #[error("source `{source_text}`: nothing stands before `@`; write USER@HOST:PORT, or leave the `@` out")]
+    #[error("source `{source_text}`: the user name before `@` is empty; write USER@HOST:PORT, or omit the `@`")]
     NoUser { source_text: String },
-    #[error("source `{source_text}`: only its path may hold bytes that are not UTF-8")]
+    #[error("source `{source_text}`: the user and brokers must be valid UTF-8")]
     NotText { source_text: String },
 }
 

@@ -72,7 +72,7 @@ pub fn check_prefix(text: &str) -> Result<(), String> {
 
 pub fn check_user(text: &str) -> Result<(), String> {
     if text.is_empty() || text.len() > 255 || text.contains(|c: char| c.is_control()) {
-        return Err(format!("{text:?} is not a user's name; it takes 1 to 255 bytes without control characters"));
+        return Err(format!("{text:?} is not a valid user name; use 1 to 255 bytes without control characters"));
     }
     Ok(())
 }

@@ -38,11 +38,11 @@ impl fmt::Debug for ExportKey {
 /// Why a key cannot be opened or sealed to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    #[error("the user's private key does not open with this login: damaged, or of another user or credential")]
+    #[error("cannot decrypt the user's private key: it is damaged, or belongs to another user or credential")]
     Wrapped,
-    #[error("the namespace's key does not open: damaged, or sealed to another key pair, namespace or key epoch")]
+    #[error("cannot decrypt the namespace key: it is damaged, or belongs to another key pair, namespace or key epoch")]
     Sealed,
-    #[error("not a public key that anything can be sealed to")]
+    #[error("invalid public key")]
     PublicKey,
 }
 
@@ -157,7 +157,7 @@ impl KeyPair {
         let pair = KeyPair::from_private(*fields.array("private")?)
             .map_err(|_| fields.malformed("the value of `private` is damaged".into()))?;
         if fields.get("public")? != pair.public.to_string() {
-            return Err(fields.malformed("its public and private keys do not belong together".into()));
+            return Err(fields.malformed("its public and private keys do not match".into()));
         }
         Ok(pair)
     }

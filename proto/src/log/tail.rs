@@ -235,7 +235,7 @@ impl Tail {
 
 fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<std::thread::JoinHandle<()>, LogError> {
     let spawned = std::thread::Builder::new().name(name.to_owned()).spawn(run);
-    spawned.map_err(|error| LogError::Refused { tried: "start a reader".to_owned(), reason: error.to_string() })
+    spawned.map_err(|error| LogError::Refused { tried: "start a consumer".to_owned(), reason: error.to_string() })
 }
 
 /// Fills a tail's queue.

@@ -32,29 +32,28 @@ const SERVER_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(Subcommand)]
 pub(super) enum LogCommand {
-    /// Show the request log unsealed, one line a request: no content and no keys.
+    /// Print the decrypted request log, one request per line, without content or keys.
     Dump(Dump),
 }
 
 #[derive(Args)]
 pub(super) struct Dump {
-    /// Only this user's namespace (or the one of this number), and what servers say
-    /// about it. Default: all partitions.
+    /// Show only records about this user or namespace number [default: all partitions].
     #[arg(long, value_name = "USER", conflicts_with = "partition")]
     namespace: Option<String>,
-    /// Only this partition, with everything in it.
+    /// Show only this partition.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(..i64::from(REQUEST_PARTITIONS)))]
     partition: Option<u32>,
     /// The first offset to show.
     #[arg(long, value_name = "OFFSET", default_value_t = 0)]
     from: u64,
-    /// The first offset not to show any more.
+    /// Stop before this offset.
     #[arg(long, value_name = "OFFSET", conflicts_with = "follow")]
     to: Option<u64>,
-    /// Go on with what is appended, until Ctrl-C.
+    /// Keep printing new records until Ctrl-C.
     #[arg(long)]
     follow: bool,
-    /// One JSON object a line.
+    /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -216,9 +215,9 @@ impl Reading {
         })?;
         match found.or_else(|| self.kept.namespace(&name)) {
             Some(namespace) => Ok(namespace),
-            None => bail!(
-                "nothing in the log tells the namespace of {name}; give its number, as `kfs-server user list` shows it"
-            ),
+            None => {
+                bail!("cannot find the namespace of {name} in the log; give its number from `kfs-server user list`")
+            }
         }
     }
 }
@@ -256,7 +255,8 @@ impl Kept {
         };
         let without = |error| {
             tracing::warn!(
-                "sessions whose open was trimmed cannot be read without a server or its data directory: {error}"
+                "decrypting sessions whose first record was trimmed needs a running server or its data directory: \
+                 {error}"
             );
             Vec::new()
         };

@@ -29,8 +29,8 @@ pub fn epoch(from: PathBuf, anyway: bool, cluster: Cluster) -> anyhow::Result<()
     let timeout = std::mem::replace(&mut setting.kafka.timeout, HEARD_WITHIN);
     if connected(&setting, async |mut admin| Ok(admin.user_list().await?)).is_ok() {
         bail!(
-            "a server of this cluster answers, and would have to forget what {} lacks; a new epoch is for a log that no server \
-             can go on with. If that is what you want, stop all servers first (`kfs-server status` names them)",
+            "a server of this cluster is active, and a new epoch would discard all changes that {} lacks. To start \
+             one anyway, stop all servers first (`kfs-server status` lists them)",
             setting.data.display()
         );
     }
@@ -39,7 +39,10 @@ pub fn epoch(from: PathBuf, anyway: bool, cluster: Cluster) -> anyhow::Result<()
     server.ready()?;
     server.stop()?;
     outln!("began epoch {} from the state in {}", data::epoch(&setting.data)?.0, setting.data.display())?;
-    outln!("next: kfs-server run --data {}; then every other server takes a snapshot", setting.data.display())?;
+    outln!(
+        "next: kfs-server run --data {}; then run `kfs-server bootstrap` on every other server",
+        setting.data.display()
+    )?;
     Ok(())
 }
 
@@ -57,7 +60,7 @@ pub fn status(json: bool, cluster: &Cluster) -> anyhow::Result<()> {
 
 pub fn deregister(server: ServerId, cluster: &Cluster) -> anyhow::Result<()> {
     if connected(&cluster.setting()?, async |mut admin| Ok(admin.deregister(server).await?))? {
-        outln!("deregistered {server}: the log is kept for it no longer")?;
+        outln!("deregistered {server}: the log is no longer retained for it")?;
         return Ok(());
     }
     bail!("no server {server} is registered; see `kfs-server status`");
@@ -91,8 +94,8 @@ pub fn bootstrap(cluster: &Cluster) -> anyhow::Result<()> {
     )?;
     if left_out > 0 {
         bail!(
-            "{left_out} chunks are missing here, since the server {of} could not read them; its log says why. \
-             Keep its data, mend that and take the snapshot again; or run this one without them"
+            "{left_out} chunks are missing because the server {of} could not read them; see its log. Keep its data, \
+             fix the cause and run `kfs-server bootstrap` again, or run this server without them"
         );
     }
     outln!("next: kfs-server run --brokers {} --data {}", setting.kafka.brokers, setting.data.display())?;

@@ -161,7 +161,7 @@ impl Answers {
         let frame = match seal(key, head, &context, body, payload) {
             Ok(sealed) => sealed.record,
             // The machine keeps answers within a record; the client would wait in vain.
-            Err(error) => return tracing::error!("cannot seal the {:?} {}: {error}", head.kind, head.number),
+            Err(error) => return tracing::error!("cannot encrypt the {:?} {}: {error}", head.kind, head.number),
         };
         if !self.group.takes(head, partition, frame.len()) {
             self.leave();

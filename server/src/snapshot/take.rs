@@ -62,25 +62,26 @@ pub enum SnapshotError {
     Packs(#[from] PackError),
     #[error("cannot remove {path}: {reason}")]
     Remove { path: String, reason: String },
-    #[error("no server of this cluster has written into the log lately; start one, then take the snapshot of it")]
+    #[error("no server of this cluster has written to the log recently; start one, then take the snapshot again")]
     NoCluster,
-    #[error("no other server of this cluster is running: a snapshot is taken of one that is")]
+    #[error("no other server of this cluster is running; start one, then take the snapshot again")]
     NoServer,
-    #[error("the server {of} cannot give a snapshot: {reason}")]
+    #[error("the server {of} cannot serve a snapshot: {reason}")]
     Refused { of: ServerId, reason: String },
-    #[error("the server {of} has given nothing for {} s; see whether it runs, then take the snapshot again", PATIENCE.as_secs())]
+    #[error("the server {of} has sent nothing for {} s; check that it is running, then take the snapshot again", PATIENCE.as_secs())]
     Silent { of: ServerId },
     #[error(
-        "the server {of} no longer holds what it was giving: it was started again, or this one was too slow; take the snapshot again"
+        "the server {of} dropped the snapshot because it restarted or the transfer was too slow; take the snapshot \
+         again"
     )]
     LetGo { of: ServerId },
-    #[error("the server {of} sent something that cannot be used ({reason}); do both run the same kfs-server?")]
+    #[error("the server {of} sent an invalid snapshot ({reason}); check that both servers run the same version")]
     Unusable { of: ServerId, reason: String },
     #[error(
         "{topic}/{partition} was trimmed to offset {first} while the snapshot of offset {needed} was taken; take it again"
     )]
     Trimmed { topic: &'static str, partition: u32, first: u64, needed: u64 },
-    #[error("the answering server has not heard of this one within {} s; take the snapshot again", REGISTERED_WITHIN.as_secs())]
+    #[error("the active server did not register this server within {} s; take the snapshot again", REGISTERED_WITHIN.as_secs())]
     NotRegistered,
 }
 
@@ -146,7 +147,7 @@ pub async fn take(
                 pulls.pull(PullPiece::Content { after: None }).await?;
             }
             Err(error @ PackError::IndexDamaged { .. }) => {
-                tracing::warn!("{error}; the content that is here already is not used");
+                tracing::warn!("{error}; existing local content will not be reused");
                 forget_content(config, &data)?;
             }
             Err(error) => return Err(error.into()),
@@ -202,12 +203,12 @@ async fn begin(pulls: &mut Pulls) -> Result<(Vec<Held>, Ingested), SnapshotError
                 pulls.hold = hold;
                 let (epoch, count) = (pulls.epoch, pulls.cluster.layout().request_partitions());
                 if partitions.len() != count as usize || partitions.iter().any(|held| held.epoch != epoch) {
-                    return Err(pulls.unusable("it has other partitions, or another epoch"));
+                    return Err(pulls.unusable("its partitions or epoch differ"));
                 }
                 return Ok((partitions, ingested));
             }
             Pulled::NotYet => tokio::time::sleep(Duration::from_millis(500)).await,
-            _ => return Err(pulls.unusable("it did not begin")),
+            _ => return Err(pulls.unusable("it did not start the snapshot")),
         }
     }
     let reason = "it has not checkpointed every partition yet".into();
@@ -308,7 +309,7 @@ impl Needs {
             zero.checkpointed = zero.applied.min(zero.checkpointed + 1);
         }
         if let Err(error) = self.tell().await {
-            tracing::warn!("{error}; the others are told later that this server still takes a snapshot");
+            tracing::warn!("cannot report snapshot progress to the other servers: {error}; will retry");
         }
     }
 }
@@ -380,11 +381,11 @@ async fn take_partition(
             return Err(pulls.unusable("it did not send rows"));
         };
         if rows.is_empty() && !end {
-            return Err(pulls.unusable("it sent no row where there are more"));
+            return Err(pulls.unusable("it sent an empty page of rows before the end"));
         }
         for row in rows {
             if !value.is_empty() && row.key != after {
-                return Err(pulls.unusable("it sent half a row"));
+                return Err(pulls.unusable("it sent a truncated row"));
             }
             taken.bytes += (row.key.len() + row.value.len()) as u64;
             value.extend_from_slice(&row.value);
@@ -415,7 +416,7 @@ async fn take_content(
             return Err(pulls.unusable("it did not send content"));
         };
         if chunks.last().map(|stored| stored.name) <= after && !end {
-            return Err(pulls.unusable("its content does not come in order"));
+            return Err(pulls.unusable("its content is out of order"));
         }
         for Stored { name, fresh, content } in chunks {
             after = Some(name);
@@ -424,7 +425,7 @@ async fn take_content(
                 continue;
             };
             if *blake3::hash(&content).as_bytes() != name.hash {
-                return Err(pulls.unusable(&format!("the chunk {name} does not have its hash")));
+                return Err(pulls.unusable(&format!("the chunk {name} does not match its hash")));
             }
             taken.chunks += 1;
             taken.bytes += content.len() as u64;
@@ -476,7 +477,7 @@ impl Pulls {
         while (dump.len() as u64) < held.dump_bytes {
             match self.pull(PullPiece::Dump { partition, from: dump.len() as u64 }).await? {
                 Pulled::Dump(part) if !part.is_empty() => dump.extend_from_slice(&part),
-                _ => return Err(self.unusable("it did not send the dump")),
+                _ => return Err(self.unusable("it did not send the checkpoint")),
             }
         }
         let machine = Machine::restore(partition, self.cluster.clone(), &dump);

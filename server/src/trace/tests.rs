@@ -173,7 +173,7 @@ fn without_its_open_a_session_is_unread_until_its_key_is_known() {
     let record = log.request(1, Op::View(View::Statfs), &[]);
     let mut trace = Trace::new(log.cluster.clone());
     let told = line(&mut trace, &record).to_string();
-    assert!(told.contains("session abababab #1 UNREAD (sealed under the key of a session"), "{told}");
+    assert!(told.contains("session abababab #1 UNREAD (encrypted for a session"), "{told}");
     trace.know(PARTITION, SESSION, log.key.clone());
     assert!(line(&mut trace, &record).to_string().contains("#1 statfs"));
 
@@ -194,7 +194,7 @@ fn without_its_open_a_session_is_unread_until_its_key_is_known() {
     let told = line(&mut trace, &reply).to_string();
     assert_eq!(told, "1/9@5 - session abababab #1 refused why=NotFound at=1/3@1.0 pushed=2 granted=[dir(3:1)]");
     let late = line(&mut trace, &Record { partition: 8, ..reply }).to_string();
-    assert!(late.contains("UNREAD (answers a request that is not there)"), "{late}");
+    assert!(late.contains("UNREAD (reply to an unknown request)"), "{late}");
 
     // Another cluster's key opens nothing.
     let mut stranger = Trace::new(ClusterKey::generate());

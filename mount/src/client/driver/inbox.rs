@@ -227,6 +227,6 @@ impl Inner {
 
     pub(in crate::client) fn quarantined(&self, error: &SealError) {
         self.counters.quarantined.fetch_add(1, Ordering::Relaxed);
-        tracing::warn!("passed over a record that names this session: {error}");
+        tracing::warn!("skipped an invalid record for this session: {error}");
     }
 }

@@ -152,8 +152,8 @@ fn bad_sources_say_what_to_write() {
         ("h:65536", "65535"),
         ("h:+1", "65535"),
         ("h:1,", "no port"),
-        (":9092", "usable host"),
-        ("a b:1", "usable host"),
+        (":9092", "valid host"),
+        ("a b:1", "valid host"),
         ("@h:1", "before `@`"),
     ] {
         let message = source(bad).expect_err(bad).to_string();

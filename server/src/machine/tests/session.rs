@@ -195,7 +195,7 @@ fn an_epoch_ends_every_session() {
     let before = world.mkfile(&mut c, ROOT, "a");
     let old = world.sealed(&c, 2, lookup(ROOT, "a"), &[]);
     world.begin_epoch(2);
-    assert_eq!(world.apply(&old).skipped, Some("of another epoch"));
+    assert_eq!(world.apply(&old).skipped, Some("belongs to another epoch"));
     world.after_grace();
     let mut d = world.open(2);
     assert!(world.call(&mut d, lookup(ROOT, "a")).is_ok());

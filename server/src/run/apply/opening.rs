@@ -45,7 +45,7 @@ impl Apply {
             self.open_partition(partition);
         }
         self.tell_epoch();
-        tracing::info!("replayed the log; opening incarnation {} in epoch {}", self.own.incarnation(), epoch.0);
+        tracing::info!("replayed the log; starting server run {} in epoch {}", self.own.incarnation(), epoch.0);
         Ok(())
     }
 

@@ -194,7 +194,7 @@ async fn a_disk_with_content_that_is_not_mounted_is_missed() {
     std::fs::create_dir(&packs).expect("a mountpoint");
     for _ in 0..2 {
         let error = place.try_start(NewLog::Refuse).err().expect("refused").to_string();
-        assert!(error.contains("not mounted"), "{error}");
+        assert!(error.contains("check that the content disk is mounted"), "{error}");
     }
     std::fs::remove_dir(&packs).expect("nothing was put there");
     std::fs::rename(&elsewhere, &packs).expect("is there");
