@@ -6,6 +6,7 @@
 
 mod accounts;
 mod check;
+mod layout;
 mod log;
 mod quota;
 mod servers;
@@ -21,7 +22,7 @@ use clap::{Args, Parser, Subcommand};
 use proto::config::{Config, Options, Properties, ServerOptions, check_brokers, check_prefix, parse_duration};
 use proto::keys::KeyPair;
 use proto::log::kafka::{KafkaLog, KafkaSettings, create_topics, mending_commands, missing_topics, topic_commands};
-use proto::log::{LogError, Topic};
+use proto::log::{Layout, LogError, Topic};
 use proto::login::{DeviceCredential, DeviceSecret, MAX_PASSWORD_BYTES};
 use proto::message::UserName;
 use proto::print::PrintError;
@@ -53,6 +54,9 @@ enum Command {
         /// Write the recovery private key to this file. Move it offline: it can decrypt every user's content.
         #[arg(long, value_name = "FILE", default_value = "kfs-recovery.key", conflicts_with = "join")]
         recovery: PathBuf,
+        /// How many Kafka partitions the new cluster uses: `standard` (177) or `small` (12). It cannot change later.
+        #[arg(long, default_value_t, conflicts_with = "join")]
+        layout: Layout,
         /// Join the cluster of this data directory, or of a copy of its cluster.key, recovery.pub and server.toml.
         #[arg(long, value_name = "DIR")]
         join: Option<PathBuf>,
@@ -121,6 +125,9 @@ enum Command {
         /// Print the commands for a Kafka administrator.
         #[arg(long)]
         print: bool,
+        /// `standard` (177 partitions) or `small` (12). Default: the data directory's layout, else `standard`.
+        #[arg(long)]
+        layout: Option<Layout>,
         #[command(flatten)]
         cluster: Cluster,
     },
@@ -274,11 +281,11 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
 
 fn run(command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Init { data, recovery, join: None, .. } => init(&data, &recovery),
+        Command::Init { data, recovery, layout, join: None, .. } => init(&data, &recovery, layout),
         Command::Init { data, join: Some(from), key_file, .. } => servers::join(&data, &from, key_file.as_deref()),
         Command::Run { machine_version, cluster } => serve(&cluster, machine_version),
         Command::Check(args) => check::run(&args),
-        Command::Topics { create, print, cluster } => topics(create, print, &cluster),
+        Command::Topics { create, print, layout, cluster } => topics(create, print, layout, &cluster),
         Command::User(user) => users(user),
         Command::Log(command) => log::run(command),
         Command::Epoch { from, anyway, cluster } => servers::epoch(from, anyway, cluster),
@@ -288,8 +295,8 @@ fn run(command: Command) -> anyhow::Result<()> {
     }
 }
 
-fn init(data: &Path, recovery: &Path) -> anyhow::Result<()> {
-    let identity = data::init(data, recovery)?;
+fn init(data: &Path, recovery: &Path, layout: Layout) -> anyhow::Result<()> {
+    let identity = data::init_with_layout(data, recovery, layout)?;
     outln!("initialised {} for the cluster {}", data.display(), identity.cluster_key.id())?;
     outln!(
         "the recovery private key is in {}: move it offline; it resets passwords and can decrypt all files",
@@ -333,6 +340,9 @@ impl Cluster {
         let Some(data) = config.server.data else {
             bail!("no data directory is given; set one with --data DIR, or `data` in [server] of the configuration");
         };
+        // Each command reports an unreadable data directory itself, after it has checked its arguments.
+        let identity = Identity::read(&data, config.server.key_file.as_deref());
+        let kafka = kafka.with_layout(identity.map(|identity| identity.cluster_key.layout()).unwrap_or_default());
         Ok(Setting { kafka, data, key_file: config.server.key_file })
     }
 }
@@ -436,8 +446,9 @@ fn watch(waiter: &Waiter, brokers: &str) -> ServerError {
     }
 }
 
-fn topics(create: bool, print: bool, cluster: &Cluster) -> anyhow::Result<()> {
-    let kafka = cluster.kafka(&cluster.config()?)?;
+fn topics(create: bool, print: bool, layout: Option<Layout>, cluster: &Cluster) -> anyhow::Result<()> {
+    let config = cluster.config()?;
+    let kafka = cluster.kafka(&config)?.with_layout(layout::for_topics(layout, &config)?);
     if print {
         for command in topic_commands(&kafka) {
             outln!("{command}")?;
@@ -447,7 +458,7 @@ fn topics(create: bool, print: bool, cluster: &Cluster) -> anyhow::Result<()> {
     if create {
         let created = create_topics(&kafka)?;
         for topic in &created.topics {
-            outln!("created {} with {} partitions", kafka.topic_name(*topic), topic.partitions())?;
+            outln!("created {} with {} partitions", kafka.topic_name(*topic), kafka.layout().partitions(*topic))?;
         }
         if created.topics.is_empty() {
             outln!("nothing to create: all topics exist")?;

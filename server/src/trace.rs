@@ -16,7 +16,7 @@ pub use words::{Part, Words};
 use crate::machine::open_ticket;
 use proto::frame::{self, Frame, Header, Kind};
 use proto::keys::ClusterKey;
-use proto::log::{REQUEST_PARTITIONS, Record, Topic};
+use proto::log::{Record, Topic};
 use proto::message::{Answer, Open, PushBody, Request, ServerBody, Ticket, UserName};
 use proto::seal::{Context, Direction, Key, SealError, open};
 use proto::{NamespaceId, SessionId};
@@ -216,7 +216,7 @@ impl Trace {
         let header = frame.header();
         let session = SessionId(header.sender);
         // One without a namespace says that the session is over, under the key that outlives it.
-        let known = self.sessions.known.get(&(header.namespace.0 % REQUEST_PARTITIONS, session));
+        let known = self.sessions.known.get(&(self.cluster.layout().partition_of(header.namespace), session));
         let key = match known {
             _ if header.namespace.0 == 0 => self.cluster.chunk_key(session),
             Some(known) => {

@@ -19,6 +19,7 @@ mod holes;
 mod interrupts;
 mod jobs;
 mod large;
+mod layout;
 mod listings;
 mod locks;
 mod log;
