@@ -16,7 +16,7 @@
 //!   [`LEADERS_WITHIN`] or [`LOOK_MAX`] while no broker answers; while the tail's queue is full or its sink is
 //!   busy it does not poll, and librdkafka stops fetching at its own bound.
 //! * The look for what has stalled is asked on a thread of its own, one at a time for an instance, so that reading goes on
-//!   meanwhile. Nobody waits for that thread; it ends within [`LOOK_MAX_BULK`], and closes the instance if that was given up.
+//!   meanwhile. Nobody waits for that thread; it ends within [`look_timeout`], and closes the instance if that was given up.
 
 use super::client::{self, Trouble, Watch, refusal};
 use super::stalled::Stalled;
@@ -51,14 +51,19 @@ const LEADERS_WITHIN_MAX: Duration = Duration::from_secs(4);
 /// another one looks.
 const SEES_WITHIN: Duration = Duration::from_secs(15);
 
-/// Between looks for what has stalled, and of content. More than a slow link may take for the answers to two
-/// fetches, each of which librdkafka waits for up to 10 s, or 20: what is still on its way has not stalled.
-const LOOK: Duration = Duration::from_secs(30);
-const LOOK_BULK: Duration = Duration::from_secs(60);
+/// The time between stall checks. A stall takes two checks to detect.
+const LOOK: Duration = Duration::from_secs(3);
 
-/// How long a look may take; without an answer it is left to the next one. Kafka answers it
-/// after the fetch under way, so this is more than a fetch waits and its content takes on a slow
-/// link: a look that is not answered in time costs the connection, and what was on its way.
+/// A throttled consumer can look stalled, and replacing it does not help. So each replacement doubles the time between
+/// checks, up to this, until none was needed for [`LOOK_BACKOFF_RESET`].
+const LOOK_BACKOFF_MAX: Duration = Duration::from_secs(60);
+const LOOK_BACKOFF_RESET: Duration = Duration::from_secs(300);
+
+/// Without a broker, a consumer's search for its group coordinator bypasses librdkafka's exponential backoff and
+/// reconnects after half of this time. Producers do not search, and would start more slowly with this value.
+const RECONNECT_BACKOFF_MS: u32 = 500;
+
+/// How long a new consumer waits for the first offsets of its partitions.
 const LOOK_MAX: Duration = Duration::from_secs(5);
 const LOOK_MAX_BULK: Duration = Duration::from_secs(10);
 
@@ -111,7 +116,8 @@ fn reader(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> Result<Read
         lost_broker: false,
         stalled: Stalled::default(),
         looked: Instant::now(),
-        look_every: if bulk { LOOK_BULK } else { LOOK },
+        look_every: LOOK,
+        replaced: None,
         look: None,
         unseen: None,
         marks_passed: Instant::now(),
@@ -131,6 +137,7 @@ fn config(cluster: &Cluster, bulk: bool) -> rdkafka::ClientConfig {
     let wait_ms = if cluster.embedded { "1" } else { "500" };
     // Bytes that librdkafka itself may hold for a tail (and one fetch more).
     let (queued_kib, fetch_bytes) = if bulk { ("16384", "8388608") } else { ("4096", "2097152") };
+    let backoff_ms = RECONNECT_BACKOFF_MS.to_string();
     let mut ours = vec![
         ("fetch.wait.max.ms", wait_ms),
         ("fetch.min.bytes", "1"),
@@ -142,6 +149,11 @@ fn config(cluster: &Cluster, bulk: bool) -> rdkafka::ClientConfig {
         ("fetch.message.max.bytes", fetch_bytes),
         ("queued.max.messages.kbytes", queued_kib),
     ];
+    // librdkafka rejects a backoff above the maximum, which the user may have lowered.
+    let max_backoff_ms = cluster.settings.properties.get("reconnect.backoff.max.ms").and_then(|ms| ms.parse().ok());
+    if max_backoff_ms.is_none_or(|ms: u32| ms >= RECONNECT_BACKOFF_MS) {
+        ours.push(("reconnect.backoff.ms", &backoff_ms));
+    }
     if bulk {
         ours.push(("socket.timeout.ms", client::BULK_TIMEOUT_MS));
     }
@@ -159,6 +171,13 @@ fn config(cluster: &Cluster, bulk: bool) -> rdkafka::ClientConfig {
         ("max.poll.interval.ms", "86400000"),
     ];
     client::config(&cluster.settings, &ours, &fixed)
+}
+
+/// Kafka replies to a stall check after the fetch in flight, and a timeout closes the connection. The check therefore
+/// waits longer than that fetch may take.
+fn look_timeout(cluster: &Cluster, bulk: bool) -> Duration {
+    let fetch_ms = config(cluster, bulk).get("socket.timeout.ms").and_then(|ms| ms.parse().ok());
+    fetch_ms.map_or(LOOK_MAX_BULK, Duration::from_millis) + Duration::from_secs(1)
 }
 
 /// The offset at which each partition's reading begins, for all of them in one or two round trips.
@@ -272,6 +291,8 @@ struct Reader {
     /// When it was last looked for what has stalled, and how often that is done.
     looked: Instant,
     look_every: Duration,
+    /// When a stall check last replaced the consumer.
+    replaced: Option<Instant>,
     look: Option<Look>,
     /// Kafka did not tell its ends at the last look, when so much had been read.
     unseen: Option<u64>,
@@ -501,7 +522,8 @@ impl Reader {
                 if has_leaders {
                     self.outage = false;
                     self.trouble.clear();
-                    let firsts = self.question(Offset::Beginning)().unwrap_or_default();
+                    let timeout = if self.bulk { LOOK_MAX_BULK } else { LOOK_MAX };
+                    let firsts = self.question(Offset::Beginning, timeout)().unwrap_or_default();
                     for (partition, next) in &mut self.next {
                         // Of one that is not told the record may be gone, and that is told too.
                         next.compare(firsts.get(partition).copied().unwrap_or(0));
@@ -553,10 +575,9 @@ impl Reader {
     }
 
     /// Asks, on whichever thread calls it, for the log's first offsets or next ones, as far as Kafka tells them at once.
-    fn question(&self, edge: Offset) -> impl FnOnce() -> Result<Offsets, KafkaError> + use<> {
+    fn question(&self, edge: Offset, within: Duration) -> impl FnOnce() -> Result<Offsets, KafkaError> + use<> {
         let (cluster, consumer) = (Arc::clone(&self.cluster), Arc::clone(&self.consumer));
         let partitions: Vec<(Topic, u32)> = self.next.keys().copied().collect();
-        let within = if self.bulk { LOOK_MAX_BULK } else { LOOK_MAX };
         move || Ok(told(&cluster, &ask_edges(&cluster, &consumer, &partitions, edge, within)?, &partitions))
     }
 
@@ -564,7 +585,8 @@ impl Reader {
     fn begin_look(&mut self) {
         self.looked = Instant::now();
         let stood = self.next.iter().map(|(partition, next)| (*partition, next.offset)).collect();
-        match std::thread::Builder::new().name("kfs-tail-look".to_owned()).spawn(self.question(Offset::End)) {
+        let question = self.question(Offset::End, look_timeout(&self.cluster, self.bulk));
+        match std::thread::Builder::new().name("kfs-tail-look".to_owned()).spawn(question) {
             Ok(ends) => self.look = Some(Look { stood, ends }),
             Err(error) => tracing::debug!(target: "kafka", "no look for want of a thread: {error}"),
         }
@@ -574,6 +596,9 @@ impl Reader {
     fn look_for_stalled(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
         if self.outage {
             return ControlFlow::Continue(());
+        }
+        if self.replaced.take_if(|replaced| replaced.elapsed() >= LOOK_BACKOFF_RESET).is_some() {
+            self.look_every = LOOK;
         }
         if self.look.is_none() && self.looked.elapsed() >= self.look_every {
             self.begin_look();
@@ -585,7 +610,7 @@ impl Reader {
             // Kafka may be slow. Or the instance has lost sight of it, for good.
             let read: u64 = self.next.values().map(|next| next.offset).sum();
             return match self.unseen.replace(read) == Some(read) {
-                true => self.read_anew(sink, stop),
+                true => self.replace_stalled(sink, stop),
                 false => ControlFlow::Continue(()),
             };
         };
@@ -603,6 +628,12 @@ impl Reader {
              another one reads on",
             self.cluster.name(topic)
         );
+        self.replace_stalled(sink, stop)
+    }
+
+    fn replace_stalled(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
+        self.look_every = (self.look_every * 2).min(LOOK_BACKOFF_MAX);
+        self.replaced = Some(Instant::now());
         self.read_anew(sink, stop)
     }
 

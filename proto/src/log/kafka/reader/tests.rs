@@ -220,11 +220,16 @@ fn a_tail_outlasts_an_outage_while_it_asks_what_is_out_of_range() {
     assert!(matches!(cut, LogError::OutOfRange { offset: 5, next: 0, .. }), "{cut}");
 }
 
-/// An instance that has reached no broker yet tells of each attempt, 40 a second, and records stand behind all that.
+/// An instance that has reached no broker yet tells of each attempt, and records stand behind all that.
 #[test]
 fn what_was_told_of_an_outage_that_is_over_holds_no_record_up() {
     let (broker, log) = mocked();
     let mut reader = reader(&log.cluster, &[(Topic::Requests, 0, Start::At(0))]).expect("readable");
+    // Frequent attempts queue as many errors as a long outage does.
+    let mut eager = log.cluster.settings.clone();
+    eager.properties.insert("reconnect.backoff.ms".to_owned(), "50".to_owned());
+    reader.cluster = Arc::new(Cluster { embedded: true, ..Cluster::new(eager) });
+    reader.look_every = SURELY;
     broker.broker_down(1).expect("it is a broker");
     assert!(reader.open_another(&mut Unused).is_continue());
     // Nobody polls, as while a sink is busy or Kafka is asked for leaders.
@@ -264,4 +269,27 @@ fn a_look_that_is_not_answered_is_not_waited_for_and_outlives_no_tail_for_long()
     }
     drop(reader);
     assert_only_holder(&log, SURELY);
+}
+
+#[test]
+fn a_stalled_bulk_consumer_is_replaced_with_the_default_settings() {
+    let (_broker, log) = connected();
+    let reader = reader(&log.cluster, &[(Topic::Chunks, 0, Start::At(0))]).expect("readable");
+    reader.consumer.pause(&reader.consumer.assignment().expect("assigned")).expect("it can pause");
+    block_on(log.append(Topic::Chunks, 0, Bytes::from_static(b"stalled"))).expect("appended");
+    assert_eq!(next(&mut Tail::polled(Box::new(reader))).expect("no trouble").value, "stalled");
+}
+
+/// Load can only slow the attempts down, so it cannot fail this test.
+#[test]
+fn a_consumer_without_a_broker_spaces_its_connections() {
+    let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
+    let mut settings = KafkaSettings::new(listener.local_addr().expect("bound").to_string(), "t");
+    let began = Instant::now();
+    let _consumer = open(&Cluster::new(settings.clone()), false).expect("opens");
+    listener.incoming().take(10).for_each(drop);
+    assert!(began.elapsed() >= Duration::from_millis(1500), "10 connections in {:?}", began.elapsed());
+
+    settings.properties.insert("reconnect.backoff.max.ms".to_owned(), "100".to_owned());
+    assert!(open(&Cluster::new(settings), false).is_ok(), "a lower maximum stays valid");
 }
