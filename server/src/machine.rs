@@ -54,6 +54,7 @@ pub use quotes::{is_referenced, quotes_over};
 pub use rows::{STATE_CONTENT_BYTES, content, counted_chunk};
 pub use servers::Registered;
 pub use session::{open_ticket, seal_ticket};
+pub(crate) use users::NAMESPACE_GAPS_VERSION;
 pub use users::{StoredUser, user};
 
 use bytes::Bytes;

@@ -66,10 +66,18 @@ impl Admin {
 
     /// What these users' namespaces hold.
     pub async fn usages(&mut self, users: &[UserInfo]) -> Result<BTreeMap<NamespaceId, Usage>, AdminError> {
+        self.usages_of(users.iter().map(|user| (user.partition, user.namespace)).collect()).await
+    }
+
+    /// The usage of namespaces, each given with its partition.
+    pub(super) async fn usages_of(
+        &mut self,
+        located: Vec<(u32, NamespaceId)>,
+    ) -> Result<BTreeMap<NamespaceId, Usage>, AdminError> {
         let tried = "query namespace usage";
         let mut by_partition: BTreeMap<u32, Vec<NamespaceId>> = BTreeMap::new();
-        for user in users {
-            by_partition.entry(user.partition).or_default().push(user.namespace);
+        for (partition, namespace) in located {
+            by_partition.entry(partition).or_default().push(namespace);
         }
         let mut usages = BTreeMap::new();
         for (partition, namespaces) in by_partition {

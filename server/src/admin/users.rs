@@ -45,9 +45,7 @@ impl Admin {
         // namespaces' numbers are known.
         let registered = register_all(&self.cluster, specs)?;
         for _ in 0..TRIES {
-            let AdminOutcome::State { next_namespace, .. } = self.ask(&tried, message::Admin::State).await? else {
-                return Err(AdminError::WrongAnswer { tried });
-            };
+            let next_namespace = self.unused_namespaces(&tried, specs.len()).await?;
             let mut users = Vec::with_capacity(specs.len());
             for (number, registered) in (next_namespace.0..).zip(&registered) {
                 users.push(registered.user(&self.recovery, NamespaceId(number))?);

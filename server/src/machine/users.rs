@@ -40,6 +40,9 @@ const MAX_IMPORT: usize = 1_000_000;
 /// Not more: from namespace 8192 on inode numbers exceed 2^53, which programs that keep them as doubles cannot tell apart.
 const EPOCH_SKIPS: u32 = 256;
 
+/// From this machine version on, `UserAdd` may skip namespaces, for a loss of more users than [`EPOCH_SKIPS`].
+pub(crate) const NAMESPACE_GAPS_VERSION: u32 = 2;
+
 /// A user as kept in partition 0.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredUser {
@@ -310,6 +313,9 @@ impl Machine {
         self.unstage(turn, id);
         let users: Vec<NewUser> = staged.into_iter().flat_map(|(_, users)| users).chain(users).collect();
         let mut counts = self.users(turn);
+        if self.live.version >= NAMESPACE_GAPS_VERSION {
+            counts.next_namespace = counts.next_namespace.max(first);
+        }
         if first != counts.next_namespace {
             return Err(Refusal::Conflict);
         }
