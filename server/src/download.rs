@@ -14,6 +14,7 @@ mod asked;
 mod ends;
 mod slots;
 
+use crate::health::Health;
 use crate::live::Live;
 use crate::machine::effect::Peer;
 use crate::packs::{PackError, Packs};
@@ -52,6 +53,7 @@ pub(crate) struct Downloads {
     pub packs: Arc<Packs>,
     pub sessions: Arc<Sessions>,
     pub asker: Asker,
+    pub health: Arc<Health>,
     pub epoch: Epoch,
     /// The topic `reads`.
     pub asks: Live,
@@ -72,6 +74,7 @@ struct Serving {
     log: Arc<dyn Log>,
     packs: Arc<Packs>,
     asker: Asker,
+    health: Arc<Health>,
     epoch: Epoch,
     at_once: Arc<Slots>,
     ends: Ends,
@@ -98,10 +101,10 @@ impl Seen {
 
 /// Serves until the server's runtime ends, whenever this server is the one that answers.
 pub(crate) async fn serve(downloads: Downloads) {
-    let Downloads { log, packs, sessions, asker, epoch, mut asks, pulls, mut speaks } = downloads;
+    let Downloads { log, packs, sessions, asker, health, epoch, mut asks, pulls, mut speaks } = downloads;
     let asked = Arc::new(Asked::default());
     let at_once = Slots::new(SERVED_AT_ONCE);
-    let serving = Arc::new(Serving { log, packs, asker, epoch, at_once, ends: Ends::default() });
+    let serving = Arc::new(Serving { log, packs, asker, health, epoch, at_once, ends: Ends::default() });
     let mut seen = Seen { records: VecDeque::new() };
     loop {
         let records = tokio::select! {
@@ -198,12 +201,16 @@ impl Serving {
         };
         match seal_hashed(key, &head, &context, &body, &payload, hash) {
             // A lost one is asked for again.
-            Ok(sealed) => match self.log.append(Topic::Bulk, *bulk_partition, sealed.record).await {
+            Ok(sealed) => match self.send(*bulk_partition, sealed.record).await {
                 Ok(_) | Err(LogError::Unreachable { .. } | LogError::NotAppended { .. }) => {}
                 Err(error) => tracing::warn!("{error}"),
             },
             Err(error) => tracing::error!("cannot encrypt the reply for the chunk {name}: {error}"),
         }
+    }
+
+    async fn send(&self, partition: u32, record: Bytes) -> Result<u64, LogError> {
+        self.health.observe(Topic::Bulk, partition, self.log.append(Topic::Bulk, partition, record)).await
     }
 
     /// The chunk's content, waited for if need be, and the slot under which it was read and is to be sent: no

@@ -12,6 +12,7 @@ pub mod data;
 pub mod disk;
 mod download;
 mod error;
+mod health;
 mod ingest;
 mod keeper;
 pub mod limits;

@@ -2,6 +2,7 @@
 //! its end on, through every outage. What was asked and not seen is asked again.
 #![allow(clippy::disallowed_methods)] // Attempts are spaced here.
 
+use crate::health::Health;
 use proto::frame::Frame;
 use proto::log::{Layout, Log, LogError, Record, Start, Tail, Topic};
 use proto::task::offload;
@@ -17,21 +18,26 @@ pub(crate) struct Live {
     log: Arc<dyn Log>,
     starts: Vec<(Topic, u32, Start)>,
     tail: Tail,
+    topic: Topic,
+    health: Arc<Health>,
 }
 
 impl Live {
     /// Blocks as [`Log::read_from`].
-    pub fn open(log: Arc<dyn Log>, layout: Layout, topic: Topic) -> Result<Live, LogError> {
+    pub fn open(log: Arc<dyn Log>, layout: Layout, topic: Topic, health: Arc<Health>) -> Result<Live, LogError> {
         let starts: Vec<_> = (0..layout.partitions(topic)).map(|partition| (topic, partition, Start::End)).collect();
         let tail = log.read_from(&starts)?;
-        Ok(Live { log, starts, tail })
+        Ok(Live { log, starts, tail, topic, health })
     }
 
     /// The next record.
     pub async fn next(&mut self) -> Record {
         loop {
             match self.tail.next().await {
-                Some(Ok(record)) => return record,
+                Some(Ok(record)) => {
+                    self.health.consumed(&record);
+                    return record;
+                }
                 Some(Err(error)) => tracing::warn!("{error}; waiting for Kafka"),
                 // What came next has gone, with a topic that was truncated or made anew.
                 None => self.reopen().await,
@@ -43,7 +49,10 @@ impl Live {
         tokio::time::sleep(AGAIN_AFTER).await;
         let (log, starts) = (self.log.clone(), self.starts.clone());
         match offload(move || log.read_from(&starts)).await {
-            Ok(Ok(tail)) => self.tail = tail,
+            Ok(Ok(tail)) => {
+                self.tail = tail;
+                self.health.skipped_to_end(self.topic);
+            }
             Ok(Err(error)) => tracing::warn!("{error}; trying again"),
             Err(error) => tracing::error!("{error}; trying again"),
         }
@@ -75,7 +84,7 @@ mod tests {
     #[tokio::test]
     async fn a_topic_that_was_cut_is_read_on_from_its_end() {
         let log = MemoryLog::new();
-        let mut live = Live::open(Arc::new(log.clone()), Layout::Standard, Topic::Auth).expect("opens");
+        let mut live = Live::open(Arc::new(log.clone()), Layout::Standard, Topic::Auth, Arc::default()).expect("opens");
         for n in 0..3 {
             log.append(Topic::Auth, 0, Bytes::from(vec![n])).await.expect("appends");
         }

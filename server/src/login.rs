@@ -6,6 +6,7 @@
 //! which the client opens its session in the namespace's partition itself.
 #![allow(clippy::disallowed_methods)] // Waits are bounded here, and partitions drawn.
 
+use crate::health::Health;
 use crate::limits::limits;
 use crate::live::Live;
 use crate::machine::effect::Verdict;
@@ -81,6 +82,7 @@ pub(crate) struct Logins {
     pub cluster: Arc<ClusterKey>,
     pub own: Arc<OwnRecords>,
     pub asker: Asker,
+    pub health: Arc<Health>,
     pub attempts: Arc<Attempts>,
     pub epoch: Epoch,
     /// The topic `auth`.
@@ -95,6 +97,7 @@ struct Service {
     cluster: Arc<ClusterKey>,
     own: Arc<OwnRecords>,
     asker: Asker,
+    health: Arc<Health>,
     attempts: Arc<Attempts>,
     epoch: Epoch,
     clock: Clock,
@@ -105,9 +108,9 @@ struct Service {
 
 /// Answers logins until the server's runtime ends.
 pub(crate) async fn serve(logins: Logins) {
-    let Logins { log, cluster, own, asker, attempts, epoch, mut asks, clock, speaks } = logins;
+    let Logins { log, cluster, own, asker, health, attempts, epoch, mut asks, clock, speaks } = logins;
     let proven = Mutex::new(LruCache::new(PROVEN_MAX));
-    let service = Arc::new(Service { log, cluster, own, asker, attempts, epoch, clock, proven });
+    let service = Arc::new(Service { log, cluster, own, asker, health, attempts, epoch, clock, proven });
     let at_once = Arc::new(Semaphore::new(AT_ONCE));
     loop {
         let Ok(frame) = Frame::parse(asks.next().await.value) else { continue };
@@ -153,7 +156,7 @@ impl Service {
         let context = Context { direction: Direction::ToClient, answers: Some(frame.hash()), ..context };
         match seal(&public_key(), &head, &context, &answer, &[]) {
             // A lost answer is asked for again.
-            Ok(sealed) => drop(self.log.append(Topic::Auth, 0, sealed.record)),
+            Ok(sealed) => self.health.sample(Topic::Auth, 0, self.log.append(Topic::Auth, 0, sealed.record)),
             Err(error) => tracing::error!("cannot reply to a login: {error}"),
         }
     }

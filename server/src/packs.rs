@@ -240,6 +240,11 @@ impl Packs {
         self.shared.index.ingested()
     }
 
+    /// The first offset of a partition of `chunks` that has not been read.
+    pub(crate) fn next_to_ingest(&self, partition: u32) -> u64 {
+        self.shared.lock().next_to_ingest(partition)
+    }
+
     /// Waits until everything kept before the call is safe.
     pub fn flush(&self) -> Result<(), PackError> {
         let mut buffers = self.shared.lock();

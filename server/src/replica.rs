@@ -18,6 +18,7 @@
 //!   as it was looked at when it should have been.
 
 pub mod hashes;
+mod resignation;
 pub mod unsaid;
 pub mod upkeep;
 
@@ -28,6 +29,7 @@ use crate::machine::Registered;
 use proto::log::REQUEST_PARTITIONS;
 use proto::planted::{Bug, planted};
 use proto::{IncarnationId, ServerId};
+use resignation::Resignation;
 use std::collections::{BTreeMap, VecDeque};
 
 /// How much later than planned a look may come and still count whole.
@@ -159,6 +161,7 @@ pub struct Replica {
     urgent: bool,
     /// Somebody is known to answer.
     settled: bool,
+    resignation: Resignation,
 }
 
 impl Replica {
@@ -194,6 +197,7 @@ impl Replica {
             sent: None,
             urgent: false,
             settled: false,
+            resignation: Resignation::default(),
         }
     }
 
@@ -215,6 +219,18 @@ impl Replica {
         // What the state knew at the start counts as heard at 0, and may be long dead.
         let is_near = |other: &Other| other.heard > 0 && self.observed - other.heard < self.rules.idle_silence_ms;
         self.is_answering() && self.others.values().any(|other| !other.answers && is_near(other))
+    }
+
+    /// Gives up the active role. The next heartbeat is due at once.
+    pub(crate) fn resign(&mut self) {
+        self.role = Role::Quiet;
+        self.urgent = true;
+        self.resignation = Resignation::at(self.observed);
+    }
+
+    /// Whether heartbeats must tell the others not to count on this server.
+    pub(crate) fn has_resigned(&self) -> bool {
+        self.role == Role::Quiet && self.resignation.is_in_force(self.observed)
     }
 
     /// The other server that claims to answer, as far as is known.
@@ -310,7 +326,8 @@ impl Replica {
         let busy = busy || self.observed < self.active_until;
         self.busy_since = if busy { self.busy_since.or(Some(self.observed)) } else { None };
 
-        if self.role == Role::Quiet && self.observed >= self.silent_at() && self.is_lowest() {
+        let is_vacant = self.role == Role::Quiet && self.observed >= self.silent_at() && self.is_lowest();
+        if self.resignation.allows_claim(self.observed, is_vacant) {
             self.role = Role::Claiming { since_number: None };
             self.urgent = true;
         }

@@ -28,6 +28,7 @@ use crate::data::DataDir;
 use crate::disk::Disk;
 use crate::download;
 use crate::error::{ServerError, panic_reason};
+use crate::health::{Health, Monitor};
 use crate::ingest;
 use crate::keeper::{self, Keeper};
 use crate::live::Live;
@@ -314,6 +315,7 @@ impl Parts {
         let phases = Arc::new(Phases::default());
         let sessions = Arc::new(Sessions::default());
         let attempts = Arc::new(login::Attempts::default());
+        let health = Arc::new(Health::default());
         let (halt, halted) = watch::channel(Halt::No);
         let (control, controlled) = mpsc::channel(CONTROL_QUEUE);
         let (epoch, epoch_known) = oneshot::channel();
@@ -328,6 +330,7 @@ impl Parts {
             packs: packs.clone(),
             sessions: sessions.clone(),
             attempts: attempts.clone(),
+            health: health.clone(),
             phases: phases.clone(),
             control: control.clone(),
             own: own.clone(),
@@ -350,7 +353,7 @@ impl Parts {
             partitions,
             checkpoints,
             own,
-            answers: Answers::new(log.clone(), cluster),
+            answers: Answers::new(log.clone(), cluster, health.clone()),
             packs: packs.clone(),
             sessions,
             attempts,
@@ -366,7 +369,7 @@ impl Parts {
                 volatile: config.volatile,
                 epoch: Some(epoch),
             },
-            answering: Answering::new(server, config.rules, speaking),
+            answering: Answering::new(server, config.rules, speaking, health),
             inline: config.disk.is_inline(),
             state: apply::State::default(),
         };
@@ -406,6 +409,7 @@ struct Services {
     packs: Arc<Packs>,
     sessions: Arc<Sessions>,
     attempts: Arc<login::Attempts>,
+    health: Arc<Health>,
     phases: Arc<Phases>,
     control: mpsc::Sender<Control>,
     own: Arc<OwnRecords>,
@@ -446,8 +450,8 @@ impl Services {
     fn begin(&self, epoch: Epoch) -> Result<ingest::Uploads, ServerError> {
         let asker = Asker { control: self.control.clone() };
         let layout = self.cluster.layout();
-        let reads = Live::open(self.log.clone(), layout, Topic::Reads)?;
-        let auth = Live::open(self.log.clone(), layout, Topic::Auth)?;
+        let reads = Live::open(self.log.clone(), layout, Topic::Reads, self.health.clone())?;
+        let auth = Live::open(self.log.clone(), layout, Topic::Auth, self.health.clone())?;
         let chunks =
             ingest::start(self.log.as_ref(), layout, &self.packs, epoch, self.begins_epoch, &self.uploads_changed)?;
         let (pulls, pulled) = mpsc::channel(give::PULLS_WAITING);
@@ -466,6 +470,7 @@ impl Services {
             asker: asker.clone(),
             epoch,
             asks: reads,
+            health: self.health.clone(),
             pulls,
             speaks: self.speaks.clone(),
         });
@@ -478,11 +483,13 @@ impl Services {
             attempts: self.attempts.clone(),
             epoch,
             asks: auth,
+            health: self.health.clone(),
             speaks: self.speaks.clone(),
             clock: self.clock.clone(),
         });
         task::spawn_on(&self.runtime, logins);
         task::spawn_on(&self.runtime, keeper::run(keeper));
+        task::spawn_on(&self.runtime, Monitor::new(self.health.clone(), self.log.clone(), self.packs.clone()).run());
         self.data.note_epoch(epoch)?;
         Ok(chunks)
     }

@@ -156,6 +156,10 @@ impl Buffers {
         self.filling.chunks.get(name).or_else(in_writing).cloned()
     }
 
+    pub fn next_to_ingest(&self, partition: u32) -> u64 {
+        self.reached.get(&partition).map_or(0, |reached| reached.next_offset)
+    }
+
     /// Adds content that is not here.
     pub fn add(&mut self, name: ChunkName, content: Bytes) {
         self.filling.insert(name, content);

@@ -514,3 +514,16 @@ fn a_server_that_is_only_registered_replaces_nobody() {
     );
     assert!(replica.can_be_replaced());
 }
+
+#[test]
+fn a_resigned_server_claims_again_if_no_standby_does() {
+    let mut replica = Replica::new(ServerId([1; 16]), IncarnationId([1; 16]), Rules::default(), &BTreeMap::new(), 0);
+    replica.role = Role::Answering;
+    replica.resign();
+    for now_ms in (0..5_000).step_by(500) {
+        assert_eq!(replica.look(now_ms, true).heartbeat, Some(false));
+        assert!(replica.has_resigned());
+    }
+    assert_eq!(replica.look(5_000, true).heartbeat, Some(true));
+    assert!(!replica.has_resigned());
+}

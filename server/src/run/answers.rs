@@ -7,6 +7,7 @@
 //! A program that writes and syncs again and again waits for the log alone. Its answers gather over several records, or they
 //! would take broker and processors from the next fsync.
 
+use crate::health::Health;
 use crate::machine::effect::{Peer, Urgency};
 use bytes::Bytes;
 use proto::frame::{GROUP_BYTES, GROUP_FRAMES, Kind, join};
@@ -50,13 +51,14 @@ pub struct Answers {
     group: Group,
     /// The session that was answered last, and how many of its records in a row have only written.
     writes: ([u8; 16], u32),
-    /// The latest append, to be waited for at a clean stop.
-    latest: Option<Appended>,
+    /// The latest append and its partition, to be waited for at a clean stop.
+    latest: Option<(u32, Appended)>,
+    health: Arc<Health>,
 }
 
 impl Answers {
-    pub fn new(log: Arc<dyn Log>, cluster: Arc<ClusterKey>) -> Answers {
-        Answers { log, cluster, group: Group::default(), writes: Default::default(), latest: None }
+    pub fn new(log: Arc<dyn Log>, cluster: Arc<ClusterKey>, health: Arc<Health>) -> Answers {
+        Answers { log, cluster, group: Group::default(), writes: Default::default(), latest: None, health }
     }
 
     pub fn answer(
@@ -138,14 +140,17 @@ impl Answers {
     pub fn leave(&mut self) {
         let Group { partition, frames, .. } = std::mem::take(&mut self.group);
         if !frames.is_empty() {
-            self.latest = Some(self.log.append(Topic::Replies, partition, join(&frames)));
+            let appended = self.log.append(Topic::Replies, partition, join(&frames));
+            if let Some((partition, previous)) = self.latest.replace((partition, appended)) {
+                self.health.sample(Topic::Replies, partition, previous);
+            }
         }
     }
 
     /// The latest append, if any is left to wait for.
     pub fn latest(&mut self) -> Option<Appended> {
         self.leave();
-        self.latest.take()
+        self.latest.take().map(|(_, appended)| appended)
     }
 
     fn send<T: Serialize>(

@@ -11,6 +11,7 @@
 //!   is known which server answers ([`Answering`]).
 
 mod answering;
+mod drain;
 mod opening;
 
 pub use answering::Answering;
@@ -109,8 +110,10 @@ pub struct State {
     opening_epoch: Epoch,
     /// What [`attend`] sleeps until.
     armed: Option<Instant>,
-    /// The last heartbeat's append.
-    last_heartbeat: Option<Appended>,
+    /// By partition: the highest number among this incarnation's records that were read back.
+    own_read: BTreeMap<u32, u64>,
+    /// A clean stop has begun: no more heartbeats or ticks are sent.
+    stopping: bool,
     /// What reading has met since the last record.
     trouble: Option<LogError>,
     /// What has stopped the reading of records.
@@ -150,10 +153,18 @@ pub async fn run(
     apply.answering.ingested = apply.packs.ingested()?;
     let shared = Arc::new(Shared { apply: Mutex::new(apply), room: Condvar::new(), wake: Notify::new() });
     let reading = tail.hand_to("kfs-apply", Records(shared.clone()))?;
-    let ended = attend(&shared, &mut control, &reports, &mut halted).await;
+    let ended = match attend(&shared, &mut control, &reports, &mut halted).await {
+        Ok(Halt::Clean) => drain::drain(&shared, &mut control).await.map(|()| Halt::Clean),
+        ended => ended,
+    };
     shared.lock().state.over = true;
     shared.room.notify_all();
     reading.end();
+    // A record that failed during the stop may be half applied, and must not reach a checkpoint.
+    let ended = match ended {
+        Ok(Halt::Clean) => shared.lock().state.failed.take().map_or(Ok(Halt::Clean), Err),
+        ended => ended,
+    };
     match ended {
         Ok(Halt::Clean) => finish(&shared, &mut control).await,
         Ok(_) => Ok(()),
@@ -218,18 +229,11 @@ async fn attend(
 
 /// A clean end: everything applied is checkpointed, what waited for that is answered.
 async fn finish(shared: &Shared, control: &mut mpsc::Receiver<Control>) -> Result<(), ServerError> {
-    {
-        let mut apply = shared.lock();
-        apply.say_that_it_ends();
-        apply.tell_epoch_at_the_end();
-    }
+    shared.lock().tell_epoch_at_the_end();
     checkpoint_all(shared, control).await?;
     shared.lock().end_epoch()?;
-    let latest = {
-        let mut apply = shared.lock();
-        [apply.answers.latest(), apply.state.last_heartbeat.take()]
-    };
-    for latest in latest.into_iter().flatten() {
+    let latest = shared.lock().answers.latest();
+    if let Some(latest) = latest {
         // Its failure is nothing to a server that ends.
         let _ = tokio::time::timeout(LAST_ANSWER_WAIT, latest).await;
     }
@@ -379,6 +383,10 @@ impl Apply {
         if own.is_some() && self.opening.append_time && record.append_time_ms == 0 {
             // Of older records it is no matter: the topic may have been set right since.
             return Err(ServerError::NoAppendTime { topic: Topic::Requests.suffix() });
+        }
+        if let Some(header) = &own {
+            let read = self.state.own_read.entry(record.partition).or_default();
+            *read = header.number.max(*read);
         }
         if record.partition == 0 && record.offset >= self.partitions[0].existing_end {
             self.compare_with_servers()?;
@@ -540,6 +548,9 @@ impl Apply {
     /// Sends ticks and deliveries that are due. Gives the time when anything is due next.
     fn send_due_records(&mut self, now: Instant) -> Instant {
         let mut next = now + Duration::from_secs(60);
+        if self.state.stopping {
+            return next;
+        }
         next = self.look_at_servers(now).map_or(next, |look| next.min(look));
         let (answering, disk) = (self.answering.is_answering(), self.packs.disk_room());
         for partition in &mut self.partitions {

@@ -48,6 +48,11 @@ impl OwnRecords {
         self.lock(partition).0
     }
 
+    /// The number of the last record that was queued for a partition.
+    pub fn last(&self, partition: u32) -> Option<u64> {
+        self.lock(partition).1.checked_sub(1)
+    }
+
     /// The incarnation's first record in a partition, `Incarnation` or `Epoch`.
     pub fn open(&self, partition: u32, epoch: Epoch, record: ServerRecord) -> Sent {
         {

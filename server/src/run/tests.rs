@@ -4,6 +4,7 @@ mod content;
 mod lost_topics;
 mod reading;
 mod replicas;
+mod restart;
 
 use super::*;
 use crate::admin::Admin;

@@ -8,6 +8,7 @@
 
 use super::Apply;
 use crate::error::ServerError;
+use crate::health::Health;
 use crate::machine::Registered;
 use crate::machine::effect::Effect;
 use crate::packs::Reached;
@@ -52,10 +53,11 @@ pub struct Answering {
     trimming: Arc<AtomicBool>,
     /// Whether this server answers, for logins and downloads.
     speaking: watch::Sender<bool>,
+    health: Arc<Health>,
 }
 
 impl Answering {
-    pub fn new(server: ServerId, rules: Rules, speaking: watch::Sender<bool>) -> Answering {
+    pub fn new(server: ServerId, rules: Rules, speaking: watch::Sender<bool>, health: Arc<Health>) -> Answering {
         Answering {
             server,
             rules,
@@ -71,6 +73,7 @@ impl Answering {
             ingested: BTreeMap::new(),
             trimming: Arc::default(),
             speaking,
+            health,
         }
     }
 
@@ -229,7 +232,7 @@ impl Apply {
                 }
             }
         }
-        let Some(replica) = &mut answering.replica else { return Ok(()) };
+        let Some(replica) = answering.replica.as_mut().filter(|_| !self.state.stopping) else { return Ok(()) };
         let own = self.partitions[0].machine.servers().get(&answering.server);
         let [there, mut here] = [known, own].map(|told| told.map(Registered::applied).unwrap_or_default());
         here[0] = Some(self.partitions[0].next_offset);
@@ -239,7 +242,11 @@ impl Apply {
         }
         match turn {
             Some(Turn::Begin) => self.begin_answering(now),
-            Some(Turn::End { to }) => self.end_answering(to),
+            Some(Turn::End { to }) => {
+                tracing::info!("the server {to} is now active");
+                self.end_answering();
+            }
+            None if incarnation == self.own.incarnation() => self.resign_if_impaired(now),
             None => {}
         }
         if !self.state.ready && self.answering.replica.as_ref().is_some_and(Replica::is_settled) {
@@ -280,8 +287,20 @@ impl Apply {
         self.answering.speaking.send_replace(true);
     }
 
-    fn end_answering(&mut self, to: ServerId) {
-        tracing::info!("the server {to} is now active");
+    /// Leaves the active role to a standby if this server cannot use a topic that clients depend on.
+    fn resign_if_impaired(&mut self, now: Instant) {
+        let Some(replica) = self.answering.replica.as_mut().filter(|replica| replica.can_be_replaced()) else { return };
+        let in_use = self.partitions.iter().filter(|partition| partition.machine.sessions().next().is_some());
+        if let Some(fault) = self.answering.health.check(in_use.map(|partition| partition.number).collect(), now) {
+            tracing::error!(
+                "this server {fault} and fails over to a standby; check its ACLs and its broker connections"
+            );
+            replica.resign();
+            self.end_answering();
+        }
+    }
+
+    fn end_answering(&mut self) {
         self.answering.said = None;
         self.answering.speaking.send_replace(false);
         self.state.deliveries.clear();
@@ -295,9 +314,12 @@ impl Apply {
     pub(super) fn look_at_servers(&mut self, now: Instant) -> Option<Instant> {
         let busy = self.partitions.iter().any(|partition| partition.machine.needs_ticks());
         let ms = self.answering.ms(now);
-        let look = self.answering.replica.as_mut()?.look(ms, busy);
+        let replica = self.answering.replica.as_mut()?;
+        let look = replica.look(ms, busy);
         if let Some(answers) = look.heartbeat {
-            self.send_heartbeat(answers, false, now);
+            // Servers of every version stop waiting for one whose heartbeat has `ends`.
+            let ends = replica.has_resigned();
+            self.send_heartbeat(answers, ends, now);
         }
         let mut next_ms = look.next_ms;
         if self.answering.is_answering() {
@@ -316,12 +338,11 @@ impl Apply {
         if let Some(replica) = &mut self.answering.replica {
             replica.sent(sent.number);
         }
-        // A lost one is followed by another.
-        self.state.last_heartbeat = Some(sent.appended);
     }
 
     /// Says that this server ends, so that nobody waits for its silence.
     pub(super) fn say_that_it_ends(&mut self) {
+        self.state.stopping = true;
         if self.answering.replica.is_some() {
             self.send_heartbeat(false, true, Instant::now());
             self.answering.speaking.send_replace(false);

@@ -2,6 +2,7 @@
 //! differ or come too late.
 
 mod disks;
+mod impaired;
 
 use super::*;
 use crate::admin::servers::{Agreement, Role, ServerStatus};
