@@ -80,6 +80,7 @@ pub enum Admin {
     /// Adds the staged users, then these, all or none. Namespaces are numbered
     /// from `first_namespace` in that order; `Conflict` if that is not the next
     /// free one, `UserExists` if one is taken. → `Done`.
+    /// From machine version 2 on, `first_namespace` may be higher and leave a gap.
     UserAdd { first_namespace: NamespaceId, users: Vec<NewUser> },
     /// Replaces the user's password, and key pair if its private half had to be
     /// made anew (`public_key` given, with the namespace's keys sealed to it; then every

@@ -466,7 +466,7 @@ impl Reader {
                 ControlFlow::Continue(())
             }
             TopicAuthorizationFailed | ClusterAuthorizationFailed => {
-                self.report(sink, refusal(format!("let us read from {}", self.topics()), error))
+                self.report(sink, refusal(format!("allow reading from {}", self.topics()), error))
             }
             // librdkafka would go on behind it. A batch's version is not under its checksum: damaged, it is "not implemented".
             BadMessage | NotImplemented | BadCompression => {
@@ -550,7 +550,7 @@ impl Reader {
         self.lost_broker = false;
         // Its end waits for librdkafka's threads, and nobody shall wait for what may be in no good state.
         if let Err(error) = std::thread::Builder::new().name("kfs-tail-end".to_owned()).spawn(|| drop(given_up)) {
-            tracing::debug!(target: "kafka", "closed here for want of a thread: {error}");
+            tracing::debug!(target: "kafka", "cannot start a thread; closing the consumer synchronously: {error}");
         }
         self.stalled = Stalled::default();
         self.looked = Instant::now();
@@ -588,7 +588,9 @@ impl Reader {
         let question = self.question(Offset::End, look_timeout(&self.cluster, self.bulk));
         match std::thread::Builder::new().name("kfs-tail-look".to_owned()).spawn(question) {
             Ok(ends) => self.look = Some(Look { stood, ends }),
-            Err(error) => tracing::debug!(target: "kafka", "no look for want of a thread: {error}"),
+            Err(error) => {
+                tracing::debug!(target: "kafka", "cannot start a thread to check for a stalled consumer: {error}")
+            }
         }
     }
 
@@ -624,8 +626,7 @@ impl Reader {
             return ControlFlow::Continue(());
         };
         tracing::warn!(
-            "the Kafka client has stopped reading {}/{partition} at offset {offset}, though the log goes on to {end}; \
-             another one reads on",
+            "the Kafka consumer stalled on {}/{partition} at offset {offset} of {end}; replacing it",
             self.cluster.name(topic)
         );
         self.replace_stalled(sink, stop)

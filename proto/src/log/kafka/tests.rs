@@ -10,8 +10,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Mutex;
 
-/// For what comes within a second or two, on a machine that has much else to do. Less than two looks for what has
-/// stalled, which would make up for much.
+/// For what comes within a second or two, on a machine that has much else to do.
 pub(super) const SURELY: Duration = Duration::from_secs(45);
 
 /// A tail that stays silent is a failure, not a test without end.
