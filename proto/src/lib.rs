@@ -5,6 +5,7 @@ pub mod chunk;
 pub mod clock;
 pub mod config;
 mod credential;
+pub mod durability;
 pub mod frame;
 pub mod ids;
 pub mod inline;

@@ -45,6 +45,7 @@ use index::{Index, Where};
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStore, ObjectStoreExt};
 use proto::chunk::ChunkName;
+use proto::durability::ChunkState;
 use proto::message::DiskRoom;
 use proto::planted::{Bug, planted};
 use proto::{Epoch, NamespaceId};
@@ -243,6 +244,15 @@ impl Packs {
     /// The first offset of a partition of `chunks` that has not been read.
     pub(crate) fn next_to_ingest(&self, partition: u32) -> u64 {
         self.shared.lock().next_to_ingest(partition)
+    }
+
+    /// Where an uploaded chunk is, whether or not anything references it.
+    pub(crate) fn chunk_state(&self, name: &ChunkName) -> Result<ChunkState, PackError> {
+        // Buffers first: a chunk enters the index before it leaves them.
+        let state = self.shared.lock().chunk_state(name);
+        let is_packed =
+            matches!(state, ChunkState::Unread | ChunkState::Missing) && self.shared.index.find(name)?.is_some();
+        Ok(if is_packed { ChunkState::Durable } else { state })
     }
 
     /// Waits until everything kept before the call is safe.

@@ -6,6 +6,7 @@ use super::{Cut, PackError};
 use crate::limits::limits;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
+use proto::durability::ChunkState;
 use proto::log::Topic;
 use proto::planted::{Bug, planted};
 use proto::{Epoch, LogTime, NamespaceId, Position, SessionId};
@@ -154,6 +155,16 @@ impl Buffers {
     pub fn find(&self, name: &ChunkName) -> Option<Bytes> {
         let in_writing = || self.writing.as_ref().and_then(|buffer| buffer.chunks.get(name));
         self.filling.chunks.get(name).or_else(in_writing).cloned()
+    }
+
+    /// Where an uploaded chunk is, unless a pack has it.
+    pub fn chunk_state(&self, name: &ChunkName) -> ChunkState {
+        match self.find(name) {
+            Some(_) if self.filling.tailed().contains(name) => ChunkState::Durable,
+            Some(_) => ChunkState::Buffered,
+            None if self.has_passed(name) => ChunkState::Missing,
+            None => ChunkState::Unread,
+        }
     }
 
     pub fn next_to_ingest(&self, partition: u32) -> u64 {

@@ -12,6 +12,7 @@
 
 mod answering;
 mod drain;
+mod durability;
 mod opening;
 
 pub use answering::Answering;
@@ -408,7 +409,8 @@ impl Apply {
             }
             applied => applied?,
         };
-        let Some(applied) = applied else { return Ok(Urgency::Awaited) };
+        let Some(mut applied) = applied else { return Ok(Urgency::Awaited) };
+        durability::add_reports(partition, &self.packs, &record.value, &mut applied.effects, now)?;
 
         let epoch = partition.machine.epoch();
         if self.state.opening_sent && epoch > self.own.epoch(record.partition) {

@@ -1,0 +1,86 @@
+//! Replies to clients' durability queries, and stores the chunks that they repair.
+//!
+//! Standby servers do the same, so a repair reaches every server. A checkpoint flushes the packs first, so a repaired
+//! chunk is on disk before the log can drop the record that carried it.
+
+use crate::error::ServerError;
+use crate::machine::effect::Effect;
+use crate::machine::is_referenced;
+use crate::packs::Packs;
+use crate::run::partition::Partition;
+use bytes::Bytes;
+use proto::NamespaceId;
+use proto::chunk::ChunkName;
+use proto::durability::{ChunkState, Query, Report};
+use proto::frame::{Frame, frames};
+use proto::log::Topic;
+use proto::message::Outcome;
+use proto::seal::hash_of;
+use tokio::time::Instant;
+
+/// Adds a report to each reply in `effects` whose request in `record` carries a query.
+pub fn add_reports(
+    partition: &mut Partition,
+    packs: &Packs,
+    record: &Bytes,
+    effects: &mut [Effect],
+    now: Instant,
+) -> Result<(), ServerError> {
+    let mut parsed: Option<Vec<Frame>> = None;
+    for effect in effects {
+        let Effect::Answer { to, number, request, answer, payload, .. } = effect else { continue };
+        if !matches!(answer.result, Ok(Outcome::Done)) || !payload.is_empty() {
+            continue;
+        }
+        let frames = parsed.get_or_insert_with(|| frames(record.clone()).unwrap_or_default());
+        // The hash identifies the frame that the state machine has authenticated.
+        let frame = frames.iter().find(|frame| frame.header().number == number.0 && frame.hash() == *request);
+        if let Some(query) = frame.and_then(|frame| Query::decode(&frame.payload())) {
+            *payload = report(partition, packs, to.namespace, query, now)?.encode();
+        }
+    }
+    Ok(())
+}
+
+fn report(
+    partition: &mut Partition,
+    packs: &Packs,
+    namespace: NamespaceId,
+    mut query: Query,
+    now: Instant,
+) -> Result<Report, ServerError> {
+    let states = query.chunks.iter().map(|name| chunk_state(partition, packs, namespace, name, query.repair.take()));
+    let states = states.collect::<Result<Vec<ChunkState>, ServerError>>()?;
+    // While more chunks arrive, full buffers reach the disk without a checkpoint.
+    let needs_flush = states.contains(&ChunkState::Buffered) && !states.contains(&ChunkState::Unread);
+    let is_wanted = query.checkpoint.is_some_and(|offset| offset >= partition.safe_offset() || needs_flush);
+    // The client asks again if the running checkpoint is not enough.
+    if is_wanted && !partition.store.is_frozen() {
+        partition.checkpoint_soon(now);
+    }
+    Ok(Report::new(partition.safe_offset(), packs.next_to_ingest(partition.number), states))
+}
+
+fn chunk_state(
+    partition: &mut Partition,
+    packs: &Packs,
+    namespace: NamespaceId,
+    name: &ChunkName,
+    repair: Option<Bytes>,
+) -> Result<ChunkState, ServerError> {
+    match packs.chunk_state(name)? {
+        ChunkState::Missing => {}
+        ChunkState::Unread if repair.is_some() || name.epoch != partition.machine.epoch() => {}
+        state => return Ok(state),
+    }
+    let is_needed = name.topic == Topic::Chunks && is_referenced(&mut partition.store, namespace, name);
+    // An unreadable row looks absent.
+    partition.store.check()?;
+    if !is_needed {
+        return Ok(ChunkState::Durable);
+    }
+    let Some(content) = repair.filter(|content| hash_of(content) == name.hash) else { return Ok(ChunkState::Missing) };
+    packs.keep(*name, content)?;
+    tracing::info!("restored chunk {name} from a client's copy");
+    Ok(ChunkState::Buffered)
+}
