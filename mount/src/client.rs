@@ -611,7 +611,7 @@ impl Client {
         self.inner.unanswered()
     }
 
-    /// Ends the session: waits up to 2 s for the server to hear of it. The
+    /// Ends the session: waits for a checkpoint of its changes, then up to 2 s for the server to hear of it. The
     /// journal goes if nothing is pending; else it stays for the next start.
     pub async fn close(self) {
         self.inner.close().await;

@@ -26,6 +26,7 @@ mod dump;
 mod extension;
 mod history;
 mod incarnation;
+mod inode_ranges;
 mod kept;
 mod lock;
 mod opened;

@@ -38,6 +38,10 @@ fn a_data_directory_is_checked_while_no_server_runs_on_it() {
     let text = finished.text();
     assert!(text.contains("VIOLATION") && text.contains("does not match its hash"), "{text}");
     assert!(finished.stderr.contains("1 violations"), "{}", finished.stderr);
+    assert!(text.contains("UNREADABLE: \"/dir/large\" of user ann") && !text.contains("small"), "{text}");
+    let json = cluster.server_command(&["check", "--json"]).run().unwrap().text();
+    let report: serde_json::Value = serde_json::from_str(&json).unwrap();
+    assert_eq!(report["unreadable_files"][0]["path"], "/dir/large", "{json}");
     // The cluster is checked again at its end.
     bytes[1000] ^= 1;
     fs::write(&pack, &bytes).unwrap();

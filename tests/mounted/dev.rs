@@ -142,6 +142,18 @@ fn a_killed_dev_is_cleaned_up_by_the_next_one() {
     dev.end(process, libc::SIGTERM);
 }
 
+#[test]
+fn a_closed_file_is_whole_after_a_kill() {
+    let dev = Dev::new();
+    let (mut process, _) = dev.start();
+    let content = Random::new(1).bytes(24 << 20);
+    fs::write(dev.dir().join("file"), &content).unwrap();
+    process.kill();
+    let (process, _) = dev.start();
+    assert!(fs::read(dev.dir().join("file")).unwrap() == content);
+    dev.end(process, libc::SIGTERM);
+}
+
 /// The sessions that a crash has left are waited for.
 #[test]
 fn one_that_is_still_starting_can_be_ended() {

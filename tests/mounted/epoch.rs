@@ -6,8 +6,10 @@ use harness::broker::Broker;
 use harness::cluster::READY_BOUND;
 use harness::tree::Random;
 use harness::{Cluster, run};
+use proto::log::kafka::{KafkaLog, KafkaSettings};
+use proto::log::{Log, Topic};
 use std::fs;
-use std::io::{Read, Seek, SeekFrom};
+use std::io::{Read, Seek, SeekFrom, Write};
 
 fn content(i: usize) -> Vec<u8> {
     Random::new(i as u64).bytes(i * 40_000)
@@ -61,6 +63,42 @@ fn a_mount_lives_through_the_loss_of_the_whole_log() {
     other.unmount().unwrap();
 
     a_snapshot_says_what_it_lacks(&mut cluster);
+}
+
+/// Kafka deletes a file's chunks while the server is stopped, as retention does.
+#[test]
+#[ignore = "needs Apache Kafka"]
+fn check_names_a_file_with_deleted_chunks_until_its_mount_repairs_it() {
+    let mut cluster = Cluster::start_with(&executable(), Broker::own_kafka).expect("the cluster starts");
+    let log = KafkaLog::connect(KafkaSettings::new(cluster.broker.bootstrap(), cluster.prefix())).unwrap();
+    cluster.user_add("ann").unwrap();
+    let mount = cluster.mount_with("ann", "timeout=180").unwrap();
+    let mut file = fs::File::create(mount.join("file")).unwrap();
+    file.write_all(b"overwritten").and_then(|()| file.sync_all()).and_then(|()| file.rewind()).unwrap();
+    cluster.stop_server().unwrap();
+    file.write_all(&content(50)).unwrap();
+    let syncing = std::thread::spawn(move || file.sync_all());
+    // The mount reports the outage only long after it has sent the write.
+    let is_offline = || cluster.mount_status(&mount).ok()?["client"]["offline_ms"].as_u64();
+    run::wait_for("the mount to miss the server", READY_BOUND, is_offline).unwrap();
+    let partition = 1;
+    let (_, end) = log.bounds(Topic::Chunks, partition).unwrap();
+    assert!(end > 0, "the first user's chunks are in partition {partition}");
+    log.trim(Topic::Chunks, partition, end).unwrap();
+
+    let mut begin = cluster.command("kfs-server");
+    harness::command::run(begin.args(["epoch", "--from"]).arg(cluster.data()), READY_BOUND).unwrap().done().unwrap();
+    let checked = cluster.server_command(&["check"]).run().unwrap();
+    assert!(checked.text().contains("UNREADABLE: \"/file\" of user ann"), "{checked:?}");
+
+    cluster.start_server().unwrap();
+    syncing.join().unwrap().unwrap();
+    // Later requests wait for the repair.
+    fs::create_dir(mount.join("later")).unwrap();
+    mount.unmount().unwrap();
+    let other = cluster.mount("ann").unwrap();
+    assert!(fs::read(other.join("file")).unwrap() == content(50));
+    other.unmount().unwrap();
 }
 
 /// Packs are all that has the content from before the epoch, so nothing heals them.

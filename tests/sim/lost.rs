@@ -23,7 +23,10 @@ fn inodes_that_get_one_number_around_a_lost_end_are_kept_apart() {
         works.extend((0..4).flat_map(file).chain([Step::SleepMs(20_000)]).chain((4..7).flat_map(file)));
         let clients =
             vec![vec![works], (0..4).map(|name| vec![Step::SleepMs(1400), Step::Create((2, name))]).collect()];
-        with_a_lost_end(seed, clients)
+        // Only machine version 1 gives a number out twice.
+        let mut plan = with_a_lost_end(seed, clients);
+        plan.servers.supports = 1;
+        plan
     };
     let (met, late) = (AtomicU64::new(0), AtomicU64::new(0));
     side_by_side(60, |seed| {
@@ -69,8 +72,9 @@ fn the_number_of_a_lost_file_may_be_a_directorys() {
     });
 }
 
-/// A file is written and its upload is lost. Whoever reads it gets an error.
-fn loses_an_upload(faults: Vec<Fault>) {
+/// A file's upload is lost, and so is the copy of its client, which has no journal. Whoever reads it gets an error.
+fn loses_an_upload(mut faults: Vec<Fault>) {
+    faults.extend(faults_at([(2050, What::ClientCrash { client: 0, for_ms: 100, busy: false })]));
     let at = (1, 0);
     let steps = vec![Step::Create(at), Step::Write(at, Content { offset: 0, len: 2000, fill: 1 })];
     let mut plan = Plan { clients: vec![vec![steps]], pace_ms: 0, inline_bytes: 100, faults, ..quiet(1) };

@@ -12,11 +12,14 @@
 
 mod acks;
 mod again;
+pub(super) mod attempts;
 pub(super) mod content;
 mod crowd;
 mod delegated;
+mod durability;
 mod flight;
 mod gather;
+pub(super) mod incomplete;
 mod kernel;
 mod line;
 mod ordered;
@@ -24,6 +27,7 @@ mod parked;
 mod pushes;
 mod recall;
 mod replace;
+mod retained;
 mod stored;
 mod timers;
 mod touch;
@@ -38,12 +42,15 @@ use super::promises::Promises;
 use super::{CallError, Invalidation, Known, Reply};
 use acks::Acks;
 use again::Again;
+use attempts::Attempts;
 use bytes::Bytes;
 use delegated::Delegated;
 use flight::{Append, Flights, RESEND_FIRST_MS, backoff_ms};
+use incomplete::IncompleteFiles;
 use kernel::KernelForgets;
 pub(crate) use line::is_written;
 use ordered::Ordered;
+use proto::chunk::ChunkName;
 use proto::message::{
     Answer, Each, Ended, Envelope, Extension, Mark, Op, Open, Outcome, Promise, Refusal, Request, Resource, SessionOp,
 };
@@ -51,6 +58,7 @@ use proto::planted::{Bug, planted};
 use proto::seal::SealError;
 use proto::{Epoch, Position, PushNo, RequestNo, SessionId, Time};
 use pushes::Pushes;
+use retained::Retained;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 pub(super) use stored::Stored;
@@ -148,6 +156,9 @@ pub(crate) struct Entry<W> {
     pub of_earlier: bool,
     /// It may have been applied there: see [`Request::done_in`].
     pub done_in: Option<SessionId>,
+    pub attempts: Attempts,
+    /// A server had acknowledged it before.
+    pub is_replay: bool,
     /// Rises with each request entered; the log has them in this order.
     pub order: u64,
     pub entered_ms: u64,
@@ -173,6 +184,8 @@ impl<W> Entry<W> {
             seen: None,
             of_earlier: false,
             done_in: None,
+            attempts: Attempts::default(),
+            is_replay: false,
             order: 0,
             entered_ms: now_ms,
             then: Vec::new(),
@@ -226,6 +239,14 @@ pub(crate) enum Action<W> {
     WantSession,
     /// [`Core::wants_content`] has something.
     WantContent,
+    /// A server has these changes on disk, so their copies can go.
+    Released(Vec<Entry<W>>),
+    /// [`Core::repair`] needs this chunk's content.
+    Repair(ChunkName),
+    /// The log has lost acknowledged changes, which are queued again.
+    Replaying {
+        changes: usize,
+    },
 }
 
 enum Phase {
@@ -268,6 +289,12 @@ pub(crate) struct Core<W> {
     /// A change may be under way that was not answered here, and so may be parked: most of the time none is, and none is looked for.
     may_have_asked: bool,
     ordered: Ordered<W>,
+    pub retained: Retained<W>,
+    pub incomplete: IncompleteFiles,
+    /// The highest order among replayed changes.
+    last_replay: u64,
+    /// Where the current session opened.
+    opened_at: Position,
     /// Requests in flight that are not upkeep.
     ordinary: usize,
     /// Sessions to be replaced by the next open, oldest first.
@@ -324,6 +351,10 @@ impl<W: Waiter> Core<W> {
             parked: BTreeMap::new(),
             may_have_asked: false,
             ordered: Ordered::default(),
+            retained: Retained::default(),
+            incomplete: IncompleteFiles::default(),
+            last_replay: 0,
+            opened_at: Position::default(),
             ordinary: 0,
             predecessors,
             lived: VecDeque::new(),
@@ -427,6 +458,7 @@ impl<W: Waiter> Core<W> {
             self.lost(now_ms, out);
         }
         match &flight.entry.op {
+            Op::Session(SessionOp::Renew) => self.renewed(now_ms, &flight.entry.payload, &payload, out),
             Op::Session(SessionOp::Repeat { .. }) => self.pushes.repeated(now_ms, answer.pushed),
             Op::Session(SessionOp::Confirm { pushes }) => self.confirmed(now_ms, pushes, out),
             Op::Session(SessionOp::Undelegated) => self.delegated.given_up(flight.entry.order),
@@ -591,6 +623,7 @@ impl<W: Waiter> Core<W> {
     pub(crate) fn close(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         self.release_all_held(now_ms, out);
         self.phase = Phase::Closed;
+        self.retained.take();
         self.promises.drop_all(self.seen);
         self.ordinary = 0;
         let flight = self.flight.take().into_values().map(|flight| flight.entry);
@@ -644,6 +677,9 @@ impl<W: Waiter> Core<W> {
             // Of a request that had to wait, nobody has said where it stands.
             let stands = (at.effect() == 0).then(|| at.of_change(number));
             let at = Position { index: at.index + u32::from(number), ..at };
+            if let Ok(outcome) = &result {
+                self.retain(now_ms, &entry, outcome, at);
+            }
             let (granted, continued) = (granted.clone(), continued.clone());
             let payload = payload.clone();
             let result = match result {

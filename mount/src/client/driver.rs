@@ -10,17 +10,19 @@
 mod appends;
 mod aside;
 mod connect;
+mod durability;
 mod group;
 mod inbox;
 mod inodes;
 mod reserve;
 mod submit;
 
+use super::core::incomplete::NO_SESSION;
 use super::core::{Action, Core, Entry, Journaled, SessionLimits, Trips, is_written};
 use super::journal::Journal;
 use super::patience::Patience;
 use super::promises::Promises;
-use super::status::{ClientStatus, Counters, Unanswered};
+use super::status::{ClientStatus, Counters, JournalStatus, Unanswered};
 use super::time::ServerTime;
 use super::transfer::Transfers;
 use super::trouble::LastTrouble;
@@ -275,6 +277,9 @@ impl Inner {
 
     pub(super) fn set_open(&self, ino: Ino) {
         self.act(|state, now_ms, _| {
+            if !state.open_inodes.contains_key(&ino) {
+                state.core.incomplete.reopened(ino);
+            }
             *state.open_inodes.entry(ino).or_default() += 1;
             state.core.set_open_inodes(now_ms, state.open_inodes.len());
         });
@@ -304,6 +309,7 @@ impl Inner {
         let (upload_bytes, download_bytes) = self.transfers.bytes();
         let state = self.state();
         let oldest = state.core.unanswered().map(|entry| entry.entered_ms).min();
+        let retained = state.core.retained.entries().filter(|entry| entry.journaled.is_some()).count();
         let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
         ClientStatus {
             user: self.config.user.to_string(),
@@ -320,7 +326,10 @@ impl Inner {
             download_bytes,
             promises: self.promises.held(),
             open_inodes: state.open_inodes.len(),
-            journal: self.journal.as_ref().map(|journal| journal.status()),
+            journal: self.journal.as_ref().map(|journal| {
+                let status = journal.status();
+                JournalStatus { entries: status.entries.saturating_sub(retained), ..status }
+            }),
             last_trouble: self.trouble.shown(now_ms),
             counters: Counters {
                 requests: load(&self.counters.requests),
@@ -354,6 +363,7 @@ impl Inner {
     }
 
     pub(super) async fn close(&self) {
+        self.wait_until_durable().await;
         if self.state().core.is_live() {
             let closed = self.submit(Op::Session(SessionOp::Close), Bytes::new(), self.terms());
             // If the server does not hear of it, the session expires by itself.
@@ -387,7 +397,7 @@ impl Inner {
             let mut state = self.state();
             let out = step(&mut state, now_ms, &mut actions);
             self.forget_shown(&mut state, now_ms, &actions);
-            self.note_refused(&actions);
+            self.note_outcomes(&actions);
             self.send(&mut state, now_ms, &mut actions);
             self.behind_since_ms.store(state.core.behind_since_ms(), Ordering::Relaxed);
             (out, state.wake_ms())
@@ -424,8 +434,8 @@ impl Inner {
         }
     }
 
-    /// The journal knows what is to be set aside before the server hears that its refusal has been taken.
-    fn note_refused(&self, actions: &[Action<Caller>]) {
+    /// The journal records refusals and releases before any request can let the server forget them.
+    fn note_outcomes(&self, actions: &[Action<Caller>]) {
         let Some(journal) = &self.journal else { return };
         for action in actions {
             if let Action::Done { entry, result: Err(error) } = action
@@ -433,6 +443,8 @@ impl Inner {
                 && why_set_aside(entry, journaled, error).is_some()
             {
                 journal.refused(journaled);
+            } else if let Action::Released(entries) = action {
+                entries.iter().filter_map(|entry| entry.journaled).for_each(|journaled| journal.applied(journaled));
             }
         }
     }
@@ -465,6 +477,9 @@ impl Inner {
             Action::Send { .. } | Action::NotSent(_) => {}
             Action::Done { entry, result } => self.done(entry, result),
             Action::Opened { ended, limited } => self.opened(ended, limited),
+            Action::Released(entries) => self.released(&entries),
+            Action::Repair(name) => self.repair(name),
+            Action::Replaying { changes } => self.replaying(changes),
             Action::Limited(of) => self.limited(of),
             Action::GiveBack(of) => self.give_back_room(of),
             Action::WantSession => self.wanted.notify_one(),
@@ -481,7 +496,11 @@ impl Inner {
 
     fn done(&self, entry: Entry<Caller>, result: Result<Reply, CallError>) {
         let is_known = !matches!(result, Err(CallError::Closed));
-        if is_known {
+        if let Ok(reply) = &result
+            && entry.is_retained(&reply.outcome)
+        {
+            self.keep_copy(&entry, &reply.outcome);
+        } else if is_known {
             if let (Some(journal), Some(journaled)) = (&self.journal, entry.journaled) {
                 match &result {
                     Err(error) => match why_set_aside(&entry, journaled, error) {
@@ -489,15 +508,28 @@ impl Inner {
                         None => journal.done(journaled),
                     },
                     // Others have removed the file before they could see this.
-                    Ok(Reply { outcome: Outcome::Entry(Attr { nlink: 0, .. }), .. })
-                        if is_written(&entry.op) && (entry.answered || journaled.is_adopted()) =>
-                    {
+                    Ok(reply) if entry.wrote_to_removed_file(&reply.outcome) => {
                         self.set_aside(journal, journaled, &entry.op, "the file has been removed".to_owned());
                     }
                     Ok(_) => journal.applied(journaled),
                 }
             }
-            self.transfers.quoted(&entry.op);
+            self.drop_content(&entry);
+            if let Err(error) = &result
+                && entry.is_replay
+            {
+                self.replay_failed(&entry, error);
+            }
+            #[cfg(feature = "simulation")]
+            if entry.only_in == Some(NO_SESSION) {
+                let (time, op) = (entry.time, &entry.op);
+                proto::simulation::seen(&proto::simulation::Seen::Entered {
+                    time,
+                    op,
+                    is_bound: true,
+                    is_local: false,
+                });
+            }
         }
         match &result {
             Ok(Reply { outcome: Outcome::Removed(gone), .. }) => self.lost_a_name(gone),
@@ -574,10 +606,11 @@ impl Inner {
     /// The results of ended sessions have been taken. From here on no server can tell a later mount what was applied in them; of
     /// those from before an epoch none ever could.
     fn forget(&self, ended: Vec<Ended>) {
-        if let Some(journal) = self.journal.as_ref().filter(|_| !ended.is_empty()) {
+        let known = ended.iter().filter(|ended| ended.known).map(|ended| ended.session);
+        let ended = self.state().core.retained.forgettable(known);
+        if let Some(journal) = &self.journal {
             journal.tell_applied();
         }
-        let ended: Vec<SessionId> = ended.into_iter().filter(|e| e.known).map(|e| e.session).collect();
         if !ended.is_empty() {
             self.enter(None, Op::Session(SessionOp::Forget { ended }), Bytes::new(), self.terms(), None);
         }
@@ -633,10 +666,14 @@ impl Inner {
 /// Why what was written under a lock is not sent in another session.
 const LOCK_LOST: &str = "the lock that protected the write was lost";
 
+/// Why a write is not sent: it would leave zeros in place of the earlier one.
+const EARLIER_WRITE_LOST: &str = "an earlier write to the file may be lost";
+
 /// Why a change that was not applied is kept beside the journals, if it is.
 fn why_set_aside(entry: &Entry<Caller>, journaled: Journaled, error: &CallError) -> Option<String> {
     match error {
         CallError::Closed => None,
+        _ if entry.only_in == Some(NO_SESSION) => Some(EARLIER_WRITE_LOST.to_owned()),
         // Nobody is left who could be told: what an earlier mount wrote is kept.
         _ if journaled.is_adopted() || entry.answered => Some(error.to_string()),
         // Whoever had the lock since may have written there as well.

@@ -1,4 +1,4 @@
-//! What is not known to be applied, kept on this machine: a crash of this
+//! Changes that are not known to be on a server's disk, kept on this machine: a crash of this
 //! process loses nothing that it has taken. Not synced to disk: power loss is what fsync is for.
 //!
 //! * One file per client in the journals' directory, held by a lock. A client
@@ -6,7 +6,7 @@
 //! * An entry says under which session and number it was sent last, before it is
 //!   sent: so a successor learns from the server whether it was applied.
 //! * Requests stand in the order in which they were entered; content that they
-//!   quote stands there from its upload until they are answered.
+//!   quote stands there from its upload until a server has them on disk.
 //! * What cannot be written is not journaled, and says so; nothing waits for it.
 
 mod aside;
@@ -18,7 +18,9 @@ mod tests;
 pub use aside::{SetAside, set_aside};
 
 use super::core::Journaled;
+use super::core::attempts::Attempts;
 use super::core::content::quotes;
+use super::core::incomplete::written_file;
 use super::status::JournalStatus;
 use super::{CallError, ConnectError, JournalConfig};
 use bytes::Bytes;
@@ -28,7 +30,7 @@ use proto::clock::Clock;
 use proto::message::{Ended, Op, Open};
 use proto::planted::{Bug, planted};
 use proto::seal::{Key, hash_of};
-use proto::{Position, RequestNo, SessionId, Time};
+use proto::{Ino, Position, RequestNo, SessionId, Time};
 use rustix::fs::{FlockOperation, StatVfs, flock, statvfs};
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
@@ -51,6 +53,9 @@ const CONFLICTS: &str = "conflicts";
 /// An own file larger than this is emptied as soon as nothing is pending.
 const EMPTY_ABOVE_BYTES: u64 = 1 << 20;
 
+/// An own file larger than this is rewritten once an eighth of it or less is in use.
+const COMPACT_ABOVE_BYTES: u64 = 16 << 20;
+
 /// How long after a failure the own file is not tried again.
 const MAKE_AGAIN_MS: i64 = 10_000;
 
@@ -69,6 +74,8 @@ struct State {
     /// By [`Journaled::file`]; the own one is missing if it could not be made.
     files: BTreeMap<u32, JournalFile>,
     next_entry: u64,
+    /// For each file, how many writes did not fit and are not on a server's disk yet.
+    unjournaled: BTreeMap<Ino, usize>,
     /// The session that the next record is sent under.
     session: Option<SessionId>,
     /// Why nothing new is journaled.
@@ -90,6 +97,10 @@ pub(super) struct AdoptedEntry {
     pub journaled: Journaled,
     /// Under which session and number it was sent last, if ever.
     pub sent: Option<(SessionId, RequestNo)>,
+    /// The attempts before that one.
+    pub earlier: Attempts,
+    /// See [`Request::follows_unjournaled`].
+    pub follows_unjournaled: bool,
     pub op: Op,
     pub payload: Bytes,
     pub time: Time,
@@ -107,6 +118,14 @@ pub(super) struct AdoptedEntry {
 }
 
 impl AdoptedEntry {
+    pub fn attempts(&self) -> Attempts {
+        let mut attempts = self.earlier.clone();
+        if let Some(last) = self.sent {
+            attempts.add(last);
+        }
+        attempts
+    }
+
     /// The last session that may have applied it without a note of that, given what the server tells of those that have `ended`: see
     /// [`proto::message::Request::done_in`].
     pub fn done_in(&self, ended: &[Ended]) -> Option<SessionId> {
@@ -209,7 +228,14 @@ impl Journal {
     pub(super) fn open(config: &JournalConfig, key: &Key, prefix: &str, clock: &Clock) -> (Journal, Adopted) {
         let (key, tag) = (key.clone(), tag_of(key, prefix));
         let own_path = config.dir.join(format!("{tag}-{}.{SUFFIX}", SessionId::random()));
-        let mut state = State { files: BTreeMap::new(), next_entry: 1, session: None, broken: None, make_at_ms: None };
+        let mut state = State {
+            files: BTreeMap::new(),
+            next_entry: 1,
+            unjournaled: BTreeMap::new(),
+            session: None,
+            broken: None,
+            make_at_ms: None,
+        };
         let mut adopted = Adopted::default();
         let made = make_dir(&config.dir).and_then(|()| state.adopt(&config.dir, &tag, &key, &mut adopted));
         // Later than all that it has adopted, whatever the clock says: the next one sends them in this order.
@@ -268,17 +294,66 @@ impl Journal {
         let mut state = self.state();
         let entry = state.next_entry;
         let quotes = quotes(op);
-        if state.files.get(&Journaled::OWN_FILE).is_some_and(|file| !file.has(&quotes)) {
+        let lacks_content = state.files.get(&Journaled::OWN_FILE).is_some_and(|file| !file.has(&quotes));
+        let follows_unjournaled = written_file(op).is_some_and(|ino| state.unjournaled.contains_key(&ino));
+        let request =
+            Request { entry, op: op.clone(), time, only_in, payload_hash: hash_of(payload), seen, follows_unjournaled };
+        let room = (payload.len() + 64 * quotes.len() + 4096) as u64;
+        if lacks_content
+            || self.write(&mut state, room, |file, key| file.add_request(key, request, payload, quotes)).is_none()
+        {
+            if let Some(ino) = written_file(op) {
+                *state.unjournaled.entry(ino).or_default() += 1;
+            }
             return None;
         }
-        let request = Request { entry, op: op.clone(), time, only_in, payload_hash: hash_of(payload), seen };
-        let room = (payload.len() + 64 * quotes.len() + 4096) as u64;
-        self.write(&mut state, room, |file, key| file.add_request(key, request, payload, quotes))?;
         state.next_entry += 1;
         Some(Journaled { file: Journaled::OWN_FILE, entry })
     }
 
-    /// Keeps uploaded content until the request that quotes it is answered. If it does not
+    /// A change that [`Journal::request`] did not take will not be sent again.
+    pub(super) fn unjournaled_done(&self, op: &Op) {
+        let Some(ino) = written_file(op) else { return };
+        let mut state = self.state();
+        if let Some(count) = state.unjournaled.remove(&ino).filter(|count| *count > 1) {
+            state.unjournaled.insert(ino, count - 1);
+        }
+        if let Some(file) = state.files.get_mut(&Journaled::OWN_FILE) {
+            file.drop_unquoted(&quotes(op));
+        }
+    }
+
+    /// Whether the uploads in flight may no longer fit, even after a rewrite.
+    pub(super) fn is_nearly_full(&self) -> bool {
+        let room = self.max_bytes / 16;
+        let is_full =
+            |file: &JournalFile| file.bytes() + room > self.max_bytes && file.live_bytes() + room > self.max_bytes / 2;
+        self.state().files.get(&Journaled::OWN_FILE).is_some_and(is_full)
+    }
+
+    /// Returns disk space while that is cheap. A busy mount always retains something, so its file is never emptied.
+    pub(super) fn compact(&self) {
+        let mut state = self.state();
+        let session = state.session;
+        if let Some(file) = state.files.get_mut(&Journaled::OWN_FILE)
+            && file.bytes() > COMPACT_ABOVE_BYTES
+            && file.live_bytes() <= file.bytes() / 8
+            && let Err(error) = file.rewrite(&self.key, session)
+        {
+            tracing::warn!("cannot compact {}: {error}", file.path().display());
+        }
+    }
+
+    /// Records that the server acknowledged a change, and the inode number that it assigned.
+    pub(super) fn acknowledged(&self, journaled: Journaled, assigned: Option<Ino>) {
+        if let Some(file) = self.state().files.get_mut(&journaled.file)
+            && let Err(error) = file.acknowledged(&self.key, journaled.entry, assigned)
+        {
+            tracing::warn!("cannot record an acknowledgement in {}: {error}", file.path().display());
+        }
+    }
+
+    /// Keeps uploaded content until the request that quotes it is over. If it does not
     /// fit (`false`), nothing but the log has it after a crash, as without a journal.
     pub(super) fn keep(&self, name: &ChunkName, sealed: &Bytes) -> bool {
         let is_short = |disk: StatVfs| disk.f_bavail.saturating_mul(disk.f_frsize) < self.leaves_bytes;
@@ -343,6 +418,8 @@ impl Journal {
     fn over(&self, journaled: Journaled, note: impl FnOnce(&mut JournalFile) -> io::Result<()>) {
         let mut state = self.state();
         let session = state.session;
+        // The file may hold the content of unjournaled writes.
+        let may_empty = state.unjournaled.is_empty();
         let Some(file) = state.files.get_mut(&journaled.file) else { return };
         if let Err(error) = note(file) {
             tracing::warn!("cannot record a reply in {}: {error}", file.path().display());
@@ -354,7 +431,8 @@ impl Journal {
             if let Some(file) = state.files.remove(&journaled.file) {
                 file.remove();
             }
-        } else if file.bytes() > EMPTY_ABOVE_BYTES
+        } else if may_empty
+            && file.bytes() > EMPTY_ABOVE_BYTES
             && let Err(error) = file.empty(&self.key, session)
         {
             tracing::warn!("cannot empty {}: {error}", file.path().display());
@@ -547,10 +625,12 @@ impl State {
             }
             let may_lack_notes_of = file.session().filter(|_| !file.is_whole());
             let number = Journaled::OWN_FILE + 1 + index as u32;
-            for Pending { request, sent, payload, is_refused } in requests {
+            for Pending { request, sent, earlier, payload, is_refused } in requests {
                 adopted.entries.push(AdoptedEntry {
                     journaled: Journaled { file: number, entry: request.entry },
                     sent: sent.filter(|(_, number)| *number != Journal::NOT_SENT),
+                    earlier,
+                    follows_unjournaled: request.follows_unjournaled,
                     op: request.op,
                     payload,
                     time: request.time,
@@ -563,6 +643,9 @@ impl State {
             }
             self.files.insert(number, file);
         }
+        let earlier = adopted.entries.iter().flat_map(|entry| entry.earlier.sessions());
+        let room = Open::MAX_PREDECESSORS - seen.len();
+        adopted.sessions.splice(..0, earlier.filter(|session| seen.insert(*session)).take(room));
         Ok(())
     }
 }

@@ -3,8 +3,7 @@
 //!
 //! * Uploaded bytes that no answered request quotes yet are bounded, and so are
 //!   bytes asked for and not yet served: a writer or reader waits.
-//! * Until then the content is kept, here or in the journal: should the log's epoch end
-//!   first, it is uploaded again.
+//! * Content stays here or in the journal until a server has it on disk, because the log can lose it.
 //! * Names that are asked for together travel together; asks for one chunk are one.
 //! * Nothing is handed on whose hash is not its name's.
 
@@ -64,6 +63,8 @@ const MAX_READS: usize = 4096;
 #[derive(Default)]
 pub(super) struct Transfers {
     uploads: Mutex<Uploads>,
+    /// Keeps new uploads in order while they wait for a checkpoint or a replay.
+    admission: tokio::sync::Mutex<()>,
     /// Held by the upload that is next to get room.
     turn: tokio::sync::Mutex<()>,
     room: Notify,
@@ -77,8 +78,7 @@ struct Uploads {
     /// On their way to the log, and how many had better be.
     appending: usize,
     window: Window,
-    /// Uploaded and not quoted by an answered request. Bounded by the buffers of those who
-    /// write: they hold the content too, until that answer.
+    /// Uploaded and not on a server's disk. Bounded by the writers' buffers and by the limit on retained changes.
     unquoted: HashMap<ChunkName, Unquoted>,
 }
 
@@ -163,7 +163,12 @@ impl Drop for Appending<'_> {
 
 /// Uploads sealed content; see [`super::Client::upload_chunk`].
 pub(super) async fn upload(inner: &Arc<Inner>, content: &SealedContent) -> Result<ChunkName, CallError> {
-    let name = upload_again(inner, content.sealed.clone(), content.hash).await?;
+    let reserved = {
+        let _admission = inner.transfers.admission.lock().await;
+        inner.wait_for_copy_space().await;
+        inner.transfers.reserve(inner, content.sealed.len() as u64).await?
+    };
+    let name = append(inner, reserved, content.sealed.clone(), content.hash).await?;
     if let Some(journal) = &inner.journal
         && journal.keep(&name, &content.sealed)
         && let Some(unquoted) = lock(&inner.transfers.uploads).unquoted.get_mut(&name)
@@ -175,7 +180,16 @@ pub(super) async fn upload(inner: &Arc<Inner>, content: &SealedContent) -> Resul
 
 /// [`upload`] of content that the journal holds already, and whose BLAKE3 is `hash`.
 pub(super) async fn upload_again(inner: &Arc<Inner>, sealed: Bytes, hash: [u8; 32]) -> Result<ChunkName, CallError> {
-    let mut reserved = inner.transfers.reserve(inner, sealed.len() as u64).await?;
+    let reserved = inner.transfers.reserve(inner, sealed.len() as u64).await?;
+    append(inner, reserved, sealed, hash).await
+}
+
+async fn append(
+    inner: &Inner,
+    mut reserved: Reserved<'_>,
+    sealed: Bytes,
+    hash: [u8; 32],
+) -> Result<ChunkName, CallError> {
     loop {
         let link = live(inner).await?;
         let upload = chunk::Uploader {
@@ -306,7 +320,30 @@ impl Transfers {
         self.turn.try_lock().is_err()
     }
 
-    /// A request was answered: what it quotes is no longer under way.
+    /// A write was acknowledged: its chunks leave the window, and their copies stay.
+    pub(super) fn acknowledged(&self, op: &Op) {
+        for name in quotes(op) {
+            let mut uploads = lock(&self.uploads);
+            let bytes = uploads.unquoted.get_mut(&name).map_or(0, |upload| std::mem::take(&mut upload.bytes));
+            uploads.bytes -= bytes;
+            self.room.notify_waiters();
+        }
+    }
+
+    /// Frees the window for a replay, which the writes that fill it have to wait for.
+    pub(super) fn reset_window(&self) {
+        let mut uploads = lock(&self.uploads);
+        let bytes: u64 = uploads.unquoted.values_mut().map(|upload| std::mem::take(&mut upload.bytes)).sum();
+        uploads.bytes -= bytes;
+        self.room.notify_waiters();
+    }
+
+    /// The content of an uploaded chunk, unless the journal has it.
+    pub(super) fn copy_of(&self, name: &ChunkName) -> Option<Bytes> {
+        lock(&self.uploads).unquoted.get(name)?.sealed.clone()
+    }
+
+    /// A request will not be sent again: drops the chunks that it references.
     pub(super) fn quoted(&self, op: &Op) {
         let names = quotes(op);
         if names.is_empty() {

@@ -14,7 +14,7 @@ use super::request::Asked;
 use super::rows::{Begin, DirentRow, InodeRow, Turn};
 use proto::message::{Delete, FileKind, Op, Outcome, Promise, Range, Refusal, RenameHow, Upload, WriteAt};
 use proto::planted::{Bug, planted};
-use proto::{Ino, Name, Position, SessionId};
+use proto::{Epoch, Ino, Name, Position, SessionId};
 
 /// Numbers that are remembered as taken, for one session: more than a mount has at hand.
 pub(super) const MAX_TAKEN: usize = 4096;
@@ -40,8 +40,14 @@ impl Again {
 
 impl Machine {
     pub(super) fn again(&self, turn: &mut Turn, id: SessionId, asked: &Asked) -> Option<Again> {
-        // After a log was lost, not even whom a session follows is known for sure.
-        let seen = asked.seen.filter(|seen| seen.epoch == self.live.epoch)?;
+        let seen = match asked.seen? {
+            seen if seen.epoch == self.live.epoch => seen,
+            // Positions in a lost log cannot be compared, but the mount has seen nothing of the epochs after it.
+            seen if seen.epoch < self.live.epoch && self.live.version >= 2 => {
+                Position { epoch: Epoch(seen.epoch.0 + 1), ..Position::default() }
+            }
+            _ => return None,
+        };
         let session = &self.live.sessions[&id];
         let mut own = session.lineage.clone();
         if let Some(done_in) = asked.done_in {
@@ -53,7 +59,8 @@ impl Machine {
 
     /// Whether a change of an earlier epoch names an inode by a number that another one has.
     pub(super) fn names_taken(&mut self, turn: &mut Turn, id: SessionId, asked: &Asked) -> bool {
-        if asked.local || asked.seen.is_none_or(|seen| seen.epoch >= self.live.epoch) {
+        // Clients also replay after a loss that no server has noticed, and so within one epoch.
+        if asked.local || asked.seen.is_none_or(|seen| seen.epoch >= self.live.epoch && self.live.version < 2) {
             return false;
         }
         let Some(session) = self.live.sessions.get_mut(&id) else { return false };

@@ -6,6 +6,7 @@
 //! memory grows with the largest namespace's inodes and chunks. A row that cannot be
 //! read is a violation and not a panic.
 
+pub(crate) mod files;
 mod history;
 mod sessions;
 mod tree;
@@ -104,7 +105,8 @@ pub fn check(machine: &Machine, kv: &mut dyn Kv, packed: &mut dyn FnMut(Namespac
 impl Check<'_> {
     /// That there are no rows but those of known tables, and no namespace without its row.
     fn tables(&mut self) {
-        const KNOWN: [u8; 20] = [
+        const KNOWN: &[u8] = &[
+            table::INODE_RANGES,
             table::CONTENT,
             table::CHUNK,
             table::DIRENT,

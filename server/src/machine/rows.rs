@@ -25,6 +25,8 @@ use std::collections::BTreeMap;
 
 /// The tables. The bytes are stored; they never change their meaning.
 pub(super) mod table {
+    /// The inode numbers that each live session's creates use.
+    pub const INODE_RANGES: u8 = b'A';
     pub const CONTENT: u8 = b'B';
     pub const CHUNK: u8 = b'C';
     pub const DIRENT: u8 = b'D';
@@ -271,7 +273,7 @@ impl NamespaceRow {
 
 /// An epoch can begin from a state that lacks what was applied last before: so many
 /// counters are left out, since a mount may have the inodes open that were given them.
-const EPOCH_SKIPS: u64 = 1 << 24;
+pub(super) const EPOCH_SKIPS: u64 = 1 << 24;
 
 pub(super) fn bytes_total() -> u64 {
     limits().bytes_total
@@ -549,7 +551,7 @@ impl<'a> Turn<'a> {
             }
             Some(ino) if self.exists(ino) || self.is_orphaned(ino) => return Err(Refusal::Exists),
             Some(ino) => ino,
-            None => self.next_inos(1)?,
+            None => self.next_session_ino()?,
         };
         self.inodes_used += 1;
         Ok(ino)
@@ -572,8 +574,8 @@ impl<'a> Turn<'a> {
         let key = namespace_key(self.namespace);
         let mut row: NamespaceRow = self.get(&key).ok_or(Refusal::Stale)?;
         if row.counted != self.at.epoch && !planted(Bug::EpochReusesNumbers) {
+            row.next = row.next.saturating_add(self.inodes_skipped_since(row.counted));
             row.counted = self.at.epoch;
-            row.next = row.next.saturating_add(EPOCH_SKIPS);
             self.put(&key, &row);
         }
         Ok(row)

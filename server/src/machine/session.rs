@@ -328,6 +328,7 @@ impl Machine {
 
         turn.by = id;
         turn.ensure_root(ticket.namespace, turn.time);
+        turn.reserve_inode_ranges();
         let root = turn.inode(Ino::root(ticket.namespace)).expect("the root was made before").attr;
         turn.reads_attr(&root);
         waits.extend(self.waits(&turn.reads, id));
@@ -437,6 +438,7 @@ impl Machine {
         let mut results = self.results(id, &session);
         bound_results(&mut results, RESULTS_BYTES);
         self.kept.forget(id);
+        turn.drop_inode_ranges(id);
         self.quotable_for_now(id);
         self.drop_delegations(id, &session.delegations);
         for promise in session.promises.keys() {

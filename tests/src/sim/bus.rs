@@ -310,7 +310,8 @@ impl Bus {
 
     /// The broker loses its disks, or those of some topics: all are there, and these begin anew.
     /// Who reads what must not be lost is told; others go on with what comes.
-    pub fn lose(&self, is_lost: impl Fn(Topic) -> bool) {
+    /// With `keeps_offsets` the partitions continue where they ended, as after retention.
+    pub fn lose(&self, is_lost: impl Fn(Topic) -> bool, keeps_offsets: bool) {
         let mut state = self.shared.state();
         let lost: BTreeSet<Topic> = Topic::ALL.into_iter().filter(|topic| is_lost(*topic)).collect();
         let told: Vec<&str> = lost.iter().map(|topic| topic.suffix()).collect();
@@ -319,6 +320,9 @@ impl Bus {
             std::mem::take(&mut state.partitions).into_iter().partition(|((topic, _), _)| lost.contains(topic));
         state.partitions = kept;
         let ends: BTreeMap<_, _> = gone.iter().map(|(place, partition)| (*place, partition.next())).collect();
+        for (place, end) in ends.iter().filter(|_| keeps_offsets) {
+            state.partitions.entry(*place).or_default().first = *end;
+        }
         state.has_lost(gone.into_values().flat_map(|partition| partition.records).collect());
         let is_upload = |event: &Event| matches!(event, Event::Deliver { record, .. } if record.topic == Topic::Chunks);
         state.lost_on_its_way = lost.contains(&Topic::Chunks) && state.events.values().any(is_upload);
@@ -340,12 +344,12 @@ impl Bus {
 
     /// Partitions lose the records with which they end: `len` says how many of a partition's there are. Gives where
     /// these end now. Who reads such a partition is told before anything else, others go on with what comes.
-    pub fn lose_ends(&self, mut len: impl FnMut(Topic) -> usize) -> BTreeMap<(Topic, u32), u64> {
+    pub fn lose_ends(&self, mut len: impl FnMut((Topic, u32)) -> usize) -> BTreeMap<(Topic, u32), u64> {
         let mut state = self.shared.state();
         let State { partitions, .. } = &mut *state;
         let (mut ends, mut gone) = (BTreeMap::new(), Vec::new());
         for (place, partition) in partitions.iter_mut() {
-            let left = partition.records.len().saturating_sub(len(place.0));
+            let left = partition.records.len().saturating_sub(len(*place));
             if left < partition.records.len() {
                 gone.extend(partition.records.drain(left..));
                 ends.insert(*place, partition.next());

@@ -23,7 +23,7 @@ use mount::client::ContentKeys;
 use proto::chunk::{ChunkName, ValuePurpose};
 use proto::frame::Frame;
 use proto::log::{Record, Topic};
-use proto::message::{Op, Refusal, Resource, Source, Upload};
+use proto::message::{Attr, Op, Outcome, Refusal, Resource, Source, Upload};
 use proto::{Epoch, Ino, Position, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,6 +50,10 @@ pub struct Known<'a> {
     pub power_goes: bool,
     /// Whether a server can have lost what it had applied and not brought to disk.
     pub may_lose: bool,
+    /// Whether clients can replay every change that the log has lost.
+    pub copies_survive: bool,
+    /// The machine version at the start.
+    pub version: u32,
     /// Whether nothing has gone wrong that a program may notice.
     pub is_calm: bool,
     /// Whether content was damaged or lost.
@@ -111,6 +115,9 @@ pub fn check(history: &Inner, known: &Known<'_>) -> Result<(), String> {
             return Ok(());
         }
         nothing_lost(view, &by_id, history, known.power_goes)?;
+        if known.copies_survive {
+            replayed(view, &by_id, history)?;
+        }
         history.synced.iter().try_for_each(|synced| writes.were_in_log(synced))
     })
 }
@@ -148,6 +155,20 @@ fn nothing_lost(view: &View<'_>, by_id: &ById, history: &Inner, power_goes: bool
         }
     }
     Ok(())
+}
+
+/// Every successful change that the log has lost was executed again.
+fn replayed(view: &View<'_>, by_id: &ById, history: &Inner) -> Result<(), String> {
+    let is_bound = |id: ChangeId| view.entered.iter().any(|entered| entered.id == id && entered.is_bound);
+    let is_owed = |applied: &&Applied| {
+        let is_moot =
+            matches!(&applied.result, Err(_) | Ok(Outcome::Accessed(_) | Outcome::Entry(Attr { nlink: 0, .. })));
+        applied.op.outlives_session() && !is_moot && !by_id.contains_key(&applied.id) && !is_bound(applied.id)
+    };
+    match history.applied.values().chain(history.lost.values()).find(is_owed) {
+        Some(lost) => Err(format!("client {} did not replay a lost change: {:?}", lost.id.client(), lost.op)),
+        None => Ok(()),
+    }
 }
 
 /// Nothing fails but for a fault that explains it.
@@ -264,7 +285,7 @@ fn views<'a>(history: &'a Inner, known: &Known<'_>) -> Vec<View<'a>> {
 }
 
 fn replay(view: &View<'_>, known: &Known<'_>) -> Result<Model, String> {
-    let mut model = Model::new(known.root);
+    let mut model = Model::new(known.root, known.version);
     let plain = |applied: &Applied| plain(applied, known.keys, known.chunks);
     let before = known.before.iter().map(|(at, applied)| (at, applied));
     for (at, applied) in before.chain(view.applied.iter().map(|(at, applied)| (at, *applied))) {

@@ -48,6 +48,9 @@ const STIRRED_FOR_US: u64 = 2_000_000;
 /// 1.3 s, and then once more for the rest.
 const ROOM_MS: u64 = 10_000;
 
+/// An idle client notices a new epoch and restores what was lost within this time.
+const RESTORES_WITHIN: Duration = Duration::from_secs(60);
+
 /// Records that no run of this size needs.
 const RECORDS: u64 = 30_000;
 
@@ -92,7 +95,7 @@ pub fn run(plan: &Plan, is_traced: bool) -> Report {
 
 /// [`run`], with a bug planted in the real code.
 pub fn run_with(plan: &Plan, is_traced: bool, bug: Option<Bug>) -> Report {
-    let template = template(plan.servers.count);
+    let template = template(plan.servers.count, plan.servers.supports);
     note_panics();
     let trace = Trace::new(is_traced);
     let simulation = Simulation::begin(plan.seed);
@@ -353,6 +356,9 @@ impl<'a> World<'a> {
         let cut_us = self.bus.cut_until_us().saturating_sub(self.bus.now_us());
         tokio::time::sleep(Duration::from_micros(cut_us)).await;
         self.servers.settle().await?;
+        if self.history.lock().log_lost.is_some() {
+            self.servers.look_after_for(RESTORES_WITHIN).await?;
+        }
         for client in &mut self.clients {
             let Some(life) = &client.life else { continue };
             let connected = life.client.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -372,7 +378,9 @@ impl<'a> World<'a> {
         let config = client_config(log, &self.template.credential, clock, None);
         let history = self.history.clone();
         let is_damaged = self.servers.may_have_lost();
-        let lost = history.files_with(|chunk| self.servers.has_lost_uploads() && self.bus.has_lost(chunk));
+        let copies_survive = self.plan.copies_survive();
+        let lost =
+            history.files_with(|chunk| !copies_survive && self.servers.has_lost_uploads() && self.bus.has_lost(chunk));
         let mut looking = node.spawn(&tokio::runtime::Handle::current(), async move {
             let client = Client::connect(config).await.map_err(|error| format!("cannot log in any more: {error}"))?;
             let fs = Fs::open_root(client.clone(), fs_config(), Path::new("/"), &patience()).await;
@@ -410,6 +418,8 @@ impl<'a> World<'a> {
             power_goes: self.plan.power_goes,
             // Of several, none need be ahead of the others in every partition.
             may_lose: self.plan.servers.count > 1 || self.plan.faults.iter().any(|fault| fault.what.takes_memory()),
+            copies_survive,
+            version: self.plan.servers.supports,
             is_calm: self.plan.is_calm(),
             may_lack_content: self.servers.has_flipped() || self.servers.has_lost_uploads(),
             may_lack_room: self.plan.may_lack_room(),
@@ -513,13 +523,13 @@ impl<'a> World<'a> {
                     Lost::Ends => {
                         let mut rng = Rng::new(self.plan.seed, "lost");
                         let most = *rng.pick(&[3, 10, 40]);
-                        self.bus.lose_ends(|topic| {
+                        self.bus.lose_ends(|(topic, _)| {
                             let loses = lost.takes(topic) && rng.chance(500);
                             if loses { rng.range(1, most) as usize } else { 0 }
                         })
                     }
                     _ => {
-                        self.bus.lose(|topic| lost.takes(topic));
+                        self.bus.lose(|topic| lost.takes(topic), lost.is_expiry());
                         BTreeMap::new()
                     }
                 };

@@ -346,6 +346,10 @@ impl History {
                     };
                     let life = inner.life(client_of(*time) as usize, moment);
                     let (id, is_bound, is_local) = (ChangeId::of(*time, op), *is_bound, *is_local);
+                    // A write behind one that is lost for good is withdrawn later.
+                    for earlier in inner.entered.iter_mut().filter(|earlier| is_bound && earlier.id == id) {
+                        earlier.is_bound = true;
+                    }
                     let operation = OPERATION.get();
                     inner.entered.push(Entered { moment, id, operation, writes, life, is_bound, is_local });
                 }

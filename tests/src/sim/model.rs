@@ -174,8 +174,9 @@ enum Verdict {
 }
 
 impl Model {
-    pub fn new(root: Ino) -> Model {
+    pub fn new(root: Ino, version: u32) -> Model {
         let mut model = Model::default();
+        model.marks.spans_epochs = version >= 2;
         model.inodes.insert(root.0, Inode::new(FileKind::Dir, 0o755));
         model.note(Position::default(), root.0);
         model

@@ -315,15 +315,23 @@ pub enum Lost {
     Uploads,
     /// The last records of some partitions.
     Ends,
+    /// Retention deletes all uploads, read or not. Offsets continue.
+    ExpiredUploads,
+    /// Retention empties `requests` as well.
+    Expired,
 }
 
 impl Lost {
+    pub fn is_expiry(self) -> bool {
+        matches!(self, Lost::ExpiredUploads | Lost::Expired)
+    }
+
     pub fn takes(self, topic: Topic) -> bool {
         match self {
             Lost::All => true,
             Lost::ButUploads => topic != Topic::Chunks,
-            Lost::Uploads => topic == Topic::Chunks,
-            Lost::Ends => topic.is_durable(),
+            Lost::Uploads | Lost::ExpiredUploads => topic == Topic::Chunks,
+            Lost::Ends | Lost::Expired => topic.is_durable(),
         }
     }
 }
@@ -570,6 +578,13 @@ impl Plan {
     pub fn converges_within(&self) -> Duration {
         let counts = self.clients.iter().flatten().flatten().filter(|step| matches!(step, Step::Count(_))).count();
         CONVERGES_WITHIN + EACH_COUNTS_WITHIN * counts as u32
+    }
+
+    /// Whether a client or the next epoch's server has every acknowledged change. With several servers, an epoch may
+    /// begin from one that lacks what another had reported on disk.
+    pub fn copies_survive(&self) -> bool {
+        let crashes = self.faults.iter().any(|fault| matches!(fault.what, What::ClientCrash { .. }));
+        self.servers.count == 1 && (!crashes || self.journal && !self.power_goes)
     }
 
     /// How many things could be left out.

@@ -539,6 +539,10 @@ impl Servers {
         }
     }
 
+    pub fn disk(&mut self, number: usize) -> &mut SimDisk {
+        &mut self.machines[number].disk
+    }
+
     pub fn has_flipped(&self) -> bool {
         self.has_flipped
     }

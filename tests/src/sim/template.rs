@@ -19,10 +19,11 @@ use proto::log::{REQUEST_PARTITIONS, Record, Topic};
 use proto::login::{DeviceCredential, DeviceSecret};
 use proto::message::UserName;
 use proto::simulation::{Node, Simulation, observe};
-use server::Tasks;
 use server::admin::Admin;
 use server::admin::users::UserSpec;
 use server::data::{Identity, epoch, init, join};
+use server::machine::MACHINE_VERSION;
+use server::{ServerConfig, Tasks};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -50,16 +51,17 @@ pub struct Home {
 /// Servers that a run can have.
 const MOST_SERVERS: usize = 3;
 
-/// The one of this process with so many servers; the same in every process.
-pub fn template(servers: u8) -> &'static Template {
-    static TEMPLATES: [OnceLock<Template>; MOST_SERVERS] = [const { OnceLock::new() }; MOST_SERVERS];
+/// The one of this process with so many servers at this machine version; the same in every process.
+pub fn template(servers: u8, version: u32) -> &'static Template {
+    const KINDS: usize = MOST_SERVERS * MACHINE_VERSION as usize;
+    static TEMPLATES: [OnceLock<Template>; KINDS] = [const { OnceLock::new() }; KINDS];
     let servers = usize::from(servers);
-    TEMPLATES[servers - 1].get_or_init(|| {
+    TEMPLATES[(version as usize - 1) * MOST_SERVERS + servers - 1].get_or_init(|| {
         // On a thread of its own: the caller's may be simulated already.
         let made = std::thread::spawn(move || {
             let _simulation = Simulation::begin(1);
             server::limits::set_limits(super::sound::SHORT);
-            runtime(0).block_on(make(servers))
+            runtime(0).block_on(make(servers, version))
         });
         made.join().expect("a cluster without faults can be made")
     })
@@ -80,7 +82,7 @@ fn set_private(file: &Path) {
     std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o600)).expect("one's own file");
 }
 
-async fn make(servers: usize) -> Template {
+async fn make(servers: usize, version: u32) -> Template {
     let (scratch, history) = (scratch(), History::default());
     let observer = history.clone();
     observe(move |seen| observer.observe(seen));
@@ -100,6 +102,7 @@ async fn make(servers: usize) -> Template {
         let (node, disk) = (Node::new(), SimDisk::new());
         let log = Arc::new(bus.log("server", node.clone()));
         let config = server_config(place, &disk, Clock::new(|| i128::from(BEGINNING_MS) * 1_000_000), true);
+        let config = ServerConfig { supports: version, ..config };
         let server = node.enter(|| Tasks::start(&config, log.clone())).expect("starts");
         while !server.is_ready() {
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -31,9 +31,12 @@ impl<W: Waiter> Core<W> {
     /// Chunks to be uploaded again before anything else can be sent; empty if there are none.
     pub(crate) fn wants_content(&self) -> BTreeSet<ChunkName> {
         match (&self.phase, &self.session, self.waiting.front()) {
-            (Phase::Live, Some((_, seal)), Some(entry)) => {
+            (Phase::Live, Some((session, seal)), Some(entry)) => {
                 let mut names = quotes(&entry.op);
-                let is_over = |name: &ChunkName| name.epoch != seal.epoch() || self.is_long_over(name.session);
+                let is_over = |name: &ChunkName| {
+                    let may_be_lost = name.epoch != seal.epoch() || entry.is_replay && name.session != *session;
+                    may_be_lost || self.is_long_over(name.session)
+                };
                 names.retain(|name| name.topic == Topic::Chunks && is_over(name));
                 names
             }

@@ -47,7 +47,8 @@ impl<W: Waiter> Core<W> {
     fn place_ahead(&self, op: &Op) -> Option<usize> {
         let Op::View(view) = op else { return None };
         let place = self.waiting.iter().position(|entry| !is_view(entry))?;
-        let inos = looked_at(view)?;
+        // The caches cannot apply a replayed change over a reply that lacks it.
+        let inos = looked_at(view).filter(|_| !self.is_replaying())?;
         let is_concerned = |entry: &Entry<W>| inos.iter().any(|ino| concerns(&entry.op, *ino));
         let is_free = !self.waiting.iter().any(is_concerned) || planted(Bug::ViewOvertakesAll);
         is_free.then_some(place)
@@ -61,6 +62,7 @@ impl<W: Waiter> Core<W> {
         while matches!(self.phase, Phase::Live)
             && !self.gathers(now_ms)
             && !self.holds_again()
+            && !self.waits_for_disk()
             && (self.ordinary < self.limits.window || self.owes_word())
             && (self.flight.have_room() || self.waiting.front().is_some_and(is_view))
             && self.next.0 - self.acks.floor().0 <= MAX_AHEAD
@@ -123,6 +125,10 @@ impl<W: Waiter> Core<W> {
         };
         self.next = number.next();
         self.flight_session = Some(*session);
+        if entry.op.outlives_session() {
+            entry.attempts.add((*session, number));
+            entry.then.iter_mut().for_each(|later| later.attempts.add((*session, number)));
+        }
         self.ordinary += usize::from(!is_upkeep(&entry.op));
         self.numbered_ms = now_ms;
         self.silent_since.get_or_insert(now_ms);

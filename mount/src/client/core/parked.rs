@@ -97,7 +97,10 @@ impl<W: Waiter> Core<W> {
     pub(super) fn ask_again(&mut self, entry: Entry<W>, out: &mut Vec<Action<W>>) {
         let order = self.order_ahead();
         out.push(Action::NotSent(entry.all().filter_map(|entry| entry.journaled).collect()));
-        for entry in entry.apart().rev() {
+        for mut entry in entry.apart().rev() {
+            if let Some(session) = self.session() {
+                entry.attempts.withdraw(session);
+            }
             self.waiting.push_front(Entry { order, asked_again: true, ..entry });
         }
     }

@@ -19,8 +19,7 @@ impl<W: Waiter> Core<W> {
             return Ok(());
         }
         self.leave_session(now_ms, out);
-        let record =
-            seal.open(&Open { predecessors: self.predecessors.clone(), delegable: self.delegated.delegable })?;
+        let record = seal.open(&Open { predecessors: self.sessions_to_name(), delegable: self.delegated.delegable })?;
         self.phase = Phase::Opening {
             hash: proto::frame::record_hash(&record),
             record: record.clone(),
@@ -120,6 +119,7 @@ impl<W: Waiter> Core<W> {
         for entry in again.into_iter().flat_map(Entry::apart).rev() {
             self.waiting.push_front(entry);
         }
+        self.recover(now_ms, answer.at, &ended, out);
         // What was answered under the delegations of another session is asked for like anything else.
         for entry in &mut self.waiting {
             (entry.local, entry.of_earlier) = (false, true);

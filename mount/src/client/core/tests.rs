@@ -306,6 +306,9 @@ impl Sim {
                 // There is one epoch here.
                 Action::WantContent => panic!("content of another epoch is wanted"),
                 Action::NotSent(_)
+                | Action::Released(_)
+                | Action::Repair(_)
+                | Action::Replaying { .. }
                 | Action::Opened { .. }
                 | Action::Invalidate(_)
                 | Action::Limited(_)

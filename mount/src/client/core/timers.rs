@@ -33,15 +33,16 @@ impl<W: Waiter> Core<W> {
     }
 
     pub fn renew(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
-        if now_ms < self.renewal_ms() {
+        if now_ms < self.renewal_ms().min(self.query_due_ms()) {
             return;
         }
         if !self.is_renewing() {
-            self.upkeep(now_ms, SessionOp::Renew, out);
+            let query = self.retained.query(now_ms);
+            self.send_renewal(now_ms, query, out);
         }
     }
 
-    fn is_renewing(&self) -> bool {
+    pub(super) fn is_renewing(&self) -> bool {
         self.flight.values().any(|flight| matches!(flight.entry.op, Op::Session(SessionOp::Renew)))
     }
 
@@ -78,7 +79,7 @@ impl<W: Waiter> Core<W> {
                 }
                 next = next.min(self.gathered_ms()).min(self.crowd_leaves_ms.unwrap_or(u64::MAX));
                 if !self.is_renewing() {
-                    next = next.min(self.renewal_ms());
+                    next = next.min(self.renewal_ms()).min(self.query_due_ms());
                 }
             }
         }

@@ -3,8 +3,9 @@
 
 use super::inbox;
 use super::*;
+use crate::client::core::attempts::Fate;
 use crate::client::core::content;
-use crate::client::journal::{Adopted, Turn};
+use crate::client::journal::{Adopted, AdoptedEntry, Turn};
 use crate::client::transfer;
 use proto::chunk::ChunkName;
 use proto::message::Answer;
@@ -79,13 +80,17 @@ pub(super) async fn connect(config: ClientConfig) -> Result<Handle, ConnectError
     let started = Instant::now();
     let promises = Arc::new(Promises::default());
     let (opened, first_open) = oneshot::channel();
+    let mut core = Core::new(Arc::clone(&promises), adopted.sessions.clone(), journal.is_some());
+    if let Some(journal) = &config.journal {
+        core.retained.fit_journal(journal.max_bytes);
+    }
     let inner = Arc::new_cyclic(|me| Inner {
-        promises: Arc::clone(&promises),
+        promises,
         shown: Shown::default(),
         forgetter: OnceLock::new(),
         me: me.clone(),
         state: Mutex::new(State {
-            core: Core::new(promises, adopted.sessions.clone(), journal.is_some()),
+            core,
             link: None,
             readers: Vec::new(),
             opened: Some(opened),
@@ -251,40 +256,13 @@ impl Inner {
     ) -> Result<JoinHandle<()>, ConnectError> {
         let Some(journal) = self.journal.clone() else { return Ok(task::spawn(async {})) };
         let mut sent = Vec::new();
-        for entry in adopted.entries {
-            if entry.is_refused {
-                self.set_aside(&journal, entry.journaled, &entry.op, "the server rejected the change".to_owned());
-                continue;
-            }
-            let fate = entry.sent.filter(|_| !planted(Bug::JournalResendsAll)).and_then(|(session, number)| {
-                let ended = ended.iter().find(|ended| ended.session == session && ended.known)?;
-                let answer = ended.results.iter().find(|(of, _)| *of == number).map(|(_, answer)| answer);
-                let is_decided = number <= ended.last && !answer.is_some_and(Answer::is_void);
-                is_decided.then(|| answer.and_then(Answer::refusal))
-            });
+        // Decided before the first wait, while `ended` describes the server's state.
+        let unapplied: Vec<AdoptedEntry> =
+            adopted.entries.into_iter().filter_map(|entry| self.settle_adopted(&journal, entry, &ended)).collect();
+        for mut entry in unapplied {
+            entry.op = self.with_content(&entry.op).await.map_err(|error| ConnectError::Left { error })?;
             let done_in = entry.done_in(&ended);
-            match fate {
-                // Applied; whoever waited for more than that is gone.
-                Some(None) => journal.done(entry.journaled),
-                Some(Some(refusal)) => {
-                    self.set_aside(&journal, entry.journaled, &entry.op, refusal.to_string());
-                }
-                // The lock that it was written under went with its session.
-                None if entry.only_in.is_some() => {
-                    self.set_aside(&journal, entry.journaled, &entry.op, LOCK_LOST.to_owned());
-                }
-                None => {
-                    let op = self.with_content(&entry.op).await.map_err(|error| ConnectError::Left { error })?;
-                    sent.push(self.submit_journaled(
-                        op,
-                        entry.payload,
-                        entry.time,
-                        entry.journaled,
-                        entry.seen,
-                        done_in,
-                    ));
-                }
-            }
+            sent.push(self.submit_journaled(entry, done_in));
         }
         self.act(|state, now_ms, actions| state.core.adopted(now_ms, actions));
         if !sent.is_empty() {
@@ -300,6 +278,39 @@ impl Inner {
             drop(turn);
         };
         Ok(task::spawn(finishing))
+    }
+
+    /// Retains an adopted change or saves it as a conflict. Returns it if it is to be sent instead.
+    fn settle_adopted(&self, journal: &Journal, entry: AdoptedEntry, ended: &[Ended]) -> Option<AdoptedEntry> {
+        let fate = Fate::of(entry.attempts().iter().filter(|_| !planted(Bug::JournalResendsAll)), ended);
+        let is_new_epoch = entry.seen.map(|seen| seen.epoch) != self.known().seen.map(|seen| seen.epoch);
+        let why = match fate {
+            _ if entry.is_refused => "the server had refused it".to_owned(),
+            Fate::Executed(answer) => match answer.and_then(Answer::refusal) {
+                Some(refusal) => refusal.to_string(),
+                None => {
+                    self.retain_adopted(journal, entry);
+                    return None;
+                }
+            },
+            // The lock that it was written under went with its session.
+            Fate::NotExecuted if entry.only_in.is_some() => LOCK_LOST.to_owned(),
+            Fate::NotExecuted if entry.follows_unjournaled && is_new_epoch => EARLIER_WRITE_LOST.to_owned(),
+            Fate::NotExecuted => return Some(entry),
+        };
+        self.set_aside(journal, entry.journaled, &entry.op, why);
+        None
+    }
+
+    fn retain_adopted(&self, journal: &Journal, adopted: AdoptedEntry) {
+        let attempts = adopted.attempts();
+        let AdoptedEntry { op, payload, time, journaled, seen, .. } = adopted;
+        let entry =
+            Entry { payload, time, journaled: Some(journaled), seen, attempts, ..Entry::own(op, self.now_ms()) };
+        match entry.is_retained(&Outcome::Done) {
+            true => self.act(|state, now_ms, _| state.core.retain_adopted(now_ms, entry)),
+            false => journal.done(journaled),
+        }
     }
 
     /// Uploads again what requests quote of an epoch that is over, whenever the core wants it.

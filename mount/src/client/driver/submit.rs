@@ -3,14 +3,24 @@
 use super::super::core::{Action, Entry, Journaled, Waiter};
 use super::super::{CallError, Known, Own, Reply, Terms};
 use super::{Inner, State};
+use crate::client::core::attempts::Attempts;
+use crate::client::core::incomplete::NO_SESSION;
+use crate::client::journal::AdoptedEntry;
 use bytes::Bytes;
 use proto::message::{Extension, Mark, Op, View};
-use proto::{Position, RequestNo, SessionId, Time};
+use proto::{RequestNo, SessionId};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 use tokio::sync::oneshot;
+
+/// What an earlier mount's journal says about a change.
+pub(super) struct Origin {
+    journaled: Journaled,
+    done_in: Option<SessionId>,
+    attempts: Attempts,
+}
 
 /// Who waits for an answer.
 pub(super) struct Caller {
@@ -150,21 +160,14 @@ impl Inner {
         })
     }
 
-    /// Submits what the journal already holds of an earlier mount, which had heard of that position. `done_in`: see
-    /// [`proto::message::Request`].
-    pub(super) fn submit_journaled(
-        &self,
-        op: Op,
-        payload: Bytes,
-        time: Time,
-        journaled: Journaled,
-        seen: Option<Position>,
-        done_in: Option<SessionId>,
-    ) -> Submitted {
+    /// Submits a change from an earlier mount's journal. `done_in`: see [`proto::message::Request`].
+    pub(super) fn submit_journaled(&self, entry: AdoptedEntry, done_in: Option<SessionId>) -> Submitted {
+        let attempts = entry.attempts();
+        let AdoptedEntry { op, payload, time, journaled, seen, .. } = entry;
         let (caller, submitted) = Submitted::new();
         let known = Some(Known { session: None, seen });
         let terms = Terms { time, only_in: None, local: None, known };
-        let (_, order) = self.enter(Some(caller), op, payload, terms, Some((journaled, done_in)));
+        let (_, order) = self.enter(Some(caller), op, payload, terms, Some(Origin { journaled, done_in, attempts }));
         Submitted { order, ..submitted }
     }
 
@@ -183,11 +186,14 @@ impl Inner {
         op: Op,
         payload: Bytes,
         mut terms: Terms,
-        adopted: Option<(Journaled, Option<SessionId>)>,
+        adopted: Option<Origin>,
     ) -> (bool, u64) {
         self.act(|state, now_ms, actions| {
             // What was done in an earlier session is judged by what was known then, and may be refused.
             let is_earlier = terms.known.is_some_and(|known| known.session != state.core.known().session);
+            if state.core.incomplete.rejects(&op) {
+                (terms.only_in, terms.local) = (Some(NO_SESSION), None);
+            }
             terms.local.take_if(|own| is_earlier || !self.stands(state, own, &op));
             self.take(state, now_ms, (waiter, op, payload), terms, adopted, actions)
         })
@@ -206,7 +212,7 @@ impl Inner {
         now_ms: u64,
         (waiter, op, payload): (Option<Caller>, Op, Bytes),
         Terms { time, only_in, local, known }: Terms,
-        adopted: Option<(Journaled, Option<SessionId>)>,
+        adopted: Option<Origin>,
         actions: &mut Vec<Action<Caller>>,
     ) -> (bool, u64) {
         let (local, under) = (local.is_some(), local.map_or(Vec::new(), |own| own.under));
@@ -214,8 +220,8 @@ impl Inner {
         let outlives_session = op.outlives_session();
         let now = state.core.known();
         let known = known.unwrap_or(now);
-        let done_in = adopted.and_then(|(_, done_in)| done_in);
-        let journaled = adopted.map(|(journaled, _)| journaled).or_else(|| {
+        let done_in = adopted.as_ref().and_then(|origin| origin.done_in);
+        let journaled = adopted.as_ref().map(|origin| origin.journaled).or_else(|| {
             let journal = self.journal.as_ref().filter(|_| outlives_session);
             journal.and_then(|journal| journal.request(&op, &payload, time, only_in, known.seen))
         });
@@ -239,6 +245,8 @@ impl Inner {
             seen: known.seen,
             of_earlier: known.session != now.session,
             done_in,
+            attempts: adopted.map(|origin| origin.attempts).unwrap_or_default(),
+            is_replay: false,
             order: 0,
             entered_ms: now_ms,
             then: Vec::new(),

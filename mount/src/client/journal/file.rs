@@ -8,13 +8,14 @@
 //! * A record that is cut off, or does not open, ends the file: what follows was
 //!   never told to be safe.
 
+use crate::client::core::attempts::Attempts;
 use crate::client::core::content::quotes;
 use bytes::Bytes;
 use proto::chunk::{ChunkName, SEALED_MAX_BYTES};
 use proto::log::MAX_RECORD_BYTES;
-use proto::message::Op;
+use proto::message::{Op, Upload};
 use proto::seal::{BLOB_OVERHEAD_BYTES, Key, hash_of, open_blob, open_blob_of, random, seal_blob, seal_blob_of};
-use proto::{Position, RequestNo, SessionId, Time};
+use proto::{Ino, Position, RequestNo, SessionId, Time};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,6 +65,13 @@ const COPIED_BYTES: usize = 64 << 10;
 /// How many answered requests are told in one record.
 const OVER_TOGETHER: usize = 256;
 
+/// Pairs in one [`Entry::Sent`] of a rewritten file, which keeps the record below [`MAX_SEALED_BYTES`].
+const SENT_TOGETHER: usize = 16_384;
+
+/// Set in an entry number of [`Entry::Sent`]: the request was acknowledged, and the pair holds the inode number that it
+/// was assigned, or 0. Version 1 skips unknown entry numbers, but would stop reading at a new kind of record.
+const ACKNOWLEDGED: u64 = 1 << 63;
+
 /// Content that nobody has quoted for this long is not waited for.
 const QUOTED_WITHIN: Duration = Duration::from_secs(120);
 
@@ -90,6 +98,9 @@ pub(super) struct Request {
     /// The highest position that the mount had heard of when it was entered.
     #[serde(default)]
     pub seen: Option<Position>,
+    /// An earlier write to the same file is not in the journal. If the log loses both, this one would leave a hole.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_unjournaled: bool,
 }
 
 /// A request that is not known to be applied.
@@ -97,6 +108,8 @@ pub(super) struct Pending {
     pub request: Request,
     /// Under which session and number it was sent last, if ever.
     pub sent: Option<(SessionId, RequestNo)>,
+    /// The attempts before that one.
+    pub earlier: Attempts,
     pub payload: Bytes,
     pub is_refused: bool,
 }
@@ -137,9 +150,21 @@ struct KeptRequest {
     quotes: BTreeSet<ChunkName>,
     /// As a record of its own tells.
     sent: Option<(SessionId, RequestNo)>,
+    earlier: Attempts,
+    /// See [`ACKNOWLEDGED`].
+    acknowledged: Option<RequestNo>,
     /// That is told in place, now and from then on.
     in_place: bool,
     is_refused: bool,
+}
+
+impl KeptRequest {
+    fn sent_as(&mut self, session: SessionId, number: RequestNo) {
+        let before = self.sent.replace((session, number));
+        if let Some(before) = before.filter(|(of, number)| *of != session && *number != super::Journal::NOT_SENT) {
+            self.earlier.add(before);
+        }
+    }
 }
 
 struct KeptContent {
@@ -333,7 +358,7 @@ impl JournalFile {
         let is_told = !together.is_empty() && self.append(key, &Entry::Sent(session, together), &[]).is_ok();
         for (entry, number) in numbers {
             match self.requests.get_mut(entry) {
-                Some(request) if is_told && !request.in_place => request.sent = Some((session, *number)),
+                Some(request) if is_told && !request.in_place => request.sent_as(session, *number),
                 _ => self.sent_in_place(key, *entry, session, *number)?,
             }
         }
@@ -354,6 +379,22 @@ impl JournalFile {
         plain.extend_from_slice(&number.0.to_le_bytes());
         let sealed = seal_blob(key, SENT_PURPOSE, &self.sent_data(entry), &plain);
         self.file.write_all_at(&sealed, at)
+    }
+
+    /// See [`ACKNOWLEDGED`].
+    pub(super) fn acknowledged(&mut self, key: &Key, entry: u64, assigned: Option<Ino>) -> io::Result<()> {
+        let (Some(request), Some(session)) = (self.requests.get_mut(&entry), self.session) else { return Ok(()) };
+        let note = RequestNo(assigned.map_or(0, |ino| ino.0));
+        request.acknowledged = Some(note);
+        self.append(key, &Entry::Sent(session, vec![(entry | ACKNOWLEDGED, note)]), &[]).map(drop)
+    }
+
+    pub(super) fn drop_unquoted(&mut self, names: &BTreeSet<ChunkName>) {
+        for name in names {
+            if self.contents.get(name).is_some_and(|content| content.quoted_by == 0) {
+                self.contents.remove(name);
+            }
+        }
     }
 
     /// The request is not to be sent again, and not over either.
@@ -406,9 +447,23 @@ impl JournalFile {
     pub(super) fn requests(&mut self, key: &Key) -> io::Result<Vec<Pending>> {
         let mut out = Vec::new();
         for (entry, kept) in &self.requests {
-            if let Some((Entry::Request(request), sent, payload)) = self.read(key, kept.place)? {
+            if let Some((Entry::Request(mut request), sent, payload)) = self.read(key, kept.place)? {
+                if let Some(RequestNo(assigned)) = kept.acknowledged {
+                    request.only_in = None;
+                    if let Op::Upload(Upload::Create { new, .. }) = &mut request.op
+                        && assigned != 0
+                    {
+                        new.ino = Some(Ino(assigned));
+                    }
+                }
                 let sent = self.open_sent(key, *entry, &sent).or(kept.sent);
-                out.push(Pending { request, sent, payload, is_refused: kept.is_refused });
+                out.push(Pending {
+                    request,
+                    sent,
+                    earlier: kept.earlier.clone(),
+                    payload,
+                    is_refused: kept.is_refused,
+                });
             }
         }
         Ok(out)
@@ -459,16 +514,25 @@ impl JournalFile {
             let place = copy.copy(self, content.place)?;
             copy.contents.insert(*name, KeptContent { place, quoted_by: content.quoted_by, since: content.since });
         }
-        let mut sent: BTreeMap<SessionId, Vec<(u64, RequestNo)>> = BTreeMap::new();
+        // Keyed by age first, so that each request's attempts are read back in order.
+        let mut sent: BTreeMap<(usize, SessionId), Vec<(u64, RequestNo)>> = BTreeMap::new();
         for (entry, request) in &self.requests {
             let place = copy.copy(self, request.place)?;
-            if let Some((session, number)) = request.sent {
-                sent.entry(session).or_default().push((*entry, number));
+            for (index, (session, number)) in request.earlier.iter().chain(request.sent).enumerate() {
+                sent.entry((index, session)).or_default().push((*entry, number));
             }
-            copy.requests.insert(*entry, KeptRequest { place, quotes: request.quotes.clone(), ..*request });
+            if let Some((session, note)) =
+                request.sent.map(|(session, _)| session).or(session).zip(request.acknowledged)
+            {
+                sent.entry((0, session)).or_default().push((entry | ACKNOWLEDGED, note));
+            }
+            let (quotes, earlier) = (request.quotes.clone(), request.earlier.clone());
+            copy.requests.insert(*entry, KeptRequest { place, quotes, earlier, ..*request });
         }
-        for (session, numbers) in sent {
-            copy.append(key, &Entry::Sent(session, numbers), &[])?;
+        for ((_, session), numbers) in sent {
+            for numbers in numbers.chunks(SENT_TOGETHER) {
+                copy.append(key, &Entry::Sent(session, numbers.to_vec()), &[])?;
+            }
         }
         fs::rename(path, &self.path)?;
         copy.path = self.path.clone();
@@ -489,6 +553,9 @@ impl JournalFile {
             }
         }
         copy.copy(self, request.place)?;
+        if let Some((session, note)) = self.session.zip(request.acknowledged) {
+            copy.append(key, &Entry::Sent(session, vec![(entry | ACKNOWLEDGED, note)]), &[])?;
+        }
         Ok(copy)
     }
 
@@ -542,7 +609,18 @@ impl JournalFile {
                 content.quoted_by += 1;
             }
         }
-        self.requests.insert(entry, KeptRequest { place, quotes, sent: None, in_place: false, is_refused: false });
+        self.requests.insert(
+            entry,
+            KeptRequest {
+                place,
+                quotes,
+                sent: None,
+                earlier: Attempts::default(),
+                acknowledged: None,
+                in_place: false,
+                is_refused: false,
+            },
+        );
     }
 
     /// Finds what the file holds, up to the first record that is not whole.
@@ -570,7 +648,9 @@ impl JournalFile {
                     self.sent_in = Some(session);
                     for (entry, number) in numbers {
                         if let Some(request) = self.requests.get_mut(&entry) {
-                            request.sent = Some((session, number));
+                            request.sent_as(session, number);
+                        } else if let Some(request) = self.requests.get_mut(&(entry & !ACKNOWLEDGED)) {
+                            request.acknowledged = Some(number);
                         }
                     }
                 }

@@ -73,7 +73,7 @@ fn what_was_not_answered_comes_back_in_order_with_where_it_was_sent() {
     drop(journal);
 
     let (next, adopted) = dir.open();
-    assert_eq!(adopted.sessions, [S2]);
+    assert_eq!(adopted.sessions, [S1, S2], "either may have executed the second change");
     let found: Vec<_> = adopted.entries.iter().map(|e| (e.op.clone(), e.sent, e.time.secs)).collect();
     assert_eq!(found, [(unlink("b"), Some((S2, RequestNo(1))), 9), (unlink("c"), None, 9)]);
     // It is held now: a third one finds nothing.
@@ -150,6 +150,8 @@ fn after_a_power_cut_a_change_may_have_been_done_in_the_last_session_that_has_wo
             only_in: None,
             seen: None,
             is_refused: false,
+            earlier: Attempts::default(),
+            follows_unjournaled: false,
             may_lack_notes_of: Some(S2),
             file_sent_in: Some(S1),
         };
@@ -396,4 +398,20 @@ fn a_journal_that_could_not_be_made_is_made_when_it_can() {
     drop(journal);
     let (_, adopted) = dir.open();
     assert_eq!((adopted.entries.len(), &adopted.sessions[..]), (1, &[S1][..]));
+}
+
+#[test]
+fn a_rewrite_keeps_attempts_and_acknowledgements() {
+    let dir = Dir::new();
+    let (journal, _) = dir.open();
+    journal.session(S2);
+    let locked = journal.request(&unlink("a"), &Bytes::new(), Time::default(), Some(S1), None).expect("fits");
+    let attempts = [(S2, RequestNo(7)), (S1, RequestNo(3))];
+    attempts.iter().for_each(|(session, number)| journal.sent(*session, &[(locked, *number)]));
+    journal.acknowledged(locked, None);
+    journal.state().files.get_mut(&locked.file).expect("exists").rewrite(&dir.key, Some(S1)).expect("rewrites");
+    drop(journal);
+    let entry = dir.open().1.entries.pop().expect("is adopted");
+    assert_eq!(entry.attempts().iter().collect::<Vec<_>>(), attempts);
+    assert_eq!(entry.only_in, None);
 }

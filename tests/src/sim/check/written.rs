@@ -79,7 +79,7 @@ impl<'a> Writes<'a> {
     fn of_spell(&self, spell: &Spell) -> Option<Vec<&'a Entered>> {
         let ended = spell.ended?;
         let is_void = |entered: &&Entered| match self.by_id.get(&entered.id) {
-            Some(at) => entered.is_local && !self.view.applied[at].local,
+            Some(at) => entered.is_local && !self.view.applied[at].local || self.view.gone.contains(&entered.id),
             None => entered.is_local || self.history.log_lost.is_some_and(|lost| lost > spell.begun),
         };
         let entered: Vec<&Entered> = self.entered(spell.client, spell.ino, (spell.begun, ended)).collect();

@@ -24,6 +24,8 @@ impl Mark {
 pub struct Marks {
     /// The request that is taken in.
     pub now: Mark,
+    /// Whether a change from an earlier epoch conflicts with what others did in later ones.
+    pub spans_epochs: bool,
     /// By inode, who changed its content or mode last.
     changed: BTreeMap<u64, Mark>,
     /// By directory and name, who put it there.
@@ -44,7 +46,11 @@ impl Marks {
     }
 
     fn is_since(&self, mark: &Mark, seen: Position) -> bool {
-        mark.at > seen && self.now.at.epoch == seen.epoch
+        self.is_after(mark.at, seen)
+    }
+
+    fn is_after(&self, at: Position, seen: Position) -> bool {
+        if self.now.at.epoch == seen.epoch { at > seen } else { self.spans_epochs && at.epoch > seen.epoch }
     }
 
     pub fn name(&mut self, dir: u64, name: &[u8]) {
@@ -123,7 +129,7 @@ impl Model {
             _ => None,
         };
         let refused = &self.marks.refused;
-        let is_behind = |at: Option<&Position>| at.is_some_and(|at| seen < *at && at.epoch == seen.epoch);
+        let is_behind = |at: Option<&Position>| at.is_some_and(|at| self.marks.is_after(*at, seen));
         let depends =
             |at: Option<&Position>| is_behind(at) && (is_unlink || replaces.is_some_and(|named| Some(&named) < at));
         match &applied.result {

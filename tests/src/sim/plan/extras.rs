@@ -1,7 +1,8 @@
 //! What is drawn on top of a plan that is whole without it. Each has draws of its own, so a seed that finds a planted bug without
 //! them goes on finding it.
 
-use super::{ANSWERING, Content, DIRS, Fault, How, NAMES, Place, Plan, Range, Step, What};
+use super::{ANSWERING, Content, DIRS, Fault, How, Lost, NAMES, Place, Plan, Range, Step, What};
+use crate::sim::bus::Unread;
 use crate::sim::rng::Rng;
 use std::collections::BTreeSet;
 
@@ -17,6 +18,7 @@ pub fn add(mut plan: Plan) -> Plan {
     if !plan.is_calm() {
         add_faults(&mut plan);
         crash_late(&mut plan);
+        add_retention(&mut plan);
         plan.faults.sort_by_key(|fault| fault.at_ms);
     }
     plan
@@ -128,4 +130,21 @@ fn crash_late(plan: &mut Plan) {
         let (at_ms, server) = (rng.range(12_000, latest_ms), rng.below(plan.servers.count.into()) as u8);
         plan.faults.push(Fault { at_ms, server, what });
     }
+}
+
+/// Retention deletes records while the servers lag or are down.
+fn add_retention(plan: &mut Plan) {
+    let mut rng = Rng::new(plan.seed, "retention");
+    let excludes = |fault: &Fault| fault.what.is_of_servers_that_differ() || matches!(fault.what, What::LogLost { .. });
+    if plan.faults.iter().any(excludes) || !rng.chance(80) {
+        return;
+    }
+    let (at_ms, lag_ms) = (rng.range(100, 4000), rng.range(100, 2500));
+    let lag = match rng.chance(500) {
+        true => What::ServerDeaf { unread: Unread::Uploads, for_ms: 3_000 },
+        false => What::ServerCrash { for_ms: 3_000 },
+    };
+    plan.faults.extend((0..plan.servers.count).map(|server| Fault { at_ms, server, what: lag.clone() }));
+    let lost = *rng.pick(&[Lost::ExpiredUploads, Lost::Expired]);
+    plan.faults.push(Fault { at_ms: at_ms + lag_ms, server: 0, what: What::LogLost { lost } });
 }

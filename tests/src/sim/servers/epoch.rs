@@ -71,7 +71,8 @@ impl Servers {
             from: None,
             is_ready: false,
             has_begun: false,
-            is_anyway: false,
+            // Retention may have deleted only what the server has on disk.
+            is_anyway: lost.is_expiry(),
             kept: BTreeMap::new(),
             lost,
         });
@@ -79,8 +80,10 @@ impl Servers {
 
     /// Whether content that no server had ingested may have gone, though requests quote it.
     pub fn has_lost_uploads(&self) -> bool {
-        let takes_some =
-            |lost| matches!(lost, Lost::Uploads | Lost::Ends) || lost == Lost::All && self.may_miss_uploads;
+        let takes_some = |lost| {
+            matches!(lost, Lost::Uploads | Lost::Ends | Lost::ExpiredUploads | Lost::Expired)
+                || lost == Lost::All && self.may_miss_uploads
+        };
         self.new_epoch.as_ref().is_some_and(|epoch| takes_some(epoch.lost)) || self.bus.has_lost_on_its_way()
     }
 
@@ -163,6 +166,9 @@ impl Servers {
             epoch.from = Some(number);
             // What the log still has is applied before the epoch begins.
             epoch.kept = if epoch.lost.takes(Topic::Requests) { kept } else { BTreeMap::new() };
+            if epoch.lost.is_expiry() {
+                epoch.kept.retain(|partition, kept| *kept < self.bus.first(Topic::Requests, *partition));
+            }
         }
         self.begin_epoch(number)
     }

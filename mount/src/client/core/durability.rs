@@ -1,0 +1,198 @@
+//! Retains each acknowledged change until a server has it on disk, and recovers what the log loses before that.
+//!
+//! * Renewals carry the queries and repairs, one at a time.
+//! * The reply to a new session's open decides which retained changes the server lacks. They are replayed in their
+//!   original order, and nothing overtakes them.
+//! * Changes that the server has are never replayed. Their lost chunks are repaired under the old names.
+
+use super::acks::MAX_AHEAD;
+use super::attempts::Fate;
+use super::incomplete::{NO_SESSION, written_file};
+use super::{Action, CallError, Core, Entry, Journaled, Waiter, is_written};
+use bytes::Bytes;
+use proto::chunk::ChunkName;
+use proto::durability::{ChunkState, Query, Report};
+use proto::message::{Answer, Attr, Ended, Op, Open, Outcome, SessionOp, Upload};
+use proto::{Position, PushNo, SessionId};
+use std::collections::BTreeSet;
+
+impl<W> Entry<W> {
+    /// Whether the core retains this request once it is acknowledged with `outcome`.
+    pub fn is_retained(&self, outcome: &Outcome) -> bool {
+        let is_atime = matches!(self.op, Op::Upload(Upload::Accessed { .. }));
+        self.op.outlives_session() && !is_atime && !self.wrote_to_removed_file(outcome)
+    }
+
+    /// Whether the file was removed before this write, which its program considers complete, reached it.
+    pub fn wrote_to_removed_file(&self, outcome: &Outcome) -> bool {
+        matches!(outcome, Outcome::Entry(Attr { nlink: 0, .. }))
+            && is_written(&self.op)
+            && self.journaled.is_some_and(|journaled: Journaled| self.answered || journaled.is_adopted())
+    }
+}
+
+impl<W: Waiter> Core<W> {
+    /// Retains a change from an adopted journal that an earlier session has applied.
+    pub(crate) fn retain_adopted(&mut self, now_ms: u64, entry: Entry<W>) {
+        self.retain(now_ms, &entry, &Outcome::Done, self.opened_at);
+    }
+
+    /// Asks for a checkpoint, if anything is retained.
+    pub(crate) fn request_checkpoint(&mut self) {
+        self.retained.hurry();
+        self.schedule_query();
+    }
+
+    /// Whether changes that the log has lost wait to be sent.
+    pub(crate) fn is_replaying(&self) -> bool {
+        self.waiting.iter().take_while(|entry| entry.order <= self.last_replay).any(|entry| entry.is_replay)
+    }
+
+    /// Completes [`Action::Repair`]. Without `content` the chunk stays lost.
+    pub(crate) fn repair(&mut self, now_ms: u64, name: ChunkName, content: Option<Bytes>, out: &mut Vec<Action<W>>) {
+        match content {
+            Some(content) if self.may_query() => self.send_renewal(now_ms, Some(Query::repairing(name, content)), out),
+            // The next report asks for it again.
+            Some(_) => {}
+            None => {
+                self.retained.forget_chunk(&name);
+                self.pump(now_ms, out);
+            }
+        }
+    }
+
+    pub(super) fn retain(&mut self, now_ms: u64, entry: &Entry<W>, outcome: &Outcome, at: Position) {
+        if !entry.is_retained(outcome) {
+            return self.note_released(entry);
+        }
+        let mut op = entry.op.clone();
+        if let (Op::Upload(Upload::Create { new, .. }), Outcome::Entry(attr)) = (&mut op, outcome) {
+            // Later changes and open files use this number.
+            new.ino = Some(attr.ino);
+        }
+        // The copy is bound to no session: a write under a lock was valid when the server acknowledged it.
+        let copy = Entry {
+            payload: entry.payload.clone(),
+            extension: entry.extension.clone(),
+            time: entry.time,
+            journaled: entry.journaled,
+            seen: entry.seen,
+            order: entry.order,
+            attempts: entry.attempts.clone(),
+            answered: true,
+            is_replay: true,
+            ..Entry::own(op, now_ms)
+        };
+        self.retained.add(now_ms, copy, at);
+        self.schedule_query();
+    }
+
+    /// Whether the next request waits for repairs or for a checkpoint.
+    pub(super) fn waits_for_disk(&self) -> bool {
+        // Other sessions wait for the changes that precede a confirmation.
+        let may_wait = |entry: &Entry<W>| entry.op.outlives_session() && entry.order > self.owed;
+        self.retained.is_verifying() || self.retained.is_full() && self.waiting.front().is_some_and(may_wait)
+    }
+
+    pub(super) fn query_due_ms(&self) -> u64 {
+        if self.next.0 - self.acks.floor().0 <= MAX_AHEAD { self.retained.query_due_ms() } else { u64::MAX }
+    }
+
+    pub(super) fn send_renewal(&mut self, now_ms: u64, query: Option<Query>, out: &mut Vec<Action<W>>) {
+        let payload = query.map(|query| query.encode()).unwrap_or_default();
+        self.number(now_ms, Entry { payload, ..Entry::own(Op::Session(SessionOp::Renew), now_ms) }, out);
+    }
+
+    /// Takes in the payloads of a renewal and of its reply.
+    pub(super) fn renewed(&mut self, now_ms: u64, query: &[u8], report: &[u8], out: &mut Vec<Action<W>>) {
+        if let Some(query) = Query::decode(query) {
+            // An older server never reports, so its acknowledgement has to do.
+            let assumed = || Report::new(u64::MAX, 0, vec![ChunkState::Durable; query.chunks.len()]);
+            let report = Report::decode(report).unwrap_or_else(assumed);
+            let released = self.retained.release(now_ms, &query.chunks, &report);
+            released.iter().for_each(|entry| self.note_released(entry));
+            out.extend((!released.is_empty()).then_some(Action::Released(released)));
+            out.extend(self.retained.next_missing().map(Action::Repair));
+        }
+        self.schedule_query();
+    }
+
+    /// The sessions that the next open names: those it replaces, after all others that may have executed a change.
+    pub(super) fn sessions_to_name(&self) -> Vec<SessionId> {
+        let mut named: BTreeSet<SessionId> = self.predecessors.iter().copied().collect();
+        let sessions = self.retained.entries().chain(self.unanswered()).flat_map(|entry| entry.attempts.sessions());
+        let room = Open::MAX_PREDECESSORS.saturating_sub(self.predecessors.len());
+        sessions.filter(|session| named.insert(*session)).take(room).chain(self.predecessors.iter().copied()).collect()
+    }
+
+    /// Compares all changes with the server's state, after a session has opened at `at`.
+    pub(super) fn recover(&mut self, now_ms: u64, at: Position, ended: &[Ended], out: &mut Vec<Action<W>>) {
+        self.opened_at = at;
+        self.incomplete.session_replaced(ended);
+        self.finish_executed(now_ms, ended, out);
+        let mut lost = Vec::new();
+        for entry in self.retained.take() {
+            let was_named = |session| ended.iter().any(|ended| ended.session == session);
+            let is_decided = entry.attempts.sessions().all(was_named);
+            match Fate::of(entry.attempts.iter(), ended) {
+                Fate::NotExecuted if is_decided => lost.push(Entry { entered_ms: now_ms, ..entry }),
+                // A duplicate of the lost record was executed, with another result.
+                Fate::Executed(Some(&Answer { result: Err(refusal), .. })) => {
+                    let error = CallError::Refused { refusal, at, order: entry.order, granted: Vec::new() };
+                    out.push(Action::Done { entry, result: Err(error) });
+                }
+                _ => self.retained.add(now_ms, entry, at),
+            }
+        }
+        if let Some(last) = lost.iter().map(|entry| entry.order).max() {
+            out.push(Action::Replaying { changes: lost.len() });
+            self.last_replay = self.last_replay.max(last);
+            lost.extend(self.waiting.drain(..));
+            lost.sort_by_key(|entry| entry.order);
+            self.waiting = lost.into();
+        }
+        let needed = self.retained.sessions();
+        for entry in &mut self.waiting {
+            if let Op::Session(SessionOp::Forget { ended }) = &mut entry.op {
+                ended.retain(|session| !needed.contains(session));
+            } else if self.incomplete.rejects(&entry.op) {
+                entry.only_in = Some(NO_SESSION);
+            }
+        }
+        self.wake_at(self.retained.query_due_ms());
+    }
+
+    /// Completes the waiting changes that a session before the last one has executed after all.
+    fn finish_executed(&mut self, now_ms: u64, ended: &[Ended], out: &mut Vec<Action<W>>) {
+        for entry in std::mem::take(&mut self.waiting) {
+            let earlier = entry.attempts.iter().filter(|(session, _)| Some(*session) != self.flight_session);
+            let Fate::Executed(answer) = Fate::of(earlier, ended) else {
+                self.waiting.push_back(entry);
+                continue;
+            };
+            let result = match answer {
+                Some(answer) if !matches!(answer.result, Ok(Outcome::Each(_))) => answer.result.clone(),
+                _ => answer.and_then(Answer::refusal).map_or(Ok(Outcome::Done), Err),
+            };
+            let answer = Answer::bare(answer.map_or(self.opened_at, |answer| answer.at), PushNo(0), result);
+            self.finish(now_ms, Entry { local: false, ..entry }, answer, Bytes::new(), out);
+        }
+    }
+
+    fn note_released(&mut self, entry: &Entry<W>) {
+        let attempt = entry.attempts.last().filter(|(session, _)| Some(*session) == self.session());
+        if let Some((ino, attempt)) = written_file(&entry.op).zip(attempt) {
+            self.incomplete.released(ino, attempt);
+        }
+    }
+
+    fn may_query(&self) -> bool {
+        self.is_live() && self.query_due_ms() < u64::MAX && !self.is_renewing()
+    }
+
+    fn schedule_query(&mut self) {
+        if self.query_due_ms() < self.wake_ms && self.may_query() {
+            self.wake_at(self.query_due_ms());
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Files that have lost an acknowledged write for good, as when an epoch begins from a backup.
+//!
+//! A later write would leave a hole in its place, which reads as zeros. So writes to such a file fail until it is
+//! opened again.
+
+use super::attempts::{Attempt, Fate};
+use proto::message::{Ended, Op, Upload};
+use proto::{Ino, SessionId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Files remembered in each set. The lowest inode numbers, which are the oldest files, go first.
+const MAX_FILES: usize = 16_384;
+
+/// A write that is bound to this session fails without being sent.
+pub(crate) const NO_SESSION: SessionId = SessionId([0; 16]);
+
+#[derive(Default)]
+pub(crate) struct IncompleteFiles {
+    /// Each file's last write in the current session of which the client has no copy.
+    released: BTreeMap<Ino, Attempt>,
+    incomplete: BTreeSet<Ino>,
+}
+
+impl IncompleteFiles {
+    pub fn rejects(&self, op: &Op) -> bool {
+        written_file(op).is_some_and(|ino| self.incomplete.contains(&ino))
+    }
+
+    /// The file's first handle was opened.
+    pub fn reopened(&mut self, ino: Ino) {
+        self.incomplete.remove(&ino);
+    }
+
+    pub fn add(&mut self, ino: Ino) {
+        if self.incomplete.len() == MAX_FILES {
+            self.incomplete.pop_first();
+        }
+        self.incomplete.insert(ino);
+    }
+
+    pub(super) fn released(&mut self, ino: Ino, attempt: Attempt) {
+        if self.released.len() == MAX_FILES {
+            self.released.pop_first();
+        }
+        let last = self.released.entry(ino).or_insert(attempt);
+        *last = attempt.max(*last);
+    }
+
+    pub(super) fn session_replaced(&mut self, ended: &[Ended]) {
+        for (ino, attempt) in std::mem::take(&mut self.released) {
+            if matches!(Fate::of([attempt], ended), Fate::NotExecuted) {
+                self.add(ino);
+            }
+        }
+    }
+}
+
+pub(crate) fn written_file(op: &Op) -> Option<Ino> {
+    match op {
+        Op::Upload(Upload::Write { ino, .. }) => Some(*ino),
+        _ => None,
+    }
+}

@@ -1,0 +1,132 @@
+//! A simulated cluster with one server that a test drives step by step, for faults that need an exact order.
+
+use super::bus::{Bus, Net};
+use super::cluster::{BEGINNING_MS, client_clock, client_config, fs_config, patience, runtime};
+use super::disk::SimDisk;
+use super::plan::{Lost, Plan, What};
+use super::rng::Rng;
+use super::servers::{Later, Servers};
+use super::sound::SHORT;
+use super::template::{Template, scratch, template};
+use super::trace::Trace;
+use mount::client::{Client, ClientConfig};
+use mount::fs::Fs;
+use proto::log::{REQUEST_PARTITIONS, Topic};
+use proto::simulation::{Node, Simulation};
+use server::limits::{Limits, limits, set_limits};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The partition of the template's only user.
+const PARTITION: u32 = 1 % REQUEST_PARTITIONS;
+
+pub struct Script {
+    bus: Bus,
+    servers: Servers,
+    template: &'static Template,
+    journals: tempfile::TempDir,
+}
+
+/// A mount, which is killed when this is dropped.
+pub struct Mount {
+    pub fs: Fs,
+    node: Node,
+}
+
+/// A copy of the server's disk.
+pub struct Backup(SimDisk);
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        self.node.kill();
+    }
+}
+
+impl Script {
+    /// Runs `test` in virtual time at a machine version. The server checkpoints once a minute, unless a client asks.
+    pub fn run<T>(version: u32, test: impl AsyncFnOnce(&mut Script) -> T) -> T {
+        let template = template(1, version);
+        let mut plan = Plan::draw(0);
+        (plan.servers.count, plan.servers.supports, plan.servers.upkeep_ms) = (1, version, 30_000);
+        let (_simulation, before) = (Simulation::begin(0), limits());
+        set_limits(Limits { checkpoint_every: Duration::from_secs(60), ..SHORT });
+        let result = runtime(0).block_on(async {
+            let (net, now_ms) = (Net { delay_us: 500, ..Net::default() }, (template.ends_us / 1000) as i64);
+            let bus = Bus::new(net, Rng::new(0, "net"), BEGINNING_MS + now_ms, true, Trace::new(false));
+            bus.preload(&template.firsts, &template.records);
+            tokio::spawn(bus.clone().run());
+            let servers = Servers::new(bus.clone(), template, &plan);
+            let mut script = Script { bus, servers, template, journals: scratch() };
+            script.recover().await;
+            let result = test(&mut script).await;
+            script.servers.end();
+            result
+        });
+        set_limits(before);
+        result
+    }
+
+    /// Mounts on machine `number`, whose journal outlives the mount.
+    pub async fn mount(&self, number: u32, configure: impl FnOnce(&mut ClientConfig)) -> Mount {
+        let node = Node::new();
+        let log = Arc::new(self.bus.log(&format!("client{number}"), node.clone()));
+        let clock = client_clock(&self.bus, number, Arc::default());
+        let mut config = client_config(log, &self.template.credential, clock, Some(&self.journal_dir(number)));
+        configure(&mut config);
+        let mounting = node.spawn(&tokio::runtime::Handle::current(), async {
+            let client = Client::connect(config).await.expect("logs in");
+            Fs::open_root(client, fs_config(), Path::new("/"), &patience()).await.expect("opens the root")
+        });
+        Mount { fs: mounting.await.expect("mounts"), node }
+    }
+
+    pub fn journal_dir(&self, number: u32) -> PathBuf {
+        self.journals.path().join(number.to_string())
+    }
+
+    /// Begins a server fault. A server that it stops stays down until [`Script::recover`].
+    pub fn fault(&mut self, what: &What) {
+        self.servers.begin(0, what);
+    }
+
+    pub fn backup(&mut self) -> Backup {
+        Backup(self.servers.disk(0).copy())
+    }
+
+    /// Stops the server and replaces its disk.
+    pub fn restore(&mut self, backup: Backup) {
+        self.servers.end();
+        *self.servers.disk(0) = backup.0;
+    }
+
+    pub fn lose(&mut self, lost: Lost) {
+        self.bus.lose(|topic| lost.takes(topic), lost.is_expiry());
+        self.servers.log_is_lost(lost);
+    }
+
+    /// Loses all of `chunks`, and no administrator reacts.
+    pub fn lose_uploads_unnoticed(&self) {
+        self.bus.lose(|topic| topic == Topic::Chunks, false);
+    }
+
+    /// The end of the user's partition of `requests`.
+    pub fn end(&self) -> u64 {
+        self.bus.end(Topic::Requests, PARTITION)
+    }
+
+    /// Loses the requests from offset `end` on.
+    pub fn truncate(&mut self, end: u64) {
+        let count = (self.end() - end) as usize;
+        self.bus.lose_ends(|place| if place == (Topic::Requests, PARTITION) { count } else { 0 });
+        self.servers.log_is_lost(Lost::Ends);
+    }
+
+    /// Brings the server back, in a new epoch if the log has lost records.
+    pub async fn recover(&mut self) {
+        // Lets the tasks of a killed server release its files.
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        self.servers.carry_out(0, Later::Start).expect("the server starts");
+        self.servers.settle().await.expect("the server becomes ready");
+    }
+}
