@@ -285,7 +285,7 @@ impl Inner {
         let fate = Fate::of(entry.attempts().iter().filter(|_| !planted(Bug::JournalResendsAll)), ended);
         let is_new_epoch = entry.seen.map(|seen| seen.epoch) != self.known().seen.map(|seen| seen.epoch);
         let why = match fate {
-            _ if entry.is_refused => "the server had refused it".to_owned(),
+            _ if entry.is_refused => "the server rejected the change".to_owned(),
             Fate::Executed(answer) => match answer.and_then(Answer::refusal) {
                 Some(refusal) => refusal.to_string(),
                 None => {
