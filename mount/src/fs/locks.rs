@@ -1,17 +1,12 @@
-//! Locks: what programs ask for, in the order that makes them worth something.
+//! Acquires and releases file locks, and orders them with reads and writes.
 //!
-//! * Before a lock is given up everything written to the file is answered for, so whoever gets it
-//!   next sees that.
-//! * Where the file's content is delegated, nobody else has locks on it: they are answered for here, and sent behind that.
-//!   Whoever wants one there waits until the content is given back, and that is behind all that was sent. For that they wait
-//!   a lease long at most, so a lock that would leave late is asked for instead.
-//! * A lock is reported only when the kernel's pages of the file are not older than it. Caches are
-//!   right by then: what was pushed before it has been acted on.
-//! * What is written while somebody here has a lock on the file may be applied only in the session that has the
-//!   lock. When that session is lost the content is set aside, and the open files that the lock was taken through
-//!   fail until they are opened again.
-//! * A caller that has given up is not waited for; what becomes of its request is seen to behind its back,
-//!   and later calls on the file wait for that.
+//! * An unlock waits until the file's writes are acknowledged, so the next holder sees them.
+//! * Locks on a delegated file complete locally. A recall waits one lease period at most, so a lock whose request
+//!   cannot be sent at once waits for the server instead.
+//! * A lock call returns only after stale pages have left the kernel's cache.
+//! * A write under a lock is valid only in the lock's session. If that session ends, the data is saved as a conflict,
+//!   and the handles that held the lock fail.
+//! * An abandoned request finishes in the background. Later lock calls on the file wait for it.
 
 mod loss;
 

@@ -206,7 +206,8 @@ fn covering(overlay: &[(u64, Bytes)], offset: u64, len: u32, size: impl FnOnce()
 
 fn slice(block: &Bytes, from: u32, len: u32) -> Result<Bytes, FsError> {
     part(block, from, len).ok_or_else(|| {
-        let reason = format!("{} bytes where {} are quoted", block.len(), u64::from(from) + u64::from(len));
+        let reason =
+            format!("the chunk has {} bytes, but the extent needs {}", block.len(), u64::from(from) + u64::from(len));
         FsError::Sealed { what: "content", reason }
     })
 }

@@ -104,7 +104,7 @@ async fn merge_all(chunks: Weak<Chunks>) {
         let Some(submitted) = merge else { continue };
         let sent = Instant::now();
         if let Err(error) = submitted.await {
-            tracing::debug!("small extents stay as they are: {error}");
+            tracing::debug!("could not merge small extents; the file is unchanged: {error}");
         }
         sleep(PAUSES * sent.elapsed()).await;
     }

@@ -85,8 +85,8 @@ impl Locks {
                 ino,
                 pid,
                 path,
-                "a lock was lost with its session: the process gets EIO on that open file until it opens it again, \
-                 and what it had written there and was not answered for is set aside"
+                "a file lock was lost because its session ended; the process gets EIO until it reopens the file, \
+                 and its unacknowledged writes are saved as conflicts"
             );
         };
         proto::task::spawn_on(runtime, async move {

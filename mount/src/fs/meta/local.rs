@@ -250,7 +250,7 @@ async fn take_answers(meta: Weak<Meta>) {
                 Err(error.into())
             }
             Err(error) => {
-                tracing::warn!("what was done here could not be done on the server: {error}");
+                tracing::warn!("a change that completed locally failed on the server: {error}");
                 if waits.is_none() {
                     meta.locals.refused(&touched, &error);
                     report(&error);

@@ -100,7 +100,7 @@ impl Fs {
 fn parsed(value: &[u8]) -> Result<Option<Acl>, FsError> {
     let (version, entries) = value.split_first_chunk().ok_or(FsError::BadAcl)?;
     if u32::from_le_bytes(*version) != VERSION {
-        return Err(FsError::Unsupported("an access control list of another version"));
+        return Err(FsError::Unsupported("this ACL format version"));
     }
     if !entries.len().is_multiple_of(ENTRY_BYTES) {
         return Err(FsError::BadAcl);

@@ -24,7 +24,7 @@ impl fmt::Display for Unsent {
         let Unsent { what, is_kept } = self;
         match is_kept {
             true => write!(f, "not sent, kept in the journal for the next mount: {what}"),
-            false => write!(f, "not sent, and in no journal, so it is lost: {what}"),
+            false => write!(f, "not sent and not in the journal, so it is lost: {what}"),
         }
     }
 }
@@ -87,7 +87,7 @@ mod tests {
             in_words(changes, written, path_of).iter().map(ToString::to_string).collect()
         };
         let (kept, lost) =
-            ("not sent, kept in the journal for the next mount: ", "not sent, and in no journal, so it is lost: ");
+            ("not sent, kept in the journal for the next mount: ", "not sent and not in the journal, so it is lost: ");
         assert_eq!(
             words(&[removal("a\n", true), removal("b", false)], &[(Ino(7), 5)]),
             [

@@ -33,7 +33,7 @@ impl Fs {
         match xattrs.iter().find(|(n, _)| n == name) {
             Some((_, value)) => Ok(value.clone()),
             // Then `ls -l` asks of no other file.
-            None if name == LABEL => Err(FsError::Unsupported("a label that was not set")),
+            None if name == LABEL => Err(FsError::Unsupported("reading an unset SELinux label")),
             None => Err(FsError::NoAttribute),
         }
     }
@@ -110,6 +110,6 @@ fn may_be(name: &[u8]) -> Result<(), FsError> {
     match NAMESPACES.into_iter().find_map(|namespace| name.strip_prefix(namespace)) {
         Some(b"") => Err(FsError::BadFlags),
         Some(_) => Ok(()),
-        None => Err(FsError::Unsupported("such an extended attribute")),
+        None => Err(FsError::Unsupported("this extended attribute namespace")),
     }
 }

@@ -502,7 +502,7 @@ async fn take_answers(writer: Weak<Writer>, file: Arc<File>) {
             let _ = through.send(failure.take().map_or(Ok(()), Err));
         }
         if let Some(failure) = &failure {
-            tracing::warn!(ino = file.ino.0, error = %failure, "written content is lost");
+            tracing::warn!(ino = file.ino.0, error = %failure, "write-back failed, so the file lacks data that was written to it");
             writer.kernel.inval_pages(file.ino);
         }
         let mut state = file.state();
