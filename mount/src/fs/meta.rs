@@ -17,7 +17,7 @@ mod remote;
 mod stamps;
 
 pub use cache::{CachedEntry, Found, Known, covering};
-pub use content::content_view;
+pub use content::{Mapped, content_view};
 pub use large::Look;
 pub use listing::{PAGE_ENTRIES, Page, page_view};
 pub use local::Done;

@@ -5,7 +5,7 @@ use crate::error::FsError;
 use crate::fs::chunks::Chunks;
 use crate::fs::context::Part;
 use crate::fs::lookahead::{Lookahead, ReadPattern};
-use crate::fs::meta::Meta;
+use crate::fs::meta::{Mapped, Meta};
 use crate::fs::write::{File, FileHandle, Writer};
 use bytes::Bytes;
 use proto::planted::{Bug, planted};
@@ -110,7 +110,8 @@ impl FileReader {
         self.meta.reshaped(handle.ino(), patience).await?;
         let (mut at, mut window) = (offset, SEEK_FIRST_BYTES);
         while at < end {
-            let (size, parts) = self.meta.content(handle.ino(), at, at.saturating_add(window), patience).await?;
+            let Mapped { size, parts, .. } =
+                self.meta.content(handle.ino(), at, at.saturating_add(window), patience).await?;
             window = (window * 8).min(SEEK_WINDOW_BYTES);
             for part in parts {
                 let (is_hole, len) = match part {
@@ -147,8 +148,8 @@ impl FileReader {
                 }
                 written = self.written(file, offset, len, patience).await?;
             }
-            let (size, parts) =
-                self.meta.content(file.ino(), offset, offset.saturating_add(len.into()), patience).await?;
+            let Mapped { size, parts, .. } =
+                self.meta.consistent_content(file.ino(), offset, offset.saturating_add(len.into()), patience).await?;
             // The map may have what came behind it (later writes, also of others, or a cut), or another end to append at.
             let is_as_it_was = || !self.writer.is_in_doubt(file) && written.as_of == file.as_of();
             let is_elsewhere = written.overlay.is_empty() && offset.saturating_add(len.into()) <= size;

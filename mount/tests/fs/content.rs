@@ -1,6 +1,7 @@
 //! Reading and writing.
 
 mod doubt;
+mod fragmented;
 
 use crate::locks::SlowKernel;
 use crate::place::{ME, Place, patience};

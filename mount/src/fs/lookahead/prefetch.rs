@@ -164,11 +164,11 @@ impl Lookahead {
             let patience = Patience::within(lookahead.context.config().close_timeout);
             while let Some(range) = unknown.pop_front() {
                 // What cannot be fetched ahead will be asked for, and then says why.
-                let Ok((_, parts)) = lookahead.meta.content(ino, range.start, range.end, &patience).await else {
+                let Ok(mapped) = lookahead.meta.content(ino, range.start, range.end, &patience).await else {
                     break;
                 };
                 // One answer mostly tells of the next places too.
-                unknown = lookahead.load_known(ino, parts, unknown);
+                unknown = lookahead.load_known(ino, mapped.parts, unknown);
             }
             pattern.sequence().is_map_asked = false;
         });

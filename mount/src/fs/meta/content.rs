@@ -2,64 +2,130 @@
 
 use super::Meta;
 use super::stamps::Life;
-use crate::client::{Patience, Reply, Submitted};
+use crate::client::{CallError, Patience, Reply, Submitted};
 use crate::error::FsError;
 use crate::fs::context::{ExtentMap, Part};
 use bytes::Bytes;
 use proto::message::{Attr, Op, Outcome, View};
 use proto::{Ino, Position};
+use std::ops::Range;
+use tokio::time::Instant;
 
 /// Extents asked for when a file is opened: most files have fewer.
 const OPEN_EXTENTS: u32 = 64;
 /// Extents asked for at once: 128 MiB of a file written in sequence.
 const READ_EXTENTS: u32 = 256;
-/// So often a map that takes several answers is begun anew because the file has changed between them. Then the read goes on
-/// with parts of several versions, or it would never end while another mount writes.
-const MAP_AGAIN: u32 = 4;
+/// How often a range is fetched before giving up on getting all its pages from one version.
+const MAP_ATTEMPTS: u32 = 16;
+/// The most pages of an extent map that are requested together.
+const BATCH_PAGES: usize = 256;
+
+/// The extents of a range of a file.
+pub struct Mapped {
+    /// The file's size on the server.
+    pub size: u64,
+    pub parts: Vec<Part>,
+    /// The parts come from more than one version of the file.
+    is_mixed: bool,
+}
 
 impl Meta {
-    /// The file's size on the server, and what makes up `from..to` before its end.
-    pub async fn content(
+    /// The extents of `from..to`, cut at the end of the file. Each was current at some time during the call.
+    pub async fn content(&self, ino: Ino, from: u64, to: u64, patience: &Patience) -> Result<Mapped, FsError> {
+        self.map_range(ino, from..to, &mut Vec::new(), patience).await
+    }
+
+    /// Like [`Self::content`], but all extents belong to one version of the file.
+    pub async fn consistent_content(
         &self,
         ino: Ino,
         from: u64,
         to: u64,
         patience: &Patience,
-    ) -> Result<(u64, Vec<Part>), FsError> {
+    ) -> Result<Mapped, FsError> {
+        let (started, mut page_starts) = (Instant::now(), Vec::new());
+        let mut previous: Option<Mapped> = None;
+        for _ in 0..MAP_ATTEMPTS {
+            let mapped = self.map_range(ino, from..to, &mut page_starts, patience).await?;
+            if !mapped.is_mixed {
+                return Ok(mapped);
+            }
+            // The same extents twice: the changes were appends or outside the range.
+            if let Some(unchanged) = previous.filter(|previous| mapped.parts.starts_with(&previous.parts)) {
+                return Ok(unchanged);
+            }
+            previous = Some(mapped);
+        }
+        tracing::warn!(
+            ino = ino.0,
+            "a read failed because another mount kept changing the file; retry, or use a file lock"
+        );
+        Err(CallError::TimedOut { waited: started.elapsed() }.into())
+    }
+
+    /// Maps a range from the cache or page by page, and replaces `page_starts` with the offsets for a retry.
+    ///
+    /// The pages at `page_starts` are requested together. No other mount's write comes between those in one record.
+    async fn map_range(
+        &self,
+        ino: Ino,
+        Range { start: from, end: to }: Range<u64>,
+        page_starts: &mut Vec<u64>,
+        patience: &Patience,
+    ) -> Result<Mapped, FsError> {
         if let Some(content) = self.cache.content(self.context.promises(), ino, from, to)
             && let Ok(parts) = content.parts
         {
-            return Ok((content.size, parts));
+            return Ok(Mapped { size: content.size, parts, is_mixed: false });
         }
-        // Asked page by page; kept here too, for the case that nothing is promised.
+        let mut batch = self.request_pages(ino, std::mem::take(page_starts));
+        // Collected here as well, because the cache keeps nothing without a lease.
         let mut map = ExtentMap::default();
-        let (mut next, mut version, mut again) = (from, None, 0);
+        let (mut next, mut version, mut is_mixed) = (from, None, false);
         loop {
-            let reply = self.context.view(View::Extents { ino, from: next, limit: READ_EXTENTS }, patience).await?;
+            // Of the requested pages that leave no gap, the last one reaches furthest.
+            let usable = batch.partition_point(|(start, _)| *start <= next);
+            let requested = batch.drain(..usable).next_back();
+            let (start, reply) = match requested {
+                Some((start, submitted)) => (start, self.context.client().wait(submitted, patience).await??),
+                None => (next, self.context.view(extents_view(ino, next), patience).await?),
+            };
             let Outcome::Extents { attr, extents, end } = &reply.outcome else {
                 return Err(FsError::WrongAnswer { op: "read" });
             };
             let size = attr.size;
             self.kernel.promised_or_leaves(ino, &reply);
-            let has_changed = version.replace(attr.version).is_some_and(|before| before != attr.version);
-            if has_changed && again < MAP_AGAIN {
-                self.learn_extents(next, reply);
-                (map, next, version, again) = (ExtentMap::default(), from, None, again + 1);
-                continue;
+            is_mixed |= version.replace(attr.version).is_some_and(|before| before != attr.version);
+            let reached = map.learn(start, extents, *end);
+            if page_starts.len() + 2 <= BATCH_PAGES {
+                // Pages of a retry overlap by half, so they still join after writes have split some extents.
+                page_starts.push(start);
+                page_starts.extend(extents.get(extents.len() / 2).map(|middle| middle.offset.max(start)));
             }
-            let reached = map.learn(next, extents, *end);
-            let stuck = reached <= next;
-            self.learn_extents(next, reply);
+            self.learn_extents(start, reply);
             let to = to.min(size);
             if from >= to {
-                return Ok((size, Vec::new()));
+                return Ok(Mapped { size, parts: Vec::new(), is_mixed: false });
             }
             match map.parts(from, to) {
-                Ok(parts) => return Ok((size, parts)),
-                Err(_) if stuck => return Err(FsError::WrongAnswer { op: "read" }),
-                Err(_) => next = reached,
+                Ok(parts) => return Ok(Mapped { size, parts, is_mixed }),
+                Err(_) if reached <= start => return Err(FsError::WrongAnswer { op: "read" }),
+                Err(_) => next = next.max(reached),
             }
         }
+    }
+
+    /// Requests the pages at these offsets together, in rising order.
+    fn request_pages(&self, ino: Ino, mut starts: Vec<u64>) -> Vec<(u64, Submitted)> {
+        if starts.is_empty() {
+            return Vec::new();
+        }
+        starts.sort_unstable();
+        starts.dedup();
+        let submitted =
+            self.context.client().look_ahead(starts.iter().map(|start| extents_view(ino, *start)).collect());
+        self.context.client().somebody_waits();
+        starts.into_iter().zip(submitted).collect()
     }
 
     /// Takes an answer about extents into the caches, with the content that came along.
@@ -103,6 +169,10 @@ impl Meta {
         self.cache.learn(self.context.promises(), reply, |l| before = l.content_changed(attr, change));
         self.kernel.pages_follow(attr.ino, before, attr.version);
     }
+}
+
+fn extents_view(ino: Ino, from: u64) -> View {
+    View::Extents { ino, from, limit: READ_EXTENTS }
 }
 
 /// Asks for what opening a file takes.
