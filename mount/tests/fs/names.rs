@@ -200,3 +200,37 @@ async fn attributes_and_extended_attributes_are_kept() {
     let below = place.fs_at("/g").await;
     assert_eq!(below.lookup(ROOT, b"s", &p).await.expect("is there").ino, sub.ino);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listing_keeps_an_entry_that_another_mount_renames() {
+    let place = Place::in_memory().await;
+    let (fs, other, p) = (place.fs().await, place.fs().await, &patience());
+    let mut names = [b"a", b"b", b"c", b"d"];
+    names.sort_by_key(|name| proto::message::Cursor::of(&proto::Name::new(*name).expect("a name")));
+    // The rename moves the last entry to a position that the listing has passed.
+    let [new, first, second, old] = names;
+    for (case, is_cached, looks_up) in [("fetched", false, true), ("cached", true, true), ("invalidated", true, false)]
+    {
+        let dir = other.mkdir(ME, ROOT, case.as_bytes(), 0o755, p).await.expect("makes").ino;
+        for name in [first, second, old] {
+            other.symlink(ME, dir, name, b"target", p).await.expect("makes");
+        }
+        if is_cached {
+            all_names(&fs, dir).await;
+        }
+        let handle = fs.opendir(dir);
+        let start = fs.readdir(handle, 0, true, p).await.expect("lists");
+        let offset = start.iter().find(|entry| entry.name == first).expect("is listed").offset;
+
+        other.rename((dir, old), (dir, new), RenameHow::Replace, p).await.expect("renames");
+        if looks_up {
+            fs.lookup(dir, old, p).await.expect_err("is renamed");
+        }
+        let rest = fs.readdir(handle, offset, true, p).await.expect("lists");
+        assert_eq!(rest.iter().map(|entry| &entry.name[..]).collect::<Vec<_>>(), [second, old], "{case}");
+        assert_eq!(rest[1].stat.as_ref().expect("was requested").covering, None, "the kernel must not cache it");
+
+        let rewound = fs.readdir(handle, 0, true, p).await.expect("lists");
+        assert_eq!(rewound[2..].iter().map(|entry| &entry.name[..]).collect::<Vec<_>>(), [new, first, second]);
+    }
+}

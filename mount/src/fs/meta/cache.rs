@@ -351,6 +351,11 @@ impl Cache {
         self.inner().stamps.life(promises, &Promise::Content(ino))
     }
 
+    /// The current life of the lease on a directory.
+    pub fn dir_lease(&self, promises: &Promises, dir: Ino) -> Option<Life> {
+        self.inner().stamps.life(promises, &Promise::Dir(dir))
+    }
+
     /// All extended attributes of an inode, if they are known to be right; so are these attributes.
     pub fn xattrs(&self, promises: &Promises, attr: &Attr) -> Option<Xattrs> {
         self.inner().xattrs(promises, attr)

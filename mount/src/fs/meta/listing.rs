@@ -1,6 +1,8 @@
 //! Fetches pages of directory listings and caches them.
 
 use super::Meta;
+use super::cache::CachedEntry;
+use super::stamps::Life;
 use crate::client::{Patience, Reply};
 use crate::error::FsError;
 use bytes::Bytes;
@@ -15,6 +17,8 @@ pub struct Page {
     after: u64,
     entries: Vec<Listed>,
     end: bool,
+    /// The lease on the directory under which the entries were read.
+    lease: Option<Life>,
 }
 
 impl Page {
@@ -44,18 +48,40 @@ impl Meta {
         self.learn_page(offset, reply)
     }
 
+    /// The current lease on a directory. It lasts through this mount's changes and ends with another mount's.
+    pub fn dir_lease(&self, dir: Ino) -> Option<Life> {
+        self.cache.dir_lease(self.context.promises(), dir)
+    }
+
+    /// Whether another mount may have changed the directory since the page was read.
+    pub fn is_outdated(&self, dir: Ino, page: &Page) -> bool {
+        page.lease.is_none() || page.lease != self.dir_lease(dir)
+    }
+
+    /// Makes a page of cached entries. Returns `None` if the attributes of one have been evicted.
+    pub fn page_of(&self, after: u64, entries: Vec<CachedEntry>, end: bool, lease: Option<Life>) -> Option<Page> {
+        let listed = |CachedEntry { name, ino, attr, .. }| {
+            Some(Listed { name, attr: attr.or_else(|| self.cache.attr_once(ino))?, target: None })
+        };
+        Some(Page { after, entries: entries.into_iter().map(listed).collect::<Option<_>>()?, end, lease })
+    }
+
     /// Takes in what stands behind an offset.
     pub fn learn_page(&self, offset: u64, reply: Reply) -> Result<Page, FsError> {
         let after = cursor_behind(offset);
         let Outcome::Listing(listing) = &reply.outcome else {
             return Err(FsError::WrongAnswer { op: "readdir" });
         };
-        self.cache.learn(self.context.promises(), &reply, |l| l.page(after.as_ref(), listing));
+        let mut lease = None;
+        self.cache.learn(self.context.promises(), &reply, |l| {
+            l.page(after.as_ref(), listing);
+            lease = l.dir_lease(listing.dir.ino);
+        });
         self.learn_targets(listing);
         match reply.outcome {
             // A page without entries that is not the end would be asked for for ever.
             Outcome::Listing(Listing { entries, end, .. }) => {
-                Ok(Page { after: offset, end: end || entries.is_empty(), entries })
+                Ok(Page { after: offset, end: end || entries.is_empty(), entries, lease })
             }
             _ => unreachable!("matched above"),
         }
@@ -127,7 +153,7 @@ mod tests {
         let mut entries: Vec<Listed> = (0..10).map(|i| listed(&format!("n{i}"))).collect();
         entries.sort_by_key(Listed::cursor);
         let hashes: Vec<u64> = entries.iter().map(|e| e.cursor().hash).collect();
-        let mut page = Page { after: 0, entries, end: false };
+        let mut page = Page { after: 0, entries, end: false, lease: None };
         assert_eq!(page.behind(0).map(<[Listed]>::len), Some(10));
         assert_eq!(page.behind(hashes[3]).map(<[Listed]>::len), Some(6));
         // An offset between two entries, as after a removal, loses and repeats nothing.

@@ -7,6 +7,9 @@
 //! next one while it is on its way. It also knows where it has been told that
 //! nothing follows: a listing that was given at once shows one moment, and its
 //! last call, which finds nothing, costs nothing.
+//!
+//! When another mount changes the directory, a listing finishes its current page unchanged. Switching to newer
+//! entries would lose one that was renamed to a position which the listing has passed.
 
 use super::attrs::Stat;
 use crate::client::Patience;
@@ -46,6 +49,8 @@ pub struct DirHandle {
 #[derive(Default)]
 struct Place {
     page: Option<Arc<Page>>,
+    /// The source of the last call's entries: `page`, or a copy from the cache.
+    served: Option<Arc<Page>>,
     /// Where a listing that goes through the handle has been told that nothing follows: it says so again, whatever has
     /// come since, until it begins anew.
     end: Option<u64>,
@@ -132,8 +137,17 @@ impl Fs {
         let mut offset = if offset < Cursor::FIRST { 0 } else { offset };
         let (mut was_known, mut asking) = (true, None);
         let volume = self.volume(handle.dir);
+        let served = handle.place().served.take();
+        if offset == 0 {
+            // A fresh start sees the directory afresh.
+            handle.place().page = None;
+        } else if let Some(page) = served.filter(|page| volume.meta().is_outdated(handle.dir, page))
+            && let Some(entries) = self.page_entries(handle, &page, offset, stats)
+        {
+            return Ok(entries);
+        }
         loop {
-            if let Some(cached) = self.cached_entries(handle.dir, offset, stats) {
+            if let Some(cached) = self.cached_entries(handle, offset, stats) {
                 if begins {
                     volume.lookahead().walks(handle.dir, was_known);
                 }
@@ -148,10 +162,6 @@ impl Fs {
                 was_known = !volume.lookahead().listing_arrives(handle.dir, patience).await?;
             }
         }
-        if offset == 0 {
-            // A fresh start sees the directory afresh.
-            handle.place().page = None;
-        }
         loop {
             let page = self.page(handle, offset, patience).await?;
             drop(asking.take());
@@ -159,27 +169,45 @@ impl Fs {
                 volume.lookahead().walks(handle.dir, false);
             }
             // The page may lack what was done here since it was asked for; and what follows will come from there as well.
-            if let Some(cached) = self.cached_entries(handle.dir, offset, stats) {
+            if let Some(cached) = self.cached_entries(handle, offset, stats) {
                 return Ok(cached);
             }
-            let listed = page.behind(offset).unwrap_or_default();
-            let shown: Vec<DirEntry> =
-                listed.iter().filter_map(|listed| self.listed_entry(handle.dir, listed, stats)).collect();
-            match listed.last() {
-                // Nothing of it is left, and no entries would mean the end.
-                Some(last) if shown.is_empty() && !page.is_last() => offset = last.cursor().hash,
-                _ => return Ok((shown, page.is_last())),
+            if let Some(entries) = self.page_entries(handle, &page, offset, stats) {
+                return Ok(entries);
+            }
+            match page.next().filter(|next| *next > offset) {
+                Some(next) => offset = next,
+                None => return Ok((Vec::new(), page.is_last())),
             }
         }
     }
 
-    /// What by now stands under a name that a page has, as far as that is known: it may have been changed here since.
-    fn listed_entry(&self, dir: Ino, listed: &Listed, stats: bool) -> Option<DirEntry> {
-        let stat = match self.volume(dir).meta().cached_name(dir, &listed.name) {
-            Some(Found::Entry(attr)) => self.listed_stat(&attr),
-            Some(Found::Absent) => return None,
+    /// The entries of a page after `offset`, and whether they are the last. `None` if another page is needed.
+    fn page_entries(
+        &self,
+        handle: &DirHandle,
+        page: &Arc<Page>,
+        offset: u64,
+        stats: bool,
+    ) -> Option<(Vec<DirEntry>, bool)> {
+        let entry = |listed| self.listed_entry(handle.dir, page, listed, stats);
+        let shown: Vec<DirEntry> = page.behind(offset)?.iter().filter_map(entry).collect();
+        handle.place().served = Some(page.clone());
+        // The kernel takes an empty reply for the end of the directory.
+        (!shown.is_empty() || page.is_last()).then_some((shown, page.is_last()))
+    }
+
+    /// An entry of a page, updated with this mount's changes since. Another mount's renames are not applied,
+    /// because the page lacks the new names.
+    fn listed_entry(&self, dir: Ino, page: &Page, listed: &Listed, stats: bool) -> Option<DirEntry> {
+        let meta = self.volume(dir).meta();
+        let is_own_change = || !meta.is_outdated(dir, page);
+        let is_deleted = || meta.last_attr(listed.attr.ino).is_some_and(|attr| attr.nlink == 0);
+        let stat = match meta.cached_name(dir, &listed.name) {
+            Some(Found::Entry(attr)) if attr.ino == listed.attr.ino || is_own_change() => self.listed_stat(&attr),
+            Some(Found::Absent) if is_own_change() || is_deleted() => return None,
             // The kernel is to ask for it again.
-            Some(Found::Inode(_)) | None => Stat { covering: None, ..self.stat(&listed.attr) },
+            _ => Stat { covering: None, ..self.stat(&listed.attr) },
         };
         Some(DirEntry {
             name: listed.name.as_bytes().to_vec(),
@@ -217,20 +245,25 @@ impl Fs {
     }
 
     /// From the cache, if the directory is known as a whole; and whether nothing follows.
-    fn cached_entries(&self, dir: Ino, offset: u64, stats: bool) -> Option<(Vec<DirEntry>, bool)> {
-        let entries = self.volume(dir).meta().cached_listing(dir, offset, CACHED_ENTRIES)?;
+    fn cached_entries(&self, handle: &DirHandle, offset: u64, stats: bool) -> Option<(Vec<DirEntry>, bool)> {
+        let meta = self.volume(handle.dir).meta();
+        // Read first: if the lease ends in between, the entries count as outdated.
+        let lease = meta.dir_lease(handle.dir);
+        let entries = meta.cached_listing(handle.dir, offset, CACHED_ENTRIES)?;
         if stats && entries.iter().any(|e| e.attr.is_none()) {
             return None;
         }
-        let shown = |e: CachedEntry| DirEntry {
+        let shown = |e: &CachedEntry| DirEntry {
             ino: self.inner.kernel.shown_ino(e.ino),
             kind: e.kind,
             offset: e.hash,
-            stat: e.attr.filter(|_| stats).map(|attr| self.listed_stat(&attr)),
+            stat: e.attr.as_ref().filter(|_| stats).map(|attr| self.listed_stat(attr)),
             name: e.name.as_bytes().to_vec(),
         };
         let is_end = entries.len() < CACHED_ENTRIES;
-        Some((entries.into_iter().map(shown).collect(), is_end))
+        let shown = entries.iter().map(shown).collect();
+        handle.place().served = meta.page_of(offset, entries, is_end, lease).map(Arc::new);
+        Some((shown, is_end))
     }
 
     /// The page that has what is behind `offset`.

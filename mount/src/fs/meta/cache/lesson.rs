@@ -160,6 +160,11 @@ impl Lesson<'_> {
         }
     }
 
+    /// The lease on a directory, if this reply grants one.
+    pub fn dir_lease(&self, dir: Ino) -> Option<Life> {
+        self.lives.get(&Promise::Dir(dir)).copied()
+    }
+
     /// A page of a listing: all names after `after` up to the last one.
     pub fn page(&mut self, after: Option<&Cursor>, Listing { dir, entries, end }: &Listing) {
         self.attr(dir);
