@@ -3,6 +3,8 @@
 //! [`outln!`](crate::outln) gives a [`PrintError`], so that a command ends as soon as nobody reads it any more (`kfs ls |
 //! head -1`): quietly, but in its own way, with its session closed. [`errln!`](crate::errln) loses the line.
 
+pub mod report;
+
 use std::fmt::Arguments;
 use std::io::{self, Write};
 

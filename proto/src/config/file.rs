@@ -2,7 +2,8 @@
 //! else an error at its line.
 
 use super::{ConfigError, Options, value};
-use crate::log::kafka;
+use crate::log::kafka::policy::TopicOption;
+use crate::log::kafka::{self, properties};
 use std::path::{Path, PathBuf};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -10,9 +11,11 @@ use toml::de::{DeTable, DeValue};
 /// Larger files are not configuration.
 const MAX_BYTES: u64 = 1 << 20;
 
-const TOP: &[&str] = &["brokers", "prefix", "user", "password_file", "credential", "[kafka]", "[server]", "[mount]"];
+const TOP: &[&str] =
+    &["brokers", "prefix", "user", "password_file", "credential", "[kafka]", "[server]", "[mount]", "[topics]"];
 const SERVER: &[&str] = &["data", "key_file"];
 const MOUNT: &[&str] = &["timeout", "hard", "cache", "cache_dir", "cache_dir_size", "journal", "umount_timeout"];
+const TOPICS: &[&str] = &["replication", "retention", "transient_retention", "accept_unsafe", "check_interval"];
 
 /// Reads a file into a layer. Relative paths in it count from its directory.
 pub(super) fn read(file: &Path) -> Result<Options, ConfigError> {
@@ -40,7 +43,16 @@ pub(super) fn parse(file: &Path, text: &str) -> Result<Options, ConfigError> {
             "credential" => options.credential = Some(entry.path()?),
             "kafka" => {
                 for entry in entry.entries("kafka")? {
-                    options.kafka.0.insert(entry.name().to_owned(), entry.property()?);
+                    let (key, value) = match entry.name() {
+                        "token_command" => (properties::TOKEN_COMMAND, entry.string()?.to_owned()),
+                        name => (name, entry.property()?),
+                    };
+                    options.kafka.0.insert(key.to_owned(), value);
+                }
+            }
+            "topics" => {
+                for entry in entry.entries("topics")? {
+                    options.kafka.0.extend([entry.topic_option()?]);
                 }
             }
             "server" => {
@@ -98,6 +110,12 @@ impl Document<'_> {
             return Path::new(&home).join(rest);
         }
         self.file.parent().unwrap_or(Path::new("")).join(text)
+    }
+
+    /// As [`Document::path`], but falls back to the current directory, where kfs 0.1.0 looked.
+    fn property_path(&self, text: &str) -> PathBuf {
+        let path = self.path(text);
+        std::path::absolute(text).ok().filter(|here| !path.exists() && here.exists()).unwrap_or(path)
     }
 }
 
@@ -187,6 +205,26 @@ impl<'a> Entry<'a> {
         i64::from_str_radix(found.as_str(), found.radix()).map_err(|error| self.wrong(error.to_string()))
     }
 
+    /// An entry of `[topics]`, as the property that carries it.
+    fn topic_option(&self) -> Result<(String, String), ConfigError> {
+        let (option, kind) = match self.name() {
+            "replication" => (TopicOption::Replication, "an integer"),
+            "retention" => (TopicOption::Retention, "a duration"),
+            "transient_retention" => (TopicOption::TransientRetention, "a duration"),
+            "check_interval" => (TopicOption::CheckInterval, "a duration"),
+            "accept_unsafe" => {
+                return TopicOption::AcceptUnsafe.parse(&self.strings()?.join(",")).map_err(|what| self.wrong(what));
+            }
+            _ => return Err(self.unknown(TOPICS)),
+        };
+        self.parsed(kind, |text| option.parse(text))
+    }
+
+    fn strings(&self) -> Result<Vec<&'a str>, ConfigError> {
+        let DeValue::Array(items) = self.value.get_ref() else { return Err(self.expected("a list of strings")) };
+        items.iter().map(|value| Entry { value, ..*self }.string()).collect()
+    }
+
     /// A Kafka client property's value, as the client library reads it.
     fn property(&self) -> Result<String, ConfigError> {
         let text = match self.value.get_ref() {
@@ -204,6 +242,11 @@ impl<'a> Entry<'a> {
             return Err(self.wrong("stands at the top of the file, as `brokers`".to_owned()));
         }
         kafka::check_property(self.name(), &text).map_err(|what| self.wrong(what))?;
-        Ok(text)
+        if !properties::is_path(self.name(), &text) {
+            return Ok(text);
+        }
+        // A background mount changes its directory before it connects.
+        let path = self.document.property_path(&text).into_os_string();
+        path.into_string().map_err(|path| self.wrong(format!("{path:?} is not UTF-8; move the file")))
     }
 }

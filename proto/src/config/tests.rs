@@ -239,3 +239,31 @@ fn sizes_and_durations_are_read_as_written() {
         assert!(parse_duration(text).is_err(), "{text}");
     }
 }
+
+#[test]
+fn paths_in_kafka_properties_start_at_the_file() {
+    for (key, value, expected) in [
+        ("ssl.ca.location", "ca.pem", "/there/ca.pem"),
+        ("ssl.ca.location", "probe", "probe"),
+        ("ssl.key.location", "/etc/key.pem", "/etc/key.pem"),
+        ("sasl.kerberos.keytab", "kfs.keytab", "/there/kfs.keytab"),
+        ("sasl.kerberos.keytab", "FILE:/etc/kfs.keytab", "FILE:/etc/kfs.keytab"),
+        // Exists only in the current directory.
+        ("ssl.ca.location", "Cargo.toml", concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml")),
+    ] {
+        assert_eq!(parse(&format!("[kafka]\n{key:?} = {value:?}")).unwrap().kafka.0[key], expected);
+    }
+}
+
+#[test]
+fn topic_options_reach_the_printed_commands_and_bad_ones_are_refused() {
+    let options = parse("brokers = 'b:1'\n[topics]\nreplication = 4\nretention = '30d'\ntransient_retention = '1h'");
+    let commands = crate::log::kafka::topic_commands(&options.unwrap().complete(Vec::new()).kafka_settings().unwrap());
+    assert!(commands[0].contains("--replication-factor 4") && commands[0].contains("retention.ms=2592000000"));
+    assert!(commands[3].contains("retention.ms=3600000"));
+    for bad in
+        ["replication = 0", "retention = 7", "retention = '-1d'", "accept_unsafe = ['all']", "accept_unsafe = [1]"]
+    {
+        assert!(complaint(&format!("[topics]\n{bad}")).starts_with("/there/config.toml:2: `topics."), "{bad}");
+    }
+}

@@ -9,12 +9,21 @@
 //! * The embedded broker is recognised by its cluster id, since it does not
 //!   wake a waiting fetch and so must be asked all the time.
 
+pub mod acl;
+pub mod audit;
 mod client;
+pub mod doctor;
+pub mod incidents;
+mod inspect;
 mod lane;
+pub mod policy;
+pub(crate) mod properties;
 mod reader;
+mod script;
 mod stalled;
 #[cfg(test)]
 mod tests;
+mod token;
 pub mod topics;
 
 use crate::log::{Appended, Layout, Log, LogError, MAX_RECORD_BYTES, Start, Tail, Topic, block_on};
@@ -96,7 +105,9 @@ impl fmt::Debug for KafkaSettings {
 
 /// Whether a client property's value must never be shown.
 pub(crate) fn is_secret(property: &str) -> bool {
-    ["password", "secret", "key.pem", "oauthbearer.config", "jaas", "token"].iter().any(|word| property.contains(word))
+    ["password", "passphrase", "secret", "key.pem", "oauthbearer.config", "jaas", "token"]
+        .iter()
+        .any(|word| property.contains(word))
 }
 
 /// How long one attempt to be answered takes: at least, since answers come sooner, and at most.
@@ -170,7 +181,7 @@ impl KafkaLog {
             // librdkafka looks for its producer id when metadata comes, but the first may come
             // before it is ready to; without a second the first append would wait for 0.5 s.
             retried(&cluster, trouble, timeout, |slice| client.fetch_metadata(topic, slice))?;
-            Ok(client.fetch_cluster_id(timeout).is_some_and(|id| id.starts_with("mockCluster")))
+            Ok(client::is_embedded(client, timeout))
         })??;
         let cluster = Arc::new(cluster);
         let lane = |durable, bulk| Lane::new(&cluster, durable, bulk);
@@ -224,6 +235,7 @@ impl Log for KafkaLog {
         let done = {
             let mut place = self.admin.lock().unwrap_or_else(PoisonError::into_inner);
             let admin = place.take().map_or_else(|| client::admin(&self.cluster.settings), Ok)?;
+            client::renew_token(&admin, &self.cluster.settings)?;
             let done = block_on(admin.delete_records(&offsets, &options));
             *place = done.is_ok().then_some(admin);
             done
@@ -239,6 +251,7 @@ impl Log for KafkaLog {
                     let (first, next) = self.bounds(topic, partition)?;
                     Err(LogError::OutOfRange { topic: name.to_owned(), partition, offset: before, first, next })
                 }
+                Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Err(acl::denied(acl::Operation::Delete, name)),
                 Some(RDKafkaErrorCode::UnknownTopicOrPartition) => Err(self.cluster.no_topic(topic)),
                 Some(code) if client::is_passing(code) => Err(LogError::Unreachable {
                     brokers: self.cluster.settings.brokers.clone(),
@@ -292,9 +305,8 @@ fn asked_of_leaders<C: ClientContext, T>(
             // This creates no topic: `allow.auto.create.topics` is off.
             let metadata = client.fetch_metadata(Some(cluster.name(topic)), within)?;
             let Some(found) = metadata.topics().first() else { continue };
-            if let Some(code @ RDKafkaErrorCode::TopicAuthorizationFailed) = found.error().map(Into::into) {
-                let tried = format!("let us use the topic {}", cluster.name(topic));
-                return Ok(Err(refusal(tried, &KafkaError::MetadataFetch(code))));
+            if let Some(RDKafkaErrorCode::TopicAuthorizationFailed) = found.error().map(Into::into) {
+                return Ok(Err(acl::denied(acl::Operation::Read, cluster.name(topic))));
             }
             // Of a topic that is being created no partitions may be told yet.
             let may_pass = found.error().is_some_and(|code| client::is_passing(code.into()));
@@ -356,7 +368,7 @@ pub(crate) fn check_property(property: &str, value: &str) -> Result<(), String> 
     config.set(property, value);
     match config.create_native_config() {
         Ok(_) => Ok(()),
-        Err(KafkaError::ClientConfig(_, description, ..)) => Err(description),
+        Err(KafkaError::ClientConfig(_, description, ..)) => Err(client::with_feature_hint(description)),
         Err(error) => Err(error.to_string()),
     }
 }

@@ -1,19 +1,19 @@
 //! What all librdkafka instances have in common: properties, where their log
 //! lines go, and what went wrong last, in words that an administrator can use.
 
-use super::KafkaSettings;
+use super::{KafkaSettings, incidents, properties, token};
 use crate::log::LogError;
-use rdkafka::ClientConfig;
 use rdkafka::admin::AdminClient;
-use rdkafka::client::ClientContext;
+use rdkafka::client::{Client, ClientContext, OAuthToken};
 use rdkafka::config::{FromClientConfigAndContext, RDKafkaLogLevel};
 use rdkafka::consumer::ConsumerContext;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::{ClientConfig, Statistics};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 /// librdkafka's defaults are made for throughput; these are for request and reply.
 const COMMON: &[(&str, &str)] = &[
-    ("client.id", "kfs"),
     ("socket.nagle.disable", "true"),
     ("socket.keepalive.enable", "true"),
     // How long a broker that has silently gone can hold up a request.
@@ -41,15 +41,16 @@ pub(super) fn config(settings: &KafkaSettings, ours: &[(&str, &str)], fixed: &[(
     // By itself it would ask the crate `log`, which nothing here listens to.
     let debugging = settings.properties.contains_key("debug");
     config.set_log_level(if debugging { RDKafkaLogLevel::Debug } else { RDKafkaLogLevel::Info });
+    properties::set_defaults(&mut config, settings);
     for (key, value) in COMMON.iter().chain(ours) {
         config.set(*key, *value);
     }
     for (key, value) in settings.properties.iter().filter(|(key, _)| !key.starts_with("kfs.")) {
-        config.set(key.as_str(), value.as_str());
+        properties::replace(&mut config, key, value);
     }
-    config.set("bootstrap.servers", settings.brokers.as_str());
+    properties::enforce(&mut config, "bootstrap.servers", &settings.brokers);
     for (key, value) in fixed {
-        config.set(*key, *value);
+        properties::enforce(&mut config, key, value);
     }
     config
 }
@@ -65,12 +66,38 @@ where
             tried: format!("take the client property `{key}` (from [kafka] in the configuration)"),
             reason: description,
         },
+        KafkaError::ClientCreation(reason) => {
+            LogError::Refused { tried: "start a client".to_owned(), reason: with_feature_hint(reason) }
+        }
         other => refusal("start a client".to_owned(), &other),
     })
 }
 
+/// Adds the cargo feature to librdkafka's complaint about a login mechanism that this build lacks.
+pub(super) fn with_feature_hint(reason: String) -> String {
+    let features = [("No provider for SASL mechanism GSSAPI", "kerberos"), ("OIDC depends on libcurl", "oidc")];
+    match features.into_iter().find(|(complaint, _)| reason.contains(complaint)) {
+        Some((_, feature)) => format!("{reason}; install the kfs packages, or build with `--features {feature}`"),
+        None => reason,
+    }
+}
+
 pub(super) fn admin(settings: &KafkaSettings) -> Result<AdminClient<Watch>, LogError> {
-    open(&config(settings, &[], &[]), Watch::default())
+    // Nobody polls an admin client's events, so statistics would pile up.
+    let admin = open(config(settings, &[], &[]).remove("statistics.interval.ms"), Watch::default())?;
+    renew_token(&admin, settings)?;
+    Ok(admin)
+}
+
+/// An admin client does not ask for tokens, so it is given one before each use.
+pub(super) fn renew_token(admin: &AdminClient<Watch>, settings: &KafkaSettings) -> Result<(), LogError> {
+    let Some(command) = settings.property(properties::TOKEN_COMMAND) else { return Ok(()) };
+    token::install(admin.inner(), command)
+        .map_err(|reason| LogError::Unreachable { brokers: settings.brokers.clone(), reason })
+}
+
+pub(super) fn is_embedded<C: ClientContext>(client: &Client<C>, timeout: Duration) -> bool {
+    client.fetch_cluster_id(timeout).is_some_and(|id| id.starts_with("mockCluster"))
 }
 
 /// Kafka's considered no.
@@ -132,6 +159,10 @@ impl Trouble {
         *last = Some((code, reason.to_owned()));
     }
 
+    pub(super) fn code(&self) -> Option<RDKafkaErrorCode> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(code, _)| *code)
+    }
+
     pub(super) fn reason(&self) -> Option<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(_, reason)| reason.clone())
     }
@@ -157,6 +188,16 @@ pub(super) struct Watch {
 }
 
 impl ClientContext for Watch {
+    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
+    fn generate_oauth_token(&self, config: Option<&str>) -> Result<OAuthToken, Box<dyn std::error::Error>> {
+        Ok(token::for_callback(config)?)
+    }
+
+    fn stats(&self, statistics: Statistics) {
+        incidents::observe(&statistics);
+    }
+
     fn log(&self, level: RDKafkaLogLevel, facility: &str, line: &str) {
         tracing::debug!(target: "kafka", ?level, facility, "{line}");
     }

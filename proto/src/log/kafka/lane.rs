@@ -5,17 +5,19 @@
 //! A record is in librdkafka's queue when `append` returns; the delivery report
 //! completes the future. Nothing here waits: a full queue is an error at once.
 
-use super::Cluster;
+use super::acl::{self, Operation};
+use super::audit::MIN_MESSAGE_BYTES;
 use super::client::{self, Trouble, Watch};
+use super::{Cluster, incidents};
 use crate::clock::monotonic_ms;
 use crate::inline;
-use crate::log::{Appended, LogError, Topic};
-use rdkafka::ClientConfig;
-use rdkafka::client::{Client, ClientContext};
+use crate::log::{Appended, LogError, MAX_RECORD_BYTES, Topic};
+use rdkafka::client::{Client, ClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::Message;
 use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer, ProducerContext};
+use rdkafka::{ClientConfig, Statistics};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::thread::Thread;
@@ -78,7 +80,11 @@ impl Lane {
         let timeout_ms = cluster.settings.timeout.as_millis().clamp(1, i32::MAX as u128) as u64;
         let timeout = timeout_ms.to_string();
         let request_timeout_ms = if bulk { client::BULK_TIMEOUT_MS } else { "10000" };
+        let (client_id, batch_bytes) = (cluster.settings.client_id(bulk), MAX_RECORD_BYTES.to_string());
         let ours = [
+            ("client.id", client_id.as_str()),
+            // A topic that takes the largest record then takes every batch.
+            ("batch.size", &batch_bytes),
             ("linger.ms", "0"),
             ("queue.buffering.max.kbytes", QUEUE_KIB),
             ("queue.buffering.max.messages", QUEUE_RECORDS),
@@ -276,20 +282,25 @@ impl Receipt {
         LogError::NotAppended { topic: self.cluster.name(self.topic).to_owned(), partition: self.partition, reason }
     }
 
+    fn refused(&self, reason: String) -> LogError {
+        incidents::refused(LogError::Refused { tried: format!("append to {}", self.cluster.name(self.topic)), reason })
+    }
+
     fn failure(&self, error: &KafkaError, trouble: &Trouble) -> LogError {
         use RDKafkaErrorCode::*;
         let cluster = &self.cluster;
         match error.rdkafka_error_code() {
             Some(UnknownTopicOrPartition | UnknownTopic | UnknownPartition) => cluster.no_topic(self.topic),
-            Some(
-                code @ (TopicAuthorizationFailed
-                | ClusterAuthorizationFailed
-                | PolicyViolation
-                | MessageSizeTooLarge
-                | InvalidRecord),
-            ) => {
-                LogError::Refused { tried: format!("append to {}", cluster.name(self.topic)), reason: code.to_string() }
+            Some(TopicAuthorizationFailed) => {
+                incidents::refused(acl::denied(Operation::Write, cluster.name(self.topic)))
             }
+            Some(code @ MessageSizeTooLarge) => {
+                self.refused(format!("{code}; raise the topic's max.message.bytes to at least {MIN_MESSAGE_BYTES}"))
+            }
+            Some(code @ InvalidRecord) => {
+                self.refused(format!("{code}; check that the topic has cleanup.policy=delete"))
+            }
+            Some(code @ (ClusterAuthorizationFailed | PolicyViolation)) => self.refused(code.to_string()),
             Some(QueueFull) => {
                 self.not_appended("too much is waiting to be sent already; the broker is slow or away".to_owned())
             }
@@ -327,6 +338,16 @@ impl Delivery {
 }
 
 impl ClientContext for Delivery {
+    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
+
+    fn generate_oauth_token(&self, config: Option<&str>) -> Result<OAuthToken, Box<dyn std::error::Error>> {
+        self.watch.generate_oauth_token(config)
+    }
+
+    fn stats(&self, statistics: Statistics) {
+        self.watch.stats(statistics);
+    }
+
     fn log(&self, level: RDKafkaLogLevel, facility: &str, line: &str) {
         self.watch.log(level, facility, line);
     }

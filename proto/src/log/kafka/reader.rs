@@ -20,7 +20,7 @@
 
 use super::client::{self, Trouble, Watch, refusal};
 use super::stalled::Stalled;
-use super::{Cluster, asked_of_leaders, bounds};
+use super::{Cluster, acl, asked_of_leaders, bounds, incidents};
 use crate::log::tail::{Poller, Sink};
 use crate::log::{LogError, Record, Start, Tail, Topic};
 use bytes::Bytes;
@@ -138,7 +138,9 @@ fn config(cluster: &Cluster, bulk: bool) -> rdkafka::ClientConfig {
     // Bytes that librdkafka itself may hold for a tail (and one fetch more).
     let (queued_kib, fetch_bytes) = if bulk { ("16384", "8388608") } else { ("4096", "2097152") };
     let backoff_ms = RECONNECT_BACKOFF_MS.to_string();
+    let client_id = cluster.settings.client_id(bulk);
     let mut ours = vec![
+        ("client.id", client_id.as_str()),
         ("fetch.wait.max.ms", wait_ms),
         ("fetch.min.bytes", "1"),
         ("fetch.queue.backoff.ms", "1"),
@@ -157,7 +159,7 @@ fn config(cluster: &Cluster, bulk: bool) -> rdkafka::ClientConfig {
     if bulk {
         ours.push(("socket.timeout.ms", client::BULK_TIMEOUT_MS));
     }
-    let group = format!("{}-unused", cluster.settings.prefix);
+    let group = cluster.settings.group();
     let fixed = [
         ("group.id", group.as_str()),
         ("enable.auto.commit", "false"),
@@ -466,7 +468,7 @@ impl Reader {
                 ControlFlow::Continue(())
             }
             TopicAuthorizationFailed | ClusterAuthorizationFailed => {
-                self.report(sink, refusal(format!("allow reading from {}", self.topics()), error))
+                self.report(sink, incidents::refused(acl::denied(acl::Operation::Read, &self.topics())))
             }
             // librdkafka would go on behind it. A batch's version is not under its checksum: damaged, it is "not implemented".
             BadMessage | NotImplemented | BadCompression => {

@@ -1,0 +1,196 @@
+//! The Kafka checks that both doctors share: brokers, TLS, login, topics, ACLs and topic settings.
+
+use super::acl::{self, Operation, Resource, Role};
+use super::inspect::{Inspector, Survey, TopicState};
+use super::{KafkaSettings, audit, topics};
+use crate::log::{LogError, Topic};
+use crate::print::report::Report;
+use rdkafka::error::RDKafkaErrorCode;
+use std::collections::BTreeMap;
+
+const FIX_BROKERS: &str =
+    "check `brokers`, DNS and the firewall, and that security.protocol in [kafka] matches the broker's listener";
+const FIX_TLS: &str = "in [kafka], set ssl.ca.location to the brokers' CA certificate and check the other ssl.* \
+                       properties; connect by a name that the broker's certificate lists";
+const FIX_LOGIN: &str = "check sasl.mechanism and its password, keytab, ticket or token source in [kafka]";
+
+/// Adds the findings to `report`. Returns whether Kafka works well enough to try a kfs server.
+pub fn examine(settings: &KafkaSettings, role: Role, report: &mut Report) -> bool {
+    let problems = report.problems();
+    let Some((inspector, survey)) = connect(settings, report) else {
+        for check in ["topics", "acl", "settings"] {
+            report.skip(check, "needs a connection to Kafka");
+        }
+        return false;
+    };
+    let mut doctor = Doctor { settings, role, inspector, survey, report };
+    doctor.brokers();
+    doctor.security();
+    doctor.topics();
+    let may_read_settings = doctor.acls();
+    let works = doctor.report.problems() == problems;
+    match may_read_settings || role == Role::Server {
+        true => doctor.topic_settings(),
+        false => doctor.report.skip("settings", "this principal cannot read them; run `kfs-server doctor`"),
+    }
+    works
+}
+
+fn connect(settings: &KafkaSettings, report: &mut Report) -> Option<(Inspector, Survey)> {
+    let (error, code) = match Inspector::new(settings) {
+        Ok(inspector) => match inspector.survey() {
+            Ok(survey) => return Some((inspector, survey)),
+            Err(error) => (error, inspector.failure()),
+        },
+        Err(error) => (error, None),
+    };
+    let (check, fix) = match (code, &error) {
+        (Some(RDKafkaErrorCode::SSL), _) => ("tls", FIX_TLS),
+        (Some(RDKafkaErrorCode::Authentication), _) => ("login", FIX_LOGIN),
+        (None, LogError::Refused { reason, .. }) if reason.contains("ssl.") => ("tls", FIX_TLS),
+        (None, LogError::Refused { .. }) => ("config", "correct the table [kafka] of the configuration"),
+        _ => ("brokers", FIX_BROKERS),
+    };
+    report.problem(check, error, fix);
+    None
+}
+
+struct Doctor<'a> {
+    settings: &'a KafkaSettings,
+    role: Role,
+    inspector: Inspector,
+    survey: Survey,
+    report: &'a mut Report,
+}
+
+impl Doctor<'_> {
+    /// A bootstrap address can work although the advertised addresses do not.
+    fn brokers(&mut self) {
+        self.report.ok("brokers", format!("connected to {}", self.settings.brokers));
+        let mut led = BTreeMap::new();
+        for (&topic, state) in &self.survey.topics {
+            if let TopicState::Present { leaders, .. } = state {
+                led.extend(leaders.iter().map(|(&partition, &leader)| (leader, (topic, partition))));
+            }
+        }
+        for (leader, (topic, partition)) in led {
+            let Some(address) = self.survey.brokers.get(&leader) else {
+                let message = format!("partition {}/{partition} has no leader", self.settings.topic_name(topic));
+                self.report.problem("brokers", message, "start the brokers that hold its replicas");
+                continue;
+            };
+            match self.inspector.reach_leader(topic, partition) {
+                Ok(()) => self.report.ok("brokers", format!("broker {leader} replies at {address}")),
+                Err(error) => self.report.problem(
+                    "brokers",
+                    format!("broker {leader} does not reply at {address}: {error}"),
+                    "make that address reachable, or have the broker's advertised.listeners corrected",
+                ),
+            }
+        }
+    }
+
+    fn security(&mut self) {
+        let property = |key| self.settings.property(key);
+        let protocol = property("security.protocol").unwrap_or("plaintext").to_ascii_uppercase();
+        let unverified =
+            [("enable.ssl.certificate.verification", "false"), ("ssl.endpoint.identification.algorithm", "none")]
+                .into_iter()
+                .find(|(key, off)| property(key).is_some_and(|value| value.eq_ignore_ascii_case(off)));
+        match unverified {
+            _ if !protocol.ends_with("SSL") => self.report.skip("tls", format!("security.protocol is {protocol}")),
+            Some((key, _)) => {
+                self.report.warning(
+                    "tls",
+                    "the broker's identity is not verified",
+                    format!("remove {key} from [kafka]"),
+                );
+            }
+            None => self.report.ok("tls", "the broker's certificate is trusted"),
+        }
+        let mechanism = property("sasl.mechanism").or(property("sasl.mechanisms")).unwrap_or("GSSAPI");
+        match protocol.starts_with("SASL") {
+            true => self.report.ok("login", format!("Kafka accepts the {mechanism} login")),
+            false => self.report.skip("login", format!("security.protocol is {protocol}")),
+        }
+    }
+
+    fn topics(&mut self) {
+        let problems = self.report.problems();
+        let fix =
+            "check the prefix, then run `kfs-server topics --create` or the output of `kfs-server topics --print`";
+        for topic in self.survey.topics_in(&TopicState::Missing) {
+            self.report.problem("topics", format!("topic {} does not exist", self.settings.topic_name(topic)), fix);
+        }
+        // Clients do not know the cluster's layout.
+        if self.role == Role::Server {
+            let fix = "add partitions with kafka-topics.sh --alter; `kfs-server topics --print` shows the counts";
+            self.report.require("topics", topics::check_partitions(self.settings, &self.survey), fix);
+        }
+        if !self.survey.topics_in(&TopicState::Forbidden).is_empty() {
+            self.report.skip("topics", "Kafka hides the topics on which this principal has no ACL");
+        } else if self.report.problems() == problems {
+            self.report.ok("topics", format!("all topics with the prefix {} exist", self.settings.prefix));
+        }
+    }
+
+    /// Returns whether the principal may read the settings of every topic.
+    fn acls(&mut self) -> bool {
+        if self.inspector.is_embedded() {
+            self.report.skip("acl", "the embedded broker has no ACLs");
+            return true;
+        }
+        let mut may_read_settings = true;
+        for topic in Topic::ALL {
+            let allowed = match self.survey.topics[&topic] {
+                TopicState::Missing => continue,
+                TopicState::Forbidden => Ok(Vec::new()),
+                TopicState::Present { .. } => self.inspector.topic_rights(topic),
+            };
+            may_read_settings &= allowed.as_ref().is_ok_and(|allowed| allowed.contains(&Operation::DescribeConfigs));
+            self.compare(&Resource::Topic(self.settings.topic_name(topic)), self.role.needs(topic), allowed);
+        }
+        let allowed = self.inspector.may_describe_group().map(|may| Vec::from_iter(may.then_some(Operation::Describe)));
+        self.compare(&Resource::Group(self.settings.group()), &[Operation::Describe], allowed);
+        may_read_settings
+    }
+
+    fn compare(
+        &mut self,
+        resource: &Resource,
+        needed: &[Operation],
+        allowed: Result<Vec<Operation>, RDKafkaErrorCode>,
+    ) {
+        let allowed = match allowed {
+            Ok(allowed) => allowed,
+            Err(code) => {
+                let message = format!("Kafka does not report the rights on {resource}: {code}");
+                return self.report.warning("acl", message, "compare the ACLs with `kfs-server topics --print`");
+            }
+        };
+        // With other logins, only the broker knows the principal's name.
+        let principal = format!("User:{}", self.settings.property("sasl.username").unwrap_or("PRINCIPAL"));
+        for &operation in needed {
+            if allowed.contains(&operation) {
+                self.report.ok("acl", format!("{operation:?} on {resource}"));
+            } else {
+                let fix = acl::grant(self.settings, &principal, &[operation], resource);
+                self.report.problem("acl", format!("missing {operation:?} on {resource}"), fix);
+            }
+        }
+    }
+
+    fn topic_settings(&mut self) {
+        let issues = audit::check_with(&self.inspector, self.settings);
+        let Some(issues) = self.report.require("settings", issues, FIX_BROKERS) else { return };
+        if issues.is_empty() {
+            self.report.ok("settings", "no existing topic has an unsafe setting");
+        }
+        for issue in issues {
+            match issue.is_blocking() {
+                true => self.report.problem("settings", issue.message, issue.fix),
+                false => self.report.warning("settings", issue.message, issue.fix),
+            }
+        }
+    }
+}

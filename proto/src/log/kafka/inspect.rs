@@ -1,0 +1,128 @@
+//! Read-only questions to Kafka about its brokers, kfs's topics and this principal's rights.
+
+mod rights;
+
+use super::client::{self, Watch, refusal};
+use super::{Cluster, KafkaSettings, retried};
+use crate::log::{LogError, Topic, block_on};
+use rdkafka::admin::{AdminOptions, ConfigResource, OwnedResourceSpecifier, ResourceSpecifier};
+use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::metadata::Metadata;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+pub(super) struct Inspector {
+    cluster: Cluster,
+    /// Unlike rdkafka's admin client, a consumer reports why a connection failed.
+    consumer: BaseConsumer<Watch>,
+}
+
+#[derive(Default)]
+pub(super) struct Survey {
+    /// Advertised addresses by broker id.
+    pub brokers: BTreeMap<i32, String>,
+    pub topics: BTreeMap<Topic, TopicState>,
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) enum TopicState {
+    Missing,
+    /// Without Describe, Kafka does not say whether the topic exists.
+    Forbidden,
+    Present {
+        /// The leader's broker id by partition; negative where there is no leader.
+        leaders: BTreeMap<i32, i32>,
+        /// Of the partition that has fewest.
+        replicas: u32,
+    },
+}
+
+impl Inspector {
+    pub fn new(settings: &KafkaSettings) -> Result<Inspector, LogError> {
+        let consumer = client::open(&client::config(settings, &[], &[]), Watch::default())?;
+        Ok(Inspector { cluster: Cluster::new(settings.clone()), consumer })
+    }
+
+    /// Asks for each topic by name, because a full listing omits forbidden topics.
+    pub fn survey(&self) -> Result<Survey, LogError> {
+        let mut survey = Survey::default();
+        self.ask(|timeout| {
+            for topic in Topic::ALL.into_iter().skip(survey.topics.len()) {
+                // This creates no topic: `allow.auto.create.topics` is off.
+                let metadata = self.consumer.fetch_metadata(Some(self.cluster.name(topic)), timeout)?;
+                let brokers = metadata.brokers().iter();
+                survey.brokers.extend(brokers.map(|at| (at.id(), format!("{}:{}", at.host(), at.port()))));
+                survey.topics.insert(topic, topic_state(&metadata)?);
+            }
+            Ok(())
+        })?;
+        Ok(survey)
+    }
+
+    pub fn is_embedded(&self) -> bool {
+        client::is_embedded(self.consumer.client(), self.cluster.settings.timeout)
+    }
+
+    /// The settings of the topics that exist and allow DescribeConfigs.
+    pub fn configs(&self) -> Result<BTreeMap<Topic, BTreeMap<String, String>>, LogError> {
+        let settings = &self.cluster.settings;
+        let topics = Topic::ALL.map(|topic| ResourceSpecifier::Topic(self.cluster.name(topic)));
+        let options = AdminOptions::new().request_timeout(Some(settings.timeout));
+        let admin = client::admin(settings)?;
+        let described = block_on(admin.describe_configs(&topics, &options))
+            .map_err(|error| refusal("describe the topic settings".to_owned(), &error))?;
+        let entry = |resource: ConfigResource| {
+            let OwnedResourceSpecifier::Topic(name) = resource.specifier else { return None };
+            let values = resource.entries.into_iter().filter_map(|entry| Some((entry.name, entry.value?)));
+            Some((self.topic_named(&name)?, values.collect()))
+        };
+        // rdkafka drops a topic's error and returns it without entries.
+        Ok(described.into_iter().flatten().filter(|resource| !resource.entries.is_empty()).filter_map(entry).collect())
+    }
+
+    /// Sends a request to the partition's leader, at its advertised address.
+    pub fn reach_leader(&self, topic: Topic, partition: i32) -> Result<(), LogError> {
+        self.ask(|timeout| self.consumer.fetch_watermarks(self.cluster.name(topic), partition, timeout)).map(drop)
+    }
+
+    /// The kind of the latest connection failure.
+    pub fn failure(&self) -> Option<RDKafkaErrorCode> {
+        self.consumer.context().trouble.code()
+    }
+
+    fn topic_named(&self, name: &str) -> Option<Topic> {
+        Topic::ALL.into_iter().find(|topic| self.cluster.name(*topic) == name)
+    }
+
+    fn ask<T>(&self, mut request: impl FnMut(Duration) -> Result<T, KafkaError>) -> Result<T, LogError> {
+        retried(&self.cluster, &self.consumer.context().trouble, self.cluster.settings.timeout, |timeout| {
+            self.take_events();
+            request(timeout).inspect_err(|_| self.take_events())
+        })
+    }
+
+    /// Serves errors and token requests. A log line polls as nothing, so an empty poll does not end the queue.
+    fn take_events(&self) {
+        (0..64).for_each(|_| drop(self.consumer.poll(Duration::ZERO)));
+    }
+}
+
+impl Survey {
+    pub fn topics_in(&self, wanted: &TopicState) -> Vec<Topic> {
+        self.topics.iter().filter(|(_, state)| *state == wanted).map(|(topic, _)| *topic).collect()
+    }
+}
+
+fn topic_state(metadata: &Metadata) -> Result<TopicState, KafkaError> {
+    let Some(found) = metadata.topics().first() else { return Ok(TopicState::Missing) };
+    match found.error().map(RDKafkaErrorCode::from) {
+        Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Ok(TopicState::Forbidden),
+        Some(RDKafkaErrorCode::UnknownTopicOrPartition) => Ok(TopicState::Missing),
+        Some(code) => Err(KafkaError::MetadataFetch(code)),
+        None => Ok(TopicState::Present {
+            leaders: found.partitions().iter().map(|partition| (partition.id(), partition.leader())).collect(),
+            replicas: found.partitions().iter().map(|partition| partition.replicas().len() as u32).min().unwrap_or(0),
+        }),
+    }
+}

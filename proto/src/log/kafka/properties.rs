@@ -1,0 +1,136 @@
+//! Client properties that need more than passing on: aliases, paths, client ids and login defaults.
+//!
+//! Keys that start with `kfs.` carry kfs's own settings and never reach librdkafka.
+
+use super::{KafkaSettings, token};
+use rdkafka::ClientConfig;
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+
+/// The shell command that prints an OAUTHBEARER token.
+pub(crate) const TOKEN_COMMAND: &str = "kfs.token.command";
+const CLIENT_NAME: &str = "kfs.client.name";
+
+/// Two names of one property. rdkafka applies properties in hash order, so only one of them may be set.
+const ALIASES: [[&str; 2]; 7] = [
+    ["acks", "request.required.acks"],
+    ["bootstrap.servers", "metadata.broker.list"],
+    ["delivery.timeout.ms", "message.timeout.ms"],
+    ["enable.auto.commit", "auto.commit.enable"],
+    ["linger.ms", "queue.buffering.max.ms"],
+    ["max.in.flight", "max.in.flight.requests.per.connection"],
+    ["max.partition.fetch.bytes", "fetch.message.max.bytes"],
+];
+
+impl KafkaSettings {
+    /// Sets the start of the client ids, by which brokers apply quotas. A configured `client.id` takes precedence.
+    pub fn with_client_name(mut self, name: &str) -> Self {
+        self.properties.insert(CLIENT_NAME.to_owned(), name.to_owned());
+        self
+    }
+
+    /// Collects the statistics from which [`super::incidents`] learns of throttling.
+    pub fn with_throttle_reports(mut self) -> Self {
+        self.properties.entry("statistics.interval.ms".to_owned()).or_insert_with(|| "5000".to_owned());
+        self
+    }
+
+    /// Bulk traffic has its own id, so that a quota on it does not delay control traffic.
+    pub(super) fn client_id(&self, bulk: bool) -> String {
+        format!("{}-{}", self.property(CLIENT_NAME).unwrap_or("kfs"), if bulk { "bulk" } else { "control" })
+    }
+
+    /// librdkafka assigns partitions only to a consumer with a group id. kfs never joins the group.
+    pub(super) fn group(&self) -> String {
+        format!("{}-unused", self.prefix)
+    }
+
+    pub(super) fn property(&self, key: &str) -> Option<&str> {
+        self.properties.get(key).map(String::as_str)
+    }
+}
+
+/// Sets a property and removes it under its other names. Returns the value that it had.
+pub(super) fn replace(config: &mut ClientConfig, key: &str, value: &str) -> Option<String> {
+    // librdkafka also accepts topic properties with a prefix.
+    let bare = key.strip_prefix("topic.").unwrap_or(key);
+    let aliases = ALIASES.iter().filter(|names| names.contains(&bare)).flatten();
+    let mut previous = None;
+    for name in aliases.chain([&bare]).flat_map(|name| [(*name).to_owned(), format!("topic.{name}")]) {
+        previous = previous.or(config.get(&name).map(str::to_owned));
+        config.remove(&name);
+    }
+    config.set(key, value);
+    previous
+}
+
+/// Sets a property that kfs's guarantees depend on. Warns once if that overrides the user.
+pub(super) fn enforce(config: &mut ClientConfig, key: &str, value: &str) {
+    static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    if replace(config, key, value).is_some_and(|previous| previous != value)
+        && WARNED.lock().unwrap_or_else(PoisonError::into_inner).insert(key.to_owned())
+    {
+        tracing::warn!("kfs sets the Kafka property {key} itself and ignores your value; remove it from [kafka]");
+    }
+}
+
+/// Defaults for the client id, TLS and SASL.
+pub(super) fn set_defaults(config: &mut ClientConfig, settings: &KafkaSettings) {
+    config.set("client.id", settings.client_id(false));
+    // The bundled OpenSSL does not know where the distribution keeps its CAs. Probing would bypass these variables.
+    if ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().all(|name| std::env::var_os(name).is_none()) {
+        config.set("ssl.ca.location", "probe");
+    }
+    // librdkafka's kinit command fails without a keytab. The user's ticket cache needs no kinit.
+    if ["sasl.kerberos.keytab", "sasl.kerberos.kinit.cmd"].iter().all(|key| settings.property(key).is_none()) {
+        config.set("sasl.kerberos.min.time.before.relogin", "0");
+    }
+    if let Some(command) = settings.property(TOKEN_COMMAND) {
+        config.set("sasl.oauthbearer.config", token::callback_argument(command));
+    }
+}
+
+/// Whether the value names a file or directory.
+pub(crate) fn is_path(property: &str, value: &str) -> bool {
+    match property {
+        _ if value.is_empty() => false,
+        "ssl.ca.location" | "https.ca.location" => value != "probe",
+        // The dynamic loader searches for it.
+        "ssl.engine.location" => false,
+        // Kerberos also takes TYPE:NAME.
+        "sasl.kerberos.keytab" => !value.contains(':'),
+        _ => property.ends_with(".location") || property.ends_with(".file"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::client;
+    use super::*;
+
+    #[test]
+    fn no_alias_overrides_a_fixed_property() {
+        for name in ["acks", "request.required.acks", "topic.acks", "topic.request.required.acks"] {
+            let mut settings = KafkaSettings::new("b:1", "t");
+            settings.properties.insert(name.to_owned(), "1".to_owned());
+            let config = client::config(&settings, &[], &[("acks", "all")]);
+            let acks: Vec<_> = config.config_map().into_iter().filter(|(key, _)| key.ends_with("acks")).collect();
+            assert_eq!(acks, [("acks", "all")], "{name}");
+        }
+    }
+
+    #[test]
+    fn an_alias_overrides_a_default() {
+        let mut settings = KafkaSettings::new("b:1", "t");
+        settings.properties.insert("queue.buffering.max.ms".to_owned(), "7".to_owned());
+        let config = client::config(&settings, &[("linger.ms", "0")], &[]);
+        assert_eq!((config.get("linger.ms"), config.get("queue.buffering.max.ms")), (None, Some("7")));
+    }
+
+    #[test]
+    fn client_ids_name_the_program_and_the_traffic() {
+        let settings = KafkaSettings::new("b:1", "t").with_client_name("kfs-cli");
+        assert_eq!(client::config(&settings, &[], &[]).get("client.id"), Some("kfs-cli-control"));
+        assert_eq!(settings.client_id(true), "kfs-cli-bulk");
+    }
+}

@@ -1,0 +1,207 @@
+//! OAUTHBEARER tokens from the configured `token_command`.
+//!
+//! All Kafka clients of a process share one token. Once half its lifetime has passed, the next request starts a renewal
+//! in the background, so the command blocks a polling thread only when there is no valid token.
+
+use rdkafka::client::{Client, ClientContext, OAuthToken};
+use std::collections::BTreeMap;
+use std::ffi::CString;
+use std::io::Read;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_OUTPUT_BYTES: u64 = 64 << 10;
+const DEFAULT_LIFETIME: Duration = Duration::from_secs(300);
+/// Keeps the clients from each running a command that has just failed.
+const FAILURE_LIFETIME: Duration = Duration::from_secs(5);
+/// Tells a command from other content of `sasl.oauthbearer.config`, which must never be run.
+const MARKER: &str = "kfs.token.command=";
+/// librdkafka requires a name, but brokers take the principal from the token.
+const PRINCIPAL: &std::ffi::CStr = c"kfs";
+
+/// The `sasl.oauthbearer.config` that librdkafka hands back to [`for_callback`].
+pub(super) fn callback_argument(command: &str) -> String {
+    format!("{MARKER}{command}")
+}
+
+pub(super) fn for_callback(argument: Option<&str>) -> Result<OAuthToken, String> {
+    let command = argument.and_then(|argument| argument.strip_prefix(MARKER));
+    get(command.ok_or(
+        "no token source is configured; in [kafka], set sasl.oauthbearer.method to oidc, \
+         or set token_command and remove sasl.oauthbearer.config",
+    )?)
+}
+
+/// Gives a token to a client whose events nobody polls, such as rdkafka's admin client.
+pub(super) fn install<C: ClientContext>(client: &Client<C>, command: &str) -> Result<(), String> {
+    let OAuthToken { token, lifetime_ms, .. } = get(command)?;
+    let token = CString::new(token).map_err(|error| error.to_string())?;
+    let mut reason = [0; 256];
+    // SAFETY: the client and both strings outlive the call, which copies them. `reason` has the stated length.
+    let code = unsafe {
+        rdkafka::bindings::rd_kafka_oauthbearer_set_token(
+            client.native_ptr(),
+            token.as_ptr(),
+            lifetime_ms,
+            PRINCIPAL.as_ptr(),
+            std::ptr::null_mut(),
+            0,
+            reason.as_mut_ptr(),
+            reason.len(),
+        )
+    };
+    match code.into() {
+        rdkafka::error::RDKafkaErrorCode::NoError => Ok(()),
+        code => Err(format!("{code}; token_command needs sasl.mechanism OAUTHBEARER and a token that has not expired")),
+    }
+}
+
+fn get(command: &str) -> Result<OAuthToken, String> {
+    static CACHES: Mutex<BTreeMap<String, Arc<Mutex<Cache>>>> = Mutex::new(BTreeMap::new());
+    let cache = CACHES.lock().unwrap_or_else(PoisonError::into_inner).entry(command.to_owned()).or_default().clone();
+    let Fetched { token, expires, .. } =
+        cache.lock().unwrap_or_else(PoisonError::into_inner).get(command, SystemTime::now());
+    Ok(OAuthToken {
+        token: token?,
+        principal_name: PRINCIPAL.to_string_lossy().into_owned(),
+        lifetime_ms: expires.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64),
+    })
+}
+
+#[derive(Default)]
+struct Cache {
+    current: Option<Fetched>,
+    renewal: Option<JoinHandle<Fetched>>,
+}
+
+/// The result of one run. Times are wall-clock, because tokens also expire while the machine sleeps.
+#[derive(Clone)]
+struct Fetched {
+    token: Result<String, String>,
+    renew: SystemTime,
+    expires: SystemTime,
+}
+
+impl Cache {
+    fn get(&mut self, command: &str, now: SystemTime) -> Fetched {
+        // A login takes time, so a token is retired shortly before it expires.
+        let is_valid = |fetched: &Fetched| now + Duration::from_secs(1) < fetched.expires;
+        let current = self.current.take().filter(is_valid);
+        let renewal = self.renewal.take_if(|renewal| renewal.is_finished() || current.is_none());
+        let renewed = renewal.and_then(|renewal| renewal.join().ok());
+        let renewed = renewed.filter(|renewed| renewed.token.is_ok() && is_valid(renewed));
+        let current = renewed.or(current).unwrap_or_else(|| fetch(command, now));
+        if now >= current.renew && self.renewal.is_none() {
+            let command = command.to_owned();
+            self.renewal =
+                std::thread::Builder::new().name("kfs-token".into()).spawn(move || fetch(&command, now)).ok();
+        }
+        self.current.insert(current).clone()
+    }
+}
+
+fn fetch(command: &str, now: SystemTime) -> Fetched {
+    let started = Instant::now();
+    match run(command, COMMAND_TIMEOUT).and_then(|output| parse(&output)) {
+        Ok((token, lifetime)) => Fetched { token: Ok(token), renew: now + lifetime / 2, expires: now + lifetime },
+        Err(reason) => {
+            let expires = now + started.elapsed() + FAILURE_LIFETIME;
+            Fetched { token: Err(format!("token_command {reason}")), renew: expires, expires }
+        }
+    }
+}
+
+/// Errors never quote the output, which is secret.
+fn parse(output: &str) -> Result<(String, Duration), String> {
+    let mut lines = output.trim().lines().map(str::trim);
+    let token = lines.next().filter(|token| token.bytes().all(|byte| byte.is_ascii_graphic()));
+    let lifetime = match lines.next().map(str::parse::<u64>) {
+        None => Some(DEFAULT_LIFETIME),
+        // The bound rejects an expiry time given in place of a lifetime.
+        Some(Ok(seconds @ 1..=31_536_000)) => Some(Duration::from_secs(seconds)),
+        Some(_) => None,
+    };
+    match (token, lifetime, lines.next()) {
+        (Some(token), Some(lifetime), None) => Ok((token.to_owned(), lifetime)),
+        _ => Err("must print a token and, optionally on a second line, its lifetime in seconds".to_owned()),
+    }
+}
+
+fn run(command: &str, timeout: Duration) -> Result<String, String> {
+    let failed = |error: std::io::Error| format!("cannot run: {error}");
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", command]).current_dir("/").process_group(0);
+    let mut child = shell.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(failed)?;
+    let stdout = read_in_background(child.stdout.take().expect("stdout is piped"));
+    let stderr = read_in_background(child.stderr.take().expect("stderr is piped"));
+    let deadline = Instant::now() + timeout;
+    let status = loop {
+        if stdout.is_finished()
+            && stderr.is_finished()
+            && let Some(status) = child.try_wait().map_err(failed)?
+        {
+            break status;
+        }
+        if Instant::now() >= deadline {
+            // SAFETY: a plain system call. The child has not been reaped, so the process group is still its own.
+            unsafe { libc::kill(-(child.id() as libc::pid_t), libc::SIGKILL) };
+            child.wait().map_err(failed)?;
+            return Err(format!("did not finish within {timeout:?}"));
+        }
+        std::thread::sleep(Duration::from_millis(5));
+    };
+    let [stdout, stderr] = [stdout, stderr].map(|reader| reader.join().unwrap_or_default());
+    if stdout.len() as u64 > MAX_OUTPUT_BYTES {
+        return Err(format!("printed more than {MAX_OUTPUT_BYTES} bytes"));
+    }
+    match status.success() {
+        true => Ok(stdout),
+        false => Err(format!("failed ({status}): {:?}", stderr.trim().lines().last().unwrap_or_default())),
+    }
+}
+
+fn read_in_background(pipe: impl Read + Send + 'static) -> JoinHandle<String> {
+    std::thread::spawn(move || {
+        let mut bytes = Vec::new();
+        let read = pipe.take(MAX_OUTPUT_BYTES + 1).read_to_end(&mut bytes);
+        read.map(|_| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_shared_and_renewed_before_it_expires() {
+        let dir = tempfile::tempdir().unwrap();
+        let command = format!("cd {:?}; echo >>runs; wc -l <runs; echo 100", dir.path());
+        let mut cache = Cache::default();
+        let tokens = [0, 49, 80, 100, 500].map(|at| cache.get(&command, UNIX_EPOCH + Duration::from_secs(at)));
+        assert_eq!(tokens[3].expires, UNIX_EPOCH + Duration::from_secs(180));
+        assert_eq!(tokens.map(|fetched| fetched.token.unwrap()), ["1", "1", "1", "2", "3"]);
+    }
+
+    #[test]
+    fn failures_give_the_cause_and_never_the_output() {
+        for (command, cause) in [
+            ("echo secret; echo no credentials >&2; exit 3", "no credentials"),
+            ("true", "must print a token"),
+            ("echo secret; echo 1900000000", "lifetime in seconds"),
+            ("yes secret", "more than 65536 bytes"),
+        ] {
+            let error = fetch(command, UNIX_EPOCH).token.unwrap_err();
+            assert!(error.contains(cause) && !error.contains("secret"), "{error}");
+        }
+        assert!(run("sleep 600", Duration::from_millis(50)).unwrap_err().contains("did not finish"));
+    }
+
+    #[test]
+    fn other_oauthbearer_configuration_is_not_run() {
+        assert!(for_callback(Some("echo token")).is_err());
+    }
+}
