@@ -6,10 +6,13 @@
 
 mod accounts;
 mod check;
+mod doctor;
 mod layout;
 mod log;
 mod quota;
 mod servers;
+mod topic_guard;
+mod topics;
 
 use crate::admin::users::UserSpec;
 use crate::admin::{self, Admin, AdminError};
@@ -21,8 +24,8 @@ use anyhow::{Context, bail};
 use clap::{Args, Parser, Subcommand};
 use proto::config::{Config, Options, Properties, ServerOptions, check_brokers, check_prefix, parse_duration};
 use proto::keys::KeyPair;
-use proto::log::kafka::{KafkaLog, KafkaSettings, create_topics, mending_commands, missing_topics, topic_commands};
-use proto::log::{Layout, LogError, Topic};
+use proto::log::kafka::{KafkaLog, KafkaSettings};
+use proto::log::{Layout, LogError};
 use proto::login::{DeviceCredential, DeviceSecret, MAX_PASSWORD_BYTES};
 use proto::message::UserName;
 use proto::print::PrintError;
@@ -72,6 +75,8 @@ enum Command {
         #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(MACHINE_VERSION)))]
         machine_version: u32,
         #[command(flatten)]
+        policy: topics::Policy,
+        #[command(flatten)]
         cluster: Cluster,
     },
     /// Add, change, remove and list users, through a running server.
@@ -118,16 +123,12 @@ enum Command {
     /// Verify a stopped server's data directory; exit with 1 if it is damaged.
     Check(check::Args),
     /// Show which topics are missing, create them, or print the commands that do.
-    Topics {
-        /// Create the missing topics.
-        #[arg(long, conflicts_with = "print")]
-        create: bool,
-        /// Print the commands for a Kafka administrator.
+    Topics(topics::Args),
+    /// Check the keys, disk space, Kafka, ACLs, topic settings and servers. Exits with 1 on a problem.
+    Doctor {
+        /// Print the findings as JSON.
         #[arg(long)]
-        print: bool,
-        /// `standard` (177 partitions) or `small` (12). Default: the data directory's layout, else `standard`.
-        #[arg(long)]
-        layout: Option<Layout>,
+        json: bool,
         #[command(flatten)]
         cluster: Cluster,
     },
@@ -283,9 +284,10 @@ fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Init { data, recovery, layout, join: None, .. } => init(&data, &recovery, layout),
         Command::Init { data, join: Some(from), key_file, .. } => servers::join(&data, &from, key_file.as_deref()),
-        Command::Run { machine_version, cluster } => serve(&cluster, machine_version),
+        Command::Run { machine_version, policy, cluster } => serve(&cluster, policy, machine_version),
         Command::Check(args) => check::run(&args),
-        Command::Topics { create, print, layout, cluster } => topics(create, print, layout, &cluster),
+        Command::Topics(args) => topics::run(args),
+        Command::Doctor { json, cluster } => doctor::run(json, &cluster),
         Command::User(user) => users(user),
         Command::Log(command) => log::run(command),
         Command::Epoch { from, anyway, cluster } => servers::epoch(from, anyway, cluster),
@@ -327,7 +329,7 @@ impl Cluster {
     }
 
     fn kafka(&self, config: &Config) -> anyhow::Result<KafkaSettings> {
-        let mut kafka = config.kafka_settings()?;
+        let mut kafka = config.kafka_settings()?.with_client_name("kfs-admin");
         if let Some(timeout) = self.timeout {
             kafka.timeout = timeout;
         }
@@ -347,18 +349,24 @@ impl Cluster {
     }
 }
 
-fn serve(cluster: &Cluster, machine_version: u32) -> anyhow::Result<()> {
-    let setting = cluster.setting()?;
+fn serve(cluster: &Cluster, policy: topics::Policy, machine_version: u32) -> anyhow::Result<()> {
+    let mut setting = cluster.setting()?;
+    policy.apply(&mut setting.kafka);
     let server = start(&setting, NewLog::Refuse, machine_version)?;
     wait_for_end(server, &setting.kafka)
 }
 
 fn start(setting: &Setting, on_new_log: NewLog, machine_version: u32) -> anyhow::Result<Server> {
     // Before Kafka is asked anything: what is wrong here is known at once.
-    Identity::read(&setting.data, setting.key_file.as_deref())?;
-    make_topics(&setting.kafka)?;
-    let log = KafkaLog::connect(setting.kafka.clone())?;
+    let identity = Identity::read(&setting.data, setting.key_file.as_deref())?;
+    let kafka = setting.kafka.clone().with_client_name(&format!("kfs-server-{:.8}", identity.server.to_string()));
+    topics::ensure(&kafka)?;
+    let log = KafkaLog::connect(kafka.clone())?;
     let embedded = log.is_embedded();
+    if !embedded {
+        topic_guard::admit(setting, &identity, &log)?;
+        topic_guard::monitor(kafka)?;
+    }
     let mut config = ServerConfig::new(&setting.data);
     config.key_file = setting.key_file.clone();
     config.on_new_log = on_new_log;
@@ -366,39 +374,6 @@ fn start(setting: &Setting, on_new_log: NewLog, machine_version: u32) -> anyhow:
     config.volatile = embedded;
     config.append_time = !embedded;
     Ok(Server::start(config, Arc::new(log))?)
-}
-
-/// Creates what is missing, or tells who can.
-fn make_topics(kafka: &KafkaSettings) -> anyhow::Result<()> {
-    match create_topics(kafka) {
-        Ok(created) => {
-            if !created.topics.is_empty() {
-                let names: Vec<_> = created.topics.iter().map(|topic| kafka.topic_name(*topic)).collect();
-                tracing::info!("created {} with replication {}", names.join(", "), created.replication);
-            }
-            if let Some(warning) = created.warning {
-                tracing::warn!("{warning}");
-            }
-            // A broker that does not tell how its topics are set may never answer, and nothing here needs it.
-            let kafka = kafka.clone();
-            std::thread::Builder::new()
-                .name("kfs-topics".into())
-                .spawn(move || odd_topics(&kafka).iter().for_each(|warning| tracing::warn!("{warning}")))?;
-            Ok(())
-        }
-        // What was refused may be our login as well, and then nothing is known of the topics.
-        Err(error @ LogError::Refused { .. }) if missing_topics(kafka).is_ok_and(|missing| !missing.is_empty()) => {
-            let commands = topic_commands(kafka).join("\n  ");
-            bail!("{error}\nthe topics are missing; ask a Kafka administrator to run\n  {commands}");
-        }
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// What an administrator should know of topics that are not set as they must be, a line each.
-fn odd_topics(kafka: &KafkaSettings) -> Vec<String> {
-    let say = |command| format!("a topic's settings can lose records or stop all servers; fix them with: {command}");
-    mending_commands(kafka).into_iter().map(say).collect()
 }
 
 fn wait_for_end(server: Server, kafka: &KafkaSettings) -> anyhow::Result<()> {
@@ -444,41 +419,6 @@ fn watch(waiter: &Waiter, brokers: &str) -> ServerError {
         }
         Err(error) => error,
     }
-}
-
-fn topics(create: bool, print: bool, layout: Option<Layout>, cluster: &Cluster) -> anyhow::Result<()> {
-    let config = cluster.config()?;
-    let kafka = cluster.kafka(&config)?.with_layout(layout::for_topics(layout, &config)?);
-    if print {
-        for command in topic_commands(&kafka) {
-            outln!("{command}")?;
-        }
-        return Ok(());
-    }
-    if create {
-        let created = create_topics(&kafka)?;
-        for topic in &created.topics {
-            outln!("created {} with {} partitions", kafka.topic_name(*topic), kafka.layout().partitions(*topic))?;
-        }
-        if created.topics.is_empty() {
-            outln!("nothing to create: all topics exist")?;
-        }
-        if let Some(warning) = created.warning {
-            proto::errln!("kfs-server: warning: {warning}");
-        }
-        odd_topics(&kafka).iter().for_each(|warning| proto::errln!("kfs-server: warning: {warning}"));
-        return Ok(());
-    }
-    let missing = missing_topics(&kafka)?;
-    odd_topics(&kafka).iter().for_each(|warning| proto::errln!("kfs-server: warning: {warning}"));
-    for topic in Topic::ALL {
-        let state = if missing.contains(&topic) { "missing" } else { "there" };
-        outln!("{:<24} {state}", kafka.topic_name(topic))?;
-    }
-    if missing.is_empty() {
-        return Ok(());
-    }
-    bail!("{} topics are missing; create them with `kfs-server topics --create`", missing.len());
 }
 
 fn users(user: User) -> anyhow::Result<()> {

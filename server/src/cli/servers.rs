@@ -1,13 +1,15 @@
 //! The commands about servers: one more of them, which there are, one less, and what
 //! to do when the log is not what it was.
 
-use super::{Cluster, connected, connected_by, start};
+use super::{Cluster, connected, connected_by, start, topic_guard};
+use crate::admin::servers::Status;
 use crate::data::{self, Identity};
 use crate::machine::MACHINE_VERSION;
 use crate::snapshot::take::{Taken, take};
 use crate::{NewLog, ServerConfig};
 use anyhow::bail;
 use proto::log::kafka::KafkaLog;
+use proto::log::kafka::audit::Issue;
 use proto::{ServerId, outln};
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -46,14 +48,23 @@ pub fn epoch(from: PathBuf, anyway: bool, cluster: Cluster) -> anyhow::Result<()
     Ok(())
 }
 
+#[derive(serde::Serialize)]
+struct StatusJson {
+    #[serde(flatten)]
+    status: Status,
+    warnings: Vec<Issue>,
+}
+
 pub fn status(json: bool, cluster: &Cluster) -> anyhow::Result<()> {
     let setting = cluster.setting()?;
     let log = Arc::new(KafkaLog::connect(setting.kafka.clone())?);
     let status = connected_by(&setting, log.clone(), async |mut admin| Ok(admin.status(log.as_ref()).await?))?;
+    let warnings = if log.is_embedded() { Vec::new() } else { topic_guard::issues(&setting.kafka) };
     if json {
-        outln!("{}", serde_json::to_string_pretty(&status)?)?;
+        outln!("{}", serde_json::to_string_pretty(&StatusJson { status, warnings })?)?;
     } else {
         outln!("{status}")?;
+        warnings.iter().try_for_each(|issue| outln!("warning: {issue}"))?;
     }
     Ok(())
 }

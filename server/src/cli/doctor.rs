@@ -1,0 +1,70 @@
+//! `kfs-server doctor`: checks what a server needs, and names a fix for each problem.
+
+use super::{Cluster, Setting, connected_by};
+use crate::admin::servers::{Role, Status};
+use crate::data::Identity;
+use crate::disk::{Databases, Files};
+use proto::log::kafka::{KafkaLog, acl, doctor};
+use proto::message::DiskRoom;
+use proto::print::report::Report;
+use std::path::Path;
+use std::sync::Arc;
+
+const FIX_CONFIG: &str = "correct the configuration file or the command line";
+const FIX_DATA: &str = "name the data directory with --data and run as its owner; `kfs-server init` creates one";
+
+pub fn run(json: bool, cluster: &Cluster) -> anyhow::Result<()> {
+    let mut report = Report::default();
+    examine(cluster, &mut report);
+    Ok(report.finish(json)?)
+}
+
+fn examine(cluster: &Cluster, report: &mut Report) {
+    let kafka = cluster.config().and_then(|config| cluster.kafka(&config));
+    let Some(kafka) = report.require("config", kafka, FIX_CONFIG) else { return };
+    let setting = cluster.setting().and_then(|setting| {
+        let identity = Identity::read(&setting.data, setting.key_file.as_deref())?;
+        report.ok("credential", format!("the key of cluster {} is readable", identity.cluster_key.id()));
+        Ok(setting)
+    });
+    let setting = report.require("credential", setting, FIX_DATA);
+    if let Some(setting) = &setting {
+        // Either may be a mount point.
+        disk(&setting.data.join("state"), report);
+        disk(&setting.data.join("packs"), report);
+    }
+    let kafka_works =
+        doctor::examine(setting.as_ref().map_or(&kafka, |setting| &setting.kafka), acl::Role::Server, report);
+    match setting.filter(|_| kafka_works) {
+        Some(setting) => servers(&setting, report),
+        None => report.skip("server", "fix the problems above first"),
+    }
+}
+
+fn disk(dir: &Path, report: &mut Report) {
+    const FIX: &str = "free space on that disk, or enlarge it";
+    let stat = rustix::fs::statvfs(dir).map_err(|error| format!("cannot examine {}: {error}", dir.display()));
+    let Some(stat) = report.require("disk", stat, FIX_DATA) else { return };
+    let free = format!("{} has {} MiB free", dir.display(), stat.f_bavail.saturating_mul(stat.f_frsize) >> 20);
+    match Files.room(dir) {
+        DiskRoom::Enough => report.ok("disk", free),
+        DiskRoom::Short => report.warning("disk", format!("{free} and is nearly full"), FIX),
+        DiskRoom::Full => report.problem("disk", format!("{free}, so the server refuses writes"), FIX),
+    }
+}
+
+fn servers(setting: &Setting, report: &mut Report) {
+    let fix = "start `kfs-server run`; if it is running, read its log";
+    let Some(status) = report.require("server", status(setting), fix) else { return };
+    report.ok("server", "the active server replies");
+    for server in status.servers.iter().filter(|server| server.role == Role::Down) {
+        let id = &server.server;
+        let fix = format!("start it, or remove it with `kfs-server deregister {id}`");
+        report.warning("server", format!("server {id} is down"), fix);
+    }
+}
+
+fn status(setting: &Setting) -> anyhow::Result<Status> {
+    let log = Arc::new(KafkaLog::connect(setting.kafka.clone())?);
+    connected_by(setting, log.clone(), async |mut admin| Ok(admin.status(log.as_ref()).await?))
+}
