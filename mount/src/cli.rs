@@ -4,6 +4,7 @@
 
 mod bench;
 mod content;
+mod doctor;
 mod list;
 mod recover;
 mod remote;
@@ -52,6 +53,8 @@ enum Command {
     Recover(recover::RecoverArgs),
     /// Show a mount's connection state and pending changes.
     Status(status::StatusArgs),
+    /// Check FUSE, disk space, Kafka, the server and the credential. Exits with 1 on a problem.
+    Doctor(doctor::DoctorArgs),
     /// Measure the speed of a mount or any other directory.
     Bench(bench::BenchArgs),
 }
@@ -104,6 +107,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     let done = match args.command {
         Command::Dev(args) => crate::dev::run(args),
         Command::Status(args) => status::run(args),
+        Command::Doctor(args) => doctor::run(&args),
         Command::Bench(args) => bench::run(args),
         Command::Ls(args) => with_remote(args.access.clone(), async |remote| list::ls(remote, &args).await),
         Command::Stat(args) => with_remote(args.access.clone(), async |remote| list::stat(remote, &args).await),

@@ -102,7 +102,7 @@ impl Login {
                 (user, Secret::Password(password))
             }
         };
-        let mut kafka = config.kafka_settings()?;
+        let mut kafka = config.kafka_settings()?.with_client_name("kfs-cli");
         kafka.timeout = config.mount.timeout;
         let (timeout, hard) = (config.mount.timeout, config.mount.hard);
         Ok(Login { kafka, user, secret, timeout, hard, journal: None })

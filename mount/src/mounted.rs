@@ -18,7 +18,7 @@ use crate::sys::control::{Hello, Pending, RunDir};
 use crate::sys::detach::{DetachError, How, detach};
 use crate::sys::guardian::Guardian;
 use crate::sys::mountinfo::{Answers, MountIdentity, PROBE_TIMEOUT, probe};
-use crate::sys::options::MountOptions;
+use crate::sys::options::{ExtraOptions, MountOptions};
 use crate::sys::signals::{Signals, Stop};
 use crate::sys::users_of::{SCAN_TIMEOUT, users_of};
 use crate::tier::Tier;
@@ -67,8 +67,20 @@ impl Mounted {
         umount_timeout: Duration,
         guardian: &mut Guardian,
     ) -> anyhow::Result<Mounted> {
+        Mounted::start_with(fs, source, dir, options, &ExtraOptions::default(), umount_timeout, guardian)
+    }
+
+    pub(crate) fn start_with(
+        fs: Fs,
+        source: &OsStr,
+        dir: &Path,
+        options: &MountOptions,
+        extra: &ExtraOptions,
+        umount_timeout: Duration,
+        guardian: &mut Guardian,
+    ) -> anyhow::Result<Mounted> {
         fs.ask_statfs_ahead();
-        let attached = attach::attach(source, dir, options)?;
+        let attached = attach::attach_with(source, dir, options, &extra.labels)?;
         let identity = attached.identity.clone();
         let undo = |error: anyhow::Error| {
             // What failed is told; a mount that cannot be undone is the guardian's.
@@ -280,7 +292,8 @@ impl Controlled for Control {
         let users: Vec<String> = users_of(&self.identity).iter().map(ToString::to_string).collect();
         let tier = self.fs.tier().map(Tier::status);
         let (dirty_bytes, unsent) = (self.fs.dirty_bytes(), self.fs.unsent());
-        json!({ "client": client, "dirty_bytes": dirty_bytes, "unsent": unsent, "tier": tier, "used_by": users })
+        json!({ "client": client, "dirty_bytes": dirty_bytes, "unsent": unsent, "tier": tier, "used_by": users,
+            "kafka": crate::kafka::status() })
     }
 
     fn drain(&self, progress: mpsc::Sender<Pending>) -> Draining {

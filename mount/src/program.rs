@@ -19,7 +19,7 @@ use crate::sys::detach::{How, detach};
 use crate::sys::guardian::{Guardian, Role};
 use crate::sys::helper::{self, Helper, MountCall};
 use crate::sys::mountinfo::{Answers, MountIdentity, PROBE_TIMEOUT, probe};
-use crate::sys::options::{MountOptions, Source};
+use crate::sys::options::{ExtraOptions, MountOptions, Source};
 use crate::sys::signals::Signals;
 use crate::sys::umount;
 use crate::tier::{Tier, TierConfig};
@@ -65,6 +65,7 @@ struct Call {
     source: OsString,
     dir: PathBuf,
     options: MountOptions,
+    extra: ExtraOptions,
     foreground: bool,
     verbose: bool,
     /// The exit code for anything that fails.
@@ -89,9 +90,9 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
             return ExitCode::from(if error.use_stderr() { 2 } else { 0 });
         }
     };
-    let mut options = MountOptions::default();
+    let (mut options, mut extra) = (MountOptions::default(), ExtraOptions::default());
     for text in &args.options {
-        if let Err(error) = options.add(text, false) {
+        if let Err(error) = extra.add(&mut options, text, false) {
             proto::errln!("kfs-mount: {error}");
             return ExitCode::from(2);
         }
@@ -105,7 +106,7 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
         return ExitCode::from(2);
     };
     let (source, foreground, options) = (args.source, args.foreground, options.by_hand());
-    run(Call { name: "kfs-mount", source, dir, options, foreground, verbose: false, failed: 1 })
+    run(Call { name: "kfs-mount", source, dir, options, extra, foreground, verbose: false, failed: 1 })
 }
 
 fn mount_helper(args: &[OsString]) -> ExitCode {
@@ -116,7 +117,8 @@ fn mount_helper(args: &[OsString]) -> ExitCode {
         // SAFETY: this is the only thread so far.
         unsafe { std::env::set_var("HOME", home) };
     }
-    let call = match helper::parse_mount(args) {
+    let mut extra = ExtraOptions::default();
+    let call = match helper::parse_mount_with(args, Some(&mut extra)) {
         Ok(call) => call,
         Err(error) => {
             proto::errln!("mount.kfs: {error}");
@@ -144,7 +146,7 @@ fn mount_helper(args: &[OsString]) -> ExitCode {
         let checked = checked.and_then(|_| attach::preflight(&dir, &options).map_err(anyhow::Error::from));
         return told("mount.kfs", checked.map(drop), helper::FAILED);
     }
-    run(Call { name: "mount.kfs", source, dir, options, foreground: false, verbose, failed: helper::FAILED })
+    run(Call { name: "mount.kfs", source, dir, options, extra, foreground: false, verbose, failed: helper::FAILED })
 }
 
 fn umount_helper(args: &[OsString]) -> ExitCode {
@@ -216,6 +218,7 @@ fn prepare(call: &Call) -> anyhow::Result<Prepared> {
     let mut layer = Options {
         config: call.options.config.clone(),
         brokers: Some(source.brokers.join(",")),
+        prefix: call.extra.prefix.clone(),
         user: source.user.clone(),
         password_file: call.options.password_file.clone(),
         credential: call.options.credential.clone(),
@@ -230,6 +233,7 @@ fn prepare(call: &Call) -> anyhow::Result<Prepared> {
     layer.mount.umount_timeout = call.options.umount_timeout;
     let config = Config::load(&layer)?;
     let mut login = Login::from_config(&config)?;
+    login.kafka = crate::kafka::for_mount(login.kafka, &dir);
     if config.mount.journal > 0 {
         let journals = journal_dir().context(
             "no directory for the journal; set XDG_STATE_HOME or HOME, or disable the journal with journal=0",
@@ -368,7 +372,7 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
                     );
                 }
             }
-            let mounted = Mounted::start(fs, source, dir, &options, umount_timeout, &mut guardian)?;
+            let mounted = Mounted::start_with(fs, source, dir, &options, &call.extra, umount_timeout, &mut guardian)?;
             tokio::spawn(send_what_others_left(client, prepared.heir()));
             Ok((mounted, signals))
         };
@@ -467,7 +471,7 @@ fn is_away(error: &anyhow::Error, was_there: bool) -> bool {
 async fn open(prepared: &Prepared, options: &MountOptions) -> anyhow::Result<Fs> {
     let (config, source, login) = (&prepared.config, &prepared.source, prepared.login.clone());
     let client_config = tokio::task::spawn_blocking(move || login.connect()).await??;
-    let client = Client::connect(client_config).await?;
+    let client = Client::connect(client_config).await.map_err(crate::kafka::root_cause)?;
     if prepared.login.journal.is_none()
         && let Err(error) = send_first(&client, prepared.heir()).await
     {

@@ -67,7 +67,10 @@ const TAKEN_BACK_WITHIN: Duration = Duration::from_secs(5);
 
 impl Remote {
     pub async fn connect(config: ClientConfig) -> Result<Remote, RemoteError> {
-        Ok(Remote { client: Client::connect(config).await?, partial: Mutex::default() })
+        Ok(Remote {
+            client: Client::connect(config).await.map_err(crate::kafka::root_cause)?,
+            partial: Mutex::default(),
+        })
     }
 
     /// Takes back what was broken off, and logs out, so that nothing of the session stays behind.

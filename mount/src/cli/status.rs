@@ -157,6 +157,7 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
         let ago = indicatif::HumanDuration(Duration::from_millis(number(&trouble["ago_ms"])));
         lines.push(format!("  last error, {ago} ago: {}", trouble["what"].as_str().unwrap_or("?")));
     }
+    lines.extend(crate::kafka::status_lines(&status["kafka"]));
     for user in status["used_by"].as_array().into_iter().flatten().filter_map(Value::as_str) {
         lines.push(format!("  used by {user}"));
     }

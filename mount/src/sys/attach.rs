@@ -25,7 +25,7 @@ use rustix::mount::MountFlags;
 use super::control::mount_alone;
 use super::detach::{How, detach};
 use super::mountinfo::{MountEntry, MountIdentity, Place, examine};
-use super::options::MountOptions;
+use super::options::{Labels, MountOptions};
 
 /// The read-ahead that [`set_read_ahead`] asks for, in KiB: the fastest of those measured.
 pub const READ_AHEAD_KIB: u32 = 8192;
@@ -91,27 +91,44 @@ pub fn covers(mountpoint: &Path, path: &Path) -> bool {
 /// Returns the path without symbolic links.
 pub fn preflight(dir: &Path, options: &MountOptions) -> Result<PathBuf, AttachError> {
     let (dir, _) = usable_mountpoint(dir, options)?;
+    if !is_root() {
+        refuse_options_for_root(options)?;
+    }
+    check_fuse()?;
+    Ok(dir)
+}
+
+/// Checks that this user has the means to mount: `/dev/fuse` and, without root, `fusermount3`.
+pub(crate) fn check_fuse() -> Result<(), AttachError> {
     if is_root() {
         open_dev_fuse()?;
     } else {
-        refuse_options_for_root(options)?;
         // Who may open it is fusermount3's business, which need not be the same user.
         if !Path::new(DEV_FUSE).exists() {
             return Err(AttachError::NoDevFuse);
         }
         super::detach::find_fusermount().ok_or(AttachError::NoFusermount)?;
     }
-    Ok(dir)
+    Ok(())
 }
 
 /// Mounts. Checks the directory again, as [`preflight`] does.
 pub fn attach(source: &OsStr, dir: &Path, options: &MountOptions) -> Result<Attached, AttachError> {
+    attach_with(source, dir, options, &Labels::default())
+}
+
+pub(crate) fn attach_with(
+    source: &OsStr,
+    dir: &Path,
+    options: &MountOptions,
+    labels: &Labels,
+) -> Result<Attached, AttachError> {
     // Without a place for that it works all the same, as long as nobody else mounts there now.
     let _alone = mount_alone().inspect_err(|e| tracing::debug!("cannot lock out concurrent mounts: {e}"));
     let (dir, dead) = usable_mountpoint(dir, options)?;
     let fd = match dead {
-        None => mount(source, &dir, options)?,
-        Some(dead) => mount_in_place_of(&dead, source, &dir, options)?,
+        None => mount(source, &dir, options, labels)?,
+        Some(dead) => mount_in_place_of(&dead, source, &dir, options, labels)?,
     };
     match MountIdentity::at(&dir) {
         Ok(Some((identity, entry))) if entry.is_kfs() => {
@@ -140,8 +157,8 @@ pub(super) fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-fn mount(source: &OsStr, dir: &Path, options: &MountOptions) -> Result<OwnedFd, AttachError> {
-    if is_root() { mount_as_root(source, dir, options) } else { mount_by_helper(source, dir, options) }
+fn mount(source: &OsStr, dir: &Path, options: &MountOptions, labels: &Labels) -> Result<OwnedFd, AttachError> {
+    if is_root() { mount_as_root(source, dir, options, labels) } else { mount_by_helper(source, dir, options, labels) }
 }
 
 /// Mounts where a dead mount is, with the directory below out of sight as far as that can be had.
@@ -150,16 +167,17 @@ fn mount_in_place_of(
     source: &OsStr,
     dir: &Path,
     options: &MountOptions,
+    labels: &Labels,
 ) -> Result<OwnedFd, AttachError> {
     if is_root()
         && options.nonempty
-        && let Ok(fd) = replace(dead, source, options)
+        && let Ok(fd) = replace(dead, source, options, labels)
     {
         return Ok(fd);
     }
     let dir = bare_mountpoint(dir, options)?;
     let below = std::fs::File::open(&dir);
-    let fd = mount(source, &dir, options)?;
+    let fd = mount(source, &dir, options, labels)?;
     if let Ok(below) = below
         && let Ok(mut entries) = std::fs::read_dir(format!("/proc/self/fd/{}", below.as_raw_fd()))
         && entries.next().is_some()
@@ -236,7 +254,7 @@ fn fuse_options(fd: &OwnedFd, options: &MountOptions) -> Vec<(&'static str, Opti
 
 /// Mounts beneath a dead mount and detaches that, so that in between nobody saves anything in the directory below. Needs root
 /// and Linux 6.5.
-fn replace(dead: &MountEntry, source: &OsStr, options: &MountOptions) -> io::Result<OwnedFd> {
+fn replace(dead: &MountEntry, source: &OsStr, options: &MountOptions, labels: &Labels) -> io::Result<OwnedFd> {
     use rustix::mount::{
         FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, fsconfig_create, fsconfig_set_flag,
         fsconfig_set_string, fsmount, fsopen, move_mount,
@@ -254,6 +272,9 @@ fn replace(dead: &MountEntry, source: &OsStr, options: &MountOptions) -> io::Res
     }
     for name in [options.is_read_only().then_some("ro"), options.sync.then_some("sync")].into_iter().flatten() {
         fsconfig_set_flag(&context, name)?;
+    }
+    for (name, label) in labels.iter() {
+        fsconfig_set_string(&context, name, label)?;
     }
     fsconfig_create(&context)?;
     let mut attributes = MountAttrFlags::empty();
@@ -273,12 +294,12 @@ fn replace(dead: &MountEntry, source: &OsStr, options: &MountOptions) -> io::Res
     Ok(fd)
 }
 
-fn mount_as_root(source: &OsStr, dir: &Path, options: &MountOptions) -> Result<OwnedFd, AttachError> {
+fn mount_as_root(source: &OsStr, dir: &Path, options: &MountOptions, labels: &Labels) -> Result<OwnedFd, AttachError> {
     use rustix::io::Errno;
     let fd = open_dev_fuse()?;
     let told = fuse_options(&fd, options).into_iter();
     let told = told.map(|(name, value)| value.map_or(name.to_owned(), |value| format!("{name}={value}")));
-    let data = CString::new(told.collect::<Vec<_>>().join(",")).expect("made of numbers and letters");
+    let data = CString::new(told.collect::<Vec<_>>().join(",") + &labels.to_options()).expect("options hold no NUL");
     let source = CString::new(source.as_bytes()).map_err(|_| AttachError::SourceNul)?;
     rustix::mount::mount(&source, dir, c"fuse.kfs", flags(options), data.as_c_str()).map_err(|e| match e {
         Errno::PERM | Errno::ACCESS => AttachError::NotPermitted {
@@ -286,6 +307,10 @@ fn mount_as_root(source: &OsStr, dir: &Path, options: &MountOptions) -> Result<O
             why: "root lacks CAP_SYS_ADMIN here; in a container, give it --cap-add SYS_ADMIN --device /dev/fuse".into(),
         },
         Errno::NODEV => AttachError::NoDevFuse,
+        Errno::INVAL if labels.iter().next().is_some() => AttachError::Other {
+            dir: dir.to_owned(),
+            why: io::Error::other("the kernel rejects the SELinux context; check it, and that SELinux is enabled"),
+        },
         other => AttachError::Other { dir: dir.to_owned(), why: other.into() },
     })?;
     Ok(fd)
@@ -311,7 +336,12 @@ fn refuse_options_for_root(options: &MountOptions) -> Result<(), AttachError> {
     }
 }
 
-fn mount_by_helper(source: &OsStr, dir: &Path, options: &MountOptions) -> Result<OwnedFd, AttachError> {
+fn mount_by_helper(
+    source: &OsStr,
+    dir: &Path,
+    options: &MountOptions,
+    labels: &Labels,
+) -> Result<OwnedFd, AttachError> {
     refuse_options_for_root(options)?;
     let helper = super::detach::find_fusermount().ok_or(AttachError::NoFusermount)?;
     let other = |why: io::Error| AttachError::Other { dir: dir.to_owned(), why };
@@ -321,7 +351,7 @@ fn mount_by_helper(source: &OsStr, dir: &Path, options: &MountOptions) -> Result
     let mut command = Command::new(helper);
     command
         .arg("-o")
-        .arg(helper_options(source, options))
+        .arg(OsString::from_iter([helper_options(source, options), labels.to_options().into()]))
         .arg("--")
         .arg(dir)
         .env("_FUSE_COMMFD", theirs_number.to_string())

@@ -15,7 +15,7 @@ use rustix::mount::MountFlags;
 
 use super::control::connect_for;
 use super::mountinfo::{MountEntry, read, resolve};
-use super::options::{MountOptions, OptionError};
+use super::options::{ExtraOptions, MountOptions, OptionError};
 
 /// Exit code: done.
 pub const DONE: u8 = 0;
@@ -87,6 +87,14 @@ const MOUNT_USAGE: &str = "mount.kfs SOURCE DIR [-sfnv] [-N NAMESPACE] [-o OPTIO
 
 /// Parses what follows the name `mount.kfs`.
 pub fn parse_mount(arguments: &[OsString]) -> Result<MountCall, UsageError> {
+    parse_mount_with(arguments, None)
+}
+
+/// As [`parse_mount`], and also accepts the options that go into `extra`.
+pub(crate) fn parse_mount_with(
+    arguments: &[OsString],
+    mut extra: Option<&mut ExtraOptions>,
+) -> Result<MountCall, UsageError> {
     let line = CommandLine::parse(arguments, "sfnv", "Not", MOUNT_USAGE)?;
     let [source, dir] = line.words.as_slice() else {
         return Err(UsageError::Count(line.words.len(), "SOURCE and DIR", MOUNT_USAGE));
@@ -95,7 +103,10 @@ pub fn parse_mount(arguments: &[OsString]) -> Result<MountCall, UsageError> {
     let sloppy = line.flags.contains(&b's');
     for (flag, value) in &line.values {
         match flag {
-            b'o' => call.options.add(value, sloppy)?,
+            b'o' => match &mut extra {
+                Some(extra) => extra.add(&mut call.options, value, sloppy)?,
+                None => call.options.add(value, sloppy)?,
+            },
             b'N' => call.namespace = Some(value.into()),
             _ => check_type(value)?,
         }

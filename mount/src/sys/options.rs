@@ -8,6 +8,10 @@
 //!   do something are known.
 //! * Paths are made absolute while parsing, since a daemon leaves the caller's directory.
 
+mod extra;
+
+pub(crate) use extra::{ExtraOptions, Labels};
+
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -36,7 +40,8 @@ const SIZE_BYTES_MAX: u64 = 1 << 44;
 pub const KNOWN: &str = "ro, rw, uid=, gid=, umask=, allow_other, default_permissions, nonempty, exec, noexec, suid, \
                          nosuid, dev, nodev, noatime, sync, dirsync, timeout=, hard, bg, umount_timeout=, cache=, cache_dir=, \
                          cache_dir_size=, journal=, \
-                         password_file=, credential=, config=, remount";
+                         password_file=, credential=, config=, prefix=, context=, fscontext=, defcontext=, \
+                         rootcontext=, remount";
 
 /// The mount options of one call, each as given; `None` or `false` where nothing was said.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -124,11 +129,13 @@ impl MountOptions {
     /// Parses a further `-o` text into these options; what it says wins. With `sloppy`, unknown
     /// options are noted in `skipped` instead of refused.
     pub fn add(&mut self, text: &OsStr, sloppy: bool) -> Result<(), OptionError> {
-        for option in split_unquoted(text)? {
-            match self.set(&option) {
-                Err(OptionError::Unknown(name)) if sloppy => self.skipped.push(name),
-                other => other?,
-            }
+        split_unquoted(text)?.iter().try_for_each(|option| self.add_one(option, sloppy))
+    }
+
+    fn add_one(&mut self, option: &[u8], sloppy: bool) -> Result<(), OptionError> {
+        match self.set(option) {
+            Err(OptionError::Unknown(name)) if sloppy => self.skipped.push(name),
+            other => other?,
         }
         Ok(())
     }
@@ -290,7 +297,7 @@ fn is_for_others(name: &[u8]) -> bool {
         b"nogroup",
     ];
     // What the kernel shows of a FUSE mount, and what `utab.rs` notes; at a remount mount(8) hands it back to us.
-    const SHOWN: [&[u8]; 5] = [b"user_id", b"group_id", b"max_read", b"blksize", b"uhelper"];
+    const SHOWN: [&[u8]; 6] = [b"seclabel", b"user_id", b"group_id", b"max_read", b"blksize", b"uhelper"];
     NAMES.contains(&name) || SHOWN.contains(&name) || name.starts_with(b"x-") || name.starts_with(b"X-")
 }
 

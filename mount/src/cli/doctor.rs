@@ -1,0 +1,106 @@
+//! `kfs doctor`: checks what a mount needs, and names a fix for each problem.
+
+use crate::client::{Client, ConnectError, JournalConfig};
+use crate::connect::{Access, Login};
+use crate::program::journal_dir;
+use crate::sys::attach;
+use indicatif::BinaryBytes;
+use proto::config::Config;
+use proto::log::kafka::{acl, doctor};
+use proto::print::report::Report;
+use std::path::Path;
+
+const FIX_CONFIG: &str = "correct the configuration file or the command line";
+const FIX_SERVER: &str = "check the prefix, and have the operator run `kfs-server doctor`";
+const FIX_CREDENTIAL: &str =
+    "give --user with --password-file, or --credential; `kfs-server user passwd` issues new ones";
+
+#[derive(clap::Args)]
+pub(super) struct DoctorArgs {
+    #[command(flatten)]
+    access: Access,
+    /// Print the findings as JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
+    let mut report = Report::default();
+    let fix = "install fuse3 and make /dev/fuse accessible; a container needs --device /dev/fuse";
+    if report.require("fuse", attach::check_fuse(), fix).is_some() {
+        report.ok("fuse", "FUSE is available");
+    }
+    if let Some(config) = report.require("config", Config::load(&args.access.options()), FIX_CONFIG) {
+        disks(&config, &mut report);
+        cluster(&config, &mut report);
+    }
+    Ok(report.finish(args.json)?)
+}
+
+fn disks(config: &Config, report: &mut Report) {
+    match journal_dir().map(|dir| JournalConfig::new(dir, config.mount.journal)) {
+        _ if config.mount.journal == 0 => report.skip("disk", "the journal is disabled"),
+        Some(journal) => disk(&journal.dir, "XDG_STATE_HOME", journal.leaves_bytes, journal.max_bytes, report),
+        None => report.problem("disk", "the journal has no directory", "set XDG_STATE_HOME or HOME"),
+    }
+    if let Some(dir) = &config.mount.cache_dir {
+        disk(dir, "cache_dir", 0, config.mount.cache_dir_size, report);
+    }
+}
+
+/// `option` moves the directory. kfs stores up to `max_bytes` there and leaves `reserve_bytes` free.
+fn disk(dir: &Path, option: &str, reserve_bytes: u64, max_bytes: u64, report: &mut Report) {
+    // The first mount creates the directory.
+    let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(dir).join(".");
+    let stat =
+        rustix::fs::access(&existing, rustix::fs::Access::WRITE_OK).and_then(|()| rustix::fs::statvfs(&existing));
+    let stat = stat.map_err(|error| format!("cannot write to {}: {error}", dir.display()));
+    let Some(stat) = report.require("disk", stat, &format!("set {option} to a writable directory")) else { return };
+    let free_bytes = stat.f_bavail.saturating_mul(stat.f_frsize);
+    let free = format!("{} has {} free", dir.display(), BinaryBytes(free_bytes));
+    let fix = format!("free space on that disk, or set {option} to another one");
+    match free_bytes.saturating_sub(reserve_bytes) {
+        0 => report.problem("disk", format!("{free}, too little for kfs to use it"), fix),
+        usable if usable < max_bytes => {
+            report.warning("disk", format!("{free}, and kfs may store {} there", BinaryBytes(max_bytes)), fix);
+        }
+        _ => report.ok("disk", free),
+    }
+}
+
+fn cluster(config: &Config, report: &mut Report) {
+    let login = Login::from_config(config);
+    // A credential can name the brokers.
+    let kafka = login.as_ref().map_or_else(|_| config.kafka_settings(), |login| Ok(login.kafka.clone()));
+    let kafka = report.require("config", kafka, FIX_CONFIG);
+    let kafka_works = kafka.is_some_and(|kafka| doctor::examine(&kafka, acl::Role::Client, report));
+    let Some(login) = report.require("credential", login, FIX_CREDENTIAL).filter(|_| kafka_works) else {
+        return report.skip("server", "fix the problems above first");
+    };
+    let user = login.user.clone();
+    match log_in(login) {
+        Err(error) if !is_rejection(&error) => {
+            report.problem("server", format!("{error:#}"), FIX_SERVER);
+            report.skip("credential", "needs a server");
+        }
+        result => {
+            report.ok("server", "the active server replies");
+            if report.require("credential", result, FIX_CREDENTIAL).is_some() {
+                report.ok("credential", format!("logged in as {user}"));
+            }
+        }
+    }
+}
+
+fn log_in(login: Login) -> anyhow::Result<()> {
+    let config = login.connect()?;
+    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?.block_on(async {
+        Client::connect(config).await?.close().await;
+        Ok(())
+    })
+}
+
+fn is_rejection(error: &anyhow::Error) -> bool {
+    use ConnectError::{Keys, SlowDown, WrongLogin};
+    matches!(error.downcast_ref(), Some(WrongLogin { .. } | SlowDown { .. } | Keys { .. }))
+}

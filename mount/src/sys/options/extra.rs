@@ -1,0 +1,76 @@
+//! Mount options that [`MountOptions`] cannot hold, because a new public field would break its users.
+
+use super::{MountOptions, OptionError, needed, split_unquoted, text};
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+
+const LABELS: [&str; 4] = ["context", "fscontext", "defcontext", "rootcontext"];
+
+#[derive(Debug, Default)]
+pub(crate) struct ExtraOptions {
+    /// `prefix=`: the cluster's topic prefix.
+    pub prefix: Option<String>,
+    pub labels: Labels,
+}
+
+/// SELinux contexts by option name, for the kernel.
+#[derive(Debug, Default)]
+pub(crate) struct Labels(BTreeMap<&'static str, String>);
+
+impl ExtraOptions {
+    /// Parses one `-o` text into `self` and `options`, as [`MountOptions::add`] does.
+    pub fn add(&mut self, options: &mut MountOptions, text: &OsStr, sloppy: bool) -> Result<(), OptionError> {
+        for option in split_unquoted(text)? {
+            let mut parts = option.splitn(2, |byte| *byte == b'=');
+            let (name, value) = (parts.next().unwrap_or_default(), parts.next());
+            if name == b"prefix" {
+                let is_valid = |prefix: &str| proto::config::check_prefix(prefix).is_ok();
+                self.prefix = Some(checked("prefix", value, "NAME of up to 200 of A-Z a-z 0-9 . _ -", is_valid)?);
+            } else if let Some(name) = LABELS.into_iter().find(|label| label.as_bytes() == name) {
+                let is_valid = |label: &str| label.chars().all(|c| c.is_ascii_alphanumeric() || "_:.,-".contains(c));
+                let allowed = "CONTEXT, like system_u:object_r:nfs_t:s0";
+                self.labels.0.insert(name, checked(name, value, allowed, is_valid)?);
+            } else {
+                options.add_one(&option, sloppy)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Labels {
+    pub fn iter(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        self.0.iter().map(|(name, label)| (*name, label.as_str()))
+    }
+
+    /// Text to append to other options. The quotes protect the commas between categories.
+    pub fn to_options(&self) -> String {
+        self.iter().flat_map(|(name, label)| [",", name, "=\"", label, "\""]).collect()
+    }
+}
+
+fn checked(
+    name: &'static str,
+    value: Option<&[u8]>,
+    allowed: &'static str,
+    is_valid: impl Fn(&str) -> bool,
+) -> Result<String, OptionError> {
+    let value = text(needed(name, value, allowed)?);
+    if is_valid(&value) { Ok(value) } else { Err(OptionError::BadValue { name, value, allowed }) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefix_and_contexts_are_parsed_beside_other_options() {
+        let (mut extra, mut options) = (ExtraOptions::default(), MountOptions::default());
+        extra.add(&mut options, r#"prefix=team.a,context="u:r:t:s0:c1,c2",ro"#.as_ref(), false).unwrap();
+        assert_eq!((extra.prefix.as_deref(), options.read_only), (Some("team.a"), Some(true)));
+        assert_eq!(extra.labels.to_options(), r#",context="u:r:t:s0:c1,c2""#);
+        for bad in ["prefix", "prefix=a/b", "context=", "context=a\\b", "contexts=a"] {
+            assert!(extra.add(&mut options, bad.as_ref(), false).is_err(), "{bad}");
+        }
+    }
+}
