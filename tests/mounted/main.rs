@@ -12,6 +12,7 @@ mod crash;
 mod dev;
 mod differential;
 mod disk_full;
+mod doctor;
 mod epoch;
 mod exerciser;
 mod files;
@@ -39,6 +40,7 @@ mod secured;
 mod servers;
 mod suites;
 mod takeover;
+mod tenant;
 mod tier;
 
 use harness::{Cluster, Mount};

@@ -73,6 +73,11 @@ impl Broker {
         Ok(Broker(Inner::Own(Kafka::start(3)?)))
     }
 
+    /// A broker that is already running.
+    pub fn at(bootstrap: String) -> Broker {
+        Broker(Inner::Shared(bootstrap))
+    }
+
     /// A broker that other tests use too, where starting one takes seconds.
     pub fn shared(prefix: &str) -> Result<Broker> {
         static KAFKA: Mutex<Option<Kafka>> = Mutex::new(None);

@@ -5,6 +5,10 @@
 //! machine needs (ports, directories, replication of internal topics) is set.
 //! The class path is asked of Maven once and kept in a cache directory.
 
+mod kdc;
+pub mod managed;
+mod tools;
+
 use crate::distance::{Distance, Far};
 use crate::process::Process;
 use crate::run::{self, Scratch};
@@ -41,6 +45,7 @@ const POM: &str = r#"<project xmlns="http://maven.apache.org/POM/4.0.0">
 pub struct Kafka {
     brokers: Vec<Broker>,
     class_path: String,
+    java_options: Vec<String>,
     client_properties: Vec<(&'static str, String)>,
     /// Where it is far away, one for each broker.
     far: Vec<Far>,
@@ -54,6 +59,14 @@ enum Reached {
     Secured,
     /// Plainly, and by others from this far away.
     From(Distance),
+}
+
+/// Additions to every broker's configuration.
+#[derive(Default)]
+struct Extras {
+    /// `KEY=VALUE` lines, which override the others.
+    properties: Vec<String>,
+    java_options: Vec<String>,
 }
 
 struct Broker {
@@ -83,8 +96,12 @@ impl Kafka {
     }
 
     fn start_as(n_brokers: usize, reached: Reached) -> Result<Kafka> {
+        Kafka::start_with(n_brokers, reached, Extras::default())
+    }
+
+    fn start_with(n_brokers: usize, reached: Reached, extras: Extras) -> Result<Kafka> {
         let secured = matches!(reached, Reached::Secured);
-        let class_path = class_path()?;
+        let class_path = fetch_class_path(&cache_dir()?, POM)?;
         let dir = Scratch::new("kafka");
         let client_properties = if secured { make_certificates(dir.path())? } else { Vec::new() };
         let controllers: Vec<u16> = (0..n_brokers).map(|_| run::free_port()).collect();
@@ -131,13 +148,13 @@ impl Kafka {
                 }
             };
             write!(text, "\nlisteners={listeners},CONTROLLER://127.0.0.1:{controller}\n")?;
-            write!(text, "advertised.listeners={advertised}\n{more}")?;
+            write!(text, "advertised.listeners={advertised}\n{more}\n{}", extras.properties.join("\n"))?;
             std::fs::write(&properties, text)?;
             let log = dir.join(format!("broker-{}.log", i + 1));
             format_storage(&class_path, &properties)?;
             brokers.push(Broker { port, inner_port, properties, log, process: None });
         }
-        let mut kafka = Kafka { brokers, class_path, client_properties, far, dir };
+        let mut kafka = Kafka { brokers, class_path, java_options: extras.java_options, client_properties, far, dir };
         for i in 0..n_brokers {
             kafka.launch(i)?;
         }
@@ -225,7 +242,7 @@ impl Kafka {
             "-Dorg.slf4j.simpleLogger.defaultLogLevel=info",
             "-Dorg.slf4j.simpleLogger.log.state.change.logger=warn",
         ]);
-        command.arg("kafka.Kafka").arg(&broker.properties);
+        command.args(&self.java_options).arg("kafka.Kafka").arg(&broker.properties);
         broker.process = Some(Process::start(&format!("Kafka broker {}", i + 1), &mut command, &broker.log)?);
         Ok(())
     }
@@ -340,22 +357,21 @@ fn format_storage(class_path: &str, properties: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Kafka's class path, from Maven the first time and from the cache afterwards.
-fn class_path() -> Result<String> {
-    let cache = cache_dir()?;
-    std::fs::create_dir_all(&cache).with_context(|| format!("create {cache:?}"))?;
+/// A POM's class path, from Maven the first time and from the cache afterwards.
+fn fetch_class_path(cache: &Path, pom_text: &str) -> Result<String> {
+    std::fs::create_dir_all(cache).with_context(|| format!("create {cache:?}"))?;
     // Test binaries may run side by side; one asks Maven, the others wait for it.
     let lock = std::fs::File::create(cache.join("lock"))?;
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive)?;
     let (pom, kept) = (cache.join("pom.xml"), cache.join("classpath"));
-    if std::fs::read_to_string(&pom).is_ok_and(|text| text == POM)
+    if std::fs::read_to_string(&pom).is_ok_and(|text| text == pom_text)
         && let Ok(text) = std::fs::read_to_string(&kept)
         && !text.trim().is_empty()
         && text.trim().split(':').all(|jar| Path::new(jar).exists())
     {
         return Ok(text.trim().to_owned());
     }
-    std::fs::write(&pom, POM)?;
+    std::fs::write(&pom, pom_text)?;
     let _ = std::fs::remove_file(&kept);
     let output = Command::new("mvn")
         .args(["--batch-mode", "--quiet", "dependency:build-classpath", "-Dmdep.includeScope=runtime"])

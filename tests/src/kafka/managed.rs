@@ -1,0 +1,72 @@
+//! A broker as another team would run it: SASL_SSL with PLAIN, Kerberos and OAUTHBEARER logins, and ACLs.
+
+use super::kdc::{BROKER_PRINCIPAL, Kdc};
+use super::tools::Tools;
+use super::{Extras, Kafka, PASSWORD, Reached, USER, addresses};
+use anyhow::Result;
+use std::path::PathBuf;
+use std::sync::{Mutex, OnceLock, PoisonError};
+
+/// [`USER`] and `metered` may do everything; `server` and `client` have no rights until a test grants them.
+/// All have [`PASSWORD`]. The broker accepts unsigned tokens.
+pub struct ManagedKafka {
+    pub kafka: Kafka,
+    kdc: Kdc,
+    tools: Mutex<Tools>,
+}
+
+impl ManagedKafka {
+    /// The one broker of this kind for the whole test binary.
+    pub fn shared() -> &'static ManagedKafka {
+        static SHARED: OnceLock<Result<ManagedKafka>> = OnceLock::new();
+        SHARED.get_or_init(ManagedKafka::start).as_ref().expect("the managed broker starts")
+    }
+
+    /// The value for `KRB5_CONFIG`.
+    pub fn krb5_config(&self) -> PathBuf {
+        self.kdc.dir.join("krb5.conf")
+    }
+
+    /// The keytab of [`USER`].
+    pub fn keytab(&self) -> PathBuf {
+        self.kdc.dir.join("user.keytab")
+    }
+
+    /// Runs lines of `kafka-topics.sh`, `kafka-configs.sh` and `kafka-acls.sh` as the administrator.
+    /// The broker applies a change shortly after this returns.
+    pub fn administer(&self, script: &str) -> Result<()> {
+        let script =
+            script.replace(&self.kafka.bootstrap(), &addresses(&self.kafka.brokers, |broker| broker.inner_port));
+        let mut tools = self.tools.lock().unwrap_or_else(PoisonError::into_inner);
+        script.lines().filter(|line| !line.starts_with('#')).try_for_each(|line| tools.run(line))
+    }
+
+    fn start() -> Result<ManagedKafka> {
+        let kdc = Kdc::start()?;
+        let jaas = |mechanism: &str, module: &str, options: &str| {
+            format!("listener.name.sasl_ssl.{mechanism}.sasl.jaas.config={module} required {options};")
+        };
+        let users = [USER, "metered", "server", "client"].map(|user| format!("user_{user}={PASSWORD:?}")).join(" ");
+        let keytab = kdc.dir.join("broker.keytab");
+        let kerberos =
+            format!("isInitiator=false useKeyTab=true storeKey=true keyTab={keytab:?} principal={BROKER_PRINCIPAL:?}");
+        let properties = vec![
+            "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer".to_owned(),
+            format!("super.users=User:ANONYMOUS;User:{USER};User:metered"),
+            "sasl.enabled.mechanisms=PLAIN,GSSAPI,OAUTHBEARER".to_owned(),
+            "sasl.kerberos.service.name=kafka".to_owned(),
+            jaas("plain", "org.apache.kafka.common.security.plain.PlainLoginModule", &users),
+            jaas("gssapi", "com.sun.security.auth.module.Krb5LoginModule", &kerberos),
+            jaas(
+                "oauthbearer",
+                "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule",
+                "unsecuredLoginStringClaim_sub=broker",
+            ),
+        ];
+        let java_options = vec![format!("-Djava.security.krb5.conf={}", kdc.dir.join("krb5.conf").display())];
+        let kafka = Kafka::start_with(1, Reached::Secured, Extras { properties, java_options })?;
+        std::fs::write(kafka.dir().join("admin.properties"), "")?;
+        let tools = Mutex::new(Tools::start(kafka.dir())?);
+        Ok(ManagedKafka { kafka, kdc, tools })
+    }
+}
