@@ -22,7 +22,7 @@ pub(super) fn read(file: &Path) -> Result<Options, ConfigError> {
     let unreadable = |reason: String| ConfigError::Unreadable { file: file.to_owned(), reason };
     let bytes = std::fs::metadata(file).map_err(|error| unreadable(error.to_string()))?.len();
     if bytes > MAX_BYTES {
-        return Err(unreadable(format!("it has {bytes} bytes, more than the {MAX_BYTES} that are read")));
+        return Err(unreadable(format!("it has {bytes} bytes; the limit is {MAX_BYTES}")));
     }
     let text = std::fs::read_to_string(file).map_err(|error| unreadable(error.to_string()))?;
     parse(file, &text)
@@ -147,7 +147,7 @@ impl<'a> Entry<'a> {
 
     fn unknown(&self, known: &[&str]) -> ConfigError {
         let place = if self.table.is_empty() { "here".to_owned() } else { format!("in [{}]", self.table) };
-        let what = format!("unknown key `{}`; {place} stand {}", self.name(), known.join(", "));
+        let what = format!("unknown key `{}`; valid keys {place}: {}", self.name(), known.join(", "));
         self.document.wrong(self.key.span().start, what)
     }
 
@@ -155,13 +155,13 @@ impl<'a> Entry<'a> {
         let found = match self.value.get_ref() {
             DeValue::String(_) => "a string",
             DeValue::Integer(_) => "an integer",
-            DeValue::Float(_) => "a fraction",
+            DeValue::Float(_) => "a floating-point number",
             DeValue::Boolean(_) => "true or false",
             DeValue::Datetime(_) => "a date",
             DeValue::Array(_) => "a list",
             DeValue::Table(_) => "a table",
         };
-        self.wrong(format!("takes {what}, but here stands {found}"))
+        self.wrong(format!("expected {what}, found {found}"))
     }
 
     fn entries(&self, table: &'a str) -> Result<Vec<Entry<'a>>, ConfigError> {
@@ -181,7 +181,7 @@ impl<'a> Entry<'a> {
 
     fn path(&self) -> Result<PathBuf, ConfigError> {
         match self.string()? {
-            "" => Err(self.wrong("a path is not empty".to_owned())),
+            "" => Err(self.wrong("the path must not be empty".to_owned())),
             text => Ok(self.document.path(text)),
         }
     }
@@ -239,7 +239,7 @@ impl<'a> Entry<'a> {
             _ => return Err(self.expected("a string, an integer, true or false")),
         };
         if self.name() == "bootstrap.servers" {
-            return Err(self.wrong("stands at the top of the file, as `brokers`".to_owned()));
+            return Err(self.wrong("set `brokers` at the top of the file instead".to_owned()));
         }
         kafka::check_property(self.name(), &text).map_err(|what| self.wrong(what))?;
         if !properties::is_path(self.name(), &text) {

@@ -69,25 +69,25 @@ fn the_example_in_the_readme_is_right() {
 #[test]
 fn what_is_wrong_is_named_with_its_file_and_line() {
     for (text, expected) in [
-        ("user = \"a\"\nbrokrs = \"b:1\"", "/there/config.toml:2: unknown key `brokrs`; here stand brokers, prefix,"),
-        ("[mount]\n\ncash = 3", "/there/config.toml:3: unknown key `cash`; in [mount] stand timeout, hard,"),
-        ("[server]\ndat = \"x\"", "/there/config.toml:2: unknown key `dat`; in [server] stand data, key_file"),
-        ("prefix = 3", "/there/config.toml:1: `prefix`: takes a string, but here stands an integer"),
+        (
+            "user = \"a\"\nbrokrs = \"b:1\"",
+            "/there/config.toml:2: unknown key `brokrs`; valid keys here: brokers, prefix,",
+        ),
+        ("[mount]\n\ncash = 3", "/there/config.toml:3: unknown key `cash`; valid keys in [mount]: timeout, hard,"),
+        ("[server]\ndat = \"x\"", "/there/config.toml:2: unknown key `dat`; valid keys in [server]: data, key_file"),
+        ("prefix = 3", "/there/config.toml:1: `prefix`: expected a string, found an integer"),
         ("prefix = \"a b\"", "/there/config.toml:1: `prefix`: `a b` is not a prefix; it takes"),
         ("brokers = \"kafka\"", "/there/config.toml:1: `brokers`: `kafka` is not a broker; write HOST:PORT"),
         ("[mount]\ntimeout = \"soon\"", "/there/config.toml:2: `mount.timeout`: `soon` is not a duration"),
         ("[mount]\ncache = -1", "/there/config.toml:2: `mount.cache`: `-1` is not a size"),
-        (
-            "[mount]\nhard = \"yes\"",
-            "/there/config.toml:2: `mount.hard`: takes true or false, but here stands a string",
-        ),
-        ("mount = 1", "/there/config.toml:1: `mount`: takes a table, but here stands an integer"),
+        ("[mount]\nhard = \"yes\"", "/there/config.toml:2: `mount.hard`: expected true or false, found a string"),
+        ("mount = 1", "/there/config.toml:1: `mount`: expected a table, found an integer"),
         ("[kafka]\n\"no.such\" = 1", "/there/config.toml:2: `kafka.no.such`: No such configuration property"),
         ("[kafka]\n\"socket.timeout.ms\" = \"x\"", "/there/config.toml:2: `kafka.socket.timeout.ms`: "),
         ("[kafka]\nsasl.mechanism = \"PLAIN\"", "/there/config.toml:2: `kafka.sasl`: is a table; quote names"),
         (
             "[kafka]\n\"bootstrap.servers\" = \"b:1\"",
-            "/there/config.toml:2: `kafka.bootstrap.servers`: stands at the top",
+            "/there/config.toml:2: `kafka.bootstrap.servers`: set `brokers` at the top",
         ),
         ("user = \"a\"\nuser = \"b\"", "/there/config.toml:2: "),
         ("user = ", "/there/config.toml:1: "),

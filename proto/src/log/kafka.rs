@@ -141,7 +141,7 @@ impl Cluster {
     fn unreachable(&self, trouble: &Trouble) -> LogError {
         LogError::Unreachable {
             brokers: self.settings.brokers.clone(),
-            reason: trouble.reason().unwrap_or_else(|| format!("no answer within {:?}", self.settings.timeout)),
+            reason: trouble.reason().unwrap_or_else(|| format!("no reply within {:?}", self.settings.timeout)),
         }
     }
 
@@ -344,11 +344,14 @@ fn retried<T>(
             Err(error) => error,
         };
         if let Some(reason) = trouble.refused() {
-            return Err(LogError::Refused { tried: format!("let us in at {}", cluster.settings.brokers), reason });
+            return Err(LogError::Refused {
+                tried: format!("accept the login at {}", cluster.settings.brokers),
+                reason,
+            });
         }
         match error.rdkafka_error_code() {
             Some(code) if client::is_passing(code) => {}
-            _ => return Err(refusal(format!("answer at {}", cluster.settings.brokers), &error)),
+            _ => return Err(refusal(format!("serve a request at {}", cluster.settings.brokers), &error)),
         }
         if Instant::now() >= deadline {
             return Err(cluster.unreachable(trouble));

@@ -70,7 +70,7 @@ pub fn ensure(kafka: &KafkaSettings) -> anyhow::Result<()> {
         // If the login was refused, nothing is known about the topics.
         Err(error @ LogError::Refused { .. }) if missing_topics(kafka).is_ok_and(|missing| !missing.is_empty()) => {
             let commands = topic_commands(kafka).join("\n  ");
-            bail!("{error}\nthe topics are missing; have them created with\n  {commands}");
+            bail!("{error}\nthe topics are missing; ask a Kafka administrator to run\n  {commands}");
         }
         created => created.map_err(|error| with_layout_hint(error, kafka))?,
     };
@@ -102,7 +102,7 @@ fn create(kafka: &KafkaSettings) -> anyhow::Result<()> {
         outln!("created {} with {} partitions", kafka.topic_name(topic), kafka.layout().partitions(topic))?;
     }
     if created.topics.is_empty() {
-        outln!("nothing to create: all topics are there")?;
+        outln!("nothing to create: all topics exist")?;
     }
     if let Some(warning) = created.warning {
         errln!("kfs-server: warning: {warning}");

@@ -63,7 +63,7 @@ where
     config.create_with_context(context).map_err(|error| match error {
         // Its own text would show the value, which may be a password.
         KafkaError::ClientConfig(_, description, key, _) => LogError::Refused {
-            tried: format!("take the client property `{key}` (from [kafka] in the configuration)"),
+            tried: format!("accept the client property `{key}` (from [kafka] in the configuration)"),
             reason: description,
         },
         KafkaError::ClientCreation(reason) => {

@@ -249,7 +249,7 @@ fn take_reports(producer: &BaseProducer<Delivery>, gather: bool, stop: &AtomicBo
         is_busy = told.load(Ordering::Relaxed) != before;
     }
     if let Err(error) = producer.flush(CLOSING) {
-        tracing::debug!(target: "kafka", "closed with appends unsent: {error}");
+        tracing::debug!(target: "kafka", "the producer closed with unsent records: {error}");
     }
 }
 
@@ -302,7 +302,7 @@ impl Receipt {
             }
             Some(code @ (ClusterAuthorizationFailed | PolicyViolation)) => self.refused(code.to_string()),
             Some(QueueFull) => {
-                self.not_appended("too much is waiting to be sent already; the broker is slow or away".to_owned())
+                self.not_appended("the send queue is full; the broker is slow or unreachable".to_owned())
             }
             // It may pass, but a broker has answered, and what it said is worth telling.
             Some(code @ KafkaStorageError) => self.not_appended(code.to_string()),
@@ -365,7 +365,7 @@ impl ProducerContext for Delivery {
         let outcome = match report {
             Ok(message) => match u64::try_from(message.offset()) {
                 Ok(offset) => Ok(offset),
-                Err(_) => Err(receipt.not_appended("the broker did not tell the offset (a repeated send)".to_owned())),
+                Err(_) => Err(receipt.not_appended("the broker returned no offset for a retried record".to_owned())),
             },
             Err((error, _)) => Err(receipt.failure(error, &self.watch.trouble)),
         };

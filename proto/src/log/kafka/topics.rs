@@ -156,8 +156,8 @@ fn warning(copies: u32, brokers: usize) -> Option<String> {
                   three brokers and replication 3 prevent it"
             .to_owned(),
         _ => format!(
-            "Kafka keeps {copies} of {} copies of some records, since there were fewer brokers when the topics were made: losing \
-             one can lose acknowledged changes; add copies with kafka-reassign-partitions.sh",
+            "some partitions have only {copies} of {} replicas, so losing a broker can lose acknowledged changes; \
+             add replicas with kafka-reassign-partitions.sh",
             replication(brokers)
         ),
     })
@@ -212,7 +212,7 @@ mod tests {
     fn too_few_copies_are_told_also_when_brokers_have_come_later() {
         assert_eq!([(2, 2), (3, 3), (3, 9)].map(|(copies, brokers)| warning(copies, brokers)), [None, None, None]);
         assert!(warning(1, 1).expect("one broker").contains("three brokers"));
-        assert!(warning(1, 3).expect("too few").contains("1 of 3 copies"));
-        assert!(warning(2, 3).expect("too few").contains("2 of 3 copies"));
+        assert!(warning(1, 3).expect("too few").contains("1 of 3 replicas"));
+        assert!(warning(2, 3).expect("too few").contains("2 of 3 replicas"));
     }
 }
