@@ -53,7 +53,9 @@ impl Cluster {
         self.join(server)?;
         self.servers.push(None);
         // A server whose state differs is told to take a snapshot too, and that is a failure.
-        const TRIMMED: [&str; 2] = ["this server is new, and", "that it needs were deleted"];
+        // The third is a trim between the new server's check of the log and its first read.
+        const TRIMMED: [&str; 3] =
+            ["this server is new, and", "that it needs were deleted", "at offset 0: records were deleted"];
         match self.start_server_at(server) {
             // The log has been trimmed already, which even a cluster that has just begun may have done.
             Err(error) if TRIMMED.iter().any(|words| error.to_string().contains(words)) => {

@@ -53,8 +53,7 @@ fn the_printed_acls_suffice_and_a_mount_names_a_revoked_one() {
     let [writer, reader] = [(); 2].map(|()| tenant.cluster.mount_with("ann", &options).unwrap());
     write_synced(&writer, "file");
     assert!(std::fs::read(reader.join("file")).unwrap() == content());
-    tenant.cluster.add_server().unwrap();
-    tenant.cluster.kill_server_at(1);
+    tenant.cluster.join(1).unwrap();
     tenant.cluster.bootstrap(1).unwrap().done().unwrap();
     let log = tenant.cluster.server().output();
     assert!(!log.contains("authorization") && !log.contains("DescribeConfigs"), "{log}");
