@@ -158,7 +158,10 @@ pub(super) async fn connect(config: ClientConfig) -> Result<Handle, ConnectError
     // Behind what earlier mounts have reserved room for; the rest of it is given back.
     Resource::ALL.into_iter().filter(|of| limited[*of]).for_each(|of| inner.limited(of));
     // What takes longer goes on behind the mount's back, as any unanswered request does.
-    let _ = tokio::time::timeout(inner.config.timeout, adopting).await;
+    if tokio::time::timeout(inner.config.timeout, adopting).await.is_ok() {
+        // The checkpoint removes the adopted journals, which would otherwise look unsent.
+        inner.wait_until_durable().await;
+    }
     Ok(handle)
 }
 
