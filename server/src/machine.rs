@@ -382,6 +382,7 @@ impl Machine {
         turn.time = proto::Time::from_millis(append_time_ms);
         turn.has_orphans = self.live.has_orphans;
         turn.version = self.live.version;
+        turn.append_ms = self.live.append_time.then_some(append_time_ms);
         let done = match frame.header().kind {
             Kind::Open => self.apply_open(&mut turn, frame),
             Kind::Request => self.apply_request(&mut turn, frame, append_time_ms),
@@ -390,6 +391,10 @@ impl Machine {
         };
         match done {
             Ok(()) => {
+                if turn.version < 2 && self.live.version >= 2 {
+                    turn.note_raise();
+                }
+                turn.version = self.live.version;
                 self.bound_kept(&mut turn);
                 self.go_on(&mut turn);
                 self.mark_freed(&mut turn);
@@ -448,6 +453,7 @@ impl Machine {
             || live.grace_until.is_some()
             || live.disk_full_since.is_some()
             || live.has_orphans
+            || !live.v2.cleanups.is_empty()
             || !live.forsaken.is_empty()
     }
 

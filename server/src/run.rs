@@ -349,6 +349,10 @@ impl Parts {
             in_simulation: config.disk.is_inline(),
         };
         let start::Plan { partitions, tail, new_epoch, begun, .. } = plan;
+        // Recovery must not raise a version that the operator has held back.
+        let is_recovery = matches!(config.on_new_log, NewLog::NewEpochOnly | NewLog::NewEpochAnyway);
+        let current = partitions.iter().map(|partition| partition.machine.version()).max();
+        let supports = current.filter(|_| is_recovery).unwrap_or(config.supports);
         let apply = Apply {
             partitions,
             checkpoints,
@@ -360,7 +364,7 @@ impl Parts {
             phases,
             opening: Opening {
                 server,
-                supports: config.supports,
+                supports,
                 new_epoch,
                 begun,
                 uploads_lost,

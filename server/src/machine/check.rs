@@ -127,6 +127,10 @@ impl Check<'_> {
             table::USER_ENDED,
             table::PAST,
             table::XATTR,
+            table::TIMELINE,
+            table::MARK,
+            table::PINNED,
+            table::SNAPSHOT,
         ];
         let mut from = vec![0];
         while let Some(key) = self.first(&from, &[0xff]) {

@@ -1,7 +1,7 @@
 //! Requests that take a name away. An inode that loses its last name is only noted
 //! here: whether some session may have it open is the session's side of the machine.
 
-use super::rows::{InodeRow, Turn, covering, inode_key};
+use super::rows::{InodeRow, Turn, covering};
 use proto::message::{Attr, Delete, FileKind, Outcome, Promise, Refusal};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name};
@@ -55,7 +55,7 @@ impl Turn<'_> {
         let ino = new.attr.ino;
         new.attr.unlink(self.time);
         if new.attr.kind == FileKind::Dir {
-            self.put(&inode_key(ino), &new);
+            self.save(&old, new.clone());
             self.free(ino);
             return new.attr;
         }

@@ -4,7 +4,10 @@
 //! version-1 programs refuse.
 
 use super::Live;
+use super::history::Cleanup;
+use proto::NamespaceId;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 const FORMAT_V1: u8 = 2;
 const FORMAT_V2: u8 = 3;
@@ -14,7 +17,9 @@ const PAIR: u8 = 0x92;
 /// In-memory state that machine version 2 adds. It must keep its default value until the version is raised.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct LiveV2 {}
+pub(super) struct LiveV2 {
+    pub cleanups: BTreeMap<NamespaceId, Cleanup>,
+}
 
 impl Live {
     pub(super) fn dump(&self) -> Vec<u8> {

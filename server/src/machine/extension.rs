@@ -5,7 +5,7 @@ use super::rows::Turn;
 use super::{Machine, Stop};
 use bytes::Bytes;
 use proto::frame::Frame;
-use proto::message::{Delete, Envelope, Expected, Extension, Op, Outcome, Promise, Refusal, Request, Upload};
+use proto::message::{Delete, Envelope, Expected, Extension, Op, Outcome, Promise, Refusal, Request, Response, Upload};
 use proto::seal::Key;
 use std::collections::BTreeSet;
 
@@ -35,9 +35,15 @@ impl Machine {
                 let held = if has_waited { BTreeSet::new() } else { self.delegated.of_others(turn.namespace, turn.by) };
                 if held.is_empty() { Ok((Ok(Outcome::Done), Bytes::new())) } else { Err(held) }
             }
+            Extension::History(request) => Ok(respond(self.history_request(turn, request).map(Response::History))),
             _ => Ok((Err(Refusal::NotUnderstood), Bytes::new())),
         }
     }
+}
+
+fn respond(result: Result<Response, Refusal>) -> Done {
+    let payload = result.as_ref().map(Response::encode).unwrap_or_default();
+    (result.map(|_| Outcome::Done), payload)
 }
 
 fn unwrap_envelope(Envelope { request, extension, .. }: Envelope) -> Decoded {

@@ -85,9 +85,11 @@ impl Turn<'_> {
         while left > 0
             && let Some((content, ended)) = self.first_orphaned(first, last)
         {
-            // History keeps them as of their end.
+            // Version 1 dates them by their end. The horizon needs history in log order.
             let (now, by) = (self.now, self.by);
-            (self.now, self.by) = (ended.time, ended.by);
+            if self.version < 2 {
+                (self.now, self.by) = (ended.time, ended.by);
+            }
             let freed = self.clear_some(content, 0, u64::MAX, &mut left);
             (self.now, self.by) = (now, by);
             // They have not counted since then.

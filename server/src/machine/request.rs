@@ -198,6 +198,9 @@ impl Machine {
         if let Op::Session(op) = &asked.op {
             return self.session_op(turn, to, op, repeat);
         }
+        if let (Op::View(view), Some(Extension::At { mark, cache })) = (&asked.op, asked.extension.as_deref()) {
+            return self.answer_at(turn, to, view, mark, *cache);
+        }
         if self.is_broken_off(id) {
             return self.answer(turn, to, Err(Refusal::NotDelegated), Bytes::new(), true);
         }
@@ -282,7 +285,7 @@ impl Machine {
         };
         let names_taken = self.names_taken(turn, id, asked);
         let may_meet = self.delegated.any_but(turn.namespace, id);
-        let others = Others { machine: self, than: id };
+        let others = Others { machine: Some(self), than: id };
         let (mut results, payload) = match &asked.op {
             _ if names_taken => (vec![Err(Refusal::Stale)], Bytes::new()),
             Op::Lock(op) => {
@@ -312,9 +315,15 @@ impl Machine {
         if !repeat {
             self.note_opened(turn, id);
         }
+        let first = turn.at;
+        if turn.version >= 2 {
+            // Freed rows must end after any mark between the request's changes.
+            turn.at.index += asked.then.len() as u32;
+        }
         self.note_nameless(turn, id);
         self.push_accessed(turn, id);
         turn.settle();
+        turn.at = first;
         self.spend(turn, id, asked.ops());
         #[cfg(feature = "simulation")]
         asked.tell_applied(turn, to, repeat, &results);
@@ -331,19 +340,23 @@ impl Machine {
 /// The other sessions, as far as a view has to do with them.
 #[derive(Clone, Copy)]
 pub(super) struct Others<'a> {
-    machine: &'a Machine,
+    machine: Option<&'a Machine>,
     than: SessionId,
 }
 
 impl Others<'_> {
+    /// For views of the past.
+    pub const NONE: Others<'static> = Others { machine: None, than: SessionId([0; 16]) };
+
     /// Whether one of them is delegated this.
     pub fn have(self, thing: &Promise) -> bool {
-        self.machine.is_delegated_to_other(thing, self.than)
+        self.machine.is_some_and(|machine| machine.is_delegated_to_other(thing, self.than))
     }
 
     /// Whether an answer that shows these things has to wait for one of them.
     pub fn stand_before(self, things: &[Promise]) -> bool {
-        !self.machine.waits(things, self.than).is_empty() || things.iter().any(|thing| self.have(thing))
+        self.machine.is_some_and(|machine| !machine.waits(things, self.than).is_empty())
+            || things.iter().any(|thing| self.have(thing))
     }
 }
 
@@ -381,8 +394,8 @@ fn perform(turn: &mut Turn, op: &Op, others: Others<'_>) -> Done {
             Ok((outcome, payload)) => (Ok(outcome), payload),
             Err(refusal) => (Err(refusal), Bytes::new()),
         },
-        Op::Upload(upload) => (turn.upload(upload), Bytes::new()),
-        Op::Delete(delete) => (turn.delete_name(delete), Bytes::new()),
+        Op::Upload(upload) => (turn.with_mark(op, |turn| turn.upload(upload)), Bytes::new()),
+        Op::Delete(delete) => (turn.with_mark(op, |turn| turn.delete_name(delete)), Bytes::new()),
         Op::Lock(_) | Op::Session(_) => unreachable!("locks and sessions are no rows"),
     }
 }

@@ -4,13 +4,13 @@
 //! A key is a table's byte and big-endian fields, so that ranges are scans. A value
 //! is a version byte and MessagePack. Every change goes through [`Turn::put`] and
 //! [`Turn::delete`], which feed the state's hash, so replicas that differ show it.
-//! A row that ends moves to history with the position of its end; rows that did not
-//! outlive a minute of one session's work are not kept.
+//! A row that ends may move to [history](super::history).
 
 mod trial;
 
 use super::again::Again;
 use super::effect::{Effect, Urgency};
+use super::history::Timeline;
 use super::kv::Kv;
 use super::quota::Room;
 use crate::limits::limits;
@@ -20,7 +20,7 @@ use proto::message::{Attr, Cursor, Each, FileKind, Promise, Quota, Refusal, Reso
 use proto::planted::{Bug, planted};
 use proto::{Epoch, Ino, LogTime, Name, NamespaceId, Position, SessionId, Time};
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use std::collections::BTreeMap;
 
 /// The tables. The bytes are stored; they never change their meaning.
@@ -47,6 +47,11 @@ pub(super) mod table {
     pub const USER_ENDED: u8 = b'V';
     pub const PAST: u8 = b'W';
     pub const XATTR: u8 = b'X';
+    // From machine version 2.
+    pub const TIMELINE: u8 = b'J';
+    pub const MARK: u8 = b'K';
+    pub const PINNED: u8 = b'P';
+    pub const SNAPSHOT: u8 = b'Y';
 }
 
 /// The version of how values are written.
@@ -78,6 +83,9 @@ impl Key {
         self
     }
 
+    pub fn position(self, at: Position) -> Key {
+        self.u32(at.epoch.0).u64(at.offset).u32(at.index)
+    }
     pub fn bytes(mut self, bytes: &[u8]) -> Key {
         self.0.extend_from_slice(bytes);
         self
@@ -176,7 +184,7 @@ pub(super) struct Begin {
     pub by: SessionId,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub(super) struct InodeRow {
     pub attr: Attr,
     /// Names in a directory: whether it is empty costs nothing to know.
@@ -185,13 +193,33 @@ pub(super) struct InodeRow {
     pub xattr_bytes: u64,
     pub begin: Begin,
     /// The number under which its extents stand, if not its own.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub content: Option<Ino>,
+    /// Where history last kept this row for a change of times, links or parent. Replay needs `begin` to ignore those.
+    #[serde(default)]
+    pub touched: Option<Position>,
+}
+
+/// Omits absent trailing fields, so that version-1 rows keep their bytes.
+impl Serialize for InodeRow {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        let InodeRow { attr, entries, xattr_bytes, begin, content, touched } = self;
+        match (content, touched) {
+            (None, None) => (attr, entries, xattr_bytes, begin).serialize(out),
+            (_, None) => (attr, entries, xattr_bytes, begin, content).serialize(out),
+            _ => (attr, entries, xattr_bytes, begin, content, touched).serialize(out),
+        }
+    }
 }
 
 impl InodeRow {
     pub fn new(attr: Attr, begin: Begin) -> InodeRow {
-        InodeRow { attr, entries: 0, xattr_bytes: 0, begin, content: None }
+        InodeRow { attr, entries: 0, xattr_bytes: 0, begin, content: None, touched: None }
+    }
+
+    /// Marks after this see the row as it is.
+    pub fn state_begin(&self) -> Begin {
+        Begin { at: self.touched.unwrap_or(self.begin.at), ..self.begin }
     }
 
     /// The number under which its extents stand.
@@ -294,6 +322,9 @@ pub(super) struct Turn<'a> {
     digest: blake3::Hasher,
     /// The machine version in force.
     pub version: u32,
+    /// The record's append time, if the broker stamps records.
+    pub append_ms: Option<i64>,
+    pub cached_timeline: Option<(NamespaceId, Timeline)>,
     pub at: Position,
     pub now: LogTime,
     /// Civil time of the request.
@@ -351,6 +382,8 @@ impl<'a> Turn<'a> {
             kv,
             digest,
             version: 1,
+            append_ms: None,
+            cached_timeline: None,
             at,
             now,
             time: Time::default(),
@@ -405,6 +438,11 @@ impl<'a> Turn<'a> {
             effect.digest(&mut self.digest);
         }
         (*self.digest.finalize().as_bytes(), self.effects)
+    }
+
+    /// For reading only: writes must feed the hash.
+    pub fn kv(&mut self) -> &mut dyn Kv {
+        self.kv
     }
 
     pub fn get<T: DeserializeOwned>(&mut self, key: &[u8]) -> Option<T> {
@@ -487,16 +525,18 @@ impl<'a> Turn<'a> {
     }
 
     /// Puts an inode's new state in place of `old`, which history keeps if content
-    /// or rights have changed; mere times are not kept.
+    /// or rights have changed. From version 2 it keeps every state that a mark sees.
     pub fn save(&mut self, old: &InodeRow, mut new: InodeRow) {
         let (a, b) = (&old.attr, &new.attr);
         let differs = (a.size, a.mode, a.uid, a.gid) != (b.size, b.mode, b.uid, b.gid)
             || a.rights != b.rights
             || (a.kind == FileKind::File && a.version != b.version);
         let key = inode_key(b.ino);
+        if (differs || self.version >= 2) && self.remember(&key, &old.state_begin(), old) {
+            new.touched = Some(self.at);
+        }
         if differs {
-            self.remember(&key, &old.begin, old);
-            new.begin = self.begin();
+            (new.begin, new.touched) = (self.begin(), None);
             // What others have done still stands where something is only appended: it stays theirs.
             if self.again.as_ref().is_some_and(|again| again.is_others(&old.begin)) {
                 new.begin.by = old.begin.by;
@@ -593,7 +633,7 @@ impl<'a> Turn<'a> {
         for (key, value) in self.rows::<ValueRow>(&xattr_key(ino, b""), usize::MAX) {
             self.retire(&key, &value.begin, &value);
         }
-        self.retire(&inode_key(ino), &row.begin, &row);
+        self.retire(&inode_key(ino), &row.state_begin(), &row);
         self.inodes_used -= 1;
         self.ended += 1;
     }

@@ -12,6 +12,7 @@ mod group;
 mod history;
 mod hostile;
 mod lock;
+mod marks;
 mod model;
 mod orphans;
 mod play;

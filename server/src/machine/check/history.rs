@@ -2,10 +2,11 @@
 //! nothing is listed that is not there.
 
 use super::{Check, hex};
-use crate::machine::history::{PastRow, ended, original, weight};
+use crate::machine::history::{PastRow, Timeline, ended, original, timeline_key, weight};
 use crate::machine::rows::{ExtentRow, after, table, try_decode};
 use proto::NamespaceId;
 use proto::chunk::ChunkName;
+use proto::message::Mark;
 use std::collections::BTreeMap;
 
 impl Check<'_> {
@@ -35,19 +36,44 @@ impl Check<'_> {
         self.report.history_rows += rows.len() as u64;
 
         let now = self.machine.live.now;
-        let prefix = [&[table::PAST][..], &number.to_be_bytes()].concat();
-        self.rows::<PastRow>(&prefix, |violations, key, past| {
-            let weight = rows.remove(&past.key);
-            violations.check(weight == Some(past.bytes), || {
-                format!("history lists {} for {} bytes, which takes {weight:?}", hex(&past.key), past.bytes)
+        let mut pinned_bytes = 0;
+        for list in [table::PAST, table::PINNED] {
+            let prefix = [&[list][..], &number.to_be_bytes()].concat();
+            self.rows::<PastRow>(&prefix, |violations, key, past| {
+                pinned_bytes += if list == table::PINNED { past.bytes } else { 0 };
+                let weight = rows.remove(&past.key);
+                violations.check(weight == Some(past.bytes), || {
+                    format!("history lists {} for {} bytes, which takes {weight:?}", hex(&past.key), past.bytes)
+                });
+                violations.check(ended(key).is_some_and(|ended| ended <= now), || {
+                    format!("the history entry {} ends in the future", hex(&past.key))
+                });
             });
-            violations.check(ended(key).is_some_and(|ended| ended <= now), || {
-                format!("the history entry {} ends in the future", hex(&past.key))
-            });
-        });
+        }
+        self.timeline(namespace, pinned_bytes);
         for key in rows.keys() {
             self.report.violations.add(|| format!("the history index lacks {}", hex(key)));
         }
         bytes
+    }
+
+    /// Marks are numbered without gaps in log order, and the timeline agrees with them and the pinned rows.
+    fn timeline(&mut self, namespace: NamespaceId, pinned_bytes: u64) {
+        let (number, mut timeline) = (namespace.0, Timeline::default());
+        self.rows::<Timeline>(&timeline_key(namespace), |_, _, row| timeline = row);
+        let (mut last_id, mut last_at) = (timeline.dropped, None);
+        self.rows::<Mark>(&[&[table::MARK][..], &number.to_be_bytes()].concat(), |violations, _, mark| {
+            violations.check(mark.id.0 == last_id.0 + 1 && last_at < Some(mark.at), || {
+                format!("mark {} of namespace {number} does not follow mark {}", mark.id.0, last_id.0)
+            });
+            (last_id, last_at) = (mark.id, Some(mark.at));
+        });
+        let violations = &mut self.report.violations;
+        violations.check(last_id == timeline.newest && last_at.is_none_or(|at| at == timeline.newest_at), || {
+            format!("namespace {number} lacks its newest mark {}", timeline.newest.0)
+        });
+        violations.check(pinned_bytes == timeline.pinned_bytes, || {
+            format!("namespace {number} has {pinned_bytes} pinned bytes but records {}", timeline.pinned_bytes)
+        });
     }
 }

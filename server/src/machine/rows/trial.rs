@@ -64,7 +64,7 @@ impl Turn<'_> {
         let mut overlay = Overlay { under: &mut *self.kv, changed: BTreeMap::new() };
         let mut trial = Turn::new(&mut overlay, &[0; 32], self.at, self.now);
         trial.digest = self.digest.clone();
-        trial.version = self.version;
+        (trial.version, trial.append_ms) = (self.version, self.append_ms);
         (trial.time, trial.by, trial.namespace) = (self.time, self.by, self.namespace);
         (trial.lineage, trial.payload) = (self.lineage.clone(), self.payload.clone());
         (trial.stands, trial.room, trial.again) = (self.stands, self.room, self.again.clone());
@@ -77,6 +77,8 @@ impl Turn<'_> {
         let Turn {
             kv: _,
             version: _,
+            append_ms: _,
+            cached_timeline,
             at: _,
             now: _,
             urgency: _,
@@ -116,6 +118,7 @@ impl Turn<'_> {
             }
         }
         self.digest = digest;
+        self.cached_timeline = cached_timeline;
         (self.reads, self.changes, self.grants, self.made) = (reads, changes, grants, made);
         (self.opened, self.accesses, self.nameless) = (opened, accesses, nameless);
         self.effects.extend(effects);

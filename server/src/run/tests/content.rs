@@ -8,7 +8,7 @@ use crate::limits::{Limits, limits, set_limits};
 use proto::Position;
 use proto::chunk::WrappedKey;
 use proto::log::LogError;
-use proto::message::{AttrChange, Piece, Source, Upload, WriteAt};
+use proto::message::{AttrChange, FallocateHow, Piece, Source, Upload, WriteAt};
 use std::path::PathBuf;
 
 pub(super) fn quote(ino: Ino, offset: u64, name: ChunkName) -> Op {
@@ -60,8 +60,9 @@ async fn freed_content_goes_when_a_checkpoint_is_past_it() {
     assert_eq!(server.packs.read(&gone).await.expect("reads"), None);
     assert_eq!(client.download(kept).await.0, Served::Chunk(kept));
 
-    // Freed, and the server crashes, with or without a checkpoint in between.
-    assert!(client.call(truncate(ino)).await.result.is_ok());
+    // Freed, and the server crashes, with or without a checkpoint in between. A truncation would keep a version.
+    let punch = Upload::Fallocate { ino, offset: 0, len: 6000, how: FallocateHow::Clear };
+    assert!(client.call(Op::Upload(punch)).await.result.is_ok());
     server.crash();
     let report = crate::check::check(&place.data(), None, &Disk::default()).expect("checks");
     assert_eq!(report.violations().told, Vec::<String>::new());

@@ -1,0 +1,301 @@
+//! Sets and finds marks: the positions at which history holds the whole tree.
+//!
+//! A mark at position P sees the rows with begin < P <= end. History keeps an ended row only if a mark sees it, so
+//! the rules for setting marks decide what history costs.
+
+use crate::machine::rows::{InodeRow, Key, Turn, table};
+use proto::message::{Delete, FileKind, Mark, MarkId, Op, Upload, When, WriteAt};
+use proto::{Ino, Name, NamespaceId, Position, Time};
+use serde::{Deserialize, Serialize};
+
+const MINUTE_MS: i64 = 60_000;
+/// A change after this much quiet gets a mark.
+const PAUSE_MS: i64 = 1000;
+/// How far a change's date may be from its record's append time.
+const MAX_SKEW_MS: i64 = 10_000;
+/// Marks per minute and [`Loss`], so that builds and databases coalesce.
+const BUDGET: u8 = 30;
+/// The part of the budget open to files changed within [`PAUSE_MS`]. The rest serves people who work beside a build.
+const BUSY_FILE_BUDGET: u8 = 20;
+/// Streamed writes are flushed at multiples of this; a finished append rarely ends on one.
+const PAGE_BYTES: u64 = 4096;
+/// The row that holds the time of the raise to version 2, in milliseconds.
+const RAISED_KEY: [u8; 1] = [table::TIMELINE];
+
+/// The state of one namespace's history.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Timeline {
+    /// The position of the first mark ever. Earlier history is from machine version 1.
+    pub start: Option<Position>,
+    /// Marks before this position have expired, except for snapshots.
+    pub horizon: Position,
+    /// Marks after `dropped`, up to `newest`, have rows.
+    pub dropped: MarkId,
+    pub newest: MarkId,
+    pub newest_at: Position,
+    pub retention_ms: Option<u64>,
+    /// The part of the namespace's history bytes that is listed in [`table::PINNED`].
+    pub pinned_bytes: u64,
+    last_change_ms: i64,
+    /// Since the newest mark: whether the tree has changed, and whether by anything but removals.
+    has_changes: bool,
+    has_additions: bool,
+    /// Marks set in the minute of the last change, by [`Loss`].
+    spent: [u8; 3],
+}
+
+impl Timeline {
+    pub fn has_marks(&self) -> bool {
+        self.start.is_some() && self.newest_at >= self.horizon
+    }
+
+    fn add_mark(&mut self, at: Position, now_ms: i64) -> Mark {
+        self.start.get_or_insert(at);
+        (self.newest, self.newest_at) = (MarkId(self.newest.0 + 1), at);
+        (self.has_changes, self.has_additions) = (false, false);
+        Mark::new(self.newest, at, Time::from_millis(self.last_change_ms), Time::from_millis(now_ms))
+    }
+}
+
+/// How a change would destroy a state that no mark has seen.
+#[derive(Clone, Copy)]
+enum Loss {
+    Removal,
+    Replacement,
+    Append,
+}
+
+pub fn timeline_key(namespace: NamespaceId) -> Vec<u8> {
+    Key::new(table::TIMELINE).u32(namespace.0).done()
+}
+
+fn mark_key(namespace: NamespaceId, id: MarkId) -> Vec<u8> {
+    Key::new(table::MARK).u32(namespace.0).u64(id.0).done()
+}
+
+/// Rounds up, so that a change is never dated before it happened.
+fn millis(time: Time) -> i64 {
+    time.secs.saturating_mul(1000).saturating_add(i64::from(time.nanos.div_ceil(1_000_000)))
+}
+
+impl Turn<'_> {
+    pub fn timeline(&mut self) -> Timeline {
+        match self.cached_timeline {
+            Some((namespace, timeline)) if namespace == self.namespace => timeline,
+            _ => {
+                let timeline = self.get(&timeline_key(self.namespace)).unwrap_or_default();
+                self.cached_timeline = Some((self.namespace, timeline));
+                timeline
+            }
+        }
+    }
+
+    pub fn update_timeline(&mut self, update: impl FnOnce(&mut Timeline)) {
+        let before = self.timeline();
+        let mut timeline = before;
+        update(&mut timeline);
+        if timeline != before {
+            self.put(&timeline_key(self.namespace), &timeline);
+            self.cached_timeline = Some((self.namespace, timeline));
+        }
+    }
+
+    /// Records when the partition reached version 2, which dates each namespace's first mark.
+    pub fn note_raise(&mut self) {
+        if let Some(append_ms) = self.append_ms {
+            self.put(&RAISED_KEY, &append_ms);
+        }
+    }
+
+    /// Runs `change`, after setting a mark if `op` calls for one. A refused change sets none.
+    pub fn with_mark<T, E>(&mut self, op: &Op, change: impl FnOnce(&mut Self) -> Result<T, E>) -> Result<T, E> {
+        if self.version < 2 || matches!(op, Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. })) {
+            return change(self);
+        }
+        let before = self.timeline();
+        let mut timeline = self.dated_timeline();
+        let now_ms = self.change_ms(&timeline);
+        let is_new_minute = now_ms / MINUTE_MS != timeline.last_change_ms / MINUTE_MS;
+        if is_new_minute {
+            timeline.spent = [0; 3];
+        }
+        let is_due = is_new_minute || now_ms.saturating_sub(timeline.last_change_ms) >= PAUSE_MS;
+        let needs_mark = !timeline.has_marks() || timeline.has_changes && (is_due || self.spend(&mut timeline, op));
+        let mark = needs_mark.then(|| timeline.add_mark(self.at, now_ms));
+        (timeline.last_change_ms, timeline.has_changes) = (now_ms, true);
+        timeline.has_additions |= !matches!(op, Op::Delete(_));
+
+        // The change must already keep what the mark sees.
+        self.cached_timeline = Some((self.namespace, timeline));
+        let result = change(self);
+        self.cached_timeline = Some((self.namespace, before));
+        if result.is_ok() {
+            self.store_timeline(timeline, mark);
+        }
+        result
+    }
+
+    fn store_timeline(&mut self, timeline: Timeline, mark: Option<Mark>) {
+        if let Some(mark) = mark {
+            self.put(&mark_key(self.namespace, mark.id), &mark);
+        }
+        self.update_timeline(|stored| *stored = timeline);
+    }
+
+    /// The timeline. Before the first mark, the tree is known to be unchanged since the raise or its creation.
+    fn dated_timeline(&mut self) -> Timeline {
+        let mut timeline = self.timeline();
+        if timeline.start.is_none() {
+            let now_ms = self.change_ms(&timeline);
+            let root_ms = self.inode(Ino::root(self.namespace)).map_or(now_ms, |root| millis(root.attr.ctime));
+            timeline.last_change_ms = self.get(&RAISED_KEY).unwrap_or(now_ms).max(root_ms).min(now_ms);
+        }
+        timeline
+    }
+
+    /// The date of the current request. It goes back only if the broker's clock does.
+    fn change_ms(&self, timeline: &Timeline) -> i64 {
+        let ms = millis(self.time).max(timeline.last_change_ms);
+        self.append_ms
+            .map_or(ms, |append| ms.clamp(append.saturating_sub(MAX_SKEW_MS), append.saturating_add(MAX_SKEW_MS)))
+    }
+
+    /// Takes a mark from the budget if `op` would destroy an unmarked state.
+    fn spend(&mut self, timeline: &mut Timeline, op: &Op) -> bool {
+        let Some((loss, victim)) = self.loss(timeline, op) else { return false };
+        let budget = if self.is_busy(&victim) { BUSY_FILE_BUDGET } else { BUDGET };
+        let spent = &mut timeline.spent[loss as usize];
+        let has_budget = *spent < budget;
+        *spent += u8::from(has_budget);
+        has_budget
+    }
+
+    fn loss(&mut self, timeline: &Timeline, op: &Op) -> Option<(Loss, InodeRow)> {
+        let is_unmarked = |row: &InodeRow| row.attr.version >= timeline.newest_at;
+        match op {
+            // One mark covers a whole `rm -r`.
+            Op::Delete(Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }) if timeline.has_additions => {
+                let (_, row) = self.find(*dir, name)?;
+                // Lock files and temporary links would use up the budget.
+                let is_scratch = row.attr.kind == FileKind::File && (row.attr.size == 0 || row.attr.nlink > 1);
+                (!is_scratch || !self.is_busy(&row)).then_some((Loss::Removal, row))
+            }
+            Op::Upload(Upload::Rename { from_dir, from, to_dir, to, .. }) => {
+                let (named_at, row) = self.find(*to_dir, to).or_else(|| self.find(*from_dir, from))?;
+                (named_at >= timeline.newest_at || is_unmarked(&row)).then_some((Loss::Replacement, row))
+            }
+            Op::Upload(Upload::Setattr { ino, change }) => {
+                let (size, row) = (change.size?, self.inode(*ino).ok()?);
+                (size < row.attr.size && row.state_begin().at >= timeline.newest_at).then_some((Loss::Replacement, row))
+            }
+            Op::Upload(Upload::Write { ino, at, pieces, .. }) => {
+                let offset = pieces.first()?.offset;
+                if *at == WriteAt::Offsets && offset.is_multiple_of(PAGE_BYTES) {
+                    return None;
+                }
+                let row = self.inode(*ino).ok()?;
+                let appends =
+                    (*at == WriteAt::End || offset == row.attr.size) && !row.attr.size.is_multiple_of(PAGE_BYTES);
+                (appends && row.state_begin().at >= timeline.newest_at).then_some((Loss::Append, row))
+            }
+            _ => None,
+        }
+    }
+
+    /// The inode with this name, and the position at which it got the name.
+    fn find(&mut self, dir: Ino, name: &Name) -> Option<(Position, InodeRow)> {
+        let dirent = self.dirent(dir, name)?;
+        Some((dirent.begin.at, self.inode(dirent.ino).ok()?))
+    }
+
+    fn is_busy(&self, row: &InodeRow) -> bool {
+        millis(self.time).saturating_sub(millis(row.attr.ctime)) < PAUSE_MS
+    }
+
+    /// The readable mark that `when` selects.
+    pub fn resolve(&mut self, when: &When) -> Option<Mark> {
+        let mut timeline = self.dated_timeline();
+        match when {
+            When::Time(time) if *time < Time::from_millis(timeline.last_change_ms) => {
+                self.split_marks(|mark| mark.time <= *time).0
+            }
+            When::Now | When::Time(_) if timeline.has_marks() && !timeline.has_changes => self.mark(timeline.newest),
+            When::Now | When::Time(_) => {
+                let mark = timeline.add_mark(self.at, self.change_ms(&timeline));
+                self.store_timeline(timeline, Some(mark));
+                Some(mark)
+            }
+            When::Mark(id) => self
+                .mark(*id)
+                .or_else(|| self.snapshots().into_iter().map(|snapshot| snapshot.mark).find(|mark| mark.id == *id)),
+            When::Snapshot(name) => self.snapshot_named(name).map(|snapshot| snapshot.mark),
+            When::Legacy(at) => self.legacy_mark(Position { partition: self.at.partition, ..*at }),
+            _ => None,
+        }
+    }
+
+    /// Whether a mark from a client is genuine and has not expired.
+    pub fn is_readable(&mut self, mark: &Mark) -> bool {
+        let known = match mark.id {
+            MarkId::LEGACY => self.legacy_mark(mark.at),
+            id => self.mark(id).or_else(|| self.first_snapshot_from(mark.at)),
+        };
+        known == Some(*mark)
+    }
+
+    /// The earliest time that [`When::Time`] can select.
+    pub fn oldest_time(&mut self) -> Time {
+        let oldest = self.split_marks(|_| false).1;
+        oldest.map_or_else(|| Time::from_millis(self.dated_timeline().last_change_ms), |mark| mark.time)
+    }
+
+    /// The first readable mark at or after a position.
+    pub fn first_mark_from(&mut self, at: Position) -> Option<Mark> {
+        let horizon = self.timeline().horizon;
+        let snapshot = self.first_snapshot_from(at).filter(|mark| mark.at < horizon);
+        snapshot.or_else(|| self.legacy_mark(at.max(horizon))).or_else(|| self.split_marks(|mark| mark.at < at).1)
+    }
+
+    /// The last readable mark at or before a position. `snapshots` are the namespace's, in order.
+    pub fn last_mark_until(&mut self, at: Position, snapshots: &[Mark]) -> Option<Mark> {
+        let retained = self.legacy_mark(at).or_else(|| self.split_marks(|mark| mark.at <= at).0);
+        retained.or_else(|| snapshots.iter().rfind(|mark| mark.at <= at).copied())
+    }
+
+    fn legacy_mark(&mut self, at: Position) -> Option<Mark> {
+        let timeline = self.timeline();
+        let is_legacy = (timeline.horizon..timeline.start?).contains(&at);
+        is_legacy.then(|| Mark::new(MarkId::LEGACY, at, Time::default(), Time::default()))
+    }
+
+    fn mark(&mut self, id: MarkId) -> Option<Mark> {
+        let horizon = self.timeline().horizon;
+        self.get(&mark_key(self.namespace, id)).filter(|mark: &Mark| mark.at >= horizon)
+    }
+
+    /// Binary search over the unexpired marks: the last for which `is_before` holds, and the next.
+    fn split_marks(&mut self, is_before: impl Fn(&Mark) -> bool) -> (Option<Mark>, Option<Mark>) {
+        let timeline = self.timeline();
+        let (mut low, mut high) = (timeline.dropped.0, timeline.newest.0 + 1);
+        while high - low > 1 {
+            let middle = low.midpoint(high);
+            if self.mark(MarkId(middle)).is_none_or(|mark| is_before(&mark)) { low = middle } else { high = middle }
+        }
+        (self.mark(MarkId(low)), self.mark(MarkId(high)))
+    }
+
+    /// Deletes the rows of up to `limit` expired marks. Returns how many.
+    pub fn drop_expired_marks(&mut self, limit: usize) -> usize {
+        let Timeline { dropped, newest, .. } = self.timeline();
+        let mut count = 0;
+        for id in (dropped.0 + 1..=newest.0).take(limit).map(MarkId) {
+            if self.mark(id).is_some() {
+                break;
+            }
+            self.delete(&mark_key(self.namespace, id));
+            count += 1;
+        }
+        self.update_timeline(|timeline| timeline.dropped.0 += count as u64);
+        count
+    }
+}

@@ -1,0 +1,169 @@
+//! Shows the rows as they were at a mark, so that the ordinary views can read the past.
+
+use super::{begin_of_row, end_of, history_prefix, original};
+use crate::machine::Machine;
+use crate::machine::effect::Effect;
+use crate::machine::kv::Kv;
+use crate::machine::promise::To;
+use crate::machine::request::Others;
+use crate::machine::rows::{Turn, link_key, table};
+use bytes::Bytes;
+use proto::message::{Answer, FileKind, Mark, MarkId, Outcome, Promise, Refusal, Upload, View};
+use proto::{Ino, NamespaceId, Position};
+use std::collections::BTreeMap;
+
+/// Rows that a scan merges at a time, from each of the two tables.
+const BATCH: usize = 256;
+
+/// A read-only view of one namespace's rows at a position.
+pub struct PastKv<'a> {
+    pub kv: &'a mut dyn Kv,
+    pub namespace: NamespaceId,
+    pub at: Position,
+}
+
+impl PastKv<'_> {
+    /// The value of a key, and the last position at which it is still the same (`None`: until now).
+    pub fn get_until(&mut self, key: &[u8]) -> (Option<Vec<u8>>, Option<Position>) {
+        let at = self.at;
+        let live = self.kv.get(key);
+        let live_begin = live.as_ref().and_then(|value| begin_of_row(key, value));
+        if live_begin.is_some_and(|begin| begin < at) {
+            return (live, None);
+        }
+        // A key's versions do not overlap, so only the first that ends at or after `at` can be visible.
+        let mut found = (None, live_begin);
+        let from = history_prefix(self.namespace, key).position(at).done();
+        self.kv.scan(&from, &after_versions(self.namespace, key), &mut |stored, value| {
+            let (begin, end) = (begin_of_row(key, value), end_of(stored, at.partition));
+            found = if begin < Some(at) { (Some(value.to_vec()), Some(end)) } else { (None, begin) };
+            false
+        });
+        found
+    }
+}
+
+/// The first history key after all versions of `key`. An end position starts with a zero byte, which no name contains.
+pub fn after_versions(namespace: NamespaceId, key: &[u8]) -> Vec<u8> {
+    history_prefix(namespace, key).bytes(&[1]).done()
+}
+
+fn has_versions(key: &[u8]) -> bool {
+    matches!(key.first(), Some(&(table::INODE | table::DIRENT | table::EXTENT | table::LINK | table::XATTR)))
+}
+
+impl Kv for PastKv<'_> {
+    fn get(&mut self, key: &[u8]) -> Option<Vec<u8>> {
+        if has_versions(key) { self.get_until(key).0 } else { self.kv.get(key) }
+    }
+
+    fn put(&mut self, _key: &[u8], _value: &[u8]) {
+        unreachable!("views write no rows");
+    }
+
+    fn delete(&mut self, _key: &[u8]) {
+        unreachable!("views delete no rows");
+    }
+
+    fn scan(&mut self, from: &[u8], to: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) {
+        let (at, namespace) = (self.at, self.namespace);
+        let (mut live_from, mut ended_from) = (from.to_vec(), history_prefix(namespace, from).done());
+        loop {
+            let mut visible: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
+            // The lowest key at which either table's batch was cut off.
+            let mut cut: Option<Vec<u8>> = None;
+            let mut add = |count: &mut usize, key: &[u8], value: &[u8], has_ended: bool| {
+                if !has_ended && begin_of_row(key, value) < Some(at) {
+                    visible.insert(key.to_vec(), value.to_vec());
+                }
+                *count += 1;
+                if *count == BATCH && cut.as_deref().is_none_or(|cut| key < cut) {
+                    cut = Some(key.to_vec());
+                }
+                *count < BATCH
+            };
+            let (mut live, mut ended) = (0, 0);
+            self.kv.scan(&live_from, to, &mut |key, value| add(&mut live, key, value, false));
+            self.kv.scan(&ended_from, &history_prefix(namespace, to).done(), &mut |stored, value| {
+                add(&mut ended, original(stored).unwrap_or_default(), value, end_of(stored, at.partition) < at)
+            });
+            if let Some(cut) = &cut {
+                visible.retain(|key, _| key < cut);
+                visible.extend(self.get(cut).map(|value| (cut.clone(), value)));
+            }
+            let wants_more =
+                visible.iter().filter(|(key, _)| key.as_slice() >= from).all(|(key, value)| visit(key, value));
+            let Some(cut) = cut.filter(|_| wants_more) else { return };
+            ended_from = after_versions(namespace, &cut);
+            live_from = [&cut[..], &[0]].concat();
+        }
+    }
+}
+
+impl Machine {
+    /// Answers a view at a mark. The past never changes, so the view waits for nobody and its leases are not tracked.
+    pub(in crate::machine) fn answer_at(&self, turn: &mut Turn, to: To, view: &View, mark: &Mark, cache: bool) {
+        let (result, mut granted): (_, Vec<Promise>) = match turn.is_readable(mark) {
+            true => turn.in_past(mark.at, |past| (past.view_at(view, mark), std::mem::take(&mut past.grants))),
+            false => (Err(Refusal::Stale), Vec::new()),
+        };
+        granted.retain(|_| cache);
+        granted.sort_unstable();
+        granted.dedup();
+        let payload = result.as_ref().map(|(_, payload)| payload.clone()).unwrap_or_default();
+        let session = &self.live.sessions[&to.session];
+        turn.effects.push(Effect::Answer {
+            to: session.peer(to.session),
+            number: to.number,
+            request: to.request,
+            after_checkpoint: None,
+            answer: Answer { granted, ..Answer::bare(turn.at, session.pushed, result.map(|(outcome, _)| outcome)) },
+            payload,
+        });
+    }
+}
+
+impl Turn<'_> {
+    pub fn past(&mut self, at: Position) -> PastKv<'_> {
+        let namespace = self.namespace;
+        PastKv { kv: self.kv(), namespace, at }
+    }
+
+    /// Runs `read` on the tree at a position.
+    pub fn in_past<T>(&mut self, at: Position, read: impl FnOnce(&mut Turn) -> T) -> T {
+        let (now, namespace) = (self.now, self.namespace);
+        let mut rows = self.past(at);
+        let mut past = Turn::new(&mut rows, &[0; 32], at, now);
+        past.namespace = namespace;
+        read(&mut past)
+    }
+
+    fn view_at(&mut self, view: &View, mark: &Mark) -> Result<(Outcome, Bytes), Refusal> {
+        if mark.id == MarkId::LEGACY {
+            let ino = match view {
+                View::Lookup { dir, name } => {
+                    self.dir(*dir)?;
+                    self.dirent(*dir, name).ok_or(Refusal::NotFound)?.ino
+                }
+                View::Getattr { ino } | View::Readlink { ino } | View::Xattrs { ino } | View::Extents { ino, .. } => {
+                    *ino
+                }
+                _ => return Err(Refusal::Stale),
+            };
+            if !self.is_complete(ino) {
+                return Err(Refusal::Stale);
+            }
+        }
+        self.view(view, Others::NONE)
+    }
+
+    /// Whether an inode has all its content. Version-1 history may lack rows, which must not read as holes.
+    pub fn is_complete(&mut self, ino: Ino) -> bool {
+        let Ok(row) = self.inode(ino) else { return false };
+        if row.attr.kind == FileKind::Symlink {
+            return self.get_bytes(&link_key(ino)).is_some();
+        }
+        let (extents, _) = self.extents_in(row.content(), 0, u64::MAX, Upload::MAX_CLONED);
+        extents.iter().map(|extent| u64::from(extent.len)).sum::<u64>() == row.attr.allocated
+    }
+}

@@ -1,0 +1,112 @@
+//! Snapshots: named marks that keep their rows past the horizon.
+//!
+//! Creating one writes a single row. When a history row that a snapshot sees expires, it moves to [`table::PINNED`]
+//! instead of being freed. Deleting a snapshot starts a sweep of that table.
+
+use super::{PastRow, SHARE, begin_of_row, end_of, next_position, original};
+use crate::machine::rows::{Key, NamespaceRow, Turn, after, decode, namespace_key, table};
+use proto::message::{Mark, MarkId, Refusal, Snapshot};
+use proto::{NamespaceId, Position};
+
+fn snapshots_of(namespace: NamespaceId) -> Key {
+    Key::new(table::SNAPSHOT).u32(namespace.0)
+}
+
+fn snapshot_key(namespace: NamespaceId, snapshot: &Snapshot) -> Vec<u8> {
+    snapshots_of(namespace).position(snapshot.mark.at).bytes(snapshot.name.as_bytes()).done()
+}
+
+pub fn pinned_prefix(namespace: NamespaceId) -> Vec<u8> {
+    Key::new(table::PINNED).u32(namespace.0).done()
+}
+
+impl Turn<'_> {
+    /// In the order of their marks.
+    pub fn snapshots(&mut self) -> Vec<Snapshot> {
+        let rows = self.rows(&snapshots_of(self.namespace).done(), Snapshot::MAX_COUNT);
+        rows.into_iter().map(|(_, snapshot)| snapshot).collect()
+    }
+
+    pub fn snapshot_marks(&mut self) -> Vec<Mark> {
+        self.snapshots().into_iter().map(|snapshot| snapshot.mark).collect()
+    }
+
+    pub fn snapshot_named(&mut self, name: &str) -> Option<Snapshot> {
+        self.snapshots().into_iter().find(|snapshot| snapshot.name == name)
+    }
+
+    pub fn first_snapshot_from(&mut self, at: Position) -> Option<Mark> {
+        let (all, mut found) = (snapshots_of(self.namespace), None);
+        self.scan(&all.clone().position(at).done(), &after(&all.done()), &mut |_, value| {
+            found = Some(decode::<Snapshot>(value).mark);
+            false
+        });
+        found
+    }
+
+    pub fn create_snapshot(&mut self, name: &str, mark: Mark) -> Result<(), Refusal> {
+        if name.is_empty() || name.len() > Snapshot::MAX_NAME_BYTES || mark.id == MarkId::LEGACY {
+            return Err(Refusal::Invalid);
+        }
+        let snapshots = self.snapshots();
+        if let Some(existing) = snapshots.iter().find(|snapshot| snapshot.name == name) {
+            return if existing.mark == mark { Ok(()) } else { Err(Refusal::Exists) };
+        }
+        if snapshots.len() >= Snapshot::MAX_COUNT {
+            return Err(Refusal::TooLarge);
+        }
+        if !self.is_readable(&mark) {
+            return Err(Refusal::Stale);
+        }
+        let namespace: NamespaceRow = self.get(&namespace_key(self.namespace)).ok_or(Refusal::Stale)?;
+        if self.timeline().pinned_bytes > namespace.may_hold() / SHARE {
+            return Err(Refusal::QuotaExceeded);
+        }
+        let snapshot = Snapshot::new(name.to_owned(), mark, self.time);
+        self.put(&snapshot_key(self.namespace, &snapshot), &snapshot);
+        Ok(())
+    }
+
+    pub fn delete_snapshot(&mut self, name: &str) {
+        if let Some(snapshot) = self.snapshot_named(name) {
+            self.delete(&snapshot_key(self.namespace, &snapshot));
+        }
+    }
+
+    /// Whether a snapshot sees a row with this lifetime.
+    pub fn is_in_snapshot(&mut self, begin: Position, end: Position) -> bool {
+        self.first_snapshot_from(next_position(begin)).is_some_and(|mark| mark.at <= end)
+    }
+
+    fn is_needed(&mut self, row: &PastRow) -> bool {
+        let begin = self.get_bytes(&row.key).and_then(|value| begin_of_row(original(&row.key)?, &value));
+        begin.is_some_and(|begin| self.is_in_snapshot(begin, end_of(&row.key, self.at.partition)))
+    }
+
+    /// Pins an expired row if a snapshot sees it. `listed` is its key in [`table::PAST`].
+    pub(super) fn pin(&mut self, listed: &[u8], row: &PastRow) -> bool {
+        let is_needed = self.is_needed(row);
+        if is_needed {
+            self.put(&Key::new(table::PINNED).bytes(&listed[1..]).done(), row);
+            self.update_timeline(|timeline| timeline.pinned_bytes += row.bytes);
+        }
+        is_needed
+    }
+
+    /// Examines up to `limit` pinned rows and frees those that no snapshot sees. Returns where to continue.
+    pub fn sweep_pinned(&mut self, from: &[u8], limit: usize) -> Option<Vec<u8>> {
+        let mut rows: Vec<(Vec<u8>, PastRow)> = Vec::new();
+        self.scan(from, &after(&pinned_prefix(self.namespace)), &mut |key, value| {
+            rows.push((key.to_vec(), decode(value)));
+            rows.len() <= limit
+        });
+        let next = if rows.len() > limit { rows.pop().map(|(key, _)| key) } else { None };
+        rows.retain(|(_, row)| !self.is_needed(row));
+        for (key, row) in &rows {
+            self.delete(key);
+            self.free_row(row);
+        }
+        self.update_timeline(|timeline| timeline.pinned_bytes -= rows.iter().map(|(_, row)| row.bytes).sum::<u64>());
+        next
+    }
+}

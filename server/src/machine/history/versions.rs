@@ -1,0 +1,99 @@
+//! Lists the versions of a path and the names removed from a directory, in pages of bounded work.
+
+use super::past::after_versions;
+use super::{end_of, history_prefix, next_position, original};
+use crate::machine::kv::Kv;
+use crate::machine::rows::{DirentRow, InodeRow, Key, Turn, after, decode, dirent_key, inode_key, table};
+use proto::message::{Attr, Cursor, FileKind, HistoryResponse, Mark, MarkId, Refusal, Version};
+use proto::{Ino, Name, Position};
+
+/// Path components that one page of versions looks up; also the deepest path.
+const LOOKUPS_PER_PAGE: usize = 2048;
+/// Versions or names that one page examines.
+const PAGE: usize = 128;
+/// Table, directory and hash precede the name in a directory entry's key.
+const NAME_OFFSET: usize = 17;
+
+impl Turn<'_> {
+    /// Skips from each mark to the first one at which a row on the path has changed.
+    pub fn versions(&mut self, path: &[Name], from: Position) -> Result<HistoryResponse, Refusal> {
+        if path.len() >= LOOKUPS_PER_PAGE {
+            return Err(Refusal::TooLarge);
+        }
+        let snapshots = self.snapshot_marks();
+        let (mut versions, mut next) = (Vec::new(), Some(Position { partition: self.at.partition, ..from }));
+        for _ in 0..PAGE.min(LOOKUPS_PER_PAGE / (path.len() + 1)) {
+            let Some(mut first) = next.take().and_then(|from| self.first_mark_from(from)) else { break };
+            let (attr, until) = self.resolve_path(path, first.at);
+            next = until.map(next_position);
+            let Some(attr) = attr else { continue };
+            let last = self.last_mark_until(until.unwrap_or(self.at), &snapshots).unwrap_or(first);
+            if first.id == MarkId::LEGACY && last.id != MarkId::LEGACY {
+                first = self.timeline().start.and_then(|start| self.first_mark_from(start)).unwrap_or(last);
+            }
+            if self.is_restorable(&attr, &first) {
+                versions.push(Version::new(first, last, attr));
+            }
+        }
+        Ok(HistoryResponse::Versions { versions, next })
+    }
+
+    /// What a path names at a position, and the last position at which that still holds.
+    fn resolve_path(&mut self, path: &[Name], at: Position) -> (Option<Attr>, Option<Position>) {
+        let root = Ino::root(self.namespace);
+        let (mut past, mut until) = (self.past(at), None::<Position>);
+        let mut get = |key: Vec<u8>| {
+            let (value, end) = past.get_until(&key);
+            until = until.into_iter().chain(end).min();
+            value
+        };
+        let ino = path
+            .iter()
+            .try_fold(root, |dir, name| Some(decode::<DirentRow>(&get(dirent_key(dir, &Cursor::of(name)))?).ino));
+        let attr = ino.and_then(|ino| get(inode_key(ino))).map(|value| decode::<InodeRow>(&value).attr);
+        (attr, until)
+    }
+
+    fn is_restorable(&mut self, attr: &Attr, mark: &Mark) -> bool {
+        mark.id != MarkId::LEGACY
+            || attr.kind != FileKind::Dir && self.in_past(mark.at, |past| past.is_complete(attr.ino))
+    }
+
+    pub fn deleted(&mut self, dir: Ino, after_name: Option<&Name>) -> Result<HistoryResponse, Refusal> {
+        self.dir(dir)?;
+        let (snapshots, partition) = (self.snapshot_marks(), self.at.partition);
+        let all = history_prefix(self.namespace, &Key::new(table::DIRENT).u64(dir.0).done()).done();
+        let from =
+            after_name.map_or(all.clone(), |name| after_versions(self.namespace, &dirent_key(dir, &Cursor::of(name))));
+        // Each name's last entry, with its end.
+        let mut ended: Vec<(Name, Vec<u8>, Position)> = Vec::new();
+        let (mut next, mut scanned) = (None, 0);
+        self.scan(&from, &after(&all), &mut |stored, value| {
+            let name = &original(stored).unwrap_or_default()[NAME_OFFSET..];
+            scanned += 1;
+            if ended.pop_if(|(last, ..)| last.as_bytes() == name).is_none() && scanned > PAGE {
+                next = ended.last().map(|(name, ..)| name.clone());
+                return false;
+            }
+            ended.push((Name::new(name).expect("a stored name is a name"), value.to_vec(), end_of(stored, partition)));
+            true
+        });
+        ended.retain(|(name, ..)| self.dirent(dir, name).is_none());
+        let entries = ended
+            .into_iter()
+            .filter_map(|(name, dirent, end)| Some((name, self.last_version(&decode(&dirent), end, &snapshots)?)))
+            .collect();
+        Ok(HistoryResponse::Deleted { entries, next })
+    }
+
+    /// What an ended directory entry named at its last mark, unless the inode was only renamed.
+    fn last_version(&mut self, dirent: &DirentRow, end: Position, snapshots: &[Mark]) -> Option<Version> {
+        let mark = self.last_mark_until(end, snapshots).filter(|mark| dirent.begin.at < mark.at)?;
+        let later = self.first_mark_from(next_position(end)).map_or(self.at, |mark| mark.at);
+        let mut attr_at = |at| self.past(at).get(&inode_key(dirent.ino)).map(|value| decode::<InodeRow>(&value).attr);
+        let attr = attr_at(mark.at)?;
+        let was_renamed =
+            attr_at(later).is_some_and(|later| later.kind == FileKind::Dir || later.nlink >= attr.nlink.max(1));
+        (!was_renamed && self.is_restorable(&attr, &mark)).then(|| Version::new(mark, mark, attr))
+    }
+}
