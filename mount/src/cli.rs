@@ -5,12 +5,14 @@
 mod bench;
 mod content;
 mod doctor;
+mod history;
 mod list;
 mod recover;
 mod remote;
 mod shell;
 mod status;
 mod transfer;
+mod tree;
 
 use crate::connect::{Access, Login};
 use crate::sys::signals::Signals;
@@ -32,11 +34,11 @@ enum Command {
     /// Try kfs: run an embedded broker and a server, and mount DIR.
     Dev(crate::dev::DevArgs),
     /// List a directory.
-    Ls(list::LsArgs),
+    Ls(history::WithAt<list::LsArgs>),
     /// Upload files or directories.
     Put(transfer::TransferArgs),
     /// Download files or directories.
-    Get(transfer::TransferArgs),
+    Get(history::WithAt<transfer::TransferArgs>),
     /// Remove files or, with -r, directories.
     Rm(RmArgs),
     /// Create directories.
@@ -44,9 +46,11 @@ enum Command {
     /// Move or rename.
     Mv(MvArgs),
     /// Show a file's attributes.
-    Stat(list::StatArgs),
+    Stat(history::WithAt<list::StatArgs>),
     /// Show the total size of a directory tree.
     Du(list::DuArgs),
+    #[command(flatten)]
+    History(history::Command),
     /// Run UPLOAD, DOWNLOAD, DELETE, VIEW and EXIT commands, one per line.
     Shell(shell::ShellArgs),
     /// List or retrieve changes that mounts saved locally as conflicts.
@@ -109,11 +113,12 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Command::Status(args) => status::run(args),
         Command::Doctor(args) => doctor::run(&args),
         Command::Bench(args) => bench::run(args),
-        Command::Ls(args) => with_remote(args.access.clone(), async |remote| list::ls(remote, &args).await),
-        Command::Stat(args) => with_remote(args.access.clone(), async |remote| list::stat(remote, &args).await),
+        Command::Ls(args) => history::ls(args),
+        Command::History(command) => history::run(command),
+        Command::Stat(args) => history::stat(args),
         Command::Du(args) => with_remote(args.access.clone(), async |remote| list::du(remote, &args).await),
         Command::Put(args) => with_remote(args.access.clone(), async |remote| transfer::put(remote, &args).await),
-        Command::Get(args) => with_remote(args.access.clone(), async |remote| transfer::get(remote, &args).await),
+        Command::Get(args) => history::get(args),
         Command::Rm(args) => with_remote(args.access, async |remote| {
             for path in &args.paths {
                 remote.remove(path, args.recursive).await?;
@@ -153,11 +158,20 @@ async fn end_if_stuck(mut signals: Signals) {
 fn with_remote(access: Access, work: impl AsyncFnOnce(&remote::Remote) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let config = proto::config::Config::load(&access.options())?;
     let login = Login::from_config(&config)?.connect()?;
+    with_connection(async { Ok(remote::Remote::connect(login).await?) }, work, remote::Remote::close)
+}
+
+/// [`with_remote`] for any kind of connection.
+fn with_connection<C>(
+    connect: impl Future<Output = anyhow::Result<C>>,
+    work: impl AsyncFnOnce(&C) -> anyhow::Result<()>,
+    close: impl AsyncFnOnce(C),
+) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let done = runtime.block_on(async {
         let mut signals = Signals::listen()?;
         let remote = tokio::select! {
-            connected = remote::Remote::connect(login) => connected?,
+            connected = connect => connected?,
             _ = signals.next() => anyhow::bail!("interrupted"),
         };
         let stuck = tokio::spawn(end_if_stuck(Signals::listen()?));
@@ -167,7 +181,7 @@ fn with_remote(access: Access, work: impl AsyncFnOnce(&remote::Remote) -> anyhow
         };
         stuck.abort();
         tokio::select! {
-            () = remote.close() => {}
+            () = close(remote) => {}
             _ = signals.next() => {}
         }
         done

@@ -137,11 +137,13 @@ impl Filesystem for KfsFuse {
             InitFlags::FUSE_CACHE_SYMLINKS,
             // Since Linux 5.11; before, the kernel clears setuid bits itself.
             InitFlags::FUSE_HANDLE_KILLPRIV_V2,
-            InitFlags::FUSE_POSIX_LOCKS,
-            InitFlags::FUSE_FLOCK_LOCKS,
         ] {
             // A kernel without it works as well, only slower.
             let _ = config.add_capabilities(wanted);
+        }
+        // A mount of the past leaves locks to the kernel, so that they cannot block the live files.
+        if self.fs.client().pinned().is_none() {
+            let _ = config.add_capabilities(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS);
         }
         // Since Linux 6.2.
         let forgets_names = config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok();

@@ -10,6 +10,7 @@ mod fixture;
 pub mod fs;
 pub mod fuse;
 mod heir;
+mod history;
 mod kafka;
 mod logs;
 mod mounted;

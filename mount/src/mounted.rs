@@ -12,6 +12,7 @@
 use crate::client::Client;
 use crate::fs::{Fs, Unsent};
 use crate::fuse;
+use crate::history::relay;
 use crate::sys::attach;
 use crate::sys::control::server::{ControlServer, Controlled, Draining};
 use crate::sys::control::{Hello, Pending, RunDir};
@@ -27,10 +28,12 @@ use serde_json::json;
 use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
+use std::pin::Pin;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 
 /// How often a drain tells how much is left.
@@ -294,6 +297,10 @@ impl Controlled for Control {
         let (dirty_bytes, unsent) = (self.fs.dirty_bytes(), self.fs.unsent());
         json!({ "client": client, "dirty_bytes": dirty_bytes, "unsent": unsent, "tier": tier, "used_by": users,
             "kafka": crate::kafka::status() })
+    }
+
+    fn relay(&self, stream: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        Box::pin(relay::serve(self.fs.clone(), stream))
     }
 
     fn drain(&self, progress: mpsc::Sender<Pending>) -> Draining {

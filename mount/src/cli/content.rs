@@ -1,14 +1,12 @@
-//! Content of whole files without a mount: sealed, uploaded and downloaded a
+//! Content of whole files without a mount: encrypted and uploaded a
 //! chunk at a time, a few under way, in order.
 
-use super::remote::{Remote, RemoteError, wrong};
-use crate::client::{Client, part};
+use super::remote::{Remote, RemoteError};
+use crate::client::Client;
 use anyhow::Context;
 use bytes::Bytes;
 use proto::chunk::{CHUNK_BYTES, INLINE_BYTES, SEALED_OVERHEAD_BYTES};
-use proto::message::{
-    Attr, AttrChange, Delete, FileKind, Op, Outcome, Piece, RenameHow, Source, StoredExtent, Upload, View, WriteAt,
-};
+use proto::message::{AttrChange, Delete, FileKind, Op, Piece, RenameHow, Source, Upload, View, WriteAt};
 use proto::{Ino, Name};
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -16,10 +14,8 @@ use std::io::Read;
 use std::sync::PoisonError;
 use tokio::task::JoinHandle;
 
-/// Chunks sealed, uploaded or downloaded at once.
+/// Chunks encrypted or uploaded at once.
 const CHUNKS_UNDER_WAY: usize = 16;
-/// Extents asked for at once.
-const PAGE_EXTENTS: u32 = 500;
 
 impl Remote {
     /// Puts what `next_chunk` gives, as long as that is full chunks, into a new file that then takes the name: whoever
@@ -113,42 +109,6 @@ impl Remote {
         }
         Ok(())
     }
-
-    /// Gives the content of the file in order of its offsets; what is not given are holes.
-    pub(super) async fn read_file(
-        &self,
-        path: &OsStr,
-        attr: &Attr,
-        mut sink: impl FnMut(u64, &[u8]) -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
-        let mut from = 0;
-        loop {
-            let view = View::Extents { ino: attr.ino, from, limit: PAGE_EXTENTS };
-            let reply = self.call(path, Op::View(view)).await?;
-            let Outcome::Extents { extents, end, .. } = reply.outcome else {
-                return Err(wrong(path).into());
-            };
-            from = extents.last().map_or(from, |last| last.offset + u64::from(last.len));
-            let done = end || extents.is_empty();
-            let mut downloads: VecDeque<(u64, JoinHandle<anyhow::Result<Vec<u8>>>)> = VecDeque::new();
-            let mut wanted = extents.into_iter();
-            loop {
-                while downloads.len() < CHUNKS_UNDER_WAY
-                    && let Some(extent) = wanted.next()
-                {
-                    let work = download_and_open(self.client.clone(), reply.payload.clone(), extent.clone());
-                    downloads.push_back((extent.offset, tokio::spawn(work)));
-                }
-                let Some((offset, download)) = downloads.pop_front() else {
-                    break;
-                };
-                sink(offset, &download.await??)?;
-            }
-            if done {
-                return Ok(());
-            }
-        }
-    }
 }
 
 /// Seals on a thread for such work; what fits travels in the write request itself.
@@ -162,19 +122,6 @@ async fn seal_and_upload(client: Client, offset: u64, plain: Vec<u8>) -> anyhow:
         (Source::Chunk(client.upload_chunk(&sealed, &client.patience()).await?), Bytes::new())
     };
     Ok((Piece { offset, len, source, chunk_from: 0, key: sealed.key }, payload))
-}
-
-async fn download_and_open(client: Client, payload: Bytes, extent: StoredExtent) -> anyhow::Result<Vec<u8>> {
-    let sealed = match extent.inline {
-        Some((from, len)) => part(&payload, from, len).context("the server's reply is malformed")?,
-        None => client.download(&extent.chunk, Some(0), &client.patience()).await?,
-    };
-    tokio::task::spawn_blocking(move || {
-        let plain = client.keys().open_content(&extent.key, &extent.chunk.hash, &sealed)?;
-        let quoted = part(&plain, extent.chunk_from, extent.len);
-        Ok(quoted.context("the file's content is shorter than its extents say")?.to_vec())
-    })
-    .await?
 }
 
 /// Up to one chunk; shorter only at the end.

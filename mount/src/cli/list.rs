@@ -1,6 +1,7 @@
 //! `kfs ls`, `stat` and `du`: views, printed for people or, with `--json`, for programs.
 
-use super::remote::{Remote, RemoteError};
+use super::remote::RemoteError;
+use super::tree::Tree;
 use crate::connect::Access;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use proto::message::{Attr, FileKind, Owner};
@@ -16,13 +17,22 @@ pub(super) struct LsArgs {
     pub access: Access,
     /// Show each entry's mode, links, owner, size and time.
     #[arg(short, long)]
-    long: bool,
+    pub long: bool,
     /// Print one JSON object per line.
     #[arg(long)]
-    json: bool,
+    pub json: bool,
+    /// List deleted names that `kfs undelete` can bring back.
+    #[arg(long, conflicts_with = "at")]
+    pub deleted: bool,
     /// The remote path.
-    #[arg(default_value = "/")]
-    path: OsString,
+    /// [default: /; with --at or --deleted inside a mount, the working directory]
+    pub path: Option<OsString>,
+}
+
+impl LsArgs {
+    pub fn path(&self) -> &OsStr {
+        self.path.as_deref().unwrap_or(OsStr::new("/"))
+    }
 }
 
 #[derive(clap::Args)]
@@ -34,7 +44,7 @@ pub(super) struct StatArgs {
     json: bool,
     /// Remote paths.
     #[arg(required = true)]
-    paths: Vec<OsString>,
+    pub paths: Vec<OsString>,
 }
 
 #[derive(clap::Args)]
@@ -49,8 +59,8 @@ pub(super) struct DuArgs {
     path: OsString,
 }
 
-pub(super) async fn ls(remote: &Remote, args: &LsArgs) -> anyhow::Result<()> {
-    let attr = remote.resolve(&args.path).await?;
+pub(super) async fn ls(remote: &Tree, args: &LsArgs) -> anyhow::Result<()> {
+    let attr = remote.resolve(args.path()).await?;
     let show = |name: &[u8], attr: &Attr| {
         let printed = if args.json {
             outln!("{}", to_json(name, attr))
@@ -62,7 +72,7 @@ pub(super) async fn ls(remote: &Remote, args: &LsArgs) -> anyhow::Result<()> {
         printed.map_err(anyhow::Error::from)
     };
     if attr.kind != FileKind::Dir {
-        return show(args.path.as_bytes(), &attr);
+        return show(args.path().as_bytes(), &attr);
     }
     // Sorted where that is cheap; a directory too large to hold is shown as it comes.
     const SORTED_ENTRIES: usize = 100_000;
@@ -86,12 +96,12 @@ pub(super) async fn ls(remote: &Remote, args: &LsArgs) -> anyhow::Result<()> {
 }
 
 /// What the shell's VIEW shows.
-pub(super) async fn print(remote: &Remote, path: &OsStr, long: bool) -> anyhow::Result<()> {
-    let args = LsArgs { access: Access::default(), long, json: false, path: path.to_owned() };
+pub(super) async fn print(remote: &Tree, path: &OsStr, long: bool) -> anyhow::Result<()> {
+    let args = LsArgs { access: Access::default(), long, json: false, deleted: false, path: Some(path.to_owned()) };
     ls(remote, &args).await
 }
 
-pub(super) async fn stat(remote: &Remote, args: &StatArgs) -> anyhow::Result<()> {
+pub(super) async fn stat(remote: &Tree, args: &StatArgs) -> anyhow::Result<()> {
     for path in &args.paths {
         let attr = remote.resolve(path).await?;
         if args.json {
@@ -110,7 +120,7 @@ pub(super) async fn stat(remote: &Remote, args: &StatArgs) -> anyhow::Result<()>
     Ok(())
 }
 
-pub(super) async fn du(remote: &Remote, args: &DuArgs) -> anyhow::Result<()> {
+pub(super) async fn du(remote: &Tree, args: &DuArgs) -> anyhow::Result<()> {
     let top = remote.resolve(&args.path).await?;
     let (mut bytes, mut files, mut dirs) = (0_u64, 0_u64, 0_u64);
     // Only directories still to be walked are held, and inodes with several names, each of which counts once.
@@ -179,7 +189,7 @@ fn owner(owner: Owner) -> String {
     }
 }
 
-fn long_line(name: &[u8], attr: &Attr) -> String {
+pub(super) fn long_line(name: &[u8], attr: &Attr) -> String {
     let kind = match attr.kind {
         FileKind::File => '-',
         FileKind::Dir => 'd',
@@ -226,7 +236,7 @@ pub(super) fn civil(time: Time) -> String {
     }
 }
 
-fn to_json(name: &[u8], attr: &Attr) -> serde_json::Value {
+pub(super) fn to_json(name: &[u8], attr: &Attr) -> serde_json::Value {
     let time = |t: Time| json!({ "secs": t.secs, "nanos": t.nanos });
     let number = |o: Owner| match o {
         Owner::Namespace => json!(null),

@@ -3,12 +3,12 @@
 //! their targets mean something only inside a mount.
 
 use super::list::printable;
-use crate::client::{CallError, Client, ClientConfig, ConnectError, Reply};
+use super::tree::Tree;
+use crate::client::{Client, ClientConfig, ConnectError};
+use crate::history::session::{Session, SessionError};
 use bytes::Bytes;
 use proto::chunk::ValuePurpose;
-use proto::message::{
-    Attr, Delete, FileKind, Listed, Listing, NewInode, Op, Outcome, Owner, Refusal, RenameHow, Upload, View,
-};
+use proto::message::{Attr, Delete, FileKind, NewInode, Op, Owner, Refusal, RenameHow, Upload, View};
 use proto::{Ino, Name};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -33,21 +33,23 @@ pub(crate) enum RemoteError {
     #[error("{path}: invalid name ({reason})")]
     BadName { path: String, reason: &'static str },
     #[error("{path}: {why}")]
-    Failed { path: String, why: CallError },
+    Failed { path: String, why: SessionError },
+    #[error("{path}: this version has expired or is incomplete; `kfs history` shows the available range")]
+    Expired { path: String },
     #[error(transparent)]
     Connect(#[from] ConnectError),
 }
 
 impl RemoteError {
-    pub(super) fn call(path: &OsStr) -> impl Fn(CallError) -> RemoteError {
+    pub(super) fn call<E: Into<SessionError>>(path: &OsStr) -> impl Fn(E) -> RemoteError {
         let path = printable(path.as_bytes());
         move |error| {
             let path = path.clone();
-            match error.refusal() {
-                Some(Refusal::NotFound | Refusal::Stale) => RemoteError::NotFound { path },
-                Some(Refusal::NotPermitted) => RemoteError::NotPermitted { path },
-                Some(refusal) => RemoteError::Refused { path, refusal },
-                None => RemoteError::Failed { path, why: error },
+            match error.into() {
+                SessionError::Refused(Refusal::NotFound | Refusal::Stale) => RemoteError::NotFound { path },
+                SessionError::Refused(Refusal::NotPermitted) => RemoteError::NotPermitted { path },
+                SessionError::Refused(refusal) => RemoteError::Refused { path, refusal },
+                why => RemoteError::Failed { path, why },
             }
         }
     }
@@ -56,21 +58,27 @@ impl RemoteError {
 /// One login's view of the tree.
 pub(crate) struct Remote {
     pub(super) client: Client,
+    tree: Tree,
     /// An upload that has not got its name yet.
     pub(super) partial: Mutex<Option<(Ino, Name)>>,
 }
 
-/// Entries asked for at once when a directory is walked.
-const PAGE_ENTRIES: u32 = 1000;
 /// For taking back what was broken off.
 const TAKEN_BACK_WITHIN: Duration = Duration::from_secs(5);
 
+impl std::ops::Deref for Remote {
+    type Target = Tree;
+
+    fn deref(&self) -> &Tree {
+        &self.tree
+    }
+}
+
 impl Remote {
     pub async fn connect(config: ClientConfig) -> Result<Remote, RemoteError> {
-        Ok(Remote {
-            client: Client::connect(config).await.map_err(crate::kafka::root_cause)?,
-            partial: Mutex::default(),
-        })
+        let client = Client::connect(config).await.map_err(crate::kafka::root_cause)?;
+        let tree = Tree::live(Session::Direct(client.clone()), client.root());
+        Ok(Remote { client, tree, partial: Mutex::default() })
     }
 
     /// Takes back what was broken off, and logs out, so that nothing of the session stays behind.
@@ -84,27 +92,6 @@ impl Remote {
         self.client.close().await;
     }
 
-    pub(super) async fn call(&self, path: &OsStr, op: Op) -> Result<Reply, RemoteError> {
-        self.client.call(op, Bytes::new(), &self.client.patience()).await.map_err(RemoteError::call(path))
-    }
-
-    pub(super) async fn entry(&self, path: &OsStr, op: Op) -> Result<Attr, RemoteError> {
-        match self.call(path, op).await?.outcome {
-            Outcome::Entry(attr) => Ok(attr),
-            _ => Err(wrong(path)),
-        }
-    }
-
-    /// What the path names.
-    pub async fn resolve(&self, path: &OsStr) -> Result<Attr, RemoteError> {
-        let names = names(path)?;
-        let mut attr = self.entry(path, Op::View(View::Getattr { ino: self.client.root() })).await?;
-        for name in names {
-            attr = self.entry(path, Op::View(View::Lookup { dir: attr.ino, name })).await?;
-        }
-        Ok(attr)
-    }
-
     /// The directory that the path's last name stands in, and that name.
     pub(super) async fn parent(&self, path: &OsStr) -> Result<(Ino, Name), RemoteError> {
         let mut names = names(path)?;
@@ -116,35 +103,6 @@ impl Remote {
             dir = self.entry(path, Op::View(View::Lookup { dir, name })).await?.ino;
         }
         Ok((dir, last))
-    }
-
-    /// Every entry of the directory, page by page, until `each` fails.
-    pub async fn each_entry<E: From<RemoteError>>(
-        &self,
-        dir: Ino,
-        mut each: impl FnMut(Listed) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let path = OsStr::new("(directory)");
-        let mut after = None;
-        loop {
-            let page = View::Readdir { dir, after: after.take(), limit: PAGE_ENTRIES };
-            let Outcome::Listing(Listing { entries, end, .. }) = self.call(path, Op::View(page)).await?.outcome else {
-                return Err(wrong(path).into());
-            };
-            after = entries.last().map(Listed::cursor);
-            entries.into_iter().try_for_each(&mut each)?;
-            if end || after.is_none() {
-                return Ok(());
-            }
-        }
-    }
-
-    pub async fn readlink(&self, ino: Ino) -> anyhow::Result<Vec<u8>> {
-        let path = OsStr::new("(symlink)");
-        match self.call(path, Op::View(View::Readlink { ino })).await?.outcome {
-            Outcome::Link(value) => Ok(self.client.keys().open_value(ValuePurpose::SymlinkTarget, &value)?),
-            _ => Err(wrong(path).into()),
-        }
     }
 
     /// A new inode of this kind, owned by whoever owns the namespace.
@@ -274,7 +232,7 @@ impl Remote {
 }
 
 pub(super) fn wrong(path: &OsStr) -> RemoteError {
-    RemoteError::Failed { path: printable(path.as_bytes()), why: CallError::WrongAnswer { op: "view" } }
+    RemoteError::Failed { path: printable(path.as_bytes()), why: SessionError::wrong_reply() }
 }
 
 /// A path that ends in a slash is no file's.
@@ -287,7 +245,7 @@ pub(super) fn no_directory(path: &OsStr) -> RemoteError {
 }
 
 /// The names in a path from the root; `.` and empty ones count for nothing.
-fn names(path: &OsStr) -> Result<Vec<Name>, RemoteError> {
+pub(super) fn names(path: &OsStr) -> Result<Vec<Name>, RemoteError> {
     let mut names = Vec::new();
     for part in path.as_bytes().split(|b| *b == b'/').filter(|part| !part.is_empty() && *part != b".") {
         let bad = |reason| RemoteError::BadName { path: printable(path.as_bytes()), reason };

@@ -4,6 +4,7 @@
 use super::content::read_chunk;
 use super::list::printable;
 use super::remote::{Remote, RemoteError, means_directory, no_directory, umask};
+use super::tree::Tree;
 use crate::connect::Access;
 use anyhow::Context;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -33,7 +34,7 @@ pub(super) struct TransferArgs {
     quiet: bool,
     /// Sources, then the target file or directory. `-` is standard input or output; use `./-` for a file of that name.
     #[arg(required = true, num_args = 2..)]
-    paths: Vec<OsString>,
+    pub paths: Vec<OsString>,
 }
 
 pub(super) async fn put(remote: &Remote, args: &TransferArgs) -> anyhow::Result<()> {
@@ -90,7 +91,7 @@ pub(super) async fn put(remote: &Remote, args: &TransferArgs) -> anyhow::Result<
     Ok(())
 }
 
-pub(super) async fn get(remote: &Remote, args: &TransferArgs) -> anyhow::Result<()> {
+pub(super) async fn get(remote: &Tree, args: &TransferArgs) -> anyhow::Result<()> {
     let (to, names) = args.paths.split_last().context("there is nothing to download")?;
     if to == STANDARD {
         for name in names {
@@ -180,7 +181,7 @@ fn standard_input() -> anyhow::Result<impl AsyncFnMut() -> std::io::Result<Vec<u
 }
 
 /// Writes a file's content to standard output.
-async fn print_one(remote: &Remote, name: &OsStr) -> anyhow::Result<()> {
+async fn print_one(remote: &Tree, name: &OsStr) -> anyhow::Result<()> {
     let attr = remote.resolve(name).await?;
     anyhow::ensure!(attr.kind == FileKind::File, "{} is not a file", printable(name.as_bytes()));
     let (mut output, mut written) = (std::io::stdout().lock(), 0);
@@ -238,7 +239,7 @@ fn partial_name(target: &Path) -> PathBuf {
 }
 
 /// Downloads under a temporary name first, so that a download that stops half-way leaves what was there before.
-async fn download(remote: &Remote, name: &OsStr, attr: &Attr, target: &Path, quiet: bool) -> anyhow::Result<()> {
+async fn download(remote: &Tree, name: &OsStr, attr: &Attr, target: &Path, quiet: bool) -> anyhow::Result<()> {
     gives_way(target)?;
     let partial = partial_name(target);
     // Of what is there already the mode; else the file's own, as far as the caller's umask lets it.
@@ -289,7 +290,7 @@ fn local_name(path: &Path) -> anyhow::Result<&OsStr> {
     path.file_name().with_context(|| format!("{} is not a valid file name", path.display()))
 }
 
-fn join(dir: &OsStr, name: &OsStr) -> OsString {
+pub(super) fn join(dir: &OsStr, name: &OsStr) -> OsString {
     let mut path = dir.to_owned();
     if !dir.as_bytes().ends_with(b"/") {
         path.push("/");

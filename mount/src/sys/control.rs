@@ -104,6 +104,7 @@ impl std::fmt::Display for Pending {
 enum Ask {
     Status,
     Drain,
+    Relay,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -112,6 +113,7 @@ enum Answer {
     Status(serde_json::Value),
     Progress(Pending),
     Drained(Pending),
+    Relaying,
     Error(String),
 }
 
@@ -372,6 +374,14 @@ impl Connection {
             // The daemon has answered; whom it sends to has not.
             (Err(e), Some(left)) if e.kind() == io::ErrorKind::TimedOut => Ok(left),
             (other, _) => Err(self.failed(other, timeout)),
+        }
+    }
+
+    /// Switches the connection to the protocol of [`server::Controlled::relay`].
+    pub(crate) fn into_relay(mut self) -> Result<UnixStream, ControlError> {
+        match self.ask(&Ask::Relay).and_then(|()| self.answer(Instant::now() + ANSWER_TIMEOUT)) {
+            Ok(Answer::Relaying) => Ok(self.stream.into_inner()),
+            other => Err(self.failed(other, ANSWER_TIMEOUT)),
         }
     }
 

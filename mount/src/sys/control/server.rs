@@ -43,6 +43,11 @@ pub trait Controlled: Send + Sync + 'static {
     /// every now and then (with `try_send`: a slow listener misses some). Dropped if the one who
     /// asked goes away; what it has started may go on.
     fn drain(&self, progress: mpsc::Sender<Pending>) -> Draining;
+
+    /// Takes over the connection of a command that uses the mount's login. The default closes it.
+    fn relay(&self, _stream: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        Box::pin(async {})
+    }
 }
 
 /// A bound socket.
@@ -135,6 +140,11 @@ async fn converse(stream: UnixStream, hello: &[u8], controlled: &Arc<dyn Control
                 let controlled = controlled.clone();
                 let status = tokio::task::spawn_blocking(move || controlled.status()).await?;
                 answer(&mut stream, &Answer::Status(status)).await?;
+            }
+            Ok(Ask::Relay) => {
+                answer(&mut stream, &Answer::Relaying).await?;
+                controlled.relay(stream.into_inner()).await;
+                return Ok(());
             }
             Ok(Ask::Drain) => drain(&mut stream, controlled.as_ref()).await?,
             Err(e) => {

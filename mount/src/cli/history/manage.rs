@@ -1,0 +1,207 @@
+//! `kfs snapshot` and `kfs history`.
+
+use super::locate::Target;
+use crate::cli::list::printable;
+use crate::connect::Access;
+use crate::history::session::{Session, SessionError};
+use crate::history::when::{self, Moment, describe, local_time, version_id};
+use anyhow::{bail, ensure};
+use indicatif::BinaryBytes;
+use proto::message::{HistoryRequest, HistoryUsage, Op, Refusal, SessionOp, Snapshot, When};
+use proto::outln;
+use serde_json::json;
+use std::io::IsTerminal;
+use std::time::Duration;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(clap::Subcommand)]
+pub enum SnapshotCommand {
+    /// Keep the whole tree under a name, until the snapshot is deleted.
+    Create {
+        #[command(flatten)]
+        access: Access,
+        /// Keep an earlier state instead of the current one.
+        #[arg(long, value_name = "WHEN")]
+        at: Option<Moment>,
+        #[arg(value_parser = when::snapshot_name)]
+        name: String,
+    },
+    /// List snapshots, oldest first.
+    List {
+        #[command(flatten)]
+        access: Access,
+        /// Print one JSON object per line.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Delete a snapshot.
+    Delete {
+        #[command(flatten)]
+        access: Access,
+        name: String,
+    },
+}
+
+#[derive(clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub struct HistoryArgs {
+    #[command(flatten)]
+    access: Access,
+    /// Print a JSON object.
+    #[arg(long)]
+    json: bool,
+    #[command(subcommand)]
+    command: Option<HistoryCommand>,
+}
+
+#[derive(clap::Subcommand)]
+enum HistoryCommand {
+    /// Set how long history is kept. Older history is deleted at once.
+    Retention {
+        #[command(flatten)]
+        access: Access,
+        /// For example 12h, 7d or 1y.
+        #[arg(value_parser = humantime::parse_duration)]
+        duration: Duration,
+    },
+    /// Permanently delete the history of all your files. Snapshots and current files stay.
+    Purge {
+        #[command(flatten)]
+        access: Access,
+        /// Keep this version and all later ones.
+        #[arg(long, value_name = "WHEN")]
+        before: Option<Moment>,
+        /// Do not ask for confirmation.
+        #[arg(short, long)]
+        yes: bool,
+    },
+}
+
+pub fn snapshot(command: SnapshotCommand) -> anyhow::Result<()> {
+    match command {
+        SnapshotCommand::Create { access, at, name } => {
+            change(&access, async |session| create(session, &name, at).await)
+        }
+        SnapshotCommand::List { access, json } => {
+            Target::locate(&access, &mut [])?.run(async |tree| list(&tree.session, json).await)
+        }
+        SnapshotCommand::Delete { access, name } => change(&access, async |session| {
+            let exists = session.find_mark(When::Snapshot(name.clone())).await?.is_some();
+            ensure!(exists, "there is no snapshot {name:?}; see `kfs snapshot list`");
+            session.manage(HistoryRequest::DeleteSnapshot { name: name.clone() }).await?;
+            Ok(format!("deleted snapshot {}", printable(name.as_bytes())))
+        }),
+    }
+}
+
+pub fn history(args: HistoryArgs) -> anyhow::Result<()> {
+    match args.command {
+        None => Target::locate(&args.access, &mut [])?.run(async |tree| print_usage(&tree.session, args.json).await),
+        Some(HistoryCommand::Retention { access, duration }) => change(&access, async |session| {
+            let retention_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+            let usage = session.manage(HistoryRequest::SetRetention { retention_ms }).await?;
+            Ok(format!("history is kept for {}", retention(&usage)))
+        }),
+        Some(HistoryCommand::Purge { access, before, yes }) => {
+            change(&access, async |session| purge(session, before, yes).await)
+        }
+    }
+}
+
+/// Runs `work` and prints its message once the change is durable.
+fn change(access: &Access, work: impl AsyncFnOnce(&Session) -> anyhow::Result<String>) -> anyhow::Result<()> {
+    Target::locate(access, &mut [])?.writable()?.run(async |tree| {
+        let message = work(&tree.session).await?;
+        tree.session.request(Op::Session(SessionOp::Sync), None).await?;
+        Ok(outln!("{message}")?)
+    })
+}
+
+async fn create(session: &Session, name: &str, at: Option<Moment>) -> anyhow::Result<String> {
+    // The server accepts a repeat for the same mark, because requests can be resent.
+    let exists = session.find_mark(When::Snapshot(name.to_owned())).await?.is_some();
+    ensure!(!exists, "snapshot {name} already exists; delete it or choose another name");
+    let mark = match at {
+        Some(at) => at.resolve(session).await?,
+        None => session.mark_now().await?,
+    };
+    let reason = match session.manage(HistoryRequest::CreateSnapshot { name: name.to_owned(), mark }).await {
+        Ok(_) => return Ok(format!("created snapshot {name} of version {}", describe(&mark))),
+        Err(SessionError::Refused(Refusal::TooLarge)) => format!("the limit is {}; delete one", Snapshot::MAX_COUNT),
+        Err(SessionError::Refused(Refusal::QuotaExceeded)) => {
+            "snapshots already keep a fifth of the quota; delete one".into()
+        }
+        Err(SessionError::Refused(Refusal::Stale | Refusal::Invalid)) => {
+            "that version of the tree is not complete; choose a later one".into()
+        }
+        Err(error) => error.to_string(),
+    };
+    bail!("cannot create snapshot {name}: {reason}")
+}
+
+async fn list(session: &Session, json: bool) -> anyhow::Result<()> {
+    for Snapshot { name, mark, created, .. } in session.snapshots().await? {
+        let (id, time, created) = (version_id(&mark), local_time(mark.time), local_time(created));
+        if json {
+            outln!("{}", json!({ "name": name, "id": id, "time": time, "created": created }))?;
+        } else {
+            outln!("{id:<8} {created}  {}", printable(name.as_bytes()))?;
+        }
+    }
+    Ok(())
+}
+
+async fn print_usage(session: &Session, json: bool) -> anyhow::Result<()> {
+    session.barrier().await?;
+    let usage = session.manage(HistoryRequest::Usage).await?;
+    let (oldest, snapshots) = (local_time(usage.oldest), session.snapshots().await?.len());
+    if json {
+        let object = json!({
+            "bytes": usage.bytes, "limit_bytes": usage.limit_bytes, "oldest": oldest,
+            "retention_ms": usage.retention_ms, "snapshots": snapshots, "snapshot_bytes": usage.pinned_bytes,
+        });
+        return Ok(outln!("{object}")?);
+    }
+    let limit = usage.limit_bytes.map(|limit| format!(" of at most {}", BinaryBytes(limit))).unwrap_or_default();
+    outln!("history:   {}{limit}", BinaryBytes(usage.bytes))?;
+    outln!("available: from {oldest} until now")?;
+    outln!("retention: {}", retention(&usage))?;
+    Ok(outln!("snapshots: {snapshots}, keeping another {}", BinaryBytes(usage.pinned_bytes))?)
+}
+
+fn retention(usage: &HistoryUsage) -> String {
+    const DAY_MS: u64 = 86_400_000;
+    match usage.retention_ms {
+        // humantime would print fractions of its average month.
+        ms if ms > DAY_MS && ms.is_multiple_of(DAY_MS) => format!("{} days", ms / DAY_MS),
+        ms => humantime::format_duration(Duration::from_millis(ms)).to_string(),
+    }
+}
+
+async fn purge(session: &Session, before: Option<Moment>, is_confirmed: bool) -> anyhow::Result<String> {
+    let before = match before {
+        Some(before) => Some(before.resolve(session).await?),
+        None => None,
+    };
+    if !is_confirmed {
+        ensure!(std::io::stdin().is_terminal(), "a purge cannot be undone; confirm it with --yes");
+        let range = before.map(|mark| format!(" before version {}", describe(&mark))).unwrap_or_default();
+        proto::errln!("Permanently delete the history of all your files{range}? [y/N]");
+        let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await?.transpose()?;
+        ensure!(matches!(answer.unwrap_or_default().trim(), "y" | "Y" | "yes"), "nothing was purged");
+    }
+    session.barrier().await?;
+    let start = session.manage(HistoryRequest::Usage).await?;
+    let mut usage = session.manage(HistoryRequest::Purge { before }).await?;
+    while usage.is_freeing {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        usage = session.manage(HistoryRequest::Usage).await?;
+    }
+    let freed = (start.bytes + start.pinned_bytes).saturating_sub(usage.bytes + usage.pinned_bytes);
+    Ok(format!(
+        "purged {}; snapshots keep {}. Servers reclaim the disk space after 10 minutes",
+        BinaryBytes(freed),
+        BinaryBytes(usage.pinned_bytes)
+    ))
+}
