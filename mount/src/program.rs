@@ -11,6 +11,8 @@ use crate::connect::Login;
 use crate::error::FsError;
 use crate::fs::{Fs, FsConfig, Owners};
 use crate::heir::{send_first, send_what_others_left};
+use crate::history::session::Session;
+use crate::history::when::{Moment, describe};
 use crate::mounted::{End, Mounted};
 use crate::sys::attach;
 use crate::sys::control::waiting::{Note, Waits};
@@ -28,6 +30,7 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser};
 use proto::config::{Config, Options};
 use proto::log::LogError;
+use proto::message::MarkId;
 use std::ffi::OsString;
 use std::fs::File;
 use std::os::fd::AsFd;
@@ -195,6 +198,8 @@ struct Prepared {
     journals: Option<PathBuf>,
     /// The dead mount that this one is to take the place of.
     dead: Option<MountIdentity>,
+    /// For a mount of the past.
+    at: Option<Moment>,
 }
 
 impl Prepared {
@@ -252,7 +257,7 @@ fn prepare(call: &Call) -> anyhow::Result<Prepared> {
         tier.prepare()?;
     }
     let journals = journal_dir().filter(|journals| !attach::covers(&dir, journals));
-    Ok(Prepared { source, dir, login, config, journals, dead: None })
+    Ok(Prepared { source, dir, login, config, journals, dead: None, at: call.extra.at.clone().map(Moment::from) })
 }
 
 fn tier_config(config: &Config) -> Option<TierConfig> {
@@ -274,6 +279,10 @@ pub(crate) fn journal_dir() -> Option<PathBuf> {
 }
 
 fn run(mut call: Call) -> ExitCode {
+    if call.extra.at.is_some() {
+        // This overrides `rw`, which mount(8) passes by default.
+        (call.options.read_only, call.options.journal_bytes) = (Some(true), Some(0));
+    }
     let mut prepared = match prepare(&call) {
         Ok(prepared) => prepared,
         Err(error) => return told(call.name, Err(error), call.failed),
@@ -478,6 +487,12 @@ async fn open(prepared: &Prepared, options: &MountOptions) -> anyhow::Result<Fs>
         client.close().await;
         return Err(error);
     }
+    if let Some(at) = &prepared.at
+        && let Err(error) = pin(&client, at).await
+    {
+        client.close().await;
+        return Err(error);
+    }
     let fs_config = FsConfig {
         cache_bytes: usize::try_from(config.mount.cache).unwrap_or(usize::MAX),
         close_timeout: config.mount.timeout,
@@ -496,6 +511,18 @@ async fn open(prepared: &Prepared, options: &MountOptions) -> anyhow::Result<Fs>
             Err(error).with_context(|| format!("cannot mount {} of the remote tree", source.path.display()))
         }
     }
+}
+
+/// Makes the client show the tree at a past moment.
+async fn pin(client: &Client, at: &Moment) -> anyhow::Result<()> {
+    let mark = at.resolve(&Session::Direct(client.clone())).await?;
+    anyhow::ensure!(
+        mark.id != MarkId::LEGACY,
+        "a version from before the upgrade cannot be mounted; use `kfs get --at`"
+    );
+    crate::logs::say(format_args!("kfs-mount: showing version {}", describe(&mark)));
+    client.pin(mark);
+    Ok(())
 }
 
 /// Who is shown as owner. A root mount keeps numbers; anyone else sees themselves.

@@ -37,7 +37,7 @@ const CACHE_DIR_BYTES_MIN: u64 = 16 << 20;
 const SIZE_BYTES_MAX: u64 = 1 << 44;
 
 /// Every option that does something, as an error message and `--help` list them.
-pub const KNOWN: &str = "ro, rw, uid=, gid=, umask=, allow_other, default_permissions, nonempty, exec, noexec, suid, \
+pub const KNOWN: &str = "ro, rw, uid=, gid=, umask=, allow_other, default_permissions, nonempty, at=, exec, noexec, suid, \
                          nosuid, dev, nodev, noatime, sync, dirsync, timeout=, hard, bg, umount_timeout=, cache=, cache_dir=, \
                          cache_dir_size=, journal=, \
                          password_file=, credential=, config=, prefix=, context=, fscontext=, defcontext=, \

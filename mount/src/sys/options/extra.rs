@@ -11,6 +11,8 @@ pub(crate) struct ExtraOptions {
     /// `prefix=`: the cluster's topic prefix.
     pub prefix: Option<String>,
     pub labels: Labels,
+    /// `at=`: mount the past.
+    pub at: Option<String>,
 }
 
 /// SELinux contexts by option name, for the kernel.
@@ -26,6 +28,8 @@ impl ExtraOptions {
             if name == b"prefix" {
                 let is_valid = |prefix: &str| proto::config::check_prefix(prefix).is_ok();
                 self.prefix = Some(checked("prefix", value, "NAME of up to 200 of A-Z a-z 0-9 . _ -", is_valid)?);
+            } else if name == b"at" {
+                self.at = Some(checked("at", value, "WHEN, like yesterday or a snapshot name", |_| true)?);
             } else if let Some(name) = LABELS.into_iter().find(|label| label.as_bytes() == name) {
                 let is_valid = |label: &str| label.chars().all(|c| c.is_ascii_alphanumeric() || "_:.,-".contains(c));
                 let allowed = "CONTEXT, like system_u:object_r:nfs_t:s0";
