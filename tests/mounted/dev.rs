@@ -81,6 +81,17 @@ impl Drop for Dev {
 }
 
 #[test]
+fn snapshots_need_no_flags_and_survive_a_restart() {
+    let dev = Dev::new();
+    for script in ["echo old > f; kfs snapshot create s; echo new > f", "kfs restore f --at s; grep old f"] {
+        let (process, _) = dev.start();
+        let script = format!(r#"export PATH="$1:$PATH" XDG_RUNTIME_DIR="$2"; {script}"#);
+        sh(&dev.dir(), &script, &[dev.programs.dir(), &dev.scratch.join("runtime")]).unwrap();
+        dev.end(process, libc::SIGTERM);
+    }
+}
+
+#[test]
 fn everything_works_in_one_command_and_stays_for_the_next_time() {
     let dev = Dev::new();
     let source = dev.scratch.join("source");

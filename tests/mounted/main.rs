@@ -42,6 +42,7 @@ mod suites;
 mod takeover;
 mod tenant;
 mod tier;
+mod versions;
 
 use harness::{Cluster, Mount};
 use std::sync::OnceLock;

@@ -17,6 +17,7 @@ mod kernel;
 mod minimise;
 mod model;
 mod objects;
+mod past;
 mod plan;
 mod rng;
 mod script;

@@ -19,6 +19,7 @@ use self::written::Writes;
 use super::counting;
 use super::history::{Applied, ChangeId, Entered, Failure, Found, Inner, Operation, Room, Synced};
 use super::model::{Model, Pieces};
+use super::past::{self, PastInode};
 use mount::client::ContentKeys;
 use proto::chunk::{ChunkName, ValuePurpose};
 use proto::frame::Frame;
@@ -35,6 +36,8 @@ pub struct Known<'a> {
     /// What was done before the run.
     pub before: &'a [(Position, Applied)],
     pub root: Ino,
+    /// What marks showed at the end.
+    pub past: &'a [PastInode],
     pub keys: &'a ContentKeys,
     /// All records of the topic that there ever were.
     pub chunks: &'a [Record],
@@ -114,6 +117,7 @@ pub fn check(history: &Inner, known: &Known<'_>) -> Result<(), String> {
             // What it lacks may have come in the new epoch.
             return Ok(());
         }
+        past::compare(known.past, &model)?;
         nothing_lost(view, &by_id, history, known.power_goes)?;
         if known.copies_survive {
             replayed(view, &by_id, history)?;

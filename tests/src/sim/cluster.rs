@@ -5,6 +5,7 @@ use super::bus::{Bus, Net, SimLog};
 use super::check::{Known, check};
 use super::disk::SimDisk;
 use super::history::History;
+use super::past;
 use super::plan::{Lost, Plan, Step, What};
 use super::rng::Rng;
 use super::servers::{self, Later, Servers};
@@ -104,7 +105,9 @@ pub fn run_with(plan: &Plan, is_traced: bool, bug: Option<Bug>) -> Report {
     }
     let before = limits();
     let checkpoint_every = Duration::from_millis(plan.servers.checkpoint_ms);
-    set_limits(Limits { checkpoint_every, window_requests: plan.window, ..SHORT });
+    // Some runs keep their marks through all faults.
+    let history_ms = if plan.seed % 4 == 3 && !plan.tidies_up { 3_600_000 } else { SHORT.history_ms };
+    set_limits(Limits { checkpoint_every, history_ms, window_requests: plan.window, ..SHORT });
     let run = std::panic::AssertUnwindSafe(|| {
         let runtime = runtime(plan.seed);
         let done = runtime.block_on(World::run(plan, template, &trace));
@@ -388,7 +391,8 @@ impl<'a> World<'a> {
             let work = Work::begin(fs, history, FRESH, Pace::default()).await;
             let work = work.map_err(|error| format!("cannot find the first directories: {error}"))?;
             work.look_at_all(|ino| is_damaged || lost.contains(&ino)).await;
-            Ok::<Client, String>(client)
+            let past = past::read(&client, !is_damaged && lost.is_empty()).await;
+            Ok::<_, String>((client, past.map_err(|error| format!("cannot read a mark: {error:#}"))?))
         });
         let mut seconds = 0;
         let looked = loop {
@@ -403,12 +407,13 @@ impl<'a> World<'a> {
             // One whose disk has failed may find that out only now, when it has something to write.
             self.servers.look_after()?;
         };
-        let client = looked.map_err(|error| format!("looking at everything failed: {error}"))??;
+        let (client, past) = looked.map_err(|error| format!("looking at everything failed: {error}"))??;
         let partition = client.namespace().0 as u32 % proto::log::REQUEST_PARTITIONS;
         let chunks = self.bus.all_records(Topic::Chunks, partition);
         let known = Known {
             before: &self.template.applied,
             root: client.root(),
+            past: &past,
             keys: client.keys(),
             chunks: &chunks,
             fresh: FRESH,

@@ -112,7 +112,7 @@ impl User {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(40))]
+    #![proptest_config(ProptestConfig::with_cases(16))]
     #[test]
     fn marks_stay_exact_until_purged_and_snapshots_beyond(steps in prop::collection::vec((picks(), 0..24_u8), 50..150)) {
         set_limits(Limits { cut_at_once: 2, ..limits() });

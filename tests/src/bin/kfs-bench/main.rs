@@ -11,6 +11,7 @@ mod peers;
 mod raw;
 mod sessions;
 mod through;
+mod versions;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
@@ -42,6 +43,8 @@ enum Beside {
     Growth(growth::GrowthArgs),
     /// Many sessions beside one.
     Sessions(sessions::SessionsArgs),
+    /// Snapshots, restores, past mounts and the cost of history.
+    Versions(versions::VersionsArgs),
     /// All that there are goals for, one table after the other; more than an hour.
     All(AllArgs),
 }
@@ -100,6 +103,7 @@ fn run(args: &Args) -> Result<()> {
         Some(Beside::Peers(peers)) => peers::measure(peers),
         Some(Beside::Growth(growth)) => growth::measure(growth),
         Some(Beside::Sessions(sessions)) => sessions::measure(sessions),
+        Some(Beside::Versions(versions)) => versions::measure(versions),
         Some(Beside::All(all)) => measure_all(all),
         None => measure(&args.raw),
     }
