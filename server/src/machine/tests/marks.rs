@@ -14,6 +14,9 @@ struct User {
     client: Client,
 }
 
+/// Everything that views show, and the directories and other inodes found.
+type ViewedTree = (Vec<Outcome>, Vec<Ino>, Vec<Ino>);
+
 impl User {
     fn at_version_1() -> User {
         let mut world = World::new();
@@ -81,8 +84,7 @@ impl User {
         }
     }
 
-    /// Everything that views show, and the directories and other inodes found.
-    fn tree(&mut self, mark: Option<Mark>) -> Result<(Vec<Outcome>, Vec<Ino>, Vec<Ino>), Refusal> {
+    fn tree(&mut self, mark: Option<Mark>) -> Result<ViewedTree, Refusal> {
         let (mut shown, mut dirs, mut files, mut pages) = (Vec::new(), vec![ROOT], Vec::new(), vec![(ROOT, None)]);
         while let Some((dir, after)) = pages.pop() {
             let Outcome::Listing(listing) = self.view(mark, View::Readdir { dir, after, limit: 300 })? else {
