@@ -1,7 +1,8 @@
 //! What versions of kfs have recorded is replayed by every later one.
 
 use harness::Scratch;
-use harness::recorded::Recording;
+use harness::recorded::{Recording, checkpoint};
+use proto::log::REQUEST_PARTITIONS;
 use server::data::Identity;
 use std::path::{Path, PathBuf};
 
@@ -41,4 +42,17 @@ async fn what_is_recorded_now_can_be_replayed() {
     assert!(made.tree.len() > 50, "{:?}", made.tree.keys());
     made.save(&file).expect("writes");
     holds(&Recording::load(&file).expect("reads")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locks_quota_credential_journal_and_disk_cache_of_version_1_are_usable() {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("recorded/version-1-busy.kfs");
+    let recording = Recording::load(&file).expect("reads");
+    let scratch = Scratch::new("recorded");
+    let data = scratch.join("data");
+    recording.unpack(&data).expect("unpacks");
+    let mut activity =
+        (0..REQUEST_PARTITIONS).map(|partition| checkpoint(&data, partition).expect("opens").0.activity());
+    assert!(activity.any(|activity| (activity.locks, activity.waiting) == (1, 1)));
+    recording.resume_busy(&data).await.expect("resumes");
 }

@@ -1,15 +1,19 @@
 //! A log and a data directory as one version of kfs has written them, in one file:
 //! what every later version must be able to go on from, and to apply to the same state.
 
+mod busy;
+
 use crate::run::Scratch;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use mount::client::{Client, ClientConfig, Patience, Secret};
 use mount::fs::{Caller, CreateHow, Fs, FsConfig, Owners, ROOT, SetAttr};
+use mount::tier::Tier;
 use proto::clock::Clock;
 use proto::keys::ClusterKey;
 use proto::log::memory::MemoryLog;
 use proto::log::{Appended, Log, LogError, REQUEST_PARTITIONS, Start, Tail, Topic};
+use proto::login::DeviceCredential;
 use proto::message::{FileKind, RenameHow, UserName, XattrHow};
 use serde::{Deserialize, Serialize};
 use server::admin::Admin;
@@ -22,6 +26,7 @@ use server::store::PartitionStore;
 use server::{Server, ServerConfig};
 use std::collections::BTreeMap;
 use std::io::Write as _;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,19 +99,9 @@ impl Recording {
     pub async fn make(scratch: &Scratch) -> Result<Recording> {
         let data = scratch.path().join("data");
         init(&data, &scratch.path().join("recovery.key"))?;
-        let log = MemoryLog::new();
-        let recorder = Arc::new(Recorder(log.clone()));
+        let recorder = Arc::new(Recorder(MemoryLog::new()));
         let server = start(&data, &recorder)?;
-        let identity = Identity::read(&data, None)?;
-        let mut admin = Admin::connect(&identity, epoch(&data)?, recorder.clone(), WAIT).await?;
-        let spec = UserSpec {
-            name: UserName::new(USER).context("a user's name")?,
-            uid: 1000,
-            gid: 1000,
-            password: Zeroizing::new(PASSWORD.into()),
-            device: None,
-        };
-        admin.user_add(&[spec]).await?;
+        admin(&data, &recorder).await?.user_add(&[user_spec(USER, None)?]).await?;
 
         let (client, fs) = connect(recorder.clone()).await?;
         work(&fs).await?;
@@ -119,8 +114,14 @@ impl Recording {
         more_work(&fs).await?;
         let tree = tree(&fs).await?;
         server.crash();
+        // Before the client is dropped, so that its session stays open in the recording.
+        let recording = Recording::capture(&data, &recorder.0, tree);
+        drop((client, fs));
+        recording
+    }
 
-        let mut recording = Recording { files: files(&data)?, log: Vec::new(), tree, states: Vec::new() };
+    fn capture(data: &Path, log: &MemoryLog, tree: BTreeMap<String, Node>) -> Result<Recording> {
+        let mut recording = Recording { files: files(data)?, log: Vec::new(), tree, states: Vec::new() };
         for topic in Topic::ALL.into_iter().filter(|topic| topic.is_durable()) {
             for partition in 0..topic.partitions() {
                 let stored = |record: proto::log::Record| Stored {
@@ -131,9 +132,7 @@ impl Recording {
                 recording.log.push((topic, partition, records));
             }
         }
-        // It has a session open for ever.
-        drop((client, fs));
-        recording.states = recording.replayed(&identity.cluster_key)?;
+        recording.states = recording.replayed(&Identity::read(data, None)?.cluster_key)?;
         Ok(recording)
     }
 
@@ -155,7 +154,8 @@ impl Recording {
     pub fn unpack(&self, data: &Path) -> Result<()> {
         for (path, content) in &self.files {
             let path = data.join(path);
-            std::fs::create_dir_all(path.parent().context("a file lies in a directory")?)?;
+            let dir = path.parent().context("a file lies in a directory")?;
+            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
             std::fs::write(&path, content)?;
             private(&path)?;
         }
@@ -173,14 +173,9 @@ impl Recording {
 
     /// Likewise from the checkpoints of an unpacked data directory on.
     pub fn replayed_from(&self, data: &Path) -> Result<Vec<[u8; 32]>> {
-        let cluster = Arc::new(Identity::read(data, None)?.cluster_key);
         let replayed = |partition: u32| {
-            let id = cluster.id().0;
-            let (mut store, checkpoint) =
-                PartitionStore::open(&data.join("state"), partition, id, 1 << 20, &Disk::default())?;
-            let checkpoint = checkpoint.context("a partition has no checkpoint")?;
-            let machine = Machine::restore(partition, cluster.clone(), &checkpoint.machine)?;
-            self.applied(partition, machine, &mut store, checkpoint.next_offset)
+            let (machine, mut store, next_offset) = checkpoint(data, partition)?;
+            self.applied(partition, machine, &mut store, next_offset)
         };
         (0..REQUEST_PARTITIONS).map(replayed).collect()
     }
@@ -194,8 +189,7 @@ impl Recording {
         Ok(machine.state_hash())
     }
 
-    /// A server of today goes on with it: shows the same tree, works, and leaves what is sound.
-    pub async fn goes_on(&self, data: &Path) -> Result<()> {
+    async fn restore_log(&self) -> Result<Arc<Recorder>> {
         let log = MemoryLog::new();
         for (topic, partition, records) in &self.log {
             for record in records {
@@ -203,7 +197,12 @@ impl Recording {
                 log.append(*topic, *partition, record.value.clone().into()).await?;
             }
         }
-        let recorder = Arc::new(Recorder(log));
+        Ok(Arc::new(Recorder(log)))
+    }
+
+    /// A server of today goes on with it: shows the same tree, works, and leaves what is sound.
+    pub async fn goes_on(&self, data: &Path) -> Result<()> {
+        let recorder = self.restore_log().await?;
         let server = start(data, &recorder)?;
         let (client, fs) = connect(recorder).await?;
         let found = tree(&fs).await?;
@@ -221,6 +220,23 @@ impl Recording {
     }
 }
 
+/// A partition's state machine, rows and next offset at its checkpoint.
+pub fn checkpoint(data: &Path, partition: u32) -> Result<(Machine, PartitionStore, u64)> {
+    let cluster = Arc::new(Identity::read(data, None)?.cluster_key);
+    let (store, checkpoint) =
+        PartitionStore::open(&data.join("state"), partition, cluster.id().0, 1 << 20, &Disk::default())?;
+    let checkpoint = checkpoint.context("a partition has no checkpoint")?;
+    Ok((Machine::restore(partition, cluster, &checkpoint.machine)?, store, checkpoint.next_offset))
+}
+
+async fn admin(data: &Path, log: &Arc<Recorder>) -> Result<Admin> {
+    Ok(Admin::connect(&Identity::read(data, None)?, epoch(data)?, log.clone(), WAIT).await?)
+}
+
+fn user_spec(name: &str, device: Option<DeviceCredential>) -> Result<UserSpec> {
+    Ok(UserSpec { name: UserName::new(name)?, uid: 1000, gid: 1000, password: Zeroizing::new(PASSWORD.into()), device })
+}
+
 fn start(data: &Path, log: &Arc<Recorder>) -> Result<Server> {
     let server = Server::start(ServerConfig::new(data), log.clone())?;
     server.ready()?;
@@ -228,7 +244,11 @@ fn start(data: &Path, log: &Arc<Recorder>) -> Result<Server> {
 }
 
 async fn connect(log: Arc<dyn Log>) -> Result<(Client, Fs)> {
-    let config = ClientConfig {
+    open(client_config(log)?, None).await
+}
+
+fn client_config(log: Arc<dyn Log>) -> Result<ClientConfig> {
+    Ok(ClientConfig {
         log,
         brokers: "recorded".to_owned(),
         prefix: "kfs".to_owned(),
@@ -238,10 +258,14 @@ async fn connect(log: Arc<dyn Log>) -> Result<(Client, Fs)> {
         hard: false,
         journal: None,
         clock: Clock::default(),
-    };
+    })
+}
+
+async fn open(config: ClientConfig, tier: Option<Arc<Tier>>) -> Result<(Client, Fs)> {
     let client = Client::connect(config).await?;
     let owners = Owners { keep_numbers: true, uid: 1000, gid: 1000, every_uid: false, every_gid: false, umask: 0 };
-    let fs = Fs::open_root(client.clone(), FsConfig::new(owners), Path::new("/"), &patience()).await?;
+    let fs =
+        Fs::open_root(client.clone(), FsConfig { tier, ..FsConfig::new(owners) }, Path::new("/"), &patience()).await?;
     Ok((client, fs))
 }
 

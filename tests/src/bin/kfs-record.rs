@@ -11,12 +11,21 @@ use std::path::PathBuf;
 struct Args {
     /// The file to write.
     file: PathBuf,
+    /// Record locks, quotas and a killed mount instead of every kind of file.
+    #[arg(long)]
+    busy: bool,
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let args = Args::parse();
-    let recording = Recording::make(&Scratch::new("recording")).await?;
+    anyhow::ensure!(
+        !args.file.exists(),
+        "{} exists, and recordings are never replaced; choose a new name",
+        args.file.display()
+    );
+    let scratch = Scratch::new("recording");
+    let recording = if args.busy { Recording::make_busy(&scratch).await? } else { Recording::make(&scratch).await? };
     recording.save(&args.file)?;
     println!("{} has {} entries of a tree", args.file.display(), recording.tree.len());
     Ok(())
