@@ -16,7 +16,7 @@ mod tree;
 
 use crate::connect::{Access, Login};
 use crate::sys::signals::Signals;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use proto::print::PrintError;
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -100,6 +100,11 @@ struct MvArgs {
 /// Runs `kfs` with these arguments, the program's name first. Exit codes: 0
 /// done, 1 failed with a reason on stderr, 2 wrong usage.
 pub fn main(args: Vec<OsString>) -> ExitCode {
+    if let Some(code) =
+        server::cli::manuals::generate_if_requested(&args, &[Args::command, crate::program::Args::command])
+    {
+        return code;
+    }
     let args = match Args::try_parse_from(args) {
         Ok(args) => args,
         Err(error) => {

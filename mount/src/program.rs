@@ -47,7 +47,7 @@ pub(crate) const AGAIN: Duration = Duration::from_secs(5);
 #[derive(Parser)]
 #[command(name = "kfs-mount", version, max_term_width = 100, override_usage = "kfs-mount [OPTIONS] SOURCE DIR")]
 #[command(after_help = OPTIONS_HELP)]
-struct Args {
+pub(crate) struct Args {
     /// Stay in the foreground.
     #[arg(short = 'f', long)]
     foreground: bool,

@@ -9,6 +9,8 @@ mod check;
 mod doctor;
 mod layout;
 mod log;
+#[doc(hidden)]
+pub mod manuals;
 mod quota;
 mod servers;
 mod topic_guard;
@@ -21,7 +23,7 @@ use crate::machine::MACHINE_VERSION;
 use crate::{NewLog, Server, ServerConfig, ServerError, Waiter};
 use accounts::Accounts;
 use anyhow::{Context, bail};
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use proto::config::{Config, Options, Properties, ServerOptions, check_brokers, check_prefix, parse_duration};
 use proto::keys::KeyPair;
 use proto::log::kafka::{KafkaLog, KafkaSettings};
@@ -30,6 +32,7 @@ use proto::login::{DeviceCredential, DeviceSecret, MAX_PASSWORD_BYTES};
 use proto::message::UserName;
 use proto::print::PrintError;
 use proto::{Epoch, ServerId, outln};
+use sd_notify::NotifyState;
 use std::ffi::OsString;
 use std::io::{BufRead, IsTerminal, Read};
 use std::path::{Path, PathBuf};
@@ -260,6 +263,9 @@ fn checked<E: std::fmt::Display>(
 /// Runs `kfs-server` with these arguments, the program's name first. Ends the
 /// process by itself on wrong usage and after `--help`.
 pub fn main(args: Vec<OsString>) -> ExitCode {
+    if let Some(code) = manuals::generate_if_requested(&args, &[Cli::command]) {
+        return code;
+    }
     let cli = Cli::parse_from(args);
     let level = if matches!(cli.command, Command::Run { .. }) { "info" } else { "warn" };
     let filter = tracing_subscriber::EnvFilter::try_from_env("KFS_LOG").unwrap_or_else(|_| level.into());
@@ -402,6 +408,7 @@ fn wait_for_end(server: Server, kafka: &KafkaSettings) -> anyhow::Result<()> {
             Err(error.into())
         }
         None => {
+            notify_systemd(NotifyState::Stopping);
             tracing::info!("stopping: writing a final checkpoint");
             server.stop()?;
             tracing::info!("stopped");
@@ -410,11 +417,19 @@ fn wait_for_end(server: Server, kafka: &KafkaSettings) -> anyhow::Result<()> {
     }
 }
 
+/// Does nothing unless systemd started the server.
+fn notify_systemd(state: NotifyState<'_>) {
+    if let Err(error) = sd_notify::notify(false, &[state]) {
+        tracing::warn!("cannot notify systemd: {error}; check NOTIFY_SOCKET");
+    }
+}
+
 /// Says when the server is ready, then waits for what ends it.
 fn watch(waiter: &Waiter, brokers: &str) -> ServerError {
     match waiter.ready() {
         Ok(()) => {
             tracing::info!("ready: serving over {brokers}");
+            notify_systemd(NotifyState::Ready);
             waiter.failed()
         }
         Err(error) => error,

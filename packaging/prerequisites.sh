@@ -1,0 +1,41 @@
+# shellcheck shell=bash
+# Sourced by the project's scripts: installs missing prerequisites and selects the system's OpenSSL.
+
+# The system's OpenSSL gets security updates and needs no compiling.
+export OPENSSL_NO_VENDOR=${OPENSSL_NO_VENDOR:-1}
+export PATH="$PATH:${CARGO_HOME:-$HOME/.cargo}/bin:/usr/sbin"
+
+# Installs those of the named Debian packages that are missing.
+need_packages() {
+    if ! command -v apt-get >/dev/null; then
+        echo "apt-get was not found. If the next step fails, install your system's packages for: $*" >&2
+        return
+    fi
+    local package missing=() sudo=()
+    for package in "$@"; do
+        [[ $(dpkg-query -Wf '${Status}' "$package" 2>/dev/null) == *'ok installed'* ]] || missing+=("$package")
+    done
+    [ ${#missing[@]} -gt 0 ] || return 0
+    echo "Installing ${missing[*]}" >&2
+    [ "$(id -u)" = 0 ] || sudo=(sudo)
+    "${sudo[@]}" apt-get update -q </dev/null
+    "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -yq --no-install-recommends "${missing[@]}" </dev/null
+}
+
+need_build_tools() {
+    if ! command -v cargo >/dev/null; then
+        echo "cargo was not found. Install Rust 1.95 or newer from https://rustup.rs and try again." >&2
+        exit 1
+    fi
+    need_packages gcc g++ libc6-dev make perl pkg-config libssl-dev zlib1g-dev fuse3
+}
+
+# For the `kerberos` and `oidc` features.
+need_login_libraries() {
+    need_packages libsasl2-dev libcurl4-openssl-dev
+}
+
+# Installs NAME@VERSION crates. These tools run briefly, so optimising them costs more time than it saves.
+need_crates() {
+    CARGO_PROFILE_DEV_DEBUG=0 cargo install --quiet --locked --debug --target-dir target/tools "$@"
+}
