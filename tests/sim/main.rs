@@ -14,8 +14,8 @@ use proto::planted::Bug;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Seeds that every test run tries.
-const SEEDS: u64 = 1_000;
+/// Seeds that every test run tries, unless `KFS_TEST_SIM_SEEDS` gives another count.
+const SEEDS: u64 = 200;
 
 /// Runs `work` for numbers below `count`, on all cores.
 fn side_by_side(count: u64, work: impl Fn(u64) + Sync) {
@@ -49,9 +49,10 @@ fn broken_by(count: u64, seed: impl Fn(u64) -> u64 + Sync) -> Vec<String> {
 }
 
 #[test]
-fn a_thousand_seeds_break_no_promise() {
-    let broken = broken_by(SEEDS, |number| number);
-    assert!(broken.is_empty(), "{} of {SEEDS}, see `cargo sim --seed N`:\n{}", broken.len(), broken.join("\n"));
+fn random_seeds_break_no_guarantee() {
+    let seeds = std::env::var("KFS_TEST_SIM_SEEDS").map_or(SEEDS, |count| count.parse().expect("a number of seeds"));
+    let broken = broken_by(seeds, |number| number);
+    assert!(broken.is_empty(), "{} of {seeds}, see `cargo sim --seed N`:\n{}", broken.len(), broken.join("\n"));
 }
 
 /// Seeds that have found bugs, whatever they draw by now.

@@ -49,10 +49,19 @@ impl Cluster {
     /// The same on the broker that `broker` gives.
     pub fn start_with(executable: &str, broker: impl FnOnce(&str) -> Result<Broker>) -> Result<Cluster> {
         let mut cluster = Cluster::bare(executable, broker)?;
-        let recovery = cluster.dir.join("recovery.key");
-        cluster.server_command(&["init"]).arg("--recovery").arg(recovery).finish()?;
-        cluster.start_server()?;
+        cluster.init_and_start()?;
         Ok(cluster)
+    }
+
+    /// Creates the data directory of a [`Cluster::bare`] and starts its server.
+    pub fn init_and_start(&mut self) -> Result<()> {
+        self.server_command(&["init"]).arg("--recovery").arg(self.dir.join("recovery.key")).finish()?;
+        self.start_server()
+    }
+
+    /// Selects the programs for all later commands, servers and mounts.
+    pub fn use_programs(&mut self, programs: Programs) {
+        self.programs = programs;
     }
 
     /// A broker and a configuration; no server, and no data directory yet.

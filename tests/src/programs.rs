@@ -34,8 +34,11 @@ pub struct Programs {
 
 impl Programs {
     /// Puts `executable`, which must [`dispatch`], under the three names into the
-    /// run's directory, where other users reach them too.
+    /// run's directory, where other users reach them too. `KFS_TEST_PROGRAMS=DIR` selects other programs instead.
     pub fn install(executable: &str) -> Result<Programs> {
+        if let Some(dir) = std::env::var_os("KFS_TEST_PROGRAMS") {
+            return Ok(Programs::at(std::path::absolute(dir)?));
+        }
         static INSTALLED: OnceLock<PathBuf> = OnceLock::new();
         let dir = INSTALLED.get_or_init(|| run::root().join("bin"));
         if !dir.exists() {
@@ -59,6 +62,11 @@ impl Programs {
             }
         }
         Ok(Programs { dir: dir.clone() })
+    }
+
+    /// Programs that were built or installed elsewhere.
+    pub fn at(dir: impl Into<PathBuf>) -> Programs {
+        Programs { dir: dir.into() }
     }
 
     /// The directory that has them, for `PATH`.

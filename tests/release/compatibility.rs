@@ -1,0 +1,166 @@
+//! The released programs and today's work together, in both directions.
+
+use crate::{EXECUTABLE, USER, artifact, cluster_of};
+use harness::cluster::READY_BOUND;
+use harness::programs::Programs;
+use harness::tree::{self, Random};
+use harness::{Cluster, Process, Scratch, run, sh};
+use server::machine::MACHINE_VERSION;
+use std::fs;
+
+fn released() -> Programs {
+    Programs::at(artifact("released/bin"))
+}
+
+fn current() -> Programs {
+    Programs::install(EXECUTABLE).unwrap()
+}
+
+#[test]
+#[ignore = "needs the artifacts of .ci/release"]
+fn released_clients_work_with_the_current_server() {
+    clients_work(released(), current());
+}
+
+#[test]
+#[ignore = "needs the artifacts of .ci/release"]
+fn current_clients_work_with_the_released_server() {
+    clients_work(current(), released());
+}
+
+fn clients_work(clients: Programs, server: Programs) {
+    let mut cluster = cluster_of(server.clone());
+    let native = cluster.mount(USER).unwrap();
+    cluster.use_programs(clients);
+    // The tree is larger than this journal, so the mount must release what the server has stored.
+    let mount = cluster.mount_with(USER, "journal=8M").unwrap();
+    let local = Scratch::new("tree");
+    tree::make(&local.join("tree"), 100, 1).unwrap();
+    fs::write(local.join("tree/large"), Random::new(1).bytes(20 << 20)).unwrap();
+    let script = r#"
+        cp -a tree "$1/tree"
+        diff -r --no-dereference tree "$2/tree"
+        mv "$2/tree" "$2/moved"
+        diff -r --no-dereference tree "$1/moved"
+        flock "$1/lock" sh -c '! flock -n "$0" true' "$2/lock"
+        flock -w 30 "$2/lock" true
+    "#;
+    sh(local.path(), script, &[mount.path(), native.path()]).unwrap();
+    assert!(cluster.mount_status(&native).unwrap()["client"].is_object());
+
+    cluster.user_add("bob").unwrap();
+    cluster.server_command(&["user", "quota", "bob", "--bytes", "1G"]).finish().unwrap();
+    assert!(cluster.server_command(&["user", "list"]).finish().unwrap().text().contains("bob"));
+    assert_eq!(cluster.answering().unwrap(), Some(0));
+    cluster.kfs("bob", &["put"]).arg(local.join("tree/large")).arg("/large").finish().unwrap();
+    cluster.kfs("bob", &["mv", "/large", "/renamed"]).finish().unwrap();
+    assert_eq!(cluster.kfs("bob", &["ls", "/"]).finish().unwrap().text(), "renamed\n");
+    cluster.kfs("bob", &["get", "/renamed"]).arg(local.join("copy")).finish().unwrap();
+    sh(local.path(), "cmp tree/large copy", &[]).unwrap();
+    mount.unmount().unwrap();
+    // For the final check of the data directory.
+    cluster.use_programs(server);
+}
+
+#[test]
+#[ignore = "needs the artifacts of .ci/release"]
+fn a_killed_mounts_journal_is_replayed_once_by_the_other_version() {
+    let mut cluster = cluster_of(current());
+    for (name, writer, reader) in [("upgrade", released(), current()), ("downgrade", current(), released())] {
+        cluster.use_programs(writer);
+        let mount = cluster.mount(USER).unwrap();
+        fs::create_dir(mount.join(name)).unwrap();
+        sh(&mount.join(name), "echo one >>log; sync log; ls", &[]).unwrap();
+        cluster.server().signal(libc::SIGSTOP);
+        sh(&mount.join(name), "echo two >>log; echo unsent >file", &[]).unwrap();
+        mount.kill().unwrap();
+        cluster.server().signal(libc::SIGCONT);
+
+        cluster.use_programs(reader);
+        let mount = cluster.mount(USER).unwrap();
+        assert_eq!(sh(&mount.join(name), "cat log file", &[]).unwrap(), "one\ntwo\nunsent\n", "{name}");
+        mount.unmount().unwrap();
+    }
+    cluster.use_programs(current());
+}
+
+#[test]
+#[ignore = "needs the artifacts of .ci/release"]
+fn servers_upgrade_one_by_one_under_a_released_mount() {
+    let mut cluster = cluster_of(released());
+    cluster.add_server().unwrap();
+    let mount = cluster.mount_with(USER, "timeout=60").unwrap();
+    let append = || sh(mount.path(), "for i in $(seq 100); do echo $i >>log; sync log; done", &[]).unwrap();
+    append();
+
+    // While one server is the released one, the other can be upgraded and downgraded.
+    for (server, programs) in [(0, current()), (0, released()), (1, current())] {
+        restart(&mut cluster, server, programs);
+        append();
+        wait_for_agreement(&cluster, 1);
+    }
+    restart(&mut cluster, 0, current());
+    append();
+    wait_for_agreement(&cluster, MACHINE_VERSION);
+    let log = fs::read_to_string(cluster.mount(USER).unwrap().join("log")).unwrap();
+    assert_eq!(log, (1..=100).map(|line| format!("{line}\n")).collect::<String>().repeat(5));
+
+    cluster.stop_server().unwrap();
+    cluster.use_programs(released());
+    assert!(cluster.start_server().is_err(), "the released server opened an upgraded data directory");
+    cluster.use_programs(current());
+    cluster.start_server().unwrap();
+}
+
+#[test]
+#[ignore = "needs the artifacts of .ci/release"]
+fn a_postponed_upgrade_can_be_undone() {
+    let mut cluster = cluster_of(released());
+    cluster.stop_server().unwrap();
+    cluster.use_programs(current());
+    let mut command = cluster.server_command(&["run", "--machine-version", "1"]).command;
+    let mut server = Process::start("kfs-server", &mut command, &cluster.dir().join("postponed.log")).unwrap();
+    let content = Random::new(2).bytes(1 << 20);
+    let mount = cluster.mount_with(USER, "timeout=60").unwrap();
+    fs::write(mount.join("file"), &content).unwrap();
+    mount.unmount().unwrap();
+    assert!(server.stop(READY_BOUND).unwrap().success());
+
+    cluster.use_programs(released());
+    cluster.start_server().unwrap();
+    assert!(fs::read(cluster.mount(USER).unwrap().join("file")).unwrap() == content);
+}
+
+fn restart(cluster: &mut Cluster, server: usize, programs: Programs) {
+    assert!(cluster.server_at(server).stop(READY_BOUND).unwrap().success());
+    cluster.use_programs(programs);
+    cluster.start_server_at(server).unwrap();
+}
+
+/// Waits until the standby's state hashes equal the active server's, at this state machine version.
+fn wait_for_agreement(cluster: &Cluster, version: u32) {
+    let agree = || {
+        let status = cluster.status().unwrap();
+        let is_same = status["servers"].as_array()?.iter().any(|server| server["state"] == "same");
+        (is_same && status["version"] == version).then_some(())
+    };
+    run::wait_for(&format!("equal states at version {version}"), READY_BOUND, agree).unwrap();
+}
+
+#[test]
+#[ignore = "needs the artifacts of .ci/release"]
+fn a_released_cluster_with_unsafe_topics_starts_and_warns() {
+    use rdkafka::admin::{AdminClient, AdminOptions, AlterConfig, ResourceSpecifier};
+    const UNSAFE: &str = "retention.bytes=1073741824";
+    let mut cluster = cluster_of(released());
+    let admin: AdminClient<_> =
+        rdkafka::ClientConfig::new().set("bootstrap.servers", cluster.broker.bootstrap()).create().unwrap();
+    let topic = format!("{}.chunks", cluster.prefix());
+    let limit = AlterConfig::new(ResourceSpecifier::Topic(&topic)).set("retention.bytes", "1073741824");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(admin.alter_configs(&[limit], &AdminOptions::new())).unwrap().remove(0).unwrap();
+
+    restart(&mut cluster, 0, current());
+    run::wait_for("a warning", READY_BOUND, || cluster.server().output().contains(UNSAFE).then_some(())).unwrap();
+    assert!(cluster.status().unwrap()["warnings"].to_string().contains(UNSAFE));
+}
