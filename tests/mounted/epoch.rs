@@ -27,6 +27,7 @@ fn a_mount_lives_through_the_loss_of_the_whole_log() {
     }
     // Enough for a pack: less stays in the index.
     write(200).unwrap();
+    fs::write(mount.join("tiny"), "stored in a row").unwrap();
     let mut open = fs::File::open(mount.join("file9")).unwrap();
 
     // Everything acknowledged is on the server's disk when it ends in order.
@@ -59,6 +60,12 @@ fn a_mount_lives_through_the_loss_of_the_whole_log() {
     fs::rename(other.join("file10"), other.join("file11")).unwrap();
     assert!(!mount.join("file10").exists() && mount.join("file11").exists());
     drop(open);
+
+    // An undelete references content of the old epoch that its client has no copy of.
+    harness::sh(mount.path(), "sleep 2; rm file200 tiny; sync .", &[]).unwrap();
+    cluster.kfs("survivor", &["undelete", "/file200", "/tiny"]).finish().unwrap();
+    whole(200, other.path());
+    assert_eq!(fs::read_to_string(other.join("tiny")).unwrap(), "stored in a row");
     mount.unmount().unwrap();
     other.unmount().unwrap();
 

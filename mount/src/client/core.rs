@@ -59,7 +59,7 @@ use proto::seal::SealError;
 use proto::{Epoch, Position, PushNo, RequestNo, SessionId, Time};
 use pushes::Pushes;
 use retained::Retained;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 pub(super) use stored::Stored;
 
@@ -159,6 +159,8 @@ pub(crate) struct Entry<W> {
     pub attempts: Attempts,
     /// A server had acknowledged it before.
     pub is_replay: bool,
+    /// Chunks that this client cannot upload again, as in a restore. The server decides whether they still exist.
+    pub uncopied: BTreeSet<ChunkName>,
     /// Rises with each request entered; the log has them in this order.
     pub order: u64,
     pub entered_ms: u64,
@@ -186,6 +188,7 @@ impl<W> Entry<W> {
             done_in: None,
             attempts: Attempts::default(),
             is_replay: false,
+            uncopied: Default::default(),
             order: 0,
             entered_ms: now_ms,
             then: Vec::new(),

@@ -7,7 +7,8 @@
 //! * what removes a file, if an earlier one of these changes was refused: that may have been the copy of this very file;
 //! * what replaces a file by another one, if one of these changes was refused since that got its name: it may have been its content;
 //! * what names an inode that the mount had numbered itself, if the log has lost that it was given the number, and what came to
-//!   stand there before the new epoch has given it to another inode.
+//!   stand there before the new epoch has given it to another inode;
+//! * from version 2, changes to a file after a write from a lost log could not be replayed: they would leave zeros in its place.
 
 use super::Machine;
 use super::request::Asked;
@@ -94,6 +95,14 @@ impl Machine {
             && let Some(session) = self.live.sessions.get_mut(&id)
         {
             session.refused_at = Some(at);
+            if let Op::Upload(Upload::Write { ino, .. }) = asked.op
+                && matches!(result, Err(Refusal::ForeignChunk | Refusal::QuotaExceeded | Refusal::NoSpace))
+                && self.live.version >= 2
+                && asked.seen.is_some_and(|seen| seen.epoch < at.epoch)
+                && session.taken.len() < MAX_TAKEN
+            {
+                session.taken.insert(ino);
+            }
         }
     }
 }

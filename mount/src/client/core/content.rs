@@ -2,7 +2,7 @@
 //! log that held it may be lost, or its session ended long ago. Whoever has the content uploads it again, and the requests
 //! that quote it wait for that, in their order.
 
-use super::{Action, CallError, Core, Phase, Waiter};
+use super::{Action, Core, Phase, Waiter};
 use proto::SessionId;
 use proto::chunk::ChunkName;
 use proto::log::Topic;
@@ -37,26 +37,22 @@ impl<W: Waiter> Core<W> {
                     let may_be_lost = name.epoch != seal.epoch() || entry.is_replay && name.session != *session;
                     may_be_lost || self.is_long_over(name.session)
                 };
-                names.retain(|name| name.topic == Topic::Chunks && is_over(name));
+                names.retain(|name| name.topic == Topic::Chunks && is_over(name) && !entry.uncopied.contains(name));
                 names
             }
             _ => BTreeSet::new(),
         }
     }
 
-    /// What became of [`Core::wants_content`]: each chunk's new name, or `None` if its content is gone.
+    /// What became of [`Core::wants_content`]: each chunk's new name, or `None` if this client has no copy.
     pub(crate) fn content_uploaded(
         &mut self,
         now_ms: u64,
         names: &BTreeMap<ChunkName, Option<ChunkName>>,
         out: &mut Vec<Action<W>>,
     ) {
-        let waiting = std::mem::take(&mut self.waiting);
-        for mut entry in waiting {
-            match rename(&mut entry.op, names) {
-                Ok(()) => self.waiting.push_back(entry),
-                Err(chunk) => out.push(Action::Done { entry, result: Err(CallError::ChunkMissing { chunk }) }),
-            }
+        for entry in &mut self.waiting {
+            entry.uncopied.extend(rename(&mut entry.op, names));
         }
         self.pump(now_ms, out);
     }
@@ -72,17 +68,20 @@ pub(crate) fn quotes(op: &Op) -> BTreeSet<ChunkName> {
     names.collect()
 }
 
-/// Lets a request quote the new names, or gives the chunk whose content is gone.
-pub(crate) fn rename(op: &mut Op, names: &BTreeMap<ChunkName, Option<ChunkName>>) -> Result<(), ChunkName> {
-    let Op::Upload(Upload::Write { pieces, .. }) = op else { return Ok(()) };
+/// Makes a request reference the new names, and returns its chunks that got none.
+pub(crate) fn rename(op: &mut Op, names: &BTreeMap<ChunkName, Option<ChunkName>>) -> BTreeSet<ChunkName> {
+    let mut uncopied = BTreeSet::new();
+    let Op::Upload(Upload::Write { pieces, .. }) = op else { return uncopied };
     for piece in pieces {
-        if let Source::Chunk(name) = &mut piece.source
-            && let Some(renamed) = names.get(name)
-        {
-            *name = renamed.ok_or(*name)?;
+        if let Source::Chunk(name) = &mut piece.source {
+            match names.get(name) {
+                Some(Some(renamed)) => *name = *renamed,
+                Some(None) => uncopied.extend([*name]),
+                None => {}
+            }
         }
     }
-    Ok(())
+    uncopied
 }
 
 #[cfg(test)]
@@ -117,9 +116,9 @@ mod tests {
         assert_eq!(quotes(&op), BTreeSet::from([a, b]));
 
         let (new_a, new_b) = (chunk(2, 8), chunk(2, 9));
-        rename(&mut op, &BTreeMap::from([(a, Some(new_a)), (b, Some(new_b))])).expect("nothing is gone");
+        assert!(rename(&mut op, &BTreeMap::from([(a, Some(new_a)), (b, Some(new_b))])).is_empty());
         assert_eq!(op, write(&[new_a, new_b, new_a]));
         let gone = rename(&mut op, &BTreeMap::from([(new_b, None)]));
-        assert_eq!(gone, Err(new_b));
+        assert_eq!(gone, BTreeSet::from([new_b]));
     }
 }

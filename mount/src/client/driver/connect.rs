@@ -355,7 +355,7 @@ impl Inner {
             }
         }
         let mut op = op.clone();
-        content::rename(&mut op, &names).map_err(|chunk| CallError::ChunkMissing { chunk })?;
+        content::rename(&mut op, &names);
         Ok(op)
     }
 }

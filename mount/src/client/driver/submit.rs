@@ -122,7 +122,9 @@ impl Inner {
         let (caller, submitted) = Submitted::new();
         let (waiter, extension, time) = (Some(caller), Some(Box::new(extension)), self.now());
         let order = self.act(|state, now_ms, actions| {
-            state.core.submit(now_ms, Entry { waiter, extension, time, ..Entry::own(op, now_ms) }, actions)
+            // On replay, the server needs this to refuse a rename after a failed write.
+            let seen = state.core.known().seen;
+            state.core.submit(now_ms, Entry { waiter, extension, time, seen, ..Entry::own(op, now_ms) }, actions)
         });
         Submitted { order, ..submitted }
     }
@@ -247,6 +249,7 @@ impl Inner {
             done_in,
             attempts: adopted.map(|origin| origin.attempts).unwrap_or_default(),
             is_replay: false,
+            uncopied: Default::default(),
             order: 0,
             entered_ms: now_ms,
             then: Vec::new(),

@@ -226,3 +226,22 @@ fn what_was_written_to_an_inode_whose_number_another_one_has_got_leaves_that_alo
     world.call(&mut back, truncate(theirs, 1)).expect("what is asked for now means what is there now");
     world.assert_replayable();
 }
+
+#[test]
+fn a_write_that_cannot_be_replayed_blocks_later_writes_to_its_file() {
+    use super::history::{chunk, quote};
+    let mut world = World::new();
+    world.raise();
+    let mut first = world.open(1);
+    let (file, other) = (world.mkfile(&mut first, ROOT, "file"), world.mkfile(&mut first, ROOT, "other"));
+    let seen = world.last_position();
+    world.begin_epoch(2);
+    world.after_grace();
+    let ticket = world.ticket(2);
+    let mut back = world.open_ticket(&ticket, &[first.id]);
+    assert_eq!(world.again(&mut back, seen, quote(file, 0, chunk(first.id, 1))), Err(Refusal::ForeignChunk));
+    for op in [write(file, 1000, 3, 3), truncate(file, 1000)] {
+        assert_eq!(world.again(&mut back, seen, op), Err(Refusal::Stale));
+    }
+    world.again(&mut back, seen, write(other, 0, 3, 3)).expect("other files are unaffected");
+}

@@ -55,12 +55,12 @@ fn unreferenced(effects: &[Effect]) -> Vec<ChunkName> {
     names.collect()
 }
 
-fn chunk(session: SessionId, offset: u64) -> ChunkName {
+pub(super) fn chunk(session: SessionId, offset: u64) -> ChunkName {
     let (topic, epoch) = (Topic::Chunks, Epoch(1));
     ChunkName { topic, epoch, partition: PARTITION, offset, index: 0, session, hash: [3; 32] }
 }
 
-fn quote(ino: Ino, offset: u64, name: ChunkName) -> Op {
+pub(super) fn quote(ino: Ino, offset: u64, name: ChunkName) -> Op {
     let source = Source::Chunk(name);
     let piece = Piece { offset, len: 1000, source, chunk_from: 0, key: wrapped_key() };
     Op::Upload(Upload::Write { ino, at: WriteAt::Offsets, pieces: vec![piece], reserved: false })

@@ -68,12 +68,16 @@ fn chunk_state(
     name: &ChunkName,
     repair: Option<Bytes>,
 ) -> Result<ChunkState, ServerError> {
+    // Content that came inside a request is covered by the same checkpoint as a later reference to it.
+    if name.topic != Topic::Chunks {
+        return Ok(ChunkState::Durable);
+    }
     match packs.chunk_state(name)? {
         ChunkState::Missing => {}
         ChunkState::Unread if repair.is_some() || name.epoch != partition.machine.epoch() => {}
         state => return Ok(state),
     }
-    let is_needed = name.topic == Topic::Chunks && is_referenced(&mut partition.store, namespace, name);
+    let is_needed = is_referenced(&mut partition.store, namespace, name);
     // An unreadable row looks absent.
     partition.store.check()?;
     if !is_needed {

@@ -86,7 +86,15 @@ impl Model {
             ) => [*ino; 2],
             _ => return Ok(false),
         };
-        match named.iter().any(|ino| self.marks.taken.contains(&(client, *ino))) {
+        let is_taken = named.iter().any(|ino| self.marks.taken.contains(&(client, *ino)));
+        // A write that cannot be replayed blocks the later changes to its file.
+        if let Op::Upload(Upload::Write { ino, .. }) = applied.op
+            && matches!(applied.result, Err(Refusal::ForeignChunk | Refusal::QuotaExceeded | Refusal::NoSpace))
+            && self.marks.spans_epochs
+        {
+            self.marks.taken.insert((client, ino));
+        }
+        match is_taken {
             true if applied.result.is_ok() => Err("entered again, it has changed another inode of that number".into()),
             is_taken => Ok(is_taken),
         }
