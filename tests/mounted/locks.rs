@@ -1,7 +1,7 @@
 //! Locks of programs, on one mount and across mounts: byte ranges of processes and of open files,
 //! flock, waiting, deadlocks, kills, and what becomes of a lock whose session ends.
 
-use crate::{executable, mounted, shared};
+use crate::{executable, in_own_process, mounted, shared};
 use harness::{Cluster, command, run};
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -14,8 +14,7 @@ use std::time::Duration;
 /// A session that is not heard of ends after a minute.
 const SESSION_ENDS: Duration = Duration::from_secs(240);
 const SOON: Duration = Duration::from_secs(30);
-/// Until a program that is started here has done its work. It first closes what it has inherited of this process; where
-/// another test has a file open on a mount that it has stopped, that waits until the mount goes on, a session's life later.
+/// Until a program that is started here has done its work, on a busy machine.
 const STARTS: Duration = Duration::from_secs(120);
 
 /// Of whom a range's lock is.
@@ -315,6 +314,10 @@ fn the_program_flock_works_across_mounts() {
 #[test]
 #[cfg_attr(unprivileged, ignore = "needs root to stop and go on a daemon that it did not start itself")]
 fn locks_end_with_their_session_and_whoever_had_them_is_told() {
+    in_own_process(expire_sessions_with_locks);
+}
+
+fn expire_sessions_with_locks() {
     let cluster = Cluster::start(&executable()).unwrap();
     cluster.user_add("lost").unwrap();
     let [killed, stopped, other] = [(); 3].map(|()| cluster.mount("lost").unwrap());

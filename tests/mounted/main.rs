@@ -68,3 +68,18 @@ fn mounted(user: &str) -> Mount {
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name}={value} is no number")))
 }
+
+/// Runs the calling test in a new process, for tests that keep files open on a stopped mount.
+///
+/// Other tests' child processes would inherit those descriptors and hang when they close them.
+fn in_own_process(test: fn()) {
+    const IS_CHILD: &str = "KFS_TEST_OWN_PROCESS";
+    if std::env::var_os(IS_CHILD).is_some() {
+        return test();
+    }
+    let thread = std::thread::current();
+    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+    child.args(["--exact", thread.name().expect("a test's thread has its name")]).env(IS_CHILD, "1");
+    let output = harness::command::run(&mut child, 2 * harness::command::SCRIPT_BOUND).unwrap().done().unwrap().text();
+    assert!(output.contains("ok. 1 passed"), "{output}");
+}
