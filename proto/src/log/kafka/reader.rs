@@ -535,8 +535,29 @@ impl Reader {
                 drop(self.consumer.poll(STOP_SEEN));
                 sink.rest()?;
             }
+            // A stall check can replace the consumer before librdkafka has reported a deleted topic.
+            if !self.outage
+                && stop.has_changed().is_ok()
+                && let Some(topic) = self.missing_topic(within)
+            {
+                self.report(sink, self.cluster.no_topic(topic))?;
+            }
         }
         ControlFlow::Break(())
+    }
+
+    fn missing_topic(&self, within: Duration) -> Option<Topic> {
+        self.read_topics().into_iter().find(|topic| {
+            let metadata = self.consumer.fetch_metadata(Some(self.cluster.name(*topic)), within);
+            let error = metadata.ok().and_then(|metadata| metadata.topics().first()?.error());
+            error.map(RDKafkaErrorCode::from) == Some(RDKafkaErrorCode::UnknownTopicOrPartition)
+        })
+    }
+
+    fn read_topics(&self) -> Vec<Topic> {
+        let mut topics: Vec<Topic> = self.next.keys().map(|&(topic, _)| topic).collect();
+        topics.dedup();
+        topics
     }
 
     fn open_another(&mut self, sink: &mut dyn Sink) -> ControlFlow<()> {
@@ -563,9 +584,7 @@ impl Reader {
 
     /// Whether Kafka says who leads each partition, which needs a broker that answers.
     fn has_leaders(&self, within: Duration) -> bool {
-        let mut topics: Vec<Topic> = self.next.keys().map(|&(topic, _)| topic).collect();
-        topics.dedup();
-        topics.into_iter().all(|topic| {
+        self.read_topics().into_iter().all(|topic| {
             let name = self.cluster.name(topic);
             let Ok(metadata) = self.consumer.fetch_metadata(Some(name), within) else { return false };
             let Some(found) = metadata.topics().first() else { return false };
