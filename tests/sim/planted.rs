@@ -41,7 +41,7 @@ const FOUND_BY: &[(Bug, u64)] = &[
     (Bug::WriteBeyondQuota, 32),
     (Bug::CreateBeyondQuota, 54),
     (Bug::ReserveNotSpent, 32),
-    (Bug::ReserveOutlivesSession, 457),
+    (Bug::ReserveOutlivesSession, 1671),
     (Bug::SharedBesideExclusive, 8),
     (Bug::LockOutlivesSession, 18),
     (Bug::UnlockWakesNobody, 8),
