@@ -41,6 +41,11 @@ pub trait Databases: Send + Sync {
         room(disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize))
     }
 
+    /// The bytes that users can add before this directory's disk counts as full, if that is known.
+    fn usable_bytes(&self, _dir: &Path) -> Option<u64> {
+        None
+    }
+
     /// Forgets it, if there is one. Nobody has it open.
     fn remove(&self, path: &Path) -> io::Result<()> {
         match std::fs::remove_file(path) {
@@ -57,12 +62,16 @@ const OWN_BYTES: u64 = 256 << 20;
 /// Full is a disk of which less is free than a fortieth, and than [`OWN_BYTES`] or, of a small one, an eighth. It is short below twice
 /// as much.
 fn room(free: u64, total: u64) -> DiskRoom {
-    let own = (total / 40).max(OWN_BYTES.min(total / 8));
+    let own = reserve_bytes(total);
     match free {
         _ if free < own => DiskRoom::Full,
         _ if free < 2 * own => DiskRoom::Short,
         _ => DiskRoom::Enough,
     }
+}
+
+fn reserve_bytes(total: u64) -> u64 {
+    (total / 40).max(OWN_BYTES.min(total / 8))
 }
 
 /// Databases that are files.
@@ -75,6 +84,13 @@ impl Databases for Files {
 
     fn open(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError> {
         Database::builder().set_cache_size(cache_bytes).create(path)
+    }
+
+    fn usable_bytes(&self, dir: &Path) -> Option<u64> {
+        // Some filesystems report no size at all.
+        let disk = rustix::fs::statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+        Some(bytes(disk.f_bavail).saturating_sub(reserve_bytes(bytes(disk.f_blocks))))
     }
 }
 

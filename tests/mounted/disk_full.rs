@@ -139,3 +139,22 @@ fn a_server_without_any_room_says_so_and_goes_on_when_there_is_some() {
     let cold = cluster.mount("hoarder").unwrap();
     assert_whole(cold.path(), 0..=20);
 }
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root to mount a small file system")]
+fn df_shows_the_smaller_of_quota_and_free_disk_space() {
+    let (cluster, disk) = cramped_server("256m", 128 << 20);
+    let mount = cluster.mount("hoarder").unwrap();
+    let expect_free = |mib: std::ops::RangeInclusive<u64>| {
+        let free = || rustix::fs::statvfs(mount.path()).map(|fs| (fs.f_bavail * fs.f_frsize) >> 20).unwrap();
+        run::wait_for(&format!("{mib:?} MiB in df"), READY_BOUND, || mib.contains(&free()).then_some(())).unwrap();
+    };
+    // The server reserves 32 MiB.
+    expect_free(32..=96);
+    fs::remove_file(disk.join("ballast")).unwrap();
+    expect_free(160..=224);
+    for (quota, mib) in [("8M", 8..=8), ("1T", 160..=224)] {
+        cluster.server_command(&["user", "quota", "hoarder", "--bytes", quota]).finish().unwrap();
+        expect_free(mib);
+    }
+}

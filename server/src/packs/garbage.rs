@@ -139,6 +139,12 @@ impl Packs {
         *self.shared.room.lock().expect("nobody panics while holding it")
     }
 
+    /// The content that still fits on the disk. `None` if that is unknown, as with an object store.
+    pub(crate) fn usable_bytes(&self) -> Option<u64> {
+        let disk = &self.shared.disk;
+        disk.databases.usable_bytes(&self.shared.dir).filter(|_| disk.objects.is_none())
+    }
+
     fn is_short(&self) -> bool {
         !self.disk_room().is_enough()
     }

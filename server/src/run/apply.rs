@@ -28,7 +28,7 @@ use crate::machine::effect::{Effect, NotApplied, Urgency};
 use crate::packs::Packs;
 use proto::frame::{HEADER_BYTES, Header, Kind};
 use proto::log::{Appended, LogError, Record, Sink, Tail, Topic};
-use proto::message::ServerRecord;
+use proto::message::{Outcome, ServerRecord};
 use proto::planted::{Bug, planted};
 use proto::{Epoch, Position, ServerId, task};
 use std::collections::{BTreeMap, BTreeSet};
@@ -472,7 +472,13 @@ impl Apply {
     /// Sends what only speaks to clients.
     fn speak(&mut self, epoch: Epoch, effect: Effect) {
         match effect {
-            Effect::Answer { to, number, request, answer, payload, .. } => {
+            Effect::Answer { to, number, request, mut answer, payload, .. } => {
+                // Free space differs between servers, so the state machine cannot report it.
+                if let Ok(Outcome::Statfs { bytes_total, bytes_used, .. }) = &mut answer.result
+                    && let Some(usable) = self.packs.usable_bytes()
+                {
+                    *bytes_total = bytes_used.saturating_add(usable).min(*bytes_total);
+                }
                 self.answers.answer(epoch, &to, number, request, &answer, &payload);
             }
             Effect::Push { to, number, body } => self.answers.push(epoch, &to, number, &body),
