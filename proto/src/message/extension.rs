@@ -4,7 +4,7 @@
 //! executes the wrapped request without its extension.
 
 use super::history::{Expected, HistoryRequest, HistoryResponse, Mark};
-use super::{Answer, Op, Outcome, Request, View};
+use super::{Answer, Op, Outcome, Owner, Request, View};
 use crate::seal::{Key, SealError, open_blob, seal_blob};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -39,6 +39,10 @@ pub enum Extension {
     Checked(Expected),
     /// Modifier of [`Extension::CARRIER`]: returns `Done` once other sessions have sent what they completed locally.
     Barrier,
+    /// Modifier for `O_TMPFILE`: a create ignores its name and makes an open file without links; a link accepts one.
+    Tmpfile,
+    /// Modifier: a rename leaves a whiteout (character device 0:0) with this owner under the old name.
+    Whiteout { uid: Owner, gid: Owner },
 }
 
 impl Extension {

@@ -50,6 +50,8 @@ fn unwrap_envelope(Envelope { request, extension, .. }: Envelope) -> Decoded {
     let fits = match (&extension, &request.op) {
         (Extension::At { .. }, Op::View(_)) => true,
         (Extension::At { .. }, _) => return Err(Refusal::NotPermitted),
+        (Extension::Tmpfile, op) => matches!(op, Op::Upload(Upload::Create { .. } | Upload::Link { .. })),
+        (Extension::Whiteout { .. }, op) => matches!(op, Op::Upload(Upload::Rename { .. })),
         (Extension::Checked(_), op) => matches!(op, Op::Upload(Upload::Rename { .. }) | Op::Delete(_)),
         (_, op) => *op == Extension::CARRIER,
     };

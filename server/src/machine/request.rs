@@ -321,6 +321,11 @@ impl Machine {
             turn.at.index += asked.then.len() as u32;
         }
         self.note_nameless(turn, id);
+        if let (Op::Upload(Upload::Link { ino, .. }), Ok(_)) = (&asked.op, &results[0]) {
+            // A linked `O_TMPFILE` file must survive its close.
+            self.live.nameless.remove(ino);
+            self.live.forsaken.remove(ino);
+        }
         self.push_accessed(turn, id);
         turn.settle();
         turn.at = first;
@@ -364,7 +369,7 @@ impl Others<'_> {
 fn perform_all(turn: &mut Turn, asked: &Asked, others: Others<'_>) -> (Vec<Result<Outcome, Refusal>>, Bytes) {
     let (at, time, stands, room) = (turn.at, turn.time, turn.stands, turn.room);
     let (result, payload) = match turn.check_precondition(asked) {
-        Ok(()) => perform(turn, &asked.op, others),
+        Ok(()) => perform(turn, &asked.op, asked.extension.as_deref(), others),
         Err(refusal) => (Err(refusal), Bytes::new()),
     };
     let mut results = Vec::with_capacity(1 + asked.then.len());
@@ -378,14 +383,14 @@ fn perform_all(turn: &mut Turn, asked: &Asked, others: Others<'_>) -> (Vec<Resul
         turn.at.index += 1;
         (turn.time, turn.stands) = (later.time, stands.of_change(number));
         turn.payload = later.payload.clone();
-        results.push(perform(turn, &later.op, others).0);
+        results.push(perform(turn, &later.op, None, others).0);
     }
     (turn.at, turn.time, turn.stands, turn.room) = (at, time, stands, room);
     (results, payload)
 }
 
 /// Does what a request asks of the rows.
-fn perform(turn: &mut Turn, op: &Op, others: Others<'_>) -> Done {
+fn perform(turn: &mut Turn, op: &Op, modifier: Option<&Extension>, others: Others<'_>) -> Done {
     if let Err(refusal) = turn.may_still(op) {
         return (Err(refusal), Bytes::new());
     }
@@ -394,7 +399,7 @@ fn perform(turn: &mut Turn, op: &Op, others: Others<'_>) -> Done {
             Ok((outcome, payload)) => (Ok(outcome), payload),
             Err(refusal) => (Err(refusal), Bytes::new()),
         },
-        Op::Upload(upload) => (turn.with_mark(op, |turn| turn.upload(upload)), Bytes::new()),
+        Op::Upload(upload) => (turn.with_mark(op, |turn| turn.upload_with(upload, modifier)), Bytes::new()),
         Op::Delete(delete) => (turn.with_mark(op, |turn| turn.delete_name(delete)), Bytes::new()),
         Op::Lock(_) | Op::Session(_) => unreachable!("locks and sessions are no rows"),
     }

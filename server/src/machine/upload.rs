@@ -1,6 +1,8 @@
 //! Requests that add or change something (renames stand in `rename.rs`, content
 //! in `write.rs`). Checks stand above, changes below: a refused request leaves no trace.
 
+mod modifiers;
+
 use super::rows::{DirentRow, InodeRow, Turn, ValueRow};
 use super::rows::{covering, dirent_key, inode_key, link_key, xattr_key};
 use proto::chunk::SealedValue;
@@ -20,7 +22,7 @@ impl Turn<'_> {
     pub fn upload(&mut self, upload: &Upload) -> Result<Outcome, Refusal> {
         match upload {
             Upload::Create { dir, name, new } => self.create(*dir, name, new),
-            Upload::Link { ino, dir, name } => self.link(*ino, *dir, name),
+            Upload::Link { ino, dir, name } => self.link(*ino, *dir, name, false),
             Upload::Rename { from_dir, from, to_dir, to, how } => self.rename(*from_dir, from, *to_dir, to, *how),
             Upload::Setattr { ino, change } => self.setattr(*ino, change),
             Upload::Write { ino, at, pieces, reserved } => self.write(*ino, *at, pieces, *reserved),
@@ -67,7 +69,7 @@ impl Turn<'_> {
         Ok(Outcome::Entry(attr))
     }
 
-    fn link(&mut self, ino: Ino, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
+    fn link(&mut self, ino: Ino, dir: Ino, name: &Name, is_tmpfile: bool) -> Result<Outcome, Refusal> {
         if ino.namespace() != dir.namespace() {
             return Err(Refusal::CrossNamespace);
         }
@@ -81,7 +83,7 @@ impl Turn<'_> {
         if old.attr.kind == FileKind::Dir {
             return Err(Refusal::NotPermitted);
         }
-        if old.attr.nlink == 0 {
+        if old.attr.nlink == 0 && !is_tmpfile {
             return Err(Refusal::NotFound);
         }
         if old.attr.nlink >= Upload::MAX_LINKS {
@@ -92,6 +94,9 @@ impl Turn<'_> {
         self.changes.push(covering(&old.attr));
         let mut new = old.clone();
         new.attr.link(dir, self.time);
+        if old.attr.nlink == 0 {
+            new.attr.parent = Some(dir);
+        }
         if planted(Bug::LinkDoesNotCount) {
             new.attr.nlink = old.attr.nlink;
         }

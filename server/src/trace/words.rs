@@ -73,6 +73,8 @@ impl Words {
     pub(super) fn envelope(envelope: &Envelope) -> Words {
         match &envelope.extension {
             Extension::At { mark, .. } => Words::op(&envelope.request.op).with("mark", mark.id.0),
+            Extension::Tmpfile => Words::op(&envelope.request.op).with("tmpfile", true),
+            Extension::Whiteout { .. } => Words::op(&envelope.request.op).with("whiteout", true),
             Extension::Checked(_) => Words::op(&envelope.request.op).with("checked", true),
             Extension::History(request) => Words::new("history").with("request", format!("{request:?}")),
             Extension::Barrier => Words::new("barrier"),

@@ -69,3 +69,22 @@ fn a_barrier_outwaits_a_dead_delegation_holder() {
     let done = Push::Outcome { number: RequestNo(client.number), result: Ok(Outcome::Done) };
     assert!(pushes(&world.pass_ms(2 * LEASE_MS), client).iter().any(|(_, push)| *push == done));
 }
+
+#[test]
+fn only_a_linked_tmpfile_survives_its_release() {
+    let mut world = World::new();
+    world.raise();
+    let client = &mut world.open(1);
+    let mut tmpfile = |kind| world.call_extended(client, create(ROOT, "ignored", kind), Extension::Tmpfile);
+    assert_eq!(tmpfile(FileKind::Dir), Err(Refusal::Invalid));
+    let (kept, dropped) = (entry(tmpfile(FileKind::File)).ino, entry(tmpfile(FileKind::File)).ino);
+    world.restart();
+    let link = Op::Upload(Upload::Link { ino: kept, dir: ROOT, name: name("kept") });
+    assert_eq!(world.call(client, link.clone()), Err(Refusal::NotFound));
+    let linked = entry(world.call_extended(client, link, Extension::Tmpfile));
+    assert_eq!((linked.nlink, linked.parent), (1, Some(ROOT)));
+    assert!(world.call(client, Op::Session(SessionOp::Release { inos: vec![kept, dropped] })).is_ok());
+    assert_eq!(world.entry(client, Op::View(View::Getattr { ino: kept })), linked);
+    assert_eq!(world.call(client, Op::View(View::Getattr { ino: dropped })), Err(Refusal::Stale));
+    world.assert_replayable();
+}

@@ -1,0 +1,51 @@
+//! The variants of create, link and rename for `O_TMPFILE` and `RENAME_WHITEOUT` (machine version 2).
+
+use crate::machine::rows::{InodeRow, Turn, inode_key};
+use proto::Ino;
+use proto::message::{Attr, Extension, FileKind, NewInode, Outcome, Promise, Refusal, RenameHow, Resource, Upload};
+
+impl Turn<'_> {
+    /// Applies a change as its request's modifier asks.
+    pub fn upload_with(&mut self, upload: &Upload, modifier: Option<&Extension>) -> Result<Outcome, Refusal> {
+        match (modifier, upload) {
+            (Some(Extension::Tmpfile), Upload::Create { dir, new, .. }) => self.tmpfile(*dir, new),
+            (Some(Extension::Tmpfile), Upload::Link { ino, dir, name }) => self.link(*ino, *dir, name, true),
+            (Some(Extension::Whiteout { .. }), Upload::Rename { how: RenameHow::Exchange, .. }) => {
+                Err(Refusal::Invalid)
+            }
+            (Some(&Extension::Whiteout { uid, gid }), Upload::Rename { from_dir, from, .. }) => {
+                // The create must not fail after the rename.
+                self.find_room(Resource::Inodes, 1, false, |_| 0)?;
+                let (kind, ino) = (FileKind::CharDevice, Some(self.next_session_ino()?));
+                let renamed = self.upload(upload)?;
+                // A rename between two links of one inode does nothing.
+                if self.dirent(*from_dir, from).is_none() {
+                    let new =
+                        NewInode { kind, mode: 0, umask: 0, uid, gid, rdev: 0, target: None, ino, reserved: false };
+                    self.create(*from_dir, from, &new)?;
+                }
+                Ok(renamed)
+            }
+            _ => self.upload(upload),
+        }
+    }
+
+    /// Creates an open, unlinked file. It inherits from `dir`, which does not change.
+    fn tmpfile(&mut self, dir: Ino, new: &NewInode) -> Result<Outcome, Refusal> {
+        self.reads.push(Promise::Dir(dir));
+        let parent = self.dir(dir)?;
+        if new.kind != FileKind::File || new.target.is_some() {
+            return Err(Refusal::Invalid);
+        }
+        self.find_room(Resource::Inodes, 1, new.reserved, |_| 0)?;
+        let ino = self.new_ino(new.ino)?;
+
+        let mut attr = Attr::made(ino, &parent.attr, new, self.time, self.at);
+        attr.unlink(self.time);
+        self.put(&inode_key(ino), &InodeRow::new(attr.clone(), self.begin()));
+        self.grants.extend([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
+        self.opened.push(ino);
+        self.nameless.push(ino);
+        Ok(Outcome::Entry(attr))
+    }
+}
