@@ -20,7 +20,9 @@ use proto::planted::{Bug, planted};
 use proto::{Ino, Name, Position, SessionId, Time, inline};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::Poll;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 /// Changes that are answered here and not answered for by the server.
@@ -217,6 +219,8 @@ impl Locals {
 /// Takes the server's answers as long as there is something to be answered. Ends with the filesystem, which it does not
 /// keep.
 async fn take_answers(meta: Weak<Meta>) {
+    // The first poll runs in the caller of `locally`, which may hold a mutex that an `OnRefused` takes.
+    let mut is_in_caller = true;
     loop {
         let Sent { submitted, is_lock, on_refused, touched, reshaped, waits, slot } = {
             let Some(meta) = meta.upgrade() else { return };
@@ -228,7 +232,7 @@ async fn take_answers(meta: Weak<Meta>) {
             sent
         };
         let order = submitted.order();
-        let answer = submitted.await;
+        let answer = if std::mem::take(&mut is_in_caller) { in_later_poll(submitted).await } else { submitted.await };
         let Some(meta) = meta.upgrade() else { return };
         let report = |error: &CallError| {
             if let Some(on_refused) = on_refused {
@@ -265,6 +269,25 @@ async fn take_answers(meta: Weak<Meta>) {
         }
         drop(slot);
         meta.locals.progress.send_modify(|progress| progress.end(order, reshaped.as_ref()));
+    }
+}
+
+/// Awaits `future`, but never completes in the first poll. Only a future that is ready by then costs an extra wake.
+async fn in_later_poll<F: Future + Unpin>(mut future: F) -> F::Output {
+    let mut first = None;
+    std::future::poll_fn(|context| {
+        if first.is_some() {
+            return Poll::Ready(());
+        }
+        if first.insert(Pin::new(&mut future).poll(context)).is_ready() {
+            context.waker().wake_by_ref();
+        }
+        Poll::Pending
+    })
+    .await;
+    match first {
+        Some(Poll::Ready(output)) => output,
+        _ => future.await,
     }
 }
 
@@ -432,5 +455,24 @@ impl Meta {
             Some(decided.map(|(session, value)| Plan::lock(session, op, value, on_refused)))
         })?;
         Some(done.map(|done| done.value))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_immediate_refusal_is_handled_after_the_caller_unlocks() {
+        let file = Arc::new(Mutex::new(()));
+        let (shared, (report, reported)) = (file.clone(), oneshot::channel());
+        {
+            let _caller = file.lock().unwrap();
+            inline::start(&tokio::runtime::Handle::current(), async move {
+                let refusal = in_later_poll(std::future::ready(Refusal::Stale)).await;
+                report.send((refusal, shared.try_lock().is_ok())).unwrap();
+            });
+        }
+        assert_eq!(reported.await, Ok((Refusal::Stale, true)));
     }
 }
