@@ -1,10 +1,12 @@
-//! Through the kernel: real mounts, real programs. Only where mounting is possible.
+//! Through the kernel: real mounts, real programs. An unprivileged user mounts through fusermount3.
 
 use crate::place::{ME, Place};
 use mount::client::Patience;
 use mount::fs::{Fs, NewNode, ROOT};
 use mount::fuse::{Serving, serve};
 use mount::sys::attach::attach;
+use mount::sys::detach::{How, detach};
+use mount::sys::mountinfo::MountIdentity;
 use mount::sys::options::MountOptions;
 use proto::Ino;
 use proto::log::Topic;
@@ -12,7 +14,7 @@ use proto::message::{FileKind, Promise};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +23,7 @@ const FILE: NewNode = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
 
 struct Mounted {
     dir: PathBuf,
+    identity: MountIdentity,
     serving: Option<Serving>,
 }
 
@@ -33,7 +36,7 @@ impl Mounted {
         let dir = place.dir.path().join(name);
         std::fs::create_dir(&dir).expect("makes");
         let attached = attach(OsStr::new("test"), &dir, &MountOptions::default()).expect("mounts");
-        Mounted { serving: Some(serve(fs, attached).expect("serves")), dir }
+        Mounted { identity: attached.identity.clone(), serving: Some(serve(fs, attached).expect("serves")), dir }
     }
 
     async fn run(&self, script: &str) -> String {
@@ -55,8 +58,8 @@ impl Mounted {
     }
 
     async fn unmount(mut self) {
-        let dir = self.dir.clone();
-        tokio::task::spawn_blocking(move || umount(&dir)).await.expect("unmounts");
+        let identity = self.identity.clone();
+        tokio::task::spawn_blocking(move || detach(&identity, How::Idle)).await.expect("runs").expect("unmounts");
         let serving = self.serving.take().expect("it is being served");
         tokio::task::spawn_blocking(|| serving.join()).await.expect("ends").expect("ends well");
     }
@@ -65,13 +68,9 @@ impl Mounted {
 impl Drop for Mounted {
     fn drop(&mut self) {
         if self.serving.is_some() {
-            let _ = Command::new("umount").arg("-l").arg(&self.dir).status();
+            let _ = detach(&self.identity, How::Lazy);
         }
     }
-}
-
-fn umount(dir: &Path) {
-    assert!(Command::new("umount").arg(dir).status().expect("umount runs").success());
 }
 
 /// Three bytes of an open file.
@@ -98,20 +97,8 @@ async fn shows_soon(file: &Arc<File>, offset: u64, expected: &[u8; 3]) {
     assert!(shows(file, offset, expected).await, "the open file shows it");
 }
 
-/// Says so if not.
-fn can_mount() -> bool {
-    let can = rustix::process::geteuid().is_root() && Path::new("/dev/fuse").exists();
-    if !can {
-        eprintln!("skipped: mounting needs root and /dev/fuse");
-    }
-    can
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn programs_work_on_a_mount() {
-    if !can_mount() {
-        return;
-    }
     let place = Place::on_broker().await;
     let one = Mounted::at(&place, "one").await;
     let two = Mounted::at(&place, "two").await;
@@ -139,9 +126,6 @@ async fn programs_work_on_a_mount() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn git_works_on_a_mount() {
-    if !can_mount() {
-        return;
-    }
     let place = Place::on_broker().await;
     let one = Mounted::at(&place, "one").await;
     one.run(
@@ -158,9 +142,6 @@ async fn git_works_on_a_mount() {
 /// The server tells a mount of no change that comes before it has confirmed that it has heard of another mount's interest.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_read_without_a_promise_does_not_stay() {
-    if !can_mount() {
-        return;
-    }
     let place = Place::in_memory().await;
     let (fs, other) = (place.fs().await, place.fs().await);
     // It confirms late: as if the kernel did not say when it has forgotten attributes.
@@ -184,9 +165,6 @@ async fn what_was_read_without_a_promise_does_not_stay() {
 /// A write that had to wait for what another mount was delegated is answered without a promise.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_written_without_a_promise_does_not_stay() {
-    if !can_mount() {
-        return;
-    }
     let place = Place::in_memory().await;
     let (one, other, p) =
         (Mounted::at(&place, "one").await, place.fs().await, Patience::within(Duration::from_secs(60)));
@@ -216,9 +194,6 @@ async fn what_was_written_without_a_promise_does_not_stay() {
 /// The kernel drops no page that is just being read, and lets who asks for it wait.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_that_is_being_read_keeps_no_other_one_as_it_was() {
-    if !can_mount() {
-        return;
-    }
     let place = Place::in_memory().await;
     let ((fs, held), other) = (place.fs_held(Topic::Reads).await, place.fs().await);
     let p = Patience::within(Duration::from_secs(60));
@@ -256,9 +231,6 @@ async fn a_file_that_is_being_read_keeps_no_other_one_as_it_was() {
 /// The kernel drops its pages of a hole only if it is told that there is one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hole_that_nobody_has_waited_for_is_seen_through_what_is_open() {
-    if !can_mount() {
-        return;
-    }
     let place = Place::in_memory().await;
     let (fs, held) = place.fs_held(Topic::Requests).await;
     let one = Mounted::with(fs, &place, "one");
