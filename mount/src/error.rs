@@ -2,7 +2,7 @@
 //! becomes an errno. No `_` arm: a new refusal must not compile until it has one.
 
 use crate::client::CallError;
-use fuser::Errno;
+use fuser018::Errno;
 use proto::NameError;
 use proto::message::Refusal;
 use std::time::Duration;

@@ -3,16 +3,22 @@
 //! * Outside this file, its own modules and `error.rs`, no module names a `fuser` type.
 //! * A callback never waits. What the caches can answer is answered here, on the
 //!   kernel's thread; the rest goes on as a task and is answered from there.
+//! * A callback first maps the kernel's inode numbers to those of [`Fs`]; replies map them back.
 //! * Each reply is answered once. A dropped one reaches the program as `EIO`.
 //! * The kernel keeps names and attributes only as long as [`Showing`] says, which is not at all where others may
 //!   change them: then the mount's own caches answer. It keeps pages.
 
+mod compat32;
 mod convert;
 mod forgetter;
+mod inodes;
+mod interrupts;
 mod invalidator;
 mod linger;
+mod locks;
 mod serving;
 
+pub(crate) use serving::serve_with;
 pub use serving::{Serving, serve, unless_gone};
 
 use crate::client::Patience;
@@ -22,22 +28,25 @@ use crate::fs::{
 };
 use crate::sys::group::{acts_as_owner, keeps_setgid, keeps_setid};
 use crate::sys::interrupt::{Kind, Watcher};
-use crate::sys::lock_call;
 use crate::sys::mountinfo::carries_mounts;
 use bytes::Bytes;
+use compat32::ShortOffsets;
 use convert::{
     GENERATION, allocate, attr_reply, copy_reply, data_reply, dot_attr, empty_reply, entry_reply, file_attr, file_type,
     found_reply, lock_mode, lock_reply, logged, node_kind, open_flags, seek_reply, set_time, xattr_reply,
 };
 use fuser::{
     AccessFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags,
-    KernelConfig, LockOwner, OpenFlags, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyBmap,
+    KernelConfig, LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyBmap,
     ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock,
-    ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, TimeOrNow, WriteFlags,
+    ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId, TimeOrNow, WriteFlags,
 };
+use inodes::InodeNumbers;
+use interrupts::Interrupts;
 use linger::Linger;
+use locks::{LockHandles, LockRequest};
 use proto::inline;
-use proto::message::{FileKind, LockRange, Refusal, RenameHow, XattrHow};
+use proto::message::{FileKind, LockKind, LockRange, Refusal, RenameHow, XattrHow};
 use std::ffi::OsStr;
 use std::future::Future;
 use std::io;
@@ -64,6 +73,11 @@ struct KfsFuse {
     device: (u32, u32),
     runtime: tokio::runtime::Handle,
     watcher: Watcher,
+    interrupts: Arc<Interrupts>,
+    lock_handles: Arc<LockHandles>,
+    inodes: Arc<InodeNumbers>,
+    /// Set with the option `compat32`.
+    compat32: Option<Arc<ShortOffsets>>,
     linger: Linger,
 }
 
@@ -88,8 +102,38 @@ impl KfsFuse {
 
     /// Answers with what stands under a name from now on; to be called before it is made.
     fn made(&self, dir: INodeNo, name: &OsStr) -> impl FnOnce(ReplyEntry, Result<Stat, Errno>) + Send + 'static {
-        let (showing, name) = (self.fs.showing(), name.to_owned());
-        move |reply, result| entry_reply(reply, &showing, (dir.0, name.as_bytes()), result)
+        let (showing, inodes, name) = (self.fs.showing(), self.inodes.clone(), name.to_owned());
+        move |reply, result| entry_reply(reply, &showing, &inodes, (dir.0, name.as_bytes()), result)
+    }
+
+    /// The entries after `offset`, with the offsets that the kernel is to see.
+    fn list(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        stats: bool,
+    ) -> impl Future<Output = Result<Vec<DirEntry>, FsError>> + Send + use<> {
+        let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
+        let (dir, offsets) = ((ino.0, fh.0), self.compat32.clone());
+        async move {
+            let real = offsets.as_ref().map_or(offset, |offsets| offsets.widen(dir, offset));
+            let mut entries = fs.readdir(fh.0, real, stats, &patience).await?;
+            if let Some(offsets) = offsets {
+                offsets.shorten(dir, offset, &mut entries);
+            }
+            Ok(entries)
+        }
+    }
+
+    fn lock_request(&self, req: &Request, ino: INodeNo, fh: FileHandle, call: LockCall, waits: bool) -> LockRequest {
+        let patience = match waits {
+            true => self.fs.client().patience().or(self.interrupts.of(req.request_id())),
+            false => self.patience(req, Kind::Ordinary),
+        };
+        let (fs, handles) = (self.fs.clone(), self.lock_handles.clone());
+        LockRequest { fs, handles, file: (ino.0, fh.0), call, tid: req.pid(), patience }
     }
 
     /// Answers with what `work` comes to: at once if it need not wait, else from where it is woken.
@@ -108,19 +152,30 @@ impl KfsFuse {
     }
 }
 
-fn caller(req: &Request, umask: u32) -> Caller {
-    Caller { uid: req.uid(), gid: req.gid(), umask }
+fn caller(owner: Owner, umask: u32) -> Caller {
+    Caller { uid: owner.uid, gid: owner.gid, umask }
+}
+
+/// Only idmapped mounts omit the caller's ids, and `init` does not allow those.
+fn caller_uid(req: &Request) -> u32 {
+    req.uid().unwrap_or(u32::MAX)
 }
 
 /// Whether the caller may keep setuid and setgid bits of what it changes; to be asked while it waits.
 fn keeps(req: &Request) -> impl FnOnce() -> bool + Send + use<> {
-    let (tid, uid) = (req.pid(), req.uid());
+    let (tid, uid) = (req.pid(), caller_uid(req));
     move || keeps_setid(tid, uid)
 }
 
-/// What a thread asks of locks; of what the kernel tells, fuser leaves out which kind of lock it is.
-async fn told(tid: u32, owner: LockOwner, pid: u32, range: LockRange) -> LockCall {
-    LockCall { owner: owner.0, kind: lock_call::kind(tid).await, pid, range }
+/// Whether the caller is in a group, or privileged enough to keep its setgid bit; to be asked while it waits.
+fn in_group(req: &Request) -> impl Fn(u32) -> bool + Send + use<> {
+    let (tid, uid, gid) = (req.pid(), caller_uid(req), req.gid().unwrap_or(u32::MAX));
+    move |group| keeps_setgid(tid, uid, gid, group)
+}
+
+/// An `fcntl` lock. Those of open file descriptions look the same.
+fn range_call(owner: LockOwner, pid: u32, range: LockRange) -> LockCall {
+    LockCall { owner: owner.0, kind: Some(LockKind::Process), pid, range }
 }
 
 impl Filesystem for KfsFuse {
@@ -158,11 +213,15 @@ impl Filesystem for KfsFuse {
         Ok(())
     }
 
-    fn destroy(&mut self) {}
+    fn interrupt(&self, _req: &Request, request_id: RequestId) -> Result<(), Errno> {
+        self.interrupts.add(request_id);
+        Ok(())
+    }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let parent = self.inodes.to_fs(parent);
         let (fs, name, patience) = (self.fs.clone(), name.to_owned(), self.patience(req, Kind::Ordinary));
-        let (showing, sought) = (self.fs.showing(), name.clone());
+        let (showing, inodes, sought) = (self.fs.showing(), self.inodes.clone(), name.clone());
         let device = self.device;
         let work = async move {
             match fs.lookup_on_the_way(parent.0, name.as_bytes(), &patience).await {
@@ -183,25 +242,27 @@ impl Filesystem for KfsFuse {
             result => result.map(Some),
         };
         self.answer("lookup", reply, async move { absent(work.await) }, move |reply, result| {
-            found_reply(reply, &showing, (parent.0, sought.as_bytes()), result);
+            found_reply(reply, &showing, &inodes, (parent.0, sought.as_bytes()), result);
         });
     }
 
     /// Lookups are not counted: what still has a name may be looked up again at any time.
     fn forget(&self, _req: &Request, ino: INodeNo, _nlookup: u64) {
+        let ino = self.inodes.to_fs(ino);
         self.fs.forgotten(ino.0);
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
+        let ino = self.inodes.to_fs(ino);
         let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
-        let showing = self.fs.showing();
+        let (showing, inodes) = (self.fs.showing(), self.inodes.clone());
         let work = async move {
             match ino {
                 INodeNo::ROOT => fs.mountpoint(&patience).await,
-                _ => fs.getattr(ino.0, &patience).await,
+                _ => fs.getattr_in_use(ino.0, &patience).await,
             }
         };
-        self.answer("getattr", reply, work, move |reply, result| attr_reply(reply, &showing, result));
+        self.answer("getattr", reply, work, move |reply, result| attr_reply(reply, &showing, &inodes, result));
     }
 
     fn setattr(
@@ -220,31 +281,45 @@ impl Filesystem for KfsFuse {
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
         _flags: Option<fuser::BsdFileFlags>,
+        kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
+        let ino = self.inodes.to_fs(ino);
         let set = SetAttr { mode, uid, gid, size, atime: atime.map(set_time), mtime: mtime.map(set_time) };
         let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
-        let (showing, keeps_setid) = (self.fs.showing(), keeps(req));
-        let (tid, uid, is_owners) = (req.pid(), req.uid(), set.is_owners());
+        let (showing, inodes, is_in_group) = (self.fs.showing(), self.inodes.clone(), in_group(req));
+        let (tid, uid, is_owners) = (req.pid(), caller_uid(req), set.is_owners());
         let work = async move {
             if is_owners {
                 fs.is_owner(ino.0, uid, &set, || acts_as_owner(tid), &patience).await?;
             }
-            let set = fs.disarming(ino.0, set, keeps_setid, &patience).await?;
+            let set = fs.disarming_as(ino.0, set, || !kill_suid_gid, is_in_group, &patience).await?;
             fs.setattr(ino.0, set, &patience).await
         };
-        self.answer("setattr", reply, work, move |reply, result| attr_reply(reply, &showing, result));
+        self.answer("setattr", reply, work, move |reply, result| attr_reply(reply, &showing, &inodes, result));
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
+        let ino = self.inodes.to_fs(ino);
         let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
         let work = async move { fs.readlink(ino.0, &patience).await };
         self.answer("readlink", reply, work, data_reply);
     }
 
-    fn mknod(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, rdev: u32, reply: ReplyEntry) {
+    fn mknod(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        rdev: u32,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        let parent = self.inodes.to_fs(parent);
         let Some(kind) = node_kind(mode) else { return reply.error(logged("mknod", FsError::BadFlags)) };
-        let (fs, name, who) = (self.fs.clone(), name.to_owned(), caller(req, umask));
+        let (fs, name, who) = (self.fs.clone(), name.to_owned(), caller(owner, umask));
         let patience = self.patience(req, Kind::Ordinary);
         let node = NewNode { kind, mode, rdev };
         let made = self.made(parent, &name);
@@ -252,8 +327,18 @@ impl Filesystem for KfsFuse {
         self.answer("mknod", reply, work, made);
     }
 
-    fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
-        let (fs, name, who) = (self.fs.clone(), name.to_owned(), caller(req, umask));
+    fn mkdir(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        let parent = self.inodes.to_fs(parent);
+        let (fs, name, who) = (self.fs.clone(), name.to_owned(), caller(owner, umask));
         let patience = self.patience(req, Kind::Ordinary);
         let made = self.made(parent, &name);
         let work = async move { fs.mkdir(who, parent.0, name.as_bytes(), mode, &patience).await };
@@ -261,20 +346,23 @@ impl Filesystem for KfsFuse {
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let parent = self.inodes.to_fs(parent);
         let (fs, name, patience) = (self.fs.clone(), name.to_owned(), self.patience(req, Kind::Ordinary));
         let work = async move { fs.unlink(parent.0, name.as_bytes(), &patience).await };
         self.answer("unlink", reply, work, empty_reply);
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let parent = self.inodes.to_fs(parent);
         let (fs, name, patience) = (self.fs.clone(), name.to_owned(), self.patience(req, Kind::Ordinary));
         let work = async move { fs.rmdir(parent.0, name.as_bytes(), &patience).await };
         self.answer("rmdir", reply, work, empty_reply);
     }
 
-    fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
+    fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry) {
+        let parent = self.inodes.to_fs(parent);
         let (fs, name, target) = (self.fs.clone(), name.to_owned(), target.as_os_str().to_owned());
-        let (who, patience) = (caller(req, 0), self.patience(req, Kind::Ordinary));
+        let (who, patience) = (caller(owner, 0), self.patience(req, Kind::Ordinary));
         let made = self.made(parent, &name);
         let work = async move { fs.symlink(who, parent.0, name.as_bytes(), target.as_bytes(), &patience).await };
         self.answer("symlink", reply, work, made);
@@ -288,9 +376,12 @@ impl Filesystem for KfsFuse {
         newparent: INodeNo,
         newname: &OsStr,
         flags: RenameFlags,
+        owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let how = match flags {
+        let parent = self.inodes.to_fs(parent);
+        let newparent = self.inodes.to_fs(newparent);
+        let how = match flags.difference(RenameFlags::RENAME_WHITEOUT) {
             f if f.is_empty() => RenameHow::Replace,
             RenameFlags::RENAME_NOREPLACE => RenameHow::NoReplace,
             RenameFlags::RENAME_EXCHANGE => RenameHow::Exchange,
@@ -299,19 +390,27 @@ impl Filesystem for KfsFuse {
         let (fs, name, newname) = (self.fs.clone(), name.to_owned(), newname.to_owned());
         let patience = self.patience(req, Kind::Ordinary);
         let work = async move {
-            fs.rename((parent.0, name.as_bytes()), (newparent.0, newname.as_bytes()), how, &patience).await
+            let (from, to) = ((parent.0, name.as_bytes()), (newparent.0, newname.as_bytes()));
+            // Only `RENAME_WHITEOUT` creates an inode, and so has an owner.
+            match owner {
+                Some(owner) => fs.rename_with_whiteout(caller(owner, 0), from, to, how, &patience).await,
+                None => fs.rename(from, to, how, &patience).await,
+            }
         };
         self.answer("rename", reply, work, empty_reply);
     }
 
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
+        let ino = self.inodes.to_fs(ino);
+        let newparent = self.inodes.to_fs(newparent);
         let (fs, name, patience) = (self.fs.clone(), newname.to_owned(), self.patience(req, Kind::Ordinary));
         let made = self.made(newparent, &name);
         let work = async move { fs.link(ino.0, newparent.0, name.as_bytes(), &patience).await };
         self.answer("link", reply, work, made);
     }
 
-    fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
+        let ino = self.inodes.to_fs(ino);
         let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
         let append = flags.0 & libc::O_APPEND != 0;
         let reads = flags.0 & libc::O_ACCMODE != libc::O_WRONLY;
@@ -339,24 +438,51 @@ impl Filesystem for KfsFuse {
         mode: u32,
         umask: u32,
         flags: i32,
+        _kill_suid_gid: bool,
+        owner: Owner,
         reply: ReplyCreate,
     ) {
-        let (fs, name, who) = (self.fs.clone(), name.to_owned(), caller(req, umask));
+        let parent = self.inodes.to_fs(parent);
+        let (fs, name, who) = (self.fs.clone(), name.to_owned(), caller(owner, umask));
         let patience = self.patience(req, Kind::Ordinary);
         let may_bypass =
             self.maps_bypassed && flags & (libc::O_ACCMODE | libc::O_SYNC | libc::O_DSYNC) == libc::O_WRONLY;
         let how = CreateHow { append: flags & libc::O_APPEND != 0, may_bypass };
-        let (showing, made) = (self.fs.showing(), name.clone());
+        let (showing, inodes, made) = (self.fs.showing(), self.inodes.clone(), name.clone());
         let work = async move { fs.create(who, parent.0, name.as_bytes(), mode, how, &patience).await };
         self.answer("create", reply, work, move |reply, result| match result {
             Ok((stat, opened)) => {
                 let handle = FileHandle(opened.handle);
                 let ttl = showing.entry(parent.0, made.as_bytes(), &stat);
-                reply.created(&ttl, &file_attr(&stat), GENERATION, handle, open_flags(&opened));
+                reply.created(&ttl, &file_attr(&stat, &inodes), GENERATION, handle, open_flags(&opened));
             }
             // Somebody else has made it since it was looked up. The kernel looks again and opens it as what it is: with all checks,
             // and cut off if that was asked for.
             Err(Errno::EEXIST) if flags & libc::O_EXCL == 0 => reply.error(Errno::ESTALE),
+            Err(errno) => reply.error(errno),
+        });
+    }
+
+    fn tmpfile(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _kill_suid_gid: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        let parent = self.inodes.to_fs(parent);
+        let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
+        let (who, append, inodes) = (caller(owner, umask), flags & libc::O_APPEND != 0, self.inodes.clone());
+        let work = async move { fs.tmpfile(who, parent.0, mode, append, &patience).await };
+        self.answer("tmpfile", reply, work, move |reply, result| match result {
+            Ok((stat, opened)) => {
+                let handle = FileHandle(opened.handle);
+                reply.created(&Duration::ZERO, &file_attr(&stat, &inodes), GENERATION, handle, open_flags(&opened));
+            }
             Err(errno) => reply.error(errno),
         });
     }
@@ -389,6 +515,7 @@ impl Filesystem for KfsFuse {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
+        let ino = self.inodes.to_fs(ino);
         let how = WriteHow { appends: flags.0 & libc::O_APPEND != 0, syncs: flags.0 & libc::O_DSYNC != 0 };
         // What was mapped and comes late is no program's write any more.
         let disarms = !write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) && self.fs.is_armed(ino.0);
@@ -405,10 +532,11 @@ impl Filesystem for KfsFuse {
         }
         let is_cached = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let (fs, data, patience) = (self.fs.clone(), data.to_vec(), self.patience_with_content(req, Kind::Ordinary));
+        let is_in_group = in_group(req);
         let work = async move {
             if disarms {
                 let keeps_setid = || !write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-                fs.disarm(ino.0, keeps_setid, &patience).await?;
+                fs.disarm_as(ino.0, keeps_setid, is_in_group, &patience).await?;
             }
             let mut written = fs.write_as(fh.0, offset, &data, how, &patience).await?;
             // Of its own pages the kernel believes all to be written that is not refused.
@@ -424,9 +552,11 @@ impl Filesystem for KfsFuse {
         });
     }
 
-    fn flush(&self, req: &Request, _ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, reply: ReplyEmpty) {
+    fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, reply: ReplyEmpty) {
+        let ino = self.inodes.to_fs(ino);
         let (fs, patience, parting) =
             (self.fs.clone(), self.patience(req, Kind::Flush), self.patience(req, Kind::Parting));
+        self.lock_handles.flush((ino.0, fh.0), lock_owner.0);
         let work = async move { fs.flush_and_unlock(fh.0, lock_owner.0, &patience, &parting).await };
         self.answer("flush", reply, work, empty_reply);
     }
@@ -434,14 +564,15 @@ impl Filesystem for KfsFuse {
     fn release(
         &self,
         _req: &Request,
-        _ino: INodeNo,
+        ino: INodeNo,
         fh: FileHandle,
         _flags: OpenFlags,
         _lock_owner: Option<LockOwner>,
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        empty_reply(reply, self.fs.release(fh.0).map_err(|e| logged("release", e)));
+        let ino = self.inodes.to_fs(ino);
+        empty_reply(reply, self.lock_handles.release(&self.fs, (ino.0, fh.0)).map_err(|e| logged("release", e)));
         self.linger.for_next_call();
     }
 
@@ -451,18 +582,19 @@ impl Filesystem for KfsFuse {
     }
 
     fn opendir(&self, _req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+        let ino = self.inodes.to_fs(ino);
         reply.opened(FileHandle(self.fs.opendir(ino.0)), FopenFlags::empty());
         self.linger.for_next_call();
     }
 
-    fn readdir(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectory) {
-        let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
-        let work = async move { fs.readdir(fh.0, offset, false, &patience).await };
-        self.answer("readdir", reply, work, |mut reply, result| match result {
+    fn readdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectory) {
+        let ino = self.inodes.to_fs(ino);
+        let (work, inodes) = (self.list(req, ino, fh, offset, false), self.inodes.clone());
+        self.answer("readdir", reply, work, move |mut reply, result| match result {
             Ok(entries) => {
                 for DirEntry { name, ino, kind, offset, .. } in &entries {
                     // Full: the kernel asks again from there.
-                    if reply.add(INodeNo(*ino), *offset, file_type(*kind), OsStr::from_bytes(name)) {
+                    if reply.add(inodes.to_kernel(*ino), *offset, file_type(*kind), OsStr::from_bytes(name)) {
                         break;
                     }
                 }
@@ -473,14 +605,15 @@ impl Filesystem for KfsFuse {
     }
 
     fn readdirplus(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
-        let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
-        let showing = self.fs.showing();
-        let work = async move { fs.readdir(fh.0, offset, true, &patience).await };
+        let ino = self.inodes.to_fs(ino);
+        let (showing, inodes) = (self.fs.showing(), self.inodes.clone());
+        let work = self.list(req, ino, fh, offset, true);
         self.answer("readdirplus", reply, work, move |mut reply, result| match result {
             Ok(entries) => {
                 for entry in &entries {
                     // Of `.` and `..` the kernel takes nothing but name, kind and offset.
-                    let attr = entry.stat.as_ref().map_or_else(|| dot_attr(entry), file_attr);
+                    let attr =
+                        entry.stat.as_ref().map_or_else(|| dot_attr(entry, &inodes), |stat| file_attr(stat, &inodes));
                     let keep = |stat| showing.entry(ino.0, &entry.name, stat);
                     let ttl = entry.stat.as_ref().map_or(Duration::ZERO, keep);
                     let name = OsStr::from_bytes(&entry.name);
@@ -494,7 +627,11 @@ impl Filesystem for KfsFuse {
         });
     }
 
-    fn releasedir(&self, _req: &Request, _ino: INodeNo, fh: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
+    fn releasedir(&self, _req: &Request, ino: INodeNo, fh: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
+        let ino = self.inodes.to_fs(ino);
+        if let Some(offsets) = &self.compat32 {
+            offsets.release((ino.0, fh.0));
+        }
         empty_reply(reply, self.fs.releasedir(fh.0).map_err(|e| logged("releasedir", e)));
         self.linger.for_next_call();
     }
@@ -505,13 +642,13 @@ impl Filesystem for KfsFuse {
     }
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
+        let ino = self.inodes.to_fs(ino);
         let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
-        self.answer(
-            "statfs",
-            reply,
-            async move { fs.statfs_at(ino.0, &patience).await },
-            |reply, result| match result {
+        let is_capped = self.compat32.is_some();
+        self.answer("statfs", reply, async move { fs.statfs_at(ino.0, &patience).await }, move |reply, result| {
+            match result {
                 Ok(full) => {
+                    let full = if is_capped { compat32::cap(full, STATFS_BLOCK_BYTES) } else { full };
                     let blocks = full.bytes_total / STATFS_BLOCK_BYTES;
                     let free = blocks.saturating_sub(full.bytes_used.div_ceil(STATFS_BLOCK_BYTES));
                     let inodes_free = full.inodes_total.saturating_sub(full.inodes_used);
@@ -519,8 +656,8 @@ impl Filesystem for KfsFuse {
                     reply.statfs(blocks, free, free, full.inodes_total, inodes_free, unit, 255, unit);
                 }
                 Err(errno) => reply.error(errno),
-            },
-        );
+            }
+        });
     }
 
     fn setxattr(
@@ -533,6 +670,7 @@ impl Filesystem for KfsFuse {
         _position: u32,
         reply: ReplyEmpty,
     ) {
+        let ino = self.inodes.to_fs(ino);
         let how = match flags {
             0 => XattrHow::Set,
             libc::XATTR_CREATE => XattrHow::Create,
@@ -542,8 +680,7 @@ impl Filesystem for KfsFuse {
         let (fs, name, value) = (self.fs.clone(), name.to_owned(), value.to_vec());
         let patience = self.patience(req, Kind::Ordinary);
         if let Some(which) = acl_kind(name.as_bytes()) {
-            let (tid, uid, gid) = (req.pid(), req.uid(), req.gid());
-            let keeps_setgid = move |group| keeps_setgid(tid, uid, gid, group);
+            let (tid, uid, keeps_setgid) = (req.pid(), caller_uid(req), in_group(req));
             let work = async move {
                 fs.is_owner(ino.0, uid, &SetAttr::default(), || acts_as_owner(tid), &patience).await?;
                 fs.set_acl(ino.0, which, &value, keeps_setgid, &patience).await
@@ -555,18 +692,21 @@ impl Filesystem for KfsFuse {
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        let ino = self.inodes.to_fs(ino);
         let (fs, name, patience) = (self.fs.clone(), name.to_owned(), self.patience(req, Kind::Ordinary));
         let work = async move { fs.getxattr(ino.0, name.as_bytes(), &patience).await };
         self.answer("getxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let (fs, patience, trusted) = (self.fs.clone(), self.patience(req, Kind::Ordinary), req.uid() == 0);
+        let ino = self.inodes.to_fs(ino);
+        let (fs, patience, trusted) = (self.fs.clone(), self.patience(req, Kind::Ordinary), caller_uid(req) == 0);
         let work = async move { fs.listxattr(ino.0, trusted, &patience).await.map(Bytes::from) };
         self.answer("listxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let ino = self.inodes.to_fs(ino);
         let (fs, name, patience) = (self.fs.clone(), name.to_owned(), self.patience(req, Kind::Ordinary));
         let work = async move { fs.removexattr(ino.0, name.as_bytes(), &patience).await };
         self.answer("removexattr", reply, work, empty_reply);
@@ -580,7 +720,7 @@ impl Filesystem for KfsFuse {
     fn getlk(
         &self,
         req: &Request,
-        _ino: INodeNo,
+        ino: INodeNo,
         fh: FileHandle,
         lock_owner: LockOwner,
         start: u64,
@@ -589,19 +729,17 @@ impl Filesystem for KfsFuse {
         pid: u32,
         reply: ReplyLock,
     ) {
+        let ino = self.inodes.to_fs(ino);
         let Some(mode) = lock_mode(typ) else { return reply.error(Errno::EINVAL) };
-        let (fs, tid, patience) = (self.fs.clone(), req.pid(), self.patience(req, Kind::Ordinary));
-        let work = async move {
-            let call = told(tid, lock_owner, pid, LockRange { start, end }).await;
-            fs.test_lock(fh.0, call, mode, &patience).await
-        };
+        let call = range_call(lock_owner, pid, LockRange { start, end });
+        let work = self.lock_request(req, ino, fh, call, false).test(mode);
         self.answer("getlk", reply, work, lock_reply);
     }
 
     fn setlk(
         &self,
         req: &Request,
-        _ino: INodeNo,
+        ino: INodeNo,
         fh: FileHandle,
         lock_owner: LockOwner,
         start: u64,
@@ -611,20 +749,31 @@ impl Filesystem for KfsFuse {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
+        let ino = self.inodes.to_fs(ino);
         let mode = lock_mode(typ);
         if mode.is_none() && typ != libc::F_UNLCK {
             return reply.error(Errno::EINVAL);
         }
-        let kind = if sleep { Kind::BlockingLock } else { Kind::Ordinary };
-        let (fs, tid, patience) = (self.fs.clone(), req.pid(), self.patience(req, kind));
-        let work = async move {
-            let call = told(tid, lock_owner, pid, LockRange { start, end }).await;
-            match mode {
-                Some(mode) => fs.lock(fh.0, call, mode, sleep, &patience).await,
-                None => fs.unlock(fh.0, call, &patience).await,
-            }
-        };
+        let call = range_call(lock_owner, pid, LockRange { start, end });
+        let work = self.lock_request(req, ino, fh, call, sleep).set(mode, sleep);
         self.answer("setlk", reply, work, empty_reply);
+    }
+
+    fn flock(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        lock_owner: LockOwner,
+        typ: i32,
+        pid: u32,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        let ino = self.inodes.to_fs(ino);
+        let call = LockCall { owner: lock_owner.0, kind: Some(LockKind::Flock), pid, range: LockRange::WHOLE };
+        let work = self.lock_request(req, ino, fh, call, sleep).set(lock_mode(typ), sleep);
+        self.answer("flock", reply, work, empty_reply);
     }
 
     /// There is no block device below.
@@ -671,10 +820,12 @@ impl Filesystem for KfsFuse {
         mode: i32,
         reply: ReplyEmpty,
     ) {
+        let ino = self.inodes.to_fs(ino);
         let Some(what) = allocate(mode) else { return reply.error(Errno::EOPNOTSUPP) };
         let (fs, patience, keeps_setid) = (self.fs.clone(), self.patience(req, Kind::Ordinary), keeps(req));
+        let is_in_group = in_group(req);
         let work = async move {
-            fs.disarm(ino.0, keeps_setid, &patience).await?;
+            fs.disarm_as(ino.0, keeps_setid, is_in_group, &patience).await?;
             fs.fallocate(fh.0, offset, length, what, &patience).await
         };
         self.answer("fallocate", reply, work, empty_reply);
@@ -706,11 +857,13 @@ impl Filesystem for KfsFuse {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
+        let ino_out = self.inodes.to_fs(ino_out);
         // What the answer can tell.
         let len = len.min(u64::from(u32::MAX));
         let (fs, patience, keeps_setid) = (self.fs.clone(), self.patience(req, Kind::Ordinary), keeps(req));
+        let is_in_group = in_group(req);
         let work = async move {
-            fs.disarm(ino_out.0, keeps_setid, &patience).await?;
+            fs.disarm_as(ino_out.0, keeps_setid, is_in_group, &patience).await?;
             fs.copy_range((fh_in.0, offset_in), (fh_out.0, offset_out), len, &patience).await
         };
         self.answer("copy_file_range", reply, work, copy_reply);

@@ -91,7 +91,8 @@ impl Mounted {
             error
         };
         guardian.watch(&identity).context("cannot supervise the mount").map_err(undo)?;
-        let serving = fuse::serve(fs.clone(), attached).context("cannot serve the mount").map_err(undo)?;
+        let serving =
+            fuse::serve_with(fs.clone(), attached, extra.compat32).context("cannot serve the mount").map_err(undo)?;
         if let Err(error) = attach::set_read_ahead(&identity) {
             // Plain users may not; the mount's own read-ahead carries them.
             tracing::debug!("{error}");
@@ -163,7 +164,7 @@ impl Mounted {
         }
         // Whatever was written until the very end.
         let left = tokio::select! {
-            left = drain(&self.fs, limit) => left,
+            left = self.drain_unmounted(limit) => left,
             () = at_once(signals) => self.left().await,
         };
         if left.is_empty() {
@@ -171,6 +172,26 @@ impl Mounted {
             return End::Drained;
         }
         End::Left(left)
+    }
+
+    /// umount(2) does not wait for a FUSE daemon, so a slow drain after it is announced in the log.
+    async fn drain_unmounted(&self, limit: Duration) -> Vec<Unsent> {
+        let mut draining = std::pin::pin!(drain(&self.fs, limit));
+        if let Ok(left) = tokio::time::timeout(LAST_WORD, &mut draining).await {
+            return left;
+        }
+        let unsent = self.fs.unsent();
+        let Some(Unsent { what, .. }) = unsent.first() else { return draining.await };
+        tracing::warn!(
+            "unmounted with unsent changes, such as: {what}; sending continues in the background for up to {} s; keep \
+             this machine running and see `kfs status`",
+            limit.as_secs()
+        );
+        let left = draining.await;
+        if left.is_empty() {
+            tracing::warn!("the changes that were unsent at the unmount have reached the server");
+        }
+        left
     }
 
     /// Undoes a mount that nobody waits for.

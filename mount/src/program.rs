@@ -279,6 +279,10 @@ pub(crate) fn journal_dir() -> Option<PathBuf> {
 }
 
 fn run(mut call: Call) -> ExitCode {
+    if call.extra.idmap_user {
+        // Any local user's setuid file would run as the mapped owner.
+        call.options.suid = Some(false);
+    }
     if call.extra.at.is_some() {
         // This overrides `rw`, which mount(8) passes by default.
         (call.options.read_only, call.options.journal_bytes) = (Some(true), Some(0));
@@ -426,7 +430,7 @@ async fn open_patiently(call: &Call, prepared: &Prepared, readiness: &mut Readin
     let (mut is_told, mut last, mut note) = (false, String::new(), None);
     loop {
         prepared.is_wanted()?;
-        let error = match open(prepared, &call.options).await {
+        let error = match open(prepared, &call.options, &call.extra).await {
             Err(error) if call.options.background && is_away(&error, is_told || prepared.dead.is_some()) => error,
             done => return Ok((done?, is_told)),
         };
@@ -477,7 +481,7 @@ fn is_away(error: &anyhow::Error, was_there: bool) -> bool {
 }
 
 /// Logs in and looks at the directory that is to be mounted.
-async fn open(prepared: &Prepared, options: &MountOptions) -> anyhow::Result<Fs> {
+async fn open(prepared: &Prepared, options: &MountOptions, extra: &ExtraOptions) -> anyhow::Result<Fs> {
     let (config, source, login) = (&prepared.config, &prepared.source, prepared.login.clone());
     let client_config = tokio::task::spawn_blocking(move || login.connect()).await??;
     let client = Client::connect(client_config).await.map_err(crate::kafka::root_cause)?;
@@ -493,13 +497,17 @@ async fn open(prepared: &Prepared, options: &MountOptions) -> anyhow::Result<Fs>
         client.close().await;
         return Err(error);
     }
+    let mut owners = owners(options, client.owner_ids());
+    if extra.idmap_user {
+        owners = Owners { keep_numbers: false, every_uid: true, every_gid: true, ..owners };
+    }
     let fs_config = FsConfig {
         cache_bytes: usize::try_from(config.mount.cache).unwrap_or(usize::MAX),
         close_timeout: config.mount.timeout,
         relatime: !options.noatime && !options.is_read_only(),
         merge_from: (!options.is_read_only()).then(Default::default),
         tier: tier_config(config).map(|tier| Tier::start(&tier)).transpose()?.map(Arc::new),
-        ..FsConfig::new(owners(options, client.owner_ids()))
+        ..FsConfig::new(owners)
     };
     // `hard` is for a mount that is there: whoever mounts is told in time.
     let patience = client.patience().bounded(client.timeout());

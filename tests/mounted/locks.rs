@@ -361,3 +361,68 @@ fn expire_sessions_with_locks() {
     drop(of_stopped);
     assert_eq!(fs::read(other.join("stopped")).unwrap(), b"another");
 }
+
+#[test]
+fn an_ofd_lock_ends_with_the_last_close_after_dup_and_fork() {
+    in_own_process(|| {
+        let mount = mounted("ofd-close");
+        let path = mount.join("file");
+        fs::write(&path, "content").unwrap();
+        let observer = open(&path);
+        let is_locked = || {
+            let mut query = request(Mode::Exclusive, 0, 0);
+            fcntl(&observer, libc::F_OFD_GETLK, &mut query).unwrap();
+            query.l_type != libc::F_UNLCK as i16
+        };
+        for round in 0..60 {
+            let mut holder = open(&path);
+            assert_eq!(try_range(&holder, Of::OpenFile, Mode::Exclusive, 0, 0), Ok(()), "round {round}");
+            assert_eq!(flock(&holder, libc::LOCK_EX | libc::LOCK_NB), Ok(()), "round {round}");
+            // The unlock has to wait for this write.
+            holder.write_all_at(b"new", 0).unwrap();
+            if round % 30 == 0 {
+                holder = holder.try_clone().unwrap();
+                assert!(Command::new("true").status().unwrap().success());
+            }
+            assert!(is_locked(), "round {round}");
+            drop(holder);
+            // Odd rounds go straight to the next lock.
+            assert!(round % 2 == 1 || !is_locked(), "round {round}");
+        }
+    });
+}
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root to read the caller's system call")]
+fn ofd_locks_wait_instead_of_reporting_a_deadlock() {
+    let mount = mounted("ofd-cycle");
+    fs::write(mount.join("file"), "content").unwrap();
+    let (a, b) = (open(mount.join("file")), open(mount.join("file")));
+    let set = |file: &File, mode, start| range(file, Of::OpenFile, mode, start, 1).unwrap();
+    set(&a, Mode::Exclusive, 0);
+    set(&b, Mode::Exclusive, 1);
+    std::thread::scope(|scope| {
+        scope.spawn(|| set(&a, Mode::Exclusive, 1));
+        scope.spawn(|| set(&b, Mode::Exclusive, 0));
+        std::thread::sleep(Duration::from_millis(500));
+        set(&a, Mode::None, 0);
+        set(&b, Mode::None, 1);
+    });
+}
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root to create a pid namespace")]
+fn a_signal_ends_the_lock_wait_of_a_process_that_the_mount_cannot_see() {
+    shared().user_add("hidden-caller").unwrap();
+    let dir = shared().mountpoint().unwrap();
+    let mount = shared().mount_command("hidden-caller", "", &dir).command;
+    let mut unshare = Command::new("unshare");
+    shared().surround(&mut unshare);
+    unshare.args(["--pid", "--kill-child"]).arg(mount.get_program()).arg("-f").args(mount.get_args());
+    let mut daemon = unshare.stderr(Stdio::null()).spawn().unwrap();
+    is_soon("the mount", STARTS, || harness::cluster::is_mounted(&dir));
+    let status = harness::sh(&dir, "flock file flock -w 0.3 -E 42 file true || echo $?", &[]);
+    harness::sh(shared().dir(), r#"umount -l "$1""#, &[&dir]).unwrap();
+    assert_eq!(status.unwrap(), "42\n");
+    daemon.wait().unwrap();
+}

@@ -28,6 +28,7 @@ mod login;
 mod maps;
 mod memory;
 mod mount8;
+mod options;
 mod owners;
 mod plain_user;
 mod programs;
@@ -42,6 +43,8 @@ mod suites;
 mod takeover;
 mod tenant;
 mod tier;
+mod unmount;
+mod unnamed;
 mod versions;
 
 use harness::{Cluster, Mount};

@@ -105,9 +105,8 @@ fn special_bits_and_groups_are_as_on_a_local_disk() {
         r#"
         chmod 777 .
         fresh() { rm -f f; echo 0123456789 > f; chown "${2:-0:0}" f; chmod "$1" f; }
-        # What clears setuid and setgid, by whom, of what. Of setgid where the group may not execute FUSE does not
-        # let the kernel think: only chown, chmod and setfacl are as on a local disk there.
-        for mode in 6777 2777 4777 4666; do
+        # What clears setuid and setgid, by whom, of what.
+        for mode in 6777 2777 4777 4666 2666; do
             for who in nobody command; do
                 for what in 'echo >> f' 'echo 1<> f >&1' ': > f' 'truncate -s 3 f' 'truncate -s 100 f' 'cp /etc/hostname f' \
                     'fallocate -l 10 f' 'fallocate -p -o 0 -l 3 f' 'dd if=/dev/zero of=f bs=4096 count=1 conv=notrunc oflag=direct status=none' \

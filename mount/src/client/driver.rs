@@ -37,7 +37,9 @@ use inodes::Inodes;
 use proto::chunk::SEALED_MAX_BYTES;
 use proto::frame::Kind;
 use proto::log::{LogError, Topic};
-use proto::message::{Attr, Each, Ended, Envelope, FileKind, Op, Open, Outcome, Request, Resource, SessionOp};
+use proto::message::{
+    Attr, Each, Ended, Envelope, Extension, FileKind, Op, Open, Outcome, Request, Resource, SessionOp,
+};
 use proto::seal::{Context, Direction, Head, Key, SealError, seal};
 use proto::{Epoch, Ino, NamespaceId, RequestNo, SessionId, Time};
 use reserve::{Reserve, Reserves};
@@ -532,6 +534,11 @@ impl Inner {
             }
         }
         match &result {
+            Ok(Reply { outcome: Outcome::Entry(attr), .. })
+                if entry.extension.as_deref() == Some(&Extension::Tmpfile) =>
+            {
+                self.track_tmpfile(attr, entry.waiter.is_some());
+            }
             Ok(Reply { outcome: Outcome::Removed(gone), .. }) => self.lost_a_name(gone),
             Ok(Reply { outcome: Outcome::Renamed { other: Some(gone), .. }, .. }) => self.lost_a_name(gone),
             // Who opens or changes a file just after its last name has gone is not told of that otherwise.
@@ -544,6 +551,20 @@ impl Inner {
         if let Some(caller) = entry.waiter {
             // A caller that has given up does not look.
             let _ = caller.answer.send(result);
+        }
+    }
+
+    /// An `O_TMPFILE` file was created or linked.
+    fn track_tmpfile(&self, attr: &Attr, has_caller: bool) {
+        if attr.nlink > 0 {
+            let mut state = self.state();
+            state.nameless.remove(&attr.ino);
+            state.release.retain(|ino| *ino != attr.ino);
+        } else if has_caller {
+            // The caller is about to open it, so only its close may release it.
+            self.state().nameless.insert(attr.ino);
+        } else {
+            self.last_name_gone(attr.ino);
         }
     }
 

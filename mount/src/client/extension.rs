@@ -1,6 +1,6 @@
 //! Sends the requests that machine version 2 adds.
 
-use super::{CallError, Client, ClientConfig, ConnectError, Patience, Reply};
+use super::{CallError, Client, ClientConfig, ConnectError, Patience, Reply, Submitted};
 use proto::message::{Extension, Mark, Op, Refusal, Response};
 
 /// Why an extended request failed.
@@ -42,6 +42,11 @@ impl Client {
         let submitted = self.inner.submit_extended(op, extension);
         self.inner.somebody_waits();
         Ok(self.wait(submitted, patience).await??)
+    }
+
+    /// Submits what [`Client::call_extended`] would, without waiting.
+    pub(crate) fn submit_modified(&self, op: Op, modifier: Extension) -> Submitted {
+        self.inner.submit_extended(op, modifier)
     }
 
     /// From now on views read the tree at `mark`, and changes and locks are refused. Call it before the first view, on a

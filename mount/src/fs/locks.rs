@@ -137,6 +137,8 @@ impl Locks {
         patience: &Patience,
     ) -> Result<Option<LockHolder>, FsError> {
         self.check_locks(handle)?;
+        // A close releases its locks in the background.
+        handle.file().locks().wait_idle(patience).await?;
         let (ino, lock) = (handle.ino(), call.lock(mode));
         if let Some(session) = self.context.client().sends_in()
             && self.context.promises().is_delegated(&Promise::Content(ino))
@@ -194,6 +196,15 @@ impl Locks {
         let owners = file.locks().with_owners(|owners| owners.of_handle(number));
         if !owners.is_empty() {
             self.give_up_behind(file, owners, LockRange::WHOLE);
+        }
+    }
+
+    /// Releases all byte-range locks of these owners in the background.
+    pub fn unlock_owners(self: &Arc<Self>, file: &Arc<File>, ids: &[u64]) {
+        let held: Vec<LockOwner> =
+            file.locks().with_owners(|owners| ids.iter().flat_map(|id| owners.of(*id, &[LockKind::Process])).collect());
+        if !held.is_empty() {
+            self.give_up_behind(file, held, LockRange::WHOLE);
         }
     }
 

@@ -1,6 +1,7 @@
 //! What the kernel is told, from what [`crate::fs`] says: attributes, times and
 //! the replies that several operations share. Nothing here waits or decides.
 
+use super::inodes::InodeNumbers;
 use crate::client::CallError;
 use crate::error::FsError;
 use crate::fs::{DirEntry, Opened, Pages, SetTime, Showing, Stat};
@@ -26,20 +27,21 @@ pub(super) fn logged(op: &'static str, error: FsError) -> Errno {
         }
         _ => tracing::debug!(op, %error),
     }
-    error.errno()
+    Errno::from_i32(error.errno().into())
 }
 
 /// What stands under a name in a directory.
 pub(super) fn entry_reply(
     reply: ReplyEntry,
     showing: &Showing,
+    inodes: &InodeNumbers,
     (dir, name): (u64, &[u8]),
     result: Result<Stat, Errno>,
 ) {
     match result {
         Ok(stat) => {
             let (attr_ttl, name_ttl) = (showing.attributes(&stat), showing.name(dir, name));
-            reply.entry_with_ttls(&attr_ttl, &name_ttl, &file_attr(&stat), GENERATION);
+            reply.entry_with_ttls(&attr_ttl, &name_ttl, &file_attr(&stat, inodes), GENERATION);
         }
         Err(errno) => reply.error(errno),
     }
@@ -49,11 +51,12 @@ pub(super) fn entry_reply(
 pub(super) fn found_reply(
     reply: ReplyEntry,
     showing: &Showing,
+    inodes: &InodeNumbers,
     (dir, name): (u64, &[u8]),
     result: Result<Option<Stat>, Errno>,
 ) {
     match result.map(|found| found.ok_or_else(|| showing.name(dir, name))) {
-        Ok(Ok(stat)) => entry_reply(reply, showing, (dir, name), Ok(stat)),
+        Ok(Ok(stat)) => entry_reply(reply, showing, inodes, (dir, name), Ok(stat)),
         Ok(Err(Duration::ZERO)) => reply.error(Errno::ENOENT),
         Ok(Err(ttl)) => reply.entry(&ttl, &absent_attr(), GENERATION),
         Err(errno) => reply.error(errno),
@@ -80,9 +83,9 @@ pub(super) fn lock_reply(reply: ReplyLock, result: Result<Option<LockHolder>, Er
     }
 }
 
-pub(super) fn attr_reply(reply: ReplyAttr, showing: &Showing, result: Result<Stat, Errno>) {
+pub(super) fn attr_reply(reply: ReplyAttr, showing: &Showing, inodes: &InodeNumbers, result: Result<Stat, Errno>) {
     match result {
-        Ok(stat) => reply.attr(&showing.attributes(&stat), &file_attr(&stat)),
+        Ok(stat) => reply.attr(&showing.attributes(&stat), &file_attr(&stat, inodes)),
         Err(errno) => reply.error(errno),
     }
 }
@@ -161,7 +164,11 @@ pub(super) fn file_type(kind: FileKind) -> FileType {
     }
 }
 
-pub(super) fn file_attr(stat: &Stat) -> FileAttr {
+pub(super) fn file_attr(stat: &Stat, inodes: &InodeNumbers) -> FileAttr {
+    FileAttr { ino: inodes.to_kernel(stat.ino), ..unmapped_attr(stat) }
+}
+
+fn unmapped_attr(stat: &Stat) -> FileAttr {
     FileAttr {
         ino: INodeNo(stat.ino),
         size: stat.size,
@@ -207,18 +214,7 @@ fn time(time: SystemTime) -> Time {
 pub(super) fn set_time(at: TimeOrNow) -> SetTime {
     match at {
         TimeOrNow::Now => SetTime::Now,
-        TimeOrNow::SpecificTime(at) => SetTime::At(time_from_kernel(at)),
-    }
-}
-
-/// fuser 0.18 subtracts the nanoseconds of a time before 1970, which the kernel means to be added.
-fn time_from_kernel(at: SystemTime) -> Time {
-    match at.duration_since(UNIX_EPOCH) {
-        Ok(_) => time(at),
-        Err(before) => {
-            let before = before.duration();
-            Time { secs: -(before.as_secs() as i64), nanos: before.subsec_nanos() }
-        }
+        TimeOrNow::SpecificTime(at) => SetTime::At(time(at)),
     }
 }
 
@@ -233,8 +229,8 @@ pub(super) fn node_kind(mode: u32) -> Option<FileKind> {
     }
 }
 
-pub(super) fn dot_attr(entry: &DirEntry) -> FileAttr {
-    placeholder(entry.ino)
+pub(super) fn dot_attr(entry: &DirEntry, inodes: &InodeNumbers) -> FileAttr {
+    placeholder(inodes.to_kernel(entry.ino).0)
 }
 
 /// The number 0 says that there is nothing.
@@ -245,7 +241,7 @@ fn absent_attr() -> FileAttr {
 /// Attributes that the kernel does not look at.
 fn placeholder(ino: u64) -> FileAttr {
     let zero = Time::default();
-    file_attr(&Stat {
+    unmapped_attr(&Stat {
         ino,
         kind: FileKind::Dir,
         mode: 0o755,

@@ -2,16 +2,18 @@
 
 use super::KfsFuse;
 use super::forgetter::{self, Forgetter, KernelNames};
+use super::inodes::InodeNumbers;
 use super::invalidator::{self, Invalidator, KernelPages};
 use super::linger::Linger;
 use crate::fs::{Fs, Kernel, KernelForget};
 use crate::sys::attach::Attached;
 use crate::sys::interrupt::Watcher;
-use fuser::{BackgroundSession, Config, INodeNo, Notifier, Session, SessionACL};
+use fuser::{Config, Notifier, Session, SessionACL};
 use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
+use std::thread::JoinHandle;
 use tokio::sync::oneshot;
 
 /// Threads that take the kernel's requests.
@@ -19,7 +21,7 @@ const THREADS: usize = 2;
 
 /// A mount that is being served.
 pub struct Serving {
-    session: BackgroundSession,
+    session: JoinHandle<io::Result<()>>,
     _invalidator: Invalidator,
     _forgetter: Forgetter,
     /// Gone with the mount, which would hang instead of failing if anything kept its descriptor.
@@ -29,19 +31,25 @@ pub struct Serving {
 impl Serving {
     /// Waits until the mount is gone. Fails with what ended it before its time.
     pub fn join(self) -> io::Result<()> {
-        unless_gone(self.session.join())
+        self.session.join().map_err(|_| io::Error::other("a FUSE thread panicked"))?
     }
 
     /// Whether the mount is gone, so that [`Serving::join`] returns at once.
     pub fn is_over(&self) -> bool {
-        self.session.guard.is_finished()
+        self.session.is_finished()
     }
 }
 
 /// Serves `fs` on an open `/dev/fuse` that belongs to a mount. When this returns
 /// the handshake with the kernel is done. Must be called inside the runtime that
 /// is to run what waits.
-pub fn serve(fs: Fs, Attached { fd, identity }: Attached) -> io::Result<Serving> {
+pub fn serve(fs: Fs, attached: Attached) -> io::Result<Serving> {
+    serve_with(fs, attached, false)
+}
+
+/// [`serve`]; with `compat32`, inode numbers, directory offsets and `statfs` counts fit 32-bit programs.
+pub(crate) fn serve_with(fs: Fs, Attached { fd, identity }: Attached, compat32: bool) -> io::Result<Serving> {
+    let inodes = Arc::new(if compat32 { InodeNumbers::of_32_bits() } else { InodeNumbers::of_53_bits() });
     let forgets_names = Arc::new(AtomicBool::new(false));
     let filesystem = KfsFuse {
         fs: fs.clone(),
@@ -50,22 +58,25 @@ pub fn serve(fs: Fs, Attached { fd, identity }: Attached) -> io::Result<Serving>
         device: identity.device,
         runtime: tokio::runtime::Handle::current(),
         watcher: Watcher::start()?,
+        interrupts: Arc::default(),
+        lock_handles: Arc::default(),
+        inodes: inodes.clone(),
+        compat32: compat32.then(Arc::default),
         linger: Linger::on(File::from(fd.try_clone()?)),
     };
     let mut config = Config::default();
     config.n_threads = Some(THREADS);
     // The kernel itself enforces allow_other by the mount's options.
-    let device = File::from(fd.try_clone()?);
     let session = Session::from_fd(filesystem, fd, SessionACL::All, config)?;
     let (invalidator, pages) = invalidator::start(session.notifier())?;
-    let (forgetter, names) = forgetter::start(session.notifier(), device)?;
+    let (forgetter, names) = forgetter::start(session.notifier())?;
     let notifier = Arc::new(session.notifier());
-    fs.set_kernel(Arc::new(KernelCaches { pages, names, notifier: Arc::downgrade(&notifier), forgets_names }));
-    Ok(Serving { session: session.spawn()?, _invalidator: invalidator, _forgetter: forgetter, _notifier: notifier })
+    fs.set_kernel(Arc::new(KernelCaches { inodes, pages, names, notifier: Arc::downgrade(&notifier), forgets_names }));
+    let session = std::thread::Builder::new().name("kfs-fuse".to_owned()).spawn(move || session.run())?;
+    Ok(Serving { session, _invalidator: invalidator, _forgetter: forgetter, _notifier: notifier })
 }
 
-/// A request that is being read in the very moment of the last unmount ends with `ECONNABORTED`; every other read says
-/// `ENODEV`, which fuser takes for the end.
+/// Treats `ECONNABORTED` as the normal end of a session. fuser 0.18 reports it for a read that races with the unmount.
 pub fn unless_gone(ended: io::Result<()>) -> io::Result<()> {
     match ended {
         Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Ok(()),
@@ -75,6 +86,7 @@ pub fn unless_gone(ended: io::Result<()>) -> io::Result<()> {
 
 /// What the kernel keeps.
 struct KernelCaches {
+    inodes: Arc<InodeNumbers>,
     pages: KernelPages,
     names: KernelNames,
     notifier: Weak<Notifier>,
@@ -83,7 +95,7 @@ struct KernelCaches {
 
 impl Kernel for KernelCaches {
     fn inval_inode(&self, ino: u64, done: Option<oneshot::Sender<()>>) {
-        self.pages.drop_pages(ino, done);
+        self.pages.drop_pages(self.inodes.to_kernel(ino).0, done);
     }
 
     fn forget(&self, mut forget: KernelForget, done: Box<dyn FnOnce() + Send>) {
@@ -91,13 +103,16 @@ impl Kernel for KernelCaches {
             // It keeps none, and would drop what it has there with all that is mounted below.
             forget.names.clear();
         }
+        for ino in forget.inodes.iter_mut().chain(forget.names.iter_mut().map(|(dir, _)| dir)) {
+            *ino = self.inodes.to_kernel(*ino).0;
+        }
         self.names.forget(forget, done);
     }
 
     fn attributes_changed(&self, ino: u64) {
         if let Some(notifier) = self.notifier.upgrade() {
             // What is negative names no pages, and so takes no lock. The kernel may not have the inode.
-            let _ = notifier.inval_inode(INodeNo(ino), -1, 0);
+            let _ = notifier.inval_inode(self.inodes.to_kernel(ino), -1, 0);
         }
     }
 

@@ -1,7 +1,7 @@
 //! Ends the wait of a program that is being interrupted.
 //!
-//! * fuser answers FUSE_INTERRUPT with ENOSYS, so a waiting program would not even die of SIGKILL.
-//!   Instead, an operation that has waited [`PATIENCE`] looks at its caller's
+//! * FUSE_INTERRUPT does not name the signal, comes only for the first one, and never comes for read-ahead or for an
+//!   exiting process. So an operation that has waited [`PATIENCE`] looks at its caller's
 //!   `/proc/<tid>/status`, again and again, until it is done or its wait must end with EINTR.
 //! * Which signal ends what is in [`Kind`]. EINTR reaches the program even if it asked for
 //!   SA_RESTART, which no local filesystem does to it; so timers and the like end no operation.
@@ -10,8 +10,6 @@
 //!   [`LOOKS_PER_ROUND`] threads looked at per round; what does not fit is only bounded by its
 //!   timeout.
 //! * A caller outside our pid namespace has tid 0: it cannot be watched, its timeout bounds it.
-//!
-//! This module can go when fuser passes FUSE_INTERRUPT on.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

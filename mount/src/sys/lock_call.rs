@@ -1,8 +1,5 @@
-//! By which system call a thread asks for a lock. The kernel tells a FUSE server (`lk_flags`), but
-//! fuser drops that; while the caller waits, `/proc/<tid>/syscall` has the call and its arguments.
-//!
-//! Only root and those whom ptrace's rules allow may read it. A mount that cannot treats locks
-//! as of unknown kind (`LockKind::Unknown`).
+//! By which system call a thread asks for a lock. FUSE does not mark open file description locks, but while the caller
+//! waits, `/proc/<tid>/syscall` has the call and its arguments. Only root and those whom ptrace allows may read it.
 
 use proto::message::LockKind;
 use std::fs;

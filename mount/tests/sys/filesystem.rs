@@ -82,7 +82,7 @@ impl Filesystem for Trivial {
         reply.attr(&NO_TTL, &self.attr(ino));
     }
 
-    fn open(&self, _req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _req: &Request, ino: INodeNo, _flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let flags = if ino.0 == 4 { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::empty() };
         reply.opened(FileHandle(ino.0), flags);
     }

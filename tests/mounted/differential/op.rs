@@ -277,8 +277,7 @@ impl Generator {
             }
             68..=74 => {
                 let (from, to) = (self.place(), self.place());
-                // Not a whiteout (4): it would leave a device behind on one side.
-                Op::Rename { from, to, flags: one_of!(self.random, 0, 0, 0, 0, 1, 2, 2, 3, 8) }
+                Op::Rename { from, to, flags: one_of!(self.random, 0, 0, 0, 0, 1, 2, 2, 3, 4, 5, 6, 8) }
             }
             75..=80 => {
                 let removes = libc::AT_REMOVEDIR;

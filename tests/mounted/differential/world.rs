@@ -164,12 +164,6 @@ impl World {
                 let path = c(&at.path);
                 // SAFETY: as above.
                 let fd = call(unsafe { libc::openat(self.base(at), path.as_ptr(), *flags, *mode) })?;
-                if flags & libc::O_TMPFILE == libc::O_TMPFILE {
-                    // Only one world may have it, so nobody keeps it.
-                    // SAFETY: the kernel has just given us this descriptor.
-                    drop(unsafe { OwnedFd::from_raw_fd(fd as RawFd) });
-                    return Ok(Value::Number(0));
-                }
                 return self.opened(fd, *slot);
             }
             Op::Reopen { from, flags, slot } => {

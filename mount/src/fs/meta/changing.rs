@@ -51,6 +51,11 @@ impl Changing {
         // A link into another directory leaves the promise standing under which the inode was known.
         if let Some(Reply { at, order, outcome: Outcome::Entry(attr), .. }) = reply {
             self.meta.cache.learn_from(self.meta.context.promises(), *at, *order, &[], &[], |l| l.attr(attr));
+            if attr.nlink == 0 {
+                // Releases an `O_TMPFILE` file that its caller will never open.
+                self.meta.context.client().set_open(attr.ino);
+                self.meta.context.client().set_closed(attr.ino);
+            }
         }
         if let Some(ino) = self.reshaped {
             self.meta.kernel.inval_pages(ino);

@@ -6,10 +6,11 @@
 use super::Meta;
 use super::cache::Lesson;
 use super::changing::Changing;
-use crate::client::{Patience, Reply, Room, Terms};
+use crate::client::{Patience, Reply, Room, Submitted, Terms};
 use crate::error::FsError;
 use proto::message::{
-    Acl, AclKind, Attr, AttrChange, Delete, FallocateHow, FileKind, NewInode, Op, Outcome, RenameHow, Upload,
+    Acl, AclKind, Attr, AttrChange, Delete, Extension, FallocateHow, FileKind, NewInode, Op, Outcome, Owner, RenameHow,
+    Upload,
 };
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name, SessionId};
@@ -36,6 +37,15 @@ impl Meta {
         Ok(attr.clone())
     }
 
+    /// Creates a file without a name. The caller must open it, because only a close releases it.
+    pub async fn make_tmpfile(self: &Arc<Self>, dir: Ino, new: NewInode, patience: &Patience) -> Result<Attr, FsError> {
+        let create = Upload::Create { dir, name: Name::new(b"O_TMPFILE")?, new };
+        let (reply, _changing) = self.change_modified(create, Extension::Tmpfile, patience).await?;
+        let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "tmpfile" }) };
+        self.cache.learn(self.context.promises(), &reply, |l| l.created(attr));
+        Ok(attr.clone())
+    }
+
     pub async fn remove_remotely(
         self: &Arc<Self>,
         dir: Ino,
@@ -58,10 +68,14 @@ impl Meta {
         ino: Ino,
         dir: Ino,
         name: &Name,
+        is_tmpfile: bool,
         patience: &Patience,
     ) -> Result<(Attr, Changing), FsError> {
-        let (reply, changing) =
-            self.change(Op::Upload(Upload::Link { ino, dir, name: name.clone() }), patience).await?;
+        let link = Upload::Link { ino, dir, name: name.clone() };
+        let (reply, changing) = match is_tmpfile {
+            true => self.change_modified(link, Extension::Tmpfile, patience).await?,
+            false => self.change(Op::Upload(link), patience).await?,
+        };
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "link" }) };
         self.cache.learn(self.context.promises(), &reply, |l| {
             l.attr(attr);
@@ -87,6 +101,25 @@ impl Meta {
             renamed(l, (from_dir, from), (to_dir, to), how, moved, other.as_deref());
         });
         Ok(changing)
+    }
+
+    pub async fn rename_with_whiteout(
+        self: &Arc<Self>,
+        rename: Upload,
+        (uid, gid): (Owner, Owner),
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        let (reply, changing) = self.change_modified(rename, Extension::Whiteout { uid, gid }, patience).await?;
+        let Outcome::Renamed { moved, other } = &reply.outcome else {
+            return Err(FsError::WrongAnswer { op: "rename" });
+        };
+        // The reply lacks the whiteout, so the cache takes no leases from it and reads both directories again.
+        self.cache.learn_from(self.context.promises(), reply.at, reply.order, &[], &[], |l| {
+            l.attr(moved);
+            other.iter().for_each(|other| l.attr(other));
+        });
+        changing.given_up();
+        Ok(())
     }
 
     pub async fn set_remotely(
@@ -190,7 +223,27 @@ impl Meta {
     ) -> Result<(Reply, Changing), FsError> {
         let changing = Changing::begin(self, &op);
         let terms = Terms { time: self.context.client().now(), only_in: locked_in, local: None, known: None };
-        let mut submitted = self.context.client().submit_with(terms, op, room);
+        self.await_change(self.context.client().submit_with(terms, op, room), changing, patience).await
+    }
+
+    /// [`Meta::change`] with a modifier of machine version 2.
+    async fn change_modified(
+        self: &Arc<Self>,
+        upload: Upload,
+        modifier: Extension,
+        patience: &Patience,
+    ) -> Result<(Reply, Changing), FsError> {
+        let op = Op::Upload(upload);
+        let changing = Changing::begin(self, &op);
+        self.await_change(self.context.client().submit_modified(op, modifier), changing, patience).await
+    }
+
+    async fn await_change(
+        &self,
+        mut submitted: Submitted,
+        changing: Changing,
+        patience: &Patience,
+    ) -> Result<(Reply, Changing), FsError> {
         self.context.client().somebody_waits();
         match self.context.client().wait(&mut submitted, patience).await {
             Ok(answer) => {

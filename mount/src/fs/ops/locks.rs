@@ -39,6 +39,13 @@ impl Fs {
         self.volume(open.ino()).locks().test_lock(&open, call, mode, patience).await
     }
 
+    /// [`Fs::release`], which also ends the byte-range locks of `owners`.
+    pub(crate) fn release_and_unlock(&self, handle: u64, owners: &[u64]) -> Result<(), FsError> {
+        let open = self.inner.handles.file(handle)?;
+        self.volume(open.ino()).locks().unlock_owners(open.file(), owners);
+        self.release(handle)
+    }
+
     /// close() by a process: [`Fs::flush`], then its own locks on the file go, whichever of its
     /// open files they were taken through.
     pub async fn flush_and_unlock(

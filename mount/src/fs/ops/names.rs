@@ -108,10 +108,7 @@ impl Fs {
         patience: &Patience,
     ) -> Result<Attr, FsError> {
         let name = Name::new(name)?;
-        let (uid, gid) = match self.config().owners.keep_numbers {
-            true => (Owner::Number(who.uid), Owner::Number(who.gid)),
-            false => (Owner::Namespace, Owner::Namespace),
-        };
+        let (uid, gid) = self.new_owner(who);
         let volume = self.volume(dir);
         let new = NewInode {
             kind: node.kind,
@@ -136,6 +133,14 @@ impl Fs {
             }
         }
         self.make_there(dir, &name, new, (room, has_asked), patience).await
+    }
+
+    /// The stored user and group of an inode that `who` creates.
+    pub(super) fn new_owner(&self, who: Caller) -> (Owner, Owner) {
+        match self.config().owners.keep_numbers {
+            true => (Owner::Number(who.uid), Owner::Number(who.gid)),
+            false => (Owner::Namespace, Owner::Namespace),
+        }
     }
 
     /// Lets the server make something, with room for it or without.
@@ -201,13 +206,16 @@ impl Fs {
     pub async fn link(&self, ino: u64, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
         let (ino, dir, name) = (self.ino(ino), self.ino(dir), Name::new(name)?);
         let volume = self.volume(ino);
+        if let Some(file) = volume.writer().file(ino).filter(|file| file.is_tmpfile()) {
+            return self.link_tmpfile(&file, dir, &name, patience).await;
+        }
         volume.writer().before_publishing(ino, patience).await?;
         volume.meta().one_more(patience).await?;
         if let Some(done) = volume.meta().link_locally(ino, dir, &name, volume.writer().when_written(ino)) {
             let attr = done?.safe(patience).await?;
             return Ok(self.stat(&attr));
         }
-        let (attr, _changing) = volume.meta().link_remotely(ino, dir, &name, patience).await?;
+        let (attr, _changing) = volume.meta().link_remotely(ino, dir, &name, false, patience).await?;
         Ok(self.stat(&attr))
     }
 

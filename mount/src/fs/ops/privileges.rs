@@ -62,7 +62,7 @@ impl Fs {
     pub fn is_armed(&self, ino: u64) -> bool {
         let ino = self.ino(ino);
         let known = self.volume(ino).meta().last_attr(ino);
-        known.is_none_or(|attr| disarmed(attr.mode) != attr.mode || has_capability(&attr))
+        known.is_none_or(|attr| attr.mode & (SETUID | SETGID) != 0 || has_capability(&attr))
     }
 
     /// Takes from a file what a change of its content takes. `keeps_setid` says whether whoever changes it may keep
@@ -73,11 +73,22 @@ impl Fs {
         keeps_setid: impl FnOnce() -> bool,
         patience: &Patience,
     ) -> Result<(), FsError> {
+        self.disarm_as(ino, keeps_setid, |_| true, patience).await
+    }
+
+    /// [`Fs::disarm`] for a caller that may be outside the file's group.
+    pub(crate) async fn disarm_as(
+        &self,
+        ino: u64,
+        keeps_setid: impl FnOnce() -> bool,
+        is_in_group: impl FnOnce(u32) -> bool,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
         let attr = self.volume(self.ino(ino)).meta().attr_once(self.ino(ino), patience).await?;
         if has_capability(&attr) {
             self.removexattr(ino, Rights::CAPABILITY, patience).await?;
         }
-        let mode = disarmed(attr.mode);
+        let mode = self.disarmed_mode(&attr, is_in_group);
         if mode == attr.mode || keeps_setid() {
             return Ok(());
         }
@@ -96,17 +107,35 @@ impl Fs {
         keeps_setid: impl FnOnce() -> bool,
         patience: &Patience,
     ) -> Result<SetAttr, FsError> {
+        self.disarming_as(ino, set, keeps_setid, |_| true, patience).await
+    }
+
+    /// [`Fs::disarming`] for a caller that may be outside the file's group.
+    pub(crate) async fn disarming_as(
+        &self,
+        ino: u64,
+        set: SetAttr,
+        keeps_setid: impl FnOnce() -> bool,
+        is_in_group: impl FnOnce(u32) -> bool,
+        patience: &Patience,
+    ) -> Result<SetAttr, FsError> {
         let ino = self.ino(ino);
         let changes_owner = set.uid.is_some() || set.gid.is_some() || set == SetAttr::default();
         if set.mode.is_some() || !(changes_owner || set.size.is_some()) {
             return Ok(set);
         }
         let attr = self.volume(ino).meta().attr_once(ino, patience).await?;
-        let mode = disarmed(attr.mode);
+        let mode = self.disarmed_mode(&attr, is_in_group);
         if attr.kind == FileKind::Dir || mode == attr.mode || (!changes_owner && keeps_setid()) {
             return Ok(set);
         }
         Ok(SetAttr { mode: Some(mode), ..set })
+    }
+
+    /// A caller outside the file's group clears setgid even if the group may not execute the file.
+    fn disarmed_mode(&self, attr: &Attr, is_in_group: impl FnOnce(u32) -> bool) -> u32 {
+        let mode = disarmed(attr.mode);
+        if mode & SETGID == 0 || is_in_group(self.stat(attr).gid) { mode } else { mode & !SETGID }
     }
 }
 

@@ -47,6 +47,8 @@ impl Progress {
 }
 
 pub struct State {
+    /// Created with `O_TMPFILE` and not linked yet.
+    is_tmpfile: bool,
     pub(super) handles: u32,
     /// Of these, those that go past the kernel's pages.
     pub(super) bypassing: u32,
@@ -158,6 +160,7 @@ impl File {
         File {
             ino,
             state: Mutex::new(State {
+                is_tmpfile: false,
                 handles: 0,
                 bypassing: 0,
                 dirty: Dirty::default(),
@@ -216,6 +219,14 @@ impl File {
         }
         out.extend(state.dirty.parts(offset, len).map(|(at, data)| (at, Bytes::copy_from_slice(data))));
         Some((out, pending.end))
+    }
+
+    pub fn is_tmpfile(&self) -> bool {
+        self.state().is_tmpfile
+    }
+
+    pub fn set_tmpfile(&self, is_tmpfile: bool) {
+        self.state().is_tmpfile = is_tmpfile;
     }
 
     pub fn locks(&self) -> &InodeLocks {

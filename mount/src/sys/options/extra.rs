@@ -13,6 +13,10 @@ pub(crate) struct ExtraOptions {
     pub labels: Labels,
     /// `at=`: mount the past.
     pub at: Option<String>,
+    /// `idmap=user`: show every file as owned by `uid=` and `gid=`.
+    pub idmap_user: bool,
+    /// `compat32`: keep numbers within the range of 32-bit programs.
+    pub compat32: bool,
 }
 
 /// SELinux contexts by option name, for the kernel.
@@ -28,6 +32,11 @@ impl ExtraOptions {
             if name == b"prefix" {
                 let is_valid = |prefix: &str| proto::config::check_prefix(prefix).is_ok();
                 self.prefix = Some(checked("prefix", value, "NAME of up to 200 of A-Z a-z 0-9 . _ -", is_valid)?);
+            } else if name == b"idmap" {
+                self.idmap_user =
+                    checked("idmap", value, "user or none", |map| matches!(map, "user" | "none"))? == "user";
+            } else if name == b"compat32" {
+                self.compat32 = super::flag("compat32", value, true)?;
             } else if name == b"at" {
                 self.at = Some(checked("at", value, "WHEN, like yesterday or a snapshot name", |_| true)?);
             } else if let Some(name) = LABELS.into_iter().find(|label| label.as_bytes() == name) {
@@ -73,7 +82,9 @@ mod tests {
         extra.add(&mut options, r#"prefix=team.a,context="u:r:t:s0:c1,c2",ro"#.as_ref(), false).unwrap();
         assert_eq!((extra.prefix.as_deref(), options.read_only), (Some("team.a"), Some(true)));
         assert_eq!(extra.labels.to_options(), r#",context="u:r:t:s0:c1,c2""#);
-        for bad in ["prefix", "prefix=a/b", "context=", "context=a\\b", "contexts=a"] {
+        for bad in
+            ["prefix", "prefix=a/b", "context=", "context=a\\b", "contexts=a", "idmap", "idmap=file", "compat32=1"]
+        {
             assert!(extra.add(&mut options, bad.as_ref(), false).is_err(), "{bad}");
         }
     }

@@ -5,7 +5,7 @@ use super::Remote;
 use anyhow::{Context, Result};
 use fuser::{
     BackgroundSession, BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
-    INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    INodeNo, InitFlags, KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
     ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyWrite, Request, Session, SessionACL,
     TimeOrNow, WriteFlags,
 };
@@ -294,6 +294,7 @@ impl Filesystem for Serving {
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
         _flags: Option<BsdFileFlags>,
+        _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let mut files = self.files();
@@ -321,9 +322,18 @@ impl Filesystem for Serving {
         }
     }
 
-    fn mkdir(&self, req: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
+    fn mkdir(
+        &self,
+        _req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
         let body = Body::Dir(BTreeMap::new());
-        entry(reply, self.files().make(parent.0, name, body, mode & !umask, (req.uid(), req.gid())));
+        entry(reply, self.files().make(parent.0, name, body, mode & !umask, (owner.uid, owner.gid)));
     }
 
     fn unlink(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -334,9 +344,9 @@ impl Filesystem for Serving {
         empty(reply, self.files().remove(parent.0, name));
     }
 
-    fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
+    fn symlink(&self, _req: &Request, parent: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry) {
         let body = Body::Link(target.as_os_str().as_encoded_bytes().to_vec());
-        entry(reply, self.files().make(parent.0, name, body, 0o777, (req.uid(), req.gid())));
+        entry(reply, self.files().make(parent.0, name, body, 0o777, (owner.uid, owner.gid)));
     }
 
     fn rename(
@@ -347,6 +357,7 @@ impl Filesystem for Serving {
         newparent: INodeNo,
         newname: &OsStr,
         flags: RenameFlags,
+        _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let mut files = self.files();
@@ -371,21 +382,23 @@ impl Filesystem for Serving {
         entry(reply, self.files().link(ino.0, newparent.0, newname));
     }
 
-    fn open(&self, _req: &Request, _ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _req: &Request, _ino: INodeNo, _flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE);
     }
 
     fn create(
         &self,
-        req: &Request,
+        _req: &Request,
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
         umask: u32,
         _flags: i32,
+        _kill_suid_gid: bool,
+        owner: Owner,
         reply: ReplyCreate,
     ) {
-        let who = (req.uid(), req.gid());
+        let who = (owner.uid, owner.gid);
         match self.files().make(parent.0, name, Body::File(Vec::new()), mode & !umask, who) {
             Ok(attr) => reply.created(&TTL, &attr, GENERATION, FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE),
             Err(errno) => reply.error(errno),

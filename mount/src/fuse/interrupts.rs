@@ -1,0 +1,38 @@
+//! Ends lock waits on FUSE_INTERRUPT. The kernel restarts the call or returns `EINTR`, as the signal's handler asks.
+//!
+//! It restarts no other call, so those must know which signal came: see [`crate::sys::interrupt`].
+
+use crate::client::Interrupt;
+use crate::sys::interrupt::PATIENCE;
+use fuser::RequestId;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// An interrupt is needed for about [`PATIENCE`].
+const REMEMBERED: usize = 16_384;
+
+/// The most recently interrupted requests. Requests do not register, so they cost nothing without a signal.
+#[derive(Default)]
+pub(super) struct Interrupts(watch::Sender<VecDeque<RequestId>>);
+
+impl Interrupts {
+    pub fn add(&self, request: RequestId) {
+        self.0.send_modify(|recent| {
+            recent.truncate(REMEMBERED - 1);
+            recent.push_front(request);
+        });
+    }
+
+    pub fn of(self: &Arc<Self>, request: RequestId) -> Interrupt {
+        let interrupts = self.clone();
+        Arc::new(move || {
+            let mut recent = interrupts.0.subscribe();
+            Box::pin(async move {
+                // A fast interval timer must not cancel every attempt before the server can reply.
+                tokio::time::sleep(PATIENCE).await;
+                let _ = recent.wait_for(|recent| recent.contains(&request)).await;
+            })
+        })
+    }
+}

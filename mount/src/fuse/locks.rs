@@ -1,0 +1,129 @@
+//! Lock calls, and the end of locks that belong to an open file description (OFD locks and `flock`).
+//!
+//! * FUSE does not mark OFD locks. FLUSH names the closing process, so an owner that remains at RELEASE is an OFD.
+//! * `close` waits for FLUSH but not for RELEASE, and FLUSH does not say whether it is the last. So a call that finds a
+//!   conflict just after a FLUSH waits briefly for the RELEASE, and tries again.
+
+use crate::client::Patience;
+use crate::error::FsError;
+use crate::fs::{Fs, LockCall};
+use crate::sys::lock_call;
+use proto::message::{LockHolder, LockKind, LockMode, Refusal};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// How long after a FLUSH its RELEASE is expected.
+const RELEASE_WITHIN: Duration = Duration::from_millis(200);
+/// How often an OFD lock is requested while the server sees a deadlock.
+const RETRY_EVERY: Duration = Duration::from_millis(100);
+
+/// An open file: its inode number and its handle.
+pub(super) type OpenFile = (u64, u64);
+
+/// One lock call of the thread `tid`.
+pub(super) struct LockRequest {
+    pub fs: Fs,
+    pub handles: Arc<LockHandles>,
+    pub file: OpenFile,
+    pub call: LockCall,
+    pub tid: u32,
+    pub patience: Patience,
+}
+
+impl LockRequest {
+    pub async fn test(self, mode: LockMode) -> Result<Option<LockHolder>, FsError> {
+        let closing = self.handles.closing(self.file, None);
+        let test = || self.fs.test_lock(self.file.1, self.call, mode, &self.patience);
+        match test().await? {
+            Some(_) if self.handles.wait_for_release(closing).await => test().await,
+            holder => Ok(holder),
+        }
+    }
+
+    /// Takes a lock, or releases it if there is no `mode`.
+    pub async fn set(self, mode: Option<LockMode>, wait: bool) -> Result<(), FsError> {
+        let LockRequest { fs, handles, file, call, tid, patience } = self;
+        let Some(mode) = mode else { return fs.unlock(file.1, call, &patience).await };
+        // The kernel reuses a closed file's owner id, whose late RELEASE would end the new lock.
+        handles.wait_for_release(handles.closing(file, Some(call.owner))).await;
+        handles.add(file, call.owner);
+        let mut closing = handles.closing(file, None);
+        loop {
+            let Err(error) = fs.lock(file.1, call, mode, wait, &patience).await else { return Ok(()) };
+            if error.is(Refusal::Deadlock) && lock_call::kind(tid).await == Some(LockKind::OpenFile) {
+                // Linux detects no deadlocks for these, because any thread may unlock.
+                patience.renew();
+                patience.wait(tokio::time::sleep(RETRY_EVERY)).await?;
+            } else if !error.is(Refusal::WouldBlock) || !handles.wait_for_release(std::mem::take(&mut closing)).await {
+                return Err(error);
+            }
+        }
+    }
+}
+
+/// The open files through which locks were requested.
+#[derive(Default)]
+pub(super) struct LockHandles(watch::Sender<BTreeMap<OpenFile, LockHandle>>);
+
+#[derive(Default)]
+struct LockHandle {
+    owners: BTreeSet<u64>,
+    release_by: Option<Instant>,
+}
+
+impl LockHandles {
+    /// The process `owner` closes a descriptor, which ends all its locks on the inode.
+    pub fn flush(&self, file: OpenFile, owner: u64) {
+        self.0.send_if_modified(|handles| {
+            for (open, handle) in handles.range_mut((file.0, 0)..=(file.0, u64::MAX)) {
+                handle.owners.remove(&owner);
+                if *open == file && !handle.owners.is_empty() {
+                    handle.release_by = Some(Instant::now() + RELEASE_WITHIN);
+                }
+            }
+            false
+        });
+    }
+
+    /// Releases the handle in `fs`, with its remaining locks.
+    pub fn release(&self, fs: &Fs, file: OpenFile) -> Result<(), FsError> {
+        let owners = self.0.borrow().get(&file).map(|handle| Vec::from_iter(handle.owners.iter().copied()));
+        let Some(owners) = owners else { return fs.release(file.1) };
+        let released = fs.release_and_unlock(file.1, &owners);
+        self.0.send_if_modified(|handles| handles.remove(&file).is_some());
+        released
+    }
+
+    fn add(&self, file: OpenFile, owner: u64) {
+        self.0.send_if_modified(|handles| {
+            let handle = handles.entry(file).or_default();
+            handle.owners.insert(owner);
+            handle.release_by = None;
+            false
+        });
+    }
+
+    /// The inode's other handles that may be about to be released; with `owner`, only those that it used.
+    fn closing(&self, file: OpenFile, owner: Option<u64>) -> Vec<(OpenFile, Instant)> {
+        let handles = self.0.borrow();
+        handles
+            .range((file.0, 0)..=(file.0, u64::MAX))
+            .filter(|(open, handle)| **open != file && owner.is_none_or(|owner| handle.owners.contains(&owner)))
+            .filter_map(|(open, handle)| Some((*open, handle.release_by.filter(|by| *by > Instant::now())?)))
+            .collect()
+    }
+
+    /// Returns whether any of them was released.
+    async fn wait_for_release(&self, closing: Vec<(OpenFile, Instant)>) -> bool {
+        let mut is_released = false;
+        for (file, deadline) in closing {
+            let mut handles = self.0.subscribe();
+            let gone = handles.wait_for(|handles| !handles.contains_key(&file));
+            is_released |= tokio::time::timeout_at(deadline, gone).await.is_ok();
+        }
+        is_released
+    }
+}

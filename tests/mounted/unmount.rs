@@ -1,0 +1,27 @@
+//! Unmounting without the umount helper.
+
+use crate::executable;
+use harness::cluster::READY_BOUND;
+use harness::{Cluster, run, sh};
+use std::fs;
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root to call umount(2)")]
+fn a_plain_umount_reports_unsent_changes_and_still_sends_them() {
+    let mut cluster = Cluster::start(&executable()).unwrap();
+    cluster.user_add("hasty").unwrap();
+    let mount = cluster.mount_with("hasty", "timeout=5,umount_timeout=120").unwrap();
+    let log = cluster.dir().join("state/kfs/mount.log");
+    let expect_logged = |text: &str| {
+        run::wait_for(text, READY_BOUND, || fs::read_to_string(&log).unwrap().contains(text).then_some(())).unwrap();
+    };
+    // The write stays pending even if the close times out.
+    let script = format!("exec 3> file; sync file; kill -STOP {}; echo unsent >&3 || true", cluster.server().pid());
+    sh(mount.path(), &script, &[]).unwrap();
+    rustix::mount::unmount(mount.path(), rustix::mount::UnmountFlags::empty()).unwrap();
+    expect_logged("unmounted with unsent changes");
+    cluster.server().signal(libc::SIGCONT);
+    expect_logged("have reached the server");
+    mount.wait_gone().unwrap();
+    assert_eq!(fs::read(cluster.mount("hasty").unwrap().join("file")).unwrap(), b"unsent\n");
+}
