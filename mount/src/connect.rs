@@ -9,9 +9,10 @@ use anyhow::Context;
 use proto::clock::Clock;
 use proto::config::{Config, Options};
 use proto::log::kafka::{KafkaLog, KafkaSettings};
-use proto::login::DeviceCredential;
+use proto::login::{DeviceCredential, LoginError, MAX_PASSWORD_BYTES};
 use proto::message::UserName;
-use std::io::{BufRead, IsTerminal};
+use proto::text;
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -132,28 +133,23 @@ fn user_name(name: &str) -> anyhow::Result<UserName> {
 
 /// The password: from a file's first line, stdin (`-`) or a prompt.
 fn password(file: Option<&Path>, user: &UserName) -> anyhow::Result<Zeroizing<String>> {
-    let mut line = Zeroizing::new(String::new());
-    match file {
-        Some(file) if file == Path::new("-") => {
-            std::io::stdin().lock().read_line(&mut line).context("cannot read the password from stdin")?;
-        }
-        Some(file) => {
-            let opened = std::fs::File::open(file)
-                .with_context(|| format!("cannot read the password file {}", file.display()))?;
-            std::io::BufReader::new(opened)
-                .read_line(&mut line)
-                .with_context(|| format!("cannot read the password file {}", file.display()))?;
-        }
-        None => {
-            anyhow::ensure!(
-                std::io::stdin().is_terminal(),
-                "no password for {user}: stdin is not a terminal; use a credential or a password file"
-            );
-            let typed = rpassword::prompt_password(format!("kfs password for {user}: "));
-            return Ok(Zeroizing::new(typed.context("cannot read the password")?));
-        }
+    if let Some(file) = file {
+        return password_line(file, user).with_context(|| format!("cannot read the password file {}", file.display()));
     }
-    let password = Zeroizing::new(line.trim_end_matches(['\n', '\r']).to_owned());
-    anyhow::ensure!(!password.is_empty(), "the password for {user} is empty");
-    Ok(password)
+    anyhow::ensure!(
+        std::io::stdin().is_terminal(),
+        "no password for {user}: stdin is not a terminal; use a credential or a password file"
+    );
+    let typed = rpassword::prompt_password(format!("kfs password for {user}: "));
+    Ok(Zeroizing::new(typed.context("cannot read the password")?))
+}
+
+/// The whole first line if it is UTF-8: see [`text::read_password_line`].
+fn password_line(file: &Path, user: &UserName) -> anyhow::Result<Zeroizing<String>> {
+    let line = text::read_password_line(text::open_or_stdin(file)?)?;
+    let password = text::password_of(&line);
+    anyhow::ensure!(!line.is_empty(), "the password for {user} is empty");
+    anyhow::ensure!(password.len() <= MAX_PASSWORD_BYTES, LoginError::PasswordTooLong);
+    let text = std::str::from_utf8(&line).or_else(|_| std::str::from_utf8(&password)).ok();
+    Ok(Zeroizing::new(text.context("it is neither UTF-8 nor UTF-16; save it as UTF-8")?.to_owned()))
 }

@@ -249,6 +249,7 @@ async fn many_logins_at_once_are_no_guesses() {
         login.await.expect("ends").expect("logs in").close().await;
     }
     server.stop().expect("stops");
+    server.stop().expect("stops");
 }
 
 async fn changes_views_and_content(place: Place) {
@@ -650,4 +651,19 @@ async fn what_a_killed_client_left_is_done_by_the_next() {
         .collect();
     assert_eq!(left.len(), 1, "only the conflicts stay: {left:?}");
     assert_eq!(std::fs::read_dir(&left[0]).expect("a directory").count(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_password_file_with_a_byte_order_mark_opens_old_and_new_accounts() {
+    let place = Place::in_memory();
+    let server = place.server();
+    let line = format!("\u{feff}{PASSWORD}");
+    let password = Zeroizing::new(line.clone().into_bytes());
+    let spec = UserSpec { name: user("old"), uid: 1000, gid: 1001, password, device: None };
+    place.admin().await.user_add(&[spec]).await.expect("adds");
+    place.add_user("new").await;
+    for name in ["old", "new"] {
+        let config = ClientConfig { secret: Secret::Password(Zeroizing::new(line.clone())), ..place.config(name) };
+        Client::connect(config).await.expect("logs in").close().await;
+    }
 }

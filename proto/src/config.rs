@@ -7,6 +7,7 @@
 //! with its file, line and key.
 
 mod file;
+mod java;
 #[cfg(test)]
 mod tests;
 mod value;

@@ -23,6 +23,7 @@ pub mod seal;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 pub mod task;
+pub mod text;
 pub mod turns;
 #[cfg(feature = "simulation")]
 mod virtual_world;

@@ -53,6 +53,11 @@ impl From<io::Error> for PrintError {
     }
 }
 
+/// Makes text from a user or a broker safe for a terminal or a log line.
+pub fn escape_controls(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() }).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

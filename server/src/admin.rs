@@ -6,6 +6,7 @@
 //! nobody but the administrator can say whether it should happen twice.
 #![allow(clippy::disallowed_methods)] // Waits are bounded here, and ids drawn.
 
+pub(crate) mod account_list;
 mod namespaces;
 mod quota;
 pub mod servers;

@@ -17,7 +17,7 @@ mod topic_guard;
 mod topics;
 
 use crate::admin::users::UserSpec;
-use crate::admin::{self, Admin, AdminError};
+use crate::admin::{self, Admin, AdminError, account_list};
 use crate::data::{self, DataError, Identity};
 use crate::machine::MACHINE_VERSION;
 use crate::{NewLog, Server, ServerConfig, ServerError, Waiter};
@@ -31,10 +31,10 @@ use proto::log::{Layout, LogError};
 use proto::login::{DeviceCredential, DeviceSecret, MAX_PASSWORD_BYTES};
 use proto::message::UserName;
 use proto::print::PrintError;
-use proto::{Epoch, ServerId, outln};
+use proto::{Epoch, ServerId, errln, outln, text};
 use sd_notify::NotifyState;
 use std::ffi::OsString;
-use std::io::{BufRead, IsTerminal, Read};
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -518,8 +518,11 @@ fn users(user: User) -> anyhow::Result<()> {
         }
         User::Quota { name, bytes, inodes, cluster } => quota::run(&name, bytes, inodes, &cluster),
         User::Import { file, uid, gid, cluster } => {
-            let text = read_all(&file)?;
-            let names = text.lines().filter_map(|line| Some(line.split_once(':')?.0));
+            let text = text::open_or_stdin(&file)
+                .and_then(|input| text::read(input, account_list::MAX_BYTES))
+                .with_context(|| format!("cannot read {}", file.display()))?;
+            account_list::warnings(&text).for_each(|warning| errln!("kfs-server: {warning}"));
+            let names = account_list::rows(&text).map(|row| row.name);
             let accounts = Accounts::of(names, uid, gid);
             let owner = |name: &UserName| accounts.owner(name);
             let name = file.display().to_string();
@@ -613,19 +616,8 @@ fn new_device(name: &UserName, brokers: &str) -> DeviceCredential {
 fn read_password(file: Option<&Path>, prompt: &str) -> anyhow::Result<Zeroizing<Vec<u8>>> {
     let password = match file {
         Some(file) => {
-            let mut line = Zeroizing::new(Vec::new());
-            let bound = MAX_PASSWORD_BYTES as u64 + 2;
-            if file == Path::new("-") {
-                std::io::stdin().lock().take(bound).read_until(b'\n', &mut line)
-            } else {
-                std::fs::File::open(file)
-                    .and_then(|opened| std::io::BufReader::new(opened.take(bound)).read_until(b'\n', &mut line))
-            }
-            .with_context(|| format!("cannot read the password from {}", file.display()))?;
-            while line.last().is_some_and(|byte| matches!(byte, b'\n' | b'\r')) {
-                line.pop();
-            }
-            line
+            let line = text::open_or_stdin(file).and_then(text::read_password_line);
+            text::password_of(&line.with_context(|| format!("cannot read the password from {}", file.display()))?)
         }
         None => {
             let ask = |prompt: &str| rpassword::prompt_password(prompt).map(Zeroizing::new);
@@ -643,18 +635,8 @@ fn read_password(file: Option<&Path>, prompt: &str) -> anyhow::Result<Zeroizing<
     if password.len() > MAX_PASSWORD_BYTES {
         bail!("a password has at most {MAX_PASSWORD_BYTES} bytes");
     }
+    if let Some(warning) = text::password_warning(&password) {
+        errln!("kfs-server: the password {warning}");
+    }
     Ok(password)
-}
-
-fn read_all(file: &Path) -> anyhow::Result<Zeroizing<String>> {
-    let read = || {
-        let mut text = Zeroizing::new(String::new());
-        if file == Path::new("-") {
-            std::io::stdin().lock().read_to_string(&mut text)?;
-        } else {
-            std::fs::File::open(file)?.read_to_string(&mut text)?;
-        }
-        Ok::<_, std::io::Error>(text)
-    };
-    read().with_context(|| format!("cannot read {}", file.display()))
 }

@@ -13,6 +13,7 @@ use proto::{Epoch, NamespaceId, task};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
+use zeroize::Zeroizing;
 
 /// Silence after which a login's frame is sent again; doubled each time.
 const RESEND: Duration = Duration::from_secs(1);
@@ -31,8 +32,15 @@ pub(super) struct LoggedIn {
 /// times at once, as a cluster's machines do when they start, looks like somebody who guesses.
 pub(super) async fn login(config: &ClientConfig, patience: Duration) -> Result<LoggedIn, ConnectError> {
     let deadline = Instant::now() + patience;
+    let given = password(&config.secret);
+    let mut secret = match config.secret {
+        Secret::Password(_) => proto::text::password_of(given),
+        Secret::Device(_) => Zeroizing::new(given.to_vec()),
+    };
     loop {
-        match try_once(config, deadline, patience).await {
+        match try_once(config, secret.clone(), deadline, patience).await {
+            // kfs 0.1.0 registered a password together with its file's byte order mark.
+            Err(ConnectError::WrongLogin { .. }) if *secret != given => secret = Zeroizing::new(given.to_vec()),
             Err(ConnectError::SlowDown { retry, .. }) if retry < deadline.saturating_duration_since(Instant::now()) => {
                 tokio::time::sleep(retry).await;
             }
@@ -44,13 +52,18 @@ pub(super) async fn login(config: &ClientConfig, patience: Duration) -> Result<L
 /// An answer that takes longer has not come from a server that was asked at once, in milliseconds.
 const PROMPT_MS: i64 = 200;
 
-async fn try_once(config: &ClientConfig, deadline: Instant, patience: Duration) -> Result<LoggedIn, ConnectError> {
+async fn try_once(
+    config: &ClientConfig,
+    secret: Zeroizing<Vec<u8>>,
+    deadline: Instant,
+    patience: Duration,
+) -> Result<LoggedIn, ConnectError> {
     let mut attempt = Attempt::begin(config, deadline, patience).await?;
     let credential = match &config.secret {
         Secret::Password(_) => CredentialId::Password,
         Secret::Device(device) => device.id(),
     };
-    let (state, ke1) = ClientLogin::start(password(&config.secret)).map_err(|error| unusable(config, error))?;
+    let (state, ke1) = ClientLogin::start(&secret).map_err(|error| unusable(config, error))?;
     let start = LoginRequest::Start { user: config.user.clone(), credential: credential.clone(), ke1: ke1.clone() };
     let (ke2, half_state) = match attempt.ask(1, &start).await? {
         LoginAnswer::Challenge { ke2, half_state } => (ke2, half_state),
@@ -60,9 +73,9 @@ async fn try_once(config: &ClientConfig, deadline: Instant, patience: Duration) 
         LoginAnswer::Refused => return Err(ConnectError::WrongLogin { user: config.user.clone() }),
         LoginAnswer::Done { .. } => return Err(protocol("the login result arrived before the challenge")),
     };
-    let (secret, user) = (config.secret.clone(), config.user.clone());
+    let user = config.user.clone();
     let for_thread = credential.clone();
-    let finished = task::offload(move || state.finish(password(&secret), &ke2, user.as_str(), &for_thread))
+    let finished = task::offload(move || state.finish(&secret, &ke2, user.as_str(), &for_thread))
         .await
         .map_err(|error| protocol(error.to_string()))?
         .map_err(|error| unusable(config, error))?;

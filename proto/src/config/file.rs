@@ -1,7 +1,7 @@
 //! One configuration file: TOML, every key known, every value of the right kind,
 //! else an error at its line.
 
-use super::{ConfigError, Options, value};
+use super::{ConfigError, Options, java, value};
 use crate::log::kafka::policy::TopicOption;
 use crate::log::kafka::{self, properties};
 use std::path::{Path, PathBuf};
@@ -19,13 +19,10 @@ const TOPICS: &[&str] = &["replication", "retention", "transient_retention", "ac
 
 /// Reads a file into a layer. Relative paths in it count from its directory.
 pub(super) fn read(file: &Path) -> Result<Options, ConfigError> {
-    let unreadable = |reason: String| ConfigError::Unreadable { file: file.to_owned(), reason };
-    let bytes = std::fs::metadata(file).map_err(|error| unreadable(error.to_string()))?.len();
-    if bytes > MAX_BYTES {
-        return Err(unreadable(format!("it has {bytes} bytes; the limit is {MAX_BYTES}")));
-    }
-    let text = std::fs::read_to_string(file).map_err(|error| unreadable(error.to_string()))?;
+    let text = crate::text::read_file(file, MAX_BYTES)
+        .map_err(|error| ConfigError::Unreadable { file: file.to_owned(), reason: error.to_string() })?;
     parse(file, &text)
+        .or_else(|error| if java::is_properties(file, &text) { java::parse(file, &text) } else { Err(error) })
 }
 
 pub(super) fn parse(file: &Path, text: &str) -> Result<Options, ConfigError> {
@@ -101,22 +98,28 @@ impl Document<'_> {
         let what = what.split('\n').map(str::trim).filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ");
         ConfigError::InFile { file: self.file.to_owned(), line, what }
     }
+}
 
-    /// `~/` is the user's home; other relative paths count from the file's directory.
-    fn path(&self, text: &str) -> PathBuf {
-        if let Some(rest) = text.strip_prefix("~/")
-            && let Some(home) = std::env::var_os("HOME")
-        {
-            return Path::new(&home).join(rest);
-        }
-        self.file.parent().unwrap_or(Path::new("")).join(text)
+/// `~/` is the user's home; other relative paths count from the file's directory.
+fn resolve(file: &Path, text: &str) -> PathBuf {
+    if let Some(rest) = text.strip_prefix("~/")
+        && let Some(home) = std::env::var_os("HOME")
+    {
+        return Path::new(&home).join(rest);
     }
+    file.parent().unwrap_or(Path::new("")).join(text)
+}
 
-    /// As [`Document::path`], but falls back to the current directory, where kfs 0.1.0 looked.
-    fn property_path(&self, text: &str) -> PathBuf {
-        let path = self.path(text);
-        std::path::absolute(text).ok().filter(|here| !path.exists() && here.exists()).unwrap_or(path)
+/// Checks a Kafka client property. A path becomes absolute, because a background mount changes its directory.
+pub(super) fn property_value(file: &Path, name: &str, text: String) -> Result<String, String> {
+    kafka::check_property(name, &text)?;
+    if !properties::is_path(name, &text) {
+        return Ok(text);
     }
+    let path = resolve(file, &text);
+    // kfs 0.1.0 looked in the current directory.
+    let path = std::path::absolute(text).ok().filter(|here| !path.exists() && here.exists()).unwrap_or(path);
+    path.into_os_string().into_string().map_err(|path| format!("{path:?} is not UTF-8; move the file"))
 }
 
 /// A key with its value.
@@ -182,7 +185,7 @@ impl<'a> Entry<'a> {
     fn path(&self) -> Result<PathBuf, ConfigError> {
         match self.string()? {
             "" => Err(self.wrong("the path must not be empty".to_owned())),
-            text => Ok(self.document.path(text)),
+            text => Ok(resolve(self.document.file, text)),
         }
     }
 
@@ -241,12 +244,6 @@ impl<'a> Entry<'a> {
         if self.name() == "bootstrap.servers" {
             return Err(self.wrong("set `brokers` at the top of the file instead".to_owned()));
         }
-        kafka::check_property(self.name(), &text).map_err(|what| self.wrong(what))?;
-        if !properties::is_path(self.name(), &text) {
-            return Ok(text);
-        }
-        // A background mount changes its directory before it connects.
-        let path = self.document.property_path(&text).into_os_string();
-        path.into_string().map_err(|path| self.wrong(format!("{path:?} is not UTF-8; move the file")))
+        property_value(self.document.file, self.name(), text).map_err(|what| self.wrong(what))
     }
 }

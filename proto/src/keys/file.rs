@@ -4,7 +4,7 @@
 //! nobody but the owner can. The title carries the format's version.
 
 use std::fs::{File, OpenOptions};
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
@@ -48,7 +48,7 @@ impl SecretFile {
     pub fn write(&self, path: &Path, fields: &[(&str, &str)]) -> Result<(), KeyFileError> {
         let io = |tried, why| KeyFileError::Io { tried, path: path.to_owned(), why };
         let mut file = match OpenOptions::new().write(true).create_new(true).mode(0o600).open(path) {
-            Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 return Err(KeyFileError::Exists { path: path.to_owned() });
             }
             other => other.map_err(|e| io("create", e))?,
@@ -69,13 +69,13 @@ impl SecretFile {
         let file = File::open(path).map_err(|e| io("open", e))?;
         // Of the open file, so that it cannot be exchanged in between.
         let mode = file.metadata().map_err(|e| io("examine", e))?.mode() & 0o7777;
+        // Before the mode check, so that nobody is told to chmod a file that they named by mistake.
+        let text = crate::text::read(file, MAX_BYTES).map_err(|error| match error.kind() {
+            ErrorKind::FileTooLarge => self.malformed(path, error.to_string()),
+            _ => io("read", error),
+        })?;
         if mode & 0o077 != 0 && !is_systemd_credential(path) {
             return Err(KeyFileError::Readable { path: path.to_owned(), mode });
-        }
-        let mut text = Zeroizing::new(String::new());
-        let bytes = file.take(MAX_BYTES + 1).read_to_string(&mut text).map_err(|e| io("read", e))?;
-        if bytes as u64 > MAX_BYTES {
-            return Err(self.malformed(path, format!("it is larger than {MAX_BYTES} bytes")));
         }
         self.parse(path, &text)
     }

@@ -19,7 +19,7 @@ mod lane;
 pub mod policy;
 pub(crate) mod properties;
 mod reader;
-mod script;
+pub(crate) mod script;
 mod stalled;
 #[cfg(test)]
 mod tests;

@@ -1,7 +1,7 @@
 //! The findings of `kfs doctor` and `kfs-server doctor`, as text or JSON.
 
 use crate::outln;
-use crate::print::PrintError;
+use crate::print::{PrintError, escape_controls};
 use serde::Serialize;
 use std::fmt::{self, Display};
 
@@ -92,14 +92,9 @@ impl Display for Finding {
             Status::Warning => "warning",
             Status::Problem => "PROBLEM",
         };
-        write!(f, "{status:<8} {:<11} {}", self.check, escape(&self.message))?;
-        self.fix.iter().try_for_each(|fix| write!(f, "\n{:<20} fix: {}", "", escape(fix)))
+        write!(f, "{status:<8} {:<11} {}", self.check, escape_controls(&self.message))?;
+        self.fix.iter().try_for_each(|fix| write!(f, "\n{:<20} fix: {}", "", escape_controls(fix)))
     }
-}
-
-/// Messages quote paths and brokers' replies, which may hold control characters.
-fn escape(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() }).collect()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! by what only that user's login gives, the namespace's key is sealed to the user
 //! and to the cluster's recovery key.
 
+use super::account_list::{self, Row};
 use super::{Admin, AdminError};
 use proto::NamespaceId;
 use proto::keys::{ClusterKey, KeyPair, NamespaceKey, PublicKey};
@@ -189,11 +190,8 @@ fn read_import(
     let mut specs = Vec::new();
     let mut problems = Vec::new();
     let mut seen: BTreeMap<UserName, usize> = BTreeMap::new();
-    for (number, line) in (1..).zip(text.lines()) {
-        if line.trim().is_empty() {
-            continue;
-        }
-        let Some((name, password)) = line.split_once(':') else {
+    for Row { line: number, name, password } in account_list::rows(text) {
+        let Some(password) = password else {
             problems.push((number, "is not `name:password`".to_owned()));
             continue;
         };

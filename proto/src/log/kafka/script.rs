@@ -10,7 +10,7 @@ pub(super) fn tool(name: &str, settings: &KafkaSettings) -> String {
 }
 
 /// Makes `word` one shell argument.
-pub(super) fn quote(word: &str) -> String {
+pub(crate) fn quote(word: &str) -> String {
     match !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "._-:,=/@".contains(c)) {
         true => word.to_owned(),
         false => format!("'{}'", word.replace('\'', r"'\''")),

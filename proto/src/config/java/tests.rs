@@ -1,0 +1,81 @@
+//! Properties files as Kafka teams write them.
+
+use super::*;
+
+const FILE: &str = "/etc/kfs/client.properties";
+
+fn translated(text: &str) -> Vec<String> {
+    let options = parse(Path::new(FILE), text).expect("translates");
+    options.kafka.0.iter().map(|(key, value)| format!("{key}={value}")).collect()
+}
+
+fn refusal(text: &str) -> String {
+    parse(Path::new(FILE), text).expect_err("has no translation").to_string()
+}
+
+#[test]
+fn a_password_login_is_translated_and_application_settings_are_ignored() {
+    for module in ["plain.PlainLoginModule", "scram.ScramLoginModule"] {
+        let text = format!(
+            r#"! a comment
+            bootstrap.servers = SASL_SSL://a\:9093, b:9093
+            security.protocol: SASL_SSL
+            sasl.jaas.config=org.apache.kafka.common.security.{module} required \
+                username='kfs' \
+                password = "ä \\"=;\\\\ ";
+            ssl.endpoint.identification.algorithm=
+            ssl.protocol=TLSv1.3
+            acks=1
+            key.serializer=org.apache.kafka.common.serialization.StringSerializer"#
+        );
+        assert_eq!(parse(Path::new(FILE), &text).expect("translates").brokers.as_deref(), Some("a:9093,b:9093"));
+        let expected = [
+            r#"sasl.password=ä "=;\ "#,
+            "sasl.username=kfs",
+            "security.protocol=SASL_SSL",
+            "ssl.endpoint.identification.algorithm=none",
+        ];
+        assert_eq!(translated(&text), expected);
+    }
+}
+
+#[test]
+fn pem_and_pkcs12_stores_are_used_in_place() {
+    assert_eq!(
+        translated("ssl.truststore.type=PEM\nssl.truststore.location=ca\nssl.keystore.location=/me.p12"),
+        ["ssl.ca.location=/etc/kfs/ca", "ssl.keystore.location=/me.p12"]
+    );
+    assert_eq!(
+        translated("ssl.truststore.certificates=-----BEGIN CERTIFICATE----- \\\n AB \\\n CD-----END CERTIFICATE-----"),
+        ["ssl.ca.pem=-----BEGIN CERTIFICATE-----\nABCD\n-----END CERTIFICATE-----\n"]
+    );
+}
+
+#[test]
+fn a_setting_without_translation_names_its_line_and_the_fix() {
+    for (line, fix) in [
+        ("ssl.truststore.location=/my $store.jks", "keytool -list -rfc -keystore '/my $store.jks' > ca.pem"),
+        ("ssl.keystore.location=/me.jks", "keytool -importkeystore"),
+        ("sasl.jaas.config=software.amazon.msk.auth.iam.IAMLoginModule required;", "token_command"),
+        ("sasl.jaas.config=a.ScramLoginModule required username=\"u\" password=\"hunter2;", "one login module"),
+        ("sasl.jaas.config=a.ScramLoginModule required\n username=u password=hunter2;", "backslash"),
+        ("ssl.key.password=${file:/s:key}\nconfig.providers=file", "replace ${...}"),
+        ("ssl.\\u001b[2J=1", "remove the line"),
+    ] {
+        let message = refusal(&format!("# first\n{line}\n"));
+        assert!(message.starts_with(&format!("{FILE}:2: ")) && message.contains(fix), "{message}");
+        assert!(!message.contains("hunter2") && !message.contains(char::is_control), "{message}");
+    }
+}
+
+#[test]
+fn the_format_is_detected_whatever_the_name_and_encoding() {
+    let dir = tempfile::tempdir().expect("made");
+    for text in ["\u{feff}bootstrap.servers=a:1\r\n", "\u{feff}# kfs\rbrokers = 'a:1'\r"] {
+        for file in ["client.properties", "client.conf"].map(|name| dir.path().join(name)) {
+            std::fs::write(&file, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>()).expect("writes");
+            assert_eq!(crate::config::file::read(&file).expect("reads").brokers.as_deref(), Some("a:1"));
+        }
+    }
+    assert!(!is_properties(Path::new("kfs.conf"), "[kafka]\nsasl.mechanism = 'PLAIN'"));
+}
