@@ -9,6 +9,8 @@ pub mod error;
 mod fixture;
 pub mod fs;
 pub mod fuse;
+#[cfg(test)]
+mod fuzz;
 mod heir;
 mod history;
 mod kafka;

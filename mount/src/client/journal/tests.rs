@@ -415,3 +415,31 @@ fn a_rewrite_keeps_attempts_and_acknowledgements() {
     assert_eq!(entry.attempts().iter().collect::<Vec<_>>(), attempts);
     assert_eq!(entry.only_in, None);
 }
+
+#[test]
+fn fuzz_journal() {
+    let dir = Dir::new();
+    let (journal, _) = dir.open();
+    let name = chunk(b"content");
+    let written: [(Op, &[u8]); 3] = [(unlink("a"), b""), (write(name), b"payload"), (unlink("b"), b"")];
+    journal.session(S1);
+    assert!(journal.keep(&name, &Bytes::from_static(b"content")));
+    for (number, (op, payload)) in (1..).zip(&written) {
+        let journaled = keep(&journal, op, payload);
+        journal.sent(S1, &[(journaled, RequestNo(number))]);
+    }
+    let path = journal.status().path;
+    let sample = fs::read(&path).expect("reads");
+    drop(journal);
+    crate::fuzz::run("journal", |choices| {
+        let input = choices.mutate(&sample);
+        fs::write(&path, &input).expect("writes");
+        let Ok(Some(mut file)) = JournalFile::read_only(&path, &dir.key) else { return false };
+        let pending = file.requests(&dir.key).expect("reads");
+        assert!(input != sample || pending.len() == written.len());
+        // Damage may drop a change, but never alters one.
+        assert!(pending.iter().all(|found| written.contains(&(found.request.op.clone(), &found.payload))));
+        assert!(file.content(&dir.key, &name).is_none_or(|content| content == "content"));
+        !pending.is_empty()
+    });
+}
