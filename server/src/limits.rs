@@ -11,7 +11,7 @@ pub struct Limits {
     /// History is kept this long, in milliseconds of log time.
     pub history_ms: u64,
     /// A session's chunk may be quoted for the first time this long after the
-    /// session's end, in milliseconds of log time.
+    /// session's end, in milliseconds of log time. Its locks and unlinked files are kept for a successor just as long.
     pub quote_ms: u64,
     /// Bytes that a new namespace may hold. History may take a fifth of that.
     pub bytes_total: u64,

@@ -20,6 +20,7 @@ mod accessed;
 mod acl;
 mod again;
 mod clock;
+mod courtesy;
 mod delegation;
 mod delete;
 mod dump;
@@ -454,6 +455,7 @@ impl Machine {
             || live.disk_full_since.is_some()
             || live.has_orphans
             || !live.v2.cleanups.is_empty()
+            || live.v2.courtesy.needs_ticks()
             || !live.forsaken.is_empty()
     }
 

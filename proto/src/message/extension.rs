@@ -4,7 +4,9 @@
 //! executes the wrapped request without its extension.
 
 use super::history::{Expected, HistoryRequest, HistoryResponse, Mark};
+use super::lock::Lock;
 use super::{Answer, Op, Outcome, Owner, Request, View};
+use crate::ids::Ino;
 use crate::seal::{Key, SealError, open_blob, seal_blob};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -39,6 +41,9 @@ pub enum Extension {
     Checked(Expected),
     /// Modifier of [`Extension::CARRIER`]: returns `Done` once other sessions have sent what they completed locally.
     Barrier,
+    /// Call: takes over locks from the sessions that this one replaces. Each file gets all of its locks or none.
+    /// One call names at most [`MAX_HELD_ON_FILE`](crate::locks::MAX_HELD_ON_FILE) locks.
+    Reclaim(Vec<(Ino, Vec<Lock>)>),
     /// Modifier for `O_TMPFILE`: a create ignores its name and makes an open file without links; a link accepts one.
     Tmpfile,
     /// Modifier: a rename leaves a whiteout (character device 0:0) with this owner under the old name.
@@ -55,6 +60,8 @@ impl Extension {
 #[non_exhaustive]
 pub enum Response {
     History(HistoryResponse),
+    /// The files whose locks the session now holds.
+    Reclaimed(Vec<Ino>),
 }
 
 impl Response {

@@ -47,6 +47,7 @@ impl Machine {
         live.last_moved_append_ms = Some(append_time_ms);
         turn.now = live.now;
         self.expire(turn, before);
+        self.free_dormant_files(turn, |_| disk == DiskRoom::Full);
         self.free_forsaken(turn);
         turn.free_orphans();
         self.expire_history(turn, !disk.is_enough());
@@ -61,7 +62,7 @@ impl Machine {
             let session = &self.live.sessions[&id];
             let is_over = session.delegations.ends.is_some_and(|ends| now >= ends);
             if is_over || now >= session.admitted_at.plus_ms(EXPIRY_MS) {
-                self.end_session(turn, id);
+                self.expire_session(turn, id);
                 continue;
             }
             if before < session.lease_end() && session.lease_end() <= now {
@@ -79,6 +80,7 @@ impl Machine {
         if self.live.grace_until.is_some_and(|until| now >= until) {
             self.end_grace(turn);
         }
+        self.expire_dormant(turn);
         self.forget_contended(now);
         users::forget_buckets(&mut self.live.buckets, now);
         self.forget_old_results(turn);

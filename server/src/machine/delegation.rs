@@ -209,6 +209,9 @@ impl Machine {
                 let session = self.live.sessions.get_mut(&id).expect("a request's session lives");
                 session.delegations.has.insert(*thing, None);
                 self.delegated.insert(*thing, id);
+                if let Promise::Content(ino) = thing {
+                    self.live.v2.courtesy.content_delegated(*ino, id);
+                }
             }
             delegated.push(*thing);
         }

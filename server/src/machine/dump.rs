@@ -4,6 +4,7 @@
 //! version-1 programs refuse.
 
 use super::Live;
+use super::courtesy::Courtesy;
 use super::history::Cleanup;
 use proto::NamespaceId;
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,8 @@ const PAIR: u8 = 0x92;
 #[serde(default)]
 pub(super) struct LiveV2 {
     pub cleanups: BTreeMap<NamespaceId, Cleanup>,
+    #[serde(skip_serializing_if = "Courtesy::is_empty")]
+    pub courtesy: Courtesy,
 }
 
 impl Live {

@@ -36,6 +36,7 @@ impl Machine {
                 if held.is_empty() { Ok((Ok(Outcome::Done), Bytes::new())) } else { Err(held) }
             }
             Extension::History(request) => Ok(respond(self.history_request(turn, request).map(Response::History))),
+            Extension::Reclaim(files) => Ok(respond(self.reclaim(turn, files).map(Response::Reclaimed))),
             _ => Ok((Err(Refusal::NotUnderstood), Bytes::new())),
         }
     }

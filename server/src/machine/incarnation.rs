@@ -149,6 +149,7 @@ impl Machine {
         // They wait for confirmations that will not come; whoever asked is told by its next session.
         self.keep_back_held();
         self.drop_locks();
+        self.drop_dormant_where(turn, |_| true);
         let sessions: Vec<SessionId> = self.live.sessions.keys().copied().collect();
         for id in sessions {
             self.end_session(turn, id);

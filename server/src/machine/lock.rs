@@ -5,7 +5,7 @@
 //! * A new request is held against what others have, not against who waits: whoever waits is
 //!   granted a lock in the turn that makes it free, in the order of coming among those that conflict.
 //! * A circle of waiting processes is found when it would close, and the request that would close it refused.
-//! * Locks and waiters end with their session.
+//! * Locks and waiters end with their session. A successor may reclaim the locks ([`super::courtesy`]).
 //! * Whoever is delegated a file's content answers for locks on it, and sends them behind that. So nobody is delegated it while
 //!   others have to do with its locks, and they wait until it is given back.
 
@@ -85,13 +85,41 @@ impl Machine {
         asks.into_iter().filter(is_elsewhere).collect()
     }
 
-    /// Whether another session has a lock on this file, or waits for one.
+    /// Whether another session has a lock on this file, waits for one or may reclaim one.
     pub(super) fn is_locked_by_other(&self, ino: Ino, id: SessionId) -> bool {
         let is_other = |file: &Shared<FileLocks>| {
             let has = file.held().iter().map(|held| held.session);
             has.chain(file.waiting().iter().map(|waiter| waiter.wants.session)).any(|session| session != id)
         };
-        self.live.locks.get(&ino).is_some_and(is_other) && !planted(Bug::DelegateLocked)
+        let is_locked = self.live.locks.get(&ino).is_some_and(is_other) || self.live.v2.courtesy.has_locks_on(ino);
+        is_locked && !planted(Bug::DelegateLocked)
+    }
+
+    pub(super) fn locks_of(&self, id: SessionId) -> Vec<(Ino, Held)> {
+        let files = self.holdings.0.get(&id).into_iter().flat_map(|(_, files)| files.keys());
+        let all = files.flat_map(|ino| self.live.locks[ino].held().iter().map(|held| (*ino, *held)));
+        all.filter(|(_, held)| held.session == id).collect()
+    }
+
+    /// Grants all of these locks or none, to a session that neither holds nor awaits one on the file.
+    pub(super) fn lock_all(&mut self, ino: Ino, id: SessionId, locks: &[Lock]) -> bool {
+        let holds = self.live.locks.get(&ino).is_some_and(|file| file.held_by(id) > 0);
+        if holds
+            || self.waits_for_locks(id).any(|awaited| awaited == ino)
+            || self.is_delegated_to_other(&Promise::Content(ino), id)
+        {
+            return false;
+        }
+        for lock in locks {
+            match wanted(id, *lock) {
+                Ok(wants) if !self.is_blocked(ino, &wants) && self.has_room(ino, &wants) => self.take_lock(ino, wants),
+                _ => {
+                    self.edit_locks(ino, id, |file| file.forget(id));
+                    return false;
+                }
+            }
+        }
+        true
     }
 
     fn lock(&mut self, turn: &mut Turn, to: To, ino: Ino, lock: Lock, wait: bool) -> Result<Outcome, Refusal> {
@@ -226,10 +254,17 @@ impl Machine {
         done
     }
 
+    fn take_lock(&mut self, ino: Ino, wants: Held) {
+        self.edit_locks(ino, wants.session, |file| file.take(wants));
+        if self.live.version >= 2 {
+            self.live.v2.courtesy.lock_granted(ino, &wants);
+        }
+    }
+
     /// Takes a lock that nothing stands in the way of.
     fn grant_lock(&mut self, turn: &mut Turn, ino: Ino, wants: Held, given_up: bool) {
         let is_downgrade = self.live.locks.get(&ino).is_some_and(|file| file.is_downgrade(&wants));
-        self.edit_locks(ino, wants.session, |file| file.take(wants));
+        self.take_lock(ino, wants);
         if is_downgrade || given_up {
             self.wake(turn, ino);
         }
@@ -257,7 +292,7 @@ impl Machine {
                     if self.live.locks.get(&ino).is_some_and(|file| file.is_downgrade(&wants)) {
                         next = 0;
                     }
-                    self.edit_locks(ino, wants.session, |file| file.take(wants));
+                    self.take_lock(ino, wants);
                     granted.push(wants);
                     Ok(Outcome::Locked(locked(turn, ino)))
                 }

@@ -386,12 +386,13 @@ impl Machine {
             left.opened.extend(&session.opened);
             left.opens_any |= session.opens_any;
             self.hand_on_nameless(id, by.session);
-            self.end_session(turn, id);
+            self.suspend_session(turn, id, Vec::new());
         }
         match turn.get::<EndedRow>(&ended_key(id)) {
             Some(row) if (&row.user, row.namespace) == (&by.user, by.namespace) => {
                 left.lineages.push(row.lineage.clone());
                 left.refused.add(&row.refused);
+                left.opened.extend(self.inherit_dormant_files(turn, id, by.session));
                 for ino in &row.opened {
                     // A session that has just been ended tells of it twice: as it lived, and by its row.
                     if !left.opened.contains(ino) && turn.exists(*ino) {
@@ -553,11 +554,16 @@ impl Machine {
                     {
                         turn.delete(&ended_key(*id));
                         turn.delete(&ended_time_key(row.until, *id));
+                        self.drop_dormant(turn, *id);
                     }
                 }
             }
             SessionOp::Reserve { of, keep, need, extra, part } => {
                 let outcome = self.reserve(turn, to, *of, *keep, (*need, *extra), *part);
+                if matches!(outcome, Ok(Outcome::Reserved { more: true, .. })) {
+                    let namespace = turn.namespace;
+                    self.free_dormant_files(turn, |dormant| dormant.namespace == namespace);
+                }
                 return self.tell_once(turn, to, outcome);
             }
             SessionOp::Inodes { count } => {

@@ -199,6 +199,7 @@ impl Machine {
             return;
         }
         turn.put(&key, &UserEndedRow { decision });
+        self.drop_dormant_where(turn, |dormant| dormant.user == *user);
         let of_user = |session: &Session| session.user == *user && session.user_seen < decision;
         let ended = self.live.sessions.iter().filter(|(_, session)| of_user(session));
         let ids: Vec<SessionId> = ended.map(|(id, _)| *id).collect();

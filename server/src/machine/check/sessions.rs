@@ -61,7 +61,8 @@ impl Check<'_> {
         for (ino, holders) in &live.nameless {
             for id in holders {
                 let has =
-                    live.sessions.get(id).is_some_and(|session| session.opens_any || session.opened.contains(ino));
+                    live.sessions.get(id).is_some_and(|session| session.opens_any || session.opened.contains(ino))
+                        || live.v2.courtesy.keeps_files_for(*id);
                 violations
                     .check(has, || format!("inode {} is kept for session {id}, which does not have it open", ino.0));
             }

@@ -1,6 +1,8 @@
 //! Locks: ranges as Linux has them, flock, waiting and waking, cancelling, deadlocks, and
 //! what becomes of them when a session ends.
 
+mod courtesy;
+
 use super::audit::audit;
 use super::*;
 use LockMode::{Exclusive, Shared};

@@ -1,0 +1,239 @@
+//! Keeps the locks and unlinked files of a silent client for its next session, from machine version 2.
+//!
+//! * The session still ends, and its locks block nobody. It leaves a *dormant* record for
+//!   [`Limits::quote_ms`](crate::limits::Limits::quote_ms), the time in which a successor can finish its work.
+//! * A successor reclaims a file's locks only if no other session has been granted a conflicting one. Such a file is
+//!   not delegated meanwhile, so every grant passes through here.
+//! * A session that is closed, revoked or ended by an epoch leaves nothing.
+
+use super::Machine;
+use super::rows::Turn;
+use super::session::Session;
+use super::shared::Shared;
+use crate::limits::limits;
+use proto::locks::{FileLocks, Held, MAX_HELD_ON_FILE};
+use proto::message::{Lock, Push, Refusal, UserName};
+use proto::{Ino, LogTime, NamespaceId, SessionId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+/// Dormant sessions per namespace. The oldest makes way.
+const MAX_DORMANT: usize = 256;
+/// Files per namespace whose last locker is known.
+const MAX_LAST_LOCKERS: usize = 256;
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Courtesy {
+    dormant: BTreeMap<SessionId, Dormant>,
+    /// What dormant sessions held when they ended.
+    locks: BTreeMap<Ino, Shared<FileLocks>>,
+    /// The session that was last granted a lock on a file, unless another has been delegated the file since. Its
+    /// successor can also reclaim locks that were granted under a delegation and never reached the log.
+    last_lockers: BTreeMap<Ino, SessionId>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Dormant {
+    pub user: UserName,
+    pub namespace: NamespaceId,
+    until: LogTime,
+    /// It is a holder in `Live::nameless`.
+    has_files: bool,
+}
+
+impl Courtesy {
+    pub fn is_empty(&self) -> bool {
+        self.dormant.is_empty() && self.locks.is_empty() && self.last_lockers.is_empty()
+    }
+
+    /// Only files use space, so locks alone do not keep log time moving.
+    pub fn needs_ticks(&self) -> bool {
+        self.dormant.values().any(|dormant| dormant.has_files)
+    }
+
+    pub fn keeps_files_for(&self, id: SessionId) -> bool {
+        self.dormant.get(&id).is_some_and(|dormant| dormant.has_files)
+    }
+
+    pub fn has_locks_on(&self, ino: Ino) -> bool {
+        self.locks.contains_key(&ino)
+    }
+
+    pub fn content_delegated(&mut self, ino: Ino, to: SessionId) {
+        if self.last_lockers.get(&ino).is_some_and(|locker| *locker != to) {
+            self.last_lockers.remove(&ino);
+        }
+    }
+
+    pub fn lock_granted(&mut self, ino: Ino, granted: &Held) {
+        let blockers = self.locks.get(&ino).into_iter().flat_map(|file| file.blockers(granted));
+        for loser in blockers.map(|held| held.session).collect::<BTreeSet<_>>() {
+            self.forget_locks(ino, loser);
+        }
+        if self.last_lockers.insert(ino, granted.session).is_none()
+            && self.last_lockers.range(inodes_of(ino.namespace())).count() > MAX_LAST_LOCKERS
+        {
+            self.last_lockers.retain(|other, _| *other == ino || other.namespace() != ino.namespace());
+        }
+    }
+
+    fn forget_locks(&mut self, ino: Ino, id: SessionId) {
+        if let Some(file) = self.locks.get_mut(&ino).filter(|file| file.held_by(id) > 0) {
+            file.forget(id);
+            if file.is_empty() {
+                self.locks.remove(&ino);
+            }
+        }
+    }
+
+    /// Whether no other session can have held a conflicting lock since one of `lineage` took these.
+    fn allows(&self, ino: Ino, locks: &[Lock], lineage: &[SessionId]) -> bool {
+        lineage.iter().filter(|id| self.dormant.contains_key(id)).any(|id| {
+            self.last_lockers.get(&ino) == Some(id) || self.locks.get(&ino).is_some_and(|file| covers(file, *id, locks))
+        })
+    }
+}
+
+impl Machine {
+    /// Ends a session that has been silent for too long.
+    pub(super) fn expire_session(&mut self, turn: &mut Turn, id: SessionId) {
+        let deleted = self.live.sessions[&id].deleted_while_silent();
+        let files = self.nameless_of(id).into_iter().filter(|ino| !deleted.contains(ino)).collect();
+        self.suspend_session(turn, id, files);
+    }
+
+    /// Ends a live session, and keeps its locks and these unlinked files for a successor.
+    pub(super) fn suspend_session(&mut self, turn: &mut Turn, id: SessionId, files: Vec<Ino>) {
+        let (session, locks) = (&self.live.sessions[&id], self.locks_of(id));
+        let (namespace, courtesy) = (session.namespace, &mut self.live.v2.courtesy);
+        let is_last_locker = courtesy.last_lockers.range(inodes_of(namespace)).any(|(_, locker)| *locker == id);
+        let has_nothing = files.is_empty() && locks.is_empty() && !is_last_locker;
+        if self.live.version < 2 || session.delegations.ends.is_some() || has_nothing {
+            return self.end_session(turn, id);
+        }
+        let until = self.live.now.plus_ms(limits().quote_ms);
+        let dormant = Dormant { user: session.user.clone(), namespace, until, has_files: !files.is_empty() };
+        courtesy.dormant.insert(id, dormant);
+        // Before the end, which grants the locks to those who wait for them.
+        for (ino, held) in locks {
+            courtesy.locks.entry(ino).or_insert_with(|| Shared::new(FileLocks::default())).take(held);
+        }
+        // The end would free these.
+        let kept: Vec<_> = files.iter().filter_map(|ino| self.live.nameless.remove_entry(ino)).collect();
+        self.end_session(turn, id);
+        self.live.nameless.extend(kept);
+
+        let peers = self.dormant_where(|dormant| dormant.namespace == namespace);
+        if peers.len() > MAX_DORMANT
+            && let Some(oldest) = peers.into_iter().min_by_key(|id| self.live.v2.courtesy.dormant[id].until)
+        {
+            self.drop_dormant(turn, oldest);
+        }
+    }
+
+    /// Passes a dormant session's unlinked files to its successor, and returns them.
+    pub(super) fn inherit_dormant_files(&mut self, turn: &mut Turn, from: SessionId, to: SessionId) -> Vec<Ino> {
+        if !self.live.v2.courtesy.keeps_files_for(from) {
+            return Vec::new();
+        }
+        let files = self.nameless_of(from);
+        self.hand_on_nameless(from, to);
+        self.close_dormant_files(turn, from);
+        files
+    }
+
+    /// Executes [`Extension::Reclaim`](proto::message::Extension::Reclaim).
+    pub(super) fn reclaim(&mut self, turn: &mut Turn, files: &[(Ino, Vec<Lock>)]) -> Result<Vec<Ino>, Refusal> {
+        if files.iter().map(|(_, locks)| locks.len().max(1)).sum::<usize>() > MAX_HELD_ON_FILE {
+            return Err(Refusal::NoLocks);
+        }
+        let (id, namespace) = (turn.by, turn.namespace);
+        let lineage = self.live.sessions[&id].lineage.clone();
+        let mut reclaimed = Vec::new();
+        for (ino, locks) in files.iter().filter(|(ino, _)| ino.namespace() == namespace) {
+            let is_repeat = self.live.locks.get(ino).is_some_and(|file| covers(file, id, locks));
+            let courtesy = &mut self.live.v2.courtesy;
+            let is_allowed = courtesy.allows(*ino, locks, &lineage);
+            for predecessor in &lineage {
+                courtesy.forget_locks(*ino, *predecessor);
+            }
+            if is_repeat || is_allowed && turn.exists(*ino) && self.lock_all(*ino, id, locks) {
+                reclaimed.push(*ino);
+            }
+        }
+        Ok(reclaimed)
+    }
+
+    pub(super) fn expire_dormant(&mut self, turn: &mut Turn) {
+        let now = self.live.now;
+        self.drop_dormant_where(turn, |dormant| now >= dormant.until);
+    }
+
+    pub(super) fn drop_dormant_where(&mut self, turn: &mut Turn, selects: impl Fn(&Dormant) -> bool) {
+        for id in self.dormant_where(selects) {
+            self.drop_dormant(turn, id);
+        }
+    }
+
+    pub(super) fn drop_dormant(&mut self, turn: &mut Turn, id: SessionId) {
+        self.close_dormant_files(turn, id);
+        let courtesy = &mut self.live.v2.courtesy;
+        let Some(dormant) = courtesy.dormant.remove(&id) else { return };
+        let locked: Vec<Ino> = courtesy.locks.range(inodes_of(dormant.namespace)).map(|(ino, _)| *ino).collect();
+        for ino in locked {
+            courtesy.forget_locks(ino, id);
+        }
+    }
+
+    /// Frees unlinked files because other clients need the space. Locks stay.
+    pub(super) fn free_dormant_files(&mut self, turn: &mut Turn, selects: impl Fn(&Dormant) -> bool) {
+        for id in self.dormant_where(selects) {
+            self.close_dormant_files(turn, id);
+        }
+    }
+
+    fn close_dormant_files(&mut self, turn: &mut Turn, id: SessionId) {
+        if let Some(dormant) = self.live.v2.courtesy.dormant.get_mut(&id).filter(|dormant| dormant.has_files) {
+            (dormant.has_files, turn.namespace) = (false, dormant.namespace);
+            self.closed_all(turn, id);
+            turn.settle();
+        }
+    }
+
+    fn dormant_where(&self, selects: impl Fn(&Dormant) -> bool) -> Vec<SessionId> {
+        self.live.v2.courtesy.dormant.iter().filter(|(_, dormant)| selects(dormant)).map(|(id, _)| *id).collect()
+    }
+
+    fn nameless_of(&self, id: SessionId) -> Vec<Ino> {
+        self.live.nameless.iter().filter(|(_, holders)| holders.contains(&id)).map(|(ino, _)| *ino).collect()
+    }
+}
+
+impl Session {
+    /// Files that others have deleted without this session's noticing. It has probably closed them long ago.
+    fn deleted_while_silent(&self) -> BTreeSet<Ino> {
+        let deleted = self.pending.values().filter_map(|pending| match pending.body.push {
+            Push::LastNameGone(ino) if pending.body.at != self.opened_answer.at => Some(ino),
+            _ => None,
+        });
+        deleted.collect()
+    }
+}
+
+/// Whether a session holds at least these locks.
+fn covers(file: &FileLocks, id: SessionId, locks: &[Lock]) -> bool {
+    locks.iter().all(|lock| {
+        file.held().iter().any(|held| {
+            let Lock { range, mode, .. } = held.lock;
+            range.start <= lock.range.start
+                && lock.range.end <= range.end
+                && mode >= lock.mode
+                && held.is_of(id, lock.owner)
+        })
+    })
+}
+
+fn inodes_of(namespace: NamespaceId) -> RangeInclusive<Ino> {
+    Ino::new(namespace, 0)..=Ino::new(namespace, (1 << Ino::COUNTER_BITS) - 1)
+}
