@@ -3,6 +3,7 @@
 
 mod durability;
 mod lost;
+mod outage;
 mod own;
 mod planted;
 

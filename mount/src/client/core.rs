@@ -26,6 +26,7 @@ mod ordered;
 mod parked;
 mod pushes;
 mod recall;
+mod reclaim;
 mod replace;
 mod retained;
 mod stored;
@@ -58,6 +59,7 @@ use proto::planted::{Bug, planted};
 use proto::seal::SealError;
 use proto::{Epoch, Position, PushNo, RequestNo, SessionId, Time};
 use pushes::Pushes;
+use reclaim::HeldLocks;
 use retained::Retained;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -140,7 +142,7 @@ pub(crate) struct Entry<W> {
     pub payload: Bytes,
     pub time: Time,
     pub journaled: Option<Journaled>,
-    /// Means nothing, or harm, in another session than this one: what is written under a lock.
+    /// For what is written under a lock: valid only in this session, or in one that has reclaimed the lock from it.
     pub only_in: Option<SessionId>,
     /// Whoever asked has been answered already, under a delegation.
     pub answered: bool,
@@ -285,6 +287,7 @@ pub(crate) struct Core<W> {
     delegated: Delegated,
     again: Again,
     kernel: KernelForgets,
+    locks: HeldLocks,
     flight: Flights<W>,
     /// Whose numbers `flight` has.
     flight_session: Option<SessionId>,
@@ -345,6 +348,7 @@ impl<W: Waiter> Core<W> {
             delegated: Delegated::new(delegable),
             again: Again::new(!predecessors.is_empty()),
             kernel: KernelForgets::default(),
+            locks: HeldLocks::default(),
             phase: Phase::Login,
             session: None,
             limits: SessionLimits { window: 1, quote_ms: 0 },
@@ -396,6 +400,7 @@ impl<W: Waiter> Core<W> {
         } else {
             self.last_submit_ms = now_ms;
             self.may_have_asked |= entry.may_be_parked();
+            self.note_lock_request(&entry);
             self.line_up(entry);
             self.pump(now_ms, out);
         }
@@ -483,6 +488,7 @@ impl<W: Waiter> Core<W> {
             self.wake_at(deadline_ms);
         }
         match answer.result {
+            _ if flight.entry.is_reclaim() => self.reclaimed(now_ms, &flight.entry, &answer, &payload, out),
             Ok(Outcome::Waiting) => self.park(number, flight.entry),
             Err(Refusal::Again) => self.ask_again(flight.entry, out),
             _ => self.finish_in_order(now_ms, number, flight.entry, (answer, payload), out),
@@ -674,9 +680,9 @@ impl<W: Waiter> Core<W> {
         } else {
             self.delegated.pass_over(last, &answer.delegated);
         }
-        let session = self.session();
         for ((number, entry), result) in (0..).zip(entry.apart()).zip(results) {
             let order = entry.order;
+            let session = self.note_lock_reply(&entry, result.is_ok());
             // Of a request that had to wait, nobody has said where it stands.
             let stands = (at.effect() == 0).then(|| at.of_change(number));
             let at = Position { index: at.index + u32::from(number), ..at };

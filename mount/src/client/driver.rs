@@ -14,6 +14,7 @@ mod durability;
 mod group;
 mod inbox;
 mod inodes;
+mod outage;
 mod reserve;
 mod submit;
 

@@ -4,8 +4,8 @@
 //! * Locks on a delegated file complete locally. A recall waits one lease period at most, so a lock whose request
 //!   cannot be sent at once waits for the server instead.
 //! * A lock call returns only after stale pages have left the kernel's cache.
-//! * A write under a lock is valid only in the lock's session. If that session ends, the data is saved as a conflict,
-//!   and the handles that held the lock fail.
+//! * A write under a lock is valid only while the lock is. If a new session cannot reclaim the lock, the data is saved
+//!   as a conflict, and the handles that held the lock fail.
 //! * An abandoned request finishes in the background. Later lock calls on the file wait for it.
 
 mod loss;
@@ -140,7 +140,7 @@ impl Locks {
         // A close releases its locks in the background.
         handle.file().locks().wait_idle(patience).await?;
         let (ino, lock) = (handle.ino(), call.lock(mode));
-        if let Some(session) = self.context.client().sends_in()
+        if let Some(session) = self.context.client().lock_session(ino)
             && self.context.promises().is_delegated(&Promise::Content(ino))
             && let Some(holder) = handle.file().locks().with_owners(|owners| owners.holder(&Held { session, lock }))
         {
@@ -175,7 +175,8 @@ impl Locks {
         handle.file().locks().with_owners(|owners| {
             let op = LockOp::Lock { ino, lock, wait: false };
             let done = self.meta.lock_locally(ino, op, self.loss_handler(ino), |version| {
-                let session = self.context.client().sends_in().filter(|_| self.context.client().sends_at_once())?;
+                let session =
+                    self.context.client().lock_session(ino).filter(|_| self.context.client().sends_at_once())?;
                 match owners.find(&Held { session, lock }) {
                     Here::Free => {}
                     Here::Taken if !wait => return Some(Err(Refusal::WouldBlock)),
@@ -272,7 +273,7 @@ impl Locks {
 
     /// Whether a lock's end is answered for here.
     fn unlock_here(self: &Arc<Self>, ino: Ino, op: LockOp) -> bool {
-        let decide = |_| Some(Ok((self.context.client().sends_in()?, ())));
+        let decide = |_| Some(Ok((self.context.client().lock_session(ino)?, ())));
         let done = self.meta.lock_locally(ino, op, self.loss_handler(ino), decide);
         matches!(done, Some(Ok(_)))
     }

@@ -1,6 +1,6 @@
 //! A simulated cluster with one server that a test drives step by step, for faults that need an exact order.
 
-use super::bus::{Bus, Net};
+use super::bus::{Bus, Net, SimLog};
 use super::cluster::{BEGINNING_MS, client_clock, client_config, fs_config, patience, runtime};
 use super::disk::SimDisk;
 use super::plan::{Lost, Plan, What};
@@ -32,6 +32,23 @@ pub struct Script {
 pub struct Mount {
     pub fs: Fs,
     node: Node,
+    log: Arc<SimLog>,
+}
+
+impl Mount {
+    /// Cuts the mount's connection for a time from now on.
+    pub fn disconnect(&self, time: Duration) {
+        self.log.mute_for(time.as_micros() as u64);
+        self.log.deaf_for(time.as_micros() as u64, true);
+    }
+
+    /// Suspends the mount's machine, and returns when it wakes.
+    pub async fn suspend(&self, time: Duration) {
+        self.disconnect(time);
+        self.node.pause();
+        tokio::time::sleep(time).await;
+        self.node.resume();
+    }
 }
 
 /// A copy of the server's disk.
@@ -72,13 +89,13 @@ impl Script {
         let node = Node::new();
         let log = Arc::new(self.bus.log(&format!("client{number}"), node.clone()));
         let clock = client_clock(&self.bus, number, Arc::default());
-        let mut config = client_config(log, &self.template.credential, clock, Some(&self.journal_dir(number)));
+        let mut config = client_config(log.clone(), &self.template.credential, clock, Some(&self.journal_dir(number)));
         configure(&mut config);
         let mounting = node.spawn(&tokio::runtime::Handle::current(), async {
             let client = Client::connect(config).await.expect("logs in");
             Fs::open_root(client, fs_config(), Path::new("/"), &patience()).await.expect("opens the root")
         });
-        Mount { fs: mounting.await.expect("mounts"), node }
+        Mount { fs: mounting.await.expect("mounts"), node, log }
     }
 
     pub fn journal_dir(&self, number: u32) -> PathBuf {

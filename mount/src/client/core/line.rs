@@ -60,6 +60,7 @@ impl<W: Waiter> Core<W> {
             return;
         }
         while matches!(self.phase, Phase::Live)
+            && !self.is_reclaiming()
             && !self.gathers(now_ms)
             && !self.holds_again()
             && !self.waits_for_disk()
@@ -74,7 +75,7 @@ impl<W: Waiter> Core<W> {
             // Sending it would only delay others.
             if entry.is_moot() {
                 out.push(Action::Done { entry, result: Err(CallError::Interrupted) });
-            } else if entry.only_in.is_some_and(|only| self.session() != Some(only)) {
+            } else if self.has_lost_lock(&entry) {
                 out.push(Action::Done { entry, result: Err(CallError::SessionLost) });
             } else {
                 self.number(now_ms, entry, out);

@@ -55,6 +55,7 @@ impl<W: Waiter> Core<W> {
                 self.has_lived(session);
             }
             self.predecessors.push(session);
+            self.locks.session_ended();
             // The first ones are what matters: requests were numbered in them.
             if self.predecessors.len() > Open::MAX_PREDECESSORS {
                 self.predecessors.remove(Open::MAX_PREDECESSORS - 1);
@@ -86,14 +87,14 @@ impl<W: Waiter> Core<W> {
         let unfinished: BTreeMap<RequestNo, Entry<W>> = flight.chain(parked).collect();
         for (number, entry) in unfinished {
             match results.remove(&number) {
-                _ if is_upkeep(&entry.op) => {}
-                // A lock went with the session; what was written under one may come too late.
+                _ if is_upkeep(&entry.op) || entry.is_reclaim() => {}
+                // The reclaim decides which locks the new session holds.
                 _ if matches!(entry.op, Op::Lock(_)) => {
                     out.push(Action::Done { entry, result: Err(CallError::SessionLost) });
                 }
-                Some(answer) if answer.is_void() => match entry.only_in {
-                    None => again.push(entry),
-                    Some(_) => out.push(Action::Done { entry, result: Err(CallError::SessionLost) }),
+                Some(answer) if answer.is_void() => match self.has_lost_lock(&entry) {
+                    false => again.push(entry),
+                    true => out.push(Action::Done { entry, result: Err(CallError::SessionLost) }),
                 },
                 // Its grants are of a session that is over.
                 Some(answer) if number <= last => {
@@ -110,7 +111,7 @@ impl<W: Waiter> Core<W> {
                     let lost = |entry| Action::Done { entry, result: Err(CallError::SessionLost) };
                     out.extend(entry.apart().map(lost));
                 }
-                _ if entry.only_in.is_some() => {
+                _ if self.has_lost_lock(&entry) => {
                     out.push(Action::Done { entry, result: Err(CallError::SessionLost) });
                 }
                 _ => again.push(entry),
@@ -148,6 +149,7 @@ impl<W: Waiter> Core<W> {
         self.promises.drop_all(self.seen);
         self.wake_at(now_ms + RENEW_ACTIVE_MS);
         out.push(Action::Opened { ended, limited });
+        self.begin_reclaim(now_ms, out);
         self.pump(now_ms, out);
     }
 }

@@ -1,4 +1,4 @@
-//! Detects locks that ended with their session, and fails the handles that held them.
+//! Detects locks that a new session could not reclaim, and fails the handles that held them.
 
 use super::Locks;
 use crate::client::CallError;
@@ -28,10 +28,10 @@ impl Locks {
         Ok(locked_in)
     }
 
-    /// Locks of a session that is over are lost. Everything written under them leaves, to be set aside.
+    /// Locks that were not reclaimed are lost. Everything written under them leaves, to be set aside.
     pub fn find_lost_locks(self: &Arc<Self>, file: &Arc<File>) {
         if file.locks().session().is_some() {
-            self.lose_locks(file, self.context.client().sends_in());
+            self.lose_locks(file, self.context.client().lock_session(file.ino()));
         }
     }
 
@@ -52,7 +52,7 @@ impl Locks {
         // Whoever submits it may be the first to hear, and holds what is needed for this.
         let is_over = matches!(error, CallError::SessionLost);
         proto::task::spawn_on(self.context.runtime(), async move {
-            let session = is_over.then(|| locks.context.client().sends_in()).flatten();
+            let session = is_over.then(|| locks.context.client().lock_session(file.ino())).flatten();
             locks.lose_locks(&file, session);
         });
     }
@@ -64,7 +64,7 @@ impl Locks {
             return;
         }
         // Where the session goes on, the server has those of them that were not refused.
-        let living = self.context.client().sends_in();
+        let living = self.context.client().lock_session(file.ino());
         let had: Vec<LockOwner> =
             lost.iter().filter(|lost| Some(lost.session) == living).map(|lost| lost.owner).collect();
         for lost in lost {
@@ -85,8 +85,8 @@ impl Locks {
                 ino,
                 pid,
                 path,
-                "a file lock was lost because its session ended; the process gets EIO until it reopens the file, \
-                 and its unacknowledged writes are saved as conflicts"
+                "a file lock was lost while this mount was disconnected; the process gets EIO until it reopens the \
+                 file, and its unacknowledged writes are saved as conflicts"
             );
         };
         proto::task::spawn_on(runtime, async move {

@@ -34,10 +34,10 @@ impl Fs {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());
         loop {
+            // Read first: a reclaim that fails after the check must not count as a confirmation.
+            let is_sure = handle.file().locks().session().is_none() || volume.client().are_locks_confirmed();
             volume.locks().check_locks(&handle)?;
-            if handle.file().locks().session().is_none()
-                || volume.context().promises().count(proto::clock::monotonic_ms())
-            {
+            if is_sure {
                 return Ok(data);
             }
             volume.context().view(View::Getattr { ino: handle.ino() }, patience).await?;
