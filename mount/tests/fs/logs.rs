@@ -1,6 +1,6 @@
 //! Logs that are not always as they should be.
 
-use proto::frame::{Kind, frames};
+use proto::frame::{Kind, frames, join};
 use proto::log::altered::Altered;
 use proto::log::{Log, LogError, Topic};
 use std::sync::Arc;
@@ -66,13 +66,15 @@ impl Losing {
     pub fn log(self: &Arc<Self>, log: Arc<dyn Log>) -> Arc<dyn Log> {
         let losing = Arc::clone(self);
         Arc::new(Altered::new(log).appends(move |log, of, partition, value| {
-            let is_answer =
-                || frames(value.clone()).is_ok_and(|all| all.iter().all(|one| one.header().kind == Kind::Answer));
-            if of == Topic::Replies && losing.loses.load(Ordering::SeqCst) && is_answer() {
-                losing.lost.fetch_add(1, Ordering::SeqCst);
-                return Box::pin(async { Ok(0) });
+            if of != Topic::Replies || !losing.loses.load(Ordering::SeqCst) {
+                return log.append(of, partition, value);
             }
-            log.append(of, partition, value)
+            // A busy server puts answers and pushes into one record.
+            let all = frames(value).expect("the server writes whole frames");
+            let others = all.iter().filter(|frame| frame.header().kind != Kind::Answer);
+            let kept: Vec<_> = others.map(|frame| frame.record().clone()).collect();
+            losing.lost.fetch_add(all.len() - kept.len(), Ordering::SeqCst);
+            if kept.is_empty() { Box::pin(async { Ok(0) }) } else { log.append(of, partition, join(&kept)) }
         }))
     }
 }
