@@ -1,7 +1,7 @@
 //! The fuzz targets. That of the journal is with the journal's tests.
 
 use super::{Choices, run};
-use crate::sys::options::{ExtraOptions, MountOptions};
+use crate::sys::options::{ExtraOptions, MountOptions, Source};
 use bytes::Bytes;
 use proto::frame::{self, Kind};
 use proto::log::Topic;
@@ -96,6 +96,10 @@ fn mount_options() {
     let names: Vec<&str> = options.filter_map(|option| option.split('=').next()).filter(|n| !n.is_empty()).collect();
     assert!(names.contains(&"timeout"), "{names:?}");
     run("mount options", |choices| {
+        let source = choices.mutate(b"alice@kafka1:9092,[::1]:9093");
+        if let Err(error) = Source::parse(OsStr::from_bytes(&source)) {
+            assert!(!error.to_string().contains(char::is_control), "{error:?}");
+        }
         let sample: Vec<String> =
             (0..=choices.below(3)).map(|_| [choices.pick(&names), choices.pick(&VALUES)].concat()).collect();
         let input = choices.mutate(sample.join(",").as_bytes());
@@ -106,7 +110,10 @@ fn mount_options() {
                 .map(|()| options.of_daemon())
         };
         let (strict, sloppy) = (parse(false), parse(true));
-        assert!(strict.is_err() || strict == sloppy);
+        match &strict {
+            Ok(options) => assert_eq!(sloppy.ok().as_ref(), Some(options)),
+            Err(error) => assert!(!error.to_string().contains(char::is_control), "{error:?}"),
+        }
         strict.is_ok()
     });
 }

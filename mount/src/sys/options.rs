@@ -19,6 +19,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use proto::config::{parse_duration, parse_size};
+use proto::print::escape_controls;
 
 use super::mountinfo::MountEntry;
 
@@ -102,19 +103,19 @@ pub struct MountOptions {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OptionError {
     /// Not one of ours.
-    #[error("unknown mount option `{0}`; valid options: {KNOWN}")]
+    #[error("unknown mount option `{}`; valid options: {KNOWN}", escape_controls(.0))]
     Unknown(String),
     /// `timeout` without `=VALUE`.
     #[error("mount option `{name}` needs a value: {name}={allowed}")]
     NeedsValue { name: &'static str, allowed: &'static str },
     /// `ro=1`.
-    #[error("mount option `{name}` takes no value, but got `{value}`; write just `{name}`")]
+    #[error("mount option `{name}` takes no value, but got `{}`; write just `{name}`", escape_controls(.value))]
     TakesNoValue { name: &'static str, value: String },
     /// A value that is no such thing, or outside the bounds.
-    #[error("mount option `{name}={value}` is invalid; expected {allowed}")]
+    #[error("mount option `{name}={}` is invalid; expected {allowed}", escape_controls(.value))]
     BadValue { name: &'static str, value: String, allowed: &'static str },
     /// `"` without its partner.
-    #[error("mount options `{0}` have an unmatched double quote")]
+    #[error("mount options `{}` have an unmatched double quote", escape_controls(.0))]
     Quote(String),
 }
 
@@ -429,7 +430,7 @@ impl Source {
     /// Parses a source as `kfs-mount`, `mount.kfs` and fstab give it.
     pub fn parse(source: &OsStr) -> Result<Self, SourceError> {
         let bytes = source.as_bytes();
-        let source_text = source.to_string_lossy().into_owned();
+        let source_text = escape_controls(&source.to_string_lossy());
         let (head, path) = bytes.split_at(bytes.iter().position(|b| *b == b'/').unwrap_or(bytes.len()));
         let head = std::str::from_utf8(head).map_err(|_| SourceError::NotText { source_text: source_text.clone() })?;
         let (user, hosts) = match head.rsplit_once('@') {
@@ -448,8 +449,8 @@ impl Source {
 
 fn check_broker(broker: &str, source_text: &str) -> Result<String, SourceError> {
     let source_text = source_text.to_owned();
-    let bad_host = || SourceError::BadHost { source_text: source_text.clone(), broker: broker.to_owned() };
-    let no_port = || SourceError::NoPort { source_text: source_text.clone(), broker: broker.to_owned() };
+    let bad_host = || SourceError::BadHost { source_text: source_text.clone(), broker: escape_controls(broker) };
+    let no_port = || SourceError::NoPort { source_text: source_text.clone(), broker: escape_controls(broker) };
     let port = if let Some(rest) = broker.strip_prefix('[') {
         let (address, rest) = rest.split_once(']').ok_or_else(bad_host)?;
         // A zone (fe80::1%eth0) is for the resolver to judge.
@@ -466,7 +467,7 @@ fn check_broker(broker: &str, source_text: &str) -> Result<String, SourceError> 
     };
     match decimal(port.as_bytes()) {
         Some(1..=65535) => Ok(broker.to_owned()),
-        _ => Err(SourceError::BadPort { source_text, port: port.to_owned() }),
+        _ => Err(SourceError::BadPort { source_text, port: escape_controls(port) }),
     }
 }
 
