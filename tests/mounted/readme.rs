@@ -12,8 +12,9 @@ const HEADING: &str = "## Set up on your Kafka\n";
 const BROKER: &str = "kafka1:9092";
 
 /// Hides the system directories that the commands write to, and stops the background server at the end.
+/// `df` shows the quota only on a disk that is larger.
 const PROLOGUE: &str = r#"
-for dir in /var/lib /mnt /run; do mount -n -t tmpfs -o mode=755 tmpfs "$dir"; done
+for dir in /var/lib /mnt /run; do mount -n -t tmpfs -o mode=755,size=200g tmpfs "$dir"; done
 trap 'umount -l /mnt/files 2>/dev/null || true; kill $!; wait' EXIT
 "#;
 
