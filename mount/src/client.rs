@@ -8,6 +8,7 @@
 //!   keeps what a crash must not lose.
 //! * No cache of names, attributes or content is here: that is `fs`.
 
+mod account;
 mod coming;
 pub(crate) mod core;
 mod driver;
@@ -15,6 +16,7 @@ mod extension;
 mod journal;
 mod keys;
 mod login;
+mod membership;
 mod patience;
 mod promises;
 mod queue;
@@ -26,6 +28,7 @@ mod transfer;
 mod trouble;
 mod window;
 
+pub use account::AccountError;
 pub use core::Trips;
 pub use driver::{First, Submitted};
 pub use extension::ExtensionError;
@@ -208,7 +211,7 @@ pub type Forgetter = Box<dyn Fn(Forget, Box<dyn FnOnce() + Send>) + Send + Sync>
 /// Why there is no client.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    #[error("cannot log in as {user}: wrong user name or password")]
+    #[error("cannot log in as {user}: wrong user name or password, or a revoked device")]
     WrongLogin { user: UserName },
     #[error("{user} was removed and added again, so this mount's keys are invalid; mount again")]
     AnotherUser { user: UserName },

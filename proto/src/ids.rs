@@ -128,6 +128,12 @@ pub struct NamespaceId(pub u32);
 
 impl NamespaceId {
     pub const MAX: NamespaceId = NamespaceId((1 << (63 - Ino::COUNTER_BITS)) - 1);
+    /// Users' home namespaces have the numbers below this one.
+    pub const FIRST_SHARE: NamespaceId = NamespaceId(1 << 22);
+
+    pub fn is_share(self) -> bool {
+        (NamespaceId::FIRST_SHARE..=NamespaceId::MAX).contains(&self)
+    }
 }
 
 /// An inode number: unique over all namespaces and never reused. The upper bits

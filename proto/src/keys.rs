@@ -14,11 +14,13 @@
 
 mod cluster;
 mod file;
+mod share;
 mod user;
 
 pub use cluster::{ClusterId, ClusterKey};
 pub use file::KeyFileError;
 pub(crate) use file::{SecretFile, encode};
+pub use share::ShareSecret;
 pub use user::{ExportKey, KeyError, KeyPair, NamespaceKey, PublicKey};
 
 use crate::seal::{Key, derive_key};

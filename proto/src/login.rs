@@ -10,9 +10,11 @@
 //! User names come here as plain strings; who may be a user is not this file's business.
 
 mod device;
+mod registration;
 
 pub use crate::credential::{CredentialId, Suite};
 pub use device::{DeviceCredential, DeviceSecret};
+pub use registration::Registration;
 
 use crate::credential::bound_identity;
 use crate::ids::{LogTime, SessionId};
@@ -20,8 +22,8 @@ use crate::keys::{ClusterKey, ExportKey, SessionSecret};
 use crate::random::Source;
 use crate::seal::{Key, derive_key, hash_of, open_blob_of, seal_blob_of};
 use opaque_ke::{
-    ClientLoginFinishParameters, ClientRegistration, ClientRegistrationFinishParameters, CredentialFinalization,
-    CredentialRequest, CredentialResponse, Identifiers, ServerLogin, ServerLoginParameters, ServerRegistration,
+    ClientLoginFinishParameters, CredentialFinalization, CredentialRequest, CredentialResponse, Identifiers,
+    ServerLogin, ServerLoginParameters, ServerRegistration,
 };
 use serde::{Deserialize, Serialize};
 
@@ -75,18 +77,8 @@ pub fn register(
     credential: &CredentialId,
     password: &[u8],
 ) -> Result<Registered, LoginError> {
-    check_password(password)?;
-    let identity = bound_identity(user, credential);
-    let failed = |_| LoginError::Malformed("registration");
-    let client = ClientRegistration::<Suite>::start(&mut Source, password).map_err(failed)?;
-    let server = ServerRegistration::<Suite>::start(cluster.opaque(), client.message, &identity).map_err(failed)?;
-    let stretching = credential.stretching();
-    let parameters = ClientRegistrationFinishParameters::new(identifiers(&identity), Some(&stretching));
-    let done = client.state.finish(&mut Source, password, server.message, parameters).map_err(failed)?;
-    Ok(Registered {
-        record: ServerRegistration::finish(done.message).serialize().to_vec(),
-        export_key: ExportKey::from_opaque(done.export_key.into()),
-    })
+    let (client, message) = Registration::start(password)?;
+    client.finish(password, &Registration::respond(cluster, user, credential, &message)?, user, credential)
 }
 
 /// The client's side between its two steps.

@@ -4,6 +4,7 @@
 //! Requests come in four families, [`View`], [`Download`], [`Upload`] and
 //! [`Delete`]; beside them [`LockOp`], around them [`SessionOp`], [`ServerRecord`] and [`Admin`].
 
+mod account;
 mod acl;
 mod admin;
 mod answer;
@@ -20,10 +21,12 @@ mod refusal;
 mod rules;
 mod server;
 mod session;
+mod share;
 mod snapshot;
 mod upload;
 mod view;
 
+pub use account::{AccountRefusal, AccountRequest, AccountResponse, CredentialChange, Device, ShareLogin};
 pub use acl::{Acl, AclKind, Rights};
 pub use admin::{
     Admin, AdminAnswer, AdminOutcome, AdminRequest, NewCredential, NewUser, SealedNamespaceKey, ServerInfo, UserInfo,
@@ -42,6 +45,7 @@ pub use quota::{Each, Quota, Resource, Usage};
 pub use refusal::Refusal;
 pub use server::{Activity, DiskRoom, Heartbeat, Progress, ServerBody, ServerRecord};
 pub use session::{Ended, Open, SessionOp};
+pub use share::{Member, Role, ShareInfo, UserKey};
 pub use snapshot::{Held, Piece as PullPiece, Pull, Pulled, Row, Stored};
 pub use upload::{
     Access, AttrChange, FallocateHow, NewInode, Piece, Range, RenameHow, Source, Upload, WriteAt, XattrHow,

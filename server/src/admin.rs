@@ -7,6 +7,7 @@
 #![allow(clippy::disallowed_methods)] // Waits are bounded here, and ids drawn.
 
 pub(crate) mod account_list;
+mod devices;
 mod namespaces;
 mod quota;
 pub mod servers;
@@ -21,6 +22,7 @@ use proto::log::{Log, LogError, Start, Tail, Topic};
 use proto::message::{self, AdminAnswer, AdminOutcome, AdminRequest, Refusal, ServerRecord};
 use proto::seal::{Context, Direction, SealError, open, random};
 use proto::{Epoch, IncarnationId, ServerId};
+use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -163,7 +165,17 @@ impl Admin {
         until: Instant,
     ) -> Result<Option<AdminAnswer>, AdminError> {
         let request = AdminRequest { replies_partition: self.replies_partition, admin };
-        let Sent { number, record, appended } = self.own.append(partition, ServerRecord::Admin(request));
+        let sent = self.own.append(partition, ServerRecord::Admin(request));
+        self.reply_to(sent, asked, until).await
+    }
+
+    /// Waits for a reply as [`Admin::send`] does.
+    async fn reply_to<T: DeserializeOwned>(
+        &mut self,
+        Sent { number, record, appended }: Sent,
+        asked: &mut Vec<(u64, [u8; 32])>,
+        until: Instant,
+    ) -> Result<Option<T>, AdminError> {
         match appended.await {
             // It may stand in the log all the same: only an answer tells.
             Err(error @ LogError::NotAppended { .. }) => tracing::warn!("{error}"),
@@ -182,7 +194,7 @@ impl Admin {
                 partition: self.replies_partition,
                 answers: Some(*request),
             };
-            if let Ok(answer) = open::<AdminAnswer>(&self.cluster.admin_key(), &frame, &context) {
+            if let Ok(answer) = open::<T>(&self.cluster.admin_key(), &frame, &context) {
                 return Ok(Some(answer.body));
             }
         }

@@ -6,12 +6,15 @@
 
 mod accounts;
 mod check;
+#[doc(hidden)]
+pub mod devices;
 mod doctor;
 mod layout;
 mod log;
 #[doc(hidden)]
 pub mod manuals;
 mod quota;
+mod remove;
 mod servers;
 mod topic_guard;
 mod topics;
@@ -185,6 +188,18 @@ enum User {
     Remove {
         /// The user's name.
         name: String,
+        /// Do not ask for confirmation on a terminal.
+        #[arg(short, long)]
+        yes: bool,
+        #[command(flatten)]
+        cluster: Cluster,
+    },
+    /// List a user's devices, or revoke one.
+    Devices {
+        /// The user's name.
+        name: String,
+        #[command(flatten)]
+        args: devices::DeviceArgs,
         #[command(flatten)]
         cluster: Cluster,
     },
@@ -481,12 +496,8 @@ fn users(user: User) -> anyhow::Result<()> {
             outln!("changed the password of {name}; the user's sessions and earlier device credentials are revoked")?;
             tell_credential(credential.as_deref())
         }
-        User::Remove { name, cluster } => {
-            let name = UserName::new(&name)?;
-            connected(&cluster.setting()?, async |mut admin| Ok(admin.user_remove(&name).await?))?;
-            outln!("removed the user {name}; a new user of that name begins with no files")?;
-            Ok(())
-        }
+        User::Remove { name, yes, cluster } => remove::run(&name, yes, &cluster),
+        User::Devices { name, args, cluster } => devices::run(&name, &args, &cluster),
         User::List { cluster } => {
             let (users, usages) = connected(&cluster.setting()?, async |mut admin| {
                 let users = admin.user_list().await?;
@@ -613,7 +624,8 @@ fn new_device(name: &UserName, brokers: &str) -> DeviceCredential {
 }
 
 /// A password from a file's first line, or asked for twice on the terminal.
-fn read_password(file: Option<&Path>, prompt: &str) -> anyhow::Result<Zeroizing<Vec<u8>>> {
+#[doc(hidden)]
+pub fn read_password(file: Option<&Path>, prompt: &str) -> anyhow::Result<Zeroizing<Vec<u8>>> {
     let password = match file {
         Some(file) => {
             let line = text::open_or_stdin(file).and_then(text::read_password_line);

@@ -16,6 +16,7 @@ mod slots;
 
 use crate::health::Health;
 use crate::live::Live;
+use crate::login::share_of;
 use crate::machine::effect::Peer;
 use crate::packs::{PackError, Packs};
 use crate::run::{Ask, Asker, Sessions};
@@ -137,9 +138,10 @@ pub(crate) async fn serve(downloads: Downloads) {
             let reader = Arc::new(reader);
             for name in chunks {
                 let Some(asking) = asked.ask(reader.peer.session) else { break };
+                let is_foreign = is_foreign(&name, record.partition, &reader.peer, &sessions);
                 let (serving, reader) = (serving.clone(), reader.clone());
                 proto::task::spawn(async move {
-                    serving.serve(&reader, name).await;
+                    serving.serve(&reader, name, is_foreign).await;
                     drop(asking);
                 });
             }
@@ -169,10 +171,23 @@ fn authentic(record: &Record, sessions: &Sessions, epoch: Epoch) -> Option<(Read
     Some((Reader { peer, number: header.number, request: frame.hash() }, chunks))
 }
 
+/// Whether a chunk is known to belong to another namespace. It always is if either namespace is a share.
+fn is_foreign(name: &ChunkName, partition: u32, reader: &Peer, sessions: &Sessions) -> bool {
+    name.partition != partition
+        || share_of(name.session) != share_of(reader.session)
+        || sessions.find(partition, name.session).is_some_and(|uploader| uploader.namespace != reader.namespace)
+}
+
 impl Serving {
-    async fn serve(&self, reader: &Reader, name: ChunkName) {
+    async fn serve(&self, reader: &Reader, name: ChunkName, is_foreign: bool) {
+        let session = reader.peer.session;
+        let found = if is_foreign {
+            Some((self.at_once.take(session).await, Ok(None)))
+        } else {
+            self.find(session, &name).await
+        };
         // It is still on its way here: whoever wants it asks again.
-        let Some((_slot, found)) = self.find(reader.peer.session, &name).await else { return };
+        let Some((_slot, found)) = found else { return };
         let found = match found {
             Ok(found) => found,
             Err(error) => {

@@ -6,13 +6,18 @@
 //! which the client opens its session in the namespace's partition itself.
 #![allow(clippy::disallowed_methods)] // Waits are bounded here, and partitions drawn.
 
+mod audit;
+mod tickets;
+
+pub(crate) use tickets::{share_login, share_of};
+
 use crate::health::Health;
-use crate::limits::limits;
 use crate::live::Live;
 use crate::machine::effect::Verdict;
-use crate::machine::{StoredUser, seal_ticket};
+use crate::machine::{Scope, StoredUser};
 use crate::run::own::OwnRecords;
 use crate::run::{Ask, Asker, LoginView, UserView};
+use audit::Audit;
 use lru::LruCache;
 use proto::clock::Clock;
 use proto::frame::{Frame, Kind};
@@ -40,11 +45,6 @@ const DECISION_WAIT: Duration = Duration::from_secs(10);
 
 /// Logins remembered in [`Service::proven`]. To have one forgotten takes that many logins, which is slower than guessing slowly.
 const PROVEN_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
-
-/// Bytes of content that a session may have under way. The embedded broker forgets
-/// what exceeds 5 MiB of a partition.
-const WINDOW_BYTES: u64 = 32 << 20;
-const WINDOW_BYTES_VOLATILE: u64 = 2 << 20;
 
 /// Who waits for the decision on a login attempt.
 #[derive(Default)]
@@ -104,13 +104,15 @@ struct Service {
     /// Logins whose success has been told. Whoever reads the topic can send a login's last message once more, and it is
     /// answered again, of use to nobody but the one who logged in; but it must not forgive failed guesses again.
     proven: Mutex<LruCache<SessionId, ()>>,
+    audit: Audit,
 }
 
 /// Answers logins until the server's runtime ends.
 pub(crate) async fn serve(logins: Logins) {
     let Logins { log, cluster, own, asker, health, attempts, epoch, mut asks, clock, speaks } = logins;
     let proven = Mutex::new(LruCache::new(PROVEN_MAX));
-    let service = Arc::new(Service { log, cluster, own, asker, health, attempts, epoch, clock, proven });
+    let audit = Audit::default();
+    let service = Arc::new(Service { log, cluster, own, asker, health, attempts, epoch, clock, proven, audit });
     let at_once = Arc::new(Semaphore::new(AT_ONCE));
     loop {
         let Ok(frame) = Frame::parse(asks.next().await.value) else { continue };
@@ -178,6 +180,7 @@ impl Service {
         }
         let verdict = timeout(DECISION_WAIT, decision).await.ok()?.ok()?;
         if let Verdict::SlowDown { retry_ms } = verdict {
+            audit::failed(&user, &credential, "too many failed attempts");
             return Some(LoginAnswer::SlowDown { retry_ms });
         }
 
@@ -185,8 +188,18 @@ impl Service {
         let found = view.home.as_ref().and_then(|home| home.user.credential(&credential));
         let known = found.map(|found| Known { record: &found.record, version: version(&found.record) });
         match server_start(&self.cluster, user.as_str(), &credential, known, ke1, view.now) {
-            Ok(started) => Some(LoginAnswer::Challenge { ke2: started.ke2, half_state: started.half_state }),
-            Err(error) => Some(refused(&user, &error)),
+            Ok(started) => {
+                match (&view.home, found) {
+                    (None, _) => audit::failed(&user, &credential, "unknown user"),
+                    (_, None) => audit::failed(&user, &credential, "unknown or revoked device"),
+                    _ => self.audit.started(attempt, user, credential),
+                }
+                Some(LoginAnswer::Challenge { ke2: started.ke2, half_state: started.half_state })
+            }
+            Err(error) => {
+                audit::failed(&user, &credential, error);
+                Some(LoginAnswer::Refused)
+            }
         }
     }
 
@@ -219,6 +232,7 @@ impl Service {
         };
         if is_new {
             let attempt = attempt_id(attempt, &user, &credential, ke1);
+            self.audit.succeeded(attempt, &user, &credential);
             let record = ServerRecord::LoginSuccess { attempt, user: user.clone(), credential };
             drop(self.own.append(0, record));
         }
@@ -252,25 +266,13 @@ impl Service {
             uid,
             gid,
         };
+        let scope = Scope { credential: Some(done.credential.clone()), member: None };
         let answer = LoginDone {
-            session: done.session,
-            epoch: self.epoch,
-            namespace,
-            partition,
-            replies_partition,
-            bulk_partition: replies_partition,
-            ticket: seal_ticket(&self.cluster, &ticket)?,
-            chunk_key: self.cluster.chunk_key(done.session),
             wrapped_private_key: wrapped,
             // The recovery key's copies are of no use to the user.
             namespace_keys: namespace_keys.into_iter().filter(|key| key.recipient == public_key).collect(),
-            uid,
-            gid,
-            volatile,
-            window_requests: limits().window_requests,
-            window_bytes: if volatile { WINDOW_BYTES_VOLATILE } else { WINDOW_BYTES },
-            quote_ms: limits().quote_ms,
             server_time_ms: self.clock.now_ms(),
+            ..tickets::issue(&self.cluster, &ticket, &scope, volatile)?
         };
         Ok(LoginAnswer::Done { sealed: answer.seal(&done.session_secret.login_key())? })
     }
@@ -285,11 +287,6 @@ impl Service {
 fn attempt_id(number: [u8; 16], user: &UserName, credential: &CredentialId, ke1: &[u8]) -> [u8; 16] {
     let asked = rmp_serde::to_vec(&(number, user, credential, ke1)).expect("a question has an encoding");
     *blake3::hash(&asked).as_bytes().first_chunk().expect("a hash has 32 bytes")
-}
-
-fn refused(user: &UserName, error: &LoginError) -> LoginAnswer {
-    tracing::info!("a login of {user} failed: {error}");
-    LoginAnswer::Refused
 }
 
 /// Changes whenever the credential does.

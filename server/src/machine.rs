@@ -17,10 +17,12 @@ pub mod effect;
 pub mod kv;
 
 mod accessed;
+mod accounts;
 mod acl;
 mod again;
 mod clock;
 mod courtesy;
+mod credentials;
 mod delegation;
 mod delete;
 mod dump;
@@ -38,10 +40,13 @@ mod quota;
 mod quotes;
 mod rename;
 mod request;
+mod revocation;
+mod rights;
 mod rows;
 mod servers;
 mod session;
 mod shared;
+mod shares;
 mod upload;
 mod users;
 mod view;
@@ -51,11 +56,14 @@ mod write;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use accounts::{AccountRecord, AccountResult, Caller, Notice};
 pub use incarnation::OF_NO_INCARNATION;
 pub use quotes::{is_referenced, quotes_over};
+pub(crate) use rights::Scope;
 pub use rows::{STATE_CONTENT_BYTES, content, counted_chunk};
 pub use servers::Registered;
 pub use session::{open_ticket, seal_ticket};
+pub(crate) use shares::rows::ShareRow;
 pub(crate) use users::NAMESPACE_GAPS_VERSION;
 pub use users::{StoredUser, user};
 
@@ -118,6 +126,7 @@ pub struct Machine {
     unproven: Option<BTreeSet<IncarnationId>>,
     /// Whose packs hold the content that the state refers to, where a server runs it.
     server: Option<ServerId>,
+    notices: Vec<Notice>,
 }
 
 /// The part of the state that lives in memory.
@@ -291,6 +300,7 @@ impl Machine {
             is_freed: false,
             unproven: None,
             server: None,
+            notices: Vec::new(),
         }
     }
 
@@ -350,6 +360,7 @@ impl Machine {
         record: &Bytes,
     ) -> Result<Applied, NotApplied> {
         let at = Position { epoch: self.live.epoch, partition: self.partition, offset, index: 0 };
+        self.notices.clear();
         let frames = match frame::frames(record.clone()) {
             Ok(frames) => frames,
             Err(_) => return Ok(self.skip(kv, at, "malformed")),
@@ -579,9 +590,17 @@ impl Machine {
 
     fn apply_server(&mut self, turn: &mut Turn, frame: &Frame, append_time_ms: i64) -> Result<(), Stop> {
         let key = self.secrets.server_key(frame.header().epoch);
-        let body: ServerBody =
-            seal::open(&key, frame, &self.context(Direction::ServerToLog)).map_err(by_server("not authentic"))?.body;
-        self.server_record(turn, frame, body.record, append_time_ms)
+        let context = self.context(Direction::ServerToLog);
+        match seal::open::<ServerBody>(&key, frame, &context) {
+            Err(SealError::Unreadable { reason }) if self.live.version >= 2 => {
+                let record = seal::open(&key, frame, &context).or(Err(Stop::NotUnderstood(reason)))?.body;
+                self.account_record(turn, frame, record)
+            }
+            opened => {
+                let record = opened.map_err(by_server("not authentic"))?.body.record;
+                self.server_record(turn, frame, record, append_time_ms)
+            }
+        }
     }
 }
 

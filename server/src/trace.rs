@@ -180,8 +180,13 @@ impl Trace {
         match header.kind {
             Kind::Server => {
                 let key = self.cluster.server_key(header.epoch);
-                let body: ServerBody = said(&key, frame, partition, Direction::ServerToLog)?;
-                Ok(vec![Words::server(&body.record)])
+                let words = match said::<ServerBody>(&key, frame, partition, Direction::ServerToLog) {
+                    Ok(body) => Words::server(&body.record),
+                    Err(error) => {
+                        Words::account_record(&said(&key, frame, partition, Direction::ServerToLog).or(Err(error))?)
+                    }
+                };
+                Ok(vec![words])
             }
             Kind::Open => {
                 let ticket = open_ticket(&self.cluster, &frame.payload()).map_err(|error| unread(&error))?;

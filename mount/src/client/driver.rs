@@ -16,6 +16,8 @@ mod inbox;
 mod inodes;
 mod outage;
 mod reserve;
+mod routes;
+mod sharing;
 mod submit;
 
 use super::core::incomplete::NO_SESSION;
@@ -28,7 +30,8 @@ use super::time::ServerTime;
 use super::transfer::Transfers;
 use super::trouble::LastTrouble;
 use super::{
-    CallError, ClientConfig, ConnectError, ContentKeys, Forgetter, Invalidation, Known, Reply, Shown, Terms, login,
+    CallError, Client, ClientConfig, ConnectError, ContentKeys, Forgetter, Invalidation, Known, Reply, Shown, Terms,
+    login,
 };
 use appends::Appends;
 use aside::Aside;
@@ -37,13 +40,16 @@ use group::Group;
 use inodes::Inodes;
 use proto::chunk::SEALED_MAX_BYTES;
 use proto::frame::Kind;
+use proto::keys::KeyPair;
 use proto::log::{LogError, Topic};
 use proto::message::{
-    Attr, Each, Ended, Envelope, Extension, FileKind, Op, Open, Outcome, Request, Resource, SessionOp,
+    Attr, Each, Ended, Envelope, Extension, FileKind, Op, Open, Outcome, Request, Resource, Role, SessionOp,
 };
 use proto::seal::{Context, Direction, Head, Key, SealError, seal};
 use proto::{Epoch, Ino, NamespaceId, RequestNo, SessionId, Time};
 use reserve::{Reserve, Reserves};
+use routes::{Route, Routes};
+use sharing::Sharing;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -81,6 +87,7 @@ pub(super) struct Identity {
     pub gid: u32,
     pub volatile: bool,
     pub keys: ContentKeys,
+    pub pair: KeyPair,
 }
 
 /// One session's way to and from the server.
@@ -90,6 +97,7 @@ pub(super) struct Link {
     pub chunk_key: Key,
     pub epoch: Epoch,
     pub namespace: NamespaceId,
+    pub role: Role,
     pub partition: u32,
     pub replies_partition: u32,
     pub bulk_partition: u32,
@@ -110,6 +118,8 @@ impl Link {
 pub(super) struct Inner {
     pub config: ClientConfig,
     identity: Identity,
+    pub sharing: Sharing,
+    routes: Routes,
     time: ServerTime,
     promises: Arc<Promises>,
     shown: Shown,
@@ -189,7 +199,18 @@ impl std::ops::Deref for Handle {
 impl Handle {
     /// Makes the client: see [`super::Client::connect`].
     pub(super) async fn connect(config: ClientConfig) -> Result<Handle, ConnectError> {
-        connect::connect(config).await
+        let started = Instant::now();
+        let login = login::login(&config, config.timeout).await?;
+        connect::connect(config, login, None, started).await
+    }
+
+    /// Makes the client of a share.
+    pub(super) async fn open(
+        config: ClientConfig,
+        login: login::LoggedIn,
+        home: Client,
+    ) -> Result<Handle, ConnectError> {
+        connect::connect(config, login, Some(home), Instant::now()).await
     }
 }
 
@@ -550,8 +571,7 @@ impl Inner {
             _ => {}
         }
         if let Some(caller) = entry.waiter {
-            // A caller that has given up does not look.
-            let _ = caller.answer.send(result);
+            self.deliver(caller, result);
         }
     }
 
@@ -608,6 +628,8 @@ impl Inner {
             (state.link.clone(), state.opened.take())
         };
         self.live.send_replace(link);
+        // Announcements reach only open sessions.
+        self.sharing.changes.send_replace(());
         match first {
             // The first open's replaced sessions are of adopted journals: forgotten when those are seen to.
             Some(opened) => {
@@ -647,6 +669,8 @@ impl Inner {
     }
 
     fn stop_tasks(&self) {
+        self.routes.set_reading(None);
+        self.sharing.stop();
         for task in lock(&self.tasks).drain(..).chain(self.state().readers.drain(..)) {
             task.abort();
         }
@@ -793,6 +817,7 @@ impl From<login::LoggedIn> for (Identity, Link, Vec<u8>) {
             chunk_key: done.chunk_key,
             epoch: done.epoch,
             namespace: done.namespace,
+            role: login.role,
             partition: done.partition,
             replies_partition: done.replies_partition,
             bulk_partition: done.bulk_partition,
@@ -806,6 +831,7 @@ impl From<login::LoggedIn> for (Identity, Link, Vec<u8>) {
             gid: done.gid,
             volatile: done.volatile,
             keys: login.keys,
+            pair: login.pair,
         };
         (identity, link, done.ticket)
     }

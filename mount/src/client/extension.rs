@@ -60,8 +60,12 @@ impl Client {
         self.inner.pinned()
     }
 
-    /// Opens another session for the same user, without a journal.
+    /// Opens another session for the same user and namespace, without a journal.
     pub async fn sibling(&self) -> Result<Client, ConnectError> {
-        Client::connect(ClientConfig { journal: None, hard: false, ..self.inner.config.clone() }).await
+        let config = ClientConfig { journal: None, hard: false, ..self.inner.config.clone() };
+        match &self.inner.sharing.home {
+            Some(home) => home.open_share_with(self.namespace(), config).await.map_err(|error| home.login_error(error)),
+            None => Client::connect(config).await,
+        }
     }
 }

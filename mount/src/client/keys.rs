@@ -4,16 +4,17 @@
 use bytes::Bytes;
 use proto::NamespaceId;
 use proto::chunk::{ContentError, ContentKey, SealedValue, ValuePurpose, WrappedKey, open_content, seal_content};
-use proto::keys::{KeyPair, NamespaceKey};
-use proto::message::{LoginDone, UserName};
+use proto::keys::{KeyPair, NamespaceKey, ShareSecret};
+use proto::message::{LoginDone, ShareInfo, UserName};
 use proto::seal::{Key, hash_of};
 use std::collections::BTreeMap;
+use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
 /// Seals and opens what a namespace holds.
 pub struct ContentKeys {
     namespace: NamespaceId,
     /// By key epoch; never empty.
-    epochs: BTreeMap<u32, NamespaceKey>,
+    epochs: RwLock<BTreeMap<u32, NamespaceKey>>,
     journal: Key,
 }
 
@@ -54,16 +55,42 @@ impl ContentKeys {
         };
         // Every login gets that one, whatever came later.
         let journal = oldest.journal_key(user.as_str());
-        Ok(ContentKeys { namespace: done.namespace, epochs, journal })
+        Ok(ContentKeys { namespace: done.namespace, epochs: RwLock::new(epochs), journal })
+    }
+
+    /// The keys of a share. Its journal key derives from these home keys, so other members do not have it.
+    pub(super) fn of_share(&self, share: &ShareInfo, newest: NamespaceKey) -> ContentKeys {
+        let id = [&share.namespace.0.to_le_bytes()[..], &share.salt].concat();
+        ContentKeys {
+            namespace: share.namespace,
+            epochs: RwLock::new(newest.share_epochs().map(|key| (key.epoch, key)).collect()),
+            journal: self.journal.derive("kfs 2026-12 share journal key v1", &id),
+        }
+    }
+
+    /// The secret of a share that the user of these home keys owns.
+    pub(super) fn share_secret(&self, share: &ShareInfo) -> ShareSecret {
+        ShareSecret::derive(self.epochs().values().next().expect("never empty"), share.namespace, &share.salt)
+    }
+
+    /// Adds the later key epochs of `other`, if it is for the same namespace.
+    pub(super) fn update(&self, other: &ContentKeys) {
+        if self.journal.as_bytes() == other.journal.as_bytes() && other.newest_epoch() > self.newest_epoch() {
+            self.epochs.write().unwrap_or_else(PoisonError::into_inner).extend(other.epochs().clone());
+        }
+    }
+
+    pub(super) fn newest_epoch(&self) -> u32 {
+        self.newest().epoch
     }
 
     /// Seals a symlink's target or an xattr's value under the newest key epoch.
     pub fn seal_value(&self, purpose: ValuePurpose, plain: &[u8]) -> SealedValue {
-        SealedValue::seal(self.newest(), self.namespace, purpose, plain)
+        SealedValue::seal(&self.newest(), self.namespace, purpose, plain)
     }
 
     pub fn open_value(&self, purpose: ValuePurpose, value: &SealedValue) -> Result<Vec<u8>, KeyError> {
-        Ok(value.open(self.epoch(value.key_epoch)?, self.namespace, purpose)?)
+        Ok(value.open(&self.epoch(value.key_epoch)?, self.namespace, purpose)?)
     }
 
     /// Seals at most [`proto::chunk::CHUNK_BYTES`] of content under a key of its own, wrapped for extents.
@@ -80,11 +107,11 @@ impl ContentKeys {
     }
 
     pub fn wrap(&self, hash: &[u8; 32], key: &ContentKey) -> WrappedKey {
-        WrappedKey::wrap(self.newest(), self.namespace, hash, key)
+        WrappedKey::wrap(&self.newest(), self.namespace, hash, key)
     }
 
     pub fn unwrap(&self, hash: &[u8; 32], key: &WrappedKey) -> Result<ContentKey, KeyError> {
-        Ok(key.unwrap(self.epoch(key.key_epoch)?, self.namespace, hash)?)
+        Ok(key.unwrap(&self.epoch(key.key_epoch)?, self.namespace, hash)?)
     }
 
     /// What seals this user's journals.
@@ -92,12 +119,16 @@ impl ContentKeys {
         &self.journal
     }
 
-    fn newest(&self) -> &NamespaceKey {
-        self.epochs.last_key_value().expect("never empty").1
+    fn newest(&self) -> NamespaceKey {
+        self.epochs().last_key_value().expect("never empty").1.clone()
     }
 
-    fn epoch(&self, needed: u32) -> Result<&NamespaceKey, KeyError> {
-        self.epochs.get(&needed).ok_or(KeyError::NoEpoch { needed })
+    fn epoch(&self, needed: u32) -> Result<NamespaceKey, KeyError> {
+        self.epochs().get(&needed).cloned().ok_or(KeyError::NoEpoch { needed })
+    }
+
+    fn epochs(&self) -> RwLockReadGuard<'_, BTreeMap<u32, NamespaceKey>> {
+        self.epochs.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -7,7 +7,7 @@ use proto::frame::{Frame, Kind, record_hash};
 use proto::keys::KeyPair;
 use proto::log::{LogError, Start, Tail, Topic};
 use proto::login::{ClientLogin, CredentialId, LoginError, public_key};
-use proto::message::{LoginAnswer, LoginDone, LoginRequest};
+use proto::message::{LoginAnswer, LoginDone, LoginRequest, Role};
 use proto::seal::{Context, Direction, Head, Key, open, random, seal};
 use proto::{Epoch, NamespaceId, task};
 use std::sync::Arc;
@@ -24,6 +24,8 @@ pub(super) struct LoggedIn {
     /// Seals the session's records on its partition.
     pub key: Key,
     pub keys: ContentKeys,
+    pub pair: KeyPair,
+    pub role: Role,
     /// The server's time minus our steady one, in milliseconds.
     pub server_ahead_ms: i64,
 }
@@ -103,6 +105,8 @@ async fn try_once(
     Ok(LoggedIn {
         key: finished.session_secret.partition_key(done.partition),
         keys,
+        pair,
+        role: Role::Owner,
         server_ahead_ms: done.server_time_ms.saturating_sub(answered_ms - back_ms),
         done,
     })

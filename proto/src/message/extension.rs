@@ -3,6 +3,7 @@
 //! A version-1 state machine cannot decode an envelope and refuses it with `NotUnderstood`. It therefore never
 //! executes the wrapped request without its extension.
 
+use super::account::{AccountRefusal, AccountRequest, AccountResponse};
 use super::history::{Expected, HistoryRequest, HistoryResponse, Mark};
 use super::lock::Lock;
 use super::{Answer, Op, Outcome, Owner, Request, View};
@@ -41,6 +42,8 @@ pub enum Extension {
     Checked(Expected),
     /// Modifier of [`Extension::CARRIER`]: returns `Done` once other sessions have sent what they completed locally.
     Barrier,
+    /// Call: credentials and shares.
+    Account(Box<AccountRequest>),
     /// Call: takes over locks from the sessions that this one replaces. Each file gets all of its locks or none.
     /// One call names at most [`MAX_HELD_ON_FILE`](crate::locks::MAX_HELD_ON_FILE) locks.
     Reclaim(Vec<(Ino, Vec<Lock>)>),
@@ -60,6 +63,7 @@ impl Extension {
 #[non_exhaustive]
 pub enum Response {
     History(HistoryResponse),
+    Account(Result<AccountResponse, AccountRefusal>),
     /// The files whose locks the session now holds.
     Reclaimed(Vec<Ino>),
 }

@@ -9,6 +9,7 @@
 pub(crate) mod files;
 mod history;
 mod sessions;
+mod shares;
 mod tree;
 
 use super::kv::Kv;
@@ -92,6 +93,7 @@ pub fn check(machine: &Machine, kv: &mut dyn Kv, packed: &mut dyn FnMut(Namespac
     let mut check = Check { machine, kv, report };
     check.tables();
     check.sessions();
+    check.shares();
     let mut owners = BTreeMap::new();
     for namespace in check.namespaces() {
         check.report.namespaces += 1;
@@ -131,6 +133,9 @@ impl Check<'_> {
             table::MARK,
             table::PINNED,
             table::SNAPSHOT,
+            table::LAST_LOGIN,
+            table::REVOKED,
+            table::SHARES,
         ];
         let mut from = vec![0];
         while let Some(key) = self.first(&from, &[0xff]) {

@@ -6,7 +6,9 @@
 use super::Live;
 use super::courtesy::Courtesy;
 use super::history::Cleanup;
-use proto::NamespaceId;
+use super::revocation::Revocation;
+use super::rights::Access;
+use proto::{NamespaceId, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -20,6 +22,10 @@ const PAIR: u8 = 0x92;
 #[serde(default)]
 pub(super) struct LiveV2 {
     pub cleanups: BTreeMap<NamespaceId, Cleanup>,
+    /// The rights of the sessions that opened after the raise.
+    pub access: BTreeMap<SessionId, Access>,
+    /// Partition 0: revocations that are not in force everywhere yet.
+    pub revocations: Vec<Revocation>,
     #[serde(skip_serializing_if = "Courtesy::is_empty")]
     pub courtesy: Courtesy,
 }

@@ -77,16 +77,22 @@ impl Machine {
             _ => {}
         }
 
+        self.admit_server_record(turn, id, header.number)?;
+        self.numbered_record(turn, id, frame, record, append_time_ms)
+    }
+
+    /// Skips duplicates and the records of ended server runs.
+    pub(super) fn admit_server_record(&mut self, turn: &Turn, id: IncarnationId, number: u64) -> Result<(), Stop> {
         let incarnation = self.live.incarnations.get_mut(&id).ok_or(Stop::Skip(OF_NO_INCARNATION))?;
-        if header.number <= incarnation.last_number {
+        if number <= incarnation.last_number {
             return Err(Stop::Skip("duplicate server record"));
         }
-        incarnation.last_number = header.number;
+        incarnation.last_number = number;
         incarnation.last_offset = turn.at.offset;
         if self.unproven.as_ref().is_some_and(|known| known.contains(&id)) {
             self.unproven = None;
         }
-        self.numbered_record(turn, id, frame, record, append_time_ms)
+        Ok(())
     }
 
     fn numbered_record(
@@ -125,7 +131,10 @@ impl Machine {
             ServerRecord::LoginAttempt { attempt, user, credential } => {
                 self.login_attempt(turn, attempt, user, credential);
             }
-            ServerRecord::LoginSuccess { user, .. } => self.login_success(&user),
+            ServerRecord::LoginSuccess { user, credential, .. } => {
+                self.login_success(&user);
+                turn.note_login(&user, &credential);
+            }
             ServerRecord::Admin(request) => self.admin(turn, id, frame, request, append_time_ms),
             ServerRecord::Landed { decision } => self.landed(turn, decision),
             ServerRecord::Incarnation { .. } | ServerRecord::Epoch { .. } => {

@@ -11,6 +11,8 @@
 //! successor, which may still have to send what was answered, for as long as it may quote
 //! what was uploaded.
 //!
+//! A user's home and shares have one quota. Each has a copy of it, and their reservations are kept under the home.
+//!
 //! While the answering server's disk is full it is the same for all, as if each namespace had a quota of nothing: what is there can
 //! be removed and read, and what was answered before comes to be kept.
 
@@ -90,7 +92,7 @@ impl Turn<'_> {
 
     /// What is neither used nor reserved.
     fn room_left(&mut self, of: Resource) -> u64 {
-        let Some(row) = self.get::<NamespaceRow>(&namespace_key(self.namespace)) else { return u64::MAX };
+        let Some(row) = self.quota_row(self.namespace) else { return u64::MAX };
         let left = |quota: u64| quota.saturating_sub(row.used(of)).saturating_sub(self.room.all[of]);
         row.quota[of].map_or(u64::MAX, left)
     }
@@ -154,10 +156,16 @@ impl Machine {
     /// What a session's request may add.
     pub(super) fn room(&self, id: SessionId) -> Room {
         let Some(session) = self.live.sessions.get(&id) else { return Room::default() };
-        let all = self.reserved(session.namespace);
-        let own = self.live.reserves.get(&session.namespace).and_then(|reserves| reserves.get(&id));
+        let home = self.quota_namespace(id, session.namespace);
+        let all = self.reserved(home);
+        let own = self.live.reserves.get(&home).and_then(|reserves| reserves.get(&id));
         let own = own.copied().unwrap_or_default();
         Room { unlimited: session.unlimited, own, all, disk_full: self.is_disk_full() }
+    }
+
+    /// The home namespace whose quota a session in `namespace` uses.
+    fn quota_namespace(&self, id: SessionId, namespace: NamespaceId) -> NamespaceId {
+        self.live.v2.access.get(&id).map_or(namespace, |access| access.quota_namespace)
     }
 
     /// What sessions have reserved in a namespace, all together.
@@ -184,6 +192,7 @@ impl Machine {
     }
 
     fn set_reserve(&mut self, namespace: NamespaceId, id: SessionId, of: Resource, amount: u64) {
+        let namespace = self.quota_namespace(id, namespace);
         let reserves = self.live.reserves.entry(namespace).or_default();
         let has = reserves.entry(id).or_default();
         has[of] = amount;
@@ -240,7 +249,7 @@ impl Machine {
         let (goes_on, full) = (!self.is_broken_off(to.session), self.is_disk_full());
         let session = self.live.sessions.get_mut(&to.session).expect("a request's session lives");
         let namespace = session.namespace;
-        let row: Option<NamespaceRow> = turn.get(&namespace_key(namespace));
+        let row = turn.quota_row(namespace);
         let quota = |row: &NamespaceRow| if full { Some(0) } else { row.quota[of] };
         let Some((used, Some(quota))) = row.map(|row| (row.used(of), quota(&row))) else {
             return Ok(Outcome::Reserved { amount: need.saturating_add(extra), more: false });
@@ -281,6 +290,7 @@ impl Machine {
 
     /// Asks the others for what they do not use.
     fn ask_back(&mut self, turn: &mut Turn, namespace: NamespaceId, of: Resource, but: SessionId) {
+        let namespace = self.quota_namespace(but, namespace);
         let Some(reserves) = self.live.reserves.get(&namespace) else { return };
         let others = reserves.iter().filter(|(id, has)| **id != but && has[of] > 0);
         let holders: Vec<SessionId> = others.map(|(id, _)| *id).collect();
@@ -316,6 +326,9 @@ impl Machine {
                 (None, Some(_)) => self.limit(turn, namespace, of),
                 (Some(_), Some(_)) => {}
             }
+        }
+        for share in turn.owned_shares(namespace) {
+            self.set_quota(turn, share, quota, decision);
         }
     }
 

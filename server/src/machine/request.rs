@@ -191,6 +191,12 @@ impl Machine {
             then,
         };
         self.prepare(turn, id, &asked);
+        if !self.is_permitted(id, &asked) {
+            return self.answer(turn, to, Err(Refusal::NotPermitted), Bytes::new(), true);
+        }
+        if let Some(Extension::Account(request)) = asked.extension.as_deref() {
+            return self.account_request(turn, to, request);
+        }
         if asked.local && !repeat && asked.ops().all(|op| matches!(op, Op::Upload(Upload::Write { .. }))) {
             let is_ahead = request.acked.floor.0.saturating_add(1) < number.0;
             turn.urgency = if is_ahead { Urgency::Ahead } else { Urgency::InStep };

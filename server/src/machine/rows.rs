@@ -52,6 +52,9 @@ pub(super) mod table {
     pub const MARK: u8 = b'K';
     pub const PINNED: u8 = b'P';
     pub const SNAPSHOT: u8 = b'Y';
+    pub const LAST_LOGIN: u8 = b'l';
+    pub const REVOKED: u8 = b'r';
+    pub const SHARES: u8 = b's';
 }
 
 /// The version of how values are written.
@@ -651,6 +654,7 @@ impl<'a> Turn<'a> {
                 row.history_bytes = row.history_bytes.saturating_add_signed(self.history_bytes);
                 self.put(&key, &row);
             }
+            self.charge_owner(Each { bytes: self.bytes_used, inodes: self.inodes_used });
             (self.bytes_used, self.inodes_used, self.history_bytes) = (0, 0, 0);
         }
         for (name, by) in std::mem::take(&mut self.references) {

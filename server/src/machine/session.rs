@@ -41,7 +41,7 @@ pub(super) const MAX_ENDED: usize = 65_536;
 const MAX_LINEAGE: usize = Open::MAX_PREDECESSORS + 1;
 /// Results of replaced sessions in one answer, encoded; older sessions' are left out first.
 const RESULTS_BYTES: usize = 500_000;
-const TICKET_PURPOSE: &str = "kfs session ticket v1";
+pub(super) const TICKET_PURPOSE: &str = "kfs session ticket v1";
 
 /// Seals a ticket for its session's `Open`.
 pub fn seal_ticket(secrets: &ClusterKey, ticket: &Ticket) -> Result<Vec<u8>, SealError> {
@@ -272,7 +272,8 @@ impl Machine {
         }
         // A session may have begun and ended in one moment, and is forgotten as soon as its ticket is over.
         let too_late = self.live.now >= ticket.issued.plus_ms(TICKET_MS);
-        if too_late || self.is_user_ended(turn, &ticket.user, ticket.user_seen) {
+        let is_void = too_late || self.is_user_ended(turn, &ticket.user, ticket.user_seen);
+        let Some(access) = self.admit(turn, &ticket, &frame.payload()).filter(|_| !is_void) else {
             // Authentic, so whoever sent it may know that it has to log in again.
             turn.effects.push(Effect::SessionEnded {
                 session: id,
@@ -282,7 +283,7 @@ impl Machine {
                 at: turn.at,
             });
             return Ok(());
-        }
+        };
 
         let open = match open {
             Ok(open) => open,
@@ -357,7 +358,7 @@ impl Machine {
             missed: Vec::with_capacity(MAX_MISSED),
             barred_until: LogTime(0),
             unlimited: left.unlimited,
-            delegations: Delegations { able: open.delegable, ..Delegations::default() },
+            delegations: Delegations { able: open.delegable && access.role().can_write(), ..Delegations::default() },
             refused_at: left.refused.at,
             opens_any: left.opens_any,
             taken: left.refused.taken,
@@ -365,6 +366,9 @@ impl Machine {
         let to = To { session: id, number: RequestNo(0), request: session.open_hash };
         turn.effects.push(Effect::SessionOpened { to: session.peer(id) });
         self.live.sessions.insert(id, Shared::new(session));
+        if turn.version >= 2 {
+            self.live.v2.access.insert(id, access);
+        }
         self.hold_or_send(turn, to, answer, Bytes::new(), waits);
         self.inherit_delegations(turn, id, left.delegated);
         self.tell_nameless(turn, id);
@@ -404,7 +408,7 @@ impl Machine {
                     left.opened.clear();
                     left.opens_any = true;
                 }
-                self.inherit_reserve(row.namespace, id, by.session);
+                self.inherit_reserve(turn.quota_namespace(row.namespace), id, by.session);
                 let freely = self.may_have_added_freely(turn, id, &row);
                 left.unlimited = Each::of(|of| left.unlimited[of] || freely[of]);
                 if planted(Bug::ReplacedAppliedNothing) {
@@ -439,6 +443,7 @@ impl Machine {
         let mut results = self.results(id, &session);
         bound_results(&mut results, RESULTS_BYTES);
         self.kept.forget(id);
+        self.drop_access(id);
         turn.drop_inode_ranges(id);
         self.quotable_for_now(id);
         self.drop_delegations(id, &session.delegations);

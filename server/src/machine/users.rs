@@ -8,7 +8,8 @@
 use super::Machine;
 use super::effect::{Effect, Verdict};
 use super::kv::Kv;
-use super::rows::{Key, NamespaceRow, Turn, after, decode, namespace_key, table};
+use super::revocation::Revoked;
+use super::rows::{Key, Turn, after, decode, table};
 use super::session::Session;
 use proto::frame::Frame;
 use proto::login::CredentialId;
@@ -29,7 +30,7 @@ const BUCKET_MS: u64 = 3_600_000;
 /// Users whose failures are counted; beyond them the one longest ago is forgotten.
 const MAX_BUCKETS: usize = 65_536;
 /// Devices of one user.
-const MAX_DEVICES: usize = 256;
+pub(super) const MAX_DEVICES: usize = 256;
 /// Users of one page, and its bytes, estimated from above.
 const MAX_USERS_PAGE: usize = 1000;
 const USERS_PAGE_BYTES: usize = 600_000;
@@ -65,7 +66,7 @@ impl StoredUser {
         self.credentials.iter().find(|credential| credential.id == *id)
     }
 
-    fn info(&self) -> UserInfo {
+    pub(super) fn info(&self) -> UserInfo {
         let devices = self.credentials.iter().filter_map(|credential| match &credential.id {
             CredentialId::Password => None,
             CredentialId::Device(device) => Some(device.clone()),
@@ -135,7 +136,7 @@ struct UserEndedRow {
     decision: Position,
 }
 
-fn user_key(name: &UserName) -> Vec<u8> {
+pub(super) fn user_key(name: &UserName) -> Vec<u8> {
     Key::new(table::USER).bytes(name.as_str().as_bytes()).done()
 }
 
@@ -220,6 +221,7 @@ impl Machine {
         for (key, _) in turn.rows::<UserEndedRow>(&[table::USER_ENDED], usize::MAX) {
             turn.delete(&key);
         }
+        turn.forget_revocations();
         if self.partition == 0 && may_lack_users {
             let mut counts = self.users(turn);
             let next = counts.next_namespace.0.saturating_add(epochs.saturating_mul(EPOCH_SKIPS));
@@ -321,7 +323,8 @@ impl Machine {
             return Err(Refusal::Conflict);
         }
         let last = u64::from(first.0) + users.len() as u64;
-        if users.len() > MAX_IMPORT || last > u64::from(NamespaceId::MAX.0) {
+        let limit = if turn.version >= 2 { NamespaceId::FIRST_SHARE } else { NamespaceId::MAX };
+        if users.len() > MAX_IMPORT || last > u64::from(limit.0) {
             return Err(Refusal::TooLarge);
         }
         let mut names = BTreeSet::new();
@@ -382,6 +385,7 @@ impl Machine {
         user.seen = turn.at;
         turn.put(&user_key(name), &user);
         self.live.buckets.remove(name);
+        self.begin_revocation(turn, name, Revoked::AllCredentials, None);
         self.end_sessions_of(turn, &user);
         Ok(AdminOutcome::Done)
     }
@@ -443,6 +447,7 @@ impl Machine {
         let begin = turn.begin_of(user.seen);
         turn.namespace = user.namespace;
         turn.retire(&user_key(name), &begin, &user);
+        self.begin_revocation(turn, name, Revoked::User { home: user.namespace }, None);
         self.end_sessions_of(turn, &user);
         Ok(AdminOutcome::Done)
     }
@@ -487,7 +492,7 @@ fn usage(turn: &mut Turn, namespaces: &[NamespaceId]) -> Result<AdminOutcome, Re
         return Err(Refusal::TooLarge);
     }
     let mut usage = |namespace: &NamespaceId| {
-        let row = turn.get::<NamespaceRow>(&namespace_key(*namespace));
+        let row = turn.quota_row(*namespace);
         row.map_or(Usage::default(), |row| Usage { bytes: row.bytes_used, inodes: row.inodes_used, quota: row.quota })
     };
     Ok(AdminOutcome::Usages(namespaces.iter().map(&mut usage).collect()))

@@ -2,8 +2,8 @@
 //! nothing, so a repeat is simply executed again.
 
 use super::request::Others;
-use super::rows::{DirentRow, ExtentRow, NamespaceRow, Turn, ValueRow, covering};
-use super::rows::{after, decode, dirent_key, extent_key, inode_key, link_key, namespace_key, table, xattr_key};
+use super::rows::{DirentRow, ExtentRow, Turn, ValueRow, covering};
+use super::rows::{after, decode, dirent_key, extent_key, inode_key, link_key, table, xattr_key};
 use bytes::{Bytes, BytesMut};
 use proto::chunk::{ChunkName, SealedValue};
 use proto::message::{Attr, Cursor, FileKind, Listed, Listing, Outcome, Promise, Refusal, StoredExtent, View};
@@ -262,7 +262,7 @@ impl Turn<'_> {
     }
 
     fn statfs(&mut self) -> Result<Outcome, Refusal> {
-        let row: NamespaceRow = self.get(&namespace_key(self.namespace)).ok_or(Refusal::Stale)?;
+        let row = self.quota_row(self.namespace).ok_or(Refusal::Stale)?;
         Ok(Outcome::Statfs {
             bytes_total: row.quota.bytes.unwrap_or(row.bytes_total.max(row.bytes_used)),
             // What others have reserved nobody else can have.

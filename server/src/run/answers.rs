@@ -13,7 +13,7 @@ use bytes::Bytes;
 use proto::frame::{GROUP_BYTES, GROUP_FRAMES, Kind, join};
 use proto::keys::ClusterKey;
 use proto::log::{Appended, Log, Topic};
-use proto::message::{AdminAnswer, Answer, PushBody, Refusal, Response};
+use proto::message::{Answer, PushBody, Refusal, Response};
 use proto::seal::{Context, Direction, Head, Key, seal};
 use proto::{Epoch, IncarnationId, NamespaceId, Position, PushNo, RequestNo, SessionId};
 use serde::Serialize;
@@ -107,7 +107,7 @@ impl Answers {
         replies_partition: u32,
         number: u64,
         request: [u8; 32],
-        answer: &AdminAnswer,
+        answer: &impl Serialize,
     ) {
         let head = Head { kind: Kind::AdminAnswer, namespace: NamespaceId(0), epoch, sender: to.0, number };
         // Such answers share records with nothing.

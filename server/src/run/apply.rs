@@ -10,10 +10,12 @@
 //!   every partition; the server is ready when all of these records have come back and it
 //!   is known which server answers ([`Answering`]).
 
+mod accounts;
 mod answering;
 mod drain;
 mod durability;
 mod opening;
+mod revocations;
 
 pub use answering::Answering;
 
@@ -97,6 +99,7 @@ pub struct State {
     deliveries: BTreeMap<Position, Delivery>,
     /// Whether those that were open when this server began to answer have been asked for.
     deliveries_known: bool,
+    revocations: revocations::Revocations,
     opening_sent: bool,
     /// What servers say that they have applied has been compared with the log.
     compared: bool,
@@ -420,6 +423,7 @@ impl Apply {
         if header.as_ref().is_some_and(|header| header.kind == Kind::Open) {
             self.answering.active(now);
         }
+        self.handle_notices(record.partition, &mut applied.effects, now)?;
         for effect in applied.effects {
             self.effect(record.partition, record.offset, epoch, effect, now)?;
         }
@@ -588,6 +592,9 @@ impl Apply {
                 delivery.sent = now;
             }
             next = next.min(delivery.sent + DELIVER_AGAIN_AFTER);
+        }
+        if answering && let Some(due) = self.state.revocations.deliver(&mut self.partitions, &self.own, now) {
+            next = next.min(due);
         }
         // Decisions made before this server answered, by anyone.
         if answering && !self.state.deliveries_known {

@@ -8,6 +8,7 @@ use proto::log::{Appended, Log, LogError, REQUEST_PARTITIONS, Topic};
 use proto::message::{ServerBody, ServerRecord};
 use proto::seal::{Context, Direction, Head, seal};
 use proto::{Epoch, IncarnationId, NamespaceId};
+use serde::Serialize;
 use std::sync::{Arc, Mutex};
 
 /// A record on its way into the log.
@@ -39,6 +40,10 @@ impl OwnRecords {
         self.incarnation
     }
 
+    pub fn cluster(&self) -> &ClusterKey {
+        &self.cluster
+    }
+
     pub fn log(&self) -> Arc<dyn Log> {
         self.log.clone()
     }
@@ -62,21 +67,26 @@ impl OwnRecords {
                 *next = (epoch, 1);
             }
         }
-        self.append_as(partition, epoch, 0, record)
+        self.append_as(partition, epoch, 0, &ServerBody { record })
     }
 
     /// Queues a record.
     pub fn append(&self, partition: u32, record: ServerRecord) -> Sent {
+        self.append_body(partition, &ServerBody { record })
+    }
+
+    /// Queues a `ServerBody` or an `AccountRecord`.
+    pub fn append_body(&self, partition: u32, body: &impl Serialize) -> Sent {
         let mut next = self.lock(partition);
         let (epoch, number) = *next;
         next.1 += 1;
-        self.append_as(partition, epoch, number, record)
+        self.append_as(partition, epoch, number, body)
     }
 
-    fn append_as(&self, partition: u32, epoch: Epoch, number: u64, record: ServerRecord) -> Sent {
+    fn append_as(&self, partition: u32, epoch: Epoch, number: u64, body: &impl Serialize) -> Sent {
         let head = Head { kind: Kind::Server, namespace: NamespaceId(0), epoch, sender: self.incarnation.0, number };
         let context = Context { direction: Direction::ServerToLog, topic: Topic::Requests, partition, answers: None };
-        match seal(&self.cluster.server_key(epoch), &head, &context, &ServerBody { record }, &[]) {
+        match seal(&self.cluster.server_key(epoch), &head, &context, body, &[]) {
             Ok(sealed) => {
                 let appended = self.log.append(Topic::Requests, partition, sealed.record.clone());
                 Sent { number, record: sealed.record, appended }

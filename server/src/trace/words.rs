@@ -1,6 +1,8 @@
 //! Requests, answers and servers' records in words: what is done, and to what. Only
 //! names, numbers and sizes: what is sealed, or helps to open it, is left out.
 
+mod accounts;
+
 use proto::chunk::ChunkName;
 use proto::message::{
     Acked, Admin, Answer, Attr, AttrChange, Delete, Envelope, Extension, Heartbeat, Listing, Lock, LockOp, LockOwner,
@@ -77,6 +79,7 @@ impl Words {
             Extension::Whiteout { .. } => Words::op(&envelope.request.op).with("whiteout", true),
             Extension::Checked(_) => Words::op(&envelope.request.op).with("checked", true),
             Extension::History(request) => Words::new("history").with("request", format!("{request:?}")),
+            Extension::Account(request) => Words::account_request(request),
             Extension::Barrier => Words::new("barrier"),
             Extension::Reclaim(files) => Words::new("reclaim").with("files", files.len() as u64),
             _ => Words::new("extension"),

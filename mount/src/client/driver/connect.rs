@@ -11,6 +11,7 @@ use proto::chunk::ChunkName;
 use proto::message::Answer;
 use proto::planted::{Bug, planted};
 use proto::task;
+use std::pin::Pin;
 
 /// How long one login that replaces a session may take.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -62,10 +63,14 @@ impl Waits {
     }
 }
 
-pub(super) async fn connect(config: ClientConfig) -> Result<Handle, ConnectError> {
-    let started = Instant::now();
+pub(super) async fn connect(
+    config: ClientConfig,
+    login: login::LoggedIn,
+    home: Option<Client>,
+    started: Instant,
+) -> Result<Handle, ConnectError> {
     let timeout = config.timeout;
-    let (identity, link, ticket) = login::login(&config, timeout).await?.into();
+    let (identity, link, ticket) = login.into();
     let (journal, adopted, mut turn) = match &config.journal {
         Some(journal) => {
             let key = identity.keys.journal_key();
@@ -119,6 +124,8 @@ pub(super) async fn connect(config: ClientConfig) -> Result<Handle, ConnectError
         shut_out: Arc::new(watch::Sender::new(false)),
         tasks: Mutex::default(),
         identity,
+        sharing: Sharing::new(home.clone()),
+        routes: Routes::default(),
         time: ServerTime::new(link.server_ahead_ms),
         config,
     });
@@ -128,6 +135,9 @@ pub(super) async fn connect(config: ClientConfig) -> Result<Handle, ConnectError
     spawn(task::spawn(transfer::ask_for_chunks(Arc::clone(&inner))));
     spawn(task::spawn(Arc::clone(&inner).upload_for_another_epoch()));
     spawn(task::spawn(Arc::clone(&inner).keep_setting_aside()));
+    if let Some(home) = home {
+        spawn(task::spawn(Arc::clone(&inner).follow_keys(home)));
+    }
 
     let begun = async {
         inner.open_session(link, ticket).await?;
@@ -170,8 +180,17 @@ impl Inner {
     async fn open_session(self: &Arc<Self>, link: Link, ticket: Vec<u8>) -> Result<(), ConnectError> {
         let link = Arc::new(link);
         self.time.learn(link.server_ahead_ms);
-        let replies = inbox::tail(self, Topic::Replies, link.replies_partition).await?;
-        let bulk = inbox::tail(self, Topic::Bulk, link.bulk_partition).await?;
+        let readers: Vec<Pin<Box<dyn Future<Output = ()> + Send>>> = match &self.sharing.home {
+            Some(home) => vec![Box::pin(Route::add(&home.inner, self, &link).receive())],
+            None => {
+                let replies = inbox::tail(self, Topic::Replies, link.replies_partition).await?;
+                let bulk = inbox::tail(self, Topic::Bulk, link.bulk_partition).await?;
+                vec![
+                    Box::pin(inbox::replies(Arc::clone(self), Arc::clone(&link), replies)),
+                    Box::pin(inbox::served(Arc::clone(self), Arc::clone(&link), bulk)),
+                ]
+            }
+        };
         let seal = Box::new(SessionSeal { link: Arc::clone(&link), ticket });
         if let Some(journal) = &self.journal {
             journal.session(link.session);
@@ -185,8 +204,8 @@ impl Inner {
             for reader in state.readers.drain(..) {
                 reader.abort();
             }
-            state.readers.push(task::spawn(inbox::replies(Arc::clone(self), Arc::clone(&link), replies)));
-            state.readers.push(task::spawn(inbox::served(Arc::clone(self), Arc::clone(&link), bulk)));
+            state.readers.extend(readers.into_iter().map(task::spawn));
+            self.routes.set_reading(Some(&link));
             state.link = Some(Arc::clone(&link));
             state.core.open(now_ms, link.session, seal, link.limits, actions)
         })
@@ -201,6 +220,7 @@ impl Inner {
                 self.wanted.notified().await;
                 waits = Waits::default();
             }
+            let changes = self.sharing.home.as_ref().map(Client::share_changes);
             let wait = match self.log_in_again().await {
                 Ok((link, ticket)) => {
                     // The server may have been heard meanwhile: then the session goes on.
@@ -219,13 +239,18 @@ impl Inner {
                 }
                 Err(error) => self.failed_to_replace(&error, &mut waits),
             };
-            tokio::time::sleep(wait).await;
+            sharing::pause(wait, changes).await;
         }
     }
 
     /// Only as who this client is: nobody could open what it seals for another user of the same name.
     async fn log_in_again(&self) -> Result<(Link, Vec<u8>), ConnectError> {
-        let (identity, link, ticket): (Identity, _, _) = login::login(&self.config, LOGIN_TIMEOUT).await?.into();
+        let login = match &self.sharing.home {
+            Some(home) => home.share_login(self.identity.namespace).await.map_err(|error| home.login_error(error))?,
+            None => login::login(&self.config, LOGIN_TIMEOUT).await?,
+        };
+        let (identity, link, ticket): (Identity, _, _) = login.into();
+        self.identity.keys.update(&identity.keys);
         let who = |identity: &Identity| (identity.namespace, *identity.keys.journal_key().as_bytes());
         match who(&identity) == who(&self.identity) {
             true => Ok((link, ticket)),
@@ -239,6 +264,7 @@ impl Inner {
             ConnectError::Log(LogError::NoTopic { topic, .. }) => {
                 format!("Kafka does not know the topic {topic}; this is normal just after a broker starts")
             }
+            _ if self.sharing.home.is_some() && shuts_out(error) => "access to the share was revoked".to_owned(),
             _ => error.to_string(),
         };
         self.trouble.tell(self.now_ms(), format!("the session has ended and could not be replaced yet: {reason}"));

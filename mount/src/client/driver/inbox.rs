@@ -10,7 +10,7 @@ use super::*;
 use proto::frame::{Frame, frames};
 use proto::inline;
 use proto::log::{Record, Sink, Start, Tail};
-use proto::message::{Answer, Push, PushBody, Refusal, Response};
+use proto::message::{Answer, Push, PushBody, Refusal, Response, ShareInfo};
 use proto::seal::{Opened, open};
 use proto::{PushNo, RequestNo, task};
 use std::ops::ControlFlow;
@@ -29,7 +29,7 @@ pub(super) async fn tail(inner: &Arc<Inner>, topic: Topic, partition: u32) -> Re
 
 /// Reads on from the end, as often as it takes. What was missed shows in push
 /// numbers, and requests without an answer are sent again.
-async fn tail_again(inner: &Arc<Inner>, topic: Topic, partition: u32) -> Tail {
+pub(super) async fn tail_again(inner: &Arc<Inner>, topic: Topic, partition: u32) -> Tail {
     loop {
         tokio::time::sleep(READ_AGAIN).await;
         match tail(inner, topic, partition).await {
@@ -50,6 +50,7 @@ pub(super) async fn replies(inner: Arc<Inner>, link: Arc<Link>, tail: Tail) {
         take: |inner, link, record| inline::run_woken(|| inner.reply(link, record)),
         // Nothing more is at hand, or enough has gathered: confirmations leave now.
         rest: |inner| inner.act(|state, now_ms, actions| state.core.flush(now_ms, actions)),
+        routed: Vec::new(),
         lost,
     };
     read("kfs-replies", &inner, (Topic::Replies, partition), tail, sink).await;
@@ -70,6 +71,7 @@ pub(super) async fn served(inner: Arc<Inner>, link: Arc<Link>, tail: Tail) {
             }
         },
         rest: |_| (),
+        routed: Vec::new(),
         lost,
     };
     read("kfs-content", &inner, (Topic::Bulk, partition), tail, sink).await;
@@ -94,6 +96,8 @@ async fn read(
             Err(error) => inner.log_error(&error),
         }
         tail = tail_again(inner, topic, partition).await;
+        // The gap may have held an announcement.
+        inner.sharing.changes.send_replace(());
     }
 }
 
@@ -118,6 +122,8 @@ struct Inbox {
     link: Arc<Link>,
     take: fn(&Arc<Inner>, &Arc<Link>, Record),
     rest: fn(&Arc<Inner>),
+    /// The clients of shares that got a record since the last rest.
+    routed: Vec<Arc<Inner>>,
     /// Dropped when the reading ends.
     #[expect(dead_code, reason = "being dropped is what tells")]
     lost: oneshot::Sender<()>,
@@ -126,7 +132,13 @@ struct Inbox {
 impl Sink for Inbox {
     fn take(&mut self, item: Result<Record, LogError>) -> ControlFlow<()> {
         match item {
-            Ok(record) => (self.take)(&self.inner, &self.link, record),
+            Ok(record) => match self.inner.routes.find(&record) {
+                Some((share, link)) => {
+                    (self.take)(&share, &link, record);
+                    self.routed.push(share);
+                }
+                None => (self.take)(&self.inner, &self.link, record),
+            },
             Err(error) => {
                 self.inner.log_error(&error);
                 if matches!(error, LogError::OutOfRange { .. }) {
@@ -139,6 +151,8 @@ impl Sink for Inbox {
 
     fn rest(&mut self) -> ControlFlow<()> {
         (self.rest)(&self.inner);
+        self.routed.dedup_by(|a, b| Arc::ptr_eq(a, b));
+        self.routed.drain(..).for_each(|share| (self.rest)(&share));
         ControlFlow::Continue(())
     }
 }
@@ -188,7 +202,13 @@ impl Inner {
     fn opened_reply(&self, link: &Link, partition: u32, frame: &Frame, awaited: Option<[u8; 32]>) -> Option<Told> {
         let context = |answers| Context { direction: Direction::ToClient, topic: Topic::Replies, partition, answers };
         let header = frame.header();
+        let (announcement, no_request) = ShareInfo::ANNOUNCEMENT;
         match header.kind {
+            Kind::Answer if header.number == announcement.0 => {
+                open::<Answer>(&link.key, frame, &context(Some(no_request))).ok()?;
+                self.sharing.changes.send_replace(());
+                None
+            }
             Kind::Answer => {
                 let hash = awaited?;
                 let context = context(Some(hash));

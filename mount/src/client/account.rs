@@ -1,0 +1,144 @@
+//! Manages the user's password and devices through the home session.
+
+use super::{CallError, Client, ConnectError, ExtensionError, LEASE_MS};
+use proto::Position;
+use proto::login::{CredentialId, DeviceCredential, Registration};
+use proto::message::{
+    AccountRefusal, AccountRequest, AccountResponse, CredentialChange, Device, Extension, NewCredential, Response,
+};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use zeroize::Zeroizing;
+
+/// Why a request about credentials or shares failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum AccountError {
+    #[error(transparent)]
+    Refused(#[from] AccountRefusal),
+    #[error(transparent)]
+    Request(#[from] ExtensionError),
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    #[error("{0}")]
+    Keys(String),
+}
+
+impl AccountError {
+    pub(super) const UNEXPECTED: AccountError =
+        AccountError::Request(ExtensionError::Call(CallError::WrongAnswer { op: "account request" }));
+
+    pub fn refusal(&self) -> Option<AccountRefusal> {
+        match self {
+            AccountError::Refused(refusal) => Some(*refusal),
+            _ => None,
+        }
+    }
+
+    /// The caller's own credential is no longer valid.
+    pub(crate) fn is_revoked(&self) -> bool {
+        matches!(
+            self,
+            AccountError::Refused(AccountRefusal::Revoked)
+                | AccountError::Request(ExtensionError::Call(CallError::ShutOut))
+        )
+    }
+
+    pub(super) fn keys(error: impl ToString) -> AccountError {
+        AccountError::Keys(error.to_string())
+    }
+}
+
+impl Client {
+    pub async fn devices(&self) -> Result<Vec<Device>, AccountError> {
+        Ok(self.devices_as_of().await?.0)
+    }
+
+    /// Lets a device log in. The client must have logged in with the password.
+    pub async fn add_device(&self, device: &DeviceCredential) -> Result<(), AccountError> {
+        self.register(device.id(), device.secret.as_password()).await
+    }
+
+    /// Returns once the device's sessions have ended. An unknown name is no error. A client that revokes its own
+    /// device loses its session, and gets [`CallError::ShutOut`] or [`AccountRefusal::Revoked`].
+    pub async fn revoke_device(&self, name: &str) -> Result<(), AccountError> {
+        self.change_credential(CredentialChange::Revoke { device: name.to_owned() }).await
+    }
+
+    /// Ends the other sessions that used the old password. The client must have logged in with it.
+    pub async fn change_password(&self, new: &str) -> Result<(), AccountError> {
+        self.register(CredentialId::Password, new.as_bytes()).await
+    }
+
+    /// Sends a request until its response is not `Pending`.
+    pub(super) async fn account(&self, request: AccountRequest) -> Result<AccountResponse, AccountError> {
+        let retry = Retry::new(self);
+        loop {
+            match self.request(Extension::Account(Box::new(request.clone())), &self.patience()).await? {
+                Response::Account(Ok(AccountResponse::Pending)) => retry.wait().await?,
+                Response::Account(result) => return Ok(result?),
+                _ => return Err(AccountError::UNEXPECTED),
+            }
+        }
+    }
+
+    async fn devices_as_of(&self) -> Result<(Vec<Device>, Position), AccountError> {
+        match self.account(AccountRequest::Devices).await? {
+            AccountResponse::Devices { devices, seen } => Ok((devices, seen)),
+            _ => Err(AccountError::UNEXPECTED),
+        }
+    }
+
+    async fn register(&self, id: CredentialId, secret: &[u8]) -> Result<(), AccountError> {
+        let (user, pair) = (self.inner.config.user.clone(), &self.inner.identity().pair);
+        // After a password reset this client may hold an outdated private key, which would lock the user out.
+        if self.user_key(&user).await?.public_key != pair.public() {
+            return Err(AccountRefusal::Revoked.into());
+        }
+        let (registration, message) = Registration::start(secret).map_err(AccountError::keys)?;
+        let start = AccountRequest::StartRegistration { credential: id.clone(), message: message.into() };
+        let AccountResponse::Registration(response) = self.account(start).await? else {
+            return Err(AccountError::UNEXPECTED);
+        };
+        let (secret, pair) = (Zeroizing::new(secret.to_vec()), pair.clone());
+        let finish = move || {
+            let registered = registration.finish(&secret, &response, user.as_str(), &id).map_err(AccountError::keys)?;
+            let wrapped_private_key = pair.wrap(&registered.export_key, user.as_str(), &id);
+            Ok::<_, AccountError>(NewCredential { id, record: registered.record, wrapped_private_key })
+        };
+        let credential = proto::task::offload(finish).await.map_err(AccountError::keys)??;
+        self.change_credential(CredentialChange::Register(credential)).await
+    }
+
+    async fn change_credential(&self, change: CredentialChange) -> Result<(), AccountError> {
+        let retry = Retry::new(self);
+        loop {
+            let (_, seen) = self.devices_as_of().await?;
+            match self.account(AccountRequest::ChangeCredential { seen, change: change.clone() }).await {
+                Err(AccountError::Refused(AccountRefusal::Conflict)) => retry.wait().await?,
+                result => return result.map(drop),
+            }
+        }
+    }
+}
+
+/// Paces repeated requests, for the client's timeout plus the lease that a revoked session may use up.
+pub(super) struct Retry {
+    started: Instant,
+    limit: Duration,
+}
+
+impl Retry {
+    pub fn new(client: &Client) -> Retry {
+        Retry { started: Instant::now(), limit: client.timeout().saturating_add(Duration::from_millis(2 * LEASE_MS)) }
+    }
+
+    pub async fn wait(&self) -> Result<(), ExtensionError> {
+        let waited = self.started.elapsed();
+        if waited >= self.limit {
+            return Err(CallError::TimedOut { waited }.into());
+        }
+        sleep((waited / 4).clamp(Duration::from_millis(20), Duration::from_millis(250))).await;
+        Ok(())
+    }
+}

@@ -1,0 +1,236 @@
+//! Lists, creates and opens shares, and changes their members. These are methods of the user's home client.
+
+use super::account::Retry;
+use super::driver::Handle;
+use super::login::LoggedIn;
+use super::{AccountError, Client, ClientConfig, ConnectError, ContentKeys, ExtensionError, JournalConfig};
+use proto::keys::{NamespaceKey, ShareSecret};
+use proto::message::{
+    AccountRefusal, AccountRequest, AccountResponse, Member, Role, ShareInfo, ShareLogin, UserKey, UserName,
+};
+use proto::{Ino, Name, NamespaceId};
+use std::sync::Arc;
+use tokio::sync::watch;
+
+impl Client {
+    /// The role of the latest session. At home it is [`Role::Owner`].
+    pub fn role(&self) -> Role {
+        self.inner.role()
+    }
+
+    /// This user's identity, from the private key and not from the server.
+    pub fn own_key(&self) -> UserKey {
+        UserKey::new(self.inner.config.user.clone(), self.namespace(), self.inner.identity().pair.public())
+    }
+
+    pub async fn user_key(&self, user: &UserName) -> Result<UserKey, AccountError> {
+        match self.account(AccountRequest::UserKey { user: user.clone() }).await? {
+            AccountResponse::UserKey(key) if key.name == *user => Ok(key),
+            _ => Err(AccountError::UNEXPECTED),
+        }
+    }
+
+    /// The shares that the user owns, is a member of or was removed from. A version-1 cluster has none.
+    pub async fn shares(&self) -> Result<Vec<ShareInfo>, AccountError> {
+        let (mut all, mut cursor) = (Vec::new(), Some(NamespaceId(0)));
+        while let Some(after) = cursor {
+            match self.account(AccountRequest::Shares { after }).await {
+                Ok(AccountResponse::Shares { shares, next }) if next.is_none_or(|next| next > after) => {
+                    all.extend(shares);
+                    cursor = next;
+                }
+                Ok(_) => return Err(AccountError::UNEXPECTED),
+                Err(AccountError::Request(ExtensionError::Unsupported)) => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(all)
+    }
+
+    /// Fires when [`Client::shares`] may have changed. An announcement is lost if Kafka loses its record.
+    pub fn share_changes(&self) -> watch::Receiver<()> {
+        self.inner.sharing.changes.subscribe()
+    }
+
+    /// Creates an empty share without members, or returns the one with this name and origin.
+    pub async fn create_share(&self, name: &Name, origin: Ino) -> Result<ShareInfo, AccountError> {
+        let created = self.share_request(AccountRequest::CreateShare { name: name.clone(), origin }).await?;
+        self.wait_until_in_force(created.namespace).await
+    }
+
+    /// Adds a member, or changes a member's role or key. Returns once no session has the earlier role.
+    pub async fn grant_share(&self, share: NamespaceId, user: &UserKey, role: Role) -> Result<ShareInfo, AccountError> {
+        self.set_member(share, &user.name, Some((user, role))).await
+    }
+
+    /// Removes a member and rotates the key. Returns once the user has no session in the share.
+    pub async fn revoke_share(&self, share: NamespaceId, user: &UserName) -> Result<ShareInfo, AccountError> {
+        self.set_member(share, user, None).await
+    }
+
+    /// Deletes a share that has no files, members or snapshots.
+    pub async fn delete_share(&self, share: NamespaceId) -> Result<(), AccountError> {
+        let Err(error) = self.account(AccountRequest::DeleteShare { share }).await else { return Ok(()) };
+        // A resent request finds the share deleted.
+        let is_gone = error.refusal() == Some(AccountRefusal::NotOwner)
+            && self.share(share).await.is_err_and(|error| error.refusal() == Some(AccountRefusal::NoSuchShare));
+        if is_gone { Ok(()) } else { Err(error) }
+    }
+
+    /// Opens a session in a share over this client's Kafka connections. Close it before this client.
+    ///
+    /// After a revocation its calls fail with [`super::CallError::ShutOut`], until the user is a member again.
+    pub async fn open_share(&self, share: NamespaceId, journal: Option<JournalConfig>) -> Result<Client, AccountError> {
+        self.open_share_with(share, ClientConfig { journal, ..self.inner.config.clone() }).await
+    }
+
+    /// A share's keys without a session. A former member gets those from before the revocation.
+    pub fn share_keys(&self, share: &ShareInfo) -> Result<ContentKeys, AccountError> {
+        Ok(self.keys().of_share(share, self.newest_key(share)?))
+    }
+
+    pub(super) async fn open_share_with(
+        &self,
+        share: NamespaceId,
+        config: ClientConfig,
+    ) -> Result<Client, AccountError> {
+        let login = self.share_login(share).await?;
+        Ok(Client { inner: Arc::new(Handle::open(config, login, self.clone()).await?) })
+    }
+
+    pub(super) async fn share(&self, share: NamespaceId) -> Result<ShareInfo, AccountError> {
+        self.share_request(AccountRequest::Share { share }).await
+    }
+
+    pub(super) async fn share_login(&self, share: NamespaceId) -> Result<LoggedIn, AccountError> {
+        let AccountResponse::Ticket { share, login } = self.account(AccountRequest::Ticket { share }).await? else {
+            return Err(AccountError::UNEXPECTED);
+        };
+        let (login, role) = ShareLogin::decode(&login).zip(share.role).ok_or(AccountError::UNEXPECTED)?;
+        Ok(LoggedIn {
+            done: login.done,
+            key: login.session_key,
+            keys: self.share_keys(&share)?,
+            pair: self.inner.identity().pair.clone(),
+            role,
+            server_ahead_ms: self.inner.server_ahead_ms(),
+        })
+    }
+
+    /// Maps a failure to open a share's session to the closest failure of a login.
+    pub(super) fn login_error(&self, error: AccountError) -> ConnectError {
+        let ClientConfig { user, brokers, prefix, timeout, .. } = self.inner.config.clone();
+        match error {
+            AccountError::Connect(error) => error,
+            AccountError::Keys(reason) => ConnectError::Keys { user, reason },
+            _ if error.is_revoked() || error.refusal().is_some() => ConnectError::WrongLogin { user },
+            _ => ConnectError::NoServer { brokers, prefix, waited: timeout },
+        }
+    }
+
+    async fn share_request(&self, request: AccountRequest) -> Result<ShareInfo, AccountError> {
+        match self.account(request).await? {
+            AccountResponse::Share(share) => Ok(*share),
+            _ => Err(AccountError::UNEXPECTED),
+        }
+    }
+
+    async fn set_member(
+        &self,
+        share: NamespaceId,
+        name: &UserName,
+        wanted: Option<(&UserKey, Role)>,
+    ) -> Result<ShareInfo, AccountError> {
+        let retry = Retry::new(self);
+        loop {
+            let info = self.share(share).await?;
+            if info.role != Some(Role::Owner) {
+                return Err(AccountRefusal::NotOwner.into());
+            }
+            let secret = self.keys().share_secret(&info);
+            let Some(request) = member_change(&secret, &info, name, wanted)? else { break };
+            match self.account(request).await {
+                Ok(_) => break,
+                Err(AccountError::Refused(AccountRefusal::Conflict)) => retry.wait().await?,
+                Err(error) => return Err(error),
+            }
+        }
+        self.wait_until_in_force(share).await
+    }
+
+    async fn wait_until_in_force(&self, share: NamespaceId) -> Result<ShareInfo, AccountError> {
+        let retry = Retry::new(self);
+        loop {
+            match self.share(share).await? {
+                info if info.is_pending => retry.wait().await?,
+                info => return Ok(info),
+            }
+        }
+    }
+
+    fn newest_key(&self, share: &ShareInfo) -> Result<NamespaceKey, AccountError> {
+        if share.role == Some(Role::Owner) {
+            return self.keys().share_secret(share).key(share.key_epoch).ok_or(AccountError::UNEXPECTED);
+        }
+        let member = share.members.first().ok_or(AccountError::UNEXPECTED)?;
+        self.inner.identity().pair.open_namespace_key(share.namespace, member.key_epoch, &member.key).map_err(|_| {
+            AccountError::Keys(format!(
+                "cannot decrypt the key of the share {:?}, as happens after a password reset; ask {} to share it again",
+                share.name, share.owner
+            ))
+        })
+    }
+}
+
+/// The request that gives `name` the wanted key and role, or `None` if nothing would change.
+fn member_change(
+    secret: &ShareSecret,
+    share: &ShareInfo,
+    name: &UserName,
+    wanted: Option<(&UserKey, Role)>,
+) -> Result<Option<AccountRequest>, AccountError> {
+    let current = share.members.iter().find(|member| member.user.name == *name);
+    let current = current.map(|member| (&member.user, member.role));
+    if current == wanted {
+        return Ok(None);
+    }
+    let drops_key = current.is_some_and(|(old, _)| wanted.is_none_or(|(new, _)| new != old));
+    let key_epoch = share.key_epoch.saturating_add(drops_key.into()).min(ShareSecret::LAST_EPOCH);
+    let key = secret.key(key_epoch).ok_or(AccountError::UNEXPECTED)?;
+    let mac = |user: &UserKey| secret.member_mac(user.name.as_str(), &user.public_key);
+    let entry = |(user, role): (&UserKey, Role)| {
+        let encrypted = key.seal_to(&user.public_key, share.namespace).map_err(AccountError::keys)?;
+        Ok(Member::new(user.clone(), role, key_epoch, encrypted.into(), mac(user)))
+    };
+    // An entry that the owner did not write gets no key. `Hash` compares in constant time.
+    let stays = |member: &&Member| member.user.name != *name && blake3::Hash::from(mac(&member.user)) == member.mac;
+    let others = share.members.iter().filter(stays).map(|member| (&member.user, member.role));
+    let members = others.chain(wanted).map(entry).collect::<Result<_, AccountError>>()?;
+    Ok(Some(AccountRequest::SetMembers { share: share.namespace, version: share.version, key_epoch, members }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::keys::KeyPair;
+
+    #[test]
+    fn a_rotation_gives_no_key_to_the_removed_member_or_to_a_forged_entry() {
+        let name = |name: &str| UserName::new(name).expect("valid");
+        let mut share = ShareInfo::new(NamespaceId::FIRST_SHARE, name("ann"), Name::new(b"s").expect("valid"), [1; 32]);
+        let secret = ShareSecret::derive(&NamespaceKey::generate(1), share.namespace, &share.salt);
+        let apply = |share: &mut ShareInfo, name: &UserName, wanted: Option<(&UserKey, Role)>| {
+            let change = member_change(&secret, share, name, wanted).expect("valid");
+            let Some(AccountRequest::SetMembers { key_epoch, members, .. }) = change else { panic!("no change") };
+            (share.key_epoch, share.members) = (key_epoch, members);
+        };
+        for (home, user) in (2..).zip(["kept", "removed", "forged"]) {
+            let user = UserKey::new(name(user), NamespaceId(home), KeyPair::generate().public());
+            apply(&mut share, &user.name, Some((&user, Role::Reader)));
+        }
+        share.members[2].user.public_key = KeyPair::generate().public();
+        apply(&mut share, &name("removed"), None);
+        let keys: Vec<_> = share.members.iter().map(|member| (member.user.name.as_str(), member.key_epoch)).collect();
+        assert_eq!(keys, [("kept", 2)]);
+    }
+}

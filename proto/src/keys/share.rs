@@ -1,0 +1,44 @@
+//! The keys of a share: a hash chain that runs from the last key epoch to the first.
+//!
+//! A member holds one key and derives the earlier ones. Only the owner can derive later ones, from the home key.
+
+use super::{NamespaceKey, PublicKey};
+use crate::ids::NamespaceId;
+use crate::seal::{Key, derive_key};
+
+/// The owner's secret for one share.
+#[derive(Debug)]
+pub struct ShareSecret(Key);
+
+impl ShareSecret {
+    /// Revocations after this epoch keep the key.
+    pub const LAST_EPOCH: u32 = 4096;
+
+    /// `home` is the first key of the owner's home namespace.
+    pub fn derive(home: &NamespaceKey, share: NamespaceId, salt: &[u8; 32]) -> ShareSecret {
+        ShareSecret(derive_key("kfs 2026-12 share secret v1", &[home.key.as_bytes(), &share.0.to_le_bytes(), salt]))
+    }
+
+    /// `None` outside of `1..=LAST_EPOCH`.
+    pub fn key(&self, epoch: u32) -> Option<NamespaceKey> {
+        let key = self.0.derive("kfs 2026-12 share last key v1", &[]);
+        NamespaceKey { epoch: ShareSecret::LAST_EPOCH, key }.share_epochs().find(|key| key.epoch == epoch)
+    }
+
+    /// Proves that the owner accepted this public key for the user.
+    pub fn member_mac(&self, name: &str, public_key: &PublicKey) -> [u8; 32] {
+        let material: [&[u8]; 3] = [self.0.as_bytes(), public_key.as_bytes(), name.as_bytes()];
+        *derive_key("kfs 2026-12 share member v1", &material).as_bytes()
+    }
+}
+
+impl NamespaceKey {
+    /// This key of a share, followed by the keys of all earlier epochs.
+    pub fn share_epochs(self) -> impl Iterator<Item = NamespaceKey> {
+        let earlier = |later: &NamespaceKey| {
+            let key = later.key.derive("kfs 2026-12 share earlier key v1", &[]);
+            (2..=ShareSecret::LAST_EPOCH).contains(&later.epoch).then(|| NamespaceKey { epoch: later.epoch - 1, key })
+        };
+        std::iter::successors(Some(self), earlier)
+    }
+}

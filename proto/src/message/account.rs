@@ -1,0 +1,138 @@
+//! Requests about a user's credentials and shares. They are calls in the user's home session.
+//!
+//! A change names the state that it was based on, so executing it twice changes nothing more.
+
+use super::share::{Member, ShareInfo, UserKey};
+use super::{LoginDone, NewCredential, UserName};
+use crate::ids::{Ino, Name, NamespaceId, Position, Time};
+use crate::login::CredentialId;
+use crate::seal::Key;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// Each request can also get [`AccountResponse::Pending`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum AccountRequest {
+    /// → `Devices`.
+    Devices,
+    /// The server's step of an OPAQUE registration. Needs a password login. → `Registration`.
+    StartRegistration { credential: CredentialId, message: Bytes },
+    /// `seen` comes from `Devices`. → `Done`, once the change is on disk and the revoked sessions have ended.
+    ChangeCredential { seen: Position, change: CredentialChange },
+    /// → `UserKey`.
+    UserKey { user: UserName },
+    /// The caller's shares with higher numbers. → `Shares`.
+    Shares { after: NamespaceId },
+    /// → `Share`.
+    Share { share: NamespaceId },
+    /// → `Ticket`.
+    Ticket { share: NamespaceId },
+    /// → `Share`; the existing one if name and origin match.
+    CreateShare { name: Name, origin: Ino },
+    /// Replaces the member list, unless the share has changed since `version`. → `Done`.
+    SetMembers { share: NamespaceId, version: Position, key_epoch: u32, members: Vec<Member> },
+    /// → `Done`.
+    DeleteShare { share: NamespaceId },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum CredentialChange {
+    /// Adds a device or replaces the password. Needs a password login.
+    Register(NewCredential),
+    Revoke {
+        device: String,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum AccountResponse {
+    Done,
+    /// Send the same request again shortly.
+    Pending,
+    Devices {
+        devices: Vec<Device>,
+        seen: Position,
+    },
+    Registration(Bytes),
+    UserKey(UserKey),
+    Shares {
+        shares: Vec<ShareInfo>,
+        next: Option<NamespaceId>,
+    },
+    Share(Box<ShareInfo>),
+    /// `login` is an encoded [`ShareLogin`].
+    Ticket {
+        share: Box<ShareInfo>,
+        login: Bytes,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Device {
+    pub name: String,
+    /// `None` if the device has not logged in since machine version 2, or the broker has no clock.
+    pub last_login: Option<Time>,
+}
+
+impl Device {
+    pub fn new(name: String, last_login: Option<Time>) -> Device {
+        Device { name, last_login }
+    }
+
+    /// Device names follow the rules of user names.
+    pub fn is_valid_name(name: &str) -> bool {
+        UserName::new(name).is_ok()
+    }
+}
+
+/// What a client needs to open one session in a share.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ShareLogin {
+    /// Without the user's keys and the server's time, which the home login has given.
+    pub done: LoginDone,
+    pub session_key: Key,
+}
+
+impl ShareLogin {
+    pub fn encode(done: LoginDone, session_key: Key) -> Bytes {
+        rmp_serde::to_vec_named(&ShareLogin { done, session_key }).expect("a login has an encoding").into()
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<ShareLogin> {
+        rmp_serde::from_slice(bytes).ok()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[non_exhaustive]
+pub enum AccountRefusal {
+    #[error("no such user")]
+    NoSuchUser,
+    #[error("the share does not exist, or you are not a member")]
+    NoSuchShare,
+    #[error("only the share's owner may do this")]
+    NotOwner,
+    #[error("the name is already in use")]
+    NameTaken,
+    #[error("the share still has files, members or snapshots")]
+    NotEmpty,
+    #[error("too many shares (the limit is {} per owner)", ShareInfo::MAX_PER_OWNER)]
+    TooManyShares,
+    #[error("too many members (the limit is {})", ShareInfo::MAX_MEMBERS)]
+    TooManyMembers,
+    #[error("too many devices; revoke one with `kfs devices revoke NAME`")]
+    TooManyDevices,
+    #[error("this needs a login with the password")]
+    PasswordRequired,
+    #[error("this login was revoked")]
+    Revoked,
+    #[error("changed concurrently; try again")]
+    Conflict,
+    #[error("invalid request")]
+    Invalid,
+}

@@ -1,0 +1,123 @@
+//! Shares and their members. A share is a namespace in its owner's partition.
+
+use super::UserName;
+use crate::ids::{Ino, Name, NamespaceId, Position, RequestNo};
+use crate::keys::PublicKey;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// What a user may do in a namespace. Each role includes the ones before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Role {
+    Reader,
+    Writer,
+    Owner,
+}
+
+impl Role {
+    pub fn can_write(self) -> bool {
+        self >= Role::Writer
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Role::Reader => "read-only",
+            Role::Writer => "read-write",
+            Role::Owner => "owner",
+        })
+    }
+}
+
+/// A share as one user sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ShareInfo {
+    pub namespace: NamespaceId,
+    pub owner: UserName,
+    pub name: Name,
+    /// The owner's directory that the share was created for.
+    pub origin: Ino,
+    /// The share has replaced its origin.
+    pub is_committed: bool,
+    /// `None` for a former member.
+    pub role: Option<Role>,
+    /// The owner sees all current members. Other users see their own entry.
+    pub members: Vec<Member>,
+    pub key_epoch: u32,
+    /// Gives the share its own keys even if a loss of the log lets its number be used again.
+    #[serde(with = "serde_bytes")]
+    pub salt: [u8; 32],
+    /// The last change of the members.
+    pub version: Position,
+    /// The last change is not on the server's disk yet, or a session still has a role that it took away.
+    pub is_pending: bool,
+}
+
+impl ShareInfo {
+    pub const MAX_PER_OWNER: usize = 1000;
+    pub const MAX_MEMBERS: usize = 256;
+    /// A reply with this number and request hash announces a change to one of the user's shares. No request has the
+    /// number, so version-1 clients ignore it.
+    pub const ANNOUNCEMENT: (RequestNo, [u8; 32]) = (RequestNo(u64::MAX), [0; 32]);
+
+    /// A share without members, as a user without a role sees it.
+    pub fn new(namespace: NamespaceId, owner: UserName, name: Name, salt: [u8; 32]) -> ShareInfo {
+        ShareInfo {
+            namespace,
+            owner,
+            name,
+            origin: Ino::default(),
+            is_committed: false,
+            role: None,
+            members: Vec::new(),
+            key_epoch: 1,
+            salt,
+            version: Position::default(),
+            is_pending: false,
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Member {
+    pub user: UserKey,
+    pub role: Role,
+    pub key_epoch: u32,
+    /// The share's key of `key_epoch`, encrypted to the member. Earlier epochs derive from it.
+    pub key: Bytes,
+    /// The owner's MAC of `user`. It keeps a server from adding a recipient to the next key rotation.
+    #[serde(with = "serde_bytes")]
+    pub mac: [u8; 32],
+}
+
+impl Member {
+    pub fn new(user: UserKey, role: Role, key_epoch: u32, key: Bytes, mac: [u8; 32]) -> Member {
+        Member { user, role, key_epoch, key, mac }
+    }
+}
+
+/// Identifies a user. The name alone does not, because a removed user's name can be used again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct UserKey {
+    pub name: UserName,
+    pub home: NamespaceId,
+    pub public_key: PublicKey,
+}
+
+impl UserKey {
+    pub fn new(name: UserName, home: NamespaceId, public_key: PublicKey) -> UserKey {
+        UserKey { name, home, public_key }
+    }
+
+    /// 128 bits of the public key's hash, for people to compare.
+    pub fn fingerprint(&self) -> String {
+        let hex = blake3::hash(self.public_key.as_bytes()).to_hex();
+        [0, 8, 16, 24].map(|start| &hex[start..start + 8]).join("-")
+    }
+}

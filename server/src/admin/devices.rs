@@ -1,0 +1,59 @@
+//! Lists and revokes a user's devices.
+
+use super::{ASK_AGAIN_AFTER, Admin, AdminError};
+use crate::machine::{AccountRecord, AccountResult};
+use anyhow::{bail, ensure};
+use proto::Position;
+use proto::message::{
+    self, AccountRefusal, AccountRequest, AccountResponse, AdminOutcome, CredentialChange, Device, UserName,
+};
+use std::time::Duration;
+use tokio::time::Instant;
+
+const POLL: Duration = Duration::from_millis(100);
+/// A revoked session has this long to return its delegations.
+const LEASE: Duration = Duration::from_secs(10);
+
+impl Admin {
+    /// A user's devices, and the position of the user's last change.
+    pub(crate) async fn devices(&mut self, user: &UserName) -> anyhow::Result<(Vec<Device>, Position)> {
+        let state = self.ask("read the cluster's version", message::Admin::State).await?;
+        ensure!(
+            matches!(state, AdminOutcome::State { version: 2.., .. }),
+            "this needs machine version 2; upgrade all servers and run them without --machine-version"
+        );
+        match self.account(user, AccountRequest::Devices).await?? {
+            AccountResponse::Devices { devices, seen } => Ok((devices, seen)),
+            _ => bail!(AdminError::WrongAnswer { tried: "list the devices".into() }),
+        }
+    }
+
+    /// Returns once the device's sessions have ended, and says whether the device existed.
+    pub(crate) async fn revoke_device(&mut self, user: &UserName, name: &str) -> anyhow::Result<bool> {
+        const TRIES: usize = 5;
+        for _ in 0..TRIES {
+            let (devices, seen) = self.devices(user).await?;
+            let change = CredentialChange::Revoke { device: name.to_owned() };
+            match self.account(user, AccountRequest::ChangeCredential { seen, change }).await? {
+                Ok(_) => return Ok(devices.iter().any(|device| device.name == name)),
+                Err(AccountRefusal::Conflict) => {}
+                Err(refusal) => bail!(refusal),
+            }
+        }
+        bail!(AccountRefusal::Conflict)
+    }
+
+    async fn account(&mut self, user: &UserName, request: AccountRequest) -> Result<AccountResult, AdminError> {
+        let (change, waited) = (request != AccountRequest::Devices, self.timeout + LEASE);
+        let record = AccountRecord::Admin { replies_partition: self.replies_partition, user: user.clone(), request };
+        let (deadline, mut asked) = (Instant::now() + waited, Vec::new());
+        while Instant::now() < deadline {
+            let sent = self.own.append_body(0, &record);
+            match self.reply_to(sent, &mut asked, Instant::now() + ASK_AGAIN_AFTER).await? {
+                None | Some(Ok(AccountResponse::Pending)) => tokio::time::sleep(POLL).await,
+                Some(result) => return Ok(result),
+            }
+        }
+        Err(AdminError::NoServer { waited, change })
+    }
+}

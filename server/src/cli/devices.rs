@@ -1,0 +1,57 @@
+//! `kfs-server user devices`, and the parts that `kfs devices` shares with it.
+
+use super::{Cluster, connected};
+use anyhow::{Context, ensure};
+use proto::message::{Device, UserName};
+use proto::outln;
+
+/// `revoke` is a positional argument, so that connection flags may come before or after it.
+#[derive(clap::Args)]
+#[non_exhaustive]
+pub struct DeviceArgs {
+    /// Revoke a device and wait until its sessions have ended [default: list the devices].
+    #[arg(value_name = "revoke", value_parser = ["revoke"], hide_possible_values = true, requires = "device")]
+    action: Option<String>,
+    /// The device to revoke.
+    pub device: Option<String>,
+    /// Print the list as JSON.
+    #[arg(long, conflicts_with = "action")]
+    json: bool,
+}
+
+impl DeviceArgs {
+    /// `current` is the device that runs the command.
+    pub fn print(&self, devices: &[Device], current: Option<&str>) -> anyhow::Result<()> {
+        let rows = devices.iter().map(|device| {
+            let time = device.last_login.and_then(|time| chrono::DateTime::from_timestamp(time.secs, 0));
+            let time = time.map(|time| time.format("%Y-%m-%dT%H:%M:%SZ").to_string());
+            (device.name.as_str(), time, current == Some(device.name.as_str()))
+        });
+        if self.json {
+            let rows = rows.map(
+                |(name, time, current)| serde_json::json!({ "name": name, "last_login": time, "current": current }),
+            );
+            return Ok(outln!("{}", rows.collect::<serde_json::Value>())?);
+        }
+        outln!("{:<32} LAST LOGIN", "NAME")?;
+        for (name, time, is_current) in rows {
+            let (name, note) = (name.escape_debug().to_string(), if is_current { "  (this device)" } else { "" });
+            outln!("{name:<32} {}{note}", time.as_deref().unwrap_or("-"))?;
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn run(user: &str, args: &DeviceArgs, cluster: &Cluster) -> anyhow::Result<()> {
+    let user = UserName::new(user)?;
+    connected(&cluster.setting()?, async |mut admin| {
+        let Some(device) = &args.device else {
+            let listed = admin.devices(&user).await.with_context(|| format!("cannot list the devices of {user}"))?;
+            return args.print(&listed.0, None);
+        };
+        let revoked = admin.revoke_device(&user, device).await;
+        let existed = revoked.with_context(|| format!("cannot revoke the device {device:?} of {user}"))?;
+        ensure!(existed, "{user} has no device {device:?}; list them with `kfs-server user devices {user}`");
+        Ok(outln!("revoked the device {} of {user}", device.escape_debug())?)
+    })
+}

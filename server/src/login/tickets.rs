@@ -1,0 +1,85 @@
+//! Issues tickets: for a home namespace after a login, and for a share on request of a home session.
+
+use crate::limits::limits;
+use crate::machine::effect::Peer;
+use crate::machine::{Caller, Scope};
+use crate::run::UserView;
+use bytes::Bytes;
+use proto::keys::ClusterKey;
+use proto::message::{AccountRefusal, LoginDone, ShareInfo, ShareLogin, Ticket};
+use proto::seal::{SealError, hash_of};
+use proto::{NamespaceId, Position, SessionId};
+
+/// Bytes of content that a session may have in flight. The embedded broker keeps only 5 MiB of a partition.
+const WINDOW_BYTES: u64 = 32 << 20;
+const WINDOW_BYTES_VOLATILE: u64 = 2 << 20;
+
+/// The id of a share's session is 7 unpredictable bytes, this marker and the share's number. Chunk names contain the
+/// uploader's session, so downloads find a chunk's share without reading the state.
+const SHARE_MARKER: &[u8; 5] = b"share";
+
+/// The share that a session belongs to.
+pub(crate) fn share_of(session: SessionId) -> Option<NamespaceId> {
+    let number = session.0[7..].strip_prefix(SHARE_MARKER)?;
+    Some(NamespaceId(u32::from_be_bytes(number.try_into().ok()?))).filter(|namespace| namespace.is_share())
+}
+
+/// An encoded [`ShareLogin`] for the request at `at`. The session's replies go to the partitions that `home` reads.
+pub(crate) fn share_login(
+    cluster: &ClusterKey,
+    caller: &Caller,
+    home: &Peer,
+    at: Position,
+    share: &ShareInfo,
+    view: UserView,
+) -> Result<Bytes, AccountRefusal> {
+    let role = share.role.ok_or(AccountRefusal::NoSuchShare)?;
+    let request = hash_of(format!("{} {at}", home.session).as_bytes());
+    let key = cluster.ticket_key().derive("kfs 2026-12 share session key v1", &request);
+    let id = [&hash_of(key.as_bytes())[..7], SHARE_MARKER, &share.namespace.0.to_be_bytes()].concat();
+    let ticket = Ticket {
+        session: SessionId(id.try_into().expect("16 bytes")),
+        user: caller.user.clone(),
+        namespace: share.namespace,
+        partition: cluster.layout().partition_of(share.namespace),
+        epoch: at.epoch,
+        key,
+        issued: view.log_time,
+        user_seen: caller.user_seen,
+        replies_partition: home.replies_partition,
+        bulk_partition: home.bulk_partition,
+        uid: view.user.uid,
+        gid: view.user.gid,
+    };
+    let scope = Scope { credential: caller.credential.clone(), member: Some((caller.home, role)) };
+    let done = issue(cluster, &ticket, &scope, view.volatile).or(Err(AccountRefusal::Invalid))?;
+    Ok(ShareLogin::encode(done, ticket.key))
+}
+
+/// A login's result without the user's keys and the server's time.
+pub(super) fn issue(
+    cluster: &ClusterKey,
+    ticket: &Ticket,
+    scope: &Scope,
+    volatile: bool,
+) -> Result<LoginDone, SealError> {
+    Ok(LoginDone {
+        session: ticket.session,
+        epoch: ticket.epoch,
+        namespace: ticket.namespace,
+        partition: ticket.partition,
+        replies_partition: ticket.replies_partition,
+        bulk_partition: ticket.bulk_partition,
+        ticket: scope.encrypt_with(cluster, ticket)?,
+        chunk_key: cluster.chunk_key(ticket.session),
+        wrapped_private_key: Vec::new(),
+        namespace_keys: Vec::new(),
+        uid: ticket.uid,
+        gid: ticket.gid,
+        volatile,
+        window_requests: limits().window_requests,
+        window_bytes: if volatile { WINDOW_BYTES_VOLATILE } else { WINDOW_BYTES },
+        quote_ms: limits().quote_ms,
+        server_time_ms: 0,
+    })
+}

@@ -1,0 +1,136 @@
+//! Dispatches account requests and the server records that follow from them.
+//!
+//! The state machine executes changes to the caller's own shares, which are in its partition. Other requests need
+//! other partitions, so it only authenticates them and leaves a [`Notice`] for the apply loop.
+
+use super::promise::To;
+use super::revocation::Revocation;
+use super::rows::Turn;
+use super::{Machine, Stop};
+use bytes::Bytes;
+use proto::frame::Frame;
+use proto::login::CredentialId;
+use proto::message::{
+    AccountRefusal, AccountRequest, AccountResponse, CredentialChange, Outcome, Refusal, Response, UserName,
+};
+use proto::{IncarnationId, NamespaceId, Position, SessionId};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+pub(crate) type AccountResult = Result<AccountResponse, AccountRefusal>;
+
+/// A server record of machine version 2. It stops a version-1 server, so none is written before the raise.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum AccountRecord {
+    /// Partition 0: an administrator's request for a user.
+    Admin { replies_partition: u32, user: UserName, request: AccountRequest },
+    /// Partition 0. Without a caller, an administrator asked.
+    Change { user: UserName, by: Option<Caller>, seen: Position, change: CredentialChange },
+    /// Every partition.
+    Revoke(Revocation),
+    /// Partition 0: no partition has a session left that this decision revokes.
+    Revoked { decision: Position },
+}
+
+/// The authenticated sender of a request.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Caller {
+    pub session: SessionId,
+    pub user: UserName,
+    pub home: NamespaceId,
+    pub credential: Option<CredentialId>,
+    pub user_seen: Position,
+}
+
+impl Caller {
+    pub fn require_password(&self) -> Result<(), AccountRefusal> {
+        if self.credential == Some(CredentialId::Password) { Ok(()) } else { Err(AccountRefusal::PasswordRequired) }
+    }
+}
+
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.credential {
+            Some(credential) => write!(f, "{} ({})", self.user, credential.to_string().escape_debug()),
+            None => write!(f, "{} (unknown device)", self.user),
+        }
+    }
+}
+
+/// Work that a record leaves to the apply loop. Unlike effects, notices are not hashed.
+#[derive(Debug)]
+pub(crate) enum Notice {
+    /// The reply to the frame with this hash needs a response.
+    Call { caller: Caller, frame: [u8; 32], request: AccountRequest },
+    AdminCall {
+        to: IncarnationId,
+        replies_partition: u32,
+        number: u64,
+        frame: [u8; 32],
+        user: UserName,
+        request: AccountRequest,
+    },
+    /// A share of the user with this home namespace has changed.
+    SharesChanged(NamespaceId),
+    /// A line for the server's log.
+    Audit(String),
+}
+
+impl Machine {
+    /// The notices of the last record.
+    pub(crate) fn take_notices(&mut self) -> Vec<Notice> {
+        std::mem::take(&mut self.notices)
+    }
+
+    pub(super) fn account_request(&mut self, turn: &mut Turn, to: To, request: &AccountRequest) {
+        let session = &self.live.sessions[&to.session];
+        if session.namespace.is_share() {
+            return self.answer(turn, to, Err(Refusal::NotPermitted), Bytes::new(), false);
+        }
+        let caller = Caller {
+            session: to.session,
+            user: session.user.clone(),
+            home: session.namespace,
+            credential: self.credential_of(to.session).cloned(),
+            user_seen: session.user_seen,
+        };
+        let result = match request {
+            _ if session.delegations.ends.is_some() => Err(AccountRefusal::Revoked),
+            AccountRequest::CreateShare { name, origin } => self.create_share(turn, &caller, name, *origin, to.request),
+            AccountRequest::SetMembers { share, version, key_epoch, members } => {
+                self.set_members(turn, &caller, *share, *version, *key_epoch, members)
+            }
+            AccountRequest::DeleteShare { share } => self.delete_share(turn, &caller, *share),
+            _ => {
+                self.notices.push(Notice::Call { caller: caller.clone(), frame: to.request, request: request.clone() });
+                Ok(AccountResponse::Pending)
+            }
+        };
+        // Ending other sessions can execute their waiting requests in this turn.
+        turn.touch_nothing();
+        turn.namespace = caller.home;
+        self.answer(turn, to, Ok(Outcome::Done), Response::Account(result).encode(), false);
+    }
+
+    pub(super) fn account_record(&mut self, turn: &mut Turn, frame: &Frame, record: AccountRecord) -> Result<(), Stop> {
+        let header = frame.header();
+        if header.epoch != self.live.epoch {
+            return Err(Stop::NotBegun(header.epoch));
+        }
+        let to = IncarnationId(header.sender);
+        self.admit_server_record(turn, to, header.number)?;
+        match record {
+            AccountRecord::Revoke(revocation) => self.apply_revocation(turn, &revocation),
+            _ if self.partition != 0 => {}
+            AccountRecord::Admin { replies_partition, user, request } => {
+                let (number, frame) = (header.number, frame.hash());
+                self.notices.push(Notice::AdminCall { to, replies_partition, number, frame, user, request });
+            }
+            AccountRecord::Change { user, by, seen, change } => {
+                self.change_credential(turn, &user, by.as_ref(), seen, change);
+            }
+            AccountRecord::Revoked { decision } => self.live.v2.revocations.retain(|other| other.decision != decision),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,145 @@
+//! Ends the sessions and voids the tickets of revoked credentials.
+//!
+//! Partition 0 decides. Shares put a user's sessions in any partition, so the active server delivers the decision to
+//! all of them. Partition 0 keeps it pending until none has a revoked session.
+
+use super::Machine;
+use super::accounts::Notice;
+use super::kv::Kv;
+use super::rows::{Key, Turn, after, decode, table};
+use proto::login::CredentialId;
+use proto::message::UserName;
+use proto::{NamespaceId, Position, SessionId};
+use serde::{Deserialize, Serialize};
+
+/// Applies to the logins that saw the user's state before `decision`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Revocation {
+    pub user: UserName,
+    pub revoked: Revoked,
+    pub decision: Position,
+    /// The session that asked. It counts as having seen the decision.
+    pub except: Option<SessionId>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Revoked {
+    Password,
+    Device(String),
+    /// An administrator reset the password.
+    AllCredentials,
+    /// An administrator removed the user.
+    User {
+        home: NamespaceId,
+    },
+}
+
+impl Revocation {
+    /// Whether the partition with these rows has applied this revocation.
+    pub fn is_applied(&self, kv: &mut dyn Kv) -> bool {
+        kv.get(&self.key()).is_some_and(|row| decode::<Position>(&row) >= self.decision)
+    }
+
+    /// `None` stands for all credentials.
+    fn credential(&self) -> Option<CredentialId> {
+        match &self.revoked {
+            Revoked::Password => Some(CredentialId::Password),
+            Revoked::Device(name) => Some(CredentialId::Device(name.clone())),
+            Revoked::AllCredentials | Revoked::User { .. } => None,
+        }
+    }
+
+    fn key(&self) -> Vec<u8> {
+        revocation_key(&self.user, self.credential().as_ref())
+    }
+}
+
+/// The key for all credentials is a prefix of the user's other keys.
+fn revocation_key(user: &UserName, credential: Option<&CredentialId>) -> Vec<u8> {
+    let key = Key::new(table::REVOKED).bytes(user.as_str().as_bytes()).bytes(&[0]);
+    match credential {
+        None => key.done(),
+        Some(CredentialId::Password) => key.bytes(b"p").done(),
+        Some(CredentialId::Device(name)) => key.bytes(b"d").bytes(name.as_bytes()).done(),
+    }
+}
+
+impl Machine {
+    /// Oldest first.
+    pub(crate) fn pending_revocations(&self) -> &[Revocation] {
+        &self.live.v2.revocations
+    }
+
+    pub(crate) fn is_revoking(&self, user: &UserName) -> bool {
+        self.live.v2.revocations.iter().any(|revocation| revocation.user == *user)
+    }
+
+    pub(crate) fn revoked_sessions(&self, revocation: &Revocation) -> Vec<SessionId> {
+        let revoked = revocation.credential();
+        let sessions = self.live.sessions.iter().filter(|(id, session)| {
+            session.user == revocation.user
+                && session.user_seen < revocation.decision
+                && self.credential_of(**id).zip(revoked.as_ref()).is_none_or(|(used, revoked)| used == revoked)
+        });
+        sessions.map(|(id, _)| *id).collect()
+    }
+
+    pub(super) fn begin_revocation(
+        &mut self,
+        turn: &Turn,
+        user: &UserName,
+        revoked: Revoked,
+        except: Option<SessionId>,
+    ) {
+        let action = match revoked {
+            Revoked::AllCredentials => Some("reset the password and revoked the devices of"),
+            Revoked::User { .. } => Some("removed the user"),
+            Revoked::Password | Revoked::Device(_) => None,
+        };
+        self.notices.extend(action.map(|action| Notice::Audit(format!("an administrator {action} {user}"))));
+        if turn.version >= 2 {
+            self.live.v2.revocations.push(Revocation { user: user.clone(), revoked, decision: turn.at, except });
+        }
+    }
+
+    pub(super) fn apply_revocation(&mut self, turn: &mut Turn, revocation: &Revocation) {
+        if revocation.is_applied(turn.kv()) {
+            return;
+        }
+        turn.put(&revocation.key(), &revocation.decision);
+        if let Some(id) = revocation.except
+            && let Some(session) = self.live.sessions.get_mut(&id)
+        {
+            session.user_seen = revocation.decision;
+        }
+        if let Revoked::User { home } = revocation.revoked {
+            self.remove_from_shares(turn, home);
+        }
+        for id in self.revoked_sessions(revocation) {
+            self.evict(turn, id);
+        }
+    }
+}
+
+impl Turn<'_> {
+    /// Whether a login that saw the user's state at `seen` is void.
+    pub fn is_revoked(&mut self, user: &UserName, credential: Option<&CredentialId>, seen: Position) -> bool {
+        let all = revocation_key(user, None);
+        if credential.is_some() {
+            return self.get::<Position>(&all).max(self.get(&revocation_key(user, credential))) > Some(seen);
+        }
+        let mut is_revoked = false;
+        self.scan(&all, &after(&all), &mut |_, row| {
+            is_revoked = seen < decode(row);
+            !is_revoked
+        });
+        is_revoked
+    }
+
+    /// A new epoch voids all tickets, and partition 0 may have lost decisions that would now lock a user out.
+    pub fn forget_revocations(&mut self) {
+        for (key, _) in self.rows::<Position>(&[table::REVOKED], usize::MAX) {
+            self.delete(&key);
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! Creates and deletes shares, and changes their members.
+//!
+//! A share, its member list and its owner's home are in one partition. A change of members and the end of the
+//! affected sessions are therefore one step, and the owner's quota needs no coordination.
+
+pub(super) mod rows;
+
+use super::Machine;
+use super::accounts::{AccountResult, Caller, Notice};
+use super::rows::{InodeRow, NamespaceRow, Turn, inode_key, namespace_key};
+use proto::keys::ShareSecret;
+use proto::message::{AccountRefusal, AccountResponse, Member, Role, ShareInfo, UserName};
+use proto::{Ino, Name, NamespaceId, Position, SessionId};
+use rows::{ShareRow, find, key, kind};
+use std::collections::BTreeSet;
+
+/// An encrypted key takes 80 bytes.
+const MAX_KEY_BYTES: usize = 128;
+
+impl Machine {
+    /// Whether a session in the share still has a role that its member has lost.
+    pub(crate) fn has_outdated_sessions(&self, share: NamespaceId) -> bool {
+        self.live.v2.access.iter().any(|(id, access)| access.is_outdated && self.live.sessions[id].namespace == share)
+    }
+
+    pub(super) fn create_share(
+        &mut self,
+        turn: &mut Turn,
+        owner: &Caller,
+        name: &Name,
+        origin: Ino,
+        salt: [u8; 32],
+    ) -> AccountResult {
+        let name_key = key(kind::NAME, owner.home).bytes(name.as_bytes()).done();
+        let share = match turn.get(&name_key).and_then(|share| turn.share(share)) {
+            Some(share) if share.origin == origin => share,
+            Some(_) => return Err(AccountRefusal::NameTaken),
+            None => {
+                let share = ShareRow {
+                    namespace: self.create_namespace(turn, owner.home)?,
+                    owner: owner.user.clone(),
+                    owner_home: owner.home,
+                    name: name.clone(),
+                    origin,
+                    is_committed: false,
+                    salt,
+                    key_epoch: 1,
+                    version: turn.at,
+                    members: Vec::new(),
+                    former: Vec::new(),
+                };
+                turn.put(&name_key, &share.namespace);
+                self.save_share(turn, &share);
+                self.audit(owner, "created", &share);
+                share
+            }
+        };
+        let info = share.seen_by(&owner.user, owner.home).ok_or(AccountRefusal::NotOwner)?;
+        Ok(AccountResponse::Share(Box::new(info)))
+    }
+
+    pub(super) fn set_members(
+        &mut self,
+        turn: &mut Turn,
+        owner: &Caller,
+        share: NamespaceId,
+        version: Position,
+        key_epoch: u32,
+        members: &[Member],
+    ) -> AccountResult {
+        let mut share = owned(turn, owner, share)?;
+        if share.version != version {
+            return Err(AccountRefusal::Conflict);
+        }
+        if members.len() > ShareInfo::MAX_MEMBERS {
+            return Err(AccountRefusal::TooManyMembers);
+        }
+        let mut homes = BTreeSet::from([owner.home]);
+        let is_valid = |Member { user, role, key, .. }: &Member| {
+            homes.insert(user.home) && !user.home.is_share() && *role < Role::Owner && key.len() <= MAX_KEY_BYTES
+        };
+        if !members.iter().all(is_valid) || !(share.key_epoch..=ShareSecret::LAST_EPOCH).contains(&key_epoch) {
+            return Err(AccountRefusal::Invalid);
+        }
+
+        for Member { user, .. } in share.members.iter().filter(|old| !contains(members, old)) {
+            self.audit(owner, &format!("removed {} from", user.name), &share);
+        }
+        for Member { user, role, .. } in members {
+            if !share.members.iter().any(|old| (&old.user, old.role) == (user, *role)) {
+                self.audit(owner, &format!("gave {} {role} access to", user.name), &share);
+            }
+        }
+        share.key_epoch = key_epoch;
+        self.replace_members(turn, share, members.to_vec());
+        Ok(AccountResponse::Done)
+    }
+
+    pub(super) fn delete_share(&mut self, turn: &mut Turn, owner: &Caller, namespace: NamespaceId) -> AccountResult {
+        let share = owned(turn, owner, namespace)?;
+        // A holder may have created files that the server has not seen.
+        let delegated = self.delegated.of_others(namespace, owner.session);
+        if share.members.is_empty() && !delegated.is_empty() {
+            self.note_contended(&delegated);
+            if !self.forfeit_lapsed(&delegated) {
+                self.recall(turn, &delegated);
+            }
+            return Ok(AccountResponse::Pending);
+        }
+        turn.namespace = namespace;
+        let has_files = turn.get::<InodeRow>(&inode_key(Ino::root(namespace))).is_some_and(|root| root.entries > 0);
+        if has_files || !share.members.is_empty() || !turn.snapshots().is_empty() {
+            return Err(AccountRefusal::NotEmpty);
+        }
+        turn.delete(&key(kind::NAME, owner.home).bytes(share.name.as_bytes()).done());
+        turn.delete(&key(kind::SHARE, namespace).done());
+        self.update_index(turn, namespace, &share.users(), &BTreeSet::new());
+        self.evict_outdated(turn, namespace, None);
+        self.audit(owner, "deleted", &share);
+        Ok(AccountResponse::Done)
+    }
+
+    /// A removed user leaves all shares, and the user's own shares lose their members.
+    pub(super) fn remove_from_shares(&mut self, turn: &mut Turn, home: NamespaceId) {
+        for namespace in ShareRow::list(turn.kv(), home, NamespaceId(0), usize::MAX) {
+            let Some(share) = turn.share(namespace) else { continue };
+            let stays = |member: &&Member| home != share.owner_home && home != member.user.home;
+            let members = share.members.iter().filter(stays).cloned().collect();
+            self.replace_members(turn, share, members);
+        }
+    }
+
+    /// Stores a share and announces the change to its users.
+    pub(super) fn save_share(&mut self, turn: &mut Turn, share: &ShareRow) {
+        let before = turn.share(share.namespace).map(|before| before.users()).unwrap_or_default();
+        turn.put(&key(kind::SHARE, share.namespace).done(), share);
+        self.update_index(turn, share.namespace, &before, &share.users());
+    }
+
+    /// Each partition takes the share numbers that `Layout::partition_of` maps to it.
+    fn create_namespace(&mut self, turn: &mut Turn, home: NamespaceId) -> Result<NamespaceId, AccountRefusal> {
+        let next_key = key(kind::NEXT, NamespaceId(0)).done();
+        let namespace = turn.get(&next_key).unwrap_or(NamespaceId(NamespaceId::FIRST_SHARE.0 + self.partition));
+        let is_free = namespace < NamespaceId::MAX && !turn.exists(Ino::root(namespace));
+        if !is_free || turn.owned_shares(home).len() >= ShareInfo::MAX_PER_OWNER {
+            return Err(AccountRefusal::TooManyShares);
+        }
+        turn.put(&next_key, &NamespaceId(namespace.0 + self.secrets.layout().request_partitions()));
+        turn.put(&key(kind::OWNER, namespace).done(), &home);
+        turn.ensure_root(namespace, turn.time);
+        if let Some(NamespaceRow { quota, quota_decision: Some(decision), .. }) = turn.get(&namespace_key(home)) {
+            self.set_quota(turn, namespace, quota, decision);
+        }
+        Ok(namespace)
+    }
+
+    fn replace_members(&mut self, turn: &mut Turn, mut share: ShareRow, members: Vec<Member>) {
+        share.former.append(&mut share.members);
+        share.former.retain(|old| !contains(&members, old));
+        share.former.drain(..share.former.len().saturating_sub(ShareInfo::MAX_MEMBERS));
+        (share.members, share.version) = (members, turn.at);
+        self.save_share(turn, &share);
+        self.evict_outdated(turn, share.namespace, Some(&share));
+    }
+
+    fn evict_outdated(&mut self, turn: &mut Turn, namespace: NamespaceId, share: Option<&ShareRow>) {
+        let mut outdated: Vec<SessionId> = Vec::new();
+        for (id, access) in &mut self.live.v2.access {
+            let session = &self.live.sessions[id];
+            if let Some((home, role)) = access.scope.member.filter(|_| session.namespace == namespace)
+                && share.and_then(|share| share.role_of(&session.user, home)) != Some(role)
+            {
+                access.is_outdated = true;
+                outdated.push(*id);
+            }
+        }
+        for id in outdated {
+            self.evict(turn, id);
+        }
+        let has_access = |user: &UserName| {
+            share.is_some_and(|share| {
+                share.owner == *user || share.members.iter().any(|member| member.user.name == *user)
+            })
+        };
+        self.drop_dormant_where(turn, |dormant| dormant.namespace == namespace && !has_access(&dormant.user));
+    }
+
+    fn update_index(
+        &mut self,
+        turn: &mut Turn,
+        share: NamespaceId,
+        before: &BTreeSet<NamespaceId>,
+        after: &BTreeSet<NamespaceId>,
+    ) {
+        let index_key = |home: &NamespaceId| key(kind::INDEX, *home).u32(share.0).done();
+        before.difference(after).for_each(|home| turn.delete(&index_key(home)));
+        after.difference(before).for_each(|home| turn.put(&index_key(home), &share));
+        self.notices.extend(before.union(after).map(|home| Notice::SharesChanged(*home)));
+    }
+
+    fn audit(&mut self, by: &Caller, action: &str, share: &ShareRow) {
+        let ShareRow { name, namespace, .. } = share;
+        self.notices.push(Notice::Audit(format!("{by} {action} the share {name:?} (namespace {})", namespace.0)));
+    }
+}
+
+/// The refusal does not show whether another user's share exists.
+fn owned(turn: &mut Turn, caller: &Caller, share: NamespaceId) -> Result<ShareRow, AccountRefusal> {
+    let is_owner = |share: &ShareRow| share.role_of(&caller.user, caller.home) == Some(Role::Owner);
+    turn.share(share).filter(is_owner).ok_or(AccountRefusal::NotOwner)
+}
+
+fn contains(members: &[Member], member: &Member) -> bool {
+    find(members, &member.user.name, member.user.home).is_some()
+}

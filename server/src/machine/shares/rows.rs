@@ -1,0 +1,125 @@
+//! The rows of shares: members, each user's index, and the usage that counts against the owner's quota.
+
+use crate::machine::kv::Kv;
+use crate::machine::rows::{Key, NamespaceRow, Turn, after, decode, namespace_key, table};
+use proto::message::{Each, Member, Role, ShareInfo, UserName};
+use proto::{Ino, Name, NamespaceId, Position};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The second byte of the keys in [`table::SHARES`].
+pub(in crate::machine) mod kind {
+    /// Share → `ShareRow`.
+    pub const SHARE: u8 = b's';
+    /// Home namespace and share → the share, for its owner, members and former members.
+    pub const INDEX: u8 = b'i';
+    /// Owner's home namespace and share name → share.
+    pub const NAME: u8 = b'n';
+    /// Share → owner's home namespace. It outlives the share, whose files may be freed later.
+    pub const OWNER: u8 = b'o';
+    /// Home namespace → the usage of the user's shares, without their roots.
+    pub const USAGE: u8 = b'u';
+    /// The number of this partition's next share.
+    pub const NEXT: u8 = b'x';
+}
+
+pub(in crate::machine) fn key(kind: u8, namespace: NamespaceId) -> Key {
+    Key::new(table::SHARES).bytes(&[kind]).u32(namespace.0)
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ShareRow {
+    pub namespace: NamespaceId,
+    pub owner: UserName,
+    pub owner_home: NamespaceId,
+    pub name: Name,
+    pub origin: Ino,
+    pub is_committed: bool,
+    pub salt: [u8; 32],
+    pub key_epoch: u32,
+    pub version: Position,
+    pub members: Vec<Member>,
+    /// Oldest first. Former members need their last key to recover unsent changes.
+    pub former: Vec<Member>,
+}
+
+impl ShareRow {
+    pub fn read(kv: &mut dyn Kv, share: NamespaceId) -> Option<ShareRow> {
+        share.is_share().then(|| kv.get(&key(kind::SHARE, share).done()))?.map(|row| decode(&row))
+    }
+
+    /// Up to `limit` of a user's shares in this partition, with numbers above `start`.
+    pub fn list(kv: &mut dyn Kv, home: NamespaceId, start: NamespaceId, limit: usize) -> Vec<NamespaceId> {
+        let prefix = key(kind::INDEX, home);
+        let mut shares = Vec::new();
+        kv.scan(&prefix.clone().u32(start.0.saturating_add(1)).done(), &after(&prefix.done()), &mut |_, row| {
+            shares.push(decode(row));
+            shares.len() < limit
+        });
+        shares
+    }
+
+    pub fn role_of(&self, user: &UserName, home: NamespaceId) -> Option<Role> {
+        if (&self.owner, self.owner_home) == (user, home) {
+            return Some(Role::Owner);
+        }
+        find(&self.members, user, home).map(|member| member.role)
+    }
+
+    /// `None` for a stranger.
+    pub fn seen_by(&self, user: &UserName, home: NamespaceId) -> Option<ShareInfo> {
+        let mut info = ShareInfo::new(self.namespace, self.owner.clone(), self.name.clone(), self.salt);
+        (info.role, info.origin, info.is_committed) = (self.role_of(user, home), self.origin, self.is_committed);
+        if info.role == Some(Role::Owner) {
+            (info.members, info.key_epoch, info.version) = (self.members.clone(), self.key_epoch, self.version);
+        } else {
+            let member = find(&self.members, user, home).or_else(|| find(&self.former, user, home))?;
+            (info.members, info.key_epoch) = (vec![member.clone()], member.key_epoch);
+        }
+        Some(info)
+    }
+
+    /// The home namespaces of all users who list this share.
+    pub fn users(&self) -> BTreeSet<NamespaceId> {
+        self.members.iter().chain(&self.former).map(|member| member.user.home).chain([self.owner_home]).collect()
+    }
+}
+
+pub(super) fn find<'a>(members: &'a [Member], user: &UserName, home: NamespaceId) -> Option<&'a Member> {
+    members.iter().find(|member| (&member.user.name, member.user.home) == (user, home))
+}
+
+impl Turn<'_> {
+    pub fn share(&mut self, share: NamespaceId) -> Option<ShareRow> {
+        ShareRow::read(self.kv(), share)
+    }
+
+    pub fn owned_shares(&mut self, home: NamespaceId) -> Vec<NamespaceId> {
+        self.rows(&key(kind::NAME, home).done(), usize::MAX).into_iter().map(|(_, share)| share).collect()
+    }
+
+    /// The home namespace whose quota a namespace uses.
+    pub fn quota_namespace(&mut self, namespace: NamespaceId) -> NamespaceId {
+        namespace.is_share().then(|| self.get(&key(kind::OWNER, namespace).done())).flatten().unwrap_or(namespace)
+    }
+
+    /// The row of [`Turn::quota_namespace`], with the usage of the owner's shares added. It must not be stored.
+    pub fn quota_row(&mut self, namespace: NamespaceId) -> Option<NamespaceRow> {
+        let home = self.quota_namespace(namespace);
+        let mut row: NamespaceRow = self.get(&namespace_key(home))?;
+        let shared: Each<u64> = self.get(&key(kind::USAGE, home).done()).unwrap_or_default();
+        row.bytes_used = row.bytes_used.saturating_add(shared.bytes);
+        row.inodes_used = row.inodes_used.saturating_add(shared.inodes);
+        Some(row)
+    }
+
+    /// Counts a change of the current namespace's usage against its owner, if it is a share.
+    pub fn charge_owner(&mut self, change: Each<i64>) {
+        let home = self.quota_namespace(self.namespace);
+        if home != self.namespace {
+            let key = key(kind::USAGE, home).done();
+            let used: Each<u64> = self.get(&key).unwrap_or_default();
+            self.put(&key, &Each::of(|of| used[of].saturating_add_signed(change[of])));
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! Responds to the account requests that need several partitions, and announces changes to shares.
+//!
+//! Nothing is kept between requests. A client repeats a change until the state shows it, so a failover loses none.
+//! A standby leaves the state machine's `Pending` in its replies, because its other partitions may lag.
+
+use super::Apply;
+use crate::error::ServerError;
+use crate::login::share_login;
+use crate::machine::effect::{Effect, Peer};
+use crate::machine::{self, AccountRecord, AccountResult, Caller, Notice, ShareRow, StoredUser};
+use crate::run::UserView;
+use crate::run::partition::Partition;
+use bytes::Bytes;
+use proto::keys::PublicKey;
+use proto::login::Registration;
+use proto::message::{
+    AccountRefusal, AccountRequest, AccountResponse, Answer, Outcome, Response, Role, ShareInfo, UserKey, UserName,
+};
+use proto::{NamespaceId, Position, PushNo};
+use tokio::time::Instant;
+
+/// Shares and members in one page. Each takes less than 600 bytes.
+const PAGE_ENTRIES: usize = 512;
+
+impl Apply {
+    /// Handles the notices of the record that a partition has just applied.
+    pub(super) fn handle_notices(
+        &mut self,
+        partition: u32,
+        effects: &mut Vec<Effect>,
+        now: Instant,
+    ) -> Result<(), ServerError> {
+        let machine = &mut self.partitions[partition as usize].machine;
+        let (notices, at) = (machine.take_notices(), machine.last_applied().unwrap_or_default());
+        let is_active = self.answering.is_answering();
+        for notice in notices {
+            match notice {
+                Notice::Call { caller, frame, request: call } if is_active => {
+                    for effect in effects.iter_mut() {
+                        if let Effect::Answer { to, request, answer, payload, .. } = effect
+                            && *request == frame
+                        {
+                            *payload = Response::Account(self.respond(&caller, to, answer.at, &call, now)).encode();
+                        }
+                    }
+                    self.check_stores()?;
+                }
+                Notice::AdminCall { to, replies_partition, number, frame, user, request } if is_active => {
+                    let result = self.stored_user(&user).and_then(|user| self.credentials(user, None, &request, now));
+                    self.check_stores()?;
+                    self.answers.admin(at.epoch, to, replies_partition, number, frame, &result);
+                }
+                Notice::SharesChanged(home) => {
+                    let sessions = self.partition_of(home).machine.sessions().filter(|peer| peer.namespace == home);
+                    effects.extend(sessions.map(|to| announcement(to, at)));
+                }
+                // A starting server replays changes that it has logged before.
+                Notice::Audit(line) if self.state.ready => tracing::info!(target: "audit", "{line}"),
+                Notice::Call { .. } | Notice::AdminCall { .. } | Notice::Audit(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn respond(
+        &mut self,
+        caller: &Caller,
+        peer: &Peer,
+        at: Position,
+        request: &AccountRequest,
+        now: Instant,
+    ) -> AccountResult {
+        let user = self.stored_user(&caller.user).ok().filter(|user| user.namespace == caller.home);
+        let user = user.ok_or(AccountRefusal::Revoked)?;
+        match request {
+            AccountRequest::StartRegistration { credential, message } => {
+                // Otherwise a stolen device could test passwords without the login delay.
+                caller.require_password()?;
+                let response = Registration::respond(self.own.cluster(), user.name.as_str(), credential, message);
+                Ok(AccountResponse::Registration(response.or(Err(AccountRefusal::Invalid))?.into()))
+            }
+            AccountRequest::UserKey { user } => {
+                let user = self.stored_user(user)?;
+                let public_key = PublicKey::from_slice(&user.public_key).or(Err(AccountRefusal::Invalid))?;
+                Ok(AccountResponse::UserKey(UserKey::new(user.name, user.namespace, public_key)))
+            }
+            AccountRequest::Shares { after } => Ok(self.shares(caller, *after)),
+            AccountRequest::Share { share } => {
+                let mut info = self.share(caller, *share)?;
+                let partition = self.partition_of(*share);
+                info.is_pending = info.role == Some(Role::Owner)
+                    && (needs_checkpoint(partition, info.version, now)
+                        || partition.machine.has_outdated_sessions(*share));
+                Ok(AccountResponse::Share(Box::new(info)))
+            }
+            AccountRequest::Ticket { share } => {
+                let share = Box::new(self.share(caller, *share)?);
+                let machine = &self.partition_of(share.namespace).machine;
+                let view = UserView { user, log_time: machine.log_time(), volatile: machine.volatile() };
+                let login = share_login(self.own.cluster(), caller, peer, at, &share, view)?;
+                Ok(AccountResponse::Ticket { share, login })
+            }
+            _ => self.credentials(user, Some(caller), request, now),
+        }
+    }
+
+    /// The requests that administrators send too.
+    fn credentials(
+        &mut self,
+        user: StoredUser,
+        by: Option<&Caller>,
+        request: &AccountRequest,
+        now: Instant,
+    ) -> AccountResult {
+        let zero = &mut self.partitions[0];
+        let (seen, change) = match request {
+            AccountRequest::ChangeCredential { seen, change } => (*seen, change.clone()),
+            AccountRequest::Devices => {
+                return Ok(AccountResponse::Devices { devices: user.devices(&mut zero.store), seen: user.seen });
+            }
+            _ => return Err(AccountRefusal::Invalid),
+        };
+        // The caller's partition can be raised a moment before partition 0.
+        if zero.machine.version() < 2 || zero.machine.is_revoking(&user.name) {
+            return Ok(AccountResponse::Pending);
+        }
+        if user.needs(&change, by, seen)? {
+            drop(self.own.append_body(0, &AccountRecord::Change { user: user.name, by: by.cloned(), seen, change }));
+        } else if !needs_checkpoint(zero, user.seen, now) {
+            return Ok(AccountResponse::Done);
+        }
+        Ok(AccountResponse::Pending)
+    }
+
+    fn shares(&mut self, caller: &Caller, after: NamespaceId) -> AccountResponse {
+        let list = |partition: &mut Partition| ShareRow::list(&mut partition.store, caller.home, after, PAGE_ENTRIES);
+        let mut numbers: Vec<NamespaceId> = self.partitions.iter_mut().flat_map(list).collect();
+        numbers.sort_unstable();
+        let (mut shares, mut entries) = (Vec::new(), 0);
+        for number in numbers {
+            let share = self.share(caller, number).ok();
+            entries += 1 + share.as_ref().map_or(0, |share| share.members.len());
+            shares.extend(share);
+            if entries >= PAGE_ENTRIES {
+                return AccountResponse::Shares { shares, next: Some(number) };
+            }
+        }
+        AccountResponse::Shares { shares, next: None }
+    }
+
+    fn share(&mut self, caller: &Caller, share: NamespaceId) -> Result<ShareInfo, AccountRefusal> {
+        let row = ShareRow::read(&mut self.partition_of(share).store, share);
+        row.and_then(|row| row.seen_by(&caller.user, caller.home)).ok_or(AccountRefusal::NoSuchShare)
+    }
+
+    fn stored_user(&mut self, name: &UserName) -> Result<StoredUser, AccountRefusal> {
+        machine::user(&mut self.partitions[0].store, name).ok_or(AccountRefusal::NoSuchUser)
+    }
+
+    fn partition_of(&mut self, namespace: NamespaceId) -> &mut Partition {
+        &mut self.partitions[self.own.cluster().layout().partition_of(namespace) as usize]
+    }
+
+    /// An unreadable row looks absent, so no response may leave before this.
+    fn check_stores(&mut self) -> Result<(), ServerError> {
+        for partition in &mut self.partitions {
+            partition.store.check()?;
+        }
+        Ok(())
+    }
+}
+
+/// Requests a checkpoint unless one covers `change`. No client would replay such a change if Kafka lost it.
+fn needs_checkpoint(partition: &mut Partition, change: Position, now: Instant) -> bool {
+    let is_needed = (change.epoch, change.offset) >= (partition.machine.epoch(), partition.safe_offset());
+    if is_needed && !partition.store.is_frozen() {
+        partition.checkpoint_soon(now);
+    }
+    is_needed
+}
+
+fn announcement(to: Peer, at: Position) -> Effect {
+    let (number, request) = ShareInfo::ANNOUNCEMENT;
+    let answer = Answer::bare(at, PushNo(0), Ok(Outcome::Done));
+    Effect::Answer { to, number, request, after_checkpoint: None, answer, payload: Bytes::new() }
+}

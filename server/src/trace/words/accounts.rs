@@ -1,0 +1,46 @@
+//! Describes account requests and records, without their keys.
+
+use super::{Words, list};
+use crate::machine::AccountRecord;
+use proto::message::{AccountRequest, CredentialChange};
+
+impl Words {
+    pub(super) fn account_request(request: &AccountRequest) -> Words {
+        match request {
+            AccountRequest::Devices => Words::new("devices"),
+            AccountRequest::StartRegistration { .. } => Words::new("start-registration"),
+            AccountRequest::ChangeCredential { change, .. } => credential_change(change),
+            AccountRequest::UserKey { user } => Words::new("user-key").with("of", user.to_string()),
+            AccountRequest::Shares { after } => Words::new("shares").with("after", after.0),
+            AccountRequest::Share { share } => Words::new("share").with("share", share.0),
+            AccountRequest::Ticket { share } => Words::new("share-ticket").with("share", share.0),
+            AccountRequest::CreateShare { name, .. } => Words::new("create-share").with("name", name),
+            AccountRequest::SetMembers { share, key_epoch, members, .. } => Words::new("set-members")
+                .with("share", share.0)
+                .with("key_epoch", *key_epoch)
+                .with("members", list(members, |member| format!("{}:{}", member.user.name, member.role).into())),
+            AccountRequest::DeleteShare { share } => Words::new("delete-share").with("share", share.0),
+            _ => Words::new("account"),
+        }
+    }
+
+    pub(in crate::trace) fn account_record(record: &AccountRecord) -> Words {
+        match record {
+            AccountRecord::Admin { user, request, .. } => Words::account_request(request).with("of", user.to_string()),
+            AccountRecord::Change { user, change, .. } => credential_change(change).with("of", user.to_string()),
+            AccountRecord::Revoke(revocation) => Words::new("revoke")
+                .with("of", revocation.user.to_string())
+                .with("decision", revocation.decision.to_string()),
+            AccountRecord::Revoked { decision } => Words::new("revoked").with("decision", decision.to_string()),
+        }
+    }
+}
+
+fn credential_change(change: &CredentialChange) -> Words {
+    let (what, credential) = match change {
+        CredentialChange::Register(new) => ("register", new.id.to_string()),
+        CredentialChange::Revoke { device } => ("revoke-device", device.clone()),
+        _ => return Words::new("change-credential"),
+    };
+    Words::new(what).with("credential", credential.escape_debug().to_string())
+}
