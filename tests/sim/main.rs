@@ -1,6 +1,7 @@
 //! Whole clusters from seeds, and whether the checks that hold them to their promises would
 //! find a bug. A violation names its seed; `cargo sim --seed N` tells all that happened there.
 
+mod accounts;
 mod durability;
 mod lost;
 mod outage;

@@ -19,6 +19,7 @@ mod play;
 mod promise;
 mod quota;
 mod rename;
+mod rights;
 mod servers;
 mod session;
 mod upload;
@@ -142,6 +143,10 @@ impl World {
     }
 
     fn sealed_server_record(&mut self, record: ServerRecord) -> Bytes {
+        self.sealed_server_body(&ServerBody { record })
+    }
+
+    fn sealed_server_body(&mut self, body: &impl serde::Serialize) -> Bytes {
         let head = Head {
             kind: Kind::Server,
             namespace: NamespaceId(0),
@@ -153,7 +158,7 @@ impl World {
         let context =
             Context { direction: Direction::ServerToLog, topic: Topic::Requests, partition: PARTITION, answers: None };
         let key = self.secrets.server_key(self.epoch);
-        seal(&key, &head, &context, &ServerBody { record }, &[]).expect("small").record
+        seal(&key, &head, &context, body, &[]).expect("small").record
     }
 
     fn server_record(&mut self, record: ServerRecord) -> Vec<Effect> {

@@ -2,7 +2,7 @@
 //! that happens in it. See `README.md`.
 
 use clap::Parser;
-use harness::sim::{Counts, Plan, minimise, run, run_with};
+use harness::sim::{Counts, Plan, Report, minimise, run, run_sharing, run_with};
 use proto::planted::Bug;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,6 +34,9 @@ struct Args {
     /// Pass over seeds whose plan lacks this; it is named as `--seed` shows it, for example LogLost or 'holds_ms: Some'.
     #[arg(long, value_name = "TEXT")]
     with: Option<String>,
+    /// Run the scenario with several users, shares and revocations.
+    #[arg(long, conflicts_with_all = ["minimise", "plant", "with"])]
+    sharing: bool,
     /// Go on after a violation.
     #[arg(long)]
     keep_going: bool,
@@ -49,6 +52,7 @@ fn main() -> ExitCode {
         return plant(&args, name);
     }
     match args.seed {
+        Some(seed) if args.sharing => show(run_sharing(seed, true)),
         Some(seed) => one(seed, args.minimise),
         None => many(&args),
     }
@@ -61,7 +65,11 @@ fn one(seed: u64, tries: usize) -> ExitCode {
         plan = minimise(&plan, None, tries);
     }
     println!("{plan:#?}");
-    let report = run(&plan, true);
+    show(run(&plan, true))
+}
+
+fn show(report: Report) -> ExitCode {
+    let seed = report.seed;
     for line in &report.trace {
         println!("{line}");
     }
@@ -104,7 +112,7 @@ fn many(args: &Args) -> ExitCode {
                         continue;
                     }
                     *mine.lock().expect("nobody panics here") = Some((seed, 0));
-                    let report = run(&plan, false);
+                    let report = if args.sharing { run_sharing(seed, false) } else { run(&plan, false) };
                     *mine.lock().expect("nobody panics here") = None;
                     total.lock().expect("nobody panics here").add(&report.counts);
                     if let Some(violation) = report.violation {

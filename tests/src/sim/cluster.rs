@@ -97,6 +97,16 @@ pub fn run(plan: &Plan, is_traced: bool) -> Report {
 /// [`run`], with a bug planted in the real code.
 pub fn run_with(plan: &Plan, is_traced: bool, bug: Option<Bug>) -> Report {
     let template = template(plan.servers.count, plan.servers.supports);
+    simulate(plan, is_traced, bug, async |trace: &Trace| World::run(plan, template, trace).await)
+}
+
+/// Runs a scenario in virtual time, with a plan's seed and limits.
+pub fn simulate(
+    plan: &Plan,
+    is_traced: bool,
+    bug: Option<Bug>,
+    scenario: impl AsyncFnOnce(&Trace) -> (Result<(), String>, Counts),
+) -> Report {
     note_panics();
     let trace = Trace::new(is_traced);
     let simulation = Simulation::begin(plan.seed);
@@ -110,7 +120,7 @@ pub fn run_with(plan: &Plan, is_traced: bool, bug: Option<Bug>) -> Report {
     set_limits(Limits { checkpoint_every, history_ms, window_requests: plan.window, ..SHORT });
     let run = std::panic::AssertUnwindSafe(|| {
         let runtime = runtime(plan.seed);
-        let done = runtime.block_on(World::run(plan, template, &trace));
+        let done = runtime.block_on(scenario(&trace));
         drop(runtime);
         done
     });

@@ -1,5 +1,7 @@
 //! A simulated cluster with one server that a test drives step by step, for faults that need an exact order.
 
+mod users;
+
 use super::bus::{Bus, Net, SimLog};
 use super::cluster::{BEGINNING_MS, client_clock, client_config, fs_config, patience, runtime};
 use super::disk::SimDisk;
@@ -63,7 +65,10 @@ impl Drop for Mount {
 impl Script {
     /// Runs `test` in virtual time at a machine version. The server checkpoints once a minute, unless a client asks.
     pub fn run<T>(version: u32, test: impl AsyncFnOnce(&mut Script) -> T) -> T {
-        let template = template(1, version);
+        Script::run_on(template(1, version), version, test)
+    }
+
+    fn run_on<T>(template: &'static Template, version: u32, test: impl AsyncFnOnce(&mut Script) -> T) -> T {
         let mut plan = Plan::draw(0);
         (plan.servers.count, plan.servers.supports, plan.servers.upkeep_ms) = (1, version, 30_000);
         let (_simulation, before) = (Simulation::begin(0), limits());

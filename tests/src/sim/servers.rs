@@ -478,6 +478,10 @@ impl Servers {
         });
     }
 
+    pub async fn admin(&self, log: Arc<dyn Log>) -> Option<Admin> {
+        connect_admin(&Identity::read(self.machines[0].data.path(), None).ok()?, &log).await
+    }
+
     fn crash(&mut self, number: usize, for_ms: u64) -> Due {
         if !self.kill(number) {
             return None;
@@ -694,14 +698,15 @@ impl Servers {
 
 /// `None` if it may not have worked.
 async fn deregister(identity: &Identity, log: &Arc<dyn Log>, server: ServerId) -> Option<bool> {
-    let epoch = epoch_of(&identity.cluster_key, log.as_ref()).await.ok()??;
-    let mut admin = Admin::connect(identity, epoch, log.clone(), ADMIN_WAIT).await.ok()?;
-    admin.deregister(server).await.ok()
+    connect_admin(identity, log).await?.deregister(server).await.ok()
 }
 
 /// `None` if it may not have worked.
 async fn set_quota(identity: &Identity, log: &Arc<dyn Log>, user: &UserName, quota: Quota) -> Option<()> {
+    connect_admin(identity, log).await?.user_quota(user, |_| quota).await.ok().map(drop)
+}
+
+async fn connect_admin(identity: &Identity, log: &Arc<dyn Log>) -> Option<Admin> {
     let epoch = epoch_of(&identity.cluster_key, log.as_ref()).await.ok()??;
-    let mut admin = Admin::connect(identity, epoch, log.clone(), ADMIN_WAIT).await.ok()?;
-    admin.user_quota(user, |_| quota).await.ok().map(drop)
+    Admin::connect(identity, epoch, log.clone(), ADMIN_WAIT).await.ok()
 }

@@ -10,7 +10,7 @@ use super::plan::DIRS;
 use super::rng::Rng;
 use super::trace::Trace;
 use super::work::dir_name;
-use mount::client::Client;
+use mount::client::{Client, ClientConfig, Secret};
 use mount::fs::{Caller, Fs, ROOT};
 use proto::Position;
 use proto::clock::Clock;
@@ -36,6 +36,8 @@ pub struct Template {
     /// What its requests have done.
     pub applied: Vec<(Position, Applied)>,
     pub credential: DeviceCredential,
+    /// By user; the first is `credential`.
+    pub devices: Vec<Vec<DeviceCredential>>,
     pub cluster: ClusterKey,
     /// How far virtual time had come.
     pub ends_us: u64,
@@ -48,6 +50,8 @@ pub struct Home {
     pub disk: SimDisk,
 }
 
+pub const PASSWORD: &str = "correct horse";
+
 /// Servers that a run can have.
 const MOST_SERVERS: usize = 3;
 
@@ -56,15 +60,23 @@ pub fn template(servers: u8, version: u32) -> &'static Template {
     const KINDS: usize = MOST_SERVERS * MACHINE_VERSION as usize;
     static TEMPLATES: [OnceLock<Template>; KINDS] = [const { OnceLock::new() }; KINDS];
     let servers = usize::from(servers);
-    TEMPLATES[(version as usize - 1) * MOST_SERVERS + servers - 1].get_or_init(|| {
-        // On a thread of its own: the caller's may be simulated already.
-        let made = std::thread::spawn(move || {
-            let _simulation = Simulation::begin(1);
-            server::limits::set_limits(super::sound::SHORT);
-            runtime(0).block_on(make(servers, version))
-        });
-        made.join().expect("a cluster without faults can be made")
-    })
+    TEMPLATES[(version as usize - 1) * MOST_SERVERS + servers - 1].get_or_init(|| build(servers, version, false))
+}
+
+/// The same with three users, who have two devices each.
+pub fn users_template(servers: u8) -> &'static Template {
+    static TEMPLATES: [OnceLock<Template>; MOST_SERVERS] = [const { OnceLock::new() }; MOST_SERVERS];
+    TEMPLATES[usize::from(servers) - 1].get_or_init(|| build(servers.into(), MACHINE_VERSION, true))
+}
+
+fn build(servers: usize, version: u32, has_more_users: bool) -> Template {
+    // On a thread of its own: the caller's may be simulated already.
+    let made = std::thread::spawn(move || {
+        let _simulation = Simulation::begin(1);
+        server::limits::set_limits(super::sound::SHORT);
+        runtime(0).block_on(make(servers, version, has_more_users))
+    });
+    made.join().expect("a cluster without faults can be made")
 }
 
 impl Home {
@@ -82,7 +94,7 @@ fn set_private(file: &Path) {
     std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o600)).expect("one's own file");
 }
 
-async fn make(servers: usize, version: u32) -> Template {
+async fn make(servers: usize, version: u32, has_more_users: bool) -> Template {
     let (scratch, history) = (scratch(), History::default());
     let observer = history.clone();
     observe(move |seen| observer.observe(seen));
@@ -110,20 +122,22 @@ async fn make(servers: usize, version: u32) -> Template {
         running.push((node, disk, server, log));
     }
 
-    let name = UserName::new("anna").expect("a name");
-    let credential = DeviceCredential {
-        user: name.to_string(),
-        device: "sim".to_owned(),
-        secret: DeviceSecret::random(),
-        brokers: None,
-    };
+    let credential = device("anna", "sim");
     let identity = Identity::read(&data, None).expect("reads");
     let epoch = epoch(&data).expect("the server has noted it");
     let mut admin =
         Admin::connect(&identity, epoch, running[0].3.clone(), Duration::from_secs(30)).await.expect("connects");
-    let password = zeroize::Zeroizing::new(b"correct horse".to_vec());
-    let spec = UserSpec { name, uid: 1000, gid: 1000, password, device: Some(credential.clone()) };
-    admin.user_add(&[spec]).await.expect("adds");
+    add_user(&mut admin, &credential).await;
+    let mut devices = vec![vec![credential.clone()]];
+    if has_more_users {
+        for first in ["bob", "carol"].map(|user| device(user, "sim")) {
+            add_user(&mut admin, &first).await;
+            devices.push(vec![first]);
+        }
+        for devices in &mut devices {
+            devices.push(add_spare_device(&bus, &devices[0].user).await);
+        }
+    }
 
     let log = Arc::new(bus.log("first", Node::new()));
     let clock = super::cluster::client_clock(&bus, 98, Arc::default());
@@ -157,9 +171,30 @@ async fn make(servers: usize, version: u32) -> Template {
         applied,
         records,
         credential,
+        devices,
         cluster: identity.cluster_key.clone(),
         ends_us: bus.now_us(),
     }
+}
+
+fn device(user: &str, name: &str) -> DeviceCredential {
+    DeviceCredential { user: user.to_owned(), device: name.to_owned(), secret: DeviceSecret::random(), brokers: None }
+}
+
+async fn add_user(admin: &mut Admin, device: &DeviceCredential) {
+    let (name, password) = (UserName::new(&device.user).expect("a name"), PASSWORD.as_bytes().to_vec().into());
+    let spec = UserSpec { name, uid: 1000, gid: 1000, password, device: Some(device.clone()) };
+    admin.user_add(&[spec]).await.expect("adds");
+}
+
+async fn add_spare_device(bus: &Bus, user: &str) -> DeviceCredential {
+    let (spare, clock) = (device(user, "spare"), super::cluster::client_clock(bus, 97, Arc::default()));
+    let config = client_config(Arc::new(bus.log(user, Node::new())), &spare, clock, None);
+    let config = ClientConfig { secret: Secret::Password(PASSWORD.to_owned().into()), ..config };
+    let client = Client::connect(config).await.expect("logs in");
+    client.add_device(&spare).await.expect("registers");
+    client.close().await;
+    spare
 }
 
 /// A directory in memory, if there is one.
