@@ -279,10 +279,6 @@ pub(crate) fn journal_dir() -> Option<PathBuf> {
 }
 
 fn run(mut call: Call) -> ExitCode {
-    if call.extra.idmap_user {
-        // Any local user's setuid file would run as the mapped owner.
-        call.options.suid = Some(false);
-    }
     if call.extra.at.is_some() {
         // This overrides `rw`, which mount(8) passes by default.
         (call.options.read_only, call.options.journal_bytes) = (Some(true), Some(0));

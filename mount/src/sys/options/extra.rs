@@ -47,6 +47,10 @@ impl ExtraOptions {
                 options.add_one(&option, sloppy)?;
             }
         }
+        if self.idmap_user {
+            // Any local user's setuid file would run as the mapped owner.
+            options.suid = Some(false);
+        }
         Ok(())
     }
 }
