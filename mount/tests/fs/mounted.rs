@@ -1,8 +1,8 @@
 //! Through the kernel: real mounts, real programs. An unprivileged user mounts through fusermount3.
 
-use crate::place::{ME, Place};
+use crate::place::{ME, Place, patience};
 use mount::client::Patience;
-use mount::fs::{Fs, NewNode, ROOT};
+use mount::fs::{Fs, NewNode, ROOT, SetAttr};
 use mount::fuse::{Serving, serve};
 use mount::sys::attach::attach;
 use mount::sys::detach::{How, detach};
@@ -19,7 +19,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-const FILE: NewNode = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
+const FILE: NewNode = NewNode { kind: FileKind::File, mode: 0o666, rdev: 0 };
 
 struct Mounted {
     dir: PathBuf,
@@ -29,10 +29,12 @@ struct Mounted {
 
 impl Mounted {
     async fn at(place: &Place, name: &str) -> Mounted {
-        Mounted::with(place.fs().await, place, name)
+        Mounted::with(place.fs().await, place, name).await
     }
 
-    fn with(fs: Fs, place: &Place, name: &str) -> Mounted {
+    async fn with(fs: Fs, place: &Place, name: &str) -> Mounted {
+        // The root directory belongs to the fixture's uid, not to the user who runs the tests.
+        fs.setattr(ROOT, SetAttr { mode: Some(0o777), ..SetAttr::default() }, &patience()).await.expect("chmod");
         let dir = place.dir.path().join(name);
         std::fs::create_dir(&dir).expect("makes");
         let attached = attach(OsStr::new("test"), &dir, &MountOptions::default()).expect("mounts");
@@ -146,7 +148,7 @@ async fn what_was_read_without_a_promise_does_not_stay() {
     let (fs, other) = (place.fs().await, place.fs().await);
     // It confirms late: as if the kernel did not say when it has forgotten attributes.
     fs.client().set_forgetter(Box::new(|_, _| ()));
-    let one = Mounted::with(fs, &place, "one");
+    let one = Mounted::with(fs, &place, "one").await;
     let dir = one.run("mkdir d; echo old > d/f; sync d/f; stat -c %i d").await.trim().parse().expect("a number");
     let file = one.open("d/f").await;
     assert_eq!(read(&file, 0).await, *b"old");
@@ -210,7 +212,7 @@ async fn a_file_that_is_being_read_keeps_no_other_one_as_it_was() {
     // More than comes along.
     write(b"large", &[b'.'; 300_000]).await;
     write(b"small", b"old").await;
-    let one = Mounted::with(fs, &place, "one");
+    let one = Mounted::with(fs, &place, "one").await;
     let (large, small) = (one.open("large").await, one.open("small").await);
     assert_eq!(read(&small, 0).await, *b"old");
     held.send_replace(true);
@@ -233,7 +235,7 @@ async fn a_file_that_is_being_read_keeps_no_other_one_as_it_was() {
 async fn a_hole_that_nobody_has_waited_for_is_seen_through_what_is_open() {
     let place = Place::in_memory().await;
     let (fs, held) = place.fs_held(Topic::Requests).await;
-    let one = Mounted::with(fs, &place, "one");
+    let one = Mounted::with(fs, &place, "one").await;
     one.run("echo content > f; sync f").await;
     let file = one.open("f").await;
     assert_eq!(read(&file, 0).await, *b"con");
