@@ -27,6 +27,7 @@ mod delegation;
 mod delete;
 mod dump;
 mod extension;
+mod feed;
 mod history;
 mod incarnation;
 mod inode_ranges;

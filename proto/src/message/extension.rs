@@ -4,6 +4,7 @@
 //! executes the wrapped request without its extension.
 
 use super::account::{AccountRefusal, AccountRequest, AccountResponse};
+use super::feed::{FeedRequest, FeedResponse};
 use super::history::{Expected, HistoryRequest, HistoryResponse, Mark};
 use super::lock::Lock;
 use super::{Answer, Op, Outcome, Owner, Request, View};
@@ -42,6 +43,8 @@ pub enum Extension {
     Checked(Expected),
     /// Modifier of [`Extension::CARRIER`]: returns `Done` once other sessions have sent what they completed locally.
     Barrier,
+    /// Call: the change feed.
+    Feed(FeedRequest),
     /// Call: credentials and shares.
     Account(Box<AccountRequest>),
     /// Call: takes over locks from the sessions that this one replaces. Each file gets all of its locks or none.
@@ -63,6 +66,7 @@ impl Extension {
 #[non_exhaustive]
 pub enum Response {
     History(HistoryResponse),
+    Feed(FeedResponse),
     Account(Result<AccountResponse, AccountRefusal>),
     /// The files whose locks the session now holds.
     Reclaimed(Vec<Ino>),

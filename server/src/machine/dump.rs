@@ -22,6 +22,7 @@ const PAIR: u8 = 0x92;
 #[serde(default)]
 pub(super) struct LiveV2 {
     pub cleanups: BTreeMap<NamespaceId, Cleanup>,
+    pub watchers: super::feed::Watchers,
     /// The rights of the sessions that opened after the raise.
     pub access: BTreeMap<SessionId, Access>,
     /// Partition 0: revocations that are not in force everywhere yet.

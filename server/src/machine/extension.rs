@@ -42,7 +42,7 @@ impl Machine {
     }
 }
 
-fn respond(result: Result<Response, Refusal>) -> Done {
+pub(super) fn respond(result: Result<Response, Refusal>) -> Done {
     let payload = result.as_ref().map(Response::encode).unwrap_or_default();
     (result.map(|_| Outcome::Done), payload)
 }

@@ -193,6 +193,7 @@ impl Machine {
         let changes: BTreeSet<Promise> = std::mem::take(&mut turn.changes).into_iter().collect();
         if !changes.is_empty() {
             self.break_promises(turn, initiator, &changes);
+            self.wake_watchers(turn);
         }
         changes
     }

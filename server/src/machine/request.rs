@@ -210,6 +210,9 @@ impl Machine {
         if self.is_broken_off(id) {
             return self.answer(turn, to, Err(Refusal::NotDelegated), Bytes::new(), true);
         }
+        if let Some(Extension::Feed(request)) = asked.extension.as_deref() {
+            return self.answer_feed(turn, to, request);
+        }
         let behind = self.behind(id, &asked);
         if !behind.is_empty() || self.has_waiting_again(id) && asked.follows_again() {
             return self.wait(turn, to, asked, BTreeSet::new(), behind);
@@ -400,7 +403,7 @@ fn perform(turn: &mut Turn, op: &Op, modifier: Option<&Extension>, others: Other
     if let Err(refusal) = turn.may_still(op) {
         return (Err(refusal), Bytes::new());
     }
-    match op {
+    let done = match op {
         Op::View(view) => match turn.view(view, others) {
             Ok((outcome, payload)) => (Ok(outcome), payload),
             Err(refusal) => (Err(refusal), Bytes::new()),
@@ -408,5 +411,9 @@ fn perform(turn: &mut Turn, op: &Op, modifier: Option<&Extension>, others: Other
         Op::Upload(upload) => (turn.with_mark(op, |turn| turn.upload_with(upload, modifier)), Bytes::new()),
         Op::Delete(delete) => (turn.with_mark(op, |turn| turn.delete_name(delete)), Bytes::new()),
         Op::Lock(_) | Op::Session(_) => unreachable!("locks and sessions are no rows"),
+    };
+    if let Ok(outcome) = &done.0 {
+        turn.record_change(op, outcome);
     }
+    done
 }

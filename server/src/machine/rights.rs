@@ -116,6 +116,7 @@ fn role_for_extension(extension: &Extension) -> Role {
     match extension {
         Extension::At { .. }
         | Extension::Barrier
+        | Extension::Feed(_)
         | Extension::History(
             HistoryRequest::Resolve(_)
             | HistoryRequest::Versions { .. }

@@ -52,6 +52,9 @@ pub(super) mod table {
     pub const MARK: u8 = b'K';
     pub const PINNED: u8 = b'P';
     pub const SNAPSHOT: u8 = b'Y';
+    pub const CHANGE: u8 = b'c';
+    pub const FEED: u8 = b'f';
+    pub const NAME: u8 = b'n';
     pub const LAST_LOGIN: u8 = b'l';
     pub const REVOKED: u8 = b'r';
     pub const SHARES: u8 = b's';

@@ -8,6 +8,7 @@ mod audit;
 mod delegation;
 mod delete;
 mod extension;
+mod feed;
 mod group;
 mod history;
 mod hostile;

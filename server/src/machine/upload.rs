@@ -208,11 +208,13 @@ impl Turn<'_> {
     pub fn enter(&mut self, dir: Ino, name: &Name, ino: Ino) {
         let begin = self.begin();
         self.put(&dirent_key(dir, &Cursor::of(name)), &DirentRow { ino, begin });
+        self.index_name(ino, dir, name);
     }
 
     /// Takes a name out of a directory.
     pub fn leave(&mut self, dir: Ino, name: &Name, dirent: &DirentRow) {
         self.retire(&dirent_key(dir, &Cursor::of(name)), &dirent.begin, dirent);
+        self.unindex_name(dirent.ino, dir, name);
     }
 
     /// A directory after its entries have changed: counts, times, version. Costs

@@ -42,6 +42,9 @@ pub struct Timeline {
     has_additions: bool,
     /// Marks set in the minute of the last change, by [`Loss`].
     spent: [u8; 3],
+    /// Whether the namespace has a change feed. It is here because every change reads this row anyway.
+    #[serde(default)]
+    pub has_feed: bool,
 }
 
 impl Timeline {

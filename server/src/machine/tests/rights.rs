@@ -278,7 +278,7 @@ fn namespace_cases(tree: &Tree) -> Vec<Case> {
     let groups = [
         plain(Role::Reader, [Op::View(View::Statfs)]),
         plain(Role::Reader, session.map(Op::Session)),
-        calls(Role::Reader, [Extension::Barrier]),
+        calls(Role::Reader, [Extension::Barrier, Extension::Feed(proto::message::FeedRequest::Head { since: None })]),
         calls(Role::Reader, read_history.map(Extension::History)),
         plain(Role::Writer, [reserve(1), SessionOp::Inodes { count: 1 }].map(Op::Session)),
         calls(Role::Owner, manage_history.map(Extension::History)),

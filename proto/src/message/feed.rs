@@ -1,0 +1,125 @@
+//! Requests that read a namespace's change feed.
+//!
+//! Paths start at the namespace's root and have no leading slash; the root's own path is empty.
+
+use super::FileKind;
+use crate::ids::{Epoch, Time};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::str::FromStr;
+
+/// The first request starts the namespace's feed. A session that has sent one gets no more leases.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum FeedRequest {
+    /// → `Head`, if the feed contains `since`.
+    Head { since: Option<FeedCursor> },
+    /// → `Page`: the changes after a cursor that affect `path`. With `wait`, the request parks while there are no
+    /// changes at all. It cancels the session's previous parked request.
+    Changes { after: FeedCursor, path: Bytes, wait: bool },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum FeedResponse {
+    Head {
+        cursor: FeedCursor,
+        epoch: Epoch,
+    },
+    /// The page may be empty. The feed continues after `next`, which `is_head` if nothing follows yet.
+    Page {
+        changes: Vec<Change>,
+        next: FeedCursor,
+        is_head: bool,
+    },
+    /// The server is still indexing names. Repeating the request continues that.
+    Indexing,
+    /// Changes after the cursor have been dropped.
+    Expired,
+    /// The cursor belongs to another feed, or the server has lost changes before it.
+    Diverged,
+}
+
+/// Identifies a change and all changes before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FeedCursor {
+    pub number: u64,
+    /// A hash chain, which detects a rollback that reuses numbers.
+    pub hash: u64,
+}
+
+impl FeedCursor {
+    pub fn new(number: u64, hash: u64) -> FeedCursor {
+        FeedCursor { number, hash }
+    }
+}
+
+impl fmt::Display for FeedCursor {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}-{:016x}", self.number, self.hash)
+    }
+}
+
+impl FromStr for FeedCursor {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<FeedCursor, Self::Err> {
+        text.split_once('-')
+            .filter(|(_, hash)| hash.len() == 16)
+            .and_then(|(number, hash)| Some(FeedCursor::new(number.parse().ok()?, u64::from_str_radix(hash, 16).ok()?)))
+            .ok_or("not a cursor; use the first field of a line that `kfs watch` printed")
+    }
+}
+
+/// A change, with the paths that were valid when it happened.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Change {
+    pub cursor: FeedCursor,
+    pub time: Time,
+    pub kind: ChangeKind,
+    pub file_kind: FileKind,
+    pub path: Bytes,
+    /// The source of a `Rename`, `Replace` or `Exchange`.
+    pub from: Option<Bytes>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum ChangeKind {
+    Create,
+    Write,
+    Attributes,
+    Delete,
+    Rename,
+    /// A rename onto an existing name.
+    Replace,
+    Exchange,
+    /// Something below the path has changed, but its path is too long or it has too many names.
+    Rescan,
+}
+
+impl Change {
+    pub fn new(time: Time, kind: ChangeKind, file_kind: FileKind, path: Bytes) -> Change {
+        Change { cursor: FeedCursor::default(), time, kind, file_kind, path, from: None }
+    }
+
+    pub fn paths(&self) -> impl Iterator<Item = &[u8]> {
+        self.from.iter().chain([&self.path]).map(|path| &path[..])
+    }
+
+    /// Whether the change is at or below `watched`, or moves a directory above it.
+    pub fn affects(&self, watched: &[u8]) -> bool {
+        let is_recursive = self.from.is_some() || self.kind == ChangeKind::Rescan;
+        let contains = |dir, path| Change::relative(dir, path).is_some();
+        self.paths().any(|path| contains(watched, path) || is_recursive && contains(path, watched))
+    }
+
+    /// `path` relative to `dir`, if it is `dir` or below it.
+    pub fn relative<'a>(dir: &[u8], path: &'a [u8]) -> Option<&'a [u8]> {
+        let rest = path.strip_prefix(dir)?;
+        if dir.is_empty() || rest.is_empty() { Some(rest) } else { rest.strip_prefix(b"/") }
+    }
+}

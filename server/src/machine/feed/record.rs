@@ -1,0 +1,114 @@
+//! Appends executed changes to the feed and drops its oldest rows.
+
+use super::{ChangeRow, FeedRow, change_key, feed_key};
+use crate::limits::limits;
+use crate::machine::rows::{Turn, covering, decode, encode};
+use bytes::Bytes;
+use proto::message::{Attr, Change, ChangeKind, Delete, FeedCursor, FileKind, Op, Outcome, Promise, RenameHow, Upload};
+use proto::{Ino, Name};
+
+/// Per namespace: about a million changes.
+const MAX_FEED_BYTES: u64 = 128 << 20;
+/// Hard links that one change is reported for.
+const MAX_NAMES: u32 = 64;
+/// Old rows are dropped in batches, which keeps that read out of most changes.
+const TRIM_EVERY: u64 = 64;
+/// Enough of the smallest rows to make up for [`TRIM_EVERY`] of the largest.
+const TRIM_ROWS: u64 = 16_384;
+
+impl Turn<'_> {
+    pub fn record_change(&mut self, op: &Op, outcome: &Outcome) {
+        if !op.is_change() || !self.has_feed() {
+            return;
+        }
+        let key = feed_key(self.namespace);
+        let Some(mut feed) = self.get::<FeedRow>(&key).filter(|feed| feed.index_from.is_none()) else { return };
+        let Some((lease, changes)) = self.describe_change(op, outcome) else { return };
+        for change in changes {
+            let rescan = || Change::new(self.time, ChangeKind::Rescan, FileKind::Dir, Bytes::new());
+            let change = change.unwrap_or_else(rescan);
+            self.append_change(&mut feed, change, lease);
+        }
+        self.put(&key, &feed);
+    }
+
+    pub(super) fn append_change(&mut self, feed: &mut FeedRow, mut change: Change, lease: Promise) {
+        let hash = blake3::hash(&encode(&(feed.head, self.at, &change)));
+        let hash = u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
+        feed.head = FeedCursor::new(feed.head.number + 1, hash);
+        change.cursor = feed.head;
+        let row = encode(&ChangeRow { change, logged: self.now, lease });
+        feed.bytes += row.len() as u64;
+        self.put_bytes(&change_key(self.namespace, feed.head.number), &row);
+        if feed.head.number.is_multiple_of(TRIM_EVERY) {
+            self.trim_feed(feed);
+        }
+    }
+
+    /// A row expires with its successor, so that a reader's cursor survives an idle month.
+    fn trim_feed(&mut self, feed: &mut FeedRow) {
+        for number in feed.dropped + 1..feed.head.number.min(feed.dropped + TRIM_ROWS) {
+            let next = self.get_bytes(&change_key(self.namespace, number + 1)).expect("the feed has no gaps");
+            if feed.bytes <= MAX_FEED_BYTES && self.now < decode::<ChangeRow>(&next).logged.plus_ms(limits().history_ms)
+            {
+                return;
+            }
+            let key = change_key(self.namespace, number);
+            feed.bytes -= self.get_bytes(&key).map_or(0, |row| row.len() as u64);
+            feed.dropped = number;
+            self.delete(&key);
+        }
+    }
+
+    /// A change is `None` if its paths cannot be given.
+    fn describe_change(&mut self, op: &Op, outcome: &Outcome) -> Option<(Promise, Vec<Option<Change>>)> {
+        let mut named = |kind, attr: &Attr, dir: &Ino, name: &Name| self.change_at(kind, attr, *dir, name.as_bytes());
+        Some(match (op, outcome) {
+            (Op::Upload(Upload::Create { dir, name, .. } | Upload::Link { dir, name, .. }), Outcome::Entry(attr)) => (
+                Promise::Dir(*dir),
+                Vec::from_iter((attr.nlink > 0).then(|| named(ChangeKind::Create, attr, dir, name))),
+            ),
+            (Op::Delete(Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }), Outcome::Removed(attr)) => {
+                (Promise::Dir(*dir), vec![named(ChangeKind::Delete, attr, dir, name)])
+            }
+            (Op::Upload(Upload::Rename { from_dir, from, to_dir, to, how }), Outcome::Renamed { moved, other }) => {
+                let kind = match other {
+                    None => ChangeKind::Rename,
+                    Some(other) if other.ino == moved.ino => return None,
+                    Some(_) if *how == RenameHow::Exchange => ChangeKind::Exchange,
+                    Some(_) => ChangeKind::Replace,
+                };
+                let change = named(kind, moved, to_dir, to).and_then(|mut change| {
+                    change.from = Some(self.path_of(*from_dir, from.as_bytes())?);
+                    Some(change)
+                });
+                (Promise::Dir(*to_dir), vec![change])
+            }
+            (Op::Upload(upload), Outcome::Entry(attr) | Outcome::Cloned { to: attr, len: 1.. }) => {
+                let kind = match upload {
+                    Upload::Write { .. } | Upload::Fallocate { .. } | Upload::Clone { .. } => ChangeKind::Write,
+                    Upload::Setattr { change, .. } if change.size.is_some() => ChangeKind::Write,
+                    _ => ChangeKind::Attributes,
+                };
+                (covering(attr), self.changes_of_inode(kind, attr))
+            }
+            _ => return None,
+        })
+    }
+
+    fn changes_of_inode(&mut self, kind: ChangeKind, attr: &Attr) -> Vec<Option<Change>> {
+        if attr.ino == Ino::root(self.namespace) {
+            return vec![Some(Change::new(self.time, kind, attr.kind, Bytes::new()))];
+        }
+        let count = if attr.kind == FileKind::Dir { 1 } else { attr.nlink };
+        if count > MAX_NAMES {
+            return vec![None];
+        }
+        let names = self.names_of(attr.ino, count as usize);
+        names.iter().map(|(dir, name)| self.change_at(kind, attr, *dir, name)).collect()
+    }
+
+    fn change_at(&mut self, kind: ChangeKind, attr: &Attr, dir: Ino, name: &[u8]) -> Option<Change> {
+        Some(Change::new(self.time, kind, attr.kind, self.path_of(dir, name)?))
+    }
+}
