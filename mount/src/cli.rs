@@ -3,7 +3,6 @@
 //! which is the same filesystem layer that a mount uses.
 
 mod bench;
-mod content;
 mod doctor;
 mod history;
 mod list;
@@ -11,8 +10,10 @@ mod recover;
 mod remote;
 mod shell;
 mod status;
+mod sync;
 mod transfer;
 mod tree;
+mod watch;
 
 use crate::connect::{Access, Login};
 use crate::sys::signals::Signals;
@@ -39,6 +40,10 @@ enum Command {
     Put(transfer::TransferArgs),
     /// Download files or directories.
     Get(history::WithAt<transfer::TransferArgs>),
+    /// Keep a local folder equal to a remote directory, in both directions.
+    Sync(sync::SyncArgs),
+    /// Print changes to remote files as they happen.
+    Watch(watch::WatchArgs),
     /// Remove files or, with -r, directories.
     Rm(RmArgs),
     /// Create directories.
@@ -55,7 +60,7 @@ enum Command {
     Shell(shell::ShellArgs),
     /// List or retrieve changes that mounts saved locally as conflicts.
     Recover(recover::RecoverArgs),
-    /// Show a mount's connection state and pending changes.
+    /// Show the state and pending changes of a mount or a synced folder.
     Status(status::StatusArgs),
     /// Check FUSE, disk space, Kafka, the server and the credential. Exits with 1 on a problem.
     Doctor(doctor::DoctorArgs),
@@ -124,6 +129,8 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Command::Du(args) => with_remote(args.access.clone(), async |remote| list::du(remote, &args).await),
         Command::Put(args) => with_remote(args.access.clone(), async |remote| transfer::put(remote, &args).await),
         Command::Get(args) => history::get(args),
+        Command::Sync(args) => sync::run(&args),
+        Command::Watch(args) => with_remote(args.access.clone(), async |remote| watch::run(remote, &args).await),
         Command::Rm(args) => with_remote(args.access, async |remote| {
             for path in &args.paths {
                 remote.remove(path, args.recursive).await?;

@@ -13,6 +13,7 @@ mod coming;
 pub(crate) mod core;
 mod driver;
 mod extension;
+mod feed;
 mod journal;
 mod keys;
 mod login;

@@ -170,7 +170,7 @@ pub(super) fn printable(name: &[u8]) -> String {
     }
 }
 
-fn kind_name(kind: FileKind) -> &'static str {
+pub(super) fn kind_name(kind: FileKind) -> &'static str {
     match kind {
         FileKind::File => "file",
         FileKind::Dir => "directory",

@@ -3,17 +3,15 @@
 //! their targets mean something only inside a mount.
 
 use super::list::printable;
+use super::transfer::upload::Uploader;
 use super::tree::Tree;
 use crate::client::{Client, ClientConfig, ConnectError};
 use crate::history::session::{Session, SessionError};
 use bytes::Bytes;
-use proto::chunk::ValuePurpose;
-use proto::message::{Attr, Delete, FileKind, NewInode, Op, Owner, Refusal, RenameHow, Upload, View};
+use proto::message::{Attr, Delete, FileKind, Op, Refusal, RenameHow, Upload, View};
 use proto::{Ino, Name};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
 
 /// What goes wrong with a remote path.
 #[derive(Debug, thiserror::Error)]
@@ -59,12 +57,8 @@ impl RemoteError {
 pub(crate) struct Remote {
     pub(super) client: Client,
     tree: Tree,
-    /// An upload that has not got its name yet.
-    pub(super) partial: Mutex<Option<(Ino, Name)>>,
+    pub(super) uploader: Uploader,
 }
-
-/// For taking back what was broken off.
-const TAKEN_BACK_WITHIN: Duration = Duration::from_secs(5);
 
 impl std::ops::Deref for Remote {
     type Target = Tree;
@@ -78,17 +72,12 @@ impl Remote {
     pub async fn connect(config: ClientConfig) -> Result<Remote, RemoteError> {
         let client = Client::connect(config).await.map_err(crate::kafka::root_cause)?;
         let tree = Tree::live(Session::Direct(client.clone()), client.root());
-        Ok(Remote { client, tree, partial: Mutex::default() })
+        Ok(Remote { uploader: Uploader::new(client.clone()), client, tree })
     }
 
     /// Takes back what was broken off, and logs out, so that nothing of the session stays behind.
     pub async fn close(self) {
-        let partial = self.partial.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some((dir, name)) = partial {
-            let taken_back = self.call(OsStr::new(""), Op::Delete(Delete::Unlink { dir, name }));
-            // Else its name says what it is.
-            let _ = tokio::time::timeout(TAKEN_BACK_WITHIN, taken_back).await;
-        }
+        self.uploader.clean_up().await;
         self.client.close().await;
     }
 
@@ -114,20 +103,7 @@ impl Remote {
         mode: u32,
         target: Option<&[u8]>,
     ) -> Result<Attr, RemoteError> {
-        let target = target.map(|target| self.client.keys().seal_value(ValuePurpose::SymlinkTarget, target));
-        let new = NewInode {
-            kind,
-            mode,
-            umask: 0,
-            uid: Owner::Namespace,
-            gid: Owner::Namespace,
-            rdev: 0,
-            target,
-            ino: None,
-            reserved: false,
-        };
-        let (dir, name) = place;
-        self.entry(path, Op::Upload(Upload::Create { dir, name, new })).await
+        self.uploader.create(place, kind, mode, target).await.map_err(RemoteError::call(path))
     }
 
     /// `mode` is the new directory's; those above it that are missing are open to all, as far as `umask` lets them be.
@@ -156,9 +132,9 @@ impl Remote {
         Ok(())
     }
 
-    pub async fn symlink(&self, target: &OsStr, path: &OsStr) -> Result<(), RemoteError> {
-        let place = self.parent(path).await?;
-        self.create(path, place, FileKind::Symlink, 0o777, Some(target.as_bytes())).await.map(|_| ())
+    /// The path as the change feed spells it.
+    pub(super) fn feed_path(&self, path: &OsStr) -> Result<Bytes, RemoteError> {
+        Ok(Vec::from_iter(names(path)?.iter().map(Name::as_bytes)).join(&b'/').into())
     }
 
     /// `mv`: into a directory if the new name is one.

@@ -19,7 +19,7 @@ pub(super) struct StatusArgs {
     /// Print one line of JSON per mount.
     #[arg(long)]
     json: bool,
-    /// The mountpoint [default: all your mounts].
+    /// A mountpoint or a synced folder [default: all your mounts].
     dir: Option<PathBuf>,
 }
 
@@ -31,7 +31,12 @@ pub(super) fn run(args: StatusArgs) -> anyhow::Result<()> {
     }
     let connections = match &args.dir {
         Some(_) if !waiting.is_empty() => Vec::new(),
-        Some(dir) => vec![control::connect_for(dir)?],
+        Some(dir) => match control::connect_for(dir) {
+            Err(error) if !matches!(error, control::ControlError::Mute(_)) => {
+                return Ok(outln!("{}", super::sync::status::describe(dir, args.json)?.ok_or(error)?)?);
+            }
+            connection => vec![connection?],
+        },
         None => control::connect_all(),
     };
     let mute = if args.dir.is_none() { control::mute(&connections)? } else { Vec::new() };

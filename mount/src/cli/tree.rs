@@ -15,6 +15,8 @@ const PAGE_ENTRIES: u32 = 1000;
 /// A restore writes each page with one request.
 const PAGE_EXTENTS: u32 = Upload::MAX_PIECES as u32;
 const DOWNLOADS_IN_FLIGHT: usize = 16;
+/// A page of a listing can take half a megabyte.
+pub(super) const LISTINGS_IN_FLIGHT: usize = 8;
 
 #[derive(Clone)]
 pub(crate) struct Tree {
@@ -24,6 +26,7 @@ pub(crate) struct Tree {
 }
 
 pub(crate) struct ExtentPage {
+    pub attr: Attr,
     pub extents: Vec<StoredExtent>,
     payload: Bytes,
     /// The offset of the next page.
@@ -110,11 +113,11 @@ impl Tree {
 
     pub async fn extents(&self, path: &OsStr, ino: Ino, from: u64) -> Result<ExtentPage, RemoteError> {
         let view = View::Extents { ino, from, limit: PAGE_EXTENTS };
-        let (Outcome::Extents { extents, end, .. }, payload) = self.request(path, Op::View(view)).await? else {
+        let (Outcome::Extents { attr, extents, end }, payload) = self.request(path, Op::View(view)).await? else {
             return Err(wrong(path));
         };
         let next = extents.last().filter(|_| !end).map(|last| last.offset + u64::from(last.len));
-        Ok(ExtentPage { extents, payload, next })
+        Ok(ExtentPage { attr, extents, payload, next })
     }
 
     /// Passes the file's content to `sink` in offset order, skipping holes.
@@ -127,16 +130,26 @@ impl Tree {
         let mut next = Some(0);
         while let Some(from) = next {
             let page = self.extents(path, attr.ino, from).await?;
-            // Tasks keep downloading while `sink` blocks.
-            let download = |extent: StoredExtent| {
-                let (offset, read) = (extent.offset, self.session.clone().read(extent, page.payload.clone()));
-                tokio::spawn(async move { (offset, read.await) })
-            };
-            let mut downloads = stream::iter(page.extents).map(download).buffered(DOWNLOADS_IN_FLIGHT);
-            while let Some((offset, content)) = downloads.next().await.transpose()? {
-                sink(offset, &content?)?;
-            }
+            self.read_page(&page, &mut sink).await?;
             next = page.next;
+        }
+        Ok(())
+    }
+
+    /// [`Tree::read_file`] for the extents of one page.
+    pub async fn read_page(
+        &self,
+        page: &ExtentPage,
+        mut sink: impl FnMut(u64, &[u8]) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        // Tasks keep downloading while `sink` blocks.
+        let download = |extent: StoredExtent| {
+            let (offset, read) = (extent.offset, self.session.clone().read(extent, page.payload.clone()));
+            tokio::spawn(async move { (offset, read.await) })
+        };
+        let mut downloads = stream::iter(page.extents.iter().cloned()).map(download).buffered(DOWNLOADS_IN_FLIGHT);
+        while let Some((offset, content)) = downloads.next().await.transpose()? {
+            sink(offset, &content?)?;
         }
         Ok(())
     }

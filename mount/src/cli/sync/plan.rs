@@ -1,0 +1,176 @@
+//! Decides what one round does. It has no I/O, clock or randomness.
+//!
+//! Only content that equals its base is ever deleted or replaced. A path gets one action per round, so a rename with an
+//! edit, or a file that replaces a directory, takes two rounds.
+
+mod renames;
+#[cfg(test)]
+mod tests;
+
+use super::node::{Item, Items, Node, Side, Sides, Skip};
+use super::path::RelPath;
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Debug)]
+pub struct Plan {
+    /// Sorted by stage.
+    pub actions: Vec<Action>,
+    /// Trees that have to be planned again after this round's renames.
+    pub deferred: BTreeSet<RelPath>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Action {
+    pub path: RelPath,
+    pub step: Step,
+}
+
+/// A [`Side`] is the one that gets changed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Drops the base of the path and of everything below it.
+    Forget,
+    /// Updates the base of a path whose sides agree.
+    Record,
+    Delete(Side),
+    /// Gives the local file or directory a conflict name.
+    MoveAside,
+    Mkdir(Side),
+    /// Moves the base too. Without a side, both have made the same rename.
+    Rename {
+        side: Option<Side>,
+        from: RelPath,
+    },
+    Copy(Side),
+    /// Both sides have new content. If it differs, the local file gets a conflict name.
+    Compare,
+    /// Copies the mode and the modification time, each to the given side.
+    Attributes {
+        mode: Option<Side>,
+        mtime: Option<Side>,
+    },
+}
+
+/// What remains of a subtree, which decides whether a deleted directory above it can go.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Fate {
+    #[default]
+    Gone,
+    Undecided,
+    Stays,
+}
+
+pub fn plan(items: &Items) -> Plan {
+    let (mut actions, deferred) = renames::find(items);
+    let rename_parents: BTreeSet<RelPath> = actions.iter().flat_map(|rename| rename.path.parent().ancestry()).collect();
+    let mut fates: BTreeMap<RelPath, Fate> = rename_parents.iter().map(|dir| (dir.clone(), Fate::Stays)).collect();
+    let mut blocked = BTreeSet::new();
+    for (path, item) in items.iter().rev() {
+        let below = fates.remove(path).unwrap_or_default();
+        let is_deferred = path.is_within_any(&deferred) && !rename_parents.contains(path);
+        let (step, fate) = if is_deferred { (None, Fate::Undecided) } else { decide(item, below) };
+        if item.both().is_some_and(|now| now.local.is_dir() != now.remote.is_dir()) {
+            blocked.insert(path.clone());
+        }
+        actions.extend(step.map(|step| Action { path: path.clone(), step }));
+        let parent = fates.entry(path.parent()).or_default();
+        *parent = fate.max(*parent);
+    }
+    // Nothing can be created below a name that is still a file on one side.
+    let creates = |step: &Step| matches!(step, Step::Mkdir(_) | Step::Copy(_));
+    actions.retain(|action| !creates(&action.step) || !action.path.is_within_any(&blocked));
+    actions.reverse();
+    actions.sort_by_cached_key(Action::stage);
+    Plan { actions, deferred }
+}
+
+fn decide(item: &Item, below: Fate) -> (Option<Step>, Fate) {
+    if let Some(skip) = item.skip {
+        return ((skip == Skip::Excluded && item.base.is_some()).then_some(Step::Forget), Fate::Stays);
+    }
+    let (side, node) = match (item.now.local, item.now.remote) {
+        (None, None) => return (item.base.as_ref().map(|_| Step::Forget), Fate::Gone),
+        (Some(local), Some(remote)) => return (reconcile(item, Sides { local, remote }, below), Fate::Stays),
+        (Some(local), None) => (Side::Local, local),
+        (None, Some(remote)) => (Side::Remote, remote),
+    };
+    match below {
+        Fate::Gone if item.is_unchanged(side) => (Some(Step::Delete(side)), below),
+        Fate::Undecided if item.is_unchanged(side) => (None, below),
+        _ if node.is_dir() => (Some(Step::Mkdir(side.other())), Fate::Stays),
+        _ => (Some(Step::Copy(side.other())), Fate::Stays),
+    }
+}
+
+/// Decides about a path that both sides have.
+fn reconcile(item: &Item, now: Sides<Node>, below: Fate) -> Option<Step> {
+    if now.local.is_dir() != now.remote.is_dir() {
+        return match Side::BOTH.into_iter().find(|side| item.is_unchanged(*side)) {
+            Some(side) if !now[side].is_dir() || below == Fate::Gone => Some(Step::Delete(side)),
+            _ if below == Fate::Undecided => None,
+            _ => Some(Step::MoveAside),
+        };
+    }
+    let before = item.base.as_ref().map(|base| base.nodes).filter(|before| before.local.kind == now.local.kind);
+    let is_touched = |side: Side| before.is_some_and(|before| before[side].mtime != now[side].mtime);
+    match Side::BOTH.map(|side| now[side].is_dir() || item.is_unchanged(side)) {
+        [true, true] => {}
+        [false, true] => return Some(Step::Copy(Side::Remote)),
+        // A file that was rewritten with its old content may undo an upload that a crash left unrecorded.
+        [true, false] if !is_touched(Side::Local) => return Some(Step::Copy(Side::Local)),
+        _ => return Some(Step::Compare),
+    }
+    let has_new_mode = before.is_some_and(|before| before.local.mode != now.local.mode);
+    let mode = (now.local.mode != now.remote.mode).then_some(if has_new_mode { Side::Remote } else { Side::Local });
+    // The local filesystem may round times, so a difference alone means nothing.
+    let touched = Side::BOTH.into_iter().find(|side| is_touched(*side) && now.local.mtime != now.remote.mtime);
+    match (mode, touched.map(Side::other)) {
+        (None, None) => (before != Some(now)).then_some(Step::Record),
+        (mode, mtime) => Some(Step::Attributes { mode, mtime }),
+    }
+}
+
+impl Action {
+    /// Actions of one stage are independent of each other.
+    pub fn stage(&self) -> (u8, usize) {
+        match self.step {
+            Step::Forget | Step::Record | Step::Attributes { .. } => (0, 0),
+            Step::Delete(_) => (1, usize::MAX - self.path.depth()),
+            Step::Mkdir(_) => (2, self.path.depth()),
+            Step::Rename { .. } => (3, 0),
+            Step::MoveAside => (4, 0),
+            Step::Copy(_) | Step::Compare => (5, 0),
+        }
+    }
+
+    pub fn is_delete(&self) -> bool {
+        matches!(self.step, Step::Delete(_))
+    }
+
+    /// The action for people; `None` if it changes only the base.
+    pub fn describe(&self) -> Option<String> {
+        let side = |side: &Side| if *side == Side::Local { "local" } else { "remote" };
+        let verb = match &self.step {
+            Step::Forget | Step::Record | Step::Rename { side: None, .. } => return None,
+            Step::Delete(on) => format!("delete {}", side(on)),
+            Step::Mkdir(on) => format!("mkdir {}", side(on)),
+            Step::Rename { side: Some(on), from } => format!("rename {} {from} ->", side(on)),
+            Step::MoveAside => "conflict".to_owned(),
+            Step::Copy(Side::Remote) => "upload".to_owned(),
+            Step::Copy(Side::Local) => "download".to_owned(),
+            Step::Compare => "compare".to_owned(),
+            Step::Attributes { .. } => "attributes".to_owned(),
+        };
+        Some(format!("{verb} {}", self.path))
+    }
+
+    /// The content that the action transfers, at most.
+    pub fn bytes(&self, items: &Items) -> u64 {
+        let source = match self.step {
+            Step::Copy(side) => side.other(),
+            Step::Compare => Side::Remote,
+            _ => return 0,
+        };
+        items[&self.path].now[source].map_or(0, |node| node.size)
+    }
+}
