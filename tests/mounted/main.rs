@@ -40,6 +40,7 @@ mod rights;
 mod secured;
 mod servers;
 mod suites;
+mod sync;
 mod takeover;
 mod tenant;
 mod tier;

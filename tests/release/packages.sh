@@ -40,6 +40,8 @@ mkdir units
 /usr/lib/systemd/system-generators/systemd-fstab-generator "$PWD"/units{,,}
 findings=$(systemd-analyze verify --man=no kfs-server.service units/mnt-files.{mount,automount} 2>&1)
 test -z "$findings"
+findings=$(XDG_RUNTIME_DIR=/run systemd-analyze verify --user --man=no kfs-sync@mnt-files.service 2>&1)
+test -z "$findings"
 
 mount /mnt/files
 cp -a "$TESTS" /mnt/files/tree

@@ -250,6 +250,12 @@ pub struct Invocation {
     input: String,
 }
 
+impl From<Command> for Invocation {
+    fn from(command: Command) -> Invocation {
+        Invocation { command, input: String::new() }
+    }
+}
+
 impl Invocation {
     pub fn arg(mut self, arg: impl AsRef<std::ffi::OsStr>) -> Invocation {
         self.command.arg(arg);

@@ -10,6 +10,7 @@ mod growth;
 mod peers;
 mod raw;
 mod sessions;
+mod sync;
 mod through;
 mod versions;
 
@@ -45,6 +46,8 @@ enum Beside {
     Sessions(sessions::SessionsArgs),
     /// Snapshots, restores, past mounts and the cost of history.
     Versions(versions::VersionsArgs),
+    /// Folder sync beside Syncthing; about four minutes.
+    Sync(sync::SyncArgs),
     /// All that there are goals for, one table after the other; more than an hour.
     All(AllArgs),
 }
@@ -104,6 +107,7 @@ fn run(args: &Args) -> Result<()> {
         Some(Beside::Growth(growth)) => growth::measure(growth),
         Some(Beside::Sessions(sessions)) => sessions::measure(sessions),
         Some(Beside::Versions(versions)) => versions::measure(versions),
+        Some(Beside::Sync(sync)) => sync::measure(sync),
         Some(Beside::All(all)) => measure_all(all),
         None => measure(&args.raw),
     }

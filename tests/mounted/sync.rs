@@ -1,0 +1,240 @@
+//! `kfs sync` and `kfs watch` as users run them.
+
+mod failures;
+mod watch;
+
+use crate::shared;
+use harness::cluster::Invocation;
+use harness::tree::{self, Random};
+use harness::{Cluster, Process, Scratch, run, sh};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::Write;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const BOUND: Duration = Duration::from_secs(120);
+
+/// A user with a device credential, which spares each command the password hash.
+struct User {
+    home: Scratch,
+    program: PathBuf,
+    config: PathBuf,
+}
+
+impl User {
+    fn add(cluster: &Cluster, name: &str) -> User {
+        let (home, password) = (Scratch::new("sync"), cluster.password_file(name));
+        fs::write(&password, Cluster::password(name)).unwrap();
+        let add = cluster.server_command(&["user", "add", name]).arg("--password-file").arg(password);
+        add.arg("--credential").arg(home.join("cred")).finish().unwrap();
+        User { home, program: cluster.programs().dir().join("kfs"), config: cluster.dir().join("config.toml") }
+    }
+
+    fn kfs(&self, words: &str) -> Invocation {
+        let mut command = std::process::Command::new(&self.program);
+        command.args(words.split(' ')).current_dir(self.home.path()).env("KFS_CONFIG", &self.config);
+        // A paired folder remembers the credential.
+        if words.contains("--init") || !words.starts_with("sync") && !words.starts_with("status") {
+            command.args(["--credential", "cred"]);
+        }
+        command.into()
+    }
+
+    fn start(&self, words: &str) -> Process {
+        let log = tempfile::NamedTempFile::new_in(self.home.path()).unwrap().keep().unwrap().1;
+        Process::start(words, &mut self.kfs(words).command, &log).unwrap()
+    }
+
+    fn pair(&self, folders: &[&str]) {
+        folders.iter().for_each(|folder| drop(self.kfs(&format!("sync {folder} --once --init /s")).finish().unwrap()));
+    }
+
+    fn sync(&self, folders: &[&str]) {
+        folders.iter().for_each(|folder| drop(self.kfs(&format!("sync {folder} --once")).finish().unwrap()));
+    }
+
+    fn fails(&self, words: &str, message: &str) {
+        let finished = self.kfs(words).run().unwrap();
+        assert!(finished.code() == 1 && finished.stderr.contains(message), "{finished:?}");
+    }
+
+    fn sh(&self, script: &str) -> String {
+        sh(self.home.path(), script, &[]).unwrap()
+    }
+
+    fn status(&self, folder: &str) -> Value {
+        serde_json::from_slice(&self.kfs(&format!("status --json {folder}")).run().unwrap().stdout).unwrap_or_default()
+    }
+
+    fn tree(&self, folder: impl AsRef<Path>) -> Tree {
+        let mut tree = Tree::new();
+        // A tree that changes meanwhile is incomplete, and compares as different.
+        let _ = read_tree(&self.home.join(folder), Path::new(""), &mut tree);
+        tree
+    }
+
+    fn assert_equal(&self, one: &str, other: &str) {
+        let (one, other) = (self.tree(one), self.tree(other));
+        let differing =
+            Vec::from_iter(one.keys().chain(other.keys()).filter(|path| one.get(*path) != other.get(*path)));
+        assert!(differing.is_empty(), "{differing:?}");
+    }
+}
+
+/// The mode, a file's modification time, and the content or link target.
+type Tree = BTreeMap<PathBuf, (u32, Option<std::time::SystemTime>, Vec<u8>)>;
+
+fn read_tree(root: &Path, dir: &Path, tree: &mut Tree) -> std::io::Result<()> {
+    for entry in fs::read_dir(root.join(dir))?.flatten().filter(|entry| entry.file_name() != ".kfs") {
+        let (meta, path) = (entry.metadata()?, dir.join(entry.file_name()));
+        let content = match meta.file_type() {
+            kind if kind.is_dir() => read_tree(root, &path, tree).map(|()| Vec::new())?,
+            kind if kind.is_file() => fs::read(entry.path())?,
+            _ => fs::read_link(entry.path())?.into_os_string().into_encoded_bytes(),
+        };
+        tree.insert(path, (meta.mode(), meta.modified().ok().filter(|_| meta.is_file()), content));
+    }
+    Ok(())
+}
+
+fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+    let check = || {
+        holds().then_some(()).or_else(|| {
+            std::thread::sleep(Duration::from_millis(100));
+            None
+        })
+    };
+    run::wait_for(what, BOUND, check).unwrap();
+}
+
+#[test]
+fn folders_merge_and_conflicts_keep_both_versions() {
+    let user = User::add(shared(), "sync-merge");
+    user.sh("mkdir a");
+    tree::make(&user.home.join("a/tree"), 40, 3).unwrap();
+    user.sh("mkdir b a/d; echo 1 | tee a/{same,edit.txt,mode,d/kept,d/gone} b/same");
+    let planned = user.kfs("sync a --init /s --dry-run").finish().unwrap().text();
+    assert!(planned.contains("upload d/kept\n") && !user.home.join("a/.kfs").exists(), "{planned}");
+    user.fails("ls /s", "no such file");
+    user.pair(&["a", "b"]);
+    user.assert_equal("a", "b");
+
+    user.sh("touch -r a/edit.txt time; echo a >a/edit.txt; touch -r time a/edit.txt; echo b >b/edit.txt
+        rm -r a/d; echo edit >b/d/kept; chmod 700 a/mode; echo 2 >b/mode
+        mkdir outside b/kind; ln -s ../outside a/kind; echo inner >b/kind/file");
+    user.sync(&["a", "b", "a"]);
+    user.assert_equal("a", "b");
+    let found =
+        user.sh("ls outside; cd a; cat edit.txt edit*conflict*.txt d/* kind*conflict*/file mode; stat -c %a mode");
+    assert_eq!(found, "a\nb\nedit\ninner\n2\n700\n");
+    assert_eq!(user.sh("cat b/.kfs/trash/*/d/gone"), "1\n");
+    assert_eq!(user.status("a")["conflicts"]["count"], 2);
+}
+
+#[test]
+fn ignored_and_shared_paths_are_never_deletions() {
+    let user = User::add(shared(), "sync-ignore");
+    user.sh("mkdir -p a/team b; touch a/old.log a/team/file b/secret.log; mkfifo a/pipe");
+    user.pair(&["a"]);
+    user.sh(r"printf '\xef\xbb\xbf*.log\r\n' >a/.kfsignore; touch a/new.log; ln -s .kfs-shared/x team");
+    for command in ["mv /s/team /s/.kfs-moved-1", "put -r team /s"] {
+        user.kfs(command).finish().unwrap();
+    }
+    user.pair(&["a", "b"]);
+    assert_eq!(user.kfs("ls /s").finish().unwrap().text(), ".kfs-moved-1\n.kfsignore\nold.log\nteam\n");
+    assert_eq!(user.sh("ls a/team; ls -A b"), "file\n.kfs\n.kfsignore\nsecret.log\n");
+    assert_eq!(user.status("a")["skipped"]["count"], 2);
+}
+
+#[test]
+fn an_emptied_or_missing_folder_deletes_nothing() {
+    let user = User::add(shared(), "sync-guard");
+    let remote_files = || user.kfs("ls /s").finish().unwrap().text().lines().count();
+    user.sh("mkdir -p a/d; touch a/{1,2,d/3}");
+    user.pair(&["a", "b"]);
+    user.sh("rm -r a/*");
+    user.fails("sync a --once", "--allow-deletes");
+    user.kfs("sync a --once --undo-deletes").finish().unwrap();
+    user.assert_equal("a", "b");
+
+    let mut syncer = user.start("sync a");
+    eventually("the start", || user.status("a")["state"] == "synced");
+    user.fails("sync a", "already being synced");
+    user.sh("mv a disk; mkdir a");
+    assert_eq!(syncer.wait(BOUND).unwrap().code(), Some(1));
+    user.fails("sync a", "not a synced folder");
+    user.sh("rm -r disk/*");
+    let mut syncer = user.start("sync disk");
+    eventually("the hold", || user.status("disk")["held_deletions"] == 3);
+    assert_eq!(remote_files(), 3);
+    user.kfs("sync disk --allow-deletes").finish().unwrap();
+    eventually("the deletions", || remote_files() == 0);
+    assert!(syncer.stop(BOUND).unwrap().success());
+
+    user.kfs("mv /s /moved").finish().unwrap();
+    user.fails("sync b --allow-deletes", "was deleted, moved");
+    assert_eq!(user.tree("b").len(), 4);
+}
+
+#[test]
+fn a_file_that_is_open_for_writing_is_not_replaced() {
+    let user = User::add(shared(), "sync-open");
+    user.sh("mkdir a; echo old >a/file");
+    user.pair(&["a"]);
+    let mut file = fs::File::options().append(true).open(user.home.join("a/file")).unwrap();
+    user.kfs("put - /s/file").input("remote\n").finish().unwrap();
+    user.fails("sync a --once", "open for writing");
+    file.write_all(b"late\n").unwrap();
+    drop(file);
+    user.sync(&["a"]);
+    assert_eq!(user.sh("cat a/file*"), "remote\nold\nlate\n");
+}
+
+#[test]
+fn renames_and_small_edits_transfer_only_changed_chunks() {
+    use proto::log::kafka::{KafkaLog, KafkaSettings};
+    use proto::log::{Log, Topic};
+    let cluster = Cluster::start(&crate::executable()).unwrap();
+    let user = User::add(&cluster, "delta");
+    let log = KafkaLog::connect(KafkaSettings::new(cluster.broker.bootstrap(), cluster.prefix())).unwrap();
+    let records = |topic: Topic| -> u64 {
+        (0..topic.partitions()).map(|partition| log.bounds(topic, partition).unwrap().1).sum()
+    };
+    let chunks_moved = |folders: &[&str]| {
+        let before = [Topic::Chunks, Topic::Bulk].map(records);
+        user.sync(folders);
+        user.assert_equal("a", "b");
+        (records(Topic::Chunks) - before[0], records(Topic::Bulk) - before[1])
+    };
+    user.sh("mkdir -p a/d");
+    fs::write(user.home.join("a/d/large"), Random::new(1).bytes(6 << 20)).unwrap();
+    user.pair(&["a", "b"]);
+    user.sh("mv a/d a/e; mv a/e/large a/e/moved");
+    assert_eq!(chunks_moved(&["a", "b"]), (0, 0));
+    for folders in [["b", "a"], ["a", "b"]] {
+        let file = fs::File::options().write(true).open(user.home.join(folders[0]).join("e/moved"));
+        file.unwrap().write_all_at(folders[0].repeat(9).as_bytes(), 3 << 20).unwrap();
+        // Of twelve chunks. A loaded machine may resend one.
+        let moved = chunks_moved(&folders);
+        assert!(matches!(moved, (1..=3, 1..=3)), "{moved:?}");
+    }
+}
+
+#[test]
+fn put_and_get_keep_times_and_existing_files_on_request() {
+    let user = User::add(shared(), "sync-flags");
+    user.sh("mkdir -p a/d b; echo 1 >a/d/f; ln -s f a/d/l; touch -h -d @1500000000.5 a/d/* a/d");
+    user.kfs("put -rp a /t").finish().unwrap();
+    user.kfs("get -rp /t/d b").finish().unwrap();
+    assert_eq!(user.sh("stat -c %.1Y b/d b/d/*"), "1500000000.5\n".repeat(3));
+    user.sh("echo 2 | tee a/d/{f,new}; echo 3 >b/d/f");
+    user.kfs("put -r --no-clobber a/d /t").finish().unwrap();
+    user.kfs("get -r --no-clobber /t/d b").finish().unwrap();
+    assert_eq!(user.kfs("get /t/d/f -").finish().unwrap().text() + &user.sh("cat b/d/{f,new}"), "1\n3\n2\n");
+    for words in ["put no\x1b[31m /", "get /t/d/f no\x1b[31m/f", "get -r /t no\x1b[31m/d"] {
+        user.fails(words, r"no\x1b[31m");
+    }
+}
