@@ -167,7 +167,9 @@ impl Scanner<'_> {
             rules: parent.rules.clone(),
         });
         let matches_base = !item.is_edited && Side::BOTH.into_iter().all(|side| item.now[side] == item.before(side));
-        if is_dir || item.skip.is_some() || !matches_base {
+        // An upload that has kept a new remote mode leaves the modes different.
+        let has_two_modes = item.both().is_some_and(|now| now.local.mode != now.remote.mode);
+        if is_dir || item.skip.is_some() || !matches_base || has_two_modes {
             self.found.items.insert(path, item);
         }
         dir

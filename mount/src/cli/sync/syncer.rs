@@ -336,12 +336,16 @@ impl<'a> Syncer<'a> {
     }
 }
 
-/// Drops uploads that an incoming ignore file may exclude. Its arrival rescans the directory.
+/// Drops transfers that an incoming ignore file may exclude. Its arrival rescans the directory.
 fn await_ignore_files(actions: &mut Vec<Action>) {
     let incoming = actions.iter().filter(|action| matches!(action.step, Step::Copy(Side::Local) | Step::Compare));
     let dirs = incoming.filter(|action| action.path.is_ignore_file()).map(|action| action.path.parent()).collect();
-    let is_upload = |step: &Step| matches!(step, Step::Copy(Side::Remote) | Step::Mkdir(Side::Remote));
-    actions.retain(|action| !is_upload(&action.step) || !action.path.is_within_any(&dirs));
+    actions.retain(|Action { path, step }| {
+        // An ignore file waits only for those in higher directories.
+        let subject = if path.is_ignore_file() { path.parent() } else { path.clone() };
+        let is_transfer = matches!(step, Step::Copy(_) | Step::Compare | Step::Mkdir(_));
+        !is_transfer || subject.is_root() || !subject.parent().is_within_any(&dirs)
+    });
 }
 
 fn deletes_file(items: &Items, action: &Action) -> bool {
