@@ -2,6 +2,7 @@
 //! `dev`. Each command is a file below; all of them stand on [`remote::Remote`],
 //! which is the same filesystem layer that a mount uses.
 
+mod account;
 mod bench;
 mod doctor;
 mod history;
@@ -34,6 +35,8 @@ struct Args {
 enum Command {
     /// Try kfs: run an embedded broker and a server, and mount DIR.
     Dev(crate::dev::DevArgs),
+    #[command(flatten)]
+    Account(account::Command),
     /// List a directory.
     Ls(history::WithAt<list::LsArgs>),
     /// Upload files or directories.
@@ -120,6 +123,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     };
     let done = match args.command {
         Command::Dev(args) => crate::dev::run(args),
+        Command::Account(command) => account::run(command),
         Command::Status(args) => status::run(args),
         Command::Doctor(args) => doctor::run(&args),
         Command::Bench(args) => bench::run(args),
@@ -168,7 +172,7 @@ async fn end_if_stuck(mut signals: Signals) {
 /// Logs in, works, and logs out again, so that nothing of the session stays behind: else others might have to wait until it
 /// has expired. A Ctrl-C ends the work and not the process; a second one ends that.
 fn with_remote(access: Access, work: impl AsyncFnOnce(&remote::Remote) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    let config = proto::config::Config::load(&access.options())?;
+    let config = crate::connect::load_config(&access.options())?;
     let login = Login::from_config(&config)?.connect()?;
     with_connection(async { Ok(remote::Remote::connect(login).await?) }, work, remote::Remote::close)
 }

@@ -4,6 +4,10 @@
 //! A secret comes from a credential file, a password file, stdin or a prompt,
 //! never from an argument: arguments are everyone's to read.
 
+mod saved;
+
+pub(crate) use saved::{SavedLogin, load_config};
+
 use crate::client::{ClientConfig, JournalConfig, Secret};
 use anyhow::Context;
 use proto::clock::Clock;
@@ -20,7 +24,7 @@ use zeroize::Zeroizing;
 
 /// Who one is and where the brokers are; whatever is not given comes from the
 /// environment (`KFS_BROKERS`, `KFS_USER`, `KFS_PASSWORD_FILE`, `KFS_CONFIG`),
-/// then from the configuration file.
+/// then from the configuration file, then from the login that `kfs login` saved.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Access {
     /// Kafka brokers, HOST:PORT[,HOST:PORT].
@@ -96,9 +100,7 @@ impl Login {
                 (user, Secret::Device(credential))
             }
             None => {
-                let name = config.user.clone().or_else(|| std::env::var("USER").ok());
-                let name = name.context("no user is given; write USER@HOST:PORT, or set --user or KFS_USER")?;
-                let user = user_name(&name)?;
+                let user = user_of(&config)?;
                 let password = password(config.password_file.as_deref(), &user)?;
                 (user, Secret::Password(password))
             }
@@ -125,6 +127,12 @@ impl Login {
             clock: Clock::default(),
         })
     }
+}
+
+/// The user of a password login.
+pub(crate) fn user_of(config: &Config) -> anyhow::Result<UserName> {
+    let name = config.user.clone().or_else(|| std::env::var("USER").ok());
+    user_name(&name.context("no user is given; write USER@HOST:PORT, or set --user or KFS_USER")?)
 }
 
 fn user_name(name: &str) -> anyhow::Result<UserName> {

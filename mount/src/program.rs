@@ -7,7 +7,7 @@
 //! when an authenticated look at the directory has succeeded and it is mounted.
 
 use crate::client::{CallError, Client, ConnectError, JournalConfig};
-use crate::connect::Login;
+use crate::connect::{Login, SavedLogin};
 use crate::error::FsError;
 use crate::fs::{Fs, FsConfig, Owners};
 use crate::heir::{send_first, send_what_others_left};
@@ -45,7 +45,12 @@ pub(crate) const AGAIN: Duration = Duration::from_secs(5);
 
 /// Mount a kfs file tree on a directory. Returns when the mount is usable.
 #[derive(Parser)]
-#[command(name = "kfs-mount", version, max_term_width = 100, override_usage = "kfs-mount [OPTIONS] SOURCE DIR")]
+#[command(
+    name = "kfs-mount",
+    version,
+    max_term_width = 100,
+    override_usage = "kfs-mount [OPTIONS] SOURCE DIR\n       kfs-mount [OPTIONS] DIR"
+)]
 #[command(after_help = OPTIONS_HELP)]
 pub(crate) struct Args {
     /// Stay in the foreground.
@@ -54,7 +59,7 @@ pub(crate) struct Args {
     /// Mount options, separated by commas.
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<OsString>,
-    /// [USER@]HOST:PORT[,HOST:PORT][/PATH]; not needed with `-o remount`.
+    /// [USER@]HOST:PORT[,HOST:PORT][/PATH]; not needed after `kfs login`, or with `-o remount`.
     source: OsString,
     /// The directory to mount on.
     dir: Option<PathBuf>,
@@ -103,13 +108,28 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
     if options.remount {
         return remount("kfs-mount", &args.dir.unwrap_or_else(|| args.source.into()), &options, 1);
     }
-    let Some(dir) = args.dir else {
-        let missing = "the directory to mount on is missing after the source";
+    let target = match args.dir {
+        Some(dir) => Some((args.source, dir)),
+        None if Source::parse(&args.source).is_ok() => None,
+        None => match saved_source(&options, &extra) {
+            Ok(source) => source.map(|source| (source, args.source.into())),
+            Err(error) => return told("kfs-mount", Err(error), 1),
+        },
+    };
+    let Some((source, dir)) = target else {
+        let missing =
+            "the directory to mount on is missing after the source; only after `kfs login` is DIR alone enough";
         let _ = Args::command().error(ErrorKind::MissingRequiredArgument, missing).print();
         return ExitCode::from(2);
     };
-    let (source, foreground, options) = (args.source, args.foreground, options.by_hand());
+    let (foreground, options) = (args.foreground, options.by_hand());
     run(Call { name: "kfs-mount", source, dir, options, extra, foreground, verbose: false, failed: 1 })
+}
+
+/// The source for the login that `kfs login` saved.
+fn saved_source(options: &MountOptions, extra: &ExtraOptions) -> anyhow::Result<Option<OsString>> {
+    let layer = Options { config: options.config.clone(), prefix: extra.prefix.clone(), ..Options::default() };
+    Ok(SavedLogin::find(&layer)?.map(|(login, _)| format!("{}@{}", login.user, login.brokers.replace(' ', "")).into()))
 }
 
 fn mount_helper(args: &[OsString]) -> ExitCode {
@@ -236,7 +256,7 @@ fn prepare(call: &Call) -> anyhow::Result<Prepared> {
     layer.mount.cache_dir_size = call.options.cache_dir_bytes;
     layer.mount.journal = call.options.journal_bytes();
     layer.mount.umount_timeout = call.options.umount_timeout;
-    let config = Config::load(&layer)?;
+    let config = crate::connect::load_config(&layer)?;
     let mut login = Login::from_config(&config)?;
     login.kafka = crate::kafka::for_mount(login.kafka, &dir);
     if config.mount.journal > 0 {

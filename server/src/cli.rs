@@ -457,7 +457,8 @@ fn users(user: User) -> anyhow::Result<()> {
             let setting = cluster.setting()?;
             let name = UserName::new(&name)?;
             let (uid, gid) = Accounts::of([name.as_str()].into_iter(), uid, gid).owner(&name);
-            let password = read_password(password.password_file.as_deref(), &format!("New password for {name}"))?;
+            let password =
+                read_password("kfs-server", password.password_file.as_deref(), &format!("New password for {name}"))?;
             let device = credential.as_ref().map(|_| new_device(&name, &setting.kafka.brokers));
             let spec = UserSpec { name: name.clone(), uid, gid, password, device };
             connected(&setting, async |mut admin| {
@@ -474,7 +475,8 @@ fn users(user: User) -> anyhow::Result<()> {
             let setting = cluster.setting()?;
             let name = UserName::new(&name)?;
             let pair = KeyPair::read_recovery(&recovery)?;
-            let password = read_password(password.password_file.as_deref(), &format!("New password for {name}"))?;
+            let password =
+                read_password("kfs-server", password.password_file.as_deref(), &format!("New password for {name}"))?;
             let device = credential.as_ref().map(|_| new_device(&name, &setting.kafka.brokers));
             connected(&setting, async |mut admin| {
                 if let (Some(file), Some(device)) = (&credential, &device) {
@@ -625,7 +627,7 @@ fn new_device(name: &UserName, brokers: &str) -> DeviceCredential {
 
 /// A password from a file's first line, or asked for twice on the terminal.
 #[doc(hidden)]
-pub fn read_password(file: Option<&Path>, prompt: &str) -> anyhow::Result<Zeroizing<Vec<u8>>> {
+pub fn read_password(program: &str, file: Option<&Path>, prompt: &str) -> anyhow::Result<Zeroizing<Vec<u8>>> {
     let password = match file {
         Some(file) => {
             let line = text::open_or_stdin(file).and_then(text::read_password_line);
@@ -648,7 +650,7 @@ pub fn read_password(file: Option<&Path>, prompt: &str) -> anyhow::Result<Zeroiz
         bail!("a password has at most {MAX_PASSWORD_BYTES} bytes");
     }
     if let Some(warning) = text::password_warning(&password) {
-        errln!("kfs-server: the password {warning}");
+        errln!("{program}: the password {warning}");
     }
     Ok(password)
 }

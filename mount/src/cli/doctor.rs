@@ -30,7 +30,7 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
     if report.require("fuse", attach::check_fuse(), fix).is_some() {
         report.ok("fuse", "FUSE is available");
     }
-    if let Some(config) = report.require("config", Config::load(&args.access.options()), FIX_CONFIG) {
+    if let Some(config) = report.require("config", crate::connect::load_config(&args.access.options()), FIX_CONFIG) {
         disks(&config, &mut report);
         cluster(&config, &mut report);
     }

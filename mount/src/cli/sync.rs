@@ -93,7 +93,7 @@ pub(super) fn run(args: &SyncArgs) -> Result<()> {
     let monitor = Arc::new(Monitor::new(&dir, &pairing.remote));
     // A new folder is created only after the login has succeeded.
     let mut folder = is_paired.then(|| Folder::open(&dir, &monitor)).transpose()?;
-    let mut login = Login::from_config(&proto::config::Config::load(&pairing.access(&args.access).options())?)?;
+    let mut login = Login::from_config(&crate::connect::load_config(&pairing.access(&args.access).options())?)?;
     // An upload that times out may still take effect, and would then conflict with the file's next edit.
     login.hard |= args.keeps_running();
     proto::memory::give_back_when_idle();

@@ -1,0 +1,130 @@
+//! `kfs login`, `logout`, `passwd` and `devices`, and the administrator's side of them.
+
+use crate::{executable, in_own_process, shared};
+use harness::cluster::{COMMAND_BOUND, Invocation};
+use harness::{Cluster, Mount, Scratch, command, run};
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write};
+use std::process::Command;
+
+/// A machine with its own home directory and no configuration.
+struct Device<'a> {
+    cluster: &'a Cluster,
+    home: Scratch,
+}
+
+impl Device<'_> {
+    fn new(cluster: &Cluster) -> Device<'_> {
+        Device { cluster, home: Scratch::new("device") }
+    }
+
+    fn program(&self, program: &str, args: &[&str]) -> Invocation {
+        let mut invocation = self.cluster.kfs("", &[]);
+        invocation.command = self.cluster.command(program);
+        invocation.command.args(args).env_remove("KFS_CONFIG");
+        invocation.env("HOME", self.home.path()).env("XDG_STATE_HOME", self.home.path())
+    }
+
+    fn kfs(&self, args: &[&str]) -> Invocation {
+        self.program("kfs", args)
+    }
+
+    fn login(&self, user: &str, name: &str) -> Invocation {
+        let (address, prefix) = (self.cluster.source(user), self.cluster.prefix());
+        let login = self.kfs(&["login", &address, "--prefix", prefix, "--device", name, "--password-file", "-"]);
+        login.input(&Cluster::password(user))
+    }
+
+    fn mount(&self) -> Mount {
+        let dir = self.cluster.mountpoint().unwrap();
+        Mount::start(self.program("kfs-mount", &[]).arg(&dir), dir).unwrap()
+    }
+}
+
+#[test]
+fn a_login_needs_no_flags_survives_passwd_and_ends_with_logout() {
+    let mut cluster = Cluster::start(&executable()).unwrap();
+    cluster.user_add("ann").unwrap();
+    let (laptop, other) = (Device::new(&cluster), Device::new(&cluster));
+    laptop.login("ann", "laptop").input("wrong").refused(1).unwrap();
+    laptop.login("ann", "laptop").finish().unwrap();
+    laptop.kfs(&["login"]).finish().unwrap();
+    assert!(other.login("ann", "laptop").refused(1).unwrap().contains("already has a device"));
+    laptop.kfs(&["mkdir", "/dir"]).finish().unwrap();
+    let mount = laptop.mount();
+
+    let passwd = laptop.kfs(&["passwd", "--password-file", "-", "--new-password-file", "-"]);
+    passwd.input(&format!("{}\nnew\n", Cluster::password("ann"))).finish().unwrap();
+    fs::write(mount.join("dir/file"), "kept").unwrap();
+    other.login("ann", "other").refused(1).unwrap();
+    other.login("ann", "other").input("new").finish().unwrap();
+
+    laptop.kfs(&["logout"]).finish().unwrap();
+    assert_eq!(fs::create_dir(mount.join("late")).unwrap_err().kind(), ErrorKind::PermissionDenied);
+    assert!(laptop.kfs(&["logout"]).refused(1).unwrap().contains("not logged in"));
+    assert!(other.kfs(&["ls", "/dir"]).finish().unwrap().text().contains("file"));
+    let listed = other.kfs(&["devices"]).finish().unwrap().text();
+    assert!(listed.contains("(this device)") && !listed.contains("laptop"), "{listed}");
+
+    let admin = |args: &[&str]| cluster.server_command(&[&["user", "devices", "ann"], args].concat());
+    assert!(admin(&["--json"]).finish().unwrap().text().contains(r#""name":"other""#));
+    admin(&["revoke", "other"]).finish().unwrap();
+    assert!(admin(&["revoke", "other"]).refused(1).unwrap().contains("no device"));
+    assert!(other.kfs(&["ls", "/"]).refused(1).unwrap().contains("revoked"));
+
+    drop((mount, laptop, other));
+    for line in [
+        "audit: login: ann (device laptop)",
+        "failed login: ann (password): wrong password",
+        "failed login: ann (device other): unknown or revoked device",
+        "ann (password) changed the password of ann",
+        "ann (device laptop) revoked the device laptop",
+        "an administrator revoked the device other of ann",
+    ] {
+        run::wait_for(line, COMMAND_BOUND, || cluster.server().output().contains(line).then_some(())).unwrap();
+    }
+}
+
+#[test]
+fn a_revoked_device_loses_access_and_keeps_its_unsent_data() {
+    in_own_process(|| {
+        let (cluster, user) = (shared(), "revoking");
+        cluster.user_add(user).unwrap();
+        let (lost, desk) = (Device::new(cluster), Device::new(cluster));
+        lost.login(user, "lost").finish().unwrap();
+        desk.login(user, "desk").finish().unwrap();
+        let mount = lost.mount();
+        let mut open = File::create(mount.join("draft")).unwrap();
+        open.sync_all().unwrap();
+
+        desk.kfs(&["devices", "revoke", "lost"]).finish().unwrap();
+        // The write is only buffered, so it succeeds.
+        open.write_all(b"unsent").unwrap();
+        assert!(open.sync_all().is_err());
+        drop(open);
+        let other = desk.mount();
+        fs::write(other.join("secret"), "new").unwrap();
+        assert_eq!(fs::read(mount.join("secret")).unwrap_err().kind(), ErrorKind::PermissionDenied);
+        mount.unmount().unwrap();
+        assert_eq!(fs::read(other.join("draft")).unwrap(), b"");
+
+        lost.login(user, "found").finish().unwrap();
+        assert_eq!(fs::read(lost.mount().join("draft")).unwrap(), b"unsent");
+    });
+}
+
+#[test]
+fn user_remove_asks_on_a_terminal() {
+    let (cluster, user) = (shared(), "confirming");
+    cluster.user_add(user).unwrap();
+    cluster.kfs(user, &["mkdir", "/a", "/b"]).finish().unwrap();
+    for (answer, code) in [("\n", 1), ("y\n", 0)] {
+        let mut terminal = Command::new("script");
+        cluster.surround(&mut terminal);
+        terminal.args(["-qec", r#"kfs-server user remove confirming --data "$DATA""#, "/dev/null"]);
+        let finished = command::run_with(terminal.env("DATA", cluster.data()), answer, COMMAND_BOUND).unwrap();
+        assert!(finished.text().contains("has 2 files and directories with 0 bytes"), "{}", finished.text());
+        assert_eq!(finished.code(), code);
+    }
+    cluster.kfs(user, &["ls", "/"]).refused(1).unwrap();
+}
