@@ -10,6 +10,7 @@
 
 mod account;
 mod coming;
+pub(crate) mod conflicts;
 pub(crate) mod core;
 mod driver;
 mod extension;
@@ -18,6 +19,7 @@ mod journal;
 mod keys;
 mod login;
 mod membership;
+mod names;
 mod patience;
 mod promises;
 mod queue;
@@ -35,6 +37,7 @@ pub use driver::{First, Submitted};
 pub use extension::ExtensionError;
 pub use journal::{SetAside, Turn, set_aside, unheld as unheld_journals};
 pub use keys::{ContentKeys, KeyError, SealedContent, part};
+pub(crate) use names::{Links, NameIndex};
 pub use patience::{Interrupt, Patience};
 pub use promises::{AsOf, Continued, Grant, LEASE_MS, Promises};
 pub use queue::Reader;

@@ -79,8 +79,9 @@ impl Fs {
         use std::os::unix::ffi::OsStrExt;
         let mut attr = entry(call(&client, View::Getattr { ino: client.root() }, patience).await?, "getattr")?;
         for part in path.as_os_str().as_bytes().split(|b| *b == b'/').filter(|part| !part.is_empty()) {
-            let view = View::Lookup { dir: attr.ino, name: Name::new(part)? };
-            attr = entry(call(&client, view, patience).await?, "lookup")?;
+            let dir = attr.ino;
+            attr = entry(call(&client, View::Lookup { dir, name: Name::new(part)? }, patience).await?, "lookup")?;
+            client.names().note(dir, part, attr.ino, attr.kind);
         }
         if attr.kind != FileKind::Dir {
             return Err(FsError::NotDirectory);

@@ -316,8 +316,10 @@ impl Controlled for Control {
         let users: Vec<String> = users_of(&self.identity).iter().map(ToString::to_string).collect();
         let tier = self.fs.tier().map(Tier::status);
         let (dirty_bytes, unsent) = (self.fs.dirty_bytes(), self.fs.unsent());
+        let conflicts =
+            crate::program::journal_dir().map(|dir| crate::client::conflicts::status(self.fs.client(), &dir));
         json!({ "client": client, "dirty_bytes": dirty_bytes, "unsent": unsent, "tier": tier, "used_by": users,
-            "kafka": crate::kafka::status() })
+            "kafka": crate::kafka::status(), "conflicts": conflicts })
     }
 
     fn relay(&self, stream: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {

@@ -584,10 +584,19 @@ fn what_can_no_longer_be_stored_is_given_back() {
     let listed = || Some(kfs(&["recover"]).finish().unwrap().text()).filter(|text| text.contains("rename "));
     run::wait_for("what is set aside", 2 * READY_BOUND, listed).unwrap();
     assert!(kfs(&["status"]).finish().unwrap().text().contains("kfs recover"));
+    let status = || kfs(&["status"]).arg(mount.path()).finish().unwrap().text();
+    let is_listed = || Some(status()).filter(|text| text.contains(r#"write 5 bytes to "dir/first""#));
+    let status = run::wait_for("the last conflict", READY_BOUND, is_listed).unwrap();
+    assert!(
+        status.contains("conflicts: ") && status.contains(r#"rename "dir/unfinished" to "dir/report""#),
+        "{status}"
+    );
     // Each time under names that nothing has yet.
     for times in 1..=2 {
         let back = cluster.dir().join("back");
         let told = kfs(&["recover"]).arg(&back).finish().unwrap().text();
+        assert_eq!(fs::read(back.join("dir/first")).unwrap(), b"newer", "{told}");
+        assert_eq!(fs::read(back.join("dir/report")).unwrap(), content, "{told}");
         let found = sh(&back, "find . -type f", &[]).unwrap();
         let files: Vec<Vec<u8>> = found.lines().map(|file| fs::read(back.join(file)).unwrap()).collect();
         for written in [&content[..], b"newer"] {

@@ -4,9 +4,9 @@
 mod tree;
 mod versions;
 
-use super::list::civil;
+use super::list::{civil, printable};
 use super::remote::Remote;
-use crate::client::{ContentKeys, SetAside, describe, set_aside};
+use crate::client::{ContentKeys, Links, SetAside, describe, set_aside};
 use crate::connect::Access;
 use crate::program::journal_dir;
 use anyhow::Context;
@@ -36,6 +36,7 @@ struct Change {
     path: PathBuf,
     op: Op,
     time: Time,
+    links: Links,
 }
 
 impl Change {
@@ -54,7 +55,8 @@ pub(super) fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Result<()>
     for path in paths {
         match SetAside::open(&path, keys) {
             Ok(Some(aside)) => {
-                changes.insert(aside.order(), Change { path, op: aside.op().clone(), time: aside.time() });
+                let (op, time, links) = (aside.op().clone(), aside.time(), aside.links().clone());
+                changes.insert(aside.order(), Change { path, op, time, links });
             }
             Ok(None) => sealed += 1,
             Err(error) => {
@@ -80,8 +82,8 @@ pub(super) fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Result<()>
     match &args.to {
         Some(to) => failed += write(to, keys, &changes)?,
         None => {
-            for Change { path, op, time } in &changes {
-                outln!("{}  {}, in {}", civil(*time), describe(op, |_| None), path.display())?;
+            for Change { path, op, time, links } in &changes {
+                outln!("{}  {}, in {}", civil(*time), describe(op, |ino| links.path(ino)), path.display())?;
             }
             outln!("run `kfs recover DIR` to write the saved content to DIR")?;
         }
@@ -93,13 +95,17 @@ pub(super) fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Result<()>
 /// Makes what the changes tell of. Gives how much of it is missing; what fails costs only what it concerns.
 fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<usize> {
     let mut names = Names::default();
-    changes.iter().for_each(|change| names.follow(&change.op));
+    for change in changes {
+        names.learn(&change.links);
+        names.follow(&change.op);
+    }
     std::fs::create_dir_all(to).with_context(|| format!("cannot create {}", to.display()))?;
+    let named = names.still_named();
     let (mut tree, mut missing) = (Tree::new(to, names), 0);
     let mut tell = |ino: Ino, done: anyhow::Result<(PathBuf, usize)>, remark: &str| match done {
         Ok((path, lacks)) => {
             missing += lacks;
-            say(format_args!("recovered {}{remark}", path.display()))
+            say(format_args!("recovered {}{remark}", printable(path.as_os_str().as_bytes())))
         }
         Err(error) => {
             missing += 1;
@@ -111,7 +117,7 @@ fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<us
         let Op::Upload(Upload::Create { new: NewInode { ino: Some(ino), kind, target, .. }, .. }) = &change.op else {
             continue;
         };
-        let Some((_, name)) = tree.names.get(ino) else { continue };
+        let Some((_, name)) = tree.names.get(ino).filter(|_| named.contains(ino)) else { continue };
         let made = match (kind, target) {
             (FileKind::File, _) => continue,
             (FileKind::Dir, _) => tree.dir(*ino),
@@ -127,11 +133,14 @@ fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<us
         };
         tell(*ino, made.map(|path| (path, 0)), "")?;
     }
-    for (ino, versions) in versions::of(changes) {
+    let mut files = Vec::from_iter(versions::of(changes));
+    // A file that was replaced must not take its successor's name.
+    files.sort_by_key(|(ino, _)| !named.contains(ino));
+    for (ino, versions) in files {
         // The last one first, so that it gets the name.
         for version in versions.iter().rev() {
             // One that was made and removed with nothing in it is nobody's loss.
-            if !version.has_content() && version.is_made && !tree.names.contains_key(&ino) {
+            if !version.has_content() && version.is_made && !named.contains(&ino) {
                 continue;
             }
             let create = |path: &Path| OpenOptions::new().write(true).create_new(true).mode(0o600).open(path).map(drop);

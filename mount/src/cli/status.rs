@@ -1,12 +1,16 @@
 //! `kfs status [DIR]`: what a running mount says of itself over its control socket.
 
+use super::list::civil;
+use crate::client::conflicts::{Conflict, Conflicts};
 use crate::client::{set_aside, unheld_journals};
 use crate::program::{AGAIN, journal_dir};
 use crate::sys::control::waiting::{self, Waits};
 use crate::sys::control::{self, Connection};
 use anyhow::Context;
+use proto::Time;
 use proto::outln;
 use proto::print::PrintError;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -130,6 +134,7 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
     for unsent in status["unsent"].as_array().into_iter().flatten() {
         lines.push(format!("    {}", unsent["what"].as_str().unwrap_or("?")));
     }
+    lines.extend(conflict_lines(&status["conflicts"]));
     match &client["journal"] {
         Value::Null => lines.push("  no journal: close() waits for the server".to_owned()),
         journal => {
@@ -167,4 +172,21 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
         lines.push(format!("  used by {user}"));
     }
     Ok(lines.join("\n"))
+}
+
+fn conflict_lines(conflicts: &Value) -> Vec<String> {
+    let Conflicts { listed, unlisted } = Conflicts::deserialize(conflicts).unwrap_or_default();
+    let count = listed.len() + unlisted;
+    if count == 0 {
+        return Vec::new();
+    }
+    let mut lines =
+        vec![format!("  conflicts: {count}; these changes were not applied, and `kfs recover` retrieves them")];
+    lines.extend((unlisted > 0).then(|| format!("    {unlisted} are not shown here")));
+    lines.extend(
+        listed
+            .into_iter()
+            .map(|Conflict { time, what }| format!("    {}  {what}", civil(Time { secs: time, nanos: 0 }))),
+    );
+    lines
 }

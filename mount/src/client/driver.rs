@@ -130,6 +130,8 @@ pub(super) struct Inner {
     live: watch::Sender<Option<Arc<Link>>>,
     pub journal: Option<Arc<Journal>>,
     aside: Aside,
+    /// Shared with the journal, if there is one.
+    names: Arc<super::NameIndex>,
     pub transfers: Transfers,
     reserves: Reserves,
     inodes: Mutex<Inodes>,

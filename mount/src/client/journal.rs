@@ -22,7 +22,7 @@ use super::core::attempts::Attempts;
 use super::core::content::quotes;
 use super::core::incomplete::written_file;
 use super::status::JournalStatus;
-use super::{CallError, ConnectError, JournalConfig};
+use super::{CallError, ConnectError, JournalConfig, Links, NameIndex};
 use bytes::Bytes;
 use file::{Content, JournalFile, Pending, Request};
 use proto::chunk::ChunkName;
@@ -37,7 +37,7 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -67,6 +67,7 @@ pub(super) struct Journal {
     leaves_bytes: u64,
     key: Key,
     clock: Clock,
+    names: Arc<NameIndex>,
     state: Mutex<State>,
 }
 
@@ -259,6 +260,7 @@ impl Journal {
             leaves_bytes: config.leaves_bytes,
             key,
             clock: clock.clone(),
+            names: Arc::default(),
             state: Mutex::new(state),
         };
         (journal, adopted)
@@ -266,6 +268,10 @@ impl Journal {
 
     /// Stands for the number of a change that has been sent, and of which nothing has come: an open has it.
     pub(super) const NOT_SENT: RequestNo = RequestNo(0);
+
+    pub(super) fn names(&self) -> Arc<NameIndex> {
+        Arc::clone(&self.names)
+    }
 
     /// A session is about to be opened: from now on records are sent under it.
     pub(super) fn session(&self, session: SessionId) {
@@ -291,14 +297,23 @@ impl Journal {
         only_in: Option<SessionId>,
         seen: Option<Position>,
     ) -> Option<Journaled> {
+        let links = self.names.links(op);
         let mut state = self.state();
         let entry = state.next_entry;
         let quotes = quotes(op);
         let lacks_content = state.files.get(&Journaled::OWN_FILE).is_some_and(|file| !file.has(&quotes));
         let follows_unjournaled = written_file(op).is_some_and(|ino| state.unjournaled.contains_key(&ino));
-        let request =
-            Request { entry, op: op.clone(), time, only_in, payload_hash: hash_of(payload), seen, follows_unjournaled };
-        let room = (payload.len() + 64 * quotes.len() + 4096) as u64;
+        let request = Request {
+            entry,
+            op: op.clone(),
+            time,
+            only_in,
+            payload_hash: hash_of(payload),
+            seen,
+            follows_unjournaled,
+            links,
+        };
+        let room = (payload.len() + 64 * quotes.len() + request.links.bytes() + 4096) as u64;
         if lacks_content
             || self.write(&mut state, room, |file, key| file.add_request(key, request, payload, quotes)).is_none()
         {
@@ -441,7 +456,13 @@ impl Journal {
 
     /// A change that can no longer be applied: kept beside the journals, sealed, and told.
     pub(super) fn conflict(&self, journaled: Journaled, op: &Op, reason: &str) {
-        let what = super::status::describe(op, |_| None);
+        let links: Links = self
+            .state()
+            .files
+            .get(&journaled.file)
+            .and_then(|file| file.links(&self.key, journaled.entry))
+            .unwrap_or_default();
+        let what = super::status::describe(op, |ino| links.path(ino));
         match self.keep_conflict(journaled) {
             Ok(path) => {
                 tracing::warn!(

@@ -3,10 +3,11 @@
 //! Everything is made under a name that nothing had, and only in directories that were made here: so nothing is written over,
 //! and no symbolic link leads out. A [`Name`] cannot, either.
 
+use crate::client::Links;
 use anyhow::Context;
 use proto::message::{Delete, Op, RenameHow, Upload};
 use proto::{Ino, Name};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::DirBuilder;
 use std::io;
@@ -14,27 +15,44 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// What that whose making or linking was set aside would be called by now.
+/// What files would be called if the conflicts had been applied.
 #[derive(Default)]
-pub(super) struct Names(BTreeMap<(Ino, Name), Ino>);
+pub(super) struct Names {
+    current: BTreeMap<(Ino, Name), Ino>,
+    /// The last name that a change recorded, also of files that were later removed or replaced.
+    recorded: BTreeMap<Ino, (Ino, Name)>,
+}
 
 impl Names {
+    pub fn learn(&mut self, links: &Links) {
+        for (ino, dir, name) in links.iter() {
+            if self.recorded.insert(*ino, (*dir, name.clone())).is_none() {
+                self.current.insert((*dir, name.clone()), *ino);
+            }
+        }
+    }
+
+    pub fn still_named(&self) -> BTreeSet<Ino> {
+        self.current.values().copied().collect()
+    }
+
     pub fn follow(&mut self, op: &Op) {
         match op {
             Op::Upload(Upload::Create { dir, name, new }) => {
-                self.0.extend(new.ino.map(|ino| ((*dir, name.clone()), ino)));
+                self.recorded.extend(new.ino.map(|ino| (ino, (*dir, name.clone()))));
+                self.current.extend(new.ino.map(|ino| ((*dir, name.clone()), ino)));
             }
             Op::Upload(Upload::Link { ino, dir, name }) => {
-                self.0.insert((*dir, name.clone()), *ino);
+                self.current.insert((*dir, name.clone()), *ino);
             }
             Op::Upload(Upload::Rename { from_dir, from, to_dir, to, how }) => {
                 let (from, to) = ((*from_dir, from.clone()), (*to_dir, to.clone()));
-                let (moved, replaced) = (self.0.remove(&from), self.0.remove(&to));
-                self.0.extend(moved.map(|ino| (to, ino)));
-                self.0.extend(replaced.filter(|_| *how == RenameHow::Exchange).map(|ino| (from, ino)));
+                let (moved, replaced) = (self.current.remove(&from), self.current.remove(&to));
+                self.current.extend(moved.map(|ino| (to, ino)));
+                self.current.extend(replaced.filter(|_| *how == RenameHow::Exchange).map(|ino| (from, ino)));
             }
             Op::Delete(Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }) => {
-                self.0.remove(&(*dir, name.clone()));
+                self.current.remove(&(*dir, name.clone()));
             }
             _ => {}
         }
@@ -51,7 +69,9 @@ pub(super) struct Tree<'a> {
 
 impl Tree<'_> {
     pub fn new(top: &Path, names: Names) -> Tree<'_> {
-        Tree { top, names: names.0.into_iter().map(|(name, ino)| (ino, name)).collect(), dirs: BTreeMap::new() }
+        let Names { current, recorded: mut names } = names;
+        names.extend(current.into_iter().map(|(name, ino)| (ino, name)));
+        Tree { top, names, dirs: BTreeMap::new() }
     }
 
     /// Where this directory is; it is made if need be, with those above it.
@@ -138,8 +158,8 @@ mod tests {
         names.follow(&Op::Upload(Upload::Create { dir, name: name("unfinished"), new }));
         names.follow(&rename("unfinished", "draft", RenameHow::Replace));
         names.follow(&rename("report", "draft", RenameHow::Exchange));
-        assert_eq!(names.0, BTreeMap::from([((dir, name("report")), ino)]));
+        assert_eq!(names.current, BTreeMap::from([((dir, name("report")), ino)]));
         names.follow(&Op::Delete(Delete::Unlink { dir, name: name("report") }));
-        assert!(names.0.is_empty());
+        assert!(names.current.is_empty());
     }
 }

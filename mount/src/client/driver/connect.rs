@@ -106,6 +106,7 @@ pub(super) async fn connect(
             appends: Appends::default(),
         }),
         live: watch::Sender::new(None),
+        names: journal.as_ref().map(|journal| journal.names()).unwrap_or_default(),
         journal,
         aside: Aside::default(),
         transfers: Transfers::default(),

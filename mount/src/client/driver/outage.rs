@@ -1,9 +1,14 @@
 //! What the filesystem asks the client during and after an outage.
 
-use crate::client::Client;
+use crate::client::{Client, NameIndex};
 use proto::{Ino, SessionId};
 
 impl Client {
+    /// Names noted here are journaled with each change, in case it becomes a conflict.
+    pub(crate) fn names(&self) -> &NameIndex {
+        &self.inner.names
+    }
+
     /// The id that a file's valid locks go by. It outlasts its session while the locks are or may be reclaimed.
     pub(crate) fn lock_session(&self, ino: Ino) -> Option<SessionId> {
         self.inner.state().core.lock_session(ino)

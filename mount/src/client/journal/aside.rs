@@ -2,6 +2,7 @@
 
 use super::CONFLICTS;
 use super::file::{JournalFile, Pending};
+use crate::client::Links;
 use crate::client::keys::{ContentKeys, KeyError, part};
 use bytes::Bytes;
 use proto::Time;
@@ -58,6 +59,10 @@ impl SetAside {
 
     pub fn op(&self) -> &Op {
         &self.change.request.op
+    }
+
+    pub(crate) fn links(&self) -> &Links {
+        &self.change.request.links
     }
 
     /// When it was done in the mount.

@@ -8,6 +8,7 @@
 //! * A record that is cut off, or does not open, ends the file: what follows was
 //!   never told to be safe.
 
+use crate::client::Links;
 use crate::client::core::attempts::Attempts;
 use crate::client::core::content::quotes;
 use bytes::Bytes;
@@ -101,6 +102,9 @@ pub(super) struct Request {
     /// An earlier write to the same file is not in the journal. If the log loses both, this one would leave a hole.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_unjournaled: bool,
+    /// The paths at the time of the change. Version 1 has none.
+    #[serde(default, skip_serializing_if = "Links::is_empty")]
+    pub links: Links,
 }
 
 /// A request that is not known to be applied.
@@ -467,6 +471,13 @@ impl JournalFile {
             }
         }
         Ok(out)
+    }
+
+    pub(super) fn links(&self, key: &Key, entry: u64) -> Option<Links> {
+        match self.read(key, self.requests.get(&entry)?.place) {
+            Ok(Some((Entry::Request(request), ..))) => Some(request.links),
+            _ => None,
+        }
     }
 
     /// Whether it holds all of this content.

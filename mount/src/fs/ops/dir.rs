@@ -118,6 +118,10 @@ impl Fs {
             self.dots(handle.dir, offset, &mut out);
         }
         let (entries, is_end) = self.entries_behind(&handle, offset, stats, patience).await?;
+        // The kernel needs no lookup to use an entry that came with its attributes.
+        for entry in entries.iter().filter(|_| stats) {
+            self.volume(handle.dir).client().names().note(handle.dir, &entry.name, self.ino(entry.ino), entry.kind);
+        }
         out.extend(entries);
         if is_end {
             handle.place().end = Some(out.last().map_or(offset, |entry| entry.offset));

@@ -28,7 +28,10 @@ pub struct NewNode {
 impl Fs {
     pub async fn lookup(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
         let (dir, name) = (self.ino(dir), Name::new(name)?);
-        self.shown(|| self.volume(dir).lookahead().lookup_attr(dir, &name, patience), patience).await
+        let volume = self.volume(dir);
+        let stat = self.shown(|| volume.lookahead().lookup_attr(dir, &name, patience), patience).await?;
+        volume.client().names().note(dir, name.as_bytes(), self.ino(stat.ino), stat.kind);
+        Ok(stat)
     }
 
     /// The same, but that a directory is shown as it was last known once the server is not heard any more: whoever is on the way to
@@ -122,17 +125,18 @@ impl Fs {
             reserved: false,
         };
         volume.meta().one_more(patience).await?;
+        let note_name = |attr: &Attr| volume.client().names().note(dir, name.as_bytes(), attr.ino, attr.kind);
         let (mut room, mut has_asked) = (RoomToMake::NotLookedFor, false);
         if let Some(done) = volume.meta().make_locally(dir, &name, &new, &mut room) {
-            return done?.safe(patience).await;
+            return done?.safe(patience).await.inspect(note_name);
         }
         if matches!(room, RoomToMake::Missing) {
             (room, has_asked) = (self.room_to_make(dir, patience).await?, true);
             if let Some(done) = volume.meta().make_locally(dir, &name, &new, &mut room) {
-                return done?.safe(patience).await;
+                return done?.safe(patience).await.inspect(note_name);
             }
         }
-        self.make_there(dir, &name, new, (room, has_asked), patience).await
+        self.make_there(dir, &name, new, (room, has_asked), patience).await.inspect(note_name)
     }
 
     /// The stored user and group of an inode that `who` creates.
@@ -249,6 +253,12 @@ impl Fs {
     /// delegation now.
     fn moved(&self, from: (Ino, &Name), to: (Ino, &Name), how: RenameHow) {
         let names = if how == RenameHow::Exchange { vec![to, from] } else { vec![to] };
+        for (dir, name) in &names {
+            let volume = self.volume(*dir);
+            if let Some(attr) = volume.meta().last_inode(*dir, name).and_then(|ino| volume.meta().last_attr(ino)) {
+                volume.client().names().note(*dir, name.as_bytes(), attr.ino, attr.kind);
+            }
+        }
         let inodes = names.iter().filter_map(|(dir, name)| self.volume(to.0).meta().last_inode(*dir, name)).collect();
         let is_kept = |(dir, name): &(Ino, &Name)| {
             !self.showing().name(self.inner.kernel.shown_ino(*dir), name.as_bytes()).is_zero()
