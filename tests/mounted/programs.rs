@@ -129,6 +129,24 @@ fn sqlite_keeps_its_databases_whole() {
 }
 
 #[test]
+fn a_wal_database_opens_on_one_mount_at_a_time() {
+    needs("sqlite3", "sqlite3");
+    let (first, second) = (mounted("sqlite-wal"), shared().mount("sqlite-wal").unwrap());
+    let play = r#"
+        ln -s "$1" other
+        echo 'sqlite3 "$1/app.db" "INSERT INTO t VALUES ($2)" || touch "refused-$2"' > insert
+        sqlite3 -bail app.db 'PRAGMA journal_mode = wal; CREATE TABLE t(n); INSERT INTO t VALUES (1)' \
+            '.shell sh insert other 2' '.shell sh insert . 3' 'INSERT INTO t VALUES (4)'
+        sh insert other 5
+        [ "$(echo refused-*)" = refused-2 ]
+        [ "$(sqlite3 app.db 'SELECT group_concat(n) FROM t')" = 1,3,4,5 ]
+    "#;
+    script(&first, play, &[second.path()]);
+    let log = fs::read_to_string(shared().dir().join("state/kfs/mount.log")).unwrap();
+    assert!(log.contains(r#""app.db": another mount has it open in WAL mode"#), "{log}");
+}
+
+#[test]
 fn rsync_copies_there_and_back() {
     needs("rsync", "rsync");
     needs("setfattr", "attr");

@@ -9,6 +9,7 @@
 //! * An abandoned request finishes in the background. Later lock calls on the file wait for it.
 
 mod loss;
+mod wal;
 
 use crate::client::{CallError, First, Patience, Reply, Submitted};
 use crate::error::FsError;
@@ -53,11 +54,12 @@ pub struct Locks {
     kernel: Arc<KernelCache>,
     meta: Arc<Meta>,
     writer: Arc<Writer>,
+    wal: wal::WalGate,
 }
 
 impl Locks {
     pub fn new(context: Arc<Context>, kernel: Arc<KernelCache>, meta: Arc<Meta>, writer: Arc<Writer>) -> Locks {
-        Locks { context, kernel, meta, writer }
+        Locks { context, kernel, meta, writer, wal: wal::WalGate::default() }
     }
 
     /// Acquires or converts a lock through the handle with this number.
@@ -220,7 +222,7 @@ impl Locks {
             return Ok(());
         }
         if !planted(Bug::UnlockDoesNotWait)
-            && let Err(error) = self.writer.all_answered(file, patience).await
+            && let Err(error) = self.flush_before_unlock(file, range, patience).await
         {
             self.give_up_behind(file, owners, range);
             return Err(error);
@@ -243,13 +245,25 @@ impl Locks {
         file.locks().begin_background();
         let work = async move {
             // With nobody's patience it ends only with the client, and then the locks have gone too.
-            let _ = locks.writer.all_answered(&file, &Patience::for_ever()).await;
+            let _ = locks.flush_before_unlock(&file, range, &Patience::for_ever()).await;
             for submitted in locks.submit_unlocks(&file, owners, range) {
                 let _ = submitted.await;
             }
             locks.is_settled(&file);
         };
         proto::task::spawn_on(self.context.runtime(), work);
+    }
+
+    async fn flush_before_unlock(
+        &self,
+        file: &Arc<File>,
+        range: LockRange,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        if let Some(wal) = self.wal_to_flush(file, range) {
+            self.writer.all_answered(&wal, patience).await?;
+        }
+        self.writer.all_answered(file, patience).await
     }
 
     /// Something that callers had left behind on this file has come to its end.

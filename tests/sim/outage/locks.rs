@@ -127,3 +127,24 @@ fn counting_under_a_lock_stays_exact_when_the_holder_sleeps() {
         assert_eq!(run(&plan, false).violation, None, "the rival comes at {rival_ms} ms");
     }
 }
+
+#[test]
+fn a_wal_database_passes_to_another_mount_only_with_its_whole_log() {
+    let call = LockCall { range: LockRange { start: 128, end: 128 }, ..CALL };
+    let connect =
+        async |file: &File<'_>| file.mount.fs.lock(file.handle, call, LockMode::Shared, false, &patience()).await;
+    with_laptop(async |script, laptop| {
+        let desktop = script.mount(1, |_| ()).await;
+        connect(&File::create(&laptop, ROOT, "plain").await).await.expect("locks");
+        connect(&File::open(&desktop, "plain").await).await.expect("other files share that byte");
+
+        let (index, log) = (File::create(&laptop, ROOT, "db-shm").await, File::create(&laptop, ROOT, "db-wal").await);
+        let (their_index, their_log) = (File::open(&desktop, "db-shm").await, File::open(&desktop, "db-wal").await);
+        connect(&index).await.expect("connects");
+        assert!(connect(&their_index).await.is_err_and(|error| error.is(Refusal::NoLocks)));
+        log.write("new").await.expect("writes");
+        index.unlock().await;
+        connect(&their_index).await.expect("connects");
+        assert_eq!(their_log.read().await.expect("reads"), "new");
+    });
+}

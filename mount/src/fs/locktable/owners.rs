@@ -118,6 +118,11 @@ impl Owners {
         }
     }
 
+    /// How many locks overlap a range.
+    pub fn count_in(&self, range: LockRange) -> usize {
+        self.table.held().iter().filter(|held| held.lock.range.overlaps(range)).count()
+    }
+
     /// Whether an owner has anything within a range.
     pub fn has(&self, of: LockOwner, range: LockRange) -> bool {
         self.table.held().iter().any(|held| held.lock.owner == of && held.lock.range.overlaps(range))

@@ -18,7 +18,11 @@ impl Fs {
         patience: &Patience,
     ) -> Result<(), FsError> {
         let open = self.inner.handles.file(handle)?;
-        self.volume(open.ino()).locks().lock(handle, &open, call, mode, wait, patience).await
+        let locks = self.volume(open.ino()).locks();
+        if !wait && locks.is_wal_connection(open.ino(), &call) {
+            return locks.lock_wal_connection(handle, &open, call, mode, patience).await;
+        }
+        locks.lock(handle, &open, call, mode, wait, patience).await
     }
 
     /// Gives up what an owner has within a range, after everything written is answered for.
@@ -36,7 +40,11 @@ impl Fs {
         patience: &Patience,
     ) -> Result<Option<LockHolder>, FsError> {
         let open = self.inner.handles.file(handle)?;
-        self.volume(open.ino()).locks().test_lock(&open, call, mode, patience).await
+        let locks = self.volume(open.ino()).locks();
+        if locks.is_wal_connection(open.ino(), &call) {
+            return locks.test_wal_connection(&open, call, mode, patience).await;
+        }
+        locks.test_lock(&open, call, mode, patience).await
     }
 
     /// [`Fs::release`], which also ends the byte-range locks of `owners`.
