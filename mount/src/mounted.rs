@@ -82,6 +82,9 @@ impl Mounted {
         umount_timeout: Duration,
         guardian: &mut Guardian,
     ) -> anyhow::Result<Mounted> {
+        if extra.offline_reads {
+            fs.enable_offline_reads();
+        }
         fs.ask_statfs_ahead();
         let attached = attach::attach_with(source, dir, options, &extra.labels)?;
         let identity = attached.identity.clone();
@@ -319,7 +322,8 @@ impl Controlled for Control {
         let conflicts =
             crate::program::journal_dir().map(|dir| crate::client::conflicts::status(self.fs.client(), &dir));
         json!({ "client": client, "dirty_bytes": dirty_bytes, "unsent": unsent, "tier": tier, "used_by": users,
-            "kafka": crate::kafka::status(), "conflicts": conflicts })
+            "kafka": crate::kafka::status(), "conflicts": conflicts, "offline_reads": self.fs.has_offline_reads(),
+            "serving_stale": self.fs.serves_stale(), "login_refused": self.fs.client().is_login_refused() })
     }
 
     fn relay(&self, stream: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {

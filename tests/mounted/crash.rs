@@ -645,3 +645,23 @@ fn what_others_have_saved_since_is_not_undone_by_a_mount_that_comes_back() {
         assert_eq!(text, "newer", "{name}");
     }
 }
+
+#[test]
+fn status_says_whether_cached_files_are_readable_in_an_outage() {
+    let mut cluster = cluster_with("offline");
+    let (strict, stale) = (cluster.mount("offline").unwrap(), cluster.mount_with("offline", "offline_reads").unwrap());
+    let read = || sh(stale.path(), "ls -lR; cat dir/link; cksum dir/large", &[]).unwrap();
+    sh(strict.path(), "mkdir dir; cd dir; echo cached > note; ln -s note link; seq 200000 > large", &[]).unwrap();
+    let online = read();
+    cluster.kill_server();
+    for (mount, effect) in [(&strict, "even on cached files"), (&stale, "cached data is readable")] {
+        sh(cluster.dir(), "ls -ld \"$1\"; df \"$1\"", &[mount.path()]).unwrap();
+        let status = || cluster.kfs("offline", &["status"]).arg(mount.path()).finish().unwrap().text();
+        let status =
+            run::wait_for("the outage", 2 * READY_BOUND, || Some(status()).filter(|text| text.contains("OFFLINE")))
+                .unwrap();
+        assert!(status.contains(effect), "{status}");
+    }
+    assert_eq!(read(), online);
+    cluster.start_server().unwrap();
+}

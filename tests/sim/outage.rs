@@ -1,6 +1,7 @@
 //! Mounts that sleep or lose their connection.
 
 mod locks;
+mod reads;
 
 use bytes::Bytes;
 use harness::sim::{Mount, Script};

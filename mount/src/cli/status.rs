@@ -118,10 +118,7 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
     if place.is_none() {
         lines.push("  unmounted, sending pending changes in the background".to_owned());
     }
-    lines.push(match &client["offline_ms"] {
-        Value::Null => format!("  online; last heard from the server {:.1} s ago", seconds(&client["last_heard_ms"])),
-        since => format!("  OFFLINE for {:.0} s: cached data may be stale, and other operations wait", seconds(since)),
-    });
+    lines.push(connection_line(&status));
     lines.push(format!(
         "  pending: {} requests{}, {} of written content",
         number(&client["unanswered"]),
@@ -172,6 +169,21 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
         lines.push(format!("  used by {user}"));
     }
     Ok(lines.join("\n"))
+}
+
+fn connection_line(status: &Value) -> String {
+    let seconds = |key: &str| status["client"][key].as_f64().map(|ms| ms / 1000.0);
+    let (offline, heard) = (seconds("offline_ms"), seconds("last_heard_ms").unwrap_or(0.0));
+    let effect = if status["login_refused"] == true {
+        "the server refuses this mount's login, so operations fail"
+    } else if status["serving_stale"] == true {
+        "cached data is readable but may be stale, and other operations wait"
+    } else if offline.is_some() {
+        "operations wait for the server, even on cached files"
+    } else {
+        return format!("  online; last heard from the server {heard:.1} s ago");
+    };
+    format!("  OFFLINE for {:.0} s: {effect}", offline.unwrap_or(heard))
 }
 
 fn conflict_lines(conflicts: &Value) -> Vec<String> {

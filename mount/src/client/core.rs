@@ -613,6 +613,11 @@ impl<W: Waiter> Core<W> {
         self.offline_since
     }
 
+    /// Since when a request has been in flight without any word from the server.
+    pub(crate) fn silent_since_ms(&self) -> Option<u64> {
+        self.silent_since
+    }
+
     pub(crate) fn heard_ms(&self) -> u64 {
         self.heard_ms
     }

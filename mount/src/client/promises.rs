@@ -69,6 +69,8 @@ struct Table {
     next: u64,
     /// Promises count before this moment.
     lease_end_ms: u64,
+    /// Cached data has been served since the lease expired.
+    served_stale: bool,
     changes: LruCache<Promise, Position>,
     /// Answers at or before this position grant nothing.
     floor: Option<Position>,
@@ -87,6 +89,7 @@ impl Default for Promises {
                 forgotten: false,
                 next: 1,
                 lease_end_ms: 0,
+                served_stale: false,
                 changes: LruCache::new(NonZeroUsize::new(MAX_CHANGES).expect("the bound is not zero")),
                 floor: None,
                 lease_from: None,
@@ -114,6 +117,14 @@ impl Promises {
     /// Whether promises count at this moment, whichever there are.
     pub(crate) fn count(&self, now_ms: u64) -> bool {
         now_ms < self.table().lease_end_ms
+    }
+
+    /// Whether the lease has expired. If so, its renewal invalidates all that the kernel has cached until then.
+    pub(crate) fn allow_stale(&self, now_ms: u64) -> bool {
+        let mut table = self.table();
+        let has_expired = now_ms >= table.lease_end_ms;
+        table.served_stale |= has_expired;
+        has_expired
     }
 
     /// Until when they count if nothing more is heard.
@@ -211,7 +222,7 @@ impl Promises {
         let mut lapsed = false;
         let is_over = now_ms >= table.lease_end_ms;
         if is_over && !planted(Bug::LeaseForever) && !planted(Bug::LateAnswerRevives) {
-            lapsed = !table.granted.is_empty();
+            lapsed = std::mem::take(&mut table.served_stale) || !table.granted.is_empty();
             self.ended.fetch_add(1, Ordering::Release);
             table.granted.clear();
             table.forget_delegated();

@@ -5,6 +5,7 @@
 mod config;
 mod extents;
 mod failures;
+mod offline;
 mod seal;
 
 pub use config::{DirBounds, FsConfig, MergeFrom, NAMES_BYTES, Owners};
@@ -17,10 +18,8 @@ use bytes::Bytes;
 use proto::inline;
 use proto::message::{Op, View};
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::AtomicBool;
 
-/// How often whoever waits for the server, and need not, looks whether it is heard.
-const LOOK: Duration = Duration::from_millis(250);
 /// The most content that travels in its request where the broker keeps little of a partition, in bytes.
 const INLINE_VOLATILE_BYTES: usize = 64 << 10;
 
@@ -29,12 +28,13 @@ pub struct Context {
     client: Client,
     config: FsConfig,
     runtime: tokio::runtime::Handle,
+    offline_reads: AtomicBool,
 }
 
 impl Context {
     /// Background tasks run on the current tokio runtime.
     pub fn new(client: Client, config: FsConfig) -> Context {
-        Context { client, config, runtime: tokio::runtime::Handle::current() }
+        Context { client, config, runtime: tokio::runtime::Handle::current(), offline_reads: AtomicBool::new(false) }
     }
 
     pub fn client(&self) -> &Client {
@@ -65,29 +65,6 @@ impl Context {
 
     pub async fn view(&self, view: View, patience: &Patience) -> Result<Reply, FsError> {
         Ok(call(&self.client, view, patience).await?)
-    }
-
-    /// Waits for `asked` while the server is heard and lets this mount in; then what is `known` has to do.
-    pub async fn or_known<T>(
-        &self,
-        asked: impl Future<Output = Result<T, FsError>>,
-        known: impl FnOnce() -> T,
-    ) -> Result<T, FsError> {
-        tokio::select! {
-            biased;
-            answer = asked => match answer {
-                Err(FsError::Call(CallError::ShutOut)) => Ok(known()),
-                answer => answer,
-            },
-            () = self.unheard() => Ok(known()),
-        }
-    }
-
-    /// Ends when nothing is heard of the server.
-    pub async fn unheard(&self) {
-        while !self.client.is_offline() {
-            tokio::time::sleep(LOOK).await;
-        }
     }
 
     /// Hands `take` the answer to what nobody waits for, or none: what cannot be had ahead will be asked for, and then says why.

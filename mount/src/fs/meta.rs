@@ -16,7 +16,7 @@ mod plans;
 mod remote;
 mod stamps;
 
-pub use cache::{CachedEntry, Found, Known, covering};
+pub use cache::{CachedEntry, Found, Known, Xattrs, covering};
 pub use content::{Mapped, content_view};
 pub use large::Look;
 pub use listing::{PAGE_ENTRIES, Page, page_view};

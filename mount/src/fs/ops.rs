@@ -11,6 +11,7 @@ mod handles;
 mod locks;
 mod modifiers;
 mod names;
+mod offline;
 mod open;
 mod privileges;
 mod read;

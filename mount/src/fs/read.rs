@@ -3,12 +3,13 @@
 use crate::client::{Patience, Reader, part};
 use crate::error::FsError;
 use crate::fs::chunks::Chunks;
-use crate::fs::context::Part;
+use crate::fs::context::{Context, Part};
 use crate::fs::lookahead::{Lookahead, ReadPattern};
 use crate::fs::meta::{Mapped, Meta};
 use crate::fs::write::{File, FileHandle, Writer};
 use bytes::Bytes;
 use proto::planted::{Bug, planted};
+use std::pin::pin;
 use std::sync::Arc;
 
 /// So many cuts and copies, each made while the one before was waited for, hold a read up.
@@ -37,8 +38,16 @@ struct Written {
     as_of: (u64, u64),
 }
 
+/// Where the data of a range is.
+enum Located {
+    Buffered(Bytes),
+    /// The writes, and below them the file's size and extents on the server.
+    Layered(Written, u64, Vec<Part>),
+}
+
 /// Reads the files of one volume. It has no state of its own.
 pub struct FileReader {
+    context: Arc<Context>,
     chunks: Arc<Chunks>,
     meta: Arc<Meta>,
     writer: Arc<Writer>,
@@ -46,8 +55,14 @@ pub struct FileReader {
 }
 
 impl FileReader {
-    pub fn new(chunks: Arc<Chunks>, meta: Arc<Meta>, writer: Arc<Writer>, lookahead: Arc<Lookahead>) -> FileReader {
-        FileReader { chunks, meta, writer, lookahead }
+    pub fn new(
+        context: Arc<Context>,
+        chunks: Arc<Chunks>,
+        meta: Arc<Meta>,
+        writer: Arc<Writer>,
+        lookahead: Arc<Lookahead>,
+    ) -> FileReader {
+        FileReader { context, chunks, meta, writer, lookahead }
     }
 
     /// Reads up to `len` bytes for the handle with this number and access pattern.
@@ -60,19 +75,21 @@ impl FileReader {
         patience: &Patience,
     ) -> Result<Bytes, FsError> {
         let ino = file.ino();
-        // First what was written here: what leaves it meanwhile is in the map by then.
-        let written = self.written(file, offset, len, patience).await?;
-        if let Some(data) = covering(&written.overlay, offset, len, || self.known_size(file)) {
-            return Ok(data);
-        }
-        let (Written { overlay, end, .. }, size, parts) = self.below(written, file, offset, len, patience).await?;
+        let located = pin!(self.locate(file, offset, len, patience));
+        let located = self.context.or_stale(located, || self.locate_offline(file, offset, len).map(Ok)).await?;
+        let (Written { overlay, end, .. }, size, parts) = match located {
+            Located::Buffered(data) => return Ok(data),
+            Located::Layered(written, size, parts) => (written, size, parts),
+        };
         let size = size.max(end);
         let len = size.saturating_sub(offset).min(u64::from(len)) as usize;
         if len == 0 {
             return Ok(Bytes::new());
         }
         self.chunks.load_all(&parts, Some(number));
-        self.lookahead.read_ahead(ino, pattern, offset, len as u64, size);
+        if !self.context.serves_stale() {
+            self.lookahead.read_ahead(ino, pattern, offset, len as u64, size);
+        }
         if let ([Part::Data(extent)], true) = (&parts[..], overlay.is_empty())
             && extent.len as usize == len
         {
@@ -128,6 +145,22 @@ impl FileReader {
             }
         }
         Ok(None)
+    }
+
+    async fn locate(&self, file: &Arc<File>, offset: u64, len: u32, patience: &Patience) -> Result<Located, FsError> {
+        // First what was written here: what leaves it meanwhile is in the map by then.
+        let written = self.written(file, offset, len, patience).await?;
+        if let Some(data) = covering(&written.overlay, offset, len, || self.known_size(file)) {
+            return Ok(Located::Buffered(data));
+        }
+        let (written, size, parts) = self.below(written, file, offset, len, patience).await?;
+        Ok(Located::Layered(written, size, parts))
+    }
+
+    fn locate_offline(&self, file: &File, offset: u64, len: u32) -> Option<Located> {
+        let (overlay, end) = file.offline_overlay(offset, len.into());
+        let (size, parts) = self.meta.last_content(file.ino(), offset, offset.saturating_add(len.into()))?;
+        Some(Located::Layered(Written { overlay, end, as_of: file.as_of() }, size, parts))
     }
 
     /// The file's size on the server and what makes up a range there, with what was written here and belongs over just that.

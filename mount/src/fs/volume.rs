@@ -30,7 +30,7 @@ impl Volume {
         let writer = Arc::new(Writer::new(context.clone(), kernel.clone(), chunks.clone(), locktable, meta.clone()));
         let lookahead = Arc::new(Lookahead::new(context.clone(), chunks.clone(), meta.clone()));
         let locks = Arc::new(Locks::new(context.clone(), kernel.clone(), meta.clone(), writer.clone()));
-        let reader = FileReader::new(chunks, meta.clone(), writer.clone(), lookahead.clone());
+        let reader = FileReader::new(context.clone(), chunks, meta.clone(), writer.clone(), lookahead.clone());
         Volume { context, meta, writer, lookahead, locks, reader }
     }
 

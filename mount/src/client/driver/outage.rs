@@ -3,7 +3,20 @@
 use crate::client::{Client, NameIndex};
 use proto::{Ino, SessionId};
 
+/// How long a caller that can do with cached data waits for a silent server.
+const STALLED_MS: u64 = 2_000;
+
 impl Client {
+    /// Whether the server has stopped replying. This holds sooner than [`Client::is_offline`].
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.inner.state().core.silent_since_ms().is_some_and(|since| self.inner.now_ms() >= since + STALLED_MS)
+    }
+
+    /// Whether the server has refused the last login.
+    pub(crate) fn is_login_refused(&self) -> bool {
+        *self.inner.shut_out.borrow()
+    }
+
     /// Names noted here are journaled with each change, in case it becomes a conflict.
     pub(crate) fn names(&self) -> &NameIndex {
         &self.inner.names

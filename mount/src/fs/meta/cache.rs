@@ -11,6 +11,7 @@ mod gone;
 mod lesson;
 mod local;
 mod paths;
+mod stale;
 
 pub use lesson::{Lesson, Looked};
 pub use local::Local;
@@ -273,16 +274,7 @@ impl Cache {
     /// as a whole; fewer only at its end.
     pub fn listing(&self, promises: &Promises, dir: Ino, after: u64, limit: usize) -> Option<Vec<CachedEntry>> {
         let mut inner = self.inner();
-        let known = inner.dir(promises, dir).filter(|known| known.listed == Reach::All)?;
-        let first = (after.saturating_add(1), Name::new(b"\x01").expect("one byte is a name"));
-        let mut entries: Vec<CachedEntry> = known
-            .names
-            .range((Bound::Included(first), Bound::Unbounded))
-            .filter_map(|((hash, name), target)| {
-                target.map(|(ino, kind)| CachedEntry { name: name.clone(), hash: *hash, ino, kind, attr: None })
-            })
-            .take(limit)
-            .collect();
+        let mut entries = inner.dir(promises, dir)?.entries(after, limit)?;
         for entry in &mut entries {
             entry.attr = inner.attr(promises, entry.ino);
         }
@@ -472,16 +464,8 @@ impl Inner {
         {
             return Some(Found::Absent);
         }
-        let known = self.dir(promises, dir)?;
-        match known.names.get(&(cursor.hash, cursor.name)) {
-            Some(Some((ino, _))) => {
-                let ino = *ino;
-                Some(self.attr(promises, ino).map_or(Found::Inode(ino), Found::Entry))
-            }
-            Some(None) => Some(Found::Absent),
-            None if known.listed == Reach::All => Some(Found::Absent),
-            None => known.large.as_ref()?.lacks(cursor.hash).then_some(Found::Absent),
-        }
+        let Some((ino, _)) = self.dir(promises, dir)?.target(cursor)? else { return Some(Found::Absent) };
+        Some(self.attr(promises, ino).map_or(Found::Inode(ino), Found::Entry))
     }
 
     fn attr(&mut self, promises: &Promises, ino: Ino) -> Option<Attr> {
@@ -590,6 +574,25 @@ impl Inner {
 }
 
 impl KnownDir {
+    /// What a name refers to, if that is known.
+    fn target(&self, cursor: Cursor) -> Option<Target> {
+        match self.names.get(&(cursor.hash, cursor.name)) {
+            Some(target) => Some(*target),
+            None if self.listed == Reach::All => Some(None),
+            None => self.large.as_ref()?.lacks(cursor.hash).then_some(None),
+        }
+    }
+
+    /// Up to `limit` entries after a hash, without attributes, if the whole directory is known.
+    fn entries(&self, after: u64, limit: usize) -> Option<Vec<CachedEntry>> {
+        let first = (after.saturating_add(1), Name::new(b"\x01").expect("one byte is a name"));
+        let entries =
+            self.names.range((Bound::Included(first), Bound::Unbounded)).filter_map(|((hash, name), target)| {
+                target.map(|(ino, kind)| CachedEntry { name: name.clone(), hash: *hash, ino, kind, attr: None })
+            });
+        (self.listed == Reach::All).then(|| entries.take(limit).collect())
+    }
+
     /// In bytes.
     fn takes(&self) -> usize {
         self.bytes.max(SMALL_DIR_BYTES) + self.large.as_ref().map_or(0, |large| large.bytes())

@@ -9,6 +9,7 @@ use crate::fs::Fs;
 use crate::fs::read::Seek;
 use crate::fs::write::FileHandle;
 use proto::message::{FallocateHow, Range, Upload};
+use std::pin::pin;
 
 /// So much is read and written to copy it, in bytes; of more the server makes a copy.
 pub const COPIED_HERE_BYTES: u64 = 64 << 10;
@@ -93,6 +94,8 @@ impl Fs {
         patience: &Patience,
     ) -> Result<Option<u64>, FsError> {
         let handle = self.inner.handles.file(handle)?;
-        self.volume(handle.ino()).reader().seek_before(&handle, offset..u64::MAX, what, patience).await
+        let volume = self.volume(handle.ino());
+        let asked = pin!(volume.reader().seek_before(&handle, offset..u64::MAX, what, patience));
+        volume.context().or_stale(asked, || self.stale_seek(handle.ino(), offset, what)).await
     }
 }

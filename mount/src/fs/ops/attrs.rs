@@ -7,6 +7,7 @@ use crate::fs::meta::covering;
 use crate::fs::write::Pending;
 use proto::message::{Attr, AttrChange, FileKind, Owner, Promise, Upload};
 use proto::{Ino, Time};
+use std::pin::pin;
 
 /// Attributes as a program sees them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,7 +51,8 @@ pub enum SetTime {
 impl Fs {
     pub async fn getattr(&self, ino: u64, patience: &Patience) -> Result<Stat, FsError> {
         let ino = self.ino(ino);
-        self.shown(|| self.volume(ino).meta().attr(ino, patience), patience).await
+        let asked = pin!(self.shown(|| self.volume(ino).meta().attr(ino, patience), patience));
+        self.volume(ino).context().or_stale(asked, || self.stale_stat(ino).map(Ok)).await
     }
 
     /// The attributes of the root directory: as they were last known while the server is not heard. Whoever looks at a
@@ -58,8 +60,19 @@ impl Fs {
     pub async fn mountpoint(&self, patience: &Patience) -> Result<Stat, FsError> {
         let root = self.inner.root;
         let volume = self.root_volume();
-        let known = || volume.meta().last_attr(root).unwrap_or_else(|| self.inner.found.clone());
+        let known = || self.last_root_attr();
         Ok(self.stat(&volume.context().or_known(volume.meta().attr(root, patience), known).await?))
+    }
+
+    /// The last known attributes, fetched only if there are none.
+    pub(super) async fn attr_once(&self, ino: Ino, patience: &Patience) -> Result<Attr, FsError> {
+        let volume = self.volume(ino);
+        let asked = volume.meta().attr_once(ino, patience);
+        if ino == self.inner.root {
+            volume.context().or_known(asked, || self.last_root_attr()).await
+        } else {
+            asked.await
+        }
     }
 
     /// The kernel does not know an inode any more.

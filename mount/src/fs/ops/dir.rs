@@ -19,6 +19,7 @@ use crate::fs::context::Told;
 use crate::fs::meta::{CachedEntry, Found, PAGE_ENTRIES, Page};
 use proto::Ino;
 use proto::message::{Attr, Cursor, FileKind, Listed};
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -117,7 +118,9 @@ impl Fs {
         if offset < 2 {
             self.dots(handle.dir, offset, &mut out);
         }
-        let (entries, is_end) = self.entries_behind(&handle, offset, stats, patience).await?;
+        let asked = pin!(self.entries_behind(&handle, offset, stats, patience));
+        let stale = || self.stale_entries(handle.dir, offset, CACHED_ENTRIES, stats).map(Ok);
+        let (entries, is_end) = self.volume(handle.dir).context().or_stale(asked, stale).await?;
         // The kernel needs no lookup to use an entry that came with its attributes.
         for entry in entries.iter().filter(|_| stats) {
             self.volume(handle.dir).client().names().note(handle.dir, &entry.name, self.ino(entry.ino), entry.kind);

@@ -12,6 +12,7 @@ use crate::fs::{Caller, Fs};
 use bytes::Bytes;
 use proto::message::{Attr, Delete, FileKind, NewInode, Owner, Refusal, RenameHow};
 use proto::{Ino, Name};
+use std::pin::pin;
 
 /// Linux allows no longer one.
 const MAX_TARGET_BYTES: usize = 4095;
@@ -29,7 +30,8 @@ impl Fs {
     pub async fn lookup(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
         let (dir, name) = (self.ino(dir), Name::new(name)?);
         let volume = self.volume(dir);
-        let stat = self.shown(|| volume.lookahead().lookup_attr(dir, &name, patience), patience).await?;
+        let asked = pin!(self.shown(|| volume.lookahead().lookup_attr(dir, &name, patience), patience));
+        let stat = volume.context().or_stale(asked, || self.stale_lookup(dir, &name)).await?;
         volume.client().names().note(dir, name.as_bytes(), self.ino(stat.ino), stat.kind);
         Ok(stat)
     }

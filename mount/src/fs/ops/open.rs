@@ -7,6 +7,7 @@ use crate::error::FsError;
 use crate::fs::kernel::Pages;
 use crate::fs::{Caller, Fs};
 use proto::message::FileKind;
+use std::pin::pin;
 
 /// How a file is opened.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +47,9 @@ impl Fs {
         let volume = self.volume(ino);
         // Before asking, so that the server's "its last name is gone" finds it open.
         let file = volume.writer().hold(ino);
-        match volume.lookahead().open_version(ino, how.reads, patience).await {
+        let asked = pin!(volume.lookahead().open_version(ino, how.reads, patience));
+        let stale = || volume.meta().last_attr(ino).filter(|_| how.reads).map(|attr| Ok(attr.version));
+        match volume.context().or_stale(asked, stale).await {
             Ok(version) => {
                 let (handle, pages) = volume.writer().open_handle(file, version, how.append);
                 Ok(Opened { handle: self.inner.handles.add_file(handle), pages })

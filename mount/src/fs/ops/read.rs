@@ -5,6 +5,7 @@ use crate::error::FsError;
 use crate::fs::Fs;
 use bytes::Bytes;
 use proto::message::View;
+use std::pin::pin;
 use std::time::Duration;
 
 /// After these times a file is looked at anew whose content was not there.
@@ -37,10 +38,11 @@ impl Fs {
             // Read first: a reclaim that fails after the check must not count as a confirmation.
             let is_sure = handle.file().locks().session().is_none() || volume.client().are_locks_confirmed();
             volume.locks().check_locks(&handle)?;
-            if is_sure {
+            if is_sure || volume.context().serves_stale() {
                 return Ok(data);
             }
-            volume.context().view(View::Getattr { ino: handle.ino() }, patience).await?;
+            let asked = async { volume.context().view(View::Getattr { ino: handle.ino() }, patience).await.map(drop) };
+            volume.context().or_stale(pin!(asked), || Some(Ok(()))).await?;
         }
     }
 

@@ -6,9 +6,11 @@ use super::privileges::has_capability;
 use crate::client::Patience;
 use crate::error::FsError;
 use crate::fs::Fs;
+use crate::fs::meta::Xattrs;
 use bytes::Bytes;
 use proto::Ino;
 use proto::message::{AclKind, Rights, Upload, XattrHow};
+use std::pin::pin;
 
 /// What attributes' names may begin with, beside the two of access control lists: as ext4 has it.
 const NAMESPACES: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
@@ -24,12 +26,11 @@ impl Fs {
         }
         may_be(name)?;
         let ino = self.ino(ino);
-        let volume = self.volume(ino);
         // The kernel asks this one before it takes it away, whatever became of the promise.
-        if name == Rights::CAPABILITY && !has_capability(&volume.meta().attr_once(ino, patience).await?) {
+        if name == Rights::CAPABILITY && !has_capability(&self.attr_once(ino, patience).await?) {
             return Err(FsError::NoAttribute);
         }
-        let xattrs = volume.meta().xattrs(ino, patience).await?;
+        let xattrs = self.xattrs(ino, patience).await?;
         match xattrs.iter().find(|(n, _)| n == name) {
             Some((_, value)) => Ok(value.clone()),
             // Then `ls -l` asks of no other file.
@@ -41,9 +42,8 @@ impl Fs {
     /// The names, each with a NUL behind it; those in `trusted.` only if asked for.
     pub async fn listxattr(&self, ino: u64, trusted: bool, patience: &Patience) -> Result<Vec<u8>, FsError> {
         let ino = self.ino(ino);
-        let volume = self.volume(ino);
-        let xattrs = volume.meta().xattrs(ino, patience).await?;
-        let rights = volume.meta().attr_once(ino, patience).await?.rights.unwrap_or_default();
+        let xattrs = self.xattrs(ino, patience).await?;
+        let rights = self.attr_once(ino, patience).await?.rights.unwrap_or_default();
         let acls = [AclKind::Access, AclKind::Default].into_iter().filter(|which| rights.acl(*which).is_some());
         let mut names = Vec::new();
         let mut add = |name: &[u8]| {
@@ -78,6 +78,16 @@ impl Fs {
         }
         may_be(name)?;
         self.change_xattr(self.ino(ino), name, None, patience).await
+    }
+
+    async fn xattrs(&self, ino: Ino, patience: &Patience) -> Result<Xattrs, FsError> {
+        let volume = self.volume(ino);
+        let (asked, last) = (pin!(volume.meta().xattrs(ino, patience)), || volume.meta().last_xattrs(ino));
+        match ino == self.inner.root {
+            // `ls -l` of the mountpoint's parent asks for these.
+            true => volume.context().or_known(asked, || last().unwrap_or_default()).await,
+            false => volume.context().or_stale(asked, || last().map(Ok)).await,
+        }
     }
 
     async fn change_xattr(

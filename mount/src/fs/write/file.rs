@@ -121,6 +121,25 @@ impl State {
         })
     }
 
+    fn overlay(&self, offset: u64, len: u64) -> (Vec<(u64, Bytes)>, u64) {
+        let Some(pending) = self.pending().filter(|_| !planted(Bug::ReadMissesWritten)) else {
+            return (Vec::new(), 0);
+        };
+        let end = offset.saturating_add(len);
+        let mut out = Vec::new();
+        for pack in self.written_packs().filter(|p| !matches!(p.stage, Stage::Failed)) {
+            for part in &pack.parts {
+                let (from, to) = (offset.max(part.offset), end.min(part.end()));
+                if from < to {
+                    let start = part.from as usize + (from - part.offset) as usize;
+                    out.push((from, pack.plain.slice(start..start + (to - from) as usize)));
+                }
+            }
+        }
+        out.extend(self.dirty.parts(offset, len).map(|(at, data)| (at, Bytes::copy_from_slice(data))));
+        (out, pending.end)
+    }
+
     /// What is in no request yet.
     pub fn unsent_bytes(&self) -> usize {
         let packs = self.packs.iter().filter(|pack| !matches!(pack.stage, Stage::Sent { .. }));
@@ -203,22 +222,12 @@ impl File {
         if state.is_in_doubt(life) && !planted(Bug::ReadOverOthers) {
             return None;
         }
-        let Some(pending) = state.pending().filter(|_| !planted(Bug::ReadMissesWritten)) else {
-            return Some((Vec::new(), 0));
-        };
-        let end = offset.saturating_add(len);
-        let mut out = Vec::new();
-        for pack in state.written_packs().filter(|p| !matches!(p.stage, Stage::Failed)) {
-            for part in &pack.parts {
-                let (from, to) = (offset.max(part.offset), end.min(part.end()));
-                if from < to {
-                    let start = part.from as usize + (from - part.offset) as usize;
-                    out.push((from, pack.plain.slice(start..start + (to - from) as usize)));
-                }
-            }
-        }
-        out.extend(state.dirty.parts(offset, len).map(|(at, data)| (at, Bytes::copy_from_slice(data))));
-        Some((out, pending.end))
+        Some(state.overlay(offset, len))
+    }
+
+    /// [`File::overlay`] as if no other client had changed the file.
+    pub fn offline_overlay(&self, offset: u64, len: u64) -> (Vec<(u64, Bytes)>, u64) {
+        self.state().overlay(offset, len)
     }
 
     pub fn is_tmpfile(&self) -> bool {

@@ -13,6 +13,8 @@ pub(crate) struct ExtraOptions {
     pub labels: Labels,
     /// `at=`: mount the past.
     pub at: Option<String>,
+    /// `offline_reads`: serve cached data during an outage.
+    pub offline_reads: bool,
     /// `idmap=user`: show every file as owned by `uid=` and `gid=`.
     pub idmap_user: bool,
     /// `compat32`: keep numbers within the range of 32-bit programs.
@@ -37,6 +39,8 @@ impl ExtraOptions {
                     checked("idmap", value, "user or none", |map| matches!(map, "user" | "none"))? == "user";
             } else if name == b"compat32" {
                 self.compat32 = super::flag("compat32", value, true)?;
+            } else if name == b"offline_reads" && value.is_none() {
+                self.offline_reads = true;
             } else if name == b"at" {
                 self.at = Some(checked("at", value, "WHEN, like yesterday or a snapshot name", |_| true)?);
             } else if let Some(name) = LABELS.into_iter().find(|label| label.as_bytes() == name) {
