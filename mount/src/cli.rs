@@ -148,7 +148,9 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             Ok(())
         }),
         Command::Mv(args) => with_remote(args.access, async |remote| Ok(remote.rename(&args.from, &args.to).await?)),
-        Command::Recover(args) => with_remote(args.access.clone(), async |remote| recover::recover(remote, &args)),
+        Command::Recover(args) => {
+            with_remote(args.access.clone(), async |remote| recover::recover(remote, &args).await)
+        }
         Command::Shell(args) => with_remote(args.access, async |remote| shell::run(remote).await),
     };
     match done {

@@ -8,6 +8,7 @@ use proto::chunk::ValuePurpose;
 use proto::message::{AttrChange, FallocateHow, FileKind, NewInode, Op, Owner, Piece, Source, Upload, WriteAt};
 use proto::{Ino, Name, SessionId};
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 /// A client all of whose changes are set aside.
@@ -162,4 +163,16 @@ fn a_tree_comes_back_as_one() {
     std::os::unix::fs::symlink("..", back.join("src")).unwrap();
     aside.recover();
     assert_eq!([read(&inode(109)), read("last.2"), read("src.2/mod.rs")], ["long", "last", "outer"]);
+}
+
+#[test]
+fn a_conflict_without_a_recorded_path_gets_it_from_the_server() {
+    let aside = Aside::new();
+    let mount = aside.cluster.mount_with("aside", "sync").unwrap();
+    fs::create_dir_all(mount.join("a/b")).unwrap();
+    fs::write(mount.join("a/b/report"), "old").unwrap();
+    let ino = fs::metadata(mount.join("a/b/report")).unwrap().ino();
+    aside.write(ino - aside.ino(0).0, WriteAt::Offsets, 0, "new");
+    let (back, told) = aside.recover();
+    assert_eq!(fs::read_to_string(back.join("a/b/report")).unwrap(), "new", "{told}");
 }

@@ -1,6 +1,7 @@
 //! `kfs recover`: what mounts had answered for, and could not store any more because others had changed what it was for, lies
 //! sealed beside their journals. This says what that is, and gives written content back as files.
 
+mod paths;
 mod tree;
 mod versions;
 
@@ -47,7 +48,7 @@ impl Change {
     }
 }
 
-pub(super) fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Result<()> {
+pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Result<()> {
     let journals = journal_dir().context("cannot locate the journals; set XDG_STATE_HOME or HOME")?;
     let paths = set_aside(&journals).with_context(|| format!("cannot list {}", journals.display()))?;
     let keys = remote.client.keys();
@@ -78,7 +79,10 @@ pub(super) fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Result<()>
         return Ok(());
     }
     // In the order in which they were made.
-    let changes: Vec<Change> = changes.into_values().collect();
+    let mut changes: Vec<Change> = changes.into_values().collect();
+    if let Err(error) = paths::complete(&remote.client, &mut changes).await {
+        proto::errln!("kfs: cannot ask the server for missing paths ({error}); using inode numbers instead");
+    }
     match &args.to {
         Some(to) => failed += write(to, keys, &changes)?,
         None => {

@@ -98,6 +98,11 @@ impl Links {
         is_root(top).then(|| names.into_iter().rev().collect())
     }
 
+    /// The inode or ancestor at which the path breaks off, if it does.
+    pub fn first_unnamed(&self, ino: Ino) -> Option<Ino> {
+        Some(self.ascend(ino).0).filter(|top| !is_root(*top) && self.get(*top).is_none())
+    }
+
     fn ascend(&self, mut ino: Ino) -> (Ino, Vec<&OsStr>) {
         let mut names = Vec::new();
         // Names from different times can form a cycle.
