@@ -39,6 +39,7 @@ mod park;
 mod promise;
 mod quota;
 mod quotes;
+mod relocate;
 mod rename;
 mod request;
 mod revocation;

@@ -43,6 +43,8 @@ pub enum Extension {
     Checked(Expected),
     /// Modifier of [`Extension::CARRIER`]: returns `Done` once other sessions have sent what they completed locally.
     Barrier,
+    /// Modifier: a step of moving a directory into a share.
+    Relocate(super::Relocate),
     /// Call: the change feed.
     Feed(FeedRequest),
     /// Call: credentials and shares.

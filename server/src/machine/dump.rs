@@ -22,6 +22,7 @@ const PAIR: u8 = 0x92;
 #[serde(default)]
 pub(super) struct LiveV2 {
     pub cleanups: BTreeMap<NamespaceId, Cleanup>,
+    pub relocations: super::relocate::Relocations,
     pub watchers: super::feed::Watchers,
     /// The rights of the sessions that opened after the raise.
     pub access: BTreeMap<SessionId, Access>,

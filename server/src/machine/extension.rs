@@ -5,7 +5,9 @@ use super::rows::Turn;
 use super::{Machine, Stop};
 use bytes::Bytes;
 use proto::frame::Frame;
-use proto::message::{Delete, Envelope, Expected, Extension, Op, Outcome, Promise, Refusal, Request, Response, Upload};
+use proto::message::{
+    Delete, Envelope, Expected, Extension, Op, Outcome, Promise, Refusal, Relocate, Request, Response, Upload,
+};
 use proto::seal::Key;
 use std::collections::BTreeSet;
 
@@ -35,6 +37,9 @@ impl Machine {
                 let held = if has_waited { BTreeSet::new() } else { self.delegated.of_others(turn.namespace, turn.by) };
                 if held.is_empty() { Ok((Ok(Outcome::Done), Bytes::new())) } else { Err(held) }
             }
+            Extension::Relocate(Relocate::Begin { pass, linked }) => {
+                Ok((self.live.v2.relocations.begin(turn, *pass, linked), Bytes::new()))
+            }
             Extension::History(request) => Ok(respond(self.history_request(turn, request).map(Response::History))),
             Extension::Reclaim(files) => Ok(respond(self.reclaim(turn, files).map(Response::Reclaimed))),
             _ => Ok((Err(Refusal::NotUnderstood), Bytes::new())),
@@ -54,6 +59,9 @@ fn unwrap_envelope(Envelope { request, extension, .. }: Envelope) -> Decoded {
         (Extension::Tmpfile, op) => matches!(op, Op::Upload(Upload::Create { .. } | Upload::Link { .. })),
         (Extension::Whiteout { .. }, op) => matches!(op, Op::Upload(Upload::Rename { .. })),
         (Extension::Checked(_), op) => matches!(op, Op::Upload(Upload::Rename { .. }) | Op::Delete(_)),
+        (Extension::Relocate(Relocate::Copy(_) | Relocate::Commit(_) | Relocate::Discard), op) => {
+            matches!(op, Op::Upload(_) | Op::Delete(_))
+        }
         (_, op) => *op == Extension::CARRIER,
     };
     if fits && !request.local { Ok((request, Some(Box::new(extension)))) } else { Err(Refusal::Invalid) }

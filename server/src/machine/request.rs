@@ -288,6 +288,9 @@ impl Machine {
         if let Some(extension) = asked.extension.as_deref().filter(|_| !asked.op.is_change()) {
             return self.execute_extension(turn, asked, extension);
         }
+        if let Err(refusal) = self.check_relocation(turn, asked)? {
+            return Ok((Err(refusal), Bytes::new()));
+        }
         let may = |machine: &Machine, turn: &Turn| {
             let things = machine.stands_in_way(turn, id, asked.passes_content());
             if things.is_empty() { Ok(()) } else { Err(things) }
@@ -320,6 +323,7 @@ impl Machine {
             });
             turn.made = made.collect();
         }
+        self.track_relocations(turn, asked, &results);
         self.note_refused(id, asked, turn.at, &results[0]);
         if !repeat {
             self.note_opened(turn, id);
@@ -398,8 +402,16 @@ fn perform_all(turn: &mut Turn, asked: &Asked, others: Others<'_>) -> (Vec<Resul
     (results, payload)
 }
 
-/// Does what a request asks of the rows.
 fn perform(turn: &mut Turn, op: &Op, modifier: Option<&Extension>, others: Others<'_>) -> Done {
+    let apply = |turn: &mut Turn| apply(turn, op, modifier, others);
+    match others.machine {
+        Some(machine) => machine.live.v2.relocations.guard(turn, op, apply),
+        None => apply(turn),
+    }
+}
+
+/// Does what a request asks of the rows.
+fn apply(turn: &mut Turn, op: &Op, modifier: Option<&Extension>, others: Others<'_>) -> Done {
     if let Err(refusal) = turn.may_still(op) {
         return (Err(refusal), Bytes::new());
     }

@@ -19,6 +19,7 @@ mod orphans;
 mod play;
 mod promise;
 mod quota;
+mod relocate;
 mod rename;
 mod rights;
 mod servers;

@@ -81,6 +81,7 @@ impl Words {
             Extension::History(request) => Words::new("history").with("request", format!("{request:?}")),
             Extension::Account(request) => Words::account_request(request),
             Extension::Feed(_) => Words::new("feed"),
+            Extension::Relocate(_) => Words::op(&envelope.request.op).with("relocate", true),
             Extension::Barrier => Words::new("barrier"),
             Extension::Reclaim(files) => Words::new("reclaim").with("files", files.len() as u64),
             _ => Words::new("extension"),

@@ -6,8 +6,9 @@ use crate::machine::{AccountRecord, AccountResult, Scope, ShareRow};
 use proto::keys::PublicKey;
 use proto::login::CredentialId;
 use proto::message::{
-    Access, AccountRefusal, AccountRequest, AccountResponse, AclKind, Expected, Extension, FallocateHow,
-    HistoryRequest, HistoryResponse, Mark, Member, Quota, Range, Resource, Response, Role, UserKey, When, XattrHow,
+    Access, AccountRefusal, AccountRequest, AccountResponse, AclKind, CopyPass, Expected, Extension, FallocateHow,
+    HistoryRequest, HistoryResponse, Mark, Member, Quota, Range, Relocate, Resource, Response, Role, UserKey, When,
+    XattrHow,
 };
 
 const SHARE: NamespaceId = NamespaceId::FIRST_SHARE;
@@ -245,6 +246,10 @@ fn inode_cases(tree: &Tree) -> Vec<Case> {
         calls(Role::Reader, [Extension::History(HistoryRequest::Deleted { dir, after: None })]),
         plain(Role::Writer, uploads.map(Op::Upload)),
         plain(Role::Writer, changes),
+        calls(
+            Role::Owner,
+            [Extension::Relocate(Relocate::Begin { pass: CopyPass::new(dir, SHARE, 1), linked: Vec::new() })],
+        ),
         vec![Case { needs: Role::Writer, op: moved, extension: Some(Extension::Checked(Expected::Absent)) }],
     ];
     groups.into_iter().flatten().collect()
