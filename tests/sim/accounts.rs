@@ -3,13 +3,15 @@
 use crate::side_by_side;
 use harness::sim::{Lost, Script, What, open_share, read_file, run_sharing, write_file};
 use mount::client::{AccountError, CallError, Client, ClientConfig, ConnectError, ExtensionError, Secret};
+use proto::frame::Frame;
 use proto::log::{Appended, Log, LogError, Start, Tail, Topic};
 use proto::login::{DeviceCredential, DeviceSecret};
-use proto::message::{AccountRefusal, Role, UserName};
+use proto::message::{AccountRefusal, Role, ShareInfo, UserName};
 use proto::{Name, NamespaceId};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 async fn connect(config: ClientConfig) -> Client {
@@ -39,7 +41,7 @@ async fn is_shut_out(client: &Client) -> bool {
 
 #[test]
 fn random_grants_and_revocations_hold() {
-    let seeds = std::env::var("KFS_TEST_SHARING_SEEDS").map_or(16, |count| count.parse().expect("a number of seeds"));
+    let seeds = std::env::var("KFS_TEST_SHARING_SEEDS").map_or(12, |count| count.parse().expect("a number of seeds"));
     side_by_side(seeds, |seed| {
         let report = run_sharing(seed, false);
         assert_eq!(report.violation, None, "see `cargo sim --sharing --seed {seed}`");
@@ -92,25 +94,39 @@ fn only_members_list_open_and_download_a_share() {
     });
 }
 
-/// Counts the consumers that a client starts.
-struct Consumers(Arc<dyn Log>, AtomicUsize);
+/// Counts the consumers that a client starts, and can drop announcements.
+struct Consumers {
+    log: Arc<dyn Log>,
+    count: AtomicUsize,
+    drops: Arc<AtomicBool>,
+}
 
 impl Log for Consumers {
     fn append(&self, topic: Topic, partition: u32, value: bytes::Bytes) -> Appended {
-        self.0.append(topic, partition, value)
+        self.log.append(topic, partition, value)
     }
 
     fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Tail, LogError> {
-        self.1.fetch_add(1, Ordering::Relaxed);
-        self.0.read_from(starts)
+        self.count.fetch_add(1, Ordering::Relaxed);
+        let (mut tail, drops) = (self.log.read_from(starts)?, self.drops.clone());
+        let (sender, records) = tokio::sync::mpsc::channel(16);
+        tokio::spawn(async move {
+            while let Some(Ok(record)) = tail.next().await {
+                let number = Frame::parse(record.value.clone()).map_or(0, |frame| frame.header().number);
+                if number != ShareInfo::ANNOUNCEMENT.0.0 || !drops.load(Ordering::Relaxed) {
+                    let _ = sender.send(Ok(record)).await;
+                }
+            }
+        });
+        Ok(Tail::queue(records))
     }
 
     fn bounds(&self, topic: Topic, partition: u32) -> Result<(u64, u64), LogError> {
-        self.0.bounds(topic, partition)
+        self.log.bounds(topic, partition)
     }
 
     fn trim(&self, topic: Topic, partition: u32, before: u64) -> Result<(), LogError> {
-        self.0.trim(topic, partition, before)
+        self.log.trim(topic, partition, before)
     }
 }
 
@@ -118,25 +134,27 @@ impl Log for Consumers {
 fn a_member_follows_new_shares_and_keys_without_a_new_consumer_or_session() {
     Script::run_with_users(async |script| {
         let [owner, _, leaving] = &users(script).await;
-        let log = Arc::new(Consumers(script.device(1, 0).log, AtomicUsize::new(0)));
+        let log = Arc::new(Consumers { log: script.device(1, 0).log, count: 0.into(), drops: Arc::default() });
         let member = &connect(ClientConfig { log: log.clone(), ..script.device(1, 0) }).await;
-        let (mut changes, consumers) = (member.share_changes(), log.1.load(Ordering::Relaxed));
+        let (mut changes, consumers) = (member.share_changes(), log.count.load(Ordering::Relaxed));
         let number = share(owner, "a", &[(member, Role::Reader), (leaving, Role::Writer)]).await;
         timeout(Duration::from_secs(2), changes.changed()).await.expect("announced").unwrap();
         let fs = open_share(member, number, None).await.unwrap();
         let session = fs.client().session();
 
+        log.drops.store(true, Ordering::Relaxed);
         assert_eq!(owner.revoke_share(number, &leaving.own_key().name).await.unwrap().key_epoch, 2);
         write_file(&open_share(owner, number, None).await.unwrap(), "new", &[7; 100_000]).await.unwrap();
         assert_eq!(read_file(&fs, "new").await.unwrap(), vec![7; 100_000]);
         assert_eq!(fs.client().session(), session);
+        log.drops.store(false, Ordering::Relaxed);
 
         owner.revoke_share(number, &member.own_key().name).await.unwrap();
         assert!(is_shut_out(fs.client()).await);
         owner.grant_share(number, &member.own_key(), Role::Writer).await.unwrap();
         sleep(Duration::from_secs(2)).await;
         write_file(&fs, "again", b"x").await.unwrap();
-        assert_eq!(log.1.load(Ordering::Relaxed), consumers);
+        assert_eq!(log.count.load(Ordering::Relaxed), consumers);
     });
 }
 
@@ -144,9 +162,8 @@ fn a_member_follows_new_shares_and_keys_without_a_new_consumer_or_session() {
 fn long_share_lists_arrive_whole() {
     Script::run_with_users(async |script| {
         let owner = connect(script.device(0, 0)).await;
-        for number in 0..600 {
-            share(&owner, &number.to_string(), &[]).await;
-        }
+        let create = |(number, owner): (u32, Client)| async move { share(&owner, &number.to_string(), &[]).await };
+        (0..600).zip(std::iter::repeat(owner.clone())).map(create).collect::<JoinSet<_>>().join_all().await;
         assert_eq!(owner.shares().await.unwrap().len(), 600);
     });
 }

@@ -7,8 +7,8 @@ use proto::keys::PublicKey;
 use proto::login::CredentialId;
 use proto::message::{
     Access, AccountRefusal, AccountRequest, AccountResponse, AclKind, CopyPass, Expected, Extension, FallocateHow,
-    HistoryRequest, HistoryResponse, Mark, Member, Quota, Range, Relocate, Resource, Response, Role, UserKey, When,
-    XattrHow,
+    FeedCursor, FeedRequest, HistoryRequest, HistoryResponse, Mark, Member, Quota, Range, Relocate, Resource, Response,
+    Role, UserKey, When, XattrHow,
 };
 
 const SHARE: NamespaceId = NamespaceId::FIRST_SHARE;
@@ -183,6 +183,10 @@ fn merge(tree: &Tree, chunk: ChunkName) -> Upload {
     }
 }
 
+fn lock(mode: LockMode) -> Lock {
+    Lock { owner: LockOwner { id: 1, kind: LockKind::Flock }, pid: 1, range: LockRange::WHOLE, mode }
+}
+
 fn reserve(need: u64) -> SessionOp {
     SessionOp::Reserve { of: Resource::Bytes, keep: 0, need, extra: 0, part: true }
 }
@@ -198,8 +202,7 @@ fn calls(needs: Role, calls: impl IntoIterator<Item = Extension>) -> Vec<Case> {
 /// Every request type that names an inode.
 fn inode_cases(tree: &Tree) -> Vec<Case> {
     let Tree { root: dir, file: ino, symlink, chunk, mark } = *tree;
-    let (owner, range) = (LockOwner { id: 1, kind: LockKind::Flock }, LockRange::WHOLE);
-    let lock = |mode| Lock { owner, pid: 1, range, mode };
+    let Lock { owner, range, .. } = lock(LockMode::Shared);
     let views = [
         View::Lookup { dir, name: name("file") },
         View::Getattr { ino },
@@ -237,6 +240,12 @@ fn inode_cases(tree: &Tree) -> Vec<Case> {
         rmdir(dir, "dir"),
         Op::Lock(LockOp::Lock { ino, lock: lock(LockMode::Exclusive), wait: false }),
     ];
+    let modified = [
+        (moved.clone(), Extension::Checked(Expected::Absent)),
+        (moved, Extension::Whiteout { uid: Owner::Namespace, gid: Owner::Namespace }),
+        (create(dir, "new", FileKind::File), Extension::Tmpfile),
+        (link(ino, dir, "new"), Extension::Tmpfile),
+    ];
     let past =
         |view| Case { needs: Role::Reader, op: Op::View(view), extension: Some(Extension::At { mark, cache: false }) };
     let groups = [
@@ -250,7 +259,7 @@ fn inode_cases(tree: &Tree) -> Vec<Case> {
             Role::Owner,
             [Extension::Relocate(Relocate::Begin { pass: CopyPass::new(dir, SHARE, 1), linked: Vec::new() })],
         ),
-        vec![Case { needs: Role::Writer, op: moved, extension: Some(Extension::Checked(Expected::Absent)) }],
+        modified.map(|(op, modifier)| Case { needs: Role::Writer, op, extension: Some(modifier) }).into(),
     ];
     groups.into_iter().flatten().collect()
 }
@@ -268,6 +277,11 @@ fn namespace_cases(tree: &Tree) -> Vec<Case> {
         SessionOp::Forget { ended: Vec::new() },
         SessionOp::Close,
     ];
+    let reclaim = |mode| Extension::Reclaim(vec![(tree.file, vec![lock(mode)])]);
+    let feed = [
+        FeedRequest::Head { since: None },
+        FeedRequest::Changes { after: FeedCursor::default(), path: Bytes::new(), wait: false },
+    ];
     let read_history = [
         HistoryRequest::Resolve(When::Now),
         HistoryRequest::Versions { path: vec![name("file")], from: Position::default() },
@@ -283,7 +297,9 @@ fn namespace_cases(tree: &Tree) -> Vec<Case> {
     let groups = [
         plain(Role::Reader, [Op::View(View::Statfs)]),
         plain(Role::Reader, session.map(Op::Session)),
-        calls(Role::Reader, [Extension::Barrier, Extension::Feed(proto::message::FeedRequest::Head { since: None })]),
+        calls(Role::Reader, [Extension::Barrier, reclaim(LockMode::Shared)]),
+        calls(Role::Writer, [reclaim(LockMode::Exclusive)]),
+        calls(Role::Reader, feed.map(Extension::Feed)),
         calls(Role::Reader, read_history.map(Extension::History)),
         plain(Role::Writer, [reserve(1), SessionOp::Inodes { count: 1 }].map(Op::Session)),
         calls(Role::Owner, manage_history.map(Extension::History)),

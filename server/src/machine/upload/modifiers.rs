@@ -14,6 +14,8 @@ impl Turn<'_> {
                 Err(Refusal::Invalid)
             }
             (Some(&Extension::Whiteout { uid, gid }), Upload::Rename { from_dir, from, .. }) => {
+                self.reads.push(Promise::Dir(*from_dir));
+                self.dir(*from_dir)?;
                 // The create must not fail after the rename.
                 self.find_room(Resource::Inodes, 1, false, |_| 0)?;
                 let (kind, ino) = (FileKind::CharDevice, Some(self.next_session_ino()?));
