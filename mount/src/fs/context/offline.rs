@@ -55,7 +55,7 @@ impl Context {
         tokio::select! {
             biased;
             reply = asked => match reply {
-                Err(FsError::Call(CallError::ShutOut | CallError::TimedOut { .. })) => Ok(known()),
+                Err(FsError::Call(CallError::ShutOut)) => Ok(known()),
                 reply => reply,
             },
             () = poll(|| is_away().then_some(())) => Ok(known()),
