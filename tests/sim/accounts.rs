@@ -87,10 +87,10 @@ fn only_members_list_open_and_download_a_share() {
         for client in [member, stranger] {
             assert_eq!(refusal(client.open_share(number, None).await), Some(AccountRefusal::NoSuchShare));
         }
+        owner.delete_share(number).await.unwrap();
+        assert_eq!(refusal(owner.open_share(number, None).await), Some(AccountRefusal::NoSuchShare));
         let keys = member.share_keys(&member.shares().await.unwrap()[0]).unwrap();
         assert!(keys.unwrap(&old.hash, &old.key).is_ok() && keys.unwrap(&new.hash, &new.key).is_err());
-        owner.delete_share(number).await.unwrap();
-        assert_eq!(member.shares().await.unwrap(), []);
     });
 }
 

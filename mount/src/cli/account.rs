@@ -1,7 +1,7 @@
 //! `kfs login`, `logout`, `passwd` and `devices`.
 
 use super::with_connection;
-use crate::client::{AccountError, Client, ConnectError, Secret};
+use crate::client::{AccountError, Client, ConnectError, Secret, unheld_journals};
 use crate::connect::{Access, Login, SavedLogin, load_config, user_of};
 use crate::program::journal_dir;
 use anyhow::{Context, bail, ensure};
@@ -105,14 +105,17 @@ fn logout(options: &Options, force: bool) -> anyhow::Result<()> {
     let revoked = Login::from_config(&config).and_then(|login| {
         let device = device_of(&login).context("the saved login has no device")?;
         with_client(login, async |client| {
-            if let Some(dir) = journal_dir().filter(|dir| client.left_journals(dir).is_ok_and(|left| !left.is_empty()))
-            {
+            if let Some(dir) = journal_dir().filter(|dir| unheld_journals(dir).is_ok_and(|left| !left.is_empty())) {
                 proto::errln!("kfs: unsent changes stay in {}; to send them, log in and mount again", dir.display());
             }
             Ok(revoke(client, &device, true).await?)
         })
     });
-    match revoked.err().filter(|error| !is_rejected(error)) {
+    match revoked.err() {
+        // A rejected login is not authenticated, so it does not prove an earlier revocation.
+        Some(error) if is_rejected(&error) => {
+            proto::errln!("kfs: the server rejects this device; confirm with `kfs devices` that it is revoked");
+        }
         Some(error) if force => proto::errln!("kfs: the device was not revoked: {error:#}; use `kfs devices revoke`"),
         Some(error) => bail!("cannot revoke this device: {error:#}; --force deletes the saved login anyway"),
         None => {}

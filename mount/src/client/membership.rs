@@ -197,13 +197,15 @@ fn member_change(
     let drops_key = current.is_some_and(|(old, _)| wanted.is_none_or(|(new, _)| new != old));
     let key_epoch = share.key_epoch.saturating_add(drops_key.into()).min(ShareSecret::LAST_EPOCH);
     let key = secret.key(key_epoch).ok_or(AccountError::UNEXPECTED)?;
-    let mac = |user: &UserKey| secret.member_mac(user.name.as_str(), &user.public_key);
+    let mac = |user: &UserKey, epoch| secret.member_mac(user.name.as_str(), &user.public_key, epoch);
     let entry = |(user, role): (&UserKey, Role)| {
         let encrypted = key.seal_to(&user.public_key, share.namespace).map_err(AccountError::keys)?;
-        Ok(Member::new(user.clone(), role, key_epoch, encrypted.into(), mac(user)))
+        Ok(Member::new(user.clone(), role, key_epoch, encrypted.into(), mac(user, key_epoch)))
     };
     // An entry that the owner did not write gets no key. `Hash` compares in constant time.
-    let stays = |member: &&Member| member.user.name != *name && blake3::Hash::from(mac(&member.user)) == member.mac;
+    let stays = |member: &&Member| {
+        member.user.name != *name && blake3::Hash::from(mac(&member.user, share.key_epoch)) == member.mac
+    };
     let others = share.members.iter().filter(stays).map(|member| (&member.user, member.role));
     let members = others.chain(wanted).map(entry).collect::<Result<_, AccountError>>()?;
     Ok(Some(AccountRequest::SetMembers { share: share.namespace, version: share.version, key_epoch, members }))
@@ -229,8 +231,12 @@ mod tests {
             apply(&mut share, &user.name, Some((&user, Role::Reader)));
         }
         share.members[2].user.public_key = KeyPair::generate().public();
+        let replayed = share.members[1].clone();
         apply(&mut share, &name("removed"), None);
         let keys: Vec<_> = share.members.iter().map(|member| (member.user.name.as_str(), member.key_epoch)).collect();
         assert_eq!(keys, [("kept", 2)]);
+        share.members.push(replayed);
+        apply(&mut share, &name("kept"), None);
+        assert_eq!(share.members, []);
     }
 }

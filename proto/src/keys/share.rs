@@ -25,9 +25,9 @@ impl ShareSecret {
         NamespaceKey { epoch: ShareSecret::LAST_EPOCH, key }.share_epochs().find(|key| key.epoch == epoch)
     }
 
-    /// Proves that the owner accepted this public key for the user.
-    pub fn member_mac(&self, name: &str, public_key: &PublicKey) -> [u8; 32] {
-        let material: [&[u8]; 3] = [self.0.as_bytes(), public_key.as_bytes(), name.as_bytes()];
+    /// Proves that the owner accepted this public key for the user in this key epoch.
+    pub fn member_mac(&self, name: &str, public_key: &PublicKey, epoch: u32) -> [u8; 32] {
+        let material: [&[u8]; 4] = [self.0.as_bytes(), &epoch.to_le_bytes(), public_key.as_bytes(), name.as_bytes()];
         *derive_key("kfs 2026-12 share member v1", &material).as_bytes()
     }
 }

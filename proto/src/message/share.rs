@@ -90,7 +90,7 @@ pub struct Member {
     pub key_epoch: u32,
     /// The share's key of `key_epoch`, encrypted to the member. Earlier epochs derive from it.
     pub key: Bytes,
-    /// The owner's MAC of `user`. It keeps a server from adding a recipient to the next key rotation.
+    /// The owner's MAC of `user` and `key_epoch`. It keeps a server from adding a recipient to the next rotation.
     #[serde(with = "serde_bytes")]
     pub mac: [u8; 32],
 }

@@ -265,7 +265,8 @@ impl Machine {
 
         let others = turn.room.all[of] - had;
         let free = quota.saturating_sub(used).saturating_sub(others).saturating_sub(keeps);
-        let may_come = others > 0 || self.has_nameless(namespace);
+        let may_come =
+            others > 0 || need > free && turn.quota_group(namespace).into_iter().any(|of| self.has_nameless(of));
         let amount = match free.checked_sub(need) {
             Some(left) => need + extra.min(left / SHARE),
             None if part || !may_come => free,

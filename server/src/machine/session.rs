@@ -238,6 +238,13 @@ fn ended_time_key(until: LogTime, id: SessionId) -> Vec<u8> {
     RowKey::new(table::ENDED_BY_TIME).u64(until.0).bytes(&id.0).done()
 }
 
+impl Turn<'_> {
+    /// The user of an ended session, if it was in this namespace.
+    pub fn user_of_ended(&mut self, id: SessionId, namespace: NamespaceId) -> Option<UserName> {
+        self.get::<EndedRow>(&ended_key(id)).filter(|row| row.namespace == namespace).map(|row| row.user)
+    }
+}
+
 impl Machine {
     pub(super) fn open_session(
         &mut self,
@@ -567,7 +574,9 @@ impl Machine {
                 let outcome = self.reserve(turn, to, *of, *keep, (*need, *extra), *part);
                 if matches!(outcome, Ok(Outcome::Reserved { more: true, .. })) {
                     let namespace = turn.namespace;
-                    self.free_dormant_files(turn, |dormant| dormant.namespace == namespace);
+                    let group = turn.quota_group(namespace);
+                    self.free_dormant_files(turn, |dormant| group.contains(&dormant.namespace));
+                    turn.namespace = namespace;
                 }
                 return self.tell_once(turn, to, outcome);
             }

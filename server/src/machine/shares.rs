@@ -9,7 +9,7 @@ use super::Machine;
 use super::accounts::{AccountResult, Caller, Notice};
 use super::rows::{InodeRow, NamespaceRow, Turn, inode_key, namespace_key};
 use proto::keys::ShareSecret;
-use proto::message::{AccountRefusal, AccountResponse, Member, Role, ShareInfo, UserName};
+use proto::message::{AccountRefusal, AccountResponse, HistoryRequest, Member, Role, ShareInfo, UserName};
 use proto::{Ino, Name, NamespaceId, Position, SessionId};
 use rows::{ShareRow, find, key, kind};
 use std::collections::BTreeSet;
@@ -48,6 +48,7 @@ impl Machine {
                     version: turn.at,
                     members: Vec::new(),
                     former: Vec::new(),
+                    is_deleted: false,
                 };
                 turn.put(&name_key, &share.namespace);
                 self.save_share(turn, &share);
@@ -113,9 +114,17 @@ impl Machine {
             return Err(AccountRefusal::NotEmpty);
         }
         turn.delete(&key(kind::NAME, owner.home).bytes(share.name.as_bytes()).done());
-        turn.delete(&key(kind::SHARE, namespace).done());
-        self.update_index(turn, namespace, &share.users(), &BTreeSet::new());
-        self.evict_outdated(turn, namespace, None);
+        let share = ShareRow { is_deleted: true, ..share };
+        self.save_share(turn, &share);
+        if share.former.is_empty() {
+            turn.delete(&key(kind::SHARE, namespace).done());
+        }
+        self.evict_outdated(turn, &share);
+        // No session can do this later. The retention also covers the files that are still being freed.
+        turn.namespace = namespace;
+        for request in [HistoryRequest::SetRetention { retention_ms: 0 }, HistoryRequest::Purge { before: None }] {
+            self.history_request(turn, &request).or(Err(AccountRefusal::Invalid))?;
+        }
         self.audit(owner, "deleted", &share);
         Ok(AccountResponse::Done)
     }
@@ -160,15 +169,16 @@ impl Machine {
         share.former.drain(..share.former.len().saturating_sub(ShareInfo::MAX_MEMBERS));
         (share.members, share.version) = (members, turn.at);
         self.save_share(turn, &share);
-        self.evict_outdated(turn, share.namespace, Some(&share));
+        self.evict_outdated(turn, &share);
     }
 
-    fn evict_outdated(&mut self, turn: &mut Turn, namespace: NamespaceId, share: Option<&ShareRow>) {
+    fn evict_outdated(&mut self, turn: &mut Turn, share: &ShareRow) {
+        let namespace = share.namespace;
         let mut outdated: Vec<SessionId> = Vec::new();
         for (id, access) in &mut self.live.v2.access {
             let session = &self.live.sessions[id];
             if let Some((home, role)) = access.scope.member.filter(|_| session.namespace == namespace)
-                && share.and_then(|share| share.role_of(&session.user, home)) != Some(role)
+                && share.role_of(&session.user, home) != Some(role)
             {
                 access.is_outdated = true;
                 outdated.push(*id);
@@ -177,12 +187,17 @@ impl Machine {
         for id in outdated {
             self.evict(turn, id);
         }
-        let has_access = |user: &UserName| {
-            share.is_some_and(|share| {
-                share.owner == *user || share.members.iter().any(|member| member.user.name == *user)
-            })
+        // Ended sessions record only their user's name.
+        let role = |user: &UserName| {
+            let member = share.members.iter().find(|member| member.user.name == *user);
+            share.role_of(user, member.map_or(share.owner_home, |member| member.user.home))
         };
-        self.drop_dormant_where(turn, |dormant| dormant.namespace == namespace && !has_access(&dormant.user));
+        self.drop_dormant_where(turn, |dormant| dormant.namespace == namespace && role(&dormant.user).is_none());
+        for id in self.live.reserves.get(&share.owner_home).cloned().unwrap_or_default().into_keys() {
+            if turn.user_of_ended(id, namespace).is_some_and(|user| role(&user) < Some(Role::Writer)) {
+                self.drop_reserve(id);
+            }
+        }
     }
 
     fn update_index(

@@ -14,7 +14,8 @@ impl Check<'_> {
         let index: BTreeSet<(NamespaceId, NamespaceId)> = self.by_namespace(&[table::SHARES, kind::INDEX]).collect();
         let names: BTreeSet<(NamespaceId, NamespaceId)> = self.by_namespace(&[table::SHARES, kind::NAME]).collect();
         let users = shares.iter().flat_map(|(number, share)| share.users().into_iter().map(|home| (home, *number)));
-        let owners = shares.iter().map(|(number, share)| (share.owner_home, *number));
+        let owners =
+            shares.iter().filter(|(_, share)| !share.is_deleted).map(|(number, share)| (share.owner_home, *number));
         let violations = &mut self.report.violations;
         violations.check(index == users.collect(), || "the index of share members is inconsistent".into());
         violations.check(names == owners.collect(), || "the index of share names is inconsistent".into());

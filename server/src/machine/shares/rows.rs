@@ -41,6 +41,8 @@ pub(crate) struct ShareRow {
     pub members: Vec<Member>,
     /// Oldest first. Former members need their last key to recover unsent changes.
     pub former: Vec<Member>,
+    /// The row only remains for its former members.
+    pub is_deleted: bool,
 }
 
 impl ShareRow {
@@ -61,7 +63,7 @@ impl ShareRow {
 
     pub fn role_of(&self, user: &UserName, home: NamespaceId) -> Option<Role> {
         if (&self.owner, self.owner_home) == (user, home) {
-            return Some(Role::Owner);
+            return (!self.is_deleted).then_some(Role::Owner);
         }
         find(&self.members, user, home).map(|member| member.role)
     }
@@ -81,7 +83,8 @@ impl ShareRow {
 
     /// The home namespaces of all users who list this share.
     pub fn users(&self) -> BTreeSet<NamespaceId> {
-        self.members.iter().chain(&self.former).map(|member| member.user.home).chain([self.owner_home]).collect()
+        let owner = (!self.is_deleted).then_some(self.owner_home);
+        self.members.iter().chain(&self.former).map(|member| member.user.home).chain(owner).collect()
     }
 }
 
@@ -91,7 +94,7 @@ pub(super) fn find<'a>(members: &'a [Member], user: &UserName, home: NamespaceId
 
 impl Turn<'_> {
     pub fn share(&mut self, share: NamespaceId) -> Option<ShareRow> {
-        ShareRow::read(self.kv(), share)
+        ShareRow::read(self.kv(), share).filter(|share| !share.is_deleted)
     }
 
     pub fn owned_shares(&mut self, home: NamespaceId) -> Vec<NamespaceId> {
@@ -101,6 +104,12 @@ impl Turn<'_> {
     /// The home namespace whose quota a namespace uses.
     pub fn quota_namespace(&mut self, namespace: NamespaceId) -> NamespaceId {
         namespace.is_share().then(|| self.get(&key(kind::OWNER, namespace).done())).flatten().unwrap_or(namespace)
+    }
+
+    /// All namespaces that use the same quota as this one.
+    pub fn quota_group(&mut self, namespace: NamespaceId) -> BTreeSet<NamespaceId> {
+        let home = self.quota_namespace(namespace);
+        self.owned_shares(home).into_iter().chain([home]).collect()
     }
 
     /// The row of [`Turn::quota_namespace`], with the usage of the owner's shares added. It must not be stored.

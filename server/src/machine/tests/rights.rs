@@ -430,6 +430,41 @@ fn home_and_share_use_one_quota() {
 }
 
 #[test]
+fn a_members_expired_reservation_and_unlinked_files_return_to_the_owner() {
+    let Fixture { mut world, shared, .. } = Fixture::new();
+    let quota = Quota { bytes: Some(100), inodes: None };
+    world.server_record(ServerRecord::Quota { namespace: NAMESPACE, quota, decision: world.last_position() });
+    let writer = &mut world.enter(9, User::Writer, Some(Role::Writer)).expect("opens");
+    world.call(writer, Op::Session(reserve(92))).expect("reserves");
+    world.pass_ms(crate::machine::session::EXPIRY_MS);
+    let home = &mut world.enter(10, User::Owner, None).expect("opens");
+    world.set_members(home, &[]).expect("revokes");
+    let owner = &mut world.enter(11, User::Owner, Some(Role::Owner)).expect("opens");
+    world.send(owner, Op::View(View::Extents { ino: shared.file, from: 0, limit: 1 }));
+    world.call(owner, unlink(shared.root, "file")).expect("unlinks");
+    assert_eq!(world.call(home, Op::Session(reserve(96))), Ok(Outcome::Reserved { amount: 92, more: true }));
+    world.assert_consistent();
+}
+
+#[test]
+fn deleting_a_share_frees_its_history_and_keeps_the_keys_of_former_members() {
+    let Fixture { mut world, mut home, shared, .. } = Fixture::new();
+    let owner = &mut world.enter(9, User::Owner, Some(Role::Owner)).expect("opens");
+    for op in [unlink(shared.root, "file"), unlink(shared.root, "symlink"), rmdir(shared.root, "dir")] {
+        world.call(owner, op).expect("removes");
+    }
+    world.set_members(&mut home, &[]).expect("revokes");
+    assert!(crate::machine::is_referenced(&mut world.kv, SHARE, &shared.chunk));
+    assert_eq!(world.account(&mut home, AccountRequest::DeleteShare { share: SHARE }), Ok(AccountResponse::Done));
+    assert!(!crate::machine::is_referenced(&mut world.kv, SHARE, &shared.chunk));
+    let row = ShareRow::read(&mut world.kv, SHARE).expect("remains");
+    let keys = |user: User| row.seen_by(&user.key().name, user.key().home).map(|info| info.members.len());
+    assert_eq!((keys(User::Owner), keys(User::Writer)), (None, Some(1)));
+    assert!(world.enter(10, User::Owner, Some(Role::Owner)).is_none());
+    world.assert_consistent();
+}
+
+#[test]
 fn a_revocation_ends_the_sessions_and_tickets_of_one_device() {
     let device = |name: &str| Some(CredentialId::Device(name.into()));
     // A session from before the upgrade has no known credential.
