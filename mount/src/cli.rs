@@ -9,6 +9,7 @@ mod history;
 mod list;
 mod recover;
 mod remote;
+mod share;
 mod shell;
 mod status;
 mod sync;
@@ -59,6 +60,8 @@ enum Command {
     Du(list::DuArgs),
     #[command(flatten)]
     History(history::Command),
+    #[command(flatten)]
+    Share(share::Command),
     /// Run UPLOAD, DOWNLOAD, DELETE, VIEW and EXIT commands, one per line.
     Shell(shell::ShellArgs),
     /// List or retrieve changes that mounts saved locally as conflicts.
@@ -129,21 +132,24 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Command::Bench(args) => bench::run(args),
         Command::Ls(args) => history::ls(args),
         Command::History(command) => history::run(command),
+        Command::Share(command) => share::run(command),
         Command::Stat(args) => history::stat(args),
         Command::Du(args) => with_remote(args.access.clone(), async |remote| list::du(remote, &args).await),
         Command::Put(args) => with_remote(args.access.clone(), async |remote| transfer::put(remote, &args).await),
         Command::Get(args) => history::get(args),
         Command::Sync(args) => sync::run(&args),
-        Command::Watch(args) => with_remote(args.access.clone(), async |remote| watch::run(remote, &args).await),
+        Command::Watch(args) => {
+            with_remote(args.access.clone(), async |remote| watch::run(&*remote.enter(&args.path).await?, &args).await)
+        }
         Command::Rm(args) => with_remote(args.access, async |remote| {
             for path in &args.paths {
-                remote.remove(path, args.recursive).await?;
+                remote.enter_parent(path).await?.remove(path, args.recursive).await?;
             }
             Ok(())
         }),
         Command::Mkdir(args) => with_remote(args.access, async |remote| {
             for path in &args.paths {
-                remote.mkdir(path, args.parents, 0o777 & !remote::umask()).await?;
+                remote.enter(path).await?.mkdir(path, args.parents, 0o777 & !remote::umask()).await?;
             }
             Ok(())
         }),

@@ -8,6 +8,7 @@
 //!   keeps what a crash must not lose.
 //! * No cache of names, attributes or content is here: that is `fs`.
 
+mod abandon;
 mod account;
 mod coming;
 pub(crate) mod conflicts;
@@ -16,6 +17,7 @@ mod driver;
 mod extension;
 mod feed;
 mod journal;
+pub(crate) mod keyring;
 mod keys;
 mod login;
 mod membership;
@@ -31,6 +33,7 @@ mod transfer;
 mod trouble;
 mod window;
 
+pub(crate) use abandon::BufferedWrite;
 pub use account::AccountError;
 pub use core::Trips;
 pub use driver::{First, Submitted};

@@ -3,8 +3,8 @@
 //!
 //! * Files and keys are in the data directory and stay; the broker's log is in
 //!   memory and new at each start, which begins a new epoch.
-//! * The first start adds a user of the caller's name with a device credential; a
-//!   start that finds the user missing (killed before the first checkpoint) adds
+//! * The first start adds a user of the caller's name and a guest, each with a device credential; a
+//!   start that finds a user missing (killed before the first checkpoint) adds
 //!   it again.
 //! * The end is the mount's: drained, detached; then the server's: a checkpoint. If the
 //!   server ends first, by a full disk for one, so does everything, and says why.
@@ -15,6 +15,7 @@ use crate::client::{Client, ClientConfig, JournalConfig, Secret};
 use crate::fs::{Fs, FsConfig};
 use crate::mounted::{End, Mounted};
 use crate::program::owners;
+use crate::shares::Volumes;
 use crate::sys::attach::{self, AttachError};
 use crate::sys::guardian::Guardian;
 use crate::sys::options::{MountOptions, UMOUNT_TIMEOUT_DEFAULT};
@@ -83,18 +84,21 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
     let ended = runtime.block_on(async {
         let mut signals = Signals::listen().context("cannot listen for signals")?;
         let opening = async {
-            let credential = ensure_user(&data, connect(&brokers)?).await?;
+            let [credential, guest] = ensure_users(&data, connect(&brokers)?).await?;
+            let users = [credential.user.clone(), guest.user.clone()];
             let source = OsString::from(format!("{}@{brokers}", credential.user));
-            anyhow::Ok((source, open(&data, &brokers, credential, &options).await?))
+            let fs = open(&data, &brokers, credential, &options).await?;
+            let journals = fs.client().journal_config().cloned();
+            anyhow::Ok((source, users, Volumes::start(fs, journals).await))
         };
         // After a crash this takes as long as the mounts of before may have relied on what they were promised.
-        let (source, fs) = tokio::select! {
+        let (source, users, volumes) = tokio::select! {
             opened = opening => opened?,
             _ = signals.next() => return Ok(End::Drained),
         };
-        let mounted = Mounted::start(fs, &source, &dir, &options, UMOUNT_TIMEOUT_DEFAULT, &mut guardian)?;
+        let mounted = Mounted::start(volumes, &source, &dir, &options, UMOUNT_TIMEOUT_DEFAULT, &mut guardian)?;
         // The mount goes on, whether or not anybody reads that.
-        let _ = proto::outln!("{}", greeting(&data, &dir, &source, &brokers)?);
+        let _ = proto::outln!("{}", greeting(&data, &dir, &source, &brokers, &users)?);
         let say = |line: &str| crate::logs::say(format_args!("kfs dev: {line}"));
         let lost = async {
             if let Ok(error) = server_failed.await {
@@ -148,33 +152,39 @@ fn user_name() -> UserName {
     own.unwrap_or_else(|| UserName::new("dev").expect("a constant and a valid name"))
 }
 
-/// The device credential of the user, who exists from now on.
-async fn ensure_user(data: &Data, log: Arc<dyn Log>) -> anyhow::Result<DeviceCredential> {
-    let file = data.credential();
-    let credential = if file.exists() {
-        DeviceCredential::read(&file)?
-    } else {
-        let credential = DeviceCredential {
-            user: user_name().as_str().to_owned(),
-            device: "dev".to_owned(),
-            secret: DeviceSecret::random(),
-            brokers: None,
-        };
-        credential.write(&file)?;
-        credential
-    };
-    let user = UserName::new(&credential.user).with_context(|| format!("{} has no valid user name", file.display()))?;
+/// The credentials of the caller's user and of the guest, who both exist from now on.
+async fn ensure_users(data: &Data, log: Arc<dyn Log>) -> anyhow::Result<[DeviceCredential; 2]> {
+    let own = ensure_credential(&data.credential(), user_name().as_str())?;
+    let guest = ensure_credential(&data.guest_credential(), if own.user == "guest" { "guest2" } else { "guest" })?;
     let identity = server::data::Identity::read(&data.server(), None)?;
     let epoch = server::data::epoch(&data.server())?;
     let mut admin = Admin::connect(&identity, epoch, log, TIMEOUT).await?;
-    if admin.user_list().await?.iter().any(|known| known.name == user) {
-        return Ok(credential);
-    }
-    // Nobody needs to know it: the credential is what logs in.
-    let password = Zeroizing::new(DeviceSecret::random().as_password().to_vec());
+    let (known, mut missing) = (admin.user_list().await?, Vec::new());
     let (uid, gid) = (rustix::process::getuid().as_raw(), rustix::process::getgid().as_raw());
-    let device = Some(credential.clone());
-    admin.user_add(&[UserSpec { name: user, uid, gid, password, device }]).await?;
+    for device in [&own, &guest].into_iter().filter(|device| known.iter().all(|user| user.name.as_str() != device.user))
+    {
+        // Nobody needs to know it: the credential is what logs in.
+        let password = Zeroizing::new(DeviceSecret::random().as_password().to_vec());
+        missing.push(UserSpec { name: UserName::new(&device.user)?, uid, gid, password, device: Some(device.clone()) });
+    }
+    if !missing.is_empty() {
+        admin.user_add(&missing).await?;
+    }
+    Ok([own, guest])
+}
+
+fn ensure_credential(file: &Path, user: &str) -> anyhow::Result<DeviceCredential> {
+    if !file.exists() {
+        DeviceCredential {
+            user: user.to_owned(),
+            device: "dev".to_owned(),
+            secret: DeviceSecret::random(),
+            brokers: None,
+        }
+        .write(file)?;
+    }
+    let credential = DeviceCredential::read(file)?;
+    UserName::new(&credential.user).with_context(|| format!("{} has no valid user name", file.display()))?;
     Ok(credential)
 }
 
@@ -199,7 +209,13 @@ async fn open(data: &Data, brokers: &str, credential: DeviceCredential, options:
 }
 
 /// What to tell once everything works: commands to paste as they are.
-fn greeting(data: &Data, dir: &Path, source: &OsStr, brokers: &str) -> anyhow::Result<String> {
+fn greeting(
+    data: &Data,
+    dir: &Path,
+    source: &OsStr,
+    brokers: &str,
+    [user, guest]: &[String; 2],
+) -> anyhow::Result<String> {
     let kfs_mount = quoted(data.link_program("kfs-mount")?.as_os_str());
     let kfs = quoted(data.link_program("kfs")?.as_os_str());
     let credential = quoted(data.credential().as_os_str());
@@ -216,9 +232,14 @@ Work without a mount:
   {kfs} ls -l --brokers {brokers} --credential {credential} /
 Show pending changes:
   {kfs} status {dir}
+Share a folder with the second user, {guest}, and read it as that user:
+  mkdir -p {dir}/team && echo hello > {dir}/team/note && {kfs} share {dir}/team {guest} --rw
+  {kfs} get --brokers {brokers} --credential {guest_credential} /Shared/{user}/team/note -
+To mount as {guest}, use that credential and the source {guest}@{brokers}.
 
 Ctrl-C stops this mount and its server; unmount any second mount first. The files are kept for the next run.",
         source = source.display(),
+        guest_credential = quoted(data.guest_credential().as_os_str()),
         data = data.dir().display(),
         dir = quoted(dir.as_os_str()),
     ))

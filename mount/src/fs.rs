@@ -86,21 +86,26 @@ impl Fs {
         if attr.kind != FileKind::Dir {
             return Err(FsError::NotDirectory);
         }
+        Ok(Fs::assemble(client, config, attr, None, Handles::default()))
+    }
+
+    fn assemble(client: Client, config: FsConfig, attr: Attr, beside: Option<&Fs>, handles: Handles) -> Fs {
+        let mount_root = beside.map_or(attr.ino, |fs| fs.inner.root);
         let context = Arc::new(Context::new(client, config));
-        let kernel = Arc::new(KernelCache::new(attr.ino, context.runtime().clone()));
+        let kernel = Arc::new(KernelCache::new(mount_root, context.runtime().clone()));
         let fs = Fs {
             inner: Arc::new(Inner {
                 root: attr.ino,
                 found: attr,
-                volume: Volume::new(context, &kernel),
+                volume: Volume::new(context, &kernel, beside.map(Fs::root_volume)),
                 kernel,
-                handles: Handles::default(),
+                handles,
                 accessed: Accessed::default(),
                 statfs: LastStatfs::default(),
             }),
         };
         fs.watch_invalidations();
-        Ok(fs)
+        fs
     }
 
     pub fn client(&self) -> &Client {
@@ -127,7 +132,7 @@ impl Fs {
         ROOT
     }
 
-    fn config(&self) -> &FsConfig {
+    pub(crate) fn config(&self) -> &FsConfig {
         self.root_volume().context().config()
     }
 
@@ -136,7 +141,7 @@ impl Fs {
         self.inner.kernel.ino(ino)
     }
 
-    /// The volume that holds an inode. A mount shows one namespace, so all inodes share one volume.
+    /// The volume that holds an inode. An `Fs` covers one namespace, so all inodes share one volume.
     fn volume(&self, _ino: Ino) -> &Volume {
         self.root_volume()
     }

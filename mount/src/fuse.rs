@@ -4,6 +4,7 @@
 //! * A callback never waits. What the caches can answer is answered here, on the
 //!   kernel's thread; the rest goes on as a task and is answered from there.
 //! * A callback first maps the kernel's inode numbers to those of [`Fs`]; replies map them back.
+//! * The [`Router`] then picks the filesystem: the mount's root, or a share.
 //! * Each reply is answered once. A dropped one reaches the program as `EIO`.
 //! * The kernel keeps names and attributes only as long as [`Showing`] says, which is not at all where others may
 //!   change them: then the mount's own caches answer. It keeps pages.
@@ -24,8 +25,9 @@ pub use serving::{Serving, serve, unless_gone};
 use crate::client::Patience;
 use crate::error::FsError;
 use crate::fs::{
-    Caller, CreateHow, DirEntry, Fs, LockCall, NewNode, OpenHow, Pages, Seek, SetAttr, Stat, WriteHow, acl_kind,
+    Caller, CreateHow, DirEntry, Fs, LockCall, NewNode, OpenHow, Pages, ROOT, Seek, SetAttr, Stat, WriteHow, acl_kind,
 };
+use crate::shares::{Router, is_virtual};
 use crate::sys::group::{acts_as_owner, keeps_setgid, keeps_setid};
 use crate::sys::interrupt::{Kind, Watcher};
 use crate::sys::mountinfo::carries_mounts;
@@ -33,7 +35,7 @@ use bytes::Bytes;
 use compat32::ShortOffsets;
 use convert::{
     GENERATION, allocate, attr_reply, copy_reply, data_reply, dot_attr, empty_reply, entry_reply, file_attr, file_type,
-    found_reply, lock_mode, lock_reply, logged, node_kind, open_flags, seek_reply, set_time, xattr_reply,
+    found_reply, lock_mode, lock_reply, logged, node_kind, open_flags, route_errno, seek_reply, set_time, xattr_reply,
 };
 use fuser::{
     AccessFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags,
@@ -46,7 +48,7 @@ use interrupts::Interrupts;
 use linger::Linger;
 use locks::{LockHandles, LockRequest};
 use proto::inline;
-use proto::message::{FileKind, LockKind, LockRange, Refusal, RenameHow, XattrHow};
+use proto::message::{FileKind, LockKind, LockRange, RenameHow, XattrHow};
 use std::ffi::OsStr;
 use std::future::Future;
 use std::io;
@@ -63,8 +65,18 @@ const MAX_BACKGROUND: u16 = 64;
 /// The unit of `statfs`, in bytes.
 const STATFS_BLOCK_BYTES: u64 = 4096;
 
+/// The filesystem that the router chose. Otherwise the callback replies with the error and returns.
+macro_rules! routed {
+    ($reply:ident, $route:expr) => {
+        match $route {
+            Ok(fs) => fs,
+            Err(error) => return $reply.error(route_errno(error)),
+        }
+    };
+}
+
 struct KfsFuse {
-    fs: Fs,
+    router: Arc<Router>,
     /// The kernel can be told to ask for a name again.
     forgets_names: Arc<AtomicBool>,
     /// What is opened past the kernel's pages can be mapped.
@@ -84,15 +96,15 @@ struct KfsFuse {
 impl KfsFuse {
     /// How long this caller waits, and which of its signals end that. Of one outside our pid namespace nobody sees that it is to
     /// end, not even by SIGKILL, so `hard` does not count for it.
-    fn patience(&self, req: &Request, kind: Kind) -> Patience {
-        let patience = self.patience_with_content(req, kind);
-        if req.pid() == 0 { patience.bounded(self.fs.client().timeout()) } else { patience }
+    fn patience(&self, fs: &Fs, req: &Request, kind: Kind) -> Patience {
+        let patience = self.patience_with_content(fs, req, kind);
+        if req.pid() == 0 { patience.bounded(fs.client().timeout()) } else { patience }
     }
 
     /// The same for reading and writing, where whoever asks for `hard` wants no errors, whatever that costs.
-    fn patience_with_content(&self, req: &Request, kind: Kind) -> Patience {
+    fn patience_with_content(&self, fs: &Fs, req: &Request, kind: Kind) -> Patience {
         let (watcher, tid) = (self.watcher.clone(), req.pid());
-        self.fs.client().patience().or(Arc::new(move || {
+        fs.client().patience().or(Arc::new(move || {
             let watcher = watcher.clone();
             Box::pin(async move {
                 watcher.interrupted(tid, kind).await;
@@ -100,9 +112,19 @@ impl KfsFuse {
         }))
     }
 
+    /// For the calls that open a share if it is closed.
+    fn opening(&self, req: &Request, ino: INodeNo) -> (Arc<Router>, Patience) {
+        (self.router.clone(), self.patience(&self.router.nearest(ino.0), req, Kind::Ordinary))
+    }
+
     /// Answers with what stands under a name from now on; to be called before it is made.
-    fn made(&self, dir: INodeNo, name: &OsStr) -> impl FnOnce(ReplyEntry, Result<Stat, Errno>) + Send + 'static {
-        let (showing, inodes, name) = (self.fs.showing(), self.inodes.clone(), name.to_owned());
+    fn made(
+        &self,
+        fs: &Fs,
+        dir: INodeNo,
+        name: &OsStr,
+    ) -> impl FnOnce(ReplyEntry, Result<Stat, Errno>) + Send + 'static {
+        let (showing, inodes, name) = (fs.showing(), self.inodes.clone(), name.to_owned());
         move |reply, result| entry_reply(reply, &showing, &inodes, (dir.0, name.as_bytes()), result)
     }
 
@@ -115,11 +137,11 @@ impl KfsFuse {
         offset: u64,
         stats: bool,
     ) -> impl Future<Output = Result<Vec<DirEntry>, FsError>> + Send + use<> {
-        let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
+        let (router, patience) = self.opening(req, ino);
         let (dir, offsets) = ((ino.0, fh.0), self.compat32.clone());
         async move {
             let real = offsets.as_ref().map_or(offset, |offsets| offsets.widen(dir, offset));
-            let mut entries = fs.readdir(fh.0, real, stats, &patience).await?;
+            let mut entries = router.readdir(dir, real, stats, &patience).await?;
             if let Some(offsets) = offsets {
                 offsets.shorten(dir, offset, &mut entries);
             }
@@ -127,12 +149,20 @@ impl KfsFuse {
         }
     }
 
-    fn lock_request(&self, req: &Request, ino: INodeNo, fh: FileHandle, call: LockCall, waits: bool) -> LockRequest {
+    fn lock_request(
+        &self,
+        fs: Fs,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        call: LockCall,
+        waits: bool,
+    ) -> LockRequest {
         let patience = match waits {
-            true => self.fs.client().patience().or(self.interrupts.of(req.request_id())),
-            false => self.patience(req, Kind::Ordinary),
+            true => fs.client().patience().or(self.interrupts.of(req.request_id())),
+            false => self.patience(&fs, req, Kind::Ordinary),
         };
-        let (fs, handles) = (self.fs.clone(), self.lock_handles.clone());
+        let handles = self.lock_handles.clone();
         LockRequest { fs, handles, file: (ino.0, fh.0), call, tid: req.pid(), patience }
     }
 
@@ -178,6 +208,21 @@ fn range_call(owner: LockOwner, pid: u32, range: LockRange) -> LockCall {
     LockCall { owner: owner.0, kind: Some(LockKind::Process), pid, range }
 }
 
+/// Looks a name up in one filesystem of the mount on `device`.
+async fn lookup_in(fs: Fs, dir: u64, name: &[u8], device: (u32, u32), patience: &Patience) -> Result<Stat, FsError> {
+    match fs.lookup_on_the_way(dir, name, patience).await {
+        // The kernel takes any error but that of no memory for the end of the name: it detaches what is mounted there or
+        // below, and programs that work there have no directory any more. Whatever they do there asks again. A file may be
+        // another one by now, and would be opened when the server is back.
+        Err(error) if error.is_silence() => match fs.last_known(dir, name) {
+            Some(known) if known.kind == FileKind::Dir || carries_mounts(device) => Ok(known),
+            None if carries_mounts(device) => Err(FsError::NotLookedUp),
+            _ => Err(error),
+        },
+        found => found,
+    }
+}
+
 impl Filesystem for KfsFuse {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
         // Not requested: write-back, and the automatic invalidation that mtime changes would cause; nor asynchronous direct I/O: the
@@ -197,7 +242,7 @@ impl Filesystem for KfsFuse {
             let _ = config.add_capabilities(wanted);
         }
         // A mount of the past leaves locks to the kernel, so that they cannot block the live files.
-        if self.fs.client().pinned().is_none() {
+        if self.router.nearest(ROOT).client().pinned().is_none() {
             let _ = config.add_capabilities(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS);
         }
         // Since Linux 6.2.
@@ -220,49 +265,28 @@ impl Filesystem for KfsFuse {
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let parent = self.inodes.to_fs(parent);
-        let (fs, name, patience) = (self.fs.clone(), name.to_owned(), self.patience(req, Kind::Ordinary));
-        let (showing, inodes, sought) = (self.fs.showing(), self.inodes.clone(), name.clone());
-        let device = self.device;
+        let (router, patience) = self.opening(req, parent);
+        let (name, inodes, device) = (name.as_bytes().to_vec(), self.inodes.clone(), self.device);
         let work = async move {
-            match fs.lookup_on_the_way(parent.0, name.as_bytes(), &patience).await {
-                // The kernel takes any error but that of no memory for the end of the name: it detaches what is mounted there or
-                // below, and programs that work there have no directory any more. Whatever they do there asks again. A file may be
-                // another one by now, and would be opened when the server is back.
-                Err(error) if error.is_silence() => match fs.last_known(parent.0, name.as_bytes()) {
-                    Some(known) if known.kind == FileKind::Dir || carries_mounts(device) => Ok(known),
-                    None if carries_mounts(device) => Err(FsError::NotLookedUp),
-                    _ => Err(error),
-                },
-                found => found,
-            }
+            router.lookup(parent.0, &name, |fs| lookup_in(fs, parent.0, &name, device, &patience), &patience).await
         };
-        let absent = move |result: Result<Stat, FsError>| match result {
-            // So it can be told what to keep of that.
-            Err(error) if error.is(Refusal::NotFound) => Ok(None),
-            result => result.map(Some),
-        };
-        self.answer("lookup", reply, async move { absent(work.await) }, move |reply, result| {
-            found_reply(reply, &showing, &inodes, (parent.0, sought.as_bytes()), result);
-        });
+        self.answer("lookup", reply, work, move |reply, result| found_reply(reply, &inodes, result));
     }
 
     /// Lookups are not counted: what still has a name may be looked up again at any time.
     fn forget(&self, _req: &Request, ino: INodeNo, _nlookup: u64) {
         let ino = self.inodes.to_fs(ino);
-        self.fs.forgotten(ino.0);
+        self.router.nearest(ino.0).forgotten(ino.0);
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
         let ino = self.inodes.to_fs(ino);
-        let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
-        let (showing, inodes) = (self.fs.showing(), self.inodes.clone());
-        let work = async move {
-            match ino {
-                INodeNo::ROOT => fs.mountpoint(&patience).await,
-                _ => fs.getattr_in_use(ino.0, &patience).await,
-            }
-        };
-        self.answer("getattr", reply, work, move |reply, result| attr_reply(reply, &showing, &inodes, result));
+        let ((router, patience), inodes) = (self.opening(req, ino), self.inodes.clone());
+        let work = async move { router.getattr(ino.0, &patience).await };
+        self.answer("getattr", reply, work, move |reply, result| match result {
+            Ok((stat, ttl)) => reply.attr(&ttl, &file_attr(&stat, &inodes)),
+            Err(errno) => reply.error(errno),
+        });
     }
 
     fn setattr(
@@ -285,9 +309,10 @@ impl Filesystem for KfsFuse {
         reply: ReplyAttr,
     ) {
         let ino = self.inodes.to_fs(ino);
+        let fs = routed!(reply, self.router.writable(ino.0));
         let set = SetAttr { mode, uid, gid, size, atime: atime.map(set_time), mtime: mtime.map(set_time) };
-        let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
-        let (showing, inodes, is_in_group) = (self.fs.showing(), self.inodes.clone(), in_group(req));
+        let patience = self.patience(&fs, req, Kind::Ordinary);
+        let (showing, inodes, is_in_group) = (fs.showing(), self.inodes.clone(), in_group(req));
         let (tid, uid, is_owners) = (req.pid(), caller_uid(req), set.is_owners());
         let work = async move {
             if is_owners {
@@ -301,8 +326,8 @@ impl Filesystem for KfsFuse {
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
         let ino = self.inodes.to_fs(ino);
-        let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
-        let work = async move { fs.readlink(ino.0, &patience).await };
+        let (router, patience) = self.opening(req, ino);
+        let work = async move { router.readlink(ino.0, &patience).await };
         self.answer("readlink", reply, work, data_reply);
     }
 
@@ -318,11 +343,12 @@ impl Filesystem for KfsFuse {
         reply: ReplyEntry,
     ) {
         let parent = self.inodes.to_fs(parent);
+        let fs = routed!(reply, self.router.writable(parent.0));
         let Some(kind) = node_kind(mode) else { return reply.error(logged("mknod", FsError::BadFlags)) };
-        let (fs, name, who) = (self.fs.clone(), name.to_owned(), caller(owner, umask));
-        let patience = self.patience(req, Kind::Ordinary);
+        let (name, who) = (name.to_owned(), caller(owner, umask));
+        let patience = self.patience(&fs, req, Kind::Ordinary);
         let node = NewNode { kind, mode, rdev };
-        let made = self.made(parent, &name);
+        let made = self.made(&fs, parent, &name);
         let work = async move { fs.mknod(who, parent.0, name.as_bytes(), node, &patience).await };
         self.answer("mknod", reply, work, made);
     }
@@ -338,32 +364,36 @@ impl Filesystem for KfsFuse {
         reply: ReplyEntry,
     ) {
         let parent = self.inodes.to_fs(parent);
-        let (fs, name, who) = (self.fs.clone(), name.to_owned(), caller(owner, umask));
-        let patience = self.patience(req, Kind::Ordinary);
-        let made = self.made(parent, &name);
+        let fs = routed!(reply, self.router.for_mkdir(parent.0, name.as_bytes()));
+        let (name, who) = (name.to_owned(), caller(owner, umask));
+        let patience = self.patience(&fs, req, Kind::Ordinary);
+        let made = self.made(&fs, parent, &name);
         let work = async move { fs.mkdir(who, parent.0, name.as_bytes(), mode, &patience).await };
         self.answer("mkdir", reply, work, made);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let parent = self.inodes.to_fs(parent);
-        let (fs, name, patience) = (self.fs.clone(), name.to_owned(), self.patience(req, Kind::Ordinary));
+        let fs = routed!(reply, self.router.writable(parent.0));
+        let (name, patience) = (name.to_owned(), self.patience(&fs, req, Kind::Ordinary));
         let work = async move { fs.unlink(parent.0, name.as_bytes(), &patience).await };
         self.answer("unlink", reply, work, empty_reply);
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let parent = self.inodes.to_fs(parent);
-        let (fs, name, patience) = (self.fs.clone(), name.to_owned(), self.patience(req, Kind::Ordinary));
+        let fs = routed!(reply, self.router.writable(parent.0));
+        let (name, patience) = (name.to_owned(), self.patience(&fs, req, Kind::Ordinary));
         let work = async move { fs.rmdir(parent.0, name.as_bytes(), &patience).await };
         self.answer("rmdir", reply, work, empty_reply);
     }
 
     fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry) {
         let parent = self.inodes.to_fs(parent);
-        let (fs, name, target) = (self.fs.clone(), name.to_owned(), target.as_os_str().to_owned());
-        let (who, patience) = (caller(owner, 0), self.patience(req, Kind::Ordinary));
-        let made = self.made(parent, &name);
+        let fs = routed!(reply, self.router.for_symlink(parent.0, target.as_os_str().as_bytes()));
+        let (name, target) = (name.to_owned(), target.as_os_str().to_owned());
+        let (who, patience) = (caller(owner, 0), self.patience(&fs, req, Kind::Ordinary));
+        let made = self.made(&fs, parent, &name);
         let work = async move { fs.symlink(who, parent.0, name.as_bytes(), target.as_bytes(), &patience).await };
         self.answer("symlink", reply, work, made);
     }
@@ -381,14 +411,15 @@ impl Filesystem for KfsFuse {
     ) {
         let parent = self.inodes.to_fs(parent);
         let newparent = self.inodes.to_fs(newparent);
+        let fs = routed!(reply, self.router.writable_from(parent.0, newparent.0));
         let how = match flags.difference(RenameFlags::RENAME_WHITEOUT) {
             f if f.is_empty() => RenameHow::Replace,
             RenameFlags::RENAME_NOREPLACE => RenameHow::NoReplace,
             RenameFlags::RENAME_EXCHANGE => RenameHow::Exchange,
             _ => return reply.error(logged("rename", FsError::BadFlags)),
         };
-        let (fs, name, newname) = (self.fs.clone(), name.to_owned(), newname.to_owned());
-        let patience = self.patience(req, Kind::Ordinary);
+        let (name, newname) = (name.to_owned(), newname.to_owned());
+        let patience = self.patience(&fs, req, Kind::Ordinary);
         let work = async move {
             let (from, to) = ((parent.0, name.as_bytes()), (newparent.0, newname.as_bytes()));
             // Only `RENAME_WHITEOUT` creates an inode, and so has an owner.
@@ -403,15 +434,18 @@ impl Filesystem for KfsFuse {
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
         let ino = self.inodes.to_fs(ino);
         let newparent = self.inodes.to_fs(newparent);
-        let (fs, name, patience) = (self.fs.clone(), newname.to_owned(), self.patience(req, Kind::Ordinary));
-        let made = self.made(newparent, &name);
+        let fs = routed!(reply, self.router.writable_from(ino.0, newparent.0));
+        let (name, patience) = (newname.to_owned(), self.patience(&fs, req, Kind::Ordinary));
+        let made = self.made(&fs, newparent, &name);
         let work = async move { fs.link(ino.0, newparent.0, name.as_bytes(), &patience).await };
         self.answer("link", reply, work, made);
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let ino = self.inodes.to_fs(ino);
-        let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
+        let route = if flags.0 & libc::O_ACCMODE == libc::O_RDONLY { Router::readable } else { Router::writable };
+        let fs = routed!(reply, route(&self.router, ino.0));
+        let patience = self.patience(&fs, req, Kind::Ordinary);
         let append = flags.0 & libc::O_APPEND != 0;
         let reads = flags.0 & libc::O_ACCMODE != libc::O_WRONLY;
         let keeps_atime = flags.0 & libc::O_NOATIME != 0;
@@ -443,12 +477,13 @@ impl Filesystem for KfsFuse {
         reply: ReplyCreate,
     ) {
         let parent = self.inodes.to_fs(parent);
-        let (fs, name, who) = (self.fs.clone(), name.to_owned(), caller(owner, umask));
-        let patience = self.patience(req, Kind::Ordinary);
+        let fs = routed!(reply, self.router.writable(parent.0));
+        let (name, who) = (name.to_owned(), caller(owner, umask));
+        let patience = self.patience(&fs, req, Kind::Ordinary);
         let may_bypass =
             self.maps_bypassed && flags & (libc::O_ACCMODE | libc::O_SYNC | libc::O_DSYNC) == libc::O_WRONLY;
         let how = CreateHow { append: flags & libc::O_APPEND != 0, may_bypass };
-        let (showing, inodes, made) = (self.fs.showing(), self.inodes.clone(), name.clone());
+        let (showing, inodes, made) = (fs.showing(), self.inodes.clone(), name.clone());
         let work = async move { fs.create(who, parent.0, name.as_bytes(), mode, how, &patience).await };
         self.answer("create", reply, work, move |reply, result| match result {
             Ok((stat, opened)) => {
@@ -475,7 +510,8 @@ impl Filesystem for KfsFuse {
         reply: ReplyCreate,
     ) {
         let parent = self.inodes.to_fs(parent);
-        let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
+        let fs = routed!(reply, self.router.writable(parent.0));
+        let patience = self.patience(&fs, req, Kind::Ordinary);
         let (who, append, inodes) = (caller(owner, umask), flags & libc::O_APPEND != 0, self.inodes.clone());
         let work = async move { fs.tmpfile(who, parent.0, mode, append, &patience).await };
         self.answer("tmpfile", reply, work, move |reply, result| match result {
@@ -490,7 +526,7 @@ impl Filesystem for KfsFuse {
     fn read(
         &self,
         req: &Request,
-        _ino: INodeNo,
+        ino: INodeNo,
         fh: FileHandle,
         offset: u64,
         size: u32,
@@ -498,7 +534,9 @@ impl Filesystem for KfsFuse {
         _lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let (fs, patience) = (self.fs.clone(), self.patience_with_content(req, Kind::BufferedRead));
+        let ino = self.inodes.to_fs(ino);
+        let fs = routed!(reply, self.router.readable(ino.0));
+        let patience = self.patience_with_content(&fs, req, Kind::BufferedRead);
         let work = async move { fs.read(fh.0, offset, size, &patience).await };
         self.answer("read", reply, work, data_reply);
     }
@@ -516,12 +554,13 @@ impl Filesystem for KfsFuse {
         reply: ReplyWrite,
     ) {
         let ino = self.inodes.to_fs(ino);
+        let fs = routed!(reply, self.router.writable(ino.0));
         let how = WriteHow { appends: flags.0 & libc::O_APPEND != 0, syncs: flags.0 & libc::O_DSYNC != 0 };
         // What was mapped and comes late is no program's write any more.
-        let disarms = !write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) && self.fs.is_armed(ino.0);
+        let disarms = !write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) && fs.is_armed(ino.0);
         if !disarms {
             // The common case copies straight from the kernel's buffer.
-            match self.fs.write_now(fh.0, offset, data, how) {
+            match fs.write_now(fh.0, offset, data, how) {
                 Ok(Some(written)) => {
                     reply.written(written);
                     return self.linger.for_next_call();
@@ -531,7 +570,7 @@ impl Filesystem for KfsFuse {
             }
         }
         let is_cached = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-        let (fs, data, patience) = (self.fs.clone(), data.to_vec(), self.patience_with_content(req, Kind::Ordinary));
+        let (data, patience) = (data.to_vec(), self.patience_with_content(&fs, req, Kind::Ordinary));
         let is_in_group = in_group(req);
         let work = async move {
             if disarms {
@@ -554,8 +593,8 @@ impl Filesystem for KfsFuse {
 
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, reply: ReplyEmpty) {
         let ino = self.inodes.to_fs(ino);
-        let (fs, patience, parting) =
-            (self.fs.clone(), self.patience(req, Kind::Flush), self.patience(req, Kind::Parting));
+        let fs = routed!(reply, self.router.readable(ino.0));
+        let (patience, parting) = (self.patience(&fs, req, Kind::Flush), self.patience(&fs, req, Kind::Parting));
         self.lock_handles.flush((ino.0, fh.0), lock_owner.0);
         let work = async move { fs.flush_and_unlock(fh.0, lock_owner.0, &patience, &parting).await };
         self.answer("flush", reply, work, empty_reply);
@@ -572,18 +611,27 @@ impl Filesystem for KfsFuse {
         reply: ReplyEmpty,
     ) {
         let ino = self.inodes.to_fs(ino);
-        empty_reply(reply, self.lock_handles.release(&self.fs, (ino.0, fh.0)).map_err(|e| logged("release", e)));
+        empty_reply(
+            reply,
+            self.lock_handles.release(&self.router.nearest(ino.0), (ino.0, fh.0)).map_err(|e| logged("release", e)),
+        );
         self.linger.for_next_call();
     }
 
-    fn fsync(&self, req: &Request, _ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
+    fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+        let ino = self.inodes.to_fs(ino);
+        let fs = routed!(reply, self.router.readable(ino.0));
+        let patience = self.patience(&fs, req, Kind::Ordinary);
         self.answer("fsync", reply, async move { fs.fsync(fh.0, &patience).await }, empty_reply);
     }
 
     fn opendir(&self, _req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
         let ino = self.inodes.to_fs(ino);
-        reply.opened(FileHandle(self.fs.opendir(ino.0)), FopenFlags::empty());
+        if is_virtual(ino.0) {
+            return reply.opened(FileHandle(0), FopenFlags::empty());
+        }
+        let fs = routed!(reply, self.router.readable(ino.0));
+        reply.opened(FileHandle(fs.opendir(ino.0)), FopenFlags::empty());
         self.linger.for_next_call();
     }
 
@@ -606,7 +654,7 @@ impl Filesystem for KfsFuse {
 
     fn readdirplus(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
         let ino = self.inodes.to_fs(ino);
-        let (showing, inodes) = (self.fs.showing(), self.inodes.clone());
+        let (showing, inodes) = (self.router.nearest(ino.0).showing(), self.inodes.clone());
         let work = self.list(req, ino, fh, offset, true);
         self.answer("readdirplus", reply, work, move |mut reply, result| match result {
             Ok(entries) => {
@@ -632,18 +680,25 @@ impl Filesystem for KfsFuse {
         if let Some(offsets) = &self.compat32 {
             offsets.release((ino.0, fh.0));
         }
-        empty_reply(reply, self.fs.releasedir(fh.0).map_err(|e| logged("releasedir", e)));
+        empty_reply(reply, self.router.nearest(ino.0).releasedir(fh.0).map_err(|e| logged("releasedir", e)));
         self.linger.for_next_call();
     }
 
-    fn fsyncdir(&self, req: &Request, _ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
+    fn fsyncdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+        let ino = self.inodes.to_fs(ino);
+        if is_virtual(ino.0) {
+            return reply.ok();
+        }
+        let fs = routed!(reply, self.router.readable(ino.0));
+        let patience = self.patience(&fs, req, Kind::Ordinary);
         self.answer("fsyncdir", reply, async move { fs.fsyncdir(fh.0, &patience).await }, empty_reply);
     }
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         let ino = self.inodes.to_fs(ino);
-        let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
+        let ino = if is_virtual(ino.0) { INodeNo::ROOT } else { ino };
+        let fs = routed!(reply, self.router.readable(ino.0));
+        let patience = self.patience(&fs, req, Kind::Ordinary);
         let is_capped = self.compat32.is_some();
         self.answer("statfs", reply, async move { fs.statfs_at(ino.0, &patience).await }, move |reply, result| {
             match result {
@@ -671,14 +726,15 @@ impl Filesystem for KfsFuse {
         reply: ReplyEmpty,
     ) {
         let ino = self.inodes.to_fs(ino);
+        let fs = routed!(reply, self.router.writable(ino.0));
         let how = match flags {
             0 => XattrHow::Set,
             libc::XATTR_CREATE => XattrHow::Create,
             libc::XATTR_REPLACE => XattrHow::Replace,
             _ => return reply.error(logged("setxattr", FsError::BadFlags)),
         };
-        let (fs, name, value) = (self.fs.clone(), name.to_owned(), value.to_vec());
-        let patience = self.patience(req, Kind::Ordinary);
+        let (name, value) = (name.to_owned(), value.to_vec());
+        let patience = self.patience(&fs, req, Kind::Ordinary);
         if let Some(which) = acl_kind(name.as_bytes()) {
             let (tid, uid, keeps_setgid) = (req.pid(), caller_uid(req), in_group(req));
             let work = async move {
@@ -693,21 +749,30 @@ impl Filesystem for KfsFuse {
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let ino = self.inodes.to_fs(ino);
-        let (fs, name, patience) = (self.fs.clone(), name.to_owned(), self.patience(req, Kind::Ordinary));
+        if is_virtual(ino.0) {
+            return reply.error(Errno::ENODATA);
+        }
+        let fs = routed!(reply, self.router.readable(ino.0));
+        let (name, patience) = (name.to_owned(), self.patience(&fs, req, Kind::Ordinary));
         let work = async move { fs.getxattr(ino.0, name.as_bytes(), &patience).await };
         self.answer("getxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let ino = self.inodes.to_fs(ino);
-        let (fs, patience, trusted) = (self.fs.clone(), self.patience(req, Kind::Ordinary), caller_uid(req) == 0);
+        if is_virtual(ino.0) {
+            return xattr_reply(reply, Ok(Bytes::new()), size);
+        }
+        let fs = routed!(reply, self.router.readable(ino.0));
+        let (patience, trusted) = (self.patience(&fs, req, Kind::Ordinary), caller_uid(req) == 0);
         let work = async move { fs.listxattr(ino.0, trusted, &patience).await.map(Bytes::from) };
         self.answer("listxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let ino = self.inodes.to_fs(ino);
-        let (fs, name, patience) = (self.fs.clone(), name.to_owned(), self.patience(req, Kind::Ordinary));
+        let fs = routed!(reply, self.router.writable(ino.0));
+        let (name, patience) = (name.to_owned(), self.patience(&fs, req, Kind::Ordinary));
         let work = async move { fs.removexattr(ino.0, name.as_bytes(), &patience).await };
         self.answer("removexattr", reply, work, empty_reply);
     }
@@ -730,9 +795,10 @@ impl Filesystem for KfsFuse {
         reply: ReplyLock,
     ) {
         let ino = self.inodes.to_fs(ino);
+        let fs = routed!(reply, self.router.readable(ino.0));
         let Some(mode) = lock_mode(typ) else { return reply.error(Errno::EINVAL) };
         let call = range_call(lock_owner, pid, LockRange { start, end });
-        let work = self.lock_request(req, ino, fh, call, false).test(mode);
+        let work = self.lock_request(fs, req, ino, fh, call, false).test(mode);
         self.answer("getlk", reply, work, lock_reply);
     }
 
@@ -750,12 +816,13 @@ impl Filesystem for KfsFuse {
         reply: ReplyEmpty,
     ) {
         let ino = self.inodes.to_fs(ino);
+        let fs = routed!(reply, self.router.readable(ino.0));
         let mode = lock_mode(typ);
         if mode.is_none() && typ != libc::F_UNLCK {
             return reply.error(Errno::EINVAL);
         }
         let call = range_call(lock_owner, pid, LockRange { start, end });
-        let work = self.lock_request(req, ino, fh, call, sleep).set(mode, sleep);
+        let work = self.lock_request(fs, req, ino, fh, call, sleep).set(mode, sleep);
         self.answer("setlk", reply, work, empty_reply);
     }
 
@@ -771,8 +838,9 @@ impl Filesystem for KfsFuse {
         reply: ReplyEmpty,
     ) {
         let ino = self.inodes.to_fs(ino);
+        let fs = routed!(reply, self.router.readable(ino.0));
         let call = LockCall { owner: lock_owner.0, kind: Some(LockKind::Flock), pid, range: LockRange::WHOLE };
-        let work = self.lock_request(req, ino, fh, call, sleep).set(lock_mode(typ), sleep);
+        let work = self.lock_request(fs, req, ino, fh, call, sleep).set(lock_mode(typ), sleep);
         self.answer("flock", reply, work, empty_reply);
     }
 
@@ -821,8 +889,9 @@ impl Filesystem for KfsFuse {
         reply: ReplyEmpty,
     ) {
         let ino = self.inodes.to_fs(ino);
+        let fs = routed!(reply, self.router.writable(ino.0));
         let Some(what) = allocate(mode) else { return reply.error(Errno::EOPNOTSUPP) };
-        let (fs, patience, keeps_setid) = (self.fs.clone(), self.patience(req, Kind::Ordinary), keeps(req));
+        let (patience, keeps_setid) = (self.patience(&fs, req, Kind::Ordinary), keeps(req));
         let is_in_group = in_group(req);
         let work = async move {
             fs.disarm_as(ino.0, keeps_setid, is_in_group, &patience).await?;
@@ -832,14 +901,16 @@ impl Filesystem for KfsFuse {
     }
 
     /// The kernel asks for holes and data only.
-    fn lseek(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+    fn lseek(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+        let ino = self.inodes.to_fs(ino);
+        let fs = routed!(reply, self.router.readable(ino.0));
         let what = match whence {
             libc::SEEK_DATA => Seek::Data,
             libc::SEEK_HOLE => Seek::Hole,
             _ => return reply.error(Errno::EINVAL),
         };
         let Ok(offset) = u64::try_from(offset) else { return reply.error(Errno::ENXIO) };
-        let (fs, patience) = (self.fs.clone(), self.patience(req, Kind::Ordinary));
+        let patience = self.patience(&fs, req, Kind::Ordinary);
         let work = async move { fs.seek(fh.0, offset, what, &patience).await };
         self.answer("lseek", reply, work, seek_reply);
     }
@@ -847,7 +918,7 @@ impl Filesystem for KfsFuse {
     fn copy_file_range(
         &self,
         req: &Request,
-        _ino_in: INodeNo,
+        ino_in: INodeNo,
         fh_in: FileHandle,
         offset_in: u64,
         ino_out: INodeNo,
@@ -858,9 +929,10 @@ impl Filesystem for KfsFuse {
         reply: ReplyWrite,
     ) {
         let ino_out = self.inodes.to_fs(ino_out);
+        let fs = routed!(reply, self.router.writable_from(self.inodes.to_fs(ino_in).0, ino_out.0));
         // What the answer can tell.
         let len = len.min(u64::from(u32::MAX));
-        let (fs, patience, keeps_setid) = (self.fs.clone(), self.patience(req, Kind::Ordinary), keeps(req));
+        let (patience, keeps_setid) = (self.patience(&fs, req, Kind::Ordinary), keeps(req));
         let is_in_group = in_group(req);
         let work = async move {
             fs.disarm_as(ino_out.0, keeps_setid, is_in_group, &patience).await?;

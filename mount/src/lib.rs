@@ -17,6 +17,7 @@ mod kafka;
 mod logs;
 mod mounted;
 pub mod program;
+mod shares;
 pub mod sys;
 pub mod tier;
 mod worker;

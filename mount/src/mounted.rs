@@ -9,10 +9,10 @@
 //!   background, and can be asked about it.
 //! * A second signal ends at once; what was not sent stays in the journal, and is said.
 
-use crate::client::Client;
 use crate::fs::{Fs, Unsent};
 use crate::fuse;
 use crate::history::relay;
+use crate::shares::Volumes;
 use crate::sys::attach;
 use crate::sys::control::server::{ControlServer, Controlled, Draining};
 use crate::sys::control::{Hello, Pending, RunDir};
@@ -24,6 +24,7 @@ use crate::sys::signals::{Signals, Stop};
 use crate::sys::users_of::{SCAN_TIMEOUT, users_of};
 use crate::tier::Tier;
 use anyhow::Context;
+use futures_util::future::join_all;
 use serde_json::json;
 use std::ffi::OsStr;
 use std::io;
@@ -45,7 +46,7 @@ const GOODBYE: Duration = Duration::from_secs(5);
 
 /// A mount that serves.
 pub struct Mounted {
-    fs: Fs,
+    volumes: Arc<Volumes>,
     identity: MountIdentity,
     umount_timeout: Duration,
     over: oneshot::Receiver<std::io::Result<()>>,
@@ -61,20 +62,20 @@ pub enum End {
 }
 
 impl Mounted {
-    /// Attaches `fs` to `dir` and serves it. Call it inside the runtime.
+    /// Attaches the root of `volumes` to `dir` and serves it. Call it inside the runtime.
     pub fn start(
-        fs: Fs,
+        volumes: Arc<Volumes>,
         source: &OsStr,
         dir: &Path,
         options: &MountOptions,
         umount_timeout: Duration,
         guardian: &mut Guardian,
     ) -> anyhow::Result<Mounted> {
-        Mounted::start_with(fs, source, dir, options, &ExtraOptions::default(), umount_timeout, guardian)
+        Mounted::start_with(volumes, source, dir, options, &ExtraOptions::default(), umount_timeout, guardian)
     }
 
     pub(crate) fn start_with(
-        fs: Fs,
+        volumes: Arc<Volumes>,
         source: &OsStr,
         dir: &Path,
         options: &MountOptions,
@@ -83,9 +84,9 @@ impl Mounted {
         guardian: &mut Guardian,
     ) -> anyhow::Result<Mounted> {
         if extra.offline_reads {
-            fs.enable_offline_reads();
+            volumes.root().enable_offline_reads();
         }
-        fs.ask_statfs_ahead();
+        volumes.root().ask_statfs_ahead();
         let attached = attach::attach_with(source, dir, options, &extra.labels)?;
         let identity = attached.identity.clone();
         let undo = |error: anyhow::Error| {
@@ -94,8 +95,9 @@ impl Mounted {
             error
         };
         guardian.watch(&identity).context("cannot supervise the mount").map_err(undo)?;
-        let serving =
-            fuse::serve_with(fs.clone(), attached, extra.compat32).context("cannot serve the mount").map_err(undo)?;
+        let serving = fuse::serve_with(volumes.clone(), attached, extra.compat32)
+            .context("cannot serve the mount")
+            .map_err(undo)?;
         if let Err(error) = attach::set_read_ahead(&identity) {
             // Plain users may not; the mount's own read-ahead carries them.
             tracing::debug!("{error}");
@@ -106,7 +108,7 @@ impl Mounted {
             .spawn(move || drop(ended.send(serving.join())))
             .context("cannot start a thread")
             .map_err(undo)?;
-        let mounted = Mounted { fs, identity: identity.clone(), umount_timeout, over };
+        let mounted = Mounted { volumes, identity: identity.clone(), umount_timeout, over };
         mounted.answer_control(source, options, joining);
         Ok(mounted)
     }
@@ -119,7 +121,8 @@ impl Mounted {
         let bound = RunDir::mine().map_err(anyhow::Error::from);
         match bound.and_then(|dir| ControlServer::bind(&dir, hello).map_err(anyhow::Error::from)) {
             Ok(server) => {
-                let controlled = Arc::new(Control { fs: self.fs.clone(), identity: self.identity.clone(), serving });
+                let controlled =
+                    Arc::new(Control { volumes: self.volumes.clone(), identity: self.identity.clone(), serving });
                 tokio::spawn(server.serve(controlled));
             }
             Err(error) => tracing::warn!("{error:#}; `kfs status` will not find this mount"),
@@ -167,11 +170,14 @@ impl Mounted {
         }
         // Whatever was written until the very end.
         let left = tokio::select! {
-            left = self.drain_unmounted(limit) => left,
+            _ = self.drain_unmounted(limit) => {
+                self.volumes.save_refused().await;
+                self.volumes.unsent()
+            }
             () = at_once(signals) => self.left().await,
         };
         if left.is_empty() {
-            self.fs.client().clone().close().await;
+            self.volumes.close().await;
             return End::Drained;
         }
         End::Left(left)
@@ -179,11 +185,11 @@ impl Mounted {
 
     /// umount(2) does not wait for a FUSE daemon, so a slow drain after it is announced in the log.
     async fn drain_unmounted(&self, limit: Duration) -> Vec<Unsent> {
-        let mut draining = std::pin::pin!(drain(&self.fs, limit));
+        let mut draining = std::pin::pin!(drain(&self.volumes, limit));
         if let Ok(left) = tokio::time::timeout(LAST_WORD, &mut draining).await {
             return left;
         }
-        let unsent = self.fs.unsent();
+        let unsent = self.volumes.unsent();
         let Some(Unsent { what, .. }) = unsent.first() else { return draining.await };
         tracing::warn!(
             "unmounted with unsent changes, such as: {what}; sending continues in the background for up to {} s; keep \
@@ -202,7 +208,7 @@ impl Mounted {
         if let Err(error) = detach(&self.identity, How::Lazy) {
             tracing::error!("{error}");
         }
-        self.fs.client().clone().close().await;
+        self.volumes.close().await;
     }
 
     /// Drains and detaches. `false` when it was told to end at once instead.
@@ -211,8 +217,8 @@ impl Mounted {
         say(&format!("stopping: sending pending changes in {dir} (press Ctrl-C again to exit immediately)"));
         tokio::select! {
             // Whoever stops a service kills it, and its guardian, soon after.
-            left = tokio::time::timeout(self.umount_timeout, drain(&self.fs, self.umount_timeout)) => {
-                for unsent in left.unwrap_or_else(|_| self.fs.unsent()) {
+            left = tokio::time::timeout(self.umount_timeout, drain(&self.volumes, self.umount_timeout)) => {
+                for unsent in left.unwrap_or_else(|_| self.volumes.unsent()) {
                     say(&format!("not sent within {} s: {}", self.umount_timeout.as_secs(), unsent.what));
                 }
             }
@@ -259,7 +265,7 @@ impl Mounted {
     }
 
     async fn left(&self) -> Vec<Unsent> {
-        drain(&self.fs, Duration::ZERO).await
+        drain(&self.volumes, Duration::ZERO).await
     }
 }
 
@@ -285,27 +291,36 @@ async fn at_once(signals: &mut Signals) {
 }
 
 /// Sends everything that is held, within `limit`. Gives what is left.
-async fn drain(fs: &Fs, limit: Duration) -> Vec<Unsent> {
+async fn drain(volumes: &Volumes, limit: Duration) -> Vec<Unsent> {
+    join_all(volumes.all().iter().map(|fs| drain_one(fs, limit))).await;
+    volumes.unsent()
+}
+
+async fn drain_one(fs: &Fs, limit: Duration) {
     let begun = Instant::now();
     if let Err(error) = fs.sync_all(limit).await {
         tracing::debug!("{error}");
     }
     fs.client().drain(limit.saturating_sub(begun.elapsed())).await;
-    fs.unsent()
 }
 
 /// What the control socket tells and does.
 struct Control {
-    fs: Fs,
+    volumes: Arc<Volumes>,
     identity: MountIdentity,
     /// Ends when the kernel has let go of the filesystem.
     serving: JoinHandle<()>,
 }
 
 impl Control {
-    fn pending(fs: &Fs, client: &Client) -> Pending {
-        let status = client.status();
-        Pending { changes: status.unanswered as u64, bytes: fs.dirty_bytes() as u64 + status.upload_bytes }
+    fn pending(volumes: &Volumes) -> Pending {
+        let mut pending = Pending::default();
+        for fs in volumes.all() {
+            let status = fs.client().status();
+            pending.changes += status.unanswered as u64;
+            pending.bytes += fs.dirty_bytes() as u64 + status.upload_bytes;
+        }
+        pending
     }
 }
 
@@ -315,37 +330,37 @@ impl Controlled for Control {
     }
 
     fn status(&self) -> serde_json::Value {
-        let client = self.fs.client().status();
+        let client = self.volumes.root().client().status();
         let users: Vec<String> = users_of(&self.identity).iter().map(ToString::to_string).collect();
-        let tier = self.fs.tier().map(Tier::status);
-        let (dirty_bytes, unsent) = (self.fs.dirty_bytes(), self.fs.unsent());
-        let conflicts =
-            crate::program::journal_dir().map(|dir| crate::client::conflicts::status(self.fs.client(), &dir));
+        let tier = self.volumes.root().tier().map(Tier::status);
+        let (dirty_bytes, unsent) =
+            (self.volumes.all().iter().map(Fs::dirty_bytes).sum::<usize>(), self.volumes.unsent());
+        let conflicts = crate::program::journal_dir()
+            .map(|dir| crate::client::conflicts::status(self.volumes.home(), &self.volumes.shares(), &dir));
         json!({ "client": client, "dirty_bytes": dirty_bytes, "unsent": unsent, "tier": tier, "used_by": users,
-            "kafka": crate::kafka::status(), "conflicts": conflicts, "offline_reads": self.fs.has_offline_reads(),
-            "serving_stale": self.fs.serves_stale(), "login_refused": self.fs.client().is_login_refused() })
+            "shares": self.volumes.status(), "kafka": crate::kafka::status(), "conflicts": conflicts, "offline_reads": self.volumes.root().has_offline_reads(),
+            "serving_stale": self.volumes.root().serves_stale(), "login_refused": self.volumes.root().client().is_login_refused() })
     }
 
     fn relay(&self, stream: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        Box::pin(relay::serve(self.fs.clone(), stream))
+        Box::pin(relay::serve(self.volumes.clone(), stream))
     }
 
     fn drain(&self, progress: mpsc::Sender<Pending>) -> Draining {
-        let fs = self.fs.clone();
+        let volumes = self.volumes.clone();
         Box::pin(async move {
-            let client = fs.client().clone();
             let tell = async {
                 loop {
                     tokio::time::sleep(PROGRESS_EVERY).await;
                     // A listener that is slow misses a line.
-                    let _ = progress.try_send(Control::pending(&fs, &client));
+                    let _ = progress.try_send(Control::pending(&volumes));
                 }
             };
             tokio::select! {
                 // The one who asked decides how long to wait, and hangs up.
-                left = drain(&fs, Duration::from_secs(24 * 3600)) => match left.as_slice() {
+                left = drain(&volumes, Duration::from_secs(24 * 3600)) => match left.as_slice() {
                     [] => Ok(Pending::default()),
-                    _ => Ok(Control::pending(&fs, &client)),
+                    _ => Ok(Control::pending(&volumes)),
                 },
                 () = tell => unreachable!("the loop never ends"),
             }

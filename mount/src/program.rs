@@ -14,6 +14,7 @@ use crate::heir::{send_first, send_what_others_left};
 use crate::history::session::Session;
 use crate::history::when::{Moment, describe};
 use crate::mounted::{End, Mounted};
+use crate::shares::{self, Volumes};
 use crate::sys::attach;
 use crate::sys::control::waiting::{Note, Waits};
 use crate::sys::daemon::{Readiness, Side, daemonize};
@@ -385,10 +386,11 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
                 _ = signals.next() => anyhow::bail!("interrupted"),
             };
             if let Err(error) = prepared.is_wanted() {
-                fs.client().clone().close().await;
+                shares::close(fs.client()).await;
                 return Err(error);
             }
-            let client = fs.client().clone();
+            let client = fs.client().home().clone();
+            let volumes = Volumes::start(fs, prepared.heir().journal).await;
             let (source, dir) = (&prepared.source.text, &prepared.dir);
             let mut options = call.options.clone();
             if has_waited && !options.nonempty {
@@ -401,7 +403,8 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
                     );
                 }
             }
-            let mounted = Mounted::start_with(fs, source, dir, &options, &call.extra, umount_timeout, &mut guardian)?;
+            let mounted =
+                Mounted::start_with(volumes, source, dir, &options, &call.extra, umount_timeout, &mut guardian)?;
             tokio::spawn(send_what_others_left(client, prepared.heir()));
             Ok((mounted, signals))
         };
@@ -507,10 +510,18 @@ async fn open(prepared: &Prepared, options: &MountOptions, extra: &ExtraOptions)
         client.close().await;
         return Err(error);
     }
+    let unmountable = || format!("cannot mount {} of the remote tree", source.path.display());
+    let (client, path) = match shares::enter(&client, Path::new(&source.path), prepared.heir().journal.as_ref()).await {
+        Ok(entered) => entered,
+        Err(error) => {
+            client.close().await;
+            return Err(error).with_context(unmountable);
+        }
+    };
     if let Some(at) = &prepared.at
         && let Err(error) = pin(&client, at).await
     {
-        client.close().await;
+        shares::close(&client).await;
         return Err(error);
     }
     let mut owners = owners(options, client.owner_ids());
@@ -525,14 +536,16 @@ async fn open(prepared: &Prepared, options: &MountOptions, extra: &ExtraOptions)
         tier: tier_config(config).map(|tier| Tier::start(&tier)).transpose()?.map(Arc::new),
         ..FsConfig::new(owners)
     };
+    let fs_config =
+        if client.namespace().is_share() { shares::share_config(&fs_config, client.role()) } else { fs_config };
     // `hard` is for a mount that is there: whoever mounts is told in time.
     let patience = client.patience().bounded(client.timeout());
-    let opened = Fs::open_root(client.clone(), fs_config, Path::new(&source.path), &patience).await;
+    let opened = Fs::open_root(client.clone(), fs_config, &path, &patience).await;
     match opened {
         Ok(fs) => Ok(fs),
         Err(error) => {
-            client.close().await;
-            Err(error).with_context(|| format!("cannot mount {} of the remote tree", source.path.display()))
+            shares::close(&client).await;
+            Err(error).with_context(unmountable)
         }
     }
 }

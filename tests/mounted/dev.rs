@@ -92,6 +92,17 @@ fn snapshots_need_no_flags_and_survive_a_restart() {
 }
 
 #[test]
+fn the_printed_commands_share_a_folder_with_the_second_user() {
+    let dev = Dev::new();
+    let (process, printed) = dev.start();
+    let commands = printed.lines().skip_while(|line| !line.starts_with("Share")).filter(|line| line.starts_with("  "));
+    let script =
+        format!("export HOME=$1 XDG_STATE_HOME=$1 XDG_RUNTIME_DIR=$1/runtime\n{}", Vec::from_iter(commands).join("\n"));
+    assert!(sh(dev.scratch.path(), &script, &[dev.scratch.path()]).unwrap().ends_with("\nhello\n"));
+    dev.end(process, libc::SIGTERM);
+}
+
+#[test]
 fn everything_works_in_one_command_and_stays_for_the_next_time() {
     let dev = Dev::new();
     let source = dev.scratch.join("source");

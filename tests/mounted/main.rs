@@ -40,6 +40,7 @@ mod refusals;
 mod rights;
 mod secured;
 mod servers;
+mod shares;
 mod suites;
 mod sync;
 mod takeover;

@@ -8,13 +8,14 @@ mod restore;
 mod undelete;
 mod versions;
 
+pub(super) use locate::Target;
+
 use super::list::{self, LsArgs, StatArgs};
 use super::transfer::{self, TransferArgs};
 use super::tree::Tree;
 use super::with_remote;
 use crate::connect::Access;
 use crate::history::when::{self, Moment};
-use locate::Target;
 use std::ffi::OsString;
 use std::slice::from_mut;
 
@@ -96,15 +97,15 @@ pub(super) fn ls(WithAt { mut args, at }: WithAt<LsArgs>) -> anyhow::Result<()> 
         return with_remote(args.access.clone(), async |remote| list::ls(remote, &args).await);
     }
     let target = Target::locate(&args.access, from_mut(args.path.get_or_insert_with(|| ".".into())))?;
-    target.run(async |tree| match &at {
-        Some(at) => list::ls(&past(tree, at).await?, &args).await,
-        None => versions::print_deleted(tree, &args).await,
-    })
+    match &at {
+        Some(at) => in_past(target, at, async |tree| list::ls(tree, &args).await),
+        None => target.run(async |tree| versions::print_deleted(tree, &args).await),
+    }
 }
 
 pub(super) fn stat(WithAt { mut args, at }: WithAt<StatArgs>) -> anyhow::Result<()> {
     let Some(at) = at else { return with_remote(args.access.clone(), async |remote| list::stat(remote, &args).await) };
-    Target::locate(&args.access, &mut args.paths)?.run(async |tree| list::stat(&past(tree, &at).await?, &args).await)
+    in_past(Target::locate(&args.access, &mut args.paths)?, &at, async |tree| list::stat(tree, &args).await)
 }
 
 pub(super) fn get(WithAt { mut args, at }: WithAt<TransferArgs>) -> anyhow::Result<()> {
@@ -113,7 +114,24 @@ pub(super) fn get(WithAt { mut args, at }: WithAt<TransferArgs>) -> anyhow::Resu
     };
     let sources = args.paths.len().saturating_sub(1);
     let target = Target::locate(&args.access, &mut args.paths[..sources])?;
-    target.run(async |tree| transfer::get(&past(tree, &at).await?, &args).await)
+    in_past(target, &at, async |tree| transfer::get(tree, &args).await)
+}
+
+/// Runs `work` on the tree at WHEN.
+fn in_past(target: Target, at: &Moment, work: impl AsyncFnOnce(&Tree) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let paths = target.paths.clone();
+    target.at_home().run(async |home| {
+        let entered = home.enter_all(&paths).await?;
+        let tree = match past(&entered, at).await {
+            // The time may be from before the folder was shared.
+            Err(error) if entered.root != home.root => match past(home, at).await {
+                Ok(tree) if tree.find(&paths[0]).await?.is_some() => tree,
+                _ => return Err(error),
+            },
+            tree => tree?,
+        };
+        work(&tree).await
+    })
 }
 
 /// The tree at WHEN. Reports the mark, because a time can round down.

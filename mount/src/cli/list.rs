@@ -1,11 +1,12 @@
 //! `kfs ls`, `stat` and `du`: views, printed for people or, with `--json`, for programs.
 
-use super::remote::RemoteError;
+use super::remote::{RemoteError, names};
 use super::tree::Tree;
 use crate::connect::Access;
+use crate::shares::path::Place;
 use base64::prelude::{BASE64_STANDARD, Engine};
-use proto::message::{Attr, FileKind, Owner};
-use proto::{Time, outln};
+use proto::message::{Attr, FileKind, Listed, Owner};
+use proto::{Ino, Time, outln};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -60,7 +61,6 @@ pub(super) struct DuArgs {
 }
 
 pub(super) async fn ls(remote: &Tree, args: &LsArgs) -> anyhow::Result<()> {
-    let attr = remote.resolve(args.path()).await?;
     let show = |name: &[u8], attr: &Attr| {
         let printed = if args.json {
             outln!("{}", to_json(name, attr))
@@ -71,12 +71,26 @@ pub(super) async fn ls(remote: &Tree, args: &LsArgs) -> anyhow::Result<()> {
         };
         printed.map_err(anyhow::Error::from)
     };
+    let names = names(args.path())?;
+    let remote = match remote.place(args.path(), &names).await? {
+        Place::Directory(entries) => {
+            let attr = virtual_dir(remote.resolve(OsStr::new("/")).await?);
+            return entries.iter().try_for_each(|name| show(name, &attr));
+        }
+        place => remote.enter_place(args.path(), place).await?,
+    };
+    let attr = remote.resolve(args.path()).await?;
     if attr.kind != FileKind::Dir {
         return show(args.path().as_bytes(), &attr);
     }
     // Sorted where that is cheap; a directory too large to hold is shown as it comes.
     const SORTED_ENTRIES: usize = 100_000;
     let mut held = Vec::new();
+    if names.is_empty()
+        && let Some(name) = remote.shares_entry().await?
+    {
+        held.push(Listed { name, attr: virtual_dir(attr.clone()), target: None });
+    }
     let mut streaming = false;
     remote
         .each_entry(attr.ino, |entry| {
@@ -95,6 +109,11 @@ pub(super) async fn ls(remote: &Tree, args: &LsArgs) -> anyhow::Result<()> {
     held.iter().try_for_each(|entry| show(entry.name.as_bytes(), &entry.attr))
 }
 
+/// The attributes shown for `/Shared` and the entries that lead to a share.
+fn virtual_dir(root: Attr) -> Attr {
+    Attr { ino: Ino(0), mode: 0o755, nlink: 1, ..root }
+}
+
 /// What the shell's VIEW shows.
 pub(super) async fn print(remote: &Tree, path: &OsStr, long: bool) -> anyhow::Result<()> {
     let args = LsArgs { access: Access::default(), long, json: false, deleted: false, path: Some(path.to_owned()) };
@@ -103,7 +122,7 @@ pub(super) async fn print(remote: &Tree, path: &OsStr, long: bool) -> anyhow::Re
 
 pub(super) async fn stat(remote: &Tree, args: &StatArgs) -> anyhow::Result<()> {
     for path in &args.paths {
-        let attr = remote.resolve(path).await?;
+        let attr = remote.enter(path).await?.resolve(path).await?;
         if args.json {
             outln!("{}", to_json(path.as_bytes(), &attr))?;
             continue;
@@ -121,6 +140,7 @@ pub(super) async fn stat(remote: &Tree, args: &StatArgs) -> anyhow::Result<()> {
 }
 
 pub(super) async fn du(remote: &Tree, args: &DuArgs) -> anyhow::Result<()> {
+    let remote = remote.enter(&args.path).await?;
     let top = remote.resolve(&args.path).await?;
     let (mut bytes, mut files, mut dirs) = (0_u64, 0_u64, 0_u64);
     // Only directories still to be walked are held, and inodes with several names, each of which counts once.

@@ -7,9 +7,11 @@ mod versions;
 
 use super::list::{civil, printable};
 use super::remote::Remote;
-use crate::client::{ContentKeys, Links, SetAside, describe, set_aside};
+use crate::client::keyring::Keyring;
+use crate::client::{ContentKeys, JournalConfig, Links, SetAside, describe, set_aside};
 use crate::connect::Access;
 use crate::program::journal_dir;
+use crate::shares::journals::settle;
 use anyhow::Context;
 use proto::chunk::ValuePurpose;
 use proto::message::{FileKind, NewInode, Op, Upload};
@@ -50,14 +52,25 @@ impl Change {
 
 pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Result<()> {
     let journals = journal_dir().context("cannot locate the journals; set XDG_STATE_HOME or HOME")?;
+    let shares = remote.client.shares().await?;
+    for share in shares.iter().filter(|share| share.role.is_none()) {
+        if let Err(error) = settle(&remote.client, share, &JournalConfig::new(journals.clone(), 0)).await {
+            proto::errln!("kfs: {error}");
+        }
+    }
     let paths = set_aside(&journals).with_context(|| format!("cannot list {}", journals.display()))?;
-    let keys = remote.client.keys();
+    let keyring = Keyring::new(&remote.client, &shares);
     let (mut changes, mut sealed, mut failed) = (BTreeMap::new(), 0, 0);
     for path in paths {
-        match SetAside::open(&path, keys) {
-            Ok(Some(aside)) => {
+        match keyring.open(&path) {
+            Ok(Some((aside, origin))) => {
                 let (op, time, links) = (aside.op().clone(), aside.time(), aside.links().clone());
-                changes.insert(aside.order(), Change { path, op, time, links });
+                let namespace = origin.share.map(|share| share.namespace);
+                changes
+                    .entry(namespace)
+                    .or_insert((origin, BTreeMap::new()))
+                    .1
+                    .insert(aside.order(), Change { path, op, time, links });
             }
             Ok(None) => sealed += 1,
             Err(error) => {
@@ -78,19 +91,32 @@ pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Resu
         }
         return Ok(());
     }
-    // In the order in which they were made.
-    let mut changes: Vec<Change> = changes.into_values().collect();
-    if let Err(error) = paths::complete(&remote.client, &mut changes).await {
-        proto::errln!("kfs: cannot ask the server for missing paths ({error}); using inode numbers instead");
-    }
-    match &args.to {
-        Some(to) => failed += write(to, keys, &changes)?,
-        None => {
-            for Change { path, op, time, links } in &changes {
-                outln!("{}  {}, in {}", civil(*time), describe(op, |ino| links.path(ino)), path.display())?;
-            }
-            outln!("run `kfs recover DIR` to write the saved content to DIR")?;
+    for (origin, changes) in changes.into_values() {
+        let dir = origin.dir();
+        // In the order in which they were made.
+        let mut changes: Vec<Change> = changes.into_values().collect();
+        if origin.share.is_none()
+            && let Err(error) = paths::complete(&remote.client, &mut changes).await
+        {
+            proto::errln!("kfs: cannot ask the server for missing paths ({error}); using inode numbers instead");
         }
+        match &args.to {
+            Some(to) => failed += write(&to.join(&dir), origin.keys, &changes)?,
+            None => {
+                for Change { path, op, time, links } in &changes {
+                    outln!(
+                        "{}  {}, in {}",
+                        civil(*time),
+                        describe(op, |ino| Some(dir.join(links.path(ino)?))),
+                        path.display()
+                    )?;
+                }
+            }
+        }
+    }
+    match args.to {
+        Some(_) => say(format_args!("the saved conflicts are kept until you delete them"))?,
+        None => outln!("run `kfs recover DIR` to write the saved content to DIR")?,
     }
     anyhow::ensure!(failed == 0, "{failed} items could not be recovered");
     Ok(())
@@ -155,7 +181,6 @@ fn write(to: &Path, keys: &ContentKeys, changes: &[Change]) -> anyhow::Result<us
             tell(ino, written, version.remark())?;
         }
     }
-    say(format_args!("the saved conflicts are kept until you delete them"))?;
     Ok(missing)
 }
 

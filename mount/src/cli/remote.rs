@@ -1,6 +1,6 @@
 //! The remote tree as the command line sees it: paths, walked from the root of
-//! the namespace over the client library. Symlinks are shown, never followed:
-//! their targets mean something only inside a mount.
+//! the namespace over the client library. Only links to shares are followed:
+//! other targets mean something only inside a mount.
 
 use super::list::printable;
 use super::transfer::upload::Uploader;
@@ -10,8 +10,10 @@ use crate::history::session::{Session, SessionError};
 use bytes::Bytes;
 use proto::message::{Attr, Delete, FileKind, Op, Refusal, RenameHow, Upload, View};
 use proto::{Ino, Name};
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// What goes wrong with a remote path.
 #[derive(Debug, thiserror::Error)]
@@ -34,6 +36,10 @@ pub(crate) enum RemoteError {
     Failed { path: String, why: SessionError },
     #[error("{path}: this version has expired or is incomplete; `kfs history` shows the available range")]
     Expired { path: String },
+    #[error("{path}: not inside a share; `kfs shares` lists them")]
+    OutsideShares { path: String },
+    #[error("{path}: cannot be moved into or out of a share; use `kfs get` and `kfs put`, or mv in a mount")]
+    CrossShare { path: String },
     #[error(transparent)]
     Connect(#[from] ConnectError),
 }
@@ -58,6 +64,8 @@ pub(crate) struct Remote {
     pub(super) client: Client,
     tree: Tree,
     pub(super) uploader: Uploader,
+    /// By [`Tree::entrance`].
+    entered: Mutex<BTreeMap<(Ino, usize), Arc<Remote>>>,
 }
 
 impl std::ops::Deref for Remote {
@@ -72,18 +80,41 @@ impl Remote {
     pub async fn connect(config: ClientConfig) -> Result<Remote, RemoteError> {
         let client = Client::connect(config).await.map_err(crate::kafka::root_cause)?;
         let tree = Tree::live(Session::Direct(client.clone()), client.root());
-        Ok(Remote { uploader: Uploader::new(client.clone()), client, tree })
+        Ok(Remote::new(client, tree))
+    }
+
+    fn new(client: Client, tree: Tree) -> Remote {
+        Remote { uploader: Uploader::new(client.clone()), client, tree, entered: Mutex::default() }
+    }
+
+    /// See [`Tree::enter`]. The result is closed with `self`.
+    pub async fn enter(&self, path: &OsStr) -> Result<Arc<Remote>, RemoteError> {
+        Ok(self.of_tree(self.tree.enter(path).await?))
+    }
+
+    pub async fn enter_parent(&self, path: &OsStr) -> Result<Arc<Remote>, RemoteError> {
+        Ok(self.of_tree(self.tree.enter_parent(path).await?))
+    }
+
+    fn of_tree(&self, tree: Tree) -> Arc<Remote> {
+        let Session::Direct(client) = tree.session.clone() else { unreachable!("a login opens its shares itself") };
+        let mut entered = self.entered.lock().unwrap_or_else(PoisonError::into_inner);
+        entered.entry(tree.entrance()).or_insert_with(|| Arc::new(Remote::new(client, tree))).clone()
     }
 
     /// Takes back what was broken off, and logs out, so that nothing of the session stays behind.
     pub async fn close(self) {
         self.uploader.clean_up().await;
+        for entered in self.entered.into_inner().unwrap_or_else(PoisonError::into_inner).into_values() {
+            entered.uploader.clean_up().await;
+        }
+        self.tree.close_shares().await;
         self.client.close().await;
     }
 
     /// The directory that the path's last name stands in, and that name.
     pub(super) async fn parent(&self, path: &OsStr) -> Result<(Ino, Name), RemoteError> {
-        let mut names = names(path)?;
+        let mut names = self.names(path)?;
         let Some(last) = names.pop() else {
             return Err(RemoteError::BadName { path: printable(path.as_bytes()), reason: "it is the root" });
         };
@@ -113,7 +144,7 @@ impl Remote {
             return self.create(path, place, FileKind::Dir, mode, None).await.map(|_| ());
         }
         let mut dir = self.client.root();
-        let names = names(path)?;
+        let names = self.names(path)?;
         let last = names.len().saturating_sub(1);
         for (number, name) in names.into_iter().enumerate() {
             let place = (dir, name.clone());
@@ -134,25 +165,29 @@ impl Remote {
 
     /// The path as the change feed spells it.
     pub(super) fn feed_path(&self, path: &OsStr) -> Result<Bytes, RemoteError> {
-        Ok(Vec::from_iter(names(path)?.iter().map(Name::as_bytes)).join(&b'/').into())
+        Ok(Vec::from_iter(self.names(path)?.iter().map(Name::as_bytes)).join(&b'/').into())
     }
 
     /// `mv`: into a directory if the new name is one.
     pub async fn rename(&self, from: &OsStr, to: &OsStr) -> Result<(), RemoteError> {
-        let (from_dir, from_name) = self.parent(from).await?;
-        let (to_dir, to_name) = match self.resolve(to).await {
+        let (source, target) = tokio::try_join!(self.enter_parent(from), self.enter(to))?;
+        if source.root != target.root {
+            return Err(RemoteError::CrossShare { path: printable(from.as_bytes()) });
+        }
+        let (from_dir, from_name) = source.parent(from).await?;
+        let (to_dir, to_name) = match target.resolve(to).await {
             Ok(attr) if attr.kind == FileKind::Dir => (attr.ino, from_name.clone()),
             Ok(_) | Err(RemoteError::NotFound { .. })
-                if means_directory(to) && self.resolve(from).await?.kind != FileKind::Dir =>
+                if means_directory(to) && source.resolve(from).await?.kind != FileKind::Dir =>
             {
                 return Err(no_directory(to));
             }
-            Ok(_) | Err(RemoteError::NotFound { .. }) => self.parent(to).await?,
+            Ok(_) | Err(RemoteError::NotFound { .. }) => target.parent(to).await?,
             Err(error) => return Err(error),
         };
         let how = RenameHow::Replace;
         let rename = Upload::Rename { from_dir, from: from_name, to_dir, to: to_name, how };
-        match self.call(from, Op::Upload(rename)).await {
+        match source.call(from, Op::Upload(rename)).await {
             Err(RemoteError::Refused { path, refusal: Refusal::Invalid }) => Err(RemoteError::IntoItself { path }),
             // What is wrong is at the other end.
             Err(RemoteError::Refused { refusal: refusal @ (Refusal::NotDirectory | Refusal::NotEmpty), .. }) => {

@@ -72,25 +72,26 @@ async fn execute(remote: &Remote, line: Line) -> anyhow::Result<()> {
         Line::Upload { file, name } => {
             let file = Path::new(&file);
             anyhow::ensure!(file.exists(), "UPLOAD: there is no local file {}", file.display());
-            transfer::put_one(remote, file, &name, true).await?;
+            transfer::put_one(&*remote.enter(&name).await?, file, &name, true).await?;
             outln!("uploaded {} as {}", file.display(), name.display())?;
             Ok(())
         }
         Line::Download { name, file } => {
+            let remote = &remote_file("DOWNLOAD", remote.enter(&name).await)?;
             remote_file("DOWNLOAD", remote.resolve(&name).await)?;
             transfer::get_one(remote, &name, &transfer::followed(Path::new(&file)), true).await?;
             outln!("downloaded {} to {}", name.display(), file.display())?;
             Ok(())
         }
         Line::Delete { name } => {
+            let remote = remote_file("DELETE", remote.enter_parent(&name).await)?;
             remote_file("DELETE", remote.resolve(&name).await)?;
             remote.remove(&name, false).await?;
             outln!("deleted {}", name.display())?;
             Ok(())
         }
         Line::View { name } => {
-            remote_file("VIEW", remote.resolve(&name).await)?;
-            list::print(remote, &name, true).await
+            list::print(remote, &name, true).await.or_else(|error| remote_file("VIEW", Err(error.downcast()?)))
         }
     }
 }

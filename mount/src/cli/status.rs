@@ -113,6 +113,8 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
     }
     let client = &status["client"];
     let number = |value: &Value| value.as_u64().unwrap_or(0);
+    let shares = || status["shares"].as_array().into_iter().flatten();
+    let total = |key: &str| number(&client[key]) + shares().map(|share| number(&share["client"][key])).sum::<u64>();
     let seconds = |value: &Value| number(value) as f64 / 1000.0;
     let mut lines = vec![format!("{} on {} (pid {})", hello.source, mountpoint, hello.pid)];
     if place.is_none() {
@@ -121,12 +123,12 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
     lines.push(connection_line(&status));
     lines.push(format!(
         "  pending: {} requests{}, {} of written content",
-        number(&client["unanswered"]),
+        total("unanswered"),
         match &client["oldest_unanswered_ms"] {
             Value::Null => String::new(),
             age => format!(" (the oldest for {:.1} s)", seconds(age)),
         },
-        indicatif::BinaryBytes(number(&status["dirty_bytes"]) + number(&client["upload_bytes"])),
+        indicatif::BinaryBytes(number(&status["dirty_bytes"]) + total("upload_bytes")),
     ));
     for unsent in status["unsent"].as_array().into_iter().flatten() {
         lines.push(format!("    {}", unsent["what"].as_str().unwrap_or("?")));
@@ -163,6 +165,14 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
     if let trouble @ Value::Object(_) = &client["last_trouble"] {
         let ago = indicatif::HumanDuration(Duration::from_millis(number(&trouble["ago_ms"])));
         lines.push(format!("  last error, {ago} ago: {}", trouble["what"].as_str().unwrap_or("?")));
+    }
+    for share in shares() {
+        let [path, access] = ["path", "access"].map(|key| super::transfer::shown(share[key].as_str().unwrap_or("?")));
+        let state = if share["client"]["offline_ms"].is_null() { "online" } else { "OFFLINE" };
+        lines.push(format!(
+            "  share {path} ({access}): {state}, {} pending requests",
+            number(&share["client"]["unanswered"])
+        ));
     }
     lines.extend(crate::kafka::status_lines(&status["kafka"]));
     for user in status["used_by"].as_array().into_iter().flatten().filter_map(Value::as_str) {

@@ -106,9 +106,11 @@ pub(super) fn run(args: &SyncArgs) -> Result<()> {
             remote = connect(login, &monitor, is_paired && args.keeps_running()) => remote?,
             _ = signals.next() => return interrupted(args),
         };
-        let mut syncer = None;
+        let (entered, mut syncer) = (std::cell::OnceCell::new(), None);
         let work = async {
-            let syncer = syncer.insert(prepare(args, &dir, &pairing, &remote, &mut folder, &monitor).await?);
+            let remote = remote.enter(&pairing.remote).await?;
+            let remote = entered.get_or_init(|| remote);
+            let syncer = syncer.insert(prepare(args, &dir, &pairing, remote, &mut folder, &monitor).await?);
             if args.dry_run { syncer.print_plan().await } else { syncer.run().await }
         };
         let result = tokio::select! {

@@ -1,10 +1,13 @@
 //! Reads the remote tree by path, as it is now or as it was at a mark.
 
+mod shares;
+
 use super::list::printable;
-use super::remote::{RemoteError, names, wrong};
+use super::remote::{RemoteError, wrong};
 use crate::history::session::{Session, SessionError};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use proto::chunk::SealedValue;
 use proto::message::{Attr, Extension, Listed, Listing, Mark, Op, Outcome, Refusal, StoredExtent, Upload, View};
 use proto::{Ino, Name};
 use std::collections::BTreeMap;
@@ -23,19 +26,22 @@ pub(crate) struct Tree {
     pub session: Session,
     pub root: Ino,
     mark: Option<Mark>,
+    /// How many names of a path lead to `root`.
+    depth: usize,
+    shares: shares::ShareSessions,
 }
 
 pub(crate) struct ExtentPage {
     pub attr: Attr,
     pub extents: Vec<StoredExtent>,
-    payload: Bytes,
+    pub payload: Bytes,
     /// The offset of the next page.
     pub next: Option<u64>,
 }
 
 impl Tree {
     pub fn live(session: Session, root: Ino) -> Tree {
-        Tree { session, root, mark: None }
+        Tree { session, root, mark: None, depth: 0, shares: Default::default() }
     }
 
     pub fn at(&self, mark: Mark) -> Tree {
@@ -56,7 +62,7 @@ impl Tree {
 
     /// What the path names.
     pub async fn resolve(&self, path: &OsStr) -> Result<Attr, RemoteError> {
-        let names = names(path)?;
+        let names = self.names(path)?;
         let mut attr = self.entry(path, Op::View(View::Getattr { ino: self.root })).await?;
         for name in names {
             attr = self.entry(path, Op::View(View::Lookup { dir: attr.ino, name })).await?;
@@ -107,6 +113,16 @@ impl Tree {
         let path = OsStr::new("(symlink)");
         match self.call(path, Op::View(View::Readlink { ino })).await? {
             Outcome::Link(target) => self.session.decrypt_link(target).await.map_err(RemoteError::call(path)),
+            _ => Err(wrong(path)),
+        }
+    }
+
+    pub async fn xattrs(&self, path: &OsStr, attr: &Attr) -> Result<BTreeMap<Vec<u8>, SealedValue>, RemoteError> {
+        if !attr.has_xattrs {
+            return Ok(BTreeMap::new());
+        }
+        match self.call(path, Op::View(View::Xattrs { ino: attr.ino })).await? {
+            Outcome::Xattrs(all) => Ok(all.into_iter().map(|(name, value)| (name.into_vec(), value)).collect()),
             _ => Err(wrong(path)),
         }
     }

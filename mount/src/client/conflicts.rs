@@ -1,6 +1,8 @@
 //! Lists a user's saved conflicts for `kfs status`. The mount does this, because the command has no keys.
 
-use crate::client::{Client, SetAside, describe, set_aside};
+use super::keyring::Keyring;
+use crate::client::{Client, describe, set_aside};
+use proto::message::ShareInfo;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,8 +28,9 @@ pub struct Conflict {
     pub what: String,
 }
 
-/// The conflicts in the state directory `dir` that this client can decrypt. Reads the disk.
-pub fn status(client: &Client, dir: &Path) -> Conflicts {
+/// The conflicts in the state directory `dir` that this user can decrypt. Reads the disk.
+pub fn status(home: &Client, shares: &[ShareInfo], dir: &Path) -> Conflicts {
+    let keyring = Keyring::new(home, shares);
     let mut paths = set_aside(dir).unwrap_or_else(|error| {
         tracing::warn!("cannot list the conflicts in {}: {error}", dir.display());
         Vec::new()
@@ -39,9 +42,9 @@ pub fn status(client: &Client, dir: &Path) -> Conflicts {
         && start.elapsed() < MAX_TIME
         && let Some(path) = paths.pop()
     {
-        match SetAside::open(&path, client.keys()) {
-            Ok(Some(saved)) => {
-                let what = describe(saved.op(), |ino| saved.links().path(ino));
+        match keyring.open(&path) {
+            Ok(Some((saved, origin))) => {
+                let what = describe(saved.op(), |ino| Some(origin.dir().join(saved.links().path(ino)?)));
                 bytes += what.len() + size_of::<Conflict>();
                 listed.insert(saved.order(), Conflict { time: saved.time().secs, what });
             }

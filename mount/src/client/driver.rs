@@ -726,6 +726,10 @@ fn why_set_aside(entry: &Entry<Caller>, journaled: Journaled, error: &CallError)
         _ if journaled.is_adopted() || entry.answered => Some(error.to_string()),
         // Whoever had the lock since may have written there as well.
         CallError::SessionLost if entry.only_in.is_some() => Some(LOCK_LOST.to_owned()),
+        // The file has moved into a share while it was open.
+        CallError::Refused { refusal: proto::message::Refusal::Stale, .. } if is_written(&entry.op) => {
+            Some(error.to_string())
+        }
         // Its program may have closed the file since, or have ended. Else it is told: to keep whatever it tries in vain would fill
         // the disk.
         _ if is_written(&entry.op) && entry.of_earlier => Some(error.to_string()),

@@ -64,6 +64,10 @@ impl Data {
         self.dir.join("credential")
     }
 
+    pub fn guest_credential(&self) -> PathBuf {
+        self.dir.join("guest-credential")
+    }
+
     pub fn recovery_key(&self) -> PathBuf {
         self.dir.join("recovery.key")
     }

@@ -21,15 +21,16 @@ use tokio::sync::Semaphore;
 /// The chunk cache and its downloads.
 pub struct Chunks {
     context: Arc<Context>,
-    blocks: Blocks,
+    blocks: Arc<Blocks>,
     prefetches: Arc<Semaphore>,
     merges: Merges,
 }
 
 impl Chunks {
-    pub fn new(context: Arc<Context>) -> Chunks {
+    pub fn new(context: Arc<Context>, sibling: Option<&Chunks>) -> Chunks {
         Chunks {
-            blocks: Blocks::new(context.config().cache_bytes),
+            blocks: sibling
+                .map_or_else(|| Arc::new(Blocks::new(context.config().cache_bytes)), |other| other.blocks.clone()),
             prefetches: Arc::new(Semaphore::new(PAGES)),
             merges: Merges::default(),
             context,

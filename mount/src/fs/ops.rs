@@ -6,6 +6,7 @@ mod accessed;
 mod acls;
 mod allocate;
 mod attrs;
+mod beside;
 mod dir;
 mod handles;
 mod locks;

@@ -15,6 +15,7 @@ use std::sync::Arc;
 /// One namespace, reached through one client.
 pub struct Volume {
     context: Arc<Context>,
+    chunks: Arc<Chunks>,
     meta: Arc<Meta>,
     writer: Arc<Writer>,
     lookahead: Arc<Lookahead>,
@@ -23,15 +24,18 @@ pub struct Volume {
 }
 
 impl Volume {
-    pub fn new(context: Arc<Context>, kernel: &Arc<KernelCache>) -> Volume {
-        let chunks = Arc::new(Chunks::new(context.clone()));
+    /// It shares the chunk cache and the write budget of `beside`.
+    pub fn new(context: Arc<Context>, kernel: &Arc<KernelCache>, beside: Option<&Volume>) -> Volume {
+        let chunks = Arc::new(Chunks::new(context.clone(), beside.map(|volume| &*volume.chunks)));
         let locktable = Arc::new(LockTable::default());
         let meta = Arc::new(Meta::new(context.clone(), kernel.clone(), chunks.clone()));
-        let writer = Arc::new(Writer::new(context.clone(), kernel.clone(), chunks.clone(), locktable, meta.clone()));
+        let sibling = beside.map(|volume| &*volume.writer);
+        let writer =
+            Arc::new(Writer::new(context.clone(), kernel.clone(), chunks.clone(), locktable, meta.clone(), sibling));
         let lookahead = Arc::new(Lookahead::new(context.clone(), chunks.clone(), meta.clone()));
         let locks = Arc::new(Locks::new(context.clone(), kernel.clone(), meta.clone(), writer.clone()));
-        let reader = FileReader::new(context.clone(), chunks, meta.clone(), writer.clone(), lookahead.clone());
-        Volume { context, meta, writer, lookahead, locks, reader }
+        let reader = FileReader::new(context.clone(), chunks.clone(), meta.clone(), writer.clone(), lookahead.clone());
+        Volume { context, chunks, meta, writer, lookahead, locks, reader }
     }
 
     pub fn client(&self) -> &Client {

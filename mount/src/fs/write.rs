@@ -5,6 +5,7 @@
 //!
 //! Lock order: the file table, one file's state, then the metadata cache or the list of dirty files.
 
+mod abandon;
 mod budget;
 mod delegated;
 mod dirty;
@@ -53,10 +54,11 @@ impl Writer {
         chunks: Arc<Chunks>,
         locktable: Arc<LockTable>,
         meta: Arc<Meta>,
+        sibling: Option<&Writer>,
     ) -> Writer {
         Writer {
             files: Files::default(),
-            budget: Budget::new(context.config().dirty_bytes),
+            budget: sibling.map_or_else(|| Budget::new(context.config().dirty_bytes), |other| other.budget.sibling()),
             lying: Mutex::default(),
             uploads: Slots::default(),
             context,

@@ -5,6 +5,7 @@ use super::inodes::InodeNumbers;
 use crate::client::CallError;
 use crate::error::FsError;
 use crate::fs::{DirEntry, Opened, Pages, SetTime, Showing, Stat};
+use crate::shares::{Entry, RouteError};
 use bytes::Bytes;
 use fuser::{
     Errno, FileAttr, FileType, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry,
@@ -48,18 +49,23 @@ pub(super) fn entry_reply(
 }
 
 /// The same where nothing may stand there, which the kernel keeps as well.
-pub(super) fn found_reply(
-    reply: ReplyEntry,
-    showing: &Showing,
-    inodes: &InodeNumbers,
-    (dir, name): (u64, &[u8]),
-    result: Result<Option<Stat>, Errno>,
-) {
-    match result.map(|found| found.ok_or_else(|| showing.name(dir, name))) {
-        Ok(Ok(stat)) => entry_reply(reply, showing, inodes, (dir, name), Ok(stat)),
-        Ok(Err(Duration::ZERO)) => reply.error(Errno::ENOENT),
-        Ok(Err(ttl)) => reply.entry(&ttl, &absent_attr(), GENERATION),
+pub(super) fn found_reply(reply: ReplyEntry, inodes: &InodeNumbers, result: Result<Entry, Errno>) {
+    match result {
+        Ok(Entry { stat: Some(stat), attr_ttl, name_ttl }) => {
+            reply.entry_with_ttls(&attr_ttl, &name_ttl, &file_attr(&stat, inodes), GENERATION)
+        }
+        Ok(Entry { name_ttl: Duration::ZERO, .. }) => reply.error(Errno::ENOENT),
+        Ok(Entry { name_ttl, .. }) => reply.entry(&name_ttl, &absent_attr(), GENERATION),
         Err(errno) => reply.error(errno),
+    }
+}
+
+pub(super) fn route_errno(error: RouteError) -> Errno {
+    match error {
+        RouteError::ReadOnly => Errno::EROFS,
+        RouteError::Denied => Errno::EACCES,
+        RouteError::Closed => Errno::ESTALE,
+        RouteError::CrossShare => Errno::EXDEV,
     }
 }
 

@@ -6,6 +6,7 @@ use super::inodes::InodeNumbers;
 use super::invalidator::{self, Invalidator, KernelPages};
 use super::linger::Linger;
 use crate::fs::{Fs, Kernel, KernelForget};
+use crate::shares::{Router, Volumes};
 use crate::sys::attach::Attached;
 use crate::sys::interrupt::Watcher;
 use fuser::{Config, Notifier, Session, SessionACL};
@@ -44,15 +45,19 @@ impl Serving {
 /// the handshake with the kernel is done. Must be called inside the runtime that
 /// is to run what waits.
 pub fn serve(fs: Fs, attached: Attached) -> io::Result<Serving> {
-    serve_with(fs, attached, false)
+    serve_with(Volumes::new(fs, None), attached, false)
 }
 
 /// [`serve`]; with `compat32`, inode numbers, directory offsets and `statfs` counts fit 32-bit programs.
-pub(crate) fn serve_with(fs: Fs, Attached { fd, identity }: Attached, compat32: bool) -> io::Result<Serving> {
+pub(crate) fn serve_with(
+    volumes: Arc<Volumes>,
+    Attached { fd, identity }: Attached,
+    compat32: bool,
+) -> io::Result<Serving> {
     let inodes = Arc::new(if compat32 { InodeNumbers::of_32_bits() } else { InodeNumbers::of_53_bits() });
     let forgets_names = Arc::new(AtomicBool::new(false));
     let filesystem = KfsFuse {
-        fs: fs.clone(),
+        router: Arc::new(Router::new(volumes.clone())),
         forgets_names: forgets_names.clone(),
         maps_bypassed: false,
         device: identity.device,
@@ -71,7 +76,13 @@ pub(crate) fn serve_with(fs: Fs, Attached { fd, identity }: Attached, compat32: 
     let (invalidator, pages) = invalidator::start(session.notifier())?;
     let (forgetter, names) = forgetter::start(session.notifier())?;
     let notifier = Arc::new(session.notifier());
-    fs.set_kernel(Arc::new(KernelCaches { inodes, pages, names, notifier: Arc::downgrade(&notifier), forgets_names }));
+    volumes.set_kernel(Arc::new(KernelCaches {
+        inodes,
+        pages,
+        names,
+        notifier: Arc::downgrade(&notifier),
+        forgets_names,
+    }));
     let session = std::thread::Builder::new().name("kfs-fuse".to_owned()).spawn(move || session.run())?;
     Ok(Serving { session, _invalidator: invalidator, _forgetter: forgetter, _notifier: notifier })
 }

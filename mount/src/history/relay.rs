@@ -4,17 +4,21 @@
 //! other client. Messages are MessagePack after a 32-bit length. Replies come in the order of the calls.
 
 use super::session::{Call, Output, SessionError, execute};
-use crate::fs::Fs;
+use crate::client::Client;
+use crate::shares::Volumes;
 use futures_util::{StreamExt, stream};
-use proto::message::Extension;
+use proto::NamespaceId;
+use proto::message::{Extension, Refusal};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc, oneshot};
 
 const CALLS_IN_FLIGHT: usize = 64;
 const MAX_MESSAGE_BYTES: usize = 2 * proto::log::MAX_RECORD_BYTES;
@@ -23,17 +27,22 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a barrier waits for the mount's buffered writes to open files.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A call, and the share that it is for.
+type Message = (Option<NamespaceId>, Call);
 type Reply = Result<Output, SessionError>;
 
 /// The command's end of the connection.
 #[derive(Clone)]
-pub struct Relay(mpsc::Sender<(Call, oneshot::Sender<Reply>)>);
+pub struct Relay {
+    calls: mpsc::Sender<(Message, oneshot::Sender<Reply>)>,
+    share: Option<NamespaceId>,
+}
 
 impl Relay {
     pub fn start(stream: std::os::unix::net::UnixStream) -> io::Result<Relay> {
         stream.set_nonblocking(true)?;
         let (mut reader, mut writer) = UnixStream::from_std(stream)?.into_split();
-        let (calls, mut unsent) = mpsc::channel::<(Call, oneshot::Sender<Reply>)>(CALLS_IN_FLIGHT);
+        let (calls, mut unsent) = mpsc::channel::<(Message, oneshot::Sender<Reply>)>(CALLS_IN_FLIGHT);
         let (sent, mut unanswered) = mpsc::channel(CALLS_IN_FLIGHT);
         tokio::spawn(async move {
             while let Some((call, caller)) = unsent.recv().await {
@@ -49,13 +58,17 @@ impl Relay {
                 let _ = caller.send(reply);
             }
         });
-        Ok(Relay(calls))
+        Ok(Relay { calls, share: None })
+    }
+
+    pub fn in_share(&self, share: NamespaceId) -> Relay {
+        Relay { calls: self.calls.clone(), share: Some(share) }
     }
 
     pub(super) async fn call(&self, call: Call) -> Reply {
         let (caller, reply) = oneshot::channel();
         let exchange = async {
-            self.0.send((call, caller)).await.ok()?;
+            self.calls.send(((self.share, call), caller)).await.ok()?;
             reply.await.ok()
         };
         let reply = tokio::time::timeout(REPLY_TIMEOUT, exchange).await.ok().flatten();
@@ -64,33 +77,58 @@ impl Relay {
 }
 
 /// The mount's end: executes calls until the command disconnects.
-pub async fn serve(fs: Fs, stream: UnixStream) {
+pub async fn serve(volumes: Arc<Volumes>, stream: UnixStream) {
     let (reader, mut writer) = stream.into_split();
-    let client = fs.client().sibling().await.map_err(SessionError::failed);
+    let home = volumes.home().sibling().await.map_err(SessionError::failed);
+    let sessions = Sessions { volumes, home, shares: Mutex::default() };
     let calls =
-        stream::unfold(reader, |mut reader| async move { Some((receive::<Call>(&mut reader).await.ok()?, reader)) });
-    let replies = calls.map(|call| {
-        let (fs, client) = (fs.clone(), client.clone());
-        async move {
-            if !matches!(call, Call::Request(_, Some(Extension::Barrier))) {
-                return execute(&client?, call).await;
-            }
-            if let Err(error) = fs.sync_all(FLUSH_TIMEOUT).await {
-                tracing::debug!("{error}");
-            }
-            // In the mount's own session the barrier follows its changes without recalling its delegations.
-            execute(fs.client(), call).await
-        }
-    });
-    let mut replies = replies.buffered(CALLS_IN_FLIGHT).boxed();
+        stream::unfold(reader, |mut reader| async move { Some((receive::<Message>(&mut reader).await.ok()?, reader)) });
+    let mut replies = calls.map(|message| sessions.execute(message)).buffered(CALLS_IN_FLIGHT).boxed();
     while let Some(reply) = replies.next().await {
         if send(&mut writer, &reply).await.is_err() {
             break;
         }
     }
     drop(replies);
-    if let Ok(client) = client {
+    for client in sessions.shares.into_inner().into_values().chain(sessions.home) {
         client.close().await;
+    }
+}
+
+/// The sessions that a mount holds for one command.
+struct Sessions {
+    volumes: Arc<Volumes>,
+    home: Result<Client, SessionError>,
+    shares: Mutex<BTreeMap<NamespaceId, Client>>,
+}
+
+impl Sessions {
+    async fn execute(&self, (share, call): Message) -> Reply {
+        // A mount's login must not register a device or change the password.
+        if matches!(call, Call::Request(_, Some(Extension::Account(_)))) {
+            return Err(SessionError::Refused(Refusal::NotPermitted));
+        }
+        if matches!(call, Call::Request(_, Some(Extension::Barrier)))
+            && let Some(fs) = self.volumes.get(share.unwrap_or(self.volumes.home().namespace()))
+        {
+            if let Err(error) = fs.sync_all(FLUSH_TIMEOUT).await {
+                tracing::debug!("{error}");
+            }
+            // In the mount's own session the barrier follows its changes without recalling its delegations.
+            return execute(fs.client(), call).await;
+        }
+        let home = self.home.clone()?;
+        let Some(share) = share else { return execute(&home, call).await };
+        let mut shares = self.shares.lock().await;
+        let client = match shares.remove(&share) {
+            Some(client) => client,
+            None => home.open_share(share, None).await?,
+        };
+        if !matches!(call, Call::Close) {
+            shares.insert(share, client.clone());
+        }
+        drop(shares);
+        execute(&client, call).await
     }
 }
 

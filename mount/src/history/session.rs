@@ -1,5 +1,9 @@
 //! A session for commands: either this process's own client, or one that a running mount opens for it.
 
+mod sharing;
+
+pub use sharing::ShareCall;
+
 use super::relay::Relay;
 use crate::client::{CallError, Client, ExtensionError, part};
 use anyhow::Context;
@@ -26,6 +30,9 @@ pub(super) enum Call {
     /// Returns an extent's plain content. The bytes are its encrypted chunk, if that came with the extent.
     Read(StoredExtent, Option<Bytes>),
     DecryptLink(SealedValue),
+    Share(ShareCall),
+    /// Ends a session in a share.
+    Close,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -33,6 +40,8 @@ pub(super) enum Output {
     Root(Ino),
     Reply(Box<Outcome>, Bytes),
     Plain(Bytes),
+    Share(sharing::ShareOutput),
+    Closed,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, thiserror::Error)]
@@ -135,6 +144,11 @@ impl Session {
         self.find_mark(When::Now).await?.ok_or_else(SessionError::wrong_reply)
     }
 
+    pub async fn close(self) {
+        // Otherwise the session expires.
+        let _ = self.call(Call::Close).await;
+    }
+
     async fn plain(&self, call: Call) -> Result<Bytes, SessionError> {
         let Output::Plain(bytes) = self.call(call).await? else { return Err(SessionError::wrong_reply()) };
         Ok(bytes)
@@ -151,6 +165,11 @@ impl Session {
 pub(super) async fn execute(client: &Client, call: Call) -> Result<Output, SessionError> {
     match call {
         Call::Root => Ok(Output::Root(client.root())),
+        Call::Share(call) => sharing::execute(client, call).await,
+        Call::Close => {
+            client.clone().close().await;
+            Ok(Output::Closed)
+        }
         Call::Request(op, extension) => {
             let reply = match extension {
                 Some(extension) => {

@@ -12,19 +12,26 @@ use crate::sys::control;
 use crate::sys::mountinfo::{self, MountEntry};
 use crate::sys::options::Source;
 use anyhow::{Context, ensure};
+use std::cell::OnceCell;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-pub enum Target {
+pub struct Target {
+    via: Via,
+    /// Remote paths. The command runs in the share that holds them.
+    pub paths: Vec<OsString>,
+}
+
+enum Via {
     Login(Access),
     Mount(MountEntry),
 }
 
-impl Target {
+impl Via {
     /// Without connection flags, selects the mount that holds the paths, or else the working directory. Rewrites paths
     /// inside that mount to remote paths.
-    pub fn locate(access: &Access, paths: &mut [OsString]) -> anyhow::Result<Target> {
+    fn locate(access: &Access, paths: &mut [OsString]) -> anyhow::Result<Via> {
         let Access {
             brokers: None,
             user: None,
@@ -35,7 +42,7 @@ impl Target {
             timeout: _,
         } = access
         else {
-            return Ok(Target::Login(access.clone()));
+            return Ok(Via::Login(access.clone()));
         };
         let mounts = mountinfo::read().context("cannot read the mount table")?;
         let mut selected: Option<&MountEntry> = None;
@@ -50,20 +57,32 @@ impl Target {
             }
         }
         let Some(mount) = selected.or_else(|| Some(remote_path(&mounts, Path::new("."))?.0)) else {
-            return Ok(Target::Login(access.clone()));
+            return Ok(Via::Login(access.clone()));
         };
         let me = rustix::process::geteuid();
         ensure!(
             me.is_root() || mount.user_id() == Some(me.as_raw()),
-            "only the owner of the mount on {} may use its history; log in yourself with --brokers and --user",
+            "only the owner of the mount on {} may use its login; log in yourself with --brokers and --user",
             shown(mount)
         );
-        Ok(Target::Mount(mount.clone()))
+        Ok(Via::Mount(mount.clone()))
+    }
+}
+
+impl Target {
+    /// See [`Via::locate`].
+    pub fn locate(access: &Access, paths: &mut [OsString]) -> anyhow::Result<Target> {
+        Ok(Target { via: Via::locate(access, paths)?, paths: paths.to_vec() })
+    }
+
+    /// Runs in the user's own tree, even for paths in a share.
+    pub fn at_home(self) -> Target {
+        Target { paths: Vec::new(), ..self }
     }
 
     /// Refuses a read-only mount.
     pub fn writable(self) -> anyhow::Result<Target> {
-        if let Target::Mount(mount) = &self {
+        if let Via::Mount(mount) = &self.via {
             let is_read_only = mount.options.split(',').any(|option| option == "ro");
             ensure!(!is_read_only, "the mount on {} is read-only; run this command in a writable mount", shown(mount));
         }
@@ -79,10 +98,11 @@ impl Target {
         self,
         work: impl AsyncFnOnce(&Tree, &Leftovers) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let leftovers = Leftovers::default();
-        let close = async |tree: Tree| {
-            leftovers.remove(&tree.session).await;
-            if let Session::Direct(client) = tree.session {
+        let (leftovers, entered, paths) = (Leftovers::default(), OnceCell::<Tree>::new(), self.paths.clone());
+        let close = async |home: Tree| {
+            leftovers.remove(&entered.get().unwrap_or(&home).session).await;
+            home.close_shares().await;
+            if let Session::Direct(client) = home.session {
                 client.close().await;
             }
         };
@@ -92,19 +112,23 @@ impl Target {
             let root = session.root().await?;
             Ok(Tree::live(session, root))
         };
-        with_connection(connect, async |tree| work(tree, &leftovers).await, close)
+        let enter_and_work = async |home: &Tree| {
+            let tree = home.enter_all(&paths).await?;
+            work(entered.get_or_init(|| tree), &leftovers).await
+        };
+        with_connection(connect, enter_and_work, close)
     }
 
     /// Does the blocking part, including a password prompt, and returns the rest.
     fn connect(self) -> anyhow::Result<futures_util::future::LocalBoxFuture<'static, anyhow::Result<Session>>> {
-        match self {
-            Target::Login(access) => {
-                let config = Login::from_config(&proto::config::Config::load(&access.options())?)?.connect()?;
+        match self.via {
+            Via::Login(access) => {
+                let config = Login::from_config(&crate::connect::load_config(&access.options())?)?.connect()?;
                 Ok(Box::pin(async {
                     Ok(Session::Direct(Client::connect(config).await.map_err(crate::kafka::root_cause)?))
                 }))
             }
-            Target::Mount(mount) => {
+            Via::Mount(mount) => {
                 let stream = control::connect_for(&mount.mountpoint)?.into_relay();
                 let stream = stream
                     .context("cannot use the mount's login; mount again with this version of kfs, or pass --brokers")?;

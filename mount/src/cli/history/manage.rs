@@ -10,17 +10,42 @@ use indicatif::BinaryBytes;
 use proto::message::{HistoryRequest, HistoryUsage, Op, Refusal, SessionOp, Snapshot, When};
 use proto::outln;
 use serde_json::json;
+use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Whose history a command is about: the user's own, or a share's.
+#[derive(clap::Args)]
+pub struct Scope {
+    #[command(flatten)]
+    access: Access,
+    /// Use this shared folder's history [default: that of the working directory in a mount, else your own].
+    #[arg(long, value_name = "PATH")]
+    share: Option<OsString>,
+}
+
+impl Scope {
+    fn run(&self, is_change: bool, work: impl AsyncFnOnce(&Session) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        let target = Target::locate(&self.access, &mut [self.share.clone().unwrap_or_else(|| ".".into())])?;
+        let target = if is_change { target.writable()? } else { target };
+        target.run(async |tree| {
+            ensure!(
+                self.share.is_none() || tree.root.namespace().is_share(),
+                "--share names no share; see `kfs shares`"
+            );
+            work(&tree.session).await
+        })
+    }
+}
 
 #[derive(clap::Subcommand)]
 pub enum SnapshotCommand {
     /// Keep the whole tree under a name, until the snapshot is deleted.
     Create {
         #[command(flatten)]
-        access: Access,
+        scope: Scope,
         /// Keep an earlier state instead of the current one.
         #[arg(long, value_name = "WHEN")]
         at: Option<Moment>,
@@ -30,7 +55,7 @@ pub enum SnapshotCommand {
     /// List snapshots, oldest first.
     List {
         #[command(flatten)]
-        access: Access,
+        scope: Scope,
         /// Print one JSON object per line.
         #[arg(long)]
         json: bool,
@@ -38,7 +63,7 @@ pub enum SnapshotCommand {
     /// Delete a snapshot.
     Delete {
         #[command(flatten)]
-        access: Access,
+        scope: Scope,
         name: String,
     },
 }
@@ -47,7 +72,7 @@ pub enum SnapshotCommand {
 #[command(args_conflicts_with_subcommands = true)]
 pub struct HistoryArgs {
     #[command(flatten)]
-    access: Access,
+    scope: Scope,
     /// Print a JSON object.
     #[arg(long)]
     json: bool,
@@ -60,7 +85,7 @@ enum HistoryCommand {
     /// Set how long history is kept. Older history is deleted at once.
     Retention {
         #[command(flatten)]
-        access: Access,
+        scope: Scope,
         /// For example 12h, 7d or 1y.
         #[arg(value_parser = humantime::parse_duration)]
         duration: Duration,
@@ -68,7 +93,7 @@ enum HistoryCommand {
     /// Permanently delete the history of all your files. Snapshots and current files stay.
     Purge {
         #[command(flatten)]
-        access: Access,
+        scope: Scope,
         /// Keep this version and all later ones.
         #[arg(long, value_name = "WHEN")]
         before: Option<Moment>,
@@ -80,13 +105,9 @@ enum HistoryCommand {
 
 pub fn snapshot(command: SnapshotCommand) -> anyhow::Result<()> {
     match command {
-        SnapshotCommand::Create { access, at, name } => {
-            change(&access, async |session| create(session, &name, at).await)
-        }
-        SnapshotCommand::List { access, json } => {
-            Target::locate(&access, &mut [])?.run(async |tree| list(&tree.session, json).await)
-        }
-        SnapshotCommand::Delete { access, name } => change(&access, async |session| {
+        SnapshotCommand::Create { scope, at, name } => change(&scope, async |session| create(session, &name, at).await),
+        SnapshotCommand::List { scope, json } => scope.run(false, async |session| list(session, json).await),
+        SnapshotCommand::Delete { scope, name } => change(&scope, async |session| {
             let exists = session.find_mark(When::Snapshot(name.clone())).await?.is_some();
             ensure!(exists, "there is no snapshot {name:?}; see `kfs snapshot list`");
             session.manage(HistoryRequest::DeleteSnapshot { name: name.clone() }).await?;
@@ -97,23 +118,23 @@ pub fn snapshot(command: SnapshotCommand) -> anyhow::Result<()> {
 
 pub fn history(args: HistoryArgs) -> anyhow::Result<()> {
     match args.command {
-        None => Target::locate(&args.access, &mut [])?.run(async |tree| print_usage(&tree.session, args.json).await),
-        Some(HistoryCommand::Retention { access, duration }) => change(&access, async |session| {
+        None => args.scope.run(false, async |session| print_usage(session, args.json).await),
+        Some(HistoryCommand::Retention { scope, duration }) => change(&scope, async |session| {
             let retention_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
             let usage = session.manage(HistoryRequest::SetRetention { retention_ms }).await?;
             Ok(format!("history is kept for {}", retention(&usage)))
         }),
-        Some(HistoryCommand::Purge { access, before, yes }) => {
-            change(&access, async |session| purge(session, before, yes).await)
+        Some(HistoryCommand::Purge { scope, before, yes }) => {
+            change(&scope, async |session| purge(session, before, yes).await)
         }
     }
 }
 
 /// Runs `work` and prints its message once the change is durable.
-fn change(access: &Access, work: impl AsyncFnOnce(&Session) -> anyhow::Result<String>) -> anyhow::Result<()> {
-    Target::locate(access, &mut [])?.writable()?.run(async |tree| {
-        let message = work(&tree.session).await?;
-        tree.session.request(Op::Session(SessionOp::Sync), None).await?;
+fn change(scope: &Scope, work: impl AsyncFnOnce(&Session) -> anyhow::Result<String>) -> anyhow::Result<()> {
+    scope.run(true, async |session| {
+        let message = work(session).await?;
+        session.request(Op::Session(SessionOp::Sync), None).await?;
         Ok(outln!("{message}")?)
     })
 }
@@ -187,7 +208,8 @@ async fn purge(session: &Session, before: Option<Moment>, is_confirmed: bool) ->
     if !is_confirmed {
         ensure!(std::io::stdin().is_terminal(), "a purge cannot be undone; confirm it with --yes");
         let range = before.map(|mark| format!(" before version {}", describe(&mark))).unwrap_or_default();
-        proto::errln!("Permanently delete the history of all your files{range}? [y/N]");
+        let files = if session.root().await?.namespace().is_share() { "this share" } else { "all your files" };
+        proto::errln!("Permanently delete the history of {files}{range}? [y/N]");
         let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await?.transpose()?;
         ensure!(matches!(answer.unwrap_or_default().trim(), "y" | "Y" | "yes"), "nothing was purged");
     }

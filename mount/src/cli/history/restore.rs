@@ -9,7 +9,7 @@ mod leftovers;
 pub use leftovers::Leftovers;
 
 use crate::cli::list::printable;
-use crate::cli::remote::{RemoteError, names};
+use crate::cli::remote::RemoteError;
 use crate::cli::transfer::join;
 use crate::cli::tree::Tree;
 use crate::history::when::{describe, version_id};
@@ -75,8 +75,8 @@ async fn top_entry(restorer: &Restorer<'_>, path: &OsStr) -> Result<Entry, Remot
         let (old, current) = tokio::try_join!(restorer.past.resolve(&path), restorer.live.find(&path))?;
         Ok::<_, RemoteError>(Entry { path, place, old, current })
     };
-    let mut entry = load("/".into(), None).await?;
-    for name in names(path)? {
+    let mut entry = load(restorer.live.root_path(path)?, None).await?;
+    for name in restorer.live.names(path)? {
         let dir = match &entry.current {
             Some(current) => current.ino,
             None => {
@@ -144,6 +144,10 @@ impl Progress {
             ) => (path, "it changed during the restore"),
             Err(RemoteError::Refused { path, refusal: Refusal::IsDirectory }) => {
                 (path, "it is now a directory; move that away")
+            }
+            Err(RemoteError::CrossShare { path }) => {
+                self.bar.suspend(|| proto::errln!("kfs: skipped {path}: it is a share, which has its own history"));
+                return Ok(None);
             }
             result => return result.map(Some),
         };

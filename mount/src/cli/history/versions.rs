@@ -1,7 +1,7 @@
 //! `kfs versions` and `kfs ls --deleted`.
 
 use crate::cli::list::{LsArgs, long_line, printable, to_json};
-use crate::cli::remote::{RemoteError, names, wrong};
+use crate::cli::remote::{RemoteError, wrong};
 use crate::cli::tree::Tree;
 use crate::history::when::{local_time, version_id};
 use proto::message::{HistoryRequest, HistoryResponse, MarkId, Version};
@@ -29,7 +29,7 @@ pub async fn print(tree: &Tree, path: &OsStr, json: bool) -> anyhow::Result<()> 
 pub async fn list(tree: &Tree, path: &OsStr) -> anyhow::Result<Vec<Version>> {
     let (mut all, mut position) = (Vec::<Version>::new(), Some(Position::default()));
     while let Some(from) = position {
-        let page = tree.session.history(HistoryRequest::Versions { path: names(path)?, from }).await;
+        let page = tree.session.history(HistoryRequest::Versions { path: tree.names(path)?, from }).await;
         let HistoryResponse::Versions { versions, next } = page.map_err(RemoteError::call(path))? else {
             return Err(wrong(path).into());
         };

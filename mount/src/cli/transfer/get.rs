@@ -83,7 +83,8 @@ pub(in crate::cli) fn followed(file: &Path) -> PathBuf {
 
 impl Entry {
     async fn resolve(tree: &Tree, source: &OsStr) -> Result<Entry> {
-        Ok(Entry { attr: tree.resolve(source).await?, tree: tree.clone(), source: source.to_owned() })
+        let tree = tree.enter(source).await?;
+        Ok(Entry { attr: tree.resolve(source).await?, tree, source: source.to_owned() })
     }
 
     async fn resolve_file(tree: &Tree, source: &OsStr) -> Result<Entry> {
@@ -97,7 +98,13 @@ impl Entry {
             let name = OsStr::from_bytes(name.as_bytes());
             (target.join(name), Entry { tree: self.tree.clone(), source: join(&self.source, name), attr })
         });
-        Ok(children.collect())
+        pipeline(children.map(async |(target, child): (PathBuf, Entry)| {
+            match self.tree.is_share_link(&child.attr).await? {
+                true => Ok((target, Entry::resolve(&self.tree, &child.source).await?)),
+                false => Ok((target, child)),
+            }
+        }))
+        .await
     }
 }
 

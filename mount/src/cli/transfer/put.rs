@@ -9,6 +9,7 @@ use indicatif::ProgressBar;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Attr, AttrChange, FileKind, Op, Refusal, View};
 use proto::{Ino, Name};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, Metadata, OpenOptions};
@@ -22,6 +23,8 @@ struct Put<'a> {
     /// By target, so that the last of several sources with one name wins.
     files: BTreeMap<(Ino, Name), Entry>,
     dirs: Vec<(Ino, Entry)>,
+    /// Directories whose targets are links to shares.
+    shared: RefCell<Vec<Entry>>,
 }
 
 struct Entry {
@@ -32,8 +35,9 @@ struct Entry {
     is_new: bool,
 }
 
-pub(in crate::cli) async fn put(remote: &Remote, args: &TransferArgs) -> Result<()> {
+pub(in crate::cli) async fn put(home: &Remote, args: &TransferArgs) -> Result<()> {
     let (to, sources) = args.paths.split_last().context("there is nothing to upload")?;
+    let remote = &*home.enter(to).await?;
     let into_dir = match remote.resolve(to).await {
         Ok(attr) => (attr.kind == FileKind::Dir).then_some(attr.ino),
         Err(RemoteError::NotFound { .. }) => None,
@@ -58,7 +62,16 @@ pub(in crate::cli) async fn put(remote: &Remote, args: &TransferArgs) -> Result<
     };
     // The sources before a bad one are still uploaded.
     let listed = listed.await;
-    listed.and(put.finish(to).await)
+    let shared = put.shared.take();
+    listed.and(put.finish(to).await)?;
+    for Entry { source, target, .. } in shared {
+        let share = home.enter(&target).await?;
+        ensure!(share.root != remote.root, "{} links to a share that is gone; remove the link", shown(&target));
+        let mut put = Put::new(&share, args);
+        put.add_source(&source, &target, None).await?;
+        put.finish(&target).await?;
+    }
+    Ok(())
 }
 
 /// Uploads one file over whatever file has the name now.
@@ -72,7 +85,7 @@ pub(in crate::cli) async fn put_one(remote: &Remote, file: &Path, name: &OsStr, 
 
 impl<'a> Put<'a> {
     fn new(remote: &'a Remote, args: &'a TransferArgs) -> Put<'a> {
-        Put { remote, args, files: BTreeMap::new(), dirs: Vec::new() }
+        Put { remote, args, files: BTreeMap::new(), dirs: Vec::new(), shared: RefCell::default() }
     }
 
     async fn add_source(&mut self, source: &Path, to: &OsStr, into_dir: Option<Ino>) -> Result<()> {
@@ -85,7 +98,13 @@ impl<'a> Put<'a> {
         let mut entry = Entry { source: source.to_owned(), meta, target, is_new: false };
         if entry.meta.is_dir() {
             ensure!(self.args.recursive, "{} is a directory; -r uploads directories", shown(source));
-            entry.is_new = self.remote.find(&entry.target).await?.is_none();
+            match self.remote.find(&entry.target).await? {
+                Some(attr) if self.remote.is_share_link(&attr).await? => {
+                    self.shared.get_mut().push(entry);
+                    return Ok(());
+                }
+                existing => entry.is_new = existing.is_none(),
+            }
             self.remote.mkdir(&entry.target, true, entry.meta.mode() & 0o777).await?;
             return self.add_tree(self.remote.resolve(&entry.target).await?.ino, entry).await;
         }
@@ -135,6 +154,10 @@ impl<'a> Put<'a> {
             Err(RemoteError::Refused { refusal: Refusal::Exists, path }) => {
                 match self.lookup(&dir.target, place).await? {
                     Some(attr) if attr.kind == FileKind::Dir => Ok(Some((attr.ino, Entry { is_new: false, ..dir }))),
+                    Some(attr) if self.remote.is_share_link(&attr).await? => {
+                        self.shared.borrow_mut().push(dir);
+                        Ok(None)
+                    }
                     Some(_) if self.args.no_clobber => Ok(None),
                     _ => Err(RemoteError::Refused { path, refusal: Refusal::NotDirectory }.into()),
                 }

@@ -206,7 +206,8 @@ impl Fs {
             atime: attr.atime,
             mtime: attr.mtime,
             ctime: attr.ctime,
-            rdev: attr.rdev,
+            // Other users must not open this machine's devices to anyone.
+            rdev: if attr.ino.namespace().is_share() { 0 } else { attr.rdev },
             covering: is_right.then(|| covering(&attr)),
         };
         if let Some(pending) = pending {

@@ -17,6 +17,15 @@ pub struct Handles {
 }
 
 impl Handles {
+    pub fn of_generation(generation: u64) -> Handles {
+        Handles { next: AtomicU64::new(generation << 40), ..Handles::default() }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.files.read().unwrap_or_else(PoisonError::into_inner).is_empty()
+            && self.dirs.read().unwrap_or_else(PoisonError::into_inner).is_empty()
+    }
+
     pub fn add_file(&self, handle: FileHandle) -> u64 {
         let number = self.next.fetch_add(1, Ordering::Relaxed) + 1;
         self.files

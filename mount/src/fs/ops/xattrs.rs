@@ -27,7 +27,9 @@ impl Fs {
         may_be(name)?;
         let ino = self.ino(ino);
         // The kernel asks this one before it takes it away, whatever became of the promise.
-        if name == Rights::CAPABILITY && !has_capability(&self.attr_once(ino, patience).await?) {
+        if name == Rights::CAPABILITY
+            && (ino.namespace().is_share() || !has_capability(&self.attr_once(ino, patience).await?))
+        {
             return Err(FsError::NoAttribute);
         }
         let xattrs = self.xattrs(ino, patience).await?;
@@ -52,6 +54,7 @@ impl Fs {
         };
         acls.for_each(|which| add(acl_name(which)));
         let others = xattrs.iter().map(|(name, _)| &name[..]);
+        let others = others.filter(|name| *name != Rights::CAPABILITY || !ino.namespace().is_share());
         others.filter(|name| trusted || !name.starts_with(TRUSTED)).for_each(add);
         Ok(names)
     }

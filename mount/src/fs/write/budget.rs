@@ -2,6 +2,7 @@
 //! it; whatever is answered for, replaced or dropped gives it back.
 
 use proto::chunk::CHUNK_BYTES;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
@@ -15,6 +16,8 @@ pub fn room(bytes: usize, ranges: usize) -> usize {
 
 pub struct Budget {
     used: AtomicUsize,
+    /// The use of all volumes of the mount, which `limit` bounds.
+    pool: Arc<AtomicUsize>,
     limit: usize,
     freed: Notify,
 }
@@ -23,7 +26,17 @@ impl Budget {
     /// At most so many bytes of content in whole chunks, and less of smaller ranges; a single write may always go when nothing
     /// else is held.
     pub fn new(bytes: usize) -> Budget {
-        Budget { used: AtomicUsize::new(0), limit: room(bytes, bytes / CHUNK_BYTES + 1), freed: Notify::new() }
+        Budget {
+            used: AtomicUsize::new(0),
+            pool: Arc::default(),
+            limit: room(bytes, bytes / CHUNK_BYTES + 1),
+            freed: Notify::new(),
+        }
+    }
+
+    /// A budget for another volume. A volume that holds nothing is never refused, so it waits only for its own writes.
+    pub fn sibling(&self) -> Budget {
+        Budget { used: AtomicUsize::new(0), pool: self.pool.clone(), limit: self.limit, freed: Notify::new() }
     }
 
     pub fn used(&self) -> usize {
@@ -32,13 +45,15 @@ impl Budget {
 
     /// Takes room for that many bytes, if there is.
     pub fn try_take(&self, bytes: usize) -> bool {
-        let take = |used: usize| (used == 0 || used + bytes <= self.limit).then_some(used + bytes);
-        self.used.fetch_update(Ordering::AcqRel, Ordering::Acquire, take).is_ok()
+        let take = |used: usize| (self.used() == 0 || used + bytes <= self.limit).then_some(used + bytes);
+        let taken = self.pool.fetch_update(Ordering::AcqRel, Ordering::Acquire, take);
+        taken.map(|_| self.used.fetch_add(bytes, Ordering::AcqRel)).is_ok()
     }
 
     pub fn give_back(&self, bytes: usize) {
         if bytes > 0 {
             self.used.fetch_sub(bytes, Ordering::AcqRel);
+            self.pool.fetch_sub(bytes, Ordering::AcqRel);
             self.freed.notify_waiters();
         }
     }
@@ -46,5 +61,26 @@ impl Budget {
     /// Resolves when room has been given back after this call.
     pub fn freed(&self) -> tokio::sync::futures::Notified<'_> {
         self.freed.notified()
+    }
+}
+
+impl Drop for Budget {
+    fn drop(&mut self) {
+        self.give_back(self.used());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volumes_share_one_limit_and_none_starves() {
+        let home = Budget::new(CHUNK_BYTES);
+        let share = home.sibling();
+        assert!(share.try_take(CHUNK_BYTES) && home.try_take(4096));
+        assert!(!home.try_take(4096));
+        drop(share);
+        assert!(home.try_take(4096));
     }
 }

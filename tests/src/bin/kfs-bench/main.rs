@@ -10,6 +10,7 @@ mod growth;
 mod peers;
 mod raw;
 mod sessions;
+mod shares;
 mod sync;
 mod through;
 mod versions;
@@ -48,6 +49,8 @@ enum Beside {
     Versions(versions::VersionsArgs),
     /// Folder sync beside Syncthing; about four minutes.
     Sync(sync::SyncArgs),
+    /// How soon a share appears, its speed, and the cost of unused shares.
+    Shares(shares::SharesArgs),
     /// All that there are goals for, one table after the other; more than an hour.
     All(AllArgs),
 }
@@ -108,6 +111,7 @@ fn run(args: &Args) -> Result<()> {
         Some(Beside::Sessions(sessions)) => sessions::measure(sessions),
         Some(Beside::Versions(versions)) => versions::measure(versions),
         Some(Beside::Sync(sync)) => sync::measure(sync),
+        Some(Beside::Shares(shares)) => shares::measure(shares),
         Some(Beside::All(all)) => measure_all(all),
         None => measure(&args.raw),
     }

@@ -128,16 +128,16 @@ fn restore_and_read(cluster: &Cluster, mib: usize) -> Result<()> {
     Ok(())
 }
 
-fn new_user(cluster: &Cluster, user: &str) -> Result<Mount> {
+pub fn new_user(cluster: &Cluster, user: &str) -> Result<Mount> {
     cluster.user_add(user)?;
     cluster.mount(user)
 }
 
-fn kfs(cluster: &Cluster, mount: &Mount, args: &[&str]) -> Result<()> {
+pub fn kfs(cluster: &Cluster, mount: &Mount, args: &[&str]) -> Result<()> {
     harness::command::run(cluster.command("kfs").args(args).current_dir(mount.path()), READY_BOUND)?.done().map(drop)
 }
 
-fn seconds<T>(work: impl FnOnce() -> Result<T>) -> Result<f64> {
+pub fn seconds<T>(work: impl FnOnce() -> Result<T>) -> Result<f64> {
     let start = Instant::now();
     work().map(|_| start.elapsed().as_secs_f64())
 }

@@ -6,10 +6,9 @@
 use super::{Existing, Leftovers};
 use crate::cli::history::compare::{same_access, same_content};
 use crate::cli::remote::{RemoteError, wrong};
-use crate::cli::transfer::join;
+use crate::cli::transfer::{join, shown};
 use crate::cli::tree::Tree;
 use crate::history::session::SessionError;
-use proto::chunk::SealedValue;
 use proto::message::{
     AclKind, Attr, AttrChange, Delete, Expected, Extension, FileKind, Mark, NewInode, Op, Outcome, Piece, Refusal,
     RenameHow, Source, StoredExtent, Upload, View, WriteAt, XattrHow,
@@ -39,6 +38,11 @@ pub struct Restorer<'a> {
 impl Restorer<'_> {
     /// Returns the entry's live inode and, for a directory, its entries.
     pub async fn restore(&self, entry: &Entry) -> Result<(Ino, Vec<Entry>), RemoteError> {
+        if let Some(current) = &entry.current
+            && self.live.is_share_link(current).await?
+        {
+            return Err(RemoteError::CrossShare { path: shown(&entry.path) });
+        }
         if entry.old.kind != FileKind::Dir {
             return Ok((self.file(entry).await?, Vec::new()));
         }
@@ -143,8 +147,7 @@ impl Restorer<'_> {
     /// Gives `to` the old extended attributes, ACLs, owner, mode, size and times.
     async fn copy_attributes(&self, entry: &Entry, to: &Attr) -> Result<(), RemoteError> {
         let (old, ino) = (&entry.old, to.ino);
-        let (wanted, present) =
-            (xattrs(&self.past, &entry.path, old).await?, xattrs(self.live, &entry.path, to).await?);
+        let (wanted, present) = (self.past.xattrs(&entry.path, old).await?, self.live.xattrs(&entry.path, to).await?);
         for name in present.keys().filter(|name| !wanted.contains_key(*name)) {
             self.change(entry, Upload::RemoveXattr { ino, name: name.clone() }).await?;
         }
@@ -183,14 +186,4 @@ impl Restorer<'_> {
 
 fn reference(StoredExtent { offset, len, chunk, chunk_from, key, .. }: StoredExtent) -> Piece {
     Piece { offset, len, source: Source::Chunk(chunk), chunk_from, key }
-}
-
-async fn xattrs(tree: &Tree, path: &OsStr, attr: &Attr) -> Result<BTreeMap<Vec<u8>, SealedValue>, RemoteError> {
-    if !attr.has_xattrs {
-        return Ok(BTreeMap::new());
-    }
-    match tree.call(path, Op::View(View::Xattrs { ino: attr.ino })).await? {
-        Outcome::Xattrs(all) => Ok(all.into_iter().map(|(name, value)| (name.into_vec(), value)).collect()),
-        _ => Err(wrong(path)),
-    }
 }

@@ -1,0 +1,13 @@
+//! Shows shares beside the user's own files. Each share is a namespace with its own client.
+
+mod directory;
+pub mod journals;
+pub mod path;
+mod router;
+mod source;
+mod volumes;
+
+pub use directory::is_virtual;
+pub use router::{Entry, RouteError, Router};
+pub use source::{close, enter};
+pub use volumes::{Volumes, share_config};

@@ -1,0 +1,59 @@
+//! Handles the journals that earlier mounts left for shares, without waiting for someone to use those shares.
+
+use crate::client::{AccountError, CallError, Client, ConnectError, JournalConfig, unheld_journals};
+use proto::message::ShareInfo;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+
+const SCAN_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Opens a share with the home client's journal settings. Left journals are replayed first, even if it keeps none.
+pub async fn open(home: &Client, share: &ShareInfo, journals: Option<&JournalConfig>) -> Result<Client, AccountError> {
+    if let (None, Some(journals)) = (home.journal_config(), journals) {
+        settle(home, share, journals).await?;
+    }
+    home.open_share(share.namespace, home.journal_config().cloned()).await
+}
+
+pub async fn watch(home: Client, journals: JournalConfig, shares: impl Fn() -> Arc<[ShareInfo]>) {
+    // Journals that remain after a pass are other users', or unreadable.
+    let mut settled = None;
+    loop {
+        let (dir, shares) = (journals.dir.clone(), shares());
+        if !shares.is_empty()
+            && let Ok(Ok(unheld)) = spawn_blocking(move || unheld_journals(&dir)).await
+            && !unheld.is_empty()
+            && settled.replace((unheld.clone(), shares.clone())) != Some((unheld, shares.clone()))
+        {
+            for share in shares.iter() {
+                if let Err(error) = settle(&home, share, &journals).await {
+                    tracing::info!("cannot replay the journal of the share {:?} yet: {error}", share.name);
+                    settled = None;
+                }
+            }
+        }
+        tokio::time::sleep(SCAN_INTERVAL).await;
+    }
+}
+
+/// Replays a share's left journals. For a former member, saves their changes as conflicts.
+pub async fn settle(home: &Client, share: &ShareInfo, journals: &JournalConfig) -> Result<(), AccountError> {
+    let (keys, client, config, is_former) =
+        (home.share_keys(share)?, home.clone(), journals.clone(), share.role.is_none());
+    let needs_replay = spawn_blocking(move || {
+        let is_left = client.has_left_journals(&keys, &config);
+        if is_left && is_former {
+            client.abandon_journals(&keys, &config);
+        }
+        is_left && !is_former
+    });
+    if !needs_replay.await.unwrap_or(false) {
+        return Ok(());
+    }
+    let (client, waited) = (home.open_share(share.namespace, Some(journals.clone())).await?, home.timeout());
+    client.drain(waited).await;
+    let is_done = client.unanswered().is_empty();
+    client.close().await;
+    if is_done { Ok(()) } else { Err(ConnectError::Left { error: CallError::TimedOut { waited } }.into()) }
+}

@@ -1,0 +1,256 @@
+//! Decides which filesystem of a mount serves an inode, and joins them under `/Shared`.
+//!
+//! Only lookups and attribute reads open a share. The kernel sends one of those before any other call on a path.
+
+use super::directory::{self, Directories, MAX_LINK_DEPTH, TOP, is_virtual};
+use super::path::{ALIAS, SHARED, is_link_target, is_visible, link_target};
+use super::volumes::Volumes;
+use crate::client::Patience;
+use crate::error::FsError;
+use crate::fs::{DirEntry, Fs, ROOT, Stat};
+use bytes::Bytes;
+use proto::message::{Refusal, ShareInfo};
+use proto::{Ino, Name, NamespaceId};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// How long the kernel caches virtual entries. A revoked share refuses access regardless.
+const VIRTUAL_TTL: Duration = Duration::from_secs(1);
+/// The place of `/Shared` in the root's listing: after the dots, before all real names.
+const TOP_OFFSET: u64 = 3;
+
+pub struct Router {
+    volumes: Arc<Volumes>,
+    directories: Directories,
+    scope: Scope,
+    /// For [`Scope::Linked`]: the shares whose link has been read.
+    linked: Mutex<BTreeSet<NamespaceId>>,
+}
+
+/// Which shares a mount shows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    All,
+    /// A mount of a subdirectory must not expose folders from outside it.
+    Linked,
+    /// A mount of a share, or of the past.
+    None,
+}
+
+/// The result of a lookup, and how long the kernel may cache it.
+#[derive(Default)]
+pub struct Entry {
+    /// `None` if the name does not exist.
+    pub stat: Option<Stat>,
+    pub attr_ttl: Duration,
+    pub name_ttl: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum RouteError {
+    ReadOnly,
+    Denied,
+    /// The share was idle, and the kernel has to look the path up again.
+    Closed,
+    CrossShare,
+}
+
+impl Router {
+    pub fn new(volumes: Arc<Volumes>) -> Router {
+        let (root, client) = (volumes.root(), volumes.root().client());
+        let scope = match root.is_whole_namespace() {
+            _ if client.namespace().is_share() || client.pinned().is_some() => Scope::None,
+            true => Scope::All,
+            false => Scope::Linked,
+        };
+        let directories = Directories::new(root.config().owners, client.now());
+        Router { volumes, directories, scope, linked: Mutex::default() }
+    }
+
+    pub fn readable(&self, ino: u64) -> Result<Fs, RouteError> {
+        let namespace = self.namespace(ino);
+        self.volumes.get(namespace).ok_or_else(|| match self.volumes.is_accessible(namespace) {
+            true => RouteError::Closed,
+            false => RouteError::Denied,
+        })
+    }
+
+    pub fn writable(&self, ino: u64) -> Result<Fs, RouteError> {
+        if is_virtual(ino) {
+            return Err(RouteError::ReadOnly);
+        }
+        Some(self.readable(ino)?)
+            .filter(|fs| !fs.client().namespace().is_share() || fs.client().role().can_write())
+            .ok_or(RouteError::ReadOnly)
+    }
+
+    /// For a rename, link or copy.
+    pub fn writable_from(&self, from: u64, to: u64) -> Result<Fs, RouteError> {
+        let fs = self.writable(to)?;
+        if self.namespace(from) == self.namespace(to) { Ok(fs) } else { Err(RouteError::CrossShare) }
+    }
+
+    /// After the last revocation, `mkdir -p` must not rebuild a share's path as a private directory.
+    pub fn for_mkdir(&self, dir: u64, name: &[u8]) -> Result<Fs, RouteError> {
+        let is_reserved = self.is_entrance(dir, name) && !self.volumes.shares().is_empty();
+        if is_reserved { Err(RouteError::Denied) } else { self.writable(dir) }
+    }
+
+    /// A new link must not widen [`Scope::Linked`].
+    pub fn for_symlink(&self, dir: u64, target: &[u8]) -> Result<Fs, RouteError> {
+        if self.scope == Scope::Linked && is_link_target(target) { Err(RouteError::Denied) } else { self.writable(dir) }
+    }
+
+    /// The inode's filesystem if that is open, else the mount's root, which knows none of its handles.
+    pub fn nearest(&self, ino: u64) -> Fs {
+        self.volumes.get(self.namespace(ino)).unwrap_or_else(|| self.volumes.root().clone())
+    }
+
+    /// Looks a name up; `real` does that in one filesystem.
+    pub async fn lookup<F: Future<Output = Result<Stat, FsError>>>(
+        &self,
+        dir: u64,
+        name: &[u8],
+        real: impl FnOnce(Fs) -> F,
+        patience: &Patience,
+    ) -> Result<Entry, FsError> {
+        // The rare paths are boxed to keep every lookup's future small.
+        if is_virtual(dir) {
+            return Box::pin(self.lookup_virtual(dir, &Name::new(name)?, patience)).await;
+        }
+        if self.is_entrance(dir, name) && !Box::pin(self.is_real(dir, name, patience)).await? {
+            return Box::pin(self.lookup_entrance(dir, name, patience)).await;
+        }
+        let fs = self.volumes.open(self.namespace(dir), patience).await?;
+        let showing = fs.showing();
+        let stat = found(real(fs).await)?;
+        let attr_ttl = stat.as_ref().map_or(Duration::ZERO, |stat| showing.attributes(stat));
+        Ok(Entry { stat, attr_ttl, name_ttl: showing.name(dir, name) })
+    }
+
+    /// The attributes, and how long the kernel may cache them.
+    pub async fn getattr(&self, ino: u64, patience: &Patience) -> Result<(Stat, Duration), FsError> {
+        if is_virtual(ino) {
+            return Ok((self.directories.stat(ino), VIRTUAL_TTL));
+        }
+        let fs = self.volumes.open(self.namespace(ino), patience).await?;
+        let showing = fs.showing();
+        let stat = match ino == ROOT || ino == fs.client().root().0 {
+            true => fs.mountpoint(patience).await?,
+            false => fs.getattr_in_use(ino, patience).await?,
+        };
+        let ttl = showing.attributes(&stat);
+        Ok((stat, ttl))
+    }
+
+    pub async fn readlink(&self, ino: u64, patience: &Patience) -> Result<Bytes, FsError> {
+        if let Some(target) = directory::target(ino) {
+            return Ok(target.into());
+        }
+        let namespace = self.namespace(ino);
+        let target = self.volumes.open(namespace, patience).await?.readlink(ino, patience).await?;
+        if self.scope == Scope::Linked && !namespace.is_share() && is_link_target(&target) {
+            self.volumes.refresh().await;
+            let shares = self.volumes.shares();
+            self.linked()
+                .extend(shares.iter().filter(|share| link_target(share) == target).map(|share| share.namespace));
+        }
+        Ok(target)
+    }
+
+    pub async fn readdir(
+        &self,
+        (dir, handle): (u64, u64),
+        offset: u64,
+        stats: bool,
+        patience: &Patience,
+    ) -> Result<Vec<DirEntry>, FsError> {
+        if is_virtual(dir) {
+            if offset == 0 {
+                self.volumes.refresh().await;
+            }
+            return Ok(self.directories.list(dir, offset, &self.shown()));
+        }
+        let fs = self.volumes.open(self.namespace(dir), patience).await?;
+        let mut entries = fs.readdir(handle, offset, stats, patience).await?;
+        if dir == ROOT && offset < TOP_OFFSET && self.scope == Scope::All && !self.shown().is_empty() {
+            let top = self.directories.entry(self.top_name(patience).await?.as_bytes(), TOP, TOP_OFFSET);
+            entries.insert(entries.partition_point(|entry| entry.offset < TOP_OFFSET), top);
+        }
+        Ok(entries)
+    }
+
+    fn namespace(&self, ino: u64) -> NamespaceId {
+        if ino == ROOT { self.volumes.root().client().namespace() } else { Ino(ino).namespace() }
+    }
+
+    /// Whether the name leads to the shares, unless it exists.
+    fn is_entrance(&self, dir: u64, name: &[u8]) -> bool {
+        match self.scope {
+            Scope::None => false,
+            Scope::All if dir == ROOT && name == SHARED.as_bytes() => true,
+            _ => name == ALIAS.as_bytes() && !self.namespace(dir).is_share(),
+        }
+    }
+
+    async fn is_real(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<bool, FsError> {
+        let root = self.volumes.root();
+        if root.client().is_offline() {
+            return Ok(self.shown().is_empty() || root.last_known(dir, name).is_some());
+        }
+        Ok(found(root.lookup_on_the_way(dir, name, patience).await)?.is_some())
+    }
+
+    async fn top_name(&self, patience: &Patience) -> Result<&'static str, FsError> {
+        let is_free = self.scope == Scope::All && !self.is_real(ROOT, SHARED.as_bytes(), patience).await?;
+        Ok(if is_free { SHARED } else { ALIAS })
+    }
+
+    async fn lookup_entrance(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<Entry, FsError> {
+        if self.find(|shares| shares.first().map(|_| TOP)).await.is_none() {
+            return Ok(Entry::default());
+        }
+        let top_name = self.top_name(patience).await?;
+        let ino = match self.volumes.root().depth(dir, MAX_LINK_DEPTH, patience).await? {
+            0 if name == top_name.as_bytes() => TOP,
+            depth => directory::link(depth, top_name),
+        };
+        // Any other directory can be moved to another depth.
+        let name_ttl = if dir == ROOT { VIRTUAL_TTL } else { Duration::ZERO };
+        Ok(Entry { stat: Some(self.directories.stat(ino)), attr_ttl: VIRTUAL_TTL, name_ttl })
+    }
+
+    async fn lookup_virtual(&self, dir: u64, name: &Name, patience: &Patience) -> Result<Entry, FsError> {
+        let Some(ino) = self.find(|shares| self.directories.children(dir, shares).remove(name)).await else {
+            return Ok(Entry::default());
+        };
+        let (stat, attr_ttl) = self.getattr(ino, patience).await?;
+        Ok(Entry { stat: Some(stat), attr_ttl, name_ttl: VIRTUAL_TTL })
+    }
+
+    /// Asks the server after a miss, because the announcement of a new share may be late or lost.
+    async fn find(&self, search: impl Fn(&[ShareInfo]) -> Option<u64>) -> Option<u64> {
+        if let Some(ino) = search(&self.shown()) {
+            return Some(ino);
+        }
+        self.volumes.refresh().await;
+        search(&self.shown())
+    }
+
+    fn shown(&self) -> Vec<ShareInfo> {
+        let is_in_scope = |share: &ShareInfo| self.scope == Scope::All || self.linked().contains(&share.namespace);
+        self.volumes.shares().iter().filter(|share| is_visible(share) && is_in_scope(share)).cloned().collect()
+    }
+
+    fn linked(&self) -> MutexGuard<'_, BTreeSet<NamespaceId>> {
+        self.linked.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn found(result: Result<Stat, FsError>) -> Result<Option<Stat>, FsError> {
+    match result {
+        Err(error) if error.is(Refusal::NotFound) => Ok(None),
+        result => result.map(Some),
+    }
+}
