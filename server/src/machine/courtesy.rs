@@ -2,8 +2,8 @@
 //!
 //! * The session still ends, and its locks block nobody. It leaves a *dormant* record for
 //!   [`Limits::quote_ms`](crate::limits::Limits::quote_ms), the time in which a successor can finish its work.
-//! * A successor reclaims a file's locks only if no other session has been granted a conflicting one. Such a file is
-//!   not delegated meanwhile, so every grant passes through here.
+//! * A successor reclaims a file's locks only if no other session has been granted a conflicting one or was told that
+//!   it is free. Such a file is not delegated meanwhile, so every grant passes through here.
 //! * A session that is closed, revoked or ended by an epoch leaves nothing.
 
 use super::Machine;
@@ -60,17 +60,27 @@ impl Courtesy {
         self.locks.contains_key(&ino)
     }
 
-    pub fn content_delegated(&mut self, ino: Ino, to: SessionId) {
-        if self.last_lockers.get(&ino).is_some_and(|locker| *locker != to) {
+    pub fn forget_other_locker(&mut self, ino: Ino, user: SessionId) {
+        if self.last_lockers.get(&ino).is_some_and(|locker| *locker != user) {
             self.last_lockers.remove(&ino);
         }
     }
 
-    pub fn lock_granted(&mut self, ino: Ino, granted: &Held) {
-        let blockers = self.locks.get(&ino).into_iter().flat_map(|file| file.blockers(granted));
+    /// A session was told that nothing conflicts with this lock, and may act on that.
+    pub fn reported_free(&mut self, ino: Ino, lock: &Held) {
+        self.forget_other_locker(ino, lock.session);
+        self.forget_conflicting(ino, lock);
+    }
+
+    fn forget_conflicting(&mut self, ino: Ino, lock: &Held) {
+        let blockers = self.locks.get(&ino).into_iter().flat_map(|file| file.blockers(lock));
         for loser in blockers.map(|held| held.session).collect::<BTreeSet<_>>() {
             self.forget_locks(ino, loser);
         }
+    }
+
+    pub fn lock_granted(&mut self, ino: Ino, granted: &Held) {
+        self.forget_conflicting(ino, granted);
         if self.last_lockers.insert(ino, granted.session).is_none()
             && self.last_lockers.range(inodes_of(ino.namespace())).count() > MAX_LAST_LOCKERS
         {

@@ -210,7 +210,7 @@ impl Machine {
                 session.delegations.has.insert(*thing, None);
                 self.delegated.insert(*thing, id);
                 if let Promise::Content(ino) = thing {
-                    self.live.v2.courtesy.content_delegated(*ino, id);
+                    self.live.v2.courtesy.forget_other_locker(*ino, id);
                 }
             }
             delegated.push(*thing);

@@ -68,7 +68,11 @@ impl Machine {
                 turn.reads_gone(*ino);
                 turn.inode(*ino)?;
                 let wants = wanted(to.session, *lock)?;
-                Ok(Outcome::Holder(self.live.locks.get(ino).and_then(|file| file.holder(&wants))))
+                let holder = self.live.locks.get(ino).and_then(|file| file.holder(&wants));
+                if holder.is_none() {
+                    self.live.v2.courtesy.reported_free(*ino, &wants);
+                }
+                Ok(Outcome::Holder(holder))
             }
         }
     }

@@ -148,3 +148,16 @@ fn a_wal_database_passes_to_another_mount_only_with_its_whole_log() {
         assert_eq!(their_log.read().await.expect("reads"), "new");
     });
 }
+
+#[test]
+fn a_lock_that_was_reported_free_is_not_reclaimed() {
+    with_laptop(async |script, laptop| {
+        let (file, desktop) = (locked(&laptop, "file").await, script.mount(1, |_| ()).await);
+        tokio::join!(biased; laptop.suspend(NAP), async {
+            sleep(Duration::from_secs(65)).await;
+            let theirs = File::open(&desktop, "file").await;
+            assert!(matches!(desktop.fs.test_lock(theirs.handle, CALL, LockMode::Shared, &patience()).await, Ok(None)));
+        });
+        assert!(matches!(file.read().await, Err(FsError::LockLost)));
+    });
+}
