@@ -53,8 +53,16 @@ impl NameIndex {
     }
 
     pub fn links(&self, op: &Op) -> Links {
+        self.links_of(op.named())
+    }
+
+    pub fn path(&self, ino: Ino) -> Option<PathBuf> {
+        self.links_of([ino]).path(ino)
+    }
+
+    fn links_of(&self, inodes: impl IntoIterator<Item = Ino>) -> Links {
         let mut links = Links::default();
-        for mut ino in op.named() {
+        for mut ino in inodes {
             while links.get(ino).is_none()
                 && let Some((dir, name)) = self.get(ino)
                 && links.add(ino, dir, name)

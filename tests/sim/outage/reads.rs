@@ -18,12 +18,13 @@ fn by_default_only_the_mountpoint_replies() {
     with_laptop(async |_, laptop| {
         let (fs, p) = (&laptop.fs, &Patience::for_ever());
         fs.release(File::create(&laptop, ROOT, "file").await.handle).expect("closes");
+        fs.ask_statfs_ahead();
         // An idle mount has no lease, and has not noticed the outage.
         sleep(NAP).await;
         laptop.disconnect(NAP);
         let start = Instant::now();
         fs.mountpoint(p).await.expect("has attributes");
-        fs.statfs(p).await.expect("has a size");
+        assert!(fs.statfs(p).await.expect("has a size").bytes_total > 0);
         fs.listxattr(ROOT, false, p).await.expect("lists");
         for name in ["system.posix_acl_access", "security.capability", "user.x"] {
             assert!(matches!(fs.getxattr(ROOT, name.as_bytes(), p).await, Err(FsError::NoAttribute)));

@@ -51,14 +51,24 @@ impl Context {
         asked: impl Future<Output = Result<T, FsError>>,
         known: impl FnOnce() -> T,
     ) -> Result<T, FsError> {
-        let is_away = || self.client.is_stalled() || self.client.is_offline();
+        self.or_fallback(asked, true, known).await
+    }
+
+    /// Like [`Self::or_known`]. A fallback that is only a placeholder is not used before the client is offline.
+    pub async fn or_fallback<T>(
+        &self,
+        asked: impl Future<Output = Result<T, FsError>>,
+        is_known: bool,
+        fallback: impl FnOnce() -> T,
+    ) -> Result<T, FsError> {
+        let is_away = || is_known && self.client.is_stalled() || self.client.is_offline();
         tokio::select! {
             biased;
             reply = asked => match reply {
-                Err(FsError::Call(CallError::ShutOut)) => Ok(known()),
+                Err(FsError::Call(CallError::ShutOut)) => Ok(fallback()),
                 reply => reply,
             },
-            () = poll(|| is_away().then_some(())) => Ok(known()),
+            () = poll(|| is_away().then_some(())) => Ok(fallback()),
         }
     }
 

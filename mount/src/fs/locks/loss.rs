@@ -79,8 +79,10 @@ impl Locks {
     /// For people: which process has lost its lock, and on what.
     fn tell_lost(&self, file: &File, pid: u32) {
         let (ino, runtime) = (self.kernel.shown_ino(file.ino()), self.context.runtime());
+        let noted = self.context.client().names().path(file.ino());
         let tell = move || {
-            let path = holder::path_of(pid, ino).map_or_else(|| "?".to_owned(), |path| path.display().to_string());
+            let path =
+                holder::path_of(pid, ino).or(noted).map_or_else(|| "?".to_owned(), |path| path.display().to_string());
             tracing::warn!(
                 ino,
                 pid,

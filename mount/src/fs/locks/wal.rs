@@ -60,6 +60,9 @@ impl Locks {
         let mut logged = patience.wait(self.wal.0.lock()).await?;
         let (file, owner) = (handle.file(), call.lock(mode).owner);
         file.locks().wait_idle(patience).await?;
+        // Now, because the names may be evicted by the time of the unlock.
+        let wal = self.find_wal(file.ino());
+        file.locks().with_owners(|owners| owners.wal = wal.or(owners.wal));
         let is_conversion = file.locks().with_owners(|owners| owners.has(owner, CONNECTION_BYTE));
         self.lock(number, handle, call, mode, false, patience).await?;
         if mode == LockMode::Exclusive || is_conversion || connections(file) > 1 {
@@ -77,11 +80,15 @@ impl Locks {
     /// The log of the database that an unlock disconnects from. SQLite closes it only afterwards, when another mount
     /// may already be reading it.
     pub(super) fn wal_to_flush(&self, unlocked: &File, range: LockRange) -> Option<Arc<File>> {
-        let database = range.overlaps(CONNECTION_BYTE).then(|| self.database_of(unlocked.ino(), b"-shm"))??;
-        self.writer
-            .all_files()
-            .into_iter()
-            .find(|file| self.database_of(file.ino(), b"-wal").as_ref() == Some(&database))
+        let wal = unlocked.locks().with_owners(|owners| owners.wal).filter(|_| range.overlaps(CONNECTION_BYTE))?;
+        self.writer.file(wal)
+    }
+
+    fn find_wal(&self, index: Ino) -> Option<Ino> {
+        let database = self.database_of(index, b"-shm")?;
+        let open = self.writer.all_files().into_iter().map(|file| file.ino());
+        // A deleted log of the same name may still be open, and usually has a lower number.
+        open.filter(|ino| self.database_of(*ino, b"-wal").as_ref() == Some(&database)).max()
     }
 
     fn database_of(&self, ino: Ino, suffix: &[u8]) -> Option<(Ino, Name)> {

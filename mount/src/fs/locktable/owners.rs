@@ -1,8 +1,8 @@
 //! What has been locked on one file through this mount.
 
-use proto::SessionId;
 use proto::locks::{FileLocks, Held, MAX_HELD_BY_SESSION, MAX_HELD_ON_FILE};
 use proto::message::{Lock, LockHolder, LockKind, LockOwner, LockRange};
+use proto::{Ino, SessionId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -17,6 +17,8 @@ pub struct Owners {
     asking: Asking,
     /// How often a lock was to be given up because its caller had not waited for it.
     unwanted: u64,
+    /// For the index of a SQLite database, the log that its locks protect.
+    pub wal: Option<Ino>,
 }
 
 /// Kept while the server is asked for a lock, until what it says is noted.
@@ -59,7 +61,14 @@ pub enum Here {
 
 impl Owners {
     pub fn new(total: Arc<AtomicUsize>) -> Owners {
-        Owners { owners: BTreeMap::new(), table: FileLocks::default(), total, asking: Asking::default(), unwanted: 0 }
+        Owners {
+            owners: BTreeMap::new(),
+            table: FileLocks::default(),
+            total,
+            asking: Asking::default(),
+            unwanted: 0,
+            wal: None,
+        }
     }
 
     /// The session that has locks here, if there are any.

@@ -63,8 +63,9 @@ impl Fs {
             (last.told, last.waited) = (Some(statfs), Some(Instant::now()));
             Ok(statfs)
         };
+        let is_known = self.last_statfs().told.is_some();
         // df leaves out what has no size.
-        volume.context().or_known(asked, || self.last_statfs().told.unwrap_or_default()).await
+        volume.context().or_fallback(asked, is_known, || self.last_statfs().told.unwrap_or_default()).await
     }
 
     /// The same for who asks about an inode, which may be a directory that is being listed, or stand in one.

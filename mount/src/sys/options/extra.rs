@@ -39,8 +39,8 @@ impl ExtraOptions {
                     checked("idmap", value, "user or none", |map| matches!(map, "user" | "none"))? == "user";
             } else if name == b"compat32" {
                 self.compat32 = super::flag("compat32", value, true)?;
-            } else if name == b"offline_reads" && value.is_none() {
-                self.offline_reads = true;
+            } else if name == b"offline_reads" {
+                self.offline_reads = super::flag("offline_reads", value, true)?;
             } else if name == b"at" {
                 self.at = Some(checked("at", value, "WHEN, like yesterday or a snapshot name", |_| true)?);
             } else if let Some(name) = LABELS.into_iter().find(|label| label.as_bytes() == name) {
