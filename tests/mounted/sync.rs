@@ -150,6 +150,35 @@ fn ignored_and_shared_paths_are_never_deletions() {
 }
 
 #[test]
+fn a_conflict_or_deletion_of_an_ignore_file_publishes_nothing() {
+    let user = User::add(shared(), "sync-secret");
+    user.sh("mkdir -p {a,b}/p; echo '*.o' >a/p/.kfsignore; echo .env >b/p/.kfsignore; touch a/other b/p/.env");
+    user.pair(&["a", "b", "a"]);
+    assert_eq!(user.sh("cat a/p/.kfsignore; test ! -e a/p/.env; rm -r a/p"), "*.o\n.env\n");
+    user.sync(&["a", "b"]);
+    assert_eq!(user.kfs("ls /s/p").finish().unwrap().text(), ".kfsignore\n");
+}
+
+#[test]
+fn a_second_write_to_a_mapped_page_is_synced() {
+    use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
+    let user = User::add(shared(), "sync-mmap");
+    user.sh("mkdir a; printf 0 >a/file");
+    let file = fs::File::options().read(true).write(true).open(user.home.join("a/file")).unwrap();
+    // SAFETY: the file has one byte, and nothing truncates it.
+    unsafe {
+        let page =
+            mmap(std::ptr::null_mut(), 1, ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED, file, 0).unwrap();
+        for byte in *b"12" {
+            page.cast::<u8>().write_volatile(byte);
+            user.pair(&["a"]);
+        }
+        munmap(page, 1).unwrap();
+    }
+    assert_eq!(user.kfs("get /s/file -").finish().unwrap().text(), "2");
+}
+
+#[test]
 fn an_emptied_or_missing_folder_deletes_nothing() {
     let user = User::add(shared(), "sync-guard");
     let remote_files = || user.kfs("ls /s").finish().unwrap().text().lines().count();
@@ -157,6 +186,8 @@ fn an_emptied_or_missing_folder_deletes_nothing() {
     user.pair(&["a", "b"]);
     user.sh("rm -r a/*");
     user.fails("sync a --once", "--allow-deletes");
+    user.sh("cp -p b/1 a/d2; cp -p b/1 b/d2");
+    (0..2).for_each(|_| user.fails("sync a --once", "--allow-deletes"));
     user.kfs("sync a --once --undo-deletes").finish().unwrap();
     user.assert_equal("a", "b");
 
@@ -168,15 +199,15 @@ fn an_emptied_or_missing_folder_deletes_nothing() {
     user.fails("sync a", "not a synced folder");
     user.sh("rm -r disk/*");
     let mut syncer = user.start("sync disk");
-    eventually("the hold", || user.status("disk")["held_deletions"] == 3);
-    assert_eq!(remote_files(), 3);
+    eventually("the hold", || user.status("disk")["held_deletions"] == 4);
+    assert_eq!(remote_files(), 4);
     user.kfs("sync disk --allow-deletes").finish().unwrap();
     eventually("the deletions", || remote_files() == 0);
     assert!(syncer.stop(BOUND).unwrap().success());
 
     user.kfs("mv /s /moved").finish().unwrap();
     user.fails("sync b --allow-deletes", "was deleted, moved");
-    assert_eq!(user.tree("b").len(), 4);
+    assert_eq!(user.tree("b").len(), 5);
 }
 
 #[test]
@@ -234,6 +265,9 @@ fn put_and_get_keep_times_and_existing_files_on_request() {
     user.kfs("put -r --no-clobber a/d /t").finish().unwrap();
     user.kfs("get -r --no-clobber /t/d b").finish().unwrap();
     assert_eq!(user.kfs("get /t/d/f -").finish().unwrap().text() + &user.sh("cat b/d/{f,new}"), "1\n3\n2\n");
+    user.sh("mkdir -p c/new");
+    user.fails("get /t/d/f /t/d/new c", "not a file");
+    assert_eq!(user.sh("cat c/f"), "1\n");
     for words in ["put no\x1b[31m /", "get /t/d/f no\x1b[31m/f", "get -r /t no\x1b[31m/d"] {
         user.fails(words, r"no\x1b[31m");
     }

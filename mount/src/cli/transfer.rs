@@ -12,8 +12,10 @@ pub(super) use get::{followed, get, get_one};
 pub(super) use put::{put, put_one};
 
 use super::list::printable;
+use super::remote::RemoteError;
 use crate::connect::Access;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use crate::history::session::SessionError;
+use futures_util::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use proto::Time;
 use proto::chunk::CHUNK_BYTES;
@@ -50,11 +52,23 @@ pub(super) struct TransferArgs {
     pub paths: Vec<OsString>,
 }
 
-/// Runs up to [`FILES_IN_FLIGHT`] jobs at once, until one fails. The results are in no order.
+/// Runs up to [`FILES_IN_FLIGHT`] jobs at once. Returns their results in no order, or the first error.
+///
+/// Only a failed connection stops the other jobs, each of which would wait for its own timeout.
 pub(super) async fn pipeline<T>(
     jobs: impl IntoIterator<Item: Future<Output = anyhow::Result<T>>>,
 ) -> anyhow::Result<Vec<T>> {
-    stream::iter(jobs).buffer_unordered(FILES_IN_FLIGHT).try_collect().await
+    let mut running = stream::iter(jobs).buffer_unordered(FILES_IN_FLIGHT);
+    let (mut results, mut failure) = (Vec::new(), None);
+    while let Some(result) = running.next().await {
+        match result {
+            Ok(result) => results.push(result),
+            Err(error) if matches!(error.downcast_ref(), Some(RemoteError::Failed { .. })) => return Err(error),
+            Err(error) if matches!(error.downcast_ref(), Some(SessionError::Failed(_))) => return Err(error),
+            Err(error) => failure = failure.or(Some(error)),
+        }
+    }
+    failure.map_or(Ok(results), Err)
 }
 
 /// Counts bytes. It is drawn only on a terminal, and disappears when dropped.

@@ -12,8 +12,9 @@ use super::trash::Trash;
 use crate::cli::transfer::{read_chunk, shown};
 use anyhow::{Result, ensure};
 use proto::Name;
+use proto::chunk::CHUNK_BYTES;
 use proto::message::FileKind;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::fs::{AtFlags, CWD, RenameFlags, SeekFrom, StatxAttributes, StatxFlags, renameat_with};
 use rustix::io::Errno;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -214,7 +215,27 @@ pub fn hash_blocks(file: &Path, node: Node) -> io::Result<Vec<Hash>> {
         return Ok(vec![hash(fs::read_link(file)?.as_os_str().as_bytes())]);
     }
     let file = open(file)?;
-    std::iter::from_fn(|| read_chunk(&file, node.size).transpose()).map(|block| Ok(hash(&block?))).collect()
+    let (mut blocks, mut hole) = (Vec::new(), None);
+    loop {
+        if node.size > CHUNK_BYTES as u64 {
+            let offset = (blocks.len() * CHUNK_BYTES) as u64;
+            let data = match rustix::fs::seek(&file, SeekFrom::Data(offset)) {
+                Err(Errno::NXIO) => node.size,
+                found => found.unwrap_or(offset).min(node.size),
+            };
+            let skipped = blocks.len().max(data as usize / CHUNK_BYTES);
+            blocks.resize_with(skipped, || *hole.get_or_insert_with(|| hash(&vec![0; CHUNK_BYTES])));
+            rustix::fs::seek(&file, SeekFrom::Start((skipped * CHUNK_BYTES) as u64))?;
+        }
+        let Some(block) = read_chunk(&file, node.size)? else { return Ok(blocks) };
+        blocks.push(hash(&block));
+    }
+}
+
+/// Also finds bind mounts, which keep the device number.
+pub fn is_mountpoint(dir: &Path) -> bool {
+    let stat = rustix::fs::statx(CWD, dir, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty());
+    stat.is_ok_and(|stat| stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
 pub fn is_conflict_copy(path: &RelPath) -> bool {
@@ -249,7 +270,7 @@ fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// The kernel refuses a read lease on such a file. NFS refuses most leases, so it gives no answer.
-fn is_open_for_writing(file: &Path) -> bool {
+pub fn is_open_for_writing(file: &Path) -> bool {
     let Ok(file) = open(file) else { return false };
     // SAFETY: plain calls on an open descriptor, whose close ends the lease. A lease break sends SIGURG, which is ignored.
     let is_refused = unsafe {
@@ -271,6 +292,15 @@ mod tests {
         assert_eq!(name("a.b.txt"), "a.b (conflict pc 1).txt");
         assert_eq!(name(".profile"), ".profile (conflict pc 1)");
         assert_eq!(name(&format!("{}.txt", "ä".repeat(125))).len(), 254);
+    }
+
+    #[test]
+    fn holes_hash_like_zeros() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::os::unix::fs::FileExt::write_all_at(file.as_file(), b"data", 1_200_000).unwrap();
+        file.as_file().set_len(3_000_000).unwrap();
+        let expected = Vec::from_iter(fs::read(file.path()).unwrap().chunks(CHUNK_BYTES).map(hash));
+        assert_eq!(hash_blocks(file.path(), stat(file.path()).unwrap()).unwrap(), expected);
     }
 
     #[test]

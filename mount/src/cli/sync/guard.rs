@@ -4,7 +4,7 @@
 //! wait also lets an `rm -r` finish, so that it is judged as a whole.
 
 use super::path::{RelPath, Scope};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 const CONFIRM_AFTER: Duration = Duration::from_millis(150);
@@ -33,27 +33,45 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// Whether the deletions that a scan of `scope` has found may run now. `total` is the folder's number of files, or
+    pub fn new(held_files: u64) -> Guard {
+        Guard { held_files, ..Guard::default() }
+    }
+
+    /// Returns those deletions from a scan of `scope` that may run now. `total` is the folder's number of files, or
     /// `None` if the user allows any number.
-    pub fn admits(&mut self, scope: &Scope, found: BTreeMap<RelPath, bool>, total: Option<u64>, now: Instant) -> bool {
-        if found.keys().any(|path| !self.pending.contains_key(path)) {
+    pub fn admit(
+        &mut self,
+        scope: &Scope,
+        found: BTreeMap<RelPath, bool>,
+        total: Option<u64>,
+        now: Instant,
+    ) -> BTreeSet<RelPath> {
+        let mut confirmed = BTreeSet::from_iter(found.keys().filter(|path| self.pending.contains_key(path)).cloned());
+        if confirmed.len() < found.len() {
             self.appeared = Some((self.appeared.map_or(now, |(first, _)| first), now));
         }
         self.pending.retain(|path, _| !scope.covers(path));
         self.pending.extend(found);
-        // Held deletions must not become acceptable just by waiting.
-        self.recent.retain(|(at, _)| total.is_some() && (self.held_files > 0 || now < *at + WINDOW));
+        self.recent.retain(|(at, _)| total.is_some() && now < *at + WINDOW);
         let files = self.pending.values().filter(|is_file| **is_file).count() as u64;
         let earlier: u64 = self.recent.iter().map(|(_, files)| files).sum();
         let is_mass = total.is_some_and(|total| {
             let all = files + earlier;
-            all > MAX_FILES || all > FEW_FILES && 2 * all > total + earlier || files > 1 && files >= total
+            // Neither time nor new files end a hold.
+            self.held_files > 0
+                || all > MAX_FILES
+                || all > FEW_FILES && 2 * all > total + earlier
+                || files > 1 && files >= total
         });
         self.held_files = if is_mass { files } else { 0 };
-        let admits = self.due().is_some_and(|due| now >= due);
-        self.pending.retain(|path, _| !admits || !scope.covers(path));
+        if self.due().is_some_and(|due| now >= due) {
+            self.pending.retain(|path, _| !confirmed.contains(path));
+            self.appeared = Some((now, now));
+        } else {
+            confirmed.clear();
+        }
         self.appeared.take_if(|_| self.pending.is_empty());
-        admits
+        confirmed
     }
 
     pub fn deleted(&mut self, files: u64, now: Instant) {
@@ -88,7 +106,7 @@ mod tests {
         let mut scope = Scope::default();
         scope.add_everything();
         let found = (0..files).map(|file| (RelPath::new(file.to_string().as_bytes()), true)).collect();
-        guard.admits(&scope, found, Some(total), now)
+        guard.admit(&scope, found, Some(total), now).len() as u64 == files
     }
 
     #[test]
@@ -99,6 +117,13 @@ mod tests {
             assert!(!admits(guard, files, total, now));
             assert_eq!(admits(guard, files, total, now + CONFIRM_AFTER), plausible.contains(&(files, total)));
         }
+    }
+
+    #[test]
+    fn a_long_round_does_not_confirm_new_deletions() {
+        let (guard, now) = (&mut Guard::default(), Instant::now());
+        assert!(!admits(guard, 1, 100, now) && !admits(guard, 3, 100, now + MAX_WAIT));
+        assert_eq!(guard.pending().count(), 2);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! Without that, the files that a server restore has lost would look deleted.
 
 use super::disk::Disk;
+use super::node::Items;
 use super::plan::Action;
 use super::state::{State, Update};
 use crate::client::Client;
@@ -27,6 +28,13 @@ pub struct RolledBack;
 impl Ledger {
     pub fn new(state: State) -> Ledger {
         Ledger { horizon: state.meta().horizon, state, updates: Vec::new(), unflushed: BTreeSet::new() }
+    }
+
+    /// Commits the intents of actions that are about to run.
+    pub fn prepare(&mut self, actions: &[Action], items: &Items) -> Result<()> {
+        let intent = |action: &Action| Some(Update::Set(action.path.clone(), action.intent(items)?));
+        let intents = Vec::from_iter(actions.iter().filter_map(intent));
+        if intents.is_empty() { Ok(()) } else { self.state.commit(&intents, self.horizon) }
     }
 
     pub fn add(&mut self, disk: &Disk, action: &Action, update: Update) {

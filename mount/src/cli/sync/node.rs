@@ -50,6 +50,8 @@ pub struct FileId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stamp {
     None,
+    /// In a base: the other side may have lost this content, so whatever this side has counts as new.
+    Outdated,
     Ctime(Time),
     /// So recent that another write could get the same time. Only hashes can tell whether the content has changed.
     RecentCtime(Time),
@@ -78,7 +80,9 @@ pub struct Base {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Skip {
-    /// Not synced, for example because it is ignored.
+    /// An ignore file matches it.
+    Ignored,
+    /// Sync cannot handle it, or it belongs to kfs.
     Excluded,
     /// Its state is unknown for now.
     Unreadable,
@@ -200,7 +204,7 @@ impl Item {
     pub fn is_unchanged(&self, side: Side) -> bool {
         let Some((before, now)) = self.before(side).zip(self.now[side]) else { return false };
         let has_same_content = match side {
-            Side::Local => !self.is_edited,
+            Side::Local => !self.is_edited && before.stamp != Stamp::Outdated,
             Side::Remote => (before.id, before.stamp) == (now.id, now.stamp),
         };
         before.kind == now.kind && (now.is_dir() || has_same_content)

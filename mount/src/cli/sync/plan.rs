@@ -7,7 +7,7 @@ mod renames;
 #[cfg(test)]
 mod tests;
 
-use super::node::{Item, Items, Node, Side, Sides, Skip};
+use super::node::{Base, Item, Items, Node, Side, Sides, Skip, Stamp};
 use super::path::RelPath;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,10 +65,21 @@ pub fn plan(items: &Items) -> Plan {
     let rename_parents: BTreeSet<RelPath> = actions.iter().flat_map(|rename| rename.path.parent().ancestry()).collect();
     let mut fates: BTreeMap<RelPath, Fate> = rename_parents.iter().map(|dir| (dir.clone(), Fate::Stays)).collect();
     let mut blocked = BTreeSet::new();
+    let ignored = items.iter().filter(|(_, item)| item.skip == Some(Skip::Ignored) && item.now.local.is_some());
+    let above_ignored = BTreeSet::from_iter(ignored.flat_map(|(path, _)| path.ancestry()).map(|path| path.parent()));
     for (path, item) in items.iter().rev() {
         let below = fates.remove(path).unwrap_or_default();
         let is_deferred = path.is_within_any(&deferred) && !rename_parents.contains(path);
-        let (step, fate) = if is_deferred { (None, Fate::Undecided) } else { decide(item, below) };
+        let (step, fate) = match decide(item, below) {
+            _ if is_deferred => (None, Fate::Undecided),
+            // A deletion on another machine must not publish the files that are ignored here.
+            (Some(Step::Delete(Side::Local)), Fate::Gone)
+                if path.is_ignore_file() && above_ignored.contains(&path.parent()) =>
+            {
+                (Some(Step::Copy(Side::Remote)), Fate::Stays)
+            }
+            decided => decided,
+        };
         if item.both().is_some_and(|now| now.local.is_dir() != now.remote.is_dir()) {
             blocked.insert(path.clone());
         }
@@ -86,7 +97,7 @@ pub fn plan(items: &Items) -> Plan {
 
 fn decide(item: &Item, below: Fate) -> (Option<Step>, Fate) {
     if let Some(skip) = item.skip {
-        return ((skip == Skip::Excluded && item.base.is_some()).then_some(Step::Forget), Fate::Stays);
+        return ((skip != Skip::Unreadable && item.base.is_some()).then_some(Step::Forget), Fate::Stays);
     }
     let (side, node) = match (item.now.local, item.now.remote) {
         (None, None) => return (item.base.as_ref().map(|_| Step::Forget), Fate::Gone),
@@ -116,8 +127,7 @@ fn reconcile(item: &Item, now: Sides<Node>, below: Fate) -> Option<Step> {
     match Side::BOTH.map(|side| now[side].is_dir() || item.is_unchanged(side)) {
         [true, true] => {}
         [false, true] => return Some(Step::Copy(Side::Remote)),
-        // A file that was rewritten with its old content may undo an upload that a crash left unrecorded.
-        [true, false] if !is_touched(Side::Local) => return Some(Step::Copy(Side::Local)),
+        [true, false] => return Some(Step::Copy(Side::Local)),
         _ => return Some(Step::Compare),
     }
     let has_new_mode = before.is_some_and(|before| before.local.mode != now.local.mode);
@@ -141,6 +151,16 @@ impl Action {
             Step::MoveAside => (4, 0),
             Step::Copy(_) | Step::Compare => (5, 0),
         }
+    }
+
+    /// The base to commit before an action that destroys one side's file. After a crash, the old base would claim that
+    /// this side still has the content, and sync could delete the last copy.
+    pub fn intent(&self, items: &Items) -> Option<Box<Base>> {
+        let (Step::Delete(side) | Step::Copy(side) | Step::Rename { side: Some(side), .. }) = self.step else {
+            return None;
+        };
+        let mut base = items[&self.path].base.clone().filter(|base| !base.nodes.local.is_dir())?;
+        (std::mem::replace(&mut base.nodes[side.other()].stamp, Stamp::Outdated) != Stamp::Outdated).then_some(base)
     }
 
     pub fn is_delete(&self) -> bool {

@@ -9,6 +9,7 @@ use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use proto::message::Change;
 use std::io::ErrorKind;
 use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
 use std::rc::Rc;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -37,7 +38,7 @@ impl Rules {
             let found = file.1.matched(RelPath::new(Change::relative(file.0.bytes(), path.bytes())?).as_path(), is_dir);
             (!found.is_none()).then(|| found.is_ignore())
         });
-        is_internal(path.name()) || verdict == Some(true)
+        verdict == Some(true)
     }
 }
 
@@ -47,6 +48,15 @@ pub fn is_internal(name: &[u8]) -> bool {
         || is_temporary(name)
         || name.starts_with(b".kfs-restore-")
         || name.starts_with(b".kfs-moved-")
+}
+
+/// Appends the rules that only the local side of a conflict has, so that its ignored files stay ignored.
+pub fn merge(local: &Path, downloaded: &Path) -> Result<()> {
+    let [local, remote] = [local, downloaded].map(|file| proto::text::read_file(file, MAX_FILE_BYTES));
+    let (local, remote) = (local?, remote?);
+    let known = std::collections::BTreeSet::from_iter(remote.lines());
+    let lines = remote.lines().chain(local.lines().filter(|line| !known.contains(line)));
+    Ok(std::fs::write(downloaded, String::from_iter(lines.flat_map(|line| [line, "\n"])))?)
 }
 
 fn parse(text: &str) -> Result<Gitignore> {
@@ -70,7 +80,7 @@ mod tests {
             let rules =
                 Rules(vec![Rc::new((RelPath::new(b"d"), parse(&proto::text::decode(&bytes).unwrap()).unwrap()))]);
             let excludes = |path: &str| rules.excludes(&RelPath::new(path.as_bytes()), true);
-            assert_eq!(["d/x/a.o", "d/build", "d/.env", "d/x/.kfs"].map(excludes), [true; 4]);
+            assert_eq!(["d/x/a.o", "d/build", "d/.env"].map(excludes), [true; 3]);
             assert_eq!(["d/keep.o", "d/x/build", "a.o"].map(excludes), [false; 3]);
         }
         assert!(parse("ok\n[z-a]").unwrap_err().to_string().starts_with("line 2"));

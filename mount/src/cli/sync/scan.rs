@@ -2,13 +2,14 @@
 //!
 //! Files that match their base are dropped at once, so memory follows the changes and not the folder.
 
-use super::disk::{Disk, hash_blocks, is_conflict_copy};
+use super::disk::{Disk, hash_blocks, is_conflict_copy, is_mountpoint, is_open_for_writing};
 use super::events::LocalWatcher;
 use super::node::{Item, Items, Node, Side, Skip};
 use super::path::{IGNORE_FILE, RelPath, Scope};
-use super::rules::Rules;
+use super::rules::{Rules, is_internal};
 use super::state::Snapshot;
 use crate::cli::remote::{RemoteError, wrong};
+use crate::cli::transfer::is_temporary;
 use crate::cli::transfer::upload::Uploader;
 use crate::cli::tree::{LISTINGS_IN_FLIGHT, Tree};
 use anyhow::{Result, anyhow};
@@ -25,6 +26,10 @@ use std::os::unix::fs::MetadataExt;
 const SHARE_LINK_PREFIX: &[u8] = b".kfs-shared/";
 /// The reply fits one record even if all names are long.
 const LOOKUPS_PER_REQUEST: usize = 512;
+/// The hashes of such a file take 32 MiB.
+const MAX_FILE_BYTES: u64 = 1 << 40;
+/// A temporary file that has not changed for this long belongs to no running upload.
+const ABANDONED_SECS: i64 = 600;
 
 pub struct Scanner<'a> {
     pub disk: &'a Disk,
@@ -125,10 +130,11 @@ impl Scanner<'_> {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => entries.entry(path).or_default().error = Some(error),
             Ok(meta) => {
+                let is_foreign = meta.is_dir() && (meta.dev() != device || is_mountpoint(&self.disk.join(&path)));
                 let entry = entries.entry(path).or_default();
                 entry.item.now.local = Some(Node::local(&meta));
                 // Unmounting it would look like deleting its files.
-                if meta.is_dir() && meta.dev() != device {
+                if is_foreign {
                     entry.unsupported = Some("it is on another filesystem; sync it as a folder of its own");
                 }
             }
@@ -179,15 +185,24 @@ impl Scanner<'_> {
     fn examine(&mut self, parent: &Dir, path: &RelPath, Entry { mut item, error, unsupported }: Entry) -> Item {
         let nodes = || item.now.local.iter().chain(&item.now.remote);
         let is_special = nodes().any(|node| !matches!(node.kind, FileKind::File | FileKind::Dir | FileKind::Symlink));
+        let unsupported = unsupported
+            .or(is_special.then_some("it is not a file, directory or symlink"))
+            .or(nodes().any(|node| node.size > MAX_FILE_BYTES).then_some("it is larger than 1 TiB"));
         if item.skip.is_some() {
             return item;
         }
         if nodes().any(|node| parent.rules.excludes(path, node.is_dir())) {
-            item.skip = Some(Skip::Excluded);
-        } else if let Some(reason) = unsupported.or(is_special.then_some("it is not a file, directory or symlink")) {
-            self.found.skipped.insert(path.clone(), reason);
+            item.skip = Some(Skip::Ignored);
+        } else if unsupported.is_some() || is_internal(path.name()) {
+            self.found.skipped.extend(unsupported.map(|reason| (path.clone(), reason)));
             item.skip = Some(Skip::Excluded);
         } else {
+            // Writes through a mapping, and a write call in progress, do not move the ctime again.
+            let changed =
+                item.now.local.filter(|now| now.kind == FileKind::File && Some(*now) != item.before(Side::Local));
+            if changed.is_some_and(|now| !now.is_recent() && is_open_for_writing(&self.disk.join(path))) {
+                item.now.local = changed.map(Node::unverified);
+            }
             match error.map_or_else(|| self.is_edited(path, &item), Err) {
                 Ok(is_edited) => item.is_edited = is_edited,
                 Err(error) => {
@@ -249,6 +264,9 @@ async fn list_remote(tree: &Tree, dir: &Dir) -> Result<Vec<(Name, Entry)>, Remot
         if link.starts_with(SHARE_LINK_PREFIX) {
             entry.unsupported =
                 Some("it has become a share; pair it with its path under /Shared, as a folder of its own");
+        }
+        if is_temporary(name.as_bytes()) && attr.ctime.secs < chrono::Utc::now().timestamp() - ABANDONED_SECS {
+            entry.unsupported = Some("an interrupted upload left it on the server; remove it with `kfs rm`");
         }
         entries.push((name, entry));
     }

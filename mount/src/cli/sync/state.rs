@@ -29,6 +29,8 @@ pub struct Meta {
     pub horizon: Option<(FeedCursor, Epoch)>,
     /// Files and symlinks in the base, without ignore files.
     pub files: u64,
+    /// Deletions that were waiting for the user's decision.
+    pub held_files: u64,
 }
 
 pub enum Update {
@@ -74,6 +76,16 @@ impl State {
         self.write(|writer| {
             writer.meta.horizon = horizon;
             updates.iter().try_for_each(|update| writer.apply(update))
+        })
+    }
+
+    pub fn set_held_files(&mut self, files: u64) -> Result<()> {
+        if files == self.meta.held_files {
+            return Ok(());
+        }
+        self.write(|writer| {
+            writer.meta.held_files = files;
+            Ok(())
         })
     }
 

@@ -149,7 +149,10 @@ impl Monitor {
         let pid = Some(std::process::id());
         let report =
             Report { folder: shown(dir), remote: shown(remote), pid, state: Phase::Scanning, ..Report::default() };
-        Monitor { events: Arc::default(), live: Mutex::new(Live { report, ..Live::default() }) }
+        let events = Arc::new(Events::default());
+        // Anything may have changed while no sync was running.
+        events.push(|queue| queue.scope.add_everything());
+        Monitor { events, live: Mutex::new(Live { report, ..Live::default() }) }
     }
 
     pub fn update<T>(&self, change: impl FnOnce(&mut Report) -> T) -> T {
@@ -248,7 +251,7 @@ impl Report {
             ("errors", &self.errors),
             ("skipped", &self.skipped),
         ] {
-            lines.push(format!("{title}: {}", list.count));
+            lines.extend((list.count > 0 || self.pid.is_some()).then(|| format!("{title}: {}", list.count)));
             let line =
                 |Line { path, reason }: &Line| format!("  {path}{}{reason}", if reason.is_empty() { "" } else { ": " });
             lines.extend(list.items.iter().map(line));

@@ -70,7 +70,6 @@ impl<'a> Syncer<'a> {
     ) -> Result<Syncer<'a>> {
         let (client, events) = (&remote.client, &monitor.events);
         monitor.set_client(client.clone());
-        events.push(|queue| queue.scope.add_everything());
         if args.keeps_running() {
             tokio::spawn(follow_feed(client.clone(), remote.feed_path(&pairing.remote)?, cursor, Arc::clone(events)));
         }
@@ -81,9 +80,9 @@ impl<'a> Syncer<'a> {
             uploader: Uploader::tagged(client.clone(), &pairing.tag),
             watcher: args.keeps_running().then(|| LocalWatcher::start(&disk.root, Arc::clone(events))),
             disk,
+            guard: Guard::new(state.meta().held_files),
             ledger: Ledger::new(state),
             monitor,
-            guard: Guard::default(),
             decision: args.decision(),
             retries: Retries::default(),
             conflicts: BTreeSet::new(),
@@ -159,6 +158,7 @@ impl<'a> Syncer<'a> {
             self.check_remote_root().await?;
         }
         self.guard_deletions(&scope, &items, &mut plan.actions);
+        self.ledger.state.set_held_files(self.guard.held_files())?;
         await_ignore_files(&mut plan.actions);
         self.execute(&items, plan).await
     }
@@ -259,8 +259,9 @@ impl<'a> Syncer<'a> {
             .filter(|action| action.is_delete())
             .map(|action| (action.path.clone(), deletes_file(items, action)));
         let total = (!self.args.allow_deletes && self.decision.is_none()).then_some(self.ledger.state.meta().files);
-        if !self.guard.admits(scope, found.collect(), total, Instant::now()) {
-            actions.extract_if(.., |action| action.is_delete()).for_each(|action| self.retries.postpone(&action.path));
+        let admitted = self.guard.admit(scope, found.collect(), total, Instant::now());
+        for action in actions.extract_if(.., |action| action.is_delete() && !admitted.contains(&action.path)) {
+            self.retries.postpone(&action.path);
         }
     }
 
@@ -281,6 +282,7 @@ impl<'a> Syncer<'a> {
             let pending = List::of(actions[next..].iter().map(|action| &action.path));
             monitor.update(|report| (report.state, report.pending) = (Phase::Syncing, pending));
             let (batch, started) = (&actions[next..][..batch_len(&sizes[next..])], Instant::now());
+            ledger.prepare(batch, items)?;
             let done = |action: &Action, result: Result<_>| match result {
                 Err(error) => retries.fail(&action.path, &error, started.elapsed()),
                 Ok(update) => {

@@ -5,6 +5,7 @@ use crate::cli::sync::disk::{Staged, hash_blocks, stat};
 use crate::cli::sync::node::{Base, Content, Hash, Item, Node, Side, Sides, Stamp, hash};
 use crate::cli::sync::path::RelPath;
 use crate::cli::sync::retry::Busy;
+use crate::cli::sync::rules;
 use crate::cli::sync::state::Update;
 use crate::cli::transfer::download::{Source, only_mtime};
 use crate::cli::transfer::read_chunk;
@@ -70,6 +71,9 @@ impl Executor<'_> {
             return Ok(Outcome::Done(Update::Set(path.clone(), Box::new(Base { nodes, content }))));
         }
         if remote.kind == FileKind::File {
+            if compares && path.is_ignore_file() {
+                rules::merge(&self.disk.locate(path)?, &staged.0)?;
+            }
             fs::set_permissions(&staged.0, fs::Permissions::from_mode(item.merged_mode(Side::Remote, remote)))?;
         }
         // With this base, the next round uploads a local change of the mode.

@@ -193,7 +193,10 @@ fn folders_converge_and_lose_no_edit_despite_crashes() {
                     world.round(folder, limit, Some(&unreadable));
                 }
                 4 => {
-                    let uncommitted = world.bases[folder].clone();
+                    let (mut uncommitted, items) = (world.bases[folder].clone(), world.scan(folder, None));
+                    for action in plan(&items).actions {
+                        uncommitted.extend(action.intent(&items).map(|base| (action.path, base.nodes)));
+                    }
                     world.round(folder, limit, None);
                     world.bases[folder] = uncommitted;
                 }
