@@ -13,6 +13,8 @@ use std::time::Duration;
 
 /// Lets a mount close the connection of its login and return freed memory.
 const SETTLE: Duration = Duration::from_secs(3);
+/// The untimed shares are created in parallel, because each command waits for checkpoints.
+const SHARED_AT_ONCE: usize = 6;
 
 #[derive(clap::Args)]
 pub struct SharesArgs {
@@ -40,7 +42,13 @@ pub fn measure(args: &SharesArgs) -> Result<()> {
             run::wait_for("the share", READY_BOUND, is_listed)
         })
     };
-    let times = (0..args.shares).map(share).collect::<Result<Vec<f64>>>()?;
+    let times = (0..args.shares.min(args.rounds)).map(&share).collect::<Result<Vec<f64>>>()?;
+    for batch in Vec::from_iter(times.len()..args.shares).chunks(SHARED_AT_ONCE) {
+        std::thread::scope(|scope| {
+            let threads = Vec::from_iter(batch.iter().map(|number| scope.spawn(|| share(*number))));
+            threads.into_iter().try_for_each(|thread| thread.join().expect("no panic").map(drop))
+        })?;
+    }
     let longest = times.iter().copied().fold(0.0, f64::max);
     println!(
         "from starting kfs share until the member lists it: {:.2} s, at most {longest:.2} s (goal: < 2 s)",
