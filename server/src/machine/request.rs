@@ -334,7 +334,9 @@ impl Machine {
             turn.at.index += asked.then.len() as u32;
         }
         self.note_nameless(turn, id);
-        if let (Op::Upload(Upload::Link { ino, .. }), Ok(_)) = (&asked.op, &results[0]) {
+        if let (Op::Upload(Upload::Link { ino, .. }), Ok(_)) = (&asked.op, &results[0])
+            && asked.extension.as_deref() == Some(&Extension::Tmpfile)
+        {
             // A linked `O_TMPFILE` file must survive its close.
             self.live.nameless.remove(ino);
             self.live.forsaken.remove(ino);

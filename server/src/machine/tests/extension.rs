@@ -88,3 +88,20 @@ fn only_a_linked_tmpfile_survives_its_release() {
     assert_eq!(world.call(client, Op::View(View::Getattr { ino: dropped })), Err(Refusal::Stale));
     world.assert_replayable();
 }
+
+#[test]
+fn a_file_linked_and_unlinked_in_one_request_is_freed_on_release() {
+    let mut world = World::new();
+    world.raise();
+    let client = &mut world.open(1);
+    let ino = entry(world.call_extended(client, create(ROOT, "ignored", FileKind::File), Extension::Tmpfile)).ino;
+    entry(world.call_extended(client, link(ino, ROOT, "a"), Extension::Tmpfile));
+    let time = world.now();
+    let then = ["a", "b"].map(|name| Then { time, op: unlink(ROOT, name), payload_bytes: 0 }).into();
+    let request = Request { local: true, then, ..Request::bare(Acked::default(), time, link(ino, ROOT, "b")) };
+    client.number += 1;
+    world.effects(&world.sealed_request(client, client.number, &request, &[]));
+    assert_eq!(world.entry(client, Op::View(View::Getattr { ino })).nlink, 0, "it is still open");
+    assert!(world.call(client, Op::Session(SessionOp::Release { inos: vec![ino] })).is_ok());
+    assert_eq!(world.call(client, Op::View(View::Getattr { ino })), Err(Refusal::Stale));
+}
