@@ -13,6 +13,7 @@ pub(crate) struct Row<'a> {
     pub name: &'a str,
     /// Never trimmed. `None` if the row has no colon.
     pub password: Option<&'a str>,
+    is_first: bool,
 }
 
 /// The rows that name accounts.
@@ -30,19 +31,19 @@ pub(crate) fn warnings(text: &str) -> impl Iterator<Item = String> {
 
 fn all_rows(text: &str) -> impl Iterator<Item = Row<'_>> {
     let has_content = |(_, line): &(usize, &str)| !line.trim().is_empty() && !line.trim_start().starts_with('#');
-    (1..).zip(text.lines()).filter(has_content).map(|(line, text)| match text.split_once(':') {
-        Some((name, password)) => Row { line, name: name.trim(), password: Some(password) },
-        None => Row { line, name: "", password: None },
+    (1..).zip(text.lines()).filter(has_content).enumerate().map(|(index, (line, text))| {
+        let (name, password) = text.split_once(':').unzip();
+        Row { line, name: name.unwrap_or_default().trim(), password, is_first: index == 0 }
     })
 }
 
 impl Row<'_> {
-    /// On any line, because concatenated lists repeat their header.
     fn is_header(&self) -> bool {
-        let is_title = |text: &str, titles: &[&str]| {
-            titles.contains(&text.trim().replace([' ', '_', '-', '"'], "").to_lowercase().as_str())
-        };
-        is_title(self.name, &NAME_TITLES) && self.password.is_some_and(|text| is_title(text, &PASSWORD_TITLES))
+        let [name, password] = [self.name, self.password.unwrap_or_default()]
+            .map(|text| text.trim().replace([' ', '_', '-', '"'], "").to_lowercase());
+        // Concatenated lists repeat their header, but only the usual one is unmistakable below the first row.
+        name == "username" && password == "password"
+            || self.is_first && NAME_TITLES.contains(&name.as_str()) && PASSWORD_TITLES.contains(&password.as_str())
     }
 }
 
@@ -52,9 +53,9 @@ mod tests {
 
     #[test]
     fn headers_are_skipped_and_passwords_keep_their_spaces() {
-        let text = "# staff\nUser Name: Password\n  ann :one\nbob: two \nusername:password\nuser:three\n";
+        let text = "# staff\nLogin: Password\n  ann :one\nbob: two \nusername:password\nuser:pass\n";
         let found: Vec<_> = rows(text).map(|row| (row.line, row.name, row.password)).collect();
-        assert_eq!(found, [(3, "ann", Some("one")), (4, "bob", Some(" two ")), (6, "user", Some("three"))]);
+        assert_eq!(found, [(3, "ann", Some("one")), (4, "bob", Some(" two ")), (6, "user", Some("pass"))]);
         let warnings: Vec<String> = warnings(text).collect();
         assert_eq!(warnings.len(), 3, "{warnings:?}");
         assert!(warnings[0].starts_with("line 2: skipped") && warnings[1].starts_with("line 4: the password starts"));

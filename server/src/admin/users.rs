@@ -190,7 +190,7 @@ fn read_import(
     let mut specs = Vec::new();
     let mut problems = Vec::new();
     let mut seen: BTreeMap<UserName, usize> = BTreeMap::new();
-    for Row { line: number, name, password } in account_list::rows(text) {
+    for Row { line: number, name, password, .. } in account_list::rows(text) {
         let Some(password) = password else {
             problems.push((number, "is not `name:password`".to_owned()));
             continue;

@@ -55,6 +55,7 @@ fn pem_and_pkcs12_stores_are_used_in_place() {
 fn a_setting_without_translation_names_its_line_and_the_fix() {
     for (line, fix) in [
         ("ssl.truststore.location=/my $store.jks", "keytool -list -rfc -keystore '/my $store.jks' > ca.pem"),
+        ("ssl.enabled.protocols=TLSv1.3", "MinProtocol"),
         ("ssl.keystore.location=/me.jks", "keytool -importkeystore"),
         ("sasl.jaas.config=software.amazon.msk.auth.iam.IAMLoginModule required;", "token_command"),
         ("sasl.jaas.config=a.ScramLoginModule required username=\"u\" password=\"hunter2;", "one login module"),
