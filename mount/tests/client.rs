@@ -249,7 +249,6 @@ async fn many_logins_at_once_are_no_guesses() {
         login.await.expect("ends").expect("logs in").close().await;
     }
     server.stop().expect("stops");
-    server.stop().expect("stops");
 }
 
 async fn changes_views_and_content(place: Place) {
@@ -666,4 +665,5 @@ async fn a_password_file_with_a_byte_order_mark_opens_old_and_new_accounts() {
         let config = ClientConfig { secret: Secret::Password(Zeroizing::new(line.clone())), ..place.config(name) };
         Client::connect(config).await.expect("logs in").close().await;
     }
+    server.stop().expect("stops");
 }
