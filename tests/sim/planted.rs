@@ -122,8 +122,10 @@ fn every_planted_bug_is_found() {
         let mut plans = std::iter::once(found_by.clone()).chain(others);
         // A plan that fails without the bug says nothing of it.
         let fails = |plan: &Plan, bug| run_with(plan, false, bug).violation.is_some();
-        if !plans.any(|plan| fails(&plan, Some(bug)) && !fails(&plan, None)) {
-            missed.lock().expect("nobody panics here").push(bug);
+        match plans.position(|plan| fails(&plan, Some(bug)) && !fails(&plan, None)) {
+            None => missed.lock().expect("nobody panics here").push(bug),
+            Some(0) => {}
+            Some(tries) => println!("{bug:?} took {tries} more runs; record a new seed with `cargo sim --plant`"),
         }
     });
     let missed = missed.into_inner().expect("nobody panics here");
