@@ -42,7 +42,7 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(2);
 pub(super) struct SyncArgs {
     #[command(flatten)]
     access: Access,
-    /// Pair DIR with this remote directory and merge both, deleting nothing. DIR remembers the connection flags.
+    /// Pair DIR with this remote directory; DIR remembers the connection flags. A new pair is merged, deleting nothing.
     #[arg(long, value_name = "REMOTE")]
     init: Option<OsString>,
     /// Exit when both sides agree.
@@ -161,6 +161,7 @@ async fn prepare<'a>(
 ) -> Result<Syncer<'a>> {
     // An old cluster fails here, before anything is created.
     let (cursor, _) = remote.client.feed_head().await?;
+    let is_new = folder.is_none();
     let mut root = remote.find(&pairing.remote).await?;
     let is_dir = root.as_ref().is_none_or(|attr| attr.kind == proto::message::FileKind::Dir);
     ensure!(is_dir || args.init.is_none(), "{}: not a directory", shown(&pairing.remote));
@@ -175,11 +176,13 @@ async fn prepare<'a>(
     }
     let root = root.map(|attr| attr.ino);
     let mut state = state::State::open(folder.as_ref().map(Folder::state_file))?;
-    if state.meta().root != root && (args.init.is_some() || state.meta().root.is_none()) {
+    if is_new || state.meta().root != root && (args.init.is_some() || state.meta().root.is_none()) {
         if args.dry_run {
             state = state::State::open(None)?;
         }
         state.reset(root)?;
+    } else if args.init.is_some() {
+        proto::errln!("kfs: {} is already paired with this directory, so deletions are synced too", shown(dir));
     }
     if args.init.is_some() && !args.dry_run {
         pairing.save(dir)?;
