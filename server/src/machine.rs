@@ -25,6 +25,7 @@ mod courtesy;
 mod credentials;
 mod delegation;
 mod delete;
+mod displaced;
 mod dump;
 mod extension;
 mod feed;
@@ -469,6 +470,7 @@ impl Machine {
             || live.has_orphans
             || !live.v2.cleanups.is_empty()
             || live.v2.courtesy.needs_ticks()
+            || live.v2.displaced.needs_ticks()
             || !live.forsaken.is_empty()
     }
 

@@ -225,6 +225,27 @@ fn a_file_that_is_open_for_writing_is_not_replaced() {
 }
 
 #[test]
+fn writes_on_a_mount_survive_replacement_and_deletion_by_sync() {
+    let user = User::add(shared(), "sync-late");
+    user.sh("mkdir a; echo old | tee a/{replaced.txt,deleted,unwritten,other}");
+    user.pair(&["a"]);
+    let mount = shared().mount_with("sync-late", "hard").unwrap();
+    let [mut replaced, mut deleted, unwritten] = ["replaced.txt", "deleted", "unwritten"]
+        .map(|name| fs::File::options().append(true).open(mount.join("s").join(name)).unwrap());
+    user.sh("echo new >a/replaced.txt; rm a/{deleted,unwritten}");
+    user.sync(&["a"]);
+    deleted.write_all(b"closed\n").unwrap();
+    drop((deleted, unwritten));
+    replaced.write_all(b"open\n").unwrap();
+    replaced.sync_all().unwrap();
+    eventually("the conflict copies", || user.tree(mount.join("s")).len() == 4);
+    assert_eq!(replaced.metadata().unwrap().nlink(), 1);
+    user.sync(&["a"]);
+    assert_eq!(user.sh("cd a; cat replaced.txt replaced?*.txt deleted?*"), "new\nold\nopen\nold\nclosed\n");
+    assert_eq!(user.status("a")["conflicts"]["count"], 2);
+}
+
+#[test]
 fn renames_and_small_edits_transfer_only_changed_chunks() {
     use proto::log::kafka::{KafkaLog, KafkaSettings};
     use proto::log::{Log, Topic};

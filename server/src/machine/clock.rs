@@ -48,6 +48,7 @@ impl Machine {
         turn.now = live.now;
         self.expire(turn, before);
         self.free_dormant_files(turn, |_| disk == DiskRoom::Full);
+        self.link_displaced(turn);
         self.free_forsaken(turn);
         turn.free_orphans();
         self.expire_history(turn, !disk.is_enough());

@@ -5,6 +5,7 @@
 
 use super::Live;
 use super::courtesy::Courtesy;
+use super::displaced::Displaced;
 use super::history::Cleanup;
 use super::revocation::Revocation;
 use super::rights::Access;
@@ -30,6 +31,8 @@ pub(super) struct LiveV2 {
     pub revocations: Vec<Revocation>,
     #[serde(skip_serializing_if = "Courtesy::is_empty")]
     pub courtesy: Courtesy,
+    #[serde(skip_serializing_if = "Displaced::is_empty")]
+    pub displaced: Displaced,
 }
 
 impl Live {

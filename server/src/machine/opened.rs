@@ -36,17 +36,32 @@ impl Machine {
         }
     }
 
+    /// An unlinked file has a name again.
+    pub(super) fn forget_nameless(&mut self, ino: Ino) {
+        self.live.nameless.remove(&ino);
+        self.live.forsaken.remove(&ino);
+        self.live.v2.displaced.forget(ino);
+    }
+
+    /// Whether a released file has a name again or is about to get one. Its mount may then reopen it from the cache,
+    /// without a request, so the release must not count.
+    pub(super) fn outlives_release(&self, turn: &mut Turn, ino: Ino) -> bool {
+        self.live.v2.displaced.is_edited(ino)
+            || turn.version >= 2 && !self.live.nameless.contains_key(&ino) && turn.exists(ino)
+    }
+
     /// A session no longer has this open; if nobody has and it has no name, it goes. What is more than one record may take out goes
     /// with a tick.
     pub(super) fn closed(&mut self, turn: &mut Turn, id: SessionId, ino: Ino) {
         let Some(holders) = self.live.nameless.get_mut(&ino) else { return };
-        if !holders.remove(&id) || !holders.is_empty() {
+        if !holders.remove(&id) || !holders.is_empty() || self.live.v2.displaced.is_edited(ino) {
             return;
         }
         if turn.ended >= limits().cut_at_once {
             self.live.forsaken.insert(ino);
         } else {
             self.live.nameless.remove(&ino);
+            self.live.v2.displaced.forget(ino);
             turn.free(ino);
         }
     }
@@ -68,8 +83,9 @@ impl Machine {
         {
             self.live.forsaken.remove(&ino);
             // Its last holder's successor may have it.
-            if self.live.nameless.get(&ino).is_some_and(BTreeSet::is_empty) {
+            if self.live.nameless.get(&ino).is_some_and(BTreeSet::is_empty) && !self.live.v2.displaced.is_edited(ino) {
                 self.live.nameless.remove(&ino);
+                self.live.v2.displaced.forget(ino);
                 turn.free(ino);
             }
         }

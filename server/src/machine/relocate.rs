@@ -42,7 +42,7 @@ impl Machine {
         turn: &mut Turn,
         asked: &Asked,
     ) -> Result<Result<(), Refusal>, BTreeSet<Promise>> {
-        self.live.v2.relocations.note_changes(turn, asked);
+        self.live.v2.relocations.note_changes(turn, || asked.ops().flat_map(Op::named));
         let relocations = &self.live.v2.relocations;
         match (asked.extension.as_deref(), &asked.op) {
             (Some(Extension::Relocate(Relocate::Copy(pass))), _) => Ok(relocations.running(*pass).map(drop)),
@@ -139,9 +139,9 @@ impl Relocations {
     }
 
     /// Runs before the request, which may take an inode out of the tree.
-    fn note_changes(&mut self, turn: &mut Turn, asked: &Asked) {
+    pub fn note_changes<I: Iterator<Item = Ino>>(&mut self, turn: &mut Turn, named: impl Fn() -> I) {
         for (_, tree) in self.0.range_mut(inodes_of(turn.namespace)) {
-            if tree.stage == Stage::Unchanged && asked.ops().flat_map(Op::named).any(|ino| tree.contains(turn, ino)) {
+            if tree.stage == Stage::Unchanged && named().any(|ino| tree.contains(turn, ino)) {
                 (tree.stage, tree.linked) = (Stage::Changed, BTreeSet::new());
             }
         }
@@ -154,7 +154,7 @@ impl Relocations {
             .ok_or(Refusal::Cancelled)
     }
 
-    fn has_moved(&self, turn: &mut Turn, ino: Ino) -> bool {
+    pub fn has_moved(&self, turn: &mut Turn, ino: Ino) -> bool {
         self.of(turn.namespace).any(|tree| tree.stage == Stage::Committed && tree.contains(turn, ino))
     }
 

@@ -334,12 +334,12 @@ impl Machine {
             turn.at.index += asked.then.len() as u32;
         }
         self.note_nameless(turn, id);
+        self.track_displaced(turn, asked, results[0].is_ok());
         if let (Op::Upload(Upload::Link { ino, .. }), Ok(_)) = (&asked.op, &results[0])
             && asked.extension.as_deref() == Some(&Extension::Tmpfile)
         {
             // A linked `O_TMPFILE` file must survive its close.
-            self.live.nameless.remove(ino);
-            self.live.forsaken.remove(ino);
+            self.forget_nameless(*ino);
         }
         self.push_accessed(turn, id);
         turn.settle();

@@ -548,6 +548,9 @@ impl Machine {
             SessionOp::Release { .. } if repeat => {}
             SessionOp::Release { inos } => {
                 for ino in inos {
+                    if self.outlives_release(turn, *ino) {
+                        continue;
+                    }
                     let session = self.live.sessions.get_mut(&to.session).expect("only its end removes a session");
                     if session.opened.remove(ino) || session.opens_any {
                         self.closed(turn, to.session, *ino);

@@ -7,6 +7,7 @@ mod again;
 mod audit;
 mod delegation;
 mod delete;
+mod displaced;
 mod extension;
 mod feed;
 mod group;

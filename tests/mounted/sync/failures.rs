@@ -40,10 +40,9 @@ impl Editor {
         let mut file = fs::File::options().create(true).append(true).open(path)?;
         file.write_all(format!("{line}\n").as_bytes())?;
         file.sync_all()?;
-        // On a mount, as on any filesystem, an open file can lose its name before the write.
-        if file.metadata()?.nlink() > 0 {
-            self.wanted.insert(line);
-        }
+        self.wanted.insert(line);
+        // Sync may have replaced the file on the mount. The trees are final only once its conflict copy exists.
+        eventually("the conflict copy", || file.metadata().unwrap().nlink() > 0);
         Ok(())
     }
 }

@@ -66,9 +66,9 @@ impl Check<'_> {
                 violations
                     .check(has, || format!("inode {} is kept for session {id}, which does not have it open", ino.0));
             }
-            violations.check(!holders.is_empty() || live.forsaken.contains(ino), || {
-                format!("inode {} is retained for no session", ino.0)
-            });
+            let awaits_tick = live.forsaken.contains(ino) || live.v2.displaced.is_edited(*ino);
+            violations
+                .check(!holders.is_empty() || awaits_tick, || format!("inode {} is retained for no session", ino.0));
         }
         for id in live.reserves.values().flat_map(std::collections::BTreeMap::keys) {
             let may_use = live.sessions.contains_key(id) || live.quotable.contains_key(id);

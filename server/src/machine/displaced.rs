@@ -1,0 +1,131 @@
+//! Keeps late writes to an open file that sync or restore has replaced or deleted.
+//!
+//! A `Checked` removal is meant for one version of the content. If the content changes afterwards, a tick links the file
+//! under a conflict name. The write itself cannot do that: its mount would not expect the directory to change.
+
+use super::Machine;
+use super::request::Asked;
+use super::rows::Turn;
+use proto::message::{Delete, Expected, Extension, Op, Promise, Refusal, Upload};
+use proto::{Ino, Name, Position, SessionId, Time};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+const MAX_ANCESTORS: usize = 16;
+const LINKS_PER_TICK: usize = 64;
+const MAX_EXTENSION_BYTES: usize = 16;
+
+/// The part of `Live::nameless` that `Checked` requests have removed.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Displaced {
+    origins: BTreeMap<Ino, Origin>,
+    /// These wait for a name, and stay even without a holder.
+    edited: BTreeSet<Ino>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Origin {
+    /// The file's directory, then its ancestors.
+    dirs: Vec<Ino>,
+    name: Name,
+    version: Position,
+}
+
+impl Displaced {
+    pub fn is_empty(&self) -> bool {
+        self.origins.is_empty()
+    }
+
+    pub fn is_edited(&self, ino: Ino) -> bool {
+        self.edited.contains(&ino)
+    }
+
+    pub fn needs_ticks(&self) -> bool {
+        !self.edited.is_empty()
+    }
+
+    pub fn forget(&mut self, ino: Ino) {
+        self.origins.remove(&ino);
+        self.edited.remove(&ino);
+    }
+}
+
+impl Machine {
+    /// After a request: records the file that it has displaced, or the displaced files that it has edited.
+    pub(super) fn track_displaced(&mut self, turn: &mut Turn, asked: &Asked, has_succeeded: bool) {
+        let Displaced { origins, edited } = &mut self.live.v2.displaced;
+        if let Some(&Extension::Checked(Expected::Inode { ino, version })) = asked.extension.as_deref()
+            && let Op::Upload(Upload::Rename { to_dir: dir, to: name, .. }) | Op::Delete(Delete::Unlink { dir, name }) =
+                &asked.op
+            && has_succeeded
+            && self.live.nameless.contains_key(&ino)
+        {
+            let parent = |dir: &Ino| turn.dir(*dir).ok()?.attr.parent.filter(|parent| parent != dir);
+            let dirs = std::iter::successors(Some(*dir), parent).take(MAX_ANCESTORS).collect();
+            origins.insert(ino, Origin { dirs, name: name.clone(), version });
+        }
+        for ino in asked.ops().flat_map(Op::named) {
+            if let Some(origin) = origins.get(&ino)
+                && turn.inode(ino).is_ok_and(|row| row.attr.version != origin.version)
+            {
+                edited.insert(ino);
+            }
+        }
+    }
+
+    /// Links a tick's share of the edited files.
+    pub(super) fn link_displaced(&mut self, turn: &mut Turn) {
+        let time = turn.time;
+        for ino in Vec::from_iter(self.live.v2.displaced.edited.iter().copied().take(LINKS_PER_TICK)) {
+            turn.namespace = ino.namespace();
+            // After a refusal, the next tick tries again.
+            if self.link_as_conflict(turn, ino).is_ok() {
+                self.forget_nameless(ino);
+            }
+            turn.touch_nothing();
+        }
+        turn.time = time;
+    }
+
+    fn link_as_conflict(&mut self, turn: &mut Turn, ino: Ino) -> Result<(), Refusal> {
+        let Origin { dirs, name: old_name, .. } = self.live.v2.displaced.origins[&ino].clone();
+        let is_usable = |dir: &Ino| turn.exists(*dir) && !self.live.v2.relocations.has_moved(turn, *dir);
+        let dir = dirs.into_iter().find(is_usable).unwrap_or(Ino::root(turn.namespace));
+        let leases = BTreeSet::from([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
+        self.forfeit_lapsed(&leases);
+        if leases.iter().any(|lease| self.delegated.holder(lease).is_some()) {
+            self.note_contended(&leases);
+            self.recall(turn, &leases);
+            return Err(Refusal::Again);
+        }
+
+        let edited_at = turn.inode(ino)?.attr.ctime;
+        turn.time = turn.append_ms.map_or(edited_at, Time::from_millis);
+        turn.at.index += 1;
+        let date = chrono::DateTime::from_timestamp(turn.time.secs, 0).unwrap_or_default().format("%Y-%m-%d %H%M%S");
+        let mut name = conflict_name(&old_name, &date.to_string());
+        if turn.dirent(dir, &name).is_some() {
+            name = conflict_name(&old_name, &format!("{date} {}", turn.at.offset));
+        }
+        let link = Upload::Link { ino, dir, name };
+        let op = Op::Upload(link.clone());
+        let outcome = turn.with_mark(&op, |turn| turn.upload_with(&link, Some(&Extension::Tmpfile)))?;
+        turn.record_change(&op, &outcome);
+        turn.settle();
+        self.live.v2.relocations.note_changes(turn, || op.named());
+        turn.changes.extend(leases);
+        self.break_changed(turn, SessionId::default());
+        Ok(())
+    }
+}
+
+/// `kfs status` recognises conflict copies by this format.
+fn conflict_name(name: &Name, label: &str) -> Name {
+    let name = name.as_bytes();
+    let dot = (name.len().saturating_sub(MAX_EXTENSION_BYTES).max(1)..name.len()).rfind(|at| name[*at] == b'.');
+    let (stem, extension) = name.split_at(dot.unwrap_or(name.len()));
+    let suffix = [format!(" (conflict mount {label})").as_bytes(), extension].concat();
+    let room = stem.len().min(Name::MAX_BYTES - suffix.len());
+    let kept = std::str::from_utf8(stem).map_or(room, |text| text.floor_char_boundary(room));
+    Name::new(&[&stem[..kept], &suffix[..]].concat()).expect("the parts are valid and fit")
+}
