@@ -4,9 +4,11 @@ use crate::{EXECUTABLE, USER, artifact, cluster_of};
 use harness::cluster::READY_BOUND;
 use harness::programs::Programs;
 use harness::tree::{self, Random};
+use harness::writers::Writer;
 use harness::{Cluster, Process, Scratch, run, sh};
 use server::machine::MACHINE_VERSION;
 use std::fs;
+use std::time::Duration;
 
 fn released() -> Programs {
     Programs::at(artifact("released/bin"))
@@ -92,6 +94,11 @@ fn servers_upgrade_one_by_one_under_a_released_mount() {
     let mount = cluster.mount_with(USER, "timeout=60").unwrap();
     let append = || sh(mount.path(), "for i in $(seq 100); do echo $i >>log; sync log; done", &[]).unwrap();
     append();
+    // These keep writing through every restart, and fail on any error.
+    cluster.use_programs(current());
+    let upgraded = cluster.mount(USER).unwrap();
+    let writers = [("old", &mount), ("new", &upgraded)]
+        .map(|(dir, mount)| (dir, Writer::start(mount.join(dir), Duration::from_millis(10)).unwrap()));
 
     // While one server is the released one, the other can be upgraded and downgraded.
     for (server, programs) in [(0, current()), (0, released()), (1, current())] {
@@ -102,7 +109,12 @@ fn servers_upgrade_one_by_one_under_a_released_mount() {
     restart(&mut cluster, 0, current());
     append();
     wait_for_agreement(&cluster, MACHINE_VERSION);
-    let log = fs::read_to_string(cluster.mount(USER).unwrap().join("log")).unwrap();
+    let fresh = cluster.mount(USER).unwrap();
+    for (dir, mut writer) in writers {
+        writer.wait_for_steps(20, READY_BOUND).unwrap();
+        writer.finish().unwrap().verify(&fresh.join(dir)).unwrap();
+    }
+    let log = fs::read_to_string(fresh.join("log")).unwrap();
     assert_eq!(log, (1..=100).map(|line| format!("{line}\n")).collect::<String>().repeat(5));
 
     cluster.stop_server().unwrap();

@@ -20,6 +20,7 @@ pub mod servers;
 #[cfg(feature = "simulation")]
 pub mod sim;
 pub mod tree;
+pub mod writers;
 
 pub use cluster::{Cluster, Mount};
 pub use command::sh;

@@ -6,6 +6,7 @@
 //! `kfs-bench peers` does the same beside other remote directories (`peers.rs`), `growth` a large tree beside an empty
 //! one, `sessions` many sessions beside one, `all` each of these in turn.
 
+mod chaos;
 mod growth;
 mod peers;
 mod raw;
@@ -41,6 +42,8 @@ struct Args {
 enum Beside {
     /// Beside sshfs, on loopback: what people do with small files, trees, git and large files.
     Peers(peers::PeersArgs),
+    /// Kill brokers, servers and mounts at random under load; fail if an fsync is lost.
+    Chaos(chaos::ChaosArgs),
     /// A large tree beside an empty one.
     Growth(growth::GrowthArgs),
     /// Many sessions beside one.
@@ -107,6 +110,7 @@ fn main() -> ExitCode {
 fn run(args: &Args) -> Result<()> {
     match &args.beside {
         Some(Beside::Peers(peers)) => peers::measure(peers),
+        Some(Beside::Chaos(chaos)) => chaos::measure(chaos),
         Some(Beside::Growth(growth)) => growth::measure(growth),
         Some(Beside::Sessions(sessions)) => sessions::measure(sessions),
         Some(Beside::Versions(versions)) => versions::measure(versions),
