@@ -177,7 +177,10 @@ impl KfsFuse {
         T: Send + 'static,
         R: Send + 'static,
     {
-        inline::start(&self.runtime, async move { done(reply, work.await.map_err(|e| logged(op, e))) });
+        inline::start(&self.runtime, async move {
+            let _timer = crate::metrics::CALLS.start(op);
+            done(reply, work.await.map_err(|e| logged(op, e)));
+        });
         self.linger.for_next_call();
     }
 }

@@ -15,6 +15,7 @@ mod heir;
 mod history;
 mod kafka;
 mod logs;
+mod metrics;
 mod mounted;
 pub mod program;
 mod shares;

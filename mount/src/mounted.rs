@@ -9,6 +9,8 @@
 //!   background, and can be asked about it.
 //! * A second signal ends at once; what was not sent stays in the journal, and is said.
 
+mod metrics;
+
 use crate::fs::{Fs, Unsent};
 use crate::fuse;
 use crate::history::relay;
@@ -83,6 +85,9 @@ impl Mounted {
         umount_timeout: Duration,
         guardian: &mut Guardian,
     ) -> anyhow::Result<Mounted> {
+        if let Some(address) = extra.metrics {
+            metrics::serve(address, &volumes)?;
+        }
         if extra.offline_reads {
             volumes.root().enable_offline_reads();
         }

@@ -25,6 +25,9 @@ pub use value::{check_brokers, check_prefix, check_user, parse_duration, parse_s
 /// The file for everyone on the machine.
 pub const SYSTEM_FILE: &str = "/etc/kfs/config.toml";
 
+/// The property that carries `metrics` of `[server]`, because a new public field would break users of [`ServerOptions`].
+const SERVER_METRICS: &str = "kfs.server.metrics";
+
 /// One layer: whatever was said at one place. A program fills one from its flags.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Options {
@@ -173,6 +176,11 @@ impl Config {
             what: "Kafka broker",
             how: "set one with --brokers HOST:PORT, KFS_BROKERS, or `brokers` in the configuration file",
         })
+    }
+
+    /// Where the server serves metrics.
+    pub fn server_metrics(&self) -> Option<std::net::SocketAddr> {
+        self.kafka.0.get(SERVER_METRICS)?.parse().ok()
     }
 
     /// What it takes to reach the cluster.

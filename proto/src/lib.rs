@@ -15,6 +15,8 @@ pub mod log;
 pub mod login;
 pub mod memory;
 pub mod message;
+#[doc(hidden)]
+pub mod metrics;
 mod numbered;
 pub mod planted;
 pub mod print;

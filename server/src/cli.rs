@@ -23,6 +23,7 @@ use crate::admin::users::UserSpec;
 use crate::admin::{self, Admin, AdminError, account_list};
 use crate::data::{self, DataError, Identity};
 use crate::machine::MACHINE_VERSION;
+use crate::metrics::{CountMessages, ServerMetrics};
 use crate::{NewLog, Server, ServerConfig, ServerError, Waiter};
 use accounts::Accounts;
 use anyhow::{Context, bail};
@@ -30,7 +31,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use proto::config::{Config, Options, Properties, ServerOptions, check_brokers, check_prefix, parse_duration};
 use proto::keys::KeyPair;
 use proto::log::kafka::{KafkaLog, KafkaSettings};
-use proto::log::{Layout, LogError};
+use proto::log::{Layout, Log, LogError};
 use proto::login::{DeviceCredential, DeviceSecret, MAX_PASSWORD_BYTES};
 use proto::message::UserName;
 use proto::print::PrintError;
@@ -38,11 +39,13 @@ use proto::{Epoch, ServerId, errln, outln, text};
 use sd_notify::NotifyState;
 use std::ffi::OsString;
 use std::io::IsTerminal;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
+use tracing_subscriber::prelude::*;
 use zeroize::Zeroizing;
 
 /// The kfs storage server. It serves clients through Apache Kafka.
@@ -80,6 +83,9 @@ enum Command {
         #[arg(long, value_name = "N", default_value_t = MACHINE_VERSION)]
         #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(MACHINE_VERSION)))]
         machine_version: u32,
+        /// Serve /metrics and /health over HTTP on PORT (loopback) or IP:PORT.
+        #[arg(long, value_name = "ADDRESS", value_parser = proto::metrics::parse_address)]
+        metrics: Option<SocketAddr>,
         #[command(flatten)]
         policy: topics::Policy,
         #[command(flatten)]
@@ -290,6 +296,8 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         .with_ansi(std::io::stderr().is_terminal())
         // Where stderr is a file on a full disk, a line is lost and not the server.
         .log_internal_errors(false)
+        .finish()
+        .with(CountMessages)
         .init();
     match run(cli.command) {
         Ok(()) => ExitCode::SUCCESS,
@@ -305,7 +313,7 @@ fn run(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Init { data, recovery, layout, join: None, .. } => init(&data, &recovery, layout),
         Command::Init { data, join: Some(from), key_file, .. } => servers::join(&data, &from, key_file.as_deref()),
-        Command::Run { machine_version, policy, cluster } => serve(&cluster, policy, machine_version),
+        Command::Run { machine_version, metrics, policy, cluster } => serve(&cluster, policy, machine_version, metrics),
         Command::Check(args) => check::run(&args),
         Command::Topics(args) => topics::run(args),
         Command::Doctor { json, cluster } => doctor::run(json, &cluster),
@@ -334,6 +342,9 @@ struct Setting {
     kafka: KafkaSettings,
     data: PathBuf,
     key_file: Option<PathBuf>,
+    metrics_address: Option<SocketAddr>,
+    /// Only `run` serves them.
+    metrics: Option<Arc<ServerMetrics>>,
 }
 
 impl Cluster {
@@ -360,19 +371,27 @@ impl Cluster {
     fn setting(&self) -> anyhow::Result<Setting> {
         let config = self.config()?;
         let kafka = self.kafka(&config)?;
+        let metrics_address = config.server_metrics();
         let Some(data) = config.server.data else {
             bail!("no data directory is given; set one with --data DIR, or `data` in [server] of the configuration");
         };
         // Each command reports an unreadable data directory itself, after it has checked its arguments.
         let identity = Identity::read(&data, config.server.key_file.as_deref());
         let kafka = kafka.with_layout(identity.map(|identity| identity.cluster_key.layout()).unwrap_or_default());
-        Ok(Setting { kafka, data, key_file: config.server.key_file })
+        Ok(Setting { kafka, data, key_file: config.server.key_file, metrics_address, metrics: None })
     }
 }
 
-fn serve(cluster: &Cluster, policy: topics::Policy, machine_version: u32) -> anyhow::Result<()> {
+fn serve(
+    cluster: &Cluster,
+    policy: topics::Policy,
+    machine_version: u32,
+    metrics: Option<SocketAddr>,
+) -> anyhow::Result<()> {
     let mut setting = cluster.setting()?;
     policy.apply(&mut setting.kafka);
+    let address = metrics.or(setting.metrics_address);
+    setting.metrics = address.map(|address| ServerMetrics::serve(address, &setting.data)).transpose()?;
     let server = start(&setting, NewLog::Refuse, machine_version)?;
     wait_for_end(server, &setting.kafka)
 }
@@ -386,7 +405,7 @@ fn start(setting: &Setting, on_new_log: NewLog, machine_version: u32) -> anyhow:
     let embedded = log.is_embedded();
     if !embedded {
         topic_guard::admit(setting, &identity, &log)?;
-        topic_guard::monitor(kafka)?;
+        topic_guard::monitor(kafka.clone())?;
     }
     let mut config = ServerConfig::new(&setting.data);
     config.key_file = setting.key_file.clone();
@@ -394,7 +413,12 @@ fn start(setting: &Setting, on_new_log: NewLog, machine_version: u32) -> anyhow:
     config.supports = machine_version;
     config.volatile = embedded;
     config.append_time = !embedded;
-    Ok(Server::start(config, Arc::new(log))?)
+    let log: Arc<dyn Log> = Arc::new(log);
+    let server = Server::start(config, log.clone())?;
+    if let Some(metrics) = &setting.metrics {
+        metrics.attach(server.probe(), &log, kafka)?;
+    }
+    Ok(server)
 }
 
 fn wait_for_end(server: Server, kafka: &KafkaSettings) -> anyhow::Result<()> {

@@ -180,6 +180,7 @@ fn is_foreign(name: &ChunkName, partition: u32, reader: &Peer, sessions: &Sessio
 
 impl Serving {
     async fn serve(&self, reader: &Reader, name: ChunkName, is_foreign: bool) {
+        let _timer = crate::metrics::WORK.start("download");
         let session = reader.peer.session;
         let found = if is_foreign {
             Some((self.at_once.take(session).await, Ok(None)))

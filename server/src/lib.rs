@@ -19,6 +19,7 @@ pub mod limits;
 mod live;
 mod login;
 pub mod machine;
+mod metrics;
 pub mod packs;
 pub mod replica;
 mod run;

@@ -6,7 +6,7 @@
 //! * A thread writes checkpoints, one ingests `chunks`, one writes packs; logins and
 //!   downloads are tasks of the server's own small runtime. They ask the loop for
 //!   what they need of the state ([`Ask`]), so only the loop touches it.
-//! * Nothing is global: several servers can run in one process.
+//! * Only metrics are global: several servers can run in one process.
 //!
 #![allow(clippy::disallowed_methods)] // Clocks are read here, outside the machine: for deadlines, and for ticks.
 
@@ -22,6 +22,7 @@ mod start;
 pub mod tasks;
 mod told;
 
+pub(crate) use apply::progress::{Offsets, Probe, Progress};
 pub(crate) use asks::{Ask, Asker, LoginView, UserView};
 
 use crate::data::DataDir;
@@ -130,6 +131,7 @@ pub struct Server {
     loop_thread: Option<JoinHandle<()>>,
     services_thread: Option<JoinHandle<()>>,
     runtime: Option<Background>,
+    probe: Probe,
     #[cfg(test)]
     packs: Arc<Packs>,
     #[cfg(test)]
@@ -187,6 +189,7 @@ impl Server {
         let runtime = Background::start()?;
         let Parts { data, apply, services, epoch, checkpoints, halt } = Parts::open(&config, &log, runtime.handle())?;
         let phases = services.phases.clone();
+        let probe = Probe::new(services.control.clone());
         #[cfg(test)]
         let (packs, asker) = (services.packs.clone(), Asker { control: services.control.clone() });
         let checkpoint_thread = spawn("kfs-checkpoint", {
@@ -212,6 +215,7 @@ impl Server {
             loop_thread: Some(loop_thread),
             services_thread: Some(services_thread),
             runtime: Some(runtime),
+            probe,
             #[cfg(test)]
             packs,
             #[cfg(test)]
@@ -228,6 +232,10 @@ impl Server {
     /// For a thread that watches the server while another one may stop it.
     pub fn waiter(&self) -> Waiter {
         Waiter { phases: self.phases.clone() }
+    }
+
+    pub(crate) fn probe(&self) -> Probe {
+        self.probe.clone()
     }
 
     /// What stopped the server, if anything has.
@@ -540,6 +548,10 @@ pub(crate) struct Sessions {
 impl Sessions {
     pub fn find(&self, partition: u32, session: SessionId) -> Option<Peer> {
         self.live.read().expect("nobody panics while holding it").get(&(partition, session)).cloned()
+    }
+
+    fn count(&self) -> usize {
+        self.live.read().expect("nobody panics while holding it").len()
     }
 
     fn opened(&self, partition: u32, peer: Peer) {

@@ -28,6 +28,7 @@ mod log;
 mod login;
 mod maps;
 mod memory;
+mod metrics;
 mod mount8;
 mod options;
 mod owners;

@@ -57,6 +57,9 @@ pub(super) struct SyncArgs {
     /// Bring back deleted files that the other side still has.
     #[arg(long, conflicts_with_all = ["allow_deletes", "dry_run"])]
     undo_deletes: bool,
+    /// Serve Prometheus metrics on PORT (loopback) or IP:PORT.
+    #[arg(long, value_name = "ADDRESS", env = "KFS_SYNC_METRICS", value_parser = proto::metrics::parse_address)]
+    metrics: Option<std::net::SocketAddr>,
     /// The local folder.
     dir: PathBuf,
 }
@@ -93,6 +96,9 @@ pub(super) fn run(args: &SyncArgs) -> Result<()> {
     let monitor = Arc::new(Monitor::new(&dir, &pairing.remote));
     // A new folder is created only after the login has succeeded.
     let mut folder = is_paired.then(|| Folder::open(&dir, &monitor)).transpose()?;
+    if let Some(address) = args.metrics {
+        status::metrics::serve(address, &dir, monitor.clone())?;
+    }
     let mut login = Login::from_config(&crate::connect::load_config(&pairing.access(&args.access).options())?)?;
     // An upload that times out may still take effect, and would then conflict with the file's next edit.
     login.hard |= args.keeps_running();

@@ -28,7 +28,9 @@ pub(super) fn logged(op: &'static str, error: FsError) -> Errno {
         }
         _ => tracing::debug!(op, %error),
     }
-    Errno::from_i32(error.errno().into())
+    let errno = error.errno().into();
+    crate::metrics::count_error(errno);
+    Errno::from_i32(errno)
 }
 
 /// What stands under a name in a directory.

@@ -1,7 +1,7 @@
 //! One configuration file: TOML, every key known, every value of the right kind,
 //! else an error at its line.
 
-use super::{ConfigError, Options, java, value};
+use super::{ConfigError, Options, SERVER_METRICS, java, value};
 use crate::log::kafka::policy::TopicOption;
 use crate::log::kafka::{self, properties};
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ const MAX_BYTES: u64 = 1 << 20;
 
 const TOP: &[&str] =
     &["brokers", "prefix", "user", "password_file", "credential", "[kafka]", "[server]", "[mount]", "[topics]"];
-const SERVER: &[&str] = &["data", "key_file"];
+const SERVER: &[&str] = &["data", "key_file", "metrics"];
 const MOUNT: &[&str] = &["timeout", "hard", "cache", "cache_dir", "cache_dir_size", "journal", "umount_timeout"];
 const TOPICS: &[&str] = &["replication", "retention", "transient_retention", "accept_unsafe", "check_interval"];
 
@@ -57,6 +57,10 @@ pub(super) fn parse(file: &Path, text: &str) -> Result<Options, ConfigError> {
                     match entry.name() {
                         "data" => options.server.data = Some(entry.path()?),
                         "key_file" => options.server.key_file = Some(entry.path()?),
+                        "metrics" => {
+                            let address = entry.parsed("an address", crate::metrics::parse_address)?;
+                            options.kafka.0.insert(SERVER_METRICS.to_owned(), address.to_string());
+                        }
                         _ => return Err(entry.unknown(SERVER)),
                     }
                 }

@@ -15,6 +15,7 @@ mod answering;
 mod drain;
 mod durability;
 mod opening;
+pub(super) mod progress;
 mod revocations;
 
 pub use answering::Answering;
@@ -27,6 +28,7 @@ use crate::data::DataDir;
 use crate::error::ServerError;
 use crate::login::Attempts;
 use crate::machine::effect::{Effect, NotApplied, Urgency};
+use crate::metrics::{REPLIES, WORK};
 use crate::packs::Packs;
 use proto::frame::{HEADER_BYTES, Header, Kind};
 use proto::log::{Appended, LogError, Record, Sink, Tail, Topic};
@@ -357,6 +359,7 @@ impl Apply {
                 if self.state.trouble.take().is_some() {
                     tracing::info!("Kafka is reachable again; resuming");
                 }
+                let _timer = WORK.start("apply");
                 let done = self.record(record, now);
                 self.answers.end_record(*done.as_ref().unwrap_or(&Urgency::Awaited), now);
                 done.map(drop)
@@ -482,6 +485,10 @@ impl Apply {
                     && let Some(usable) = self.packs.usable_bytes()
                 {
                     *bytes_total = bytes_used.saturating_add(usable).min(*bytes_total);
+                }
+                match answer.result {
+                    Ok(_) => REPLIES.add("Ok", 1),
+                    Err(refusal) => REPLIES.add_variant(refusal),
                 }
                 self.answers.answer(epoch, &to, number, request, &answer, &payload);
             }

@@ -1,7 +1,7 @@
 //! Questions that other parts of the server ask of the state.
 
-use super::Control;
 use super::apply::Apply;
+use super::{Control, Progress};
 use crate::error::ServerError;
 use crate::machine;
 use crate::machine::StoredUser;
@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 /// What logins and downloads ask the loop, which alone has the state.
 pub(crate) enum Ask {
+    Progress(std::sync::mpsc::SyncSender<Progress>),
     /// What reads each partition's store as it is on disk; `None` for one without a checkpoint.
     Stores(oneshot::Sender<Vec<Option<StoreReader>>>),
     User {
@@ -81,6 +82,7 @@ impl Apply {
     /// Answers a question. Whoever asked may have given up, so a lost answer is nothing.
     pub(super) fn asked(&mut self, ask: Ask) -> Result<(), ServerError> {
         match ask {
+            Ask::Progress(reply) => drop(reply.try_send(self.progress())),
             Ask::User { user, reply } => {
                 let zero = &self.partitions[0];
                 let now =

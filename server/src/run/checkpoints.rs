@@ -35,6 +35,7 @@ impl Checkpoints {
     /// One checkpoint at a time, until the loop ends.
     pub async fn write(mut self) {
         while let Some(begun) = self.wanted.recv().await {
+            let _timer = crate::metrics::WORK.start("checkpoint");
             let cut = begun.cut;
             self.pass_time().await;
             let with_uploads = self.await_uploads(cut.partition, cut.epoch).await;

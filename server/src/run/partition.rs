@@ -211,6 +211,11 @@ impl Partition {
         self.sync_since.get_or_insert(now);
     }
 
+    /// When the oldest change that waits for a checkpoint was applied.
+    pub fn changed_since(&self) -> Option<Instant> {
+        self.changed.map(|(since, _)| since)
+    }
+
     /// When the next checkpoint is due, if anything has changed.
     pub fn checkpoint_due(&self) -> Option<Instant> {
         if self.store.is_frozen() {

@@ -1,5 +1,7 @@
 //! `kfs status` for a synced folder. A running sync answers on a socket in `.kfs`, which works on a full disk too.
 
+pub(super) mod metrics;
+
 use super::events::Events;
 use super::folder::{Pairing, is_in_mount};
 use super::guard::{Decision, held_message};

@@ -39,9 +39,10 @@ impl Inner {
     }
 
     async fn ask_for_inodes(self: Arc<Self>) {
-        let (caller, asked) = Submitted::new();
+        let op = Op::Session(SessionOp::Inodes { count: AT_ONCE });
+        let (caller, asked) = Submitted::new(&op);
         // What nobody has asked for is not counted as a request.
-        self.enter(Some(caller), Op::Session(SessionOp::Inodes { count: AT_ONCE }), Bytes::new(), self.terms(), None);
+        self.enter(Some(caller), op, Bytes::new(), self.terms(), None);
         let answer = asked.await;
         let mut inodes = lock(&self.inodes);
         inodes.is_asking = false;

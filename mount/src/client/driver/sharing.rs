@@ -60,6 +60,7 @@ impl Inner {
 
     /// Gives a caller its result, once the keys to decrypt it are loaded.
     pub(super) fn deliver(&self, caller: Caller, result: Result<Reply, CallError>) {
+        crate::metrics::count_reply(result.as_ref().err());
         let sharing = &self.sharing;
         let lacks_key = |reply: &Reply| newest_key_epoch(&reply.outcome) > Some(self.identity.keys.newest_epoch());
         match result {

@@ -27,6 +27,7 @@ pub(super) struct Caller {
     pub answer: oneshot::Sender<Result<Reply, CallError>>,
     /// Taken when the server says that the request waits.
     parked: Option<oneshot::Sender<(SessionId, RequestNo)>>,
+    _timer: proto::metrics::Timer,
 }
 
 impl Waiter for Caller {
@@ -88,9 +89,9 @@ pub enum First {
 }
 
 impl Submitted {
-    pub(super) fn new() -> (Caller, Submitted) {
+    pub(super) fn new(op: &Op) -> (Caller, Submitted) {
         let ((answer, answered), (parked, waits)) = (oneshot::channel(), oneshot::channel());
-        let caller = Caller { answer, parked: Some(parked) };
+        let caller = Caller { answer, parked: Some(parked), _timer: crate::metrics::time_request(op) };
         (caller, Submitted { answer: answered, parked: waits, may_answer: false, order: 0 })
     }
 }
@@ -111,7 +112,7 @@ impl Inner {
 
     pub(in crate::client) fn submit(&self, op: Op, payload: Bytes, terms: Terms) -> Submitted {
         self.counters.requests.fetch_add(1, Ordering::Relaxed);
-        let (caller, mut submitted) = Submitted::new();
+        let (caller, mut submitted) = Submitted::new(&op);
         (submitted.may_answer, submitted.order) = self.enter(Some(caller), op, payload, terms, None);
         submitted
     }
@@ -119,7 +120,7 @@ impl Inner {
     /// Submits a request in an envelope, bypassing the journal.
     pub(in crate::client) fn submit_extended(&self, op: Op, extension: Extension) -> Submitted {
         self.counters.requests.fetch_add(1, Ordering::Relaxed);
-        let (caller, submitted) = Submitted::new();
+        let (caller, submitted) = Submitted::new(&op);
         let (waiter, extension, time) = (Some(caller), Some(Box::new(extension)), self.now());
         let order = self.act(|state, now_ms, actions| {
             // On replay, the server needs this to refuse a rename after a failed write.
@@ -139,7 +140,7 @@ impl Inner {
 
     /// Enters what may be answered on these terms, or nothing.
     pub(in crate::client) fn submit_answered(&self, op: Op, terms: Terms) -> Option<Submitted> {
-        let (caller, mut submitted) = Submitted::new();
+        let (caller, mut submitted) = Submitted::new(&op);
         (submitted.may_answer, submitted.order) = self.act(|state, now_ms, actions| {
             let stands = terms.local.as_ref().is_some_and(|own| self.stands(state, own, &op));
             stands.then(|| self.take(state, now_ms, (Some(caller), op, Bytes::new()), terms, None, actions))
@@ -153,8 +154,9 @@ impl Inner {
         self.counters.requests.fetch_add(views.len() as u64, Ordering::Relaxed);
         self.act(|state, now_ms, actions| {
             let look = |view| {
-                let (caller, mut submitted) = Submitted::new();
-                let asked = (Some(caller), Op::View(view), Bytes::new());
+                let op = Op::View(view);
+                let (caller, mut submitted) = Submitted::new(&op);
+                let asked = (Some(caller), op, Bytes::new());
                 (_, submitted.order) = self.take(state, now_ms, asked, self.terms(), None, actions);
                 submitted
             };
@@ -166,7 +168,7 @@ impl Inner {
     pub(super) fn submit_journaled(&self, entry: AdoptedEntry, done_in: Option<SessionId>) -> Submitted {
         let attempts = entry.attempts();
         let AdoptedEntry { op, payload, time, journaled, seen, .. } = entry;
-        let (caller, submitted) = Submitted::new();
+        let (caller, submitted) = Submitted::new(&op);
         let known = Some(Known { session: None, seen });
         let terms = Terms { time, only_in: None, local: None, known };
         let (_, order) = self.enter(Some(caller), op, payload, terms, Some(Origin { journaled, done_in, attempts }));

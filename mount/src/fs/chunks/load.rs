@@ -24,7 +24,11 @@ impl Chunks {
         let (mut missing, mut fetched): (Vec<&Extent>, Vec<ChunkName>) = (Vec::new(), Vec::new());
         for part in parts {
             let Part::Data(extent) = part else { continue };
-            match self.blocks.state(&extent.chunk) {
+            let state = self.blocks.state(&extent.chunk);
+            if reader.is_some() {
+                crate::metrics::CACHE.add(if matches!(state, Some(BlockState::Ready)) { "hit" } else { "miss" }, 1);
+            }
+            match state {
                 Some(BlockState::Ready) => {}
                 Some(BlockState::Fetched) => fetched.push(extent.chunk),
                 None if missing.last().is_some_and(|last| last.chunk == extent.chunk) => {}

@@ -1,6 +1,7 @@
 //! Mount options that [`MountOptions`] cannot hold, because a new public field would break its users.
 
 use super::{MountOptions, OptionError, needed, split_unquoted, text};
+use proto::metrics::parse_address;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 
@@ -19,6 +20,8 @@ pub(crate) struct ExtraOptions {
     pub idmap_user: bool,
     /// `compat32`: keep numbers within the range of 32-bit programs.
     pub compat32: bool,
+    /// `metrics=`: where to serve Prometheus metrics.
+    pub metrics: Option<std::net::SocketAddr>,
 }
 
 /// SELinux contexts by option name, for the kernel.
@@ -41,6 +44,9 @@ impl ExtraOptions {
                 self.compat32 = super::flag("compat32", value, true)?;
             } else if name == b"offline_reads" {
                 self.offline_reads = super::flag("offline_reads", value, true)?;
+            } else if name == b"metrics" {
+                let address = checked("metrics", value, "PORT or IP:PORT", |text| parse_address(text).is_ok())?;
+                self.metrics = parse_address(&address).ok();
             } else if name == b"at" {
                 self.at = Some(checked("at", value, "WHEN, like yesterday or a snapshot name", |_| true)?);
             } else if let Some(name) = LABELS.into_iter().find(|label| label.as_bytes() == name) {

@@ -7,6 +7,7 @@ use crate::log::{LogError, MAX_RECORD_BYTES, Topic};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
 /// The largest batch that kfs sends, with Kafka's framing.
 pub(super) const MIN_MESSAGE_BYTES: i64 = MAX_RECORD_BYTES as i64 + 1024;
@@ -55,6 +56,16 @@ impl fmt::Display for Issue {
 /// Checks the topics that exist. Each request blocks for at most the settings' timeout.
 pub fn check(settings: &KafkaSettings) -> Result<Vec<Issue>, LogError> {
     check_with(&Inspector::new(settings)?, settings)
+}
+
+/// The `retention.ms` of the topics where it is limited and readable.
+pub fn retention(settings: &KafkaSettings) -> Result<BTreeMap<Topic, Duration>, LogError> {
+    let inspector = Inspector::new(settings)?;
+    // Until a request has succeeded, the kind of broker is unknown.
+    inspector.survey()?;
+    let configs = if inspector.is_embedded() { BTreeMap::new() } else { inspector.configs()? };
+    let limit = |values: &BTreeMap<String, String>| values.get("retention.ms")?.parse().ok().map(Duration::from_millis);
+    Ok(configs.iter().filter_map(|(topic, values)| Some((*topic, limit(values)?))).collect())
 }
 
 pub(super) fn check_with(inspector: &Inspector, settings: &KafkaSettings) -> Result<Vec<Issue>, LogError> {

@@ -1,0 +1,92 @@
+//! The server's Prometheus metrics and its health page.
+
+mod backlog;
+
+use crate::run::{Probe, Progress};
+use backlog::Backlog;
+use proto::log::Log;
+use proto::log::kafka::KafkaSettings;
+use proto::message::DiskRoom;
+use proto::metrics::{Counter, Endpoint, Latency, Scrape, Source};
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::layer::{Context, Layer};
+
+pub static WORK: Latency = Latency::new("kfs_server_work_seconds", "kind", "Duration of the server's work items.");
+pub static REPLIES: Counter = Counter::new("kfs_server_replies_total", "result", "Replies to client requests.");
+static MESSAGES: Counter = Counter::new("kfs_server_log_messages_total", "level", "Logged warnings and errors.");
+
+pub struct ServerMetrics {
+    data: PathBuf,
+    /// Unset while the server opens its data directory.
+    server: OnceLock<(Probe, Backlog)>,
+}
+
+impl ServerMetrics {
+    pub fn serve(address: SocketAddr, data: &Path) -> io::Result<Arc<ServerMetrics>> {
+        let metrics = Arc::new(ServerMetrics { data: data.to_owned(), server: OnceLock::new() });
+        Endpoint::bind(address)?.serve(metrics.clone())?;
+        MESSAGES.add("error", 0);
+        MESSAGES.add("warning", 0);
+        Ok(metrics)
+    }
+
+    pub fn attach(&self, probe: Probe, log: &Arc<dyn Log>, kafka: KafkaSettings) -> io::Result<()> {
+        let backlog = Backlog::start(probe.clone(), Arc::downgrade(log), kafka)?;
+        self.server.get_or_init(|| (probe, backlog));
+        Ok(())
+    }
+
+    /// The server's progress if it responds, and its role or its problem.
+    fn examine(&self) -> (Option<Progress>, Result<&'static str, &'static str>) {
+        let Some((probe, backlog)) = self.server.get() else { return (None, Err("starting")) };
+        let progress = probe.progress();
+        let health = match &progress {
+            None => Err("stalled: the server does not apply requests; check its disk and its log"),
+            Some(_) if backlog.is_kafka_down() => Err("Kafka is unreachable; run `kfs-server doctor`"),
+            Some(Progress { is_ready: false, .. }) => Err("starting"),
+            Some(Progress { disk: DiskRoom::Full, .. }) => Err("the disk is full; enlarge it or delete files"),
+            Some(Progress { is_active: true, .. }) => Ok("active"),
+            Some(_) => Ok("standby"),
+        };
+        (progress, health)
+    }
+}
+
+impl Source for ServerMetrics {
+    fn collect(&self, scrape: &Scrape) {
+        let (progress, health) = self.examine();
+        scrape.flag("kfs_server_healthy", "Whether /health succeeds.", health.is_ok());
+        let is_active = progress.as_ref().is_some_and(|progress| progress.is_active);
+        scrape.flag("kfs_server_active", "Whether this server replies to clients.", is_active);
+        if let Some(progress) = progress {
+            let help = "Age of the oldest change that waits for a checkpoint.";
+            scrape.gauge("kfs_server_checkpoint_age_seconds", help, progress.unsaved_for.as_secs_f64());
+            scrape.gauge("kfs_server_sessions", "Open client sessions.", progress.sessions as f64);
+        }
+        if let Some((_, backlog)) = self.server.get() {
+            backlog.collect(scrape);
+        }
+        scrape.disk(&self.data);
+    }
+
+    fn health(&self) -> Option<Result<&'static str, &'static str>> {
+        Some(self.examine().1)
+    }
+}
+
+/// Counts logged problems, such as damaged chunks and storage failures.
+pub struct CountMessages;
+
+impl<S: Subscriber> Layer<S> for CountMessages {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        match *event.metadata().level() {
+            Level::ERROR => MESSAGES.add("error", 1),
+            Level::WARN => MESSAGES.add("warning", 1),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Samples how far the server is behind Kafka, and how long retention keeps the records that it has not read.
+//!
+//! Sampling has its own thread, so that scrapes neither wait for Kafka nor add to its load.
+#![allow(clippy::disallowed_methods)] // Samples are timed here, outside the state machine.
+
+use crate::run::{Offsets, Probe};
+use proto::log::kafka::{KafkaSettings, audit};
+use proto::log::{Log, LogError, Start, Topic};
+use proto::metrics::Scrape;
+use std::collections::BTreeMap;
+use std::sync::Weak;
+use std::time::{Duration, Instant, SystemTime};
+use tokio::sync::watch;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+/// For what needs a new Kafka client: topic settings, and the time of a record.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub struct Backlog(watch::Receiver<Sample>);
+
+#[derive(Default)]
+struct Sample {
+    is_kafka_down: bool,
+    /// The last successful measurement. Its records keep ageing during an outage.
+    unread: BTreeMap<Topic, Unread>,
+    retention: BTreeMap<Topic, Duration>,
+}
+
+#[derive(Debug, Default, PartialEq)]
+struct Unread {
+    records: u64,
+    /// The append time of the oldest record. `None` if all are newer than the previous sample.
+    since: Option<SystemTime>,
+}
+
+impl Backlog {
+    /// Samples until the server ends.
+    pub fn start(probe: Probe, log: Weak<dyn Log>, kafka: KafkaSettings) -> std::io::Result<Backlog> {
+        let (sender, receiver) = watch::channel(Sample::default());
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+        let run = move || {
+            let (mut meter, mut offsets, mut refresh_due) = (Meter::default(), Offsets::new(), Instant::now());
+            while let Some(log) = log.upgrade() {
+                // A stalled server is still where it was.
+                offsets = probe.progress().map_or(offsets, |progress| progress.next_offsets);
+                let measured = runtime.block_on(meter.measure(log.as_ref(), &offsets));
+                drop(log);
+                sender.send_modify(|sample| sample.is_kafka_down = measured.is_err());
+                if let Ok(unread) = measured {
+                    sender.send_modify(|sample| sample.unread = unread);
+                    if Instant::now() >= refresh_due {
+                        refresh_due = Instant::now() + REFRESH_INTERVAL;
+                        // The periodic check of the topic settings logs a failure.
+                        if let Ok(retention) = audit::retention(&kafka) {
+                            sender.send_modify(|sample| sample.retention = retention);
+                        }
+                    }
+                }
+                std::thread::sleep(SAMPLE_INTERVAL);
+            }
+        };
+        std::thread::Builder::new().name("kfs-backlog".to_owned()).spawn(run)?;
+        Ok(Backlog(receiver))
+    }
+
+    pub fn is_kafka_down(&self) -> bool {
+        self.0.borrow().is_kafka_down
+    }
+
+    pub fn collect(&self, scrape: &Scrape) {
+        let sample = self.0.borrow();
+        let lags = sample.unread.iter().map(|(topic, unread)| (topic.suffix(), unread.records as f64));
+        scrape.gauges("kfs_server_log_lag_records", "topic", "Records that the server has not read.", lags);
+        let ages = sample.unread.iter().map(|(topic, unread)| (topic.suffix(), unread.age().as_secs_f64()));
+        scrape.gauges("kfs_server_log_lag_seconds", "topic", "Age of the oldest unread record.", ages);
+        let left = sample.unread.iter().filter_map(|(topic, unread)| {
+            Some((topic.suffix(), sample.retention.get(topic)?.saturating_sub(unread.age()).as_secs_f64()))
+        });
+        let help = "Time until retention may delete an unread record.";
+        scrape.gauges("kfs_server_retention_left_seconds", "topic", help, left);
+    }
+}
+
+impl Unread {
+    fn age(&self) -> Duration {
+        self.since.and_then(|since| since.elapsed().ok()).unwrap_or_default()
+    }
+}
+
+/// Compares the server's offsets with the log.
+#[derive(Default)]
+struct Meter {
+    /// The log's ends in the previous sample.
+    ends: Offsets,
+    /// Append times, and when each was read. An outdated one overstates the age, which is the safe direction.
+    oldest: BTreeMap<(Topic, u32), (SystemTime, Instant)>,
+}
+
+impl Meter {
+    async fn measure(&mut self, log: &dyn Log, offsets: &Offsets) -> Result<BTreeMap<Topic, Unread>, LogError> {
+        let mut topics: BTreeMap<Topic, Unread> = BTreeMap::new();
+        for (&(topic, partition), &next) in offsets {
+            let (first, end) = log.bounds(topic, partition)?;
+            let next = next.max(first);
+            let unread = topics.entry(topic).or_default();
+            unread.records += end.saturating_sub(next);
+            let known = self.oldest.remove(&(topic, partition));
+            if self.ends.insert((topic, partition), end).is_some_and(|previous_end| next < previous_end) {
+                let (since, read_at) = match known {
+                    Some((since, read_at)) if read_at.elapsed() < REFRESH_INTERVAL => (since, read_at),
+                    _ => {
+                        // The age of an unreadable record counts from when it was first noticed.
+                        let noticed = known.map_or_else(SystemTime::now, |(since, _)| since);
+                        (Meter::append_time(log, topic, partition, next).await.unwrap_or(noticed), Instant::now())
+                    }
+                };
+                self.oldest.insert((topic, partition), (since, read_at));
+                unread.since = Some(unread.since.map_or(since, |other| other.min(since)));
+            }
+        }
+        Ok(topics)
+    }
+
+    async fn append_time(log: &dyn Log, topic: Topic, partition: u32, offset: u64) -> Option<SystemTime> {
+        let mut tail = log.read_from(&[(topic, partition, Start::At(offset))]).ok()?;
+        let record = tokio::time::timeout(READ_TIMEOUT, tail.next()).await.ok()??.ok()?;
+        let ms = u64::try_from(record.append_time_ms).ok().filter(|ms| *ms > 0)?;
+        Some(SystemTime::UNIX_EPOCH + Duration::from_millis(ms))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::log::memory::MemoryLog;
+
+    #[tokio::test]
+    async fn a_backlog_is_as_old_as_its_first_record() {
+        let log = MemoryLog::new();
+        for time_ms in [1000, 2000, 3000] {
+            log.set_time(time_ms);
+            log.append(Topic::Chunks, 0, "record".into()).await.unwrap();
+        }
+        let mut meter = Meter::default();
+        let second = Some(SystemTime::UNIX_EPOCH + Duration::from_secs(2));
+        for (next, records, since) in [(0, 3, None), (1, 2, second), (3, 0, None)] {
+            let measured = meter.measure(&log, &Offsets::from([((Topic::Chunks, 0), next)])).await.unwrap();
+            assert_eq!(measured[&Topic::Chunks], Unread { records, since });
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Tells monitoring how far the apply loop has come.
+
+use super::Apply;
+use crate::run::{Ask, Control};
+use proto::log::Topic;
+use proto::message::DiskRoom;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// Longer than the loop waits for a large checkpoint, and shorter than Prometheus's default scrape timeout.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Offsets by topic and partition.
+pub(crate) type Offsets = BTreeMap<(Topic, u32), u64>;
+
+pub(crate) struct Progress {
+    pub is_ready: bool,
+    pub is_active: bool,
+    pub disk: DiskRoom,
+    pub sessions: usize,
+    /// The age of the oldest change that waits for a checkpoint.
+    pub unsaved_for: Duration,
+    pub next_offsets: Offsets,
+}
+
+/// Queries a running server without keeping its files open.
+#[derive(Clone)]
+pub(crate) struct Probe {
+    control: mpsc::Sender<Control>,
+}
+
+impl Probe {
+    pub fn new(control: mpsc::Sender<Control>) -> Probe {
+        Probe { control }
+    }
+
+    /// Blocks. `None` if the loop is stuck or has ended.
+    pub fn progress(&self) -> Option<Progress> {
+        let (reply, replied) = std::sync::mpsc::sync_channel(1);
+        self.control.try_send(Control::Ask(Ask::Progress(reply))).ok()?;
+        replied.recv_timeout(REPLY_TIMEOUT).ok()
+    }
+}
+
+impl Apply {
+    pub(in crate::run) fn progress(&self) -> Progress {
+        let offsets = self.partitions.iter().flat_map(|partition| {
+            let number = partition.number;
+            [
+                ((Topic::Requests, number), partition.next_offset),
+                ((Topic::Chunks, number), self.packs.next_to_ingest(number)),
+            ]
+        });
+        let unsaved = self.partitions.iter().filter_map(|partition| partition.changed_since()).min();
+        Progress {
+            is_ready: self.state.ready,
+            is_active: self.answering.is_answering(),
+            disk: self.packs.disk_room(),
+            sessions: self.sessions.count(),
+            unsaved_for: unsaved.map(|since| since.elapsed()).unwrap_or_default(),
+            next_offsets: offsets.collect(),
+        }
+    }
+}
