@@ -6,7 +6,7 @@
 use super::Machine;
 use super::request::Asked;
 use super::rows::Turn;
-use proto::message::{Delete, Expected, Extension, Op, Promise, Refusal, Upload};
+use proto::message::{AttrChange, Delete, Expected, Extension, Op, Promise, Refusal, Upload};
 use proto::{Ino, Name, Position, SessionId, Time};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -90,7 +90,7 @@ impl Machine {
     fn link_as_conflict(&mut self, turn: &mut Turn, ino: Ino) -> Result<(), Refusal> {
         let Origin { dirs, name: old_name, .. } = self.live.v2.displaced.origins[&ino].clone();
         let is_usable = |dir: &Ino| turn.exists(*dir) && !self.live.v2.relocations.has_moved(turn, *dir);
-        let dir = dirs.into_iter().find(is_usable).unwrap_or(Ino::root(turn.namespace));
+        let dir = dirs.iter().copied().find(is_usable).unwrap_or(Ino::root(turn.namespace));
         let leases = BTreeSet::from([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
         self.forfeit_lapsed(&leases);
         if leases.iter().any(|lease| self.delegated.holder(lease).is_some()) {
@@ -109,7 +109,14 @@ impl Machine {
         }
         let link = Upload::Link { ino, dir, name };
         let op = Op::Upload(link.clone());
-        let outcome = turn.with_mark(&op, |turn| turn.upload_with(&link, Some(&Extension::Tmpfile)))?;
+        let outcome = turn.with_mark(&op, |turn| {
+            // The deleted directories may have kept other local users away from the file.
+            if dirs.first() != Some(&dir) {
+                let change = AttrChange { mode: Some(turn.inode(ino)?.attr.mode & 0o700), ..AttrChange::default() };
+                turn.upload_with(&Upload::Setattr { ino, change }, None)?;
+            }
+            turn.upload_with(&link, Some(&Extension::Tmpfile))
+        })?;
         turn.record_change(&op, &outcome);
         turn.settle();
         self.live.v2.relocations.note_changes(turn, || op.named());

@@ -33,7 +33,7 @@ fn only_files_edited_after_a_checked_removal_return() {
     let client = &mut world.open(2);
     for ino in edited {
         let attr = world.getattr(client, ino);
-        assert_eq!((attr.nlink, attr.size, attr.parent), (1, 1, Some(outer)));
+        assert_eq!((attr.nlink, attr.size, attr.parent, attr.mode), (1, 1, Some(outer), 0o600));
     }
     for ino in [unchanged, unlinked] {
         assert_eq!(world.call(client, Op::View(View::Getattr { ino })), Err(Refusal::Stale));
