@@ -12,6 +12,7 @@ use proto::log::Topic;
 use proto::log::kafka::{KafkaSettings, audit};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 const BROKERS: usize = 3;
@@ -52,25 +53,23 @@ pub fn measure(args: &ChaosArgs) -> Result<()> {
     site.wait_for_recovery()?;
     let memory_at_start = site.memory_mib()?;
     let (started, mut random) = (Instant::now(), Random::new(args.seed));
-    let mut kills: BTreeMap<Member, u32> = BTreeMap::new();
+    let mut kills: BTreeMap<Member, Vec<Instant>> = BTreeMap::new();
     while started.elapsed() < Duration::from_secs(60) * args.minutes {
         let victims = choose_victims(&mut random);
         let downtime = Duration::from_millis(random.below(12_000));
         eprintln!("{:>4} s: killing {victims:?} for {downtime:.1?}", started.elapsed().as_secs());
-        victims.iter().for_each(|victim| *kills.entry(*victim).or_default() += 1);
+        victims.iter().for_each(|victim| kills.entry(*victim).or_default().push(Instant::now()));
         site.interrupt(&victims, downtime)?;
         site.wait_for_recovery()?;
     }
     let memory_at_end = site.memory_mib()?;
     let ledgers: Vec<Ledger> = site.writers.iter_mut().map(Writer::finish).collect::<Result<_>>()?;
 
-    println!("| Process | Kills | MiB at the start | MiB at the end |\n|---|---|---|---|");
+    println!("| Process | Kills | MiB at the start | MiB at the end | Last killed, s ago |\n|---|---|---|---|---|");
     for (member, at_start) in memory_at_start {
-        println!(
-            "| {member:?} | {} | {at_start:.0} | {:.0} |",
-            kills.get(&member).unwrap_or(&0),
-            memory_at_end[&member]
-        );
+        let (kills, at_end) = (kills.remove(&member).unwrap_or_default(), memory_at_end[&member]);
+        let age = kills.last().map_or("never".to_owned(), |killed| killed.elapsed().as_secs().to_string());
+        println!("| {member:?} | {} | {at_start:.0} | {at_end:.0} | {age} |", kills.len());
     }
     println!("longest pause of each writer: {:.1?}", Vec::from_iter(ledgers.iter().map(|ledger| ledger.longest_pause)));
     site.verify(&ledgers)?;
@@ -86,6 +85,15 @@ fn choose_victims(random: &mut Random) -> Vec<Member> {
     candidates.into_iter().zip([1, 2, 4]).filter(|(_, kind)| kinds & kind != 0).map(|(member, _)| member).collect()
 }
 
+/// The last user's mount never finds its previous journal, as if its machine had been replaced.
+fn start_mount(cluster: &Cluster, user: &str, dir: PathBuf) -> Result<Mount> {
+    let mut command = cluster.mount_command(user, MOUNT_OPTIONS, &dir);
+    if user == USERS[2] {
+        command = command.env("XDG_STATE_HOME", tempfile::tempdir_in(cluster.dir())?.keep());
+    }
+    Mount::start(command, dir)
+}
+
 impl Site {
     fn start() -> Result<Site> {
         let kafka = Kafka::start(BROKERS)?;
@@ -96,7 +104,7 @@ impl Site {
         cluster.add_server()?;
         USERS[1..].iter().try_for_each(|user| cluster.user_add(user))?;
         let mounts: Vec<Mount> =
-            USERS.iter().map(|user| cluster.mount_with(user, MOUNT_OPTIONS)).collect::<Result<_>>()?;
+            USERS.iter().map(|user| start_mount(&cluster, user, cluster.mountpoint()?)).collect::<Result<_>>()?;
         let start = |(index, mount): (usize, &Mount)| Writer::start(mount.join(index.to_string()), STEP_INTERVAL);
         Ok(Site { writers: mounts.iter().enumerate().map(start).collect::<Result<_>>()?, mounts, cluster, kafka })
     }
@@ -122,7 +130,7 @@ impl Site {
                     mount.kill()?;
                     drop(mount);
                     self.interrupt(others, downtime)?;
-                    self.cluster.mount_at(USERS[index], MOUNT_OPTIONS, &dir)
+                    start_mount(&self.cluster, USERS[index], dir)
                 })?;
                 self.mounts.insert(index, mount);
                 self.writers.insert(index, writer);
