@@ -1,4 +1,4 @@
-# Prometheus alert rules for kfs. Servers must be scraped by a job named kfs-server.
+# Prometheus alert rules for kfs. They expect the job kfs-server for servers, and kfs-client for mounts and sync.
 groups:
   - name: kfs
     rules:
@@ -49,6 +49,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The disk of {{ $labels.instance }} is over 90% full. Enlarge it or delete files."
+      - alert: KfsClientDown
+        expr: up{job="kfs-client"} == 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The mount or sync {{ $labels.instance }} is down. Check its log and start it."
       - alert: KfsClientOffline
         expr: kfs_client_online == 0
         for: 10m

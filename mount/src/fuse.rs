@@ -562,14 +562,16 @@ impl Filesystem for KfsFuse {
         // What was mapped and comes late is no program's write any more.
         let disarms = !write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) && fs.is_armed(ino.0);
         if !disarms {
+            let timer = crate::metrics::CALLS.start("write");
             // The common case copies straight from the kernel's buffer.
             match fs.write_now(fh.0, offset, data, how) {
                 Ok(Some(written)) => {
                     reply.written(written);
+                    drop(timer);
                     return self.linger.for_next_call();
                 }
                 Err(error) => return reply.error(logged("write", error)),
-                Ok(None) => {}
+                Ok(None) => _ = timer.map(|timer| timer.stop_and_discard()),
             }
         }
         let is_cached = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);

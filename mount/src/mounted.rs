@@ -11,6 +11,8 @@
 
 mod metrics;
 
+pub use metrics::MountMetrics;
+
 use crate::fs::{Fs, Unsent};
 use crate::fuse;
 use crate::history::relay;
@@ -85,9 +87,6 @@ impl Mounted {
         umount_timeout: Duration,
         guardian: &mut Guardian,
     ) -> anyhow::Result<Mounted> {
-        if let Some(address) = extra.metrics {
-            metrics::serve(address, &volumes)?;
-        }
         if extra.offline_reads {
             volumes.root().enable_offline_reads();
         }
@@ -323,7 +322,8 @@ impl Control {
         for fs in volumes.all() {
             let status = fs.client().status();
             pending.changes += status.unanswered as u64;
-            pending.bytes += fs.dirty_bytes() as u64 + status.upload_bytes;
+            // Dirty bytes include their uploads, but a journal replay uploads without dirty bytes.
+            pending.bytes += status.upload_bytes.max(fs.dirty_bytes() as u64);
         }
         pending
     }

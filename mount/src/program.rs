@@ -13,7 +13,7 @@ use crate::fs::{Fs, FsConfig, Owners};
 use crate::heir::{send_first, send_what_others_left};
 use crate::history::session::Session;
 use crate::history::when::{Moment, describe};
-use crate::mounted::{End, Mounted};
+use crate::mounted::{End, MountMetrics, Mounted};
 use crate::shares::{self, Volumes};
 use crate::sys::attach;
 use crate::sys::control::waiting::{Note, Waits};
@@ -381,6 +381,7 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
     let ended = runtime.block_on(async {
         let started = async {
             let mut signals = Signals::listen().context("cannot listen for signals")?;
+            let metrics = call.extra.metrics.map(MountMetrics::serve).transpose()?;
             let (fs, has_waited) = tokio::select! {
                 opened = open_patiently(call, &prepared, &mut readiness) => opened?,
                 _ = signals.next() => anyhow::bail!("interrupted"),
@@ -391,6 +392,9 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
             }
             let client = fs.client().home().clone();
             let volumes = Volumes::start(fs, prepared.heir().journal).await;
+            if let Some(metrics) = metrics {
+                metrics.attach(&volumes);
+            }
             let (source, dir) = (&prepared.source.text, &prepared.dir);
             let mut options = call.options.clone();
             if has_waited && !options.nonempty {

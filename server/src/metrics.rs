@@ -19,6 +19,8 @@ pub static WORK: Latency = Latency::new("kfs_server_work_seconds", "kind", "Dura
 pub static REPLIES: Counter = Counter::new("kfs_server_replies_total", "result", "Replies to client requests.");
 static MESSAGES: Counter = Counter::new("kfs_server_log_messages_total", "level", "Logged warnings and errors.");
 
+const STALLED: &str = "stalled: the server does not apply requests; check its disk and its log";
+
 pub struct ServerMetrics {
     data: PathBuf,
     /// Unset while the server opens its data directory.
@@ -45,8 +47,10 @@ impl ServerMetrics {
         let Some((probe, backlog)) = self.server.get() else { return (None, Err("starting")) };
         let progress = probe.progress();
         let health = match &progress {
-            None => Err("stalled: the server does not apply requests; check its disk and its log"),
+            None => Err(STALLED),
             Some(_) if backlog.is_kafka_down() => Err("Kafka is unreachable; run `kfs-server doctor`"),
+            Some(Progress { is_storage_stuck: true, .. }) => Err("stalled: the content storage does not respond"),
+            Some(_) if backlog.is_stalled() => Err(STALLED),
             Some(Progress { is_ready: false, .. }) => Err("starting"),
             Some(Progress { disk: DiskRoom::Full, .. }) => Err("the disk is full; enlarge it or delete files"),
             Some(Progress { is_active: true, .. }) => Ok("active"),

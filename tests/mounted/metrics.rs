@@ -89,6 +89,7 @@ fn metrics_follow_the_work_and_contain_no_names() {
     crate::in_own_process(|| {
         let mut site = Site::start();
         let [server, mount, sync] = site.ports;
+        sh(site.mount.path(), "dd if=\"s/$1\" of=/dev/null bs=4k count=2 iflag=direct", &[FILE.as_ref()]).unwrap();
         fs::remove_dir(site.mount.join("s")).unwrap_err();
         for (port, series) in [
             (server, r#"kfs_server_replies_total{result="Ok"}"#),
@@ -124,6 +125,7 @@ fn metrics_follow_the_work_and_contain_no_names() {
         site.cluster.server().signal(libc::SIGCONT);
         file.sync_all().unwrap();
         mount.wait_for("kfs_client_unsent_bytes", |bytes| bytes == 0.0);
+        mount.wait_for(r#"kfs_mount_call_seconds_count{op="write"}"#, |calls| calls == 2.0);
     });
 }
 

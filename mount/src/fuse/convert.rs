@@ -63,12 +63,14 @@ pub(super) fn found_reply(reply: ReplyEntry, inodes: &InodeNumbers, result: Resu
 }
 
 pub(super) fn route_errno(error: RouteError) -> Errno {
-    match error {
+    let errno = match error {
         RouteError::ReadOnly => Errno::EROFS,
         RouteError::Denied => Errno::EACCES,
         RouteError::Closed => Errno::ESTALE,
         RouteError::CrossShare => Errno::EXDEV,
-    }
+    };
+    crate::metrics::count_error(errno.into());
+    errno
 }
 
 /// What a lock call asks for; `None` if it gives up a lock.

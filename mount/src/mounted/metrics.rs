@@ -6,19 +6,28 @@ use crate::shares::Volumes;
 use crate::tier::Tier;
 use proto::metrics::{Endpoint, Scrape, Source};
 use std::net::SocketAddr;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
-struct MountMetrics(Weak<Volumes>);
+/// Empty until the mount has logged in.
+#[derive(Default)]
+pub struct MountMetrics(OnceLock<Weak<Volumes>>);
 
-pub fn serve(address: SocketAddr, volumes: &Arc<Volumes>) -> std::io::Result<()> {
-    Endpoint::bind(address)?.serve(Arc::new(MountMetrics(Arc::downgrade(volumes))))?;
-    declare_errors();
-    Ok(())
+impl MountMetrics {
+    pub fn serve(address: SocketAddr) -> std::io::Result<Arc<MountMetrics>> {
+        let metrics = Arc::new(MountMetrics::default());
+        Endpoint::bind(address)?.serve(metrics.clone())?;
+        declare_errors();
+        Ok(metrics)
+    }
+
+    pub fn attach(&self, volumes: &Arc<Volumes>) {
+        self.0.get_or_init(|| Arc::downgrade(volumes));
+    }
 }
 
 impl Source for MountMetrics {
     fn collect(&self, scrape: &Scrape) {
-        let Some(volumes) = self.0.upgrade() else { return };
+        let Some(volumes) = self.0.get().and_then(Weak::upgrade) else { return collect_client(scrape, false, 0) };
         let (client, pending) = (volumes.root().client(), Control::pending(&volumes));
         let status = client.status();
         collect_client(scrape, status.online && !client.is_login_refused(), pending.bytes);

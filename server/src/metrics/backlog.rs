@@ -16,12 +16,15 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// For what needs a new Kafka client: topic settings, and the time of a record.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// A server whose request offsets stand still for so many samples, with records waiting, is stalled.
+const STALLED_SAMPLES: u32 = 3;
 
 pub struct Backlog(watch::Receiver<Sample>);
 
 #[derive(Default)]
 struct Sample {
     is_kafka_down: bool,
+    samples_without_progress: u32,
     /// The last successful measurement. Its records keep ageing during an outage.
     unread: BTreeMap<Topic, Unread>,
     retention: BTreeMap<Topic, Duration>,
@@ -43,18 +46,19 @@ impl Backlog {
             let (mut meter, mut offsets, mut refresh_due) = (Meter::default(), Offsets::new(), Instant::now());
             while let Some(log) = log.upgrade() {
                 // A stalled server is still where it was.
+                let previous = offsets.clone();
                 offsets = probe.progress().map_or(offsets, |progress| progress.next_offsets);
-                let measured = runtime.block_on(meter.measure(log.as_ref(), &offsets));
+                let has_moved =
+                    offsets.iter().any(|(at, next)| at.0 == Topic::Requests && previous.get(at) != Some(next));
+                let measured = runtime.block_on(meter.measure(log.as_ref(), &offsets)).ok();
                 drop(log);
-                sender.send_modify(|sample| sample.is_kafka_down = measured.is_err());
-                if let Ok(unread) = measured {
-                    sender.send_modify(|sample| sample.unread = unread);
-                    if Instant::now() >= refresh_due {
-                        refresh_due = Instant::now() + REFRESH_INTERVAL;
-                        // The periodic check of the topic settings logs a failure.
-                        if let Ok(retention) = audit::retention(&kafka) {
-                            sender.send_modify(|sample| sample.retention = retention);
-                        }
+                let is_due = measured.is_some() && Instant::now() >= refresh_due;
+                sender.send_modify(|sample| sample.update(measured, has_moved));
+                if is_due {
+                    refresh_due = Instant::now() + REFRESH_INTERVAL;
+                    // The periodic check of the topic settings logs a failure.
+                    if let Ok(retention) = audit::retention(&kafka) {
+                        sender.send_modify(|sample| sample.retention = retention);
                     }
                 }
                 std::thread::sleep(SAMPLE_INTERVAL);
@@ -68,6 +72,10 @@ impl Backlog {
         self.0.borrow().is_kafka_down
     }
 
+    pub fn is_stalled(&self) -> bool {
+        self.0.borrow().samples_without_progress >= STALLED_SAMPLES
+    }
+
     pub fn collect(&self, scrape: &Scrape) {
         let sample = self.0.borrow();
         let lags = sample.unread.iter().map(|(topic, unread)| (topic.suffix(), unread.records as f64));
@@ -79,6 +87,19 @@ impl Backlog {
         });
         let help = "Time until retention may delete an unread record.";
         scrape.gauges("kfs_server_retention_left_seconds", "topic", help, left);
+    }
+}
+
+impl Sample {
+    fn update(&mut self, measured: Option<BTreeMap<Topic, Unread>>, has_moved: bool) {
+        self.is_kafka_down = measured.is_none();
+        match measured {
+            Some(unread) => self.unread = unread,
+            // Clients may still reach Kafka, and what they append from now on is unread.
+            None => self.unread.values_mut().for_each(|unread| unread.since = unread.since.or(Some(SystemTime::now()))),
+        }
+        let is_waiting = self.unread.get(&Topic::Requests).is_some_and(|unread| unread.records > 0);
+        self.samples_without_progress = if is_waiting && !has_moved { self.samples_without_progress + 1 } else { 0 };
     }
 }
 
@@ -134,6 +155,17 @@ impl Meter {
 mod tests {
     use super::*;
     use proto::log::memory::MemoryLog;
+
+    #[test]
+    fn standing_still_counts_only_with_a_backlog_and_an_outage_starts_one() {
+        let mut sample = Sample::default();
+        for (records, has_moved, counted) in [(5, false, 1), (5, false, 2), (5, true, 0), (0, false, 0)] {
+            sample.update(Some([(Topic::Requests, Unread { records, since: None })].into()), has_moved);
+            assert_eq!(sample.samples_without_progress, counted);
+        }
+        sample.update(None, false);
+        assert!(sample.is_kafka_down && sample.unread[&Topic::Requests].since.is_some());
+    }
 
     #[tokio::test]
     async fn a_backlog_is_as_old_as_its_first_record() {

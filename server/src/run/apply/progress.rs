@@ -17,6 +17,7 @@ pub(crate) type Offsets = BTreeMap<(Topic, u32), u64>;
 pub(crate) struct Progress {
     pub is_ready: bool,
     pub is_active: bool,
+    pub is_storage_stuck: bool,
     pub disk: DiskRoom,
     pub sessions: usize,
     /// The age of the oldest change that waits for a checkpoint.
@@ -56,6 +57,7 @@ impl Apply {
         Progress {
             is_ready: self.state.ready,
             is_active: self.answering.is_answering(),
+            is_storage_stuck: self.packs.hangs_for(tokio::time::Instant::now()).is_some(),
             disk: self.packs.disk_room(),
             sessions: self.sessions.count(),
             unsaved_for: unsaved.map(|since| since.elapsed()).unwrap_or_default(),
