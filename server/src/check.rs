@@ -49,6 +49,7 @@ pub fn check(data: &Path, key_file: Option<&Path>, disk: &Disk) -> Result<Report
     let data = DataDir::open(data, key_file)?;
     data.expect_content()?;
     let cluster = Arc::new(data.identity.cluster_key.clone());
+    let bucket = data.bucket()?;
     let mut report = Report::default();
     let mut referred: Vec<ChunkName> = Vec::new();
     for partition in 0..cluster.layout().request_partitions() {
@@ -70,7 +71,7 @@ pub fn check(data: &Path, key_file: Option<&Path>, disk: &Disk) -> Result<Report
     referred.sort_unstable();
     let twice = referred.windows(2).find(|pair| pair[0] == pair[1]).map(|pair| pair[0]);
     referred.dedup();
-    report.packs = crate::packs::check(&data.packs(), cluster.id().0, disk, &referred)?;
+    report.packs = crate::packs::check_with_bucket(&data.packs(), cluster.id().0, disk, bucket, &referred)?;
     report.packs.violations.check(twice.is_none(), || {
         format!("two namespaces refer to the chunk {}", twice.map_or_else(String::new, |name| name.to_string()))
     });

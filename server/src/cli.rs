@@ -5,6 +5,7 @@
 #![allow(clippy::disallowed_methods)] // A device's id is drawn at random here, and waits are bounded by the clock.
 
 mod accounts;
+mod backup;
 mod check;
 #[doc(hidden)]
 pub mod devices;
@@ -24,6 +25,7 @@ use crate::admin::{self, Admin, AdminError, account_list};
 use crate::data::{self, DataError, Identity};
 use crate::machine::MACHINE_VERSION;
 use crate::metrics::{CountMessages, ServerMetrics};
+use crate::s3::Location;
 use crate::{NewLog, Server, ServerConfig, ServerError, Waiter};
 use accounts::Accounts;
 use anyhow::{Context, bail};
@@ -75,6 +77,8 @@ enum Command {
         /// The cluster key, if it is not in the directory to join.
         #[arg(long, value_name = "FILE", requires = "join")]
         key_file: Option<PathBuf>,
+        #[command(flatten)]
+        storage: backup::Storage,
     },
     /// Serve until SIGTERM or Ctrl-C.
     Run {
@@ -102,6 +106,10 @@ enum Command {
         #[command(flatten)]
         cluster: Cluster,
     },
+    /// Back up the running cluster to a directory, and verify the copy.
+    Backup(backup::BackupArgs),
+    /// Create a data directory from a backup. Later changes and revocations are undone.
+    Restore(backup::RestoreArgs),
     /// Continue from one server's state after Kafka lost records, or after restoring a backup.
     ///
     /// Changes that this server lacks are discarded. Afterwards, run `bootstrap` on every other server.
@@ -109,7 +117,7 @@ enum Command {
         /// The data directory of the server with the newest state; it must not be running.
         #[arg(long, value_name = "DIR")]
         from: PathBuf,
-        /// Proceed even if the log looks intact or a server had newer data. Needed to restore a backup.
+        /// Proceed even if the log looks intact or a server had newer data. Needed to restore onto used topics.
         #[arg(long)]
         anyway: bool,
         #[command(flatten)]
@@ -117,7 +125,8 @@ enum Command {
     },
     /// Replace this data directory's state with a snapshot of a running server.
     ///
-    /// Use it for a server that is new (`init --join`), damaged, or too far behind to catch up from the log.
+    /// Use it for a server that is new (`init --join`), damaged, or too far behind to catch up from the log. Intact
+    /// local content is kept, so running it again resumes an interrupted transfer.
     Bootstrap {
         #[command(flatten)]
         cluster: Cluster,
@@ -311,8 +320,14 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
 
 fn run(command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Init { data, recovery, layout, join: None, .. } => init(&data, &recovery, layout),
-        Command::Init { data, join: Some(from), key_file, .. } => servers::join(&data, &from, key_file.as_deref()),
+        Command::Init { data, recovery, layout, join: None, storage, .. } => {
+            init(&data, &recovery, layout, storage.location().as_ref())
+        }
+        Command::Init { data, join: Some(from), key_file, storage, .. } => {
+            servers::join(&data, &from, key_file.as_deref(), storage.location().as_ref())
+        }
+        Command::Backup(args) => backup::backup(&args),
+        Command::Restore(args) => backup::restore(&args),
         Command::Run { machine_version, metrics, policy, cluster } => serve(&cluster, policy, machine_version, metrics),
         Command::Check(args) => check::run(&args),
         Command::Topics(args) => topics::run(args),
@@ -326,8 +341,8 @@ fn run(command: Command) -> anyhow::Result<()> {
     }
 }
 
-fn init(data: &Path, recovery: &Path, layout: Layout) -> anyhow::Result<()> {
-    let identity = data::init_with_layout(data, recovery, layout)?;
+fn init(data: &Path, recovery: &Path, layout: Layout, objects: Option<&Location>) -> anyhow::Result<()> {
+    let identity = data::init_with_objects(data, recovery, layout, objects)?;
     outln!("initialised {} for the cluster {}", data.display(), identity.cluster_key.id())?;
     outln!(
         "the recovery private key is in {}: move it offline; it resets passwords and can decrypt all files",
@@ -390,6 +405,7 @@ fn serve(
 ) -> anyhow::Result<()> {
     let mut setting = cluster.setting()?;
     policy.apply(&mut setting.kafka);
+    backup::begin_epoch_if_restored(&setting)?;
     let address = metrics.or(setting.metrics_address);
     setting.metrics = address.map(|address| ServerMetrics::serve(address, &setting.data)).transpose()?;
     let server = start(&setting, NewLog::Refuse, machine_version)?;
@@ -405,7 +421,10 @@ fn start(setting: &Setting, on_new_log: NewLog, machine_version: u32) -> anyhow:
     let embedded = log.is_embedded();
     if !embedded {
         topic_guard::admit(setting, &identity, &log)?;
-        topic_guard::monitor(kafka.clone())?;
+        // The monitor would outlive a server that only starts an epoch.
+        if on_new_log == NewLog::Refuse {
+            topic_guard::monitor(kafka.clone())?;
+        }
     }
     let mut config = ServerConfig::new(&setting.data);
     config.key_file = setting.key_file.clone();

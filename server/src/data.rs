@@ -3,7 +3,8 @@
 //! ```text
 //! cluster.key    the cluster's secret, 0600 (or elsewhere: `--key-file`)
 //! recovery.pub   the public half of the recovery key
-//! server.toml    which server and which cluster this is
+//! server.toml    which server and which cluster this is, and its bucket if it has one
+//! restored       only between a restore and the first epoch or snapshot
 //! snapshot       only while a snapshot is taken: state and packs are not whole
 //! epoch          the log's epoch when a server last opened it, for administrators' programs
 //! lock           held by the running server, with its process id
@@ -15,6 +16,7 @@
 #![allow(clippy::disallowed_methods)] // Keys and the server's id are drawn at random here, once, outside the machine.
 
 use crate::packs;
+use crate::s3::{self, Bucket, Location, S3Error};
 use proto::keys::{ClusterId, ClusterKey, KeyFileError, KeyPair, PublicKey};
 use proto::log::Layout;
 use proto::{Epoch, ServerId};
@@ -24,9 +26,13 @@ use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-/// The newest format of the directory. Format 2 adds clusters whose layout is not the standard one.
+/// The newest format of the directory. Format 2 adds the small layout and packs in a bucket.
 const FORMAT: u32 = 2;
+
+/// Marks a directory that was restored from a backup and has not joined a log yet.
+pub(crate) const RESTORED: &str = "restored";
 
 /// Why a data directory cannot be made or used.
 #[derive(Debug, thiserror::Error)]
@@ -69,6 +75,18 @@ struct ServerFile {
     format: u32,
     server: String,
     cluster: String,
+    objects: Option<Location>,
+}
+
+impl ServerFile {
+    fn read(path: &Path) -> Result<ServerFile, DataError> {
+        let file = path.join("server.toml");
+        match std::fs::read_to_string(&file) {
+            Ok(text) => toml::from_str(&text).map_err(|e| damaged(&file, &e.message())),
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Err(DataError::NotInitialised { path: path.into() }),
+            Err(e) => Err(io("read", &file, &e)),
+        }
+    }
 }
 
 /// A data directory's keys and names, without the right to write into it: what
@@ -97,13 +115,22 @@ pub fn init(path: &Path, recovery: &Path) -> Result<Identity, DataError> {
 
 /// As [`init`], for a cluster with the given partition counts.
 pub fn init_with_layout(path: &Path, recovery: &Path, layout: Layout) -> Result<Identity, DataError> {
+    init_with_objects(path, recovery, layout, None)
+}
+
+pub(crate) fn init_with_objects(
+    path: &Path,
+    recovery: &Path,
+    layout: Layout,
+    objects: Option<&Location>,
+) -> Result<Identity, DataError> {
     make_empty(path)?;
     let pair = KeyPair::generate();
     // First, since it is the one place outside: nothing is left behind if it cannot be written.
     pair.write_recovery(recovery)?;
     let cluster_key = ClusterKey::generate_with_layout(layout);
     let identity = Identity { server: ServerId::random(), cluster_key, recovery: pair.public() };
-    fill(path, &identity).inspect_err(|_| drop(std::fs::remove_file(recovery)))?;
+    fill(path, &identity, objects).inspect_err(|_| drop(std::fs::remove_file(recovery)))?;
     Ok(identity)
 }
 
@@ -111,14 +138,23 @@ pub fn init_with_layout(path: &Path, recovery: &Path, layout: Layout) -> Result<
 /// `from` is that server's data directory, or a copy of its `cluster.key`,
 /// `recovery.pub` and `server.toml`. `key_file` stands in for `from`'s `cluster.key`.
 pub fn join(path: &Path, from: &Path, key_file: Option<&Path>) -> Result<Identity, DataError> {
+    join_with_objects(path, from, key_file, None)
+}
+
+pub(crate) fn join_with_objects(
+    path: &Path,
+    from: &Path,
+    key_file: Option<&Path>,
+    objects: Option<&Location>,
+) -> Result<Identity, DataError> {
     let identity = Identity { server: ServerId::random(), ..Identity::read(from, key_file)? };
     make_empty(path)?;
-    fill(path, &identity)?;
+    fill(path, &identity, objects)?;
     Ok(identity)
 }
 
 /// Makes the directory; refuses one with anything in it.
-fn make_empty(path: &Path) -> Result<(), DataError> {
+pub(crate) fn make_empty(path: &Path) -> Result<(), DataError> {
     match std::fs::read_dir(path) {
         Ok(mut entries) => {
             if path.join("server.toml").exists() {
@@ -138,7 +174,10 @@ fn make_empty(path: &Path) -> Result<(), DataError> {
 }
 
 /// Writes what belongs into a new directory, or nothing.
-fn fill(path: &Path, identity: &Identity) -> Result<(), DataError> {
+fn fill(path: &Path, identity: &Identity, objects: Option<&Location>) -> Result<(), DataError> {
+    if let Some(location) = objects {
+        create_bucket_prefix(location, identity.server)?;
+    }
     let write = || -> Result<(), DataError> {
         identity.cluster_key.write(&path.join("cluster.key"))?;
         for dir in ["state", "packs"] {
@@ -146,15 +185,7 @@ fn fill(path: &Path, identity: &Identity) -> Result<(), DataError> {
             std::fs::DirBuilder::new().mode(0o700).create(&dir).map_err(|e| io("create", &dir, &e))?;
         }
         write_new(&path.join("recovery.pub"), &format!("{}\n", identity.recovery))?;
-        let file = ServerFile {
-            // A program that assumes the standard layout must refuse any other.
-            format: if identity.cluster_key.layout() == Layout::Standard { 1 } else { FORMAT },
-            server: identity.server.to_string(),
-            cluster: identity.cluster_key.id().to_string(),
-        };
-        let text = toml::to_string(&file).map_err(|e| damaged(path, &e))?;
-        write_new(&path.join("server.toml"), &text)?;
-        File::open(path).and_then(|dir| dir.sync_all()).map_err(|e| io("make durable", path, &e))
+        write_server_file(path, identity.server, &identity.cluster_key, objects)
     };
     write().inspect_err(|_| {
         // Made by this call, and of no use without the rest.
@@ -167,6 +198,46 @@ fn fill(path: &Path, identity: &Identity) -> Result<(), DataError> {
     })
 }
 
+/// Completes a new directory.
+pub(crate) fn write_server_file(
+    path: &Path,
+    server: ServerId,
+    key: &ClusterKey,
+    objects: Option<&Location>,
+) -> Result<(), DataError> {
+    let file = ServerFile {
+        // A program that assumes the standard layout and local packs must refuse anything else.
+        format: if key.layout() == Layout::Standard && objects.is_none() { 1 } else { FORMAT },
+        server: server.to_string(),
+        cluster: key.id().to_string(),
+        objects: objects.cloned(),
+    };
+    let text = toml::to_string(&file).map_err(|e| damaged(path, &e))?;
+    write_new(&path.join("server.toml"), &text)?;
+    File::open(path).and_then(|dir| dir.sync_all()).map_err(|e| io("make durable", path, &e))
+}
+
+pub(crate) fn create_bucket_prefix(location: &Location, server: ServerId) -> Result<Bucket, DataError> {
+    connect(location, server, |bucket| s3::block_on(bucket.initialise()))
+}
+
+/// Connects to the directory's bucket. `None` if its packs are local.
+pub(crate) fn bucket(path: &Path, server: ServerId) -> Result<Option<Arc<Bucket>>, DataError> {
+    let Some(location) = ServerFile::read(path)?.objects else { return Ok(None) };
+    Ok(Some(Arc::new(connect(&location, server, |bucket| s3::block_on(bucket.verify()))?)))
+}
+
+fn connect(
+    location: &Location,
+    server: ServerId,
+    test: fn(&Bucket) -> Result<(), S3Error>,
+) -> Result<Bucket, DataError> {
+    let unusable = |reason| DataError::Io { tried: "use", path: location.url.to_string().into(), reason };
+    let bucket = Bucket::connect(location, server).map_err(|e| unusable(e.to_string()))?;
+    test(&bucket).map_err(|e| unusable(format!("{e}; check the bucket, its permissions and the AWS_* variables")))?;
+    Ok(bucket)
+}
+
 fn io(tried: &'static str, path: &Path, e: &std::io::Error) -> DataError {
     DataError::Io { tried, path: path.into(), reason: e.to_string() }
 }
@@ -176,14 +247,7 @@ impl Identity {
     /// stands in for its `cluster.key`.
     pub fn read(path: &Path, key_file: Option<&Path>) -> Result<Identity, DataError> {
         let file = path.join("server.toml");
-        let text = match std::fs::read_to_string(&file) {
-            Ok(text) => text,
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-                return Err(DataError::NotInitialised { path: path.into() });
-            }
-            Err(e) => return Err(DataError::Io { tried: "read", path: file, reason: e.to_string() }),
-        };
-        let stored: ServerFile = toml::from_str(&text).map_err(|e| damaged(&file, &e.message()))?;
+        let stored = ServerFile::read(path)?;
         if !(1..=FORMAT).contains(&stored.format) {
             return Err(DataError::Format { path: path.into(), format: stored.format });
         }
@@ -293,6 +357,9 @@ impl DataDir {
 
     /// Tells administrators' programs the epoch. Replaced whole, so that it is never half read.
     pub(crate) fn note_epoch(&self, epoch: Epoch) -> Result<(), DataError> {
+        if self.path.join(RESTORED).exists() {
+            self.remove_mark(RESTORED)?;
+        }
         let (new, file) = (self.path.join("epoch.new"), self.path.join("epoch"));
         std::fs::write(&new, format!("{}\n", epoch.0))
             .and_then(|()| std::fs::rename(&new, &file))
@@ -305,6 +372,10 @@ impl DataDir {
 
     pub fn packs(&self) -> PathBuf {
         self.path.join("packs")
+    }
+
+    pub(crate) fn bucket(&self) -> Result<Option<Arc<Bucket>>, DataError> {
+        bucket(&self.path, self.identity.server)
     }
 
     /// Content is made before the first rows are. Where only these are there, a new index would take the content's place.

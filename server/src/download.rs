@@ -20,6 +20,7 @@ use crate::login::share_of;
 use crate::machine::effect::Peer;
 use crate::packs::{PackError, Packs};
 use crate::run::{Ask, Asker, Sessions};
+use crate::snapshot::repair;
 use asked::Asked;
 use bytes::Bytes;
 use ends::Ends;
@@ -193,6 +194,10 @@ impl Serving {
             Ok(found) => found,
             Err(error) => {
                 tracing::error!("{error}");
+                // Without a reply, the client asks again.
+                if error.is_of_content() && repair::is_pending(&self.packs, &self.asker, &name).await {
+                    return;
+                }
                 None
             }
         };

@@ -1,5 +1,5 @@
 //! Housekeeping beside the loop: drops content that nothing needs, writes mostly dead
-//! packs anew, reads packs again for damage and heals what the log still has.
+//! packs anew, reads packs again for damage and repairs it from the log or from another server.
 //!
 //! * Slow on purpose: a round every [`ROUND`], in which at most one pack's worth is
 //!   written anew and [`SCRUB_BYTES`] are read again.
@@ -20,7 +20,7 @@ use proto::frame::{Frame, frames};
 use proto::keys::ClusterKey;
 use proto::log::{Log, LogError, Start, Topic};
 use proto::{LogTime, SessionId, task};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -30,6 +30,10 @@ const ROUND: Duration = Duration::from_secs(5);
 
 /// Bytes read again in one round: 4 MiB a second, 1 TiB in three days.
 const SCRUB_BYTES: u64 = 20 << 20;
+
+/// Reads from a bucket cost money: 1 MiB a minute is 42 GiB a month.
+const BUCKET_SCRUB_BYTES: u64 = 1 << 20;
+const BUCKET_SCRUB_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Chunks dropped in one round.
 const DROP_AT_ONCE: usize = 20_000;
@@ -66,7 +70,10 @@ impl Keeper {
     async fn keep(&self) -> Result<(), ServerError> {
         let packs = self.packs.clone();
         offload(move || packs.delete_unused()).await?;
-        let mut swept = Instant::now();
+        if let Err(error) = self.packs.delete_unindexed().await {
+            tracing::warn!("cannot delete interrupted uploads from the bucket: {error}; the next start tries again");
+        }
+        let (mut swept, mut scrubbed) = (Instant::now(), Instant::now());
         loop {
             sleep(ROUND).await;
             self.heal().await?;
@@ -80,7 +87,12 @@ impl Keeper {
                 let packs = self.packs.clone();
                 offload(move || packs.rewrite(sparse)).await?;
             }
-            self.scrub().await?;
+            if self.packs.bucket().is_none() {
+                self.scrub(SCRUB_BYTES).await?;
+            } else if scrubbed.elapsed() >= BUCKET_SCRUB_INTERVAL {
+                scrubbed = Instant::now();
+                self.scrub(BUCKET_SCRUB_BYTES).await?;
+            }
             // While the log still has it.
             self.heal().await?;
             if swept.elapsed() >= limits().sweep_every {
@@ -93,8 +105,8 @@ impl Keeper {
     }
 
     /// Reads on where the last round stopped, over as many packs as that takes.
-    async fn scrub(&self) -> Result<(), ServerError> {
-        let mut left = SCRUB_BYTES;
+    async fn scrub(&self, bytes: u64) -> Result<(), ServerError> {
+        let mut left = bytes;
         while left > 0 {
             let scrubbed = self.packs.scrub(left).await?;
             if scrubbed.end {
@@ -188,35 +200,57 @@ impl Keeper {
         }
     }
 
-    /// Gets damaged content from the log, as far as that still has it.
+    /// Gets damaged content from the log, or else from another server.
     pub(crate) async fn heal(&self) -> Result<(), ServerError> {
         let mut damaged = self.packs.take_damaged().into_iter();
+        let mut trimmed = BTreeSet::new();
         while let Some(name) = damaged.next() {
-            if let Logged::Unknown(reason) = self.heal_one(name).await? {
-                tracing::warn!("cannot fetch the damaged chunk {name} from Kafka yet: {reason}");
-                for name in damaged.by_ref().chain([name]) {
-                    self.packs.note_damaged(name);
+            match self.heal_one(name).await? {
+                Logged::Gone if self.packs.packed_bytes(&name)?.is_some() => drop(trimmed.insert(name)),
+                Logged::Gone | Logged::Content(_) => {}
+                Logged::Unknown(reason) => {
+                    tracing::warn!("cannot fetch the damaged chunk {name} from Kafka yet: {reason}");
+                    for name in damaged.by_ref().chain([name]) {
+                        self.packs.note_damaged(name);
+                    }
                 }
             }
+        }
+        if trimmed.is_empty() { Ok(()) } else { self.heal_from_peers(trimmed).await }
+    }
+
+    async fn heal_from_peers(&self, mut damaged: BTreeSet<ChunkName>) -> Result<(), ServerError> {
+        if let Some(peers) = self.asker.ask(Ask::Peers).await.flatten() {
+            let mut wanted = damaged.clone();
+            self.packs.extend_to_packs(&mut wanted).await?;
+            let all_replied = peers.repair(&self.log, &self.cluster, &self.packs, &mut wanted).await;
+            damaged.retain(|name| wanted.contains(name));
+            let packs = self.packs.clone();
+            offload(move || packs.flush()).await?;
+            if !all_replied {
+                damaged.into_iter().for_each(|name| self.packs.note_damaged(name));
+                return Ok(());
+            }
+        }
+        for name in damaged {
+            self.packs.give_up(name);
+            tracing::error!(
+                "the chunk {name} is damaged, and neither Kafka nor a running server has it; reads of it will fail. \
+                 Start another server, or recover the file from a backup"
+            );
         }
         Ok(())
     }
 
-    /// The same of one chunk, whose content it gives.
+    /// Repairs one chunk from the log, and returns its content.
     pub(crate) async fn heal_one(&self, name: ChunkName) -> Result<Logged, ServerError> {
         // It may have been dropped meanwhile.
         let Some(bytes) = self.packs.packed_bytes(&name)? else { return Ok(Logged::Gone) };
         let logged = self.logged(&name, bytes).await;
-        match &logged {
-            Logged::Content(content) => {
-                self.packs.heal(name, content.clone())?;
-                tracing::info!("repaired the damaged chunk {name} from Kafka");
-            }
-            Logged::Gone => {
-                self.packs.give_up(name);
-                tracing::error!("the chunk {name} is damaged and Kafka no longer has it; reads of it will fail");
-            }
-            Logged::Unknown(_) => {}
+        if let Logged::Content(content) = &logged {
+            let (packs, content) = (self.packs.clone(), content.clone());
+            offload(move || packs.heal(name, content)).await?;
+            tracing::info!("repaired the damaged chunk {name} from Kafka");
         }
         Ok(logged)
     }

@@ -6,6 +6,7 @@
 //! programs do. Start with `README.md`.
 
 pub mod admin;
+mod backup;
 pub mod check;
 pub mod cli;
 pub mod data;
@@ -23,6 +24,7 @@ mod metrics;
 pub mod packs;
 pub mod replica;
 mod run;
+mod s3;
 pub mod snapshot;
 pub mod store;
 pub mod trace;

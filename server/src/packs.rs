@@ -19,11 +19,13 @@
 //! past its freeing (`garbage.rs`), mostly dead packs are written anew
 //! (`rewrite.rs`), and what stands there is read again now and then (`scrub.rs`).
 
+mod bucket;
 mod buffers;
 mod check;
 mod garbage;
 mod hot;
 mod index;
+mod objects;
 mod rewrite;
 mod scrub;
 mod snapshot;
@@ -31,19 +33,21 @@ mod under_way;
 mod writer;
 
 pub use buffers::Reached;
+pub(crate) use check::check_with_bucket;
 pub use check::{PacksReport, check};
 pub use index::Cut;
 pub(crate) use index::FILE as INDEX_FILE;
 pub use snapshot::{Needed, reuse};
 
 use crate::disk::{Disk, Wait};
+use crate::s3::Bucket;
 use buffers::{Buffers, Chore};
 use bytes::Bytes;
 use garbage::Covered;
 use hot::Hot;
 use index::{Index, Where};
 use object_store::path::Path as ObjectPath;
-use object_store::{ObjectStore, ObjectStoreExt};
+use objects::Objects;
 use proto::chunk::ChunkName;
 use proto::durability::ChunkState;
 use proto::message::DiskRoom;
@@ -82,10 +86,7 @@ pub enum PackError {
     Write { pack: u64, objects: String, reason: String },
     #[error("cannot read the pack {pack} from {objects}: {reason}")]
     Read { pack: u64, objects: String, reason: String },
-    #[error(
-        "the pack {pack} in {objects} is damaged: the chunk {name} does not match its hash; restore the pack from a \
-         backup"
-    )]
+    #[error("the pack {pack} in {objects} is damaged: the chunk {name} does not match its hash")]
     Damaged { pack: u64, objects: String, name: ChunkName },
 }
 
@@ -105,7 +106,9 @@ pub struct Packs {
 
 struct Shared {
     index: Index,
-    objects: Arc<dyn ObjectStore>,
+    objects: Objects,
+    /// Lower pack numbers belong to earlier runs.
+    first_pack: u64,
     wait: Wait,
     buffers: Mutex<Buffers>,
     stop: AtomicBool,
@@ -145,13 +148,24 @@ impl Packs {
         disk: &Disk,
         runtime: tokio::runtime::Handle,
     ) -> Result<Packs, PackError> {
+        Packs::open_with_bucket(dir, cluster, disk, None, runtime)
+    }
+
+    pub(crate) fn open_with_bucket(
+        dir: &Path,
+        cluster: [u8; 16],
+        disk: &Disk,
+        bucket: Option<Arc<Bucket>>,
+        runtime: tokio::runtime::Handle,
+    ) -> Result<Packs, PackError> {
         let index = Index::open(dir, cluster, disk)?;
-        let objects = objects_of(dir, disk)?;
+        let objects = Objects::open(dir, disk, bucket)?;
         if disk.objects.is_none() {
             remove_unfinished(dir);
         }
         let buffers = Mutex::new(Buffers::new(index.tail()?, index.ingested()?));
         let shared = Arc::new(Shared {
+            first_pack: index.next_pack()?,
             index,
             objects,
             wait: Wait::new(disk, runtime),
@@ -306,7 +320,7 @@ impl Packs {
 
     /// How long the disk has been waited for, if that is so long that it is taken to hang.
     pub fn hangs_for(&self, now: Instant) -> Option<Duration> {
-        self.shared.awaited.overdue(now)
+        self.shared.awaited.overdue(now).filter(|_| self.bucket().is_none())
     }
 
     /// As [`Packs::read`], but waits for a chunk that is not here yet; whoever
@@ -369,6 +383,9 @@ impl Packs {
 
 impl Drop for Packs {
     fn drop(&mut self) {
+        if let Some(bucket) = self.bucket() {
+            bucket.stop_retrying_writes();
+        }
         {
             // Under the lock, so that the writer does not miss it between looking and waiting.
             let _buffers = self.shared.lock();
@@ -403,6 +420,11 @@ impl Shared {
         let ranges: Vec<_> = held.iter().map(|(_, place)| place.range()).collect();
         match self.objects.get_ranges(&pack_path(pack), &ranges).await {
             Ok(all) => all.into_iter().zip(held).map(|(content, (name, _))| self.whole(name, pack, content)).collect(),
+            // An object has no bad sectors, and a request per chunk could take minutes.
+            Err(error) if self.objects.bucket().is_some() => {
+                let (objects, reason) = (self.objects.to_string(), error.to_string());
+                vec![Err(PackError::Read { pack, objects, reason }); held.len()]
+            }
             // One of them cannot be read; which one is found by reading each.
             Err(_) => {
                 let mut all = Vec::with_capacity(held.len());
@@ -422,19 +444,6 @@ impl Shared {
     }
 }
 
-/// Where packs are.
-fn objects_of(dir: &Path, disk: &Disk) -> Result<Arc<dyn ObjectStore>, PackError> {
-    if let Some(objects) = &disk.objects {
-        return Ok(objects.clone());
-    }
-    let local = object_store::local::LocalFileSystem::new_with_prefix(dir).map_err(|e| PackError::Read {
-        pack: 0,
-        objects: dir.display().to_string(),
-        reason: e.to_string(),
-    })?;
-    Ok(Arc::new(local.with_fsync(true)))
-}
-
 /// Deletes what a kill has left of packs being written: the object store writes `N.pack#1`, and renames it when it is
 /// whole. Nobody else writes any here.
 fn remove_unfinished(dir: &Path) {
@@ -450,6 +459,11 @@ fn remove_unfinished(dir: &Path) {
 
 fn pack_path(pack: u64) -> ObjectPath {
     ObjectPath::from(format!("{pack:012}.pack"))
+}
+
+/// The number in a pack's file name.
+pub(crate) fn pack_number(name: &str) -> Option<u64> {
+    name.strip_suffix(".pack").filter(|digits| digits.len() == 12)?.parse().ok()
 }
 
 #[cfg(test)]

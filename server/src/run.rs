@@ -16,7 +16,7 @@ mod asks;
 mod checkpoints;
 pub(crate) mod last;
 pub(crate) mod own;
-mod partition;
+pub(crate) mod partition;
 mod start;
 #[cfg(feature = "simulation")]
 pub mod tasks;
@@ -38,6 +38,7 @@ use crate::machine::MACHINE_VERSION;
 use crate::machine::effect::Peer;
 use crate::packs::Packs;
 use crate::replica::Rules;
+use crate::s3::Bucket;
 use crate::snapshot::give;
 use crate::store::Written;
 use answers::Answers;
@@ -132,6 +133,7 @@ pub struct Server {
     services_thread: Option<JoinHandle<()>>,
     runtime: Option<Background>,
     probe: Probe,
+    bucket: Option<Arc<Bucket>>,
     #[cfg(test)]
     packs: Arc<Packs>,
     #[cfg(test)]
@@ -189,6 +191,7 @@ impl Server {
         let runtime = Background::start()?;
         let Parts { data, apply, services, epoch, checkpoints, halt } = Parts::open(&config, &log, runtime.handle())?;
         let phases = services.phases.clone();
+        let bucket = services.packs.bucket().cloned();
         let probe = Probe::new(services.control.clone());
         #[cfg(test)]
         let (packs, asker) = (services.packs.clone(), Asker { control: services.control.clone() });
@@ -198,9 +201,12 @@ impl Server {
         })?;
         let services_thread = spawn("kfs-ingest", move || services.run(epoch))?;
         let loop_thread = spawn("kfs-attend", {
-            let phases = phases.clone();
+            let (phases, bucket) = (phases.clone(), bucket.clone());
             move || {
                 let ended = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| apply.run()));
+                if let Some(bucket) = bucket {
+                    bucket.stop_retrying_writes();
+                }
                 // The sender of checkpoints has gone with the loop, so the writer ends too.
                 let _ = checkpoint_thread.join();
                 drop(data);
@@ -216,6 +222,7 @@ impl Server {
             services_thread: Some(services_thread),
             runtime: Some(runtime),
             probe,
+            bucket,
             #[cfg(test)]
             packs,
             #[cfg(test)]
@@ -254,6 +261,9 @@ impl Server {
     }
 
     fn end(&mut self, how: Halt) -> Result<(), ServerError> {
+        if let Some(bucket) = &self.bucket {
+            bucket.stop_retrying_writes();
+        }
         // The last checkpoints may wait for content, so that is ingested until the loop has ended.
         for (how, thread) in [(how, self.loop_thread.take()), (Halt::Now, self.services_thread.take())] {
             self.halt.send_replace(how);
@@ -314,7 +324,7 @@ impl Parts {
         let cluster = Arc::new(data.identity.cluster_key.clone());
         let server = data.identity.server;
         data.expect_content()?;
-        let packs = Arc::new(Packs::open(&data.packs(), cluster.id().0, &config.disk, runtime.clone())?);
+        let packs = Arc::new(open_packs(&data, config, runtime.clone())?);
         let plan = start::plan(&data, config, &cluster, &packs, log.as_ref())?;
         let waiting = plan.partitions.iter().flat_map(|partition| partition.machine.waiting_frames()).collect();
         packs.recover(&plan.checkpoints, &waiting)?;
@@ -388,6 +398,17 @@ impl Parts {
         let apply = ApplyParts { apply, tail, control: controlled, reports: control, halted };
         Ok(Parts { data, apply, services, epoch: epoch_known, checkpoints: written, halt })
     }
+}
+
+fn open_packs(data: &DataDir, config: &ServerConfig, runtime: tokio::runtime::Handle) -> Result<Packs, ServerError> {
+    let cluster = data.identity.cluster_key.id().0;
+    let packs = Packs::open_with_bucket(&data.packs(), cluster, &config.disk, data.bucket()?, runtime)?;
+    packs.expect_no_newer_packs()?;
+    if let Some(bucket) = packs.bucket() {
+        // Unwritten data waits in Kafka.
+        bucket.retry_for(Duration::MAX);
+    }
+    Ok(packs)
 }
 
 /// The loop, and what it is told by.

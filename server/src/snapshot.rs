@@ -9,9 +9,11 @@
 //! ```
 //! The taking side pulls, one piece at a time, and asks again for what does not come:
 //! both sides need memory for one piece. The giving side holds a read transaction of each
-//! store meanwhile. A snapshot that breaks off is taken anew.
+//! store meanwhile. After an interruption the rows are copied again, but the content is not.
 
+mod content;
 pub(crate) mod give;
+pub(crate) mod repair;
 pub mod take;
 
 use proto::frame::Kind;
@@ -21,6 +23,9 @@ use proto::{Epoch, NamespaceId};
 
 /// The partition of `reads` that pulls stand in.
 const PARTITION: u32 = 0;
+
+/// Chunks that are read at once, to hide a bucket's latency.
+const PARALLEL_READS: usize = 16;
 
 fn pull_context() -> Context {
     Context { direction: Direction::ToServer, topic: Topic::Reads, partition: PARTITION, answers: None }

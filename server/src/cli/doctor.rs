@@ -2,7 +2,7 @@
 
 use super::{Cluster, Setting, connected_by};
 use crate::admin::servers::{Role, Status};
-use crate::data::Identity;
+use crate::data::{self, Identity};
 use crate::disk::{Databases, Files};
 use proto::log::kafka::{KafkaLog, acl, doctor};
 use proto::message::DiskRoom;
@@ -25,6 +25,7 @@ fn examine(cluster: &Cluster, report: &mut Report) {
     let setting = cluster.setting().and_then(|setting| {
         let identity = Identity::read(&setting.data, setting.key_file.as_deref())?;
         report.ok("credential", format!("the key of cluster {} is readable", identity.cluster_key.id()));
+        bucket(&setting.data, &identity, report);
         Ok(setting)
     });
     let setting = report.require("credential", setting, FIX_DATA);
@@ -38,6 +39,13 @@ fn examine(cluster: &Cluster, report: &mut Report) {
     match setting.filter(|_| kafka_works) {
         Some(setting) => servers(&setting, report),
         None => report.skip("server", "fix the problems above first"),
+    }
+}
+
+fn bucket(dir: &Path, identity: &Identity, report: &mut Report) {
+    let fix = "run with the server's AWS_* variables, and check that the object store is up";
+    if let Some(Some(bucket)) = report.require("objects", data::bucket(dir, identity.server), fix) {
+        report.ok("objects", format!("{bucket} is readable"));
     }
 }
 
@@ -59,7 +67,7 @@ fn servers(setting: &Setting, report: &mut Report) {
     report.ok("server", "the active server replies");
     for server in status.servers.iter().filter(|server| server.role == Role::Down) {
         let id = &server.server;
-        let fix = format!("start it, or remove it with `kfs-server deregister {id}`");
+        let fix = format!("start it, or remove it with `kfs-server deregister {id}` unless it is a running backup");
         report.warning("server", format!("server {id} is down"), fix);
     }
 }

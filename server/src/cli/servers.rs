@@ -5,6 +5,7 @@ use super::{Cluster, connected, connected_by, start, topic_guard};
 use crate::admin::servers::Status;
 use crate::data::{self, Identity};
 use crate::machine::MACHINE_VERSION;
+use crate::s3::Location;
 use crate::snapshot::take::{Taken, take};
 use crate::{NewLog, ServerConfig};
 use anyhow::bail;
@@ -16,8 +17,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub fn join(data: &Path, from: &Path, key_file: Option<&Path>) -> anyhow::Result<()> {
-    let identity = data::join(data, from, key_file)?;
+pub fn join(data: &Path, from: &Path, key_file: Option<&Path>, objects: Option<&Location>) -> anyhow::Result<()> {
+    let identity = data::join_with_objects(data, from, key_file, objects)?;
     outln!("initialised {} as the server {} of {}", data.display(), identity.server, identity.cluster_key.id())?;
     outln!("next: kfs-server bootstrap --brokers HOST:PORT --data {}, and then kfs-server run", data.display())?;
     Ok(())

@@ -2,10 +2,11 @@
 //! chunk's hash compared, and what the index counts is counted again.
 
 use super::index::{Index, Where};
-use super::{PackError, objects_of, pack_path};
+use super::objects::Objects;
+use super::{PackError, pack_path};
 use crate::disk::{Disk, Wait};
 use crate::machine::check::Violations;
-use object_store::{ObjectStore, ObjectStoreExt};
+use crate::s3::Bucket;
 use proto::chunk::ChunkName;
 use proto::log::Topic;
 use serde::Serialize;
@@ -30,15 +31,25 @@ pub struct PacksReport {
     pub awaited: u64,
     /// Referred to, and neither kept nor to come: a violation each.
     pub missing: Vec<ChunkName>,
-    /// In a pack, and without their hash: a violation each.
+    /// In a pack, and without their hash: a violation each. Also all chunks of an unreadable pack.
     pub damaged: Vec<ChunkName>,
     pub violations: Violations,
 }
 
 /// Checks the packs in `dir` against the chunks that are referred to, in rising order.
 pub fn check(dir: &Path, cluster: [u8; 16], disk: &Disk, referred: &[ChunkName]) -> Result<PacksReport, PackError> {
+    check_with_bucket(dir, cluster, disk, None, referred)
+}
+
+pub(crate) fn check_with_bucket(
+    dir: &Path,
+    cluster: [u8; 16],
+    disk: &Disk,
+    bucket: Option<Arc<Bucket>>,
+    referred: &[ChunkName],
+) -> Result<PacksReport, PackError> {
     let index = Index::open(dir, cluster, disk)?;
-    let objects = objects_of(dir, disk)?;
+    let objects = Objects::open(dir, disk, bucket)?;
     let check = |wait: Wait| Check { index, objects, wait, referred, report: PacksReport::default() }.run();
     #[cfg(any(test, feature = "simulation"))]
     if disk.inline {
@@ -61,7 +72,7 @@ pub fn check(dir: &Path, cluster: [u8; 16], disk: &Disk, referred: &[ChunkName])
 
 struct Check<'a> {
     index: Index,
-    objects: Arc<dyn ObjectStore>,
+    objects: Objects,
     wait: Wait,
     referred: &'a [ChunkName],
     report: PacksReport,
@@ -98,7 +109,7 @@ impl Check<'_> {
                 self.report.chunks += 1;
                 self.count(name, u64::from(place.bytes), &mut found);
             }
-            self.pack(pack, &held);
+            self.pack(pack, &held)?;
         }
         self.absent(&found)?;
         Ok(self.report)
@@ -116,12 +127,16 @@ impl Check<'_> {
     }
 
     /// Reads a pack and compares what stands in it.
-    fn pack(&mut self, pack: u64, held: &[(ChunkName, Where)]) {
-        let read = async { self.objects.get(&pack_path(pack)).await?.bytes().await };
-        let content = match self.wait.wait(read) {
+    fn pack(&mut self, pack: u64, held: &[(ChunkName, Where)]) -> Result<(), PackError> {
+        let content = match self.wait.wait(self.objects.get(&pack_path(pack))) {
             Ok(content) => content,
+            Err(error) if self.objects.bucket().is_some_and(|bucket| bucket.has_outage()) => {
+                return Err(PackError::Read { pack, objects: self.objects.to_string(), reason: error.to_string() });
+            }
             Err(error) => {
-                return self.report.violations.add(|| format!("the pack {pack} cannot be read: {error}"));
+                self.report.violations.add(|| format!("the pack {pack} cannot be read: {error}"));
+                self.report.damaged.extend(held.iter().map(|(name, _)| *name));
+                return Ok(());
             }
         };
         let mut end = 0;
@@ -135,6 +150,7 @@ impl Check<'_> {
             self.report.violations.check(from >= end, || format!("chunks overlap in pack {pack} at {from}"));
             end = to;
         }
+        Ok(())
     }
 
     /// What is referred to and not kept must be still to come.

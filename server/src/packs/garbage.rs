@@ -142,7 +142,7 @@ impl Packs {
     /// The content that still fits on the disk. `None` if that is unknown, as with an object store.
     pub(crate) fn usable_bytes(&self) -> Option<u64> {
         let disk = &self.shared.disk;
-        disk.databases.usable_bytes(&self.shared.dir).filter(|_| disk.objects.is_none())
+        disk.databases.usable_bytes(&self.shared.dir).filter(|_| disk.objects.is_none() && self.bucket().is_none())
     }
 
     fn is_short(&self) -> bool {

@@ -401,23 +401,30 @@ impl Index {
         Ok(after.filter(|_| !end))
     }
 
-    /// Notes a pack that is safe in the object store. `tailed` are those of its
+    /// Durably marks the pack numbers below `next` as used.
+    pub fn reserve_packs_below(&self, next: u64) -> Result<(), PackError> {
+        self.change(&Notes::default(), |write| set_next_pack(write, next))
+    }
+
+    /// Notes packs that are safe in the object store. `tailed` are those of their
     /// chunks that stood in the tail until now.
-    pub fn add_pack(&self, new: &NewPack, tailed: &[ChunkName], notes: &Notes) -> Result<(), PackError> {
+    pub fn add_packs(&self, packs: &[NewPack], tailed: &[ChunkName], notes: &Notes) -> Result<(), PackError> {
         self.change(notes, |write| {
             let mut tables = Tables::open(write)?;
-            for (name, place) in &new.places {
-                // Content that was damaged is kept anew: the old place is no longer its.
-                tables.forget(name)?;
-                tables.place(name, *place)?;
+            for new in packs {
+                for (name, place) in &new.places {
+                    // Content that was damaged is kept anew: the old place is no longer its.
+                    tables.forget(name)?;
+                    tables.place(name, *place)?;
+                }
+                let bytes = new.places.iter().map(|(_, place)| u64::from(place.bytes)).sum();
+                tables.packs.insert(new.pack, (bytes, bytes))?;
+                set_next_pack(write, new.pack + 1)?;
             }
-            let bytes = new.places.iter().map(|(_, place)| u64::from(place.bytes)).sum();
-            tables.packs.insert(new.pack, (bytes, bytes))?;
             let mut tail = write.open_table(TAIL)?;
             for name in tailed {
                 tail.remove(name.to_bytes().as_slice())?;
             }
-            write.open_table(META)?.insert(NEXT_PACK, (new.pack + 1).to_be_bytes().as_slice())?;
             Ok(())
         })
     }
@@ -436,22 +443,22 @@ impl Index {
         })
     }
 
-    /// Chunks of `from` now stand in a new pack, as far as they are still used; the old ones can go.
-    pub fn replace_packs(&self, from: &[u64], new: Option<&NewPack>, notes: &Notes) -> Result<(), PackError> {
+    /// Chunks of `from` now stand in new packs, as far as they are still used; the old ones can go.
+    pub fn replace_packs(&self, from: &[u64], packs: &[NewPack], notes: &Notes) -> Result<(), PackError> {
         self.change(notes, |write| {
             let mut tables = Tables::open(write)?;
-            let (mut bytes, mut used) = (0, 0);
-            for (name, place) in new.map_or(&[][..], |new| &new.places) {
-                bytes += u64::from(place.bytes);
-                if tables.find(name)?.is_some_and(|at| from.contains(&at.pack)) {
-                    tables.forget(name)?;
-                    tables.place(name, *place)?;
-                    used += u64::from(place.bytes);
+            for new in packs {
+                let (mut bytes, mut used) = (0, 0);
+                for (name, place) in &new.places {
+                    bytes += u64::from(place.bytes);
+                    if tables.find(name)?.is_some_and(|at| from.contains(&at.pack)) {
+                        tables.forget(name)?;
+                        tables.place(name, *place)?;
+                        used += u64::from(place.bytes);
+                    }
                 }
-            }
-            if let Some(new) = new {
                 tables.packs.insert(new.pack, (bytes, used))?;
-                write.open_table(META)?.insert(NEXT_PACK, (new.pack + 1).to_be_bytes().as_slice())?;
+                set_next_pack(write, new.pack + 1)?;
             }
             let mut doomed = write.open_table(DOOMED)?;
             for pack in from {
@@ -588,6 +595,11 @@ impl Index {
     pub fn error(&self, tried: &'static str, reason: &dyn std::fmt::Display) -> PackError {
         PackError::Index { tried, path: self.path.display().to_string(), reason: reason.to_string() }
     }
+}
+
+fn set_next_pack(write: &WriteTransaction, next: u64) -> Result<(), redb::Error> {
+    write.open_table(META)?.insert(NEXT_PACK, next.to_be_bytes().as_slice())?;
+    Ok(())
 }
 
 /// Works with a database that may be damaged. Its library can panic then, and whoever asks may hold a lock that others need to

@@ -57,6 +57,24 @@ impl Packs {
         Ok(scrubbed)
     }
 
+    /// Adds the other damaged chunks of the same packs, so that a lost pack is repaired in one step.
+    pub(crate) async fn extend_to_packs(&self, damaged: &mut BTreeSet<ChunkName>) -> Result<(), PackError> {
+        let mut packs = BTreeSet::new();
+        for name in damaged.iter().filter(|name| !self.is_given_up(name)) {
+            packs.extend(self.shared.index.find(name)?.map(|place| place.pack));
+        }
+        for pack in packs {
+            if damaged.len() >= MAX_GIVEN_UP {
+                break;
+            }
+            let mut places = self.shared.index.places((pack, 0), u64::MAX)?;
+            places.retain(|(_, place)| place.pack == pack);
+            let contents = self.shared.contents(pack, &places).await;
+            damaged.extend(places.iter().zip(contents).filter(|(_, read)| read.is_err()).map(|((name, _), _)| *name));
+        }
+        Ok(())
+    }
+
     /// This chunk cannot be served as it stands.
     pub(crate) fn note_damaged(&self, name: ChunkName) {
         note(&self.shared.damaged, name, MAX_DAMAGED);

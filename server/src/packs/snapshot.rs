@@ -56,7 +56,7 @@ impl Needed {
         self.0.insert(Needed::mark(name));
     }
 
-    fn mark(name: &ChunkName) -> [u8; 8] {
+    pub(crate) fn mark(name: &ChunkName) -> [u8; 8] {
         *blake3::hash(&name.to_bytes()).as_bytes().first_chunk().expect("a hash is longer")
     }
 }

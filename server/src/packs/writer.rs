@@ -5,7 +5,8 @@ use super::index::{NewPack, Where};
 use super::{PackError, Shared, pack_path};
 use crate::error::panic_reason;
 use bytes::Bytes;
-use object_store::{ObjectStoreExt, PutPayload};
+use futures_util::future::{join_all, try_join_all};
+use object_store::PutPayload;
 use proto::chunk::ChunkName;
 use std::panic::AssertUnwindSafe;
 use std::sync::MutexGuard;
@@ -15,6 +16,11 @@ use tokio::time::Instant;
 
 /// How long packs are not written anew after there was no room for it: the little that there is may be needed for what is kept.
 const REWRITE_AGAIN: Duration = Duration::from_secs(600);
+
+/// One connection to S3 is slow, so a full buffer becomes four packs of this size, uploaded in parallel.
+const BUCKET_PACK_BYTES: usize = 8 << 20;
+
+const PARALLEL_DELETES: usize = 16;
 
 impl Shared {
     pub(super) fn write_until_stopped(&self) {
@@ -59,7 +65,7 @@ impl Shared {
         match &job.what {
             What::Pack(buffer) => {
                 let chunks: Vec<_> = buffer.order.iter().map(|name| (*name, buffer.chunks[name].clone())).collect();
-                self.index.add_pack(&self.write_pack(&chunks)?, buffer.tailed(), &job.notes)
+                self.index.add_packs(&self.write_packs(&chunks)?, buffer.tailed(), &job.notes)
             }
             What::Tail(chunks) => self.index.add_tail(chunks, &job.notes),
             What::Chore(chore) => self.do_chore(chore, &job.notes),
@@ -71,12 +77,12 @@ impl Shared {
             Chore::Drop { cut, names } => self.index.drop_chunks(names, *cut, notes),
             Chore::Forget(cut) => self.index.forget_cut(*cut, notes),
             Chore::Rewrite { from, chunks } if chunks.is_empty() => {
-                self.index.replace_packs(from, None, notes)?;
+                self.index.replace_packs(from, &[], notes)?;
                 self.delete_doomed(notes)
             }
-            Chore::Rewrite { from, chunks } => match self.write_pack(chunks) {
+            Chore::Rewrite { from, chunks } => match self.write_packs(chunks) {
                 Ok(new) => {
-                    self.index.replace_packs(from, Some(&new), notes)?;
+                    self.index.replace_packs(from, &new, notes)?;
                     self.delete_doomed(notes)
                 }
                 // Nothing is lost by that, and a disk that has no room for it may have some for what is to be kept.
@@ -93,9 +99,18 @@ impl Shared {
         }
     }
 
-    /// Puts content into the object store as the next pack, of which the index is to know.
-    fn write_pack(&self, chunks: &[(ChunkName, Bytes)]) -> Result<NewPack, PackError> {
-        let pack = self.index.next_pack()?;
+    /// Puts content into the object store as the next packs, which the caller must add to the index.
+    fn write_packs(&self, chunks: &[(ChunkName, Bytes)]) -> Result<Vec<NewPack>, PackError> {
+        let first = self.index.next_pack()?;
+        let mut parts = vec![chunks];
+        if self.objects.bucket().is_some() {
+            parts = split(chunks);
+            self.index.reserve_packs_below(first + parts.len() as u64)?;
+        }
+        self.wait.wait(try_join_all((first..).zip(parts).map(|(pack, part)| self.write_pack(pack, part))))
+    }
+
+    async fn write_pack(&self, pack: u64, chunks: &[(ChunkName, Bytes)]) -> Result<NewPack, PackError> {
         let mut places = Vec::with_capacity(chunks.len());
         let mut offset = 0u32;
         for (name, content) in chunks {
@@ -103,10 +118,10 @@ impl Shared {
             places.push((*name, Where { pack, offset, bytes }));
             offset += bytes;
         }
-        // Shares the chunks' memory; an object left by a crash before the index was
+        // Shares the chunks' memory; a local file left by a crash before the index was
         // written has the same number and is replaced.
         let payload: PutPayload = chunks.iter().map(|(_, content)| content.clone()).collect();
-        self.wait.wait(self.objects.put(&pack_path(pack), payload)).map_err(|e| PackError::Write {
+        self.objects.put(&pack_path(pack), payload).await.map_err(|e| PackError::Write {
             pack,
             objects: self.objects.to_string(),
             reason: e.to_string(),
@@ -118,10 +133,18 @@ impl Shared {
     /// is only space: it is tried again with the next.
     fn delete_doomed(&self, notes: &Notes) -> Result<(), PackError> {
         let mut gone = Vec::new();
-        for pack in self.index.doomed()? {
-            match self.wait.wait(self.objects.delete(&pack_path(pack))) {
-                Ok(()) | Err(object_store::Error::NotFound { .. }) => gone.push(pack),
-                Err(error) => tracing::warn!("cannot delete the pack {pack} from {}: {error}", self.objects),
+        for batch in self.index.doomed()?.chunks(PARALLEL_DELETES) {
+            let deletes = batch.iter().map(|&pack| async move { (pack, self.objects.delete(&pack_path(pack)).await) });
+            let before = gone.len();
+            for (pack, result) in self.wait.wait(join_all(deletes)) {
+                match result {
+                    Ok(()) => gone.push(pack),
+                    Err(error) => tracing::warn!("cannot delete the pack {pack} from {}: {error}", self.objects),
+                }
+            }
+            // The others would fail too, and delay checkpoints meanwhile.
+            if gone.len() == before {
+                break;
             }
         }
         if gone.is_empty() {
@@ -138,4 +161,15 @@ impl Shared {
         }
         Ok(())
     }
+}
+
+fn split(chunks: &[(ChunkName, Bytes)]) -> Vec<&[(ChunkName, Bytes)]> {
+    let mut bytes = 0;
+    let fills_pack = |(_, content): &(ChunkName, Bytes)| {
+        bytes += content.len();
+        let is_full = bytes >= BUCKET_PACK_BYTES;
+        bytes %= BUCKET_PACK_BYTES;
+        is_full
+    };
+    chunks.split_inclusive(fills_pack).collect()
 }

@@ -5,6 +5,7 @@ use super::{Control, Progress};
 use crate::error::ServerError;
 use crate::machine;
 use crate::machine::StoredUser;
+use crate::snapshot::repair::Peers;
 use crate::store::snapshot::StoreReader;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
@@ -20,6 +21,8 @@ pub(crate) enum Ask {
     Progress(std::sync::mpsc::SyncSender<Progress>),
     /// What reads each partition's store as it is on disk; `None` for one without a checkpoint.
     Stores(oneshot::Sender<Vec<Option<StoreReader>>>),
+    /// `None` if no other server is running.
+    Peers(oneshot::Sender<Option<Peers>>),
     User {
         user: UserName,
         reply: oneshot::Sender<LoginView>,
@@ -112,6 +115,10 @@ impl Apply {
                     partition.checkpoint_sometime(Instant::now());
                 }
                 let _ = reply.send(quoted);
+            }
+            Ask::Peers(reply) => {
+                let zero = &self.partitions[0].machine;
+                let _ = reply.send(Peers::of(self.opening.server, zero.epoch(), zero.servers()));
             }
             Ask::Stores(reply) => {
                 let _ = reply.send(self.partitions.iter().map(|partition| partition.store.reader()).collect());

@@ -2,13 +2,15 @@
 //! one does, so that the answering one need not.
 #![allow(clippy::disallowed_methods)] // What nobody asks for any more is let go.
 
-use super::{head, pull_context, pulled_context};
+use super::{PARALLEL_READS, head, pull_context, pulled_context};
 use crate::error::ServerError;
 use crate::keeper::{Keeper, Logged};
-use crate::packs::PackError;
+use crate::packs::{Needed, PackError};
 use crate::run::Ask;
 use crate::store::snapshot::{HeldRows, StoreReader};
-use proto::chunk::ChunkName;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use proto::chunk::{CHUNK_BYTES, ChunkName};
 use proto::frame::{Frame, Kind};
 use proto::log::{REPLY_PARTITIONS, Topic};
 use proto::message::{Held, Pull, PullPiece, Pulled, Row, Stored};
@@ -48,6 +50,8 @@ struct Holding {
     stores: BTreeMap<u32, Arc<HeldRows>>,
     /// Still here, but nothing of what is held refers to it.
     freed: BTreeSet<ChunkName>,
+    /// At most [`PARALLEL_READS`] chunks.
+    prefetched: BTreeMap<ChunkName, Bytes>,
     until: Instant,
 }
 
@@ -80,7 +84,7 @@ pub(crate) async fn serve(giver: Giver, mut pulls: mpsc::Receiver<Frame>) {
             continue;
         }
         let sender = frame.header().sender;
-        let pulled = match giver.pulled(&mut holdings, sender, pull.hold, pull.what).await {
+        let pulled = match giver.pulled(&mut holdings, sender, pull.hold, pull.what, &frame.payload()).await {
             Ok(pulled) => pulled,
             Err(error) => {
                 tracing::error!("cannot serve a snapshot: {error}");
@@ -98,6 +102,7 @@ impl Giver {
         sender: [u8; 16],
         hold: u64,
         piece: PullPiece,
+        payload: &[u8],
     ) -> Result<Pulled, ServerError> {
         let until = Instant::now() + HELD_FOR;
         let known = holdings.iter().position(|holding| holding.sender == sender);
@@ -128,7 +133,15 @@ impl Giver {
                 let hold = name_of(&partitions, &ingested);
                 let begun = Pulled::Begun { hold, partitions, ingested };
                 let stores = (0..).zip(stores.into_iter().map(Arc::new)).collect();
-                holdings.push(Holding { sender, hold, begun: begun.clone(), stores, freed, until });
+                holdings.push(Holding {
+                    sender,
+                    hold,
+                    begun: begun.clone(),
+                    stores,
+                    freed,
+                    prefetched: BTreeMap::new(),
+                    until,
+                });
                 return Ok(begun);
             }
             PullPiece::End => {
@@ -162,41 +175,85 @@ impl Giver {
             PullPiece::Content { after } => {
                 // Behind all rows, and none is looked at for it.
                 holding.stores.clear();
-                let (mut chunks, mut bytes, mut after) = (Vec::new(), 0, after);
-                let end = 'listed: loop {
-                    let (names, all) = self.keeper.packs.list(after, Pull::MAX_BYTES)?;
-                    for (name, fresh) in names {
-                        after = Some(name);
-                        if holding.freed.contains(&name) || planted(Bug::SnapshotLosesContent) {
-                            continue;
-                        }
-                        let content = match self.keeper.packs.read(&name).await {
-                            Ok(Some(content)) => Some(content),
-                            // Dropped since it was listed: nobody needs it.
-                            Ok(None) => continue,
-                            Err(error) => match self.mended(name, &error).await? {
-                                Logged::Content(content) => Some(content),
-                                // Else no server could ever be set up from this one again.
-                                Logged::Gone => {
-                                    tracing::warn!("omitting a chunk from the snapshot: {error}");
-                                    None
-                                }
-                                Logged::Unknown(_) => return Err(error.into()),
-                            },
-                        };
-                        bytes += content.as_ref().map_or(0, |content| content.len()) + PER_CHUNK_BYTES;
-                        if bytes > Pull::MAX_BYTES && !chunks.is_empty() {
-                            break 'listed false;
-                        }
-                        chunks.push(Stored { name, fresh, content });
-                    }
-                    if all || !chunks.is_empty() {
-                        break all;
-                    }
-                };
-                Ok(Pulled::Content { chunks, end })
+                self.content(holding, after, payload.as_chunks().0).await
             }
             PullPiece::Begin | PullPiece::End => Ok(Pulled::Ended),
+        }
+    }
+
+    /// The chunks that follow `after`. Those with a fingerprint in `present` come without content: the receiver has them.
+    async fn content(
+        &self,
+        holding: &mut Holding,
+        mut after: Option<ChunkName>,
+        present: &[[u8; 8]],
+    ) -> Result<Pulled, ServerError> {
+        let (mut chunks, mut bytes) = (Vec::<Stored>::new(), 0);
+        loop {
+            let (names, end) = self.keeper.packs.list(after, Pull::MAX_BYTES)?;
+            let mut is_present = false;
+            for (name, fresh) in names {
+                let previous = after.replace(name);
+                if holding.freed.contains(&name) || planted(Bug::SnapshotLosesContent) {
+                    continue;
+                }
+                let fingerprint = Needed::mark(&name);
+                is_present = present.contains(&fingerprint);
+                let content = match is_present {
+                    true => None,
+                    false => match self.read(holding, previous, &name).await {
+                        Ok(Some(content)) => Some(content),
+                        // Dropped since it was listed: nobody needs it.
+                        Ok(None) => continue,
+                        Err(error) => self.replacement(name, error).await?,
+                    },
+                };
+                bytes += content.as_ref().map_or(0, Bytes::len) + PER_CHUNK_BYTES;
+                if bytes > Pull::MAX_BYTES && !chunks.is_empty() {
+                    return Ok(Pulled::Content { chunks, end: false });
+                }
+                chunks.push(Stored { name, fresh, content });
+                // The receiver may have the following chunks too.
+                if present.last() == Some(&fingerprint) {
+                    return Ok(Pulled::Content { chunks, end: false });
+                }
+            }
+            if end || !(chunks.is_empty() || is_present) {
+                return Ok(Pulled::Content { chunks, end });
+            }
+        }
+    }
+
+    /// Reads a chunk. From a bucket it also prefetches the next ones.
+    async fn read(
+        &self,
+        holding: &mut Holding,
+        previous: Option<ChunkName>,
+        name: &ChunkName,
+    ) -> Result<Option<Bytes>, PackError> {
+        let packs = &self.keeper.packs;
+        if packs.bucket().is_some() && !holding.prefetched.contains_key(name) {
+            let (mut next, _) = packs.list(previous, PARALLEL_READS * CHUNK_BYTES)?;
+            next.truncate(PARALLEL_READS);
+            let reads = next.into_iter().map(|(name, _)| async move { Some((name, packs.read(&name).await.ok()??)) });
+            holding.prefetched = join_all(reads).await.into_iter().flatten().collect();
+        }
+        match holding.prefetched.get(name) {
+            Some(content) => Ok(Some(content.clone())),
+            None => packs.read(name).await,
+        }
+    }
+
+    /// What to send for a chunk that cannot be read.
+    async fn replacement(&self, name: ChunkName, error: PackError) -> Result<Option<Bytes>, ServerError> {
+        match self.mended(name, &error).await? {
+            Logged::Content(content) => Ok(Some(content)),
+            // Else no server could ever be set up from this one again.
+            Logged::Gone => {
+                tracing::warn!("omitting a chunk from the snapshot: {error}");
+                Ok(None)
+            }
+            Logged::Unknown(_) => Err(error.into()),
         }
     }
 

@@ -5,7 +5,7 @@
 //! and on disk, the directory is marked and no server starts in it.
 #![allow(clippy::disallowed_methods)] // Waits are bounded here, and ids drawn.
 
-use super::{PARTITION, head, pull_context, pulled_context};
+use super::{PARTITION, content, head, pull_context, pulled_context};
 use crate::admin::servers::{Role, ServerStatus};
 use crate::admin::{self, Admin, AdminError};
 use crate::data::{self, DataDir, DataError};
@@ -16,11 +16,10 @@ use crate::run::ServerConfig;
 use crate::run::own::OwnRecords;
 use crate::store::snapshot::StoreWriter;
 use crate::store::{Checkpoint, StoreError};
-use proto::chunk::ChunkName;
 use proto::frame::{Kind, record_hash};
 use proto::keys::ClusterKey;
 use proto::log::{Log, LogError, Start, Tail, Topic};
-use proto::message::{Heartbeat, Held, Progress, Pull, PullPiece, Pulled, ServerRecord, Stored};
+use proto::message::{Heartbeat, Held, Progress, Pull, PullPiece, Pulled, ServerRecord};
 use proto::seal::{SealError, open, random, seal};
 use proto::{Epoch, IncarnationId, ServerId};
 use std::path::Path;
@@ -47,7 +46,7 @@ const SHOWN_MOST: u64 = 1000;
 const CACHE_BYTES: usize = 32 << 20;
 
 /// Why no snapshot was taken. What there is of it is no state to start from; taking one
-/// again begins anew.
+/// again reuses its content.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     #[error(transparent)]
@@ -94,6 +93,7 @@ pub struct Taken {
     pub of: ServerId,
     pub epoch: Epoch,
     pub rows: u64,
+    /// Includes intact local chunks, which are not transferred and do not count in `bytes`.
     pub chunks: u64,
     /// Chunks that the giving server could not read and that are not here either.
     pub left_out: u64,
@@ -107,6 +107,17 @@ pub async fn take(
     config: &ServerConfig,
     log: Arc<dyn Log>,
     runtime: tokio::runtime::Handle,
+    told: impl FnMut(&Taken),
+) -> Result<Taken, SnapshotError> {
+    take_avoiding(config, log, runtime, &[], told).await
+}
+
+/// As [`take`], but asks a server in `failed` only if no other one runs.
+pub(crate) async fn take_avoiding(
+    config: &ServerConfig,
+    log: Arc<dyn Log>,
+    runtime: tokio::runtime::Handle,
+    failed: &[ServerId],
     mut told: impl FnMut(&Taken),
 ) -> Result<Taken, SnapshotError> {
     let identity = data::Identity::read(&config.data, config.key_file.as_deref())?;
@@ -115,9 +126,10 @@ pub async fn take(
     let epoch = admin::epoch_of(&cluster, log.as_ref()).await?.ok_or(SnapshotError::NoCluster)?;
     let mut admin = Admin::connect(&identity, epoch, log.clone(), PATIENCE).await?;
     let servers = admin.status(log.as_ref()).await?.servers;
-    let of = giver(&servers, Some(me)).ok_or(SnapshotError::NoServer)?;
+    let of = giver(&servers, me, failed).ok_or(SnapshotError::NoServer)?;
 
     let data = DataDir::open_unfinished(&config.data, config.key_file.as_deref())?;
+    let bucket = data.bucket()?;
     let mut pulls = Pulls::open(log.clone(), cluster.clone(), epoch, of)?;
     let (partitions, ingested) = begin(&mut pulls).await?;
     let own = OwnRecords::new(log.clone(), cluster.clone(), IncarnationId::random());
@@ -153,13 +165,15 @@ pub async fn take(
             Err(error) => return Err(error.into()),
         }
     }
-    let packs = Packs::open(&data.packs(), cluster.id().0, &config.disk, runtime)?;
+    let packs = Packs::open_with_bucket(&data.packs(), cluster.id().0, &config.disk, bucket, runtime)?;
+    packs.expect_no_newer_packs()?;
     for (partition, epoch, next) in &ingested {
         // What stands before it this server has not seen.
         packs.ingest(*partition, Reached { epoch: *epoch, next_offset: *next, last: None }, None)?;
     }
-    take_content(&packs, &mut pulls, &mut taken, &mut told).await?;
-    packs.flush()?;
+    let copied = content::copy(&packs, &mut pulls, &log_starts(&partitions, &ingested), &mut taken, &mut told).await;
+    // Also after a failure, so that the next attempt finds what has arrived.
+    copied.and(packs.flush().map_err(SnapshotError::from))?;
     drop(packs);
     pulls.pull(PullPiece::End).await?;
     is_kept(log.as_ref(), &partitions, &ingested)?;
@@ -195,7 +209,7 @@ pub(crate) async fn machines(
     Ok(machines)
 }
 
-async fn begin(pulls: &mut Pulls) -> Result<(Vec<Held>, Ingested), SnapshotError> {
+pub(super) async fn begin(pulls: &mut Pulls) -> Result<(Vec<Held>, Ingested), SnapshotError> {
     let deadline = Instant::now() + PATIENCE;
     while Instant::now() < deadline {
         match pulls.pull(PullPiece::Begin).await? {
@@ -216,8 +230,9 @@ async fn begin(pulls: &mut Pulls) -> Result<(Vec<Held>, Ingested), SnapshotError
 }
 
 /// A running server, best one that has nothing else to say.
-fn giver(servers: &[ServerStatus], but: Option<ServerId>) -> Option<ServerId> {
-    with_role(servers, Role::Quiet).chain(with_role(servers, Role::Answering)).find(|id| Some(*id) != but)
+fn giver(servers: &[ServerStatus], me: ServerId, failed: &[ServerId]) -> Option<ServerId> {
+    let running = with_role(servers, Role::Quiet).chain(with_role(servers, Role::Answering));
+    running.filter(|id| *id != me).min_by_key(|id| failed.contains(id))
 }
 
 fn with_role(servers: &[ServerStatus], role: Role) -> impl Iterator<Item = ServerId> {
@@ -343,20 +358,18 @@ async fn register(
     Err(SnapshotError::NotRegistered)
 }
 
+fn log_starts(partitions: &[Held], ingested: &[(u32, Epoch, u64)]) -> content::LogStarts {
+    let requests = (0..).zip(partitions).map(|(at, held)| ((Topic::Requests, at), (held.epoch, held.next_offset)));
+    requests.chain(ingested.iter().map(|&(at, epoch, next)| ((Topic::Chunks, at), (epoch, next)))).collect()
+}
+
 /// Whether the log still has everything from the snapshot on. The record before may be gone, where Kafka has emptied a partition.
 fn is_kept(log: &dyn Log, partitions: &[Held], ingested: &[(u32, Epoch, u64)]) -> Result<(), SnapshotError> {
-    let check = |topic: Topic, partition: u32, needed: u64| -> Result<(), SnapshotError> {
+    for ((topic, partition), (_, needed)) in log_starts(partitions, ingested) {
         let (first, _) = log.bounds(topic, partition)?;
-        if first <= needed {
-            return Ok(());
+        if first > needed {
+            return Err(SnapshotError::Trimmed { topic: topic.suffix(), partition, first, needed });
         }
-        Err(SnapshotError::Trimmed { topic: topic.suffix(), partition, first, needed })
-    };
-    for (partition, held) in (0..).zip(partitions) {
-        check(Topic::Requests, partition, held.next_offset)?;
-    }
-    for (partition, _, next) in ingested {
-        check(Topic::Chunks, *partition, *next)?;
     }
     Ok(())
 }
@@ -404,46 +417,8 @@ async fn take_partition(
     Ok(writer.finish(Checkpoint { epoch, next_offset, last_hash, machine: dump })?)
 }
 
-async fn take_content(
-    packs: &Packs,
-    pulls: &mut Pulls,
-    taken: &mut Taken,
-    told: &mut impl FnMut(&Taken),
-) -> Result<(), SnapshotError> {
-    let mut after: Option<ChunkName> = None;
-    loop {
-        let Pulled::Content { chunks, end } = pulls.pull(PullPiece::Content { after }).await? else {
-            return Err(pulls.unusable("it did not send content"));
-        };
-        if chunks.last().map(|stored| stored.name) <= after && !end {
-            return Err(pulls.unusable("its content is out of order"));
-        }
-        for Stored { name, fresh, content } in chunks {
-            after = Some(name);
-            let Some(content) = content else {
-                taken.left_out += u64::from(!matches!(packs.read(&name).await, Ok(Some(_))));
-                continue;
-            };
-            if *blake3::hash(&content).as_bytes() != name.hash {
-                return Err(pulls.unusable(&format!("the chunk {name} does not match its hash")));
-            }
-            taken.chunks += 1;
-            taken.bytes += content.len() as u64;
-            packs.adopt(name, fresh, content).await?;
-        }
-        // What was here and is not needed makes room, little by little: the other server waits.
-        if let Some(sparse) = packs.sparse().await? {
-            packs.rewrite(sparse)?;
-        }
-        told(taken);
-        if end {
-            return Ok(());
-        }
-    }
-}
-
 /// Asks for pieces, one after the other.
-struct Pulls {
+pub(super) struct Pulls {
     log: Arc<dyn Log>,
     cluster: Arc<ClusterKey>,
     epoch: Epoch,
@@ -459,7 +434,7 @@ struct Pulls {
 }
 
 impl Pulls {
-    fn open(log: Arc<dyn Log>, cluster: Arc<ClusterKey>, epoch: Epoch, of: ServerId) -> Result<Pulls, LogError> {
+    pub fn open(log: Arc<dyn Log>, cluster: Arc<ClusterKey>, epoch: Epoch, of: ServerId) -> Result<Pulls, LogError> {
         let bulk_partition = u32::from_le_bytes(random()) % cluster.layout().reply_partitions();
         let bulk = log.read_from(&[(Topic::Bulk, bulk_partition, Start::End)])?;
         let (sender, number, hold) = (random(), 0, 0);
@@ -467,7 +442,7 @@ impl Pulls {
         Ok(Pulls { log, cluster, epoch, of, sender, number, hold, bulk_partition, bulk, again_after, needs: None })
     }
 
-    fn unusable(&self, reason: &str) -> SnapshotError {
+    pub fn unusable(&self, reason: &str) -> SnapshotError {
         SnapshotError::Unusable { of: self.of, reason: reason.to_owned() }
     }
 
@@ -484,14 +459,18 @@ impl Pulls {
         Ok((dump, machine.map_err(|e| self.unusable(&e.to_string()))?))
     }
 
-    async fn pull(&mut self, what: PullPiece) -> Result<Pulled, SnapshotError> {
+    pub async fn pull(&mut self, what: PullPiece) -> Result<Pulled, SnapshotError> {
+        self.pull_with(what, &[]).await
+    }
+
+    pub async fn pull_with(&mut self, what: PullPiece, payload: &[u8]) -> Result<Pulled, SnapshotError> {
         if let Some(needs) = &mut self.needs {
             needs.tell_again().await;
         }
         self.number += 1;
         let pull = Pull { of: self.of, bulk_partition: self.bulk_partition, hold: self.hold, what };
         let head = head(Kind::Read, self.epoch, self.sender, self.number);
-        let sealed = seal(&self.cluster.admin_key(), &head, &pull_context(), &pull, &[]);
+        let sealed = seal(&self.cluster.admin_key(), &head, &pull_context(), &pull, payload);
         let record = sealed.map_err(|error: SealError| self.unusable(&error.to_string()))?.record;
         let begun = Instant::now();
         let deadline = begun + PATIENCE;

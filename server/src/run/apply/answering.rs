@@ -287,17 +287,24 @@ impl Apply {
         self.answering.speaking.send_replace(true);
     }
 
-    /// Leaves the active role to a standby if this server cannot use a topic that clients depend on.
+    /// Leaves the active role to a standby if this server cannot use a topic or bucket that clients depend on.
     fn resign_if_impaired(&mut self, now: Instant) {
         let Some(replica) = self.answering.replica.as_mut().filter(|replica| replica.can_be_replaced()) else { return };
         let in_use = self.partitions.iter().filter(|partition| partition.machine.sessions().next().is_some());
-        if let Some(fault) = self.answering.health.check(in_use.map(|partition| partition.number).collect(), now) {
+        let fault = self.answering.health.check(in_use.map(|partition| partition.number).collect(), now);
+        // A bucket outage also stops the consumer of `chunks`.
+        let has_outage = self.packs.bucket().is_some_and(|bucket| bucket.has_outage());
+        if self.packs.is_bucket_stalled(now) || (has_outage && fault.is_some()) {
+            tracing::error!("this server cannot use its bucket and fails over to a standby; check the object store");
+        } else if let Some(fault) = fault {
             tracing::error!(
                 "this server {fault} and fails over to a standby; check its ACLs and its broker connections"
             );
-            replica.resign();
-            self.end_answering();
+        } else {
+            return;
         }
+        replica.resign();
+        self.end_answering();
     }
 
     fn end_answering(&mut self) {

@@ -57,7 +57,7 @@ impl Apply {
         Progress {
             is_ready: self.state.ready,
             is_active: self.answering.is_answering(),
-            is_storage_stuck: self.packs.hangs_for(tokio::time::Instant::now()).is_some(),
+            is_storage_stuck: self.packs.is_stalled(tokio::time::Instant::now()),
             disk: self.packs.disk_room(),
             sessions: self.sessions.count(),
             unsaved_for: unsaved.map(|since| since.elapsed()).unwrap_or_default(),

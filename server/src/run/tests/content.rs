@@ -30,7 +30,7 @@ pub(super) async fn file(client: &mut Client) -> Ino {
 }
 
 /// Drops as if the readers' time had passed; gives how many.
-fn collect(server: &Server) -> usize {
+pub(super) fn collect(server: &Server) -> usize {
     server.packs.collect(1000, Instant::now() + limits().grace).expect("collects")
 }
 
@@ -296,7 +296,11 @@ pub(super) fn first_pack(place: &Place) -> PathBuf {
 }
 
 pub(super) fn flip_a_bit(place: &Place) {
-    let pack = first_pack(place);
+    flip_a_bit_in(&place.data());
+}
+
+pub(super) fn flip_a_bit_in(data: &Path) {
+    let pack = data.join("packs/000000000001.pack");
     let mut bytes = std::fs::read(&pack).expect("reads");
     bytes[100] ^= 1;
     std::fs::write(&pack, bytes).expect("writes");

@@ -343,7 +343,8 @@ async fn a_snapshot_keeps_content_that_only_its_taker_still_has() {
 
     let a = run(&place, &dirs[0], NewLog::Refuse).expect("becomes ready");
     let taken = place.bootstrap(&dirs[1]).await.expect("takes it");
-    assert_eq!((taken.chunks, taken.left_out), (chunks.len() as u64 - 1, 0));
+    assert_eq!((taken.chunks, taken.left_out), (chunks.len() as u64, 0));
+    assert!(taken.bytes < chunks[0].1.len() as u64, "no chunk is transferred: {taken:?}");
     a.stop().expect("stops cleanly");
     // What the other one has is checked to be whole.
     flip_a_bit(&place);

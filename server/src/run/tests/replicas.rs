@@ -1,6 +1,7 @@
 //! Several servers over one log: who answers, takeover, trimming, and servers that
 //! differ or come too late.
 
+mod copies;
 mod disks;
 mod impaired;
 

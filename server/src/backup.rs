@@ -1,0 +1,165 @@
+//! Online backup: a temporary replica that never replies to clients.
+//!
+//! It takes a snapshot, replays the log to a consistent point, checks the result and writes the manifest last. A finished
+//! backup has no `server.toml`, so no server can start in it and change it.
+#![allow(clippy::disallowed_methods)] // Ids and the backup's date are no part of the state machine.
+
+pub(crate) mod manifest;
+pub(crate) mod progress;
+mod replay;
+pub(crate) mod restore;
+
+use crate::ServerConfig;
+use crate::admin;
+use crate::check::{Report, check};
+use crate::data::{self, DataDir, Identity};
+use crate::disk::Disk;
+use crate::packs::Packs;
+use crate::run::own::OwnRecords;
+use crate::snapshot::take::{SnapshotError, Taken, take_avoiding};
+use anyhow::{Context, Result, bail, ensure};
+use manifest::Manifest;
+use progress::Progress;
+use proto::log::Log;
+use proto::message::ServerRecord;
+use proto::task::offload;
+use proto::{IncarnationId, ServerId};
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::runtime::Handle;
+
+/// Marks an unfinished backup. The process that works on it locks this file.
+const INCOMPLETE: &str = "backup.incomplete";
+
+/// A source that restarts or fails over interrupts the copy, which then resumes.
+const COPY_ATTEMPTS: usize = 3;
+
+pub(crate) struct Backup {
+    dir: PathBuf,
+    identity: Identity,
+    log: Arc<dyn Log>,
+    _lock: File,
+}
+
+impl Backup {
+    /// Starts a backup in `dir`, or resumes one. `keys` is a data directory of the cluster, or a copy of its keys.
+    pub fn open(dir: &Path, keys: &Path, key_file: Option<&Path>, log: Arc<dyn Log>) -> Result<Backup> {
+        let cluster = Identity::read(keys, key_file)?.cluster_key.id();
+        let marker = dir.join(INCOMPLETE);
+        if dir.join(manifest::FILE).exists() {
+            if marker.exists() {
+                remove_working_files(dir)?;
+            }
+            bail!("{dir:?} holds a finished backup; choose a new directory");
+        }
+        if !marker.exists() {
+            ensure!(!dir.join("server.toml").exists(), "{dir:?} is a data directory; choose a new directory");
+            data::join(dir, keys, key_file)?;
+        }
+        let lock = File::create(&marker).with_context(|| format!("cannot write {marker:?}"))?;
+        lock.try_lock().with_context(|| format!("another backup is writing to {dir:?}"))?;
+        let identity = Identity::read(dir, None)?;
+        ensure!(
+            identity.cluster_key.id() == cluster,
+            "{dir:?} holds an unfinished backup of another cluster; choose a new directory"
+        );
+        Ok(Backup { dir: dir.to_owned(), identity, log, _lock: lock })
+    }
+
+    /// Blocks at times, like [`take_avoiding`]. Call [`Backup::deregister`] if it fails or is cancelled.
+    pub async fn run(&self, progress: &Arc<Progress>) -> Result<Manifest> {
+        self.copy(progress).await?;
+        progress.start("catching up with the log", None);
+        let replayed = {
+            let (data, packs) = self.open_packs()?;
+            packs.delete_unindexed_file().await?;
+            replay::replay(&data, &packs, self.log.as_ref(), progress).await?
+        };
+        self.deregister().await?;
+
+        progress.start("verifying", None);
+        let mut report = self.check().await?;
+        let mut lost: BTreeSet<_> = report.packs.missing.iter().chain(&report.packs.damaged).copied().collect();
+        if let Some(peers) = replayed.peers.filter(|_| !lost.is_empty()) {
+            let (data, packs) = self.open_packs()?;
+            let all_replied =
+                peers.repair(&self.log, &Arc::new(self.identity.cluster_key.clone()), &packs, &mut lost).await;
+            packs.flush()?;
+            ensure!(
+                all_replied || lost.is_empty(),
+                "a server that may have {} missing chunks did not reply",
+                lost.len()
+            );
+            drop((data, packs));
+            report = self.check().await?;
+        }
+
+        let (dir, progress) = (self.dir.clone(), progress.clone());
+        let manifest = offload(move || Manifest::create(&dir, replayed.time, damage(&report), &progress)).await??;
+        remove_working_files(&self.dir)?;
+        Ok(manifest)
+    }
+
+    /// The id under which `kfs-server status` lists this backup.
+    pub fn server(&self) -> ServerId {
+        self.identity.server
+    }
+
+    /// Lets the servers trim the log again. It needs no running server.
+    pub async fn deregister(&self) -> Result<()> {
+        let cluster = Arc::new(self.identity.cluster_key.clone());
+        let Some(epoch) = admin::epoch_of(&cluster, self.log.as_ref()).await? else { return Ok(()) };
+        let own = OwnRecords::new(self.log.clone(), cluster, IncarnationId::random());
+        // A new incarnation also voids heartbeats of the backup that are still in flight.
+        own.open(0, epoch, ServerRecord::Incarnation { server: self.server(), supports: 0 }).appended.await?;
+        own.append(0, ServerRecord::Deregister { server: self.server() }).appended.await?;
+        Ok(())
+    }
+
+    async fn copy(&self, progress: &Progress) -> Result<()> {
+        use SnapshotError::{LetGo, NoCluster, NoServer, Refused, Silent, Trimmed};
+        let (config, mut failed, mut attempts) = (ServerConfig::new(&self.dir), Vec::new(), 0);
+        loop {
+            attempts += 1;
+            progress.start("copying", None);
+            let report = |taken: &Taken| progress.set(taken.bytes);
+            let result = take_avoiding(&config, self.log.clone(), Handle::current(), &failed, report).await;
+            match result {
+                Err(Silent { of } | Refused { of, .. }) if attempts < COPY_ATTEMPTS => failed.push(of),
+                Err(LetGo { .. } | Trimmed { .. }) if attempts < COPY_ATTEMPTS => {}
+                Err(NoCluster | NoServer) => bail!("no server of this cluster is running; start one"),
+                result => return Ok(result.map(drop)?),
+            }
+        }
+    }
+
+    fn open_packs(&self) -> Result<(DataDir, Arc<Packs>)> {
+        let data = DataDir::open(&self.dir, None)?;
+        let packs = Packs::open(&data.packs(), self.identity.cluster_key.id().0, &Disk::default(), Handle::current())?;
+        Ok((data, Arc::new(packs)))
+    }
+
+    async fn check(&self) -> Result<Report> {
+        let dir = self.dir.clone();
+        Ok(offload(move || check(&dir, None, &Disk::default())).await??)
+    }
+}
+
+fn remove_working_files(dir: &Path) -> Result<()> {
+    for path in ["server.toml", "epoch", "lock", INCOMPLETE].map(|name| dir.join(name)) {
+        if path.exists() {
+            fs::remove_file(&path).with_context(|| format!("cannot remove {path:?}"))?;
+        }
+    }
+    Ok(File::open(dir)?.sync_all()?)
+}
+
+/// Unlike a server, a backup cannot expect further chunks from Kafka.
+fn damage(report: &Report) -> Option<String> {
+    let violations = report.violations();
+    let count = violations.count + report.packs.awaited;
+    let first = violations.told.first().map_or("a referenced chunk is not in Kafka", String::as_str);
+    (count > 0).then(|| format!("{count} problems, starting with: {first}"))
+}

@@ -1,0 +1,98 @@
+//! Builds a data directory from a backup, under a new server id. It only reads the backup.
+//!
+//! `server.toml` comes last, so no server starts in a partial copy.
+
+use super::manifest::{Entry, Manifest};
+use super::progress::Progress;
+use crate::data;
+use crate::s3::{self, Bucket, Location};
+use anyhow::{Context, Result};
+use futures_util::future::join_all;
+use proto::ServerId;
+use proto::keys::ClusterKey;
+use std::fs::{self, DirBuilder, File};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::Path;
+use std::time::Duration;
+
+const SUBDIRECTORIES: [&str; 2] = ["state", "packs"];
+const PARALLEL_UPLOADS: usize = 4;
+/// Giving up discards all uploads.
+const OUTAGE_LIMIT: Duration = Duration::from_secs(3600);
+
+pub(crate) struct Restore<'a> {
+    pub manifest: &'a Manifest,
+    pub source: &'a Path,
+    pub data: &'a Path,
+    pub objects: Option<&'a Location>,
+    pub progress: &'a Progress,
+}
+
+impl Restore<'_> {
+    /// After a failure the data directory is empty again.
+    pub fn run(&self) -> Result<()> {
+        data::make_empty(self.data)?;
+        // Of two concurrent restores only one gets past this, so neither cleans up the other's files.
+        let marker = self.data.join(data::RESTORED);
+        File::create_new(&marker).with_context(|| format!("cannot create {marker:?}"))?;
+        let mut bucket = None;
+        self.fill(&mut bucket).inspect_err(|_| self.clean_up(bucket.as_ref()))
+    }
+
+    fn fill(&self, bucket: &mut Option<Bucket>) -> Result<()> {
+        let server = ServerId::random();
+        *bucket = self.objects.map(|location| data::create_bucket_prefix(location, server)).transpose()?;
+        if let Some(bucket) = bucket {
+            bucket.retry_for(OUTAGE_LIMIT);
+        }
+        self.progress.start("restoring", Some(self.manifest.bytes()));
+        for path in SUBDIRECTORIES.map(|name| self.data.join(name)) {
+            DirBuilder::new().mode(0o700).create(&path).with_context(|| format!("cannot create {path:?}"))?;
+        }
+        for batch in self.manifest.files.chunks(PARALLEL_UPLOADS) {
+            let copies = join_all(batch.iter().map(|entry| self.copy(entry, bucket.as_ref())));
+            s3::block_on(copies).into_iter().collect::<Result<()>>()?;
+        }
+        for name in SUBDIRECTORIES.into_iter().chain(["."]) {
+            File::open(self.data.join(name))?.sync_all()?;
+        }
+        let key = ClusterKey::read(&self.data.join("cluster.key"))?;
+        Ok(data::write_server_file(self.data, server, &key, self.objects)?)
+    }
+
+    async fn copy(&self, entry: &Entry, bucket: Option<&Bucket>) -> Result<()> {
+        if let Some((bucket, pack)) = bucket.zip(entry.pack()) {
+            let mut content = Vec::new();
+            entry.copy(self.source, &mut content, self.progress)?;
+            let created = bucket.create(&pack.into(), content.into()).await;
+            return created.with_context(|| format!("cannot write {pack} to {bucket}"));
+        }
+        let path = self.data.join(&entry.path);
+        let unwritable = || format!("cannot write {path:?}");
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path).with_context(unwritable)?;
+        entry.copy(self.source, &mut file, self.progress)?;
+        file.sync_all().with_context(unwritable)
+    }
+
+    fn clean_up(&self, bucket: Option<&Bucket>) {
+        // Some of these do not exist yet. The next restore reports any that remain.
+        for name in ["server.toml", "cluster.key", "recovery.pub", data::RESTORED] {
+            let _ = fs::remove_file(self.data.join(name));
+        }
+        for name in SUBDIRECTORIES {
+            let _ = fs::remove_dir_all(self.data.join(name));
+        }
+        if let Some(bucket) = bucket
+            && let Err(error) = s3::block_on(delete_all(bucket))
+        {
+            tracing::warn!("cannot delete the partial copy in {bucket}: {error}; delete that prefix yourself");
+        }
+    }
+}
+
+async fn delete_all(bucket: &Bucket) -> Result<()> {
+    for path in bucket.list(None).await? {
+        bucket.delete(&path).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,66 @@
+//! Keeps the local index and a bucket consistent.
+//!
+//! A PUT can arrive after its sender has crashed, so the index reserves each pack number before the upload and never
+//! reuses it. An unindexed object below the next number is therefore garbage. Any higher object was written from
+//! another copy of the data directory.
+
+use super::{PackError, Packs, pack_number, pack_path};
+use crate::s3::{self, Bucket};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+impl Packs {
+    pub(crate) fn bucket(&self) -> Option<&Arc<Bucket>> {
+        self.shared.objects.bucket()
+    }
+
+    /// Whether a read or write is overdue, on a disk or in a bucket.
+    pub(crate) fn is_stalled(&self, now: Instant) -> bool {
+        self.shared.awaited.overdue(now).is_some()
+    }
+
+    /// Whether clients have waited so long for the bucket that a standby should try.
+    pub(crate) fn is_bucket_stalled(&self, now: Instant) -> bool {
+        self.bucket().is_some() && self.is_stalled(now)
+    }
+
+    /// Fails if the bucket has packs that are newer than the index. Nothing overrides this: they may belong to a server
+    /// that still runs, or hold the only copy of rewritten chunks.
+    pub(crate) fn expect_no_newer_packs(&self) -> Result<(), PackError> {
+        let Some(pack) = self.newest_unknown_pack()? else { return Ok(()) };
+        let reason = format!(
+            "it is older than the pack {pack} in {}, so this data directory is an outdated copy or has lost its index. \
+             Use the original, add a new server with `kfs-server init --join`, or restore a backup",
+            self.shared.objects
+        );
+        Err(self.shared.index.error("use", &reason))
+    }
+
+    /// Deletes the one local pack that a kill can leave unindexed. Copied to a bucket, it would count as newer.
+    /// No write may be in flight.
+    pub(crate) async fn delete_unindexed_file(&self) -> anyhow::Result<()> {
+        self.shared.objects.delete(&pack_path(self.shared.index.next_pack()?)).await
+    }
+
+    /// Deletes the uploads of earlier runs that never reached the index.
+    pub(crate) async fn delete_unindexed(&self) -> anyhow::Result<()> {
+        let Some(bucket) = self.bucket() else { return Ok(()) };
+        let indexed: BTreeSet<u64> = self.shared.index.packs()?.into_iter().map(|(pack, ..)| pack).collect();
+        for path in bucket.list(None).await? {
+            if pack_number(path.as_ref()).is_some_and(|pack| pack < self.shared.first_pack && !indexed.contains(&pack))
+            {
+                bucket.delete(&path).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn newest_unknown_pack(&self) -> Result<Option<u64>, PackError> {
+        let Some(bucket) = self.bucket() else { return Ok(None) };
+        let next = self.shared.index.next_pack()?;
+        let newer = s3::block_on(bucket.list(Some(pack_path(next - 1))));
+        let newer = newer.map_err(|error| self.shared.index.error("compare the bucket with", &error))?;
+        Ok(newer.iter().filter_map(|path| pack_number(path.as_ref())).filter(|pack| *pack >= next).max())
+    }
+}

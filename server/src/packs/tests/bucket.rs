@@ -1,0 +1,122 @@
+//! Packs in a bucket: outages, late uploads and outdated copies of the index.
+#![allow(clippy::disallowed_methods)] // The test waits for retries.
+
+use super::garbage::{filled, free};
+use super::*;
+use object_store::local::LocalFileSystem;
+use std::fs;
+
+/// A directory stands in for the bucket.
+struct Fixture(tempfile::TempDir);
+
+impl Fixture {
+    async fn new() -> Fixture {
+        let fixture = Fixture(tempfile::tempdir().unwrap());
+        ["bucket", "index", "copy"].iter().for_each(|name| fs::create_dir(fixture.path(name)).unwrap());
+        fixture.bucket().initialise().await.unwrap();
+        fixture
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn bucket(&self) -> Arc<Bucket> {
+        Arc::new(Bucket::new(Arc::new(LocalFileSystem::new_with_prefix(self.path("bucket")).unwrap()), "bucket".into()))
+    }
+
+    fn open(&self, index: &str) -> Packs {
+        let runtime = tokio::runtime::Handle::current();
+        Packs::open_with_bucket(&self.path(index), CLUSTER, &Disk::default(), Some(self.bucket()), runtime).unwrap()
+    }
+
+    async fn packs(&self) -> BTreeSet<u64> {
+        self.bucket().list(None).await.unwrap().iter().filter_map(|path| pack_number(path.as_ref())).collect()
+    }
+
+    fn begin_outage(&self) {
+        fs::rename(self.path("bucket"), self.path("away")).unwrap();
+        fs::write(self.path("bucket"), "").unwrap();
+    }
+
+    fn end_outage(&self) {
+        fs::remove_file(self.path("bucket")).unwrap();
+        fs::rename(self.path("away"), self.path("bucket")).unwrap();
+    }
+}
+
+fn write_pack(packs: &Packs, offset: u64) -> Result<(ChunkName, Bytes), PackError> {
+    let chunk = chunk(offset, TAIL_BYTES);
+    packs.keep(chunk.0, chunk.1.clone())?;
+    packs.flush().map(|()| chunk)
+}
+
+#[tokio::test]
+async fn a_buffer_becomes_several_objects_and_unused_ones_are_deleted() {
+    let fixture = Fixture::new().await;
+    let packs = fixture.open("index");
+    let chunks = filled(&packs);
+    assert_eq!(fixture.packs().await, [1, 2, 3, 4].into());
+    free(&packs, &chunks[..4], 40);
+    packs.rewrite(packs.sparse().await.unwrap().unwrap()).unwrap();
+    assert_eq!(fixture.packs().await, [3, 4].into());
+    for (name, content) in &chunks[4..] {
+        assert!(packs.read(name).await.unwrap().as_ref() == Some(content));
+    }
+    fs::write(fixture.path("bucket/000000000003.pack"), [&chunks[4].1[..], b"cut"].concat()).unwrap();
+    packs.scrub(u64::MAX).await.unwrap();
+    assert_eq!(packs.take_damaged(), [chunks[5].0]);
+}
+
+#[tokio::test]
+async fn a_read_waits_through_an_outage_but_a_missing_object_is_damage() {
+    let fixture = Fixture::new().await;
+    let packs = fixture.open("index");
+    let (name, content) = write_pack(&packs, 0).unwrap();
+    fixture.begin_outage();
+    let (read, ()) = tokio::join!(packs.read(&name), async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        let later = [60, 62].map(|seconds| Instant::now() + Duration::from_secs(seconds));
+        assert_eq!(later.map(|now| packs.is_bucket_stalled(now)), [false, true]);
+        assert_eq!(packs.hangs_for(later[1]), None, "the server keeps running");
+        fixture.end_outage();
+    });
+    assert!(read.unwrap() == Some(content) && packs.take_damaged().is_empty());
+    fs::remove_file(fixture.path("bucket/000000000001.pack")).unwrap();
+    assert!(packs.read(&name).await.is_err());
+    assert_eq!(packs.take_damaged(), [name]);
+}
+
+#[tokio::test]
+async fn a_late_upload_overwrites_nothing_and_is_swept() {
+    let fixture = Fixture::new().await;
+    let packs = fixture.open("index");
+    let first = write_pack(&packs, 0).unwrap();
+    fixture.begin_outage();
+    packs.bucket().unwrap().stop_retrying_writes();
+    assert!(matches!(write_pack(&packs, 1), Err(PackError::Write { pack: 2, .. })));
+    drop(packs);
+    fixture.end_outage();
+
+    let packs = fixture.open("index");
+    let second = write_pack(&packs, 2).unwrap();
+    fs::write(fixture.path("bucket/000000000002.pack"), "late").unwrap();
+    packs.expect_no_newer_packs().unwrap();
+    packs.delete_unindexed().await.unwrap();
+    assert_eq!(fixture.packs().await, [1, 3].into());
+    for (name, content) in [first, second] {
+        assert!(packs.read(&name).await.unwrap() == Some(content));
+    }
+}
+
+#[tokio::test]
+async fn an_outdated_index_is_refused_and_cannot_overwrite_a_pack() {
+    let fixture = Fixture::new().await;
+    let (original, copy) = (fixture.open("index"), fixture.open("copy"));
+    let (name, content) = write_pack(&original, 0).unwrap();
+    write_pack(&original, 1).unwrap();
+    assert!(copy.expect_no_newer_packs().unwrap_err().to_string().contains("outdated copy"));
+    assert!(write_pack(&copy, 2).is_err_and(|error| error.to_string().contains("other content")));
+    fixture.bucket().create(&pack_path(1), content.clone().into()).await.expect("a repeated PUT succeeds");
+    assert!(original.read(&name).await.unwrap() == Some(content));
+}

@@ -1,0 +1,143 @@
+//! Copying between servers: resumed snapshots, repairs and backups.
+
+use super::super::content::{a_pack_of, collect, file, first_pack, flip_a_bit, flip_a_bit_in, keeper, quote};
+use super::*;
+use crate::backup::manifest::Manifest;
+use crate::backup::restore::Restore;
+use crate::backup::{Backup, progress};
+use crate::packs::PACK_BYTES;
+use std::fs;
+use tokio::sync::Notify;
+
+async fn new_client(place: &Place) -> Client {
+    place.add_user("ann", b"secret").await;
+    Client::open(&place.log, "ann", b"secret").await
+}
+
+/// Two servers with one pack each, whose chunks Kafka no longer has.
+async fn trimmed_pair(place: &Place) -> ([Server; 2], Client, Vec<(ChunkName, Vec<u8>)>) {
+    let servers = [place.run(place.data()), place.run(place.joined(2))];
+    let mut client = new_client(place).await;
+    let chunks = a_pack_of(&mut client).await;
+    let (last, _) = chunks.last().unwrap();
+    for server in &servers {
+        server.packs.read_when_there(last).await.unwrap();
+        server.packs.flush().unwrap();
+    }
+    place.log.trim(Topic::Chunks, last.partition, last.offset + 1).unwrap();
+    (servers, client, chunks)
+}
+
+async fn back_up(place: &Place, dir: &Path, log: impl Log) -> Manifest {
+    let backup = Backup::open(dir, &place.data(), None, Arc::new(log)).unwrap();
+    backup.run(&Arc::new(progress::Progress::new())).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_bootstrap_fetches_only_missing_and_damaged_chunks() {
+    const PER_PACK: u64 = (PACK_BYTES / CHUNK_BYTES) as u64;
+    const REST: u64 = 10;
+    let place = Place::new();
+    let _server = place.start();
+    let mut client = new_client(&place).await;
+    let ino = file(&mut client).await;
+    for n in 0..PER_PACK + REST {
+        let name = client.upload(&vec![n as u8; CHUNK_BYTES]).await;
+        assert!(client.call(quote(ino, n * 1000, name)).await.result.is_ok());
+    }
+    assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
+
+    let (config, interrupt) = (ServerConfig::new(place.joined(2)), Notify::new());
+    let watch = |taken: &Taken| {
+        if taken.chunks > PER_PACK {
+            interrupt.notify_one();
+        }
+    };
+    tokio::select! {
+        biased;
+        () = interrupt.notified() => {}
+        taken = take(&config, Arc::new(place.log.clone()), tokio::runtime::Handle::current(), watch) => panic!("{taken:?}"),
+    }
+    flip_a_bit_in(&config.data);
+    let taken = place.bootstrap(&config.data).await.unwrap();
+    assert_eq!((taken.chunks, taken.left_out, taken.bytes / CHUNK_BYTES as u64), (PER_PACK + REST, 0, REST + 1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reader_waits_while_a_lost_pack_is_repaired_from_the_standby() {
+    let place = Place::new();
+    let ([active, _standby], mut client, chunks) = trimmed_pair(&place).await;
+    flip_a_bit_in(&place.joined(2));
+    fs::remove_file(first_pack(&place)).unwrap();
+    let keeper = keeper(&place, &active);
+    let mut download = async |name: ChunkName| {
+        for _ in 0..60 {
+            match tokio::time::timeout(Duration::from_millis(500), client.download(name)).await {
+                Ok(reply) => return reply,
+                Err(_) => keeper.heal().await.unwrap(),
+            }
+        }
+        panic!("no reply for {name}");
+    };
+    for (name, content) in &chunks[1..] {
+        assert!(download(*name).await == (Served::Chunk(*name), content.clone().into()), "{name}");
+    }
+    let (first, _) = chunks[0];
+    assert_eq!(download(first).await.0, Served::Missing(first), "both copies are damaged");
+    flip_a_bit_in(&place.joined(2));
+    let is_repaired = async |_: &Place| keeper.heal().await.is_ok() && active.packs.read(&first).await.is_ok();
+    place.until("a later attempt repairs it", is_repaired).await;
+    active.packs.flush().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_reports_damage_only_if_no_server_has_the_chunk() {
+    let place = Place::new();
+    let (_servers, ..) = trimmed_pair(&place).await;
+    flip_a_bit(&place);
+    flip_a_bit_in(&place.joined(2));
+    let damage = back_up(&place, &place.dir.path().join("damaged"), place.log.clone()).await.damage.unwrap();
+    assert!(damage.starts_with("1 problems") && damage.contains("missing"), "{damage}");
+    // The standby, which serves the snapshot, stays damaged.
+    flip_a_bit(&place);
+    assert_eq!(back_up(&place, &place.dir.path().join("whole"), place.log.clone()).await.damage, None);
+    flip_a_bit_in(&place.joined(2));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_is_whole_although_its_source_drops_chunks_during_the_copy() {
+    let place = Place::new();
+    let server = place.start();
+    let mut client = new_client(&place).await;
+    let (ino, old) = (file(&mut client).await, client.upload(&[7; 100_000]).await);
+    assert!(client.call(quote(ino, 0, old)).await.result.is_ok());
+    assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
+
+    // The copy pauses once the source holds a checkpoint that references the old chunk.
+    let (dir, (resume, resumed)) = (place.dir.path().join("backup"), watch::channel(false));
+    let has_begun = dir.join("snapshot");
+    let paused = Altered::new(Arc::new(place.log.clone())).appends(move |log, topic, partition, value| {
+        let (appended, must_wait, mut resumed) =
+            (log.append(topic, partition, value), has_begun.exists(), resumed.clone());
+        Box::pin(async move {
+            drop(resumed.wait_for(|resumed| *resumed || !must_wait).await);
+            appended.await
+        })
+    });
+    let (manifest, new) = tokio::join!(back_up(&place, &dir, paused), async {
+        place.until("the copy begins", async |_| dir.join("snapshot").exists()).await;
+        assert!(Backup::open(&dir, &place.data(), None, Arc::new(place.log.clone())).is_err(), "it is locked");
+        let new = client.upload(&[8; 100_000]).await;
+        assert!(client.call(quote(ino, 0, new)).await.result.is_ok());
+        place.until("the old chunk is dropped", async |_| collect(&server) == 1).await;
+        resume.send_replace(true);
+        new
+    });
+    assert_eq!((&manifest.damage, place.servers().await.len()), (&None, 1));
+
+    let (data, progress) = (place.dir.path().join("restored"), progress::Progress::new());
+    Restore { manifest: &manifest, source: &dir, data: &data, objects: None, progress: &progress }.run().unwrap();
+    let restored = Server::start(ServerConfig::embedded(data), Arc::new(stamping_log())).unwrap();
+    restored.ready().unwrap();
+    assert!(restored.packs.read(&old).await.unwrap().is_none() && restored.packs.read(&new).await.unwrap().is_some());
+}

@@ -1,0 +1,270 @@
+//! One server's prefix in an S3 bucket.
+//!
+//! Requests are retried through an outage. A read fails only if the marker object is readable at the same time, so an
+//! outage, a revoked key or a wrong endpoint never looks like damage. No object is ever overwritten.
+#![allow(clippy::disallowed_methods)] // Retries are timed here, outside the state machine.
+
+mod crypto;
+mod settings;
+
+pub(crate) use settings::{BucketUrl, Environment, Location};
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use lru::LruCache;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{Error, GetOptions, ObjectStore, ObjectStoreExt, PutMode, PutPayload};
+use proto::ServerId;
+use proto::print::escape_controls;
+use std::fmt;
+use std::num::NonZeroUsize;
+use std::ops::Range;
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::runtime::Runtime;
+
+/// Exists for as long as the prefix is in use.
+const MARKER: &str = "kfs-server";
+
+const FIRST_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+const WARN_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a command retries a read or write.
+const COMMAND_RETRY: Duration = Duration::from_secs(60);
+/// Long enough for a dropped connection, and short enough to report wrong settings promptly.
+const BRIEF_RETRY: Duration = Duration::from_secs(1);
+/// Failed reads of one object in a working bucket before the object counts as damaged: about 15 s.
+const MAX_READ_FAILURES: u32 = 12;
+const MAX_UNREADABLE: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+/// A stuck read of one chunk is repeated before its client times out.
+const SMALL_READ_TIMEOUT: Duration = Duration::from_secs(20);
+const SMALL_READ_BYTES: u64 = 1 << 20;
+
+/// The server's own workers can block on the pack writer, so they must not carry its requests.
+static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+    let workers = std::thread::available_parallelism().map_or(2, |cores| cores.get().min(4));
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.worker_threads(workers).thread_name("kfs-s3").enable_all().build().expect("cannot start the S3 threads")
+});
+
+type Store = Arc<dyn ObjectStore>;
+
+/// Why the settings are unusable, or a request has failed for good.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct S3Error(String);
+
+pub(crate) struct Bucket {
+    store: Store,
+    url: String,
+    state: Mutex<State>,
+}
+
+struct State {
+    read_retry: Duration,
+    write_retry: Duration,
+    /// When the current outage was last logged.
+    outage_logged: Option<Instant>,
+    /// Objects that have used up their retries. Their readers must not occupy the download slots again.
+    unreadable: LruCache<Path, ()>,
+}
+
+impl Bucket {
+    /// Sends no request.
+    pub fn connect(location: &Location, server: ServerId) -> Result<Bucket, S3Error> {
+        let client = Environment::of_process().builder(location)?.build()?;
+        let store = PrefixStore::new(client, location.url.prefix_of(server));
+        Ok(Bucket::new(Arc::new(store), format!("{}/{server}", location.url)))
+    }
+
+    pub fn new(store: Store, url: String) -> Bucket {
+        let state = State {
+            read_retry: COMMAND_RETRY,
+            write_retry: COMMAND_RETRY,
+            outage_logged: None,
+            unreadable: LruCache::new(MAX_UNREADABLE),
+        };
+        Bucket { store, url, state: Mutex::new(state) }
+    }
+
+    /// Tries each kind of request that a server needs, and leaves the marker.
+    pub async fn initialise(&self) -> Result<(), S3Error> {
+        let create_marker = |store| create(store, MARKER.into(), "kfs keeps pack files here. Do not edit.\n".into());
+        self.list(None).await?;
+        self.retry(|_| BRIEF_RETRY, create_marker).await?;
+        self.verify().await?;
+        self.delete(&MARKER.into()).await?;
+        self.retry(|_| BRIEF_RETRY, create_marker).await.map(drop)
+    }
+
+    /// Fails unless the settings lead to an initialised prefix.
+    pub async fn verify(&self) -> Result<(), S3Error> {
+        self.retry(|_| BRIEF_RETRY, |store| get(store, MARKER.into(), None)).await.map(drop)
+    }
+
+    /// Sets the longest outage that reads and writes wait through.
+    pub fn retry_for(&self, limit: Duration) {
+        let mut state = self.state();
+        (state.read_retry, state.write_retry) = (limit, limit);
+    }
+
+    /// Lets the server stop during an outage. Reads keep waiting, because a client would see their failure.
+    pub fn stop_retrying_writes(&self) {
+        self.state().write_retry = BRIEF_RETRY;
+    }
+
+    pub fn has_outage(&self) -> bool {
+        self.state().outage_logged.is_some()
+    }
+
+    pub async fn read(&self, path: &Path, range: Option<Range<u64>>) -> Result<Bytes, S3Error> {
+        let attempt = |store: Store| {
+            let (path, range) = (path.clone(), range.clone());
+            async move {
+                let result = get(store.clone(), path, range).await;
+                if result.is_err() {
+                    get(store, MARKER.into(), None).await?;
+                }
+                Ok(result)
+            }
+        };
+        let mut failures = if self.state().unreadable.contains(path) { MAX_READ_FAILURES } else { 0 };
+        loop {
+            match self.retry(|state| state.read_retry, &attempt).await? {
+                Err(error) if !is_absent(&error) && failures < MAX_READ_FAILURES => back_off(failures).await,
+                Err(error) => {
+                    self.state().unreadable.put(path.clone(), ());
+                    return Err(error.into());
+                }
+                Ok(content) => {
+                    self.state().unreadable.pop(path);
+                    return Ok(content);
+                }
+            }
+            failures += 1;
+        }
+    }
+
+    pub async fn create(&self, path: &Path, payload: PutPayload) -> Result<(), S3Error> {
+        match self.retry(|state| state.write_retry, |store| create(store, path.clone(), payload.clone())).await? {
+            true => Ok(()),
+            false => Err(S3Error("it exists with other content; is a copy of this data directory in use?".into())),
+        }
+    }
+
+    pub async fn delete(&self, path: &Path) -> Result<(), S3Error> {
+        let attempt = |store: Store| {
+            let path = path.clone();
+            async move { store.delete(&path).await.or_else(|error| if is_absent(&error) { Ok(()) } else { Err(error) }) }
+        };
+        self.retry(|_| BRIEF_RETRY, attempt).await
+    }
+
+    pub async fn list(&self, after: Option<Path>) -> Result<Vec<Path>, S3Error> {
+        let attempt = |store: Store| {
+            let objects = after.as_ref().map_or_else(|| store.list(None), |after| store.list_with_offset(None, after));
+            objects.map_ok(|object| object.location).try_collect::<Vec<Path>>()
+        };
+        self.retry(|_| BRIEF_RETRY, attempt).await
+    }
+
+    /// `limit` is read after each failure, because it can shrink meanwhile.
+    async fn retry<T, F>(&self, limit: fn(&State) -> Duration, attempt: impl Fn(Store) -> F) -> Result<T, S3Error>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Error>> + Send + 'static,
+    {
+        let (started, mut failures) = (Instant::now(), 0);
+        loop {
+            let error = match RUNTIME.spawn(attempt(self.store.clone())).await.map_err(Error::from)? {
+                Ok(value) => {
+                    // Reads can succeed while writes fail, so only a request that had failed ends an outage.
+                    if failures > 0 && self.state().outage_logged.take().is_some() {
+                        tracing::info!("{self} is available again");
+                    }
+                    return Ok(value);
+                }
+                Err(error) => S3Error::from(error),
+            };
+            let elapsed = started.elapsed();
+            if elapsed >= limit(&self.state()) {
+                return Err(error);
+            }
+            if elapsed >= BRIEF_RETRY {
+                self.log_outage(&error);
+            }
+            back_off(failures).await;
+            failures += 1;
+        }
+    }
+
+    fn log_outage(&self, error: &S3Error) {
+        let mut state = self.state();
+        if state.outage_logged.is_none_or(|logged| logged.elapsed() >= WARN_INTERVAL) {
+            state.outage_logged = Some(Instant::now());
+            tracing::error!("{self} is unavailable: {error}; retrying");
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Waits for requests on any thread, including a runtime's.
+pub(crate) fn block_on<T: Send>(future: impl Future<Output = T> + Send) -> T {
+    let joined = std::thread::scope(|scope| scope.spawn(|| RUNTIME.block_on(future)).join());
+    joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+impl fmt::Display for Bucket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.url)
+    }
+}
+
+impl From<Error> for S3Error {
+    fn from(error: Error) -> S3Error {
+        let mut text = error.to_string();
+        // Only the last cause says "connection refused" or "certificate verify failed".
+        let cause = anyhow::Error::from(error).root_cause().to_string();
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+        S3Error(escape_controls(&text))
+    }
+}
+
+async fn get(store: Store, path: Path, range: Option<Range<u64>>) -> Result<Bytes, Error> {
+    let is_small = range.as_ref().is_some_and(|range| range.end - range.start <= SMALL_READ_BYTES);
+    let options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
+    let read = async { store.get_opts(&path, options).await?.bytes().await };
+    if !is_small {
+        return read.await;
+    }
+    let result = tokio::time::timeout(SMALL_READ_TIMEOUT, read).await;
+    result.map_err(|elapsed| Error::Generic { store: "S3", source: elapsed.into() })?
+}
+
+/// Whether the object now has this content.
+async fn create(store: Store, path: Path, payload: PutPayload) -> Result<bool, Error> {
+    match store.put_opts(&path, payload.clone(), PutMode::Create.into()).await {
+        // An earlier attempt may have succeeded without its reply arriving.
+        Err(Error::AlreadyExists { .. }) => Ok(get(store, path, None).await? == Bytes::from(payload)),
+        // The operator has set AWS_CONDITIONAL_PUT=disabled.
+        Err(Error::NotImplemented { .. }) => store.put(&path, payload).await.map(|_| true),
+        result => result.map(|_| true),
+    }
+}
+
+/// Whether the object is missing or truncated. The library has no variant for the latter.
+fn is_absent(error: &Error) -> bool {
+    matches!(error, Error::NotFound { .. }) || error.to_string().contains("<Code>InvalidRange</Code>")
+}
+
+async fn back_off(failures: u32) {
+    let pause = FIRST_BACKOFF.saturating_mul(2_u32.saturating_pow(failures)).min(MAX_BACKOFF);
+    // The caller's runtime may have no timer. A sleep cannot fail.
+    let _ = RUNTIME.spawn(async move { tokio::time::sleep(pause).await }).await;
+}
