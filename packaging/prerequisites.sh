@@ -39,3 +39,10 @@ need_login_libraries() {
 need_crates() {
     CARGO_PROFILE_DEV_DEBUG=0 cargo install --quiet --locked --debug --target-dir target/tools "$@"
 }
+
+# Puts MinIO in PATH, from conda-forge if necessary. Fails if that is impossible.
+need_minio() {
+    PATH=$PATH:$PWD/target/minio/bin
+    command -v minio >/dev/null && return
+    command -v micromamba >/dev/null && micromamba create -qy -p "$PWD/target/minio" -c conda-forge minio-server </dev/null
+}

@@ -2,11 +2,12 @@
 
 use crate::executable;
 use harness::Cluster;
+use harness::broker::Broker;
 use std::fs;
 
 #[test]
 fn a_data_directory_is_checked_while_no_server_runs_on_it() {
-    let mut cluster = Cluster::start(&executable()).unwrap();
+    let mut cluster = Cluster::start_on(&executable(), Broker::shared, None).unwrap();
     cluster.user_add("ann").unwrap();
     let mount = cluster.mount("ann").unwrap();
     // Content that does not compress, so that there is a pack.

@@ -18,7 +18,7 @@ fn content(i: usize) -> Vec<u8> {
 #[test]
 #[ignore = "needs Apache Kafka"]
 fn a_mount_lives_through_the_loss_of_the_whole_log() {
-    let mut cluster = Cluster::start_with(&executable(), Broker::own_kafka).expect("the cluster starts");
+    let mut cluster = Cluster::start_on(&executable(), Broker::own_kafka, None).expect("the cluster starts");
     cluster.user_add("survivor").unwrap();
     let mount = cluster.mount_with("survivor", "timeout=10").unwrap();
     let write = |i: usize| fs::write(mount.join(format!("file{i}")), content(i));

@@ -5,6 +5,7 @@
 
 mod accounts;
 mod atime;
+mod backup;
 mod check;
 mod cli;
 mod coherence;
@@ -29,6 +30,7 @@ mod login;
 mod maps;
 mod memory;
 mod metrics;
+mod minio;
 mod mount8;
 mod options;
 mod owners;

@@ -54,6 +54,8 @@ fn a_plain_user_can_do_the_same() {
     shell.args(ROOT_ONLY.iter().flat_map(|name| ["--skip", name]));
     shell.env("HOME", &home).env("TMPDIR", scratch.path()).env("KFS_TEST_EXECUTABLE", &programs);
     shell.env_remove("XDG_CACHE_HOME").env_remove("XDG_RUNTIME_DIR");
+    // MinIO may be installed where only root can run it.
+    shell.env_remove("KFS_TEST_OBJECTS");
     // Java and what Maven has fetched may be root's alone; any user can reach a broker.
     let broker = (Kind::asked_for() == Kind::Kafka).then(|| Broker::shared("unused").unwrap());
     if let Some(broker) = &broker {

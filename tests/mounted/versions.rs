@@ -125,7 +125,7 @@ fn a_held_back_cluster_asks_for_an_upgrade_and_has_versions_after_it() {
 
 #[test]
 fn a_snapshot_mount_survives_a_purge_and_pack_rewriting() {
-    let (mut cluster, copy) = (Cluster::start(&executable()).unwrap(), Scratch::new("copy"));
+    let (mut cluster, copy) = (Cluster::start_on(&executable(), Broker::shared, None).unwrap(), Scratch::new("copy"));
     cluster.user_add("ann").unwrap();
     let live = cluster.mount("ann").unwrap();
     // The holes leave a quarter of every pack in use.

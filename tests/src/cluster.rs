@@ -6,6 +6,7 @@
 
 use crate::broker::Broker;
 use crate::command::{self, Finished};
+use crate::minio::{self, Endpoint};
 use crate::process::Process;
 use crate::programs::Programs;
 use crate::run::{self, Scratch};
@@ -28,6 +29,8 @@ pub const COMMAND_BOUND: Duration = Duration::from_secs(90);
 
 pub struct Cluster {
     pub broker: Broker,
+    /// Where new servers keep their packs; `None` for their data directories.
+    pub s3: Option<Endpoint>,
     programs: Programs,
     prefix: String,
     // Before the directory, so that they have ended when that goes. The first has made the cluster.
@@ -48,15 +51,29 @@ impl Cluster {
 
     /// The same on the broker that `broker` gives.
     pub fn start_with(executable: &str, broker: impl FnOnce(&str) -> Result<Broker>) -> Result<Cluster> {
+        Cluster::start_on(executable, broker, Endpoint::from_env()?)
+    }
+
+    /// The same with this storage, whatever `KFS_TEST_OBJECTS` asks for.
+    pub fn start_on(
+        executable: &str,
+        broker: impl FnOnce(&str) -> Result<Broker>,
+        s3: Option<Endpoint>,
+    ) -> Result<Cluster> {
         let mut cluster = Cluster::bare(executable, broker)?;
+        cluster.s3 = s3;
         cluster.init_and_start()?;
         Ok(cluster)
     }
 
     /// Creates the data directory of a [`Cluster::bare`] and starts its server.
     pub fn init_and_start(&mut self) -> Result<()> {
-        self.server_command(&["init"]).arg("--recovery").arg(self.dir.join("recovery.key")).finish()?;
+        self.server_command(self.init_args()).arg("--recovery").arg(self.dir.join("recovery.key")).finish()?;
         self.start_server()
+    }
+
+    pub(crate) fn init_args(&self) -> &'static [&'static str] {
+        if self.s3.is_some() { &["init", "--objects", minio::URL] } else { &["init"] }
     }
 
     /// Selects the programs for all later commands, servers and mounts.
@@ -81,7 +98,7 @@ impl Cluster {
             config += &format!("{name:?} = {value:?}\n");
         }
         std::fs::write(dir.join("config.toml"), config)?;
-        Ok(Cluster { broker, programs, prefix, servers: vec![None], dir })
+        Ok(Cluster { broker, s3: None, programs, prefix, servers: vec![None], dir })
     }
 
     pub fn dir(&self) -> &Path {
@@ -123,6 +140,16 @@ impl Cluster {
             .env_remove("KFS_BROKERS")
             .env_remove("KFS_USER")
             .env_remove("KFS_PASSWORD_FILE");
+        if let Some(s3) = self.s3 {
+            s3.configure(command);
+        }
+    }
+
+    /// A bash script that stops at its first error. Further arguments become `$1`, `$2` and so on.
+    pub fn shell(&self, script: &str) -> Invocation {
+        let mut command = Command::new("bash");
+        self.surround(command.args(["-euc", script, "script"]));
+        command.into()
     }
 
     /// `kfs-server ARGS --data DATA`.

@@ -11,6 +11,7 @@ pub mod cluster;
 pub mod command;
 pub mod distance;
 pub mod kafka;
+pub mod minio;
 pub mod process;
 pub mod programs;
 pub mod quantile;

@@ -51,7 +51,6 @@ impl Cluster {
     pub fn add_server(&mut self) -> Result<usize> {
         let server = self.servers.len();
         self.join(server)?;
-        self.servers.push(None);
         // A server whose state differs is told to take a snapshot too, and that is a failure.
         // The third is a trim between the new server's check of the log and its first read.
         const TRIMMED: [&str; 3] =
@@ -70,7 +69,7 @@ impl Cluster {
     /// `kfs-server init --join` of the data directory with this index.
     pub fn join(&self, server: usize) -> Result<Finished> {
         let mut init = self.command("kfs-server");
-        init.arg("init").arg("--data").arg(self.data_of(server)).arg("--join").arg(self.data());
+        init.args(self.init_args()).arg("--data").arg(self.data_of(server)).arg("--join").arg(self.data());
         crate::command::run(&mut init, READY_BOUND)?.done()
     }
 
@@ -82,6 +81,7 @@ impl Cluster {
     }
 
     pub fn start_server_at(&mut self, server: usize) -> Result<()> {
+        self.servers.resize_with(self.servers.len().max(server + 1), || None);
         self.servers[server] = None;
         self.servers[server] = Some(self.launch_server(server)?);
         Ok(())

@@ -6,6 +6,7 @@
 //! `kfs-bench peers` does the same beside other remote directories (`peers.rs`), `growth` a large tree beside an empty
 //! one, `sessions` many sessions beside one, `all` each of these in turn.
 
+mod backup;
 mod chaos;
 mod growth;
 mod peers;
@@ -54,6 +55,8 @@ enum Beside {
     Sync(sync::SyncArgs),
     /// How soon a share appears, its speed, and the cost of unused shares.
     Shares(shares::SharesArgs),
+    /// Time and peak memory of a backup at several sizes.
+    Backup(backup::BackupArgs),
     /// All that there are goals for, one table after the other; more than an hour.
     All(AllArgs),
 }
@@ -116,6 +119,7 @@ fn run(args: &Args) -> Result<()> {
         Some(Beside::Versions(versions)) => versions::measure(versions),
         Some(Beside::Sync(sync)) => sync::measure(sync),
         Some(Beside::Shares(shares)) => shares::measure(shares),
+        Some(Beside::Backup(backup)) => backup::measure(backup),
         Some(Beside::All(all)) => measure_all(all),
         None => measure(&args.raw),
     }

@@ -41,6 +41,7 @@ pub struct PeersArgs {
     beside: Peer,
     /// Beside this one too, on loopback: a program that is called with `up`, `mnt` (it prints the mountpoint), `remount` (as one that
     /// knows nothing) and `down`. May be given several times; a goal is one for the least of a row's ratios.
+    /// With KFS_TEST_OBJECTS=s3, its AWS_* variables lead to the MinIO that kfs uses, which has a bucket `peer`.
     #[arg(long = "also", value_name = "PROGRAM", conflicts_with_all = ["beside", "distance_ms"])]
     others: Vec<PathBuf>,
     /// Rounds, each kfs and the others; medians are printed.

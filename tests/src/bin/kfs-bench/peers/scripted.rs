@@ -4,6 +4,7 @@ use super::Remote;
 use anyhow::{Context, Result, ensure};
 use harness::cluster::is_mounted;
 use harness::command::{self, SCRIPT_BOUND};
+use harness::minio::Endpoint;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -28,7 +29,11 @@ impl Scripted {
     }
 
     fn call(&self, verb: &str) -> Result<String> {
-        let called = command::run(Command::new(&self.program).arg(verb), SCRIPT_BOUND).and_then(|run| run.done());
+        let mut program = Command::new(&self.program);
+        if let Some(s3) = Endpoint::from_env()? {
+            s3.configure(&mut program);
+        }
+        let called = command::run(program.arg(verb), SCRIPT_BOUND).and_then(|run| run.done());
         Ok(called.with_context(|| format!("{:?} {verb}", self.program))?.text())
     }
 }

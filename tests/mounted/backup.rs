@@ -1,0 +1,103 @@
+//! A backup under load, restored after the server and the broker are gone.
+
+use crate::executable;
+use harness::broker::{Broker, Kind};
+use harness::cluster::READY_BOUND;
+use harness::tree::{self, Depth, Random};
+use harness::{Cluster, Mount, Process, Scratch, run, sh};
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// The embedded broker retains only 5 MiB per partition, so it gets few large files.
+fn content(number: u64) -> Vec<u8> {
+    let is_large = number.is_multiple_of(4) && (number < 32 || Kind::asked_for() == Kind::Kafka);
+    Random::new(number).bytes(if is_large { 300_000 } else { 5000 })
+}
+
+#[test]
+fn a_backup_under_load_restores_everything_onto_an_empty_broker() {
+    let scratch = Scratch::new("backup");
+    let (source, backup) = (scratch.join("source"), scratch.join("backup"));
+    tree::make(&source, 20, 67).unwrap();
+    fs::write(source.join("large"), Random::new(1).bytes(4 << 20)).unwrap();
+
+    let old = Cluster::start_with_own_broker(&executable()).unwrap();
+    ["ann", "bob"].iter().for_each(|user| old.user_add(user).unwrap());
+    old.server_command(&["user", "quota", "ann", "--bytes", "10G"]).finish().unwrap();
+    let mount = old.mount("ann").unwrap();
+    sh(mount.path(), r#"cp -a "$1" tree; mkdir team load; echo plan > team/plan; echo one > note"#, &[&source])
+        .unwrap();
+    old.kfs("ann", &["share", "/team", "bob"]).finish().unwrap();
+    old.kfs("ann", &["snapshot", "create", "first"]).finish().unwrap();
+    sh(mount.path(), "echo two > note; echo deleted > gone; sync gone; rm gone; sync .", &[]).unwrap();
+    let synced = back_up_under_load(&old, &mount, &backup);
+    assert_eq!(old.status().unwrap()["servers"].as_array().unwrap().len(), 1, "the backup has deregistered");
+    assert!(old.server_command(&["backup"]).arg(&backup).refused(1).unwrap().contains("finished backup"));
+    assert!(old.server_command(&["backup"]).arg(old.data()).refused(1).unwrap().contains("is a data directory"));
+    refuses_used_topics(&old, &backup, &scratch.join("second"));
+    sh(old.dir(), r#"cp -p ./*.password "$1""#, &[scratch.path()]).unwrap();
+    drop((mount, old));
+
+    let mut new = Cluster::bare(&executable(), Broker::shared).unwrap();
+    sh(scratch.path(), r#"cp -p ./*.password "$1""#, &[new.dir()]).unwrap();
+    let pack = backup.join("packs/000000000001.pack");
+    let intact = fs::read(&pack).unwrap();
+    fs::write(&pack, vec![0; intact.len()]).unwrap();
+    let refused = new.server_command(&["restore"]).arg(&backup).run().unwrap();
+    assert!(refused.code() == 1 && refused.stderr.contains("000000000001.pack is damaged"), "{refused:?}");
+    fs::write(&pack, intact).unwrap();
+    let restored = new.server_command(&["restore"]).arg(&backup).finish().unwrap();
+    assert!(restored.stderr.contains("warning: revocations"), "{restored:?}");
+    new.start_server().unwrap();
+
+    let (ann, bob) = (new.mount("ann").unwrap(), new.mount("bob").unwrap());
+    tree::compare(&source, &ann.join("tree"), Depth::Everything).unwrap();
+    let count = fs::read_dir(ann.join("load")).unwrap().count() as u64;
+    assert!(count >= synced, "{count} of {synced} synced files");
+    (0..count).for_each(|n| assert!(fs::read(ann.join(format!("load/{n}"))).unwrap() == content(n), "file {n}"));
+    assert_eq!(new.kfs("ann", &["get", "--at", "first", "/note", "-"]).finish().unwrap().text(), "one\n");
+    new.kfs("ann", &["undelete", "/gone"]).finish().unwrap();
+    assert_eq!(sh(ann.path(), "echo more >> team/plan; cat note gone", &[]).unwrap(), "two\ndeleted\n");
+    assert_eq!(fs::read_to_string(bob.join("Shared/ann/team/plan")).unwrap(), "plan\nmore\n");
+    assert!(fs::write(bob.join("Shared/ann/team/plan"), "").is_err(), "the share is still read-only");
+    assert!(new.server_command(&["user", "list"]).finish().unwrap().text().contains(&(10_u64 << 30).to_string()));
+    [ann, bob].iter().for_each(|mount| mount.unmount().unwrap());
+}
+
+/// Kills the first attempt. Returns the number of files that were synced before the second one.
+fn back_up_under_load(cluster: &Cluster, mount: &Mount, backup: &Path) -> u64 {
+    let synced = AtomicU64::new(0);
+    let attempts = || {
+        let mut command = cluster.server_command(&["backup"]).arg(backup).command;
+        let mut first = Process::start("backup", &mut command, &cluster.dir().join("backup.log")).unwrap();
+        run::wait_for("the copy to begin", READY_BOUND, || backup.join("state/0.redb").exists().then_some(())).unwrap();
+        first.kill();
+        assert!(cluster.server_command(&["restore"]).arg(backup).refused(1).unwrap().contains("is incomplete"));
+        let before = run::wait_for("a write", READY_BOUND, || Some(synced.load(Ordering::SeqCst)).filter(|n| *n > 0));
+        let finished = cluster.server_command(&["backup"]).arg(backup).finish().unwrap();
+        assert!(finished.stderr.contains("copying") && finished.text().contains("verified"), "{finished:?}");
+        before.unwrap()
+    };
+    std::thread::scope(|scope| {
+        let attempts = scope.spawn(attempts);
+        for number in (0..400).take_while(|_| !attempts.is_finished()) {
+            let mut file = File::create(mount.join("next")).unwrap();
+            file.write_all(&content(number)).and_then(|()| file.sync_all()).unwrap();
+            fs::rename(mount.join("next"), mount.join(format!("load/{number}"))).unwrap();
+            File::open(mount.join("load")).unwrap().sync_all().unwrap();
+            synced.store(number + 1, Ordering::SeqCst);
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        attempts.join().unwrap()
+    })
+}
+
+/// A rehearsal that forgets `--prefix` must not roll back the live cluster.
+fn refuses_used_topics(cluster: &Cluster, backup: &Path, data: &Path) {
+    let script = r#"kfs-server restore "$1" --check; kfs-server restore "$1" --data "$2"; kfs-server run --data "$2""#;
+    let finished = cluster.shell(script).arg(backup).arg(data).run().unwrap();
+    assert!(finished.code() == 1 && finished.stderr.contains("requests is not empty"), "{finished:?}");
+}
