@@ -37,6 +37,9 @@ struct Args {
     /// Run the scenario with several users, shares and revocations.
     #[arg(long, conflicts_with_all = ["minimise", "plant", "with"])]
     sharing: bool,
+    /// The topic layout: `standard` or `small`. A seed gives a different run in each.
+    #[arg(long, default_value_t)]
+    layout: proto::log::Layout,
     /// Go on after a violation.
     #[arg(long)]
     keep_going: bool,
@@ -48,6 +51,7 @@ const SEED_TIMEOUT_SECS: u32 = 600;
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    harness::sim::set_layout(args.layout);
     if let Some(name) = &args.plant {
         return plant(&args, name);
     }

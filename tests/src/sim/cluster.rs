@@ -418,7 +418,7 @@ impl<'a> World<'a> {
             self.servers.look_after()?;
         };
         let (client, past) = looked.map_err(|error| format!("looking at everything failed: {error}"))??;
-        let partition = client.namespace().0 % proto::log::REQUEST_PARTITIONS;
+        let partition = super::template::layout().partition_of(client.namespace());
         let chunks = self.bus.all_records(Topic::Chunks, partition);
         let known = Known {
             before: &self.template.applied,

@@ -15,13 +15,13 @@ use mount::fs::{Caller, Fs, ROOT};
 use proto::Position;
 use proto::clock::Clock;
 use proto::keys::ClusterKey;
-use proto::log::{REQUEST_PARTITIONS, Record, Topic};
+use proto::log::{Layout, Record, Topic};
 use proto::login::{DeviceCredential, DeviceSecret};
 use proto::message::UserName;
 use proto::simulation::{Node, Simulation, observe};
 use server::admin::Admin;
 use server::admin::users::UserSpec;
-use server::data::{Identity, epoch, init, join};
+use server::data::{Identity, epoch, init_with_layout, join};
 use server::machine::MACHINE_VERSION;
 use server::{ServerConfig, Tasks};
 use std::path::{Path, PathBuf};
@@ -54,6 +54,17 @@ pub const PASSWORD: &str = "correct horse";
 
 /// Servers that a run can have.
 const MOST_SERVERS: usize = 3;
+
+static LAYOUT: OnceLock<Layout> = OnceLock::new();
+
+/// Selects the layout of all clusters in this process. Call it before the first run.
+pub fn set_layout(layout: Layout) {
+    LAYOUT.set(layout).expect("no run has started");
+}
+
+pub fn layout() -> Layout {
+    *LAYOUT.get_or_init(Layout::default)
+}
 
 /// The one of this process with so many servers at this machine version; the same in every process.
 pub fn template(servers: u8, version: u32) -> &'static Template {
@@ -99,7 +110,7 @@ async fn make(servers: usize, version: u32, has_more_users: bool) -> Template {
     let observer = history.clone();
     observe(move |seen| observer.observe(seen));
     let data = scratch.path().join("data");
-    init(&data, &scratch.path().join("recovery.key")).expect("initialises");
+    init_with_layout(&data, &scratch.path().join("recovery.key"), layout()).expect("initialises");
     let mut places = vec![data.clone()];
     for number in 1..servers {
         let joined = scratch.path().join(format!("data-{number}"));
@@ -162,8 +173,9 @@ async fn make(servers: usize, version: u32, has_more_users: bool) -> Template {
         let file = |name: &str| (PathBuf::from(name), std::fs::read(place.join(name)).expect("init has made it"));
         Home { files: ["cluster.key", "recovery.pub", "server.toml"].map(file).into(), disk: disk.copy() }
     });
-    let firsts = (0..REQUEST_PARTITIONS).map(|partition| bus.first(Topic::Requests, partition)).collect();
-    let records = (0..REQUEST_PARTITIONS).flat_map(|partition| bus.records(Topic::Requests, partition)).collect();
+    let firsts = (0..layout().request_partitions()).map(|partition| bus.first(Topic::Requests, partition)).collect();
+    let records =
+        (0..layout().request_partitions()).flat_map(|partition| bus.records(Topic::Requests, partition)).collect();
     let applied = std::mem::take(&mut history.lock().applied).into_iter().collect();
     Template {
         servers: homes.collect(),

@@ -1,8 +1,8 @@
 //! What stopped servers have on disk, compared byte for byte.
 
 use crate::sim::disk::SimDisk;
+use crate::sim::template::layout;
 use proto::keys::ClusterKey;
-use proto::log::REQUEST_PARTITIONS;
 use server::data::Identity;
 use server::machine::Machine;
 use server::store::snapshot::RowPart;
@@ -25,7 +25,9 @@ pub fn reached(data: &Path, disk: &SimDisk) -> Result<BTreeMap<u32, u64>, String
         let (_, checkpoint) = PartitionStore::open(&state, number, cluster, 1 << 20, &disk.disk())?;
         Ok(checkpoint.map_or(0, |checkpoint| checkpoint.next_offset))
     };
-    (0..REQUEST_PARTITIONS).map(|number| Ok((number, reached(number).map_err(|error| error.to_string())?))).collect()
+    (0..layout().request_partitions())
+        .map(|number| Ok((number, reached(number).map_err(|error| error.to_string())?)))
+        .collect()
 }
 
 pub fn kept(data: &Path, disk: &SimDisk) -> Result<Kept, String> {
@@ -38,8 +40,8 @@ pub fn kept(data: &Path, disk: &SimDisk) -> Result<Kept, String> {
         Ok(Some((held.checkpoint, rows)))
     };
     let read = |number| partition(number).map_err(|error| error.to_string());
-    let all =
-        (0..REQUEST_PARTITIONS).map(|number| read(number)?.ok_or(format!("partition {number} has no checkpoint")));
+    let all = (0..layout().request_partitions())
+        .map(|number| read(number)?.ok_or(format!("partition {number} has no checkpoint")));
     let partitions = all.collect::<Result<_, String>>()?;
     Ok(Kept { cluster, partitions })
 }

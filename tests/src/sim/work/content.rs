@@ -4,10 +4,10 @@ use super::{ME, PATIENCE, Work, failed, not_changed};
 use crate::sim::history::{Call, Found, as_operation};
 use crate::sim::plan::{Content, Place, Range};
 use crate::sim::rng::Rng;
+use crate::sim::template::layout;
 use mount::client::Patience;
 use mount::error::FsError;
 use mount::fs::{COPIED_HERE_BYTES, CreateHow, Stat};
-use proto::log::REQUEST_PARTITIONS;
 use proto::message::{FallocateHow, FileKind, Refusal};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -94,7 +94,7 @@ impl Work {
             if synced {
                 let begun = self.history.moment();
                 self.fs.fsync(open.handle, &Patience::within(PATIENCE)).await?;
-                let partition = self.fs.client().namespace().0 % REQUEST_PARTITIONS;
+                let partition = layout().partition_of(self.fs.client().namespace());
                 self.history.synced(self.client, (partition, found.ino), begun, calls);
             }
             Ok(true)
