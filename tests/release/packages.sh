@@ -1,5 +1,7 @@
 # shellcheck shell=bash
 # Run by installation.rs in a private mount namespace. Overlays keep the installation off the host.
+# This namespace's copies of other tests' mounts would keep their daemons from exiting.
+awk '$3 == "fuse.kfs" { print $2 }' /proc/self/mounts | xargs -r umount --no-canonicalize --internal-only --lazy || true
 mkdir layers
 mount -t tmpfs none layers
 for dir in etc usr var; do
