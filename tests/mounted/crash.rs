@@ -559,17 +559,15 @@ fn what_a_mount_could_not_send_is_sent_and_logged_by_one_without_a_journal_too()
     is_sent_by_one_that_runs("sync");
 }
 
-/// A directory is removed by others while a mount that has made a file there cannot be heard.
-#[test]
-fn what_can_no_longer_be_stored_is_given_back() {
+/// Suspends a mount that has unsent changes in `dir`. `None` if `content` reached the log first, as it can under load.
+fn suspended_with_unsent(content: &[u8]) -> Option<(Cluster, Mount)> {
     let mut cluster = cluster_with("aside");
     let mount = cluster.mount("aside").unwrap();
     fs::create_dir(mount.join("dir")).unwrap();
     fs::write(mount.join("dir/first"), "first").unwrap();
     is_its_own(&cluster, &mount, "dir");
     cluster.kill_server();
-    let content = content(30);
-    fs::write(mount.join("dir/unfinished"), &content).unwrap();
+    fs::write(mount.join("dir/unfinished"), content).unwrap();
     fs::rename(mount.join("dir/unfinished"), mount.join("dir/report")).unwrap();
     // Not cut before: that has to wait until it is known what is cut.
     let first = fs::OpenOptions::new().write(true).open(mount.join("dir/first")).unwrap();
@@ -577,6 +575,15 @@ fn what_can_no_longer_be_stored_is_given_back() {
     drop(first);
     mount.signal(libc::SIGSTOP);
     cluster.start_server().unwrap();
+    let listing = cluster.kfs("aside", &["ls", "-l", "/dir"]).finish().unwrap().text();
+    (!listing.contains(&content.len().to_string())).then_some((cluster, mount))
+}
+
+/// A directory is removed by others while a mount that has made a file there cannot be heard.
+#[test]
+fn what_can_no_longer_be_stored_is_given_back() {
+    let content = content(30);
+    let (cluster, mount) = (0..5).find_map(|_| suspended_with_unsent(&content)).expect("the content stays unsent");
     let kfs = |args: &[&str]| cluster.kfs("aside", args);
     kfs(&["rm", "-r", "/dir"]).finish().unwrap();
     mount.signal(libc::SIGCONT);
