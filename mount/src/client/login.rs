@@ -77,10 +77,13 @@ async fn try_once(
     };
     let user = config.user.clone();
     let for_thread = credential.clone();
+    let hashing = Instant::now();
     let finished = task::offload(move || state.finish(&secret, &ke2, user.as_str(), &for_thread))
         .await
         .map_err(|error| protocol(error.to_string()))?
         .map_err(|error| unusable(config, error))?;
+    // Hashing a password can take seconds on a busy machine, which is no sign of an outage.
+    attempt.deadline += hashing.elapsed();
 
     let asked_ms = proto::clock::monotonic_ms() as i64;
     let answer = attempt.ask(2, &LoginRequest::Finish { half_state, ke1, ke3: finished.ke3.clone() }).await?;
