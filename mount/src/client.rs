@@ -46,6 +46,7 @@ pub use promises::{AsOf, Continued, Grant, LEASE_MS, Promises};
 pub use queue::Reader;
 pub use shown::{Forget, KEEP_MS, Shown, Since};
 pub use status::{ClientStatus, Counters, JournalStatus, Unanswered, describe, describe_inode};
+pub(crate) use transfer::Partial;
 pub use transfer::{Download, UPLOADS_MOST};
 pub use trouble::Trouble;
 pub(crate) use trouble::without_numbers;

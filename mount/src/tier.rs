@@ -234,6 +234,10 @@ impl Tier {
         });
     }
 
+    pub(crate) fn capacity_bytes(&self) -> u64 {
+        self.shelf.max_bytes
+    }
+
     pub fn status(&self) -> TierStatus {
         let shelf = &self.shelf;
         TierStatus {

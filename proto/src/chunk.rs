@@ -10,6 +10,13 @@
 //! Nothing is decompressed before it is authentic, and nothing is allocated for
 //! more than [`CHUNK_BYTES`].
 
+mod blocks;
+mod excerpt;
+mod frames;
+
+pub use blocks::{BlockHashes, BlockSet};
+pub use excerpt::{Encoding, Excerpt};
+
 use crate::frame::{Frame, Kind, TAG_BYTES};
 use crate::ids::{Epoch, NamespaceId, Position, SessionId};
 use crate::keys::{ClusterKey, NamespaceKey};
@@ -169,7 +176,7 @@ pub enum ContentError {
 
 /// First byte of the plaintext: the rest is the content itself.
 const FORMAT_RAW: u8 = 0;
-/// First byte of the plaintext: then the content's length (u32, little-endian), then one zstd frame.
+/// First byte of the plaintext: then the content's length (u32, little-endian), then zstd frames.
 const FORMAT_ZSTD: u8 = 1;
 const ZSTD_PREFIX_BYTES: usize = 1 + 4;
 const ZSTD_LEVEL: i32 = 1;
@@ -262,7 +269,11 @@ fn compressed(plain: &[u8]) -> Option<Vec<u8>> {
         }
         let room = worth(plain.len());
         let mut text = vec![0; ZSTD_PREFIX_BYTES + room + TAG_BYTES];
-        let bytes = zstd.compress_to_buffer(plain, &mut text[ZSTD_PREFIX_BYTES..ZSTD_PREFIX_BYTES + room]).ok()?;
+        let out = &mut text[ZSTD_PREFIX_BYTES..ZSTD_PREFIX_BYTES + room];
+        let bytes = match plain.len() > INLINE_BYTES {
+            true => frames::compress(zstd, plain, out)?,
+            false => zstd.compress_to_buffer(plain, out).ok()?,
+        };
         text[0] = FORMAT_ZSTD;
         text[1..ZSTD_PREFIX_BYTES].copy_from_slice(&(plain.len() as u32).to_le_bytes());
         text.truncate(ZSTD_PREFIX_BYTES + bytes);

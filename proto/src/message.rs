@@ -37,7 +37,7 @@ pub use admin::{
 pub use answer::{Answer, Listed, Listing, Outcome, StoredExtent};
 pub use attr::{Attr, FileKind, Owner};
 pub use delete::Delete;
-pub use download::{Download, Served};
+pub use download::{Download, PartialDownload, Served};
 pub use extension::{Envelope, Extension, Response};
 pub use feed::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse};
 pub use history::{Expected, HistoryRequest, HistoryResponse, HistoryUsage, Mark, MarkId, Snapshot, Version, When};

@@ -12,6 +12,7 @@
 
 mod asked;
 mod ends;
+mod excerpts;
 mod slots;
 
 use crate::health::Health;
@@ -24,10 +25,11 @@ use crate::snapshot::repair;
 use asked::Asked;
 use bytes::Bytes;
 use ends::Ends;
-use proto::chunk::ChunkName;
+use excerpts::Excerpts;
+use proto::chunk::{BlockSet, ChunkName};
 use proto::frame::{Frame, Kind};
 use proto::log::{Log, LogError, Record, Topic};
-use proto::message::{Download, Served};
+use proto::message::{Download, PartialDownload, Served};
 use proto::seal::{Context, Direction, Head, hash_of, open, seal_hashed};
 use proto::{Epoch, NamespaceId, SessionId};
 use slots::{Slot, Slots};
@@ -70,6 +72,7 @@ struct Reader {
     peer: Peer,
     number: u64,
     request: [u8; 32],
+    blocks: BlockSet,
 }
 
 struct Serving {
@@ -80,6 +83,7 @@ struct Serving {
     epoch: Epoch,
     at_once: Arc<Slots>,
     ends: Ends,
+    excerpts: Excerpts,
 }
 
 /// Requests seen while another server answers, to be served after a takeover.
@@ -106,7 +110,8 @@ pub(crate) async fn serve(downloads: Downloads) {
     let Downloads { log, packs, sessions, asker, health, epoch, mut asks, pulls, mut speaks } = downloads;
     let asked = Arc::new(Asked::default());
     let at_once = Slots::new(SERVED_AT_ONCE);
-    let serving = Arc::new(Serving { log, packs, asker, health, epoch, at_once, ends: Ends::default() });
+    let (ends, excerpts) = (Ends::default(), Excerpts::new());
+    let serving = Arc::new(Serving { log, packs, asker, health, epoch, at_once, ends, excerpts });
     let mut seen = Seen { records: VecDeque::new() };
     loop {
         let records = tokio::select! {
@@ -166,10 +171,9 @@ fn authentic(record: &Record, sessions: &Sessions, epoch: Epoch) -> Option<(Read
     let peer = sessions.find(record.partition, SessionId(header.sender))?;
     let context =
         Context { direction: Direction::ToServer, topic: Topic::Reads, partition: record.partition, answers: None };
-    let opened = open::<Download>(&peer.key, &frame, &context).ok()?;
-    let mut chunks = opened.body.chunks;
+    let PartialDownload { mut chunks, blocks, .. } = open(&peer.key, &frame, &context).ok()?.body;
     chunks.truncate(Download::MAX_CHUNKS);
-    Some((Reader { peer, number: header.number, request: frame.hash() }, chunks))
+    Some((Reader { peer, number: header.number, request: frame.hash(), blocks }, chunks))
 }
 
 /// Whether a chunk is known to belong to another namespace. It always is if either namespace is a share.
@@ -183,6 +187,12 @@ impl Serving {
     async fn serve(&self, reader: &Reader, name: ChunkName, is_foreign: bool) {
         let _timer = crate::metrics::WORK.start("download");
         let session = reader.peer.session;
+        if !is_foreign && !reader.blocks.is_empty() {
+            let _slot = self.at_once.take(session).await;
+            if let Some(excerpt) = self.excerpts.read(&self.packs, &name, reader.blocks).await {
+                return self.reply(reader, Served::Chunk(name), &excerpt, hash_of(&excerpt)).await;
+            }
+        }
         let found = if is_foreign {
             Some((self.at_once.take(session).await, Ok(None)))
         } else {
@@ -201,11 +211,15 @@ impl Serving {
                 None
             }
         };
-        let (body, payload, hash) = match found {
-            Some(content) => (Served::Chunk(name), content, name.hash),
-            None => (Served::Missing(name), Bytes::new(), hash_of(&[])),
-        };
+        let Some(content) = found else { return self.reply(reader, Served::Missing(name), &[], hash_of(&[])).await };
+        match self.excerpts.cut(&name, &content, reader.blocks) {
+            Some(excerpt) => self.reply(reader, Served::Chunk(name), &excerpt, hash_of(&excerpt)).await,
+            None => self.reply(reader, Served::Chunk(name), &content, name.hash).await,
+        }
+    }
 
+    async fn reply(&self, reader: &Reader, body: Served, payload: &[u8], hash: [u8; 32]) {
+        let (Served::Chunk(name) | Served::Missing(name)) = &body;
         let Peer { session, namespace, key, bulk_partition, .. } = &reader.peer;
         let head = Head {
             kind: Kind::Served,
@@ -220,7 +234,7 @@ impl Serving {
             partition: *bulk_partition,
             answers: Some(reader.request),
         };
-        match seal_hashed(key, &head, &context, &body, &payload, hash) {
+        match seal_hashed(key, &head, &context, &body, payload, hash) {
             // A lost one is asked for again.
             Ok(sealed) => match self.send(*bulk_partition, sealed.record).await {
                 Ok(_) | Err(LogError::Unreachable { .. } | LogError::NotAppended { .. }) => {}

@@ -54,6 +54,7 @@ use proto::message::DiskRoom;
 use proto::planted::{Bug, planted};
 use proto::{Epoch, NamespaceId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -311,6 +312,24 @@ impl Packs {
                 }
             }
         }
+    }
+
+    /// A range of a chunk in a pack file. The caller must verify it, and use [`Packs::read`] if there is none.
+    pub(crate) async fn read_part(&self, name: &ChunkName, part: &Range<usize>) -> Option<Bytes> {
+        if self.shared.lock().find(name).is_some() {
+            return None;
+        }
+        let _reading = self.shared.awaited.begin(READS_WITHIN);
+        let place = self.shared.index.find(name).ok()??;
+        if let Some(content) = self.shared.hot.find(name) {
+            return content.get(part.clone()).map(|data| content.slice_ref(data));
+        }
+        let start = place.range().start;
+        self.shared
+            .objects
+            .get_range(&pack_path(place.pack), start + part.start as u64..start + part.end as u64)
+            .await
+            .ok()
     }
 
     /// Fails once anything could not be written: nothing is from then on.

@@ -40,6 +40,7 @@ fn clients_work(clients: Programs, server: Programs) {
     tree::make(&local.join("tree"), 100, 1).unwrap();
     fs::write(local.join("tree/large"), Random::new(1).bytes(20 << 20)).unwrap();
     let script = r#"
+        seq 1000000 >tree/compressible
         cp -a tree "$1/tree"
         diff -r --no-dereference tree "$2/tree"
         mv "$2/tree" "$2/moved"
@@ -48,6 +49,9 @@ fn clients_work(clients: Programs, server: Programs) {
         flock -w 30 "$2/lock" true
     "#;
     sh(local.path(), script, &[mount.path(), native.path()]).unwrap();
+    // Random reads beyond the cache ask for parts of chunks.
+    let script = r#"for page in 3000 900 4100; do cmp -i $((page * 4096)) -n 4096 tree/large "$1/moved/large"; done"#;
+    sh(local.path(), script, &[cluster.mount_with(USER, "cache=8M").unwrap().path()]).unwrap();
     assert!(cluster.mount_status(&native).unwrap()["client"].is_object());
 
     cluster.user_add("bob").unwrap();

@@ -7,6 +7,10 @@
 //! * Names that are asked for together travel together; asks for one chunk are one.
 //! * Nothing is handed on whose hash is not its name's.
 
+mod partial;
+
+pub(crate) use partial::Partial;
+
 use super::coming::{Coming, PROBES};
 use super::core::content::quotes;
 use super::driver::{Inner, Link};
@@ -99,6 +103,7 @@ struct Downloads {
     /// By number, what was asked for with one record.
     reads: HashMap<u64, Read>,
     next_read: u64,
+    partial: partial::PartialDownloads,
     /// Chunks asked for and not yet served.
     under_way: usize,
     window: Window,
@@ -435,7 +440,7 @@ impl Transfers {
                 inner.counters.reads.fetch_add(1, Ordering::Relaxed);
             }
             tracing::debug!(chunks = chunks.len(), under_way = downloads.under_way, room, "requested content");
-            downloads.send(inner, link, chunks);
+            downloads.send(inner, link, &message::Download { chunks });
         }
     }
 
@@ -455,6 +460,17 @@ impl Transfers {
             Err(error) => return inner.quarantined(&error),
         };
         let mut downloads = lock(&self.downloads);
+        if let Some(waiter) = downloads.partial.take_waiter(number) {
+            downloads.reads.remove(&number);
+            drop(downloads);
+            // The caller may have given up.
+            let _ = waiter.send((frame.payload(), opened.payload_hash));
+            return;
+        }
+        // The caller of a partial download has given up meanwhile.
+        if !downloads.reads.contains_key(&number) {
+            return;
+        }
         let (Served::Chunk(name) | Served::Missing(name)) = &opened.body;
         let now = Instant::now();
         tracing::debug!(took = ?(now - read.at), is_wanted = downloads.chunks.contains_key(name), "received content");
@@ -527,24 +543,26 @@ impl Downloads {
         true
     }
 
-    fn send(&mut self, inner: &Inner, link: &Link, chunks: Vec<ChunkName>) {
+    /// Returns the number of the request.
+    fn send(&mut self, inner: &Inner, link: &Link, body: &impl serde::Serialize) -> u64 {
         self.next_read += 1;
         let number = self.next_read;
         let head =
             Head { kind: Kind::Read, namespace: link.namespace, epoch: link.epoch, sender: link.session.0, number };
         let context =
             Context { direction: Direction::ToServer, topic: Topic::Reads, partition: link.partition, answers: None };
-        match seal(&link.key, &head, &context, &message::Download { chunks }, &[]) {
+        match seal(&link.key, &head, &context, body, &[]) {
             Ok(sealed) => {
                 let read = Read { hash: proto::frame::record_hash(&sealed.record), at: Instant::now() };
                 self.reads.insert(number, read);
-                self.reads.retain(|read, _| read + MAX_READS as u64 > number);
                 // Its loss shows as silence. Queued at once; nobody needs to hear of the acknowledgement.
                 drop(inner.config.log.append(Topic::Reads, link.partition, sealed.record));
             }
             // Names of a fixed length, at most 64: it always fits.
             Err(error) => tracing::error!("cannot request chunks: {error}"),
         }
+        self.reads.remove(&number.saturating_sub(MAX_READS as u64));
+        number
     }
 
     /// Queues again what was asked for and is lost, as far as that can be told; or `all` of it.

@@ -5,6 +5,7 @@
 mod blocks;
 mod load;
 mod merge;
+mod scattered;
 
 pub use load::AHEAD_BYTES;
 
@@ -15,6 +16,7 @@ use load::PAGES;
 use merge::Merges;
 use proto::chunk::{ChunkName, INLINE_BYTES};
 use proto::message::StoredExtent;
+use scattered::Scattered;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
@@ -24,6 +26,7 @@ pub struct Chunks {
     blocks: Arc<Blocks>,
     prefetches: Arc<Semaphore>,
     merges: Merges,
+    scattered: Scattered,
 }
 
 impl Chunks {
@@ -33,6 +36,7 @@ impl Chunks {
                 .map_or_else(|| Arc::new(Blocks::new(context.config().cache_bytes)), |other| other.blocks.clone()),
             prefetches: Arc::new(Semaphore::new(PAGES)),
             merges: Merges::default(),
+            scattered: Scattered::new(),
             context,
         }
     }

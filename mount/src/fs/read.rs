@@ -3,7 +3,7 @@
 use crate::client::{Patience, Reader, part};
 use crate::error::FsError;
 use crate::fs::chunks::Chunks;
-use crate::fs::context::{Context, Part};
+use crate::fs::context::{Context, Extent, Part};
 use crate::fs::lookahead::{Lookahead, ReadPattern};
 use crate::fs::meta::{Mapped, Meta};
 use crate::fs::write::{File, FileHandle, Writer};
@@ -86,24 +86,23 @@ impl FileReader {
         if len == 0 {
             return Ok(Bytes::new());
         }
-        self.chunks.load_all(&parts, Some(number));
+        let is_scattered = self.chunks.prefers_parts(size, &parts, len) && pattern.is_jump(offset, len as u64);
+        if !is_scattered {
+            self.chunks.load_all(&parts, Some(number));
+        }
         if !self.context.serves_stale() {
             self.lookahead.read_ahead(ino, pattern, offset, len as u64, size);
         }
         if let ([Part::Data(extent)], true) = (&parts[..], overlay.is_empty())
             && extent.len as usize == len
         {
-            let block = self.chunks.block(extent, Some(number), patience).await?;
-            return slice(&block, extent.chunk_from, extent.len);
+            return self.data(extent, number, is_scattered, patience).await;
         }
         let mut out = Vec::with_capacity(len);
         for part in &parts {
             match part {
                 Part::Hole { len } => out.resize(out.len() + *len as usize, 0),
-                Part::Data(extent) => {
-                    let block = self.chunks.block(extent, Some(number), patience).await?;
-                    out.extend_from_slice(&slice(&block, extent.chunk_from, extent.len)?);
-                }
+                Part::Data(extent) => out.extend_from_slice(&self.data(extent, number, is_scattered, patience).await?),
             }
         }
         out.resize(len, 0);
@@ -145,6 +144,20 @@ impl FileReader {
             }
         }
         Ok(None)
+    }
+
+    async fn data(
+        &self,
+        extent: &Extent,
+        reader: Reader,
+        is_scattered: bool,
+        patience: &Patience,
+    ) -> Result<Bytes, FsError> {
+        // Boxed to keep the future of every other read small.
+        if is_scattered && let Some(data) = Box::pin(self.chunks.read_part(extent, patience)).await? {
+            return Ok(data);
+        }
+        slice(&self.chunks.block(extent, Some(reader), patience).await?, extent.chunk_from, extent.len)
     }
 
     async fn locate(&self, file: &Arc<File>, offset: u64, len: u32, patience: &Patience) -> Result<Located, FsError> {

@@ -4,6 +4,7 @@ mod bulk;
 mod large;
 mod merge;
 mod neighbours;
+mod random;
 
 use crate::place::{ME, OWNERS, Place, patience};
 use mount::client::Patience;

@@ -9,7 +9,7 @@ use proto::frame::{Kind, frames};
 use proto::log::embedded::EmbeddedBroker;
 use proto::log::kafka::{KafkaLog, KafkaSettings};
 use proto::log::memory::MemoryLog;
-use proto::log::{Log, Start, Topic};
+use proto::log::{Log, Record, Start, Topic};
 use proto::message::{Quota, UserName};
 use server::admin::Admin;
 use server::admin::users::UserSpec;
@@ -71,13 +71,19 @@ impl Place {
 
     /// Clients' requests that are in the log.
     pub fn sent(&self) -> usize {
-        let first = |number| self.log.bounds(Topic::Requests, number).expect("is there").0;
-        let partitions = 0..Topic::Requests.partitions();
-        let starts: Vec<_> = partitions.map(|number| (Topic::Requests, number, Start::At(first(number)))).collect();
-        let mut tail = self.log.read_from(&starts).expect("is there");
-        let records = std::iter::from_fn(|| tail.try_next()).map(|record| record.expect("is there"));
-        let sent = records.flat_map(|record| frames(record.value).expect("well-formed"));
+        let sent = self.records(Topic::Requests).flat_map(|record| frames(record.value).expect("well-formed"));
         sent.filter(|frame| frame.header().kind == Kind::Request).count()
+    }
+
+    pub fn bytes_in(&self, topic: Topic) -> usize {
+        self.records(topic).map(|record| record.value.len()).sum()
+    }
+
+    fn records(&self, topic: Topic) -> impl Iterator<Item = Record> {
+        let first = |number| self.log.bounds(topic, number).expect("is there").0;
+        let starts: Vec<_> = (0..topic.partitions()).map(|number| (topic, number, Start::At(first(number)))).collect();
+        let mut tail = self.log.read_from(&starts).expect("is there");
+        std::iter::from_fn(move || tail.try_next()).map(|record| record.expect("is there"))
     }
 
     pub async fn on_broker() -> Place {
@@ -192,9 +198,13 @@ impl Place {
 
     /// One whose records on a topic can be held back.
     pub async fn fs_held(&self, topic: Topic) -> (Fs, watch::Sender<bool>) {
+        self.fs_held_with(topic, |_| ()).await
+    }
+
+    pub async fn fs_held_with(&self, topic: Topic, change: impl FnOnce(&mut FsConfig)) -> (Fs, watch::Sender<bool>) {
         let (held, is_held) = watch::channel(false);
         let client = self.client_on(logs::held(Arc::clone(&self.log), topic, is_held)).await;
-        (Place::made_with(client, "/", OWNERS, false).await, held)
+        (Place::configured(client, change).await, held)
     }
 
     /// One whose broker refuses all records on a topic.
@@ -205,9 +215,13 @@ impl Place {
 
     /// One that is set up otherwise.
     pub async fn fs_with(&self, change: impl FnOnce(&mut FsConfig)) -> Fs {
+        Place::configured(self.client().await, change).await
+    }
+
+    async fn configured(client: Client, change: impl FnOnce(&mut FsConfig)) -> Fs {
         let mut config = FsConfig::new(OWNERS);
         change(&mut config);
-        Fs::open_root(self.client().await, config, Path::new("/"), &patience()).await.expect("opens")
+        Fs::open_root(client, config, Path::new("/"), &patience()).await.expect("opens")
     }
 
     async fn fs_made(&self, path: &str, owners: Owners, relatime: bool) -> Fs {

@@ -5,14 +5,14 @@ use crate::seal::hash_of;
 use proptest::prelude::*;
 
 /// Bytes that do not compress.
-fn noise(bytes: usize) -> Vec<u8> {
+pub(super) fn noise(bytes: usize) -> Vec<u8> {
     let mut out = vec![0; bytes];
     blake3::Hasher::new().finalize_xof().fill(&mut out);
     out
 }
 
 /// Text-like bytes that compress well.
-fn words(bytes: usize) -> Vec<u8> {
+pub(super) fn words(bytes: usize) -> Vec<u8> {
     (0..).flat_map(|i: u32| format!("line {} of text\n", i * 7).into_bytes()).take(bytes).collect()
 }
 

@@ -1,7 +1,7 @@
 //! Chunks by name: no order, nothing to keep. Asked on `reads` in frames of kind
 //! `Read`, each chunk served as one frame of kind `Served` on `bulk`.
 
-use crate::chunk::ChunkName;
+use crate::chunk::{BlockSet, ChunkName};
 use serde::{Deserialize, Serialize};
 
 /// The body of a `Read` frame. Its number tells the client which read a served
@@ -14,6 +14,26 @@ pub struct Download {
 
 impl Download {
     pub const MAX_CHUNKS: usize = 64;
+}
+
+/// A [`Download`] that may ask for only some blocks. The payload of the reply is then an [`Excerpt`](crate::chunk::Excerpt),
+/// or still the whole chunk: a server of version 0.1.0 ignores the field.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PartialDownload {
+    pub chunks: Vec<ChunkName>,
+    /// Empty for whole chunks.
+    #[serde(default)]
+    pub blocks: BlockSet,
+}
+
+impl PartialDownload {
+    /// A chunk of up to this size is sent whole, so that the client can cache it.
+    pub const WHOLE_BYTES: usize = 32 << 10;
+
+    pub fn new(chunk: ChunkName, blocks: BlockSet) -> PartialDownload {
+        PartialDownload { chunks: vec![chunk], blocks }
+    }
 }
 
 /// The body of a `Served` frame; the payload is the chunk's sealed content. Its

@@ -34,6 +34,11 @@ const STRIDES_MAX: u64 = 64;
 pub struct ReadPattern(Arc<Mutex<Sequence>>);
 
 impl ReadPattern {
+    /// Whether a read at this offset would leave the current sequence.
+    pub fn is_jump(&self, offset: u64, len: u64) -> bool {
+        self.sequence().is_jump(offset, len)
+    }
+
     fn sequence(&self) -> MutexGuard<'_, Sequence> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -59,9 +64,7 @@ impl Sequence {
     /// A read has come. What should be fetched now, with at most `limit` bytes ahead.
     pub fn read(&mut self, offset: u64, len: u64, limit: u64) -> Vec<Range<u64>> {
         let end = offset + len;
-        // One of the kernel's reads may be overtaken by all that it has under way.
-        let late = if self.skipped >= len { BEHIND_BYTES } else { DISORDER_BYTES };
-        if offset > self.next + DISORDER_BYTES || offset + late < self.next {
+        if self.is_jump(offset, len) {
             let piece = std::mem::replace(&mut self.run, len);
             (self.next, self.ahead, self.skipped) = (end, end, 0);
             return self.stride.goes_to(offset, piece, if self.is_map_asked { 0 } else { limit });
@@ -85,6 +88,12 @@ impl Sequence {
         }
         self.ahead = to;
         std::iter::once(from..to).collect()
+    }
+
+    fn is_jump(&self, offset: u64, len: u64) -> bool {
+        // One of the kernel's reads may be overtaken by all that it has under way.
+        let late = if self.skipped >= len { BEHIND_BYTES } else { DISORDER_BYTES };
+        offset > self.next + DISORDER_BYTES || offset + late < self.next
     }
 
     /// What no read in sequence will come back to, now that this one has been noted.

@@ -35,7 +35,7 @@ async fn open(fs: &Fs, ino: u64) -> u64 {
 }
 
 /// Waits until a counter is that high; whether it comes to be.
-async fn reaches(least: u64, counter: impl Fn() -> u64) -> bool {
+pub(super) async fn reaches(least: u64, counter: impl Fn() -> u64) -> bool {
     let begun = Instant::now();
     while counter() < least && begun.elapsed() < Duration::from_secs(60) {
         tokio::time::sleep(Duration::from_millis(2)).await;
