@@ -428,7 +428,19 @@ impl Client {
 
     /// [`Client::submit_on`] for a request for which so much room was taken and kept.
     pub fn submit_reserved(&self, terms: Terms, op: Op, payload: Bytes, (of, amount): (Resource, usize)) -> Submitted {
-        self.inner.submit_reserved(terms, op, payload, (of, amount as u64))
+        self.inner.spending((of, amount as u64), || self.inner.submit(op, payload, terms))
+    }
+
+    /// [`Client::submit_reserved`] for a write, followed by a view in the same record.
+    pub(crate) fn write_and_look(
+        &self,
+        terms: Terms,
+        op: Op,
+        payload: Bytes,
+        bytes: usize,
+        view: View,
+    ) -> [Submitted; 2] {
+        self.inner.spending((Resource::Bytes, bytes as u64), || self.inner.submit_and_look(op, payload, terms, view))
     }
 
     /// Whether there is a quota of this.

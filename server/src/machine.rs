@@ -50,6 +50,7 @@ mod servers;
 mod session;
 mod shared;
 mod shares;
+mod unshown;
 mod upload;
 mod users;
 mod view;

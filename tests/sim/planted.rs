@@ -49,7 +49,7 @@ const FOUND_BY: &[(Bug, u64)] = &[
     (Bug::LockIgnoresDelegation, 5322),
     (Bug::DelegateLocked, 18),
     (Bug::IgnoreDelegations, 2),
-    (Bug::DelegateShared, 11),
+    (Bug::DelegateShared, 5),
     (Bug::MadeNotDelegated, 2108),
     (Bug::RecallDoesNotWait, 19),
     (Bug::ForfeitedGoesOn, 2364),
@@ -57,7 +57,7 @@ const FOUND_BY: &[(Bug, u64)] = &[
     (Bug::RemovedAfterRefused, 62),
     (Bug::AgainOvertaken, 62),
     (Bug::CheckpointOffByOne, 2),
-    (Bug::ReplayOneTwice, 0),
+    (Bug::ReplayOneTwice, 2),
     (Bug::LostLogUnsaved, 11),
     (Bug::CheckpointKeepsDeleted, 2),
     (Bug::CheckpointLosesRow, 0),
@@ -88,8 +88,8 @@ const FOUND_BY: &[(Bug, u64)] = &[
     (Bug::ViewOvertakesAll, 1188),
     (Bug::WriteUnreserved, 32),
     (Bug::MakeUnreserved, 95),
-    (Bug::JournalForgetsSending, 11),
-    (Bug::JournalResendsAll, 11),
+    (Bug::JournalForgetsSending, 16),
+    (Bug::JournalResendsAll, 16),
     (Bug::LeaseForever, 298),
     (Bug::LateAnswerRevives, 847),
     (Bug::QuotaForgetsWritten, 2035),
@@ -101,7 +101,7 @@ const FOUND_BY: &[(Bug, u64)] = &[
     (Bug::XattrsForEver, 2975),
     (Bug::ContentForEver, 8),
     (Bug::RenameForgetsTarget, 14),
-    (Bug::RemovedNotFound, 419),
+    (Bug::RemovedNotFound, 1),
     (Bug::CloseDoesNotWait, 1),
     (Bug::UnlockDoesNotWait, 8),
     (Bug::OlderWriteWins, 10),
@@ -112,12 +112,31 @@ const FOUND_BY: &[(Bug, u64)] = &[
     (Bug::WrittenLosesTime, 69),
 ];
 
+/// Seeds for the delays, where the plan of [`FOUND_BY`] finds its bug only with other delays than its own.
+const DELAYS: &[(Bug, u64)] = &[
+    (Bug::ForgetInodeInvalidation, 11),
+    (Bug::ChangesUnsettled, 15),
+    (Bug::ReplacedAppliedNothing, 8),
+    (Bug::LockIgnoresDelegation, 6),
+    (Bug::LockOutlivesSession, 5),
+    (Bug::DelegateLocked, 5),
+    (Bug::ForfeitedGoesOn, 9),
+    (Bug::MadeNotDelegated, 41),
+    (Bug::GrantFromOldAnswer, 2),
+    (Bug::KernelKeepsRecalled, 22),
+    (Bug::ViewOvertakesAll, 9),
+    (Bug::QuotaForgetsWritten, 7),
+    (Bug::LateAnswerRevives, 21),
+    (Bug::XattrsForEver, 18),
+];
+
 #[test]
 fn every_planted_bug_is_found() {
     let missed = Mutex::new(Vec::new());
     side_by_side(FOUND_BY.len() as u64, |number| {
         let (bug, seed) = FOUND_BY[number as usize];
-        let found_by = Plan::to_find(bug, seed);
+        let delays = DELAYS.iter().find(|(of, _)| *of == bug).map_or(seed, |(_, delays)| *delays);
+        let found_by = Plan { seed: delays, ..Plan::to_find(bug, seed) };
         let others = (0..BOUND).flat_map(|seed| [Plan { seed, ..found_by.clone() }, Plan::to_find(bug, seed)]);
         let mut plans = std::iter::once(found_by.clone()).chain(others);
         // A plan that fails without the bug says nothing of it.
@@ -125,7 +144,10 @@ fn every_planted_bug_is_found() {
         match plans.position(|plan| fails(&plan, Some(bug)) && !fails(&plan, None)) {
             None => missed.lock().expect("nobody panics here").push(bug),
             Some(0) => {}
-            Some(tries) => println!("{bug:?} took {tries} more runs; record a new seed with `cargo sim --plant`"),
+            Some(tries) => {
+                let table = if tries % 2 == 1 { "DELAYS" } else { "FOUND_BY" };
+                println!("{bug:?} took {tries} more runs; record the seed {} in {table}", (tries - 1) / 2);
+            }
         }
     });
     let missed = missed.into_inner().expect("nobody panics here");

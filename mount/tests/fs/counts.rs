@@ -5,6 +5,7 @@ mod large;
 mod merge;
 mod neighbours;
 mod random;
+mod shared;
 
 use crate::place::{ME, OWNERS, Place, patience};
 use mount::client::Patience;

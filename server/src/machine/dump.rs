@@ -9,6 +9,7 @@ use super::displaced::Displaced;
 use super::history::Cleanup;
 use super::revocation::Revocation;
 use super::rights::Access;
+use super::unshown::Unshown;
 use proto::{NamespaceId, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -33,6 +34,8 @@ pub(super) struct LiveV2 {
     pub courtesy: Courtesy,
     #[serde(skip_serializing_if = "Displaced::is_empty")]
     pub displaced: Displaced,
+    #[serde(skip_serializing_if = "Unshown::is_empty")]
+    pub unshown: Unshown,
 }
 
 impl Live {

@@ -324,6 +324,7 @@ impl Machine {
             turn.made = made.collect();
         }
         self.track_relocations(turn, asked, &results);
+        self.live.v2.unshown.track(turn, asked, &results[0]);
         self.note_refused(id, asked, turn.at, &results[0]);
         if !repeat {
             self.note_opened(turn, id);

@@ -25,6 +25,7 @@ mod rename;
 mod rights;
 mod servers;
 mod session;
+mod unshown;
 mod upload;
 mod users;
 mod view;

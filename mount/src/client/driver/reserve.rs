@@ -52,16 +52,10 @@ impl Inner {
     }
 
     /// Submits a request for which room has been taken.
-    pub(in crate::client) fn submit_reserved(
-        &self,
-        terms: Terms,
-        op: Op,
-        payload: Bytes,
-        (of, amount): (Resource, u64),
-    ) -> Submitted {
+    pub(in crate::client) fn spending<T>(&self, (of, amount): (Resource, u64), submit: impl FnOnce() -> T) -> T {
         let mut ledger = self.ledger(of);
         ledger.spend(amount);
-        self.submit(op, payload, terms)
+        submit()
     }
 
     /// The same if it may be answered on these terms; else the room stays taken.

@@ -117,6 +117,24 @@ impl Inner {
         submitted
     }
 
+    /// Like [`Inner::submit`], followed by a view in the same record.
+    pub(in crate::client) fn submit_and_look(
+        &self,
+        op: Op,
+        payload: Bytes,
+        terms: Terms,
+        view: View,
+    ) -> [Submitted; 2] {
+        self.counters.requests.fetch_add(2, Ordering::Relaxed);
+        let (caller, mut submitted) = Submitted::new(&op);
+        self.act(|state, now_ms, actions| {
+            let terms = self.checked(state, &op, terms);
+            (submitted.may_answer, submitted.order) =
+                self.take(state, now_ms, (Some(caller), op, payload), terms, None, actions);
+            [submitted, self.look(state, now_ms, view, actions)]
+        })
+    }
+
     /// Submits a request in an envelope, bypassing the journal.
     pub(in crate::client) fn submit_extended(&self, op: Op, extension: Extension) -> Submitted {
         self.counters.requests.fetch_add(1, Ordering::Relaxed);
@@ -153,15 +171,15 @@ impl Inner {
     pub(in crate::client) fn look_ahead(&self, views: Vec<View>) -> Vec<Submitted> {
         self.counters.requests.fetch_add(views.len() as u64, Ordering::Relaxed);
         self.act(|state, now_ms, actions| {
-            let look = |view| {
-                let op = Op::View(view);
-                let (caller, mut submitted) = Submitted::new(&op);
-                let asked = (Some(caller), op, Bytes::new());
-                (_, submitted.order) = self.take(state, now_ms, asked, self.terms(), None, actions);
-                submitted
-            };
-            views.into_iter().map(look).collect()
+            views.into_iter().map(|view| self.look(state, now_ms, view, actions)).collect()
         })
+    }
+
+    fn look(&self, state: &mut State, now_ms: u64, view: View, actions: &mut Vec<Action<Caller>>) -> Submitted {
+        let op = Op::View(view);
+        let (caller, mut submitted) = Submitted::new(&op);
+        (_, submitted.order) = self.take(state, now_ms, (Some(caller), op, Bytes::new()), self.terms(), None, actions);
+        submitted
     }
 
     /// Submits a change from an earlier mount's journal. `done_in`: see [`proto::message::Request`].
@@ -189,18 +207,24 @@ impl Inner {
         waiter: Option<Caller>,
         op: Op,
         payload: Bytes,
-        mut terms: Terms,
+        terms: Terms,
         adopted: Option<Origin>,
     ) -> (bool, u64) {
         self.act(|state, now_ms, actions| {
-            // What was done in an earlier session is judged by what was known then, and may be refused.
-            let is_earlier = terms.known.is_some_and(|known| known.session != state.core.known().session);
-            if state.core.incomplete.rejects(&op) {
-                (terms.only_in, terms.local) = (Some(NO_SESSION), None);
-            }
-            terms.local.take_if(|own| is_earlier || !self.stands(state, own, &op));
+            let terms = self.checked(state, &op, terms);
             self.take(state, now_ms, (waiter, op, payload), terms, adopted, actions)
         })
+    }
+
+    /// The terms on which a request can be entered now.
+    fn checked(&self, state: &mut State, op: &Op, mut terms: Terms) -> Terms {
+        // What was done in an earlier session is judged by what was known then, and may be refused.
+        let is_earlier = terms.known.is_some_and(|known| known.session != state.core.known().session);
+        if state.core.incomplete.rejects(op) {
+            (terms.only_in, terms.local) = (Some(NO_SESSION), None);
+        }
+        terms.local.take_if(|own| is_earlier || !self.stands(state, own, op));
+        terms
     }
 
     /// Whether what is entered now takes effect before its place is given back. Under the lock behind which recalls are taken in:

@@ -2,7 +2,7 @@
 
 use super::Meta;
 use super::cache::{Found, Looked, Xattrs, covering};
-use crate::client::{CallError, Patience, Reply};
+use crate::client::{CallError, Patience, Reply, Submitted};
 use crate::error::FsError;
 use bytes::Bytes;
 use proto::message::{Attr, Outcome, Refusal, View};
@@ -34,6 +34,22 @@ impl Meta {
             Some(attr) => Ok(attr),
             None => self.attr(ino, patience).await,
         }
+    }
+
+    /// The directory of an empty file, if another mount has changed it since its attributes were fetched. A program
+    /// that fills a new file is likely to create the next one there, and the kernel then asks for those attributes.
+    pub fn outdated_parent(&self, file: Ino) -> Option<Ino> {
+        let dir = self.cache.attr_once(file).filter(|attr| attr.size == 0)?.parent?;
+        self.cache.attr_once(dir).filter(|_| self.cached_attr(dir).is_none()).map(|_| dir)
+    }
+
+    /// Caches the reply to a `Getattr` that nobody waits for.
+    pub fn prefetch_attr(self: &Arc<Self>, getattr: Submitted) {
+        self.context.take_ahead(self, getattr, |meta, reply| {
+            if let Some(reply @ Reply { outcome: Outcome::Entry(attr), .. }) = &reply {
+                meta.cache.learn(meta.context.promises(), reply, |l| l.attr(attr));
+            }
+        });
     }
 
     pub async fn ask_for_name(&self, dir: Ino, name: &Name, patience: &Patience) -> Result<Attr, FsError> {

@@ -20,7 +20,7 @@ use crate::fs::meta::Life;
 use bytes::Bytes;
 use proto::chunk::{CHUNK_BYTES, ChunkName};
 use proto::log::Topic;
-use proto::message::{Op, Outcome, Piece, Resource, Source, Upload, WriteAt};
+use proto::message::{Op, Outcome, Piece, Resource, Source, Upload, View, WriteAt};
 use proto::{SessionId, inline};
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -255,11 +255,20 @@ impl Writer {
             // Of when it was written, or the file's times would move once more now that it is sent.
             // What has no room reserved may be refused, and what is written under a lock counts in one session only.
             let local = if reserved && only_in.is_none() { self.meta.writes_locally(file.ino) } else { None };
-            let terms = Terms { time: state.mtime, only_in, local, known: Some(known) };
+            let is_first_remote = local.is_none() && state.answers.is_empty();
+            let parent = is_first_remote.then(|| self.meta.outdated_parent(file.ino)).flatten();
+            let (client, terms) =
+                (self.context.client(), Terms { time: state.mtime, only_in, local, known: Some(known) });
             // Under the file's lock: requests enter the stream in the order of the packs.
-            let submitted = match reserved {
-                true => self.context.client().submit_reserved(terms, write, payload, (Resource::Bytes, batch.bytes)),
-                false => self.context.client().submit_on(terms, write, payload),
+            let submitted = match (reserved, parent) {
+                (true, Some(ino)) => {
+                    let [write, getattr] =
+                        client.write_and_look(terms, write, payload, batch.bytes, View::Getattr { ino });
+                    self.meta.prefetch_attr(getattr);
+                    write
+                }
+                (true, None) => client.submit_reserved(terms, write, payload, (Resource::Bytes, batch.bytes)),
+                (false, _) => client.submit_on(terms, write, payload),
             };
             if !submitted.may_answer() {
                 file.progress.send_modify(|p| p.undelegated = last);
