@@ -73,7 +73,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
     let mut guardian = Guardian::fork()?;
     crate::logs::start(None);
 
-    let broker = EmbeddedBroker::start(PREFIX)?;
+    let broker = EmbeddedBroker::start_long_polling(PREFIX)?;
     let brokers = broker.bootstrap_servers().to_owned();
     let server = Server::start(ServerConfig::embedded(data.server()), connect(&brokers)?)?;
     server.ready()?;

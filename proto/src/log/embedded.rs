@@ -6,10 +6,17 @@
 //! `LogAppendTime`, does not notice a repeated send, and does not wake a waiting
 //! fetch (the log on Kafka recognises it and asks every millisecond instead).
 
+mod long_poll;
+
 use crate::log::{LogError, Topic};
+use long_poll::{FETCH_VERSION, LongPoll};
+use rdkafka::ClientConfig;
+use rdkafka::bindings::{rd_kafka_handle_mock_cluster, rd_kafka_mock_broker_set_host_port};
 use rdkafka::error::KafkaError;
 use rdkafka::mocking::MockCluster;
-use rdkafka::producer::DefaultProducerContext;
+use rdkafka::producer::{BaseProducer, DefaultProducerContext, Producer};
+use rdkafka::types::RDKafkaApiKey;
+use std::error::Error;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -33,15 +40,37 @@ enum Order {
 /// An order and where its outcome goes.
 type Asked = (Order, Sender<Result<(), KafkaError>>);
 
+type Cluster<'a> = MockCluster<'a, DefaultProducerContext>;
+
+/// Serves a cluster at an address until the orders end.
+type Serve<'a> = &'a dyn Fn(&Cluster<'_>, String) -> Result<(), KafkaError>;
+
+/// Creates a cluster and lends it to [`Serve`].
+type Host = fn(Serve<'_>) -> Result<(), Box<dyn Error>>;
+
 impl EmbeddedBroker {
     /// Starts a broker on a free port of 127.0.0.1, with the topics of the cluster `prefix`.
     pub fn start(prefix: &str) -> Result<Self, LogError> {
+        EmbeddedBroker::start_on(prefix, host_directly)
+    }
+
+    /// Like [`Self::start`], but idle consumers use almost no CPU. During [`Self::down`] it closes new connections
+    /// instead of refusing them.
+    pub fn start_long_polling(prefix: &str) -> Result<Self, LogError> {
+        EmbeddedBroker::start_on(prefix, host_behind_proxy)
+    }
+
+    fn start_on(prefix: &str, host: Host) -> Result<Self, LogError> {
         let (orders, received) = channel();
         let (started, start) = channel();
         let topics = Topic::ALL.map(|topic| (format!("{prefix}.{}", topic.suffix()), topic.partitions() as i32));
         let thread = std::thread::Builder::new()
             .name("kfs-broker".to_owned())
-            .spawn(move || serve(&topics, &started, &received))
+            .spawn(move || {
+                if let Err(error) = host(&|cluster, address| serve(cluster, address, &topics, &started, &received)) {
+                    let _ = started.send(Err(error.to_string()));
+                }
+            })
             .map_err(|error| refused(&error))?;
         let bootstrap_servers = match start.recv() {
             Ok(started) => started.map_err(|error| refused(&error))?,
@@ -93,17 +122,36 @@ fn refused(reason: &dyn std::fmt::Display) -> LogError {
     LogError::Refused { tried: "run an embedded broker".to_owned(), reason: reason.to_string() }
 }
 
+fn host_directly(serve: Serve<'_>) -> Result<(), Box<dyn Error>> {
+    let cluster = MockCluster::new(1)?;
+    Ok(serve(&cluster, cluster.bootstrap_servers())?)
+}
+
+fn host_behind_proxy(serve: Serve<'_>) -> Result<(), Box<dyn Error>> {
+    // Only a cluster that a client owns has an accessible native handle.
+    let owner: BaseProducer = ClientConfig::new().set("test.mock.num.brokers", "1").create()?;
+    let cluster = owner.client().mock_cluster().ok_or("librdkafka has not created a mock cluster")?;
+    cluster.apiversion(RDKafkaApiKey::Fetch, Some(0), Some(FETCH_VERSION))?;
+    let proxy = LongPoll::start(cluster.bootstrap_servers())?;
+    // SAFETY: `owner` keeps the client and its cluster alive, and librdkafka copies the host name.
+    unsafe {
+        let native = rd_kafka_handle_mock_cluster(owner.client().native_ptr());
+        rd_kafka_mock_broker_set_host_port(native, 1, c"127.0.0.1".as_ptr(), proxy.address().port().into());
+    }
+    Ok(serve(&cluster, proxy.address().to_string())?)
+}
+
 /// Runs the broker until the orders end.
-fn serve(topics: &[(String, i32)], started: &Sender<Result<String, KafkaError>>, orders: &Receiver<Asked>) {
-    let cluster = match open(topics) {
-        Ok(cluster) => cluster,
-        Err(error) => {
-            let _ = started.send(Err(error));
-            return;
-        }
-    };
-    if started.send(Ok(cluster.bootstrap_servers())).is_err() {
-        return;
+fn serve(
+    cluster: &Cluster<'_>,
+    address: String,
+    topics: &[(String, i32)],
+    started: &Sender<Result<String, String>>,
+    orders: &Receiver<Asked>,
+) -> Result<(), KafkaError> {
+    create_topics(cluster, topics)?;
+    if started.send(Ok(address)).is_err() {
+        return Ok(());
     }
     for (order, answer) in orders {
         let outcome = match order {
@@ -113,15 +161,15 @@ fn serve(topics: &[(String, i32)], started: &Sender<Result<String, KafkaError>>,
         };
         let _ = answer.send(outcome);
     }
+    Ok(())
 }
 
-fn open(topics: &[(String, i32)]) -> Result<MockCluster<'static, DefaultProducerContext>, KafkaError> {
-    let cluster = MockCluster::new(1)?;
+fn create_topics(cluster: &Cluster<'_>, topics: &[(String, i32)]) -> Result<(), KafkaError> {
     for (name, partitions) in topics {
         // An order that comes while the mock cluster's thread is still ending the last one
         // is sometimes noticed a second late.
         std::thread::sleep(Duration::from_millis(1));
         cluster.create_topic(name, *partitions, 1)?;
     }
-    Ok(cluster)
+    Ok(())
 }
