@@ -43,6 +43,8 @@ struct Args {
 enum Beside {
     /// Beside sshfs, on loopback: what people do with small files, trees, git and large files.
     Peers(peers::PeersArgs),
+    /// Beside sshfs: a shared directory, random reads, large files and an idle `kfs dev`; about five minutes.
+    Overhead(peers::overhead::OverheadArgs),
     /// Kill brokers, servers and mounts at random under load; fail if an fsync is lost.
     Chaos(chaos::ChaosArgs),
     /// A large tree beside an empty one.
@@ -113,6 +115,7 @@ fn main() -> ExitCode {
 fn run(args: &Args) -> Result<()> {
     match &args.beside {
         Some(Beside::Peers(peers)) => peers::measure(peers),
+        Some(Beside::Overhead(overhead)) => peers::overhead::measure(overhead),
         Some(Beside::Chaos(chaos)) => chaos::measure(chaos),
         Some(Beside::Growth(growth)) => growth::measure(growth),
         Some(Beside::Sessions(sessions)) => sessions::measure(sessions),
@@ -132,6 +135,7 @@ fn measure_all(all: &AllArgs) -> Result<()> {
     let tables = [
         words("--through 10240"),
         [words("peers"), all.peers.clone()].concat(),
+        words("overhead"),
         words("peers --beside memory --bulk 64"),
         words("sessions"),
         words(&format!("growth --tree {}", all.grown)),

@@ -9,6 +9,7 @@
 //!   page cache has a record, as Kafka does by default.
 
 mod memory;
+pub mod overhead;
 mod scripted;
 mod sshfs;
 mod work;
@@ -18,6 +19,7 @@ use super::{executable, median};
 use anyhow::{Context, Result};
 use harness::broker::Broker;
 use harness::distance::Distance;
+use harness::programs::Programs;
 use harness::run::Scratch;
 use harness::{Cluster, Mount, tree};
 use memory::Memory;
@@ -32,6 +34,8 @@ use work::{Material, Row, WORK, Works};
 enum Peer {
     Sshfs,
     Memory,
+    /// Only those of `--also` and `--baseline`.
+    None,
 }
 
 #[derive(clap::Args)]
@@ -44,6 +48,9 @@ pub struct PeersArgs {
     /// With KFS_TEST_OBJECTS=s3, its AWS_* variables lead to the MinIO that kfs uses, which has a bucket `peer`.
     #[arg(long = "also", value_name = "PROGRAM", conflicts_with_all = ["beside", "distance_ms"])]
     others: Vec<PathBuf>,
+    /// Also beside the kfs programs in this directory, such as an earlier release. They use the same broker.
+    #[arg(long, value_name = "DIR", conflicts_with = "distance_ms")]
+    baseline: Option<PathBuf>,
     /// Rounds, each kfs and the others; medians are printed.
     #[arg(long, default_value_t = 3, value_parser = super::at_least(1))]
     rounds: usize,
@@ -88,14 +95,29 @@ struct Kfs {
 }
 
 impl Kfs {
-    fn start(distance: Option<Distance>) -> Result<Kfs> {
-        let cluster = Cluster::start_with(&executable()?, |prefix| match distance {
-            Some(distance) => Broker::far_kafka(distance),
-            None => Broker::own_kafka(prefix),
-        })?;
+    /// Runs the programs in `programs` on a local disk, or by default those under test.
+    fn start(programs: Option<&Path>, broker: impl FnOnce(&str) -> Result<Broker>) -> Result<Kfs> {
+        let cluster = match programs {
+            None => Cluster::start_with(&executable()?, broker)?,
+            Some(dir) => {
+                let mut cluster = Cluster::bare(&executable()?, broker)?;
+                cluster.use_programs(Programs::at(std::path::absolute(dir)?));
+                cluster.init_and_start()?;
+                cluster
+            }
+        };
         cluster.user_add("bench")?;
         let mount = cluster.mount("bench")?;
         Ok(Kfs { dir: mount.path().to_owned(), mount: Some(mount), cluster })
+    }
+
+    fn remount_with(&mut self, options: &str) -> Result<()> {
+        // Ended before the next begins: its own end unmounts what is there.
+        if let Some(mount) = self.mount.take() {
+            mount.unmount()?;
+        }
+        self.mount = Some(self.cluster.mount_at("bench", options, &self.dir)?);
+        Ok(())
     }
 }
 
@@ -105,12 +127,7 @@ impl Remote for Kfs {
     }
 
     fn remount(&mut self) -> Result<()> {
-        // Ended before the next begins: its own end unmounts what is there.
-        if let Some(mount) = self.mount.take() {
-            mount.unmount()?;
-        }
-        self.mount = Some(self.cluster.mount_at("bench", "", &self.dir)?);
-        Ok(())
+        self.remount_with("")
     }
 }
 
@@ -118,11 +135,19 @@ pub fn measure(args: &PeersArgs) -> Result<()> {
     let scratch = Scratch::new("material");
     eprintln!("making what is worked with");
     let material = Material::make(&scratch, args)?;
-    let mut kfs = Kfs::start(args.distance())?;
+    let mut kfs = Kfs::start(None, |prefix| match args.distance() {
+        Some(distance) => Broker::far_kafka(distance),
+        None => Broker::own_kafka(prefix),
+    })?;
     let mut peers: Vec<(String, Box<dyn Remote>)> = match args.beside {
         Peer::Sshfs => vec![("sshfs".to_owned(), Box::new(Sshfs::start(args.distance())?))],
         Peer::Memory => vec![("memory".to_owned(), Box::new(Memory::start()?))],
+        Peer::None => Vec::new(),
     };
+    if let Some(programs) = &args.baseline {
+        let baseline = Kfs::start(Some(programs), |_| Ok(Broker::at(kfs.cluster.broker.bootstrap())))?;
+        peers.push(("baseline".to_owned(), Box::new(baseline)));
+    }
     for program in &args.others {
         let peer = Scripted::start(program)?;
         peers.push((peer.name(), Box::new(peer)));
@@ -147,12 +172,20 @@ pub fn measure(args: &PeersArgs) -> Result<()> {
         (Peer::Sshfs, None) => row.goal,
         (Peer::Sshfs, Some(_)) => row.far_goal,
         (Peer::Memory, _) => row.ceiling_goal,
+        (Peer::None, _) => "",
     };
-    print!("{:<42} {:>12}", "medians", "kfs");
-    peers.iter().for_each(|(name, _)| print!(" {name:>18} {:>8}", "ratio"));
+    print_table(&WORK, &Vec::from_iter(peers.iter().map(|(name, _)| name.clone())), &rounds, goal_of);
+    println!("Kafka alone acknowledges 4 KiB from near by in {:.2} ms", median(acknowledged));
+    Ok(())
+}
+
+/// Each round has the figures of kfs and of every peer.
+fn print_table(rows: &[Row], peers: &[String], rounds: &[(Works, Vec<Works>)], goal_of: impl Fn(&Row) -> &'static str) {
+    print!("{:<44} {:>12}", "medians", "kfs");
+    peers.iter().for_each(|name| print!(" {name:>18} {:>8}", "ratio"));
     println!("   goal");
-    for (index, row) in WORK.iter().enumerate() {
-        print!("{:<42} {:>12.2}", row.what, median(rounds.iter().map(|(kfs, _)| kfs[index])));
+    for (index, row) in rows.iter().enumerate() {
+        print!("{:<44} {:>12.2}", row.what, median(rounds.iter().map(|(kfs, _)| kfs[index])));
         for peer in 0..peers.len() {
             let theirs = median(rounds.iter().map(|(_, peers)| peers[peer][index]));
             let ratio = median(rounds.iter().map(|(kfs, peers)| row.better_by(kfs[index], peers[peer][index])));
@@ -160,8 +193,6 @@ pub fn measure(args: &PeersArgs) -> Result<()> {
         }
         println!("   {}", goal_of(row));
     }
-    println!("Kafka alone acknowledges 4 KiB from near by in {:.2} ms", median(acknowledged));
-    Ok(())
 }
 
 fn round(remote: &mut dyn Remote, material: &Material, number: usize) -> Result<Works> {

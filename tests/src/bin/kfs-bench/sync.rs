@@ -17,8 +17,6 @@ use std::time::{Duration, Instant};
 const FILE_BYTES: usize = 1024;
 const FILES_PER_DIR: usize = 100;
 const BOUND: Duration = Duration::from_secs(300);
-/// USER_HZ.
-const TICKS_PER_SECOND: f64 = 100.0;
 
 #[derive(clap::Args)]
 pub struct SyncArgs {
@@ -153,13 +151,5 @@ fn await_idle(processes: &[Process]) -> Result<()> {
 }
 
 fn cpu_seconds(processes: &[Process]) -> Result<f64> {
-    let mut ticks = 0.0;
-    for process in processes {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", process.pid()))?;
-        // utime and stime.
-        for field in stat.rsplit(") ").next().unwrap_or_default().split(' ').skip(11).take(2) {
-            ticks += field.parse::<f64>()?;
-        }
-    }
-    Ok(ticks / TICKS_PER_SECOND)
+    processes.iter().map(|process| through::cpu_seconds(process.pid())).sum()
 }

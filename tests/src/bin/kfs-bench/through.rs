@@ -49,6 +49,15 @@ pub fn resident_mib(pid: u32) -> Result<f64> {
     Ok(kib / 1024.0)
 }
 
+/// The user and system time of a process.
+pub fn cpu_seconds(pid: u32) -> Result<f64> {
+    /// USER_HZ.
+    const TICKS_PER_SECOND: f64 = 100.0;
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let fields = stat.rsplit(") ").next().unwrap_or_default().split(' ');
+    fields.skip(11).take(2).map(|ticks| Ok(ticks.parse::<f64>()? / TICKS_PER_SECOND)).sum()
+}
+
 /// Writes, reads and removes files of 256 MiB until `mib` have passed, and prints
 /// the server's largest memory in each tenth of it.
 pub fn watch(cluster: &mut Cluster, mib: usize) -> Result<()> {

@@ -30,7 +30,7 @@ impl Sshfs {
             for program in sshfs sshd ssh-keygen; do
                 command -v "$program" > /dev/null || { echo "please install $program (sshfs, openssh-server)" >&2; exit 1; }
             done
-            mkdir -p /run/sshd "$1/remote" "$1/mnt"
+            mkdir -p /run/sshd "$1/remote" "$1/mnt" "$1/second"
             ssh-keygen -q -t ed25519 -N '' -f "$1/host"
             ssh-keygen -q -t ed25519 -N '' -f "$1/id"
             cp "$1/id.pub" "$1/authorized_keys"
@@ -55,11 +55,19 @@ impl Sshfs {
         let far = distance.map(|distance| Far::from(port, distance)).transpose()?;
         let port = far.as_ref().map_or(port, Far::port);
         let sshfs = Sshfs { mount: dir.join("mnt"), port, _far: far, _sshd: sshd, dir };
-        sshfs.mount()?;
+        sshfs.mount_at(&sshfs.mount)?;
         Ok(sshfs)
     }
 
-    fn mount(&self) -> Result<()> {
+    /// Runs `work` on another mount of the same directory.
+    pub fn with_second_mount<T>(&self, work: impl FnOnce(&Path) -> Result<T>) -> Result<T> {
+        let second = self.dir.join("second");
+        self.mount_at(&second)?;
+        let result = work(&second);
+        unmount(&second).and(result)
+    }
+
+    fn mount_at(&self, mountpoint: &Path) -> Result<()> {
         let user = std::env::var("USER").unwrap_or_else(|_| "root".to_owned());
         let options = format!(
             "StrictHostKeyChecking=no,UserKnownHostsFile=/dev/null,LogLevel=ERROR,IdentityFile={}",
@@ -67,7 +75,7 @@ impl Sshfs {
         );
         let mut command = Command::new("sshfs");
         command.args(["-p", &self.port.to_string(), "-o", &options]);
-        command.arg(format!("{user}@127.0.0.1:{}", self.dir.join("remote").display())).arg(&self.mount);
+        command.arg(format!("{user}@127.0.0.1:{}", self.dir.join("remote").display())).arg(mountpoint);
         command::run(&mut command, READY_BOUND)?.done().context("sshfs does not mount")?;
         Ok(())
     }
@@ -79,9 +87,13 @@ impl Remote for Sshfs {
     }
 
     fn remount(&mut self) -> Result<()> {
-        command::run(Command::new("umount").arg(&self.mount), READY_BOUND)?.done()?;
-        self.mount()
+        unmount(&self.mount)?;
+        self.mount_at(&self.mount)
     }
+}
+
+fn unmount(mountpoint: &Path) -> Result<()> {
+    command::run(Command::new("umount").arg(mountpoint), READY_BOUND)?.done().map(drop)
 }
 
 impl Drop for Sshfs {

@@ -36,11 +36,11 @@ pub struct Row {
 }
 
 impl Row {
-    const fn rate(what: &'static str, goal: &'static str) -> Row {
+    pub const fn rate(what: &'static str, goal: &'static str) -> Row {
         Row { what, goal, far_goal: "", ceiling_goal: "", more_is_better: true }
     }
 
-    const fn time(what: &'static str, goal: &'static str) -> Row {
+    pub const fn time(what: &'static str, goal: &'static str) -> Row {
         Row { what, goal, far_goal: "", ceiling_goal: "", more_is_better: false }
     }
 
@@ -142,7 +142,7 @@ pub fn all(remote: &mut dyn Remote, name: &str, material: &Material) -> Result<W
     let dir = remote.dir().join(name);
     let (small, tree, copy, clone) = (dir.join("small"), dir.join("tree"), dir.join("copy"), dir.join("clone"));
     let (files, size) = (material.files, &material.tree);
-    let file = |number: usize| small.join(format!("file{number}"));
+    let file = |number: usize| numbered(&small, number);
     let mut works = Works::new();
 
     fs::create_dir(&small)?;
@@ -177,12 +177,7 @@ pub fn all(remote: &mut dyn Remote, name: &str, material: &Material) -> Result<W
     cold(remote)?;
     let listed = || fs::read_dir(&small)?.try_for_each(|entry| Ok(fs::symlink_metadata(entry?.path()).map(|_| ())?));
     works.push(files as f64 / timed(listed)?);
-    cold(remote)?;
-    fs::symlink_metadata(&small)?;
-    // Not one behind the other, as a listing has them.
-    let stat = |number: usize| timed(|| Ok(fs::symlink_metadata(file(number * 7919 % files)).map(|_| ())?));
-    let times: Result<Vec<f64>> = (0..SINGLE.min(files)).map(stat).collect();
-    works.extend(median_and_tail(times?).map(|secs| secs * 1e6));
+    works.extend(cold_stats(remote, &small, files)?);
     works.push(files as f64 / timed(|| (0..files).try_for_each(|number| Ok(fs::remove_file(file(number))?)))?);
 
     let git = |args: &[&Path]| {
@@ -214,17 +209,36 @@ pub fn all(remote: &mut dyn Remote, name: &str, material: &Material) -> Result<W
     works.extend([megabytes / read()?, megabytes / read()?]);
     cold(remote)?;
     let (bulk, mut page) = (File::open(bulk)?, [0; SMALL_BYTES]);
-    works.push(at_random(material.bulk_mib, |offset| bulk.read_exact_at(&mut page, offset), || Ok(()))?);
+    works.push(at_random(material.bulk_mib, AT_RANDOM_FOR, |offset| bulk.read_exact_at(&mut page, offset), || Ok(()))?);
     let (written, mib) = (dir.join("written"), material.bulk_mib.div_ceil(4));
     through::write_file(&written, mib, 2)?;
     let written = File::options().write(true).open(written)?;
-    works.push(at_random(mib, |offset| written.write_all_at(&material.content, offset), || written.sync_all())?);
+    works.push(at_random(
+        mib,
+        AT_RANDOM_FOR,
+        |offset| written.write_all_at(&material.content, offset),
+        || written.sync_all(),
+    )?);
     ensure!(works.len() == WORK.len(), "a figure for each row");
     Ok(works)
 }
 
+pub fn numbered(dir: &Path, number: usize) -> PathBuf {
+    dir.join(format!("file{number}"))
+}
+
+/// The median and the 99th percentile of `stat` on [`numbered`] files after a new mount, in microseconds.
+pub fn cold_stats(remote: &mut dyn Remote, dir: &Path, files: usize) -> Result<[f64; 2]> {
+    cold(remote)?;
+    fs::symlink_metadata(dir)?;
+    // Not one behind the other, as a listing has them.
+    let stat = |number: usize| timed(|| Ok(fs::symlink_metadata(numbered(dir, number * 7919 % files)).map(|_| ())?));
+    let times: Result<Vec<f64>> = (0..SINGLE.min(files)).map(stat).collect();
+    Ok(median_and_tail(times?).map(|secs| secs * 1e6))
+}
+
 /// How long it takes, in seconds.
-fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
+pub fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
     let begun = Instant::now();
     work()?;
     Ok(begun.elapsed().as_secs_f64())
@@ -236,15 +250,16 @@ fn median_and_tail(times: Vec<f64>) -> [f64; 2] {
 }
 
 /// Works at the offsets of the pages of so many MiB in a random order, then ends. Gives pages a second.
-fn at_random(
+pub fn at_random(
     mib: usize,
+    limit: Duration,
     mut work: impl FnMut(u64) -> io::Result<()>,
     end: impl FnOnce() -> io::Result<()>,
 ) -> Result<f64> {
     let (mut offsets, mut random) = (Vec::from_iter((0..(mib as u64) << 20).step_by(SMALL_BYTES)), Random::new(5));
     offsets.sort_by_cached_key(|_| random.number());
     let (begun, mut done) = (Instant::now(), 0);
-    for offset in offsets.into_iter().take_while(|_| begun.elapsed() < AT_RANDOM_FOR) {
+    for offset in offsets.into_iter().take_while(|_| begun.elapsed() < limit) {
         work(offset)?;
         done += 1;
     }
@@ -270,7 +285,7 @@ fn program(name: &str, args: &[&Path]) -> Result<()> {
 }
 
 /// Nothing is known any more, neither to the mount nor to the kernel.
-fn cold(remote: &mut dyn Remote) -> Result<()> {
+pub fn cold(remote: &mut dyn Remote) -> Result<()> {
     remote.remount()?;
     rustix::fs::sync();
     // Only root may.
