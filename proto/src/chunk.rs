@@ -194,15 +194,11 @@ pub fn seal_content(plain: &[u8]) -> Result<(Vec<u8>, ContentKey), ContentError>
         return Err(ContentError::TooLarge { bytes: plain.len() });
     }
     let key = ContentKey(random());
-    let mut text = compressed(plain).unwrap_or_else(|| {
-        let mut text = Vec::with_capacity(plain.len() + SEALED_OVERHEAD_BYTES);
-        text.push(FORMAT_RAW);
-        text.extend_from_slice(plain);
-        text
-    });
-    let tag = encrypt(&key, &mut text).expect("the cipher takes any text of a chunk's size");
-    text.extend_from_slice(&tag);
-    Ok((text, key))
+    let sealed = match compressed(plain) {
+        Some(text) => encrypt(&key, &[&text]),
+        None => encrypt(&key, &[&[FORMAT_RAW], plain]),
+    };
+    Ok((sealed.expect("the cipher takes any text of a chunk's size"), key))
 }
 
 /// Opens content; the result has at most [`CHUNK_BYTES`].
@@ -211,8 +207,7 @@ pub fn open_content(key: &ContentKey, sealed: &[u8]) -> Result<Bytes, ContentErr
         return Err(ContentError::TooLarge { bytes: sealed.len() });
     }
     let (text, tag) = sealed.split_last_chunk::<TAG_BYTES>().ok_or(ContentError::Forged)?;
-    let mut text = text.to_vec();
-    decrypt(key, &mut text, tag).map_err(|_| ContentError::Forged)?;
+    let text = decrypt(key, text, tag).map_err(|_| ContentError::Forged)?;
     match text.first() {
         Some(&FORMAT_RAW) => Ok(Bytes::from(text).slice(1..)),
         Some(&FORMAT_ZSTD) => decompressed(&text).map(Bytes::from),
@@ -227,26 +222,28 @@ pub fn open_content(key: &ContentKey, sealed: &[u8]) -> Result<Bytes, ContentErr
 static AES_GCM: LazyLock<Cipher> =
     LazyLock::new(|| Cipher::fetch(None, "AES-256-GCM", None).expect("the OpenSSL that is built in has it"));
 
-fn encrypt(key: &ContentKey, text: &mut [u8]) -> Result<[u8; TAG_BYTES], ErrorStack> {
+/// Encrypts the concatenation of `parts`, without copying them first, and appends the tag.
+fn encrypt(key: &ContentKey, parts: &[&[u8]]) -> Result<Vec<u8>, ErrorStack> {
     let mut cipher = CipherCtx::new()?;
     cipher.encrypt_init(Some(&AES_GCM), Some(&key.0), Some(&CONTENT_NONCE))?;
-    let bytes = text.len();
-    cipher.cipher_update_inplace(text, bytes)?;
+    let mut sealed = vec![0; parts.iter().map(|part| part.len()).sum::<usize>() + TAG_BYTES];
+    let mut end = 0;
+    for part in parts {
+        end += cipher.cipher_update(part, Some(&mut sealed[end..]))?;
+    }
     cipher.cipher_final(&mut [])?;
-    let mut tag = [0; TAG_BYTES];
-    cipher.tag(&mut tag)?;
-    Ok(tag)
+    cipher.tag(&mut sealed[end..])?;
+    Ok(sealed)
 }
 
-/// Leaves `text` in no useful state if it does not authenticate.
-fn decrypt(key: &ContentKey, text: &mut [u8], tag: &[u8; TAG_BYTES]) -> Result<(), ErrorStack> {
+fn decrypt(key: &ContentKey, text: &[u8], tag: &[u8; TAG_BYTES]) -> Result<Vec<u8>, ErrorStack> {
     let mut cipher = CipherCtx::new()?;
     cipher.decrypt_init(Some(&AES_GCM), Some(&key.0), Some(&CONTENT_NONCE))?;
-    let bytes = text.len();
-    cipher.cipher_update_inplace(text, bytes)?;
+    let mut plain = vec![0; text.len()];
+    cipher.cipher_update(text, Some(&mut plain))?;
     cipher.set_tag(tag)?;
     cipher.cipher_final(&mut [])?;
-    Ok(())
+    Ok(plain)
 }
 
 thread_local! {
@@ -257,7 +254,7 @@ thread_local! {
         RefCell::new(zstd::bulk::Decompressor::new().expect("only a lack of memory prevents it"));
 }
 
-/// The compressed plaintext with its prefix and room for the tag, or `None` if
+/// The compressed plaintext with its prefix, or `None` if
 /// that would save less than a sixteenth.
 fn compressed(plain: &[u8]) -> Option<Vec<u8>> {
     // Where compressed data must fit to be worth it; compression stops when it does not.
@@ -268,8 +265,8 @@ fn compressed(plain: &[u8]) -> Option<Vec<u8>> {
             zstd.compress_to_buffer(&plain[..SAMPLE_BYTES], &mut scratch[..worth(SAMPLE_BYTES)]).ok()?;
         }
         let room = worth(plain.len());
-        let mut text = vec![0; ZSTD_PREFIX_BYTES + room + TAG_BYTES];
-        let out = &mut text[ZSTD_PREFIX_BYTES..ZSTD_PREFIX_BYTES + room];
+        let mut text = vec![0; ZSTD_PREFIX_BYTES + room];
+        let out = &mut text[ZSTD_PREFIX_BYTES..];
         let bytes = match plain.len() > INLINE_BYTES {
             true => frames::compress(zstd, plain, out)?,
             false => zstd.compress_to_buffer(plain, out).ok()?,

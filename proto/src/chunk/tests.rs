@@ -19,10 +19,8 @@ pub(super) fn words(bytes: usize) -> Vec<u8> {
 /// Seals a plaintext as it stands, format byte included.
 fn seal_text(text: &[u8]) -> (ContentKey, Vec<u8>) {
     let key = ContentKey([9; 32]);
-    let mut text = text.to_vec();
-    let tag = encrypt(&key, &mut text).expect("small");
-    text.extend_from_slice(&tag);
-    (key, text)
+    let sealed = encrypt(&key, &[text]).expect("small");
+    (key, sealed)
 }
 
 fn name() -> ChunkName {
