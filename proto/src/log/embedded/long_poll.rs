@@ -15,7 +15,8 @@ use std::time::Duration;
 pub(super) const FETCH_VERSION: i16 = 11;
 const PRODUCE: i16 = 0;
 const FETCH: i16 = 1;
-const MAX_HOLD: Duration = Duration::from_millis(500);
+/// Requests behind a held fetch wait too, and consumers give a metadata request one second.
+const MAX_HOLD: Duration = Duration::from_millis(800);
 const MAX_REQUEST_BYTES: usize = 16 << 20;
 const MAX_CONNECTIONS: usize = 512;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
