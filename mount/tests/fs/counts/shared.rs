@@ -25,12 +25,12 @@ async fn create_in_step(mounts: &[Fs; 2], dir: u64, number: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_in_a_shared_directory_costs_four_records() {
+async fn a_file_in_a_shared_directory_costs_about_four_records() {
     let place = Place::lasting().await;
     let mounts = [place.fs().await, place.fs().await];
     let dir = mounts[0].mkdir(ME, ROOT, b"shared", 0o755, &patience()).await.expect("makes").ino;
     let sent = || mounts.iter().map(|fs| fs.client().status().counters.records_sent).sum::<u64>();
-    // A lookup, the create, the other mount's confirmation and the write. A slow moment adds renewals.
+    // A lookup, the create, the other mount's confirmation and the write. Prefetched listings add a few each second.
     let mut costs = Vec::new();
     for round in 0..5 {
         let before = sent();
@@ -38,7 +38,7 @@ async fn a_file_in_a_shared_directory_costs_four_records() {
             create_in_step(&mounts, dir, number).await;
         }
         costs.push((sent() - before) as f64 / (2 * FILES) as f64);
-        if costs.last() <= Some(&4.1) {
+        if costs.last() <= Some(&4.5) {
             let seen = mounts[1].lookup(dir, format!("0-{}", round * FILES).as_bytes(), &patience()).await;
             return assert_eq!(seen.expect("is there").size, 4);
         }
