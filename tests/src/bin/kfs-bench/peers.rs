@@ -46,7 +46,7 @@ pub struct PeersArgs {
     /// Beside this one too, on loopback: a program that is called with `up`, `mnt` (it prints the mountpoint), `remount` (as one that
     /// knows nothing) and `down`. May be given several times; a goal is one for the least of a row's ratios.
     /// With KFS_TEST_OBJECTS=s3, its AWS_* variables lead to the MinIO that kfs uses, which has a bucket `peer`.
-    #[arg(long = "also", value_name = "PROGRAM", conflicts_with_all = ["beside", "distance_ms"])]
+    #[arg(long = "also", value_name = "PROGRAM", conflicts_with = "distance_ms")]
     others: Vec<PathBuf>,
     /// Also beside the kfs programs in this directory, such as an earlier release. They use the same broker.
     #[arg(long, value_name = "DIR", conflicts_with = "distance_ms")]
