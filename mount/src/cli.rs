@@ -174,7 +174,7 @@ async fn end_if_stuck(mut signals: Signals) {
     const HEARD_WITHIN: std::time::Duration = std::time::Duration::from_secs(5);
     signals.next().await;
     tokio::time::sleep(HEARD_WITHIN).await;
-    std::process::exit(1);
+    proto::exit::now(ExitCode::FAILURE);
 }
 
 /// Logs in, works, and logs out again, so that nothing of the session stays behind: else others might have to wait until it

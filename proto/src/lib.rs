@@ -6,6 +6,8 @@ pub mod clock;
 pub mod config;
 mod credential;
 pub mod durability;
+#[doc(hidden)]
+pub mod exit;
 pub mod frame;
 pub mod ids;
 pub mod inline;

@@ -18,7 +18,7 @@ pub fn problems(doctor: Invocation) -> Vec<Problem> {
     let report: serde_json::Value = serde_json::from_slice(&finished.stdout).expect(&finished.stderr);
     let findings = report["findings"].as_array().unwrap().iter().filter(|finding| finding["status"] == "problem");
     let mut problems: Vec<Problem> = findings.map(|finding| Problem::deserialize(finding).unwrap()).collect();
-    assert_eq!(finished.code(), i32::from(!problems.is_empty()), "{report}");
+    assert_eq!(finished.code(), i32::from(!problems.is_empty()), "{report}\n{}", finished.stderr);
     assert_eq!(report["ok"], problems.is_empty());
     problems.retain(|problem| problem.check != "disk");
     problems
@@ -28,6 +28,21 @@ pub fn problems(doctor: Invocation) -> Vec<Problem> {
 pub fn assert_fails(doctor: Invocation, checks: &[&str]) {
     let problems = problems(doctor);
     assert!(problems.iter().map(|problem| &problem.check).eq(checks), "{problems:#?}");
+}
+
+/// Kerberos's destructors crash a program whose Kafka threads are still logging in.
+#[test]
+fn programs_exit_without_running_library_destructors() {
+    let cluster = Cluster::start(&executable()).unwrap();
+    cluster.user_add("ann").unwrap();
+    let failing = cluster.kfs("ann", &["stat", "/absent"]);
+    for (program, code) in
+        [(cluster.kfs("ann", &["ls", "/"]), 0), (cluster.server_command(&["status"]), 0), (failing, 1)]
+    {
+        let finished = program.env("LD_DEBUG", "libs").run().unwrap();
+        assert!(finished.stderr.contains("calling init") && !finished.stderr.contains("calling fini"), "{finished:?}");
+        assert_eq!(finished.code(), code, "{finished:?}");
+    }
 }
 
 #[test]

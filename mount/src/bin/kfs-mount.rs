@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    mount::main()
+    proto::exit::now(mount::main())
 }

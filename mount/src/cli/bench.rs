@@ -106,7 +106,7 @@ fn listen() -> io::Result<Arc<AtomicBool>> {
             signals.next().await;
             heard.store(true, Ordering::Relaxed);
             signals.next().await;
-            std::process::exit(1);
+            proto::exit::now(std::process::ExitCode::FAILURE);
         })
     })?;
     Ok(interrupted)

@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    harness::programs::dispatch().unwrap_or_else(|| {
+    proto::exit::now(harness::programs::dispatch().unwrap_or_else(|| {
         eprintln!("kfs-programs: call it by the name of one of {:?}", harness::programs::NAMES);
         ExitCode::from(2)
-    })
+    }))
 }
