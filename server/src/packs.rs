@@ -314,15 +314,16 @@ impl Packs {
         }
     }
 
-    /// A range of a chunk in a pack file. The caller must verify it, and use [`Packs::read`] if there is none.
+    /// A range of a chunk. The caller must verify it, and use [`Packs::read`] if there is none.
     pub(crate) async fn read_part(&self, name: &ChunkName, part: &Range<usize>) -> Option<Bytes> {
-        if self.shared.lock().find(name).is_some() {
-            return None;
+        let cut = |content: Bytes| content.get(part.clone()).map(|data| content.slice_ref(data));
+        if let Some(content) = self.shared.lock().find(name) {
+            return cut(content);
         }
         let _reading = self.shared.awaited.begin(READS_WITHIN);
         let place = self.shared.index.find(name).ok()??;
         if let Some(content) = self.shared.hot.find(name) {
-            return content.get(part.clone()).map(|data| content.slice_ref(data));
+            return cut(content);
         }
         let start = place.range().start;
         self.shared

@@ -153,9 +153,12 @@ impl FileReader {
         is_scattered: bool,
         patience: &Patience,
     ) -> Result<Bytes, FsError> {
-        // Boxed to keep the future of every other read small.
-        if is_scattered && let Some(data) = Box::pin(self.chunks.read_part(extent, patience)).await? {
-            return Ok(data);
+        if is_scattered {
+            // Boxed to keep the future of every other read small.
+            if let Some(data) = Box::pin(self.chunks.read_part(extent, patience)).await? {
+                return Ok(data);
+            }
+            self.chunks.load_all(&[Part::Data(extent.clone())], Some(reader));
         }
         slice(&self.chunks.block(extent, Some(reader), patience).await?, extent.chunk_from, extent.len)
     }

@@ -6,7 +6,9 @@ use bytes::Bytes;
 use proto::frame::{self, Kind};
 use proto::log::Topic;
 use proto::login::{DeviceCredential, DeviceSecret};
-use proto::message::{Answer, Download, Envelope, LoginAnswer, LoginRequest, Push, Request, Response, ServerBody};
+use proto::message::{
+    Answer, Download, Envelope, LoginAnswer, LoginRequest, PartialDownload, Push, Request, Response, ServerBody,
+};
 use proto::seal::{self, Context, Direction, Head, Key};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -39,13 +41,14 @@ fn frames() {
 
 #[test]
 fn messages() {
-    let kinds: [fn(&mut Choices) -> bool; 9] = [
+    let kinds: [fn(&mut Choices) -> bool; 10] = [
         message::<Request>,
         message::<Envelope>,
         message::<Answer>,
         message::<Response>,
         message::<Push>,
         message::<Download>,
+        message::<PartialDownload>,
         message::<ServerBody>,
         message::<LoginRequest>,
         message::<LoginAnswer>,

@@ -70,7 +70,9 @@ impl BlockHashes {
     /// Whether `data` is this run of [`BlockSet::runs`].
     pub fn matches(&self, run: &Range<usize>, data: &[u8]) -> bool {
         let expected = self.hashes.get(run.start / BLOCK_BYTES..run.end.div_ceil(BLOCK_BYTES));
-        data.len() == run.len() && expected.is_some_and(|expected| expected == hash_blocks(run.start, data))
+        run.start.is_multiple_of(BLOCK_BYTES)
+            && data.len() == run.len()
+            && expected.is_some_and(|expected| expected == hash_blocks(run.start, data))
     }
 
     /// The chunk's size as a little-endian `u32`, then the hashes.

@@ -12,6 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The hashes of 8 GiB of content take 36 MiB.
 const CACHED_CHUNKS: NonZeroUsize = NonZeroUsize::new(16_384).unwrap();
+/// Each run may cost a request to the object store. Mounts ask for the first block and one range.
+const MAX_RUNS: usize = 2;
 
 pub(super) struct Excerpts {
     hashes: Mutex<LruCache<ChunkName, Arc<BlockHashes>>>,
@@ -25,7 +27,7 @@ impl Excerpts {
     /// `None` if the whole chunk must be read. That read also reports and repairs damage.
     pub async fn read(&self, packs: &Packs, name: &ChunkName, blocks: BlockSet) -> Option<Bytes> {
         let hashes = self.hashes().get(name)?.clone();
-        let runs = blocks.runs(hashes.chunk_bytes());
+        let runs = Some(blocks.runs(hashes.chunk_bytes())).filter(|runs| runs.len() <= MAX_RUNS)?;
         let mut payload = hashes.encode();
         for run in runs {
             payload.extend_from_slice(&packs.read_part(name, &run).await.filter(|data| hashes.matches(&run, data))?);

@@ -8,38 +8,43 @@ use crate::error::FsError;
 use crate::fs::context::{Extent, Part};
 use bytes::Bytes;
 use lru::LruCache;
+use proto::bytes_lru::BytesLru;
 use proto::chunk::{BlockSet, ChunkName, Encoding};
 use std::num::NonZeroUsize;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// What the kernel reads around a page fault.
+/// The kernel reads this much around a page fault.
 const MAX_READ_BYTES: usize = 128 << 10;
 /// Each part of a read takes its own round trip.
 const MAX_PARTS: usize = 2;
 /// A chunk is hot after this many reads while it is among the [`RECENT_CHUNKS`].
 const HOT_READS: u32 = 3;
+/// A larger read counts as several, so that two interleaved streams get whole chunks.
+const COUNTED_BYTES: u32 = 32 << 10;
 const RECENT_CHUNKS: NonZeroUsize = NonZeroUsize::new(16).unwrap();
-/// Enough for 8 GiB of content, in at most 6 MiB.
-const KNOWN_ENCODINGS: NonZeroUsize = NonZeroUsize::new(16_384).unwrap();
+/// Enough for 8 GiB of content.
+const ENCODINGS_BYTES: usize = 6 << 20;
+const ENCODING_BYTES: usize = 384;
 
 /// The chunks that were read in parts.
 pub struct Scattered {
     reads: Mutex<LruCache<ChunkName, u32>>,
-    encodings: Mutex<LruCache<ChunkName, Encoding>>,
+    encodings: Mutex<BytesLru<ChunkName, Encoding>>,
 }
 
 impl Scattered {
     pub fn new() -> Scattered {
-        let encodings = Mutex::new(LruCache::new(KNOWN_ENCODINGS));
+        let encodings = Mutex::new(BytesLru::new(ENCODINGS_BYTES));
         Scattered { reads: Mutex::new(LruCache::new(RECENT_CHUNKS)), encodings }
     }
 
-    /// Counts a read. Returns whether the chunk is hot.
-    fn count_read(&self, name: ChunkName) -> bool {
+    /// Counts a read. Returns whether the chunk was hot before it.
+    fn count_read(&self, name: ChunkName, bytes: u32) -> bool {
         let mut recent = lock(&self.reads);
         let reads = recent.get_or_insert_mut(name, || 0);
-        *reads = reads.saturating_add(1);
-        *reads > HOT_READS
+        let was_hot = *reads >= HOT_READS;
+        *reads = reads.saturating_add(bytes.div_ceil(COUNTED_BYTES));
+        was_hot
     }
 }
 
@@ -55,7 +60,7 @@ impl Chunks {
     /// The data of an extent. `None` if the caller should use [`Chunks::block`], which also reports errors.
     pub async fn read_part(&self, extent: &Extent, patience: &Patience) -> Result<Option<Bytes>, FsError> {
         let name = &extent.chunk;
-        if self.is_local(name).await || self.scattered.count_read(*name) {
+        if self.is_local(name).await || self.scattered.count_read(*name, extent.len) {
             return Ok(None);
         }
         let Ok(key) = self.context.keys().unwrap(&name.hash, &extent.key) else { return Ok(None) };
@@ -78,7 +83,7 @@ impl Chunks {
             let Some(encoding) = known.clone().or_else(|| excerpt.encoding(&key)) else { return Ok(None) };
             let data = excerpt.open(&key, &encoding, &range);
             if known.is_none() {
-                lock(&self.scattered.encodings).put(*name, encoding.clone());
+                lock(&self.scattered.encodings).insert(*name, encoding.clone(), ENCODING_BYTES);
             }
             if data.is_some() || known.replace(encoding).is_some() {
                 crate::metrics::CACHE.add("miss", data.is_some().into());

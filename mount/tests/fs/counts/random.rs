@@ -1,4 +1,4 @@
-//! What small reads at random places cost in a file that exceeds the cache.
+//! The cost of small reads at random places in a file that exceeds the cache.
 
 use super::{CHUNK, cost};
 use crate::content::make;
@@ -79,6 +79,21 @@ async fn hot_chunks_and_files_that_fit_are_cached_whole() {
         assert!(file.read(&reader, offsets.clone()).await.0 > 0.0);
         assert_eq!(file.read(&reader, offsets).await, (0.0, 0.0), "with a cache of {cache_bytes} bytes");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_interleaved_streams_download_their_chunks_about_once() {
+    const READ: u64 = 128 << 10;
+    const STREAM: u64 = 8 * CHUNK;
+    let file = Large::write(0xff).await;
+    let (fs, handle) = file.open(SIZE / 4).await;
+    let before = file.place.bytes_in(Topic::Bulk);
+    for offset in (0..STREAM).step_by(READ as usize).flat_map(|at| [10 * CHUNK + at, 40 * CHUNK + at]) {
+        let data = fs.read(handle, offset, READ as u32, &patience()).await.expect("reads");
+        assert!(data == file.content[offset as usize..][..READ as usize], "at {offset}");
+    }
+    let overhead = (file.place.bytes_in(Topic::Bulk) - before) as f64 / (2 * STREAM) as f64;
+    assert!(overhead < 1.5, "{overhead}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! What it costs when two mounts create files in one directory.
+//! The cost of two mounts creating files in one directory.
 
 use crate::place::{ME, Place, patience};
 use mount::fs::{CreateHow, Fs, ROOT};
