@@ -177,6 +177,8 @@ impl KfsFuse {
         T: Send + 'static,
         R: Send + 'static,
     {
+        // An async block stores a future that it captures and awaits twice, and these have several KiB.
+        let work = Box::pin(work);
         inline::start(&self.runtime, async move {
             let _timer = crate::metrics::CALLS.start(op);
             done(reply, work.await.map_err(|e| logged(op, e)));

@@ -34,6 +34,8 @@ const REPORTS_GATHER: Duration = Duration::from_millis(15);
 const STOP_SEEN: Duration = Duration::from_millis(100);
 /// How often a lane without anything under way is looked after: what librdkafka has to say (refusals above all) is taken then.
 const IDLE_LOOK: Duration = Duration::from_millis(100);
+/// The same once a record has been delivered or has failed. No caller waits for the first login's result after that.
+const IDLE_LOOK_LATER: Duration = Duration::from_secs(1);
 /// An instance that has stored nothing for so long is not used again: a router may have forgotten its connections by then, or the
 /// machine have slept or gone to another network, and the next record would wait for 10 s or 20 s to find that out.
 const FORGOTTEN_MS: u64 = 200_000;
@@ -235,7 +237,7 @@ fn take_reports(producer: &BaseProducer<Delivery>, gather: bool, stop: &AtomicBo
             signs.idle.store(true, Ordering::SeqCst);
             // An append that has not seen that is seen here.
             if producer.in_flight_count() == 0 {
-                std::thread::park_timeout(IDLE_LOOK);
+                std::thread::park_timeout(if before == 0 { IDLE_LOOK } else { IDLE_LOOK_LATER });
             }
             signs.idle.store(false, Ordering::SeqCst);
             producer.poll(Duration::ZERO);
