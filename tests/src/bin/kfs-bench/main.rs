@@ -15,6 +15,7 @@ mod sessions;
 mod shares;
 mod sync;
 mod through;
+mod transfer;
 mod versions;
 
 use anyhow::{Context, Result, ensure};
@@ -55,6 +56,8 @@ enum Beside {
     Versions(versions::VersionsArgs),
     /// Folder sync beside Syncthing; about four minutes.
     Sync(sync::SyncArgs),
+    /// `kfs put -r` and `kfs get -r` beside `cp -r` on a mount.
+    Transfer(transfer::TransferArgs),
     /// How soon a share appears, its speed, and the cost of unused shares.
     Shares(shares::SharesArgs),
     /// Time and peak memory of a backup at several sizes.
@@ -101,7 +104,7 @@ fn at_least(least: usize) -> impl Fn(&str) -> Result<usize, String> + Clone {
 fn main() -> ExitCode {
     // Called by the name of one of our programs, this is that program.
     if let Some(code) = harness::programs::dispatch() {
-        return code;
+        proto::exit::now(code);
     }
     match run(&Args::parse()) {
         Ok(()) => ExitCode::SUCCESS,
@@ -121,6 +124,7 @@ fn run(args: &Args) -> Result<()> {
         Some(Beside::Sessions(sessions)) => sessions::measure(sessions),
         Some(Beside::Versions(versions)) => versions::measure(versions),
         Some(Beside::Sync(sync)) => sync::measure(sync),
+        Some(Beside::Transfer(transfer)) => transfer::measure(transfer),
         Some(Beside::Shares(shares)) => shares::measure(shares),
         Some(Beside::Backup(backup)) => backup::measure(backup),
         Some(Beside::All(all)) => measure_all(all),

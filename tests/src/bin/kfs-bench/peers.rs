@@ -152,10 +152,12 @@ pub fn measure(args: &PeersArgs) -> Result<()> {
         let peer = Scripted::start(program)?;
         peers.push((peer.name(), Box::new(peer)));
     }
-    let mut all = |kfs: &mut Kfs, number| -> Result<(Works, Vec<Works>)> {
-        let ours = round(kfs, &material, number)?;
+    let mut all = |kfs: &mut Kfs, number: usize| -> Result<(Works, Vec<Works>)> {
+        // The broker keeps warming up, so a fixed order would favour a baseline that shares it.
+        let first = number.is_multiple_of(2).then(|| round(kfs, &material, number)).transpose()?;
         let theirs = peers.iter_mut().map(|(name, peer)| round(&mut **peer, &material, number).context(name.clone()));
-        Ok((ours, theirs.collect::<Result<_>>()?))
+        let theirs = theirs.collect::<Result<_>>()?;
+        Ok((first.map_or_else(|| round(kfs, &material, number), Ok)?, theirs))
     };
 
     // Whatever is compiled, cached or allocated once.
@@ -182,14 +184,15 @@ pub fn measure(args: &PeersArgs) -> Result<()> {
 /// Each round has the figures of kfs and of every peer.
 fn print_table(rows: &[Row], peers: &[String], rounds: &[(Works, Vec<Works>)], goal_of: impl Fn(&Row) -> &'static str) {
     print!("{:<44} {:>12}", "medians", "kfs");
-    peers.iter().for_each(|name| print!(" {name:>18} {:>8}", "ratio"));
+    peers.iter().for_each(|name| print!(" {name:>18} {:>8} {:>13}", "ratio", "range"));
     println!("   goal");
     for (index, row) in rows.iter().enumerate() {
         print!("{:<44} {:>12.2}", row.what, median(rounds.iter().map(|(kfs, _)| kfs[index])));
         for peer in 0..peers.len() {
             let theirs = median(rounds.iter().map(|(_, peers)| peers[peer][index]));
-            let ratio = median(rounds.iter().map(|(kfs, peers)| row.better_by(kfs[index], peers[peer][index])));
-            print!(" {theirs:>18.2} {ratio:>7.2}x");
+            let ratios = || rounds.iter().map(|(kfs, peers)| row.better_by(kfs[index], peers[peer][index]));
+            let range = format!("{:.2}-{:.2}", ratios().fold(f64::MAX, f64::min), ratios().fold(0.0, f64::max));
+            print!(" {theirs:>18.2} {:>7.2}x {range:>13}", median(ratios()));
         }
         println!("   {}", goal_of(row));
     }
