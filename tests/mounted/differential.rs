@@ -13,7 +13,7 @@ use harness::Scratch;
 use harness::cluster::is_root;
 use op::Op;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use world::{Picture, World, become_user};
 
 /// Operations between two looks at everything there is.
@@ -26,6 +26,8 @@ const TICK: Duration = Duration::from_millis(5);
 const LATER: Duration = Duration::from_secs(2);
 /// Shorter sequences that are tried to find a short one.
 const TRIALS: usize = 200;
+/// A difference that depends on timing does not recur, so each trial would play the whole sequence.
+const SHORTEN_FOR: Duration = Duration::from_secs(90);
 
 #[test]
 fn random_operations_do_what_they_do_on_a_local_disk() {
@@ -179,9 +181,10 @@ fn same_moves(before: &[Picture; 2], now: &[Picture; 2]) -> Result<(), String> {
 /// Leaves out whatever can be left out, in ever smaller parts.
 fn shorten(mut ops: Vec<Op>, mut fails: impl FnMut(&[Op]) -> bool) -> Vec<Op> {
     let (mut part, mut trials) = (ops.len().div_ceil(2), 0);
+    let deadline = Instant::now() + SHORTEN_FOR;
     while part > 0 {
         let mut at = 0;
-        while at < ops.len() && trials < TRIALS {
+        while at < ops.len() && trials < TRIALS && Instant::now() < deadline {
             trials += 1;
             let mut fewer = ops.clone();
             fewer.drain(at..(at + part).min(ops.len()));

@@ -21,6 +21,7 @@ pub mod servers;
 #[cfg(feature = "simulation")]
 pub mod sim;
 pub mod tree;
+mod watchdog;
 pub mod writers;
 
 pub use cluster::{Cluster, Mount};

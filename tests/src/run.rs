@@ -10,8 +10,8 @@
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The environment variable that every process of a run carries.
@@ -42,7 +42,7 @@ done
 struct Run {
     root: PathBuf,
     /// Never waited for: it must outlive this process.
-    _janitor: Child,
+    janitor: Mutex<Child>,
 }
 
 fn run() -> &'static Run {
@@ -67,7 +67,7 @@ fn run() -> &'static Run {
             });
         }
         let janitor = janitor.spawn().expect("/bin/sh starts");
-        Run { root, _janitor: janitor }
+        Run { root, janitor: Mutex::new(janitor) }
     })
 }
 
@@ -82,7 +82,14 @@ fn take_signals() {
 
 /// The run's directory. Removed when this process has ended, unless `KFS_TEST_KEEP` is set.
 pub fn root() -> &'static Path {
+    crate::watchdog::watch();
     &run().root
+}
+
+/// Fails the test binary. Starts the janitor first, because a thread that waits on a mount keeps the process alive.
+pub(crate) fn abort() -> ! {
+    drop(run().janitor.lock().unwrap_or_else(PoisonError::into_inner).stdin.take());
+    std::process::exit(101)
 }
 
 /// A directory of the run with a name that tells what it is for; removed on drop.
