@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Name filters of the tests to run.
-const SAMPLE: [&str; 10] = [
+const SAMPLE: [&str; 11] = [
     "jobs::git_works",
     "files::",
     "coherence::what_one_mount",
@@ -20,6 +20,7 @@ const SAMPLE: [&str; 10] = [
     "owners::",
     "quota::the_quota_is_told",
     "refusals::a_mountpoint",
+    "sync::folders_merge",
 ];
 
 /// Tests of the sample that need root. Root built this binary, so it does not ignore them.
