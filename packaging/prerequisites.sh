@@ -3,6 +3,8 @@
 
 # The system's OpenSSL gets security updates and needs no compiling.
 export OPENSSL_NO_VENDOR=${OPENSSL_NO_VENDOR:-1}
+# librdkafka ignores the profile and builds debug information, which slows compiling and linking.
+export CFLAGS=${CFLAGS:--g0} CXXFLAGS=${CXXFLAGS:--g0}
 export PATH="$PATH:${CARGO_HOME:-$HOME/.cargo}/bin:/usr/sbin"
 
 # Installs those of the named Debian packages that are missing.
