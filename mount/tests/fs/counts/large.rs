@@ -55,7 +55,9 @@ async fn new_names_are_made_without_asking_and_none_that_is_there_is_missed() {
     let looks = make_unruly(&fs, 1000).await;
     // Some 30, and more where a busy machine makes pages slow.
     assert!(looks < 500, "{looks}");
-    find_all(&fs, listed.iter().map(|entry| &entry.name)).await;
+    // In listing order each lookup prefetches a page that exceeds this tiny cache, so most names come in reverse.
+    let (in_order, rest) = listed.split_at(30);
+    find_all(&fs, in_order.iter().chain(rest.iter().rev()).map(|entry| &entry.name)).await;
     find_all(&fs, (0..1000).map(unruly)).await;
     place.fs().await.mknod(ME, ROOT, b"of another", FILE, &patience()).await.expect("makes");
     find_all(&fs, ["of another"].into_iter()).await;
