@@ -39,7 +39,8 @@ need_login_libraries() {
 
 # Installs NAME@VERSION crates. These tools run briefly, so optimising them costs more time than it saves.
 need_crates() {
-    CARGO_PROFILE_DEV_DEBUG=0 cargo install --quiet --locked --debug --target-dir target/tools "$@"
+    CARGO_PROFILE_DEV_DEBUG=0 cargo install --quiet --locked --debug --target-dir target/tools \
+        --config 'profile.dev.package."*".opt-level=0' "$@"
 }
 
 # Puts MinIO in PATH, from conda-forge if necessary. Fails if that is impossible.
