@@ -27,6 +27,7 @@ use scripted::Scripted;
 use sshfs::Sshfs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+pub use work::timed;
 use work::{Material, Row, WORK, Works};
 
 /// What kfs is measured beside.

@@ -1,5 +1,6 @@
 //! Measures `kfs put -r` and `kfs get -r` beside `cp -r` on a mount.
 
+use crate::peers::timed;
 use crate::{at_least, executable};
 use anyhow::Result;
 use harness::broker::Broker;
@@ -8,7 +9,6 @@ use harness::tree::Random;
 use harness::{Cluster, Scratch, sh};
 use std::fs;
 use std::path::Path;
-use std::time::Instant;
 
 const USER: &str = "bench";
 const FILE_BYTES: usize = 4096;
@@ -42,17 +42,15 @@ pub fn measure(args: &TransferArgs) -> Result<()> {
 
 /// Seconds for `put`, `cp` to the mount, `get` and `cp` from the mount. Each includes its login and logout.
 fn round(cluster: &Cluster, local: &Path, number: usize) -> Result<[f64; 4]> {
-    let kfs = |command: &str, from: &Path, to: &Path| -> Result<f64> {
-        let started = Instant::now();
-        cluster.kfs(USER, &[command, "-r"]).arg(from).arg(to).finish()?;
-        Ok(started.elapsed().as_secs_f64())
+    let kfs = |command: &str, from: &Path, to: &Path| {
+        timed(|| cluster.kfs(USER, &[command, "-r"]).arg(from).arg(to).finish().map(drop))
     };
-    let on_mount = |script: &str| -> Result<f64> {
-        let started = Instant::now();
-        let mount = cluster.mount(USER)?;
-        sh(local, script, &[&mount.join(format!("copied{number}"))])?;
-        mount.unmount()?;
-        Ok(started.elapsed().as_secs_f64())
+    let on_mount = |script: &str| {
+        timed(|| {
+            let mount = cluster.mount(USER)?;
+            sh(local, script, &[&mount.join(format!("copied{number}"))])?;
+            mount.unmount().map(drop)
+        })
     };
     let remote = format!("/put{number}");
     let seconds = [
