@@ -61,7 +61,7 @@ impl Client {
         let pieces = vec![Piece { offset, len: part.len() as u32, source, chunk_from: 0, key: content.key }];
         let op = Op::Upload(Upload::Write { ino: write.ino, at, pieces, reserved: false });
         for (ino, dir, name) in self.names().links(&op).iter() {
-            journal.names().note(*dir, name.as_bytes(), *ino, FileKind::File);
+            journal.names().note(dir, name.as_bytes(), ino, FileKind::File);
         }
         let journaled = journal.request(&op, &content.sealed, self.now(), None, None)?;
         journal.refused(journaled);

@@ -16,6 +16,8 @@ const INDEX_BYTES: usize = 4 << 20;
 const ENTRY_BYTES: usize = 144;
 /// Names that one change records.
 const MAX_LINKS: usize = 256;
+/// Enough for most paths.
+const USUAL_LINKS_BYTES: usize = 256;
 
 pub(crate) struct NameIndex(Mutex<Tables>);
 
@@ -25,9 +27,18 @@ struct Tables {
     files: BytesLru<Ino, (Ino, Name)>,
 }
 
+impl Tables {
+    fn get(&mut self, ino: Ino) -> Option<&(Ino, Name)> {
+        self.dirs.get(&ino).or_else(|| self.files.get(&ino)).map(|found| &*found)
+    }
+}
+
 /// The directory and name of each inode in a change, and of their ancestors.
+///
+/// Every journaled change has these, so they share one buffer: `inode 8 | directory 8 | name length 1 | name` for each,
+/// with little-endian numbers.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Links(Vec<(Ino, Ino, Name)>);
+pub(crate) struct Links(#[serde(with = "serde_bytes")] Vec<u8>);
 
 impl Default for NameIndex {
     fn default() -> NameIndex {
@@ -48,8 +59,7 @@ impl NameIndex {
 
     /// An inode's directory and name.
     pub fn get(&self, ino: Ino) -> Option<(Ino, Name)> {
-        let Tables { dirs, files } = &mut *self.tables();
-        dirs.get(&ino).or_else(|| files.get(&ino)).cloned()
+        self.tables().get(ino).cloned()
     }
 
     pub fn links(&self, op: &Op) -> Links {
@@ -61,13 +71,14 @@ impl NameIndex {
     }
 
     fn links_of(&self, inodes: impl IntoIterator<Item = Ino>) -> Links {
-        let mut links = Links::default();
+        let (mut tables, mut links) = (self.tables(), Links(Vec::with_capacity(USUAL_LINKS_BYTES)));
         for mut ino in inodes {
-            while links.get(ino).is_none()
-                && let Some((dir, name)) = self.get(ino)
-                && links.add(ino, dir, name)
+            while !is_root(ino)
+                && links.get(ino).is_none()
+                && let Some((dir, name)) = tables.get(ino)
+                && links.add(ino, *dir, name)
             {
-                ino = dir;
+                ino = *dir;
             }
         }
         links
@@ -83,20 +94,24 @@ impl Links {
         self.0.is_empty()
     }
 
-    /// An upper bound on the encoded size.
     pub fn bytes(&self) -> usize {
-        self.0.iter().map(|(_, _, name)| 24 + name.as_bytes().len()).sum()
+        self.0.len()
     }
 
     /// Each inode with its directory and name.
-    pub fn iter(&self) -> impl Iterator<Item = &(Ino, Ino, Name)> {
-        self.0.iter()
+    pub fn iter(&self) -> impl Iterator<Item = (Ino, Ino, Name)> {
+        self.unpacked().filter_map(|(ino, dir, name)| Some((ino, dir, Name::new(name).ok()?)))
     }
 
     /// Returns `false` at the limit.
-    pub fn add(&mut self, ino: Ino, dir: Ino, name: Name) -> bool {
-        let fits = self.0.len() < MAX_LINKS;
-        self.0.extend(fits.then_some((ino, dir, name)));
+    pub fn add(&mut self, ino: Ino, dir: Ino, name: &Name) -> bool {
+        let name = name.as_bytes();
+        let fits = self.unpacked().count() < MAX_LINKS;
+        if fits {
+            for part in [&ino.0.to_le_bytes()[..], &dir.0.to_le_bytes(), &[name.len() as u8], name] {
+                self.0.extend_from_slice(part);
+            }
+        }
         fits
     }
 
@@ -112,20 +127,74 @@ impl Links {
     }
 
     fn ascend(&self, mut ino: Ino) -> (Ino, Vec<&OsStr>) {
-        let mut names = Vec::new();
+        let (mut names, count) = (Vec::new(), self.unpacked().count());
         // Names from different times can form a cycle.
-        while let Some((dir, name)) = self.get(ino).filter(|_| names.len() < self.0.len()) {
-            names.push(OsStr::from_bytes(name.as_bytes()));
+        while let Some((dir, name)) = self.get(ino).filter(|_| names.len() < count) {
+            names.push(OsStr::from_bytes(name));
             ino = dir;
         }
         (ino, names)
     }
 
-    fn get(&self, ino: Ino) -> Option<(Ino, &Name)> {
-        self.0.iter().find(|(of, ..)| *of == ino).map(|(_, dir, name)| (*dir, name))
+    fn get(&self, ino: Ino) -> Option<(Ino, &[u8])> {
+        self.unpacked().find(|(of, ..)| *of == ino).map(|(_, dir, name)| (dir, name))
+    }
+
+    fn unpacked(&self) -> impl Iterator<Item = (Ino, Ino, &[u8])> {
+        let mut rest = self.0.as_slice();
+        std::iter::from_fn(move || {
+            let (ino, after) = rest.split_first_chunk()?;
+            let (dir, after) = after.split_first_chunk()?;
+            let (length, after) = after.split_first()?;
+            let (name, after) = after.split_at_checked(usize::from(*length))?;
+            rest = after;
+            Some((Ino(u64::from_le_bytes(*ino)), Ino(u64::from_le_bytes(*dir)), name))
+        })
     }
 }
 
 fn is_root(ino: Ino) -> bool {
     ino == Ino::root(ino.namespace())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::NamespaceId;
+
+    fn ino(counter: u64) -> Ino {
+        Ino::new(NamespaceId(3), counter)
+    }
+
+    /// Inode `n + 1` is in directory `n`; 1 is the root.
+    fn nested(names: &[&[u8]]) -> NameIndex {
+        let index = NameIndex::default();
+        for (dir, name) in (1..).zip(names) {
+            index.note(ino(dir), name, ino(dir + 1), FileKind::Dir);
+        }
+        index
+    }
+
+    #[test]
+    fn a_path_survives_encoding() {
+        let names: [&[u8]; 3] = [b"a", &[b'x'; Name::MAX_BYTES], b"\xff\n"];
+        let encoded = rmp_serde::to_vec_named(&nested(&names).links_of([ino(4), ino(3)])).unwrap();
+        let links: Links = rmp_serde::from_slice(&encoded).unwrap();
+        assert_eq!(links.path(ino(4)).unwrap().as_os_str().as_bytes(), names.join(&b'/'));
+        assert_eq!(links.iter().map(|(of, ..)| of).collect::<Vec<_>>(), [ino(4), ino(3), ino(2)]);
+    }
+
+    #[test]
+    fn a_deep_path_is_cut_at_the_limit() {
+        let links = nested(&[&b"d"[..]; MAX_LINKS + 1]).links_of([ino(MAX_LINKS as u64 + 2)]);
+        assert_eq!(links.iter().count(), MAX_LINKS);
+        assert_eq!(links.first_unnamed(ino(MAX_LINKS as u64 + 2)), Some(ino(2)));
+    }
+
+    #[test]
+    fn a_cycle_has_no_path() {
+        let index = nested(&[b"a", b"b"]);
+        index.note(ino(3), b"a", ino(2), FileKind::Dir);
+        assert_eq!(index.path(ino(3)), None);
+    }
 }

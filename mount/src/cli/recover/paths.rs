@@ -20,7 +20,7 @@ pub(super) async fn complete(client: &Client, changes: &mut [Change]) -> Result<
                     Entry::Occupied(known) => known.into_mut(),
                     Entry::Vacant(unknown) => unknown.insert(locate(client, unnamed).await?),
                 };
-                if !place.clone().is_some_and(|(dir, name)| links.add(unnamed, dir, name)) {
+                if !place.as_ref().is_some_and(|(dir, name)| links.add(unnamed, *dir, name)) {
                     break;
                 }
             }

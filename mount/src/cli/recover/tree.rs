@@ -26,8 +26,8 @@ pub(super) struct Names {
 impl Names {
     pub fn learn(&mut self, links: &Links) {
         for (ino, dir, name) in links.iter() {
-            if self.recorded.insert(*ino, (*dir, name.clone())).is_none() {
-                self.current.insert((*dir, name.clone()), *ino);
+            if self.recorded.insert(ino, (dir, name.clone())).is_none() {
+                self.current.insert((dir, name), ino);
             }
         }
     }
