@@ -8,7 +8,6 @@ use crate::error::FsError;
 use crate::fs::context::{Extent, Part};
 use bytes::Bytes;
 use lru::LruCache;
-use proto::bytes_lru::BytesLru;
 use proto::chunk::{BlockSet, ChunkName, Encoding};
 use std::num::NonZeroUsize;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -22,19 +21,18 @@ const HOT_READS: u32 = 3;
 /// A larger read counts as several, so that two interleaved streams get whole chunks.
 const COUNTED_BYTES: u32 = 32 << 10;
 const RECENT_CHUNKS: NonZeroUsize = NonZeroUsize::new(16).unwrap();
-/// Enough for 8 GiB of content.
-const ENCODINGS_BYTES: usize = 6 << 20;
-const ENCODING_BYTES: usize = 384;
+/// The encodings of 8 GiB of content take 6 MiB.
+const KNOWN_CHUNKS: NonZeroUsize = NonZeroUsize::new(16_384).unwrap();
 
 /// The chunks that were read in parts.
 pub struct Scattered {
     reads: Mutex<LruCache<ChunkName, u32>>,
-    encodings: Mutex<BytesLru<ChunkName, Encoding>>,
+    encodings: Mutex<LruCache<ChunkName, Encoding>>,
 }
 
 impl Scattered {
     pub fn new() -> Scattered {
-        let encodings = Mutex::new(BytesLru::new(ENCODINGS_BYTES));
+        let encodings = Mutex::new(LruCache::new(KNOWN_CHUNKS));
         Scattered { reads: Mutex::new(LruCache::new(RECENT_CHUNKS)), encodings }
     }
 
@@ -83,7 +81,7 @@ impl Chunks {
             let Some(encoding) = known.clone().or_else(|| excerpt.encoding(&key)) else { return Ok(None) };
             let data = excerpt.open(&key, &encoding, &range);
             if known.is_none() {
-                lock(&self.scattered.encodings).insert(*name, encoding.clone(), ENCODING_BYTES);
+                lock(&self.scattered.encodings).put(*name, encoding.clone());
             }
             if data.is_some() || known.replace(encoding).is_some() {
                 crate::metrics::CACHE.add("miss", data.is_some().into());
