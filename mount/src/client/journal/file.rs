@@ -18,10 +18,11 @@ use proto::message::{Op, Upload};
 use proto::seal::{BLOB_OVERHEAD_BYTES, Key, hash_of, open_blob, open_blob_of, random, seal_blob, seal_blob_of};
 use proto::{Ino, Position, RequestNo, SessionId, Time};
 use rustix::fs::{FlockOperation, flock};
+use rustix::io::{pwritev, retry_on_intr};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -59,9 +60,6 @@ const SENT_PURPOSE: &str = "kfs journal sending v1";
 
 /// What a file is written anew as, before it takes the old one's place.
 pub(super) const REWRITTEN: &str = "rewritten";
-
-/// Up to so many bytes are copied behind the head of their record: that costs less than a write of their own.
-const COPIED_BYTES: usize = 64 << 10;
 
 /// How many answered requests are told in one record.
 const OVER_TOGETHER: usize = 256;
@@ -585,21 +583,16 @@ impl JournalFile {
     fn append(&mut self, key: &Key, entry: &Entry, raw: &[u8]) -> io::Result<Place> {
         let sealed = seal_blob_of(key, RECORD_PURPOSE, &self.id, entry)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error.to_string()))?;
-        let (copied, apart) = raw.split_at(if raw.len() <= COPIED_BYTES { raw.len() } else { 0 });
-        let mut record = Vec::with_capacity(PREFIX_BYTES + sealed.len() + copied.len());
-        record.extend_from_slice(&(sealed.len() as u32).to_le_bytes());
-        record.extend_from_slice(&(raw.len() as u32).to_le_bytes());
-        record.push(PENDING);
-        record.extend_from_slice(&[0; SENT_BYTES]);
-        record.extend_from_slice(&sealed);
-        record.extend_from_slice(copied);
-        self.append_record(&record, apart)
+        let mut prefix = [0; PREFIX_BYTES];
+        prefix[..4].copy_from_slice(&(sealed.len() as u32).to_le_bytes());
+        prefix[4..8].copy_from_slice(&(raw.len() as u32).to_le_bytes());
+        prefix[STATE_AT as usize] = PENDING;
+        self.append_record(&mut [&prefix, &sealed[..], raw].map(IoSlice::new))
     }
 
-    fn append_record(&mut self, record: &[u8], rest: &[u8]) -> io::Result<Place> {
-        let place = Place { at: self.end, bytes: (record.len() + rest.len()) as u64 };
-        let written = self.file.write_all_at(record, place.at);
-        if let Err(error) = written.and_then(|()| self.file.write_all_at(rest, place.at + record.len() as u64)) {
+    fn append_record(&mut self, parts: &mut [IoSlice<'_>]) -> io::Result<Place> {
+        let place = Place { at: self.end, bytes: parts.iter().map(|part| part.len() as u64).sum() };
+        if let Err(error) = write_all_vectored_at(&self.file, parts, place.at) {
             // A part of it may be there: it would end the file for a successor.
             let _ = self.file.set_len(place.at);
             return Err(error);
@@ -611,7 +604,7 @@ impl JournalFile {
     fn copy(&mut self, from: &JournalFile, place: Place) -> io::Result<Place> {
         let mut record = vec![0; place.bytes as usize];
         from.file.read_exact_at(&mut record, place.at)?;
-        self.append_record(&record, &[])
+        self.append_record(&mut [IoSlice::new(&record)])
     }
 
     fn kept(&mut self, entry: u64, place: Place, quotes: BTreeSet<ChunkName>) {
@@ -746,6 +739,18 @@ pub(super) fn remove_leftover(path: &Path) {
     if is_free && let Err(error) = fs::remove_file(path) {
         tracing::warn!("cannot remove {}: {error}", path.display());
     }
+}
+
+fn write_all_vectored_at(file: &File, mut parts: &mut [IoSlice<'_>], mut at: u64) -> io::Result<()> {
+    while !parts.is_empty() {
+        let written = retry_on_intr(|| pwritev(file, parts, at))?;
+        if written == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        IoSlice::advance_slices(&mut parts, written);
+        at += written as u64;
+    }
+    Ok(())
 }
 
 fn split_lengths(lengths: &[u8; 8]) -> (usize, usize) {
