@@ -160,6 +160,14 @@ mod tests {
     }
 
     #[test]
+    fn an_unaligned_run_does_not_match() {
+        let sealed = noise(4 * BLOCK_BYTES);
+        let matches = |run: Range<usize>| BlockHashes::of(&sealed).unwrap().matches(&run, &sealed[run.clone()]);
+        assert!(matches(BLOCK_BYTES..2 * BLOCK_BYTES));
+        assert!(!matches(1..BLOCK_BYTES) && !matches(1024..2 * BLOCK_BYTES));
+    }
+
+    #[test]
     fn altered_cut_and_misplaced_blocks_are_rejected() {
         let (sealed, _) = seal_content(&noise(4 * BLOCK_BYTES)).unwrap();
         let blocks = BlockSet::FIRST.union(BlockSet::covering(sealed.len() - 1..sealed.len()));

@@ -51,3 +51,33 @@ impl Excerpts {
         self.hashes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::Disk;
+    use proto::log::Topic;
+    use proto::seal::hash_of;
+    use proto::{Epoch, SessionId};
+
+    /// As a client sends it.
+    fn blocks(bits: u128) -> BlockSet {
+        rmp_serde::from_slice(&rmp_serde::to_vec(&bits).unwrap()).unwrap()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn many_runs_fall_back_to_one_read_of_the_whole_chunk() {
+        let dir = tempfile::tempdir().unwrap();
+        let packs = Packs::open(dir.path(), [7; 16], &Disk::default(), tokio::runtime::Handle::current()).unwrap();
+        let content = Bytes::from_iter((0..2 * PartialDownload::WHOLE_BYTES).map(|at| (at % 251) as u8));
+        let (hash, session) = (hash_of(&content), SessionId([1; 16]));
+        let name =
+            ChunkName { topic: Topic::Chunks, epoch: Epoch(1), partition: 0, offset: 1, index: 0, session, hash };
+        packs.keep(name, content.clone()).unwrap();
+
+        let (excerpts, two_runs) = (Excerpts::new(), blocks(0b1101));
+        let expected = excerpts.cut(&name, &content, two_runs).unwrap();
+        assert_eq!(excerpts.read(&packs, &name, two_runs).await, Some(expected));
+        assert_eq!(excerpts.read(&packs, &name, blocks(0b10101)).await, None);
+    }
+}
