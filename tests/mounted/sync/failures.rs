@@ -90,6 +90,24 @@ fn three_folders_and_a_mount_converge_across_kills_and_an_outage() {
 }
 
 #[test]
+fn the_status_lists_pending_files_during_an_outage() {
+    let mut cluster = Cluster::start_with_own_broker(&executable()).unwrap();
+    let user = User::add(&cluster, "pending");
+    user.pair(&["a"]);
+    let _syncer = user.start("sync a");
+    eventually("the start", || user.status("a")["state"] == "synced");
+    cluster.broker.down().unwrap();
+    user.sh("echo 1 | tee a/{one,two}");
+    eventually("both files in the offline status", || {
+        let text = user.kfs("status a").run().unwrap().text();
+        ["OFFLINE", "pending: 2\n", "  one\n", "  two\n"].iter().all(|part| text.contains(part))
+    });
+    cluster.broker.up().unwrap();
+    eventually("the upload", || user.status("a")["state"] == "synced");
+    assert_eq!(user.kfs("ls /s").finish().unwrap().text(), "one\ntwo\n");
+}
+
+#[test]
 fn an_exhausted_quota_is_reported_and_other_files_go_on() {
     let user = User::add(shared(), "sync-quota");
     let quota = |size| shared().server_command(&["user", "quota", "sync-quota", "--bytes", size]).finish().unwrap();

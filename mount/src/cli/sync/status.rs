@@ -261,3 +261,20 @@ impl Report {
         lines.join("\n  ")
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::transfer::progress;
+
+    #[test]
+    fn the_status_shows_the_progress_of_the_running_transfer() {
+        let (monitor, bar) = (Monitor::new(Path::new("/folder"), OsStr::new("/remote")), progress(2, 4 << 20, true));
+        monitor.set_progress(&bar);
+        bar.inc(1 << 20);
+        let text = Report { state: Phase::Syncing, ..monitor.report() }.text();
+        assert!(text.contains("syncing: 1.00 MiB of 4.00 MiB"), "{text}");
+        drop(bar);
+        assert_eq!(monitor.report().bytes_total, 0);
+    }
+}
