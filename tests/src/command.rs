@@ -4,11 +4,14 @@
 
 use crate::run::{self, Scratch};
 use anyhow::{Context, Result, bail, ensure};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use std::fs::File;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus};
-use std::time::Duration;
+use std::process::{Child, Command, ExitStatus};
+use std::time::{Duration, Instant};
 
 /// How a command ended and what it said.
 #[derive(Debug)]
@@ -49,19 +52,29 @@ pub fn run_with(command: &mut Command, input: &str, bound: Duration) -> Result<F
         .spawn()
         .with_context(|| format!("start {command:?}"))?;
     let group = child.id() as libc::pid_t;
-    let waited = run::wait_for(&format!("the end of {command:?}"), bound, || child.try_wait().transpose());
+    let waited = wait(&mut child, bound).with_context(|| format!("wait {bound:?} for the end of {command:?}"));
     let read = |path| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
     let status = match waited {
-        Ok(status) => status?,
+        Ok(status) => status,
         Err(late) => {
             // SAFETY: a plain system call; the leader has not been waited for, so its group is still its own.
             unsafe { libc::kill(-group, libc::SIGKILL) };
             // A process that hangs in the kernel is left to the janitor.
-            let _ = run::wait_for("its end after SIGKILL", Duration::from_secs(5), || child.try_wait().transpose());
-            bail!("{late}\nstdout: {}\nstderr: {}", read(&out), read(&err));
+            let _ = wait(&mut child, Duration::from_secs(5));
+            bail!("{late:#}\nstdout: {}\nstderr: {}", read(&out), read(&err));
         }
     };
     Ok(Finished { status, stdout: std::fs::read(&out)?, stderr: read(&err) })
+}
+
+/// Returns as soon as the child ends, so that benchmarks can time short commands.
+fn wait(child: &mut Child, bound: Duration) -> Result<ExitStatus> {
+    let (pidfd, deadline) = (pidfd_open(Pid::from_child(child), PidfdFlags::empty())?, Instant::now() + bound);
+    retry_on_intr(|| {
+        let left = Timespec::try_from(deadline.saturating_duration_since(Instant::now())).ok();
+        poll(&mut [PollFd::new(&pidfd, PollFlags::IN)], left.as_ref())
+    })?;
+    child.try_wait()?.context("it is still running")
 }
 
 /// Runs the command with nothing on its stdin.

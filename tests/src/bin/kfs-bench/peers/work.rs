@@ -3,15 +3,15 @@
 use super::super::through;
 use super::{PeersArgs, Remote};
 use anyhow::{Context, Result, ensure};
-use harness::command::SCRIPT_BOUND;
+use harness::command::{self, SCRIPT_BOUND};
 use harness::quantile::quantile;
-use harness::run::{self, Scratch};
+use harness::run::Scratch;
 use harness::tree::Random;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// Of each small file, in bytes.
@@ -280,12 +280,7 @@ fn side_by_side(dir: &Path, files: usize, content: &[u8]) -> Result<()> {
 }
 
 fn program(name: &str, args: &[&Path]) -> Result<()> {
-    // `command::run` polls every 20 ms, which is too coarse for the shorter workloads.
-    let mut command = Command::new("timeout");
-    command.arg(SCRIPT_BOUND.as_secs().to_string()).arg(name).args(args).env(run::MARK, run::root());
-    let output = command.stdout(Stdio::null()).output().with_context(|| format!("start {name}"))?;
-    ensure!(output.status.success(), "{name}: {}: {}", output.status, String::from_utf8_lossy(&output.stderr));
-    Ok(())
+    command::run(Command::new(name).args(args), SCRIPT_BOUND)?.done().map(drop).context(name.to_owned())
 }
 
 /// Nothing is known any more, neither to the mount nor to the kernel.
