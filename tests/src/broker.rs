@@ -82,7 +82,8 @@ impl Broker {
     pub fn shared(prefix: &str) -> Result<Broker> {
         static KAFKA: Mutex<Option<Kafka>> = Mutex::new(None);
         if Kind::asked_for() == Kind::Embedded {
-            return Broker::own(prefix);
+            // Idle servers and mounts would otherwise poll it, and take CPU from the running tests.
+            return Ok(Broker(Inner::Embedded(EmbeddedBroker::start_long_polling(prefix)?)));
         }
         if let Ok(bootstrap) = std::env::var(GIVEN) {
             return Ok(Broker(Inner::Shared(bootstrap)));
