@@ -26,10 +26,11 @@ pub fn run(tests: &[Test]) -> ! {
         tests.iter().for_each(|(name, ..)| println!("{name}: test"));
         std::process::exit(0);
     }
-    let filters: Vec<&String> = arguments.iter().filter(|a| !a.starts_with('-')).collect();
+    let (filters, skipped) = patterns(&arguments);
     let chosen: Vec<Test> = tests
         .iter()
-        .filter(|(name, ..)| filters.is_empty() || filters.iter().any(|f| name.contains(f.as_str())))
+        .filter(|(name, ..)| filters.is_empty() || filters.iter().any(|f| name.contains(f)))
+        .filter(|(name, ..)| !skipped.iter().any(|pattern| name.contains(pattern)))
         .copied()
         .collect();
     let scratch = tempfile::tempdir().expect("temporary directory");
@@ -42,6 +43,21 @@ pub fn run(tests: &[Test]) -> ! {
     });
     drop(scratch);
     std::process::exit(code)
+}
+
+/// The name filters, and the values of `--skip`.
+fn patterns(arguments: &[String]) -> (Vec<&str>, Vec<&str>) {
+    let (mut filters, mut skipped) = (Vec::new(), Vec::new());
+    let mut arguments = arguments.iter().map(String::as_str);
+    while let Some(argument) = arguments.next() {
+        match argument {
+            "--skip" => skipped.extend(arguments.next()),
+            "--test-threads" | "--color" | "--format" => _ = arguments.next(),
+            _ if argument.starts_with('-') => skipped.extend(argument.strip_prefix("--skip=")),
+            _ => filters.push(argument),
+        }
+    }
+    (filters, skipped)
 }
 
 fn run_all(tests: &[Test], scratch: &Path, real_root: bool) -> i32 {
