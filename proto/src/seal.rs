@@ -178,6 +178,20 @@ fn seal_with_nonce<T: Serialize + ?Sized>(
     record.resize(HEADER_BYTES, 0);
     rmp_serde::encode::write_named(&mut record, body)
         .map_err(|error| SealError::Unwritable { reason: error.to_string() })?;
+    encrypt_record(key, head, context, record, payload, payload_hash, nonce)
+}
+
+/// `record` holds room for the header, then the body. Not generic, so that the cipher is compiled only in this crate,
+/// which test builds optimise.
+fn encrypt_record(
+    key: &Key,
+    head: &Head,
+    context: &Context,
+    mut record: Vec<u8>,
+    payload: &[u8],
+    payload_hash: [u8; 32],
+    nonce: [u8; NONCE_BYTES],
+) -> Result<Sealed, SealError> {
     let bytes = record.len() + TAG_BYTES + payload.len();
     if bytes > MAX_RECORD_BYTES {
         return Err(SealError::TooLarge { bytes });
@@ -212,6 +226,12 @@ const BODY_GUESS_BYTES: usize = 512;
 /// Opens a record: checks that it is authentic in this context, payload
 /// included, and decodes its body.
 pub fn open<T: DeserializeOwned>(key: &Key, frame: &Frame, context: &Context) -> Result<Opened<T>, SealError> {
+    let Opened { body, payload_hash } = decrypt_record(key, frame, context)?;
+    Ok(Opened { body: read_body(&body)?, payload_hash })
+}
+
+/// Not generic, like [`encrypt_record`].
+fn decrypt_record(key: &Key, frame: &Frame, context: &Context) -> Result<Opened<Zeroizing<Vec<u8>>>, SealError> {
     let (text, tag) = frame.body().split_last_chunk::<TAG_BYTES>().ok_or(SealError::Forged)?;
     let payload_hash = hash_of(&frame.payload());
     let header = frame.header_bytes().try_into().expect("a frame has a whole header");
@@ -224,8 +244,7 @@ pub fn open<T: DeserializeOwned>(key: &Key, frame: &Frame, context: &Context) ->
             tag.into(),
         )
         .map_err(|_| SealError::Forged)?;
-    let body = Zeroizing::new(body);
-    Ok(Opened { body: read_body(&body)?, payload_hash })
+    Ok(Opened { body: Zeroizing::new(body), payload_hash })
 }
 
 /// Parses and opens a record in one go.
