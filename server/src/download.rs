@@ -18,7 +18,6 @@ mod excerpts;
 mod forward;
 
 pub(crate) use balancer::Balancer;
-pub(crate) use forward::FORWARD_VERSION;
 
 use crate::health::Health;
 use crate::keeper::{Keeper, Logged};

@@ -32,6 +32,7 @@ mod displaced;
 mod dump;
 mod erase;
 mod extension;
+mod features;
 mod feed;
 mod flush;
 mod history;
@@ -67,9 +68,11 @@ mod write;
 mod tests;
 
 pub(crate) use accounts::{AccountRecord, AccountResult, Caller, Notice};
-pub(crate) use dated_epochs::{DATED_EPOCH_VERSION, dated_epoch};
-pub(crate) use erase::{ERASE_VERSION, deleted_share, homes_below, next_to_erase};
-pub(crate) use history::{HistoryLimit, POLICY_VERSION, PolicyChange};
+pub(crate) use dated_epochs::dated_epoch;
+pub(crate) use erase::{deleted_share, homes_below, next_to_erase};
+pub(crate) use features::Feature;
+pub use features::MACHINE_VERSION;
+pub(crate) use history::{HistoryLimit, PolicyChange};
 pub use incarnation::OF_NO_INCARNATION;
 pub use quotes::{is_referenced, quotes_over};
 pub(crate) use rights::Scope;
@@ -77,16 +80,19 @@ pub(crate) use rows::is_content_row;
 pub use rows::{STATE_CONTENT_BYTES, content, counted_chunk};
 pub use servers::Registered;
 pub use session::{open_ticket, seal_ticket};
-pub(crate) use shares::mirror::{Mirror, OwnerState, mirrored_homes};
-pub(crate) use shares::records::{ShareRecord, ShareRequest, ShareResponse, ShareResult, ShareSummary, TransferKeys};
-pub(crate) use shares::rows::ShareRow;
-pub(crate) use user_status::{Memberships, STATUS_VERSION, StatusRequest, StatusResponse, StatusResult, is_disabled};
-pub(crate) use users::{NAMESPACE_GAPS_VERSION, UsersRow, home_keys};
+pub(crate) use shares::{
+    Mirror, OwnerState, ShareRecord, ShareRequest, ShareResponse, ShareResult, ShareRow, ShareSummary, TransferKeys,
+    mirrored_homes,
+};
+pub(crate) use user_status::{Memberships, StatusRequest, StatusResponse, StatusResult, is_disabled};
 pub use users::{StoredUser, user};
+pub(crate) use users::{UsersRow, home_keys};
 
 use bytes::Bytes;
 use delegation::Delegated;
+use dump::{LiveV2, LiveV3};
 use effect::{Applied, Effect, NotApplied, Peer, Urgency};
+use features::TESTED_VERSION;
 use incarnation::Incarnation;
 use kept::Kept;
 use kv::Kv;
@@ -110,13 +116,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use users::Bucket;
 use waiting::{Waiting, Waits};
-
-/// The newest behaviour that this program knows; a `Version` record raises the
-/// state's own up to it.
-pub const MACHINE_VERSION: u32 = 3;
-
-/// One more than that where upgrades are tested; it only chains hashes another way.
-const TESTED_VERSION: u32 = if cfg!(any(test, feature = "simulation")) { MACHINE_VERSION + 1 } else { MACHINE_VERSION };
 
 /// One partition's machine. Its rows are given to each call.
 pub struct Machine {
@@ -211,9 +210,9 @@ struct Live {
     disk_full_since: Option<Position>,
     /// Dumped separately, because the version-1 layout above is frozen.
     #[serde(skip)]
-    v2: dump::LiveV2,
+    v2: LiveV2,
     #[serde(skip)]
-    v3: dump::LiveV3,
+    v3: LiveV3,
 }
 
 /// A machine's in-memory part at one moment. Taking it costs little, since what is
@@ -297,8 +296,8 @@ impl Machine {
             forsaken: BTreeSet::new(),
             more_are_free: false,
             disk_full_since: None,
-            v2: dump::LiveV2::default(),
-            v3: dump::LiveV3::default(),
+            v2: LiveV2::default(),
+            v3: LiveV3::default(),
         };
         Machine::of(partition, secrets, live)
     }
@@ -423,10 +422,10 @@ impl Machine {
         };
         match done {
             Ok(()) => {
-                if turn.version < 2 && self.live.version >= 2 {
+                if !turn.has(Feature::Marks) && Feature::Marks.is_in(self.live.version) {
                     turn.note_raise();
                 }
-                if turn.version < authors::AUTHORS_VERSION && self.live.version >= authors::AUTHORS_VERSION {
+                if !turn.has(Feature::Authors) && Feature::Authors.is_in(self.live.version) {
                     self.register_live_authors(&mut turn);
                 }
                 turn.version = self.live.version;
@@ -462,7 +461,7 @@ impl Machine {
     /// What the tested version does otherwise: a server that behaves as another
     /// version than the state says shows it in its hash.
     fn chained(&self, hash: [u8; 32]) -> [u8; 32] {
-        if self.live.version > MACHINE_VERSION { *blake3::hash(&hash).as_bytes() } else { hash }
+        if Feature::TestUpgrade.is_in(self.live.version) { *blake3::hash(&hash).as_bytes() } else { hash }
     }
 
     fn skip(&mut self, kv: &mut dyn Kv, at: Position, why: &'static str) -> Applied {
@@ -617,7 +616,7 @@ impl Machine {
         let key = self.secrets.server_key(frame.header().epoch);
         let context = self.context(Direction::ServerToLog);
         match seal::open::<ServerBody>(&key, frame, &context) {
-            Err(SealError::Unreadable { reason }) if self.live.version >= 2 => {
+            Err(SealError::Unreadable { reason }) if Feature::Accounts.is_in(self.live.version) => {
                 let record = seal::open(&key, frame, &context).or(Err(Stop::NotUnderstood(reason)))?.body;
                 self.account_record(turn, frame, record)
             }

@@ -8,6 +8,7 @@
 mod usage;
 
 use crate::login::share_of;
+use crate::machine::Feature;
 use crate::machine::effect::Peer;
 use crate::run::{Ask, Asker, Sessions};
 use proto::SessionId;
@@ -23,9 +24,6 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use usage::{Choices, Route, Usage};
-
-/// From this version on, every server replies on the partition that a request names, and discovers added partitions.
-const ROUTING_VERSION: u32 = 3;
 
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
 /// An added partition is assigned after this many sightings, when the other servers know it too.
@@ -141,7 +139,7 @@ impl Router {
     }
 
     async fn is_upgraded(&self) -> bool {
-        self.asker.ask(Ask::MachineVersion).await.is_some_and(|version| version >= ROUTING_VERSION)
+        self.asker.ask(Ask::MachineVersion).await.is_some_and(|version| Feature::Routing.is_in(version))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Lists and revokes a user's devices.
 
 use super::{ASK_AGAIN_AFTER, Admin, AdminError};
-use crate::machine::{AccountRecord, AccountResult};
+use crate::machine::{AccountRecord, AccountResult, Feature};
 use anyhow::{bail, ensure};
 use proto::Position;
 use proto::message::{
@@ -17,7 +17,7 @@ const LEASE: Duration = Duration::from_secs(10);
 impl Admin {
     /// A user's devices, and the position of the user's last change.
     pub(crate) async fn devices(&mut self, user: &UserName) -> anyhow::Result<(Vec<Device>, Position)> {
-        self.require_version(2).await?;
+        self.require_version(Feature::Accounts).await?;
         match self.account(user, AccountRequest::Devices).await?? {
             AccountResponse::Devices { devices, seen } => Ok((devices, seen)),
             _ => bail!(AdminError::WrongAnswer { tried: "list the devices".into() }),
@@ -46,17 +46,18 @@ impl Admin {
         self.repeat(0, &record, change, done).await
     }
 
-    pub(super) async fn require_version(&mut self, needed: u32) -> anyhow::Result<()> {
+    pub(super) async fn require_version(&mut self, feature: Feature) -> anyhow::Result<()> {
+        let needed = feature.since();
         ensure!(
-            self.has_version(needed).await?,
+            self.has_version(feature).await?,
             "this needs machine version {needed}; upgrade all servers and run them without --machine-version"
         );
         Ok(())
     }
 
-    pub(super) async fn has_version(&mut self, needed: u32) -> Result<bool, AdminError> {
+    pub(super) async fn has_version(&mut self, feature: Feature) -> Result<bool, AdminError> {
         let state = self.ask("read the cluster's version", message::Admin::State).await?;
-        Ok(matches!(state, AdminOutcome::State { version, .. } if version >= needed))
+        Ok(matches!(state, AdminOutcome::State { version, .. } if feature.is_in(version)))
     }
 
     /// Appends an idempotent record until `done` accepts a reply.

@@ -1,13 +1,13 @@
 //! Shows and changes the limit and the protection of a user's history.
 
 use super::Admin;
-use crate::machine::{AccountRecord, POLICY_VERSION, PolicyChange};
+use crate::machine::{AccountRecord, Feature, PolicyChange};
 use proto::message::{HistoryUsage, UserName};
 
 impl Admin {
     /// Returns once the change is on the active server's disk.
     pub(crate) async fn user_history(&mut self, user: &UserName, change: PolicyChange) -> anyhow::Result<HistoryUsage> {
-        self.require_version(POLICY_VERSION).await?;
+        self.require_version(Feature::HistoryPolicy).await?;
         // This also opens the program's incarnation in the user's partition.
         let (info, _) = self.usage(user).await?;
         let (replies_partition, home) = (self.replies_partition, info.namespace);

@@ -4,7 +4,7 @@
 //! forgotten users whose files survive. The new epoch ends those users' sessions, so an unused namespace stays unused.
 
 use super::{Admin, AdminError};
-use crate::machine::NAMESPACE_GAPS_VERSION;
+use crate::machine::Feature;
 use proto::message::{self, AdminOutcome, Refusal};
 use proto::{Epoch, NamespaceId};
 
@@ -26,7 +26,7 @@ impl Admin {
             first = NamespaceId(used.0 + 1);
             span = span.max(LOOKAHEAD);
         }
-        if first != next_namespace && version < NAMESPACE_GAPS_VERSION {
+        if first != next_namespace && !Feature::NamespaceGaps.is_in(version) {
             let tried = format!("{tried} until all servers are upgraded (the next namespaces belong to lost users)");
             return Err(AdminError::Refused { tried, reason: Refusal::Exists });
         }

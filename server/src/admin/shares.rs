@@ -1,7 +1,7 @@
 //! Lists, transfers and deletes the shares of all users.
 
 use super::{Admin, AdminError};
-use crate::machine::{AccountRecord, ShareRequest, ShareResponse, ShareResult, ShareSummary, TransferKeys};
+use crate::machine::{AccountRecord, Feature, ShareRequest, ShareResponse, ShareResult, ShareSummary, TransferKeys};
 use anyhow::{Context, Result, bail, ensure};
 use proto::NamespaceId;
 use proto::keys::{KeyPair, ShareSecret};
@@ -12,7 +12,7 @@ const TRIES: usize = 5;
 impl Admin {
     /// Sorted by path.
     pub(crate) async fn shares(&mut self) -> Result<Vec<ShareSummary>> {
-        self.require_version(ShareTransfer::MACHINE_VERSION).await?;
+        self.require_version(Feature::ShareTransfers).await?;
         let (mut all, mut cursor) = (Vec::new(), Some(NamespaceId(0)));
         while let Some(after) = cursor {
             let ShareResponse::List { shares, next } = self.share_request(ShareRequest::List { after }).await?? else {
@@ -27,7 +27,7 @@ impl Admin {
 
     /// The shares that a user owns, or `None` before machine version 3.
     pub(crate) async fn shares_of(&mut self, user: &UserName) -> Result<Option<Vec<ShareSummary>>> {
-        if !self.has_version(ShareTransfer::MACHINE_VERSION).await? {
+        if !self.has_version(Feature::ShareTransfers).await? {
             return Ok(None);
         }
         let mut shares = self.shares().await?;

@@ -1,7 +1,7 @@
 //! Disables and enables users, and lists the shares that a user is a member of.
 
 use super::{Admin, AdminError};
-use crate::machine::{AccountRecord, Memberships, STATUS_VERSION, StatusRequest, StatusResponse, StatusResult};
+use crate::machine::{AccountRecord, Feature, Memberships, StatusRequest, StatusResponse, StatusResult};
 use anyhow::{Result, bail};
 use proto::NamespaceId;
 use proto::message::{AccountRefusal, UserInfo, UserName};
@@ -13,7 +13,7 @@ const USERS_PER_REQUEST: usize = 1000;
 impl Admin {
     /// Returns once the change is on disk and a disabled user's sessions have ended.
     pub(crate) async fn set_disabled(&mut self, user: &UserName, is_disabled: bool) -> Result<()> {
-        self.require_version(STATUS_VERSION).await?;
+        self.require_version(Feature::UserStatus).await?;
         for _ in 0..TRIES {
             let (_, seen) = self.devices(user).await?;
             match self.user_status(StatusRequest::Set { user: user.clone(), seen, is_disabled }).await? {
@@ -27,7 +27,7 @@ impl Admin {
     /// The home namespaces of the disabled ones among `users`.
     pub(crate) async fn disabled(&mut self, users: &[UserInfo]) -> Result<BTreeSet<NamespaceId>> {
         let mut disabled = BTreeSet::new();
-        if !self.has_version(STATUS_VERSION).await? {
+        if !self.has_version(Feature::UserStatus).await? {
             return Ok(disabled);
         }
         for users in users.chunks(USERS_PER_REQUEST) {
@@ -41,7 +41,7 @@ impl Admin {
     }
 
     pub(crate) async fn memberships(&mut self, user: &UserName) -> Result<Memberships> {
-        self.require_version(STATUS_VERSION).await?;
+        self.require_version(Feature::UserStatus).await?;
         match self.user_status(StatusRequest::Memberships { user: user.clone() }).await?? {
             StatusResponse::Memberships(memberships) => Ok(memberships),
             _ => bail!(AdminError::WrongAnswer { tried: format!("list the shares of {user}") }),

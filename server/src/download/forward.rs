@@ -21,9 +21,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-/// From this machine version on, every server understands [`Message`].
-pub(crate) const FORWARD_VERSION: u32 = 3;
-
 /// A name does not tell its chunk's size. Content that came inside a request is mostly small.
 const INLINE_ESTIMATE_BYTES: usize = 64 << 10;
 

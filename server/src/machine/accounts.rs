@@ -3,18 +3,20 @@
 //! The state machine executes changes to the caller's own shares, if they are in its partition. Other requests need
 //! other partitions, so it only authenticates them and leaves a [`Notice`] for the apply loop.
 
-use super::history::{POLICY_VERSION, PolicyChange};
+use super::features::Feature;
+use super::history::PolicyChange;
 use super::promise::To;
 use super::revocation::Revocation;
 use super::rows::Turn;
-use super::user_status::{STATUS_VERSION, StatusRequest};
-use super::{Machine, ShareRecord, ShareRequest, Stop};
+use super::shares::{ShareRecord, ShareRequest};
+use super::user_status::StatusRequest;
+use super::{Machine, Stop};
 use bytes::Bytes;
 use proto::frame::Frame;
 use proto::login::CredentialId;
 use proto::message::{
     AccountRefusal, AccountRequest, AccountResponse, CredentialChange, ExpiryReason, HistoryPressure, HistoryUsage,
-    Outcome, Refusal, Response, ShareTransfer, UserName,
+    Outcome, Refusal, Response, UserName,
 };
 use proto::{IncarnationId, NamespaceId, Position, SessionId};
 use serde::{Deserialize, Serialize};
@@ -155,7 +157,7 @@ impl Machine {
             return self.answer(turn, to, Err(Refusal::NotPermitted), Bytes::new(), false);
         }
         let caller = self.caller(to.session);
-        let has_transfers = turn.version >= ShareTransfer::MACHINE_VERSION;
+        let has_transfers = turn.has(Feature::ShareTransfers);
         let defer = |notices: &mut Vec<Notice>| {
             notices.push(Notice::Call { caller: caller.clone(), frame: to.request, request: request.clone() });
             AccountResponse::Pending
@@ -192,7 +194,7 @@ impl Machine {
             AccountRecord::Leave { share, member, version } => self.leave_share(turn, &member, share, version),
             // Partition 0 can be raised a moment earlier. The sender repeats the record.
             AccountRecord::HistoryPolicy { .. } | AccountRecord::ShrinkHistory { .. }
-                if turn.version < POLICY_VERSION => {}
+                if !turn.has(Feature::HistoryPolicy) => {}
             AccountRecord::HistoryPolicy { replies_partition, user, home, change } => {
                 let (usage, changed) = self.change_policy(turn, &user, home, change);
                 let (number, frame) = (header.number, frame.hash());
@@ -203,7 +205,7 @@ impl Machine {
                 self.free_dormant_files(turn, |dormant| dormant.namespace == namespace)
             }
             AccountRecord::Erase { home } => self.erase_step(turn, home),
-            AccountRecord::Share(_) if turn.version < ShareTransfer::MACHINE_VERSION => {}
+            AccountRecord::Share(_) if !turn.has(Feature::ShareTransfers) => {}
             AccountRecord::Share(record) => self.share_record(turn, &record),
             _ if self.partition != 0 => {}
             AccountRecord::AdminShares { replies_partition, request } => {
@@ -217,7 +219,7 @@ impl Machine {
             AccountRecord::Change { user, by, seen, change } => {
                 self.change_credential(turn, &user, by.as_ref(), seen, change);
             }
-            AccountRecord::UserStatus { .. } if turn.version < STATUS_VERSION => {}
+            AccountRecord::UserStatus { .. } if !turn.has(Feature::UserStatus) => {}
             AccountRecord::UserStatus { replies_partition, request } => {
                 if let StatusRequest::Set { user, seen, is_disabled } = &request {
                     self.set_disabled(turn, user, *seen, *is_disabled);

@@ -11,6 +11,7 @@
 //! * from version 2, changes to a file after a write from a lost log could not be replayed: they would leave zeros in its place.
 
 use super::Machine;
+use super::features::Feature;
 use super::request::Asked;
 use super::rows::{Begin, DirentRow, InodeRow, Turn};
 use proto::message::{Delete, FileKind, Op, Outcome, Promise, Range, Refusal, RenameHow, Upload, WriteAt};
@@ -44,7 +45,7 @@ impl Machine {
         let seen = match asked.seen? {
             seen if seen.epoch == self.live.epoch => seen,
             // Positions in a lost log cannot be compared, but the mount has seen nothing of the epochs after it.
-            seen if seen.epoch < self.live.epoch && self.live.version >= 2 => {
+            seen if seen.epoch < self.live.epoch && Feature::ReplayAfterLoss.is_in(self.live.version) => {
                 Position { epoch: Epoch(seen.epoch.0 + 1), ..Position::default() }
             }
             _ => return None,
@@ -61,7 +62,11 @@ impl Machine {
     /// Whether a change of an earlier epoch names an inode by a number that another one has.
     pub(super) fn names_taken(&mut self, turn: &mut Turn, id: SessionId, asked: &Asked) -> bool {
         // Clients also replay after a loss that no server has noticed, and so within one epoch.
-        if asked.local || asked.seen.is_none_or(|seen| seen.epoch >= self.live.epoch && self.live.version < 2) {
+        if asked.local
+            || asked
+                .seen
+                .is_none_or(|seen| seen.epoch >= self.live.epoch && !Feature::ReplayAfterLoss.is_in(self.live.version))
+        {
             return false;
         }
         let Some(session) = self.live.sessions.get_mut(&id) else { return false };
@@ -97,7 +102,7 @@ impl Machine {
             session.refused_at = Some(at);
             if let Op::Upload(Upload::Write { ino, .. }) = asked.op
                 && matches!(result, Err(Refusal::ForeignChunk | Refusal::QuotaExceeded | Refusal::NoSpace))
-                && self.live.version >= 2
+                && Feature::ReplayAfterLoss.is_in(self.live.version)
                 && asked.seen.is_some_and(|seen| seen.epoch < at.epoch)
                 && session.taken.len() < MAX_TAKEN
             {

@@ -4,6 +4,7 @@
 //! writes anyway. Numbers are never freed, so an author outlives the session, the device and the user.
 
 use super::Machine;
+use super::features::Feature;
 use super::request::Asked;
 use super::rows::{DirentRow, InodeRow, Key, Turn, encode, table};
 use proto::login::CredentialId;
@@ -12,7 +13,6 @@ use proto::{Position, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-pub(super) const AUTHORS_VERSION: u32 = 3;
 /// An author in a response: two names and their field names.
 pub(super) const MAX_AUTHOR_BYTES: usize = 2 * UserName::MAX_BYTES + 32;
 
@@ -39,7 +39,7 @@ pub(super) struct Writer {
 
 impl Machine {
     pub(super) fn register_author(&mut self, turn: &mut Turn, session: SessionId) {
-        if self.live.version < AUTHORS_VERSION {
+        if !Feature::Authors.is_in(self.live.version) {
             return;
         }
         let device = match self.credential_of(session) {

@@ -12,7 +12,6 @@ use proto::{Ino, LogTime, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(super) const BURST_VERSION: u32 = 3;
 /// Clients renew a burst twice a second.
 const BURST_MS: u64 = 3_000;
 /// How long a directory counts as busy after a create.

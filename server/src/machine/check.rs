@@ -12,9 +12,10 @@ mod sessions;
 mod shares;
 mod tree;
 
+use super::Machine;
 use super::kv::Kv;
-use super::rows::{after, table, try_decode};
-use super::{Machine, counted_chunk, is_referenced};
+use super::quotes::is_referenced;
+use super::rows::{after, counted_chunk, table, try_decode};
 use proto::chunk::ChunkName;
 use proto::log::Topic;
 use proto::{NamespaceId, SessionId};

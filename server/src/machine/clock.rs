@@ -1,9 +1,11 @@
 //! Log time: moved by ticks in the log only. No clock can make it jump, since a
 //! tick counts for at most what the broker's own time has passed, and for 2 s.
 
+use super::Machine;
+use super::features::Feature;
 use super::rows::Turn;
 use super::session::EXPIRY_MS;
-use super::{Machine, users};
+use super::users::forget_buckets;
 use proto::message::DiskRoom;
 use proto::planted::{Bug, planted};
 use proto::{IncarnationId, LogTime, SessionId};
@@ -48,7 +50,7 @@ impl Machine {
         turn.now = live.now;
         self.expire(turn, before);
         // Later versions also report `Full` for causes that freeing content does not cure.
-        let frees_files = disk == DiskRoom::Full && turn.version < super::POLICY_VERSION;
+        let frees_files = disk == DiskRoom::Full && !turn.has(Feature::HistoryPolicy);
         self.free_dormant_files(turn, |_| frees_files);
         self.link_displaced(turn);
         self.free_forsaken(turn);
@@ -86,7 +88,7 @@ impl Machine {
         self.expire_dormant(turn);
         self.forget_contended(now);
         self.expire_bursts(turn);
-        users::forget_buckets(&mut self.live.buckets, now);
+        forget_buckets(&mut self.live.buckets, now);
         self.forget_old_results(turn);
         self.expire_quotes(turn);
     }

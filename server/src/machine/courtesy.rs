@@ -7,6 +7,7 @@
 //! * A session that is closed, revoked or ended by an epoch leaves nothing.
 
 use super::Machine;
+use super::features::Feature;
 use super::rows::Turn;
 use super::session::Session;
 use super::shared::Shared;
@@ -119,7 +120,7 @@ impl Machine {
         let (namespace, courtesy) = (session.namespace, &mut self.live.v2.courtesy);
         let is_last_locker = courtesy.last_lockers.range(inodes_of(namespace)).any(|(_, locker)| *locker == id);
         let has_nothing = files.is_empty() && locks.is_empty() && !is_last_locker;
-        if self.live.version < 2 || session.delegations.ends.is_some() || has_nothing {
+        if !Feature::DormantSessions.is_in(self.live.version) || session.delegations.ends.is_some() || has_nothing {
             return self.end_session(turn, id);
         }
         let until = self.live.now.plus_ms(limits().quote_ms);

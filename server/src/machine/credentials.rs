@@ -2,6 +2,7 @@
 
 use super::Machine;
 use super::accounts::{Caller, Notice};
+use super::features::Feature;
 use super::kv::Kv;
 use super::revocation::Revoked;
 use super::rows::{Key, Turn, decode, table};
@@ -108,7 +109,8 @@ impl Machine {
 
 impl Turn<'_> {
     pub fn note_login(&mut self, name: &UserName, credential: &CredentialId) {
-        if let (2.., Some(_), CredentialId::Device(device)) = (self.version, self.append_ms, credential)
+        if self.has(Feature::Accounts)
+            && let (Some(_), CredentialId::Device(device)) = (self.append_ms, credential)
             && let Some(user) = self.get::<StoredUser>(&user_key(name))
             && user.credential(credential).is_some()
         {

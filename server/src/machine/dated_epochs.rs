@@ -7,9 +7,6 @@
 use super::rows::EPOCH_SKIPS;
 use proto::{Epoch, Ino};
 
-/// A dated epoch raises the state to this version, because earlier ones would exhaust their counters.
-pub(crate) const DATED_EPOCH_VERSION: u32 = 3;
-
 /// Counted epochs never get this far: their inode numbers run out at 2^16.
 const FIRST_DATED: u32 = 1 << 30;
 /// Leaves numbers for later epochs if the clock is far ahead.

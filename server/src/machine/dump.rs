@@ -4,9 +4,15 @@
 //! version-1 programs refuse.
 
 use super::Live;
+use super::authors::SessionAuthors;
+use super::burst::Bursts;
 use super::courtesy::Courtesy;
 use super::displaced::Displaced;
+use super::features::Feature;
+use super::feed::Watchers;
+use super::flush::Flushes;
 use super::history::{Cleanup, Gaps, Holds};
+use super::relocate::Relocations;
 use super::revocation::Revocation;
 use super::rights::Access;
 use super::unshown::Unshown;
@@ -26,8 +32,8 @@ const TRIPLE: u8 = 0x93;
 #[serde(default)]
 pub(super) struct LiveV2 {
     pub cleanups: BTreeMap<NamespaceId, Cleanup>,
-    pub relocations: super::relocate::Relocations,
-    pub watchers: super::feed::Watchers,
+    pub relocations: Relocations,
+    pub watchers: Watchers,
     /// The rights of the sessions that opened after the raise.
     pub access: BTreeMap<SessionId, Access>,
     /// Partition 0: revocations that are not in force everywhere yet.
@@ -44,27 +50,29 @@ pub(super) struct LiveV2 {
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct LiveV3 {
-    pub authors: super::authors::SessionAuthors,
+    pub authors: SessionAuthors,
     pub holds: Holds,
     pub gaps: Gaps,
-    pub bursts: super::burst::Bursts,
-    pub flushes: super::flush::Flushes,
+    pub bursts: Bursts,
+    pub flushes: Flushes,
     /// Cleanups take turns, from this namespace on.
     pub cleanup_turn: NamespaceId,
 }
 
 impl Live {
     pub(super) fn dump(&self) -> Vec<u8> {
-        let mut out = match self.version {
-            ..2 => vec![FORMAT_V1],
-            2 => vec![FORMAT_V2, PAIR],
-            _ => vec![FORMAT_V3, TRIPLE],
+        let (has_v2, has_v3) =
+            (Feature::SecondDumpPart.is_in(self.version), Feature::ThirdDumpPart.is_in(self.version));
+        let mut out = match (has_v2, has_v3) {
+            (false, _) => vec![FORMAT_V1],
+            (true, false) => vec![FORMAT_V2, PAIR],
+            (true, true) => vec![FORMAT_V3, TRIPLE],
         };
         rmp_serde::encode::write(&mut out, self).expect("the state has an encoding");
-        if self.version >= 2 {
+        if has_v2 {
             rmp_serde::encode::write_named(&mut out, &self.v2).expect("the state has an encoding");
         }
-        if self.version >= 3 {
+        if has_v3 {
             rmp_serde::encode::write_named(&mut out, &self.v3).expect("the state has an encoding");
         }
         out

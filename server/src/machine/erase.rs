@@ -4,15 +4,14 @@
 //! assigned again. Shares that had members when their owner was removed are kept.
 
 use super::Machine;
+use super::features::Feature;
 use super::feed::feed_key;
 use super::kv::Kv;
 use super::rows::{DirentRow, Key, NamespaceRow, Turn, decode, namespace_key, table};
-use super::shares::rows::{ShareRow, key, kind, namespaces_after};
+use super::shares::{ShareRow, key, kind, namespaces_after};
 use crate::limits::limits;
 use proto::message::{Delete, FileKind, HistoryRequest, Refusal, When};
 use proto::{Ino, Name, NamespaceId};
-
-pub(crate) const ERASE_VERSION: u32 = 3;
 
 /// Directory entries or feed rows that one record visits.
 const STEP: usize = 1024;
@@ -55,7 +54,7 @@ impl Machine {
             return;
         };
         // Sessions could hold leases and open files.
-        if turn.version < ERASE_VERSION || self.live.sessions.values().any(|session| session.namespace == namespace) {
+        if !turn.has(Feature::Erasure) || self.live.sessions.values().any(|session| session.namespace == namespace) {
             return;
         }
         turn.namespace = namespace;

@@ -1,14 +1,14 @@
 //! Decodes and dispatches the requests that machine version 2 adds.
 
-use super::burst::BURST_VERSION;
+use super::features::{Feature, is_understood};
 use super::request::{Asked, Done};
 use super::rows::Turn;
 use super::{Machine, Stop};
 use bytes::Bytes;
 use proto::frame::Frame;
 use proto::message::{
-    Burst, Delete, Envelope, Expected, Extension, InitialContent, Op, Outcome, Promise, Refusal, Relocate, Request,
-    Response, Upload, View,
+    Burst, Delete, Envelope, Expected, Extension, Op, Outcome, Promise, Refusal, Relocate, Request, Response, Upload,
+    View,
 };
 use proto::seal::Key;
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ impl Machine {
     /// Before the raise an envelope is refused exactly as a version-1 program refuses it, so that replicas agree.
     pub(super) fn decode_request(&self, key: &Key, frame: &Frame) -> Result<Decoded, Stop> {
         match self.open::<Request>(key, frame)? {
-            Err(_) if self.live.version >= 2 => {
+            Err(_) if Feature::Extensions.is_in(self.live.version) => {
                 Ok(self.open(key, frame)?.and_then(|envelope| unwrap_envelope(envelope, self.live.version)))
             }
             plain => Ok(plain.map(|request| (request, None))),
@@ -60,17 +60,15 @@ pub(super) fn respond(result: Result<Response, Refusal>) -> Done {
 }
 
 fn unwrap_envelope(Envelope { request, extension, .. }: Envelope, version: u32) -> Decoded {
+    if !is_understood(&extension, version) {
+        return Err(Refusal::NotUnderstood);
+    }
     let fits = match (&extension, &request.op) {
-        (Extension::History(call), _) if call.machine_version() > version => return Err(Refusal::NotUnderstood),
-        (Extension::Account(call), _) if call.machine_version() > version => return Err(Refusal::NotUnderstood),
-        (Extension::Burst(_) | Extension::NoRecall, _) if version < BURST_VERSION => {
-            return Err(Refusal::NotUnderstood);
-        }
         (Extension::Burst(Burst::Acquire), op) => matches!(op, Op::View(View::Getattr { .. })),
         (Extension::NoRecall, op) => matches!(op, Op::View(_)),
         (Extension::At { .. }, Op::View(_)) => true,
         (Extension::At { .. }, _) => return Err(Refusal::NotPermitted),
-        (Extension::Content(_), _) if InitialContent::MACHINE_VERSION > version => return Err(Refusal::NotUnderstood),
+
         (Extension::Content(_), op) => matches!(op, Op::Upload(Upload::Create { .. })),
         (Extension::Tmpfile, op) => matches!(op, Op::Upload(Upload::Create { .. } | Upload::Link { .. })),
         (Extension::Whiteout { .. }, op) => matches!(op, Op::Upload(Upload::Rename { .. })),

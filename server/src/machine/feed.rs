@@ -9,6 +9,7 @@ mod record;
 use super::Machine;
 use super::authors::{AuthorId, MAX_AUTHOR_BYTES};
 use super::extension::respond;
+use super::features::Feature;
 use super::promise::To;
 use super::rows::{Key, Turn, decode, table};
 use bytes::Bytes;
@@ -157,7 +158,7 @@ impl Turn<'_> {
     }
 
     fn has_feed(&mut self) -> bool {
-        self.version >= 2 && self.timeline().has_feed
+        self.has(Feature::Feed) && self.timeline().has_feed
     }
 }
 

@@ -31,16 +31,17 @@ pub(crate) use policy::{HistoryLimit, PolicyChange};
 pub(super) use requests::Cleanup;
 
 use super::Machine;
+use super::features::Feature;
 use super::kv::Kv;
 use super::rows::{
-    Begin, DirentRow, ExtentRow, InodeRow, Key, NamespaceRow, Turn, ValueRow, after, decode, namespace_key, table,
+    Begin, DirentRow, ExtentRow, InodeRow, Key, NamespaceRow, Turn, ValueRow, after, decode, encode, namespace_key,
+    table,
 };
+use super::users::StoredUser;
 use proto::{Epoch, LogTime, NamespaceId, Position};
 use serde::{Deserialize, Serialize};
 
-/// The machine version that adds policies, thinning, holds and the purge of single files.
-pub(crate) const POLICY_VERSION: u32 = 3;
-/// Before that, history may take this part of what a namespace may hold.
+/// Before history policies, history may take this part of what a namespace may hold.
 const VERSION_2_SHARE: u64 = 5;
 /// Version-1 history does not tell apart versions of one session within this much log time.
 const THIN_MS: u64 = 60_000;
@@ -161,8 +162,8 @@ impl Turn<'_> {
         }
         let (epoch, offset) = (self.at.epoch.0, self.at.offset);
         let kept = history_key(self.namespace, key, self.at);
-        let value = super::rows::encode(row);
-        let bytes = if self.version < POLICY_VERSION { weight(&kept, &value) } else { row_bytes(&kept, &value) };
+        let value = encode(row);
+        let bytes = if !self.has(Feature::HistoryPolicy) { weight(&kept, &value) } else { row_bytes(&kept, &value) };
         self.put_bytes(&kept, &value);
         let past = Key::new(table::PAST)
             .u32(self.namespace.0)
@@ -197,7 +198,7 @@ impl Turn<'_> {
     }
 
     fn allowed_bytes(&mut self, row: &NamespaceRow) -> u64 {
-        if self.version < POLICY_VERSION {
+        if !self.has(Feature::HistoryPolicy) {
             row.may_hold() / VERSION_2_SHARE
         } else {
             self.history_limit().unwrap_or(u64::MAX)
@@ -218,7 +219,7 @@ impl Turn<'_> {
         let key = namespace_key(self.namespace);
         let row = self.get::<NamespaceRow>(&key);
         let allowed =
-            row.as_ref().filter(|_| self.version < POLICY_VERSION).map_or(u64::MAX, |row| self.allowed_bytes(row));
+            row.as_ref().filter(|_| !self.has(Feature::HistoryPolicy)).map_or(u64::MAX, |row| self.allowed_bytes(row));
         let mut bytes = row.map_or(0, |row| row.history_bytes).saturating_add_signed(self.history_bytes);
         let Timeline { horizon, pinned_bytes, .. } = self.timeline();
         bytes = bytes.saturating_sub(pinned_bytes);
@@ -236,7 +237,7 @@ impl Turn<'_> {
             true
         });
         let freed = over.len();
-        if self.version >= 2
+        if self.has(Feature::Marks)
             && let Some(end) = over.iter().map(|(_, row)| end_of(&row.key, partition)).max()
         {
             self.update_timeline(|timeline| timeline.horizon = horizon.max(next_position(end)));
@@ -260,7 +261,7 @@ impl Turn<'_> {
     fn free_row(&mut self, listed: &[u8], row: &PastRow) {
         // After a removal under machine version 2, this row has the only key to the user's shares.
         if original(&row.key).is_some_and(|key| key.first() == Some(&table::USER))
-            && let Some(user) = self.get::<super::StoredUser>(&row.key)
+            && let Some(user) = self.get::<StoredUser>(&row.key)
         {
             self.keep_recovery_keys(&user);
         }
@@ -306,7 +307,7 @@ impl Machine {
         self.continue_cleanup(turn);
         let Some(namespace) = next_with_history(turn, self.live.history_turn) else { return };
         turn.namespace = namespace;
-        if turn.version >= POLICY_VERSION {
+        if turn.has(Feature::HistoryPolicy) {
             self.live.history_turn = NamespaceId(namespace.0 + 1);
             if !self.live.v2.cleanups.contains_key(&namespace) {
                 self.clean_up(turn);

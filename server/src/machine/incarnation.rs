@@ -4,7 +4,8 @@
 //! or replayed records of an ended one are void, and so is whatever comes from an
 //! incarnation that never opened here.
 
-use super::dated_epochs::{DATED_EPOCH_VERSION, Jump, is_dated};
+use super::dated_epochs::{Jump, is_dated};
+use super::features::Feature;
 use super::rows::{Key, Turn, after, table};
 use super::session::LEASE_MS;
 use super::{Machine, Stop};
@@ -63,7 +64,7 @@ impl Machine {
                     return Err(Stop::UploadsLost { epoch: header.epoch, by: server });
                 }
                 if is_dated(header.epoch) {
-                    self.raise_version(DATED_EPOCH_VERSION)?;
+                    self.raise_version(Feature::DatedEpochs.since())?;
                 }
                 self.begin_epoch(turn, header.epoch, append_time, volatile);
                 self.begin_incarnation(turn, id, server, supports);

@@ -5,6 +5,7 @@
 //! range, so that its unanswered requests never reach a range whose reservation was lost.
 
 use super::dated_epochs::Jump;
+use super::features::Feature;
 use super::rows::{EPOCH_SKIPS, Key, Turn, table};
 use proto::message::Refusal;
 use proto::{Epoch, Ino, SessionId};
@@ -27,7 +28,7 @@ fn key(session: SessionId) -> Vec<u8> {
 impl Turn<'_> {
     /// Reserves the ranges of the session that is opening. A namespace without free numbers still opens.
     pub(super) fn reserve_inode_ranges(&mut self) {
-        if self.version >= 2
+        if self.has(Feature::InodeRanges)
             && let Ok(next) = self.next_inos(2 * RANGE)
         {
             self.put(&key(self.by), &InodeRanges { next, left: RANGE, spare: Ino(next.0 + u64::from(RANGE)) });
@@ -35,7 +36,7 @@ impl Turn<'_> {
     }
 
     pub(super) fn drop_inode_ranges(&mut self, session: SessionId) {
-        if self.version >= 2 {
+        if self.has(Feature::InodeRanges) {
             self.delete(&key(session));
         }
     }
@@ -56,12 +57,12 @@ impl Turn<'_> {
         if let Some(jump) = Jump::between(counted, self.at.epoch) {
             return jump.skipped_inodes(next);
         }
-        let epochs = if self.version >= 2 { self.at.epoch.0.saturating_sub(counted.0) } else { 1 };
+        let epochs = if self.has(Feature::InodeRanges) { self.at.epoch.0.saturating_sub(counted.0) } else { 1 };
         EPOCH_SKIPS * u64::from(epochs)
     }
 
     /// The epoch from which a new namespace counts: an earlier epoch may have lost the namespace with its first files.
     pub(super) fn first_counted_epoch(&self) -> Epoch {
-        if self.version >= 2 { Epoch(1) } else { self.at.epoch }
+        if self.has(Feature::InodeRanges) { Epoch(1) } else { self.at.epoch }
     }
 }

@@ -10,6 +10,7 @@
 //!   others have to do with its locks, and they wait until it is given back.
 
 use super::Machine;
+use super::features::Feature;
 use super::park::Parked;
 use super::promise::To;
 use super::rows::{InodeRow, Turn, inode_key};
@@ -260,7 +261,7 @@ impl Machine {
 
     fn take_lock(&mut self, ino: Ino, wants: Held) {
         self.edit_locks(ino, wants.session, |file| file.take(wants));
-        if self.live.version >= 2 {
+        if Feature::DormantSessions.is_in(self.live.version) {
             self.live.v2.courtesy.lock_granted(ino, &wants);
         }
     }

@@ -2,6 +2,7 @@
 //! until they release it or end without a successor.
 
 use super::Machine;
+use super::features::Feature;
 use super::rows::Turn;
 use super::session::Session;
 use super::shared::Shared;
@@ -47,7 +48,7 @@ impl Machine {
     /// without a request, so the release must not count.
     pub(super) fn outlives_release(&self, turn: &mut Turn, ino: Ino) -> bool {
         self.live.v2.displaced.is_edited(ino)
-            || turn.version >= 2 && !self.live.nameless.contains_key(&ino) && turn.exists(ino)
+            || turn.has(Feature::RelinkedFiles) && !self.live.nameless.contains_key(&ino) && turn.exists(ino)
     }
 
     /// A session no longer has this open; if nobody has and it has no name, it goes. What is more than one record may take out goes

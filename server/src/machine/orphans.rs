@@ -6,7 +6,8 @@
 //! [`Limits::cut_at_once`](crate::limits::Limits::cut_at_once) each, and so does whatever else changes their namespace, a few at a
 //! time, so that they cannot gather. (ext4 frees large files in steps as well, and calls those on its list orphans.)
 
-use super::rows::{Begin, InodeRow, Key, NamespaceRow, Turn, namespace_key, table};
+use super::features::Feature;
+use super::rows::{Begin, InodeRow, Key, NamespaceRow, Turn, after, decode, namespace_key, table};
 use crate::limits::limits;
 use proto::Ino;
 
@@ -97,7 +98,7 @@ impl Turn<'_> {
         {
             // Version 1 dates them by their end. The horizon needs history in log order.
             let (now, by) = (self.now, self.by);
-            if self.version < 2 {
+            if !self.has(Feature::Marks) {
                 (self.now, self.by) = (ended.time, ended.by);
             }
             let freed = self.clear_some(content, 0, u64::MAX, &mut left);
@@ -112,9 +113,9 @@ impl Turn<'_> {
 
     fn first_orphaned(&mut self, first: Ino, last: Ino) -> Option<(Ino, Begin)> {
         let mut found = None;
-        self.scan(&orphaned_key(first), &super::rows::after(&orphaned_key(last)), &mut |key, ended| {
+        self.scan(&orphaned_key(first), &after(&orphaned_key(last)), &mut |key, ended| {
             let content = key.get(1..).and_then(<[u8]>::first_chunk).map(|content| Ino(u64::from_be_bytes(*content)));
-            found = content.map(|content| (content, super::rows::decode(ended)));
+            found = content.map(|content| (content, decode(ended)));
             false
         });
         found

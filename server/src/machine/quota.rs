@@ -17,9 +17,10 @@
 //! be removed and read, and what was answered before comes to be kept.
 
 use super::Machine;
+use super::features::Feature;
 use super::promise::To;
 use super::request::Asked;
-use super::rows::{ExtentRow, NamespaceRow, Turn, extent_key, namespace_key};
+use super::rows::{ExtentRow, NamespaceRow, Turn, after, decode, extent_key, namespace_key};
 use proto::message::{Each, HistoryPressure, Op, Outcome, Quota, Refusal, Resource, Upload};
 use proto::planted::{Bug, planted};
 use proto::{Ino, NamespaceId, Position, SessionId};
@@ -31,9 +32,6 @@ const SHARE: u64 = 16;
 /// What a session may say that it had answered before it heard of the quota: more than a mount buffers, and more inodes
 /// than it gives before their requests.
 const MAX_UNRESERVED: Each<u64> = Each { bytes: 256 << 20, inodes: 4096 };
-
-/// From this machine version, a full disk also refuses hard links, ACLs and extended attributes.
-const FULL_METADATA_VERSION: u32 = 3;
 
 /// What a request may add.
 #[derive(Clone, Copy, Default)]
@@ -97,7 +95,7 @@ impl Turn<'_> {
     /// Refuses further metadata on a full disk, unless a program may have been told that the change succeeded.
     pub(super) fn check_metadata_space(&self, asked: &Asked) -> Result<(), Refusal> {
         let is_new = !asked.local && asked.seen.is_none() && asked.extension.is_none();
-        let is_full = self.room.disk_full && self.version >= FULL_METADATA_VERSION;
+        let is_full = self.room.disk_full && self.has(Feature::FullDiskRefusesMetadata);
         if is_full && is_new && asked.op.adds_unreserved_metadata() { Err(Refusal::NoSpace) } else { Ok(()) }
     }
 
@@ -124,10 +122,9 @@ impl Turn<'_> {
     /// How many bytes of `from..to` have an extent.
     pub fn covered(&mut self, content: Ino, from: u64, to: u64) -> u64 {
         let mut covered = 0;
-        let (start, stop) =
-            (extent_key(content, from.saturating_add(1)), super::rows::after(&extent_key(content, u64::MAX)));
+        let (start, stop) = (extent_key(content, from.saturating_add(1)), after(&extent_key(content, u64::MAX)));
         self.scan(&start, &stop, &mut |_, value| {
-            let extent: ExtentRow = super::rows::decode(value);
+            let extent: ExtentRow = decode(value);
             let (start, end) = (extent.offset.max(from), extent.end().min(to));
             covered += end.saturating_sub(start);
             extent.offset < to

@@ -12,6 +12,7 @@
 //! be quoted across namespaces, a freed reference would no longer mean a dead chunk.
 
 use super::Machine;
+use super::kv::Kv;
 use super::rows::{Key, Turn, chunk_key, table};
 use super::session::MAX_ENDED;
 use crate::limits::limits;
@@ -113,7 +114,7 @@ impl Turn<'_> {
 }
 
 /// Whether a namespace refers to a chunk, history included.
-pub fn is_referenced(kv: &mut dyn super::kv::Kv, namespace: NamespaceId, name: &ChunkName) -> bool {
+pub fn is_referenced(kv: &mut dyn Kv, namespace: NamespaceId, name: &ChunkName) -> bool {
     kv.get(&chunk_key(namespace, &name.to_bytes())).is_some()
 }
 

@@ -4,6 +4,7 @@
 use super::Machine;
 use super::effect::Urgency;
 use super::extension::Decoded;
+use super::features::Feature;
 use super::promise::To;
 use super::rows::Turn;
 use super::session::{Remembered, answer_effect};
@@ -345,7 +346,7 @@ impl Machine {
             self.note_opened(turn, id);
         }
         let first = turn.at;
-        if turn.version >= 2 {
+        if turn.has(Feature::Marks) {
             // Freed rows must end after any mark between the request's changes.
             turn.at.index += asked.then.len() as u32;
         }

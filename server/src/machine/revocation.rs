@@ -5,6 +5,7 @@
 
 use super::Machine;
 use super::accounts::Notice;
+use super::features::Feature;
 use super::kv::Kv;
 use super::rows::{Key, Turn, after, decode, table};
 use proto::login::CredentialId;
@@ -100,7 +101,7 @@ impl Machine {
             Revoked::Password | Revoked::Device(_) => None,
         };
         self.notices.extend(action.map(|action| Notice::Audit(format!("an administrator {action} {user}"))));
-        if turn.version >= 2 {
+        if turn.has(Feature::Accounts) {
             self.live.v2.revocations.push(Revocation { user: user.clone(), revoked, decision: turn.at, except });
         }
     }

@@ -3,6 +3,7 @@
 //! A session keeps one role. Changing a member's role ends the member's sessions.
 
 use super::Machine;
+use super::features::Feature;
 use super::request::Asked;
 use super::rows::Turn;
 use super::session::TICKET_PURPOSE;
@@ -58,7 +59,7 @@ impl Access {
 impl Machine {
     /// The rights that a ticket gives now, or `None` if they were revoked.
     pub(super) fn admit(&self, turn: &mut Turn, ticket: &Ticket, encrypted: &[u8]) -> Option<Access> {
-        if turn.version < 2 {
+        if !turn.has(Feature::Accounts) {
             return Some(Access { scope: Scope::default(), quota_namespace: ticket.namespace, is_outdated: false });
         }
         let scope: Scope = open_blob_of(&self.secrets.ticket_key(), TICKET_PURPOSE, &[], encrypted).ok()?;

@@ -11,6 +11,7 @@ mod trial;
 use super::again::Again;
 use super::authors::{AuthorId, Writer};
 use super::effect::{Effect, Urgency};
+use super::features::Feature;
 use super::history::Timeline;
 use super::kv::Kv;
 use super::quota::Room;
@@ -455,6 +456,10 @@ impl<'a> Turn<'a> {
         }
     }
 
+    pub fn has(&self, feature: Feature) -> bool {
+        feature.is_in(self.version)
+    }
+
     /// Forgets what an earlier request of the turn has touched.
     pub fn touch_nothing(&mut self) {
         self.reads.clear();
@@ -574,7 +579,7 @@ impl<'a> Turn<'a> {
             || a.rights != b.rights
             || (a.kind == FileKind::File && a.version != b.version);
         let key = inode_key(b.ino);
-        if (differs || self.version >= 2) && self.remember(&key, &old.state_begin(), old) {
+        if (differs || self.has(Feature::Marks)) && self.remember(&key, &old.state_begin(), old) {
             new.touched = Some(self.at);
         }
         if differs {

@@ -8,6 +8,7 @@
 use super::again::MAX_TAKEN;
 use super::delegation::Delegations;
 use super::effect::{Effect, Peer};
+use super::features::Feature;
 use super::kept::weight;
 use super::opened::MAX_KEPT_OPEN;
 use super::promise::{MAX_MISSED, Pending, To};
@@ -373,7 +374,7 @@ impl Machine {
         let to = To { session: id, number: RequestNo(0), request: session.open_hash };
         turn.effects.push(Effect::SessionOpened { to: session.peer(id) });
         self.live.sessions.insert(id, Shared::new(session));
-        if turn.version >= 2 {
+        if turn.has(Feature::Accounts) {
             self.live.v2.access.insert(id, access);
         }
         self.register_author(turn, id);

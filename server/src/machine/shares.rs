@@ -3,25 +3,30 @@
 //! A share, its member list and its creator's home are in one partition. A change of members and the end of the
 //! affected sessions are therefore one step, and the quota needs coordination only after a transfer.
 
-pub(super) mod mirror;
-pub(super) mod records;
-pub(super) mod rows;
+mod mirror;
+mod records;
+mod rows;
 mod transfer;
+
+pub(crate) use mirror::{Mirror, OwnerState, mirrored_homes};
+pub(crate) use records::{ShareRecord, ShareRequest, ShareResponse, ShareResult, ShareSummary, TransferKeys};
+pub(crate) use rows::ShareRow;
+pub(super) use rows::{key, kind, namespaces_after};
 
 use super::Machine;
 use super::accounts::{AccountResult, Caller, Notice};
+use super::features::Feature;
 use super::rows::{InodeRow, NamespaceRow, Turn, inode_key, namespace_key};
 use proto::keys::ShareSecret;
 use proto::message::{
-    AccountRefusal, AccountRequest, AccountResponse, HistoryRequest, Member, Role, ShareInfo, ShareTransfer, UserName,
+    AccountRefusal, AccountRequest, AccountResponse, HistoryRequest, Member, Role, ShareInfo, UserName,
 };
 use proto::{Ino, Name, NamespaceId, Position, SessionId};
-use rows::{ShareRow, find, key, kind};
+use rows::find;
 use std::collections::BTreeSet;
 
 /// An encrypted key takes 80 bytes.
 const MAX_KEY_BYTES: usize = 128;
-const LEAVE_VERSION: u32 = 3;
 
 impl Machine {
     /// Whether a session in the share still has a role that its member has lost.
@@ -103,7 +108,9 @@ impl Machine {
     pub(super) fn leave_share(&mut self, turn: &mut Turn, caller: &Caller, share: NamespaceId, version: Position) {
         let Some(share) = turn.share(share).filter(|share| share.version == version) else { return };
         let Some(leaving) = find(&share.members, &caller.user, caller.home) else { return };
-        if turn.version < LEAVE_VERSION || turn.is_revoked(&caller.user, caller.credential.as_ref(), caller.user_seen) {
+        if !turn.has(Feature::LeavingShares)
+            || turn.is_revoked(&caller.user, caller.credential.as_ref(), caller.user_seen)
+        {
             return;
         }
         let members = share.members.iter().filter(|member| *member != leaving).cloned().collect();
@@ -144,7 +151,7 @@ impl Machine {
     pub(super) fn remove_from_shares(&mut self, turn: &mut Turn, home: NamespaceId) {
         for namespace in ShareRow::list(turn.kv(), home, NamespaceId(0), usize::MAX) {
             let Some(mut share) = turn.share(namespace) else { continue };
-            let (is_owner, keeps_members) = (home == share.owner_home, turn.version >= ShareTransfer::MACHINE_VERSION);
+            let (is_owner, keeps_members) = (home == share.owner_home, turn.has(Feature::ShareTransfers));
             if is_owner && keeps_members {
                 if share.members.is_empty() {
                     // A member who has left still has the current key, which would keep the share.

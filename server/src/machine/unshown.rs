@@ -3,6 +3,7 @@
 //! A directory's lease covers the attributes of its files. But a session cannot have cached attributes that no reply has
 //! shown it, and every reply that shows a file reads its [`Promise::Content`].
 
+use super::features::Feature;
 use super::request::Asked;
 use super::rows::Turn;
 use proto::message::{FileKind, Op, Outcome, Promise, Refusal, Upload};
@@ -36,7 +37,7 @@ impl Unshown {
             }
         }
         // A local change was made under the directory's delegation, so there are no other leases.
-        if turn.version < 2 || asked.local {
+        if !turn.has(Feature::UnshownFiles) || asked.local {
             return;
         }
         match (&asked.op, result) {

@@ -4,8 +4,10 @@
 mod initial_content;
 mod modifiers;
 
-use super::rows::{DirentRow, InodeRow, Turn, ValueRow};
-use super::rows::{covering, dirent_key, inode_key, link_key, xattr_key};
+use super::rows::{
+    DirentRow, InodeRow, NamespaceRow, Turn, ValueRow, bytes_total, covering, dirent_key, inode_key, link_key,
+    namespace_key, xattr_key,
+};
 use proto::chunk::SealedValue;
 use proto::message::{
     Attr, AttrChange, Cursor, Each, FileKind, NewInode, Outcome, Owner, Promise, Quota, Refusal, Resource, Rights,
@@ -236,7 +238,6 @@ impl Turn<'_> {
 
     /// Makes a namespace's root, once.
     pub fn ensure_root(&mut self, namespace: NamespaceId, now: Time) {
-        use super::rows::{NamespaceRow, namespace_key};
         self.namespace = namespace;
         let root = Ino::root(namespace);
         if self.exists(root) {
@@ -267,7 +268,7 @@ impl Turn<'_> {
             bytes_used: 0,
             inodes_used: 1,
             history_bytes: 0,
-            bytes_total: super::rows::bytes_total(),
+            bytes_total: bytes_total(),
             quota: Quota::default(),
             quota_decision: None,
             limited_since: Each::default(),

@@ -12,8 +12,6 @@ use proto::message::{AccountRefusal, UserName};
 use proto::{NamespaceId, Position};
 use serde::{Deserialize, Serialize};
 
-pub(crate) const STATUS_VERSION: u32 = 3;
-
 /// An administrator's request about users' access.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum StatusRequest {

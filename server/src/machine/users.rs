@@ -8,6 +8,8 @@
 use super::Machine;
 use super::dated_epochs::Jump;
 use super::effect::{Effect, Verdict};
+use super::features::Feature;
+use super::history::history_prefix;
 use super::kv::Kv;
 use super::revocation::Revoked;
 use super::rows::{Key, Turn, after, decode, table};
@@ -16,7 +18,7 @@ use proto::frame::Frame;
 use proto::login::CredentialId;
 use proto::message::{
     Admin, AdminAnswer, AdminOutcome, AdminRequest, NewCredential, NewUser, Quota, Refusal, SealedNamespaceKey,
-    ServerRecord, ShareTransfer, Usage, UserInfo, UserName,
+    ServerRecord, Usage, UserInfo, UserName,
 };
 use proto::{Epoch, IncarnationId, LogTime, NamespaceId, Position, SessionId};
 use serde::{Deserialize, Serialize};
@@ -41,9 +43,6 @@ const MAX_IMPORT: usize = 1_000_000;
 /// Namespaces that are left out with each epoch. Its state may lack the last users that were added, and have their files.
 /// Not more: from namespace 8192 on inode numbers exceed 2^53, which programs that keep them as doubles cannot tell apart.
 const EPOCH_SKIPS: u32 = 256;
-
-/// From this machine version on, `UserAdd` may skip namespaces, for a loss of more users than [`EPOCH_SKIPS`].
-pub(crate) const NAMESPACE_GAPS_VERSION: u32 = 2;
 
 /// A user as kept in partition 0.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,7 +95,7 @@ pub(crate) fn home_keys(kv: &mut dyn Kv, name: &UserName, home: NamespaceId) -> 
     }
     let mut found = user(kv, name).filter(|user| user.namespace == home);
     // A removal before machine version 3 left the user's row only in history.
-    let prefix = super::history::history_prefix(home, &user_key(name)).done();
+    let prefix = history_prefix(home, &user_key(name)).done();
     kv.scan(&prefix, &after(&prefix), &mut |_, row| {
         found.get_or_insert_with(|| decode(row));
         false
@@ -106,7 +105,7 @@ pub(crate) fn home_keys(kv: &mut dyn Kv, name: &UserName, home: NamespaceId) -> 
 
 impl Turn<'_> {
     pub fn keep_recovery_keys(&mut self, removed: &StoredUser) {
-        if self.version >= ShareTransfer::MACHINE_VERSION {
+        if self.has(Feature::ShareTransfers) {
             let keys = Vec::from_iter(removed.namespace_keys.iter().filter(|key| key.recipient != removed.public_key));
             self.put(&removed_keys_key(removed.namespace), &keys);
         }
@@ -367,14 +366,14 @@ impl Machine {
         self.unstage(turn, id);
         let users: Vec<NewUser> = staged.into_iter().flat_map(|(_, users)| users).chain(users).collect();
         let mut counts = self.users(turn);
-        if self.live.version >= NAMESPACE_GAPS_VERSION {
+        if Feature::NamespaceGaps.is_in(self.live.version) {
             counts.next_namespace = counts.next_namespace.max(first);
         }
         if first != counts.next_namespace {
             return Err(Refusal::Conflict);
         }
         let last = u64::from(first.0) + users.len() as u64;
-        let limit = if turn.version >= 2 { NamespaceId::FIRST_SHARE } else { NamespaceId::MAX };
+        let limit = if turn.has(Feature::Shares) { NamespaceId::FIRST_SHARE } else { NamespaceId::MAX };
         if users.len() > MAX_IMPORT || last > u64::from(limit.0) {
             return Err(Refusal::TooLarge);
         }

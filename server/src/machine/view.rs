@@ -2,8 +2,10 @@
 //! nothing, so a repeat is simply executed again.
 
 use super::request::Others;
-use super::rows::{DirentRow, ExtentRow, Turn, ValueRow, covering};
-use super::rows::{after, decode, dirent_key, extent_key, inode_key, link_key, table, xattr_key};
+use super::rows::{
+    DirentRow, ExtentRow, Turn, ValueRow, after, covering, decode, dirent_key, extent_key, inode_key, link_key, table,
+    xattr_key,
+};
 use bytes::{Bytes, BytesMut};
 use proto::chunk::{ChunkName, SealedValue};
 use proto::message::{Attr, Cursor, FileKind, Listed, Listing, Outcome, Promise, Refusal, StoredExtent, View};

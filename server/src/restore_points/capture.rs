@@ -4,7 +4,7 @@
 //! quota and revocation that it regards as delivered. The content comes last, so it covers all rows.
 
 use super::format::{Item, PointWriter};
-use crate::machine::{counted_chunk, is_content_row};
+use crate::machine::{Feature, counted_chunk, is_content_row};
 use crate::packs::{Needed, Packs, Reached};
 use crate::run::partition::Fork;
 use crate::run::{Ask, Asker};
@@ -17,8 +17,6 @@ use std::time::{Duration, Instant};
 
 pub(super) const STOPPED: &str = "the server has stopped";
 
-/// Older programs would delete pinned packs. They refuse a state of this version.
-const MIN_MACHINE_VERSION: u32 = 3;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A new or upgraded cluster raises its version shortly after the start.
@@ -72,12 +70,13 @@ pub(super) fn capture(
 fn wait_for_version(asker: &Asker, log: &dyn Log) -> Result<Epoch> {
     for _ in 0..VERSION_WAIT_S {
         let Fork { version, epoch, .. } = fork(asker, log, 0)?;
-        if version >= MIN_MACHINE_VERSION {
+        if Feature::RestorePoints.is_in(version) {
             return Ok(epoch);
         }
         std::thread::sleep(Duration::from_secs(1));
     }
-    bail!("they need machine version {MIN_MACHINE_VERSION}; upgrade all servers and run them without --machine-version")
+    let needed = Feature::RestorePoints.since();
+    bail!("they need machine version {needed}; upgrade all servers and run them without --machine-version")
 }
 
 fn fork(asker: &Asker, log: &dyn Log, partition: u32) -> Result<Fork> {

@@ -31,7 +31,7 @@ use crate::data::DataDir;
 use crate::disk::metadata::{MetadataDisk, Unsaved};
 use crate::error::ServerError;
 use crate::login::Attempts;
-use crate::machine::POLICY_VERSION;
+use crate::machine::Feature;
 use crate::machine::effect::{Effect, NotApplied, Urgency};
 use crate::metrics::{REPLIES, WORK};
 use crate::packs::Packs;
@@ -602,8 +602,8 @@ impl Apply {
             // A standby gets its chance first.
             let lacks_bucket = is_bucket_unwritable && (!has_standby || partition.machine.is_disk_full());
             // Older machines would drop all history, which may cure neither cause.
-            let refuses_writes =
-                (lacks_bucket || self.metadata_disk.is_full()) && partition.machine.version() >= POLICY_VERSION;
+            let refuses_writes = (lacks_bucket || self.metadata_disk.is_full())
+                && Feature::HistoryPolicy.is_in(partition.machine.version());
             let disk = if refuses_writes { DiskRoom::Full } else { disk };
             next = partition.checkpoint_due().map_or(next, |due| next.min(due));
             // More ticks would change the schedule of the simulator's recorded seeds.

@@ -3,7 +3,7 @@
 use super::{NewLog, ServerConfig};
 use crate::data::DataDir;
 use crate::error::ServerError;
-use crate::machine::{DATED_EPOCH_VERSION, dated_epoch};
+use crate::machine::{Feature, dated_epoch};
 use proto::Epoch;
 use proto::frame::{Frame, Kind};
 use proto::keys::ClusterKey;
@@ -47,11 +47,11 @@ pub(super) fn highest_unknown_epoch(
     version: u32,
 ) -> Option<Epoch> {
     // A plain copy of a data directory has no marker.
-    let may_be_copy = config.on_new_log == NewLog::NewEpochAnyway && version >= DATED_EPOCH_VERSION;
+    let may_be_copy = config.on_new_log == NewLog::NewEpochAnyway && Feature::DatedEpochs.is_in(version);
     if !data.is_restored() && !may_be_copy {
         return None;
     }
-    if config.supports >= DATED_EPOCH_VERSION {
+    if Feature::DatedEpochs.is_in(config.supports) {
         return Some(dated_epoch(config.clock.now_ms()));
     }
     tracing::warn!(

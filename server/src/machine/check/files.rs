@@ -1,8 +1,8 @@
 //! Finds the files that reference given chunks. Unreadable rows are skipped: the main check reports them.
 
-use crate::machine::StoredUser;
 use crate::machine::kv::Kv;
 use crate::machine::rows::{DirentRow, ExtentRow, InodeRow, after, table, try_decode};
+use crate::machine::users::StoredUser;
 use proto::chunk::ChunkName;
 use proto::message::{FileKind, UserName};
 use proto::{Ino, NamespaceId};

@@ -2,9 +2,9 @@
 //! nothing is listed that is not there.
 
 use super::{Check, hex, name_in};
+use crate::machine::features::Feature;
 use crate::machine::history::{
-    Charge, POLICY_VERSION, PastRow, Retained, Timeline, Transition, ended, original, retained_prefix, row_bytes,
-    timeline_key,
+    Charge, PastRow, Retained, Timeline, Transition, ended, original, retained_prefix, row_bytes, timeline_key,
 };
 use crate::machine::rows::{ExtentRow, after, table, try_decode};
 use proto::NamespaceId;
@@ -99,7 +99,7 @@ impl Check<'_> {
     fn timeline(&mut self, namespace: NamespaceId, pinned_bytes: u64) {
         let (number, mut timeline) = (namespace.0, Timeline::default());
         self.rows::<Timeline>(&timeline_key(namespace), |_, _, row| timeline = row);
-        let max_step = if self.machine.live.version < POLICY_VERSION { 1 } else { u64::MAX };
+        let max_step = if !Feature::HistoryPolicy.is_in(self.machine.live.version) { 1 } else { u64::MAX };
         let (mut last_id, mut last_at) = (timeline.dropped, None);
         self.rows::<Mark>(&[&[table::MARK][..], &number.to_be_bytes()].concat(), |violations, _, mark| {
             violations.check(

@@ -5,6 +5,7 @@ use super::{Check, name_in};
 use crate::machine::Machine;
 use crate::machine::park::Parked;
 use crate::machine::rows::table;
+use crate::machine::users::StoredUser;
 use proto::SessionId;
 use serde::de::IgnoredAny;
 use std::collections::BTreeSet;
@@ -180,7 +181,7 @@ impl Check<'_> {
 
     fn users(&mut self) {
         let mut namespaces = BTreeSet::new();
-        self.rows::<crate::machine::StoredUser>(&[table::USER], |violations, key, user| {
+        self.rows::<StoredUser>(&[table::USER], |violations, key, user| {
             violations.check(&key[1..] == user.name.as_str().as_bytes(), || {
                 format!("{} is stored under the wrong key", user.name)
             });

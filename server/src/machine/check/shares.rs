@@ -2,7 +2,7 @@
 
 use super::{Check, u32_at};
 use crate::machine::rows::{NamespaceRow, table};
-use crate::machine::shares::rows::{ShareRow, kind};
+use crate::machine::shares::{ShareRow, kind};
 use proto::NamespaceId;
 use proto::message::Each;
 use serde::de::DeserializeOwned;

@@ -2,7 +2,8 @@
 //!
 //! Without this, the state before `rm -r` would be one minute mark among many.
 
-use super::{POLICY_VERSION, State};
+use super::State;
+use crate::machine::features::Feature;
 use crate::machine::rows::{InodeRow, NamespaceRow, Turn, namespace_key};
 use proto::{LogTime, Position};
 use serde::{Deserialize, Serialize};
@@ -67,7 +68,7 @@ impl Turn<'_> {
 
     /// Counts the content in `from..to`, before it is overwritten or cut off.
     pub fn note_overwrite(&mut self, file: &InodeRow, from: u64, to: u64) {
-        if self.version >= POLICY_VERSION && from < file.attr.size {
+        if self.has(Feature::HistoryPolicy) && from < file.attr.size {
             let (extents, _) = self.extents_in(file.content(), from, to, MAX_COUNTED_EXTENTS);
             let parts = extents.iter().map(|extent| (extent.begin.at, extent.end().min(to) - extent.offset.max(from)));
             self.count_loss(&Vec::from_iter(parts), false);
@@ -76,7 +77,7 @@ impl Turn<'_> {
 
     /// Each part has the position at which it was written, and its size.
     fn count_loss(&mut self, parts: &[(Position, u64)], is_removal: bool) {
-        if self.version < POLICY_VERSION || parts.iter().all(|(written, _)| *written >= self.timeline().newest_at) {
+        if !self.has(Feature::HistoryPolicy) || parts.iter().all(|(written, _)| *written >= self.timeline().newest_at) {
             return;
         }
         let (mut losses, newest, now) = (self.losses(), self.timeline().newest_at, self.now);

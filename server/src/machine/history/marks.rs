@@ -3,7 +3,7 @@
 //! A mark at position P sees the rows with begin < P <= end. History keeps an ended row only if a mark sees it, so
 //! the rules for setting marks decide what history costs.
 
-use super::POLICY_VERSION;
+use crate::machine::features::Feature;
 use crate::machine::rows::{InodeRow, Key, Turn, decode, table};
 use proto::message::{Delete, FileKind, HistoryPressure, Mark, MarkId, Op, Upload, When, WriteAt};
 use proto::{Ino, Name, NamespaceId, Position, Time};
@@ -114,7 +114,7 @@ impl Turn<'_> {
 
     /// Runs `change`, after setting a mark if `op` calls for one. A refused change sets none.
     pub fn with_mark<T, E>(&mut self, op: &Op, change: impl FnOnce(&mut Self) -> Result<T, E>) -> Result<T, E> {
-        if self.version < 2 || matches!(op, Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. })) {
+        if !self.has(Feature::Marks) || matches!(op, Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. })) {
             return change(self);
         }
         let before = self.timeline();
@@ -147,7 +147,7 @@ impl Turn<'_> {
     /// A mark expires with the first row that ends after it, even if the tree stays the same, as in a merge. It must
     /// then not stand for the state before a later change.
     pub(super) fn outdate_newest_mark(&mut self) {
-        if self.version >= POLICY_VERSION {
+        if self.has(Feature::HistoryPolicy) {
             self.update_timeline(|timeline| timeline.has_changes |= timeline.start.is_some());
         }
     }
@@ -264,7 +264,7 @@ impl Turn<'_> {
     /// A time keeps selecting a thinned or expired mark that a snapshot or a hold keeps, so a restore can be repeated.
     fn mark_at_time(&mut self, time: Time) -> Option<Mark> {
         let retained = self.split_marks(|mark| mark.time <= time).0;
-        if self.version < POLICY_VERSION {
+        if !self.has(Feature::HistoryPolicy) {
             return retained;
         }
         let pinned = self.snapshot_marks().into_iter().rfind(|mark| mark.time <= time);

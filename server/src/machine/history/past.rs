@@ -2,9 +2,10 @@
 
 use super::paging::{Gap, Paging};
 use super::purge::is_purged;
-use super::{POLICY_VERSION, begin_of_row, end_of, history_key, history_prefix, original};
+use super::{begin_of_row, end_of, history_key, history_prefix, original};
 use crate::machine::Machine;
 use crate::machine::effect::Effect;
+use crate::machine::features::Feature;
 use crate::machine::kv::Kv;
 use crate::machine::promise::To;
 use crate::machine::request::Others;
@@ -157,7 +158,7 @@ impl Machine {
         if !turn.is_readable(mark) {
             return Err(Refusal::Stale);
         }
-        let (now, is_paged) = (turn.now, turn.version >= POLICY_VERSION && mark.id != MarkId::LEGACY);
+        let (now, is_paged) = (turn.now, turn.has(Feature::HistoryPolicy) && mark.id != MarkId::LEGACY);
         let paging = is_paged.then(|| Paging::new(&mut self.live.v3.gaps));
         let mut rows = turn.paged_past(mark.at, paging);
         let (mut result, grants) = rows.read(now, |past| (past.view_at(view, mark), std::mem::take(&mut past.grants)));

@@ -2,10 +2,11 @@
 //!
 //! One policy covers the user's home and the shares that the user owns.
 
-use super::{POLICY_VERSION, State, VERSION_2_SHARE};
+use super::{State, VERSION_2_SHARE};
 use crate::limits::limits;
 use crate::machine::Machine;
 use crate::machine::accounts::Notice;
+use crate::machine::features::Feature;
 use crate::machine::rows::{NamespaceRow, Turn, namespace_key};
 use proto::message::{AccountRefusal, HistoryUsage, UserName};
 use proto::{LogTime, NamespaceId, Position, Time};
@@ -131,7 +132,7 @@ impl Turn<'_> {
     /// The limit for history that can expire, and again for what snapshots keep.
     pub(super) fn history_limit(&mut self) -> Option<u64> {
         let quota = self.quota(self.namespace).bytes;
-        if self.version < POLICY_VERSION {
+        if !self.has(Feature::HistoryPolicy) {
             return quota.map(|quota| quota / VERSION_2_SHARE);
         }
         let policy = self.policy();
@@ -165,7 +166,7 @@ impl Turn<'_> {
     /// Runs before a home's quota changes to `bytes`. The floor also covers the files that the user must now delete.
     pub fn keep_history_limit(&mut self, bytes: Option<u64>) {
         let (home, old) = (self.namespace, self.quota(self.namespace).bytes.unwrap_or(u64::MAX));
-        let Some(new) = bytes.filter(|new| self.version >= POLICY_VERSION && !home.is_share() && *new < old) else {
+        let Some(new) = bytes.filter(|new| self.has(Feature::HistoryPolicy) && !home.is_share() && *new < old) else {
             return;
         };
         let stored = self.user_history_bytes() + self.quota_row(home).map_or(0, |row| row.bytes_used);

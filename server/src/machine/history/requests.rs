@@ -1,8 +1,9 @@
 //! Executes history requests, and the cleanup that a purge or a deleted snapshot leaves to later ticks.
 
+use super::State;
 use super::snapshots::pinned_prefix;
-use super::{POLICY_VERSION, State};
 use crate::machine::Machine;
+use crate::machine::features::Feature;
 use crate::machine::rows::{NamespaceRow, Turn, namespace_key};
 use proto::NamespaceId;
 use proto::message::{HistoryRequest, HistoryResponse, HistoryStatus, HistoryUsage, Refusal};
@@ -69,7 +70,7 @@ impl Machine {
         usage.retention_ms = turn.retention_ms();
         usage.oldest = turn.oldest_time();
         usage.is_freeing = self.live.v2.cleanups.contains_key(&turn.namespace);
-        if turn.version >= POLICY_VERSION {
+        if turn.has(Feature::HistoryPolicy) {
             let status = usage.status.insert(HistoryStatus::default());
             status.owner_bytes = turn.user_history_bytes();
             status.protect_ms = turn.policy().protect_ms;
@@ -87,7 +88,7 @@ impl Machine {
     pub(super) fn continue_cleanup(&mut self, turn: &mut Turn) {
         let cleanups = &self.live.v2.cleanups;
         if let Some((&namespace, _)) = cleanups.range(self.live.v3.cleanup_turn..).chain(cleanups).next() {
-            if turn.version >= POLICY_VERSION {
+            if turn.has(Feature::HistoryPolicy) {
                 self.live.v3.cleanup_turn = NamespaceId(namespace.0 + 1);
             }
             turn.namespace = namespace;
@@ -101,7 +102,7 @@ impl Machine {
         let sweep_from = cleanup.sweep_from.and_then(|from| turn.sweep_pinned(&from, CLEANUP_STEP));
         let is_purging = turn.sweep_purged(CLEANUP_STEP);
         turn.settle();
-        let is_thinning = turn.version >= POLICY_VERSION && self.thin(turn, CLEANUP_STEP);
+        let is_thinning = turn.has(Feature::HistoryPolicy) && self.thin(turn, CLEANUP_STEP);
         if freed == CLEANUP_STEP || is_purging || is_thinning || sweep_from.is_some() {
             self.live.v2.cleanups.insert(turn.namespace, Cleanup { sweep_from });
         }

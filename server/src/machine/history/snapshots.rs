@@ -3,8 +3,9 @@
 //! Creating one writes a single row. When a history row that a snapshot sees expires, it moves to [`table::PINNED`]
 //! instead of being freed. Deleting a snapshot starts a sweep of that table.
 
+use super::content::Transition;
 use super::holds::MAX_HOLDS;
-use super::{PastRow, Transition, end_of, next_position};
+use super::{PastRow, end_of, next_position};
 use crate::machine::rows::{Key, NamespaceRow, Turn, after, decode, namespace_key, table};
 use proto::message::{Mark, MarkId, Refusal, Snapshot};
 use proto::{NamespaceId, Position};

@@ -5,9 +5,10 @@
 
 use super::marks::{HOUR_MS, mark_key};
 use super::policy::{HistoryLimit, QUOTAS};
-use super::{POLICY_VERSION, PastRow, State, end_of, past_prefix};
+use super::{PastRow, State, end_of, first_with_history, next_position, past_prefix};
 use crate::machine::Machine;
 use crate::machine::accounts::Notice;
+use crate::machine::features::Feature;
 use crate::machine::kv::Kv;
 use crate::machine::rows::{Key, Turn, after, decode, table};
 use proto::message::{EarlyExpiry, ExpiryReason, HistoryPressure, Mark, MarkId};
@@ -109,8 +110,7 @@ impl Machine {
 
     /// A turn between two records. It must not write.
     pub(in crate::machine) fn read_turn<'a>(&self, kv: &'a mut dyn Kv) -> Turn<'a> {
-        let mut turn =
-            Turn::new(kv, &[0; 32], super::next_position(self.live.applied.unwrap_or_default()), self.live.now);
+        let mut turn = Turn::new(kv, &[0; 32], next_position(self.live.applied.unwrap_or_default()), self.live.now);
         turn.version = self.live.version;
         turn.append_ms = self.live.last_moved_append_ms.filter(|_| self.live.append_time);
         turn
@@ -118,10 +118,10 @@ impl Machine {
 
     /// The size and home of this partition's largest history that can shrink.
     pub(crate) fn largest_history(&self, kv: &mut dyn Kv) -> Option<(u64, NamespaceId)> {
-        self.live.applied.filter(|_| self.live.version >= POLICY_VERSION)?;
+        self.live.applied.filter(|_| Feature::HistoryPolicy.is_in(self.live.version))?;
         let mut turn = self.read_turn(kv);
         let (mut homes, mut from) = (BTreeSet::new(), NamespaceId(0));
-        while let Some(namespace) = super::first_with_history(&mut turn, from) {
+        while let Some(namespace) = first_with_history(&mut turn, from) {
             homes.insert(turn.quota_namespace(namespace));
             from = NamespaceId(namespace.0 + 1);
         }

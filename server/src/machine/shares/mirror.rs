@@ -4,9 +4,10 @@
 //! active server keeps the copies current, and tells each partition what the user stores in the others.
 
 use super::rows::{key, kind, namespaces_after};
+use crate::machine::Machine;
+use crate::machine::history::PolicyChange;
 use crate::machine::kv::Kv;
 use crate::machine::rows::{NamespaceRow, Turn, namespace_key};
-use crate::machine::{Machine, PolicyChange};
 use proto::message::{Each, Quota};
 use proto::{NamespaceId, Position};
 use serde::{Deserialize, Serialize};

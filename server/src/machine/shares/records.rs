@@ -3,9 +3,10 @@
 use super::mirror::Mirror;
 use super::rows::{ShareRow, key, kind};
 use super::{check_empty, owned, with_members};
+use crate::machine::Machine;
+use crate::machine::accounts::Caller;
 use crate::machine::kv::Kv;
 use crate::machine::rows::Turn;
-use crate::machine::{Caller, Machine};
 use bytes::Bytes;
 use proto::NamespaceId;
 use proto::keys::PublicKey;

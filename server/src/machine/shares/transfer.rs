@@ -5,9 +5,11 @@
 use super::mirror::Mirror;
 use super::rows::{ShareRow, Transferred, key, kind};
 use super::{MAX_KEY_BYTES, owned};
+use crate::machine::Machine;
+use crate::machine::accounts::Caller;
+use crate::machine::history::PolicyChange;
 use crate::machine::kv::Kv;
 use crate::machine::rows::{NamespaceRow, Turn, namespace_key};
-use crate::machine::{Caller, Machine, PolicyChange};
 use proto::NamespaceId;
 use proto::message::{AccountRefusal, Each, Member, Resource, Role, ShareInfo, ShareTransfer};
 

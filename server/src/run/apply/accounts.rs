@@ -11,7 +11,7 @@ use super::history::log_pressure;
 use crate::error::ServerError;
 use crate::login::share_login;
 use crate::machine::effect::{Effect, Peer};
-use crate::machine::{self, AccountRecord, AccountResult, Caller, Notice, ShareRow, StoredUser};
+use crate::machine::{self, AccountRecord, AccountResult, Caller, Feature, Notice, ShareRow, StoredUser};
 use crate::run::UserView;
 use crate::run::partition::Partition;
 use bytes::Bytes;
@@ -165,7 +165,7 @@ impl Apply {
             _ => return Err(AccountRefusal::Invalid),
         };
         // The caller's partition can be raised a moment before partition 0.
-        if zero.machine.version() < 2 || zero.machine.is_revoking(&user.name) {
+        if !Feature::Accounts.is_in(zero.machine.version()) || zero.machine.is_revoking(&user.name) {
             return Ok(AccountResponse::Pending);
         }
         if user.needs(&change, by, seen)? {

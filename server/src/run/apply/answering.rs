@@ -7,11 +7,11 @@
 //!   what was said until then has long been acknowledged when the next one is written.
 
 use super::Apply;
-use crate::download::{Balancer, FORWARD_VERSION};
+use crate::download::Balancer;
 use crate::error::ServerError;
 use crate::health::Health;
-use crate::machine::Registered;
 use crate::machine::effect::Effect;
+use crate::machine::{Feature, Registered};
 use crate::packs::Reached;
 use crate::replica::hashes::{Differs, Hashes};
 use crate::replica::unsaid::Unsaid;
@@ -250,7 +250,7 @@ impl Apply {
             replica.ended(server);
         }
         if server != answering.server {
-            let understands = self.partitions[0].machine.version() >= FORWARD_VERSION;
+            let understands = Feature::ForwardedDownloads.is_in(self.partitions[0].machine.version());
             answering.balancer.heartbeat(server, understands && replica.is_current_standby(server), now);
         }
         match turn {

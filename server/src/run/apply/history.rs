@@ -2,7 +2,7 @@
 //!
 //! A state machine sees only its partition, so the active server finds the user with the most history.
 
-use crate::machine::{AccountRecord, POLICY_VERSION};
+use crate::machine::{AccountRecord, Feature};
 use crate::metrics::{EARLY_EXPIRY, expiry_label};
 use crate::run::own::OwnRecords;
 use crate::run::partition::Partition;
@@ -31,7 +31,9 @@ impl LowDisk {
             return due;
         }
         // Older machines do this at each tick.
-        for at in partitions.iter().filter(|at| disk == DiskRoom::Full && at.machine.version() >= POLICY_VERSION) {
+        for at in
+            partitions.iter().filter(|at| disk == DiskRoom::Full && Feature::HistoryPolicy.is_in(at.machine.version()))
+        {
             for namespace in at.machine.namespaces_with_dormant_files() {
                 drop(own.append_body(at.number, &AccountRecord::FreeDormantFiles { namespace }));
             }

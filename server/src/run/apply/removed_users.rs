@@ -3,7 +3,7 @@
 //! Only partition 0 knows the users. A home is ownerless if that partition has passed its number and lists no user for
 //! it. This holds however far the other partitions are ahead, and also finds users that an older server removed.
 
-use crate::machine::{AccountRecord, ERASE_VERSION, UsersRow, deleted_share, homes_below, next_to_erase};
+use crate::machine::{AccountRecord, Feature, UsersRow, deleted_share, homes_below, next_to_erase};
 use crate::run::own::OwnRecords;
 use crate::run::partition::Partition;
 use proto::NamespaceId;
@@ -43,7 +43,7 @@ impl RemovedUsers {
 
     fn search(&mut self, partitions: &mut [Partition]) {
         // A removed user can write until the revocation is complete.
-        if partitions.iter().any(|partition| partition.machine.version() < ERASE_VERSION)
+        if partitions.iter().any(|partition| !Feature::Erasure.is_in(partition.machine.version()))
             || !partitions[0].machine.pending_revocations().is_empty()
         {
             return;

@@ -1,6 +1,6 @@
 //! Delivers partition 0's pending revocations to every partition, and reports when their sessions have ended.
 
-use crate::machine::AccountRecord;
+use crate::machine::{AccountRecord, Feature};
 use crate::run::own::OwnRecords;
 use crate::run::partition::Partition;
 use proto::Position;
@@ -44,7 +44,7 @@ impl Revocations {
             let mut is_done = true;
             for partition in partitions.iter_mut() {
                 let is_applied = revocation.is_applied(&mut partition.store);
-                if !is_applied && partition.machine.version() >= 2 {
+                if !is_applied && Feature::Accounts.is_in(partition.machine.version()) {
                     send(Some(partition.number), AccountRecord::Revoke(revocation.clone()));
                 }
                 is_done &= is_applied && partition.machine.revoked_sessions(&revocation).is_empty();

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::machine::check::{StateReport, check};
-use crate::machine::{ERASE_VERSION, PolicyChange, next_to_erase};
+use crate::machine::{Feature, PolicyChange, next_to_erase};
 
 impl World {
     pub(super) fn apply_account_record(&mut self, record: &AccountRecord) {
@@ -17,7 +17,7 @@ impl World {
         if self.machine.version() >= 2 {
             self.apply_account_record(&AccountRecord::Revoke(revocation));
         }
-        self.server_record(ServerRecord::Version { version: ERASE_VERSION });
+        self.server_record(ServerRecord::Version { version: Feature::Erasure.since() });
         let change = PolicyChange { limit: None, protect_ms: Some(86_400_000) };
         self.apply_account_record(&AccountRecord::HistoryPolicy { replies_partition: 0, user, home, change });
         for _ in 0..50 {
