@@ -23,6 +23,7 @@ mod again;
 mod authors;
 mod burst;
 mod clock;
+mod command;
 mod courtesy;
 mod credentials;
 mod dated_epochs;
@@ -103,7 +104,7 @@ use proto::frame::{self, Frame, Kind};
 use proto::keys::ClusterKey;
 use proto::locks::FileLocks;
 use proto::log::Topic;
-use proto::message::{Activity, Each, Promise, Refusal, Request, ServerBody, UserName};
+use proto::message::{Activity, Each, Promise, Refusal, ServerBody, UserName};
 use proto::planted::{Bug, planted};
 use proto::seal::{self, Context, Direction, Key, SealError};
 use proto::{Epoch, IncarnationId, Ino, LogTime, NamespaceId, Position, RequestNo, ServerId, SessionId};
@@ -594,22 +595,6 @@ impl Machine {
             open_ticket(&self.secrets, &frame.payload()).map_err(by_server("session open without a ticket"))?;
         let body = self.open(&ticket.key, frame)?;
         self.open_session(turn, frame, ticket, body)
-    }
-
-    fn apply_request(&mut self, turn: &mut Turn, frame: &Frame, append_time_ms: i64) -> Result<(), Stop> {
-        let id = SessionId(frame.header().sender);
-        if let Some(mark) = self.live.ended.get(&id) {
-            let _: Result<Request, Refusal> = self.open(&mark.key, frame)?;
-            turn.effects.push(mark.tell(id, frame, turn.at));
-            return Ok(());
-        }
-        let session = self.live.sessions.get(&id).ok_or(Stop::Skip("unknown session"))?;
-        if frame.header().namespace != session.namespace {
-            return Err(Stop::Skip("the session belongs to another namespace"));
-        }
-        let request = self.decode_request(&session.key, frame)?;
-        self.request(turn, id, frame, request, append_time_ms);
-        Ok(())
     }
 
     fn apply_server(&mut self, turn: &mut Turn, frame: &Frame, append_time_ms: i64) -> Result<(), Stop> {

@@ -11,8 +11,8 @@
 //! * from version 2, changes to a file after a write from a lost log could not be replayed: they would leave zeros in its place.
 
 use super::Machine;
+use super::command::Asked;
 use super::features::Feature;
-use super::request::Asked;
 use super::rows::{Begin, DirentRow, InodeRow, Turn};
 use proto::message::{Delete, FileKind, Op, Outcome, Promise, Range, Refusal, RenameHow, Upload, WriteAt};
 use proto::planted::{Bug, planted};
@@ -60,7 +60,7 @@ impl Machine {
     }
 
     /// Whether a change of an earlier epoch names an inode by a number that another one has.
-    pub(super) fn names_taken(&mut self, turn: &mut Turn, id: SessionId, asked: &Asked) -> bool {
+    pub(super) fn names_taken(&mut self, turn: &mut Turn, id: SessionId, asked: &Asked, op: &Op) -> bool {
         // Clients also replay after a loss that no server has noticed, and so within one epoch.
         if asked.local
             || asked
@@ -70,7 +70,7 @@ impl Machine {
             return false;
         }
         let Some(session) = self.live.sessions.get_mut(&id) else { return false };
-        if let Op::Upload(Upload::Create { new, .. }) = &asked.op
+        if let Op::Upload(Upload::Create { new, .. }) = op
             && let Some(ino) = new.ino.filter(|ino| ino.namespace() == turn.namespace)
             && asked.done_in.is_none()
             && session.taken.len() < MAX_TAKEN
@@ -78,7 +78,7 @@ impl Machine {
         {
             session.taken.insert(ino);
         }
-        asked.op.named().any(|ino| session.taken.contains(&ino))
+        op.named().any(|ino| session.taken.contains(&ino))
     }
 
     /// Remembers that something was refused which may have been to take the place of what goes after it.
@@ -92,7 +92,7 @@ impl Machine {
         let counts = match result {
             Ok(_) => false,
             // A file without a name goes with its session, and what is written to it with that.
-            Err(Refusal::Stale) => !matches!(asked.op, Op::Upload(Upload::Write { .. })),
+            Err(Refusal::Stale) => !matches!(asked.op(), Some(Op::Upload(Upload::Write { .. }))),
             Err(_) => true,
         };
         if counts
@@ -100,7 +100,7 @@ impl Machine {
             && let Some(session) = self.live.sessions.get_mut(&id)
         {
             session.refused_at = Some(at);
-            if let Op::Upload(Upload::Write { ino, .. }) = asked.op
+            if let Some(&Op::Upload(Upload::Write { ino, .. })) = asked.op()
                 && matches!(result, Err(Refusal::ForeignChunk | Refusal::QuotaExceeded | Refusal::NoSpace))
                 && Feature::ReplayAfterLoss.is_in(self.live.version)
                 && asked.seen.is_some_and(|seen| seen.epoch < at.epoch)
@@ -109,30 +109,6 @@ impl Machine {
                 session.taken.insert(ino);
             }
         }
-    }
-}
-
-impl Asked {
-    /// Whether it is entered again, and puts a name or content somewhere.
-    fn puts_again(&self) -> bool {
-        let puts = |upload: &Upload| {
-            matches!(
-                upload,
-                Upload::Create { .. }
-                    | Upload::Link { .. }
-                    | Upload::Rename { .. }
-                    | Upload::Write { .. }
-                    | Upload::Clone { .. }
-            )
-        };
-        self.seen.is_some() && matches!(&self.op, Op::Upload(upload) if puts(upload))
-    }
-
-    /// Whether it waits behind all that its session has entered again. What was answered under a delegation finds nothing of that
-    /// waiting: the delegation came with the answer to a request that has waited.
-    pub fn follows_again(&self) -> bool {
-        let has_a_place = matches!(self.op, Op::View(_)) || self.op.named().next().is_some();
-        has_a_place && !self.local && !planted(Bug::AgainOvertaken)
     }
 }
 

@@ -4,11 +4,11 @@
 //! writes anyway. Numbers are never freed, so an author outlives the session, the device and the user.
 
 use super::Machine;
+use super::command::{Asked, Modifier};
 use super::features::Feature;
-use super::request::Asked;
 use super::rows::{DirentRow, InodeRow, Key, Turn, encode, table};
 use proto::login::CredentialId;
-use proto::message::{Author, Extension, Op, Relocate, Upload, UserName, VersionAuthors};
+use proto::message::{Author, Op, Upload, UserName, VersionAuthors};
 use proto::{Position, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -60,8 +60,7 @@ impl Machine {
 
     /// Copying a folder into a new share makes nobody the author of its files.
     pub(super) fn author_of(&self, turn: &mut Turn, session: SessionId, asked: &Asked) -> Option<AuthorId> {
-        let is_copy = matches!(asked.extension.as_deref(), Some(Extension::Relocate(Relocate::Copy(_))))
-            && turn.is_in_unfinished_share();
+        let is_copy = matches!(asked.modifier(), Some(Modifier::RelocateCopy(_))) && turn.is_in_unfinished_share();
         self.live.v3.authors.get(&session).copied().filter(|_| !is_copy)
     }
 }

@@ -4,10 +4,10 @@
 //! of a time slice sends the recall that it has postponed.
 
 use super::Machine;
+use super::command::Asked;
 use super::delegation::Word;
-use super::request::Asked;
 use super::rows::Turn;
-use proto::message::{Burst, Extension, FileKind, Op, Outcome, Promise, Refusal, Upload};
+use proto::message::{Burst, FileKind, Op, Outcome, Promise, Refusal, Upload};
 use proto::{Ino, LogTime, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,12 +82,6 @@ impl Bursts {
     }
 }
 
-impl Asked {
-    pub fn is_acquire(&self) -> bool {
-        self.extension.as_deref() == Some(&Extension::Burst(Burst::Acquire))
-    }
-}
-
 impl Machine {
     pub(super) fn burst_call(&mut self, turn: &mut Turn, call: Burst) -> Result<Outcome, Refusal> {
         let bursts = &mut self.live.v3.bursts;
@@ -137,7 +131,7 @@ impl Machine {
     pub(super) fn recall_for(&mut self, turn: &mut Turn, id: SessionId, asked: &Asked, leases: &BTreeSet<Promise>) {
         let bursts = &mut self.live.v3.bursts;
         if !asked.is_acquire() && !bursts.sessions.contains_key(&id) {
-            if asked.op.is_change() {
+            if asked.is_change() {
                 bursts.keep_shared(leases, Some(id), self.live.now);
             }
             return self.recall(turn, leases);

@@ -4,9 +4,9 @@
 //! under a conflict name. The write itself cannot do that: its mount would not expect the directory to change.
 
 use super::Machine;
-use super::request::Asked;
+use super::command::{Asked, Modifier};
 use super::rows::Turn;
-use proto::message::{AttrChange, Delete, Expected, Extension, Op, Promise, Refusal, Upload};
+use proto::message::{AttrChange, Delete, Expected, Op, Promise, Refusal, Upload};
 use proto::{Ino, Name, Position, SessionId, Time};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,9 +54,10 @@ impl Machine {
     /// After a request: records the file that it has displaced, or the displaced files that it has edited.
     pub(super) fn track_displaced(&mut self, turn: &mut Turn, asked: &Asked, has_succeeded: bool) {
         let Displaced { origins, edited } = &mut self.live.v2.displaced;
-        if let Some(&Extension::Checked(Expected::Inode { ino, version })) = asked.extension.as_deref()
-            && let Op::Upload(Upload::Rename { to_dir: dir, to: name, .. }) | Op::Delete(Delete::Unlink { dir, name }) =
-                &asked.op
+        if let Some(&Modifier::Checked(Expected::Inode { ino, version })) = asked.modifier()
+            && let Some(
+                Op::Upload(Upload::Rename { to_dir: dir, to: name, .. }) | Op::Delete(Delete::Unlink { dir, name }),
+            ) = asked.op()
             && has_succeeded
             && self.live.nameless.contains_key(&ino)
         {
@@ -117,7 +118,7 @@ impl Machine {
                 let change = AttrChange { mode: Some(turn.inode(ino)?.attr.mode & 0o700), ..AttrChange::default() };
                 turn.upload_with(&Upload::Setattr { ino, change }, None)?;
             }
-            turn.upload_with(&link, Some(&Extension::Tmpfile))
+            turn.upload_with(&link, Some(&Modifier::Tmpfile))
         })?;
         turn.record_change(&op, &outcome);
         turn.settle();

@@ -8,7 +8,7 @@ mod record;
 
 use super::Machine;
 use super::authors::{AuthorId, MAX_AUTHOR_BYTES};
-use super::extension::respond;
+use super::command::respond;
 use super::features::Feature;
 use super::promise::To;
 use super::rows::{Key, Turn, decode, table};

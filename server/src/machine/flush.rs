@@ -6,9 +6,9 @@
 //! * If that keeps happening, or the holder does not confirm in time, the view waits for an ordinary recall.
 
 use super::Machine;
+use super::command::{Asked, Command};
 use super::delegation::Word;
 use super::promise::To;
-use super::request::Asked;
 use super::rows::Turn;
 use bytes::Bytes;
 use proto::message::{Op, Promise, Refusal, Upload, View};
@@ -79,7 +79,7 @@ impl Machine {
         if let Some((dir, holder)) = busy.filter(|_| may_defer(&asked) && self.live.v3.flushes.views.len() < MAX_VIEWS)
         {
             // The reader gets leases on idle directories and on the files that it opens, so those are recalled first.
-            let opens = matches!(asked.op, Op::View(View::Extents { .. }));
+            let opens = matches!(asked.op(), Some(Op::View(View::Extents { .. })));
             leases.retain(|lease| match lease {
                 Promise::Dir(_) => self.busy_holder(lease) != Some(holder),
                 _ => opens || !self.keeps_delegation(holder, lease),
@@ -161,9 +161,9 @@ impl Machine {
 }
 
 fn may_defer(asked: &Asked) -> bool {
-    let is_small_view = match &asked.op {
-        Op::View(View::Lookups { names, .. }) => names.len() <= MAX_NAMES,
-        op => matches!(op, Op::View(_)),
+    let is_small_view = match &asked.command {
+        Command::Op(Op::View(View::Lookups { names, .. }), None) => names.len() <= MAX_NAMES,
+        command => matches!(command, Command::Op(Op::View(_), None)),
     };
-    is_small_view && asked.extension.is_none() && asked.payload.is_empty()
+    is_small_view && asked.payload.is_empty()
 }

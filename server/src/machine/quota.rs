@@ -17,9 +17,9 @@
 //! be removed and read, and what was answered before comes to be kept.
 
 use super::Machine;
+use super::command::Asked;
 use super::features::Feature;
 use super::promise::To;
-use super::request::Asked;
 use super::rows::{ExtentRow, NamespaceRow, Turn, after, decode, extent_key, namespace_key};
 use proto::message::{Each, HistoryPressure, Op, Outcome, Quota, Refusal, Resource, Upload};
 use proto::planted::{Bug, planted};
@@ -94,9 +94,13 @@ impl Turn<'_> {
 
     /// Refuses further metadata on a full disk, unless a program may have been told that the change succeeded.
     pub(super) fn check_metadata_space(&self, asked: &Asked) -> Result<(), Refusal> {
-        let is_new = !asked.local && asked.seen.is_none() && asked.extension.is_none();
+        let is_new = !asked.local && asked.seen.is_none() && asked.modifier().is_none();
         let is_full = self.room.disk_full && self.has(Feature::FullDiskRefusesMetadata);
-        if is_full && is_new && asked.op.adds_unreserved_metadata() { Err(Refusal::NoSpace) } else { Ok(()) }
+        if is_full && is_new && asked.op().is_some_and(Op::adds_unreserved_metadata) {
+            Err(Refusal::NoSpace)
+        } else {
+            Ok(())
+        }
     }
 
     /// Refuses new content while protected history is far over its limit. A restore only references stored content.

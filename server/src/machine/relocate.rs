@@ -4,10 +4,10 @@
 //! files, so no acknowledged write ends up where nobody looks.
 
 use super::Machine;
-use super::request::{Asked, Done};
+use super::command::{Asked, Done, Modifier};
 use super::rows::{InodeRow, Turn, inode_key};
 use bytes::Bytes;
-use proto::message::{CopyPass, Extension, LockOp, Op, Outcome, Promise, Refusal, Relocate, RenameHow, Upload};
+use proto::message::{CopyPass, LockOp, Op, Outcome, Promise, Refusal, Relocate, RenameHow, Upload};
 use proto::{Epoch, Ino, NamespaceId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,12 +41,13 @@ impl Machine {
         &mut self,
         turn: &mut Turn,
         asked: &Asked,
+        op: &Op,
     ) -> Result<Result<(), Refusal>, BTreeSet<Promise>> {
         self.live.v2.relocations.note_changes(turn, || asked.ops().flat_map(Op::named));
         let relocations = &self.live.v2.relocations;
-        match (asked.extension.as_deref(), &asked.op) {
-            (Some(Extension::Relocate(Relocate::Copy(pass))), _) => Ok(relocations.running(*pass).map(drop)),
-            (Some(Extension::Relocate(Relocate::Commit(pass))), _) => {
+        match (asked.modifier(), op) {
+            (Some(Modifier::RelocateCopy(pass)), _) => Ok(relocations.running(*pass).map(drop)),
+            (Some(Modifier::RelocateCommit(pass)), _) => {
                 let tree = match self.committable(turn, *pass, asked) {
                     Ok(tree) => tree,
                     Err(refusal) => return Ok(Err(refusal)),
@@ -57,7 +58,7 @@ impl Machine {
                 });
                 if held.is_empty() { Ok(Ok(())) } else { Err(held) }
             }
-            (Some(Extension::Relocate(Relocate::Discard)), op) => {
+            (Some(Modifier::RelocateDiscard), op) => {
                 Ok(op.named().all(|dir| relocations.has_moved(turn, dir)).then_some(()).ok_or(Refusal::Cancelled))
             }
             (_, Op::Lock(LockOp::Lock { ino, .. })) if relocations.has_moved(turn, *ino) => Ok(Err(Refusal::Stale)),
@@ -69,7 +70,7 @@ impl Machine {
     pub(super) fn track_relocations(&mut self, turn: &mut Turn, asked: &Asked, results: &[Result<Outcome, Refusal>]) {
         let trees = &mut self.live.v2.relocations.0;
         trees.extract_if(inodes_of(turn.namespace), |dir, _| !turn.exists(*dir)).for_each(drop);
-        if let (Some(Extension::Relocate(Relocate::Commit(pass))), [Ok(_)]) = (asked.extension.as_deref(), results)
+        if let (Some(Modifier::RelocateCommit(pass)), [Ok(_)]) = (asked.modifier(), results)
             && let Some((tree, mut share)) = trees.get_mut(&pass.dir).zip(turn.share(pass.share))
         {
             (tree.stage, share.is_committed) = (Stage::Committed, true);
@@ -78,7 +79,7 @@ impl Machine {
     }
 
     fn committable(&self, turn: &mut Turn, pass: CopyPass, asked: &Asked) -> Result<&Relocation, Refusal> {
-        let Op::Upload(Upload::Rename { to_dir, to, how: RenameHow::Exchange, .. }) = &asked.op else {
+        let Some(Op::Upload(Upload::Rename { to_dir, to, how: RenameHow::Exchange, .. })) = asked.op() else {
             return Err(Refusal::Invalid);
         };
         turn.dir(*to_dir)?;

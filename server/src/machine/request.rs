@@ -1,19 +1,18 @@
 //! One request: admitted in order, and executed once, at once or when what others are delegated has been
 //! given back. Both ways are one here.
 
-use super::Machine;
+use super::command::{Asked, Command, Decoded, Done, Later, Modifier, respond};
 use super::effect::Urgency;
-use super::extension::Decoded;
 use super::features::Feature;
 use super::promise::To;
 use super::rows::Turn;
 use super::session::{Remembered, answer_effect};
+use super::{Machine, Stop};
 use bytes::Bytes;
 use proto::frame::Frame;
-use proto::message::{Extension, Op, Outcome, Promise, Refusal, Request, Then, Upload};
+use proto::message::{Acked, Op, Outcome, Promise, Refusal, Request, Response, Then, Upload};
 use proto::planted::{Bug, planted};
 use proto::{Position, RequestNo, SessionId, Time};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// Numbers of one session whose hash and result are remembered.
@@ -21,145 +20,141 @@ const MAX_REMEMBERED: usize = 1024;
 /// A request's time may be this far ahead of its record's own.
 const TIME_AHEAD_MS: i64 = 10_000;
 
-/// What a request says, and where.
-#[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Asked {
-    pub op: Op,
-    pub payload: Bytes,
-    /// The client's own time, and the one that counts.
-    pub sent: Time,
-    time: Time,
-    pub stands: Position,
-    /// Its program has been answered already.
-    pub local: bool,
-    /// What comes right behind it.
-    #[serde(default)]
-    pub then: Vec<Later>,
-    /// See [`Request::seen`].
-    #[serde(default)]
-    pub seen: Option<Position>,
-    /// See [`Request::done_in`].
-    #[serde(default)]
-    pub done_in: Option<SessionId>,
-    /// Omitted when absent, which keeps version-1 dumps unchanged.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub extension: Option<Box<Extension>>,
-    /// While a view runs: the session that has just flushed for it.
-    #[serde(skip)]
-    pub flushed: Option<SessionId>,
+struct Admitted {
+    to: To,
+    asked: Asked,
+    /// The session has sent this request before.
+    repeat: bool,
+    urgency: Urgency,
 }
-
-/// One of several changes in a request, but for the first.
-#[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Later {
-    pub op: Op,
-    sent: Time,
-    time: Time,
-    payload: Bytes,
-}
-
-impl Asked {
-    /// About how many bytes it takes.
-    pub fn bytes(&self) -> u64 {
-        let payloads = self.payload.len() + self.then.iter().map(|later| later.payload.len()).sum::<usize>();
-        (self.ops().map(Op::bytes).sum::<usize>() + payloads) as u64
-    }
-
-    /// Copies what came along: else it would hold the whole record, whatever else came in it.
-    pub fn own_payloads(&mut self) {
-        let payloads = std::iter::once(&mut self.payload).chain(self.then.iter_mut().map(|later| &mut later.payload));
-        payloads.for_each(|payload| *payload = Bytes::copy_from_slice(payload));
-    }
-
-    /// Lets a simulation know that it waits.
-    #[cfg(feature = "simulation")]
-    pub fn tell_waits(&self) {
-        for (op, sent, ..) in self.each() {
-            proto::simulation::seen(&proto::simulation::Seen::Waits { sent, op });
-        }
-    }
-
-    /// The same of what came of it.
-    #[cfg(feature = "simulation")]
-    fn tell_applied(&self, turn: &Turn, to: To, again: bool, results: &[Result<Outcome, Refusal>]) {
-        for (index, ((op, sent, time, payload), result)) in (0..).zip(self.each().zip(results)) {
-            proto::simulation::seen(&proto::simulation::Seen::Applied {
-                at: Position { index: turn.at.index + index, ..turn.at },
-                session: to.session,
-                number: to.number,
-                again,
-                local: self.local,
-                seen: self.seen,
-                sent,
-                time,
-                op,
-                payload,
-                result,
-            });
-        }
-    }
-
-    #[cfg(feature = "simulation")]
-    fn each(&self) -> impl Iterator<Item = (&Op, Time, Time, &Bytes)> {
-        let later = self.then.iter().map(|later| (&later.op, later.sent, later.time, &later.payload));
-        std::iter::once((&self.op, self.sent, self.time, &self.payload)).chain(later)
-    }
-
-    /// Whether it does not wait for a session that is delegated a file's content without what covers the file. A copy that is
-    /// entered again has to: in a new epoch nothing else of its source is looked at.
-    fn passes_content(&self) -> bool {
-        self.local || self.seen.is_some() && !matches!(self.op, Op::Upload(Upload::Clone { .. }))
-    }
-
-    /// All that is to be done, in its order.
-    pub fn ops(&self) -> impl Iterator<Item = &Op> {
-        std::iter::once(&self.op).chain(self.then.iter().map(|later| &later.op))
-    }
-}
-
-/// An outcome, and content from the state that goes along.
-pub(super) type Done = (Result<Outcome, Refusal>, Bytes);
 
 impl Machine {
-    /// A request that authenticates, at its place in the log. One that cannot be read
-    /// uses up its number like any other, and is refused.
-    pub(super) fn request(
-        &mut self,
-        turn: &mut Turn,
-        id: SessionId,
-        frame: &Frame,
-        request: Decoded,
-        append_time_ms: i64,
-    ) {
-        let now = self.live.now;
-        let (number, hash) = (RequestNo(frame.header().number), frame.hash());
-        let session = self.live.sessions.get_mut(&id).expect("the caller found the session");
-        let to = To { session: id, number, request: hash };
+    /// The path of a request: decode, authorise, wait, execute, reply.
+    pub(super) fn apply_request(&mut self, turn: &mut Turn, frame: &Frame, append_time_ms: i64) -> Result<(), Stop> {
+        let Some(Admitted { to, asked, repeat, urgency }) = self.decode(turn, frame, append_time_ms)? else {
+            return Ok(());
+        };
+        self.prepare(turn, to.session, &asked);
+        if !self.is_permitted(to.session, &asked) {
+            self.refuse(turn, to, Refusal::NotPermitted);
+            return Ok(());
+        }
+        turn.urgency = urgency;
+        if self.serve_unqueued(turn, to, &asked.command, repeat) {
+            return Ok(());
+        }
+        if let Some(earlier) = self.must_follow(to.session, &asked) {
+            self.wait(turn, to, asked, BTreeSet::new(), earlier);
+            return Ok(());
+        }
+        match self.execute_or_wait(turn, to, &asked, repeat) {
+            Ok((result, payload)) => self.answer(turn, to, result, payload, asked.is_change()),
+            Err(delegations) => self.flush_or_wait(turn, to, asked, repeat, delegations),
+        }
+        Ok(())
+    }
 
+    /// Authenticates, decodes and admits a request. `None` means that it needs no further reply.
+    fn decode(&mut self, turn: &mut Turn, frame: &Frame, append_time_ms: i64) -> Result<Option<Admitted>, Stop> {
+        let id = SessionId(frame.header().sender);
+        if let Some(mark) = self.live.ended.get(&id) {
+            let _: Result<Request, Refusal> = self.open(&mark.key, frame)?;
+            turn.effects.push(mark.tell(id, frame, turn.at));
+            return Ok(None);
+        }
+        let session = self.live.sessions.get(&id).ok_or(Stop::Skip("unknown session"))?;
+        if frame.header().namespace != session.namespace {
+            return Err(Stop::Skip("the session belongs to another namespace"));
+        }
+        let request = self.decode_request(&session.key, frame)?;
+        let to = To { session: id, number: RequestNo(frame.header().number), request: frame.hash() };
+        // A request that cannot be decoded uses up its number too.
+        let acked = request.as_ref().ok().map(|request| &request.acked);
+        let Some(repeat) = self.admit_number(turn, to, acked) else { return Ok(None) };
+        if repeat && self.live.v3.flushes.contains(to) {
+            return Ok(None);
+        }
+        // A repeated read would show its session's later changes, which the client would then apply twice.
+        let is_overtaken =
+            repeat && to.number < self.live.sessions[&id].admitted && !planted(Bug::RepeatedViewShowsLater);
+        if is_overtaken && request.as_ref().is_ok_and(|request| request.command.is_read_or_call()) {
+            self.answer(turn, to, Err(Refusal::Again), Bytes::new(), false);
+            return Ok(None);
+        }
+        let admitted = request.and_then(|request| {
+            let is_ahead = request.acked.floor.0.saturating_add(1) < to.number.0;
+            let asked = self.attach_payload(request, frame.payload(), turn.at, append_time_ms)?;
+            let is_write_back =
+                asked.local && !repeat && asked.ops().all(|op| matches!(op, Op::Upload(Upload::Write { .. })));
+            let urgency = match (is_write_back, is_ahead) {
+                (true, true) => Urgency::Ahead,
+                (true, false) => Urgency::InStep,
+                (false, _) => Urgency::Awaited,
+            };
+            Ok(Admitted { to, asked, repeat, urgency })
+        });
+        Ok(admitted.map_err(|refusal| self.refuse(turn, to, refusal)).ok())
+    }
+
+    /// Serves the commands that never wait for a delegation. Returns whether it has replied.
+    fn serve_unqueued(&mut self, turn: &mut Turn, to: To, command: &Command, repeat: bool) -> bool {
+        match command {
+            Command::Account(request) => self.account_request(turn, to, request),
+            Command::Op(Op::Session(op), _) => self.session_op(turn, to, op, repeat),
+            Command::Past { view, mark, cache } => self.answer_at(turn, to, view, mark, *cache),
+            _ if self.is_broken_off(to.session) => self.refuse(turn, to, Refusal::NotDelegated),
+            Command::Feed(request) => self.answer_feed(turn, to, request),
+            _ => return false,
+        }
+        true
+    }
+
+    fn attach_payload(
+        &self,
+        request: Decoded,
+        payload: Bytes,
+        stands: Position,
+        append_time_ms: i64,
+    ) -> Result<Asked, Refusal> {
+        let Decoded { command, time: sent, local, then, seen, done_in, acked: _ } = request;
+        let may_share = local && command.op().is_some_and(Op::may_share) && then.iter().all(|then| then.op.may_share());
+        let split = self.split(then, payload, append_time_ms);
+        let (payload, then) = split.filter(|(_, then)| then.is_empty() || may_share).ok_or(Refusal::Invalid)?;
+        let time = self.request_time(sent, append_time_ms);
+        Ok(Asked { command, payload, sent, time, stands, local, then, seen, done_in, flushed: None })
+    }
+
+    /// Checks a request's sequence number. Returns whether it is a repeat, or `None` if it must not be executed.
+    fn admit_number(&mut self, turn: &mut Turn, to: To, acked: Option<&Acked>) -> Option<bool> {
+        let To { session: id, number, request: hash } = to;
+        let session = self.live.sessions.get_mut(&id).expect("the caller found the session");
         if number > session.admitted.next() && !planted(Bug::ApplyAcrossGap) {
             let expected = session.admitted.next();
-            return self.tell(turn, to, Ok(Outcome::Gap { expected }));
+            self.tell(turn, to, Ok(Outcome::Gap { expected }));
+            return None;
         }
         let repeat = number <= session.admitted;
         if repeat {
             match session.remembered.get(&number) {
                 // Its answer has been taken: a late duplicate.
-                None => return,
-                Some(known) if known.hash != hash => return self.tell(turn, to, Err(Refusal::NumberReused)),
+                None => return None,
+                Some(known) if known.hash != hash => {
+                    self.tell(turn, to, Err(Refusal::NumberReused));
+                    return None;
+                }
                 Some(Remembered { answer: Some(answer), held, .. }) if !planted(Bug::SkipDedup) => {
                     if !held {
                         let effect = answer_effect(session.peer(id), number, hash, answer.clone());
                         turn.effects.push(effect);
                     }
-                    return;
+                    return None;
                 }
-                Some(_) if self.live.v3.flushes.contains(to) => return,
                 Some(_) => {}
             }
         } else {
             session.admitted = number;
-            session.admitted_at = now;
-            let mut forgotten = request.as_ref().map_or(0, |(request, _)| session.acknowledge(&request.acked));
+            session.admitted_at = self.live.now;
+            let mut forgotten = acked.map_or(0, |acked| session.acknowledge(acked));
             session.remembered.insert(number, Remembered { hash, answer: None, held: false });
             if session.remembered.len() > MAX_REMEMBERED
                 && let Some((_, first)) = session.remembered.pop_first()
@@ -168,65 +163,12 @@ impl Machine {
             }
             self.kept.remove(id, forgotten);
         }
+        Some(repeat)
+    }
 
-        let (request, extension) = match request {
-            Ok(request) => request,
-            Err(refusal) => return self.answer(turn, to, Err(refusal), Bytes::new(), true),
-        };
-        // Behind later changes of its own session it would show what the client puts over it once more.
-        let is_overtaken = number < self.live.sessions[&id].admitted && !planted(Bug::RepeatedViewShowsLater);
-        if repeat && is_overtaken && matches!(request.op, Op::View(_)) {
-            return self.answer(turn, to, Err(Refusal::Again), Bytes::new(), false);
-        }
-        let may_share = request.local && request.op.may_share() && request.then.iter().all(|then| then.op.may_share());
-        let split = self.split(request.then, frame.payload(), append_time_ms);
-        let Some((payload, then)) = split.filter(|(_, then)| then.is_empty() || may_share) else {
-            return self.answer(turn, to, Err(Refusal::Invalid), Bytes::new(), true);
-        };
-        let asked = Asked {
-            op: request.op,
-            payload,
-            sent: request.time,
-            time: self.request_time(request.time, append_time_ms),
-            stands: turn.at,
-            local: request.local,
-            seen: request.seen,
-            done_in: request.done_in,
-            flushed: None,
-            extension,
-            then,
-        };
-        self.prepare(turn, id, &asked);
-        if !self.is_permitted(id, &asked) {
-            return self.answer(turn, to, Err(Refusal::NotPermitted), Bytes::new(), true);
-        }
-        if let Some(Extension::Account(request)) = asked.extension.as_deref() {
-            return self.account_request(turn, to, request);
-        }
-        if asked.local && !repeat && asked.ops().all(|op| matches!(op, Op::Upload(Upload::Write { .. }))) {
-            let is_ahead = request.acked.floor.0.saturating_add(1) < number.0;
-            turn.urgency = if is_ahead { Urgency::Ahead } else { Urgency::InStep };
-        }
-        if let Op::Session(op) = &asked.op {
-            return self.session_op(turn, to, op, repeat);
-        }
-        if let (Op::View(view), Some(Extension::At { mark, cache })) = (&asked.op, asked.extension.as_deref()) {
-            return self.answer_at(turn, to, view, mark, *cache);
-        }
-        if self.is_broken_off(id) {
-            return self.answer(turn, to, Err(Refusal::NotDelegated), Bytes::new(), true);
-        }
-        if let Some(Extension::Feed(request)) = asked.extension.as_deref() {
-            return self.answer_feed(turn, to, request);
-        }
-        let behind = self.behind(id, &asked);
-        if !behind.is_empty() || self.has_waiting_again(id) && asked.follows_again() {
-            return self.wait(turn, to, asked, BTreeSet::new(), behind);
-        }
-        match self.execute_or_wait(turn, to, &asked, repeat) {
-            Ok((result, payload)) => self.answer(turn, to, result, payload, asked.op.is_change()),
-            Err(things) => self.flush_or_wait(turn, to, asked, repeat, things),
-        }
+    /// Replies with a refusal that a repeat gets too.
+    fn refuse(&mut self, turn: &mut Turn, to: To, refusal: Refusal) {
+        self.answer(turn, to, Err(refusal), Bytes::new(), true);
     }
 
     /// What is the first change's of a payload, and what comes behind it; `None` if that is too much.
@@ -292,25 +234,55 @@ impl Machine {
             self.break_off(id);
             return Ok((Err(Refusal::NotDelegated), Bytes::new()));
         }
-        let skips_recalls = asked.extension.as_deref() == Some(&Extension::NoRecall);
-        let is_modified = asked.op.is_change() || skips_recalls || asked.is_acquire();
-        if let Some(extension) = asked.extension.as_deref().filter(|_| !is_modified) {
-            return self.execute_extension(turn, asked, extension);
-        }
-        if let Err(refusal) = self.check_relocation(turn, asked)? {
+        Ok(match &asked.command {
+            Command::Op(op, _) => self.execute_op(turn, to, asked, op, repeat)?,
+            Command::Barrier => {
+                // A parked barrier ignores newer delegations, or a busy writer would starve it.
+                let has_waited = turn.at != asked.stands;
+                let held = if has_waited { BTreeSet::new() } else { self.delegated.of_others(turn.namespace, turn.by) };
+                if !held.is_empty() {
+                    return Err(held);
+                }
+                (Ok(Outcome::Done), Bytes::new())
+            }
+            Command::BeginRelocation { pass, linked } => {
+                (self.live.v2.relocations.begin(turn, *pass, linked), Bytes::new())
+            }
+            Command::Burst(step) => (self.burst_call(turn, *step), Bytes::new()),
+            Command::History(request) => respond(self.guarded_history_request(turn, request).map(Response::History)),
+            Command::Reclaim(files) => respond(self.reclaim(turn, files).map(Response::Reclaimed)),
+            // `serve_unqueued` has replied to these.
+            Command::Account(_) | Command::Feed(_) | Command::Past { .. } => {
+                (Err(Refusal::NotUnderstood), Bytes::new())
+            }
+        })
+    }
+
+    fn execute_op(
+        &mut self,
+        turn: &mut Turn,
+        to: To,
+        asked: &Asked,
+        op: &Op,
+        repeat: bool,
+    ) -> Result<Done, BTreeSet<Promise>> {
+        let id = to.session;
+        let skips_recalls = asked.modifier() == Some(&Modifier::NoRecall);
+        if let Err(refusal) = self.check_relocation(turn, asked, op)? {
             return Ok((Err(refusal), Bytes::new()));
         }
-        let may = |machine: &Machine, turn: &Turn| {
-            let mut things = machine.stands_in_way(turn, id, asked.passes_content());
+        let names_taken = self.names_taken(turn, id, asked, op);
+        let may = |turn: &Turn| {
+            let mut things = self.stands_in_way(turn, id, asked.passes_content());
             if let Some(holder) = asked.flushed {
-                things.retain(|thing| !machine.keeps_delegation(holder, thing));
+                things.retain(|thing| !self.keeps_delegation(holder, thing));
             }
             if things.is_empty() { Ok(()) } else { Err(things) }
         };
-        let names_taken = self.names_taken(turn, id, asked);
+
         let may_meet = !skips_recalls && self.delegated.any_but(turn.namespace, id);
         let others = Others { machine: Some(self), than: id };
-        let (mut results, payload) = match &asked.op {
+        let (mut results, payload) = match op {
             _ if names_taken => (vec![Err(Refusal::Stale)], Bytes::new()),
             Op::Lock(op) => {
                 let things = self.answered_elsewhere(id, op);
@@ -320,9 +292,9 @@ impl Machine {
                 (vec![self.lock_op(turn, to, op)], Bytes::new())
             }
             // When something was read is told in passing, and a merge changes nothing that anybody relies on.
-            Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. }) => perform_all(turn, asked, others),
-            _ if may_meet => turn.attempt(|turn| perform_all(turn, asked, others), |turn| may(self, turn))?,
-            _ => perform_all(turn, asked, others),
+            Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. }) => perform_all(turn, asked, op, others),
+            _ if may_meet => turn.attempt(|turn| perform_all(turn, asked, op, others), may)?,
+            _ => perform_all(turn, asked, op, others),
         };
         if skips_recalls {
             turn.grants.clear();
@@ -337,10 +309,33 @@ impl Machine {
             });
             turn.made = made.collect();
         }
-        self.track_relocations(turn, asked, &results);
-        self.live.v2.unshown.track(turn, asked, &results[0]);
-        self.live.v3.bursts.track(turn, asked, &results);
-        self.live.v3.flushes.track(id, &asked.op);
+        self.pass_on_results(turn, asked, op, &results, repeat);
+        #[cfg(feature = "simulation")]
+        tell_applied(asked, turn, to, repeat, &results);
+        // Whatever comes next in this turn stands behind all of it.
+        turn.at.index += asked.then.len() as u32;
+        let result = match results.len() {
+            1 if asked.is_acquire() => results.remove(0).and_then(|found| self.acquire(turn, found)),
+            1 => results.remove(0),
+            _ => Ok(Outcome::Each(results)),
+        };
+        Ok((result, payload))
+    }
+
+    /// Tells each component what an operation has done. The order is part of the state hash.
+    fn pass_on_results(
+        &mut self,
+        turn: &mut Turn,
+        asked: &Asked,
+        op: &Op,
+        results: &[Result<Outcome, Refusal>],
+        repeat: bool,
+    ) {
+        let id = turn.by;
+        self.track_relocations(turn, asked, results);
+        self.live.v2.unshown.track(turn, asked, op, &results[0]);
+        self.live.v3.bursts.track(turn, asked, results);
+        self.live.v3.flushes.track(id, op);
         self.note_refused(id, asked, turn.at, &results[0]);
         if !repeat {
             self.note_opened(turn, id);
@@ -352,8 +347,8 @@ impl Machine {
         }
         self.note_nameless(turn, id);
         self.track_displaced(turn, asked, results[0].is_ok());
-        if let (Op::Upload(Upload::Link { ino, .. }), Ok(_)) = (&asked.op, &results[0])
-            && asked.extension.as_deref() == Some(&Extension::Tmpfile)
+        if let (Op::Upload(Upload::Link { ino, .. }), Ok(_)) = (op, &results[0])
+            && asked.modifier() == Some(&Modifier::Tmpfile)
         {
             // A linked `O_TMPFILE` file must survive its close.
             self.forget_nameless(*ino);
@@ -362,16 +357,6 @@ impl Machine {
         turn.settle();
         turn.at = first;
         self.spend(turn, id, asked.ops());
-        #[cfg(feature = "simulation")]
-        asked.tell_applied(turn, to, repeat, &results);
-        // Whatever comes next in this turn stands behind all of it.
-        turn.at.index += asked.then.len() as u32;
-        let result = match results.len() {
-            1 if asked.is_acquire() => results.remove(0).and_then(|found| self.acquire(turn, found)),
-            1 => results.remove(0),
-            _ => Ok(Outcome::Each(results)),
-        };
-        Ok((result, payload))
     }
 }
 
@@ -399,10 +384,10 @@ impl Others<'_> {
 }
 
 /// Does all that a request asks of the rows, each change at a place and time of its own.
-fn perform_all(turn: &mut Turn, asked: &Asked, others: Others<'_>) -> (Vec<Result<Outcome, Refusal>>, Bytes) {
+fn perform_all(turn: &mut Turn, asked: &Asked, op: &Op, others: Others<'_>) -> (Vec<Result<Outcome, Refusal>>, Bytes) {
     let (at, time, stands, room) = (turn.at, turn.time, turn.stands, turn.room);
     let (result, payload) = match turn.check_precondition(asked).and_then(|()| turn.check_metadata_space(asked)) {
-        Ok(()) => perform(turn, &asked.op, asked.extension.as_deref(), others),
+        Ok(()) => perform(turn, op, asked.modifier(), others),
         Err(refusal) => (Err(refusal), Bytes::new()),
     };
     let mut results = Vec::with_capacity(1 + asked.then.len());
@@ -422,7 +407,7 @@ fn perform_all(turn: &mut Turn, asked: &Asked, others: Others<'_>) -> (Vec<Resul
     (results, payload)
 }
 
-fn perform(turn: &mut Turn, op: &Op, modifier: Option<&Extension>, others: Others<'_>) -> Done {
+fn perform(turn: &mut Turn, op: &Op, modifier: Option<&Modifier>, others: Others<'_>) -> Done {
     let apply = |turn: &mut Turn| apply(turn, op, modifier, others);
     match others.machine {
         Some(machine) => machine.live.v2.relocations.guard(turn, op, apply),
@@ -431,7 +416,7 @@ fn perform(turn: &mut Turn, op: &Op, modifier: Option<&Extension>, others: Other
 }
 
 /// Does what a request asks of the rows.
-fn apply(turn: &mut Turn, op: &Op, modifier: Option<&Extension>, others: Others<'_>) -> Done {
+fn apply(turn: &mut Turn, op: &Op, modifier: Option<&Modifier>, others: Others<'_>) -> Done {
     if let Err(refusal) = turn.may_still(op) {
         return (Err(refusal), Bytes::new());
     }
@@ -448,4 +433,24 @@ fn apply(turn: &mut Turn, op: &Op, modifier: Option<&Extension>, others: Others<
         turn.record_change(op, outcome);
     }
     done
+}
+
+/// Reports the results to a simulation.
+#[cfg(feature = "simulation")]
+fn tell_applied(asked: &Asked, turn: &Turn, to: To, again: bool, results: &[Result<Outcome, Refusal>]) {
+    for (index, ((op, sent, time, payload), result)) in (0..).zip(asked.each().zip(results)) {
+        proto::simulation::seen(&proto::simulation::Seen::Applied {
+            at: proto::Position { index: turn.at.index + index, ..turn.at },
+            session: to.session,
+            number: to.number,
+            again,
+            local: asked.local,
+            seen: asked.seen,
+            sent,
+            time,
+            op,
+            payload,
+            result,
+        });
+    }
 }

@@ -3,13 +3,13 @@
 //! A session keeps one role. Changing a member's role ends the member's sessions.
 
 use super::Machine;
+use super::command::{Asked, Command, Modifier};
 use super::features::Feature;
-use super::request::Asked;
 use super::rows::Turn;
 use super::session::TICKET_PURPOSE;
 use proto::keys::ClusterKey;
 use proto::login::CredentialId;
-use proto::message::{Extension, HistoryRequest, Lock, LockMode, LockOp, Op, Promise, Role, SessionOp, Ticket};
+use proto::message::{HistoryRequest, Lock, LockMode, LockOp, Op, Promise, Role, SessionOp, Ticket};
 use proto::seal::{SealError, open_blob_of, seal_blob_of};
 use proto::{NamespaceId, SessionId};
 use serde::{Deserialize, Serialize};
@@ -73,8 +73,7 @@ impl Machine {
 
     pub(super) fn is_permitted(&self, id: SessionId, asked: &Asked) -> bool {
         let role = self.live.v2.access.get(&id).map_or(Role::Owner, Access::role);
-        let extension = asked.extension.as_deref().map(role_for_extension);
-        asked.ops().map(role_for_op).chain(extension).all(|needed| needed <= role)
+        role_for_command(&asked.command) <= role && asked.then.iter().all(|later| role_for_op(&later.op) <= role)
     }
 
     pub(super) fn credential_of(&self, id: SessionId) -> Option<&CredentialId> {
@@ -99,6 +98,40 @@ impl Machine {
     }
 }
 
+fn role_for_command(command: &Command) -> Role {
+    match command {
+        Command::Op(op, modifier) => role_for_op(op).max(modifier.as_ref().map_or(Role::Reader, role_for_modifier)),
+        Command::Past { .. }
+        | Command::Barrier
+        | Command::Feed(_)
+        | Command::History(
+            HistoryRequest::Resolve(_)
+            | HistoryRequest::Versions { .. }
+            | HistoryRequest::Deleted { .. }
+            | HistoryRequest::Former { .. }
+            | HistoryRequest::Snapshots
+            | HistoryRequest::Usage,
+        ) => Role::Reader,
+        Command::History(HistoryRequest::Hold { .. }) | Command::Burst(_) => Role::Writer,
+        Command::Reclaim(files) => {
+            files.iter().flat_map(|(_, locks)| locks).map(role_for_lock).max().unwrap_or(Role::Reader)
+        }
+        Command::History(_) | Command::Account(_) | Command::BeginRelocation { .. } => Role::Owner,
+    }
+}
+
+fn role_for_modifier(modifier: &Modifier) -> Role {
+    match modifier {
+        Modifier::NoRecall => Role::Reader,
+        Modifier::Acquire
+        | Modifier::Checked(_)
+        | Modifier::Content(_)
+        | Modifier::Tmpfile
+        | Modifier::Whiteout { .. } => Role::Writer,
+        Modifier::RelocateCopy(_) | Modifier::RelocateCommit(_) | Modifier::RelocateDiscard => Role::Owner,
+    }
+}
+
 fn role_for_op(op: &Op) -> Role {
     match op {
         Op::Upload(_) | Op::Delete(_) => Role::Writer,
@@ -110,32 +143,4 @@ fn role_for_op(op: &Op) -> Role {
 
 fn role_for_lock(lock: &Lock) -> Role {
     if lock.mode == LockMode::Shared { Role::Reader } else { Role::Writer }
-}
-
-/// An extension that is not listed is the owner's.
-fn role_for_extension(extension: &Extension) -> Role {
-    match extension {
-        Extension::At { .. }
-        | Extension::Barrier
-        | Extension::NoRecall
-        | Extension::Feed(_)
-        | Extension::History(
-            HistoryRequest::Resolve(_)
-            | HistoryRequest::Versions { .. }
-            | HistoryRequest::Deleted { .. }
-            | HistoryRequest::Former { .. }
-            | HistoryRequest::Snapshots
-            | HistoryRequest::Usage,
-        ) => Role::Reader,
-        Extension::History(HistoryRequest::Hold { .. })
-        | Extension::Checked(_)
-        | Extension::Burst(_)
-        | Extension::Content(_)
-        | Extension::Tmpfile
-        | Extension::Whiteout { .. } => Role::Writer,
-        Extension::Reclaim(files) => {
-            files.iter().flat_map(|(_, locks)| locks).map(role_for_lock).max().unwrap_or(Role::Reader)
-        }
-        _ => Role::Owner,
-    }
 }

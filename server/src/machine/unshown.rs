@@ -3,8 +3,8 @@
 //! A directory's lease covers the attributes of its files. But a session cannot have cached attributes that no reply has
 //! shown it, and every reply that shows a file reads its [`Promise::Content`].
 
+use super::command::Asked;
 use super::features::Feature;
-use super::request::Asked;
 use super::rows::Turn;
 use proto::message::{FileKind, Op, Outcome, Promise, Refusal, Upload};
 use proto::{Ino, SessionId};
@@ -27,7 +27,7 @@ impl Unshown {
     }
 
     /// Called after each executed request, with the result of its first operation.
-    pub fn track(&mut self, turn: &mut Turn, asked: &Asked, result: &Result<Outcome, Refusal>) {
+    pub fn track(&mut self, turn: &mut Turn, asked: &Asked, op: &Op, result: &Result<Outcome, Refusal>) {
         let session = turn.by;
         for thing in turn.reads.iter().chain(&turn.changes).chain(&turn.grants) {
             if let Promise::Content(ino) = thing
@@ -40,7 +40,7 @@ impl Unshown {
         if !turn.has(Feature::UnshownFiles) || asked.local {
             return;
         }
-        match (&asked.op, result) {
+        match (op, result) {
             (Op::Upload(Upload::Create { .. }), Ok(Outcome::Entry(attr))) if attr.kind == FileKind::File => {
                 self.insert(attr.ino, session);
             }

@@ -11,9 +11,9 @@
 //! * Those that are free go on in the order of their coming.
 
 use super::Machine;
+use super::command::Asked;
 use super::park::Parked;
 use super::promise::To;
-use super::request::Asked;
 use super::rows::Turn;
 use super::shared::Shared;
 use crate::limits::limits;
@@ -96,9 +96,15 @@ impl Machine {
         self.live.waiting.iter().for_each(|(order, waiting)| self.waits.insert(*order, waiting));
     }
 
+    /// `Some` if a request has to queue behind its session's replay, or behind the listed changes.
+    pub(super) fn must_follow(&self, id: SessionId, asked: &Asked) -> Option<BTreeSet<u64>> {
+        let earlier = self.behind(id, asked);
+        (!earlier.is_empty() || self.has_waiting_again(id) && asked.follows_again()).then_some(earlier)
+    }
+
     /// The changes of a session that wait and that this one must not overtake: the last for each inode that it names.
     pub(super) fn behind(&self, id: SessionId, asked: &Asked) -> BTreeSet<u64> {
-        if !is_kept(&asked.op) || planted(Bug::WaitingOvertaken) {
+        if !asked.op().is_some_and(is_kept) || planted(Bug::WaitingOvertaken) {
             return BTreeSet::new();
         }
         asked.ops().flat_map(Op::named).filter_map(|ino| self.waits.last(id, ino)).collect()
@@ -130,17 +136,18 @@ impl Machine {
             self.note_contended(&things);
         }
         self.recall_for(turn, to.session, &asked, &things);
-        let is_change = asked.op.is_change();
+        let is_change = asked.is_change();
         let copied = |mut asked: Asked| {
             asked.own_payloads();
             asked
         };
-        let change = (asked.is_barrier() || asked.is_acquire() || is_kept(&asked.op)).then(|| copied(asked));
+        let change =
+            (asked.is_barrier() || asked.is_acquire() || asked.op().is_some_and(is_kept)).then(|| copied(asked));
         let bytes = change.as_ref().map_or(0, Asked::bytes);
         if !self.may_park(to.session) || !self.may_keep(to.session, bytes) {
-            let refusal = match change {
+            let refusal = match change.as_ref().and_then(Asked::op) {
                 // What comes behind it may name the same. So nothing does, until a successor enters all of it again in its order.
-                Some(Asked { op: Op::Upload(_) | Op::Delete(_), .. }) => {
+                Some(Op::Upload(_) | Op::Delete(_)) => {
                     self.break_off(to.session);
                     Refusal::NotDelegated
                 }

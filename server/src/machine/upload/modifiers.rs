@@ -1,22 +1,21 @@
 //! The variants of create, link and rename for `O_TMPFILE` and `RENAME_WHITEOUT` (machine version 2).
 
+use crate::machine::command::Modifier;
 use crate::machine::rows::{InodeRow, Turn, inode_key};
 use proto::Ino;
-use proto::message::{Attr, Extension, FileKind, NewInode, Outcome, Promise, Refusal, RenameHow, Resource, Upload};
+use proto::message::{Attr, FileKind, NewInode, Outcome, Promise, Refusal, RenameHow, Resource, Upload};
 
 impl Turn<'_> {
     /// Applies a change as its request's modifier asks.
-    pub fn upload_with(&mut self, upload: &Upload, modifier: Option<&Extension>) -> Result<Outcome, Refusal> {
+    pub fn upload_with(&mut self, upload: &Upload, modifier: Option<&Modifier>) -> Result<Outcome, Refusal> {
         match (modifier, upload) {
-            (Some(Extension::Content(content)), Upload::Create { dir, name, new }) => {
+            (Some(Modifier::Content(content)), Upload::Create { dir, name, new }) => {
                 self.create_with_content(*dir, name, new, content)
             }
-            (Some(Extension::Tmpfile), Upload::Create { dir, new, .. }) => self.tmpfile(*dir, new),
-            (Some(Extension::Tmpfile), Upload::Link { ino, dir, name }) => self.link(*ino, *dir, name, true),
-            (Some(Extension::Whiteout { .. }), Upload::Rename { how: RenameHow::Exchange, .. }) => {
-                Err(Refusal::Invalid)
-            }
-            (Some(&Extension::Whiteout { uid, gid }), Upload::Rename { from_dir, from, .. }) => {
+            (Some(Modifier::Tmpfile), Upload::Create { dir, new, .. }) => self.tmpfile(*dir, new),
+            (Some(Modifier::Tmpfile), Upload::Link { ino, dir, name }) => self.link(*ino, *dir, name, true),
+            (Some(Modifier::Whiteout { .. }), Upload::Rename { how: RenameHow::Exchange, .. }) => Err(Refusal::Invalid),
+            (Some(&Modifier::Whiteout { uid, gid }), Upload::Rename { from_dir, from, .. }) => {
                 self.reads.push(Promise::Dir(*from_dir));
                 self.dir(*from_dir)?;
                 // The create must not fail after the rename.

@@ -1,0 +1,371 @@
+//! Decodes a request and its extension into one [`Command`].
+//!
+//! On the wire and in checkpoints, a call is a `Statfs` with an extension. Only this module knows that form. A decoded
+//! modifier always fits its operation.
+
+use super::features::is_understood;
+use bytes::Bytes;
+use proto::message::{
+    AccountRequest, Acked, Burst, CopyPass, Expected, Extension, FeedRequest, HistoryRequest, InitialContent, Lock,
+    Mark, Op, Outcome, Owner, Refusal, Relocate, Request, Response, Then, Upload, View,
+};
+use proto::planted::{Bug, planted};
+use proto::{Ino, Position, SessionId, Time};
+use serde::{Deserialize, Serialize};
+
+pub(super) fn respond(result: Result<Response, Refusal>) -> Done {
+    let payload = result.as_ref().map(Response::encode).unwrap_or_default();
+    (result.map(|_| Outcome::Done), payload)
+}
+
+/// What a request asks for.
+#[derive(Clone)]
+pub(super) enum Command {
+    Op(Op, Option<Modifier>),
+    /// Reads the tree at a mark.
+    Past {
+        view: View,
+        mark: Mark,
+        cache: bool,
+    },
+    Account(Box<AccountRequest>),
+    /// Completes once other sessions have sent what they completed locally.
+    Barrier,
+    BeginRelocation {
+        pass: CopyPass,
+        linked: Vec<Ino>,
+    },
+    Burst(Burst),
+    Feed(FeedRequest),
+    History(HistoryRequest),
+    Reclaim(Vec<(Ino, Vec<Lock>)>),
+}
+
+/// A variant of an operation. [`Extension`], [`Burst`] and [`Relocate`] describe each.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum Modifier {
+    Acquire,
+    Checked(Expected),
+    Content(Box<InitialContent>),
+    NoRecall,
+    RelocateCopy(CopyPass),
+    RelocateCommit(CopyPass),
+    RelocateDiscard,
+    Tmpfile,
+    Whiteout { uid: Owner, gid: Owner },
+}
+
+/// A [`Request`] with its command decoded, before its session admits it.
+pub(super) struct Decoded {
+    pub command: Command,
+    pub acked: Acked,
+    pub time: Time,
+    pub local: bool,
+    pub then: Vec<Then>,
+    pub seen: Option<Position>,
+    pub done_in: Option<SessionId>,
+}
+
+/// What a request says, and where.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(into = "StoredRequest", try_from = "StoredRequest")]
+pub(super) struct Asked {
+    pub command: Command,
+    pub payload: Bytes,
+    /// The client's own time, and the one that counts.
+    pub sent: Time,
+    pub time: Time,
+    pub stands: Position,
+    /// Its program has been answered already.
+    pub local: bool,
+    /// What comes right behind it.
+    pub then: Vec<Later>,
+    /// See [`Request::seen`].
+    pub seen: Option<Position>,
+    /// See [`Request::done_in`].
+    pub done_in: Option<SessionId>,
+
+    /// While a view runs: the session that has just flushed for it.
+    pub flushed: Option<SessionId>,
+}
+
+/// One of several changes in a request, but for the first.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Later {
+    pub op: Op,
+    pub sent: Time,
+    pub time: Time,
+    pub payload: Bytes,
+}
+
+impl Asked {
+    /// The first operation. A call has none.
+    pub fn op(&self) -> Option<&Op> {
+        self.command.op()
+    }
+
+    pub fn modifier(&self) -> Option<&Modifier> {
+        if let Command::Op(_, modifier) = &self.command { modifier.as_ref() } else { None }
+    }
+
+    pub fn is_change(&self) -> bool {
+        self.op().is_some_and(Op::is_change)
+    }
+
+    pub fn is_barrier(&self) -> bool {
+        matches!(self.command, Command::Barrier)
+    }
+
+    pub fn is_acquire(&self) -> bool {
+        matches!(self.modifier(), Some(Modifier::Acquire))
+    }
+
+    /// Whether it is entered again, and puts a name or content somewhere.
+    pub fn puts_again(&self) -> bool {
+        let puts = |upload: &Upload| {
+            matches!(
+                upload,
+                Upload::Create { .. }
+                    | Upload::Link { .. }
+                    | Upload::Rename { .. }
+                    | Upload::Write { .. }
+                    | Upload::Clone { .. }
+            )
+        };
+        self.seen.is_some() && matches!(self.op(), Some(Op::Upload(upload)) if puts(upload))
+    }
+
+    /// Whether it waits behind all that its session has entered again. What was answered under a delegation finds nothing of that
+    /// waiting: the delegation came with the answer to a request that has waited.
+    pub fn follows_again(&self) -> bool {
+        let has_a_place = self.command.is_read_or_call() || self.op().is_some_and(|op| op.named().next().is_some());
+        has_a_place && !self.local && !planted(Bug::AgainOvertaken)
+    }
+
+    /// About how many bytes it takes.
+    pub fn bytes(&self) -> u64 {
+        let payloads = self.payload.len() + self.then.iter().map(|later| later.payload.len()).sum::<usize>();
+        // Checkpoints store this size, so a call counts as it does on the wire.
+        let carrier = if self.op().is_none() { Extension::CARRIER.bytes() } else { 0 };
+        (carrier + self.ops().map(Op::bytes).sum::<usize>() + payloads) as u64
+    }
+
+    /// Copies what came along: else it would hold the whole record, whatever else came in it.
+    pub fn own_payloads(&mut self) {
+        let payloads = std::iter::once(&mut self.payload).chain(self.then.iter_mut().map(|later| &mut later.payload));
+        payloads.for_each(|payload| *payload = Bytes::copy_from_slice(payload));
+    }
+
+    /// Lets a simulation know that it waits.
+    #[cfg(feature = "simulation")]
+    pub fn tell_waits(&self) {
+        for (op, sent, ..) in self.each() {
+            proto::simulation::seen(&proto::simulation::Seen::Waits { sent, op });
+        }
+    }
+
+    #[cfg(feature = "simulation")]
+    pub fn each(&self) -> impl Iterator<Item = (&Op, Time, Time, &Bytes)> {
+        let later = self.then.iter().map(|later| (&later.op, later.sent, later.time, &later.payload));
+        self.op().map(|op| (op, self.sent, self.time, &self.payload)).into_iter().chain(later)
+    }
+
+    /// Whether it does not wait for a session that is delegated a file's content without what covers the file. A copy that is
+    /// entered again has to: in a new epoch nothing else of its source is looked at.
+    pub fn passes_content(&self) -> bool {
+        self.local || self.seen.is_some() && !matches!(self.op(), Some(Op::Upload(Upload::Clone { .. })))
+    }
+
+    /// All that is to be done, in its order.
+    pub fn ops(&self) -> impl Iterator<Item = &Op> {
+        self.op().into_iter().chain(self.then.iter().map(|later| &later.op))
+    }
+}
+
+/// An outcome, and content from the state that goes along.
+pub(super) type Done = (Result<Outcome, Refusal>, Bytes);
+
+impl Decoded {
+    pub fn new(request: Request, extension: Option<Extension>, version: u32) -> Result<Decoded, Refusal> {
+        if extension.as_ref().is_some_and(|extension| !is_understood(extension, version)) {
+            return Err(Refusal::NotUnderstood);
+        }
+        let Request { op, acked, time, local, then, seen, done_in } = request;
+        let command = Command::from_wire(op, extension)?;
+        if local && !matches!(command, Command::Op(_, None)) {
+            return Err(Refusal::Invalid);
+        }
+        Ok(Decoded { command, acked, time, local, then, seen, done_in })
+    }
+}
+
+impl Command {
+    pub fn op(&self) -> Option<&Op> {
+        if let Command::Op(op, _) = self { Some(op) } else { None }
+    }
+
+    /// Clients order calls like reads, and ask again after `Again`.
+    pub fn is_read_or_call(&self) -> bool {
+        matches!(self.op(), None | Some(Op::View(_)))
+    }
+
+    fn from_wire(op: Op, extension: Option<Extension>) -> Result<Command, Refusal> {
+        let Some(extension) = extension else { return Ok(Command::Op(op, None)) };
+        let modifier = match extension {
+            Extension::At { mark, cache } => {
+                let Op::View(view) = op else { return Err(Refusal::NotPermitted) };
+                return Ok(Command::Past { view, mark, cache });
+            }
+            Extension::Burst(Burst::Acquire) => Modifier::Acquire,
+            Extension::Checked(expected) => Modifier::Checked(expected),
+            Extension::Content(content) => Modifier::Content(content),
+            Extension::NoRecall => Modifier::NoRecall,
+            Extension::Relocate(Relocate::Copy(pass)) => Modifier::RelocateCopy(pass),
+            Extension::Relocate(Relocate::Commit(pass)) => Modifier::RelocateCommit(pass),
+            Extension::Relocate(Relocate::Discard) => Modifier::RelocateDiscard,
+            Extension::Tmpfile => Modifier::Tmpfile,
+            Extension::Whiteout { uid, gid } => Modifier::Whiteout { uid, gid },
+            call if op == Extension::CARRIER => return Command::from_call(call),
+            _ => return Err(Refusal::Invalid),
+        };
+        if modifier.fits(&op) { Ok(Command::Op(op, Some(modifier))) } else { Err(Refusal::Invalid) }
+    }
+
+    fn from_call(call: Extension) -> Result<Command, Refusal> {
+        Ok(match call {
+            Extension::Account(request) => Command::Account(request),
+            Extension::Barrier => Command::Barrier,
+            Extension::Relocate(Relocate::Begin { pass, linked }) => Command::BeginRelocation { pass, linked },
+            Extension::Burst(step) => Command::Burst(step),
+            Extension::Feed(request) => Command::Feed(request),
+            Extension::History(request) => Command::History(request),
+            Extension::Reclaim(files) => Command::Reclaim(files),
+            _ => return Err(Refusal::NotUnderstood),
+        })
+    }
+
+    fn into_wire(self) -> (Op, Option<Extension>) {
+        let call = match self {
+            Command::Op(op, modifier) => return (op, modifier.map(Modifier::into_wire)),
+            Command::Past { view, mark, cache } => return (Op::View(view), Some(Extension::At { mark, cache })),
+            Command::Account(request) => Extension::Account(request),
+            Command::Barrier => Extension::Barrier,
+            Command::BeginRelocation { pass, linked } => Extension::Relocate(Relocate::Begin { pass, linked }),
+            Command::Burst(step) => Extension::Burst(step),
+            Command::Feed(request) => Extension::Feed(request),
+            Command::History(request) => Extension::History(request),
+            Command::Reclaim(files) => Extension::Reclaim(files),
+        };
+        (Extension::CARRIER, Some(call))
+    }
+}
+
+impl Modifier {
+    fn fits(&self, op: &Op) -> bool {
+        match self {
+            Modifier::Acquire => matches!(op, Op::View(View::Getattr { .. })),
+            Modifier::Checked(_) => matches!(op, Op::Upload(Upload::Rename { .. }) | Op::Delete(_)),
+            Modifier::Content(_) => matches!(op, Op::Upload(Upload::Create { .. })),
+            Modifier::NoRecall => matches!(op, Op::View(_)),
+            Modifier::RelocateCopy(_) | Modifier::RelocateCommit(_) | Modifier::RelocateDiscard => {
+                matches!(op, Op::Upload(_) | Op::Delete(_))
+            }
+            Modifier::Tmpfile => matches!(op, Op::Upload(Upload::Create { .. } | Upload::Link { .. })),
+            Modifier::Whiteout { .. } => matches!(op, Op::Upload(Upload::Rename { .. })),
+        }
+    }
+
+    fn into_wire(self) -> Extension {
+        match self {
+            Modifier::Acquire => Extension::Burst(Burst::Acquire),
+            Modifier::Checked(expected) => Extension::Checked(expected),
+            Modifier::Content(content) => Extension::Content(content),
+            Modifier::NoRecall => Extension::NoRecall,
+            Modifier::RelocateCopy(pass) => Extension::Relocate(Relocate::Copy(pass)),
+            Modifier::RelocateCommit(pass) => Extension::Relocate(Relocate::Commit(pass)),
+            Modifier::RelocateDiscard => Extension::Relocate(Relocate::Discard),
+            Modifier::Tmpfile => Extension::Tmpfile,
+            Modifier::Whiteout { uid, gid } => Extension::Whiteout { uid, gid },
+        }
+    }
+}
+
+/// An [`Asked`] in a checkpoint. The names and the order of the fields are frozen.
+#[derive(Serialize, Deserialize)]
+struct StoredRequest {
+    op: Op,
+    payload: Bytes,
+    sent: Time,
+    time: Time,
+    stands: Position,
+    local: bool,
+    #[serde(default)]
+    then: Vec<Later>,
+    #[serde(default)]
+    seen: Option<Position>,
+    #[serde(default)]
+    done_in: Option<SessionId>,
+    /// Omitted when absent, which keeps version-1 dumps unchanged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    extension: Option<Extension>,
+}
+
+impl From<Asked> for StoredRequest {
+    fn from(asked: Asked) -> StoredRequest {
+        let Asked { command, payload, sent, time, stands, local, then, seen, done_in, flushed: _ } = asked;
+        let (op, extension) = command.into_wire();
+        StoredRequest { op, payload, sent, time, stands, local, then, seen, done_in, extension }
+    }
+}
+
+impl TryFrom<StoredRequest> for Asked {
+    type Error = &'static str;
+
+    fn try_from(stored: StoredRequest) -> Result<Asked, Self::Error> {
+        let StoredRequest { op, payload, sent, time, stands, local, then, seen, done_in, extension } = stored;
+        let command = Command::from_wire(op, extension).or(Err("a queued request has an invalid extension"))?;
+        Ok(Asked { command, payload, sent, time, stands, local, then, seen, done_in, flushed: None })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decode(op: Op, extension: Extension, local: bool, version: u32) -> Option<Refusal> {
+        let request = Request { local, ..Request::bare(Acked::default(), Time::default(), op) };
+        Decoded::new(request, Some(extension), version).err()
+    }
+
+    #[test]
+    fn an_extension_must_fit_its_operation_and_the_version() {
+        let getattr = || Op::View(View::Getattr { ino: Ino(1) });
+        assert_eq!(decode(getattr(), Extension::NoRecall, false, 3), None);
+        assert_eq!(decode(getattr(), Extension::NoRecall, false, 2), Some(Refusal::NotUnderstood));
+        assert_eq!(decode(getattr(), Extension::NoRecall, true, 3), Some(Refusal::Invalid));
+        assert_eq!(decode(getattr(), Extension::Barrier, false, 3), Some(Refusal::Invalid));
+        assert_eq!(decode(getattr(), Extension::Tmpfile, false, 3), Some(Refusal::Invalid));
+    }
+
+    #[test]
+    fn a_queued_call_keeps_its_stored_form_and_size() {
+        let (time, none) = (Time::default(), None::<()>);
+        let fields = (
+            Extension::CARRIER,
+            Bytes::new(),
+            time,
+            time,
+            Position::default(),
+            false,
+            [(); 0],
+            none,
+            none,
+            Extension::Barrier,
+        );
+        let stored = rmp_serde::to_vec(&fields).unwrap();
+        let asked: Asked = rmp_serde::from_slice(&stored).unwrap();
+        assert!(asked.is_barrier() && asked.op().is_none());
+        assert_eq!(asked.bytes(), Extension::CARRIER.bytes() as u64);
+        assert_eq!(rmp_serde::to_vec(&asked).unwrap(), stored);
+    }
+}
