@@ -26,7 +26,6 @@ mod clock;
 mod command;
 mod courtesy;
 mod credentials;
-mod dated_epochs;
 mod delegation;
 mod delete;
 mod displaced;
@@ -41,6 +40,7 @@ mod incarnation;
 mod inode_ranges;
 mod kept;
 mod lock;
+mod notice;
 mod opened;
 mod orphans;
 mod park;
@@ -55,7 +55,6 @@ mod rights;
 mod rows;
 mod servers;
 mod session;
-mod shared;
 mod shares;
 mod unshown;
 mod upload;
@@ -68,31 +67,28 @@ mod write;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use accounts::{AccountRecord, AccountResult, Caller, Notice};
-pub(crate) use dated_epochs::dated_epoch;
+pub(crate) use accounts::{AccountRecord, AccountResult};
 pub(crate) use erase::{deleted_share, homes_below, next_to_erase};
 pub(crate) use features::Feature;
 pub use features::MACHINE_VERSION;
-pub(crate) use history::{HistoryLimit, PolicyChange};
 pub use incarnation::OF_NO_INCARNATION;
-pub use quotes::{is_referenced, quotes_over};
+pub(crate) use notice::{Caller, Notice, ShareRequest, StatusRequest};
+pub use quotes::quotes_over;
 pub(crate) use rights::Scope;
-pub(crate) use rows::is_content_row;
-pub use rows::{STATE_CONTENT_BYTES, content, counted_chunk};
+pub(crate) use rows::{HistoryLimit, Mirror, PolicyChange, ShareRow, dated_epoch, is_content_row};
+pub use rows::{STATE_CONTENT_BYTES, StoredUser, content, counted_chunk, is_referenced, user};
 pub use servers::Registered;
 pub use session::{open_ticket, seal_ticket};
 pub(crate) use shares::{
-    Mirror, OwnerState, ShareRecord, ShareRequest, ShareResponse, ShareResult, ShareRow, ShareSummary, TransferKeys,
-    mirrored_homes,
+    OwnerState, ShareRecord, ShareResponse, ShareResult, ShareSummary, TransferKeys, mirrored_homes,
 };
-pub(crate) use user_status::{Memberships, StatusRequest, StatusResponse, StatusResult, is_disabled};
-pub use users::{StoredUser, user};
+pub(crate) use user_status::{Memberships, StatusResponse, StatusResult, is_disabled};
 pub(crate) use users::{UsersRow, home_keys};
 
 use bytes::Bytes;
 use delegation::Delegated;
 use dump::{LiveV2, LiveV3};
-use effect::{Applied, Effect, NotApplied, Peer, Urgency};
+use effect::{Applied, Effect, NotApplied, Peer, Stop, Urgency};
 use features::TESTED_VERSION;
 use incarnation::Incarnation;
 use kept::Kept;
@@ -108,11 +104,10 @@ use proto::message::{Activity, Each, Promise, Refusal, ServerBody, UserName};
 use proto::planted::{Bug, planted};
 use proto::seal::{self, Context, Direction, Key, SealError};
 use proto::{Epoch, IncarnationId, Ino, LogTime, NamespaceId, Position, RequestNo, ServerId, SessionId};
-use rows::Turn;
+use rows::{Shared, Turn};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use session::{EndedMark, Session};
-use shared::Shared;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use users::Bucket;
@@ -237,30 +232,6 @@ impl Image {
 pub struct DumpError {
     partition: u32,
     reason: String,
-}
-
-/// What stops a record from taking effect.
-enum Stop {
-    Skip(&'static str),
-    NotUnderstood(String),
-    /// A server's record of a later epoch, whose beginning is not in this log.
-    NotBegun(Epoch),
-    /// An epoch that begins from a state that is not this one.
-    OtherState {
-        epoch: Epoch,
-        by: ServerId,
-        from: [u8; 32],
-    },
-    /// An epoch that begins where nothing shows that the log is the one that was applied.
-    Unproven {
-        epoch: Epoch,
-        by: ServerId,
-    },
-    /// Another server's epoch that goes on without uploads which the log has lost.
-    UploadsLost {
-        epoch: Epoch,
-        by: ServerId,
-    },
 }
 
 impl Machine {
@@ -411,10 +382,10 @@ impl Machine {
             return Ok(self.skip(kv, at, "belongs to another epoch"));
         }
         let mut turn = Turn::new(kv, &self.live.hash, at, self.live.now);
-        turn.time = proto::Time::from_millis(append_time_ms);
-        turn.has_orphans = self.live.has_orphans;
-        turn.version = self.live.version;
-        turn.append_ms = self.live.append_time.then_some(append_time_ms);
+        turn.ctx.time = proto::Time::from_millis(append_time_ms);
+        turn.ledger.has_orphans = self.live.has_orphans;
+        turn.ctx.version = self.live.version;
+        turn.ctx.append_ms = self.live.append_time.then_some(append_time_ms);
         let done = match frame.header().kind {
             Kind::Open => self.apply_open(&mut turn, frame),
             Kind::Request => self.apply_request(&mut turn, frame, append_time_ms),
@@ -423,21 +394,22 @@ impl Machine {
         };
         match done {
             Ok(()) => {
-                if !turn.has(Feature::Marks) && Feature::Marks.is_in(self.live.version) {
+                if !turn.ctx.has(Feature::Marks) && Feature::Marks.is_in(self.live.version) {
                     turn.note_raise();
                 }
-                if !turn.has(Feature::Authors) && Feature::Authors.is_in(self.live.version) {
+                if !turn.ctx.has(Feature::Authors) && Feature::Authors.is_in(self.live.version) {
                     self.register_live_authors(&mut turn);
                 }
-                turn.version = self.live.version;
+                turn.ctx.version = self.live.version;
                 self.bound_kept(&mut turn);
                 self.serve_flushed(&mut turn);
                 self.go_on(&mut turn);
                 self.mark_freed(&mut turn);
                 self.tell_room(&mut turn);
-                self.quoted = self.quoted.max((at.epoch, turn.quoted_before));
-                self.live.has_orphans = turn.has_orphans;
-                let urgency = turn.urgency;
+                self.quoted = self.quoted.max((at.epoch, turn.results.quoted_before));
+                self.live.has_orphans = turn.ledger.has_orphans;
+                self.notices.append(&mut turn.results.notices);
+                let urgency = turn.results.urgency;
                 let (hash, effects) = turn.finish();
                 self.live.hash = self.chained(hash);
                 self.live.applied = Some(at);

@@ -12,17 +12,17 @@ impl Turn<'_> {
         }
         let mut moved = Vec::new();
         for access in inodes {
-            if access.ino.namespace() != self.namespace {
+            if access.ino.namespace() != self.ctx.namespace {
                 return Err(Refusal::NotPermitted);
             }
-            let Some(mut row) = self.get::<InodeRow>(&inode_key(access.ino)) else { continue };
+            let Some(mut row) = self.rows.get::<InodeRow>(&inode_key(access.ino)) else { continue };
             let attr = &mut row.attr;
-            let time = access.atime.min(self.time);
+            let time = access.atime.min(self.ctx.time);
             if time > attr.atime && access.ctime == attr.ctime {
                 attr.atime = time;
                 moved.push((access.ino, time));
-                self.accesses.push((covering(attr), access.ino, time));
-                self.put(&inode_key(access.ino), &row);
+                self.results.accesses.push((covering(attr), access.ino, time));
+                self.rows.put(&inode_key(access.ino), &row);
             }
         }
         Ok(Outcome::Accessed(moved))

@@ -3,24 +3,21 @@
 //! The state machine executes changes to the caller's own shares, if they are in its partition. Other requests need
 //! other partitions, so it only authenticates them and leaves a [`Notice`] for the apply loop.
 
+use super::Machine;
+use super::effect::Stop;
 use super::features::Feature;
-use super::history::PolicyChange;
+use super::notice::{Caller, Notice, ShareRequest, StatusRequest};
 use super::promise::To;
 use super::revocation::Revocation;
-use super::rows::Turn;
-use super::shares::{ShareRecord, ShareRequest};
-use super::user_status::StatusRequest;
-use super::{Machine, Stop};
+use super::rows::{PolicyChange, Turn};
+use super::shares::ShareRecord;
 use bytes::Bytes;
 use proto::frame::Frame;
-use proto::login::CredentialId;
 use proto::message::{
-    AccountRefusal, AccountRequest, AccountResponse, CredentialChange, ExpiryReason, HistoryPressure, HistoryUsage,
-    Outcome, Refusal, Response, UserName,
+    AccountRefusal, AccountRequest, AccountResponse, CredentialChange, Outcome, Refusal, Response, UserName,
 };
 use proto::{IncarnationId, NamespaceId, Position, SessionId};
 use serde::{Deserialize, Serialize};
-use std::fmt;
 
 pub(crate) type AccountResult = Result<AccountResponse, AccountRefusal>;
 
@@ -53,86 +50,6 @@ pub(crate) enum AccountRecord {
     Share(Box<ShareRecord>),
 }
 
-/// The authenticated sender of a request.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Caller {
-    pub session: SessionId,
-    pub user: UserName,
-    pub home: NamespaceId,
-    pub credential: Option<CredentialId>,
-    pub user_seen: Position,
-}
-
-impl Caller {
-    pub fn require_password(&self) -> Result<(), AccountRefusal> {
-        if self.credential == Some(CredentialId::Password) { Ok(()) } else { Err(AccountRefusal::PasswordRequired) }
-    }
-}
-
-impl fmt::Display for Caller {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.credential {
-            Some(credential) => write!(f, "{} ({})", self.user, credential.to_string().escape_debug()),
-            None => write!(f, "{} (unknown device)", self.user),
-        }
-    }
-}
-
-/// Work that a record leaves to the apply loop. Unlike effects, notices are not hashed.
-#[derive(Debug)]
-pub(crate) enum Notice {
-    /// The reply to the frame with this hash needs a response.
-    Call {
-        caller: Caller,
-        frame: [u8; 32],
-        request: AccountRequest,
-    },
-    AdminCall {
-        to: IncarnationId,
-        replies_partition: u32,
-        number: u64,
-        frame: [u8; 32],
-        user: UserName,
-        request: AccountRequest,
-    },
-    /// The reply to [`AccountRecord::HistoryPolicy`], which is final once a checkpoint covers `changed`.
-    PolicyCall {
-        to: IncarnationId,
-        replies_partition: u32,
-        number: u64,
-        frame: [u8; 32],
-        usage: HistoryUsage,
-        changed: Position,
-    },
-    StatusCall {
-        to: IncarnationId,
-        replies_partition: u32,
-        number: u64,
-        frame: [u8; 32],
-        request: StatusRequest,
-    },
-    SharesCall {
-        to: IncarnationId,
-        replies_partition: u32,
-        number: u64,
-        frame: [u8; 32],
-        request: ShareRequest,
-    },
-    /// One mark has expired before its retention time.
-    EarlyExpiry {
-        home: NamespaceId,
-        reason: ExpiryReason,
-    },
-    HistoryPressure {
-        home: NamespaceId,
-        pressure: HistoryPressure,
-    },
-    /// A share of the user with this home namespace has changed.
-    SharesChanged(NamespaceId),
-    /// A line for the server's log.
-    Audit(String),
-}
-
 impl Machine {
     /// The notices of the last record.
     pub(crate) fn take_notices(&mut self) -> Vec<Notice> {
@@ -157,7 +74,7 @@ impl Machine {
             return self.answer(turn, to, Err(Refusal::NotPermitted), Bytes::new(), false);
         }
         let caller = self.caller(to.session);
-        let has_transfers = turn.has(Feature::ShareTransfers);
+        let has_transfers = turn.ctx.has(Feature::ShareTransfers);
         let defer = |notices: &mut Vec<Notice>| {
             notices.push(Notice::Call { caller: caller.clone(), frame: to.request, request: request.clone() });
             AccountResponse::Pending
@@ -167,18 +84,18 @@ impl Machine {
             AccountRequest::CreateShare { name, origin } => {
                 // A share in another partition may have the same path.
                 let created = self.create_share(turn, &caller, name, *origin, to.request);
-                created.map(|response| if has_transfers { defer(&mut self.notices) } else { response })
+                created.map(|response| if has_transfers { defer(&mut turn.results.notices) } else { response })
             }
             AccountRequest::SetMembers { share, .. } | AccountRequest::DeleteShare { share }
                 if !has_transfers || self.is_local(*share) =>
             {
                 self.change_share(turn, &caller, request)
             }
-            _ => Ok(defer(&mut self.notices)),
+            _ => Ok(defer(&mut turn.results.notices)),
         };
         // Ending other sessions can execute their waiting requests in this turn.
-        turn.touch_nothing();
-        turn.namespace = caller.home;
+        turn.results.touch_nothing();
+        turn.ctx.namespace = caller.home;
         self.answer(turn, to, Ok(Outcome::Done), Response::Account(result).encode(), false);
     }
 
@@ -194,38 +111,38 @@ impl Machine {
             AccountRecord::Leave { share, member, version } => self.leave_share(turn, &member, share, version),
             // Partition 0 can be raised a moment earlier. The sender repeats the record.
             AccountRecord::HistoryPolicy { .. } | AccountRecord::ShrinkHistory { .. }
-                if !turn.has(Feature::HistoryPolicy) => {}
+                if !turn.ctx.has(Feature::HistoryPolicy) => {}
             AccountRecord::HistoryPolicy { replies_partition, user, home, change } => {
                 let (usage, changed) = self.change_policy(turn, &user, home, change);
                 let (number, frame) = (header.number, frame.hash());
-                self.notices.push(Notice::PolicyCall { to, replies_partition, number, frame, usage, changed });
+                turn.results.notices.push(Notice::PolicyCall { to, replies_partition, number, frame, usage, changed });
             }
             AccountRecord::ShrinkHistory { home, target_bytes } => self.shrink_history(turn, home, target_bytes),
             AccountRecord::FreeDormantFiles { namespace } => {
                 self.free_dormant_files(turn, |dormant| dormant.namespace == namespace)
             }
             AccountRecord::Erase { home } => self.erase_step(turn, home),
-            AccountRecord::Share(_) if !turn.has(Feature::ShareTransfers) => {}
+            AccountRecord::Share(_) if !turn.ctx.has(Feature::ShareTransfers) => {}
             AccountRecord::Share(record) => self.share_record(turn, &record),
             _ if self.partition != 0 => {}
             AccountRecord::AdminShares { replies_partition, request } => {
                 let (number, frame) = (header.number, frame.hash());
-                self.notices.push(Notice::SharesCall { to, replies_partition, number, frame, request });
+                turn.results.notices.push(Notice::SharesCall { to, replies_partition, number, frame, request });
             }
             AccountRecord::Admin { replies_partition, user, request } => {
                 let (number, frame) = (header.number, frame.hash());
-                self.notices.push(Notice::AdminCall { to, replies_partition, number, frame, user, request });
+                turn.results.notices.push(Notice::AdminCall { to, replies_partition, number, frame, user, request });
             }
             AccountRecord::Change { user, by, seen, change } => {
                 self.change_credential(turn, &user, by.as_ref(), seen, change);
             }
-            AccountRecord::UserStatus { .. } if !turn.has(Feature::UserStatus) => {}
+            AccountRecord::UserStatus { .. } if !turn.ctx.has(Feature::UserStatus) => {}
             AccountRecord::UserStatus { replies_partition, request } => {
                 if let StatusRequest::Set { user, seen, is_disabled } = &request {
                     self.set_disabled(turn, user, *seen, *is_disabled);
                 }
                 let (number, frame) = (header.number, frame.hash());
-                self.notices.push(Notice::StatusCall { to, replies_partition, number, frame, request });
+                turn.results.notices.push(Notice::StatusCall { to, replies_partition, number, frame, request });
             }
             AccountRecord::Revoked { decision } => self.live.v2.revocations.retain(|other| other.decision != decision),
         }

@@ -12,9 +12,9 @@ impl Turn<'_> {
         acl: Option<&Acl>,
         clear_setgid: bool,
     ) -> Result<Outcome, Refusal> {
-        self.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
+        self.results.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
         let old = self.inode(ino)?;
-        self.reads_attr(&old.attr);
+        self.results.reads_attr(&old.attr);
         if acl.is_some_and(|acl| !acl.is_valid()) || old.attr.kind == FileKind::Symlink {
             return Err(Refusal::Invalid);
         }
@@ -23,12 +23,12 @@ impl Turn<'_> {
         }
         let before = old.attr.rights.as_deref().and_then(|rights| rights.acl(which));
         if acl.is_none() && before.is_none() {
-            return Ok(Outcome::Entry(self.shown(old.attr)));
+            return Ok(Outcome::Entry(self.results.shown(old.attr)));
         }
 
         let mut new = old.clone();
-        new.attr.set_acl(which, acl, clear_setgid, self.time);
+        new.attr.set_acl(which, acl, clear_setgid, self.ctx.time);
         self.save(&old, new.clone());
-        Ok(Outcome::Entry(self.changed(new.attr)))
+        Ok(Outcome::Entry(self.results.changed(new.attr)))
     }
 }

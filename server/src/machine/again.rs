@@ -13,32 +13,13 @@
 use super::Machine;
 use super::command::Asked;
 use super::features::Feature;
-use super::rows::{Begin, DirentRow, InodeRow, Turn};
+use super::rows::{Again, DirentRow, InodeRow, Turn};
 use proto::message::{Delete, FileKind, Op, Outcome, Promise, Range, Refusal, RenameHow, Upload, WriteAt};
 use proto::planted::{Bug, planted};
 use proto::{Epoch, Ino, Name, Position, SessionId};
 
 /// Numbers that are remembered as taken, for one session: more than a mount has at hand.
-pub(super) const MAX_TAKEN: usize = 4096;
-
-/// What a change that is entered again is judged by.
-#[derive(Clone)]
-pub(super) struct Again {
-    /// The highest position that its mount had heard of when it was made.
-    seen: Position,
-    /// The session and those that it follows, but for those in which the change may have been applied.
-    own: Vec<SessionId>,
-    may_be_done: bool,
-    /// The last of its kind that was refused.
-    refused_at: Option<Position>,
-}
-
-impl Again {
-    /// Whether others have done this since.
-    pub fn is_others(&self, begin: &Begin) -> bool {
-        begin.at > self.seen && !self.own.contains(&begin.by)
-    }
-}
+pub const MAX_TAKEN: usize = 4096;
 
 impl Machine {
     pub(super) fn again(&self, turn: &mut Turn, id: SessionId, asked: &Asked) -> Option<Again> {
@@ -71,10 +52,10 @@ impl Machine {
         }
         let Some(session) = self.live.sessions.get_mut(&id) else { return false };
         if let Op::Upload(Upload::Create { new, .. }) = op
-            && let Some(ino) = new.ino.filter(|ino| ino.namespace() == turn.namespace)
+            && let Some(ino) = new.ino.filter(|ino| ino.namespace() == turn.ctx.namespace)
             && asked.done_in.is_none()
             && session.taken.len() < MAX_TAKEN
-            && turn.exists(ino)
+            && turn.rows.exists(ino)
         {
             session.taken.insert(ino);
         }
@@ -115,7 +96,7 @@ impl Machine {
 impl Turn<'_> {
     /// Whether a change may still be made, if it is entered again. What cannot be made at all is refused where it is tried.
     pub fn may_still(&mut self, op: &Op) -> Result<(), Refusal> {
-        let Some(again) = self.again.clone() else { return Ok(()) };
+        let Some(again) = self.ctx.again.clone() else { return Ok(()) };
         let mut is_overtaken = false;
         match op {
             // Undoes nothing, but must not stand there twice.
@@ -167,26 +148,26 @@ impl Turn<'_> {
             return false;
         }
         let end = range.offset.saturating_add(range.len);
-        let (extents, _) = self.extents_in(inode.content(), range.offset, end, Upload::MAX_CLONED);
+        let (extents, _) = self.rows.extents_in(inode.content(), range.offset, end, Upload::MAX_CLONED);
         let own = extents.iter().filter(|extent| !again.is_others(&extent.begin));
         own.map(|extent| extent.end().min(end) - extent.offset.max(range.offset)).sum::<u64>() < range.len
     }
 
     fn entry_in(&mut self, dir: Ino, name: &Name) -> Option<DirentRow> {
-        self.dir(dir).ok().and_then(|_| self.dirent(dir, name))
+        self.dir(dir).ok().and_then(|_| self.rows.dirent(dir, name))
     }
 
     /// Whether others have changed a file, or put it under this name.
     fn is_others_file(&mut self, again: &Again, dir: Ino, name: &Name) -> bool {
-        self.reads.push(Promise::Dir(dir));
+        self.results.reads.push(Promise::Dir(dir));
         let Some(dirent) = self.entry_in(dir, name) else { return false };
-        let inode = self.named(&dirent);
+        let inode = self.rows.named(&dirent);
         self.has_changed(again, &inode) || (inode.attr.kind != FileKind::Dir && again.is_others(&dirent.begin))
     }
 
     /// Whether others have changed it, unless it is a directory.
     fn has_changed(&mut self, again: &Again, inode: &InodeRow) -> bool {
-        self.reads_attr(&inode.attr);
+        self.results.reads_attr(&inode.attr);
         inode.attr.kind != FileKind::Dir && again.is_others(&inode.begin)
     }
 }

@@ -6,36 +6,21 @@
 use super::Machine;
 use super::command::{Asked, Modifier};
 use super::features::Feature;
-use super::rows::{DirentRow, InodeRow, Key, Turn, encode, table};
+use super::rows::{AuthorId, DirentRow, InodeRow, Key, Turn, Writer, encode, table};
+use proto::SessionId;
 use proto::login::CredentialId;
 use proto::message::{Author, Op, Upload, UserName, VersionAuthors};
-use proto::{Position, SessionId};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// An author in a response: two names and their field names.
-pub(super) const MAX_AUTHOR_BYTES: usize = 2 * UserName::MAX_BYTES + 32;
+pub const MAX_AUTHOR_BYTES: usize = 2 * UserName::MAX_BYTES + 32;
 
 /// The second byte of each key in [`table::AUTHOR`].
 const LAST_ID: u8 = 0;
 const BY_ID: u8 = 1;
 const BY_NAME: u8 = 2;
 
-/// Valid within one partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(transparent)]
-pub(super) struct AuthorId(u64);
-
-pub(super) type SessionAuthors = BTreeMap<SessionId, AuthorId>;
-
-/// Who made an inode's current content.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Writer {
-    author: AuthorId,
-    /// See [`VersionAuthors::others_at`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    others_at: Option<Position>,
-}
+pub type SessionAuthors = BTreeMap<SessionId, AuthorId>;
 
 impl Machine {
     pub(super) fn register_author(&mut self, turn: &mut Turn, session: SessionId) {
@@ -67,12 +52,12 @@ impl Machine {
 
 impl Turn<'_> {
     pub fn first_writer(&self) -> Option<Writer> {
-        Some(Writer { author: self.author?, others_at: None })
+        Some(Writer { author: self.ctx.author?, others_at: None })
     }
 
     /// The writer after this turn has changed the content of `old` to that of `new`.
     pub fn next_writer(&self, old: &InodeRow, new: &InodeRow) -> Option<Writer> {
-        let author = self.author?;
+        let author = self.ctx.author?;
         let others_at = match old.writer {
             _ if old.attr.size == 0 || new.attr.size == 0 => None,
             Some(writer) if writer.author == author => writer.others_at,
@@ -83,7 +68,7 @@ impl Turn<'_> {
 
     /// The shared file whose content `op` changes, if someone else wrote it last.
     pub fn file_of_other_writer(&mut self, op: &Op) -> Option<InodeRow> {
-        let author = self.author.filter(|_| self.namespace.is_share())?;
+        let author = self.ctx.author.filter(|_| self.ctx.namespace.is_share())?;
         let ino = match op {
             Op::Upload(Upload::Write { ino, .. } | Upload::Fallocate { ino, .. } | Upload::Clone { to: ino, .. }) => {
                 ino
@@ -107,18 +92,18 @@ impl Turn<'_> {
     }
 
     pub fn author_named(&mut self, id: Option<AuthorId>) -> Option<Author> {
-        self.get(&key(BY_ID).u64(id?.0).done())
+        self.rows.get(&key(BY_ID).u64(id?.0).done())
     }
 
     fn intern_author(&mut self, author: &Author) -> AuthorId {
         let (by_name, last) = (key(BY_NAME).bytes(&encode(author)).done(), key(LAST_ID).done());
-        if let Some(id) = self.get(&by_name) {
+        if let Some(id) = self.rows.get(&by_name) {
             return id;
         }
-        let id = AuthorId(self.get::<AuthorId>(&last).map_or(1, |last| last.0 + 1));
-        self.put(&last, &id);
-        self.put(&by_name, &id);
-        self.put(&key(BY_ID).u64(id.0).done(), author);
+        let id = AuthorId(self.rows.get::<AuthorId>(&last).map_or(1, |last| last.0 + 1));
+        self.rows.put(&last, &id);
+        self.rows.put(&by_name, &id);
+        self.rows.put(&key(BY_ID).u64(id.0).done(), author);
         id
     }
 }

@@ -23,7 +23,7 @@ const SHARED_MS: u64 = 1_000;
 const MAX_DIRS: usize = 4_096;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Bursts {
+pub struct Bursts {
     sessions: BTreeMap<SessionId, LogTime>,
     busy: BTreeMap<Ino, LogTime>,
     slices: BTreeMap<Ino, (SessionId, LogTime)>,
@@ -39,14 +39,14 @@ impl Bursts {
 
     /// Called after each executed request.
     pub fn track(&mut self, turn: &Turn, asked: &Asked, results: &[Result<Outcome, Refusal>]) {
-        if !self.sessions.contains_key(&turn.by) {
+        if !self.sessions.contains_key(&turn.ctx.by) {
             return;
         }
         for (op, result) in asked.ops().zip(results) {
             if let (Op::Upload(Upload::Create { dir, .. }), Ok(Outcome::Entry(attr))) = (op, result) {
-                self.mark_busy(*dir, turn.now);
+                self.mark_busy(*dir, turn.ctx.now);
                 if attr.kind == FileKind::Dir {
-                    self.mark_busy(attr.ino, turn.now);
+                    self.mark_busy(attr.ino, turn.ctx.now);
                 }
             }
         }
@@ -86,11 +86,13 @@ impl Machine {
     pub(super) fn burst_call(&mut self, turn: &mut Turn, call: Burst) -> Result<Outcome, Refusal> {
         let bursts = &mut self.live.v3.bursts;
         match call {
-            Burst::Renew { dir } if dir.namespace() == turn.namespace => bursts.renew(turn.by, dir, turn.now),
-            Burst::Yield { dir } if bursts.slice_owner(dir) == Some(turn.by) => self.end_slice(turn, dir),
+            Burst::Renew { dir } if dir.namespace() == turn.ctx.namespace => {
+                bursts.renew(turn.ctx.by, dir, turn.ctx.now)
+            }
+            Burst::Yield { dir } if bursts.slice_owner(dir) == Some(turn.ctx.by) => self.end_slice(turn, dir),
             Burst::Yield { .. } => {}
             Burst::End => {
-                bursts.sessions.remove(&turn.by);
+                bursts.sessions.remove(&turn.ctx.by);
             }
             _ => return Err(Refusal::Invalid),
         }
@@ -103,7 +105,7 @@ impl Machine {
             Outcome::Entry(attr) if attr.kind == FileKind::Dir => attr.ino,
             _ => return Err(Refusal::NotDirectory),
         };
-        let (id, lease) = (turn.by, Promise::Dir(dir));
+        let (id, lease) = (turn.ctx.by, Promise::Dir(dir));
         let delegations = &self.live.sessions[&id].delegations;
         let is_eligible = delegations.able && delegations.word == Word::All && delegations.ends.is_none();
         // A request that needs two directories would starve if each kept passing from one burst to the next.
@@ -111,18 +113,18 @@ impl Machine {
             let needs_dir = waiting.things.contains(&lease) || waiting.names().any(|named| named == dir);
             needs_dir && !waiting.change.as_ref().is_some_and(Asked::is_acquire)
         });
-        let is_grantable = turn.grants.contains(&lease) && self.may_lease(id, lease);
+        let is_grantable = turn.results.grants.contains(&lease) && self.may_lease(id, lease);
         let bursts = &mut self.live.v3.bursts;
         if !is_eligible || !is_grantable || is_awaited || !bursts.may_start_slice(dir) {
             return Err(Refusal::Conflict);
         }
-        bursts.renew(id, dir, turn.now);
+        bursts.renew(id, dir, turn.ctx.now);
         // Acquiring again does not prolong a slice.
         if self.delegated.holder(&lease).is_none() {
-            bursts.slices.insert(dir, (id, turn.now.plus_ms(SLICE_MS)));
+            bursts.slices.insert(dir, (id, turn.ctx.now.plus_ms(SLICE_MS)));
             // As after a change, every reply that shows the directory waits until the other leases are gone.
-            turn.changes.push(lease);
-            turn.made.push(lease);
+            turn.results.changes.push(lease);
+            turn.results.made.push(lease);
         }
         Ok(found)
     }

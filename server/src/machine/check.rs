@@ -14,8 +14,7 @@ mod tree;
 
 use super::Machine;
 use super::kv::Kv;
-use super::quotes::is_referenced;
-use super::rows::{after, counted_chunk, table, try_decode};
+use super::rows::{after, counted_chunk, is_referenced, table, try_decode};
 use proto::chunk::ChunkName;
 use proto::log::Topic;
 use proto::{NamespaceId, SessionId};

@@ -47,10 +47,10 @@ impl Machine {
         let before = live.now;
         live.now = live.now.plus_ms(by_ms);
         live.last_moved_append_ms = Some(append_time_ms);
-        turn.now = live.now;
+        turn.ctx.now = live.now;
         self.expire(turn, before);
         // Later versions also report `Full` for causes that freeing content does not cure.
-        let frees_files = disk == DiskRoom::Full && !turn.has(Feature::HistoryPolicy);
+        let frees_files = disk == DiskRoom::Full && !turn.ctx.has(Feature::HistoryPolicy);
         self.free_dormant_files(turn, |_| frees_files);
         self.link_displaced(turn);
         self.free_forsaken(turn);

@@ -13,14 +13,9 @@ use proto::planted::{Bug, planted};
 use proto::{Ino, Position, SessionId, Time};
 use serde::{Deserialize, Serialize};
 
-pub(super) fn respond(result: Result<Response, Refusal>) -> Done {
-    let payload = result.as_ref().map(Response::encode).unwrap_or_default();
-    (result.map(|_| Outcome::Done), payload)
-}
-
 /// What a request asks for.
 #[derive(Clone)]
-pub(super) enum Command {
+pub enum Command {
     Op(Op, Option<Modifier>),
     /// Reads the tree at a mark.
     Past {
@@ -43,7 +38,7 @@ pub(super) enum Command {
 
 /// A variant of an operation. [`Extension`], [`Burst`] and [`Relocate`] describe each.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) enum Modifier {
+pub enum Modifier {
     Acquire,
     Checked(Expected),
     Content(Box<InitialContent>),
@@ -56,7 +51,7 @@ pub(super) enum Modifier {
 }
 
 /// A [`Request`] with its command decoded, before its session admits it.
-pub(super) struct Decoded {
+pub struct Decoded {
     pub command: Command,
     pub acked: Acked,
     pub time: Time,
@@ -69,7 +64,7 @@ pub(super) struct Decoded {
 /// What a request says, and where.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(into = "StoredRequest", try_from = "StoredRequest")]
-pub(super) struct Asked {
+pub struct Asked {
     pub command: Command,
     pub payload: Bytes,
     /// The client's own time, and the one that counts.
@@ -91,11 +86,34 @@ pub(super) struct Asked {
 
 /// One of several changes in a request, but for the first.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Later {
+pub struct Later {
     pub op: Op,
     pub sent: Time,
     pub time: Time,
     pub payload: Bytes,
+}
+
+/// An outcome, and content from the state that goes along.
+pub type Done = (Result<Outcome, Refusal>, Bytes);
+
+/// An [`Asked`] in a checkpoint. The names and the order of the fields are frozen.
+#[derive(Serialize, Deserialize)]
+struct StoredRequest {
+    op: Op,
+    payload: Bytes,
+    sent: Time,
+    time: Time,
+    stands: Position,
+    local: bool,
+    #[serde(default)]
+    then: Vec<Later>,
+    #[serde(default)]
+    seen: Option<Position>,
+    #[serde(default)]
+    done_in: Option<SessionId>,
+    /// Omitted when absent, which keeps version-1 dumps unchanged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    extension: Option<Extension>,
 }
 
 impl Asked {
@@ -181,9 +199,6 @@ impl Asked {
         self.op().into_iter().chain(self.then.iter().map(|later| &later.op))
     }
 }
-
-/// An outcome, and content from the state that goes along.
-pub(super) type Done = (Result<Outcome, Refusal>, Bytes);
 
 impl Decoded {
     pub fn new(request: Request, extension: Option<Extension>, version: u32) -> Result<Decoded, Refusal> {
@@ -290,26 +305,6 @@ impl Modifier {
     }
 }
 
-/// An [`Asked`] in a checkpoint. The names and the order of the fields are frozen.
-#[derive(Serialize, Deserialize)]
-struct StoredRequest {
-    op: Op,
-    payload: Bytes,
-    sent: Time,
-    time: Time,
-    stands: Position,
-    local: bool,
-    #[serde(default)]
-    then: Vec<Later>,
-    #[serde(default)]
-    seen: Option<Position>,
-    #[serde(default)]
-    done_in: Option<SessionId>,
-    /// Omitted when absent, which keeps version-1 dumps unchanged.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    extension: Option<Extension>,
-}
-
 impl From<Asked> for StoredRequest {
     fn from(asked: Asked) -> StoredRequest {
         let Asked { command, payload, sent, time, stands, local, then, seen, done_in, flushed: _ } = asked;
@@ -326,6 +321,11 @@ impl TryFrom<StoredRequest> for Asked {
         let command = Command::from_wire(op, extension).or(Err("a queued request has an invalid extension"))?;
         Ok(Asked { command, payload, sent, time, stands, local, then, seen, done_in, flushed: None })
     }
+}
+
+pub fn respond(result: Result<Response, Refusal>) -> Done {
+    let payload = result.as_ref().map(Response::encode).unwrap_or_default();
+    (result.map(|_| Outcome::Done), payload)
 }
 
 #[cfg(test)]

@@ -8,9 +8,8 @@
 
 use super::Machine;
 use super::features::Feature;
-use super::rows::Turn;
+use super::rows::{Shared, Turn};
 use super::session::Session;
-use super::shared::Shared;
 use crate::limits::limits;
 use proto::locks::{FileLocks, Held, MAX_HELD_ON_FILE};
 use proto::message::{Lock, Push, Refusal, UserName};
@@ -25,7 +24,7 @@ const MAX_DORMANT: usize = 256;
 const MAX_LAST_LOCKERS: usize = 256;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Courtesy {
+pub struct Courtesy {
     dormant: BTreeMap<SessionId, Dormant>,
     /// What dormant sessions held when they ended.
     locks: BTreeMap<Ino, Shared<FileLocks>>,
@@ -35,7 +34,7 @@ pub(super) struct Courtesy {
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Dormant {
+pub struct Dormant {
     pub user: UserName,
     pub namespace: NamespaceId,
     until: LogTime,
@@ -159,7 +158,7 @@ impl Machine {
         if files.iter().map(|(_, locks)| locks.len().max(1)).sum::<usize>() > MAX_HELD_ON_FILE {
             return Err(Refusal::NoLocks);
         }
-        let (id, namespace) = (turn.by, turn.namespace);
+        let (id, namespace) = (turn.ctx.by, turn.ctx.namespace);
         let lineage = self.live.sessions[&id].lineage.clone();
         let mut reclaimed = Vec::new();
         for (ino, locks) in files.iter().filter(|(ino, _)| ino.namespace() == namespace) {
@@ -169,7 +168,7 @@ impl Machine {
             for predecessor in &lineage {
                 courtesy.forget_locks(*ino, *predecessor);
             }
-            if is_repeat || is_allowed && turn.exists(*ino) && self.lock_all(*ino, id, locks) {
+            if is_repeat || is_allowed && turn.rows.exists(*ino) && self.lock_all(*ino, id, locks) {
                 reclaimed.push(*ino);
             }
         }
@@ -211,7 +210,7 @@ impl Machine {
 
     fn close_dormant_files(&mut self, turn: &mut Turn, id: SessionId) {
         if let Some(dormant) = self.live.v2.courtesy.dormant.get_mut(&id).filter(|dormant| dormant.has_files) {
-            (dormant.has_files, turn.namespace) = (false, dormant.namespace);
+            (dormant.has_files, turn.ctx.namespace) = (false, dormant.namespace);
             self.closed_all(turn, id);
             turn.settle();
         }

@@ -1,12 +1,12 @@
 //! Changes to a user's password and devices, and each device's last login. Partition 0 only.
 
 use super::Machine;
-use super::accounts::{Caller, Notice};
 use super::features::Feature;
 use super::kv::Kv;
+use super::notice::{Caller, Notice};
 use super::revocation::Revoked;
-use super::rows::{Key, Turn, decode, table};
-use super::users::{MAX_DEVICES, StoredUser, user_key};
+use super::rows::{Key, StoredUser, Turn, decode, table, user_key};
+use super::users::MAX_DEVICES;
 use proto::Position;
 use proto::login::CredentialId;
 use proto::message::{AccountRefusal, CredentialChange, Device, UserName};
@@ -65,7 +65,7 @@ impl Machine {
         seen: Position,
         change: CredentialChange,
     ) {
-        let Some(mut user) = turn.get::<StoredUser>(&user_key(name)) else { return };
+        let Some(mut user) = turn.rows.get::<StoredUser>(&user_key(name)) else { return };
         let is_revoked = by.is_some_and(|by| turn.is_revoked(name, by.credential.as_ref(), by.user_seen));
         if is_revoked || self.is_revoking(name) || user.needs(&change, by, seen) != Ok(true) {
             return;
@@ -89,33 +89,33 @@ impl Machine {
                 format!("added the device {device}")
             }
             CredentialId::Device(device) => {
-                turn.delete(&user.login_key(device));
+                turn.rows.delete(&user.login_key(device));
                 // A device that revokes itself loses the asking session last, which tells it that the rest have ended.
                 if let Some(by) = by.filter(|by| by.credential.as_ref() == Some(&id)) {
                     self.begin_revocation(turn, name, Revoked::Device(device.clone()), Some(by.session));
-                    turn.at.index += 1;
+                    turn.ctx.at.index += 1;
                 }
                 self.begin_revocation(turn, name, Revoked::Device(device.clone()), None);
                 format!("revoked the device {}", device.escape_debug())
             }
         };
-        user.seen = turn.at;
-        turn.put(&user_key(name), &user);
+        user.seen = turn.ctx.at;
+        turn.rows.put(&user_key(name), &user);
         turn.note_login(name, &id);
         let by = by.map_or("an administrator".to_owned(), Caller::to_string);
-        self.notices.push(Notice::Audit(format!("{by} {action} of {name}")));
+        turn.results.notices.push(Notice::Audit(format!("{by} {action} of {name}")));
     }
 }
 
 impl Turn<'_> {
     pub fn note_login(&mut self, name: &UserName, credential: &CredentialId) {
-        if self.has(Feature::Accounts)
-            && let (Some(_), CredentialId::Device(device)) = (self.append_ms, credential)
-            && let Some(user) = self.get::<StoredUser>(&user_key(name))
+        if self.ctx.has(Feature::Accounts)
+            && let (Some(_), CredentialId::Device(device)) = (self.ctx.append_ms, credential)
+            && let Some(user) = self.rows.get::<StoredUser>(&user_key(name))
             && user.credential(credential).is_some()
         {
-            let time = self.time;
-            self.put(&user.login_key(device), &time);
+            let time = self.ctx.time;
+            self.rows.put(&user.login_key(device), &time);
         }
     }
 }

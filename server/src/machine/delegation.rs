@@ -39,7 +39,7 @@ const MAX_CONTENDED: usize = 4_096;
 
 /// What one session is delegated, and may be.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Delegations {
+pub struct Delegations {
     /// It can answer for what it is delegated.
     pub able: bool,
     /// Each with the push that asks for it back, if one does.
@@ -54,7 +54,7 @@ pub(super) struct Delegations {
 
 /// What counts of what a session says.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Word {
+pub enum Word {
     #[default]
     All,
     /// Not that something was answered already.
@@ -65,7 +65,7 @@ pub(super) enum Word {
 
 /// Who is delegated what. Follows from the sessions.
 #[derive(Default, PartialEq, Eq)]
-pub(super) struct Delegated {
+pub struct Delegated {
     holders: BTreeMap<Promise, SessionId>,
     counts: BTreeMap<(NamespaceId, SessionId), usize>,
     /// Sessions that end when they have given everything back.
@@ -204,7 +204,7 @@ impl Machine {
         for thing in promised {
             if self.delegated.holder(thing) != Some(id) {
                 let is_free = || !is_ending && !self.is_contended(thing) && self.is_left_to(thing, id);
-                if !turn.has_made(thing) && !is_free() {
+                if !turn.results.has_made(thing) && !is_free() {
                     continue;
                 }
                 let session = self.live.sessions.get_mut(&id).expect("a request's session lives");
@@ -271,7 +271,7 @@ impl Machine {
         if planted(Bug::IgnoreDelegations) {
             return BTreeSet::new();
         }
-        let touched = turn.reads.iter().chain(&turn.changes).chain(&turn.grants);
+        let touched = turn.results.reads.iter().chain(&turn.results.changes).chain(&turn.results.grants);
         let counts = |thing: &&Promise| !(passes_content && matches!(thing, Promise::Content(_)));
         touched.filter(counts).filter(|thing| self.is_delegated_to_other(thing, id)).copied().collect()
     }

@@ -15,26 +15,26 @@ impl Turn<'_> {
     }
 
     fn unlink(&mut self, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
-        self.reads.push(Promise::Dir(dir));
+        self.results.reads.push(Promise::Dir(dir));
         let parent = self.dir(dir)?;
-        let dirent = self.dirent(dir, name).ok_or(Refusal::NotFound)?;
-        let child = self.named(&dirent);
-        self.reads_attr(&child.attr);
+        let dirent = self.rows.dirent(dir, name).ok_or(Refusal::NotFound)?;
+        let child = self.rows.named(&dirent);
+        self.results.reads_attr(&child.attr);
         if child.attr.kind == FileKind::Dir {
             return Err(Refusal::IsDirectory);
         }
 
-        self.leave(dir, name, &DirentRow { deleted_by: self.author, ..dirent });
+        self.leave(dir, name, &DirentRow { deleted_by: self.ctx.author, ..dirent });
         self.update_dir(parent, -1, 0);
         Ok(Outcome::Removed(self.lose_name(child)))
     }
 
     fn rmdir(&mut self, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
-        self.reads.push(Promise::Dir(dir));
+        self.results.reads.push(Promise::Dir(dir));
         let parent = self.dir(dir)?;
-        let dirent = self.dirent(dir, name).ok_or(Refusal::NotFound)?;
-        let child = self.named(&dirent);
-        self.reads_attr(&child.attr);
+        let dirent = self.rows.dirent(dir, name).ok_or(Refusal::NotFound)?;
+        let child = self.rows.named(&dirent);
+        self.results.reads_attr(&child.attr);
         if child.attr.kind != FileKind::Dir {
             return Err(Refusal::NotDirectory);
         }
@@ -42,7 +42,7 @@ impl Turn<'_> {
             return Err(Refusal::NotEmpty);
         }
 
-        self.leave(dir, name, &DirentRow { deleted_by: self.author, ..dirent });
+        self.leave(dir, name, &DirentRow { deleted_by: self.ctx.author, ..dirent });
         self.update_dir(parent, -1, -1);
         Ok(Outcome::Removed(self.lose_name(child)))
     }
@@ -50,10 +50,10 @@ impl Turn<'_> {
     /// An inode one of whose names has just gone. A directory goes with its name;
     /// anything else stays, nameless, until it is known that nobody has it open.
     pub fn lose_name(&mut self, old: InodeRow) -> Attr {
-        self.changes.push(covering(&old.attr));
+        self.results.changes.push(covering(&old.attr));
         let mut new = old.clone();
         let ino = new.attr.ino;
-        new.attr.unlink(self.time);
+        new.attr.unlink(self.ctx.time);
         if new.attr.kind == FileKind::Dir {
             self.save(&old, new.clone());
             self.free(ino);
@@ -63,8 +63,8 @@ impl Turn<'_> {
             (new.attr.nlink, new.attr.parent) = (old.attr.nlink, old.attr.parent);
         }
         if new.attr.nlink == 0 {
-            self.changes.extend([Promise::Inode(ino), Promise::Content(ino)]);
-            self.nameless.push(ino);
+            self.results.changes.extend([Promise::Inode(ino), Promise::Content(ino)]);
+            self.results.nameless.push(ino);
             self.note_loss(&old);
         }
         self.save(&old, new.clone());

@@ -17,7 +17,7 @@ const MAX_EXTENSION_BYTES: usize = 16;
 
 /// The part of `Live::nameless` that `Checked` requests have removed.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Displaced {
+pub struct Displaced {
     origins: BTreeMap<Ino, Origin>,
     /// These wait for a name, and stay even without a holder.
     edited: BTreeSet<Ino>,
@@ -76,24 +76,24 @@ impl Machine {
 
     /// Links a tick's share of the edited files.
     pub(super) fn link_displaced(&mut self, turn: &mut Turn) {
-        let time = turn.time;
+        let time = turn.ctx.time;
         // The tick may have executed a session's waiting request.
-        turn.author = None;
+        turn.ctx.author = None;
         for ino in Vec::from_iter(self.live.v2.displaced.edited.iter().copied().take(LINKS_PER_TICK)) {
-            turn.namespace = ino.namespace();
+            turn.ctx.namespace = ino.namespace();
             // After a refusal, the next tick tries again.
             if self.link_as_conflict(turn, ino).is_ok() {
                 self.forget_nameless(ino);
             }
-            turn.touch_nothing();
+            turn.results.touch_nothing();
         }
-        turn.time = time;
+        turn.ctx.time = time;
     }
 
     fn link_as_conflict(&mut self, turn: &mut Turn, ino: Ino) -> Result<(), Refusal> {
         let Origin { dirs, name: old_name, .. } = self.live.v2.displaced.origins[&ino].clone();
-        let is_usable = |dir: &Ino| turn.exists(*dir) && !self.live.v2.relocations.has_moved(turn, *dir);
-        let dir = dirs.iter().copied().find(is_usable).unwrap_or(Ino::root(turn.namespace));
+        let is_usable = |dir: &Ino| turn.rows.exists(*dir) && !self.live.v2.relocations.has_moved(turn, *dir);
+        let dir = dirs.iter().copied().find(is_usable).unwrap_or(Ino::root(turn.ctx.namespace));
         let leases = BTreeSet::from([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
         self.forfeit_lapsed(&leases);
         if leases.iter().any(|lease| self.delegated.holder(lease).is_some()) {
@@ -103,12 +103,13 @@ impl Machine {
         }
 
         let edited_at = turn.inode(ino)?.attr.ctime;
-        turn.time = turn.append_ms.map_or(edited_at, Time::from_millis);
-        turn.at.index += 1;
-        let date = chrono::DateTime::from_timestamp(turn.time.secs, 0).unwrap_or_default().format("%Y-%m-%d %H%M%S");
+        turn.ctx.time = turn.ctx.append_ms.map_or(edited_at, Time::from_millis);
+        turn.ctx.at.index += 1;
+        let date =
+            chrono::DateTime::from_timestamp(turn.ctx.time.secs, 0).unwrap_or_default().format("%Y-%m-%d %H%M%S");
         let mut name = conflict_name(&old_name, &date.to_string());
-        if turn.dirent(dir, &name).is_some() {
-            name = conflict_name(&old_name, &format!("{date} {}", turn.at.offset));
+        if turn.rows.dirent(dir, &name).is_some() {
+            name = conflict_name(&old_name, &format!("{date} {}", turn.ctx.at.offset));
         }
         let link = Upload::Link { ino, dir, name };
         let op = Op::Upload(link.clone());
@@ -123,7 +124,7 @@ impl Machine {
         turn.record_change(&op, &outcome);
         turn.settle();
         self.live.v2.relocations.note_changes(turn, || op.named());
-        turn.changes.extend(leases);
+        turn.results.changes.extend(leases);
         self.break_changed(turn, SessionId::default());
         Ok(())
     }

@@ -2,13 +2,36 @@
 //! I/O: the server seals, sends and stores; a replica that keeps quiet drops those
 //! that only speak to clients.
 
-use super::kept::result_bytes;
-use super::rows::ROW_GUESS_BYTES;
+use super::kv::ROW_GUESS_BYTES;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
-use proto::message::{AdminAnswer, Answer, Outcome, PushBody, ServerRecord};
+use proto::message::{AdminAnswer, Answer, Attr, Outcome, PushBody, Refusal, ServerRecord};
 use proto::seal::Key;
 use proto::{Epoch, IncarnationId, NamespaceId, Position, PushNo, RequestNo, ServerId, SessionId};
+
+/// What stops a record from taking effect.
+pub(super) enum Stop {
+    Skip(&'static str),
+    NotUnderstood(String),
+    /// A server's record of a later epoch, whose beginning is not in this log.
+    NotBegun(Epoch),
+    /// An epoch that begins from a state that is not this one.
+    OtherState {
+        epoch: Epoch,
+        by: ServerId,
+        from: [u8; 32],
+    },
+    /// An epoch that begins where nothing shows that the log is the one that was applied.
+    Unproven {
+        epoch: Epoch,
+        by: ServerId,
+    },
+    /// Another server's epoch that goes on without uploads which the log has lost.
+    UploadsLost {
+        epoch: Epoch,
+        by: ServerId,
+    },
+}
 
 #[derive(Clone, Debug)]
 pub enum Effect {
@@ -82,6 +105,74 @@ pub enum Effect {
     Deregistered {
         server: ServerId,
     },
+}
+
+/// Everything needed to seal something for a session and to put it where it reads.
+#[derive(Clone, Debug)]
+pub struct Peer {
+    pub session: SessionId,
+    pub namespace: NamespaceId,
+    pub key: Key,
+    pub replies_partition: u32,
+    pub bulk_partition: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Answer,
+    SlowDown { retry_ms: u64 },
+}
+
+/// What became of a record.
+#[derive(Clone, Debug)]
+pub struct Applied {
+    /// A refusal is an effect too.
+    pub effects: Vec<Effect>,
+    /// Why it had no effect: it does not authenticate, is malformed, foreign, void or replayed. Of
+    /// several frames, the first that was skipped. Counted, and remembered by position and hash by the server.
+    pub skipped: Option<&'static str>,
+    /// Of several frames, the most urgent one's.
+    pub urgency: Urgency,
+}
+
+/// How soon a request's answer is needed, as far as the request shows. No part of the state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Urgency {
+    /// Writes that a mount has answered itself, sent without the answer to the request before.
+    Ahead,
+    /// The same, sent when that had come: the mount may wait for each.
+    InStep,
+    /// All else.
+    Awaited,
+}
+
+/// What authenticates and cannot be applied here. Skipping it would let replicas
+/// diverge, so the server stops.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum NotApplied {
+    #[error("the record at {at} is authentic but cannot be decoded ({reason}); run a newer kfs-server")]
+    NotUnderstood { at: Position, reason: String },
+    #[error(
+        "the record at {at} belongs to epoch {}, whose start is missing: the log is not the one that this server has \
+         applied; take a snapshot of another server with `kfs-server bootstrap`", .epoch.0
+    )]
+    NotBegun { at: Position, epoch: Epoch },
+    #[error(
+        "epoch {} starts at {at} from the state {} of the server {by}, but this server has the state {}: take a \
+         snapshot of that server with `kfs-server bootstrap`",
+        .epoch.0, short(.from), short(.here)
+    )]
+    OtherState { at: Position, epoch: Epoch, by: ServerId, from: [u8; 32], here: [u8; 32] },
+    #[error(
+        "epoch {} was started at {at} by the server {by}, and this server cannot verify the earlier log because it \
+         was trimmed: take a snapshot of that server with `kfs-server bootstrap`", .epoch.0
+    )]
+    Unproven { at: Position, epoch: Epoch, by: ServerId },
+    #[error(
+        "epoch {} was started at {at} by the server {by} on a log that has lost uploads, so this server may lack \
+         file content: take a snapshot of that server with `kfs-server bootstrap`", .epoch.0
+    )]
+    UploadsLost { at: Position, epoch: Epoch, by: ServerId },
 }
 
 impl Effect {
@@ -177,72 +268,17 @@ impl Effect {
     }
 }
 
-/// Everything needed to seal something for a session and to put it where it reads.
-#[derive(Clone, Debug)]
-pub struct Peer {
-    pub session: SessionId,
-    pub namespace: NamespaceId,
-    pub key: Key,
-    pub replies_partition: u32,
-    pub bulk_partition: u32,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    Answer,
-    SlowDown { retry_ms: u64 },
-}
-
-/// What became of a record.
-#[derive(Clone, Debug)]
-pub struct Applied {
-    /// A refusal is an effect too.
-    pub effects: Vec<Effect>,
-    /// Why it had no effect: it does not authenticate, is malformed, foreign, void or replayed. Of
-    /// several frames, the first that was skipped. Counted, and remembered by position and hash by the server.
-    pub skipped: Option<&'static str>,
-    /// Of several frames, the most urgent one's.
-    pub urgency: Urgency,
-}
-
-/// How soon a request's answer is needed, as far as the request shows. No part of the state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Urgency {
-    /// Writes that a mount has answered itself, sent without the answer to the request before.
-    Ahead,
-    /// The same, sent when that had come: the mount may wait for each.
-    InStep,
-    /// All else.
-    Awaited,
-}
-
-/// What authenticates and cannot be applied here. Skipping it would let replicas
-/// diverge, so the server stops.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum NotApplied {
-    #[error("the record at {at} is authentic but cannot be decoded ({reason}); run a newer kfs-server")]
-    NotUnderstood { at: Position, reason: String },
-    #[error(
-        "the record at {at} belongs to epoch {}, whose start is missing: the log is not the one that this server has \
-         applied; take a snapshot of another server with `kfs-server bootstrap`", .epoch.0
-    )]
-    NotBegun { at: Position, epoch: Epoch },
-    #[error(
-        "epoch {} starts at {at} from the state {} of the server {by}, but this server has the state {}: take a \
-         snapshot of that server with `kfs-server bootstrap`",
-        .epoch.0, short(.from), short(.here)
-    )]
-    OtherState { at: Position, epoch: Epoch, by: ServerId, from: [u8; 32], here: [u8; 32] },
-    #[error(
-        "epoch {} was started at {at} by the server {by}, and this server cannot verify the earlier log because it \
-         was trimmed: take a snapshot of that server with `kfs-server bootstrap`", .epoch.0
-    )]
-    Unproven { at: Position, epoch: Epoch, by: ServerId },
-    #[error(
-        "epoch {} was started at {at} by the server {by} on a log that has lost uploads, so this server may lack \
-         file content: take a snapshot of that server with `kfs-server bootstrap`", .epoch.0
-    )]
-    UploadsLost { at: Position, epoch: Epoch, by: ServerId },
+/// The approximate size of a result, without listings and extents.
+pub(super) fn result_bytes(result: &Result<Outcome, Refusal>) -> u64 {
+    const ATTR_BYTES: u64 = 256;
+    const NAMED_BYTES: u64 = 8;
+    let attr = |attr: &Attr| ATTR_BYTES + attr.rights.as_ref().map_or(0, |rights| NAMED_BYTES * rights.named() as u64);
+    match result {
+        Ok(Outcome::Each(results)) => results.iter().map(result_bytes).sum(),
+        Ok(Outcome::Entry(entry) | Outcome::Removed(entry) | Outcome::Cloned { to: entry, .. }) => attr(entry),
+        Ok(Outcome::Renamed { moved, other }) => attr(moved) + other.as_deref().map_or(0, attr),
+        _ => ATTR_BYTES,
+    }
 }
 
 /// As much of a hash as a person compares.

@@ -7,9 +7,9 @@ use super::Machine;
 use super::features::Feature;
 use super::feed::feed_key;
 use super::kv::Kv;
-use super::rows::{DirentRow, Key, NamespaceRow, Turn, decode, namespace_key, table};
-use super::shares::{ShareRow, key, kind, namespaces_after};
+use super::rows::{DirentRow, Key, NamespaceRow, ShareRow, Turn, decode, namespace_key, table};
 use crate::limits::limits;
+use crate::machine::rows::shares::{key, kind, namespaces_after};
 use proto::message::{Delete, FileKind, HistoryRequest, Refusal, When};
 use proto::{Ino, Name, NamespaceId};
 
@@ -47,22 +47,23 @@ pub(crate) fn deleted_share(kv: &mut dyn Kv, start: NamespaceId) -> Option<Names
 
 impl Machine {
     pub(super) fn erase_step(&mut self, turn: &mut Turn, home: NamespaceId) {
-        let Some(namespace) = next_to_erase(turn.kv(), home) else {
+        let Some(namespace) = next_to_erase(turn.rows.kv(), home) else {
             if home.is_share() && !self.has_outdated_sessions(home) {
-                turn.delete(&key(kind::ERASING, home).done());
+                turn.rows.delete(&key(kind::ERASING, home).done());
             }
             return;
         };
         // Sessions could hold leases and open files.
-        if !turn.has(Feature::Erasure) || self.live.sessions.values().any(|session| session.namespace == namespace) {
+        if !turn.ctx.has(Feature::Erasure) || self.live.sessions.values().any(|session| session.namespace == namespace)
+        {
             return;
         }
-        turn.namespace = namespace;
+        turn.ctx.namespace = namespace;
         if self.erase_history(turn).and_then(|()| turn.erase_entries()) == Ok(true) {
             turn.erase_feed(STEP);
         }
         turn.settle();
-        turn.touch_nothing();
+        turn.results.touch_nothing();
     }
 
     /// Without marks and snapshots, history also keeps none of the rows that end afterwards.
@@ -70,7 +71,7 @@ impl Machine {
         if turn.timeline().start.is_none() {
             // Until its first mark, a namespace keeps history by the rules of version 1.
             self.history_request(turn, &HistoryRequest::Resolve(When::Now))?;
-            turn.at.index += 1;
+            turn.ctx.at.index += 1;
         }
         let mut snapshots = turn.snapshots();
         if let Some(last) = snapshots.pop() {
@@ -85,32 +86,33 @@ impl Machine {
 impl Turn<'_> {
     /// Deletes entries depth first, from where the last step stopped. Returns whether the root is empty.
     fn erase_entries(&mut self) -> Result<bool, Refusal> {
-        let root = Ino::root(self.namespace);
-        let cursor = Key::new(table::META).bytes(b"erasing").u32(self.namespace.0).done();
-        let mut dir = self.get::<Ino>(&cursor).filter(|dir| self.exists(*dir)).unwrap_or(root);
+        let root = Ino::root(self.ctx.namespace);
+        let cursor = Key::new(table::META).bytes(b"erasing").u32(self.ctx.namespace.0).done();
+        let mut dir = self.rows.get::<Ino>(&cursor).filter(|dir| self.rows.exists(*dir)).unwrap_or(root);
         let mut visited = 0;
-        while visited < STEP && self.ended < limits().cut_at_once {
-            let entries = self.rows::<DirentRow>(&Key::new(table::DIRENT).u64(dir.0).done(), PAGE);
+        while visited < STEP && self.ledger.ended < limits().cut_at_once {
+            let entries = self.rows.list::<DirentRow>(&Key::new(table::DIRENT).u64(dir.0).done(), PAGE);
             if entries.is_empty() {
                 if dir == root {
-                    self.delete(&cursor);
+                    self.rows.delete(&cursor);
                     return Ok(true);
                 }
                 dir = self.dir(dir)?.attr.parent.unwrap_or(root);
             }
             for (key, entry) in entries {
                 visited += 1;
-                let (child, name) = (self.named(&entry), Name::new(&key[NAME_OFFSET..]).or(Err(Refusal::Invalid))?);
+                let (child, name) =
+                    (self.rows.named(&entry), Name::new(&key[NAME_OFFSET..]).or(Err(Refusal::Invalid))?);
                 if child.entries > 0 {
                     dir = entry.ino;
                     break;
                 }
                 let is_dir = child.attr.kind == FileKind::Dir;
                 self.delete_name(&if is_dir { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } })?;
-                std::mem::take(&mut self.nameless).into_iter().for_each(|ino| self.free(ino));
+                std::mem::take(&mut self.results.nameless).into_iter().for_each(|ino| self.free(ino));
             }
         }
-        self.put(&cursor, &dir);
+        self.rows.put(&cursor, &dir);
         Ok(false)
     }
 }

@@ -1,9 +1,10 @@
 //! Decodes and dispatches the requests that machine version 2 adds.
 
+use super::Machine;
 use super::command::{Asked, Decoded, Modifier};
+use super::effect::Stop;
 use super::features::Feature;
 use super::rows::Turn;
-use super::{Machine, Stop};
 use proto::frame::Frame;
 use proto::message::{Delete, Envelope, Expected, Op, Promise, Refusal, Request, Upload};
 use proto::seal::Key;
@@ -32,10 +33,10 @@ impl Turn<'_> {
         else {
             return Err(Refusal::Invalid);
         };
-        self.reads.push(Promise::Dir(*dir));
+        self.results.reads.push(Promise::Dir(*dir));
         self.dir(*dir)?;
-        let found = self.dirent(*dir, name).map(|dirent| self.named(&dirent).attr);
-        found.iter().for_each(|attr| self.reads_attr(attr));
+        let found = self.rows.dirent(*dir, name).map(|dirent| self.rows.named(&dirent).attr);
+        found.iter().for_each(|attr| self.results.reads_attr(attr));
         if Expected::of(found.as_ref()) == *expected { Ok(()) } else { Err(Refusal::Conflict) }
     }
 }

@@ -10,7 +10,7 @@ use proto::message::{Extension, InitialContent, ShareTransfer};
 pub const MACHINE_VERSION: u32 = 3;
 
 /// One more than that where upgrades are tested; it only chains hashes another way.
-pub(super) const TESTED_VERSION: u32 =
+pub const TESTED_VERSION: u32 =
     if cfg!(any(test, feature = "simulation")) { MACHINE_VERSION + 1 } else { MACHINE_VERSION };
 
 #[derive(Clone, Copy)]
@@ -111,7 +111,7 @@ impl Feature {
 }
 
 /// Whether a state machine at `version` can decode `extension`.
-pub(super) fn is_understood(extension: &Extension, version: u32) -> bool {
+pub fn is_understood(extension: &Extension, version: u32) -> bool {
     let since = match extension {
         Extension::History(call) => call.machine_version(),
         Extension::Account(call) => call.machine_version(),

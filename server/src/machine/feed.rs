@@ -7,11 +7,11 @@ mod names;
 mod record;
 
 use super::Machine;
-use super::authors::{AuthorId, MAX_AUTHOR_BYTES};
+use super::authors::MAX_AUTHOR_BYTES;
 use super::command::respond;
 use super::features::Feature;
 use super::promise::To;
-use super::rows::{Key, Turn, decode, table};
+use super::rows::{AuthorId, Key, Turn, decode, table};
 use bytes::Bytes;
 use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, Outcome, Promise, Refusal, Response};
 use proto::{Ino, LogTime, NamespaceId, RequestNo, SessionId};
@@ -23,7 +23,7 @@ const PAGE_ROWS: u64 = 1000;
 const PAGE_BYTES: usize = 256 << 10;
 
 /// The parked request of each session. Ended sessions are dropped when the next request parks.
-pub(super) type Watchers = BTreeMap<NamespaceId, BTreeMap<SessionId, RequestNo>>;
+pub type Watchers = BTreeMap<NamespaceId, BTreeMap<SessionId, RequestNo>>;
 
 #[derive(Default, Serialize, Deserialize)]
 struct FeedRow {
@@ -60,7 +60,7 @@ impl Machine {
 
     /// Tells the namespace's parked readers to ask again.
     pub(super) fn wake_watchers(&mut self, turn: &mut Turn) {
-        for (session, number) in self.live.v2.watchers.remove(&turn.namespace).unwrap_or_default() {
+        for (session, number) in self.live.v2.watchers.remove(&turn.ctx.namespace).unwrap_or_default() {
             self.decide(turn, session, number, Err(Refusal::Again), &[]);
         }
     }
@@ -69,7 +69,7 @@ impl Machine {
         if !self.may_park(to.session) {
             return Err(Refusal::Again);
         }
-        let watchers = self.live.v2.watchers.entry(turn.namespace).or_default();
+        let watchers = self.live.v2.watchers.entry(turn.ctx.namespace).or_default();
         watchers.retain(|session, _| self.live.sessions.contains_key(session));
         if let Some(previous) = watchers.insert(to.session, to.number).filter(|number| *number != to.number) {
             // A resent request may have been renumbered, so its old number can be unknown to the client.
@@ -86,7 +86,7 @@ impl Turn<'_> {
         Ok(match request {
             FeedRequest::Head { since } => since
                 .and_then(|cursor| self.reject_cursor(&feed, cursor))
-                .or(Some(FeedResponse::Head { cursor: feed.head, epoch: self.at.epoch })),
+                .or(Some(FeedResponse::Head { cursor: feed.head, epoch: self.ctx.at.epoch })),
             FeedRequest::Changes { after, wait: true, .. } if *after == feed.head => None,
             FeedRequest::Changes { after, path, .. } => {
                 self.reject_cursor(&feed, *after).or_else(|| Some(self.feed_page(&feed, *after, path)))
@@ -97,9 +97,9 @@ impl Turn<'_> {
 
     /// Does one step of indexing, if needed. Returns the feed once it records.
     fn start_feed(&mut self) -> Option<FeedRow> {
-        let key = feed_key(self.namespace);
-        let mut feed = self.get(&key).unwrap_or_else(|| {
-            let hash = u64::from_le_bytes(*self.by.0.first_chunk().expect("an id has 16 bytes"));
+        let key = feed_key(self.ctx.namespace);
+        let mut feed = self.rows.get(&key).unwrap_or_else(|| {
+            let hash = u64::from_le_bytes(*self.ctx.by.0.first_chunk().expect("an id has 16 bytes"));
             // The session id is random, so no other cluster accepts this feed's cursors.
             FeedRow { index_from: Some(Bytes::new()), head: FeedCursor::new(0, hash), ..FeedRow::default() }
         });
@@ -108,16 +108,16 @@ impl Turn<'_> {
             feed.index_from = self.index_names(&from);
             if feed.index_from.is_none() {
                 // The first cursor needs a row.
-                let start = Change::new(self.time, ChangeKind::Rescan, proto::message::FileKind::Dir, Bytes::new());
-                self.append_change(&mut feed, start, Promise::Dir(Ino::root(self.namespace)));
+                let start = Change::new(self.ctx.time, ChangeKind::Rescan, proto::message::FileKind::Dir, Bytes::new());
+                self.append_change(&mut feed, start, Promise::Dir(Ino::root(self.ctx.namespace)));
             }
-            self.put(&key, &feed);
+            self.rows.put(&key, &feed);
         }
         feed.index_from.is_none().then_some(feed)
     }
 
     fn reject_cursor(&mut self, feed: &FeedRow, cursor: FeedCursor) -> Option<FeedResponse> {
-        match self.get::<ChangeRow>(&change_key(self.namespace, cursor.number)) {
+        match self.rows.get::<ChangeRow>(&change_key(self.ctx.namespace, cursor.number)) {
             Some(row) if row.change.cursor == cursor => None,
             None if cursor.number <= feed.dropped => Some(FeedResponse::Expired),
             _ => Some(FeedResponse::Diverged),
@@ -126,8 +126,8 @@ impl Turn<'_> {
 
     fn feed_page(&mut self, feed: &FeedRow, after: FeedCursor, path: &[u8]) -> FeedResponse {
         let (mut changes, mut leases, mut next, mut bytes) = (Vec::new(), Vec::new(), after, 0);
-        let [from, to] = [1, 1 + PAGE_ROWS].map(|ahead| change_key(self.namespace, after.number + ahead));
-        self.scan(&from, &to, &mut |_, value| {
+        let [from, to] = [1, 1 + PAGE_ROWS].map(|ahead| change_key(self.ctx.namespace, after.number + ahead));
+        self.rows.scan(&from, &to, &mut |_, value| {
             let ChangeRow { change, lease, author, .. } = decode(value);
             next = change.cursor;
             if change.affects(path) {
@@ -138,7 +138,7 @@ impl Turn<'_> {
             bytes += value.len();
             bytes < PAGE_BYTES
         });
-        self.reads.extend(leases);
+        self.results.reads.extend(leases);
         let mut names = BTreeMap::new();
         let with_author = |(mut change, id): (Change, Option<AuthorId>)| {
             change.author = names.entry(id).or_insert_with(|| self.author_named(id)).clone();
@@ -148,21 +148,21 @@ impl Turn<'_> {
     }
 
     /// Deletes up to `limit` changes of a namespace without files, and after the last one its feed.
-    pub(super) fn erase_feed(&mut self, limit: usize) {
-        let changes = self.rows::<ChangeRow>(&Key::new(table::CHANGE).u32(self.namespace.0).done(), limit);
-        changes.iter().for_each(|(key, _)| self.delete(key));
+    pub fn erase_feed(&mut self, limit: usize) {
+        let changes = self.rows.list::<ChangeRow>(&Key::new(table::CHANGE).u32(self.ctx.namespace.0).done(), limit);
+        changes.iter().for_each(|(key, _)| self.rows.delete(key));
         if changes.len() < limit {
-            self.delete(&feed_key(self.namespace));
+            self.rows.delete(&feed_key(self.ctx.namespace));
             self.update_timeline(|timeline| timeline.has_feed = false);
         }
     }
 
     fn has_feed(&mut self) -> bool {
-        self.has(Feature::Feed) && self.timeline().has_feed
+        self.ctx.has(Feature::Feed) && self.timeline().has_feed
     }
 }
 
-pub(super) fn feed_key(namespace: NamespaceId) -> Vec<u8> {
+pub fn feed_key(namespace: NamespaceId) -> Vec<u8> {
     Key::new(table::FEED).u32(namespace.0).done()
 }
 

@@ -24,7 +24,7 @@ const MAX_NAMES: usize = 512;
 
 /// The views that wait for a flush.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Flushes {
+pub struct Flushes {
     views: BTreeMap<(SessionId, RequestNo), DeferredView>,
     /// How often in a row each session's changes have overtaken its views.
     retries: BTreeMap<SessionId, u32>,
@@ -85,7 +85,7 @@ impl Machine {
                 _ => opens || !self.keeps_delegation(holder, lease),
             });
             if leases.is_empty() {
-                turn.touch_nothing();
+                turn.results.touch_nothing();
                 self.revoke(turn, holder, Vec::new(), BTreeSet::new());
                 asked.own_payloads();
                 let (flush, deadline) = (self.live.sessions[&holder].pushed, self.live.now.plus_ms(FLUSH_TIMEOUT_MS));
@@ -112,7 +112,7 @@ impl Machine {
                 self.live.v3.flushes.reset_retries(id);
                 self.serve_view(turn, view);
             } else if is_flushed && may_retry {
-                turn.touch_nothing();
+                turn.results.touch_nothing();
                 self.answer(turn, view.to, Err(Refusal::Again), Bytes::new(), false);
             } else {
                 self.recall_instead(turn, view);
@@ -127,7 +127,7 @@ impl Machine {
 
     fn serve_view(&mut self, turn: &mut Turn, DeferredView { to, mut asked, repeat, holder, .. }: DeferredView) {
         asked.flushed = Some(holder);
-        turn.at.index += 1;
+        turn.ctx.at.index += 1;
         self.prepare(turn, to.session, &asked);
         match self.execute_or_wait(turn, to, &asked, repeat) {
             Ok((result, payload)) => self.answer(turn, to, result, payload, false),

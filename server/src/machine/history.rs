@@ -25,19 +25,16 @@ mod versions;
 
 pub(super) use content::{Charge, Retained, Transition, retained_prefix};
 pub(super) use holds::Holds;
-pub(super) use marks::{Timeline, timeline_key};
 pub(super) use paging::Gaps;
-pub(crate) use policy::{HistoryLimit, PolicyChange};
 pub(super) use requests::Cleanup;
 
 use super::Machine;
 use super::features::Feature;
 use super::kv::Kv;
 use super::rows::{
-    Begin, DirentRow, ExtentRow, InodeRow, Key, NamespaceRow, Turn, ValueRow, after, decode, encode, namespace_key,
-    table,
+    self, Begin, DirentRow, ExtentRow, InodeRow, Key, NamespaceRow, StoredUser, Timeline, Turn, ValueRow, after,
+    decode, encode, namespace_key, next_position, table,
 };
-use super::users::StoredUser;
 use proto::{Epoch, LogTime, NamespaceId, Position};
 use serde::{Deserialize, Serialize};
 
@@ -47,9 +44,6 @@ const VERSION_2_SHARE: u64 = 5;
 const THIN_MS: u64 = 60_000;
 /// Rows that a record frees beside twice what it adds.
 const AT_ONCE: usize = 16;
-/// Rows that a tick frees before version 3.
-pub(super) const PER_TICK: usize = 64;
-const PER_TICK_SHORT: usize = 1024;
 
 /// The rows that a namespace can have in [`table::HISTORY_STATE`]. The numbers are stored.
 #[derive(Clone, Copy)]
@@ -72,7 +66,7 @@ type Listed = (Vec<u8>, PastRow);
 
 /// That a row of history is there, listed by when it ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct PastRow {
+pub struct PastRow {
     /// The row's own key.
     #[serde(with = "serde_bytes")]
     pub key: Vec<u8>,
@@ -82,7 +76,7 @@ pub(super) struct PastRow {
 
 /// Where the key that a row had before it ended stands in its history key: after
 /// the table and the namespace, before epoch, offset and index of its end.
-pub(super) fn original(key: &[u8]) -> Option<&[u8]> {
+pub fn original(key: &[u8]) -> Option<&[u8]> {
     let (key, end) = key.get(5..)?.split_last_chunk::<16>()?;
     if end[0] == 0 { Some(key) } else { key.strip_suffix(&LARGE_EPOCH.to_be_bytes()) }
 }
@@ -98,7 +92,7 @@ fn history_key(namespace: NamespaceId, key: &[u8], end: Position) -> Vec<u8> {
 }
 
 /// What the history keys of all versions of `key` start with.
-pub(super) fn history_prefix(namespace: NamespaceId, key: &[u8]) -> Key {
+pub fn history_prefix(namespace: NamespaceId, key: &[u8]) -> Key {
     Key::new(table::HISTORY).u32(namespace.0).bytes(key)
 }
 
@@ -120,18 +114,14 @@ fn begin_of_row(key: &[u8], value: &[u8]) -> Option<Position> {
     Some(begin.at)
 }
 
-fn next_position(at: Position) -> Position {
-    Position { index: at.index.saturating_add(1), ..at }
-}
-
 /// What a row counts for if it ended before version 3: itself, and the content that it refers to.
-pub(super) fn weight(key: &[u8], value: &[u8]) -> u64 {
+fn weight(key: &[u8], value: &[u8]) -> u64 {
     let is_extent = original(key).and_then(<[u8]>::first) == Some(&table::EXTENT);
     row_bytes(key, value) + if is_extent { u64::from(decode::<ExtentRow>(value).len) } else { 0 }
 }
 
 /// What a later row counts for. [`content`] counts its chunk.
-pub(super) fn row_bytes(key: &[u8], value: &[u8]) -> u64 {
+pub fn row_bytes(key: &[u8], value: &[u8]) -> u64 {
     match original(key).and_then(<[u8]>::first) {
         // Kept in partition 0, where the user's namespace may not be.
         Some(&table::USER) => 0,
@@ -140,7 +130,7 @@ pub(super) fn row_bytes(key: &[u8], value: &[u8]) -> u64 {
 }
 
 /// When the row that this row of [`table::PAST`] lists has ended.
-pub(super) fn ended(key: &[u8]) -> Option<LogTime> {
+pub fn ended(key: &[u8]) -> Option<LogTime> {
     Some(LogTime(u64::from_be_bytes(*key.get(5..)?.first_chunk()?)))
 }
 
@@ -151,7 +141,7 @@ fn past_prefix(namespace: NamespaceId) -> Vec<u8> {
 impl Turn<'_> {
     /// Ends a row. Says whether history kept it.
     pub fn retire<T: Serialize>(&mut self, key: &[u8], begin: &Begin, row: &T) -> bool {
-        self.delete(key);
+        self.rows.delete(key);
         self.remember(key, begin, row)
     }
 
@@ -160,45 +150,46 @@ impl Turn<'_> {
         if !self.is_worth_keeping(key, begin) {
             return false;
         }
-        let (epoch, offset) = (self.at.epoch.0, self.at.offset);
-        let kept = history_key(self.namespace, key, self.at);
+        let (epoch, offset) = (self.ctx.at.epoch.0, self.ctx.at.offset);
+        let kept = history_key(self.ctx.namespace, key, self.ctx.at);
         let value = encode(row);
-        let bytes = if !self.has(Feature::HistoryPolicy) { weight(&kept, &value) } else { row_bytes(&kept, &value) };
-        self.put_bytes(&kept, &value);
+        let bytes =
+            if !self.ctx.has(Feature::HistoryPolicy) { weight(&kept, &value) } else { row_bytes(&kept, &value) };
+        self.rows.put_bytes(&kept, &value);
         let past = Key::new(table::PAST)
-            .u32(self.namespace.0)
-            .u64(self.now.0)
+            .u32(self.ctx.namespace.0)
+            .u64(self.ctx.now.0)
             .u32(epoch)
             .u64(offset)
             // Each frame of a record counts for itself.
-            .u32(self.at.frame().into())
-            .u32(self.remembered as u32)
+            .u32(self.ctx.at.frame().into())
+            .u32(self.ledger.remembered as u32)
             .done();
         let listed = PastRow { key: kept, bytes };
-        self.put(&past, &listed);
+        self.rows.put(&past, &listed);
         self.track_content(&listed, Transition::Added);
         self.outdate_newest_mark();
-        self.remembered += 1;
-        self.history_bytes += bytes as i64;
+        self.ledger.remembered += 1;
+        self.ledger.history_bytes += bytes as i64;
         true
     }
 
     fn is_worth_keeping(&mut self, key: &[u8], begin: &Begin) -> bool {
         let timeline = self.timeline();
         if timeline.start.is_none() || key.first() == Some(&table::USER) {
-            return begin.by != self.by || begin.time.0 / THIN_MS != self.now.0 / THIN_MS;
+            return begin.by != self.ctx.by || begin.time.0 / THIN_MS != self.ctx.now.0 / THIN_MS;
         }
-        begin.at < timeline.newest_at && (timeline.has_marks() || self.is_in_snapshot(begin.at, self.at))
+        begin.at < timeline.newest_at && (timeline.has_marks() || self.is_in_snapshot(begin.at, self.ctx.at))
     }
 
     /// Whether history would take no more than half of what it may with so many bytes more.
     pub fn has_history_to_spare(&mut self, bytes: u64) -> bool {
-        let row = self.get::<NamespaceRow>(&namespace_key(self.namespace));
+        let row = self.rows.get::<NamespaceRow>(&namespace_key(self.ctx.namespace));
         row.is_some_and(|row| row.history_bytes.saturating_add(bytes) <= self.allowed_bytes(&row) / 2)
     }
 
     fn allowed_bytes(&mut self, row: &NamespaceRow) -> u64 {
-        if !self.has(Feature::HistoryPolicy) {
+        if !self.ctx.has(Feature::HistoryPolicy) {
             row.may_hold() / VERSION_2_SHARE
         } else {
             self.history_limit().unwrap_or(u64::MAX)
@@ -206,27 +197,29 @@ impl Turn<'_> {
     }
 
     /// Frees what history need not keep any longer, after a record that added to it.
-    pub(super) fn bound_history(&mut self) {
-        if self.remembered > self.bounded {
-            let added = self.remembered - self.bounded;
-            self.bounded = self.remembered;
+    pub fn bound_history(&mut self) {
+        if self.ledger.remembered > self.ledger.bounded {
+            let added = self.ledger.remembered - self.ledger.bounded;
+            self.ledger.bounded = self.ledger.remembered;
             self.free_history(AT_ONCE + 2 * added, false);
         }
     }
 
     /// Frees up to `limit` rows of the namespace's history that are over, or of all. Says how many.
     fn free_history(&mut self, limit: usize, all: bool) -> usize {
-        let key = namespace_key(self.namespace);
-        let row = self.get::<NamespaceRow>(&key);
-        let allowed =
-            row.as_ref().filter(|_| !self.has(Feature::HistoryPolicy)).map_or(u64::MAX, |row| self.allowed_bytes(row));
-        let mut bytes = row.map_or(0, |row| row.history_bytes).saturating_add_signed(self.history_bytes);
+        let key = namespace_key(self.ctx.namespace);
+        let row = self.rows.get::<NamespaceRow>(&key);
+        let allowed = row
+            .as_ref()
+            .filter(|_| !self.ctx.has(Feature::HistoryPolicy))
+            .map_or(u64::MAX, |row| self.allowed_bytes(row));
+        let mut bytes = row.map_or(0, |row| row.history_bytes).saturating_add_signed(self.ledger.history_bytes);
         let Timeline { horizon, pinned_bytes, .. } = self.timeline();
         bytes = bytes.saturating_sub(pinned_bytes);
-        let (now, keep_ms, partition) = (self.now, self.retention_ms(), self.at.partition);
+        let (now, keep_ms, partition) = (self.ctx.now, self.retention_ms(), self.ctx.at.partition);
         let mut over: Vec<(Vec<u8>, PastRow)> = Vec::new();
-        let prefix = past_prefix(self.namespace);
-        self.scan(&prefix, &after(&prefix), &mut |key, value| {
+        let prefix = past_prefix(self.ctx.namespace);
+        self.rows.scan(&prefix, &after(&prefix), &mut |key, value| {
             let old = ended(key).is_some_and(|ended| ended.plus_ms(keep_ms) <= now);
             let row: PastRow = decode(value);
             if over.len() == limit || !(all || old || end_of(&row.key, partition) < horizon || bytes > allowed) {
@@ -237,7 +230,7 @@ impl Turn<'_> {
             true
         });
         let freed = over.len();
-        if self.has(Feature::Marks)
+        if self.ctx.has(Feature::Marks)
             && let Some(end) = over.iter().map(|(_, row)| end_of(&row.key, partition)).max()
         {
             self.update_timeline(|timeline| timeline.horizon = horizon.max(next_position(end)));
@@ -252,7 +245,7 @@ impl Turn<'_> {
 
     /// Frees a row that no mark sees, or pins it if a snapshot does.
     fn expire_row(&mut self, listed: &[u8], row: &PastRow, may_have_snapshots: bool) {
-        self.delete(listed);
+        self.rows.delete(listed);
         if !(may_have_snapshots && self.pin(listed, row)) {
             self.free_row(listed, row);
         }
@@ -261,19 +254,19 @@ impl Turn<'_> {
     fn free_row(&mut self, listed: &[u8], row: &PastRow) {
         // After a removal under machine version 2, this row has the only key to the user's shares.
         if original(&row.key).is_some_and(|key| key.first() == Some(&table::USER))
-            && let Some(user) = self.get::<StoredUser>(&row.key)
+            && let Some(user) = self.rows.get::<StoredUser>(&row.key)
         {
-            self.keep_recovery_keys(&user);
+            rows::keep_recovery_keys(self, &user);
         }
         self.track_content(row, if listed[0] == table::PINNED { Transition::PinnedFreed } else { Transition::Freed });
-        self.delete(&row.key);
-        self.history_bytes -= row.bytes as i64;
+        self.rows.delete(&row.key);
+        self.ledger.history_bytes -= row.bytes as i64;
     }
 
     /// Up to `limit` of the namespace's listed rows from a key on that ended before `until`, and the key of the next.
     fn listed_rows(&mut self, from: &[u8], limit: usize, until: Option<Position>) -> (Vec<Listed>, Option<Vec<u8>>) {
         let mut rows: Vec<Listed> = Vec::new();
-        self.scan(from, &after(&Key::new(from[0]).u32(self.namespace.0).done()), &mut |key, value| {
+        self.rows.scan(from, &after(&Key::new(from[0]).u32(self.ctx.namespace.0).done()), &mut |key, value| {
             let row: PastRow = decode(value);
             if until.is_some_and(|until| end_of(&row.key, until.partition) >= until) {
                 return false;
@@ -286,9 +279,13 @@ impl Turn<'_> {
     }
 
     fn begin_of_listed(&mut self, row: &PastRow) -> Option<Position> {
-        begin_of_row(original(&row.key)?, &self.get_bytes(&row.key)?)
+        begin_of_row(original(&row.key)?, &self.rows.get_bytes(&row.key)?)
     }
 }
+
+/// Rows that a tick frees before version 3.
+const PER_TICK: usize = 64;
+const PER_TICK_SHORT: usize = 1024;
 
 impl Machine {
     /// Whether any namespace has history, which ticks would free while a disk is running full.
@@ -306,8 +303,8 @@ impl Machine {
         self.expire_holds(turn);
         self.continue_cleanup(turn);
         let Some(namespace) = next_with_history(turn, self.live.history_turn) else { return };
-        turn.namespace = namespace;
-        if turn.has(Feature::HistoryPolicy) {
+        turn.ctx.namespace = namespace;
+        if turn.ctx.has(Feature::HistoryPolicy) {
             self.live.history_turn = NamespaceId(namespace.0 + 1);
             if !self.live.v2.cleanups.contains_key(&namespace) {
                 self.clean_up(turn);
@@ -330,7 +327,7 @@ fn next_with_history(turn: &mut Turn, from: NamespaceId) -> Option<NamespaceId> 
 
 fn first_with_history(turn: &mut Turn, from: NamespaceId) -> Option<NamespaceId> {
     let mut found = None;
-    turn.scan(&past_prefix(from), &after(&[table::PAST]), &mut |key, _| {
+    turn.rows.scan(&past_prefix(from), &after(&[table::PAST]), &mut |key, _| {
         found = key.get(1..).and_then(<[u8]>::first_chunk).map(|bytes| NamespaceId(u32::from_be_bytes(*bytes)));
         false
     });

@@ -4,11 +4,11 @@
 //! or replayed records of an ended one are void, and so is whatever comes from an
 //! incarnation that never opened here.
 
-use super::dated_epochs::{Jump, is_dated};
+use super::Machine;
+use super::effect::Stop;
 use super::features::Feature;
-use super::rows::{Key, Turn, after, table};
+use super::rows::{Jump, Key, Turn, after, is_dated, table};
 use super::session::LEASE_MS;
-use super::{Machine, Stop};
 use proto::frame::Frame;
 use proto::message::{Admin, ServerRecord};
 use proto::{Epoch, IncarnationId, ServerId, SessionId};
@@ -24,7 +24,7 @@ const MAX_INCARNATIONS: usize = 1024;
 pub const OF_NO_INCARNATION: &str = "sent by an unknown or ended server run";
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Incarnation {
+pub struct Incarnation {
     pub server: ServerId,
     pub supports: u32,
     last_number: u64,
@@ -73,7 +73,7 @@ impl Machine {
             // Whoever wrote it has begun the epoch here, or seen it begin.
             _ if !opens => return Err(Stop::NotBegun(header.epoch)),
             ServerRecord::Incarnation { server, supports } => {
-                if header.number != 0 || turn.get_bytes(&seen_key(id)).is_some() {
+                if header.number != 0 || turn.rows.get_bytes(&seen_key(id)).is_some() {
                     return Err(Stop::Skip("duplicate server start"));
                 }
                 self.begin_incarnation(turn, id, server, supports);
@@ -93,7 +93,7 @@ impl Machine {
             return Err(Stop::Skip("duplicate server record"));
         }
         incarnation.last_number = number;
-        incarnation.last_offset = turn.at.offset;
+        incarnation.last_offset = turn.ctx.at.offset;
         if self.unproven.as_ref().is_some_and(|known| known.contains(&id)) {
             self.unproven = None;
         }
@@ -179,12 +179,12 @@ impl Machine {
             self.end_incarnation(turn, id);
         }
         let mut seen = Vec::new();
-        turn.scan(&[table::INCARNATION], &after(&[table::INCARNATION]), &mut |key, _| {
+        turn.rows.scan(&[table::INCARNATION], &after(&[table::INCARNATION]), &mut |key, _| {
             seen.push(key.to_vec());
             true
         });
         for key in seen {
-            turn.delete(&key);
+            turn.rows.delete(&key);
         }
         self.users_into_epoch(turn, epoch, self.live.epoch > Epoch(0) && !volatile);
         if let Some(jump) = Jump::between(self.live.epoch, epoch) {
@@ -216,8 +216,8 @@ impl Machine {
         {
             self.end_incarnation(turn, idle);
         }
-        turn.put(&seen_key(id), &());
-        let last_offset = turn.at.offset;
+        turn.rows.put(&seen_key(id), &());
+        let last_offset = turn.ctx.at.offset;
         let incarnation = Incarnation { server, supports, last_number: 0, last_offset, ticked: false };
         self.live.incarnations.insert(id, incarnation);
     }

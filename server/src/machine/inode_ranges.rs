@@ -4,9 +4,8 @@
 //! the numbers of lost files, which mounts still use. So each session draws from its own range. It also holds a spare
 //! range, so that its unanswered requests never reach a range whose reservation was lost.
 
-use super::dated_epochs::Jump;
 use super::features::Feature;
-use super::rows::{EPOCH_SKIPS, Key, Turn, table};
+use super::rows::{EPOCH_SKIPS, Jump, Key, Turn, table};
 use proto::message::Refusal;
 use proto::{Epoch, Ino, SessionId};
 use serde::{Deserialize, Serialize};
@@ -27,42 +26,42 @@ fn key(session: SessionId) -> Vec<u8> {
 
 impl Turn<'_> {
     /// Reserves the ranges of the session that is opening. A namespace without free numbers still opens.
-    pub(super) fn reserve_inode_ranges(&mut self) {
-        if self.has(Feature::InodeRanges)
+    pub fn reserve_inode_ranges(&mut self) {
+        if self.ctx.has(Feature::InodeRanges)
             && let Ok(next) = self.next_inos(2 * RANGE)
         {
-            self.put(&key(self.by), &InodeRanges { next, left: RANGE, spare: Ino(next.0 + u64::from(RANGE)) });
+            self.rows.put(&key(self.ctx.by), &InodeRanges { next, left: RANGE, spare: Ino(next.0 + u64::from(RANGE)) });
         }
     }
 
-    pub(super) fn drop_inode_ranges(&mut self, session: SessionId) {
-        if self.has(Feature::InodeRanges) {
-            self.delete(&key(session));
+    pub fn drop_inode_ranges(&mut self, session: SessionId) {
+        if self.ctx.has(Feature::InodeRanges) {
+            self.rows.delete(&key(session));
         }
     }
 
     /// The session's next number. A session that opened under version 1 uses the shared counter.
-    pub(super) fn next_session_ino(&mut self) -> Result<Ino, Refusal> {
-        let key = key(self.by);
-        let Some(mut ranges) = self.get::<InodeRanges>(&key) else { return self.next_inos(1) };
+    pub fn next_session_ino(&mut self) -> Result<Ino, Refusal> {
+        let key = key(self.ctx.by);
+        let Some(mut ranges) = self.rows.get::<InodeRanges>(&key) else { return self.next_inos(1) };
         if ranges.left == 0 {
             ranges = InodeRanges { next: ranges.spare, left: RANGE, spare: self.next_inos(RANGE)? };
         }
-        self.put(&key, &InodeRanges { next: Ino(ranges.next.0 + 1), left: ranges.left - 1, ..ranges });
+        self.rows.put(&key, &InodeRanges { next: Ino(ranges.next.0 + 1), left: ranges.left - 1, ..ranges });
         Ok(ranges.next)
     }
 
     /// How far a counter last used in `counted` advances. Every epoch since may have lost its own advance.
-    pub(super) fn inodes_skipped_since(&self, counted: Epoch, next: u64) -> u64 {
-        if let Some(jump) = Jump::between(counted, self.at.epoch) {
+    pub fn inodes_skipped_since(&self, counted: Epoch, next: u64) -> u64 {
+        if let Some(jump) = Jump::between(counted, self.ctx.at.epoch) {
             return jump.skipped_inodes(next);
         }
-        let epochs = if self.has(Feature::InodeRanges) { self.at.epoch.0.saturating_sub(counted.0) } else { 1 };
+        let epochs = if self.ctx.has(Feature::InodeRanges) { self.ctx.at.epoch.0.saturating_sub(counted.0) } else { 1 };
         EPOCH_SKIPS * u64::from(epochs)
     }
 
     /// The epoch from which a new namespace counts: an earlier epoch may have lost the namespace with its first files.
-    pub(super) fn first_counted_epoch(&self) -> Epoch {
-        if self.has(Feature::InodeRanges) { Epoch(1) } else { self.at.epoch }
+    pub fn first_counted_epoch(&self) -> Epoch {
+        if self.ctx.has(Feature::InodeRanges) { Epoch(1) } else { self.ctx.at.epoch }
     }
 }

@@ -7,11 +7,12 @@
 //! as one does that is not heard of: what its successor needs to know is little.
 
 use super::Machine;
+use super::effect::result_bytes;
 use super::rows::Turn;
 use super::session::{Remembered, Session};
 use crate::limits::limits;
 use proto::SessionId;
-use proto::message::{Attr, Outcome, Push, Refusal};
+use proto::message::{Outcome, Push, Refusal};
 use std::collections::BTreeMap;
 
 /// Results of fewer bytes are not counted: their number is bounded.
@@ -19,7 +20,7 @@ const SMALL_BYTES: u64 = 4096;
 
 /// By session, of those that have any. Follows from the sessions.
 #[derive(Default, PartialEq, Eq)]
-pub(super) struct Kept {
+pub struct Kept {
     sessions: BTreeMap<SessionId, u64>,
     bytes: u64,
 }
@@ -54,26 +55,13 @@ impl Kept {
 }
 
 /// About how many bytes a result takes; none if it is small.
-pub(super) fn weight(result: &Result<Outcome, Refusal>) -> u64 {
+pub fn weight(result: &Result<Outcome, Refusal>) -> u64 {
     let bytes = result_bytes(result);
     if bytes < SMALL_BYTES { 0 } else { bytes }
 }
 
-/// The same of any, but for what views show.
-pub(super) fn result_bytes(result: &Result<Outcome, Refusal>) -> u64 {
-    const ATTR_BYTES: u64 = 256;
-    const NAMED_BYTES: u64 = 8;
-    let attr = |attr: &Attr| ATTR_BYTES + attr.rights.as_ref().map_or(0, |rights| NAMED_BYTES * rights.named() as u64);
-    match result {
-        Ok(Outcome::Each(results)) => results.iter().map(result_bytes).sum(),
-        Ok(Outcome::Entry(entry) | Outcome::Removed(entry) | Outcome::Cloned { to: entry, .. }) => attr(entry),
-        Ok(Outcome::Renamed { moved, other }) => attr(moved) + other.as_deref().map_or(0, attr),
-        _ => ATTR_BYTES,
-    }
-}
-
 /// The same of a push, which has one if it tells how a request has ended.
-pub(super) fn push_weight(push: &Push) -> u64 {
+pub fn push_weight(push: &Push) -> u64 {
     match push {
         Push::Outcome { result, .. } => weight(result),
         _ => 0,

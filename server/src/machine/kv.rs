@@ -7,6 +7,8 @@
 
 use std::collections::BTreeMap;
 
+pub(super) const ROW_GUESS_BYTES: usize = 256;
+
 /// The rows that one call of the machine sees and changes.
 pub trait Kv {
     fn get(&mut self, key: &[u8]) -> Option<Vec<u8>>;

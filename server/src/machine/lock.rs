@@ -13,8 +13,7 @@ use super::Machine;
 use super::features::Feature;
 use super::park::Parked;
 use super::promise::To;
-use super::rows::{InodeRow, Turn, inode_key};
-use super::shared::Shared;
+use super::rows::{InodeRow, Shared, Turn, inode_key};
 use proto::locks::{FileLocks, Held, MAX_HELD_BY_SESSION, MAX_HELD_ON_FILE, Waiter};
 use proto::message::{Lock, LockKind, LockOp, LockOwner, LockRange, Locked, Outcome, Promise, Refusal};
 use proto::planted::{Bug, planted};
@@ -28,7 +27,7 @@ const DEADLOCK_STEPS: usize = 65_536;
 
 /// How many locks each session has, in all and by file. Follows from the files' locks.
 #[derive(Default, PartialEq, Eq)]
-pub(super) struct Holdings(BTreeMap<SessionId, (usize, BTreeMap<Ino, usize>)>);
+pub struct Holdings(BTreeMap<SessionId, (usize, BTreeMap<Ino, usize>)>);
 
 impl Holdings {
     fn total(&self, id: SessionId) -> usize {
@@ -66,7 +65,7 @@ impl Machine {
             LockOp::Lock { ino, lock, wait } => self.lock(turn, to, *ino, *lock, *wait),
             LockOp::Unlock { ino, owner, range } => self.unlock(turn, to.session, *ino, *owner, *range),
             LockOp::Test { ino, lock } => {
-                turn.reads_gone(*ino);
+                turn.results.reads_gone(*ino);
                 turn.inode(*ino)?;
                 let wants = wanted(to.session, *lock)?;
                 let holder = self.live.locks.get(ino).and_then(|file| file.holder(&wants));
@@ -128,11 +127,11 @@ impl Machine {
     }
 
     fn lock(&mut self, turn: &mut Turn, to: To, ino: Ino, lock: Lock, wait: bool) -> Result<Outcome, Refusal> {
-        turn.reads_gone(ino);
+        turn.results.reads_gone(ino);
         turn.inode(ino)?;
         let wants = wanted(to.session, lock)?;
         // Only whoever gets the lock is shown anything of the file: that one waits is told at once.
-        turn.reads.clear();
+        turn.results.reads.clear();
         let mut given_up = false;
         if lock.owner.kind == LockKind::Flock && !self.has_already(ino, &wants) {
             given_up = self.edit_locks(ino, to.session, |file| file.give_up(to.session, lock.owner, LockRange::WHOLE));
@@ -141,7 +140,7 @@ impl Machine {
             if !self.has_room(ino, &wants) {
                 return Err(Refusal::NoLocks);
             }
-            turn.reads_gone(ino);
+            turn.results.reads_gone(ino);
             self.grant_lock(turn, ino, wants, given_up);
             return Ok(Outcome::Locked(locked(turn, ino)));
         }
@@ -171,7 +170,7 @@ impl Machine {
         owner: LockOwner,
         range: LockRange,
     ) -> Result<Outcome, Refusal> {
-        if ino.namespace() != turn.namespace {
+        if ino.namespace() != turn.ctx.namespace {
             return Err(Refusal::NotPermitted);
         }
         if !range.is_valid() {
@@ -386,6 +385,6 @@ fn shown(ino: Ino) -> [Promise; 3] {
 }
 
 fn locked(turn: &mut Turn, ino: Ino) -> Locked {
-    let row: Option<InodeRow> = turn.get(&inode_key(ino));
-    Locked { version: row.map_or(turn.at, |row| row.attr.version) }
+    let row: Option<InodeRow> = turn.rows.get(&inode_key(ino));
+    Locked { version: row.map_or(turn.ctx.at, |row| row.attr.version) }
 }

@@ -3,21 +3,20 @@
 
 use super::Machine;
 use super::features::Feature;
-use super::rows::Turn;
+use super::rows::{Shared, Turn};
 use super::session::Session;
-use super::shared::Shared;
 use crate::limits::limits;
 use proto::planted::{Bug, planted};
 use proto::{Ino, SessionId};
 use std::collections::BTreeSet;
 
 /// Files that an ended session had open and that its successor has open again.
-pub(super) const MAX_KEPT_OPEN: usize = 4096;
+pub const MAX_KEPT_OPEN: usize = 4096;
 
 impl Machine {
     /// What the session may have open from now on.
     pub(super) fn note_opened(&mut self, turn: &mut Turn, id: SessionId) {
-        for ino in std::mem::take(&mut turn.opened) {
+        for ino in std::mem::take(&mut turn.results.opened) {
             self.holds_nameless(ino, id);
             let session = self.live.sessions.get_mut(&id).expect("only its end removes a session");
             if !session.opens_any {
@@ -48,7 +47,7 @@ impl Machine {
     /// without a request, so the release must not count.
     pub(super) fn outlives_release(&self, turn: &mut Turn, ino: Ino) -> bool {
         self.live.v2.displaced.is_edited(ino)
-            || turn.has(Feature::RelinkedFiles) && !self.live.nameless.contains_key(&ino) && turn.exists(ino)
+            || turn.ctx.has(Feature::RelinkedFiles) && !self.live.nameless.contains_key(&ino) && turn.rows.exists(ino)
     }
 
     /// A session no longer has this open; if nobody has and it has no name, it goes. What is more than one record may take out goes
@@ -58,7 +57,7 @@ impl Machine {
         if !holders.remove(&id) || !holders.is_empty() || self.live.v2.displaced.is_edited(ino) {
             return;
         }
-        if turn.ended >= limits().cut_at_once {
+        if turn.ledger.ended >= limits().cut_at_once {
             self.live.forsaken.insert(ino);
         } else {
             self.live.nameless.remove(&ino);
@@ -78,8 +77,8 @@ impl Machine {
     /// Takes out a tick's share of what nobody has open any more, of one namespace.
     pub(super) fn free_forsaken(&mut self, turn: &mut Turn) {
         let Some(namespace) = self.live.forsaken.first().map(|ino| ino.namespace()) else { return };
-        turn.namespace = namespace;
-        while turn.ended < limits().cut_at_once
+        turn.ctx.namespace = namespace;
+        while turn.ledger.ended < limits().cut_at_once
             && let Some(ino) = self.live.forsaken.first().copied().filter(|ino| ino.namespace() == namespace)
         {
             self.live.forsaken.remove(&ino);
@@ -96,7 +95,7 @@ impl Machine {
     /// Inodes that have lost their last name stay for those who may have them open,
     /// who are told; the others go at once.
     pub(super) fn note_nameless(&mut self, turn: &mut Turn, initiator: SessionId) {
-        for ino in std::mem::take(&mut turn.nameless) {
+        for ino in std::mem::take(&mut turn.results.nameless) {
             let having = |(id, session): (&SessionId, &Shared<Session>)| {
                 let may_have = session.opens_any && session.namespace == ino.namespace();
                 (may_have || session.opened.contains(&ino)).then_some(*id)

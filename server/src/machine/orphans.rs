@@ -30,35 +30,35 @@ impl Turn<'_> {
 
     /// Ends what stands under the number of an inode's content. Whether none of it is left there.
     pub fn end_content(&mut self, row: &InodeRow) -> bool {
-        let most = limits().cut_at_once.saturating_sub(self.ended).max(1);
+        let most = limits().cut_at_once.saturating_sub(self.ledger.ended).max(1);
         let mut left = most;
         let freed = self.clear_some(row.content(), 0, u64::MAX, &mut left);
-        self.ended += most - left;
+        self.ledger.ended += most - left;
         if left == 0 {
-            self.uses_bytes(-(row.attr.allocated.saturating_sub(freed) as i64));
-            self.put(&orphaned_key(row.content()), &self.begin());
-            self.has_orphans = true;
+            self.ledger.uses_bytes(-(row.attr.allocated.saturating_sub(freed) as i64));
+            self.rows.put(&orphaned_key(row.content()), &self.ctx.begin());
+            self.ledger.has_orphans = true;
         }
         left > 0
     }
 
     /// A number for content that no inode will ever have.
     fn next_content(&mut self) -> Ino {
-        let key = namespace_key(self.namespace);
-        let mut row: NamespaceRow = self.get(&key).expect("a namespace with files has a row");
+        let key = namespace_key(self.ctx.namespace);
+        let mut row: NamespaceRow = self.rows.get(&key).expect("a namespace with files has a row");
         row.contents += 1;
-        self.put(&key, &row);
-        Ino::new(self.namespace, (1 << Ino::COUNTER_BITS) - row.contents)
+        self.rows.put(&key, &row);
+        Ino::new(self.ctx.namespace, (1 << Ino::COUNTER_BITS) - row.contents)
     }
 
     /// Whether extents stand under this number that have ended.
     pub fn is_orphaned(&mut self, content: Ino) -> bool {
-        self.has_orphans && self.get_bytes(&orphaned_key(content)).is_some()
+        self.ledger.has_orphans && self.rows.get_bytes(&orphaned_key(content)).is_some()
     }
 
     /// Takes out some of the namespace's.
     pub fn free_some_orphans(&mut self) {
-        if self.has_orphans {
+        if self.ledger.has_orphans {
             let (first, last) = self.inode_range();
             self.free_orphans_of(first, last, PER_CHANGE);
         }
@@ -66,29 +66,29 @@ impl Turn<'_> {
 
     pub fn namespace_has_orphans(&mut self) -> bool {
         let (first, last) = self.inode_range();
-        self.has_orphans && self.first_orphaned(first, last).is_some()
+        self.ledger.has_orphans && self.first_orphaned(first, last).is_some()
     }
 
     fn inode_range(&self) -> (Ino, Ino) {
-        (Ino::new(self.namespace, 0), Ino::new(self.namespace, (1 << Ino::COUNTER_BITS) - 1))
+        (Ino::new(self.ctx.namespace, 0), Ino::new(self.ctx.namespace, (1 << Ino::COUNTER_BITS) - 1))
     }
 
     /// Takes out a tick's share of one namespace's.
     pub fn free_orphans(&mut self) {
-        if !self.has_orphans {
+        if !self.ledger.has_orphans {
             return;
         }
         match self.first_orphaned(Ino(0), Ino(u64::MAX)) {
             Some((content, _)) => {
-                self.namespace = content.namespace();
+                self.ctx.namespace = content.namespace();
                 self.free_orphans_of(
                     content,
-                    Ino::new(self.namespace, (1 << Ino::COUNTER_BITS) - 1),
+                    Ino::new(self.ctx.namespace, (1 << Ino::COUNTER_BITS) - 1),
                     limits().cut_at_once,
                 );
                 self.settle();
             }
-            None => self.has_orphans = false,
+            None => self.ledger.has_orphans = false,
         }
     }
 
@@ -97,23 +97,23 @@ impl Turn<'_> {
             && let Some((content, ended)) = self.first_orphaned(first, last)
         {
             // Version 1 dates them by their end. The horizon needs history in log order.
-            let (now, by) = (self.now, self.by);
-            if !self.has(Feature::Marks) {
-                (self.now, self.by) = (ended.time, ended.by);
+            let (now, by) = (self.ctx.now, self.ctx.by);
+            if !self.ctx.has(Feature::Marks) {
+                (self.ctx.now, self.ctx.by) = (ended.time, ended.by);
             }
             let freed = self.clear_some(content, 0, u64::MAX, &mut left);
-            (self.now, self.by) = (now, by);
+            (self.ctx.now, self.ctx.by) = (now, by);
             // They have not counted since then.
-            self.uses_bytes(freed as i64);
+            self.ledger.uses_bytes(freed as i64);
             if left > 0 {
-                self.delete(&orphaned_key(content));
+                self.rows.delete(&orphaned_key(content));
             }
         }
     }
 
     fn first_orphaned(&mut self, first: Ino, last: Ino) -> Option<(Ino, Begin)> {
         let mut found = None;
-        self.scan(&orphaned_key(first), &after(&orphaned_key(last)), &mut |key, ended| {
+        self.rows.scan(&orphaned_key(first), &after(&orphaned_key(last)), &mut |key, ended| {
             let content = key.get(1..).and_then(<[u8]>::first_chunk).map(|content| Ino(u64::from_be_bytes(*content)));
             found = content.map(|content| (content, decode(ended)));
             false

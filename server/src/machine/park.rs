@@ -14,11 +14,11 @@ use proto::{Ino, RequestNo, SessionId};
 use serde::{Deserialize, Serialize};
 
 /// Requests of one session that wait, or whose outcome it has not confirmed; a further one is refused.
-pub(super) const MAX_PARKED: usize = 1024;
+const MAX_PARKED: usize = 1024;
 
 /// What a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Parked {
+pub enum Parked {
     /// A lock on this inode.
     Lock(Ino),
     /// What others are delegated; its place among those that wait for that.

@@ -13,9 +13,8 @@
 use super::Machine;
 use super::effect::Effect;
 use super::kept::push_weight;
-use super::rows::Turn;
+use super::rows::{Shared, Turn};
 use super::session::{Session, answer_effect};
-use super::shared::Shared;
 use bytes::Bytes;
 use proto::message::{Answer, Outcome, Promise, Push, PushBody, Refusal, Resource};
 use proto::planted::{Bug, planted};
@@ -29,8 +28,8 @@ const MAX_PROMISES: usize = 65_536;
 /// confirm one for each.
 const REVOKED_AT_ONCE: usize = 1_024;
 /// A session that lets this many deadlines pass within [`BARRED_MS`] gets no promises for as long.
-pub(super) const MAX_MISSED: usize = 3;
-pub(super) const BARRED_MS: u64 = 60_000;
+pub const MAX_MISSED: usize = 3;
+const BARRED_MS: u64 = 60_000;
 /// An unconfirmed push is sent again after this much log time; a large outcome ever more rarely, up to this.
 const RESEND_MS: u64 = 1_000;
 const RESEND_MOST_MS: u64 = 10_000;
@@ -42,7 +41,7 @@ const MAX_HELD_BYTES: u64 = 64 << 20;
 
 /// A push that has not been confirmed.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Pending {
+pub struct Pending {
     pub body: PushBody,
     /// What answers wait for it under; empty if none do.
     pub things: BTreeSet<Promise>,
@@ -66,7 +65,7 @@ impl Pending {
 
 /// Whom an answer is for.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub(super) struct To {
+pub struct To {
     pub session: SessionId,
     pub number: RequestNo,
     /// Hash of the request's frame.
@@ -75,7 +74,7 @@ pub(super) struct To {
 
 /// What waits for confirmations before it leaves.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Held {
+pub struct Held {
     to: To,
     what: Leaving,
     bytes: u64,
@@ -91,7 +90,7 @@ enum Leaving {
 
 /// Indexes that follow from sessions and held answers.
 #[derive(Default, PartialEq, Eq)]
-pub(super) struct Things {
+pub struct Things {
     /// Unconfirmed pushes by the things they wait under.
     unconfirmed: BTreeSet<(Promise, SessionId, PushNo)>,
     /// Held answers by the pushes they wait for.
@@ -144,17 +143,17 @@ impl Machine {
         remember: bool,
     ) {
         let changes = self.break_changed(turn, to.session);
-        let mut waits = self.waits(&turn.reads, to.session);
+        let mut waits = self.waits(&turn.results.reads, to.session);
         waits.extend(self.waits(&changes, to.session));
         if planted(Bug::ViewBeforeConfirmed) && !remember {
             waits.clear();
         }
-        let grants = std::mem::take(&mut turn.grants);
+        let grants = std::mem::take(&mut turn.results.grants);
         let granted = self.grant(turn, to.session, grants);
         let delegated = self.delegate(turn, to.session, &granted);
         let session = self.live.sessions.get_mut(&to.session).expect("a request's session lives");
         // A request is answered where it stands, whatever it had done behind that.
-        let at = turn.at.frame_start();
+        let at = turn.ctx.at.frame_start();
         let answer = Answer { at, pushed: session.pushed, result, granted, delegated };
         if remember && let Some(remembered) = session.remembered.get_mut(&to.number) {
             let before = remembered.weight();
@@ -190,7 +189,7 @@ impl Machine {
 
     /// Breaks others' promises of what a request of this session has changed; says what that is.
     pub(super) fn break_changed(&mut self, turn: &mut Turn, initiator: SessionId) -> BTreeSet<Promise> {
-        let changes: BTreeSet<Promise> = std::mem::take(&mut turn.changes).into_iter().collect();
+        let changes: BTreeSet<Promise> = std::mem::take(&mut turn.results.changes).into_iter().collect();
         if !changes.is_empty() {
             self.break_promises(turn, initiator, &changes);
             self.wake_watchers(turn);
@@ -266,7 +265,8 @@ impl Machine {
         let is_barred = now < session.barred_until;
         let things: BTreeSet<Promise> = things.into_iter().collect();
         // What it has made itself it relies on, whatever it has not heard yet: that is about something else.
-        let may = |thing: &Promise| turn.has_made(thing) || (!is_barred && !self.things.is_unconfirmed(*thing, id));
+        let may =
+            |thing: &Promise| turn.results.has_made(thing) || (!is_barred && !self.things.is_unconfirmed(*thing, id));
         let granted: Vec<Promise> = things.into_iter().filter(may).collect();
         for thing in &granted {
             if let Some(at) = self.live.contended.get_mut(thing) {
@@ -302,7 +302,7 @@ impl Machine {
     }
 
     fn push(&mut self, turn: &mut Turn, id: SessionId, push: Push, things: BTreeSet<Promise>) {
-        let body = PushBody { at: turn.at, push };
+        let body = PushBody { at: turn.ctx.at, push };
         self.push_body(turn, id, body, things);
     }
 
@@ -312,7 +312,7 @@ impl Machine {
         session.pushed = session.pushed.next();
         let number = session.pushed;
         self.things.unconfirmed.extend(things.iter().map(|thing| (*thing, id, number)));
-        turn.effects.push(Effect::Push { to: session.peer(id), number, body: body.clone() });
+        turn.results.effects.push(Effect::Push { to: session.peer(id), number, body: body.clone() });
         let deadline = session.lease_end();
         let open = deadline > now;
         self.kept.add(id, push_weight(&body.push));
@@ -326,7 +326,7 @@ impl Machine {
     /// Tells everyone else who was promised attributes that they have been read; nobody waits for it.
     pub(super) fn push_accessed(&mut self, turn: &mut Turn, reader: SessionId) {
         let mut told: BTreeMap<SessionId, Vec<(Ino, Time)>> = BTreeMap::new();
-        for (thing, ino, time) in std::mem::take(&mut turn.accesses) {
+        for (thing, ino, time) in std::mem::take(&mut turn.results.accesses) {
             for (_, id) in self.holders.range((thing, FIRST)..=(thing, LAST)).filter(|(_, id)| *id != reader) {
                 told.entry(*id).or_default().push((ino, time));
             }
@@ -356,7 +356,7 @@ impl Machine {
         for (number, pending) in session.pending.range_mut(from..) {
             pending.sent = now;
             let (to, body) = (to.clone(), pending.body.clone());
-            turn.effects.push(Effect::Push { to, number: *number, body });
+            turn.results.effects.push(Effect::Push { to, number: *number, body });
         }
     }
 
@@ -457,7 +457,7 @@ impl Machine {
         mut waits: BTreeSet<(SessionId, PushNo)>,
     ) {
         waits.retain(|(session, number)| self.is_open(*session, *number));
-        let body = PushBody { at: turn.at, push: Push::Outcome { number: to.number, result } };
+        let body = PushBody { at: turn.ctx.at, push: Push::Outcome { number: to.number, result } };
         if waits.is_empty() {
             return self.push_body(turn, to.session, body, BTreeSet::new());
         }
@@ -494,7 +494,7 @@ impl Machine {
             if let Effect::Answer { payload: empty, .. } = &mut effect {
                 *empty = payload;
             }
-            turn.effects.push(effect);
+            turn.results.effects.push(effect);
         }
     }
 
@@ -541,7 +541,7 @@ impl Machine {
             if (pending.open || is_outcome) && now >= due {
                 pending.sent = now;
                 let (to, body) = (to.clone(), pending.body.clone());
-                turn.effects.push(Effect::Push { to, number: *number, body });
+                turn.results.effects.push(Effect::Push { to, number: *number, body });
             }
             if !is_outcome && now >= pending.made.plus_ms(KEEP_MS) {
                 old.push(*number);

@@ -20,8 +20,8 @@ use super::Machine;
 use super::command::Asked;
 use super::features::Feature;
 use super::promise::To;
-use super::rows::{ExtentRow, NamespaceRow, Turn, after, decode, extent_key, namespace_key};
-use proto::message::{Each, HistoryPressure, Op, Outcome, Quota, Refusal, Resource, Upload};
+use super::rows::{ExtentRow, NamespaceRow, Room, Turn, claimed, namespace_key};
+use proto::message::{Each, HistoryPressure, Op, Outcome, Quota, Refusal, Resource};
 use proto::planted::{Bug, planted};
 use proto::{Ino, NamespaceId, Position, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,123 +33,10 @@ const SHARE: u64 = 16;
 /// than it gives before their requests.
 const MAX_UNRESERVED: Each<u64> = Each { bytes: 256 << 20, inodes: 4096 };
 
-/// What a request may add.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Room {
-    /// The session has not heard of the quota.
-    unlimited: Each<bool>,
-    /// What the session has reserved, and all sessions together.
-    own: Each<u64>,
-    all: Each<u64>,
-    pub disk_full: bool,
-}
-
-/// What a request adds at most, if it says that this was reserved.
-fn claimed(op: &Op) -> Option<(Resource, u64)> {
-    match op {
-        Op::Upload(Upload::Write { pieces, reserved: true, .. }) => {
-            Some((Resource::Bytes, pieces.iter().map(|piece| u64::from(piece.len)).sum()))
-        }
-        Op::Upload(Upload::Create { new, .. }) if new.reserved => Some((Resource::Inodes, 1)),
-        _ => None,
-    }
-}
-
-impl Room {
-    /// A change has been executed, done or refused: what was reserved for it is not needed any more.
-    pub fn spend(&mut self, op: &Op) {
-        let Some((of, amount)) = claimed(op).filter(|_| !planted(Bug::ReserveNotSpent)) else { return };
-        let amount = amount.min(self.own[of]);
-        self.own[of] -= amount;
-        self.all[of] = self.all[of].saturating_sub(amount);
-    }
-}
-
-impl Turn<'_> {
-    /// Looks whether there is room for what adds `amount - covered` to the namespace. `covered` is only looked at
-    /// where it matters.
-    pub fn find_room(
-        &mut self,
-        of: Resource,
-        amount: u64,
-        reserved: bool,
-        covered: impl FnOnce(&mut Self) -> u64,
-    ) -> Result<(), Refusal> {
-        let own = if reserved { self.room.own[of] } else { 0 };
-        let beyond = match of {
-            Resource::Bytes => Bug::WriteBeyondQuota,
-            Resource::Inodes => Bug::CreateBeyondQuota,
-        };
-        if amount > own && !self.room.unlimited[of] && !planted(beyond) {
-            if self.room.disk_full {
-                return Err(Refusal::NoSpace);
-            }
-            let most = own.saturating_add(self.room_left(of));
-            if amount > most && amount - covered(self) > most {
-                return Err(Refusal::QuotaExceeded);
-            }
-        }
-        Ok(())
-    }
-
-    /// Refuses further metadata on a full disk, unless a program may have been told that the change succeeded.
-    pub(super) fn check_metadata_space(&self, asked: &Asked) -> Result<(), Refusal> {
-        let is_new = !asked.local && asked.seen.is_none() && asked.modifier().is_none();
-        let is_full = self.room.disk_full && self.has(Feature::FullDiskRefusesMetadata);
-        if is_full && is_new && asked.op().is_some_and(Op::adds_unreserved_metadata) {
-            Err(Refusal::NoSpace)
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Refuses new content while protected history is far over its limit. A restore only references stored content.
-    pub fn check_history_pressure(&mut self, extents: &[ExtentRow], bytes: u64, reserved: bool) -> Result<(), Refusal> {
-        let is_granted = self.room.unlimited.bytes || reserved && bytes <= self.room.own.bytes;
-        let is_refused = !is_granted
-            && self.is_blocked_by_history(Resource::Bytes)
-            && extents.iter().any(|extent| !self.is_referenced(&extent.chunk));
-        if is_refused { Err(Refusal::QuotaExceeded) } else { Ok(()) }
-    }
-
-    fn is_blocked_by_history(&mut self, of: Resource) -> bool {
-        of == Resource::Bytes && self.history_pressure() == HistoryPressure::WritesRefused
-    }
-
-    /// What is neither used nor reserved.
-    fn room_left(&mut self, of: Resource) -> u64 {
-        let Some(row) = self.quota_row(self.namespace) else { return u64::MAX };
-        let left = |quota: u64| quota.saturating_sub(row.used(of)).saturating_sub(self.room.all[of]);
-        row.quota[of].map_or(u64::MAX, left)
-    }
-
-    /// How many bytes of `from..to` have an extent.
-    pub fn covered(&mut self, content: Ino, from: u64, to: u64) -> u64 {
-        let mut covered = 0;
-        let (start, stop) = (extent_key(content, from.saturating_add(1)), after(&extent_key(content, u64::MAX)));
-        self.scan(&start, &stop, &mut |_, value| {
-            let extent: ExtentRow = decode(value);
-            let (start, end) = (extent.offset.max(from), extent.end().min(to));
-            covered += end.saturating_sub(start);
-            extent.offset < to
-        });
-        covered
-    }
-
-    /// What is reserved in the namespace.
-    pub fn reserved(&self) -> Each<u64> {
-        self.room.all
-    }
-
-    pub fn quota(&mut self, namespace: NamespaceId) -> Quota {
-        self.get::<NamespaceRow>(&namespace_key(namespace)).map_or(Quota::default(), |row| row.quota)
-    }
-}
-
 impl Machine {
     /// Of what the namespace cannot have as much as it likes.
     pub(super) fn limited(&self, turn: &mut Turn, namespace: NamespaceId) -> Each<bool> {
-        let quota = turn.quota(namespace);
+        let quota = turn.rows.quota(namespace);
         Each::of(|of| self.is_disk_full() || quota[of].is_some())
     }
 
@@ -162,7 +49,7 @@ impl Machine {
         if full == self.is_disk_full() {
             return;
         }
-        self.live.disk_full_since = full.then_some(turn.at);
+        self.live.disk_full_since = full.then_some(turn.ctx.at);
         let namespaces: BTreeSet<NamespaceId> = self
             .live
             .sessions
@@ -171,7 +58,7 @@ impl Machine {
             .chain(self.live.reserves.keys().copied())
             .collect();
         for namespace in namespaces {
-            let quota = turn.quota(namespace);
+            let quota = turn.rows.quota(namespace);
             for of in Resource::ALL.into_iter().filter(|of| quota[*of].is_none()) {
                 if full { self.limit(turn, namespace, of) } else { self.unlimit(namespace, of) }
             }
@@ -201,11 +88,11 @@ impl Machine {
 
     /// Takes what was reserved for these changes from their session, which counts that from when it sends them.
     pub(super) fn spend<'a>(&mut self, turn: &Turn, id: SessionId, ops: impl Iterator<Item = &'a Op>) {
-        let mut room = turn.room;
+        let mut room = turn.ctx.room;
         ops.for_each(|op| room.spend(op));
         for of in Resource::ALL {
-            if room.own[of] < turn.room.own[of] {
-                self.set_reserve(turn.namespace, id, of, room.own[of]);
+            if room.own[of] < turn.ctx.room.own[of] {
+                self.set_reserve(turn.ctx.namespace, id, of, room.own[of]);
             }
         }
     }
@@ -274,13 +161,13 @@ impl Machine {
         let (goes_on, full) = (!self.is_broken_off(to.session), self.is_disk_full());
         let session = self.live.sessions.get_mut(&to.session).expect("a request's session lives");
         let namespace = session.namespace;
-        let row = turn.quota_row(namespace);
+        let row = turn.rows.quota_row(namespace);
         let quota = |row: &NamespaceRow| if full { Some(0) } else { row.quota[of] };
         let Some((used, Some(quota))) = row.map(|row| (row.used(of), quota(&row))) else {
             return Ok(Outcome::Reserved { amount: need.saturating_add(extra), more: false });
         };
         let quota = if turn.is_blocked_by_history(of) { 0 } else { quota };
-        let had = turn.room.own[of];
+        let had = turn.ctx.room.own[of];
         let is_new = goes_on && std::mem::take(&mut session.unlimited[of]);
         // What requests that wait will use is used up already for whoever sent them.
         let keep = keep.saturating_add(self.waiting_reserved(to.session, of));
@@ -289,10 +176,10 @@ impl Machine {
             false => had,
         };
 
-        let others = turn.room.all[of] - had;
+        let others = turn.ctx.room.all[of] - had;
         let free = quota.saturating_sub(used).saturating_sub(others).saturating_sub(keeps);
         let may_come =
-            others > 0 || need > free && turn.quota_group(namespace).into_iter().any(|of| self.has_nameless(of));
+            others > 0 || need > free && turn.rows.quota_group(namespace).into_iter().any(|of| self.has_nameless(of));
         let amount = match free.checked_sub(need) {
             Some(left) => need + extra.min(left / SHARE),
             None if part || !may_come => free,
@@ -306,13 +193,6 @@ impl Machine {
             self.ask_back(turn, namespace, of, to.session);
         }
         Ok(Outcome::Reserved { amount, more: amount < need && may_come })
-    }
-
-    /// Whether files of the namespace have no name any more and are kept for sessions, which may not know yet that
-    /// nobody uses them.
-    fn has_nameless(&self, namespace: NamespaceId) -> bool {
-        let all = Ino::new(namespace, 0)..Ino::new(NamespaceId(namespace.0 + 1), 0);
-        self.live.nameless.range(all).next().is_some()
     }
 
     /// Asks the others for what they do not use.
@@ -331,9 +211,9 @@ impl Machine {
         if namespace.0 == 0 || namespace > NamespaceId::MAX {
             return;
         }
-        turn.ensure_root(namespace, turn.time);
+        turn.ensure_root(namespace, turn.ctx.time);
         let key = namespace_key(namespace);
-        let Some(mut row) = turn.get::<NamespaceRow>(&key) else { return };
+        let Some(mut row) = turn.rows.get::<NamespaceRow>(&key) else { return };
         if row.quota_decision.is_some_and(|before| decision <= before) {
             return;
         }
@@ -343,10 +223,10 @@ impl Machine {
         row.quota_decision = Some(decision);
         for of in Resource::ALL {
             if quota[of].is_some() && before[of].is_none() {
-                row.limited_since[of] = turn.at;
+                row.limited_since[of] = turn.ctx.at;
             }
         }
-        turn.put(&key, &row);
+        turn.rows.put(&key, &row);
         for of in Resource::ALL {
             match (before[of], quota[of]) {
                 (_, None) if self.is_disk_full() => {}
@@ -355,7 +235,7 @@ impl Machine {
                 (Some(_), Some(_)) => {}
             }
         }
-        for share in turn.owned_shares(namespace) {
+        for share in turn.rows.owned_shares(namespace) {
             self.set_quota(turn, share, quota, decision);
         }
     }
@@ -380,18 +260,84 @@ impl Machine {
     /// Lets a simulation see whether the quota holds.
     pub(super) fn tell_room(&self, turn: &mut Turn) {
         #[cfg(feature = "simulation")]
-        if let Some(row) = turn.get::<NamespaceRow>(&namespace_key(turn.namespace)) {
+        if let Some(row) = turn.rows.get::<NamespaceRow>(&namespace_key(turn.ctx.namespace)) {
             let full = Quota { bytes: Some(0), inodes: Some(0) };
-            let sessions = || self.live.sessions.values().filter(|session| session.namespace == turn.namespace);
+            let sessions = || self.live.sessions.values().filter(|session| session.namespace == turn.ctx.namespace);
             proto::simulation::seen(&proto::simulation::Seen::Room {
-                at: turn.at,
-                namespace: turn.namespace,
+                at: turn.ctx.at,
+                namespace: turn.ctx.namespace,
                 quota: if self.is_disk_full() { full } else { row.quota },
                 used: Each::of(|of| row.used(of)),
-                reserved: self.reserved(turn.namespace),
+                reserved: self.reserved(turn.ctx.namespace),
                 is_free: Each::of(|of| sessions().any(|session| session.unlimited[of])),
             });
         }
         let _ = turn;
+    }
+
+    /// Whether files of the namespace have no name any more and are kept for sessions, which may not know yet that
+    /// nobody uses them.
+    fn has_nameless(&self, namespace: NamespaceId) -> bool {
+        let all = Ino::new(namespace, 0)..Ino::new(NamespaceId(namespace.0 + 1), 0);
+        self.live.nameless.range(all).next().is_some()
+    }
+}
+
+impl Turn<'_> {
+    /// Looks whether there is room for what adds `amount - covered` to the namespace. `covered` is only looked at
+    /// where it matters.
+    pub fn find_room(
+        &mut self,
+        of: Resource,
+        amount: u64,
+        reserved: bool,
+        covered: impl FnOnce(&mut Self) -> u64,
+    ) -> Result<(), Refusal> {
+        let own = if reserved { self.ctx.room.own[of] } else { 0 };
+        let beyond = match of {
+            Resource::Bytes => Bug::WriteBeyondQuota,
+            Resource::Inodes => Bug::CreateBeyondQuota,
+        };
+        if amount > own && !self.ctx.room.unlimited[of] && !planted(beyond) {
+            if self.ctx.room.disk_full {
+                return Err(Refusal::NoSpace);
+            }
+            let most = own.saturating_add(self.room_left(of));
+            if amount > most && amount - covered(self) > most {
+                return Err(Refusal::QuotaExceeded);
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses further metadata on a full disk, unless a program may have been told that the change succeeded.
+    pub fn check_metadata_space(&self, asked: &Asked) -> Result<(), Refusal> {
+        let is_new = !asked.local && asked.seen.is_none() && asked.modifier().is_none();
+        let is_full = self.ctx.room.disk_full && self.ctx.has(Feature::FullDiskRefusesMetadata);
+        if is_full && is_new && asked.op().is_some_and(Op::adds_unreserved_metadata) {
+            Err(Refusal::NoSpace)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Refuses new content while protected history is far over its limit. A restore only references stored content.
+    pub fn check_history_pressure(&mut self, extents: &[ExtentRow], bytes: u64, reserved: bool) -> Result<(), Refusal> {
+        let is_granted = self.ctx.room.unlimited.bytes || reserved && bytes <= self.ctx.room.own.bytes;
+        let is_refused = !is_granted
+            && self.is_blocked_by_history(Resource::Bytes)
+            && extents.iter().any(|extent| !self.is_referenced(&extent.chunk));
+        if is_refused { Err(Refusal::QuotaExceeded) } else { Ok(()) }
+    }
+
+    fn is_blocked_by_history(&mut self, of: Resource) -> bool {
+        of == Resource::Bytes && self.history_pressure() == HistoryPressure::WritesRefused
+    }
+
+    /// What is neither used nor reserved.
+    fn room_left(&mut self, of: Resource) -> u64 {
+        let Some(row) = self.rows.quota_row(self.ctx.namespace) else { return u64::MAX };
+        let left = |quota: u64| quota.saturating_sub(row.used(of)).saturating_sub(self.ctx.room.all[of]);
+        row.quota[of].map_or(u64::MAX, left)
     }
 }

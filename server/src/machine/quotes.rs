@@ -12,24 +12,15 @@
 //! be quoted across namespaces, a freed reference would no longer mean a dead chunk.
 
 use super::Machine;
-use super::kv::Kv;
-use super::rows::{Key, Turn, chunk_key, table};
+use super::rows::{Turn, freed_key, freed_prefix};
 use super::session::MAX_ENDED;
 use crate::limits::limits;
 use proto::chunk::ChunkName;
 use proto::log::Topic;
-use proto::{LogTime, NamespaceId, SessionId};
+use proto::{LogTime, SessionId};
 
 /// Marks of freed chunks that one tick takes away.
 const AT_ONCE: usize = 256;
-
-fn freed_prefix(session: SessionId) -> Vec<u8> {
-    Key::new(table::FREED).bytes(&session.0).done()
-}
-
-fn freed_key(name: &ChunkName) -> Vec<u8> {
-    Key::new(table::FREED).bytes(&name.session.0).bytes(&name.to_bytes()).done()
-}
 
 impl Machine {
     /// Which of the sessions that `id` follows, itself included, it may quote from.
@@ -54,12 +45,12 @@ impl Machine {
 
     /// Marks what this record has freed, as long as somebody might quote it again.
     pub(super) fn mark_freed(&mut self, turn: &mut Turn) {
-        for name in std::mem::take(&mut turn.freed) {
+        for name in std::mem::take(&mut turn.results.freed) {
             let live = &self.live;
             if name.topic == Topic::Chunks
                 && (live.sessions.contains_key(&name.session) || live.quotable.contains_key(&name.session))
             {
-                turn.put(&freed_key(&name), &());
+                turn.rows.put(&freed_key(&name), &());
             }
         }
     }
@@ -70,10 +61,10 @@ impl Machine {
         if self.live.now < until {
             return;
         }
-        let marks: Vec<(Vec<u8>, ())> = turn.rows(&freed_prefix(id), AT_ONCE);
+        let marks: Vec<(Vec<u8>, ())> = turn.rows.list(&freed_prefix(id), AT_ONCE);
         let last = marks.len() < AT_ONCE;
         for (key, ()) in marks {
-            turn.delete(&key);
+            turn.rows.delete(&key);
         }
         if last {
             self.quotable_order.remove(&(until, id));
@@ -95,27 +86,22 @@ impl Machine {
 
 impl Turn<'_> {
     /// Whether this request may quote a chunk.
-    pub(super) fn may_quote(&mut self, name: &ChunkName) -> bool {
+    pub fn may_quote(&mut self, name: &ChunkName) -> bool {
         if self.is_referenced(name) {
             return true;
         }
         // What came in a request was referred to by that very request. Of an epoch that is over
         // only what was referred to is known to be on a disk.
         let may = name.topic == Topic::Chunks
-            && name.epoch == self.at.epoch
-            && name.partition == self.at.partition
-            && self.lineage.contains(&name.session)
-            && self.get_bytes(&freed_key(name)).is_none();
+            && name.epoch == self.ctx.at.epoch
+            && name.partition == self.ctx.at.partition
+            && self.ctx.lineage.contains(&name.session)
+            && self.rows.get_bytes(&freed_key(name)).is_none();
         if may {
-            self.quoted_before = self.quoted_before.max(name.offset.saturating_add(1));
+            self.results.quoted_before = self.results.quoted_before.max(name.offset.saturating_add(1));
         }
         may
     }
-}
-
-/// Whether a namespace refers to a chunk, history included.
-pub fn is_referenced(kv: &mut dyn Kv, namespace: NamespaceId, name: &ChunkName) -> bool {
-    kv.get(&chunk_key(namespace, &name.to_bytes())).is_some()
 }
 
 /// When, in log time, a session that has been seen to be over may be quoted from no more.

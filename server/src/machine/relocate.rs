@@ -17,7 +17,7 @@ const MAX_PER_NAMESPACE: usize = 8;
 
 /// The guarded trees, by their top directory.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Relocations(BTreeMap<Ino, Relocation>);
+pub struct Relocations(BTreeMap<Ino, Relocation>);
 
 #[derive(Clone, Serialize, Deserialize)]
 struct Relocation {
@@ -52,7 +52,7 @@ impl Machine {
                     Ok(tree) => tree,
                     Err(refusal) => return Ok(Err(refusal)),
                 };
-                let mut held = self.delegated.of_others(turn.namespace, turn.by);
+                let mut held = self.delegated.of_others(turn.ctx.namespace, turn.ctx.by);
                 held.retain(|(Promise::Dir(ino) | Promise::Inode(ino) | Promise::Content(ino))| {
                     tree.contains(turn, *ino)
                 });
@@ -69,9 +69,9 @@ impl Machine {
     /// After a request: records a commit, and forgets deleted trees.
     pub(super) fn track_relocations(&mut self, turn: &mut Turn, asked: &Asked, results: &[Result<Outcome, Refusal>]) {
         let trees = &mut self.live.v2.relocations.0;
-        trees.extract_if(inodes_of(turn.namespace), |dir, _| !turn.exists(*dir)).for_each(drop);
+        trees.extract_if(inodes_of(turn.ctx.namespace), |dir, _| !turn.rows.exists(*dir)).for_each(drop);
         if let (Some(Modifier::RelocateCommit(pass)), [Ok(_)]) = (asked.modifier(), results)
-            && let Some((tree, mut share)) = trees.get_mut(&pass.dir).zip(turn.share(pass.share))
+            && let Some((tree, mut share)) = trees.get_mut(&pass.dir).zip(turn.rows.share(pass.share))
         {
             (tree.stage, share.is_committed) = (Stage::Committed, true);
             self.save_share(turn, &share);
@@ -84,18 +84,19 @@ impl Machine {
         };
         turn.dir(*to_dir)?;
         let tree = self.live.v2.relocations.running(pass)?;
-        let home = turn.namespace;
-        turn.share(pass.share)
+        let home = turn.ctx.namespace;
+        turn.rows
+            .share(pass.share)
             .filter(|share| (share.owner_home, share.origin) == (home, pass.dir))
             .ok_or(Refusal::Cancelled)?;
-        if turn.dirent(*to_dir, to).is_none_or(|entry| entry.ino != pass.dir) {
+        if turn.rows.dirent(*to_dir, to).is_none_or(|entry| entry.ino != pass.dir) {
             return Err(Refusal::NotFound);
         }
         // If the log has lost records since `Begin`, the copy may be incomplete.
-        if tree.stage == Stage::Changed || tree.epoch != turn.at.epoch || asked.seen.is_some() {
+        if tree.stage == Stage::Changed || tree.epoch != turn.ctx.at.epoch || asked.seen.is_some() {
             return Err(Refusal::Conflict);
         }
-        let is_locked = self.live.locks.range(inodes_of(turn.namespace)).any(|(ino, _)| tree.contains(turn, *ino));
+        let is_locked = self.live.locks.range(inodes_of(turn.ctx.namespace)).any(|(ino, _)| tree.contains(turn, *ino));
         if is_locked { Err(Refusal::WouldBlock) } else { Ok(tree) }
     }
 }
@@ -114,13 +115,13 @@ impl Relocations {
             return Ok(Outcome::Done);
         }
         self.0.remove(&pass.dir);
-        if self.of(turn.namespace).count() >= MAX_PER_NAMESPACE {
-            let uncommitted = self.of(turn.namespace).filter(|tree| tree.stage != Stage::Committed);
+        if self.of(turn.ctx.namespace).count() >= MAX_PER_NAMESPACE {
+            let uncommitted = self.of(turn.ctx.namespace).filter(|tree| tree.stage != Stage::Committed);
             let evicted = uncommitted.min_by_key(|tree| tree.stage).ok_or(Refusal::NoSpace)?.pass.dir;
             self.0.remove(&evicted);
         }
         let linked = linked.iter().copied().collect();
-        self.0.insert(pass.dir, Relocation { pass, stage: Stage::Unchanged, epoch: turn.at.epoch, linked });
+        self.0.insert(pass.dir, Relocation { pass, stage: Stage::Unchanged, epoch: turn.ctx.at.epoch, linked });
         Ok(Outcome::Done)
     }
 
@@ -132,16 +133,16 @@ impl Relocations {
         if !matches!(op, Op::Delete(_)) {
             return (Err(Refusal::Stale), Bytes::new());
         }
-        let earlier = turn.nameless.len();
+        let earlier = turn.results.nameless.len();
         let done = perform(turn);
         // An open file would otherwise outlive its name and accept writes again.
-        turn.nameless.split_off(earlier).into_iter().for_each(|ino| turn.free(ino));
+        turn.results.nameless.split_off(earlier).into_iter().for_each(|ino| turn.free(ino));
         done
     }
 
     /// Runs before the request, which may take an inode out of the tree.
     pub fn note_changes<I: Iterator<Item = Ino>>(&mut self, turn: &mut Turn, named: impl Fn() -> I) {
-        for (_, tree) in self.0.range_mut(inodes_of(turn.namespace)) {
+        for (_, tree) in self.0.range_mut(inodes_of(turn.ctx.namespace)) {
             if tree.stage == Stage::Unchanged && named().any(|ino| tree.contains(turn, ino)) {
                 (tree.stage, tree.linked) = (Stage::Changed, BTreeSet::new());
             }
@@ -156,7 +157,7 @@ impl Relocations {
     }
 
     pub fn has_moved(&self, turn: &mut Turn, ino: Ino) -> bool {
-        self.of(turn.namespace).any(|tree| tree.stage == Stage::Committed && tree.contains(turn, ino))
+        self.of(turn.ctx.namespace).any(|tree| tree.stage == Stage::Committed && tree.contains(turn, ino))
     }
 
     fn of(&self, namespace: NamespaceId) -> impl Iterator<Item = &Relocation> {
@@ -166,7 +167,8 @@ impl Relocations {
 
 impl Relocation {
     fn contains(&self, turn: &mut Turn, ino: Ino) -> bool {
-        let parent = |ino: &Ino| turn.get::<InodeRow>(&inode_key(*ino))?.attr.parent.filter(|parent| parent != ino);
+        let parent =
+            |ino: &Ino| turn.rows.get::<InodeRow>(&inode_key(*ino))?.attr.parent.filter(|parent| parent != ino);
         self.linked.contains(&ino) || std::iter::successors(Some(ino), parent).any(|above| above == self.pass.dir)
     }
 }

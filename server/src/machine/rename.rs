@@ -38,7 +38,7 @@ impl Turn<'_> {
             return Err(Refusal::CrossNamespace);
         }
         let (from, to) = (Place { dir: from_dir, name: from }, Place { dir: to_dir, name: to });
-        self.reads.extend([Promise::Dir(from_dir), Promise::Dir(to_dir)]);
+        self.results.reads.extend([Promise::Dir(from_dir), Promise::Dir(to_dir)]);
         self.dir(from_dir)?;
         self.dir(to_dir)?;
         let moved = self.found(from).ok_or(Refusal::NotFound)?;
@@ -61,7 +61,7 @@ impl Turn<'_> {
             }
             if target.dirent.ino == moved.dirent.ino {
                 // Two names of one inode: POSIX wants nothing to happen.
-                let attr = self.shown(moved.inode.attr);
+                let attr = self.results.shown(moved.inode.attr);
                 return Ok(Outcome::Renamed { moved: attr.clone(), other: Some(attr.into()) });
             }
             if !exchange {
@@ -122,23 +122,23 @@ impl Turn<'_> {
 
     /// An inode after one of its names has moved to `dir`.
     fn moved(&mut self, old: InodeRow, dir: Ino) -> Attr {
-        self.changes.push(covering(&old.attr));
+        self.results.changes.push(covering(&old.attr));
         let mut new = old.clone();
-        new.attr.rename(dir, self.time);
+        new.attr.rename(dir, self.ctx.time);
         self.save(&old, new.clone());
-        self.changed(new.attr)
+        self.results.changed(new.attr)
     }
 
     /// Like `update_dir`, for a row that this same record may have changed already.
     fn update_dir_of(&mut self, dir: Ino, entries: i64, subdirs: i64) {
-        let row: InodeRow = self.get(&inode_key(dir)).expect("a rename was checked to be between directories");
+        let row: InodeRow = self.rows.get(&inode_key(dir)).expect("a rename was checked to be between directories");
         self.update_dir(row, entries, subdirs);
     }
 
     fn found(&mut self, place: Place) -> Option<Found> {
-        let dirent = self.dirent(place.dir, place.name)?;
-        let inode = self.named(&dirent);
-        self.reads_attr(&inode.attr);
+        let dirent = self.rows.dirent(place.dir, place.name)?;
+        let inode = self.rows.named(&dirent);
+        self.results.reads_attr(&inode.attr);
         Some(Found { dirent, inode })
     }
 
@@ -146,11 +146,11 @@ impl Turn<'_> {
     fn is_within(&mut self, dir: Ino, ancestor: Ino) -> bool {
         let mut at = dir;
         loop {
-            self.reads.push(Promise::Dir(at));
+            self.results.reads.push(Promise::Dir(at));
             if at == ancestor {
                 return true;
             }
-            let row: InodeRow = self.get(&inode_key(at)).expect("every directory's parent exists");
+            let row: InodeRow = self.rows.get(&inode_key(at)).expect("every directory's parent exists");
             match row.attr.parent {
                 Some(parent) if parent != at => at = parent,
                 _ => return false,

@@ -1,13 +1,13 @@
 //! One request: admitted in order, and executed once, at once or when what others are delegated has been
 //! given back. Both ways are one here.
 
+use super::Machine;
 use super::command::{Asked, Command, Decoded, Done, Later, Modifier, respond};
-use super::effect::Urgency;
+use super::effect::{Stop, Urgency};
 use super::features::Feature;
 use super::promise::To;
 use super::rows::Turn;
 use super::session::{Remembered, answer_effect};
-use super::{Machine, Stop};
 use bytes::Bytes;
 use proto::frame::Frame;
 use proto::message::{Acked, Op, Outcome, Promise, Refusal, Request, Response, Then, Upload};
@@ -28,6 +28,13 @@ struct Admitted {
     urgency: Urgency,
 }
 
+/// The other sessions, as far as a view has to do with them.
+#[derive(Clone, Copy)]
+pub struct Others<'a> {
+    machine: Option<&'a Machine>,
+    than: SessionId,
+}
+
 impl Machine {
     /// The path of a request: decode, authorise, wait, execute, reply.
     pub(super) fn apply_request(&mut self, turn: &mut Turn, frame: &Frame, append_time_ms: i64) -> Result<(), Stop> {
@@ -39,7 +46,7 @@ impl Machine {
             self.refuse(turn, to, Refusal::NotPermitted);
             return Ok(());
         }
-        turn.urgency = urgency;
+        turn.results.urgency = urgency;
         if self.serve_unqueued(turn, to, &asked.command, repeat) {
             return Ok(());
         }
@@ -59,7 +66,7 @@ impl Machine {
         let id = SessionId(frame.header().sender);
         if let Some(mark) = self.live.ended.get(&id) {
             let _: Result<Request, Refusal> = self.open(&mark.key, frame)?;
-            turn.effects.push(mark.tell(id, frame, turn.at));
+            turn.results.effects.push(mark.tell(id, frame, turn.ctx.at));
             return Ok(None);
         }
         let session = self.live.sessions.get(&id).ok_or(Stop::Skip("unknown session"))?;
@@ -83,7 +90,7 @@ impl Machine {
         }
         let admitted = request.and_then(|request| {
             let is_ahead = request.acked.floor.0.saturating_add(1) < to.number.0;
-            let asked = self.attach_payload(request, frame.payload(), turn.at, append_time_ms)?;
+            let asked = self.attach_payload(request, frame.payload(), turn.ctx.at, append_time_ms)?;
             let is_write_back =
                 asked.local && !repeat && asked.ops().all(|op| matches!(op, Op::Upload(Upload::Write { .. })));
             let urgency = match (is_write_back, is_ahead) {
@@ -145,7 +152,7 @@ impl Machine {
                 Some(Remembered { answer: Some(answer), held, .. }) if !planted(Bug::SkipDedup) => {
                     if !held {
                         let effect = answer_effect(session.peer(id), number, hash, answer.clone());
-                        turn.effects.push(effect);
+                        turn.results.effects.push(effect);
                     }
                     return None;
                 }
@@ -199,16 +206,16 @@ impl Machine {
     /// Makes the turn this request's.
     pub(super) fn prepare(&self, turn: &mut Turn, id: SessionId, asked: &Asked) {
         let session = &self.live.sessions[&id];
-        turn.touch_nothing();
-        turn.by = id;
-        turn.namespace = session.namespace;
-        turn.author = self.author_of(turn, id, asked);
-        turn.lineage = self.quotable(id, &session.lineage);
-        turn.payload = asked.payload.clone();
-        turn.stands = asked.stands;
-        turn.time = asked.time;
-        turn.room = self.room(id);
-        turn.again = self.again(turn, id, asked);
+        turn.results.touch_nothing();
+        turn.ctx.by = id;
+        turn.ctx.namespace = session.namespace;
+        turn.ctx.author = self.author_of(turn, id, asked);
+        turn.ctx.lineage = self.quotable(id, &session.lineage);
+        turn.ctx.payload = asked.payload.clone();
+        turn.ctx.stands = asked.stands;
+        turn.ctx.time = asked.time;
+        turn.ctx.room = self.room(id);
+        turn.ctx.again = self.again(turn, id, asked);
     }
 
     /// Executes a request about the tree, its content or locks. If it would show or change what others are delegated
@@ -238,8 +245,12 @@ impl Machine {
             Command::Op(op, _) => self.execute_op(turn, to, asked, op, repeat)?,
             Command::Barrier => {
                 // A parked barrier ignores newer delegations, or a busy writer would starve it.
-                let has_waited = turn.at != asked.stands;
-                let held = if has_waited { BTreeSet::new() } else { self.delegated.of_others(turn.namespace, turn.by) };
+                let has_waited = turn.ctx.at != asked.stands;
+                let held = if has_waited {
+                    BTreeSet::new()
+                } else {
+                    self.delegated.of_others(turn.ctx.namespace, turn.ctx.by)
+                };
                 if !held.is_empty() {
                     return Err(held);
                 }
@@ -280,7 +291,7 @@ impl Machine {
             if things.is_empty() { Ok(()) } else { Err(things) }
         };
 
-        let may_meet = !skips_recalls && self.delegated.any_but(turn.namespace, id);
+        let may_meet = !skips_recalls && self.delegated.any_but(turn.ctx.namespace, id);
         let others = Others { machine: Some(self), than: id };
         let (mut results, payload) = match op {
             _ if names_taken => (vec![Err(Refusal::Stale)], Bytes::new()),
@@ -297,23 +308,23 @@ impl Machine {
             _ => perform_all(turn, asked, op, others),
         };
         if skips_recalls {
-            turn.grants.clear();
+            turn.results.grants.clear();
         } else if (asked.passes_content() || asked.flushed.is_some()) && may_meet {
             // It has not waited for another's content, and nobody else may be promised what is delegated.
-            turn.grants.retain(|thing| !self.is_delegated_to_other(thing, id));
+            turn.results.grants.retain(|thing| !self.is_delegated_to_other(thing, id));
         }
         if asked.local {
             let made = asked.ops().zip(&results).filter_map(|(op, result)| match (op, result) {
                 (Op::Upload(Upload::Create { .. }), Ok(Outcome::Entry(attr))) => Promise::inside(attr.ino, attr.kind),
                 _ => None,
             });
-            turn.made = made.collect();
+            turn.results.made = made.collect();
         }
         self.pass_on_results(turn, asked, op, &results, repeat);
         #[cfg(feature = "simulation")]
         tell_applied(asked, turn, to, repeat, &results);
         // Whatever comes next in this turn stands behind all of it.
-        turn.at.index += asked.then.len() as u32;
+        turn.ctx.at.index += asked.then.len() as u32;
         let result = match results.len() {
             1 if asked.is_acquire() => results.remove(0).and_then(|found| self.acquire(turn, found)),
             1 => results.remove(0),
@@ -331,19 +342,19 @@ impl Machine {
         results: &[Result<Outcome, Refusal>],
         repeat: bool,
     ) {
-        let id = turn.by;
+        let id = turn.ctx.by;
         self.track_relocations(turn, asked, results);
         self.live.v2.unshown.track(turn, asked, op, &results[0]);
         self.live.v3.bursts.track(turn, asked, results);
         self.live.v3.flushes.track(id, op);
-        self.note_refused(id, asked, turn.at, &results[0]);
+        self.note_refused(id, asked, turn.ctx.at, &results[0]);
         if !repeat {
             self.note_opened(turn, id);
         }
-        let first = turn.at;
-        if turn.has(Feature::Marks) {
+        let first = turn.ctx.at;
+        if turn.ctx.has(Feature::Marks) {
             // Freed rows must end after any mark between the request's changes.
-            turn.at.index += asked.then.len() as u32;
+            turn.ctx.at.index += asked.then.len() as u32;
         }
         self.note_nameless(turn, id);
         self.track_displaced(turn, asked, results[0].is_ok());
@@ -355,16 +366,9 @@ impl Machine {
         }
         self.push_accessed(turn, id);
         turn.settle();
-        turn.at = first;
+        turn.ctx.at = first;
         self.spend(turn, id, asked.ops());
     }
-}
-
-/// The other sessions, as far as a view has to do with them.
-#[derive(Clone, Copy)]
-pub(super) struct Others<'a> {
-    machine: Option<&'a Machine>,
-    than: SessionId,
 }
 
 impl Others<'_> {
@@ -385,7 +389,7 @@ impl Others<'_> {
 
 /// Does all that a request asks of the rows, each change at a place and time of its own.
 fn perform_all(turn: &mut Turn, asked: &Asked, op: &Op, others: Others<'_>) -> (Vec<Result<Outcome, Refusal>>, Bytes) {
-    let (at, time, stands, room) = (turn.at, turn.time, turn.stands, turn.room);
+    let (at, time, stands, room) = (turn.ctx.at, turn.ctx.time, turn.ctx.stands, turn.ctx.room);
     let (result, payload) = match turn.check_precondition(asked).and_then(|()| turn.check_metadata_space(asked)) {
         Ok(()) => perform(turn, op, asked.modifier(), others),
         Err(refusal) => (Err(refusal), Bytes::new()),
@@ -397,13 +401,13 @@ fn perform_all(turn: &mut Turn, asked: &Asked, op: &Op, others: Others<'_>) -> (
         if !planted(Bug::ChangesUnsettled) {
             turn.settle();
         }
-        turn.room.spend(before);
-        turn.at.index += 1;
-        (turn.time, turn.stands) = (later.time, stands.of_change(number));
-        turn.payload = later.payload.clone();
+        turn.ctx.room.spend(before);
+        turn.ctx.at.index += 1;
+        (turn.ctx.time, turn.ctx.stands) = (later.time, stands.of_change(number));
+        turn.ctx.payload = later.payload.clone();
         results.push(perform(turn, &later.op, None, others).0);
     }
-    (turn.at, turn.time, turn.stands, turn.room) = (at, time, stands, room);
+    (turn.ctx.at, turn.ctx.time, turn.ctx.stands, turn.ctx.room) = (at, time, stands, room);
     (results, payload)
 }
 
@@ -440,7 +444,7 @@ fn apply(turn: &mut Turn, op: &Op, modifier: Option<&Modifier>, others: Others<'
 fn tell_applied(asked: &Asked, turn: &Turn, to: To, again: bool, results: &[Result<Outcome, Refusal>]) {
     for (index, ((op, sent, time, payload), result)) in (0..).zip(asked.each().zip(results)) {
         proto::simulation::seen(&proto::simulation::Seen::Applied {
-            at: proto::Position { index: turn.at.index + index, ..turn.at },
+            at: proto::Position { index: turn.ctx.at.index + index, ..turn.ctx.at },
             session: to.session,
             number: to.number,
             again,

@@ -4,9 +4,9 @@
 //! all of them. Partition 0 keeps it pending until none has a revoked session.
 
 use super::Machine;
-use super::accounts::Notice;
 use super::features::Feature;
 use super::kv::Kv;
+use super::notice::Notice;
 use super::rows::{Key, Turn, after, decode, table};
 use proto::login::CredentialId;
 use proto::message::UserName;
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 /// Applies to the logins that saw the user's state before `decision`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Revocation {
+pub struct Revocation {
     pub user: UserName,
     pub revoked: Revoked,
     pub decision: Position,
@@ -24,7 +24,7 @@ pub(crate) struct Revocation {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Revoked {
+pub enum Revoked {
     Password,
     Device(String),
     /// An administrator reset the password.
@@ -89,7 +89,7 @@ impl Machine {
 
     pub(super) fn begin_revocation(
         &mut self,
-        turn: &Turn,
+        turn: &mut Turn,
         user: &UserName,
         revoked: Revoked,
         except: Option<SessionId>,
@@ -100,17 +100,17 @@ impl Machine {
             Revoked::Disabled => Some("disabled the user"),
             Revoked::Password | Revoked::Device(_) => None,
         };
-        self.notices.extend(action.map(|action| Notice::Audit(format!("an administrator {action} {user}"))));
-        if turn.has(Feature::Accounts) {
-            self.live.v2.revocations.push(Revocation { user: user.clone(), revoked, decision: turn.at, except });
+        turn.results.notices.extend(action.map(|action| Notice::Audit(format!("an administrator {action} {user}"))));
+        if turn.ctx.has(Feature::Accounts) {
+            self.live.v2.revocations.push(Revocation { user: user.clone(), revoked, decision: turn.ctx.at, except });
         }
     }
 
     pub(super) fn apply_revocation(&mut self, turn: &mut Turn, revocation: &Revocation) {
-        if revocation.is_applied(turn.kv()) {
+        if revocation.is_applied(turn.rows.kv()) {
             return;
         }
-        turn.put(&revocation.key(), &revocation.decision);
+        turn.rows.put(&revocation.key(), &revocation.decision);
         if let Some(id) = revocation.except
             && let Some(session) = self.live.sessions.get_mut(&id)
         {
@@ -130,10 +130,10 @@ impl Turn<'_> {
     pub fn is_revoked(&mut self, user: &UserName, credential: Option<&CredentialId>, seen: Position) -> bool {
         let all = revocation_key(user, None);
         if credential.is_some() {
-            return self.get::<Position>(&all).max(self.get(&revocation_key(user, credential))) > Some(seen);
+            return self.rows.get::<Position>(&all).max(self.rows.get(&revocation_key(user, credential))) > Some(seen);
         }
         let mut is_revoked = false;
-        self.scan(&all, &after(&all), &mut |_, row| {
+        self.rows.scan(&all, &after(&all), &mut |_, row| {
             is_revoked = seen < decode(row);
             !is_revoked
         });
@@ -142,8 +142,8 @@ impl Turn<'_> {
 
     /// A new epoch voids all tickets, and partition 0 may have lost decisions that would now lock a user out.
     pub fn forget_revocations(&mut self) {
-        for (key, _) in self.rows::<Position>(&[table::REVOKED], usize::MAX) {
-            self.delete(&key);
+        for (key, _) in self.rows.list::<Position>(&[table::REVOKED], usize::MAX) {
+            self.rows.delete(&key);
         }
     }
 }

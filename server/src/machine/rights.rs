@@ -27,22 +27,9 @@ pub(crate) struct Scope {
     pub member: Option<(NamespaceId, Role)>,
 }
 
-impl Scope {
-    pub fn encrypt_with(&self, secrets: &ClusterKey, ticket: &Ticket) -> Result<Vec<u8>, SealError> {
-        #[derive(Serialize)]
-        struct Scoped<'a> {
-            #[serde(flatten)]
-            ticket: &'a Ticket,
-            #[serde(flatten)]
-            scope: &'a Scope,
-        }
-        seal_blob_of(&secrets.ticket_key(), TICKET_PURPOSE, &[], &Scoped { ticket, scope: self })
-    }
-}
-
 /// The rights of a live session.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Access {
+pub struct Access {
     pub scope: Scope,
     /// The home namespace whose quota the session uses.
     pub quota_namespace: NamespaceId,
@@ -50,25 +37,23 @@ pub(super) struct Access {
     pub is_outdated: bool,
 }
 
-impl Access {
-    pub fn role(&self) -> Role {
-        self.scope.member.map_or(Role::Owner, |(_, role)| role)
-    }
-}
-
 impl Machine {
     /// The rights that a ticket gives now, or `None` if they were revoked.
     pub(super) fn admit(&self, turn: &mut Turn, ticket: &Ticket, encrypted: &[u8]) -> Option<Access> {
-        if !turn.has(Feature::Accounts) {
+        if !turn.ctx.has(Feature::Accounts) {
             return Some(Access { scope: Scope::default(), quota_namespace: ticket.namespace, is_outdated: false });
         }
         let scope: Scope = open_blob_of(&self.secrets.ticket_key(), TICKET_PURPOSE, &[], encrypted).ok()?;
-        let is_member = match (turn.share(ticket.namespace), scope.member) {
+        let is_member = match (turn.rows.share(ticket.namespace), scope.member) {
             (Some(share), Some((home, role))) => share.role_of(&ticket.user, home) == Some(role),
             (share, member) => share.is_none() && member.is_none(),
         };
         let is_valid = is_member && !turn.is_revoked(&ticket.user, scope.credential.as_ref(), ticket.user_seen);
-        is_valid.then(|| Access { scope, quota_namespace: turn.quota_namespace(ticket.namespace), is_outdated: false })
+        is_valid.then(|| Access {
+            scope,
+            quota_namespace: turn.rows.quota_namespace(ticket.namespace),
+            is_outdated: false,
+        })
     }
 
     pub(super) fn is_permitted(&self, id: SessionId, asked: &Asked) -> bool {
@@ -95,6 +80,25 @@ impl Machine {
         if self.live.v2.access.remove(&id).is_some_and(|access| access.is_outdated) {
             self.drop_reserve(id);
         }
+    }
+}
+
+impl Scope {
+    pub fn encrypt_with(&self, secrets: &ClusterKey, ticket: &Ticket) -> Result<Vec<u8>, SealError> {
+        #[derive(Serialize)]
+        struct Scoped<'a> {
+            #[serde(flatten)]
+            ticket: &'a Ticket,
+            #[serde(flatten)]
+            scope: &'a Scope,
+        }
+        seal_blob_of(&secrets.ticket_key(), TICKET_PURPOSE, &[], &Scoped { ticket, scope: self })
+    }
+}
+
+impl Access {
+    pub fn role(&self) -> Role {
+        self.scope.member.map_or(Role::Owner, |(_, role)| role)
     }
 }
 

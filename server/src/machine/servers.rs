@@ -69,7 +69,7 @@ impl Machine {
             && let Some(silent) = servers.iter().min_by_key(|(_, other)| other.heard_ms).map(|(id, _)| *id)
         {
             servers.remove(&silent);
-            turn.effects.push(Effect::Deregistered { server: silent });
+            turn.results.effects.push(Effect::Deregistered { server: silent });
         }
         if answers {
             // One that has died cannot say that it answers no longer.
@@ -103,12 +103,12 @@ impl Machine {
             known.progress.insert(progress.partition, progress);
         }
         let number = frame.header().number;
-        turn.effects.push(Effect::Heartbeat { server, incarnation: id, number, answers, ends });
+        turn.results.effects.push(Effect::Heartbeat { server, incarnation: id, number, answers, ends });
     }
 
     pub(super) fn deregister(&mut self, turn: &mut Turn, server: ServerId) {
         if self.live.servers.remove(&server).is_some() {
-            turn.effects.push(Effect::Deregistered { server });
+            turn.results.effects.push(Effect::Deregistered { server });
         }
     }
 

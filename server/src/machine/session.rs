@@ -5,16 +5,15 @@
 //! answer itself if the record changed something; so whatever the bus repeats or
 //! reorders, each change happens once.
 
+use super::Machine;
 use super::again::MAX_TAKEN;
 use super::delegation::Delegations;
-use super::effect::{Effect, Peer};
+use super::effect::{Effect, Peer, Stop};
 use super::features::Feature;
 use super::kept::weight;
 use super::opened::MAX_KEPT_OPEN;
 use super::promise::{MAX_MISSED, Pending, To};
-use super::rows::{Key as RowKey, NamespaceRow, Turn, namespace_key, table};
-use super::shared::Shared;
-use super::{Machine, Stop};
+use super::rows::{Key as RowKey, NamespaceRow, Shared, Turn, namespace_key, table};
 use crate::limits::limits;
 use bytes::Bytes;
 use proto::frame::Frame;
@@ -27,22 +26,22 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Promises hold this much log time from a session's last admitted record.
-pub(super) const LEASE_MS: u64 = 10_000;
+pub const LEASE_MS: u64 = 10_000;
 /// A session expires after this much log time without an admitted record.
-pub(super) const EXPIRY_MS: u64 = 60_000;
+pub const EXPIRY_MS: u64 = 60_000;
 /// An ended session's id is remembered for this much log time.
-pub(super) const ENDED_MS: u64 = 60_000;
+const ENDED_MS: u64 = 60_000;
 /// A ticket is good for this much log time after its issue.
 const TICKET_MS: u64 = 60_000;
 /// What an ended session left is kept for its successor this long: 400 days of log time.
 const RESULTS_MS: u64 = 400 * 24 * 3_600_000;
 /// Ended sessions remembered by id.
-pub(super) const MAX_ENDED: usize = 65_536;
+pub const MAX_ENDED: usize = 65_536;
 /// Sessions whose chunks a session may quote, itself included: all that it can name, at least.
 const MAX_LINEAGE: usize = Open::MAX_PREDECESSORS + 1;
 /// Results of replaced sessions in one answer, encoded; older sessions' are left out first.
 const RESULTS_BYTES: usize = 500_000;
-pub(super) const TICKET_PURPOSE: &str = "kfs session ticket v1";
+pub const TICKET_PURPOSE: &str = "kfs session ticket v1";
 
 /// Seals a ticket for its session's `Open`.
 pub fn seal_ticket(secrets: &ClusterKey, ticket: &Ticket) -> Result<Vec<u8>, SealError> {
@@ -55,7 +54,7 @@ pub fn open_ticket(secrets: &ClusterKey, sealed: &[u8]) -> Result<Ticket, SealEr
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Session {
+pub struct Session {
     pub user: UserName,
     /// The user's last change that its login took account of.
     pub user_seen: Position,
@@ -103,7 +102,7 @@ pub(super) struct Session {
 
 /// An admitted number whose answer has not been taken.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Remembered {
+pub struct Remembered {
     pub hash: [u8; 32],
     /// Of changes, and of what waits.
     pub answer: Option<Answer>,
@@ -161,7 +160,7 @@ impl Session {
 
 /// What is remembered of an ended session for a minute.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct EndedMark {
+pub struct EndedMark {
     pub key: Key,
     pub replies_partition: u32,
     pub at: Position,
@@ -242,7 +241,7 @@ fn ended_time_key(until: LogTime, id: SessionId) -> Vec<u8> {
 impl Turn<'_> {
     /// The user of an ended session, if it was in this namespace.
     pub fn user_of_ended(&mut self, id: SessionId, namespace: NamespaceId) -> Option<UserName> {
-        self.get::<EndedRow>(&ended_key(id)).filter(|row| row.namespace == namespace).map(|row| row.user)
+        self.rows.get::<EndedRow>(&ended_key(id)).filter(|row| row.namespace == namespace).map(|row| row.user)
     }
 }
 
@@ -270,12 +269,12 @@ impl Machine {
             }
             if !session.opened_held {
                 let answer = session.opened_answer.clone();
-                turn.effects.push(answer_effect(session.peer(id), RequestNo(0), session.open_hash, answer));
+                turn.results.effects.push(answer_effect(session.peer(id), RequestNo(0), session.open_hash, answer));
             }
             return Ok(());
         }
         if let Some(mark) = self.live.ended.get(&id) {
-            turn.effects.push(mark.tell(id, frame, turn.at));
+            turn.results.effects.push(mark.tell(id, frame, turn.ctx.at));
             return Ok(());
         }
         // A session may have begun and ended in one moment, and is forgotten as soon as its ticket is over.
@@ -283,12 +282,12 @@ impl Machine {
         let is_void = too_late || self.is_user_ended(turn, &ticket.user, ticket.user_seen);
         let Some(access) = self.admit(turn, &ticket, &frame.payload()).filter(|_| !is_void) else {
             // Authentic, so whoever sent it may know that it has to log in again.
-            turn.effects.push(Effect::SessionEnded {
+            turn.results.effects.push(Effect::SessionEnded {
                 session: id,
                 replies_partition: ticket.replies_partition,
                 number: RequestNo(0),
                 request: frame.hash(),
-                at: turn.at,
+                at: turn.ctx.at,
             });
             return Ok(());
         };
@@ -297,7 +296,7 @@ impl Machine {
             Ok(open) => open,
             Err(refusal) => {
                 // Nothing is opened, so the ticket stays good for an open that can be read.
-                let answer = Answer::bare(turn.at, PushNo(0), Err(refusal));
+                let answer = Answer::bare(turn.ctx.at, PushNo(0), Err(refusal));
                 let to = Peer {
                     session: id,
                     namespace: ticket.namespace,
@@ -305,7 +304,7 @@ impl Machine {
                     replies_partition: ticket.replies_partition,
                     bulk_partition: ticket.bulk_partition,
                 };
-                turn.effects.push(answer_effect(to, RequestNo(0), frame.hash(), answer));
+                turn.results.effects.push(answer_effect(to, RequestNo(0), frame.hash(), answer));
                 return Ok(());
             }
         };
@@ -335,14 +334,14 @@ impl Machine {
             room = bound_results(&mut session.results, room);
         }
 
-        turn.by = id;
-        turn.ensure_root(ticket.namespace, turn.time);
+        turn.ctx.by = id;
+        turn.ensure_root(ticket.namespace, turn.ctx.time);
         turn.reserve_inode_ranges();
         let root = turn.inode(Ino::root(ticket.namespace)).expect("the root was made before").attr;
-        turn.reads_attr(&root);
-        waits.extend(self.waits(&turn.reads, id));
+        turn.results.reads_attr(&root);
+        waits.extend(self.waits(&turn.results.reads, id));
         let result = Ok(Outcome::Opened { root, ended, now: self.live.now, limited });
-        let answer = Answer::bare(turn.at, PushNo(0), result);
+        let answer = Answer::bare(turn.ctx.at, PushNo(0), result);
         let session = Session {
             user: ticket.user,
             user_seen: ticket.user_seen,
@@ -372,9 +371,9 @@ impl Machine {
             taken: left.refused.taken,
         };
         let to = To { session: id, number: RequestNo(0), request: session.open_hash };
-        turn.effects.push(Effect::SessionOpened { to: session.peer(id) });
+        turn.results.effects.push(Effect::SessionOpened { to: session.peer(id) });
         self.live.sessions.insert(id, Shared::new(session));
-        if turn.has(Feature::Accounts) {
+        if turn.ctx.has(Feature::Accounts) {
             self.live.v2.access.insert(id, access);
         }
         self.register_author(turn, id);
@@ -387,7 +386,7 @@ impl Machine {
     /// Ends a session that this one replaces, and says what became of it. What it had open
     /// is open for its successor, who may still be using it.
     fn replace(&mut self, turn: &mut Turn, id: SessionId, by: &Ticket, left: &mut Left) -> Ended {
-        let unknown = Ended { session: id, known: false, last: RequestNo(0), results: Vec::new(), at: turn.at };
+        let unknown = Ended { session: id, known: false, last: RequestNo(0), results: Vec::new(), at: turn.ctx.at };
         if let Some(session) = self.live.sessions.get(&id) {
             if (&session.user, session.namespace) != (&by.user, by.namespace) {
                 return unknown;
@@ -401,14 +400,14 @@ impl Machine {
             self.hand_on_nameless(id, by.session);
             self.suspend_session(turn, id, Vec::new());
         }
-        match turn.get::<EndedRow>(&ended_key(id)) {
+        match turn.rows.get::<EndedRow>(&ended_key(id)) {
             Some(row) if (&row.user, row.namespace) == (&by.user, by.namespace) => {
                 left.lineages.push(row.lineage.clone());
                 left.refused.add(&row.refused);
                 left.opened.extend(self.inherit_dormant_files(turn, id, by.session));
                 for ino in &row.opened {
                     // A session that has just been ended tells of it twice: as it lived, and by its row.
-                    if !left.opened.contains(ino) && turn.exists(*ino) {
+                    if !left.opened.contains(ino) && turn.rows.exists(*ino) {
                         left.opened.insert(*ino);
                         self.holds_nameless(*ino, by.session);
                     }
@@ -417,7 +416,7 @@ impl Machine {
                     left.opened.clear();
                     left.opens_any = true;
                 }
-                self.inherit_reserve(turn.quota_namespace(row.namespace), id, by.session);
+                self.inherit_reserve(turn.rows.quota_namespace(row.namespace), id, by.session);
                 let freely = self.may_have_added_freely(turn, id, &row);
                 left.unlimited = Each::of(|of| left.unlimited[of] || freely[of]);
                 if planted(Bug::ReplacedAppliedNothing) {
@@ -432,13 +431,13 @@ impl Machine {
     /// A session and those that it followed, as far as they are known.
     pub(super) fn lineage_of(&self, turn: &mut Turn, id: SessionId) -> Vec<SessionId> {
         let live = self.live.sessions.get(&id).map(|session| session.lineage.clone());
-        let known = live.or_else(|| turn.get::<EndedRow>(&ended_key(id)).map(|row| row.lineage));
+        let known = live.or_else(|| turn.rows.get::<EndedRow>(&ended_key(id)).map(|row| row.lineage));
         known.unwrap_or_else(|| vec![id])
     }
 
     /// Of what an ended session may have added what it has not reserved, and its successor still has to send it.
     fn may_have_added_freely(&self, turn: &mut Turn, id: SessionId, row: &EndedRow) -> Each<bool> {
-        let since = turn.get::<NamespaceRow>(&namespace_key(row.namespace)).map(|row| row.limited_since);
+        let since = turn.rows.get::<NamespaceRow>(&namespace_key(row.namespace)).map(|row| row.limited_since);
         let since = |of| since.map(|since| since[of]).max(self.live.disk_full_since);
         let heard = |of| !row.unlimited[of] && since(of).is_none_or(|since| since < row.at);
         let is_in_time = self.live.quotable.contains_key(&id);
@@ -465,7 +464,7 @@ impl Machine {
             self.released(turn, id, *number, pending);
         }
         self.closed_all(turn, id);
-        turn.namespace = session.namespace;
+        turn.ctx.namespace = session.namespace;
         turn.settle();
         self.end_locks(turn, id);
 
@@ -478,17 +477,17 @@ impl Machine {
             lineage: session.lineage,
             opened: session.opened.iter().take(MAX_KEPT_OPEN).copied().collect(),
             unlimited: session.unlimited,
-            at: turn.at,
+            at: turn.ctx.at,
             until,
             refused: Refused { at: session.refused_at, taken: session.taken },
         };
-        turn.put(&ended_key(id), &row);
-        turn.put(&ended_time_key(until, id), &());
+        turn.rows.put(&ended_key(id), &row);
+        turn.rows.put(&ended_time_key(until, id), &());
 
         let mark = EndedMark {
             key: session.key,
             replies_partition: session.replies_partition,
-            at: turn.at,
+            at: turn.ctx.at,
             until: self.live.now.plus_ms(ENDED_MS),
         };
         self.live.ended_order.insert((mark.at, id));
@@ -498,7 +497,7 @@ impl Machine {
         {
             self.live.ended.remove(&oldest);
         }
-        turn.effects.push(Effect::SessionOver { session: id });
+        turn.results.effects.push(Effect::SessionOver { session: id });
     }
 
     /// What has become of a session's requests that it may not know: answers that it has not taken, and
@@ -526,13 +525,13 @@ impl Machine {
         const AT_ONCE: usize = 16;
         let mut due = Vec::new();
         let (from, to) = (vec![table::ENDED_BY_TIME], RowKey::new(table::ENDED_BY_TIME).u64(self.live.now.0).done());
-        turn.scan(&from, &to, &mut |key, _| {
+        turn.rows.scan(&from, &to, &mut |key, _| {
             due.push(key.to_vec());
             due.len() < AT_ONCE
         });
         for key in due {
-            turn.delete(&RowKey::new(table::ENDED).bytes(&key[9..]).done());
-            turn.delete(&key);
+            turn.rows.delete(&RowKey::new(table::ENDED).bytes(&key[9..]).done());
+            turn.rows.delete(&key);
         }
     }
 
@@ -563,16 +562,16 @@ impl Machine {
                 turn.settle();
             }
             SessionOp::Cancel { number } => self.cancel(turn, to.session, *number),
-            SessionOp::Sync => after_checkpoint = self.live.volatile.then_some(turn.at),
+            SessionOp::Sync => after_checkpoint = self.live.volatile.then_some(turn.ctx.at),
             SessionOp::Forget { ended } => {
                 let session = &self.live.sessions[&to.session];
                 let owner = (session.user.clone(), session.namespace);
                 for id in ended {
-                    if let Some(row) = turn.get::<EndedRow>(&ended_key(*id))
+                    if let Some(row) = turn.rows.get::<EndedRow>(&ended_key(*id))
                         && (&row.user, row.namespace) == (&owner.0, owner.1)
                     {
-                        turn.delete(&ended_key(*id));
-                        turn.delete(&ended_time_key(row.until, *id));
+                        turn.rows.delete(&ended_key(*id));
+                        turn.rows.delete(&ended_time_key(row.until, *id));
                         self.drop_dormant(turn, *id);
                     }
                 }
@@ -580,10 +579,10 @@ impl Machine {
             SessionOp::Reserve { of, keep, need, extra, part } => {
                 let outcome = self.reserve(turn, to, *of, *keep, (*need, *extra), *part);
                 if matches!(outcome, Ok(Outcome::Reserved { more: true, .. })) {
-                    let namespace = turn.namespace;
-                    let group = turn.quota_group(namespace);
+                    let namespace = turn.ctx.namespace;
+                    let group = turn.rows.quota_group(namespace);
                     self.free_dormant_files(turn, |dormant| group.contains(&dormant.namespace));
-                    turn.namespace = namespace;
+                    turn.ctx.namespace = namespace;
                 }
                 return self.tell_once(turn, to, outcome);
             }
@@ -607,8 +606,8 @@ impl Machine {
             }
         }
         let session = &self.live.sessions[&to.session];
-        let answer = Answer::bare(turn.at, session.pushed, Ok(Outcome::Done));
-        turn.effects.push(Effect::Answer {
+        let answer = Answer::bare(turn.ctx.at, session.pushed, Ok(Outcome::Done));
+        turn.results.effects.push(Effect::Answer {
             to: session.peer(to.session),
             number: to.number,
             request: to.request,
@@ -618,21 +617,21 @@ impl Machine {
         });
     }
 
-    /// The same for what must not be done twice.
+    /// Like [`Self::tell`], but a repeat gets the same reply instead of being executed.
     fn tell_once(&mut self, turn: &mut Turn, to: To, result: Result<Outcome, Refusal>) {
         let session = self.live.sessions.get_mut(&to.session).expect("a request's session lives");
-        let answer = Answer::bare(turn.at, session.pushed, result);
+        let answer = Answer::bare(turn.ctx.at, session.pushed, result);
         if let Some(remembered) = session.remembered.get_mut(&to.number) {
             remembered.answer = Some(answer.clone());
         }
-        turn.effects.push(answer_effect(session.peer(to.session), to.number, to.request, answer));
+        turn.results.effects.push(answer_effect(session.peer(to.session), to.number, to.request, answer));
     }
 
     /// Answers at once something that depends on no promise.
     pub(super) fn tell(&mut self, turn: &mut Turn, to: To, result: Result<Outcome, Refusal>) {
         let session = &self.live.sessions[&to.session];
-        let answer = Answer::bare(turn.at, session.pushed, result);
-        turn.effects.push(answer_effect(session.peer(to.session), to.number, to.request, answer));
+        let answer = Answer::bare(turn.ctx.at, session.pushed, result);
+        turn.results.effects.push(answer_effect(session.peer(to.session), to.number, to.request, answer));
     }
 }
 
@@ -644,7 +643,7 @@ fn lineage(id: SessionId, replaced: &[Vec<SessionId>]) -> Vec<SessionId> {
 }
 
 /// An answer that leaves now.
-pub(super) fn answer_effect(to: Peer, number: RequestNo, request: [u8; 32], answer: Answer) -> Effect {
+pub fn answer_effect(to: Peer, number: RequestNo, request: [u8; 32], answer: Answer) -> Effect {
     Effect::Answer { to, number, request, after_checkpoint: None, answer, payload: Bytes::new() }
 }
 

@@ -5,24 +5,22 @@
 
 mod mirror;
 mod records;
-mod rows;
 mod transfer;
 
-pub(crate) use mirror::{Mirror, OwnerState, mirrored_homes};
-pub(crate) use records::{ShareRecord, ShareRequest, ShareResponse, ShareResult, ShareSummary, TransferKeys};
-pub(crate) use rows::ShareRow;
-pub(super) use rows::{key, kind, namespaces_after};
+pub(crate) use mirror::{OwnerState, mirrored_homes};
+pub(crate) use records::{ShareRecord, ShareResponse, ShareResult, ShareSummary, TransferKeys};
 
 use super::Machine;
-use super::accounts::{AccountResult, Caller, Notice};
+use super::accounts::AccountResult;
 use super::features::Feature;
-use super::rows::{InodeRow, NamespaceRow, Turn, inode_key, namespace_key};
+use super::notice::{Caller, Notice};
+use super::rows::{InodeRow, NamespaceRow, ShareRow, Turn, inode_key, namespace_key};
+use crate::machine::rows::shares::{find, key, kind};
 use proto::keys::ShareSecret;
 use proto::message::{
     AccountRefusal, AccountRequest, AccountResponse, HistoryRequest, Member, Role, ShareInfo, UserName,
 };
 use proto::{Ino, Name, NamespaceId, Position, SessionId};
-use rows::find;
 use std::collections::BTreeSet;
 
 /// An encrypted key takes 80 bytes.
@@ -43,7 +41,7 @@ impl Machine {
         salt: [u8; 32],
     ) -> AccountResult {
         let name_key = key(kind::NAME, owner.home).bytes(name.as_bytes()).done();
-        let share = match turn.get(&name_key).and_then(|share| turn.share(share)) {
+        let share = match turn.rows.get(&name_key).and_then(|share| turn.rows.share(share)) {
             Some(share) if share.origin == origin => share,
             Some(_) => return Err(AccountRefusal::NameTaken),
             None => {
@@ -56,15 +54,15 @@ impl Machine {
                     is_committed: false,
                     salt,
                     key_epoch: 1,
-                    version: turn.at,
+                    version: turn.ctx.at,
                     members: Vec::new(),
                     former: Vec::new(),
                     is_deleted: false,
                     transferred: None,
                 };
-                turn.put(&name_key, &share.namespace);
+                turn.rows.put(&name_key, &share.namespace);
                 self.save_share(turn, &share);
-                self.audit(owner, "created", &share);
+                self.audit(turn, owner, "created", &share);
                 share
             }
         };
@@ -93,11 +91,11 @@ impl Machine {
     ) -> AccountResult {
         let (share, members) = with_members(owned(turn, owner, share)?, version, key_epoch, members)?;
         for Member { user, .. } in share.members.iter().filter(|old| !contains(&members, old)) {
-            self.audit(owner, &format!("removed {} from", user.name), &share);
+            self.audit(turn, owner, &format!("removed {} from", user.name), &share);
         }
         for Member { user, role, .. } in &members {
             if !share.members.iter().any(|old| (&old.user, old.role) == (user, *role)) {
-                self.audit(owner, &format!("gave {} {role} access to", user.name), &share);
+                self.audit(turn, owner, &format!("gave {} {role} access to", user.name), &share);
             }
         }
         self.replace_members(turn, share, members);
@@ -106,15 +104,15 @@ impl Machine {
 
     /// The key epoch stays, because only the owner can derive the next key.
     pub(super) fn leave_share(&mut self, turn: &mut Turn, caller: &Caller, share: NamespaceId, version: Position) {
-        let Some(share) = turn.share(share).filter(|share| share.version == version) else { return };
+        let Some(share) = turn.rows.share(share).filter(|share| share.version == version) else { return };
         let Some(leaving) = find(&share.members, &caller.user, caller.home) else { return };
-        if !turn.has(Feature::LeavingShares)
+        if !turn.ctx.has(Feature::LeavingShares)
             || turn.is_revoked(&caller.user, caller.credential.as_ref(), caller.user_seen)
         {
             return;
         }
         let members = share.members.iter().filter(|member| *member != leaving).cloned().collect();
-        self.audit(caller, "left", &share);
+        self.audit(turn, caller, "left", &share);
         self.replace_members(turn, share, members);
     }
 
@@ -130,35 +128,35 @@ impl Machine {
             return Ok(AccountResponse::Pending);
         }
         check_empty(turn, &share)?;
-        turn.delete(&share.name_key());
-        turn.release_path(&share);
+        turn.rows.delete(&share.name_key());
+        turn.rows.release_path(&share);
         let share = ShareRow { is_deleted: true, ..share };
         self.save_share(turn, &share);
         if share.former.is_empty() {
-            turn.delete(&key(kind::SHARE, namespace).done());
+            turn.rows.delete(&key(kind::SHARE, namespace).done());
         }
         self.evict_outdated(turn, &share);
         // No session can do this later. The retention also covers the files that are still being freed.
-        turn.namespace = namespace;
+        turn.ctx.namespace = namespace;
         for request in [HistoryRequest::SetRetention { retention_ms: 0 }, HistoryRequest::Purge { before: None }] {
             self.history_request(turn, &request).or(Err(AccountRefusal::Invalid))?;
         }
-        self.audit(owner, "deleted", &share);
+        self.audit(turn, owner, "deleted", &share);
         Ok(AccountResponse::Done)
     }
 
     /// A removed user leaves all shares. Before machine version 3, the user's own shares lose their members.
     pub(super) fn remove_from_shares(&mut self, turn: &mut Turn, home: NamespaceId) {
-        for namespace in ShareRow::list(turn.kv(), home, NamespaceId(0), usize::MAX) {
-            let Some(mut share) = turn.share(namespace) else { continue };
-            let (is_owner, keeps_members) = (home == share.owner_home, turn.has(Feature::ShareTransfers));
+        for namespace in ShareRow::list(turn.rows.kv(), home, NamespaceId(0), usize::MAX) {
+            let Some(mut share) = turn.rows.share(namespace) else { continue };
+            let (is_owner, keeps_members) = (home == share.owner_home, turn.ctx.has(Feature::ShareTransfers));
             if is_owner && keeps_members {
                 if share.members.is_empty() {
                     // A member who has left still has the current key, which would keep the share.
                     share.key_epoch += 1;
-                    turn.release_path(&share);
+                    turn.rows.release_path(&share);
                 } else {
-                    turn.reserve_path(&share);
+                    turn.rows.reserve_path(&share);
                 }
             }
             let stays = |member: &&Member| (keeps_members || !is_owner) && home != member.user.home;
@@ -169,32 +167,32 @@ impl Machine {
 
     /// Stores a share and announces the change to its users.
     pub(super) fn save_share(&mut self, turn: &mut Turn, share: &ShareRow) {
-        let before = turn.share(share.namespace).map(|before| before.users()).unwrap_or_default();
-        turn.put(&key(kind::SHARE, share.namespace).done(), share);
+        let before = turn.rows.share(share.namespace).map(|before| before.users()).unwrap_or_default();
+        turn.rows.put(&key(kind::SHARE, share.namespace).done(), share);
         self.update_index(turn, share.namespace, &before, &share.users());
     }
 
     /// Each partition takes the share numbers that `Layout::partition_of` maps to it.
     pub(super) fn skip_shares(&self, turn: &mut Turn, count: u32) {
         let next = self.next_share(turn).0.saturating_add(count * self.secrets.layout().request_partitions());
-        turn.put(&key(kind::NEXT, NamespaceId(0)).done(), &NamespaceId(next));
+        turn.rows.put(&key(kind::NEXT, NamespaceId(0)).done(), &NamespaceId(next));
     }
 
     fn next_share(&self, turn: &mut Turn) -> NamespaceId {
         let first = NamespaceId(NamespaceId::FIRST_SHARE.0 + self.partition);
-        turn.get(&key(kind::NEXT, NamespaceId(0)).done()).unwrap_or(first)
+        turn.rows.get(&key(kind::NEXT, NamespaceId(0)).done()).unwrap_or(first)
     }
 
     fn create_namespace(&mut self, turn: &mut Turn, home: NamespaceId) -> Result<NamespaceId, AccountRefusal> {
         let namespace = self.next_share(turn);
-        let is_free = namespace < NamespaceId::MAX && !turn.exists(Ino::root(namespace));
-        if !is_free || turn.owned_shares(home).len() >= ShareInfo::MAX_PER_OWNER {
+        let is_free = namespace < NamespaceId::MAX && !turn.rows.exists(Ino::root(namespace));
+        if !is_free || turn.rows.owned_shares(home).len() >= ShareInfo::MAX_PER_OWNER {
             return Err(AccountRefusal::TooManyShares);
         }
         self.skip_shares(turn, 1);
-        turn.put(&key(kind::OWNER, namespace).done(), &home);
-        turn.ensure_root(namespace, turn.time);
-        if let Some(NamespaceRow { quota, quota_decision: Some(decision), .. }) = turn.get(&namespace_key(home)) {
+        turn.rows.put(&key(kind::OWNER, namespace).done(), &home);
+        turn.ensure_root(namespace, turn.ctx.time);
+        if let Some(NamespaceRow { quota, quota_decision: Some(decision), .. }) = turn.rows.get(&namespace_key(home)) {
             self.set_quota(turn, namespace, quota, decision);
         }
         Ok(namespace)
@@ -204,7 +202,7 @@ impl Machine {
         share.former.append(&mut share.members);
         share.former.retain(|old| !contains(&members, old));
         share.former.drain(..share.former.len().saturating_sub(ShareInfo::MAX_MEMBERS));
-        (share.members, share.version) = (members, turn.at);
+        (share.members, share.version) = (members, turn.ctx.at);
         self.save_share(turn, &share);
         self.evict_outdated(turn, &share);
     }
@@ -245,21 +243,23 @@ impl Machine {
         after: &BTreeSet<NamespaceId>,
     ) {
         let index_key = |home: &NamespaceId| key(kind::INDEX, *home).u32(share.0).done();
-        before.difference(after).for_each(|home| turn.delete(&index_key(home)));
-        after.difference(before).for_each(|home| turn.put(&index_key(home), &share));
-        self.notices.extend(before.union(after).map(|home| Notice::SharesChanged(*home)));
+        before.difference(after).for_each(|home| turn.rows.delete(&index_key(home)));
+        after.difference(before).for_each(|home| turn.rows.put(&index_key(home), &share));
+        turn.results.notices.extend(before.union(after).map(|home| Notice::SharesChanged(*home)));
     }
 
-    fn audit(&mut self, by: &impl std::fmt::Display, action: &str, share: &ShareRow) {
+    fn audit(&mut self, turn: &mut Turn, by: &impl std::fmt::Display, action: &str, share: &ShareRow) {
         let ShareRow { name, namespace, .. } = share;
-        self.notices.push(Notice::Audit(format!("{by} {action} the share {name:?} (namespace {})", namespace.0)));
+        turn.results
+            .notices
+            .push(Notice::Audit(format!("{by} {action} the share {name:?} (namespace {})", namespace.0)));
     }
 }
 
 /// The refusal does not show whether another user's share exists.
 fn owned(turn: &mut Turn, caller: &Caller, share: NamespaceId) -> Result<ShareRow, AccountRefusal> {
     let is_owner = |share: &ShareRow| share.role_of(&caller.user, caller.home) == Some(Role::Owner);
-    turn.share(share).filter(is_owner).ok_or(AccountRefusal::NotOwner)
+    turn.rows.share(share).filter(is_owner).ok_or(AccountRefusal::NotOwner)
 }
 
 /// Checks a `SetMembers` request. Returns the share in the new key epoch, and the members to give it.
@@ -295,8 +295,9 @@ fn with_members(
 }
 
 fn check_empty(turn: &mut Turn, share: &ShareRow) -> Result<(), AccountRefusal> {
-    turn.namespace = share.namespace;
-    let has_files = turn.get::<InodeRow>(&inode_key(Ino::root(share.namespace))).is_some_and(|root| root.entries > 0);
+    turn.ctx.namespace = share.namespace;
+    let has_files =
+        turn.rows.get::<InodeRow>(&inode_key(Ino::root(share.namespace))).is_some_and(|root| root.entries > 0);
     let is_protected = share.is_committed && turn.has_protected_history();
     if has_files || is_protected || !share.members.is_empty() || !turn.snapshots().is_empty() {
         return Err(AccountRefusal::NotEmpty);

@@ -16,7 +16,7 @@ const MAX_FILES: usize = 256;
 
 /// Recently created files that only their creator has seen.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Unshown {
+pub struct Unshown {
     creators: BTreeMap<Ino, SessionId>,
     oldest_first: VecDeque<Ino>,
 }
@@ -28,8 +28,8 @@ impl Unshown {
 
     /// Called after each executed request, with the result of its first operation.
     pub fn track(&mut self, turn: &mut Turn, asked: &Asked, op: &Op, result: &Result<Outcome, Refusal>) {
-        let session = turn.by;
-        for thing in turn.reads.iter().chain(&turn.changes).chain(&turn.grants) {
+        let session = turn.ctx.by;
+        for thing in turn.results.reads.iter().chain(&turn.results.changes).chain(&turn.results.grants) {
             if let Promise::Content(ino) = thing
                 && self.creators.get(ino).is_some_and(|creator| *creator != session)
             {
@@ -37,7 +37,7 @@ impl Unshown {
             }
         }
         // A local change was made under the directory's delegation, so there are no other leases.
-        if !turn.has(Feature::UnshownFiles) || asked.local {
+        if !turn.ctx.has(Feature::UnshownFiles) || asked.local {
             return;
         }
         match (op, result) {
@@ -46,7 +46,9 @@ impl Unshown {
             }
             (Op::Upload(Upload::Write { ino, .. }), Ok(_)) if self.creators.get(ino) == Some(&session) => {
                 // The reply grants the directory's lease, so it still waits for earlier invalidations.
-                turn.reads.extend(turn.changes.extract_if(.., |thing| matches!(thing, Promise::Dir(_))));
+                turn.results
+                    .reads
+                    .extend(turn.results.changes.extract_if(.., |thing| matches!(thing, Promise::Dir(_))));
             }
             _ => {}
         }

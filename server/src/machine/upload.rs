@@ -22,7 +22,7 @@ const VALUE_OVERHEAD_BYTES: usize = 1024;
 const MAX_TARGET_BYTES: usize = 4096 + VALUE_OVERHEAD_BYTES;
 
 impl Turn<'_> {
-    pub fn upload(&mut self, upload: &Upload) -> Result<Outcome, Refusal> {
+    fn upload(&mut self, upload: &Upload) -> Result<Outcome, Refusal> {
         match upload {
             Upload::Create { dir, name, new } => self.create(*dir, name, new),
             Upload::Link { ino, dir, name } => self.link(*ino, *dir, name, false),
@@ -40,11 +40,11 @@ impl Turn<'_> {
     }
 
     fn create(&mut self, dir: Ino, name: &Name, new: &NewInode) -> Result<Outcome, Refusal> {
-        self.reads.push(Promise::Dir(dir));
+        self.results.reads.push(Promise::Dir(dir));
         let parent = self.dir(dir)?;
-        if let Some(taken) = self.dirent(dir, name) {
-            let attr = self.named(&taken).attr;
-            self.reads_attr(&attr);
+        if let Some(taken) = self.rows.dirent(dir, name) {
+            let attr = self.rows.named(&taken).attr;
+            self.results.reads_attr(&attr);
             return Err(Refusal::Exists);
         }
         let symlink = new.kind == FileKind::Symlink;
@@ -57,17 +57,17 @@ impl Turn<'_> {
         self.find_room(Resource::Inodes, 1, new.reserved, |_| 0)?;
         let ino = self.new_ino(new.ino)?;
 
-        let attr = Attr::made(ino, &parent.attr, new, self.time, self.at);
+        let attr = Attr::made(ino, &parent.attr, new, self.ctx.time, self.ctx.at);
         let is_dir = attr.kind == FileKind::Dir;
         if let Some(target) = &new.target {
-            self.put(&link_key(ino), &ValueRow { value: target.clone(), begin: self.begin() });
+            self.rows.put(&link_key(ino), &ValueRow { value: target.clone(), begin: self.ctx.begin() });
         }
-        self.put(&inode_key(ino), &InodeRow::new(attr.clone(), self.begin(), self.first_writer()));
+        self.rows.put(&inode_key(ino), &InodeRow::new(attr.clone(), self.ctx.begin(), self.first_writer()));
         self.enter(dir, name, ino);
         self.update_dir(parent, 1, i64::from(is_dir));
-        self.grants.extend(Promise::inside(ino, attr.kind));
+        self.results.grants.extend(Promise::inside(ino, attr.kind));
         if !is_dir {
-            self.opened.push(ino);
+            self.results.opened.push(ino);
         }
         Ok(Outcome::Entry(attr))
     }
@@ -76,11 +76,11 @@ impl Turn<'_> {
         if ino.namespace() != dir.namespace() {
             return Err(Refusal::CrossNamespace);
         }
-        self.reads.extend([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
+        self.results.reads.extend([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
         let old = self.inode(ino)?;
-        self.reads_attr(&old.attr);
+        self.results.reads_attr(&old.attr);
         let parent = self.dir(dir)?;
-        if self.dirent(dir, name).is_some() {
+        if self.rows.dirent(dir, name).is_some() {
             return Err(Refusal::Exists);
         }
         if old.attr.kind == FileKind::Dir {
@@ -94,9 +94,9 @@ impl Turn<'_> {
         }
 
         // What covers the inode may be something else from now on.
-        self.changes.push(covering(&old.attr));
+        self.results.changes.push(covering(&old.attr));
         let mut new = old.clone();
-        new.attr.link(dir, self.time);
+        new.attr.link(dir, self.ctx.time);
         if old.attr.nlink == 0 {
             new.attr.parent = Some(dir);
         }
@@ -106,13 +106,13 @@ impl Turn<'_> {
         self.save(&old, new.clone());
         self.enter(dir, name, ino);
         self.update_dir(parent, 1, 0);
-        Ok(Outcome::Entry(self.changed(new.attr)))
+        Ok(Outcome::Entry(self.results.changed(new.attr)))
     }
 
     fn setattr(&mut self, ino: Ino, change: &AttrChange) -> Result<Outcome, Refusal> {
-        self.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
+        self.results.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
         let old = self.inode(ino)?;
-        self.reads_attr(&old.attr);
+        self.results.reads_attr(&old.attr);
         if let Some(size) = change.size {
             match old.attr.kind {
                 FileKind::File if size > Upload::MAX_FILE_BYTES => return Err(Refusal::TooLarge),
@@ -129,21 +129,21 @@ impl Turn<'_> {
         let mut new = old.clone();
         if let Some(size) = change.size {
             self.resize(&mut new, size);
-            new.attr.mtime = self.time;
-            self.opened.push(ino);
+            new.attr.mtime = self.ctx.time;
+            self.results.opened.push(ino);
         }
-        new.attr.set(change, self.time);
+        new.attr.set(change, self.ctx.time);
         if new.attr.kind == FileKind::File && (change.size.is_some() || times.iter().any(Option::is_some)) {
-            self.changes.push(Promise::Content(ino));
+            self.results.changes.push(Promise::Content(ino));
         }
         self.save(&old, new.clone());
-        Ok(Outcome::Entry(self.changed(new.attr)))
+        Ok(Outcome::Entry(self.results.changed(new.attr)))
     }
 
     fn set_xattr(&mut self, ino: Ino, name: &[u8], value: &SealedValue, how: XattrHow) -> Result<Outcome, Refusal> {
-        self.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
+        self.results.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
         let old = self.inode(ino)?;
-        self.reads_attr(&old.attr);
+        self.results.reads_attr(&old.attr);
         if name.is_empty() || name.len() > Upload::MAX_XATTR_NAME_BYTES || name.contains(&0) {
             return Err(Refusal::Invalid);
         }
@@ -152,7 +152,7 @@ impl Turn<'_> {
             return Err(Refusal::TooLarge);
         }
         let key = xattr_key(ino, name);
-        let before: Option<ValueRow> = self.get(&key);
+        let before: Option<ValueRow> = self.rows.get(&key);
         match (how, &before) {
             (XattrHow::Create, Some(_)) => return Err(Refusal::Exists),
             (XattrHow::Replace, None) => return Err(Refusal::NoAttribute),
@@ -167,16 +167,16 @@ impl Turn<'_> {
         if let Some(row) = before {
             self.retire(&key, &row.begin, &row);
         }
-        self.put(&key, &ValueRow { value: value.clone(), begin: self.begin() });
+        self.rows.put(&key, &ValueRow { value: value.clone(), begin: self.ctx.begin() });
         Ok(Outcome::Entry(self.xattrs_changed(old, total, (name, true))))
     }
 
     fn remove_xattr(&mut self, ino: Ino, name: &[u8]) -> Result<Outcome, Refusal> {
-        self.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
+        self.results.reads.extend([Promise::Dir(ino), Promise::Inode(ino), Promise::Content(ino)]);
         let old = self.inode(ino)?;
-        self.reads_attr(&old.attr);
+        self.results.reads_attr(&old.attr);
         let key = xattr_key(ino, name);
-        let row: ValueRow = self.get(&key).ok_or(Refusal::NoAttribute)?;
+        let row: ValueRow = self.rows.get(&key).ok_or(Refusal::NoAttribute)?;
 
         self.retire(&key, &row.begin, &row);
         let total = old.xattr_bytes.saturating_sub((name.len() + value_bytes(&row.value)) as u64);
@@ -187,30 +187,15 @@ impl Turn<'_> {
         let mut new = old.clone();
         new.xattr_bytes = xattr_bytes;
         let capability = (name == Rights::CAPABILITY).then_some(is_set);
-        new.attr.xattrs_changed(xattr_bytes > 0, capability, self.time);
+        new.attr.xattrs_changed(xattr_bytes > 0, capability, self.ctx.time);
         self.save(&old, new.clone());
-        self.changed(new.attr)
-    }
-
-    /// Notes that an inode is now like this, and that the answer says so.
-    pub fn changed(&mut self, attr: Attr) -> Attr {
-        let covering = covering(&attr);
-        self.changes.push(covering);
-        self.grants.push(covering);
-        let content = Promise::Content(attr.ino);
-        if attr.kind == FileKind::File {
-            self.reads.push(content);
-        }
-        if self.changes.contains(&content) {
-            self.grants.push(content);
-        }
-        attr
+        self.results.changed(new.attr)
     }
 
     /// Puts a name into a directory. The directory's own row is [`Self::update_dir`]'s.
     pub fn enter(&mut self, dir: Ino, name: &Name, ino: Ino) {
-        let entry = DirentRow { ino, begin: self.begin(), named_by: self.author, deleted_by: None };
-        self.put(&dirent_key(dir, &Cursor::of(name)), &entry);
+        let entry = DirentRow { ino, begin: self.ctx.begin(), named_by: self.ctx.author, deleted_by: None };
+        self.rows.put(&dirent_key(dir, &Cursor::of(name)), &entry);
         self.index_name(ino, dir, name);
     }
 
@@ -227,20 +212,20 @@ impl Turn<'_> {
         new.entries = new.entries.saturating_add_signed(entries);
         new.attr.nlink = new.attr.nlink.saturating_add_signed(subdirs as i32);
         if !planted(Bug::DirKeepsTimes) {
-            (new.attr.mtime, new.attr.ctime) = (self.time, self.time);
+            (new.attr.mtime, new.attr.ctime) = (self.ctx.time, self.ctx.time);
         }
-        new.attr.version = self.at;
+        new.attr.version = self.ctx.at;
         let thing = Promise::Dir(new.attr.ino);
-        self.changes.push(thing);
-        self.grants.push(thing);
+        self.results.changes.push(thing);
+        self.results.grants.push(thing);
         self.save(&old, new);
     }
 
     /// Makes a namespace's root, once.
     pub fn ensure_root(&mut self, namespace: NamespaceId, now: Time) {
-        self.namespace = namespace;
+        self.ctx.namespace = namespace;
         let root = Ino::root(namespace);
-        if self.exists(root) {
+        if self.rows.exists(root) {
             return;
         }
         let attr = Attr {
@@ -256,7 +241,7 @@ impl Turn<'_> {
             mtime: now,
             ctime: now,
             rdev: 0,
-            version: self.at,
+            version: self.ctx.at,
             parent: Some(root),
             has_xattrs: false,
             rights: None,
@@ -274,8 +259,8 @@ impl Turn<'_> {
             limited_since: Each::default(),
             contents: 0,
         };
-        self.put(&namespace_key(namespace), &row);
-        self.put(&inode_key(root), &InodeRow::new(attr, self.begin(), None));
+        self.rows.put(&namespace_key(namespace), &row);
+        self.rows.put(&inode_key(root), &InodeRow::new(attr, self.ctx.begin(), None));
     }
 }
 

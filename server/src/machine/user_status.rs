@@ -3,25 +3,13 @@
 //! Disabling revokes the user's sessions and tickets. Credentials, files and memberships stay.
 
 use super::Machine;
-use super::accounts::Notice;
 use super::kv::Kv;
+use super::notice::Notice;
 use super::revocation::Revoked;
-use super::rows::{Key, Turn, table};
-use super::users::{StoredUser, user_key};
+use super::rows::{Key, StoredUser, Turn, table, user_key};
 use proto::message::{AccountRefusal, UserName};
 use proto::{NamespaceId, Position};
 use serde::{Deserialize, Serialize};
-
-/// An administrator's request about users' access.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum StatusRequest {
-    /// `seen` is the user's last change. → `Done`, once the change is on disk and the revoked sessions have ended.
-    Set { user: UserName, seen: Position, is_disabled: bool },
-    /// → `Disabled`.
-    Disabled { among: Vec<NamespaceId> },
-    /// → `Memberships`.
-    Memberships { user: UserName },
-}
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum StatusResponse {
@@ -47,18 +35,18 @@ pub(crate) fn is_disabled(kv: &mut dyn Kv, home: NamespaceId) -> bool {
 
 impl Machine {
     pub(super) fn set_disabled(&mut self, turn: &mut Turn, name: &UserName, seen: Position, disables: bool) {
-        let Some(mut user) = turn.get::<StoredUser>(&user_key(name)) else { return };
-        if user.seen != seen || is_disabled(turn.kv(), user.namespace) == disables {
+        let Some(mut user) = turn.rows.get::<StoredUser>(&user_key(name)) else { return };
+        if user.seen != seen || is_disabled(turn.rows.kv(), user.namespace) == disables {
             return;
         }
-        user.seen = turn.at;
-        turn.put(&user_key(name), &user);
+        user.seen = turn.ctx.at;
+        turn.rows.put(&user_key(name), &user);
         if disables {
-            turn.put(&disabled_key(user.namespace), &user.seen);
+            turn.rows.put(&disabled_key(user.namespace), &user.seen);
             self.begin_revocation(turn, name, Revoked::Disabled, None);
         } else {
             turn.clear_disabled(user.namespace);
-            self.notices.push(Notice::Audit(format!("an administrator enabled the user {name}")));
+            turn.results.notices.push(Notice::Audit(format!("an administrator enabled the user {name}")));
         }
     }
 }
@@ -66,8 +54,8 @@ impl Machine {
 impl Turn<'_> {
     pub fn clear_disabled(&mut self, home: NamespaceId) {
         // Deleting an absent row would change the state hashes of earlier machine versions.
-        if is_disabled(self.kv(), home) {
-            self.delete(&disabled_key(home));
+        if is_disabled(self.rows.kv(), home) {
+            self.rows.delete(&disabled_key(home));
         }
     }
 }

@@ -6,13 +6,12 @@
 //! by user, so that every replica decides the same.
 
 use super::Machine;
-use super::dated_epochs::Jump;
 use super::effect::{Effect, Verdict};
 use super::features::Feature;
 use super::history::history_prefix;
 use super::kv::Kv;
 use super::revocation::Revoked;
-use super::rows::{Key, Turn, after, decode, table};
+use super::rows::{self, Jump, Key, StoredUser, Turn, after, decode, removed_keys_key, table, user, user_key};
 use super::session::Session;
 use proto::frame::Frame;
 use proto::login::CredentialId;
@@ -33,7 +32,7 @@ const BUCKET_MS: u64 = 3_600_000;
 /// Users whose failures are counted; beyond them the one longest ago is forgotten.
 const MAX_BUCKETS: usize = 65_536;
 /// Devices of one user.
-pub(super) const MAX_DEVICES: usize = 256;
+pub const MAX_DEVICES: usize = 256;
 /// Users of one page, and its bytes, estimated from above.
 const MAX_USERS_PAGE: usize = 1000;
 const USERS_PAGE_BYTES: usize = 600_000;
@@ -43,50 +42,6 @@ const MAX_IMPORT: usize = 1_000_000;
 /// Namespaces that are left out with each epoch. Its state may lack the last users that were added, and have their files.
 /// Not more: from namespace 8192 on inode numbers exceed 2^53, which programs that keep them as doubles cannot tell apart.
 const EPOCH_SKIPS: u32 = 256;
-
-/// A user as kept in partition 0.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredUser {
-    pub name: UserName,
-    pub uid: u32,
-    pub gid: u32,
-    pub namespace: NamespaceId,
-    /// Of the request log, where the namespace lives.
-    pub partition: u32,
-    pub credentials: Vec<NewCredential>,
-    pub public_key: Vec<u8>,
-    pub namespace_keys: Vec<SealedNamespaceKey>,
-    pub quota: Quota,
-    /// The position of the last change.
-    pub seen: Position,
-}
-
-impl StoredUser {
-    pub fn credential(&self, id: &CredentialId) -> Option<&NewCredential> {
-        self.credentials.iter().find(|credential| credential.id == *id)
-    }
-
-    pub(super) fn info(&self) -> UserInfo {
-        let devices = self.credentials.iter().filter_map(|credential| match &credential.id {
-            CredentialId::Password => None,
-            CredentialId::Device(device) => Some(device.clone()),
-        });
-        UserInfo {
-            name: self.name.clone(),
-            uid: self.uid,
-            gid: self.gid,
-            namespace: self.namespace,
-            partition: self.partition,
-            devices: devices.collect(),
-            quota: self.quota,
-        }
-    }
-}
-
-/// The user as of now; partition 0 only. A removed user is an unknown one.
-pub fn user(kv: &mut dyn Kv, name: &UserName) -> Option<StoredUser> {
-    kv.get(&user_key(name)).map(|bytes| decode(&bytes))
-}
 
 /// The encrypted keys of a home, also after its user's removal: the secrets of shares derive from them.
 pub(crate) fn home_keys(kv: &mut dyn Kv, name: &UserName, home: NamespaceId) -> Vec<SealedNamespaceKey> {
@@ -103,21 +58,8 @@ pub(crate) fn home_keys(kv: &mut dyn Kv, name: &UserName, home: NamespaceId) -> 
     found.map(|user| user.namespace_keys).unwrap_or_default()
 }
 
-impl Turn<'_> {
-    pub fn keep_recovery_keys(&mut self, removed: &StoredUser) {
-        if self.has(Feature::ShareTransfers) {
-            let keys = Vec::from_iter(removed.namespace_keys.iter().filter(|key| key.recipient != removed.public_key));
-            self.put(&removed_keys_key(removed.namespace), &keys);
-        }
-    }
-}
-
-fn removed_keys_key(home: NamespaceId) -> Vec<u8> {
-    Key::new(table::META).bytes(b"removed keys").u32(home.0).done()
-}
-
 /// What has been decided and has not landed.
-pub(super) fn deliveries(kv: &mut dyn Kv) -> Vec<Effect> {
+pub fn deliveries(kv: &mut dyn Kv) -> Vec<Effect> {
     let mut effects = Vec::new();
     kv.scan(&[table::OUTBOX], &after(&[table::OUTBOX]), &mut |_, value| {
         effects.push(decode::<OutboxRow>(value).effect());
@@ -128,12 +70,12 @@ pub(super) fn deliveries(kv: &mut dyn Kv) -> Vec<Effect> {
 
 /// How many login attempts of a user have failed lately.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Bucket {
+pub struct Bucket {
     failures: u32,
     last: LogTime,
 }
 
-pub(super) fn forget_buckets(buckets: &mut BTreeMap<UserName, Bucket>, now: LogTime) {
+pub fn forget_buckets(buckets: &mut BTreeMap<UserName, Bucket>, now: LogTime) {
     buckets.retain(|_, bucket| now < bucket.last.plus_ms(BUCKET_MS));
 }
 
@@ -184,10 +126,6 @@ struct UserEndedRow {
     decision: Position,
 }
 
-pub(super) fn user_key(name: &UserName) -> Vec<u8> {
-    Key::new(table::USER).bytes(name.as_str().as_bytes()).done()
-}
-
 fn users_key() -> Vec<u8> {
     Key::new(table::META).bytes(b"users").done()
 }
@@ -211,7 +149,7 @@ impl Machine {
             CredentialId::Device(_) => Verdict::Answer,
             CredentialId::Password => self.count_attempt(user),
         };
-        turn.effects.push(Effect::Decision { attempt, verdict });
+        turn.results.effects.push(Effect::Decision { attempt, verdict });
     }
 
     /// Counts an attempt as failed until its success is seen, unless it is too early.
@@ -243,11 +181,11 @@ impl Machine {
     /// A decision about a user has arrived in the partition of its namespace.
     pub(super) fn user_ended(&mut self, turn: &mut Turn, user: &UserName, decision: Position) {
         let key = user_ended_key(user);
-        if turn.get::<UserEndedRow>(&key).is_some_and(|row| decision <= row.decision) {
+        if turn.rows.get::<UserEndedRow>(&key).is_some_and(|row| decision <= row.decision) {
             // Delivered again; sessions opened since then are none of its business.
             return;
         }
-        turn.put(&key, &UserEndedRow { decision });
+        turn.rows.put(&key, &UserEndedRow { decision });
         self.drop_dormant_where(turn, |dormant| dormant.user == *user);
         let of_user = |session: &Session| session.user == *user && session.user_seen < decision;
         let ended = self.live.sessions.iter().filter(|(_, session)| of_user(session));
@@ -260,14 +198,14 @@ impl Machine {
     /// Whether a login of this user that knew nothing after `seen` is void. Positions
     /// tell it, not times: log time stands still between two ticks.
     pub(super) fn is_user_ended(&self, turn: &mut Turn, user: &UserName, seen: Position) -> bool {
-        turn.get::<UserEndedRow>(&user_ended_key(user)).is_some_and(|row| seen < row.decision)
+        turn.rows.get::<UserEndedRow>(&user_ended_key(user)).is_some_and(|row| seen < row.decision)
     }
 
     /// An epoch begins. Partition 0 may have lost decisions that other partitions have seen.
     pub(super) fn users_into_epoch(&mut self, turn: &mut Turn, epoch: Epoch, may_lack_users: bool) {
         // Earlier tickets are void anyway, and a user whose last change was lost could never log in behind it.
-        for (key, _) in turn.rows::<UserEndedRow>(&[table::USER_ENDED], usize::MAX) {
-            turn.delete(&key);
+        for (key, _) in turn.rows.list::<UserEndedRow>(&[table::USER_ENDED], usize::MAX) {
+            turn.rows.delete(&key);
         }
         turn.forget_revocations();
         let jump = Jump::between(self.live.epoch, epoch);
@@ -276,14 +214,14 @@ impl Machine {
             let counted = epoch.0.saturating_sub(self.live.epoch.0).saturating_mul(EPOCH_SKIPS);
             let next = counts.next_namespace.0.saturating_add(jump.map_or(counted, Jump::skipped_namespaces));
             counts.next_namespace = NamespaceId(next.min(NamespaceId::MAX.0));
-            turn.put(&users_key(), &counts);
+            turn.rows.put(&users_key(), &counts);
         }
     }
 
     pub(super) fn landed(&mut self, turn: &mut Turn, decision: Position) {
         let key = outbox_key(decision);
-        if turn.get_bytes(&key).is_some() {
-            turn.delete(&key);
+        if turn.rows.get_bytes(&key).is_some() {
+            turn.rows.delete(&key);
         }
     }
 
@@ -291,12 +229,12 @@ impl Machine {
     pub(super) fn unstage(&mut self, turn: &mut Turn, id: IncarnationId) {
         let prefix = staged_key(id).done();
         let mut keys = Vec::new();
-        turn.scan(&prefix, &after(&prefix), &mut |key, _| {
+        turn.rows.scan(&prefix, &after(&prefix), &mut |key, _| {
             keys.push(key.to_vec());
             true
         });
         for key in keys {
-            turn.delete(&key);
+            turn.rows.delete(&key);
         }
     }
 
@@ -327,21 +265,21 @@ impl Machine {
             Admin::UserList { after } => Ok(self.user_list(turn, after)),
             Admin::Servers => Ok(self.server_list(append_time_ms)),
         };
-        turn.effects.push(Effect::Admin {
+        turn.results.effects.push(Effect::Admin {
             to: id,
             replies_partition: request.replies_partition,
             number: frame.header().number,
             request: frame.hash(),
-            answer: AdminAnswer { at: turn.at, result },
+            answer: AdminAnswer { at: turn.ctx.at, result },
         });
     }
 
     fn users(&self, turn: &mut Turn) -> UsersRow {
-        UsersRow::read(turn.kv())
+        UsersRow::read(turn.rows.kv())
     }
 
     fn known(&self, turn: &mut Turn, name: &UserName) -> Result<StoredUser, Refusal> {
-        turn.get(&user_key(name)).ok_or(Refusal::NoSuchUser)
+        turn.rows.get(&user_key(name)).ok_or(Refusal::NoSuchUser)
     }
 
     fn admin_state(&self, turn: &mut Turn) -> AdminOutcome {
@@ -350,8 +288,8 @@ impl Machine {
     }
 
     fn user_stage(&self, turn: &mut Turn, id: IncarnationId, users: Vec<NewUser>) -> Result<AdminOutcome, Refusal> {
-        let key = staged_key(id).u64(turn.at.offset).done();
-        turn.put(&key, &users);
+        let key = staged_key(id).u64(turn.ctx.at.offset).done();
+        turn.rows.put(&key, &users);
         Ok(AdminOutcome::Done)
     }
 
@@ -362,7 +300,7 @@ impl Machine {
         first: NamespaceId,
         users: Vec<NewUser>,
     ) -> Result<AdminOutcome, Refusal> {
-        let staged: Vec<(Vec<u8>, Vec<NewUser>)> = turn.rows(&staged_key(id).done(), usize::MAX);
+        let staged: Vec<(Vec<u8>, Vec<NewUser>)> = turn.rows.list(&staged_key(id).done(), usize::MAX);
         self.unstage(turn, id);
         let users: Vec<NewUser> = staged.into_iter().flat_map(|(_, users)| users).chain(users).collect();
         let mut counts = self.users(turn);
@@ -373,13 +311,13 @@ impl Machine {
             return Err(Refusal::Conflict);
         }
         let last = u64::from(first.0) + users.len() as u64;
-        let limit = if turn.has(Feature::Shares) { NamespaceId::FIRST_SHARE } else { NamespaceId::MAX };
+        let limit = if turn.ctx.has(Feature::Shares) { NamespaceId::FIRST_SHARE } else { NamespaceId::MAX };
         if users.len() > MAX_IMPORT || last > u64::from(limit.0) {
             return Err(Refusal::TooLarge);
         }
         let mut names = BTreeSet::new();
         for user in &users {
-            if !names.insert(&user.name) || turn.get_bytes(&user_key(&user.name)).is_some() {
+            if !names.insert(&user.name) || turn.rows.get_bytes(&user_key(&user.name)).is_some() {
                 return Err(Refusal::UserExists);
             }
         }
@@ -398,11 +336,11 @@ impl Machine {
                 public_key: user.public_key,
                 namespace_keys: user.namespace_keys,
                 quota: Quota::default(),
-                seen: turn.at,
+                seen: turn.ctx.at,
             };
-            turn.put(&user_key(&stored.name), &stored);
+            turn.rows.put(&user_key(&stored.name), &stored);
         }
-        turn.put(&users_key(), &counts);
+        turn.rows.put(&users_key(), &counts);
         Ok(AdminOutcome::Done)
     }
 
@@ -432,8 +370,8 @@ impl Machine {
             user.namespace_keys = namespace_keys;
         }
         user.credentials.push(credential);
-        user.seen = turn.at;
-        turn.put(&user_key(name), &user);
+        user.seen = turn.ctx.at;
+        turn.rows.put(&user_key(name), &user);
         self.live.buckets.remove(name);
         self.begin_revocation(turn, name, Revoked::AllCredentials, None);
         self.end_sessions_of(turn, &user);
@@ -462,8 +400,8 @@ impl Machine {
         }
 
         user.credentials.push(credential);
-        user.seen = turn.at;
-        turn.put(&user_key(name), &user);
+        user.seen = turn.ctx.at;
+        turn.rows.put(&user_key(name), &user);
         Ok(AdminOutcome::Done)
     }
 
@@ -480,9 +418,9 @@ impl Machine {
         }
 
         user.quota = quota;
-        user.seen = turn.at;
-        turn.put(&user_key(name), &user);
-        let decision = turn.at;
+        user.seen = turn.ctx.at;
+        turn.rows.put(&user_key(name), &user);
+        let decision = turn.ctx.at;
         let record = ServerRecord::Quota { namespace: user.namespace, quota, decision };
         self.deliver(turn, OutboxRow { partition: user.partition, decision, record });
         Ok(AdminOutcome::Done)
@@ -493,12 +431,12 @@ impl Machine {
 
         let mut counts = self.users(turn);
         counts.users = counts.users.saturating_sub(1);
-        turn.put(&users_key(), &counts);
+        turn.rows.put(&users_key(), &counts);
         turn.clear_disabled(user.namespace);
-        let begin = turn.begin_of(user.seen);
-        turn.namespace = user.namespace;
+        let begin = turn.ctx.begin_of(user.seen);
+        turn.ctx.namespace = user.namespace;
         turn.retire(&user_key(name), &begin, &user);
-        turn.keep_recovery_keys(&user);
+        rows::keep_recovery_keys(turn, &user);
         self.begin_revocation(turn, name, Revoked::User { home: user.namespace }, None);
         self.end_sessions_of(turn, &user);
         Ok(AdminOutcome::Done)
@@ -512,7 +450,7 @@ impl Machine {
         };
         let mut users: Vec<UserInfo> = Vec::new();
         let (mut bytes, mut end) = (0, true);
-        turn.scan(&start, &after(&[table::USER]), &mut |_, value| {
+        turn.rows.scan(&start, &after(&[table::USER]), &mut |_, value| {
             let info = decode::<StoredUser>(value).info();
             bytes += 200 + info.devices.iter().map(|device| device.len() + 5).sum::<usize>();
             if users.len() == MAX_USERS_PAGE || (bytes > USERS_PAGE_BYTES && !users.is_empty()) {
@@ -527,14 +465,14 @@ impl Machine {
 
     /// Decides that a user's sessions end, where they are.
     fn end_sessions_of(&mut self, turn: &mut Turn, user: &StoredUser) {
-        let decision = turn.at;
+        let decision = turn.ctx.at;
         let record = ServerRecord::UserEnded { user: user.name.clone(), decision };
         self.deliver(turn, OutboxRow { partition: user.partition, decision, record });
     }
 
     fn deliver(&mut self, turn: &mut Turn, row: OutboxRow) {
-        turn.put(&outbox_key(row.decision), &row);
-        turn.effects.push(row.effect());
+        turn.rows.put(&outbox_key(row.decision), &row);
+        turn.results.effects.push(row.effect());
     }
 }
 
@@ -544,7 +482,7 @@ fn usage(turn: &mut Turn, namespaces: &[NamespaceId]) -> Result<AdminOutcome, Re
         return Err(Refusal::TooLarge);
     }
     let mut usage = |namespace: &NamespaceId| {
-        let row = turn.quota_row(*namespace);
+        let row = turn.rows.quota_row(*namespace);
         row.map_or(Usage::default(), |row| Usage { bytes: row.bytes_used, inodes: row.inodes_used, quota: row.quota })
     };
     Ok(AdminOutcome::Usages(namespaces.iter().map(&mut usage).collect()))

@@ -3,8 +3,7 @@
 
 use super::request::Others;
 use super::rows::{
-    DirentRow, ExtentRow, Turn, ValueRow, after, covering, decode, dirent_key, extent_key, inode_key, link_key, table,
-    xattr_key,
+    DirentRow, ExtentRow, Turn, ValueRow, after, covering, decode, dirent_key, extent_key, link_key, table, xattr_key,
 };
 use bytes::{Bytes, BytesMut};
 use proto::chunk::{ChunkName, SealedValue};
@@ -13,7 +12,7 @@ use proto::{Ino, Name};
 use std::collections::BTreeMap;
 
 /// Entries and extents of one answer.
-pub(super) const MAX_PAGE: u32 = 1000;
+const MAX_PAGE: u32 = 1000;
 /// Fingerprints of one answer: these take about as long to find as a page of entries with their attributes.
 const MAX_FINGERPRINTS: u32 = 32_768;
 /// Bytes of the listings in one answer, estimated from above.
@@ -101,24 +100,24 @@ impl Turn<'_> {
 
     /// Notes that the answer shows names of this directory, and promises them: those that are not there too.
     fn looks_into(&mut self, dir: Ino) -> Result<Attr, Refusal> {
-        self.reads.push(Promise::Dir(dir));
+        self.results.reads.push(Promise::Dir(dir));
         let row = self.dir(dir)?;
-        self.grants.push(Promise::Dir(dir));
+        self.results.grants.push(Promise::Dir(dir));
         Ok(row.attr)
     }
 
     fn lookup(&mut self, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
         self.looks_into(dir)?;
-        let dirent = self.dirent(dir, name).ok_or(Refusal::NotFound)?;
-        let attr = self.named(&dirent).attr;
-        Ok(Outcome::Entry(self.shown(attr)))
+        let dirent = self.rows.dirent(dir, name).ok_or(Refusal::NotFound)?;
+        let attr = self.rows.named(&dirent).attr;
+        Ok(Outcome::Entry(self.results.shown(attr)))
     }
 
     fn lookups(&mut self, dir: Ino, names: &[Name], others: Others<'_>) -> Result<Listing, Refusal> {
         let attr = self.looks_into(dir)?;
         let mut space = Space::new(MAX_PAGE);
         let fit = names.iter().take_while(|name| space.take(name.as_bytes())).count();
-        let found = names[..fit].iter().filter_map(|name| Some((name.clone(), self.dirent(dir, name)?))).collect();
+        let found = names[..fit].iter().filter_map(|name| Some((name.clone(), self.rows.dirent(dir, name)?))).collect();
         Ok(self.listing(attr, found, fit == names.len(), &mut space, others))
     }
 
@@ -128,7 +127,7 @@ impl Turn<'_> {
         let all = dirents_of(dir);
         let start = [&all[..], &Cursor::first_with(from).to_be_bytes()].concat();
         let mut fingerprints = Vec::new();
-        self.scan(&start, &after(&all), &mut |key, _| {
+        self.rows.scan(&start, &after(&all), &mut |key, _| {
             let hash = key[all.len()..].first_chunk().expect("an entry's key has its name's hash");
             fingerprints.push(Cursor::fingerprint(u64::from_be_bytes(*hash)));
             fingerprints.len() <= limit
@@ -139,9 +138,9 @@ impl Turn<'_> {
     }
 
     fn getattr(&mut self, ino: Ino) -> Result<Outcome, Refusal> {
-        self.reads_gone(ino);
+        self.results.reads_gone(ino);
         let attr = self.inode(ino)?.attr;
-        Ok(Outcome::Entry(self.shown(attr)))
+        Ok(Outcome::Entry(self.results.shown(attr)))
     }
 
     /// Lists these directories and what is below them, as far as there is room.
@@ -155,9 +154,9 @@ impl Turn<'_> {
             && let Some(dir) = next.pop()
         {
             space.take(b"");
-            let (reads, grants) = (self.reads.len(), self.grants.len());
+            let (reads, grants) = (self.results.reads.len(), self.results.grants.len());
             let listing = self.readdir(dir, None, &mut space, others).ok();
-            let is_free = !others.stand_before(&self.reads[reads..]);
+            let is_free = !others.stand_before(&self.results.reads[reads..]);
             match listing {
                 Some(_) if !is_free => busy.push(dir),
                 // One that does not end has used up all the room there is. Later it may have more.
@@ -169,8 +168,8 @@ impl Turn<'_> {
                 }
                 _ => {}
             }
-            self.reads.truncate(reads);
-            self.grants.truncate(grants);
+            self.results.reads.truncate(reads);
+            self.results.grants.truncate(grants);
         }
         Outcome::Listings { listings, busy }
     }
@@ -191,7 +190,7 @@ impl Turn<'_> {
         };
         let mut found = Vec::new();
         let mut end = true;
-        self.scan(&start, &after(&all), &mut |key, value| {
+        self.rows.scan(&start, &after(&all), &mut |key, value| {
             // Table, directory and hash stand before the name.
             let name = &key[all.len() + 8..];
             if !space.take(name) {
@@ -217,7 +216,7 @@ impl Turn<'_> {
         end &= space.take_named(&dir);
         let mut entries: Vec<Listed> = Vec::with_capacity(found.len());
         for (name, dirent) in found {
-            let attr = self.named(&dirent).attr;
+            let attr = self.rows.named(&dirent).attr;
             if !space.take_named(&attr) {
                 end = false;
                 break;
@@ -226,9 +225,9 @@ impl Turn<'_> {
             // Whoever wants names is not to wait for those who work in a directory below: its attributes are as they are here, and not
             // promised, so whoever needs them asks for them, and waits then.
             if attr.kind != FileKind::Dir || !others.have(&covering) {
-                self.reads_attr(&attr);
+                self.results.reads_attr(&attr);
                 if covering != Promise::Dir(dir.ino) {
-                    self.grants.push(covering);
+                    self.results.grants.push(covering);
                 }
             }
             let target = (attr.kind == FileKind::Symlink).then(|| self.target(attr.ino));
@@ -238,44 +237,44 @@ impl Turn<'_> {
     }
 
     fn readlink(&mut self, ino: Ino) -> Result<Outcome, Refusal> {
-        self.reads_gone(ino);
+        self.results.reads_gone(ino);
         let attr = self.inode(ino)?.attr;
         if attr.kind != FileKind::Symlink {
             return Err(Refusal::Invalid);
         }
-        self.shown(attr);
+        self.results.shown(attr);
         Ok(Outcome::Link(self.target(ino)))
     }
 
     /// What a symlink points to.
     fn target(&mut self, ino: Ino) -> SealedValue {
-        let link: ValueRow = self.get(&link_key(ino)).expect("a symlink has a target");
+        let link: ValueRow = self.rows.get(&link_key(ino)).expect("a symlink has a target");
         link.value
     }
 
     fn xattrs(&mut self, ino: Ino) -> Result<Outcome, Refusal> {
-        self.reads_gone(ino);
+        self.results.reads_gone(ino);
         let attr = self.inode(ino)?.attr;
-        self.shown(attr);
+        self.results.shown(attr);
         let prefix = xattr_key(ino, b"");
-        let rows: Vec<(Vec<u8>, ValueRow)> = self.rows(&prefix, usize::MAX);
+        let rows: Vec<(Vec<u8>, ValueRow)> = self.rows.list(&prefix, usize::MAX);
         let named = |(key, row): (Vec<u8>, ValueRow)| (serde_bytes::ByteBuf::from(&key[prefix.len()..]), row.value);
         Ok(Outcome::Xattrs(rows.into_iter().map(named).collect()))
     }
 
     fn statfs(&mut self) -> Result<Outcome, Refusal> {
-        let row = self.quota_row(self.namespace).ok_or(Refusal::Stale)?;
+        let row = self.rows.quota_row(self.ctx.namespace).ok_or(Refusal::Stale)?;
         Ok(Outcome::Statfs {
             bytes_total: row.quota.bytes.unwrap_or(row.bytes_total.max(row.bytes_used)),
             // What others have reserved nobody else can have.
-            bytes_used: row.bytes_used.saturating_add(self.reserved().bytes),
+            bytes_used: row.bytes_used.saturating_add(self.ctx.reserved().bytes),
             inodes_total: row.quota.inodes.unwrap_or(1 << Ino::COUNTER_BITS),
-            inodes_used: row.inodes_used.saturating_add(self.reserved().inodes),
+            inodes_used: row.inodes_used.saturating_add(self.ctx.reserved().inodes),
         })
     }
 
     fn extents(&mut self, ino: Ino, from: u64, limit: u32) -> Result<(Outcome, Bytes), Refusal> {
-        self.reads_gone(ino);
+        self.results.reads_gone(ino);
         let row = self.inode(ino)?;
         let (content, attr) = (row.content(), row.attr);
         match attr.kind {
@@ -283,14 +282,14 @@ impl Turn<'_> {
             FileKind::Dir => return Err(Refusal::IsDirectory),
             _ => return Err(Refusal::Invalid),
         }
-        let attr = self.shown(attr);
-        self.grants.push(Promise::Content(ino));
-        self.opened.push(ino);
+        let attr = self.results.shown(attr);
+        self.results.grants.push(Promise::Content(ino));
+        self.results.opened.push(ino);
 
         let limit = limit.clamp(1, MAX_PAGE) as usize;
         let mut rows: Vec<ExtentRow> = Vec::new();
         let (start, stop) = (extent_key(content, from.saturating_add(1)), after(&extent_key(content, u64::MAX)));
-        self.scan(&start, &stop, &mut |_, value| {
+        self.rows.scan(&start, &stop, &mut |_, value| {
             rows.push(decode(value));
             rows.len() <= limit
         });
@@ -305,7 +304,7 @@ impl Turn<'_> {
             let inline = match carried.get(&row.chunk) {
                 Some(place) => *place,
                 None => {
-                    let content = self.content(&row.chunk);
+                    let content = self.rows.content(&row.chunk);
                     if payload.len() + content.as_ref().map_or(0, Bytes::len) > INLINE_BYTES {
                         end = false;
                         break;
@@ -335,22 +334,5 @@ impl Turn<'_> {
             extents.push(extent);
         }
         Ok((Outcome::Extents { attr, extents, end }, payload.freeze()))
-    }
-
-    /// Notes that the answer shows these attributes, and promises them.
-    pub fn shown(&mut self, attr: Attr) -> Attr {
-        self.reads_attr(&attr);
-        self.grants.push(covering(&attr));
-        attr
-    }
-
-    /// That an inode is gone is known by its number alone.
-    pub fn reads_gone(&mut self, ino: Ino) {
-        self.reads.extend([Promise::Inode(ino), Promise::Dir(ino), Promise::Content(ino)]);
-    }
-
-    /// Whether the inode exists at all.
-    pub fn exists(&mut self, ino: Ino) -> bool {
-        self.get_bytes(&inode_key(ino)).is_some()
     }
 }

@@ -14,8 +14,7 @@ use super::Machine;
 use super::command::Asked;
 use super::park::Parked;
 use super::promise::To;
-use super::rows::Turn;
-use super::shared::Shared;
+use super::rows::{Shared, Turn};
 use crate::limits::limits;
 use bytes::Bytes;
 use proto::message::{Op, Outcome, Promise, Refusal};
@@ -31,7 +30,7 @@ const OWN_WAITING_BYTES: u64 = 256 << 10;
 
 /// A request that waits.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Waiting {
+pub struct Waiting {
     pub to: To,
     /// The whole request, of a change.
     pub change: Option<Asked>,
@@ -45,48 +44,13 @@ pub(super) struct Waiting {
 
 /// Who waits. Follows from [`super::Live::waiting`].
 #[derive(Default, PartialEq, Eq)]
-pub(super) struct Waits {
+pub struct Waits {
     /// What of requests that wait is kept, in bytes.
     pub bytes: u64,
     /// The inodes that changes of each session name, with the changes' places among those that wait.
     named: BTreeSet<(SessionId, Ino, u64)>,
     /// What of each session is entered again.
     again: BTreeSet<(SessionId, u64)>,
-}
-
-impl Waits {
-    fn insert(&mut self, order: u64, waiting: &Waiting) {
-        self.bytes += waiting.bytes;
-        if waiting.change.as_ref().is_some_and(|change| change.seen.is_some()) {
-            self.again.insert((waiting.to.session, order));
-        }
-        self.named.extend(waiting.names().map(|ino| (waiting.to.session, ino, order)));
-    }
-
-    fn remove(&mut self, order: u64, waiting: &Waiting) {
-        self.bytes -= waiting.bytes;
-        self.again.remove(&(waiting.to.session, order));
-        for ino in waiting.names() {
-            self.named.remove(&(waiting.to.session, ino, order));
-        }
-    }
-
-    /// The last change of a session that names an inode.
-    fn last(&self, id: SessionId, ino: Ino) -> Option<u64> {
-        self.named.range((id, ino, 0)..=(id, ino, u64::MAX)).next_back().map(|(.., order)| *order)
-    }
-
-    /// The first change of a session that is entered again.
-    fn first_again(&self, id: SessionId) -> Option<u64> {
-        self.again.range((id, 0)..=(id, u64::MAX)).next().map(|(_, order)| *order)
-    }
-}
-
-impl Waiting {
-    /// The inodes that it names, if it is a change.
-    pub fn names(&self) -> impl Iterator<Item = Ino> + '_ {
-        self.change.iter().flat_map(Asked::ops).flat_map(Op::named)
-    }
 }
 
 impl Machine {
@@ -103,7 +67,7 @@ impl Machine {
     }
 
     /// The changes of a session that wait and that this one must not overtake: the last for each inode that it names.
-    pub(super) fn behind(&self, id: SessionId, asked: &Asked) -> BTreeSet<u64> {
+    fn behind(&self, id: SessionId, asked: &Asked) -> BTreeSet<u64> {
         if !asked.op().is_some_and(is_kept) || planted(Bug::WaitingOvertaken) {
             return BTreeSet::new();
         }
@@ -130,7 +94,7 @@ impl Machine {
         things: BTreeSet<Promise>,
         behind: BTreeSet<u64>,
     ) {
-        turn.touch_nothing();
+        turn.results.touch_nothing();
         // A barrier does not use what it recalls, so the holder may have it back at once.
         if !asked.is_barrier() {
             self.note_contended(&things);
@@ -229,7 +193,7 @@ impl Machine {
             self.note_contended(things);
         }
         // The frame's number above it is never reached: a change takes more than four of the bytes that may wait.
-        turn.at.index += 1;
+        turn.ctx.at.index += 1;
         self.prepare(turn, to.session, asked);
         match self.execute_or_wait(turn, *to, asked, false) {
             // For others' locks from now on.
@@ -237,12 +201,12 @@ impl Machine {
             Ok((result, _)) => {
                 self.stop_waiting(order);
                 let changes = self.break_changed(turn, to.session);
-                if !turn.made.is_empty() {
-                    let made = turn.made.clone();
+                if !turn.results.made.is_empty() {
+                    let made = turn.results.made.clone();
                     let granted = self.grant(turn, to.session, made);
                     self.delegate(turn, to.session, &granted);
                 }
-                let shown: Vec<Promise> = turn.reads.iter().copied().chain(changes).collect();
+                let shown: Vec<Promise> = turn.results.reads.iter().copied().chain(changes).collect();
                 self.decide(turn, to.session, to.number, result, &shown);
             }
             Err(things) => {
@@ -291,6 +255,41 @@ impl Machine {
             }
             Parked::Lock(_) => None,
         })
+    }
+}
+
+impl Waits {
+    fn insert(&mut self, order: u64, waiting: &Waiting) {
+        self.bytes += waiting.bytes;
+        if waiting.change.as_ref().is_some_and(|change| change.seen.is_some()) {
+            self.again.insert((waiting.to.session, order));
+        }
+        self.named.extend(waiting.names().map(|ino| (waiting.to.session, ino, order)));
+    }
+
+    fn remove(&mut self, order: u64, waiting: &Waiting) {
+        self.bytes -= waiting.bytes;
+        self.again.remove(&(waiting.to.session, order));
+        for ino in waiting.names() {
+            self.named.remove(&(waiting.to.session, ino, order));
+        }
+    }
+
+    /// The last change of a session that names an inode.
+    fn last(&self, id: SessionId, ino: Ino) -> Option<u64> {
+        self.named.range((id, ino, 0)..=(id, ino, u64::MAX)).next_back().map(|(.., order)| *order)
+    }
+
+    /// The first change of a session that is entered again.
+    fn first_again(&self, id: SessionId) -> Option<u64> {
+        self.again.range((id, 0)..=(id, u64::MAX)).next().map(|(_, order)| *order)
+    }
+}
+
+impl Waiting {
+    /// The inodes that it names, if it is a change.
+    pub fn names(&self) -> impl Iterator<Item = Ino> + '_ {
+        self.change.iter().flat_map(Asked::ops).flat_map(Op::named)
     }
 }
 

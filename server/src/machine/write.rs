@@ -27,7 +27,7 @@ impl Turn<'_> {
         let end = extents.last().map_or(old.attr.size, ExtentRow::end);
         let bytes = extents.iter().map(|extent| u64::from(extent.len)).sum();
         self.find_room(Resource::Bytes, bytes, reserved, |turn| {
-            extents.iter().map(|extent| turn.covered(old.content(), extent.offset, extent.end())).sum()
+            extents.iter().map(|extent| turn.rows.covered(old.content(), extent.offset, extent.end())).sum()
         })?;
         self.check_history_pressure(&extents, bytes, reserved)?;
 
@@ -44,12 +44,12 @@ impl Turn<'_> {
     pub fn merge(&mut self, ino: Ino, piece: &Piece, of: &[u8; 32]) -> Result<Outcome, Refusal> {
         let (content, pieces) = (self.file(ino)?.content(), std::slice::from_ref(piece));
         // What is replaced goes to history, where it is not to drive out what users have changed.
-        if self.room.disk_full || !self.has_history_to_spare(u64::from(piece.len)) {
+        if self.ctx.room.disk_full || !self.has_history_to_spare(u64::from(piece.len)) {
             return Err(Refusal::NoSpace);
         }
         let merged = self.checked_pieces(0, pieces)?;
         let end = piece.offset + u64::from(piece.len);
-        let (extents, _) = self.extents_in(content, piece.offset, end, Upload::MAX_PIECES);
+        let (extents, _) = self.rows.extents_in(content, piece.offset, end, Upload::MAX_PIECES);
         let reached = extents.iter().try_fold(piece.offset, |at, extent| (extent.offset == at).then(|| extent.end()));
         let digest = Upload::digest(extents.iter().map(|extent| (extent.chunk, extent.chunk_from, extent.len)));
         if (reached, &digest) != (Some(end), of) && !planted(Bug::MergeOverNewer) {
@@ -60,12 +60,12 @@ impl Turn<'_> {
     }
 
     /// Puts the extents of these pieces over what is there. Returns how many bytes lost their extent.
-    pub(super) fn place(&mut self, content: Ino, extents: &[ExtentRow], pieces: &[Piece]) -> u64 {
+    pub fn place(&mut self, content: Ino, extents: &[ExtentRow], pieces: &[Piece]) -> u64 {
         for (index, (extent, piece)) in extents.iter().zip(pieces).enumerate() {
             if let Source::Inline { payload_from, payload_len } = piece.source {
                 debug_assert_eq!(extent.chunk.position().effect() % 256, index as u32);
                 let from = payload_from as usize;
-                let content = self.payload.slice(from..from + payload_len as usize);
+                let content = self.ctx.payload.slice(from..from + payload_len as usize);
                 self.keep(&extent.chunk, content);
             }
         }
@@ -74,9 +74,9 @@ impl Turn<'_> {
             if !planted(Bug::WriteKeepsExtents) {
                 freed += self.clear(content, extent.offset, extent.end());
             }
-            self.put(&extent_key(content, extent.end()), extent);
-            self.refer(&extent.chunk, 1);
-            self.uses_bytes(i64::from(extent.len));
+            self.rows.put(&extent_key(content, extent.end()), extent);
+            self.ledger.refer(&extent.chunk, 1);
+            self.ledger.uses_bytes(i64::from(extent.len));
         }
         freed
     }
@@ -105,24 +105,26 @@ impl Turn<'_> {
         if from.ino.namespace() != to.namespace() {
             return Err(Refusal::CrossNamespace);
         }
-        self.reads.push(Promise::Content(from.ino));
+        self.results.reads.push(Promise::Content(from.ino));
         let source = self.file(from.ino)?;
         let old = self.file(to)?;
         let from_end = from.offset.saturating_add(from.len).min(source.attr.size);
-        let (extents, from_end) = self.extents_in(source.content(), from.offset, from_end, Upload::MAX_CLONED);
+        let (extents, from_end) = self.rows.extents_in(source.content(), from.offset, from_end, Upload::MAX_CLONED);
         let len = from_end.saturating_sub(from.offset);
         let end = to_offset.checked_add(len).filter(|end| *end <= Upload::MAX_FILE_BYTES).ok_or(Refusal::TooLarge)?;
         if from.ino == to && from.offset < end && to_offset < from_end {
             return Err(Refusal::Invalid);
         }
         if len == 0 {
-            self.reads_attr(&old.attr);
+            self.results.reads_attr(&old.attr);
             return Ok(Outcome::Cloned { to: old.attr, len });
         }
 
         let ends = |extent: &ExtentRow| (extent.offset.max(from.offset), extent.end().min(from_end));
         let adds = extents.iter().map(ends).map(|(start, stop)| stop - start).sum();
-        self.find_room(Resource::Bytes, adds, false, |turn| turn.covered(old.content(), to_offset, end).min(adds))?;
+        self.find_room(Resource::Bytes, adds, false, |turn| {
+            turn.rows.covered(old.content(), to_offset, end).min(adds)
+        })?;
 
         let mut new = old.clone();
         self.note_overwrite(&old, to_offset, end);
@@ -134,47 +136,30 @@ impl Turn<'_> {
                 offset: start - from.offset + to_offset,
                 len: (stop - start) as u32,
                 chunk_from: extent.chunk_from + (start - extent.offset) as u32,
-                begin: self.begin(),
+                begin: self.ctx.begin(),
                 ..extent
             };
-            self.put(&extent_key(old.content(), part.end()), &part);
-            self.refer(&part.chunk, 1);
+            self.rows.put(&extent_key(old.content(), part.end()), &part);
+            self.ledger.refer(&part.chunk, 1);
             added += u64::from(part.len);
         }
-        self.uses_bytes(added as i64);
+        self.ledger.uses_bytes(added as i64);
         new.attr.allocated = (new.attr.allocated + added).saturating_sub(freed);
         new.attr.size = new.attr.size.max(end);
         let attr = self.content_changed(old, new);
         Ok(Outcome::Cloned { to: attr, len })
     }
 
-    /// The extents that overlap `from..to`, and where what they tell ends if there are more than `most`.
-    pub(super) fn extents_in(&mut self, content: Ino, from: u64, to: u64, most: usize) -> (Vec<ExtentRow>, u64) {
-        let mut extents: Vec<ExtentRow> = Vec::new();
-        let (start, stop) = (extent_key(content, from.saturating_add(1)), after(&extent_key(content, u64::MAX)));
-        self.scan(&start, &stop, &mut |_, value| {
-            let extent: ExtentRow = decode(value);
-            let inside = extent.offset < to;
-            if inside {
-                extents.push(extent);
-            }
-            inside && extents.len() < most
-        });
-        let is_all = extents.len() < most;
-        let reached = extents.last().filter(|_| !is_all).map_or(to, |last| last.end().min(to));
-        (extents, reached)
-    }
-
     /// Notes that a file's content is another one from here on.
     fn content_changed(&mut self, old: InodeRow, mut new: InodeRow) -> Attr {
         let ino = new.attr.ino;
         (new.attr.mtime, new.attr.ctime) = (old.attr.mtime, old.attr.ctime);
-        new.attr.written(self.time);
-        new.attr.version = self.at;
+        new.attr.written(self.ctx.time);
+        new.attr.version = self.ctx.at;
         self.save(&old, new.clone());
-        self.changes.push(Promise::Content(ino));
-        self.opened.push(ino);
-        self.changed(new.attr)
+        self.results.changes.push(Promise::Content(ino));
+        self.results.opened.push(ino);
+        self.results.changed(new.attr)
     }
 
     /// Brings a file to a size: content beyond it goes, a hole grows before it.
@@ -190,12 +175,12 @@ impl Turn<'_> {
             _ => {}
         }
         row.attr.size = size;
-        row.attr.version = self.at;
+        row.attr.version = self.ctx.at;
     }
 
     /// Ends all content in `from..to`, trimming extents that reach beyond. Returns
     /// how many bytes lost their extent. Work grows with the number of extents there.
-    pub fn clear(&mut self, content: Ino, from: u64, to: u64) -> u64 {
+    fn clear(&mut self, content: Ino, from: u64, to: u64) -> u64 {
         let mut all = usize::MAX;
         self.clear_some(content, from, to, &mut all)
     }
@@ -208,7 +193,7 @@ impl Turn<'_> {
             let mut batch: Vec<ExtentRow> = Vec::new();
             // Behind what is gone already: until the next checkpoint that would be passed over each time.
             let (start, stop) = (extent_key(content, reached.saturating_add(1)), after(&extent_key(content, u64::MAX)));
-            self.scan(&start, &stop, &mut |_, value| {
+            self.rows.scan(&start, &stop, &mut |_, value| {
                 let extent: ExtentRow = decode(value);
                 let inside = extent.offset < to;
                 if inside {
@@ -232,7 +217,7 @@ impl Turn<'_> {
     fn cut(&mut self, content: Ino, extent: &ExtentRow, from: u64, to: u64) -> u64 {
         let mut kept = 0;
         if !self.retire(&extent_key(content, extent.end()), &extent.begin, extent) {
-            self.refer(&extent.chunk, -1);
+            self.ledger.refer(&extent.chunk, -1);
         }
         let parts = [(extent.offset, from.min(extent.end())), (to.max(extent.offset), extent.end())];
         let stay = if planted(Bug::CutLosesTail) { 1 } else { parts.len() };
@@ -241,15 +226,15 @@ impl Turn<'_> {
                 offset: start,
                 len: (end - start) as u32,
                 chunk_from: extent.chunk_from + (start - extent.offset) as u32,
-                begin: self.begin(),
+                begin: self.ctx.begin(),
                 ..extent.clone()
             };
-            self.put(&extent_key(content, end), &part);
-            self.refer(&part.chunk, i64::from(!planted(Bug::CutPartNotCounted)));
+            self.rows.put(&extent_key(content, end), &part);
+            self.ledger.refer(&part.chunk, i64::from(!planted(Bug::CutPartNotCounted)));
             kept += end - start;
         }
         let freed = u64::from(extent.len) - kept;
-        self.uses_bytes(-(freed as i64));
+        self.ledger.uses_bytes(-(freed as i64));
         freed
     }
 
@@ -263,13 +248,14 @@ impl Turn<'_> {
     }
 
     /// The pieces as extents, if all of them may be written.
-    pub(super) fn checked_pieces(&mut self, base: u64, pieces: &[Piece]) -> Result<Vec<ExtentRow>, Refusal> {
+    pub fn checked_pieces(&mut self, base: u64, pieces: &[Piece]) -> Result<Vec<ExtentRow>, Refusal> {
         let inline = pieces.iter().map(|piece| match piece.source {
             Source::Inline { payload_len, .. } => u64::from(payload_len),
             Source::Chunk(_) => 0,
         });
         // Each piece has content of its own, which is kept for each.
-        if pieces.is_empty() || pieces.len() > Upload::MAX_PIECES || inline.sum::<u64>() > self.payload.len() as u64 {
+        if pieces.is_empty() || pieces.len() > Upload::MAX_PIECES || inline.sum::<u64>() > self.ctx.payload.len() as u64
+        {
             return Err(Refusal::Invalid);
         }
         let mut extents: Vec<ExtentRow> = Vec::with_capacity(pieces.len());
@@ -296,7 +282,7 @@ impl Turn<'_> {
                 }
             };
             let (len, chunk_from, key) = (piece.len, piece.chunk_from, piece.key.clone());
-            extents.push(ExtentRow { offset, len, chunk, chunk_from, key, begin: self.begin() });
+            extents.push(ExtentRow { offset, len, chunk, chunk_from, key, begin: self.ctx.begin() });
         }
         Ok(extents)
     }
@@ -304,11 +290,11 @@ impl Turn<'_> {
     /// The name of content in this request's own payload.
     fn inline_name(&self, index: u32, from: u32, len: u32) -> Result<ChunkName, Refusal> {
         let end = from.checked_add(len).ok_or(Refusal::Invalid)?;
-        let content = self.payload.get(from as usize..end as usize).ok_or(Refusal::Invalid)?;
+        let content = self.ctx.payload.get(from as usize..end as usize).ok_or(Refusal::Invalid)?;
         if content.is_empty() {
             return Err(Refusal::Invalid);
         }
         let hash = *blake3::hash(content).as_bytes();
-        Ok(ChunkName::inline(self.stands, index, self.by, hash))
+        Ok(ChunkName::inline(self.ctx.stands, index, self.ctx.by, hash))
     }
 }

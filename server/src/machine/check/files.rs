@@ -1,8 +1,7 @@
 //! Finds the files that reference given chunks. Unreadable rows are skipped: the main check reports them.
 
 use crate::machine::kv::Kv;
-use crate::machine::rows::{DirentRow, ExtentRow, InodeRow, after, table, try_decode};
-use crate::machine::users::StoredUser;
+use crate::machine::rows::{DirentRow, ExtentRow, InodeRow, StoredUser, after, table, try_decode};
 use proto::chunk::ChunkName;
 use proto::message::{FileKind, UserName};
 use proto::{Ino, NamespaceId};

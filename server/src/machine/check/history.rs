@@ -3,10 +3,8 @@
 
 use super::{Check, hex, name_in};
 use crate::machine::features::Feature;
-use crate::machine::history::{
-    Charge, PastRow, Retained, Timeline, Transition, ended, original, retained_prefix, row_bytes, timeline_key,
-};
-use crate::machine::rows::{ExtentRow, after, table, try_decode};
+use crate::machine::history::{Charge, PastRow, Retained, Transition, ended, original, retained_prefix, row_bytes};
+use crate::machine::rows::{ExtentRow, Timeline, after, table, timeline_key, try_decode};
 use proto::NamespaceId;
 use proto::chunk::ChunkName;
 use proto::message::Mark;

@@ -4,8 +4,7 @@
 use super::{Check, name_in};
 use crate::machine::Machine;
 use crate::machine::park::Parked;
-use crate::machine::rows::table;
-use crate::machine::users::StoredUser;
+use crate::machine::rows::{StoredUser, table};
 use proto::SessionId;
 use serde::de::IgnoredAny;
 use std::collections::BTreeSet;

@@ -1,8 +1,8 @@
 //! Checks shares: their indexes, their owners' usage, and the roles of their sessions.
 
 use super::{Check, u32_at};
-use crate::machine::rows::{NamespaceRow, table};
-use crate::machine::shares::{ShareRow, kind};
+use crate::machine::rows::shares::kind;
+use crate::machine::rows::{NamespaceRow, ShareRow, table};
 use proto::NamespaceId;
 use proto::message::Each;
 use serde::de::DeserializeOwned;

@@ -14,22 +14,22 @@ const NAME_OFFSET: usize = 17;
 impl Turn<'_> {
     pub fn index_name(&mut self, ino: Ino, dir: Ino, name: &Name) {
         if self.has_feed() {
-            self.put(&name_key(ino, dir, name.as_bytes()), &());
+            self.rows.put(&name_key(ino, dir, name.as_bytes()), &());
         }
     }
 
     pub fn unindex_name(&mut self, ino: Ino, dir: Ino, name: &Name) {
         if self.has_feed() {
-            self.delete(&name_key(ino, dir, name.as_bytes()));
+            self.rows.delete(&name_key(ino, dir, name.as_bytes()));
         }
     }
 
     /// Indexes existing entries from a key on. Returns the key to continue from.
     pub(super) fn index_names(&mut self, from: &[u8]) -> Option<Bytes> {
         let first_key = |namespace| Key::new(table::DIRENT).u64(Ino::new(NamespaceId(namespace), 0).0).done();
-        let (start, end) = (first_key(self.namespace.0), first_key(self.namespace.0 + 1));
+        let (start, end) = (first_key(self.ctx.namespace.0), first_key(self.ctx.namespace.0 + 1));
         let (mut keys, mut next) = (Vec::new(), None);
-        self.scan(from.max(&start[..]), &end, &mut |key, value| {
+        self.rows.scan(from.max(&start[..]), &end, &mut |key, value| {
             if keys.len() == INDEX_STEP {
                 next = Some(Bytes::copy_from_slice(key));
             } else {
@@ -37,14 +37,14 @@ impl Turn<'_> {
             }
             next.is_none()
         });
-        keys.iter().for_each(|key| self.put(key, &()));
+        keys.iter().for_each(|key| self.rows.put(key, &()));
         next
     }
 
     /// Up to `limit` names of an inode, each with its directory.
     pub(super) fn names_of(&mut self, ino: Ino, limit: usize) -> Vec<(Ino, Vec<u8>)> {
         let (prefix, mut names) = (Key::new(table::NAME).u64(ino.0).done(), Vec::new());
-        self.scan(&prefix, &after(&prefix), &mut |key, _| {
+        self.rows.scan(&prefix, &after(&prefix), &mut |key, _| {
             names.push((ino_at(&key[prefix.len()..]), key[NAME_OFFSET..].to_vec()));
             names.len() < limit
         });
@@ -54,7 +54,7 @@ impl Turn<'_> {
     /// The path of a name in a directory, unless it is too long.
     pub(super) fn path_of(&mut self, mut dir: Ino, name: &[u8]) -> Option<Bytes> {
         let mut path = name.to_vec();
-        while dir != Ino::root(self.namespace) {
+        while dir != Ino::root(self.ctx.namespace) {
             let (parent, name) = self.names_of(dir, 1).pop()?;
             (dir, path) = (parent, [name, path].join(&b'/'));
             if path.len() > MAX_PATH_BYTES {

@@ -21,25 +21,25 @@ impl Turn<'_> {
         if !op.is_change() || !self.has_feed() {
             return;
         }
-        let key = feed_key(self.namespace);
-        let Some(mut feed) = self.get::<FeedRow>(&key).filter(|feed| feed.index_from.is_none()) else { return };
+        let key = feed_key(self.ctx.namespace);
+        let Some(mut feed) = self.rows.get::<FeedRow>(&key).filter(|feed| feed.index_from.is_none()) else { return };
         let Some((lease, changes)) = self.describe_change(op, outcome) else { return };
         for change in changes {
-            let rescan = || Change::new(self.time, ChangeKind::Rescan, FileKind::Dir, Bytes::new());
+            let rescan = || Change::new(self.ctx.time, ChangeKind::Rescan, FileKind::Dir, Bytes::new());
             let change = change.unwrap_or_else(rescan);
             self.append_change(&mut feed, change, lease);
         }
-        self.put(&key, &feed);
+        self.rows.put(&key, &feed);
     }
 
     pub(super) fn append_change(&mut self, feed: &mut FeedRow, mut change: Change, lease: Promise) {
-        let hash = blake3::hash(&encode(&(feed.head, self.at, &change)));
+        let hash = blake3::hash(&encode(&(feed.head, self.ctx.at, &change)));
         let hash = u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
         feed.head = FeedCursor::new(feed.head.number + 1, hash);
         change.cursor = feed.head;
-        let row = encode(&ChangeRow { change, logged: self.now, lease, author: self.author });
+        let row = encode(&ChangeRow { change, logged: self.ctx.now, lease, author: self.ctx.author });
         feed.bytes += row.len() as u64;
-        self.put_bytes(&change_key(self.namespace, feed.head.number), &row);
+        self.rows.put_bytes(&change_key(self.ctx.namespace, feed.head.number), &row);
         if feed.head.number.is_multiple_of(TRIM_EVERY) {
             self.trim_feed(feed);
         }
@@ -48,15 +48,16 @@ impl Turn<'_> {
     /// A row expires with its successor, so that a reader's cursor survives an idle month.
     fn trim_feed(&mut self, feed: &mut FeedRow) {
         for number in feed.dropped + 1..feed.head.number.min(feed.dropped + TRIM_ROWS) {
-            let next = self.get_bytes(&change_key(self.namespace, number + 1)).expect("the feed has no gaps");
-            if feed.bytes <= MAX_FEED_BYTES && self.now < decode::<ChangeRow>(&next).logged.plus_ms(limits().history_ms)
+            let next = self.rows.get_bytes(&change_key(self.ctx.namespace, number + 1)).expect("the feed has no gaps");
+            if feed.bytes <= MAX_FEED_BYTES
+                && self.ctx.now < decode::<ChangeRow>(&next).logged.plus_ms(limits().history_ms)
             {
                 return;
             }
-            let key = change_key(self.namespace, number);
-            feed.bytes -= self.get_bytes(&key).map_or(0, |row| row.len() as u64);
+            let key = change_key(self.ctx.namespace, number);
+            feed.bytes -= self.rows.get_bytes(&key).map_or(0, |row| row.len() as u64);
             feed.dropped = number;
-            self.delete(&key);
+            self.rows.delete(&key);
         }
     }
 
@@ -97,8 +98,8 @@ impl Turn<'_> {
     }
 
     fn changes_of_inode(&mut self, kind: ChangeKind, attr: &Attr) -> Vec<Option<Change>> {
-        if attr.ino == Ino::root(self.namespace) {
-            return vec![Some(Change::new(self.time, kind, attr.kind, Bytes::new()))];
+        if attr.ino == Ino::root(self.ctx.namespace) {
+            return vec![Some(Change::new(self.ctx.time, kind, attr.kind, Bytes::new()))];
         }
         let count = if attr.kind == FileKind::Dir { 1 } else { attr.nlink };
         if count > MAX_NAMES {
@@ -109,6 +110,6 @@ impl Turn<'_> {
     }
 
     fn change_at(&mut self, kind: ChangeKind, attr: &Attr, dir: Ino, name: &[u8]) -> Option<Change> {
-        Some(Change::new(self.time, kind, attr.kind, self.path_of(dir, name)?))
+        Some(Change::new(self.ctx.time, kind, attr.kind, self.path_of(dir, name)?))
     }
 }

@@ -69,33 +69,34 @@ impl Turn<'_> {
         if original(&row.key).and_then(<[u8]>::first) != Some(&table::EXTENT) {
             return;
         }
-        let Some(value) = self.get_bytes(&row.key) else { return };
+        let Some(value) = self.rows.get_bytes(&row.key) else { return };
         let extent: ExtentRow = decode(&value);
         // Even a change of 0 makes `settle` recompute the charge.
-        self.refer(&extent.chunk, -i64::from(matches!(transition, Transition::Freed | Transition::PinnedFreed)));
+        self.ledger.refer(&extent.chunk, -i64::from(matches!(transition, Transition::Freed | Transition::PinnedFreed)));
         if row.bytes == row_bytes(&row.key, &value) {
-            let key = retained_prefix(self.namespace).bytes(&extent.chunk.to_bytes()).done();
-            let mut retained: Retained = self.get(&key).unwrap_or_default();
+            let key = retained_prefix(self.ctx.namespace).bytes(&extent.chunk.to_bytes()).done();
+            let mut retained: Retained = self.rows.get(&key).unwrap_or_default();
             retained.apply(&extent, transition);
-            self.put(&key, &retained);
+            self.rows.put(&key, &retained);
         }
     }
 
     /// Updates a chunk's charge, before its stored reference count changes by `change`.
     pub fn charge_content(&mut self, chunk: &ChunkName, change: i64) {
         let name = chunk.to_bytes();
-        let key = retained_prefix(self.namespace).bytes(&name).done();
-        let Some(retained) = self.get::<Retained>(&key) else { return };
-        let references = self.get::<u64>(&chunk_key(self.namespace, &name)).unwrap_or(0).saturating_add_signed(change);
+        let key = retained_prefix(self.ctx.namespace).bytes(&name).done();
+        let Some(retained) = self.rows.get::<Retained>(&key) else { return };
+        let references =
+            self.rows.get::<u64>(&chunk_key(self.ctx.namespace, &name)).unwrap_or(0).saturating_add_signed(change);
         let (old, new) = (retained.charged, retained.due(references));
-        self.history_bytes += new.bytes as i64 - old.bytes as i64;
+        self.ledger.history_bytes += new.bytes as i64 - old.bytes as i64;
         self.update_timeline(|timeline| {
             timeline.pinned_bytes = (timeline.pinned_bytes + new.pinned_bytes).saturating_sub(old.pinned_bytes);
         });
         if retained.rows == 0 {
-            self.delete(&key);
+            self.rows.delete(&key);
         } else if new != old {
-            self.put(&key, &Retained { charged: new, ..retained });
+            self.rows.put(&key, &Retained { charged: new, ..retained });
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Refuses requests that would erase protected history, and audits all that erase history.
 
 use crate::machine::Machine;
-use crate::machine::accounts::Notice;
+use crate::machine::notice::Notice;
 use crate::machine::rows::Turn;
 use proto::message::{HistoryRequest, HistoryResponse, Refusal};
 
@@ -37,8 +37,10 @@ impl Machine {
             Err(Refusal::NotPermitted) => "refused, because the history is protected",
             Err(_) => return result,
         };
-        let (caller, namespace) = (self.caller(turn.by), turn.namespace.0);
-        self.notices.push(Notice::Audit(format!("{caller} requested {action} in namespace {namespace}: {outcome}")));
+        let (caller, namespace) = (self.caller(turn.ctx.by), turn.ctx.namespace.0);
+        turn.results
+            .notices
+            .push(Notice::Audit(format!("{caller} requested {action} in namespace {namespace}: {outcome}")));
         result
     }
 }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 const HOLD_MS: u64 = 24 * 3_600_000;
 /// Per namespace.
-pub const MAX_HOLDS: usize = 32;
+pub(super) const MAX_HOLDS: usize = 32;
 
 /// Each namespace's holds, oldest first.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -38,13 +38,13 @@ impl Machine {
         if !turn.is_readable(&source) {
             return Err(Refusal::Stale);
         }
-        let mut holds = self.live.v3.holds.of(turn.namespace).to_vec();
-        holds.retain(|hold| hold.session != Some(turn.by));
+        let mut holds = self.live.v3.holds.of(turn.ctx.namespace).to_vec();
+        holds.retain(|hold| hold.session != Some(turn.ctx.by));
         if holds.len() >= MAX_HOLDS {
             holds.remove(self.oldest_spare(&holds, source).ok_or(Refusal::TooLarge)?);
         }
         let undo = turn.resolve(&When::Now).ok_or(Refusal::Stale)?;
-        holds.push(Hold { marks: [source, undo], session: Some(turn.by), until: turn.now.plus_ms(HOLD_MS) });
+        holds.push(Hold { marks: [source, undo], session: Some(turn.ctx.by), until: turn.ctx.now.plus_ms(HOLD_MS) });
         turn.pin_mark(source);
         turn.pin_mark(undo);
         self.store_holds(turn, holds);
@@ -59,7 +59,7 @@ impl Machine {
 
     /// Ends the inactive holds that would keep purged history.
     pub(super) fn release_holds_before(&mut self, turn: &mut Turn, horizon: Position) {
-        let mut holds = self.live.v3.holds.of(turn.namespace).to_vec();
+        let mut holds = self.live.v3.holds.of(turn.ctx.namespace).to_vec();
         holds.retain(|hold| self.is_active(hold) || hold.marks[0].at >= horizon);
         self.store_holds(turn, holds);
     }
@@ -67,13 +67,13 @@ impl Machine {
     /// Ends holds after their day. While snapshots and holds keep too much, those of older restores end earlier.
     pub(super) fn expire_holds(&mut self, turn: &mut Turn) {
         for (namespace, mut holds) in self.live.v3.holds.0.clone() {
-            turn.namespace = namespace;
+            turn.ctx.namespace = namespace;
             for hold in holds.iter_mut().filter(|hold| !self.is_active(hold)) {
                 if hold.session.take().is_some() {
-                    hold.until = turn.now.plus_ms(HOLD_MS);
+                    hold.until = turn.ctx.now.plus_ms(HOLD_MS);
                 }
             }
-            holds.retain(|hold| hold.session.is_some() || turn.now < hold.until);
+            holds.retain(|hold| hold.session.is_some() || turn.ctx.now < hold.until);
             if let Some(oldest) = holds.last().and_then(|newest| self.oldest_spare(&holds, newest.marks[0]))
                 && oldest + 1 < holds.len()
                 && !self.live.v2.cleanups.contains_key(&namespace)
@@ -96,15 +96,15 @@ impl Machine {
     }
 
     fn store_holds(&mut self, turn: &mut Turn, holds: Vec<Hold>) {
-        let old = self.live.v3.holds.0.remove(&turn.namespace).unwrap_or_default();
+        let old = self.live.v3.holds.0.remove(&turn.ctx.namespace).unwrap_or_default();
         for mark in old.iter().flat_map(|hold| hold.marks) {
             if !holds.iter().any(|hold| hold.marks.contains(&mark)) {
                 turn.unpin_mark(mark);
-                self.sweep_pinned_later(turn.namespace);
+                self.sweep_pinned_later(turn.ctx.namespace);
             }
         }
         if !holds.is_empty() {
-            self.live.v3.holds.0.insert(turn.namespace, holds);
+            self.live.v3.holds.0.insert(turn.ctx.namespace, holds);
         }
     }
 }

@@ -68,8 +68,8 @@ impl Turn<'_> {
 
     /// Counts the content in `from..to`, before it is overwritten or cut off.
     pub fn note_overwrite(&mut self, file: &InodeRow, from: u64, to: u64) {
-        if self.has(Feature::HistoryPolicy) && from < file.attr.size {
-            let (extents, _) = self.extents_in(file.content(), from, to, MAX_COUNTED_EXTENTS);
+        if self.ctx.has(Feature::HistoryPolicy) && from < file.attr.size {
+            let (extents, _) = self.rows.extents_in(file.content(), from, to, MAX_COUNTED_EXTENTS);
             let parts = extents.iter().map(|extent| (extent.begin.at, extent.end().min(to) - extent.offset.max(from)));
             self.count_loss(&Vec::from_iter(parts), false);
         }
@@ -77,10 +77,12 @@ impl Turn<'_> {
 
     /// Each part has the position at which it was written, and its size.
     fn count_loss(&mut self, parts: &[(Position, u64)], is_removal: bool) {
-        if !self.has(Feature::HistoryPolicy) || parts.iter().all(|(written, _)| *written >= self.timeline().newest_at) {
+        if !self.ctx.has(Feature::HistoryPolicy)
+            || parts.iter().all(|(written, _)| *written >= self.timeline().newest_at)
+        {
             return;
         }
-        let (mut losses, newest, now) = (self.losses(), self.timeline().newest_at, self.now);
+        let (mut losses, newest, now) = (self.losses(), self.timeline().newest_at, self.ctx.now);
         losses.open.retain(|loss| now < loss.last.plus_ms(GAP_MS));
         if losses.open.iter().all(|loss| loss.mark != newest) {
             losses.open.truncate(MAX_OPEN - 1);
@@ -95,16 +97,16 @@ impl Turn<'_> {
         // Of equal losses, the later mark has more recent work.
         losses.open.sort_by_key(|loss| std::cmp::Reverse((loss.weight(), loss.mark)));
 
-        let (top, tree) = (losses.open[0], self.get::<NamespaceRow>(&namespace_key(self.namespace)));
+        let (top, tree) = (losses.open[0], self.rows.get::<NamespaceRow>(&namespace_key(self.ctx.namespace)));
         if tree.is_some_and(|tree| top.weight() >= tree.bytes_used + tree.inodes_used * INODE_BYTES) {
             losses.latest = Some(top);
             losses.largest = losses.largest.filter(|largest| largest.bytes >= top.bytes).or(Some(top));
         }
-        self.put(&State::Losses.key(self.namespace), &losses);
+        self.rows.put(&State::Losses.key(self.ctx.namespace), &losses);
     }
 
     pub(super) fn losses(&mut self) -> Losses {
-        let mut losses: Losses = self.get(&State::Losses.key(self.namespace)).unwrap_or_default();
+        let mut losses: Losses = self.rows.get(&State::Losses.key(self.ctx.namespace)).unwrap_or_default();
         let horizon = self.timeline().horizon;
         losses.forget(|mark| mark < horizon);
         losses
@@ -113,6 +115,6 @@ impl Turn<'_> {
     pub(super) fn forget_loss(&mut self, dropped: Position) {
         let mut losses = self.losses();
         losses.forget(|mark| mark == dropped);
-        self.put(&State::Losses.key(self.namespace), &losses);
+        self.rows.put(&State::Losses.key(self.ctx.namespace), &losses);
     }
 }

@@ -4,13 +4,12 @@
 //! the rules for setting marks decide what history costs.
 
 use crate::machine::features::Feature;
-use crate::machine::rows::{InodeRow, Key, Turn, decode, table};
+use crate::machine::rows::{InodeRow, Key, Timeline, Turn, decode, table};
 use proto::message::{Delete, FileKind, HistoryPressure, Mark, MarkId, Op, Upload, When, WriteAt};
 use proto::{Ino, Name, NamespaceId, Position, Time};
-use serde::{Deserialize, Serialize};
 
 const MINUTE_MS: i64 = 60_000;
-pub const HOUR_MS: i64 = 60 * MINUTE_MS;
+pub(super) const HOUR_MS: i64 = 60 * MINUTE_MS;
 /// A change after this much quiet gets a mark.
 const PAUSE_MS: i64 = 1000;
 /// How far a change's date may be from its record's append time.
@@ -24,44 +23,6 @@ const PAGE_BYTES: u64 = 4096;
 /// The row that holds the time of the raise to version 2, in milliseconds.
 const RAISED_KEY: [u8; 1] = [table::TIMELINE];
 
-/// The state of one namespace's history.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Timeline {
-    /// The position of the first mark ever. Earlier history is from machine version 1.
-    pub start: Option<Position>,
-    /// Marks before this position have expired, except for snapshots.
-    pub horizon: Position,
-    /// Marks after `dropped`, up to `newest`, have rows unless they were thinned.
-    pub dropped: MarkId,
-    pub newest: MarkId,
-    pub newest_at: Position,
-    pub retention_ms: Option<u64>,
-    /// The part of the namespace's history bytes that is listed in [`table::PINNED`].
-    pub pinned_bytes: u64,
-    last_change_ms: i64,
-    /// Since the newest mark: whether the tree has changed, and whether by anything but removals.
-    has_changes: bool,
-    has_additions: bool,
-    /// Marks set in the minute of the last change, by [`Loss`].
-    spent: [u8; 3],
-    /// Whether the namespace has a change feed. It is here because every change reads this row anyway.
-    #[serde(default)]
-    pub has_feed: bool,
-}
-
-impl Timeline {
-    pub fn has_marks(&self) -> bool {
-        self.start.is_some() && self.newest_at >= self.horizon
-    }
-
-    fn add_mark(&mut self, at: Position, now_ms: i64) -> Mark {
-        self.start.get_or_insert(at);
-        (self.newest, self.newest_at) = (MarkId(self.newest.0 + 1), at);
-        (self.has_changes, self.has_additions) = (false, false);
-        Mark::new(self.newest, at, Time::from_millis(self.last_change_ms), Time::from_millis(now_ms))
-    }
-}
-
 /// How a change would destroy a state that no mark has seen.
 #[derive(Clone, Copy)]
 enum Loss {
@@ -70,11 +31,7 @@ enum Loss {
     Append,
 }
 
-pub fn timeline_key(namespace: NamespaceId) -> Vec<u8> {
-    Key::new(table::TIMELINE).u32(namespace.0).done()
-}
-
-pub fn mark_key(namespace: NamespaceId, id: MarkId) -> Vec<u8> {
+pub(super) fn mark_key(namespace: NamespaceId, id: MarkId) -> Vec<u8> {
     Key::new(table::MARK).u32(namespace.0).u64(id.0).done()
 }
 
@@ -84,37 +41,16 @@ fn millis(time: Time) -> i64 {
 }
 
 impl Turn<'_> {
-    pub fn timeline(&mut self) -> Timeline {
-        match self.cached_timeline {
-            Some((namespace, timeline)) if namespace == self.namespace => timeline,
-            _ => {
-                let timeline = self.get(&timeline_key(self.namespace)).unwrap_or_default();
-                self.cached_timeline = Some((self.namespace, timeline));
-                timeline
-            }
-        }
-    }
-
-    pub fn update_timeline(&mut self, update: impl FnOnce(&mut Timeline)) {
-        let before = self.timeline();
-        let mut timeline = before;
-        update(&mut timeline);
-        if timeline != before {
-            self.put(&timeline_key(self.namespace), &timeline);
-            self.cached_timeline = Some((self.namespace, timeline));
-        }
-    }
-
     /// Records when the partition reached version 2, which dates each namespace's first mark.
     pub fn note_raise(&mut self) {
-        if let Some(append_ms) = self.append_ms {
-            self.put(&RAISED_KEY, &append_ms);
+        if let Some(append_ms) = self.ctx.append_ms {
+            self.rows.put(&RAISED_KEY, &append_ms);
         }
     }
 
     /// Runs `change`, after setting a mark if `op` calls for one. A refused change sets none.
     pub fn with_mark<T, E>(&mut self, op: &Op, change: impl FnOnce(&mut Self) -> Result<T, E>) -> Result<T, E> {
-        if !self.has(Feature::Marks) || matches!(op, Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. })) {
+        if !self.ctx.has(Feature::Marks) || matches!(op, Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. })) {
             return change(self);
         }
         let before = self.timeline();
@@ -130,14 +66,14 @@ impl Turn<'_> {
             || timeline.has_changes
                 && (is_due || self.spend(&mut timeline, op))
                 && (is_new_hour || self.history_pressure() == HistoryPressure::Normal);
-        let mark = needs_mark.then(|| timeline.add_mark(self.at, now_ms));
+        let mark = needs_mark.then(|| timeline.add_mark(self.ctx.at, now_ms));
         (timeline.last_change_ms, timeline.has_changes) = (now_ms, true);
         timeline.has_additions |= !matches!(op, Op::Delete(_));
 
         // The change must already keep what the mark sees.
-        self.cached_timeline = Some((self.namespace, timeline));
+        self.ledger.cached_timeline = Some((self.ctx.namespace, timeline));
         let result = change(self);
-        self.cached_timeline = Some((self.namespace, before));
+        self.ledger.cached_timeline = Some((self.ctx.namespace, before));
         if result.is_ok() {
             self.store_timeline(timeline, mark);
         }
@@ -147,14 +83,14 @@ impl Turn<'_> {
     /// A mark expires with the first row that ends after it, even if the tree stays the same, as in a merge. It must
     /// then not stand for the state before a later change.
     pub(super) fn outdate_newest_mark(&mut self) {
-        if self.has(Feature::HistoryPolicy) {
+        if self.ctx.has(Feature::HistoryPolicy) {
             self.update_timeline(|timeline| timeline.has_changes |= timeline.start.is_some());
         }
     }
 
     fn store_timeline(&mut self, timeline: Timeline, mark: Option<Mark>) {
         if let Some(mark) = mark {
-            self.put(&mark_key(self.namespace, mark.id), &mark);
+            self.rows.put(&mark_key(self.ctx.namespace, mark.id), &mark);
         }
         self.update_timeline(|stored| *stored = timeline);
     }
@@ -164,15 +100,15 @@ impl Turn<'_> {
         let mut timeline = self.timeline();
         if timeline.start.is_none() {
             let now_ms = self.change_ms(&timeline);
-            let root_ms = self.inode(Ino::root(self.namespace)).map_or(now_ms, |root| millis(root.attr.ctime));
-            timeline.last_change_ms = self.get(&RAISED_KEY).unwrap_or(now_ms).max(root_ms).min(now_ms);
+            let root_ms = self.inode(Ino::root(self.ctx.namespace)).map_or(now_ms, |root| millis(root.attr.ctime));
+            timeline.last_change_ms = self.rows.get(&RAISED_KEY).unwrap_or(now_ms).max(root_ms).min(now_ms);
         }
         timeline
     }
 
     /// The broker's time, which no client can advance. Without one, time passes only with changes.
     pub(super) fn clock_ms(&mut self) -> i64 {
-        self.append_ms.unwrap_or_else(|| self.timeline().last_change_ms)
+        self.ctx.append_ms.unwrap_or_else(|| self.timeline().last_change_ms)
     }
 
     pub(super) fn last_change(&mut self) -> Time {
@@ -181,8 +117,9 @@ impl Turn<'_> {
 
     /// The date of the current request. It goes back only if the broker's clock does.
     fn change_ms(&self, timeline: &Timeline) -> i64 {
-        let ms = millis(self.time).max(timeline.last_change_ms);
-        self.append_ms
+        let ms = millis(self.ctx.time).max(timeline.last_change_ms);
+        self.ctx
+            .append_ms
             .map_or(ms, |append| ms.clamp(append.saturating_sub(MAX_SKEW_MS), append.saturating_add(MAX_SKEW_MS)))
     }
 
@@ -233,22 +170,22 @@ impl Turn<'_> {
 
     /// The inode with this name, and the position at which it got the name.
     fn find(&mut self, dir: Ino, name: &Name) -> Option<(Position, InodeRow)> {
-        let dirent = self.dirent(dir, name)?;
+        let dirent = self.rows.dirent(dir, name)?;
         Some((dirent.begin.at, self.inode(dirent.ino).ok()?))
     }
 
     fn is_busy(&self, row: &InodeRow) -> bool {
-        millis(self.time).saturating_sub(millis(row.attr.ctime)) < PAUSE_MS
+        millis(self.ctx.time).saturating_sub(millis(row.attr.ctime)) < PAUSE_MS
     }
 
     /// The readable mark that `when` selects.
-    pub fn resolve(&mut self, when: &When) -> Option<Mark> {
+    pub(super) fn resolve(&mut self, when: &When) -> Option<Mark> {
         let mut timeline = self.dated_timeline();
         match when {
             When::Time(time) if *time < Time::from_millis(timeline.last_change_ms) => self.mark_at_time(*time),
             When::Now | When::Time(_) if timeline.has_marks() && !timeline.has_changes => self.mark(timeline.newest),
             When::Now | When::Time(_) => {
-                let mark = timeline.add_mark(self.at, self.change_ms(&timeline));
+                let mark = timeline.add_mark(self.ctx.at, self.change_ms(&timeline));
                 self.store_timeline(timeline, Some(mark));
                 Some(mark)
             }
@@ -256,7 +193,7 @@ impl Turn<'_> {
                 .mark(*id)
                 .or_else(|| self.snapshot_marks().into_iter().find(|mark| mark.id == *id && *id != MarkId::LEGACY)),
             When::Snapshot(name) => self.snapshot_named(name).map(|snapshot| snapshot.mark),
-            When::Legacy(at) => self.legacy_mark(Position { partition: self.at.partition, ..*at }),
+            When::Legacy(at) => self.legacy_mark(Position { partition: self.ctx.at.partition, ..*at }),
             _ => None,
         }
     }
@@ -264,7 +201,7 @@ impl Turn<'_> {
     /// A time keeps selecting a thinned or expired mark that a snapshot or a hold keeps, so a restore can be repeated.
     fn mark_at_time(&mut self, time: Time) -> Option<Mark> {
         let retained = self.split_marks(|mark| mark.time <= time).0;
-        if !self.has(Feature::HistoryPolicy) {
+        if !self.ctx.has(Feature::HistoryPolicy) {
             return retained;
         }
         let pinned = self.snapshot_marks().into_iter().rfind(|mark| mark.time <= time);
@@ -272,7 +209,7 @@ impl Turn<'_> {
     }
 
     /// Whether a mark from a client is genuine and has not expired.
-    pub fn is_readable(&mut self, mark: &Mark) -> bool {
+    pub(super) fn is_readable(&mut self, mark: &Mark) -> bool {
         let known = match mark.id {
             MarkId::LEGACY => self.legacy_mark(mark.at),
             id => self.mark(id).or_else(|| self.first_snapshot_from(mark.at)),
@@ -281,20 +218,20 @@ impl Turn<'_> {
     }
 
     /// The earliest time that [`When::Time`] can select.
-    pub fn oldest_time(&mut self) -> Time {
+    pub(super) fn oldest_time(&mut self) -> Time {
         let oldest = self.split_marks(|_| false).1;
         oldest.map_or_else(|| Time::from_millis(self.dated_timeline().last_change_ms), |mark| mark.time)
     }
 
     /// The first readable mark at or after a position.
-    pub fn first_mark_from(&mut self, at: Position) -> Option<Mark> {
+    pub(super) fn first_mark_from(&mut self, at: Position) -> Option<Mark> {
         let horizon = self.timeline().horizon;
         let retained = self.legacy_mark(at.max(horizon)).or_else(|| self.split_marks(|mark| mark.at < at).1);
         retained.into_iter().chain(self.first_snapshot_from(at)).min_by_key(|mark| mark.at)
     }
 
     /// The last readable mark at or before a position. `snapshots` are the namespace's, in order.
-    pub fn last_mark_until(&mut self, at: Position, snapshots: &[Mark]) -> Option<Mark> {
+    pub(super) fn last_mark_until(&mut self, at: Position, snapshots: &[Mark]) -> Option<Mark> {
         let retained = self.legacy_mark(at).or_else(|| self.split_marks(|mark| mark.at <= at).0);
         snapshots.iter().rfind(|mark| mark.at <= at).copied().into_iter().chain(retained).max_by_key(|mark| mark.at)
     }
@@ -308,15 +245,15 @@ impl Turn<'_> {
 
     pub(super) fn mark(&mut self, id: MarkId) -> Option<Mark> {
         let horizon = self.timeline().horizon;
-        self.get(&mark_key(self.namespace, id)).filter(|mark: &Mark| mark.at >= horizon)
+        self.rows.get(&mark_key(self.ctx.namespace, id)).filter(|mark: &Mark| mark.at >= horizon)
     }
 
     /// The first mark with a row from this id on, even if it has expired.
     fn stored_mark_from(&mut self, id: MarkId) -> Option<Mark> {
-        let from = mark_key(self.namespace, id);
-        let mut found = self.get(&from);
+        let from = mark_key(self.ctx.namespace, id);
+        let mut found = self.rows.get(&from);
         if found.is_none() {
-            self.scan(&from, &mark_key(self.namespace, MarkId(u64::MAX)), &mut |_, value| {
+            self.rows.scan(&from, &mark_key(self.ctx.namespace, MarkId(u64::MAX)), &mut |_, value| {
                 found = Some(decode(value));
                 false
             });
@@ -339,13 +276,13 @@ impl Turn<'_> {
     }
 
     /// Deletes the rows of up to `limit` expired marks. Returns how many.
-    pub fn drop_expired_marks(&mut self, limit: usize) -> usize {
+    pub(super) fn drop_expired_marks(&mut self, limit: usize) -> usize {
         let Timeline { mut dropped, horizon, .. } = self.timeline();
         let mut count = 0;
         while count < limit
             && let Some(mark) = self.stored_mark_from(MarkId(dropped.0 + 1)).filter(|mark| mark.at < horizon)
         {
-            self.delete(&mark_key(self.namespace, mark.id));
+            self.rows.delete(&mark_key(self.ctx.namespace, mark.id));
             (dropped, count) = (mark.id, count + 1);
         }
         self.update_timeline(|timeline| timeline.dropped = dropped);

@@ -52,13 +52,13 @@ impl PastKv<'_> {
     fn read<T>(&mut self, now: LogTime, read: impl FnOnce(&mut Turn) -> T) -> T {
         let (at, namespace) = (self.at, self.namespace);
         let mut past = Turn::new(self, &[0; 32], at, now);
-        past.namespace = namespace;
+        past.ctx.namespace = namespace;
         read(&mut past)
     }
 }
 
 /// The first history key after all versions of `key`. Their ends start with a zero byte, which no name contains.
-pub fn after_versions(namespace: NamespaceId, key: &[u8]) -> Vec<u8> {
+pub(super) fn after_versions(namespace: NamespaceId, key: &[u8]) -> Vec<u8> {
     history_prefix(namespace, key).bytes(&[1]).done()
 }
 
@@ -128,6 +128,52 @@ impl Kv for PastKv<'_> {
     }
 }
 
+impl Turn<'_> {
+    pub(super) fn past(&mut self, at: Position) -> PastKv<'_> {
+        self.paged_past(at, None)
+    }
+
+    fn paged_past<'a>(&'a mut self, at: Position, paging: Option<Paging<'a>>) -> PastKv<'a> {
+        let (namespace, has_tombstones) = (self.ctx.namespace, self.is_purging());
+        PastKv { kv: self.rows.kv(), namespace, at, has_tombstones, paging }
+    }
+
+    /// Runs `read` on the tree at a position.
+    pub(super) fn in_past<T>(&mut self, at: Position, read: impl FnOnce(&mut Turn) -> T) -> T {
+        let now = self.ctx.now;
+        self.past(at).read(now, read)
+    }
+
+    /// Whether an inode has all its content. Version-1 history may lack rows, which must not read as holes.
+    pub(super) fn is_complete(&mut self, ino: Ino) -> bool {
+        let Ok(row) = self.inode(ino) else { return false };
+        if row.attr.kind == FileKind::Symlink {
+            return self.rows.get_bytes(&link_key(ino)).is_some();
+        }
+        let (extents, _) = self.rows.extents_in(row.content(), 0, u64::MAX, Upload::MAX_CLONED);
+        extents.iter().map(|extent| u64::from(extent.len)).sum::<u64>() == row.attr.allocated
+    }
+
+    fn view_at(&mut self, view: &View, mark: &Mark) -> Result<(Outcome, Bytes), Refusal> {
+        if mark.id == MarkId::LEGACY {
+            let ino = match view {
+                View::Lookup { dir, name } => {
+                    self.dir(*dir)?;
+                    self.rows.dirent(*dir, name).ok_or(Refusal::NotFound)?.ino
+                }
+                View::Getattr { ino } | View::Readlink { ino } | View::Xattrs { ino } | View::Extents { ino, .. } => {
+                    *ino
+                }
+                _ => return Err(Refusal::Stale),
+            };
+            if !self.is_complete(ino) {
+                return Err(Refusal::Stale);
+            }
+        }
+        self.view(view, Others::NONE)
+    }
+}
+
 impl Machine {
     /// Answers a view at a mark. The past never changes, so the view waits for nobody and its leases are not tracked.
     pub(in crate::machine) fn answer_at(&mut self, turn: &mut Turn, to: To, view: &View, mark: &Mark, cache: bool) {
@@ -138,12 +184,12 @@ impl Machine {
         granted.dedup();
         let payload = result.as_ref().map(|(_, payload)| payload.clone()).unwrap_or_default();
         let session = &self.live.sessions[&to.session];
-        turn.effects.push(Effect::Answer {
+        turn.results.effects.push(Effect::Answer {
             to: session.peer(to.session),
             number: to.number,
             request: to.request,
             after_checkpoint: None,
-            answer: Answer { granted, ..Answer::bare(turn.at, session.pushed, result.map(|(outcome, _)| outcome)) },
+            answer: Answer { granted, ..Answer::bare(turn.ctx.at, session.pushed, result.map(|(outcome, _)| outcome)) },
             payload,
         });
     }
@@ -158,60 +204,15 @@ impl Machine {
         if !turn.is_readable(mark) {
             return Err(Refusal::Stale);
         }
-        let (now, is_paged) = (turn.now, turn.has(Feature::HistoryPolicy) && mark.id != MarkId::LEGACY);
+        let (now, is_paged) = (turn.ctx.now, turn.ctx.has(Feature::HistoryPolicy) && mark.id != MarkId::LEGACY);
         let paging = is_paged.then(|| Paging::new(&mut self.live.v3.gaps));
         let mut rows = turn.paged_past(mark.at, paging);
-        let (mut result, grants) = rows.read(now, |past| (past.view_at(view, mark), std::mem::take(&mut past.grants)));
+        let (mut result, grants) =
+            rows.read(now, |past| (past.view_at(view, mark), std::mem::take(&mut past.results.grants)));
         if let (Some(paging), Ok((outcome, _))) = (rows.paging, &mut result) {
             paging.finish(outcome)?;
         }
         *granted = grants;
         result
-    }
-}
-
-impl Turn<'_> {
-    pub fn past(&mut self, at: Position) -> PastKv<'_> {
-        self.paged_past(at, None)
-    }
-
-    fn paged_past<'a>(&'a mut self, at: Position, paging: Option<Paging<'a>>) -> PastKv<'a> {
-        let (namespace, has_tombstones) = (self.namespace, self.is_purging());
-        PastKv { kv: self.kv(), namespace, at, has_tombstones, paging }
-    }
-
-    /// Runs `read` on the tree at a position.
-    pub fn in_past<T>(&mut self, at: Position, read: impl FnOnce(&mut Turn) -> T) -> T {
-        let now = self.now;
-        self.past(at).read(now, read)
-    }
-
-    fn view_at(&mut self, view: &View, mark: &Mark) -> Result<(Outcome, Bytes), Refusal> {
-        if mark.id == MarkId::LEGACY {
-            let ino = match view {
-                View::Lookup { dir, name } => {
-                    self.dir(*dir)?;
-                    self.dirent(*dir, name).ok_or(Refusal::NotFound)?.ino
-                }
-                View::Getattr { ino } | View::Readlink { ino } | View::Xattrs { ino } | View::Extents { ino, .. } => {
-                    *ino
-                }
-                _ => return Err(Refusal::Stale),
-            };
-            if !self.is_complete(ino) {
-                return Err(Refusal::Stale);
-            }
-        }
-        self.view(view, Others::NONE)
-    }
-
-    /// Whether an inode has all its content. Version-1 history may lack rows, which must not read as holes.
-    pub fn is_complete(&mut self, ino: Ino) -> bool {
-        let Ok(row) = self.inode(ino) else { return false };
-        if row.attr.kind == FileKind::Symlink {
-            return self.get_bytes(&link_key(ino)).is_some();
-        }
-        let (extents, _) = self.extents_in(row.content(), 0, u64::MAX, Upload::MAX_CLONED);
-        extents.iter().map(|extent| u64::from(extent.len)).sum::<u64>() == row.attr.allocated
     }
 }

@@ -29,7 +29,7 @@ fn tombstone_key(ino: Ino) -> Vec<u8> {
 }
 
 /// Whether a row of the tree belongs to a purged inode or names one. A later inode with the same number is unaffected.
-pub fn is_purged(kv: &mut dyn Kv, key: &[u8], value: &[u8]) -> bool {
+pub(super) fn is_purged(kv: &mut dyn Kv, key: &[u8], value: &[u8]) -> bool {
     let (Some(begin), Some(owner)) = (begin_of_row(key, value), key[1..].first_chunk()) else { return false };
     let named = (key[0] == table::DIRENT).then(|| decode::<DirentRow>(value).ino);
     let mut inodes = named.into_iter().chain([Ino(u64::from_be_bytes(*owner))]);
@@ -42,17 +42,17 @@ impl Machine {
             return Err(Refusal::TooLarge);
         }
         let mut kept: Vec<Mark> = turn.snapshots().into_iter().map(|snapshot| snapshot.mark).collect();
-        kept.extend(self.actively_held(turn.namespace));
+        kept.extend(self.actively_held(turn.ctx.namespace));
         let (protected_from, mut purged) = (turn.protected_from(), Vec::new());
         for &ino in inodes {
-            if ino.namespace() != turn.namespace {
+            if ino.namespace() != turn.ctx.namespace {
                 return Err(Refusal::NotPermitted);
             }
             let Some(begin) = turn.begin_of_version(ino, Position::default()) else { continue };
             if protected_from.is_some_and(|from| turn.begin_of_version(ino, from).is_some()) {
                 return Err(Refusal::NotPermitted);
             }
-            if turn.exists(ino) {
+            if turn.rows.exists(ino) {
                 return Err(Refusal::Exists);
             }
             let first_kept = kept.iter().map(|mark| mark.at).filter(|at| begin < *at).min();
@@ -63,9 +63,10 @@ impl Machine {
             purged.push(ino);
         }
         if !is_dry_run && !purged.is_empty() {
-            let (at, sweep) = (turn.at, Sweep { from: Some(past_prefix(turn.namespace)), needs_another: false });
-            purged.into_iter().for_each(|ino| turn.put(&tombstone_key(ino), &at));
-            turn.put(&State::Purge.key(turn.namespace), &sweep);
+            let (at, sweep) =
+                (turn.ctx.at, Sweep { from: Some(past_prefix(turn.ctx.namespace)), needs_another: false });
+            purged.into_iter().for_each(|ino| turn.rows.put(&tombstone_key(ino), &at));
+            turn.rows.put(&State::Purge.key(turn.ctx.namespace), &sweep);
             self.clean_up(turn);
         }
         Ok(())
@@ -74,14 +75,14 @@ impl Machine {
 
 impl Turn<'_> {
     pub(super) fn is_purging(&mut self) -> bool {
-        self.get_bytes(&State::Purge.key(self.namespace)).is_some()
+        self.rows.get_bytes(&State::Purge.key(self.ctx.namespace)).is_some()
     }
 
     /// Where the first version of an inode began that ended at or after `from`.
     fn begin_of_version(&mut self, ino: Ino, from: Position) -> Option<Position> {
         let (key, mut begin) = (inode_key(ino), None);
-        let start = history_key(self.namespace, &key, from);
-        self.scan(&start, &after_versions(self.namespace, &key), &mut |_, value| {
+        let start = history_key(self.ctx.namespace, &key, from);
+        self.rows.scan(&start, &after_versions(self.ctx.namespace, &key), &mut |_, value| {
             begin = begin_of_row(&key, value);
             false
         });
@@ -90,13 +91,13 @@ impl Turn<'_> {
 
     /// Continues the sweep for up to `limit` rows. Returns whether work remains.
     pub(super) fn sweep_purged(&mut self, limit: usize) -> bool {
-        let state = State::Purge.key(self.namespace);
-        let Some(Sweep { from, mut needs_another }) = self.get(&state) else { return false };
+        let state = State::Purge.key(self.ctx.namespace);
+        let Some(Sweep { from, mut needs_another }) = self.rows.get(&state) else { return false };
         let Some(from) = from else {
-            let tombstones = self.rows::<Position>(&tombstones_of(self.namespace).done(), limit);
-            tombstones.iter().for_each(|(key, _)| self.delete(key));
+            let tombstones = self.rows.list::<Position>(&tombstones_of(self.ctx.namespace).done(), limit);
+            tombstones.iter().for_each(|(key, _)| self.rows.delete(key));
             if tombstones.len() < limit {
-                self.delete(&state);
+                self.rows.delete(&state);
             }
             return tombstones.len() == limit;
         };
@@ -107,29 +108,29 @@ impl Turn<'_> {
             needs_another |= self.free_if_purged(&listed, &row);
         }
         let from = match rest {
-            None if from[0] == table::PAST => Some(pinned_prefix(self.namespace)),
-            None if std::mem::take(&mut needs_another) => Some(past_prefix(self.namespace)),
+            None if from[0] == table::PAST => Some(pinned_prefix(self.ctx.namespace)),
+            None if std::mem::take(&mut needs_another) => Some(past_prefix(self.ctx.namespace)),
             rest => rest,
         };
-        self.put(&state, &Sweep { from, needs_another });
+        self.rows.put(&state, &Sweep { from, needs_another });
         true
     }
 
     /// Returns whether the row led to a new tombstone: an emptied file keeps its extents under another number.
     fn free_if_purged(&mut self, listed: &[u8], row: &PastRow) -> bool {
-        let (Some(key), Some(value)) = (original(&row.key), self.get_bytes(&row.key)) else { return false };
-        if !is_purged(self.kv(), key, &value) {
+        let (Some(key), Some(value)) = (original(&row.key), self.rows.get_bytes(&row.key)) else { return false };
+        if !is_purged(self.rows.kv(), key, &value) {
             return false;
         }
-        self.delete(listed);
+        self.rows.delete(listed);
         if listed[0] == table::PINNED {
             self.update_timeline(|timeline| timeline.pinned_bytes -= row.bytes);
         }
         self.free_row(listed, row);
         let content = (key[0] == table::INODE).then(|| tombstone_key(decode::<InodeRow>(&value).content()));
-        let Some(content) = content.filter(|content| self.get_bytes(content).is_none()) else { return false };
-        let at = self.at;
-        self.put(&content, &at);
+        let Some(content) = content.filter(|content| self.rows.get_bytes(content).is_none()) else { return false };
+        let at = self.ctx.at;
+        self.rows.put(&content, &at);
         true
     }
 }

@@ -39,7 +39,7 @@ impl Machine {
             HistoryRequest::CreateSnapshot { name, mark } => turn.create_snapshot(name, *mark)?,
             HistoryRequest::DeleteSnapshot { name } => {
                 turn.delete_snapshot(name);
-                self.sweep_pinned_later(turn.namespace);
+                self.sweep_pinned_later(turn.ctx.namespace);
                 self.clean_up(turn);
             }
             HistoryRequest::SetRetention { retention_ms } => {
@@ -50,7 +50,7 @@ impl Machine {
                 if before.is_some_and(|mark| !turn.is_readable(&mark)) {
                     return Err(Refusal::Stale);
                 }
-                let horizon = before.map_or(turn.at, |mark| mark.at);
+                let horizon = before.map_or(turn.ctx.at, |mark| mark.at);
                 turn.update_timeline(|timeline| timeline.horizon = timeline.horizon.max(horizon));
                 self.release_holds_before(turn, horizon);
                 self.clean_up(turn);
@@ -61,7 +61,7 @@ impl Machine {
     }
 
     pub(super) fn history_usage(&self, turn: &mut Turn) -> Result<HistoryUsage, Refusal> {
-        let namespace: NamespaceRow = turn.get(&namespace_key(turn.namespace)).ok_or(Refusal::Stale)?;
+        let namespace: NamespaceRow = turn.rows.get(&namespace_key(turn.ctx.namespace)).ok_or(Refusal::Stale)?;
         let timeline = turn.timeline();
         let mut usage = HistoryUsage::default();
         usage.bytes = namespace.history_bytes.saturating_sub(timeline.pinned_bytes);
@@ -69,13 +69,13 @@ impl Machine {
         usage.limit_bytes = turn.history_limit();
         usage.retention_ms = turn.retention_ms();
         usage.oldest = turn.oldest_time();
-        usage.is_freeing = self.live.v2.cleanups.contains_key(&turn.namespace);
-        if turn.has(Feature::HistoryPolicy) {
+        usage.is_freeing = self.live.v2.cleanups.contains_key(&turn.ctx.namespace);
+        if turn.ctx.has(Feature::HistoryPolicy) {
             let status = usage.status.insert(HistoryStatus::default());
             status.owner_bytes = turn.user_history_bytes();
             status.protect_ms = turn.policy().protect_ms;
             status.pressure = turn.history_pressure();
-            status.early_expiry = turn.get(&State::EarlyExpiry.key(turn.namespace));
+            status.early_expiry = turn.rows.get(&State::EarlyExpiry.key(turn.ctx.namespace));
         }
         Ok(usage)
     }
@@ -88,23 +88,23 @@ impl Machine {
     pub(super) fn continue_cleanup(&mut self, turn: &mut Turn) {
         let cleanups = &self.live.v2.cleanups;
         if let Some((&namespace, _)) = cleanups.range(self.live.v3.cleanup_turn..).chain(cleanups).next() {
-            if turn.has(Feature::HistoryPolicy) {
+            if turn.ctx.has(Feature::HistoryPolicy) {
                 self.live.v3.cleanup_turn = NamespaceId(namespace.0 + 1);
             }
-            turn.namespace = namespace;
+            turn.ctx.namespace = namespace;
             self.clean_up(turn);
         }
     }
 
     pub(super) fn clean_up(&mut self, turn: &mut Turn) {
-        let cleanup = self.live.v2.cleanups.remove(&turn.namespace).unwrap_or_default();
+        let cleanup = self.live.v2.cleanups.remove(&turn.ctx.namespace).unwrap_or_default();
         let freed = turn.free_history(CLEANUP_STEP, false).max(turn.drop_expired_marks(CLEANUP_STEP));
         let sweep_from = cleanup.sweep_from.and_then(|from| turn.sweep_pinned(&from, CLEANUP_STEP));
         let is_purging = turn.sweep_purged(CLEANUP_STEP);
         turn.settle();
-        let is_thinning = turn.has(Feature::HistoryPolicy) && self.thin(turn, CLEANUP_STEP);
+        let is_thinning = turn.ctx.has(Feature::HistoryPolicy) && self.thin(turn, CLEANUP_STEP);
         if freed == CLEANUP_STEP || is_purging || is_thinning || sweep_from.is_some() {
-            self.live.v2.cleanups.insert(turn.namespace, Cleanup { sweep_from });
+            self.live.v2.cleanups.insert(turn.ctx.namespace, Cleanup { sweep_from });
         }
     }
 }

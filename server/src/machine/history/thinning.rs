@@ -4,13 +4,12 @@
 //! stays complete. Protected marks never go; [`HistoryPressure`] then slows and finally stops the growth.
 
 use super::marks::{HOUR_MS, mark_key};
-use super::policy::{HistoryLimit, QUOTAS};
-use super::{PastRow, State, end_of, first_with_history, next_position, past_prefix};
+use super::{PastRow, State, end_of, first_with_history, past_prefix};
 use crate::machine::Machine;
-use crate::machine::accounts::Notice;
 use crate::machine::features::Feature;
 use crate::machine::kv::Kv;
-use crate::machine::rows::{Key, Turn, after, decode, table};
+use crate::machine::notice::Notice;
+use crate::machine::rows::{HistoryLimit, Key, QUOTAS, Turn, after, decode, next_position, table};
 use proto::message::{EarlyExpiry, ExpiryReason, HistoryPressure, Mark, MarkId};
 use proto::{NamespaceId, Position, Time};
 use serde::{Deserialize, Serialize};
@@ -64,7 +63,7 @@ type Cursors = BTreeMap<(NamespaceId, Rank), Option<MarkId>>;
 impl Machine {
     /// Thins the history of the current namespace's owner for about `budget` rows. Returns whether work remains.
     pub(super) fn thin(&mut self, turn: &mut Turn, mut budget: usize) -> bool {
-        let (own, home) = (turn.namespace, turn.quota_namespace(turn.namespace));
+        let (own, home) = (turn.ctx.namespace, turn.rows.quota_namespace(turn.ctx.namespace));
         let (before, limit) = (turn.thinning(), turn.history_limit().unwrap_or(u64::MAX));
         let (mut state, mut cursors) = (before.clone(), Cursors::new());
         let has_default_limit = turn.policy().limit == HistoryLimit::Default;
@@ -87,32 +86,32 @@ impl Machine {
                 break;
             };
             state.sweep = turn.expire_early(&victim, reason);
-            self.notices.push(Notice::EarlyExpiry { home, reason });
+            turn.results.notices.push(Notice::EarlyExpiry { home, reason });
             budget = budget.saturating_sub(MARK_COST + namespaces.len());
         }
         if state.pressure != before.pressure {
-            self.notices.push(Notice::HistoryPressure { home, pressure: state.pressure });
+            turn.results.notices.push(Notice::HistoryPressure { home, pressure: state.pressure });
         }
         if state != before {
-            turn.put(&State::Thinning.key(home), &state);
+            turn.rows.put(&State::Thinning.key(home), &state);
         }
-        turn.namespace = own;
+        turn.ctx.namespace = own;
         budget == 0
     }
 
     /// Starts to shrink a user's history because the disk is low.
     pub(in crate::machine) fn shrink_history(&mut self, turn: &mut Turn, home: NamespaceId, target_bytes: u64) {
-        turn.namespace = home;
+        turn.ctx.namespace = home;
         let state = Thinning { target_bytes: Some(target_bytes), ..turn.thinning() };
-        turn.put(&State::Thinning.key(home), &state);
+        turn.rows.put(&State::Thinning.key(home), &state);
         self.clean_up(turn);
     }
 
     /// A turn between two records. It must not write.
     pub(in crate::machine) fn read_turn<'a>(&self, kv: &'a mut dyn Kv) -> Turn<'a> {
         let mut turn = Turn::new(kv, &[0; 32], next_position(self.live.applied.unwrap_or_default()), self.live.now);
-        turn.version = self.live.version;
-        turn.append_ms = self.live.last_moved_append_ms.filter(|_| self.live.append_time);
+        turn.ctx.version = self.live.version;
+        turn.ctx.append_ms = self.live.last_moved_append_ms.filter(|_| self.live.append_time);
         turn
     }
 
@@ -122,15 +121,15 @@ impl Machine {
         let mut turn = self.read_turn(kv);
         let (mut homes, mut from) = (BTreeSet::new(), NamespaceId(0));
         while let Some(namespace) = first_with_history(&mut turn, from) {
-            homes.insert(turn.quota_namespace(namespace));
+            homes.insert(turn.rows.quota_namespace(namespace));
             from = NamespaceId(namespace.0 + 1);
         }
         let sizes = BTreeSet::from_iter(homes.into_iter().map(|home| {
-            turn.namespace = home;
+            turn.ctx.namespace = home;
             (turn.user_history_bytes(), home)
         }));
         sizes.into_iter().rfind(|(_, home)| {
-            turn.namespace = *home;
+            turn.ctx.namespace = *home;
             let namespaces = turn.namespaces_to_thin(0, ExpiryReason::LowDisk);
             turn.choose_victim(&namespaces, Rank::Last, &mut Cursors::new()).is_some()
         })
@@ -143,15 +142,15 @@ impl Turn<'_> {
     }
 
     fn thinning(&mut self) -> Thinning {
-        let home = self.quota_namespace(self.namespace);
-        self.get(&State::Thinning.key(home)).unwrap_or_default()
+        let home = self.rows.quota_namespace(self.ctx.namespace);
+        self.rows.get(&State::Thinning.key(home)).unwrap_or_default()
     }
 
     fn measure_pressure(&mut self, limit: u64) -> HistoryPressure {
         if self.policy().protect_ms == 0 {
             return HistoryPressure::Normal;
         }
-        match (self.user_history_bytes().saturating_sub(limit), self.quota(self.namespace).bytes) {
+        match (self.user_history_bytes().saturating_sub(limit), self.rows.quota(self.ctx.namespace).bytes) {
             (0, _) => HistoryPressure::Normal,
             (excess, Some(quota)) if excess > quota.saturating_mul(QUOTAS) => HistoryPressure::WritesRefused,
             _ => HistoryPressure::HourlyMarks,
@@ -160,7 +159,7 @@ impl Turn<'_> {
 
     /// The owner's namespaces, largest history first; none if together they are within `goal_bytes`.
     fn namespaces_to_thin(&mut self, goal_bytes: u64, reason: ExpiryReason) -> Vec<NamespaceId> {
-        let mut sizes = self.for_each_owned(|turn| (turn.expiring_bytes(), turn.namespace));
+        let mut sizes = self.for_each_owned(|turn| (turn.expiring_bytes(), turn.ctx.namespace));
         if sizes.iter().map(|(bytes, _)| bytes).sum::<u64>() <= goal_bytes {
             return Vec::new();
         }
@@ -169,7 +168,7 @@ impl Turn<'_> {
         let (received, own): (Vec<_>, Vec<_>) = sizes
             .iter()
             .copied()
-            .partition(|(_, namespace)| self.share(*namespace).is_some_and(|share| share.is_received()));
+            .partition(|(_, namespace)| self.rows.share(*namespace).is_some_and(|share| share.is_received()));
         if reason == ExpiryReason::Limit {
             let is_over =
                 |pool: &Vec<(u64, NamespaceId)>| pool.iter().map(|(bytes, _)| bytes).sum::<u64>() > goal_bytes;
@@ -182,7 +181,7 @@ impl Turn<'_> {
     /// Frees rows that have expired anyway, which may make thinning unnecessary. Returns whether there were any.
     fn free_expired(&mut self, namespaces: &[NamespaceId], budget: &mut usize) -> bool {
         namespaces.iter().any(|namespace| {
-            self.namespace = *namespace;
+            self.ctx.namespace = *namespace;
             let freed = self.free_history(*budget, false);
             self.settle();
             *budget -= freed;
@@ -196,7 +195,7 @@ impl Turn<'_> {
             for &namespace in namespaces {
                 let cursor = cursors.entry((namespace, rank)).or_insert(Some(MarkId::LEGACY));
                 let Some(from) = cursor.take() else { continue };
-                self.namespace = namespace;
+                self.ctx.namespace = namespace;
                 if let Some(victim) = self.oldest_of_rank(rank, from) {
                     *cursor = Some(victim.previous.map_or(MarkId::LEGACY, |mark| mark.id));
                     return Some(victim);
@@ -213,12 +212,13 @@ impl Turn<'_> {
         let mut previous = self.mark(kept);
         let Some(mut mark) = self.split_marks(|mark| mark.id <= kept).1 else {
             // History from machine version 1 has no marks.
-            let is_due = rank == Rank::Last && protected_from.is_none() && self.timeline().horizon < self.at;
-            return is_due.then(|| Victim { previous: None, mark: Mark::default(), next: self.at });
+            let is_due = rank == Rank::Last && protected_from.is_none() && self.timeline().horizon < self.ctx.at;
+            return is_due.then(|| Victim { previous: None, mark: Mark::default(), next: self.ctx.at });
         };
-        let (from, to) = (mark_key(self.namespace, MarkId(mark.id.0 + 1)), mark_key(self.namespace, MarkId(u64::MAX)));
-        let mut next_at = (rank == Rank::Last).then_some(self.at);
-        self.scan(&from, &to, &mut |_, value| {
+        let (from, to) =
+            (mark_key(self.ctx.namespace, MarkId(mark.id.0 + 1)), mark_key(self.ctx.namespace, MarkId(u64::MAX)));
+        let mut next_at = (rank == Rank::Last).then_some(self.ctx.at);
+        self.rows.scan(&from, &to, &mut |_, value| {
             let next: Mark = decode(value);
             let hour = |mark: &Mark| mark.time.secs / (HOUR_MS / 1000);
             let own_rank = if losses.is_largest(mark.at) {
@@ -242,27 +242,27 @@ impl Turn<'_> {
     }
 
     fn expire_early(&mut self, &Victim { previous, mark, next }: &Victim, reason: ExpiryReason) -> Option<Sweep> {
-        let key = State::EarlyExpiry.key(self.namespace);
-        let marks = self.get::<EarlyExpiry>(&key).map_or(0, |expiry| expiry.marks) + 1;
+        let key = State::EarlyExpiry.key(self.ctx.namespace);
+        let marks = self.rows.get::<EarlyExpiry>(&key).map_or(0, |expiry| expiry.marks) + 1;
         let expiry = EarlyExpiry::new(marks, Time::from_millis(self.clock_ms()), reason);
-        self.put(&key, &expiry);
+        self.rows.put(&key, &expiry);
         let Some(previous) = previous else {
             self.update_timeline(|timeline| timeline.horizon = next);
             return None;
         };
-        self.delete(&mark_key(self.namespace, mark.id));
+        self.rows.delete(&mark_key(self.ctx.namespace, mark.id));
         self.forget_loss(mark.at);
-        Some(Sweep { namespace: self.namespace, from: self.listing_key_of(mark.at), previous: previous.at, next })
+        Some(Sweep { namespace: self.ctx.namespace, from: self.listing_key_of(mark.at), previous: previous.at, next })
     }
 
     /// The key in [`table::PAST`] of the rows that ended in the record at `at`. That table is ordered by log time,
     /// which marks do not store, so this is a binary search.
     fn listing_key_of(&mut self, at: Position) -> Vec<u8> {
-        let (all, end) = (Key::new(table::PAST).u32(self.namespace.0), after(&past_prefix(self.namespace)));
-        let (mut low, mut high) = (0, self.now.0 + 1);
+        let (all, end) = (Key::new(table::PAST).u32(self.ctx.namespace.0), after(&past_prefix(self.ctx.namespace)));
+        let (mut low, mut high) = (0, self.ctx.now.0 + 1);
         while high - low > 1 {
             let (middle, mut is_earlier) = (u64::midpoint(low, high), false);
-            self.scan(&all.clone().u64(middle).done(), &end, &mut |_, value| {
+            self.rows.scan(&all.clone().u64(middle).done(), &end, &mut |_, value| {
                 is_earlier = end_of(&decode::<PastRow>(value).key, at.partition) < at;
                 false
             });
@@ -273,7 +273,7 @@ impl Turn<'_> {
 
     /// Frees or pins the rows that only a deleted mark saw. Returns the rest of the sweep.
     fn sweep_unmarked(&mut self, sweep: Sweep, budget: &mut usize) -> Option<Sweep> {
-        self.namespace = sweep.namespace;
+        self.ctx.namespace = sweep.namespace;
         let (rows, rest) = self.listed_rows(&sweep.from, *budget, Some(sweep.next));
         *budget -= rows.len();
         for (key, row) in rows {

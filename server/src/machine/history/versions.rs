@@ -1,9 +1,11 @@
 //! Lists the versions of a path and the names removed from a directory, in pages of bounded work.
 
 use super::past::after_versions;
-use super::{end_of, history_key, history_prefix, next_position, original};
+use super::{end_of, history_key, history_prefix, original};
 use crate::machine::kv::Kv;
-use crate::machine::rows::{DirentRow, InodeRow, Key, Turn, after, decode, dirent_key, inode_key, table};
+use crate::machine::rows::{
+    DirentRow, InodeRow, Key, Turn, after, decode, dirent_key, inode_key, next_position, table,
+};
 use proto::message::{Attr, Cursor, FileKind, FormerEntry, HistoryResponse, Mark, MarkId, Refusal, Version};
 use proto::{Ino, Name, Position};
 
@@ -16,18 +18,18 @@ const NAME_OFFSET: usize = 17;
 
 impl Turn<'_> {
     /// Skips from each mark to the first one at which a row on the path has changed.
-    pub fn versions(&mut self, path: &[Name], from: Position) -> Result<HistoryResponse, Refusal> {
+    pub(super) fn versions(&mut self, path: &[Name], from: Position) -> Result<HistoryResponse, Refusal> {
         if path.len() >= LOOKUPS_PER_PAGE {
             return Err(Refusal::TooLarge);
         }
         let snapshots = self.snapshot_marks();
-        let (mut versions, mut next) = (Vec::new(), Some(Position { partition: self.at.partition, ..from }));
+        let (mut versions, mut next) = (Vec::new(), Some(Position { partition: self.ctx.at.partition, ..from }));
         for _ in 0..PAGE.min(LOOKUPS_PER_PAGE / (path.len() + 1)) {
             let Some(mut first) = next.take().and_then(|from| self.first_mark_from(from)) else { break };
             let (inode, entries, until) = self.resolve_path(path, first.at);
             next = until.map(next_position);
             let Some(inode) = inode else { continue };
-            let last = self.last_mark_until(until.unwrap_or(self.at), &snapshots).unwrap_or(first);
+            let last = self.last_mark_until(until.unwrap_or(self.ctx.at), &snapshots).unwrap_or(first);
             if first.id == MarkId::LEGACY && last.id != MarkId::LEGACY {
                 first = self.timeline().start.and_then(|start| self.first_mark_from(start)).unwrap_or(last);
             }
@@ -42,7 +44,7 @@ impl Turn<'_> {
 
     /// What a path names at a position, the entries on the way, and the last position at which that still holds.
     fn resolve_path(&mut self, path: &[Name], at: Position) -> (Option<InodeRow>, Vec<DirentRow>, Option<Position>) {
-        let root = Ino::root(self.namespace);
+        let root = Ino::root(self.ctx.namespace);
         let (mut past, mut until) = (self.past(at), None::<Position>);
         let mut get = |key: Vec<u8>| {
             let (value, end) = past.get_until(&key);
@@ -63,16 +65,16 @@ impl Turn<'_> {
             || attr.kind != FileKind::Dir && self.in_past(mark.at, |past| past.is_complete(attr.ino))
     }
 
-    pub fn deleted(&mut self, dir: Ino, after_name: Option<&Name>) -> Result<HistoryResponse, Refusal> {
+    pub(super) fn deleted(&mut self, dir: Ino, after_name: Option<&Name>) -> Result<HistoryResponse, Refusal> {
         self.dir(dir)?;
-        let (snapshots, partition) = (self.snapshot_marks(), self.at.partition);
-        let all = history_prefix(self.namespace, &Key::new(table::DIRENT).u64(dir.0).done()).done();
-        let from =
-            after_name.map_or(all.clone(), |name| after_versions(self.namespace, &dirent_key(dir, &Cursor::of(name))));
+        let (snapshots, partition) = (self.snapshot_marks(), self.ctx.at.partition);
+        let all = history_prefix(self.ctx.namespace, &Key::new(table::DIRENT).u64(dir.0).done()).done();
+        let from = after_name
+            .map_or(all.clone(), |name| after_versions(self.ctx.namespace, &dirent_key(dir, &Cursor::of(name))));
         // Each name's last entry, with its end.
         let mut ended: Vec<(Name, Vec<u8>, Position)> = Vec::new();
         let (mut next, mut scanned) = (None, 0);
-        self.scan(&from, &after(&all), &mut |stored, value| {
+        self.rows.scan(&from, &after(&all), &mut |stored, value| {
             let name = &original(stored).unwrap_or_default()[NAME_OFFSET..];
             scanned += 1;
             if ended.pop_if(|(last, ..)| last.as_bytes() == name).is_none() && scanned > PAGE {
@@ -82,7 +84,7 @@ impl Turn<'_> {
             ended.push((Name::new(name).expect("a stored name is a name"), value.to_vec(), end_of(stored, partition)));
             true
         });
-        ended.retain(|(name, ..)| self.dirent(dir, name).is_none());
+        ended.retain(|(name, ..)| self.rows.dirent(dir, name).is_none());
         let entries = ended
             .into_iter()
             .filter_map(|(name, dirent, end)| self.former_entry(name, &decode(&dirent), end, &snapshots))
@@ -92,13 +94,13 @@ impl Turn<'_> {
         Ok(HistoryResponse::Deleted { entries, next })
     }
 
-    pub fn former(
+    pub(super) fn former(
         &mut self,
         dir: Ino,
         name: Option<&Name>,
         cursor: Option<&(Name, Position)>,
     ) -> Result<HistoryResponse, Refusal> {
-        let (namespace, partition) = (self.namespace, self.at.partition);
+        let (namespace, partition) = (self.ctx.namespace, self.ctx.at.partition);
         if dir.namespace() != namespace {
             return Err(Refusal::NotPermitted);
         }
@@ -107,7 +109,7 @@ impl Turn<'_> {
         let to = name.map_or(after(&prefix), |name| after_versions(namespace, &key(name)));
         let from = cursor.map_or(prefix, |(name, end)| history_key(namespace, &key(name), next_position(*end)));
         let mut ended: Vec<(Name, DirentRow, Position)> = Vec::new();
-        self.scan(&from, &to, &mut |stored, value| {
+        self.rows.scan(&from, &to, &mut |stored, value| {
             let name =
                 Name::new(&original(stored).unwrap_or_default()[NAME_OFFSET..]).expect("a stored name is a name");
             ended.push((name, decode(value), end_of(stored, partition)));
@@ -129,7 +131,7 @@ impl Turn<'_> {
         snapshots: &[Mark],
     ) -> Option<FormerEntry> {
         let mark = self.last_mark_until(end, snapshots).filter(|mark| dirent.begin.at < mark.at)?;
-        let later = self.first_mark_from(next_position(end)).map_or(self.at, |mark| mark.at);
+        let later = self.first_mark_from(next_position(end)).map_or(self.ctx.at, |mark| mark.at);
         let mut attr_at = |at| self.past(at).get(&inode_key(dirent.ino)).map(|value| decode::<InodeRow>(&value).attr);
         let attr = attr_at(mark.at)?;
         let was_renamed =

@@ -1,7 +1,8 @@
 //! A request's work on the rows as long as it is not known whether it may be done: on an overlay, which becomes
 //! the state or is dropped. What becomes of the rows and of the state's hash is the same as without.
 
-use super::Turn;
+use super::Rows;
+use super::turn::{Ledger, Results, Turn};
 use crate::machine::kv::Kv;
 use std::collections::BTreeMap;
 
@@ -61,57 +62,33 @@ impl Turn<'_> {
         work: impl FnOnce(&mut Turn) -> T,
         may: impl FnOnce(&Turn) -> Result<(), E>,
     ) -> Result<T, E> {
-        let mut overlay = Overlay { under: &mut *self.kv, changed: BTreeMap::new() };
-        let mut trial = Turn::new(&mut overlay, &[0; 32], self.at, self.now);
-        trial.digest = self.digest.clone();
-        trial.author = self.author;
-        (trial.version, trial.append_ms) = (self.version, self.append_ms);
-        (trial.time, trial.by, trial.namespace) = (self.time, self.by, self.namespace);
-        (trial.lineage, trial.payload) = (self.lineage.clone(), self.payload.clone());
-        (trial.stands, trial.room, trial.again) = (self.stands, self.room, self.again.clone());
-        (trial.remembered, trial.bounded) = (self.remembered, self.bounded);
-        (trial.has_orphans, trial.ended) = (self.has_orphans, self.ended);
+        let mut overlay = Overlay { under: &mut *self.rows.kv, changed: BTreeMap::new() };
+        let Ledger { remembered, bounded, has_orphans, ended, .. } = self.ledger;
+        let mut trial = Turn {
+            rows: Rows { kv: &mut overlay, digest: self.rows.digest.clone() },
+            ctx: self.ctx.clone(),
+            results: Results::default(),
+            ledger: Ledger { remembered, bounded, has_orphans, ended, ..Ledger::default() },
+        };
         let done = work(&mut trial);
         may(&trial)?;
 
-        // No `..`: what is added to a turn must be thought of here.
-        let Turn {
-            kv: _,
-            version: _,
-            append_ms: _,
-            cached_timeline,
-            at: _,
-            now: _,
-            urgency: _,
-            time: _,
-            by: _,
-            author: _,
-            namespace: _,
-            lineage: _,
-            payload: _,
-            stands: _,
-            room: _,
-            again: _,
-            digest,
+        let Turn { rows: Rows { digest, kv: _ }, ctx: _, results, ledger } = trial;
+        // No `..`, so that a new kind of result cannot be forgotten here.
+        let Results {
             reads,
             changes,
             grants,
             made,
+            urgency: _,
             opened,
             accesses,
             nameless,
             effects,
+            notices,
             freed,
             quoted_before,
-            has_orphans,
-            ended,
-            remembered,
-            bounded,
-            references,
-            bytes_used,
-            inodes_used,
-            history_bytes,
-        } = trial;
+        } = results;
         let Overlay { under, changed } = overlay;
         for (key, value) in changed {
             match value {
@@ -119,17 +96,14 @@ impl Turn<'_> {
                 None => under.delete(&key),
             }
         }
-        self.digest = digest;
-        self.cached_timeline = cached_timeline;
-        (self.reads, self.changes, self.grants, self.made) = (reads, changes, grants, made);
-        (self.opened, self.accesses, self.nameless) = (opened, accesses, nameless);
-        self.effects.extend(effects);
-        self.freed.extend(freed);
-        self.quoted_before = self.quoted_before.max(quoted_before);
-        (self.has_orphans, self.ended) = (has_orphans, ended);
-        (self.remembered, self.bounded) = (remembered, bounded);
-        self.references = references;
-        (self.bytes_used, self.inodes_used, self.history_bytes) = (bytes_used, inodes_used, history_bytes);
+        (self.rows.digest, self.ledger) = (digest, ledger);
+        let own = &mut self.results;
+        (own.reads, own.changes, own.grants, own.made) = (reads, changes, grants, made);
+        (own.opened, own.accesses, own.nameless) = (opened, accesses, nameless);
+        own.effects.extend(effects);
+        own.notices.extend(notices);
+        own.freed.extend(freed);
+        own.quoted_before = own.quoted_before.max(quoted_before);
         Ok(done)
     }
 }

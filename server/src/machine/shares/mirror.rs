@@ -3,29 +3,12 @@
 //! Each such partition has an empty copy of the home namespace, which carries the user's quota and history policy. The
 //! active server keeps the copies current, and tells each partition what the user stores in the others.
 
-use super::rows::{key, kind, namespaces_after};
 use crate::machine::Machine;
-use crate::machine::history::PolicyChange;
 use crate::machine::kv::Kv;
-use crate::machine::rows::{NamespaceRow, Turn, namespace_key};
-use proto::message::{Each, Quota};
-use proto::{NamespaceId, Position};
-use serde::{Deserialize, Serialize};
-
-/// What one partition knows about a user from the others.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Mirror {
-    pub home: NamespaceId,
-    pub settings: OwnerSettings,
-    pub used_elsewhere: Each<u64>,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct OwnerSettings {
-    pub quota: Quota,
-    pub quota_decision: Option<Position>,
-    pub policy: PolicyChange,
-}
+use crate::machine::rows::shares::{key, kind, namespaces_after};
+use crate::machine::rows::{Mirror, NamespaceRow, OwnerSettings, Turn, namespace_key};
+use proto::NamespaceId;
+use proto::message::Each;
 
 /// A user's state in one partition.
 pub(crate) struct OwnerState {
@@ -43,34 +26,28 @@ pub(crate) fn mirrored_homes(kv: &mut dyn Kv, start: NamespaceId, limit: usize) 
 impl Machine {
     pub(crate) fn owner_state(&self, kv: &mut dyn Kv, home: NamespaceId) -> OwnerState {
         let turn = &mut self.read_turn(kv);
-        turn.namespace = home;
+        turn.ctx.namespace = home;
         let mut settings = OwnerSettings { policy: turn.policy_settings(), ..OwnerSettings::default() };
-        if let Some(row) = turn.get::<NamespaceRow>(&namespace_key(home)) {
+        if let Some(row) = turn.rows.get::<NamespaceRow>(&namespace_key(home)) {
             (settings.quota, settings.quota_decision) = (row.quota, row.quota_decision);
         }
-        let (own, shared) = (turn.usage_below_root(home), turn.shared_usage(home));
-        OwnerState { settings, used: Each::of(|of| own[of].saturating_add(shared[of])), mirror: turn.mirror(home) }
+        let (own, shared) = (turn.rows.usage_below_root(home), turn.rows.shared_usage(home));
+        OwnerState { settings, used: Each::of(|of| own[of].saturating_add(shared[of])), mirror: turn.rows.mirror(home) }
     }
 
     pub(super) fn apply_mirror(&mut self, turn: &mut Turn, mirror: &Mirror) {
         let Mirror { home, settings, .. } = *mirror;
-        turn.ensure_root(home, turn.time);
-        if !self.is_local(home) && turn.mirror(home).is_none_or(|old| old.settings != settings) {
+        turn.ensure_root(home, turn.ctx.time);
+        if !self.is_local(home) && turn.rows.mirror(home).is_none_or(|old| old.settings != settings) {
             if let Some(decision) = settings.quota_decision {
                 self.set_quota(turn, home, settings.quota, decision);
             }
             self.enforce_policy(turn, home, settings.policy);
         }
-        turn.put(&key(kind::MIRROR, home).done(), mirror);
+        turn.rows.put(&key(kind::MIRROR, home).done(), mirror);
     }
 
     pub(in crate::machine) fn is_local(&self, namespace: NamespaceId) -> bool {
         self.secrets.layout().partition_of(namespace) == self.partition
-    }
-}
-
-impl Turn<'_> {
-    pub fn mirror(&mut self, home: NamespaceId) -> Option<Mirror> {
-        self.get(&key(kind::MIRROR, home).done())
     }
 }

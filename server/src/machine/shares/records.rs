@@ -1,12 +1,11 @@
 //! The server records and administrators' requests that manage shares, from machine version 3.
 
-use super::mirror::Mirror;
-use super::rows::{ShareRow, key, kind};
 use super::{check_empty, owned, with_members};
 use crate::machine::Machine;
-use crate::machine::accounts::Caller;
 use crate::machine::kv::Kv;
-use crate::machine::rows::Turn;
+use crate::machine::notice::Caller;
+use crate::machine::rows::shares::{key, kind};
+use crate::machine::rows::{Mirror, ShareRow, Turn};
 use bytes::Bytes;
 use proto::NamespaceId;
 use proto::keys::PublicKey;
@@ -34,14 +33,6 @@ pub(crate) enum ShareRecord {
         share: NamespaceId,
     },
     Mirror(Mirror),
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum ShareRequest {
-    List { after: NamespaceId },
-    Keys { share: NamespaceId, to: UserName },
-    Transfer(Box<ShareTransfer>),
-    Destroy { share: NamespaceId },
 }
 
 pub(crate) type ShareResult = Result<ShareResponse, AccountRefusal>;
@@ -88,7 +79,7 @@ impl Machine {
             is_transferred: share.transferred.is_some(),
             is_committed: share.is_committed,
             members: share.members.iter().map(|member| (member.user.name.clone(), member.role)).collect(),
-            used: self.read_turn(kv).usage_below_root(share.namespace),
+            used: self.read_turn(kv).rows.usage_below_root(share.namespace),
         }
     }
 
@@ -122,19 +113,19 @@ impl Machine {
             ShareRecord::Destroy { share } => self.destroy_share(turn, *share),
             ShareRecord::Mirror(mirror) => self.apply_mirror(turn, mirror),
         }
-        turn.touch_nothing();
+        turn.results.touch_nothing();
     }
 
     /// The files are erased only after the last session has ended, so no synced folder sees them go.
     fn destroy_share(&mut self, turn: &mut Turn, namespace: NamespaceId) {
-        let Some(mut share) = turn.share(namespace) else { return };
-        self.audit(&"an administrator", "deleted", &share);
-        turn.delete(&share.name_key());
+        let Some(mut share) = turn.rows.share(namespace) else { return };
+        self.audit(turn, &"an administrator", "deleted", &share);
+        turn.rows.delete(&share.name_key());
         // Links to the path remain. A synced folder would take a new share there for this one without its files.
-        if share.is_committed && share.path_holder(turn.kv()).is_none() {
-            turn.reserve_path(&share);
+        if share.is_committed && share.path_holder(turn.rows.kv()).is_none() {
+            turn.rows.reserve_path(&share);
         }
-        turn.put(&key(kind::ERASING, namespace).done(), &namespace);
+        turn.rows.put(&key(kind::ERASING, namespace).done(), &namespace);
         // The owner becomes a former member too, to recover unsent changes. A creator derives the key.
         let creator = UserKey::new(share.owner.clone(), share.owner_home, PublicKey([0; 32]));
         share.members.push(match &share.transferred {

@@ -2,14 +2,12 @@
 //!
 //! No file moves: the share keeps its namespace, partition, history and path. Sessions that could write stay open.
 
-use super::mirror::Mirror;
-use super::rows::{ShareRow, Transferred, key, kind};
 use super::{MAX_KEY_BYTES, owned};
 use crate::machine::Machine;
-use crate::machine::accounts::Caller;
-use crate::machine::history::PolicyChange;
 use crate::machine::kv::Kv;
-use crate::machine::rows::{NamespaceRow, Turn, namespace_key};
+use crate::machine::notice::Caller;
+use crate::machine::rows::shares::{key, kind};
+use crate::machine::rows::{Mirror, NamespaceRow, PolicyChange, ShareRow, Transferred, Turn, namespace_key};
 use proto::NamespaceId;
 use proto::message::{AccountRefusal, Each, Member, Resource, Role, ShareInfo, ShareTransfer};
 
@@ -36,17 +34,17 @@ impl Machine {
         let (from, to, members) = (share.owner_home, &transfer.to.entry.user, members_after(&share, transfer));
         let action = format!("made {} the owner of", to.name);
         match by {
-            Some(caller) => self.audit(caller, &action, &share),
-            None => self.audit(&"an administrator", &action, &share),
+            Some(caller) => self.audit(turn, caller, &action, &share),
+            None => self.audit(turn, &"an administrator", &action, &share),
         }
         self.apply_mirror(turn, recipient);
 
-        turn.delete(&share.name_key());
+        turn.rows.delete(&share.name_key());
         let (creator, creator_home) = share.creator();
         share.transferred = Some(Transferred { creator: creator.clone(), creator_home, keys: transfer.to.clone() });
         (share.owner, share.owner_home) = (to.name.clone(), to.home);
-        turn.put(&share.name_key(), &share.namespace);
-        turn.reserve_path(&share);
+        turn.rows.put(&share.name_key(), &share.namespace);
+        turn.rows.reserve_path(&share);
         share.members.clone_from(&members);
         share.former.retain(|former| former.user.home != to.home);
 
@@ -74,17 +72,17 @@ impl Machine {
     }
 
     fn move_usage(&mut self, turn: &mut Turn, share: NamespaceId, from: NamespaceId, to: NamespaceId) {
-        let used = turn.usage_below_root(share);
-        let (old, new) = (turn.shared_usage(from), turn.shared_usage(to));
-        turn.put(&key(kind::USAGE, from).done(), &Each::of(|of| old[of].saturating_sub(used[of])));
-        turn.put(&key(kind::USAGE, to).done(), &Each::of(|of| new[of].saturating_add(used[of])));
-        turn.put(&key(kind::OWNER, share).done(), &to);
+        let used = turn.rows.usage_below_root(share);
+        let (old, new) = (turn.rows.shared_usage(from), turn.rows.shared_usage(to));
+        turn.rows.put(&key(kind::USAGE, from).done(), &Each::of(|of| old[of].saturating_sub(used[of])));
+        turn.rows.put(&key(kind::USAGE, to).done(), &Each::of(|of| new[of].saturating_add(used[of])));
+        turn.rows.put(&key(kind::OWNER, share).done(), &to);
 
-        if let Some(row) = turn.get::<NamespaceRow>(&namespace_key(share))
-            && let Some(home) = turn.get::<NamespaceRow>(&namespace_key(to))
+        if let Some(row) = turn.rows.get::<NamespaceRow>(&namespace_key(share))
+            && let Some(home) = turn.rows.get::<NamespaceRow>(&namespace_key(to))
         {
             // The previous owner's quota may be the more recent decision.
-            turn.put(&namespace_key(share), &NamespaceRow { quota_decision: None, ..row });
+            turn.rows.put(&namespace_key(share), &NamespaceRow { quota_decision: None, ..row });
             self.set_quota(turn, share, home.quota, home.quota_decision.unwrap_or_default());
         }
         // Reservations cover writes that mounts have already acknowledged.
@@ -112,7 +110,7 @@ fn transferable(
 ) -> Result<ShareRow, AccountRefusal> {
     let share = match by {
         Some(caller) => owned(turn, caller, transfer.share)?,
-        None => turn.share(transfer.share).ok_or(AccountRefusal::NoSuchShare)?,
+        None => turn.rows.share(transfer.share).ok_or(AccountRefusal::NoSuchShare)?,
     };
     if share.version != transfer.version {
         return Err(AccountRefusal::Conflict);
@@ -137,7 +135,7 @@ fn transferable(
         return Err(AccountRefusal::TooManyMembers);
     }
     // The previous owner stays a writer, and could store without limit.
-    if by.is_some() && turn.quota(share.namespace).bytes.is_some() && recipient.settings.quota.bytes.is_none() {
+    if by.is_some() && turn.rows.quota(share.namespace).bytes.is_some() && recipient.settings.quota.bytes.is_none() {
         return Err(AccountRefusal::AdministratorRequired);
     }
     // A transfer to the current owner only renews that user's keys.
@@ -155,12 +153,17 @@ fn transferable(
 
 fn check_quota(turn: &mut Turn, share: NamespaceId, recipient: &Mirror) -> Result<(), AccountRefusal> {
     let Mirror { home, settings, used_elsewhere } = *recipient;
-    if turn.owned_shares(home).len() >= ShareInfo::MAX_PER_OWNER {
+    if turn.rows.owned_shares(home).len() >= ShareInfo::MAX_PER_OWNER {
         return Err(AccountRefusal::TooManyShares);
     }
     let root = Each { bytes: 0, inodes: 1 };
-    let parts =
-        [root, used_elsewhere, turn.usage_below_root(home), turn.shared_usage(home), turn.usage_below_root(share)];
+    let parts = [
+        root,
+        used_elsewhere,
+        turn.rows.usage_below_root(home),
+        turn.rows.shared_usage(home),
+        turn.rows.usage_below_root(share),
+    ];
     let total = |of: Resource| parts.iter().map(|part| part[of]).fold(0, u64::saturating_add);
     let fits = Resource::ALL.into_iter().all(|of| settings.quota[of].is_none_or(|quota| total(of) <= quota));
     if fits { Ok(()) } else { Err(AccountRefusal::QuotaExceeded) }

@@ -15,16 +15,16 @@ impl Turn<'_> {
         new: &NewInode,
         content: &InitialContent,
     ) -> Result<Outcome, Refusal> {
-        self.reads.push(Promise::Dir(dir));
+        self.results.reads.push(Promise::Dir(dir));
         self.dir(dir)?;
         let has_valid_time = content.mtime.is_none_or(|time| time.nanos <= 999_999_999);
-        if new.kind != FileKind::File || !has_valid_time || content.key.is_none() != self.payload.is_empty() {
+        if new.kind != FileKind::File || !has_valid_time || content.key.is_none() != self.ctx.payload.is_empty() {
             return Err(Refusal::Invalid);
         }
-        if content.size as usize > INLINE_BYTES || self.payload.len() > INLINE_BYTES + SEALED_OVERHEAD_BYTES {
+        if content.size as usize > INLINE_BYTES || self.ctx.payload.len() > INLINE_BYTES + SEALED_OVERHEAD_BYTES {
             return Err(Refusal::TooLarge);
         }
-        let source = Source::Inline { payload_from: 0, payload_len: self.payload.len() as u32 };
+        let source = Source::Inline { payload_from: 0, payload_len: self.ctx.payload.len() as u32 };
         let piece = content.key.clone().map(|key| Piece { offset: 0, len: content.size, source, chunk_from: 0, key });
         let (extents, allocated) = match piece.as_slice() {
             [] => (Vec::new(), 0),
@@ -35,11 +35,11 @@ impl Turn<'_> {
 
         // Nothing may fail after this.
         let Outcome::Entry(mut attr) = self.create(dir, name, new)? else { unreachable!("a create returns its entry") };
-        self.opened.retain(|ino| *ino != attr.ino);
+        self.results.opened.retain(|ino| *ino != attr.ino);
         (attr.size, attr.allocated, attr.mtime) = (content.size.into(), allocated, content.mtime.unwrap_or(attr.mtime));
-        let row = InodeRow::new(attr.clone(), self.begin(), self.first_writer());
+        let row = InodeRow::new(attr.clone(), self.ctx.begin(), self.first_writer());
         self.place(row.content(), &extents, piece.as_slice());
-        self.put(&inode_key(attr.ino), &row);
+        self.rows.put(&inode_key(attr.ino), &row);
         Ok(Outcome::Entry(attr))
     }
 }

@@ -16,14 +16,14 @@ impl Turn<'_> {
             (Some(Modifier::Tmpfile), Upload::Link { ino, dir, name }) => self.link(*ino, *dir, name, true),
             (Some(Modifier::Whiteout { .. }), Upload::Rename { how: RenameHow::Exchange, .. }) => Err(Refusal::Invalid),
             (Some(&Modifier::Whiteout { uid, gid }), Upload::Rename { from_dir, from, .. }) => {
-                self.reads.push(Promise::Dir(*from_dir));
+                self.results.reads.push(Promise::Dir(*from_dir));
                 self.dir(*from_dir)?;
                 // The create must not fail after the rename.
                 self.find_room(Resource::Inodes, 1, false, |_| 0)?;
                 let (kind, ino) = (FileKind::CharDevice, Some(self.next_session_ino()?));
                 let renamed = self.upload(upload)?;
                 // A rename between two links of one inode does nothing.
-                if self.dirent(*from_dir, from).is_none() {
+                if self.rows.dirent(*from_dir, from).is_none() {
                     let new =
                         NewInode { kind, mode: 0, umask: 0, uid, gid, rdev: 0, target: None, ino, reserved: false };
                     self.create(*from_dir, from, &new)?;
@@ -36,7 +36,7 @@ impl Turn<'_> {
 
     /// Creates an open, unlinked file. It inherits from `dir`, which does not change.
     fn tmpfile(&mut self, dir: Ino, new: &NewInode) -> Result<Outcome, Refusal> {
-        self.reads.push(Promise::Dir(dir));
+        self.results.reads.push(Promise::Dir(dir));
         let parent = self.dir(dir)?;
         if new.kind != FileKind::File || new.target.is_some() {
             return Err(Refusal::Invalid);
@@ -44,12 +44,12 @@ impl Turn<'_> {
         self.find_room(Resource::Inodes, 1, new.reserved, |_| 0)?;
         let ino = self.new_ino(new.ino)?;
 
-        let mut attr = Attr::made(ino, &parent.attr, new, self.time, self.at);
-        attr.unlink(self.time);
-        self.put(&inode_key(ino), &InodeRow::new(attr.clone(), self.begin(), self.first_writer()));
-        self.grants.extend([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
-        self.opened.push(ino);
-        self.nameless.push(ino);
+        let mut attr = Attr::made(ino, &parent.attr, new, self.ctx.time, self.ctx.at);
+        attr.unlink(self.ctx.time);
+        self.rows.put(&inode_key(ino), &InodeRow::new(attr.clone(), self.ctx.begin(), self.first_writer()));
+        self.results.grants.extend([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
+        self.results.opened.push(ino);
+        self.results.nameless.push(ino);
         Ok(Outcome::Entry(attr))
     }
 }

@@ -4,7 +4,7 @@
 //! epoch is therefore the Unix time, which exceeds all earlier epochs. The counters are too small to skip a range for
 //! every second, so each advances by a bounded amount that varies with that time.
 
-use super::rows::EPOCH_SKIPS;
+use super::schema::EPOCH_SKIPS;
 use proto::{Epoch, Ino};
 
 /// Counted epochs never get this far: their inode numbers run out at 2^16.
@@ -27,13 +27,13 @@ pub(crate) fn dated_epoch(unix_ms: i64) -> Epoch {
     Epoch((unix_ms / 1000).clamp(FIRST_DATED.into(), LAST_DATED.into()) as u32)
 }
 
-pub(super) fn is_dated(epoch: Epoch) -> bool {
+pub fn is_dated(epoch: Epoch) -> bool {
     epoch.0 >= FIRST_DATED
 }
 
 /// The distance to a dated epoch, in epochs.
 #[derive(Clone, Copy)]
-pub(super) struct Jump(u32);
+pub struct Jump(u32);
 
 impl Jump {
     pub fn between(from: Epoch, to: Epoch) -> Option<Jump> {

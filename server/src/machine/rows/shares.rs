@@ -1,14 +1,16 @@
 //! The rows of shares: members, each user's index, and the usage that counts against the owner's quota.
 
+use super::Rows;
+use super::schema::{Key, NamespaceRow, after, decode, namespace_key, table};
+use super::turn::Turn;
 use crate::machine::kv::Kv;
-use crate::machine::rows::{Key, NamespaceRow, Turn, after, decode, namespace_key, table};
-use proto::message::{Each, Member, OwnerKeys, Role, ShareInfo, UserName};
+use proto::message::{Each, Member, OwnerKeys, Quota, Role, ShareInfo, UserName};
 use proto::{Ino, Name, NamespaceId, Position};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// The second byte of the keys in [`table::SHARES`].
-pub(in crate::machine) mod kind {
+pub mod kind {
     /// Share → `ShareRow`.
     pub const SHARE: u8 = b's';
     /// Home namespace and share → the share, for its owner, members and former members.
@@ -29,28 +31,8 @@ pub(in crate::machine) mod kind {
     pub const ERASING: u8 = b'e';
 }
 
-pub(in crate::machine) fn key(kind: u8, namespace: NamespaceId) -> Key {
-    Key::new(table::SHARES).bytes(&[kind]).u32(namespace.0)
-}
-
-/// Up to `limit` namespaces above `start` that have a row of this kind.
-pub(in crate::machine) fn namespaces_after(
-    kv: &mut dyn Kv,
-    kind: u8,
-    start: NamespaceId,
-    limit: usize,
-) -> Vec<NamespaceId> {
-    let mut found = Vec::new();
-    kv.scan(
-        &key(kind, NamespaceId(start.0.saturating_add(1))).done(),
-        &after(&[table::SHARES, kind]),
-        &mut |key, _| {
-            found.extend(key.last_chunk().map(|number| NamespaceId(u32::from_be_bytes(*number))));
-            found.len() < limit
-        },
-    );
-    found
-}
+/// The default limit, in quotas: one for undoing the loss of everything, and one for daily work.
+pub const QUOTAS: u64 = 2;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ShareRow {
@@ -73,10 +55,115 @@ pub(crate) struct ShareRow {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Transferred {
+pub struct Transferred {
     pub creator: UserName,
     pub creator_home: NamespaceId,
     pub keys: OwnerKeys,
+}
+
+/// What one partition knows about a user from the others.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Mirror {
+    pub home: NamespaceId,
+    pub settings: OwnerSettings,
+    pub used_elsewhere: Each<u64>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct OwnerSettings {
+    pub quota: Quota,
+    pub quota_decision: Option<Position>,
+    pub policy: PolicyChange,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum HistoryLimit {
+    #[default]
+    Default,
+    Unlimited,
+    Bytes(u64),
+}
+
+/// An administrator's request. Absent fields keep their values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PolicyChange {
+    pub limit: Option<HistoryLimit>,
+    pub protect_ms: Option<u64>,
+}
+
+impl Rows<'_> {
+    pub fn share(&mut self, share: NamespaceId) -> Option<ShareRow> {
+        ShareRow::read(self.kv(), share).filter(|share| !share.is_deleted)
+    }
+
+    pub fn reserve_path(&mut self, share: &ShareRow) {
+        self.put(&share.path_key(), &share.namespace);
+    }
+
+    /// A received share keeps its path: the creator's link remains, and must not lead to another share.
+    pub fn release_path(&mut self, share: &ShareRow) {
+        if !share.is_received() && share.path_holder(self.kv()) == Some(share.namespace) {
+            self.delete(&share.path_key());
+        }
+    }
+
+    pub fn usage_below_root(&mut self, namespace: NamespaceId) -> Each<u64> {
+        let row = self.get::<NamespaceRow>(&namespace_key(namespace));
+        row.map(|row| Each { bytes: row.bytes_used, inodes: row.inodes_used.saturating_sub(1) }).unwrap_or_default()
+    }
+
+    /// The usage of a user's shares in this partition.
+    pub fn shared_usage(&mut self, home: NamespaceId) -> Each<u64> {
+        self.get(&key(kind::USAGE, home).done()).unwrap_or_default()
+    }
+
+    /// A user's shares in this partition.
+    pub fn owned_shares(&mut self, home: NamespaceId) -> Vec<NamespaceId> {
+        self.list(&key(kind::NAME, home).done(), usize::MAX).into_iter().map(|(_, share)| share).collect()
+    }
+
+    /// The home namespace whose quota a namespace uses.
+    pub fn quota_namespace(&mut self, namespace: NamespaceId) -> NamespaceId {
+        namespace.is_share().then(|| self.get(&key(kind::OWNER, namespace).done())).flatten().unwrap_or(namespace)
+    }
+
+    /// All namespaces that use the same quota as this one.
+    pub fn quota_group(&mut self, namespace: NamespaceId) -> BTreeSet<NamespaceId> {
+        let home = self.quota_namespace(namespace);
+        self.owned_shares(home).into_iter().chain([home]).collect()
+    }
+
+    /// The row of [`Rows::quota_namespace`], with the usage of the owner's shares added. It must not be stored.
+    pub fn quota_row(&mut self, namespace: NamespaceId) -> Option<NamespaceRow> {
+        let home = self.quota_namespace(namespace);
+        let mut row: NamespaceRow = self.get(&namespace_key(home))?;
+        for shared in self.mirror(home).map(|mirror| mirror.used_elsewhere).into_iter().chain([self.shared_usage(home)])
+        {
+            row.bytes_used = row.bytes_used.saturating_add(shared.bytes);
+            row.inodes_used = row.inodes_used.saturating_add(shared.inodes);
+        }
+        Some(row)
+    }
+
+    pub fn mirror(&mut self, home: NamespaceId) -> Option<Mirror> {
+        self.get(&key(kind::MIRROR, home).done())
+    }
+}
+
+impl Turn<'_> {
+    pub fn is_in_unfinished_share(&mut self) -> bool {
+        self.rows.share(self.ctx.namespace).is_some_and(|share| !share.is_committed)
+    }
+
+    /// Counts a change of the current namespace's usage against its owner, if it is a share.
+    pub(super) fn charge_owner(&mut self, change: Each<i64>) {
+        let home = self.rows.quota_namespace(self.ctx.namespace);
+        if home != self.ctx.namespace {
+            let key = key(kind::USAGE, home).done();
+            let used: Each<u64> = self.rows.get(&key).unwrap_or_default();
+            self.rows.put(&key, &Each::of(|of| used[of].saturating_add_signed(change[of])));
+        }
+    }
 }
 
 impl ShareRow {
@@ -170,75 +257,34 @@ impl ShareRow {
     }
 }
 
-pub(super) fn find<'a>(members: &'a [Member], user: &UserName, home: NamespaceId) -> Option<&'a Member> {
-    members.iter().find(|member| (&member.user.name, member.user.home) == (user, home))
+impl HistoryLimit {
+    pub fn bytes(self, quota: Option<u64>, floor: u64) -> Option<u64> {
+        match self {
+            HistoryLimit::Default => quota.map(|quota| quota.saturating_mul(QUOTAS).max(floor)),
+            HistoryLimit::Unlimited => None,
+            HistoryLimit::Bytes(bytes) => Some(bytes),
+        }
+    }
 }
 
-impl Turn<'_> {
-    pub fn share(&mut self, share: NamespaceId) -> Option<ShareRow> {
-        ShareRow::read(self.kv(), share).filter(|share| !share.is_deleted)
-    }
+pub fn key(kind: u8, namespace: NamespaceId) -> Key {
+    Key::new(table::SHARES).bytes(&[kind]).u32(namespace.0)
+}
 
-    pub fn is_in_unfinished_share(&mut self) -> bool {
-        self.share(self.namespace).is_some_and(|share| !share.is_committed)
-    }
+/// Up to `limit` namespaces above `start` that have a row of this kind.
+pub fn namespaces_after(kv: &mut dyn Kv, kind: u8, start: NamespaceId, limit: usize) -> Vec<NamespaceId> {
+    let mut found = Vec::new();
+    kv.scan(
+        &key(kind, NamespaceId(start.0.saturating_add(1))).done(),
+        &after(&[table::SHARES, kind]),
+        &mut |key, _| {
+            found.extend(key.last_chunk().map(|number| NamespaceId(u32::from_be_bytes(*number))));
+            found.len() < limit
+        },
+    );
+    found
+}
 
-    pub fn reserve_path(&mut self, share: &ShareRow) {
-        self.put(&share.path_key(), &share.namespace);
-    }
-
-    /// A received share keeps its path: the creator's link remains, and must not lead to another share.
-    pub fn release_path(&mut self, share: &ShareRow) {
-        if !share.is_received() && share.path_holder(self.kv()) == Some(share.namespace) {
-            self.delete(&share.path_key());
-        }
-    }
-
-    pub fn usage_below_root(&mut self, namespace: NamespaceId) -> Each<u64> {
-        let row = self.get::<NamespaceRow>(&namespace_key(namespace));
-        row.map(|row| Each { bytes: row.bytes_used, inodes: row.inodes_used.saturating_sub(1) }).unwrap_or_default()
-    }
-
-    /// The usage of a user's shares in this partition.
-    pub fn shared_usage(&mut self, home: NamespaceId) -> Each<u64> {
-        self.get(&key(kind::USAGE, home).done()).unwrap_or_default()
-    }
-
-    /// A user's shares in this partition.
-    pub fn owned_shares(&mut self, home: NamespaceId) -> Vec<NamespaceId> {
-        self.rows(&key(kind::NAME, home).done(), usize::MAX).into_iter().map(|(_, share)| share).collect()
-    }
-
-    /// The home namespace whose quota a namespace uses.
-    pub fn quota_namespace(&mut self, namespace: NamespaceId) -> NamespaceId {
-        namespace.is_share().then(|| self.get(&key(kind::OWNER, namespace).done())).flatten().unwrap_or(namespace)
-    }
-
-    /// All namespaces that use the same quota as this one.
-    pub fn quota_group(&mut self, namespace: NamespaceId) -> BTreeSet<NamespaceId> {
-        let home = self.quota_namespace(namespace);
-        self.owned_shares(home).into_iter().chain([home]).collect()
-    }
-
-    /// The row of [`Turn::quota_namespace`], with the usage of the owner's shares added. It must not be stored.
-    pub fn quota_row(&mut self, namespace: NamespaceId) -> Option<NamespaceRow> {
-        let home = self.quota_namespace(namespace);
-        let mut row: NamespaceRow = self.get(&namespace_key(home))?;
-        for shared in self.mirror(home).map(|mirror| mirror.used_elsewhere).into_iter().chain([self.shared_usage(home)])
-        {
-            row.bytes_used = row.bytes_used.saturating_add(shared.bytes);
-            row.inodes_used = row.inodes_used.saturating_add(shared.inodes);
-        }
-        Some(row)
-    }
-
-    /// Counts a change of the current namespace's usage against its owner, if it is a share.
-    pub fn charge_owner(&mut self, change: Each<i64>) {
-        let home = self.quota_namespace(self.namespace);
-        if home != self.namespace {
-            let key = key(kind::USAGE, home).done();
-            let used: Each<u64> = self.get(&key).unwrap_or_default();
-            self.put(&key, &Each::of(|of| used[of].saturating_add_signed(change[of])));
-        }
-    }
+pub fn find<'a>(members: &'a [Member], user: &UserName, home: NamespaceId) -> Option<&'a Member> {
+    members.iter().find(|member| (&member.user.name, member.user.home) == (user, home))
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 /// Cloned at no cost; whoever changes it while a clone is left changes a copy.
 #[derive(Clone)]
-pub(super) struct Shared<T>(Arc<T>);
+pub struct Shared<T>(Arc<T>);
 
 impl<T> Shared<T> {
     pub fn new(value: T) -> Self {
