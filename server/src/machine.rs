@@ -395,7 +395,7 @@ impl Machine {
         match done {
             Ok(()) => {
                 if !turn.ctx.has(Feature::Marks) && Feature::Marks.is_in(self.live.version) {
-                    turn.note_raise();
+                    history::note_raise(&mut turn);
                 }
                 if !turn.ctx.has(Feature::Authors) && Feature::Authors.is_in(self.live.version) {
                     self.register_live_authors(&mut turn);

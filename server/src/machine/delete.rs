@@ -1,6 +1,7 @@
 //! Requests that take a name away. An inode that loses its last name is only noted
 //! here: whether some session may have it open is the session's side of the machine.
 
+use super::history;
 use super::rows::{DirentRow, InodeRow, Turn, covering};
 use proto::message::{Attr, Delete, FileKind, Outcome, Promise, Refusal};
 use proto::planted::{Bug, planted};
@@ -65,7 +66,7 @@ impl Turn<'_> {
         if new.attr.nlink == 0 {
             self.results.changes.extend([Promise::Inode(ino), Promise::Content(ino)]);
             self.results.nameless.push(ino);
-            self.note_loss(&old);
+            history::note_loss(self, &old);
         }
         self.save(&old, new.clone());
         new.attr

@@ -3,9 +3,9 @@
 //! A `Checked` removal is meant for one version of the content. If the content changes afterwards, a tick links the file
 //! under a conflict name. The write itself cannot do that: its mount would not expect the directory to change.
 
-use super::Machine;
 use super::command::{Asked, Modifier};
 use super::rows::Turn;
+use super::{Machine, history};
 use proto::message::{AttrChange, Delete, Expected, Op, Promise, Refusal, Upload};
 use proto::{Ino, Name, Position, SessionId, Time};
 use serde::{Deserialize, Serialize};
@@ -113,7 +113,7 @@ impl Machine {
         }
         let link = Upload::Link { ino, dir, name };
         let op = Op::Upload(link.clone());
-        let outcome = turn.with_mark(&op, |turn| {
+        let outcome = history::with_mark(turn, &op, |turn| {
             // The deleted directories may have kept other local users away from the file.
             if dirs.first() != Some(&dir) {
                 let change = AttrChange { mode: Some(turn.inode(ino)?.attr.mode & 0o700), ..AttrChange::default() };
@@ -121,7 +121,7 @@ impl Machine {
             }
             turn.upload_with(&link, Some(&Modifier::Tmpfile))
         })?;
-        turn.record_change(&op, &outcome);
+        history::record_change(turn, &op, &outcome);
         turn.settle();
         self.live.v2.relocations.note_changes(turn, || op.named());
         turn.results.changes.extend(leases);

@@ -5,7 +5,7 @@
 
 use super::Machine;
 use super::features::Feature;
-use super::feed::feed_key;
+use super::history::{self, feed_key};
 use super::kv::Kv;
 use super::rows::{DirentRow, Key, NamespaceRow, ShareRow, Turn, decode, namespace_key, table};
 use crate::limits::limits;
@@ -60,7 +60,7 @@ impl Machine {
         }
         turn.ctx.namespace = namespace;
         if self.erase_history(turn).and_then(|()| turn.erase_entries()) == Ok(true) {
-            turn.erase_feed(STEP);
+            history::erase_feed(turn, STEP);
         }
         turn.settle();
         turn.results.touch_nothing();
@@ -73,9 +73,9 @@ impl Machine {
             self.history_request(turn, &HistoryRequest::Resolve(When::Now))?;
             turn.ctx.at.index += 1;
         }
-        let mut snapshots = turn.snapshots();
+        let mut snapshots = history::snapshots(turn);
         if let Some(last) = snapshots.pop() {
-            snapshots.iter().for_each(|snapshot| turn.delete_snapshot(&snapshot.name));
+            snapshots.iter().for_each(|snapshot| history::delete_snapshot(turn, &snapshot.name));
             // The request starts one sweep for all of them.
             self.history_request(turn, &HistoryRequest::DeleteSnapshot { name: last.name })?;
         }

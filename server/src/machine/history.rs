@@ -1,15 +1,19 @@
-//! History: ended rows stay until they expire.
+//! Owns the record of the past: ended rows, marks, snapshots, authors and the change feed. All of it is in rows.
 //!
 //! An ended row moves to a key with the position of its end, and a second row lists it by the time of its end. It
 //! keeps its chunk referenced, and counts against the history limit instead of the quota.
 //!
 //! From machine version 2, history keeps the rows that [`marks`] see. A row that reaches the retention time expires all
-//! marks up to its end, so a readable mark never lacks a row. From version 3, [`thinning`] enforces the limit and frees
+//! marks up to its end, so a readable mark never lacks a row. From version 3, thinning enforces the limit and frees
 //! a low disk. Earlier versions free the oldest rows instead.
 //!
 //! Work is bounded: a record frees at most [`AT_ONCE`] rows and twice what it adds, and ticks visit namespaces in turn.
 
+mod authors;
 mod content;
+mod feed;
+mod feed_names;
+mod feed_record;
 mod guard;
 mod holds;
 mod losses;
@@ -17,22 +21,33 @@ mod marks;
 mod paging;
 mod past;
 mod policy;
+mod pressure;
 mod purge;
 mod requests;
 mod snapshots;
 mod thinning;
+mod tombstones;
 mod versions;
 
-pub(super) use content::{Charge, Retained, Transition, retained_prefix};
+pub(super) use authors::{first_writer, intern_author, next_writer};
+pub(super) use content::{Charge, Retained, Transition, charge_content, retained_prefix};
+pub(super) use feed::{erase_feed, feed_key, read_feed};
+pub(super) use feed_names::{index_name, unindex_name};
+pub(super) use feed_record::record_change;
 pub(super) use holds::Holds;
+pub(super) use losses::{note_loss, note_overwrite};
+pub(super) use marks::{note_raise, with_mark};
 pub(super) use paging::Gaps;
+pub(super) use policy::{check_history_transfer, has_protected_history, keep_history_limit, policy_settings};
+pub(super) use pressure::history_pressure;
 pub(super) use requests::Cleanup;
+pub(super) use snapshots::{delete_snapshot, snapshots};
 
 use super::Machine;
 use super::features::Feature;
 use super::kv::Kv;
 use super::rows::{
-    self, Begin, DirentRow, ExtentRow, InodeRow, Key, NamespaceRow, StoredUser, Timeline, Turn, ValueRow, after,
+    self, Begin, DirentRow, ExtentRow, InodeRow, Key, NamespaceRow, Rows, StoredUser, Timeline, Turn, ValueRow, after,
     decode, encode, namespace_key, next_position, table,
 };
 use proto::{Epoch, LogTime, NamespaceId, Position};
@@ -45,20 +60,20 @@ const THIN_MS: u64 = 60_000;
 /// Rows that a record frees beside twice what it adds.
 const AT_ONCE: usize = 16;
 
+/// A zero byte must follow each name, so that its versions sort before longer names. This precedes larger epochs.
+const LARGE_EPOCH: u32 = 0x00ff_ffff;
+/// Rows that a tick frees before version 3.
+const PER_TICK: usize = 64;
+const PER_TICK_SHORT: usize = 1024;
+
 /// The rows that a namespace can have in [`table::HISTORY_STATE`]. The numbers are stored.
 #[derive(Clone, Copy)]
-enum State {
+pub enum State {
     Policy = 1,
     Thinning = 2,
     Losses = 3,
     EarlyExpiry = 4,
     Purge = 5,
-}
-
-impl State {
-    fn key(self, namespace: NamespaceId) -> Vec<u8> {
-        Key::new(table::HISTORY_STATE).u32(namespace.0).bytes(&[self as u8]).done()
-    }
 }
 
 /// A row of [`table::PAST`] or [`table::PINNED`], with its key.
@@ -74,15 +89,195 @@ pub struct PastRow {
     pub bytes: u64,
 }
 
+impl Machine {
+    /// Whether any namespace has history, which ticks would free while a disk is running full.
+    pub fn has_history(kv: &mut dyn Kv) -> bool {
+        let mut found = false;
+        kv.scan(&[table::PAST], &after(&[table::PAST]), &mut |_, _| {
+            found = true;
+            false
+        });
+        found
+    }
+
+    /// Frees old history of one namespace, the next in turn.
+    pub(super) fn expire_history(&mut self, turn: &mut Turn, disk_short: bool) {
+        self.expire_holds(turn);
+        self.continue_cleanup(turn);
+        let Some(namespace) = next_with_history(turn, self.live.history_turn) else { return };
+        turn.ctx.namespace = namespace;
+        if turn.ctx.has(Feature::HistoryPolicy) {
+            self.live.history_turn = NamespaceId(namespace.0 + 1);
+            if !self.live.v2.cleanups.contains_key(&namespace) {
+                self.clean_up(turn);
+            }
+            return;
+        }
+        let limit = if disk_short { PER_TICK_SHORT } else { PER_TICK };
+        let freed = free_history(turn, limit, disk_short);
+        turn.settle();
+        // One that has more to free stays in turn.
+        let next = if freed < limit { namespace.0 + 1 } else { namespace.0 };
+        self.live.history_turn = NamespaceId(next);
+    }
+}
+
+impl State {
+    pub fn key(self, namespace: NamespaceId) -> Vec<u8> {
+        Key::new(table::HISTORY_STATE).u32(namespace.0).bytes(&[self as u8]).done()
+    }
+}
+
+/// Ends a row. Says whether history kept it.
+pub fn retire<T: Serialize>(turn: &mut Turn, key: &[u8], begin: &Begin, row: &T) -> bool {
+    turn.rows.delete(key);
+    remember(turn, key, begin, row)
+}
+
+/// Keeps in history what stood under `key` until now, unless it is too short-lived.
+pub fn remember<T: Serialize>(turn: &mut Turn, key: &[u8], begin: &Begin, row: &T) -> bool {
+    if !is_worth_keeping(turn, key, begin) {
+        return false;
+    }
+    let (epoch, offset) = (turn.ctx.at.epoch.0, turn.ctx.at.offset);
+    let kept = history_key(turn.ctx.namespace, key, turn.ctx.at);
+    let value = encode(row);
+    let bytes = if !turn.ctx.has(Feature::HistoryPolicy) { weight(&kept, &value) } else { row_bytes(&kept, &value) };
+    turn.rows.put_bytes(&kept, &value);
+    let past = Key::new(table::PAST)
+        .u32(turn.ctx.namespace.0)
+        .u64(turn.ctx.now.0)
+        .u32(epoch)
+        .u64(offset)
+        // Each frame of a record counts for itself.
+        .u32(turn.ctx.at.frame().into())
+        .u32(turn.ledger.remembered as u32)
+        .done();
+    let listed = PastRow { key: kept, bytes };
+    turn.rows.put(&past, &listed);
+    content::track_content(turn, &listed, Transition::Added);
+    marks::outdate_newest_mark(turn);
+    turn.ledger.remembered += 1;
+    turn.ledger.history_bytes += bytes as i64;
+    true
+}
+
+fn is_worth_keeping(turn: &mut Turn, key: &[u8], begin: &Begin) -> bool {
+    let timeline = turn.timeline();
+    if timeline.start.is_none() || key.first() == Some(&table::USER) {
+        return begin.by != turn.ctx.by || begin.time.0 / THIN_MS != turn.ctx.now.0 / THIN_MS;
+    }
+    begin.at < timeline.newest_at && (timeline.has_marks() || snapshots::is_in_snapshot(turn, begin.at, turn.ctx.at))
+}
+
+/// Whether history would take no more than half of what it may with so many bytes more.
+pub fn has_history_to_spare(turn: &mut Turn, bytes: u64) -> bool {
+    let row = turn.rows.get::<NamespaceRow>(&namespace_key(turn.ctx.namespace));
+    row.is_some_and(|row| row.history_bytes.saturating_add(bytes) <= allowed_bytes(turn, &row) / 2)
+}
+
+fn allowed_bytes(turn: &mut Turn, row: &NamespaceRow) -> u64 {
+    if !turn.ctx.has(Feature::HistoryPolicy) {
+        row.may_hold() / VERSION_2_SHARE
+    } else {
+        policy::history_limit(turn).unwrap_or(u64::MAX)
+    }
+}
+
+/// Frees what history need not keep any longer, after a record that added to it.
+pub fn bound_history(turn: &mut Turn) {
+    if turn.ledger.remembered > turn.ledger.bounded {
+        let added = turn.ledger.remembered - turn.ledger.bounded;
+        turn.ledger.bounded = turn.ledger.remembered;
+        free_history(turn, AT_ONCE + 2 * added, false);
+    }
+}
+
+/// Frees up to `limit` rows of the namespace's history that are over, or of all. Says how many.
+fn free_history(turn: &mut Turn, limit: usize, all: bool) -> usize {
+    let key = namespace_key(turn.ctx.namespace);
+    let row = turn.rows.get::<NamespaceRow>(&key);
+    let allowed =
+        row.as_ref().filter(|_| !turn.ctx.has(Feature::HistoryPolicy)).map_or(u64::MAX, |row| allowed_bytes(turn, row));
+    let mut bytes = row.map_or(0, |row| row.history_bytes).saturating_add_signed(turn.ledger.history_bytes);
+    let Timeline { horizon, pinned_bytes, .. } = turn.timeline();
+    bytes = bytes.saturating_sub(pinned_bytes);
+    let (now, keep_ms, partition) = (turn.ctx.now, policy::retention_ms(turn), turn.ctx.at.partition);
+    let mut over: Vec<(Vec<u8>, PastRow)> = Vec::new();
+    let prefix = past_prefix(turn.ctx.namespace);
+    turn.rows.scan(&prefix, &after(&prefix), &mut |key, value| {
+        let old = ended(key).is_some_and(|ended| ended.plus_ms(keep_ms) <= now);
+        let row: PastRow = decode(value);
+        if over.len() == limit || !(all || old || end_of(&row.key, partition) < horizon || bytes > allowed) {
+            return false;
+        }
+        bytes = bytes.saturating_sub(row.bytes);
+        over.push((key.to_vec(), row));
+        true
+    });
+    let freed = over.len();
+    if turn.ctx.has(Feature::Marks)
+        && let Some(end) = over.iter().map(|(_, row)| end_of(&row.key, partition)).max()
+    {
+        turn.update_timeline(|timeline| timeline.horizon = horizon.max(next_position(end)));
+        marks::drop_expired_marks(turn, limit);
+    }
+    let has_snapshots = freed > 0 && snapshots::first_snapshot_from(turn, Position::default()).is_some();
+    for (past, row) in over {
+        expire_row(turn, &past, &row, has_snapshots);
+    }
+    freed
+}
+
+/// Frees a row that no mark sees, or pins it if a snapshot does.
+fn expire_row(turn: &mut Turn, listed: &[u8], row: &PastRow, may_have_snapshots: bool) {
+    turn.rows.delete(listed);
+    if !(may_have_snapshots && snapshots::pin(turn, listed, row)) {
+        free_row(turn, listed, row);
+    }
+}
+
+fn free_row(turn: &mut Turn, listed: &[u8], row: &PastRow) {
+    // After a removal under machine version 2, this row has the only key to the user's shares.
+    if original(&row.key).is_some_and(|key| key.first() == Some(&table::USER))
+        && let Some(user) = turn.rows.get::<StoredUser>(&row.key)
+    {
+        rows::keep_recovery_keys(turn, &user);
+    }
+    content::track_content(
+        turn,
+        row,
+        if listed[0] == table::PINNED { Transition::PinnedFreed } else { Transition::Freed },
+    );
+    turn.rows.delete(&row.key);
+    turn.ledger.history_bytes -= row.bytes as i64;
+}
+
+/// Up to `limit` of the namespace's listed rows from a key on that ended before `until`, and the key of the next.
+fn listed_rows(turn: &mut Turn, from: &[u8], limit: usize, until: Option<Position>) -> (Vec<Listed>, Option<Vec<u8>>) {
+    let mut rows: Vec<Listed> = Vec::new();
+    turn.rows.scan(from, &after(&Key::new(from[0]).u32(turn.ctx.namespace.0).done()), &mut |key, value| {
+        let row: PastRow = decode(value);
+        if until.is_some_and(|until| end_of(&row.key, until.partition) >= until) {
+            return false;
+        }
+        rows.push((key.to_vec(), row));
+        rows.len() <= limit
+    });
+    let next = if rows.len() > limit { rows.pop().map(|(key, _)| key) } else { None };
+    (rows, next)
+}
+
+fn begin_of_listed(rows: &mut Rows, row: &PastRow) -> Option<Position> {
+    begin_of_row(original(&row.key)?, &rows.get_bytes(&row.key)?)
+}
+
 /// Where the key that a row had before it ended stands in its history key: after
 /// the table and the namespace, before epoch, offset and index of its end.
 pub fn original(key: &[u8]) -> Option<&[u8]> {
     let (key, end) = key.get(5..)?.split_last_chunk::<16>()?;
     if end[0] == 0 { Some(key) } else { key.strip_suffix(&LARGE_EPOCH.to_be_bytes()) }
 }
-
-/// A zero byte must follow each name, so that its versions sort before longer names. This precedes larger epochs.
-const LARGE_EPOCH: u32 = 0x00ff_ffff;
 
 /// The history key of the version of `key` that ends at `end`.
 fn history_key(namespace: NamespaceId, key: &[u8], end: Position) -> Vec<u8> {
@@ -136,188 +331,6 @@ pub fn ended(key: &[u8]) -> Option<LogTime> {
 
 fn past_prefix(namespace: NamespaceId) -> Vec<u8> {
     Key::new(table::PAST).u32(namespace.0).done()
-}
-
-impl Turn<'_> {
-    /// Ends a row. Says whether history kept it.
-    pub fn retire<T: Serialize>(&mut self, key: &[u8], begin: &Begin, row: &T) -> bool {
-        self.rows.delete(key);
-        self.remember(key, begin, row)
-    }
-
-    /// Keeps in history what stood under `key` until now, unless it is too short-lived.
-    pub fn remember<T: Serialize>(&mut self, key: &[u8], begin: &Begin, row: &T) -> bool {
-        if !self.is_worth_keeping(key, begin) {
-            return false;
-        }
-        let (epoch, offset) = (self.ctx.at.epoch.0, self.ctx.at.offset);
-        let kept = history_key(self.ctx.namespace, key, self.ctx.at);
-        let value = encode(row);
-        let bytes =
-            if !self.ctx.has(Feature::HistoryPolicy) { weight(&kept, &value) } else { row_bytes(&kept, &value) };
-        self.rows.put_bytes(&kept, &value);
-        let past = Key::new(table::PAST)
-            .u32(self.ctx.namespace.0)
-            .u64(self.ctx.now.0)
-            .u32(epoch)
-            .u64(offset)
-            // Each frame of a record counts for itself.
-            .u32(self.ctx.at.frame().into())
-            .u32(self.ledger.remembered as u32)
-            .done();
-        let listed = PastRow { key: kept, bytes };
-        self.rows.put(&past, &listed);
-        self.track_content(&listed, Transition::Added);
-        self.outdate_newest_mark();
-        self.ledger.remembered += 1;
-        self.ledger.history_bytes += bytes as i64;
-        true
-    }
-
-    fn is_worth_keeping(&mut self, key: &[u8], begin: &Begin) -> bool {
-        let timeline = self.timeline();
-        if timeline.start.is_none() || key.first() == Some(&table::USER) {
-            return begin.by != self.ctx.by || begin.time.0 / THIN_MS != self.ctx.now.0 / THIN_MS;
-        }
-        begin.at < timeline.newest_at && (timeline.has_marks() || self.is_in_snapshot(begin.at, self.ctx.at))
-    }
-
-    /// Whether history would take no more than half of what it may with so many bytes more.
-    pub fn has_history_to_spare(&mut self, bytes: u64) -> bool {
-        let row = self.rows.get::<NamespaceRow>(&namespace_key(self.ctx.namespace));
-        row.is_some_and(|row| row.history_bytes.saturating_add(bytes) <= self.allowed_bytes(&row) / 2)
-    }
-
-    fn allowed_bytes(&mut self, row: &NamespaceRow) -> u64 {
-        if !self.ctx.has(Feature::HistoryPolicy) {
-            row.may_hold() / VERSION_2_SHARE
-        } else {
-            self.history_limit().unwrap_or(u64::MAX)
-        }
-    }
-
-    /// Frees what history need not keep any longer, after a record that added to it.
-    pub fn bound_history(&mut self) {
-        if self.ledger.remembered > self.ledger.bounded {
-            let added = self.ledger.remembered - self.ledger.bounded;
-            self.ledger.bounded = self.ledger.remembered;
-            self.free_history(AT_ONCE + 2 * added, false);
-        }
-    }
-
-    /// Frees up to `limit` rows of the namespace's history that are over, or of all. Says how many.
-    fn free_history(&mut self, limit: usize, all: bool) -> usize {
-        let key = namespace_key(self.ctx.namespace);
-        let row = self.rows.get::<NamespaceRow>(&key);
-        let allowed = row
-            .as_ref()
-            .filter(|_| !self.ctx.has(Feature::HistoryPolicy))
-            .map_or(u64::MAX, |row| self.allowed_bytes(row));
-        let mut bytes = row.map_or(0, |row| row.history_bytes).saturating_add_signed(self.ledger.history_bytes);
-        let Timeline { horizon, pinned_bytes, .. } = self.timeline();
-        bytes = bytes.saturating_sub(pinned_bytes);
-        let (now, keep_ms, partition) = (self.ctx.now, self.retention_ms(), self.ctx.at.partition);
-        let mut over: Vec<(Vec<u8>, PastRow)> = Vec::new();
-        let prefix = past_prefix(self.ctx.namespace);
-        self.rows.scan(&prefix, &after(&prefix), &mut |key, value| {
-            let old = ended(key).is_some_and(|ended| ended.plus_ms(keep_ms) <= now);
-            let row: PastRow = decode(value);
-            if over.len() == limit || !(all || old || end_of(&row.key, partition) < horizon || bytes > allowed) {
-                return false;
-            }
-            bytes = bytes.saturating_sub(row.bytes);
-            over.push((key.to_vec(), row));
-            true
-        });
-        let freed = over.len();
-        if self.ctx.has(Feature::Marks)
-            && let Some(end) = over.iter().map(|(_, row)| end_of(&row.key, partition)).max()
-        {
-            self.update_timeline(|timeline| timeline.horizon = horizon.max(next_position(end)));
-            self.drop_expired_marks(limit);
-        }
-        let has_snapshots = freed > 0 && self.first_snapshot_from(Position::default()).is_some();
-        for (past, row) in over {
-            self.expire_row(&past, &row, has_snapshots);
-        }
-        freed
-    }
-
-    /// Frees a row that no mark sees, or pins it if a snapshot does.
-    fn expire_row(&mut self, listed: &[u8], row: &PastRow, may_have_snapshots: bool) {
-        self.rows.delete(listed);
-        if !(may_have_snapshots && self.pin(listed, row)) {
-            self.free_row(listed, row);
-        }
-    }
-
-    fn free_row(&mut self, listed: &[u8], row: &PastRow) {
-        // After a removal under machine version 2, this row has the only key to the user's shares.
-        if original(&row.key).is_some_and(|key| key.first() == Some(&table::USER))
-            && let Some(user) = self.rows.get::<StoredUser>(&row.key)
-        {
-            rows::keep_recovery_keys(self, &user);
-        }
-        self.track_content(row, if listed[0] == table::PINNED { Transition::PinnedFreed } else { Transition::Freed });
-        self.rows.delete(&row.key);
-        self.ledger.history_bytes -= row.bytes as i64;
-    }
-
-    /// Up to `limit` of the namespace's listed rows from a key on that ended before `until`, and the key of the next.
-    fn listed_rows(&mut self, from: &[u8], limit: usize, until: Option<Position>) -> (Vec<Listed>, Option<Vec<u8>>) {
-        let mut rows: Vec<Listed> = Vec::new();
-        self.rows.scan(from, &after(&Key::new(from[0]).u32(self.ctx.namespace.0).done()), &mut |key, value| {
-            let row: PastRow = decode(value);
-            if until.is_some_and(|until| end_of(&row.key, until.partition) >= until) {
-                return false;
-            }
-            rows.push((key.to_vec(), row));
-            rows.len() <= limit
-        });
-        let next = if rows.len() > limit { rows.pop().map(|(key, _)| key) } else { None };
-        (rows, next)
-    }
-
-    fn begin_of_listed(&mut self, row: &PastRow) -> Option<Position> {
-        begin_of_row(original(&row.key)?, &self.rows.get_bytes(&row.key)?)
-    }
-}
-
-/// Rows that a tick frees before version 3.
-const PER_TICK: usize = 64;
-const PER_TICK_SHORT: usize = 1024;
-
-impl Machine {
-    /// Whether any namespace has history, which ticks would free while a disk is running full.
-    pub fn has_history(kv: &mut dyn Kv) -> bool {
-        let mut found = false;
-        kv.scan(&[table::PAST], &after(&[table::PAST]), &mut |_, _| {
-            found = true;
-            false
-        });
-        found
-    }
-
-    /// Frees old history of one namespace, the next in turn.
-    pub(super) fn expire_history(&mut self, turn: &mut Turn, disk_short: bool) {
-        self.expire_holds(turn);
-        self.continue_cleanup(turn);
-        let Some(namespace) = next_with_history(turn, self.live.history_turn) else { return };
-        turn.ctx.namespace = namespace;
-        if turn.ctx.has(Feature::HistoryPolicy) {
-            self.live.history_turn = NamespaceId(namespace.0 + 1);
-            if !self.live.v2.cleanups.contains_key(&namespace) {
-                self.clean_up(turn);
-            }
-            return;
-        }
-        let limit = if disk_short { PER_TICK_SHORT } else { PER_TICK };
-        let freed = turn.free_history(limit, disk_short);
-        turn.settle();
-        // One that has more to free stays in turn.
-        let next = if freed < limit { namespace.0 + 1 } else { namespace.0 };
-        self.live.history_turn = NamespaceId(next);
-    }
 }
 
 /// The first namespace from `from` on that has history, or from the beginning.

@@ -7,6 +7,7 @@
 //! time, so that they cannot gather. (ext4 frees large files in steps as well, and calls those on its list orphans.)
 
 use super::features::Feature;
+use super::history;
 use super::rows::{Begin, InodeRow, Key, NamespaceRow, Turn, after, decode, namespace_key, table};
 use crate::limits::limits;
 use proto::Ino;
@@ -21,7 +22,7 @@ fn orphaned_key(content: Ino) -> Vec<u8> {
 impl Turn<'_> {
     /// Ends all of a file's content.
     pub fn empty(&mut self, row: &mut InodeRow) {
-        self.note_loss(row);
+        history::note_loss(self, row);
         if !self.end_content(row) {
             row.content = Some(self.next_content());
         }

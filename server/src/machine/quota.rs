@@ -16,11 +16,11 @@
 //! While the answering server's disk is full it is the same for all, as if each namespace had a quota of nothing: what is there can
 //! be removed and read, and what was answered before comes to be kept.
 
-use super::Machine;
 use super::command::Asked;
 use super::features::Feature;
 use super::promise::To;
 use super::rows::{ExtentRow, NamespaceRow, Room, Turn, claimed, namespace_key};
+use super::{Machine, history};
 use proto::message::{Each, HistoryPressure, Op, Outcome, Quota, Refusal, Resource};
 use proto::planted::{Bug, planted};
 use proto::{Ino, NamespaceId, Position, SessionId};
@@ -217,7 +217,7 @@ impl Machine {
         if row.quota_decision.is_some_and(|before| decision <= before) {
             return;
         }
-        turn.keep_history_limit(quota.bytes);
+        history::keep_history_limit(turn, quota.bytes);
         let before = row.quota;
         row.quota = quota;
         row.quota_decision = Some(decision);
@@ -331,7 +331,7 @@ impl Turn<'_> {
     }
 
     fn is_blocked_by_history(&mut self, of: Resource) -> bool {
-        of == Resource::Bytes && self.history_pressure() == HistoryPressure::WritesRefused
+        of == Resource::Bytes && history::history_pressure(self) == HistoryPressure::WritesRefused
     }
 
     /// What is neither used nor reserved.

@@ -1,13 +1,13 @@
 //! One request: admitted in order, and executed once, at once or when what others are delegated has been
 //! given back. Both ways are one here.
 
-use super::Machine;
 use super::command::{Asked, Command, Decoded, Done, Later, Modifier, respond};
 use super::effect::{Stop, Urgency};
 use super::features::Feature;
 use super::promise::To;
 use super::rows::Turn;
 use super::session::{Remembered, answer_effect};
+use super::{Machine, history};
 use bytes::Bytes;
 use proto::frame::Frame;
 use proto::message::{Acked, Op, Outcome, Promise, Refusal, Request, Response, Then, Upload};
@@ -429,12 +429,12 @@ fn apply(turn: &mut Turn, op: &Op, modifier: Option<&Modifier>, others: Others<'
             Ok((outcome, payload)) => (Ok(outcome), payload),
             Err(refusal) => (Err(refusal), Bytes::new()),
         },
-        Op::Upload(upload) => (turn.with_mark(op, |turn| turn.upload_with(upload, modifier)), Bytes::new()),
-        Op::Delete(delete) => (turn.with_mark(op, |turn| turn.delete_name(delete)), Bytes::new()),
+        Op::Upload(upload) => (history::with_mark(turn, op, |turn| turn.upload_with(upload, modifier)), Bytes::new()),
+        Op::Delete(delete) => (history::with_mark(turn, op, |turn| turn.delete_name(delete)), Bytes::new()),
         Op::Lock(_) | Op::Session(_) => unreachable!("locks and sessions are no rows"),
     };
     if let Ok(outcome) = &done.0 {
-        turn.record_change(op, outcome);
+        history::record_change(turn, op, outcome);
     }
     done
 }

@@ -22,12 +22,13 @@ pub use schema::{STATE_CONTENT_BYTES, content, counted_chunk, is_referenced};
 pub(super) use shared::Shared;
 pub(crate) use shares::{HistoryLimit, Mirror, PolicyChange, ShareRow};
 pub(super) use shares::{OwnerSettings, QUOTAS, Transferred};
-pub(super) use turn::{Again, Room, Turn, claimed};
+pub(super) use turn::{Again, RequestContext, Room, Turn, claimed};
 pub use users::{StoredUser, user};
 pub(super) use users::{keep_recovery_keys, removed_keys_key, user_key};
 
 use super::effect::Effect;
 use super::features::Feature;
+use super::history;
 use super::kv::Kv;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
@@ -152,14 +153,14 @@ impl Turn<'_> {
     /// or rights have changed. From version 2 it keeps every state that a mark sees.
     pub fn save(&mut self, old: &InodeRow, mut new: InodeRow) {
         if old.attr.version != new.attr.version {
-            new.writer = self.next_writer(old, &new);
+            new.writer = history::next_writer(&self.ctx, old, &new);
         }
         let (a, b) = (&old.attr, &new.attr);
         let differs = (a.size, a.mode, a.uid, a.gid) != (b.size, b.mode, b.uid, b.gid)
             || a.rights != b.rights
             || (a.kind == FileKind::File && a.version != b.version);
         let key = inode_key(b.ino);
-        if (differs || self.ctx.has(Feature::Marks)) && self.remember(&key, &old.state_begin(), old) {
+        if (differs || self.ctx.has(Feature::Marks)) && history::remember(self, &key, &old.state_begin(), old) {
             new.touched = Some(self.ctx.at);
         }
         if differs {
@@ -219,12 +220,12 @@ impl Turn<'_> {
         self.end_content(&row);
         let key = link_key(ino);
         if let Some(link) = self.rows.get::<ValueRow>(&key) {
-            self.retire(&key, &link.begin, &link);
+            history::retire(self, &key, &link.begin, &link);
         }
         for (key, value) in self.rows.list::<ValueRow>(&xattr_key(ino, b""), usize::MAX) {
-            self.retire(&key, &value.begin, &value);
+            history::retire(self, &key, &value.begin, &value);
         }
-        self.retire(&inode_key(ino), &row.state_begin(), &row);
+        history::retire(self, &inode_key(ino), &row.state_begin(), &row);
         self.ledger.inodes_used -= 1;
         self.ledger.ended += 1;
     }
@@ -233,9 +234,9 @@ impl Turn<'_> {
     /// called once per namespace touched.
     pub fn settle(&mut self) {
         self.free_some_orphans();
-        self.bound_history();
+        history::bound_history(self);
         let references = std::mem::take(&mut self.ledger.references);
-        references.iter().for_each(|(chunk, change)| self.charge_content(chunk, *change));
+        references.iter().for_each(|(chunk, change)| history::charge_content(self, chunk, *change));
         if (self.ledger.bytes_used, self.ledger.inodes_used, self.ledger.history_bytes) != (0, 0, 0) {
             let key = namespace_key(self.ctx.namespace);
             if let Some(mut row) = self.rows.get::<NamespaceRow>(&key) {

@@ -10,11 +10,11 @@ mod transfer;
 pub(crate) use mirror::{OwnerState, mirrored_homes};
 pub(crate) use records::{ShareRecord, ShareResponse, ShareResult, ShareSummary, TransferKeys};
 
-use super::Machine;
 use super::accounts::AccountResult;
 use super::features::Feature;
 use super::notice::{Caller, Notice};
 use super::rows::{InodeRow, NamespaceRow, ShareRow, Turn, inode_key, namespace_key};
+use super::{Machine, history};
 use crate::machine::rows::shares::{find, key, kind};
 use proto::keys::ShareSecret;
 use proto::message::{
@@ -298,8 +298,8 @@ fn check_empty(turn: &mut Turn, share: &ShareRow) -> Result<(), AccountRefusal> 
     turn.ctx.namespace = share.namespace;
     let has_files =
         turn.rows.get::<InodeRow>(&inode_key(Ino::root(share.namespace))).is_some_and(|root| root.entries > 0);
-    let is_protected = share.is_committed && turn.has_protected_history();
-    if has_files || is_protected || !share.members.is_empty() || !turn.snapshots().is_empty() {
+    let is_protected = share.is_committed && history::has_protected_history(turn);
+    if has_files || is_protected || !share.members.is_empty() || !history::snapshots(turn).is_empty() {
         return Err(AccountRefusal::NotEmpty);
     }
     Ok(())

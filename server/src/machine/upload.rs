@@ -4,6 +4,7 @@
 mod initial_content;
 mod modifiers;
 
+use super::history;
 use super::rows::{
     DirentRow, InodeRow, NamespaceRow, Turn, ValueRow, bytes_total, covering, dirent_key, inode_key, link_key,
     namespace_key, xattr_key,
@@ -62,7 +63,8 @@ impl Turn<'_> {
         if let Some(target) = &new.target {
             self.rows.put(&link_key(ino), &ValueRow { value: target.clone(), begin: self.ctx.begin() });
         }
-        self.rows.put(&inode_key(ino), &InodeRow::new(attr.clone(), self.ctx.begin(), self.first_writer()));
+        self.rows
+            .put(&inode_key(ino), &InodeRow::new(attr.clone(), self.ctx.begin(), history::first_writer(&self.ctx)));
         self.enter(dir, name, ino);
         self.update_dir(parent, 1, i64::from(is_dir));
         self.results.grants.extend(Promise::inside(ino, attr.kind));
@@ -165,7 +167,7 @@ impl Turn<'_> {
         }
 
         if let Some(row) = before {
-            self.retire(&key, &row.begin, &row);
+            history::retire(self, &key, &row.begin, &row);
         }
         self.rows.put(&key, &ValueRow { value: value.clone(), begin: self.ctx.begin() });
         Ok(Outcome::Entry(self.xattrs_changed(old, total, (name, true))))
@@ -178,7 +180,7 @@ impl Turn<'_> {
         let key = xattr_key(ino, name);
         let row: ValueRow = self.rows.get(&key).ok_or(Refusal::NoAttribute)?;
 
-        self.retire(&key, &row.begin, &row);
+        history::retire(self, &key, &row.begin, &row);
         let total = old.xattr_bytes.saturating_sub((name.len() + value_bytes(&row.value)) as u64);
         Ok(Outcome::Entry(self.xattrs_changed(old, total, (name, false))))
     }
@@ -196,13 +198,13 @@ impl Turn<'_> {
     pub fn enter(&mut self, dir: Ino, name: &Name, ino: Ino) {
         let entry = DirentRow { ino, begin: self.ctx.begin(), named_by: self.ctx.author, deleted_by: None };
         self.rows.put(&dirent_key(dir, &Cursor::of(name)), &entry);
-        self.index_name(ino, dir, name);
+        history::index_name(self, ino, dir, name);
     }
 
     /// Takes a name out of a directory.
     pub fn leave(&mut self, dir: Ino, name: &Name, dirent: &DirentRow) {
-        self.retire(&dirent_key(dir, &Cursor::of(name)), &dirent.begin, dirent);
-        self.unindex_name(dirent.ino, dir, name);
+        history::retire(self, &dirent_key(dir, &Cursor::of(name)), &dirent.begin, dirent);
+        history::unindex_name(self, dirent.ino, dir, name);
     }
 
     /// A directory after its entries have changed: counts, times, version. Costs

@@ -8,7 +8,7 @@
 use super::Machine;
 use super::effect::{Effect, Verdict};
 use super::features::Feature;
-use super::history::history_prefix;
+use super::history::{self, history_prefix};
 use super::kv::Kv;
 use super::revocation::Revoked;
 use super::rows::{self, Jump, Key, StoredUser, Turn, after, decode, removed_keys_key, table, user, user_key};
@@ -435,7 +435,7 @@ impl Machine {
         turn.clear_disabled(user.namespace);
         let begin = turn.ctx.begin_of(user.seen);
         turn.ctx.namespace = user.namespace;
-        turn.retire(&user_key(name), &begin, &user);
+        history::retire(turn, &user_key(name), &begin, &user);
         rows::keep_recovery_keys(turn, &user);
         self.begin_revocation(turn, name, Revoked::User { home: user.namespace }, None);
         self.end_sessions_of(turn, &user);

@@ -4,6 +4,7 @@
 //! replaces moves to history, and the chunks stay referenced from there. Between
 //! extents a file has holes, which read as zeros.
 
+use super::history;
 use super::rows::{ExtentRow, InodeRow, Turn, after, decode, extent_key};
 use proto::Ino;
 use proto::chunk::{CHUNK_BYTES, ChunkName};
@@ -31,7 +32,7 @@ impl Turn<'_> {
         })?;
         self.check_history_pressure(&extents, bytes, reserved)?;
 
-        extents.iter().for_each(|extent| self.note_overwrite(&old, extent.offset, extent.end()));
+        extents.iter().for_each(|extent| history::note_overwrite(self, &old, extent.offset, extent.end()));
         let mut new = old.clone();
         let freed = self.place(old.content(), &extents, pieces);
         new.attr.allocated = (new.attr.allocated + bytes).saturating_sub(freed);
@@ -44,7 +45,7 @@ impl Turn<'_> {
     pub fn merge(&mut self, ino: Ino, piece: &Piece, of: &[u8; 32]) -> Result<Outcome, Refusal> {
         let (content, pieces) = (self.file(ino)?.content(), std::slice::from_ref(piece));
         // What is replaced goes to history, where it is not to drive out what users have changed.
-        if self.ctx.room.disk_full || !self.has_history_to_spare(u64::from(piece.len)) {
+        if self.ctx.room.disk_full || !history::has_history_to_spare(self, u64::from(piece.len)) {
             return Err(Refusal::NoSpace);
         }
         let merged = self.checked_pieces(0, pieces)?;
@@ -90,7 +91,7 @@ impl Turn<'_> {
         }
         let mut new = old.clone();
         if how.clears() {
-            self.note_overwrite(&old, offset, end);
+            history::note_overwrite(self, &old, offset, end);
             let freed = self.clear(old.content(), offset, end);
             new.attr.allocated = new.attr.allocated.saturating_sub(freed);
         }
@@ -127,7 +128,7 @@ impl Turn<'_> {
         })?;
 
         let mut new = old.clone();
-        self.note_overwrite(&old, to_offset, end);
+        history::note_overwrite(self, &old, to_offset, end);
         let freed = self.clear(old.content(), to_offset, end);
         let mut added = 0;
         for extent in extents {
@@ -168,7 +169,7 @@ impl Turn<'_> {
             _ if planted(Bug::TruncateKeepsContent) => {}
             0 => self.empty(row),
             _ if size < row.attr.size => {
-                self.note_overwrite(row, size, u64::MAX);
+                history::note_overwrite(self, row, size, u64::MAX);
                 let freed = self.clear(row.content(), size, u64::MAX);
                 row.attr.allocated = row.attr.allocated.saturating_sub(freed);
             }
@@ -216,7 +217,7 @@ impl Turn<'_> {
     /// Ends one extent that overlaps `from..to`, and begins what stays of it.
     fn cut(&mut self, content: Ino, extent: &ExtentRow, from: u64, to: u64) -> u64 {
         let mut kept = 0;
-        if !self.retire(&extent_key(content, extent.end()), &extent.begin, extent) {
+        if !history::retire(self, &extent_key(content, extent.end()), &extent.begin, extent) {
             self.ledger.refer(&extent.chunk, -1);
         }
         let parts = [(extent.offset, from.min(extent.end())), (to.max(extent.offset), extent.end())];

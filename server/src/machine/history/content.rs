@@ -63,40 +63,38 @@ pub fn retained_prefix(namespace: NamespaceId) -> Key {
     Key::new(table::RETAINED).u32(namespace.0)
 }
 
-impl Turn<'_> {
-    /// Updates the counts of the chunk that a history row references, if it is an extent.
-    pub(super) fn track_content(&mut self, row: &PastRow, transition: Transition) {
-        if original(&row.key).and_then(<[u8]>::first) != Some(&table::EXTENT) {
-            return;
-        }
-        let Some(value) = self.rows.get_bytes(&row.key) else { return };
-        let extent: ExtentRow = decode(&value);
-        // Even a change of 0 makes `settle` recompute the charge.
-        self.ledger.refer(&extent.chunk, -i64::from(matches!(transition, Transition::Freed | Transition::PinnedFreed)));
-        if row.bytes == row_bytes(&row.key, &value) {
-            let key = retained_prefix(self.ctx.namespace).bytes(&extent.chunk.to_bytes()).done();
-            let mut retained: Retained = self.rows.get(&key).unwrap_or_default();
-            retained.apply(&extent, transition);
-            self.rows.put(&key, &retained);
-        }
+/// Updates the counts of the chunk that a history row references, if it is an extent.
+pub(super) fn track_content(turn: &mut Turn, row: &PastRow, transition: Transition) {
+    if original(&row.key).and_then(<[u8]>::first) != Some(&table::EXTENT) {
+        return;
     }
+    let Some(value) = turn.rows.get_bytes(&row.key) else { return };
+    let extent: ExtentRow = decode(&value);
+    // Even a change of 0 makes `settle` recompute the charge.
+    turn.ledger.refer(&extent.chunk, -i64::from(matches!(transition, Transition::Freed | Transition::PinnedFreed)));
+    if row.bytes == row_bytes(&row.key, &value) {
+        let key = retained_prefix(turn.ctx.namespace).bytes(&extent.chunk.to_bytes()).done();
+        let mut retained: Retained = turn.rows.get(&key).unwrap_or_default();
+        retained.apply(&extent, transition);
+        turn.rows.put(&key, &retained);
+    }
+}
 
-    /// Updates a chunk's charge, before its stored reference count changes by `change`.
-    pub fn charge_content(&mut self, chunk: &ChunkName, change: i64) {
-        let name = chunk.to_bytes();
-        let key = retained_prefix(self.ctx.namespace).bytes(&name).done();
-        let Some(retained) = self.rows.get::<Retained>(&key) else { return };
-        let references =
-            self.rows.get::<u64>(&chunk_key(self.ctx.namespace, &name)).unwrap_or(0).saturating_add_signed(change);
-        let (old, new) = (retained.charged, retained.due(references));
-        self.ledger.history_bytes += new.bytes as i64 - old.bytes as i64;
-        self.update_timeline(|timeline| {
-            timeline.pinned_bytes = (timeline.pinned_bytes + new.pinned_bytes).saturating_sub(old.pinned_bytes);
-        });
-        if retained.rows == 0 {
-            self.rows.delete(&key);
-        } else if new != old {
-            self.rows.put(&key, &Retained { charged: new, ..retained });
-        }
+/// Updates a chunk's charge, before its stored reference count changes by `change`.
+pub fn charge_content(turn: &mut Turn, chunk: &ChunkName, change: i64) {
+    let name = chunk.to_bytes();
+    let key = retained_prefix(turn.ctx.namespace).bytes(&name).done();
+    let Some(retained) = turn.rows.get::<Retained>(&key) else { return };
+    let references =
+        turn.rows.get::<u64>(&chunk_key(turn.ctx.namespace, &name)).unwrap_or(0).saturating_add_signed(change);
+    let (old, new) = (retained.charged, retained.due(references));
+    turn.ledger.history_bytes += new.bytes as i64 - old.bytes as i64;
+    turn.update_timeline(|timeline| {
+        timeline.pinned_bytes = (timeline.pinned_bytes + new.pinned_bytes).saturating_sub(old.pinned_bytes);
+    });
+    if retained.rows == 0 {
+        turn.rows.delete(&key);
+    } else if new != old {
+        turn.rows.put(&key, &Retained { charged: new, ..retained });
     }
 }

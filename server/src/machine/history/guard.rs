@@ -1,5 +1,6 @@
 //! Refuses requests that would erase protected history, and audits all that erase history.
 
+use super::policy;
 use crate::machine::Machine;
 use crate::machine::notice::Notice;
 use crate::machine::rows::Turn;
@@ -13,11 +14,11 @@ impl Machine {
         request: &HistoryRequest,
     ) -> Result<HistoryResponse, Refusal> {
         let is_protected = match request {
-            HistoryRequest::SetRetention { retention_ms } => *retention_ms < turn.policy().protect_ms,
+            HistoryRequest::SetRetention { retention_ms } => *retention_ms < policy::owner_policy(turn).protect_ms,
             // An unfinished share holds only copies, and `kfs share` purges those of its earlier passes.
             HistoryRequest::Purge { .. } if turn.is_in_unfinished_share() => false,
             HistoryRequest::Purge { before } => {
-                turn.protected_from().is_some_and(|from| before.is_none_or(|mark| mark.at > from))
+                policy::protected_from(turn).is_some_and(|from| before.is_none_or(|mark| mark.at > from))
             }
             _ => false,
         };

@@ -3,6 +3,8 @@
 //! A held mark is stored as a snapshot without a name. A session has one hold, which is active while the session
 //! lives. It then stays for a day, so that the user can repeat or undo the restore.
 
+use super::marks;
+use super::snapshots::{self, MAX_HOLDS};
 use crate::machine::Machine;
 use crate::machine::rows::Turn;
 use proto::message::{Mark, Refusal, When};
@@ -11,8 +13,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 const HOLD_MS: u64 = 24 * 3_600_000;
-/// Per namespace.
-pub(super) const MAX_HOLDS: usize = 32;
 
 /// Each namespace's holds, oldest first.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ impl Holds {
 impl Machine {
     /// Holds `source` and the current tree, and returns the mark of the latter.
     pub(super) fn hold_marks(&mut self, turn: &mut Turn, source: Mark) -> Result<Mark, Refusal> {
-        if !turn.is_readable(&source) {
+        if !marks::is_readable(turn, &source) {
             return Err(Refusal::Stale);
         }
         let mut holds = self.live.v3.holds.of(turn.ctx.namespace).to_vec();
@@ -43,10 +43,10 @@ impl Machine {
         if holds.len() >= MAX_HOLDS {
             holds.remove(self.oldest_spare(&holds, source).ok_or(Refusal::TooLarge)?);
         }
-        let undo = turn.resolve(&When::Now).ok_or(Refusal::Stale)?;
+        let undo = marks::resolve(turn, &When::Now).ok_or(Refusal::Stale)?;
         holds.push(Hold { marks: [source, undo], session: Some(turn.ctx.by), until: turn.ctx.now.plus_ms(HOLD_MS) });
-        turn.pin_mark(source);
-        turn.pin_mark(undo);
+        snapshots::pin_mark(turn, source);
+        snapshots::pin_mark(turn, undo);
         self.store_holds(turn, holds);
         Ok(undo)
     }
@@ -77,7 +77,7 @@ impl Machine {
             if let Some(oldest) = holds.last().and_then(|newest| self.oldest_spare(&holds, newest.marks[0]))
                 && oldest + 1 < holds.len()
                 && !self.live.v2.cleanups.contains_key(&namespace)
-                && turn.has_too_much_pinned()
+                && snapshots::has_too_much_pinned(turn)
             {
                 holds.remove(oldest);
             }
@@ -99,7 +99,7 @@ impl Machine {
         let old = self.live.v3.holds.0.remove(&turn.ctx.namespace).unwrap_or_default();
         for mark in old.iter().flat_map(|hold| hold.marks) {
             if !holds.iter().any(|hold| hold.marks.contains(&mark)) {
-                turn.unpin_mark(mark);
+                snapshots::unpin_mark(turn, mark);
                 self.sweep_pinned_later(turn.ctx.namespace);
             }
         }

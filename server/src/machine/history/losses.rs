@@ -60,61 +60,57 @@ impl Losses {
     }
 }
 
-impl Turn<'_> {
-    /// Counts a file that loses its last name or all its content.
-    pub fn note_loss(&mut self, file: &InodeRow) {
-        self.count_loss(&[(file.attr.version, file.attr.allocated + INODE_BYTES)], true);
-    }
+/// Counts a file that loses its last name or all its content.
+pub fn note_loss(turn: &mut Turn, file: &InodeRow) {
+    count_loss(turn, &[(file.attr.version, file.attr.allocated + INODE_BYTES)], true);
+}
 
-    /// Counts the content in `from..to`, before it is overwritten or cut off.
-    pub fn note_overwrite(&mut self, file: &InodeRow, from: u64, to: u64) {
-        if self.ctx.has(Feature::HistoryPolicy) && from < file.attr.size {
-            let (extents, _) = self.rows.extents_in(file.content(), from, to, MAX_COUNTED_EXTENTS);
-            let parts = extents.iter().map(|extent| (extent.begin.at, extent.end().min(to) - extent.offset.max(from)));
-            self.count_loss(&Vec::from_iter(parts), false);
+/// Counts the content in `from..to`, before it is overwritten or cut off.
+pub fn note_overwrite(turn: &mut Turn, file: &InodeRow, from: u64, to: u64) {
+    if turn.ctx.has(Feature::HistoryPolicy) && from < file.attr.size {
+        let (extents, _) = turn.rows.extents_in(file.content(), from, to, MAX_COUNTED_EXTENTS);
+        let parts = extents.iter().map(|extent| (extent.begin.at, extent.end().min(to) - extent.offset.max(from)));
+        count_loss(turn, &Vec::from_iter(parts), false);
+    }
+}
+
+/// Each part has the position at which it was written, and its size.
+fn count_loss(turn: &mut Turn, parts: &[(Position, u64)], is_removal: bool) {
+    if !turn.ctx.has(Feature::HistoryPolicy) || parts.iter().all(|(written, _)| *written >= turn.timeline().newest_at) {
+        return;
+    }
+    let (mut losses, newest, now) = (losses(turn), turn.timeline().newest_at, turn.ctx.now);
+    losses.open.retain(|loss| now < loss.last.plus_ms(GAP_MS));
+    if losses.open.iter().all(|loss| loss.mark != newest) {
+        losses.open.truncate(MAX_OPEN - 1);
+        losses.open.push(Loss { mark: newest, bytes: 0, removed_bytes: 0, last: now });
+    }
+    for (written, bytes) in parts {
+        for loss in losses.open.iter_mut().filter(|loss| *written < loss.mark) {
+            (loss.bytes, loss.last) = (loss.bytes.saturating_add(*bytes), now);
+            loss.removed_bytes = loss.removed_bytes.saturating_add(if is_removal { *bytes } else { 0 });
         }
     }
+    // Of equal losses, the later mark has more recent work.
+    losses.open.sort_by_key(|loss| std::cmp::Reverse((loss.weight(), loss.mark)));
 
-    /// Each part has the position at which it was written, and its size.
-    fn count_loss(&mut self, parts: &[(Position, u64)], is_removal: bool) {
-        if !self.ctx.has(Feature::HistoryPolicy)
-            || parts.iter().all(|(written, _)| *written >= self.timeline().newest_at)
-        {
-            return;
-        }
-        let (mut losses, newest, now) = (self.losses(), self.timeline().newest_at, self.ctx.now);
-        losses.open.retain(|loss| now < loss.last.plus_ms(GAP_MS));
-        if losses.open.iter().all(|loss| loss.mark != newest) {
-            losses.open.truncate(MAX_OPEN - 1);
-            losses.open.push(Loss { mark: newest, bytes: 0, removed_bytes: 0, last: now });
-        }
-        for (written, bytes) in parts {
-            for loss in losses.open.iter_mut().filter(|loss| *written < loss.mark) {
-                (loss.bytes, loss.last) = (loss.bytes.saturating_add(*bytes), now);
-                loss.removed_bytes = loss.removed_bytes.saturating_add(if is_removal { *bytes } else { 0 });
-            }
-        }
-        // Of equal losses, the later mark has more recent work.
-        losses.open.sort_by_key(|loss| std::cmp::Reverse((loss.weight(), loss.mark)));
-
-        let (top, tree) = (losses.open[0], self.rows.get::<NamespaceRow>(&namespace_key(self.ctx.namespace)));
-        if tree.is_some_and(|tree| top.weight() >= tree.bytes_used + tree.inodes_used * INODE_BYTES) {
-            losses.latest = Some(top);
-            losses.largest = losses.largest.filter(|largest| largest.bytes >= top.bytes).or(Some(top));
-        }
-        self.rows.put(&State::Losses.key(self.ctx.namespace), &losses);
+    let (top, tree) = (losses.open[0], turn.rows.get::<NamespaceRow>(&namespace_key(turn.ctx.namespace)));
+    if tree.is_some_and(|tree| top.weight() >= tree.bytes_used + tree.inodes_used * INODE_BYTES) {
+        losses.latest = Some(top);
+        losses.largest = losses.largest.filter(|largest| largest.bytes >= top.bytes).or(Some(top));
     }
+    turn.rows.put(&State::Losses.key(turn.ctx.namespace), &losses);
+}
 
-    pub(super) fn losses(&mut self) -> Losses {
-        let mut losses: Losses = self.rows.get(&State::Losses.key(self.ctx.namespace)).unwrap_or_default();
-        let horizon = self.timeline().horizon;
-        losses.forget(|mark| mark < horizon);
-        losses
-    }
+pub(super) fn losses(turn: &mut Turn) -> Losses {
+    let mut losses: Losses = turn.rows.get(&State::Losses.key(turn.ctx.namespace)).unwrap_or_default();
+    let horizon = turn.timeline().horizon;
+    losses.forget(|mark| mark < horizon);
+    losses
+}
 
-    pub(super) fn forget_loss(&mut self, dropped: Position) {
-        let mut losses = self.losses();
-        losses.forget(|mark| mark == dropped);
-        self.rows.put(&State::Losses.key(self.ctx.namespace), &losses);
-    }
+pub(super) fn forget_loss(turn: &mut Turn, dropped: Position) {
+    let mut losses = losses(turn);
+    losses.forget(|mark| mark == dropped);
+    turn.rows.put(&State::Losses.key(turn.ctx.namespace), &losses);
 }

@@ -1,8 +1,8 @@
 //! Shows the rows as they were at a mark, so that the ordinary views can read the past.
 
 use super::paging::{Gap, Paging};
-use super::purge::is_purged;
-use super::{begin_of_row, end_of, history_key, history_prefix, original};
+use super::tombstones::{self, is_purged};
+use super::{begin_of_row, end_of, history_key, history_prefix, marks, original};
 use crate::machine::Machine;
 use crate::machine::effect::Effect;
 use crate::machine::features::Feature;
@@ -24,7 +24,71 @@ pub struct PastKv<'a> {
     namespace: NamespaceId,
     at: Position,
     has_tombstones: bool,
-    paging: Option<Paging<'a>>,
+    pub paging: Option<Paging<'a>>,
+}
+
+impl Machine {
+    /// Answers a view at a mark. The past never changes, so the view waits for nobody and its leases are not tracked.
+    pub(in crate::machine) fn answer_at(&mut self, turn: &mut Turn, to: To, view: &View, mark: &Mark, cache: bool) {
+        let mut granted: Vec<Promise> = Vec::new();
+        let result = self.read_at(turn, view, mark, &mut granted);
+        granted.retain(|_| cache);
+        granted.sort_unstable();
+        granted.dedup();
+        let payload = result.as_ref().map(|(_, payload)| payload.clone()).unwrap_or_default();
+        let session = &self.live.sessions[&to.session];
+        turn.results.effects.push(Effect::Answer {
+            to: session.peer(to.session),
+            number: to.number,
+            request: to.request,
+            after_checkpoint: None,
+            answer: Answer { granted, ..Answer::bare(turn.ctx.at, session.pushed, result.map(|(outcome, _)| outcome)) },
+            payload,
+        });
+    }
+
+    fn read_at(
+        &mut self,
+        turn: &mut Turn,
+        view: &View,
+        mark: &Mark,
+        granted: &mut Vec<Promise>,
+    ) -> Result<(Outcome, Bytes), Refusal> {
+        if !marks::is_readable(turn, mark) {
+            return Err(Refusal::Stale);
+        }
+        let (now, is_paged) = (turn.ctx.now, turn.ctx.has(Feature::HistoryPolicy) && mark.id != MarkId::LEGACY);
+        let paging = is_paged.then(|| Paging::new(&mut self.live.v3.gaps));
+        let mut rows = paged_past(turn, mark.at, paging);
+        let (mut result, grants) =
+            rows.read(now, |past| (past.view_at(view, mark), std::mem::take(&mut past.results.grants)));
+        if let (Some(paging), Ok((outcome, _))) = (rows.paging, &mut result) {
+            paging.finish(outcome)?;
+        }
+        *granted = grants;
+        result
+    }
+}
+
+impl Turn<'_> {
+    fn view_at(&mut self, view: &View, mark: &Mark) -> Result<(Outcome, Bytes), Refusal> {
+        if mark.id == MarkId::LEGACY {
+            let ino = match view {
+                View::Lookup { dir, name } => {
+                    self.dir(*dir)?;
+                    self.rows.dirent(*dir, name).ok_or(Refusal::NotFound)?.ino
+                }
+                View::Getattr { ino } | View::Readlink { ino } | View::Xattrs { ino } | View::Extents { ino, .. } => {
+                    *ino
+                }
+                _ => return Err(Refusal::Stale),
+            };
+            if !is_complete(self, ino) {
+                return Err(Refusal::Stale);
+            }
+        }
+        self.view(view, Others::NONE)
+    }
 }
 
 impl PastKv<'_> {
@@ -49,21 +113,12 @@ impl PastKv<'_> {
     }
 
     /// Runs `read` on these rows.
-    fn read<T>(&mut self, now: LogTime, read: impl FnOnce(&mut Turn) -> T) -> T {
+    pub fn read<T>(&mut self, now: LogTime, read: impl FnOnce(&mut Turn) -> T) -> T {
         let (at, namespace) = (self.at, self.namespace);
         let mut past = Turn::new(self, &[0; 32], at, now);
         past.ctx.namespace = namespace;
         read(&mut past)
     }
-}
-
-/// The first history key after all versions of `key`. Their ends start with a zero byte, which no name contains.
-pub(super) fn after_versions(namespace: NamespaceId, key: &[u8]) -> Vec<u8> {
-    history_prefix(namespace, key).bytes(&[1]).done()
-}
-
-fn has_versions(key: &[u8]) -> bool {
-    matches!(key.first(), Some(&(table::INODE | table::DIRENT | table::EXTENT | table::LINK | table::XATTR)))
 }
 
 impl Kv for PastKv<'_> {
@@ -128,91 +183,36 @@ impl Kv for PastKv<'_> {
     }
 }
 
-impl Turn<'_> {
-    pub(super) fn past(&mut self, at: Position) -> PastKv<'_> {
-        self.paged_past(at, None)
-    }
-
-    fn paged_past<'a>(&'a mut self, at: Position, paging: Option<Paging<'a>>) -> PastKv<'a> {
-        let (namespace, has_tombstones) = (self.ctx.namespace, self.is_purging());
-        PastKv { kv: self.rows.kv(), namespace, at, has_tombstones, paging }
-    }
-
-    /// Runs `read` on the tree at a position.
-    pub(super) fn in_past<T>(&mut self, at: Position, read: impl FnOnce(&mut Turn) -> T) -> T {
-        let now = self.ctx.now;
-        self.past(at).read(now, read)
-    }
-
-    /// Whether an inode has all its content. Version-1 history may lack rows, which must not read as holes.
-    pub(super) fn is_complete(&mut self, ino: Ino) -> bool {
-        let Ok(row) = self.inode(ino) else { return false };
-        if row.attr.kind == FileKind::Symlink {
-            return self.rows.get_bytes(&link_key(ino)).is_some();
-        }
-        let (extents, _) = self.rows.extents_in(row.content(), 0, u64::MAX, Upload::MAX_CLONED);
-        extents.iter().map(|extent| u64::from(extent.len)).sum::<u64>() == row.attr.allocated
-    }
-
-    fn view_at(&mut self, view: &View, mark: &Mark) -> Result<(Outcome, Bytes), Refusal> {
-        if mark.id == MarkId::LEGACY {
-            let ino = match view {
-                View::Lookup { dir, name } => {
-                    self.dir(*dir)?;
-                    self.rows.dirent(*dir, name).ok_or(Refusal::NotFound)?.ino
-                }
-                View::Getattr { ino } | View::Readlink { ino } | View::Xattrs { ino } | View::Extents { ino, .. } => {
-                    *ino
-                }
-                _ => return Err(Refusal::Stale),
-            };
-            if !self.is_complete(ino) {
-                return Err(Refusal::Stale);
-            }
-        }
-        self.view(view, Others::NONE)
-    }
+pub(super) fn past<'a>(turn: &'a mut Turn, at: Position) -> PastKv<'a> {
+    paged_past(turn, at, None)
 }
 
-impl Machine {
-    /// Answers a view at a mark. The past never changes, so the view waits for nobody and its leases are not tracked.
-    pub(in crate::machine) fn answer_at(&mut self, turn: &mut Turn, to: To, view: &View, mark: &Mark, cache: bool) {
-        let mut granted: Vec<Promise> = Vec::new();
-        let result = self.read_at(turn, view, mark, &mut granted);
-        granted.retain(|_| cache);
-        granted.sort_unstable();
-        granted.dedup();
-        let payload = result.as_ref().map(|(_, payload)| payload.clone()).unwrap_or_default();
-        let session = &self.live.sessions[&to.session];
-        turn.results.effects.push(Effect::Answer {
-            to: session.peer(to.session),
-            number: to.number,
-            request: to.request,
-            after_checkpoint: None,
-            answer: Answer { granted, ..Answer::bare(turn.ctx.at, session.pushed, result.map(|(outcome, _)| outcome)) },
-            payload,
-        });
-    }
+fn paged_past<'a>(turn: &'a mut Turn, at: Position, paging: Option<Paging<'a>>) -> PastKv<'a> {
+    let (namespace, has_tombstones) = (turn.ctx.namespace, tombstones::is_purging(turn));
+    PastKv { kv: turn.rows.kv(), namespace, at, has_tombstones, paging }
+}
 
-    fn read_at(
-        &mut self,
-        turn: &mut Turn,
-        view: &View,
-        mark: &Mark,
-        granted: &mut Vec<Promise>,
-    ) -> Result<(Outcome, Bytes), Refusal> {
-        if !turn.is_readable(mark) {
-            return Err(Refusal::Stale);
-        }
-        let (now, is_paged) = (turn.ctx.now, turn.ctx.has(Feature::HistoryPolicy) && mark.id != MarkId::LEGACY);
-        let paging = is_paged.then(|| Paging::new(&mut self.live.v3.gaps));
-        let mut rows = turn.paged_past(mark.at, paging);
-        let (mut result, grants) =
-            rows.read(now, |past| (past.view_at(view, mark), std::mem::take(&mut past.results.grants)));
-        if let (Some(paging), Ok((outcome, _))) = (rows.paging, &mut result) {
-            paging.finish(outcome)?;
-        }
-        *granted = grants;
-        result
+/// Runs `read` on the tree at a position.
+pub(super) fn in_past<T>(turn: &mut Turn, at: Position, read: impl FnOnce(&mut Turn) -> T) -> T {
+    let now = turn.ctx.now;
+    past(turn, at).read(now, read)
+}
+
+/// Whether an inode has all its content. Version-1 history may lack rows, which must not read as holes.
+pub(super) fn is_complete(turn: &mut Turn, ino: Ino) -> bool {
+    let Ok(row) = turn.inode(ino) else { return false };
+    if row.attr.kind == FileKind::Symlink {
+        return turn.rows.get_bytes(&link_key(ino)).is_some();
     }
+    let (extents, _) = turn.rows.extents_in(row.content(), 0, u64::MAX, Upload::MAX_CLONED);
+    extents.iter().map(|extent| u64::from(extent.len)).sum::<u64>() == row.attr.allocated
+}
+
+/// The first history key after all versions of `key`. Their ends start with a zero byte, which no name contains.
+pub(super) fn after_versions(namespace: NamespaceId, key: &[u8]) -> Vec<u8> {
+    history_prefix(namespace, key).bytes(&[1]).done()
+}
+
+fn has_versions(key: &[u8]) -> bool {
+    matches!(key.first(), Some(&(table::INODE | table::DIRENT | table::EXTENT | table::LINK | table::XATTR)))
 }

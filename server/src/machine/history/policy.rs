@@ -2,7 +2,7 @@
 //!
 //! One policy covers the user's home and the shares that the user owns.
 
-use super::{State, VERSION_2_SHARE};
+use super::{State, VERSION_2_SHARE, marks};
 use crate::limits::limits;
 use crate::machine::Machine;
 use crate::machine::features::Feature;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub struct Policy {
     pub limit: HistoryLimit,
     pub protect_ms: u64,
-    changed: Position,
+    pub changed: Position,
     floor: Option<Floor>,
 }
 
@@ -25,125 +25,6 @@ pub struct Policy {
 struct Floor {
     bytes: u64,
     until: LogTime,
-}
-
-impl Turn<'_> {
-    /// The change that gives another partition the same policy.
-    pub fn policy_settings(&mut self) -> PolicyChange {
-        let Policy { limit, protect_ms, .. } = self.policy();
-        PolicyChange { limit: Some(limit), protect_ms: Some(protect_ms) }
-    }
-
-    /// Refuses a new owner under whose policy versions would expire, or lose their protection.
-    pub fn check_history_transfer(
-        &mut self,
-        share: NamespaceId,
-        home: NamespaceId,
-        policy: PolicyChange,
-        quota_bytes: Option<u64>,
-    ) -> Result<(), AccountRefusal> {
-        self.ctx.namespace = share;
-        if self.policy().protect_ms > policy.protect_ms.unwrap_or(0) {
-            return Err(AccountRefusal::HistoryProtected);
-        }
-        let added = self.expiring_bytes();
-        self.ctx.namespace = home;
-        let limit = policy.limit.unwrap_or_default().bytes(quota_bytes, 0).unwrap_or(u64::MAX);
-        if added > limit.saturating_sub(self.user_history_bytes()) {
-            Err(AccountRefusal::HistoryTooLarge)
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Returns whether the policy of the current namespace, a home, has changed.
-    fn store_policy(&mut self, change: PolicyChange) -> bool {
-        let old = self.policy();
-        let (limit, protect_ms) = (change.limit.unwrap_or(old.limit), change.protect_ms.unwrap_or(old.protect_ms));
-        let is_changed = (limit, protect_ms) != (old.limit, old.protect_ms);
-        if is_changed {
-            self.rows.put(
-                &State::Policy.key(self.ctx.namespace),
-                &Policy { limit, protect_ms, changed: self.ctx.at, ..old },
-            );
-        }
-        is_changed
-    }
-
-    pub(super) fn policy(&mut self) -> Policy {
-        let home = self.rows.quota_namespace(self.ctx.namespace);
-        self.rows.get(&State::Policy.key(home)).unwrap_or_default()
-    }
-
-    /// The limit for history that can expire, and again for what snapshots keep.
-    pub(super) fn history_limit(&mut self) -> Option<u64> {
-        let quota = self.rows.quota(self.ctx.namespace).bytes;
-        if !self.ctx.has(Feature::HistoryPolicy) {
-            return quota.map(|quota| quota / VERSION_2_SHARE);
-        }
-        let policy = self.policy();
-        let floor = policy.floor.filter(|floor| self.ctx.now < floor.until).map_or(0, |floor| floor.bytes);
-        policy.limit.bytes(quota, floor)
-    }
-
-    pub(super) fn retention_ms(&mut self) -> u64 {
-        self.timeline().retention_ms.unwrap_or(limits().history_ms).max(self.policy().protect_ms)
-    }
-
-    /// No mark from this position on may expire.
-    pub(super) fn protected_from(&mut self) -> Option<Position> {
-        let protect_ms = i64::try_from(self.policy().protect_ms).unwrap_or(i64::MAX);
-        if protect_ms == 0 {
-            return None;
-        }
-        let start = Time::from_millis(self.clock_ms().saturating_sub(protect_ms).max(0));
-        if self.last_change() <= start {
-            return None;
-        }
-        let horizon = self.timeline().horizon;
-        Some(self.split_marks(|mark| mark.time <= start).0.map_or(horizon, |mark| mark.at))
-    }
-
-    /// Whether deleting the namespace would delete protected history.
-    pub fn has_protected_history(&mut self) -> bool {
-        self.protected_from().is_some() && self.expiring_bytes() > 0
-    }
-
-    /// Runs before a home's quota changes to `bytes`. The floor also covers the files that the user must now delete.
-    pub fn keep_history_limit(&mut self, bytes: Option<u64>) {
-        let (home, old) = (self.ctx.namespace, self.rows.quota(self.ctx.namespace).bytes.unwrap_or(u64::MAX));
-        let Some(new) = bytes.filter(|new| self.ctx.has(Feature::HistoryPolicy) && !home.is_share() && *new < old)
-        else {
-            return;
-        };
-        let stored = self.user_history_bytes() + self.rows.quota_row(home).map_or(0, |row| row.bytes_used);
-        let bytes = stored.saturating_add(new.saturating_mul(QUOTAS)).min(self.history_limit().unwrap_or(u64::MAX));
-        let retention_ms = self.for_each_owned(Turn::retention_ms).into_iter().max().unwrap_or(0);
-        let floor = Some(Floor { bytes, until: self.ctx.now.plus_ms(retention_ms) });
-        let policy = self.policy();
-        self.rows.put(&State::Policy.key(home), &Policy { floor, ..policy });
-    }
-
-    /// The size of the namespace's history, without what only snapshots keep.
-    pub(super) fn expiring_bytes(&mut self) -> u64 {
-        let all = self.rows.get::<NamespaceRow>(&namespace_key(self.ctx.namespace)).map_or(0, |row| row.history_bytes);
-        all.saturating_sub(self.timeline().pinned_bytes)
-    }
-
-    pub(super) fn user_history_bytes(&mut self) -> u64 {
-        self.for_each_owned(Turn::expiring_bytes).into_iter().sum()
-    }
-
-    /// Runs `read` in each namespace of the current one's owner.
-    pub(super) fn for_each_owned<T>(&mut self, mut read: impl FnMut(&mut Self) -> T) -> Vec<T> {
-        let (own, mut results) = (self.ctx.namespace, Vec::new());
-        for namespace in self.rows.quota_group(own) {
-            self.ctx.namespace = namespace;
-            results.push(read(self));
-        }
-        self.ctx.namespace = own;
-        results
-    }
 }
 
 impl Machine {
@@ -156,21 +37,131 @@ impl Machine {
         change: PolicyChange,
     ) -> (HistoryUsage, Position) {
         turn.ensure_root(home, turn.ctx.time);
-        if turn.store_policy(change) {
-            let limit = turn.history_limit().map_or("none".to_owned(), |bytes| format!("{bytes} bytes"));
-            let protect_s = turn.policy().protect_ms / 1000;
+        if store_policy(turn, change) {
+            let limit = history_limit(turn).map_or("none".to_owned(), |bytes| format!("{bytes} bytes"));
+            let protect_s = owner_policy(turn).protect_ms / 1000;
             turn.results.notices.push(Notice::Audit(format!(
                 "an administrator set the history limit of {user} to {limit} and its protection to {protect_s} s"
             )));
             self.clean_up(turn);
         }
-        (self.history_usage(turn).unwrap_or_default(), turn.policy().changed)
+        (self.history_usage(turn).unwrap_or_default(), owner_policy(turn).changed)
     }
 
     /// Applies a policy that was decided and audited elsewhere.
     pub(in crate::machine) fn enforce_policy(&mut self, turn: &mut Turn, home: NamespaceId, change: PolicyChange) {
         turn.ctx.namespace = home;
-        turn.store_policy(change);
+        store_policy(turn, change);
         self.clean_up(turn);
     }
+}
+
+/// The change that gives another partition the same policy.
+pub fn policy_settings(turn: &mut Turn) -> PolicyChange {
+    let Policy { limit, protect_ms, .. } = owner_policy(turn);
+    PolicyChange { limit: Some(limit), protect_ms: Some(protect_ms) }
+}
+
+/// Refuses a new owner under whose policy versions would expire, or lose their protection.
+pub fn check_history_transfer(
+    turn: &mut Turn,
+    share: NamespaceId,
+    home: NamespaceId,
+    policy: PolicyChange,
+    quota_bytes: Option<u64>,
+) -> Result<(), AccountRefusal> {
+    turn.ctx.namespace = share;
+    if owner_policy(turn).protect_ms > policy.protect_ms.unwrap_or(0) {
+        return Err(AccountRefusal::HistoryProtected);
+    }
+    let added = expiring_bytes(turn);
+    turn.ctx.namespace = home;
+    let limit = policy.limit.unwrap_or_default().bytes(quota_bytes, 0).unwrap_or(u64::MAX);
+    if added > limit.saturating_sub(user_history_bytes(turn)) { Err(AccountRefusal::HistoryTooLarge) } else { Ok(()) }
+}
+
+/// Returns whether the policy of the current namespace, a home, has changed.
+fn store_policy(turn: &mut Turn, change: PolicyChange) -> bool {
+    let old = owner_policy(turn);
+    let (limit, protect_ms) = (change.limit.unwrap_or(old.limit), change.protect_ms.unwrap_or(old.protect_ms));
+    let is_changed = (limit, protect_ms) != (old.limit, old.protect_ms);
+    if is_changed {
+        turn.rows
+            .put(&State::Policy.key(turn.ctx.namespace), &Policy { limit, protect_ms, changed: turn.ctx.at, ..old });
+    }
+    is_changed
+}
+
+pub(super) fn owner_policy(turn: &mut Turn) -> Policy {
+    let home = turn.rows.quota_namespace(turn.ctx.namespace);
+    turn.rows.get(&State::Policy.key(home)).unwrap_or_default()
+}
+
+/// The limit for history that can expire, and again for what snapshots keep.
+pub(super) fn history_limit(turn: &mut Turn) -> Option<u64> {
+    let quota = turn.rows.quota(turn.ctx.namespace).bytes;
+    if !turn.ctx.has(Feature::HistoryPolicy) {
+        return quota.map(|quota| quota / VERSION_2_SHARE);
+    }
+    let policy = owner_policy(turn);
+    let floor = policy.floor.filter(|floor| turn.ctx.now < floor.until).map_or(0, |floor| floor.bytes);
+    policy.limit.bytes(quota, floor)
+}
+
+pub(super) fn retention_ms(turn: &mut Turn) -> u64 {
+    turn.timeline().retention_ms.unwrap_or(limits().history_ms).max(owner_policy(turn).protect_ms)
+}
+
+/// No mark from this position on may expire.
+pub(super) fn protected_from(turn: &mut Turn) -> Option<Position> {
+    let protect_ms = i64::try_from(owner_policy(turn).protect_ms).unwrap_or(i64::MAX);
+    if protect_ms == 0 {
+        return None;
+    }
+    let start = Time::from_millis(marks::clock_ms(turn).saturating_sub(protect_ms).max(0));
+    if marks::last_change(turn) <= start {
+        return None;
+    }
+    let horizon = turn.timeline().horizon;
+    Some(marks::split_marks(turn, |mark| mark.time <= start).0.map_or(horizon, |mark| mark.at))
+}
+
+/// Whether deleting the namespace would delete protected history.
+pub fn has_protected_history(turn: &mut Turn) -> bool {
+    protected_from(turn).is_some() && expiring_bytes(turn) > 0
+}
+
+/// Runs before a home's quota changes to `bytes`. The floor also covers the files that the user must now delete.
+pub fn keep_history_limit(turn: &mut Turn, bytes: Option<u64>) {
+    let (home, old) = (turn.ctx.namespace, turn.rows.quota(turn.ctx.namespace).bytes.unwrap_or(u64::MAX));
+    let Some(new) = bytes.filter(|new| turn.ctx.has(Feature::HistoryPolicy) && !home.is_share() && *new < old) else {
+        return;
+    };
+    let stored = user_history_bytes(turn) + turn.rows.quota_row(home).map_or(0, |row| row.bytes_used);
+    let bytes = stored.saturating_add(new.saturating_mul(QUOTAS)).min(history_limit(turn).unwrap_or(u64::MAX));
+    let retention_ms = for_each_owned(turn, retention_ms).into_iter().max().unwrap_or(0);
+    let floor = Some(Floor { bytes, until: turn.ctx.now.plus_ms(retention_ms) });
+    let policy = owner_policy(turn);
+    turn.rows.put(&State::Policy.key(home), &Policy { floor, ..policy });
+}
+
+/// The size of the namespace's history, without what only snapshots keep.
+pub(super) fn expiring_bytes(turn: &mut Turn) -> u64 {
+    let all = turn.rows.get::<NamespaceRow>(&namespace_key(turn.ctx.namespace)).map_or(0, |row| row.history_bytes);
+    all.saturating_sub(turn.timeline().pinned_bytes)
+}
+
+pub(super) fn user_history_bytes(turn: &mut Turn) -> u64 {
+    for_each_owned(turn, expiring_bytes).into_iter().sum()
+}
+
+/// Runs `read` in each namespace of the current one's owner.
+pub(super) fn for_each_owned<T>(turn: &mut Turn, mut read: impl FnMut(&mut Turn) -> T) -> Vec<T> {
+    let (own, mut results) = (turn.ctx.namespace, Vec::new());
+    for namespace in turn.rows.quota_group(own) {
+        turn.ctx.namespace = namespace;
+        results.push(read(turn));
+    }
+    turn.ctx.namespace = own;
+    results
 }

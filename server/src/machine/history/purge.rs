@@ -3,14 +3,15 @@
 //! History has no index from an inode to its former names. A tombstone therefore hides the inode at once, and a sweep
 //! of the namespace's history frees its rows. The tombstones go after a whole sweep that added none.
 
-use super::past::after_versions;
-use super::snapshots::pinned_prefix;
-use super::{PastRow, State, begin_of_row, history_key, original, past_prefix};
+use super::past::{self, after_versions};
+use super::snapshots::{self, pinned_prefix};
+use super::tombstones::{is_purged, tombstone_key, tombstones_of};
+use super::{PastRow, State, begin_of_row, free_row, history_key, listed_rows, original, past_prefix, policy};
 use crate::machine::Machine;
 use crate::machine::kv::Kv;
-use crate::machine::rows::{DirentRow, InodeRow, Key, Turn, decode, inode_key, table};
+use crate::machine::rows::{InodeRow, Turn, decode, inode_key, table};
 use proto::message::{HistoryRequest, Mark, Refusal};
-use proto::{Ino, NamespaceId, Position};
+use proto::{Ino, Position};
 use serde::{Deserialize, Serialize};
 
 #[derive(Serialize, Deserialize)]
@@ -20,30 +21,14 @@ struct Sweep {
     needs_another: bool,
 }
 
-fn tombstones_of(namespace: NamespaceId) -> Key {
-    Key::new(table::TOMBSTONE).u32(namespace.0)
-}
-
-fn tombstone_key(ino: Ino) -> Vec<u8> {
-    tombstones_of(ino.namespace()).u64(ino.0).done()
-}
-
-/// Whether a row of the tree belongs to a purged inode or names one. A later inode with the same number is unaffected.
-pub(super) fn is_purged(kv: &mut dyn Kv, key: &[u8], value: &[u8]) -> bool {
-    let (Some(begin), Some(owner)) = (begin_of_row(key, value), key[1..].first_chunk()) else { return false };
-    let named = (key[0] == table::DIRENT).then(|| decode::<DirentRow>(value).ino);
-    let mut inodes = named.into_iter().chain([Ino(u64::from_be_bytes(*owner))]);
-    inodes.any(|ino| kv.get(&tombstone_key(ino)).is_some_and(|purged| begin < decode(&purged)))
-}
-
 impl Machine {
     pub(super) fn purge_inodes(&mut self, turn: &mut Turn, inodes: &[Ino], is_dry_run: bool) -> Result<(), Refusal> {
         if inodes.len() > HistoryRequest::MAX_PURGED_INODES {
             return Err(Refusal::TooLarge);
         }
-        let mut kept: Vec<Mark> = turn.snapshots().into_iter().map(|snapshot| snapshot.mark).collect();
+        let mut kept: Vec<Mark> = snapshots::snapshots(turn).into_iter().map(|snapshot| snapshot.mark).collect();
         kept.extend(self.actively_held(turn.ctx.namespace));
-        let (protected_from, mut purged) = (turn.protected_from(), Vec::new());
+        let (protected_from, mut purged) = (policy::protected_from(turn), Vec::new());
         for &ino in inodes {
             if ino.namespace() != turn.ctx.namespace {
                 return Err(Refusal::NotPermitted);
@@ -56,7 +41,7 @@ impl Machine {
                 return Err(Refusal::Exists);
             }
             let first_kept = kept.iter().map(|mark| mark.at).filter(|at| begin < *at).min();
-            let shown = first_kept.and_then(|at| turn.past(at).get(&inode_key(ino)));
+            let shown = first_kept.and_then(|at| past::past(turn, at).get(&inode_key(ino)));
             if shown.is_some_and(|row| decode::<InodeRow>(&row).attr.nlink > 0) {
                 return Err(Refusal::Conflict);
             }
@@ -74,10 +59,6 @@ impl Machine {
 }
 
 impl Turn<'_> {
-    pub(super) fn is_purging(&mut self) -> bool {
-        self.rows.get_bytes(&State::Purge.key(self.ctx.namespace)).is_some()
-    }
-
     /// Where the first version of an inode began that ended at or after `from`.
     fn begin_of_version(&mut self, ino: Ino, from: Position) -> Option<Position> {
         let (key, mut begin) = (inode_key(ino), None);
@@ -103,7 +84,7 @@ impl Turn<'_> {
         };
         // The extents of a large file reach history some ticks after its removal.
         needs_another |= self.namespace_has_orphans();
-        let (rows, rest) = self.listed_rows(&from, limit, None);
+        let (rows, rest) = listed_rows(self, &from, limit, None);
         for (listed, row) in rows {
             needs_another |= self.free_if_purged(&listed, &row);
         }
@@ -126,7 +107,7 @@ impl Turn<'_> {
         if listed[0] == table::PINNED {
             self.update_timeline(|timeline| timeline.pinned_bytes -= row.bytes);
         }
-        self.free_row(listed, row);
+        free_row(self, listed, row);
         let content = (key[0] == table::INODE).then(|| tombstone_key(decode::<InodeRow>(&value).content()));
         let Some(content) = content.filter(|content| self.rows.get_bytes(content).is_none()) else { return false };
         let at = self.ctx.at;

@@ -1,7 +1,7 @@
 //! Executes history requests, and the cleanup that a purge or a deleted snapshot leaves to later ticks.
 
-use super::State;
-use super::snapshots::pinned_prefix;
+use super::snapshots::{self, pinned_prefix};
+use super::{State, free_history, marks, policy, pressure, versions};
 use crate::machine::Machine;
 use crate::machine::features::Feature;
 use crate::machine::rows::{NamespaceRow, Turn, namespace_key};
@@ -27,18 +27,20 @@ impl Machine {
     ) -> Result<HistoryResponse, Refusal> {
         match request {
             HistoryRequest::Resolve(when) => {
-                return turn.resolve(when).map(HistoryResponse::Mark).ok_or(Refusal::NotFound);
+                return marks::resolve(turn, when).map(HistoryResponse::Mark).ok_or(Refusal::NotFound);
             }
-            HistoryRequest::Versions { path, from } => return turn.versions(path, *from),
-            HistoryRequest::Deleted { dir, after } => return turn.deleted(*dir, after.as_ref()),
-            HistoryRequest::Snapshots => return Ok(HistoryResponse::Snapshots(turn.snapshots())),
-            HistoryRequest::Former { dir, name, after } => return turn.former(*dir, name.as_ref(), after.as_ref()),
+            HistoryRequest::Versions { path, from } => return versions::versions(turn, path, *from),
+            HistoryRequest::Deleted { dir, after } => return versions::deleted(turn, *dir, after.as_ref()),
+            HistoryRequest::Snapshots => return Ok(HistoryResponse::Snapshots(snapshots::snapshots(turn))),
+            HistoryRequest::Former { dir, name, after } => {
+                return versions::former(turn, *dir, name.as_ref(), after.as_ref());
+            }
             HistoryRequest::Hold { source } => return self.hold_marks(turn, *source).map(HistoryResponse::Mark),
             HistoryRequest::PurgeInodes { inodes, is_dry_run } => self.purge_inodes(turn, inodes, *is_dry_run)?,
             HistoryRequest::Usage => {}
-            HistoryRequest::CreateSnapshot { name, mark } => turn.create_snapshot(name, *mark)?,
+            HistoryRequest::CreateSnapshot { name, mark } => snapshots::create_snapshot(turn, name, *mark)?,
             HistoryRequest::DeleteSnapshot { name } => {
-                turn.delete_snapshot(name);
+                snapshots::delete_snapshot(turn, name);
                 self.sweep_pinned_later(turn.ctx.namespace);
                 self.clean_up(turn);
             }
@@ -47,7 +49,7 @@ impl Machine {
                 self.clean_up(turn);
             }
             HistoryRequest::Purge { before } => {
-                if before.is_some_and(|mark| !turn.is_readable(&mark)) {
+                if before.is_some_and(|mark| !marks::is_readable(turn, &mark)) {
                     return Err(Refusal::Stale);
                 }
                 let horizon = before.map_or(turn.ctx.at, |mark| mark.at);
@@ -66,15 +68,15 @@ impl Machine {
         let mut usage = HistoryUsage::default();
         usage.bytes = namespace.history_bytes.saturating_sub(timeline.pinned_bytes);
         usage.pinned_bytes = timeline.pinned_bytes;
-        usage.limit_bytes = turn.history_limit();
-        usage.retention_ms = turn.retention_ms();
-        usage.oldest = turn.oldest_time();
+        usage.limit_bytes = policy::history_limit(turn);
+        usage.retention_ms = policy::retention_ms(turn);
+        usage.oldest = marks::oldest_time(turn);
         usage.is_freeing = self.live.v2.cleanups.contains_key(&turn.ctx.namespace);
         if turn.ctx.has(Feature::HistoryPolicy) {
             let status = usage.status.insert(HistoryStatus::default());
-            status.owner_bytes = turn.user_history_bytes();
-            status.protect_ms = turn.policy().protect_ms;
-            status.pressure = turn.history_pressure();
+            status.owner_bytes = policy::user_history_bytes(turn);
+            status.protect_ms = policy::owner_policy(turn).protect_ms;
+            status.pressure = pressure::history_pressure(turn);
             status.early_expiry = turn.rows.get(&State::EarlyExpiry.key(turn.ctx.namespace));
         }
         Ok(usage)
@@ -98,8 +100,8 @@ impl Machine {
 
     pub(super) fn clean_up(&mut self, turn: &mut Turn) {
         let cleanup = self.live.v2.cleanups.remove(&turn.ctx.namespace).unwrap_or_default();
-        let freed = turn.free_history(CLEANUP_STEP, false).max(turn.drop_expired_marks(CLEANUP_STEP));
-        let sweep_from = cleanup.sweep_from.and_then(|from| turn.sweep_pinned(&from, CLEANUP_STEP));
+        let freed = free_history(turn, CLEANUP_STEP, false).max(marks::drop_expired_marks(turn, CLEANUP_STEP));
+        let sweep_from = cleanup.sweep_from.and_then(|from| snapshots::sweep_pinned(turn, &from, CLEANUP_STEP));
         let is_purging = turn.sweep_purged(CLEANUP_STEP);
         turn.settle();
         let is_thinning = turn.ctx.has(Feature::HistoryPolicy) && self.thin(turn, CLEANUP_STEP);

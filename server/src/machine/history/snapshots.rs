@@ -3,12 +3,118 @@
 //! Creating one writes a single row. When a history row that a snapshot sees expires, it moves to [`table::PINNED`]
 //! instead of being freed. Deleting a snapshot starts a sweep of that table.
 
-use super::content::Transition;
-use super::holds::MAX_HOLDS;
-use super::{PastRow, end_of};
+use super::content::{self, Transition};
+use super::{PastRow, allowed_bytes, begin_of_listed, end_of, free_row, listed_rows, marks};
 use crate::machine::rows::{Key, NamespaceRow, Turn, after, decode, namespace_key, next_position, table};
 use proto::message::{Mark, MarkId, Refusal, Snapshot};
 use proto::{NamespaceId, Position};
+
+/// Per namespace.
+pub(super) const MAX_HOLDS: usize = 32;
+
+/// In the order of their marks.
+pub fn snapshots(turn: &mut Turn) -> Vec<Snapshot> {
+    snapshots_and_holds(turn).filter(|snapshot| !snapshot.name.is_empty()).collect()
+}
+
+/// Includes held marks.
+pub(super) fn snapshot_marks(turn: &mut Turn) -> Vec<Mark> {
+    snapshots_and_holds(turn).map(|snapshot| snapshot.mark).collect()
+}
+
+fn snapshots_and_holds(turn: &mut Turn) -> impl Iterator<Item = Snapshot> + use<> {
+    let rows = turn.rows.list(&snapshots_of(turn.ctx.namespace).done(), Snapshot::MAX_COUNT + 2 * MAX_HOLDS);
+    rows.into_iter().map(|(_, snapshot)| snapshot)
+}
+
+/// Stores a held mark.
+pub(super) fn pin_mark(turn: &mut Turn, mark: Mark) {
+    let hold = Snapshot::new(String::new(), mark, turn.ctx.time);
+    turn.rows.put(&snapshot_key(turn.ctx.namespace, &hold), &hold);
+}
+
+pub(super) fn unpin_mark(turn: &mut Turn, mark: Mark) {
+    turn.rows.delete(&snapshots_of(turn.ctx.namespace).position(mark.at).done());
+}
+
+pub(super) fn has_too_much_pinned(turn: &mut Turn) -> bool {
+    let row = turn.rows.get::<NamespaceRow>(&namespace_key(turn.ctx.namespace));
+    row.is_some_and(|row| turn.timeline().pinned_bytes > allowed_bytes(turn, &row))
+}
+
+pub(super) fn snapshot_named(turn: &mut Turn, name: &str) -> Option<Snapshot> {
+    snapshots(turn).into_iter().find(|snapshot| snapshot.name == name)
+}
+
+pub(super) fn first_snapshot_from(turn: &mut Turn, at: Position) -> Option<Mark> {
+    let (all, mut found) = (snapshots_of(turn.ctx.namespace), None);
+    turn.rows.scan(&all.clone().position(at).done(), &after(&all.done()), &mut |_, value| {
+        found = Some(decode::<Snapshot>(value).mark);
+        false
+    });
+    found
+}
+
+pub(super) fn create_snapshot(turn: &mut Turn, name: &str, mark: Mark) -> Result<(), Refusal> {
+    if name.is_empty() || name.len() > Snapshot::MAX_NAME_BYTES || mark.id == MarkId::LEGACY {
+        return Err(Refusal::Invalid);
+    }
+    let snapshots = snapshots(turn);
+    if let Some(existing) = snapshots.iter().find(|snapshot| snapshot.name == name) {
+        return if existing.mark == mark { Ok(()) } else { Err(Refusal::Exists) };
+    }
+    if snapshots.len() >= Snapshot::MAX_COUNT {
+        return Err(Refusal::TooLarge);
+    }
+    if !marks::is_readable(turn, &mark) {
+        return Err(Refusal::Stale);
+    }
+    if has_too_much_pinned(turn) {
+        return Err(Refusal::QuotaExceeded);
+    }
+    let snapshot = Snapshot::new(name.to_owned(), mark, turn.ctx.time);
+    turn.rows.put(&snapshot_key(turn.ctx.namespace, &snapshot), &snapshot);
+    Ok(())
+}
+
+pub fn delete_snapshot(turn: &mut Turn, name: &str) {
+    if let Some(snapshot) = snapshot_named(turn, name) {
+        turn.rows.delete(&snapshot_key(turn.ctx.namespace, &snapshot));
+    }
+}
+
+/// Whether a snapshot sees a row with this lifetime.
+pub(super) fn is_in_snapshot(turn: &mut Turn, begin: Position, end: Position) -> bool {
+    first_snapshot_from(turn, next_position(begin)).is_some_and(|mark| mark.at <= end)
+}
+
+fn is_needed(turn: &mut Turn, row: &PastRow) -> bool {
+    let begin = begin_of_listed(&mut turn.rows, row);
+    begin.is_some_and(|begin| is_in_snapshot(turn, begin, end_of(&row.key, turn.ctx.at.partition)))
+}
+
+/// Pins an expired row if a snapshot sees it. `listed` is its key in [`table::PAST`].
+pub(super) fn pin(turn: &mut Turn, listed: &[u8], row: &PastRow) -> bool {
+    let is_needed = is_needed(turn, row);
+    if is_needed {
+        turn.rows.put(&Key::new(table::PINNED).bytes(&listed[1..]).done(), row);
+        turn.update_timeline(|timeline| timeline.pinned_bytes += row.bytes);
+        content::track_content(turn, row, Transition::Pinned);
+    }
+    is_needed
+}
+
+/// Examines up to `limit` pinned rows and frees those that no snapshot sees. Returns where to continue.
+pub(super) fn sweep_pinned(turn: &mut Turn, from: &[u8], limit: usize) -> Option<Vec<u8>> {
+    let (mut rows, next) = listed_rows(turn, from, limit, None);
+    rows.retain(|(_, row)| !is_needed(turn, row));
+    for (key, row) in &rows {
+        turn.rows.delete(key);
+        free_row(turn, key, row);
+    }
+    turn.update_timeline(|timeline| timeline.pinned_bytes -= rows.iter().map(|(_, row)| row.bytes).sum::<u64>());
+    next
+}
 
 fn snapshots_of(namespace: NamespaceId) -> Key {
     Key::new(table::SNAPSHOT).u32(namespace.0)
@@ -20,110 +126,4 @@ fn snapshot_key(namespace: NamespaceId, snapshot: &Snapshot) -> Vec<u8> {
 
 pub(super) fn pinned_prefix(namespace: NamespaceId) -> Vec<u8> {
     Key::new(table::PINNED).u32(namespace.0).done()
-}
-
-impl Turn<'_> {
-    /// In the order of their marks.
-    pub fn snapshots(&mut self) -> Vec<Snapshot> {
-        self.snapshots_and_holds().filter(|snapshot| !snapshot.name.is_empty()).collect()
-    }
-
-    /// Includes held marks.
-    pub(super) fn snapshot_marks(&mut self) -> Vec<Mark> {
-        self.snapshots_and_holds().map(|snapshot| snapshot.mark).collect()
-    }
-
-    fn snapshots_and_holds(&mut self) -> impl Iterator<Item = Snapshot> + use<> {
-        let rows = self.rows.list(&snapshots_of(self.ctx.namespace).done(), Snapshot::MAX_COUNT + 2 * MAX_HOLDS);
-        rows.into_iter().map(|(_, snapshot)| snapshot)
-    }
-
-    /// Stores a held mark.
-    pub(super) fn pin_mark(&mut self, mark: Mark) {
-        let hold = Snapshot::new(String::new(), mark, self.ctx.time);
-        self.rows.put(&snapshot_key(self.ctx.namespace, &hold), &hold);
-    }
-
-    pub(super) fn unpin_mark(&mut self, mark: Mark) {
-        self.rows.delete(&snapshots_of(self.ctx.namespace).position(mark.at).done());
-    }
-
-    pub(super) fn has_too_much_pinned(&mut self) -> bool {
-        let row = self.rows.get::<NamespaceRow>(&namespace_key(self.ctx.namespace));
-        row.is_some_and(|row| self.timeline().pinned_bytes > self.allowed_bytes(&row))
-    }
-
-    pub(super) fn snapshot_named(&mut self, name: &str) -> Option<Snapshot> {
-        self.snapshots().into_iter().find(|snapshot| snapshot.name == name)
-    }
-
-    pub(super) fn first_snapshot_from(&mut self, at: Position) -> Option<Mark> {
-        let (all, mut found) = (snapshots_of(self.ctx.namespace), None);
-        self.rows.scan(&all.clone().position(at).done(), &after(&all.done()), &mut |_, value| {
-            found = Some(decode::<Snapshot>(value).mark);
-            false
-        });
-        found
-    }
-
-    pub(super) fn create_snapshot(&mut self, name: &str, mark: Mark) -> Result<(), Refusal> {
-        if name.is_empty() || name.len() > Snapshot::MAX_NAME_BYTES || mark.id == MarkId::LEGACY {
-            return Err(Refusal::Invalid);
-        }
-        let snapshots = self.snapshots();
-        if let Some(existing) = snapshots.iter().find(|snapshot| snapshot.name == name) {
-            return if existing.mark == mark { Ok(()) } else { Err(Refusal::Exists) };
-        }
-        if snapshots.len() >= Snapshot::MAX_COUNT {
-            return Err(Refusal::TooLarge);
-        }
-        if !self.is_readable(&mark) {
-            return Err(Refusal::Stale);
-        }
-        if self.has_too_much_pinned() {
-            return Err(Refusal::QuotaExceeded);
-        }
-        let snapshot = Snapshot::new(name.to_owned(), mark, self.ctx.time);
-        self.rows.put(&snapshot_key(self.ctx.namespace, &snapshot), &snapshot);
-        Ok(())
-    }
-
-    pub fn delete_snapshot(&mut self, name: &str) {
-        if let Some(snapshot) = self.snapshot_named(name) {
-            self.rows.delete(&snapshot_key(self.ctx.namespace, &snapshot));
-        }
-    }
-
-    /// Whether a snapshot sees a row with this lifetime.
-    pub(super) fn is_in_snapshot(&mut self, begin: Position, end: Position) -> bool {
-        self.first_snapshot_from(next_position(begin)).is_some_and(|mark| mark.at <= end)
-    }
-
-    fn is_needed(&mut self, row: &PastRow) -> bool {
-        let begin = self.begin_of_listed(row);
-        begin.is_some_and(|begin| self.is_in_snapshot(begin, end_of(&row.key, self.ctx.at.partition)))
-    }
-
-    /// Pins an expired row if a snapshot sees it. `listed` is its key in [`table::PAST`].
-    pub(super) fn pin(&mut self, listed: &[u8], row: &PastRow) -> bool {
-        let is_needed = self.is_needed(row);
-        if is_needed {
-            self.rows.put(&Key::new(table::PINNED).bytes(&listed[1..]).done(), row);
-            self.update_timeline(|timeline| timeline.pinned_bytes += row.bytes);
-            self.track_content(row, Transition::Pinned);
-        }
-        is_needed
-    }
-
-    /// Examines up to `limit` pinned rows and frees those that no snapshot sees. Returns where to continue.
-    pub(super) fn sweep_pinned(&mut self, from: &[u8], limit: usize) -> Option<Vec<u8>> {
-        let (mut rows, next) = self.listed_rows(from, limit, None);
-        rows.retain(|(_, row)| !self.is_needed(row));
-        for (key, row) in &rows {
-            self.rows.delete(key);
-            self.free_row(key, row);
-        }
-        self.update_timeline(|timeline| timeline.pinned_bytes -= rows.iter().map(|(_, row)| row.bytes).sum::<u64>());
-        next
-    }
 }

@@ -3,16 +3,19 @@
 //! Marks go by [`Rank`], and oldest first within a rank. A mark is deleted before its rows, so every readable mark
 //! stays complete. Protected marks never go; [`HistoryPressure`] then slows and finally stops the growth.
 
-use super::marks::{HOUR_MS, mark_key};
-use super::{PastRow, State, end_of, first_with_history, past_prefix};
+use super::marks::{self, HOUR_MS, mark_key};
+use super::pressure::{self, Sweep, Thinning};
+use super::{
+    PastRow, State, begin_of_listed, end_of, expire_row, first_with_history, free_history, listed_rows, losses,
+    past_prefix, policy,
+};
 use crate::machine::Machine;
 use crate::machine::features::Feature;
 use crate::machine::kv::Kv;
 use crate::machine::notice::Notice;
-use crate::machine::rows::{HistoryLimit, Key, QUOTAS, Turn, after, decode, next_position, table};
-use proto::message::{EarlyExpiry, ExpiryReason, HistoryPressure, Mark, MarkId};
+use crate::machine::rows::{HistoryLimit, Key, Turn, after, decode, next_position, table};
+use proto::message::{EarlyExpiry, ExpiryReason, Mark, MarkId};
 use proto::{NamespaceId, Position, Time};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The searches for one mark cost about as much as freeing this many rows.
@@ -31,26 +34,6 @@ enum Rank {
     Last,
 }
 
-/// One user's progress.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Thinning {
-    sweep: Option<Sweep>,
-    /// The size that a low disk asks for.
-    target_bytes: Option<u64>,
-    pressure: HistoryPressure,
-}
-
-/// The rows of a deleted mark that are still to be examined.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Sweep {
-    namespace: NamespaceId,
-    #[serde(with = "serde_bytes")]
-    from: Vec<u8>,
-    /// The neighbouring marks. No mark sees a row that lived only between them.
-    previous: Position,
-    next: Position,
-}
-
 struct Victim {
     previous: Option<Mark>,
     mark: Mark,
@@ -64,9 +47,9 @@ impl Machine {
     /// Thins the history of the current namespace's owner for about `budget` rows. Returns whether work remains.
     pub(super) fn thin(&mut self, turn: &mut Turn, mut budget: usize) -> bool {
         let (own, home) = (turn.ctx.namespace, turn.rows.quota_namespace(turn.ctx.namespace));
-        let (before, limit) = (turn.thinning(), turn.history_limit().unwrap_or(u64::MAX));
+        let (before, limit) = (pressure::thinning(turn), policy::history_limit(turn).unwrap_or(u64::MAX));
         let (mut state, mut cursors) = (before.clone(), Cursors::new());
-        let has_default_limit = turn.policy().limit == HistoryLimit::Default;
+        let has_default_limit = policy::owner_policy(turn).limit == HistoryLimit::Default;
         while budget > 0 {
             if let Some(sweep) = state.sweep.take() {
                 state.sweep = turn.sweep_unmarked(sweep, &mut budget);
@@ -82,7 +65,7 @@ impl Machine {
             }
             let highest = if reason == ExpiryReason::Limit && has_default_limit { Rank::Day } else { Rank::Last };
             let Some(victim) = turn.choose_victim(&namespaces, highest, &mut cursors) else {
-                (state.target_bytes, state.pressure) = (None, turn.measure_pressure(limit));
+                (state.target_bytes, state.pressure) = (None, pressure::measure_pressure(turn, limit));
                 break;
             };
             state.sweep = turn.expire_early(&victim, reason);
@@ -102,7 +85,7 @@ impl Machine {
     /// Starts to shrink a user's history because the disk is low.
     pub(in crate::machine) fn shrink_history(&mut self, turn: &mut Turn, home: NamespaceId, target_bytes: u64) {
         turn.ctx.namespace = home;
-        let state = Thinning { target_bytes: Some(target_bytes), ..turn.thinning() };
+        let state = Thinning { target_bytes: Some(target_bytes), ..pressure::thinning(turn) };
         turn.rows.put(&State::Thinning.key(home), &state);
         self.clean_up(turn);
     }
@@ -126,7 +109,7 @@ impl Machine {
         }
         let sizes = BTreeSet::from_iter(homes.into_iter().map(|home| {
             turn.ctx.namespace = home;
-            (turn.user_history_bytes(), home)
+            (policy::user_history_bytes(&mut turn), home)
         }));
         sizes.into_iter().rfind(|(_, home)| {
             turn.ctx.namespace = *home;
@@ -137,29 +120,9 @@ impl Machine {
 }
 
 impl Turn<'_> {
-    pub fn history_pressure(&mut self) -> HistoryPressure {
-        self.thinning().pressure
-    }
-
-    fn thinning(&mut self) -> Thinning {
-        let home = self.rows.quota_namespace(self.ctx.namespace);
-        self.rows.get(&State::Thinning.key(home)).unwrap_or_default()
-    }
-
-    fn measure_pressure(&mut self, limit: u64) -> HistoryPressure {
-        if self.policy().protect_ms == 0 {
-            return HistoryPressure::Normal;
-        }
-        match (self.user_history_bytes().saturating_sub(limit), self.rows.quota(self.ctx.namespace).bytes) {
-            (0, _) => HistoryPressure::Normal,
-            (excess, Some(quota)) if excess > quota.saturating_mul(QUOTAS) => HistoryPressure::WritesRefused,
-            _ => HistoryPressure::HourlyMarks,
-        }
-    }
-
     /// The owner's namespaces, largest history first; none if together they are within `goal_bytes`.
     fn namespaces_to_thin(&mut self, goal_bytes: u64, reason: ExpiryReason) -> Vec<NamespaceId> {
-        let mut sizes = self.for_each_owned(|turn| (turn.expiring_bytes(), turn.ctx.namespace));
+        let mut sizes = policy::for_each_owned(self, |turn| (policy::expiring_bytes(turn), turn.ctx.namespace));
         if sizes.iter().map(|(bytes, _)| bytes).sum::<u64>() <= goal_bytes {
             return Vec::new();
         }
@@ -182,7 +145,7 @@ impl Turn<'_> {
     fn free_expired(&mut self, namespaces: &[NamespaceId], budget: &mut usize) -> bool {
         namespaces.iter().any(|namespace| {
             self.ctx.namespace = *namespace;
-            let freed = self.free_history(*budget, false);
+            let freed = free_history(self, *budget, false);
             self.settle();
             *budget -= freed;
             freed > 0
@@ -207,10 +170,10 @@ impl Turn<'_> {
 
     /// The oldest unprotected mark of at most this rank after the kept mark `kept`, or from the start.
     fn oldest_of_rank(&mut self, rank: Rank, kept: MarkId) -> Option<Victim> {
-        let (losses, protected_from) = (self.losses(), self.protected_from());
+        let (losses, protected_from) = (losses::losses(self), policy::protected_from(self));
         let is_unprotected = |mark: &Mark| protected_from.is_none_or(|from| mark.at < from);
-        let mut previous = self.mark(kept);
-        let Some(mut mark) = self.split_marks(|mark| mark.id <= kept).1 else {
+        let mut previous = marks::mark_by_id(self, kept);
+        let Some(mut mark) = marks::split_marks(self, |mark| mark.id <= kept).1 else {
             // History from machine version 1 has no marks.
             let is_due = rank == Rank::Last && protected_from.is_none() && self.timeline().horizon < self.ctx.at;
             return is_due.then(|| Victim { previous: None, mark: Mark::default(), next: self.ctx.at });
@@ -244,14 +207,14 @@ impl Turn<'_> {
     fn expire_early(&mut self, &Victim { previous, mark, next }: &Victim, reason: ExpiryReason) -> Option<Sweep> {
         let key = State::EarlyExpiry.key(self.ctx.namespace);
         let marks = self.rows.get::<EarlyExpiry>(&key).map_or(0, |expiry| expiry.marks) + 1;
-        let expiry = EarlyExpiry::new(marks, Time::from_millis(self.clock_ms()), reason);
+        let expiry = EarlyExpiry::new(marks, Time::from_millis(marks::clock_ms(self)), reason);
         self.rows.put(&key, &expiry);
         let Some(previous) = previous else {
             self.update_timeline(|timeline| timeline.horizon = next);
             return None;
         };
         self.rows.delete(&mark_key(self.ctx.namespace, mark.id));
-        self.forget_loss(mark.at);
+        losses::forget_loss(self, mark.at);
         Some(Sweep { namespace: self.ctx.namespace, from: self.listing_key_of(mark.at), previous: previous.at, next })
     }
 
@@ -274,11 +237,11 @@ impl Turn<'_> {
     /// Frees or pins the rows that only a deleted mark saw. Returns the rest of the sweep.
     fn sweep_unmarked(&mut self, sweep: Sweep, budget: &mut usize) -> Option<Sweep> {
         self.ctx.namespace = sweep.namespace;
-        let (rows, rest) = self.listed_rows(&sweep.from, *budget, Some(sweep.next));
+        let (rows, rest) = listed_rows(self, &sweep.from, *budget, Some(sweep.next));
         *budget -= rows.len();
         for (key, row) in rows {
-            if self.begin_of_listed(&row) >= Some(sweep.previous) {
-                self.expire_row(&key, &row, true);
+            if begin_of_listed(&mut self.rows, &row) >= Some(sweep.previous) {
+                expire_row(self, &key, &row, true);
             }
         }
         self.settle();

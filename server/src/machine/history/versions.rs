@@ -1,7 +1,7 @@
 //! Lists the versions of a path and the names removed from a directory, in pages of bounded work.
 
-use super::past::after_versions;
-use super::{end_of, history_key, history_prefix, original};
+use super::past::{self, after_versions};
+use super::{authors, end_of, history_key, history_prefix, marks, original, snapshots};
 use crate::machine::kv::Kv;
 use crate::machine::rows::{
     DirentRow, InodeRow, Key, Turn, after, decode, dirent_key, inode_key, next_position, table,
@@ -16,128 +16,126 @@ const PAGE: usize = 128;
 /// Table, directory and hash precede the name in a directory entry's key.
 const NAME_OFFSET: usize = 17;
 
-impl Turn<'_> {
-    /// Skips from each mark to the first one at which a row on the path has changed.
-    pub(super) fn versions(&mut self, path: &[Name], from: Position) -> Result<HistoryResponse, Refusal> {
-        if path.len() >= LOOKUPS_PER_PAGE {
-            return Err(Refusal::TooLarge);
+/// Skips from each mark to the first one at which a row on the path has changed.
+pub(super) fn versions(turn: &mut Turn, path: &[Name], from: Position) -> Result<HistoryResponse, Refusal> {
+    if path.len() >= LOOKUPS_PER_PAGE {
+        return Err(Refusal::TooLarge);
+    }
+    let snapshots = snapshots::snapshot_marks(turn);
+    let (mut versions, mut next) = (Vec::new(), Some(Position { partition: turn.ctx.at.partition, ..from }));
+    for _ in 0..PAGE.min(LOOKUPS_PER_PAGE / (path.len() + 1)) {
+        let Some(mut first) = next.take().and_then(|from| marks::first_mark_from(turn, from)) else { break };
+        let (inode, entries, until) = resolve_path(turn, path, first.at);
+        next = until.map(next_position);
+        let Some(inode) = inode else { continue };
+        let last = marks::last_mark_until(turn, until.unwrap_or(turn.ctx.at), &snapshots).unwrap_or(first);
+        if first.id == MarkId::LEGACY && last.id != MarkId::LEGACY {
+            first = turn.timeline().start.and_then(|start| marks::first_mark_from(turn, start)).unwrap_or(last);
         }
-        let snapshots = self.snapshot_marks();
-        let (mut versions, mut next) = (Vec::new(), Some(Position { partition: self.ctx.at.partition, ..from }));
-        for _ in 0..PAGE.min(LOOKUPS_PER_PAGE / (path.len() + 1)) {
-            let Some(mut first) = next.take().and_then(|from| self.first_mark_from(from)) else { break };
-            let (inode, entries, until) = self.resolve_path(path, first.at);
-            next = until.map(next_position);
-            let Some(inode) = inode else { continue };
-            let last = self.last_mark_until(until.unwrap_or(self.ctx.at), &snapshots).unwrap_or(first);
-            if first.id == MarkId::LEGACY && last.id != MarkId::LEGACY {
-                first = self.timeline().start.and_then(|start| self.first_mark_from(start)).unwrap_or(last);
-            }
-            if self.is_restorable(&inode.attr, &first) {
-                let mut version = Version::new(first, last, inode.attr.clone());
-                version.authors = self.version_authors(&inode, &entries);
-                versions.push(version);
-            }
+        if is_restorable(turn, &inode.attr, &first) {
+            let mut version = Version::new(first, last, inode.attr.clone());
+            version.authors = authors::version_authors(&mut turn.rows, &inode, &entries);
+            versions.push(version);
         }
-        Ok(HistoryResponse::Versions { versions, next })
     }
+    Ok(HistoryResponse::Versions { versions, next })
+}
 
-    /// What a path names at a position, the entries on the way, and the last position at which that still holds.
-    fn resolve_path(&mut self, path: &[Name], at: Position) -> (Option<InodeRow>, Vec<DirentRow>, Option<Position>) {
-        let root = Ino::root(self.ctx.namespace);
-        let (mut past, mut until) = (self.past(at), None::<Position>);
-        let mut get = |key: Vec<u8>| {
-            let (value, end) = past.get_until(&key);
-            until = until.into_iter().chain(end).min();
-            value
-        };
-        let mut entries = Vec::new();
-        let ino = path.iter().try_fold(root, |dir, name| {
-            entries.push(decode::<DirentRow>(&get(dirent_key(dir, &Cursor::of(name)))?));
-            entries.last().map(|entry| entry.ino)
-        });
-        let inode = ino.and_then(|ino| get(inode_key(ino))).map(|value| decode(&value));
-        (inode, entries, until)
-    }
+/// What a path names at a position, the entries on the way, and the last position at which that still holds.
+fn resolve_path(turn: &mut Turn, path: &[Name], at: Position) -> (Option<InodeRow>, Vec<DirentRow>, Option<Position>) {
+    let root = Ino::root(turn.ctx.namespace);
+    let (mut past, mut until) = (past::past(turn, at), None::<Position>);
+    let mut get = |key: Vec<u8>| {
+        let (value, end) = past.get_until(&key);
+        until = until.into_iter().chain(end).min();
+        value
+    };
+    let mut entries = Vec::new();
+    let ino = path.iter().try_fold(root, |dir, name| {
+        entries.push(decode::<DirentRow>(&get(dirent_key(dir, &Cursor::of(name)))?));
+        entries.last().map(|entry| entry.ino)
+    });
+    let inode = ino.and_then(|ino| get(inode_key(ino))).map(|value| decode(&value));
+    (inode, entries, until)
+}
 
-    fn is_restorable(&mut self, attr: &Attr, mark: &Mark) -> bool {
-        mark.id != MarkId::LEGACY
-            || attr.kind != FileKind::Dir && self.in_past(mark.at, |past| past.is_complete(attr.ino))
-    }
+fn is_restorable(turn: &mut Turn, attr: &Attr, mark: &Mark) -> bool {
+    mark.id != MarkId::LEGACY
+        || attr.kind != FileKind::Dir && past::in_past(turn, mark.at, |past| past::is_complete(past, attr.ino))
+}
 
-    pub(super) fn deleted(&mut self, dir: Ino, after_name: Option<&Name>) -> Result<HistoryResponse, Refusal> {
-        self.dir(dir)?;
-        let (snapshots, partition) = (self.snapshot_marks(), self.ctx.at.partition);
-        let all = history_prefix(self.ctx.namespace, &Key::new(table::DIRENT).u64(dir.0).done()).done();
-        let from = after_name
-            .map_or(all.clone(), |name| after_versions(self.ctx.namespace, &dirent_key(dir, &Cursor::of(name))));
-        // Each name's last entry, with its end.
-        let mut ended: Vec<(Name, Vec<u8>, Position)> = Vec::new();
-        let (mut next, mut scanned) = (None, 0);
-        self.rows.scan(&from, &after(&all), &mut |stored, value| {
-            let name = &original(stored).unwrap_or_default()[NAME_OFFSET..];
-            scanned += 1;
-            if ended.pop_if(|(last, ..)| last.as_bytes() == name).is_none() && scanned > PAGE {
-                next = ended.last().map(|(name, ..)| name.clone());
-                return false;
-            }
-            ended.push((Name::new(name).expect("a stored name is a name"), value.to_vec(), end_of(stored, partition)));
-            true
-        });
-        ended.retain(|(name, ..)| self.rows.dirent(dir, name).is_none());
-        let entries = ended
-            .into_iter()
-            .filter_map(|(name, dirent, end)| self.former_entry(name, &decode(&dirent), end, &snapshots))
-            .filter(|entry| !entry.was_renamed)
-            .map(|entry| (entry.name, entry.version))
-            .collect();
-        Ok(HistoryResponse::Deleted { entries, next })
-    }
-
-    pub(super) fn former(
-        &mut self,
-        dir: Ino,
-        name: Option<&Name>,
-        cursor: Option<&(Name, Position)>,
-    ) -> Result<HistoryResponse, Refusal> {
-        let (namespace, partition) = (self.ctx.namespace, self.ctx.at.partition);
-        if dir.namespace() != namespace {
-            return Err(Refusal::NotPermitted);
+pub(super) fn deleted(turn: &mut Turn, dir: Ino, after_name: Option<&Name>) -> Result<HistoryResponse, Refusal> {
+    turn.dir(dir)?;
+    let (snapshots, partition) = (snapshots::snapshot_marks(turn), turn.ctx.at.partition);
+    let all = history_prefix(turn.ctx.namespace, &Key::new(table::DIRENT).u64(dir.0).done()).done();
+    let from =
+        after_name.map_or(all.clone(), |name| after_versions(turn.ctx.namespace, &dirent_key(dir, &Cursor::of(name))));
+    // Each name's last entry, with its end.
+    let mut ended: Vec<(Name, Vec<u8>, Position)> = Vec::new();
+    let (mut next, mut scanned) = (None, 0);
+    turn.rows.scan(&from, &after(&all), &mut |stored, value| {
+        let name = &original(stored).unwrap_or_default()[NAME_OFFSET..];
+        scanned += 1;
+        if ended.pop_if(|(last, ..)| last.as_bytes() == name).is_none() && scanned > PAGE {
+            next = ended.last().map(|(name, ..)| name.clone());
+            return false;
         }
-        let key = |name: &Name| dirent_key(dir, &Cursor::of(name));
-        let prefix = history_prefix(namespace, &name.map_or(Key::new(table::DIRENT).u64(dir.0).done(), key)).done();
-        let to = name.map_or(after(&prefix), |name| after_versions(namespace, &key(name)));
-        let from = cursor.map_or(prefix, |(name, end)| history_key(namespace, &key(name), next_position(*end)));
-        let mut ended: Vec<(Name, DirentRow, Position)> = Vec::new();
-        self.rows.scan(&from, &to, &mut |stored, value| {
-            let name =
-                Name::new(&original(stored).unwrap_or_default()[NAME_OFFSET..]).expect("a stored name is a name");
-            ended.push((name, decode(value), end_of(stored, partition)));
-            ended.len() < PAGE
-        });
-        let next = ended.get(PAGE - 1).map(|(name, _, end)| (name.clone(), *end));
-        let snapshots = self.snapshot_marks();
-        let entries =
-            ended.into_iter().filter_map(|(name, dirent, end)| self.former_entry(name, &dirent, end, &snapshots));
-        Ok(HistoryResponse::Former { entries: entries.collect(), next })
-    }
+        ended.push((Name::new(name).expect("a stored name is a name"), value.to_vec(), end_of(stored, partition)));
+        true
+    });
+    ended.retain(|(name, ..)| turn.rows.dirent(dir, name).is_none());
+    let entries = ended
+        .into_iter()
+        .filter_map(|(name, dirent, end)| former_entry(turn, name, &decode(&dirent), end, &snapshots))
+        .filter(|entry| !entry.was_renamed)
+        .map(|entry| (entry.name, entry.version))
+        .collect();
+    Ok(HistoryResponse::Deleted { entries, next })
+}
 
-    /// `None` if no mark shows the entry.
-    fn former_entry(
-        &mut self,
-        name: Name,
-        dirent: &DirentRow,
-        end: Position,
-        snapshots: &[Mark],
-    ) -> Option<FormerEntry> {
-        let mark = self.last_mark_until(end, snapshots).filter(|mark| dirent.begin.at < mark.at)?;
-        let later = self.first_mark_from(next_position(end)).map_or(self.ctx.at, |mark| mark.at);
-        let mut attr_at = |at| self.past(at).get(&inode_key(dirent.ino)).map(|value| decode::<InodeRow>(&value).attr);
-        let attr = attr_at(mark.at)?;
-        let was_renamed =
-            attr_at(later).is_some_and(|later| later.kind == FileKind::Dir || later.nlink >= attr.nlink.max(1));
-        let mut version = Version::new(mark, mark, attr);
-        version.authors.deleted_by = self.author_named(dirent.deleted_by);
-        self.is_restorable(&version.attr, &mark).then(|| FormerEntry::new(name, version, was_renamed))
+pub(super) fn former(
+    turn: &mut Turn,
+    dir: Ino,
+    name: Option<&Name>,
+    cursor: Option<&(Name, Position)>,
+) -> Result<HistoryResponse, Refusal> {
+    let (namespace, partition) = (turn.ctx.namespace, turn.ctx.at.partition);
+    if dir.namespace() != namespace {
+        return Err(Refusal::NotPermitted);
     }
+    let key = |name: &Name| dirent_key(dir, &Cursor::of(name));
+    let prefix = history_prefix(namespace, &name.map_or(Key::new(table::DIRENT).u64(dir.0).done(), key)).done();
+    let to = name.map_or(after(&prefix), |name| after_versions(namespace, &key(name)));
+    let from = cursor.map_or(prefix, |(name, end)| history_key(namespace, &key(name), next_position(*end)));
+    let mut ended: Vec<(Name, DirentRow, Position)> = Vec::new();
+    turn.rows.scan(&from, &to, &mut |stored, value| {
+        let name = Name::new(&original(stored).unwrap_or_default()[NAME_OFFSET..]).expect("a stored name is a name");
+        ended.push((name, decode(value), end_of(stored, partition)));
+        ended.len() < PAGE
+    });
+    let next = ended.get(PAGE - 1).map(|(name, _, end)| (name.clone(), *end));
+    let snapshots = snapshots::snapshot_marks(turn);
+    let entries =
+        ended.into_iter().filter_map(|(name, dirent, end)| former_entry(turn, name, &dirent, end, &snapshots));
+    Ok(HistoryResponse::Former { entries: entries.collect(), next })
+}
+
+/// `None` if no mark shows the entry.
+fn former_entry(
+    turn: &mut Turn,
+    name: Name,
+    dirent: &DirentRow,
+    end: Position,
+    snapshots: &[Mark],
+) -> Option<FormerEntry> {
+    let mark = marks::last_mark_until(turn, end, snapshots).filter(|mark| dirent.begin.at < mark.at)?;
+    let later = marks::first_mark_from(turn, next_position(end)).map_or(turn.ctx.at, |mark| mark.at);
+    let mut attr_at =
+        |at| past::past(turn, at).get(&inode_key(dirent.ino)).map(|value| decode::<InodeRow>(&value).attr);
+    let attr = attr_at(mark.at)?;
+    let was_renamed =
+        attr_at(later).is_some_and(|later| later.kind == FileKind::Dir || later.nlink >= attr.nlink.max(1));
+    let mut version = Version::new(mark, mark, attr);
+    version.authors.deleted_by = authors::author_named(&mut turn.rows, dirent.deleted_by);
+    is_restorable(turn, &version.attr, &mark).then(|| FormerEntry::new(name, version, was_renamed))
 }

@@ -3,10 +3,10 @@
 //! Each such partition has an empty copy of the home namespace, which carries the user's quota and history policy. The
 //! active server keeps the copies current, and tells each partition what the user stores in the others.
 
-use crate::machine::Machine;
 use crate::machine::kv::Kv;
 use crate::machine::rows::shares::{key, kind, namespaces_after};
 use crate::machine::rows::{Mirror, NamespaceRow, OwnerSettings, Turn, namespace_key};
+use crate::machine::{Machine, history};
 use proto::NamespaceId;
 use proto::message::Each;
 
@@ -27,7 +27,7 @@ impl Machine {
     pub(crate) fn owner_state(&self, kv: &mut dyn Kv, home: NamespaceId) -> OwnerState {
         let turn = &mut self.read_turn(kv);
         turn.ctx.namespace = home;
-        let mut settings = OwnerSettings { policy: turn.policy_settings(), ..OwnerSettings::default() };
+        let mut settings = OwnerSettings { policy: history::policy_settings(turn), ..OwnerSettings::default() };
         if let Some(row) = turn.rows.get::<NamespaceRow>(&namespace_key(home)) {
             (settings.quota, settings.quota_decision) = (row.quota, row.quota_decision);
         }

@@ -3,11 +3,11 @@
 //! No file moves: the share keeps its namespace, partition, history and path. Sessions that could write stay open.
 
 use super::{MAX_KEY_BYTES, owned};
-use crate::machine::Machine;
 use crate::machine::kv::Kv;
 use crate::machine::notice::Caller;
 use crate::machine::rows::shares::{key, kind};
 use crate::machine::rows::{Mirror, NamespaceRow, PolicyChange, ShareRow, Transferred, Turn, namespace_key};
+use crate::machine::{Machine, history};
 use proto::NamespaceId;
 use proto::message::{AccountRefusal, Each, Member, Resource, Role, ShareInfo, ShareTransfer};
 
@@ -141,7 +141,8 @@ fn transferable(
     // A transfer to the current owner only renews that user's keys.
     if share.owner_home != recipient.home {
         check_quota(turn, share.namespace, recipient)?;
-        turn.check_history_transfer(
+        history::check_history_transfer(
+            turn,
             share.namespace,
             recipient.home,
             recipient.settings.policy,

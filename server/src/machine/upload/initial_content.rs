@@ -2,6 +2,7 @@
 //!
 //! It is one change at one position, so no reader, mark or feed entry sees the file incomplete.
 
+use crate::machine::history;
 use crate::machine::rows::{InodeRow, Turn, inode_key};
 use proto::chunk::{INLINE_BYTES, SEALED_OVERHEAD_BYTES};
 use proto::message::{FileKind, InitialContent, NewInode, Outcome, Piece, Promise, Refusal, Resource, Source};
@@ -37,7 +38,7 @@ impl Turn<'_> {
         let Outcome::Entry(mut attr) = self.create(dir, name, new)? else { unreachable!("a create returns its entry") };
         self.results.opened.retain(|ino| *ino != attr.ino);
         (attr.size, attr.allocated, attr.mtime) = (content.size.into(), allocated, content.mtime.unwrap_or(attr.mtime));
-        let row = InodeRow::new(attr.clone(), self.ctx.begin(), self.first_writer());
+        let row = InodeRow::new(attr.clone(), self.ctx.begin(), history::first_writer(&self.ctx));
         self.place(row.content(), &extents, piece.as_slice());
         self.rows.put(&inode_key(attr.ino), &row);
         Ok(Outcome::Entry(attr))

@@ -1,6 +1,7 @@
 //! The variants of create, link and rename for `O_TMPFILE` and `RENAME_WHITEOUT` (machine version 2).
 
 use crate::machine::command::Modifier;
+use crate::machine::history;
 use crate::machine::rows::{InodeRow, Turn, inode_key};
 use proto::Ino;
 use proto::message::{Attr, FileKind, NewInode, Outcome, Promise, Refusal, RenameHow, Resource, Upload};
@@ -46,7 +47,8 @@ impl Turn<'_> {
 
         let mut attr = Attr::made(ino, &parent.attr, new, self.ctx.time, self.ctx.at);
         attr.unlink(self.ctx.time);
-        self.rows.put(&inode_key(ino), &InodeRow::new(attr.clone(), self.ctx.begin(), self.first_writer()));
+        self.rows
+            .put(&inode_key(ino), &InodeRow::new(attr.clone(), self.ctx.begin(), history::first_writer(&self.ctx)));
         self.results.grants.extend([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
         self.results.opened.push(ino);
         self.results.nameless.push(ino);
