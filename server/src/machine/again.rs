@@ -13,10 +13,9 @@
 use super::Machine;
 use super::command::Asked;
 use super::features::Feature;
-use super::rows::{Again, DirentRow, InodeRow, Turn};
-use proto::message::{Delete, FileKind, Op, Outcome, Promise, Range, Refusal, RenameHow, Upload, WriteAt};
-use proto::planted::{Bug, planted};
-use proto::{Epoch, Ino, Name, Position, SessionId};
+use super::rows::{Again, Turn};
+use proto::message::{Op, Outcome, Refusal, Upload};
+use proto::{Epoch, Position, SessionId};
 
 /// Numbers that are remembered as taken, for one session: more than a mount has at hand.
 pub const MAX_TAKEN: usize = 4096;
@@ -90,84 +89,5 @@ impl Machine {
                 session.taken.insert(ino);
             }
         }
-    }
-}
-
-impl Turn<'_> {
-    /// Whether a change may still be made, if it is entered again. What cannot be made at all is refused where it is tried.
-    pub fn may_still(&mut self, op: &Op) -> Result<(), Refusal> {
-        let Some(again) = self.ctx.again.clone() else { return Ok(()) };
-        let mut is_overtaken = false;
-        match op {
-            // Undoes nothing, but must not stand there twice.
-            Op::Upload(Upload::Write { at: WriteAt::End, .. }) if !again.may_be_done => {}
-            Op::Upload(
-                Upload::Write { ino, .. }
-                | Upload::Setattr { ino, .. }
-                | Upload::SetAcl { ino, .. }
-                | Upload::Fallocate { ino, .. }
-                | Upload::Clone { to: ino, .. },
-            ) => {
-                if let Ok(inode) = self.inode(*ino) {
-                    is_overtaken = self.has_changed(&again, &inode);
-                }
-                if let Op::Upload(Upload::Clone { from, .. }) = op {
-                    is_overtaken |= self.has_other_content(&again, from);
-                }
-            }
-            Op::Upload(Upload::Rename { from_dir, from, to_dir, to, how }) => {
-                // An editor moves what it replaces out of the way first.
-                is_overtaken = self.is_others_file(&again, *from_dir, from) || self.is_others_file(&again, *to_dir, to);
-                if let Some(at) = again.refused_at.filter(|at| again.seen < *at)
-                    && !is_overtaken
-                    && *how == RenameHow::Replace
-                    && self.entry_in(*from_dir, from).is_some_and(|moved| moved.begin.at < at)
-                    && self.entry_in(*to_dir, to).is_some()
-                {
-                    return Err(Refusal::NotWithoutEarlier);
-                }
-            }
-            Op::Delete(Delete::Unlink { dir, name }) => {
-                is_overtaken = self.is_others_file(&again, *dir, name);
-                if !is_overtaken
-                    && again.refused_at.is_some_and(|at| again.seen < at)
-                    && !planted(Bug::RemovedAfterRefused)
-                {
-                    return Err(Refusal::NotWithoutEarlier);
-                }
-            }
-            _ => {}
-        }
-        if is_overtaken && !planted(Bug::OvertakenApplied) { Err(Refusal::Overtaken) } else { Ok(()) }
-    }
-
-    /// Whether others have changed a file's content, unless all of this range is seen to stand as it stood.
-    fn has_other_content(&mut self, again: &Again, range: &Range) -> bool {
-        let Ok(inode) = self.inode(range.ino) else { return false };
-        if !self.has_changed(again, &inode) || inode.attr.version <= again.seen {
-            return false;
-        }
-        let end = range.offset.saturating_add(range.len);
-        let (extents, _) = self.rows.extents_in(inode.content(), range.offset, end, Upload::MAX_CLONED);
-        let own = extents.iter().filter(|extent| !again.is_others(&extent.begin));
-        own.map(|extent| extent.end().min(end) - extent.offset.max(range.offset)).sum::<u64>() < range.len
-    }
-
-    fn entry_in(&mut self, dir: Ino, name: &Name) -> Option<DirentRow> {
-        self.dir(dir).ok().and_then(|_| self.rows.dirent(dir, name))
-    }
-
-    /// Whether others have changed a file, or put it under this name.
-    fn is_others_file(&mut self, again: &Again, dir: Ino, name: &Name) -> bool {
-        self.results.reads.push(Promise::Dir(dir));
-        let Some(dirent) = self.entry_in(dir, name) else { return false };
-        let inode = self.rows.named(&dirent);
-        self.has_changed(again, &inode) || (inode.attr.kind != FileKind::Dir && again.is_others(&dirent.begin))
-    }
-
-    /// Whether others have changed it, unless it is a directory.
-    fn has_changed(&mut self, again: &Again, inode: &InodeRow) -> bool {
-        self.results.reads_attr(&inode.attr);
-        inode.attr.kind != FileKind::Dir && again.is_others(&inode.begin)
     }
 }

@@ -1,11 +1,11 @@
 //! Log time: moved by ticks in the log only. No clock can make it jump, since a
 //! tick counts for at most what the broker's own time has passed, and for 2 s.
 
-use super::Machine;
 use super::features::Feature;
 use super::rows::Turn;
 use super::session::EXPIRY_MS;
 use super::users::forget_buckets;
+use super::{Machine, tree};
 use proto::message::DiskRoom;
 use proto::planted::{Bug, planted};
 use proto::{IncarnationId, LogTime, SessionId};
@@ -54,7 +54,7 @@ impl Machine {
         self.free_dormant_files(turn, |_| frees_files);
         self.link_displaced(turn);
         self.free_forsaken(turn);
-        turn.free_orphans();
+        tree::free_orphans(turn);
         self.expire_history(turn, !disk.is_enough());
         self.set_disk_full(turn, disk == DiskRoom::Full);
     }

@@ -6,10 +6,10 @@
 //!   it is free. Such a file is not delegated meanwhile, so every grant passes through here.
 //! * A session that is closed, revoked or ended by an epoch leaves nothing.
 
-use super::Machine;
 use super::features::Feature;
 use super::rows::{Shared, Turn};
 use super::session::Session;
+use super::{Machine, tree};
 use crate::limits::limits;
 use proto::locks::{FileLocks, Held, MAX_HELD_ON_FILE};
 use proto::message::{Lock, Push, Refusal, UserName};
@@ -212,7 +212,7 @@ impl Machine {
         if let Some(dormant) = self.live.v2.courtesy.dormant.get_mut(&id).filter(|dormant| dormant.has_files) {
             (dormant.has_files, turn.ctx.namespace) = (false, dormant.namespace);
             self.closed_all(turn, id);
-            turn.settle();
+            tree::settle(turn);
         }
     }
 

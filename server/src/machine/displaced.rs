@@ -5,7 +5,7 @@
 
 use super::command::{Asked, Modifier};
 use super::rows::Turn;
-use super::{Machine, history};
+use super::{Machine, history, tree};
 use proto::message::{AttrChange, Delete, Expected, Op, Promise, Refusal, Upload};
 use proto::{Ino, Name, Position, SessionId, Time};
 use serde::{Deserialize, Serialize};
@@ -117,12 +117,12 @@ impl Machine {
             // The deleted directories may have kept other local users away from the file.
             if dirs.first() != Some(&dir) {
                 let change = AttrChange { mode: Some(turn.inode(ino)?.attr.mode & 0o700), ..AttrChange::default() };
-                turn.upload_with(&Upload::Setattr { ino, change }, None)?;
+                tree::upload_with(turn, &Upload::Setattr { ino, change }, None)?;
             }
-            turn.upload_with(&link, Some(&Modifier::Tmpfile))
+            tree::upload_with(turn, &link, Some(&Modifier::Tmpfile))
         })?;
         history::record_change(turn, &op, &outcome);
-        turn.settle();
+        tree::settle(turn);
         self.live.v2.relocations.note_changes(turn, || op.named());
         turn.results.changes.extend(leases);
         self.break_changed(turn, SessionId::default());

@@ -3,11 +3,11 @@
 //! Each record does a bounded step and leaves a valid tree. The empty root stays, so that the namespace is never
 //! assigned again. Shares that had members when their owner was removed are kept.
 
-use super::Machine;
 use super::features::Feature;
 use super::history::{self, feed_key};
 use super::kv::Kv;
 use super::rows::{DirentRow, Key, NamespaceRow, ShareRow, Turn, decode, namespace_key, table};
+use super::{Machine, tree};
 use crate::limits::limits;
 use crate::machine::rows::shares::{key, kind, namespaces_after};
 use proto::message::{Delete, FileKind, HistoryRequest, Refusal, When};
@@ -62,7 +62,7 @@ impl Machine {
         if self.erase_history(turn).and_then(|()| turn.erase_entries()) == Ok(true) {
             history::erase_feed(turn, STEP);
         }
-        turn.settle();
+        tree::settle(turn);
         turn.results.touch_nothing();
     }
 
@@ -108,8 +108,11 @@ impl Turn<'_> {
                     break;
                 }
                 let is_dir = child.attr.kind == FileKind::Dir;
-                self.delete_name(&if is_dir { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } })?;
-                std::mem::take(&mut self.results.nameless).into_iter().for_each(|ino| self.free(ino));
+                tree::delete_name(
+                    self,
+                    &if is_dir { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } },
+                )?;
+                std::mem::take(&mut self.results.nameless).into_iter().for_each(|ino| tree::free(self, ino));
             }
         }
         self.rows.put(&cursor, &dir);

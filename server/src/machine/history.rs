@@ -43,13 +43,13 @@ pub(super) use pressure::history_pressure;
 pub(super) use requests::Cleanup;
 pub(super) use snapshots::{delete_snapshot, snapshots};
 
-use super::Machine;
 use super::features::Feature;
 use super::kv::Kv;
 use super::rows::{
     self, Begin, DirentRow, ExtentRow, InodeRow, Key, NamespaceRow, Rows, StoredUser, Timeline, Turn, ValueRow, after,
     decode, encode, namespace_key, next_position, table,
 };
+use super::{Machine, tree};
 use proto::{Epoch, LogTime, NamespaceId, Position};
 use serde::{Deserialize, Serialize};
 
@@ -115,7 +115,7 @@ impl Machine {
         }
         let limit = if disk_short { PER_TICK_SHORT } else { PER_TICK };
         let freed = free_history(turn, limit, disk_short);
-        turn.settle();
+        tree::settle(turn);
         // One that has more to free stays in turn.
         let next = if freed < limit { namespace.0 + 1 } else { namespace.0 };
         self.live.history_turn = NamespaceId(next);

@@ -1,10 +1,10 @@
 //! What sessions may have open: a file that has lost its last name stays for them,
 //! until they release it or end without a successor.
 
-use super::Machine;
 use super::features::Feature;
 use super::rows::{Shared, Turn};
 use super::session::Session;
+use super::{Machine, tree};
 use crate::limits::limits;
 use proto::planted::{Bug, planted};
 use proto::{Ino, SessionId};
@@ -62,7 +62,7 @@ impl Machine {
         } else {
             self.live.nameless.remove(&ino);
             self.live.v2.displaced.forget(ino);
-            turn.free(ino);
+            tree::free(turn, ino);
         }
     }
 
@@ -86,10 +86,10 @@ impl Machine {
             if self.live.nameless.get(&ino).is_some_and(BTreeSet::is_empty) && !self.live.v2.displaced.is_edited(ino) {
                 self.live.nameless.remove(&ino);
                 self.live.v2.displaced.forget(ino);
-                turn.free(ino);
+                tree::free(turn, ino);
             }
         }
-        turn.settle();
+        tree::settle(turn);
     }
 
     /// Inodes that have lost their last name stay for those who may have them open,
@@ -102,7 +102,7 @@ impl Machine {
             };
             let holders: BTreeSet<SessionId> = self.live.sessions.iter().filter_map(having).collect();
             if holders.is_empty() || planted(Bug::FreeOpenFile) {
-                turn.free(ino);
+                tree::free(turn, ino);
                 continue;
             }
             for id in holders.iter().filter(|id| **id != initiator) {

@@ -16,12 +16,10 @@
 //! While the answering server's disk is full it is the same for all, as if each namespace had a quota of nothing: what is there can
 //! be removed and read, and what was answered before comes to be kept.
 
-use super::command::Asked;
-use super::features::Feature;
 use super::promise::To;
-use super::rows::{ExtentRow, NamespaceRow, Room, Turn, claimed, namespace_key};
-use super::{Machine, history};
-use proto::message::{Each, HistoryPressure, Op, Outcome, Quota, Refusal, Resource};
+use super::rows::{NamespaceRow, Room, Turn, claimed, namespace_key};
+use super::{Machine, history, tree};
+use proto::message::{Each, Op, Outcome, Quota, Refusal, Resource};
 use proto::planted::{Bug, planted};
 use proto::{Ino, NamespaceId, Position, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -166,7 +164,7 @@ impl Machine {
         let Some((used, Some(quota))) = row.map(|row| (row.used(of), quota(&row))) else {
             return Ok(Outcome::Reserved { amount: need.saturating_add(extra), more: false });
         };
-        let quota = if turn.is_blocked_by_history(of) { 0 } else { quota };
+        let quota = if tree::is_blocked_by_history(turn, of) { 0 } else { quota };
         let had = turn.ctx.room.own[of];
         let is_new = goes_on && std::mem::take(&mut session.unlimited[of]);
         // What requests that wait will use is used up already for whoever sent them.
@@ -211,7 +209,7 @@ impl Machine {
         if namespace.0 == 0 || namespace > NamespaceId::MAX {
             return;
         }
-        turn.ensure_root(namespace, turn.ctx.time);
+        tree::ensure_root(turn, namespace, turn.ctx.time);
         let key = namespace_key(namespace);
         let Some(mut row) = turn.rows.get::<NamespaceRow>(&key) else { return };
         if row.quota_decision.is_some_and(|before| decision <= before) {
@@ -280,64 +278,5 @@ impl Machine {
     fn has_nameless(&self, namespace: NamespaceId) -> bool {
         let all = Ino::new(namespace, 0)..Ino::new(NamespaceId(namespace.0 + 1), 0);
         self.live.nameless.range(all).next().is_some()
-    }
-}
-
-impl Turn<'_> {
-    /// Looks whether there is room for what adds `amount - covered` to the namespace. `covered` is only looked at
-    /// where it matters.
-    pub fn find_room(
-        &mut self,
-        of: Resource,
-        amount: u64,
-        reserved: bool,
-        covered: impl FnOnce(&mut Self) -> u64,
-    ) -> Result<(), Refusal> {
-        let own = if reserved { self.ctx.room.own[of] } else { 0 };
-        let beyond = match of {
-            Resource::Bytes => Bug::WriteBeyondQuota,
-            Resource::Inodes => Bug::CreateBeyondQuota,
-        };
-        if amount > own && !self.ctx.room.unlimited[of] && !planted(beyond) {
-            if self.ctx.room.disk_full {
-                return Err(Refusal::NoSpace);
-            }
-            let most = own.saturating_add(self.room_left(of));
-            if amount > most && amount - covered(self) > most {
-                return Err(Refusal::QuotaExceeded);
-            }
-        }
-        Ok(())
-    }
-
-    /// Refuses further metadata on a full disk, unless a program may have been told that the change succeeded.
-    pub fn check_metadata_space(&self, asked: &Asked) -> Result<(), Refusal> {
-        let is_new = !asked.local && asked.seen.is_none() && asked.modifier().is_none();
-        let is_full = self.ctx.room.disk_full && self.ctx.has(Feature::FullDiskRefusesMetadata);
-        if is_full && is_new && asked.op().is_some_and(Op::adds_unreserved_metadata) {
-            Err(Refusal::NoSpace)
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Refuses new content while protected history is far over its limit. A restore only references stored content.
-    pub fn check_history_pressure(&mut self, extents: &[ExtentRow], bytes: u64, reserved: bool) -> Result<(), Refusal> {
-        let is_granted = self.ctx.room.unlimited.bytes || reserved && bytes <= self.ctx.room.own.bytes;
-        let is_refused = !is_granted
-            && self.is_blocked_by_history(Resource::Bytes)
-            && extents.iter().any(|extent| !self.is_referenced(&extent.chunk));
-        if is_refused { Err(Refusal::QuotaExceeded) } else { Ok(()) }
-    }
-
-    fn is_blocked_by_history(&mut self, of: Resource) -> bool {
-        of == Resource::Bytes && history::history_pressure(self) == HistoryPressure::WritesRefused
-    }
-
-    /// What is neither used nor reserved.
-    fn room_left(&mut self, of: Resource) -> u64 {
-        let Some(row) = self.rows.quota_row(self.ctx.namespace) else { return u64::MAX };
-        let left = |quota: u64| quota.saturating_sub(row.used(of)).saturating_sub(self.ctx.room.all[of]);
-        row.quota[of].map_or(u64::MAX, left)
     }
 }

@@ -15,7 +15,6 @@ use super::Machine;
 use super::rows::{Turn, freed_key, freed_prefix};
 use super::session::MAX_ENDED;
 use crate::limits::limits;
-use proto::chunk::ChunkName;
 use proto::log::Topic;
 use proto::{LogTime, SessionId};
 
@@ -81,26 +80,6 @@ impl Machine {
     /// After a restore.
     pub(super) fn index_quotes(&mut self) {
         self.quotable_order = self.live.quotable.iter().map(|(id, until)| (*until, *id)).collect();
-    }
-}
-
-impl Turn<'_> {
-    /// Whether this request may quote a chunk.
-    pub fn may_quote(&mut self, name: &ChunkName) -> bool {
-        if self.is_referenced(name) {
-            return true;
-        }
-        // What came in a request was referred to by that very request. Of an epoch that is over
-        // only what was referred to is known to be on a disk.
-        let may = name.topic == Topic::Chunks
-            && name.epoch == self.ctx.at.epoch
-            && name.partition == self.ctx.at.partition
-            && self.ctx.lineage.contains(&name.session)
-            && self.rows.get_bytes(&freed_key(name)).is_none();
-        if may {
-            self.results.quoted_before = self.results.quoted_before.max(name.offset.saturating_add(1));
-        }
-        may
     }
 }
 

@@ -3,9 +3,9 @@
 //! A commit succeeds only if the copy has missed no change. The old tree then accepts no more data, even through open
 //! files, so no acknowledged write ends up where nobody looks.
 
-use super::Machine;
 use super::command::{Asked, Done, Modifier};
 use super::rows::{InodeRow, Turn, inode_key};
+use super::{Machine, tree};
 use bytes::Bytes;
 use proto::message::{CopyPass, LockOp, Op, Outcome, Promise, Refusal, Relocate, RenameHow, Upload};
 use proto::{Epoch, Ino, NamespaceId};
@@ -136,7 +136,7 @@ impl Relocations {
         let earlier = turn.results.nameless.len();
         let done = perform(turn);
         // An open file would otherwise outlive its name and accept writes again.
-        turn.results.nameless.split_off(earlier).into_iter().for_each(|ino| turn.free(ino));
+        turn.results.nameless.split_off(earlier).into_iter().for_each(|ino| tree::free(turn, ino));
         done
     }
 

@@ -5,8 +5,10 @@ use super::command::{Asked, Command, Decoded, Done, Later, Modifier, respond};
 use super::effect::{Stop, Urgency};
 use super::features::Feature;
 use super::promise::To;
+use super::relocate::Relocations;
 use super::rows::Turn;
 use super::session::{Remembered, answer_effect};
+use super::tree::{self, Others};
 use super::{Machine, history};
 use bytes::Bytes;
 use proto::frame::Frame;
@@ -28,10 +30,8 @@ struct Admitted {
     urgency: Urgency,
 }
 
-/// The other sessions, as far as a view has to do with them.
-#[derive(Clone, Copy)]
-pub struct Others<'a> {
-    machine: Option<&'a Machine>,
+struct OtherSessions<'a> {
+    machine: &'a Machine,
     than: SessionId,
 }
 
@@ -292,7 +292,8 @@ impl Machine {
         };
 
         let may_meet = !skips_recalls && self.delegated.any_but(turn.ctx.namespace, id);
-        let others = Others { machine: Some(self), than: id };
+        let others = OtherSessions { machine: self, than: id };
+        let perform = |turn: &mut Turn| perform_all(turn, asked, op, &self.live.v2.relocations, &others);
         let (mut results, payload) = match op {
             _ if names_taken => (vec![Err(Refusal::Stale)], Bytes::new()),
             Op::Lock(op) => {
@@ -303,9 +304,9 @@ impl Machine {
                 (vec![self.lock_op(turn, to, op)], Bytes::new())
             }
             // When something was read is told in passing, and a merge changes nothing that anybody relies on.
-            Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. }) => perform_all(turn, asked, op, others),
-            _ if may_meet => turn.attempt(|turn| perform_all(turn, asked, op, others), may)?,
-            _ => perform_all(turn, asked, op, others),
+            Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. }) => perform(turn),
+            _ if may_meet => turn.attempt(perform, may)?,
+            _ => perform(turn),
         };
         if skips_recalls {
             turn.results.grants.clear();
@@ -365,72 +366,70 @@ impl Machine {
             self.forget_nameless(*ino);
         }
         self.push_accessed(turn, id);
-        turn.settle();
+        tree::settle(turn);
         turn.ctx.at = first;
         self.spend(turn, id, asked.ops());
     }
 }
 
-impl Others<'_> {
-    /// For views of the past.
-    pub const NONE: Others<'static> = Others { machine: None, than: SessionId([0; 16]) };
-
-    /// Whether one of them is delegated this.
-    pub fn have(self, thing: &Promise) -> bool {
-        self.machine.is_some_and(|machine| machine.is_delegated_to_other(thing, self.than))
+impl Others for OtherSessions<'_> {
+    fn have(&self, lease: &Promise) -> bool {
+        self.machine.is_delegated_to_other(lease, self.than)
     }
 
-    /// Whether an answer that shows these things has to wait for one of them.
-    pub fn stand_before(self, things: &[Promise]) -> bool {
-        self.machine.is_some_and(|machine| !machine.waits(things, self.than).is_empty())
-            || things.iter().any(|thing| self.have(thing))
+    fn stand_before(&self, leases: &[Promise]) -> bool {
+        !self.machine.waits(leases, self.than).is_empty() || leases.iter().any(|lease| self.have(lease))
     }
 }
 
 /// Does all that a request asks of the rows, each change at a place and time of its own.
-fn perform_all(turn: &mut Turn, asked: &Asked, op: &Op, others: Others<'_>) -> (Vec<Result<Outcome, Refusal>>, Bytes) {
-    let (at, time, stands, room) = (turn.ctx.at, turn.ctx.time, turn.ctx.stands, turn.ctx.room);
-    let (result, payload) = match turn.check_precondition(asked).and_then(|()| turn.check_metadata_space(asked)) {
-        Ok(()) => perform(turn, op, asked.modifier(), others),
-        Err(refusal) => (Err(refusal), Bytes::new()),
+fn perform_all(
+    turn: &mut Turn,
+    asked: &Asked,
+    op: &Op,
+    relocations: &Relocations,
+    others: &dyn Others,
+) -> (Vec<Result<Outcome, Refusal>>, Bytes) {
+    let perform = |turn: &mut Turn, op: &Op, modifier: Option<&Modifier>| {
+        relocations.guard(turn, op, |turn| apply(turn, op, modifier, others))
     };
+    let (at, time, stands, room) = (turn.ctx.at, turn.ctx.time, turn.ctx.stands, turn.ctx.room);
+    let (result, payload) =
+        match tree::check_precondition(turn, asked).and_then(|()| tree::check_metadata_space(&turn.ctx, asked)) {
+            Ok(()) => perform(turn, op, asked.modifier()),
+            Err(refusal) => (Err(refusal), Bytes::new()),
+        };
     let mut results = Vec::with_capacity(1 + asked.then.len());
     results.push(result);
     for (number, (before, later)) in (1..).zip(asked.ops().zip(&asked.then)) {
         // The next one finds what this one has left.
         if !planted(Bug::ChangesUnsettled) {
-            turn.settle();
+            tree::settle(turn);
         }
         turn.ctx.room.spend(before);
         turn.ctx.at.index += 1;
         (turn.ctx.time, turn.ctx.stands) = (later.time, stands.of_change(number));
         turn.ctx.payload = later.payload.clone();
-        results.push(perform(turn, &later.op, None, others).0);
+        results.push(perform(turn, &later.op, None).0);
     }
     (turn.ctx.at, turn.ctx.time, turn.ctx.stands, turn.ctx.room) = (at, time, stands, room);
     (results, payload)
 }
 
-fn perform(turn: &mut Turn, op: &Op, modifier: Option<&Modifier>, others: Others<'_>) -> Done {
-    let apply = |turn: &mut Turn| apply(turn, op, modifier, others);
-    match others.machine {
-        Some(machine) => machine.live.v2.relocations.guard(turn, op, apply),
-        None => apply(turn),
-    }
-}
-
 /// Does what a request asks of the rows.
-fn apply(turn: &mut Turn, op: &Op, modifier: Option<&Modifier>, others: Others<'_>) -> Done {
-    if let Err(refusal) = turn.may_still(op) {
+fn apply(turn: &mut Turn, op: &Op, modifier: Option<&Modifier>, others: &dyn Others) -> Done {
+    if let Err(refusal) = tree::may_still(turn, op) {
         return (Err(refusal), Bytes::new());
     }
     let done = match op {
-        Op::View(view) => match turn.view(view, others) {
+        Op::View(view) => match tree::view(turn, view, others) {
             Ok((outcome, payload)) => (Ok(outcome), payload),
             Err(refusal) => (Err(refusal), Bytes::new()),
         },
-        Op::Upload(upload) => (history::with_mark(turn, op, |turn| turn.upload_with(upload, modifier)), Bytes::new()),
-        Op::Delete(delete) => (history::with_mark(turn, op, |turn| turn.delete_name(delete)), Bytes::new()),
+        Op::Upload(upload) => {
+            (history::with_mark(turn, op, |turn| tree::upload_with(turn, upload, modifier)), Bytes::new())
+        }
+        Op::Delete(delete) => (history::with_mark(turn, op, |turn| tree::delete_name(turn, delete)), Bytes::new()),
         Op::Lock(_) | Op::Session(_) => unreachable!("locks and sessions are no rows"),
     };
     if let Ok(outcome) = &done.0 {

@@ -5,7 +5,6 @@
 //! answer itself if the record changed something; so whatever the bus repeats or
 //! reorders, each change happens once.
 
-use super::Machine;
 use super::again::MAX_TAKEN;
 use super::delegation::Delegations;
 use super::effect::{Effect, Peer, Stop};
@@ -14,6 +13,7 @@ use super::kept::weight;
 use super::opened::MAX_KEPT_OPEN;
 use super::promise::{MAX_MISSED, Pending, To};
 use super::rows::{Key as RowKey, NamespaceRow, Shared, Turn, namespace_key, table};
+use super::{Machine, tree};
 use crate::limits::limits;
 use bytes::Bytes;
 use proto::frame::Frame;
@@ -335,8 +335,8 @@ impl Machine {
         }
 
         turn.ctx.by = id;
-        turn.ensure_root(ticket.namespace, turn.ctx.time);
-        turn.reserve_inode_ranges();
+        tree::ensure_root(turn, ticket.namespace, turn.ctx.time);
+        tree::reserve_inode_ranges(turn);
         let root = turn.inode(Ino::root(ticket.namespace)).expect("the root was made before").attr;
         turn.results.reads_attr(&root);
         waits.extend(self.waits(&turn.results.reads, id));
@@ -454,7 +454,7 @@ impl Machine {
         self.drop_access(id);
         self.live.v3.authors.remove(&id);
         self.live.v3.flushes.reset_retries(id);
-        turn.drop_inode_ranges(id);
+        tree::drop_inode_ranges(turn, id);
         self.quotable_for_now(id);
         self.drop_delegations(id, &session.delegations);
         for promise in session.promises.keys() {
@@ -465,7 +465,7 @@ impl Machine {
         }
         self.closed_all(turn, id);
         turn.ctx.namespace = session.namespace;
-        turn.settle();
+        tree::settle(turn);
         self.end_locks(turn, id);
 
         let until = self.live.now.plus_ms(RESULTS_MS);
@@ -559,7 +559,7 @@ impl Machine {
                         self.closed(turn, to.session, *ino);
                     }
                 }
-                turn.settle();
+                tree::settle(turn);
             }
             SessionOp::Cancel { number } => self.cancel(turn, to.session, *number),
             SessionOp::Sync => after_checkpoint = self.live.volatile.then_some(turn.ctx.at),
@@ -588,7 +588,7 @@ impl Machine {
             }
             SessionOp::Inodes { count } => {
                 let count = (*count).clamp(1, SessionOp::MAX_INODES);
-                let first = turn.next_inos(count);
+                let first = tree::next_inos(turn, count);
                 return self.tell_once(turn, to, first.map(|first| Outcome::Inodes { first, count }));
             }
             // Nor may it speak of what has been granted since.

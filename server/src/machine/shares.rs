@@ -14,7 +14,7 @@ use super::accounts::AccountResult;
 use super::features::Feature;
 use super::notice::{Caller, Notice};
 use super::rows::{InodeRow, NamespaceRow, ShareRow, Turn, inode_key, namespace_key};
-use super::{Machine, history};
+use super::{Machine, history, tree};
 use crate::machine::rows::shares::{find, key, kind};
 use proto::keys::ShareSecret;
 use proto::message::{
@@ -191,7 +191,7 @@ impl Machine {
         }
         self.skip_shares(turn, 1);
         turn.rows.put(&key(kind::OWNER, namespace).done(), &home);
-        turn.ensure_root(namespace, turn.ctx.time);
+        tree::ensure_root(turn, namespace, turn.ctx.time);
         if let Some(NamespaceRow { quota, quota_decision: Some(decision), .. }) = turn.rows.get(&namespace_key(home)) {
             self.set_quota(turn, namespace, quota, decision);
         }

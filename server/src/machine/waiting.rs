@@ -6,7 +6,7 @@
 //!   the turn that saw to that, at a position of its own. It may meet something else that is delegated by then, and waits on.
 //! * Changes of one session that name the same inode stay in order: the later one waits for the earlier one. So a mount does
 //!   not answer for a change itself behind one that may have to wait.
-//! * Behind a change that is entered again ([`super::again`]) all later changes and views of its session wait: its program has
+//! * Behind a change that is entered again (`tree/replay.rs`) all later changes and views of its session wait: its program has
 //!   gone on, and nobody knows what relies on it.
 //! * Those that are free go on in the order of their coming.
 

@@ -8,8 +8,8 @@ use crate::machine::effect::Effect;
 use crate::machine::features::Feature;
 use crate::machine::kv::Kv;
 use crate::machine::promise::To;
-use crate::machine::request::Others;
 use crate::machine::rows::{Turn, link_key, table};
+use crate::machine::tree::{self, NoOthers};
 use bytes::Bytes;
 use proto::message::{Answer, FileKind, Mark, MarkId, Outcome, Promise, Refusal, Upload, View};
 use proto::{Ino, LogTime, NamespaceId, Position};
@@ -87,7 +87,7 @@ impl Turn<'_> {
                 return Err(Refusal::Stale);
             }
         }
-        self.view(view, Others::NONE)
+        tree::view(self, view, &NoOthers)
     }
 }
 

@@ -4,10 +4,10 @@
 
 use super::{State, VERSION_2_SHARE, marks};
 use crate::limits::limits;
-use crate::machine::Machine;
 use crate::machine::features::Feature;
 use crate::machine::notice::Notice;
 use crate::machine::rows::{HistoryLimit, NamespaceRow, PolicyChange, QUOTAS, Turn, namespace_key};
+use crate::machine::{Machine, tree};
 use proto::message::{AccountRefusal, HistoryUsage, UserName};
 use proto::{LogTime, NamespaceId, Position, Time};
 use serde::{Deserialize, Serialize};
@@ -36,7 +36,7 @@ impl Machine {
         home: NamespaceId,
         change: PolicyChange,
     ) -> (HistoryUsage, Position) {
-        turn.ensure_root(home, turn.ctx.time);
+        tree::ensure_root(turn, home, turn.ctx.time);
         if store_policy(turn, change) {
             let limit = history_limit(turn).map_or("none".to_owned(), |bytes| format!("{bytes} bytes"));
             let protect_s = owner_policy(turn).protect_ms / 1000;

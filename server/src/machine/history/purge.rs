@@ -7,9 +7,9 @@ use super::past::{self, after_versions};
 use super::snapshots::{self, pinned_prefix};
 use super::tombstones::{is_purged, tombstone_key, tombstones_of};
 use super::{PastRow, State, begin_of_row, free_row, history_key, listed_rows, original, past_prefix, policy};
-use crate::machine::Machine;
 use crate::machine::kv::Kv;
 use crate::machine::rows::{InodeRow, Turn, decode, inode_key, table};
+use crate::machine::{Machine, tree};
 use proto::message::{HistoryRequest, Mark, Refusal};
 use proto::{Ino, Position};
 use serde::{Deserialize, Serialize};
@@ -83,7 +83,7 @@ impl Turn<'_> {
             return tombstones.len() == limit;
         };
         // The extents of a large file reach history some ticks after its removal.
-        needs_another |= self.namespace_has_orphans();
+        needs_another |= tree::namespace_has_orphans(self);
         let (rows, rest) = listed_rows(self, &from, limit, None);
         for (listed, row) in rows {
             needs_another |= self.free_if_purged(&listed, &row);

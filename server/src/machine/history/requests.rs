@@ -2,9 +2,9 @@
 
 use super::snapshots::{self, pinned_prefix};
 use super::{State, free_history, marks, policy, pressure, versions};
-use crate::machine::Machine;
 use crate::machine::features::Feature;
 use crate::machine::rows::{NamespaceRow, Turn, namespace_key};
+use crate::machine::{Machine, tree};
 use proto::NamespaceId;
 use proto::message::{HistoryRequest, HistoryResponse, HistoryStatus, HistoryUsage, Refusal};
 use serde::{Deserialize, Serialize};
@@ -103,7 +103,7 @@ impl Machine {
         let freed = free_history(turn, CLEANUP_STEP, false).max(marks::drop_expired_marks(turn, CLEANUP_STEP));
         let sweep_from = cleanup.sweep_from.and_then(|from| snapshots::sweep_pinned(turn, &from, CLEANUP_STEP));
         let is_purging = turn.sweep_purged(CLEANUP_STEP);
-        turn.settle();
+        tree::settle(turn);
         let is_thinning = turn.ctx.has(Feature::HistoryPolicy) && self.thin(turn, CLEANUP_STEP);
         if freed == CLEANUP_STEP || is_purging || is_thinning || sweep_from.is_some() {
             self.live.v2.cleanups.insert(turn.ctx.namespace, Cleanup { sweep_from });

@@ -9,11 +9,11 @@ use super::{
     PastRow, State, begin_of_listed, end_of, expire_row, first_with_history, free_history, listed_rows, losses,
     past_prefix, policy,
 };
-use crate::machine::Machine;
 use crate::machine::features::Feature;
 use crate::machine::kv::Kv;
 use crate::machine::notice::Notice;
 use crate::machine::rows::{HistoryLimit, Key, Turn, after, decode, next_position, table};
+use crate::machine::{Machine, tree};
 use proto::message::{EarlyExpiry, ExpiryReason, Mark, MarkId};
 use proto::{NamespaceId, Position, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -146,7 +146,7 @@ impl Turn<'_> {
         namespaces.iter().any(|namespace| {
             self.ctx.namespace = *namespace;
             let freed = free_history(self, *budget, false);
-            self.settle();
+            tree::settle(self);
             *budget -= freed;
             freed > 0
         })
@@ -244,7 +244,7 @@ impl Turn<'_> {
                 expire_row(self, &key, &row, true);
             }
         }
-        self.settle();
+        tree::settle(self);
         rest.map(|from| Sweep { from, ..sweep })
     }
 }

@@ -330,7 +330,7 @@ pub(crate) fn is_content_row(key: &[u8]) -> bool {
     key.first() == Some(&table::CONTENT)
 }
 
-pub(super) fn content_key(name: &[u8]) -> Vec<u8> {
+pub fn content_key(name: &[u8]) -> Vec<u8> {
     Key::new(table::CONTENT).bytes(name).done()
 }
 

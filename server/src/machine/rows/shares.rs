@@ -156,7 +156,7 @@ impl Turn<'_> {
     }
 
     /// Counts a change of the current namespace's usage against its owner, if it is a share.
-    pub(super) fn charge_owner(&mut self, change: Each<i64>) {
+    pub fn charge_owner(&mut self, change: Each<i64>) {
         let home = self.rows.quota_namespace(self.ctx.namespace);
         if home != self.ctx.namespace {
             let key = key(kind::USAGE, home).done();

@@ -6,7 +6,7 @@
 use crate::machine::kv::Kv;
 use crate::machine::rows::shares::{key, kind, namespaces_after};
 use crate::machine::rows::{Mirror, NamespaceRow, OwnerSettings, Turn, namespace_key};
-use crate::machine::{Machine, history};
+use crate::machine::{Machine, history, tree};
 use proto::NamespaceId;
 use proto::message::Each;
 
@@ -37,7 +37,7 @@ impl Machine {
 
     pub(super) fn apply_mirror(&mut self, turn: &mut Turn, mirror: &Mirror) {
         let Mirror { home, settings, .. } = *mirror;
-        turn.ensure_root(home, turn.ctx.time);
+        tree::ensure_root(turn, home, turn.ctx.time);
         if !self.is_local(home) && turn.rows.mirror(home).is_none_or(|old| old.settings != settings) {
             if let Some(decision) = settings.quota_decision {
                 self.set_quota(turn, home, settings.quota, decision);
