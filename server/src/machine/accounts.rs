@@ -11,6 +11,7 @@ use super::promise::To;
 use super::revocation::Revocation;
 use super::rows::{PolicyChange, Turn};
 use super::shares::ShareRecord;
+use super::users::Bucket;
 use bytes::Bytes;
 use proto::frame::Frame;
 use proto::message::{
@@ -18,6 +19,20 @@ use proto::message::{
 };
 use proto::{IncarnationId, NamespaceId, Position, SessionId};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Recent login failures and pending revocations.
+pub struct Accounts {
+    pub state: AccountsState,
+}
+
+/// The part of [`Accounts`] that checkpoints store.
+#[derive(Clone)]
+pub struct AccountsState {
+    pub buckets: BTreeMap<UserName, Bucket>,
+    /// Partition 0: revocations that are not in force everywhere yet.
+    pub revocations: Vec<Revocation>,
+}
 
 pub(crate) type AccountResult = Result<AccountResponse, AccountRefusal>;
 
@@ -50,6 +65,16 @@ pub(crate) enum AccountRecord {
     Share(Box<ShareRecord>),
 }
 
+impl Accounts {
+    pub fn restore(state: AccountsState) -> Accounts {
+        Accounts { state }
+    }
+
+    pub fn state(&self) -> &AccountsState {
+        &self.state
+    }
+}
+
 impl Machine {
     /// The notices of the last record.
     pub(crate) fn take_notices(&mut self) -> Vec<Notice> {
@@ -57,8 +82,8 @@ impl Machine {
     }
 
     pub(super) fn caller(&self, id: SessionId) -> Caller {
-        let session = &self.live.sessions[&id];
-        let member = self.live.v2.access.get(&id).and_then(|access| access.scope.member);
+        let session = &self.clients.sessions.state.live[&id];
+        let member = self.clients.sessions.state.access.get(&id).and_then(|access| access.scope.member);
         Caller {
             session: id,
             user: session.user.clone(),
@@ -69,7 +94,7 @@ impl Machine {
     }
 
     pub(super) fn account_request(&mut self, turn: &mut Turn, to: To, request: &AccountRequest) {
-        let session = &self.live.sessions[&to.session];
+        let session = &self.clients.sessions.state.live[&to.session];
         if session.namespace.is_share() {
             return self.answer(turn, to, Err(Refusal::NotPermitted), Bytes::new(), false);
         }
@@ -101,7 +126,7 @@ impl Machine {
 
     pub(super) fn account_record(&mut self, turn: &mut Turn, frame: &Frame, record: AccountRecord) -> Result<(), Stop> {
         let header = frame.header();
-        if header.epoch != self.live.epoch {
+        if header.epoch != self.cluster.state.epoch {
             return Err(Stop::NotBegun(header.epoch));
         }
         let to = IncarnationId(header.sender);
@@ -144,8 +169,12 @@ impl Machine {
                 let (number, frame) = (header.number, frame.hash());
                 turn.results.notices.push(Notice::StatusCall { to, replies_partition, number, frame, request });
             }
-            AccountRecord::Revoked { decision } => self.live.v2.revocations.retain(|other| other.decision != decision),
+            AccountRecord::Revoked { decision } => self.finish_revocation(decision),
         }
         Ok(())
+    }
+
+    fn finish_revocation(&mut self, decision: Position) {
+        self.accounts.state.revocations.retain(|other| other.decision != decision);
     }
 }

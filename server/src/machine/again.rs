@@ -23,14 +23,14 @@ pub const MAX_TAKEN: usize = 4096;
 impl Machine {
     pub(super) fn again(&self, turn: &mut Turn, id: SessionId, asked: &Asked) -> Option<Again> {
         let seen = match asked.seen? {
-            seen if seen.epoch == self.live.epoch => seen,
+            seen if seen.epoch == turn.ctx.at.epoch => seen,
             // Positions in a lost log cannot be compared, but the mount has seen nothing of the epochs after it.
-            seen if seen.epoch < self.live.epoch && Feature::ReplayAfterLoss.is_in(self.live.version) => {
+            seen if seen.epoch < turn.ctx.at.epoch && Feature::ReplayAfterLoss.is_in(self.cluster.state.version) => {
                 Position { epoch: Epoch(seen.epoch.0 + 1), ..Position::default() }
             }
             _ => return None,
         };
-        let session = &self.live.sessions[&id];
+        let session = &self.clients.sessions.state.live[&id];
         let mut own = session.lineage.clone();
         if let Some(done_in) = asked.done_in {
             let may_have = self.lineage_of(turn, done_in);
@@ -43,13 +43,13 @@ impl Machine {
     pub(super) fn names_taken(&mut self, turn: &mut Turn, id: SessionId, asked: &Asked, op: &Op) -> bool {
         // Clients also replay after a loss that no server has noticed, and so within one epoch.
         if asked.local
-            || asked
-                .seen
-                .is_none_or(|seen| seen.epoch >= self.live.epoch && !Feature::ReplayAfterLoss.is_in(self.live.version))
+            || asked.seen.is_none_or(|seen| {
+                seen.epoch >= turn.ctx.at.epoch && !Feature::ReplayAfterLoss.is_in(self.cluster.state.version)
+            })
         {
             return false;
         }
-        let Some(session) = self.live.sessions.get_mut(&id) else { return false };
+        let Some(session) = self.clients.sessions.state.live.get_mut(&id) else { return false };
         if let Op::Upload(Upload::Create { new, .. }) = op
             && let Some(ino) = new.ino.filter(|ino| ino.namespace() == turn.ctx.namespace)
             && asked.done_in.is_none()
@@ -64,9 +64,10 @@ impl Machine {
     /// Remembers that something was refused which may have been to take the place of what goes after it.
     pub(super) fn note_refused(
         &mut self,
+        turn: &Turn,
         id: SessionId,
         asked: &Asked,
-        at: Position,
+
         result: &Result<Outcome, Refusal>,
     ) {
         let counts = match result {
@@ -77,13 +78,13 @@ impl Machine {
         };
         if counts
             && asked.puts_again()
-            && let Some(session) = self.live.sessions.get_mut(&id)
+            && let Some(session) = self.clients.sessions.state.live.get_mut(&id)
         {
-            session.refused_at = Some(at);
+            session.refused_at = Some(turn.ctx.at);
             if let Some(&Op::Upload(Upload::Write { ino, .. })) = asked.op()
                 && matches!(result, Err(Refusal::ForeignChunk | Refusal::QuotaExceeded | Refusal::NoSpace))
-                && Feature::ReplayAfterLoss.is_in(self.live.version)
-                && asked.seen.is_some_and(|seen| seen.epoch < at.epoch)
+                && Feature::ReplayAfterLoss.is_in(self.cluster.state.version)
+                && asked.seen.is_some_and(|seen| seen.epoch < turn.ctx.at.epoch)
                 && session.taken.len() < MAX_TAKEN
             {
                 session.taken.insert(ino);

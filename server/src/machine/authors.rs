@@ -16,7 +16,7 @@ pub type SessionAuthors = BTreeMap<SessionId, AuthorId>;
 
 impl Machine {
     pub(super) fn register_author(&mut self, turn: &mut Turn, session: SessionId) {
-        if !Feature::Authors.is_in(self.live.version) {
+        if !Feature::Authors.is_in(self.cluster.state.version) {
             return;
         }
         let device = match self.credential_of(session) {
@@ -24,14 +24,16 @@ impl Machine {
             Some(CredentialId::Device(name)) => Some(name[..name.floor_char_boundary(UserName::MAX_BYTES)].to_owned()),
             Some(CredentialId::Password) | None => None,
         };
-        let id =
-            history::intern_author(&mut turn.rows, &Author::new(self.live.sessions[&session].user.clone(), device));
-        self.live.v3.authors.insert(session, id);
+        let id = history::intern_author(
+            &mut turn.rows,
+            &Author::new(self.clients.sessions.state.live[&session].user.clone(), device),
+        );
+        self.clients.sessions.state.authors.insert(session, id);
     }
 
     /// Covers the sessions that opened before the version was raised.
     pub(super) fn register_live_authors(&mut self, turn: &mut Turn) {
-        for session in Vec::from_iter(self.live.sessions.keys().copied()) {
+        for session in Vec::from_iter(self.clients.sessions.state.live.keys().copied()) {
             self.register_author(turn, session);
         }
     }
@@ -39,6 +41,6 @@ impl Machine {
     /// Copying a folder into a new share makes nobody the author of its files.
     pub(super) fn author_of(&self, turn: &mut Turn, session: SessionId, asked: &Asked) -> Option<AuthorId> {
         let is_copy = matches!(asked.modifier(), Some(Modifier::RelocateCopy(_))) && turn.is_in_unfinished_share();
-        self.live.v3.authors.get(&session).copied().filter(|_| !is_copy)
+        self.clients.sessions.state.authors.get(&session).copied().filter(|_| !is_copy)
     }
 }

@@ -84,15 +84,16 @@ impl Bursts {
 
 impl Machine {
     pub(super) fn burst_call(&mut self, turn: &mut Turn, call: Burst) -> Result<Outcome, Refusal> {
-        let bursts = &mut self.live.v3.bursts;
         match call {
             Burst::Renew { dir } if dir.namespace() == turn.ctx.namespace => {
-                bursts.renew(turn.ctx.by, dir, turn.ctx.now)
+                self.clients.bursts.renew(turn.ctx.by, dir, turn.ctx.now)
             }
-            Burst::Yield { dir } if bursts.slice_owner(dir) == Some(turn.ctx.by) => self.end_slice(turn, dir),
+            Burst::Yield { dir } if self.clients.bursts.slice_owner(dir) == Some(turn.ctx.by) => {
+                self.end_slice(turn, dir)
+            }
             Burst::Yield { .. } => {}
             Burst::End => {
-                bursts.sessions.remove(&turn.ctx.by);
+                self.clients.bursts.sessions.remove(&turn.ctx.by);
             }
             _ => return Err(Refusal::Invalid),
         }
@@ -106,22 +107,21 @@ impl Machine {
             _ => return Err(Refusal::NotDirectory),
         };
         let (id, lease) = (turn.ctx.by, Promise::Dir(dir));
-        let delegations = &self.live.sessions[&id].delegations;
+        let delegations = &self.clients.sessions.state.live[&id].delegations;
         let is_eligible = delegations.able && delegations.word == Word::All && delegations.ends.is_none();
         // A request that needs two directories would starve if each kept passing from one burst to the next.
-        let is_awaited = self.live.waiting.values().any(|waiting| {
+        let is_awaited = self.clients.queue.state.waiting.values().any(|waiting| {
             let needs_dir = waiting.things.contains(&lease) || waiting.names().any(|named| named == dir);
             needs_dir && !waiting.change.as_ref().is_some_and(Asked::is_acquire)
         });
         let is_grantable = turn.results.grants.contains(&lease) && self.may_lease(id, lease);
-        let bursts = &mut self.live.v3.bursts;
-        if !is_eligible || !is_grantable || is_awaited || !bursts.may_start_slice(dir) {
+        if !is_eligible || !is_grantable || is_awaited || !self.clients.bursts.may_start_slice(dir) {
             return Err(Refusal::Conflict);
         }
-        bursts.renew(id, dir, turn.ctx.now);
+        self.clients.bursts.renew(id, dir, turn.ctx.now);
         // Acquiring again does not prolong a slice.
-        if self.delegated.holder(&lease).is_none() {
-            bursts.slices.insert(dir, (id, turn.ctx.now.plus_ms(SLICE_MS)));
+        if self.clients.sessions.delegated.holder(&lease).is_none() {
+            self.clients.bursts.slices.insert(dir, (id, turn.ctx.now.plus_ms(SLICE_MS)));
             // As after a change, every reply that shows the directory waits until the other leases are gone.
             turn.results.changes.push(lease);
             turn.results.made.push(lease);
@@ -131,15 +131,14 @@ impl Machine {
 
     /// Recalls what a request waits for. A burst waits for the end of a time slice; other sessions never do.
     pub(super) fn recall_for(&mut self, turn: &mut Turn, id: SessionId, asked: &Asked, leases: &BTreeSet<Promise>) {
-        let bursts = &mut self.live.v3.bursts;
-        if !asked.is_acquire() && !bursts.sessions.contains_key(&id) {
+        if !asked.is_acquire() && !self.clients.bursts.sessions.contains_key(&id) {
             if asked.is_change() {
-                bursts.keep_shared(leases, Some(id), self.live.now);
+                self.clients.bursts.keep_shared(leases, Some(id), self.cluster.state.now);
             }
             return self.recall(turn, leases);
         }
         let is_due = |lease: &Promise| match lease {
-            Promise::Dir(dir) => bursts.slice_owner(*dir) != self.delegated.holder(lease),
+            Promise::Dir(dir) => self.clients.bursts.slice_owner(*dir) != self.clients.sessions.delegated.holder(lease),
             _ => true,
         };
         let due = leases.iter().copied().filter(is_due).collect();
@@ -147,20 +146,22 @@ impl Machine {
     }
 
     pub(super) fn expire_bursts(&mut self, turn: &mut Turn) {
-        let (bursts, now) = (&mut self.live.v3.bursts, self.live.now);
-        bursts.sessions.retain(|_, until| now < *until);
-        bursts.busy.retain(|_, until| now < *until);
-        bursts.shared.retain(|_, (_, until)| now < *until);
-        let over = Vec::from_iter(bursts.slices.iter().filter(|(_, (_, until))| now >= *until).map(|(dir, _)| *dir));
+        let now = self.cluster.state.now;
+        self.clients.bursts.sessions.retain(|_, until| now < *until);
+        self.clients.bursts.busy.retain(|_, until| now < *until);
+        self.clients.bursts.shared.retain(|_, (_, until)| now < *until);
+        let over = Vec::from_iter(
+            self.clients.bursts.slices.iter().filter(|(_, (_, until))| now >= *until).map(|(dir, _)| *dir),
+        );
         for dir in over {
             self.end_slice(turn, dir);
         }
     }
 
     fn end_slice(&mut self, turn: &mut Turn, dir: Ino) {
-        self.live.v3.bursts.slices.remove(&dir);
+        self.clients.bursts.slices.remove(&dir);
         let lease = Promise::Dir(dir);
-        if self.live.waiting.values().any(|waiting| waiting.things.contains(&lease)) {
+        if self.clients.queue.state.waiting.values().any(|waiting| waiting.things.contains(&lease)) {
             let leases = BTreeSet::from([lease]);
             self.forfeit_lapsed(&leases);
             self.recall(turn, &leases);

@@ -13,6 +13,7 @@ mod shares;
 mod tree;
 
 use super::Machine;
+use super::dump::Live;
 use super::kv::Kv;
 use super::rows::{after, counted_chunk, is_referenced, table, try_decode};
 use proto::chunk::ChunkName;
@@ -78,6 +79,7 @@ impl Violations {
 /// A check under way.
 struct Check<'a> {
     machine: &'a Machine,
+    live: &'a Live,
     kv: &'a mut dyn Kv,
     report: StateReport,
 }
@@ -86,11 +88,12 @@ struct Check<'a> {
 /// refers to and the rows do not hold to `packed`, once per namespace, with the
 /// namespace: it must be in the packs, once it has been ingested.
 pub fn check(machine: &Machine, kv: &mut dyn Kv, packed: &mut dyn FnMut(NamespaceId, &ChunkName)) -> StateReport {
+    let live = &machine.live();
     let applied = machine.last_applied().map(|at| at.offset);
-    let sessions = machine.live.sessions.len() as u64;
-    let (partition, epoch) = (machine.partition, machine.live.epoch.0);
+    let sessions = live.sessions.len() as u64;
+    let (partition, epoch) = (machine.partition, live.epoch.0);
     let report = StateReport { partition, epoch, applied, sessions, ..StateReport::default() };
-    let mut check = Check { machine, kv, report };
+    let mut check = Check { machine, live, kv, report };
     check.tables();
     check.sessions();
     check.shares();

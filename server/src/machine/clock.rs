@@ -4,7 +4,6 @@
 use super::features::Feature;
 use super::rows::Turn;
 use super::session::EXPIRY_MS;
-use super::users::forget_buckets;
 use super::{Machine, tree};
 use proto::message::DiskRoom;
 use proto::planted::{Bug, planted};
@@ -22,32 +21,8 @@ impl Machine {
         append_time_ms: i64,
         disk: DiskRoom,
     ) {
-        let live = &mut self.live;
-        let Some(incarnation) = live.incarnations.get_mut(&by) else { return };
-        if !std::mem::replace(&mut incarnation.ticked, true) {
-            // Nobody knows how long this server has been away.
-            live.last_moved_append_ms.get_or_insert(append_time_ms);
-            return;
-        }
-        let mut by_ms = elapsed_ms.min(MAX_TICK_MS);
-        if live.append_time {
-            let last = *live.last_moved_append_ms.get_or_insert(append_time_ms);
-            if append_time_ms < last {
-                // The broker's clock was set back, or its leader changed: log time must not stand
-                // still until that clock shows again what it showed before.
-                live.last_moved_append_ms = Some(append_time_ms);
-            }
-            let passed = append_time_ms.saturating_sub(last);
-            let passed_ms = u64::try_from(passed).unwrap_or(0);
-            by_ms = if planted(Bug::TickByBrokerClock) { passed_ms } else { by_ms.min(passed_ms) };
-        }
-        if by_ms == 0 {
-            return;
-        }
-        let before = live.now;
-        live.now = live.now.plus_ms(by_ms);
-        live.last_moved_append_ms = Some(append_time_ms);
-        turn.ctx.now = live.now;
+        let Some(before) = self.advance_clock(by, elapsed_ms, append_time_ms) else { return };
+        turn.ctx.now = self.cluster.state.now;
         self.expire(turn, before);
         // Later versions also report `Full` for causes that freeing content does not cure.
         let frees_files = disk == DiskRoom::Full && !turn.ctx.has(Feature::HistoryPolicy);
@@ -61,10 +36,68 @@ impl Machine {
 
     /// Everything that is over by now. Leases that were over `before` have been seen to.
     fn expire(&mut self, turn: &mut Turn, before: LogTime) {
-        let now = self.live.now;
-        let ids: Vec<SessionId> = self.live.sessions.keys().copied().collect();
+        let now = self.cluster.state.now;
+        self.expire_sessions(turn, before);
+        self.expire_dormant(turn);
+        self.forget_contended(now);
+        self.expire_bursts(turn);
+        self.forget_buckets(now);
+        self.forget_old_results(turn);
+        if let Some(expired) = self.expire_quotes(turn) {
+            self.drop_reserve(expired);
+        }
+    }
+
+    fn expire_ended(&mut self, now: LogTime) {
+        while let Some((at, id)) = self.clients.sessions.state.ended_order.first().copied() {
+            if self.clients.sessions.state.ended.get(&id).is_some_and(|mark| now < mark.until) {
+                break;
+            }
+            self.clients.sessions.state.ended_order.remove(&(at, id));
+            self.clients.sessions.state.ended.remove(&id);
+        }
+    }
+
+    /// Returns the previous log time, if the tick has advanced it.
+    fn advance_clock(&mut self, by: IncarnationId, elapsed_ms: u64, append_time_ms: i64) -> Option<LogTime> {
+        let incarnation = self.cluster.state.incarnations.get_mut(&by)?;
+        if !std::mem::replace(&mut incarnation.ticked, true) {
+            // Nobody knows how long this server has been away.
+            self.cluster.state.last_moved_append_ms.get_or_insert(append_time_ms);
+            return None;
+        }
+        let mut by_ms = elapsed_ms.min(MAX_TICK_MS);
+        if self.cluster.state.append_time {
+            let last = *self.cluster.state.last_moved_append_ms.get_or_insert(append_time_ms);
+            if append_time_ms < last {
+                // The broker's clock was set back, or its leader changed: log time must not stand
+                // still until that clock shows again what it showed before.
+                self.cluster.state.last_moved_append_ms = Some(append_time_ms);
+            }
+            let passed = append_time_ms.saturating_sub(last);
+            let passed_ms = u64::try_from(passed).unwrap_or(0);
+            by_ms = if planted(Bug::TickByBrokerClock) { passed_ms } else { by_ms.min(passed_ms) };
+        }
+        if by_ms == 0 {
+            return None;
+        }
+        let before = self.cluster.state.now;
+        self.cluster.state.now = self.cluster.state.now.plus_ms(by_ms);
+        self.cluster.state.last_moved_append_ms = Some(append_time_ms);
+        Some(before)
+    }
+
+    #[cfg(test)]
+    pub(super) fn now_mut(&mut self) -> &mut LogTime {
+        &mut self.cluster.state.now
+    }
+
+    /// Ends silent sessions, and the leases and notifications whose deadline has passed since `before`.
+    fn expire_sessions(&mut self, turn: &mut Turn, before: LogTime) {
+        let now = turn.ctx.now;
+        let ids: Vec<SessionId> = self.clients.sessions.state.live.keys().copied().collect();
         for id in ids {
-            let session = &self.live.sessions[&id];
+            let session = &self.clients.sessions.state.live[&id];
             let is_over = session.delegations.ends.is_some_and(|ends| now >= ends);
             if is_over || now >= session.admitted_at.plus_ms(EXPIRY_MS) {
                 self.expire_session(turn, id);
@@ -75,21 +108,9 @@ impl Machine {
             }
             self.tick_pushes(turn, id);
         }
-        while let Some((at, id)) = self.live.ended_order.first().copied() {
-            if self.live.ended.get(&id).is_some_and(|mark| now < mark.until) {
-                break;
-            }
-            self.live.ended_order.remove(&(at, id));
-            self.live.ended.remove(&id);
-        }
-        if self.live.grace_until.is_some_and(|until| now >= until) {
+        self.expire_ended(now);
+        if self.clients.sessions.state.grace_until.is_some_and(|until| now >= until) {
             self.end_grace(turn);
         }
-        self.expire_dormant(turn);
-        self.forget_contended(now);
-        self.expire_bursts(turn);
-        forget_buckets(&mut self.live.buckets, now);
-        self.forget_old_results(turn);
-        self.expire_quotes(turn);
     }
 }

@@ -38,8 +38,177 @@ pub struct Dormant {
     pub user: UserName,
     pub namespace: NamespaceId,
     until: LogTime,
-    /// It is a holder in `Live::nameless`.
+    /// It is a holder in `OpenFilesState::nameless`.
     has_files: bool,
+}
+
+impl Machine {
+    /// Ends a session that has been silent for too long.
+    pub(super) fn expire_session(&mut self, turn: &mut Turn, id: SessionId) {
+        let deleted = self.clients.sessions.state.live[&id].deleted_while_silent();
+        let files = self.nameless_of(id).into_iter().filter(|ino| !deleted.contains(ino)).collect();
+        self.suspend_session(turn, id, files);
+    }
+
+    /// Ends a live session, and keeps its locks and these unlinked files for a successor.
+    pub(super) fn suspend_session(&mut self, turn: &mut Turn, id: SessionId, files: Vec<Ino>) {
+        let namespace = self.clients.sessions.state.live[&id].namespace;
+        if !self.make_dormant(turn, id, !files.is_empty()) {
+            return self.end_session(turn, id);
+        }
+        // The end would free these.
+        let kept = self.detach(&files);
+        self.end_session(turn, id);
+        self.reattach(kept);
+
+        self.bound_dormant(turn, namespace);
+    }
+
+    /// Passes a dormant session's unlinked files to its successor, and returns them.
+    pub(super) fn inherit_dormant_files(&mut self, turn: &mut Turn, from: SessionId, to: SessionId) -> Vec<Ino> {
+        if !self.clients.locks.state.courtesy.keeps_files_for(from) {
+            return Vec::new();
+        }
+        let files = self.nameless_of(from);
+        self.hand_on_nameless(from, to);
+        self.close_dormant_files(turn, from);
+        files
+    }
+
+    /// Executes [`Extension::Reclaim`](proto::message::Extension::Reclaim).
+    pub(super) fn reclaim(&mut self, turn: &mut Turn, files: &[(Ino, Vec<Lock>)]) -> Result<Vec<Ino>, Refusal> {
+        if files.iter().map(|(_, locks)| locks.len().max(1)).sum::<usize>() > MAX_HELD_ON_FILE {
+            return Err(Refusal::NoLocks);
+        }
+        let (id, namespace) = (turn.ctx.by, turn.ctx.namespace);
+        let lineage = self.clients.sessions.state.live[&id].lineage.clone();
+        let mut reclaimed = Vec::new();
+        for (ino, locks) in files.iter().filter(|(ino, _)| ino.namespace() == namespace) {
+            let is_repeat = self.clients.locks.state.files.get(ino).is_some_and(|file| covers(file, id, locks));
+            let courtesy = &mut self.clients.locks.state.courtesy;
+            let is_allowed = courtesy.allows(*ino, locks, &lineage);
+            for predecessor in &lineage {
+                courtesy.forget_locks(*ino, *predecessor);
+            }
+            if is_repeat || is_allowed && turn.rows.exists(*ino) && self.lock_all(*ino, id, locks) {
+                reclaimed.push(*ino);
+            }
+        }
+        Ok(reclaimed)
+    }
+
+    pub(super) fn expire_dormant(&mut self, turn: &mut Turn) {
+        let now = self.cluster.state.now;
+        self.drop_dormant_where(turn, |dormant| now >= dormant.until);
+    }
+
+    pub(super) fn drop_dormant_where(&mut self, turn: &mut Turn, selects: impl Fn(&Dormant) -> bool) {
+        for id in self.dormant_where(selects) {
+            self.drop_dormant(turn, id);
+        }
+    }
+
+    pub(super) fn drop_dormant(&mut self, turn: &mut Turn, id: SessionId) {
+        self.close_dormant_files(turn, id);
+        let courtesy = &mut self.clients.locks.state.courtesy;
+        let Some(dormant) = courtesy.dormant.remove(&id) else { return };
+        let locked: Vec<Ino> = courtesy.locks.range(inodes_of(dormant.namespace)).map(|(ino, _)| *ino).collect();
+        for ino in locked {
+            courtesy.forget_locks(ino, id);
+        }
+    }
+
+    /// The namespace of each dormant session that may still keep unlinked files.
+    pub(crate) fn namespaces_with_dormant_files(&self) -> impl Iterator<Item = NamespaceId> {
+        self.clients
+            .locks
+            .state
+            .courtesy
+            .dormant
+            .values()
+            .filter(|dormant| dormant.has_files)
+            .map(|dormant| dormant.namespace)
+    }
+
+    /// Frees unlinked files because other clients need the space. Locks stay.
+    pub(super) fn free_dormant_files(&mut self, turn: &mut Turn, selects: impl Fn(&Dormant) -> bool) {
+        for id in self.dormant_where(selects) {
+            self.close_dormant_files(turn, id);
+        }
+    }
+
+    fn close_dormant_files(&mut self, turn: &mut Turn, id: SessionId) {
+        if let Some(dormant) =
+            self.clients.locks.state.courtesy.dormant.get_mut(&id).filter(|dormant| dormant.has_files)
+        {
+            (dormant.has_files, turn.ctx.namespace) = (false, dormant.namespace);
+            self.closed_all(turn, id);
+            tree::settle(turn);
+        }
+    }
+
+    fn dormant_where(&self, selects: impl Fn(&Dormant) -> bool) -> Vec<SessionId> {
+        self.clients
+            .locks
+            .state
+            .courtesy
+            .dormant
+            .iter()
+            .filter(|(_, dormant)| selects(dormant))
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
+    fn nameless_of(&self, id: SessionId) -> Vec<Ino> {
+        self.clients
+            .open_files
+            .state
+            .nameless
+            .iter()
+            .filter(|(_, holders)| holders.contains(&id))
+            .map(|(ino, _)| *ino)
+            .collect()
+    }
+
+    /// Keeps a live session's locks for its successor. Returns `false` if the session leaves nothing.
+    fn make_dormant(&mut self, turn: &Turn, id: SessionId, has_files: bool) -> bool {
+        let (session, locks) = (&self.clients.sessions.state.live[&id], self.locks_of(id));
+        let (namespace, courtesy) = (session.namespace, &mut self.clients.locks.state.courtesy);
+        let is_last_locker = courtesy.last_lockers.range(inodes_of(namespace)).any(|(_, locker)| *locker == id);
+        let has_nothing = !has_files && locks.is_empty() && !is_last_locker;
+        if !Feature::DormantSessions.is_in(self.cluster.state.version)
+            || session.delegations.ends.is_some()
+            || has_nothing
+        {
+            return false;
+        }
+        let until = turn.ctx.now.plus_ms(limits().quote_ms);
+        let dormant = Dormant { user: session.user.clone(), namespace, until, has_files };
+        courtesy.dormant.insert(id, dormant);
+        // Before the end, which grants the locks to those who wait for them.
+        for (ino, held) in locks {
+            courtesy.locks.entry(ino).or_insert_with(|| Shared::new(FileLocks::default())).take(held);
+        }
+        true
+    }
+
+    fn bound_dormant(&mut self, turn: &mut Turn, namespace: NamespaceId) {
+        let peers = self.dormant_where(|dormant| dormant.namespace == namespace);
+        if peers.len() > MAX_DORMANT
+            && let Some(oldest) = peers.into_iter().min_by_key(|id| self.clients.locks.state.courtesy.dormant[id].until)
+        {
+            self.drop_dormant(turn, oldest);
+        }
+    }
+
+    /// The holder may now grant locks that the server does not see.
+    pub(super) fn content_delegated(&mut self, ino: Ino, holder: SessionId) {
+        self.clients.locks.state.courtesy.forget_other_locker(ino, holder);
+    }
+
+    pub(super) fn has_dormant_files(&self) -> bool {
+        self.clients.locks.state.courtesy.needs_ticks()
+    }
 }
 
 impl Courtesy {
@@ -105,129 +274,9 @@ impl Courtesy {
     }
 }
 
-impl Machine {
-    /// Ends a session that has been silent for too long.
-    pub(super) fn expire_session(&mut self, turn: &mut Turn, id: SessionId) {
-        let deleted = self.live.sessions[&id].deleted_while_silent();
-        let files = self.nameless_of(id).into_iter().filter(|ino| !deleted.contains(ino)).collect();
-        self.suspend_session(turn, id, files);
-    }
-
-    /// Ends a live session, and keeps its locks and these unlinked files for a successor.
-    pub(super) fn suspend_session(&mut self, turn: &mut Turn, id: SessionId, files: Vec<Ino>) {
-        let (session, locks) = (&self.live.sessions[&id], self.locks_of(id));
-        let (namespace, courtesy) = (session.namespace, &mut self.live.v2.courtesy);
-        let is_last_locker = courtesy.last_lockers.range(inodes_of(namespace)).any(|(_, locker)| *locker == id);
-        let has_nothing = files.is_empty() && locks.is_empty() && !is_last_locker;
-        if !Feature::DormantSessions.is_in(self.live.version) || session.delegations.ends.is_some() || has_nothing {
-            return self.end_session(turn, id);
-        }
-        let until = self.live.now.plus_ms(limits().quote_ms);
-        let dormant = Dormant { user: session.user.clone(), namespace, until, has_files: !files.is_empty() };
-        courtesy.dormant.insert(id, dormant);
-        // Before the end, which grants the locks to those who wait for them.
-        for (ino, held) in locks {
-            courtesy.locks.entry(ino).or_insert_with(|| Shared::new(FileLocks::default())).take(held);
-        }
-        // The end would free these.
-        let kept: Vec<_> = files.iter().filter_map(|ino| self.live.nameless.remove_entry(ino)).collect();
-        self.end_session(turn, id);
-        self.live.nameless.extend(kept);
-
-        let peers = self.dormant_where(|dormant| dormant.namespace == namespace);
-        if peers.len() > MAX_DORMANT
-            && let Some(oldest) = peers.into_iter().min_by_key(|id| self.live.v2.courtesy.dormant[id].until)
-        {
-            self.drop_dormant(turn, oldest);
-        }
-    }
-
-    /// Passes a dormant session's unlinked files to its successor, and returns them.
-    pub(super) fn inherit_dormant_files(&mut self, turn: &mut Turn, from: SessionId, to: SessionId) -> Vec<Ino> {
-        if !self.live.v2.courtesy.keeps_files_for(from) {
-            return Vec::new();
-        }
-        let files = self.nameless_of(from);
-        self.hand_on_nameless(from, to);
-        self.close_dormant_files(turn, from);
-        files
-    }
-
-    /// Executes [`Extension::Reclaim`](proto::message::Extension::Reclaim).
-    pub(super) fn reclaim(&mut self, turn: &mut Turn, files: &[(Ino, Vec<Lock>)]) -> Result<Vec<Ino>, Refusal> {
-        if files.iter().map(|(_, locks)| locks.len().max(1)).sum::<usize>() > MAX_HELD_ON_FILE {
-            return Err(Refusal::NoLocks);
-        }
-        let (id, namespace) = (turn.ctx.by, turn.ctx.namespace);
-        let lineage = self.live.sessions[&id].lineage.clone();
-        let mut reclaimed = Vec::new();
-        for (ino, locks) in files.iter().filter(|(ino, _)| ino.namespace() == namespace) {
-            let is_repeat = self.live.locks.get(ino).is_some_and(|file| covers(file, id, locks));
-            let courtesy = &mut self.live.v2.courtesy;
-            let is_allowed = courtesy.allows(*ino, locks, &lineage);
-            for predecessor in &lineage {
-                courtesy.forget_locks(*ino, *predecessor);
-            }
-            if is_repeat || is_allowed && turn.rows.exists(*ino) && self.lock_all(*ino, id, locks) {
-                reclaimed.push(*ino);
-            }
-        }
-        Ok(reclaimed)
-    }
-
-    pub(super) fn expire_dormant(&mut self, turn: &mut Turn) {
-        let now = self.live.now;
-        self.drop_dormant_where(turn, |dormant| now >= dormant.until);
-    }
-
-    pub(super) fn drop_dormant_where(&mut self, turn: &mut Turn, selects: impl Fn(&Dormant) -> bool) {
-        for id in self.dormant_where(selects) {
-            self.drop_dormant(turn, id);
-        }
-    }
-
-    pub(super) fn drop_dormant(&mut self, turn: &mut Turn, id: SessionId) {
-        self.close_dormant_files(turn, id);
-        let courtesy = &mut self.live.v2.courtesy;
-        let Some(dormant) = courtesy.dormant.remove(&id) else { return };
-        let locked: Vec<Ino> = courtesy.locks.range(inodes_of(dormant.namespace)).map(|(ino, _)| *ino).collect();
-        for ino in locked {
-            courtesy.forget_locks(ino, id);
-        }
-    }
-
-    /// The namespace of each dormant session that may still keep unlinked files.
-    pub(crate) fn namespaces_with_dormant_files(&self) -> impl Iterator<Item = NamespaceId> {
-        self.live.v2.courtesy.dormant.values().filter(|dormant| dormant.has_files).map(|dormant| dormant.namespace)
-    }
-
-    /// Frees unlinked files because other clients need the space. Locks stay.
-    pub(super) fn free_dormant_files(&mut self, turn: &mut Turn, selects: impl Fn(&Dormant) -> bool) {
-        for id in self.dormant_where(selects) {
-            self.close_dormant_files(turn, id);
-        }
-    }
-
-    fn close_dormant_files(&mut self, turn: &mut Turn, id: SessionId) {
-        if let Some(dormant) = self.live.v2.courtesy.dormant.get_mut(&id).filter(|dormant| dormant.has_files) {
-            (dormant.has_files, turn.ctx.namespace) = (false, dormant.namespace);
-            self.closed_all(turn, id);
-            tree::settle(turn);
-        }
-    }
-
-    fn dormant_where(&self, selects: impl Fn(&Dormant) -> bool) -> Vec<SessionId> {
-        self.live.v2.courtesy.dormant.iter().filter(|(_, dormant)| selects(dormant)).map(|(id, _)| *id).collect()
-    }
-
-    fn nameless_of(&self, id: SessionId) -> Vec<Ino> {
-        self.live.nameless.iter().filter(|(_, holders)| holders.contains(&id)).map(|(ino, _)| *ino).collect()
-    }
-}
-
 impl Session {
     /// Files that others have deleted without this session's noticing. It has probably closed them long ago.
-    fn deleted_while_silent(&self) -> BTreeSet<Ino> {
+    pub fn deleted_while_silent(&self) -> BTreeSet<Ino> {
         let deleted = self.pending.values().filter_map(|pending| match pending.body.push {
             Push::LastNameGone(ino) if pending.body.at != self.opened_answer.at => Some(ino),
             _ => None,

@@ -81,7 +81,7 @@ impl Machine {
 
         let action = match &id {
             CredentialId::Password => {
-                self.live.buckets.remove(name);
+                self.accounts.state.buckets.remove(name);
                 self.begin_revocation(turn, name, Revoked::Password, by.map(|by| by.session));
                 "changed the password".to_owned()
             }

@@ -15,7 +15,7 @@ const MAX_ANCESTORS: usize = 16;
 const LINKS_PER_TICK: usize = 64;
 const MAX_EXTENSION_BYTES: usize = 16;
 
-/// The part of `Live::nameless` that `Checked` requests have removed.
+/// The part of `OpenFilesState::nameless` that `Checked` requests have removed.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Displaced {
     origins: BTreeMap<Ino, Origin>,
@@ -24,42 +24,23 @@ pub struct Displaced {
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-struct Origin {
+pub struct Origin {
     /// The file's directory, then its ancestors.
-    dirs: Vec<Ino>,
-    name: Name,
+    pub dirs: Vec<Ino>,
+    pub name: Name,
     version: Position,
-}
-
-impl Displaced {
-    pub fn is_empty(&self) -> bool {
-        self.origins.is_empty()
-    }
-
-    pub fn is_edited(&self, ino: Ino) -> bool {
-        self.edited.contains(&ino)
-    }
-
-    pub fn needs_ticks(&self) -> bool {
-        !self.edited.is_empty()
-    }
-
-    pub fn forget(&mut self, ino: Ino) {
-        self.origins.remove(&ino);
-        self.edited.remove(&ino);
-    }
 }
 
 impl Machine {
     /// After a request: records the file that it has displaced, or the displaced files that it has edited.
     pub(super) fn track_displaced(&mut self, turn: &mut Turn, asked: &Asked, has_succeeded: bool) {
-        let Displaced { origins, edited } = &mut self.live.v2.displaced;
+        let Displaced { origins, edited } = &mut self.clients.open_files.state.displaced;
         if let Some(&Modifier::Checked(Expected::Inode { ino, version })) = asked.modifier()
             && let Some(
                 Op::Upload(Upload::Rename { to_dir: dir, to: name, .. }) | Op::Delete(Delete::Unlink { dir, name }),
             ) = asked.op()
             && has_succeeded
-            && self.live.nameless.contains_key(&ino)
+            && self.clients.open_files.state.nameless.contains_key(&ino)
         {
             let parent = |dir: &Ino| turn.dir(*dir).ok()?.attr.parent.filter(|parent| parent != dir);
             let dirs = std::iter::successors(Some(*dir), parent).take(MAX_ANCESTORS).collect();
@@ -79,7 +60,7 @@ impl Machine {
         let time = turn.ctx.time;
         // The tick may have executed a session's waiting request.
         turn.ctx.author = None;
-        for ino in Vec::from_iter(self.live.v2.displaced.edited.iter().copied().take(LINKS_PER_TICK)) {
+        for ino in self.next_edited() {
             turn.ctx.namespace = ino.namespace();
             // After a refusal, the next tick tries again.
             if self.link_as_conflict(turn, ino).is_ok() {
@@ -91,12 +72,12 @@ impl Machine {
     }
 
     fn link_as_conflict(&mut self, turn: &mut Turn, ino: Ino) -> Result<(), Refusal> {
-        let Origin { dirs, name: old_name, .. } = self.live.v2.displaced.origins[&ino].clone();
-        let is_usable = |dir: &Ino| turn.rows.exists(*dir) && !self.live.v2.relocations.has_moved(turn, *dir);
+        let Origin { dirs, name: old_name, .. } = self.origin_of(ino);
+        let is_usable = |dir: &Ino| turn.rows.exists(*dir) && !self.relocations.has_moved(turn, *dir);
         let dir = dirs.iter().copied().find(is_usable).unwrap_or(Ino::root(turn.ctx.namespace));
         let leases = BTreeSet::from([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
         self.forfeit_lapsed(&leases);
-        if leases.iter().any(|lease| self.delegated.holder(lease).is_some()) {
+        if leases.iter().any(|lease| self.clients.sessions.delegated.holder(lease).is_some()) {
             self.note_contended(&leases);
             self.recall(turn, &leases);
             return Err(Refusal::Again);
@@ -123,10 +104,38 @@ impl Machine {
         })?;
         history::record_change(turn, &op, &outcome);
         tree::settle(turn);
-        self.live.v2.relocations.note_changes(turn, || op.named());
+        self.relocations.note_changes(turn, || op.named());
         turn.results.changes.extend(leases);
         self.break_changed(turn, SessionId::default());
         Ok(())
+    }
+
+    /// The edited files that one tick links.
+    fn next_edited(&self) -> Vec<Ino> {
+        Vec::from_iter(self.clients.open_files.state.displaced.edited.iter().copied().take(LINKS_PER_TICK))
+    }
+
+    fn origin_of(&self, ino: Ino) -> Origin {
+        self.clients.open_files.state.displaced.origins[&ino].clone()
+    }
+}
+
+impl Displaced {
+    pub fn is_empty(&self) -> bool {
+        self.origins.is_empty()
+    }
+
+    pub fn is_edited(&self, ino: Ino) -> bool {
+        self.edited.contains(&ino)
+    }
+
+    pub fn needs_ticks(&self) -> bool {
+        !self.edited.is_empty()
+    }
+
+    pub fn forget(&mut self, ino: Ino) {
+        self.origins.remove(&ino);
+        self.edited.remove(&ino);
     }
 }
 

@@ -3,22 +3,43 @@
 //! The dump is hashed, so a version-1 state keeps its format byte for byte. Later states use a format number that
 //! version-1 programs refuse.
 
-use super::Live;
+use super::Machine;
+use super::accounts::{Accounts, AccountsState};
 use super::authors::SessionAuthors;
 use super::burst::Bursts;
+use super::clients::Clients;
+use super::cluster::{Cluster, ClusterState};
 use super::courtesy::Courtesy;
 use super::displaced::Displaced;
 use super::features::Feature;
 use super::feed::Watchers;
+use super::files::{OpenFiles, OpenFilesState, Uploads, UploadsState};
 use super::flush::Flushes;
 use super::history::{Cleanup, Gaps, Holds};
+use super::incarnation::Incarnation;
+use super::locks::{Locks, LocksState};
+use super::park::Parked;
+use super::promise::Held;
+use super::queue::{Queue, QueueState};
+use super::quota::{Quotas, QuotasState};
 use super::relocate::Relocations;
+use super::retention::{Retention, RetentionState};
 use super::revocation::Revocation;
 use super::rights::Access;
+use super::rows::Shared;
+use super::servers::Registered;
+use super::session::{EndedMark, Session};
+use super::sessions::{Sessions, SessionsState};
 use super::unshown::Unshown;
-use proto::{NamespaceId, SessionId};
+use super::users::Bucket;
+use super::waiting::Waiting;
+use proto::keys::ClusterKey;
+use proto::locks::FileLocks;
+use proto::message::{Each, Promise, UserName};
+use proto::{Epoch, IncarnationId, Ino, LogTime, NamespaceId, Position, RequestNo, ServerId, SessionId};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 const FORMAT_V1: u8 = 2;
 const FORMAT_V2: u8 = 3;
@@ -26,6 +47,59 @@ const FORMAT_V3: u8 = 4;
 /// MessagePack's headers for arrays of two and three elements.
 const PAIR: u8 = 0x92;
 const TRIPLE: u8 = 0x93;
+
+/// The in-memory state as a checkpoint stores it. The order of the fields is frozen; their owners describe them.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Live {
+    pub epoch: Epoch,
+    pub append_time: bool,
+    pub volatile: bool,
+    pub version: u32,
+    pub applied: Option<Position>,
+    pub hash: [u8; 32],
+    pub now: LogTime,
+    pub last_moved_append_ms: Option<i64>,
+    pub incarnations: BTreeMap<IncarnationId, Incarnation>,
+    pub sessions: BTreeMap<SessionId, Shared<Session>>,
+    pub ended: BTreeMap<SessionId, EndedMark>,
+    pub ended_order: BTreeSet<(Position, SessionId)>,
+    pub nameless: BTreeMap<Ino, BTreeSet<SessionId>>,
+    pub held: BTreeMap<u64, Held>,
+    pub next_held: u64,
+    pub buckets: BTreeMap<UserName, Bucket>,
+    #[serde(default)]
+    pub servers: BTreeMap<ServerId, Registered>,
+    #[serde(default)]
+    pub quotable: BTreeMap<SessionId, LogTime>,
+    pub reserves: BTreeMap<NamespaceId, BTreeMap<SessionId, Each<u64>>>,
+    #[serde(default)]
+    pub history_turn: NamespaceId,
+    #[serde(default)]
+    pub grace_until: Option<LogTime>,
+    #[serde(default)]
+    pub locks: BTreeMap<Ino, Shared<FileLocks>>,
+    #[serde(default)]
+    pub parked: BTreeMap<(SessionId, RequestNo), Parked>,
+    #[serde(default)]
+    pub waiting: BTreeMap<u64, Shared<Waiting>>,
+    #[serde(default)]
+    pub next_waiting: u64,
+    #[serde(default)]
+    pub contended: BTreeMap<Promise, LogTime>,
+    #[serde(default)]
+    pub has_orphans: bool,
+    #[serde(default)]
+    pub forsaken: BTreeSet<Ino>,
+    #[serde(default)]
+    pub more_are_free: bool,
+    #[serde(default)]
+    pub disk_full_since: Option<Position>,
+    /// Dumped separately, because the version-1 layout above is frozen.
+    #[serde(skip)]
+    pub v2: LiveV2,
+    #[serde(skip)]
+    pub v3: LiveV3,
+}
 
 /// In-memory state that machine version 2 adds. It must keep its default value until the version is raised.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -57,6 +131,142 @@ pub(super) struct LiveV3 {
     pub flushes: Flushes,
     /// Cleanups take turns, from this namespace on.
     pub cleanup_turn: NamespaceId,
+}
+
+impl Machine {
+    /// Gives each component its part of a checkpoint.
+    pub(super) fn of(partition: u32, secrets: Arc<ClusterKey>, live: Live) -> Machine {
+        let mut machine = Machine {
+            cluster: Cluster::restore(ClusterState {
+                epoch: live.epoch,
+                append_time: live.append_time,
+                volatile: live.volatile,
+                version: live.version,
+                applied: live.applied,
+                hash: live.hash,
+                now: live.now,
+                last_moved_append_ms: live.last_moved_append_ms,
+                incarnations: live.incarnations,
+                servers: live.servers,
+            }),
+            retention: Retention::restore(RetentionState {
+                history_turn: live.history_turn,
+                cleanups: live.v2.cleanups,
+                holds: live.v3.holds,
+                gaps: live.v3.gaps,
+                cleanup_turn: live.v3.cleanup_turn,
+            }),
+            accounts: Accounts::restore(AccountsState { buckets: live.buckets, revocations: live.v2.revocations }),
+            relocations: live.v2.relocations,
+            unshown: live.v2.unshown,
+            clients: Clients {
+                sessions: Sessions::restore(SessionsState {
+                    live: live.sessions,
+                    ended: live.ended,
+                    ended_order: live.ended_order,
+                    held: live.held,
+                    next_held: live.next_held,
+                    grace_until: live.grace_until,
+                    contended: live.contended,
+                    access: live.v2.access,
+                    authors: live.v3.authors,
+                }),
+                queue: Queue::restore(QueueState {
+                    parked: live.parked,
+                    waiting: live.waiting,
+                    next_waiting: live.next_waiting,
+                    more_are_free: live.more_are_free,
+                    watchers: live.v2.watchers,
+                }),
+                open_files: OpenFiles::restore(OpenFilesState {
+                    nameless: live.nameless,
+                    forsaken: live.forsaken,
+                    displaced: live.v2.displaced,
+                }),
+                uploads: Uploads::restore(UploadsState { deadlines: live.quotable }),
+                locks: Locks::restore(LocksState { files: live.locks, courtesy: live.v2.courtesy }),
+                quotas: Quotas::restore(QuotasState { reserves: live.reserves, disk_full_since: live.disk_full_since }),
+                bursts: live.v3.bursts,
+                flushes: live.v3.flushes,
+            },
+            partition,
+            secrets,
+            server: None,
+            has_orphans: live.has_orphans,
+            quoted: (Epoch(0), 0),
+            notices: Vec::new(),
+        };
+        machine.index_promises();
+        machine.index_delegations();
+        machine.index_kept();
+        machine.index_waiting();
+        machine.index_quotes();
+        machine.index_locks();
+        machine
+    }
+
+    /// Gathers the stored state of all components. Large values are shared, not copied.
+    pub(super) fn live(&self) -> Live {
+        let cluster = self.cluster.state().clone();
+        let sessions = self.clients.sessions.state().clone();
+        let queue = self.clients.queue.state().clone();
+        let open_files = self.clients.open_files.state().clone();
+        let uploads = self.clients.uploads.state().clone();
+        let locks = self.clients.locks.state().clone();
+        let quotas = self.clients.quotas.state().clone();
+        let retention = self.retention.state().clone();
+        let accounts = self.accounts.state().clone();
+        Live {
+            epoch: cluster.epoch,
+            append_time: cluster.append_time,
+            volatile: cluster.volatile,
+            version: cluster.version,
+            applied: cluster.applied,
+            hash: cluster.hash,
+            now: cluster.now,
+            last_moved_append_ms: cluster.last_moved_append_ms,
+            incarnations: cluster.incarnations,
+            sessions: sessions.live,
+            ended: sessions.ended,
+            ended_order: sessions.ended_order,
+            nameless: open_files.nameless,
+            held: sessions.held,
+            next_held: sessions.next_held,
+            buckets: accounts.buckets,
+            servers: cluster.servers,
+            quotable: uploads.deadlines,
+            reserves: quotas.reserves,
+            history_turn: retention.history_turn,
+            grace_until: sessions.grace_until,
+            locks: locks.files,
+            parked: queue.parked,
+            waiting: queue.waiting,
+            next_waiting: queue.next_waiting,
+            contended: sessions.contended,
+            has_orphans: self.has_orphans,
+            forsaken: open_files.forsaken,
+            more_are_free: queue.more_are_free,
+            disk_full_since: quotas.disk_full_since,
+            v2: LiveV2 {
+                cleanups: retention.cleanups,
+                relocations: self.relocations.clone(),
+                watchers: queue.watchers,
+                access: sessions.access,
+                revocations: accounts.revocations,
+                courtesy: locks.courtesy,
+                displaced: open_files.displaced,
+                unshown: self.unshown.clone(),
+            },
+            v3: LiveV3 {
+                authors: sessions.authors,
+                holds: retention.holds,
+                gaps: retention.gaps,
+                bursts: self.clients.bursts.clone(),
+                flushes: self.clients.flushes.clone(),
+                cleanup_turn: retention.cleanup_turn,
+            },
+        }
+    }
 }
 
 impl Live {

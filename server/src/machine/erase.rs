@@ -54,7 +54,8 @@ impl Machine {
             return;
         };
         // Sessions could hold leases and open files.
-        if !turn.ctx.has(Feature::Erasure) || self.live.sessions.values().any(|session| session.namespace == namespace)
+        if !turn.ctx.has(Feature::Erasure)
+            || self.clients.sessions.state.live.values().any(|session| session.namespace == namespace)
         {
             return;
         }

@@ -18,9 +18,7 @@ pub type Watchers = BTreeMap<NamespaceId, BTreeMap<SessionId, RequestNo>>;
 impl Machine {
     pub(super) fn answer_feed(&mut self, turn: &mut Turn, to: To, request: &FeedRequest) {
         // Feed readers cache nothing. With leases, a laptop that goes to sleep would stall every writer.
-        if let Some(session) = self.live.sessions.get_mut(&to.session) {
-            session.barred_until = LogTime(u64::MAX);
-        }
+        self.bar_from_leases(to.session);
         let (result, payload) = match history::read_feed(turn, request).transpose() {
             Some(response) => respond(response.map(Response::Feed)),
             None => (self.park_watcher(turn, to), Bytes::new()),
@@ -30,7 +28,7 @@ impl Machine {
 
     /// Tells the namespace's parked readers to ask again.
     pub(super) fn wake_watchers(&mut self, turn: &mut Turn) {
-        for (session, number) in self.live.v2.watchers.remove(&turn.ctx.namespace).unwrap_or_default() {
+        for (session, number) in self.clients.queue.state.watchers.remove(&turn.ctx.namespace).unwrap_or_default() {
             self.decide(turn, session, number, Err(Refusal::Again), &[]);
         }
     }
@@ -39,12 +37,18 @@ impl Machine {
         if !self.may_park(to.session) {
             return Err(Refusal::Again);
         }
-        let watchers = self.live.v2.watchers.entry(turn.ctx.namespace).or_default();
-        watchers.retain(|session, _| self.live.sessions.contains_key(session));
+        let watchers = self.clients.queue.state.watchers.entry(turn.ctx.namespace).or_default();
+        watchers.retain(|session, _| self.clients.sessions.state.live.contains_key(session));
         if let Some(previous) = watchers.insert(to.session, to.number).filter(|number| *number != to.number) {
             // A resent request may have been renumbered, so its old number can be unknown to the client.
             self.decide(turn, to.session, previous, Err(Refusal::Cancelled), &[]);
         }
         Ok(Outcome::Waiting)
+    }
+
+    fn bar_from_leases(&mut self, id: SessionId) {
+        if let Some(session) = self.clients.sessions.state.live.get_mut(&id) {
+            session.barred_until = LogTime(u64::MAX);
+        }
     }
 }

@@ -31,15 +31,135 @@ pub struct Flushes {
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-struct DeferredView {
-    to: To,
-    asked: Asked,
-    repeat: bool,
-    dir: Promise,
-    holder: SessionId,
-    flush: PushNo,
-    deadline: LogTime,
-    is_overtaken: bool,
+pub struct DeferredView {
+    pub to: To,
+    pub asked: Asked,
+    pub repeat: bool,
+    pub dir: Promise,
+    pub holder: SessionId,
+    pub flush: PushNo,
+    pub deadline: LogTime,
+    pub is_overtaken: bool,
+}
+
+impl Machine {
+    /// Handles a request that has met these delegations of other sessions.
+    pub(super) fn flush_or_wait(
+        &mut self,
+        turn: &mut Turn,
+        to: To,
+        mut asked: Asked,
+        repeat: bool,
+        mut leases: BTreeSet<Promise>,
+    ) {
+        let busy = leases.iter().find_map(|lease| Some((*lease, self.busy_holder(lease)?)));
+        if let Some((dir, holder)) = busy.filter(|_| may_defer(&asked) && self.can_defer()) {
+            // The reader gets leases on idle directories and on the files that it opens, so those are recalled first.
+            let opens = matches!(asked.op(), Some(Op::View(View::Extents { .. })));
+            leases.retain(|lease| match lease {
+                Promise::Dir(_) => self.busy_holder(lease) != Some(holder),
+                _ => opens || !self.keeps_delegation(holder, lease),
+            });
+            if leases.is_empty() {
+                turn.results.touch_nothing();
+                self.revoke(turn, holder, Vec::new(), BTreeSet::new());
+                asked.own_payloads();
+                let flush = self.clients.sessions.state.live[&holder].pushed;
+                let deadline = self.cluster.state.now.plus_ms(FLUSH_TIMEOUT_MS);
+                let view = DeferredView { to, asked, repeat, dir, holder, flush, deadline, is_overtaken: false };
+                self.defer(view);
+                return;
+            }
+        }
+        self.wait(turn, to, asked, leases, BTreeSet::new());
+    }
+
+    /// Runs after each frame and before queued changes, because a reply carries the position of the frame's start.
+    pub(super) fn serve_flushed(&mut self, turn: &mut Turn) {
+        let now = turn.ctx.now;
+        let due = self.take_due(now);
+        for view in due {
+            let (id, is_flushed) = (view.to.session, now < view.deadline && self.can_flush(view.holder));
+            let may_retry = self.may_retry(id);
+            if is_flushed && !view.is_overtaken {
+                self.clients.flushes.reset_retries(id);
+                self.serve_view(turn, view);
+            } else if is_flushed && may_retry {
+                turn.results.touch_nothing();
+                self.answer(turn, view.to, Err(Refusal::Again), Bytes::new(), false);
+            } else {
+                self.recall_instead(turn, view);
+            }
+        }
+    }
+
+    /// Whether the session has this delegation and has not been asked to return it.
+    pub(super) fn keeps_delegation(&self, id: SessionId, lease: &Promise) -> bool {
+        self.clients
+            .sessions
+            .state
+            .live
+            .get(&id)
+            .is_some_and(|session| session.delegations.has.get(lease) == Some(&None))
+    }
+
+    fn serve_view(&mut self, turn: &mut Turn, DeferredView { to, mut asked, repeat, holder, .. }: DeferredView) {
+        asked.flushed = Some(holder);
+        turn.ctx.at.index += 1;
+        self.prepare(turn, to.session, &asked);
+        match self.execute_or_wait(turn, to, &asked, repeat) {
+            Ok((result, payload)) => self.answer(turn, to, result, payload, false),
+            Err(leases) => self.wait(turn, to, asked, leases, BTreeSet::new()),
+        }
+    }
+
+    fn recall_instead(&mut self, turn: &mut Turn, DeferredView { to, asked, dir, .. }: DeferredView) {
+        let mut leases = BTreeSet::from([dir]);
+        self.forfeit_lapsed(&leases);
+        leases.retain(|lease| self.is_delegated_to_other(lease, to.session));
+        self.clients.bursts.keep_shared(&leases, None, self.cluster.state.now);
+        if leases.is_empty() {
+            self.resume_soon();
+        }
+        self.wait(turn, to, asked, leases, BTreeSet::new());
+    }
+
+    fn busy_holder(&self, lease: &Promise) -> Option<SessionId> {
+        let Promise::Dir(dir) = lease else { return None };
+        self.clients.sessions.delegated.holder(lease).filter(|holder| {
+            self.clients.bursts.is_busy(*dir, *holder)
+                && self.keeps_delegation(*holder, lease)
+                && self.can_flush(*holder)
+        })
+    }
+
+    /// Whether the session's locally completed changes take effect as soon as they are in the log.
+    fn can_flush(&self, id: SessionId) -> bool {
+        self.clients.sessions.state.live.get(&id).is_some_and(|session| session.delegations.word == Word::All)
+            && !self.has_waiting_again(id)
+    }
+
+    /// Removes the reads whose flush is confirmed or overdue, and returns those of live sessions.
+    fn take_due(&mut self, now: LogTime) -> Vec<DeferredView> {
+        let sessions = &self.clients.sessions.state.live;
+        let due = self.clients.flushes.views.extract_if(.., |_, view| {
+            now >= view.deadline
+                || sessions.get(&view.holder).is_none_or(|holder| !holder.pending.contains_key(&view.flush))
+        });
+        Vec::from_iter(due.map(|(_, view)| view).filter(|view| sessions.contains_key(&view.to.session)))
+    }
+
+    fn may_retry(&self, id: SessionId) -> bool {
+        self.clients.flushes.retries.get(&id).is_none_or(|retries| *retries <= MAX_RETRIES)
+    }
+
+    fn can_defer(&self) -> bool {
+        self.clients.flushes.views.len() < MAX_VIEWS
+    }
+
+    fn defer(&mut self, view: DeferredView) {
+        self.clients.flushes.views.insert((view.to.session, view.to.number), view);
+    }
 }
 
 impl Flushes {
@@ -62,101 +182,6 @@ impl Flushes {
 
     pub fn reset_retries(&mut self, id: SessionId) {
         self.retries.remove(&id);
-    }
-}
-
-impl Machine {
-    /// Handles a request that has met these delegations of other sessions.
-    pub(super) fn flush_or_wait(
-        &mut self,
-        turn: &mut Turn,
-        to: To,
-        mut asked: Asked,
-        repeat: bool,
-        mut leases: BTreeSet<Promise>,
-    ) {
-        let busy = leases.iter().find_map(|lease| Some((*lease, self.busy_holder(lease)?)));
-        if let Some((dir, holder)) = busy.filter(|_| may_defer(&asked) && self.live.v3.flushes.views.len() < MAX_VIEWS)
-        {
-            // The reader gets leases on idle directories and on the files that it opens, so those are recalled first.
-            let opens = matches!(asked.op(), Some(Op::View(View::Extents { .. })));
-            leases.retain(|lease| match lease {
-                Promise::Dir(_) => self.busy_holder(lease) != Some(holder),
-                _ => opens || !self.keeps_delegation(holder, lease),
-            });
-            if leases.is_empty() {
-                turn.results.touch_nothing();
-                self.revoke(turn, holder, Vec::new(), BTreeSet::new());
-                asked.own_payloads();
-                let (flush, deadline) = (self.live.sessions[&holder].pushed, self.live.now.plus_ms(FLUSH_TIMEOUT_MS));
-                let view = DeferredView { to, asked, repeat, dir, holder, flush, deadline, is_overtaken: false };
-                self.live.v3.flushes.views.insert((to.session, to.number), view);
-                return;
-            }
-        }
-        self.wait(turn, to, asked, leases, BTreeSet::new());
-    }
-
-    /// Runs after each frame and before queued changes, because a reply carries the position of the frame's start.
-    pub(super) fn serve_flushed(&mut self, turn: &mut Turn) {
-        let (sessions, now) = (&self.live.sessions, self.live.now);
-        let due = self.live.v3.flushes.views.extract_if(.., |_, view| {
-            now >= view.deadline
-                || sessions.get(&view.holder).is_none_or(|holder| !holder.pending.contains_key(&view.flush))
-        });
-        let due = Vec::from_iter(due.map(|(_, view)| view).filter(|view| sessions.contains_key(&view.to.session)));
-        for view in due {
-            let (id, is_flushed) = (view.to.session, now < view.deadline && self.can_flush(view.holder));
-            let may_retry = self.live.v3.flushes.retries.get(&id).is_none_or(|retries| *retries <= MAX_RETRIES);
-            if is_flushed && !view.is_overtaken {
-                self.live.v3.flushes.reset_retries(id);
-                self.serve_view(turn, view);
-            } else if is_flushed && may_retry {
-                turn.results.touch_nothing();
-                self.answer(turn, view.to, Err(Refusal::Again), Bytes::new(), false);
-            } else {
-                self.recall_instead(turn, view);
-            }
-        }
-    }
-
-    /// Whether the session has this delegation and has not been asked to return it.
-    pub(super) fn keeps_delegation(&self, id: SessionId, lease: &Promise) -> bool {
-        self.live.sessions.get(&id).is_some_and(|session| session.delegations.has.get(lease) == Some(&None))
-    }
-
-    fn serve_view(&mut self, turn: &mut Turn, DeferredView { to, mut asked, repeat, holder, .. }: DeferredView) {
-        asked.flushed = Some(holder);
-        turn.ctx.at.index += 1;
-        self.prepare(turn, to.session, &asked);
-        match self.execute_or_wait(turn, to, &asked, repeat) {
-            Ok((result, payload)) => self.answer(turn, to, result, payload, false),
-            Err(leases) => self.wait(turn, to, asked, leases, BTreeSet::new()),
-        }
-    }
-
-    fn recall_instead(&mut self, turn: &mut Turn, DeferredView { to, asked, dir, .. }: DeferredView) {
-        let mut leases = BTreeSet::from([dir]);
-        self.forfeit_lapsed(&leases);
-        leases.retain(|lease| self.is_delegated_to_other(lease, to.session));
-        self.live.v3.bursts.keep_shared(&leases, None, self.live.now);
-        self.is_freed |= leases.is_empty();
-        self.wait(turn, to, asked, leases, BTreeSet::new());
-    }
-
-    fn busy_holder(&self, lease: &Promise) -> Option<SessionId> {
-        let Promise::Dir(dir) = lease else { return None };
-        self.delegated.holder(lease).filter(|holder| {
-            self.live.v3.bursts.is_busy(*dir, *holder)
-                && self.keeps_delegation(*holder, lease)
-                && self.can_flush(*holder)
-        })
-    }
-
-    /// Whether the session's locally completed changes take effect as soon as they are in the log.
-    fn can_flush(&self, id: SessionId) -> bool {
-        self.live.sessions.get(&id).is_some_and(|session| session.delegations.word == Word::All)
-            && !self.has_waiting_again(id)
     }
 }
 

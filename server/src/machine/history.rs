@@ -104,11 +104,11 @@ impl Machine {
     pub(super) fn expire_history(&mut self, turn: &mut Turn, disk_short: bool) {
         self.expire_holds(turn);
         self.continue_cleanup(turn);
-        let Some(namespace) = next_with_history(turn, self.live.history_turn) else { return };
+        let Some(namespace) = next_with_history(turn, self.retention.state.history_turn) else { return };
         turn.ctx.namespace = namespace;
         if turn.ctx.has(Feature::HistoryPolicy) {
-            self.live.history_turn = NamespaceId(namespace.0 + 1);
-            if !self.live.v2.cleanups.contains_key(&namespace) {
+            self.retention.state.history_turn = NamespaceId(namespace.0 + 1);
+            if !self.retention.state.cleanups.contains_key(&namespace) {
                 self.clean_up(turn);
             }
             return;
@@ -118,7 +118,11 @@ impl Machine {
         tree::settle(turn);
         // One that has more to free stays in turn.
         let next = if freed < limit { namespace.0 + 1 } else { namespace.0 };
-        self.live.history_turn = NamespaceId(next);
+        self.retention.state.history_turn = NamespaceId(next);
+    }
+
+    pub(super) fn has_cleanups(&self) -> bool {
+        !self.retention.state.cleanups.is_empty()
     }
 }
 

@@ -34,10 +34,6 @@ pub struct Incarnation {
     pub ticked: bool,
 }
 
-fn seen_key(id: IncarnationId) -> Vec<u8> {
-    Key::new(table::INCARNATION).bytes(&id.0).done()
-}
-
 impl Machine {
     pub(super) fn server_record(
         &mut self,
@@ -48,13 +44,13 @@ impl Machine {
     ) -> Result<(), Stop> {
         let header = frame.header();
         let id = IncarnationId(header.sender);
-        let opens = header.epoch == self.live.epoch;
+        let opens = header.epoch == self.cluster.state.epoch;
         match record {
             ServerRecord::Epoch { server, supports, append_time, volatile, from, uploads_lost } => {
                 if header.number != 0 || opens {
                     return Err(Stop::Skip("outdated epoch"));
                 }
-                if self.unproven.is_some() {
+                if self.cluster.unproven.is_some() {
                     return Err(Stop::Unproven { epoch: header.epoch, by: server });
                 }
                 if let Some(from) = from.filter(|from| *from != self.dump_hash()) {
@@ -88,14 +84,14 @@ impl Machine {
 
     /// Skips duplicates and the records of ended server runs.
     pub(super) fn admit_server_record(&mut self, turn: &Turn, id: IncarnationId, number: u64) -> Result<(), Stop> {
-        let incarnation = self.live.incarnations.get_mut(&id).ok_or(Stop::Skip(OF_NO_INCARNATION))?;
+        let incarnation = self.cluster.state.incarnations.get_mut(&id).ok_or(Stop::Skip(OF_NO_INCARNATION))?;
         if number <= incarnation.last_number {
             return Err(Stop::Skip("duplicate server record"));
         }
         incarnation.last_number = number;
         incarnation.last_offset = turn.ctx.at.offset;
-        if self.unproven.as_ref().is_some_and(|known| known.contains(&id)) {
-            self.unproven = None;
+        if self.cluster.unproven.as_ref().is_some_and(|known| known.contains(&id)) {
+            self.cluster.unproven = None;
         }
         Ok(())
     }
@@ -144,13 +140,13 @@ impl Machine {
     }
 
     fn raise_version(&mut self, version: u32) -> Result<(), Stop> {
-        if version > self.knows {
+        if version > self.cluster.knows {
             return Err(Stop::NotUnderstood(format!(
                 "the log requires state machine version {version}, but this program supports {}",
-                self.knows
+                self.cluster.knows
             )));
         }
-        self.live.version = self.live.version.max(version);
+        self.cluster.state.version = self.cluster.state.version.max(version);
         Ok(())
     }
 
@@ -161,20 +157,82 @@ impl Machine {
     /// section 8.4.2), also where this state knows of none, since it may lack the last that
     /// was applied. A volatile log lacks only what its server's end cut short.
     fn begin_epoch(&mut self, turn: &mut Turn, epoch: Epoch, append_time: bool, volatile: bool) {
-        let nobody_relies = self.live.epoch == Epoch(0) || (volatile && self.live.sessions.is_empty());
+        let nobody_relies =
+            self.cluster.state.epoch == Epoch(0) || (volatile && self.clients.sessions.state.live.is_empty());
         if !nobody_relies {
-            self.live.grace_until = Some(self.live.now.plus_ms(LEASE_MS));
+            self.begin_grace(turn);
         }
         // They wait for confirmations that will not come; whoever asked is told by its next session.
         self.keep_back_held();
         self.drop_locks();
         self.drop_dormant_where(turn, |_| true);
-        let sessions: Vec<SessionId> = self.live.sessions.keys().copied().collect();
+        let sessions: Vec<SessionId> = self.clients.sessions.state.live.keys().copied().collect();
         for id in sessions {
             self.end_session(turn, id);
         }
         self.drop_held();
-        let incarnations: Vec<IncarnationId> = self.live.incarnations.keys().copied().collect();
+        self.end_incarnations(turn);
+        self.users_into_epoch(turn, epoch, self.cluster.state.epoch > Epoch(0) && !volatile);
+        if let Some(jump) = Jump::between(self.cluster.state.epoch, epoch) {
+            self.skip_shares(turn, jump.skipped_namespaces());
+        }
+        self.enter_epoch(epoch, append_time, volatile);
+        // Their tickets were of the epoch before, so their ids cannot come back.
+        self.clear_ended();
+    }
+
+    fn begin_incarnation(&mut self, turn: &mut Turn, id: IncarnationId, server: ServerId, supports: u32) {
+        let before: Vec<IncarnationId> = self
+            .cluster
+            .state
+            .incarnations
+            .iter()
+            .filter(|(_, other)| other.server == server)
+            .map(|(id, _)| *id)
+            .collect();
+        for id in before {
+            self.end_incarnation(turn, id);
+        }
+        if self.cluster.state.incarnations.len() >= MAX_INCARNATIONS
+            && let Some(idle) = {
+                let idle = |(_, other): &(&IncarnationId, &Incarnation)| (other.supports > 0, other.last_offset);
+                self.cluster.state.incarnations.iter().min_by_key(idle).map(|(id, _)| *id)
+            }
+        {
+            self.end_incarnation(turn, idle);
+        }
+        turn.rows.put(&seen_key(id), &());
+        let last_offset = turn.ctx.at.offset;
+        let incarnation = Incarnation { server, supports, last_number: 0, last_offset, ticked: false };
+        self.cluster.state.incarnations.insert(id, incarnation);
+    }
+
+    fn end_incarnation(&mut self, turn: &mut Turn, id: IncarnationId) {
+        self.cluster.state.incarnations.remove(&id);
+        self.unstage(turn, id);
+    }
+
+    /// Holds the replies to opens until the previous epoch's leases have expired.
+    fn begin_grace(&mut self, turn: &Turn) {
+        self.clients.sessions.state.grace_until = Some(turn.ctx.now.plus_ms(LEASE_MS));
+    }
+
+    fn clear_ended(&mut self) {
+        self.clients.sessions.state.ended.clear();
+        self.clients.sessions.state.ended_order.clear();
+    }
+
+    fn enter_epoch(&mut self, epoch: Epoch, append_time: bool, volatile: bool) {
+        self.cluster.state.epoch = epoch;
+        self.cluster.state.append_time = append_time;
+        self.cluster.state.volatile = volatile;
+        self.cluster.state.last_moved_append_ms = None;
+        // The servers' progress is in offsets of the previous epoch.
+        self.cluster.state.servers.clear();
+    }
+
+    fn end_incarnations(&mut self, turn: &mut Turn) {
+        let incarnations: Vec<IncarnationId> = self.cluster.state.incarnations.keys().copied().collect();
         for id in incarnations {
             self.end_incarnation(turn, id);
         }
@@ -186,44 +244,9 @@ impl Machine {
         for key in seen {
             turn.rows.delete(&key);
         }
-        self.users_into_epoch(turn, epoch, self.live.epoch > Epoch(0) && !volatile);
-        if let Some(jump) = Jump::between(self.live.epoch, epoch) {
-            self.skip_shares(turn, jump.skipped_namespaces());
-        }
-        let live = &mut self.live;
-        live.epoch = epoch;
-        live.append_time = append_time;
-        live.volatile = volatile;
-        live.last_moved_append_ms = None;
-        // Their tickets were of the epoch before, so their ids cannot come back.
-        live.ended.clear();
-        live.ended_order.clear();
-        // What they have reached is told in offsets of the epoch before.
-        live.servers.clear();
     }
+}
 
-    fn begin_incarnation(&mut self, turn: &mut Turn, id: IncarnationId, server: ServerId, supports: u32) {
-        let before: Vec<IncarnationId> =
-            self.live.incarnations.iter().filter(|(_, other)| other.server == server).map(|(id, _)| *id).collect();
-        for id in before {
-            self.end_incarnation(turn, id);
-        }
-        if self.live.incarnations.len() >= MAX_INCARNATIONS
-            && let Some(idle) = {
-                let idle = |(_, other): &(&IncarnationId, &Incarnation)| (other.supports > 0, other.last_offset);
-                self.live.incarnations.iter().min_by_key(idle).map(|(id, _)| *id)
-            }
-        {
-            self.end_incarnation(turn, idle);
-        }
-        turn.rows.put(&seen_key(id), &());
-        let last_offset = turn.ctx.at.offset;
-        let incarnation = Incarnation { server, supports, last_number: 0, last_offset, ticked: false };
-        self.live.incarnations.insert(id, incarnation);
-    }
-
-    fn end_incarnation(&mut self, turn: &mut Turn, id: IncarnationId) {
-        self.live.incarnations.remove(&id);
-        self.unstage(turn, id);
-    }
+fn seen_key(id: IncarnationId) -> Vec<u8> {
+    Key::new(table::INCARNATION).bytes(&id.0).done()
 }

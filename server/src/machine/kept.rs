@@ -25,6 +25,27 @@ pub struct Kept {
     bytes: u64,
 }
 
+impl Machine {
+    /// Makes the index anew after a restore.
+    pub(super) fn index_kept(&mut self) {
+        for (id, session) in &self.clients.sessions.state.live {
+            self.clients.sessions.kept.add(*id, session.kept_bytes());
+        }
+    }
+
+    /// Ends sessions for which more is kept than for any other, while that is too much.
+    pub(super) fn bound_kept(&mut self, turn: &mut Turn) {
+        while let Some(id) = self.over_budget() {
+            self.end_session(turn, id);
+        }
+    }
+
+    /// The session with the most retained replies, if all together exceed the limit.
+    fn over_budget(&self) -> Option<SessionId> {
+        if self.clients.sessions.kept.bytes > limits().kept_bytes { self.clients.sessions.kept.most() } else { None }
+    }
+}
+
 impl Kept {
     pub fn add(&mut self, id: SessionId, bytes: u64) {
         if bytes > 0 {
@@ -54,6 +75,13 @@ impl Kept {
     }
 }
 
+impl Session {
+    fn kept_bytes(&self) -> u64 {
+        let pushes = self.pending.values().map(|pending| push_weight(&pending.body.push));
+        self.remembered.values().map(Remembered::weight).chain(pushes).sum()
+    }
+}
+
 /// About how many bytes a result takes; none if it is small.
 pub fn weight(result: &Result<Outcome, Refusal>) -> u64 {
     let bytes = result_bytes(result);
@@ -65,30 +93,5 @@ pub fn push_weight(push: &Push) -> u64 {
     match push {
         Push::Outcome { result, .. } => weight(result),
         _ => 0,
-    }
-}
-
-impl Session {
-    fn kept_bytes(&self) -> u64 {
-        let pushes = self.pending.values().map(|pending| push_weight(&pending.body.push));
-        self.remembered.values().map(Remembered::weight).chain(pushes).sum()
-    }
-}
-
-impl Machine {
-    /// Makes the index anew after a restore.
-    pub(super) fn index_kept(&mut self) {
-        for (id, session) in &self.live.sessions {
-            self.kept.add(*id, session.kept_bytes());
-        }
-    }
-
-    /// Ends sessions for which more is kept than for any other, while that is too much.
-    pub(super) fn bound_kept(&mut self, turn: &mut Turn) {
-        while self.kept.bytes > limits().kept_bytes
-            && let Some(id) = self.kept.most()
-        {
-            self.end_session(turn, id);
-        }
     }
 }

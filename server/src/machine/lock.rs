@@ -52,10 +52,10 @@ impl Holdings {
 impl Machine {
     /// Makes the index anew after a restore.
     pub(super) fn index_locks(&mut self) {
-        for (ino, file) in &self.live.locks {
+        for (ino, file) in &self.clients.locks.state.files {
             let sessions: BTreeSet<SessionId> = file.held().iter().map(|held| held.session).collect();
             for id in sessions {
-                self.holdings.set(id, *ino, file.held_by(id));
+                self.clients.locks.holdings.set(id, *ino, file.held_by(id));
             }
         }
     }
@@ -68,9 +68,9 @@ impl Machine {
                 turn.results.reads_gone(*ino);
                 turn.inode(*ino)?;
                 let wants = wanted(to.session, *lock)?;
-                let holder = self.live.locks.get(ino).and_then(|file| file.holder(&wants));
+                let holder = self.clients.locks.state.files.get(ino).and_then(|file| file.holder(&wants));
                 if holder.is_none() {
-                    self.live.v2.courtesy.reported_free(*ino, &wants);
+                    self.clients.locks.state.courtesy.reported_free(*ino, &wants);
                 }
                 Ok(Outcome::Holder(holder))
             }
@@ -95,19 +95,20 @@ impl Machine {
             let has = file.held().iter().map(|held| held.session);
             has.chain(file.waiting().iter().map(|waiter| waiter.wants.session)).any(|session| session != id)
         };
-        let is_locked = self.live.locks.get(&ino).is_some_and(is_other) || self.live.v2.courtesy.has_locks_on(ino);
+        let is_locked = self.clients.locks.state.files.get(&ino).is_some_and(is_other)
+            || self.clients.locks.state.courtesy.has_locks_on(ino);
         is_locked && !planted(Bug::DelegateLocked)
     }
 
     pub(super) fn locks_of(&self, id: SessionId) -> Vec<(Ino, Held)> {
-        let files = self.holdings.0.get(&id).into_iter().flat_map(|(_, files)| files.keys());
-        let all = files.flat_map(|ino| self.live.locks[ino].held().iter().map(|held| (*ino, *held)));
+        let files = self.clients.locks.holdings.0.get(&id).into_iter().flat_map(|(_, files)| files.keys());
+        let all = files.flat_map(|ino| self.clients.locks.state.files[ino].held().iter().map(|held| (*ino, *held)));
         all.filter(|(_, held)| held.session == id).collect()
     }
 
     /// Grants all of these locks or none, to a session that neither holds nor awaits one on the file.
     pub(super) fn lock_all(&mut self, ino: Ino, id: SessionId, locks: &[Lock]) -> bool {
-        let holds = self.live.locks.get(&ino).is_some_and(|file| file.held_by(id) > 0);
+        let holds = self.clients.locks.state.files.get(&ino).is_some_and(|file| file.held_by(id) > 0);
         if holds
             || self.waits_for_locks(id).any(|awaited| awaited == ino)
             || self.is_delegated_to_other(&Promise::Content(ino), id)
@@ -153,7 +154,7 @@ impl Machine {
         if self.would_deadlock(ino, &wants) {
             return Err(Refusal::Deadlock);
         }
-        let waiting = self.live.locks.get(&ino).map_or(0, |file| file.waiting().len());
+        let waiting = self.clients.locks.state.files.get(&ino).map_or(0, |file| file.waiting().len());
         if waiting >= MAX_WAITING_ON_FILE || !self.may_park(to.session) {
             return Err(Refusal::NoLocks);
         }
@@ -176,7 +177,7 @@ impl Machine {
         if !range.is_valid() {
             return Err(Refusal::Invalid);
         }
-        let Some(file) = self.live.locks.get(&ino) else { return Ok(Outcome::Done) };
+        let Some(file) = self.clients.locks.state.files.get(&ino) else { return Ok(Outcome::Done) };
         // The middle of one lock leaves two.
         if file.held().len() >= MAX_HELD_ON_FILE {
             let mut after = (**file).clone();
@@ -194,7 +195,7 @@ impl Machine {
     /// The session has ended: what it had is free.
     pub(super) fn end_locks(&mut self, turn: &mut Turn, id: SessionId) {
         let waited = self.waits_for_locks(id);
-        let has = self.holdings.0.get(&id).into_iter().flat_map(|(_, files)| files.keys().copied());
+        let has = self.clients.locks.holdings.0.get(&id).into_iter().flat_map(|(_, files)| files.keys().copied());
         let files: BTreeSet<Ino> = waited.chain(has).collect();
         self.unpark_all(id);
         if planted(Bug::LockOutlivesSession) {
@@ -208,8 +209,8 @@ impl Machine {
 
     /// Every session ends at once: nobody is to be woken.
     pub(super) fn drop_locks(&mut self) {
-        self.live.locks.clear();
-        self.holdings = Holdings::default();
+        self.clients.locks.state.files.clear();
+        self.clients.locks.holdings = Holdings::default();
     }
 
     pub(super) fn stop_waiting_for_lock(&mut self, ino: Ino, id: SessionId, number: RequestNo) {
@@ -225,17 +226,17 @@ impl Machine {
     }
 
     fn has_already(&self, ino: Ino, wants: &Held) -> bool {
-        self.live.locks.get(&ino).is_some_and(|file| file.held().contains(wants))
+        self.clients.locks.state.files.get(&ino).is_some_and(|file| file.held().contains(wants))
     }
 
     fn is_blocked(&self, ino: Ino, wants: &Held) -> bool {
-        self.live.locks.get(&ino).is_some_and(|file| file.blockers(wants).next().is_some())
+        self.clients.locks.state.files.get(&ino).is_some_and(|file| file.blockers(wants).next().is_some())
     }
 
     /// Whether file and session may have what there is when this has been taken.
     fn has_room(&self, ino: Ino, wants: &Held) -> bool {
-        let total = self.holdings.total(wants.session);
-        let Some(file) = self.live.locks.get(&ino) else { return total < MAX_HELD_BY_SESSION };
+        let total = self.clients.locks.holdings.total(wants.session);
+        let Some(file) = self.clients.locks.state.files.get(&ino) else { return total < MAX_HELD_BY_SESSION };
         // One that is cut leaves two more at most.
         if file.held().len() + 2 <= MAX_HELD_ON_FILE && total + 2 <= MAX_HELD_BY_SESSION {
             return true;
@@ -248,26 +249,26 @@ impl Machine {
 
     /// Changes a file's locks for one session.
     fn edit_locks<T>(&mut self, ino: Ino, id: SessionId, edit: impl FnOnce(&mut FileLocks) -> T) -> T {
-        let file = self.live.locks.entry(ino).or_insert_with(|| Shared::new(FileLocks::default()));
+        let file = self.clients.locks.state.files.entry(ino).or_insert_with(|| Shared::new(FileLocks::default()));
         let done = edit(file);
         let count = file.held_by(id);
         if file.is_empty() {
-            self.live.locks.remove(&ino);
+            self.clients.locks.state.files.remove(&ino);
         }
-        self.holdings.set(id, ino, count);
+        self.clients.locks.holdings.set(id, ino, count);
         done
     }
 
     fn take_lock(&mut self, ino: Ino, wants: Held) {
         self.edit_locks(ino, wants.session, |file| file.take(wants));
-        if Feature::DormantSessions.is_in(self.live.version) {
-            self.live.v2.courtesy.lock_granted(ino, &wants);
+        if Feature::DormantSessions.is_in(self.cluster.state.version) {
+            self.clients.locks.state.courtesy.lock_granted(ino, &wants);
         }
     }
 
     /// Takes a lock that nothing stands in the way of.
     fn grant_lock(&mut self, turn: &mut Turn, ino: Ino, wants: Held, given_up: bool) {
-        let is_downgrade = self.live.locks.get(&ino).is_some_and(|file| file.is_downgrade(&wants));
+        let is_downgrade = self.clients.locks.state.files.get(&ino).is_some_and(|file| file.is_downgrade(&wants));
         self.take_lock(ino, wants);
         if is_downgrade || given_up {
             self.wake(turn, ino);
@@ -282,7 +283,7 @@ impl Machine {
         }
         let mut next = 0;
         let mut granted = Vec::new();
-        while let Some(file) = self.live.locks.get(&ino)
+        while let Some(file) = self.clients.locks.state.files.get(&ino)
             && let Some(&Waiter { number, wants }) = file.waiting().get(next)
         {
             if self.is_blocked(ino, &wants) {
@@ -293,7 +294,7 @@ impl Machine {
             let result = match self.has_room(ino, &wants) {
                 true => {
                     // What it had before and gives up by this may be what an earlier one waits for.
-                    if self.live.locks.get(&ino).is_some_and(|file| file.is_downgrade(&wants)) {
+                    if self.clients.locks.state.files.get(&ino).is_some_and(|file| file.is_downgrade(&wants)) {
                         next = 0;
                     }
                     self.take_lock(ino, wants);
@@ -309,7 +310,7 @@ impl Machine {
 
     /// These locks have just been granted: whoever waits for one of them and so would wait for itself is refused.
     fn break_circles(&mut self, turn: &mut Turn, ino: Ino, granted: &[Held]) {
-        let waiting = self.live.locks.get(&ino).map_or(Vec::new(), |file| file.waiting().to_vec());
+        let waiting = self.clients.locks.state.files.get(&ino).map_or(Vec::new(), |file| file.waiting().to_vec());
         for Waiter { number, wants } in waiting {
             let is_new = granted.iter().any(|held| held.conflicts(&wants));
             if is_new && self.would_deadlock(ino, &wants) {
@@ -350,7 +351,7 @@ impl Machine {
         let files: BTreeSet<Ino> = self.waits_for_locks(id).collect();
         let mut waits: BTreeMap<LockOwner, Vec<(Ino, Held)>> = BTreeMap::new();
         for ino in files {
-            let waiting = self.live.locks.get(&ino).into_iter().flat_map(|file| file.waiting());
+            let waiting = self.clients.locks.state.files.get(&ino).into_iter().flat_map(|file| file.waiting());
             for Waiter { wants, .. } in waiting.filter(|waiter| waiter.wants.session == id) {
                 waits.entry(wants.lock.owner).or_default().push((ino, *wants));
             }
@@ -360,7 +361,7 @@ impl Machine {
 
     /// The processes that stand in a lock's way.
     fn owners_before(&self, ino: Ino, wants: &Held, steps: &mut usize) -> Vec<(SessionId, LockOwner)> {
-        let Some(file) = self.live.locks.get(&ino) else { return Vec::new() };
+        let Some(file) = self.clients.locks.state.files.get(&ino) else { return Vec::new() };
         *steps += file.held().len() + 1;
         let blockers = file.blockers(wants).map(|held| (held.session, held.lock.owner));
         blockers.filter(|(_, owner)| may_deadlock(owner)).collect()

@@ -31,18 +31,18 @@ const LAST: RequestNo = RequestNo(u64::MAX);
 impl Machine {
     /// Whether one more request of the session may wait.
     pub(super) fn may_park(&self, id: SessionId) -> bool {
-        let untold = self.live.sessions.get(&id).map_or(0, |session| self.outcomes(id, session).count());
+        let untold = self.clients.sessions.state.live.get(&id).map_or(0, |session| self.outcomes(id, session).count());
         self.parked_of(id).count() + untold < MAX_PARKED
     }
 
     /// Lets an admitted request wait; its answer is to be `Waiting`.
     pub(super) fn park(&mut self, to: To, what: Parked) {
-        self.live.parked.insert((to.session, to.number), what);
+        self.clients.queue.state.parked.insert((to.session, to.number), what);
     }
 
     /// A session's waiting requests, by their numbers.
     pub(super) fn parked_of(&self, id: SessionId) -> impl Iterator<Item = (RequestNo, Parked)> + '_ {
-        self.live.parked.range((id, FIRST)..=(id, LAST)).map(|((_, number), what)| (*number, *what))
+        self.clients.queue.state.parked.range((id, FIRST)..=(id, LAST)).map(|((_, number), what)| (*number, *what))
     }
 
     /// A waiting request ends with this result, which shows the state of `reads`.
@@ -54,7 +54,7 @@ impl Machine {
         result: Result<Outcome, Refusal>,
         reads: &[Promise],
     ) {
-        self.live.parked.remove(&(id, number));
+        self.clients.queue.state.parked.remove(&(id, number));
         let waits = self.waits(reads, id);
         // An outcome answers no frame.
         let to = To { session: id, number, request: [0; 32] };
@@ -63,7 +63,7 @@ impl Machine {
 
     /// Its client gives up. If the request has ended already, that outcome stands.
     pub(super) fn cancel(&mut self, turn: &mut Turn, id: SessionId, number: RequestNo) {
-        let Some(what) = self.live.parked.get(&(id, number)).copied() else { return };
+        let Some(what) = self.clients.queue.state.parked.get(&(id, number)).copied() else { return };
         match what {
             Parked::Lock(_) if planted(Bug::CancelForgotten) => {}
             Parked::Lock(ino) => self.stop_waiting_for_lock(ino, id, number),
@@ -77,7 +77,7 @@ impl Machine {
     pub(super) fn unpark_all(&mut self, id: SessionId) {
         let parked: Vec<(RequestNo, Parked)> = self.parked_of(id).collect();
         for (number, what) in parked {
-            self.live.parked.remove(&(id, number));
+            self.clients.queue.state.parked.remove(&(id, number));
             if let Parked::Delegation(order) = what {
                 self.stop_waiting(order);
             }

@@ -39,6 +39,9 @@ const KEEP_MS: u64 = 60_000;
 /// the client asks again.
 const MAX_HELD_BYTES: u64 = 64 << 20;
 
+const FIRST: SessionId = SessionId([0; 16]);
+const LAST: SessionId = SessionId([0xff; 16]);
+
 /// A push that has not been confirmed.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Pending {
@@ -51,16 +54,6 @@ pub struct Pending {
     pub open: bool,
     pub made: LogTime,
     pub sent: LogTime,
-}
-
-impl Pending {
-    /// What it takes back.
-    fn asked_for(&self) -> &[Promise] {
-        match &self.body.push {
-            Push::Invalidate(things) => things,
-            _ => &[],
-        }
-    }
 }
 
 /// Whom an answer is for.
@@ -98,36 +91,25 @@ pub struct Things {
     held_bytes: u64,
 }
 
-const FIRST: SessionId = SessionId([0; 16]);
-const LAST: SessionId = SessionId([0xff; 16]);
-
-impl Things {
-    fn about(&self, thing: Promise) -> impl Iterator<Item = (SessionId, PushNo)> + '_ {
-        let all = (thing, FIRST, PushNo(0))..=(thing, LAST, PushNo(u64::MAX));
-        self.unconfirmed.range(all).map(|(_, session, number)| (*session, *number))
-    }
-
-    fn is_unconfirmed(&self, thing: Promise, session: SessionId) -> bool {
-        let all = (thing, session, PushNo(0))..=(thing, session, PushNo(u64::MAX));
-        self.unconfirmed.range(all).next().is_some()
-    }
-}
-
 impl Machine {
     /// Makes the indexes anew after a restore.
     pub(super) fn index_promises(&mut self) {
-        for (id, session) in &self.live.sessions {
+        for (id, session) in &self.clients.sessions.state.live {
             if !planted(Bug::RestoreForgetsHolders) {
-                self.holders.extend(session.promises.keys().map(|promise| (*promise, *id)));
+                self.clients.sessions.holders.extend(session.promises.keys().map(|promise| (*promise, *id)));
             }
             for (number, pending) in &session.pending {
-                self.things.unconfirmed.extend(pending.things.iter().map(|thing| (*thing, *id, *number)));
+                self.clients
+                    .sessions
+                    .things
+                    .unconfirmed
+                    .extend(pending.things.iter().map(|thing| (*thing, *id, *number)));
             }
         }
-        for (id, held) in &self.live.held {
-            self.things.held_bytes += held.bytes;
+        for (id, held) in &self.clients.sessions.state.held {
+            self.clients.sessions.things.held_bytes += held.bytes;
             for wait in &held.waits {
-                self.things.waiting.entry(*wait).or_default().insert(*id);
+                self.clients.sessions.things.waiting.entry(*wait).or_default().insert(*id);
             }
         }
     }
@@ -151,16 +133,7 @@ impl Machine {
         let grants = std::mem::take(&mut turn.results.grants);
         let granted = self.grant(turn, to.session, grants);
         let delegated = self.delegate(turn, to.session, &granted);
-        let session = self.live.sessions.get_mut(&to.session).expect("a request's session lives");
-        // A request is answered where it stands, whatever it had done behind that.
-        let at = turn.ctx.at.frame_start();
-        let answer = Answer { at, pushed: session.pushed, result, granted, delegated };
-        if remember && let Some(remembered) = session.remembered.get_mut(&to.number) {
-            let before = remembered.weight();
-            remembered.answer = Some(answer.clone());
-            self.kept.add(to.session, remembered.weight());
-            self.kept.remove(to.session, before);
-        }
+        let answer = self.compose_answer(turn, to, result, granted, delegated, remember);
         self.hold_or_send(turn, to, answer, payload, waits);
     }
 
@@ -170,20 +143,27 @@ impl Machine {
         things: impl IntoIterator<Item = &'a Promise>,
         asker: SessionId,
     ) -> BTreeSet<(SessionId, PushNo)> {
-        if self.things.unconfirmed.is_empty() {
+        if self.clients.sessions.things.unconfirmed.is_empty() {
             return BTreeSet::new();
         }
-        let about = things.into_iter().flat_map(|thing| self.things.about(*thing));
+        let about = things.into_iter().flat_map(|thing| self.clients.sessions.things.about(*thing));
         about.filter(|(session, number)| *session != asker && self.is_open(*session, *number)).collect()
     }
 
     /// What the held answers of a session wait for, whether it lives or not.
     pub(super) fn waits_of_session(&self, id: SessionId) -> BTreeSet<(SessionId, PushNo)> {
-        self.live.held.values().filter(|held| held.to.session == id).flat_map(|held| held.waits.clone()).collect()
+        self.clients
+            .sessions
+            .state
+            .held
+            .values()
+            .filter(|held| held.to.session == id)
+            .flat_map(|held| held.waits.clone())
+            .collect()
     }
 
     fn is_open(&self, session: SessionId, number: PushNo) -> bool {
-        let session = self.live.sessions.get(&session);
+        let session = self.clients.sessions.state.live.get(&session);
         session.and_then(|session| session.pending.get(&number)).is_some_and(|pending| pending.open)
     }
 
@@ -202,12 +182,12 @@ impl Machine {
         // Who has not confirmed an earlier change of one of these things does not
         // know of this one either.
         let earlier: BTreeSet<(SessionId, PushNo)> =
-            changes.iter().flat_map(|thing| self.things.about(*thing)).collect();
+            changes.iter().flat_map(|thing| self.clients.sessions.things.about(*thing)).collect();
         for (id, number) in earlier {
-            let session = self.live.sessions.get_mut(&id);
+            let session = self.clients.sessions.state.live.get_mut(&id);
             if let Some(pending) = session.and_then(|session| session.pending.get_mut(&number)) {
                 pending.things.extend(changes);
-                self.things.unconfirmed.extend(changes.iter().map(|thing| (*thing, id, number)));
+                self.clients.sessions.things.unconfirmed.extend(changes.iter().map(|thing| (*thing, id, number)));
             }
         }
 
@@ -235,18 +215,18 @@ impl Machine {
             self.drop_promise(id, *thing);
         }
         self.push(turn, id, Push::Invalidate(things.clone()), about);
-        let Some(number) = self.live.sessions.get(&id).map(|session| session.pushed) else { return };
+        let Some(number) = self.clients.sessions.state.live.get(&id).map(|session| session.pushed) else { return };
         self.note_recalled(id, &things, number);
     }
 
     /// Who is promised a thing.
     pub(super) fn holders_of(&self, thing: Promise) -> impl Iterator<Item = SessionId> + '_ {
-        self.holders.range((thing, FIRST)..=(thing, LAST)).map(|(_, id)| *id)
+        self.clients.sessions.holders.range((thing, FIRST)..=(thing, LAST)).map(|(_, id)| *id)
     }
 
     pub(super) fn drop_promise(&mut self, id: SessionId, thing: Promise) {
-        self.holders.remove(&(thing, id));
-        if let Some(session) = self.live.sessions.get_mut(&id)
+        self.clients.sessions.holders.remove(&(thing, id));
+        if let Some(session) = self.clients.sessions.state.live.get_mut(&id)
             && let Some(order) = session.promises.remove(&thing)
         {
             session.promise_order.remove(&order);
@@ -255,21 +235,23 @@ impl Machine {
 
     /// Whether [`Machine::grant`] would grant this lease.
     pub(super) fn may_lease(&self, id: SessionId, lease: Promise) -> bool {
-        self.live.now >= self.live.sessions[&id].barred_until && !self.things.is_unconfirmed(lease, id)
+        self.cluster.state.now >= self.clients.sessions.state.live[&id].barred_until
+            && !self.clients.sessions.things.is_unconfirmed(lease, id)
     }
 
     /// Promises things to a session, as far as it may have promises.
     pub(super) fn grant(&mut self, turn: &mut Turn, id: SessionId, things: Vec<Promise>) -> Vec<Promise> {
-        let now = self.live.now;
-        let session = self.live.sessions.get_mut(&id).expect("a request's session lives");
+        let now = self.cluster.state.now;
+        let session = self.clients.sessions.state.live.get_mut(&id).expect("a request's session lives");
         let is_barred = now < session.barred_until;
         let things: BTreeSet<Promise> = things.into_iter().collect();
         // What it has made itself it relies on, whatever it has not heard yet: that is about something else.
-        let may =
-            |thing: &Promise| turn.results.has_made(thing) || (!is_barred && !self.things.is_unconfirmed(*thing, id));
+        let may = |thing: &Promise| {
+            turn.results.has_made(thing) || (!is_barred && !self.clients.sessions.things.is_unconfirmed(*thing, id))
+        };
         let granted: Vec<Promise> = things.into_iter().filter(may).collect();
         for thing in &granted {
-            if let Some(at) = self.live.contended.get_mut(thing) {
+            if let Some(at) = self.clients.sessions.state.contended.get_mut(thing) {
                 *at = now.min(*at);
             }
             let order = session.next_promise;
@@ -278,7 +260,7 @@ impl Machine {
                 session.promise_order.remove(&before);
             }
             session.promise_order.insert(order, *thing);
-            self.holders.insert((*thing, id));
+            self.clients.sessions.holders.insert((*thing, id));
         }
         let beyond = session.promises.len().saturating_sub(MAX_PROMISES);
         let revoked = if beyond > 0 { beyond + REVOKED_AT_ONCE } else { 0 };
@@ -294,7 +276,7 @@ impl Machine {
     /// A session's lease is over: it relies on nothing, so nothing needs to be pushed. What it is delegated it has until
     /// somebody else wants it ([`Machine::forfeit_lapsed`]).
     pub(super) fn lapse(&mut self, id: SessionId) {
-        let session = &self.live.sessions[&id];
+        let session = &self.clients.sessions.state.live[&id];
         let is_over = |thing: &&Promise| !session.delegations.has.contains_key(thing);
         for thing in session.promises.keys().filter(is_over).copied().collect::<Vec<_>>() {
             self.drop_promise(id, thing);
@@ -307,15 +289,15 @@ impl Machine {
     }
 
     fn push_body(&mut self, turn: &mut Turn, id: SessionId, body: PushBody, things: BTreeSet<Promise>) {
-        let now = self.live.now;
-        let Some(session) = self.live.sessions.get_mut(&id) else { return };
+        let now = self.cluster.state.now;
+        let Some(session) = self.clients.sessions.state.live.get_mut(&id) else { return };
         session.pushed = session.pushed.next();
         let number = session.pushed;
-        self.things.unconfirmed.extend(things.iter().map(|thing| (*thing, id, number)));
+        self.clients.sessions.things.unconfirmed.extend(things.iter().map(|thing| (*thing, id, number)));
         turn.results.effects.push(Effect::Push { to: session.peer(id), number, body: body.clone() });
         let deadline = session.lease_end();
         let open = deadline > now;
-        self.kept.add(id, push_weight(&body.push));
+        self.clients.sessions.kept.add(id, push_weight(&body.push));
         session.pending.insert(number, Pending { body, things, deadline, open, made: now, sent: now });
     }
 
@@ -327,7 +309,9 @@ impl Machine {
     pub(super) fn push_accessed(&mut self, turn: &mut Turn, reader: SessionId) {
         let mut told: BTreeMap<SessionId, Vec<(Ino, Time)>> = BTreeMap::new();
         for (thing, ino, time) in std::mem::take(&mut turn.results.accesses) {
-            for (_, id) in self.holders.range((thing, FIRST)..=(thing, LAST)).filter(|(_, id)| *id != reader) {
+            for (_, id) in
+                self.clients.sessions.holders.range((thing, FIRST)..=(thing, LAST)).filter(|(_, id)| *id != reader)
+            {
                 told.entry(*id).or_default().push((ino, time));
             }
         }
@@ -344,14 +328,14 @@ impl Machine {
     pub(super) fn push_give_back(&mut self, turn: &mut Turn, id: SessionId, of: Resource) {
         let push = Push::GiveBack(of);
         let asked = |session: &Shared<Session>| session.pending.values().any(|p| p.body.push == push);
-        if self.live.sessions.get(&id).is_some_and(|session| !asked(session)) {
+        if self.clients.sessions.state.live.get(&id).is_some_and(|session| !asked(session)) {
             self.push(turn, id, push, BTreeSet::new());
         }
     }
 
     pub(super) fn repeat_pushes(&mut self, turn: &mut Turn, id: SessionId, from: PushNo) {
-        let now = self.live.now;
-        let Some(session) = self.live.sessions.get_mut(&id) else { return };
+        let now = self.cluster.state.now;
+        let Some(session) = self.clients.sessions.state.live.get_mut(&id) else { return };
         let to = session.peer(id);
         for (number, pending) in session.pending.range_mut(from..) {
             pending.sent = now;
@@ -361,9 +345,9 @@ impl Machine {
     }
 
     pub(super) fn confirm(&mut self, turn: &mut Turn, id: SessionId, number: PushNo) {
-        let session = self.live.sessions.get_mut(&id);
+        let session = self.clients.sessions.state.live.get_mut(&id);
         if let Some(pending) = session.and_then(|session| session.pending.remove(&number)) {
-            self.kept.remove(id, push_weight(&pending.body.push));
+            self.clients.sessions.kept.remove(id, push_weight(&pending.body.push));
             self.given_back(id, number, pending.asked_for());
             self.released(turn, id, number, &pending);
         }
@@ -372,15 +356,15 @@ impl Machine {
     /// A push no longer counts as unconfirmed. It has been taken out of its session.
     pub(super) fn released(&mut self, turn: &mut Turn, id: SessionId, number: PushNo, pending: &Pending) {
         for thing in &pending.things {
-            self.things.unconfirmed.remove(&(*thing, id, number));
+            self.clients.sessions.things.unconfirmed.remove(&(*thing, id, number));
         }
         self.release_answers(turn, id, number);
     }
 
     /// Answers that wait for nothing more leave, in the order of their making.
     fn release_answers(&mut self, turn: &mut Turn, id: SessionId, number: PushNo) {
-        for held_id in self.things.waiting.remove(&(id, number)).unwrap_or_default() {
-            let Some(held) = self.live.held.get_mut(&held_id) else { continue };
+        for held_id in self.clients.sessions.things.waiting.remove(&(id, number)).unwrap_or_default() {
+            let Some(held) = self.clients.sessions.state.held.get_mut(&held_id) else { continue };
             held.waits.remove(&(id, number));
             if self.may_leave(held_id) {
                 self.release(turn, held_id);
@@ -390,19 +374,19 @@ impl Machine {
 
     /// Nothing that is held leaves any more, whatever is confirmed.
     pub(super) fn keep_back_held(&mut self) {
-        self.things.waiting.clear();
+        self.clients.sessions.things.waiting.clear();
     }
 
     /// What is held is forgotten.
     pub(super) fn drop_held(&mut self) {
-        self.live.held.clear();
-        self.things.waiting.clear();
-        self.things.held_bytes = 0;
+        self.clients.sessions.state.held.clear();
+        self.clients.sessions.things.waiting.clear();
+        self.clients.sessions.things.held_bytes = 0;
     }
 
     fn release(&mut self, turn: &mut Turn, held_id: u64) {
-        let Some(held) = self.live.held.remove(&held_id) else { return };
-        self.things.held_bytes = self.things.held_bytes.saturating_sub(held.bytes);
+        let Some(held) = self.clients.sessions.state.held.remove(&held_id) else { return };
+        self.clients.sessions.things.held_bytes = self.clients.sessions.things.held_bytes.saturating_sub(held.bytes);
         match held.what {
             Leaving::Answer(answer, payload) => self.send(turn, held.to, answer, payload),
             Leaving::Outcome(body) => self.push_body(turn, held.to.session, body, BTreeSet::new()),
@@ -410,18 +394,24 @@ impl Machine {
     }
 
     fn may_leave(&self, held_id: u64) -> bool {
-        self.live.held.get(&held_id).is_some_and(|held| held.waits.is_empty() && !self.is_in_grace(held.to))
+        self.clients
+            .sessions
+            .state
+            .held
+            .get(&held_id)
+            .is_some_and(|held| held.waits.is_empty() && !self.is_in_grace(held.to))
     }
 
     /// Whether this opens a session while some of the epoch before rely on their promises.
     fn is_in_grace(&self, to: To) -> bool {
-        to.number == RequestNo(0) && self.live.grace_until.is_some()
+        to.number == RequestNo(0) && self.clients.sessions.state.grace_until.is_some()
     }
 
     /// Promises of the epoch before have lapsed: who waited for that is told that its session is open.
     pub(super) fn end_grace(&mut self, turn: &mut Turn) {
-        self.live.grace_until = None;
-        let free: Vec<u64> = self.live.held.keys().copied().filter(|held_id| self.may_leave(*held_id)).collect();
+        self.clients.sessions.state.grace_until = None;
+        let free: Vec<u64> =
+            self.clients.sessions.state.held.keys().copied().filter(|held_id| self.may_leave(*held_id)).collect();
         for held_id in free {
             self.release(turn, held_id);
         }
@@ -442,7 +432,7 @@ impl Machine {
         }
         let encoded = rmp_serde::to_vec(&answer).expect("an answer has an encoding").len();
         let bytes = (encoded + payload.len()) as u64;
-        if !self.set_held(to, true) && self.things.held_bytes + bytes > MAX_HELD_BYTES {
+        if !self.set_held(to, true) && self.clients.sessions.things.held_bytes + bytes > MAX_HELD_BYTES {
             return;
         }
         self.hold(Held { to, what: Leaving::Answer(answer, payload), bytes, waits });
@@ -469,27 +459,29 @@ impl Machine {
     pub(super) fn outcomes<'a>(&'a self, id: SessionId, session: &'a Session) -> impl Iterator<Item = &'a PushBody> {
         let pushed = session.pending.values().map(|pending| &pending.body);
         let held =
-            self.live.held.values().filter(move |held| held.to.session == id).filter_map(|held| match &held.what {
-                Leaving::Outcome(body) => Some(body),
-                Leaving::Answer(..) => None,
+            self.clients.sessions.state.held.values().filter(move |held| held.to.session == id).filter_map(|held| {
+                match &held.what {
+                    Leaving::Outcome(body) => Some(body),
+                    Leaving::Answer(..) => None,
+                }
             });
         pushed.filter(|body| matches!(body.push, Push::Outcome { .. })).chain(held)
     }
 
     fn hold(&mut self, held: Held) {
-        let id = self.live.next_held;
-        self.live.next_held += 1;
+        let id = self.clients.sessions.state.next_held;
+        self.clients.sessions.state.next_held += 1;
         for wait in &held.waits {
-            self.things.waiting.entry(*wait).or_default().insert(id);
+            self.clients.sessions.things.waiting.entry(*wait).or_default().insert(id);
         }
-        self.things.held_bytes += held.bytes;
-        self.live.held.insert(id, held);
+        self.clients.sessions.things.held_bytes += held.bytes;
+        self.clients.sessions.state.held.insert(id, held);
     }
 
     fn send(&mut self, turn: &mut Turn, to: To, answer: Answer, payload: Bytes) {
         self.set_held(to, false);
         // Of an ended session, the successor is told; it has no more answers itself.
-        if let Some(session) = self.live.sessions.get(&to.session) {
+        if let Some(session) = self.clients.sessions.state.live.get(&to.session) {
             let mut effect = answer_effect(session.peer(to.session), to.number, to.request, answer);
             if let Effect::Answer { payload: empty, .. } = &mut effect {
                 *empty = payload;
@@ -501,7 +493,7 @@ impl Machine {
     /// Notes whether a remembered answer has left. Says whether it is remembered:
     /// one that is not can be asked for again.
     fn set_held(&mut self, to: To, held: bool) -> bool {
-        let Some(session) = self.live.sessions.get_mut(&to.session) else { return false };
+        let Some(session) = self.clients.sessions.state.live.get_mut(&to.session) else { return false };
         if to.number == RequestNo(0) {
             session.opened_held = held;
             return true;
@@ -517,10 +509,12 @@ impl Machine {
 
     /// What passing log time does to pushes: deadlines, resending, forgetting.
     pub(super) fn tick_pushes(&mut self, turn: &mut Turn, id: SessionId) {
-        let now = self.live.now;
+        let now = self.cluster.state.now;
         // Most have nothing to look at, and would only be copied where an image shares them.
         let is_quiet = |session: &Shared<Session>| session.pending.is_empty() && session.missed.is_empty();
-        let Some(session) = self.live.sessions.get_mut(&id).filter(|session| !is_quiet(session)) else { return };
+        let Some(session) = self.clients.sessions.state.live.get_mut(&id).filter(|session| !is_quiet(session)) else {
+            return;
+        };
         let session = &mut **session;
         let to = session.peer(id);
         let (mut over, mut old) = (Vec::new(), Vec::new());
@@ -559,5 +553,50 @@ impl Machine {
         for number in old {
             self.confirm(turn, id, number);
         }
+    }
+
+    /// With `remember`, a repeat of the request gets the same reply.
+    fn compose_answer(
+        &mut self,
+        turn: &Turn,
+        to: To,
+        result: Result<Outcome, Refusal>,
+        granted: Vec<Promise>,
+        delegated: Vec<Promise>,
+        remember: bool,
+    ) -> Answer {
+        let session = self.clients.sessions.state.live.get_mut(&to.session).expect("a request's session lives");
+        // A request is answered where it stands, whatever it had done behind that.
+        let at = turn.ctx.at.frame_start();
+        let answer = Answer { at, pushed: session.pushed, result, granted, delegated };
+        if remember && let Some(remembered) = session.remembered.get_mut(&to.number) {
+            let before = remembered.weight();
+            remembered.answer = Some(answer.clone());
+            self.clients.sessions.kept.add(to.session, remembered.weight());
+            self.clients.sessions.kept.remove(to.session, before);
+        }
+        answer
+    }
+}
+
+impl Pending {
+    /// What it takes back.
+    pub fn asked_for(&self) -> &[Promise] {
+        match &self.body.push {
+            Push::Invalidate(things) => things,
+            _ => &[],
+        }
+    }
+}
+
+impl Things {
+    fn about(&self, thing: Promise) -> impl Iterator<Item = (SessionId, PushNo)> + '_ {
+        let all = (thing, FIRST, PushNo(0))..=(thing, LAST, PushNo(u64::MAX));
+        self.unconfirmed.range(all).map(|(_, session, number)| (*session, *number))
+    }
+
+    fn is_unconfirmed(&self, thing: Promise, session: SessionId) -> bool {
+        let all = (thing, session, PushNo(0))..=(thing, session, PushNo(u64::MAX));
+        self.unconfirmed.range(all).next().is_some()
     }
 }

@@ -31,6 +31,39 @@ const SHARE: u64 = 16;
 /// than it gives before their requests.
 const MAX_UNRESERVED: Each<u64> = Each { bytes: 256 << 20, inodes: 4096 };
 
+/// The sessions' reservations.
+pub struct Quotas {
+    pub state: QuotasState,
+}
+
+/// The part of [`Quotas`] that checkpoints store.
+#[derive(Clone)]
+pub struct QuotasState {
+    /// What sessions have reserved under a quota, and ended ones for their successors. Each has something.
+    pub reserves: BTreeMap<NamespaceId, BTreeMap<SessionId, Each<u64>>>,
+    /// Since when the answering server's disk has been full.
+    pub disk_full_since: Option<Position>,
+}
+
+/// The fields of `SessionOp::Reserve`.
+pub struct Reservation {
+    pub of: Resource,
+    pub keep: u64,
+    pub need: u64,
+    pub extra: u64,
+    pub part: bool,
+}
+
+impl Quotas {
+    pub fn restore(state: QuotasState) -> Quotas {
+        Quotas { state }
+    }
+
+    pub fn state(&self) -> &QuotasState {
+        &self.state
+    }
+}
+
 impl Machine {
     /// Of what the namespace cannot have as much as it likes.
     pub(super) fn limited(&self, turn: &mut Turn, namespace: NamespaceId) -> Each<bool> {
@@ -39,7 +72,7 @@ impl Machine {
     }
 
     pub(crate) fn is_disk_full(&self) -> bool {
-        self.live.disk_full_since.is_some()
+        self.clients.quotas.state.disk_full_since.is_some()
     }
 
     /// The answering server's disk is full, or is not.
@@ -47,13 +80,15 @@ impl Machine {
         if full == self.is_disk_full() {
             return;
         }
-        self.live.disk_full_since = full.then_some(turn.ctx.at);
+        self.clients.quotas.state.disk_full_since = full.then_some(turn.ctx.at);
         let namespaces: BTreeSet<NamespaceId> = self
-            .live
+            .clients
             .sessions
+            .state
+            .live
             .values()
             .map(|session| session.namespace)
-            .chain(self.live.reserves.keys().copied())
+            .chain(self.clients.quotas.state.reserves.keys().copied())
             .collect();
         for namespace in namespaces {
             let quota = turn.rows.quota(namespace);
@@ -65,22 +100,22 @@ impl Machine {
 
     /// What a session's request may add.
     pub(super) fn room(&self, id: SessionId) -> Room {
-        let Some(session) = self.live.sessions.get(&id) else { return Room::default() };
+        let Some(session) = self.clients.sessions.state.live.get(&id) else { return Room::default() };
         let home = self.quota_namespace(id, session.namespace);
         let all = self.reserved(home);
-        let own = self.live.reserves.get(&home).and_then(|reserves| reserves.get(&id));
+        let own = self.clients.quotas.state.reserves.get(&home).and_then(|reserves| reserves.get(&id));
         let own = own.copied().unwrap_or_default();
         Room { unlimited: session.unlimited, own, all, disk_full: self.is_disk_full() }
     }
 
     /// The home namespace whose quota a session in `namespace` uses.
     fn quota_namespace(&self, id: SessionId, namespace: NamespaceId) -> NamespaceId {
-        self.live.v2.access.get(&id).map_or(namespace, |access| access.quota_namespace)
+        self.clients.sessions.state.access.get(&id).map_or(namespace, |access| access.quota_namespace)
     }
 
     /// What sessions have reserved in a namespace, all together.
     fn reserved(&self, namespace: NamespaceId) -> Each<u64> {
-        let reserves = self.live.reserves.get(&namespace).into_iter().flat_map(BTreeMap::values);
+        let reserves = self.clients.quotas.state.reserves.get(&namespace).into_iter().flat_map(BTreeMap::values);
         reserves.fold(Each::default(), |all: Each<u64>, more| Each::of(|of| all[of].saturating_add(more[of])))
     }
 
@@ -103,7 +138,7 @@ impl Machine {
 
     fn set_reserve(&mut self, namespace: NamespaceId, id: SessionId, of: Resource, amount: u64) {
         let namespace = self.quota_namespace(id, namespace);
-        let reserves = self.live.reserves.entry(namespace).or_default();
+        let reserves = self.clients.quotas.state.reserves.entry(namespace).or_default();
         let has = reserves.entry(id).or_default();
         has[of] = amount;
         if *has == Each::default() {
@@ -112,10 +147,10 @@ impl Machine {
     }
 
     fn forget_empty_reserves(&mut self, namespace: NamespaceId) {
-        if let Some(reserves) = self.live.reserves.get_mut(&namespace) {
+        if let Some(reserves) = self.clients.quotas.state.reserves.get_mut(&namespace) {
             reserves.retain(|_, has| *has != Each::default());
             if reserves.is_empty() {
-                self.live.reserves.remove(&namespace);
+                self.clients.quotas.state.reserves.remove(&namespace);
             }
         }
     }
@@ -125,7 +160,7 @@ impl Machine {
         if planted(Bug::ReserveOutlivesSession) {
             return;
         }
-        self.live.reserves.retain(|_, of| {
+        self.clients.quotas.state.reserves.retain(|_, of| {
             of.remove(&id);
             !of.is_empty()
         });
@@ -133,7 +168,9 @@ impl Machine {
 
     /// What an ended session had reserved is its successor's.
     pub(super) fn inherit_reserve(&mut self, namespace: NamespaceId, from: SessionId, to: SessionId) {
-        let Some(of) = self.live.reserves.get_mut(&namespace).filter(|_| !planted(Bug::ReserveNotInherited)) else {
+        let Some(of) =
+            self.clients.quotas.state.reserves.get_mut(&namespace).filter(|_| !planted(Bug::ReserveNotInherited))
+        else {
             return;
         };
         if let Some(more) = of.remove(&from) {
@@ -147,18 +184,10 @@ impl Machine {
     ///
     /// # Errors
     /// `NoSpace`, if it needs any and the server's disk is full.
-    pub(super) fn reserve(
-        &mut self,
-        turn: &mut Turn,
-        to: To,
-        of: Resource,
-        keep: u64,
-        (need, extra): (u64, u64),
-        part: bool,
-    ) -> Result<Outcome, Refusal> {
+    pub(super) fn reserve(&mut self, turn: &mut Turn, to: To, request: Reservation) -> Result<Outcome, Refusal> {
+        let Reservation { of, keep, need, extra, part } = request;
         let (goes_on, full) = (!self.is_broken_off(to.session), self.is_disk_full());
-        let session = self.live.sessions.get_mut(&to.session).expect("a request's session lives");
-        let namespace = session.namespace;
+        let namespace = self.clients.sessions.state.live[&to.session].namespace;
         let row = turn.rows.quota_row(namespace);
         let quota = |row: &NamespaceRow| if full { Some(0) } else { row.quota[of] };
         let Some((used, Some(quota))) = row.map(|row| (row.used(of), quota(&row))) else {
@@ -166,7 +195,7 @@ impl Machine {
         };
         let quota = if tree::is_blocked_by_history(turn, of) { 0 } else { quota };
         let had = turn.ctx.room.own[of];
-        let is_new = goes_on && std::mem::take(&mut session.unlimited[of]);
+        let is_new = goes_on && self.take_unlimited(to.session, of);
         // What requests that wait will use is used up already for whoever sent them.
         let keep = keep.saturating_add(self.waiting_reserved(to.session, of));
         let keeps = match goes_on {
@@ -196,7 +225,7 @@ impl Machine {
     /// Asks the others for what they do not use.
     fn ask_back(&mut self, turn: &mut Turn, namespace: NamespaceId, of: Resource, but: SessionId) {
         let namespace = self.quota_namespace(but, namespace);
-        let Some(reserves) = self.live.reserves.get(&namespace) else { return };
+        let Some(reserves) = self.clients.quotas.state.reserves.get(&namespace) else { return };
         let others = reserves.iter().filter(|(id, has)| **id != but && has[of] > 0);
         let holders: Vec<SessionId> = others.map(|(id, _)| *id).collect();
         for id in holders {
@@ -239,16 +268,15 @@ impl Machine {
     }
 
     fn unlimit(&mut self, namespace: NamespaceId, of: Resource) {
-        let sessions = self.live.sessions.values_mut().filter(|session| session.namespace == namespace);
-        sessions.for_each(|session| session.unlimited[of] = true);
-        if let Some(reserves) = self.live.reserves.get_mut(&namespace) {
+        self.set_unlimited(namespace, of);
+        if let Some(reserves) = self.clients.quotas.state.reserves.get_mut(&namespace) {
             reserves.values_mut().for_each(|has| has[of] = 0);
         }
         self.forget_empty_reserves(namespace);
     }
 
     fn limit(&mut self, turn: &mut Turn, namespace: NamespaceId, of: Resource) {
-        let sessions = self.live.sessions.iter().filter(|(_, session)| session.namespace == namespace);
+        let sessions = self.clients.sessions.state.live.iter().filter(|(_, session)| session.namespace == namespace);
         let ids: Vec<SessionId> = sessions.map(|(id, _)| *id).collect();
         for id in ids {
             self.push_limited(turn, id, of);
@@ -256,27 +284,33 @@ impl Machine {
     }
 
     /// Lets a simulation see whether the quota holds.
+    #[cfg(feature = "simulation")]
     pub(super) fn tell_room(&self, turn: &mut Turn) {
-        #[cfg(feature = "simulation")]
         if let Some(row) = turn.rows.get::<NamespaceRow>(&namespace_key(turn.ctx.namespace)) {
             let full = Quota { bytes: Some(0), inodes: Some(0) };
-            let sessions = || self.live.sessions.values().filter(|session| session.namespace == turn.ctx.namespace);
+            let members =
+                || self.clients.sessions.state.live.values().filter(|session| session.namespace == turn.ctx.namespace);
             proto::simulation::seen(&proto::simulation::Seen::Room {
                 at: turn.ctx.at,
                 namespace: turn.ctx.namespace,
                 quota: if self.is_disk_full() { full } else { row.quota },
                 used: Each::of(|of| row.used(of)),
                 reserved: self.reserved(turn.ctx.namespace),
-                is_free: Each::of(|of| sessions().any(|session| session.unlimited[of])),
+                is_free: Each::of(|of| members().any(|session| session.unlimited[of])),
             });
         }
-        let _ = turn;
     }
 
     /// Whether files of the namespace have no name any more and are kept for sessions, which may not know yet that
     /// nobody uses them.
     fn has_nameless(&self, namespace: NamespaceId) -> bool {
         let all = Ino::new(namespace, 0)..Ino::new(NamespaceId(namespace.0 + 1), 0);
-        self.live.nameless.range(all).next().is_some()
+        self.clients.open_files.state.nameless.range(all).next().is_some()
+    }
+
+    /// Lets a namespace's sessions add without a reservation.
+    fn set_unlimited(&mut self, namespace: NamespaceId, of: Resource) {
+        let sessions = self.clients.sessions.state.live.values_mut().filter(|session| session.namespace == namespace);
+        sessions.for_each(|session| session.unlimited[of] = true);
     }
 }

@@ -24,30 +24,34 @@ const AT_ONCE: usize = 256;
 impl Machine {
     /// Which of the sessions that `id` follows, itself included, it may quote from.
     pub(super) fn quotable(&self, id: SessionId, lineage: &[SessionId]) -> Vec<SessionId> {
-        let now = self.live.now;
-        let in_time = |ended: &SessionId| self.live.quotable.get(ended).is_some_and(|until| now < *until);
+        let now = self.cluster.state.now;
+        let in_time =
+            |ended: &SessionId| self.clients.uploads.state.deadlines.get(ended).is_some_and(|until| now < *until);
         lineage.iter().filter(|of| **of == id || in_time(of)).copied().collect()
     }
 
     /// A session has ended: its successors may quote its chunks for a while.
-    pub(super) fn quotable_for_now(&mut self, id: SessionId) {
-        let until = self.live.now.plus_ms(limits().quote_ms);
-        self.live.quotable.insert(id, until);
-        self.quotable_order.insert((until, id));
-        if self.live.quotable.len() > MAX_ENDED
-            && let Some((_, first)) = self.quotable_order.pop_first()
+    /// Returns the session that had to make way.
+    #[must_use]
+    pub(super) fn quotable_for_now(&mut self, turn: &Turn, id: SessionId) -> Option<SessionId> {
+        let until = turn.ctx.now.plus_ms(limits().quote_ms);
+        self.clients.uploads.state.deadlines.insert(id, until);
+        self.clients.uploads.quotable_order.insert((until, id));
+        if self.clients.uploads.state.deadlines.len() > MAX_ENDED
+            && let Some((_, first)) = self.clients.uploads.quotable_order.pop_first()
         {
-            self.live.quotable.remove(&first);
-            self.drop_reserve(first);
+            self.clients.uploads.state.deadlines.remove(&first);
+            return Some(first);
         }
+        None
     }
 
     /// Marks what this record has freed, as long as somebody might quote it again.
     pub(super) fn mark_freed(&mut self, turn: &mut Turn) {
         for name in std::mem::take(&mut turn.results.freed) {
-            let live = &self.live;
             if name.topic == Topic::Chunks
-                && (live.sessions.contains_key(&name.session) || live.quotable.contains_key(&name.session))
+                && (self.clients.sessions.state.live.contains_key(&name.session)
+                    || self.clients.uploads.state.deadlines.contains_key(&name.session))
             {
                 turn.rows.put(&freed_key(&name), &());
             }
@@ -55,10 +59,12 @@ impl Machine {
     }
 
     /// Takes away the marks of a session whose time is over, some at a time.
-    pub(super) fn expire_quotes(&mut self, turn: &mut Turn) {
-        let Some((until, id)) = self.quotable_order.first().copied() else { return };
-        if self.live.now < until {
-            return;
+    /// Returns that session after its last mark.
+    #[must_use]
+    pub(super) fn expire_quotes(&mut self, turn: &mut Turn) -> Option<SessionId> {
+        let (until, id) = self.clients.uploads.quotable_order.first().copied()?;
+        if self.cluster.state.now < until {
+            return None;
         }
         let marks: Vec<(Vec<u8>, ())> = turn.rows.list(&freed_prefix(id), AT_ONCE);
         let last = marks.len() < AT_ONCE;
@@ -66,20 +72,21 @@ impl Machine {
             turn.rows.delete(&key);
         }
         if last {
-            self.quotable_order.remove(&(until, id));
-            self.live.quotable.remove(&id);
-            self.drop_reserve(id);
+            self.clients.uploads.quotable_order.remove(&(until, id));
+            self.clients.uploads.state.deadlines.remove(&id);
         }
+        last.then_some(id)
     }
 
     /// Whether a session lives here.
     pub fn is_live(&self, session: SessionId) -> bool {
-        self.live.sessions.contains_key(&session)
+        self.clients.sessions.state.live.contains_key(&session)
     }
 
     /// After a restore.
     pub(super) fn index_quotes(&mut self) {
-        self.quotable_order = self.live.quotable.iter().map(|(id, until)| (*until, *id)).collect();
+        self.clients.uploads.quotable_order =
+            self.clients.uploads.state.deadlines.iter().map(|(id, until)| (*until, *id)).collect();
     }
 }
 

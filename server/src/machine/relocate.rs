@@ -43,32 +43,33 @@ impl Machine {
         asked: &Asked,
         op: &Op,
     ) -> Result<Result<(), Refusal>, BTreeSet<Promise>> {
-        self.live.v2.relocations.note_changes(turn, || asked.ops().flat_map(Op::named));
-        let relocations = &self.live.v2.relocations;
+        self.relocations.note_changes(turn, || asked.ops().flat_map(Op::named));
         match (asked.modifier(), op) {
-            (Some(Modifier::RelocateCopy(pass)), _) => Ok(relocations.running(*pass).map(drop)),
+            (Some(Modifier::RelocateCopy(pass)), _) => Ok(self.relocations.running(*pass).map(drop)),
             (Some(Modifier::RelocateCommit(pass)), _) => {
                 let tree = match self.committable(turn, *pass, asked) {
                     Ok(tree) => tree,
                     Err(refusal) => return Ok(Err(refusal)),
                 };
-                let mut held = self.delegated.of_others(turn.ctx.namespace, turn.ctx.by);
+                let mut held = self.clients.sessions.delegated.of_others(turn.ctx.namespace, turn.ctx.by);
                 held.retain(|(Promise::Dir(ino) | Promise::Inode(ino) | Promise::Content(ino))| {
                     tree.contains(turn, *ino)
                 });
                 if held.is_empty() { Ok(Ok(())) } else { Err(held) }
             }
             (Some(Modifier::RelocateDiscard), op) => {
-                Ok(op.named().all(|dir| relocations.has_moved(turn, dir)).then_some(()).ok_or(Refusal::Cancelled))
+                Ok(op.named().all(|dir| self.relocations.has_moved(turn, dir)).then_some(()).ok_or(Refusal::Cancelled))
             }
-            (_, Op::Lock(LockOp::Lock { ino, .. })) if relocations.has_moved(turn, *ino) => Ok(Err(Refusal::Stale)),
+            (_, Op::Lock(LockOp::Lock { ino, .. })) if self.relocations.has_moved(turn, *ino) => {
+                Ok(Err(Refusal::Stale))
+            }
             _ => Ok(Ok(())),
         }
     }
 
     /// After a request: records a commit, and forgets deleted trees.
     pub(super) fn track_relocations(&mut self, turn: &mut Turn, asked: &Asked, results: &[Result<Outcome, Refusal>]) {
-        let trees = &mut self.live.v2.relocations.0;
+        let trees = &mut self.relocations.0;
         trees.extract_if(inodes_of(turn.ctx.namespace), |dir, _| !turn.rows.exists(*dir)).for_each(drop);
         if let (Some(Modifier::RelocateCommit(pass)), [Ok(_)]) = (asked.modifier(), results)
             && let Some((tree, mut share)) = trees.get_mut(&pass.dir).zip(turn.rows.share(pass.share))
@@ -83,7 +84,7 @@ impl Machine {
             return Err(Refusal::Invalid);
         };
         turn.dir(*to_dir)?;
-        let tree = self.live.v2.relocations.running(pass)?;
+        let tree = self.relocations.running(pass)?;
         let home = turn.ctx.namespace;
         turn.rows
             .share(pass.share)
@@ -96,7 +97,13 @@ impl Machine {
         if tree.stage == Stage::Changed || tree.epoch != turn.ctx.at.epoch || asked.seen.is_some() {
             return Err(Refusal::Conflict);
         }
-        let is_locked = self.live.locks.range(inodes_of(turn.ctx.namespace)).any(|(ino, _)| tree.contains(turn, *ino));
+        let is_locked = self
+            .clients
+            .locks
+            .state
+            .files
+            .range(inodes_of(turn.ctx.namespace))
+            .any(|(ino, _)| tree.contains(turn, *ino));
         if is_locked { Err(Refusal::WouldBlock) } else { Ok(tree) }
     }
 }

@@ -64,12 +64,12 @@ impl Machine {
     /// Authenticates, decodes and admits a request. `None` means that it needs no further reply.
     fn decode(&mut self, turn: &mut Turn, frame: &Frame, append_time_ms: i64) -> Result<Option<Admitted>, Stop> {
         let id = SessionId(frame.header().sender);
-        if let Some(mark) = self.live.ended.get(&id) {
+        if let Some(mark) = self.clients.sessions.state.ended.get(&id) {
             let _: Result<Request, Refusal> = self.open(&mark.key, frame)?;
             turn.results.effects.push(mark.tell(id, frame, turn.ctx.at));
             return Ok(None);
         }
-        let session = self.live.sessions.get(&id).ok_or(Stop::Skip("unknown session"))?;
+        let session = self.clients.sessions.state.live.get(&id).ok_or(Stop::Skip("unknown session"))?;
         if frame.header().namespace != session.namespace {
             return Err(Stop::Skip("the session belongs to another namespace"));
         }
@@ -78,12 +78,13 @@ impl Machine {
         // A request that cannot be decoded uses up its number too.
         let acked = request.as_ref().ok().map(|request| &request.acked);
         let Some(repeat) = self.admit_number(turn, to, acked) else { return Ok(None) };
-        if repeat && self.live.v3.flushes.contains(to) {
+        if repeat && self.clients.flushes.contains(to) {
             return Ok(None);
         }
         // A repeated read would show its session's later changes, which the client would then apply twice.
-        let is_overtaken =
-            repeat && to.number < self.live.sessions[&id].admitted && !planted(Bug::RepeatedViewShowsLater);
+        let is_overtaken = repeat
+            && to.number < self.clients.sessions.state.live[&id].admitted
+            && !planted(Bug::RepeatedViewShowsLater);
         if is_overtaken && request.as_ref().is_ok_and(|request| request.command.is_read_or_call()) {
             self.answer(turn, to, Err(Refusal::Again), Bytes::new(), false);
             return Ok(None);
@@ -134,7 +135,7 @@ impl Machine {
     /// Checks a request's sequence number. Returns whether it is a repeat, or `None` if it must not be executed.
     fn admit_number(&mut self, turn: &mut Turn, to: To, acked: Option<&Acked>) -> Option<bool> {
         let To { session: id, number, request: hash } = to;
-        let session = self.live.sessions.get_mut(&id).expect("the caller found the session");
+        let session = self.clients.sessions.state.live.get_mut(&id).expect("the caller found the session");
         if number > session.admitted.next() && !planted(Bug::ApplyAcrossGap) {
             let expected = session.admitted.next();
             self.tell(turn, to, Ok(Outcome::Gap { expected }));
@@ -160,7 +161,7 @@ impl Machine {
             }
         } else {
             session.admitted = number;
-            session.admitted_at = self.live.now;
+            session.admitted_at = self.cluster.state.now;
             let mut forgotten = acked.map_or(0, |acked| session.acknowledge(acked));
             session.remembered.insert(number, Remembered { hash, answer: None, held: false });
             if session.remembered.len() > MAX_REMEMBERED
@@ -168,7 +169,7 @@ impl Machine {
             {
                 forgotten += first.weight();
             }
-            self.kept.remove(id, forgotten);
+            self.clients.sessions.kept.remove(id, forgotten);
         }
         Some(repeat)
     }
@@ -200,12 +201,12 @@ impl Machine {
         let append = Time::from_millis(append_time_ms);
         let ahead = Time::from_millis(append_time_ms.saturating_add(TIME_AHEAD_MS));
         let is_ahead = (time.secs, time.nanos) > (ahead.secs, ahead.nanos);
-        if self.live.append_time && is_ahead { append } else { time }
+        if self.cluster.state.append_time && is_ahead { append } else { time }
     }
 
     /// Makes the turn this request's.
     pub(super) fn prepare(&self, turn: &mut Turn, id: SessionId, asked: &Asked) {
-        let session = &self.live.sessions[&id];
+        let session = &self.clients.sessions.state.live[&id];
         turn.results.touch_nothing();
         turn.ctx.by = id;
         turn.ctx.namespace = session.namespace;
@@ -249,16 +250,14 @@ impl Machine {
                 let held = if has_waited {
                     BTreeSet::new()
                 } else {
-                    self.delegated.of_others(turn.ctx.namespace, turn.ctx.by)
+                    self.clients.sessions.delegated.of_others(turn.ctx.namespace, turn.ctx.by)
                 };
                 if !held.is_empty() {
                     return Err(held);
                 }
                 (Ok(Outcome::Done), Bytes::new())
             }
-            Command::BeginRelocation { pass, linked } => {
-                (self.live.v2.relocations.begin(turn, *pass, linked), Bytes::new())
-            }
+            Command::BeginRelocation { pass, linked } => (self.relocations.begin(turn, *pass, linked), Bytes::new()),
             Command::Burst(step) => (self.burst_call(turn, *step), Bytes::new()),
             Command::History(request) => respond(self.guarded_history_request(turn, request).map(Response::History)),
             Command::Reclaim(files) => respond(self.reclaim(turn, files).map(Response::Reclaimed)),
@@ -291,9 +290,9 @@ impl Machine {
             if things.is_empty() { Ok(()) } else { Err(things) }
         };
 
-        let may_meet = !skips_recalls && self.delegated.any_but(turn.ctx.namespace, id);
+        let may_meet = !skips_recalls && self.clients.sessions.delegated.any_but(turn.ctx.namespace, id);
         let others = OtherSessions { machine: self, than: id };
-        let perform = |turn: &mut Turn| perform_all(turn, asked, op, &self.live.v2.relocations, &others);
+        let perform = |turn: &mut Turn| perform_all(turn, asked, op, &self.relocations, &others);
         let (mut results, payload) = match op {
             _ if names_taken => (vec![Err(Refusal::Stale)], Bytes::new()),
             Op::Lock(op) => {
@@ -345,10 +344,10 @@ impl Machine {
     ) {
         let id = turn.ctx.by;
         self.track_relocations(turn, asked, results);
-        self.live.v2.unshown.track(turn, asked, op, &results[0]);
-        self.live.v3.bursts.track(turn, asked, results);
-        self.live.v3.flushes.track(id, op);
-        self.note_refused(id, asked, turn.ctx.at, &results[0]);
+        self.unshown.track(turn, asked, op, &results[0]);
+        self.clients.bursts.track(turn, asked, results);
+        self.clients.flushes.track(id, op);
+        self.note_refused(turn, id, asked, &results[0]);
         if !repeat {
             self.note_opened(turn, id);
         }

@@ -70,16 +70,16 @@ fn revocation_key(user: &UserName, credential: Option<&CredentialId>) -> Vec<u8>
 impl Machine {
     /// Oldest first.
     pub(crate) fn pending_revocations(&self) -> &[Revocation] {
-        &self.live.v2.revocations
+        &self.accounts.state.revocations
     }
 
     pub(crate) fn is_revoking(&self, user: &UserName) -> bool {
-        self.live.v2.revocations.iter().any(|revocation| revocation.user == *user)
+        self.accounts.state.revocations.iter().any(|revocation| revocation.user == *user)
     }
 
     pub(crate) fn revoked_sessions(&self, revocation: &Revocation) -> Vec<SessionId> {
         let revoked = revocation.credential();
-        let sessions = self.live.sessions.iter().filter(|(id, session)| {
+        let sessions = self.clients.sessions.state.live.iter().filter(|(id, session)| {
             session.user == revocation.user
                 && session.user_seen < revocation.decision
                 && self.credential_of(**id).zip(revoked.as_ref()).is_none_or(|(used, revoked)| used == revoked)
@@ -102,7 +102,12 @@ impl Machine {
         };
         turn.results.notices.extend(action.map(|action| Notice::Audit(format!("an administrator {action} {user}"))));
         if turn.ctx.has(Feature::Accounts) {
-            self.live.v2.revocations.push(Revocation { user: user.clone(), revoked, decision: turn.ctx.at, except });
+            self.accounts.state.revocations.push(Revocation {
+                user: user.clone(),
+                revoked,
+                decision: turn.ctx.at,
+                except,
+            });
         }
     }
 
@@ -111,10 +116,8 @@ impl Machine {
             return;
         }
         turn.rows.put(&revocation.key(), &revocation.decision);
-        if let Some(id) = revocation.except
-            && let Some(session) = self.live.sessions.get_mut(&id)
-        {
-            session.user_seen = revocation.decision;
+        if let Some(id) = revocation.except {
+            self.set_user_seen(id, revocation.decision);
         }
         if let Revoked::User { home } = revocation.revoked {
             self.remove_from_shares(turn, home);

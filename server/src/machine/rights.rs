@@ -57,28 +57,29 @@ impl Machine {
     }
 
     pub(super) fn is_permitted(&self, id: SessionId, asked: &Asked) -> bool {
-        let role = self.live.v2.access.get(&id).map_or(Role::Owner, Access::role);
+        let role = self.clients.sessions.state.access.get(&id).map_or(Role::Owner, Access::role);
         role_for_command(&asked.command) <= role && asked.then.iter().all(|later| role_for_op(&later.op) <= role)
     }
 
     pub(super) fn credential_of(&self, id: SessionId) -> Option<&CredentialId> {
-        self.live.v2.access.get(&id)?.scope.credential.as_ref()
+        self.clients.sessions.state.access.get(&id)?.scope.credential.as_ref()
     }
 
     /// Ends a session within one lease. The invalidations make its client notice at once.
     pub(super) fn evict(&mut self, turn: &mut Turn, id: SessionId) {
-        let Some(session) = self.live.sessions.get(&id) else { return };
-        let leases: Vec<Promise> = session.promises.keys().copied().collect();
-        for part in leases.chunks(INVALIDATED_AT_ONCE) {
-            self.revoke(turn, id, part.to_vec(), part.iter().copied().collect());
-        }
+        self.revoke_all(turn, id);
         self.end_when_given_back(turn, id);
     }
 
-    pub(super) fn drop_access(&mut self, id: SessionId) {
-        // No successor may use the reservation, and it would block the owner's quota for a day.
-        if self.live.v2.access.remove(&id).is_some_and(|access| access.is_outdated) {
-            self.drop_reserve(id);
+    pub(super) fn drop_access(&mut self, id: SessionId) -> Option<Access> {
+        self.clients.sessions.state.access.remove(&id)
+    }
+
+    fn revoke_all(&mut self, turn: &mut Turn, id: SessionId) {
+        let Some(session) = self.clients.sessions.state.live.get(&id) else { return };
+        let leases: Vec<Promise> = session.promises.keys().copied().collect();
+        for part in leases.chunks(INVALIDATED_AT_ONCE) {
+            self.revoke(turn, id, part.to_vec(), part.iter().copied().collect());
         }
     }
 }

@@ -48,7 +48,11 @@ impl Registered {
 impl Machine {
     /// Now, on the scale of [`Registered::heard_ms`].
     fn server_time_ms(&self, append_time_ms: i64) -> i64 {
-        if self.live.append_time { append_time_ms } else { i64::try_from(self.live.now.0).unwrap_or(i64::MAX) }
+        if self.cluster.state.append_time {
+            append_time_ms
+        } else {
+            i64::try_from(self.cluster.state.now.0).unwrap_or(i64::MAX)
+        }
     }
 
     pub(super) fn heartbeat(
@@ -61,9 +65,9 @@ impl Machine {
     ) {
         let now_ms = self.server_time_ms(append_time_ms);
         let Heartbeat { answers, ends, partitions } = heartbeat;
-        let Some(incarnation) = self.live.incarnations.get(&id) else { return };
+        let Some(incarnation) = self.cluster.state.incarnations.get(&id) else { return };
         let (server, supports) = (incarnation.server, incarnation.supports);
-        let servers = &mut self.live.servers;
+        let servers = &mut self.cluster.state.servers;
         if servers.len() >= MAX_SERVERS
             && !servers.contains_key(&server)
             && let Some(silent) = servers.iter().min_by_key(|(_, other)| other.heard_ms).map(|(id, _)| *id)
@@ -107,7 +111,7 @@ impl Machine {
     }
 
     pub(super) fn deregister(&mut self, turn: &mut Turn, server: ServerId) {
-        if self.live.servers.remove(&server).is_some() {
+        if self.cluster.state.servers.remove(&server).is_some() {
             turn.results.effects.push(Effect::Deregistered { server });
         }
     }
@@ -123,9 +127,9 @@ impl Machine {
             partitions: known.progress.values().cloned().collect(),
         };
         AdminOutcome::Servers {
-            servers: self.live.servers.iter().map(info).collect(),
+            servers: self.cluster.state.servers.iter().map(info).collect(),
             now_ms: self.server_time_ms(append_time_ms),
-            version: self.live.version,
+            version: self.cluster.state.version,
         }
     }
 }

@@ -12,13 +12,17 @@ use super::features::Feature;
 use super::kept::weight;
 use super::opened::MAX_KEPT_OPEN;
 use super::promise::{MAX_MISSED, Pending, To};
+use super::quota::Reservation;
+use super::rights::Access;
 use super::rows::{Key as RowKey, NamespaceRow, Shared, Turn, namespace_key, table};
 use super::{Machine, tree};
 use crate::limits::limits;
 use bytes::Bytes;
 use proto::frame::Frame;
 use proto::keys::ClusterKey;
-use proto::message::{Acked, Answer, Each, Ended, Open, Outcome, Promise, Push, Refusal, SessionOp, Ticket, UserName};
+use proto::message::{
+    Acked, Answer, Each, Ended, Open, Outcome, Promise, Push, Refusal, Resource, SessionOp, Ticket, UserName,
+};
 use proto::planted::{Bug, planted};
 use proto::seal::{Key, SealError, open_blob_of, seal_blob_of};
 use proto::{Ino, LogTime, NamespaceId, Position, PushNo, RequestNo, SessionId};
@@ -42,16 +46,6 @@ const MAX_LINEAGE: usize = Open::MAX_PREDECESSORS + 1;
 /// Results of replaced sessions in one answer, encoded; older sessions' are left out first.
 const RESULTS_BYTES: usize = 500_000;
 pub const TICKET_PURPOSE: &str = "kfs session ticket v1";
-
-/// Seals a ticket for its session's `Open`.
-pub fn seal_ticket(secrets: &ClusterKey, ticket: &Ticket) -> Result<Vec<u8>, SealError> {
-    seal_blob_of(&secrets.ticket_key(), TICKET_PURPOSE, &[], ticket)
-}
-
-/// Opens what [`seal_ticket`] sealed.
-pub fn open_ticket(secrets: &ClusterKey, sealed: &[u8]) -> Result<Ticket, SealError> {
-    open_blob_of(&secrets.ticket_key(), TICKET_PURPOSE, &[], sealed)
-}
 
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Session {
@@ -110,54 +104,6 @@ pub struct Remembered {
     pub held: bool,
 }
 
-impl Remembered {
-    pub fn weight(&self) -> u64 {
-        self.answer.as_ref().map_or(0, |answer| weight(&answer.result))
-    }
-}
-
-impl Session {
-    pub fn peer(&self, id: SessionId) -> Peer {
-        Peer {
-            session: id,
-            namespace: self.namespace,
-            key: self.key.clone(),
-            replies_partition: self.replies_partition,
-            bulk_partition: self.bulk_partition,
-        }
-    }
-
-    /// Until when its promises hold if nothing more is heard.
-    pub fn lease_end(&self) -> LogTime {
-        self.admitted_at.plus_ms(if planted(Bug::LeaseTooShort) { 1000 } else { LEASE_MS })
-    }
-
-    /// Whether it is delegated this since its beginning: it was asked for then.
-    pub fn has_inherited(&self, thing: &Promise) -> bool {
-        let recall = self.delegations.has.get(thing).copied().flatten();
-        recall.is_some_and(|number| self.asks_for_inherited(number))
-    }
-
-    /// Whether this push is of its beginning, and not confirmed.
-    pub fn asks_for_inherited(&self, number: PushNo) -> bool {
-        self.pending.get(&number).is_some_and(|push| push.body.at == self.opened_answer.at)
-    }
-
-    /// Forgets answers that have been taken; says what they weighed.
-    pub fn acknowledge(&mut self, acked: &Acked) -> u64 {
-        let mut taken = 0;
-        while let Some(first) = self.remembered.first_entry()
-            && *first.key() <= acked.floor
-        {
-            taken += first.remove().weight();
-        }
-        for number in acked.also.iter().take(Acked::MAX_ALSO) {
-            taken += self.remembered.remove(number).map_or(0, |remembered| remembered.weight());
-        }
-        taken
-    }
-}
-
 /// What is remembered of an ended session for a minute.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct EndedMark {
@@ -167,54 +113,31 @@ pub struct EndedMark {
     pub until: LogTime,
 }
 
-impl EndedMark {
-    pub fn tell(&self, session: SessionId, frame: &Frame, at: Position) -> Effect {
-        Effect::SessionEnded {
-            session,
-            replies_partition: self.replies_partition,
-            number: RequestNo(frame.header().number),
-            request: frame.hash(),
-            at,
-        }
-    }
-}
-
 /// What is kept of an ended session for its successor.
 #[derive(Clone, Serialize, Deserialize)]
-struct EndedRow {
-    user: UserName,
-    namespace: NamespaceId,
-    last: RequestNo,
-    results: Vec<(RequestNo, Answer)>,
-    lineage: Vec<SessionId>,
+pub struct EndedRow {
+    pub user: UserName,
+    pub namespace: NamespaceId,
+    pub last: RequestNo,
+    pub results: Vec<(RequestNo, Answer)>,
+    pub lineage: Vec<SessionId>,
     /// What it had open, at most `MAX_KEPT_OPEN`.
-    opened: Vec<Ino>,
+    pub opened: Vec<Ino>,
     /// What it had added of these may not have been reserved.
-    unlimited: Each<bool>,
-    at: Position,
-    until: LogTime,
+    pub unlimited: Each<bool>,
+    pub at: Position,
+    pub until: LogTime,
     /// Last, since it is left out where there is nothing: rows have no fields' names.
     #[serde(default, skip_serializing_if = "Refused::is_empty")]
-    refused: Refused,
+    pub refused: Refused,
 }
 
 /// What has been refused of that which was entered again: [`Session::refused_at`] and [`Session::taken`]. What a successor
 /// enters again stands behind it.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Refused {
-    at: Option<Position>,
-    taken: BTreeSet<Ino>,
-}
-
-impl Refused {
-    fn is_empty(&self) -> bool {
-        self.at.is_none() && self.taken.is_empty()
-    }
-
-    fn add(&mut self, other: &Refused) {
-        self.at = self.at.max(other.at);
-        self.taken.extend(other.taken.iter().take(MAX_TAKEN.saturating_sub(self.taken.len())));
-    }
+pub struct Refused {
+    pub at: Option<Position>,
+    pub taken: BTreeSet<Ino>,
 }
 
 /// What the sessions that one replaces leave to it.
@@ -228,14 +151,6 @@ struct Left {
     /// What they were delegated to the end.
     delegated: BTreeSet<Promise>,
     refused: Refused,
-}
-
-fn ended_key(id: SessionId) -> Vec<u8> {
-    RowKey::new(table::ENDED).bytes(&id.0).done()
-}
-
-fn ended_time_key(until: LogTime, id: SessionId) -> Vec<u8> {
-    RowKey::new(table::ENDED_BY_TIME).u64(until.0).bytes(&id.0).done()
 }
 
 impl Turn<'_> {
@@ -255,7 +170,7 @@ impl Machine {
     ) -> Result<(), Stop> {
         let (id, header) = (ticket.session, frame.header());
         let fits = ticket.partition == self.partition
-            && ticket.epoch == self.live.epoch
+            && ticket.epoch == turn.ctx.at.epoch
             && ticket.namespace == header.namespace
             && ticket.namespace.0 > 0
             && ticket.namespace <= NamespaceId::MAX
@@ -263,7 +178,7 @@ impl Machine {
         if !fits {
             return Err(Stop::Skip("session open with a mismatched ticket"));
         }
-        if let Some(session) = self.live.sessions.get(&id) {
+        if let Some(session) = self.clients.sessions.state.live.get(&id) {
             if session.open_hash != frame.hash() {
                 return Err(Stop::Skip("duplicate session open"));
             }
@@ -273,12 +188,12 @@ impl Machine {
             }
             return Ok(());
         }
-        if let Some(mark) = self.live.ended.get(&id) {
+        if let Some(mark) = self.clients.sessions.state.ended.get(&id) {
             turn.results.effects.push(mark.tell(id, frame, turn.ctx.at));
             return Ok(());
         }
         // A session may have begun and ended in one moment, and is forgotten as soon as its ticket is over.
-        let too_late = self.live.now >= ticket.issued.plus_ms(TICKET_MS);
+        let too_late = self.cluster.state.now >= ticket.issued.plus_ms(TICKET_MS);
         let is_void = too_late || self.is_user_ended(turn, &ticket.user, ticket.user_seen);
         let Some(access) = self.admit(turn, &ticket, &frame.payload()).filter(|_| !is_void) else {
             // Authentic, so whoever sent it may know that it has to log in again.
@@ -340,7 +255,7 @@ impl Machine {
         let root = turn.inode(Ino::root(ticket.namespace)).expect("the root was made before").attr;
         turn.results.reads_attr(&root);
         waits.extend(self.waits(&turn.results.reads, id));
-        let result = Ok(Outcome::Opened { root, ended, now: self.live.now, limited });
+        let result = Ok(Outcome::Opened { root, ended, now: self.cluster.state.now, limited });
         let answer = Answer::bare(turn.ctx.at, PushNo(0), result);
         let session = Session {
             user: ticket.user,
@@ -353,7 +268,7 @@ impl Machine {
             opened_answer: answer.clone(),
             opened_held: false,
             admitted: RequestNo(0),
-            admitted_at: self.live.now,
+            admitted_at: self.cluster.state.now,
             lineage: lineage(id, &left.lineages),
             remembered: BTreeMap::new(),
             opened: left.opened,
@@ -371,12 +286,7 @@ impl Machine {
             taken: left.refused.taken,
         };
         let to = To { session: id, number: RequestNo(0), request: session.open_hash };
-        turn.results.effects.push(Effect::SessionOpened { to: session.peer(id) });
-        self.live.sessions.insert(id, Shared::new(session));
-        if turn.ctx.has(Feature::Accounts) {
-            self.live.v2.access.insert(id, access);
-        }
-        self.register_author(turn, id);
+        self.add_session(turn, id, session, access);
         self.hold_or_send(turn, to, answer, Bytes::new(), waits);
         self.inherit_delegations(turn, id, left.delegated);
         self.tell_nameless(turn, id);
@@ -387,7 +297,7 @@ impl Machine {
     /// is open for its successor, who may still be using it.
     fn replace(&mut self, turn: &mut Turn, id: SessionId, by: &Ticket, left: &mut Left) -> Ended {
         let unknown = Ended { session: id, known: false, last: RequestNo(0), results: Vec::new(), at: turn.ctx.at };
-        if let Some(session) = self.live.sessions.get(&id) {
+        if let Some(session) = self.clients.sessions.state.live.get(&id) {
             if (&session.user, session.namespace) != (&by.user, by.namespace) {
                 return unknown;
             }
@@ -430,7 +340,7 @@ impl Machine {
 
     /// A session and those that it followed, as far as they are known.
     pub(super) fn lineage_of(&self, turn: &mut Turn, id: SessionId) -> Vec<SessionId> {
-        let live = self.live.sessions.get(&id).map(|session| session.lineage.clone());
+        let live = self.clients.sessions.state.live.get(&id).map(|session| session.lineage.clone());
         let known = live.or_else(|| turn.rows.get::<EndedRow>(&ended_key(id)).map(|row| row.lineage));
         known.unwrap_or_else(|| vec![id])
     }
@@ -438,66 +348,34 @@ impl Machine {
     /// Of what an ended session may have added what it has not reserved, and its successor still has to send it.
     fn may_have_added_freely(&self, turn: &mut Turn, id: SessionId, row: &EndedRow) -> Each<bool> {
         let since = turn.rows.get::<NamespaceRow>(&namespace_key(row.namespace)).map(|row| row.limited_since);
-        let since = |of| since.map(|since| since[of]).max(self.live.disk_full_since);
+        let since = |of| since.map(|since| since[of]).max(self.clients.quotas.state.disk_full_since);
         let heard = |of| !row.unlimited[of] && since(of).is_none_or(|since| since < row.at);
-        let is_in_time = self.live.quotable.contains_key(&id);
+        let is_in_time = self.clients.uploads.state.deadlines.contains_key(&id);
         Each::of(|of| is_in_time && !heard(of))
     }
 
     /// Ends a session: what it held is free, and what it had not acknowledged is
     /// kept for a successor.
     pub(super) fn end_session(&mut self, turn: &mut Turn, id: SessionId) {
-        let Some(session) = self.live.sessions.remove(&id).map(Shared::into_inner) else { return };
+        let Some(session) = self.remove_session(id) else { return };
         let mut results = self.results(id, &session);
         bound_results(&mut results, RESULTS_BYTES);
-        self.kept.forget(id);
-        self.drop_access(id);
-        self.live.v3.authors.remove(&id);
-        self.live.v3.flushes.reset_retries(id);
+        // No successor may use the reservation, and it would block the owner's quota for a day.
+        if self.drop_access(id).is_some_and(|access| access.is_outdated) {
+            self.drop_reserve(id);
+        }
+        self.clients.flushes.reset_retries(id);
         tree::drop_inode_ranges(turn, id);
-        self.quotable_for_now(id);
-        self.drop_delegations(id, &session.delegations);
-        for promise in session.promises.keys() {
-            self.holders.remove(&(*promise, id));
+        if let Some(evicted) = self.quotable_for_now(turn, id) {
+            self.drop_reserve(evicted);
         }
-        for (number, pending) in &session.pending {
-            self.released(turn, id, *number, pending);
-        }
+        self.release_leases(turn, id, &session);
         self.closed_all(turn, id);
         turn.ctx.namespace = session.namespace;
         tree::settle(turn);
         self.end_locks(turn, id);
 
-        let until = self.live.now.plus_ms(RESULTS_MS);
-        let row = EndedRow {
-            user: session.user,
-            namespace: session.namespace,
-            last: session.admitted,
-            results,
-            lineage: session.lineage,
-            opened: session.opened.iter().take(MAX_KEPT_OPEN).copied().collect(),
-            unlimited: session.unlimited,
-            at: turn.ctx.at,
-            until,
-            refused: Refused { at: session.refused_at, taken: session.taken },
-        };
-        turn.rows.put(&ended_key(id), &row);
-        turn.rows.put(&ended_time_key(until, id), &());
-
-        let mark = EndedMark {
-            key: session.key,
-            replies_partition: session.replies_partition,
-            at: turn.ctx.at,
-            until: self.live.now.plus_ms(ENDED_MS),
-        };
-        self.live.ended_order.insert((mark.at, id));
-        self.live.ended.insert(id, mark);
-        if self.live.ended.len() > MAX_ENDED
-            && let Some((_, oldest)) = self.live.ended_order.pop_first()
-        {
-            self.live.ended.remove(&oldest);
-        }
-        turn.results.effects.push(Effect::SessionOver { session: id });
+        self.record_end(turn, id, session, results);
     }
 
     /// What has become of a session's requests that it may not know: answers that it has not taken, and
@@ -524,7 +402,8 @@ impl Machine {
     pub(super) fn forget_old_results(&mut self, turn: &mut Turn) {
         const AT_ONCE: usize = 16;
         let mut due = Vec::new();
-        let (from, to) = (vec![table::ENDED_BY_TIME], RowKey::new(table::ENDED_BY_TIME).u64(self.live.now.0).done());
+        let (from, to) =
+            (vec![table::ENDED_BY_TIME], RowKey::new(table::ENDED_BY_TIME).u64(self.cluster.state.now.0).done());
         turn.rows.scan(&from, &to, &mut |key, _| {
             due.push(key.to_vec());
             due.len() < AT_ONCE
@@ -554,30 +433,25 @@ impl Machine {
                     if self.outlives_release(turn, *ino) {
                         continue;
                     }
-                    let session = self.live.sessions.get_mut(&to.session).expect("only its end removes a session");
-                    if session.opened.remove(ino) || session.opens_any {
+                    if self.remove_opened(to.session, *ino) {
                         self.closed(turn, to.session, *ino);
                     }
                 }
                 tree::settle(turn);
             }
             SessionOp::Cancel { number } => self.cancel(turn, to.session, *number),
-            SessionOp::Sync => after_checkpoint = self.live.volatile.then_some(turn.ctx.at),
+            SessionOp::Sync => after_checkpoint = self.cluster.state.volatile.then_some(turn.ctx.at),
             SessionOp::Forget { ended } => {
-                let session = &self.live.sessions[&to.session];
-                let owner = (session.user.clone(), session.namespace);
+                let session = &self.clients.sessions.state.live[&to.session];
+                let (user, namespace) = (session.user.clone(), session.namespace);
                 for id in ended {
-                    if let Some(row) = turn.rows.get::<EndedRow>(&ended_key(*id))
-                        && (&row.user, row.namespace) == (&owner.0, owner.1)
-                    {
-                        turn.rows.delete(&ended_key(*id));
-                        turn.rows.delete(&ended_time_key(row.until, *id));
+                    if self.forget_results(turn, *id, &user, namespace) {
                         self.drop_dormant(turn, *id);
                     }
                 }
             }
-            SessionOp::Reserve { of, keep, need, extra, part } => {
-                let outcome = self.reserve(turn, to, *of, *keep, (*need, *extra), *part);
+            &SessionOp::Reserve { of, keep, need, extra, part } => {
+                let outcome = self.reserve(turn, to, Reservation { of, keep, need, extra, part });
                 if matches!(outcome, Ok(Outcome::Reserved { more: true, .. })) {
                     let namespace = turn.ctx.namespace;
                     let group = turn.rows.quota_group(namespace);
@@ -593,19 +467,18 @@ impl Machine {
             }
             // Nor may it speak of what has been granted since.
             SessionOp::Undelegated if repeat => {}
-            SessionOp::Undelegated => self.undelegated(to.session),
+            SessionOp::Undelegated => self.undelegated(to.session, self.has_waiting_again(to.session)),
             SessionOp::Close => {
                 self.tell(turn, to, Ok(Outcome::Done));
                 // It has nothing open that a successor could use.
                 self.closed_all(turn, to.session);
-                let session = self.live.sessions.get_mut(&to.session).expect("a request's session lives");
-                session.opened.clear();
+                self.clear_opened(to.session);
                 self.end_session(turn, to.session);
                 // Everything that it had written stands before this.
                 return self.drop_reserve(to.session);
             }
         }
-        let session = &self.live.sessions[&to.session];
+        let session = &self.clients.sessions.state.live[&to.session];
         let answer = Answer::bare(turn.ctx.at, session.pushed, Ok(Outcome::Done));
         turn.results.effects.push(Effect::Answer {
             to: session.peer(to.session),
@@ -619,7 +492,7 @@ impl Machine {
 
     /// Like [`Self::tell`], but a repeat gets the same reply instead of being executed.
     fn tell_once(&mut self, turn: &mut Turn, to: To, result: Result<Outcome, Refusal>) {
-        let session = self.live.sessions.get_mut(&to.session).expect("a request's session lives");
+        let session = self.clients.sessions.state.live.get_mut(&to.session).expect("a request's session lives");
         let answer = Answer::bare(turn.ctx.at, session.pushed, result);
         if let Some(remembered) = session.remembered.get_mut(&to.number) {
             remembered.answer = Some(answer.clone());
@@ -629,10 +502,203 @@ impl Machine {
 
     /// Answers at once something that depends on no promise.
     pub(super) fn tell(&mut self, turn: &mut Turn, to: To, result: Result<Outcome, Refusal>) {
-        let session = &self.live.sessions[&to.session];
+        let session = &self.clients.sessions.state.live[&to.session];
         let answer = Answer::bare(turn.ctx.at, session.pushed, result);
         turn.results.effects.push(answer_effect(session.peer(to.session), to.number, to.request, answer));
     }
+
+    fn add_session(&mut self, turn: &mut Turn, id: SessionId, session: Session, access: Access) {
+        turn.results.effects.push(Effect::SessionOpened { to: session.peer(id) });
+        self.clients.sessions.state.live.insert(id, Shared::new(session));
+        if turn.ctx.has(Feature::Accounts) {
+            self.clients.sessions.state.access.insert(id, access);
+        }
+        self.register_author(turn, id);
+    }
+
+    /// Frees a removed session's leases and delegations, and the replies that waited for it.
+    fn release_leases(&mut self, turn: &mut Turn, id: SessionId, session: &Session) {
+        self.drop_delegations(id, &session.delegations);
+        for promise in session.promises.keys() {
+            self.clients.sessions.holders.remove(&(*promise, id));
+        }
+        for (number, pending) in &session.pending {
+            self.released(turn, id, *number, pending);
+        }
+    }
+
+    /// Stores what a removed session's successor needs.
+    fn record_end(&mut self, turn: &mut Turn, id: SessionId, session: Session, results: Vec<(RequestNo, Answer)>) {
+        let until = self.cluster.state.now.plus_ms(RESULTS_MS);
+        let row = EndedRow {
+            user: session.user,
+            namespace: session.namespace,
+            last: session.admitted,
+            results,
+            lineage: session.lineage,
+            opened: session.opened.iter().take(MAX_KEPT_OPEN).copied().collect(),
+            unlimited: session.unlimited,
+            at: turn.ctx.at,
+            until,
+            refused: Refused { at: session.refused_at, taken: session.taken },
+        };
+        turn.rows.put(&ended_key(id), &row);
+        turn.rows.put(&ended_time_key(until, id), &());
+
+        let mark = EndedMark {
+            key: session.key,
+            replies_partition: session.replies_partition,
+            at: turn.ctx.at,
+            until: self.cluster.state.now.plus_ms(ENDED_MS),
+        };
+        self.clients.sessions.state.ended_order.insert((mark.at, id));
+        self.clients.sessions.state.ended.insert(id, mark);
+        if self.clients.sessions.state.ended.len() > MAX_ENDED
+            && let Some((_, oldest)) = self.clients.sessions.state.ended_order.pop_first()
+        {
+            self.clients.sessions.state.ended.remove(&oldest);
+        }
+        turn.results.effects.push(Effect::SessionOver { session: id });
+    }
+
+    /// Returns whether the session may have had the file open.
+    fn remove_opened(&mut self, id: SessionId, ino: Ino) -> bool {
+        let session = self.session_mut(id);
+        session.opened.remove(&ino) || session.opens_any
+    }
+
+    fn clear_opened(&mut self, id: SessionId) {
+        self.session_mut(id).opened.clear();
+    }
+
+    /// The session has learned of the quota. Returns whether it could add without a reservation until now.
+    pub(super) fn take_unlimited(&mut self, id: SessionId, of: Resource) -> bool {
+        std::mem::take(&mut self.session_mut(id).unlimited[of])
+    }
+
+    pub(super) fn set_user_seen(&mut self, id: SessionId, seen: Position) {
+        if let Some(session) = self.clients.sessions.state.live.get_mut(&id) {
+            session.user_seen = seen;
+        }
+    }
+
+    fn session_mut(&mut self, id: SessionId) -> &mut Session {
+        self.clients.sessions.state.live.get_mut(&id).expect("a request's session lives")
+    }
+
+    /// The first step of a session's end. `release_leases` and `record_end` must follow.
+    fn remove_session(&mut self, id: SessionId) -> Option<Session> {
+        let session = self.clients.sessions.state.live.remove(&id)?;
+        self.clients.sessions.kept.forget(id);
+        self.clients.sessions.state.authors.remove(&id);
+        Some(session.into_inner())
+    }
+
+    /// Whether anything here ends with log time.
+    pub(super) fn has_deadlines(&self) -> bool {
+        !self.clients.sessions.state.live.is_empty()
+            || !self.clients.sessions.state.ended.is_empty()
+            || !self.clients.sessions.state.held.is_empty()
+            || self.clients.sessions.state.grace_until.is_some()
+    }
+
+    /// Deletes what an ended session has left, if it was this user's in this namespace. Returns whether it did.
+    fn forget_results(&self, turn: &mut Turn, id: SessionId, user: &UserName, namespace: NamespaceId) -> bool {
+        let row = turn.rows.get::<EndedRow>(&ended_key(id));
+        let Some(row) = row.filter(|row| (&row.user, row.namespace) == (user, namespace)) else { return false };
+        turn.rows.delete(&ended_key(id));
+        turn.rows.delete(&ended_time_key(row.until, id));
+        true
+    }
+}
+
+impl Remembered {
+    pub fn weight(&self) -> u64 {
+        self.answer.as_ref().map_or(0, |answer| weight(&answer.result))
+    }
+}
+
+impl Session {
+    pub fn peer(&self, id: SessionId) -> Peer {
+        Peer {
+            session: id,
+            namespace: self.namespace,
+            key: self.key.clone(),
+            replies_partition: self.replies_partition,
+            bulk_partition: self.bulk_partition,
+        }
+    }
+
+    /// Until when its promises hold if nothing more is heard.
+    pub fn lease_end(&self) -> LogTime {
+        self.admitted_at.plus_ms(if planted(Bug::LeaseTooShort) { 1000 } else { LEASE_MS })
+    }
+
+    /// Whether it is delegated this since its beginning: it was asked for then.
+    pub fn has_inherited(&self, thing: &Promise) -> bool {
+        let recall = self.delegations.has.get(thing).copied().flatten();
+        recall.is_some_and(|number| self.asks_for_inherited(number))
+    }
+
+    /// Whether this push is of its beginning, and not confirmed.
+    pub fn asks_for_inherited(&self, number: PushNo) -> bool {
+        self.pending.get(&number).is_some_and(|push| push.body.at == self.opened_answer.at)
+    }
+
+    /// Forgets answers that have been taken; says what they weighed.
+    pub fn acknowledge(&mut self, acked: &Acked) -> u64 {
+        let mut taken = 0;
+        while let Some(first) = self.remembered.first_entry()
+            && *first.key() <= acked.floor
+        {
+            taken += first.remove().weight();
+        }
+        for number in acked.also.iter().take(Acked::MAX_ALSO) {
+            taken += self.remembered.remove(number).map_or(0, |remembered| remembered.weight());
+        }
+        taken
+    }
+}
+
+impl EndedMark {
+    pub fn tell(&self, session: SessionId, frame: &Frame, at: Position) -> Effect {
+        Effect::SessionEnded {
+            session,
+            replies_partition: self.replies_partition,
+            number: RequestNo(frame.header().number),
+            request: frame.hash(),
+            at,
+        }
+    }
+}
+
+impl Refused {
+    fn is_empty(&self) -> bool {
+        self.at.is_none() && self.taken.is_empty()
+    }
+
+    pub fn add(&mut self, other: &Refused) {
+        self.at = self.at.max(other.at);
+        self.taken.extend(other.taken.iter().take(MAX_TAKEN.saturating_sub(self.taken.len())));
+    }
+}
+
+/// Seals a ticket for its session's `Open`.
+pub fn seal_ticket(secrets: &ClusterKey, ticket: &Ticket) -> Result<Vec<u8>, SealError> {
+    seal_blob_of(&secrets.ticket_key(), TICKET_PURPOSE, &[], ticket)
+}
+
+/// Opens what [`seal_ticket`] sealed.
+pub fn open_ticket(secrets: &ClusterKey, sealed: &[u8]) -> Result<Ticket, SealError> {
+    open_blob_of(&secrets.ticket_key(), TICKET_PURPOSE, &[], sealed)
+}
+
+fn ended_key(id: SessionId) -> Vec<u8> {
+    RowKey::new(table::ENDED).bytes(&id.0).done()
+}
+
+fn ended_time_key(until: LogTime, id: SessionId) -> Vec<u8> {
+    RowKey::new(table::ENDED_BY_TIME).u64(until.0).bytes(&id.0).done()
 }
 
 /// A session and those that it follows, the nearest first: those that it replaces, the newest first, then those that these had replaced.

@@ -29,7 +29,12 @@ const MAX_KEY_BYTES: usize = 128;
 impl Machine {
     /// Whether a session in the share still has a role that its member has lost.
     pub(crate) fn has_outdated_sessions(&self, share: NamespaceId) -> bool {
-        self.live.v2.access.iter().any(|(id, access)| access.is_outdated && self.live.sessions[id].namespace == share)
+        self.clients
+            .sessions
+            .state
+            .access
+            .iter()
+            .any(|(id, access)| access.is_outdated && self.clients.sessions.state.live[id].namespace == share)
     }
 
     pub(super) fn create_share(
@@ -119,7 +124,7 @@ impl Machine {
     fn delete_share(&mut self, turn: &mut Turn, owner: &Caller, namespace: NamespaceId) -> AccountResult {
         let share = owned(turn, owner, namespace)?;
         // A holder may have created files that the server has not seen.
-        let delegated = self.delegated.of_others(namespace, owner.session);
+        let delegated = self.clients.sessions.delegated.of_others(namespace, owner.session);
         if share.members.is_empty() && !delegated.is_empty() {
             self.note_contended(&delegated);
             if !self.forfeit_lapsed(&delegated) {
@@ -209,16 +214,7 @@ impl Machine {
 
     fn evict_outdated(&mut self, turn: &mut Turn, share: &ShareRow) {
         let namespace = share.namespace;
-        let mut outdated: Vec<SessionId> = Vec::new();
-        for (id, access) in &mut self.live.v2.access {
-            let session = &self.live.sessions[id];
-            if let Some((home, role)) = access.scope.member.filter(|_| session.namespace == namespace)
-                && share.role_of(&session.user, home) != Some(role)
-            {
-                access.is_outdated = true;
-                outdated.push(*id);
-            }
-        }
+        let outdated = self.mark_outdated(share);
         for id in outdated {
             self.evict(turn, id);
         }
@@ -228,7 +224,7 @@ impl Machine {
             share.role_of(user, member.map_or(share.owner_home, |member| member.user.home))
         };
         self.drop_dormant_where(turn, |dormant| dormant.namespace == namespace && role(&dormant.user).is_none());
-        for id in self.live.reserves.get(&share.owner_home).cloned().unwrap_or_default().into_keys() {
+        for id in self.clients.quotas.state.reserves.get(&share.owner_home).cloned().unwrap_or_default().into_keys() {
             if turn.user_of_ended(id, namespace).is_some_and(|user| role(&user) < Some(Role::Writer)) {
                 self.drop_reserve(id);
             }
@@ -253,6 +249,21 @@ impl Machine {
         turn.results
             .notices
             .push(Notice::Audit(format!("{by} {action} the share {name:?} (namespace {})", namespace.0)));
+    }
+
+    /// Marks and returns the share's sessions whose user no longer has their role.
+    fn mark_outdated(&mut self, share: &ShareRow) -> Vec<SessionId> {
+        let mut outdated: Vec<SessionId> = Vec::new();
+        for (id, access) in &mut self.clients.sessions.state.access {
+            let session = &self.clients.sessions.state.live[id];
+            if let Some((home, role)) = access.scope.member.filter(|_| session.namespace == share.namespace)
+                && share.role_of(&session.user, home) != Some(role)
+            {
+                access.is_outdated = true;
+                outdated.push(*id);
+            }
+        }
+        outdated
     }
 }
 

@@ -21,7 +21,7 @@ use proto::message::{
 };
 use proto::{Epoch, IncarnationId, LogTime, NamespaceId, Position, SessionId};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// Failed attempts before a user's next one has to wait.
 const FREE_FAILURES: u32 = 5;
@@ -43,40 +43,11 @@ const MAX_IMPORT: usize = 1_000_000;
 /// Not more: from namespace 8192 on inode numbers exceed 2^53, which programs that keep them as doubles cannot tell apart.
 const EPOCH_SKIPS: u32 = 256;
 
-/// The encrypted keys of a home, also after its user's removal: the secrets of shares derive from them.
-pub(crate) fn home_keys(kv: &mut dyn Kv, name: &UserName, home: NamespaceId) -> Vec<SealedNamespaceKey> {
-    if let Some(keys) = kv.get(&removed_keys_key(home)) {
-        return decode(&keys);
-    }
-    let mut found = user(kv, name).filter(|user| user.namespace == home);
-    // A removal before machine version 3 left the user's row only in history.
-    let prefix = history_prefix(home, &user_key(name)).done();
-    kv.scan(&prefix, &after(&prefix), &mut |_, row| {
-        found.get_or_insert_with(|| decode(row));
-        false
-    });
-    found.map(|user| user.namespace_keys).unwrap_or_default()
-}
-
-/// What has been decided and has not landed.
-pub fn deliveries(kv: &mut dyn Kv) -> Vec<Effect> {
-    let mut effects = Vec::new();
-    kv.scan(&[table::OUTBOX], &after(&[table::OUTBOX]), &mut |_, value| {
-        effects.push(decode::<OutboxRow>(value).effect());
-        true
-    });
-    effects
-}
-
 /// How many login attempts of a user have failed lately.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Bucket {
     failures: u32,
     last: LogTime,
-}
-
-pub fn forget_buckets(buckets: &mut BTreeMap<UserName, Bucket>, now: LogTime) {
-    buckets.retain(|_, bucket| now < bucket.last.plus_ms(BUCKET_MS));
 }
 
 /// A decision on its way to another partition.
@@ -87,12 +58,6 @@ struct OutboxRow {
     record: ServerRecord,
 }
 
-impl OutboxRow {
-    fn effect(self) -> Effect {
-        Effect::Deliver { partition: self.partition, decision: self.decision, record: self.record }
-    }
-}
-
 /// Counts over all users; partition 0 only.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct UsersRow {
@@ -100,46 +65,10 @@ pub(crate) struct UsersRow {
     users: u64,
 }
 
-impl UsersRow {
-    pub fn read(kv: &mut dyn Kv) -> UsersRow {
-        kv.get(&users_key()).map_or(UsersRow { next_namespace: NamespaceId(1), users: 0 }, |row| decode(&row))
-    }
-
-    /// How many namespaces below the next one have no user. It grows with each removal.
-    pub fn vacant(&self) -> u64 {
-        u64::from(self.next_namespace.0).saturating_sub(self.users + 1)
-    }
-
-    /// The homes of all users. `None` if their number is wrong, as when a row cannot be read.
-    pub fn homes(&self, kv: &mut dyn Kv) -> Option<BTreeSet<NamespaceId>> {
-        let mut homes = BTreeSet::new();
-        kv.scan(&[table::USER], &after(&[table::USER]), &mut |_, row| {
-            homes.insert(decode::<StoredUser>(row).namespace)
-        });
-        (homes.len() as u64 == self.users).then_some(homes)
-    }
-}
-
 /// That a user's sessions were ended, in the partition where they were.
 #[derive(Clone, Serialize, Deserialize)]
-struct UserEndedRow {
-    decision: Position,
-}
-
-fn users_key() -> Vec<u8> {
-    Key::new(table::META).bytes(b"users").done()
-}
-
-fn outbox_key(decision: Position) -> Vec<u8> {
-    Key::new(table::OUTBOX).u32(decision.epoch.0).u64(decision.offset).u32(decision.index).done()
-}
-
-fn user_ended_key(user: &UserName) -> Vec<u8> {
-    Key::new(table::USER_ENDED).bytes(user.as_str().as_bytes()).done()
-}
-
-fn staged_key(id: IncarnationId) -> Key {
-    Key::new(table::STAGED).bytes(&id.0)
+pub struct UserEndedRow {
+    pub decision: Position,
 }
 
 impl Machine {
@@ -154,8 +83,8 @@ impl Machine {
 
     /// Counts an attempt as failed until its success is seen, unless it is too early.
     fn count_attempt(&mut self, user: UserName) -> Verdict {
-        let now = self.live.now;
-        let buckets = &mut self.live.buckets;
+        let now = self.cluster.state.now;
+        let buckets = &mut self.accounts.state.buckets;
         let bucket = buckets.entry(user).or_insert(Bucket { failures: 0, last: now });
         if let Some(beyond) = bucket.failures.checked_sub(FREE_FAILURES) {
             let wait_s = 1_u64.checked_shl(beyond).map_or(MAX_WAIT_S, |wait| wait.min(MAX_WAIT_S));
@@ -175,7 +104,7 @@ impl Machine {
     }
 
     pub(super) fn login_success(&mut self, user: &UserName) {
-        self.live.buckets.remove(user);
+        self.accounts.state.buckets.remove(user);
     }
 
     /// A decision about a user has arrived in the partition of its namespace.
@@ -188,7 +117,7 @@ impl Machine {
         turn.rows.put(&key, &UserEndedRow { decision });
         self.drop_dormant_where(turn, |dormant| dormant.user == *user);
         let of_user = |session: &Session| session.user == *user && session.user_seen < decision;
-        let ended = self.live.sessions.iter().filter(|(_, session)| of_user(session));
+        let ended = self.clients.sessions.state.live.iter().filter(|(_, session)| of_user(session));
         let ids: Vec<SessionId> = ended.map(|(id, _)| *id).collect();
         for id in ids {
             self.end_when_given_back(turn, id);
@@ -208,10 +137,10 @@ impl Machine {
             turn.rows.delete(&key);
         }
         turn.forget_revocations();
-        let jump = Jump::between(self.live.epoch, epoch);
+        let jump = Jump::between(self.cluster.state.epoch, epoch);
         if self.partition == 0 && (may_lack_users || jump.is_some()) {
             let mut counts = self.users(turn);
-            let counted = epoch.0.saturating_sub(self.live.epoch.0).saturating_mul(EPOCH_SKIPS);
+            let counted = epoch.0.saturating_sub(self.cluster.state.epoch.0).saturating_mul(EPOCH_SKIPS);
             let next = counts.next_namespace.0.saturating_add(jump.map_or(counted, Jump::skipped_namespaces));
             counts.next_namespace = NamespaceId(next.min(NamespaceId::MAX.0));
             turn.rows.put(&users_key(), &counts);
@@ -284,7 +213,11 @@ impl Machine {
 
     fn admin_state(&self, turn: &mut Turn) -> AdminOutcome {
         let row = self.users(turn);
-        AdminOutcome::State { next_namespace: row.next_namespace, users: row.users, version: self.live.version }
+        AdminOutcome::State {
+            next_namespace: row.next_namespace,
+            users: row.users,
+            version: self.cluster.state.version,
+        }
     }
 
     fn user_stage(&self, turn: &mut Turn, id: IncarnationId, users: Vec<NewUser>) -> Result<AdminOutcome, Refusal> {
@@ -304,7 +237,7 @@ impl Machine {
         self.unstage(turn, id);
         let users: Vec<NewUser> = staged.into_iter().flat_map(|(_, users)| users).chain(users).collect();
         let mut counts = self.users(turn);
-        if Feature::NamespaceGaps.is_in(self.live.version) {
+        if Feature::NamespaceGaps.is_in(self.cluster.state.version) {
             counts.next_namespace = counts.next_namespace.max(first);
         }
         if first != counts.next_namespace {
@@ -372,7 +305,7 @@ impl Machine {
         user.credentials.push(credential);
         user.seen = turn.ctx.at;
         turn.rows.put(&user_key(name), &user);
-        self.live.buckets.remove(name);
+        self.accounts.state.buckets.remove(name);
         self.begin_revocation(turn, name, Revoked::AllCredentials, None);
         self.end_sessions_of(turn, &user);
         Ok(AdminOutcome::Done)
@@ -474,6 +407,81 @@ impl Machine {
         turn.rows.put(&outbox_key(row.decision), &row);
         turn.results.effects.push(row.effect());
     }
+
+    pub(super) fn forget_buckets(&mut self, now: LogTime) {
+        self.accounts.state.buckets.retain(|_, bucket| now < bucket.last.plus_ms(BUCKET_MS));
+    }
+
+    pub(super) fn has_login_failures(&self) -> bool {
+        !self.accounts.state.buckets.is_empty()
+    }
+}
+
+impl OutboxRow {
+    fn effect(self) -> Effect {
+        Effect::Deliver { partition: self.partition, decision: self.decision, record: self.record }
+    }
+}
+
+impl UsersRow {
+    pub fn read(kv: &mut dyn Kv) -> UsersRow {
+        kv.get(&users_key()).map_or(UsersRow { next_namespace: NamespaceId(1), users: 0 }, |row| decode(&row))
+    }
+
+    /// How many namespaces below the next one have no user. It grows with each removal.
+    pub fn vacant(&self) -> u64 {
+        u64::from(self.next_namespace.0).saturating_sub(self.users + 1)
+    }
+
+    /// The homes of all users. `None` if their number is wrong, as when a row cannot be read.
+    pub fn homes(&self, kv: &mut dyn Kv) -> Option<BTreeSet<NamespaceId>> {
+        let mut homes = BTreeSet::new();
+        kv.scan(&[table::USER], &after(&[table::USER]), &mut |_, row| {
+            homes.insert(decode::<StoredUser>(row).namespace)
+        });
+        (homes.len() as u64 == self.users).then_some(homes)
+    }
+}
+
+/// The encrypted keys of a home, also after its user's removal: the secrets of shares derive from them.
+pub(crate) fn home_keys(kv: &mut dyn Kv, name: &UserName, home: NamespaceId) -> Vec<SealedNamespaceKey> {
+    if let Some(keys) = kv.get(&removed_keys_key(home)) {
+        return decode(&keys);
+    }
+    let mut found = user(kv, name).filter(|user| user.namespace == home);
+    // A removal before machine version 3 left the user's row only in history.
+    let prefix = history_prefix(home, &user_key(name)).done();
+    kv.scan(&prefix, &after(&prefix), &mut |_, row| {
+        found.get_or_insert_with(|| decode(row));
+        false
+    });
+    found.map(|user| user.namespace_keys).unwrap_or_default()
+}
+
+/// What has been decided and has not landed.
+pub fn deliveries(kv: &mut dyn Kv) -> Vec<Effect> {
+    let mut effects = Vec::new();
+    kv.scan(&[table::OUTBOX], &after(&[table::OUTBOX]), &mut |_, value| {
+        effects.push(decode::<OutboxRow>(value).effect());
+        true
+    });
+    effects
+}
+
+fn users_key() -> Vec<u8> {
+    Key::new(table::META).bytes(b"users").done()
+}
+
+fn outbox_key(decision: Position) -> Vec<u8> {
+    Key::new(table::OUTBOX).u32(decision.epoch.0).u64(decision.offset).u32(decision.index).done()
+}
+
+fn user_ended_key(user: &UserName) -> Vec<u8> {
+    Key::new(table::USER_ENDED).bytes(user.as_str().as_bytes()).done()
+}
+
+fn staged_key(id: IncarnationId) -> Key {
+    Key::new(table::STAGED).bytes(&id.0)
 }
 
 /// What namespaces of this partition hold; one that nobody has opened yet holds nothing.

@@ -42,7 +42,7 @@ pub struct Waiting {
     pub bytes: u64,
 }
 
-/// Who waits. Follows from [`super::Live::waiting`].
+/// Who waits. Follows from `QueueState::waiting`.
 #[derive(Default, PartialEq, Eq)]
 pub struct Waits {
     /// What of requests that wait is kept, in bytes.
@@ -56,8 +56,13 @@ pub struct Waits {
 impl Machine {
     /// Makes the index anew after a restore.
     pub(super) fn index_waiting(&mut self) {
-        self.waits = Waits::default();
-        self.live.waiting.iter().for_each(|(order, waiting)| self.waits.insert(*order, waiting));
+        self.clients.queue.waits = Waits::default();
+        self.clients
+            .queue
+            .state
+            .waiting
+            .iter()
+            .for_each(|(order, waiting)| self.clients.queue.waits.insert(*order, waiting));
     }
 
     /// `Some` if a request has to queue behind its session's replay, or behind the listed changes.
@@ -71,18 +76,22 @@ impl Machine {
         if !asked.op().is_some_and(is_kept) || planted(Bug::WaitingOvertaken) {
             return BTreeSet::new();
         }
-        asked.ops().flat_map(Op::named).filter_map(|ino| self.waits.last(id, ino)).collect()
+        asked.ops().flat_map(Op::named).filter_map(|ino| self.clients.queue.waits.last(id, ino)).collect()
     }
 
     /// Whether something waits that a session has entered again.
     pub(super) fn has_waiting_again(&self, id: SessionId) -> bool {
-        self.waits.first_again(id).is_some()
+        self.clients.queue.waits.first_again(id).is_some()
     }
 
     /// Whether there is room for a change of the session that is to wait.
     fn may_keep(&self, id: SessionId, bytes: u64) -> bool {
-        let own = || self.waiting_of(id).filter_map(|order| self.live.waiting.get(&order)).map(|waiting| waiting.bytes);
-        self.waits.bytes + bytes <= MAX_WAITING_BYTES || own().sum::<u64>() + bytes <= OWN_WAITING_BYTES
+        let own = || {
+            self.waiting_of(id)
+                .filter_map(|order| self.clients.queue.state.waiting.get(&order))
+                .map(|waiting| waiting.bytes)
+        };
+        self.clients.queue.waits.bytes + bytes <= MAX_WAITING_BYTES || own().sum::<u64>() + bytes <= OWN_WAITING_BYTES
     }
 
     /// Lets a request wait until these things are given back and those before it have gone.
@@ -124,27 +133,22 @@ impl Machine {
         if let Some(asked) = &change {
             asked.tell_waits();
         }
-        let order = self.live.next_waiting;
-        self.live.next_waiting += 1;
-        let waiting = Waiting { to, change, things, behind, bytes };
-        self.waits.insert(order, &waiting);
-        self.live.waiting.insert(order, Shared::new(waiting));
-        self.park(to, Parked::Delegation(order));
+        self.enqueue(Waiting { to, change, things, behind, bytes });
         // Remembered for views too: a repeat must not begin anew what has an outcome by then.
         self.answer(turn, to, Ok(Outcome::Waiting), Bytes::new(), true);
     }
 
     /// The request waits no longer; whoever must not overtake it may be free by that.
     pub(super) fn stop_waiting(&mut self, order: u64) {
-        if let Some(waiting) = self.live.waiting.remove(&order) {
-            self.waits.remove(order, &waiting);
-            self.is_freed = true;
+        if let Some(waiting) = self.clients.queue.state.waiting.remove(&order) {
+            self.clients.queue.waits.remove(order, &waiting);
+            self.clients.queue.is_freed = true;
         }
     }
 
     /// Ends a turn: if something was given back in it, whoever waits for nothing more goes on.
     pub(super) fn go_on(&mut self, turn: &mut Turn) {
-        if !self.is_freed && !self.live.more_are_free {
+        if !self.begin_resuming() {
             return;
         }
         self.end_given_back(turn);
@@ -152,7 +156,7 @@ impl Machine {
         while left > 0
             && let Some(order) = self.next_free(from)
         {
-            let waiting = &self.live.waiting[&order];
+            let waiting = &self.clients.queue.state.waiting[&order];
             let id = waiting.to.session;
             left = left.saturating_sub(waiting.change.as_ref().map_or(1, |change| change.ops().count()));
             // It must not quote what one before it has freed.
@@ -161,28 +165,33 @@ impl Machine {
             // Unless something is given back by that, it has freed later ones of its session only.
             from = if self.confirm_put_off(turn, id) { 0 } else { order + 1 };
         }
-        self.live.more_are_free = left == 0;
-        self.is_freed = false;
+        self.end_resuming(left == 0);
     }
 
     fn next_free(&self, from: u64) -> Option<u64> {
-        self.live.waiting.range(from..).find(|(order, waiting)| self.is_free(**order, waiting)).map(|(order, _)| *order)
+        self.clients
+            .queue
+            .state
+            .waiting
+            .range(from..)
+            .find(|(order, waiting)| self.is_free(**order, waiting))
+            .map(|(order, _)| *order)
     }
 
     /// Whether nothing stands in its way that is known of.
     pub(super) fn is_free(&self, order: u64, waiting: &Waiting) -> bool {
         let id = waiting.to.session;
-        let is_delegated = |thing| self.delegated.holder(thing).is_some_and(|holder| holder != id);
+        let is_delegated = |thing| self.clients.sessions.delegated.holder(thing).is_some_and(|holder| holder != id);
         let is_behind_again = || {
-            self.waits.first_again(id).is_some_and(|first| first < order)
+            self.clients.queue.waits.first_again(id).is_some_and(|first| first < order)
                 && waiting.change.as_ref().is_none_or(Asked::follows_again)
         };
-        let is_behind = |order: &u64| self.live.waiting.contains_key(order);
+        let is_behind = |order: &u64| self.clients.queue.state.waiting.contains_key(order);
         !(waiting.things.iter().any(is_delegated) || waiting.behind.iter().any(is_behind) || is_behind_again())
     }
 
     fn go_on_with(&mut self, turn: &mut Turn, order: u64) {
-        let Some(waiting) = self.live.waiting.get(&order).cloned() else { return };
+        let Some(waiting) = self.clients.queue.state.waiting.get(&order).cloned() else { return };
         let Waiting { to, change, things, .. } = &*waiting;
         let Some(asked) = change else {
             self.note_asked_again(things);
@@ -212,9 +221,7 @@ impl Machine {
             Err(things) => {
                 self.note_contended(&things);
                 self.recall_for(turn, to.session, asked, &things);
-                if let Some(waiting) = self.live.waiting.get_mut(&order) {
-                    waiting.things = things;
-                }
+                self.wait_again(order, things);
             }
         }
     }
@@ -229,12 +236,16 @@ impl Machine {
 
     /// What others were delegated that requests of a session wait for.
     pub(super) fn awaited(&self, id: SessionId) -> impl Iterator<Item = &Promise> + '_ {
-        self.waiting_of(id).filter_map(|order| self.live.waiting.get(&order)).flat_map(|waiting| &waiting.things)
+        self.waiting_of(id)
+            .filter_map(|order| self.clients.queue.state.waiting.get(&order))
+            .flat_map(|waiting| &waiting.things)
     }
 
     /// The changes of a session that wait.
     pub(super) fn waiting_changes(&self, id: SessionId) -> impl Iterator<Item = &Op> + '_ {
-        self.waiting_of(id).filter_map(|order| self.live.waiting.get(&order)?.change.as_ref()).flat_map(Asked::ops)
+        self.waiting_of(id)
+            .filter_map(|order| self.clients.queue.state.waiting.get(&order)?.change.as_ref())
+            .flat_map(Asked::ops)
     }
 
     /// Whether the request in this frame is a change that waits: what came with it is not kept yet.
@@ -244,17 +255,55 @@ impl Machine {
 
     /// The frames of all such requests.
     pub fn waiting_frames(&self) -> impl Iterator<Item = Position> + '_ {
-        self.live.waiting.values().filter_map(|waiting| Some(waiting.change.as_ref()?.stands))
+        self.clients.queue.state.waiting.values().filter_map(|waiting| Some(waiting.change.as_ref()?.stands))
     }
 
     /// The changes of a session that wait, by their numbers, and so have not been executed.
     pub(super) fn unexecuted(&self, id: SessionId) -> impl Iterator<Item = RequestNo> + '_ {
         self.parked_of(id).filter_map(|(number, parked)| match parked {
-            Parked::Delegation(order) => {
-                self.live.waiting.get(&order).is_some_and(|waiting| waiting.change.is_some()).then_some(number)
-            }
+            Parked::Delegation(order) => self
+                .clients
+                .queue
+                .state
+                .waiting
+                .get(&order)
+                .is_some_and(|waiting| waiting.change.is_some())
+                .then_some(number),
             Parked::Lock(_) => None,
         })
+    }
+
+    fn enqueue(&mut self, waiting: Waiting) {
+        let order = self.clients.queue.state.next_waiting;
+        self.clients.queue.state.next_waiting += 1;
+        let to = waiting.to;
+        self.clients.queue.waits.insert(order, &waiting);
+        self.clients.queue.state.waiting.insert(order, Shared::new(waiting));
+        self.park(to, Parked::Delegation(order));
+    }
+
+    /// A resumed request has met further delegations, and keeps its place.
+    fn wait_again(&mut self, order: u64, things: BTreeSet<Promise>) {
+        if let Some(waiting) = self.clients.queue.state.waiting.get_mut(&order) {
+            waiting.things = things;
+        }
+    }
+
+    /// Makes the end of this turn look for free requests.
+    pub(super) fn resume_soon(&mut self) {
+        self.clients.queue.is_freed = true;
+    }
+
+    /// Whether a queued request may have become free.
+    fn begin_resuming(&mut self) -> bool {
+        self.take_freed() || self.clients.queue.is_freed || self.clients.queue.state.more_are_free
+    }
+
+    /// With `has_more`, the next turn continues.
+    fn end_resuming(&mut self, has_more: bool) {
+        // This pass has covered the delegations that ended during it.
+        self.take_freed();
+        (self.clients.queue.state.more_are_free, self.clients.queue.is_freed) = (has_more, false);
     }
 }
 

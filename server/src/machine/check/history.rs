@@ -35,7 +35,7 @@ impl Check<'_> {
         });
         self.report.history_rows += rows.len() as u64;
 
-        let now = self.machine.live.now;
+        let now = self.live.now;
         let mut pinned_bytes = 0;
         let mut retained: BTreeMap<ChunkName, Retained> = BTreeMap::new();
         for list in [table::PAST, table::PINNED] {
@@ -97,7 +97,7 @@ impl Check<'_> {
     fn timeline(&mut self, namespace: NamespaceId, pinned_bytes: u64) {
         let (number, mut timeline) = (namespace.0, Timeline::default());
         self.rows::<Timeline>(&timeline_key(namespace), |_, _, row| timeline = row);
-        let max_step = if !Feature::HistoryPolicy.is_in(self.machine.live.version) { 1 } else { u64::MAX };
+        let max_step = if !Feature::HistoryPolicy.is_in(self.live.version) { 1 } else { u64::MAX };
         let (mut last_id, mut last_at) = (timeline.dropped, None);
         self.rows::<Mark>(&[&[table::MARK][..], &number.to_be_bytes()].concat(), |violations, _, mark| {
             violations.check(

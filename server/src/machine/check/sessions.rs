@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 impl Check<'_> {
     pub(super) fn sessions(&mut self) {
         let machine = self.machine;
-        let live = &machine.live;
+        let live = self.live;
         let violations = &mut self.report.violations;
         for (id, session) in &live.sessions {
             let lives_only = !live.ended.contains_key(id) && !live.quotable.contains_key(id);
@@ -51,7 +51,7 @@ impl Check<'_> {
                 violations.check(is_alone, || {
                     format!("session {id} has a delegation of {thing:?}, but other sessions have leases on it")
                 });
-                let is_its = machine.delegated.holder(thing) == Some(*id);
+                let is_its = machine.clients.sessions.delegated.holder(thing) == Some(*id);
                 violations
                     .check(is_its, || format!("session {id} and another session both have a delegation of {thing:?}"));
             }
@@ -78,17 +78,28 @@ impl Check<'_> {
         violations.check(order == live.ended_order, || "the session expiry index is inconsistent".into());
         match Machine::restore(machine.partition, machine.secrets.clone(), &machine.dump()) {
             Ok(again) => {
-                violations.check(again.holders == machine.holders, || "the lease index is inconsistent".into());
-                violations.check(again.things == machine.things, || "the notification index is inconsistent".into());
-                violations.check(again.holdings == machine.holdings, || "the lock index is inconsistent".into());
-                violations
-                    .check(again.delegated == machine.delegated, || "the delegation index is inconsistent".into());
-                violations
-                    .check(again.waits == machine.waits, || "the index of waiting requests is inconsistent".into());
-                violations.check(again.kept == machine.kept, || "the size of retained replies is inconsistent".into());
-                violations.check(again.quotable_order == machine.quotable_order, || {
-                    "the upload expiry index is inconsistent".into()
+                violations.check(again.clients.sessions.holders == machine.clients.sessions.holders, || {
+                    "the lease index is inconsistent".into()
                 });
+                violations.check(again.clients.sessions.things == machine.clients.sessions.things, || {
+                    "the notification index is inconsistent".into()
+                });
+                violations.check(again.clients.locks.holdings == machine.clients.locks.holdings, || {
+                    "the lock index is inconsistent".into()
+                });
+                violations.check(again.clients.sessions.delegated == machine.clients.sessions.delegated, || {
+                    "the delegation index is inconsistent".into()
+                });
+                violations.check(again.clients.queue.waits == machine.clients.queue.waits, || {
+                    "the index of waiting requests is inconsistent".into()
+                });
+                violations.check(again.clients.sessions.kept == machine.clients.sessions.kept, || {
+                    "the size of retained replies is inconsistent".into()
+                });
+                violations
+                    .check(again.clients.uploads.quotable_order == machine.clients.uploads.quotable_order, || {
+                        "the upload expiry index is inconsistent".into()
+                    });
             }
             Err(error) => violations.add(|| error.to_string()),
         }
@@ -101,7 +112,7 @@ impl Check<'_> {
 
     /// That locks are of sessions that live and can be had together, and that who waits is parked.
     fn locks(&mut self) {
-        let live = &self.machine.live;
+        let live = self.live;
         let violations = &mut self.report.violations;
         let mut waiting = BTreeSet::new();
         for (ino, file) in &live.locks {
@@ -126,7 +137,7 @@ impl Check<'_> {
 
     /// That who waits for what others are delegated is parked, lives, and has something to wait for.
     fn waiting(&mut self) {
-        let (machine, live) = (self.machine, &self.machine.live);
+        let (machine, live) = (self.machine, self.live);
         let violations = &mut self.report.violations;
         let mut orders = BTreeSet::new();
         for (request, what) in &live.parked {
@@ -164,7 +175,7 @@ impl Check<'_> {
 
     /// That chunks are marked as freed only while somebody might quote them again.
     fn freed(&mut self) {
-        let live = &self.machine.live;
+        let live = self.live;
         self.rows::<IgnoredAny>(&[table::FREED], |violations, key, _| {
             let session: Option<&[u8; 16]> = key.get(1..).and_then(<[u8]>::first_chunk);
             let name = key.get(17..).and_then(name_in);

@@ -20,7 +20,7 @@ impl Check<'_> {
         violations.check(index == users.collect(), || "the index of share members is inconsistent".into());
         violations.check(names == owners.collect(), || "the index of share names is inconsistent".into());
 
-        let live = &self.machine.live;
+        let live = self.live;
         for (id, access) in &live.v2.access {
             let is_valid = live.sessions.get(id).is_some_and(|session| {
                 let Some((home, role)) = access.scope.member else { return !shares.contains_key(&session.namespace) };

@@ -66,7 +66,7 @@ impl Check<'_> {
     /// Gives whose extents stand under another number than their inode's.
     fn inodes(&mut self, namespace: NamespaceId, inodes: &mut BTreeMap<Ino, Seen>) -> BTreeMap<Ino, Ino> {
         let mut owners = BTreeMap::new();
-        let (applied, now) = (self.machine.last_applied(), self.machine.live.now);
+        let (applied, now) = (self.machine.last_applied(), self.live.now);
         let is_applied = |at: Position| applied.is_some_and(|applied| at <= Position { index: u32::MAX, ..applied });
         let mut count = 0;
         self.rows::<InodeRow>(&prefix(table::INODE, namespace), |violations, key, row| {
@@ -139,7 +139,7 @@ impl Check<'_> {
             orphaned.insert(content);
         });
         let violations = &mut self.report.violations;
-        violations.check(orphaned.is_empty() || self.machine.live.has_orphans, || {
+        violations.check(orphaned.is_empty() || self.live.has_orphans, || {
             format!("namespace {} has orphaned extents that are not scheduled for removal", namespace.0)
         });
 
@@ -221,7 +221,7 @@ impl Check<'_> {
                 ino.0, seen.names, seen.named_in, own.parent
             )
         });
-        let holders = self.machine.live.nameless.get(&ino);
+        let holders = self.live.nameless.get(&ino);
         let nameless = seen.names == 0 && !is_root;
         violations.check(nameless == holders.is_some(), || {
             format!("inode {} has {} names, and is kept for {holders:?}", ino.0, seen.names)

@@ -38,7 +38,7 @@ impl Machine {
         if !marks::is_readable(turn, &source) {
             return Err(Refusal::Stale);
         }
-        let mut holds = self.live.v3.holds.of(turn.ctx.namespace).to_vec();
+        let mut holds = self.retention.state.holds.of(turn.ctx.namespace).to_vec();
         holds.retain(|hold| hold.session != Some(turn.ctx.by));
         if holds.len() >= MAX_HOLDS {
             holds.remove(self.oldest_spare(&holds, source).ok_or(Refusal::TooLarge)?);
@@ -53,20 +53,20 @@ impl Machine {
 
     /// The marks that running restores need.
     pub(super) fn actively_held(&self, namespace: NamespaceId) -> Vec<Mark> {
-        let active = self.live.v3.holds.of(namespace).iter().filter(|hold| self.is_active(hold));
+        let active = self.retention.state.holds.of(namespace).iter().filter(|hold| self.is_active(hold));
         active.flat_map(|hold| hold.marks).collect()
     }
 
     /// Ends the inactive holds that would keep purged history.
     pub(super) fn release_holds_before(&mut self, turn: &mut Turn, horizon: Position) {
-        let mut holds = self.live.v3.holds.of(turn.ctx.namespace).to_vec();
+        let mut holds = self.retention.state.holds.of(turn.ctx.namespace).to_vec();
         holds.retain(|hold| self.is_active(hold) || hold.marks[0].at >= horizon);
         self.store_holds(turn, holds);
     }
 
     /// Ends holds after their day. While snapshots and holds keep too much, those of older restores end earlier.
     pub(super) fn expire_holds(&mut self, turn: &mut Turn) {
-        for (namespace, mut holds) in self.live.v3.holds.0.clone() {
+        for (namespace, mut holds) in self.retention.state.holds.0.clone() {
             turn.ctx.namespace = namespace;
             for hold in holds.iter_mut().filter(|hold| !self.is_active(hold)) {
                 if hold.session.take().is_some() {
@@ -76,7 +76,7 @@ impl Machine {
             holds.retain(|hold| hold.session.is_some() || turn.ctx.now < hold.until);
             if let Some(oldest) = holds.last().and_then(|newest| self.oldest_spare(&holds, newest.marks[0]))
                 && oldest + 1 < holds.len()
-                && !self.live.v2.cleanups.contains_key(&namespace)
+                && !self.retention.state.cleanups.contains_key(&namespace)
                 && snapshots::has_too_much_pinned(turn)
             {
                 holds.remove(oldest);
@@ -92,11 +92,11 @@ impl Machine {
     }
 
     fn is_active(&self, hold: &Hold) -> bool {
-        hold.session.is_some_and(|session| self.live.sessions.contains_key(&session))
+        hold.session.is_some_and(|session| self.clients.sessions.state.live.contains_key(&session))
     }
 
     fn store_holds(&mut self, turn: &mut Turn, holds: Vec<Hold>) {
-        let old = self.live.v3.holds.0.remove(&turn.ctx.namespace).unwrap_or_default();
+        let old = self.retention.state.holds.0.remove(&turn.ctx.namespace).unwrap_or_default();
         for mark in old.iter().flat_map(|hold| hold.marks) {
             if !holds.iter().any(|hold| hold.marks.contains(&mark)) {
                 snapshots::unpin_mark(turn, mark);
@@ -104,7 +104,7 @@ impl Machine {
             }
         }
         if !holds.is_empty() {
-            self.live.v3.holds.0.insert(turn.ctx.namespace, holds);
+            self.retention.state.holds.0.insert(turn.ctx.namespace, holds);
         }
     }
 }

@@ -36,7 +36,7 @@ impl Machine {
         granted.sort_unstable();
         granted.dedup();
         let payload = result.as_ref().map(|(_, payload)| payload.clone()).unwrap_or_default();
-        let session = &self.live.sessions[&to.session];
+        let session = &self.clients.sessions.state.live[&to.session];
         turn.results.effects.push(Effect::Answer {
             to: session.peer(to.session),
             number: to.number,
@@ -58,7 +58,7 @@ impl Machine {
             return Err(Refusal::Stale);
         }
         let (now, is_paged) = (turn.ctx.now, turn.ctx.has(Feature::HistoryPolicy) && mark.id != MarkId::LEGACY);
-        let paging = is_paged.then(|| Paging::new(&mut self.live.v3.gaps));
+        let paging = is_paged.then(|| Paging::new(&mut self.retention.state.gaps));
         let mut rows = paged_past(turn, mark.at, paging);
         let (mut result, grants) =
             rows.read(now, |past| (past.view_at(view, mark), std::mem::take(&mut past.results.grants)));

@@ -71,7 +71,7 @@ impl Machine {
         usage.limit_bytes = policy::history_limit(turn);
         usage.retention_ms = policy::retention_ms(turn);
         usage.oldest = marks::oldest_time(turn);
-        usage.is_freeing = self.live.v2.cleanups.contains_key(&turn.ctx.namespace);
+        usage.is_freeing = self.retention.state.cleanups.contains_key(&turn.ctx.namespace);
         if turn.ctx.has(Feature::HistoryPolicy) {
             let status = usage.status.insert(HistoryStatus::default());
             status.owner_bytes = policy::user_history_bytes(turn);
@@ -83,15 +83,15 @@ impl Machine {
     }
 
     pub(super) fn sweep_pinned_later(&mut self, namespace: NamespaceId) {
-        self.live.v2.cleanups.insert(namespace, Cleanup { sweep_from: Some(pinned_prefix(namespace)) });
+        self.retention.state.cleanups.insert(namespace, Cleanup { sweep_from: Some(pinned_prefix(namespace)) });
     }
 
     /// Runs a tick's cleanup step.
     pub(super) fn continue_cleanup(&mut self, turn: &mut Turn) {
-        let cleanups = &self.live.v2.cleanups;
-        if let Some((&namespace, _)) = cleanups.range(self.live.v3.cleanup_turn..).chain(cleanups).next() {
+        let cleanups = &self.retention.state.cleanups;
+        if let Some((&namespace, _)) = cleanups.range(self.retention.state.cleanup_turn..).chain(cleanups).next() {
             if turn.ctx.has(Feature::HistoryPolicy) {
-                self.live.v3.cleanup_turn = NamespaceId(namespace.0 + 1);
+                self.retention.state.cleanup_turn = NamespaceId(namespace.0 + 1);
             }
             turn.ctx.namespace = namespace;
             self.clean_up(turn);
@@ -99,14 +99,14 @@ impl Machine {
     }
 
     pub(super) fn clean_up(&mut self, turn: &mut Turn) {
-        let cleanup = self.live.v2.cleanups.remove(&turn.ctx.namespace).unwrap_or_default();
+        let cleanup = self.retention.state.cleanups.remove(&turn.ctx.namespace).unwrap_or_default();
         let freed = free_history(turn, CLEANUP_STEP, false).max(marks::drop_expired_marks(turn, CLEANUP_STEP));
         let sweep_from = cleanup.sweep_from.and_then(|from| snapshots::sweep_pinned(turn, &from, CLEANUP_STEP));
         let is_purging = turn.sweep_purged(CLEANUP_STEP);
         tree::settle(turn);
         let is_thinning = turn.ctx.has(Feature::HistoryPolicy) && self.thin(turn, CLEANUP_STEP);
         if freed == CLEANUP_STEP || is_purging || is_thinning || sweep_from.is_some() {
-            self.live.v2.cleanups.insert(turn.ctx.namespace, Cleanup { sweep_from });
+            self.retention.state.cleanups.insert(turn.ctx.namespace, Cleanup { sweep_from });
         }
     }
 }

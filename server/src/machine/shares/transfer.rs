@@ -57,8 +57,8 @@ impl Machine {
 
     /// A client need not learn that it has turned from owner to writer or back, so it keeps its locks and open files.
     fn update_sessions(&mut self, share: &ShareRow) {
-        for (id, access) in &mut self.live.v2.access {
-            let session = &self.live.sessions[id];
+        for (id, access) in &mut self.clients.sessions.state.access {
+            let session = &self.clients.sessions.state.live[id];
             let Some((home, old)) = access.scope.member.filter(|_| session.namespace == share.namespace) else {
                 continue;
             };
@@ -86,19 +86,24 @@ impl Machine {
             self.set_quota(turn, share, home.quota, home.quota_decision.unwrap_or_default());
         }
         // Reservations cover writes that mounts have already acknowledged.
+        self.move_reserves(turn, share, from, to);
+        // The share's history may have been what blocked the previous owner's writes.
+        self.enforce_policy(turn, from, PolicyChange::default());
+    }
+
+    /// Moves the reservations of a share's sessions to its new owner's quota.
+    fn move_reserves(&mut self, turn: &mut Turn, share: NamespaceId, from: NamespaceId, to: NamespaceId) {
         let is_limited = self.limited(turn, share);
-        for (id, reserved) in self.live.reserves.get(&from).cloned().unwrap_or_default() {
-            let is_open = self.live.sessions.get(&id).is_some_and(|session| session.namespace == share);
+        for (id, reserved) in self.clients.quotas.state.reserves.get(&from).cloned().unwrap_or_default() {
+            let is_open = self.clients.sessions.state.live.get(&id).is_some_and(|session| session.namespace == share);
             if is_open || turn.user_of_ended(id, share).is_some() {
                 self.drop_reserve(id);
                 let kept = Each::of(|of| if is_limited[of] { reserved[of] } else { 0 });
                 if kept != Each::default() {
-                    self.live.reserves.entry(to).or_default().insert(id, kept);
+                    self.clients.quotas.state.reserves.entry(to).or_default().insert(id, kept);
                 }
             }
         }
-        // The share's history may have been what blocked the previous owner's writes.
-        self.enforce_policy(turn, from, PolicyChange::default());
     }
 }
 

@@ -38,7 +38,7 @@ fn only_files_edited_after_a_checked_removal_return() {
     for ino in [unchanged, unlinked] {
         assert_eq!(world.call(client, Op::View(View::Getattr { ino })), Err(Refusal::Stale));
     }
-    assert!(world.machine.live.v2.displaced.is_empty());
+    assert!(world.machine.clients.open_files.state.displaced.is_empty());
     audit(&world);
     world.assert_replayable();
 }
@@ -56,6 +56,6 @@ fn a_conflict_link_waits_for_delegations_and_ignores_a_late_release() {
     world.pass_ms(500);
     world.send(client, Op::Session(SessionOp::Release { inos: vec![ino] }));
     assert_eq!(world.getattr(client, ino).nlink, 1);
-    assert!(world.machine.live.sessions[&client.id].opened.contains(&ino));
+    assert!(world.machine.clients.sessions.state.live[&client.id].opened.contains(&ino));
     audit(&world);
 }

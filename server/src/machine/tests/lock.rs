@@ -251,7 +251,7 @@ fn who_asks_for_a_lock_in_another_namespace_disturbs_nobody() {
     let mut a = world.open(DELEGABLE);
     let ino = world.mkfile(&mut a, ROOT, "f");
     world.call(&mut a, Op::View(View::Extents { ino, from: 0, limit: 1 })).unwrap();
-    assert_eq!(world.machine.delegated.holder(&Promise::Content(ino)), Some(a.id));
+    assert_eq!(world.machine.clients.sessions.delegated.holder(&Promise::Content(ino)), Some(a.id));
     let ticket = Ticket { namespace: NamespaceId(32), ..world.ticket(2) };
     let mut b = world.open_ticket(&ticket, &[]);
     let effects = world.send(&mut b, lock(ino, process(1), WHOLE, Exclusive, true));
@@ -303,7 +303,7 @@ fn locks_and_waiters_end_with_their_session() {
     audit(&world);
 
     world.begin_epoch(2);
-    assert!(world.machine.live.locks.is_empty() && world.machine.live.parked.is_empty());
+    assert!(world.machine.clients.locks.state.files.is_empty() && world.machine.clients.queue.state.parked.is_empty());
     audit(&world);
     world.assert_replayable();
 }
@@ -401,7 +401,7 @@ proptest! {
         }
         // As few as there can be: neighbours of one mode are one.
         let runs = model.0.iter().map(|has| (0..16).filter(|at| has[*at].is_some() && (*at == 0 || has[at - 1] != has[*at])).count());
-        let held = world.machine.live.locks.get(&ino).map_or(0, |file| file.held().len());
+        let held = world.machine.clients.locks.state.files.get(&ino).map_or(0, |file| file.held().len());
         prop_assert_eq!(held, runs.sum::<usize>());
         audit(&world);
     }

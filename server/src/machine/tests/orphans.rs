@@ -47,7 +47,7 @@ fn drain(world: &mut World, left: usize) {
     }
     // That nothing is left is found by looking again.
     world.pass_ms(1500);
-    assert!(!world.machine.live.has_orphans);
+    assert!(!world.machine.has_orphans);
     audit(world);
     world.assert_replayable();
 }

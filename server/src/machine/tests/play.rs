@@ -394,7 +394,8 @@ impl Play {
         let is_its = |dir: &Ino| player.delegated.contains(&Promise::Dir(*dir));
         // It knows what stands there by having been shown it, for which it was asked back from whoever was at work there.
         let id = player.client.id;
-        let is_left = |thing: Promise| self.world.machine.delegated.holder(&thing).is_none_or(|of| of == id);
+        let is_left =
+            |thing: Promise| self.world.machine.clients.sessions.delegated.holder(&thing).is_none_or(|of| of == id);
         let is_shown = |ino: &Ino| is_left(Promise::Content(*ino)) && is_left(Promise::Dir(*ino));
         let is_its_file = |ino: &Ino| player.delegated.contains(&model.covering(*ino)) && is_shown(ino);
         let may = payload.is_empty()
@@ -497,8 +498,12 @@ impl Play {
 
     /// A record has been applied that may have let others go on, or wait.
     fn go_on(&mut self) {
-        let gone: Vec<u64> =
-            self.waits.keys().filter(|order| !self.world.machine.live.waiting.contains_key(order)).copied().collect();
+        let gone: Vec<u64> = self
+            .waits
+            .keys()
+            .filter(|order| !self.world.machine.clients.queue.state.waiting.contains_key(order))
+            .copied()
+            .collect();
         for order in gone {
             let Waits { who, number, op, offset } = self.waits.remove(&order).expect("just found");
             let result = match op.is_change() {
@@ -531,7 +536,7 @@ impl Play {
     fn applied(&mut self, who: usize, number: u64, op: &Op, offset: u64, effects: &[Effect]) {
         let id = self.players[who].client.id;
         let told = answers(effects, id).into_iter().find(|(of, _)| of.0 == number).map(|(_, answer)| answer);
-        let mut waiting = self.world.machine.live.waiting.iter();
+        let mut waiting = self.world.machine.clients.queue.state.waiting.iter();
         let order = waiting.find(|(_, waiting)| (waiting.to.session, waiting.to.number.0) == (id, number));
         let order = order.map(|(order, _)| *order);
         let result = match (order, told.is_some_and(|answer| answer.is_waiting())) {

@@ -125,7 +125,7 @@ fn who_waits_may_give_up_and_ends_with_its_session() {
     audit(&world);
     world.send(&mut a, confirm(2));
     assert_eq!(world.getattr(&mut a, file).mode, 0o640);
-    assert_eq!(world.machine.waits.bytes, 0);
+    assert_eq!(world.machine.clients.queue.waits.bytes, 0);
     world.sound();
 }
 
@@ -158,7 +158,9 @@ fn an_epoch_ends_it_all_and_a_successor_hears_what_was_not_executed() {
     let number = b.number;
     world.begin_epoch(2);
     world.after_grace();
-    assert!(world.machine.live.waiting.is_empty() && world.machine.live.parked.is_empty());
+    assert!(
+        world.machine.clients.queue.state.waiting.is_empty() && world.machine.clients.queue.state.parked.is_empty()
+    );
     let ticket = world.ticket(3);
     let record = world.sealed_open(&ticket, &[b.id]);
     let opened = answers(&world.effects(&record), ticket.session).remove(0).1;
@@ -198,10 +200,10 @@ fn no_more_wait_than_there_is_room_for() {
     // A smaller one does not overtake it.
     let smaller = world.send_with(&mut b, write(file, 0, 3, 3), b"abc");
     assert_eq!(answer_of(&smaller, &b).expect("answered").result, Err(Refusal::NotDelegated));
-    assert!(waiting > 100 && world.machine.waits.bytes <= 64 << 20, "{waiting}");
+    assert!(waiting > 100 && world.machine.clients.queue.waits.bytes <= 64 << 20, "{waiting}");
     let effects = world.send(&mut a, confirm(1));
     assert_eq!(outcomes(&effects, &b).len(), waiting);
-    assert_eq!(world.machine.waits.bytes, 0);
+    assert_eq!(world.machine.clients.queue.waits.bytes, 0);
 }
 
 #[test]
@@ -297,7 +299,7 @@ pub(super) fn directory_and_content_apart() -> (World, Client, Client, Ino) {
     world.send(&mut a, lookup(ROOT, "nothing"));
     world.pass_ms(1_000);
     assert_eq!(world.answer(&mut a, lookup(ROOT, "nothing")).delegated, [DIR_ROOT]);
-    assert_eq!(world.machine.delegated.holder(&Promise::Content(file)), Some(b.id));
+    assert_eq!(world.machine.clients.sessions.delegated.holder(&Promise::Content(file)), Some(b.id));
     (world, a, b, file)
 }
 
@@ -311,7 +313,7 @@ fn what_was_answered_under_a_directory_is_not_overtaken_while_another_has_a_file
     let effects = world.send(&mut a, confirm(recall));
     assert_eq!(outcomes(&effects, &c), [], "the name is taken, by a file whose content is another's");
     assert_eq!(world.call(&mut c, lookup(ROOT, "f")), Err(Refusal::NotFound));
-    assert!(world.machine.delegated.holder(&Promise::Content(file)).is_some());
+    assert!(world.machine.clients.sessions.delegated.holder(&Promise::Content(file)).is_some());
     world.sound();
 }
 
@@ -324,7 +326,7 @@ fn what_was_answered_and_changes_anothers_content_is_done_at_once_and_asks_it_ba
     for change in [touch, |_| unlink(ROOT, "f")] {
         let (mut world, mut a, mut b, file) = directory_and_content_apart();
         let effects = world.send_local(&mut a, change(file));
-        assert!(world.machine.live.waiting.is_empty());
+        assert!(world.machine.clients.queue.state.waiting.is_empty());
         let (recall, things) = recalls(&effects, &b).remove(0);
         assert!(things.contains(&Promise::Content(file)));
         audit(&world);
