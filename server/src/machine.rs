@@ -53,7 +53,6 @@ mod retention;
 mod revocation;
 mod rights;
 mod rows;
-mod servers;
 mod session;
 mod sessions;
 mod shares;
@@ -67,16 +66,15 @@ mod waiting;
 mod tests;
 
 pub(crate) use accounts::{AccountRecord, AccountResult};
+pub use cluster::{OF_NO_INCARNATION, Registered};
 pub(crate) use erase::{deleted_share, homes_below, next_to_erase};
 pub(crate) use features::Feature;
 pub use features::MACHINE_VERSION;
-pub use incarnation::OF_NO_INCARNATION;
 pub(crate) use notice::{Caller, Notice, ShareRequest, StatusRequest};
 pub use quotes::quotes_over;
 pub(crate) use rights::Scope;
 pub(crate) use rows::{HistoryLimit, Mirror, PolicyChange, ShareRow, dated_epoch, is_content_row};
 pub use rows::{STATE_CONTENT_BYTES, StoredUser, content, counted_chunk, is_referenced, user};
-pub use servers::Registered;
 pub use session::{open_ticket, seal_ticket};
 pub(crate) use shares::{
     OwnerState, ShareRecord, ShareResponse, ShareResult, ShareSummary, TransferKeys, mirrored_homes,
@@ -90,7 +88,6 @@ use clients::Clients;
 use cluster::Cluster;
 use dump::Live;
 use effect::{Applied, Effect, NotApplied, Peer, Stop, Urgency};
-use features::TESTED_VERSION;
 use kv::Kv;
 use proto::frame::{self, Frame, Kind};
 use proto::keys::ClusterKey;
@@ -130,6 +127,14 @@ pub struct Machine {
 /// large is shared until it changes; encoding it may take as long as it likes.
 pub struct Image(Live);
 
+impl Image {
+    /// What [`Machine::restore`] reads. It holds sessions' keys, so it belongs beside
+    /// the cluster key and nowhere else.
+    pub fn dump(&self) -> Vec<u8> {
+        self.0.dump()
+    }
+}
+
 /// A dump that cannot be read back.
 #[derive(Debug, thiserror::Error)]
 #[error(
@@ -152,7 +157,7 @@ impl Machine {
     /// epoch that begins there may have begun before, and this be another attempt or the same record once more; so no
     /// epoch is followed, even if it is said to begin from this very state.
     pub fn on_unproven_log(mut self) -> Machine {
-        self.distrust_log();
+        self.cluster.distrust_log();
         self
     }
 
@@ -181,7 +186,7 @@ impl Machine {
     /// The same as a program of this version would run it, older or, in tests, newer
     /// than [`MACHINE_VERSION`].
     pub fn knowing(mut self, version: u32) -> Machine {
-        self.set_known_version(version);
+        self.cluster.set_known_version(version);
         self
     }
 
@@ -196,7 +201,7 @@ impl Machine {
         append_time_ms: i64,
         record: &Bytes,
     ) -> Result<Applied, NotApplied> {
-        let at = Position { epoch: self.cluster.state.epoch, partition: self.partition, offset, index: 0 };
+        let at = Position { epoch: self.cluster.epoch(), partition: self.partition, offset, index: 0 };
         self.notices.clear();
         let frames = match frame::frames(record.clone()) {
             Ok(frames) => frames,
@@ -222,16 +227,16 @@ impl Machine {
         append_time_ms: i64,
         frame: &Frame,
     ) -> Result<Applied, NotApplied> {
-        if frame.header().kind == Kind::Server && frame.header().epoch > self.cluster.state.epoch {
+        if frame.header().kind == Kind::Server && frame.header().epoch > self.cluster.epoch() {
             at.epoch = frame.header().epoch;
-        } else if frame.header().epoch != self.cluster.state.epoch {
+        } else if frame.header().epoch != self.cluster.epoch() {
             return Ok(self.skip(kv, at, "belongs to another epoch"));
         }
-        let mut turn = Turn::new(kv, &self.cluster.state.hash, at, self.cluster.state.now);
+        let mut turn = Turn::new(kv, &self.cluster.hash(), at, self.cluster.now());
         turn.ctx.time = proto::Time::from_millis(append_time_ms);
         turn.ledger.has_orphans = self.has_orphans;
-        turn.ctx.version = self.cluster.state.version;
-        turn.ctx.append_ms = self.cluster.state.append_time.then_some(append_time_ms);
+        turn.ctx.version = self.cluster.version();
+        turn.ctx.append_ms = self.cluster.append_time().then_some(append_time_ms);
         let done = match frame.header().kind {
             Kind::Open => self.apply_open(&mut turn, frame),
             Kind::Request => self.apply_request(&mut turn, frame, append_time_ms),
@@ -240,11 +245,11 @@ impl Machine {
         };
         match done {
             Ok(()) => {
-                if !turn.ctx.has(Feature::Marks) && Feature::Marks.is_in(self.cluster.state.version) {
+                if !turn.ctx.has(Feature::Marks) && Feature::Marks.is_in(self.cluster.version()) {
                     history::note_raise(&mut turn);
                 }
                 let had_authors = turn.ctx.has(Feature::Authors);
-                turn.ctx.version = self.cluster.state.version;
+                turn.ctx.version = self.cluster.version();
                 if !had_authors && turn.ctx.has(Feature::Authors) {
                     self.register_live_authors(&mut turn);
                 }
@@ -259,12 +264,12 @@ impl Machine {
                 self.notices.append(&mut turn.results.notices);
                 let urgency = turn.results.urgency;
                 let (hash, effects) = turn.finish();
-                self.mark_applied(at, hash);
+                self.cluster.mark_applied(at, hash);
                 Ok(Applied { effects, skipped: None, urgency })
             }
             Err(Stop::Skip(why)) => {
                 drop(turn);
-                at.epoch = self.cluster.state.epoch;
+                at.epoch = self.cluster.epoch();
                 Ok(self.skip(kv, at, why))
             }
             Err(Stop::NotUnderstood(reason)) => Err(NotApplied::NotUnderstood { at, reason }),
@@ -277,23 +282,10 @@ impl Machine {
         }
     }
 
-    /// What the tested version does otherwise: a server that behaves as another
-    /// version than the state says shows it in its hash.
-    fn chained(&self, hash: [u8; 32]) -> [u8; 32] {
-        if Feature::TestUpgrade.is_in(self.cluster.state.version) { *blake3::hash(&hash).as_bytes() } else { hash }
-    }
-
     fn skip(&mut self, kv: &mut dyn Kv, at: Position, why: &'static str) -> Applied {
-        let (hash, _) = Turn::new(kv, &self.cluster.state.hash, at, self.cluster.state.now).finish();
-        self.mark_applied(at, hash);
+        let (hash, _) = Turn::new(kv, &self.cluster.hash(), at, self.cluster.now()).finish();
+        self.cluster.mark_applied(at, hash);
         Applied { effects: Vec::new(), skipped: Some(why), urgency: Urgency::Awaited }
-    }
-
-    /// Lets a simulation compare machines.
-    fn tell_hash(&self, at: Position) {
-        #[cfg(feature = "simulation")]
-        proto::simulation::seen(&proto::simulation::Seen::Hash { at, hash: self.cluster.state.hash });
-        let _ = at;
     }
 
     /// Whether something here can expire, so that log time must move.
@@ -308,12 +300,12 @@ impl Machine {
     }
 
     pub fn log_time(&self) -> LogTime {
-        self.cluster.state.now
+        self.cluster.now()
     }
 
     /// A chain over everything applied so far: equal on machines that are equal.
     pub fn state_hash(&self) -> [u8; 32] {
-        self.cluster.state.hash
+        self.cluster.hash()
     }
 
     /// What an epoch is said to begin from: [`Machine::state_hash`] and all that is in memory. The chain alone is the same after two
@@ -324,12 +316,12 @@ impl Machine {
 
     /// 0 before the first `Epoch` record.
     pub fn epoch(&self) -> Epoch {
-        self.cluster.state.epoch
+        self.cluster.epoch()
     }
 
     /// Where the last record given to [`Machine::apply`] stood, skipped or not.
     pub fn last_applied(&self) -> Option<Position> {
-        self.cluster.state.applied
+        self.cluster.applied()
     }
 
     /// Up to where content must have been ingested for all that was quoted since this program
@@ -340,17 +332,17 @@ impl Machine {
 
     /// Whether the log may forget what it has acknowledged.
     pub fn volatile(&self) -> bool {
-        self.cluster.state.volatile
+        self.cluster.volatile()
     }
 
     /// The version of the machine's behaviour.
     pub fn version(&self) -> u32 {
-        self.cluster.state.version
+        self.cluster.version()
     }
 
     /// The registered servers; partition 0 only.
     pub fn servers(&self) -> &BTreeMap<ServerId, Registered> {
-        &self.cluster.state.servers
+        self.cluster.servers()
     }
 
     /// How much there is of what comes and goes, for administrators.
@@ -366,7 +358,7 @@ impl Machine {
 
     /// Whether the broker stamps records with their append time.
     pub fn append_time(&self) -> bool {
-        self.cluster.state.append_time
+        self.cluster.append_time()
     }
 
     /// The sessions that live.
@@ -413,7 +405,7 @@ impl Machine {
         let key = self.secrets.server_key(frame.header().epoch);
         let context = self.context(Direction::ServerToLog);
         match seal::open::<ServerBody>(&key, frame, &context) {
-            Err(SealError::Unreadable { reason }) if Feature::Accounts.is_in(self.cluster.state.version) => {
+            Err(SealError::Unreadable { reason }) if Feature::Accounts.is_in(self.cluster.version()) => {
                 let record = seal::open(&key, frame, &context).or(Err(Stop::NotUnderstood(reason)))?.body;
                 self.account_record(turn, frame, record)
             }
@@ -422,29 +414,6 @@ impl Machine {
                 self.server_record(turn, frame, record, append_time_ms)
             }
         }
-    }
-
-    fn mark_applied(&mut self, at: Position, hash: [u8; 32]) {
-        self.cluster.state.hash = self.chained(hash);
-        self.cluster.state.applied = Some(at);
-        self.tell_hash(at);
-    }
-
-    fn set_known_version(&mut self, version: u32) {
-        self.cluster.knows = version.min(TESTED_VERSION);
-    }
-
-    /// See `Machine::on_unproven_log`.
-    fn distrust_log(&mut self) {
-        self.cluster.unproven = Some(self.cluster.state.incarnations.keys().copied().collect());
-    }
-}
-
-impl Image {
-    /// What [`Machine::restore`] reads. It holds sessions' keys, so it belongs beside
-    /// the cluster key and nowhere else.
-    pub fn dump(&self) -> Vec<u8> {
-        self.0.dump()
     }
 }
 

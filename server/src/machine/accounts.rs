@@ -126,11 +126,11 @@ impl Machine {
 
     pub(super) fn account_record(&mut self, turn: &mut Turn, frame: &Frame, record: AccountRecord) -> Result<(), Stop> {
         let header = frame.header();
-        if header.epoch != self.cluster.state.epoch {
+        if header.epoch != self.cluster.epoch() {
             return Err(Stop::NotBegun(header.epoch));
         }
         let to = IncarnationId(header.sender);
-        self.admit_server_record(turn, to, header.number)?;
+        self.cluster.admit_server_record(&turn.ctx, to, header.number)?;
         match record {
             AccountRecord::Revoke(revocation) => self.apply_revocation(turn, &revocation),
             AccountRecord::Leave { share, member, version } => self.leave_share(turn, &member, share, version),

@@ -25,7 +25,7 @@ impl Machine {
         let seen = match asked.seen? {
             seen if seen.epoch == turn.ctx.at.epoch => seen,
             // Positions in a lost log cannot be compared, but the mount has seen nothing of the epochs after it.
-            seen if seen.epoch < turn.ctx.at.epoch && Feature::ReplayAfterLoss.is_in(self.cluster.state.version) => {
+            seen if seen.epoch < turn.ctx.at.epoch && Feature::ReplayAfterLoss.is_in(self.cluster.version()) => {
                 Position { epoch: Epoch(seen.epoch.0 + 1), ..Position::default() }
             }
             _ => return None,
@@ -44,7 +44,7 @@ impl Machine {
         // Clients also replay after a loss that no server has noticed, and so within one epoch.
         if asked.local
             || asked.seen.is_none_or(|seen| {
-                seen.epoch >= turn.ctx.at.epoch && !Feature::ReplayAfterLoss.is_in(self.cluster.state.version)
+                seen.epoch >= turn.ctx.at.epoch && !Feature::ReplayAfterLoss.is_in(self.cluster.version())
             })
         {
             return false;
@@ -83,7 +83,7 @@ impl Machine {
             session.refused_at = Some(turn.ctx.at);
             if let Some(&Op::Upload(Upload::Write { ino, .. })) = asked.op()
                 && matches!(result, Err(Refusal::ForeignChunk | Refusal::QuotaExceeded | Refusal::NoSpace))
-                && Feature::ReplayAfterLoss.is_in(self.cluster.state.version)
+                && Feature::ReplayAfterLoss.is_in(self.cluster.version())
                 && asked.seen.is_some_and(|seen| seen.epoch < turn.ctx.at.epoch)
                 && session.taken.len() < MAX_TAKEN
             {

@@ -16,7 +16,7 @@ pub type SessionAuthors = BTreeMap<SessionId, AuthorId>;
 
 impl Machine {
     pub(super) fn register_author(&mut self, turn: &mut Turn, session: SessionId) {
-        if !Feature::Authors.is_in(self.cluster.state.version) {
+        if !Feature::Authors.is_in(self.cluster.version()) {
             return;
         }
         let device = match self.credential_of(session) {

@@ -133,7 +133,7 @@ impl Machine {
     pub(super) fn recall_for(&mut self, turn: &mut Turn, id: SessionId, asked: &Asked, leases: &BTreeSet<Promise>) {
         if !asked.is_acquire() && !self.clients.bursts.sessions.contains_key(&id) {
             if asked.is_change() {
-                self.clients.bursts.keep_shared(leases, Some(id), self.cluster.state.now);
+                self.clients.bursts.keep_shared(leases, Some(id), self.cluster.now());
             }
             return self.recall(turn, leases);
         }
@@ -146,7 +146,7 @@ impl Machine {
     }
 
     pub(super) fn expire_bursts(&mut self, turn: &mut Turn) {
-        let now = self.cluster.state.now;
+        let now = self.cluster.now();
         self.clients.bursts.sessions.retain(|_, until| now < *until);
         self.clients.bursts.busy.retain(|_, until| now < *until);
         self.clients.bursts.shared.retain(|_, (_, until)| now < *until);

@@ -6,11 +6,7 @@ use super::rows::Turn;
 use super::session::EXPIRY_MS;
 use super::{Machine, tree};
 use proto::message::DiskRoom;
-use proto::planted::{Bug, planted};
 use proto::{IncarnationId, LogTime, SessionId};
-
-/// One tick moves log time by at most this.
-const MAX_TICK_MS: u64 = 2_000;
 
 impl Machine {
     pub(super) fn tick(
@@ -21,8 +17,8 @@ impl Machine {
         append_time_ms: i64,
         disk: DiskRoom,
     ) {
-        let Some(before) = self.advance_clock(by, elapsed_ms, append_time_ms) else { return };
-        turn.ctx.now = self.cluster.state.now;
+        let Some(before) = self.cluster.advance_clock(by, elapsed_ms, append_time_ms) else { return };
+        turn.ctx.now = self.cluster.now();
         self.expire(turn, before);
         // Later versions also report `Full` for causes that freeing content does not cure.
         let frees_files = disk == DiskRoom::Full && !turn.ctx.has(Feature::HistoryPolicy);
@@ -36,7 +32,7 @@ impl Machine {
 
     /// Everything that is over by now. Leases that were over `before` have been seen to.
     fn expire(&mut self, turn: &mut Turn, before: LogTime) {
-        let now = self.cluster.state.now;
+        let now = self.cluster.now();
         self.expire_sessions(turn, before);
         self.expire_dormant(turn);
         self.forget_contended(now);
@@ -56,40 +52,6 @@ impl Machine {
             self.clients.sessions.state.ended_order.remove(&(at, id));
             self.clients.sessions.state.ended.remove(&id);
         }
-    }
-
-    /// Returns the previous log time, if the tick has advanced it.
-    fn advance_clock(&mut self, by: IncarnationId, elapsed_ms: u64, append_time_ms: i64) -> Option<LogTime> {
-        let incarnation = self.cluster.state.incarnations.get_mut(&by)?;
-        if !std::mem::replace(&mut incarnation.ticked, true) {
-            // Nobody knows how long this server has been away.
-            self.cluster.state.last_moved_append_ms.get_or_insert(append_time_ms);
-            return None;
-        }
-        let mut by_ms = elapsed_ms.min(MAX_TICK_MS);
-        if self.cluster.state.append_time {
-            let last = *self.cluster.state.last_moved_append_ms.get_or_insert(append_time_ms);
-            if append_time_ms < last {
-                // The broker's clock was set back, or its leader changed: log time must not stand
-                // still until that clock shows again what it showed before.
-                self.cluster.state.last_moved_append_ms = Some(append_time_ms);
-            }
-            let passed = append_time_ms.saturating_sub(last);
-            let passed_ms = u64::try_from(passed).unwrap_or(0);
-            by_ms = if planted(Bug::TickByBrokerClock) { passed_ms } else { by_ms.min(passed_ms) };
-        }
-        if by_ms == 0 {
-            return None;
-        }
-        let before = self.cluster.state.now;
-        self.cluster.state.now = self.cluster.state.now.plus_ms(by_ms);
-        self.cluster.state.last_moved_append_ms = Some(append_time_ms);
-        Some(before)
-    }
-
-    #[cfg(test)]
-    pub(super) fn now_mut(&mut self) -> &mut LogTime {
-        &mut self.cluster.state.now
     }
 
     /// Ends silent sessions, and the leases and notifications whose deadline has passed since `before`.

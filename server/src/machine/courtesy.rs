@@ -98,7 +98,7 @@ impl Machine {
     }
 
     pub(super) fn expire_dormant(&mut self, turn: &mut Turn) {
-        let now = self.cluster.state.now;
+        let now = self.cluster.now();
         self.drop_dormant_where(turn, |dormant| now >= dormant.until);
     }
 
@@ -176,9 +176,7 @@ impl Machine {
         let (namespace, courtesy) = (session.namespace, &mut self.clients.locks.state.courtesy);
         let is_last_locker = courtesy.last_lockers.range(inodes_of(namespace)).any(|(_, locker)| *locker == id);
         let has_nothing = !has_files && locks.is_empty() && !is_last_locker;
-        if !Feature::DormantSessions.is_in(self.cluster.state.version)
-            || session.delegations.ends.is_some()
-            || has_nothing
+        if !Feature::DormantSessions.is_in(self.cluster.version()) || session.delegations.ends.is_some() || has_nothing
         {
             return false;
         }

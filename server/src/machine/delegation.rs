@@ -193,7 +193,7 @@ impl Machine {
     /// Remembers that somebody has had to wait for these.
     pub(super) fn note_contended(&mut self, things: &BTreeSet<Promise>) {
         for thing in things {
-            self.clients.sessions.state.contended.insert(*thing, self.cluster.state.now);
+            self.clients.sessions.state.contended.insert(*thing, self.cluster.now());
             if self.clients.sessions.state.contended.len() > MAX_CONTENDED
                 && let Some(first) =
                     self.clients.sessions.state.contended.iter().min_by_key(|(_, at)| **at).map(|(thing, _)| *thing)
@@ -206,7 +206,7 @@ impl Machine {
     /// The same for who has to ask again, until that is promised something.
     pub(super) fn note_asked_again(&mut self, things: &BTreeSet<Promise>) {
         self.note_contended(things);
-        let until = self.cluster.state.now.plus_ms(ASKED_AGAIN_MS);
+        let until = self.cluster.now().plus_ms(ASKED_AGAIN_MS);
         // A listing shows files' attributes and is promised their directory: their content is nothing that it comes back for.
         for thing in things.iter().filter(|thing| !matches!(thing, Promise::Content(_))) {
             if let Some(at) = self.clients.sessions.state.contended.get_mut(thing) {
@@ -293,7 +293,7 @@ impl Machine {
     /// Somebody wants these. Sessions that are delegated any of them and whose lease is over have lost all that they are
     /// delegated. Whether there were any.
     pub(super) fn forfeit_lapsed(&mut self, things: &BTreeSet<Promise>) -> bool {
-        let has_lapsed = |id: &SessionId| self.cluster.state.now >= self.clients.sessions.state.live[id].lease_end();
+        let has_lapsed = |id: &SessionId| self.cluster.now() >= self.clients.sessions.state.live[id].lease_end();
         let lapsed: BTreeSet<SessionId> = things
             .iter()
             .filter_map(|thing| self.clients.sessions.delegated.holder(thing))
@@ -401,7 +401,7 @@ impl Machine {
         let all: BTreeSet<Promise> = self.delegations(id).into_iter().collect();
         match self.clients.sessions.state.live.get_mut(&id) {
             Some(session) if !all.is_empty() => {
-                session.delegations.ends.get_or_insert(self.cluster.state.now.plus_ms(LEASE_MS));
+                session.delegations.ends.get_or_insert(self.cluster.now().plus_ms(LEASE_MS));
                 self.clients.sessions.delegated.ending.insert(id);
                 self.recall(turn, &all);
                 true
@@ -447,12 +447,7 @@ impl Machine {
 
     /// Whether a request has recently waited for `lease`.
     fn was_contended(&self, lease: &Promise) -> bool {
-        self.clients
-            .sessions
-            .state
-            .contended
-            .get(lease)
-            .is_some_and(|at| self.cluster.state.now < at.plus_ms(CONTENDED_MS))
+        self.clients.sessions.state.contended.get(lease).is_some_and(|at| self.cluster.now() < at.plus_ms(CONTENDED_MS))
     }
 }
 

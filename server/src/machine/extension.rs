@@ -11,7 +11,7 @@ use proto::seal::Key;
 impl Machine {
     /// Before the raise an envelope is refused exactly as a version-1 program refuses it, so that replicas agree.
     pub(super) fn decode_request(&self, key: &Key, frame: &Frame) -> Result<Result<Decoded, Refusal>, Stop> {
-        let version = self.cluster.state.version;
+        let version = self.cluster.version();
         match self.open::<Request>(key, frame)? {
             Err(_) if Feature::Extensions.is_in(version) => Ok(self
                 .open(key, frame)?

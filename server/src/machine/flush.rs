@@ -65,7 +65,7 @@ impl Machine {
                 self.revoke(turn, holder, Vec::new(), BTreeSet::new());
                 asked.own_payloads();
                 let flush = self.clients.sessions.state.live[&holder].pushed;
-                let deadline = self.cluster.state.now.plus_ms(FLUSH_TIMEOUT_MS);
+                let deadline = self.cluster.now().plus_ms(FLUSH_TIMEOUT_MS);
                 let view = DeferredView { to, asked, repeat, dir, holder, flush, deadline, is_overtaken: false };
                 self.defer(view);
                 return;
@@ -117,7 +117,7 @@ impl Machine {
         let mut leases = BTreeSet::from([dir]);
         self.forfeit_lapsed(&leases);
         leases.retain(|lease| self.is_delegated_to_other(lease, to.session));
-        self.clients.bursts.keep_shared(&leases, None, self.cluster.state.now);
+        self.clients.bursts.keep_shared(&leases, None, self.cluster.now());
         if leases.is_empty() {
             self.resume_soon();
         }

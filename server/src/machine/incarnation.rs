@@ -5,34 +5,14 @@
 //! incarnation that never opened here.
 
 use super::Machine;
+use super::cluster::seen_key;
 use super::effect::Stop;
 use super::features::Feature;
-use super::rows::{Jump, Key, Turn, after, is_dated, table};
+use super::rows::{Jump, Turn, is_dated};
 use super::session::LEASE_MS;
 use proto::frame::Frame;
 use proto::message::{Admin, ServerRecord};
-use proto::{Epoch, IncarnationId, ServerId, SessionId};
-use serde::{Deserialize, Serialize};
-
-/// Incarnations kept at once. Programs of administrators open one each and never
-/// say that they have ended: of those the one that has spoken least recently goes first. A
-/// server may have nothing to say in a partition for long.
-const MAX_INCARNATIONS: usize = 1024;
-
-/// Why a server's record is skipped once a later start of the same server has ended
-/// the incarnation that wrote it.
-pub const OF_NO_INCARNATION: &str = "sent by an unknown or ended server run";
-
-#[derive(Clone, Serialize, Deserialize)]
-pub struct Incarnation {
-    pub server: ServerId,
-    pub supports: u32,
-    last_number: u64,
-    /// Offset of its last record.
-    last_offset: u64,
-    /// Whether it has sent its first tick, which moves nothing.
-    pub ticked: bool,
-}
+use proto::{Epoch, IncarnationId, SessionId};
 
 impl Machine {
     pub(super) fn server_record(
@@ -44,13 +24,13 @@ impl Machine {
     ) -> Result<(), Stop> {
         let header = frame.header();
         let id = IncarnationId(header.sender);
-        let opens = header.epoch == self.cluster.state.epoch;
+        let opens = header.epoch == self.cluster.epoch();
         match record {
             ServerRecord::Epoch { server, supports, append_time, volatile, from, uploads_lost } => {
                 if header.number != 0 || opens {
                     return Err(Stop::Skip("outdated epoch"));
                 }
-                if self.cluster.unproven.is_some() {
+                if self.cluster.unproven().is_some() {
                     return Err(Stop::Unproven { epoch: header.epoch, by: server });
                 }
                 if let Some(from) = from.filter(|from| *from != self.dump_hash()) {
@@ -60,10 +40,10 @@ impl Machine {
                     return Err(Stop::UploadsLost { epoch: header.epoch, by: server });
                 }
                 if is_dated(header.epoch) {
-                    self.raise_version(Feature::DatedEpochs.since())?;
+                    self.cluster.raise_version(Feature::DatedEpochs.since())?;
                 }
                 self.begin_epoch(turn, header.epoch, append_time, volatile);
-                self.begin_incarnation(turn, id, server, supports);
+                self.cluster.begin_incarnation(turn, id, server, supports);
                 return Ok(());
             }
             // Whoever wrote it has begun the epoch here, or seen it begin.
@@ -72,28 +52,14 @@ impl Machine {
                 if header.number != 0 || turn.rows.get_bytes(&seen_key(id)).is_some() {
                     return Err(Stop::Skip("duplicate server start"));
                 }
-                self.begin_incarnation(turn, id, server, supports);
+                self.cluster.begin_incarnation(turn, id, server, supports);
                 return Ok(());
             }
             _ => {}
         }
 
-        self.admit_server_record(turn, id, header.number)?;
+        self.cluster.admit_server_record(&turn.ctx, id, header.number)?;
         self.numbered_record(turn, id, frame, record, append_time_ms)
-    }
-
-    /// Skips duplicates and the records of ended server runs.
-    pub(super) fn admit_server_record(&mut self, turn: &Turn, id: IncarnationId, number: u64) -> Result<(), Stop> {
-        let incarnation = self.cluster.state.incarnations.get_mut(&id).ok_or(Stop::Skip(OF_NO_INCARNATION))?;
-        if number <= incarnation.last_number {
-            return Err(Stop::Skip("duplicate server record"));
-        }
-        incarnation.last_number = number;
-        incarnation.last_offset = turn.ctx.at.offset;
-        if self.cluster.unproven.as_ref().is_some_and(|known| known.contains(&id)) {
-            self.cluster.unproven = None;
-        }
-        Ok(())
     }
 
     fn numbered_record(
@@ -108,7 +74,7 @@ impl Machine {
             ServerRecord::Tick { elapsed_ms, disk } => {
                 self.tick(turn, id, elapsed_ms, append_time_ms, disk);
             }
-            ServerRecord::Version { version } => self.raise_version(version)?,
+            ServerRecord::Version { version } => self.cluster.raise_version(version)?,
             ServerRecord::UserEnded { user, decision } => self.user_ended(turn, &user, decision),
             ServerRecord::Quota { namespace, quota, decision } => self.set_quota(turn, namespace, quota, decision),
             ServerRecord::Admin(request) if matches!(request.admin, Admin::Usage { .. }) => {
@@ -121,8 +87,10 @@ impl Machine {
             | ServerRecord::Heartbeat(_)
             | ServerRecord::Deregister { .. }
                 if self.partition != 0 => {}
-            ServerRecord::Heartbeat(heartbeat) => self.heartbeat(turn, id, frame, heartbeat, append_time_ms),
-            ServerRecord::Deregister { server } => self.deregister(turn, server),
+            ServerRecord::Heartbeat(heartbeat) => {
+                self.cluster.heartbeat(&mut turn.results, id, frame, heartbeat, append_time_ms)
+            }
+            ServerRecord::Deregister { server } => self.cluster.deregister(&mut turn.results, server),
             ServerRecord::LoginAttempt { attempt, user, credential } => {
                 self.login_attempt(turn, attempt, user, credential);
             }
@@ -139,17 +107,6 @@ impl Machine {
         Ok(())
     }
 
-    fn raise_version(&mut self, version: u32) -> Result<(), Stop> {
-        if version > self.cluster.knows {
-            return Err(Stop::NotUnderstood(format!(
-                "the log requires state machine version {version}, but this program supports {}",
-                self.cluster.knows
-            )));
-        }
-        self.cluster.state.version = self.cluster.state.version.max(version);
-        Ok(())
-    }
-
     /// Starts an epoch: every session and incarnation of the one before is over.
     ///
     /// Their promises cannot be broken: who holds them hears nothing of this epoch. So they
@@ -158,7 +115,7 @@ impl Machine {
     /// was applied. A volatile log lacks only what its server's end cut short.
     fn begin_epoch(&mut self, turn: &mut Turn, epoch: Epoch, append_time: bool, volatile: bool) {
         let nobody_relies =
-            self.cluster.state.epoch == Epoch(0) || (volatile && self.clients.sessions.state.live.is_empty());
+            self.cluster.epoch() == Epoch(0) || (volatile && self.clients.sessions.state.live.is_empty());
         if !nobody_relies {
             self.begin_grace(turn);
         }
@@ -171,45 +128,14 @@ impl Machine {
             self.end_session(turn, id);
         }
         self.drop_held();
-        self.end_incarnations(turn);
-        self.users_into_epoch(turn, epoch, self.cluster.state.epoch > Epoch(0) && !volatile);
-        if let Some(jump) = Jump::between(self.cluster.state.epoch, epoch) {
+        self.cluster.end_incarnations(&mut turn.rows);
+        self.users_into_epoch(turn, epoch, self.cluster.epoch() > Epoch(0) && !volatile);
+        if let Some(jump) = Jump::between(self.cluster.epoch(), epoch) {
             self.skip_shares(turn, jump.skipped_namespaces());
         }
-        self.enter_epoch(epoch, append_time, volatile);
+        self.cluster.enter_epoch(epoch, append_time, volatile);
         // Their tickets were of the epoch before, so their ids cannot come back.
         self.clear_ended();
-    }
-
-    fn begin_incarnation(&mut self, turn: &mut Turn, id: IncarnationId, server: ServerId, supports: u32) {
-        let before: Vec<IncarnationId> = self
-            .cluster
-            .state
-            .incarnations
-            .iter()
-            .filter(|(_, other)| other.server == server)
-            .map(|(id, _)| *id)
-            .collect();
-        for id in before {
-            self.end_incarnation(turn, id);
-        }
-        if self.cluster.state.incarnations.len() >= MAX_INCARNATIONS
-            && let Some(idle) = {
-                let idle = |(_, other): &(&IncarnationId, &Incarnation)| (other.supports > 0, other.last_offset);
-                self.cluster.state.incarnations.iter().min_by_key(idle).map(|(id, _)| *id)
-            }
-        {
-            self.end_incarnation(turn, idle);
-        }
-        turn.rows.put(&seen_key(id), &());
-        let last_offset = turn.ctx.at.offset;
-        let incarnation = Incarnation { server, supports, last_number: 0, last_offset, ticked: false };
-        self.cluster.state.incarnations.insert(id, incarnation);
-    }
-
-    fn end_incarnation(&mut self, turn: &mut Turn, id: IncarnationId) {
-        self.cluster.state.incarnations.remove(&id);
-        self.unstage(turn, id);
     }
 
     /// Holds the replies to opens until the previous epoch's leases have expired.
@@ -221,32 +147,4 @@ impl Machine {
         self.clients.sessions.state.ended.clear();
         self.clients.sessions.state.ended_order.clear();
     }
-
-    fn enter_epoch(&mut self, epoch: Epoch, append_time: bool, volatile: bool) {
-        self.cluster.state.epoch = epoch;
-        self.cluster.state.append_time = append_time;
-        self.cluster.state.volatile = volatile;
-        self.cluster.state.last_moved_append_ms = None;
-        // The servers' progress is in offsets of the previous epoch.
-        self.cluster.state.servers.clear();
-    }
-
-    fn end_incarnations(&mut self, turn: &mut Turn) {
-        let incarnations: Vec<IncarnationId> = self.cluster.state.incarnations.keys().copied().collect();
-        for id in incarnations {
-            self.end_incarnation(turn, id);
-        }
-        let mut seen = Vec::new();
-        turn.rows.scan(&[table::INCARNATION], &after(&[table::INCARNATION]), &mut |key, _| {
-            seen.push(key.to_vec());
-            true
-        });
-        for key in seen {
-            turn.rows.delete(&key);
-        }
-    }
-}
-
-fn seen_key(id: IncarnationId) -> Vec<u8> {
-    Key::new(table::INCARNATION).bytes(&id.0).done()
 }

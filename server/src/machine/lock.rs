@@ -261,7 +261,7 @@ impl Machine {
 
     fn take_lock(&mut self, ino: Ino, wants: Held) {
         self.edit_locks(ino, wants.session, |file| file.take(wants));
-        if Feature::DormantSessions.is_in(self.cluster.state.version) {
+        if Feature::DormantSessions.is_in(self.cluster.version()) {
             self.clients.locks.state.courtesy.lock_granted(ino, &wants);
         }
     }

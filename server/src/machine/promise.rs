@@ -235,13 +235,13 @@ impl Machine {
 
     /// Whether [`Machine::grant`] would grant this lease.
     pub(super) fn may_lease(&self, id: SessionId, lease: Promise) -> bool {
-        self.cluster.state.now >= self.clients.sessions.state.live[&id].barred_until
+        self.cluster.now() >= self.clients.sessions.state.live[&id].barred_until
             && !self.clients.sessions.things.is_unconfirmed(lease, id)
     }
 
     /// Promises things to a session, as far as it may have promises.
     pub(super) fn grant(&mut self, turn: &mut Turn, id: SessionId, things: Vec<Promise>) -> Vec<Promise> {
-        let now = self.cluster.state.now;
+        let now = self.cluster.now();
         let session = self.clients.sessions.state.live.get_mut(&id).expect("a request's session lives");
         let is_barred = now < session.barred_until;
         let things: BTreeSet<Promise> = things.into_iter().collect();
@@ -289,7 +289,7 @@ impl Machine {
     }
 
     fn push_body(&mut self, turn: &mut Turn, id: SessionId, body: PushBody, things: BTreeSet<Promise>) {
-        let now = self.cluster.state.now;
+        let now = self.cluster.now();
         let Some(session) = self.clients.sessions.state.live.get_mut(&id) else { return };
         session.pushed = session.pushed.next();
         let number = session.pushed;
@@ -334,7 +334,7 @@ impl Machine {
     }
 
     pub(super) fn repeat_pushes(&mut self, turn: &mut Turn, id: SessionId, from: PushNo) {
-        let now = self.cluster.state.now;
+        let now = self.cluster.now();
         let Some(session) = self.clients.sessions.state.live.get_mut(&id) else { return };
         let to = session.peer(id);
         for (number, pending) in session.pending.range_mut(from..) {
@@ -509,7 +509,7 @@ impl Machine {
 
     /// What passing log time does to pushes: deadlines, resending, forgetting.
     pub(super) fn tick_pushes(&mut self, turn: &mut Turn, id: SessionId) {
-        let now = self.cluster.state.now;
+        let now = self.cluster.now();
         // Most have nothing to look at, and would only be copied where an image shares them.
         let is_quiet = |session: &Shared<Session>| session.pending.is_empty() && session.missed.is_empty();
         let Some(session) = self.clients.sessions.state.live.get_mut(&id).filter(|session| !is_quiet(session)) else {

@@ -24,7 +24,7 @@ const AT_ONCE: usize = 256;
 impl Machine {
     /// Which of the sessions that `id` follows, itself included, it may quote from.
     pub(super) fn quotable(&self, id: SessionId, lineage: &[SessionId]) -> Vec<SessionId> {
-        let now = self.cluster.state.now;
+        let now = self.cluster.now();
         let in_time =
             |ended: &SessionId| self.clients.uploads.state.deadlines.get(ended).is_some_and(|until| now < *until);
         lineage.iter().filter(|of| **of == id || in_time(of)).copied().collect()
@@ -63,7 +63,7 @@ impl Machine {
     #[must_use]
     pub(super) fn expire_quotes(&mut self, turn: &mut Turn) -> Option<SessionId> {
         let (until, id) = self.clients.uploads.quotable_order.first().copied()?;
-        if self.cluster.state.now < until {
+        if self.cluster.now() < until {
             return None;
         }
         let marks: Vec<(Vec<u8>, ())> = turn.rows.list(&freed_prefix(id), AT_ONCE);

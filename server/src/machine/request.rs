@@ -161,7 +161,7 @@ impl Machine {
             }
         } else {
             session.admitted = number;
-            session.admitted_at = self.cluster.state.now;
+            session.admitted_at = self.cluster.now();
             let mut forgotten = acked.map_or(0, |acked| session.acknowledge(acked));
             session.remembered.insert(number, Remembered { hash, answer: None, held: false });
             if session.remembered.len() > MAX_REMEMBERED
@@ -201,7 +201,7 @@ impl Machine {
         let append = Time::from_millis(append_time_ms);
         let ahead = Time::from_millis(append_time_ms.saturating_add(TIME_AHEAD_MS));
         let is_ahead = (time.secs, time.nanos) > (ahead.secs, ahead.nanos);
-        if self.cluster.state.append_time && is_ahead { append } else { time }
+        if self.cluster.append_time() && is_ahead { append } else { time }
     }
 
     /// Makes the turn this request's.

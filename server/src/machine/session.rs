@@ -193,7 +193,7 @@ impl Machine {
             return Ok(());
         }
         // A session may have begun and ended in one moment, and is forgotten as soon as its ticket is over.
-        let too_late = self.cluster.state.now >= ticket.issued.plus_ms(TICKET_MS);
+        let too_late = self.cluster.now() >= ticket.issued.plus_ms(TICKET_MS);
         let is_void = too_late || self.is_user_ended(turn, &ticket.user, ticket.user_seen);
         let Some(access) = self.admit(turn, &ticket, &frame.payload()).filter(|_| !is_void) else {
             // Authentic, so whoever sent it may know that it has to log in again.
@@ -255,7 +255,7 @@ impl Machine {
         let root = turn.inode(Ino::root(ticket.namespace)).expect("the root was made before").attr;
         turn.results.reads_attr(&root);
         waits.extend(self.waits(&turn.results.reads, id));
-        let result = Ok(Outcome::Opened { root, ended, now: self.cluster.state.now, limited });
+        let result = Ok(Outcome::Opened { root, ended, now: self.cluster.now(), limited });
         let answer = Answer::bare(turn.ctx.at, PushNo(0), result);
         let session = Session {
             user: ticket.user,
@@ -268,7 +268,7 @@ impl Machine {
             opened_answer: answer.clone(),
             opened_held: false,
             admitted: RequestNo(0),
-            admitted_at: self.cluster.state.now,
+            admitted_at: self.cluster.now(),
             lineage: lineage(id, &left.lineages),
             remembered: BTreeMap::new(),
             opened: left.opened,
@@ -403,7 +403,7 @@ impl Machine {
         const AT_ONCE: usize = 16;
         let mut due = Vec::new();
         let (from, to) =
-            (vec![table::ENDED_BY_TIME], RowKey::new(table::ENDED_BY_TIME).u64(self.cluster.state.now.0).done());
+            (vec![table::ENDED_BY_TIME], RowKey::new(table::ENDED_BY_TIME).u64(self.cluster.now().0).done());
         turn.rows.scan(&from, &to, &mut |key, _| {
             due.push(key.to_vec());
             due.len() < AT_ONCE
@@ -440,7 +440,7 @@ impl Machine {
                 tree::settle(turn);
             }
             SessionOp::Cancel { number } => self.cancel(turn, to.session, *number),
-            SessionOp::Sync => after_checkpoint = self.cluster.state.volatile.then_some(turn.ctx.at),
+            SessionOp::Sync => after_checkpoint = self.cluster.volatile().then_some(turn.ctx.at),
             SessionOp::Forget { ended } => {
                 let session = &self.clients.sessions.state.live[&to.session];
                 let (user, namespace) = (session.user.clone(), session.namespace);
@@ -529,7 +529,7 @@ impl Machine {
 
     /// Stores what a removed session's successor needs.
     fn record_end(&mut self, turn: &mut Turn, id: SessionId, session: Session, results: Vec<(RequestNo, Answer)>) {
-        let until = self.cluster.state.now.plus_ms(RESULTS_MS);
+        let until = self.cluster.now().plus_ms(RESULTS_MS);
         let row = EndedRow {
             user: session.user,
             namespace: session.namespace,
@@ -549,7 +549,7 @@ impl Machine {
             key: session.key,
             replies_partition: session.replies_partition,
             at: turn.ctx.at,
-            until: self.cluster.state.now.plus_ms(ENDED_MS),
+            until: self.cluster.now().plus_ms(ENDED_MS),
         };
         self.clients.sessions.state.ended_order.insert((mark.at, id));
         self.clients.sessions.state.ended.insert(id, mark);

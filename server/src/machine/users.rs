@@ -6,6 +6,7 @@
 //! by user, so that every replica decides the same.
 
 use super::Machine;
+use super::cluster::{self, staged_key};
 use super::effect::{Effect, Verdict};
 use super::features::Feature;
 use super::history::{self, history_prefix};
@@ -83,7 +84,7 @@ impl Machine {
 
     /// Counts an attempt as failed until its success is seen, unless it is too early.
     fn count_attempt(&mut self, user: UserName) -> Verdict {
-        let now = self.cluster.state.now;
+        let now = self.cluster.now();
         let buckets = &mut self.accounts.state.buckets;
         let bucket = buckets.entry(user).or_insert(Bucket { failures: 0, last: now });
         if let Some(beyond) = bucket.failures.checked_sub(FREE_FAILURES) {
@@ -137,10 +138,10 @@ impl Machine {
             turn.rows.delete(&key);
         }
         turn.forget_revocations();
-        let jump = Jump::between(self.cluster.state.epoch, epoch);
+        let jump = Jump::between(self.cluster.epoch(), epoch);
         if self.partition == 0 && (may_lack_users || jump.is_some()) {
             let mut counts = self.users(turn);
-            let counted = epoch.0.saturating_sub(self.cluster.state.epoch.0).saturating_mul(EPOCH_SKIPS);
+            let counted = epoch.0.saturating_sub(self.cluster.epoch().0).saturating_mul(EPOCH_SKIPS);
             let next = counts.next_namespace.0.saturating_add(jump.map_or(counted, Jump::skipped_namespaces));
             counts.next_namespace = NamespaceId(next.min(NamespaceId::MAX.0));
             turn.rows.put(&users_key(), &counts);
@@ -150,19 +151,6 @@ impl Machine {
     pub(super) fn landed(&mut self, turn: &mut Turn, decision: Position) {
         let key = outbox_key(decision);
         if turn.rows.get_bytes(&key).is_some() {
-            turn.rows.delete(&key);
-        }
-    }
-
-    /// Drops what an incarnation has staged.
-    pub(super) fn unstage(&mut self, turn: &mut Turn, id: IncarnationId) {
-        let prefix = staged_key(id).done();
-        let mut keys = Vec::new();
-        turn.rows.scan(&prefix, &after(&prefix), &mut |key, _| {
-            keys.push(key.to_vec());
-            true
-        });
-        for key in keys {
             turn.rows.delete(&key);
         }
     }
@@ -192,7 +180,7 @@ impl Machine {
                 namespace_keys: user.namespace_keys,
             }),
             Admin::UserList { after } => Ok(self.user_list(turn, after)),
-            Admin::Servers => Ok(self.server_list(append_time_ms)),
+            Admin::Servers => Ok(self.cluster.server_list(append_time_ms)),
         };
         turn.results.effects.push(Effect::Admin {
             to: id,
@@ -213,11 +201,7 @@ impl Machine {
 
     fn admin_state(&self, turn: &mut Turn) -> AdminOutcome {
         let row = self.users(turn);
-        AdminOutcome::State {
-            next_namespace: row.next_namespace,
-            users: row.users,
-            version: self.cluster.state.version,
-        }
+        AdminOutcome::State { next_namespace: row.next_namespace, users: row.users, version: self.cluster.version() }
     }
 
     fn user_stage(&self, turn: &mut Turn, id: IncarnationId, users: Vec<NewUser>) -> Result<AdminOutcome, Refusal> {
@@ -234,10 +218,10 @@ impl Machine {
         users: Vec<NewUser>,
     ) -> Result<AdminOutcome, Refusal> {
         let staged: Vec<(Vec<u8>, Vec<NewUser>)> = turn.rows.list(&staged_key(id).done(), usize::MAX);
-        self.unstage(turn, id);
+        cluster::unstage(&mut turn.rows, id);
         let users: Vec<NewUser> = staged.into_iter().flat_map(|(_, users)| users).chain(users).collect();
         let mut counts = self.users(turn);
-        if Feature::NamespaceGaps.is_in(self.cluster.state.version) {
+        if Feature::NamespaceGaps.is_in(self.cluster.version()) {
             counts.next_namespace = counts.next_namespace.max(first);
         }
         if first != counts.next_namespace {
@@ -478,10 +462,6 @@ fn outbox_key(decision: Position) -> Vec<u8> {
 
 fn user_ended_key(user: &UserName) -> Vec<u8> {
     Key::new(table::USER_ENDED).bytes(user.as_str().as_bytes()).done()
-}
-
-fn staged_key(id: IncarnationId) -> Key {
-    Key::new(table::STAGED).bytes(&id.0)
 }
 
 /// What namespaces of this partition hold; one that nobody has opened yet holds nothing.

@@ -12,7 +12,7 @@ use super::{
 use crate::machine::features::Feature;
 use crate::machine::kv::Kv;
 use crate::machine::notice::Notice;
-use crate::machine::rows::{HistoryLimit, Key, Turn, after, decode, next_position, table};
+use crate::machine::rows::{HistoryLimit, Key, Turn, after, decode, table};
 use crate::machine::{Machine, tree};
 use proto::message::{EarlyExpiry, ExpiryReason, Mark, MarkId};
 use proto::{NamespaceId, Position, Time};
@@ -90,23 +90,10 @@ impl Machine {
         self.clean_up(turn);
     }
 
-    /// A turn between two records. It must not write.
-    pub(in crate::machine) fn read_turn<'a>(&self, kv: &'a mut dyn Kv) -> Turn<'a> {
-        let mut turn = Turn::new(
-            kv,
-            &[0; 32],
-            next_position(self.cluster.state.applied.unwrap_or_default()),
-            self.cluster.state.now,
-        );
-        turn.ctx.version = self.cluster.state.version;
-        turn.ctx.append_ms = self.cluster.state.last_moved_append_ms.filter(|_| self.cluster.state.append_time);
-        turn
-    }
-
     /// The size and home of this partition's largest history that can shrink.
     pub(crate) fn largest_history(&self, kv: &mut dyn Kv) -> Option<(u64, NamespaceId)> {
-        self.cluster.state.applied.filter(|_| Feature::HistoryPolicy.is_in(self.cluster.state.version))?;
-        let mut turn = self.read_turn(kv);
+        self.cluster.applied().filter(|_| Feature::HistoryPolicy.is_in(self.cluster.version()))?;
+        let mut turn = self.cluster.read_turn(kv);
         let (mut homes, mut from) = (BTreeSet::new(), NamespaceId(0));
         while let Some(namespace) = first_with_history(&mut turn, from) {
             homes.insert(turn.rows.quota_namespace(namespace));

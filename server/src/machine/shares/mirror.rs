@@ -25,7 +25,7 @@ pub(crate) fn mirrored_homes(kv: &mut dyn Kv, start: NamespaceId, limit: usize) 
 
 impl Machine {
     pub(crate) fn owner_state(&self, kv: &mut dyn Kv, home: NamespaceId) -> OwnerState {
-        let turn = &mut self.read_turn(kv);
+        let turn = &mut self.cluster.read_turn(kv);
         turn.ctx.namespace = home;
         let mut settings = OwnerSettings { policy: history::policy_settings(turn), ..OwnerSettings::default() };
         if let Some(row) = turn.rows.get::<NamespaceRow>(&namespace_key(home)) {

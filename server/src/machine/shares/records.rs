@@ -79,7 +79,7 @@ impl Machine {
             is_transferred: share.transferred.is_some(),
             is_committed: share.is_committed,
             members: share.members.iter().map(|member| (member.user.name.clone(), member.role)).collect(),
-            used: self.read_turn(kv).rows.usage_below_root(share.namespace),
+            used: self.cluster.read_turn(kv).rows.usage_below_root(share.namespace),
         }
     }
 
@@ -90,7 +90,7 @@ impl Machine {
         caller: &Caller,
         request: &AccountRequest,
     ) -> Result<(), AccountRefusal> {
-        let turn = &mut self.read_turn(kv);
+        let turn = &mut self.cluster.read_turn(kv);
         match request {
             AccountRequest::SetMembers { share, version, key_epoch, members } => {
                 with_members(owned(turn, caller, *share)?, *version, *key_epoch, members).map(drop)

@@ -20,7 +20,7 @@ impl Machine {
         transfer: &ShareTransfer,
         recipient: &Mirror,
     ) -> Result<(), AccountRefusal> {
-        transferable(&mut self.read_turn(kv), by, transfer, recipient).map(drop)
+        transferable(&mut self.cluster.read_turn(kv), by, transfer, recipient).map(drop)
     }
 
     pub(super) fn transfer_share(

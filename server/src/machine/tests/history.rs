@@ -152,7 +152,7 @@ fn a_tick_frees_a_bounded_part() {
     world.call(&mut c, Op::Session(SessionOp::Release { inos })).unwrap();
     let kept = count(&world, table::PAST);
     assert!(kept >= 100);
-    *world.machine.now_mut() = LogTime(world.machine.log_time().0 + 11 * MINUTE);
+    *world.machine.cluster.now_mut() = LogTime(world.machine.log_time().0 + 11 * MINUTE);
     let mut left = kept;
     while left > 0 {
         world.tick(500);

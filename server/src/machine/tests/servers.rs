@@ -1,7 +1,7 @@
 //! Registered servers: heartbeats, deregistration, and epochs that begin from a state.
 
+use super::super::cluster::Registered;
 use super::super::effect::NotApplied;
-use super::super::servers::Registered;
 use super::*;
 use proto::message::{Admin, AdminOutcome, AdminRequest, Heartbeat, Progress};
 

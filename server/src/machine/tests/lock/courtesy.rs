@@ -59,7 +59,7 @@ impl Sleeper {
 fn locks_and_unlinked_files_last_24_hours() {
     for (ms, survive) in [(24 * 3_600_000 - 1000, true), (24 * 3_600_000, false)] {
         let mut sleeper = Sleeper::new();
-        let now = sleeper.world.machine.now_mut();
+        let now = sleeper.world.machine.cluster.now_mut();
         *now = now.plus_ms(ms);
         sleeper.world.tick(500);
         assert_eq!(sleeper.world.machine.needs_ticks(), survive);

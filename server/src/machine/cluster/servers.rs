@@ -4,9 +4,9 @@
 //! not: what it has not brought to disk stays in the log. Who answers is not decided
 //! here (`crate::replica`); the state only keeps what everybody said last.
 
-use super::Machine;
-use super::effect::Effect;
-use super::rows::Turn;
+use super::Cluster;
+use crate::machine::effect::Effect;
+use crate::machine::rows::Results;
 use proto::frame::Frame;
 use proto::log::REQUEST_PARTITIONS;
 use proto::message::{AdminOutcome, Heartbeat, Progress, ServerInfo};
@@ -45,19 +45,15 @@ impl Registered {
     }
 }
 
-impl Machine {
+impl Cluster {
     /// Now, on the scale of [`Registered::heard_ms`].
     fn server_time_ms(&self, append_time_ms: i64) -> i64 {
-        if self.cluster.state.append_time {
-            append_time_ms
-        } else {
-            i64::try_from(self.cluster.state.now.0).unwrap_or(i64::MAX)
-        }
+        if self.state.append_time { append_time_ms } else { i64::try_from(self.state.now.0).unwrap_or(i64::MAX) }
     }
 
-    pub(super) fn heartbeat(
+    pub fn heartbeat(
         &mut self,
-        turn: &mut Turn,
+        results: &mut Results,
         id: IncarnationId,
         frame: &Frame,
         heartbeat: Heartbeat,
@@ -65,15 +61,15 @@ impl Machine {
     ) {
         let now_ms = self.server_time_ms(append_time_ms);
         let Heartbeat { answers, ends, partitions } = heartbeat;
-        let Some(incarnation) = self.cluster.state.incarnations.get(&id) else { return };
+        let Some(incarnation) = self.state.incarnations.get(&id) else { return };
         let (server, supports) = (incarnation.server, incarnation.supports);
-        let servers = &mut self.cluster.state.servers;
+        let servers = &mut self.state.servers;
         if servers.len() >= MAX_SERVERS
             && !servers.contains_key(&server)
             && let Some(silent) = servers.iter().min_by_key(|(_, other)| other.heard_ms).map(|(id, _)| *id)
         {
             servers.remove(&silent);
-            turn.results.effects.push(Effect::Deregistered { server: silent });
+            results.effects.push(Effect::Deregistered { server: silent });
         }
         if answers {
             // One that has died cannot say that it answers no longer.
@@ -107,16 +103,16 @@ impl Machine {
             known.progress.insert(progress.partition, progress);
         }
         let number = frame.header().number;
-        turn.results.effects.push(Effect::Heartbeat { server, incarnation: id, number, answers, ends });
+        results.effects.push(Effect::Heartbeat { server, incarnation: id, number, answers, ends });
     }
 
-    pub(super) fn deregister(&mut self, turn: &mut Turn, server: ServerId) {
-        if self.cluster.state.servers.remove(&server).is_some() {
-            turn.results.effects.push(Effect::Deregistered { server });
+    pub fn deregister(&mut self, results: &mut Results, server: ServerId) {
+        if self.state.servers.remove(&server).is_some() {
+            results.effects.push(Effect::Deregistered { server });
         }
     }
 
-    pub(super) fn server_list(&self, append_time_ms: i64) -> AdminOutcome {
+    pub fn server_list(&self, append_time_ms: i64) -> AdminOutcome {
         let info = |(server, known): (&ServerId, &Registered)| ServerInfo {
             server: *server,
             supports: known.supports,
@@ -127,9 +123,9 @@ impl Machine {
             partitions: known.progress.values().cloned().collect(),
         };
         AdminOutcome::Servers {
-            servers: self.cluster.state.servers.iter().map(info).collect(),
+            servers: self.state.servers.iter().map(info).collect(),
             now_ms: self.server_time_ms(append_time_ms),
-            version: self.cluster.state.version,
+            version: self.state.version,
         }
     }
 }
