@@ -17,8 +17,6 @@ pub mod effect;
 pub mod kv;
 
 mod accounts;
-mod again;
-mod authors;
 mod burst;
 mod clients;
 mod clock;
@@ -57,7 +55,6 @@ mod session;
 mod sessions;
 mod shares;
 mod tree;
-mod unshown;
 mod user_status;
 mod users;
 mod waiting;
@@ -72,10 +69,10 @@ pub(crate) use features::Feature;
 pub use features::MACHINE_VERSION;
 pub(crate) use notice::{Caller, Notice, ShareRequest, StatusRequest};
 pub use quotes::quotes_over;
-pub(crate) use rights::Scope;
 pub(crate) use rows::{HistoryLimit, Mirror, PolicyChange, ShareRow, dated_epoch, is_content_row};
 pub use rows::{STATE_CONTENT_BYTES, StoredUser, content, counted_chunk, is_referenced, user};
-pub use session::{open_ticket, seal_ticket};
+pub(crate) use sessions::Scope;
+pub use sessions::{open_ticket, seal_ticket};
 pub(crate) use shares::{
     OwnerState, ShareRecord, ShareResponse, ShareResult, ShareSummary, TransferKeys, mirrored_homes,
 };
@@ -95,14 +92,14 @@ use proto::log::Topic;
 use proto::message::{Activity, Refusal, ServerBody};
 use proto::planted::{Bug, planted};
 use proto::seal::{self, Context, Direction, Key, SealError};
-use proto::{Epoch, LogTime, Position, ServerId, SessionId};
+use proto::{Epoch, LogTime, NamespaceId, Position, ServerId, SessionId};
 use relocate::Relocations;
 use retention::Retention;
 use rows::Turn;
 use serde::de::DeserializeOwned;
+use sessions::Unshown;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use unshown::Unshown;
 
 /// One partition's machine. Its rows are given to each call.
 pub struct Machine {
@@ -126,14 +123,6 @@ pub struct Machine {
 /// A machine's in-memory part at one moment. Taking it costs little, since what is
 /// large is shared until it changes; encoding it may take as long as it likes.
 pub struct Image(Live);
-
-impl Image {
-    /// What [`Machine::restore`] reads. It holds sessions' keys, so it belongs beside
-    /// the cluster key and nowhere else.
-    pub fn dump(&self) -> Vec<u8> {
-        self.0.dump()
-    }
-}
 
 /// A dump that cannot be read back.
 #[derive(Debug, thiserror::Error)]
@@ -251,7 +240,7 @@ impl Machine {
                 let had_authors = turn.ctx.has(Feature::Authors);
                 turn.ctx.version = self.cluster.version();
                 if !had_authors && turn.ctx.has(Feature::Authors) {
-                    self.register_live_authors(&mut turn);
+                    self.clients.sessions.register_live_authors(&mut turn);
                 }
                 self.bound_kept(&mut turn);
                 self.serve_flushed(&mut turn);
@@ -290,7 +279,7 @@ impl Machine {
 
     /// Whether something here can expire, so that log time must move.
     pub fn needs_ticks(&self) -> bool {
-        self.has_deadlines()
+        self.clients.sessions.has_deadlines()
             || self.has_tick_work()
             || self.has_dormant_files()
             || self.is_disk_full()
@@ -349,7 +338,7 @@ impl Machine {
     pub fn activity(&self) -> Activity {
         let reserved = self.clients.quotas.state.reserves.values().flat_map(BTreeMap::values);
         Activity {
-            sessions: self.clients.sessions.state.live.len() as u64,
+            sessions: self.clients.sessions.live().len() as u64,
             locks: self.clients.locks.holdings.all(),
             waiting: self.clients.queue.state.parked.len() as u64,
             reserved_bytes: reserved.fold(0, |all: u64, has| all.saturating_add(has.bytes)),
@@ -363,13 +352,13 @@ impl Machine {
 
     /// The sessions that live.
     pub fn sessions(&self) -> impl Iterator<Item = Peer> + '_ {
-        self.clients.sessions.state.live.iter().map(|(id, session)| session.peer(*id))
+        self.clients.sessions.live().iter().map(|(id, session)| session.peer(*id))
     }
 
     /// The keys of the sessions that live or have ended lately, for whoever reads the log.
     pub fn session_keys(&self) -> impl Iterator<Item = (SessionId, Key)> + '_ {
-        let live = self.clients.sessions.state.live.iter().map(|(id, session)| (*id, session.key.clone()));
-        live.chain(self.clients.sessions.state.ended.iter().map(|(id, mark)| (*id, mark.key.clone())))
+        let live = self.clients.sessions.live().iter().map(|(id, session)| (*id, session.key.clone()));
+        live.chain(self.clients.sessions.ended().iter().map(|(id, mark)| (*id, mark.key.clone())))
     }
 
     /// What has been decided here and not yet landed elsewhere.
@@ -414,6 +403,19 @@ impl Machine {
                 self.server_record(turn, frame, record, append_time_ms)
             }
         }
+    }
+
+    /// Whether a session in the share still has a role that its member has lost.
+    pub(crate) fn has_outdated_sessions(&self, share: NamespaceId) -> bool {
+        self.clients.sessions.has_outdated_sessions(share)
+    }
+}
+
+impl Image {
+    /// What [`Machine::restore`] reads. It holds sessions' keys, so it belongs beside
+    /// the cluster key and nowhere else.
+    pub fn dump(&self) -> Vec<u8> {
+        self.0.dump()
     }
 }
 

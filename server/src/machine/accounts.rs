@@ -7,9 +7,9 @@ use super::Machine;
 use super::effect::Stop;
 use super::features::Feature;
 use super::notice::{Caller, Notice, ShareRequest, StatusRequest};
-use super::promise::To;
 use super::revocation::Revocation;
 use super::rows::{PolicyChange, Turn};
+use super::sessions::To;
 use super::shares::ShareRecord;
 use super::users::Bucket;
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use proto::frame::Frame;
 use proto::message::{
     AccountRefusal, AccountRequest, AccountResponse, CredentialChange, Outcome, Refusal, Response, UserName,
 };
-use proto::{IncarnationId, NamespaceId, Position, SessionId};
+use proto::{IncarnationId, NamespaceId, Position};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -81,24 +81,12 @@ impl Machine {
         std::mem::take(&mut self.notices)
     }
 
-    pub(super) fn caller(&self, id: SessionId) -> Caller {
-        let session = &self.clients.sessions.state.live[&id];
-        let member = self.clients.sessions.state.access.get(&id).and_then(|access| access.scope.member);
-        Caller {
-            session: id,
-            user: session.user.clone(),
-            home: member.map_or(session.namespace, |(home, _)| home),
-            credential: self.credential_of(id).cloned(),
-            user_seen: session.user_seen,
-        }
-    }
-
     pub(super) fn account_request(&mut self, turn: &mut Turn, to: To, request: &AccountRequest) {
-        let session = &self.clients.sessions.state.live[&to.session];
+        let session = &self.clients.sessions.live()[&to.session];
         if session.namespace.is_share() {
             return self.answer(turn, to, Err(Refusal::NotPermitted), Bytes::new(), false);
         }
-        let caller = self.caller(to.session);
+        let caller = self.clients.sessions.caller(to.session);
         let has_transfers = turn.ctx.has(Feature::ShareTransfers);
         let defer = |notices: &mut Vec<Notice>| {
             notices.push(Notice::Call { caller: caller.clone(), frame: to.request, request: request.clone() });

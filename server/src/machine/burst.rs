@@ -5,8 +5,8 @@
 
 use super::Machine;
 use super::command::Asked;
-use super::delegation::Word;
 use super::rows::Turn;
+use super::sessions::Word;
 use proto::message::{Burst, FileKind, Op, Outcome, Promise, Refusal, Upload};
 use proto::{Ino, LogTime, SessionId};
 use serde::{Deserialize, Serialize};
@@ -107,20 +107,21 @@ impl Machine {
             _ => return Err(Refusal::NotDirectory),
         };
         let (id, lease) = (turn.ctx.by, Promise::Dir(dir));
-        let delegations = &self.clients.sessions.state.live[&id].delegations;
+        let delegations = &self.clients.sessions.live()[&id].delegations;
         let is_eligible = delegations.able && delegations.word == Word::All && delegations.ends.is_none();
         // A request that needs two directories would starve if each kept passing from one burst to the next.
         let is_awaited = self.clients.queue.state.waiting.values().any(|waiting| {
             let needs_dir = waiting.things.contains(&lease) || waiting.names().any(|named| named == dir);
             needs_dir && !waiting.change.as_ref().is_some_and(Asked::is_acquire)
         });
-        let is_grantable = turn.results.grants.contains(&lease) && self.may_lease(id, lease);
+        let is_grantable =
+            turn.results.grants.contains(&lease) && self.clients.sessions.may_lease(self.cluster.now(), id, lease);
         if !is_eligible || !is_grantable || is_awaited || !self.clients.bursts.may_start_slice(dir) {
             return Err(Refusal::Conflict);
         }
         self.clients.bursts.renew(id, dir, turn.ctx.now);
         // Acquiring again does not prolong a slice.
-        if self.clients.sessions.delegated.holder(&lease).is_none() {
+        if self.clients.sessions.delegated().holder(&lease).is_none() {
             self.clients.bursts.slices.insert(dir, (id, turn.ctx.now.plus_ms(SLICE_MS)));
             // As after a change, every reply that shows the directory waits until the other leases are gone.
             turn.results.changes.push(lease);
@@ -135,14 +136,16 @@ impl Machine {
             if asked.is_change() {
                 self.clients.bursts.keep_shared(leases, Some(id), self.cluster.now());
             }
-            return self.recall(turn, leases);
+            return self.clients.sessions.recall(turn, leases);
         }
         let is_due = |lease: &Promise| match lease {
-            Promise::Dir(dir) => self.clients.bursts.slice_owner(*dir) != self.clients.sessions.delegated.holder(lease),
+            Promise::Dir(dir) => {
+                self.clients.bursts.slice_owner(*dir) != self.clients.sessions.delegated().holder(lease)
+            }
             _ => true,
         };
         let due = leases.iter().copied().filter(is_due).collect();
-        self.recall(turn, &due);
+        self.clients.sessions.recall(turn, &due);
     }
 
     pub(super) fn expire_bursts(&mut self, turn: &mut Turn) {
@@ -163,8 +166,8 @@ impl Machine {
         let lease = Promise::Dir(dir);
         if self.clients.queue.state.waiting.values().any(|waiting| waiting.things.contains(&lease)) {
             let leases = BTreeSet::from([lease]);
-            self.forfeit_lapsed(&leases);
-            self.recall(turn, &leases);
+            self.clients.sessions.forfeit_lapsed(self.cluster.now(), &leases);
+            self.clients.sessions.recall(turn, &leases);
         }
     }
 }

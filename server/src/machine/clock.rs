@@ -3,7 +3,7 @@
 
 use super::features::Feature;
 use super::rows::Turn;
-use super::session::EXPIRY_MS;
+use super::sessions::{self, EXPIRY_MS};
 use super::{Machine, tree};
 use proto::message::DiskRoom;
 use proto::{IncarnationId, LogTime, SessionId};
@@ -35,44 +35,34 @@ impl Machine {
         let now = self.cluster.now();
         self.expire_sessions(turn, before);
         self.expire_dormant(turn);
-        self.forget_contended(now);
+        self.clients.sessions.forget_contended(now);
         self.expire_bursts(turn);
         self.forget_buckets(now);
-        self.forget_old_results(turn);
+        sessions::forget_old_results(turn);
         if let Some(expired) = self.expire_quotes(turn) {
             self.drop_reserve(expired);
-        }
-    }
-
-    fn expire_ended(&mut self, now: LogTime) {
-        while let Some((at, id)) = self.clients.sessions.state.ended_order.first().copied() {
-            if self.clients.sessions.state.ended.get(&id).is_some_and(|mark| now < mark.until) {
-                break;
-            }
-            self.clients.sessions.state.ended_order.remove(&(at, id));
-            self.clients.sessions.state.ended.remove(&id);
         }
     }
 
     /// Ends silent sessions, and the leases and notifications whose deadline has passed since `before`.
     fn expire_sessions(&mut self, turn: &mut Turn, before: LogTime) {
         let now = turn.ctx.now;
-        let ids: Vec<SessionId> = self.clients.sessions.state.live.keys().copied().collect();
+        let ids: Vec<SessionId> = self.clients.sessions.live().keys().copied().collect();
         for id in ids {
-            let session = &self.clients.sessions.state.live[&id];
+            let session = &self.clients.sessions.live()[&id];
             let is_over = session.delegations.ends.is_some_and(|ends| now >= ends);
             if is_over || now >= session.admitted_at.plus_ms(EXPIRY_MS) {
                 self.expire_session(turn, id);
                 continue;
             }
             if before < session.lease_end() && session.lease_end() <= now {
-                self.lapse(id);
+                self.clients.sessions.lapse(id);
             }
-            self.tick_pushes(turn, id);
+            self.clients.sessions.tick_pushes(turn, id);
         }
-        self.expire_ended(now);
-        if self.clients.sessions.state.grace_until.is_some_and(|until| now >= until) {
-            self.end_grace(turn);
+        self.clients.sessions.expire_ended(now);
+        if self.clients.sessions.grace_until().is_some_and(|until| now >= until) {
+            self.clients.sessions.end_grace(turn);
         }
     }
 }

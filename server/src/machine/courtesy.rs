@@ -8,11 +8,10 @@
 
 use super::features::Feature;
 use super::rows::{Shared, Turn};
-use super::session::Session;
 use super::{Machine, tree};
 use crate::limits::limits;
 use proto::locks::{FileLocks, Held, MAX_HELD_ON_FILE};
-use proto::message::{Lock, Push, Refusal, UserName};
+use proto::message::{Lock, Refusal, UserName};
 use proto::{Ino, LogTime, NamespaceId, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,14 +44,14 @@ pub struct Dormant {
 impl Machine {
     /// Ends a session that has been silent for too long.
     pub(super) fn expire_session(&mut self, turn: &mut Turn, id: SessionId) {
-        let deleted = self.clients.sessions.state.live[&id].deleted_while_silent();
+        let deleted = self.clients.sessions.live()[&id].deleted_while_silent();
         let files = self.nameless_of(id).into_iter().filter(|ino| !deleted.contains(ino)).collect();
         self.suspend_session(turn, id, files);
     }
 
     /// Ends a live session, and keeps its locks and these unlinked files for a successor.
     pub(super) fn suspend_session(&mut self, turn: &mut Turn, id: SessionId, files: Vec<Ino>) {
-        let namespace = self.clients.sessions.state.live[&id].namespace;
+        let namespace = self.clients.sessions.live()[&id].namespace;
         if !self.make_dormant(turn, id, !files.is_empty()) {
             return self.end_session(turn, id);
         }
@@ -81,7 +80,7 @@ impl Machine {
             return Err(Refusal::NoLocks);
         }
         let (id, namespace) = (turn.ctx.by, turn.ctx.namespace);
-        let lineage = self.clients.sessions.state.live[&id].lineage.clone();
+        let lineage = self.clients.sessions.live()[&id].lineage.clone();
         let mut reclaimed = Vec::new();
         for (ino, locks) in files.iter().filter(|(ino, _)| ino.namespace() == namespace) {
             let is_repeat = self.clients.locks.state.files.get(ino).is_some_and(|file| covers(file, id, locks));
@@ -172,7 +171,7 @@ impl Machine {
 
     /// Keeps a live session's locks for its successor. Returns `false` if the session leaves nothing.
     fn make_dormant(&mut self, turn: &Turn, id: SessionId, has_files: bool) -> bool {
-        let (session, locks) = (&self.clients.sessions.state.live[&id], self.locks_of(id));
+        let (session, locks) = (&self.clients.sessions.live()[&id], self.locks_of(id));
         let (namespace, courtesy) = (session.namespace, &mut self.clients.locks.state.courtesy);
         let is_last_locker = courtesy.last_lockers.range(inodes_of(namespace)).any(|(_, locker)| *locker == id);
         let has_nothing = !has_files && locks.is_empty() && !is_last_locker;
@@ -269,17 +268,6 @@ impl Courtesy {
         lineage.iter().filter(|id| self.dormant.contains_key(id)).any(|id| {
             self.last_lockers.get(&ino) == Some(id) || self.locks.get(&ino).is_some_and(|file| covers(file, *id, locks))
         })
-    }
-}
-
-impl Session {
-    /// Files that others have deleted without this session's noticing. It has probably closed them long ago.
-    pub fn deleted_while_silent(&self) -> BTreeSet<Ino> {
-        let deleted = self.pending.values().filter_map(|pending| match pending.body.push {
-            Push::LastNameGone(ino) if pending.body.at != self.opened_answer.at => Some(ino),
-            _ => None,
-        });
-        deleted.collect()
     }
 }
 

@@ -1,12 +1,12 @@
 //! Changes to a user's password and devices, and each device's last login. Partition 0 only.
 
-use super::Machine;
 use super::features::Feature;
 use super::kv::Kv;
 use super::notice::{Caller, Notice};
 use super::revocation::Revoked;
 use super::rows::{Key, StoredUser, Turn, decode, table, user_key};
 use super::users::MAX_DEVICES;
+use super::{Machine, sessions};
 use proto::Position;
 use proto::login::CredentialId;
 use proto::message::{AccountRefusal, CredentialChange, Device, UserName};
@@ -66,7 +66,8 @@ impl Machine {
         change: CredentialChange,
     ) {
         let Some(mut user) = turn.rows.get::<StoredUser>(&user_key(name)) else { return };
-        let is_revoked = by.is_some_and(|by| turn.is_revoked(name, by.credential.as_ref(), by.user_seen));
+        let is_revoked =
+            by.is_some_and(|by| sessions::is_revoked(&mut turn.rows, name, by.credential.as_ref(), by.user_seen));
         if is_revoked || self.is_revoking(name) || user.needs(&change, by, seen) != Ok(true) {
             return;
         }

@@ -20,124 +20,53 @@
 
 use super::Machine;
 use super::rows::Turn;
-use super::session::LEASE_MS;
+use super::sessions::Word;
 use proto::message::Promise;
 use proto::planted::{Bug, planted};
-use proto::{LogTime, NamespaceId, PushNo, SessionId};
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-
-/// What somebody had to wait for is delegated to nobody for this much log time: sessions that work in one
-/// directory share it by promises instead of tossing it to and fro.
-const CONTENDED_MS: u64 = 1_000;
-/// What a view has had to wait for is kept for whoever asks again, for this much more at most: a round trip can be longer.
-const ASKED_AGAIN_MS: u64 = 9_000;
-/// What one push asks for, at most, so that it fits into a record.
-const RECALLED_AT_ONCE: usize = 4_096;
-/// Things that are remembered for that; beyond them the longest remembered is forgotten.
-const MAX_CONTENDED: usize = 4_096;
-
-/// What one session is delegated, and may be.
-#[derive(Clone, Default, Serialize, Deserialize)]
-pub struct Delegations {
-    /// It can answer for what it is delegated.
-    pub able: bool,
-    /// Each with the push that asks for it back, if one does.
-    pub has: BTreeMap<Promise, Option<PushNo>>,
-    pub word: Word,
-    /// The session ends as soon as it has given everything back, at the latest then.
-    pub ends: Option<LogTime>,
-    /// Pushes that ask for what it has inherited, and that it has confirmed while something waited that it has entered again.
-    #[serde(default)]
-    pub put_off: BTreeSet<PushNo>,
-}
-
-/// What counts of what a session says.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Word {
-    #[default]
-    All,
-    /// Not that something was answered already.
-    Unanswered,
-    /// Nothing: something was not taken, and whatever follows that would come before it.
-    Nothing,
-}
-
-/// Who is delegated what. Follows from the sessions.
-#[derive(Default, PartialEq, Eq)]
-pub struct Delegated {
-    holders: BTreeMap<Promise, SessionId>,
-    counts: BTreeMap<(NamespaceId, SessionId), usize>,
-    /// Sessions that end when they have given everything back.
-    ending: BTreeSet<SessionId>,
-}
+use proto::{PushNo, SessionId};
 
 impl Machine {
-    /// Makes the index anew after a restore.
-    pub(super) fn index_delegations(&mut self) {
-        for (id, session) in &self.clients.sessions.state.live {
-            for thing in session.delegations.has.keys() {
-                self.clients.sessions.delegated.insert(*thing, *id);
-            }
-            if session.delegations.ends.is_some() {
-                self.clients.sessions.delegated.ending.insert(*id);
-            }
-        }
-    }
-
     /// Ends a session by a decision that its client could not know of: only when it has given back what it is delegated. What it has
     /// answered for until then is in the log, or will be, and its programs may have been told that nothing can take it away.
     pub(super) fn end_when_given_back(&mut self, turn: &mut Turn, id: SessionId) {
-        if !self.begin_ending(turn, id) {
+        if !self.clients.sessions.begin_ending(turn, id) {
             self.end_session(turn, id);
         }
-    }
-
-    /// A session has begun that replaces those which were delegated these things.
-    pub(super) fn inherit_delegations(&mut self, turn: &mut Turn, id: SessionId, things: BTreeSet<Promise>) {
-        let Some(session) = self.clients.sessions.state.live.get_mut(&id).filter(|session| session.delegations.able)
-        else {
-            return;
-        };
-        session.delegations.has.extend(things.iter().map(|thing| (*thing, None)));
-        for thing in &things {
-            self.clients.sessions.delegated.insert(*thing, id);
-        }
-        self.recall(turn, &things);
     }
 
     /// The session confirms a push. What it has inherited it keeps, until that push's deadline at most, while something waits that
     /// it has entered again: who comes first in its place may take a name that a program has been given.
     pub(super) fn confirm_or_put_off(&mut self, turn: &mut Turn, id: SessionId, number: PushNo) {
-        if self.has_waiting_again(id) && self.put_off(id, number) {
+        if self.has_waiting_again(id) && self.clients.sessions.put_off(id, number) {
             self.confirm_put_off(turn, id);
         } else {
-            self.confirm(turn, id, number);
+            self.clients.sessions.confirm(turn, id, number);
         }
     }
 
     /// Lets confirmations count that were put off, if their time has come; whether there were any.
     pub(super) fn confirm_put_off(&mut self, turn: &mut Turn, id: SessionId) -> bool {
-        let has_put_off = |id| {
-            self.clients.sessions.state.live.get(&id).is_some_and(|session| !session.delegations.put_off.is_empty())
-        };
+        let has_put_off =
+            |id| self.clients.sessions.live().get(&id).is_some_and(|session| !session.delegations.put_off.is_empty());
         // Two that wait for each other would do so until their deadlines.
         let may_be_crossed = || {
             self.awaited(id)
-                .filter_map(|thing| self.clients.sessions.delegated.holder(thing))
+                .filter_map(|thing| self.clients.sessions.delegated().holder(thing))
                 .any(|holder| holder != id && has_put_off(holder))
         };
         // What has been refused for a forfeit its successor enters again, and inherits these for.
-        let is_due = has_put_off(id) && !self.is_broken_off(id) && (!self.has_waiting_again(id) || may_be_crossed());
+        let is_due = has_put_off(id)
+            && !self.clients.sessions.is_broken_off(id)
+            && (!self.has_waiting_again(id) || may_be_crossed());
         if is_due {
-            self.confirm_all_put_off(turn, id);
+            self.clients.sessions.confirm_all_put_off(turn, id);
         }
         is_due
     }
 
     /// Ends those sessions whose time has come by that.
     pub(super) fn end_given_back(&mut self, turn: &mut Turn) {
-        let over = self.ready_to_end();
+        let over = self.clients.sessions.ready_to_end();
         for id in over {
             self.end_session(turn, id);
         }
@@ -147,19 +76,19 @@ impl Machine {
     /// is delegated of that. What it has `made` itself it works in already, whoever waits there and whatever others have not
     /// heard yet. There are as many as promises: with the oldest of those, delegations are asked back.
     pub(super) fn delegate(&mut self, turn: &mut Turn, id: SessionId, promised: &[Promise]) -> Vec<Promise> {
-        let delegations = &self.clients.sessions.state.live[&id].delegations;
+        let delegations = &self.clients.sessions.live()[&id].delegations;
         if !delegations.able || delegations.word != Word::All {
             return Vec::new();
         }
         let is_ending = delegations.ends.is_some();
         let mut delegated = Vec::new();
         for thing in promised {
-            if self.clients.sessions.delegated.holder(thing) != Some(id) {
+            if self.clients.sessions.delegated().holder(thing) != Some(id) {
                 let is_free = || !is_ending && !self.is_contended(thing) && self.is_left_to(thing, id);
                 if !turn.results.has_made(thing) && !is_free() {
                     continue;
                 }
-                self.add_delegation(id, *thing);
+                self.clients.sessions.add_delegation(id, *thing);
                 if let Promise::Content(ino) = thing {
                     self.content_delegated(*ino, id);
                 }
@@ -167,7 +96,7 @@ impl Machine {
             delegated.push(*thing);
         }
         if is_ending {
-            self.recall(turn, &delegated.iter().copied().collect());
+            self.clients.sessions.recall(turn, &delegated.iter().copied().collect());
             // The push may come before the answer, which would then delegate anew what is given back.
             delegated.clear();
         }
@@ -176,317 +105,18 @@ impl Machine {
 
     /// Whether nobody but this session has to do with a thing.
     fn is_left_to(&self, thing: &Promise, id: SessionId) -> bool {
-        let is_promised = self.holders_of(*thing).any(|holder| holder != id) && !planted(Bug::DelegateShared);
+        let is_promised =
+            self.clients.sessions.holders_of(*thing).any(|holder| holder != id) && !planted(Bug::DelegateShared);
         let is_locked = matches!(thing, Promise::Content(ino) if self.is_locked_by_other(*ino, id));
         !is_promised
             && !is_locked
-            && self.clients.sessions.delegated.holder(thing).is_none()
-            && self.waits([thing], id).is_empty()
+            && self.clients.sessions.delegated().holder(thing).is_none()
+            && self.clients.sessions.waits([thing], id).is_empty()
     }
 
     /// Whether somebody waits for it, be it for something else as well, or has had to lately.
     fn is_contended(&self, thing: &Promise) -> bool {
-        let lately = self.was_contended(thing);
+        let lately = self.clients.sessions.was_contended(self.cluster.now(), thing);
         lately || self.clients.queue.state.waiting.values().any(|waiting| waiting.things.contains(thing))
     }
-
-    /// Remembers that somebody has had to wait for these.
-    pub(super) fn note_contended(&mut self, things: &BTreeSet<Promise>) {
-        for thing in things {
-            self.clients.sessions.state.contended.insert(*thing, self.cluster.now());
-            if self.clients.sessions.state.contended.len() > MAX_CONTENDED
-                && let Some(first) =
-                    self.clients.sessions.state.contended.iter().min_by_key(|(_, at)| **at).map(|(thing, _)| *thing)
-            {
-                self.clients.sessions.state.contended.remove(&first);
-            }
-        }
-    }
-
-    /// The same for who has to ask again, until that is promised something.
-    pub(super) fn note_asked_again(&mut self, things: &BTreeSet<Promise>) {
-        self.note_contended(things);
-        let until = self.cluster.now().plus_ms(ASKED_AGAIN_MS);
-        // A listing shows files' attributes and is promised their directory: their content is nothing that it comes back for.
-        for thing in things.iter().filter(|thing| !matches!(thing, Promise::Content(_))) {
-            if let Some(at) = self.clients.sessions.state.contended.get_mut(thing) {
-                *at = until;
-            }
-        }
-    }
-
-    pub(super) fn forget_contended(&mut self, now: LogTime) {
-        self.clients.sessions.state.contended.retain(|_, at| now < at.plus_ms(CONTENDED_MS));
-    }
-
-    /// What a request of this session has touched and others are delegated, as far as it has to wait for that.
-    pub(super) fn stands_in_way(&self, turn: &Turn, id: SessionId, passes_content: bool) -> BTreeSet<Promise> {
-        if planted(Bug::IgnoreDelegations) {
-            return BTreeSet::new();
-        }
-        let touched = turn.results.reads.iter().chain(&turn.results.changes).chain(&turn.results.grants);
-        let counts = |thing: &&Promise| !(passes_content && matches!(thing, Promise::Content(_)));
-        touched.filter(counts).filter(|thing| self.is_delegated_to_other(thing, id)).copied().collect()
-    }
-
-    /// Of the session's own namespace: nobody else is disturbed by who guesses a number.
-    pub(super) fn is_delegated_to_other(&self, thing: &Promise, id: SessionId) -> bool {
-        let is_own =
-            || self.clients.sessions.state.live.get(&id).is_none_or(|session| session.namespace == namespace(*thing));
-        self.clients.sessions.delegated.holder(thing).is_some_and(|holder| holder != id) && is_own()
-    }
-
-    /// Asks for these back, each once.
-    pub(super) fn recall(&mut self, turn: &mut Turn, things: &BTreeSet<Promise>) {
-        let mut from: BTreeMap<SessionId, Vec<Promise>> = BTreeMap::new();
-        for thing in things {
-            let Some(id) = self.clients.sessions.delegated.holder(thing) else { continue };
-            if self
-                .clients
-                .sessions
-                .state
-                .live
-                .get(&id)
-                .is_some_and(|session| session.delegations.has.get(thing) == Some(&None))
-            {
-                from.entry(id).or_default().push(*thing);
-            }
-        }
-        for (id, recalled) in from {
-            for part in recalled.chunks(RECALLED_AT_ONCE) {
-                self.revoke(turn, id, part.to_vec(), part.iter().copied().collect());
-            }
-        }
-    }
-
-    /// These promises of a session are being broken by the push of this number. What it is delegated of them it has
-    /// until it confirms that.
-    pub(super) fn note_recalled(&mut self, id: SessionId, things: &[Promise], number: PushNo) {
-        let Some(session) =
-            self.clients.sessions.state.live.get_mut(&id).filter(|session| !session.delegations.has.is_empty())
-        else {
-            return;
-        };
-        let has = &mut session.delegations.has;
-        for thing in things {
-            if let Some(recall) = has.get_mut(thing) {
-                *recall = Some(number);
-            }
-        }
-        if planted(Bug::RecallDoesNotWait) {
-            self.given_back(id, number, things);
-        }
-    }
-
-    /// The push of this number, which asked for these things, is confirmed: they are given back.
-    pub(super) fn given_back(&mut self, id: SessionId, number: PushNo, things: &[Promise]) {
-        let asked_for = self.asked_for(id, number, things);
-        self.end_delegations(id, &asked_for);
-    }
-
-    /// It is not confirmed in time: what it asked for is free, and its session has lost its word.
-    pub(super) fn forfeit_recalled(&mut self, id: SessionId, number: PushNo, things: &[Promise]) {
-        let asked_for = self.asked_for(id, number, things);
-        self.forfeit(id, &asked_for);
-    }
-
-    /// Somebody wants these. Sessions that are delegated any of them and whose lease is over have lost all that they are
-    /// delegated. Whether there were any.
-    pub(super) fn forfeit_lapsed(&mut self, things: &BTreeSet<Promise>) -> bool {
-        let has_lapsed = |id: &SessionId| self.cluster.now() >= self.clients.sessions.state.live[id].lease_end();
-        let lapsed: BTreeSet<SessionId> = things
-            .iter()
-            .filter_map(|thing| self.clients.sessions.delegated.holder(thing))
-            .filter(has_lapsed)
-            .collect();
-        for id in &lapsed {
-            let all = self.delegations(*id);
-            self.forfeit(*id, &all);
-            all.into_iter().for_each(|thing| self.drop_promise(*id, thing));
-        }
-        !lapsed.is_empty()
-    }
-
-    /// Those of these things that the session is delegated until it confirms this very push.
-    fn asked_for(&self, id: SessionId, number: PushNo, things: &[Promise]) -> Vec<Promise> {
-        let Some(session) = self.clients.sessions.state.live.get(&id) else { return Vec::new() };
-        let has = &session.delegations.has;
-        things.iter().filter(|thing| has.get(thing) == Some(&Some(number))).copied().collect()
-    }
-
-    fn delegations(&self, id: SessionId) -> Vec<Promise> {
-        self.clients
-            .sessions
-            .state
-            .live
-            .get(&id)
-            .map_or(Vec::new(), |session| session.delegations.has.keys().copied().collect())
-    }
-
-    fn forfeit(&mut self, id: SessionId, over: &[Promise]) {
-        let is_inherited =
-            |thing| self.clients.sessions.state.live.get(&id).is_some_and(|session| session.has_inherited(thing));
-        let has_its_own = !over.iter().all(is_inherited);
-        if self.end_delegations(id, over)
-            && has_its_own
-            && let Some(session) =
-                self.clients.sessions.state.live.get_mut(&id).filter(|s| s.delegations.word == Word::All)
-        {
-            session.delegations.word = Word::Unanswered;
-        }
-    }
-
-    /// Whether what the session has answered itself is not taken any more.
-    pub(super) fn has_forfeited(&self, id: SessionId) -> bool {
-        self.word(id) != Word::All && !planted(Bug::ForfeitedGoesOn)
-    }
-
-    /// Whether nothing is taken any more.
-    pub(super) fn is_broken_off(&self, id: SessionId) -> bool {
-        self.word(id) == Word::Nothing && !planted(Bug::ForfeitedGoesOn)
-    }
-
-    /// Something that the session has answered itself is not taken.
-    pub(super) fn break_off(&mut self, id: SessionId) {
-        if let Some(session) = self.clients.sessions.state.live.get_mut(&id) {
-            session.delegations.word = Word::Nothing;
-        }
-    }
-
-    fn word(&self, id: SessionId) -> Word {
-        self.clients.sessions.state.live.get(&id).map(|session| session.delegations.word).unwrap_or_default()
-    }
-
-    /// The session begins anew: all that it has answered itself stands before this, or is lost. What it has entered again may
-    /// still wait: see [`Machine::confirm_or_put_off`].
-    pub(super) fn undelegated(&mut self, id: SessionId, has_waiting_replay: bool) {
-        let mut all = self.delegations(id);
-        if has_waiting_replay {
-            all.retain(|thing| !self.clients.sessions.state.live[&id].has_inherited(thing));
-        }
-        self.end_delegations(id, &all);
-        if let Some(session) =
-            self.clients.sessions.state.live.get_mut(&id).filter(|s| s.delegations.word == Word::Unanswered)
-        {
-            session.delegations.word = Word::All;
-        }
-    }
-
-    /// The session has ended. It has been taken out.
-    pub(super) fn drop_delegations(&mut self, id: SessionId, delegations: &Delegations) {
-        self.clients.sessions.delegated.ending.remove(&id);
-        for thing in delegations.has.keys() {
-            self.clients.sessions.delegated.remove(*thing);
-        }
-        self.clients.sessions.has_freed |= !delegations.has.is_empty();
-    }
-
-    /// Ends these delegations of a session, which it has; whether there are any.
-    fn end_delegations(&mut self, id: SessionId, over: &[Promise]) -> bool {
-        // Most have none, and would only be copied where an image shares them.
-        if over.is_empty() {
-            return false;
-        }
-        let Some(session) = self.clients.sessions.state.live.get_mut(&id) else { return false };
-        for thing in over {
-            session.delegations.has.remove(thing);
-            self.clients.sessions.delegated.remove(*thing);
-        }
-        self.clients.sessions.has_freed = true;
-        true
-    }
-
-    /// Recalls all delegations of a session that has to end. Returns whether it has any.
-    fn begin_ending(&mut self, turn: &mut Turn, id: SessionId) -> bool {
-        let all: BTreeSet<Promise> = self.delegations(id).into_iter().collect();
-        match self.clients.sessions.state.live.get_mut(&id) {
-            Some(session) if !all.is_empty() => {
-                session.delegations.ends.get_or_insert(self.cluster.now().plus_ms(LEASE_MS));
-                self.clients.sessions.delegated.ending.insert(id);
-                self.recall(turn, &all);
-                true
-            }
-            _ => false,
-        }
-    }
-
-    /// The ending sessions that have returned all their delegations.
-    fn ready_to_end(&self) -> Vec<SessionId> {
-        let has_nothing = |id: &SessionId| self.clients.sessions.state.live[id].delegations.has.is_empty();
-        self.clients.sessions.delegated.ending.iter().filter(|id| has_nothing(id)).copied().collect()
-    }
-
-    fn add_delegation(&mut self, id: SessionId, lease: Promise) {
-        let session = self.clients.sessions.state.live.get_mut(&id).expect("a request's session lives");
-        session.delegations.has.insert(lease, None);
-        self.clients.sessions.delegated.insert(lease, id);
-    }
-
-    /// Postpones a confirmation if it would return inherited delegations. Returns whether it did.
-    fn put_off(&mut self, id: SessionId, number: PushNo) -> bool {
-        let Some(session) =
-            self.clients.sessions.state.live.get_mut(&id).filter(|session| session.asks_for_inherited(number))
-        else {
-            return false;
-        };
-        session.delegations.put_off.insert(number);
-        true
-    }
-
-    fn confirm_all_put_off(&mut self, turn: &mut Turn, id: SessionId) {
-        let Some(session) = self.clients.sessions.state.live.get_mut(&id) else { return };
-        for number in std::mem::take(&mut session.delegations.put_off) {
-            self.confirm(turn, id, number);
-        }
-    }
-
-    /// Whether a delegation has ended since the last call, so that queued requests may be free.
-    pub(super) fn take_freed(&mut self) -> bool {
-        std::mem::take(&mut self.clients.sessions.has_freed)
-    }
-
-    /// Whether a request has recently waited for `lease`.
-    fn was_contended(&self, lease: &Promise) -> bool {
-        self.clients.sessions.state.contended.get(lease).is_some_and(|at| self.cluster.now() < at.plus_ms(CONTENDED_MS))
-    }
-}
-
-impl Delegated {
-    pub fn holder(&self, thing: &Promise) -> Option<SessionId> {
-        self.holders.get(thing).copied()
-    }
-
-    /// Whether anybody but this session is delegated anything in the namespace.
-    pub fn any_but(&self, namespace: NamespaceId, id: SessionId) -> bool {
-        let all = (namespace, SessionId([0; 16]))..=(namespace, SessionId([0xff; 16]));
-        self.counts.range(all).any(|((_, holder), _)| *holder != id)
-    }
-
-    /// The delegations that other sessions hold in a namespace.
-    pub fn of_others(&self, within: NamespaceId, id: SessionId) -> BTreeSet<Promise> {
-        let others = self.holders.iter().filter(|(thing, holder)| **holder != id && namespace(**thing) == within);
-        others.map(|(thing, _)| *thing).collect()
-    }
-
-    fn insert(&mut self, thing: Promise, id: SessionId) {
-        if self.holders.insert(thing, id).is_none() {
-            *self.counts.entry((namespace(thing), id)).or_default() += 1;
-        }
-    }
-
-    fn remove(&mut self, thing: Promise) {
-        if let Some(id) = self.holders.remove(&thing)
-            && let Some(count) = self.counts.get_mut(&(namespace(thing), id))
-        {
-            *count -= 1;
-            if *count == 0 {
-                self.counts.remove(&(namespace(thing), id));
-            }
-        }
-    }
-}
-
-fn namespace(thing: Promise) -> NamespaceId {
-    let (Promise::Dir(ino) | Promise::Inode(ino) | Promise::Content(ino)) = thing;
-    ino.namespace()
 }

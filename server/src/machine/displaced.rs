@@ -76,10 +76,10 @@ impl Machine {
         let is_usable = |dir: &Ino| turn.rows.exists(*dir) && !self.relocations.has_moved(turn, *dir);
         let dir = dirs.iter().copied().find(is_usable).unwrap_or(Ino::root(turn.ctx.namespace));
         let leases = BTreeSet::from([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
-        self.forfeit_lapsed(&leases);
-        if leases.iter().any(|lease| self.clients.sessions.delegated.holder(lease).is_some()) {
-            self.note_contended(&leases);
-            self.recall(turn, &leases);
+        self.clients.sessions.forfeit_lapsed(self.cluster.now(), &leases);
+        if leases.iter().any(|lease| self.clients.sessions.delegated().holder(lease).is_some()) {
+            self.clients.sessions.note_contended(self.cluster.now(), &leases);
+            self.clients.sessions.recall(turn, &leases);
             return Err(Refusal::Again);
         }
 

@@ -5,7 +5,6 @@
 
 use super::Machine;
 use super::accounts::{Accounts, AccountsState};
-use super::authors::SessionAuthors;
 use super::burst::Bursts;
 use super::clients::Clients;
 use super::cluster::{Cluster, ClusterState, Incarnation, Registered};
@@ -18,17 +17,13 @@ use super::flush::Flushes;
 use super::history::{Cleanup, Gaps, Holds};
 use super::locks::{Locks, LocksState};
 use super::park::Parked;
-use super::promise::Held;
 use super::queue::{Queue, QueueState};
 use super::quota::{Quotas, QuotasState};
 use super::relocate::Relocations;
 use super::retention::{Retention, RetentionState};
 use super::revocation::Revocation;
-use super::rights::Access;
 use super::rows::Shared;
-use super::session::{EndedMark, Session};
-use super::sessions::{Sessions, SessionsState};
-use super::unshown::Unshown;
+use super::sessions::{Access, EndedMark, Held, Session, SessionAuthors, Sessions, SessionsState, Unshown};
 use super::users::Bucket;
 use super::waiting::Waiting;
 use proto::keys::ClusterKey;
@@ -194,9 +189,6 @@ impl Machine {
             quoted: (Epoch(0), 0),
             notices: Vec::new(),
         };
-        machine.index_promises();
-        machine.index_delegations();
-        machine.index_kept();
         machine.index_waiting();
         machine.index_quotes();
         machine.index_locks();

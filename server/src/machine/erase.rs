@@ -48,14 +48,14 @@ pub(crate) fn deleted_share(kv: &mut dyn Kv, start: NamespaceId) -> Option<Names
 impl Machine {
     pub(super) fn erase_step(&mut self, turn: &mut Turn, home: NamespaceId) {
         let Some(namespace) = next_to_erase(turn.rows.kv(), home) else {
-            if home.is_share() && !self.has_outdated_sessions(home) {
+            if home.is_share() && !self.clients.sessions.has_outdated_sessions(home) {
                 turn.rows.delete(&key(kind::ERASING, home).done());
             }
             return;
         };
         // Sessions could hold leases and open files.
         if !turn.ctx.has(Feature::Erasure)
-            || self.clients.sessions.state.live.values().any(|session| session.namespace == namespace)
+            || self.clients.sessions.live().values().any(|session| session.namespace == namespace)
         {
             return;
         }

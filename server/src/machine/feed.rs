@@ -4,12 +4,12 @@
 //! the invalidations of the changes in it, so that a watcher finds them on every mount.
 
 use super::command::respond;
-use super::promise::To;
 use super::rows::Turn;
+use super::sessions::To;
 use super::{Machine, history};
 use bytes::Bytes;
 use proto::message::{FeedRequest, Outcome, Refusal, Response};
-use proto::{LogTime, NamespaceId, RequestNo, SessionId};
+use proto::{NamespaceId, RequestNo, SessionId};
 use std::collections::BTreeMap;
 
 /// The parked request of each session. Ended sessions are dropped when the next request parks.
@@ -18,7 +18,7 @@ pub type Watchers = BTreeMap<NamespaceId, BTreeMap<SessionId, RequestNo>>;
 impl Machine {
     pub(super) fn answer_feed(&mut self, turn: &mut Turn, to: To, request: &FeedRequest) {
         // Feed readers cache nothing. With leases, a laptop that goes to sleep would stall every writer.
-        self.bar_from_leases(to.session);
+        self.clients.sessions.bar_from_leases(to.session);
         let (result, payload) = match history::read_feed(turn, request).transpose() {
             Some(response) => respond(response.map(Response::Feed)),
             None => (self.park_watcher(turn, to), Bytes::new()),
@@ -38,17 +38,11 @@ impl Machine {
             return Err(Refusal::Again);
         }
         let watchers = self.clients.queue.state.watchers.entry(turn.ctx.namespace).or_default();
-        watchers.retain(|session, _| self.clients.sessions.state.live.contains_key(session));
+        watchers.retain(|session, _| self.clients.sessions.live().contains_key(session));
         if let Some(previous) = watchers.insert(to.session, to.number).filter(|number| *number != to.number) {
             // A resent request may have been renumbered, so its old number can be unknown to the client.
             self.decide(turn, to.session, previous, Err(Refusal::Cancelled), &[]);
         }
         Ok(Outcome::Waiting)
-    }
-
-    fn bar_from_leases(&mut self, id: SessionId) {
-        if let Some(session) = self.clients.sessions.state.live.get_mut(&id) {
-            session.barred_until = LogTime(u64::MAX);
-        }
     }
 }

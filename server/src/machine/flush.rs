@@ -7,9 +7,8 @@
 
 use super::Machine;
 use super::command::{Asked, Command};
-use super::delegation::Word;
-use super::promise::To;
 use super::rows::Turn;
+use super::sessions::{To, Word};
 use bytes::Bytes;
 use proto::message::{Op, Promise, Refusal, Upload, View};
 use proto::{LogTime, PushNo, RequestNo, SessionId};
@@ -58,13 +57,13 @@ impl Machine {
             let opens = matches!(asked.op(), Some(Op::View(View::Extents { .. })));
             leases.retain(|lease| match lease {
                 Promise::Dir(_) => self.busy_holder(lease) != Some(holder),
-                _ => opens || !self.keeps_delegation(holder, lease),
+                _ => opens || !self.clients.sessions.keeps_delegation(holder, lease),
             });
             if leases.is_empty() {
                 turn.results.touch_nothing();
-                self.revoke(turn, holder, Vec::new(), BTreeSet::new());
+                self.clients.sessions.revoke(turn, holder, Vec::new(), BTreeSet::new());
                 asked.own_payloads();
-                let flush = self.clients.sessions.state.live[&holder].pushed;
+                let flush = self.clients.sessions.live()[&holder].pushed;
                 let deadline = self.cluster.now().plus_ms(FLUSH_TIMEOUT_MS);
                 let view = DeferredView { to, asked, repeat, dir, holder, flush, deadline, is_overtaken: false };
                 self.defer(view);
@@ -93,16 +92,6 @@ impl Machine {
         }
     }
 
-    /// Whether the session has this delegation and has not been asked to return it.
-    pub(super) fn keeps_delegation(&self, id: SessionId, lease: &Promise) -> bool {
-        self.clients
-            .sessions
-            .state
-            .live
-            .get(&id)
-            .is_some_and(|session| session.delegations.has.get(lease) == Some(&None))
-    }
-
     fn serve_view(&mut self, turn: &mut Turn, DeferredView { to, mut asked, repeat, holder, .. }: DeferredView) {
         asked.flushed = Some(holder);
         turn.ctx.at.index += 1;
@@ -115,8 +104,8 @@ impl Machine {
 
     fn recall_instead(&mut self, turn: &mut Turn, DeferredView { to, asked, dir, .. }: DeferredView) {
         let mut leases = BTreeSet::from([dir]);
-        self.forfeit_lapsed(&leases);
-        leases.retain(|lease| self.is_delegated_to_other(lease, to.session));
+        self.clients.sessions.forfeit_lapsed(self.cluster.now(), &leases);
+        leases.retain(|lease| self.clients.sessions.is_delegated_to_other(lease, to.session));
         self.clients.bursts.keep_shared(&leases, None, self.cluster.now());
         if leases.is_empty() {
             self.resume_soon();
@@ -126,22 +115,22 @@ impl Machine {
 
     fn busy_holder(&self, lease: &Promise) -> Option<SessionId> {
         let Promise::Dir(dir) = lease else { return None };
-        self.clients.sessions.delegated.holder(lease).filter(|holder| {
+        self.clients.sessions.delegated().holder(lease).filter(|holder| {
             self.clients.bursts.is_busy(*dir, *holder)
-                && self.keeps_delegation(*holder, lease)
+                && self.clients.sessions.keeps_delegation(*holder, lease)
                 && self.can_flush(*holder)
         })
     }
 
     /// Whether the session's locally completed changes take effect as soon as they are in the log.
     fn can_flush(&self, id: SessionId) -> bool {
-        self.clients.sessions.state.live.get(&id).is_some_and(|session| session.delegations.word == Word::All)
+        self.clients.sessions.live().get(&id).is_some_and(|session| session.delegations.word == Word::All)
             && !self.has_waiting_again(id)
     }
 
     /// Removes the reads whose flush is confirmed or overdue, and returns those of live sessions.
     fn take_due(&mut self, now: LogTime) -> Vec<DeferredView> {
-        let sessions = &self.clients.sessions.state.live;
+        let sessions = self.clients.sessions.live();
         let due = self.clients.flushes.views.extract_if(.., |_, view| {
             now >= view.deadline
                 || sessions.get(&view.holder).is_none_or(|holder| !holder.pending.contains_key(&view.flush))

@@ -9,7 +9,6 @@ use super::cluster::seen_key;
 use super::effect::Stop;
 use super::features::Feature;
 use super::rows::{Jump, Turn, is_dated};
-use super::session::LEASE_MS;
 use proto::frame::Frame;
 use proto::message::{Admin, ServerRecord};
 use proto::{Epoch, IncarnationId, SessionId};
@@ -114,20 +113,19 @@ impl Machine {
     /// section 8.4.2), also where this state knows of none, since it may lack the last that
     /// was applied. A volatile log lacks only what its server's end cut short.
     fn begin_epoch(&mut self, turn: &mut Turn, epoch: Epoch, append_time: bool, volatile: bool) {
-        let nobody_relies =
-            self.cluster.epoch() == Epoch(0) || (volatile && self.clients.sessions.state.live.is_empty());
+        let nobody_relies = self.cluster.epoch() == Epoch(0) || (volatile && self.clients.sessions.live().is_empty());
         if !nobody_relies {
-            self.begin_grace(turn);
+            self.clients.sessions.begin_grace(&turn.ctx);
         }
         // They wait for confirmations that will not come; whoever asked is told by its next session.
-        self.keep_back_held();
+        self.clients.sessions.keep_back_held();
         self.drop_locks();
         self.drop_dormant_where(turn, |_| true);
-        let sessions: Vec<SessionId> = self.clients.sessions.state.live.keys().copied().collect();
+        let sessions: Vec<SessionId> = self.clients.sessions.live().keys().copied().collect();
         for id in sessions {
             self.end_session(turn, id);
         }
-        self.drop_held();
+        self.clients.sessions.drop_held();
         self.cluster.end_incarnations(&mut turn.rows);
         self.users_into_epoch(turn, epoch, self.cluster.epoch() > Epoch(0) && !volatile);
         if let Some(jump) = Jump::between(self.cluster.epoch(), epoch) {
@@ -135,16 +133,6 @@ impl Machine {
         }
         self.cluster.enter_epoch(epoch, append_time, volatile);
         // Their tickets were of the epoch before, so their ids cannot come back.
-        self.clear_ended();
-    }
-
-    /// Holds the replies to opens until the previous epoch's leases have expired.
-    fn begin_grace(&mut self, turn: &Turn) {
-        self.clients.sessions.state.grace_until = Some(turn.ctx.now.plus_ms(LEASE_MS));
-    }
-
-    fn clear_ended(&mut self) {
-        self.clients.sessions.state.ended.clear();
-        self.clients.sessions.state.ended_order.clear();
+        self.clients.sessions.clear_ended();
     }
 }

@@ -12,8 +12,8 @@
 use super::Machine;
 use super::features::Feature;
 use super::park::Parked;
-use super::promise::To;
 use super::rows::{InodeRow, Shared, Turn, inode_key};
+use super::sessions::To;
 use proto::locks::{FileLocks, Held, MAX_HELD_BY_SESSION, MAX_HELD_ON_FILE, Waiter};
 use proto::message::{Lock, LockKind, LockOp, LockOwner, LockRange, Locked, Outcome, Promise, Refusal};
 use proto::planted::{Bug, planted};
@@ -84,8 +84,9 @@ impl Machine {
             // It gives up what the session has here, and then nobody else is delegated it.
             LockOp::Unlock { .. } => None,
         };
-        let is_elsewhere =
-            |thing: &Promise| self.is_delegated_to_other(thing, id) && !planted(Bug::LockIgnoresDelegation);
+        let is_elsewhere = |thing: &Promise| {
+            self.clients.sessions.is_delegated_to_other(thing, id) && !planted(Bug::LockIgnoresDelegation)
+        };
         asks.into_iter().filter(is_elsewhere).collect()
     }
 
@@ -111,7 +112,7 @@ impl Machine {
         let holds = self.clients.locks.state.files.get(&ino).is_some_and(|file| file.held_by(id) > 0);
         if holds
             || self.waits_for_locks(id).any(|awaited| awaited == ino)
-            || self.is_delegated_to_other(&Promise::Content(ino), id)
+            || self.clients.sessions.is_delegated_to_other(&Promise::Content(ino), id)
         {
             return false;
         }

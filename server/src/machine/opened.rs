@@ -3,22 +3,19 @@
 
 use super::features::Feature;
 use super::rows::{Shared, Turn};
-use super::session::Session;
+use super::sessions::{MAX_KEPT_OPEN, Session};
 use super::{Machine, tree};
 use crate::limits::limits;
 use proto::planted::{Bug, planted};
 use proto::{Ino, SessionId};
 use std::collections::BTreeSet;
 
-/// Files that an ended session had open and that its successor has open again.
-pub const MAX_KEPT_OPEN: usize = 4096;
-
 impl Machine {
     /// What the session may have open from now on.
     pub(super) fn note_opened(&mut self, turn: &mut Turn, id: SessionId) {
         for ino in std::mem::take(&mut turn.results.opened) {
             self.holds_nameless(ino, id);
-            self.add_opened(id, ino);
+            self.clients.sessions.add_opened(id, ino);
         }
     }
 
@@ -98,13 +95,13 @@ impl Machine {
                 let may_have = session.opens_any && session.namespace == ino.namespace();
                 (may_have || session.opened.contains(&ino)).then_some(*id)
             };
-            let holders: BTreeSet<SessionId> = self.clients.sessions.state.live.iter().filter_map(having).collect();
+            let holders: BTreeSet<SessionId> = self.clients.sessions.live().iter().filter_map(having).collect();
             if holders.is_empty() || planted(Bug::FreeOpenFile) {
                 tree::free(turn, ino);
                 continue;
             }
             for id in holders.iter().filter(|id| **id != initiator) {
-                self.push_last_name_gone(turn, *id, ino);
+                self.clients.sessions.push_last_name_gone(turn, *id, ino);
             }
             self.clients.open_files.state.nameless.insert(ino, holders);
         }
@@ -123,18 +120,7 @@ impl Machine {
     pub(super) fn tell_nameless(&mut self, turn: &mut Turn, id: SessionId) {
         let has = self.clients.open_files.state.nameless.iter().filter(|(_, holders)| holders.contains(&id));
         for ino in has.map(|(ino, _)| *ino).take(MAX_KEPT_OPEN).collect::<Vec<Ino>>() {
-            self.push_last_name_gone(turn, id, ino);
-        }
-    }
-
-    fn add_opened(&mut self, id: SessionId, ino: Ino) {
-        let session = self.clients.sessions.state.live.get_mut(&id).expect("only its end removes a session");
-        if !session.opens_any {
-            session.opened.insert(ino);
-        }
-        if session.opened.len() > limits().opened {
-            session.opened.clear();
-            session.opens_any = true;
+            self.clients.sessions.push_last_name_gone(turn, id, ino);
         }
     }
 

@@ -6,8 +6,8 @@
 //! What a request waits for decides when that is; here is only that it waits.
 
 use super::Machine;
-use super::promise::To;
 use super::rows::Turn;
+use super::sessions::To;
 use proto::message::{Outcome, Promise, Refusal};
 use proto::planted::{Bug, planted};
 use proto::{Ino, RequestNo, SessionId};
@@ -31,7 +31,12 @@ const LAST: RequestNo = RequestNo(u64::MAX);
 impl Machine {
     /// Whether one more request of the session may wait.
     pub(super) fn may_park(&self, id: SessionId) -> bool {
-        let untold = self.clients.sessions.state.live.get(&id).map_or(0, |session| self.outcomes(id, session).count());
+        let untold = self
+            .clients
+            .sessions
+            .live()
+            .get(&id)
+            .map_or(0, |session| self.clients.sessions.outcomes(id, session).count());
         self.parked_of(id).count() + untold < MAX_PARKED
     }
 
@@ -55,10 +60,10 @@ impl Machine {
         reads: &[Promise],
     ) {
         self.clients.queue.state.parked.remove(&(id, number));
-        let waits = self.waits(reads, id);
+        let waits = self.clients.sessions.waits(reads, id);
         // An outcome answers no frame.
         let to = To { session: id, number, request: [0; 32] };
-        self.hold_or_push(turn, to, result, waits);
+        self.clients.sessions.hold_or_push(turn, to, result, waits);
     }
 
     /// Its client gives up. If the request has ended already, that outcome stands.

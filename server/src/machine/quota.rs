@@ -16,8 +16,8 @@
 //! While the answering server's disk is full it is the same for all, as if each namespace had a quota of nothing: what is there can
 //! be removed and read, and what was answered before comes to be kept.
 
-use super::promise::To;
 use super::rows::{NamespaceRow, Room, Turn, claimed, namespace_key};
+use super::sessions::To;
 use super::{Machine, history, tree};
 use proto::message::{Each, Op, Outcome, Quota, Refusal, Resource};
 use proto::planted::{Bug, planted};
@@ -84,8 +84,7 @@ impl Machine {
         let namespaces: BTreeSet<NamespaceId> = self
             .clients
             .sessions
-            .state
-            .live
+            .live()
             .values()
             .map(|session| session.namespace)
             .chain(self.clients.quotas.state.reserves.keys().copied())
@@ -100,7 +99,7 @@ impl Machine {
 
     /// What a session's request may add.
     pub(super) fn room(&self, id: SessionId) -> Room {
-        let Some(session) = self.clients.sessions.state.live.get(&id) else { return Room::default() };
+        let Some(session) = self.clients.sessions.live().get(&id) else { return Room::default() };
         let home = self.quota_namespace(id, session.namespace);
         let all = self.reserved(home);
         let own = self.clients.quotas.state.reserves.get(&home).and_then(|reserves| reserves.get(&id));
@@ -110,7 +109,7 @@ impl Machine {
 
     /// The home namespace whose quota a session in `namespace` uses.
     fn quota_namespace(&self, id: SessionId, namespace: NamespaceId) -> NamespaceId {
-        self.clients.sessions.state.access.get(&id).map_or(namespace, |access| access.quota_namespace)
+        self.clients.sessions.access().get(&id).map_or(namespace, |access| access.quota_namespace)
     }
 
     /// What sessions have reserved in a namespace, all together.
@@ -186,8 +185,8 @@ impl Machine {
     /// `NoSpace`, if it needs any and the server's disk is full.
     pub(super) fn reserve(&mut self, turn: &mut Turn, to: To, request: Reservation) -> Result<Outcome, Refusal> {
         let Reservation { of, keep, need, extra, part } = request;
-        let (goes_on, full) = (!self.is_broken_off(to.session), self.is_disk_full());
-        let namespace = self.clients.sessions.state.live[&to.session].namespace;
+        let (goes_on, full) = (!self.clients.sessions.is_broken_off(to.session), self.is_disk_full());
+        let namespace = self.clients.sessions.live()[&to.session].namespace;
         let row = turn.rows.quota_row(namespace);
         let quota = |row: &NamespaceRow| if full { Some(0) } else { row.quota[of] };
         let Some((used, Some(quota))) = row.map(|row| (row.used(of), quota(&row))) else {
@@ -195,7 +194,7 @@ impl Machine {
         };
         let quota = if tree::is_blocked_by_history(turn, of) { 0 } else { quota };
         let had = turn.ctx.room.own[of];
-        let is_new = goes_on && self.take_unlimited(to.session, of);
+        let is_new = goes_on && self.clients.sessions.take_unlimited(to.session, of);
         // What requests that wait will use is used up already for whoever sent them.
         let keep = keep.saturating_add(self.waiting_reserved(to.session, of));
         let keeps = match goes_on {
@@ -229,7 +228,7 @@ impl Machine {
         let others = reserves.iter().filter(|(id, has)| **id != but && has[of] > 0);
         let holders: Vec<SessionId> = others.map(|(id, _)| *id).collect();
         for id in holders {
-            self.push_give_back(turn, id, of);
+            self.clients.sessions.push_give_back(turn, id, of);
         }
     }
 
@@ -268,7 +267,7 @@ impl Machine {
     }
 
     fn unlimit(&mut self, namespace: NamespaceId, of: Resource) {
-        self.set_unlimited(namespace, of);
+        self.clients.sessions.set_unlimited(namespace, of);
         if let Some(reserves) = self.clients.quotas.state.reserves.get_mut(&namespace) {
             reserves.values_mut().for_each(|has| has[of] = 0);
         }
@@ -276,10 +275,10 @@ impl Machine {
     }
 
     fn limit(&mut self, turn: &mut Turn, namespace: NamespaceId, of: Resource) {
-        let sessions = self.clients.sessions.state.live.iter().filter(|(_, session)| session.namespace == namespace);
+        let sessions = self.clients.sessions.live().iter().filter(|(_, session)| session.namespace == namespace);
         let ids: Vec<SessionId> = sessions.map(|(id, _)| *id).collect();
         for id in ids {
-            self.push_limited(turn, id, of);
+            self.clients.sessions.push_limited(turn, id, of);
         }
     }
 
@@ -289,7 +288,7 @@ impl Machine {
         if let Some(row) = turn.rows.get::<NamespaceRow>(&namespace_key(turn.ctx.namespace)) {
             let full = Quota { bytes: Some(0), inodes: Some(0) };
             let members =
-                || self.clients.sessions.state.live.values().filter(|session| session.namespace == turn.ctx.namespace);
+                || self.clients.sessions.live().values().filter(|session| session.namespace == turn.ctx.namespace);
             proto::simulation::seen(&proto::simulation::Seen::Room {
                 at: turn.ctx.at,
                 namespace: turn.ctx.namespace,
@@ -306,11 +305,5 @@ impl Machine {
     fn has_nameless(&self, namespace: NamespaceId) -> bool {
         let all = Ino::new(namespace, 0)..Ino::new(NamespaceId(namespace.0 + 1), 0);
         self.clients.open_files.state.nameless.range(all).next().is_some()
-    }
-
-    /// Lets a namespace's sessions add without a reservation.
-    fn set_unlimited(&mut self, namespace: NamespaceId, of: Resource) {
-        let sessions = self.clients.sessions.state.live.values_mut().filter(|session| session.namespace == namespace);
-        sessions.for_each(|session| session.unlimited[of] = true);
     }
 }

@@ -13,7 +13,7 @@
 
 use super::Machine;
 use super::rows::{Turn, freed_key, freed_prefix};
-use super::session::MAX_ENDED;
+use super::sessions::MAX_ENDED;
 use crate::limits::limits;
 use proto::log::Topic;
 use proto::{LogTime, SessionId};
@@ -50,7 +50,7 @@ impl Machine {
     pub(super) fn mark_freed(&mut self, turn: &mut Turn) {
         for name in std::mem::take(&mut turn.results.freed) {
             if name.topic == Topic::Chunks
-                && (self.clients.sessions.state.live.contains_key(&name.session)
+                && (self.clients.sessions.live().contains_key(&name.session)
                     || self.clients.uploads.state.deadlines.contains_key(&name.session))
             {
                 turn.rows.put(&freed_key(&name), &());
@@ -80,7 +80,7 @@ impl Machine {
 
     /// Whether a session lives here.
     pub fn is_live(&self, session: SessionId) -> bool {
-        self.clients.sessions.state.live.contains_key(&session)
+        self.clients.sessions.live().contains_key(&session)
     }
 
     /// After a restore.

@@ -51,7 +51,7 @@ impl Machine {
                     Ok(tree) => tree,
                     Err(refusal) => return Ok(Err(refusal)),
                 };
-                let mut held = self.clients.sessions.delegated.of_others(turn.ctx.namespace, turn.ctx.by);
+                let mut held = self.clients.sessions.delegated().of_others(turn.ctx.namespace, turn.ctx.by);
                 held.retain(|(Promise::Dir(ino) | Promise::Inode(ino) | Promise::Content(ino))| {
                     tree.contains(turn, *ino)
                 });

@@ -4,21 +4,18 @@
 use super::command::{Asked, Command, Decoded, Done, Later, Modifier, respond};
 use super::effect::{Stop, Urgency};
 use super::features::Feature;
-use super::promise::To;
 use super::relocate::Relocations;
 use super::rows::Turn;
-use super::session::{Remembered, answer_effect};
+use super::sessions::{Sessions, To};
 use super::tree::{self, Others};
 use super::{Machine, history};
 use bytes::Bytes;
 use proto::frame::Frame;
-use proto::message::{Acked, Op, Outcome, Promise, Refusal, Request, Response, Then, Upload};
+use proto::message::{Op, Outcome, Promise, Refusal, Request, Response, Then, Upload};
 use proto::planted::{Bug, planted};
 use proto::{Position, RequestNo, SessionId, Time};
 use std::collections::BTreeSet;
 
-/// Numbers of one session whose hash and result are remembered.
-const MAX_REMEMBERED: usize = 1024;
 /// A request's time may be this far ahead of its record's own.
 const TIME_AHEAD_MS: i64 = 10_000;
 
@@ -31,7 +28,7 @@ struct Admitted {
 }
 
 struct OtherSessions<'a> {
-    machine: &'a Machine,
+    sessions: &'a Sessions,
     than: SessionId,
 }
 
@@ -42,7 +39,7 @@ impl Machine {
             return Ok(());
         };
         self.prepare(turn, to.session, &asked);
-        if !self.is_permitted(to.session, &asked) {
+        if !self.clients.sessions.is_permitted(to.session, &asked) {
             self.refuse(turn, to, Refusal::NotPermitted);
             return Ok(());
         }
@@ -64,12 +61,12 @@ impl Machine {
     /// Authenticates, decodes and admits a request. `None` means that it needs no further reply.
     fn decode(&mut self, turn: &mut Turn, frame: &Frame, append_time_ms: i64) -> Result<Option<Admitted>, Stop> {
         let id = SessionId(frame.header().sender);
-        if let Some(mark) = self.clients.sessions.state.ended.get(&id) {
+        if let Some(mark) = self.clients.sessions.ended().get(&id) {
             let _: Result<Request, Refusal> = self.open(&mark.key, frame)?;
             turn.results.effects.push(mark.tell(id, frame, turn.ctx.at));
             return Ok(None);
         }
-        let session = self.clients.sessions.state.live.get(&id).ok_or(Stop::Skip("unknown session"))?;
+        let session = self.clients.sessions.live().get(&id).ok_or(Stop::Skip("unknown session"))?;
         if frame.header().namespace != session.namespace {
             return Err(Stop::Skip("the session belongs to another namespace"));
         }
@@ -77,14 +74,13 @@ impl Machine {
         let to = To { session: id, number: RequestNo(frame.header().number), request: frame.hash() };
         // A request that cannot be decoded uses up its number too.
         let acked = request.as_ref().ok().map(|request| &request.acked);
-        let Some(repeat) = self.admit_number(turn, to, acked) else { return Ok(None) };
+        let Some(repeat) = self.clients.sessions.admit_number(turn, to, acked) else { return Ok(None) };
         if repeat && self.clients.flushes.contains(to) {
             return Ok(None);
         }
         // A repeated read would show its session's later changes, which the client would then apply twice.
-        let is_overtaken = repeat
-            && to.number < self.clients.sessions.state.live[&id].admitted
-            && !planted(Bug::RepeatedViewShowsLater);
+        let is_overtaken =
+            repeat && to.number < self.clients.sessions.live()[&id].admitted && !planted(Bug::RepeatedViewShowsLater);
         if is_overtaken && request.as_ref().is_ok_and(|request| request.command.is_read_or_call()) {
             self.answer(turn, to, Err(Refusal::Again), Bytes::new(), false);
             return Ok(None);
@@ -110,7 +106,7 @@ impl Machine {
             Command::Account(request) => self.account_request(turn, to, request),
             Command::Op(Op::Session(op), _) => self.session_op(turn, to, op, repeat),
             Command::Past { view, mark, cache } => self.answer_at(turn, to, view, mark, *cache),
-            _ if self.is_broken_off(to.session) => self.refuse(turn, to, Refusal::NotDelegated),
+            _ if self.clients.sessions.is_broken_off(to.session) => self.refuse(turn, to, Refusal::NotDelegated),
             Command::Feed(request) => self.answer_feed(turn, to, request),
             _ => return false,
         }
@@ -130,48 +126,6 @@ impl Machine {
         let (payload, then) = split.filter(|(_, then)| then.is_empty() || may_share).ok_or(Refusal::Invalid)?;
         let time = self.request_time(sent, append_time_ms);
         Ok(Asked { command, payload, sent, time, stands, local, then, seen, done_in, flushed: None })
-    }
-
-    /// Checks a request's sequence number. Returns whether it is a repeat, or `None` if it must not be executed.
-    fn admit_number(&mut self, turn: &mut Turn, to: To, acked: Option<&Acked>) -> Option<bool> {
-        let To { session: id, number, request: hash } = to;
-        let session = self.clients.sessions.state.live.get_mut(&id).expect("the caller found the session");
-        if number > session.admitted.next() && !planted(Bug::ApplyAcrossGap) {
-            let expected = session.admitted.next();
-            self.tell(turn, to, Ok(Outcome::Gap { expected }));
-            return None;
-        }
-        let repeat = number <= session.admitted;
-        if repeat {
-            match session.remembered.get(&number) {
-                // Its answer has been taken: a late duplicate.
-                None => return None,
-                Some(known) if known.hash != hash => {
-                    self.tell(turn, to, Err(Refusal::NumberReused));
-                    return None;
-                }
-                Some(Remembered { answer: Some(answer), held, .. }) if !planted(Bug::SkipDedup) => {
-                    if !held {
-                        let effect = answer_effect(session.peer(id), number, hash, answer.clone());
-                        turn.results.effects.push(effect);
-                    }
-                    return None;
-                }
-                Some(_) => {}
-            }
-        } else {
-            session.admitted = number;
-            session.admitted_at = self.cluster.now();
-            let mut forgotten = acked.map_or(0, |acked| session.acknowledge(acked));
-            session.remembered.insert(number, Remembered { hash, answer: None, held: false });
-            if session.remembered.len() > MAX_REMEMBERED
-                && let Some((_, first)) = session.remembered.pop_first()
-            {
-                forgotten += first.weight();
-            }
-            self.clients.sessions.kept.remove(id, forgotten);
-        }
-        Some(repeat)
     }
 
     /// Replies with a refusal that a repeat gets too.
@@ -206,17 +160,17 @@ impl Machine {
 
     /// Makes the turn this request's.
     pub(super) fn prepare(&self, turn: &mut Turn, id: SessionId, asked: &Asked) {
-        let session = &self.clients.sessions.state.live[&id];
+        let session = &self.clients.sessions.live()[&id];
         turn.results.touch_nothing();
         turn.ctx.by = id;
         turn.ctx.namespace = session.namespace;
-        turn.ctx.author = self.author_of(turn, id, asked);
+        turn.ctx.author = self.clients.sessions.author_of(turn, id, asked);
         turn.ctx.lineage = self.quotable(id, &session.lineage);
         turn.ctx.payload = asked.payload.clone();
         turn.ctx.stands = asked.stands;
         turn.ctx.time = asked.time;
         turn.ctx.room = self.room(id);
-        turn.ctx.again = self.again(turn, id, asked);
+        turn.ctx.again = self.clients.sessions.again(turn, id, asked);
     }
 
     /// Executes a request about the tree, its content or locks. If it would show or change what others are delegated
@@ -230,7 +184,9 @@ impl Machine {
     ) -> Result<Done, BTreeSet<Promise>> {
         loop {
             match self.execute(turn, to, asked, repeat) {
-                Err(things) if self.forfeit_lapsed(&things) => self.prepare(turn, to.session, asked),
+                Err(things) if self.clients.sessions.forfeit_lapsed(self.cluster.now(), &things) => {
+                    self.prepare(turn, to.session, asked)
+                }
                 done => return done,
             }
         }
@@ -238,8 +194,8 @@ impl Machine {
 
     fn execute(&mut self, turn: &mut Turn, to: To, asked: &Asked, repeat: bool) -> Result<Done, BTreeSet<Promise>> {
         let id = to.session;
-        if self.is_broken_off(id) || asked.local && self.has_forfeited(id) {
-            self.break_off(id);
+        if self.clients.sessions.is_broken_off(id) || asked.local && self.clients.sessions.has_forfeited(id) {
+            self.clients.sessions.break_off(id);
             return Ok((Err(Refusal::NotDelegated), Bytes::new()));
         }
         Ok(match &asked.command {
@@ -250,7 +206,7 @@ impl Machine {
                 let held = if has_waited {
                     BTreeSet::new()
                 } else {
-                    self.clients.sessions.delegated.of_others(turn.ctx.namespace, turn.ctx.by)
+                    self.clients.sessions.delegated().of_others(turn.ctx.namespace, turn.ctx.by)
                 };
                 if !held.is_empty() {
                     return Err(held);
@@ -281,17 +237,17 @@ impl Machine {
         if let Err(refusal) = self.check_relocation(turn, asked, op)? {
             return Ok((Err(refusal), Bytes::new()));
         }
-        let names_taken = self.names_taken(turn, id, asked, op);
+        let names_taken = self.clients.sessions.names_taken(turn, id, asked, op);
         let may = |turn: &Turn| {
-            let mut things = self.stands_in_way(turn, id, asked.passes_content());
+            let mut things = self.clients.sessions.stands_in_way(&turn.results, id, asked.passes_content());
             if let Some(holder) = asked.flushed {
-                things.retain(|thing| !self.keeps_delegation(holder, thing));
+                things.retain(|thing| !self.clients.sessions.keeps_delegation(holder, thing));
             }
             if things.is_empty() { Ok(()) } else { Err(things) }
         };
 
-        let may_meet = !skips_recalls && self.clients.sessions.delegated.any_but(turn.ctx.namespace, id);
-        let others = OtherSessions { machine: self, than: id };
+        let may_meet = !skips_recalls && self.clients.sessions.delegated().any_but(turn.ctx.namespace, id);
+        let others = OtherSessions { sessions: &self.clients.sessions, than: id };
         let perform = |turn: &mut Turn| perform_all(turn, asked, op, &self.relocations, &others);
         let (mut results, payload) = match op {
             _ if names_taken => (vec![Err(Refusal::Stale)], Bytes::new()),
@@ -311,7 +267,7 @@ impl Machine {
             turn.results.grants.clear();
         } else if (asked.passes_content() || asked.flushed.is_some()) && may_meet {
             // It has not waited for another's content, and nobody else may be promised what is delegated.
-            turn.results.grants.retain(|thing| !self.is_delegated_to_other(thing, id));
+            turn.results.grants.retain(|thing| !self.clients.sessions.is_delegated_to_other(thing, id));
         }
         if asked.local {
             let made = asked.ops().zip(&results).filter_map(|(op, result)| match (op, result) {
@@ -347,7 +303,7 @@ impl Machine {
         self.unshown.track(turn, asked, op, &results[0]);
         self.clients.bursts.track(turn, asked, results);
         self.clients.flushes.track(id, op);
-        self.note_refused(turn, id, asked, &results[0]);
+        self.clients.sessions.note_refused(&turn.ctx, id, asked, &results[0]);
         if !repeat {
             self.note_opened(turn, id);
         }
@@ -364,7 +320,7 @@ impl Machine {
             // A linked `O_TMPFILE` file must survive its close.
             self.forget_nameless(*ino);
         }
-        self.push_accessed(turn, id);
+        self.clients.sessions.push_accessed(turn, id);
         tree::settle(turn);
         turn.ctx.at = first;
         self.spend(turn, id, asked.ops());
@@ -373,11 +329,11 @@ impl Machine {
 
 impl Others for OtherSessions<'_> {
     fn have(&self, lease: &Promise) -> bool {
-        self.machine.is_delegated_to_other(lease, self.than)
+        self.sessions.is_delegated_to_other(lease, self.than)
     }
 
     fn stand_before(&self, leases: &[Promise]) -> bool {
-        !self.machine.waits(leases, self.than).is_empty() || leases.iter().any(|lease| self.have(lease))
+        !self.sessions.waits(leases, self.than).is_empty() || leases.iter().any(|lease| self.have(lease))
     }
 }
 

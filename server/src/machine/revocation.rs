@@ -7,7 +7,8 @@ use super::Machine;
 use super::features::Feature;
 use super::kv::Kv;
 use super::notice::Notice;
-use super::rows::{Key, Turn, after, decode, table};
+use super::rows::{Turn, decode, table};
+use super::sessions::revocation_key;
 use proto::login::CredentialId;
 use proto::message::UserName;
 use proto::{NamespaceId, Position, SessionId};
@@ -57,16 +58,6 @@ impl Revocation {
     }
 }
 
-/// The key for all credentials is a prefix of the user's other keys.
-fn revocation_key(user: &UserName, credential: Option<&CredentialId>) -> Vec<u8> {
-    let key = Key::new(table::REVOKED).bytes(user.as_str().as_bytes()).bytes(&[0]);
-    match credential {
-        None => key.done(),
-        Some(CredentialId::Password) => key.bytes(b"p").done(),
-        Some(CredentialId::Device(name)) => key.bytes(b"d").bytes(name.as_bytes()).done(),
-    }
-}
-
 impl Machine {
     /// Oldest first.
     pub(crate) fn pending_revocations(&self) -> &[Revocation] {
@@ -79,10 +70,15 @@ impl Machine {
 
     pub(crate) fn revoked_sessions(&self, revocation: &Revocation) -> Vec<SessionId> {
         let revoked = revocation.credential();
-        let sessions = self.clients.sessions.state.live.iter().filter(|(id, session)| {
+        let sessions = self.clients.sessions.live().iter().filter(|(id, session)| {
             session.user == revocation.user
                 && session.user_seen < revocation.decision
-                && self.credential_of(**id).zip(revoked.as_ref()).is_none_or(|(used, revoked)| used == revoked)
+                && self
+                    .clients
+                    .sessions
+                    .credential_of(**id)
+                    .zip(revoked.as_ref())
+                    .is_none_or(|(used, revoked)| used == revoked)
         });
         sessions.map(|(id, _)| *id).collect()
     }
@@ -117,7 +113,7 @@ impl Machine {
         }
         turn.rows.put(&revocation.key(), &revocation.decision);
         if let Some(id) = revocation.except {
-            self.set_user_seen(id, revocation.decision);
+            self.clients.sessions.set_user_seen(id, revocation.decision);
         }
         if let Revoked::User { home } = revocation.revoked {
             self.remove_from_shares(turn, home);
@@ -129,20 +125,6 @@ impl Machine {
 }
 
 impl Turn<'_> {
-    /// Whether a login that saw the user's state at `seen` is void.
-    pub fn is_revoked(&mut self, user: &UserName, credential: Option<&CredentialId>, seen: Position) -> bool {
-        let all = revocation_key(user, None);
-        if credential.is_some() {
-            return self.rows.get::<Position>(&all).max(self.rows.get(&revocation_key(user, credential))) > Some(seen);
-        }
-        let mut is_revoked = false;
-        self.rows.scan(&all, &after(&all), &mut |_, row| {
-            is_revoked = seen < decode(row);
-            !is_revoked
-        });
-        is_revoked
-    }
-
     /// A new epoch voids all tickets, and partition 0 may have lost decisions that would now lock a user out.
     pub fn forget_revocations(&mut self) {
         for (key, _) in self.rows.list::<Position>(&[table::REVOKED], usize::MAX) {

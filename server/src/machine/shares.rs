@@ -14,29 +14,19 @@ use super::accounts::AccountResult;
 use super::features::Feature;
 use super::notice::{Caller, Notice};
 use super::rows::{InodeRow, NamespaceRow, ShareRow, Turn, inode_key, namespace_key};
-use super::{Machine, history, tree};
+use super::{Machine, history, sessions, tree};
 use crate::machine::rows::shares::{find, key, kind};
 use proto::keys::ShareSecret;
 use proto::message::{
     AccountRefusal, AccountRequest, AccountResponse, HistoryRequest, Member, Role, ShareInfo, UserName,
 };
-use proto::{Ino, Name, NamespaceId, Position, SessionId};
+use proto::{Ino, Name, NamespaceId, Position};
 use std::collections::BTreeSet;
 
 /// An encrypted key takes 80 bytes.
 const MAX_KEY_BYTES: usize = 128;
 
 impl Machine {
-    /// Whether a session in the share still has a role that its member has lost.
-    pub(crate) fn has_outdated_sessions(&self, share: NamespaceId) -> bool {
-        self.clients
-            .sessions
-            .state
-            .access
-            .iter()
-            .any(|(id, access)| access.is_outdated && self.clients.sessions.state.live[id].namespace == share)
-    }
-
     pub(super) fn create_share(
         &mut self,
         turn: &mut Turn,
@@ -112,7 +102,7 @@ impl Machine {
         let Some(share) = turn.rows.share(share).filter(|share| share.version == version) else { return };
         let Some(leaving) = find(&share.members, &caller.user, caller.home) else { return };
         if !turn.ctx.has(Feature::LeavingShares)
-            || turn.is_revoked(&caller.user, caller.credential.as_ref(), caller.user_seen)
+            || sessions::is_revoked(&mut turn.rows, &caller.user, caller.credential.as_ref(), caller.user_seen)
         {
             return;
         }
@@ -124,11 +114,11 @@ impl Machine {
     fn delete_share(&mut self, turn: &mut Turn, owner: &Caller, namespace: NamespaceId) -> AccountResult {
         let share = owned(turn, owner, namespace)?;
         // A holder may have created files that the server has not seen.
-        let delegated = self.clients.sessions.delegated.of_others(namespace, owner.session);
+        let delegated = self.clients.sessions.delegated().of_others(namespace, owner.session);
         if share.members.is_empty() && !delegated.is_empty() {
-            self.note_contended(&delegated);
-            if !self.forfeit_lapsed(&delegated) {
-                self.recall(turn, &delegated);
+            self.clients.sessions.note_contended(self.cluster.now(), &delegated);
+            if !self.clients.sessions.forfeit_lapsed(self.cluster.now(), &delegated) {
+                self.clients.sessions.recall(turn, &delegated);
             }
             return Ok(AccountResponse::Pending);
         }
@@ -214,7 +204,7 @@ impl Machine {
 
     fn evict_outdated(&mut self, turn: &mut Turn, share: &ShareRow) {
         let namespace = share.namespace;
-        let outdated = self.mark_outdated(share);
+        let outdated = self.clients.sessions.mark_outdated(share);
         for id in outdated {
             self.evict(turn, id);
         }
@@ -225,7 +215,9 @@ impl Machine {
         };
         self.drop_dormant_where(turn, |dormant| dormant.namespace == namespace && role(&dormant.user).is_none());
         for id in self.clients.quotas.state.reserves.get(&share.owner_home).cloned().unwrap_or_default().into_keys() {
-            if turn.user_of_ended(id, namespace).is_some_and(|user| role(&user) < Some(Role::Writer)) {
+            if sessions::user_of_ended(&mut turn.rows, id, namespace)
+                .is_some_and(|user| role(&user) < Some(Role::Writer))
+            {
                 self.drop_reserve(id);
             }
         }
@@ -249,21 +241,6 @@ impl Machine {
         turn.results
             .notices
             .push(Notice::Audit(format!("{by} {action} the share {name:?} (namespace {})", namespace.0)));
-    }
-
-    /// Marks and returns the share's sessions whose user no longer has their role.
-    fn mark_outdated(&mut self, share: &ShareRow) -> Vec<SessionId> {
-        let mut outdated: Vec<SessionId> = Vec::new();
-        for (id, access) in &mut self.clients.sessions.state.access {
-            let session = &self.clients.sessions.state.live[id];
-            if let Some((home, role)) = access.scope.member.filter(|_| session.namespace == share.namespace)
-                && share.role_of(&session.user, home) != Some(role)
-            {
-                access.is_outdated = true;
-                outdated.push(*id);
-            }
-        }
-        outdated
     }
 }
 

@@ -33,7 +33,7 @@ mod view;
 
 use super::effect::{Applied, Effect};
 use super::kv::MemoryKv;
-use super::session::LEASE_MS;
+use super::sessions::LEASE_MS;
 use super::{Machine, seal_ticket};
 use bytes::Bytes;
 use proto::chunk::{ChunkName, SealedValue, WrappedKey};

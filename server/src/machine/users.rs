@@ -13,7 +13,7 @@ use super::history::{self, history_prefix};
 use super::kv::Kv;
 use super::revocation::Revoked;
 use super::rows::{self, Jump, Key, StoredUser, Turn, after, decode, removed_keys_key, table, user, user_key};
-use super::session::Session;
+use super::sessions::{Session, UserEndedRow, user_ended_key};
 use proto::frame::Frame;
 use proto::login::CredentialId;
 use proto::message::{
@@ -66,12 +66,6 @@ pub(crate) struct UsersRow {
     users: u64,
 }
 
-/// That a user's sessions were ended, in the partition where they were.
-#[derive(Clone, Serialize, Deserialize)]
-pub struct UserEndedRow {
-    pub decision: Position,
-}
-
 impl Machine {
     pub(super) fn login_attempt(&mut self, turn: &mut Turn, attempt: [u8; 16], user: UserName, by: CredentialId) {
         let verdict = match by {
@@ -118,17 +112,11 @@ impl Machine {
         turn.rows.put(&key, &UserEndedRow { decision });
         self.drop_dormant_where(turn, |dormant| dormant.user == *user);
         let of_user = |session: &Session| session.user == *user && session.user_seen < decision;
-        let ended = self.clients.sessions.state.live.iter().filter(|(_, session)| of_user(session));
+        let ended = self.clients.sessions.live().iter().filter(|(_, session)| of_user(session));
         let ids: Vec<SessionId> = ended.map(|(id, _)| *id).collect();
         for id in ids {
             self.end_when_given_back(turn, id);
         }
-    }
-
-    /// Whether a login of this user that knew nothing after `seen` is void. Positions
-    /// tell it, not times: log time stands still between two ticks.
-    pub(super) fn is_user_ended(&self, turn: &mut Turn, user: &UserName, seen: Position) -> bool {
-        turn.rows.get::<UserEndedRow>(&user_ended_key(user)).is_some_and(|row| seen < row.decision)
     }
 
     /// An epoch begins. Partition 0 may have lost decisions that other partitions have seen.
@@ -458,10 +446,6 @@ fn users_key() -> Vec<u8> {
 
 fn outbox_key(decision: Position) -> Vec<u8> {
     Key::new(table::OUTBOX).u32(decision.epoch.0).u64(decision.offset).u32(decision.index).done()
-}
-
-fn user_ended_key(user: &UserName) -> Vec<u8> {
-    Key::new(table::USER_ENDED).bytes(user.as_str().as_bytes()).done()
 }
 
 /// What namespaces of this partition hold; one that nobody has opened yet holds nothing.

@@ -13,8 +13,8 @@
 use super::Machine;
 use super::command::Asked;
 use super::park::Parked;
-use super::promise::To;
 use super::rows::{Shared, Turn};
+use super::sessions::To;
 use crate::limits::limits;
 use bytes::Bytes;
 use proto::message::{Op, Outcome, Promise, Refusal};
@@ -106,7 +106,7 @@ impl Machine {
         turn.results.touch_nothing();
         // A barrier does not use what it recalls, so the holder may have it back at once.
         if !asked.is_barrier() {
-            self.note_contended(&things);
+            self.clients.sessions.note_contended(self.cluster.now(), &things);
         }
         self.recall_for(turn, to.session, &asked, &things);
         let is_change = asked.is_change();
@@ -121,7 +121,7 @@ impl Machine {
             let refusal = match change.as_ref().and_then(Asked::op) {
                 // What comes behind it may name the same. So nothing does, until a successor enters all of it again in its order.
                 Some(Op::Upload(_) | Op::Delete(_)) => {
-                    self.break_off(to.session);
+                    self.clients.sessions.break_off(to.session);
                     Refusal::NotDelegated
                 }
                 // As if it had waited already: that is no program's business, and what it asks for is being given back.
@@ -181,7 +181,7 @@ impl Machine {
     /// Whether nothing stands in its way that is known of.
     pub(super) fn is_free(&self, order: u64, waiting: &Waiting) -> bool {
         let id = waiting.to.session;
-        let is_delegated = |thing| self.clients.sessions.delegated.holder(thing).is_some_and(|holder| holder != id);
+        let is_delegated = |thing| self.clients.sessions.delegated().holder(thing).is_some_and(|holder| holder != id);
         let is_behind_again = || {
             self.clients.queue.waits.first_again(id).is_some_and(|first| first < order)
                 && waiting.change.as_ref().is_none_or(Asked::follows_again)
@@ -194,12 +194,12 @@ impl Machine {
         let Some(waiting) = self.clients.queue.state.waiting.get(&order).cloned() else { return };
         let Waiting { to, change, things, .. } = &*waiting;
         let Some(asked) = change else {
-            self.note_asked_again(things);
+            self.clients.sessions.note_asked_again(self.cluster.now(), things);
             self.stop_waiting(order);
             return self.decide(turn, to.session, to.number, Err(Refusal::Again), &[]);
         };
         if !asked.is_barrier() {
-            self.note_contended(things);
+            self.clients.sessions.note_contended(self.cluster.now(), things);
         }
         // The frame's number above it is never reached: a change takes more than four of the bytes that may wait.
         turn.ctx.at.index += 1;
@@ -212,14 +212,14 @@ impl Machine {
                 let changes = self.break_changed(turn, to.session);
                 if !turn.results.made.is_empty() {
                     let made = turn.results.made.clone();
-                    let granted = self.grant(turn, to.session, made);
+                    let granted = self.clients.sessions.grant(turn, to.session, made);
                     self.delegate(turn, to.session, &granted);
                 }
                 let shown: Vec<Promise> = turn.results.reads.iter().copied().chain(changes).collect();
                 self.decide(turn, to.session, to.number, result, &shown);
             }
             Err(things) => {
-                self.note_contended(&things);
+                self.clients.sessions.note_contended(self.cluster.now(), &things);
                 self.recall_for(turn, to.session, asked, &things);
                 self.wait_again(order, things);
             }
@@ -296,13 +296,13 @@ impl Machine {
 
     /// Whether a queued request may have become free.
     fn begin_resuming(&mut self) -> bool {
-        self.take_freed() || self.clients.queue.is_freed || self.clients.queue.state.more_are_free
+        self.clients.sessions.take_freed() || self.clients.queue.is_freed || self.clients.queue.state.more_are_free
     }
 
     /// With `has_more`, the next turn continues.
     fn end_resuming(&mut self, has_more: bool) {
         // This pass has covered the delegations that ended during it.
-        self.take_freed();
+        self.clients.sessions.take_freed();
         (self.clients.queue.state.more_are_free, self.clients.queue.is_freed) = (has_more, false);
     }
 }

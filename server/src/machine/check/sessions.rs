@@ -47,11 +47,11 @@ impl Check<'_> {
                 });
                 let is_asked = recall.is_none_or(|number| session.pending.get(&number).is_some_and(|p| p.open));
                 violations.check(is_asked, || format!("session {id} has a recall of {thing:?} without a notification"));
-                let is_alone = machine.holders_of(*thing).all(|holder| holder == *id);
+                let is_alone = machine.clients.sessions.holders_of(*thing).all(|holder| holder == *id);
                 violations.check(is_alone, || {
                     format!("session {id} has a delegation of {thing:?}, but other sessions have leases on it")
                 });
-                let is_its = machine.clients.sessions.delegated.holder(thing) == Some(*id);
+                let is_its = machine.clients.sessions.delegated().holder(thing) == Some(*id);
                 violations
                     .check(is_its, || format!("session {id} and another session both have a delegation of {thing:?}"));
             }
@@ -78,22 +78,22 @@ impl Check<'_> {
         violations.check(order == live.ended_order, || "the session expiry index is inconsistent".into());
         match Machine::restore(machine.partition, machine.secrets.clone(), &machine.dump()) {
             Ok(again) => {
-                violations.check(again.clients.sessions.holders == machine.clients.sessions.holders, || {
+                violations.check(again.clients.sessions.holders() == machine.clients.sessions.holders(), || {
                     "the lease index is inconsistent".into()
                 });
-                violations.check(again.clients.sessions.things == machine.clients.sessions.things, || {
+                violations.check(again.clients.sessions.things() == machine.clients.sessions.things(), || {
                     "the notification index is inconsistent".into()
                 });
                 violations.check(again.clients.locks.holdings == machine.clients.locks.holdings, || {
                     "the lock index is inconsistent".into()
                 });
-                violations.check(again.clients.sessions.delegated == machine.clients.sessions.delegated, || {
+                violations.check(again.clients.sessions.delegated() == machine.clients.sessions.delegated(), || {
                     "the delegation index is inconsistent".into()
                 });
                 violations.check(again.clients.queue.waits == machine.clients.queue.waits, || {
                     "the index of waiting requests is inconsistent".into()
                 });
-                violations.check(again.clients.sessions.kept == machine.clients.sessions.kept, || {
+                violations.check(again.clients.sessions.kept() == machine.clients.sessions.kept(), || {
                     "the size of retained replies is inconsistent".into()
                 });
                 violations

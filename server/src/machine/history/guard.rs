@@ -38,7 +38,7 @@ impl Machine {
             Err(Refusal::NotPermitted) => "refused, because the history is protected",
             Err(_) => return result,
         };
-        let (caller, namespace) = (self.caller(turn.ctx.by), turn.ctx.namespace.0);
+        let (caller, namespace) = (self.clients.sessions.caller(turn.ctx.by), turn.ctx.namespace.0);
         turn.results
             .notices
             .push(Notice::Audit(format!("{caller} requested {action} in namespace {namespace}: {outcome}")));

@@ -92,7 +92,7 @@ impl Machine {
     }
 
     fn is_active(&self, hold: &Hold) -> bool {
-        hold.session.is_some_and(|session| self.clients.sessions.state.live.contains_key(&session))
+        hold.session.is_some_and(|session| self.clients.sessions.live().contains_key(&session))
     }
 
     fn store_holds(&mut self, turn: &mut Turn, holds: Vec<Hold>) {

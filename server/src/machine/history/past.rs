@@ -7,8 +7,8 @@ use crate::machine::Machine;
 use crate::machine::effect::Effect;
 use crate::machine::features::Feature;
 use crate::machine::kv::Kv;
-use crate::machine::promise::To;
 use crate::machine::rows::{Turn, link_key, table};
+use crate::machine::sessions::To;
 use crate::machine::tree::{self, NoOthers};
 use bytes::Bytes;
 use proto::message::{Answer, FileKind, Mark, MarkId, Outcome, Promise, Refusal, Upload, View};
@@ -36,7 +36,7 @@ impl Machine {
         granted.sort_unstable();
         granted.dedup();
         let payload = result.as_ref().map(|(_, payload)| payload.clone()).unwrap_or_default();
-        let session = &self.clients.sessions.state.live[&to.session];
+        let session = &self.clients.sessions.live()[&to.session];
         turn.results.effects.push(Effect::Answer {
             to: session.peer(to.session),
             number: to.number,

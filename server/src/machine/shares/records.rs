@@ -1,11 +1,11 @@
 //! The server records and administrators' requests that manage shares, from machine version 3.
 
 use super::{check_empty, owned, with_members};
-use crate::machine::Machine;
 use crate::machine::kv::Kv;
 use crate::machine::notice::Caller;
 use crate::machine::rows::shares::{key, kind};
 use crate::machine::rows::{Mirror, ShareRow, Turn};
+use crate::machine::{Machine, sessions};
 use bytes::Bytes;
 use proto::NamespaceId;
 use proto::keys::PublicKey;
@@ -105,7 +105,8 @@ impl Machine {
     pub(in crate::machine) fn share_record(&mut self, turn: &mut Turn, record: &ShareRecord) {
         match record {
             ShareRecord::Forward { caller, .. } | ShareRecord::Transfer { by: Some(caller), .. }
-                if turn.is_revoked(&caller.user, caller.credential.as_ref(), caller.user_seen) => {}
+                if sessions::is_revoked(&mut turn.rows, &caller.user, caller.credential.as_ref(), caller.user_seen) => {
+            }
             ShareRecord::Forward { caller, request } => drop(self.change_share(turn, caller, request)),
             ShareRecord::Transfer { by, transfer, recipient } => {
                 self.transfer_share(turn, by.as_ref(), transfer, recipient)

@@ -7,7 +7,7 @@ use crate::machine::kv::Kv;
 use crate::machine::notice::Caller;
 use crate::machine::rows::shares::{key, kind};
 use crate::machine::rows::{Mirror, NamespaceRow, PolicyChange, ShareRow, Transferred, Turn, namespace_key};
-use crate::machine::{Machine, history};
+use crate::machine::{Machine, history, sessions};
 use proto::NamespaceId;
 use proto::message::{AccountRefusal, Each, Member, Resource, Role, ShareInfo, ShareTransfer};
 
@@ -48,27 +48,11 @@ impl Machine {
         share.members.clone_from(&members);
         share.former.retain(|former| former.user.home != to.home);
 
-        self.update_sessions(&share);
+        self.clients.sessions.update_sessions(&share);
         if from != to.home {
             self.move_usage(turn, share.namespace, from, to.home);
         }
         self.replace_members(turn, share, members);
-    }
-
-    /// A client need not learn that it has turned from owner to writer or back, so it keeps its locks and open files.
-    fn update_sessions(&mut self, share: &ShareRow) {
-        for (id, access) in &mut self.clients.sessions.state.access {
-            let session = &self.clients.sessions.state.live[id];
-            let Some((home, old)) = access.scope.member.filter(|_| session.namespace == share.namespace) else {
-                continue;
-            };
-            access.quota_namespace = share.owner_home;
-            if let Some(new) = share.role_of(&session.user, home)
-                && old.min(new).can_write()
-            {
-                access.scope.member = Some((home, new));
-            }
-        }
     }
 
     fn move_usage(&mut self, turn: &mut Turn, share: NamespaceId, from: NamespaceId, to: NamespaceId) {
@@ -95,8 +79,8 @@ impl Machine {
     fn move_reserves(&mut self, turn: &mut Turn, share: NamespaceId, from: NamespaceId, to: NamespaceId) {
         let is_limited = self.limited(turn, share);
         for (id, reserved) in self.clients.quotas.state.reserves.get(&from).cloned().unwrap_or_default() {
-            let is_open = self.clients.sessions.state.live.get(&id).is_some_and(|session| session.namespace == share);
-            if is_open || turn.user_of_ended(id, share).is_some() {
+            let is_open = self.clients.sessions.live().get(&id).is_some_and(|session| session.namespace == share);
+            if is_open || sessions::user_of_ended(&mut turn.rows, id, share).is_some() {
                 self.drop_reserve(id);
                 let kept = Each::of(|of| if is_limited[of] { reserved[of] } else { 0 });
                 if kept != Each::default() {

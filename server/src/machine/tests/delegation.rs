@@ -85,7 +85,7 @@ impl World {
 
     /// The directories that a session is delegated, asked back or not.
     fn delegated_to(&self, client: &Client) -> Vec<Promise> {
-        let has = &self.machine.clients.sessions.state.live[&client.id].delegations.has;
+        let has = &self.machine.clients.sessions.live()[&client.id].delegations.has;
         has.keys().filter(|thing| matches!(thing, Promise::Dir(_))).copied().collect()
     }
 
@@ -589,7 +589,7 @@ fn a_session_that_is_ended_from_outside_gives_back_first_and_what_it_has_answere
     world.send(&mut a, confirm(1));
     assert!(lives(&world, &a));
     assert!(world.local(&mut a, create(made, "more", FileKind::File)).is_ok());
-    let pushed = world.machine.clients.sessions.state.live[&a.id].pushed.0;
+    let pushed = world.machine.clients.sessions.live()[&a.id].pushed.0;
     let effects: Vec<Effect> = (2..=pushed).flat_map(|number| world.send(&mut a, confirm(number))).collect();
     assert!(effects.iter().any(|effect| matches!(effect, Effect::SessionOver { .. })));
     assert!(!lives(&world, &a));
@@ -617,11 +617,11 @@ fn whoever_is_delegated_very_much_gets_more_and_gives_the_oldest_back() {
     let mut turn =
         super::super::rows::Turn::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
     for things in many.chunks(1000) {
-        let granted = world.machine.grant(&mut turn, a.id, things.to_vec());
+        let granted = world.machine.clients.sessions.grant(&mut turn, a.id, things.to_vec());
         assert_eq!(world.machine.delegate(&mut turn, a.id, &granted), things);
     }
     let id = a.id;
-    let has = |world: &World| world.machine.clients.sessions.state.live[&id].delegations.has.len();
+    let has = |world: &World| world.machine.clients.sessions.live()[&id].delegations.has.len();
     assert_eq!(has(&world), many.len());
     world.send(&mut a, confirm(1));
     assert!((60_000..65_000).contains(&has(&world)), "{}", has(&world));
@@ -649,7 +649,7 @@ fn a_revoked_promise_takes_its_delegation_along_when_that_is_confirmed() {
     let many: Vec<Promise> = (0..65_536).map(|n| Promise::Content(Ino::new(NAMESPACE, 1000 + n))).collect();
     let mut turn =
         super::super::rows::Turn::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
-    world.machine.grant(&mut turn, a.id, many);
+    world.machine.clients.sessions.grant(&mut turn, a.id, many);
     let (_, effects) = turn.finish();
     let [(number, things)] = &recalls(&effects, &a)[..] else { panic!("revoked") };
     assert!(things.contains(&DIR_ROOT));

@@ -56,6 +56,6 @@ fn a_conflict_link_waits_for_delegations_and_ignores_a_late_release() {
     world.pass_ms(500);
     world.send(client, Op::Session(SessionOp::Release { inos: vec![ino] }));
     assert_eq!(world.getattr(client, ino).nlink, 1);
-    assert!(world.machine.clients.sessions.state.live[&client.id].opened.contains(&ino));
+    assert!(world.machine.clients.sessions.live()[&client.id].opened.contains(&ino));
     audit(&world);
 }

@@ -251,7 +251,7 @@ fn who_asks_for_a_lock_in_another_namespace_disturbs_nobody() {
     let mut a = world.open(DELEGABLE);
     let ino = world.mkfile(&mut a, ROOT, "f");
     world.call(&mut a, Op::View(View::Extents { ino, from: 0, limit: 1 })).unwrap();
-    assert_eq!(world.machine.clients.sessions.delegated.holder(&Promise::Content(ino)), Some(a.id));
+    assert_eq!(world.machine.clients.sessions.delegated().holder(&Promise::Content(ino)), Some(a.id));
     let ticket = Ticket { namespace: NamespaceId(32), ..world.ticket(2) };
     let mut b = world.open_ticket(&ticket, &[]);
     let effects = world.send(&mut b, lock(ino, process(1), WHOLE, Exclusive, true));

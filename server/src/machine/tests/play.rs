@@ -395,7 +395,7 @@ impl Play {
         // It knows what stands there by having been shown it, for which it was asked back from whoever was at work there.
         let id = player.client.id;
         let is_left =
-            |thing: Promise| self.world.machine.clients.sessions.delegated.holder(&thing).is_none_or(|of| of == id);
+            |thing: Promise| self.world.machine.clients.sessions.delegated().holder(&thing).is_none_or(|of| of == id);
         let is_shown = |ino: &Ino| is_left(Promise::Content(*ino)) && is_left(Promise::Dir(*ino));
         let is_its_file = |ino: &Ino| player.delegated.contains(&model.covering(*ino)) && is_shown(ino);
         let may = payload.is_empty()
@@ -465,7 +465,7 @@ impl Play {
         for owed in owed.chunks(together) {
             let (offset, at) = (self.offset(), self.world.machine.log_time());
             let id = self.players[who].client.id;
-            forfeited |= self.world.machine.has_forfeited(id);
+            forfeited |= self.world.machine.clients.sessions.has_forfeited(id);
             let mut frames = Vec::new();
             for Owed { op, result } in owed {
                 let player = &mut self.players[who];
@@ -517,7 +517,9 @@ impl Play {
     /// Executes something for a player. For others it must be as if what they have answered themselves had been sent.
     fn execute(&mut self, who: usize, op: &Op, offset: u64) -> Result<Seen, Refusal> {
         let seen_by = |player: &(usize, &Player)| {
-            player.0 != who && !player.1.owed.is_empty() && !self.world.machine.has_forfeited(player.1.client.id)
+            player.0 != who
+                && !player.1.owed.is_empty()
+                && !self.world.machine.clients.sessions.has_forfeited(player.1.client.id)
         };
         let others: Vec<usize> = self.players.iter().enumerate().filter(seen_by).map(|(other, _)| other).collect();
         let seen: Vec<_> = others.into_iter().map(|other| self.with_owed(other).execute(op, offset)).collect();

@@ -166,7 +166,7 @@ fn a_session_that_works_with_ever_new_things_is_told_of_old_ones_now_and_then() 
     let mut pushed = 0;
     for n in 0..68_000 {
         let mut turn = Turn::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
-        world.machine.grant(&mut turn, b.id, vec![thing(n)]);
+        world.machine.clients.sessions.grant(&mut turn, b.id, vec![thing(n)]);
         pushed += pushes(&turn.finish().1, &b).len();
     }
     // Each is a round trip, and a record of confirmation.
@@ -180,7 +180,7 @@ fn the_oldest_of_too_many_promises_are_revoked() {
     world.getattr(&mut b, ROOT);
     let many = (0..65_536).map(|n| Promise::Dir(Ino::new(NAMESPACE, 1000 + n))).collect();
     let mut turn = Turn::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
-    assert_eq!(world.machine.grant(&mut turn, b.id, many).len(), 65_536);
+    assert_eq!(world.machine.clients.sessions.grant(&mut turn, b.id, many).len(), 65_536);
     let (_, effects) = turn.finish();
     let [(PushNo(1), Push::Invalidate(things))] = &pushes(&effects, &b)[..] else { panic!("one push: {effects:?}") };
     // With as many others as make it rare.

@@ -448,7 +448,7 @@ fn a_members_expired_reservation_and_unlinked_files_return_to_the_owner() {
     world.server_record(ServerRecord::Quota { namespace: NAMESPACE, quota, decision: world.last_position() });
     let writer = &mut world.enter(9, User::Writer, Some(Role::Writer)).expect("opens");
     world.call(writer, Op::Session(reserve(92))).expect("reserves");
-    world.pass_ms(crate::machine::session::EXPIRY_MS);
+    world.pass_ms(crate::machine::sessions::EXPIRY_MS);
     let home = &mut world.enter(10, User::Owner, None).expect("opens");
     world.set_members(home, &[]).expect("revokes");
     let owner = &mut world.enter(11, User::Owner, Some(Role::Owner)).expect("opens");

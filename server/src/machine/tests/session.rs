@@ -301,7 +301,7 @@ fn a_successor_costs_little_however_much_was_open() {
     let mut kv = Counted { rows: &mut world.kv, reads: 0 };
     world.machine.apply(&mut kv, world.log.len() as u64, world.append_ms, &record).unwrap();
     assert!(kv.reads < 100, "{} rows were read", kv.reads);
-    assert_eq!(world.machine.clients.sessions.state.live[&ticket.session].opened.len(), 500);
+    assert_eq!(world.machine.clients.sessions.live()[&ticket.session].opened.len(), 500);
 }
 
 #[test]

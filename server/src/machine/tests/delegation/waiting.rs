@@ -299,7 +299,7 @@ pub(super) fn directory_and_content_apart() -> (World, Client, Client, Ino) {
     world.send(&mut a, lookup(ROOT, "nothing"));
     world.pass_ms(1_000);
     assert_eq!(world.answer(&mut a, lookup(ROOT, "nothing")).delegated, [DIR_ROOT]);
-    assert_eq!(world.machine.clients.sessions.delegated.holder(&Promise::Content(file)), Some(b.id));
+    assert_eq!(world.machine.clients.sessions.delegated().holder(&Promise::Content(file)), Some(b.id));
     (world, a, b, file)
 }
 
@@ -313,7 +313,7 @@ fn what_was_answered_under_a_directory_is_not_overtaken_while_another_has_a_file
     let effects = world.send(&mut a, confirm(recall));
     assert_eq!(outcomes(&effects, &c), [], "the name is taken, by a file whose content is another's");
     assert_eq!(world.call(&mut c, lookup(ROOT, "f")), Err(Refusal::NotFound));
-    assert!(world.machine.clients.sessions.delegated.holder(&Promise::Content(file)).is_some());
+    assert!(world.machine.clients.sessions.delegated().holder(&Promise::Content(file)).is_some());
     world.sound();
 }
 

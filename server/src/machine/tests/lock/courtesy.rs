@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::machine::AccountRecord;
-use crate::machine::session::EXPIRY_MS;
+use crate::machine::sessions::EXPIRY_MS;
 use proto::message::{Extension, Quota, Resource, Response};
 
 /// A session that has expired with an exclusive lock on bytes 0 to 9 of one file, and another file open and unlinked.

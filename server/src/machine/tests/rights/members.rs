@@ -23,7 +23,8 @@ fn only_members_leave_and_nobody_else_loses_access() {
             sessions.push((*other, client.id));
         }
         let (caller, version) = (world.enter(9, user, None).expect("opens").id, share(&mut world).version);
-        let leave = AccountRecord::Leave { share: SHARE, member: world.machine.caller(caller), version };
+        let leave =
+            AccountRecord::Leave { share: SHARE, member: world.machine.clients.sessions.caller(caller), version };
         world.apply_account_record(&leave);
         for (id, (other, session)) in (20..).zip(sessions) {
             let stays = other != user || user == User::Owner;

@@ -3,9 +3,9 @@
 //! A directory's lease covers the attributes of its files. But a session cannot have cached attributes that no reply has
 //! shown it, and every reply that shows a file reads its [`Promise::Content`].
 
-use super::command::Asked;
-use super::features::Feature;
-use super::rows::Turn;
+use crate::machine::command::Asked;
+use crate::machine::features::Feature;
+use crate::machine::rows::Turn;
 use proto::message::{FileKind, Op, Outcome, Promise, Refusal, Upload};
 use proto::{Ino, SessionId};
 use serde::{Deserialize, Serialize};
