@@ -17,7 +17,6 @@ pub mod effect;
 pub mod kv;
 
 mod accounts;
-mod burst;
 mod clients;
 mod clock;
 mod cluster;
@@ -340,7 +339,7 @@ impl Machine {
         Activity {
             sessions: self.clients.sessions.live().len() as u64,
             locks: self.clients.locks.holdings.all(),
-            waiting: self.clients.queue.state.parked.len() as u64,
+            waiting: self.clients.queue.parked().len() as u64,
             reserved_bytes: reserved.fold(0, |all: u64, has| all.saturating_add(has.bytes)),
         }
     }
@@ -408,6 +407,16 @@ impl Machine {
     /// Whether a session in the share still has a role that its member has lost.
     pub(crate) fn has_outdated_sessions(&self, share: NamespaceId) -> bool {
         self.clients.sessions.has_outdated_sessions(share)
+    }
+
+    /// Whether the request in this frame is a change that waits: what came with it is not kept yet.
+    pub fn is_waiting(&self, at: Position) -> bool {
+        self.clients.queue.is_waiting(at)
+    }
+
+    /// The frames of all such requests.
+    pub fn waiting_frames(&self) -> impl Iterator<Item = Position> + '_ {
+        self.clients.queue.waiting_frames()
     }
 }
 

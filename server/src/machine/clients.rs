@@ -3,11 +3,9 @@
 //! It owns those components and has no further state. Every session ends through [`Clients::end_session`], so each
 //! component releases its part, always in the same order.
 
-use super::burst::Bursts;
 use super::files::{OpenFiles, Uploads};
-use super::flush::Flushes;
 use super::locks::Locks;
-use super::queue::Queue;
+use super::queue::{Bursts, Flushes, Queue};
 use super::quota::Quotas;
 use super::sessions::Sessions;
 

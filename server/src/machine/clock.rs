@@ -36,7 +36,7 @@ impl Machine {
         self.expire_sessions(turn, before);
         self.expire_dormant(turn);
         self.clients.sessions.forget_contended(now);
-        self.expire_bursts(turn);
+        self.clients.bursts.expire_bursts(turn, &mut self.clients.sessions, &self.clients.queue);
         self.forget_buckets(now);
         sessions::forget_old_results(turn);
         if let Some(expired) = self.expire_quotes(turn) {

@@ -3,8 +3,8 @@
 //! order, as requests that say so (`local`).
 //!
 //! * Whoever is delegated a thing is promised it too, unless it is being asked back; nobody else is.
-//! * Nobody else's request shows or changes what is delegated before it is given back ([`super::waiting`]).
-//!   The exceptions are views after a flush ([`super::flush`]) and views that ask for no recall.
+//! * Nobody else's request shows or changes what is delegated before it is given back (`queue/waiting.rs`).
+//!   The exceptions are views after a flush (`queue/flush.rs`) and views that ask for no recall.
 //! * But what a session has answered itself, or enters again, does not wait for a file's content: its own delegations would be given back meanwhile,
 //!   and others come first. Nor need it: whoever has the content without what covers the file answers for nothing but locks.
 //! * It is asked back by the push that breaks the promise. The session confirms that only when all that it has
@@ -21,9 +21,9 @@
 use super::Machine;
 use super::rows::Turn;
 use super::sessions::Word;
+use proto::SessionId;
 use proto::message::Promise;
 use proto::planted::{Bug, planted};
-use proto::{PushNo, SessionId};
 
 impl Machine {
     /// Ends a session by a decision that its client could not know of: only when it has given back what it is delegated. What it has
@@ -32,36 +32,6 @@ impl Machine {
         if !self.clients.sessions.begin_ending(turn, id) {
             self.end_session(turn, id);
         }
-    }
-
-    /// The session confirms a push. What it has inherited it keeps, until that push's deadline at most, while something waits that
-    /// it has entered again: who comes first in its place may take a name that a program has been given.
-    pub(super) fn confirm_or_put_off(&mut self, turn: &mut Turn, id: SessionId, number: PushNo) {
-        if self.has_waiting_again(id) && self.clients.sessions.put_off(id, number) {
-            self.confirm_put_off(turn, id);
-        } else {
-            self.clients.sessions.confirm(turn, id, number);
-        }
-    }
-
-    /// Lets confirmations count that were put off, if their time has come; whether there were any.
-    pub(super) fn confirm_put_off(&mut self, turn: &mut Turn, id: SessionId) -> bool {
-        let has_put_off =
-            |id| self.clients.sessions.live().get(&id).is_some_and(|session| !session.delegations.put_off.is_empty());
-        // Two that wait for each other would do so until their deadlines.
-        let may_be_crossed = || {
-            self.awaited(id)
-                .filter_map(|thing| self.clients.sessions.delegated().holder(thing))
-                .any(|holder| holder != id && has_put_off(holder))
-        };
-        // What has been refused for a forfeit its successor enters again, and inherits these for.
-        let is_due = has_put_off(id)
-            && !self.clients.sessions.is_broken_off(id)
-            && (!self.has_waiting_again(id) || may_be_crossed());
-        if is_due {
-            self.clients.sessions.confirm_all_put_off(turn, id);
-        }
-        is_due
     }
 
     /// Ends those sessions whose time has come by that.
@@ -84,7 +54,11 @@ impl Machine {
         let mut delegated = Vec::new();
         for thing in promised {
             if self.clients.sessions.delegated().holder(thing) != Some(id) {
-                let is_free = || !is_ending && !self.is_contended(thing) && self.is_left_to(thing, id);
+                let is_free = || {
+                    !is_ending
+                        && !self.clients.queue.is_contended(&self.clients.sessions, self.cluster.now(), thing)
+                        && self.is_left_to(thing, id)
+                };
                 if !turn.results.has_made(thing) && !is_free() {
                     continue;
                 }
@@ -112,11 +86,5 @@ impl Machine {
             && !is_locked
             && self.clients.sessions.delegated().holder(thing).is_none()
             && self.clients.sessions.waits([thing], id).is_empty()
-    }
-
-    /// Whether somebody waits for it, be it for something else as well, or has had to lately.
-    fn is_contended(&self, thing: &Promise) -> bool {
-        let lately = self.clients.sessions.was_contended(self.cluster.now(), thing);
-        lately || self.clients.queue.state.waiting.values().any(|waiting| waiting.things.contains(thing))
     }
 }

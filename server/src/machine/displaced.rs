@@ -106,7 +106,7 @@ impl Machine {
         tree::settle(turn);
         self.relocations.note_changes(turn, || op.named());
         turn.results.changes.extend(leases);
-        self.break_changed(turn, SessionId::default());
+        self.clients.queue.break_changed(turn, &mut self.clients.sessions, SessionId::default());
         Ok(())
     }
 

@@ -5,19 +5,15 @@
 
 use super::Machine;
 use super::accounts::{Accounts, AccountsState};
-use super::burst::Bursts;
 use super::clients::Clients;
 use super::cluster::{Cluster, ClusterState, Incarnation, Registered};
 use super::courtesy::Courtesy;
 use super::displaced::Displaced;
 use super::features::Feature;
-use super::feed::Watchers;
 use super::files::{OpenFiles, OpenFilesState, Uploads, UploadsState};
-use super::flush::Flushes;
 use super::history::{Cleanup, Gaps, Holds};
 use super::locks::{Locks, LocksState};
-use super::park::Parked;
-use super::queue::{Queue, QueueState};
+use super::queue::{Bursts, Flushes, Parked, Queue, QueueState, Waiting, Watchers};
 use super::quota::{Quotas, QuotasState};
 use super::relocate::Relocations;
 use super::retention::{Retention, RetentionState};
@@ -25,7 +21,6 @@ use super::revocation::Revocation;
 use super::rows::Shared;
 use super::sessions::{Access, EndedMark, Held, Session, SessionAuthors, Sessions, SessionsState, Unshown};
 use super::users::Bucket;
-use super::waiting::Waiting;
 use proto::keys::ClusterKey;
 use proto::locks::FileLocks;
 use proto::message::{Each, Promise, UserName};
@@ -189,7 +184,6 @@ impl Machine {
             quoted: (Epoch(0), 0),
             notices: Vec::new(),
         };
-        machine.index_waiting();
         machine.index_quotes();
         machine.index_locks();
         machine

@@ -7,39 +7,15 @@
 
 use super::Machine;
 use super::command::{Asked, Command};
+use super::queue::DeferredView;
 use super::rows::Turn;
-use super::sessions::{To, Word};
+use super::sessions::To;
 use bytes::Bytes;
-use proto::message::{Op, Promise, Refusal, Upload, View};
-use proto::{LogTime, PushNo, RequestNo, SessionId};
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use proto::message::{Op, Promise, Refusal, View};
+use std::collections::BTreeSet;
 
 const FLUSH_TIMEOUT_MS: u64 = 1_500;
-const MAX_RETRIES: u32 = 3;
-/// Further or larger views recall instead.
-const MAX_VIEWS: usize = 512;
 const MAX_NAMES: usize = 512;
-
-/// The views that wait for a flush.
-#[derive(Clone, Default, Serialize, Deserialize)]
-pub struct Flushes {
-    views: BTreeMap<(SessionId, RequestNo), DeferredView>,
-    /// How often in a row each session's changes have overtaken its views.
-    retries: BTreeMap<SessionId, u32>,
-}
-
-#[derive(Clone, Serialize, Deserialize)]
-pub struct DeferredView {
-    pub to: To,
-    pub asked: Asked,
-    pub repeat: bool,
-    pub dir: Promise,
-    pub holder: SessionId,
-    pub flush: PushNo,
-    pub deadline: LogTime,
-    pub is_overtaken: bool,
-}
 
 impl Machine {
     /// Handles a request that has met these delegations of other sessions.
@@ -51,12 +27,16 @@ impl Machine {
         repeat: bool,
         mut leases: BTreeSet<Promise>,
     ) {
-        let busy = leases.iter().find_map(|lease| Some((*lease, self.busy_holder(lease)?)));
-        if let Some((dir, holder)) = busy.filter(|_| may_defer(&asked) && self.can_defer()) {
+        let busy = leases.iter().find_map(|lease| {
+            Some((*lease, self.clients.bursts.busy_holder(&self.clients.sessions, &self.clients.queue, lease)?))
+        });
+        if let Some((dir, holder)) = busy.filter(|_| may_defer(&asked) && self.clients.flushes.can_defer()) {
             // The reader gets leases on idle directories and on the files that it opens, so those are recalled first.
             let opens = matches!(asked.op(), Some(Op::View(View::Extents { .. })));
             leases.retain(|lease| match lease {
-                Promise::Dir(_) => self.busy_holder(lease) != Some(holder),
+                Promise::Dir(_) => {
+                    self.clients.bursts.busy_holder(&self.clients.sessions, &self.clients.queue, lease) != Some(holder)
+                }
                 _ => opens || !self.clients.sessions.keeps_delegation(holder, lease),
             });
             if leases.is_empty() {
@@ -66,7 +46,7 @@ impl Machine {
                 let flush = self.clients.sessions.live()[&holder].pushed;
                 let deadline = self.cluster.now().plus_ms(FLUSH_TIMEOUT_MS);
                 let view = DeferredView { to, asked, repeat, dir, holder, flush, deadline, is_overtaken: false };
-                self.defer(view);
+                self.clients.flushes.defer(view);
                 return;
             }
         }
@@ -76,10 +56,13 @@ impl Machine {
     /// Runs after each frame and before queued changes, because a reply carries the position of the frame's start.
     pub(super) fn serve_flushed(&mut self, turn: &mut Turn) {
         let now = turn.ctx.now;
-        let due = self.take_due(now);
+        let due = self.clients.flushes.take_due(&self.clients.sessions, now);
         for view in due {
-            let (id, is_flushed) = (view.to.session, now < view.deadline && self.can_flush(view.holder));
-            let may_retry = self.may_retry(id);
+            let (id, is_flushed) = (
+                view.to.session,
+                now < view.deadline && self.clients.queue.can_flush(&self.clients.sessions, view.holder),
+            );
+            let may_retry = self.clients.flushes.may_retry(id);
             if is_flushed && !view.is_overtaken {
                 self.clients.flushes.reset_retries(id);
                 self.serve_view(turn, view);
@@ -108,69 +91,9 @@ impl Machine {
         leases.retain(|lease| self.clients.sessions.is_delegated_to_other(lease, to.session));
         self.clients.bursts.keep_shared(&leases, None, self.cluster.now());
         if leases.is_empty() {
-            self.resume_soon();
+            self.clients.queue.resume_soon();
         }
         self.wait(turn, to, asked, leases, BTreeSet::new());
-    }
-
-    fn busy_holder(&self, lease: &Promise) -> Option<SessionId> {
-        let Promise::Dir(dir) = lease else { return None };
-        self.clients.sessions.delegated().holder(lease).filter(|holder| {
-            self.clients.bursts.is_busy(*dir, *holder)
-                && self.clients.sessions.keeps_delegation(*holder, lease)
-                && self.can_flush(*holder)
-        })
-    }
-
-    /// Whether the session's locally completed changes take effect as soon as they are in the log.
-    fn can_flush(&self, id: SessionId) -> bool {
-        self.clients.sessions.live().get(&id).is_some_and(|session| session.delegations.word == Word::All)
-            && !self.has_waiting_again(id)
-    }
-
-    /// Removes the reads whose flush is confirmed or overdue, and returns those of live sessions.
-    fn take_due(&mut self, now: LogTime) -> Vec<DeferredView> {
-        let sessions = self.clients.sessions.live();
-        let due = self.clients.flushes.views.extract_if(.., |_, view| {
-            now >= view.deadline
-                || sessions.get(&view.holder).is_none_or(|holder| !holder.pending.contains_key(&view.flush))
-        });
-        Vec::from_iter(due.map(|(_, view)| view).filter(|view| sessions.contains_key(&view.to.session)))
-    }
-
-    fn may_retry(&self, id: SessionId) -> bool {
-        self.clients.flushes.retries.get(&id).is_none_or(|retries| *retries <= MAX_RETRIES)
-    }
-
-    fn can_defer(&self) -> bool {
-        self.clients.flushes.views.len() < MAX_VIEWS
-    }
-
-    fn defer(&mut self, view: DeferredView) {
-        self.clients.flushes.views.insert((view.to.session, view.to.number), view);
-    }
-}
-
-impl Flushes {
-    pub fn contains(&self, to: To) -> bool {
-        self.views.contains_key(&(to.session, to.number))
-    }
-
-    /// Called after each executed request.
-    pub fn track(&mut self, id: SessionId, op: &Op) {
-        if op.outlives_session() && !matches!(op, Op::Upload(Upload::Accessed { .. })) {
-            let mut is_first = false;
-            for (_, view) in self.views.range_mut((id, RequestNo(0))..=(id, RequestNo(u64::MAX))) {
-                is_first |= !std::mem::replace(&mut view.is_overtaken, true);
-            }
-            if is_first {
-                *self.retries.entry(id).or_default() += 1;
-            }
-        }
-    }
-
-    pub fn reset_retries(&mut self, id: SessionId) {
-        self.retries.remove(&id);
     }
 }
 

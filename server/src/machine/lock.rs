@@ -11,7 +11,7 @@
 
 use super::Machine;
 use super::features::Feature;
-use super::park::Parked;
+use super::queue::Parked;
 use super::rows::{InodeRow, Shared, Turn, inode_key};
 use super::sessions::To;
 use proto::locks::{FileLocks, Held, MAX_HELD_BY_SESSION, MAX_HELD_ON_FILE, Waiter};
@@ -111,7 +111,7 @@ impl Machine {
     pub(super) fn lock_all(&mut self, ino: Ino, id: SessionId, locks: &[Lock]) -> bool {
         let holds = self.clients.locks.state.files.get(&ino).is_some_and(|file| file.held_by(id) > 0);
         if holds
-            || self.waits_for_locks(id).any(|awaited| awaited == ino)
+            || self.clients.queue.waits_for_locks(id).any(|awaited| awaited == ino)
             || self.clients.sessions.is_delegated_to_other(&Promise::Content(ino), id)
         {
             return false;
@@ -156,11 +156,11 @@ impl Machine {
             return Err(Refusal::Deadlock);
         }
         let waiting = self.clients.locks.state.files.get(&ino).map_or(0, |file| file.waiting().len());
-        if waiting >= MAX_WAITING_ON_FILE || !self.may_park(to.session) {
+        if waiting >= MAX_WAITING_ON_FILE || !self.clients.queue.may_park(&self.clients.sessions, to.session) {
             return Err(Refusal::NoLocks);
         }
         self.edit_locks(ino, to.session, |file| file.wait(Waiter { number: to.number, wants }));
-        self.park(to, Parked::Lock(ino));
+        self.clients.queue.park(to, Parked::Lock(ino));
         Ok(Outcome::Waiting)
     }
 
@@ -195,10 +195,10 @@ impl Machine {
 
     /// The session has ended: what it had is free.
     pub(super) fn end_locks(&mut self, turn: &mut Turn, id: SessionId) {
-        let waited = self.waits_for_locks(id);
+        let waited = self.clients.queue.waits_for_locks(id);
         let has = self.clients.locks.holdings.0.get(&id).into_iter().flat_map(|(_, files)| files.keys().copied());
         let files: BTreeSet<Ino> = waited.chain(has).collect();
-        self.unpark_all(id);
+        self.clients.queue.unpark_all(id);
         if planted(Bug::LockOutlivesSession) {
             return;
         }
@@ -216,14 +216,6 @@ impl Machine {
 
     pub(super) fn stop_waiting_for_lock(&mut self, ino: Ino, id: SessionId, number: RequestNo) {
         self.edit_locks(ino, id, |file| file.stop_waiting(id, number));
-    }
-
-    /// The files on which a session's requests wait for locks.
-    fn waits_for_locks(&self, id: SessionId) -> impl Iterator<Item = Ino> + '_ {
-        self.parked_of(id).filter_map(|(_, parked)| match parked {
-            Parked::Lock(ino) => Some(ino),
-            Parked::Delegation(_) => None,
-        })
     }
 
     fn has_already(&self, ino: Ino, wants: &Held) -> bool {
@@ -304,7 +296,7 @@ impl Machine {
                 }
                 false => Err(Refusal::NoLocks),
             };
-            self.decide(turn, wants.session, number, result, &shown(ino));
+            self.clients.queue.decide(turn, &mut self.clients.sessions, wants.session, number, result, &shown(ino));
         }
         self.break_circles(turn, ino, &granted);
     }
@@ -316,7 +308,14 @@ impl Machine {
             let is_new = granted.iter().any(|held| held.conflicts(&wants));
             if is_new && self.would_deadlock(ino, &wants) {
                 self.stop_waiting_for_lock(ino, wants.session, number);
-                self.decide(turn, wants.session, number, Err(Refusal::Deadlock), &[]);
+                self.clients.queue.decide(
+                    turn,
+                    &mut self.clients.sessions,
+                    wants.session,
+                    number,
+                    Err(Refusal::Deadlock),
+                    &[],
+                );
             }
         }
     }
@@ -349,7 +348,7 @@ impl Machine {
 
     /// The locks that each owner of a session waits for, and on which file, by rising file and in the order of their coming.
     fn waits_by_owner(&self, id: SessionId) -> BTreeMap<LockOwner, Vec<(Ino, Held)>> {
-        let files: BTreeSet<Ino> = self.waits_for_locks(id).collect();
+        let files: BTreeSet<Ino> = self.clients.queue.waits_for_locks(id).collect();
         let mut waits: BTreeMap<LockOwner, Vec<(Ino, Held)>> = BTreeMap::new();
         for ino in files {
             let waiting = self.clients.locks.state.files.get(&ino).into_iter().flat_map(|file| file.waiting());

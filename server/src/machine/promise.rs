@@ -14,10 +14,8 @@ use super::Machine;
 use super::rows::Turn;
 use super::sessions::To;
 use bytes::Bytes;
-use proto::SessionId;
-use proto::message::{Outcome, Promise, Refusal};
+use proto::message::{Outcome, Refusal};
 use proto::planted::{Bug, planted};
-use std::collections::BTreeSet;
 
 impl Machine {
     /// Ends a request's turn: breaks others' promises, grants new ones, and answers
@@ -30,7 +28,7 @@ impl Machine {
         payload: Bytes,
         remember: bool,
     ) {
-        let changes = self.break_changed(turn, to.session);
+        let changes = self.clients.queue.break_changed(turn, &mut self.clients.sessions, to.session);
         let mut waits = self.clients.sessions.waits(&turn.results.reads, to.session);
         waits.extend(self.clients.sessions.waits(&changes, to.session));
         if planted(Bug::ViewBeforeConfirmed) && !remember {
@@ -41,15 +39,5 @@ impl Machine {
         let delegated = self.delegate(turn, to.session, &granted);
         let answer = self.clients.sessions.compose_answer(&turn.ctx, to, result, granted, delegated, remember);
         self.clients.sessions.hold_or_send(&mut turn.results, to, answer, payload, waits);
-    }
-
-    /// Breaks others' promises of what a request of this session has changed; says what that is.
-    pub(super) fn break_changed(&mut self, turn: &mut Turn, initiator: SessionId) -> BTreeSet<Promise> {
-        let changes: BTreeSet<Promise> = std::mem::take(&mut turn.results.changes).into_iter().collect();
-        if !changes.is_empty() {
-            self.clients.sessions.break_promises(turn, initiator, &changes);
-            self.wake_watchers(turn);
-        }
-        changes
     }
 }

@@ -3,20 +3,35 @@
 //! A queued request gets the reply `Waiting` at once. Its result is a notification, which is held like any reply and
 //! repeated until the client confirms it. The queue is bounded, and executes nothing: `apply` asks it what is free.
 
-use super::feed::Watchers;
-use super::park::Parked;
-use super::rows::Shared;
-use super::waiting::{Waiting, Waits};
-use proto::{RequestNo, SessionId};
-use std::collections::BTreeMap;
+mod burst;
+mod flush;
+mod waiting;
+
+pub(super) use burst::Bursts;
+pub(super) use flush::{DeferredView, Flushes};
+pub(super) use waiting::{Waiting, is_kept};
+
+use super::rows::{Shared, Turn};
+use super::sessions::{Sessions, To};
+use proto::message::{Outcome, Promise, Refusal};
+use proto::{Ino, NamespaceId, RequestNo, SessionId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use waiting::Waits;
+
+/// Requests of one session that wait, or whose outcome it has not confirmed; a further one is refused.
+const MAX_PARKED: usize = 1024;
+
+const FIRST: RequestNo = RequestNo(0);
+const LAST: RequestNo = RequestNo(u64::MAX);
 
 /// The requests that wait for a lock, a recall or the change feed.
 #[derive(Default)]
 pub struct Queue {
-    pub state: QueueState,
-    pub waits: Waits,
+    state: QueueState,
+    waits: Waits,
     /// Something that requests may wait for has been given back in this turn.
-    pub is_freed: bool,
+    is_freed: bool,
 }
 
 /// The part of [`Queue`] that checkpoints store.
@@ -32,12 +47,125 @@ pub struct QueueState {
     pub watchers: Watchers,
 }
 
+/// What a request waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Parked {
+    /// A lock on this inode.
+    Lock(Ino),
+    /// What others are delegated; its place among those that wait for that.
+    Delegation(u64),
+}
+
+/// The parked request of each session. Ended sessions are dropped when the next request parks.
+pub type Watchers = BTreeMap<NamespaceId, BTreeMap<SessionId, RequestNo>>;
+
 impl Queue {
     pub fn restore(state: QueueState) -> Queue {
-        Queue { state, ..Queue::default() }
+        let mut queue = Queue { state, ..Queue::default() };
+        queue.index_waiting();
+        queue
     }
 
     pub fn state(&self) -> &QueueState {
         &self.state
+    }
+
+    pub fn parked(&self) -> &BTreeMap<(SessionId, RequestNo), Parked> {
+        &self.state.parked
+    }
+
+    pub fn waiting(&self) -> &BTreeMap<u64, Shared<Waiting>> {
+        &self.state.waiting
+    }
+
+    pub fn waits(&self) -> &Waits {
+        &self.waits
+    }
+
+    /// Whether one more request of the session may wait.
+    pub fn may_park(&self, sessions: &Sessions, id: SessionId) -> bool {
+        let untold = sessions.live().get(&id).map_or(0, |session| sessions.outcomes(id, session).count());
+        self.parked_of(id).count() + untold < MAX_PARKED
+    }
+
+    /// Lets an admitted request wait; its answer is to be `Waiting`.
+    pub fn park(&mut self, to: To, what: Parked) {
+        self.state.parked.insert((to.session, to.number), what);
+    }
+
+    /// A session's waiting requests, by their numbers.
+    fn parked_of(&self, id: SessionId) -> impl Iterator<Item = (RequestNo, Parked)> + '_ {
+        self.state.parked.range((id, FIRST)..=(id, LAST)).map(|((_, number), what)| (*number, *what))
+    }
+
+    /// A waiting request ends with this result, which shows the state of `reads`.
+    pub fn decide(
+        &mut self,
+        turn: &mut Turn,
+        sessions: &mut Sessions,
+        id: SessionId,
+        number: RequestNo,
+        result: Result<Outcome, Refusal>,
+        reads: &[Promise],
+    ) {
+        self.state.parked.remove(&(id, number));
+        let waits = sessions.waits(reads, id);
+        // An outcome answers no frame.
+        let to = To { session: id, number, request: [0; 32] };
+        sessions.hold_or_push(turn, to, result, waits);
+    }
+
+    /// The session has ended: nobody is told.
+    pub fn unpark_all(&mut self, id: SessionId) {
+        let parked: Vec<(RequestNo, Parked)> = self.parked_of(id).collect();
+        for (number, what) in parked {
+            self.state.parked.remove(&(id, number));
+            if let Parked::Delegation(order) = what {
+                self.stop_waiting(order);
+            }
+        }
+    }
+
+    /// Tells the namespace's parked readers to ask again.
+    fn wake_watchers(&mut self, turn: &mut Turn, sessions: &mut Sessions) {
+        for (session, number) in self.state.watchers.remove(&turn.ctx.namespace).unwrap_or_default() {
+            self.decide(turn, sessions, session, number, Err(Refusal::Again), &[]);
+        }
+    }
+
+    pub fn park_watcher(&mut self, turn: &mut Turn, sessions: &mut Sessions, to: To) -> Result<Outcome, Refusal> {
+        if !self.may_park(sessions, to.session) {
+            return Err(Refusal::Again);
+        }
+        let watchers = self.state.watchers.entry(turn.ctx.namespace).or_default();
+        watchers.retain(|session, _| sessions.live().contains_key(session));
+        if let Some(previous) = watchers.insert(to.session, to.number).filter(|number| *number != to.number) {
+            // A resent request may have been renumbered, so its old number can be unknown to the client.
+            self.decide(turn, sessions, to.session, previous, Err(Refusal::Cancelled), &[]);
+        }
+        Ok(Outcome::Waiting)
+    }
+
+    /// Breaks others' promises of what a request of this session has changed; says what that is.
+    pub fn break_changed(
+        &mut self,
+        turn: &mut Turn,
+        sessions: &mut Sessions,
+        initiator: SessionId,
+    ) -> BTreeSet<Promise> {
+        let changes: BTreeSet<Promise> = std::mem::take(&mut turn.results.changes).into_iter().collect();
+        if !changes.is_empty() {
+            sessions.break_promises(turn, initiator, &changes);
+            self.wake_watchers(turn, sessions);
+        }
+        changes
+    }
+
+    /// The files on which a session's requests wait for locks.
+    pub fn waits_for_locks(&self, id: SessionId) -> impl Iterator<Item = Ino> + '_ {
+        self.parked_of(id).filter_map(|(_, parked)| match parked {
+            Parked::Lock(ino) => Some(ino),
+            Parked::Delegation(_) => None,
+        })
     }
 }

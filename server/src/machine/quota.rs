@@ -131,7 +131,7 @@ impl Machine {
 
     /// What is reserved for requests of a session that wait.
     fn waiting_reserved(&self, id: SessionId, of: Resource) -> u64 {
-        let claims = self.waiting_changes(id).filter_map(claimed).filter(|(claimed, _)| *claimed == of);
+        let claims = self.clients.queue.waiting_changes(id).filter_map(claimed).filter(|(claimed, _)| *claimed == of);
         claims.fold(0, |all: u64, (_, amount)| all.saturating_add(amount))
     }
 

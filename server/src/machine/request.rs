@@ -47,7 +47,7 @@ impl Machine {
         if self.serve_unqueued(turn, to, &asked.command, repeat) {
             return Ok(());
         }
-        if let Some(earlier) = self.must_follow(to.session, &asked) {
+        if let Some(earlier) = self.clients.queue.must_follow(to.session, &asked) {
             self.wait(turn, to, asked, BTreeSet::new(), earlier);
             return Ok(());
         }
@@ -214,7 +214,10 @@ impl Machine {
                 (Ok(Outcome::Done), Bytes::new())
             }
             Command::BeginRelocation { pass, linked } => (self.relocations.begin(turn, *pass, linked), Bytes::new()),
-            Command::Burst(step) => (self.burst_call(turn, *step), Bytes::new()),
+            Command::Burst(step) => (
+                self.clients.bursts.burst_call(turn, &mut self.clients.sessions, &self.clients.queue, *step),
+                Bytes::new(),
+            ),
             Command::History(request) => respond(self.guarded_history_request(turn, request).map(Response::History)),
             Command::Reclaim(files) => respond(self.reclaim(turn, files).map(Response::Reclaimed)),
             // `serve_unqueued` has replied to these.
@@ -282,7 +285,9 @@ impl Machine {
         // Whatever comes next in this turn stands behind all of it.
         turn.ctx.at.index += asked.then.len() as u32;
         let result = match results.len() {
-            1 if asked.is_acquire() => results.remove(0).and_then(|found| self.acquire(turn, found)),
+            1 if asked.is_acquire() => results.remove(0).and_then(|found| {
+                self.clients.bursts.acquire(turn, &self.clients.sessions, &self.clients.queue, found)
+            }),
             1 => results.remove(0),
             _ => Ok(Outcome::Each(results)),
         };

@@ -264,7 +264,7 @@ impl Machine {
                 results.insert(*number, Answer::bare(body.at, session.pushed, result.clone()));
             }
         }
-        for number in self.unexecuted(id) {
+        for number in self.clients.queue.unexecuted(id) {
             results.insert(number, Answer::bare(session.opened_answer.at, session.pushed, Err(Refusal::Again)));
         }
         results.into_iter().collect()
@@ -278,7 +278,7 @@ impl Machine {
             SessionOp::Confirm { .. } | SessionOp::Undelegated if self.clients.sessions.is_broken_off(to.session) => {}
             SessionOp::Confirm { pushes } => {
                 for number in pushes {
-                    self.confirm_or_put_off(turn, to.session, *number);
+                    self.clients.queue.confirm_or_put_off(turn, &mut self.clients.sessions, to.session, *number);
                 }
             }
             SessionOp::Repeat { from } => self.clients.sessions.repeat_pushes(turn, to.session, *from),
@@ -323,7 +323,9 @@ impl Machine {
             }
             // Nor may it speak of what has been granted since.
             SessionOp::Undelegated if repeat => {}
-            SessionOp::Undelegated => self.clients.sessions.undelegated(to.session, self.has_waiting_again(to.session)),
+            SessionOp::Undelegated => {
+                self.clients.sessions.undelegated(to.session, self.clients.queue.has_waiting_again(to.session))
+            }
             SessionOp::Close => {
                 self.clients.sessions.tell(turn, to, Ok(Outcome::Done));
                 // It has nothing open that a successor could use.

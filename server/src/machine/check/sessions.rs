@@ -3,7 +3,7 @@
 
 use super::{Check, name_in};
 use crate::machine::Machine;
-use crate::machine::park::Parked;
+use crate::machine::queue::Parked;
 use crate::machine::rows::{StoredUser, table};
 use proto::SessionId;
 use serde::de::IgnoredAny;
@@ -90,7 +90,7 @@ impl Check<'_> {
                 violations.check(again.clients.sessions.delegated() == machine.clients.sessions.delegated(), || {
                     "the delegation index is inconsistent".into()
                 });
-                violations.check(again.clients.queue.waits == machine.clients.queue.waits, || {
+                violations.check(again.clients.queue.waits() == machine.clients.queue.waits(), || {
                     "the index of waiting requests is inconsistent".into()
                 });
                 violations.check(again.clients.sessions.kept() == machine.clients.sessions.kept(), || {
@@ -156,7 +156,8 @@ impl Check<'_> {
                 format!("the request {order} has a queue number that was not issued yet")
             });
             // Those that are left over when many are free go on in later turns.
-            let is_left = machine.is_free(*order, waiting) && !live.more_are_free;
+            let is_left =
+                machine.clients.queue.is_free(&machine.clients.sessions, *order, waiting) && !live.more_are_free;
             violations.check(!is_left, || format!("the request {order} waits for nothing"));
         }
     }

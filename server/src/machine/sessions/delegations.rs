@@ -3,8 +3,8 @@
 //! order, as requests that say so (`local`).
 //!
 //! * Whoever is delegated a thing is promised it too, unless it is being asked back; nobody else is.
-//! * Nobody else's request shows or changes what is delegated before it is given back ([`super::waiting`]).
-//!   The exceptions are views after a flush ([`super::flush`]) and views that ask for no recall.
+//! * Nobody else's request shows or changes what is delegated before it is given back (`queue/waiting.rs`).
+//!   The exceptions are views after a flush (`queue/flush.rs`) and views that ask for no recall.
 //! * But what a session has answered itself, or enters again, does not wait for a file's content: its own delegations would be given back meanwhile,
 //!   and others come first. Nor need it: whoever has the content without what covers the file answers for nothing but locks.
 //! * It is asked back by the push that breaks the promise. The session confirms that only when all that it has
@@ -241,7 +241,7 @@ impl Sessions {
     }
 
     /// The session begins anew: all that it has answered itself stands before this, or is lost. What it has entered again may
-    /// still wait: see [`Machine::confirm_or_put_off`].
+    /// still wait: see `Queue::confirm_or_put_off`.
     pub fn undelegated(&mut self, id: SessionId, has_waiting_replay: bool) {
         let mut all = self.delegations(id);
         if has_waiting_replay {

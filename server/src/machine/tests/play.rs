@@ -501,7 +501,7 @@ impl Play {
         let gone: Vec<u64> = self
             .waits
             .keys()
-            .filter(|order| !self.world.machine.clients.queue.state.waiting.contains_key(order))
+            .filter(|order| !self.world.machine.clients.queue.waiting().contains_key(order))
             .copied()
             .collect();
         for order in gone {
@@ -538,7 +538,7 @@ impl Play {
     fn applied(&mut self, who: usize, number: u64, op: &Op, offset: u64, effects: &[Effect]) {
         let id = self.players[who].client.id;
         let told = answers(effects, id).into_iter().find(|(of, _)| of.0 == number).map(|(_, answer)| answer);
-        let mut waiting = self.world.machine.clients.queue.state.waiting.iter();
+        let mut waiting = self.world.machine.clients.queue.waiting().iter();
         let order = waiting.find(|(_, waiting)| (waiting.to.session, waiting.to.number.0) == (id, number));
         let order = order.map(|(order, _)| *order);
         let result = match (order, told.is_some_and(|answer| answer.is_waiting())) {

@@ -125,7 +125,7 @@ fn who_waits_may_give_up_and_ends_with_its_session() {
     audit(&world);
     world.send(&mut a, confirm(2));
     assert_eq!(world.getattr(&mut a, file).mode, 0o640);
-    assert_eq!(world.machine.clients.queue.waits.bytes, 0);
+    assert_eq!(world.machine.clients.queue.waits().bytes, 0);
     world.sound();
 }
 
@@ -158,9 +158,7 @@ fn an_epoch_ends_it_all_and_a_successor_hears_what_was_not_executed() {
     let number = b.number;
     world.begin_epoch(2);
     world.after_grace();
-    assert!(
-        world.machine.clients.queue.state.waiting.is_empty() && world.machine.clients.queue.state.parked.is_empty()
-    );
+    assert!(world.machine.clients.queue.waiting().is_empty() && world.machine.clients.queue.parked().is_empty());
     let ticket = world.ticket(3);
     let record = world.sealed_open(&ticket, &[b.id]);
     let opened = answers(&world.effects(&record), ticket.session).remove(0).1;
@@ -200,10 +198,10 @@ fn no_more_wait_than_there_is_room_for() {
     // A smaller one does not overtake it.
     let smaller = world.send_with(&mut b, write(file, 0, 3, 3), b"abc");
     assert_eq!(answer_of(&smaller, &b).expect("answered").result, Err(Refusal::NotDelegated));
-    assert!(waiting > 100 && world.machine.clients.queue.waits.bytes <= 64 << 20, "{waiting}");
+    assert!(waiting > 100 && world.machine.clients.queue.waits().bytes <= 64 << 20, "{waiting}");
     let effects = world.send(&mut a, confirm(1));
     assert_eq!(outcomes(&effects, &b).len(), waiting);
-    assert_eq!(world.machine.clients.queue.waits.bytes, 0);
+    assert_eq!(world.machine.clients.queue.waits().bytes, 0);
 }
 
 #[test]
@@ -326,7 +324,7 @@ fn what_was_answered_and_changes_anothers_content_is_done_at_once_and_asks_it_ba
     for change in [touch, |_| unlink(ROOT, "f")] {
         let (mut world, mut a, mut b, file) = directory_and_content_apart();
         let effects = world.send_local(&mut a, change(file));
-        assert!(world.machine.clients.queue.state.waiting.is_empty());
+        assert!(world.machine.clients.queue.waiting().is_empty());
         let (recall, things) = recalls(&effects, &b).remove(0);
         assert!(things.contains(&Promise::Content(file)));
         audit(&world);
