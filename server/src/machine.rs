@@ -38,7 +38,6 @@ mod kept;
 mod lock;
 mod locks;
 mod notice;
-mod opened;
 mod park;
 mod promise;
 mod queue;
@@ -66,8 +65,8 @@ pub use cluster::{OF_NO_INCARNATION, Registered};
 pub(crate) use erase::{deleted_share, homes_below, next_to_erase};
 pub(crate) use features::Feature;
 pub use features::MACHINE_VERSION;
+pub use files::quotes_over;
 pub(crate) use notice::{Caller, Notice, ShareRequest, StatusRequest};
-pub use quotes::quotes_over;
 pub(crate) use rows::{HistoryLimit, Mirror, PolicyChange, ShareRow, dated_epoch, is_content_row};
 pub use rows::{STATE_CONTENT_BYTES, StoredUser, content, counted_chunk, is_referenced, user};
 pub(crate) use sessions::Scope;
@@ -244,7 +243,7 @@ impl Machine {
                 self.bound_kept(&mut turn);
                 self.serve_flushed(&mut turn);
                 self.go_on(&mut turn);
-                self.mark_freed(&mut turn);
+                self.clients.uploads.mark_freed(&mut turn, &self.clients.sessions);
                 #[cfg(feature = "simulation")]
                 self.tell_room(&mut turn);
                 self.quoted = self.quoted.max((at.epoch, turn.results.quoted_before));
@@ -279,7 +278,7 @@ impl Machine {
     /// Whether something here can expire, so that log time must move.
     pub fn needs_ticks(&self) -> bool {
         self.clients.sessions.has_deadlines()
-            || self.has_tick_work()
+            || self.clients.open_files.has_tick_work()
             || self.has_dormant_files()
             || self.is_disk_full()
             || self.has_login_failures()

@@ -24,7 +24,7 @@ impl Machine {
         let frees_files = disk == DiskRoom::Full && !turn.ctx.has(Feature::HistoryPolicy);
         self.free_dormant_files(turn, |_| frees_files);
         self.link_displaced(turn);
-        self.free_forsaken(turn);
+        self.clients.open_files.free_forsaken(turn);
         tree::free_orphans(turn);
         self.expire_history(turn, !disk.is_enough());
         self.set_disk_full(turn, disk == DiskRoom::Full);
@@ -39,7 +39,7 @@ impl Machine {
         self.clients.bursts.expire_bursts(turn, &mut self.clients.sessions, &self.clients.queue);
         self.forget_buckets(now);
         sessions::forget_old_results(turn);
-        if let Some(expired) = self.expire_quotes(turn) {
+        if let Some(expired) = self.clients.uploads.expire_quotes(turn) {
             self.drop_reserve(expired);
         }
     }

@@ -45,7 +45,7 @@ impl Machine {
     /// Ends a session that has been silent for too long.
     pub(super) fn expire_session(&mut self, turn: &mut Turn, id: SessionId) {
         let deleted = self.clients.sessions.live()[&id].deleted_while_silent();
-        let files = self.nameless_of(id).into_iter().filter(|ino| !deleted.contains(ino)).collect();
+        let files = self.clients.open_files.nameless_of(id).into_iter().filter(|ino| !deleted.contains(ino)).collect();
         self.suspend_session(turn, id, files);
     }
 
@@ -56,9 +56,9 @@ impl Machine {
             return self.end_session(turn, id);
         }
         // The end would free these.
-        let kept = self.detach(&files);
+        let kept = self.clients.open_files.detach(&files);
         self.end_session(turn, id);
-        self.reattach(kept);
+        self.clients.open_files.reattach(kept);
 
         self.bound_dormant(turn, namespace);
     }
@@ -68,8 +68,8 @@ impl Machine {
         if !self.clients.locks.state.courtesy.keeps_files_for(from) {
             return Vec::new();
         }
-        let files = self.nameless_of(from);
-        self.hand_on_nameless(from, to);
+        let files = self.clients.open_files.nameless_of(from);
+        self.clients.open_files.hand_on_nameless(from, to);
         self.close_dormant_files(turn, from);
         files
     }
@@ -141,7 +141,7 @@ impl Machine {
             self.clients.locks.state.courtesy.dormant.get_mut(&id).filter(|dormant| dormant.has_files)
         {
             (dormant.has_files, turn.ctx.namespace) = (false, dormant.namespace);
-            self.closed_all(turn, id);
+            self.clients.open_files.closed_all(turn, id);
             tree::settle(turn);
         }
     }
@@ -155,17 +155,6 @@ impl Machine {
             .iter()
             .filter(|(_, dormant)| selects(dormant))
             .map(|(id, _)| *id)
-            .collect()
-    }
-
-    fn nameless_of(&self, id: SessionId) -> Vec<Ino> {
-        self.clients
-            .open_files
-            .state
-            .nameless
-            .iter()
-            .filter(|(_, holders)| holders.contains(&id))
-            .map(|(ino, _)| *ino)
             .collect()
     }
 

@@ -8,9 +8,8 @@ use super::accounts::{Accounts, AccountsState};
 use super::clients::Clients;
 use super::cluster::{Cluster, ClusterState, Incarnation, Registered};
 use super::courtesy::Courtesy;
-use super::displaced::Displaced;
 use super::features::Feature;
-use super::files::{OpenFiles, OpenFilesState, Uploads, UploadsState};
+use super::files::{Displaced, OpenFiles, OpenFilesState, Uploads, UploadsState};
 use super::history::{Cleanup, Gaps, Holds};
 use super::locks::{Locks, LocksState};
 use super::queue::{Bursts, Flushes, Parked, Queue, QueueState, Waiting, Watchers};
@@ -184,7 +183,6 @@ impl Machine {
             quoted: (Epoch(0), 0),
             notices: Vec::new(),
         };
-        machine.index_quotes();
         machine.index_locks();
         machine
     }

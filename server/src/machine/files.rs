@@ -2,17 +2,25 @@
 //!
 //! An unlinked file stays until every session that may have it open has released it, or has ended without a successor.
 
+mod displaced;
 mod uploads;
 
+pub(super) use displaced::{Displaced, Origin, conflict_name};
+pub use uploads::quotes_over;
 pub(super) use uploads::{Uploads, UploadsState};
 
-use super::displaced::Displaced;
-use proto::{Ino, SessionId};
+use super::features::Feature;
+use super::rows::{Results, Shared, Turn};
+use super::sessions::{MAX_KEPT_OPEN, Session, Sessions};
+use super::tree;
+use crate::limits::limits;
+use proto::planted::{Bug, planted};
+use proto::{Ino, NamespaceId, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The unlinked files that sessions may still have open.
 pub struct OpenFiles {
-    pub state: OpenFilesState,
+    state: OpenFilesState,
 }
 
 /// The part of [`OpenFiles`] that checkpoints store.
@@ -32,5 +40,138 @@ impl OpenFiles {
 
     pub fn state(&self) -> &OpenFilesState {
         &self.state
+    }
+
+    /// What the session may have open from now on.
+    pub fn note_opened(&mut self, results: &mut Results, sessions: &mut Sessions, id: SessionId) {
+        for ino in std::mem::take(&mut results.opened) {
+            self.holds_nameless(ino, id);
+            sessions.add_opened(id, ino);
+        }
+    }
+
+    /// A file is open for a session too. It need not have lost its name.
+    pub fn holds_nameless(&mut self, ino: Ino, id: SessionId) {
+        if let Some(holders) = self.state.nameless.get_mut(&ino) {
+            holders.insert(id);
+        }
+    }
+
+    /// An unlinked file has a name again.
+    pub fn forget_nameless(&mut self, ino: Ino) {
+        self.state.nameless.remove(&ino);
+        self.state.forsaken.remove(&ino);
+        self.state.displaced.forget(ino);
+    }
+
+    /// Whether a released file has a name again or is about to get one. Its mount may then reopen it from the cache,
+    /// without a request, so the release must not count.
+    pub fn outlives_release(&self, turn: &mut Turn, ino: Ino) -> bool {
+        self.state.displaced.is_edited(ino)
+            || turn.ctx.has(Feature::RelinkedFiles) && !self.state.nameless.contains_key(&ino) && turn.rows.exists(ino)
+    }
+
+    /// A session no longer has this open; if nobody has and it has no name, it goes. What is more than one record may take out goes
+    /// with a tick.
+    pub fn closed(&mut self, turn: &mut Turn, id: SessionId, ino: Ino) {
+        let Some(holders) = self.state.nameless.get_mut(&ino) else { return };
+        if !holders.remove(&id) || !holders.is_empty() || self.state.displaced.is_edited(ino) {
+            return;
+        }
+        if turn.ledger.ended >= limits().cut_at_once {
+            self.state.forsaken.insert(ino);
+        } else {
+            self.state.nameless.remove(&ino);
+            self.state.displaced.forget(ino);
+            tree::free(turn, ino);
+        }
+    }
+
+    /// The same for all that the session has open.
+    pub fn closed_all(&mut self, turn: &mut Turn, id: SessionId) {
+        let has = self.state.nameless.iter().filter(|(_, holders)| holders.contains(&id));
+        for ino in has.map(|(ino, _)| *ino).collect::<Vec<Ino>>() {
+            self.closed(turn, id, ino);
+        }
+    }
+
+    /// Takes out a tick's share of what nobody has open any more, of one namespace.
+    pub fn free_forsaken(&mut self, turn: &mut Turn) {
+        let Some(namespace) = self.state.forsaken.first().map(|ino| ino.namespace()) else { return };
+        turn.ctx.namespace = namespace;
+        while turn.ledger.ended < limits().cut_at_once
+            && let Some(ino) = self.state.forsaken.first().copied().filter(|ino| ino.namespace() == namespace)
+        {
+            self.state.forsaken.remove(&ino);
+            // Its last holder's successor may have it.
+            if self.state.nameless.get(&ino).is_some_and(BTreeSet::is_empty) && !self.state.displaced.is_edited(ino) {
+                self.state.nameless.remove(&ino);
+                self.state.displaced.forget(ino);
+                tree::free(turn, ino);
+            }
+        }
+        tree::settle(turn);
+    }
+
+    /// Inodes that have lost their last name stay for those who may have them open,
+    /// who are told; the others go at once.
+    pub fn note_nameless(&mut self, turn: &mut Turn, sessions: &mut Sessions, initiator: SessionId) {
+        for ino in std::mem::take(&mut turn.results.nameless) {
+            let having = |(id, session): (&SessionId, &Shared<Session>)| {
+                let may_have = session.opens_any && session.namespace == ino.namespace();
+                (may_have || session.opened.contains(&ino)).then_some(*id)
+            };
+            let holders: BTreeSet<SessionId> = sessions.live().iter().filter_map(having).collect();
+            if holders.is_empty() || planted(Bug::FreeOpenFile) {
+                tree::free(turn, ino);
+                continue;
+            }
+            for id in holders.iter().filter(|id| **id != initiator) {
+                sessions.push_last_name_gone(turn, *id, ino);
+            }
+            self.state.nameless.insert(ino, holders);
+        }
+    }
+
+    /// What a session has open is open for its successor too: whoever uses it may not know yet that its session is another. No row
+    /// is read for it, since it can be a million files.
+    pub fn hand_on_nameless(&mut self, from: SessionId, to: SessionId) {
+        for holders in self.state.nameless.values_mut().filter(|holders| holders.contains(&from)) {
+            holders.insert(to);
+        }
+    }
+
+    /// Tells a new session what has lost its last name: its predecessor may not have heard
+    /// of it, and it releases what is not open any more.
+    pub fn tell_nameless(&mut self, turn: &mut Turn, sessions: &mut Sessions, id: SessionId) {
+        let has = self.state.nameless.iter().filter(|(_, holders)| holders.contains(&id));
+        for ino in has.map(|(ino, _)| *ino).take(MAX_KEPT_OPEN).collect::<Vec<Ino>>() {
+            sessions.push_last_name_gone(turn, id, ino);
+        }
+    }
+
+    pub fn nameless_of(&self, id: SessionId) -> Vec<Ino> {
+        self.state.nameless.iter().filter(|(_, holders)| holders.contains(&id)).map(|(ino, _)| *ino).collect()
+    }
+
+    /// Whether files of the namespace have no name any more and are kept for sessions, which may not know yet that
+    /// nobody uses them.
+    pub fn has_nameless(&self, namespace: NamespaceId) -> bool {
+        let all = Ino::new(namespace, 0)..Ino::new(NamespaceId(namespace.0 + 1), 0);
+        self.state.nameless.range(all).next().is_some()
+    }
+
+    /// Hides unlinked files, so that nothing frees them until `reattach`.
+    pub fn detach(&mut self, files: &[Ino]) -> Vec<(Ino, BTreeSet<SessionId>)> {
+        files.iter().filter_map(|ino| self.state.nameless.remove_entry(ino)).collect()
+    }
+
+    pub fn reattach(&mut self, files: Vec<(Ino, BTreeSet<SessionId>)>) {
+        self.state.nameless.extend(files);
+    }
+
+    /// Whether a file waits for a tick to link or free it.
+    pub fn has_tick_work(&self) -> bool {
+        self.state.displaced.needs_ticks() || !self.state.forsaken.is_empty()
     }
 }

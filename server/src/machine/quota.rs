@@ -21,7 +21,7 @@ use super::sessions::To;
 use super::{Machine, history, tree};
 use proto::message::{Each, Op, Outcome, Quota, Refusal, Resource};
 use proto::planted::{Bug, planted};
-use proto::{Ino, NamespaceId, Position, SessionId};
+use proto::{NamespaceId, Position, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Of what is left, a session gets at most this part beyond what it needs.
@@ -204,8 +204,9 @@ impl Machine {
 
         let others = turn.ctx.room.all[of] - had;
         let free = quota.saturating_sub(used).saturating_sub(others).saturating_sub(keeps);
-        let may_come =
-            others > 0 || need > free && turn.rows.quota_group(namespace).into_iter().any(|of| self.has_nameless(of));
+        let may_come = others > 0
+            || need > free
+                && turn.rows.quota_group(namespace).into_iter().any(|of| self.clients.open_files.has_nameless(of));
         let amount = match free.checked_sub(need) {
             Some(left) => need + extra.min(left / SHARE),
             None if part || !may_come => free,
@@ -298,12 +299,5 @@ impl Machine {
                 is_free: Each::of(|of| members().any(|session| session.unlimited[of])),
             });
         }
-    }
-
-    /// Whether files of the namespace have no name any more and are kept for sessions, which may not know yet that
-    /// nobody uses them.
-    fn has_nameless(&self, namespace: NamespaceId) -> bool {
-        let all = Ino::new(namespace, 0)..Ino::new(NamespaceId(namespace.0 + 1), 0);
-        self.clients.open_files.state.nameless.range(all).next().is_some()
     }
 }

@@ -12,85 +12,11 @@
 //! be quoted across namespaces, a freed reference would no longer mean a dead chunk.
 
 use super::Machine;
-use super::rows::{Turn, freed_key, freed_prefix};
-use super::sessions::MAX_ENDED;
-use crate::limits::limits;
-use proto::log::Topic;
-use proto::{LogTime, SessionId};
-
-/// Marks of freed chunks that one tick takes away.
-const AT_ONCE: usize = 256;
+use proto::SessionId;
 
 impl Machine {
-    /// Which of the sessions that `id` follows, itself included, it may quote from.
-    pub(super) fn quotable(&self, id: SessionId, lineage: &[SessionId]) -> Vec<SessionId> {
-        let now = self.cluster.now();
-        let in_time =
-            |ended: &SessionId| self.clients.uploads.state.deadlines.get(ended).is_some_and(|until| now < *until);
-        lineage.iter().filter(|of| **of == id || in_time(of)).copied().collect()
-    }
-
-    /// A session has ended: its successors may quote its chunks for a while.
-    /// Returns the session that had to make way.
-    #[must_use]
-    pub(super) fn quotable_for_now(&mut self, turn: &Turn, id: SessionId) -> Option<SessionId> {
-        let until = turn.ctx.now.plus_ms(limits().quote_ms);
-        self.clients.uploads.state.deadlines.insert(id, until);
-        self.clients.uploads.quotable_order.insert((until, id));
-        if self.clients.uploads.state.deadlines.len() > MAX_ENDED
-            && let Some((_, first)) = self.clients.uploads.quotable_order.pop_first()
-        {
-            self.clients.uploads.state.deadlines.remove(&first);
-            return Some(first);
-        }
-        None
-    }
-
-    /// Marks what this record has freed, as long as somebody might quote it again.
-    pub(super) fn mark_freed(&mut self, turn: &mut Turn) {
-        for name in std::mem::take(&mut turn.results.freed) {
-            if name.topic == Topic::Chunks
-                && (self.clients.sessions.live().contains_key(&name.session)
-                    || self.clients.uploads.state.deadlines.contains_key(&name.session))
-            {
-                turn.rows.put(&freed_key(&name), &());
-            }
-        }
-    }
-
-    /// Takes away the marks of a session whose time is over, some at a time.
-    /// Returns that session after its last mark.
-    #[must_use]
-    pub(super) fn expire_quotes(&mut self, turn: &mut Turn) -> Option<SessionId> {
-        let (until, id) = self.clients.uploads.quotable_order.first().copied()?;
-        if self.cluster.now() < until {
-            return None;
-        }
-        let marks: Vec<(Vec<u8>, ())> = turn.rows.list(&freed_prefix(id), AT_ONCE);
-        let last = marks.len() < AT_ONCE;
-        for (key, ()) in marks {
-            turn.rows.delete(&key);
-        }
-        if last {
-            self.clients.uploads.quotable_order.remove(&(until, id));
-            self.clients.uploads.state.deadlines.remove(&id);
-        }
-        last.then_some(id)
-    }
-
     /// Whether a session lives here.
     pub fn is_live(&self, session: SessionId) -> bool {
         self.clients.sessions.live().contains_key(&session)
     }
-
-    /// After a restore.
-    pub(super) fn index_quotes(&mut self) {
-        self.clients.uploads.quotable_order =
-            self.clients.uploads.state.deadlines.iter().map(|(id, until)| (*until, *id)).collect();
-    }
-}
-
-/// When, in log time, a session that has been seen to be over may be quoted from no more.
-pub fn quotes_over(seen: LogTime) -> LogTime {
-    seen.plus_ms(limits().quote_ms)
 }

@@ -165,7 +165,7 @@ impl Machine {
         turn.ctx.by = id;
         turn.ctx.namespace = session.namespace;
         turn.ctx.author = self.clients.sessions.author_of(turn, id, asked);
-        turn.ctx.lineage = self.quotable(id, &session.lineage);
+        turn.ctx.lineage = self.clients.uploads.quotable(self.cluster.now(), id, &session.lineage);
         turn.ctx.payload = asked.payload.clone();
         turn.ctx.stands = asked.stands;
         turn.ctx.time = asked.time;
@@ -310,20 +310,20 @@ impl Machine {
         self.clients.flushes.track(id, op);
         self.clients.sessions.note_refused(&turn.ctx, id, asked, &results[0]);
         if !repeat {
-            self.note_opened(turn, id);
+            self.clients.open_files.note_opened(&mut turn.results, &mut self.clients.sessions, id);
         }
         let first = turn.ctx.at;
         if turn.ctx.has(Feature::Marks) {
             // Freed rows must end after any mark between the request's changes.
             turn.ctx.at.index += asked.then.len() as u32;
         }
-        self.note_nameless(turn, id);
-        self.track_displaced(turn, asked, results[0].is_ok());
+        self.clients.open_files.note_nameless(turn, &mut self.clients.sessions, id);
+        self.clients.open_files.track_displaced(turn, asked, results[0].is_ok());
         if let (Op::Upload(Upload::Link { ino, .. }), Ok(_)) = (op, &results[0])
             && asked.modifier() == Some(&Modifier::Tmpfile)
         {
             // A linked `O_TMPFILE` file must survive its close.
-            self.forget_nameless(*ino);
+            self.clients.open_files.forget_nameless(*ino);
         }
         self.clients.sessions.push_accessed(turn, id);
         tree::settle(turn);

@@ -168,7 +168,7 @@ impl Machine {
         self.clients.sessions.add_session(turn, id, session, access);
         self.clients.sessions.hold_or_send(&mut turn.results, to, answer, Bytes::new(), waits);
         self.clients.sessions.inherit_delegations(turn, id, left.delegated);
-        self.tell_nameless(turn, id);
+        self.clients.open_files.tell_nameless(turn, &mut self.clients.sessions, id);
         Ok(())
     }
 
@@ -186,7 +186,7 @@ impl Machine {
             left.delegated.extend(session.delegations.has.keys());
             left.opened.extend(&session.opened);
             left.opens_any |= session.opens_any;
-            self.hand_on_nameless(id, by.session);
+            self.clients.open_files.hand_on_nameless(id, by.session);
             self.suspend_session(turn, id, Vec::new());
         }
         match turn.rows.get::<EndedRow>(&ended_key(id)) {
@@ -198,7 +198,7 @@ impl Machine {
                     // A session that has just been ended tells of it twice: as it lived, and by its row.
                     if !left.opened.contains(ino) && turn.rows.exists(*ino) {
                         left.opened.insert(*ino);
-                        self.holds_nameless(*ino, by.session);
+                        self.clients.open_files.holds_nameless(*ino, by.session);
                     }
                 }
                 if left.opened.len() > limits().opened {
@@ -222,7 +222,7 @@ impl Machine {
         let since = turn.rows.get::<NamespaceRow>(&namespace_key(row.namespace)).map(|row| row.limited_since);
         let since = |of| since.map(|since| since[of]).max(self.clients.quotas.state.disk_full_since);
         let heard = |of| !row.unlimited[of] && since(of).is_none_or(|since| since < row.at);
-        let is_in_time = self.clients.uploads.state.deadlines.contains_key(&id);
+        let is_in_time = self.clients.uploads.deadlines().contains_key(&id);
         Each::of(|of| is_in_time && !heard(of))
     }
 
@@ -238,11 +238,11 @@ impl Machine {
         }
         self.clients.flushes.reset_retries(id);
         tree::drop_inode_ranges(turn, id);
-        if let Some(evicted) = self.quotable_for_now(turn, id) {
+        if let Some(evicted) = self.clients.uploads.quotable_for_now(&turn.ctx, id) {
             self.drop_reserve(evicted);
         }
         self.clients.sessions.release_leases(turn, id, &session);
-        self.closed_all(turn, id);
+        self.clients.open_files.closed_all(turn, id);
         turn.ctx.namespace = session.namespace;
         tree::settle(turn);
         self.end_locks(turn, id);
@@ -286,11 +286,11 @@ impl Machine {
             SessionOp::Release { .. } if repeat => {}
             SessionOp::Release { inos } => {
                 for ino in inos {
-                    if self.outlives_release(turn, *ino) {
+                    if self.clients.open_files.outlives_release(turn, *ino) {
                         continue;
                     }
                     if self.clients.sessions.remove_opened(to.session, *ino) {
-                        self.closed(turn, to.session, *ino);
+                        self.clients.open_files.closed(turn, to.session, *ino);
                     }
                 }
                 tree::settle(turn);
@@ -329,7 +329,7 @@ impl Machine {
             SessionOp::Close => {
                 self.clients.sessions.tell(turn, to, Ok(Outcome::Done));
                 // It has nothing open that a successor could use.
-                self.closed_all(turn, to.session);
+                self.clients.open_files.closed_all(turn, to.session);
                 self.clients.sessions.clear_opened(to.session);
                 self.end_session(turn, to.session);
                 // Everything that it had written stands before this.

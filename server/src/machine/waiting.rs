@@ -81,7 +81,7 @@ impl Machine {
             let id = waiting.to.session;
             left = left.saturating_sub(waiting.change.as_ref().map_or(1, |change| change.ops().count()));
             // It must not quote what one before it has freed.
-            self.mark_freed(turn);
+            self.clients.uploads.mark_freed(turn, &self.clients.sessions);
             self.go_on_with(turn, order);
             // Unless something is given back by that, it has freed later ones of its session only.
             from = if self.clients.queue.confirm_put_off(turn, &mut self.clients.sessions, id) { 0 } else { order + 1 };

@@ -97,7 +97,7 @@ impl Check<'_> {
                     "the size of retained replies is inconsistent".into()
                 });
                 violations
-                    .check(again.clients.uploads.quotable_order == machine.clients.uploads.quotable_order, || {
+                    .check(again.clients.uploads.quotable_order() == machine.clients.uploads.quotable_order(), || {
                         "the upload expiry index is inconsistent".into()
                     });
             }

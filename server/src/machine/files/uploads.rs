@@ -11,15 +11,22 @@
 //! A chunk is only ever referred to in its session's own namespace. Were content to
 //! be quoted across namespaces, a freed reference would no longer mean a dead chunk.
 
+use crate::limits::limits;
+use crate::machine::rows::{RequestContext, Turn, freed_key, freed_prefix};
+use crate::machine::sessions::{MAX_ENDED, Sessions};
+use proto::log::Topic;
 use proto::{LogTime, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// Marks of freed chunks that one tick takes away.
+const AT_ONCE: usize = 256;
 
 /// The ended sessions whose uploads a successor may still reference.
 #[derive(Default)]
 pub struct Uploads {
-    pub state: UploadsState,
+    state: UploadsState,
     /// Ended sessions that may be quoted from, by when that ends; follows from [`UploadsState::deadlines`].
-    pub quotable_order: BTreeSet<(LogTime, SessionId)>,
+    quotable_order: BTreeSet<(LogTime, SessionId)>,
 }
 
 /// The part of [`Uploads`] that checkpoints store.
@@ -31,10 +38,83 @@ pub struct UploadsState {
 
 impl Uploads {
     pub fn restore(state: UploadsState) -> Uploads {
-        Uploads { state, ..Uploads::default() }
+        let mut uploads = Uploads { state, ..Uploads::default() };
+        uploads.index_quotes();
+        uploads
     }
 
     pub fn state(&self) -> &UploadsState {
         &self.state
     }
+
+    pub fn deadlines(&self) -> &BTreeMap<SessionId, LogTime> {
+        &self.state.deadlines
+    }
+
+    pub fn quotable_order(&self) -> &BTreeSet<(LogTime, SessionId)> {
+        &self.quotable_order
+    }
+
+    /// Which of the sessions that `id` follows, itself included, it may quote from.
+    pub fn quotable(&self, now: LogTime, id: SessionId, lineage: &[SessionId]) -> Vec<SessionId> {
+        let in_time = |ended: &SessionId| self.state.deadlines.get(ended).is_some_and(|until| now < *until);
+        lineage.iter().filter(|of| **of == id || in_time(of)).copied().collect()
+    }
+
+    /// A session has ended: its successors may quote its chunks for a while.
+    /// Returns the session that had to make way.
+    #[must_use]
+    pub fn quotable_for_now(&mut self, ctx: &RequestContext, id: SessionId) -> Option<SessionId> {
+        let until = ctx.now.plus_ms(limits().quote_ms);
+        self.state.deadlines.insert(id, until);
+        self.quotable_order.insert((until, id));
+        if self.state.deadlines.len() > MAX_ENDED
+            && let Some((_, first)) = self.quotable_order.pop_first()
+        {
+            self.state.deadlines.remove(&first);
+            return Some(first);
+        }
+        None
+    }
+
+    /// Marks what this record has freed, as long as somebody might quote it again.
+    pub fn mark_freed(&mut self, turn: &mut Turn, sessions: &Sessions) {
+        for name in std::mem::take(&mut turn.results.freed) {
+            if name.topic == Topic::Chunks
+                && (sessions.live().contains_key(&name.session) || self.state.deadlines.contains_key(&name.session))
+            {
+                turn.rows.put(&freed_key(&name), &());
+            }
+        }
+    }
+
+    /// Takes away the marks of a session whose time is over, some at a time.
+    /// Returns that session after its last mark.
+    #[must_use]
+    pub fn expire_quotes(&mut self, turn: &mut Turn) -> Option<SessionId> {
+        let (until, id) = self.quotable_order.first().copied()?;
+        if turn.ctx.now < until {
+            return None;
+        }
+        let marks: Vec<(Vec<u8>, ())> = turn.rows.list(&freed_prefix(id), AT_ONCE);
+        let last = marks.len() < AT_ONCE;
+        for (key, ()) in marks {
+            turn.rows.delete(&key);
+        }
+        if last {
+            self.quotable_order.remove(&(until, id));
+            self.state.deadlines.remove(&id);
+        }
+        last.then_some(id)
+    }
+
+    /// After a restore.
+    fn index_quotes(&mut self) {
+        self.quotable_order = self.state.deadlines.iter().map(|(id, until)| (*until, *id)).collect();
+    }
+}
+
+/// When, in log time, a session that has been seen to be over may be quoted from no more.
+pub fn quotes_over(seen: LogTime) -> LogTime {
+    seen.plus_ms(limits().quote_ms)
 }

@@ -38,7 +38,7 @@ fn only_files_edited_after_a_checked_removal_return() {
     for ino in [unchanged, unlinked] {
         assert_eq!(world.call(client, Op::View(View::Getattr { ino })), Err(Refusal::Stale));
     }
-    assert!(world.machine.clients.open_files.state.displaced.is_empty());
+    assert!(world.machine.clients.open_files.state().displaced.is_empty());
     audit(&world);
     world.assert_replayable();
 }
