@@ -35,7 +35,6 @@ mod flush;
 mod history;
 mod incarnation;
 mod kept;
-mod lock;
 mod locks;
 mod notice;
 mod park;
@@ -279,7 +278,7 @@ impl Machine {
     pub fn needs_ticks(&self) -> bool {
         self.clients.sessions.has_deadlines()
             || self.clients.open_files.has_tick_work()
-            || self.has_dormant_files()
+            || self.clients.locks.has_dormant_files()
             || self.is_disk_full()
             || self.has_login_failures()
             || self.has_cleanups()
@@ -337,7 +336,7 @@ impl Machine {
         let reserved = self.clients.quotas.state.reserves.values().flat_map(BTreeMap::values);
         Activity {
             sessions: self.clients.sessions.live().len() as u64,
-            locks: self.clients.locks.holdings.all(),
+            locks: self.clients.locks.holdings().all(),
             waiting: self.clients.queue.parked().len() as u64,
             reserved_bytes: reserved.fold(0, |all: u64, has| all.saturating_add(has.bytes)),
         }
@@ -401,6 +400,11 @@ impl Machine {
                 self.server_record(turn, frame, record, append_time_ms)
             }
         }
+    }
+
+    /// The namespace of each dormant session that may still keep unlinked files.
+    pub(crate) fn namespaces_with_dormant_files(&self) -> impl Iterator<Item = NamespaceId> {
+        self.clients.locks.namespaces_with_dormant_files()
     }
 
     /// Whether a session in the share still has a role that its member has lost.

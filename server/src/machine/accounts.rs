@@ -132,7 +132,9 @@ impl Machine {
             }
             AccountRecord::ShrinkHistory { home, target_bytes } => self.shrink_history(turn, home, target_bytes),
             AccountRecord::FreeDormantFiles { namespace } => {
-                self.free_dormant_files(turn, |dormant| dormant.namespace == namespace)
+                self.clients
+                    .locks
+                    .free_dormant_files(turn, &mut self.clients.open_files, |dormant| dormant.namespace == namespace)
             }
             AccountRecord::Erase { home } => self.erase_step(turn, home),
             AccountRecord::Share(_) if !turn.ctx.has(Feature::ShareTransfers) => {}

@@ -22,7 +22,7 @@ impl Machine {
         self.expire(turn, before);
         // Later versions also report `Full` for causes that freeing content does not cure.
         let frees_files = disk == DiskRoom::Full && !turn.ctx.has(Feature::HistoryPolicy);
-        self.free_dormant_files(turn, |_| frees_files);
+        self.clients.locks.free_dormant_files(turn, &mut self.clients.open_files, |_| frees_files);
         self.link_displaced(turn);
         self.clients.open_files.free_forsaken(turn);
         tree::free_orphans(turn);
@@ -34,7 +34,7 @@ impl Machine {
     fn expire(&mut self, turn: &mut Turn, before: LogTime) {
         let now = self.cluster.now();
         self.expire_sessions(turn, before);
-        self.expire_dormant(turn);
+        self.clients.locks.expire_dormant(turn, &mut self.clients.open_files);
         self.clients.sessions.forget_contended(now);
         self.clients.bursts.expire_bursts(turn, &mut self.clients.sessions, &self.clients.queue);
         self.forget_buckets(now);

@@ -64,7 +64,7 @@ impl Machine {
                 }
                 self.clients.sessions.add_delegation(id, *thing);
                 if let Promise::Content(ino) = thing {
-                    self.content_delegated(*ino, id);
+                    self.clients.locks.content_delegated(*ino, id);
                 }
             }
             delegated.push(*thing);
@@ -81,7 +81,7 @@ impl Machine {
     fn is_left_to(&self, thing: &Promise, id: SessionId) -> bool {
         let is_promised =
             self.clients.sessions.holders_of(*thing).any(|holder| holder != id) && !planted(Bug::DelegateShared);
-        let is_locked = matches!(thing, Promise::Content(ino) if self.is_locked_by_other(*ino, id));
+        let is_locked = matches!(thing, Promise::Content(ino) if self.clients.locks.is_locked_by_other(*ino, id));
         !is_promised
             && !is_locked
             && self.clients.sessions.delegated().holder(thing).is_none()

@@ -7,11 +7,10 @@ use super::Machine;
 use super::accounts::{Accounts, AccountsState};
 use super::clients::Clients;
 use super::cluster::{Cluster, ClusterState, Incarnation, Registered};
-use super::courtesy::Courtesy;
 use super::features::Feature;
 use super::files::{Displaced, OpenFiles, OpenFilesState, Uploads, UploadsState};
 use super::history::{Cleanup, Gaps, Holds};
-use super::locks::{Locks, LocksState};
+use super::locks::{Courtesy, Locks, LocksState};
 use super::queue::{Bursts, Flushes, Parked, Queue, QueueState, Waiting, Watchers};
 use super::quota::{Quotas, QuotasState};
 use super::relocate::Relocations;
@@ -123,7 +122,7 @@ pub(super) struct LiveV3 {
 impl Machine {
     /// Gives each component its part of a checkpoint.
     pub(super) fn of(partition: u32, secrets: Arc<ClusterKey>, live: Live) -> Machine {
-        let mut machine = Machine {
+        Machine {
             cluster: Cluster::restore(ClusterState {
                 epoch: live.epoch,
                 append_time: live.append_time,
@@ -182,9 +181,7 @@ impl Machine {
             has_orphans: live.has_orphans,
             quoted: (Epoch(0), 0),
             notices: Vec::new(),
-        };
-        machine.index_locks();
-        machine
+        }
     }
 
     /// Gathers the stored state of all components. Large values are shared, not copied.

@@ -119,8 +119,8 @@ impl Machine {
         }
         // They wait for confirmations that will not come; whoever asked is told by its next session.
         self.clients.sessions.keep_back_held();
-        self.drop_locks();
-        self.drop_dormant_where(turn, |_| true);
+        self.clients.locks.drop_locks();
+        self.clients.locks.drop_dormant_where(turn, &mut self.clients.open_files, |_| true);
         let sessions: Vec<SessionId> = self.clients.sessions.live().keys().copied().collect();
         for id in sessions {
             self.end_session(turn, id);

@@ -7,18 +7,30 @@
 //! * The holder of a file's delegation grants its locks locally. A file is therefore not delegated while another session
 //!   holds or awaits a lock on it, and other sessions' lock requests wait for a recall.
 
-use super::courtesy::Courtesy;
-use super::lock::Holdings;
-use super::rows::Shared;
-use proto::Ino;
-use proto::locks::FileLocks;
-use std::collections::BTreeMap;
+mod courtesy;
+
+pub(super) use courtesy::Courtesy;
+
+use super::features::Feature;
+use super::queue::{Parked, Queue};
+use super::rows::{InodeRow, Shared, Turn, inode_key};
+use super::sessions::{Sessions, To};
+use proto::locks::{FileLocks, Held, MAX_HELD_BY_SESSION, MAX_HELD_ON_FILE, Waiter};
+use proto::message::{Lock, LockKind, LockOp, LockOwner, LockRange, Locked, Outcome, Promise, Refusal};
+use proto::planted::{Bug, planted};
+use proto::{Ino, RequestNo, SessionId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Requests that wait for one on a file.
+const MAX_WAITING_ON_FILE: usize = 256;
+/// Locks looked at in search of one deadlock; a larger circle is not found.
+const DEADLOCK_STEPS: usize = 65_536;
 
 /// The locks of live and dormant sessions.
 #[derive(Default)]
 pub struct Locks {
-    pub state: LocksState,
-    pub holdings: Holdings,
+    state: LocksState,
+    holdings: Holdings,
 }
 
 /// The part of [`Locks`] that checkpoints store.
@@ -28,12 +40,419 @@ pub struct LocksState {
     pub courtesy: Courtesy,
 }
 
+/// How many locks each session has, in all and by file. Follows from the files' locks.
+#[derive(Default, PartialEq, Eq)]
+pub struct Holdings(BTreeMap<SessionId, (usize, BTreeMap<Ino, usize>)>);
+
 impl Locks {
     pub fn restore(state: LocksState) -> Locks {
-        Locks { state, ..Locks::default() }
+        let mut locks = Locks { state, ..Locks::default() };
+        locks.index_locks();
+        locks
     }
 
     pub fn state(&self) -> &LocksState {
         &self.state
     }
+
+    pub fn holdings(&self) -> &Holdings {
+        &self.holdings
+    }
+
+    pub fn files(&self) -> &BTreeMap<Ino, Shared<FileLocks>> {
+        &self.state.files
+    }
+
+    /// Makes the index anew after a restore.
+    fn index_locks(&mut self) {
+        for (ino, file) in &self.state.files {
+            let sessions: BTreeSet<SessionId> = file.held().iter().map(|held| held.session).collect();
+            for id in sessions {
+                self.holdings.set(id, *ino, file.held_by(id));
+            }
+        }
+    }
+
+    pub fn lock_op(
+        &mut self,
+        turn: &mut Turn,
+        sessions: &mut Sessions,
+        queue: &mut Queue,
+        to: To,
+        op: &LockOp,
+    ) -> Result<Outcome, Refusal> {
+        match op {
+            LockOp::Lock { ino, lock, wait } => self.lock(turn, sessions, queue, *ino, *lock, wait.then_some(to)),
+            LockOp::Unlock { ino, owner, range } => self.unlock(turn, sessions, queue, *ino, *owner, *range),
+            LockOp::Test { ino, lock } => {
+                turn.results.reads_gone(*ino);
+                turn.inode(*ino)?;
+                let wants = wanted(to.session, *lock)?;
+                let holder = self.state.files.get(ino).and_then(|file| file.holder(&wants));
+                if holder.is_none() {
+                    self.state.courtesy.reported_free(*ino, &wants);
+                }
+                Ok(Outcome::Holder(holder))
+            }
+        }
+    }
+
+    /// Whether another session has a lock on this file, waits for one or may reclaim one.
+    pub fn is_locked_by_other(&self, ino: Ino, id: SessionId) -> bool {
+        let is_other = |file: &Shared<FileLocks>| {
+            let has = file.held().iter().map(|held| held.session);
+            has.chain(file.waiting().iter().map(|waiter| waiter.wants.session)).any(|session| session != id)
+        };
+        let is_locked = self.state.files.get(&ino).is_some_and(is_other) || self.state.courtesy.has_locks_on(ino);
+        is_locked && !planted(Bug::DelegateLocked)
+    }
+
+    fn locks_of(&self, id: SessionId) -> Vec<(Ino, Held)> {
+        let files = self.holdings.0.get(&id).into_iter().flat_map(|(_, files)| files.keys());
+        let all = files.flat_map(|ino| self.state.files[ino].held().iter().map(|held| (*ino, *held)));
+        all.filter(|(_, held)| held.session == id).collect()
+    }
+
+    /// Grants all of these locks or none, to a session that neither holds nor awaits one on the file.
+    fn lock_all(
+        &mut self,
+        sessions: &Sessions,
+        queue: &Queue,
+        version: u32,
+        ino: Ino,
+        id: SessionId,
+        locks: &[Lock],
+    ) -> bool {
+        let holds = self.state.files.get(&ino).is_some_and(|file| file.held_by(id) > 0);
+        if holds
+            || queue.waits_for_locks(id).any(|awaited| awaited == ino)
+            || sessions.is_delegated_to_other(&Promise::Content(ino), id)
+        {
+            return false;
+        }
+        for lock in locks {
+            match wanted(id, *lock) {
+                Ok(wants) if !self.is_blocked(ino, &wants) && self.has_room(ino, &wants) => {
+                    self.take_lock(version, ino, wants)
+                }
+                _ => {
+                    self.edit_locks(ino, id, |file| file.forget(id));
+                    return false;
+                }
+            }
+        }
+        true
+    }
+
+    /// Without a `waiter`, a conflict refuses the request instead of queueing it.
+    fn lock(
+        &mut self,
+        turn: &mut Turn,
+        sessions: &mut Sessions,
+        queue: &mut Queue,
+        ino: Ino,
+        lock: Lock,
+        waiter: Option<To>,
+    ) -> Result<Outcome, Refusal> {
+        let id = turn.ctx.by;
+        turn.results.reads_gone(ino);
+        turn.inode(ino)?;
+        let wants = wanted(id, lock)?;
+        // Only whoever gets the lock is shown anything of the file: that one waits is told at once.
+        turn.results.reads.clear();
+        let mut given_up = false;
+        if lock.owner.kind == LockKind::Flock && !self.has_already(ino, &wants) {
+            given_up = self.edit_locks(ino, id, |file| file.give_up(id, lock.owner, LockRange::WHOLE));
+        }
+        if !self.is_blocked(ino, &wants) {
+            if !self.has_room(ino, &wants) {
+                return Err(Refusal::NoLocks);
+            }
+            turn.results.reads_gone(ino);
+            self.grant_lock(turn, sessions, queue, ino, wants, given_up);
+            return Ok(Outcome::Locked(locked(turn, ino)));
+        }
+        if given_up {
+            self.wake(turn, sessions, queue, ino);
+        }
+        let to = waiter.ok_or(Refusal::WouldBlock)?;
+        if self.would_deadlock(queue, ino, &wants) {
+            return Err(Refusal::Deadlock);
+        }
+        let waiting = self.state.files.get(&ino).map_or(0, |file| file.waiting().len());
+        if waiting >= MAX_WAITING_ON_FILE || !queue.may_park(sessions, id) {
+            return Err(Refusal::NoLocks);
+        }
+        self.edit_locks(ino, id, |file| file.wait(Waiter { number: to.number, wants }));
+        queue.park(to, Parked::Lock(ino));
+        Ok(Outcome::Waiting)
+    }
+
+    fn unlock(
+        &mut self,
+        turn: &mut Turn,
+        sessions: &mut Sessions,
+        queue: &mut Queue,
+
+        ino: Ino,
+        owner: LockOwner,
+        range: LockRange,
+    ) -> Result<Outcome, Refusal> {
+        let id = turn.ctx.by;
+        if ino.namespace() != turn.ctx.namespace {
+            return Err(Refusal::NotPermitted);
+        }
+        if !range.is_valid() {
+            return Err(Refusal::Invalid);
+        }
+        let Some(file) = self.state.files.get(&ino) else { return Ok(Outcome::Done) };
+        // The middle of one lock leaves two.
+        if file.held().len() >= MAX_HELD_ON_FILE {
+            let mut after = (**file).clone();
+            after.give_up(id, owner, range);
+            if after.held().len() > MAX_HELD_ON_FILE {
+                return Err(Refusal::NoLocks);
+            }
+        }
+        if self.edit_locks(ino, id, |file| file.give_up(id, owner, range)) {
+            self.wake(turn, sessions, queue, ino);
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// The session has ended: what it had is free.
+    pub fn end_locks(&mut self, turn: &mut Turn, sessions: &mut Sessions, queue: &mut Queue, id: SessionId) {
+        let waited = queue.waits_for_locks(id);
+        let has = self.holdings.0.get(&id).into_iter().flat_map(|(_, files)| files.keys().copied());
+        let files: BTreeSet<Ino> = waited.chain(has).collect();
+        queue.unpark_all(id);
+        if planted(Bug::LockOutlivesSession) {
+            return;
+        }
+        for ino in files {
+            self.edit_locks(ino, id, |file| file.forget(id));
+            self.wake(turn, sessions, queue, ino);
+        }
+    }
+
+    /// Every session ends at once: nobody is to be woken.
+    pub fn drop_locks(&mut self) {
+        self.state.files.clear();
+        self.holdings = Holdings::default();
+    }
+
+    pub fn stop_waiting_for_lock(&mut self, ino: Ino, id: SessionId, number: RequestNo) {
+        self.edit_locks(ino, id, |file| file.stop_waiting(id, number));
+    }
+
+    fn has_already(&self, ino: Ino, wants: &Held) -> bool {
+        self.state.files.get(&ino).is_some_and(|file| file.held().contains(wants))
+    }
+
+    fn is_blocked(&self, ino: Ino, wants: &Held) -> bool {
+        self.state.files.get(&ino).is_some_and(|file| file.blockers(wants).next().is_some())
+    }
+
+    /// Whether file and session may have what there is when this has been taken.
+    fn has_room(&self, ino: Ino, wants: &Held) -> bool {
+        let total = self.holdings.total(wants.session);
+        let Some(file) = self.state.files.get(&ino) else { return total < MAX_HELD_BY_SESSION };
+        // One that is cut leaves two more at most.
+        if file.held().len() + 2 <= MAX_HELD_ON_FILE && total + 2 <= MAX_HELD_BY_SESSION {
+            return true;
+        }
+        let mut after = (**file).clone();
+        after.take(*wants);
+        let more = after.held().len().saturating_sub(file.held().len());
+        more == 0 || (after.held().len() <= MAX_HELD_ON_FILE && total + more <= MAX_HELD_BY_SESSION)
+    }
+
+    /// Changes a file's locks for one session.
+    fn edit_locks<T>(&mut self, ino: Ino, id: SessionId, edit: impl FnOnce(&mut FileLocks) -> T) -> T {
+        let file = self.state.files.entry(ino).or_insert_with(|| Shared::new(FileLocks::default()));
+        let done = edit(file);
+        let count = file.held_by(id);
+        if file.is_empty() {
+            self.state.files.remove(&ino);
+        }
+        self.holdings.set(id, ino, count);
+        done
+    }
+
+    fn take_lock(&mut self, version: u32, ino: Ino, wants: Held) {
+        self.edit_locks(ino, wants.session, |file| file.take(wants));
+        if Feature::DormantSessions.is_in(version) {
+            self.state.courtesy.lock_granted(ino, &wants);
+        }
+    }
+
+    /// Takes a lock that nothing stands in the way of.
+    fn grant_lock(
+        &mut self,
+        turn: &mut Turn,
+        sessions: &mut Sessions,
+        queue: &mut Queue,
+        ino: Ino,
+        wants: Held,
+        given_up: bool,
+    ) {
+        let is_downgrade = self.state.files.get(&ino).is_some_and(|file| file.is_downgrade(&wants));
+        self.take_lock(turn.ctx.version, ino, wants);
+        if is_downgrade || given_up {
+            self.wake(turn, sessions, queue, ino);
+        }
+        self.break_circles(turn, sessions, queue, ino, &[wants]);
+    }
+
+    /// Something was given up: whoever can go on does, in the order of coming.
+    fn wake(&mut self, turn: &mut Turn, sessions: &mut Sessions, queue: &mut Queue, ino: Ino) {
+        if planted(Bug::UnlockWakesNobody) {
+            return;
+        }
+        let mut next = 0;
+        let mut granted = Vec::new();
+        while let Some(file) = self.state.files.get(&ino)
+            && let Some(&Waiter { number, wants }) = file.waiting().get(next)
+        {
+            if self.is_blocked(ino, &wants) {
+                next += 1;
+                continue;
+            }
+            self.edit_locks(ino, wants.session, |file| file.stop_waiting(wants.session, number));
+            let result = match self.has_room(ino, &wants) {
+                true => {
+                    // What it had before and gives up by this may be what an earlier one waits for.
+                    if self.state.files.get(&ino).is_some_and(|file| file.is_downgrade(&wants)) {
+                        next = 0;
+                    }
+                    self.take_lock(turn.ctx.version, ino, wants);
+                    granted.push(wants);
+                    Ok(Outcome::Locked(locked(turn, ino)))
+                }
+                false => Err(Refusal::NoLocks),
+            };
+            queue.decide(turn, sessions, wants.session, number, result, &shown(ino));
+        }
+        self.break_circles(turn, sessions, queue, ino, &granted);
+    }
+
+    /// These locks have just been granted: whoever waits for one of them and so would wait for itself is refused.
+    fn break_circles(
+        &mut self,
+        turn: &mut Turn,
+        sessions: &mut Sessions,
+        queue: &mut Queue,
+        ino: Ino,
+        granted: &[Held],
+    ) {
+        let waiting = self.state.files.get(&ino).map_or(Vec::new(), |file| file.waiting().to_vec());
+        for Waiter { number, wants } in waiting {
+            let is_new = granted.iter().any(|held| held.conflicts(&wants));
+            if is_new && self.would_deadlock(queue, ino, &wants) {
+                self.stop_waiting_for_lock(ino, wants.session, number);
+                queue.decide(turn, sessions, wants.session, number, Err(Refusal::Deadlock), &[]);
+            }
+        }
+    }
+
+    /// Whether somebody who stands in the way of this waits, over however many others, for its owner.
+    fn would_deadlock(&self, queue: &Queue, ino: Ino, wants: &Held) -> bool {
+        if !may_deadlock(&wants.lock.owner) {
+            return false;
+        }
+        let asker = (wants.session, wants.lock.owner);
+        let mut steps = 0;
+        let mut seen = BTreeSet::new();
+        // By session: many owners of one may stand in the way, and have to be looked for in what it waits for.
+        let mut waits = BTreeMap::new();
+        let mut found = self.owners_before(ino, wants, &mut steps);
+        while let Some((session, owner)) = found.pop() {
+            if (session, owner) == asker {
+                return true;
+            }
+            if steps > DEADLOCK_STEPS || !seen.insert((session, owner)) {
+                continue;
+            }
+            let of_session = waits.entry(session).or_insert_with(|| self.waits_by_owner(queue, session));
+            for (ino, wants) in of_session.get(&owner).into_iter().flatten() {
+                found.extend(self.owners_before(*ino, wants, &mut steps));
+            }
+        }
+        false
+    }
+
+    /// The locks that each owner of a session waits for, and on which file, by rising file and in the order of their coming.
+    fn waits_by_owner(&self, queue: &Queue, id: SessionId) -> BTreeMap<LockOwner, Vec<(Ino, Held)>> {
+        let files: BTreeSet<Ino> = queue.waits_for_locks(id).collect();
+        let mut waits: BTreeMap<LockOwner, Vec<(Ino, Held)>> = BTreeMap::new();
+        for ino in files {
+            let waiting = self.state.files.get(&ino).into_iter().flat_map(|file| file.waiting());
+            for Waiter { wants, .. } in waiting.filter(|waiter| waiter.wants.session == id) {
+                waits.entry(wants.lock.owner).or_default().push((ino, *wants));
+            }
+        }
+        waits
+    }
+
+    /// The processes that stand in a lock's way.
+    fn owners_before(&self, ino: Ino, wants: &Held, steps: &mut usize) -> Vec<(SessionId, LockOwner)> {
+        let Some(file) = self.state.files.get(&ino) else { return Vec::new() };
+        *steps += file.held().len() + 1;
+        let blockers = file.blockers(wants).map(|held| (held.session, held.lock.owner));
+        blockers.filter(|(_, owner)| may_deadlock(owner)).collect()
+    }
+}
+
+impl Holdings {
+    fn total(&self, id: SessionId) -> usize {
+        self.0.get(&id).map_or(0, |(total, _)| *total)
+    }
+
+    /// Of all sessions.
+    pub fn all(&self) -> u64 {
+        self.0.values().map(|(total, _)| *total as u64).sum()
+    }
+
+    fn set(&mut self, id: SessionId, ino: Ino, count: usize) {
+        let (total, files) = self.0.entry(id).or_default();
+        let before = if count == 0 { files.remove(&ino) } else { files.insert(ino, count) };
+        *total = *total + count - before.unwrap_or(0);
+        if files.is_empty() {
+            self.0.remove(&id);
+        }
+    }
+}
+
+/// What others are delegated that a request about locks of this session has to wait for.
+pub fn answered_elsewhere(sessions: &Sessions, id: SessionId, op: &LockOp) -> BTreeSet<Promise> {
+    let asks = match op {
+        LockOp::Lock { ino, .. } | LockOp::Test { ino, .. } => Some(Promise::Content(*ino)),
+        // It gives up what the session has here, and then nobody else is delegated it.
+        LockOp::Unlock { .. } => None,
+    };
+    let is_elsewhere =
+        |thing: &Promise| sessions.is_delegated_to_other(thing, id) && !planted(Bug::LockIgnoresDelegation);
+    asks.into_iter().filter(is_elsewhere).collect()
+}
+
+/// One of which the mount cannot tell what it is may be a process's; and what another kind would give up to get more this one
+/// keeps, so that it could be waited for for ever.
+fn may_deadlock(owner: &LockOwner) -> bool {
+    matches!(owner.kind, LockKind::Process | LockKind::Unknown)
+}
+
+/// What a request asks for, if it can be had at all.
+fn wanted(session: SessionId, lock: Lock) -> Result<Held, Refusal> {
+    let fits = lock.range.is_valid() && (lock.owner.kind != LockKind::Flock || lock.range == LockRange::WHOLE);
+    if fits { Ok(Held { session, lock }) } else { Err(Refusal::Invalid) }
+}
+
+/// What somebody comes to see by having a lock: all that was written under it before.
+fn shown(ino: Ino) -> [Promise; 3] {
+    [Promise::Inode(ino), Promise::Dir(ino), Promise::Content(ino)]
+}
+
+fn locked(turn: &mut Turn, ino: Ino) -> Locked {
+    let row: Option<InodeRow> = turn.rows.get(&inode_key(ino));
+    Locked { version: row.map_or(turn.ctx.at, |row| row.attr.version) }
 }

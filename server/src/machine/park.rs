@@ -18,7 +18,7 @@ impl Machine {
         let Some(what) = self.clients.queue.parked().get(&(id, number)).copied() else { return };
         match what {
             Parked::Lock(_) if planted(Bug::CancelForgotten) => {}
-            Parked::Lock(ino) => self.stop_waiting_for_lock(ino, id, number),
+            Parked::Lock(ino) => self.clients.locks.stop_waiting_for_lock(ino, id, number),
             Parked::Delegation(order) => self.clients.queue.stop_waiting(order),
         }
         self.clients.queue.decide(turn, &mut self.clients.sessions, id, number, Err(Refusal::Cancelled), &[]);

@@ -97,13 +97,8 @@ impl Machine {
         if tree.stage == Stage::Changed || tree.epoch != turn.ctx.at.epoch || asked.seen.is_some() {
             return Err(Refusal::Conflict);
         }
-        let is_locked = self
-            .clients
-            .locks
-            .state
-            .files
-            .range(inodes_of(turn.ctx.namespace))
-            .any(|(ino, _)| tree.contains(turn, *ino));
+        let is_locked =
+            self.clients.locks.files().range(inodes_of(turn.ctx.namespace)).any(|(ino, _)| tree.contains(turn, *ino));
         if is_locked { Err(Refusal::WouldBlock) } else { Ok(tree) }
     }
 }

@@ -8,7 +8,7 @@ use super::relocate::Relocations;
 use super::rows::Turn;
 use super::sessions::{Sessions, To};
 use super::tree::{self, Others};
-use super::{Machine, history};
+use super::{Machine, history, locks};
 use bytes::Bytes;
 use proto::frame::Frame;
 use proto::message::{Op, Outcome, Promise, Refusal, Request, Response, Then, Upload};
@@ -219,7 +219,12 @@ impl Machine {
                 Bytes::new(),
             ),
             Command::History(request) => respond(self.guarded_history_request(turn, request).map(Response::History)),
-            Command::Reclaim(files) => respond(self.reclaim(turn, files).map(Response::Reclaimed)),
+            Command::Reclaim(files) => respond(
+                self.clients
+                    .locks
+                    .reclaim(turn, &self.clients.sessions, &self.clients.queue, files)
+                    .map(Response::Reclaimed),
+            ),
             // `serve_unqueued` has replied to these.
             Command::Account(_) | Command::Feed(_) | Command::Past { .. } => {
                 (Err(Refusal::NotUnderstood), Bytes::new())
@@ -255,11 +260,14 @@ impl Machine {
         let (mut results, payload) = match op {
             _ if names_taken => (vec![Err(Refusal::Stale)], Bytes::new()),
             Op::Lock(op) => {
-                let things = self.answered_elsewhere(id, op);
+                let things = locks::answered_elsewhere(&self.clients.sessions, id, op);
                 if !things.is_empty() {
                     return Err(things);
                 }
-                (vec![self.lock_op(turn, to, op)], Bytes::new())
+                (
+                    vec![self.clients.locks.lock_op(turn, &mut self.clients.sessions, &mut self.clients.queue, to, op)],
+                    Bytes::new(),
+                )
             }
             // When something was read is told in passing, and a merge changes nothing that anybody relies on.
             Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. }) => perform(turn),

@@ -193,7 +193,12 @@ impl Machine {
             Some(row) if (&row.user, row.namespace) == (&by.user, by.namespace) => {
                 left.lineages.push(row.lineage.clone());
                 left.refused.add(&row.refused);
-                left.opened.extend(self.inherit_dormant_files(turn, id, by.session));
+                left.opened.extend(self.clients.locks.inherit_dormant_files(
+                    turn,
+                    &mut self.clients.open_files,
+                    id,
+                    by.session,
+                ));
                 for ino in &row.opened {
                     // A session that has just been ended tells of it twice: as it lived, and by its row.
                     if !left.opened.contains(ino) && turn.rows.exists(*ino) {
@@ -245,7 +250,7 @@ impl Machine {
         self.clients.open_files.closed_all(turn, id);
         turn.ctx.namespace = session.namespace;
         tree::settle(turn);
-        self.end_locks(turn, id);
+        self.clients.locks.end_locks(turn, &mut self.clients.sessions, &mut self.clients.queue, id);
 
         self.clients.sessions.record_end(turn, id, session, results);
     }
@@ -302,7 +307,7 @@ impl Machine {
                 let (user, namespace) = (session.user.clone(), session.namespace);
                 for id in ended {
                     if sessions::forget_results(&mut turn.rows, *id, &user, namespace) {
-                        self.drop_dormant(turn, *id);
+                        self.clients.locks.drop_dormant(turn, &mut self.clients.open_files, *id);
                     }
                 }
             }
@@ -311,7 +316,9 @@ impl Machine {
                 if matches!(outcome, Ok(Outcome::Reserved { more: true, .. })) {
                     let namespace = turn.ctx.namespace;
                     let group = turn.rows.quota_group(namespace);
-                    self.free_dormant_files(turn, |dormant| group.contains(&dormant.namespace));
+                    self.clients.locks.free_dormant_files(turn, &mut self.clients.open_files, |dormant| {
+                        group.contains(&dormant.namespace)
+                    });
                     turn.ctx.namespace = namespace;
                 }
                 return self.clients.sessions.tell_once(turn, to, outcome);

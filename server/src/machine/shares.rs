@@ -213,7 +213,9 @@ impl Machine {
             let member = share.members.iter().find(|member| member.user.name == *user);
             share.role_of(user, member.map_or(share.owner_home, |member| member.user.home))
         };
-        self.drop_dormant_where(turn, |dormant| dormant.namespace == namespace && role(&dormant.user).is_none());
+        self.clients.locks.drop_dormant_where(turn, &mut self.clients.open_files, |dormant| {
+            dormant.namespace == namespace && role(&dormant.user).is_none()
+        });
         for id in self.clients.quotas.state.reserves.get(&share.owner_home).cloned().unwrap_or_default().into_keys() {
             if sessions::user_of_ended(&mut turn.rows, id, namespace)
                 .is_some_and(|user| role(&user) < Some(Role::Writer))

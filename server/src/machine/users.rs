@@ -110,7 +110,7 @@ impl Machine {
             return;
         }
         turn.rows.put(&key, &UserEndedRow { decision });
-        self.drop_dormant_where(turn, |dormant| dormant.user == *user);
+        self.clients.locks.drop_dormant_where(turn, &mut self.clients.open_files, |dormant| dormant.user == *user);
         let of_user = |session: &Session| session.user == *user && session.user_seen < decision;
         let ended = self.clients.sessions.live().iter().filter(|(_, session)| of_user(session));
         let ids: Vec<SessionId> = ended.map(|(id, _)| *id).collect();

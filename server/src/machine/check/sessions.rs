@@ -84,7 +84,7 @@ impl Check<'_> {
                 violations.check(again.clients.sessions.things() == machine.clients.sessions.things(), || {
                     "the notification index is inconsistent".into()
                 });
-                violations.check(again.clients.locks.holdings == machine.clients.locks.holdings, || {
+                violations.check(again.clients.locks.holdings() == machine.clients.locks.holdings(), || {
                     "the lock index is inconsistent".into()
                 });
                 violations.check(again.clients.sessions.delegated() == machine.clients.sessions.delegated(), || {

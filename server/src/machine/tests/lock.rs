@@ -303,7 +303,7 @@ fn locks_and_waiters_end_with_their_session() {
     audit(&world);
 
     world.begin_epoch(2);
-    assert!(world.machine.clients.locks.state.files.is_empty() && world.machine.clients.queue.parked().is_empty());
+    assert!(world.machine.clients.locks.files().is_empty() && world.machine.clients.queue.parked().is_empty());
     audit(&world);
     world.assert_replayable();
 }
@@ -401,7 +401,7 @@ proptest! {
         }
         // As few as there can be: neighbours of one mode are one.
         let runs = model.0.iter().map(|has| (0..16).filter(|at| has[*at].is_some() && (*at == 0 || has[at - 1] != has[*at])).count());
-        let held = world.machine.clients.locks.state.files.get(&ino).map_or(0, |file| file.held().len());
+        let held = world.machine.clients.locks.files().get(&ino).map_or(0, |file| file.held().len());
         prop_assert_eq!(held, runs.sum::<usize>());
         audit(&world);
     }

@@ -57,6 +57,6 @@ fn who_gives_up_waiting_has_no_lock_whatever_it_waited_for() {
     let effects = world.send(&mut b, Op::Session(SessionOp::Cancel { number }));
     assert_eq!(outcomes(&effects, &b), [(number.0, Err(Refusal::Cancelled))]);
     world.send(&mut a, confirm(1));
-    assert!(world.machine.clients.locks.state.files.is_empty());
+    assert!(world.machine.clients.locks.files().is_empty());
     world.sound();
 }
