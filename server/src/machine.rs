@@ -244,7 +244,7 @@ impl Machine {
                 self.go_on(&mut turn);
                 self.clients.uploads.mark_freed(&mut turn, &self.clients.sessions);
                 #[cfg(feature = "simulation")]
-                self.tell_room(&mut turn);
+                self.clients.quotas.tell_room(&mut turn, &self.clients.sessions);
                 self.quoted = self.quoted.max((at.epoch, turn.results.quoted_before));
                 self.has_orphans = turn.ledger.has_orphans;
                 self.notices.append(&mut turn.results.notices);
@@ -279,7 +279,7 @@ impl Machine {
         self.clients.sessions.has_deadlines()
             || self.clients.open_files.has_tick_work()
             || self.clients.locks.has_dormant_files()
-            || self.is_disk_full()
+            || self.clients.quotas.is_disk_full()
             || self.has_login_failures()
             || self.has_cleanups()
             || self.has_orphans
@@ -333,7 +333,7 @@ impl Machine {
 
     /// How much there is of what comes and goes, for administrators.
     pub fn activity(&self) -> Activity {
-        let reserved = self.clients.quotas.state.reserves.values().flat_map(BTreeMap::values);
+        let reserved = self.clients.quotas.reserves().values().flat_map(BTreeMap::values);
         Activity {
             sessions: self.clients.sessions.live().len() as u64,
             locks: self.clients.locks.holdings().all(),
@@ -405,6 +405,10 @@ impl Machine {
     /// The namespace of each dormant session that may still keep unlinked files.
     pub(crate) fn namespaces_with_dormant_files(&self) -> impl Iterator<Item = NamespaceId> {
         self.clients.locks.namespaces_with_dormant_files()
+    }
+
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.clients.quotas.is_disk_full()
     }
 
     /// Whether a session in the share still has a role that its member has lost.

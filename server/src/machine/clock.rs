@@ -27,7 +27,7 @@ impl Machine {
         self.clients.open_files.free_forsaken(turn);
         tree::free_orphans(turn);
         self.expire_history(turn, !disk.is_enough());
-        self.set_disk_full(turn, disk == DiskRoom::Full);
+        self.clients.quotas.set_disk_full(turn, &mut self.clients.sessions, disk == DiskRoom::Full);
     }
 
     /// Everything that is over by now. Leases that were over `before` have been seen to.
@@ -40,7 +40,7 @@ impl Machine {
         self.forget_buckets(now);
         sessions::forget_old_results(turn);
         if let Some(expired) = self.clients.uploads.expire_quotes(turn) {
-            self.drop_reserve(expired);
+            self.clients.quotas.drop_reserve(expired);
         }
     }
 

@@ -75,7 +75,9 @@ impl Machine {
             }
             ServerRecord::Version { version } => self.cluster.raise_version(version)?,
             ServerRecord::UserEnded { user, decision } => self.user_ended(turn, &user, decision),
-            ServerRecord::Quota { namespace, quota, decision } => self.set_quota(turn, namespace, quota, decision),
+            ServerRecord::Quota { namespace, quota, decision } => {
+                self.clients.quotas.set_quota(turn, &mut self.clients.sessions, namespace, quota, decision)
+            }
             ServerRecord::Admin(request) if matches!(request.admin, Admin::Usage { .. }) => {
                 self.admin(turn, id, frame, request, append_time_ms);
             }

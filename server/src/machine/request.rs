@@ -169,7 +169,7 @@ impl Machine {
         turn.ctx.payload = asked.payload.clone();
         turn.ctx.stands = asked.stands;
         turn.ctx.time = asked.time;
-        turn.ctx.room = self.room(id);
+        turn.ctx.room = self.clients.quotas.room(&self.clients.sessions, id);
         turn.ctx.again = self.clients.sessions.again(turn, id, asked);
     }
 
@@ -336,7 +336,7 @@ impl Machine {
         self.clients.sessions.push_accessed(turn, id);
         tree::settle(turn);
         turn.ctx.at = first;
-        self.spend(turn, id, asked.ops());
+        self.clients.quotas.spend(&turn.ctx, &self.clients.sessions, id, asked.ops());
     }
 }
 

@@ -106,7 +106,7 @@ impl Machine {
         let mut ended = Vec::new();
         let mut waits = BTreeSet::new();
         let mut named = BTreeSet::new();
-        let limited = self.limited(turn, ticket.namespace);
+        let limited = self.clients.quotas.limited(&mut turn.rows, ticket.namespace);
         let mut left = Left {
             lineages: Vec::new(),
             opened: BTreeSet::new(),
@@ -210,7 +210,7 @@ impl Machine {
                     left.opened.clear();
                     left.opens_any = true;
                 }
-                self.inherit_reserve(turn.rows.quota_namespace(row.namespace), id, by.session);
+                self.clients.quotas.inherit_reserve(turn.rows.quota_namespace(row.namespace), id, by.session);
                 let freely = self.may_have_added_freely(turn, id, &row);
                 left.unlimited = Each::of(|of| left.unlimited[of] || freely[of]);
                 if planted(Bug::ReplacedAppliedNothing) {
@@ -225,7 +225,7 @@ impl Machine {
     /// Of what an ended session may have added what it has not reserved, and its successor still has to send it.
     fn may_have_added_freely(&self, turn: &mut Turn, id: SessionId, row: &EndedRow) -> Each<bool> {
         let since = turn.rows.get::<NamespaceRow>(&namespace_key(row.namespace)).map(|row| row.limited_since);
-        let since = |of| since.map(|since| since[of]).max(self.clients.quotas.state.disk_full_since);
+        let since = |of| since.map(|since| since[of]).max(self.clients.quotas.disk_full_since());
         let heard = |of| !row.unlimited[of] && since(of).is_none_or(|since| since < row.at);
         let is_in_time = self.clients.uploads.deadlines().contains_key(&id);
         Each::of(|of| is_in_time && !heard(of))
@@ -239,12 +239,12 @@ impl Machine {
         bound_results(&mut results, RESULTS_BYTES);
         // No successor may use the reservation, and it would block the owner's quota for a day.
         if self.clients.sessions.drop_access(id).is_some_and(|access| access.is_outdated) {
-            self.drop_reserve(id);
+            self.clients.quotas.drop_reserve(id);
         }
         self.clients.flushes.reset_retries(id);
         tree::drop_inode_ranges(turn, id);
         if let Some(evicted) = self.clients.uploads.quotable_for_now(&turn.ctx, id) {
-            self.drop_reserve(evicted);
+            self.clients.quotas.drop_reserve(evicted);
         }
         self.clients.sessions.release_leases(turn, id, &session);
         self.clients.open_files.closed_all(turn, id);
@@ -312,7 +312,14 @@ impl Machine {
                 }
             }
             &SessionOp::Reserve { of, keep, need, extra, part } => {
-                let outcome = self.reserve(turn, to, Reservation { of, keep, need, extra, part });
+                let outcome = self.clients.quotas.reserve(
+                    turn,
+                    &mut self.clients.sessions,
+                    &self.clients.queue,
+                    &self.clients.open_files,
+                    to,
+                    Reservation { of, keep, need, extra, part },
+                );
                 if matches!(outcome, Ok(Outcome::Reserved { more: true, .. })) {
                     let namespace = turn.ctx.namespace;
                     let group = turn.rows.quota_group(namespace);
@@ -340,7 +347,7 @@ impl Machine {
                 self.clients.sessions.clear_opened(to.session);
                 self.end_session(turn, to.session);
                 // Everything that it had written stands before this.
-                return self.drop_reserve(to.session);
+                return self.clients.quotas.drop_reserve(to.session);
             }
         }
         let session = &self.clients.sessions.live()[&to.session];

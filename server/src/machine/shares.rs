@@ -188,7 +188,7 @@ impl Machine {
         turn.rows.put(&key(kind::OWNER, namespace).done(), &home);
         tree::ensure_root(turn, namespace, turn.ctx.time);
         if let Some(NamespaceRow { quota, quota_decision: Some(decision), .. }) = turn.rows.get(&namespace_key(home)) {
-            self.set_quota(turn, namespace, quota, decision);
+            self.clients.quotas.set_quota(turn, &mut self.clients.sessions, namespace, quota, decision);
         }
         Ok(namespace)
     }
@@ -216,11 +216,11 @@ impl Machine {
         self.clients.locks.drop_dormant_where(turn, &mut self.clients.open_files, |dormant| {
             dormant.namespace == namespace && role(&dormant.user).is_none()
         });
-        for id in self.clients.quotas.state.reserves.get(&share.owner_home).cloned().unwrap_or_default().into_keys() {
+        for id in self.clients.quotas.reserves().get(&share.owner_home).cloned().unwrap_or_default().into_keys() {
             if sessions::user_of_ended(&mut turn.rows, id, namespace)
                 .is_some_and(|user| role(&user) < Some(Role::Writer))
             {
-                self.drop_reserve(id);
+                self.clients.quotas.drop_reserve(id);
             }
         }
     }

@@ -40,7 +40,7 @@ impl Machine {
         tree::ensure_root(turn, home, turn.ctx.time);
         if !self.is_local(home) && turn.rows.mirror(home).is_none_or(|old| old.settings != settings) {
             if let Some(decision) = settings.quota_decision {
-                self.set_quota(turn, home, settings.quota, decision);
+                self.clients.quotas.set_quota(turn, &mut self.clients.sessions, home, settings.quota, decision);
             }
             self.enforce_policy(turn, home, settings.policy);
         }

@@ -7,7 +7,7 @@ use crate::machine::kv::Kv;
 use crate::machine::notice::Caller;
 use crate::machine::rows::shares::{key, kind};
 use crate::machine::rows::{Mirror, NamespaceRow, PolicyChange, ShareRow, Transferred, Turn, namespace_key};
-use crate::machine::{Machine, history, sessions};
+use crate::machine::{Machine, history};
 use proto::NamespaceId;
 use proto::message::{AccountRefusal, Each, Member, Resource, Role, ShareInfo, ShareTransfer};
 
@@ -67,27 +67,18 @@ impl Machine {
         {
             // The previous owner's quota may be the more recent decision.
             turn.rows.put(&namespace_key(share), &NamespaceRow { quota_decision: None, ..row });
-            self.set_quota(turn, share, home.quota, home.quota_decision.unwrap_or_default());
+            self.clients.quotas.set_quota(
+                turn,
+                &mut self.clients.sessions,
+                share,
+                home.quota,
+                home.quota_decision.unwrap_or_default(),
+            );
         }
         // Reservations cover writes that mounts have already acknowledged.
-        self.move_reserves(turn, share, from, to);
+        self.clients.quotas.move_reserves(&mut turn.rows, &self.clients.sessions, share, from, to);
         // The share's history may have been what blocked the previous owner's writes.
         self.enforce_policy(turn, from, PolicyChange::default());
-    }
-
-    /// Moves the reservations of a share's sessions to its new owner's quota.
-    fn move_reserves(&mut self, turn: &mut Turn, share: NamespaceId, from: NamespaceId, to: NamespaceId) {
-        let is_limited = self.limited(turn, share);
-        for (id, reserved) in self.clients.quotas.state.reserves.get(&from).cloned().unwrap_or_default() {
-            let is_open = self.clients.sessions.live().get(&id).is_some_and(|session| session.namespace == share);
-            if is_open || sessions::user_of_ended(&mut turn.rows, id, share).is_some() {
-                self.drop_reserve(id);
-                let kept = Each::of(|of| if is_limited[of] { reserved[of] } else { 0 });
-                if kept != Each::default() {
-                    self.clients.quotas.state.reserves.entry(to).or_default().insert(id, kept);
-                }
-            }
-        }
     }
 }
 
