@@ -21,24 +21,18 @@ mod clients;
 mod clock;
 mod cluster;
 mod command;
-mod courtesy;
 mod credentials;
-mod delegation;
 mod displaced;
 mod dump;
 mod erase;
 mod extension;
 mod features;
-mod feed;
 mod files;
 mod flush;
 mod history;
 mod incarnation;
-mod kept;
 mod locks;
 mod notice;
-mod park;
-mod promise;
 mod queue;
 mod quota;
 mod quotes;
@@ -46,9 +40,7 @@ mod relocate;
 mod request;
 mod retention;
 mod revocation;
-mod rights;
 mod rows;
-mod session;
 mod sessions;
 mod shares;
 mod tree;
@@ -239,7 +231,7 @@ impl Machine {
                 if !had_authors && turn.ctx.has(Feature::Authors) {
                     self.clients.sessions.register_live_authors(&mut turn);
                 }
-                self.bound_kept(&mut turn);
+                self.clients.bound_kept(&mut turn);
                 self.serve_flushed(&mut turn);
                 self.go_on(&mut turn);
                 self.clients.uploads.mark_freed(&mut turn, &self.clients.sessions);
@@ -384,7 +376,7 @@ impl Machine {
         let ticket =
             open_ticket(&self.secrets, &frame.payload()).map_err(by_server("session open without a ticket"))?;
         let body = self.open(&ticket.key, frame)?;
-        self.open_session(turn, frame, ticket, body)
+        self.clients.open_session(turn, &self.secrets, frame, ticket, body)
     }
 
     fn apply_server(&mut self, turn: &mut Turn, frame: &Frame, append_time_ms: i64) -> Result<(), Stop> {

@@ -84,7 +84,7 @@ impl Machine {
     pub(super) fn account_request(&mut self, turn: &mut Turn, to: To, request: &AccountRequest) {
         let session = &self.clients.sessions.live()[&to.session];
         if session.namespace.is_share() {
-            return self.answer(turn, to, Err(Refusal::NotPermitted), Bytes::new(), false);
+            return self.clients.answer(turn, to, Err(Refusal::NotPermitted), Bytes::new(), false);
         }
         let caller = self.clients.sessions.caller(to.session);
         let has_transfers = turn.ctx.has(Feature::ShareTransfers);
@@ -109,7 +109,7 @@ impl Machine {
         // Ending other sessions can execute their waiting requests in this turn.
         turn.results.touch_nothing();
         turn.ctx.namespace = caller.home;
-        self.answer(turn, to, Ok(Outcome::Done), Response::Account(result).encode(), false);
+        self.clients.answer(turn, to, Ok(Outcome::Done), Response::Account(result).encode(), false);
     }
 
     pub(super) fn account_record(&mut self, turn: &mut Turn, frame: &Frame, record: AccountRecord) -> Result<(), Stop> {

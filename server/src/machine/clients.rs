@@ -3,11 +3,21 @@
 //! It owns those components and has no further state. Every session ends through [`Clients::end_session`], so each
 //! component releases its part, always in the same order.
 
+mod open;
+mod reply;
+mod session_ops;
+mod wait;
+
 use super::files::{OpenFiles, Uploads};
 use super::locks::Locks;
 use super::queue::{Bursts, Flushes, Queue};
 use super::quota::Quotas;
-use super::sessions::Sessions;
+use super::rows::Turn;
+use super::sessions::{EXPIRY_MS, RESULTS_BYTES, Session, Sessions, bound_results};
+use super::tree;
+use proto::message::{Answer, Push, Refusal};
+use proto::{Ino, LogTime, RequestNo, SessionId};
+use std::collections::BTreeMap;
 
 /// The components that hold something for a session.
 pub struct Clients {
@@ -19,4 +29,122 @@ pub struct Clients {
     pub quotas: Quotas,
     pub bursts: Bursts,
     pub flushes: Flushes,
+}
+
+impl Clients {
+    /// Ends a session: what it held is free, and what it had not acknowledged is
+    /// kept for a successor.
+    pub fn end_session(&mut self, turn: &mut Turn, id: SessionId) {
+        let Some(session) = self.sessions.remove_session(id) else { return };
+        let mut results = self.results(id, &session);
+        bound_results(&mut results, RESULTS_BYTES);
+        // No successor may use the reservation, and it would block the owner's quota for a day.
+        if self.sessions.drop_access(id).is_some_and(|access| access.is_outdated) {
+            self.quotas.drop_reserve(id);
+        }
+        self.flushes.reset_retries(id);
+        tree::drop_inode_ranges(turn, id);
+        if let Some(evicted) = self.uploads.quotable_for_now(&turn.ctx, id) {
+            self.quotas.drop_reserve(evicted);
+        }
+        self.sessions.release_leases(turn, id, &session);
+        self.open_files.closed_all(turn, id);
+        turn.ctx.namespace = session.namespace;
+        tree::settle(turn);
+        self.locks.end_locks(turn, &mut self.sessions, &mut self.queue, id);
+
+        self.sessions.record_end(turn, id, session, results);
+    }
+
+    /// What has become of a session's requests that it may not know: answers that it has not taken, and
+    /// outcomes that it has not confirmed. A change that still waits will never be executed.
+    fn results(&self, id: SessionId, session: &Session) -> Vec<(RequestNo, Answer)> {
+        let mut results = BTreeMap::new();
+        for (number, remembered) in &session.remembered {
+            if let Some(answer) = remembered.answer.as_ref().filter(|answer| !answer.is_waiting()) {
+                results.insert(*number, Answer::bare(answer.at, answer.pushed, answer.result.clone()));
+            }
+        }
+        for body in self.sessions.outcomes(id, session) {
+            if let Push::Outcome { number, result } = &body.push {
+                results.insert(*number, Answer::bare(body.at, session.pushed, result.clone()));
+            }
+        }
+        for number in self.queue.unexecuted(id) {
+            results.insert(number, Answer::bare(session.opened_answer.at, session.pushed, Err(Refusal::Again)));
+        }
+        results.into_iter().collect()
+    }
+
+    /// Ends a session by a decision that its client could not know of: only when it has given back what it is delegated. What it has
+    /// answered for until then is in the log, or will be, and its programs may have been told that nothing can take it away.
+    pub fn end_when_given_back(&mut self, turn: &mut Turn, id: SessionId) {
+        if !self.sessions.begin_ending(turn, id) {
+            self.end_session(turn, id);
+        }
+    }
+
+    /// Ends those sessions whose time has come by that.
+    pub fn end_given_back(&mut self, turn: &mut Turn) {
+        let over = self.sessions.ready_to_end();
+        for id in over {
+            self.end_session(turn, id);
+        }
+    }
+
+    /// Ends sessions for which more is kept than for any other, while that is too much.
+    pub fn bound_kept(&mut self, turn: &mut Turn) {
+        while let Some(id) = self.sessions.over_budget() {
+            self.end_session(turn, id);
+        }
+    }
+
+    /// Ends a session within one lease. The invalidations make its client notice at once.
+    pub fn evict(&mut self, turn: &mut Turn, id: SessionId) {
+        self.sessions.revoke_all(turn, id);
+        self.end_when_given_back(turn, id);
+    }
+
+    /// Ends a session that has been silent for too long.
+    fn expire_session(&mut self, turn: &mut Turn, id: SessionId) {
+        let deleted = self.sessions.live()[&id].deleted_while_silent();
+        let files = self.open_files.nameless_of(id).into_iter().filter(|ino| !deleted.contains(ino)).collect();
+        self.suspend_session(turn, id, files);
+    }
+
+    /// Ends a live session, and keeps its locks and these unlinked files for a successor.
+    fn suspend_session(&mut self, turn: &mut Turn, id: SessionId, files: Vec<Ino>) {
+        let namespace = self.sessions.live()[&id].namespace;
+        if !self.locks.make_dormant(&turn.ctx, &self.sessions, id, !files.is_empty()) {
+            return self.end_session(turn, id);
+        }
+        // The end would free these.
+        let kept = self.open_files.detach(&files);
+        self.end_session(turn, id);
+        self.open_files.reattach(kept);
+
+        self.locks.bound_dormant(turn, &mut self.open_files, namespace);
+    }
+
+    /// Ends silent sessions, and the leases and notifications whose deadline has passed since `before`.
+    pub fn expire_sessions(&mut self, turn: &mut Turn, before: LogTime) {
+        let now = turn.ctx.now;
+        let ids: Vec<SessionId> = self.sessions.live().keys().copied().collect();
+        for id in ids {
+            let session = &self.sessions.live()[&id];
+            let is_over = session.delegations.ends.is_some_and(|ends| now >= ends);
+            if is_over || now >= session.admitted_at.plus_ms(EXPIRY_MS) {
+                self.expire_session(turn, id);
+                continue;
+            }
+            if before < session.lease_end() && session.lease_end() <= now {
+                self.sessions.lapse(id);
+            }
+            self.sessions.tick_pushes(turn, id);
+        }
+        self.sessions.expire_ended(now);
+        if self.sessions.grace_until().is_some_and(|until| now >= until) {
+            self.sessions.end_grace(turn);
+        }
+    }
 }

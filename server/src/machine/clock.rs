@@ -3,10 +3,9 @@
 
 use super::features::Feature;
 use super::rows::Turn;
-use super::sessions::{self, EXPIRY_MS};
-use super::{Machine, tree};
+use super::{Machine, sessions, tree};
 use proto::message::DiskRoom;
-use proto::{IncarnationId, LogTime, SessionId};
+use proto::{IncarnationId, LogTime};
 
 impl Machine {
     pub(super) fn tick(
@@ -33,7 +32,7 @@ impl Machine {
     /// Everything that is over by now. Leases that were over `before` have been seen to.
     fn expire(&mut self, turn: &mut Turn, before: LogTime) {
         let now = self.cluster.now();
-        self.expire_sessions(turn, before);
+        self.clients.expire_sessions(turn, before);
         self.clients.locks.expire_dormant(turn, &mut self.clients.open_files);
         self.clients.sessions.forget_contended(now);
         self.clients.bursts.expire_bursts(turn, &mut self.clients.sessions, &self.clients.queue);
@@ -41,28 +40,6 @@ impl Machine {
         sessions::forget_old_results(turn);
         if let Some(expired) = self.clients.uploads.expire_quotes(turn) {
             self.clients.quotas.drop_reserve(expired);
-        }
-    }
-
-    /// Ends silent sessions, and the leases and notifications whose deadline has passed since `before`.
-    fn expire_sessions(&mut self, turn: &mut Turn, before: LogTime) {
-        let now = turn.ctx.now;
-        let ids: Vec<SessionId> = self.clients.sessions.live().keys().copied().collect();
-        for id in ids {
-            let session = &self.clients.sessions.live()[&id];
-            let is_over = session.delegations.ends.is_some_and(|ends| now >= ends);
-            if is_over || now >= session.admitted_at.plus_ms(EXPIRY_MS) {
-                self.expire_session(turn, id);
-                continue;
-            }
-            if before < session.lease_end() && session.lease_end() <= now {
-                self.clients.sessions.lapse(id);
-            }
-            self.clients.sessions.tick_pushes(turn, id);
-        }
-        self.clients.sessions.expire_ended(now);
-        if self.clients.sessions.grace_until().is_some_and(|until| now >= until) {
-            self.clients.sessions.end_grace(turn);
         }
     }
 }

@@ -125,7 +125,7 @@ impl Machine {
         self.clients.locks.drop_dormant_where(turn, &mut self.clients.open_files, |_| true);
         let sessions: Vec<SessionId> = self.clients.sessions.live().keys().copied().collect();
         for id in sessions {
-            self.end_session(turn, id);
+            self.clients.end_session(turn, id);
         }
         self.clients.sessions.drop_held();
         self.cluster.end_incarnations(&mut turn.rows);

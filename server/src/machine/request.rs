@@ -40,7 +40,7 @@ impl Machine {
         };
         self.prepare(turn, to.session, &asked);
         if !self.clients.sessions.is_permitted(to.session, &asked) {
-            self.refuse(turn, to, Refusal::NotPermitted);
+            self.clients.refuse(turn, to, Refusal::NotPermitted);
             return Ok(());
         }
         turn.results.urgency = urgency;
@@ -48,12 +48,12 @@ impl Machine {
             return Ok(());
         }
         if let Some(earlier) = self.clients.queue.must_follow(to.session, &asked) {
-            self.wait(turn, to, asked, BTreeSet::new(), earlier);
+            self.clients.wait(turn, to, asked, BTreeSet::new(), earlier);
             return Ok(());
         }
         match self.execute_or_wait(turn, to, &asked, repeat) {
-            Ok((result, payload)) => self.answer(turn, to, result, payload, asked.is_change()),
-            Err(delegations) => self.flush_or_wait(turn, to, asked, repeat, delegations),
+            Ok((result, payload)) => self.clients.answer(turn, to, result, payload, asked.is_change()),
+            Err(delegations) => self.clients.flush_or_wait(turn, to, asked, repeat, delegations),
         }
         Ok(())
     }
@@ -82,7 +82,7 @@ impl Machine {
         let is_overtaken =
             repeat && to.number < self.clients.sessions.live()[&id].admitted && !planted(Bug::RepeatedViewShowsLater);
         if is_overtaken && request.as_ref().is_ok_and(|request| request.command.is_read_or_call()) {
-            self.answer(turn, to, Err(Refusal::Again), Bytes::new(), false);
+            self.clients.answer(turn, to, Err(Refusal::Again), Bytes::new(), false);
             return Ok(None);
         }
         let admitted = request.and_then(|request| {
@@ -97,17 +97,19 @@ impl Machine {
             };
             Ok(Admitted { to, asked, repeat, urgency })
         });
-        Ok(admitted.map_err(|refusal| self.refuse(turn, to, refusal)).ok())
+        Ok(admitted.map_err(|refusal| self.clients.refuse(turn, to, refusal)).ok())
     }
 
     /// Serves the commands that never wait for a delegation. Returns whether it has replied.
     fn serve_unqueued(&mut self, turn: &mut Turn, to: To, command: &Command, repeat: bool) -> bool {
         match command {
             Command::Account(request) => self.account_request(turn, to, request),
-            Command::Op(Op::Session(op), _) => self.session_op(turn, to, op, repeat),
+            Command::Op(Op::Session(op), _) => self.clients.session_op(turn, &self.cluster, to, op, repeat),
             Command::Past { view, mark, cache } => self.answer_at(turn, to, view, mark, *cache),
-            _ if self.clients.sessions.is_broken_off(to.session) => self.refuse(turn, to, Refusal::NotDelegated),
-            Command::Feed(request) => self.answer_feed(turn, to, request),
+            _ if self.clients.sessions.is_broken_off(to.session) => {
+                self.clients.refuse(turn, to, Refusal::NotDelegated)
+            }
+            Command::Feed(request) => self.clients.answer_feed(turn, to, request),
             _ => return false,
         }
         true
@@ -126,11 +128,6 @@ impl Machine {
         let (payload, then) = split.filter(|(_, then)| then.is_empty() || may_share).ok_or(Refusal::Invalid)?;
         let time = self.request_time(sent, append_time_ms);
         Ok(Asked { command, payload, sent, time, stands, local, then, seen, done_in, flushed: None })
-    }
-
-    /// Replies with a refusal that a repeat gets too.
-    fn refuse(&mut self, turn: &mut Turn, to: To, refusal: Refusal) {
-        self.answer(turn, to, Err(refusal), Bytes::new(), true);
     }
 
     /// What is the first change's of a payload, and what comes behind it; `None` if that is too much.

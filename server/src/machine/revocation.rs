@@ -119,7 +119,7 @@ impl Machine {
             self.remove_from_shares(turn, home);
         }
         for id in self.revoked_sessions(revocation) {
-            self.evict(turn, id);
+            self.clients.evict(turn, id);
         }
     }
 }

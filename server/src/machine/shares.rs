@@ -206,7 +206,7 @@ impl Machine {
         let namespace = share.namespace;
         let outdated = self.clients.sessions.mark_outdated(share);
         for id in outdated {
-            self.evict(turn, id);
+            self.clients.evict(turn, id);
         }
         // Ended sessions record only their user's name.
         let role = |user: &UserName| {

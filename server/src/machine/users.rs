@@ -115,7 +115,7 @@ impl Machine {
         let ended = self.clients.sessions.live().iter().filter(|(_, session)| of_user(session));
         let ids: Vec<SessionId> = ended.map(|(id, _)| *id).collect();
         for id in ids {
-            self.end_when_given_back(turn, id);
+            self.clients.end_when_given_back(turn, id);
         }
     }
 

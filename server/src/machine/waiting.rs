@@ -11,68 +11,18 @@
 //! * Those that are free go on in the order of their coming.
 
 use super::Machine;
-use super::command::Asked;
-use super::queue::{Waiting, is_kept};
+use super::queue::Waiting;
 use super::rows::Turn;
-use super::sessions::To;
 use crate::limits::limits;
-use bytes::Bytes;
-use proto::message::{Op, Outcome, Promise, Refusal};
-use std::collections::BTreeSet;
+use proto::message::{Outcome, Promise, Refusal};
 
 impl Machine {
-    /// Lets a request wait until these things are given back and those before it have gone.
-    pub(super) fn wait(
-        &mut self,
-        turn: &mut Turn,
-        to: To,
-        asked: Asked,
-        things: BTreeSet<Promise>,
-        behind: BTreeSet<u64>,
-    ) {
-        turn.results.touch_nothing();
-        // A barrier does not use what it recalls, so the holder may have it back at once.
-        if !asked.is_barrier() {
-            self.clients.sessions.note_contended(self.cluster.now(), &things);
-        }
-        self.clients.bursts.recall_for(turn, &mut self.clients.sessions, to.session, &asked, &things);
-        let is_change = asked.is_change();
-        let copied = |mut asked: Asked| {
-            asked.own_payloads();
-            asked
-        };
-        let change =
-            (asked.is_barrier() || asked.is_acquire() || asked.op().is_some_and(is_kept)).then(|| copied(asked));
-        let bytes = change.as_ref().map_or(0, Asked::bytes);
-        if !self.clients.queue.may_park(&self.clients.sessions, to.session)
-            || !self.clients.queue.may_keep(to.session, bytes)
-        {
-            let refusal = match change.as_ref().and_then(Asked::op) {
-                // What comes behind it may name the same. So nothing does, until a successor enters all of it again in its order.
-                Some(Op::Upload(_) | Op::Delete(_)) => {
-                    self.clients.sessions.break_off(to.session);
-                    Refusal::NotDelegated
-                }
-                // As if it had waited already: that is no program's business, and what it asks for is being given back.
-                _ => Refusal::Again,
-            };
-            return self.answer(turn, to, Err(refusal), Bytes::new(), is_change);
-        }
-        #[cfg(feature = "simulation")]
-        if let Some(asked) = &change {
-            asked.tell_waits();
-        }
-        self.clients.queue.enqueue(Waiting { to, change, things, behind, bytes });
-        // Remembered for views too: a repeat must not begin anew what has an outcome by then.
-        self.answer(turn, to, Ok(Outcome::Waiting), Bytes::new(), true);
-    }
-
     /// Ends a turn: if something was given back in it, whoever waits for nothing more goes on.
     pub(super) fn go_on(&mut self, turn: &mut Turn) {
         if !self.clients.queue.begin_resuming(&mut self.clients.sessions) {
             return;
         }
-        self.end_given_back(turn);
+        self.clients.end_given_back(turn);
         let (mut from, mut left) = (0, limits().waited_at_once);
         while left > 0
             && let Some(order) = self.clients.queue.next_free(&self.clients.sessions, from)
@@ -119,7 +69,7 @@ impl Machine {
                 if !turn.results.made.is_empty() {
                     let made = turn.results.made.clone();
                     let granted = self.clients.sessions.grant(turn, to.session, made);
-                    self.delegate(turn, to.session, &granted);
+                    self.clients.delegate(turn, to.session, &granted);
                 }
                 let shown: Vec<Promise> = turn.results.reads.iter().copied().chain(changes).collect();
                 self.clients.queue.decide(turn, &mut self.clients.sessions, to.session, to.number, result, &shown);

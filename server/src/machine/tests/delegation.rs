@@ -618,7 +618,7 @@ fn whoever_is_delegated_very_much_gets_more_and_gives_the_oldest_back() {
         super::super::rows::Turn::new(&mut world.kv, &[0; 32], Position::default(), world.machine.log_time());
     for things in many.chunks(1000) {
         let granted = world.machine.clients.sessions.grant(&mut turn, a.id, things.to_vec());
-        assert_eq!(world.machine.delegate(&mut turn, a.id, &granted), things);
+        assert_eq!(world.machine.clients.delegate(&mut turn, a.id, &granted), things);
     }
     let id = a.id;
     let has = |world: &World| world.machine.clients.sessions.live()[&id].delegations.has.len();
