@@ -273,7 +273,7 @@ impl Machine {
             || self.clients.locks.has_dormant_files()
             || self.clients.quotas.is_disk_full()
             || self.has_login_failures()
-            || self.has_cleanups()
+            || self.retention.has_cleanups()
             || self.has_orphans
     }
 
@@ -397,6 +397,11 @@ impl Machine {
     /// The namespace of each dormant session that may still keep unlinked files.
     pub(crate) fn namespaces_with_dormant_files(&self) -> impl Iterator<Item = NamespaceId> {
         self.clients.locks.namespaces_with_dormant_files()
+    }
+
+    /// The size and home of this partition's largest history that can shrink.
+    pub(crate) fn largest_history(&self, kv: &mut dyn Kv) -> Option<(u64, NamespaceId)> {
+        retention::largest_history(&self.cluster, kv)
     }
 
     pub(crate) fn is_disk_full(&self) -> bool {

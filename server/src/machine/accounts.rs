@@ -126,11 +126,13 @@ impl Machine {
             AccountRecord::HistoryPolicy { .. } | AccountRecord::ShrinkHistory { .. }
                 if !turn.ctx.has(Feature::HistoryPolicy) => {}
             AccountRecord::HistoryPolicy { replies_partition, user, home, change } => {
-                let (usage, changed) = self.change_policy(turn, &user, home, change);
+                let (usage, changed) = self.retention.change_policy(turn, &user, home, change);
                 let (number, frame) = (header.number, frame.hash());
                 turn.results.notices.push(Notice::PolicyCall { to, replies_partition, number, frame, usage, changed });
             }
-            AccountRecord::ShrinkHistory { home, target_bytes } => self.shrink_history(turn, home, target_bytes),
+            AccountRecord::ShrinkHistory { home, target_bytes } => {
+                self.retention.shrink_history(turn, home, target_bytes)
+            }
             AccountRecord::FreeDormantFiles { namespace } => {
                 self.clients
                     .locks

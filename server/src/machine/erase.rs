@@ -71,16 +71,20 @@ impl Machine {
     fn erase_history(&mut self, turn: &mut Turn) -> Result<(), Refusal> {
         if turn.timeline().start.is_none() {
             // Until its first mark, a namespace keeps history by the rules of version 1.
-            self.history_request(turn, &HistoryRequest::Resolve(When::Now))?;
+            self.retention.history_request(turn, &self.clients.sessions, &HistoryRequest::Resolve(When::Now))?;
             turn.ctx.at.index += 1;
         }
         let mut snapshots = history::snapshots(turn);
         if let Some(last) = snapshots.pop() {
             snapshots.iter().for_each(|snapshot| history::delete_snapshot(turn, &snapshot.name));
             // The request starts one sweep for all of them.
-            self.history_request(turn, &HistoryRequest::DeleteSnapshot { name: last.name })?;
+            self.retention.history_request(
+                turn,
+                &self.clients.sessions,
+                &HistoryRequest::DeleteSnapshot { name: last.name },
+            )?;
         }
-        self.history_request(turn, &HistoryRequest::Purge { before: None }).map(drop)
+        self.retention.history_request(turn, &self.clients.sessions, &HistoryRequest::Purge { before: None }).map(drop)
     }
 }
 

@@ -14,18 +14,13 @@ mod content;
 mod feed;
 mod feed_names;
 mod feed_record;
-mod guard;
-mod holds;
 mod losses;
 mod marks;
 mod paging;
 mod past;
 mod policy;
 mod pressure;
-mod purge;
-mod requests;
 mod snapshots;
-mod thinning;
 mod tombstones;
 mod versions;
 
@@ -34,22 +29,32 @@ pub(super) use content::{Charge, Retained, Transition, charge_content, retained_
 pub(super) use feed::{erase_feed, feed_key, read_feed};
 pub(super) use feed_names::{index_name, unindex_name};
 pub(super) use feed_record::record_change;
-pub(super) use holds::Holds;
-pub(super) use losses::{note_loss, note_overwrite};
-pub(super) use marks::{note_raise, with_mark};
-pub(super) use paging::Gaps;
-pub(super) use policy::{check_history_transfer, has_protected_history, keep_history_limit, policy_settings};
-pub(super) use pressure::history_pressure;
-pub(super) use requests::Cleanup;
-pub(super) use snapshots::{delete_snapshot, snapshots};
+pub(super) use losses::{forget_loss, losses, note_loss, note_overwrite};
+pub(super) use marks::{
+    HOUR_MS, clock_ms, drop_expired_marks, is_readable, mark_by_id, mark_key, note_raise, oldest_time, resolve,
+    split_marks, with_mark,
+};
+pub(super) use paging::{Gaps, Paging};
+pub(super) use past::{after_versions, is_complete, paged_past, past};
+pub(super) use policy::{
+    check_history_transfer, expiring_bytes, for_each_owned, has_protected_history, history_limit, keep_history_limit,
+    owner_policy, policy_settings, protected_from, retention_ms, store_policy, user_history_bytes,
+};
+pub(super) use pressure::{Sweep, Thinning, history_pressure, measure_pressure, thinning};
+pub(super) use snapshots::{
+    MAX_HOLDS, create_snapshot, delete_snapshot, has_too_much_pinned, pin_mark, pinned_prefix, snapshots, sweep_pinned,
+    unpin_mark,
+};
+pub(super) use tombstones::{is_purged, tombstone_key, tombstones_of};
+pub(super) use versions::{deleted, former, versions};
 
+use super::Machine;
 use super::features::Feature;
 use super::kv::Kv;
 use super::rows::{
     self, Begin, DirentRow, ExtentRow, InodeRow, Key, NamespaceRow, Rows, StoredUser, Timeline, Turn, ValueRow, after,
     decode, encode, namespace_key, next_position, table,
 };
-use super::{Machine, tree};
 use proto::{Epoch, LogTime, NamespaceId, Position};
 use serde::{Deserialize, Serialize};
 
@@ -62,9 +67,6 @@ const AT_ONCE: usize = 16;
 
 /// A zero byte must follow each name, so that its versions sort before longer names. This precedes larger epochs.
 const LARGE_EPOCH: u32 = 0x00ff_ffff;
-/// Rows that a tick frees before version 3.
-const PER_TICK: usize = 64;
-const PER_TICK_SHORT: usize = 1024;
 
 /// The rows that a namespace can have in [`table::HISTORY_STATE`]. The numbers are stored.
 #[derive(Clone, Copy)]
@@ -98,31 +100,6 @@ impl Machine {
             false
         });
         found
-    }
-
-    /// Frees old history of one namespace, the next in turn.
-    pub(super) fn expire_history(&mut self, turn: &mut Turn, disk_short: bool) {
-        self.expire_holds(turn);
-        self.continue_cleanup(turn);
-        let Some(namespace) = next_with_history(turn, self.retention.state.history_turn) else { return };
-        turn.ctx.namespace = namespace;
-        if turn.ctx.has(Feature::HistoryPolicy) {
-            self.retention.state.history_turn = NamespaceId(namespace.0 + 1);
-            if !self.retention.state.cleanups.contains_key(&namespace) {
-                self.clean_up(turn);
-            }
-            return;
-        }
-        let limit = if disk_short { PER_TICK_SHORT } else { PER_TICK };
-        let freed = free_history(turn, limit, disk_short);
-        tree::settle(turn);
-        // One that has more to free stays in turn.
-        let next = if freed < limit { namespace.0 + 1 } else { namespace.0 };
-        self.retention.state.history_turn = NamespaceId(next);
-    }
-
-    pub(super) fn has_cleanups(&self) -> bool {
-        !self.retention.state.cleanups.is_empty()
     }
 }
 
@@ -198,7 +175,7 @@ pub fn bound_history(turn: &mut Turn) {
 }
 
 /// Frees up to `limit` rows of the namespace's history that are over, or of all. Says how many.
-fn free_history(turn: &mut Turn, limit: usize, all: bool) -> usize {
+pub fn free_history(turn: &mut Turn, limit: usize, all: bool) -> usize {
     let key = namespace_key(turn.ctx.namespace);
     let row = turn.rows.get::<NamespaceRow>(&key);
     let allowed =
@@ -234,14 +211,14 @@ fn free_history(turn: &mut Turn, limit: usize, all: bool) -> usize {
 }
 
 /// Frees a row that no mark sees, or pins it if a snapshot does.
-fn expire_row(turn: &mut Turn, listed: &[u8], row: &PastRow, may_have_snapshots: bool) {
+pub fn expire_row(turn: &mut Turn, listed: &[u8], row: &PastRow, may_have_snapshots: bool) {
     turn.rows.delete(listed);
     if !(may_have_snapshots && snapshots::pin(turn, listed, row)) {
         free_row(turn, listed, row);
     }
 }
 
-fn free_row(turn: &mut Turn, listed: &[u8], row: &PastRow) {
+pub fn free_row(turn: &mut Turn, listed: &[u8], row: &PastRow) {
     // After a removal under machine version 2, this row has the only key to the user's shares.
     if original(&row.key).is_some_and(|key| key.first() == Some(&table::USER))
         && let Some(user) = turn.rows.get::<StoredUser>(&row.key)
@@ -258,7 +235,12 @@ fn free_row(turn: &mut Turn, listed: &[u8], row: &PastRow) {
 }
 
 /// Up to `limit` of the namespace's listed rows from a key on that ended before `until`, and the key of the next.
-fn listed_rows(turn: &mut Turn, from: &[u8], limit: usize, until: Option<Position>) -> (Vec<Listed>, Option<Vec<u8>>) {
+pub fn listed_rows(
+    turn: &mut Turn,
+    from: &[u8],
+    limit: usize,
+    until: Option<Position>,
+) -> (Vec<Listed>, Option<Vec<u8>>) {
     let mut rows: Vec<Listed> = Vec::new();
     turn.rows.scan(from, &after(&Key::new(from[0]).u32(turn.ctx.namespace.0).done()), &mut |key, value| {
         let row: PastRow = decode(value);
@@ -272,7 +254,7 @@ fn listed_rows(turn: &mut Turn, from: &[u8], limit: usize, until: Option<Positio
     (rows, next)
 }
 
-fn begin_of_listed(rows: &mut Rows, row: &PastRow) -> Option<Position> {
+pub fn begin_of_listed(rows: &mut Rows, row: &PastRow) -> Option<Position> {
     begin_of_row(original(&row.key)?, &rows.get_bytes(&row.key)?)
 }
 
@@ -284,7 +266,7 @@ pub fn original(key: &[u8]) -> Option<&[u8]> {
 }
 
 /// The history key of the version of `key` that ends at `end`.
-fn history_key(namespace: NamespaceId, key: &[u8], end: Position) -> Vec<u8> {
+pub fn history_key(namespace: NamespaceId, key: &[u8], end: Position) -> Vec<u8> {
     let prefix = history_prefix(namespace, key);
     let prefix = if end.epoch.0 > LARGE_EPOCH { prefix.u32(LARGE_EPOCH) } else { prefix };
     prefix.position(end).done()
@@ -296,13 +278,13 @@ pub fn history_prefix(namespace: NamespaceId, key: &[u8]) -> Key {
 }
 
 /// The end position in a history key.
-fn end_of(key: &[u8], partition: u32) -> Position {
+pub fn end_of(key: &[u8], partition: u32) -> Position {
     let end = u128::from_be_bytes(*key.last_chunk().expect("a history key ends with a position"));
     Position { epoch: Epoch((end >> 96) as u32), partition, offset: (end >> 32) as u64, index: end as u32 }
 }
 
 /// Where a row of the tree began; `None` for other tables.
-fn begin_of_row(key: &[u8], value: &[u8]) -> Option<Position> {
+pub fn begin_of_row(key: &[u8], value: &[u8]) -> Option<Position> {
     let begin = match *key.first()? {
         table::INODE => decode::<InodeRow>(value).state_begin(),
         table::DIRENT => decode::<DirentRow>(value).begin,
@@ -333,20 +315,6 @@ pub fn ended(key: &[u8]) -> Option<LogTime> {
     Some(LogTime(u64::from_be_bytes(*key.get(5..)?.first_chunk()?)))
 }
 
-fn past_prefix(namespace: NamespaceId) -> Vec<u8> {
+pub fn past_prefix(namespace: NamespaceId) -> Vec<u8> {
     Key::new(table::PAST).u32(namespace.0).done()
-}
-
-/// The first namespace from `from` on that has history, or from the beginning.
-fn next_with_history(turn: &mut Turn, from: NamespaceId) -> Option<NamespaceId> {
-    first_with_history(turn, from).or_else(|| first_with_history(turn, NamespaceId(0)))
-}
-
-fn first_with_history(turn: &mut Turn, from: NamespaceId) -> Option<NamespaceId> {
-    let mut found = None;
-    turn.rows.scan(&past_prefix(from), &after(&[table::PAST]), &mut |key, _| {
-        found = key.get(1..).and_then(<[u8]>::first_chunk).map(|bytes| NamespaceId(u32::from_be_bytes(*bytes)));
-        false
-    });
-    found
 }

@@ -105,7 +105,9 @@ impl Machine {
         match command {
             Command::Account(request) => self.account_request(turn, to, request),
             Command::Op(Op::Session(op), _) => self.clients.session_op(turn, &self.cluster, to, op, repeat),
-            Command::Past { view, mark, cache } => self.answer_at(turn, to, view, mark, *cache),
+            Command::Past { view, mark, cache } => {
+                self.retention.answer_at(turn, &self.clients.sessions, to, view, mark, *cache)
+            }
             _ if self.clients.sessions.is_broken_off(to.session) => {
                 self.clients.refuse(turn, to, Refusal::NotDelegated)
             }
@@ -215,7 +217,9 @@ impl Machine {
                 self.clients.bursts.burst_call(turn, &mut self.clients.sessions, &self.clients.queue, *step),
                 Bytes::new(),
             ),
-            Command::History(request) => respond(self.guarded_history_request(turn, request).map(Response::History)),
+            Command::History(request) => respond(
+                self.retention.guarded_history_request(turn, &self.clients.sessions, request).map(Response::History),
+            ),
             Command::Reclaim(files) => respond(
                 self.clients
                     .locks

@@ -3,13 +3,33 @@
 //! Each record does a bounded step, and ticks visit namespaces in turn. A mark expires before its rows, so every readable
 //! mark is complete. No client can erase protected history.
 
-use super::history::{Cleanup, Gaps, Holds};
+mod guard;
+mod holds;
+mod past;
+mod policy;
+mod purge;
+mod requests;
+mod thinning;
+
+pub(super) use holds::Holds;
+pub(super) use requests::Cleanup;
+pub(super) use thinning::largest_history;
+
+use super::features::Feature;
+use super::history::{self, Gaps, past_prefix};
+use super::rows::{Turn, after, table};
+use super::sessions::Sessions;
+use super::tree;
 use proto::NamespaceId;
 use std::collections::BTreeMap;
 
+/// Rows that a tick frees before version 3.
+const PER_TICK: usize = 64;
+const PER_TICK_SHORT: usize = 1024;
+
 /// The unfinished work on history, and the holds that limit it.
 pub struct Retention {
-    pub state: RetentionState,
+    state: RetentionState,
 }
 
 /// The part of [`Retention`] that checkpoints store.
@@ -32,4 +52,43 @@ impl Retention {
     pub fn state(&self) -> &RetentionState {
         &self.state
     }
+
+    /// Frees old history of one namespace, the next in turn.
+    pub fn expire_history(&mut self, turn: &mut Turn, sessions: &Sessions, disk_short: bool) {
+        self.expire_holds(turn, sessions);
+        self.continue_cleanup(turn);
+        let Some(namespace) = next_with_history(turn, self.state.history_turn) else { return };
+        turn.ctx.namespace = namespace;
+        if turn.ctx.has(Feature::HistoryPolicy) {
+            self.state.history_turn = NamespaceId(namespace.0 + 1);
+            if !self.state.cleanups.contains_key(&namespace) {
+                self.clean_up(turn);
+            }
+            return;
+        }
+        let limit = if disk_short { PER_TICK_SHORT } else { PER_TICK };
+        let freed = history::free_history(turn, limit, disk_short);
+        tree::settle(turn);
+        // One that has more to free stays in turn.
+        let next = if freed < limit { namespace.0 + 1 } else { namespace.0 };
+        self.state.history_turn = NamespaceId(next);
+    }
+
+    pub fn has_cleanups(&self) -> bool {
+        !self.state.cleanups.is_empty()
+    }
+}
+
+/// The first namespace from `from` on that has history, or from the beginning.
+fn next_with_history(turn: &mut Turn, from: NamespaceId) -> Option<NamespaceId> {
+    first_with_history(turn, from).or_else(|| first_with_history(turn, NamespaceId(0)))
+}
+
+fn first_with_history(turn: &mut Turn, from: NamespaceId) -> Option<NamespaceId> {
+    let mut found = None;
+    turn.rows.scan(&past_prefix(from), &after(&[table::PAST]), &mut |key, _| {
+        found = key.get(1..).and_then(<[u8]>::first_chunk).map(|bytes| NamespaceId(u32::from_be_bytes(*bytes)));
+        false
+    });
+    found
 }

@@ -134,7 +134,7 @@ impl Machine {
         // No session can do this later. The retention also covers the files that are still being freed.
         turn.ctx.namespace = namespace;
         for request in [HistoryRequest::SetRetention { retention_ms: 0 }, HistoryRequest::Purge { before: None }] {
-            self.history_request(turn, &request).or(Err(AccountRefusal::Invalid))?;
+            self.retention.history_request(turn, &self.clients.sessions, &request).or(Err(AccountRefusal::Invalid))?;
         }
         self.audit(turn, owner, "deleted", &share);
         Ok(AccountResponse::Done)

@@ -102,14 +102,14 @@ fn count_loss(turn: &mut Turn, parts: &[(Position, u64)], is_removal: bool) {
     turn.rows.put(&State::Losses.key(turn.ctx.namespace), &losses);
 }
 
-pub(super) fn losses(turn: &mut Turn) -> Losses {
+pub fn losses(turn: &mut Turn) -> Losses {
     let mut losses: Losses = turn.rows.get(&State::Losses.key(turn.ctx.namespace)).unwrap_or_default();
     let horizon = turn.timeline().horizon;
     losses.forget(|mark| mark < horizon);
     losses
 }
 
-pub(super) fn forget_loss(turn: &mut Turn, dropped: Position) {
+pub fn forget_loss(turn: &mut Turn, dropped: Position) {
     let mut losses = losses(turn);
     losses.forget(|mark| mark == dropped);
     turn.rows.put(&State::Losses.key(turn.ctx.namespace), &losses);

@@ -10,7 +10,7 @@ use proto::message::{Delete, FileKind, HistoryPressure, Mark, MarkId, Op, Upload
 use proto::{Ino, Name, NamespaceId, Position, Time};
 
 const MINUTE_MS: i64 = 60_000;
-pub(super) const HOUR_MS: i64 = 60 * MINUTE_MS;
+pub const HOUR_MS: i64 = 60 * MINUTE_MS;
 /// A change after this much quiet gets a mark.
 const PAUSE_MS: i64 = 1000;
 /// How far a change's date may be from its record's append time.
@@ -32,7 +32,7 @@ enum Loss {
     Append,
 }
 
-pub(super) fn mark_key(namespace: NamespaceId, id: MarkId) -> Vec<u8> {
+pub fn mark_key(namespace: NamespaceId, id: MarkId) -> Vec<u8> {
     Key::new(table::MARK).u32(namespace.0).u64(id.0).done()
 }
 
@@ -107,7 +107,7 @@ fn dated_timeline(turn: &mut Turn) -> Timeline {
 }
 
 /// The broker's time, which no client can advance. Without one, time passes only with changes.
-pub(super) fn clock_ms(turn: &mut Turn) -> i64 {
+pub fn clock_ms(turn: &mut Turn) -> i64 {
     turn.ctx.append_ms.unwrap_or_else(|| turn.timeline().last_change_ms)
 }
 
@@ -176,7 +176,7 @@ fn is_busy(ctx: &RequestContext, row: &InodeRow) -> bool {
 }
 
 /// The readable mark that `when` selects.
-pub(super) fn resolve(turn: &mut Turn, when: &When) -> Option<Mark> {
+pub fn resolve(turn: &mut Turn, when: &When) -> Option<Mark> {
     let mut timeline = dated_timeline(turn);
     match when {
         When::Time(time) if *time < Time::from_millis(timeline.last_change_ms) => mark_at_time(turn, *time),
@@ -206,7 +206,7 @@ fn mark_at_time(turn: &mut Turn, time: Time) -> Option<Mark> {
 }
 
 /// Whether a mark from a client is genuine and has not expired.
-pub(super) fn is_readable(turn: &mut Turn, mark: &Mark) -> bool {
+pub fn is_readable(turn: &mut Turn, mark: &Mark) -> bool {
     let known = match mark.id {
         MarkId::LEGACY => legacy_mark(turn, mark.at),
         id => mark_by_id(turn, id).or_else(|| snapshots::first_snapshot_from(turn, mark.at)),
@@ -215,7 +215,7 @@ pub(super) fn is_readable(turn: &mut Turn, mark: &Mark) -> bool {
 }
 
 /// The earliest time that [`When::Time`] can select.
-pub(super) fn oldest_time(turn: &mut Turn) -> Time {
+pub fn oldest_time(turn: &mut Turn) -> Time {
     let oldest = split_marks(turn, |_| false).1;
     oldest.map_or_else(|| Time::from_millis(dated_timeline(turn).last_change_ms), |mark| mark.time)
 }
@@ -240,7 +240,7 @@ fn legacy_mark(turn: &mut Turn, at: Position) -> Option<Mark> {
     (is_legacy || Some(at) < timeline.start && snapshots::first_snapshot_from(turn, at) == Some(mark)).then_some(mark)
 }
 
-pub(super) fn mark_by_id(turn: &mut Turn, id: MarkId) -> Option<Mark> {
+pub fn mark_by_id(turn: &mut Turn, id: MarkId) -> Option<Mark> {
     let horizon = turn.timeline().horizon;
     turn.rows.get(&mark_key(turn.ctx.namespace, id)).filter(|mark: &Mark| mark.at >= horizon)
 }
@@ -259,7 +259,7 @@ fn stored_mark_from(turn: &mut Turn, id: MarkId) -> Option<Mark> {
 }
 
 /// Binary search over the unexpired marks: the last for which `is_before` holds, and the next.
-pub(super) fn split_marks(turn: &mut Turn, is_before: impl Fn(&Mark) -> bool) -> (Option<Mark>, Option<Mark>) {
+pub fn split_marks(turn: &mut Turn, is_before: impl Fn(&Mark) -> bool) -> (Option<Mark>, Option<Mark>) {
     let timeline = turn.timeline();
     let (mut low, mut high, mut next) = (timeline.dropped.0, timeline.newest.0 + 1, None);
     while low + 1 < high {
@@ -273,7 +273,7 @@ pub(super) fn split_marks(turn: &mut Turn, is_before: impl Fn(&Mark) -> bool) ->
 }
 
 /// Deletes the rows of up to `limit` expired marks. Returns how many.
-pub(super) fn drop_expired_marks(turn: &mut Turn, limit: usize) -> usize {
+pub fn drop_expired_marks(turn: &mut Turn, limit: usize) -> usize {
     let Timeline { mut dropped, horizon, .. } = turn.timeline();
     let mut count = 0;
     while count < limit

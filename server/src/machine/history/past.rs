@@ -2,16 +2,10 @@
 
 use super::paging::{Gap, Paging};
 use super::tombstones::{self, is_purged};
-use super::{begin_of_row, end_of, history_key, history_prefix, marks, original};
-use crate::machine::Machine;
-use crate::machine::effect::Effect;
-use crate::machine::features::Feature;
+use super::{begin_of_row, end_of, history_key, history_prefix, original};
 use crate::machine::kv::Kv;
 use crate::machine::rows::{Turn, link_key, table};
-use crate::machine::sessions::To;
-use crate::machine::tree::{self, NoOthers};
-use bytes::Bytes;
-use proto::message::{Answer, FileKind, Mark, MarkId, Outcome, Promise, Refusal, Upload, View};
+use proto::message::{FileKind, Upload};
 use proto::{Ino, LogTime, NamespaceId, Position};
 use std::collections::BTreeMap;
 
@@ -25,70 +19,6 @@ pub struct PastKv<'a> {
     at: Position,
     has_tombstones: bool,
     pub paging: Option<Paging<'a>>,
-}
-
-impl Machine {
-    /// Answers a view at a mark. The past never changes, so the view waits for nobody and its leases are not tracked.
-    pub(in crate::machine) fn answer_at(&mut self, turn: &mut Turn, to: To, view: &View, mark: &Mark, cache: bool) {
-        let mut granted: Vec<Promise> = Vec::new();
-        let result = self.read_at(turn, view, mark, &mut granted);
-        granted.retain(|_| cache);
-        granted.sort_unstable();
-        granted.dedup();
-        let payload = result.as_ref().map(|(_, payload)| payload.clone()).unwrap_or_default();
-        let session = &self.clients.sessions.live()[&to.session];
-        turn.results.effects.push(Effect::Answer {
-            to: session.peer(to.session),
-            number: to.number,
-            request: to.request,
-            after_checkpoint: None,
-            answer: Answer { granted, ..Answer::bare(turn.ctx.at, session.pushed, result.map(|(outcome, _)| outcome)) },
-            payload,
-        });
-    }
-
-    fn read_at(
-        &mut self,
-        turn: &mut Turn,
-        view: &View,
-        mark: &Mark,
-        granted: &mut Vec<Promise>,
-    ) -> Result<(Outcome, Bytes), Refusal> {
-        if !marks::is_readable(turn, mark) {
-            return Err(Refusal::Stale);
-        }
-        let (now, is_paged) = (turn.ctx.now, turn.ctx.has(Feature::HistoryPolicy) && mark.id != MarkId::LEGACY);
-        let paging = is_paged.then(|| Paging::new(&mut self.retention.state.gaps));
-        let mut rows = paged_past(turn, mark.at, paging);
-        let (mut result, grants) =
-            rows.read(now, |past| (past.view_at(view, mark), std::mem::take(&mut past.results.grants)));
-        if let (Some(paging), Ok((outcome, _))) = (rows.paging, &mut result) {
-            paging.finish(outcome)?;
-        }
-        *granted = grants;
-        result
-    }
-}
-
-impl Turn<'_> {
-    fn view_at(&mut self, view: &View, mark: &Mark) -> Result<(Outcome, Bytes), Refusal> {
-        if mark.id == MarkId::LEGACY {
-            let ino = match view {
-                View::Lookup { dir, name } => {
-                    self.dir(*dir)?;
-                    self.rows.dirent(*dir, name).ok_or(Refusal::NotFound)?.ino
-                }
-                View::Getattr { ino } | View::Readlink { ino } | View::Xattrs { ino } | View::Extents { ino, .. } => {
-                    *ino
-                }
-                _ => return Err(Refusal::Stale),
-            };
-            if !is_complete(self, ino) {
-                return Err(Refusal::Stale);
-            }
-        }
-        tree::view(self, view, &NoOthers)
-    }
 }
 
 impl PastKv<'_> {
@@ -119,6 +49,15 @@ impl PastKv<'_> {
         past.ctx.namespace = namespace;
         read(&mut past)
     }
+}
+
+/// The first history key after all versions of `key`. Their ends start with a zero byte, which no name contains.
+pub fn after_versions(namespace: NamespaceId, key: &[u8]) -> Vec<u8> {
+    history_prefix(namespace, key).bytes(&[1]).done()
+}
+
+fn has_versions(key: &[u8]) -> bool {
+    matches!(key.first(), Some(&(table::INODE | table::DIRENT | table::EXTENT | table::LINK | table::XATTR)))
 }
 
 impl Kv for PastKv<'_> {
@@ -183,11 +122,11 @@ impl Kv for PastKv<'_> {
     }
 }
 
-pub(super) fn past<'a>(turn: &'a mut Turn, at: Position) -> PastKv<'a> {
+pub fn past<'a>(turn: &'a mut Turn, at: Position) -> PastKv<'a> {
     paged_past(turn, at, None)
 }
 
-fn paged_past<'a>(turn: &'a mut Turn, at: Position, paging: Option<Paging<'a>>) -> PastKv<'a> {
+pub fn paged_past<'a>(turn: &'a mut Turn, at: Position, paging: Option<Paging<'a>>) -> PastKv<'a> {
     let (namespace, has_tombstones) = (turn.ctx.namespace, tombstones::is_purging(turn));
     PastKv { kv: turn.rows.kv(), namespace, at, has_tombstones, paging }
 }
@@ -199,20 +138,11 @@ pub(super) fn in_past<T>(turn: &mut Turn, at: Position, read: impl FnOnce(&mut T
 }
 
 /// Whether an inode has all its content. Version-1 history may lack rows, which must not read as holes.
-pub(super) fn is_complete(turn: &mut Turn, ino: Ino) -> bool {
+pub fn is_complete(turn: &mut Turn, ino: Ino) -> bool {
     let Ok(row) = turn.inode(ino) else { return false };
     if row.attr.kind == FileKind::Symlink {
         return turn.rows.get_bytes(&link_key(ino)).is_some();
     }
     let (extents, _) = turn.rows.extents_in(row.content(), 0, u64::MAX, Upload::MAX_CLONED);
     extents.iter().map(|extent| u64::from(extent.len)).sum::<u64>() == row.attr.allocated
-}
-
-/// The first history key after all versions of `key`. Their ends start with a zero byte, which no name contains.
-pub(super) fn after_versions(namespace: NamespaceId, key: &[u8]) -> Vec<u8> {
-    history_prefix(namespace, key).bytes(&[1]).done()
-}
-
-fn has_versions(key: &[u8]) -> bool {
-    matches!(key.first(), Some(&(table::INODE | table::DIRENT | table::EXTENT | table::LINK | table::XATTR)))
 }

@@ -5,10 +5,8 @@
 use super::{State, VERSION_2_SHARE, marks};
 use crate::limits::limits;
 use crate::machine::features::Feature;
-use crate::machine::notice::Notice;
 use crate::machine::rows::{HistoryLimit, NamespaceRow, PolicyChange, QUOTAS, Turn, namespace_key};
-use crate::machine::{Machine, tree};
-use proto::message::{AccountRefusal, HistoryUsage, UserName};
+use proto::message::AccountRefusal;
 use proto::{LogTime, NamespaceId, Position, Time};
 use serde::{Deserialize, Serialize};
 
@@ -25,35 +23,6 @@ pub struct Policy {
 struct Floor {
     bytes: u64,
     until: LogTime,
-}
-
-impl Machine {
-    /// Returns the resulting usage, and the position of the policy's last change.
-    pub(in crate::machine) fn change_policy(
-        &mut self,
-        turn: &mut Turn,
-        user: &UserName,
-        home: NamespaceId,
-        change: PolicyChange,
-    ) -> (HistoryUsage, Position) {
-        tree::ensure_root(turn, home, turn.ctx.time);
-        if store_policy(turn, change) {
-            let limit = history_limit(turn).map_or("none".to_owned(), |bytes| format!("{bytes} bytes"));
-            let protect_s = owner_policy(turn).protect_ms / 1000;
-            turn.results.notices.push(Notice::Audit(format!(
-                "an administrator set the history limit of {user} to {limit} and its protection to {protect_s} s"
-            )));
-            self.clean_up(turn);
-        }
-        (self.history_usage(turn).unwrap_or_default(), owner_policy(turn).changed)
-    }
-
-    /// Applies a policy that was decided and audited elsewhere.
-    pub(in crate::machine) fn enforce_policy(&mut self, turn: &mut Turn, home: NamespaceId, change: PolicyChange) {
-        turn.ctx.namespace = home;
-        store_policy(turn, change);
-        self.clean_up(turn);
-    }
 }
 
 /// The change that gives another partition the same policy.
@@ -81,7 +50,7 @@ pub fn check_history_transfer(
 }
 
 /// Returns whether the policy of the current namespace, a home, has changed.
-fn store_policy(turn: &mut Turn, change: PolicyChange) -> bool {
+pub fn store_policy(turn: &mut Turn, change: PolicyChange) -> bool {
     let old = owner_policy(turn);
     let (limit, protect_ms) = (change.limit.unwrap_or(old.limit), change.protect_ms.unwrap_or(old.protect_ms));
     let is_changed = (limit, protect_ms) != (old.limit, old.protect_ms);
@@ -92,13 +61,13 @@ fn store_policy(turn: &mut Turn, change: PolicyChange) -> bool {
     is_changed
 }
 
-pub(super) fn owner_policy(turn: &mut Turn) -> Policy {
+pub fn owner_policy(turn: &mut Turn) -> Policy {
     let home = turn.rows.quota_namespace(turn.ctx.namespace);
     turn.rows.get(&State::Policy.key(home)).unwrap_or_default()
 }
 
 /// The limit for history that can expire, and again for what snapshots keep.
-pub(super) fn history_limit(turn: &mut Turn) -> Option<u64> {
+pub fn history_limit(turn: &mut Turn) -> Option<u64> {
     let quota = turn.rows.quota(turn.ctx.namespace).bytes;
     if !turn.ctx.has(Feature::HistoryPolicy) {
         return quota.map(|quota| quota / VERSION_2_SHARE);
@@ -108,12 +77,12 @@ pub(super) fn history_limit(turn: &mut Turn) -> Option<u64> {
     policy.limit.bytes(quota, floor)
 }
 
-pub(super) fn retention_ms(turn: &mut Turn) -> u64 {
+pub fn retention_ms(turn: &mut Turn) -> u64 {
     turn.timeline().retention_ms.unwrap_or(limits().history_ms).max(owner_policy(turn).protect_ms)
 }
 
 /// No mark from this position on may expire.
-pub(super) fn protected_from(turn: &mut Turn) -> Option<Position> {
+pub fn protected_from(turn: &mut Turn) -> Option<Position> {
     let protect_ms = i64::try_from(owner_policy(turn).protect_ms).unwrap_or(i64::MAX);
     if protect_ms == 0 {
         return None;
@@ -146,17 +115,17 @@ pub fn keep_history_limit(turn: &mut Turn, bytes: Option<u64>) {
 }
 
 /// The size of the namespace's history, without what only snapshots keep.
-pub(super) fn expiring_bytes(turn: &mut Turn) -> u64 {
+pub fn expiring_bytes(turn: &mut Turn) -> u64 {
     let all = turn.rows.get::<NamespaceRow>(&namespace_key(turn.ctx.namespace)).map_or(0, |row| row.history_bytes);
     all.saturating_sub(turn.timeline().pinned_bytes)
 }
 
-pub(super) fn user_history_bytes(turn: &mut Turn) -> u64 {
+pub fn user_history_bytes(turn: &mut Turn) -> u64 {
     for_each_owned(turn, expiring_bytes).into_iter().sum()
 }
 
 /// Runs `read` in each namespace of the current one's owner.
-pub(super) fn for_each_owned<T>(turn: &mut Turn, mut read: impl FnMut(&mut Turn) -> T) -> Vec<T> {
+pub fn for_each_owned<T>(turn: &mut Turn, mut read: impl FnMut(&mut Turn) -> T) -> Vec<T> {
     let (own, mut results) = (turn.ctx.namespace, Vec::new());
     for namespace in turn.rows.quota_group(own) {
         turn.ctx.namespace = namespace;

@@ -30,12 +30,12 @@ pub fn history_pressure(turn: &mut Turn) -> HistoryPressure {
     thinning(turn).pressure
 }
 
-pub(super) fn thinning(turn: &mut Turn) -> Thinning {
+pub fn thinning(turn: &mut Turn) -> Thinning {
     let home = turn.rows.quota_namespace(turn.ctx.namespace);
     turn.rows.get(&State::Thinning.key(home)).unwrap_or_default()
 }
 
-pub(super) fn measure_pressure(turn: &mut Turn, limit: u64) -> HistoryPressure {
+pub fn measure_pressure(turn: &mut Turn, limit: u64) -> HistoryPressure {
     if policy::owner_policy(turn).protect_ms == 0 {
         return HistoryPressure::Normal;
     }

@@ -10,7 +10,7 @@ use proto::message::{Mark, MarkId, Refusal, Snapshot};
 use proto::{NamespaceId, Position};
 
 /// Per namespace.
-pub(super) const MAX_HOLDS: usize = 32;
+pub const MAX_HOLDS: usize = 32;
 
 /// In the order of their marks.
 pub fn snapshots(turn: &mut Turn) -> Vec<Snapshot> {
@@ -28,16 +28,16 @@ fn snapshots_and_holds(turn: &mut Turn) -> impl Iterator<Item = Snapshot> + use<
 }
 
 /// Stores a held mark.
-pub(super) fn pin_mark(turn: &mut Turn, mark: Mark) {
+pub fn pin_mark(turn: &mut Turn, mark: Mark) {
     let hold = Snapshot::new(String::new(), mark, turn.ctx.time);
     turn.rows.put(&snapshot_key(turn.ctx.namespace, &hold), &hold);
 }
 
-pub(super) fn unpin_mark(turn: &mut Turn, mark: Mark) {
+pub fn unpin_mark(turn: &mut Turn, mark: Mark) {
     turn.rows.delete(&snapshots_of(turn.ctx.namespace).position(mark.at).done());
 }
 
-pub(super) fn has_too_much_pinned(turn: &mut Turn) -> bool {
+pub fn has_too_much_pinned(turn: &mut Turn) -> bool {
     let row = turn.rows.get::<NamespaceRow>(&namespace_key(turn.ctx.namespace));
     row.is_some_and(|row| turn.timeline().pinned_bytes > allowed_bytes(turn, &row))
 }
@@ -55,7 +55,7 @@ pub(super) fn first_snapshot_from(turn: &mut Turn, at: Position) -> Option<Mark>
     found
 }
 
-pub(super) fn create_snapshot(turn: &mut Turn, name: &str, mark: Mark) -> Result<(), Refusal> {
+pub fn create_snapshot(turn: &mut Turn, name: &str, mark: Mark) -> Result<(), Refusal> {
     if name.is_empty() || name.len() > Snapshot::MAX_NAME_BYTES || mark.id == MarkId::LEGACY {
         return Err(Refusal::Invalid);
     }
@@ -105,7 +105,7 @@ pub(super) fn pin(turn: &mut Turn, listed: &[u8], row: &PastRow) -> bool {
 }
 
 /// Examines up to `limit` pinned rows and frees those that no snapshot sees. Returns where to continue.
-pub(super) fn sweep_pinned(turn: &mut Turn, from: &[u8], limit: usize) -> Option<Vec<u8>> {
+pub fn sweep_pinned(turn: &mut Turn, from: &[u8], limit: usize) -> Option<Vec<u8>> {
     let (mut rows, next) = listed_rows(turn, from, limit, None);
     rows.retain(|(_, row)| !is_needed(turn, row));
     for (key, row) in &rows {
@@ -124,6 +124,6 @@ fn snapshot_key(namespace: NamespaceId, snapshot: &Snapshot) -> Vec<u8> {
     snapshots_of(namespace).position(snapshot.mark.at).bytes(snapshot.name.as_bytes()).done()
 }
 
-pub(super) fn pinned_prefix(namespace: NamespaceId) -> Vec<u8> {
+pub fn pinned_prefix(namespace: NamespaceId) -> Vec<u8> {
     Key::new(table::PINNED).u32(namespace.0).done()
 }

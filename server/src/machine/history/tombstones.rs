@@ -5,16 +5,16 @@ use crate::machine::kv::Kv;
 use crate::machine::rows::{DirentRow, Key, Turn, decode, table};
 use proto::{Ino, NamespaceId};
 
-pub(super) fn tombstones_of(namespace: NamespaceId) -> Key {
+pub fn tombstones_of(namespace: NamespaceId) -> Key {
     Key::new(table::TOMBSTONE).u32(namespace.0)
 }
 
-pub(super) fn tombstone_key(ino: Ino) -> Vec<u8> {
+pub fn tombstone_key(ino: Ino) -> Vec<u8> {
     tombstones_of(ino.namespace()).u64(ino.0).done()
 }
 
 /// Whether a row of the tree belongs to a purged inode or names one. A later inode with the same number is unaffected.
-pub(super) fn is_purged(kv: &mut dyn Kv, key: &[u8], value: &[u8]) -> bool {
+pub fn is_purged(kv: &mut dyn Kv, key: &[u8], value: &[u8]) -> bool {
     let (Some(begin), Some(owner)) = (begin_of_row(key, value), key[1..].first_chunk()) else { return false };
     let named = (key[0] == table::DIRENT).then(|| decode::<DirentRow>(value).ino);
     let mut inodes = named.into_iter().chain([Ino(u64::from_be_bytes(*owner))]);

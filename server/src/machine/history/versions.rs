@@ -17,7 +17,7 @@ const PAGE: usize = 128;
 const NAME_OFFSET: usize = 17;
 
 /// Skips from each mark to the first one at which a row on the path has changed.
-pub(super) fn versions(turn: &mut Turn, path: &[Name], from: Position) -> Result<HistoryResponse, Refusal> {
+pub fn versions(turn: &mut Turn, path: &[Name], from: Position) -> Result<HistoryResponse, Refusal> {
     if path.len() >= LOOKUPS_PER_PAGE {
         return Err(Refusal::TooLarge);
     }
@@ -64,7 +64,7 @@ fn is_restorable(turn: &mut Turn, attr: &Attr, mark: &Mark) -> bool {
         || attr.kind != FileKind::Dir && past::in_past(turn, mark.at, |past| past::is_complete(past, attr.ino))
 }
 
-pub(super) fn deleted(turn: &mut Turn, dir: Ino, after_name: Option<&Name>) -> Result<HistoryResponse, Refusal> {
+pub fn deleted(turn: &mut Turn, dir: Ino, after_name: Option<&Name>) -> Result<HistoryResponse, Refusal> {
     turn.dir(dir)?;
     let (snapshots, partition) = (snapshots::snapshot_marks(turn), turn.ctx.at.partition);
     let all = history_prefix(turn.ctx.namespace, &Key::new(table::DIRENT).u64(dir.0).done()).done();
@@ -93,7 +93,7 @@ pub(super) fn deleted(turn: &mut Turn, dir: Ino, after_name: Option<&Name>) -> R
     Ok(HistoryResponse::Deleted { entries, next })
 }
 
-pub(super) fn former(
+pub fn former(
     turn: &mut Turn,
     dir: Ino,
     name: Option<&Name>,

@@ -42,7 +42,7 @@ impl Machine {
             if let Some(decision) = settings.quota_decision {
                 self.clients.quotas.set_quota(turn, &mut self.clients.sessions, home, settings.quota, decision);
             }
-            self.enforce_policy(turn, home, settings.policy);
+            self.retention.enforce_policy(turn, home, settings.policy);
         }
         turn.rows.put(&key(kind::MIRROR, home).done(), mirror);
     }

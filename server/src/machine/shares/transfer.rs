@@ -78,7 +78,7 @@ impl Machine {
         // Reservations cover writes that mounts have already acknowledged.
         self.clients.quotas.move_reserves(&mut turn.rows, &self.clients.sessions, share, from, to);
         // The share's history may have been what blocked the previous owner's writes.
-        self.enforce_policy(turn, from, PolicyChange::default());
+        self.retention.enforce_policy(turn, from, PolicyChange::default());
     }
 }
 

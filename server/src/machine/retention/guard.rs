@@ -1,28 +1,31 @@
 //! Refuses requests that would erase protected history, and audits all that erase history.
 
-use super::policy;
-use crate::machine::Machine;
+use super::Retention;
+use crate::machine::history;
 use crate::machine::notice::Notice;
 use crate::machine::rows::Turn;
+use crate::machine::sessions::Sessions;
 use proto::message::{HistoryRequest, HistoryResponse, Refusal};
 
-impl Machine {
+impl Retention {
     /// Executes a client's history request.
-    pub(in crate::machine) fn guarded_history_request(
+    pub fn guarded_history_request(
         &mut self,
         turn: &mut Turn,
+        sessions: &Sessions,
         request: &HistoryRequest,
     ) -> Result<HistoryResponse, Refusal> {
         let is_protected = match request {
-            HistoryRequest::SetRetention { retention_ms } => *retention_ms < policy::owner_policy(turn).protect_ms,
+            HistoryRequest::SetRetention { retention_ms } => *retention_ms < history::owner_policy(turn).protect_ms,
             // An unfinished share holds only copies, and `kfs share` purges those of its earlier passes.
             HistoryRequest::Purge { .. } if turn.is_in_unfinished_share() => false,
             HistoryRequest::Purge { before } => {
-                policy::protected_from(turn).is_some_and(|from| before.is_none_or(|mark| mark.at > from))
+                history::protected_from(turn).is_some_and(|from| before.is_none_or(|mark| mark.at > from))
             }
             _ => false,
         };
-        let result = if is_protected { Err(Refusal::NotPermitted) } else { self.history_request(turn, request) };
+        let result =
+            if is_protected { Err(Refusal::NotPermitted) } else { self.history_request(turn, sessions, request) };
         let action = match request {
             HistoryRequest::SetRetention { retention_ms } => format!("a retention of {} s", retention_ms / 1000),
             HistoryRequest::DeleteSnapshot { name } => format!("the deletion of the snapshot {:?}", shortened(name)),
@@ -38,7 +41,7 @@ impl Machine {
             Err(Refusal::NotPermitted) => "refused, because the history is protected",
             Err(_) => return result,
         };
-        let (caller, namespace) = (self.clients.sessions.caller(turn.ctx.by), turn.ctx.namespace.0);
+        let (caller, namespace) = (sessions.caller(turn.ctx.by), turn.ctx.namespace.0);
         turn.results
             .notices
             .push(Notice::Audit(format!("{caller} requested {action} in namespace {namespace}: {outcome}")));
