@@ -21,10 +21,8 @@ mod clients;
 mod clock;
 mod cluster;
 mod command;
-mod credentials;
 mod displaced;
 mod dump;
-mod erase;
 mod extension;
 mod features;
 mod files;
@@ -36,24 +34,22 @@ mod notice;
 mod queue;
 mod quota;
 mod quotes;
-mod relocate;
 mod request;
 mod retention;
-mod revocation;
 mod rows;
 mod sessions;
-mod shares;
 mod tree;
-mod user_status;
-mod users;
 mod waiting;
 
 #[cfg(test)]
 mod tests;
 
-pub(crate) use accounts::{AccountRecord, AccountResult};
+pub(crate) use accounts::{
+    AccountRecord, AccountResult, Memberships, OwnerState, ShareRecord, ShareResponse, ShareResult, ShareSummary,
+    StatusResponse, StatusResult, TransferKeys, UsersRow, deleted_share, home_keys, homes_below, is_disabled,
+    mirrored_homes, next_to_erase,
+};
 pub use cluster::{OF_NO_INCARNATION, Registered};
-pub(crate) use erase::{deleted_share, homes_below, next_to_erase};
 pub(crate) use features::Feature;
 pub use features::MACHINE_VERSION;
 pub use files::quotes_over;
@@ -62,13 +58,8 @@ pub(crate) use rows::{HistoryLimit, Mirror, PolicyChange, ShareRow, dated_epoch,
 pub use rows::{STATE_CONTENT_BYTES, StoredUser, content, counted_chunk, is_referenced, user};
 pub(crate) use sessions::Scope;
 pub use sessions::{open_ticket, seal_ticket};
-pub(crate) use shares::{
-    OwnerState, ShareRecord, ShareResponse, ShareResult, ShareSummary, TransferKeys, mirrored_homes,
-};
-pub(crate) use user_status::{Memberships, StatusResponse, StatusResult, is_disabled};
-pub(crate) use users::{UsersRow, home_keys};
 
-use accounts::Accounts;
+use accounts::{Accounts, Relocations, Revocation};
 use bytes::Bytes;
 use clients::Clients;
 use cluster::Cluster;
@@ -78,11 +69,10 @@ use kv::Kv;
 use proto::frame::{self, Frame, Kind};
 use proto::keys::ClusterKey;
 use proto::log::Topic;
-use proto::message::{Activity, Refusal, ServerBody};
+use proto::message::{AccountRefusal, AccountRequest, Activity, Refusal, ServerBody, ShareTransfer, UserName};
 use proto::planted::{Bug, planted};
 use proto::seal::{self, Context, Direction, Key, SealError};
 use proto::{Epoch, LogTime, NamespaceId, Position, ServerId, SessionId};
-use relocate::Relocations;
 use retention::Retention;
 use rows::Turn;
 use serde::de::DeserializeOwned;
@@ -272,7 +262,7 @@ impl Machine {
             || self.clients.open_files.has_tick_work()
             || self.clients.locks.has_dormant_files()
             || self.clients.quotas.is_disk_full()
-            || self.has_login_failures()
+            || self.accounts.has_login_failures()
             || self.retention.has_cleanups()
             || self.has_orphans
     }
@@ -352,7 +342,7 @@ impl Machine {
 
     /// What has been decided here and not yet landed elsewhere.
     pub fn deliveries(&mut self, kv: &mut dyn Kv) -> Vec<Effect> {
-        users::deliveries(kv)
+        accounts::deliveries(kv)
     }
 
     fn context(&self, direction: Direction) -> Context {
@@ -408,9 +398,51 @@ impl Machine {
         self.clients.quotas.is_disk_full()
     }
 
+    /// Oldest first.
+    pub(crate) fn pending_revocations(&self) -> &[Revocation] {
+        self.accounts.pending_revocations()
+    }
+
+    pub(crate) fn is_revoking(&self, user: &UserName) -> bool {
+        self.accounts.is_revoking(user)
+    }
+
+    pub(crate) fn revoked_sessions(&self, revocation: &Revocation) -> Vec<SessionId> {
+        accounts::revoked_sessions(&self.clients.sessions, revocation)
+    }
+
     /// Whether a session in the share still has a role that its member has lost.
     pub(crate) fn has_outdated_sessions(&self, share: NamespaceId) -> bool {
         self.clients.sessions.has_outdated_sessions(share)
+    }
+
+    pub(crate) fn owner_state(&self, kv: &mut dyn Kv, home: NamespaceId) -> OwnerState {
+        accounts::owner_state(&self.cluster, kv, home)
+    }
+
+    pub(crate) fn share_summary(&self, kv: &mut dyn Kv, share: &ShareRow, is_owner_removed: bool) -> ShareSummary {
+        accounts::share_summary(&self.cluster, kv, share, is_owner_removed)
+    }
+
+    /// The refusal that a [`ShareRecord::Forward`] would meet.
+    pub(crate) fn check_forward(
+        &self,
+        kv: &mut dyn Kv,
+        caller: &Caller,
+        request: &AccountRequest,
+    ) -> Result<(), AccountRefusal> {
+        accounts::check_forward(&self.cluster, kv, caller, request)
+    }
+
+    /// Checks a transfer before its record is written. Without a caller, an administrator asks.
+    pub(crate) fn check_transfer(
+        &self,
+        kv: &mut dyn Kv,
+        by: Option<&Caller>,
+        transfer: &ShareTransfer,
+        recipient: &Mirror,
+    ) -> Result<(), AccountRefusal> {
+        accounts::check_transfer(&self.cluster, kv, by, transfer, recipient)
     }
 
     /// Whether the request in this frame is a change that waits: what came with it is not kept yet.

@@ -1,17 +1,41 @@
-//! Dispatches account requests and the server records that follow from them.
+//! Owns users, credentials, login throttling, revocations and shares.
 //!
-//! The state machine executes changes to the caller's own shares, if they are in its partition. Other requests need
-//! other partitions, so it only authenticates them and leaves a [`Notice`] for the apply loop.
+//! Partition 0 decides about users. Its decisions are repeated until the other partitions have applied them. A session
+//! that loses its credential or role ends within one lease, which gives it time to return its delegations.
+
+mod credentials;
+mod erase;
+mod mirror;
+mod relocate;
+mod revocation;
+mod share_records;
+mod shares;
+mod transfer;
+mod user_status;
+mod users;
+
+pub(super) use credentials::note_login;
+pub(crate) use erase::{deleted_share, homes_below, next_to_erase};
+pub(super) use mirror::owner_state;
+pub(crate) use mirror::{OwnerState, mirrored_homes};
+pub(super) use relocate::Relocations;
+#[cfg(test)]
+pub(super) use revocation::Revoked;
+pub(super) use revocation::{Revocation, revoked_sessions};
+pub(crate) use share_records::{ShareRecord, ShareResponse, ShareResult, ShareSummary, TransferKeys};
+pub(super) use share_records::{check_forward, share_summary};
+pub(super) use shares::skip_shares;
+pub(super) use transfer::check_transfer;
+pub(crate) use user_status::{Memberships, StatusResponse, StatusResult, is_disabled};
+pub(super) use users::{Bucket, deliveries, landed, user_ended, users_into_epoch};
+pub(crate) use users::{UsersRow, home_keys};
 
 use super::Machine;
 use super::effect::Stop;
 use super::features::Feature;
 use super::notice::{Caller, Notice, ShareRequest, StatusRequest};
-use super::revocation::Revocation;
 use super::rows::{PolicyChange, Turn};
 use super::sessions::To;
-use super::shares::ShareRecord;
-use super::users::Bucket;
 use bytes::Bytes;
 use proto::frame::Frame;
 use proto::message::{
@@ -23,7 +47,7 @@ use std::collections::BTreeMap;
 
 /// Recent login failures and pending revocations.
 pub struct Accounts {
-    pub state: AccountsState,
+    state: AccountsState,
 }
 
 /// The part of [`Accounts`] that checkpoints store.
@@ -73,6 +97,10 @@ impl Accounts {
     pub fn state(&self) -> &AccountsState {
         &self.state
     }
+
+    pub fn has_login_failures(&self) -> bool {
+        !self.state.buckets.is_empty()
+    }
 }
 
 impl Machine {
@@ -96,13 +124,14 @@ impl Machine {
             _ if session.delegations.ends.is_some() => Err(AccountRefusal::Revoked),
             AccountRequest::CreateShare { name, origin } => {
                 // A share in another partition may have the same path.
-                let created = self.create_share(turn, &caller, name, *origin, to.request);
+                let created =
+                    shares::create_share(turn, &mut self.clients, &self.secrets, &caller, name, *origin, to.request);
                 created.map(|response| if has_transfers { defer(&mut turn.results.notices) } else { response })
             }
             AccountRequest::SetMembers { share, .. } | AccountRequest::DeleteShare { share }
-                if !has_transfers || self.is_local(*share) =>
+                if !has_transfers || mirror::is_local(self.partition, &self.secrets, *share) =>
             {
-                self.change_share(turn, &caller, request)
+                shares::change_share(turn, &mut self.clients, &mut self.retention, &caller, request)
             }
             _ => Ok(defer(&mut turn.results.notices)),
         };
@@ -120,8 +149,10 @@ impl Machine {
         let to = IncarnationId(header.sender);
         self.cluster.admit_server_record(&turn.ctx, to, header.number)?;
         match record {
-            AccountRecord::Revoke(revocation) => self.apply_revocation(turn, &revocation),
-            AccountRecord::Leave { share, member, version } => self.leave_share(turn, &member, share, version),
+            AccountRecord::Revoke(revocation) => revocation::apply_revocation(turn, &mut self.clients, &revocation),
+            AccountRecord::Leave { share, member, version } => {
+                shares::leave_share(turn, &mut self.clients, &member, share, version)
+            }
             // Partition 0 can be raised a moment earlier. The sender repeats the record.
             AccountRecord::HistoryPolicy { .. } | AccountRecord::ShrinkHistory { .. }
                 if !turn.ctx.has(Feature::HistoryPolicy) => {}
@@ -138,9 +169,11 @@ impl Machine {
                     .locks
                     .free_dormant_files(turn, &mut self.clients.open_files, |dormant| dormant.namespace == namespace)
             }
-            AccountRecord::Erase { home } => self.erase_step(turn, home),
+            AccountRecord::Erase { home } => erase::erase_step(turn, &self.clients.sessions, &mut self.retention, home),
             AccountRecord::Share(_) if !turn.ctx.has(Feature::ShareTransfers) => {}
-            AccountRecord::Share(record) => self.share_record(turn, &record),
+            AccountRecord::Share(record) => {
+                share_records::share_record(turn, &mut self.clients, &mut self.retention, &self.secrets, &record)
+            }
             _ if self.partition != 0 => {}
             AccountRecord::AdminShares { replies_partition, request } => {
                 let (number, frame) = (header.number, frame.hash());
@@ -151,22 +184,18 @@ impl Machine {
                 turn.results.notices.push(Notice::AdminCall { to, replies_partition, number, frame, user, request });
             }
             AccountRecord::Change { user, by, seen, change } => {
-                self.change_credential(turn, &user, by.as_ref(), seen, change);
+                self.accounts.change_credential(turn, &user, by.as_ref(), seen, change);
             }
             AccountRecord::UserStatus { .. } if !turn.ctx.has(Feature::UserStatus) => {}
             AccountRecord::UserStatus { replies_partition, request } => {
                 if let StatusRequest::Set { user, seen, is_disabled } = &request {
-                    self.set_disabled(turn, user, *seen, *is_disabled);
+                    self.accounts.set_disabled(turn, user, *seen, *is_disabled);
                 }
                 let (number, frame) = (header.number, frame.hash());
                 turn.results.notices.push(Notice::StatusCall { to, replies_partition, number, frame, request });
             }
-            AccountRecord::Revoked { decision } => self.finish_revocation(decision),
+            AccountRecord::Revoked { decision } => self.accounts.finish_revocation(decision),
         }
         Ok(())
-    }
-
-    fn finish_revocation(&mut self, decision: Position) {
-        self.accounts.state.revocations.retain(|other| other.decision != decision);
     }
 }

@@ -36,7 +36,7 @@ impl Machine {
         self.clients.locks.expire_dormant(turn, &mut self.clients.open_files);
         self.clients.sessions.forget_contended(now);
         self.clients.bursts.expire_bursts(turn, &mut self.clients.sessions, &self.clients.queue);
-        self.forget_buckets(now);
+        self.accounts.forget_buckets(now);
         sessions::forget_old_results(turn);
         if let Some(expired) = self.clients.uploads.expire_quotes(turn) {
             self.clients.quotas.drop_reserve(expired);

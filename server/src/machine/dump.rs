@@ -4,7 +4,7 @@
 //! version-1 programs refuse.
 
 use super::Machine;
-use super::accounts::{Accounts, AccountsState};
+use super::accounts::{Accounts, AccountsState, Bucket, Relocations, Revocation};
 use super::clients::Clients;
 use super::cluster::{Cluster, ClusterState, Incarnation, Registered};
 use super::features::Feature;
@@ -13,12 +13,9 @@ use super::history::Gaps;
 use super::locks::{Courtesy, Locks, LocksState};
 use super::queue::{Bursts, Flushes, Parked, Queue, QueueState, Waiting, Watchers};
 use super::quota::{Quotas, QuotasState};
-use super::relocate::Relocations;
 use super::retention::{Cleanup, Holds, Retention, RetentionState};
-use super::revocation::Revocation;
 use super::rows::Shared;
 use super::sessions::{Access, EndedMark, Held, Session, SessionAuthors, Sessions, SessionsState, Unshown};
-use super::users::Bucket;
 use proto::keys::ClusterKey;
 use proto::locks::FileLocks;
 use proto::message::{Each, Promise, UserName};

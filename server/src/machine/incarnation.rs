@@ -4,11 +4,11 @@
 //! or replayed records of an ended one are void, and so is whatever comes from an
 //! incarnation that never opened here.
 
-use super::Machine;
 use super::cluster::seen_key;
 use super::effect::Stop;
 use super::features::Feature;
 use super::rows::{Jump, Turn, is_dated};
+use super::{Machine, accounts};
 use proto::frame::Frame;
 use proto::message::{Admin, ServerRecord};
 use proto::{Epoch, IncarnationId, SessionId};
@@ -74,12 +74,14 @@ impl Machine {
                 self.tick(turn, id, elapsed_ms, append_time_ms, disk);
             }
             ServerRecord::Version { version } => self.cluster.raise_version(version)?,
-            ServerRecord::UserEnded { user, decision } => self.user_ended(turn, &user, decision),
+            ServerRecord::UserEnded { user, decision } => {
+                accounts::user_ended(turn, &mut self.clients, &user, decision)
+            }
             ServerRecord::Quota { namespace, quota, decision } => {
                 self.clients.quotas.set_quota(turn, &mut self.clients.sessions, namespace, quota, decision)
             }
             ServerRecord::Admin(request) if matches!(request.admin, Admin::Usage { .. }) => {
-                self.admin(turn, id, frame, request, append_time_ms);
+                self.accounts.admin(turn, &self.cluster, &self.secrets, frame, request, append_time_ms);
             }
             ServerRecord::LoginAttempt { .. }
             | ServerRecord::LoginSuccess { .. }
@@ -93,14 +95,16 @@ impl Machine {
             }
             ServerRecord::Deregister { server } => self.cluster.deregister(&mut turn.results, server),
             ServerRecord::LoginAttempt { attempt, user, credential } => {
-                self.login_attempt(turn, attempt, user, credential);
+                self.accounts.login_attempt(turn, attempt, user, credential);
             }
             ServerRecord::LoginSuccess { user, credential, .. } => {
-                self.login_success(&user);
-                turn.note_login(&user, &credential);
+                self.accounts.login_success(&user);
+                accounts::note_login(turn, &user, &credential);
             }
-            ServerRecord::Admin(request) => self.admin(turn, id, frame, request, append_time_ms),
-            ServerRecord::Landed { decision } => self.landed(turn, decision),
+            ServerRecord::Admin(request) => {
+                self.accounts.admin(turn, &self.cluster, &self.secrets, frame, request, append_time_ms)
+            }
+            ServerRecord::Landed { decision } => accounts::landed(&mut turn.rows, decision),
             ServerRecord::Incarnation { .. } | ServerRecord::Epoch { .. } => {
                 unreachable!("the caller has handled what opens an incarnation")
             }
@@ -129,9 +133,9 @@ impl Machine {
         }
         self.clients.sessions.drop_held();
         self.cluster.end_incarnations(&mut turn.rows);
-        self.users_into_epoch(turn, epoch, self.cluster.epoch() > Epoch(0) && !volatile);
+        accounts::users_into_epoch(turn, &self.cluster, epoch, self.cluster.epoch() > Epoch(0) && !volatile);
         if let Some(jump) = Jump::between(self.cluster.epoch(), epoch) {
-            self.skip_shares(turn, jump.skipped_namespaces());
+            accounts::skip_shares(turn, &self.secrets, jump.skipped_namespaces());
         }
         self.cluster.enter_epoch(epoch, append_time, volatile);
         // Their tickets were of the epoch before, so their ids cannot come back.

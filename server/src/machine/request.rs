@@ -1,10 +1,10 @@
 //! One request: admitted in order, and executed once, at once or when what others are delegated has been
 //! given back. Both ways are one here.
 
+use super::accounts::Relocations;
 use super::command::{Asked, Command, Decoded, Done, Later, Modifier, respond};
 use super::effect::{Stop, Urgency};
 use super::features::Feature;
-use super::relocate::Relocations;
 use super::rows::Turn;
 use super::sessions::{Sessions, To};
 use super::tree::{self, Others};
@@ -243,7 +243,9 @@ impl Machine {
     ) -> Result<Done, BTreeSet<Promise>> {
         let id = to.session;
         let skips_recalls = asked.modifier() == Some(&Modifier::NoRecall);
-        if let Err(refusal) = self.check_relocation(turn, asked, op)? {
+        if let Err(refusal) =
+            self.relocations.check_relocation(turn, &self.clients.sessions, &self.clients.locks, asked, op)?
+        {
             return Ok((Err(refusal), Bytes::new()));
         }
         let names_taken = self.clients.sessions.names_taken(turn, id, asked, op);
@@ -313,7 +315,7 @@ impl Machine {
         repeat: bool,
     ) {
         let id = turn.ctx.by;
-        self.track_relocations(turn, asked, results);
+        self.relocations.track_relocations(turn, asked, results);
         self.unshown.track(turn, asked, op, &results[0]);
         self.clients.bursts.track(turn, asked, results);
         self.clients.flushes.track(id, op);

@@ -6,7 +6,7 @@ mod members;
 mod transfer;
 
 use super::*;
-use crate::machine::revocation::{Revocation, Revoked};
+use crate::machine::accounts::{Revocation, Revoked};
 use crate::machine::{AccountRecord, AccountResult, Scope, ShareRow};
 use proto::keys::PublicKey;
 use proto::login::CredentialId;

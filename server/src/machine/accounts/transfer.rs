@@ -2,84 +2,93 @@
 //!
 //! No file moves: the share keeps its namespace, partition, history and path. Sessions that could write stay open.
 
-use super::{MAX_KEY_BYTES, owned};
+use super::mirror;
+use super::shares::{self, MAX_KEY_BYTES, owned};
+use crate::machine::clients::Clients;
+use crate::machine::cluster::Cluster;
+use crate::machine::history;
 use crate::machine::kv::Kv;
 use crate::machine::notice::Caller;
+use crate::machine::quota::Quotas;
+use crate::machine::retention::Retention;
 use crate::machine::rows::shares::{key, kind};
 use crate::machine::rows::{Mirror, NamespaceRow, PolicyChange, ShareRow, Transferred, Turn, namespace_key};
-use crate::machine::{Machine, history};
+use crate::machine::sessions::Sessions;
 use proto::NamespaceId;
+use proto::keys::ClusterKey;
 use proto::message::{AccountRefusal, Each, Member, Resource, Role, ShareInfo, ShareTransfer};
 
-impl Machine {
-    /// Checks a transfer before its record is written. Without a caller, an administrator asks.
-    pub(crate) fn check_transfer(
-        &self,
-        kv: &mut dyn Kv,
-        by: Option<&Caller>,
-        transfer: &ShareTransfer,
-        recipient: &Mirror,
-    ) -> Result<(), AccountRefusal> {
-        transferable(&mut self.cluster.read_turn(kv), by, transfer, recipient).map(drop)
+/// Checks a transfer before its record is written. Without a caller, an administrator asks.
+pub fn check_transfer(
+    cluster: &Cluster,
+    kv: &mut dyn Kv,
+    by: Option<&Caller>,
+    transfer: &ShareTransfer,
+    recipient: &Mirror,
+) -> Result<(), AccountRefusal> {
+    transferable(&mut cluster.read_turn(kv), by, transfer, recipient).map(drop)
+}
+
+pub(super) fn transfer_share(
+    turn: &mut Turn,
+    clients: &mut Clients,
+    retention: &mut Retention,
+    secrets: &ClusterKey,
+    by: Option<&Caller>,
+    transfer: &ShareTransfer,
+    recipient: &Mirror,
+) {
+    let Ok(mut share) = transferable(turn, by, transfer, recipient) else { return };
+    let (from, to, members) = (share.owner_home, &transfer.to.entry.user, members_after(&share, transfer));
+    let action = format!("made {} the owner of", to.name);
+    match by {
+        Some(caller) => shares::audit(&mut turn.results, caller, &action, &share),
+        None => shares::audit(&mut turn.results, &"an administrator", &action, &share),
     }
+    mirror::apply_mirror(turn, &mut clients.sessions, &mut clients.quotas, retention, secrets, recipient);
 
-    pub(super) fn transfer_share(
-        &mut self,
-        turn: &mut Turn,
-        by: Option<&Caller>,
-        transfer: &ShareTransfer,
-        recipient: &Mirror,
-    ) {
-        let Ok(mut share) = transferable(turn, by, transfer, recipient) else { return };
-        let (from, to, members) = (share.owner_home, &transfer.to.entry.user, members_after(&share, transfer));
-        let action = format!("made {} the owner of", to.name);
-        match by {
-            Some(caller) => self.audit(turn, caller, &action, &share),
-            None => self.audit(turn, &"an administrator", &action, &share),
-        }
-        self.apply_mirror(turn, recipient);
+    turn.rows.delete(&share.name_key());
+    let (creator, creator_home) = share.creator();
+    share.transferred = Some(Transferred { creator: creator.clone(), creator_home, keys: transfer.to.clone() });
+    (share.owner, share.owner_home) = (to.name.clone(), to.home);
+    turn.rows.put(&share.name_key(), &share.namespace);
+    turn.rows.reserve_path(&share);
+    share.members.clone_from(&members);
+    share.former.retain(|former| former.user.home != to.home);
 
-        turn.rows.delete(&share.name_key());
-        let (creator, creator_home) = share.creator();
-        share.transferred = Some(Transferred { creator: creator.clone(), creator_home, keys: transfer.to.clone() });
-        (share.owner, share.owner_home) = (to.name.clone(), to.home);
-        turn.rows.put(&share.name_key(), &share.namespace);
-        turn.rows.reserve_path(&share);
-        share.members.clone_from(&members);
-        share.former.retain(|former| former.user.home != to.home);
-
-        self.clients.sessions.update_sessions(&share);
-        if from != to.home {
-            self.move_usage(turn, share.namespace, from, to.home);
-        }
-        self.replace_members(turn, share, members);
+    clients.sessions.update_sessions(&share);
+    if from != to.home {
+        move_usage(turn, &mut clients.sessions, &mut clients.quotas, retention, share.namespace, from, to.home);
     }
+    shares::replace_members(turn, clients, share, members);
+}
 
-    fn move_usage(&mut self, turn: &mut Turn, share: NamespaceId, from: NamespaceId, to: NamespaceId) {
-        let used = turn.rows.usage_below_root(share);
-        let (old, new) = (turn.rows.shared_usage(from), turn.rows.shared_usage(to));
-        turn.rows.put(&key(kind::USAGE, from).done(), &Each::of(|of| old[of].saturating_sub(used[of])));
-        turn.rows.put(&key(kind::USAGE, to).done(), &Each::of(|of| new[of].saturating_add(used[of])));
-        turn.rows.put(&key(kind::OWNER, share).done(), &to);
+fn move_usage(
+    turn: &mut Turn,
+    sessions: &mut Sessions,
+    quotas: &mut Quotas,
+    retention: &mut Retention,
+    share: NamespaceId,
+    from: NamespaceId,
+    to: NamespaceId,
+) {
+    let used = turn.rows.usage_below_root(share);
+    let (old, new) = (turn.rows.shared_usage(from), turn.rows.shared_usage(to));
+    turn.rows.put(&key(kind::USAGE, from).done(), &Each::of(|of| old[of].saturating_sub(used[of])));
+    turn.rows.put(&key(kind::USAGE, to).done(), &Each::of(|of| new[of].saturating_add(used[of])));
+    turn.rows.put(&key(kind::OWNER, share).done(), &to);
 
-        if let Some(row) = turn.rows.get::<NamespaceRow>(&namespace_key(share))
-            && let Some(home) = turn.rows.get::<NamespaceRow>(&namespace_key(to))
-        {
-            // The previous owner's quota may be the more recent decision.
-            turn.rows.put(&namespace_key(share), &NamespaceRow { quota_decision: None, ..row });
-            self.clients.quotas.set_quota(
-                turn,
-                &mut self.clients.sessions,
-                share,
-                home.quota,
-                home.quota_decision.unwrap_or_default(),
-            );
-        }
-        // Reservations cover writes that mounts have already acknowledged.
-        self.clients.quotas.move_reserves(&mut turn.rows, &self.clients.sessions, share, from, to);
-        // The share's history may have been what blocked the previous owner's writes.
-        self.retention.enforce_policy(turn, from, PolicyChange::default());
+    if let Some(row) = turn.rows.get::<NamespaceRow>(&namespace_key(share))
+        && let Some(home) = turn.rows.get::<NamespaceRow>(&namespace_key(to))
+    {
+        // The previous owner's quota may be the more recent decision.
+        turn.rows.put(&namespace_key(share), &NamespaceRow { quota_decision: None, ..row });
+        quotas.set_quota(turn, sessions, share, home.quota, home.quota_decision.unwrap_or_default());
     }
+    // Reservations cover writes that mounts have already acknowledged.
+    quotas.move_reserves(&mut turn.rows, sessions, share, from, to);
+    // The share's history may have been what blocked the previous owner's writes.
+    retention.enforce_policy(turn, from, PolicyChange::default());
 }
 
 fn transferable(

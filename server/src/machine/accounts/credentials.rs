@@ -1,18 +1,72 @@
 //! Changes to a user's password and devices, and each device's last login. Partition 0 only.
 
-use super::features::Feature;
-use super::kv::Kv;
-use super::notice::{Caller, Notice};
+use super::Accounts;
 use super::revocation::Revoked;
-use super::rows::{Key, StoredUser, Turn, decode, table, user_key};
 use super::users::MAX_DEVICES;
-use super::{Machine, sessions};
+use crate::machine::features::Feature;
+use crate::machine::kv::Kv;
+use crate::machine::notice::{Caller, Notice};
+use crate::machine::rows::{Key, StoredUser, Turn, decode, table, user_key};
+use crate::machine::sessions;
 use proto::Position;
 use proto::login::CredentialId;
 use proto::message::{AccountRefusal, CredentialChange, Device, UserName};
 
 /// An OPAQUE record and a wrapped key together take 264 bytes.
 const MAX_CREDENTIAL_BYTES: usize = 512;
+
+impl Accounts {
+    /// A refused change has no reply. The client asks again, and the apply loop then finds the reason.
+    pub(super) fn change_credential(
+        &mut self,
+        turn: &mut Turn,
+        name: &UserName,
+        by: Option<&Caller>,
+        seen: Position,
+        change: CredentialChange,
+    ) {
+        let Some(mut user) = turn.rows.get::<StoredUser>(&user_key(name)) else { return };
+        let is_revoked =
+            by.is_some_and(|by| sessions::is_revoked(&mut turn.rows, name, by.credential.as_ref(), by.user_seen));
+        if is_revoked || self.is_revoking(name) || user.needs(&change, by, seen) != Ok(true) {
+            return;
+        }
+        let (id, new) = match change {
+            CredentialChange::Register(new) => (new.id.clone(), Some(new)),
+            CredentialChange::Revoke { device } => (CredentialId::Device(device), None),
+            _ => return,
+        };
+        let is_added = user.credential(&id).is_none();
+        user.credentials.retain(|old| old.id != id);
+        user.credentials.extend(new);
+
+        let action = match &id {
+            CredentialId::Password => {
+                self.state.buckets.remove(name);
+                self.begin_revocation(turn, name, Revoked::Password, by.map(|by| by.session));
+                "changed the password".to_owned()
+            }
+            CredentialId::Device(device) if is_added => {
+                format!("added the device {device}")
+            }
+            CredentialId::Device(device) => {
+                turn.rows.delete(&user.login_key(device));
+                // A device that revokes itself loses the asking session last, which tells it that the rest have ended.
+                if let Some(by) = by.filter(|by| by.credential.as_ref() == Some(&id)) {
+                    self.begin_revocation(turn, name, Revoked::Device(device.clone()), Some(by.session));
+                    turn.ctx.at.index += 1;
+                }
+                self.begin_revocation(turn, name, Revoked::Device(device.clone()), None);
+                format!("revoked the device {}", device.escape_debug())
+            }
+        };
+        user.seen = turn.ctx.at;
+        turn.rows.put(&user_key(name), &user);
+        note_login(turn, name, &id);
+        let by = by.map_or("an administrator".to_owned(), Caller::to_string);
+        turn.results.notices.push(Notice::Audit(format!("{by} {action} of {name}")));
+    }
+}
 
 impl StoredUser {
     pub(crate) fn devices(&self, kv: &mut dyn Kv) -> Vec<Device> {
@@ -55,68 +109,13 @@ impl StoredUser {
     }
 }
 
-impl Machine {
-    /// A refused change has no reply. The client asks again, and the apply loop then finds the reason.
-    pub(super) fn change_credential(
-        &mut self,
-        turn: &mut Turn,
-        name: &UserName,
-        by: Option<&Caller>,
-        seen: Position,
-        change: CredentialChange,
-    ) {
-        let Some(mut user) = turn.rows.get::<StoredUser>(&user_key(name)) else { return };
-        let is_revoked =
-            by.is_some_and(|by| sessions::is_revoked(&mut turn.rows, name, by.credential.as_ref(), by.user_seen));
-        if is_revoked || self.is_revoking(name) || user.needs(&change, by, seen) != Ok(true) {
-            return;
-        }
-        let (id, new) = match change {
-            CredentialChange::Register(new) => (new.id.clone(), Some(new)),
-            CredentialChange::Revoke { device } => (CredentialId::Device(device), None),
-            _ => return,
-        };
-        let is_added = user.credential(&id).is_none();
-        user.credentials.retain(|old| old.id != id);
-        user.credentials.extend(new);
-
-        let action = match &id {
-            CredentialId::Password => {
-                self.accounts.state.buckets.remove(name);
-                self.begin_revocation(turn, name, Revoked::Password, by.map(|by| by.session));
-                "changed the password".to_owned()
-            }
-            CredentialId::Device(device) if is_added => {
-                format!("added the device {device}")
-            }
-            CredentialId::Device(device) => {
-                turn.rows.delete(&user.login_key(device));
-                // A device that revokes itself loses the asking session last, which tells it that the rest have ended.
-                if let Some(by) = by.filter(|by| by.credential.as_ref() == Some(&id)) {
-                    self.begin_revocation(turn, name, Revoked::Device(device.clone()), Some(by.session));
-                    turn.ctx.at.index += 1;
-                }
-                self.begin_revocation(turn, name, Revoked::Device(device.clone()), None);
-                format!("revoked the device {}", device.escape_debug())
-            }
-        };
-        user.seen = turn.ctx.at;
-        turn.rows.put(&user_key(name), &user);
-        turn.note_login(name, &id);
-        let by = by.map_or("an administrator".to_owned(), Caller::to_string);
-        turn.results.notices.push(Notice::Audit(format!("{by} {action} of {name}")));
-    }
-}
-
-impl Turn<'_> {
-    pub fn note_login(&mut self, name: &UserName, credential: &CredentialId) {
-        if self.ctx.has(Feature::Accounts)
-            && let (Some(_), CredentialId::Device(device)) = (self.ctx.append_ms, credential)
-            && let Some(user) = self.rows.get::<StoredUser>(&user_key(name))
-            && user.credential(credential).is_some()
-        {
-            let time = self.ctx.time;
-            self.rows.put(&user.login_key(device), &time);
-        }
+pub fn note_login(turn: &mut Turn, name: &UserName, credential: &CredentialId) {
+    if turn.ctx.has(Feature::Accounts)
+        && let (Some(_), CredentialId::Device(device)) = (turn.ctx.append_ms, credential)
+        && let Some(user) = turn.rows.get::<StoredUser>(&user_key(name))
+        && user.credential(credential).is_some()
+    {
+        let time = turn.ctx.time;
+        turn.rows.put(&user.login_key(device), &time);
     }
 }

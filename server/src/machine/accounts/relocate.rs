@@ -3,9 +3,12 @@
 //! A commit succeeds only if the copy has missed no change. The old tree then accepts no more data, even through open
 //! files, so no acknowledged write ends up where nobody looks.
 
-use super::command::{Asked, Done, Modifier};
-use super::rows::{InodeRow, Turn, inode_key};
-use super::{Machine, tree};
+use super::shares;
+use crate::machine::command::{Asked, Done, Modifier};
+use crate::machine::locks::Locks;
+use crate::machine::rows::{InodeRow, Turn, inode_key};
+use crate::machine::sessions::Sessions;
+use crate::machine::tree;
 use bytes::Bytes;
 use proto::message::{CopyPass, LockOp, Op, Outcome, Promise, Refusal, Relocate, RenameHow, Upload};
 use proto::{Epoch, Ino, NamespaceId};
@@ -35,56 +38,62 @@ enum Stage {
     Committed,
 }
 
-impl Machine {
+impl Relocations {
     /// Checks a request against the guarded trees. The outer `Err` lists delegations to recall first.
-    pub(super) fn check_relocation(
+    pub fn check_relocation(
         &mut self,
         turn: &mut Turn,
+        sessions: &Sessions,
+        locks: &Locks,
         asked: &Asked,
         op: &Op,
     ) -> Result<Result<(), Refusal>, BTreeSet<Promise>> {
-        self.relocations.note_changes(turn, || asked.ops().flat_map(Op::named));
+        self.note_changes(turn, || asked.ops().flat_map(Op::named));
         match (asked.modifier(), op) {
-            (Some(Modifier::RelocateCopy(pass)), _) => Ok(self.relocations.running(*pass).map(drop)),
+            (Some(Modifier::RelocateCopy(pass)), _) => Ok(self.running(*pass).map(drop)),
             (Some(Modifier::RelocateCommit(pass)), _) => {
-                let tree = match self.committable(turn, *pass, asked) {
+                let tree = match self.committable(turn, locks, *pass, asked) {
                     Ok(tree) => tree,
                     Err(refusal) => return Ok(Err(refusal)),
                 };
-                let mut held = self.clients.sessions.delegated().of_others(turn.ctx.namespace, turn.ctx.by);
+                let mut held = sessions.delegated().of_others(turn.ctx.namespace, turn.ctx.by);
                 held.retain(|(Promise::Dir(ino) | Promise::Inode(ino) | Promise::Content(ino))| {
                     tree.contains(turn, *ino)
                 });
                 if held.is_empty() { Ok(Ok(())) } else { Err(held) }
             }
             (Some(Modifier::RelocateDiscard), op) => {
-                Ok(op.named().all(|dir| self.relocations.has_moved(turn, dir)).then_some(()).ok_or(Refusal::Cancelled))
+                Ok(op.named().all(|dir| self.has_moved(turn, dir)).then_some(()).ok_or(Refusal::Cancelled))
             }
-            (_, Op::Lock(LockOp::Lock { ino, .. })) if self.relocations.has_moved(turn, *ino) => {
-                Ok(Err(Refusal::Stale))
-            }
+            (_, Op::Lock(LockOp::Lock { ino, .. })) if self.has_moved(turn, *ino) => Ok(Err(Refusal::Stale)),
             _ => Ok(Ok(())),
         }
     }
 
     /// After a request: records a commit, and forgets deleted trees.
-    pub(super) fn track_relocations(&mut self, turn: &mut Turn, asked: &Asked, results: &[Result<Outcome, Refusal>]) {
-        let trees = &mut self.relocations.0;
+    pub fn track_relocations(&mut self, turn: &mut Turn, asked: &Asked, results: &[Result<Outcome, Refusal>]) {
+        let trees = &mut self.0;
         trees.extract_if(inodes_of(turn.ctx.namespace), |dir, _| !turn.rows.exists(*dir)).for_each(drop);
         if let (Some(Modifier::RelocateCommit(pass)), [Ok(_)]) = (asked.modifier(), results)
             && let Some((tree, mut share)) = trees.get_mut(&pass.dir).zip(turn.rows.share(pass.share))
         {
             (tree.stage, share.is_committed) = (Stage::Committed, true);
-            self.save_share(turn, &share);
+            shares::save_share(turn, &share);
         }
     }
 
-    fn committable(&self, turn: &mut Turn, pass: CopyPass, asked: &Asked) -> Result<&Relocation, Refusal> {
+    fn committable(
+        &self,
+        turn: &mut Turn,
+        locks: &Locks,
+        pass: CopyPass,
+        asked: &Asked,
+    ) -> Result<&Relocation, Refusal> {
         let Some(Op::Upload(Upload::Rename { to_dir, to, how: RenameHow::Exchange, .. })) = asked.op() else {
             return Err(Refusal::Invalid);
         };
         turn.dir(*to_dir)?;
-        let tree = self.relocations.running(pass)?;
+        let tree = self.running(pass)?;
         let home = turn.ctx.namespace;
         turn.rows
             .share(pass.share)
@@ -97,13 +106,10 @@ impl Machine {
         if tree.stage == Stage::Changed || tree.epoch != turn.ctx.at.epoch || asked.seen.is_some() {
             return Err(Refusal::Conflict);
         }
-        let is_locked =
-            self.clients.locks.files().range(inodes_of(turn.ctx.namespace)).any(|(ino, _)| tree.contains(turn, *ino));
+        let is_locked = locks.files().range(inodes_of(turn.ctx.namespace)).any(|(ino, _)| tree.contains(turn, *ino));
         if is_locked { Err(Refusal::WouldBlock) } else { Ok(tree) }
     }
-}
 
-impl Relocations {
     pub fn begin(&mut self, turn: &mut Turn, pass: CopyPass, linked: &[Ino]) -> Result<Outcome, Refusal> {
         turn.dir(pass.dir)?;
         if linked.len() > Relocate::MAX_LINKED {

@@ -2,11 +2,11 @@
 //!
 //! Disabling revokes the user's sessions and tickets. Credentials, files and memberships stay.
 
-use super::Machine;
-use super::kv::Kv;
-use super::notice::Notice;
+use super::Accounts;
 use super::revocation::Revoked;
-use super::rows::{Key, StoredUser, Turn, table, user_key};
+use crate::machine::kv::Kv;
+use crate::machine::notice::Notice;
+use crate::machine::rows::{Key, Rows, StoredUser, Turn, table, user_key};
 use proto::message::{AccountRefusal, UserName};
 use proto::{NamespaceId, Position};
 use serde::{Deserialize, Serialize};
@@ -29,11 +29,7 @@ pub(crate) struct Memberships {
     pub unlisted: usize,
 }
 
-pub(crate) fn is_disabled(kv: &mut dyn Kv, home: NamespaceId) -> bool {
-    kv.get(&disabled_key(home)).is_some()
-}
-
-impl Machine {
+impl Accounts {
     pub(super) fn set_disabled(&mut self, turn: &mut Turn, name: &UserName, seen: Position, disables: bool) {
         let Some(mut user) = turn.rows.get::<StoredUser>(&user_key(name)) else { return };
         if user.seen != seen || is_disabled(turn.rows.kv(), user.namespace) == disables {
@@ -45,19 +41,21 @@ impl Machine {
             turn.rows.put(&disabled_key(user.namespace), &user.seen);
             self.begin_revocation(turn, name, Revoked::Disabled, None);
         } else {
-            turn.clear_disabled(user.namespace);
+            clear_disabled(&mut turn.rows, user.namespace);
             turn.results.notices.push(Notice::Audit(format!("an administrator enabled the user {name}")));
         }
     }
 }
 
-impl Turn<'_> {
-    pub fn clear_disabled(&mut self, home: NamespaceId) {
-        // Deleting an absent row would change the state hashes of earlier machine versions.
-        if is_disabled(self.rows.kv(), home) {
-            self.rows.delete(&disabled_key(home));
-        }
+pub(super) fn clear_disabled(rows: &mut Rows, home: NamespaceId) {
+    // Deleting an absent row would change the state hashes of earlier machine versions.
+    if is_disabled(rows.kv(), home) {
+        rows.delete(&disabled_key(home));
     }
+}
+
+pub(crate) fn is_disabled(kv: &mut dyn Kv, home: NamespaceId) -> bool {
+    kv.get(&disabled_key(home)).is_some()
 }
 
 fn disabled_key(home: NamespaceId) -> Vec<u8> {
