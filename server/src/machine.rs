@@ -1,45 +1,30 @@
-//! The deterministic state machine over one partition of the request log: the same
-//! records in give the same state, answers and pushes out, on every server and in
-//! every replay.
+//! The deterministic state machine over one partition of the request log.
 //!
-//! Nothing here reads a clock, does I/O, draws random numbers or depends on the
-//! order of a hash map; time and order come from the records. What is large lives
-//! in rows ([`kv`]); what is small and alive (sessions, promises, held answers, log
-//! time) is in memory and is dumped with each checkpoint.
-//!
-//! A record is checked first and changes things after, so a refused request leaves
-//! no trace. What does not authenticate is skipped. What a server sealed and is not
-//! understood stops this one, since skipping it would let replicas diverge; what a
-//! client sealed and is not understood is refused, at its number.
+//! Equal records give equal states, replies and notifications on every server. The machine uses no clock, I/O,
+//! randomness or hash map. Large state lives in rows ([`kv`]). The rest belongs to the components of [`Machine`], and
+//! each checkpoint stores it. `README.md` lists the components; `apply/request.rs` shows the path of a request.
 
 pub mod check;
 pub mod effect;
 pub mod kv;
 
 mod accounts;
+mod apply;
 mod clients;
-mod clock;
 mod cluster;
 mod command;
-mod displaced;
 mod dump;
-mod extension;
 mod features;
 mod files;
-mod flush;
 mod history;
-mod incarnation;
 mod locks;
 mod notice;
 mod queue;
 mod quota;
-mod quotes;
-mod request;
 mod retention;
 mod rows;
 mod sessions;
 mod tree;
-mod waiting;
 
 #[cfg(test)]
 mod tests;
@@ -60,22 +45,17 @@ pub(crate) use sessions::Scope;
 pub use sessions::{open_ticket, seal_ticket};
 
 use accounts::{Accounts, Relocations, Revocation};
-use bytes::Bytes;
 use clients::Clients;
 use cluster::Cluster;
 use dump::Live;
-use effect::{Applied, Effect, NotApplied, Peer, Stop, Urgency};
+use effect::{Effect, Peer};
 use kv::Kv;
-use proto::frame::{self, Frame, Kind};
 use proto::keys::ClusterKey;
-use proto::log::Topic;
-use proto::message::{AccountRefusal, AccountRequest, Activity, Refusal, ServerBody, ShareTransfer, UserName};
-use proto::planted::{Bug, planted};
-use proto::seal::{self, Context, Direction, Key, SealError};
+use proto::message::{AccountRefusal, AccountRequest, Activity, ShareTransfer, UserName};
+use proto::seal::Key;
 use proto::{Epoch, LogTime, NamespaceId, Position, ServerId, SessionId};
 use retention::Retention;
-use rows::Turn;
-use serde::de::DeserializeOwned;
+use rows::{after, table};
 use sessions::Unshown;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -156,104 +136,6 @@ impl Machine {
     pub fn knowing(mut self, version: u32) -> Machine {
         self.cluster.set_known_version(version);
         self
-    }
-
-    /// Applies the record at `offset`. `append_time_ms` is Kafka's `LogAppendTime`,
-    /// ignored in an epoch whose broker has none. Records are given once each, in
-    /// order; the state moves on by skipped ones too. Each frame of one that has several is
-    /// applied by itself, as if it stood alone there.
-    pub fn apply(
-        &mut self,
-        kv: &mut dyn Kv,
-        offset: u64,
-        append_time_ms: i64,
-        record: &Bytes,
-    ) -> Result<Applied, NotApplied> {
-        let at = Position { epoch: self.cluster.epoch(), partition: self.partition, offset, index: 0 };
-        self.notices.clear();
-        let frames = match frame::frames(record.clone()) {
-            Ok(frames) => frames,
-            Err(_) => return Ok(self.skip(kv, at, "malformed")),
-        };
-        let mut applied = Applied { effects: Vec::new(), skipped: None, urgency: Urgency::Ahead };
-        for (number, frame) in (0..=u8::MAX).zip(&frames) {
-            let at = at.of_frame(if planted(Bug::FramesShareAPlace) { 0 } else { number });
-            // Only servers' records and opens can stop a server, and they stand alone: no record is applied by half.
-            let Applied { effects, skipped, urgency } = self.apply_frame(kv, at, append_time_ms, frame)?;
-            applied.effects.extend(effects);
-            applied.skipped = applied.skipped.or(skipped);
-            applied.urgency = applied.urgency.max(urgency);
-        }
-        Ok(applied)
-    }
-
-    /// Applies one frame of a record, at its place.
-    fn apply_frame(
-        &mut self,
-        kv: &mut dyn Kv,
-        mut at: Position,
-        append_time_ms: i64,
-        frame: &Frame,
-    ) -> Result<Applied, NotApplied> {
-        if frame.header().kind == Kind::Server && frame.header().epoch > self.cluster.epoch() {
-            at.epoch = frame.header().epoch;
-        } else if frame.header().epoch != self.cluster.epoch() {
-            return Ok(self.skip(kv, at, "belongs to another epoch"));
-        }
-        let mut turn = Turn::new(kv, &self.cluster.hash(), at, self.cluster.now());
-        turn.ctx.time = proto::Time::from_millis(append_time_ms);
-        turn.ledger.has_orphans = self.has_orphans;
-        turn.ctx.version = self.cluster.version();
-        turn.ctx.append_ms = self.cluster.append_time().then_some(append_time_ms);
-        let done = match frame.header().kind {
-            Kind::Open => self.apply_open(&mut turn, frame),
-            Kind::Request => self.apply_request(&mut turn, frame, append_time_ms),
-            Kind::Server => self.apply_server(&mut turn, frame, append_time_ms),
-            _ => Err(Stop::Skip("invalid record kind for the request log")),
-        };
-        match done {
-            Ok(()) => {
-                if !turn.ctx.has(Feature::Marks) && Feature::Marks.is_in(self.cluster.version()) {
-                    history::note_raise(&mut turn);
-                }
-                let had_authors = turn.ctx.has(Feature::Authors);
-                turn.ctx.version = self.cluster.version();
-                if !had_authors && turn.ctx.has(Feature::Authors) {
-                    self.clients.sessions.register_live_authors(&mut turn);
-                }
-                self.clients.bound_kept(&mut turn);
-                self.serve_flushed(&mut turn);
-                self.go_on(&mut turn);
-                self.clients.uploads.mark_freed(&mut turn, &self.clients.sessions);
-                #[cfg(feature = "simulation")]
-                self.clients.quotas.tell_room(&mut turn, &self.clients.sessions);
-                self.quoted = self.quoted.max((at.epoch, turn.results.quoted_before));
-                self.has_orphans = turn.ledger.has_orphans;
-                self.notices.append(&mut turn.results.notices);
-                let urgency = turn.results.urgency;
-                let (hash, effects) = turn.finish();
-                self.cluster.mark_applied(at, hash);
-                Ok(Applied { effects, skipped: None, urgency })
-            }
-            Err(Stop::Skip(why)) => {
-                drop(turn);
-                at.epoch = self.cluster.epoch();
-                Ok(self.skip(kv, at, why))
-            }
-            Err(Stop::NotUnderstood(reason)) => Err(NotApplied::NotUnderstood { at, reason }),
-            Err(Stop::NotBegun(epoch)) => Err(NotApplied::NotBegun { at, epoch }),
-            Err(Stop::OtherState { epoch, by, from }) => {
-                Err(NotApplied::OtherState { at, epoch, by, from, here: self.dump_hash() })
-            }
-            Err(Stop::Unproven { epoch, by }) => Err(NotApplied::Unproven { at, epoch, by }),
-            Err(Stop::UploadsLost { epoch, by }) => Err(NotApplied::UploadsLost { at, epoch, by }),
-        }
-    }
-
-    fn skip(&mut self, kv: &mut dyn Kv, at: Position, why: &'static str) -> Applied {
-        let (hash, _) = Turn::new(kv, &self.cluster.hash(), at, self.cluster.now()).finish();
-        self.cluster.mark_applied(at, hash);
-        Applied { effects: Vec::new(), skipped: Some(why), urgency: Urgency::Awaited }
     }
 
     /// Whether something here can expire, so that log time must move.
@@ -345,45 +227,6 @@ impl Machine {
         accounts::deliveries(kv)
     }
 
-    fn context(&self, direction: Direction) -> Context {
-        Context { direction, topic: Topic::Requests, partition: self.partition, answers: None }
-    }
-
-    /// Opens a client's frame under its session's key. A client is no server: what it
-    /// sealed itself and cannot be read must not stop any.
-    fn open<T: DeserializeOwned>(&self, key: &Key, frame: &Frame) -> Result<Result<T, Refusal>, Stop> {
-        match seal::open(key, frame, &self.context(Direction::ToServer)) {
-            Ok(opened) => Ok(Ok(opened.body)),
-            Err(SealError::Unreadable { .. }) => Ok(Err(Refusal::NotUnderstood)),
-            Err(_) => Err(Stop::Skip("not authentic")),
-        }
-    }
-
-    fn apply_open(&mut self, turn: &mut Turn, frame: &Frame) -> Result<(), Stop> {
-        if frame.header().number != 0 {
-            return Err(Stop::Skip("session open with a nonzero number"));
-        }
-        let ticket =
-            open_ticket(&self.secrets, &frame.payload()).map_err(by_server("session open without a ticket"))?;
-        let body = self.open(&ticket.key, frame)?;
-        self.clients.open_session(turn, &self.secrets, frame, ticket, body)
-    }
-
-    fn apply_server(&mut self, turn: &mut Turn, frame: &Frame, append_time_ms: i64) -> Result<(), Stop> {
-        let key = self.secrets.server_key(frame.header().epoch);
-        let context = self.context(Direction::ServerToLog);
-        match seal::open::<ServerBody>(&key, frame, &context) {
-            Err(SealError::Unreadable { reason }) if Feature::Accounts.is_in(self.cluster.version()) => {
-                let record = seal::open(&key, frame, &context).or(Err(Stop::NotUnderstood(reason)))?.body;
-                self.account_record(turn, frame, record)
-            }
-            opened => {
-                let record = opened.map_err(by_server("not authentic"))?.body.record;
-                self.server_record(turn, frame, record, append_time_ms)
-            }
-        }
-    }
-
     /// The namespace of each dormant session that may still keep unlinked files.
     pub(crate) fn namespaces_with_dormant_files(&self) -> impl Iterator<Item = NamespaceId> {
         self.clients.locks.namespaces_with_dormant_files()
@@ -454,6 +297,26 @@ impl Machine {
     pub fn waiting_frames(&self) -> impl Iterator<Item = Position> + '_ {
         self.clients.queue.waiting_frames()
     }
+
+    /// The notices of the last record.
+    pub(crate) fn take_notices(&mut self) -> Vec<Notice> {
+        std::mem::take(&mut self.notices)
+    }
+
+    /// Whether any namespace has history, which ticks would free while a disk is running full.
+    pub fn has_history(kv: &mut dyn Kv) -> bool {
+        let mut found = false;
+        kv.scan(&[table::PAST], &after(&[table::PAST]), &mut |_, _| {
+            found = true;
+            false
+        });
+        found
+    }
+
+    /// Whether a session lives here.
+    pub fn is_live(&self, session: SessionId) -> bool {
+        self.clients.sessions.live().contains_key(&session)
+    }
 }
 
 impl Image {
@@ -461,13 +324,5 @@ impl Image {
     /// the cluster key and nowhere else.
     pub fn dump(&self) -> Vec<u8> {
         self.0.dump()
-    }
-}
-
-/// What a server has sealed and this one does not understand stops it; what none has sealed is skipped.
-fn by_server(otherwise: &'static str) -> impl Fn(SealError) -> Stop {
-    move |error| match error {
-        SealError::Unreadable { reason } => Stop::NotUnderstood(reason),
-        _ => Stop::Skip(otherwise),
     }
 }

@@ -15,33 +15,26 @@ mod user_status;
 mod users;
 
 pub(super) use credentials::note_login;
+pub(super) use erase::erase_step;
 pub(crate) use erase::{deleted_share, homes_below, next_to_erase};
-pub(super) use mirror::owner_state;
 pub(crate) use mirror::{OwnerState, mirrored_homes};
+pub(super) use mirror::{is_local, owner_state};
 pub(super) use relocate::Relocations;
 #[cfg(test)]
 pub(super) use revocation::Revoked;
-pub(super) use revocation::{Revocation, revoked_sessions};
+pub(super) use revocation::{Revocation, apply_revocation, revoked_sessions};
 pub(crate) use share_records::{ShareRecord, ShareResponse, ShareResult, ShareSummary, TransferKeys};
-pub(super) use share_records::{check_forward, share_summary};
-pub(super) use shares::skip_shares;
+pub(super) use share_records::{check_forward, share_record, share_summary};
+pub(super) use shares::{change_share, create_share, leave_share, skip_shares};
 pub(super) use transfer::check_transfer;
 pub(crate) use user_status::{Memberships, StatusResponse, StatusResult, is_disabled};
 pub(super) use users::{Bucket, deliveries, landed, user_ended, users_into_epoch};
 pub(crate) use users::{UsersRow, home_keys};
 
-use super::Machine;
-use super::effect::Stop;
-use super::features::Feature;
-use super::notice::{Caller, Notice, ShareRequest, StatusRequest};
-use super::rows::{PolicyChange, Turn};
-use super::sessions::To;
-use bytes::Bytes;
-use proto::frame::Frame;
-use proto::message::{
-    AccountRefusal, AccountRequest, AccountResponse, CredentialChange, Outcome, Refusal, Response, UserName,
-};
-use proto::{IncarnationId, NamespaceId, Position};
+use super::notice::{Caller, ShareRequest, StatusRequest};
+use super::rows::PolicyChange;
+use proto::message::{AccountRefusal, AccountRequest, AccountResponse, CredentialChange, UserName};
+use proto::{NamespaceId, Position};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -100,102 +93,5 @@ impl Accounts {
 
     pub fn has_login_failures(&self) -> bool {
         !self.state.buckets.is_empty()
-    }
-}
-
-impl Machine {
-    /// The notices of the last record.
-    pub(crate) fn take_notices(&mut self) -> Vec<Notice> {
-        std::mem::take(&mut self.notices)
-    }
-
-    pub(super) fn account_request(&mut self, turn: &mut Turn, to: To, request: &AccountRequest) {
-        let session = &self.clients.sessions.live()[&to.session];
-        if session.namespace.is_share() {
-            return self.clients.answer(turn, to, Err(Refusal::NotPermitted), Bytes::new(), false);
-        }
-        let caller = self.clients.sessions.caller(to.session);
-        let has_transfers = turn.ctx.has(Feature::ShareTransfers);
-        let defer = |notices: &mut Vec<Notice>| {
-            notices.push(Notice::Call { caller: caller.clone(), frame: to.request, request: request.clone() });
-            AccountResponse::Pending
-        };
-        let result = match request {
-            _ if session.delegations.ends.is_some() => Err(AccountRefusal::Revoked),
-            AccountRequest::CreateShare { name, origin } => {
-                // A share in another partition may have the same path.
-                let created =
-                    shares::create_share(turn, &mut self.clients, &self.secrets, &caller, name, *origin, to.request);
-                created.map(|response| if has_transfers { defer(&mut turn.results.notices) } else { response })
-            }
-            AccountRequest::SetMembers { share, .. } | AccountRequest::DeleteShare { share }
-                if !has_transfers || mirror::is_local(self.partition, &self.secrets, *share) =>
-            {
-                shares::change_share(turn, &mut self.clients, &mut self.retention, &caller, request)
-            }
-            _ => Ok(defer(&mut turn.results.notices)),
-        };
-        // Ending other sessions can execute their waiting requests in this turn.
-        turn.results.touch_nothing();
-        turn.ctx.namespace = caller.home;
-        self.clients.answer(turn, to, Ok(Outcome::Done), Response::Account(result).encode(), false);
-    }
-
-    pub(super) fn account_record(&mut self, turn: &mut Turn, frame: &Frame, record: AccountRecord) -> Result<(), Stop> {
-        let header = frame.header();
-        if header.epoch != self.cluster.epoch() {
-            return Err(Stop::NotBegun(header.epoch));
-        }
-        let to = IncarnationId(header.sender);
-        self.cluster.admit_server_record(&turn.ctx, to, header.number)?;
-        match record {
-            AccountRecord::Revoke(revocation) => revocation::apply_revocation(turn, &mut self.clients, &revocation),
-            AccountRecord::Leave { share, member, version } => {
-                shares::leave_share(turn, &mut self.clients, &member, share, version)
-            }
-            // Partition 0 can be raised a moment earlier. The sender repeats the record.
-            AccountRecord::HistoryPolicy { .. } | AccountRecord::ShrinkHistory { .. }
-                if !turn.ctx.has(Feature::HistoryPolicy) => {}
-            AccountRecord::HistoryPolicy { replies_partition, user, home, change } => {
-                let (usage, changed) = self.retention.change_policy(turn, &user, home, change);
-                let (number, frame) = (header.number, frame.hash());
-                turn.results.notices.push(Notice::PolicyCall { to, replies_partition, number, frame, usage, changed });
-            }
-            AccountRecord::ShrinkHistory { home, target_bytes } => {
-                self.retention.shrink_history(turn, home, target_bytes)
-            }
-            AccountRecord::FreeDormantFiles { namespace } => {
-                self.clients
-                    .locks
-                    .free_dormant_files(turn, &mut self.clients.open_files, |dormant| dormant.namespace == namespace)
-            }
-            AccountRecord::Erase { home } => erase::erase_step(turn, &self.clients.sessions, &mut self.retention, home),
-            AccountRecord::Share(_) if !turn.ctx.has(Feature::ShareTransfers) => {}
-            AccountRecord::Share(record) => {
-                share_records::share_record(turn, &mut self.clients, &mut self.retention, &self.secrets, &record)
-            }
-            _ if self.partition != 0 => {}
-            AccountRecord::AdminShares { replies_partition, request } => {
-                let (number, frame) = (header.number, frame.hash());
-                turn.results.notices.push(Notice::SharesCall { to, replies_partition, number, frame, request });
-            }
-            AccountRecord::Admin { replies_partition, user, request } => {
-                let (number, frame) = (header.number, frame.hash());
-                turn.results.notices.push(Notice::AdminCall { to, replies_partition, number, frame, user, request });
-            }
-            AccountRecord::Change { user, by, seen, change } => {
-                self.accounts.change_credential(turn, &user, by.as_ref(), seen, change);
-            }
-            AccountRecord::UserStatus { .. } if !turn.ctx.has(Feature::UserStatus) => {}
-            AccountRecord::UserStatus { replies_partition, request } => {
-                if let StatusRequest::Set { user, seen, is_disabled } = &request {
-                    self.accounts.set_disabled(turn, user, *seen, *is_disabled);
-                }
-                let (number, frame) = (header.number, frame.hash());
-                turn.results.notices.push(Notice::StatusCall { to, replies_partition, number, frame, request });
-            }
-            AccountRecord::Revoked { decision } => self.accounts.finish_revocation(decision),
-        }
-        Ok(())
     }
 }

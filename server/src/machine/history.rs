@@ -48,9 +48,7 @@ pub(super) use snapshots::{
 pub(super) use tombstones::{is_purged, tombstone_key, tombstones_of};
 pub(super) use versions::{deleted, former, versions};
 
-use super::Machine;
 use super::features::Feature;
-use super::kv::Kv;
 use super::rows::{
     self, Begin, DirentRow, ExtentRow, InodeRow, Key, NamespaceRow, Rows, StoredUser, Timeline, Turn, ValueRow, after,
     decode, encode, namespace_key, next_position, table,
@@ -65,9 +63,6 @@ const THIN_MS: u64 = 60_000;
 /// Rows that a record frees beside twice what it adds.
 const AT_ONCE: usize = 16;
 
-/// A zero byte must follow each name, so that its versions sort before longer names. This precedes larger epochs.
-const LARGE_EPOCH: u32 = 0x00ff_ffff;
-
 /// The rows that a namespace can have in [`table::HISTORY_STATE`]. The numbers are stored.
 #[derive(Clone, Copy)]
 pub enum State {
@@ -76,6 +71,12 @@ pub enum State {
     Losses = 3,
     EarlyExpiry = 4,
     Purge = 5,
+}
+
+impl State {
+    pub fn key(self, namespace: NamespaceId) -> Vec<u8> {
+        Key::new(table::HISTORY_STATE).u32(namespace.0).bytes(&[self as u8]).done()
+    }
 }
 
 /// A row of [`table::PAST`] or [`table::PINNED`], with its key.
@@ -91,22 +92,68 @@ pub struct PastRow {
     pub bytes: u64,
 }
 
-impl Machine {
-    /// Whether any namespace has history, which ticks would free while a disk is running full.
-    pub fn has_history(kv: &mut dyn Kv) -> bool {
-        let mut found = false;
-        kv.scan(&[table::PAST], &after(&[table::PAST]), &mut |_, _| {
-            found = true;
-            false
-        });
-        found
+/// Where the key that a row had before it ended stands in its history key: after
+/// the table and the namespace, before epoch, offset and index of its end.
+pub fn original(key: &[u8]) -> Option<&[u8]> {
+    let (key, end) = key.get(5..)?.split_last_chunk::<16>()?;
+    if end[0] == 0 { Some(key) } else { key.strip_suffix(&LARGE_EPOCH.to_be_bytes()) }
+}
+
+/// A zero byte must follow each name, so that its versions sort before longer names. This precedes larger epochs.
+const LARGE_EPOCH: u32 = 0x00ff_ffff;
+
+/// The history key of the version of `key` that ends at `end`.
+pub fn history_key(namespace: NamespaceId, key: &[u8], end: Position) -> Vec<u8> {
+    let prefix = history_prefix(namespace, key);
+    let prefix = if end.epoch.0 > LARGE_EPOCH { prefix.u32(LARGE_EPOCH) } else { prefix };
+    prefix.position(end).done()
+}
+
+/// What the history keys of all versions of `key` start with.
+pub fn history_prefix(namespace: NamespaceId, key: &[u8]) -> Key {
+    Key::new(table::HISTORY).u32(namespace.0).bytes(key)
+}
+
+/// The end position in a history key.
+pub fn end_of(key: &[u8], partition: u32) -> Position {
+    let end = u128::from_be_bytes(*key.last_chunk().expect("a history key ends with a position"));
+    Position { epoch: Epoch((end >> 96) as u32), partition, offset: (end >> 32) as u64, index: end as u32 }
+}
+
+/// Where a row of the tree began; `None` for other tables.
+pub fn begin_of_row(key: &[u8], value: &[u8]) -> Option<Position> {
+    let begin = match *key.first()? {
+        table::INODE => decode::<InodeRow>(value).state_begin(),
+        table::DIRENT => decode::<DirentRow>(value).begin,
+        table::EXTENT => decode::<ExtentRow>(value).begin,
+        table::LINK | table::XATTR => decode::<ValueRow>(value).begin,
+        _ => return None,
+    };
+    Some(begin.at)
+}
+
+/// What a row counts for if it ended before version 3: itself, and the content that it refers to.
+fn weight(key: &[u8], value: &[u8]) -> u64 {
+    let is_extent = original(key).and_then(<[u8]>::first) == Some(&table::EXTENT);
+    row_bytes(key, value) + if is_extent { u64::from(decode::<ExtentRow>(value).len) } else { 0 }
+}
+
+/// What a later row counts for. [`content`] counts its chunk.
+pub fn row_bytes(key: &[u8], value: &[u8]) -> u64 {
+    match original(key).and_then(<[u8]>::first) {
+        // Kept in partition 0, where the user's namespace may not be.
+        Some(&table::USER) => 0,
+        _ => (key.len() + value.len()) as u64,
     }
 }
 
-impl State {
-    pub fn key(self, namespace: NamespaceId) -> Vec<u8> {
-        Key::new(table::HISTORY_STATE).u32(namespace.0).bytes(&[self as u8]).done()
-    }
+/// When the row that this row of [`table::PAST`] lists has ended.
+pub fn ended(key: &[u8]) -> Option<LogTime> {
+    Some(LogTime(u64::from_be_bytes(*key.get(5..)?.first_chunk()?)))
+}
+
+pub fn past_prefix(namespace: NamespaceId) -> Vec<u8> {
+    Key::new(table::PAST).u32(namespace.0).done()
 }
 
 /// Ends a row. Says whether history kept it.
@@ -256,65 +303,4 @@ pub fn listed_rows(
 
 pub fn begin_of_listed(rows: &mut Rows, row: &PastRow) -> Option<Position> {
     begin_of_row(original(&row.key)?, &rows.get_bytes(&row.key)?)
-}
-
-/// Where the key that a row had before it ended stands in its history key: after
-/// the table and the namespace, before epoch, offset and index of its end.
-pub fn original(key: &[u8]) -> Option<&[u8]> {
-    let (key, end) = key.get(5..)?.split_last_chunk::<16>()?;
-    if end[0] == 0 { Some(key) } else { key.strip_suffix(&LARGE_EPOCH.to_be_bytes()) }
-}
-
-/// The history key of the version of `key` that ends at `end`.
-pub fn history_key(namespace: NamespaceId, key: &[u8], end: Position) -> Vec<u8> {
-    let prefix = history_prefix(namespace, key);
-    let prefix = if end.epoch.0 > LARGE_EPOCH { prefix.u32(LARGE_EPOCH) } else { prefix };
-    prefix.position(end).done()
-}
-
-/// What the history keys of all versions of `key` start with.
-pub fn history_prefix(namespace: NamespaceId, key: &[u8]) -> Key {
-    Key::new(table::HISTORY).u32(namespace.0).bytes(key)
-}
-
-/// The end position in a history key.
-pub fn end_of(key: &[u8], partition: u32) -> Position {
-    let end = u128::from_be_bytes(*key.last_chunk().expect("a history key ends with a position"));
-    Position { epoch: Epoch((end >> 96) as u32), partition, offset: (end >> 32) as u64, index: end as u32 }
-}
-
-/// Where a row of the tree began; `None` for other tables.
-pub fn begin_of_row(key: &[u8], value: &[u8]) -> Option<Position> {
-    let begin = match *key.first()? {
-        table::INODE => decode::<InodeRow>(value).state_begin(),
-        table::DIRENT => decode::<DirentRow>(value).begin,
-        table::EXTENT => decode::<ExtentRow>(value).begin,
-        table::LINK | table::XATTR => decode::<ValueRow>(value).begin,
-        _ => return None,
-    };
-    Some(begin.at)
-}
-
-/// What a row counts for if it ended before version 3: itself, and the content that it refers to.
-fn weight(key: &[u8], value: &[u8]) -> u64 {
-    let is_extent = original(key).and_then(<[u8]>::first) == Some(&table::EXTENT);
-    row_bytes(key, value) + if is_extent { u64::from(decode::<ExtentRow>(value).len) } else { 0 }
-}
-
-/// What a later row counts for. [`content`] counts its chunk.
-pub fn row_bytes(key: &[u8], value: &[u8]) -> u64 {
-    match original(key).and_then(<[u8]>::first) {
-        // Kept in partition 0, where the user's namespace may not be.
-        Some(&table::USER) => 0,
-        _ => (key.len() + value.len()) as u64,
-    }
-}
-
-/// When the row that this row of [`table::PAST`] lists has ended.
-pub fn ended(key: &[u8]) -> Option<LogTime> {
-    Some(LogTime(u64::from_be_bytes(*key.get(5..)?.first_chunk()?)))
-}
-
-pub fn past_prefix(namespace: NamespaceId) -> Vec<u8> {
-    Key::new(table::PAST).u32(namespace.0).done()
 }

@@ -17,7 +17,7 @@ const MAX_CREDENTIAL_BYTES: usize = 512;
 
 impl Accounts {
     /// A refused change has no reply. The client asks again, and the apply loop then finds the reason.
-    pub(super) fn change_credential(
+    pub fn change_credential(
         &mut self,
         turn: &mut Turn,
         name: &UserName,

@@ -47,7 +47,7 @@ pub(crate) fn deleted_share(kv: &mut dyn Kv, start: NamespaceId) -> Option<Names
     namespaces_after(kv, kind::ERASING, start, 1).pop()
 }
 
-pub(super) fn erase_step(turn: &mut Turn, sessions: &Sessions, retention: &mut Retention, home: NamespaceId) {
+pub fn erase_step(turn: &mut Turn, sessions: &Sessions, retention: &mut Retention, home: NamespaceId) {
     let Some(namespace) = next_to_erase(turn.rows.kv(), home) else {
         if home.is_share() && !sessions.has_outdated_sessions(home) {
             turn.rows.delete(&key(kind::ERASING, home).done());

@@ -60,6 +60,6 @@ pub(super) fn apply_mirror(
     turn.rows.put(&key(kind::MIRROR, home).done(), mirror);
 }
 
-pub(super) fn is_local(partition: u32, secrets: &ClusterKey, namespace: NamespaceId) -> bool {
+pub fn is_local(partition: u32, secrets: &ClusterKey, namespace: NamespaceId) -> bool {
     secrets.layout().partition_of(namespace) == partition
 }

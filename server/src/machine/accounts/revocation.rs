@@ -68,7 +68,7 @@ impl Accounts {
         }
     }
 
-    pub(super) fn finish_revocation(&mut self, decision: Position) {
+    pub fn finish_revocation(&mut self, decision: Position) {
         self.state.revocations.retain(|other| other.decision != decision);
     }
 }
@@ -103,7 +103,7 @@ pub fn revoked_sessions(sessions: &Sessions, revocation: &Revocation) -> Vec<Ses
     sessions.map(|(id, _)| *id).collect()
 }
 
-pub(super) fn apply_revocation(turn: &mut Turn, clients: &mut Clients, revocation: &Revocation) {
+pub fn apply_revocation(turn: &mut Turn, clients: &mut Clients, revocation: &Revocation) {
     if revocation.is_applied(turn.rows.kv()) {
         return;
     }

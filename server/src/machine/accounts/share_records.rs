@@ -105,7 +105,7 @@ pub fn check_forward(
     }
 }
 
-pub(super) fn share_record(
+pub fn share_record(
     turn: &mut Turn,
     clients: &mut Clients,
     retention: &mut Retention,

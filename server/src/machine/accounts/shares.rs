@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 /// An encrypted key takes 80 bytes.
 pub(super) const MAX_KEY_BYTES: usize = 128;
 
-pub(super) fn create_share(
+pub fn create_share(
     turn: &mut Turn,
     clients: &mut Clients,
     secrets: &ClusterKey,
@@ -62,7 +62,7 @@ pub(super) fn create_share(
     Ok(AccountResponse::Share(Box::new(info)))
 }
 
-pub(super) fn change_share(
+pub fn change_share(
     turn: &mut Turn,
     clients: &mut Clients,
     retention: &mut Retention,
@@ -101,13 +101,7 @@ fn set_members(
 }
 
 /// The key epoch stays, because only the owner can derive the next key.
-pub(super) fn leave_share(
-    turn: &mut Turn,
-    clients: &mut Clients,
-    caller: &Caller,
-    share: NamespaceId,
-    version: Position,
-) {
+pub fn leave_share(turn: &mut Turn, clients: &mut Clients, caller: &Caller, share: NamespaceId, version: Position) {
     let Some(share) = turn.rows.share(share).filter(|share| share.version == version) else { return };
     let Some(leaving) = find(&share.members, &caller.user, caller.home) else { return };
     if !turn.ctx.has(Feature::LeavingShares)

@@ -30,7 +30,7 @@ pub(crate) struct Memberships {
 }
 
 impl Accounts {
-    pub(super) fn set_disabled(&mut self, turn: &mut Turn, name: &UserName, seen: Position, disables: bool) {
+    pub fn set_disabled(&mut self, turn: &mut Turn, name: &UserName, seen: Position, disables: bool) {
         let Some(mut user) = turn.rows.get::<StoredUser>(&user_key(name)) else { return };
         if user.seen != seen || is_disabled(turn.rows.kv(), user.namespace) == disables {
             return;

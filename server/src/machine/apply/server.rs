@@ -1,14 +1,10 @@
-//! Servers' own records: incarnations, epochs, and everything else routed on.
-//!
-//! Each start of a server is a new incarnation, whose records are numbered. Late
-//! or replayed records of an ended one are void, and so is whatever comes from an
-//! incarnation that never opened here.
+//! Dispatches the records of servers, and starts epochs.
 
-use super::cluster::seen_key;
-use super::effect::Stop;
-use super::features::Feature;
-use super::rows::{Jump, Turn, is_dated};
-use super::{Machine, accounts};
+use crate::machine::cluster::seen_key;
+use crate::machine::effect::Stop;
+use crate::machine::features::Feature;
+use crate::machine::rows::{Jump, Turn, is_dated};
+use crate::machine::{Machine, accounts};
 use proto::frame::Frame;
 use proto::message::{Admin, ServerRecord};
 use proto::{Epoch, IncarnationId, SessionId};

@@ -1,19 +1,52 @@
-//! Keeps late writes to an open file that sync or restore has replaced or deleted.
-//!
-//! A `Checked` removal is meant for one version of the content. If the content changes afterwards, a tick links the file
-//! under a conflict name. The write itself cannot do that: its mount would not expect the directory to change.
+//! Advances log time, and lets each component expire what is due.
 
-use super::command::Modifier;
-use super::files::{Origin, conflict_name};
-use super::rows::Turn;
-use super::{Machine, history, tree};
-use proto::message::{AttrChange, Op, Promise, Refusal, Upload};
-use proto::{Ino, SessionId, Time};
+use crate::machine::command::Modifier;
+use crate::machine::features::Feature;
+use crate::machine::files::{Origin, conflict_name};
+use crate::machine::rows::Turn;
+use crate::machine::{Machine, history, sessions, tree};
+use proto::message::{AttrChange, DiskRoom, Op, Promise, Refusal, Upload};
+use proto::{IncarnationId, Ino, LogTime, SessionId, Time};
 use std::collections::BTreeSet;
 
 impl Machine {
+    pub(super) fn tick(
+        &mut self,
+        turn: &mut Turn,
+        by: IncarnationId,
+        elapsed_ms: u64,
+        append_time_ms: i64,
+        disk: DiskRoom,
+    ) {
+        let Some(before) = self.cluster.advance_clock(by, elapsed_ms, append_time_ms) else { return };
+        turn.ctx.now = self.cluster.now();
+        self.expire(turn, before);
+        // Later versions also report `Full` for causes that freeing content does not cure.
+        let frees_files = disk == DiskRoom::Full && !turn.ctx.has(Feature::HistoryPolicy);
+        self.clients.locks.free_dormant_files(turn, &mut self.clients.open_files, |_| frees_files);
+        self.link_displaced(turn);
+        self.clients.open_files.free_forsaken(turn);
+        tree::free_orphans(turn);
+        self.retention.expire_history(turn, &self.clients.sessions, !disk.is_enough());
+        self.clients.quotas.set_disk_full(turn, &mut self.clients.sessions, disk == DiskRoom::Full);
+    }
+
+    /// Everything that is over by now. Leases that were over `before` have been seen to.
+    fn expire(&mut self, turn: &mut Turn, before: LogTime) {
+        let now = turn.ctx.now;
+        self.clients.expire_sessions(turn, before);
+        self.clients.locks.expire_dormant(turn, &mut self.clients.open_files);
+        self.clients.sessions.forget_contended(now);
+        self.clients.bursts.expire_bursts(turn, &mut self.clients.sessions, &self.clients.queue);
+        self.accounts.forget_buckets(now);
+        sessions::forget_old_results(turn);
+        if let Some(expired) = self.clients.uploads.expire_quotes(turn) {
+            self.clients.quotas.drop_reserve(expired);
+        }
+    }
+
     /// Links a tick's share of the edited files.
-    pub(super) fn link_displaced(&mut self, turn: &mut Turn) {
+    fn link_displaced(&mut self, turn: &mut Turn) {
         let time = turn.ctx.time;
         // The tick may have executed a session's waiting request.
         turn.ctx.author = None;
@@ -33,9 +66,9 @@ impl Machine {
         let is_usable = |dir: &Ino| turn.rows.exists(*dir) && !self.relocations.has_moved(turn, *dir);
         let dir = dirs.iter().copied().find(is_usable).unwrap_or(Ino::root(turn.ctx.namespace));
         let leases = BTreeSet::from([Promise::Dir(dir), Promise::Inode(ino), Promise::Content(ino)]);
-        self.clients.sessions.forfeit_lapsed(self.cluster.now(), &leases);
+        self.clients.sessions.forfeit_lapsed(turn.ctx.now, &leases);
         if leases.iter().any(|lease| self.clients.sessions.delegated().holder(lease).is_some()) {
-            self.clients.sessions.note_contended(self.cluster.now(), &leases);
+            self.clients.sessions.note_contended(turn.ctx.now, &leases);
             self.clients.sessions.recall(turn, &leases);
             return Err(Refusal::Again);
         }

@@ -1,31 +1,20 @@
-//! One request: admitted in order, and executed once, at once or when what others are delegated has been
-//! given back. Both ways are one here.
+//! Executes an authorised command, or returns the delegations that it has to wait for.
+//!
+//! New and resumed requests take the same path.
 
-use super::accounts::Relocations;
-use super::command::{Asked, Command, Decoded, Done, Later, Modifier, respond};
-use super::effect::{Stop, Urgency};
-use super::features::Feature;
-use super::rows::Turn;
-use super::sessions::{Sessions, To};
-use super::tree::{self, Others};
-use super::{Machine, history, locks};
+use crate::machine::accounts::Relocations;
+use crate::machine::clients::Clients;
+use crate::machine::command::{Asked, Command, Done, Modifier, respond};
+use crate::machine::features::Feature;
+use crate::machine::rows::Turn;
+use crate::machine::sessions::{Sessions, To};
+use crate::machine::tree::{self, Others};
+use crate::machine::{Machine, history, locks};
 use bytes::Bytes;
-use proto::frame::Frame;
-use proto::message::{Op, Outcome, Promise, Refusal, Request, Response, Then, Upload};
+use proto::SessionId;
+use proto::message::{Op, Outcome, Promise, Refusal, Response, Upload};
 use proto::planted::{Bug, planted};
-use proto::{Position, RequestNo, SessionId, Time};
 use std::collections::BTreeSet;
-
-/// A request's time may be this far ahead of its record's own.
-const TIME_AHEAD_MS: i64 = 10_000;
-
-struct Admitted {
-    to: To,
-    asked: Asked,
-    /// The session has sent this request before.
-    repeat: bool,
-    urgency: Urgency,
-}
 
 struct OtherSessions<'a> {
     sessions: &'a Sessions,
@@ -33,145 +22,6 @@ struct OtherSessions<'a> {
 }
 
 impl Machine {
-    /// The path of a request: decode, authorise, wait, execute, reply.
-    pub(super) fn apply_request(&mut self, turn: &mut Turn, frame: &Frame, append_time_ms: i64) -> Result<(), Stop> {
-        let Some(Admitted { to, asked, repeat, urgency }) = self.decode(turn, frame, append_time_ms)? else {
-            return Ok(());
-        };
-        self.prepare(turn, to.session, &asked);
-        if !self.clients.sessions.is_permitted(to.session, &asked) {
-            self.clients.refuse(turn, to, Refusal::NotPermitted);
-            return Ok(());
-        }
-        turn.results.urgency = urgency;
-        if self.serve_unqueued(turn, to, &asked.command, repeat) {
-            return Ok(());
-        }
-        if let Some(earlier) = self.clients.queue.must_follow(to.session, &asked) {
-            self.clients.wait(turn, to, asked, BTreeSet::new(), earlier);
-            return Ok(());
-        }
-        match self.execute_or_wait(turn, to, &asked, repeat) {
-            Ok((result, payload)) => self.clients.answer(turn, to, result, payload, asked.is_change()),
-            Err(delegations) => self.clients.flush_or_wait(turn, to, asked, repeat, delegations),
-        }
-        Ok(())
-    }
-
-    /// Authenticates, decodes and admits a request. `None` means that it needs no further reply.
-    fn decode(&mut self, turn: &mut Turn, frame: &Frame, append_time_ms: i64) -> Result<Option<Admitted>, Stop> {
-        let id = SessionId(frame.header().sender);
-        if let Some(mark) = self.clients.sessions.ended().get(&id) {
-            let _: Result<Request, Refusal> = self.open(&mark.key, frame)?;
-            turn.results.effects.push(mark.tell(id, frame, turn.ctx.at));
-            return Ok(None);
-        }
-        let session = self.clients.sessions.live().get(&id).ok_or(Stop::Skip("unknown session"))?;
-        if frame.header().namespace != session.namespace {
-            return Err(Stop::Skip("the session belongs to another namespace"));
-        }
-        let request = self.decode_request(&session.key, frame)?;
-        let to = To { session: id, number: RequestNo(frame.header().number), request: frame.hash() };
-        // A request that cannot be decoded uses up its number too.
-        let acked = request.as_ref().ok().map(|request| &request.acked);
-        let Some(repeat) = self.clients.sessions.admit_number(turn, to, acked) else { return Ok(None) };
-        if repeat && self.clients.flushes.contains(to) {
-            return Ok(None);
-        }
-        // A repeated read would show its session's later changes, which the client would then apply twice.
-        let is_overtaken =
-            repeat && to.number < self.clients.sessions.live()[&id].admitted && !planted(Bug::RepeatedViewShowsLater);
-        if is_overtaken && request.as_ref().is_ok_and(|request| request.command.is_read_or_call()) {
-            self.clients.answer(turn, to, Err(Refusal::Again), Bytes::new(), false);
-            return Ok(None);
-        }
-        let admitted = request.and_then(|request| {
-            let is_ahead = request.acked.floor.0.saturating_add(1) < to.number.0;
-            let asked = self.attach_payload(request, frame.payload(), turn.ctx.at, append_time_ms)?;
-            let is_write_back =
-                asked.local && !repeat && asked.ops().all(|op| matches!(op, Op::Upload(Upload::Write { .. })));
-            let urgency = match (is_write_back, is_ahead) {
-                (true, true) => Urgency::Ahead,
-                (true, false) => Urgency::InStep,
-                (false, _) => Urgency::Awaited,
-            };
-            Ok(Admitted { to, asked, repeat, urgency })
-        });
-        Ok(admitted.map_err(|refusal| self.clients.refuse(turn, to, refusal)).ok())
-    }
-
-    /// Serves the commands that never wait for a delegation. Returns whether it has replied.
-    fn serve_unqueued(&mut self, turn: &mut Turn, to: To, command: &Command, repeat: bool) -> bool {
-        match command {
-            Command::Account(request) => self.account_request(turn, to, request),
-            Command::Op(Op::Session(op), _) => self.clients.session_op(turn, &self.cluster, to, op, repeat),
-            Command::Past { view, mark, cache } => {
-                self.retention.answer_at(turn, &self.clients.sessions, to, view, mark, *cache)
-            }
-            _ if self.clients.sessions.is_broken_off(to.session) => {
-                self.clients.refuse(turn, to, Refusal::NotDelegated)
-            }
-            Command::Feed(request) => self.clients.answer_feed(turn, to, request),
-            _ => return false,
-        }
-        true
-    }
-
-    fn attach_payload(
-        &self,
-        request: Decoded,
-        payload: Bytes,
-        stands: Position,
-        append_time_ms: i64,
-    ) -> Result<Asked, Refusal> {
-        let Decoded { command, time: sent, local, then, seen, done_in, acked: _ } = request;
-        let may_share = local && command.op().is_some_and(Op::may_share) && then.iter().all(|then| then.op.may_share());
-        let split = self.split(then, payload, append_time_ms);
-        let (payload, then) = split.filter(|(_, then)| then.is_empty() || may_share).ok_or(Refusal::Invalid)?;
-        let time = self.request_time(sent, append_time_ms);
-        Ok(Asked { command, payload, sent, time, stands, local, then, seen, done_in, flushed: None })
-    }
-
-    /// What is the first change's of a payload, and what comes behind it; `None` if that is too much.
-    fn split(&self, then: Vec<Then>, payload: Bytes, append_time_ms: i64) -> Option<(Bytes, Vec<Later>)> {
-        if then.len() > Request::MAX_THEN {
-            return None;
-        }
-        let later: usize = then.iter().map(|then| then.payload_bytes as usize).sum();
-        let mut from = payload.len().checked_sub(later)?;
-        let first = payload.slice(..from);
-        let then = then.into_iter().map(|Then { time, op, payload_bytes }| {
-            let own = payload.slice(from..from + payload_bytes as usize);
-            from += own.len();
-            Later { op, sent: time, time: self.request_time(time, append_time_ms), payload: own }
-        });
-        Some((first, then.collect()))
-    }
-
-    /// The request's own time, unless it is ahead of the record's.
-    fn request_time(&self, time: Time, append_time_ms: i64) -> Time {
-        let time = Time { secs: time.secs, nanos: time.nanos.min(999_999_999) };
-        let append = Time::from_millis(append_time_ms);
-        let ahead = Time::from_millis(append_time_ms.saturating_add(TIME_AHEAD_MS));
-        let is_ahead = (time.secs, time.nanos) > (ahead.secs, ahead.nanos);
-        if self.cluster.append_time() && is_ahead { append } else { time }
-    }
-
-    /// Makes the turn this request's.
-    pub(super) fn prepare(&self, turn: &mut Turn, id: SessionId, asked: &Asked) {
-        let session = &self.clients.sessions.live()[&id];
-        turn.results.touch_nothing();
-        turn.ctx.by = id;
-        turn.ctx.namespace = session.namespace;
-        turn.ctx.author = self.clients.sessions.author_of(turn, id, asked);
-        turn.ctx.lineage = self.clients.uploads.quotable(self.cluster.now(), id, &session.lineage);
-        turn.ctx.payload = asked.payload.clone();
-        turn.ctx.stands = asked.stands;
-        turn.ctx.time = asked.time;
-        turn.ctx.room = self.clients.quotas.room(&self.clients.sessions, id);
-        turn.ctx.again = self.clients.sessions.again(turn, id, asked);
-    }
-
     /// Executes a request about the tree, its content or locks. If it would show or change what others are delegated
     /// it has done nothing, and these things stand in its way.
     pub(super) fn execute_or_wait(
@@ -183,7 +33,7 @@ impl Machine {
     ) -> Result<Done, BTreeSet<Promise>> {
         loop {
             match self.execute(turn, to, asked, repeat) {
-                Err(things) if self.clients.sessions.forfeit_lapsed(self.cluster.now(), &things) => {
+                Err(things) if self.clients.sessions.forfeit_lapsed(turn.ctx.now, &things) => {
                     self.prepare(turn, to.session, asked)
                 }
                 done => return done,
@@ -192,9 +42,10 @@ impl Machine {
     }
 
     fn execute(&mut self, turn: &mut Turn, to: To, asked: &Asked, repeat: bool) -> Result<Done, BTreeSet<Promise>> {
+        let Clients { sessions, queue, locks, bursts, .. } = &mut self.clients;
         let id = to.session;
-        if self.clients.sessions.is_broken_off(id) || asked.local && self.clients.sessions.has_forfeited(id) {
-            self.clients.sessions.break_off(id);
+        if sessions.is_broken_off(id) || asked.local && sessions.has_forfeited(id) {
+            sessions.break_off(id);
             return Ok((Err(Refusal::NotDelegated), Bytes::new()));
         }
         Ok(match &asked.command {
@@ -205,7 +56,7 @@ impl Machine {
                 let held = if has_waited {
                     BTreeSet::new()
                 } else {
-                    self.clients.sessions.delegated().of_others(turn.ctx.namespace, turn.ctx.by)
+                    sessions.delegated().of_others(turn.ctx.namespace, turn.ctx.by)
                 };
                 if !held.is_empty() {
                     return Err(held);
@@ -213,19 +64,11 @@ impl Machine {
                 (Ok(Outcome::Done), Bytes::new())
             }
             Command::BeginRelocation { pass, linked } => (self.relocations.begin(turn, *pass, linked), Bytes::new()),
-            Command::Burst(step) => (
-                self.clients.bursts.burst_call(turn, &mut self.clients.sessions, &self.clients.queue, *step),
-                Bytes::new(),
-            ),
-            Command::History(request) => respond(
-                self.retention.guarded_history_request(turn, &self.clients.sessions, request).map(Response::History),
-            ),
-            Command::Reclaim(files) => respond(
-                self.clients
-                    .locks
-                    .reclaim(turn, &self.clients.sessions, &self.clients.queue, files)
-                    .map(Response::Reclaimed),
-            ),
+            Command::Burst(step) => (bursts.burst_call(turn, sessions, queue, *step), Bytes::new()),
+            Command::History(request) => {
+                respond(self.retention.guarded_history_request(turn, sessions, request).map(Response::History))
+            }
+            Command::Reclaim(files) => respond(locks.reclaim(turn, sessions, queue, files).map(Response::Reclaimed)),
             // `serve_unqueued` has replied to these.
             Command::Account(_) | Command::Feed(_) | Command::Past { .. } => {
                 (Err(Refusal::NotUnderstood), Bytes::new())
