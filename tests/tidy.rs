@@ -305,6 +305,89 @@ fn client_components_use_only_their_listed_dependencies() {
     assert_none("has no row in CLIENT_COMPONENTS", sources.into_iter().map(|source| source.path).collect());
 }
 
+/// The modules of `server/src/machine` that every component may use, and the modules that each uses itself.
+const MACHINE_TYPES: [(&str, &[&str]); 5] =
+    [("features", &[]), ("kv", &[]), ("notice", &[]), ("command", &["features"]), ("effect", &["kv"])];
+
+/// The components of `server/src/machine`, lowest first, and the components that each may use.
+const MACHINE_COMPONENTS: [(&str, &[&str]); 12] = [
+    ("rows", &[]),
+    ("history", &["rows"]),
+    ("tree", &["rows", "history"]),
+    ("cluster", &["rows"]),
+    ("sessions", &["rows", "history"]),
+    ("queue", &["rows", "sessions"]),
+    ("files", &["rows", "tree", "sessions"]),
+    ("locks", &["rows", "tree", "sessions", "queue", "files"]),
+    ("quota", &["rows", "history", "tree", "sessions", "queue", "files"]),
+    ("clients", &["rows", "history", "tree", "cluster", "sessions", "queue", "files", "locks", "quota"]),
+    ("retention", &["rows", "history", "tree", "cluster", "sessions"]),
+    ("accounts", &["rows", "history", "tree", "cluster", "sessions", "locks", "quota", "clients", "retention"]),
+];
+
+#[test]
+fn machine_components_use_only_their_listed_dependencies() {
+    const SEE_ALL: [&str; 3] = ["apply", "check", "dump"];
+    let types = MACHINE_TYPES.map(|(name, _)| name);
+    let components = MACHINE_COMPONENTS.map(|(name, uses)| (name, [uses, &types].concat()));
+    let mut table = MACHINE_TYPES.to_vec();
+    for (name, uses) in &components {
+        assert!(uses.iter().all(|used| table.iter().any(|(lower, _)| lower == used)), "{name} uses a higher component");
+        table.push((name, uses));
+    }
+    assert_imports("server/src/machine/", "crate::machine::", &table);
+
+    let is_listed = |module: &str| SEE_ALL.contains(&module) || table.iter().any(|(name, _)| *name == module);
+    let unlisted = Source::all_in("server/src/machine/").into_iter().filter(|source| !is_listed(&source.module));
+    assert_none("has no row in MACHINE_COMPONENTS", unlisted.map(|source| source.path).collect());
+}
+
+#[test]
+fn the_server_readme_shows_the_machine_components() {
+    let readme = text("server/README.md").expect("the page is UTF-8");
+    for (name, uses) in MACHINE_COMPONENTS {
+        let uses = Vec::from_iter(uses.iter().map(|used| format!("`{used}`"))).join(", ");
+        let (start, end) = (format!("| `{name}` |"), format!("| {uses} |"));
+        assert!(
+            readme.lines().any(|line| line.starts_with(&start) && line.ends_with(&end)),
+            "no row {start} ... {end}"
+        );
+    }
+}
+
+#[test]
+fn the_machine_compares_its_version_only_in_the_table_of_features() {
+    let compares = |line: &str| {
+        let line = code(line).replace("version()", "version");
+        let operands = ["<", "<=", "==", "!=", ">=", ">"].map(|sign| line.split(&format!("version {sign} ")).nth(1));
+        operands.into_iter().flatten().any(|rest| rest.starts_with(char::is_numeric) || rest.contains("_VERSION"))
+    };
+    assert!(compares("if turn.ctx.version >= 2 {") && !compares("if attr.version <= seen {"));
+    let sources = Source::all_in("server/src/machine/").into_iter().filter(|source| source.module != "features");
+    assert_none("needs a `Feature`", offenders(&Vec::from_iter(sources.map(|source| source.path)), compares));
+}
+
+/// Central types, their modules, and the number of files that may give each one methods.
+const METHOD_FILE_LIMITS: &[(&str, &str, usize)] =
+    &[("Machine", "server/src/machine", 8), ("Turn", "server/src/machine", 8), ("Clients", "server/src/machine", 8)];
+
+/// Whether `line` starts an `impl` block for the type `name`.
+fn implements(line: &str, name: &str) -> bool {
+    let target = line.rsplit(" for ").next().unwrap_or_default();
+    line.starts_with("impl") && target.split(|c: char| !c.is_alphanumeric()).any(|word| word == name)
+}
+
+#[test]
+fn central_types_have_methods_in_few_files() {
+    for &(name, module, limit) in METHOD_FILE_LIMITS {
+        let mut paths = rust_files();
+        paths.retain(|path| path.starts_with(module) && !path.contains("/tests"));
+        paths.retain(|path| text(path).unwrap_or_default().lines().any(|line| implements(line, name)));
+        assert!(!paths.is_empty(), "`{name}` has moved; update the table");
+        assert!(paths.len() <= limit, "`{name}` has methods in more than {limit} files:\n{}", paths.join("\n"));
+    }
+}
+
 #[test]
 fn the_modules_of_proto_have_no_dependency_cycle() {
     let mut graph: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
