@@ -368,8 +368,12 @@ fn the_machine_compares_its_version_only_in_the_table_of_features() {
 }
 
 /// Central types, their modules, and the number of files that may give each one methods.
-const METHOD_FILE_LIMITS: &[(&str, &str, usize)] =
-    &[("Machine", "server/src/machine", 8), ("Turn", "server/src/machine", 8), ("Clients", "server/src/machine", 8)];
+const METHOD_FILE_LIMITS: &[(&str, &str, usize)] = &[
+    ("Machine", "server/src/machine", 8),
+    ("Turn", "server/src/machine", 8),
+    ("Clients", "server/src/machine", 8),
+    ("Core", "mount/src/client", 8),
+];
 
 /// Whether `line` starts an `impl` block for the type `name`.
 fn implements(line: &str, name: &str) -> bool {
