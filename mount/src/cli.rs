@@ -18,15 +18,18 @@ mod watch;
 
 use crate::connect::Access;
 use crate::remote;
+use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, Parser, Subcommand};
 use connection::{remote_only, with_remote, with_uploads};
 use proto::print::PrintError;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+const MOUNT_HELP: &str = "To mount, run `kfs-mount [USER@HOST:PORT] DIR`. To unmount, run `umount DIR`.";
+
 /// Work with files that kfs stores, without a mount.
 #[derive(Parser)]
-#[command(name = "kfs", version, max_term_width = 100)]
+#[command(name = "kfs", version, max_term_width = 100, after_help = MOUNT_HELP)]
 struct Args {
     #[command(subcommand)]
     command: Command,
@@ -116,7 +119,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     {
         return code;
     }
-    let args = match Args::try_parse_from(args) {
+    let args = match Args::try_parse_from(args).map_err(with_advice) {
         Ok(args) => args,
         Err(error) => {
             // A closed stdout is the reader's wish to hear no more.
@@ -170,5 +173,15 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             proto::errln!("kfs: {error:#}");
             ExitCode::FAILURE
         }
+    }
+}
+
+/// For `kfs mount`, clap would suggest `logout`.
+fn with_advice(error: clap::Error) -> clap::Error {
+    match error.get(ContextKind::InvalidSubcommand).map(ToString::to_string).as_deref() {
+        Some(name @ ("mount" | "umount" | "unmount")) => {
+            Args::command().error(ErrorKind::InvalidSubcommand, format!("kfs has no command '{name}'. {MOUNT_HELP}"))
+        }
+        _ => error,
     }
 }

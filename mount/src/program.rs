@@ -23,13 +23,13 @@ use crate::sys::detach::{How, detach};
 use crate::sys::guardian::{Guardian, Role};
 use crate::sys::helper::{self, Helper, MountCall};
 use crate::sys::mountinfo::{Answers, MountIdentity, PROBE_TIMEOUT, probe};
-use crate::sys::options::{ExtraOptions, MountOptions, Source};
+use crate::sys::options::{ExtraOptions, MountOptions, Source, advice};
 use crate::sys::signals::Signals;
 use crate::sys::systemd::{self, Launcher};
 use crate::sys::umount;
 use crate::tier::{Tier, TierConfig};
 use anyhow::Context;
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, Parser};
 use proto::config::{Config, Options};
 use proto::log::LogError;
@@ -97,7 +97,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
 }
 
 fn kfs_mount(args: Vec<OsString>) -> ExitCode {
-    let args = match Args::try_parse_from(args) {
+    let args = match Args::try_parse_from(args).map_err(with_advice) {
         Ok(args) => args,
         Err(error) => {
             // A closed stdout is the reader's wish to hear no more.
@@ -115,6 +115,10 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
     if options.remount {
         return remount("kfs-mount", &args.dir.unwrap_or_else(|| args.source.into()), &options, &extra, 1);
     }
+    let missing = match Source::parse(&args.source) {
+        Ok(_) => "the directory to mount on is missing after the source",
+        Err(_) => "the source is missing; write USER@HOST:PORT before the directory, or run `kfs login` first",
+    };
     let target = match args.dir {
         Some(dir) => Some((args.source, dir)),
         None if Source::parse(&args.source).is_ok() => None,
@@ -124,8 +128,6 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
         },
     };
     let Some((source, dir)) = target else {
-        let missing =
-            "the directory to mount on is missing after the source; only after `kfs login` is DIR alone enough";
         let _ = Args::command().error(ErrorKind::MissingRequiredArgument, missing).print();
         return ExitCode::from(2);
     };
@@ -134,6 +136,17 @@ fn kfs_mount(args: Vec<OsString>) -> ExitCode {
         Call { name: "kfs-mount", source, dir, options, extra, foreground, verbose: false, failed: 1 },
         Launcher::Direct,
     )
+}
+
+/// Replaces clap's tip for an unknown flag, which is to pass it as the source.
+fn with_advice(mut error: clap::Error) -> clap::Error {
+    if error.kind() != ErrorKind::UnknownArgument {
+        return error;
+    }
+    error.remove(ContextKind::Suggested);
+    let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    let Some(advice) = advice::for_flag(&flag) else { return error };
+    Args::command().error(error.kind(), format!("unexpected argument '{}'; {advice}", crate::text::shown(flag)))
 }
 
 /// The source for the login that `kfs login` saved, or else for a configuration with brokers and a credential.

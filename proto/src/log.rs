@@ -112,7 +112,8 @@ pub enum LogError {
     #[error("Kafka refused to {tried}: {reason}")]
     Refused { tried: String, reason: String },
     #[error(
-        "the topic {topic} does not exist (or has fewer than {partitions} partitions); create it with `kfs-server topics --create`"
+        "the topic {topic} does not exist (or has fewer than {partitions} partitions); check the topic prefix (--prefix \
+         or prefix=), or create it with `kfs-server topics --create`"
     )]
     NoTopic { topic: String, partitions: u32 },
     /// The log does not have the offset: trimmed, truncated or recreated. Where it has, the log was cut before it and has

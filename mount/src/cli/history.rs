@@ -17,6 +17,9 @@ use crate::location::Location;
 use std::ffi::OsString;
 use std::slice::from_ref;
 
+const PATH_HELP: &str = "A local path in a mount or synced folder, or a remote path. With a connection flag such as \
+                         --user, it is always remote";
+
 #[derive(clap::Subcommand)]
 pub(super) enum Command {
     /// List the versions of a file, oldest first.
@@ -29,6 +32,7 @@ pub(super) enum Command {
         /// Show the user and device that wrote each version.
         #[arg(long)]
         author: bool,
+        #[arg(help = PATH_HELP)]
         path: OsString,
     },
     /// Bring back an earlier version of a file or directory. Newer files stay, unless you pass --delete.

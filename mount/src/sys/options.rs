@@ -8,6 +8,7 @@
 //!   do something are known.
 //! * Paths are made absolute while parsing, since a daemon leaves the caller's directory.
 
+pub(crate) mod advice;
 mod extra;
 
 pub(crate) use extra::{ExtraOptions, Labels};
@@ -18,6 +19,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nix::unistd::{Group, User};
 use proto::config::{parse_duration, parse_size};
 use proto::print::escape_controls;
 
@@ -37,7 +39,7 @@ const CACHE_BYTES_MIN: u64 = 1 << 20;
 const CACHE_DIR_BYTES_MIN: u64 = 16 << 20;
 const SIZE_BYTES_MAX: u64 = 1 << 44;
 
-/// Every option that does something, as an error message and `--help` list them.
+/// Every option that does something, as `--help` lists them.
 pub const KNOWN: &str = "ro, rw, uid=, gid=, umask=, allow_other, default_permissions, nonempty, at=, exec, noexec, suid, \
                          nosuid, dev, nodev, noatime, sync, dirsync, timeout=, hard, bg, umount_timeout=, cache=, cache_dir=, \
                          cache_dir_size=, journal=, \
@@ -103,7 +105,7 @@ pub struct MountOptions {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OptionError {
     /// Not one of ours.
-    #[error("unknown mount option `{}`; valid options: {KNOWN}", escape_controls(.0))]
+    #[error("unknown mount option `{}`; {}", escape_controls(.0), advice::for_option(.0))]
     Unknown(String),
     /// `timeout` without `=VALUE`.
     #[error("mount option `{name}` needs a value: {name}={allowed}")]
@@ -215,8 +217,8 @@ impl MountOptions {
         match name {
             b"ro" => self.read_only = Some(flag("ro", value, true)?),
             b"rw" => self.read_only = Some(flag("rw", value, false)?),
-            b"uid" => self.uid = Some(id("uid", value)?),
-            b"gid" => self.gid = Some(id("gid", value)?),
+            b"uid" => self.uid = Some(id("uid", value, |name| Some(User::from_name(name).ok()??.uid.as_raw()))?),
+            b"gid" => self.gid = Some(id("gid", value, |name| Some(Group::from_name(name).ok()??.gid.as_raw()))?),
             b"umask" => self.umask = Some(umask(value)?),
             b"allow_other" => self.allow_other = flag("allow_other", value, true)?,
             // Always on: the kernel checks mode bits, whatever is said here.
@@ -335,11 +337,11 @@ fn needed<'a>(name: &'static str, value: Option<&'a [u8]>, allowed: &'static str
     value.filter(|value| !value.is_empty()).ok_or(OptionError::NeedsValue { name, allowed })
 }
 
-fn id(name: &'static str, value: Option<&[u8]>) -> Result<u32, OptionError> {
-    let allowed = "NUMBER below 4294967295, like 1000 (mount(8) also takes a name that exists on this machine)";
+fn id(name: &'static str, value: Option<&[u8]>, look_up: fn(&str) -> Option<u32>) -> Result<u32, OptionError> {
+    let allowed = "NAME that exists on this machine, or NUMBER below 4294967295, like 1000";
     let value = needed(name, value, allowed)?;
     // u32::MAX means "no id" to every system call that takes one.
-    match decimal(value) {
+    match decimal(value).or_else(|| look_up(str::from_utf8(value).ok()?).map(u64::from)) {
         Some(number) if number < u64::from(u32::MAX) => Ok(number as u32),
         _ => Err(OptionError::BadValue { name, value: text(value), allowed }),
     }
@@ -413,7 +415,7 @@ pub enum SourceError {
     Empty,
     #[error("source `{source_text}`: broker `{broker}` has no port; write HOST:PORT (Kafka's is usually 9092)")]
     NoPort { source_text: String, broker: String },
-    #[error("source `{source_text}`: port `{port}` is not a number from 1 to 65535")]
+    #[error("source `{source_text}`: {}", advice::for_port(.source_text, .port))]
     BadPort { source_text: String, port: String },
     #[error(
         "source `{source_text}`: `{broker}` is not a valid host; write HOST:PORT, with an IPv6 address in brackets: \

@@ -32,6 +32,7 @@ pub struct DiffArgs {
     /// Print one JSON object per changed name.
     #[arg(long)]
     json: bool,
+    #[arg(help = super::PATH_HELP)]
     pub path: OsString,
 }
 

@@ -28,6 +28,7 @@ pub struct RestoreArgs {
     /// Print what would change, and change nothing.
     #[arg(short = 'n', long)]
     dry_run: bool,
+    #[arg(help = super::PATH_HELP)]
     path: OsString,
 }
 
@@ -38,7 +39,7 @@ pub struct UndeleteArgs {
     /// Bring back everything that was deleted below a directory, which may exist.
     #[arg(short, long)]
     recursive: bool,
-    #[arg(required = true)]
+    #[arg(required = true, help = super::PATH_HELP)]
     paths: Vec<OsString>,
 }
 

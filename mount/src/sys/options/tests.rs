@@ -78,12 +78,18 @@ fn sloppy_notes_unknown_options_but_not_bad_values() {
 }
 
 #[test]
+fn owners_may_be_names() {
+    let options = parse("uid=root,gid=root").expect("every machine has root");
+    assert_eq!((options.uid, options.gid), (Some(0), Some(0)));
+}
+
+#[test]
 fn bad_values_are_refused() {
     for bad in [
         "uid",
         "uid=",
         "uid=-1",
-        "uid=ann",
+        "uid=no-such-account",
         "uid=4294967295",
         "gid=+1",
         "umask=888",
@@ -148,6 +154,8 @@ fn bad_sources_say_what_to_write() {
         ("::1:9092", "brackets"),
         ("[zz]:1", "brackets"),
         ("[::1:1", "brackets"),
+        ("ann@h:/docs", "port is missing; write [USER@]HOST:PORT"),
+        ("PLAINTEXT://h:1", "no scheme"),
         ("h:0", "65535"),
         ("h:65536", "65535"),
         ("h:+1", "65535"),
