@@ -437,6 +437,11 @@ impl Client {
         self.inner.drain(limit).await;
     }
 
+    /// The cluster's topic prefix.
+    pub(crate) fn prefix(&self) -> &str {
+        &self.inner.context.config.prefix
+    }
+
     /// Counts the acknowledged changes that Kafka has lost, that could not be replayed, and that no journal holds.
     pub fn lost_changes(&self) -> u64 {
         self.inner.context.counters.lost_changes.load(Ordering::Relaxed)

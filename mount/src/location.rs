@@ -1,6 +1,9 @@
 //! Decides what a command's path arguments mean: which login to use, and which remote paths.
 
+mod account;
 mod origin;
+
+pub use origin::Origin;
 
 use crate::connect::{Access, Login, load_config};
 use crate::remote::relay::Relay;
@@ -11,7 +14,6 @@ use crate::sys::{control, mountinfo};
 use crate::text::shown;
 use anyhow::{Context, Result, ensure};
 use futures_util::future::LocalBoxFuture;
-use origin::Origin;
 use proto::Position;
 use std::ffi::{OsStr, OsString};
 use std::path::{Component, Path, PathBuf};
@@ -96,12 +98,9 @@ impl Location {
             Some(Origin::Folder { pairing, .. }) => log_in(&pairing.access(&self.access))?,
             Some(Origin::Mount(mount)) => {
                 let me = rustix::process::geteuid();
-                ensure!(
-                    me.is_root() || mount.user_id() == Some(me.as_raw()),
-                    "only the owner of the mount on {} may use its login; log in yourself with --brokers and --user, \
-                     or run `kfs login` and give a remote path from outside the mount",
-                    shown(&mount.mountpoint)
-                );
+                if !me.is_root() && mount.user_id() != Some(me.as_raw()) {
+                    return account::connect(mount, &self.access);
+                }
                 let stream = control::connect_for(&mount.mountpoint)?.into_relay();
                 let (stream, machine_version) = stream
                     .context("cannot use the mount's login; mount again with this version of kfs, or pass --brokers")?;

@@ -15,12 +15,13 @@ mod relay;
 
 pub use metrics::MountMetrics;
 
+use crate::client::conflicts::Conflicts;
 use crate::fs::{Fs, Unsent};
 use crate::fuse;
 use crate::shares::Volumes;
 use crate::sys::attach;
 use crate::sys::control::server::{ControlServer, Controlled, Draining};
-use crate::sys::control::{Hello, Pending, RunDir};
+use crate::sys::control::{Hello, MountUser, Pending, RunDir};
 use crate::sys::detach::{DetachError, How, detach};
 use crate::sys::guardian::Guardian;
 use crate::sys::mountinfo::{Answers, MountIdentity, PROBE_TIMEOUT, probe};
@@ -124,17 +125,23 @@ impl Mounted {
     fn answer_control(&self, source: &OsStr, options: &MountOptions, extra: &ExtraOptions, serving: JoinHandle<()>) {
         let hello = Hello::new(&self.identity, source, self.budget.total());
         let hello = Hello { options: extra.of_daemon(options), ..hello };
-        let bound = RunDir::mine().map_err(anyhow::Error::from);
-        match bound.and_then(|dir| ControlServer::bind(&dir, hello).map_err(anyhow::Error::from)) {
-            Ok(server) => {
-                let controlled = Arc::new(Control {
-                    volumes: self.volumes.clone(),
-                    identity: self.identity.clone(),
-                    budget: self.budget.clone(),
-                    serving,
-                });
-                tokio::spawn(server.serve(controlled));
+        let controlled = Arc::new(Control {
+            volumes: self.volumes.clone(),
+            identity: self.identity.clone(),
+            budget: self.budget.clone(),
+            serving,
+        });
+        let admits_account = options.allow_other && rustix::process::geteuid().is_root();
+        if let Some(uid) = options.uid.filter(|uid| admits_account && *uid != 0) {
+            let bind = || anyhow::Ok(ControlServer::bind_for_account(&RunDir::for_accounts()?, hello.clone(), uid)?);
+            match bind() {
+                Ok(server) => drop(tokio::spawn(server.serve(controlled.clone()))),
+                Err(error) => tracing::warn!("{error:#}; the kfs commands of uid {uid} will not find this mount"),
             }
+        }
+        let bind = || anyhow::Ok(ControlServer::bind(&RunDir::mine()?, hello)?);
+        match bind() {
+            Ok(server) => drop(tokio::spawn(server.serve(controlled))),
             Err(error) => tracing::warn!("{error:#}; `kfs status` will not find this mount"),
         }
     }
@@ -324,6 +331,11 @@ async fn drain_one(fs: &Fs, limit: Duration) {
     fs.client().drain(limit.saturating_sub(begun.elapsed())).await;
 }
 
+/// Reads the disk.
+fn conflicts(volumes: &Volumes) -> Option<Conflicts> {
+    Some(crate::client::conflicts::status(volumes.home(), &volumes.shares(), &crate::program::journal_dir()?))
+}
+
 /// What the control socket tells and does.
 struct Control {
     volumes: Arc<Volumes>,
@@ -334,6 +346,16 @@ struct Control {
 }
 
 impl Control {
+    fn status_with(&self, users: &[String], conflicts: Option<Conflicts>) -> serde_json::Value {
+        let client = self.volumes.root().client().status();
+        let tier = self.volumes.root().tier().map(Tier::status);
+        let (dirty_bytes, unsent) =
+            (self.volumes.all().iter().map(Fs::dirty_bytes).sum::<usize>(), self.volumes.unsent());
+        json!({ "client": client, "dirty_bytes": dirty_bytes, "unsent": unsent, "tier": tier, "used_by": users,
+            "shares": self.volumes.status(), "kafka": crate::kafka::status(), "conflicts": conflicts, "offline_reads": self.volumes.root().has_offline_reads(),
+            "serving_stale": self.volumes.root().serves_stale(), "login_refused": self.volumes.root().client().is_login_refused() })
+    }
+
     fn pending(volumes: &Volumes) -> Pending {
         let mut pending = Pending::default();
         for fs in volumes.all() {
@@ -352,16 +374,20 @@ impl Controlled for Control {
     }
 
     fn status(&self) -> serde_json::Value {
-        let client = self.volumes.root().client().status();
         let users: Vec<String> = users_of(&self.identity).iter().map(ToString::to_string).collect();
-        let tier = self.volumes.root().tier().map(Tier::status);
-        let (dirty_bytes, unsent) =
-            (self.volumes.all().iter().map(Fs::dirty_bytes).sum::<usize>(), self.volumes.unsent());
-        let conflicts = crate::program::journal_dir()
-            .map(|dir| crate::client::conflicts::status(self.volumes.home(), &self.volumes.shares(), &dir));
-        json!({ "client": client, "dirty_bytes": dirty_bytes, "unsent": unsent, "tier": tier, "used_by": users,
-            "shares": self.volumes.status(), "kafka": crate::kafka::status(), "conflicts": conflicts, "offline_reads": self.volumes.root().has_offline_reads(),
-            "serving_stale": self.volumes.root().serves_stale(), "login_refused": self.volumes.root().client().is_login_refused() })
+        self.status_with(&users, conflicts(&self.volumes))
+    }
+
+    /// Omits the processes, which may be other accounts', and the paths of conflicts, which may be other mounts'.
+    fn account_status(&self) -> serde_json::Value {
+        let counted = |all: Conflicts| Conflicts { listed: Vec::new(), unlisted: all.listed.len() + all.unlisted };
+        self.status_with(&[], conflicts(&self.volumes).map(counted))
+    }
+
+    fn user(&self) -> Option<MountUser> {
+        let home = self.volumes.home();
+        let key = home.own_key();
+        Some(MountUser { name: key.name.to_string(), prefix: home.prefix().to_owned(), fingerprint: key.fingerprint() })
     }
 
     fn relay(&self, stream: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {

@@ -3,6 +3,7 @@
 use super::list::civil;
 use crate::client::conflicts::{Conflict, Conflicts};
 use crate::client::{set_aside, unheld_journals};
+use crate::location::Origin;
 use crate::program::{AGAIN, journal_dir};
 use crate::sys::control::waiting::{self, Waits};
 use crate::sys::control::{self, Connection};
@@ -23,15 +24,21 @@ pub(super) struct StatusArgs {
     /// Print one line of JSON per mount.
     #[arg(long)]
     json: bool,
-    /// A mountpoint or a synced folder [default: all your mounts].
+    /// A mount or a synced folder, or a path in one [default: all your mounts].
     dir: Option<PathBuf>,
 }
 
-pub(super) fn run(args: StatusArgs) -> anyhow::Result<()> {
+pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
     let mut waiting = waiting::all();
     if let Some(dir) = &args.dir {
         let dir = std::path::absolute(dir)?;
         waiting.retain(|waits| waits.mountpoint == dir);
+    }
+    // A path that leads to neither may still have a detached mount, or be the copy of a synced folder.
+    if let Some(dir) = args.dir.as_mut().filter(|_| waiting.is_empty())
+        && let Ok(Some(origin)) = Origin::containing(dir)
+    {
+        origin.dir().clone_into(dir);
     }
     let connections = match &args.dir {
         Some(_) if !waiting.is_empty() => Vec::new(),

@@ -3,6 +3,7 @@
 //! Each cluster and user has a directory with `credential` and `login.json`. The second file is written only after
 //! the server has the device. Nothing goes into `config.toml`, where older programs reject unknown keys.
 
+use super::Access;
 use anyhow::Context;
 use proto::config::{Config, Options};
 use serde::{Deserialize, Serialize};
@@ -76,6 +77,22 @@ impl SavedLogin {
         Ok(Some((login, config)))
     }
 
+    /// The flags that select a saved login of this user and prefix. A cluster has many addresses, so `brokers` only
+    /// ranks the logins, and the caller must check which cluster it has reached.
+    pub fn access_for(user: &str, prefix: &str, brokers: &[String]) -> Option<Access> {
+        let logins = SavedLogin::all().into_iter().filter(|(_, login)| login.user == user && login.prefix == prefix);
+        let (_, login) =
+            logins.max_by_key(|(saved, login)| (brokers.iter().any(|broker| login.has_broker(broker)), *saved))?;
+        Some(Access {
+            credential: Some(login.credential()),
+            config: login.config.filter(|_| !names_config(&Options::default())),
+            brokers: Some(login.brokers),
+            prefix: Some(login.prefix),
+            user: Some(login.user),
+            ..Access::default()
+        })
+    }
+
     pub fn credential(&self) -> PathBuf {
         self.dir.join("credential")
     }
@@ -101,15 +118,22 @@ impl SavedLogin {
         // Brokers from a file or the environment come with their prefix, also if that is the default.
         let names_prefix =
             options.prefix.is_some() || config.prefix != DEFAULT_PREFIX || config.brokers != options.brokers;
-        let entries = logins_dir().and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten();
-        let mut logins: Vec<_> = entries.filter_map(|entry| SavedLogin::read(&entry.ok()?.path())).collect();
+        let mut logins = SavedLogin::all();
         logins.retain(|(_, login)| {
-            let is_saved = |broker: &str| login.brokers.split(',').any(|saved| saved.trim() == broker.trim());
-            config.brokers.as_ref().is_none_or(|brokers| brokers.split(',').any(is_saved))
+            config.brokers.as_ref().is_none_or(|brokers| brokers.split(',').any(|broker| login.has_broker(broker)))
                 && (!names_prefix || login.prefix == config.prefix)
         });
         logins.sort_by_key(|(saved, _)| *saved);
         logins.into_iter().map(|(_, login)| login).collect()
+    }
+
+    fn all() -> Vec<(SystemTime, SavedLogin)> {
+        let entries = logins_dir().and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten();
+        entries.filter_map(|entry| SavedLogin::read(&entry.ok()?.path())).collect()
+    }
+
+    fn has_broker(&self, broker: &str) -> bool {
+        self.brokers.split(',').any(|saved| saved.trim() == broker.trim())
     }
 
     fn read(dir: &Path) -> Option<(SystemTime, SavedLogin)> {

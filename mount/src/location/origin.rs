@@ -37,6 +37,25 @@ impl Origin {
         Ok(Origin::of_real_path(mounts, &dir)?.map(|(origin, _)| origin))
     }
 
+    /// The mount or synced folder that an existing path is in. For a mountpoint or `.`, it does not touch the mount,
+    /// which may hang.
+    pub fn containing(path: &Path) -> Result<Option<Origin>> {
+        let mounts = mountinfo::read().context("cannot read the mount table")?;
+        if path == Path::new(".") {
+            return Origin::of_working_dir(&mounts);
+        }
+        let (real, _) = mountinfo::resolve(path, &mounts).with_context(|| format!("cannot find {}", shown(path)))?;
+        Ok(Origin::of_real_path(&mounts, &real)?.map(|(origin, _)| origin))
+    }
+
+    /// The mountpoint, or the top of the synced folder.
+    pub fn dir(&self) -> &Path {
+        match self {
+            Origin::Mount(mount) => &mount.mountpoint,
+            Origin::Folder { dir, .. } => dir,
+        }
+    }
+
     pub fn is_same(&self, other: &Origin) -> bool {
         match (self, other) {
             (Origin::Mount(one), Origin::Mount(other)) => one.device == other.device,

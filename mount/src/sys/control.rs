@@ -2,25 +2,27 @@
 //!
 //! * One socket for each mount, in a directory of the user's own; only that user and root may
 //!   connect, by mode bits and by the peer's credentials.
+//! * A mount that root makes for another account (`uid=`) has a second socket for that account. It never lends the login.
 //! * The daemon speaks first, one JSON line that says who it is ([`Hello`]). Then one line asks and
 //!   one or more lines answer. Lines are bounded, and so is every wait.
 //! * A mount that was detached and still drains is found as well: its socket lives as long as it.
 //! * The daemon's side is [`server::ControlServer`]; the client's side here needs no runtime.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{DirBuilder, DirEntry, File, Metadata, TryLockError};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::mountinfo::{MountEntry, MountIdentity, read, resolve};
+use super::mountinfo::{MountEntry, MountIdentity, at, read, resolve};
+use crate::text::shown;
 
 pub mod server;
 pub mod waiting;
@@ -37,6 +39,7 @@ const MOUNTS_WITHIN: Duration = Duration::from_secs(30);
 const LOCK_AGAIN: Duration = Duration::from_millis(10);
 /// Sockets looked at in one directory, at most.
 const SOCKETS_MAX: usize = 1024;
+const ACCOUNT_DIRS: [&str; 2] = ["/run/kfs-accounts", "/tmp/kfs-accounts"];
 /// Raised when a client of before could not understand the lines any more.
 const VERSION: u32 = 1;
 
@@ -84,6 +87,17 @@ impl Hello {
     }
 }
 
+/// The kfs user that a mount is logged in as. It holds no secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MountUser {
+    pub name: String,
+    /// The cluster's topic prefix.
+    pub prefix: String,
+    /// Of the user's key, which tells clusters apart.
+    pub fingerprint: String,
+}
+
 /// What waits to be sent, or was left.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pending {
@@ -104,6 +118,7 @@ impl std::fmt::Display for Pending {
 enum Ask {
     Status,
     Drain,
+    User,
     Relay {
         #[serde(default)]
         wants_version: bool,
@@ -116,6 +131,7 @@ enum Answer {
     Status(serde_json::Value),
     Progress(Pending),
     Drained(Pending),
+    User(Option<MountUser>),
     Relaying,
     /// With the newest machine version whose requests the mount can decode.
     RelayingUpTo(u32),
@@ -127,7 +143,7 @@ enum Answer {
 pub enum ControlError {
     #[error("no kfs mount of yours runs on {}; list your mounts with `kfs status`", .0.display())]
     NoDaemon(PathBuf),
-    #[error("the mount on {} does not respond: its process was stopped or killed, or belongs to another user; use sudo if root or fstab mounted it", .0.display())]
+    #[error("the mount on {} {}", shown(.0), why_mute(.0))]
     Mute(PathBuf),
     #[error("cannot use {} for control sockets: {why}", .dir.display())]
     Dir { dir: PathBuf, why: String },
@@ -139,6 +155,18 @@ pub enum ControlError {
     Broken { mountpoint: String, pid: u32, why: io::Error },
     #[error("cannot read the mount table: {0}")]
     Mounts(io::Error),
+}
+
+fn why_mute(mountpoint: &Path) -> String {
+    let me = rustix::process::geteuid();
+    let owner = read().ok().and_then(|mounts| at(&mounts, mountpoint)?.user_id());
+    match owner.filter(|owner| !me.is_root() && *owner != me.as_raw()) {
+        Some(0) => "belongs to root and does not answer this account; use sudo, or have root mount it again with \
+                    this account as uid="
+            .to_owned(),
+        Some(owner) => format!("belongs to uid {owner}; run this command as that user, or use sudo"),
+        None => "does not respond: its process was stopped or killed; continue that process, or mount again".to_owned(),
+    }
 }
 
 /// The directory for one user's sockets.
@@ -160,6 +188,16 @@ impl RunDir {
             }
         }
         Err(refused.expect("there is always one place"))
+    }
+
+    /// Root's directory for the sockets of other accounts. Anyone may list it, but each socket admits one account.
+    pub(crate) fn for_accounts() -> Result<Self, ControlError> {
+        let [usual, fallback] = ACCOUNT_DIRS.map(Path::new);
+        let dir = Self::at(usual).or_else(|_| Self::at(fallback))?;
+        match std::fs::set_permissions(&dir.path, std::fs::Permissions::from_mode(0o755)) {
+            Ok(()) => Ok(dir),
+            Err(error) => Err(ControlError::Dir { dir: dir.path, why: error.to_string() }),
+        }
     }
 
     /// Another directory, held to the same rules; its parent must exist.
@@ -197,6 +235,9 @@ pub(super) fn lock_within(file: &File, limit: Duration) -> io::Result<()> {
 }
 
 fn places(uid: u32) -> Vec<PathBuf> {
+    if uid == 0 && !rustix::process::geteuid().is_root() {
+        return ACCOUNT_DIRS.map(PathBuf::from).into();
+    }
     if uid == 0 {
         return vec![PathBuf::from("/run/kfs"), PathBuf::from("/tmp/kfs-0")];
     }
@@ -265,9 +306,17 @@ pub fn connect_for(dir: &Path) -> Result<Connection, ControlError> {
     }
 }
 
-/// Connects to all daemons of this user, those that drain after a detach among them.
+/// [`connect_for`], but never to an earlier mount on the same directory that still drains.
+pub(crate) fn connect_to(mount: &MountEntry) -> Result<Connection, ControlError> {
+    let connection = connect_for(&mount.mountpoint)?;
+    let is_current = connection.hello.mount.is_entry(mount) || connection.hello.serves(mount);
+    if is_current { Ok(connection) } else { Err(ControlError::Mute(mount.mountpoint.clone())) }
+}
+
+/// Connects to all daemons of this user, those that drain after a detach among them, and to those that root runs for it.
 pub fn connect_all() -> Vec<Connection> {
-    connect_below(rustix::process::geteuid().as_raw(), None)
+    let owners = BTreeSet::from([0, rustix::process::geteuid().as_raw()]);
+    owners.into_iter().flat_map(|uid| connect_below(uid, None)).collect()
 }
 
 /// This user's mounts that none of these speaks for: their daemons have been stopped, or killed for good.
@@ -379,6 +428,14 @@ impl Connection {
             // The daemon has answered; whom it sends to has not.
             (Err(e), Some(left)) if e.kind() == io::ErrorKind::TimedOut => Ok(left),
             (other, _) => Err(self.failed(other, timeout)),
+        }
+    }
+
+    /// Fails for a mount of an older release.
+    pub(crate) fn user(mut self) -> Result<MountUser, ControlError> {
+        match self.ask(&Ask::User).and_then(|()| self.answer(Instant::now() + ANSWER_TIMEOUT)) {
+            Ok(Answer::User(Some(user))) => Ok(user),
+            other => Err(self.failed(other, ANSWER_TIMEOUT)),
         }
     }
 

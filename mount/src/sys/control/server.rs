@@ -2,7 +2,7 @@
 //!
 //! * Connections are served one task each, at most [`CONNECTIONS_MAX`] at once; one that asks
 //!   nothing for [`IDLE_TIMEOUT`] is closed.
-//! * Who connects must be the daemon's user or root, whatever the socket's mode says.
+//! * Who connects must be the daemon's user, root or the socket's account, whatever the socket's mode says.
 //! * The socket's file is removed when the server is dropped; what a killed daemon left is removed
 //!   by the next one of that user.
 
@@ -19,7 +19,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, mpsc};
 
-use super::{Answer, Ask, Hello, Pending, RunDir, SOCKETS_MAX, socket_prefix};
+use super::{Answer, Ask, Hello, MountUser, Pending, RunDir, SOCKETS_MAX, socket_prefix};
 
 /// Connections served at once, at most; further ones wait.
 pub const CONNECTIONS_MAX: usize = 16;
@@ -45,6 +45,16 @@ pub trait Controlled: Send + Sync + 'static {
     /// asked goes away; what it has started may go on.
     fn drain(&self, progress: mpsc::Sender<Pending>) -> Draining;
 
+    /// The part of the state that the account of a root mount may see.
+    fn account_status(&self) -> serde_json::Value {
+        serde_json::Value::Null
+    }
+
+    /// The kfs user of the mount.
+    fn user(&self) -> Option<MountUser> {
+        None
+    }
+
     /// Takes over the connection of a command that uses the mount's login. The default closes it.
     fn relay(&self, _stream: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async {})
@@ -57,6 +67,8 @@ pub struct ControlServer {
     listener: StdListener,
     path: PathBuf,
     hello: Hello,
+    /// The uid that this socket is for, if that is not the daemon's.
+    account: Option<u32>,
 }
 
 impl ControlServer {
@@ -75,7 +87,16 @@ impl ControlServer {
         })?;
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
         listener.set_nonblocking(true)?;
-        Ok(Self { listener, path, hello })
+        Ok(Self { listener, path, hello, account: None })
+    }
+
+    /// Binds a socket for the local account `uid`, which gets neither the mount's login nor its options.
+    pub(crate) fn bind_for_account(dir: &RunDir, mut hello: Hello, uid: u32) -> io::Result<Self> {
+        hello.options.clear();
+        let mut server = Self::bind(dir, hello)?;
+        std::os::unix::fs::chown(&server.path, Some(uid), None)?;
+        server.account = Some(uid);
+        Ok(server)
     }
 
     /// Where the socket is.
@@ -99,9 +120,9 @@ impl ControlServer {
                 }
             };
             let hello = line(&Hello { is_served: controlled.is_served(), ..self.hello.clone() })?;
-            let controlled = controlled.clone();
+            let (controlled, account) = (controlled.clone(), self.account);
             tokio::spawn(async move {
-                if let Err(e) = converse(stream, &hello, &controlled).await {
+                if let Err(e) = converse(stream, &hello, account, &controlled).await {
                     tracing::debug!("a control connection ended: {e}");
                 }
                 drop(place);
@@ -122,9 +143,14 @@ fn line(value: &impl serde::Serialize) -> io::Result<Vec<u8>> {
     Ok(line)
 }
 
-async fn converse(stream: UnixStream, hello: &[u8], controlled: &Arc<dyn Controlled>) -> io::Result<()> {
+async fn converse(
+    stream: UnixStream,
+    hello: &[u8],
+    account: Option<u32>,
+    controlled: &Arc<dyn Controlled>,
+) -> io::Result<()> {
     let peer = stream.peer_cred()?.uid();
-    if peer != 0 && peer != rustix::process::geteuid().as_raw() {
+    if peer != 0 && peer != account.unwrap_or(rustix::process::geteuid().as_raw()) {
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("permission denied for uid {peer}")));
     }
     let mut stream = BufReader::new(stream);
@@ -139,8 +165,14 @@ async fn converse(stream: UnixStream, hello: &[u8], controlled: &Arc<dyn Control
         match serde_json::from_slice(&text) {
             Ok(Ask::Status) => {
                 let controlled = controlled.clone();
-                let status = tokio::task::spawn_blocking(move || controlled.status()).await?;
+                let status = move || if account.is_some() { controlled.account_status() } else { controlled.status() };
+                let status = tokio::task::spawn_blocking(status).await?;
                 answer(&mut stream, &Answer::Status(status)).await?;
+            }
+            Ok(Ask::User) => answer(&mut stream, &Answer::User(controlled.user())).await?,
+            Ok(Ask::Relay { .. } | Ask::Drain) if account.is_some() => {
+                let refusal = "only root may unmount it or use its login".to_owned();
+                return answer(&mut stream, &Answer::Error(refusal)).await;
             }
             Ok(Ask::Relay { wants_version }) => {
                 let ready =
@@ -193,5 +225,44 @@ fn remove_dead(dir: &Path) {
         if is_socket && StdStream::connect(&path).is_err_and(refused) {
             let _ = std::fs::remove_file(&path);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sys::control::{ControlError, greeted};
+    use crate::sys::mountinfo::{self, MountIdentity};
+
+    struct Idle;
+
+    impl Controlled for Idle {
+        fn is_served(&self) -> bool {
+            true
+        }
+
+        fn status(&self) -> serde_json::Value {
+            "for root".into()
+        }
+
+        fn drain(&self, _: mpsc::Sender<Pending>) -> Draining {
+            Box::pin(async { Ok(Pending::default()) })
+        }
+    }
+
+    #[test]
+    fn an_account_gets_neither_the_login_nor_the_options() {
+        let (dir, uid) = (tempfile::tempdir().unwrap(), rustix::process::geteuid().as_raw());
+        let mount = MountIdentity::of(&mountinfo::read().unwrap()[0]).unwrap();
+        let mut hello = Hello::new(&mount, "kfs".as_ref(), Duration::ZERO);
+        hello.options.insert("credential".to_owned(), "file".to_owned());
+        let run_dir = RunDir::at(&dir.path().join("run")).unwrap();
+        let server = ControlServer::bind_for_account(&run_dir, hello, uid).unwrap();
+        let (path, runtime) = (server.path().to_owned(), tokio::runtime::Runtime::new().unwrap());
+        runtime.spawn(server.serve(Arc::new(Idle)));
+        let mut connection = greeted([path].into_iter(), uid).remove(0);
+        assert!(connection.hello().options.is_empty());
+        assert!(connection.status().unwrap().is_null());
+        assert!(matches!(connection.into_relay(), Err(ControlError::Refused { .. })));
     }
 }
