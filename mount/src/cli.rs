@@ -17,13 +17,15 @@ mod transfer;
 mod watch;
 
 use crate::connect::Access;
+use crate::location::spelling::Intent;
 use crate::remote;
 use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, Parser, Subcommand};
-use connection::{remote_only, with_remote, with_uploads};
+use connection::{with_paths, with_remote, with_uploads};
 use proto::print::PrintError;
 use std::ffi::OsString;
 use std::process::ExitCode;
+use std::slice::from_ref;
 
 const MOUNT_HELP: &str = "To mount, run `kfs-mount [USER@HOST:PORT] DIR`. To unmount, run `umount DIR`.";
 
@@ -137,30 +139,34 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Command::History(command) => history::run(command),
         Command::Share(command) => share::run(command),
         Command::Stat(args) => history::stat(args),
-        Command::Du(args) => with_remote(args.access.clone(), async |remote| list::du(remote, &args).await),
+        Command::Du(args) => {
+            with_paths(&args.access, from_ref(&args.path), Intent::Read, async |remote| list::du(remote, &args).await)
+        }
         Command::Put(args) => {
             with_uploads(args.access.clone(), async |remote, uploaders| transfer::put(remote, uploaders, &args).await)
         }
         Command::Get(args) => history::get(args),
         Command::Sync(args) => sync::run(&args),
-        Command::Watch(args) => {
-            with_remote(args.access.clone(), async |remote| watch::run(&remote.enter(&args.path).await?, &args).await)
+        Command::Watch(args) => with_paths(&args.access, from_ref(&args.path), Intent::Read, async |remote| {
+            watch::run(&remote.enter(&args.path).await?, &args).await
+        }),
+        Command::Rm(args) => with_paths(&args.access, &args.paths, Intent::Change, async |remote| {
+            for path in &args.paths {
+                remote.remove(path, args.recursive).await?;
+            }
+            Ok(())
+        }),
+        Command::Mkdir(args) => with_paths(&args.access, &args.paths, Intent::Change, async |remote| {
+            for path in &args.paths {
+                remote.mkdir(path, args.parents, 0o777 & !remote::umask()).await?;
+            }
+            Ok(())
+        }),
+        Command::Mv(args) => {
+            with_paths(&args.access, &[args.from.clone(), args.to.clone()], Intent::Change, async |remote| {
+                Ok(remote.rename(&args.from, &args.to).await?)
+            })
         }
-        Command::Rm(args) => with_remote(args.access, async |remote| {
-            for path in &args.paths {
-                remote.remove(remote_only(path), args.recursive).await?;
-            }
-            Ok(())
-        }),
-        Command::Mkdir(args) => with_remote(args.access, async |remote| {
-            for path in &args.paths {
-                remote.mkdir(remote_only(path), args.parents, 0o777 & !remote::umask()).await?;
-            }
-            Ok(())
-        }),
-        Command::Mv(args) => with_remote(args.access, async |remote| {
-            Ok(remote.rename(remote_only(&args.from), remote_only(&args.to)).await?)
-        }),
         Command::Recover(args) => {
             with_remote(args.access.clone(), async |remote| recover::recover(remote, &args).await)
         }

@@ -2,6 +2,7 @@
 
 mod account;
 mod origin;
+pub mod spelling;
 
 pub use origin::Origin;
 
@@ -15,6 +16,7 @@ use crate::text::shown;
 use anyhow::{Context, Result, ensure};
 use futures_util::future::LocalBoxFuture;
 use proto::Position;
+use spelling::Intent;
 use std::ffi::{OsStr, OsString};
 use std::path::{Component, Path, PathBuf};
 
@@ -22,6 +24,9 @@ pub struct Location {
     access: Access,
     origin: Option<Origin>,
     arguments: Vec<Argument>,
+    /// The arguments that a connection flag has made remote.
+    forced_remote: Vec<OsString>,
+    intent: Intent,
 }
 
 struct Argument {
@@ -36,7 +41,13 @@ impl Location {
     pub fn find(access: &Access, paths: &[OsString]) -> Result<Location> {
         let mut arguments = Vec::from_iter(paths.iter().map(|path| Argument { remote: path.clone(), fallback: None }));
         if has_connection_flags(access) {
-            return Ok(Location { access: access.clone(), origin: None, arguments });
+            return Ok(Location {
+                access: access.clone(),
+                origin: None,
+                arguments,
+                forced_remote: paths.to_vec(),
+                intent: Intent::Read,
+            });
         }
         let mounts = mountinfo::read().context("cannot read the mount table")?;
         let mut selected: Option<Origin> = None;
@@ -60,7 +71,15 @@ impl Location {
             selected = Some(origin);
         }
         let origin = if selected.is_some() { selected } else { Origin::of_working_dir(&mounts)? };
-        Ok(Location { access: access.clone(), origin, arguments })
+        Ok(Location { access: access.clone(), origin, arguments, forced_remote: Vec::new(), intent: Intent::Read })
+    }
+
+    /// Without a path, uses the working directory where local paths apply, and else the remote root.
+    pub fn find_or_default(access: &Access, path: Option<OsString>) -> Result<Location> {
+        match path {
+            Some(path) => Location::find(access, &[path]),
+            None => Ok(Location { forced_remote: Vec::new(), ..Location::find(access, &[".".into()])? }),
+        }
     }
 
     /// Never takes a name in a synced folder for one at the remote root.
@@ -81,8 +100,9 @@ impl Location {
         }
     }
 
-    /// Refuses a read-only mount.
-    pub fn writable(self) -> Result<Location> {
+    /// Refuses a read-only mount, and makes [`Location::remote_paths`] refuse ambiguous arguments.
+    pub fn writable(mut self) -> Result<Location> {
+        self.intent = Intent::Change;
         if let Some(Origin::Mount(mount)) = &self.origin {
             let is_read_only = mount.options.split(',').any(|option| option == "ro");
             let dir = shown(&mount.mountpoint);
@@ -116,6 +136,7 @@ impl Location {
     /// One remote path for each argument.
     pub async fn remote_paths(&self, home: &Tree, reporter: &dyn Reporter) -> Result<Vec<OsString>> {
         self.check_account(home).await?;
+        spelling::check(home, &self.forced_remote, self.intent, reporter).await?;
         let mut paths = Vec::new();
         for Argument { remote, fallback } in &self.arguments {
             match fallback {
@@ -127,6 +148,11 @@ impl Location {
             }
         }
         Ok(paths)
+    }
+
+    /// See [`spelling::explain_missing`].
+    pub fn explain(&self, error: anyhow::Error) -> anyhow::Error {
+        spelling::explain_missing(error, &self.forced_remote)
     }
 
     /// The configuration may now lead to another cluster with a user of the same name.

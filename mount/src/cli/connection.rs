@@ -2,6 +2,7 @@
 
 use super::terminal::Terminal;
 use crate::connect::Access;
+use crate::location::spelling::{self, Intent};
 use crate::location::{Location, from_root, log_in, looks_local};
 use crate::remote::{Remote, Tree};
 use crate::sys::signals::Signals;
@@ -35,12 +36,27 @@ pub fn change_with_cleanup(
     with_location(location.writable()?, work, clean_up)
 }
 
-/// The argument of a command that changes only remote paths. Names it if it could pass for a local one.
-pub fn remote_only(path: &OsStr) -> &OsStr {
-    if looks_local(path) {
-        name_path(path);
+/// Runs a command whose `paths` are always remote.
+pub fn with_paths(
+    access: &Access,
+    paths: &[OsString],
+    intent: Intent,
+    work: impl AsyncFnOnce(&Remote) -> Result<()>,
+) -> Result<()> {
+    let work = async |remote: &Remote| {
+        check_paths(remote, paths, intent).await?;
+        work(remote).await
+    };
+    with_remote(access.clone(), work).map_err(|error| spelling::explain_missing(error, paths))
+}
+
+/// [`spelling::check`]. Before a change, also names the remote paths that could pass for local ones.
+pub async fn check_paths(home: &Tree, paths: &[OsString], intent: Intent) -> Result<()> {
+    spelling::check(home, paths, intent, &Terminal::default()).await?;
+    if let Intent::Change = intent {
+        paths.iter().filter(|path| looks_local(path)).for_each(|path| name_path(path));
     }
-    path
+    Ok(())
 }
 
 fn name_path(path: &OsStr) {
@@ -57,6 +73,7 @@ fn with_location(
         clean_up().await;
         home.close().await;
     })
+    .map_err(|error| location.explain(error))
 }
 
 /// Work that waits for a pipe or a local disk hears no signal; a while after one, the process ends without it.

@@ -6,7 +6,7 @@ mod restore;
 mod usage;
 mod versions;
 
-use super::connection::{self, with_remote};
+use super::connection::{self, with_paths};
 use super::list::{self, LsArgs, StatArgs};
 use super::terminal::Terminal;
 use super::transfer::{self, TransferArgs};
@@ -14,6 +14,7 @@ use crate::connect::Access;
 use crate::history::past;
 use crate::history::when::{self, Moment};
 use crate::location::Location;
+use crate::location::spelling::Intent;
 use std::ffi::OsString;
 use std::slice::from_ref;
 
@@ -79,9 +80,11 @@ pub(super) fn run(command: Command) -> anyhow::Result<()> {
 
 pub(super) fn ls(WithAt { mut args, at }: WithAt<LsArgs>) -> anyhow::Result<()> {
     if at.is_none() && !args.deleted {
-        return with_remote(args.access.clone(), async |remote| list::ls(remote, &args).await);
+        return with_paths(&args.access, args.path.as_slice(), Intent::Read, async |remote| {
+            list::ls(remote, &args).await
+        });
     }
-    let location = Location::find(&args.access, &[args.path.take().unwrap_or_else(|| ".".into())])?;
+    let location = Location::find_or_default(&args.access, args.path.take())?;
     connection::read(location, async |home, paths| {
         args.path = paths.first().cloned();
         match &at {
@@ -92,7 +95,9 @@ pub(super) fn ls(WithAt { mut args, at }: WithAt<LsArgs>) -> anyhow::Result<()> 
 }
 
 pub(super) fn stat(WithAt { mut args, at }: WithAt<StatArgs>) -> anyhow::Result<()> {
-    let Some(at) = at else { return with_remote(args.access.clone(), async |remote| list::stat(remote, &args).await) };
+    let Some(at) = at else {
+        return with_paths(&args.access, &args.paths, Intent::Read, async |remote| list::stat(remote, &args).await);
+    };
     connection::read(Location::find(&args.access, &args.paths)?, async |home, paths| {
         args.paths = paths.to_vec();
         list::stat(&past::enter(home, paths, &at, &Terminal::default()).await?, &args).await
@@ -100,10 +105,12 @@ pub(super) fn stat(WithAt { mut args, at }: WithAt<StatArgs>) -> anyhow::Result<
 }
 
 pub(super) fn get(WithAt { mut args, at }: WithAt<TransferArgs>) -> anyhow::Result<()> {
-    let Some(at) = at else {
-        return with_remote(args.access.clone(), async |remote| transfer::get(remote, &args).await);
-    };
     let sources = args.paths.len().saturating_sub(1);
+    let Some(at) = at else {
+        return with_paths(&args.access, &args.paths[..sources], Intent::Read, async |remote| {
+            transfer::get(remote, &args).await
+        });
+    };
     connection::read(Location::find(&args.access, &args.paths[..sources])?, async |home, paths| {
         args.paths[..sources].clone_from_slice(paths);
         let tree = past::enter(home, paths, &at, &Terminal::default()).await?;

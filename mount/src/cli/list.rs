@@ -60,7 +60,7 @@ pub(super) struct DuArgs {
     json: bool,
     /// The remote path.
     #[arg(default_value = "/")]
-    path: OsString,
+    pub path: OsString,
 }
 
 pub(super) async fn ls(remote: &Tree, args: &LsArgs) -> anyhow::Result<()> {

@@ -2,9 +2,11 @@
 //! fails says why and the shell goes on; what it was told on stdin decides
 //! nothing about the files but what it names.
 
+use super::connection::check_paths;
 use super::list;
 use super::terminal::Terminal;
 use crate::connect::Access;
+use crate::location::spelling::Intent;
 use crate::remote::{Remote, RemoteError};
 use crate::transfer::{self, Uploaders};
 use proto::outln;
@@ -12,6 +14,7 @@ use proto::print::PrintError;
 use std::ffi::OsString;
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::Path;
+use std::slice::from_ref;
 
 #[derive(clap::Args)]
 pub(super) struct ShellArgs {
@@ -69,6 +72,13 @@ pub(super) async fn run(remote: &Remote, uploaders: &Uploaders) -> anyhow::Resul
 }
 
 async fn execute(remote: &Remote, uploaders: &Uploaders, line: Line) -> anyhow::Result<()> {
+    match &line {
+        Line::Nothing | Line::Exit => {}
+        Line::Upload { name, .. } | Line::Delete { name } => {
+            check_paths(remote, from_ref(name), Intent::Change).await?
+        }
+        Line::Download { name, .. } | Line::View { name } => check_paths(remote, from_ref(name), Intent::Read).await?,
+    }
     match line {
         Line::Nothing | Line::Exit => Ok(()),
         Line::Upload { file, name } => {

@@ -2,6 +2,7 @@
 
 use super::terminal::Terminal;
 use crate::connect::{Access, Login};
+use crate::location::spelling::{self, Intent};
 use crate::sync::status::{self, Monitor};
 use crate::sync::{Direction, Folder, Options, Pairing, Request, RootShared, Selection, connect, is_in_mount, prepare};
 use crate::sys::signals::Signals;
@@ -125,6 +126,8 @@ pub(super) fn run(args: &SyncArgs) -> Result<()> {
         };
         let mut syncer = None;
         let work = async {
+            let intent = if args.dry_run { Intent::Read } else { Intent::Change };
+            spelling::check(&remote, args.init.as_slice(), intent, &*monitor.reporter).await?;
             loop {
                 let started =
                     syncer.insert(prepare(options, &dir, pairing.clone(), &remote, &mut folder, &monitor).await?);

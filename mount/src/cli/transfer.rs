@@ -1,14 +1,16 @@
 //! `kfs put` and `kfs get`.
 
-use super::connection::remote_only;
+use super::connection::check_paths;
 use super::terminal::Terminal;
 use crate::connect::Access;
+use crate::location::spelling::{Intent, explain_missing};
 use crate::remote::{Remote, Tree};
 use crate::transfer::flow::Rate;
 use crate::transfer::{self, Options, STANDARD, Uploaders};
 use anyhow::{Context, Result};
 use std::ffi::OsString;
 use std::path::Path;
+use std::slice::from_ref;
 
 /// What `put` and `get` take.
 #[derive(clap::Args)]
@@ -48,7 +50,9 @@ impl TransferArgs {
 
 pub(super) async fn put(home: &Remote, uploaders: &Uploaders, args: &TransferArgs) -> Result<()> {
     let (to, sources) = args.paths.split_last().context("there is nothing to upload")?;
-    transfer::put(home, uploaders, sources, remote_only(to), args.options(), &Terminal::new(args.quiet)).await
+    check_paths(home, from_ref(to), Intent::Change).await?;
+    let result = transfer::put(home, uploaders, sources, to, args.options(), &Terminal::new(args.quiet)).await;
+    result.map_err(|error| explain_missing(error, from_ref(to)))
 }
 
 pub(super) async fn get(tree: &Tree, args: &TransferArgs) -> Result<()> {

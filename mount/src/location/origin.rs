@@ -64,7 +64,7 @@ impl Origin {
         }
     }
 
-    fn of_real_path(mounts: &[MountEntry], real: &Path) -> Result<Option<(Origin, PathBuf)>> {
+    pub(super) fn of_real_path(mounts: &[MountEntry], real: &Path) -> Result<Option<(Origin, PathBuf)>> {
         let mount_of = |path: &Path| {
             path.ancestors().find_map(|above| mountinfo::at(mounts, above)).filter(|mount| mount.is_kfs())
         };

@@ -27,7 +27,7 @@ pub struct Scope {
 
 impl Scope {
     pub fn run(&self, is_change: bool, work: impl AsyncFnOnce(&Tree) -> anyhow::Result<()>) -> anyhow::Result<()> {
-        let location = Location::find(&self.access, &[self.share.clone().unwrap_or_else(|| ".".into())])?;
+        let location = Location::find_or_default(&self.access, self.share.clone())?;
         connection::read(if is_change { location.writable()? } else { location }, async |home, paths| {
             let tree = home.enter(&paths[0]).await?;
             ensure!(

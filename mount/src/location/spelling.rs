@@ -1,0 +1,116 @@
+//! Detects remote arguments that the user may have meant as local paths.
+//!
+//! A remote `.` is the root. Inside a mount or synced folder, a command never changes `.`, `..` or a path that starts
+//! with one of them unless that is also the file that the shell sees.
+
+use super::{Origin, from_root};
+use crate::remote::{RemoteError, Tree};
+use crate::report::Reporter;
+use crate::sys::control::{self, Connection};
+use crate::sys::mountinfo;
+use crate::sys::options::Source;
+use crate::text::{quoted, shown};
+use anyhow::{Context, Result, anyhow, bail};
+use std::ffi::OsString;
+use std::path::{Component, Path, PathBuf};
+
+#[derive(Clone, Copy)]
+pub enum Intent {
+    Read,
+    /// Also purging and sharing.
+    Change,
+}
+
+/// For an ambiguous remote path, refuses a change or gives a notice about a read.
+pub async fn check(home: &Tree, paths: &[OsString], intent: Intent, reporter: &dyn Reporter) -> Result<()> {
+    for path in paths.iter().map(Path::new).filter(|path| starts_with_dot(path)) {
+        let Some(local) = other_meaning(home, path).await? else { continue };
+        // Remote paths have no `..`, and the root is its own parent.
+        let remote = quoted(from_root(PathBuf::from_iter(path.components().skip_while(is_dot))));
+        let both =
+            format!("{} means the remote path {remote} in this command, but your shell sees {local}", quoted(path));
+        match intent {
+            Intent::Read => reporter.notice(both),
+            Intent::Change => {
+                bail!("{both}; nothing was changed: write the remote path that you mean, starting with /")
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Adds the remote spelling to the error for a missing remote path, if that path is in a mount or synced folder.
+pub fn explain_missing(error: anyhow::Error, paths: &[OsString]) -> anyhow::Error {
+    let Some(RemoteError::NotFound { path: missing } | RemoteError::NoDirectory { path: missing }) =
+        error.downcast_ref()
+    else {
+        return error;
+    };
+    if let Some(path) = paths.iter().map(Path::new).find(|path| shown(path) == *missing)
+        && let Ok(mounts) = mountinfo::read()
+        && let Ok(Some((_, remote))) = Origin::of_path(&mounts, path)
+        && remote != from_root(path)
+    {
+        return anyhow!("{error:#}; this command needs a remote path: write {}", quoted(from_root(remote)));
+    }
+    error
+}
+
+/// Describes the file that the shell sees at `path`, unless it is the one that `path` names in `home`.
+async fn other_meaning(home: &Tree, path: &Path) -> Result<Option<String>> {
+    let mounts = mountinfo::read().context("cannot read the mount table")?;
+    let Ok(dir) = std::env::current_dir() else { return Ok(Some("a deleted directory".to_owned())) };
+    let (here, remote_dir) = match Origin::of_real_path(&mounts, &dir) {
+        Ok(Some(found)) => found,
+        Ok(None) => return Ok(None),
+        Err(_) => return Ok(Some("a path in a synced folder that is damaged, copied or another user's".to_owned())),
+    };
+    let Ok(Some((origin, remote))) = Origin::of_path(&mounts, path) else {
+        return Ok(Some(format!("a path outside {}", shown(here.dir()))));
+    };
+    // From the root, both readings follow the same names, even where the link to a share changes the spelling.
+    let walks_from_root = remote_dir == Path::new("/")
+        && origin.is_same(&here)
+        && path.components().all(|part| part != Component::ParentDir);
+    let spelling = quoted(from_root(&remote));
+    if !is_same_user(home, &origin).await? {
+        return Ok(Some(format!("{spelling} in {}, which has another login", shown(origin.dir()))));
+    }
+    Ok((!walks_from_root && remote != from_root(path)).then_some(spelling))
+}
+
+/// Mounts and pairings of older releases tell only the user's name.
+async fn is_same_user(home: &Tree, origin: &Origin) -> Result<bool> {
+    let (fingerprint, name) = match origin {
+        Origin::Folder { pairing, .. } => (pairing.fingerprint.clone(), pairing.user().map(str::to_owned)),
+        Origin::Mount(mount) => {
+            let user = control::connect_to(mount).and_then(Connection::user);
+            (user.ok().map(|user| user.fingerprint), Source::parse(&mount.source)?.user)
+        }
+    };
+    let key = home.session.user_key(None).await?;
+    Ok(fingerprint.map_or(name.as_deref() == Some(key.name.as_str()), |known| known == key.fingerprint()))
+}
+
+fn starts_with_dot(path: &Path) -> bool {
+    path.components().next().as_ref().is_some_and(is_dot)
+}
+
+fn is_dot(part: &Component<'_>) -> bool {
+    matches!(part, Component::CurDir | Component::ParentDir)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_leading_dot_component_is_ambiguous() {
+        for path in [".", "./", ".//a", "..", "../a"] {
+            assert!(starts_with_dot(Path::new(path)), "{path}");
+        }
+        for path in ["", "a", ".a", "...", "a/.", "/./a"] {
+            assert!(!starts_with_dot(Path::new(path)), "{path}");
+        }
+    }
+}
