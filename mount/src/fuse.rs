@@ -19,6 +19,7 @@ mod invalidator;
 mod linger;
 mod locks;
 mod serving;
+mod signals;
 
 pub(crate) use serving::serve_with;
 pub use serving::{Serving, serve, unless_gone};
@@ -95,24 +96,6 @@ struct KfsFuse {
 }
 
 impl KfsFuse {
-    /// How long this caller waits, and which of its signals end that. Of one outside our pid namespace nobody sees that it is to
-    /// end, not even by SIGKILL, so `hard` does not count for it.
-    fn patience(&self, fs: &Fs, req: &Request, kind: Kind) -> Patience {
-        let patience = self.patience_with_content(fs, req, kind);
-        if req.pid() == 0 { patience.bounded(fs.client().timeout()) } else { patience }
-    }
-
-    /// The same for reading and writing, where whoever asks for `hard` wants no errors, whatever that costs.
-    fn patience_with_content(&self, fs: &Fs, req: &Request, kind: Kind) -> Patience {
-        let (watcher, tid) = (self.watcher.clone(), req.pid());
-        fs.client().patience().or(Arc::new(move || {
-            let watcher = watcher.clone();
-            Box::pin(async move {
-                watcher.interrupted(tid, kind).await;
-            })
-        }))
-    }
-
     /// For the calls that open a share if it is closed.
     fn opening(&self, req: &Request, ino: INodeNo) -> (Arc<Router>, Patience) {
         (self.router.clone(), self.patience(&self.router.nearest(ino.0), req, Kind::Ordinary))
@@ -646,7 +629,7 @@ impl Filesystem for KfsFuse {
             return reply.ok();
         }
         let fs = routed!(reply, self.router.readable(ino.0));
-        let patience = self.patience(&fs, req, Kind::Ordinary);
+        let patience = self.fsync_patience(&fs, req);
         self.answer("fsync", reply, async move { fs.fsync(fh.0, &patience).await }, empty_reply);
     }
 
@@ -722,7 +705,7 @@ impl Filesystem for KfsFuse {
             return reply.ok();
         }
         let fs = routed!(reply, self.router.readable(ino.0));
-        let patience = self.patience(&fs, req, Kind::Ordinary);
+        let patience = self.fsync_patience(&fs, req);
         self.answer("fsyncdir", reply, async move { fs.fsyncdir(fh.0, &patience).await }, empty_reply);
     }
 

@@ -196,7 +196,9 @@ fn timers_and_children_disturb_no_call() {
     let mut cluster = cluster("timers");
     let mount = cluster.mount_with("timers", "timeout=120").unwrap();
     std::fs::write(mount.join("file"), "content").unwrap();
-    for (i, signal) in [libc::SIGALRM, libc::SIGCHLD, libc::SIGUSR1, libc::SIGPROF].into_iter().enumerate() {
+    for (i, signal) in
+        [libc::SIGALRM, libc::SIGCHLD, libc::SIGUSR1, libc::SIGPROF, libc::SIGHUP].into_iter().enumerate()
+    {
         for flags in [0, libc::SA_RESTART] {
             cluster.server().signal(libc::SIGSTOP);
             let paths = [0, 1, 2].map(|n| c(&mount.join(format!("{i}-{flags}-{n}"))));

@@ -95,6 +95,7 @@ struct State {
 #[derive(Debug)]
 struct Wait {
     kind: Kind,
+    ignores_handled: bool,
     /// A signal for the whole process that was seen once: another thread may still take it.
     seen: Option<u8>,
     end: oneshot::Sender<Why>,
@@ -113,13 +114,22 @@ impl Watcher {
     /// otherwise. Made for `tokio::select!` beside the operation itself; costs nothing but a timer
     /// during the first [`Kind::patience`]. Dropping it ends the watch.
     pub async fn interrupted(&self, tid: u32, kind: Kind) -> Why {
+        self.watch(tid, kind, false).await
+    }
+
+    /// Like [`Self::interrupted`], but ignores the signals for which the caller has a handler.
+    pub(crate) async fn killed(&self, tid: u32, kind: Kind) -> Why {
+        self.watch(tid, kind, true).await
+    }
+
+    async fn watch(&self, tid: u32, kind: Kind, ignores_handled: bool) -> Why {
         if tid == 0 {
             return std::future::pending().await;
         }
         tokio::time::sleep(kind.patience()).await;
         let (end, ended) = oneshot::channel();
         let shared = &self.handle.shared;
-        let Some(number) = shared.add(tid, Wait { kind, seen: None, end }) else {
+        let Some(number) = shared.add(tid, Wait { kind, ignores_handled, seen: None, end }) else {
             return std::future::pending().await;
         };
         let _remove = Remove { shared, key: (tid, number) };
@@ -219,6 +229,7 @@ impl State {
         let keys: Vec<_> = self.waits.range((tid, 0)..=(tid, u64::MAX)).map(|(key, _)| *key).collect();
         for key in keys {
             let Entry::Occupied(mut wait) = self.waits.entry(key) else { continue };
+            let caller = if wait.get().ignores_handled { caller.blocking_handled() } else { *caller };
             let why = match caller.verdict(wait.get().kind) {
                 Verdict::Wait => {
                     wait.get_mut().seen = None;
@@ -324,6 +335,13 @@ impl Caller {
             })
         };
         signals().map_or(Self::Unknown, Self::Alive)
+    }
+
+    fn blocking_handled(self) -> Self {
+        match self {
+            Self::Alive(signals) => Self::Alive(Signals { blocked: signals.blocked | signals.caught, ..signals }),
+            other => other,
+        }
     }
 
     fn verdict(&self, kind: Kind) -> Verdict {
@@ -434,6 +452,15 @@ mod tests {
     }
 
     #[test]
+    fn a_wait_that_ignores_handled_signals_still_ends_for_fatal_ones() {
+        let (hup, term) = (set(&[libc::SIGHUP]), set(&[libc::SIGTERM]));
+        let verdict = |pending: u64| {
+            caller(|s| (s.pending_thread, s.caught) = (pending, hup)).blocking_handled().verdict(Kind::Ordinary)
+        };
+        assert_eq!([verdict(hup), verdict(hup | term)], [Verdict::Wait, Verdict::End(Why::Signal(15))]);
+    }
+
+    #[test]
     fn other_caught_signals_end_locks_alone() {
         for signal in [libc::SIGUSR1, libc::SIGALRM, libc::SIGCHLD, libc::SIGURG, libc::SIGPROF, libc::SIGWINCH] {
             let pending = caller(|s| (s.pending_thread, s.caught) = (set(&[signal]), set(&[signal])));
@@ -447,7 +474,7 @@ mod tests {
     fn a_signal_for_the_process_must_stay_for_two_looks() {
         let (end, mut ended) = oneshot::channel();
         let mut state = State::default();
-        state.waits.insert((7, 0), Wait { kind: Kind::Ordinary, seen: None, end });
+        state.waits.insert((7, 0), Wait { kind: Kind::Ordinary, ignores_handled: false, seen: None, end });
         let pending = caller(|s| s.pending_process = set(&[libc::SIGTERM]));
         state.judge(7, &pending);
         state.judge(7, &caller(|_| {}));
@@ -506,7 +533,7 @@ mod tests {
         let mut state = State::default();
         for tid in 1..=300u32 {
             for number in 0..2 {
-                let wait = Wait { kind: Kind::Ordinary, seen: None, end: oneshot::channel().0 };
+                let wait = Wait { kind: Kind::Ordinary, ignores_handled: false, seen: None, end: oneshot::channel().0 };
                 state.waits.insert((tid, u64::from(tid) * 2 + number), wait);
             }
         }

@@ -137,35 +137,35 @@ fn signals(cluster: &mut Cluster, user: &str, away: impl Fn(&mut Cluster, bool),
         let file = (format!("{}-caught-{flags}", wait.0), caught_len);
         Writer::start(&mount, &gate, wait, file, Some((libc::SIGINT, flags)), || 0)
     };
-    let interrupted = [start(FSYNC, 0), start(FSYNC, libc::SA_RESTART)];
-    let patient = [start(CLOSE, 0), start(CLOSE, libc::SA_RESTART)];
-    for writer in killed.iter().map(|(_, writer)| writer).chain(&interrupted).chain(&patient) {
+    let patient = [start(FSYNC, 0), start(FSYNC, libc::SA_RESTART), start(CLOSE, 0), start(CLOSE, libc::SA_RESTART)];
+    for writer in killed.iter().map(|(_, writer)| writer).chain(&patient) {
         writer.is_shared_with(&other);
     }
 
     away(cluster, true);
-    gate.open(killed.len() + interrupted.len() + patient.len());
-    for writer in killed.iter().map(|(_, writer)| writer).chain(&interrupted).chain(&patient) {
+    gate.open(killed.len() + patient.len());
+    for writer in killed.iter().map(|(_, writer)| writer).chain(&patient) {
         writer.child.waits(writer.what);
     }
     for (signal, writer) in &killed {
         writer.dies_of(*signal);
     }
-    for writer in &interrupted {
-        writer.child.signal(libc::SIGINT);
-        writer.ends_with(libc::EINTR, SOON);
-    }
-    // A close that gives up would leave the program without knowing what became of its content.
-    for writer in &patient {
-        writer.child.signal(libc::SIGINT);
-        writer.child.waits("close with a signal that is caught");
-    }
+    // A call that gives up would leave the program without knowing what became of its content.
+    patient.iter().for_each(|writer| writer.child.signal(libc::SIGINT));
+    // Another call ends once the outage is long enough for handled signals.
+    let path = super::c(&mount.join("directory"));
+    let (what, mkdir) = super::CALLS[0];
+    let impatient = Child::start(Some((libc::SIGINT, 0)), || mkdir(&path));
+    impatient.waits(what);
+    impatient.signal(libc::SIGINT);
+    assert_eq!(libc::WEXITSTATUS(impatient.ends_within(SOON, what)), libc::EINTR);
+    patient.iter().for_each(|writer| writer.child.waits(writer.what));
 
     away(cluster, false);
     for writer in &patient {
         writer.ends_with(0, ARRIVES);
     }
-    for writer in killed.iter().map(|(_, writer)| writer).chain(&interrupted).chain(&patient) {
+    for writer in killed.iter().map(|(_, writer)| writer).chain(&patient) {
         writer.is_seen_by(&other);
     }
 }

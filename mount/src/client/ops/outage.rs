@@ -5,14 +5,21 @@ use crate::client::core::Core;
 use crate::client::journal::NameIndex;
 use proto::clock::monotonic_ms;
 use proto::{Ino, SessionId};
+use std::time::Duration;
 
 /// How long a caller that can do with cached data waits for a silent server.
-const STALLED_MS: u64 = 2_000;
+const STALLED: Duration = Duration::from_secs(2);
 
 impl Client {
     /// Whether the server has stopped replying. This holds sooner than [`Client::is_offline`].
     pub(crate) fn is_stalled(&self) -> bool {
-        self.inner.session.inspect(Core::silent_since_ms).is_some_and(|since| monotonic_ms() >= since + STALLED_MS)
+        self.silence() >= STALLED
+    }
+
+    /// How long the server has sent nothing while a request was waiting for its reply.
+    pub(crate) fn silence(&self) -> Duration {
+        let since_ms = self.inner.session.inspect(Core::silent_since_ms);
+        Duration::from_millis(since_ms.map_or(0, |since_ms| monotonic_ms().saturating_sub(since_ms)))
     }
 
     /// Whether the server has refused the last login.

@@ -1,0 +1,59 @@
+//! Decides which signals end a call's wait for the server. Lock waits are in [`super::interrupts`].
+//!
+//! Programs do not expect `EINTR` from a disk. A handled signal therefore ends a call only during an outage, where the
+//! user could not otherwise stop the program. It never ends an fsync, whose failure a database takes for lost data.
+
+use super::KfsFuse;
+use crate::client::{Client, Patience};
+use crate::fs::Fs;
+use crate::sys::interrupt::{Kind, Watcher};
+use fuser::Request;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Longer than a failover after a crash.
+const OUTAGE: Duration = Duration::from_secs(5);
+
+impl KfsFuse {
+    /// How long this caller waits, and which of its signals end the wait.
+    pub(super) fn patience(&self, fs: &Fs, req: &Request, kind: Kind) -> Patience {
+        bound_if_unwatched(self.patience_with_content(fs, req, kind), fs, req)
+    }
+
+    /// The same for reads and writes, where `hard` applies to every caller.
+    pub(super) fn patience_with_content(&self, fs: &Fs, req: &Request, kind: Kind) -> Patience {
+        let (watcher, client, tid) = (self.watcher.clone(), fs.client().clone(), req.pid());
+        fs.client().patience().or(Arc::new(move || Box::pin(interrupted(watcher.clone(), client.clone(), tid, kind))))
+    }
+
+    pub(super) fn fsync_patience(&self, fs: &Fs, req: &Request) -> Patience {
+        let (watcher, tid) = (self.watcher.clone(), req.pid());
+        let patience = fs.client().patience().or(Arc::new(move || Box::pin(killed(watcher.clone(), tid))));
+        bound_if_unwatched(patience, fs, req)
+    }
+}
+
+/// The mount cannot see the signals of a caller outside its pid namespace, not even SIGKILL.
+fn bound_if_unwatched(patience: Patience, fs: &Fs, req: &Request) -> Patience {
+    if req.pid() == 0 { patience.bounded(fs.client().timeout()) } else { patience }
+}
+
+async fn killed(watcher: Watcher, tid: u32) {
+    watcher.killed(tid, Kind::Ordinary).await;
+}
+
+async fn interrupted(watcher: Watcher, client: Client, tid: u32, kind: Kind) {
+    let in_outage = async {
+        loop {
+            // A handled signal stays pending during the call, so this polls once one has come.
+            watcher.interrupted(tid, kind).await;
+            if client.silence() >= OUTAGE {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        _ = watcher.killed(tid, kind) => {}
+        () = in_outage => {}
+    }
+}
