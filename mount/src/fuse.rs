@@ -43,7 +43,8 @@ use fuser::{
     AccessFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags,
     KernelConfig, LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyBmap,
     ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock,
-    ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId, TimeOrNow, WriteFlags,
+    ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask,
+    TimeOrNow, WriteFlags,
 };
 use inodes::InodeNumbers;
 use interrupts::Interrupts;
@@ -234,6 +235,8 @@ impl Filesystem for KfsFuse {
         if self.router.nearest(ROOT).client().pinned().is_none() {
             let _ = config.add_capabilities(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS);
         }
+        // Since Linux 6.9. A file handle would work only while the kernel caches its inode.
+        let _ = config.add_capabilities(InitFlags::FUSE_NO_EXPORT_SUPPORT);
         // Since Linux 6.2.
         let forgets_names = config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok();
         self.forgets_names.store(forgets_names, Ordering::Relaxed);
@@ -276,6 +279,11 @@ impl Filesystem for KfsFuse {
             Ok((stat, ttl)) => reply.attr(&ttl, &file_attr(&stat, &inodes)),
             Err(errno) => reply.error(errno),
         });
+    }
+
+    /// The kernel then uses `getattr`. fuser's default gives the same reply, but logs a warning.
+    fn statx(&self, _: &Request, _: INodeNo, _: Option<FileHandle>, _: u32, _: StatxMask, reply: ReplyStatx) {
+        reply.error(Errno::ENOSYS);
     }
 
     fn setattr(
