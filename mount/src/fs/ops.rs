@@ -14,6 +14,7 @@ mod modifiers;
 mod names;
 mod offline;
 mod open;
+mod owners;
 mod past;
 mod privileges;
 mod read;

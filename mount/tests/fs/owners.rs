@@ -45,11 +45,9 @@ async fn a_plain_mount_lets_nobody_else_own_anything() {
     // allow_other lets others in; what they make is the namespace's as well.
     let file = plain.mknod(Caller { uid: 99, gid: 99, umask: 0 }, ROOT, b"file", FILE, p).await.expect("makes");
     assert_eq!(owner(&file), (7, 8));
-    for set in [
-        SetAttr { uid: Some(0), ..SetAttr::default() },
-        SetAttr { gid: Some(99), ..SetAttr::default() },
-        SetAttr { uid: Some(7), gid: Some(0), ..SetAttr::default() },
-    ] {
+    for set in
+        [SetAttr { uid: Some(0), ..SetAttr::default() }, SetAttr { uid: Some(99), gid: Some(8), ..SetAttr::default() }]
+    {
         let error = plain.setattr(file.ino, set, p).await.expect_err("somebody else");
         assert_eq!(i32::from(error.errno()), libc::EPERM, "{set:?}");
     }
@@ -72,4 +70,20 @@ async fn options_override_what_is_shown_and_not_what_is_kept() {
     assert_eq!(root.getattr(numbered.ino, p).await.expect("shows").mode, 0o666);
     let one = place.fs_of("/", Owners { every_gid: false, ..view }).await;
     assert_eq!(owner(&one.lookup(ROOT, b"numbered", p).await.expect("finds")), (70, 44));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_secondary_group_is_stored_and_no_other_group_gets_its_rights() {
+    let place = Place::in_memory().await;
+    let mapped = place.fs_of("/", Owners { every_uid: true, every_gid: true, ..PLAIN }).await;
+    let (plain, p) = (place.fs_of("/", PLAIN).await, &patience());
+    let file = mapped.mknod(Caller { uid: 7, gid: 8, umask: 0 }, ROOT, b"file", FILE, p).await.unwrap().ino;
+    for (fs, gid) in [(&mapped, 100), (&plain, 101)] {
+        fs.setattr(file, SetAttr { gid: Some(gid), ..SetAttr::default() }, p).await.unwrap();
+        for (mode, mapped_mode) in [(0o755, 0o755), (0o660, 0o600), (0o604, 0o600), (0o2775, 0o755)] {
+            fs.setattr(file, SetAttr { mode: Some(mode), ..SetAttr::default() }, p).await.unwrap();
+            let shown = [plain.getattr(file, p).await.unwrap(), mapped.getattr(file, p).await.unwrap()];
+            assert_eq!(shown.map(|stat| (stat.gid, stat.mode)), [(gid, mode), (8, mapped_mode)]);
+        }
+    }
 }

@@ -52,7 +52,7 @@ impl Fs {
         let mut acl = acl.clone();
         if which == AclKind::Access {
             // What is not shown of the mode is not shown here: the kernel goes by the list where there is one.
-            acl.chmod(acl.shown(0) & !self.config().owners.umask);
+            acl.chmod(acl.shown(0) & !self.hidden_mode_bits(attr));
         }
         Ok(Bytes::from(formatted(&acl)))
     }

@@ -5,7 +5,7 @@ use crate::error::FsError;
 use crate::fs::Fs;
 use crate::fs::meta::covering;
 use crate::fs::write::Pending;
-use proto::message::{Attr, AttrChange, FileKind, Owner, Promise, Upload};
+use proto::message::{Attr, AttrChange, FileKind, Promise, Upload};
 use proto::{Ino, Time};
 use std::pin::pin;
 
@@ -141,21 +141,12 @@ impl Fs {
         };
         Ok(AttrChange {
             mode: set.mode.map(|mode| mode & 0o7777),
-            uid: set.uid.map(|uid| self.stored_owner(uid, self.config().owners.uid)).transpose()?,
-            gid: set.gid.map(|gid| self.stored_owner(gid, self.config().owners.gid)).transpose()?,
+            uid: set.uid.map(|uid| self.stored_uid(uid)).transpose()?,
+            gid: set.gid.map(|gid| self.stored_gid(gid)),
             size: set.size,
             atime: set.atime.map(time),
             mtime: set.mtime.map(time),
         })
-    }
-
-    /// How a number that a program gives is kept. A plain user's mount knows only its own.
-    fn stored_owner(&self, number: u32, own: u32) -> Result<Owner, FsError> {
-        match self.config().owners.keep_numbers {
-            true => Ok(Owner::Number(number)),
-            false if number == own => Ok(Owner::Namespace),
-            false => Err(FsError::Owner),
-        }
     }
 
     /// [`Fs::stat`] of what `find` finds. Where what was written here is in doubt its answer is waited for, and the inode is
@@ -214,7 +205,7 @@ impl Fs {
             kind: attr.kind,
             mode: match attr.kind {
                 FileKind::Symlink => attr.mode,
-                _ => attr.mode & !self.config().owners.umask,
+                _ => attr.mode & !self.hidden_mode_bits(attr),
             },
             uid: self.shown_uid(attr.uid),
             gid: self.shown_gid(attr.gid),
@@ -227,22 +218,6 @@ impl Fs {
             // Other users must not open this machine's devices to anyone.
             rdev: if attr.ino.namespace().is_share() { 0 } else { attr.rdev },
             covering: None,
-        }
-    }
-
-    pub(super) fn shown_uid(&self, owner: Owner) -> u32 {
-        let owners = &self.config().owners;
-        match owner {
-            Owner::Number(uid) if !owners.every_uid => uid,
-            _ => owners.uid,
-        }
-    }
-
-    fn shown_gid(&self, owner: Owner) -> u32 {
-        let owners = &self.config().owners;
-        match owner {
-            Owner::Number(gid) if !owners.every_gid => gid,
-            _ => owners.gid,
         }
     }
 }
