@@ -29,7 +29,7 @@ use crate::error::FsError;
 use crate::fs::{
     Caller, CreateHow, DirEntry, Fs, LockCall, NewNode, OpenHow, Pages, ROOT, Seek, SetAttr, Stat, WriteHow, acl_kind,
 };
-use crate::shares::{Router, is_past, is_virtual};
+use crate::shares::{Router, is_past, is_virtual, past_attr_ttl};
 use crate::sys::group::{acts_as_owner, keeps_setgid, keeps_setid};
 use crate::sys::interrupt::{Kind, Watcher};
 use crate::sys::mountinfo::carries_mounts;
@@ -273,6 +273,9 @@ impl Filesystem for KfsFuse {
 
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
         let ino = self.inodes.to_fs(ino);
+        if is_past(ino.0) {
+            return self.getattr_past(req, ino, reply);
+        }
         let ((router, patience), inodes) = (self.opening(req, ino), self.inodes.clone());
         let work = async move { router.getattr(ino.0, &patience).await };
         self.answer("getattr", reply, work, move |reply, result| match result {
@@ -684,8 +687,10 @@ impl Filesystem for KfsFuse {
                         entry.stat.as_ref().map_or_else(|| dot_attr(entry, &inodes), |stat| file_attr(stat, &inodes));
                     let keep = |stat| past_ttl.unwrap_or_else(|| showing.entry(ino.0, &entry.name, stat));
                     let ttl = entry.stat.as_ref().map_or(Duration::ZERO, keep);
+                    let attr_ttl =
+                        entry.stat.as_ref().zip(past_ttl).map_or(ttl, |(stat, ttl)| past_attr_ttl(stat, ttl));
                     let name = OsStr::from_bytes(&entry.name);
-                    if reply.add(attr.ino, entry.offset, name, &ttl, &attr, GENERATION) {
+                    if reply.add_with_ttls(attr.ino, entry.offset, name, &attr_ttl, &ttl, &attr, GENERATION) {
                         break;
                     }
                 }

@@ -16,7 +16,7 @@ mod source;
 mod volumes;
 
 pub use directory::is_virtual;
-pub use history::is_past;
+pub use history::{is_past, past_attr_ttl};
 pub use resets::Resets;
 pub use router::{Entry, RouteError, Router};
 pub use source::{close, enter};

@@ -42,6 +42,19 @@ fn a_view_shows_the_past_read_only_until_it_is_purged() {
 }
 
 #[test]
+fn a_file_has_one_inode_number_in_all_snapshots_and_mounts_until_it_changes() {
+    let user = User::new("pastnumbers");
+    let body = r#"
+        echo one | tee same > edited; kfs snapshot create a; echo two > edited; kfs snapshot create b
+        numbers() { stat -c %i "$@" | sort -u | wc -l; }
+        ls -l .kfs-history/a
+        test "$(numbers {.,"$1"}/.kfs-history/{a,b}/same)" = 1
+        test "$(numbers edited .kfs-history/{a,b}/edited)" = 3
+        fails edited diff -r .kfs-history/{a,b}"#;
+    user.run(body, &[shared().mount("pastnumbers").unwrap().path()]);
+}
+
+#[test]
 fn a_member_reads_a_shares_past_until_removed() {
     let [owner, member] = ["pastowner", "pastmember"].map(User::new);
     let body = r#"

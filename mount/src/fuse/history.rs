@@ -3,14 +3,34 @@
 //! Those files cannot change, so every lock on them is granted at once.
 
 use super::KfsFuse;
-use super::convert::{data_reply, seek_reply, xattr_reply};
+use super::convert::{data_reply, file_attr, seek_reply, xattr_reply};
 use crate::fs::Seek;
+use crate::shares::past_attr_ttl;
 use crate::sys::interrupt::Kind;
 use fuser::{
-    Errno, FileHandle, FopenFlags, INodeNo, ReplyData, ReplyEmpty, ReplyLseek, ReplyOpen, ReplyXattr, Request,
+    Errno, FileHandle, FileType, FopenFlags, INodeNo, ReplyAttr, ReplyData, ReplyEmpty, ReplyLseek, ReplyOpen,
+    ReplyXattr, Request,
 };
 
 impl KfsFuse {
+    pub(super) fn getattr_past(&self, req: &Request, ino: INodeNo, reply: ReplyAttr) {
+        let ((router, patience), inodes) = (self.opening(req, ino), self.inodes.clone());
+        // Hashes of 32 bits would collide.
+        let numbers_versions = self.compat32.is_none();
+        let work = async move {
+            let (stat, ttl) = router.history().getattr(ino.0, &patience).await?;
+            let mut attr = file_attr(&stat, &inodes);
+            if numbers_versions && attr.kind != FileType::Directory {
+                attr.ino = INodeNo(router.history().version_number(ino.0, &patience).await?);
+            }
+            Ok((attr, past_attr_ttl(&stat, ttl)))
+        };
+        self.answer("getattr", reply, work, |reply, result| match result {
+            Ok((attr, ttl)) => reply.attr(&ttl, &attr),
+            Err(errno) => reply.error(errno),
+        });
+    }
+
     pub(super) fn open_past(&self, req: &Request, ino: INodeNo, reply: ReplyOpen) {
         let (router, patience) = self.opening(req, ino);
         self.answer("open", reply, async move { router.history().open(ino.0, &patience).await }, open_reply);

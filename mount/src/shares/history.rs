@@ -33,6 +33,8 @@ const ATTRS_BYTES: usize = 4 << 20;
 const RESOLVE_BATCH: usize = 32;
 /// Downloads tell readers apart by handle, so these stay clear of the live ones.
 const FIRST_HANDLE: u64 = 1 << 62;
+/// The upper half of the numbers that JavaScript represents exactly.
+const FIRST_VERSION_NUMBER: u64 = 1 << 52;
 
 pub struct HistoryDirs {
     volumes: Arc<Volumes>,
@@ -94,7 +96,16 @@ impl HistoryDirs {
             });
         };
         let stat = self.learn(&dir, past.lookup(dir.ino, Name::new(name)?).await?)?;
-        Ok(Entry { stat: Some(stat), attr_ttl: PAST_TTL, name_ttl: PAST_TTL })
+        Ok(Entry { attr_ttl: past_attr_ttl(&stat, PAST_TTL), stat: Some(stat), name_ttl: PAST_TTL })
+    }
+
+    /// The `st_ino` of a file. It is the same in every view and mount until the file changes, so backup programs skip
+    /// unchanged files, while `diff` and `tar` never take two versions for one.
+    pub async fn version_number(&self, number: u64, patience: &Patience) -> Result<u64, FsError> {
+        let attr = self.attr(&self.node(number, patience).await?, number).await?;
+        let version = rmp_serde::to_vec(&(attr.ino, attr.version, attr.ctime)).expect("numbers have an encoding");
+        let hash = u64::from_le_bytes(*blake3::hash(&version).as_bytes().first_chunk().expect("a hash has 32 bytes"));
+        Ok(FIRST_VERSION_NUMBER + hash % FIRST_VERSION_NUMBER)
     }
 
     /// Old modes may be wider than today's, and those of former parents are not on the path. So the kernel is told
@@ -301,6 +312,11 @@ impl HistoryDirs {
         patience.renew();
         Ok(file)
     }
+}
+
+/// Only a reply to `getattr` can carry [`HistoryDirs::version_number`], so the kernel must send one for each `stat`.
+pub fn past_attr_ttl(stat: &Stat, ttl: Duration) -> Duration {
+    if stat.kind == FileKind::Dir { ttl } else { Duration::ZERO }
 }
 
 impl Page {

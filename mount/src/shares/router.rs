@@ -147,11 +147,8 @@ impl Router {
         Ok(Entry { stat, attr_ttl, name_ttl: showing.name(dir, name) })
     }
 
-    /// The attributes, and how long the kernel may cache them.
+    /// The attributes of an inode outside `.kfs-history`, and how long the kernel may cache them.
     pub async fn getattr(&self, ino: u64, patience: &Patience) -> Result<(Stat, Duration), FsError> {
-        if is_past(ino) {
-            return Box::pin(self.history.getattr(ino, patience)).await;
-        }
         if is_virtual(ino) {
             return Ok((self.directories.stat(ino), VIRTUAL_TTL));
         }
