@@ -5,6 +5,7 @@ mod author;
 mod bench;
 mod connection;
 mod doctor;
+mod flush;
 mod history;
 mod list;
 mod recover;
@@ -73,6 +74,8 @@ enum Command {
     Recover(recover::RecoverArgs),
     /// Show the state and pending changes of a mount or a synced folder.
     Status(status::StatusArgs),
+    /// Wait until all changes of a mount or a synced folder are durable. Exits with 1 if any is not.
+    Flush(flush::FlushArgs),
     /// Check FUSE, disk space, Kafka, the server and the credential. Exits with 1 on a problem.
     Doctor(doctor::DoctorArgs),
     /// Measure the speed of a mount or any other directory.
@@ -133,6 +136,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Command::Dev(args) => crate::dev::run(args),
         Command::Account(command) => account::run(command),
         Command::Status(args) => status::run(args),
+        Command::Flush(args) => flush::run(&args),
         Command::Doctor(args) => doctor::run(&args),
         Command::Bench(args) => bench::run(args),
         Command::Ls(args) => history::ls(args),

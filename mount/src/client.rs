@@ -437,6 +437,11 @@ impl Client {
         self.inner.drain(limit).await;
     }
 
+    /// Returns once the changes that the server has refused so far are saved as conflicts.
+    pub(crate) async fn save_conflicts(&self) {
+        self.inner.save_conflicts().await;
+    }
+
     /// The cluster's topic prefix.
     pub(crate) fn prefix(&self) -> &str {
         &self.inner.context.config.prefix

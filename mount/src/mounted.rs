@@ -10,6 +10,7 @@
 //! * A second signal ends at once; what was not sent stays in the journal, and is said.
 
 mod budget;
+mod flush;
 mod metrics;
 mod relay;
 
@@ -20,7 +21,7 @@ use crate::fs::{Fs, Unsent};
 use crate::fuse;
 use crate::shares::Volumes;
 use crate::sys::attach;
-use crate::sys::control::server::{ControlServer, Controlled, Draining};
+use crate::sys::control::server::{ControlServer, Controlled, Draining, Flushing};
 use crate::sys::control::{Hello, MountUser, Pending, RunDir};
 use crate::sys::detach::{DetachError, How, detach};
 use crate::sys::guardian::Guardian;
@@ -388,6 +389,11 @@ impl Controlled for Control {
         let home = self.volumes.home();
         let key = home.own_key();
         Some(MountUser { name: key.name.to_string(), prefix: home.prefix().to_owned(), fingerprint: key.fingerprint() })
+    }
+
+    fn flush(&self, timeout: Duration) -> Flushing {
+        let flushing = flush::run(self.volumes.clone(), self.identity.clone(), timeout);
+        Box::pin(async { flushing.await.map_err(|error| format!("{error:#}")) })
     }
 
     fn relay(&self, stream: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {

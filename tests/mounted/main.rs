@@ -9,6 +9,7 @@ mod backup;
 mod check;
 mod cli;
 mod coherence;
+mod commands;
 mod counts;
 mod crash;
 mod dev;

@@ -8,12 +8,16 @@ use crate::sync::{Direction, Folder, Options, Pairing, Request, RootShared, Sele
 use crate::sys::signals::Signals;
 use crate::text::shown;
 use crate::transfer::flow::Rate;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-#[derive(clap::Args)]
+/// How long a flush may outlast its timeout to end its session.
+const LOGOUT_TIME: Duration = Duration::from_secs(2);
+
+#[derive(clap::Args, Default)]
 pub(super) struct SyncArgs {
     #[command(flatten)]
     access: Access,
@@ -83,6 +87,15 @@ impl ChoiceArgs {
 }
 
 pub(super) fn run(args: &SyncArgs) -> Result<()> {
+    sync(args, None)
+}
+
+/// `kfs flush` for a folder whose sync is not running.
+pub(super) fn flush(dir: PathBuf, deadline: Instant) -> Result<()> {
+    sync(&SyncArgs { dir, once: true, ..SyncArgs::default() }, Some(deadline))
+}
+
+fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
     let requests = given([
         (args.allow_deletes, Request::AllowDeletes),
         (args.undo_deletes, Request::UndoDeletes),
@@ -123,6 +136,7 @@ pub(super) fn run(args: &SyncArgs) -> Result<()> {
         let remote = tokio::select! {
             remote = connect(login, &monitor, is_paired && options.keeps_running()) => remote?,
             _ = signals.next() => return interrupted(options),
+            error = expire(flush_deadline) => return Err(error),
         };
         let mut syncer = None;
         let work = async {
@@ -145,15 +159,29 @@ pub(super) fn run(args: &SyncArgs) -> Result<()> {
         let result = tokio::select! {
             result = work => result,
             _ = signals.next() => interrupted(options),
+            error = expire(flush_deadline) => Err(error),
         };
         if let Some(syncer) = syncer.filter(|_| !args.dry_run) {
             syncer.stop(result.as_ref().err()).await;
         }
-        remote.close().await;
+        tokio::select! {
+            () = remote.close() => {}
+            _ = expire(flush_deadline.map(|deadline| deadline + LOGOUT_TIME)) => {}
+        }
         result
     });
     runtime.shutdown_background();
-    result
+    result?;
+    if flush_deadline.is_some() {
+        status::flush::verdict(&monitor).map_err(|why| anyhow!(why))?;
+    }
+    Ok(())
+}
+
+async fn expire(deadline: Option<Instant>) -> anyhow::Error {
+    let Some(deadline) = deadline else { return std::future::pending().await };
+    tokio::time::sleep_until(deadline.into()).await;
+    anyhow!("timed out, and no sync is running; repeat the command with a longer --timeout")
 }
 
 fn given<T>(flags: impl IntoIterator<Item = (bool, T)>) -> impl Iterator<Item = T> {

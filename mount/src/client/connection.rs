@@ -166,6 +166,10 @@ impl Connection {
         }
     }
 
+    pub async fn save_conflicts(&self) {
+        self.retention.save_conflicts().await;
+    }
+
     pub async fn close(&self) {
         self.wait_until_durable().await;
         if self.session.inspect(Core::is_live) {

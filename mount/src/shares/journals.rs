@@ -4,6 +4,7 @@ use crate::client::{AccountError, CallError, Client, ConnectError, JournalConfig
 use proto::message::ShareInfo;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch::Sender;
 use tokio::task::spawn_blocking;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
@@ -16,11 +17,18 @@ pub async fn open(home: &Client, share: &ShareInfo, journals: Option<&JournalCon
     home.open_share(share.namespace, home.journal_config().cloned()).await
 }
 
-pub async fn watch(home: Client, journals: JournalConfig, shares: impl Fn() -> Arc<[ShareInfo]>) {
+/// Sets `replayed` once the journals that were there at the start are settled.
+pub async fn watch(
+    home: Client,
+    journals: JournalConfig,
+    replayed: Sender<bool>,
+    shares: impl Fn() -> Arc<[ShareInfo]>,
+) {
     // Journals that remain after a pass are other users', or unreadable.
     let mut settled = None;
     loop {
         let (dir, shares) = (journals.dir.clone(), shares());
+        let mut is_complete = true;
         if !shares.is_empty()
             && let Ok(Ok(unheld)) = spawn_blocking(move || unheld_journals(&dir)).await
             && !unheld.is_empty()
@@ -30,8 +38,13 @@ pub async fn watch(home: Client, journals: JournalConfig, shares: impl Fn() -> A
                 if let Err(error) = settle(&home, share, &journals).await {
                     tracing::info!("cannot replay the journal of the share {:?} yet: {error}", share.name);
                     settled = None;
+                    // Without the share's keys, this mount cannot have written to it.
+                    is_complete &= home.share_keys(share).is_err();
                 }
             }
+        }
+        if is_complete {
+            replayed.send_replace(true);
         }
         tokio::time::sleep(SCAN_INTERVAL).await;
     }

@@ -199,6 +199,16 @@ impl Router {
         }
     }
 
+    /// On the mount's root this covers the whole mount, because it is the call that `sync MOUNTPOINT` makes.
+    pub async fn fsyncdir(&self, (dir, handle): (u64, u64), patience: &Patience) -> Result<(), FsError> {
+        let fs = self.nearest(dir);
+        if dir != ROOT {
+            return fs.fsyncdir(handle, patience).await;
+        }
+        self.volumes.fsync_all(patience).await?;
+        fs.report_refusals(handle)
+    }
+
     async fn all_entries(
         &self,
         (dir, handle): (u64, u64),

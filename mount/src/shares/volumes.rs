@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 /// After this long, a lookup uses the last list of shares.
@@ -41,6 +41,8 @@ pub struct Volumes {
     refreshed: Notify,
     slots: Mutex<BTreeMap<NamespaceId, Slot>>,
     openings: AtomicU64,
+    /// Whether the journals that a killed mount has left for shares are sent.
+    replayed: watch::Sender<bool>,
 }
 
 #[derive(Default)]
@@ -79,6 +81,7 @@ impl Volumes {
             refreshed: Notify::new(),
             slots: Mutex::default(),
             openings: AtomicU64::new(1),
+            replayed: watch::Sender::new(true),
         })
     }
 
@@ -99,8 +102,9 @@ impl Volumes {
             }
         });
         if let Some(config) = volumes.journals.clone() {
-            let listed = volumes.clone();
-            tokio::spawn(journals::watch(volumes.home().clone(), config, move || listed.shares()));
+            let (listed, replayed) = (volumes.clone(), volumes.replayed.clone());
+            replayed.send_replace(false);
+            tokio::spawn(journals::watch(volumes.home().clone(), config, replayed, move || listed.shares()));
         }
         volumes
     }
@@ -161,6 +165,23 @@ impl Volumes {
         std::iter::once(self.root.clone()).chain(self.open_shares()).collect()
     }
 
+    /// Makes all changes so far durable, in the root and in every share. A failure in one does not stop the others.
+    pub async fn fsync_all(&self, patience: &Patience) -> Result<(), FsError> {
+        let mut all = self.all();
+        // A share that the user cannot change must not fail the call, unless it has earlier changes.
+        all.retain(|fs| {
+            let client = fs.client();
+            !client.namespace().is_share()
+                || client.role().can_write() && !client.is_login_refused()
+                || !fs.unsent().is_empty()
+        });
+        join_all(all.iter().map(|fs| fs.fsync_all(patience))).await.into_iter().collect::<Result<(), _>>()?;
+        let mut replayed = self.replayed.subscribe();
+        // The channel cannot close: `self` holds the sender.
+        patience.wait(async { drop(replayed.wait_for(|is_done| *is_done).await) }).await?;
+        Ok(patience.wait(self.wait_for_closing()).await?)
+    }
+
     pub fn unsent(&self) -> Vec<Unsent> {
         let mut all = self.root.unsent();
         for fs in self.open_shares() {
@@ -180,9 +201,7 @@ impl Volumes {
 
     /// At an unmount: a session that the server refuses can never upload its buffers, so they become conflicts.
     pub async fn save_refused(&self) {
-        let gates = Vec::from_iter(lock(&self.slots).values().map(|slot| slot.gate.clone()));
-        // A revoked share may be saving its changes right now.
-        let _ = timeout(self.home().timeout(), join_all(gates.iter().map(|gate| gate.lock()))).await;
+        let _ = timeout(self.home().timeout(), self.wait_for_closing()).await;
         for fs in self.all().iter().filter(|fs| fs.client().is_login_refused()) {
             self.save(fs, fs.take_buffered_writes(), false).await;
         }
@@ -192,6 +211,14 @@ impl Volumes {
     pub async fn close(&self) {
         join_all(self.open_shares().iter().map(|fs| fs.client().clone().close())).await;
         super::close(self.root.client()).await;
+    }
+
+    /// A share that is closing may still be sending or saving its changes.
+    async fn wait_for_closing(&self) {
+        let gates = Vec::from_iter(lock(&self.slots).values().map(|slot| slot.gate.clone()));
+        for gate in gates {
+            drop(gate.lock().await);
+        }
     }
 
     async fn open_once(self: Arc<Self>, namespace: NamespaceId) -> Result<Fs, FsError> {

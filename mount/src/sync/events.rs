@@ -2,6 +2,7 @@
 
 use super::path::{RelPath, Scope};
 use super::rules::is_internal;
+use super::status::flush::Waiters;
 use crate::client::{CallError, Client, ExtensionError};
 use crate::remote::{PAGE_INTERVAL, hide_temporary};
 use bytes::Bytes;
@@ -26,6 +27,8 @@ pub struct Events {
 pub struct Queue {
     pub scope: Scope,
     pub requests: BTreeSet<Request>,
+    /// The `kfs flush` commands that wait for a full scan.
+    pub flushes: Waiters,
     quiet_at: Option<Instant>,
 }
 

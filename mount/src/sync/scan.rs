@@ -31,6 +31,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 
+/// Why sockets, pipes and devices are skipped.
+pub const SPECIAL_FILE: &str = "it is not a file, directory or symlink";
 /// The hashes of such a file take 32 MiB.
 const MAX_FILE_BYTES: u64 = 1 << 40;
 
@@ -265,7 +267,7 @@ impl Scanner<'_> {
         let nodes = || item.now.local.iter().chain(&item.now.remote);
         let is_special = nodes().any(|node| !matches!(node.kind, FileKind::File | FileKind::Dir | FileKind::Symlink));
         let unsupported = unsupported
-            .or(is_special.then_some("it is not a file, directory or symlink"))
+            .or(is_special.then_some(SPECIAL_FILE))
             .or(nodes().any(|node| node.size > MAX_FILE_BYTES).then_some("it is larger than 1 TiB"));
         if item.skip.is_some() {
             return item;

@@ -1,5 +1,6 @@
 //! `kfs status` for a synced folder. A running sync answers on a socket in `.kfs`, which works on a full disk too.
 
+pub mod flush;
 pub mod metrics;
 
 use super::choices::{Direction, NOTHING_TO_REVERT};
@@ -138,6 +139,9 @@ pub fn serve(dir: &Path, monitor: Arc<Monitor>) -> io::Result<()> {
         let mut request = [0];
         stream.set_read_timeout(Some(TIMEOUT)).and(stream.set_write_timeout(Some(TIMEOUT)))?;
         stream.read_exact(&mut request)?;
+        if request == [flush::REQUEST] {
+            return flush::enqueue(stream, &monitor);
+        }
         if let Some(known) = Request::ALL.into_iter().find(|known| [*known as u8] == request) {
             monitor.events.push(|queue| _ = queue.requests.insert(known));
         }

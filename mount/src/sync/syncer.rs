@@ -19,6 +19,7 @@ use super::plan::{Action, Plan, plan};
 use super::retry::Retries;
 use super::scan::relocated;
 use super::state::{State, Update};
+use super::status::flush::{self, Waiters};
 use super::status::{List, Monitor, Phase};
 use super::survey::Survey;
 use super::transfers::Transfers;
@@ -51,6 +52,7 @@ pub struct Syncer<'a> {
     retries: Retries,
     transfers: Transfers,
     merge: Option<Merge>,
+    flushes: Waiters,
 }
 
 impl<'a> Syncer<'a> {
@@ -83,6 +85,7 @@ impl<'a> Syncer<'a> {
             dependencies: Dependencies::default(),
             differences: Differences::default(),
             merge,
+            flushes: Waiters::default(),
         })
     }
 
@@ -106,17 +109,19 @@ impl<'a> Syncer<'a> {
                 Ok(()) => self.monitor.set_problem(None),
                 Err(error) => self.recover(error).await?,
             }
+            if !self.flushes.is_empty() && self.is_settled() {
+                let durable = self.make_durable().await.map_err(|error| format!("{error:#}"));
+                self.flushes.answer(&durable.and_then(|()| flush::verdict(&self.monitor)));
+            }
             let due = self.retries.next_due(!self.args.once).into_iter().chain(self.deletions.guard.due()).min();
-            if self.args.once && due.is_none() && self.transfers.is_empty() && self.monitor.events.is_empty() {
+            if self.args.once && self.is_settled() {
                 break;
             }
             rounds += usize::from(self.args.once && self.transfers.is_empty());
             ensure!(rounds < MAX_ROUNDS, "the files keep changing; run sync without --once");
             self.monitor.events.wait(due.into_iter().fold(self.survey.rescan_due(), Instant::min)).await;
         }
-        for namespace in self.remote.all() {
-            namespace.client.sync(&namespace.client.patience()).await?;
-        }
+        self.make_durable().await?;
         let (held, differences) = (self.deletions.guard.held_files(), self.differences.paths().count());
         if differences > 0 && self.pairing.choices.direction != Direction::TwoWay {
             self.monitor.reporter.notice(format!(
@@ -155,6 +160,19 @@ impl<'a> Syncer<'a> {
         self.monitor
             .update(|report| report.problem = error.filter(|error| error.is::<Fatal>()).map(ToString::to_string));
         self.monitor.save(&self.disk.root);
+    }
+
+    /// Whether only reported failures and held deletions are left.
+    fn is_settled(&self) -> bool {
+        let due = self.retries.next_due(false).or(self.deletions.guard.due());
+        due.is_none() && self.transfers.is_empty() && self.monitor.events.is_empty()
+    }
+
+    async fn make_durable(&self) -> Result<()> {
+        for namespace in self.remote.all() {
+            namespace.client.sync(&namespace.client.patience()).await?;
+        }
+        Ok(())
     }
 
     async fn round(&mut self) -> Result<()> {
@@ -231,7 +249,8 @@ impl<'a> Syncer<'a> {
 
     fn next_scope(&mut self) -> Scope {
         self.monitor.update(|report| report.state = Phase::Scanning);
-        let Queue { mut scope, requests, .. } = std::mem::take(&mut *self.monitor.events.queue());
+        let Queue { mut scope, requests, flushes, .. } = std::mem::take(&mut *self.monitor.events.queue());
+        self.flushes.add(flushes);
         for request in requests {
             match request {
                 Request::AllowDeletes => self.deletions.decision = Some(Decision::Allow),

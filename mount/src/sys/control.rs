@@ -1,4 +1,4 @@
-//! Talking to a running mount through a unix socket: its status, and a drain before an unmount.
+//! Talking to a running mount through a unix socket: its status, a flush, and a drain before an unmount.
 //!
 //! * One socket for each mount, in a directory of the user's own; only that user and root may
 //!   connect, by mode bits and by the peer's credentials.
@@ -118,6 +118,9 @@ impl std::fmt::Display for Pending {
 enum Ask {
     Status,
     Drain,
+    Flush {
+        timeout: Duration,
+    },
     User,
     Relay {
         #[serde(default)]
@@ -131,6 +134,7 @@ enum Answer {
     Status(serde_json::Value),
     Progress(Pending),
     Drained(Pending),
+    Flushed(Result<(), String>),
     User(Option<MountUser>),
     Relaying,
     /// With the newest machine version whose requests the mount can decode.
@@ -428,6 +432,18 @@ impl Connection {
             // The daemon has answered; whom it sends to has not.
             (Err(e), Some(left)) if e.kind() == io::ErrorKind::TimedOut => Ok(left),
             (other, _) => Err(self.failed(other, timeout)),
+        }
+    }
+
+    /// Waits until all changes of the mount are durable. The inner error says why they are not.
+    pub(crate) fn flush(&mut self, timeout: Duration) -> Result<Result<(), String>, ControlError> {
+        let limit = timeout + ANSWER_TIMEOUT;
+        match self.ask(&Ask::Flush { timeout }).and_then(|()| self.answer(Instant::now() + limit)) {
+            Ok(Answer::Flushed(result)) => Ok(result),
+            Ok(Answer::Error(_)) => {
+                Ok(Err("the mount runs an older release of kfs; unmount it and mount again".into()))
+            }
+            other => Err(self.failed(other, limit)),
         }
     }
 

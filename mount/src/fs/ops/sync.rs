@@ -4,6 +4,9 @@ use crate::client::{CallError, Patience};
 use crate::error::FsError;
 use crate::fs::Fs;
 use crate::fs::write::Progress;
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use proto::message::{Op, SessionOp};
 use proto::planted::{Bug, planted};
 use std::time::Duration;
 
@@ -66,6 +69,41 @@ impl Fs {
         }
         volume.meta().report_refusals(handle.dir, &handle.told)?;
         Ok(volume.client().sync(patience).await?)
+    }
+
+    /// Fails once for each open directory in which the server has refused a locally completed change.
+    pub(crate) fn report_refusals(&self, handle: u64) -> Result<(), FsError> {
+        let handle = self.inner.handles.dir(handle)?;
+        self.volume(handle.dir).meta().report_refusals(handle.dir, &handle.told)
+    }
+
+    /// [`Self::fsync`] for all files and directories, including the dirty data of open files.
+    pub(crate) async fn fsync_all(&self, patience: &Patience) -> Result<(), FsError> {
+        let (writer, client) = (self.root_volume().writer(), self.client());
+        let files = writer.all_files();
+        try_join_all(files.iter().map(|file| writer.wait_for(file, patience, Progress::is_safe))).await?;
+        if !client.stored(patience).await? {
+            self.wait_for_replies(patience).await?;
+        }
+        Ok(client.sync(patience).await?)
+    }
+
+    /// Waits until the server has accepted or refused all changes so far. Fails with a write-back error that no
+    /// program has seen.
+    pub(crate) async fn wait_for_replies(&self, patience: &Patience) -> Result<(), FsError> {
+        let volume = self.root_volume();
+        let failure = volume.writer().drain(patience).await?;
+        volume.meta().all_settled(patience).await?;
+        // Changes from an adopted journal belong to no file. A reply follows those of all earlier requests.
+        if !self.client().unanswered().is_empty() {
+            self.client().call(Op::Session(SessionOp::Sync), Bytes::new(), patience).await?;
+        }
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// A memory mapping keeps its file open.
+    pub(crate) fn has_open_files(&self) -> bool {
+        !self.root_volume().writer().all_files().is_empty()
     }
 
     /// Everything written so far, by anyone, is answered for, within `limit`. Gives the first failure; the program that has the

@@ -32,6 +32,9 @@ const RELAYED_MACHINE_VERSION: u32 = 3;
 /// A drain under way: resolves to what could not be sent, or why it failed.
 pub type Draining = Pin<Box<dyn Future<Output = Result<Pending, String>> + Send>>;
 
+/// A flush under way: resolves once all changes are durable, or to the reason why they are not.
+pub type Flushing = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
+
 /// What a mount tells and does when asked.
 pub trait Controlled: Send + Sync + 'static {
     /// See [`Hello::is_served`].
@@ -48,6 +51,11 @@ pub trait Controlled: Send + Sync + 'static {
     /// The part of the state that the account of a root mount may see.
     fn account_status(&self) -> serde_json::Value {
         serde_json::Value::Null
+    }
+
+    /// Makes all changes durable within the timeout. Dropped if the caller hangs up.
+    fn flush(&self, _timeout: Duration) -> Flushing {
+        Box::pin(async { Err("this mount cannot be flushed".to_owned()) })
     }
 
     /// The kfs user of the mount.
@@ -169,6 +177,13 @@ async fn converse(
                 let status = tokio::task::spawn_blocking(status).await?;
                 answer(&mut stream, &Answer::Status(status)).await?;
             }
+            Ok(Ask::Flush { timeout }) => {
+                let result = tokio::select! {
+                    result = controlled.flush(timeout) => result,
+                    _ = stream.fill_buf() => return Ok(()),
+                };
+                answer(&mut stream, &Answer::Flushed(result)).await?;
+            }
             Ok(Ask::User) => answer(&mut stream, &Answer::User(controlled.user())).await?,
             Ok(Ask::Relay { .. } | Ask::Drain) if account.is_some() => {
                 let refusal = "only root may unmount it or use its login".to_owned();
@@ -263,6 +278,7 @@ mod tests {
         let mut connection = greeted([path].into_iter(), uid).remove(0);
         assert!(connection.hello().options.is_empty());
         assert!(connection.status().unwrap().is_null());
+        assert!(connection.flush(Duration::ZERO).unwrap().is_err());
         assert!(matches!(connection.into_relay(), Err(ControlError::Refused { .. })));
     }
 }

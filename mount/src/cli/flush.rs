@@ -1,0 +1,59 @@
+//! `kfs flush`: waits until all changes of a mount or synced folder are durable.
+
+use crate::location::Origin;
+use crate::sync::status;
+use crate::sys::control::{self, Connection};
+use crate::text::shown;
+use anyhow::{Context, Result, anyhow};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+/// Keeps the deadline from overflowing.
+const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+
+#[derive(clap::Args)]
+pub(super) struct FlushArgs {
+    /// Exit with 1 after this long, such as 30s or 1h.
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = proto::config::parse_duration)]
+    timeout: Duration,
+    /// A mount or a synced folder, or a path in one. A folder whose sync is not running is synced once.
+    dir: PathBuf,
+}
+
+enum Target {
+    Mount(Box<Connection>),
+    Folder(PathBuf),
+}
+
+pub(super) fn run(args: &FlushArgs) -> Result<()> {
+    flush(args.dir.clone(), args.timeout.min(MAX_TIMEOUT)).with_context(|| format!("cannot flush {}", shown(&args.dir)))
+}
+
+fn flush(dir: PathBuf, timeout: Duration) -> Result<()> {
+    let (deadline, (sender, found)) = (Instant::now() + timeout, mpsc::channel());
+    // Resolving a path inside a mount waits for the server.
+    let finder = std::thread::Builder::new().spawn(move || drop(sender.send(find(&dir))))?;
+    let target = found.recv_timeout(timeout).ok().context("timed out while looking for its mount; see `kfs status`")?;
+    // Loading a configuration may set environment variables, which needs a single thread.
+    let _ = finder.join();
+    match target? {
+        Target::Mount(mut mount) => {
+            mount.flush(deadline.saturating_duration_since(Instant::now()))?.map_err(|why| anyhow!(why))
+        }
+        Target::Folder(dir) if status::flush::ask(&dir, deadline)? => Ok(()),
+        Target::Folder(dir) => super::sync::flush(dir, deadline),
+    }
+}
+
+fn find(dir: &Path) -> Result<Target> {
+    let connection = match Origin::containing(dir)? {
+        Some(Origin::Folder { dir, .. }) => return Ok(Target::Folder(dir)),
+        Some(Origin::Mount(mount)) => control::connect_to(&mount)?,
+        // A detached mount may still be sending.
+        None => control::connect_for(dir)
+            .ok()
+            .context("it is not in a kfs mount or synced folder; `kfs status` lists your mounts")?,
+    };
+    Ok(Target::Mount(Box::new(connection)))
+}

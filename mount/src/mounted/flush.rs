@@ -1,0 +1,55 @@
+//! The mount's side of `kfs flush`.
+//!
+//! Unlike fsync, it also waits for the server's replies, because only they show which changes became conflicts.
+
+use crate::fs::Fs;
+use crate::shares::Volumes;
+use crate::sys::mountinfo::MountIdentity;
+use anyhow::{Context, Result, bail, ensure};
+use futures_util::future::join_all;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+
+pub async fn run(volumes: Arc<Volumes>, identity: MountIdentity, timeout: Duration) -> Result<()> {
+    let Ok(result) = tokio::time::timeout(timeout, flush(&volumes, identity)).await else {
+        let example = volumes.unsent().first().map(|unsent| format!(" (pending: {})", unsent.what)).unwrap_or_default();
+        bail!("timed out{example}; the mount keeps sending: see `kfs status`, or raise --timeout");
+    };
+    result
+}
+
+async fn flush(volumes: &Arc<Volumes>, identity: MountIdentity) -> Result<()> {
+    let is_in_use = volumes.all().iter().any(Fs::has_open_files);
+    let mapped = if is_in_use { spawn_blocking(move || write_mapped(&identity)).await? } else { Ok(()) };
+    let (all, patience) = (volumes.all(), volumes.root().client().patience().without_timeout());
+    let replies = join_all(all.iter().map(|fs| fs.wait_for_replies(&patience))).await;
+    volumes.fsync_all(&patience).await?;
+    join_all(all.iter().map(|fs| fs.client().save_conflicts())).await;
+    check_conflicts(volumes.clone()).await?;
+    replies.into_iter().collect::<Result<(), _>>()?;
+    let lost: u64 = all.iter().map(|fs| fs.client().lost_changes()).sum();
+    ensure!(lost == 0, "Kafka has lost changes of this mount ({lost}); mount again and repeat them");
+    mapped
+}
+
+/// Has the kernel write out memory-mapped files. A thread of the mount itself could block its exit by that.
+fn write_mapped(identity: &MountIdentity) -> Result<()> {
+    let Some(mount) = identity.now() else { return Ok(()) };
+    let status = Command::new("sync").arg("-f").arg(mount.mountpoint()).stdin(Stdio::null()).status();
+    let status = status.context("cannot run `sync -f` to write memory-mapped files")?;
+    ensure!(status.success(), "`sync -f` could not write the memory-mapped files ({status}); see the mount's log");
+    Ok(())
+}
+
+async fn check_conflicts(volumes: Arc<Volumes>) -> Result<()> {
+    let conflicts = spawn_blocking(move || super::conflicts(&volumes)).await?.unwrap_or_default();
+    let count = conflicts.listed.len() + conflicts.unlisted;
+    ensure!(
+        count == 0,
+        "changes exist only as conflicts on this machine ({count}); retrieve them with `kfs recover`, then delete \
+         them from conflicts/ in the state directory"
+    );
+    Ok(())
+}

@@ -1,0 +1,107 @@
+//! Commands inside mounts and synced folders: dot paths, the fstab account, `kfs flush` and usage errors.
+
+use crate::{executable, mounted, shared};
+use harness::{Cluster, Scratch};
+use std::path::Path;
+
+/// Runs a script in `dir`. Its commands log in as `user`, and `$1` is an empty directory.
+fn script(cluster: &Cluster, user: &str, dir: &Path, body: &str) {
+    let prelude = r#"
+        says() { said=$("${@:2}" 2>&1); grep -q -- "$1" <<<"$said"; }
+        fails() { if said=$("${@:2}" 2>&1); then return 1; fi; grep -q -- "$1" <<<"$said"; }
+        set -x; cd "$2""#;
+    let scratch = Scratch::new("commands");
+    let shell = cluster.shell(&format!("{prelude}\n{body}")).arg(scratch.path()).arg(dir);
+    shell.env("KFS_USER", user).env("KFS_PASSWORD_FILE", cluster.password_file(user)).finish().unwrap();
+}
+
+#[test]
+fn a_dot_path_never_changes_another_file() {
+    let mount = mounted("dot");
+    shared().user_add("dot-other").unwrap();
+    let body = r#"
+        mkdir project; echo root >notes; echo inner >project/notes; cd project
+        for command in 'rm /notes' mkdir 'mv /notes' 'put notes' 'undelete --user dot' \
+            'restore --user dot --at now' 'history purge --user dot --yes'; do
+            fails 'path /notes .* sees /project/notes' kfs $command ./notes
+        done
+        fails 'sees /project' kfs share . dot-other --user dot
+        fails 'sees /notes' kfs rm ../notes
+        fails 'sees /project/notes' kfs shell <<<'DELETE ./notes'
+        test "$(kfs get ./notes -)" = root
+        says 'sees /project' kfs du .
+        fails 'write /project' kfs du "$PWD"
+        says online kfs status .
+        kfs snapshot create kept --user dot
+        cd ..
+        fails 'another login' kfs mkdir ./new --user dot-other --password-file - <<<'the password of dot-other'
+        kfs rm ./notes; test "$(ls)" = project"#;
+    script(shared(), "dot", mount.path(), body);
+}
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root to act as another user")]
+fn the_fstab_account_uses_its_own_login() {
+    shared().user_add("fstab-account").unwrap();
+    let mount = shared().mount_with("fstab-account", "allow_other,uid=54321,gid=54321").unwrap();
+    let body = r#"
+        install -m 644 "$KFS_CONFIG" "$1/config.toml"; chown 54321 "$1"
+        export HOME=$1 KFS_CONFIG=$1/config.toml; unset XDG_STATE_HOME XDG_RUNTIME_DIR KFS_USER KFS_PASSWORD_FILE
+        as() { setpriv --reuid $1 --regid $1 --clear-groups "${@:2}"; }
+        mkdir docs; cd docs; echo one >file
+        says online as 54321 kfs status .
+        as 54321 kfs flush .
+        fails 'kfs login fstab-account@' as 54321 kfs versions file
+        as 54321 kfs login --user fstab-account --password-file - <<<'the password of fstab-account'
+        says current as 54321 kfs versions file
+        for command in status flush versions; do fails 'belongs to root' as 54322 kfs $command .; done"#;
+    script(shared(), "fstab-account", mount.path(), body);
+}
+
+#[test]
+fn flush_and_sync_wait_for_a_share() {
+    let mut cluster = Cluster::start(&executable()).unwrap();
+    cluster.user_add("ann").unwrap();
+    cluster.user_add("bob").unwrap();
+    let mount = cluster.mount("ann").unwrap();
+    // The writer keeps its file open, so no close sends the data.
+    let body = r#"
+        mkdir team; kfs share team bob; mkfifo "$1/input"
+        cat <"$1/input" >team/file & exec 3>"$1/input"
+        write() { echo >&3; until test "$(stat -c %s team/file)" = $1; do sleep 0.01; done; }
+        write 1; sync .
+        write 2; kfs flush team; says '"dirty_bytes":0' kfs status --json .
+        test "$(kfs get /team/file - | wc -c)" = 2
+        trap 'kill -CONT $server' EXIT; kill -STOP $server
+        echo >&3; sleep 0.5; fails 'timed out' kfs flush . --timeout 1s
+        kill -CONT $server; kfs flush .; exec 3>&-; wait"#;
+    let body = format!("server={}\n{body}", cluster.server().pid());
+    script(&cluster, "ann", mount.path(), &body);
+}
+
+#[test]
+fn flush_covers_stopped_and_running_syncs() {
+    shared().user_add("flusher").unwrap();
+    let body = r#"
+        cd "$1"; fails 'not in a kfs mount' kfs flush .
+        kfs sync docs --init /docs --once
+        echo one >docs/file; kfs flush docs; test "$(kfs get /docs/file -)" = one
+        kfs sync docs & trap "kill $!" EXIT
+        until kfs status docs | grep -q 'up to date'; do sleep 0.1; done
+        mkdir docs/sub; echo two >docs/sub/file; kfs flush docs/sub; test "$(kfs get /docs/sub/file -)" = two
+        kfs sync inbox --init /inbox --once --receive-only
+        echo local >inbox/file; fails 'one-way folder (1, such as file' kfs flush inbox"#;
+    script(shared(), "flusher", shared().dir(), body);
+}
+
+#[test]
+fn usage_errors_name_the_fix() {
+    let body = r#"
+        export XDG_CONFIG_HOME=$1
+        says kfs-mount kfs --help
+        fails kfs-mount kfs mount "$1"
+        fails '-o credential=' kfs-mount --credential file "$1"
+        fails 'source is missing' kfs-mount "$1"
+        for command in restore undelete versions diff; do says 'A local path' kfs $command --help; done"#;
+    script(shared(), "nobody", shared().dir(), body);
+}
