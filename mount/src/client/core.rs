@@ -12,11 +12,13 @@
 
 mod acks;
 mod again;
+mod alarm;
 pub(super) mod attempts;
 pub(super) mod content;
 mod crowd;
 mod delegated;
 mod durability;
+mod entry;
 mod flight;
 mod gather;
 pub(super) mod incomplete;
@@ -38,19 +40,21 @@ mod trips;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use entry::{Entry, Journaled, Waiter, is_written};
+pub(super) use stored::Stored;
 pub use trips::Trips;
 
 use super::leases::{Invalidation, Promises};
 use super::types::{CallError, Known, MAX_WAITING, Reply};
 use acks::Acks;
 use again::Again;
-use attempts::Attempts;
+use alarm::Alarm;
 use bytes::Bytes;
 use delegated::Delegated;
+use entry::is_upkeep;
 use flight::{Append, Flights, RESEND_FIRST_MS, backoff_ms};
 use incomplete::IncompleteFiles;
 use kernel::KernelForgets;
-pub(crate) use line::is_written;
 use ordered::Ordered;
 use proto::chunk::ChunkName;
 use proto::message::{
@@ -58,14 +62,13 @@ use proto::message::{
 };
 use proto::planted::{Bug, planted};
 use proto::seal::SealError;
-use proto::{Epoch, Position, PushNo, RequestNo, SessionId, Time};
+use proto::{Epoch, Position, PushNo, RequestNo, SessionId};
 use pushes::Pushes;
 use readers::Readers;
 use reclaim::HeldLocks;
 use retained::Retained;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-pub(super) use stored::Stored;
 
 /// One gap is filled at most this often, in milliseconds: of many pipelined
 /// requests after a lost one each is answered with the same gap.
@@ -107,107 +110,6 @@ pub(crate) struct SessionLimits {
     pub window_bytes: Option<usize>,
     /// See [`proto::message::LoginDone::quote_ms`].
     pub quote_ms: u64,
-}
-
-/// Whoever waits for an answer.
-pub(crate) trait Waiter {
-    /// Nobody will look at the answer any more.
-    fn is_gone(&self) -> bool;
-
-    /// The request has been admitted under this number and waits; its answer comes later.
-    fn parked(&mut self, session: SessionId, number: RequestNo);
-}
-
-/// A change's place in the journal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Journaled {
-    pub file: u32,
-    pub entry: u64,
-}
-
-impl Journaled {
-    /// The file of this process; the others are adopted.
-    pub(crate) const OWN_FILE: u32 = 0;
-
-    pub(crate) fn is_adopted(self) -> bool {
-        self.file != Journaled::OWN_FILE
-    }
-}
-
-/// One request on its way.
-pub(crate) struct Entry<W> {
-    /// `None` for what the core itself sends.
-    pub waiter: Option<W>,
-    pub op: Op,
-    pub extension: Option<Box<Extension>>,
-    pub payload: Bytes,
-    pub time: Time,
-    pub journaled: Option<Journaled>,
-    /// For what is written under a lock: valid only in this session, or in one that has reclaimed the lock from it.
-    pub only_in: Option<SessionId>,
-    /// Whoever asked has been answered already, under a delegation.
-    pub answered: bool,
-    /// That was in the present session.
-    pub local: bool,
-    /// What was delegated then that it has to do with.
-    pub under: Vec<Promise>,
-    /// It has waited in the server and is entered once more, by another order.
-    pub asked_again: bool,
-    /// The highest position that had been heard of when it was done.
-    pub seen: Option<Position>,
-    /// That was in an earlier session.
-    pub of_earlier: bool,
-    /// It may have been applied there: see [`Request::done_in`].
-    pub done_in: Option<SessionId>,
-    pub attempts: Attempts,
-    /// A server had acknowledged it before.
-    pub is_replay: bool,
-    /// Chunks that this client cannot upload again, as in a restore. The server decides whether they still exist.
-    pub uncopied: BTreeSet<ChunkName>,
-    /// Rises with each request entered; the log has them in this order.
-    pub order: u64,
-    pub entered_ms: u64,
-    /// What was entered right behind it and leaves in the same request; they have none of their own.
-    pub then: Vec<Entry<W>>,
-}
-
-impl<W> Entry<W> {
-    /// A request of the client's own, without a caller.
-    pub fn own(op: Op, now_ms: u64) -> Entry<W> {
-        Entry {
-            waiter: None,
-            op,
-            extension: None,
-            payload: Bytes::new(),
-            time: Time::default(),
-            journaled: None,
-            only_in: None,
-            answered: false,
-            local: false,
-            under: Vec::new(),
-            asked_again: false,
-            seen: None,
-            of_earlier: false,
-            done_in: None,
-            attempts: Attempts::default(),
-            is_replay: false,
-            uncopied: Default::default(),
-            order: 0,
-            entered_ms: now_ms,
-            then: Vec::new(),
-        }
-    }
-
-    /// The entry and those that share its request.
-    pub fn all(&self) -> impl Iterator<Item = &Entry<W>> {
-        std::iter::once(self).chain(&self.then)
-    }
-
-    /// The same, each for itself.
-    pub fn apart(mut self) -> impl DoubleEndedIterator<Item = Entry<W>> {
-        let then = std::mem::take(&mut self.then);
-        std::iter::once(self).chain(then)
-    }
 }
 
 /// What the world is to do, in this order.
@@ -333,8 +235,7 @@ pub(crate) struct Core<W> {
     silent_since: Option<u64>,
     offline_since: Option<u64>,
     gap_filled: (RequestNo, u64),
-    /// No deadline is before this moment.
-    wake_ms: u64,
+    alarm: Alarm,
 }
 
 impl<W: Waiter> Core<W> {
@@ -384,7 +285,7 @@ impl<W: Waiter> Core<W> {
             silent_since: None,
             offline_since: None,
             gap_filled: (RequestNo(0), 0),
-            wake_ms: u64::MAX,
+            alarm: Alarm::new(u64::MAX),
         }
     }
 
@@ -489,7 +390,7 @@ impl<W: Waiter> Core<W> {
             self.give_up_delegations(now_ms);
         }
         if let Some(deadline_ms) = self.pushes.deadline_ms() {
-            self.wake_at(deadline_ms);
+            self.alarm.wake_at(deadline_ms);
         }
         match answer.result {
             _ if flight.entry.is_reclaim() => self.reclaimed(now_ms, &flight.entry, &answer, &payload, out),
@@ -547,7 +448,7 @@ impl<W: Waiter> Core<W> {
         };
         // What has no room is sent when there is some.
         let is_due = !had_room && self.flight.have_room() && !self.waiting.is_empty();
-        self.wake_at(if is_due { now_ms } else { due_ms });
+        self.alarm.wake_at(if is_due { now_ms } else { due_ms });
         is_first.then_some(order)
     }
 
@@ -584,12 +485,12 @@ impl<W: Waiter> Core<W> {
                 self.pump(now_ms, out);
             }
         }
-        self.wake_ms = self.next_deadline_ms();
+        self.alarm = Alarm::new(self.next_deadline_ms());
     }
 
     /// No deadline is before this moment: [`Core::poll`] may wait until then.
     pub(crate) fn wake_ms(&self) -> u64 {
-        self.wake_ms
+        self.alarm.due_ms()
     }
 
     /// A login is needed: there is no session, or none that answers.
@@ -615,7 +516,7 @@ impl<W: Waiter> Core<W> {
         self.open_inodes = count;
         if is_first {
             // It may be due earlier from now on: not by now, or each file that is made and closed would wake somebody.
-            self.wake_at(self.renewal_ms().max(now_ms));
+            self.alarm.wake_at(self.renewal_ms().max(now_ms));
         }
     }
 
@@ -739,18 +640,4 @@ impl<W: Waiter> Core<W> {
             self.flight.send_again(now_ms, expected.., |_, _| true, out);
         }
     }
-}
-
-/// Records of the session's own, outside the window; a new session does not need them again.
-fn is_upkeep(op: &Op) -> bool {
-    matches!(
-        op,
-        Op::Session(
-            SessionOp::Renew
-                | SessionOp::Confirm { .. }
-                | SessionOp::Repeat { .. }
-                | SessionOp::Cancel { .. }
-                | SessionOp::Undelegated
-        )
-    )
 }

@@ -16,7 +16,7 @@ impl<W: Waiter> Core<W> {
     /// Whether all that waits is held back, for more to come.
     pub(super) fn waits_in_crowd(&mut self, now_ms: u64) -> bool {
         self.crowd_leaves_ms = self.crowd_due_ms().filter(|due_ms| now_ms < *due_ms);
-        self.crowd_leaves_ms.inspect(|due_ms| self.wake_at(*due_ms)).is_some()
+        self.crowd_leaves_ms.inspect(|due_ms| self.alarm.wake_at(*due_ms)).is_some()
     }
 
     fn crowd_due_ms(&self) -> Option<u64> {

@@ -8,28 +8,14 @@
 use super::acks::MAX_AHEAD;
 use super::attempts::Fate;
 use super::incomplete::{NO_SESSION, written_file};
-use super::{Action, CallError, Core, Entry, Journaled, Waiter, is_written};
+use super::{Action, Core, Entry, Waiter};
+use crate::client::types::CallError;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::durability::{ChunkState, Query, Report};
-use proto::message::{Answer, Attr, Ended, Op, Open, Outcome, SessionOp, Upload};
+use proto::message::{Answer, Ended, Op, Open, Outcome, SessionOp, Upload};
 use proto::{Position, PushNo, SessionId};
 use std::collections::BTreeSet;
-
-impl<W> Entry<W> {
-    /// Whether the core retains this request once it is acknowledged with `outcome`.
-    pub fn is_retained(&self, outcome: &Outcome) -> bool {
-        let is_atime = matches!(self.op, Op::Upload(Upload::Accessed { .. }));
-        self.op.outlives_session() && !is_atime && !self.wrote_to_removed_file(outcome)
-    }
-
-    /// Whether the file was removed before this write, which its program considers complete, reached it.
-    pub fn wrote_to_removed_file(&self, outcome: &Outcome) -> bool {
-        matches!(outcome, Outcome::Entry(Attr { nlink: 0, .. }))
-            && is_written(&self.op)
-            && self.journaled.is_some_and(|journaled: Journaled| self.answered || journaled.is_adopted())
-    }
-}
 
 impl<W: Waiter> Core<W> {
     /// Retains a change from an adopted journal that an earlier session has applied.
@@ -159,7 +145,7 @@ impl<W: Waiter> Core<W> {
                 entry.only_in = Some(NO_SESSION);
             }
         }
-        self.wake_at(self.retained.query_due_ms());
+        self.alarm.wake_at(self.retained.query_due_ms());
     }
 
     /// Completes the waiting changes that a session before the last one has executed after all.
@@ -191,8 +177,8 @@ impl<W: Waiter> Core<W> {
     }
 
     fn schedule_query(&mut self) {
-        if self.query_due_ms() < self.wake_ms && self.may_query() {
-            self.wake_at(self.query_due_ms());
+        if self.query_due_ms() < self.alarm.due_ms() && self.may_query() {
+            self.alarm.wake_at(self.query_due_ms());
         }
     }
 }

@@ -4,10 +4,9 @@
 //! Only what has been answered and stands in the journal is held back, and only until somebody waits for anything, another
 //! session is interested in the place, or time is up. The order of all that was entered stays.
 
-use super::{Action, Core, Entry, Journaled, Waiter};
-use bytes::Bytes;
+use super::{Action, Core, Entry, Waiter};
 use proto::frame::GROUP_BYTES;
-use proto::message::{Acked, Op, Request, SessionOp, Then, Upload};
+use proto::message::Request;
 use std::collections::VecDeque;
 
 /// How long it is held back while nothing comes behind it, in milliseconds: longer than a busy program takes from one call to
@@ -49,41 +48,6 @@ pub(super) fn join<W>(entry: &mut Entry<W>, waiting: &mut VecDeque<Entry<W>>) {
     }
 }
 
-impl<W> Entry<W> {
-    /// What is sent of it, and its payload. The operations are in there until [`Entry::restore`].
-    pub(super) fn request(&mut self, acked: Acked) -> (Request, Bytes) {
-        let taken = |op: &mut Op| std::mem::replace(op, Op::Session(SessionOp::Renew));
-        let payload = match self.then.is_empty() {
-            true => self.payload.clone(),
-            false => self.all().map(|entry| &entry.payload[..]).collect::<Vec<_>>().concat().into(),
-        };
-        let then = self.then.iter_mut().map(|entry| Then {
-            time: entry.time,
-            op: taken(&mut entry.op),
-            payload_bytes: entry.payload.len() as u32,
-        });
-        let then = then.collect();
-        let seen = self.seen.filter(|_| self.is_judged());
-        let (op, done_in) = (taken(&mut self.op), self.done_in);
-        (Request { acked, time: self.time, op, local: self.local, then, seen, done_in }, payload)
-    }
-
-    /// Whether what others have done since may stand in its way: what is entered again. What only adds a name has its program's
-    /// attention as long as that waits, and no removal behind it depends on it then.
-    fn is_judged(&self) -> bool {
-        let is_told = self.answered || self.journaled.is_some_and(Journaled::is_adopted);
-        let adds = matches!(self.op, Op::Upload(Upload::Create { .. } | Upload::Link { .. }));
-        self.of_earlier && self.op.outlives_session() && (is_told || !adds)
-    }
-
-    pub(super) fn restore(&mut self, request: Request) {
-        self.op = request.op;
-        for (entry, then) in self.then.iter_mut().zip(request.then) {
-            entry.op = then.op;
-        }
-    }
-}
-
 impl<W: Waiter> Core<W> {
     /// Lets all that waits leave at once if somebody waits for an entry that comes behind it.
     pub(super) fn hurry_for(&mut self, entry: &Entry<W>) {
@@ -104,7 +68,7 @@ impl<W: Waiter> Core<W> {
         if due_ms <= now_ms {
             self.hurried = self.entered;
         } else if due_ms < u64::MAX {
-            self.wake_at(due_ms);
+            self.alarm.wake_at(due_ms);
         }
         now_ms < due_ms && due_ms < u64::MAX
     }

@@ -6,8 +6,10 @@
 //! view which was entered before.
 
 use super::acks::MAX_AHEAD;
+use super::entry::{is_upkeep, is_view};
 use super::flight::{Append, Flight, RESEND_FIRST_MS};
-use super::{Action, CallError, Core, Entry, MAX_WAITING, MAX_WRITTEN_WAITING, Phase, Waiter, gather, is_upkeep};
+use super::{Action, Core, Entry, MAX_WRITTEN_WAITING, Phase, Waiter, gather, is_written};
+use crate::client::types::{CallError, MAX_WAITING};
 use proto::Ino;
 use proto::message::{Acked, Envelope, Op, SessionOp, Upload, View};
 use proto::planted::{Bug, planted};
@@ -139,7 +141,7 @@ impl<W: Waiter> Core<W> {
         self.ordinary += usize::from(!is_upkeep(&entry.op));
         self.numbered_ms = now_ms;
         self.silent_since.get_or_insert(now_ms);
-        self.wake_at(now_ms + RESEND_FIRST_MS);
+        self.alarm.wake_at(now_ms + RESEND_FIRST_MS);
         let journaled = entry.all().filter_map(|entry| entry.journaled).collect();
         out.push(Action::Send { number, frame: record.clone(), journaled, again: false });
         let hash = proto::frame::record_hash(&record);
@@ -156,22 +158,6 @@ impl<W: Waiter> Core<W> {
         };
         self.flight.insert(number, flight);
     }
-}
-
-impl<W: Waiter> Entry<W> {
-    /// It is a view that nobody waits for any more.
-    pub(super) fn is_moot(&self) -> bool {
-        is_view(self) && self.waiter.as_ref().is_some_and(W::is_gone)
-    }
-}
-
-/// Whether it is content that was in the buffer: its program was told that it is written.
-pub(crate) fn is_written(op: &Op) -> bool {
-    matches!(op, Op::Upload(Upload::Write { reserved: true, .. }))
-}
-
-fn is_view<W>(entry: &Entry<W>) -> bool {
-    matches!(entry.op, Op::View(_))
 }
 
 /// What a view looks at; of what is in a directory it tells as well, and what waits of that is put over it. `None`

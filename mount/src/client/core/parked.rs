@@ -12,13 +12,6 @@ const PARKED_BEFORE_AGAIN: usize = 128;
 const PARKED_BYTES_BEFORE_AGAIN: usize = 1 << 20;
 const _: () = assert!(PARKED_BEFORE_AGAIN as u64 + super::acks::MAX_AHEAD < 1024);
 
-impl<W> Entry<W> {
-    /// Whether it is a change that may meet what others are delegated, and keep later ones behind it.
-    pub(super) fn may_be_parked(&self) -> bool {
-        !self.local && self.op.named().next().is_some()
-    }
-}
-
 impl<W: Waiter> Core<W> {
     /// All that waits in the machine.
     pub(super) fn parked(&self) -> impl Iterator<Item = &Entry<W>> {

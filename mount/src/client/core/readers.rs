@@ -61,7 +61,7 @@ impl<W: Waiter> Core<W> {
     pub(super) fn confirm_flush_requests(&mut self, now_ms: u64) {
         let Some(due_ms) = self.flush_due_ms() else { return };
         if now_ms < due_ms && !self.waiting.is_empty() {
-            return self.wake_at(due_ms);
+            return self.alarm.wake_at(due_ms);
         }
         self.pushes.release_flush_requests();
         self.readers.flushes += 1;

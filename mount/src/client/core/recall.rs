@@ -3,7 +3,8 @@
 
 use super::kernel::Held;
 use super::pushes::Confirm;
-use super::{Action, Core, Entry, Invalidation, Phase, Waiter};
+use super::{Action, Core, Entry, Phase, Waiter};
+use crate::client::leases::Invalidation;
 use proto::PushNo;
 use proto::message::{Push, PushBody, Resource, SessionOp};
 use proto::planted::{Bug, planted};
@@ -78,7 +79,7 @@ impl<W: Waiter> Core<W> {
             self.promises.gave_up();
         }
         if let Some(deadline_ms) = self.kernel.deadline_ms() {
-            self.wake_at(deadline_ms);
+            self.alarm.wake_at(deadline_ms);
         }
         if self.pushes.deadline_ms().is_some_and(|due| due <= now_ms) {
             self.repeat(now_ms, out);
@@ -95,7 +96,7 @@ impl<W: Waiter> Core<W> {
     /// The kernel is to forget what it was told it may keep, which it does by itself at `until_ms`. Recalls that have been
     /// taken in are not confirmed before that or [`Core::kernel_forgot`].
     pub(crate) fn kernel_forgets(&mut self, until_ms: u64) -> u64 {
-        self.wake_at(until_ms);
+        self.alarm.wake_at(until_ms);
         self.kernel.begin(until_ms)
     }
 
@@ -109,7 +110,7 @@ impl<W: Waiter> Core<W> {
     pub(super) fn give_up_delegations(&mut self, now_ms: u64) {
         self.delegated.give_up();
         if self.delegated.is_to_be_given_up() {
-            self.wake_at(now_ms);
+            self.alarm.wake_at(now_ms);
         }
     }
 
@@ -117,7 +118,7 @@ impl<W: Waiter> Core<W> {
     fn when_to_confirm(&mut self, now_ms: u64, push: &Push) -> Confirm {
         let Push::Invalidate(things) = push else { return Confirm::AtOnce };
         if let Some(until_ms) = self.again.adopting_until_ms().filter(|until_ms| now_ms < *until_ms) {
-            self.wake_at(until_ms);
+            self.alarm.wake_at(until_ms);
             return Confirm::Last;
         }
         if things.is_empty() {

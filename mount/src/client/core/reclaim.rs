@@ -5,7 +5,9 @@
 //! * A new session reclaims before it sends any caller's request, so nothing is read or written under a lost lock.
 //! * It reclaims what programs believe they hold. That supersedes the lock requests that the old session left unfinished.
 
-use super::{Action, CallError, Core, Entry, Invalidation, Waiter};
+use super::{Action, Core, Entry, Waiter};
+use crate::client::leases::Invalidation;
+use crate::client::types::CallError;
 use proto::locks::{FileLocks, Held, MAX_HELD_ON_FILE};
 use proto::message::{Answer, Extension, Lock, LockKind, LockOp, LockOwner, LockRange, Op, Refusal, Response};
 use proto::{Ino, SessionId};
@@ -55,12 +57,6 @@ impl HeldLocks {
             batch.push((*ino, locks));
         }
         batch
-    }
-}
-
-impl<W> Entry<W> {
-    pub(super) fn is_reclaim(&self) -> bool {
-        self.waiter.is_none() && matches!(self.extension.as_deref(), Some(Extension::Reclaim(_)))
     }
 }
 

@@ -1,9 +1,20 @@
 //! Sessions beginning and ending: what was under way in one that may have ended is
 //! decided by the answer to its successor's open, and by nothing else.
 
+use super::acks::Acks;
+use super::entry::is_upkeep;
+use super::flight::RESEND_FIRST_MS;
+use super::pushes::Pushes;
 use super::timers::RENEW_ACTIVE_MS;
-use super::*;
+use super::{Action, Core, Entry, Journaled, Phase, Seal, SessionLimits, Waiter};
+use crate::client::leases::Invalidation;
+use crate::client::types::CallError;
+use bytes::Bytes;
+use proto::message::{Answer, Op, Open, Outcome};
 use proto::planted::{Bug, planted};
+use proto::seal::SealError;
+use proto::{PushNo, RequestNo, SessionId};
+use std::collections::BTreeMap;
 
 impl<W: Waiter> Core<W> {
     /// A login has succeeded: opens its session, naming those it replaces.
@@ -30,7 +41,7 @@ impl<W: Waiter> Core<W> {
         self.session = Some((session, seal));
         self.limits = SessionLimits { window: limits.window.max(1), ..limits };
         self.silent_since.get_or_insert(now_ms);
-        self.wake_at(now_ms + RESEND_FIRST_MS);
+        self.alarm.wake_at(now_ms + RESEND_FIRST_MS);
         let journaled = Vec::new();
         out.push(Action::Send { number: RequestNo(0), frame: record, journaled, again: false });
         Ok(())
@@ -147,7 +158,7 @@ impl<W: Waiter> Core<W> {
         self.silent_since = None;
         self.phase = Phase::Live;
         self.promises.drop_all(self.seen);
-        self.wake_at(now_ms + RENEW_ACTIVE_MS);
+        self.alarm.wake_at(now_ms + RENEW_ACTIVE_MS);
         out.push(Action::Opened { ended, limited });
         self.begin_reclaim(now_ms, out);
         self.pump(now_ms, out);

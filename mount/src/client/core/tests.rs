@@ -8,6 +8,7 @@ mod sessions;
 
 use super::*;
 use crate::client::leases::{Grant, Promises};
+use proto::Time;
 use proto::chunk::{ChunkName, SealedValue, WrappedKey};
 use proto::frame::Kind;
 use proto::keys::ClusterKey;

@@ -1,7 +1,8 @@
 //! What comes due by time alone: requests that are sent again, and the records that keep a session alive.
 
+use super::entry::is_upkeep;
 use super::flight::{Flight, backoff_ms};
-use super::{Action, Core, OFFLINE_MS, OPEN_MS, Phase, Waiter, is_upkeep};
+use super::{Action, Core, OFFLINE_MS, OPEN_MS, Phase, Waiter};
 use proto::RequestNo;
 use proto::message::{Op, SessionOp};
 use proto::planted::{Bug, planted};
@@ -14,7 +15,7 @@ const RENEW_IDLE_MS: u64 = 20_000;
 const IDLE_AFTER_MS: u64 = 30_000;
 
 impl<W: Waiter> Core<W> {
-    pub fn resend_due(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+    pub(super) fn resend_due(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         let top = self.acks.top();
         if planted(Bug::ResendRenumbered) {
             let due =
@@ -32,7 +33,7 @@ impl<W: Waiter> Core<W> {
         self.flight.send_again(now_ms, .., |number, flight| now_ms >= flight.due_ms(number, top, heard_ms), out);
     }
 
-    pub fn renew(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+    pub(super) fn renew(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         if now_ms < self.renewal_ms().min(self.query_due_ms()) {
             return;
         }
@@ -47,7 +48,7 @@ impl<W: Waiter> Core<W> {
     }
 
     /// When the next renewal is due if nothing else is sent before.
-    pub fn renewal_ms(&self) -> u64 {
+    pub(super) fn renewal_ms(&self) -> u64 {
         let used_ms = self.last_submit_ms.max(self.promises.last_used_ms());
         let active_ms = self.numbered_ms + RENEW_ACTIVE_MS;
         if self.open_inodes > 0 || active_ms < used_ms + IDLE_AFTER_MS {
@@ -57,7 +58,7 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    pub fn next_deadline_ms(&self) -> u64 {
+    pub(super) fn next_deadline_ms(&self) -> u64 {
         let mut next = u64::MAX;
         if let (Some(since), None) = (self.silent_since, self.offline_since) {
             next = next.min(since + OFFLINE_MS);
@@ -85,9 +86,5 @@ impl<W: Waiter> Core<W> {
             }
         }
         next
-    }
-
-    pub fn wake_at(&mut self, ms: u64) {
-        self.wake_ms = self.wake_ms.min(ms);
     }
 }

@@ -1,0 +1,194 @@
+//! A request as the components pass it to each other, from its submission to its result.
+
+use super::attempts::Attempts;
+use bytes::Bytes;
+use proto::chunk::ChunkName;
+use proto::message::{Acked, Attr, Extension, Op, Outcome, Promise, Request, SessionOp, Then, Upload};
+use proto::{Position, RequestNo, SessionId, Time};
+use std::collections::BTreeSet;
+
+/// Whoever waits for an answer.
+pub(crate) trait Waiter {
+    /// Nobody will look at the answer any more.
+    fn is_gone(&self) -> bool;
+
+    /// The request has been admitted under this number and waits; its answer comes later.
+    fn parked(&mut self, session: SessionId, number: RequestNo);
+}
+
+/// A change's place in the journal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Journaled {
+    pub file: u32,
+    pub entry: u64,
+}
+
+impl Journaled {
+    /// The file of this process; the others are adopted.
+    pub(crate) const OWN_FILE: u32 = 0;
+
+    pub(crate) fn is_adopted(self) -> bool {
+        self.file != Journaled::OWN_FILE
+    }
+}
+
+/// One request on its way.
+pub(crate) struct Entry<W> {
+    /// `None` for what the core itself sends.
+    pub waiter: Option<W>,
+    pub op: Op,
+    pub extension: Option<Box<Extension>>,
+    pub payload: Bytes,
+    pub time: Time,
+    pub journaled: Option<Journaled>,
+    /// For what is written under a lock: valid only in this session, or in one that has reclaimed the lock from it.
+    pub only_in: Option<SessionId>,
+    /// Whoever asked has been answered already, under a delegation.
+    pub answered: bool,
+    /// That was in the present session.
+    pub local: bool,
+    /// What was delegated then that it has to do with.
+    pub under: Vec<Promise>,
+    /// It has waited in the server and is entered once more, by another order.
+    pub asked_again: bool,
+    /// The highest position that had been heard of when it was done.
+    pub seen: Option<Position>,
+    /// That was in an earlier session.
+    pub of_earlier: bool,
+    /// It may have been applied there: see [`Request::done_in`].
+    pub done_in: Option<SessionId>,
+    pub attempts: Attempts,
+    /// A server had acknowledged it before.
+    pub is_replay: bool,
+    /// Chunks that this client cannot upload again, as in a restore. The server decides whether they still exist.
+    pub uncopied: BTreeSet<ChunkName>,
+    /// Rises with each request entered; the log has them in this order.
+    pub order: u64,
+    pub entered_ms: u64,
+    /// What was entered right behind it and leaves in the same request; they have none of their own.
+    pub then: Vec<Entry<W>>,
+}
+
+impl<W> Entry<W> {
+    /// A request of the client's own, without a caller.
+    pub fn own(op: Op, now_ms: u64) -> Entry<W> {
+        Entry {
+            waiter: None,
+            op,
+            extension: None,
+            payload: Bytes::new(),
+            time: Time::default(),
+            journaled: None,
+            only_in: None,
+            answered: false,
+            local: false,
+            under: Vec::new(),
+            asked_again: false,
+            seen: None,
+            of_earlier: false,
+            done_in: None,
+            attempts: Attempts::default(),
+            is_replay: false,
+            uncopied: Default::default(),
+            order: 0,
+            entered_ms: now_ms,
+            then: Vec::new(),
+        }
+    }
+
+    /// The entry and those that share its request.
+    pub fn all(&self) -> impl Iterator<Item = &Entry<W>> {
+        std::iter::once(self).chain(&self.then)
+    }
+
+    /// The same, each for itself.
+    pub fn apart(mut self) -> impl DoubleEndedIterator<Item = Entry<W>> {
+        let then = std::mem::take(&mut self.then);
+        std::iter::once(self).chain(then)
+    }
+
+    /// What is sent of it, and its payload. The operations are in there until [`Entry::restore`].
+    pub(super) fn request(&mut self, acked: Acked) -> (Request, Bytes) {
+        let taken = |op: &mut Op| std::mem::replace(op, Op::Session(SessionOp::Renew));
+        let payload = match self.then.is_empty() {
+            true => self.payload.clone(),
+            false => self.all().map(|entry| &entry.payload[..]).collect::<Vec<_>>().concat().into(),
+        };
+        let then = self.then.iter_mut().map(|entry| Then {
+            time: entry.time,
+            op: taken(&mut entry.op),
+            payload_bytes: entry.payload.len() as u32,
+        });
+        let then = then.collect();
+        let seen = self.seen.filter(|_| self.is_judged());
+        let (op, done_in) = (taken(&mut self.op), self.done_in);
+        (Request { acked, time: self.time, op, local: self.local, then, seen, done_in }, payload)
+    }
+
+    /// Whether what others have done since may stand in its way: what is entered again. What only adds a name has its program's
+    /// attention as long as that waits, and no removal behind it depends on it then.
+    fn is_judged(&self) -> bool {
+        let is_told = self.answered || self.journaled.is_some_and(Journaled::is_adopted);
+        let adds = matches!(self.op, Op::Upload(Upload::Create { .. } | Upload::Link { .. }));
+        self.of_earlier && self.op.outlives_session() && (is_told || !adds)
+    }
+
+    pub(super) fn restore(&mut self, request: Request) {
+        self.op = request.op;
+        for (entry, then) in self.then.iter_mut().zip(request.then) {
+            entry.op = then.op;
+        }
+    }
+
+    /// Whether it is a change that may meet what others are delegated, and keep later ones behind it.
+    pub(super) fn may_be_parked(&self) -> bool {
+        !self.local && self.op.named().next().is_some()
+    }
+
+    /// Whether the core retains this request once it is acknowledged with `outcome`.
+    pub fn is_retained(&self, outcome: &Outcome) -> bool {
+        let is_atime = matches!(self.op, Op::Upload(Upload::Accessed { .. }));
+        self.op.outlives_session() && !is_atime && !self.wrote_to_removed_file(outcome)
+    }
+
+    /// Whether the file was removed before this write, which its program considers complete, reached it.
+    pub fn wrote_to_removed_file(&self, outcome: &Outcome) -> bool {
+        matches!(outcome, Outcome::Entry(Attr { nlink: 0, .. }))
+            && is_written(&self.op)
+            && self.journaled.is_some_and(|journaled: Journaled| self.answered || journaled.is_adopted())
+    }
+
+    pub(super) fn is_reclaim(&self) -> bool {
+        self.waiter.is_none() && matches!(self.extension.as_deref(), Some(Extension::Reclaim(_)))
+    }
+}
+
+impl<W: Waiter> Entry<W> {
+    /// It is a view that nobody waits for any more.
+    pub(super) fn is_moot(&self) -> bool {
+        is_view(self) && self.waiter.as_ref().is_some_and(W::is_gone)
+    }
+}
+
+/// Whether it is content that was in the buffer: its program was told that it is written.
+pub(crate) fn is_written(op: &Op) -> bool {
+    matches!(op, Op::Upload(Upload::Write { reserved: true, .. }))
+}
+
+pub(super) fn is_view<W>(entry: &Entry<W>) -> bool {
+    matches!(entry.op, Op::View(_))
+}
+
+/// Records of the session's own, outside the window; a new session does not need them again.
+pub(super) fn is_upkeep(op: &Op) -> bool {
+    matches!(
+        op,
+        Op::Session(
+            SessionOp::Renew
+                | SessionOp::Confirm { .. }
+                | SessionOp::Repeat { .. }
+                | SessionOp::Cancel { .. }
+                | SessionOp::Undelegated
+        )
+    )
+}
