@@ -23,6 +23,7 @@ mod flight;
 mod gather;
 pub(super) mod incomplete;
 mod kernel;
+mod lifecycle;
 mod line;
 mod ordered;
 mod parked;
@@ -32,6 +33,7 @@ mod recall;
 mod reclaim;
 mod replace;
 mod retained;
+mod send;
 mod stored;
 mod timers;
 mod touch;
@@ -55,6 +57,7 @@ use entry::is_upkeep;
 use flight::{Append, Flights, RESEND_FIRST_MS, backoff_ms};
 use incomplete::IncompleteFiles;
 use kernel::KernelForgets;
+use lifecycle::{Lifecycle, Phase};
 use ordered::Ordered;
 use proto::chunk::ChunkName;
 use proto::message::{
@@ -157,27 +160,9 @@ pub(crate) enum Action<W> {
     },
 }
 
-enum Phase {
-    /// There is no session, or it has ended: a login must come.
-    Login,
-    Opening {
-        record: Bytes,
-        hash: [u8; 32],
-        since_ms: u64,
-        sent_ms: u64,
-        sends: u32,
-    },
-    Live,
-    /// Nothing is sent or taken any more.
-    Closed,
-}
-
 /// See the module.
 pub(crate) struct Core<W> {
     promises: Arc<Promises>,
-    phase: Phase,
-    /// The session that is open or being opened, and what seals its records.
-    session: Option<(SessionId, Box<dyn Seal>)>,
     limits: SessionLimits,
     waiting: VecDeque<Entry<W>>,
     /// The order of the last request entered, and of the last among these that the server waits for.
@@ -198,18 +183,13 @@ pub(crate) struct Core<W> {
     /// A change may be under way that was not answered here, and so may be parked: most of the time none is, and none is looked for.
     may_have_asked: bool,
     ordered: Ordered<W>,
+    lifecycle: Lifecycle,
     pub retained: Retained<W>,
     pub incomplete: IncompleteFiles,
     /// The highest order among replayed changes.
     last_replay: u64,
-    /// Where the current session opened.
-    opened_at: Position,
     /// Requests in flight that are not upkeep.
     ordinary: usize,
-    /// Sessions to be replaced by the next open, oldest first.
-    predecessors: Vec<SessionId>,
-    /// The last sessions that have lived, oldest first, each with its `alive_ms`: see [`content`].
-    lived: VecDeque<(SessionId, u64)>,
     next: RequestNo,
     acks: Acks,
     pushes: Pushes,
@@ -226,8 +206,6 @@ pub(crate) struct Core<W> {
     pub pinned: Option<Mark>,
     open_inodes: usize,
     heard_ms: u64,
-    /// The session lived at this time or later: the newest request that has been answered in it was sent then.
-    alive_ms: u64,
     /// When a new number was last sent.
     numbered_ms: u64,
     last_submit_ms: u64,
@@ -252,8 +230,6 @@ impl<W: Waiter> Core<W> {
             again: Again::new(!predecessors.is_empty()),
             kernel: KernelForgets::default(),
             locks: HeldLocks::default(),
-            phase: Phase::Login,
-            session: None,
             limits: SessionLimits { window: 1, window_bytes: None, quote_ms: 0 },
             waiting: VecDeque::new(),
             flight: Flights::default(),
@@ -261,13 +237,11 @@ impl<W: Waiter> Core<W> {
             parked: BTreeMap::new(),
             may_have_asked: false,
             ordered: Ordered::default(),
+            lifecycle: Lifecycle::new(predecessors),
             retained: Retained::default(),
             incomplete: IncompleteFiles::default(),
             last_replay: 0,
-            opened_at: Position::default(),
             ordinary: 0,
-            predecessors,
-            lived: VecDeque::new(),
             next: RequestNo(1),
             acks: Acks::default(),
             pushes: Pushes::default(),
@@ -279,7 +253,6 @@ impl<W: Waiter> Core<W> {
             pinned: None,
             open_inodes: 0,
             heard_ms: 0,
-            alive_ms: 0,
             numbered_ms: 0,
             last_submit_ms: 0,
             silent_since: None,
@@ -289,32 +262,9 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// Enters a request behind all entered before it, a view before what waits and does not concern it. Gives its order; a
-    /// view's comes with its answer.
-    pub(crate) fn submit(&mut self, now_ms: u64, mut entry: Entry<W>, out: &mut Vec<Action<W>>) -> u64 {
-        self.entered += 1;
-        entry.order = self.entered;
-        if let Some(mark) = self.pinned.filter(|_| !matches!(entry.op, Op::Session(_))) {
-            entry.extension.get_or_insert_with(|| Box::new(Extension::At { mark, cache: true }));
-        }
-        self.readers.mark_view(now_ms, &mut entry);
-        if matches!(self.phase, Phase::Closed) {
-            out.push(Action::Done { entry, result: Err(CallError::Closed) });
-        } else if !self.has_room_for(&entry.op) {
-            out.push(Action::Done { entry, result: Err(CallError::Overloaded) });
-        } else {
-            self.last_submit_ms = now_ms;
-            self.may_have_asked |= entry.may_be_parked();
-            self.note_lock_request(&entry);
-            self.line_up(entry);
-            self.pump(now_ms, out);
-        }
-        self.entered
-    }
-
     /// The session is open or being opened.
     pub(crate) fn session(&self) -> Option<SessionId> {
-        self.session.as_ref().map(|(id, _)| *id)
+        self.lifecycle.session()
     }
 
     /// The hash of the record that an answer with this number must bind, if one is awaited.
@@ -322,8 +272,8 @@ impl<W: Waiter> Core<W> {
         if self.session() != Some(session) {
             return None;
         }
-        match &self.phase {
-            Phase::Opening { hash, .. } => (number == RequestNo(0)).then_some(*hash),
+        match self.lifecycle.phase() {
+            Phase::Opening { .. } => self.lifecycle.open_hash().filter(|_| number == RequestNo(0)),
             Phase::Live => self.flight.get(&number).map(|flight| flight.hash),
             Phase::Login | Phase::Closed => None,
         }
@@ -342,8 +292,8 @@ impl<W: Waiter> Core<W> {
         if let Err(Refusal::SessionEnded) = answer.result {
             return self.ended(now_ms, out);
         }
-        if let Phase::Opening { since_ms, .. } = self.phase {
-            self.alive_ms = since_ms;
+        if let Phase::Opening { since_ms } = self.lifecycle.phase() {
+            self.lifecycle.answered(since_ms);
             return self.opened(now_ms, answer, out);
         }
         if let Ok(Outcome::Gap { expected }) = answer.result {
@@ -355,7 +305,7 @@ impl<W: Waiter> Core<W> {
             return self.ended(now_ms, out);
         }
         let Some(flight) = self.flight.remove(&number) else { return };
-        self.alive_ms = self.alive_ms.max(flight.first_sent_ms);
+        self.lifecycle.answered(flight.first_sent_ms);
         if self.flight.is_empty() {
             self.silent_since = None;
         }
@@ -460,24 +410,14 @@ impl<W: Waiter> Core<W> {
             && self.offline_since.is_none()
         {
             self.offline_since = Some(since);
-            if !matches!(self.phase, Phase::Login) {
+            if !matches!(self.lifecycle.phase(), Phase::Login) {
                 out.push(Action::WantSession);
             }
         }
-        match &mut self.phase {
+        match self.lifecycle.phase() {
             Phase::Login | Phase::Closed => {}
-            Phase::Opening { since_ms, .. } if now_ms >= *since_ms + OPEN_MS => self.ended(now_ms, out),
-            Phase::Opening { record, sent_ms, sends, .. } => {
-                if now_ms >= *sent_ms + backoff_ms(*sends) {
-                    (*sent_ms, *sends) = (now_ms, *sends + 1);
-                    out.push(Action::Send {
-                        number: RequestNo(0),
-                        frame: record.clone(),
-                        journaled: Vec::new(),
-                        again: true,
-                    });
-                }
-            }
+            Phase::Opening { since_ms, .. } if now_ms >= since_ms + OPEN_MS => self.ended(now_ms, out),
+            Phase::Opening { .. } => out.extend(self.lifecycle.resend_open(now_ms)),
             Phase::Live => {
                 self.resend_due(now_ms, out);
                 self.flush(now_ms, out);
@@ -495,7 +435,7 @@ impl<W: Waiter> Core<W> {
 
     /// A login is needed: there is no session, or none that answers.
     pub(crate) fn wants_session(&self) -> bool {
-        match self.phase {
+        match self.lifecycle.phase() {
             Phase::Login => true,
             Phase::Opening { .. } | Phase::Closed => false,
             Phase::Live => self.offline_since.is_some(),
@@ -503,7 +443,7 @@ impl<W: Waiter> Core<W> {
     }
 
     pub(crate) fn is_live(&self) -> bool {
-        matches!(self.phase, Phase::Live)
+        self.lifecycle.phase() == Phase::Live
     }
 
     pub(crate) fn open_inodes(&self) -> usize {
@@ -548,7 +488,7 @@ impl<W: Waiter> Core<W> {
     /// Ends everything: what was entered and not answered is handed back as closed.
     pub(crate) fn close(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         self.release_all_held(now_ms, out);
-        self.phase = Phase::Closed;
+        self.lifecycle.close();
         self.retained.take();
         self.promises.drop_all(self.seen);
         self.ordinary = 0;

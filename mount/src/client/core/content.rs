@@ -2,61 +2,9 @@
 //! log that held it may be lost, or its session ended long ago. Whoever has the content uploads it again, and the requests
 //! that quote it wait for that, in their order.
 
-use super::{Action, Core, Phase, Waiter};
-use proto::SessionId;
 use proto::chunk::ChunkName;
-use proto::log::Topic;
 use proto::message::{Op, Source, Upload};
-use proto::planted::{Bug, planted};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Sessions that are remembered for that: more than the server lets one quote from.
-const MAX_LIVED: usize = 128;
-
-impl<W: Waiter> Core<W> {
-    /// A session that was open is left.
-    pub(super) fn has_lived(&mut self, session: SessionId) {
-        if self.lived.len() == MAX_LIVED {
-            self.lived.pop_front();
-        }
-        self.lived.push_back((session, self.alive_ms));
-    }
-
-    /// The server counts from the session's end, which is after it is last known to have lived. Half of its time is left for the request's way.
-    fn is_long_over(&self, session: SessionId) -> bool {
-        let is_long_ago = |alive_ms: u64| self.heard_ms.saturating_sub(alive_ms) >= self.limits.quote_ms / 2;
-        !planted(Bug::QuotedForEver) && self.lived.iter().any(|(lived, at_ms)| *lived == session && is_long_ago(*at_ms))
-    }
-
-    /// Chunks to be uploaded again before anything else can be sent; empty if there are none.
-    pub(crate) fn wants_content(&self) -> BTreeSet<ChunkName> {
-        match (&self.phase, &self.session, self.waiting.front()) {
-            (Phase::Live, Some((session, seal)), Some(entry)) => {
-                let mut names = quotes(&entry.op);
-                let is_over = |name: &ChunkName| {
-                    let may_be_lost = name.epoch != seal.epoch() || entry.is_replay && name.session != *session;
-                    may_be_lost || self.is_long_over(name.session)
-                };
-                names.retain(|name| name.topic == Topic::Chunks && is_over(name) && !entry.uncopied.contains(name));
-                names
-            }
-            _ => BTreeSet::new(),
-        }
-    }
-
-    /// What became of [`Core::wants_content`]: each chunk's new name, or `None` if this client has no copy.
-    pub(crate) fn content_uploaded(
-        &mut self,
-        now_ms: u64,
-        names: &BTreeMap<ChunkName, Option<ChunkName>>,
-        out: &mut Vec<Action<W>>,
-    ) {
-        for entry in &mut self.waiting {
-            entry.uncopied.extend(rename(&mut entry.op, names));
-        }
-        self.pump(now_ms, out);
-    }
-}
 
 /// The chunks of the log that a request quotes, each once.
 pub(crate) fn quotes(op: &Op) -> BTreeSet<ChunkName> {
@@ -88,8 +36,9 @@ pub(crate) fn rename(op: &mut Op, names: &BTreeMap<ChunkName, Option<ChunkName>>
 mod tests {
     use super::*;
     use proto::chunk::WrappedKey;
+    use proto::log::Topic;
     use proto::message::{Piece, WriteAt};
-    use proto::{Epoch, Ino};
+    use proto::{Epoch, Ino, SessionId};
 
     fn chunk(epoch: u32, offset: u64) -> ChunkName {
         let session = SessionId([7; 16]);

@@ -13,14 +13,13 @@ use crate::client::types::CallError;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::durability::{ChunkState, Query, Report};
-use proto::message::{Answer, Ended, Op, Open, Outcome, SessionOp, Upload};
-use proto::{Position, PushNo, SessionId};
-use std::collections::BTreeSet;
+use proto::message::{Answer, Ended, Op, Outcome, SessionOp, Upload};
+use proto::{Position, PushNo};
 
 impl<W: Waiter> Core<W> {
     /// Retains a change from an adopted journal that an earlier session has applied.
     pub(crate) fn retain_adopted(&mut self, now_ms: u64, entry: Entry<W>) {
-        self.retain(now_ms, &entry, &Outcome::Done, self.opened_at);
+        self.retain(now_ms, &entry, &Outcome::Done, self.lifecycle.opened_at());
     }
 
     /// Asks for a checkpoint, if anything is retained.
@@ -103,19 +102,10 @@ impl<W: Waiter> Core<W> {
         self.schedule_query();
     }
 
-    /// The sessions that the next open names: those it replaces, after all others that may have executed a change.
-    pub(super) fn sessions_to_name(&self) -> Vec<SessionId> {
-        let mut named: BTreeSet<SessionId> = self.predecessors.iter().copied().collect();
-        let sessions = self.retained.entries().chain(self.unanswered()).flat_map(|entry| entry.attempts.sessions());
-        let room = Open::MAX_PREDECESSORS.saturating_sub(self.predecessors.len());
-        sessions.filter(|session| named.insert(*session)).take(room).chain(self.predecessors.iter().copied()).collect()
-    }
-
     /// Compares all changes with the server's state, after a session has opened at `at`.
     pub(super) fn recover(&mut self, now_ms: u64, at: Position, ended: &[Ended], out: &mut Vec<Action<W>>) {
-        self.opened_at = at;
         self.incomplete.session_replaced(ended);
-        self.finish_executed(now_ms, ended, out);
+        self.finish_executed(now_ms, at, ended, out);
         let mut lost = Vec::new();
         for entry in self.retained.take() {
             let was_named = |session| ended.iter().any(|ended| ended.session == session);
@@ -149,7 +139,7 @@ impl<W: Waiter> Core<W> {
     }
 
     /// Completes the waiting changes that a session before the last one has executed after all.
-    fn finish_executed(&mut self, now_ms: u64, ended: &[Ended], out: &mut Vec<Action<W>>) {
+    fn finish_executed(&mut self, now_ms: u64, opened_at: Position, ended: &[Ended], out: &mut Vec<Action<W>>) {
         for entry in std::mem::take(&mut self.waiting) {
             let earlier = entry.attempts.iter().filter(|(session, _)| Some(*session) != self.flight_session);
             let Fate::Executed(answer) = Fate::of(earlier, ended) else {
@@ -160,7 +150,7 @@ impl<W: Waiter> Core<W> {
                 Some(answer) if !matches!(answer.result, Ok(Outcome::Each(_))) => answer.result.clone(),
                 _ => answer.and_then(Answer::refusal).map_or(Ok(Outcome::Done), Err),
             };
-            let answer = Answer::bare(answer.map_or(self.opened_at, |answer| answer.at), PushNo(0), result);
+            let answer = Answer::bare(answer.map_or(opened_at, |answer| answer.at), PushNo(0), result);
             self.finish(now_ms, Entry { local: false, ..entry }, answer, Bytes::new(), out);
         }
     }

@@ -8,7 +8,7 @@
 use super::acks::MAX_AHEAD;
 use super::entry::{is_upkeep, is_view};
 use super::flight::{Append, Flight, RESEND_FIRST_MS};
-use super::{Action, Core, Entry, MAX_WRITTEN_WAITING, Phase, Waiter, gather, is_written};
+use super::{Action, Core, Entry, MAX_WRITTEN_WAITING, Waiter, gather, is_written};
 use crate::client::types::{CallError, MAX_WAITING};
 use proto::Ino;
 use proto::message::{Acked, Envelope, Op, SessionOp, Upload, View};
@@ -61,7 +61,7 @@ impl<W: Waiter> Core<W> {
         if self.waits_in_crowd(now_ms) {
             return;
         }
-        while matches!(self.phase, Phase::Live)
+        while self.is_live()
             && !self.is_reclaiming()
             && !self.gathers(now_ms)
             && !self.holds_again()
@@ -113,7 +113,7 @@ impl<W: Waiter> Core<W> {
 
     /// Gives the next number to an entry and sends it.
     pub(super) fn number(&mut self, now_ms: u64, mut entry: Entry<W>, out: &mut Vec<Action<W>>) {
-        let Some((session, seal)) = &mut self.session else {
+        let Some((session, seal)) = self.lifecycle.sealer() else {
             return self.waiting.push_front(entry);
         };
         let number = self.next;
@@ -133,10 +133,10 @@ impl<W: Waiter> Core<W> {
             }
         };
         self.next = number.next();
-        self.flight_session = Some(*session);
+        self.flight_session = Some(session);
         if entry.op.outlives_session() {
-            entry.attempts.add((*session, number));
-            entry.then.iter_mut().for_each(|later| later.attempts.add((*session, number)));
+            entry.attempts.add((session, number));
+            entry.then.iter_mut().for_each(|later| later.attempts.add((session, number)));
         }
         self.ordinary += usize::from(!is_upkeep(&entry.op));
         self.numbered_ms = now_ms;

@@ -47,8 +47,8 @@ impl<W: Waiter> Core<W> {
 
     /// The request waits.
     pub(super) fn park(&mut self, number: RequestNo, mut entry: Entry<W>) {
-        if let (Some(waiter), Some((session, _))) = (&mut entry.waiter, &self.session) {
-            waiter.parked(*session, number);
+        if let (Some(waiter), Some(session)) = (&mut entry.waiter, self.session()) {
+            waiter.parked(session, number);
         }
         self.parked.insert(number, entry);
     }

@@ -3,7 +3,7 @@
 
 use super::kernel::Held;
 use super::pushes::Confirm;
-use super::{Action, Core, Entry, Phase, Waiter};
+use super::{Action, Core, Entry, Waiter};
 use crate::client::leases::Invalidation;
 use proto::PushNo;
 use proto::message::{Push, PushBody, Resource, SessionOp};
@@ -12,7 +12,7 @@ use proto::planted::{Bug, planted};
 impl<W: Waiter> Core<W> {
     /// An authentic push of this session. [`Core::flush`] follows when no more are at hand.
     pub(crate) fn push(&mut self, now_ms: u64, number: PushNo, body: PushBody, out: &mut Vec<Action<W>>) {
-        if !matches!(self.phase, Phase::Live) {
+        if !self.is_live() {
             return;
         }
         self.heard(now_ms);
@@ -49,7 +49,7 @@ impl<W: Waiter> Core<W> {
 
     /// Sends what has gathered: confirmations, which go at once and beyond the window.
     pub(crate) fn flush(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
-        if !matches!(self.phase, Phase::Live) {
+        if !self.is_live() {
             return;
         }
         while let Some(pushes) = self.pushes.take_confirmations() {

@@ -4,9 +4,10 @@
 use super::acks::Acks;
 use super::entry::is_upkeep;
 use super::flight::RESEND_FIRST_MS;
+use super::lifecycle::Phase;
 use super::pushes::Pushes;
 use super::timers::RENEW_ACTIVE_MS;
-use super::{Action, Core, Entry, Journaled, Phase, Seal, SessionLimits, Waiter};
+use super::{Action, Core, Entry, Journaled, Seal, SessionLimits, Waiter};
 use crate::client::leases::Invalidation;
 use crate::client::types::CallError;
 use bytes::Bytes;
@@ -22,55 +23,41 @@ impl<W: Waiter> Core<W> {
         &mut self,
         now_ms: u64,
         session: SessionId,
-        mut seal: Box<dyn Seal>,
+        seal: Box<dyn Seal>,
         limits: SessionLimits,
         out: &mut Vec<Action<W>>,
     ) -> Result<(), SealError> {
-        if matches!(self.phase, Phase::Closed) {
+        if matches!(self.lifecycle.phase(), Phase::Closed) {
             return Ok(());
         }
         self.leave_session(now_ms, out);
-        let record = seal.open(&Open { predecessors: self.sessions_to_name(), delegable: self.delegated.delegable })?;
-        self.phase = Phase::Opening {
-            hash: proto::frame::record_hash(&record),
-            record: record.clone(),
-            since_ms: now_ms,
-            sent_ms: now_ms,
-            sends: 1,
-        };
-        self.session = Some((session, seal));
+        // Any session in which a change was sent may have executed it.
+        let sessions = self.retained.entries().chain(self.unanswered()).flat_map(|entry| entry.attempts.sessions());
+        let body =
+            Open { predecessors: self.lifecycle.sessions_to_name(sessions), delegable: self.delegated.delegable };
+        out.push(self.lifecycle.open(now_ms, session, seal, &body, limits.quote_ms)?);
         self.limits = SessionLimits { window: limits.window.max(1), ..limits };
         self.silent_since.get_or_insert(now_ms);
         self.alarm.wake_at(now_ms + RESEND_FIRST_MS);
-        let journaled = Vec::new();
-        out.push(Action::Send { number: RequestNo(0), frame: record, journaled, again: false });
         Ok(())
     }
 
     /// The session has ended, or is to be replaced.
     pub(super) fn ended(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
-        if matches!(self.phase, Phase::Closed | Phase::Login) {
+        if matches!(self.lifecycle.phase(), Phase::Closed | Phase::Login) {
             return;
         }
         self.silent_since.get_or_insert(now_ms);
         self.leave_session(now_ms, out);
-        self.phase = Phase::Login;
+        self.lifecycle.await_login();
         out.push(Action::WantSession);
     }
 
     /// From here on nothing is sent or taken under the session that there was.
     fn leave_session(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         self.release_all_held(now_ms, out);
-        if let Some((session, _)) = self.session.take() {
-            if self.is_live() {
-                self.has_lived(session);
-            }
-            self.predecessors.push(session);
+        if self.lifecycle.leave() {
             self.locks.session_ended();
-            // The first ones are what matters: requests were numbered in them.
-            if self.predecessors.len() > Open::MAX_PREDECESSORS {
-                self.predecessors.remove(Open::MAX_PREDECESSORS - 1);
-            }
             self.promises.drop_all(self.seen);
             out.push(Action::Invalidate(Invalidation::All));
         }
@@ -144,7 +131,6 @@ impl<W: Waiter> Core<W> {
         let answered = self.waiting.iter().filter(|entry| entry.answered).map(|entry| entry.order).max();
         self.again.begin(now_ms, self.entered, answered.unwrap_or(0));
         self.kernel.anew();
-        self.predecessors.clear();
         self.flight_session = None;
         self.ordinary = 0;
         self.next = RequestNo(1);
@@ -156,7 +142,7 @@ impl<W: Waiter> Core<W> {
         self.gap_filled = (RequestNo(0), 0);
         self.numbered_ms = now_ms;
         self.silent_since = None;
-        self.phase = Phase::Live;
+        self.lifecycle.opened(answer.at);
         self.promises.drop_all(self.seen);
         self.alarm.wake_at(now_ms + RENEW_ACTIVE_MS);
         out.push(Action::Opened { ended, limited });

@@ -12,7 +12,7 @@
 
 use super::content::quotes;
 use super::flight::Append;
-use super::{Action, Core, Entry, Phase, Waiter};
+use super::{Action, Core, Entry, Waiter};
 use proto::PushNo;
 use proto::planted::{Bug, planted};
 
@@ -51,7 +51,7 @@ impl<W: Waiter> Core<W> {
         let is_behind = self.waiting.iter().chain(self.parked()).any(is_meant);
         let is_late = self.recalls.values().any(|until_ms| now_ms >= *until_ms);
         let may_be_over = is_late || self.delegated.is_giving_up();
-        if !matches!(self.phase, Phase::Live) || !self.promises.count(now_ms) || is_behind || may_be_over {
+        if !self.is_live() || !self.promises.count(now_ms) || is_behind || may_be_over {
             return Stored::Unknown;
         }
         let Some((last, _)) = self.flight.iter().rfind(|(_, flight)| is_meant(&flight.entry)) else {

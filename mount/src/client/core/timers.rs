@@ -1,8 +1,9 @@
 //! What comes due by time alone: requests that are sent again, and the records that keep a session alive.
 
 use super::entry::is_upkeep;
-use super::flight::{Flight, backoff_ms};
-use super::{Action, Core, OFFLINE_MS, OPEN_MS, Phase, Waiter};
+use super::flight::Flight;
+use super::lifecycle::Phase;
+use super::{Action, Core, OFFLINE_MS, OPEN_MS, Waiter};
 use proto::RequestNo;
 use proto::message::{Op, SessionOp};
 use proto::planted::{Bug, planted};
@@ -63,10 +64,10 @@ impl<W: Waiter> Core<W> {
         if let (Some(since), None) = (self.silent_since, self.offline_since) {
             next = next.min(since + OFFLINE_MS);
         }
-        match &self.phase {
+        match self.lifecycle.phase() {
             Phase::Login | Phase::Closed => {}
-            Phase::Opening { since_ms, sent_ms, sends, .. } => {
-                next = next.min(since_ms + OPEN_MS).min(sent_ms + backoff_ms(*sends));
+            Phase::Opening { since_ms } => {
+                next = next.min(since_ms + OPEN_MS).min(self.lifecycle.resend_due_ms());
             }
             Phase::Live => {
                 let top = self.acks.top();

@@ -1,0 +1,183 @@
+//! Owns the current session, its open record, and the list of earlier sessions.
+//!
+//! The open record is sealed once and resent unchanged. A session that the client has left remains a predecessor until
+//! the server accepts an open, because only that reply tells which of its requests were executed.
+
+use super::content::quotes;
+use super::flight::backoff_ms;
+use super::{Action, Entry, Seal};
+use bytes::Bytes;
+use proto::chunk::ChunkName;
+use proto::log::Topic;
+use proto::message::Open;
+use proto::planted::{Bug, planted};
+use proto::seal::SealError;
+use proto::{Position, RequestNo, SessionId};
+use std::collections::{BTreeSet, VecDeque};
+
+/// More than the number of ended sessions whose chunks the server accepts.
+const MAX_LIVED: usize = 128;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// There is no session, so the client must log in.
+    Login,
+    Opening {
+        since_ms: u64,
+    },
+    Live,
+    /// Nothing is sent or received any more.
+    Closed,
+}
+
+pub(super) struct Lifecycle {
+    phase: Phase,
+    /// The session that is live or opening.
+    current: Option<(SessionId, Box<dyn Seal>)>,
+    /// Present exactly in [`Phase::Opening`].
+    open: Option<OpenRecord>,
+    opened_at: Position,
+    /// When the newest answered request was sent. The session was alive then or later.
+    alive_ms: u64,
+    /// The sessions that the next open replaces, oldest first.
+    predecessors: Vec<SessionId>,
+    /// Recent sessions that were live, oldest first, each with its `alive_ms`.
+    lived: VecDeque<(SessionId, u64)>,
+    /// How long the server accepts the chunks of an ended session.
+    quote_ms: u64,
+}
+
+struct OpenRecord {
+    frame: Bytes,
+    hash: [u8; 32],
+    sent_ms: u64,
+    sends: u32,
+}
+
+impl Lifecycle {
+    pub fn new(predecessors: Vec<SessionId>) -> Lifecycle {
+        Lifecycle {
+            phase: Phase::Login,
+            current: None,
+            open: None,
+            opened_at: Position::default(),
+            alive_ms: 0,
+            predecessors,
+            lived: VecDeque::new(),
+            quote_ms: 0,
+        }
+    }
+
+    pub fn phase(&self) -> Phase {
+        self.phase
+    }
+
+    pub fn session(&self) -> Option<SessionId> {
+        self.current.as_ref().map(|(session, _)| *session)
+    }
+
+    pub fn sealer(&mut self) -> Option<(SessionId, &mut dyn Seal)> {
+        let (session, seal) = self.current.as_mut()?;
+        Some((*session, seal.as_mut()))
+    }
+
+    pub fn opened_at(&self) -> Position {
+        self.opened_at
+    }
+
+    /// The sessions that the next open names: as many of `others` as fit, then the predecessors.
+    pub fn sessions_to_name(&self, others: impl Iterator<Item = SessionId>) -> Vec<SessionId> {
+        let mut named: BTreeSet<SessionId> = self.predecessors.iter().copied().collect();
+        let room = Open::MAX_PREDECESSORS.saturating_sub(self.predecessors.len());
+        others.filter(|session| named.insert(*session)).take(room).chain(self.predecessors.iter().copied()).collect()
+    }
+
+    /// Starts a session, and returns the action that sends its open record.
+    pub fn open<W>(
+        &mut self,
+        now_ms: u64,
+        session: SessionId,
+        mut seal: Box<dyn Seal>,
+        body: &Open,
+        quote_ms: u64,
+    ) -> Result<Action<W>, SealError> {
+        let frame = seal.open(body)?;
+        let hash = proto::frame::record_hash(&frame);
+        self.phase = Phase::Opening { since_ms: now_ms };
+        self.open = Some(OpenRecord { frame: frame.clone(), hash, sent_ms: now_ms, sends: 1 });
+        self.current = Some((session, seal));
+        self.quote_ms = quote_ms;
+        Ok(Action::Send { number: RequestNo(0), frame, journaled: Vec::new(), again: false })
+    }
+
+    pub fn open_hash(&self) -> Option<[u8; 32]> {
+        self.open.as_ref().map(|open| open.hash)
+    }
+
+    pub fn resend_due_ms(&self) -> u64 {
+        self.open.as_ref().map_or(u64::MAX, |open| open.sent_ms + backoff_ms(open.sends))
+    }
+
+    pub fn resend_open<W>(&mut self, now_ms: u64) -> Option<Action<W>> {
+        if now_ms < self.resend_due_ms() {
+            return None;
+        }
+        let open = self.open.as_mut()?;
+        (open.sent_ms, open.sends) = (now_ms, open.sends + 1);
+        Some(Action::Send { number: RequestNo(0), frame: open.frame.clone(), journaled: Vec::new(), again: true })
+    }
+
+    /// The server has answered a record that was first sent at `sent_ms`.
+    pub fn answered(&mut self, sent_ms: u64) {
+        self.alive_ms = if self.open.is_some() { sent_ms } else { self.alive_ms.max(sent_ms) };
+    }
+
+    /// The server has accepted the open.
+    pub fn opened(&mut self, at: Position) {
+        (self.phase, self.open, self.opened_at) = (Phase::Live, None, at);
+        self.predecessors.clear();
+    }
+
+    /// Makes the current session a predecessor. Returns whether there was one.
+    pub fn leave(&mut self) -> bool {
+        let Some((session, _)) = self.current.take() else { return false };
+        if self.phase == Phase::Live {
+            if self.lived.len() == MAX_LIVED {
+                self.lived.pop_front();
+            }
+            self.lived.push_back((session, self.alive_ms));
+        }
+        self.predecessors.push(session);
+        // Keep the oldest ones, because requests were numbered in them.
+        if self.predecessors.len() > Open::MAX_PREDECESSORS {
+            self.predecessors.remove(Open::MAX_PREDECESSORS - 1);
+        }
+        true
+    }
+
+    pub fn await_login(&mut self) {
+        (self.phase, self.open) = (Phase::Login, None);
+    }
+
+    pub fn close(&mut self) {
+        (self.phase, self.open) = (Phase::Closed, None);
+    }
+
+    /// The chunks that must be uploaded again before the live session can send `entry`.
+    pub fn stale_chunks<W>(&self, entry: &Entry<W>, heard_ms: u64) -> BTreeSet<ChunkName> {
+        let (Phase::Live, Some((session, seal))) = (self.phase, &self.current) else { return BTreeSet::new() };
+        let mut names = quotes(&entry.op);
+        let is_over = |name: &ChunkName| {
+            let may_be_lost = name.epoch != seal.epoch() || entry.is_replay && name.session != *session;
+            may_be_lost || self.is_long_over(name.session, heard_ms)
+        };
+        names.retain(|name| name.topic == Topic::Chunks && is_over(name) && !entry.uncopied.contains(name));
+        names
+    }
+
+    /// The server counts from the session's end, which follows `alive_ms`. Half of the time is left for the request to arrive.
+    fn is_long_over(&self, session: SessionId, heard_ms: u64) -> bool {
+        let is_long_ago = |alive_ms: u64| heard_ms.saturating_sub(alive_ms) >= self.quote_ms / 2;
+        !planted(Bug::QuotedForEver) && self.lived.iter().any(|(lived, at_ms)| *lived == session && is_long_ago(*at_ms))
+    }
+}
