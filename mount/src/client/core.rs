@@ -25,6 +25,7 @@ pub(super) mod incomplete;
 mod kernel;
 mod lifecycle;
 mod line;
+mod liveness;
 mod ordered;
 mod parked;
 mod pushes;
@@ -58,6 +59,7 @@ use flight::{Append, Flights, RESEND_FIRST_MS, backoff_ms};
 use incomplete::IncompleteFiles;
 use kernel::KernelForgets;
 use lifecycle::{Lifecycle, Phase};
+use liveness::Liveness;
 use ordered::Ordered;
 use proto::chunk::ChunkName;
 use proto::message::{
@@ -76,16 +78,6 @@ use std::sync::Arc;
 /// One gap is filled at most this often, in milliseconds: of many pipelined
 /// requests after a lost one each is answered with the same gap.
 const GAP_AGAIN_MS: u64 = 250;
-
-/// Silence after which the mount calls itself offline, in milliseconds.
-pub(crate) const OFFLINE_MS: u64 = 10_000;
-
-/// A mount that lives hears from the server three times as often. After such a silence its machine has slept, and the server has ended
-/// the session and need not even say so.
-const SLEPT_MS: u64 = 60_000;
-
-/// How long an open may stay unanswered before another login, in milliseconds.
-const OPEN_MS: u64 = 20_000;
 
 /// Requests that may gather before something that is sent at once, and the bytes that come with them.
 const GATHERED: usize = 64;
@@ -184,6 +176,7 @@ pub(crate) struct Core<W> {
     may_have_asked: bool,
     ordered: Ordered<W>,
     lifecycle: Lifecycle,
+    liveness: Liveness,
     pub retained: Retained<W>,
     pub incomplete: IncompleteFiles,
     /// The highest order among replayed changes.
@@ -205,13 +198,9 @@ pub(crate) struct Core<W> {
     /// See [`super::Client::pin`].
     pub pinned: Option<Mark>,
     open_inodes: usize,
-    heard_ms: u64,
     /// When a new number was last sent.
     numbered_ms: u64,
     last_submit_ms: u64,
-    /// Since when something is unanswered and nothing has been heard.
-    silent_since: Option<u64>,
-    offline_since: Option<u64>,
     gap_filled: (RequestNo, u64),
     alarm: Alarm,
 }
@@ -238,6 +227,7 @@ impl<W: Waiter> Core<W> {
             may_have_asked: false,
             ordered: Ordered::default(),
             lifecycle: Lifecycle::new(predecessors),
+            liveness: Liveness::default(),
             retained: Retained::default(),
             incomplete: IncompleteFiles::default(),
             last_replay: 0,
@@ -252,11 +242,8 @@ impl<W: Waiter> Core<W> {
             trips: None,
             pinned: None,
             open_inodes: 0,
-            heard_ms: 0,
             numbered_ms: 0,
             last_submit_ms: 0,
-            silent_since: None,
-            offline_since: None,
             gap_filled: (RequestNo(0), 0),
             alarm: Alarm::new(u64::MAX),
         }
@@ -288,7 +275,7 @@ impl<W: Waiter> Core<W> {
         payload: Bytes,
         out: &mut Vec<Action<W>>,
     ) {
-        self.heard(now_ms);
+        self.liveness.heard(now_ms, !self.flight.is_empty());
         if let Err(Refusal::SessionEnded) = answer.result {
             return self.ended(now_ms, out);
         }
@@ -307,7 +294,7 @@ impl<W: Waiter> Core<W> {
         let Some(flight) = self.flight.remove(&number) else { return };
         self.lifecycle.answered(flight.first_sent_ms);
         if self.flight.is_empty() {
-            self.silent_since = None;
+            self.liveness.expect_nothing();
         }
         self.seen = self.seen.max(Some(answer.at));
         self.answered_offset = self.answered_offset.max(answer.at.offset);
@@ -404,19 +391,12 @@ impl<W: Waiter> Core<W> {
 
     /// Does what is due by now.
     pub(crate) fn poll(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
-        let silent_since = self.silent_since.filter(|since| now_ms >= since + OFFLINE_MS);
-        let has_slept = self.is_live() && now_ms >= self.heard_ms + SLEPT_MS;
-        if let Some(since) = silent_since.or(has_slept.then_some(now_ms))
-            && self.offline_since.is_none()
-        {
-            self.offline_since = Some(since);
-            if !matches!(self.lifecycle.phase(), Phase::Login) {
-                out.push(Action::WantSession);
-            }
+        if self.liveness.poll(now_ms, self.lifecycle.phase()) {
+            out.push(Action::WantSession);
         }
         match self.lifecycle.phase() {
             Phase::Login | Phase::Closed => {}
-            Phase::Opening { since_ms, .. } if now_ms >= since_ms + OPEN_MS => self.ended(now_ms, out),
+            Phase::Opening { since_ms } if self.liveness.abandons_open(now_ms, since_ms) => self.ended(now_ms, out),
             Phase::Opening { .. } => out.extend(self.lifecycle.resend_open(now_ms)),
             Phase::Live => {
                 self.resend_due(now_ms, out);
@@ -435,11 +415,7 @@ impl<W: Waiter> Core<W> {
 
     /// A login is needed: there is no session, or none that answers.
     pub(crate) fn wants_session(&self) -> bool {
-        match self.lifecycle.phase() {
-            Phase::Login => true,
-            Phase::Opening { .. } | Phase::Closed => false,
-            Phase::Live => self.offline_since.is_some(),
-        }
+        self.liveness.wants_login(self.lifecycle.phase())
     }
 
     pub(crate) fn is_live(&self) -> bool {
@@ -462,16 +438,16 @@ impl<W: Waiter> Core<W> {
 
     /// Since when nothing has been heard although asked, if that is too long.
     pub(crate) fn offline_since_ms(&self) -> Option<u64> {
-        self.offline_since
+        self.liveness.offline_since_ms()
     }
 
     /// Since when a request has been in flight without any word from the server.
     pub(crate) fn silent_since_ms(&self) -> Option<u64> {
-        self.silent_since
+        self.liveness.silent_since_ms()
     }
 
     pub(crate) fn heard_ms(&self) -> u64 {
-        self.heard_ms
+        self.liveness.heard_ms()
     }
 
     /// Requests of callers that are not answered, in order; no looks that nobody waits for any more, and no merges.
@@ -501,12 +477,6 @@ impl<W: Waiter> Core<W> {
 }
 
 impl<W: Waiter> Core<W> {
-    fn heard(&mut self, now_ms: u64) {
-        self.heard_ms = now_ms;
-        self.offline_since = None;
-        self.silent_since = (!self.flight.is_empty()).then_some(now_ms);
-    }
-
     /// Takes an answer to its waiters, with what it promises.
     fn finish(&mut self, now_ms: u64, entry: Entry<W>, answer: Answer, payload: Bytes, out: &mut Vec<Action<W>>) {
         let (at, last) = (answer.at, entry.then.last().map_or(entry.order, |last| last.order));

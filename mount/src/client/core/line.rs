@@ -140,7 +140,7 @@ impl<W: Waiter> Core<W> {
         }
         self.ordinary += usize::from(!is_upkeep(&entry.op));
         self.numbered_ms = now_ms;
-        self.silent_since.get_or_insert(now_ms);
+        self.liveness.expect_reply(now_ms);
         self.alarm.wake_at(now_ms + RESEND_FIRST_MS);
         let journaled = entry.all().filter_map(|entry| entry.journaled).collect();
         out.push(Action::Send { number, frame: record.clone(), journaled, again: false });

@@ -37,7 +37,7 @@ impl<W: Waiter> Core<W> {
             Open { predecessors: self.lifecycle.sessions_to_name(sessions), delegable: self.delegated.delegable };
         out.push(self.lifecycle.open(now_ms, session, seal, &body, limits.quote_ms)?);
         self.limits = SessionLimits { window: limits.window.max(1), ..limits };
-        self.silent_since.get_or_insert(now_ms);
+        self.liveness.expect_reply(now_ms);
         self.alarm.wake_at(now_ms + RESEND_FIRST_MS);
         Ok(())
     }
@@ -47,7 +47,7 @@ impl<W: Waiter> Core<W> {
         if matches!(self.lifecycle.phase(), Phase::Closed | Phase::Login) {
             return;
         }
-        self.silent_since.get_or_insert(now_ms);
+        self.liveness.expect_reply(now_ms);
         self.leave_session(now_ms, out);
         self.lifecycle.await_login();
         out.push(Action::WantSession);
@@ -141,7 +141,7 @@ impl<W: Waiter> Core<W> {
         self.recalls.clear();
         self.gap_filled = (RequestNo(0), 0);
         self.numbered_ms = now_ms;
-        self.silent_since = None;
+        self.liveness.expect_nothing();
         self.lifecycle.opened(answer.at);
         self.promises.drop_all(self.seen);
         self.alarm.wake_at(now_ms + RENEW_ACTIVE_MS);

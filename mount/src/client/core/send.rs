@@ -34,7 +34,10 @@ impl<W: Waiter> Core<W> {
 
     /// Chunks to be uploaded again before anything else can be sent; empty if there are none.
     pub(crate) fn wants_content(&self) -> BTreeSet<ChunkName> {
-        self.waiting.front().map(|entry| self.lifecycle.stale_chunks(entry, self.heard_ms)).unwrap_or_default()
+        self.waiting
+            .front()
+            .map(|entry| self.lifecycle.stale_chunks(entry, self.liveness.heard_ms()))
+            .unwrap_or_default()
     }
 
     /// What became of [`Core::wants_content`]: each chunk's new name, or `None` if this client has no copy.

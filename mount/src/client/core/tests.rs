@@ -6,6 +6,7 @@
 mod line;
 mod sessions;
 
+use super::liveness::OFFLINE_MS;
 use super::*;
 use crate::client::leases::{Grant, Promises};
 use proto::Time;

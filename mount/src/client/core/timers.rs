@@ -3,7 +3,7 @@
 use super::entry::is_upkeep;
 use super::flight::Flight;
 use super::lifecycle::Phase;
-use super::{Action, Core, OFFLINE_MS, OPEN_MS, Waiter};
+use super::{Action, Core, Waiter};
 use proto::RequestNo;
 use proto::message::{Op, SessionOp};
 use proto::planted::{Bug, planted};
@@ -19,8 +19,9 @@ impl<W: Waiter> Core<W> {
     pub(super) fn resend_due(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         let top = self.acks.top();
         if planted(Bug::ResendRenumbered) {
-            let due =
-                |(number, flight): &(&RequestNo, &Flight<W>)| now_ms >= flight.due_ms(**number, top, self.heard_ms);
+            let due = |(number, flight): &(&RequestNo, &Flight<W>)| {
+                now_ms >= flight.due_ms(**number, top, self.liveness.heard_ms())
+            };
             let due: Vec<RequestNo> = self.flight.iter().filter(due).map(|(number, _)| *number).collect();
             for number in due {
                 if let Some(flight) = self.flight.remove(&number) {
@@ -30,7 +31,7 @@ impl<W: Waiter> Core<W> {
             }
             return;
         }
-        let heard_ms = self.heard_ms;
+        let heard_ms = self.liveness.heard_ms();
         self.flight.send_again(now_ms, .., |number, flight| now_ms >= flight.due_ms(number, top, heard_ms), out);
     }
 
@@ -60,19 +61,16 @@ impl<W: Waiter> Core<W> {
     }
 
     pub(super) fn next_deadline_ms(&self) -> u64 {
-        let mut next = u64::MAX;
-        if let (Some(since), None) = (self.silent_since, self.offline_since) {
-            next = next.min(since + OFFLINE_MS);
-        }
+        let mut next = self.liveness.deadline_ms(self.lifecycle.phase());
         match self.lifecycle.phase() {
             Phase::Login | Phase::Closed => {}
-            Phase::Opening { since_ms } => {
-                next = next.min(since_ms + OPEN_MS).min(self.lifecycle.resend_due_ms());
+            Phase::Opening { .. } => {
+                next = next.min(self.lifecycle.resend_due_ms());
             }
             Phase::Live => {
                 let top = self.acks.top();
                 for (number, flight) in self.flight.iter() {
-                    next = next.min(flight.due_ms(*number, top, self.heard_ms));
+                    next = next.min(flight.due_ms(*number, top, self.liveness.heard_ms()));
                 }
                 next = next.min(self.pushes.deadline_ms().unwrap_or(u64::MAX));
                 next = next.min(self.kernel.deadline_ms().unwrap_or(u64::MAX));
