@@ -32,6 +32,7 @@ mod pushes;
 mod readers;
 mod recall;
 mod reclaim;
+mod renewals;
 mod replace;
 mod retained;
 mod send;
@@ -71,6 +72,7 @@ use proto::{Epoch, Position, PushNo, RequestNo, SessionId};
 use pushes::Pushes;
 use readers::Readers;
 use reclaim::HeldLocks;
+use renewals::Renewals;
 use retained::Retained;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -177,6 +179,7 @@ pub(crate) struct Core<W> {
     ordered: Ordered<W>,
     lifecycle: Lifecycle,
     liveness: Liveness,
+    renewals: Renewals,
     pub retained: Retained<W>,
     pub incomplete: IncompleteFiles,
     /// The highest order among replayed changes.
@@ -197,10 +200,6 @@ pub(crate) struct Core<W> {
     pub trips: Option<Trips>,
     /// See [`super::Client::pin`].
     pub pinned: Option<Mark>,
-    open_inodes: usize,
-    /// When a new number was last sent.
-    numbered_ms: u64,
-    last_submit_ms: u64,
     gap_filled: (RequestNo, u64),
     alarm: Alarm,
 }
@@ -228,6 +227,7 @@ impl<W: Waiter> Core<W> {
             ordered: Ordered::default(),
             lifecycle: Lifecycle::new(predecessors),
             liveness: Liveness::default(),
+            renewals: Renewals::default(),
             retained: Retained::default(),
             incomplete: IncompleteFiles::default(),
             last_replay: 0,
@@ -241,9 +241,6 @@ impl<W: Waiter> Core<W> {
             answered_offset: 0,
             trips: None,
             pinned: None,
-            open_inodes: 0,
-            numbered_ms: 0,
-            last_submit_ms: 0,
             gap_filled: (RequestNo(0), 0),
             alarm: Alarm::new(u64::MAX),
         }
@@ -423,14 +420,12 @@ impl<W: Waiter> Core<W> {
     }
 
     pub(crate) fn open_inodes(&self) -> usize {
-        self.open_inodes
+        self.renewals.open_inodes()
     }
 
     /// How many inodes are open: while there are any, promises are kept up.
     pub(crate) fn set_open_inodes(&mut self, now_ms: u64, count: usize) {
-        let is_first = self.open_inodes == 0 && count > 0;
-        self.open_inodes = count;
-        if is_first {
+        if self.renewals.set_open_inodes(count) {
             // It may be due earlier from now on: not by now, or each file that is made and closed would wake somebody.
             self.alarm.wake_at(self.renewal_ms().max(now_ms));
         }

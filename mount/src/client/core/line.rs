@@ -139,7 +139,7 @@ impl<W: Waiter> Core<W> {
             entry.then.iter_mut().for_each(|later| later.attempts.add((session, number)));
         }
         self.ordinary += usize::from(!is_upkeep(&entry.op));
-        self.numbered_ms = now_ms;
+        self.renewals.sent(now_ms);
         self.liveness.expect_reply(now_ms);
         self.alarm.wake_at(now_ms + RESEND_FIRST_MS);
         let journaled = entry.all().filter_map(|entry| entry.journaled).collect();

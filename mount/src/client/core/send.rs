@@ -23,7 +23,7 @@ impl<W: Waiter> Core<W> {
         } else if !self.has_room_for(&entry.op) {
             out.push(Action::Done { entry, result: Err(CallError::Overloaded) });
         } else {
-            self.last_submit_ms = now_ms;
+            self.renewals.submitted(now_ms);
             self.may_have_asked |= entry.may_be_parked();
             self.note_lock_request(&entry);
             self.line_up(entry);

@@ -8,13 +8,6 @@ use proto::RequestNo;
 use proto::message::{Op, SessionOp};
 use proto::planted::{Bug, planted};
 
-/// Between records of an active session, so that its promises never run out.
-pub const RENEW_ACTIVE_MS: u64 = 4_000;
-/// Between records of an idle one, so that the session itself goes on.
-const RENEW_IDLE_MS: u64 = 20_000;
-/// Without use for this long, a session with nothing open is idle.
-const IDLE_AFTER_MS: u64 = 30_000;
-
 impl<W: Waiter> Core<W> {
     pub(super) fn resend_due(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         let top = self.acks.top();
@@ -51,13 +44,7 @@ impl<W: Waiter> Core<W> {
 
     /// When the next renewal is due if nothing else is sent before.
     pub(super) fn renewal_ms(&self) -> u64 {
-        let used_ms = self.last_submit_ms.max(self.promises.last_used_ms());
-        let active_ms = self.numbered_ms + RENEW_ACTIVE_MS;
-        if self.open_inodes > 0 || active_ms < used_ms + IDLE_AFTER_MS {
-            active_ms
-        } else {
-            self.numbered_ms + RENEW_IDLE_MS
-        }
+        self.renewals.due_ms(self.promises.last_used_ms())
     }
 
     pub(super) fn next_deadline_ms(&self) -> u64 {
