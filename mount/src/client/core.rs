@@ -15,20 +15,18 @@ mod again;
 mod alarm;
 pub(super) mod attempts;
 pub(super) mod content;
-mod crowd;
 mod delegated;
 mod durability;
 mod entry;
 mod flight;
-mod gather;
 pub(super) mod incomplete;
 mod kernel;
 mod lifecycle;
-mod line;
 mod liveness;
 mod ordered;
 mod parked;
 mod pushes;
+mod queue;
 mod readers;
 mod recall;
 mod reclaim;
@@ -49,7 +47,7 @@ pub(super) use stored::Stored;
 pub use trips::Trips;
 
 use super::leases::{Invalidation, Promises};
-use super::types::{CallError, Known, MAX_WAITING, Reply};
+use super::types::{CallError, Known, Reply};
 use acks::Acks;
 use again::Again;
 use alarm::Alarm;
@@ -70,23 +68,17 @@ use proto::planted::{Bug, planted};
 use proto::seal::SealError;
 use proto::{Epoch, Position, PushNo, RequestNo, SessionId};
 use pushes::Pushes;
+use queue::Queue;
 use readers::Readers;
 use reclaim::HeldLocks;
 use renewals::Renewals;
 use retained::Retained;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// One gap is filled at most this often, in milliseconds: of many pipelined
 /// requests after a lost one each is answered with the same gap.
 const GAP_AGAIN_MS: u64 = 250;
-
-/// Requests that may gather before something that is sent at once, and the bytes that come with them.
-const GATHERED: usize = 64;
-const GATHERED_BYTES: usize = 128 << 10;
-
-/// [`MAX_WAITING`] for content that a program was told is written: of that there is no more than the buffer holds.
-const MAX_WRITTEN_WAITING: usize = 2 * MAX_WAITING;
 
 /// Seals a session's records. The only part of the session that the core does
 /// not see through.
@@ -158,14 +150,6 @@ pub(crate) enum Action<W> {
 pub(crate) struct Core<W> {
     promises: Arc<Promises>,
     limits: SessionLimits,
-    waiting: VecDeque<Entry<W>>,
-    /// The order of the last request entered, and of the last among these that the server waits for.
-    entered: u64,
-    owed: u64,
-    /// What was entered up to this order is not held back.
-    hurried: u64,
-    /// Until when what waits is held back behind a queue.
-    crowd_leaves_ms: Option<u64>,
     delegated: Delegated,
     again: Again,
     kernel: KernelForgets,
@@ -180,10 +164,9 @@ pub(crate) struct Core<W> {
     lifecycle: Lifecycle,
     liveness: Liveness,
     renewals: Renewals,
+    queue: Queue<W>,
     pub retained: Retained<W>,
     pub incomplete: IncompleteFiles,
-    /// The highest order among replayed changes.
-    last_replay: u64,
     /// Requests in flight that are not upkeep.
     ordinary: usize,
     next: RequestNo,
@@ -210,16 +193,11 @@ impl<W: Waiter> Core<W> {
     pub(crate) fn new(promises: Arc<Promises>, predecessors: Vec<SessionId>, delegable: bool) -> Core<W> {
         Core {
             promises,
-            entered: 0,
-            owed: 0,
-            hurried: 0,
-            crowd_leaves_ms: None,
             delegated: Delegated::new(delegable),
             again: Again::new(!predecessors.is_empty()),
             kernel: KernelForgets::default(),
             locks: HeldLocks::default(),
             limits: SessionLimits { window: 1, window_bytes: None, quote_ms: 0 },
-            waiting: VecDeque::new(),
             flight: Flights::default(),
             flight_session: None,
             parked: BTreeMap::new(),
@@ -228,9 +206,9 @@ impl<W: Waiter> Core<W> {
             lifecycle: Lifecycle::new(predecessors),
             liveness: Liveness::default(),
             renewals: Renewals::default(),
+            queue: Queue::new(),
             retained: Retained::default(),
             incomplete: IncompleteFiles::default(),
-            last_replay: 0,
             ordinary: 0,
             next: RequestNo(1),
             acks: Acks::default(),
@@ -329,7 +307,7 @@ impl<W: Waiter> Core<W> {
         match answer.result {
             _ if flight.entry.is_reclaim() => self.reclaimed(now_ms, &flight.entry, &answer, &payload, out),
             Ok(Outcome::Waiting) => self.park(number, flight.entry),
-            Err(Refusal::Again) => self.ask_again(flight.entry, out),
+            Err(Refusal::Again) => self.queue.retry(flight.entry, self.session(), out),
             Err(Refusal::NotUnderstood) if flight.entry.extension.as_deref() == Some(&Extension::NoRecall) => {
                 self.retry_with_recall(now_ms, flight.entry, out);
             }
@@ -345,13 +323,12 @@ impl<W: Waiter> Core<W> {
 
     /// Whether what is entered now is sent at once, or behind little that is only held back to gather.
     pub(crate) fn sends_at_once(&self) -> bool {
-        let is_free = self.flight.have_room() && self.is_window_open() && self.waiting.len() <= GATHERED;
-        is_free && self.waiting.iter().map(|entry| entry.payload.len()).sum::<usize>() <= GATHERED_BYTES
+        self.flight.have_room() && self.is_window_open() && self.queue.is_short()
     }
 
     /// Since when something waits to be sent that its program was told is done, the oldest of it.
     pub(crate) fn behind_since_ms(&self) -> u64 {
-        self.waiting.front().filter(|entry| entry.answered).map_or(u64::MAX, |entry| entry.entered_ms)
+        self.queue.front().filter(|entry| entry.answered).map_or(u64::MAX, |entry| entry.entered_ms)
     }
 
     /// Whether what is entered is sent at once, as far as the log goes.
@@ -381,7 +358,7 @@ impl<W: Waiter> Core<W> {
             None => now_ms + RESEND_FIRST_MS,
         };
         // What has no room is sent when there is some.
-        let is_due = !had_room && self.flight.have_room() && !self.waiting.is_empty();
+        let is_due = !had_room && self.flight.have_room() && !self.queue.is_empty();
         self.alarm.wake_at(if is_due { now_ms } else { due_ms });
         is_first.then_some(order)
     }
@@ -452,7 +429,7 @@ impl<W: Waiter> Core<W> {
         let parked = self.parked_changes();
         flight
             .chain(parked)
-            .chain(&self.waiting)
+            .chain(self.queue.entries())
             .filter(|entry| !is_upkeep(&entry.op) && !entry.is_moot() && !entry.op.is_merge())
     }
 
@@ -465,7 +442,7 @@ impl<W: Waiter> Core<W> {
         self.ordinary = 0;
         let flight = self.flight.take().into_values().map(|flight| flight.entry);
         let parked = std::mem::take(&mut self.parked).into_values();
-        for entry in flight.chain(parked).flat_map(Entry::apart).chain(std::mem::take(&mut self.waiting)) {
+        for entry in flight.chain(parked).flat_map(Entry::apart).chain(self.queue.take()) {
             out.push(Action::Done { entry, result: Err(CallError::Closed) });
         }
     }

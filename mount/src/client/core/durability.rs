@@ -7,7 +7,7 @@
 
 use super::acks::MAX_AHEAD;
 use super::attempts::Fate;
-use super::incomplete::{NO_SESSION, written_file};
+use super::incomplete::written_file;
 use super::{Action, Core, Entry, Waiter};
 use crate::client::types::CallError;
 use bytes::Bytes;
@@ -30,7 +30,7 @@ impl<W: Waiter> Core<W> {
 
     /// Whether changes that the log has lost wait to be sent.
     pub(crate) fn is_replaying(&self) -> bool {
-        self.waiting.iter().take_while(|entry| entry.order <= self.last_replay).any(|entry| entry.is_replay)
+        self.queue.is_replaying()
     }
 
     /// Completes [`Action::Repair`]. Without `content` the chunk stays lost.
@@ -75,8 +75,8 @@ impl<W: Waiter> Core<W> {
     /// Whether the next request waits for repairs or for a checkpoint.
     pub(super) fn waits_for_disk(&self) -> bool {
         // Other sessions wait for the changes that precede a confirmation.
-        let may_wait = |entry: &Entry<W>| entry.op.outlives_session() && entry.order > self.owed;
-        self.retained.is_verifying() || self.retained.is_full() && self.waiting.front().is_some_and(may_wait)
+        let may_wait = |entry: &Entry<W>| entry.op.outlives_session() && !self.queue.is_owed();
+        self.retained.is_verifying() || self.retained.is_full() && self.queue.front().is_some_and(may_wait)
     }
 
     pub(super) fn query_due_ms(&self) -> u64 {
@@ -120,32 +120,20 @@ impl<W: Waiter> Core<W> {
                 _ => self.retained.add(now_ms, entry, at),
             }
         }
-        if let Some(last) = lost.iter().map(|entry| entry.order).max() {
-            out.push(Action::Replaying { changes: lost.len() });
-            self.last_replay = self.last_replay.max(last);
-            lost.extend(self.waiting.drain(..));
-            lost.sort_by_key(|entry| entry.order);
-            self.waiting = lost.into();
-        }
-        let needed = self.retained.sessions();
-        for entry in &mut self.waiting {
-            if let Op::Session(SessionOp::Forget { ended }) = &mut entry.op {
-                ended.retain(|session| !needed.contains(session));
-            } else if self.incomplete.rejects(&entry.op) {
-                entry.only_in = Some(NO_SESSION);
-            }
-        }
+        self.queue.replay(lost, out);
         self.alarm.wake_at(self.retained.query_due_ms());
     }
 
     /// Completes the waiting changes that a session before the last one has executed after all.
     fn finish_executed(&mut self, now_ms: u64, opened_at: Position, ended: &[Ended], out: &mut Vec<Action<W>>) {
-        for entry in std::mem::take(&mut self.waiting) {
+        let executed = self.queue.extract(|entry| {
             let earlier = entry.attempts.iter().filter(|(session, _)| Some(*session) != self.flight_session);
-            let Fate::Executed(answer) = Fate::of(earlier, ended) else {
-                self.waiting.push_back(entry);
-                continue;
-            };
+            match Fate::of(earlier, ended) {
+                Fate::Executed(answer) => Some(answer),
+                Fate::NotExecuted => None,
+            }
+        });
+        for (entry, answer) in executed {
             let result = match answer {
                 Some(answer) if !matches!(answer.result, Ok(Outcome::Each(_))) => answer.result.clone(),
                 _ => answer.and_then(Answer::refusal).map_or(Ok(Outcome::Done), Err),

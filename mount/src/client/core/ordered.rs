@@ -12,25 +12,11 @@ use std::collections::BTreeMap;
 
 pub(super) struct Ordered<W> {
     held: BTreeMap<RequestNo, (Entry<W>, Answer, Bytes)>,
-    /// The highest order of what has been numbered.
-    numbered: u64,
 }
 
 impl<W> Default for Ordered<W> {
     fn default() -> Self {
-        Ordered { held: BTreeMap::new(), numbered: 0 }
-    }
-}
-
-impl<W> Ordered<W> {
-    /// The entry is sent behind all that was before.
-    pub(super) fn number(&mut self, entry: &Entry<W>) {
-        self.numbered = self.numbered.max(entry.order);
-    }
-
-    /// The highest order of what has been sent.
-    pub(super) fn numbered(&self) -> u64 {
-        self.numbered
+        Ordered { held: BTreeMap::new() }
     }
 }
 

@@ -40,7 +40,7 @@ impl<W: Waiter> Core<W> {
     /// Whether what is to be sent next is entered again, and too much waits already.
     pub(super) fn holds_again(&self) -> bool {
         // Not who waits for a lock: that may be for one whose end stands in this very line.
-        self.waiting.front().is_some_and(|entry| entry.of_earlier)
+        self.queue.front().is_some_and(|entry| entry.of_earlier)
             && (self.parked_changes().count() >= PARKED_BEFORE_AGAIN
                 || self.parked_changes().map(|entry| entry.payload.len()).sum::<usize>() >= PARKED_BYTES_BEFORE_AGAIN)
     }
@@ -72,7 +72,7 @@ impl<W: Waiter> Core<W> {
         }
         let Some(entry) = self.parked.remove(&number) else { return };
         match result {
-            Err(Refusal::Again) => self.ask_again(entry, out),
+            Err(Refusal::Again) => self.queue.retry(entry, self.session(), out),
             _ => self.finish(now_ms, entry, Answer::bare(at, PushNo(0), result), Bytes::new(), out),
         }
         self.pump(now_ms, out);
@@ -82,19 +82,6 @@ impl<W: Waiter> Core<W> {
     pub(crate) fn cancel(&mut self, now_ms: u64, number: RequestNo, out: &mut Vec<Action<W>>) {
         if self.parked.contains_key(&number) {
             self.upkeep(now_ms, SessionOp::Cancel { number }, out);
-        }
-    }
-
-    /// The request is entered once more, before all that waits here: what others were delegated has been given back, or
-    /// its answer may be of a later moment than it should be.
-    pub(super) fn ask_again(&mut self, entry: Entry<W>, out: &mut Vec<Action<W>>) {
-        let order = self.order_ahead();
-        out.push(Action::NotSent(entry.all().filter_map(|entry| entry.journaled).collect()));
-        for mut entry in entry.apart().rev() {
-            if let Some(session) = self.session() {
-                entry.attempts.withdraw(session);
-            }
-            self.waiting.push_front(Entry { order, asked_again: true, ..entry });
         }
     }
 }

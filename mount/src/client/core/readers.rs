@@ -51,7 +51,7 @@ impl<W: Waiter> Core<W> {
     /// Sends a view again after a server before machine version 3 has refused its modifier.
     pub(super) fn retry_with_recall(&mut self, now_ms: u64, entry: Entry<W>, out: &mut Vec<Action<W>>) {
         self.readers.no_recall_from_ms = Some(now_ms + UNSUPPORTED_MS);
-        self.ask_again(Entry { extension: None, ..entry }, out);
+        self.queue.retry(Entry { extension: None, ..entry }, self.session(), out);
     }
 
     pub(super) fn flush_due_ms(&self) -> Option<u64> {
@@ -60,7 +60,7 @@ impl<W: Waiter> Core<W> {
 
     pub(super) fn confirm_flush_requests(&mut self, now_ms: u64) {
         let Some(due_ms) = self.flush_due_ms() else { return };
-        if now_ms < due_ms && !self.waiting.is_empty() {
+        if now_ms < due_ms && !self.queue.is_empty() {
             return self.alarm.wake_at(due_ms);
         }
         self.pushes.release_flush_requests();

@@ -88,7 +88,7 @@ impl<W: Waiter> Core<W> {
 
     /// All that earlier mounts' journals hold has been entered.
     pub(crate) fn adopted(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
-        let limited = self.again.adopted(self.entered);
+        let limited = self.again.adopted(self.queue.entered());
         out.extend(Resource::ALL.into_iter().filter(|of| limited[*of]).map(Action::Limited));
         self.flush(now_ms, out);
     }
@@ -130,7 +130,7 @@ impl<W: Waiter> Core<W> {
             entry.answered && (entry.under.is_empty() || entry.under.iter().any(|thing| things.contains(thing)))
         };
         let is_behind = self.delegated.is_giving_up()
-            || self.waiting.iter().any(|entry| self.again.has(entry.order) || is_recall && is_under(entry));
+            || self.queue.entries().any(|entry| self.again.has(entry.order) || is_recall && is_under(entry));
         match is_recall {
             _ if is_behind => Confirm::Behind,
             true => Confirm::Forgotten,

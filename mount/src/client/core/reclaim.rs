@@ -100,17 +100,15 @@ impl<W: Waiter> Core<W> {
 
     /// The first step of a new session.
     pub(super) fn begin_reclaim(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
-        for entry in std::mem::take(&mut self.waiting) {
+        let superseded = self.queue.extract(|entry| {
             let is_superseded = match &entry.op {
                 Op::Lock(LockOp::Lock { ino, .. }) => entry.answered && self.locks.carried.contains_key(ino),
                 Op::Lock(LockOp::Unlock { ino, .. }) => self.locks.carried.contains_key(ino),
                 _ => false,
             };
-            match is_superseded {
-                true => out.push(Action::Done { entry, result: Err(CallError::SessionLost) }),
-                false => self.waiting.push_back(entry),
-            }
-        }
+            is_superseded.then_some(CallError::SessionLost)
+        });
+        out.extend(superseded.into_iter().map(|(entry, error)| Action::Done { entry, result: Err(error) }));
         self.reclaim_next(now_ms, out);
     }
 

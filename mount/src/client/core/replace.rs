@@ -115,20 +115,15 @@ impl<W: Waiter> Core<W> {
             }
         }
         for entry in again.into_iter().flat_map(Entry::apart).rev() {
-            self.waiting.push_front(entry);
+            self.queue.put_back(entry);
         }
         self.recover(now_ms, answer.at, &ended, out);
-        // What was answered under the delegations of another session is asked for like anything else.
-        for entry in &mut self.waiting {
-            (entry.local, entry.of_earlier) = (false, true);
-        }
+        self.queue.begin_session(&self.retained.sessions(), &self.incomplete);
         self.may_have_asked = true;
-        self.waiting.retain(|entry| !is_upkeep(&entry.op));
-        self.owed = 0;
-        self.delegated.anew(self.entered);
+        self.delegated.anew(self.queue.entered());
         self.promises.gave_up();
-        let answered = self.waiting.iter().filter(|entry| entry.answered).map(|entry| entry.order).max();
-        self.again.begin(now_ms, self.entered, answered.unwrap_or(0));
+        let answered = self.queue.entries().filter(|entry| entry.answered).map(|entry| entry.order).max();
+        self.again.begin(now_ms, self.queue.entered(), answered.unwrap_or(0));
         self.kernel.anew();
         self.flight_session = None;
         self.ordinary = 0;

@@ -30,7 +30,7 @@ pub(crate) enum Stored {
 impl<W: Waiter> Core<W> {
     /// The order of the last request entered.
     pub(crate) fn entered(&self) -> u64 {
-        self.entered
+        self.queue.entered()
     }
 
     /// The server has answered the confirmation of these. If that may have come behind a recall's deadline, it takes nothing more
@@ -48,7 +48,7 @@ impl<W: Waiter> Core<W> {
             return Stored::Safe;
         }
         let is_meant = |entry: &Entry<W>| entry.answered && (entry.order <= upto || entry.asked_again);
-        let is_behind = self.waiting.iter().chain(self.parked()).any(is_meant);
+        let is_behind = self.queue.entries().chain(self.parked()).any(is_meant);
         let is_late = self.recalls.values().any(|until_ms| now_ms >= *until_ms);
         let may_be_over = is_late || self.delegated.is_giving_up();
         if !self.is_live() || !self.promises.count(now_ms) || is_behind || may_be_over {

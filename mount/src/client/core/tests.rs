@@ -9,6 +9,7 @@ mod sessions;
 use super::liveness::OFFLINE_MS;
 use super::*;
 use crate::client::leases::{Grant, Promises};
+use crate::client::types::MAX_WAITING;
 use proto::Time;
 use proto::chunk::{ChunkName, SealedValue, WrappedKey};
 use proto::frame::Kind;

@@ -65,7 +65,7 @@ impl<W: Waiter> Core<W> {
                 if self.pushes.wait_for_journals() {
                     next = next.min(self.again.adopting_until_ms().unwrap_or(u64::MAX));
                 }
-                next = next.min(self.gathered_ms()).min(self.crowd_leaves_ms.unwrap_or(u64::MAX));
+                next = next.min(self.queue.deadline_ms());
                 if !self.is_renewing() {
                     next = next.min(self.renewal_ms()).min(self.query_due_ms());
                 }

@@ -49,7 +49,8 @@ fn what_nobody_waits_for_is_in_nobody_s_way() {
     let view = |waiter| Entry { waiter: Some(Token(waiter)), ..Entry::own(Op::View(View::Statfs), 0) };
     let mut turned_away = |others: u64, entry| {
         let mut out = Vec::new();
-        core.waiting = (0..MAX_WAITING).map(|_| view(others)).collect();
+        core.queue.take();
+        (0..MAX_WAITING).for_each(|_| core.queue.put_back(view(others)));
         core.submit(0, entry, &mut out);
         out.iter().any(|action| matches!(action, Action::Done { result: Err(CallError::Overloaded), .. }))
     };
@@ -68,7 +69,7 @@ fn an_open_does_not_go_before_the_release_of_its_inode() {
     for op in [&release, &released, &other] {
         core.submit(0, Entry::own(op.clone(), 0), &mut Vec::new());
     }
-    assert_eq!(Vec::from_iter(core.waiting.iter().map(|entry| &entry.op)), [&other, &release, &released]);
+    assert_eq!(Vec::from_iter(core.queue.entries().map(|entry| &entry.op)), [&other, &release, &released]);
 }
 
 /// Two who work in one directory fill their windows with what waits for the other one's word.
@@ -89,12 +90,12 @@ fn what_the_server_waits_for_does_not_wait_for_the_window() {
         let op = create(&format!("{number}"));
         core.submit(now, Entry { answered: true, local: true, ..Entry::own(op, now) }, &mut out);
     }
-    assert_eq!((core.flight.len(), core.waiting.len()), (16, 4), "the window is full");
+    assert_eq!((core.flight.len(), core.queue.entries().len()), (16, 4), "the window is full");
     core.push(now, PushNo(1), PushBody { at: at(21), push: Push::Invalidate(things) }, &mut out);
     core.flush(now, &mut out);
     let last = core.flight.last_key_value().map(|(_, flight)| &flight.entry.op);
     assert!(matches!(last, Some(Op::Session(SessionOp::Confirm { .. }))), "{last:?}");
-    assert!(core.waiting.is_empty());
+    assert!(core.queue.is_empty());
 }
 
 /// On a slow link others would wait for all that waits here.
@@ -117,7 +118,7 @@ fn what_is_taken_back_is_confirmed_behind_what_was_answered_there_and_nothing_el
         core.push(now, PushNo(number), push, &mut out);
         core.flush(now, &mut out);
         let last = core.flight.last_key_value().map(|(_, flight)| &flight.entry.op);
-        (matches!(last, Some(Op::Session(SessionOp::Confirm { .. }))), core.waiting.is_empty())
+        (matches!(last, Some(Op::Session(SessionOp::Confirm { .. }))), core.queue.is_empty())
     };
     assert_eq!(told(1, shared), (true, false));
     assert_eq!(told(2, own), (true, false));
@@ -184,22 +185,22 @@ fn only_so_much_is_sent_that_the_log_has_not_told_of() {
     }
     let sent = |core: &Core<Token>| core.flight.keys().copied().collect::<Vec<_>>();
     let first = sent(core);
-    assert_eq!((first.len(), core.waiting.len()), (3, 2), "a little more than half a MiB");
+    assert_eq!((first.len(), core.queue.entries().len()), (3, 2), "a little more than half a MiB");
     let session = core.session().expect("is open");
     core.appended(now, session, first[1], Some(20));
     assert!(core.wake_ms() <= now);
     core.poll(now, &mut out);
-    assert_eq!((sent(core).len(), core.waiting.len()), (4, 1));
+    assert_eq!((sent(core).len(), core.queue.entries().len()), (4, 1));
     // What the log does not have by its own account does not hold up the others.
     core.appended(now, session, first[0], None);
     core.poll(now, &mut out);
-    assert_eq!((sent(core).len(), core.waiting.len()), (5, 0));
+    assert_eq!((sent(core).len(), core.queue.entries().len()), (5, 0));
     // An answer says so too.
     let place = Position { offset: 30, ..core.seen.expect("something was answered") };
     let refused = Answer::bare(place, PushNo(0), Err(Refusal::Exists));
     core.answer(now, first[2], refused, Bytes::new(), &mut out);
     core.submit(now, Entry::own(create("f"), now), &mut out);
-    assert_eq!((sent(core).len(), core.waiting.len()), (5, 0));
+    assert_eq!((sent(core).len(), core.queue.entries().len()), (5, 0));
 }
 
 /// The order as of which somebody has been told that there is nothing.
@@ -240,15 +241,15 @@ fn behind_a_queue_requests_wait_for_each_other_and_not_behind_what_has_been_pass
     core.limits.window = 256;
     let asks = |core: &mut Core<Token>, after_ms| {
         core.submit(begun + after_ms, Entry::own(create("any"), begun + after_ms), &mut Vec::new());
-        core.waiting.len()
+        core.queue.entries().len()
     };
     assert_eq!(asks(core, 0), 0);
-    assert!((1..crowd::QUEUE).all(|_| asks(core, 320) == 0), "a few are no queue");
+    assert!((1..queue::BACKLOG_REQUESTS).all(|_| asks(core, 320) == 0), "a few are no queue");
     assert_eq!([asks(core, 320), asks(core, 325)], [1, 2]);
     core.poll(begun + 329, out);
-    assert_eq!((core.waiting.len(), core.wake_ms()), (2, begun + 330));
+    assert_eq!((core.queue.entries().len(), core.wake_ms()), (2, begun + 330));
     core.poll(begun + 330, out);
-    assert!(core.waiting.is_empty() && core.wake_ms() > begun + 330);
+    assert!(core.queue.is_empty() && core.wake_ms() > begun + 330);
 
     // The others' answers may be held for seconds, for a session that is silent.
     let last = *core.flight.last_key_value().expect("is sent").0;
@@ -268,6 +269,6 @@ fn unanswered_requests_stay_within_the_byte_window() {
             Op::Upload(Upload::SetXattr { ino: made.ino, name: b"user.a".into(), value, how: XattrHow::Set }),
         );
     }
-    assert_eq!(sim.clients[0].core.waiting.len(), 7);
+    assert_eq!(sim.clients[0].core.queue.entries().len(), 7);
     sim.run_until(60_000, |sim| sim.clients[0].results.len() == 10);
 }

@@ -348,7 +348,7 @@ fn a_view_that_the_log_has_again_shows_nothing_that_was_entered_after_it() {
     let token = sim.submit(0, Op::View(View::Lookup { dir: root(), name: Name::new(b"a").expect("valid") }));
     sim.answered(91, create("a"));
     sim.act(0, |core, now, out| core.hurry(now, out));
-    let changed = sim.clients[0].core.entered;
+    let changed = sim.clients[0].core.entered();
     let sent = std::mem::take(&mut sim.events).into_values();
     let records = sent.filter_map(|event| if let Event::ToLog { record } = event { Some(record) } else { None });
     let records: Vec<Bytes> = records.collect();

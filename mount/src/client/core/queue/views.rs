@@ -1,0 +1,31 @@
+//! Which queued requests a view must not overtake.
+
+use proto::Ino;
+use proto::message::{Op, SessionOp, Upload, View};
+use std::slice;
+
+/// What a view looks at; of what is in a directory it tells as well, and what waits of that is put over it. `None`
+/// goes before nothing: what is used depends on everything.
+pub(super) fn looked_at(view: &View) -> Option<&[Ino]> {
+    match view {
+        View::Lookup { dir, .. }
+        | View::Lookups { dir, .. }
+        | View::Readdir { dir, .. }
+        | View::Fingerprints { dir, .. } => Some(slice::from_ref(dir)),
+        View::Walk { dirs, .. } => Some(dirs),
+        View::Getattr { ino } | View::Readlink { ino } | View::Xattrs { ino } | View::Extents { ino, .. } => {
+            Some(slice::from_ref(ino))
+        }
+        View::Statfs => None,
+    }
+}
+
+/// Whether a request makes this inode, may free it, or changes it, its content or its entries.
+pub(super) fn concerns(op: &Op, ino: Ino) -> bool {
+    match op {
+        // A copy leaves its source as it is.
+        Op::Upload(Upload::Clone { to, .. }) => *to == ino,
+        Op::Session(SessionOp::Release { inos }) => inos.contains(&ino),
+        _ => op.named().any(|named| named == ino),
+    }
+}
