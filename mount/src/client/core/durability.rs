@@ -5,15 +5,15 @@
 //!   original order, and nothing overtakes them.
 //! * Changes that the server has are never replayed. Their lost chunks are repaired under the old names.
 
-use super::acks::MAX_AHEAD;
 use super::attempts::Fate;
 use super::incomplete::written_file;
-use super::{Action, Core, Entry, Waiter};
+use super::{Action, Core, Entry, Stored, Waiter};
 use crate::client::types::CallError;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::durability::{ChunkState, Query, Report};
 use proto::message::{Answer, Ended, Op, Outcome, SessionOp, Upload};
+use proto::planted::{Bug, planted};
 use proto::{Position, PushNo};
 
 impl<W: Waiter> Core<W> {
@@ -80,10 +80,10 @@ impl<W: Waiter> Core<W> {
     }
 
     pub(super) fn query_due_ms(&self) -> u64 {
-        if self.next.0 - self.acks.floor().0 <= MAX_AHEAD { self.retained.query_due_ms() } else { u64::MAX }
+        if self.window.has_free_number() { self.retained.query_due_ms() } else { u64::MAX }
     }
 
-    pub(super) fn send_renewal(&mut self, now_ms: u64, query: Option<Query>, out: &mut Vec<Action<W>>) {
+    fn send_renewal(&mut self, now_ms: u64, query: Option<Query>, out: &mut Vec<Action<W>>) {
         let payload = query.map(|query| query.encode()).unwrap_or_default();
         self.number(now_ms, Entry { payload, ..Entry::own(Op::Session(SessionOp::Renew), now_ms) }, out);
     }
@@ -127,7 +127,7 @@ impl<W: Waiter> Core<W> {
     /// Completes the waiting changes that a session before the last one has executed after all.
     fn finish_executed(&mut self, now_ms: u64, opened_at: Position, ended: &[Ended], out: &mut Vec<Action<W>>) {
         let executed = self.queue.extract(|entry| {
-            let earlier = entry.attempts.iter().filter(|(session, _)| Some(*session) != self.flight_session);
+            let earlier = entry.attempts.iter().filter(|(session, _)| Some(*session) != self.window.session());
             match Fate::of(earlier, ended) {
                 Fate::Executed(answer) => Some(answer),
                 Fate::NotExecuted => None,
@@ -151,12 +151,40 @@ impl<W: Waiter> Core<W> {
     }
 
     fn may_query(&self) -> bool {
-        self.is_live() && self.query_due_ms() < u64::MAX && !self.is_renewing()
+        self.is_live() && self.query_due_ms() < u64::MAX && !self.window.is_renewing()
     }
 
     fn schedule_query(&mut self) {
         if self.query_due_ms() < self.alarm.due_ms() && self.may_query() {
             self.alarm.wake_at(self.query_due_ms());
+        }
+    }
+
+    /// What the log says about all that was entered up to this order and whose program has been answered.
+    ///
+    /// The server cannot refuse a change that was completed under a delegation and a reservation. Such a change is safe once
+    /// the log has it, unless the delegation may have been revoked by then.
+    pub(crate) fn stored(&self, now_ms: u64, upto: u64) -> Stored {
+        if planted(Bug::SyncedBeforeStored) {
+            return Stored::Safe;
+        }
+        let is_meant = |entry: &Entry<W>| entry.answered && (entry.order <= upto || entry.asked_again);
+        let is_behind = self.queue.entries().chain(self.parked()).any(is_meant);
+        let is_late = self.recalls.values().any(|until_ms| now_ms >= *until_ms);
+        let may_be_over = is_late || self.delegated.is_giving_up();
+        if !self.is_live() || !self.promises.count(now_ms) || is_behind || may_be_over {
+            return Stored::Unknown;
+        }
+        self.window.stored(is_meant)
+    }
+
+    pub(super) fn renew(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        if now_ms < self.renewal_ms().min(self.query_due_ms()) {
+            return;
+        }
+        if !self.window.is_renewing() {
+            let query = self.retained.query(now_ms);
+            self.send_renewal(now_ms, query, out);
         }
     }
 }

@@ -4,7 +4,7 @@
 //! the server accepts an open, because only that reply tells which of its requests were executed.
 
 use super::content::quotes;
-use super::flight::backoff_ms;
+use super::window::backoff_ms;
 use super::{Action, Entry, Seal};
 use bytes::Bytes;
 use proto::chunk::ChunkName;

@@ -1,5 +1,6 @@
 //! Requests that have been admitted and wait in the machine: how they end is told by a push.
 
+use super::window::MAX_AHEAD;
 use super::{Action, Core, Entry, Waiter};
 use bytes::Bytes;
 use proto::message::{Answer, Op, Outcome, Refusal, SessionOp};
@@ -10,7 +11,7 @@ use proto::{Position, PushNo, RequestNo};
 /// wait, or too many bytes. So while this many do, no more of it is sent; what is under way by then comes on top.
 const PARKED_BEFORE_AGAIN: usize = 128;
 const PARKED_BYTES_BEFORE_AGAIN: usize = 1 << 20;
-const _: () = assert!(PARKED_BEFORE_AGAIN as u64 + super::acks::MAX_AHEAD < 1024);
+const _: () = assert!(PARKED_BEFORE_AGAIN as u64 + MAX_AHEAD < 1024);
 
 impl<W: Waiter> Core<W> {
     /// All that waits in the machine.
@@ -66,7 +67,7 @@ impl<W: Waiter> Core<W> {
             // As when an answer says so: it is among what is entered again.
             return self.ended(now_ms, out);
         }
-        if self.flight.contains_key(&number) {
+        if self.window.hash(number).is_some() {
             // Its answer is lost or late. The server forgets the outcome when it is confirmed, so it cannot wait for that.
             self.answer(now_ms, number, Answer::bare(at, pushed, Ok(Outcome::Waiting)), Bytes::new(), out);
         }

@@ -15,7 +15,7 @@ impl<W: Waiter> Core<W> {
         if !self.is_live() {
             return;
         }
-        self.liveness.heard(now_ms, !self.flight.is_empty());
+        self.liveness.heard(now_ms, !self.window.is_empty());
         self.seen = self.seen.max(Some(body.at));
         // First of all: an outcome may show what a push takes back that has not come.
         let confirm = self.when_to_confirm(now_ms, &body.push);

@@ -1,11 +1,10 @@
 //! Sessions beginning and ending: what was under way in one that may have ended is
 //! decided by the answer to its successor's open, and by nothing else.
 
-use super::acks::Acks;
 use super::entry::is_upkeep;
-use super::flight::RESEND_FIRST_MS;
 use super::lifecycle::Phase;
 use super::pushes::Pushes;
+use super::window::RESEND_FIRST_MS;
 use super::{Action, Core, Entry, Journaled, Seal, SessionLimits, Waiter};
 use crate::client::leases::Invalidation;
 use crate::client::types::CallError;
@@ -35,7 +34,7 @@ impl<W: Waiter> Core<W> {
         let body =
             Open { predecessors: self.lifecycle.sessions_to_name(sessions), delegable: self.delegated.delegable };
         out.push(self.lifecycle.open(now_ms, session, seal, &body, limits.quote_ms)?);
-        self.limits = SessionLimits { window: limits.window.max(1), ..limits };
+        self.window.set_limits(limits);
         self.liveness.expect_reply(now_ms);
         self.alarm.wake_at(now_ms + RESEND_FIRST_MS);
         Ok(())
@@ -70,7 +69,7 @@ impl<W: Waiter> Core<W> {
             return self.ended(now_ms, out);
         };
         self.seen = self.seen.max(Some(answer.at));
-        let fate = self.flight_session.and_then(|id| ended.iter().find(|ended| ended.session == id));
+        let fate = self.window.session().and_then(|id| ended.iter().find(|ended| ended.session == id));
         let mut results: BTreeMap<RequestNo, Answer> =
             fate.map(|fate| fate.results.iter().cloned().collect()).unwrap_or_default();
         if planted(Bug::ResendWithoutAsking) {
@@ -79,9 +78,8 @@ impl<W: Waiter> Core<W> {
         let last =
             fate.filter(|fate| fate.known && !planted(Bug::ResendWithoutAsking)).map_or(RequestNo(0), |fate| fate.last);
         let mut again = Vec::new();
-        let flight = self.flight.take().into_iter().map(|(number, flight)| (number, flight.entry));
-        let parked = std::mem::take(&mut self.parked);
-        let unfinished: BTreeMap<RequestNo, Entry<W>> = flight.chain(parked).collect();
+        let mut unfinished = self.window.take_unanswered();
+        unfinished.extend(std::mem::take(&mut self.parked));
         for (number, entry) in unfinished {
             match results.remove(&number) {
                 _ if is_upkeep(&entry.op) || entry.is_reclaim() => {}
@@ -125,15 +123,10 @@ impl<W: Waiter> Core<W> {
         let answered = self.queue.entries().filter(|entry| entry.answered).map(|entry| entry.order).max();
         self.again.begin(now_ms, self.queue.entered(), answered.unwrap_or(0));
         self.kernel.anew();
-        self.flight_session = None;
-        self.ordinary = 0;
-        self.next = RequestNo(1);
-        self.answered_offset = 0;
+        self.window.begin_session();
         self.trips = None;
-        self.acks = Acks::default();
         self.pushes = Pushes::default();
         self.recalls.clear();
-        self.gap_filled = (RequestNo(0), 0);
         self.renewals.begin_session(now_ms, &mut self.alarm);
         self.liveness.expect_nothing();
         self.lifecycle.opened(answer.at);
@@ -141,5 +134,25 @@ impl<W: Waiter> Core<W> {
         out.push(Action::Opened { ended, limited });
         self.begin_reclaim(now_ms, out);
         self.pump(now_ms, out);
+    }
+
+    /// Ends everything: what was entered and not answered is handed back as closed.
+    pub(crate) fn close(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        self.release_all_held(now_ms, out);
+        self.lifecycle.close();
+        self.retained.take();
+        self.promises.drop_all(self.seen);
+        let flight = self.window.take_unanswered().into_values();
+        let parked = std::mem::take(&mut self.parked).into_values();
+        for entry in flight.chain(parked).flat_map(Entry::apart).chain(self.queue.take()) {
+            out.push(Action::Done { entry, result: Err(CallError::Closed) });
+        }
+    }
+
+    /// Goes on with all that was held: the answers that are missing are not waited for.
+    fn release_all_held(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        for (entry, answer, payload) in self.window.take_held() {
+            self.finish(now_ms, entry, answer, payload, out);
+        }
     }
 }

@@ -1,13 +1,14 @@
 //! The path of a request through the components: from its caller into the queue, and from there into the window.
 
-use super::acks::MAX_AHEAD;
-use super::entry::{is_upkeep, is_view};
-use super::flight::{Append, Flight, RESEND_FIRST_MS};
+use super::entry::is_view;
 use super::lifecycle::Phase;
+use super::window::RESEND_FIRST_MS;
 use super::{Action, Core, Entry, Waiter};
 use crate::client::types::CallError;
 use proto::chunk::ChunkName;
-use proto::message::{Acked, Envelope, Extension, Op, SessionOp};
+use proto::message::{Extension, Op, SessionOp};
+use proto::planted::{Bug, planted};
+use proto::{RequestNo, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl<W: Waiter> Core<W> {
@@ -57,8 +58,7 @@ impl<W: Waiter> Core<W> {
 
     /// Numbers and sends what the window has room for.
     pub(super) fn pump(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
-        let backlog = self.flight.range(self.acks.top().next()..).map(|(_, flight)| flight.first_sent_ms);
-        if self.queue.holds_for_backlog(now_ms, backlog, &mut self.alarm) {
+        if self.queue.holds_for_backlog(now_ms, self.window.backlog(), &mut self.alarm) {
             return;
         }
         // An owed request ignores the window, because the server may hold the replies that would open it.
@@ -67,9 +67,9 @@ impl<W: Waiter> Core<W> {
             && !self.queue.holds_for_batch(now_ms, &mut self.alarm)
             && !self.holds_again()
             && !self.waits_for_disk()
-            && (self.is_window_open() || self.queue.is_owed())
-            && (self.flight.have_room() || self.queue.front().is_some_and(is_view))
-            && self.next.0 - self.acks.floor().0 <= MAX_AHEAD
+            && (self.window.is_open(self.queue.front()) || self.queue.is_owed())
+            && (self.window.log_has_room() || self.queue.front().is_some_and(is_view))
+            && self.window.has_free_number()
         {
             if !self.wants_content().is_empty() {
                 return out.push(Action::WantContent);
@@ -84,12 +84,6 @@ impl<W: Waiter> Core<W> {
                 self.number(now_ms, entry, out);
             }
         }
-    }
-
-    pub(super) fn is_window_open(&self) -> bool {
-        let bytes = || self.flight.values().map(|flight| flight.record.len()).sum::<usize>();
-        let fits = |limit: usize| self.queue.front().is_some_and(is_view) || bytes() < limit;
-        self.ordinary < self.limits.window && self.limits.window_bytes.is_none_or(fits)
     }
 
     /// Sends what the core itself has to say, beyond the window.
@@ -109,46 +103,38 @@ impl<W: Waiter> Core<W> {
         let Some((session, seal)) = self.lifecycle.sealer() else {
             return self.queue.put_back(entry);
         };
-        let number = self.next;
-        let acked: Acked = self.acks.tell(number);
         self.queue.fill_batch(&mut entry);
-        let (request, payload) = entry.request(acked);
-        let sealed = match entry.extension.as_deref() {
-            Some(extension) => seal.envelope(number, &Envelope::new(request.clone(), extension.clone()), &payload),
-            None => seal.request(number, &request, &payload),
-        };
-        entry.restore(request);
-        let record = match sealed {
-            Ok(record) => record,
-            Err(error) => {
-                let error = CallError::Unsendable { reason: error.to_string() };
-                return out.extend(entry.apart().map(|entry| Action::Done { entry, result: Err(error.clone()) }));
-            }
-        };
-        self.next = number.next();
-        self.flight_session = Some(session);
-        if entry.op.outlives_session() {
-            entry.attempts.add((session, number));
-            entry.then.iter_mut().for_each(|later| later.attempts.add((session, number)));
+        if let Some(order) = self.window.send(now_ms, entry, session, seal, out) {
+            self.queue.note_sent(order);
+            self.renewals.sent(now_ms);
+            self.liveness.expect_reply(now_ms);
+            self.alarm.wake_at(now_ms + RESEND_FIRST_MS);
         }
-        self.ordinary += usize::from(!is_upkeep(&entry.op));
-        self.renewals.sent(now_ms);
-        self.liveness.expect_reply(now_ms);
-        self.alarm.wake_at(now_ms + RESEND_FIRST_MS);
-        let journaled = entry.all().filter_map(|entry| entry.journaled).collect();
-        out.push(Action::Send { number, frame: record.clone(), journaled, again: false });
-        let hash = proto::frame::record_hash(&record);
-        entry.all().for_each(|entry| self.queue.note_sent(entry.order));
-        let flight = Flight {
-            entry,
-            record,
-            hash,
-            first_sent_ms: now_ms,
-            sent_ms: now_ms,
-            sends: 1,
-            append: Append::Queued,
-            overtaken: false,
-        };
-        self.flight.insert(number, flight);
+    }
+
+    /// The log's word on a record sent: stored at an offset, or not as far as it knows. Gives the order of somebody's request
+    /// that has got there for the first time.
+    pub(crate) fn appended(
+        &mut self,
+        now_ms: u64,
+        session: SessionId,
+        number: RequestNo,
+        offset: Option<u64>,
+    ) -> Option<u64> {
+        if self.session() != Some(session) {
+            return None;
+        }
+        self.window.appended(now_ms, number, offset, !self.queue.is_empty(), &mut self.alarm)
+    }
+
+    pub(super) fn resend_due(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        let heard_ms = self.liveness.heard_ms();
+        if planted(Bug::ResendRenumbered) {
+            for entry in self.window.take_due(now_ms, heard_ms) {
+                self.number(now_ms, entry, out);
+            }
+        } else {
+            self.window.resend_due(now_ms, heard_ms, out);
+        }
     }
 }

@@ -7,6 +7,7 @@ mod line;
 mod sessions;
 
 use super::liveness::OFFLINE_MS;
+use super::window::RESEND_FIRST_MS;
 use super::*;
 use crate::client::leases::{Grant, Promises};
 use crate::client::types::MAX_WAITING;
@@ -15,6 +16,7 @@ use proto::chunk::{ChunkName, SealedValue, WrappedKey};
 use proto::frame::Kind;
 use proto::keys::ClusterKey;
 use proto::log::Topic;
+use proto::message::{Answer, Op, Outcome, Refusal, SessionOp};
 use proto::message::{AttrChange, FileKind, NewInode, Owner, Promise, ServerBody, ServerRecord, Ticket, UserName};
 use proto::message::{Piece, Source, Upload, View, WriteAt, XattrHow};
 use proto::message::{Push, PushBody};

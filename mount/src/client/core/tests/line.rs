@@ -6,22 +6,22 @@ use super::*;
 #[test]
 fn changes_that_nobody_waits_for_leave_in_one_request_and_each_has_its_own_result() {
     let mut sim = opened();
-    let before = sim.clients[0].core.next;
+    let before = sim.clients[0].core.window.next_number();
     for (token, name) in [(91, "a"), (92, "a"), (93, "b")] {
         sim.answered(token, create(name));
     }
-    assert_eq!(sim.clients[0].core.next, before, "more may come");
+    assert_eq!(sim.clients[0].core.window.next_number(), before, "more may come");
     sim.run_until(1_000, |sim| sim.clients[0].results.len() == 3);
-    assert_eq!(sim.clients[0].core.next, before.next());
+    assert_eq!(sim.clients[0].core.window.next_number(), before.next());
     let results = std::mem::take(&mut sim.clients[0].results);
     let places: Vec<Position> = results.values().flatten().map(|reply| reply.at).collect();
     assert!(matches!(&results[&92], Err(CallError::Refused { refusal: Refusal::Exists, .. })));
     assert!(places.len() == 2 && places[0] < places[1] && places[0].offset == places[1].offset, "{places:?}");
 
     sim.answered(94, create("c"));
-    assert_eq!(sim.clients[0].core.next, before.next());
+    assert_eq!(sim.clients[0].core.window.next_number(), before.next());
     sim.act(0, |core, now, out| core.hurry(now, out));
-    assert_eq!(sim.clients[0].core.next, before.next().next(), "somebody waits");
+    assert_eq!(sim.clients[0].core.window.next_number(), before.next().next(), "somebody waits");
 }
 
 /// A value comes in the request's body, and that has to fit into a record.
@@ -81,7 +81,7 @@ fn what_the_server_waits_for_does_not_wait_for_the_window() {
     core.delegated.delegable = true;
     let view = Op::View(View::Lookup { dir: root(), name: Name::new(b"none").expect("valid") });
     core.submit(now, Entry { waiter: Some(Token(1)), ..Entry::own(view, now) }, &mut out);
-    let number = *core.flight.last_key_value().expect("is sent").0;
+    let number = *core.window.numbers().last().expect("is sent");
     let things = vec![Promise::Dir(root())];
     let absent = Answer::bare(at(20), PushNo(0), Err(Refusal::NotFound));
     let answer = Answer { granted: things.clone(), delegated: things.clone(), ..absent };
@@ -90,10 +90,10 @@ fn what_the_server_waits_for_does_not_wait_for_the_window() {
         let op = create(&format!("{number}"));
         core.submit(now, Entry { answered: true, local: true, ..Entry::own(op, now) }, &mut out);
     }
-    assert_eq!((core.flight.len(), core.queue.entries().len()), (16, 4), "the window is full");
+    assert_eq!((core.window.numbers().len(), core.queue.entries().len()), (16, 4), "the window is full");
     core.push(now, PushNo(1), PushBody { at: at(21), push: Push::Invalidate(things) }, &mut out);
     core.flush(now, &mut out);
-    let last = core.flight.last_key_value().map(|(_, flight)| &flight.entry.op);
+    let last = core.window.entries().last().map(|entry| &entry.op);
     assert!(matches!(last, Some(Op::Session(SessionOp::Confirm { .. }))), "{last:?}");
     assert!(core.queue.is_empty());
 }
@@ -117,7 +117,7 @@ fn what_is_taken_back_is_confirmed_behind_what_was_answered_there_and_nothing_el
         let push = PushBody { at: at(20 + number), push: Push::Invalidate(vec![thing]) };
         core.push(now, PushNo(number), push, &mut out);
         core.flush(now, &mut out);
-        let last = core.flight.last_key_value().map(|(_, flight)| &flight.entry.op);
+        let last = core.window.entries().last().map(|entry| &entry.op);
         (matches!(last, Some(Op::Session(SessionOp::Confirm { .. }))), core.queue.is_empty())
     };
     assert_eq!(told(1, shared), (true, false));
@@ -138,15 +138,15 @@ fn a_view_goes_before_changes_that_wait_unless_they_concern_what_it_looks_at() {
         let entry = Entry { waiter: Some(Token(1)), payload, answered: true, local: true, ..Entry::own(op, now) };
         orders.push(core.submit(now, entry, &mut out));
     }
-    let sent = core.flight.len();
+    let sent = core.window.numbers().len();
     assert!((1..10).contains(&sent), "the log has not told of them: {sent}");
     let view = |view| Entry { waiter: Some(Token(2)), ..Entry::own(Op::View(view), now) };
     core.submit(now, view(View::Lookup { dir: root(), name: Name::new(b"9").expect("valid") }), &mut out);
-    assert_eq!(core.flight.len(), sent, "what waits stands in that directory");
+    assert_eq!(core.window.numbers().len(), sent, "what waits stands in that directory");
     core.submit(now, view(View::Getattr { ino: Ino(77) }), &mut out);
-    assert_eq!(core.flight.len(), sent + 1);
+    assert_eq!(core.window.numbers().len(), sent + 1);
 
-    let number = *core.flight.last_key_value().expect("is sent").0;
+    let number = *core.window.numbers().last().expect("is sent");
     let at = at(20);
     out.clear();
     core.answer(now, number, Answer::bare(at, PushNo(0), Err(Refusal::NotFound)), Bytes::new(), &mut out);
@@ -161,15 +161,15 @@ fn a_request_that_the_log_took_late_has_its_time_from_then_on() {
     let core = &mut sim.clients[0].core;
     let mut now = sim.now_ms;
     core.submit(now, Entry { waiter: Some(Token(1)), ..Entry::own(create("large"), now) }, &mut out);
-    let number = *core.flight.last_key_value().expect("is sent").0;
+    let number = *core.window.numbers().last().expect("is sent");
     let session = core.session().expect("is open");
     now += 5 * RESEND_FIRST_MS;
     core.poll(now, &mut out);
     core.appended(now, session, number, Some(20));
     core.poll(now + RESEND_FIRST_MS - 1, &mut out);
-    assert_eq!(core.flight[&number].sends, 1);
+    assert_eq!(core.window.sends(number), 1);
     core.poll(now + RESEND_FIRST_MS, &mut out);
-    assert_eq!(core.flight[&number].sends, 2, "no answer has come");
+    assert_eq!(core.window.sends(number), 2, "no answer has come");
 }
 
 /// Or, on a slow link, the log would have none of them in time, and those that keep the session alive would stand behind.
@@ -183,7 +183,7 @@ fn only_so_much_is_sent_that_the_log_has_not_told_of() {
         let payload = Bytes::from(vec![0; 200 << 10]);
         core.submit(now, Entry { payload, ..Entry::own(create(name), now) }, &mut out);
     }
-    let sent = |core: &Core<Token>| core.flight.keys().copied().collect::<Vec<_>>();
+    let sent = |core: &Core<Token>| core.window.numbers();
     let first = sent(core);
     assert_eq!((first.len(), core.queue.entries().len()), (3, 2), "a little more than half a MiB");
     let session = core.session().expect("is open");
@@ -218,27 +218,27 @@ fn what_is_entered_again_is_not_sent_while_much_waits_in_the_server() {
     let at = sim.call(0, create("before")).expect("is made").at;
     let now = sim.now_ms;
     let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
-    let first = core.next;
+    let first = core.window.next_number();
     for number in 0..200 {
         core.submit(now, Entry::own(create(&format!("waits{number}")), now), &mut out);
         let waits = Answer::bare(at, PushNo(0), Ok(Outcome::Waiting));
         core.answer(now, RequestNo(first.0 + number), waits, Bytes::new(), &mut out);
     }
-    let before = core.next;
+    let before = core.window.next_number();
     core.submit(now, Entry { of_earlier: true, ..Entry::own(create("again"), now) }, &mut out);
-    assert_eq!(core.next, before);
+    assert_eq!(core.window.next_number(), before);
     for number in 0..100 {
         let push = Push::Outcome { number: RequestNo(first.0 + number), result: Err(Refusal::Exists) };
         core.push(now, PushNo(number + 1), PushBody { at, push }, &mut out);
     }
-    assert_eq!(core.next, before.next());
+    assert_eq!(core.window.next_number(), before.next());
 }
 
 #[test]
 fn behind_a_queue_requests_wait_for_each_other_and_not_behind_what_has_been_passed() {
     let mut sim = opened();
     let (begun, core, out) = (sim.now_ms, &mut sim.clients[0].core, &mut Vec::new());
-    core.limits.window = 256;
+    core.window.set_limits(SessionLimits { window: 256, ..LIMITS });
     let asks = |core: &mut Core<Token>, after_ms| {
         core.submit(begun + after_ms, Entry::own(create("any"), begun + after_ms), &mut Vec::new());
         core.queue.entries().len()
@@ -252,7 +252,7 @@ fn behind_a_queue_requests_wait_for_each_other_and_not_behind_what_has_been_pass
     assert!(core.queue.is_empty() && core.wake_ms() > begun + 330);
 
     // The others' answers may be held for seconds, for a session that is silent.
-    let last = *core.flight.last_key_value().expect("is sent").0;
+    let last = *core.window.numbers().last().expect("is sent");
     core.answer(begun + 340, last, Answer::bare(at(20), PushNo(0), Err(Refusal::Exists)), Bytes::new(), out);
     assert_eq!(asks(core, 350), 0);
 }
@@ -261,7 +261,7 @@ fn behind_a_queue_requests_wait_for_each_other_and_not_behind_what_has_been_pass
 fn unanswered_requests_stay_within_the_byte_window() {
     let mut sim = Sim::new(3, 1, QUIET);
     let Outcome::Entry(made) = sim.call(0, create("file")).expect("created").outcome else { panic!("no entry") };
-    sim.clients[0].core.limits.window_bytes = Some(25_000);
+    sim.clients[0].core.window.set_limits(SessionLimits { window_bytes: Some(25_000), ..LIMITS });
     for _ in 0..10 {
         let value = SealedValue { key_epoch: 1, sealed: vec![7; 10_000] };
         sim.submit(

@@ -12,7 +12,7 @@ fn what_was_answered_is_safe_once_the_log_has_all_up_to_it_in_order() {
     assert_eq!(core.stored(now, core.entered()), Stored::Safe, "nothing is under way");
     let mut enter = |core: &mut Core<Token>, answered| {
         let entry = Entry { answered, local: answered, ..Entry::own(create("local"), now) };
-        (core.submit(now, entry, &mut out), RequestNo(core.next.0 - 1))
+        (core.submit(now, entry, &mut out), RequestNo(core.window.next_number().0 - 1))
     };
     let (_, first) = enter(core, true);
     let (_, other) = enter(core, false);
@@ -42,12 +42,12 @@ fn an_outcome_that_comes_before_its_answer_counts_before_it_is_confirmed() {
     let now = sim.now_ms;
     let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
     core.submit(now, Entry { waiter: Some(Token(77)), ..Entry::own(create("waits"), now) }, &mut out);
-    let push = Push::Outcome { number: RequestNo(core.next.0 - 1), result: Err(Refusal::Exists) };
+    let push = Push::Outcome { number: RequestNo(core.window.next_number().0 - 1), result: Err(Refusal::Exists) };
     core.push(now, PushNo(1), PushBody { at, push }, &mut out);
     let told = |action: &Action<Token>| {
         matches!(action, Action::Done { result: Err(CallError::Refused { refusal: Refusal::Exists, .. }), .. })
     };
-    assert!(out.iter().any(told) && core.flight.is_empty());
+    assert!(out.iter().any(told) && core.window.is_empty());
 }
 
 /// The server takes what it has asked for at a moment that later answers do not put off, whether or not it is known here to
@@ -87,7 +87,7 @@ fn all_is_given_up_where_a_recall_may_have_been_confirmed_too_late() {
         core.promises.extend(now, until_ms, at);
         let mut answer = |core: &mut Core<Token>, now_ms, pushed| {
             let done = Answer::bare(at, PushNo(pushed), Ok(Outcome::Done));
-            core.answer(now_ms, RequestNo(core.next.0 - 1), done, Bytes::new(), &mut out);
+            core.answer(now_ms, RequestNo(core.window.next_number().0 - 1), done, Bytes::new(), &mut out);
             core.flush(now_ms, &mut out);
             let is_delegated = core.promises.delegated_until_ms(now_ms, &other).is_some();
             (is_delegated, core.stored(now_ms, core.entered()) == Stored::Safe)
@@ -109,7 +109,7 @@ fn a_change_that_waits_in_the_server_is_still_to_be_done() {
     let now = sim.now_ms;
     let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
     core.submit(now, Entry::own(create("waits"), now), &mut out);
-    let number = RequestNo(core.next.0 - 1);
+    let number = RequestNo(core.window.next_number().0 - 1);
     core.answer(now, number, Answer::bare(at, PushNo(0), Ok(Outcome::Waiting)), Bytes::new(), &mut out);
     assert_eq!(core.unanswered().count(), 1);
 }
@@ -123,7 +123,7 @@ fn the_journal_hears_that_a_change_is_to_be_asked_again_before_the_server_forget
     let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
     let journaled = Journaled { file: Journaled::OWN_FILE, entry: 5 };
     core.submit(now, Entry { journaled: Some(journaled), ..Entry::own(create("waits"), now) }, &mut out);
-    let number = RequestNo(core.next.0 - 1);
+    let number = RequestNo(core.window.next_number().0 - 1);
     out.clear();
     core.answer(now, number, Answer::bare(at, PushNo(0), Err(Refusal::Again)), Bytes::new(), &mut out);
     assert!(matches!(&out[0], Action::NotSent(told) if *told == [journaled]));
@@ -154,7 +154,7 @@ fn content_that_was_uploaded_before_a_long_outage_is_uploaded_again() {
         let opened = Outcome::Opened { root: attr, ended, now: LogTime(0), limited: Each::default() };
         core.answer(now, RequestNo(0), Answer::bare(at, PushNo(0), Ok(opened)), Bytes::new(), &mut out);
         assert_eq!(core.wants_content().contains(&name), is_over, "after {silent_hours} hours");
-        assert_eq!(core.flight.is_empty(), is_over);
+        assert_eq!(core.window.is_empty(), is_over);
     }
 }
 
@@ -374,7 +374,7 @@ fn what_was_answered_and_applied_in_a_session_that_has_ended_is_done() {
         core.submit(now, Entry { waiter: Some(Token(93)), journaled: adopted, ..own }, out);
         core.hurry(now, out);
         let session = core.session().expect("is open");
-        let last = *core.flight.last_key_value().expect("is sent").0;
+        let last = *core.window.numbers().last().expect("is sent");
         let seal = Box::new(TestSeal { key: Key::random(), session: SessionId([9; 16]), ticket: Vec::new() });
         core.open(now, SessionId([9; 16]), seal, LIMITS, &mut Vec::new()).expect("seals");
         let at = at(50);

@@ -1,6 +1,6 @@
 //! Numbered requests that are not answered, and when they are sent again.
 
-use super::{Action, Entry};
+use crate::client::core::{Action, Entry};
 use bytes::Bytes;
 use proto::RequestNo;
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::collections::btree_map::RangeMut;
 use std::ops::{Deref, RangeBounds};
 
 /// Silence after which a record is sent again, in milliseconds; doubled each time.
-pub(super) const RESEND_FIRST_MS: u64 = 1_000;
+pub const RESEND_FIRST_MS: u64 = 1_000;
 const RESEND_MAX_MS: u64 = 8_000;
 
 pub(super) struct Flight<W> {
@@ -136,6 +136,6 @@ impl<W> Flight<W> {
     }
 }
 
-pub(super) fn backoff_ms(sends: u32) -> u64 {
+pub fn backoff_ms(sends: u32) -> u64 {
     (RESEND_FIRST_MS << sends.saturating_sub(1).min(3)).min(RESEND_MAX_MS)
 }

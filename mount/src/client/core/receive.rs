@@ -1,0 +1,164 @@
+//! The path of a reply or notification through the components, and the confirmations that follow.
+
+use super::lifecycle::Phase;
+use super::{Action, Core, Entry, Trips, Waiter, touch};
+use crate::client::leases::Invalidation;
+use crate::client::types::{CallError, Reply};
+use bytes::Bytes;
+use proto::message::{Answer, Extension, Op, Outcome, Promise, Refusal, SessionOp};
+use proto::planted::{Bug, planted};
+use proto::{Position, PushNo, RequestNo, SessionId};
+
+impl<W: Waiter> Core<W> {
+    /// The hash of the record that an answer with this number must bind, if one is awaited.
+    pub(crate) fn awaited(&self, session: SessionId, number: RequestNo) -> Option<[u8; 32]> {
+        if self.session() != Some(session) {
+            return None;
+        }
+        match self.lifecycle.phase() {
+            Phase::Opening { .. } => self.lifecycle.open_hash().filter(|_| number == RequestNo(0)),
+            Phase::Live => self.window.hash(number),
+            Phase::Login | Phase::Closed => None,
+        }
+    }
+
+    /// An authentic answer to a record that [`Core::awaited`] knows.
+    pub(crate) fn answer(
+        &mut self,
+        now_ms: u64,
+        number: RequestNo,
+        answer: Answer,
+        payload: Bytes,
+        out: &mut Vec<Action<W>>,
+    ) {
+        self.liveness.heard(now_ms, !self.window.is_empty());
+        if let Err(Refusal::SessionEnded) = answer.result {
+            return self.ended(now_ms, out);
+        }
+        if let Phase::Opening { since_ms } = self.lifecycle.phase() {
+            self.lifecycle.answered(since_ms);
+            return self.opened(now_ms, answer, out);
+        }
+        if let Ok(Outcome::Gap { expected }) = answer.result {
+            return self.window.fill_gap(now_ms, expected, out);
+        }
+        if answer.result == Err(Refusal::NotDelegated) {
+            // What was answered under a delegation came too late. All of it is entered again, as what nobody has been
+            // told of, in a session that has been delegated nothing.
+            return self.ended(now_ms, out);
+        }
+        let Some((entry, sent_ms)) = self.window.answered(number, answer.at) else { return };
+        self.lifecycle.answered(sent_ms);
+        if self.window.is_empty() {
+            self.liveness.expect_nothing();
+        }
+        self.seen = self.seen.max(Some(answer.at));
+        self.trips = Some(Trips::after(self.trips, now_ms.saturating_sub(sent_ms)));
+        if !self.readers.is_burst_upkeep(&entry) && self.window.overtakes_change(number) {
+            self.lost(now_ms, out);
+        }
+        if self.pushes.told(now_ms, answer.pushed) {
+            self.lost(now_ms, out);
+        }
+        match &entry.op {
+            Op::Session(SessionOp::Renew) => self.renewed(now_ms, &entry.payload, &payload, out),
+            Op::Session(SessionOp::Repeat { .. }) => self.pushes.repeated(now_ms, answer.pushed),
+            Op::Session(SessionOp::Confirm { pushes }) => self.confirmed(now_ms, pushes, out),
+            Op::Session(SessionOp::Undelegated) => self.delegated.given_up(entry.order),
+            _ => {}
+        }
+        // An answer that speaks of a push that has not come does not renew:
+        // the server does not count it for what that push is about.
+        if self.pushes.complete_up_to(answer.pushed)
+            && self.promises.extend(now_ms, if planted(Bug::LeaseFromAnswer) { now_ms } else { sent_ms }, answer.at)
+        {
+            out.push(Action::Invalidate(Invalidation::All));
+            self.give_up_delegations(now_ms);
+        }
+        if let Some(deadline_ms) = self.pushes.deadline_ms() {
+            self.alarm.wake_at(deadline_ms);
+        }
+        match answer.result {
+            _ if entry.is_reclaim() => self.reclaimed(now_ms, &entry, &answer, &payload, out),
+            Ok(Outcome::Waiting) => self.park(number, entry),
+            Err(Refusal::Again) => self.queue.retry(entry, self.session(), out),
+            Err(Refusal::NotUnderstood) if entry.extension.as_deref() == Some(&Extension::NoRecall) => {
+                self.retry_with_recall(now_ms, entry, out);
+            }
+            _ => {
+                if let Some((entry, answer, payload)) = self.window.pass_or_hold(number, (entry, answer, payload)) {
+                    self.finish(now_ms, entry, answer, payload, out);
+                }
+            }
+        }
+        while let Some((entry, answer, payload)) = self.window.release() {
+            self.finish(now_ms, entry, answer, payload, out);
+        }
+        self.pump(now_ms, out);
+    }
+
+    /// Takes an answer to its waiters, with what it promises.
+    pub(super) fn finish(
+        &mut self,
+        now_ms: u64,
+        entry: Entry<W>,
+        answer: Answer,
+        payload: Bytes,
+        out: &mut Vec<Action<W>>,
+    ) {
+        let (at, last) = (answer.at, entry.then.last().map_or(entry.order, |last| last.order));
+        let results = match answer.result {
+            Ok(Outcome::Each(results)) => results,
+            // A refusal is of all.
+            result => vec![result; 1 + entry.then.len()],
+        };
+        let done = entry.all().zip(&results).filter_map(|(entry, result)| Some((&entry.op, result.as_ref().ok()?)));
+        let mut touched: Vec<Promise> = done.flat_map(|(op, outcome)| touch::touched(op, outcome)).collect();
+        if !entry.then.is_empty() {
+            touched.sort_unstable();
+            touched.dedup();
+        }
+        let promised: &[Promise] = if self.again.is_before_answered(last) { &[] } else { &answer.granted };
+        let (granted, continued) = if touched.is_empty() {
+            (self.promises.granted(at, promised), Vec::new())
+        } else if entry.local {
+            (self.promises.settled(at, &touched, promised), Vec::new())
+        } else {
+            self.promises.changed_here(now_ms, at, &touched, promised)
+        };
+        if self.delegated.takes(last) {
+            let mut delegated = answer.delegated;
+            delegated.retain(|thing| granted.iter().any(|(promise, _)| promise == thing));
+            self.delegated.have(!delegated.is_empty());
+            self.promises.delegated(&delegated);
+        } else {
+            self.delegated.pass_over(last, &answer.delegated);
+        }
+        for ((number, entry), result) in (0..).zip(entry.apart()).zip(results) {
+            let order = entry.order;
+            let session = self.note_lock_reply(&entry, result.is_ok());
+            // Of a request that had to wait, nobody has said where it stands.
+            let stands = (at.effect() == 0).then(|| at.of_change(number));
+            let at = Position { index: at.index + u32::from(number), ..at };
+            if let Ok(outcome) = &result {
+                self.retain(now_ms, &entry, outcome, at);
+            }
+            let (granted, continued) = (granted.clone(), continued.clone());
+            let payload = payload.clone();
+            let result = match result {
+                Ok(outcome) => Ok(Reply { at, stands, order, session, outcome, payload, granted, continued }),
+                Err(refusal) => Err(CallError::Refused { refusal, at, order, granted }),
+            };
+            out.push(Action::Done { entry, result });
+        }
+    }
+
+    /// The server has answered the confirmation of these. If that may have come behind a recall's deadline, it takes nothing more
+    /// that was answered here until it is told that all is given up.
+    fn confirmed(&mut self, now_ms: u64, pushes: &[PushNo], out: &mut Vec<Action<W>>) {
+        let first_ms = pushes.iter().filter_map(|number| self.recalls.remove(number)).min();
+        if first_ms.is_some_and(|until_ms| now_ms >= until_ms) {
+            self.lost(now_ms, out);
+        }
+    }
+}
