@@ -49,11 +49,11 @@ use again::Again;
 use alarm::Alarm;
 use bytes::Bytes;
 use delegated::Delegated;
-use entry::is_upkeep;
 use incomplete::IncompleteFiles;
 use kernel::KernelForgets;
 use lifecycle::{Lifecycle, Phase};
 use liveness::Liveness;
+use parked::Parked;
 use proto::chunk::ChunkName;
 use proto::message::{Each, Ended, Envelope, Mark, Open, Request, Resource};
 use proto::seal::SealError;
@@ -141,14 +141,12 @@ pub(crate) struct Core<W> {
     again: Again,
     kernel: KernelForgets,
     locks: HeldLocks,
-    parked: BTreeMap<RequestNo, Entry<W>>,
-    /// A change may be under way that was not answered here, and so may be parked: most of the time none is, and none is looked for.
-    may_have_asked: bool,
     lifecycle: Lifecycle,
     liveness: Liveness,
     renewals: Renewals,
     queue: Queue<W>,
     window: Window<W>,
+    parked: Parked<W>,
     pub retained: Retained<W>,
     pub incomplete: IncompleteFiles,
     pushes: Pushes,
@@ -174,13 +172,12 @@ impl<W: Waiter> Core<W> {
             again: Again::new(!predecessors.is_empty()),
             kernel: KernelForgets::default(),
             locks: HeldLocks::default(),
-            parked: BTreeMap::new(),
-            may_have_asked: false,
             lifecycle: Lifecycle::new(predecessors),
             liveness: Liveness::default(),
             renewals: Renewals::default(),
             queue: Queue::new(),
             window: Window::new(),
+            parked: Parked::new(),
             retained: Retained::default(),
             incomplete: IncompleteFiles::default(),
             pushes: Pushes::default(),
@@ -280,11 +277,8 @@ impl<W: Waiter> Core<W> {
     pub(crate) fn unanswered(&self) -> impl Iterator<Item = &Entry<W>> {
         let flight = self.window.entries().flat_map(Entry::all);
         // A lock that is waited for is nothing that is still to be done; a change that waits in the server ends with the session.
-        let parked = self.parked_changes();
-        flight
-            .chain(parked)
-            .chain(self.queue.entries())
-            .filter(|entry| !is_upkeep(&entry.op) && !entry.is_moot() && !entry.op.is_merge())
+        let parked = self.parked.changes();
+        flight.chain(parked).chain(self.queue.entries()).filter(|entry| entry.is_wanted())
     }
 }
 

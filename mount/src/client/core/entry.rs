@@ -164,6 +164,11 @@ impl<W> Entry<W> {
 }
 
 impl<W: Waiter> Entry<W> {
+    /// Whether a caller depends on this request.
+    pub(super) fn is_wanted(&self) -> bool {
+        !is_upkeep(&self.op) && !self.is_moot() && !self.op.is_merge()
+    }
+
     /// It is a view that nobody waits for any more.
     pub(super) fn is_moot(&self) -> bool {
         is_view(self) && self.waiter.as_ref().is_some_and(W::is_gone)

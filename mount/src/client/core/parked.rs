@@ -1,88 +1,92 @@
-//! Requests that have been admitted and wait in the machine: how they end is told by a push.
+//! Owns the requests that wait in the server, for a lock or for the recall of another session's delegation.
+//!
+//! A parked request is not resent and takes no room in the window. It stays here until a notification brings its result
+//! or its session is replaced. A replay pauses before it would exceed the server's limit on waiting requests.
 
 use super::window::MAX_AHEAD;
-use super::{Action, Core, Entry, Waiter};
-use bytes::Bytes;
-use proto::message::{Answer, Op, Outcome, Refusal, SessionOp};
+use super::{Entry, Waiter};
+use proto::message::Op;
 use proto::planted::{Bug, planted};
-use proto::{Position, PushNo, RequestNo};
+use proto::{RequestNo, SessionId};
+use std::collections::BTreeMap;
 
-/// What is entered again waits in the machine for all that stands before it, which ends the session where more than 1024 requests
-/// wait, or too many bytes. So while this many do, no more of it is sent; what is under way by then comes on top.
-const PARKED_BEFORE_AGAIN: usize = 128;
-const PARKED_BYTES_BEFORE_AGAIN: usize = 1 << 20;
-const _: () = assert!(PARKED_BEFORE_AGAIN as u64 + MAX_AHEAD < 1024);
+/// The server ends a session with over 1024 waiting requests, or too many bytes. Requests in flight may still add to these.
+const REPLAY_MAX_REQUESTS: usize = 128;
+const REPLAY_MAX_BYTES: usize = 1 << 20;
+const _: () = assert!(REPLAY_MAX_REQUESTS as u64 + MAX_AHEAD < 1024);
 
-impl<W: Waiter> Core<W> {
-    /// All that waits in the machine.
-    pub(super) fn parked(&self) -> impl Iterator<Item = &Entry<W>> {
-        self.parked.values().flat_map(Entry::all)
+pub(super) struct Parked<W> {
+    requests: BTreeMap<RequestNo, Entry<W>>,
+    /// False if no unanswered request can be parked. That is usual, and saves a search for each change.
+    may_have_candidates: bool,
+}
+
+impl<W: Waiter> Parked<W> {
+    pub fn new() -> Parked<W> {
+        Parked { requests: BTreeMap::new(), may_have_candidates: false }
     }
 
-    /// The changes among that, without whoever waits for a lock.
-    pub(super) fn parked_changes(&self) -> impl Iterator<Item = &Entry<W>> {
-        self.parked().filter(|entry| entry.op.outlives_session())
+    /// A new session has no delegations, so any change that is carried over may be parked.
+    pub fn begin_session(&mut self) {
+        self.may_have_candidates = true;
     }
 
-    /// Whether this change, entered now, may be parked behind an earlier one ([`Op::named`]). Then it must not be answered here:
-    /// its place would be given back while it waits, and others come first.
-    pub(crate) fn may_park_behind(&mut self, op: &Op) -> bool {
-        if !self.may_have_asked || planted(Bug::AnsweredBehindParked) {
-            return false;
-        }
-        let mut has_asked = false;
-        let mut earlier = self.unanswered().filter(|entry| entry.may_be_parked()).inspect(|_| has_asked = true);
-        let is_behind = earlier.any(|entry| entry.op.named().any(|one| op.named().any(|other| one == other)));
-        drop(earlier);
-        self.may_have_asked = has_asked;
-        is_behind
+    pub fn note_request(&mut self, entry: &Entry<W>) {
+        self.may_have_candidates |= entry.may_be_parked();
     }
 
-    /// Whether what is to be sent next is entered again, and too much waits already.
-    pub(super) fn holds_again(&self) -> bool {
-        // Not who waits for a lock: that may be for one whose end stands in this very line.
-        self.queue.front().is_some_and(|entry| entry.of_earlier)
-            && (self.parked_changes().count() >= PARKED_BEFORE_AGAIN
-                || self.parked_changes().map(|entry| entry.payload.len()).sum::<usize>() >= PARKED_BYTES_BEFORE_AGAIN)
-    }
-
-    /// The request waits.
-    pub(super) fn park(&mut self, number: RequestNo, mut entry: Entry<W>) {
-        if let (Some(waiter), Some(session)) = (&mut entry.waiter, self.session()) {
+    /// Parks a request, and tells its caller the number with which to cancel it.
+    pub fn insert(&mut self, session: Option<SessionId>, number: RequestNo, mut entry: Entry<W>) {
+        if let (Some(waiter), Some(session)) = (&mut entry.waiter, session) {
             waiter.parked(session, number);
         }
-        self.parked.insert(number, entry);
+        self.requests.insert(number, entry);
     }
 
-    /// A request that waited has ended, as this push says.
-    pub(super) fn outcome(
-        &mut self,
-        now_ms: u64,
-        (pushed, at): (PushNo, Position),
-        number: RequestNo,
-        result: Result<Outcome, Refusal>,
-        out: &mut Vec<Action<W>>,
-    ) {
-        if result == Err(Refusal::NotDelegated) {
-            // As when an answer says so: it is among what is entered again.
-            return self.ended(now_ms, out);
-        }
-        if self.window.hash(number).is_some() {
-            // Its answer is lost or late. The server forgets the outcome when it is confirmed, so it cannot wait for that.
-            self.answer(now_ms, number, Answer::bare(at, pushed, Ok(Outcome::Waiting)), Bytes::new(), out);
-        }
-        let Some(entry) = self.parked.remove(&number) else { return };
-        match result {
-            Err(Refusal::Again) => self.queue.retry(entry, self.session(), out),
-            _ => self.finish(now_ms, entry, Answer::bare(at, PushNo(0), result), Bytes::new(), out),
-        }
-        self.pump(now_ms, out);
+    pub fn remove(&mut self, number: RequestNo) -> Option<Entry<W>> {
+        self.requests.remove(&number)
     }
 
-    /// Asks the server to let a waiting request end.
-    pub(crate) fn cancel(&mut self, now_ms: u64, number: RequestNo, out: &mut Vec<Action<W>>) {
-        if self.parked.contains_key(&number) {
-            self.upkeep(now_ms, SessionOp::Cancel { number }, out);
+    pub fn take(&mut self) -> BTreeMap<RequestNo, Entry<W>> {
+        std::mem::take(&mut self.requests)
+    }
+
+    pub fn contains(&self, number: RequestNo) -> bool {
+        self.requests.contains_key(&number)
+    }
+
+    pub fn entries(&self) -> impl Iterator<Item = &Entry<W>> {
+        self.requests.values().flat_map(Entry::all)
+    }
+
+    pub fn changes(&self) -> impl Iterator<Item = &Entry<W>> {
+        self.entries().filter(|entry| entry.op.outlives_session())
+    }
+
+    /// Whether `next` comes from an earlier session and must wait until fewer changes are parked.
+    pub fn pauses_replay(&self, next: Option<&Entry<W>>) -> bool {
+        // Lock requests do not count, because the unlock that they wait for may be in the queue.
+        next.is_some_and(|entry| entry.of_earlier)
+            && (self.changes().count() >= REPLAY_MAX_REQUESTS
+                || self.changes().map(|entry| entry.payload.len()).sum::<usize>() >= REPLAY_MAX_BYTES)
+    }
+
+    /// Whether the server may park `op` behind a parked change or one of the `others`, which are queued or in flight.
+    pub fn may_block<'a>(&mut self, op: &Op, mut others: impl Iterator<Item = &'a Entry<W>>) -> bool
+    where
+        W: 'a,
+    {
+        if !self.may_have_candidates || planted(Bug::AnsweredBehindParked) {
+            return false;
         }
+        let mut has_candidates = false;
+        let mut blocks = |entry: &Entry<W>| {
+            let is_candidate = entry.is_wanted() && entry.may_be_parked();
+            has_candidates |= is_candidate;
+            is_candidate && entry.op.named().any(|one| op.named().any(|other| one == other))
+        };
+        let is_blocked = others.any(&mut blocks) || self.changes().any(blocks);
+        self.may_have_candidates = has_candidates;
+        is_blocked
     }
 }

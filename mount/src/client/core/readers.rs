@@ -40,7 +40,7 @@ impl<W: Waiter> Core<W> {
 
     /// Whether a request is queued on the server for another session's delegation.
     pub(crate) fn awaits_recall(&self) -> bool {
-        self.parked().any(|entry| !matches!(entry.op, Op::Lock(_)))
+        self.parked.entries().any(|entry| !matches!(entry.op, Op::Lock(_)))
     }
 
     /// Returns the previous setting.

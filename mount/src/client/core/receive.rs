@@ -80,7 +80,7 @@ impl<W: Waiter> Core<W> {
         }
         match answer.result {
             _ if entry.is_reclaim() => self.reclaimed(now_ms, &entry, &answer, &payload, out),
-            Ok(Outcome::Waiting) => self.park(number, entry),
+            Ok(Outcome::Waiting) => self.parked.insert(self.session(), number, entry),
             Err(Refusal::Again) => self.queue.retry(entry, self.session(), out),
             Err(Refusal::NotUnderstood) if entry.extension.as_deref() == Some(&Extension::NoRecall) => {
                 self.retry_with_recall(now_ms, entry, out);
@@ -160,5 +160,30 @@ impl<W: Waiter> Core<W> {
         if first_ms.is_some_and(|until_ms| now_ms >= until_ms) {
             self.lost(now_ms, out);
         }
+    }
+
+    /// A request that waited has ended, as this push says.
+    pub(super) fn outcome(
+        &mut self,
+        now_ms: u64,
+        (pushed, at): (PushNo, Position),
+        number: RequestNo,
+        result: Result<Outcome, Refusal>,
+        out: &mut Vec<Action<W>>,
+    ) {
+        if result == Err(Refusal::NotDelegated) {
+            // As when an answer says so: it is among what is entered again.
+            return self.ended(now_ms, out);
+        }
+        if self.window.hash(number).is_some() {
+            // Its answer is lost or late. The server forgets the outcome when it is confirmed, so it cannot wait for that.
+            self.answer(now_ms, number, Answer::bare(at, pushed, Ok(Outcome::Waiting)), Bytes::new(), out);
+        }
+        let Some(entry) = self.parked.remove(number) else { return };
+        match result {
+            Err(Refusal::Again) => self.queue.retry(entry, self.session(), out),
+            _ => self.finish(now_ms, entry, Answer::bare(at, PushNo(0), result), Bytes::new(), out),
+        }
+        self.pump(now_ms, out);
     }
 }

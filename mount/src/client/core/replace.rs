@@ -79,7 +79,7 @@ impl<W: Waiter> Core<W> {
             fate.filter(|fate| fate.known && !planted(Bug::ResendWithoutAsking)).map_or(RequestNo(0), |fate| fate.last);
         let mut again = Vec::new();
         let mut unfinished = self.window.take_unanswered();
-        unfinished.extend(std::mem::take(&mut self.parked));
+        unfinished.extend(self.parked.take());
         for (number, entry) in unfinished {
             match results.remove(&number) {
                 _ if is_upkeep(&entry.op) || entry.is_reclaim() => {}
@@ -117,7 +117,7 @@ impl<W: Waiter> Core<W> {
         }
         self.recover(now_ms, answer.at, &ended, out);
         self.queue.begin_session(&self.retained.sessions(), &self.incomplete);
-        self.may_have_asked = true;
+        self.parked.begin_session();
         self.delegated.anew(self.queue.entered());
         self.promises.gave_up();
         let answered = self.queue.entries().filter(|entry| entry.answered).map(|entry| entry.order).max();
@@ -143,7 +143,7 @@ impl<W: Waiter> Core<W> {
         self.retained.take();
         self.promises.drop_all(self.seen);
         let flight = self.window.take_unanswered().into_values();
-        let parked = std::mem::take(&mut self.parked).into_values();
+        let parked = self.parked.take().into_values();
         for entry in flight.chain(parked).flat_map(Entry::apart).chain(self.queue.take()) {
             out.push(Action::Done { entry, result: Err(CallError::Closed) });
         }

@@ -26,7 +26,7 @@ impl<W: Waiter> Core<W> {
             out.push(Action::Done { entry, result: Err(CallError::Overloaded) });
         } else {
             self.renewals.submitted(now_ms);
-            self.may_have_asked |= entry.may_be_parked();
+            self.parked.note_request(&entry);
             self.note_lock_request(&entry);
             self.queue.push(entry);
             self.pump(now_ms, out);
@@ -65,7 +65,7 @@ impl<W: Waiter> Core<W> {
         while self.is_live()
             && !self.is_reclaiming()
             && !self.queue.holds_for_batch(now_ms, &mut self.alarm)
-            && !self.holds_again()
+            && !self.parked.pauses_replay(self.queue.front())
             && !self.waits_for_disk()
             && (self.window.is_open(self.queue.front()) || self.queue.is_owed())
             && (self.window.log_has_room() || self.queue.front().is_some_and(is_view))
@@ -136,5 +136,18 @@ impl<W: Waiter> Core<W> {
         } else {
             self.window.resend_due(now_ms, heard_ms, out);
         }
+    }
+
+    /// Asks the server to let a waiting request end.
+    pub(crate) fn cancel(&mut self, now_ms: u64, number: RequestNo, out: &mut Vec<Action<W>>) {
+        if self.parked.contains(number) {
+            self.upkeep(now_ms, SessionOp::Cancel { number }, out);
+        }
+    }
+
+    /// Whether this change, entered now, may be parked behind an earlier one ([`Op::named`]). Then it must not be answered here:
+    /// its place would be given back while it waits, and others come first.
+    pub(crate) fn may_park_behind(&mut self, op: &Op) -> bool {
+        self.parked.may_block(op, self.window.entries().flat_map(Entry::all).chain(self.queue.entries()))
     }
 }
