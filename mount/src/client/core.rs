@@ -21,13 +21,13 @@ pub(super) mod incomplete;
 mod kernel;
 mod lifecycle;
 mod liveness;
+mod locks;
 mod parked;
 mod pushes;
 mod queue;
 mod readers;
 mod recall;
 mod receive;
-mod reclaim;
 mod renewals;
 mod replace;
 mod retained;
@@ -53,15 +53,15 @@ use incomplete::IncompleteFiles;
 use kernel::KernelForgets;
 use lifecycle::{Lifecycle, Phase};
 use liveness::Liveness;
+use locks::HeldLocks;
 use parked::Parked;
 use proto::chunk::ChunkName;
 use proto::message::{Each, Ended, Envelope, Mark, Open, Request, Resource};
 use proto::seal::SealError;
-use proto::{Epoch, Position, PushNo, RequestNo, SessionId};
+use proto::{Epoch, Ino, Position, PushNo, RequestNo, SessionId};
 use pushes::Pushes;
 use queue::Queue;
 use readers::Readers;
-use reclaim::HeldLocks;
 use renewals::Renewals;
 use retained::Retained;
 use std::collections::BTreeMap;
@@ -140,13 +140,13 @@ pub(crate) struct Core<W> {
     delegated: Delegated,
     again: Again,
     kernel: KernelForgets,
-    locks: HeldLocks,
     lifecycle: Lifecycle,
     liveness: Liveness,
     renewals: Renewals,
     queue: Queue<W>,
     window: Window<W>,
     parked: Parked<W>,
+    locks: HeldLocks,
     pub retained: Retained<W>,
     pub incomplete: IncompleteFiles,
     pushes: Pushes,
@@ -171,13 +171,13 @@ impl<W: Waiter> Core<W> {
             delegated: Delegated::new(delegable),
             again: Again::new(!predecessors.is_empty()),
             kernel: KernelForgets::default(),
-            locks: HeldLocks::default(),
             lifecycle: Lifecycle::new(predecessors),
             liveness: Liveness::default(),
             renewals: Renewals::default(),
             queue: Queue::new(),
             window: Window::new(),
             parked: Parked::new(),
+            locks: HeldLocks::default(),
             retained: Retained::default(),
             incomplete: IncompleteFiles::default(),
             pushes: Pushes::default(),
@@ -315,5 +315,14 @@ impl<W: Waiter> Core<W> {
     /// When the next renewal is due if nothing else is sent before.
     fn renewal_ms(&self) -> u64 {
         self.renewals.due_ms(self.promises.last_used_ms())
+    }
+
+    /// The id that a file's valid locks go by. Locks under any other id are lost.
+    pub(crate) fn lock_session(&self, ino: Ino) -> Option<SessionId> {
+        self.locks.session_of(ino, self.session())
+    }
+
+    pub(crate) fn is_reclaiming(&self) -> bool {
+        self.locks.is_reclaiming()
     }
 }

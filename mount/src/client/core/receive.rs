@@ -79,7 +79,10 @@ impl<W: Waiter> Core<W> {
             self.alarm.wake_at(deadline_ms);
         }
         match answer.result {
-            _ if entry.is_reclaim() => self.reclaimed(now_ms, &entry, &answer, &payload, out),
+            _ if entry.is_reclaim() => {
+                self.locks.reclaimed(&entry, &answer, &payload, out);
+                self.reclaim_next(now_ms, out);
+            }
             Ok(Outcome::Waiting) => self.parked.insert(self.session(), number, entry),
             Err(Refusal::Again) => self.queue.retry(entry, self.session(), out),
             Err(Refusal::NotUnderstood) if entry.extension.as_deref() == Some(&Extension::NoRecall) => {
@@ -136,7 +139,7 @@ impl<W: Waiter> Core<W> {
         }
         for ((number, entry), result) in (0..).zip(entry.apart()).zip(results) {
             let order = entry.order;
-            let session = self.note_lock_reply(&entry, result.is_ok());
+            let session = self.locks.note_reply(&entry, result.is_ok(), self.session());
             // Of a request that had to wait, nobody has said where it stands.
             let stands = (at.effect() == 0).then(|| at.of_change(number));
             let at = Position { index: at.index + u32::from(number), ..at };

@@ -87,7 +87,7 @@ impl<W: Waiter> Core<W> {
                 _ if matches!(entry.op, Op::Lock(_)) => {
                     out.push(Action::Done { entry, result: Err(CallError::SessionLost) });
                 }
-                Some(answer) if answer.is_void() => match self.has_lost_lock(&entry) {
+                Some(answer) if answer.is_void() => match self.locks.is_lost(&entry, self.session()) {
                     false => again.push(entry),
                     true => out.push(Action::Done { entry, result: Err(CallError::SessionLost) }),
                 },
@@ -106,7 +106,7 @@ impl<W: Waiter> Core<W> {
                     let lost = |entry| Action::Done { entry, result: Err(CallError::SessionLost) };
                     out.extend(entry.apart().map(lost));
                 }
-                _ if self.has_lost_lock(&entry) => {
+                _ if self.locks.is_lost(&entry, self.session()) => {
                     out.push(Action::Done { entry, result: Err(CallError::SessionLost) });
                 }
                 _ => again.push(entry),
@@ -153,6 +153,19 @@ impl<W: Waiter> Core<W> {
     fn release_all_held(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         for (entry, answer, payload) in self.window.take_held() {
             self.finish(now_ms, entry, answer, payload, out);
+        }
+    }
+
+    /// The first step of a new session.
+    fn begin_reclaim(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        let superseded = self.queue.extract(|entry| self.locks.supersedes(entry).then_some(CallError::SessionLost));
+        out.extend(superseded.into_iter().map(|(entry, error)| Action::Done { entry, result: Err(error) }));
+        self.reclaim_next(now_ms, out);
+    }
+
+    pub(super) fn reclaim_next(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        if let Some(entry) = self.locks.next_reclaim(now_ms) {
+            self.number(now_ms, entry, out);
         }
     }
 }

@@ -27,7 +27,7 @@ impl<W: Waiter> Core<W> {
         } else {
             self.renewals.submitted(now_ms);
             self.parked.note_request(&entry);
-            self.note_lock_request(&entry);
+            self.locks.note_request(&entry);
             self.queue.push(entry);
             self.pump(now_ms, out);
         }
@@ -78,7 +78,7 @@ impl<W: Waiter> Core<W> {
             // Sending it would only delay others.
             if entry.is_moot() {
                 out.push(Action::Done { entry, result: Err(CallError::Interrupted) });
-            } else if self.has_lost_lock(&entry) {
+            } else if self.locks.is_lost(&entry, self.session()) {
                 out.push(Action::Done { entry, result: Err(CallError::SessionLost) });
             } else {
                 self.number(now_ms, entry, out);
