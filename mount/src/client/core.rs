@@ -14,9 +14,9 @@ mod again;
 mod alarm;
 pub(super) mod attempts;
 pub(super) mod content;
-mod delegated;
 mod durability;
 mod entry;
+mod grants;
 pub(super) mod incomplete;
 mod kernel;
 mod lifecycle;
@@ -32,7 +32,6 @@ mod renewals;
 mod replace;
 mod retained;
 mod send;
-mod touch;
 mod trips;
 mod window;
 
@@ -48,7 +47,7 @@ use super::types::{CallError, Known, Reply};
 use again::Again;
 use alarm::Alarm;
 use bytes::Bytes;
-use delegated::Delegated;
+use grants::Grants;
 use incomplete::IncompleteFiles;
 use kernel::KernelForgets;
 use lifecycle::{Lifecycle, Phase};
@@ -58,7 +57,7 @@ use parked::Parked;
 use proto::chunk::ChunkName;
 use proto::message::{Each, Ended, Envelope, Mark, Open, Request, Resource};
 use proto::seal::SealError;
-use proto::{Epoch, Ino, Position, PushNo, RequestNo, SessionId};
+use proto::{Epoch, Ino, PushNo, RequestNo, SessionId};
 use pushes::Pushes;
 use queue::Queue;
 use readers::Readers;
@@ -136,8 +135,6 @@ pub(crate) enum Action<W> {
 
 /// See the module.
 pub(crate) struct Core<W> {
-    promises: Arc<Promises>,
-    delegated: Delegated,
     again: Again,
     kernel: KernelForgets,
     lifecycle: Lifecycle,
@@ -147,14 +144,13 @@ pub(crate) struct Core<W> {
     window: Window<W>,
     parked: Parked<W>,
     locks: HeldLocks,
+    grants: Grants,
     pub retained: Retained<W>,
     pub incomplete: IncompleteFiles,
     pushes: Pushes,
     readers: Readers,
     /// What may be recalls whose confirmation is not answered, each with until when delegations counted as it came: see [`stored`].
     recalls: BTreeMap<PushNo, u64>,
-    /// The highest position heard of.
-    seen: Option<Position>,
     /// Of this session, once something has been answered.
     pub trips: Option<Trips>,
     /// See [`super::Client::pin`].
@@ -167,8 +163,6 @@ impl<W: Waiter> Core<W> {
     /// With `delegable` its sessions can be delegated what nobody else has to do with.
     pub(crate) fn new(promises: Arc<Promises>, predecessors: Vec<SessionId>, delegable: bool) -> Core<W> {
         Core {
-            promises,
-            delegated: Delegated::new(delegable),
             again: Again::new(!predecessors.is_empty()),
             kernel: KernelForgets::default(),
             lifecycle: Lifecycle::new(predecessors),
@@ -178,12 +172,12 @@ impl<W: Waiter> Core<W> {
             window: Window::new(),
             parked: Parked::new(),
             locks: HeldLocks::default(),
+            grants: Grants::new(promises, delegable),
             retained: Retained::default(),
             incomplete: IncompleteFiles::default(),
             pushes: Pushes::default(),
             readers: Readers::default(),
             recalls: BTreeMap::new(),
-            seen: None,
             trips: None,
             pinned: None,
             alarm: Alarm::new(u64::MAX),
@@ -196,7 +190,7 @@ impl<W: Waiter> Core<W> {
     }
 
     pub(crate) fn known(&self) -> Known {
-        Known { session: self.session().filter(|_| self.is_live()), seen: self.seen }
+        Known { session: self.session().filter(|_| self.is_live()), seen: self.grants.seen() }
     }
 
     /// Whether what is entered now is sent at once, or behind little that is only held back to gather.
@@ -314,7 +308,7 @@ impl<W: Waiter> Core<W> {
 
     /// When the next renewal is due if nothing else is sent before.
     fn renewal_ms(&self) -> u64 {
-        self.renewals.due_ms(self.promises.last_used_ms())
+        self.renewals.due_ms(self.grants.table().last_used_ms())
     }
 
     /// The id that a file's valid locks go by. Locks under any other id are lost.

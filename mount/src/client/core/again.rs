@@ -14,21 +14,18 @@ pub(super) struct Again {
     adopting_until_ms: Option<u64>,
     /// The order up to which something may have to be sent again.
     upto: u64,
-    /// The order of the last of that whose program has been answered.
-    answered: u64,
     /// What a quota has been set of while journals were being entered.
     limited: Each<bool>,
 }
 
 impl Again {
     pub fn new(is_adopting: bool) -> Again {
-        Again { adopting_until_ms: is_adopting.then_some(0), upto: 0, answered: 0, limited: Each::default() }
+        Again { adopting_until_ms: is_adopting.then_some(0), upto: 0, limited: Each::default() }
     }
 
-    /// A session has been opened. What was under way in the one before is entered again, up to this order; programs
-    /// have been answered up to the other one.
-    pub fn begin(&mut self, now_ms: u64, upto: u64, answered: u64) {
-        (self.upto, self.answered) = (upto, answered);
+    /// A session has been opened. What was under way in the one before is entered again, up to this order.
+    pub fn begin(&mut self, now_ms: u64, upto: u64) {
+        self.upto = upto;
         if let Some(until_ms) = &mut self.adopting_until_ms {
             *until_ms = now_ms + ADOPTING_MS;
         }
@@ -54,10 +51,5 @@ impl Again {
     /// Whether what was entered with this order may be sent again.
     pub fn has(&self, order: u64) -> bool {
         order <= self.upto
-    }
-
-    /// Whether the mount shows a later change over the answer of this order, which may still be refused.
-    pub fn is_before_answered(&self, order: u64) -> bool {
-        order < self.answered
     }
 }

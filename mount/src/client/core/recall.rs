@@ -7,7 +7,6 @@ use super::{Action, Core, Entry, Waiter};
 use crate::client::leases::Invalidation;
 use proto::PushNo;
 use proto::message::{Push, PushBody, Resource, SessionOp};
-use proto::planted::{Bug, planted};
 
 impl<W: Waiter> Core<W> {
     /// An authentic push of this session. [`Core::flush`] follows when no more are at hand.
@@ -16,26 +15,21 @@ impl<W: Waiter> Core<W> {
             return;
         }
         self.liveness.heard(now_ms, !self.window.is_empty());
-        self.seen = self.seen.max(Some(body.at));
+        self.grants.note_position(body.at);
         // First of all: an outcome may show what a push takes back that has not come.
         let confirm = self.when_to_confirm(now_ms, &body.push);
         // Any may be a recall: the server also counts as delegated what an answer says that was not taken in here.
         if matches!(&body.push, Push::Invalidate(leases) if !leases.is_empty()) && !self.pushes.is_confirmed(number) {
-            self.recalls.entry(number).or_insert(self.promises.lease_end_ms());
+            self.recalls.entry(number).or_insert(self.grants.table().lease_end_ms());
         }
         let is_late = self.pushes.is_late(number);
         if self.pushes.came(now_ms, number, confirm) {
-            self.lost(now_ms, out);
+            self.grants.lose_all(now_ms, &mut self.alarm, out);
         }
         match body.push {
             // A flush request.
             Push::Invalidate(promises) if promises.is_empty() => {}
-            Push::Invalidate(promises) => {
-                if !planted(Bug::IgnorePush) {
-                    self.promises.broken(body.at, &promises, is_late);
-                }
-                out.push(Action::Invalidate(Invalidation::Promises(promises)));
-            }
+            Push::Invalidate(promises) => self.grants.invalidate(body.at, promises, is_late, out),
             Push::Accessed(inodes) => {
                 out.push(Action::Invalidate(Invalidation::Accessed { at: body.at, inodes }));
             }
@@ -73,10 +67,9 @@ impl<W: Waiter> Core<W> {
                 }
             }
         }
-        if self.delegated.is_to_be_given_up() && self.kernel.is_clear(now_ms) {
+        if self.grants.must_give_up() && self.kernel.is_clear(now_ms) {
             let order = self.behind(now_ms, SessionOp::Undelegated, out);
-            self.delegated.giving_up(order);
-            self.promises.gave_up();
+            self.grants.giving_up(order);
         }
         if let Some(deadline_ms) = self.kernel.deadline_ms() {
             self.alarm.wake_at(deadline_ms);
@@ -105,15 +98,6 @@ impl<W: Waiter> Core<W> {
         self.flush(now_ms, out);
     }
 
-    /// What has been delegated counts no more here: the server is told so by the next [`Core::flush`], behind all that
-    /// was answered under it.
-    pub(super) fn give_up_delegations(&mut self, now_ms: u64) {
-        self.delegated.give_up();
-        if self.delegated.is_to_be_given_up() {
-            self.alarm.wake_at(now_ms);
-        }
-    }
-
     /// What was answered for stands in the log before whoever asks about it goes on.
     fn when_to_confirm(&mut self, now_ms: u64, push: &Push) -> Confirm {
         let Push::Invalidate(things) = push else { return Confirm::AtOnce };
@@ -124,12 +108,12 @@ impl<W: Waiter> Core<W> {
         if things.is_empty() {
             return Confirm::Flush;
         }
-        let is_recall = self.promises.may_have_answered(things);
+        let is_recall = self.grants.table().may_have_answered(things);
         // Where nobody knows any more under what, it may have been under this.
         let is_under = |entry: &Entry<W>| {
             entry.answered && (entry.under.is_empty() || entry.under.iter().any(|thing| things.contains(thing)))
         };
-        let is_behind = self.delegated.is_giving_up()
+        let is_behind = self.grants.is_giving_up()
             || self.queue.entries().any(|entry| self.again.has(entry.order) || is_recall && is_under(entry));
         match is_recall {
             _ if is_behind => Confirm::Behind,
@@ -138,16 +122,9 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// Pushes were missed: nothing that was promised counts.
-    pub(super) fn lost(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
-        self.promises.drop_all(self.seen);
-        out.push(Action::Invalidate(Invalidation::All));
-        self.give_up_delegations(now_ms);
-    }
-
     fn repeat(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         if let Some(from) = self.pushes.ask_to_repeat(now_ms) {
-            self.lost(now_ms, out);
+            self.grants.lose_all(now_ms, &mut self.alarm, out);
             self.upkeep(now_ms, SessionOp::Repeat { from }, out);
         }
     }

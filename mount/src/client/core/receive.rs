@@ -1,12 +1,10 @@
 //! The path of a reply or notification through the components, and the confirmations that follow.
 
 use super::lifecycle::Phase;
-use super::{Action, Core, Entry, Trips, Waiter, touch};
-use crate::client::leases::Invalidation;
+use super::{Action, Core, Entry, Trips, Waiter};
 use crate::client::types::{CallError, Reply};
 use bytes::Bytes;
-use proto::message::{Answer, Extension, Op, Outcome, Promise, Refusal, SessionOp};
-use proto::planted::{Bug, planted};
+use proto::message::{Answer, Extension, Op, Outcome, Refusal, SessionOp};
 use proto::{Position, PushNo, RequestNo, SessionId};
 
 impl<W: Waiter> Core<W> {
@@ -52,28 +50,25 @@ impl<W: Waiter> Core<W> {
         if self.window.is_empty() {
             self.liveness.expect_nothing();
         }
-        self.seen = self.seen.max(Some(answer.at));
+        self.grants.note_position(answer.at);
         self.trips = Some(Trips::after(self.trips, now_ms.saturating_sub(sent_ms)));
         if !self.readers.is_burst_upkeep(&entry) && self.window.overtakes_change(number) {
-            self.lost(now_ms, out);
+            self.grants.lose_all(now_ms, &mut self.alarm, out);
         }
         if self.pushes.told(now_ms, answer.pushed) {
-            self.lost(now_ms, out);
+            self.grants.lose_all(now_ms, &mut self.alarm, out);
         }
         match &entry.op {
             Op::Session(SessionOp::Renew) => self.renewed(now_ms, &entry.payload, &payload, out),
             Op::Session(SessionOp::Repeat { .. }) => self.pushes.repeated(now_ms, answer.pushed),
             Op::Session(SessionOp::Confirm { pushes }) => self.confirmed(now_ms, pushes, out),
-            Op::Session(SessionOp::Undelegated) => self.delegated.given_up(entry.order),
+            Op::Session(SessionOp::Undelegated) => self.grants.given_up(entry.order),
             _ => {}
         }
         // An answer that speaks of a push that has not come does not renew:
         // the server does not count it for what that push is about.
-        if self.pushes.complete_up_to(answer.pushed)
-            && self.promises.extend(now_ms, if planted(Bug::LeaseFromAnswer) { now_ms } else { sent_ms }, answer.at)
-        {
-            out.push(Action::Invalidate(Invalidation::All));
-            self.give_up_delegations(now_ms);
+        if self.pushes.complete_up_to(answer.pushed) {
+            self.grants.renew(now_ms, sent_ms, answer.at, &mut self.alarm, out);
         }
         if let Some(deadline_ms) = self.pushes.deadline_ms() {
             self.alarm.wake_at(deadline_ms);
@@ -109,34 +104,13 @@ impl<W: Waiter> Core<W> {
         payload: Bytes,
         out: &mut Vec<Action<W>>,
     ) {
-        let (at, last) = (answer.at, entry.then.last().map_or(entry.order, |last| last.order));
+        let (granted, continued) = self.grants.accept(now_ms, &entry, &answer);
+        let at = answer.at;
         let results = match answer.result {
             Ok(Outcome::Each(results)) => results,
             // A refusal is of all.
             result => vec![result; 1 + entry.then.len()],
         };
-        let done = entry.all().zip(&results).filter_map(|(entry, result)| Some((&entry.op, result.as_ref().ok()?)));
-        let mut touched: Vec<Promise> = done.flat_map(|(op, outcome)| touch::touched(op, outcome)).collect();
-        if !entry.then.is_empty() {
-            touched.sort_unstable();
-            touched.dedup();
-        }
-        let promised: &[Promise] = if self.again.is_before_answered(last) { &[] } else { &answer.granted };
-        let (granted, continued) = if touched.is_empty() {
-            (self.promises.granted(at, promised), Vec::new())
-        } else if entry.local {
-            (self.promises.settled(at, &touched, promised), Vec::new())
-        } else {
-            self.promises.changed_here(now_ms, at, &touched, promised)
-        };
-        if self.delegated.takes(last) {
-            let mut delegated = answer.delegated;
-            delegated.retain(|thing| granted.iter().any(|(promise, _)| promise == thing));
-            self.delegated.have(!delegated.is_empty());
-            self.promises.delegated(&delegated);
-        } else {
-            self.delegated.pass_over(last, &answer.delegated);
-        }
         for ((number, entry), result) in (0..).zip(entry.apart()).zip(results) {
             let order = entry.order;
             let session = self.locks.note_reply(&entry, result.is_ok(), self.session());
@@ -161,7 +135,7 @@ impl<W: Waiter> Core<W> {
     fn confirmed(&mut self, now_ms: u64, pushes: &[PushNo], out: &mut Vec<Action<W>>) {
         let first_ms = pushes.iter().filter_map(|number| self.recalls.remove(number)).min();
         if first_ms.is_some_and(|until_ms| now_ms >= until_ms) {
-            self.lost(now_ms, out);
+            self.grants.lose_all(now_ms, &mut self.alarm, out);
         }
     }
 

@@ -32,7 +32,7 @@ impl<W: Waiter> Core<W> {
         // Any session in which a change was sent may have executed it.
         let sessions = self.retained.entries().chain(self.unanswered()).flat_map(|entry| entry.attempts.sessions());
         let body =
-            Open { predecessors: self.lifecycle.sessions_to_name(sessions), delegable: self.delegated.delegable };
+            Open { predecessors: self.lifecycle.sessions_to_name(sessions), delegable: self.grants.is_delegable() };
         out.push(self.lifecycle.open(now_ms, session, seal, &body, limits.quote_ms)?);
         self.window.set_limits(limits);
         self.liveness.expect_reply(now_ms);
@@ -56,7 +56,7 @@ impl<W: Waiter> Core<W> {
         self.release_all_held(now_ms, out);
         if self.lifecycle.leave() {
             self.locks.session_ended();
-            self.promises.drop_all(self.seen);
+            self.grants.drop_leases();
             out.push(Action::Invalidate(Invalidation::All));
         }
     }
@@ -68,7 +68,7 @@ impl<W: Waiter> Core<W> {
             // Refused (the ticket has run out, the user was removed meanwhile): the next login will tell.
             return self.ended(now_ms, out);
         };
-        self.seen = self.seen.max(Some(answer.at));
+        self.grants.note_position(answer.at);
         let fate = self.window.session().and_then(|id| ended.iter().find(|ended| ended.session == id));
         let mut results: BTreeMap<RequestNo, Answer> =
             fate.map(|fate| fate.results.iter().cloned().collect()).unwrap_or_default();
@@ -118,10 +118,8 @@ impl<W: Waiter> Core<W> {
         self.recover(now_ms, answer.at, &ended, out);
         self.queue.begin_session(&self.retained.sessions(), &self.incomplete);
         self.parked.begin_session();
-        self.delegated.anew(self.queue.entered());
-        self.promises.gave_up();
-        let answered = self.queue.entries().filter(|entry| entry.answered).map(|entry| entry.order).max();
-        self.again.begin(now_ms, self.queue.entered(), answered.unwrap_or(0));
+        self.grants.begin_session(&self.queue);
+        self.again.begin(now_ms, self.queue.entered());
         self.kernel.anew();
         self.window.begin_session();
         self.trips = None;
@@ -130,7 +128,6 @@ impl<W: Waiter> Core<W> {
         self.renewals.begin_session(now_ms, &mut self.alarm);
         self.liveness.expect_nothing();
         self.lifecycle.opened(answer.at);
-        self.promises.drop_all(self.seen);
         out.push(Action::Opened { ended, limited });
         self.begin_reclaim(now_ms, out);
         self.pump(now_ms, out);
@@ -141,7 +138,7 @@ impl<W: Waiter> Core<W> {
         self.release_all_held(now_ms, out);
         self.lifecycle.close();
         self.retained.take();
-        self.promises.drop_all(self.seen);
+        self.grants.drop_leases();
         let flight = self.window.take_unanswered().into_values();
         let parked = self.parked.take().into_values();
         for entry in flight.chain(parked).flat_map(Entry::apart).chain(self.queue.take()) {

@@ -78,7 +78,7 @@ fn what_the_server_waits_for_does_not_wait_for_the_window() {
     let mut sim = opened();
     let (now, core) = (sim.now_ms, &mut sim.clients[0].core);
     let mut out = Vec::new();
-    core.delegated.delegable = true;
+    core.grants.allow_delegations();
     let view = Op::View(View::Lookup { dir: root(), name: Name::new(b"none").expect("valid") });
     core.submit(now, Entry { waiter: Some(Token(1)), ..Entry::own(view, now) }, &mut out);
     let number = *core.window.numbers().last().expect("is sent");
@@ -105,10 +105,10 @@ fn what_is_taken_back_is_confirmed_behind_what_was_answered_there_and_nothing_el
     let (now, core) = (sim.now_ms, &mut sim.clients[0].core);
     let mut out = Vec::new();
     let (own, shared, used) = (Promise::Dir(Ino(70)), Promise::Dir(Ino(71)), Promise::Dir(root()));
-    core.delegated.delegable = true;
-    core.promises.granted(at(10), &[own, shared, used]);
-    core.promises.delegated(&[own, used]);
-    core.delegated.have(true);
+    core.grants.allow_delegations();
+    core.grants.table().granted(at(10), &[own, shared, used]);
+    core.grants.table().delegated(&[own, used]);
+    core.grants.assume_delegation();
     for number in 0..20 {
         let op = create(&format!("{number}"));
         core.submit(now, Entry { answered: true, local: true, under: vec![used], ..Entry::own(op, now) }, &mut out);
@@ -196,7 +196,7 @@ fn only_so_much_is_sent_that_the_log_has_not_told_of() {
     core.poll(now, &mut out);
     assert_eq!((sent(core).len(), core.queue.entries().len()), (5, 0));
     // An answer says so too.
-    let place = Position { offset: 30, ..core.seen.expect("something was answered") };
+    let place = Position { offset: 30, ..core.grants.seen().expect("something was answered") };
     let refused = Answer::bare(place, PushNo(0), Err(Refusal::Exists));
     core.answer(now, first[2], refused, Bytes::new(), &mut out);
     core.submit(now, Entry::own(create("f"), now), &mut out);

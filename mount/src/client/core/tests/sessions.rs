@@ -59,12 +59,12 @@ fn what_was_answered_is_not_safe_once_a_recall_may_be_over_that_is_not_confirmed
         let at = sim.call(0, create("before")).expect("is made").at;
         let now = sim.now_ms;
         let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
-        core.promises.made(&[Promise::Dir(root())]);
-        let until_ms = core.promises.lease_end_ms();
+        core.grants.table().made(&[Promise::Dir(root())]);
+        let until_ms = core.grants.table().lease_end_ms();
         core.push(now, PushNo(1), PushBody { at, push: Push::Invalidate(vec![recalled]) }, &mut out);
         core.flush(now, &mut out);
         // Answers go on to come, but not the one to the confirmation.
-        core.promises.extend(now, until_ms, at);
+        core.grants.table().extend(now, until_ms, at);
         assert_eq!(core.stored(until_ms - 1, core.entered()), Stored::Safe);
         assert_eq!(core.stored(until_ms, core.entered()), Stored::Unknown, "{recalled:?}");
     }
@@ -79,17 +79,17 @@ fn all_is_given_up_where_a_recall_may_have_been_confirmed_too_late() {
         let now = sim.now_ms;
         let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
         let (recalled, other) = (Promise::Dir(root()), Promise::Content(root()));
-        core.promises.made(&[recalled, other]);
-        core.delegated.have(true);
-        let until_ms = core.promises.lease_end_ms();
+        core.grants.table().made(&[recalled, other]);
+        core.grants.assume_delegation();
+        let until_ms = core.grants.table().lease_end_ms();
         core.push(now, PushNo(1), PushBody { at, push: Push::Invalidate(vec![recalled]) }, &mut out);
         core.flush(now, &mut out);
-        core.promises.extend(now, until_ms, at);
+        core.grants.table().extend(now, until_ms, at);
         let mut answer = |core: &mut Core<Token>, now_ms, pushed| {
             let done = Answer::bare(at, PushNo(pushed), Ok(Outcome::Done));
             core.answer(now_ms, RequestNo(core.window.next_number().0 - 1), done, Bytes::new(), &mut out);
             core.flush(now_ms, &mut out);
-            let is_delegated = core.promises.delegated_until_ms(now_ms, &other).is_some();
+            let is_delegated = core.grants.table().delegated_until_ms(now_ms, &other).is_some();
             (is_delegated, core.stored(now_ms, core.entered()) == Stored::Safe)
         };
         assert_eq!(answer(core, until_ms - u64::from(!is_late), 1), (!is_late, !is_late));
@@ -434,7 +434,7 @@ fn nothing_is_promised_before_what_was_answered_in_an_earlier_session() {
             let dir = Promise::Dir(root());
             let done = Answer { granted: vec![dir], ..Answer::bare(at(51), PushNo(0), Ok(Outcome::Entry(attr))) };
             core.answer(now, RequestNo(1), done, Bytes::new(), out);
-            assert_eq!(core.promises.grant_at(now, &dir).is_some(), !answered, "{first:?}");
+            assert_eq!(core.grants.table().grant_at(now, &dir).is_some(), !answered, "{first:?}");
         }
     }
 }

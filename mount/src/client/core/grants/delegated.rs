@@ -4,7 +4,7 @@
 //! * A push that takes back what may be delegated is confirmed behind all that has been entered, if anything of that was
 //!   answered under the delegation and waits to be sent. Any other goes before what waits: on a slow link others would wait until
 //!   all is there that somebody has unpacked elsewhere.
-//! * So it is while something is under way that an earlier session had been answered for ([`super::again`]).
+//! * So it is while something is under way that an earlier session had been answered for.
 //! * Where promises end otherwise (missed pushes, a lease that ran out) the server is told, behind the same, and
 //!   what answers to requests before that delegate does not count.
 
