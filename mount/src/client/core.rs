@@ -10,7 +10,6 @@
 //!   after its successor's open was answered, and only if it was not applied.
 //! * Whoever enters a request hears of its end exactly once.
 
-mod again;
 mod alarm;
 pub(super) mod attempts;
 pub(super) mod content;
@@ -18,15 +17,13 @@ mod durability;
 mod entry;
 mod grants;
 pub(super) mod incomplete;
-mod kernel;
 mod lifecycle;
 mod liveness;
 mod locks;
+mod no_recall;
+mod notifications;
 mod parked;
-mod pushes;
 mod queue;
-mod readers;
-mod recall;
 mod receive;
 mod renewals;
 mod replace;
@@ -44,26 +41,23 @@ pub(super) use window::Stored;
 
 use super::leases::{Invalidation, Promises};
 use super::types::{CallError, Known, Reply};
-use again::Again;
 use alarm::Alarm;
 use bytes::Bytes;
 use grants::Grants;
 use incomplete::IncompleteFiles;
-use kernel::KernelForgets;
 use lifecycle::{Lifecycle, Phase};
 use liveness::Liveness;
 use locks::HeldLocks;
+use no_recall::NoRecall;
+use notifications::Notifications;
 use parked::Parked;
 use proto::chunk::ChunkName;
-use proto::message::{Each, Ended, Envelope, Mark, Open, Request, Resource};
+use proto::message::{Each, Ended, Envelope, Mark, Op, Open, Request, Resource};
 use proto::seal::SealError;
-use proto::{Epoch, Ino, PushNo, RequestNo, SessionId};
-use pushes::Pushes;
+use proto::{Epoch, Ino, RequestNo, SessionId};
 use queue::Queue;
-use readers::Readers;
 use renewals::Renewals;
 use retained::Retained;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use window::Window;
 
@@ -135,8 +129,6 @@ pub(crate) enum Action<W> {
 
 /// See the module.
 pub(crate) struct Core<W> {
-    again: Again,
-    kernel: KernelForgets,
     lifecycle: Lifecycle,
     liveness: Liveness,
     renewals: Renewals,
@@ -145,12 +137,10 @@ pub(crate) struct Core<W> {
     parked: Parked<W>,
     locks: HeldLocks,
     grants: Grants,
+    notifications: Notifications,
+    no_recall: NoRecall,
     pub retained: Retained<W>,
     pub incomplete: IncompleteFiles,
-    pushes: Pushes,
-    readers: Readers,
-    /// What may be recalls whose confirmation is not answered, each with until when delegations counted as it came: see [`stored`].
-    recalls: BTreeMap<PushNo, u64>,
     /// Of this session, once something has been answered.
     pub trips: Option<Trips>,
     /// See [`super::Client::pin`].
@@ -162,9 +152,8 @@ impl<W: Waiter> Core<W> {
     /// A core without a session. `predecessors` are those of journals to be adopted.
     /// With `delegable` its sessions can be delegated what nobody else has to do with.
     pub(crate) fn new(promises: Arc<Promises>, predecessors: Vec<SessionId>, delegable: bool) -> Core<W> {
+        let is_adopting = !predecessors.is_empty();
         Core {
-            again: Again::new(!predecessors.is_empty()),
-            kernel: KernelForgets::default(),
             lifecycle: Lifecycle::new(predecessors),
             liveness: Liveness::default(),
             renewals: Renewals::default(),
@@ -173,11 +162,10 @@ impl<W: Waiter> Core<W> {
             parked: Parked::new(),
             locks: HeldLocks::default(),
             grants: Grants::new(promises, delegable),
+            notifications: Notifications::new(is_adopting),
+            no_recall: NoRecall::default(),
             retained: Retained::default(),
             incomplete: IncompleteFiles::default(),
-            pushes: Pushes::default(),
-            readers: Readers::default(),
-            recalls: BTreeMap::new(),
             trips: None,
             pinned: None,
             alarm: Alarm::new(u64::MAX),
@@ -291,12 +279,7 @@ impl<W: Waiter> Core<W> {
             }
             Phase::Live => {
                 next = next.min(self.window.deadline_ms(self.liveness.heard_ms()));
-                next = next.min(self.pushes.deadline_ms().unwrap_or(u64::MAX));
-                next = next.min(self.kernel.deadline_ms().unwrap_or(u64::MAX));
-                next = next.min(self.flush_due_ms().unwrap_or(u64::MAX));
-                if self.pushes.wait_for_journals() {
-                    next = next.min(self.again.adopting_until_ms().unwrap_or(u64::MAX));
-                }
+                next = next.min(self.notifications.deadline_ms());
                 next = next.min(self.queue.deadline_ms());
                 if !self.window.is_renewing() {
                     next = next.min(self.renewal_ms()).min(self.query_due_ms());
@@ -318,5 +301,20 @@ impl<W: Waiter> Core<W> {
 
     pub(crate) fn is_reclaiming(&self) -> bool {
         self.locks.is_reclaiming()
+    }
+
+    /// How often this client has flushed for a reader.
+    pub(crate) fn flushes(&self) -> u64 {
+        self.notifications.flushes()
+    }
+
+    /// Whether a request is queued on the server for another session's delegation.
+    pub(crate) fn awaits_recall(&self) -> bool {
+        self.parked.entries().any(|entry| !matches!(entry.op, Op::Lock(_)))
+    }
+
+    /// Returns the previous setting.
+    pub(crate) fn skip_recalls_from(&mut self, from_ms: Option<u64>) -> Option<u64> {
+        self.no_recall.set(from_ms)
     }
 }

@@ -170,8 +170,7 @@ impl<W: Waiter> Core<W> {
         }
         let is_meant = |entry: &Entry<W>| entry.answered && (entry.order <= upto || entry.asked_again);
         let is_behind = self.queue.entries().chain(self.parked.entries()).any(is_meant);
-        let is_late = self.recalls.values().any(|until_ms| now_ms >= *until_ms);
-        let may_be_over = is_late || self.grants.is_giving_up();
+        let may_be_over = self.notifications.has_overdue_recall(now_ms) || self.grants.is_giving_up();
         if !self.is_live() || !self.grants.table().count(now_ms) || is_behind || may_be_over {
             return Stored::Unknown;
         }

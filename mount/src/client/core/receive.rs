@@ -1,10 +1,12 @@
 //! The path of a reply or notification through the components, and the confirmations that follow.
 
 use super::lifecycle::Phase;
+use super::notifications::Held;
 use super::{Action, Core, Entry, Trips, Waiter};
+use crate::client::leases::Invalidation;
 use crate::client::types::{CallError, Reply};
 use bytes::Bytes;
-use proto::message::{Answer, Extension, Op, Outcome, Refusal, SessionOp};
+use proto::message::{Answer, Extension, Op, Outcome, Push, PushBody, Refusal, Resource, SessionOp};
 use proto::{Position, PushNo, RequestNo, SessionId};
 
 impl<W: Waiter> Core<W> {
@@ -52,27 +54,30 @@ impl<W: Waiter> Core<W> {
         }
         self.grants.note_position(answer.at);
         self.trips = Some(Trips::after(self.trips, now_ms.saturating_sub(sent_ms)));
-        if !self.readers.is_burst_upkeep(&entry) && self.window.overtakes_change(number) {
+        if !self.notifications.is_burst_upkeep(&entry) && self.window.overtakes_change(number) {
             self.grants.lose_all(now_ms, &mut self.alarm, out);
         }
-        if self.pushes.told(now_ms, answer.pushed) {
+        if self.notifications.announced(now_ms, answer.pushed) {
             self.grants.lose_all(now_ms, &mut self.alarm, out);
         }
         match &entry.op {
             Op::Session(SessionOp::Renew) => self.renewed(now_ms, &entry.payload, &payload, out),
-            Op::Session(SessionOp::Repeat { .. }) => self.pushes.repeated(now_ms, answer.pushed),
-            Op::Session(SessionOp::Confirm { pushes }) => self.confirmed(now_ms, pushes, out),
+            Op::Session(SessionOp::Repeat { .. }) => self.notifications.repeated(now_ms, answer.pushed),
+            Op::Session(SessionOp::Confirm { pushes }) => {
+                let was_late = self.notifications.confirmed(now_ms, pushes);
+                if was_late {
+                    self.grants.lose_all(now_ms, &mut self.alarm, out);
+                }
+            }
             Op::Session(SessionOp::Undelegated) => self.grants.given_up(entry.order),
             _ => {}
         }
         // An answer that speaks of a push that has not come does not renew:
         // the server does not count it for what that push is about.
-        if self.pushes.complete_up_to(answer.pushed) {
+        if self.notifications.is_complete_up_to(answer.pushed) {
             self.grants.renew(now_ms, sent_ms, answer.at, &mut self.alarm, out);
         }
-        if let Some(deadline_ms) = self.pushes.deadline_ms() {
-            self.alarm.wake_at(deadline_ms);
-        }
+        self.alarm.wake_at(self.notifications.repeat_due_ms());
         match answer.result {
             _ if entry.is_reclaim() => {
                 self.locks.reclaimed(&entry, &answer, &payload, out);
@@ -81,7 +86,8 @@ impl<W: Waiter> Core<W> {
             Ok(Outcome::Waiting) => self.parked.insert(self.session(), number, entry),
             Err(Refusal::Again) => self.queue.retry(entry, self.session(), out),
             Err(Refusal::NotUnderstood) if entry.extension.as_deref() == Some(&Extension::NoRecall) => {
-                self.retry_with_recall(now_ms, entry, out);
+                self.no_recall.refused(now_ms);
+                self.queue.retry(Entry { extension: None, ..entry }, self.session(), out);
             }
             _ => {
                 if let Some((entry, answer, payload)) = self.window.pass_or_hold(number, (entry, answer, payload)) {
@@ -130,17 +136,8 @@ impl<W: Waiter> Core<W> {
         }
     }
 
-    /// The server has answered the confirmation of these. If that may have come behind a recall's deadline, it takes nothing more
-    /// that was answered here until it is told that all is given up.
-    fn confirmed(&mut self, now_ms: u64, pushes: &[PushNo], out: &mut Vec<Action<W>>) {
-        let first_ms = pushes.iter().filter_map(|number| self.recalls.remove(number)).min();
-        if first_ms.is_some_and(|until_ms| now_ms >= until_ms) {
-            self.grants.lose_all(now_ms, &mut self.alarm, out);
-        }
-    }
-
     /// A request that waited has ended, as this push says.
-    pub(super) fn outcome(
+    fn outcome(
         &mut self,
         now_ms: u64,
         (pushed, at): (PushNo, Position),
@@ -162,5 +159,78 @@ impl<W: Waiter> Core<W> {
             _ => self.finish(now_ms, entry, Answer::bare(at, PushNo(0), result), Bytes::new(), out),
         }
         self.pump(now_ms, out);
+    }
+
+    /// An authentic push of this session. [`Core::flush`] follows when no more are at hand.
+    pub(crate) fn push(&mut self, now_ms: u64, number: PushNo, body: PushBody, out: &mut Vec<Action<W>>) {
+        if !self.is_live() {
+            return;
+        }
+        self.liveness.heard(now_ms, !self.window.is_empty());
+        self.grants.note_position(body.at);
+        // First of all: an outcome may show what a push takes back that has not come.
+        let arrival =
+            self.notifications.receive(now_ms, number, &body.push, &self.grants, &self.queue, &mut self.alarm);
+        if arrival.follows_gap {
+            self.grants.lose_all(now_ms, &mut self.alarm, out);
+        }
+        match body.push {
+            // A flush request.
+            Push::Invalidate(promises) if promises.is_empty() => {}
+            Push::Invalidate(promises) => self.grants.invalidate(body.at, promises, arrival.is_late, out),
+            Push::Accessed(inodes) => {
+                out.push(Action::Invalidate(Invalidation::Accessed { at: body.at, inodes }));
+            }
+            Push::LastNameGone(ino) => out.push(Action::Invalidate(Invalidation::LastNameGone(ino))),
+            Push::Limited(of) if self.notifications.defers_quota(of) => {}
+            Push::Limited(of) => out.push(Action::Limited(of)),
+            Push::GiveBack(of) => out.push(Action::GiveBack(of)),
+            Push::Outcome { number: of, result } => self.outcome(now_ms, (number, body.at), of, result, out),
+        }
+    }
+
+    /// Sends what has gathered: confirmations, which go at once and beyond the window.
+    pub(crate) fn flush(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        if !self.is_live() {
+            return;
+        }
+        while let Some(pushes) = self.notifications.take_immediate() {
+            self.upkeep(now_ms, SessionOp::Confirm { pushes }, out);
+        }
+        for held in self.notifications.take_released(now_ms, !self.queue.is_empty(), &mut self.alarm) {
+            match held {
+                Held::Ahead(pushes) => self.upkeep(now_ms, SessionOp::Confirm { pushes }, out),
+                Held::Behind(pushes) => {
+                    self.behind(now_ms, SessionOp::Confirm { pushes }, out);
+                }
+            }
+        }
+        if self.grants.must_give_up() && self.notifications.is_kernel_clear(now_ms) {
+            let order = self.behind(now_ms, SessionOp::Undelegated, out);
+            self.grants.giving_up(order);
+        }
+        if let Some(from) = self.notifications.ask_to_repeat(now_ms) {
+            self.grants.lose_all(now_ms, &mut self.alarm, out);
+            self.upkeep(now_ms, SessionOp::Repeat { from }, out);
+        }
+    }
+
+    /// All that earlier mounts' journals hold has been entered.
+    pub(crate) fn adopted(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        let limited = self.notifications.adopted(self.queue.entered());
+        out.extend(Resource::ALL.into_iter().filter(|of| limited[*of]).map(Action::Limited));
+        self.flush(now_ms, out);
+    }
+
+    /// The kernel is to forget what it was told it may keep, which it does by itself at `until_ms`. Recalls that have been
+    /// taken in are not confirmed before that or [`Core::kernel_forgot`].
+    pub(crate) fn kernel_forgets(&mut self, until_ms: u64) -> u64 {
+        self.alarm.wake_at(until_ms);
+        self.notifications.kernel_forgets(until_ms)
+    }
+
+    pub(crate) fn kernel_forgot(&mut self, now_ms: u64, number: u64, out: &mut Vec<Action<W>>) {
+        self.notifications.kernel_forgot(number);
+        self.flush(now_ms, out);
     }
 }

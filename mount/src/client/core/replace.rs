@@ -3,7 +3,6 @@
 
 use super::entry::is_upkeep;
 use super::lifecycle::Phase;
-use super::pushes::Pushes;
 use super::window::RESEND_FIRST_MS;
 use super::{Action, Core, Entry, Journaled, Seal, SessionLimits, Waiter};
 use crate::client::leases::Invalidation;
@@ -119,12 +118,9 @@ impl<W: Waiter> Core<W> {
         self.queue.begin_session(&self.retained.sessions(), &self.incomplete);
         self.parked.begin_session();
         self.grants.begin_session(&self.queue);
-        self.again.begin(now_ms, self.queue.entered());
-        self.kernel.anew();
+        self.notifications.begin_session(now_ms, self.queue.entered());
         self.window.begin_session();
         self.trips = None;
-        self.pushes = Pushes::default();
-        self.recalls.clear();
         self.renewals.begin_session(now_ms, &mut self.alarm);
         self.liveness.expect_nothing();
         self.lifecycle.opened(answer.at);

@@ -19,7 +19,7 @@ impl<W: Waiter> Core<W> {
         if let Some(mark) = self.pinned.filter(|_| !matches!(entry.op, Op::Session(_))) {
             entry.extension.get_or_insert_with(|| Box::new(Extension::At { mark, cache: true }));
         }
-        self.readers.mark_view(now_ms, &mut entry);
+        self.no_recall.mark_view(now_ms, &mut entry);
         if matches!(self.lifecycle.phase(), Phase::Closed) {
             out.push(Action::Done { entry, result: Err(CallError::Closed) });
         } else if !self.queue.make_room(&entry.op) {

@@ -165,7 +165,7 @@ fn a_quota_is_acted_on_behind_what_journals_hold() {
     let at = sim.call(0, create("before")).expect("is made").at;
     let now = sim.now_ms;
     let (core, mut out) = (&mut sim.clients[0].core, Vec::new());
-    core.again = Again::new(true);
+    core.notifications.await_journals();
     let is_limited =
         |out: &[Action<Token>]| out.iter().any(|action| matches!(action, Action::Limited(Resource::Bytes)));
     core.push(now, PushNo(1), PushBody { at, push: Push::Limited(Resource::Bytes) }, &mut out);

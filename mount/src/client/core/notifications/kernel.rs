@@ -18,7 +18,7 @@ pub(super) struct KernelForgets {
 
 /// Pushes that are to be confirmed.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Held {
+pub enum Held {
     /// Before what waits to be sent.
     Ahead(Vec<PushNo>),
     /// Behind all that has been entered.

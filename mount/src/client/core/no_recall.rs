@@ -1,0 +1,32 @@
+//! Owns the setting by which a client that follows the feed reads without recalling delegations.
+//!
+//! A server before machine version 3 refuses such views. The client then sends ordinary views for a while.
+
+use super::Entry;
+use proto::message::{Extension, Op};
+
+/// The servers may have been upgraded by then.
+const UNSUPPORTED_MS: u64 = 60_000;
+
+#[derive(Default)]
+pub(super) struct NoRecall {
+    /// From this time on, views carry [`Extension::NoRecall`].
+    from_ms: Option<u64>,
+}
+
+impl NoRecall {
+    /// Returns the previous setting.
+    pub fn set(&mut self, from_ms: Option<u64>) -> Option<u64> {
+        std::mem::replace(&mut self.from_ms, from_ms)
+    }
+
+    pub fn mark_view<W>(&self, now_ms: u64, entry: &mut Entry<W>) {
+        if matches!(entry.op, Op::View(_)) && self.from_ms.is_some_and(|from_ms| now_ms >= from_ms) {
+            entry.extension.get_or_insert_with(|| Box::new(Extension::NoRecall));
+        }
+    }
+
+    pub fn refused(&mut self, now_ms: u64) {
+        self.from_ms = Some(now_ms + UNSUPPORTED_MS);
+    }
+}
