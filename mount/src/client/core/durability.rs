@@ -8,11 +8,10 @@
 use super::attempts::Fate;
 use super::incomplete::written_file;
 use super::{Action, Core, Entry, Stored, Waiter};
-use crate::client::types::CallError;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::durability::{ChunkState, Query, Report};
-use proto::message::{Answer, Ended, Op, Outcome, SessionOp, Upload};
+use proto::message::{Answer, Ended, Op, Outcome, SessionOp};
 use proto::planted::{Bug, planted};
 use proto::{Position, PushNo};
 
@@ -50,25 +49,7 @@ impl<W: Waiter> Core<W> {
         if !entry.is_retained(outcome) {
             return self.note_released(entry);
         }
-        let mut op = entry.op.clone();
-        if let (Op::Upload(Upload::Create { new, .. }), Outcome::Entry(attr)) = (&mut op, outcome) {
-            // Later changes and open files use this number.
-            new.ino = Some(attr.ino);
-        }
-        // The copy is bound to no session: a write under a lock was valid when the server acknowledged it.
-        let copy = Entry {
-            payload: entry.payload.clone(),
-            extension: entry.extension.clone(),
-            time: entry.time,
-            journaled: entry.journaled,
-            seen: entry.seen,
-            order: entry.order,
-            attempts: entry.attempts.clone(),
-            answered: true,
-            is_replay: true,
-            ..Entry::own(op, now_ms)
-        };
-        self.retained.add(now_ms, copy, at);
+        self.retained.add(now_ms, entry.replay_copy(now_ms, outcome), at);
         self.schedule_query();
     }
 
@@ -106,20 +87,7 @@ impl<W: Waiter> Core<W> {
     pub(super) fn recover(&mut self, now_ms: u64, at: Position, ended: &[Ended], out: &mut Vec<Action<W>>) {
         self.incomplete.session_replaced(ended);
         self.finish_executed(now_ms, at, ended, out);
-        let mut lost = Vec::new();
-        for entry in self.retained.take() {
-            let was_named = |session| ended.iter().any(|ended| ended.session == session);
-            let is_decided = entry.attempts.sessions().all(was_named);
-            match Fate::of(entry.attempts.iter(), ended) {
-                Fate::NotExecuted if is_decided => lost.push(Entry { entered_ms: now_ms, ..entry }),
-                // A duplicate of the lost record was executed, with another result.
-                Fate::Executed(Some(&Answer { result: Err(refusal), .. })) => {
-                    let error = CallError::Refused { refusal, at, order: entry.order, granted: Vec::new() };
-                    out.push(Action::Done { entry, result: Err(error) });
-                }
-                _ => self.retained.add(now_ms, entry, at),
-            }
-        }
+        let lost = self.retained.take_lost(now_ms, at, ended, out);
         self.queue.replay(lost, out);
         self.alarm.wake_at(self.retained.query_due_ms());
     }

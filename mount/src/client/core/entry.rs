@@ -151,6 +151,28 @@ impl<W> Entry<W> {
         self.op.outlives_session() && !is_atime && !self.wrote_to_removed_file(outcome)
     }
 
+    /// The copy to retain of a change that was acknowledged with `outcome`.
+    pub(super) fn replay_copy(&self, now_ms: u64, outcome: &Outcome) -> Entry<W> {
+        let mut op = self.op.clone();
+        if let (Op::Upload(Upload::Create { new, .. }), Outcome::Entry(attr)) = (&mut op, outcome) {
+            // Later changes and open files use this number.
+            new.ino = Some(attr.ino);
+        }
+        // The copy is bound to no session: a write under a lock was valid when the server acknowledged it.
+        Entry {
+            payload: self.payload.clone(),
+            extension: self.extension.clone(),
+            time: self.time,
+            journaled: self.journaled,
+            seen: self.seen,
+            order: self.order,
+            attempts: self.attempts.clone(),
+            answered: true,
+            is_replay: true,
+            ..Entry::own(op, now_ms)
+        }
+    }
+
     /// Whether the file was removed before this write, which its program considers complete, reached it.
     pub fn wrote_to_removed_file(&self, outcome: &Outcome) -> bool {
         matches!(outcome, Outcome::Entry(Attr { nlink: 0, .. }))

@@ -6,18 +6,20 @@
 //! A full server stores chunks only after deletions, which must not wait behind them. So the byte limit is suspended,
 //! and changes are released out of order. That server refuses new writes, so only the write buffer can add content.
 
-use super::Entry;
+use super::attempts::Fate;
 use super::content::quotes;
+use super::{Action, Entry};
+use crate::client::types::CallError;
 use proto::chunk::ChunkName;
 use proto::durability::{ChunkState, Query, Report};
-use proto::message::{Op, Upload};
+use proto::message::{Answer, Ended, Op, Upload};
 use proto::{Position, SessionId};
 use std::collections::{BTreeSet, VecDeque};
 
 /// Bounds of the retained bytes. Small writes stay in memory even with a journal.
 const MAX_LIMIT_BYTES: u64 = 96 << 20;
 const MIN_LIMIT_BYTES: u64 = 1 << 20;
-/// Counted for each change besides its content. It keeps their number below [`super::MAX_WAITING`].
+/// Counted for each change besides its content. It keeps their number below [`crate::client::types::MAX_WAITING`].
 const CHANGE_BYTES: u64 = 2048;
 
 /// Longer than a server's checkpoint interval, so that one query usually suffices.
@@ -139,6 +141,31 @@ impl<W> Retained<W> {
         let (limit_bytes, ended) = (self.limit_bytes, std::mem::take(&mut self.ended));
         let old = std::mem::replace(self, Retained { limit_bytes, ended, ..Retained::default() });
         old.changes.into_iter().map(|change| change.entry).collect()
+    }
+
+    /// Removes and returns the changes to replay, according to the reply to an open at `at`.
+    pub(super) fn take_lost(
+        &mut self,
+        now_ms: u64,
+        at: Position,
+        ended: &[Ended],
+        out: &mut Vec<Action<W>>,
+    ) -> Vec<Entry<W>> {
+        let mut lost = Vec::new();
+        for entry in self.take() {
+            let was_named = |session| ended.iter().any(|ended| ended.session == session);
+            let is_decided = entry.attempts.sessions().all(was_named);
+            match Fate::of(entry.attempts.iter(), ended) {
+                Fate::NotExecuted if is_decided => lost.push(Entry { entered_ms: now_ms, ..entry }),
+                // A duplicate of the lost record was executed, with another result.
+                Fate::Executed(Some(&Answer { result: Err(refusal), .. })) => {
+                    let error = CallError::Refused { refusal, at, order: entry.order, granted: Vec::new() };
+                    out.push(Action::Done { entry, result: Err(error) });
+                }
+                _ => self.add(now_ms, entry, at),
+            }
+        }
+        lost
     }
 
     /// A caller waits for the next release.
