@@ -9,6 +9,10 @@
 //! * What was numbered under a session that may have ended is sent again only
 //!   after its successor's open was answered, and only if it was not applied.
 //! * Whoever enters a request hears of its end exactly once.
+//!
+//! [`Core`] coordinates components that keep their state private and never call it. Its methods are grouped by path:
+//! [`send`] for requests, [`receive`] for replies and notifications, [`replace`] for a change of session, and
+//! [`durability`] for acknowledged changes. This file has the timer and the status queries.
 
 mod alarm;
 pub(super) mod attempts;
@@ -127,7 +131,7 @@ pub(crate) enum Action<W> {
     },
 }
 
-/// See the module.
+/// Passes each event to the components that it concerns.
 pub(crate) struct Core<W> {
     lifecycle: Lifecycle,
     liveness: Liveness,
@@ -181,19 +185,9 @@ impl<W: Waiter> Core<W> {
         Known { session: self.session().filter(|_| self.is_live()), seen: self.grants.seen() }
     }
 
-    /// Whether what is entered now is sent at once, or behind little that is only held back to gather.
-    pub(crate) fn sends_at_once(&self) -> bool {
-        self.window.log_has_room() && self.window.is_open(self.queue.front()) && self.queue.is_short()
-    }
-
     /// Since when something waits to be sent that its program was told is done, the oldest of it.
     pub(crate) fn behind_since_ms(&self) -> u64 {
         self.queue.front().filter(|entry| entry.answered).map_or(u64::MAX, |entry| entry.entered_ms)
-    }
-
-    /// Whether what is entered is sent at once, as far as the log goes.
-    pub(crate) fn has_room(&self) -> bool {
-        self.window.log_has_room()
     }
 
     /// Does what is due by now.
@@ -262,36 +256,10 @@ impl<W: Waiter> Core<W> {
         let parked = self.parked.changes();
         flight.chain(parked).chain(self.queue.entries()).filter(|entry| entry.is_wanted())
     }
-}
 
-impl<W: Waiter> Core<W> {
     /// The order of the last request entered.
     pub(crate) fn entered(&self) -> u64 {
         self.queue.entered()
-    }
-
-    fn next_deadline_ms(&self) -> u64 {
-        let mut next = self.liveness.deadline_ms(self.lifecycle.phase());
-        match self.lifecycle.phase() {
-            Phase::Login | Phase::Closed => {}
-            Phase::Opening { .. } => {
-                next = next.min(self.lifecycle.resend_due_ms());
-            }
-            Phase::Live => {
-                next = next.min(self.window.deadline_ms(self.liveness.heard_ms()));
-                next = next.min(self.notifications.deadline_ms());
-                next = next.min(self.queue.deadline_ms());
-                if !self.window.is_renewing() {
-                    next = next.min(self.renewal_ms()).min(self.query_due_ms());
-                }
-            }
-        }
-        next
-    }
-
-    /// When the next renewal is due if nothing else is sent before.
-    fn renewal_ms(&self) -> u64 {
-        self.renewals.due_ms(self.grants.table().last_used_ms())
     }
 
     /// The id that a file's valid locks go by. Locks under any other id are lost.
@@ -316,5 +284,29 @@ impl<W: Waiter> Core<W> {
     /// Returns the previous setting.
     pub(crate) fn skip_recalls_from(&mut self, from_ms: Option<u64>) -> Option<u64> {
         self.no_recall.set(from_ms)
+    }
+
+    fn next_deadline_ms(&self) -> u64 {
+        let mut next = self.liveness.deadline_ms(self.lifecycle.phase());
+        match self.lifecycle.phase() {
+            Phase::Login | Phase::Closed => {}
+            Phase::Opening { .. } => {
+                next = next.min(self.lifecycle.resend_due_ms());
+            }
+            Phase::Live => {
+                next = next.min(self.window.deadline_ms(self.liveness.heard_ms()));
+                next = next.min(self.notifications.deadline_ms());
+                next = next.min(self.queue.deadline_ms());
+                if !self.window.is_renewing() {
+                    next = next.min(self.renewal_ms()).min(self.query_due_ms());
+                }
+            }
+        }
+        next
+    }
+
+    /// When the next renewal is due if nothing else is sent before.
+    fn renewal_ms(&self) -> u64 {
+        self.renewals.due_ms(self.grants.table().last_used_ms())
     }
 }

@@ -45,6 +45,23 @@ impl<W: Waiter> Core<W> {
         }
     }
 
+    /// What the log says about all that was entered up to this order and whose program has been answered.
+    ///
+    /// The server cannot refuse a change that was completed under a delegation and a reservation. Such a change is safe once
+    /// the log has it, unless the delegation may have been revoked by then.
+    pub(crate) fn stored(&self, now_ms: u64, upto: u64) -> Stored {
+        if planted(Bug::SyncedBeforeStored) {
+            return Stored::Safe;
+        }
+        let is_meant = |entry: &Entry<W>| entry.answered && (entry.order <= upto || entry.asked_again);
+        let is_behind = self.queue.entries().chain(self.parked.entries()).any(is_meant);
+        let may_be_over = self.notifications.has_overdue_recall(now_ms) || self.grants.is_giving_up();
+        if !self.is_live() || !self.grants.table().count(now_ms) || is_behind || may_be_over {
+            return Stored::Unknown;
+        }
+        self.window.stored(is_meant)
+    }
+
     pub(super) fn retain(&mut self, now_ms: u64, entry: &Entry<W>, outcome: &Outcome, at: Position) {
         if !entry.is_retained(outcome) {
             return self.note_released(entry);
@@ -62,6 +79,16 @@ impl<W: Waiter> Core<W> {
 
     pub(super) fn query_due_ms(&self) -> u64 {
         if self.window.has_free_number() { self.retained.query_due_ms() } else { u64::MAX }
+    }
+
+    pub(super) fn renew(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        if now_ms < self.renewal_ms().min(self.query_due_ms()) {
+            return;
+        }
+        if !self.window.is_renewing() {
+            let query = self.retained.query(now_ms);
+            self.send_renewal(now_ms, query, out);
+        }
     }
 
     fn send_renewal(&mut self, now_ms: u64, query: Option<Query>, out: &mut Vec<Action<W>>) {
@@ -125,33 +152,6 @@ impl<W: Waiter> Core<W> {
     fn schedule_query(&mut self) {
         if self.query_due_ms() < self.alarm.due_ms() && self.may_query() {
             self.alarm.wake_at(self.query_due_ms());
-        }
-    }
-
-    /// What the log says about all that was entered up to this order and whose program has been answered.
-    ///
-    /// The server cannot refuse a change that was completed under a delegation and a reservation. Such a change is safe once
-    /// the log has it, unless the delegation may have been revoked by then.
-    pub(crate) fn stored(&self, now_ms: u64, upto: u64) -> Stored {
-        if planted(Bug::SyncedBeforeStored) {
-            return Stored::Safe;
-        }
-        let is_meant = |entry: &Entry<W>| entry.answered && (entry.order <= upto || entry.asked_again);
-        let is_behind = self.queue.entries().chain(self.parked.entries()).any(is_meant);
-        let may_be_over = self.notifications.has_overdue_recall(now_ms) || self.grants.is_giving_up();
-        if !self.is_live() || !self.grants.table().count(now_ms) || is_behind || may_be_over {
-            return Stored::Unknown;
-        }
-        self.window.stored(is_meant)
-    }
-
-    pub(super) fn renew(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
-        if now_ms < self.renewal_ms().min(self.query_due_ms()) {
-            return;
-        }
-        if !self.window.is_renewing() {
-            let query = self.retained.query(now_ms);
-            self.send_renewal(now_ms, query, out);
         }
     }
 }

@@ -60,18 +60,7 @@ impl<W: Waiter> Core<W> {
         if self.notifications.announced(now_ms, answer.pushed) {
             self.grants.lose_all(now_ms, &mut self.alarm, out);
         }
-        match &entry.op {
-            Op::Session(SessionOp::Renew) => self.renewed(now_ms, &entry.payload, &payload, out),
-            Op::Session(SessionOp::Repeat { .. }) => self.notifications.repeated(now_ms, answer.pushed),
-            Op::Session(SessionOp::Confirm { pushes }) => {
-                let was_late = self.notifications.confirmed(now_ms, pushes);
-                if was_late {
-                    self.grants.lose_all(now_ms, &mut self.alarm, out);
-                }
-            }
-            Op::Session(SessionOp::Undelegated) => self.grants.given_up(entry.order),
-            _ => {}
-        }
+        self.upkeep_answered(now_ms, &entry, answer.pushed, &payload, out);
         // An answer that speaks of a push that has not come does not renew:
         // the server does not count it for what that push is about.
         if self.notifications.is_complete_up_to(answer.pushed) {
@@ -97,66 +86,6 @@ impl<W: Waiter> Core<W> {
         }
         while let Some((entry, answer, payload)) = self.window.release() {
             self.finish(now_ms, entry, answer, payload, out);
-        }
-        self.pump(now_ms, out);
-    }
-
-    /// Takes an answer to its waiters, with what it promises.
-    pub(super) fn finish(
-        &mut self,
-        now_ms: u64,
-        entry: Entry<W>,
-        answer: Answer,
-        payload: Bytes,
-        out: &mut Vec<Action<W>>,
-    ) {
-        let (granted, continued) = self.grants.accept(now_ms, &entry, &answer);
-        let at = answer.at;
-        let results = match answer.result {
-            Ok(Outcome::Each(results)) => results,
-            // A refusal is of all.
-            result => vec![result; 1 + entry.then.len()],
-        };
-        for ((number, entry), result) in (0..).zip(entry.apart()).zip(results) {
-            let order = entry.order;
-            let session = self.locks.note_reply(&entry, result.is_ok(), self.session());
-            // Of a request that had to wait, nobody has said where it stands.
-            let stands = (at.effect() == 0).then(|| at.of_change(number));
-            let at = Position { index: at.index + u32::from(number), ..at };
-            if let Ok(outcome) = &result {
-                self.retain(now_ms, &entry, outcome, at);
-            }
-            let (granted, continued) = (granted.clone(), continued.clone());
-            let payload = payload.clone();
-            let result = match result {
-                Ok(outcome) => Ok(Reply { at, stands, order, session, outcome, payload, granted, continued }),
-                Err(refusal) => Err(CallError::Refused { refusal, at, order, granted }),
-            };
-            out.push(Action::Done { entry, result });
-        }
-    }
-
-    /// A request that waited has ended, as this push says.
-    fn outcome(
-        &mut self,
-        now_ms: u64,
-        (pushed, at): (PushNo, Position),
-        number: RequestNo,
-        result: Result<Outcome, Refusal>,
-        out: &mut Vec<Action<W>>,
-    ) {
-        if result == Err(Refusal::NotDelegated) {
-            // As when an answer says so: it is among what is entered again.
-            return self.ended(now_ms, out);
-        }
-        if self.window.hash(number).is_some() {
-            // Its answer is lost or late. The server forgets the outcome when it is confirmed, so it cannot wait for that.
-            self.answer(now_ms, number, Answer::bare(at, pushed, Ok(Outcome::Waiting)), Bytes::new(), out);
-        }
-        let Some(entry) = self.parked.remove(number) else { return };
-        match result {
-            Err(Refusal::Again) => self.queue.retry(entry, self.session(), out),
-            _ => self.finish(now_ms, entry, Answer::bare(at, PushNo(0), result), Bytes::new(), out),
         }
         self.pump(now_ms, out);
     }
@@ -232,5 +161,88 @@ impl<W: Waiter> Core<W> {
     pub(crate) fn kernel_forgot(&mut self, now_ms: u64, number: u64, out: &mut Vec<Action<W>>) {
         self.notifications.kernel_forgot(number);
         self.flush(now_ms, out);
+    }
+
+    /// Passes the reply to one of the core's own requests to the component that asked for it.
+    fn upkeep_answered(
+        &mut self,
+        now_ms: u64,
+        entry: &Entry<W>,
+        pushed: PushNo,
+        payload: &[u8],
+        out: &mut Vec<Action<W>>,
+    ) {
+        match &entry.op {
+            Op::Session(SessionOp::Renew) => self.renewed(now_ms, &entry.payload, payload, out),
+            Op::Session(SessionOp::Repeat { .. }) => self.notifications.repeated(now_ms, pushed),
+            Op::Session(SessionOp::Confirm { pushes }) => {
+                let was_late = self.notifications.confirmed(now_ms, pushes);
+                if was_late {
+                    self.grants.lose_all(now_ms, &mut self.alarm, out);
+                }
+            }
+            Op::Session(SessionOp::Undelegated) => self.grants.given_up(entry.order),
+            _ => {}
+        }
+    }
+
+    /// A request that waited has ended, as this push says.
+    fn outcome(
+        &mut self,
+        now_ms: u64,
+        (pushed, at): (PushNo, Position),
+        number: RequestNo,
+        result: Result<Outcome, Refusal>,
+        out: &mut Vec<Action<W>>,
+    ) {
+        if result == Err(Refusal::NotDelegated) {
+            // As when an answer says so: it is among what is entered again.
+            return self.ended(now_ms, out);
+        }
+        if self.window.hash(number).is_some() {
+            // Its answer is lost or late. The server forgets the outcome when it is confirmed, so it cannot wait for that.
+            self.answer(now_ms, number, Answer::bare(at, pushed, Ok(Outcome::Waiting)), Bytes::new(), out);
+        }
+        let Some(entry) = self.parked.remove(number) else { return };
+        match result {
+            Err(Refusal::Again) => self.queue.retry(entry, self.session(), out),
+            _ => self.finish(now_ms, entry, Answer::bare(at, PushNo(0), result), Bytes::new(), out),
+        }
+        self.pump(now_ms, out);
+    }
+
+    /// Takes an answer to its waiters, with what it promises.
+    pub(super) fn finish(
+        &mut self,
+        now_ms: u64,
+        entry: Entry<W>,
+        answer: Answer,
+        payload: Bytes,
+        out: &mut Vec<Action<W>>,
+    ) {
+        let (granted, continued) = self.grants.accept(now_ms, &entry, &answer);
+        let at = answer.at;
+        let results = match answer.result {
+            Ok(Outcome::Each(results)) => results,
+            // A refusal is of all.
+            result => vec![result; 1 + entry.then.len()],
+        };
+        for ((number, entry), result) in (0..).zip(entry.apart()).zip(results) {
+            let order = entry.order;
+            let session = self.locks.note_reply(&entry, result.is_ok(), self.session());
+            // Of a request that had to wait, nobody has said where it stands.
+            let stands = (at.effect() == 0).then(|| at.of_change(number));
+            let at = Position { index: at.index + u32::from(number), ..at };
+            if let Ok(outcome) = &result {
+                self.retain(now_ms, &entry, outcome, at);
+            }
+            let (granted, continued) = (granted.clone(), continued.clone());
+            let payload = payload.clone();
+            let result = match result {
+                Ok(outcome) => Ok(Reply { at, stands, order, session, outcome, payload, granted, continued }),
+                Err(refusal) => Err(CallError::Refused { refusal, at, order, granted }),
+            };
+            out.push(Action::Done { entry, result });
+        }
     }
 }

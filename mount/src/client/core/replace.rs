@@ -8,10 +8,10 @@ use super::{Action, Core, Entry, Journaled, Seal, SessionLimits, Waiter};
 use crate::client::leases::Invalidation;
 use crate::client::types::CallError;
 use bytes::Bytes;
-use proto::message::{Answer, Op, Open, Outcome};
+use proto::message::{Answer, Ended, Op, Open, Outcome};
 use proto::planted::{Bug, planted};
 use proto::seal::SealError;
-use proto::{PushNo, RequestNo, SessionId};
+use proto::{Position, PushNo, RequestNo, SessionId};
 use std::collections::BTreeMap;
 
 impl<W: Waiter> Core<W> {
@@ -39,6 +39,19 @@ impl<W: Waiter> Core<W> {
         Ok(())
     }
 
+    /// Ends everything: what was entered and not answered is handed back as closed.
+    pub(crate) fn close(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        self.release_all_held(now_ms, out);
+        self.lifecycle.close();
+        self.retained.take();
+        self.grants.drop_leases();
+        let flight = self.window.take_unanswered().into_values();
+        let parked = self.parked.take().into_values();
+        for entry in flight.chain(parked).flat_map(Entry::apart).chain(self.queue.take()) {
+            out.push(Action::Done { entry, result: Err(CallError::Closed) });
+        }
+    }
+
     /// The session has ended, or is to be replaced.
     pub(super) fn ended(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         if matches!(self.lifecycle.phase(), Phase::Closed | Phase::Login) {
@@ -50,16 +63,6 @@ impl<W: Waiter> Core<W> {
         out.push(Action::WantSession);
     }
 
-    /// From here on nothing is sent or taken under the session that there was.
-    fn leave_session(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
-        self.release_all_held(now_ms, out);
-        if self.lifecycle.leave() {
-            self.locks.session_ended();
-            self.grants.drop_leases();
-            out.push(Action::Invalidate(Invalidation::All));
-        }
-    }
-
     /// The open was answered. What was under way in the session before it is
     /// completed from its results or entered again, in order.
     pub(super) fn opened(&mut self, now_ms: u64, answer: Answer, out: &mut Vec<Action<W>>) {
@@ -68,6 +71,24 @@ impl<W: Waiter> Core<W> {
             return self.ended(now_ms, out);
         };
         self.grants.note_position(answer.at);
+        self.settle_unfinished(now_ms, answer.at, &ended, out);
+        self.recover(now_ms, answer.at, &ended, out);
+        self.queue.begin_session(&self.retained.sessions(), &self.incomplete);
+        self.parked.begin_session();
+        self.grants.begin_session(&self.queue);
+        self.notifications.begin_session(now_ms, self.queue.entered());
+        self.window.begin_session();
+        self.trips = None;
+        self.renewals.begin_session(now_ms, &mut self.alarm);
+        self.liveness.expect_nothing();
+        self.lifecycle.opened(answer.at);
+        out.push(Action::Opened { ended, limited });
+        self.begin_reclaim(now_ms, out);
+        self.pump(now_ms, out);
+    }
+
+    /// Completes, fails or requeues each request that the previous session left in flight or parked.
+    fn settle_unfinished(&mut self, now_ms: u64, opened_at: Position, ended: &[Ended], out: &mut Vec<Action<W>>) {
         let fate = self.window.session().and_then(|id| ended.iter().find(|ended| ended.session == id));
         let mut results: BTreeMap<RequestNo, Answer> =
             fate.map(|fate| fate.results.iter().cloned().collect()).unwrap_or_default();
@@ -98,7 +119,7 @@ impl<W: Waiter> Core<W> {
                 // It was applied, and how it went was left out; whoever asked has been answered long ago, or went with an earlier
                 // mount.
                 _ if number <= last && (entry.answered || entry.journaled.is_some_and(Journaled::is_adopted)) => {
-                    let done = Answer::bare(answer.at, PushNo(0), Ok(Outcome::Done));
+                    let done = Answer::bare(opened_at, PushNo(0), Ok(Outcome::Done));
                     self.finish(now_ms, Entry { local: false, ..entry }, done, Bytes::new(), out);
                 }
                 _ if number <= last && entry.op.outlives_session() => {
@@ -114,39 +135,6 @@ impl<W: Waiter> Core<W> {
         for entry in again.into_iter().flat_map(Entry::apart).rev() {
             self.queue.put_back(entry);
         }
-        self.recover(now_ms, answer.at, &ended, out);
-        self.queue.begin_session(&self.retained.sessions(), &self.incomplete);
-        self.parked.begin_session();
-        self.grants.begin_session(&self.queue);
-        self.notifications.begin_session(now_ms, self.queue.entered());
-        self.window.begin_session();
-        self.trips = None;
-        self.renewals.begin_session(now_ms, &mut self.alarm);
-        self.liveness.expect_nothing();
-        self.lifecycle.opened(answer.at);
-        out.push(Action::Opened { ended, limited });
-        self.begin_reclaim(now_ms, out);
-        self.pump(now_ms, out);
-    }
-
-    /// Ends everything: what was entered and not answered is handed back as closed.
-    pub(crate) fn close(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
-        self.release_all_held(now_ms, out);
-        self.lifecycle.close();
-        self.retained.take();
-        self.grants.drop_leases();
-        let flight = self.window.take_unanswered().into_values();
-        let parked = self.parked.take().into_values();
-        for entry in flight.chain(parked).flat_map(Entry::apart).chain(self.queue.take()) {
-            out.push(Action::Done { entry, result: Err(CallError::Closed) });
-        }
-    }
-
-    /// Goes on with all that was held: the answers that are missing are not waited for.
-    fn release_all_held(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
-        for (entry, answer, payload) in self.window.take_held() {
-            self.finish(now_ms, entry, answer, payload, out);
-        }
     }
 
     /// The first step of a new session.
@@ -159,6 +147,23 @@ impl<W: Waiter> Core<W> {
     pub(super) fn reclaim_next(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
         if let Some(entry) = self.locks.next_reclaim(now_ms) {
             self.number(now_ms, entry, out);
+        }
+    }
+
+    /// From here on nothing is sent or taken under the session that there was.
+    fn leave_session(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        self.release_all_held(now_ms, out);
+        if self.lifecycle.leave() {
+            self.locks.session_ended();
+            self.grants.drop_leases();
+            out.push(Action::Invalidate(Invalidation::All));
+        }
+    }
+
+    /// Goes on with all that was held: the answers that are missing are not waited for.
+    fn release_all_held(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        for (entry, answer, payload) in self.window.take_held() {
+            self.finish(now_ms, entry, answer, payload, out);
         }
     }
 }

@@ -34,6 +34,50 @@ impl<W: Waiter> Core<W> {
         self.queue.entered()
     }
 
+    /// Somebody waits: nothing that has been entered is held back.
+    pub(crate) fn hurry(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        self.queue.hurry();
+        self.pump(now_ms, out);
+    }
+
+    /// Asks the server to let a waiting request end.
+    pub(crate) fn cancel(&mut self, now_ms: u64, number: RequestNo, out: &mut Vec<Action<W>>) {
+        if self.parked.contains(number) {
+            self.upkeep(now_ms, SessionOp::Cancel { number }, out);
+        }
+    }
+
+    /// The log's word on a record sent: stored at an offset, or not as far as it knows. Gives the order of somebody's request
+    /// that has got there for the first time.
+    pub(crate) fn appended(
+        &mut self,
+        now_ms: u64,
+        session: SessionId,
+        number: RequestNo,
+        offset: Option<u64>,
+    ) -> Option<u64> {
+        if self.session() != Some(session) {
+            return None;
+        }
+        self.window.appended(now_ms, number, offset, !self.queue.is_empty(), &mut self.alarm)
+    }
+
+    /// Whether what is entered now is sent at once, or behind little that is only held back to gather.
+    pub(crate) fn sends_at_once(&self) -> bool {
+        self.window.log_has_room() && self.window.is_open(self.queue.front()) && self.queue.is_short()
+    }
+
+    /// Whether what is entered is sent at once, as far as the log goes.
+    pub(crate) fn has_room(&self) -> bool {
+        self.window.log_has_room()
+    }
+
+    /// Whether this change, entered now, may be parked behind an earlier one ([`Op::named`]). Then it must not be answered here:
+    /// its place would be given back while it waits, and others come first.
+    pub(crate) fn may_park_behind(&mut self, op: &Op) -> bool {
+        self.parked.may_block(op, self.window.entries().flat_map(Entry::all).chain(self.queue.entries()))
+    }
+
     /// Chunks to be uploaded again before anything else can be sent; empty if there are none.
     pub(crate) fn wants_content(&self) -> BTreeSet<ChunkName> {
         self.queue.front().map(|entry| self.lifecycle.stale_chunks(entry, self.liveness.heard_ms())).unwrap_or_default()
@@ -47,12 +91,6 @@ impl<W: Waiter> Core<W> {
         out: &mut Vec<Action<W>>,
     ) {
         self.queue.rename_chunks(names);
-        self.pump(now_ms, out);
-    }
-
-    /// Somebody waits: nothing that has been entered is held back.
-    pub(crate) fn hurry(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
-        self.queue.hurry();
         self.pump(now_ms, out);
     }
 
@@ -98,6 +136,17 @@ impl<W: Waiter> Core<W> {
         order
     }
 
+    pub(super) fn resend_due(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        let heard_ms = self.liveness.heard_ms();
+        if planted(Bug::ResendRenumbered) {
+            for entry in self.window.take_due(now_ms, heard_ms) {
+                self.number(now_ms, entry, out);
+            }
+        } else {
+            self.window.resend_due(now_ms, heard_ms, out);
+        }
+    }
+
     /// Gives the next number to an entry and sends it.
     pub(super) fn number(&mut self, now_ms: u64, mut entry: Entry<W>, out: &mut Vec<Action<W>>) {
         let Some((session, seal)) = self.lifecycle.sealer() else {
@@ -110,44 +159,5 @@ impl<W: Waiter> Core<W> {
             self.liveness.expect_reply(now_ms);
             self.alarm.wake_at(now_ms + RESEND_FIRST_MS);
         }
-    }
-
-    /// The log's word on a record sent: stored at an offset, or not as far as it knows. Gives the order of somebody's request
-    /// that has got there for the first time.
-    pub(crate) fn appended(
-        &mut self,
-        now_ms: u64,
-        session: SessionId,
-        number: RequestNo,
-        offset: Option<u64>,
-    ) -> Option<u64> {
-        if self.session() != Some(session) {
-            return None;
-        }
-        self.window.appended(now_ms, number, offset, !self.queue.is_empty(), &mut self.alarm)
-    }
-
-    pub(super) fn resend_due(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
-        let heard_ms = self.liveness.heard_ms();
-        if planted(Bug::ResendRenumbered) {
-            for entry in self.window.take_due(now_ms, heard_ms) {
-                self.number(now_ms, entry, out);
-            }
-        } else {
-            self.window.resend_due(now_ms, heard_ms, out);
-        }
-    }
-
-    /// Asks the server to let a waiting request end.
-    pub(crate) fn cancel(&mut self, now_ms: u64, number: RequestNo, out: &mut Vec<Action<W>>) {
-        if self.parked.contains(number) {
-            self.upkeep(now_ms, SessionOp::Cancel { number }, out);
-        }
-    }
-
-    /// Whether this change, entered now, may be parked behind an earlier one ([`Op::named`]). Then it must not be answered here:
-    /// its place would be given back while it waits, and others come first.
-    pub(crate) fn may_park_behind(&mut self, op: &Op) -> bool {
-        self.parked.may_block(op, self.window.entries().flat_map(Entry::all).chain(self.queue.entries()))
     }
 }
