@@ -719,7 +719,8 @@ impl Filesystem for KfsFuse {
         }
         let fs = routed!(reply, self.router.readable(ino.0));
         let patience = self.fsync_patience(&fs, req);
-        self.answer("fsyncdir", reply, async move { fs.fsyncdir(fh.0, &patience).await }, empty_reply);
+        let router = self.router.clone();
+        self.answer("fsyncdir", reply, async move { router.fsyncdir((ino.0, fh.0), &patience).await }, empty_reply);
     }
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {

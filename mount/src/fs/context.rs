@@ -10,7 +10,7 @@ mod seal;
 
 pub use config::{DirBounds, FsConfig, MergeFrom, NAMES_BYTES, Owners};
 pub use extents::{Extent, ExtentMap, Part};
-pub use failures::{Failures, Told, lost};
+pub use failures::{Failures, Losses, Told, lost};
 
 use crate::client::{CallError, Client, ContentKeys, Patience, Promises, Reply, Submitted};
 use crate::error::FsError;
@@ -29,16 +29,27 @@ pub struct Context {
     config: FsConfig,
     runtime: tokio::runtime::Handle,
     offline_reads: AtomicBool,
+    losses: Losses,
 }
 
 impl Context {
     /// Background tasks run on the current tokio runtime.
     pub fn new(client: Client, config: FsConfig) -> Context {
-        Context { client, config, runtime: tokio::runtime::Handle::current(), offline_reads: AtomicBool::new(false) }
+        Context {
+            client,
+            config,
+            runtime: tokio::runtime::Handle::current(),
+            offline_reads: AtomicBool::new(false),
+            losses: Losses::default(),
+        }
     }
 
     pub fn client(&self) -> &Client {
         &self.client
+    }
+
+    pub fn losses(&self) -> &Losses {
+        &self.losses
     }
 
     pub fn config(&self) -> &FsConfig {

@@ -27,7 +27,12 @@ async fn flush(volumes: &Arc<Volumes>, identity: MountIdentity) -> Result<()> {
     let replies = join_all(all.iter().map(|fs| fs.wait_for_replies(&patience))).await;
     volumes.fsync_all(&patience).await?;
     join_all(all.iter().map(|fs| fs.client().save_conflicts())).await;
-    check_conflicts(volumes.clone()).await?;
+    let conflicts = check_conflicts(volumes.clone()).await;
+    let failures = Vec::from_iter(all.iter().filter_map(|fs| fs.losses().report().err()));
+    conflicts?;
+    if let Some(error) = failures.first() {
+        bail!("a change has failed since the last flush: {error}; fix the cause and repeat the change");
+    }
     replies.into_iter().collect::<Result<(), _>>()?;
     let lost: u64 = all.iter().map(|fs| fs.client().lost_changes()).sum();
     ensure!(lost == 0, "Kafka has lost changes of this mount ({lost}); mount again and repeat them");

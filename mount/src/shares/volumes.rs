@@ -273,7 +273,9 @@ impl Volumes {
             let is_revoked = !self.is_accessible(*namespace);
             let limit = if rank < KEPT_OPEN { LONG_IDLE } else { SHORT_IDLE };
             let is_due = |(fs, used): &mut (Fs, Instant)| {
-                is_revoked || used.elapsed() > limit && fs.is_idle() && !self.home().is_offline()
+                // The next `kfs flush` must still find a failed write.
+                let is_idle = || fs.is_idle() && !fs.losses().has_unreported();
+                is_revoked || used.elapsed() > limit && is_idle() && !self.home().is_offline()
             };
             let Ok(gate) = slot.gate.clone().try_lock_owned() else { continue };
             let Some((fs, _)) = slot.open.take_if(is_due) else { continue };

@@ -3,6 +3,7 @@
 use crate::error::FsError;
 use proto::Ino;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// What has gone wrong behind programs' backs. Whoever has the file open is told of the last of it, as on Linux (`errseq_t`):
 /// once by a write or an fsync, and until then by each close, which may be another program's.
@@ -57,9 +58,59 @@ impl Told {
     }
 }
 
+/// The failures of a whole volume. Unlike those of a file, they outlast its last close.
+#[derive(Default)]
+pub struct Losses(Mutex<Failures>);
+
+impl Losses {
+    /// Returns the failure, for the file's own record.
+    pub fn record(&self, failure: FsError) -> FsError {
+        self.failures().add(failure.clone());
+        failure
+    }
+
+    pub fn count(&self) -> u64 {
+        self.failures().count
+    }
+
+    /// The last failure, if there has been one since [`Self::count`] returned `count`.
+    pub fn since(&self, count: u64) -> Option<FsError> {
+        let failures = self.failures();
+        failures.last().filter(|_| failures.count > count).cloned()
+    }
+
+    pub fn has_unreported(&self) -> bool {
+        self.failures().untold().is_some()
+    }
+
+    /// Fails if there has been a failure since the last call.
+    pub fn report(&self) -> Result<(), FsError> {
+        let mut failures = self.failures();
+        Told::new(&failures).tell(&mut failures)
+    }
+
+    fn failures(&self) -> MutexGuard<'_, Failures> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 pub fn lost(ino: Ino, error: &FsError) -> FsError {
     match error {
         FsError::Lost { .. } => error.clone(),
         _ => FsError::Lost { ino: ino.0, reason: error.to_string(), errno: i32::from(error.errno()) },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_loss_stays_until_it_is_reported() {
+        let losses = Losses::default();
+        losses.record(FsError::WrongAnswer { op: "write" });
+        assert!(losses.since(0).is_some() && losses.since(losses.count()).is_none());
+        assert!(losses.has_unreported() && losses.report().is_err());
+        assert!(!losses.has_unreported() && losses.report().is_ok());
     }
 }

@@ -257,6 +257,7 @@ async fn take_answers(meta: Weak<Meta>) {
                 tracing::warn!("a change that completed locally failed on the server: {error}");
                 if waits.is_none() {
                     meta.locals.refused(&touched, &error);
+                    meta.context.losses().record(error.clone().into());
                     report(&error);
                 }
                 meta.cache.unsettle(order, &touched);

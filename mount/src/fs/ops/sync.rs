@@ -3,6 +3,7 @@
 use crate::client::{CallError, Patience};
 use crate::error::FsError;
 use crate::fs::Fs;
+use crate::fs::context::Losses;
 use crate::fs::write::Progress;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -80,12 +81,17 @@ impl Fs {
     /// [`Self::fsync`] for all files and directories, including the dirty data of open files.
     pub(crate) async fn fsync_all(&self, patience: &Patience) -> Result<(), FsError> {
         let (writer, client) = (self.root_volume().writer(), self.client());
-        let files = writer.all_files();
+        let (files, losses) = (writer.all_files(), self.losses().count());
         try_join_all(files.iter().map(|file| writer.wait_for(file, patience, Progress::is_safe))).await?;
         if !client.stored(patience).await? {
             self.wait_for_replies(patience).await?;
         }
-        Ok(client.sync(patience).await?)
+        client.sync(patience).await?;
+        self.losses().since(losses).map_or(Ok(()), Err)
+    }
+
+    pub(crate) fn losses(&self) -> &Losses {
+        self.root_volume().context().losses()
     }
 
     /// Waits until the server has accepted or refused all changes so far. Fails with a write-back error that no

@@ -58,7 +58,8 @@ impl Writer {
         match draft.parts.iter().map(seal).collect() {
             Ok(sealed) => Stage::Inline(sealed),
             Err(error) => {
-                state.failures.add(FsError::Sealed { what: "written content", reason: error.to_string() });
+                let failure = FsError::Sealed { what: "written content", reason: error.to_string() };
+                state.failures.add(self.context.losses().record(failure));
                 Stage::Failed
             }
         }
@@ -119,7 +120,7 @@ impl Writer {
     fn uploaded(self: &Arc<Self>, file: &Arc<File>, seq: u64, stage: Result<Stage, FsError>) {
         let mut state = file.state();
         let stage = stage.unwrap_or_else(|error| {
-            state.failures.add(lost(file.ino, &error));
+            state.failures.add(self.context.losses().record(lost(file.ino, &error)));
             Stage::Failed
         });
         if let Some(pack) = state.packs.iter_mut().find(|p| p.seq == seq) {

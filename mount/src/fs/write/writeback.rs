@@ -516,7 +516,7 @@ async fn take_answers(writer: Weak<Writer>, file: Arc<File>) {
         }
         let mut state = file.state();
         if let Some(failure) = failure {
-            state.failures.add(failure);
+            state.failures.add(writer.context.losses().record(failure));
         }
         let mut freed = 0;
         while state.packs.front().is_some_and(|p| p.seq <= last) {
