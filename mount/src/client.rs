@@ -25,6 +25,7 @@ pub(crate) use journal::Links;
 pub use journal::{SetAside, Turn, set_aside, unheld as unheld_journals};
 pub use leases::{AsOf, Continued, Forget, Forgetter, Grant, Invalidation, KEEP_MS, LEASE_MS, Promises, Shown, Since};
 pub(crate) use ops::{BufferedWrite, conflicts, keyring};
+pub(crate) use session::OpenInode;
 pub use session::{First, Submitted};
 pub(crate) use transfer::Partial;
 pub use transfer::{Download, Reader, UPLOADS_MOST};

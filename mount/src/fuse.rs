@@ -18,6 +18,7 @@ mod interrupts;
 mod invalidator;
 mod linger;
 mod locks;
+mod retries;
 mod serving;
 mod signals;
 
@@ -52,6 +53,7 @@ use linger::Linger;
 use locks::{LockHandles, LockRequest};
 use proto::inline;
 use proto::message::{FileKind, LockKind, LockRange, RenameHow, XattrHow};
+use retries::Retries;
 use std::ffi::OsStr;
 use std::future::Future;
 use std::io;
@@ -80,6 +82,7 @@ macro_rules! routed {
 
 struct KfsFuse {
     router: Arc<Router>,
+    retries: Arc<Retries>,
     /// The kernel can be told to ask for a name again.
     forgets_names: Arc<AtomicBool>,
     /// What is opened past the kernel's pages can be mapped.
@@ -259,8 +262,11 @@ impl Filesystem for KfsFuse {
         let parent = self.inodes.to_fs(parent);
         let (router, patience) = self.opening(req, parent);
         let (name, inodes, device, tid) = (name.as_bytes().to_vec(), self.inodes.clone(), self.device, req.pid());
+        let attempt = self.retries.attempt(tid);
         let work = async move {
-            router.lookup(parent.0, &name, tid, |fs| lookup_in(fs, parent.0, &name, device, &patience), &patience).await
+            let ordinary = |fs| lookup_in(fs, parent.0, &name, device, &patience);
+            let real = |fs| attempt.lookup(fs, (parent.0, &name), ordinary, &patience);
+            router.lookup(parent.0, &name, tid, real, &patience).await
         };
         self.answer("lookup", reply, work, move |reply, result| found_reply(reply, &inodes, result));
     }
@@ -277,7 +283,8 @@ impl Filesystem for KfsFuse {
             return self.getattr_past(req, ino, reply);
         }
         let ((router, patience), inodes) = (self.opening(req, ino), self.inodes.clone());
-        let work = async move { router.getattr(ino.0, &patience).await };
+        let attempt = self.retries.attempt(req.pid());
+        let work = async move { attempt.getattr(router.getattr(ino.0, &patience).await) };
         self.answer("getattr", reply, work, move |reply, result| match result {
             Ok((stat, ttl)) => reply.attr(&ttl, &file_attr(&stat, &inodes)),
             Err(errno) => reply.error(errno),
@@ -314,12 +321,16 @@ impl Filesystem for KfsFuse {
         let patience = self.patience(&fs, req, Kind::Ordinary);
         let (showing, inodes, is_in_group) = (fs.showing(), self.inodes.clone(), in_group(req));
         let (tid, uid, is_owners) = (req.pid(), caller_uid(req), set.is_owners());
+        let attempt = self.retries.attempt(req.pid());
         let work = async move {
-            if is_owners {
-                fs.is_owner(ino.0, uid, &set, || acts_as_owner(tid), &patience).await?;
-            }
-            let set = fs.disarming_as(ino.0, set, || !kill_suid_gid, is_in_group, &patience).await?;
-            fs.setattr(ino.0, set, &patience).await
+            let change = async {
+                if is_owners {
+                    fs.is_owner(ino.0, uid, &set, || acts_as_owner(tid), &patience).await?;
+                }
+                let set = fs.disarming_as(ino.0, set, || !kill_suid_gid, is_in_group, &patience).await?;
+                fs.setattr(ino.0, set, &patience).await
+            };
+            attempt.finish(attempt.step(&[ino.0], change.await, || fs.removed_stat(ino.0)).await)
         };
         self.answer("setattr", reply, work, move |reply, result| attr_reply(reply, &showing, &inodes, result));
     }
@@ -327,7 +338,8 @@ impl Filesystem for KfsFuse {
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
         let ino = self.inodes.to_fs(ino);
         let (router, patience) = self.opening(req, ino);
-        let work = async move { router.readlink(ino.0, &patience).await };
+        let attempt = self.retries.attempt(req.pid());
+        let work = async move { attempt.watch(router.readlink(ino.0, &patience).await) };
         self.answer("readlink", reply, work, data_reply);
     }
 
@@ -349,7 +361,10 @@ impl Filesystem for KfsFuse {
         let patience = self.patience(&fs, req, Kind::Ordinary);
         let node = NewNode { kind, mode, rdev };
         let made = self.made(&fs, parent, &name);
-        let work = async move { fs.mknod(who, parent.0, name.as_bytes(), node, &patience).await };
+        let attempt = self.retries.attempt(req.pid());
+        let work = async move {
+            attempt.finish_in(&[parent.0], fs.mknod(who, parent.0, name.as_bytes(), node, &patience).await).await
+        };
         self.answer("mknod", reply, work, made);
     }
 
@@ -368,7 +383,10 @@ impl Filesystem for KfsFuse {
         let (name, who) = (name.to_owned(), caller(owner, umask));
         let patience = self.patience(&fs, req, Kind::Ordinary);
         let made = self.made(&fs, parent, &name);
-        let work = async move { fs.mkdir(who, parent.0, name.as_bytes(), mode, &patience).await };
+        let attempt = self.retries.attempt(req.pid());
+        let work = async move {
+            attempt.finish_in(&[parent.0], fs.mkdir(who, parent.0, name.as_bytes(), mode, &patience).await).await
+        };
         self.answer("mkdir", reply, work, made);
     }
 
@@ -376,7 +394,9 @@ impl Filesystem for KfsFuse {
         let parent = self.inodes.to_fs(parent);
         let fs = routed!(reply, self.router.writable(parent.0));
         let (name, patience) = (name.to_owned(), self.patience(&fs, req, Kind::Ordinary));
-        let work = async move { fs.unlink(parent.0, name.as_bytes(), &patience).await };
+        let attempt = self.retries.attempt(req.pid());
+        let work =
+            async move { attempt.finish_in(&[parent.0], fs.unlink(parent.0, name.as_bytes(), &patience).await).await };
         self.answer("unlink", reply, work, empty_reply);
     }
 
@@ -384,7 +404,9 @@ impl Filesystem for KfsFuse {
         let parent = self.inodes.to_fs(parent);
         let fs = routed!(reply, self.router.writable(parent.0));
         let (name, patience) = (name.to_owned(), self.patience(&fs, req, Kind::Ordinary));
-        let work = async move { fs.rmdir(parent.0, name.as_bytes(), &patience).await };
+        let attempt = self.retries.attempt(req.pid());
+        let work =
+            async move { attempt.finish_in(&[parent.0], fs.rmdir(parent.0, name.as_bytes(), &patience).await).await };
         self.answer("rmdir", reply, work, empty_reply);
     }
 
@@ -394,7 +416,12 @@ impl Filesystem for KfsFuse {
         let (name, target) = (name.to_owned(), target.as_os_str().to_owned());
         let (who, patience) = (caller(owner, 0), self.patience(&fs, req, Kind::Ordinary));
         let made = self.made(&fs, parent, &name);
-        let work = async move { fs.symlink(who, parent.0, name.as_bytes(), target.as_bytes(), &patience).await };
+        let attempt = self.retries.attempt(req.pid());
+        let work = async move {
+            attempt
+                .finish_in(&[parent.0], fs.symlink(who, parent.0, name.as_bytes(), target.as_bytes(), &patience).await)
+                .await
+        };
         self.answer("symlink", reply, work, made);
     }
 
@@ -420,13 +447,15 @@ impl Filesystem for KfsFuse {
         };
         let (name, newname) = (name.to_owned(), newname.to_owned());
         let patience = self.patience(&fs, req, Kind::Ordinary);
+        let attempt = self.retries.attempt(req.pid());
         let work = async move {
             let (from, to) = ((parent.0, name.as_bytes()), (newparent.0, newname.as_bytes()));
             // Only `RENAME_WHITEOUT` creates an inode, and so has an owner.
-            match owner {
+            let result = match owner {
                 Some(owner) => fs.rename_with_whiteout(caller(owner, 0), from, to, how, &patience).await,
                 None => fs.rename(from, to, how, &patience).await,
-            }
+            };
+            attempt.finish_in(&[parent.0, newparent.0], result).await
         };
         self.answer("rename", reply, work, empty_reply);
     }
@@ -437,7 +466,8 @@ impl Filesystem for KfsFuse {
         let fs = routed!(reply, self.router.writable_from(ino.0, newparent.0));
         let (name, patience) = (newname.to_owned(), self.patience(&fs, req, Kind::Ordinary));
         let made = self.made(&fs, newparent, &name);
-        let work = async move { fs.link(ino.0, newparent.0, name.as_bytes(), &patience).await };
+        let attempt = self.retries.attempt(req.pid());
+        let work = async move { attempt.link(&fs, ino.0, newparent.0, name.as_bytes(), &patience).await };
         self.answer("link", reply, work, made);
     }
 
@@ -450,14 +480,13 @@ impl Filesystem for KfsFuse {
         let route = if is_read_only { Router::readable } else { Router::writable };
         let fs = routed!(reply, route(&self.router, ino.0));
         let patience = self.patience(&fs, req, Kind::Ordinary);
-        let append = flags.0 & libc::O_APPEND != 0;
-        let reads = flags.0 & libc::O_ACCMODE != libc::O_WRONLY;
+        let (how, attempt) = (OpenHow::of_flags(flags.0), self.retries.attempt(req.pid()));
         let keeps_atime = flags.0 & libc::O_NOATIME != 0;
         let work = async move {
-            let opened = fs.open_as(ino.0, OpenHow { append, reads }, &patience).await?;
+            let opened = attempt.finish(fs.open_as(ino.0, how, &patience).await)?;
             if keeps_atime {
                 fs.keep_atime(opened.handle);
-            } else if reads && opened.pages == Pages::Keep {
+            } else if how.reads && opened.pages == Pages::Keep {
                 fs.opened_to_read(opened.handle);
             }
             Ok(opened)
@@ -488,16 +517,15 @@ impl Filesystem for KfsFuse {
             self.maps_bypassed && flags & (libc::O_ACCMODE | libc::O_SYNC | libc::O_DSYNC) == libc::O_WRONLY;
         let how = CreateHow { append: flags & libc::O_APPEND != 0, may_bypass };
         let (showing, inodes, made) = (fs.showing(), self.inodes.clone(), name.clone());
-        let work = async move { fs.create(who, parent.0, name.as_bytes(), mode, how, &patience).await };
+        let attempt = self.retries.attempt(req.pid());
+        let work =
+            async move { attempt.create(&fs, who, (parent.0, name.as_bytes()), (mode, flags, how), &patience).await };
         self.answer("create", reply, work, move |reply, result| match result {
             Ok((stat, opened)) => {
                 let handle = FileHandle(opened.handle);
                 let ttl = showing.entry(parent.0, made.as_bytes(), &stat);
                 reply.created(&ttl, &file_attr(&stat, &inodes), GENERATION, handle, open_flags(&opened));
             }
-            // Somebody else has made it since it was looked up. The kernel looks again and opens it as what it is: with all checks,
-            // and cut off if that was asked for.
-            Err(Errno::EEXIST) if flags & libc::O_EXCL == 0 => reply.error(Errno::ESTALE),
             Err(errno) => reply.error(errno),
         });
     }
@@ -517,7 +545,10 @@ impl Filesystem for KfsFuse {
         let fs = routed!(reply, self.router.writable(parent.0));
         let patience = self.patience(&fs, req, Kind::Ordinary);
         let (who, append, inodes) = (caller(owner, umask), flags & libc::O_APPEND != 0, self.inodes.clone());
-        let work = async move { fs.tmpfile(who, parent.0, mode, append, &patience).await };
+        let attempt = self.retries.attempt(req.pid());
+        let work = async move {
+            attempt.finish_in(&[parent.0], fs.tmpfile(who, parent.0, mode, append, &patience).await).await
+        };
         self.answer("tmpfile", reply, work, move |reply, result| match result {
             Ok((stat, opened)) => {
                 let handle = FileHandle(opened.handle);
@@ -770,9 +801,15 @@ impl Filesystem for KfsFuse {
                 fs.is_owner(ino.0, uid, &SetAttr::default(), || acts_as_owner(tid), &patience).await?;
                 fs.set_acl(ino.0, which, &value, keeps_setgid, &patience).await
             };
+            let attempt = self.retries.attempt(req.pid());
+            let work = async move { attempt.finish(attempt.step(&[ino.0], work.await, || Ok(())).await) };
             return self.answer("setxattr", reply, work, empty_reply);
         }
-        let work = async move { fs.setxattr(ino.0, name.as_bytes(), &value, how, &patience).await };
+        let attempt = self.retries.attempt(req.pid());
+        let work = async move {
+            let result = fs.setxattr(ino.0, name.as_bytes(), &value, how, &patience).await;
+            attempt.finish(attempt.step(&[ino.0], result, || Ok(())).await)
+        };
         self.answer("setxattr", reply, work, empty_reply);
     }
 
@@ -786,7 +823,11 @@ impl Filesystem for KfsFuse {
         }
         let fs = routed!(reply, self.router.readable(ino.0));
         let (name, patience) = (name.to_owned(), self.patience(&fs, req, Kind::Ordinary));
-        let work = async move { fs.getxattr(ino.0, name.as_bytes(), &patience).await };
+        let attempt = self.retries.attempt(req.pid());
+        let work = async move {
+            let result = fs.getxattr(ino.0, name.as_bytes(), &patience).await;
+            attempt.step(&[ino.0], result, || fs.check_no_removed_xattrs(ino.0).and(Err(FsError::NoAttribute))).await
+        };
         self.answer("getxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
     }
 
@@ -800,7 +841,11 @@ impl Filesystem for KfsFuse {
         }
         let fs = routed!(reply, self.router.readable(ino.0));
         let (patience, trusted) = (self.patience(&fs, req, Kind::Ordinary), caller_uid(req) == 0);
-        let work = async move { fs.listxattr(ino.0, trusted, &patience).await.map(Bytes::from) };
+        let attempt = self.retries.attempt(req.pid());
+        let work = async move {
+            let result = fs.listxattr(ino.0, trusted, &patience).await.map(Bytes::from);
+            attempt.step(&[ino.0], result, || fs.check_no_removed_xattrs(ino.0).map(|()| Bytes::new())).await
+        };
         self.answer("listxattr", reply, work, move |reply, result| xattr_reply(reply, result, size));
     }
 
@@ -808,7 +853,11 @@ impl Filesystem for KfsFuse {
         let ino = self.inodes.to_fs(ino);
         let fs = routed!(reply, self.router.writable(ino.0));
         let (name, patience) = (name.to_owned(), self.patience(&fs, req, Kind::Ordinary));
-        let work = async move { fs.removexattr(ino.0, name.as_bytes(), &patience).await };
+        let attempt = self.retries.attempt(req.pid());
+        let work = async move {
+            let result = fs.removexattr(ino.0, name.as_bytes(), &patience).await;
+            attempt.step(&[ino.0], result, || Ok(())).await
+        };
         self.answer("removexattr", reply, work, empty_reply);
     }
 

@@ -331,3 +331,17 @@ fn any_name_is_a_name() {
     }
     tree::lists(mount.path(), &[]).unwrap();
 }
+
+#[test]
+fn a_mount_gives_out_no_file_handles_where_the_kernel_can_decline_them() {
+    let mount = mounted("file-handles");
+    let root = fs::File::open(mount.path()).unwrap();
+    let (fd, mut handle, mut mount_id) = (std::os::fd::AsRawFd::as_raw_fd(&root), [128_u32; 34], 0_i32);
+    // SAFETY: `handle` starts with the size of its 128-byte buffer, and all arguments outlive the call.
+    let result =
+        unsafe { libc::syscall(libc::SYS_name_to_handle_at, fd, c".".as_ptr(), &raw mut handle, &raw mut mount_id, 0) };
+    let errno = std::io::Error::last_os_error().raw_os_error().filter(|_| result < 0);
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let version = Vec::from_iter(release.split('.').map_while(|part| part.parse::<u32>().ok()));
+    assert_eq!(errno, (version >= vec![6, 9]).then_some(libc::EOPNOTSUPP));
+}

@@ -15,6 +15,7 @@ mod crash;
 mod dev;
 mod differential;
 mod disk_full;
+mod distant;
 mod doctor;
 mod epoch;
 mod exerciser;

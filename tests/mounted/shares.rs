@@ -218,7 +218,8 @@ fn links_lead_to_their_shares_from_any_mount_and_after_a_move() {
     let body = r#"mkdir -p Shared public/deep/team private; cd public/deep/team
         echo x > file; chmod 4755 file; mkdir sub; ln file sub/second; setfattr -n user.a -v 1 file; setfacl -d -m u:5:r .
         cd ../../..; exec 3>> public/deep/team/log
-        kfs share public/deep/team linkpeer; kfs share private linkpeer
+        (cd public/deep/team/sub; env -C "$1" kfs share public/deep/team linkpeer; fails Stale ls; fails Stale chmod 700 .)
+        kfs share private linkpeer
         fails Stale dd conv=fsync of=/dev/fd/3 <<< late
         mv public/deep/team public/; cd public/team; getfacl -n . | grep default:user:5
         test "$(stat -c '%a %h' file) $(getfattr --only-values -n user.a sub/second)" = '755 2 1'

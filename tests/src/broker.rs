@@ -1,5 +1,7 @@
 //! The broker that end-to-end tests run on: embedded, or real Apache Kafka where
 //! `KFS_TEST_BROKER=kafka` says so. Nothing else in a test depends on which.
+//!
+//! `KFS_TEST_ROUND_TRIP_MS` puts all clients of that Kafka behind the delay proxy.
 
 use crate::distance::Distance;
 use crate::kafka::Kafka;
@@ -19,7 +21,10 @@ impl Kind {
     /// On a value that is neither `embedded` nor `kafka`: a typing error must not test less in silence.
     pub fn asked_for() -> Kind {
         match std::env::var("KFS_TEST_BROKER").as_deref() {
-            Err(_) | Ok("" | "embedded") => Kind::Embedded,
+            Err(_) | Ok("" | "embedded") => {
+                assert!(Distance::asked_for().is_none(), "KFS_TEST_ROUND_TRIP_MS needs KFS_TEST_BROKER=kafka");
+                Kind::Embedded
+            }
             Ok("kafka") => Kind::Kafka,
             Ok(other) => panic!("KFS_TEST_BROKER is {other:?}; it takes `embedded` or `kafka`"),
         }
@@ -59,7 +64,7 @@ impl Broker {
 
     /// Real Kafka of its own, whatever the environment asks for.
     pub fn own_kafka(_prefix: &str) -> Result<Broker> {
-        Ok(Broker(Inner::Own(Kafka::start(1)?)))
+        Ok(Broker(Inner::Own(start_kafka()?)))
     }
 
     /// Real Kafka that wants TLS and a password, as [`Broker::client_properties`] tell.
@@ -96,15 +101,16 @@ impl Broker {
         let mut kafka = KAFKA.lock().expect("no test panics while it starts Kafka");
         let kafka = match &*kafka {
             Some(kafka) => kafka,
-            None => kafka.insert(Kafka::start(1)?),
+            None => kafka.insert(start_kafka()?),
         };
-        Ok(Broker(Inner::Shared(kafka.bootstrap())))
+        Ok(Broker(Inner::Shared(kafka.far_bootstrap())))
     }
 
     /// `HOST:PORT[,HOST:PORT...]`
     pub fn bootstrap(&self) -> String {
         match &self.0 {
             Inner::Embedded(broker) => broker.bootstrap_servers().to_owned(),
+            Inner::Own(kafka) if Distance::asked_for().is_some() => kafka.far_bootstrap(),
             Inner::Own(kafka) => kafka.bootstrap(),
             Inner::Shared(bootstrap) => bootstrap.clone(),
         }
@@ -153,4 +159,8 @@ impl Broker {
             Inner::Shared(_) => Ok(()),
         }
     }
+}
+
+fn start_kafka() -> Result<Kafka> {
+    Distance::asked_for().map_or_else(|| Kafka::start(1), Kafka::start_far)
 }

@@ -32,6 +32,16 @@ pub struct Distance {
 impl Distance {
     /// For a proxy that only counts.
     pub const NONE: Distance = Distance { round_trip: Duration::ZERO, rate: None };
+
+    pub fn of_ms(round_trip_ms: u64) -> Distance {
+        Distance { round_trip: Duration::from_millis(round_trip_ms), rate: None }
+    }
+
+    /// The distance in `KFS_TEST_ROUND_TRIP_MS`.
+    pub fn asked_for() -> Option<Distance> {
+        let value = std::env::var("KFS_TEST_ROUND_TRIP_MS").ok()?;
+        Some(Distance::of_ms(value.parse().expect("KFS_TEST_ROUND_TRIP_MS must be a number of milliseconds")))
+    }
 }
 
 /// The traffic of a proxy's clients.

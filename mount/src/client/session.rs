@@ -8,6 +8,7 @@ mod batch;
 mod delivery;
 mod inodes;
 mod messages;
+mod open_inode;
 mod timer;
 mod waiter;
 
@@ -28,6 +29,7 @@ use bytes::Bytes;
 use delivery::Delivery;
 use inodes::OpenInodes;
 use messages::SessionSeal;
+pub(crate) use open_inode::OpenInode;
 use proto::chunk::ChunkName;
 use proto::clock::monotonic_ms;
 use proto::log::Topic;
@@ -430,9 +432,7 @@ impl Session {
         loop {
             let (wake_ms, heard_ms) = self.act(|state, now_ms, actions| {
                 state.core.poll(now_ms, actions);
-                if now_ms >= state.inodes.due_ms() {
-                    state.inodes.release(&mut state.core, now_ms, actions);
-                }
+                state.inodes.poll(&mut state.core, now_ms, actions);
                 if now_ms >= state.appends.due_ms() {
                     // Polling would replace the waker of a caller that waits for the log.
                     let mut no_waker = Context::from_waker(Waker::noop());

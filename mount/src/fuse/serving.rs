@@ -5,6 +5,7 @@ use super::forgetter::{self, Forgetter, KernelNames};
 use super::inodes::InodeNumbers;
 use super::invalidator::{self, Invalidator, KernelPages};
 use super::linger::Linger;
+use super::retries::Retries;
 use crate::fs::{Fs, Kernel, KernelForget};
 use crate::shares::{Router, Volumes};
 use crate::sys::attach::Attached;
@@ -57,8 +58,10 @@ pub(crate) fn serve_with(
 ) -> io::Result<Serving> {
     let inodes = Arc::new(if compat32 { InodeNumbers::of_32_bits() } else { InodeNumbers::of_53_bits() });
     let forgets_names = Arc::new(AtomicBool::new(false));
+    let router = Arc::new(Router::new(volumes.clone(), hide_shares));
     let filesystem = KfsFuse {
-        router: Arc::new(Router::new(volumes.clone(), hide_shares)),
+        retries: Retries::new(router.clone(), tokio::runtime::Handle::current()),
+        router,
         forgets_names: forgets_names.clone(),
         maps_bypassed: false,
         device: identity.device,

@@ -162,6 +162,20 @@ impl Router {
         Ok((stat, ttl))
     }
 
+    /// Whether a `Stale` reply about these inodes means an ordinary deletion. Files that have moved into a share, an
+    /// expired past and a lost mount root must not look like an empty directory, which a mirror would copy.
+    pub async fn were_deleted(&self, inos: &[u64]) -> bool {
+        let fs = self.nearest(inos[0]);
+        let is_root = |ino: &u64| *ino == ROOT || *ino == fs.client().root().0;
+        let is_lost = |ino: &u64| is_virtual(*ino) || fs.is_open_file(*ino);
+        if fs.client().pinned().is_some() || inos.iter().all(is_root) || inos.iter().any(is_lost) {
+            return false;
+        }
+        self.volumes.refresh().await;
+        let origins = BTreeSet::from_iter(self.volumes.shares().iter().map(|share| share.origin));
+        !inos.iter().flat_map(|ino| fs.last_ancestors(*ino)).any(|ino| origins.contains(&ino))
+    }
+
     pub async fn readlink(&self, ino: u64, patience: &Patience) -> Result<Bytes, FsError> {
         if is_past(ino) {
             return Box::pin(self.history.readlink(ino, patience)).await;
@@ -188,7 +202,10 @@ impl Router {
         patience: &Patience,
     ) -> Result<Vec<DirEntry>, FsError> {
         loop {
-            let mut entries = self.all_entries(open, offset, stats, patience).await?;
+            let mut entries = match self.all_entries(open, offset, stats, patience).await {
+                Err(error) if error.is(Refusal::Stale) && Box::pin(self.were_deleted(&[open.0])).await => Vec::new(),
+                entries => entries?,
+            };
             let last = entries.last().map(|entry| entry.offset);
             entries.retain(|entry| !is_moved(&entry.name));
             match last {

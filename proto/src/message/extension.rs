@@ -63,6 +63,9 @@ pub enum Extension {
     NoRecall,
     /// Modifier: a create makes a complete, closed file, or nothing if any part of it is refused.
     Content(Box<super::InitialContent>),
+    /// Modifier, from machine version 4: a lookup also opens what it finds, unless that is a directory. The inode then
+    /// outlives its last name until the session releases it.
+    Open,
 }
 
 impl Extension {

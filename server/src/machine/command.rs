@@ -43,6 +43,7 @@ pub enum Modifier {
     Checked(Expected),
     Content(Box<InitialContent>),
     NoRecall,
+    Open,
     RelocateCopy(CopyPass),
     RelocateCommit(CopyPass),
     RelocateDiscard,
@@ -235,6 +236,7 @@ impl Command {
             Extension::Checked(expected) => Modifier::Checked(expected),
             Extension::Content(content) => Modifier::Content(content),
             Extension::NoRecall => Modifier::NoRecall,
+            Extension::Open => Modifier::Open,
             Extension::Relocate(Relocate::Copy(pass)) => Modifier::RelocateCopy(pass),
             Extension::Relocate(Relocate::Commit(pass)) => Modifier::RelocateCommit(pass),
             Extension::Relocate(Relocate::Discard) => Modifier::RelocateDiscard,
@@ -282,6 +284,7 @@ impl Modifier {
             Modifier::Checked(_) => matches!(op, Op::Upload(Upload::Rename { .. }) | Op::Delete(_)),
             Modifier::Content(_) => matches!(op, Op::Upload(Upload::Create { .. })),
             Modifier::NoRecall => matches!(op, Op::View(_)),
+            Modifier::Open => matches!(op, Op::View(View::Lookup { .. })),
             Modifier::RelocateCopy(_) | Modifier::RelocateCommit(_) | Modifier::RelocateDiscard => {
                 matches!(op, Op::Upload(_) | Op::Delete(_))
             }
@@ -296,6 +299,7 @@ impl Modifier {
             Modifier::Checked(expected) => Extension::Checked(expected),
             Modifier::Content(content) => Extension::Content(content),
             Modifier::NoRecall => Extension::NoRecall,
+            Modifier::Open => Extension::Open,
             Modifier::RelocateCopy(pass) => Extension::Relocate(Relocate::Copy(pass)),
             Modifier::RelocateCommit(pass) => Extension::Relocate(Relocate::Commit(pass)),
             Modifier::RelocateDiscard => Extension::Relocate(Relocate::Discard),
@@ -343,6 +347,8 @@ mod tests {
         assert_eq!(decode(getattr(), Extension::NoRecall, false, 3), None);
         assert_eq!(decode(getattr(), Extension::NoRecall, false, 2), Some(Refusal::NotUnderstood));
         assert_eq!(decode(getattr(), Extension::NoRecall, true, 3), Some(Refusal::Invalid));
+        assert_eq!(decode(getattr(), Extension::Open, false, 3), Some(Refusal::NotUnderstood));
+        assert_eq!(decode(getattr(), Extension::Open, false, 4), Some(Refusal::Invalid));
         assert_eq!(decode(getattr(), Extension::Barrier, false, 3), Some(Refusal::Invalid));
         assert_eq!(decode(getattr(), Extension::Tmpfile, false, 3), Some(Refusal::Invalid));
     }

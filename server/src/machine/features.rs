@@ -7,7 +7,7 @@ use proto::message::{Extension, InitialContent, ShareTransfer};
 
 /// The newest behaviour that this program knows; a `Version` record raises the
 /// state's own up to it.
-pub const MACHINE_VERSION: u32 = 3;
+pub const MACHINE_VERSION: u32 = 4;
 
 /// One more than that where upgrades are tested; it only chains hashes another way.
 pub const TESTED_VERSION: u32 =
@@ -67,6 +67,8 @@ pub(crate) enum Feature {
     InitialContent,
     /// A share can change its owner, and outlives a removed one.
     ShareTransfers,
+    /// A lookup can open the inode that it finds.
+    OpeningLookups,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -99,6 +101,7 @@ impl Feature {
             | Self::ForwardedDownloads
             | Self::RestorePoints
             | Self::Routing => 3,
+            Self::OpeningLookups => 4,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,
             Self::TestUpgrade => MACHINE_VERSION + 1,
@@ -117,6 +120,7 @@ pub fn is_understood(extension: &Extension, version: u32) -> bool {
         Extension::Account(call) => call.machine_version(),
         Extension::Burst(_) | Extension::NoRecall => Feature::Bursts.since(),
         Extension::Content(_) => Feature::InitialContent.since(),
+        Extension::Open => Feature::OpeningLookups.since(),
         _ => Feature::Extensions.since(),
     };
     version >= since

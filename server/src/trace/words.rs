@@ -85,6 +85,7 @@ impl Words {
             Extension::Relocate(_) => Words::op(&envelope.request.op).with("relocate", true),
             Extension::Burst(step) => Words::new("burst").with("step", format!("{step:?}")),
             Extension::NoRecall => Words::op(&envelope.request.op).with("no_recall", true),
+            Extension::Open => Words::op(&envelope.request.op).with("open", true),
             Extension::Barrier => Words::new("barrier"),
             Extension::Reclaim(files) => Words::new("reclaim").with("files", files.len() as u64),
             _ => Words::new("extension"),

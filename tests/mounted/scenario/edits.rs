@@ -3,7 +3,7 @@
 use super::files::below;
 use super::world::{PRIVATE, SHAREABLE, TEAM, World, owners_mount};
 use anyhow::Result;
-use std::io::ErrorKind::{AlreadyExists, DirectoryNotEmpty, NotFound, StaleNetworkFileHandle};
+use std::io::ErrorKind::{AlreadyExists, DirectoryNotEmpty, NotFound};
 use std::path::Path;
 use std::time::Duration;
 use std::{fs, io, thread};
@@ -20,10 +20,7 @@ pub fn burst(world: &mut World) -> Result<()> {
         if let Err(error) = edit(world) {
             // Another device was faster.
             let kind = error.downcast_ref().map(io::Error::kind);
-            anyhow::ensure!(
-                matches!(kind, Some(NotFound | AlreadyExists | DirectoryNotEmpty | StaleNetworkFileHandle)),
-                error
-            );
+            anyhow::ensure!(matches!(kind, Some(NotFound | AlreadyExists | DirectoryNotEmpty)), error);
         }
         thread::sleep(Duration::from_millis(*world.rng.pick(&[0, 0, 20, 100])));
     }

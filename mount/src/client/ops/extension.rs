@@ -1,7 +1,7 @@
 //! Sends the requests that machine version 2 adds.
 
 use crate::client::Client;
-use crate::client::session::Submitted;
+use crate::client::session::{OpenInode, Submitted};
 use crate::client::types::{CallError, ClientConfig, ConnectError, ExtensionError, Patience, Reply};
 use bytes::Bytes;
 use proto::message::{Extension, Mark, Op, Response};
@@ -38,6 +38,11 @@ impl Client {
     /// Submits what [`Client::call_extended`] would, without waiting.
     pub(crate) fn submit_modified(&self, op: Op, modifier: Extension) -> Submitted {
         self.inner.session.submit_extended(op, modifier)
+    }
+
+    /// Call this before a lookup with [`Extension::Open`].
+    pub(crate) fn expect_open_inode(&self) -> OpenInode {
+        OpenInode::expect(&self.inner.session)
     }
 
     /// From now on views read the tree at `mark`, and changes and locks are refused. Call it before the first view, on a

@@ -10,6 +10,8 @@ use std::collections::{HashMap, HashSet};
 const RELEASE_AFTER_MS: u64 = 500;
 /// The same under a quota, where a writer may be waiting for the space.
 const RELEASE_SOON_MS: u64 = 20;
+/// The longest that opening lookups postpone a release.
+const POSTPONE_MS: u64 = 2_000;
 const RELEASE_MAX: usize = 512;
 
 #[derive(Default)]
@@ -19,6 +21,9 @@ pub(super) struct OpenInodes {
     nameless: HashSet<Ino>,
     release: Vec<Ino>,
     due_ms: Option<u64>,
+    /// Opening lookups in flight. The notification of an unlink can overtake their replies.
+    lookups: usize,
+    postponed_since_ms: Option<u64>,
 }
 
 impl OpenInodes {
@@ -70,13 +75,33 @@ impl OpenInodes {
         !self.release.is_empty()
     }
 
+    pub fn begin_lookup(&mut self) {
+        self.lookups += 1;
+    }
+
+    pub fn end_lookup(&mut self) {
+        self.lookups -= 1;
+    }
+
+    /// Submits the releases that are due, unless a lookup may be about to return one of those inodes.
+    pub fn poll(&mut self, core: &mut Core<Caller>, now_ms: u64, actions: &mut Vec<Action<Caller>>) {
+        if now_ms < self.due_ms() {
+            return;
+        }
+        if self.lookups > 0 && now_ms < *self.postponed_since_ms.get_or_insert(now_ms) + POSTPONE_MS {
+            self.due_ms = Some(now_ms + RELEASE_SOON_MS);
+        } else {
+            self.release(core, now_ms, actions);
+        }
+    }
+
     /// Submits the queued releases, or postpones them while no session is open.
     pub fn release(&mut self, core: &mut Core<Caller>, now_ms: u64, actions: &mut Vec<Action<Caller>>) {
         if !core.is_live() {
             self.due_ms = Some(now_ms + RELEASE_AFTER_MS);
             return;
         }
-        self.due_ms = None;
+        (self.due_ms, self.postponed_since_ms) = (None, None);
         // An inode can be opened after it was queued, if the reply to its lookup was in flight.
         let (open, closed): (Vec<Ino>, Vec<Ino>) =
             self.release.drain(..).partition(|ino| self.handles.contains_key(ino));

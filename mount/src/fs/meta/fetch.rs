@@ -5,7 +5,7 @@ use super::cache::{Found, Looked, Xattrs, covering};
 use crate::client::{CallError, Patience, Reply, Submitted};
 use crate::error::FsError;
 use bytes::Bytes;
-use proto::message::{Attr, Outcome, Refusal, View};
+use proto::message::{Attr, Extension, Op, Outcome, Refusal, View};
 use proto::{Ino, Name};
 use std::sync::Arc;
 
@@ -56,7 +56,8 @@ impl Meta {
         let mut left = LOOKS;
         loop {
             left -= 1;
-            match self.look_up(dir, name, patience).await? {
+            let reply = self.context.view(View::Lookup { dir, name: name.clone() }, patience).await;
+            match self.learn_lookup(dir, name, reply)? {
                 Looked::Before(_) if left > 0 => {}
                 Looked::Entry(attr) | Looked::Before(attr) => return Ok(attr),
                 Looked::Gone => return Err(FsError::refused(Refusal::NotFound)),
@@ -64,9 +65,19 @@ impl Meta {
         }
     }
 
-    /// Asks what a name is of.
-    async fn look_up(&self, dir: Ino, name: &Name, patience: &Patience) -> Result<Looked, FsError> {
-        match self.context.view(View::Lookup { dir, name: name.clone() }, patience).await {
+    /// Looks a name up and opens its inode in one request. Needs machine version 4.
+    pub async fn open_name(&self, dir: Ino, name: &Name, patience: &Patience) -> Result<Attr, FsError> {
+        let client = self.context.client();
+        let lookup = client.submit_modified(Op::View(View::Lookup { dir, name: name.clone() }), Extension::Open);
+        client.somebody_waits();
+        match self.learn_lookup(dir, name, client.wait(lookup, patience).await?.map_err(FsError::from))? {
+            Looked::Entry(attr) | Looked::Before(attr) => Ok(attr),
+            Looked::Gone => Err(FsError::refused(Refusal::NotFound)),
+        }
+    }
+
+    fn learn_lookup(&self, dir: Ino, name: &Name, reply: Result<Reply, FsError>) -> Result<Looked, FsError> {
+        match reply {
             Ok(Reply { outcome: Outcome::Entry(attr), at, order, granted, continued, .. }) => {
                 let mut looked = Looked::Gone;
                 self.cache.learn_from(self.context.promises(), at, order, &granted, &continued, |l| {

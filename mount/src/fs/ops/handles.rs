@@ -40,6 +40,10 @@ impl Handles {
         files.get(&number).map(|(handle, _)| handle.clone()).ok_or(FsError::BadHandle(number))
     }
 
+    pub fn has_file(&self, ino: Ino) -> bool {
+        self.files.read().unwrap_or_else(PoisonError::into_inner).values().any(|(handle, _)| handle.ino() == ino)
+    }
+
     pub fn file_to_read(&self, number: u64) -> Result<(Arc<FileHandle>, ReadPattern), FsError> {
         let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
         files.get(&number).cloned().ok_or(FsError::BadHandle(number))

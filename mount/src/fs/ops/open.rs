@@ -18,6 +18,12 @@ pub struct OpenHow {
     pub reads: bool,
 }
 
+impl OpenHow {
+    pub(crate) fn of_flags(flags: i32) -> OpenHow {
+        OpenHow { append: flags & libc::O_APPEND != 0, reads: flags & libc::O_ACCMODE != libc::O_WRONLY }
+    }
+}
+
 /// How a file is created.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CreateHow {

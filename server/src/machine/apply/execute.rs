@@ -12,7 +12,7 @@ use crate::machine::tree::{self, Others};
 use crate::machine::{Machine, history, locks};
 use bytes::Bytes;
 use proto::SessionId;
-use proto::message::{Op, Outcome, Promise, Refusal, Response, Upload};
+use proto::message::{FileKind, Op, Outcome, Promise, Refusal, Response, Upload};
 use proto::planted::{Bug, planted};
 use std::collections::BTreeSet;
 
@@ -163,7 +163,15 @@ impl Machine {
         self.clients.bursts.track(turn, asked, results);
         self.clients.flushes.track(id, op);
         self.clients.sessions.note_refused(&turn.ctx, id, asked, &results[0]);
-        if !repeat {
+        let opens = asked.modifier() == Some(&Modifier::Open);
+        if opens
+            && let Ok(Outcome::Entry(attr)) = &results[0]
+            && attr.kind != FileKind::Dir
+        {
+            turn.results.opened.push(attr.ino);
+        }
+        // A repeated lookup can find another inode.
+        if !repeat || opens {
             self.clients.open_files.note_opened(&mut turn.results, &mut self.clients.sessions, id);
         }
         let first = turn.ctx.at;

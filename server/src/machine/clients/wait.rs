@@ -1,7 +1,7 @@
 //! Queues a request that has met other sessions' delegations, and sends the recalls or the flush that it needs.
 
 use super::Clients;
-use crate::machine::command::{Asked, Command};
+use crate::machine::command::{Asked, Command, Modifier};
 use crate::machine::queue::{DeferredView, Waiting, is_kept};
 use crate::machine::rows::Turn;
 use crate::machine::sessions::To;
@@ -98,7 +98,7 @@ impl Clients {
 fn may_defer(asked: &Asked) -> bool {
     let is_small_view = match &asked.command {
         Command::Op(Op::View(View::Lookups { names, .. }), None) => names.len() <= MAX_NAMES,
-        command => matches!(command, Command::Op(Op::View(_), None)),
+        command => matches!(command, Command::Op(Op::View(_), None | Some(Modifier::Open))),
     };
     is_small_view && asked.payload.is_empty()
 }

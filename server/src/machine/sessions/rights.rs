@@ -222,7 +222,7 @@ fn role_for_command(command: &Command) -> Role {
 
 fn role_for_modifier(modifier: &Modifier) -> Role {
     match modifier {
-        Modifier::NoRecall => Role::Reader,
+        Modifier::NoRecall | Modifier::Open => Role::Reader,
         Modifier::Acquire
         | Modifier::Checked(_)
         | Modifier::Content(_)

@@ -1,0 +1,207 @@
+//! Makes the kernel's retry after `ESTALE` succeed.
+//!
+//! A system call is several FUSE calls, and another client can remove the inode between them. On `ESTALE` the kernel
+//! walks the path again, but only once. So, for a thread that has been given `ESTALE`:
+//!
+//! * lookups also open their inode on the server, which keeps it until the system call ends;
+//! * a directory, which the server cannot keep, behaves like a removed one on a local disk.
+//!
+//! FUSE does not report the end of a system call. A retry that lasts too long only costs requests.
+
+use crate::client::{OpenInode, Patience};
+use crate::error::FsError;
+use crate::fs::{Caller, CreateHow, Fs, Opened, Stat};
+use crate::shares::Router;
+use lru::LruCache;
+use proto::Ino;
+use proto::message::{FileKind, Refusal};
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+
+const MAX_THREADS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+/// The kernel looks a replaced file or symlink up twice.
+const MAX_OPENS: u32 = 32;
+const MAX_DURATION: Duration = Duration::from_secs(30);
+/// For a name that another client keeps creating and deleting.
+const CREATE_ATTEMPTS: u32 = 32;
+
+pub(super) struct Retries {
+    router: Arc<Router>,
+    runtime: Handle,
+    by_thread: Mutex<LruCache<u32, Retry>>,
+}
+
+struct Retry {
+    /// False after a lookup's `ESTALE`: if that lookup only revalidated a name, the kernel repeats it without a new
+    /// walk. A new walk shows by the `getattr` of its permission check.
+    has_begun: bool,
+    opens: u32,
+    open: Option<OpenInode>,
+    expiry: JoinHandle<()>,
+}
+
+/// One FUSE call of a thread.
+pub(super) struct Attempt {
+    retries: Arc<Retries>,
+    tid: u32,
+}
+
+impl Retries {
+    pub fn new(router: Arc<Router>, runtime: Handle) -> Arc<Retries> {
+        Arc::new(Retries { router, runtime, by_thread: Mutex::new(LruCache::new(MAX_THREADS)) })
+    }
+
+    pub fn attempt(self: &Arc<Self>, tid: u32) -> Attempt {
+        Attempt { retries: self.clone(), tid }
+    }
+}
+
+impl Attempt {
+    /// `ordinary` is the lookup for a thread that does not retry.
+    pub async fn lookup<F: Future<Output = Result<Stat, FsError>>>(
+        &self,
+        fs: Fs,
+        (dir, name): (u64, &[u8]),
+        ordinary: impl FnOnce(Fs) -> F,
+        patience: &Patience,
+    ) -> Result<Stat, FsError> {
+        let is_known = self.threads().contains(&self.tid);
+        let opened = if is_known { Box::pin(fs.lookup_and_open(dir, name, patience)).await } else { Ok(None) };
+        let result = match opened.transpose() {
+            Some(opened) => opened.map(|(stat, open)| self.keep_open(stat, open)),
+            None => ordinary(fs).await,
+        };
+        if is_stale(&result) && !is_known {
+            self.expect_retry(false);
+            return result;
+        }
+        self.step(&[dir], result, not_found).await
+    }
+
+    pub fn getattr<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {
+        if let Some(retry) = self.threads().peek_mut(&self.tid) {
+            retry.has_begun = true;
+        }
+        self.watch(result)
+    }
+
+    /// For a call that has no result without its inode.
+    pub fn watch<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {
+        if is_stale(&result) {
+            self.expect_retry(true);
+        }
+        result
+    }
+
+    /// For a call on `inos`. `if_deleted` gives the result of a local disk, where no further retry would follow.
+    pub async fn step<T>(
+        &self,
+        inos: &[u64],
+        result: Result<T, FsError>,
+        if_deleted: impl FnOnce() -> Result<T, FsError>,
+    ) -> Result<T, FsError> {
+        let router = &self.retries.router;
+        // The kernel does not retry calls on a descriptor.
+        let is_last = || self.is_retry() || inos.iter().all(|ino| router.nearest(*ino).is_open_dir(*ino));
+        let is_deleted = is_stale(&result) && is_last() && Box::pin(router.were_deleted(inos)).await;
+        self.watch(if is_deleted { if_deleted() } else { result })
+    }
+
+    /// For the last call of a system call.
+    pub fn finish<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {
+        self.end_retry();
+        self.watch(result)
+    }
+
+    /// For a call that changes the entries of `dirs`.
+    pub async fn finish_in<T>(&self, dirs: &[u64], result: Result<T, FsError>) -> Result<T, FsError> {
+        self.finish(self.step(dirs, result, not_found).await)
+    }
+
+    pub async fn link(&self, fs: &Fs, ino: u64, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
+        let is_open = self.threads().peek(&self.tid).and_then(|retry| retry.open.as_ref()?.ino()) == Some(Ino(ino));
+        let result = match fs.link(ino, dir, name, patience).await {
+            Err(error) if error.is(Refusal::NotFound) && is_open => Box::pin(fs.relink(ino, dir, name, patience)).await,
+            Err(error) if error.is(Refusal::NotFound) && !self.is_retry() => Err(FsError::refused(Refusal::Stale)),
+            result => result,
+        };
+        self.finish_in(&[dir, ino], result).await
+    }
+
+    pub async fn create(
+        &self,
+        fs: &Fs,
+        who: Caller,
+        (dir, name): (u64, &[u8]),
+        (mode, flags, how): (u32, i32, CreateHow),
+        patience: &Patience,
+    ) -> Result<(Stat, Opened), FsError> {
+        for _ in 0..CREATE_ATTEMPTS {
+            match fs.create(who, dir, name, mode, how, patience).await {
+                Err(error) if error.is(Refusal::Exists) && flags & libc::O_EXCL == 0 => {}
+                result => return self.finish_in(&[dir], result).await,
+            }
+            // Another client has created the name since its lookup. The kernel's retry opens it with all checks.
+            if !self.is_retry() {
+                break;
+            }
+            match Box::pin(fs.open_instead_of_create(who.uid, (dir, name), flags, patience)).await {
+                Err(error) if error.is(Refusal::NotFound) => {}
+                result => return self.finish(result),
+            }
+        }
+        self.finish(Err(FsError::refused(Refusal::Stale)))
+    }
+
+    fn is_retry(&self) -> bool {
+        self.threads().peek(&self.tid).is_some_and(|retry| retry.has_begun)
+    }
+
+    fn expect_retry(&self, has_begun: bool) {
+        let (retries, tid) = (Arc::downgrade(&self.retries), self.tid);
+        let expiry = self.retries.runtime.spawn(async move {
+            tokio::time::sleep(MAX_DURATION).await;
+            if let Some(retries) = retries.upgrade() {
+                retries.attempt(tid).end_retry();
+            }
+        });
+        let _replaced = self.threads().push(tid, Retry { has_begun, opens: 0, open: None, expiry });
+    }
+
+    fn keep_open(&self, stat: Stat, open: OpenInode) -> Stat {
+        let retry = self.threads().pop(&self.tid);
+        if let Some(mut retry) = retry.filter(|retry| retry.opens < MAX_OPENS) {
+            if stat.kind != FileKind::Dir {
+                (retry.opens, retry.open) = (retry.opens + 1, Some(open));
+            }
+            let _evicted = self.threads().push(self.tid, retry);
+        }
+        stat
+    }
+
+    fn end_retry(&self) {
+        let _ended = self.threads().pop(&self.tid);
+    }
+
+    /// A [`Retry`] must outlive this guard, because closing its inode enters the session.
+    fn threads(&self) -> MutexGuard<'_, LruCache<u32, Retry>> {
+        self.retries.by_thread.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Retry {
+    fn drop(&mut self) {
+        self.expiry.abort();
+    }
+}
+
+fn is_stale<T>(result: &Result<T, FsError>) -> bool {
+    result.as_ref().is_err_and(|error| error.is(Refusal::Stale))
+}
+
+fn not_found<T>() -> Result<T, FsError> {
+    Err(FsError::refused(Refusal::NotFound))
+}
