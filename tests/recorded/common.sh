@@ -9,6 +9,8 @@ top=$PWD
 # on DEVICE COMMAND...: runs a command with that device's saved login and journals.
 on() { XDG_CONFIG_HOME=$top/devices/$1/config XDG_STATE_HOME=$top/devices/$1/state "${@:2}"; }
 anna() { on anna kfs "$@"; }
+dora() { on dora kfs "$@"; }
+large_text() { printf '%0100000d\n' {1..120}; }
 server() { KFS_BROKERS=$BROKERS kfs-server "$@"; }
 mount_as() { mkdir -p "mnt/$1" && on "$1" kfs-mount -o timeout=120 "$top/mnt/$1"; }
 

@@ -12,19 +12,23 @@ online() {
     eventually grep -q 'from cursor' watching
     kill $!
     sed -n 's/.*from cursor //p' watching >expected/cursor
-    for user in anna bob carl; do mount_as $user; done
+    for user in anna bob carl dora erik; do mount_as $user; done
     (cd mnt/anna; edits)
     (cd mnt/carl; expiry)
     sharing
     synced_folder
+    policies
+    burst
+    sync_choices
+    interrupted_upload
 
     # A pack needs 4 MiB, which sets the recording's size. The first file completes one, and the second stays in the index.
     noise 3000K | anna put - /packed
     eventually compgen -G 'data/packs/*.pack'
     noise 20000 | anna put - /last
     read_feed >expected/feed
-    for dir in anna anna/project bob carl; do (cd mnt/$dir; kfs snapshot create final); done
-    umount mnt/anna mnt/carl
+    for dir in anna anna/project bob carl dora erik erik/Shared/dora/gift; do (cd mnt/$dir; kfs snapshot create final); done
+    umount mnt/{anna,carl,dora,erik}
     server backup backup --data data
     s3_server
 
@@ -38,11 +42,12 @@ online() {
 
 accounts() {
     (umask 077; echo "$PASSWORD" >password)
-    for user in anna bob carl; do
+    for user in anna bob carl dora erik fred; do
         server user add $user --password-file password --data data
         on $user kfs login "$user@$BROKERS" --device laptop --password-file password
     done
     server user quota carl --bytes 1M --data data
+    server user history carl --limit 200K --data data
     on lost kfs login "anna@$BROKERS" --device lost --password-file password
     anna devices revoke lost
 }
@@ -74,7 +79,7 @@ edits() {
     rm gone copy docs/table
 }
 
-# History outgrows a fifth of the quota several times.
+# History outgrows its limit several times.
 expiry() {
     echo one >letter; seq 9000 >database
     kfs snapshot create kept
@@ -84,6 +89,8 @@ expiry() {
     for round in $(seq 25); do echo "$round" >counter; done
     pause
     rm letter
+    # A restore holds two versions.
+    kfs restore database --at kept
 }
 
 sharing() {
@@ -118,10 +125,52 @@ synced_folder() {
     fails 'on hold' anna sync folder --once
 }
 
+# Authors, a transferred share, protected history and a disabled user.
+policies() {
+    mkdir mnt/dora/gift
+    dora share /gift erik --rw
+    echo dora >mnt/dora/gift/card; (cd mnt/dora/gift; pause)
+    echo erik >mnt/erik/Shared/dora/gift/card
+    dora share /gift --transfer erik
+    server user history erik --protect 100y --data data
+    (cd mnt/erik; echo protected >diary; pause; rm diary)
+    echo waiting | on fred kfs put - /note
+    server user disable fred --data data
+}
+
+burst() {
+    mkdir mnt/dora/gift/burst
+    for n in $(seq 80); do echo "$n" >"mnt/dora/gift/burst/$n"; sleep 0.01; done &
+    while kill -0 $!; do ls mnt/erik/Shared/dora/gift/burst >/dev/null; sleep 0.3; done
+    wait $!
+}
+
+sync_choices() {
+    mkdir -p mnt/dora/desk/{chosen,other,team} choices/send
+    echo first | tee mnt/dora/desk/{chosen,other,team}/file >choices/send/file
+    dora share /desk/team erik --rw
+    dora sync choices/whole --init /desk --once
+    dora sync choices/only --init /desk --only chosen --once
+    dora sync choices/receive --init /desk --receive-only --once
+    dora sync choices/send --init /sent --send-only --once
+    echo local >choices/receive/local; dora sync choices/receive --once
+    echo remote | dora put - /sent/remote; dora sync choices/send --once
+}
+
+interrupted_upload() {
+    large_text >large
+    XDG_CONFIG_HOME=$top/devices/dora/config kfs put --bwlimit 1M large /large &
+    has_part() { find mnt/dora -maxdepth 1 -name '.kfs-part-*' -size +1 | grep .; }
+    eventually has_part
+    kill -KILL $!
+}
+
 s3_server() {
     server restore backup --data s3-data --objects s3://kfs/main
-    KFS_BROKERS=$BROKERS kfs-server run --data s3-data --prefix s3 2>s3.log &
-    eventually grep -q ready s3.log
+    KFS_BROKERS=$BROKERS kfs-server run --data s3-data --prefix s3 \
+        --restore-point-interval 1h --restore-point-count 1 2>s3.log &
+    has_point() { s3 '' | grep manifest; }
+    eventually has_point
     kill $!; wait $!
     for key in $(s3 '' | grep -oP '(?<=<Key>)[^<]+'); do s3 "/$key" --create-dirs -o "objects/$key"; done
     find objects -name '*.pack' | grep .
@@ -135,7 +184,8 @@ offline() {
 }
 
 archive() {
-    tar -c --format posix --numeric-owner --exclude '*.log' -f data/team.tar backup devices expected folder objects s3-data
+    tar -c --format posix --numeric-owner --exclude '*.log' -f data/team.tar \
+        backup choices devices expected folder objects recovery.key s3-data
 }
 
 "$1"

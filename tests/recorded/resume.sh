@@ -59,6 +59,34 @@ change_history() {
     test "$(anna get --at middle /docs/report -)" = second
 }
 
+policies() {
+    test "$(dora versions --author /gift/card | grep -oE '[a-z]+/laptop' | uniq | xargs)" = 'dora/laptop erik/laptop'
+    test "$(dora ls /gift/burst | wc -l)" = 80
+    on erik kfs rekey /Shared/dora/gift
+    fails protected on erik kfs history purge /diary --yes
+    on erik kfs undelete /diary
+    fails 'disabled|refused|wrong' on fred kfs ls /
+    server user enable fred --data data
+    test "$(on erik kfs get /diary -) $(on fred kfs get /note -)" = 'protected waiting'
+}
+
+sync_choices() {
+    list() { find choices -name .kfs -prune -o -type f -printf '%p %i %T@\n' | sort; }
+    list >before
+    for folder in choices/*; do dora sync "$folder" --once; done
+    list | diff before -
+    test "$(dora ls /desk | xargs), $(dora ls /sent | xargs)" = 'chosen other team, file remote'
+    echo second >choices/whole/team/file
+    dora sync choices/whole --once
+    test "$(on erik kfs get /Shared/dora/team/file -)" = second
+}
+
+interrupted_upload() {
+    large_text >large
+    dora put large /large
+    dora get /large - | cmp large -
+}
+
 restore_backup() {
     rm -r data
     server restore backup --data data
@@ -73,8 +101,18 @@ incremental_backup() {
     server check --data next-data
 }
 
-use_s3_server() {
+fill_bucket() {
     for key in $(find objects -type f -printf '%P\n'); do s3 "/$key" -T "objects/$key"; done
+}
+
+use_restore_point() {
+    fill_bucket
+    rm -r data
+    server restore s3://kfs/main --recovery recovery.key --data data
+}
+
+use_s3_server() {
+    fill_bucket
     rm -r data
     mv s3-data data
     server check --data data

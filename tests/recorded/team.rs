@@ -1,16 +1,25 @@
-//! Today's programs continue from what release 29ccc48 stored. `resume.sh` has the steps.
+//! Today's programs continue from what the releases 29ccc48 and 1f148fe stored. `resume.sh` has the steps.
 
 use harness::recorded::{Recording, Team};
 use std::path::Path;
 
-pub fn unpack() -> Team {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("recorded/version-2-team.kfs");
+pub fn unpack(version: u32) -> Team {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("recorded/version-{version}-team.kfs"));
     Team::unpack(Recording::load(&file).unwrap(), env!("CARGO_BIN_EXE_kfs-programs")).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn history_logins_feed_sync_and_journals_of_version_2_are_usable() {
-    let team = unpack();
+    resume(2, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn policies_sync_choices_and_uploads_of_version_3_are_usable_too() {
+    resume(3, &["policies", "sync_choices", "interrupted_upload"]).await;
+}
+
+async fn resume(version: u32, further_steps: &[&str]) {
+    let team = unpack(version);
     for namespace in ["anna", "carl"] {
         let history = &team.histories[namespace];
         assert!(history.pinned_bytes > 0 && history.marks.contains(&None), "{namespace} has no expired history");
@@ -18,7 +27,7 @@ async fn history_logins_feed_sync_and_journals_of_version_2_are_usable() {
     }
     let server = team.resume().await.unwrap();
     team.verify_histories().await.unwrap();
-    for step in ["logins", "feed", "synced_folder", "journals", "change_history"] {
+    for step in ["logins", "feed", "synced_folder", "journals", "change_history"].iter().chain(further_steps) {
         team.run(step).unwrap();
     }
     server.stop().unwrap();
@@ -26,7 +35,16 @@ async fn history_logins_feed_sync_and_journals_of_version_2_are_usable() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_version_2_restores_with_its_history_and_serves_as_a_base() {
-    let mut team = unpack();
+    restore_backup(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_of_version_3_restores_with_its_history_and_serves_as_a_base() {
+    restore_backup(3).await;
+}
+
+async fn restore_backup(version: u32) {
+    let mut team = unpack(version);
     team.run("restore_backup").unwrap();
     team.cluster.start_server().unwrap();
     team.verify_histories().await.unwrap();

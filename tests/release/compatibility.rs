@@ -18,7 +18,8 @@ struct Release {
 }
 
 const FIRST: Release = Release { commit: "ced86fe", machine_version: 1 };
-const LAST: Release = Release { commit: "29ccc48", machine_version: 2 };
+const SECOND: Release = Release { commit: "29ccc48", machine_version: 2 };
+const LAST: Release = Release { commit: "1f148fe", machine_version: 3 };
 
 impl Release {
     fn programs(self) -> Programs {
@@ -27,7 +28,7 @@ impl Release {
 }
 
 fn with_each_release(test: fn(Release)) {
-    for release in [LAST, FIRST] {
+    for release in [LAST, SECOND, FIRST] {
         eprintln!("release {}", release.commit);
         test(release);
     }
@@ -59,9 +60,9 @@ fn released_clients_use_a_transferred_share() {
         cluster.kfs(USER, args).finish().unwrap();
     }
     cluster.kfs("bob", &["rekey", &share]).finish().unwrap();
-    cluster.use_programs(LAST.programs());
+    cluster.use_programs(SECOND.programs());
     cluster.kfs("bob", &["put", "-", &file]).input("text").finish().unwrap();
-    for programs in [LAST.programs(), current()] {
+    for programs in [SECOND.programs(), LAST.programs(), current()] {
         cluster.use_programs(programs);
         assert_eq!(cluster.kfs(USER, &["get", "/team/file", "-"]).finish().unwrap().text(), "text");
     }
@@ -142,7 +143,7 @@ fn servers_upgrade_one_by_one_under_a_released_mount() {
 #[test]
 #[ignore = "needs the artifacts of .ci/release"]
 fn servers_upgrade_one_by_one_under_released_mounts_and_synced_folders() {
-    upgrade_one_by_one(LAST);
+    [LAST, SECOND].into_iter().for_each(upgrade_one_by_one);
 }
 
 fn upgrade_one_by_one(release: Release) {

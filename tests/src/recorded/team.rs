@@ -19,7 +19,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 const PREFIX: &str = "kfs";
-const NAMESPACES: [&str; 4] = ["anna", "anna/project", "bob", "carl"];
+const NAMESPACES: [&str; 7] = ["anna", "anna/project", "bob", "carl", "dora", "dora/gift", "erik"];
 /// Recorded as part of the data directory.
 const HISTORIES_FILE: &str = "histories";
 
