@@ -34,6 +34,15 @@ need_build_tools() {
     need_packages gcc g++ libc6-dev make perl pkg-config libssl-dev zlib1g-dev fuse3
 }
 
+# Saves compiling jemalloc and zstd, where the system has them.
+use_system_libraries() {
+    need_packages libjemalloc-dev libzstd-dev
+    local jemalloc
+    jemalloc=$(cc -print-file-name=libjemalloc_pic.a)
+    [ ! -f "$jemalloc" ] || export JEMALLOC_OVERRIDE=$jemalloc
+    ! pkg-config --atleast-version=1.5 libzstd || export ZSTD_SYS_USE_PKG_CONFIG=1
+}
+
 # For the `kerberos` and `oidc` features.
 need_login_libraries() {
     need_packages libsasl2-dev libcurl4-openssl-dev
