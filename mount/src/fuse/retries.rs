@@ -12,6 +12,7 @@ use crate::client::{OpenInode, Patience};
 use crate::error::FsError;
 use crate::fs::{Caller, CreateHow, Fs, Opened, Stat};
 use crate::shares::Router;
+use crate::sys::syscall;
 use lru::LruCache;
 use proto::Ino;
 use proto::message::{FileKind, Refusal};
@@ -74,11 +75,16 @@ impl Attempt {
             Some(opened) => opened.map(|(stat, open)| self.keep_open(stat, open)),
             None => ordinary(fs).await,
         };
-        if is_stale(&result) && !is_known {
-            self.expect_retry(false);
+        if !is_stale(&result) {
             return result;
         }
-        self.step(&[dir], result, not_found).await
+        // A new walk finds a directory that has replaced this one, but the lookup of a name to create is not retried.
+        let is_last = self.is_retry() || !Box::pin(syscall::creates_nothing(self.tid)).await;
+        if is_last && Box::pin(self.retries.router.were_deleted(&[dir])).await {
+            return not_found();
+        }
+        self.expect_retry(is_known);
+        result
     }
 
     pub fn getattr<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {

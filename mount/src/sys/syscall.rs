@@ -36,6 +36,12 @@ pub async fn creates(tid: u32, name: &[u8]) -> bool {
     path.rsplit(|byte| *byte == b'/').find(|part| !part.is_empty()) == Some(name)
 }
 
+/// Whether the thread is known to be in a call that creates no name.
+pub async fn creates_nothing(tid: u32) -> bool {
+    let is_bind = |call: &str| call.starts_with(&format!("{} ", libc::SYS_bind));
+    current(tid).await.is_some_and(|call| new_path_address(&call).is_none() && !is_bind(&call))
+}
+
 fn new_path_address(call: &str) -> Option<u64> {
     let word = |index: usize| call.split_ascii_whitespace().nth(index);
     let argument = |index: usize| u64::from_str_radix(word(index + 1)?.strip_prefix("0x")?, 16).ok();
