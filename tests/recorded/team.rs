@@ -22,7 +22,10 @@ async fn resume(version: u32, further_steps: &[&str]) {
     let team = unpack(version);
     for namespace in ["anna", "carl"] {
         let history = &team.histories[namespace];
-        assert!(history.pinned_bytes > 0 && history.marks.contains(&None), "{namespace} has no expired history");
+        assert!(history.marks.contains(&None), "{namespace} has no expired history");
+        // From version 3, a limit thins the marks after a snapshot, which pins nothing.
+        let is_thinned = version >= 3 && namespace == "carl";
+        assert!(history.pinned_bytes > 0 || is_thinned, "{namespace} has no pinned history");
         assert!(history.marks.iter().flatten().count() > history.snapshots.len(), "{namespace} has only snapshots");
     }
     let server = team.resume().await.unwrap();
