@@ -17,19 +17,20 @@ pub async fn open(home: &Client, share: &ShareInfo, journals: Option<&JournalCon
     home.open_share(share.namespace, home.journal_config().cloned()).await
 }
 
-/// Sets `replayed` once the journals that were there at the start are settled.
+/// Sets `replayed` once the journals that were there at the start are settled. `shares` is `None` while the list is
+/// outdated.
 pub async fn watch(
     home: Client,
     journals: JournalConfig,
     replayed: Sender<bool>,
-    shares: impl Fn() -> Arc<[ShareInfo]>,
+    shares: impl Fn() -> Option<Arc<[ShareInfo]>>,
 ) {
     // Journals that remain after a pass are other users', or unreadable.
     let mut settled = None;
     loop {
         let (dir, shares) = (journals.dir.clone(), shares());
-        let mut is_complete = true;
-        if !shares.is_empty()
+        let mut is_complete = shares.is_some();
+        if let Some(shares) = shares.filter(|shares| !shares.is_empty())
             && let Ok(Ok(unheld)) = spawn_blocking(move || unheld_journals(&dir)).await
             && !unheld.is_empty()
             && settled.replace((unheld.clone(), shares.clone())) != Some((unheld, shares.clone()))

@@ -104,7 +104,8 @@ impl Volumes {
         if let Some(config) = volumes.journals.clone() {
             let (listed, replayed) = (volumes.clone(), volumes.replayed.clone());
             replayed.send_replace(false);
-            tokio::spawn(journals::watch(volumes.home().clone(), config, replayed, move || listed.shares()));
+            let shares = move || (!listed.is_outdated.load(Ordering::Relaxed)).then(|| listed.shares());
+            tokio::spawn(journals::watch(volumes.home().clone(), config, replayed, shares));
         }
         volumes
     }
