@@ -12,14 +12,17 @@ use harness::tree::Random;
 use harness::{Cluster, Mount, sh};
 use rustix::fs::{CWD, FileType, Mode, XattrFlags};
 use rustix::io::Errno;
+use std::collections::BTreeMap;
 use std::os::unix::thread::JoinHandleExt;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::path::Path;
+use std::sync::Mutex;
 use std::time::Duration;
 use std::{fs, io, thread};
 
 const USER: &str = "distant";
-const CALLERS: usize = 4;
+const CALLERS: usize = 2;
+/// Enough creates to start a burst.
+const WARM_UP_STEPS: usize = 16;
 const CONTENT: &str = "a whole version";
 const XATTR: &str = "user.state";
 /// These names always exist.
@@ -58,59 +61,64 @@ fn a_directory_that_another_mount_removed_behaves_like_a_local_one() {
 }
 
 fn run_seed(writer: &Mount, reader: &Mount, seed: u64) -> Vec<String> {
-    let (mut random, dir) = (Random::new(seed), format!("{seed}/job"));
-    let (written, read) = (writer.join(&dir), reader.join(&dir));
-    fs::create_dir_all(&written).unwrap();
-    publish(&written, &mut random).unwrap();
-
-    let mut cases = Vec::from_iter(REPLACED.into_iter().chain(FLEETING).flat_map(calls::cases));
-    cases.sort_by_cached_key(|_| random.number());
-    let cases = Arc::new(Mutex::new(cases));
-    let callers = [(); CALLERS].map(|()| {
-        let (dir, cases) = (read.clone(), cases.clone());
-        thread::spawn(move || call_all(dir, &cases))
-    });
-    while !callers.iter().all(thread::JoinHandle::is_finished) {
-        publish(&written, &mut random).expect("the writer gets no error");
-        // SAFETY: the thread has not been joined, so its id is valid.
-        unsafe { libc::pthread_kill(random.pick(&callers).as_pthread_t(), libc::SIGHUP) };
-        let pause_ms = if random.below(100) == 0 { 600 } else { random.below(30) };
-        thread::sleep(Duration::from_millis(pause_ms));
-    }
-    callers.into_iter().flat_map(|caller| caller.join().unwrap()).collect()
+    let mut random = Random::new(seed);
+    let cases = REPLACED.into_iter().chain(FLEETING).flat_map(calls::cases);
+    let cases = Mutex::new(BTreeMap::from_iter(cases.map(|case| (random.number(), case))));
+    let run = || {
+        let remaining = std::iter::from_fn(|| cases.lock().unwrap().pop_first());
+        Vec::from_iter(remaining.filter_map(|(seed, case)| run_case(writer, reader, seed, case)))
+    };
+    thread::scope(|scope| [(); CALLERS].map(|()| scope.spawn(run)).map(|caller| caller.join().unwrap())).concat()
 }
 
-fn call_all(dir: PathBuf, cases: &Mutex<Vec<Case>>) -> Vec<String> {
-    let failure = |(name, (what, call)): Case| match call(&dir.join(name)).err()? {
+/// Each call gets its own directory and burst. An earlier call could have ended the burst, and with it the race.
+fn run_case(writer: &Mount, reader: &Mount, seed: u64, (name, (what, call)): Case) -> Option<String> {
+    let (mut random, dir) = (Random::new(seed), writer.join(seed.to_string()));
+    let mut step = || {
+        publish(&dir, name).expect("the writer gets no error");
+        thread::sleep(Duration::from_millis(random.below(20)));
+    };
+    fs::create_dir(&dir).unwrap();
+    (0..WARM_UP_STEPS).for_each(|_| step());
+    let path = reader.join(seed.to_string()).join(name);
+    let caller = thread::spawn(move || call(&path));
+    while !caller.is_finished() {
+        // An EINTR in every call would hide the other errors.
+        if seed.is_multiple_of(2) {
+            // SAFETY: the thread has not been joined, so its id is valid.
+            unsafe { libc::pthread_kill(caller.as_pthread_t(), libc::SIGHUP) };
+        }
+        step();
+    }
+    match caller.join().unwrap().err()? {
         Errno::NOENT | Errno::EXIST | Errno::NODATA if FLEETING.contains(&name) => None,
         errno => Some(format!("{what} of {name}: {errno}")),
-    };
-    std::iter::from_fn(|| cases.lock().unwrap().pop()).filter_map(failure).collect()
+    }
 }
 
-/// Replaces each of [`REPLACED`], and creates or deletes [`FLEETING`].
-fn publish(dir: &Path, random: &mut Random) -> io::Result<()> {
-    let new = dir.join("new");
-    let write = |path: &Path| -> io::Result<()> {
-        fs::write(&new, CONTENT)?;
-        rustix::fs::setxattr(&new, XATTR, b"new", XattrFlags::empty())?;
-        fs::rename(&new, path)
-    };
-    write(&dir.join("file"))?;
-    std::os::unix::fs::symlink("file", &new)?;
-    fs::rename(&new, dir.join("symlink"))?;
-    rustix::fs::mknodat(CWD, &new, FileType::Fifo, Mode::RWXU, 0)?;
-    fs::rename(&new, dir.join("fifo"))?;
-    fs::create_dir(&new)?;
-    fs::rename(&new, dir.join("dir"))?;
-
-    if random.below(2) == 0 {
-        fs::create_dir_all(dir.join("tree"))?;
-        return FLEETING.iter().try_for_each(|name| write(&dir.join(name)));
+/// Replaces one of [`REPLACED`], or creates or deletes one of [`FLEETING`].
+fn publish(dir: &Path, name: &str) -> io::Result<()> {
+    let (new, path) = (dir.join("new"), dir.join(name));
+    match name {
+        "symlink" => publish(dir, "file").and_then(|()| std::os::unix::fs::symlink("file", &new))?,
+        "fifo" => rustix::fs::mknodat(CWD, &new, FileType::Fifo, Mode::RWXU, 0)?,
+        "dir" => fs::create_dir(&new)?,
+        "lock" if path.try_exists()? => return allow_race(fs::remove_file(path)),
+        "tree/leaf" if path.try_exists()? => return allow_race(fs::remove_dir_all(dir.join("tree"))),
+        _ => {
+            fs::create_dir_all(path.parent().expect("the path is in `dir`"))?;
+            fs::write(&new, CONTENT)?;
+            rustix::fs::setxattr(&new, XATTR, b"new", XattrFlags::empty())?;
+        }
     }
-    let removals = [fs::remove_file(dir.join("lock")), fs::remove_dir_all(dir.join("tree"))];
-    let is_race = |error: &io::Error| matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENOTEMPTY));
-    removals.into_iter().filter_map(Result::err).find(|error| !is_race(error)).map_or(Ok(()), Err)
+    fs::rename(new, path)
+}
+
+fn allow_race(removal: io::Result<()>) -> io::Result<()> {
+    match removal {
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENOTEMPTY)) => Ok(()),
+        result => result,
+    }
 }
 
 fn handle_sighup() {

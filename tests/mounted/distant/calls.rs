@@ -60,11 +60,11 @@ const READ: Call = ("read", |path| {
     expect(&buffer[..len], CONTENT)
 });
 
-/// The calls that suit a name. Reads are frequent, because every change by the reader slows the writer down.
+/// The calls that suit a name.
 pub fn cases(name: &'static str) -> Vec<Case> {
     let special = match name {
-        "file" => [FILE, &[READ; 20]].concat(),
-        "symlink" => [FILE, &[READ; 10], &[READLINK; 10]].concat(),
+        "file" => [FILE, &[READ; 5]].concat(),
+        "symlink" => [FILE, &[READ, READLINK]].concat(),
         "fifo" => vec![LINK, ("open", |path| open(path, OFlags::RDWR).map(drop))],
         "dir" => DIR.to_vec(),
         _ => [FILE, NAMES].concat(),
