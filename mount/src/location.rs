@@ -2,6 +2,7 @@
 
 mod account;
 mod origin;
+mod renames;
 pub mod spelling;
 
 pub use origin::Origin;
@@ -24,8 +25,8 @@ pub struct Location {
     access: Access,
     origin: Option<Origin>,
     arguments: Vec<Argument>,
-    /// The arguments that a connection flag has made remote.
-    forced_remote: Vec<OsString>,
+    /// The arguments as the user wrote them.
+    given: Vec<OsString>,
     intent: Intent,
 }
 
@@ -45,7 +46,7 @@ impl Location {
                 access: access.clone(),
                 origin: None,
                 arguments,
-                forced_remote: paths.to_vec(),
+                given: paths.to_vec(),
                 intent: Intent::Read,
             });
         }
@@ -71,14 +72,14 @@ impl Location {
             selected = Some(origin);
         }
         let origin = if selected.is_some() { selected } else { Origin::of_working_dir(&mounts)? };
-        Ok(Location { access: access.clone(), origin, arguments, forced_remote: Vec::new(), intent: Intent::Read })
+        Ok(Location { access: access.clone(), origin, arguments, given: paths.to_vec(), intent: Intent::Read })
     }
 
     /// Without a path, uses the working directory where local paths apply, and else the remote root.
     pub fn find_or_default(access: &Access, path: Option<OsString>) -> Result<Location> {
         match path {
             Some(path) => Location::find(access, &[path]),
-            None => Ok(Location { forced_remote: Vec::new(), ..Location::find(access, &[".".into()])? }),
+            None => Ok(Location { given: Vec::new(), ..Location::find(access, &[".".into()])? }),
         }
     }
 
@@ -136,7 +137,13 @@ impl Location {
     /// One remote path for each argument.
     pub async fn remote_paths(&self, home: &Tree, reporter: &dyn Reporter) -> Result<Vec<OsString>> {
         self.check_account(home).await?;
-        spelling::check(home, &self.forced_remote, self.intent, reporter).await?;
+        if has_connection_flags(&self.access) {
+            spelling::check(home, &self.given, self.intent, reporter).await?;
+        } else if let Intent::Change = self.intent {
+            for path in &self.given {
+                renames::check(home, path.as_ref()).await?;
+            }
+        }
         let mut paths = Vec::new();
         for Argument { remote, fallback } in &self.arguments {
             match fallback {
@@ -152,7 +159,7 @@ impl Location {
 
     /// See [`spelling::explain_missing`].
     pub fn explain(&self, error: anyhow::Error) -> anyhow::Error {
-        spelling::explain_missing(error, &self.forced_remote)
+        if has_connection_flags(&self.access) { spelling::explain_missing(error, &self.given) } else { error }
     }
 
     /// The configuration may now lead to another cluster with a user of the same name.

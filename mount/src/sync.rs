@@ -7,6 +7,7 @@
 mod apply;
 mod choices;
 mod conflict;
+mod counterpart;
 mod deletions;
 mod dependencies;
 mod differences;
@@ -36,6 +37,7 @@ mod trash;
 mod watcher;
 
 pub use choices::{Direction, Selection};
+pub use counterpart::Counterpart;
 pub use events::Request;
 pub use folder::{Folder, Pairing, is_in_mount};
 pub use path::STATE_DIR;

@@ -5,6 +5,7 @@ use crate::sync::status;
 use crate::sys::control::{self, Connection};
 use crate::text::shown;
 use anyhow::{Context, Result, anyhow};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -47,7 +48,14 @@ fn flush(dir: PathBuf, timeout: Duration) -> Result<()> {
 }
 
 fn find(dir: &Path) -> Result<Target> {
-    let connection = match Origin::containing(dir)? {
+    // The mount's own timeout may be shorter than the one that bounds this thread.
+    let origin = loop {
+        match Origin::containing(dir) {
+            Err(error) if error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::TimedOut) => {}
+            origin => break origin?,
+        }
+    };
+    let connection = match origin {
         Some(Origin::Folder { dir, .. }) => return Ok(Target::Folder(dir)),
         Some(Origin::Mount(mount)) => control::connect_to(&mount)?,
         // A detached mount may still be sending.

@@ -19,7 +19,8 @@ impl Origin {
     /// Also returns the remote path. The local path need not exist.
     pub fn of_path(mounts: &[MountEntry], path: &Path) -> Result<Option<(Origin, PathBuf)>> {
         // A deleted working directory may have been in a synced folder.
-        let path = std::path::absolute(path).context("cannot find the working directory; give an absolute path")?;
+        let path = std::path::absolute(path)
+            .context("cannot find the working directory, which was moved or deleted; give an absolute path")?;
         // A symlink inside has versions of its own; one outside may lead inside.
         for skip in path.file_name().map(|_| 1).into_iter().chain([0]) {
             let resolve = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));

@@ -3,7 +3,7 @@
 //! A remote `.` is the root. Inside a mount or synced folder, a command never changes `.`, `..` or a path that starts
 //! with one of them unless that is also the file that the shell sees.
 
-use super::{Origin, from_root};
+use super::{Origin, from_root, renames};
 use crate::remote::{RemoteError, Tree};
 use crate::report::Reporter;
 use crate::sys::control::{self, Connection};
@@ -24,7 +24,12 @@ pub enum Intent {
 /// For an ambiguous remote path, refuses a change or gives a notice about a read.
 pub async fn check(home: &Tree, paths: &[OsString], intent: Intent, reporter: &dyn Reporter) -> Result<()> {
     for path in paths.iter().map(Path::new).filter(|path| starts_with_dot(path)) {
-        let Some(local) = other_meaning(home, path).await? else { continue };
+        let Some(local) = other_meaning(home, path).await? else {
+            if let Intent::Change = intent {
+                renames::check(home, path).await?;
+            }
+            continue;
+        };
         // Remote paths have no `..`, and the root is its own parent.
         let remote = quoted(from_root(PathBuf::from_iter(path.components().skip_while(is_dot))));
         let both =
@@ -32,7 +37,9 @@ pub async fn check(home: &Tree, paths: &[OsString], intent: Intent, reporter: &d
         match intent {
             Intent::Read => reporter.notice(both),
             Intent::Change => {
-                bail!("{both}; nothing was changed: write the remote path that you mean, starting with /")
+                bail!(
+                    "{both}; nothing was changed: write the remote path that you mean, starting with / and without .."
+                )
             }
         }
     }

@@ -53,8 +53,8 @@ async fn check_conflicts(volumes: Arc<Volumes>) -> Result<()> {
     let count = conflicts.listed.len() + conflicts.unlisted;
     ensure!(
         count == 0,
-        "changes exist only as conflicts on this machine ({count}); retrieve them with `kfs recover`, then delete \
-         them from conflicts/ in the state directory"
+        "changes are saved as conflicts on this machine ({count}); run `kfs recover` as the mount's user, then \
+         delete them from conflicts/ in the state directory"
     );
     Ok(())
 }

@@ -119,6 +119,16 @@ pub fn is_running(dir: &Path) -> bool {
     request(dir, QUERY).is_ok()
 }
 
+/// Whether sync may still have to move `path` or a directory above it. `None` if no sync is running.
+pub(super) fn is_behind(dir: &Path, path: &RelPath) -> Option<bool> {
+    let report = request(dir, QUERY).ok()?;
+    let is_pending = |above: RelPath| report.pending.items.iter().any(|line| line.path == above.to_string());
+    Some(match report.state {
+        Phase::Syncing => path.ancestry().any(is_pending),
+        state => matches!(state, Phase::Offline | Phase::Scanning),
+    })
+}
+
 /// Returns whether a running sync has taken the requests.
 pub fn send_requests(dir: &Path, requests: &[Request]) -> Result<bool> {
     for sent in requests {
