@@ -51,6 +51,23 @@ const IGNORED_KEYS: [&str; 15] = [
     "sasl.login.retry.",
 ];
 
+/// Starts of keys that only brokers read. Java clients ignore them.
+const BROKER_KEYS: [&str; 13] = [
+    "ssl.client.auth",
+    "ssl.principal.mapping.rules",
+    "ssl.allow.dn.changes",
+    "ssl.allow.san.changes",
+    "sasl.enabled.mechanisms",
+    "sasl.mechanism.inter.broker.protocol",
+    "sasl.mechanism.controller.protocol",
+    "sasl.kerberos.principal.to.local.rules",
+    "sasl.server.",
+    "sasl.oauthbearer.jwks.endpoint.",
+    "sasl.oauthbearer.expected.audience",
+    "sasl.oauthbearer.expected.issuer",
+    "sasl.oauthbearer.clock.skew.seconds",
+];
+
 const USE_TOKEN_COMMAND: &str =
     "kfs cannot run Java login code; use a TOML configuration with OAUTHBEARER and `token_command` instead";
 
@@ -93,6 +110,10 @@ pub(super) fn parse(file: &Path, text: &str) -> Result<Options, ConfigError> {
     let mut options = Options::default();
     for (key, (line, text)) in settings.0.iter().filter(|(key, _)| starts_with_any(key, &CONNECTION_KEYS)) {
         let wrong = |what: String| at(*line, escape_controls(&format!("`{key}`: {what}")));
+        if starts_with_any(key, &BROKER_KEYS) {
+            tracing::warn!("{}", wrong("ignored, because only brokers use this setting; remove the line".to_owned()));
+            continue;
+        }
         if text.contains("${") && settings.get("config.providers").is_some() {
             return Err(wrong("kfs has no config providers; replace ${...} with its value".to_owned()));
         }

@@ -172,3 +172,10 @@ fn the_oidc_logins_of_kafka_and_strimzi_keep_the_endpoints_ca() {
         assert_eq!(translated(&text), expected);
     }
 }
+
+#[test]
+fn broker_settings_are_ignored_but_unknown_ones_are_not() {
+    let text = "security.protocol=SSL\nssl.client.auth=required\nsasl.server.callback.handler.class=a.B";
+    assert_eq!(translated(text), ["security.protocol=SSL"]);
+    assert!(refusal("ssl.client.typo=required").contains("ssl.client.typo"));
+}
