@@ -109,6 +109,7 @@ backup_timer_makes_and_prunes_backups() {
     bash -eux steps
     systemctl show kfs-backup.timer --property NextElapseUSecRealtime | grep ' 02:[0-3]'
     systemctl show kfs-backup --property Environment | grep -w KEEP=7
+    systemctl show kfs-backup --property Restart | grep -w on-failure
 
     mkdir -p $units/kfs-backup.{service,timer}.d
     printf '[Service]\nEnvironment=KEEP=2\n' >$units/kfs-backup.service.d/override.conf
