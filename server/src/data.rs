@@ -241,7 +241,10 @@ fn connect(
 ) -> Result<Bucket, DataError> {
     let unusable = |reason| DataError::Io { tried: "use", path: location.url.to_string().into(), reason };
     let bucket = Bucket::connect(location, server).map_err(|e| unusable(e.to_string()))?;
-    test(&bucket).map_err(|e| unusable(format!("{e}; check the bucket, its permissions and the AWS_* variables")))?;
+    test(&bucket).map_err(|e| match e.names_setting() {
+        true => unusable(e.to_string()),
+        false => unusable(format!("{e}; check the bucket, its permissions and the AWS_* variables")),
+    })?;
     Ok(bucket)
 }
 

@@ -36,6 +36,9 @@ use tokio::runtime::Runtime;
 /// Exists for as long as the prefix is in use.
 const MARKER: &str = "kfs-server";
 
+/// The error for an object in an archive storage class.
+const ARCHIVED: &str = "<Code>InvalidObjectState</Code>";
+
 const FIRST_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
@@ -63,6 +66,13 @@ type Store = Arc<dyn ObjectStore>;
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct S3Error(String);
+
+impl S3Error {
+    /// Whether the text already names the variable that fixes the failure.
+    pub fn names_setting(&self) -> bool {
+        self.0.contains("; set AWS_")
+    }
+}
 
 pub(crate) enum Upload {
     Stored,
@@ -144,6 +154,11 @@ impl Bucket {
         self.state().unreadable.peek(path) == Some(&Unreadable::Lost)
     }
 
+    /// Whether the last read of this object failed although the bucket works.
+    pub fn is_unreadable(&self, path: &Path) -> bool {
+        self.state().unreadable.contains(path)
+    }
+
     pub async fn read(&self, path: &Path, range: Option<Range<u64>>) -> Result<Bytes, S3Error> {
         let attempt = |store: Store| {
             let (path, range) = (path.clone(), range.clone());
@@ -158,7 +173,7 @@ impl Bucket {
         let mut failures = if self.state().unreadable.contains(path) { MAX_READ_FAILURES } else { 0 };
         loop {
             match self.retry(|state| state.read_retry, &attempt).await? {
-                Err(error) if !is_absent(&error) && failures < MAX_READ_FAILURES => back_off(failures).await,
+                Err(error) if !is_lasting(&error) && failures < MAX_READ_FAILURES => back_off(failures).await,
                 Err(error) => {
                     let cause = if is_absent(&error) { Unreadable::Lost } else { Unreadable::Unavailable };
                     self.state().unreadable.put(path.clone(), cause);
@@ -308,6 +323,12 @@ impl From<Error> for S3Error {
         if text.contains("with Object Lock parameters") {
             text += "; set AWS_CHECKSUM_ALGORITHM=sha256";
         }
+        if text.contains("status code: 501") && text.contains("PUT") {
+            text += "; set AWS_CONDITIONAL_PUT=disabled if the store does not support If-None-Match";
+        }
+        if text.contains(ARCHIVED) {
+            text += "; the object is archived, so restore it in the object store first";
+        }
         S3Error(escape_controls(&text))
     }
 }
@@ -355,6 +376,11 @@ async fn create(store: Store, path: Path, payload: PutPayload) -> Result<bool, E
 /// Whether the object is missing or truncated. The library has no variant for the latter.
 fn is_absent(error: &Error) -> bool {
     matches!(error, Error::NotFound { .. }) || error.to_string().contains("<Code>InvalidRange</Code>")
+}
+
+/// Whether reading the object again soon is pointless.
+fn is_lasting(error: &Error) -> bool {
+    is_absent(error) || error.to_string().contains(ARCHIVED)
 }
 
 async fn back_off(failures: u32) {

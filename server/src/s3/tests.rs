@@ -78,6 +78,14 @@ async fn a_probe_names_the_operation_that_fails() {
     futures_util::future::join_all(probes).await;
 }
 
+#[tokio::test]
+async fn a_store_without_conditional_uploads_gets_the_setting_named() {
+    let mock = MockS3::start();
+    mock.state().failing = Some(("PUT", 501, "NotImplemented"));
+    let error = mock.bucket().initialise().await.unwrap_err();
+    assert!(error.names_setting() && error.to_string().contains("AWS_CONDITIONAL_PUT=disabled"), "{error}");
+}
+
 async fn recover_once_logged(mock: &MockS3, bucket: &Bucket) {
     let started = Instant::now();
     while !bucket.has_outage() {
