@@ -37,24 +37,30 @@ impl Catalog {
         let mut points = Vec::new();
         for server in location.servers()? {
             let bucket = Arc::new(Bucket::connect(location, server)?);
-            points.extend(Listing::read(&bucket)?.points.into_iter().map(|id| (id.name(server), id, bucket.clone())));
+            let dated = newest_first(Listing::read(&bucket)?.points);
+            points.extend(dated.map(|(unix_s, id)| (unix_s, (id.name(server), id, bucket.clone()))));
         }
         ensure!(
             !points.is_empty(),
             "it has no restore points; give the URL of `init --objects`, without a server id. Servers write restore \
              points only with --restore-point-interval"
         );
-        points.sort_by_key(|(_, id, _)| Reverse(id.unix_s));
-        Ok(Catalog { points, recovery })
+        points.sort_by_key(|(unix_s, _)| Reverse(*unix_s));
+        Ok(Catalog { points: points.into_iter().map(|(_, point)| point).collect(), recovery })
     }
 
     /// At least one and at most `limit` of the points that the recovery key opens.
     pub fn open(&self, only: Option<&str>, limit: usize) -> Result<Vec<Point>> {
         let (mut opened, mut skipped) = (Vec::new(), Vec::new());
         for (name, id, bucket) in self.points.iter().filter(|(name, ..)| only.is_none_or(|only| only == name)) {
-            match PointReader::open(bucket, *id, &self.recovery)? {
-                Some(reader) => opened.push(Point { name: name.clone(), reader, recovery: self.recovery.public() }),
-                None => skipped.push(name),
+            match PointReader::open(bucket, *id, &self.recovery) {
+                Ok(Some(reader)) => opened.push(Point { name: name.clone(), reader, recovery: self.recovery.public() }),
+                Ok(None) => skipped.push(name),
+                // An archived old point must not hide the newer ones.
+                Err(error) if !opened.is_empty() && bucket.is_unreadable(&id.manifest()) => {
+                    tracing::warn!("skipped the restore point {name}: {error:#}");
+                }
+                Err(error) => return Err(error),
             }
             if opened.len() == limit {
                 break;
@@ -106,7 +112,7 @@ impl Point {
         runtime()?.block_on(self.read(None, false, progress)).map(drop)
     }
 
-    /// `anyway` leaves damaged chunks out.
+    /// `anyway` leaves damaged and unreadable chunks out.
     pub fn restore(&self, target: &Restore<'_>, anyway: bool) -> Result<Restored> {
         let (runtime, mut bytes) = (runtime()?, 0);
         target.run(|bucket| {
@@ -175,7 +181,8 @@ impl Point {
             Exported::Unpacked { chunk, content } => (format!("the chunk {}", chunk.name), content, vec![chunk]),
             Exported::Pack { number, chunks } => {
                 let path = pack_path(number);
-                let content = if stored.contains(&number) { bucket.read(&path, None).await? } else { Bytes::new() };
+                let content =
+                    if stored.contains(&number) { read_pack(bucket, number, anyway).await? } else { Bytes::new() };
                 (format!("{bucket}/{path}"), content, chunks)
             }
         };
@@ -229,6 +236,55 @@ impl Sink {
     }
 }
 
+/// One server's points, each with the time that orders it among other servers' points.
+///
+/// Numbers are reliable and clocks are not, so no point counts as later than its successor.
+fn newest_first(oldest_first: Vec<PointId>) -> impl Iterator<Item = (u64, PointId)> {
+    oldest_first.into_iter().rev().scan(u64::MAX, |unix_s, id| {
+        *unix_s = id.unix_s.min(*unix_s);
+        Some((*unix_s, id))
+    })
+}
+
+/// With `anyway`, a pack that a working bucket refuses to serve counts as empty.
+async fn read_pack(bucket: &Bucket, number: u64, anyway: bool) -> Result<Bytes> {
+    let path = pack_path(number);
+    match bucket.read(&path, None).await {
+        Err(error) if bucket.is_unreadable(&path) => {
+            ensure!(anyway, "cannot read {bucket}/{path}: {error}; --anyway restores the rest without it");
+            tracing::warn!("leaving out {bucket}/{path}: {error}");
+            Ok(Bytes::new())
+        }
+        read => Ok(read?),
+    }
+}
+
 fn runtime() -> Result<Runtime> {
     Ok(Builder::new_multi_thread().worker_threads(1).enable_all().build()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::s3::mock::MockS3;
+
+    #[test]
+    fn a_corrected_clock_does_not_make_an_older_point_the_newest() {
+        let points = [(1, 10), (2, 900), (3, 30)].map(|(number, unix_s)| PointId { number, unix_s, is_damaged: false });
+        assert!(newest_first(points.into()).map(|(unix_s, id)| (id.number, unix_s)).eq([(3, 30), (2, 30), (1, 10)]));
+    }
+
+    #[tokio::test]
+    async fn anyway_leaves_out_an_archived_pack_but_not_an_outage() {
+        let mock = MockS3::start();
+        let bucket = mock.bucket();
+        bucket.initialise().await.unwrap();
+        bucket.retry_for(std::time::Duration::ZERO);
+        mock.state().failing = Some((".pack", 403, "InvalidObjectState"));
+        let error = read_pack(&bucket, 1, false).await.unwrap_err().to_string();
+        assert!(error.contains("is archived") && error.contains("--anyway"), "{error}");
+        assert!(read_pack(&bucket, 1, true).await.unwrap().is_empty());
+        mock.state().failing = Some(("GET", 500, "InternalError"));
+        assert!(read_pack(&bucket, 2, true).await.is_err());
+    }
 }
