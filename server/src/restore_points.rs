@@ -26,6 +26,8 @@ const REQUEST_FILE: &str = "restore-point-now";
 /// Also gives each point a time of its own.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Each failure takes a second, and the next point waits meanwhile.
+const MAX_FAILED_DELETIONS: usize = 4;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Schedule {
@@ -42,6 +44,7 @@ pub(crate) struct Scheduler {
     /// The server's own client would retry forever, while garbage collection is suspended.
     bucket: Arc<Bucket>,
     is_requested: bool,
+    has_undeleted: bool,
 }
 
 impl Scheduler {
@@ -53,7 +56,15 @@ impl Scheduler {
         )?;
         let path = key_file.map_or_else(|| data.join("cluster.key"), Path::to_owned);
         let key_file = Zeroizing::new(fs::read(&path).with_context(|| format!("cannot read {path:?}"))?);
-        Ok(Scheduler { schedule, data: data.to_owned(), identity, key_file, bucket, is_requested: false })
+        Ok(Scheduler {
+            schedule,
+            data: data.to_owned(),
+            identity,
+            key_file,
+            bucket,
+            is_requested: false,
+            has_undeleted: false,
+        })
     }
 
     /// The thread does not delay the server's exit. The next run deletes an interrupted upload.
@@ -65,6 +76,7 @@ impl Scheduler {
     fn run(mut self, server: &StateAccess) {
         while server.waiter.ready().is_ok() {
             match self.round(server) {
+                Ok(_) if self.schedule.count == 0 && self.has_undeleted => std::thread::sleep(RETRY_INTERVAL),
                 Ok(_) if self.schedule.count == 0 => return,
                 Ok(pause) => self.wait(pause),
                 Err(_) if server.waiter.ready().is_err() => return,
@@ -127,18 +139,43 @@ impl Scheduler {
     }
 
     /// Deletes expired and unfinished points. Returns the newest one.
-    fn prune(&self, packs: &Packs) -> Result<Option<PointId>> {
-        let Listing { points, parts } = Listing::read(&self.bucket)?;
-        let (expired, kept) = split_expired(points, self.schedule.count);
-        let is_kept =
-            |part: &PointId| kept.iter().any(|point| (point.number, point.unix_s) == (part.number, part.unix_s));
-        let unused = parts.into_iter().filter(|(point, _)| !is_kept(point)).map(|(_, path)| path);
-        for path in expired.iter().map(|point| point.manifest()).chain(unused) {
-            block_on(self.bucket.delete(&path)).with_context(|| format!("cannot delete {path}"))?;
+    fn prune(&mut self, packs: &Packs) -> Result<Option<PointId>> {
+        let Pruned { remaining, failures } = delete_expired(&self.bucket, self.schedule.count)?;
+        if let Some(failure) = failures.first().filter(|_| !self.has_undeleted) {
+            tracing::error!(
+                "cannot delete {failure}; new restore points continue, but the bucket keeps all content until you \
+                 allow s3:DeleteObject or delete the expired points"
+            );
         }
-        packs.unpin_before(kept.first().map_or(u64::MAX, |point| point.number))?;
-        Ok(kept.last().copied())
+        self.has_undeleted = !failures.is_empty();
+        packs.unpin_before(remaining.first().map_or(u64::MAX, |point| point.number))?;
+        Ok(remaining.last().copied())
     }
+}
+
+struct Pruned {
+    /// The points that still have a manifest, oldest first.
+    remaining: Vec<PointId>,
+    failures: Vec<String>,
+}
+
+/// A point whose manifest cannot be deleted stays complete.
+fn delete_expired(bucket: &Bucket, count: usize) -> Result<Pruned> {
+    let Listing { points, parts } = Listing::read(bucket)?;
+    let (expired, mut remaining) = split_expired(points, count);
+    let mut failures = Vec::new();
+    let mut delete = |path: &object_store::path::Path| {
+        failures.len() < MAX_FAILED_DELETIONS
+            && block_on(bucket.delete(path)).map_err(|error| failures.push(format!("{bucket}/{path}: {error}"))).is_ok()
+    };
+    remaining.extend(expired.into_iter().filter(|point| !delete(&point.manifest())));
+    remaining.sort();
+    for (part, path) in parts {
+        if remaining.binary_search_by_key(&(part.number, part.unix_s), |point| (point.number, point.unix_s)).is_err() {
+            delete(&path);
+        }
+    }
+    Ok(Pruned { remaining, failures })
 }
 
 /// Keeps the last `count` points, and the last intact one. All lists are oldest first.
@@ -160,5 +197,16 @@ mod tests {
         let points = Vec::from_iter((1..=4).map(|number| PointId { number, unix_s: 0, is_damaged: number > 2 }));
         let kept = |count| Vec::from_iter(split_expired(points.clone(), count).1.iter().map(|point| point.number));
         assert_eq!([0, 1, 3, 9].map(kept), [vec![], vec![2, 4], vec![2, 3, 4], vec![1, 2, 3, 4]]);
+    }
+
+    #[test]
+    fn an_undeletable_point_stays_complete_and_the_others_expire() {
+        let mock = crate::s3::mock::MockS3::start();
+        let objects = |number: u64| ["0", "manifest"].map(|suffix| format!("points/{number:010}-5.{suffix}"));
+        mock.state().objects = (1..=3).flat_map(objects).map(|key| (key, Vec::new())).collect();
+        mock.state().failing = Some(("DELETE /b/points/0000000001-5.manifest", 403, "AccessDenied"));
+        let Pruned { remaining, failures } = delete_expired(&mock.bucket(), 1).unwrap();
+        assert!(remaining.iter().map(|point| point.number).eq([1, 3]) && failures.len() == 1);
+        assert!(mock.state().objects.keys().cloned().eq([1, 3].into_iter().flat_map(objects)));
     }
 }
