@@ -43,6 +43,7 @@ pub use check::{PacksReport, check};
 pub use index::Cut;
 pub(crate) use index::FILE as INDEX_FILE;
 pub(crate) use scrubber::Scrubber;
+pub(crate) use snapshot::SpareUploads;
 pub use snapshot::{Needed, reuse};
 
 use crate::disk::{Disk, Wait};

@@ -255,6 +255,7 @@ impl Buffers {
     /// Notes that an upload has been added, by a session in this namespace.
     pub fn note_fresh(&mut self, namespace: NamespaceId, name: ChunkName) {
         self.notes.fresh.push((namespace, name));
+        self.added += 1;
     }
 
     pub fn note_scrubbed(&mut self, place: (u64, u32)) {

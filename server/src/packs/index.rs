@@ -398,14 +398,14 @@ impl Index {
     pub fn keep_only(
         &self,
         mut after: Option<ChunkName>,
-        is_needed: impl Fn(&ChunkName) -> bool,
+        mut is_needed: impl FnMut(&Listed) -> bool,
         limit: usize,
     ) -> Result<Option<ChunkName>, PackError> {
         let mut gone = Vec::new();
         let end = loop {
             let (listed, end) = self.names(after.as_ref(), LISTED_BYTES)?;
             after = listed.last().map(|(name, _)| *name);
-            gone.extend(listed.into_iter().map(|(name, _)| name).filter(|name| !is_needed(name)));
+            gone.extend(listed.into_iter().filter(|chunk| !is_needed(chunk)).map(|(name, _)| name));
             if end || gone.len() >= limit {
                 break end;
             }
@@ -419,7 +419,10 @@ impl Index {
             }
             write.open_table(INGESTED)?.retain(|_, _| false)?;
             write.open_table(LAST)?.retain(|_, _| false)?;
-            write.open_table(FRESH)?.retain(|_, _| false)?;
+            // The next call still needs to recognise uploads.
+            if end {
+                write.open_table(FRESH)?.retain(|_, _| false)?;
+            }
             write.open_table(OVER)?.retain(|_, _| false)?;
             write.open_table(FREED)?.retain(|_, _| false)?;
             Ok(())

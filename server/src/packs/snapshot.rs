@@ -1,6 +1,6 @@
 //! Content on its way from one server's packs into another's, name by name.
 
-use super::buffers::Buffers;
+use super::buffers::{Buffers, Chore};
 use super::index::Index;
 use super::{Cut, PackError, Packs};
 use crate::disk::Disk;
@@ -86,6 +86,46 @@ pub fn reuse(
     needed: &Needed,
     after: Option<ChunkName>,
 ) -> Result<Option<ChunkName>, PackError> {
-    let is_needed = |name: &ChunkName| needed.contains(name);
-    Index::open(dir, cluster, disk)?.keep_only(after, is_needed, DROP_AT_ONCE)
+    Index::open(dir, cluster, disk)?.keep_only(after, |(name, _)| needed.contains(name), DROP_AT_ONCE)
+}
+
+/// Local uploads that a snapshot's rows do not reference. They stay if the source still has them.
+#[derive(Default)]
+pub(crate) struct SpareUploads(BTreeSet<ChunkName>);
+
+impl SpareUploads {
+    /// Up to 128 GiB of content. Any more is transferred again.
+    const MAX_CHUNKS: usize = 1 << 18;
+
+    /// Like [`reuse`], but keeps and collects the unreferenced uploads.
+    pub fn reuse(
+        &mut self,
+        dir: &Path,
+        cluster: [u8; 16],
+        disk: &Disk,
+        needed: &Needed,
+        after: Option<ChunkName>,
+    ) -> Result<Option<ChunkName>, PackError> {
+        let stays = |(name, fresh): &Listed| {
+            needed.contains(name) || fresh.is_some() && self.0.len() < Self::MAX_CHUNKS && self.0.insert(*name)
+        };
+        Index::open(dir, cluster, disk)?.keep_only(after, stays, DROP_AT_ONCE)
+    }
+
+    /// Keeps a chunk that the source has listed.
+    pub fn confirm(&mut self, packs: &Packs, (name, fresh): Listed) -> Result<(), PackError> {
+        if self.0.remove(&name)
+            && let Some(namespace) = fresh
+        {
+            packs.room(Buffers::is_full)?.note_fresh(namespace, name);
+        }
+        Ok(())
+    }
+
+    pub fn drop_unconfirmed(&mut self, packs: &Packs) -> Result<(), PackError> {
+        // No record has freed them, so any cut will do.
+        let cut = Cut { partition: 0, epoch: Epoch(0), upto: 0 };
+        let names = Vec::from_iter(std::mem::take(&mut self.0));
+        names.chunks(DROP_AT_ONCE).try_for_each(|names| packs.want(Chore::Drop { cut, names: names.to_vec() }))
+    }
 }

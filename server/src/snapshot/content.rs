@@ -5,7 +5,7 @@
 
 use super::PARALLEL_READS;
 use super::take::{Pulls, SnapshotError, Taken};
-use crate::packs::{Needed, PackError, Packs};
+use crate::packs::{Needed, PackError, Packs, SpareUploads};
 use futures_util::future::join_all;
 use proto::Epoch;
 use proto::chunk::ChunkName;
@@ -26,6 +26,7 @@ pub(super) type LogStarts = BTreeMap<(Topic, u32), (Epoch, u64)>;
 pub(super) async fn copy(
     packs: &Packs,
     verified: &BTreeSet<u64>,
+    mut spare: SpareUploads,
     pulls: &mut Pulls,
     log_starts: &LogStarts,
     taken: &mut Taken,
@@ -46,6 +47,7 @@ pub(super) async fn copy(
         }
         for Stored { name, fresh, content } in chunks {
             after = Some(skip_logged(name, log_starts));
+            spare.confirm(packs, (name, fresh))?;
             match content {
                 Some(content) if *blake3::hash(&content).as_bytes() == name.hash => {
                     taken.chunks += 1;
@@ -56,6 +58,9 @@ pub(super) async fn copy(
                 None if local.intact.contains(&name) || is_intact(packs, verified, &name).await => taken.chunks += 1,
                 None => taken.left_out += 1,
             }
+        }
+        if end {
+            spare.drop_unconfirmed(packs)?;
         }
         // Local content that the snapshot does not need makes room step by step.
         if until_rewrite > 0 && !end {

@@ -12,7 +12,7 @@ use crate::admin::{self, Admin, AdminError};
 use crate::data::{self, DataDir, DataError};
 use crate::live::next_frame;
 use crate::machine::{Machine, counted_chunk};
-use crate::packs::{self, INDEX_FILE, Needed, PackError, Packs, Reached};
+use crate::packs::{INDEX_FILE, Needed, PackError, Packs, Reached, SpareUploads};
 use crate::routing::snapshot_partitions;
 use crate::run::ServerConfig;
 use crate::run::own::OwnRecords;
@@ -153,9 +153,9 @@ pub(crate) async fn take_avoiding(
         take_partition(config, &data, &cluster, &mut pulls, partition, held, (&mut taken, &mut needed)).await?;
         told(&taken);
     }
-    let mut after = None;
+    let (mut after, mut spare) = (None, SpareUploads::default());
     loop {
-        match packs::reuse(&data.packs(), cluster.id().0, &config.disk, &needed, after) {
+        match spare.reuse(&data.packs(), cluster.id().0, &config.disk, &needed, after) {
             Ok(None) => break,
             Ok(next) => {
                 after = next;
@@ -180,7 +180,7 @@ pub(crate) async fn take_avoiding(
         packs.ingest(*partition, Reached { epoch: *epoch, next_offset: *next, last: None }, None)?;
     }
     let starts = log_starts(&partitions, &ingested);
-    let copied = content::copy(&packs, verified, &mut pulls, &starts, &mut taken, &mut told).await;
+    let copied = content::copy(&packs, verified, spare, &mut pulls, &starts, &mut taken, &mut told).await;
     // Also after a failure, so that the next attempt finds what has arrived.
     copied.and(packs.flush().map_err(SnapshotError::from))?;
     drop(packs);

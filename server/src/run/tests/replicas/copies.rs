@@ -177,3 +177,36 @@ async fn a_bootstrap_batches_pages_on_a_reserved_partition_and_survives_a_lost_o
     requests.dedup();
     assert!((1..20).contains(&requests.len()), "{requests:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unreferenced_upload_is_copied_once_and_kept_while_the_source_has_it() {
+    let place = Place::new();
+    let server = place.start();
+    let mut client = new_client(&place).await;
+    let chunk = client.upload(&[7; CHUNK_BYTES]).await;
+    server.packs.read_when_there(&chunk).await.unwrap();
+    let ino = file(&mut client).await;
+    assert!(client.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
+    let copy = place.joined(2);
+    for transferred in [1, 0, 0] {
+        let taken = place.bootstrap(&copy).await.unwrap();
+        assert_eq!((taken.chunks, taken.bytes / CHUNK_BYTES as u64), (1, transferred));
+    }
+
+    let other = client.upload(&[8; 100_000]).await;
+    for name in [chunk, other] {
+        assert!(client.call(quote(ino, 0, name)).await.result.is_ok());
+    }
+    let purge = proto::message::Extension::History(proto::message::HistoryRequest::Purge { before: None });
+    let request = Request::bare(Acked::default(), Time::from_millis(0), proto::message::Extension::CARRIER);
+    client.number += 1;
+    client
+        .append(Kind::Request, Topic::Requests, client.number, &proto::message::Envelope::new(request, purge), &[])
+        .await;
+    place.until("the source drops it", async |_| collect(&server) == 1).await;
+    place.bootstrap(&copy).await.unwrap();
+    let cluster = Identity::read(&copy, None).unwrap().cluster_key.id();
+    let packs =
+        Packs::open(&copy.join("packs"), cluster.0, &Disk::default(), tokio::runtime::Handle::current()).unwrap();
+    assert!(packs.read(&chunk).await.unwrap().is_none());
+}
