@@ -267,7 +267,7 @@ impl<'a> Put<'a> {
         let local = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(source);
         let local = local.with_context(|| unreadable(source))?;
         let next = async || Ok(read_chunk(&local, meta.len()).with_context(|| unreadable(source))?.map(Block::Data));
-        conclude(path, self.send(&target, meta.len(), next, bar).await)
+        conclude(path, self.send(&target, meta.len(), Some(&local), next, bar).await)
     }
 
     /// A thread reads standard input, so that an interrupt is handled while it blocks.
@@ -288,7 +288,10 @@ impl<'a> Put<'a> {
         let mut first = read().await?;
         let size = Some(first.as_ref().map_or(0, Vec::len)).filter(|len| *len < CHUNK_BYTES);
         let next = async || Ok(if first.is_some() { first.take() } else { read().await? }.map(Block::Data));
-        conclude(to, self.send(&target, size.map_or(u64::MAX, |len| len as u64), next, &ProgressBar::hidden()).await)
+        conclude(
+            to,
+            self.send(&target, size.map_or(u64::MAX, |len| len as u64), None, next, &ProgressBar::hidden()).await,
+        )
     }
 
     /// `size` is an estimate.
@@ -296,12 +299,13 @@ impl<'a> Put<'a> {
         &self,
         target: &Target,
         size: u64,
+        source: Option<&fs::File>,
         next: impl AsyncFnMut() -> Result<Option<Block>>,
         bar: &ProgressBar,
     ) -> Result<Attr> {
         let key = is_large(size).then(|| resume_key(target.dir, &target.name));
         let lane = self.flow.admit(size).await;
-        let uploaded = self.uploader.send(target, key, next, &lane, bar).await?;
+        let uploaded = self.uploader.send(target, key, source, next, &lane, bar).await?;
         self.uploader.publish(uploaded, target).await
     }
 

@@ -5,6 +5,7 @@
 
 mod leftover;
 mod requests;
+mod room;
 mod small;
 mod temporaries;
 mod writer;
@@ -20,7 +21,9 @@ use indicatif::ProgressBar;
 use proto::message::{AclKind, Attr, AttrChange, Expected, FileKind, Outcome, Refusal, Upload, View, XattrHow};
 use proto::{Ino, Name, Time};
 use requests::{Requests, new_inode};
+use room::Room;
 use small::SmallFiles;
+use std::fs::File;
 use std::sync::Arc;
 use temporaries::{Temporaries, Temporary};
 use writer::Writer;
@@ -31,6 +34,7 @@ const PRIVATE_MODE: u32 = 0o600;
 #[derive(Clone)]
 pub struct Uploader {
     requests: Requests,
+    room: Arc<Room>,
     small: Arc<SmallFiles>,
     pub temporaries: Arc<Temporaries>,
 }
@@ -111,15 +115,21 @@ impl Uploader {
     /// With the same `tag`, a later process recognises this one's temporary files.
     pub fn tagged(client: Client, tag: &str) -> Uploader {
         let requests = Requests { client };
-        Uploader { temporaries: Temporaries::new(requests.clone(), tag), requests, small: Arc::default() }
+        Uploader {
+            temporaries: Temporaries::new(requests.clone(), tag),
+            requests,
+            room: Arc::default(),
+            small: Arc::default(),
+        }
     }
 
     /// Sends blocks until `next` returns `None`. With a `key`, the upload can resume, and can be published anywhere in
-    /// the namespace.
+    /// the namespace. If the blocks come from a `source` file that does not fit the quota, nothing is sent.
     pub async fn send(
         &self,
         target: &Target,
         key: Option<ResumeKey>,
+        source: Option<&File>,
         mut next: impl AsyncFnMut() -> Result<Option<Block>>,
         lane: &Lane<'_>,
         progress: &ProgressBar,
@@ -130,7 +140,9 @@ impl Uploader {
                 None => return Ok(Uploaded::Buffered(Vec::new())),
                 Some(Block::Data(plain)) if plain.len() <= small::MAX_BYTES => {
                     let Some(second) = next().await? else {
-                        lane.pace(if is_zero(&plain) { 0 } else { plain.len() }).await;
+                        let bytes = if is_zero(&plain) { 0 } else { plain.len() };
+                        self.room.check_small(self, bytes as u64).await?;
+                        lane.pace(bytes).await;
                         progress.inc(plain.len() as u64);
                         return Ok(Uploaded::Buffered(plain));
                     };
@@ -141,7 +153,7 @@ impl Uploader {
         }
         let all = async || if peeked.is_empty() { next().await } else { Ok(peeked.pop()) };
         // The boxes here and below keep the futures of small files small.
-        Ok(Uploaded::Stored(Box::new(Box::pin(self.store(target, key, all, lane, progress)).await?)))
+        Ok(Uploaded::Stored(Box::new(Box::pin(self.store(target, key, source, all, lane, progress)).await?)))
     }
 
     pub async fn publish(&self, uploaded: Uploaded, target: &Target) -> Result<Attr> {
@@ -154,7 +166,7 @@ impl Uploader {
                 // `send` has paced and counted these bytes.
                 let (flow, progress) = (Flow::new(Rate::default()), ProgressBar::hidden());
                 let (lane, mut block) = (flow.admit(0).await, Some(Block::Data(plain)));
-                Box::pin(self.store(target, None, async || Ok(block.take()), &lane, &progress)).await?
+                Box::pin(self.store(target, None, None, async || Ok(block.take()), &lane, &progress)).await?
             }
         };
         Box::pin(self.install(file, target)).await
@@ -164,6 +176,7 @@ impl Uploader {
         &self,
         target: &Target,
         key: Option<ResumeKey>,
+        source: Option<&File>,
         next: impl AsyncFnMut() -> Result<Option<Block>>,
         lane: &Lane<'_>,
         progress: &ProgressBar,
@@ -172,13 +185,23 @@ impl Uploader {
             Some(key) => (self.client.root(), self.temporaries.claim(key, target.dir).await?),
             None => (target.dir, None),
         };
+        let stored_bytes = earlier.as_ref().map_or(0, |(_, old)| old.allocated);
+        let claim = match self.room.claim(self, source, stored_bytes).await {
+            Ok(claim) => claim,
+            Err(error) => {
+                if let Some((name, _)) = earlier.filter(|_| is_out_of_space(&error)) {
+                    name.discard().await;
+                }
+                return Err(error);
+            }
+        };
         let is_private = key.is_some() || target.inherit != Inherit::Nothing;
         let (temporary, mode) =
             (self.temporaries.reserve(dir, key), if is_private { PRIVATE_MODE } else { target.mode });
         let fill = async {
             // A resumed upload gets a new inode too, in case the old one's writer is alive.
             let attr = self.create(temporary.place(), FileKind::File, mode, None).await?;
-            let mut writer = Writer::new(self, attr.ino, lane, progress);
+            let mut writer = Writer::new(self, attr.ino, claim, lane, progress);
             if let Some((name, old)) = earlier {
                 let free_bytes = self.temporaries.room().await.map_or(u64::MAX, |(free, _)| free);
                 writer.take_over(old.ino, old.size, free_bytes).await?;

@@ -191,3 +191,23 @@ fn files_that_a_server_restore_has_lost_are_uploaded_again() {
     user.pair(&["a", "b"]);
     assert_eq!(user.sh("cat b/added b/edited*"), "new\nold\nnew\n");
 }
+
+#[test]
+fn files_that_do_not_fit_the_quota_are_not_sent() {
+    use proto::log::kafka::{KafkaLog, KafkaSettings};
+    use proto::log::{Log, Topic};
+
+    let cluster = harness::Cluster::start(&crate::executable()).unwrap();
+    let user = User::add(&cluster, "tight");
+    cluster.server_command(&["user", "quota", "tight", "--bytes", "5M"]).finish().unwrap();
+    let log = KafkaLog::connect(KafkaSettings::new(cluster.broker.bootstrap(), cluster.prefix())).unwrap();
+    let chunks = || log.bounds(Topic::Chunks, 1).unwrap().1;
+    user.sh("mkdir a; for n in 1 2 3 4 5 6; do head -c 2M /dev/urandom >a/$n; done; head -c 9M /dev/zero >a/zeros");
+    user.fails("sync a --once --init /s", "quota exceeded");
+    user.fails("sync a --once", "quota exceeded");
+    let (listed, sent) = (user.output("ls /s"), chunks());
+    assert!(listed.lines().count() == 3 && listed.contains("zeros") && sent >= 8, "{listed}");
+    user.fails("sync a --once", "quota exceeded");
+    user.fails("put a/1 /other", "quota exceeded");
+    assert_eq!(chunks(), sent);
+}

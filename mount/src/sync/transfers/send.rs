@@ -66,7 +66,8 @@ impl Transfer for Sending {
             appended = Some(plain.split_off(len)).filter(|rest| !rest.is_empty());
             Ok(Some(Block::Unchanged { ino: source.ino(), len: len as u64 }))
         };
-        let uploaded = self.uploader.send(&self.target, self.key, next, context.lane, context.progress).await?;
+        let uploaded =
+            self.uploader.send(&self.target, self.key, Some(&file), next, context.lane, context.progress).await?;
         for source in sources.into_values() {
             ensure!(is_current(&self.uploader, source).await, Busy::Changed);
         }

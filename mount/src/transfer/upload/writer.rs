@@ -2,6 +2,7 @@
 
 use super::Block;
 use super::requests::Requests;
+use super::room::Claim;
 use crate::client::{Client, SealedContent};
 use crate::remote::pipeline;
 use crate::remote::session::SessionError;
@@ -28,6 +29,7 @@ const MIN_MOVE_BYTES: u64 = 2 * CHUNK_BYTES as u64;
 pub struct Writer<'a> {
     requests: &'a Requests,
     ino: Ino,
+    claim: Claim<'a>,
     lane: &'a Lane<'a>,
     progress: &'a ProgressBar,
     offset: u64,
@@ -43,10 +45,17 @@ pub struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    pub fn new(requests: &'a Requests, ino: Ino, lane: &'a Lane<'a>, progress: &'a ProgressBar) -> Writer<'a> {
+    pub fn new(
+        requests: &'a Requests,
+        ino: Ino,
+        claim: Claim<'a>,
+        lane: &'a Lane<'a>,
+        progress: &'a ProgressBar,
+    ) -> Writer<'a> {
         Writer {
             requests,
             ino,
+            claim,
             lane,
             progress,
             offset: 0,
@@ -97,6 +106,7 @@ impl<'a> Writer<'a> {
             self.complete_one().await?;
         }
         end?;
+        self.claim.spend(u64::MAX);
         pipeline(self.unchanged.iter().map(async |run| Ok(self.requests.clone_range(*run, self.ino).await?))).await?;
         Ok((self.size != self.offset).then_some(self.offset))
     }
@@ -164,6 +174,7 @@ impl<'a> Writer<'a> {
         {
             self.written_at = Instant::now();
             let pieces = std::mem::take(&mut self.pieces);
+            self.claim.spend(pieces.iter().map(|piece| u64::from(piece.len)).sum());
             let write = Upload::Write { ino: self.ino, at: WriteAt::Offsets, pieces, reserved: false };
             self.requests.call(Op::Upload(write), payload).await?;
         }
