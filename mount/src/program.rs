@@ -152,8 +152,8 @@ fn with_advice(mut error: clap::Error) -> clap::Error {
 /// The source for the login that `kfs login` saved, or else for a configuration with brokers and a credential.
 fn saved_source(options: &MountOptions, extra: &ExtraOptions) -> anyhow::Result<Option<OsString>> {
     let layer = Options { config: options.config.clone(), prefix: extra.prefix.clone(), ..Options::default() };
-    let source = match SavedLogin::find(&layer)? {
-        Some((login, _)) => Some(format!("{}@{}", login.user, login.brokers)),
+    let source = match SavedLogin::source(&layer)? {
+        Some(source) => Some(source),
         None => Config::load(&layer).map(|config| config.credential.and(config.brokers))?,
     };
     Ok(source.map(|source| source.replace(' ', "").into()))
@@ -292,7 +292,7 @@ fn prepare(call: &Call) -> anyhow::Result<Prepared> {
     layer.mount.cache_dir_size = call.options.cache_dir_bytes;
     layer.mount.journal = call.options.journal_bytes();
     layer.mount.umount_timeout = call.options.umount_timeout;
-    let config = crate::connect::load_config(&layer)?;
+    let config = crate::connect::load_config_offline(&layer)?;
     let mut login = Login::from_config(&config)?;
     login.kafka = crate::kafka::for_mount(login.kafka, &dir);
     if config.mount.journal > 0 {

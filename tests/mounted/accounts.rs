@@ -130,3 +130,34 @@ fn user_remove_asks_on_a_terminal() {
     }
     cluster.kfs(user, &["ls", "/"]).refused(1).unwrap();
 }
+
+#[test]
+fn a_login_and_its_folder_follow_the_cluster_to_a_new_address() {
+    let (cluster, user) = (shared(), "moving");
+    cluster.user_add(user).unwrap();
+    let (laptop, old, new) = (Device::new(cluster), "127.0.0.1:1", cluster.broker.bootstrap_of_mounts());
+    let folder = laptop.home.join("docs");
+    let sync = |flags: &[&str]| laptop.kfs(&[&["sync", "--once"], flags].concat()).arg(&folder).finish().unwrap();
+    laptop.login(user, "laptop").finish().unwrap();
+    sync(&["--init", "/docs", "--brokers", &new]);
+
+    // Both files now name an address of the same length at which nothing listens.
+    let old = format!("{old:<0$}", new.len());
+    let script = r#"LC_ALL=C sed -i "s/$1/$2/" docs/.kfs/pairing $(find . -name login.json)"#;
+    harness::sh(laptop.home.path(), script, &[new.as_ref(), old.as_ref()]).unwrap();
+
+    let dir = cluster.mountpoint().unwrap();
+    let mount = Mount::start(
+        laptop.program("kfs-mount", &[]).env("KFS_CONFIG", cluster.dir().join("config.toml")).arg(&dir),
+        dir,
+    )
+    .unwrap();
+    laptop.kfs(&["ls", "/docs", "--brokers", &new]).finish().unwrap();
+    laptop.kfs(&["login", &cluster.source(user), "--prefix", cluster.prefix()]).finish().unwrap();
+    fs::write(folder.join("note"), "text").unwrap();
+    sync(&[]);
+    assert_eq!(fs::read(mount.join("docs/note")).unwrap(), b"text");
+    mount.unmount().unwrap();
+    laptop.kfs(&["logout"]).finish().unwrap();
+    assert_eq!(harness::sh(laptop.home.path(), "find . -name credential", &[]).unwrap(), "");
+}

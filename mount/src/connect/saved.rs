@@ -2,24 +2,60 @@
 //!
 //! Each cluster and user has a directory with `credential` and `login.json`. The second file is written only after
 //! the server has the device. Nothing goes into `config.toml`, where older programs reject unknown keys.
+//!
+//! A cluster's address can change. An address belongs to a login once a server there has accepted its credential.
+//! Trying that is safe: the login reveals no secret, and only the server that registered the device can complete it.
 
-use super::Access;
+use super::{Access, Login};
+use crate::client::{ConnectError, try_login};
+use crate::text::shown;
 use anyhow::Context;
 use proto::config::{Config, Options};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, BufReader, IsTerminal, Read, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 const DESCRIPTION: &str = "login.json";
 const MAX_DESCRIPTION_BYTES: u64 = 64 << 10;
 const DEFAULT_PREFIX: &str = "kfs";
+/// In each of a login's lists.
+const MAX_ADDRESSES: usize = 16;
+/// The most recent logins that are tried at an unknown address.
+const MAX_TRIED_LOGINS: usize = 3;
 
 /// [`Config::load`], completed by the most recent saved login that agrees with it.
 pub(crate) fn load_config(options: &Options) -> anyhow::Result<Config> {
     let config = Config::load(options)?;
+    if !has_secret(&config) {
+        SavedLogin::recognise_address(options, &config);
+    }
+    complete_config(options, config)
+}
+
+/// [`load_config`] for a process that will fork, and so cannot connect yet.
+///
+/// At an unknown address it assumes the most recent login, unless the user typed the address on a terminal.
+pub(crate) fn load_config_offline(options: &Options) -> anyhow::Result<Config> {
+    let config = Config::load(options)?;
+    if !has_secret(&config)
+        && let Some((_, login)) = SavedLogin::at_other_addresses(options, &config).pop()
+    {
+        if config.brokers == Some(login.default_brokers().replace(' ', "")) {
+            return Ok(Config::load(&login.complete(options, &config))?);
+        }
+        let configured = Config::load(&Options { brokers: None, ..options.clone() })?.brokers;
+        if configured.map(|brokers| brokers.replace(' ', "")) == config.brokers || !io::stdin().is_terminal() {
+            proto::errln!("kfs: trying the login saved for {}; `kfs login` updates its address", shown(&login.brokers));
+            return Ok(login.at_new_address(&config));
+        }
+    }
+    complete_config(options, config)
+}
+
+fn complete_config(options: &Options, config: Config) -> anyhow::Result<Config> {
     if config.credential.is_some() || config.password_file.is_some() && config.brokers.is_some() {
         return Ok(config);
     }
@@ -43,6 +79,15 @@ pub(crate) struct SavedLogin {
     prefix: String,
     /// The configuration file that `kfs login` was given, which may have Kafka's TLS and SASL settings.
     config: Option<PathBuf>,
+    /// `brokers` came from that file, and follow it.
+    #[serde(default)]
+    follows_config: bool,
+    /// Other addresses that have accepted the credential.
+    #[serde(default)]
+    other_brokers: Vec<String>,
+    /// The addresses of earlier runs of `kfs login`. Folders that were paired with one now use `brokers`.
+    #[serde(default)]
+    former_brokers: Vec<String>,
     #[serde(skip)]
     dir: PathBuf,
 }
@@ -51,12 +96,35 @@ impl SavedLogin {
     /// Creates the directory for a user of the configured cluster.
     pub fn prepare(options: &Options, config: &Config, user: &str) -> anyhow::Result<SavedLogin> {
         let (brokers, prefix) = (config.brokers()?.to_owned(), config.prefix.clone());
+        SavedLogin::recognise_address(
+            &Options { prefix: Some(prefix.clone()), ..options.clone() },
+            &Config { user: Some(user.to_owned()), ..config.clone() },
+        );
         let mut known = SavedLogin::of_cluster(options, config);
         known.retain(|login| login.prefix == prefix);
         let cluster = blake3::hash(format!("{brokers} {prefix}").as_bytes()).to_hex();
-        let dir = match known.iter().rfind(|login| login.user == user) {
+        // A former address may belong to another cluster by now, whose login must not replace this one.
+        known.retain(|login| {
+            overlap(&login.brokers, &brokers) || !matches!(is_registered(&login.at_new_address(config)), Ok(false))
+        });
+        let earlier = known.iter().rfind(|login| login.user == user);
+        let (mut other_brokers, mut former_brokers) = (Vec::new(), Vec::new());
+        if let Some(earlier) = earlier {
+            (other_brokers, former_brokers) = (earlier.other_brokers.clone(), earlier.former_brokers.clone());
+            add_address(&mut former_brokers, &earlier.brokers);
+            former_brokers.retain(|former| *former != brokers);
+        }
+        let follows_config = options.brokers.is_none()
+            && std::env::var_os("KFS_BROKERS").is_none()
+            && (names_config(options) || earlier.is_some_and(|login| login.follows_config));
+        let dir = match earlier {
             Some(login) => login.dir.clone(),
-            None => logins_dir().context("set HOME or XDG_CONFIG_HOME")?.join(format!("{user}-{}", &cluster[..8])),
+            None => {
+                let logins = logins_dir().context("set HOME or XDG_CONFIG_HOME")?;
+                // A login that has moved keeps the directory of its first address.
+                let mut dirs = (8..cluster.len()).map(|digits| logins.join(format!("{user}-{}", &cluster[..digits])));
+                dirs.find(|dir| SavedLogin::read(dir).is_none()).context("too many saved logins; run `kfs logout`")?
+            }
         };
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
         created.with_context(|| format!("cannot create {}", dir.display()))?;
@@ -65,16 +133,46 @@ impl SavedLogin {
         } else {
             known.pop().and_then(|login| login.config)
         };
-        Ok(SavedLogin { user: user.to_owned(), brokers, prefix, config, dir })
+        Ok(SavedLogin {
+            user: user.to_owned(),
+            brokers,
+            prefix,
+            config,
+            follows_config,
+            other_brokers,
+            former_brokers,
+            dir,
+        })
     }
 
     /// The most recent login that agrees with the options, and the configuration that uses its credential.
     pub fn find(options: &Options) -> anyhow::Result<Option<(SavedLogin, Config)>> {
         let config = Config::load(options)?;
+        SavedLogin::recognise_address(options, &config);
         let login = SavedLogin::of_cluster(options, &config).into_iter().rfind(|login| login.is_for_user(&config));
         let Some(login) = login else { return Ok(None) };
         let config = Config::load(&login.complete(options, &config))?;
         Ok(Some((login, config)))
+    }
+
+    /// `USER@BROKERS` for a mount without a source. It does not connect.
+    pub fn source(options: &Options) -> anyhow::Result<Option<String>> {
+        let config = Config::load(options)?;
+        let known = SavedLogin::of_cluster(options, &config).into_iter().rfind(|login| login.is_for_user(&config));
+        let moved = || SavedLogin::at_other_addresses(options, &config).pop().filter(|_| !has_secret(&config));
+        let login = known.or_else(|| Some(moved()?.1));
+        Ok(login.map(|login| {
+            format!("{}@{}", login.user, config.brokers.clone().unwrap_or_else(|| login.default_brokers()))
+        }))
+    }
+
+    /// The address that has replaced `brokers` in this user's saved login.
+    pub fn moved_to(user: &str, prefix: Option<&str>, brokers: &str) -> Option<String> {
+        let logins = SavedLogin::all().into_iter().filter(|(_, login)| {
+            login.user == user && prefix.is_none_or(|prefix| prefix == login.prefix) && login.has_broker(brokers)
+        });
+        let (_, login) = logins.max_by_key(|(saved, _)| *saved)?;
+        login.former_brokers.iter().any(|former| overlap(former, brokers)).then_some(login.brokers)
     }
 
     /// The flags that select a saved login of this user and prefix. A cluster has many addresses, so `brokers` only
@@ -83,10 +181,14 @@ impl SavedLogin {
         let logins = SavedLogin::all().into_iter().filter(|(_, login)| login.user == user && login.prefix == prefix);
         let (_, login) =
             logins.max_by_key(|(saved, login)| (brokers.iter().any(|broker| login.has_broker(broker)), *saved))?;
+        let brokers = brokers
+            .iter()
+            .find(|broker| login.other_brokers.iter().any(|other| overlap(other, broker)))
+            .map_or_else(|| login.default_brokers(), |_| brokers.join(","));
         Some(Access {
             credential: Some(login.credential()),
             config: login.config.filter(|_| !names_config(&Options::default())),
-            brokers: Some(login.brokers),
+            brokers: Some(brokers),
             prefix: Some(login.prefix),
             user: Some(login.user),
             ..Access::default()
@@ -99,10 +201,15 @@ impl SavedLogin {
 
     /// Makes this the most recent login.
     pub fn save(&self) -> anyhow::Result<()> {
+        self.save_as_of(SystemTime::now())
+    }
+
+    fn save_as_of(&self, time: SystemTime) -> anyhow::Result<()> {
         let write = || -> io::Result<()> {
-            let temporary = self.dir.join("login.new");
+            let temporary = self.dir.join(format!("login.{}.new", std::process::id()));
             let mut file = File::create(&temporary)?;
             writeln!(file, "{}", serde_json::to_string_pretty(self)?)?;
+            file.set_modified(time)?;
             file.sync_all()?;
             fs::rename(temporary, self.dir.join(DESCRIPTION))
         };
@@ -113,18 +220,62 @@ impl SavedLogin {
         fs::remove_dir_all(&self.dir).with_context(|| format!("cannot remove {}", self.dir.display()))
     }
 
+    /// Adds the configured address to the login whose credential it accepts, unless a login has it already.
+    fn recognise_address(options: &Options, config: &Config) {
+        let Some(brokers) = &config.brokers else { return };
+        for (saved, mut login) in
+            SavedLogin::at_other_addresses(options, config).into_iter().rev().take(MAX_TRIED_LOGINS)
+        {
+            let result = match is_registered(&login.at_new_address(config)) {
+                Ok(false) => continue,
+                Ok(true) => {
+                    add_address(&mut login.other_brokers, brokers);
+                    login.save_as_of(saved)
+                }
+                Err(error) => Err(error),
+            };
+            if let Err(error) = result {
+                proto::errln!(
+                    "kfs: cannot use the login saved for {} at {}: {error:#}",
+                    shown(&login.brokers),
+                    shown(brokers)
+                );
+            }
+            return;
+        }
+    }
+
+    /// The user's logins, oldest first, if none of them has the configured address.
+    fn at_other_addresses(options: &Options, config: &Config) -> Vec<(SystemTime, SavedLogin)> {
+        let mut logins = SavedLogin::of_prefix(options, config);
+        logins.retain(|(_, login)| login.is_for_user(config));
+        if logins.iter().any(|(_, login)| login.is_at_address(config)) { Vec::new() } else { logins }
+    }
+
+    /// Omits the saved configuration file: its Kafka password must not go to unknown brokers.
+    fn at_new_address(&self, config: &Config) -> Config {
+        Config {
+            prefix: self.prefix.clone(),
+            credential: Some(self.credential()),
+            password_file: None,
+            ..config.clone()
+        }
+    }
+
     /// The logins that agree with the configured brokers and prefix, oldest first.
     fn of_cluster(options: &Options, config: &Config) -> Vec<SavedLogin> {
+        let logins = SavedLogin::of_prefix(options, config).into_iter().map(|(_, login)| login);
+        logins.filter(|login| login.is_at_address(config)).collect()
+    }
+
+    fn of_prefix(options: &Options, config: &Config) -> Vec<(SystemTime, SavedLogin)> {
         // Brokers from a file or the environment come with their prefix, also if that is the default.
         let names_prefix =
             options.prefix.is_some() || config.prefix != DEFAULT_PREFIX || config.brokers != options.brokers;
         let mut logins = SavedLogin::all();
-        logins.retain(|(_, login)| {
-            config.brokers.as_ref().is_none_or(|brokers| brokers.split(',').any(|broker| login.has_broker(broker)))
-                && (!names_prefix || login.prefix == config.prefix)
-        });
+        logins.retain(|(_, login)| !names_prefix || login.prefix == config.prefix);
         logins.sort_by_key(|(saved, _)| *saved);
-        logins.into_iter().map(|(_, login)| login).collect()
+        logins
     }
 
     fn all() -> Vec<(SystemTime, SavedLogin)> {
@@ -132,8 +283,16 @@ impl SavedLogin {
         entries.filter_map(|entry| SavedLogin::read(&entry.ok()?.path())).collect()
     }
 
-    fn has_broker(&self, broker: &str) -> bool {
-        self.brokers.split(',').any(|saved| saved.trim() == broker.trim())
+    fn is_at_address(&self, config: &Config) -> bool {
+        config.brokers.as_ref().is_none_or(|brokers| self.has_broker(brokers))
+    }
+
+    fn has_broker(&self, brokers: &str) -> bool {
+        self.other_brokers
+            .iter()
+            .chain(&self.former_brokers)
+            .chain([&self.brokers])
+            .any(|known| overlap(known, brokers))
     }
 
     fn read(dir: &Path) -> Option<(SystemTime, SavedLogin)> {
@@ -144,6 +303,13 @@ impl SavedLogin {
         Some((saved, SavedLogin { dir: dir.to_owned(), ..login.ok()? }))
     }
 
+    /// The address for commands that name none.
+    fn default_brokers(&self) -> String {
+        let file = self.config.clone().filter(|_| self.follows_config);
+        let config = file.and_then(|file| Config::load(&Options { config: Some(file), ..Options::default() }).ok());
+        config.and_then(|config| config.brokers).unwrap_or_else(|| self.brokers.clone())
+    }
+
     fn is_for_user(&self, config: &Config) -> bool {
         config.user.as_ref().is_none_or(|user| *user == self.user)
     }
@@ -151,7 +317,7 @@ impl SavedLogin {
     fn complete(&self, options: &Options, config: &Config) -> Options {
         Options {
             config: if names_config(options) { options.config.clone() } else { self.config.clone() },
-            brokers: config.brokers.clone().or_else(|| Some(self.brokers.clone())),
+            brokers: config.brokers.clone().or_else(|| Some(self.default_brokers())),
             prefix: Some(self.prefix.clone()),
             user: config.user.clone().or_else(|| Some(self.user.clone())),
             credential: Some(self.credential()),
@@ -159,6 +325,37 @@ impl SavedLogin {
             ..options.clone()
         }
     }
+}
+
+fn has_secret(config: &Config) -> bool {
+    config.credential.is_some() || config.password_file.is_some()
+}
+
+/// Whether a server at the configured address knows the configured credential.
+fn is_registered(config: &Config) -> anyhow::Result<bool> {
+    let attempt = || {
+        let client = Login::from_config(config)?.connect()?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let result = runtime.block_on(try_login(&client, client.timeout));
+        runtime.shutdown_timeout(Duration::from_secs(1));
+        match result {
+            Err(ConnectError::WrongLogin { .. }) => Ok(false),
+            result => Ok(result.map(|_| true)?),
+        }
+    };
+    // The caller may be inside a runtime.
+    std::thread::scope(|scope| scope.spawn(attempt).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+fn add_address(addresses: &mut Vec<String>, brokers: &str) {
+    addresses.retain(|known| known != brokers);
+    addresses.insert(0, brokers.to_owned());
+    addresses.truncate(MAX_ADDRESSES);
+}
+
+/// Whether two lists have a broker in common.
+fn overlap(one: &str, other: &str) -> bool {
+    one.split(',').any(|broker| other.split(',').any(|known| known.trim() == broker.trim()))
 }
 
 fn names_config(options: &Options) -> bool {

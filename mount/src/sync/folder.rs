@@ -6,7 +6,7 @@ use super::node::{Hash, hash};
 use super::path::STATE_DIR;
 use super::rules::Syntax;
 use super::status::{self, Monitor};
-use crate::connect::Access;
+use crate::connect::{Access, SavedLogin};
 use crate::sys::mountinfo;
 use crate::text::shown;
 use crate::transfer::flow::Rate;
@@ -165,13 +165,16 @@ impl Pairing {
 
     pub fn may_share_cluster(&self, other: &Pairing) -> bool {
         let flags = [(&self.brokers, &other.brokers), (&self.prefix, &other.prefix)];
-        flags.iter().all(|(one, other)| one.is_none() || other.is_none() || one == other)
+        self.fingerprint.is_some() && self.fingerprint == other.fingerprint
+            || flags.iter().all(|(one, other)| one.is_none() || other.is_none() || one == other)
     }
 
     pub fn access(&self, flags: &Access) -> Access {
         let path = |file: &Option<OsString>| file.clone().map(PathBuf::from);
+        let stored = self.brokers.as_deref().filter(|_| flags.brokers.is_none());
+        let moved = stored.and_then(|brokers| SavedLogin::moved_to(self.user()?, self.prefix.as_deref(), brokers));
         Access {
-            brokers: self.brokers.clone(),
+            brokers: moved.or_else(|| self.brokers.clone()),
             prefix: self.prefix.clone(),
             config: path(&self.config),
             // A later `kfs login` as someone else must not change the folder's user.
