@@ -5,6 +5,7 @@
 //! own heartbeat and has a standby. An outage of all of Kafka therefore causes no fault.
 #![allow(clippy::disallowed_methods)] // Rounds are timed here, outside the state machine.
 
+use crate::machine::Problem;
 use crate::packs::Packs;
 use proto::log::{Appended, Log, LogError, Record, Topic};
 use proto::task::offload;
@@ -35,6 +36,18 @@ impl fmt::Display for Fault {
         match self {
             Fault::Read((topic, partition)) => write!(f, "cannot read {}/{partition}", topic.suffix()),
             Fault::Write((topic, partition)) => write!(f, "cannot write to {}/{partition}", topic.suffix()),
+        }
+    }
+}
+
+/// What a server with this problem does, and what its operator should do.
+pub(crate) fn explain(problem: Problem) -> (&'static str, &'static str) {
+    match problem {
+        Problem::Full => ("has no space for new data", "free space on its disk or bucket, or enlarge it"),
+        Problem::LowDisk => ("is low on disk space", "free space on its disk, or enlarge it"),
+        Problem::Lagging => ("is over 30 s behind the log", "check its load and its connection to Kafka"),
+        Problem::RestorePoints => {
+            ("cannot write or delete restore points", "see its log, and check the bucket's policy")
         }
     }
 }

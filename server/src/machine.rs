@@ -34,6 +34,7 @@ pub(crate) use accounts::{
     StatusResponse, StatusResult, TransferKeys, UsersRow, deleted_share, home_keys, homes_below, is_disabled,
     mirrored_homes, next_to_erase,
 };
+pub(crate) use cluster::{Condition, Conditions, Problem};
 pub use cluster::{OF_NO_INCARNATION, Registered};
 pub(crate) use features::Feature;
 pub use features::MACHINE_VERSION;
@@ -235,6 +236,11 @@ impl Machine {
     /// The size and home of this partition's largest history that can shrink.
     pub(crate) fn largest_history(&self, kv: &mut dyn Kv) -> Option<(u64, NamespaceId)> {
         retention::largest_history(&self.cluster, kv)
+    }
+
+    /// What the registered servers last reported; partition 0 only.
+    pub(crate) fn conditions(&self, kv: &mut dyn Kv) -> Conditions {
+        self.cluster.conditions(kv)
     }
 
     pub(crate) fn is_disk_full(&self) -> bool {

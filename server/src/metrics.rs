@@ -3,6 +3,7 @@
 mod backlog;
 mod trimming;
 
+use crate::machine::Problem;
 use crate::run::{Probe, Progress};
 use backlog::Backlog;
 use proto::log::Log;
@@ -65,8 +66,7 @@ impl ServerMetrics {
             Some(_) if backlog.is_stalled() => Err(STALLED),
             Some(Progress { is_ready: false, .. }) => Err("starting"),
             Some(Progress { disk: DiskRoom::Full, .. }) => Err("the disk is full; enlarge it or delete files"),
-            Some(Progress { is_active: true, .. }) => Ok("active"),
-            Some(_) => Ok("standby"),
+            Some(progress) => Ok(role_and_warning(progress)),
         };
         (progress, health)
     }
@@ -92,6 +92,22 @@ impl Source for ServerMetrics {
 
     fn health(&self) -> Option<Result<&'static str, &'static str>> {
         Some(self.examine().1)
+    }
+}
+
+/// The health page of a server that works. A warning has its own line, so that checks of the role still match.
+fn role_and_warning(progress: &Progress) -> &'static str {
+    macro_rules! page {
+        ($rest:literal) => {
+            if progress.is_active { concat!("active", $rest) } else { concat!("standby", $rest) }
+        };
+    }
+    match progress.condition.problems().next() {
+        Some(Problem::Full | Problem::LowDisk) => page!("\nwarning: this server is low on space; enlarge its storage"),
+        Some(Problem::Lagging) => page!("\nwarning: this server is over 30 s behind the log; check its load and link"),
+        Some(Problem::RestorePoints) => page!("\nwarning: cannot write or delete restore points; see the log"),
+        None if progress.has_troubled_peer => page!("\nwarning: another server has a problem; see `kfs-server status`"),
+        None => page!(""),
     }
 }
 

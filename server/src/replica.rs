@@ -18,6 +18,7 @@
 //!   as it was looked at when it should have been.
 
 pub mod hashes;
+pub(crate) mod lag;
 mod resignation;
 pub mod unsaid;
 pub mod upkeep;
@@ -216,9 +217,13 @@ impl Replica {
 
     /// Whether another server would answer if this one ended: it keeps quiet, and has been heard lately.
     pub fn can_be_replaced(&self) -> bool {
+        self.can_be_replaced_by(|_| true)
+    }
+
+    pub(crate) fn can_be_replaced_by(&self, is_suitable: impl Fn(&ServerId) -> bool) -> bool {
         // What the state knew at the start counts as heard at 0, and may be long dead.
         let is_near = |other: &Other| other.heard > 0 && self.observed - other.heard < self.rules.idle_silence_ms;
-        self.is_answering() && self.others.values().any(|other| !other.answers && is_near(other))
+        self.is_answering() && self.others.iter().any(|(id, other)| !other.answers && is_near(other) && is_suitable(id))
     }
 
     /// Whether the heartbeat that was just applied came from a standby that keeps up with the log.

@@ -11,7 +11,7 @@ pub(crate) mod restore;
 use crate::backup::age::{self, Kind, unix_now_s};
 use crate::data::{self, Identity};
 use crate::packs::Packs;
-use crate::run::StateAccess;
+use crate::run::{Ask, StateAccess};
 use crate::s3::{Bucket, block_on};
 use anyhow::{Context, Result};
 use format::{Listing, PointId, PointWriter};
@@ -75,7 +75,10 @@ impl Scheduler {
 
     fn run(mut self, server: &StateAccess) {
         while server.waiter.ready().is_ok() {
-            match self.round(server) {
+            let round = self.round(server);
+            let have_failed = round.is_err() || self.has_undeleted;
+            block_on(server.asker.ask(|reply| Ask::RestorePoints { have_failed, reply }));
+            match round {
                 Ok(_) if self.schedule.count == 0 && self.has_undeleted => std::thread::sleep(RETRY_INTERVAL),
                 Ok(_) if self.schedule.count == 0 => return,
                 Ok(pause) => self.wait(pause),

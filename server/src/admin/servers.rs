@@ -4,6 +4,8 @@
 //! tells where it ends. Nothing is asked of the other servers.
 
 use super::{Admin, AdminError};
+use crate::health::explain;
+use crate::machine::{AccountRecord, Conditions, Feature};
 use proto::ServerId;
 use proto::log::{Log, Topic};
 use proto::message::{self, Activity, AdminOutcome, Progress, ServerInfo, ServerRecord};
@@ -90,6 +92,14 @@ pub struct Progressed {
     pub activity: Activity,
 }
 
+/// A problem that a server reported in its last heartbeat.
+#[derive(Debug, Serialize)]
+pub(crate) struct ServerWarning {
+    pub server: String,
+    pub message: String,
+    pub fix: &'static str,
+}
+
 impl Admin {
     /// The registered servers. Blocks on the log for its bounds.
     pub async fn status(&mut self, log: &dyn Log) -> Result<Status, AdminError> {
@@ -105,6 +115,23 @@ impl Admin {
         let ends: BTreeMap<u32, u64> = partitions.iter().map(|of| (of.partition, of.end)).collect();
         let servers = servers.into_iter().map(|info| server_status(info, now_ms, &ends)).collect();
         Ok(Status { version, servers, partitions })
+    }
+
+    pub(crate) async fn status_with_warnings(
+        &mut self,
+        log: &dyn Log,
+    ) -> Result<(Status, Vec<ServerWarning>), AdminError> {
+        let (status, mut warnings) = (self.status(log).await?, Vec::new());
+        if Feature::ServerConditions.is_in(status.version) {
+            let record = AccountRecord::Conditions { replies_partition: self.replies_partition };
+            for (server, condition) in self.repeat(0, &record, false, Some::<Conditions>).await? {
+                for (description, fix) in condition.problems().map(explain) {
+                    let message = format!("server {server} {description}");
+                    warnings.push(ServerWarning { server: server.to_string(), message, fix });
+                }
+            }
+        }
+        Ok((status, warnings))
     }
 
     /// Has a server waited for no longer. `false` if it was not registered.

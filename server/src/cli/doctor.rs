@@ -3,7 +3,7 @@
 mod operations;
 
 use super::{Cluster, Setting, connected_by};
-use crate::admin::servers::{Role, Status};
+use crate::admin::servers::{Role, ServerWarning, Status};
 use crate::data::{self, Identity};
 use crate::disk::{Databases, Files};
 use crate::s3::{self, probe};
@@ -75,8 +75,9 @@ fn disk(dir: &Path, report: &mut Report) {
 
 fn servers(setting: &Setting, report: &mut Report) {
     let fix = "start `kfs-server run`; if it is running, read its log";
-    let Some(status) = report.require("server", status(setting), fix) else { return };
+    let Some((status, warnings)) = report.require("server", status(setting), fix) else { return };
     report.ok("server", "the active server replies");
+    warnings.into_iter().for_each(|warning| report.warning("server", warning.message, warning.fix));
     for server in status.servers.iter().filter(|server| server.role == Role::Down) {
         let id = &server.server;
         let fix = format!("start it, or remove it with `kfs-server deregister {id}` unless it is a running backup");
@@ -84,7 +85,7 @@ fn servers(setting: &Setting, report: &mut Report) {
     }
 }
 
-fn status(setting: &Setting) -> anyhow::Result<Status> {
+fn status(setting: &Setting) -> anyhow::Result<(Status, Vec<ServerWarning>)> {
     let log = Arc::new(KafkaLog::connect(setting.kafka.clone())?);
-    connected_by(setting, log.clone(), async |mut admin| Ok(admin.status(log.as_ref()).await?))
+    connected_by(setting, log.clone(), async |mut admin| Ok(admin.status_with_warnings(log.as_ref()).await?))
 }

@@ -2,7 +2,7 @@
 //! to do when the log is not what it was.
 
 use super::{Cluster, connected, connected_by, start, topic_guard};
-use crate::admin::servers::Status;
+use crate::admin::servers::{ServerWarning, Status};
 use crate::data::{self, Identity};
 use crate::machine::MACHINE_VERSION;
 use crate::s3::Location;
@@ -54,17 +54,20 @@ struct StatusJson {
     #[serde(flatten)]
     status: Status,
     warnings: Vec<Issue>,
+    server_warnings: Vec<ServerWarning>,
 }
 
 pub fn status(json: bool, cluster: &Cluster) -> anyhow::Result<()> {
     let setting = cluster.setting()?;
     let log = Arc::new(KafkaLog::connect(setting.kafka.clone())?);
-    let status = connected_by(&setting, log.clone(), async |mut admin| Ok(admin.status(log.as_ref()).await?))?;
+    let (status, server_warnings) =
+        connected_by(&setting, log.clone(), async |mut admin| Ok(admin.status_with_warnings(log.as_ref()).await?))?;
     let warnings = if log.is_embedded() { Vec::new() } else { topic_guard::issues(&setting.kafka) };
     if json {
-        outln!("{}", serde_json::to_string_pretty(&StatusJson { status, warnings })?)?;
+        outln!("{}", serde_json::to_string_pretty(&StatusJson { status, warnings, server_warnings })?)?;
     } else {
         outln!("{status}")?;
+        server_warnings.iter().try_for_each(|warning| outln!("warning: {}; {}", warning.message, warning.fix))?;
         warnings.iter().try_for_each(|issue| outln!("warning: {issue}"))?;
     }
     Ok(())

@@ -80,6 +80,8 @@ pub(crate) enum AccountRecord {
     AdminShares { replies_partition: u32, request: ShareRequest },
     /// The share's partition, from machine version 3.
     Share(Box<ShareRecord>),
+    /// Partition 0, from machine version 4: an administrator asks for the servers' conditions.
+    Conditions { replies_partition: u32 },
 }
 
 impl Accounts {

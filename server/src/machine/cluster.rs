@@ -3,9 +3,11 @@
 //! Log time and the version never decrease. A server's record takes effect at most once, and only while its run lasts.
 
 mod clock;
+mod conditions;
 mod incarnations;
 mod servers;
 
+pub(crate) use conditions::{Condition, Conditions, Problem};
 pub use incarnations::OF_NO_INCARNATION;
 pub(super) use incarnations::{Incarnation, seen_key, staged_key, unstage};
 pub use servers::Registered;

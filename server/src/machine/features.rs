@@ -69,6 +69,8 @@ pub(crate) enum Feature {
     ShareTransfers,
     /// A lookup can open the inode that it finds.
     OpeningLookups,
+    /// Heartbeats report each server's free space, lag and restore points.
+    ServerConditions,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -101,7 +103,7 @@ impl Feature {
             | Self::ForwardedDownloads
             | Self::RestorePoints
             | Self::Routing => 3,
-            Self::OpeningLookups => 4,
+            Self::OpeningLookups | Self::ServerConditions => 4,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,
             Self::TestUpgrade => MACHINE_VERSION + 1,

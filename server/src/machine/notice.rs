@@ -58,6 +58,12 @@ pub(crate) enum Notice {
         frame: [u8; 32],
         request: ShareRequest,
     },
+    ConditionsCall {
+        to: IncarnationId,
+        replies_partition: u32,
+        number: u64,
+        frame: [u8; 32],
+    },
     /// One mark has expired before its retention time.
     EarlyExpiry {
         home: NamespaceId,

@@ -43,7 +43,10 @@ impl Packs {
         let before = std::mem::replace(&mut *self.shared.room.lock().expect("nobody panics while holding it"), room);
         match (before, room) {
             (DiskRoom::Enough, DiskRoom::Short) => {
-                tracing::warn!("the disk of {dir} is nearly full: expiring history early; enlarge the disk");
+                tracing::warn!(
+                    "the disk of {dir} is nearly full: expiring history early unless another server has space; enlarge \
+                     the disk"
+                );
             }
             (DiskRoom::Enough | DiskRoom::Short, DiskRoom::Full) => tracing::error!(
                 "the disk of {dir} is full: writes fail with \"No space left on device\" until users delete files or \

@@ -14,6 +14,7 @@ mod accounts;
 mod answering;
 mod drain;
 mod durability;
+mod fitness;
 mod history;
 mod mirrors;
 mod opening;
@@ -113,6 +114,7 @@ pub struct State {
     revocations: revocations::Revocations,
     mirrors: mirrors::Mirrors,
     removed_users: removed_users::RemovedUsers,
+    fitness: fitness::Fitness,
     low_disk: history::LowDisk,
     expiry_log: history::ExpiryLog,
     opening_sent: bool,
@@ -644,7 +646,7 @@ impl Apply {
         if answering && let Some(due) = self.state.removed_users.erase(&mut self.partitions, &self.own, now) {
             next = next.min(due);
         }
-        if answering && self.state.ready && !disk.is_enough() {
+        if answering && self.state.ready && !disk.is_enough() && self.state.fitness.may_thin() {
             next = next.min(self.state.low_disk.shrink(&mut self.partitions, &self.own, disk, now));
         }
         self.state.expiry_log.write_if_due(now);

@@ -30,6 +30,11 @@ pub(crate) enum Ask {
     },
     /// `None` if no other server is running.
     Peers(oneshot::Sender<Option<Peers>>),
+    /// Reports the last round of restore points.
+    RestorePoints {
+        have_failed: bool,
+        reply: oneshot::Sender<()>,
+    },
     MachineVersion(oneshot::Sender<u32>),
     User {
         user: UserName,
@@ -132,6 +137,10 @@ impl Apply {
             Ask::Fork { partition, applied, reply } => {
                 let found = self.partitions.get(partition as usize).filter(|found| found.next_offset >= applied);
                 let _ = reply.send(found.map(Partition::fork).transpose()?);
+            }
+            Ask::RestorePoints { have_failed, reply } => {
+                self.note_restore_points(have_failed);
+                let _ = reply.send(());
             }
             Ask::MachineVersion(reply) => {
                 let _ = reply.send(self.partitions[0].machine.version());

@@ -67,7 +67,7 @@ impl OwnRecords {
                 *next = (epoch, 1);
             }
         }
-        self.append_as(partition, epoch, 0, &ServerBody { record })
+        self.append_as(partition, epoch, 0, &ServerBody { record }, &[])
     }
 
     /// Queues a record.
@@ -77,16 +77,21 @@ impl OwnRecords {
 
     /// Queues a `ServerBody` or an `AccountRecord`.
     pub fn append_body(&self, partition: u32, body: &impl Serialize) -> Sent {
+        self.append_with_payload(partition, body, &[])
+    }
+
+    /// The payload is authenticated, but not encrypted.
+    pub fn append_with_payload(&self, partition: u32, body: &impl Serialize, payload: &[u8]) -> Sent {
         let mut next = self.lock(partition);
         let (epoch, number) = *next;
         next.1 += 1;
-        self.append_as(partition, epoch, number, body)
+        self.append_as(partition, epoch, number, body, payload)
     }
 
-    fn append_as(&self, partition: u32, epoch: Epoch, number: u64, body: &impl Serialize) -> Sent {
+    fn append_as(&self, partition: u32, epoch: Epoch, number: u64, body: &impl Serialize, payload: &[u8]) -> Sent {
         let head = Head { kind: Kind::Server, namespace: NamespaceId(0), epoch, sender: self.incarnation.0, number };
         let context = Context { direction: Direction::ServerToLog, topic: Topic::Requests, partition, answers: None };
-        match seal(&self.cluster.server_key(epoch), &head, &context, body, &[]) {
+        match seal(&self.cluster.server_key(epoch), &head, &context, body, payload) {
             Ok(sealed) => {
                 let appended = self.log.append(Topic::Requests, partition, sealed.record.clone());
                 Sent { number, record: sealed.record, appended }

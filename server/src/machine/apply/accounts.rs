@@ -84,6 +84,10 @@ impl Machine {
                 accounts::share_record(turn, &mut self.clients, &mut self.retention, &self.secrets, &record)
             }
             _ if self.partition != 0 => {}
+            AccountRecord::Conditions { replies_partition } => {
+                let (number, frame) = (header.number, frame.hash());
+                turn.results.notices.push(Notice::ConditionsCall { to, replies_partition, number, frame });
+            }
             AccountRecord::AdminShares { replies_partition, request } => {
                 let (number, frame) = (header.number, frame.hash());
                 turn.results.notices.push(Notice::SharesCall { to, replies_partition, number, frame, request });

@@ -87,7 +87,8 @@ impl Machine {
             | ServerRecord::Deregister { .. }
                 if self.partition != 0 => {}
             ServerRecord::Heartbeat(heartbeat) => {
-                self.cluster.heartbeat(&mut turn.results, id, frame, heartbeat, append_time_ms)
+                self.cluster.heartbeat(&mut turn.results, id, frame, heartbeat, append_time_ms);
+                self.cluster.note_condition(turn, id, &frame.payload());
             }
             ServerRecord::Deregister { server } => self.cluster.deregister(&mut turn.results, server),
             ServerRecord::LoginAttempt { attempt, user, credential } => {

@@ -64,7 +64,11 @@ impl Apply {
                     self.check_stores()?;
                     self.answers.admin(at.epoch, to, replies_partition, number, frame, &result);
                 }
-                Notice::StatusCall { .. } => {}
+                Notice::ConditionsCall { to, replies_partition, number, frame } if is_active => {
+                    let conditions = self.conditions()?;
+                    self.answers.admin(at.epoch, to, replies_partition, number, frame, &conditions);
+                }
+                Notice::StatusCall { .. } | Notice::ConditionsCall { .. } => {}
                 Notice::SharesCall { to, replies_partition, number, frame, request } if is_active => {
                     let result = self.administer_shares(&request, now);
                     self.check_stores()?;

@@ -9,7 +9,8 @@
 use super::Apply;
 use crate::download::Balancer;
 use crate::error::ServerError;
-use crate::health::Health;
+use crate::health::{Health, explain};
+use crate::machine::Problem;
 use crate::machine::effect::Effect;
 use crate::machine::{Feature, Registered};
 use crate::packs::Reached;
@@ -19,7 +20,7 @@ use crate::replica::upkeep::{Due, Known, Upkeep};
 use crate::replica::{Heard, Replica, Rules, Turn};
 use crate::run::partition::Partition;
 use proto::log::{REQUEST_PARTITIONS, Topic};
-use proto::message::{Heartbeat, Progress, ServerRecord};
+use proto::message::{Heartbeat, Progress, ServerBody, ServerRecord};
 use proto::planted::{Bug, planted};
 use proto::{Epoch, IncarnationId, ServerId};
 use std::collections::BTreeMap;
@@ -227,6 +228,9 @@ impl Apply {
         (answers, ends): (bool, bool),
         now: Instant,
     ) -> Result<(), ServerError> {
+        if self.answering.replica.is_some() {
+            self.update_fitness(self.answering.ms(now))?;
+        }
         let known = self.partitions[0].machine.servers().get(&server);
         let answering = &mut self.answering;
         let ms = answering.ms(now);
@@ -300,8 +304,9 @@ impl Apply {
         self.answering.speaking.send_replace(true);
     }
 
-    /// Leaves the active role to a standby if this server cannot use a topic or bucket that clients depend on.
+    /// Leaves the active role to a standby if this server is full, lags, or cannot use a topic or its bucket.
     fn resign_if_impaired(&mut self, now: Instant) {
+        let condition = self.condition(now);
         let Some(replica) = self.answering.replica.as_mut().filter(|replica| replica.can_be_replaced()) else { return };
         let in_use = self.partitions.iter().filter(|partition| partition.machine.sessions().next().is_some());
         let fault = self.answering.health.check(in_use.map(|partition| partition.number).collect(), now);
@@ -313,6 +318,10 @@ impl Apply {
             tracing::error!(
                 "this server {fault} and fails over to a standby; check its ACLs and its broker connections"
             );
+        } else if !condition.can_serve() && replica.can_be_replaced_by(|other| self.state.fitness.can_serve(other)) {
+            let problem = if condition.has(Problem::Full) { Problem::Full } else { Problem::Lagging };
+            let (description, fix) = explain(problem);
+            tracing::error!("this server {description}, and fails over to a standby; {fix}");
         } else {
             return;
         }
@@ -354,7 +363,9 @@ impl Apply {
         self.answers.leave();
         let servers = self.partitions[0].machine.servers();
         let heartbeat = self.answering.heartbeat(&self.partitions, servers, (answers, ends), now);
-        let sent = self.own.append(0, ServerRecord::Heartbeat(heartbeat));
+        let (body, report) = (ServerBody { record: ServerRecord::Heartbeat(heartbeat) }, self.condition(now).payload());
+        let is_stored = Feature::ServerConditions.is_in(self.partitions[0].machine.version());
+        let sent = self.own.append_with_payload(0, &body, if is_stored { &report } else { &[] });
         if let Some(replica) = &mut self.answering.replica {
             replica.sent(sent.number);
         }

@@ -1,6 +1,7 @@
 //! Tells monitoring how far the apply loop has come.
 
 use super::Apply;
+use crate::machine::Condition;
 use crate::run::{Ask, Control};
 use proto::log::Topic;
 use proto::message::DiskRoom;
@@ -19,6 +20,8 @@ pub(crate) struct Progress {
     pub is_active: bool,
     pub is_storage_stuck: bool,
     pub disk: DiskRoom,
+    pub condition: Condition,
+    pub has_troubled_peer: bool,
     pub sessions: usize,
     /// The age of the oldest change that waits for a checkpoint.
     pub unsaved_for: Duration,
@@ -59,6 +62,8 @@ impl Apply {
             is_active: self.answering.is_answering(),
             is_storage_stuck: self.packs.is_stalled(tokio::time::Instant::now()),
             disk: if self.metadata_disk.is_full() { DiskRoom::Full } else { self.packs.disk_room() },
+            condition: self.condition(tokio::time::Instant::now()),
+            has_troubled_peer: self.state.fitness.has_troubled_peer(),
             sessions: self.sessions.count(),
             unsaved_for: unsaved.map(|since| since.elapsed()).unwrap_or_default(),
             next_offsets: offsets.collect(),

@@ -122,3 +122,46 @@ async fn a_full_bucket_refuses_writes_until_a_standby_takes_over() {
     assert!(full.probe().progress().is_some_and(|progress| !progress.is_active && progress.is_storage_stuck));
     full.crash();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_standby_keeps_history_and_gives_the_active_role_back() {
+    let (place, gauge) = (Place::new(), Arc::new(Gauge(TOTAL_BYTES.into())));
+    let start = |data: PathBuf, disk: Disk| {
+        let config = ServerConfig { disk, append_time: false, ..ServerConfig::new(data) };
+        let server = Server::start(config, Arc::new(Altered::untrimmed(Arc::new(place.log.clone())))).expect("starts");
+        server.ready().expect("becomes ready");
+        server
+    };
+    let roomy = || Disk { databases: Arc::new(Gauge(TOTAL_BYTES.into())), ..Disk::default() };
+    let healthy = start(place.data(), roomy());
+    let full = start(place.joined(2), Disk { databases: gauge.clone(), ..Disk::default() });
+    place.add_user("ann", b"secret").await;
+    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let (dir, name) = (Ino::root(client.done.namespace), proto::Name::new(b"old").expect("valid"));
+    assert!(client.call(mkdir(dir, "old")).await.result.is_ok());
+    assert!(client.call(Op::Delete(Delete::Rmdir { dir, name })).await.result.is_ok());
+    let history_bytes = async || {
+        let user = proto::message::UserName::new("ann").expect("valid");
+        place.admin().await.user_history(&user, Default::default()).await.expect("replies").bytes
+    };
+    let before = history_bytes().await;
+    assert!(before > 0);
+
+    gauge.0.store(1 << 20, Ordering::SeqCst);
+    full.packs.look_at_disk();
+    let warns = async |place: &Place| {
+        let (_, warnings) = place.admin().await.status_with_warnings(&place.log).await.expect("replies");
+        warnings.iter().any(|warning| warning.message.contains("no space"))
+    };
+    place.until("status warns", warns).await;
+    assert!(healthy.probe().progress().is_some_and(|progress| progress.has_troubled_peer));
+    healthy.stop().expect("stops cleanly");
+    wait_until_writes_get(&mut client, Some(Refusal::NoSpace)).await;
+    let healthy = start(place.data(), roomy());
+    wait_until_writes_get(&mut client, None).await;
+    assert_eq!(history_bytes().await, before);
+
+    healthy.stop().expect("stops cleanly");
+    assert!(place.admin().await.deregister(place.id(&place.data())).await.expect("replies"));
+    place.until("the only server thins history", async |_| history_bytes().await < before).await;
+}

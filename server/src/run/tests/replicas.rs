@@ -64,7 +64,7 @@ impl Place {
     }
 
     /// Waits until something holds.
-    async fn until(&self, what: &str, holds: impl AsyncFn(&Place) -> bool) {
+    pub(super) async fn until(&self, what: &str, holds: impl AsyncFn(&Place) -> bool) {
         let deadline = Instant::now() + WAIT;
         while !holds(self).await {
             assert!(Instant::now() < deadline, "{what}");

@@ -47,6 +47,7 @@ impl Words {
                 Words::new("shrink-history").with("home", home.0).with("target_bytes", *target_bytes)
             }
             AccountRecord::FreeDormantFiles { namespace } => Words::new("free-dormant-files").with("of", namespace.0),
+            AccountRecord::Conditions { .. } => Words::new("server-conditions"),
             AccountRecord::Erase { home } => Words::new("erase").with("home", home.0),
             AccountRecord::AdminShares { request, .. } => match request {
                 ShareRequest::List { after } => Words::new("all-shares").with("after", after.0),

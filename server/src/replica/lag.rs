@@ -1,0 +1,57 @@
+//! Detects a server that takes long to get where the others already were. It has no clock of its own.
+
+/// A server lags if it needs this long.
+const LAG_MS: u64 = 30_000;
+/// One idle heartbeat. A longer pause between two looks is an outage of Kafka, which stops every server.
+const MAX_STEP_MS: u64 = 10_000;
+
+#[derive(Default)]
+pub(crate) struct Lag {
+    targets: Vec<u64>,
+    waited_ms: u64,
+    looked_ms: u64,
+    is_lagging: bool,
+}
+
+impl Lag {
+    pub fn is_lagging(&self) -> bool {
+        self.is_lagging
+    }
+
+    /// Each pair has this server's position in one stream, and the furthest position that is known there.
+    pub fn look(&mut self, now_ms: u64, streams: &[(u64, u64)]) {
+        self.waited_ms += now_ms.saturating_sub(std::mem::replace(&mut self.looked_ms, now_ms)).min(MAX_STEP_MS);
+        let is_slow = self.waited_ms >= LAG_MS;
+        if streams.iter().zip(&self.targets).any(|((here, furthest), target)| here < target.min(furthest)) {
+            self.is_lagging |= is_slow;
+        } else {
+            self.targets = streams.iter().map(|(_, furthest)| *furthest).collect();
+            (self.is_lagging, self.waited_ms) = (is_slow, 0);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_steady_distance_is_lag_only_if_it_takes_long_to_cover() {
+        for (distance, expected) in [(5, false), (40, true)] {
+            let mut lag = Lag::default();
+            for second in 0..200 {
+                lag.look(second * 1000, &[(7, 7), (second, second + distance)]);
+                assert_eq!(lag.is_lagging(), expected && second >= 30, "{distance} at {second}");
+            }
+            (200..202).for_each(|second| lag.look(second * 1000, &[(7, 7), (500, 501 - second % 2)]));
+            assert!(!lag.is_lagging());
+        }
+    }
+
+    #[test]
+    fn an_outage_is_no_lag() {
+        let mut lag = Lag::default();
+        [0, 600_000].into_iter().for_each(|ms| lag.look(ms, &[(1, 2)]));
+        assert!(!lag.is_lagging());
+    }
+}

@@ -1,0 +1,75 @@
+//! Measures this server's condition, and compares it with what the others last reported.
+//!
+//! Thinning erases history on every server, so one server's disk justifies it only if no other has enough space.
+
+use super::Apply;
+use crate::error::ServerError;
+use crate::machine::{Condition, Conditions, Problem};
+use crate::replica::lag::Lag;
+use proto::ServerId;
+use proto::message::{DiskRoom, Progress};
+use tokio::time::Instant;
+
+#[derive(Default)]
+pub(super) struct Fitness {
+    /// As of the last heartbeat. Empty before machine version 4.
+    others: Conditions,
+    lag: Lag,
+    do_restore_points_fail: bool,
+}
+
+impl Fitness {
+    pub fn may_thin(&self) -> bool {
+        !self.others.values().any(|other| other.has_enough_space())
+    }
+
+    pub fn can_serve(&self, other: &ServerId) -> bool {
+        self.others.get(other).is_some_and(|other| other.can_serve())
+    }
+
+    pub fn has_troubled_peer(&self) -> bool {
+        self.others.values().any(|other| other.problems().next().is_some())
+    }
+}
+
+impl Apply {
+    pub(super) fn condition(&self, now: Instant) -> Condition {
+        let (disk, fitness) = (self.packs.disk_room(), &self.state.fitness);
+        let is_full = disk == DiskRoom::Full || self.metadata_disk.is_full() || self.packs.is_bucket_unwritable(now);
+        Condition::default()
+            .with(Problem::Full, is_full)
+            .with(Problem::LowDisk, disk == DiskRoom::Short)
+            .with(Problem::Lagging, fitness.lag.is_lagging())
+            .with(Problem::RestorePoints, fitness.do_restore_points_fail)
+    }
+
+    pub(super) fn conditions(&mut self) -> Result<Conditions, ServerError> {
+        let zero = &mut self.partitions[0];
+        let conditions = zero.machine.conditions(&mut zero.store);
+        // An unreadable row looks absent, which would allow thinning.
+        zero.store.check()?;
+        Ok(conditions)
+    }
+
+    pub(in crate::run) fn note_restore_points(&mut self, have_failed: bool) {
+        self.state.fitness.do_restore_points_fail = have_failed;
+    }
+
+    /// Runs after each heartbeat.
+    pub(super) fn update_fitness(&mut self, now_ms: u64) -> Result<(), ServerError> {
+        self.state.fitness.others = self.conditions()?;
+        self.state.fitness.others.remove(&self.opening.server);
+        // A server that lags in partition 0 sees only old reports, but also reads its own records late.
+        let mut streams = vec![(self.state.own_read.get(&0).copied().unwrap_or(0), self.own.last(0).unwrap_or(0))];
+        for partition in &self.partitions {
+            let furthest = |offset: fn(&Progress) -> u64| {
+                let servers = self.partitions[0].machine.servers().values();
+                servers.filter_map(|server| server.progress.get(&partition.number)).map(offset).max().unwrap_or(0)
+            };
+            streams.push((partition.next_offset, furthest(|progress| progress.applied)));
+            streams.push((self.packs.next_to_ingest(partition.number), furthest(|progress| progress.ingested)));
+        }
+        self.state.fitness.lag.look(now_ms, &streams);
+        Ok(())
+    }
+}
