@@ -8,6 +8,8 @@
 //!   asked, which has the state.
 #![allow(clippy::disallowed_methods)] // It waits by the clock; nothing of this is the state's.
 
+pub(crate) mod unused;
+
 use crate::error::ServerError;
 use crate::ingest;
 use crate::limits::limits;
@@ -68,6 +70,7 @@ impl Keeper {
             tracing::warn!("cannot delete interrupted uploads from the bucket: {error}; the next start tries again");
         }
         let mut scrubber = Scrubber::open(self.packs.clone(), clock.now_ms())?;
+        let (mut unused, mut bounded) = (unused::UnusedUploads::default(), Instant::now());
         let mut swept = Instant::now();
         loop {
             sleep(ROUND).await;
@@ -85,6 +88,10 @@ impl Keeper {
             scrubber.round(clock.now_ms()).await?;
             // While the log still has it.
             self.heal().await?;
+            if bounded.elapsed() >= unused::INTERVAL {
+                unused.round(self).await?;
+                bounded = Instant::now();
+            }
             if swept.elapsed() >= limits().sweep_every {
                 swept = Instant::now();
                 if self.sweep().await?.is_none() {

@@ -24,6 +24,7 @@ mod quota;
 mod retention;
 mod rows;
 mod sessions;
+mod transfers;
 mod tree;
 
 #[cfg(test)]
@@ -44,6 +45,7 @@ pub(crate) use rows::{HistoryLimit, Mirror, PolicyChange, ShareRow, dated_epoch,
 pub use rows::{STATE_CONTENT_BYTES, StoredUser, content, counted_chunk, is_referenced, user};
 pub(crate) use sessions::Scope;
 pub use sessions::{open_ticket, seal_ticket};
+pub(crate) use transfers::Transfer;
 
 use accounts::{Accounts, Relocations, Revocation};
 use clients::Clients;

@@ -23,6 +23,7 @@ mod blocks;
 mod bucket;
 mod buffers;
 mod check;
+mod discarded;
 pub(crate) mod export;
 mod garbage;
 mod hot;
@@ -134,6 +135,7 @@ struct Shared {
     has_writer: bool,
     /// Freed before these, and since when a checkpoint is past them.
     covered: Mutex<Covered>,
+    discarded: Mutex<discarded::Discarded>,
     /// There was no room to write packs anew: not before then again.
     no_rewrite_before: Mutex<Option<Instant>>,
     /// Where packs are, if in files, and the databases beside them.
@@ -193,6 +195,7 @@ impl Packs {
             stop: AtomicBool::new(false),
             has_writer: !disk.is_inline(),
             covered: Mutex::default(),
+            discarded: Mutex::default(),
             no_rewrite_before: Mutex::default(),
             dir: dir.to_path_buf(),
             disk: disk.clone(),

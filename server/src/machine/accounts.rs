@@ -33,8 +33,9 @@ pub(crate) use users::{UsersRow, home_keys};
 
 use super::notice::{Caller, ShareRequest, StatusRequest};
 use super::rows::PolicyChange;
+use proto::chunk::ChunkName;
 use proto::message::{AccountRefusal, AccountRequest, AccountResponse, CredentialChange, UserName};
-use proto::{NamespaceId, Position};
+use proto::{NamespaceId, Position, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -82,6 +83,8 @@ pub(crate) enum AccountRecord {
     Share(Box<ShareRecord>),
     /// Partition 0, from machine version 4: an administrator asks for the servers' conditions.
     Conditions { replies_partition: u32 },
+    /// The session's partition, from machine version 4: its user has too many unused uploads.
+    DiscardUploads { session: SessionId, chunks: Vec<ChunkName> },
 }
 
 impl Accounts {

@@ -146,6 +146,8 @@ impl Check<'_> {
             table::HISTORY_STATE,
             table::RETAINED,
             table::TOMBSTONE,
+            table::TRANSFER,
+            table::PARTIAL,
         ];
         let mut from = vec![0];
         while let Some(key) = self.first(&from, &[0xff]) {

@@ -14,6 +14,7 @@ use super::queue::{Bursts, Flushes, Queue};
 use super::quota::Quotas;
 use super::rows::Turn;
 use super::sessions::{EXPIRY_MS, RESULTS_BYTES, Session, Sessions, bound_results};
+use super::transfers;
 use super::tree;
 use proto::message::{Answer, Push, Refusal};
 use proto::{Ino, LogTime, RequestNo, SessionId};
@@ -46,6 +47,7 @@ impl Clients {
         tree::drop_inode_ranges(turn, id);
         if let Some(evicted) = self.uploads.quotable_for_now(&turn.ctx, id) {
             self.quotas.drop_reserve(evicted);
+            transfers::forget(&mut turn.rows, evicted);
         }
         self.sessions.release_leases(turn, id, &session);
         self.open_files.closed_all(turn, id);

@@ -71,6 +71,8 @@ pub(crate) enum Feature {
     OpeningLookups,
     /// Heartbeats report each server's free space, lag and restore points.
     ServerConditions,
+    /// Partial files stay out of history, and uploads that no write will reference are freed early.
+    AbandonedUploads,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -103,7 +105,7 @@ impl Feature {
             | Self::ForwardedDownloads
             | Self::RestorePoints
             | Self::Routing => 3,
-            Self::OpeningLookups | Self::ServerConditions => 4,
+            Self::OpeningLookups | Self::ServerConditions | Self::AbandonedUploads => 4,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,
             Self::TestUpgrade => MACHINE_VERSION + 1,

@@ -17,6 +17,7 @@ mod feed_record;
 mod losses;
 mod marks;
 mod paging;
+mod partial;
 mod past;
 mod policy;
 mod pressure;
@@ -35,6 +36,7 @@ pub(super) use marks::{
     split_marks, with_mark,
 };
 pub(super) use paging::{Gaps, Paging};
+pub(super) use partial::{begin_partial, end_partial, is_partial, is_upload_name};
 pub(super) use past::{after_versions, is_complete, paged_past, past};
 pub(super) use policy::{
     check_history_transfer, expiring_bytes, for_each_owned, has_protected_history, history_limit, keep_history_limit,
@@ -195,7 +197,9 @@ fn is_worth_keeping(turn: &mut Turn, key: &[u8], begin: &Begin) -> bool {
     if timeline.start.is_none() || key.first() == Some(&table::USER) {
         return begin.by != turn.ctx.by || begin.time.0 / THIN_MS != turn.ctx.now.0 / THIN_MS;
     }
-    begin.at < timeline.newest_at && (timeline.has_marks() || snapshots::is_in_snapshot(turn, begin.at, turn.ctx.at))
+    begin.at < timeline.newest_at
+        && (timeline.has_marks() || snapshots::is_in_snapshot(turn, begin.at, turn.ctx.at))
+        && !partial::is_partial_extent(turn, key)
 }
 
 /// Whether history would take no more than half of what it may with so many bytes more.

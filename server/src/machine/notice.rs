@@ -1,5 +1,6 @@
 //! Notices: the work that a record leaves to the apply loop, because it needs other partitions or I/O.
 
+use proto::chunk::ChunkName;
 use proto::login::CredentialId;
 use proto::message::{
     AccountRefusal, AccountRequest, ExpiryReason, HistoryPressure, HistoryUsage, ShareTransfer, UserName,
@@ -75,6 +76,8 @@ pub(crate) enum Notice {
     },
     /// A share of the user with this home namespace has changed.
     SharesChanged(NamespaceId),
+    /// No file ever had this freed chunk, so no reader needs a grace period.
+    Discarded(ChunkName),
     /// A line for the server's log.
     Audit(String),
 }

@@ -64,6 +64,9 @@ pub fn free(turn: &mut Turn, ino: Ino) {
     let Some(row) = turn.rows.get::<InodeRow>(&inode_key(ino)) else { return };
     turn.ctx.namespace = ino.namespace();
     orphans::end_content(turn, &row);
+    if !orphans::is_orphaned(turn, ino) {
+        history::end_partial(turn, ino);
+    }
     let key = link_key(ino);
     if let Some(link) = turn.rows.get::<ValueRow>(&key) {
         history::retire(turn, &key, &link.begin, &link);

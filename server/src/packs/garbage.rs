@@ -37,10 +37,16 @@ impl Packs {
         self.shared.lock().note_freed(partition, name);
     }
 
+    /// No reader can know this freed chunk.
+    pub(crate) fn skip_grace(&self, name: ChunkName) {
+        self.shared.discarded.lock().expect("nobody panics while holding it").add(name);
+    }
+
     /// The partition's state is set aside, with everything before the cut applied but for changes that wait: `waits`
     /// says whether content has come with one of these.
     pub fn cut(&self, cut: Cut, waits: impl Fn(&ChunkName) -> bool) {
         self.shared.lock().cut(cut, waits);
+        self.shared.discarded.lock().expect("nobody panics while holding it").cut(cut);
     }
 
     /// A checkpoint that reaches up to the cut is safe.
@@ -81,7 +87,7 @@ impl Packs {
     /// Drops chunks whose time has come, at most `limit` or a few more. Gives how many.
     pub fn collect(&self, limit: usize, now: Instant) -> Result<usize, PackError> {
         let grace = if self.is_short() || self.is_bucket_full(now) { Duration::ZERO } else { limits().grace };
-        let mut dropped = 0;
+        let mut dropped = self.drop_discarded()?;
         // What is still to come of these is looked for by a later call.
         let mut passed = BTreeSet::new();
         while dropped < limit {
@@ -108,6 +114,23 @@ impl Packs {
                 self.shared.covered.lock().expect("nobody panics while holding it").insert(cut, Some(now));
                 continue;
             }
+            dropped += names.len();
+            self.want(Chore::Drop { cut, names })?;
+        }
+        Ok(dropped)
+    }
+
+    fn drop_discarded(&self) -> Result<usize, PackError> {
+        let due = {
+            let covered = self.shared.covered.lock().expect("nobody panics while holding it");
+            // Finished cuts leave the map, so a later one counts too.
+            let is_covered =
+                |cut: &Cut| covered.range(cut..).next().is_some_and(|(later, _)| later.partition == cut.partition);
+            self.shared.discarded.lock().expect("nobody panics while holding it").take(is_covered)
+        };
+        let mut dropped = 0;
+        for (cut, mut names) in due.into_iter().filter(|_| !self.shared.index.is_exporting()) {
+            names.retain(|name| self.shared.lock().has_passed(name));
             dropped += names.len();
             self.want(Chore::Drop { cut, names })?;
         }
@@ -142,7 +165,16 @@ impl Packs {
 
     /// Such uploads of a session, each with its namespace.
     pub fn fresh_of(&self, session: SessionId, limit: usize) -> Result<Vec<(NamespaceId, ChunkName)>, PackError> {
-        self.shared.index.fresh_of(session, limit)
+        self.fresh_after(session, None, limit)
+    }
+
+    pub(crate) fn fresh_after(
+        &self,
+        session: SessionId,
+        after: Option<ChunkName>,
+        limit: usize,
+    ) -> Result<Vec<(NamespaceId, ChunkName)>, PackError> {
+        self.shared.index.fresh_of(session, after, limit)
     }
 
     /// Notes which sessions have been seen to be over and when, of which no upload is

@@ -333,11 +333,17 @@ impl Index {
     }
 
     /// Fresh uploads of a session, each with its namespace; at most `limit`.
-    pub fn fresh_of(&self, session: SessionId, limit: usize) -> Result<Vec<(NamespaceId, ChunkName)>, PackError> {
+    pub fn fresh_of(
+        &self,
+        session: SessionId,
+        after: Option<ChunkName>,
+        limit: usize,
+    ) -> Result<Vec<(NamespaceId, ChunkName)>, PackError> {
         self.read(|read| {
             let fresh = read.open_table(FRESH)?;
             let mut found = Vec::new();
-            for row in fresh.range(session.0.as_slice()..)? {
+            let start = after.as_ref().map_or_else(|| session.0.to_vec(), fresh_key);
+            for row in fresh.range::<&[u8]>((Bound::Excluded(start.as_slice()), Bound::Unbounded))? {
                 let (key, namespace) = row?;
                 match split_fresh(key.value()) {
                     Some((of, name)) if of == session && found.len() < limit => {

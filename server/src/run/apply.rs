@@ -359,6 +359,11 @@ impl Apply {
         Ok(self.answers.leave_due(now).map_or(due, |answers| answers.min(due)))
     }
 
+    /// Whether this server is active, and has not sent its last record.
+    pub(super) fn may_append(&self) -> bool {
+        self.answering.is_answering() && !self.state.stopping
+    }
+
     fn measure_disk(&mut self, now: Instant) {
         let row_bytes = self.partitions.iter().map(|partition| partition.store.changed_bytes() as u64).sum();
         self.metadata_disk.measure(Unsaved { row_bytes, content_bytes: self.packs.buffered_bytes() as u64 }, now);

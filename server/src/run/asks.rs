@@ -5,7 +5,7 @@ use super::partition::{Fork, Partition};
 use super::{Control, Progress};
 use crate::error::ServerError;
 use crate::machine;
-use crate::machine::StoredUser;
+use crate::machine::{AccountRecord, StoredUser, Transfer};
 use crate::snapshot::repair::Peers;
 use crate::store::snapshot::StoreReader;
 use bytes::Bytes;
@@ -54,6 +54,20 @@ pub(crate) enum Ask {
         partition: u32,
         chunks: Vec<(NamespaceId, ChunkName)>,
         reply: oneshot::Sender<Vec<bool>>,
+    },
+    /// The user's home, and those of the chunks that are unused. `None` if the session is no transfer.
+    Unused {
+        partition: u32,
+        session: SessionId,
+        chunks: Vec<ChunkName>,
+        reply: oneshot::Sender<Option<(NamespaceId, Vec<ChunkName>)>>,
+    },
+    /// Has a transfer's unused chunks freed, if this server is active.
+    Discard {
+        partition: u32,
+        session: SessionId,
+        chunks: Vec<ChunkName>,
+        reply: oneshot::Sender<()>,
     },
     /// Content that the rows hold, and whether the request that it came in has been applied.
     Content {
@@ -133,6 +147,20 @@ impl Apply {
                     partition.checkpoint_sometime(Instant::now());
                 }
                 let _ = reply.send(quoted);
+            }
+            Ask::Unused { partition, session, mut chunks, reply } => {
+                let Some(Partition { store, .. }) = self.partitions.get_mut(partition as usize) else { return Ok(()) };
+                let unused = Transfer::of(store, session).map(|transfer| {
+                    chunks.retain(|chunk| transfer.is_unused(store, chunk));
+                    (transfer.home, chunks)
+                });
+                let _ = reply.send(unused);
+            }
+            Ask::Discard { partition, session, chunks, reply } => {
+                if self.may_append() {
+                    drop(self.own.append_body(partition, &AccountRecord::DiscardUploads { session, chunks }));
+                }
+                let _ = reply.send(());
             }
             Ask::Fork { partition, applied, reply } => {
                 let found = self.partitions.get(partition as usize).filter(|found| found.next_offset >= applied);

@@ -10,6 +10,7 @@ use crate::machine::features::Feature;
 use crate::machine::notice::{Notice, StatusRequest};
 use crate::machine::rows::Turn;
 use crate::machine::sessions::To;
+use crate::machine::transfers;
 use bytes::Bytes;
 use proto::IncarnationId;
 use proto::frame::Frame;
@@ -76,6 +77,7 @@ impl Machine {
                     .locks
                     .free_dormant_files(turn, &mut self.clients.open_files, |dormant| dormant.namespace == namespace)
             }
+            AccountRecord::DiscardUploads { session, chunks } => transfers::discard(turn, session, chunks),
             AccountRecord::Erase { home } => {
                 accounts::erase_step(turn, &self.clients.sessions, &mut self.retention, home)
             }

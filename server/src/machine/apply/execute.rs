@@ -8,6 +8,7 @@ use crate::machine::command::{Asked, Command, Done, Modifier, respond};
 use crate::machine::features::Feature;
 use crate::machine::rows::Turn;
 use crate::machine::sessions::{Sessions, To};
+use crate::machine::transfers;
 use crate::machine::tree::{self, Others};
 use crate::machine::{Machine, history, locks};
 use bytes::Bytes;
@@ -159,6 +160,7 @@ impl Machine {
     ) {
         let id = turn.ctx.by;
         self.relocations.track_relocations(turn, asked, results);
+        transfers::track(turn, &self.clients.sessions, asked, op, &results[0]);
         self.unshown.track(turn, asked, op, &results[0]);
         self.clients.bursts.track(turn, asked, results);
         self.clients.flushes.track(id, op);

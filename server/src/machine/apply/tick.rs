@@ -4,6 +4,7 @@ use crate::machine::command::Modifier;
 use crate::machine::features::Feature;
 use crate::machine::files::{Origin, conflict_name};
 use crate::machine::rows::Turn;
+use crate::machine::transfers;
 use crate::machine::{Machine, history, sessions, tree};
 use proto::message::{AttrChange, DiskRoom, Op, Promise, Refusal, Upload};
 use proto::{IncarnationId, Ino, LogTime, SessionId, Time};
@@ -42,6 +43,7 @@ impl Machine {
         sessions::forget_old_results(turn);
         if let Some(expired) = self.clients.uploads.expire_quotes(turn) {
             self.clients.quotas.drop_reserve(expired);
+            transfers::forget(&mut turn.rows, expired);
         }
     }
 

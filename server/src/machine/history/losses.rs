@@ -62,12 +62,14 @@ impl Losses {
 
 /// Counts a file that loses its last name or all its content.
 pub fn note_loss(turn: &mut Turn, file: &InodeRow) {
-    count_loss(turn, &[(file.attr.version, file.attr.allocated + INODE_BYTES)], true);
+    if !super::is_partial(turn, file.attr.ino) {
+        count_loss(turn, &[(file.attr.version, file.attr.allocated + INODE_BYTES)], true);
+    }
 }
 
 /// Counts the content in `from..to`, before it is overwritten or cut off.
 pub fn note_overwrite(turn: &mut Turn, file: &InodeRow, from: u64, to: u64) {
-    if turn.ctx.has(Feature::HistoryPolicy) && from < file.attr.size {
+    if turn.ctx.has(Feature::HistoryPolicy) && from < file.attr.size && !super::is_partial(turn, file.attr.ino) {
         let (extents, _) = turn.rows.extents_in(file.content(), from, to, MAX_COUNTED_EXTENTS);
         let parts = extents.iter().map(|extent| (extent.begin.at, extent.end().min(to) - extent.offset.max(from)));
         count_loss(turn, &Vec::from_iter(parts), false);

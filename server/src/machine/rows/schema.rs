@@ -51,6 +51,9 @@ pub mod table {
     pub const HISTORY_STATE: u8 = b'h';
     pub const RETAINED: u8 = b'k';
     pub const TOMBSTONE: u8 = b't';
+    // From machine version 4.
+    pub const PARTIAL: u8 = b'p';
+    pub const TRANSFER: u8 = b'u';
 }
 
 /// The version of how values are written.

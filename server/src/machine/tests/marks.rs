@@ -1,5 +1,6 @@
 //! Marks show the tree exactly as it was, until they expire.
 
+mod abandoned;
 mod deleted;
 mod thinning;
 

@@ -111,6 +111,7 @@ fn free_orphans_of(turn: &mut Turn, first: Ino, last: Ino, mut left: usize) {
         turn.ledger.uses_bytes(freed as i64);
         if left > 0 {
             turn.rows.delete(&orphaned_key(content));
+            history::end_partial(turn, content);
         }
     }
 }

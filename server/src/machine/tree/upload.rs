@@ -197,11 +197,19 @@ pub(super) fn enter(turn: &mut Turn, dir: Ino, name: &Name, ino: Ino) {
     let entry = DirentRow { ino, begin: turn.ctx.begin(), named_by: turn.ctx.author, deleted_by: None };
     turn.rows.put(&dirent_key(dir, &Cursor::of(name)), &entry);
     history::index_name(turn, ino, dir, name);
+    if !history::is_upload_name(name) {
+        history::end_partial(turn, ino);
+    }
 }
 
 /// Takes a name out of a directory.
 pub(super) fn leave(turn: &mut Turn, dir: Ino, name: &Name, dirent: &DirentRow) {
-    history::retire(turn, &dirent_key(dir, &Cursor::of(name)), &dirent.begin, dirent);
+    let key = dirent_key(dir, &Cursor::of(name));
+    if history::is_upload_name(name) && history::is_partial(turn, dirent.ino) {
+        turn.rows.delete(&key);
+    } else {
+        history::retire(turn, &key, &dirent.begin, dirent);
+    }
     history::unindex_name(turn, dirent.ino, dir, name);
 }
 

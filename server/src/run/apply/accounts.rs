@@ -74,6 +74,7 @@ impl Apply {
                     self.check_stores()?;
                     self.answers.admin(at.epoch, to, replies_partition, number, frame, &result);
                 }
+                Notice::Discarded(name) => self.packs.skip_grace(name),
                 Notice::SharesChanged(home) => {
                     let sessions = self.partition_of(home).machine.sessions().filter(|peer| peer.namespace == home);
                     effects.extend(sessions.map(|to| announcement(to, at)));

@@ -470,3 +470,36 @@ async fn an_upgrade_frees_the_content_of_users_removed_before_it() {
     assert_eq!(server.packs.read(&chunks[0]).await.expect("reads"), None);
     assert!(server.packs.read(&chunks[1]).await.expect("reads").is_some());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_transfers_oldest_unused_uploads_go_early() {
+    use crate::keeper::unused::{MAX_UNUSED_CHUNKS, UnusedUploads};
+    let place = Place::new();
+    let server = place.start();
+    place.add_user("ann", b"secret").await;
+    let mount = Client::open(&place.log, "ann", b"secret").await;
+    let mut transfer = Client::open(&place.log, "ann", b"secret").await;
+    let created =
+        transfer.call(create(Ino::root(transfer.done.namespace), ".kfs-part-0123456789ab-7-0123456789ab")).await;
+    let Ok(Outcome::Entry(attr)) = created.result else { panic!("{created:?}") };
+    let mut chunks = vec![mount.upload(&[7; 1000]).await];
+    for _ in 0..MAX_UNUSED_CHUNKS + 3 {
+        chunks.push(transfer.upload(&[7; 1000]).await);
+    }
+    assert!(transfer.call(quote(attr.ino, 0, chunks[1])).await.result.is_ok());
+    server.packs.read_when_there(chunks.last().unwrap()).await.unwrap();
+    server.packs.flush().unwrap();
+
+    let (keeper, mut unused) = (keeper(&place, &server), UnusedUploads::default());
+    for expected in [&[], &chunks[2..4]] {
+        unused.round(&keeper).await.unwrap();
+        for _ in 0..2 {
+            assert!(transfer.call(Op::Session(SessionOp::Sync)).await.result.is_ok());
+        }
+        server.packs.collect(1000, Instant::now()).unwrap();
+        for name in &chunks {
+            assert_eq!(server.packs.read(name).await.unwrap().is_none(), expected.contains(name), "{name}");
+        }
+    }
+    assert_eq!(transfer.call(quote(attr.ino, 0, chunks[2])).await.result, Err(proto::message::Refusal::ForeignChunk));
+}

@@ -48,6 +48,9 @@ impl Words {
             }
             AccountRecord::FreeDormantFiles { namespace } => Words::new("free-dormant-files").with("of", namespace.0),
             AccountRecord::Conditions { .. } => Words::new("server-conditions"),
+            AccountRecord::DiscardUploads { chunks, .. } => {
+                Words::new("discard-uploads").with("chunks", chunks.len() as u64)
+            }
             AccountRecord::Erase { home } => Words::new("erase").with("home", home.0),
             AccountRecord::AdminShares { request, .. } => match request {
                 ShareRequest::List { after } => Words::new("all-shares").with("after", after.0),

@@ -1,0 +1,96 @@
+//! Bounds the chunks that each user's transfers have uploaded and never referenced.
+//!
+//! A chunk counts once two rounds have found it unused. Beyond the bound, the active server asks the state machine to
+//! free the oldest, so all servers drop the same ones.
+
+use super::{Keeper, SESSIONS_AT_ONCE, UPLOADS_AT_ONCE};
+use crate::error::ServerError;
+use crate::run::Ask;
+use proto::chunk::ChunkName;
+use proto::log::REQUEST_PARTITIONS;
+use proto::{NamespaceId, SessionId};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+pub(super) const INTERVAL: Duration = Duration::from_secs(30);
+/// Per user: up to 64 MiB, which is twice what one client has in flight.
+pub(crate) const MAX_UNUSED_CHUNKS: usize = 128;
+/// Per session and round.
+const MAX_PAGES: usize = 32;
+/// Further chunks wait for a later round.
+const MAX_TRACKED_CHUNKS: usize = 1 << 17;
+
+#[derive(Default)]
+pub(crate) struct UnusedUploads {
+    sessions: BTreeMap<SessionId, Scan>,
+    rounds: u64,
+    /// The number of uploads at the last round.
+    ingested: u64,
+    has_work: bool,
+}
+
+#[derive(Default)]
+struct Scan {
+    last: Option<ChunkName>,
+    /// Each with the round that found it.
+    unused: BTreeMap<ChunkName, u64>,
+}
+
+impl UnusedUploads {
+    pub async fn round(&mut self, keeper: &Keeper) -> Result<(), ServerError> {
+        let ingested: u64 = (0..REQUEST_PARTITIONS).map(|partition| keeper.packs.next_to_ingest(partition)).sum();
+        let has_new = self.ingested != ingested && ingested > MAX_UNUSED_CHUNKS as u64;
+        // New uploads reach the index only with a checkpoint, so one more round follows them.
+        if !std::mem::replace(&mut self.has_work, has_new) && !has_new {
+            return Ok(());
+        }
+        (self.ingested, self.rounds) = (ingested, self.rounds + 1);
+        let mut excess: BTreeMap<(u32, SessionId), Vec<ChunkName>> = BTreeMap::new();
+        for mut chunks in self.scan_all(keeper).await?.into_values() {
+            self.has_work |= chunks.len() > MAX_UNUSED_CHUNKS;
+            chunks.retain(|(round, _)| *round < self.rounds);
+            chunks.sort_unstable();
+            for (_, name) in chunks.into_iter().rev().skip(MAX_UNUSED_CHUNKS) {
+                excess.entry((name.partition, name.session)).or_default().push(name);
+            }
+        }
+        for ((partition, session), chunks) in excess {
+            for chunks in chunks.chunks(UPLOADS_AT_ONCE).map(<[ChunkName]>::to_vec) {
+                keeper.asker.ask(|reply| Ask::Discard { partition, session, chunks, reply }).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// The unused chunks by their user's home.
+    async fn scan_all(&mut self, keeper: &Keeper) -> Result<BTreeMap<NamespaceId, Vec<(u64, ChunkName)>>, ServerError> {
+        let (mut earlier, mut after) = (std::mem::take(&mut self.sessions), None);
+        let mut room = MAX_TRACKED_CHUNKS.saturating_sub(earlier.values().map(|scan| scan.unused.len()).sum());
+        let mut by_user: BTreeMap<NamespaceId, Vec<(u64, ChunkName)>> = BTreeMap::new();
+        loop {
+            let sessions = keeper.packs.fresh_sessions(after, SESSIONS_AT_ONCE)?;
+            let Some((last, ..)) = sessions.last() else { return Ok(by_user) };
+            after = Some(*last);
+            for (session, partition, _) in sessions {
+                let unused = async |chunks| {
+                    keeper.asker.ask(|reply| Ask::Unused { partition, session, chunks, reply }).await.flatten()
+                };
+                let mut scan = earlier.remove(&session).unwrap_or_default();
+                let Some((home, still)) = unused(scan.unused.keys().copied().collect()).await else { continue };
+                scan.unused.retain(|name, _| still.binary_search(name).is_ok());
+                for _ in 0..MAX_PAGES {
+                    let page = keeper.packs.fresh_after(session, scan.last, UPLOADS_AT_ONCE.min(room))?;
+                    let Some((_, last)) = page.last() else { break };
+                    (scan.last, self.has_work) = (Some(*last), true);
+                    let Some((_, found)) = unused(page.into_iter().map(|(_, name)| name).collect()).await else {
+                        break;
+                    };
+                    room -= found.len();
+                    scan.unused.extend(found.into_iter().map(|name| (name, self.rounds)));
+                }
+                by_user.entry(home).or_default().extend(scan.unused.iter().map(|(name, round)| (*round, *name)));
+                self.sessions.insert(session, scan);
+            }
+        }
+    }
+}
