@@ -310,20 +310,24 @@ const MACHINE_TYPES: [(&str, &[&str]); 5] =
     [("features", &[]), ("kv", &[]), ("notice", &[]), ("command", &["features"]), ("effect", &["kv"])];
 
 /// The components of `server/src/machine`, lowest first, and the components that each may use.
-const MACHINE_COMPONENTS: [(&str, &[&str]); 13] = [
+const MACHINE_COMPONENTS: [(&str, &[&str]); 14] = [
     ("rows", &[]),
     ("history", &["rows"]),
     ("tree", &["rows", "history"]),
     ("cluster", &["rows"]),
     ("sessions", &["rows", "history"]),
     ("transfers", &["rows", "history", "sessions"]),
+    ("device_actions", &["rows"]),
     ("queue", &["rows", "sessions"]),
     ("files", &["rows", "tree", "sessions"]),
     ("locks", &["rows", "tree", "sessions", "queue", "files"]),
     ("quota", &["rows", "history", "tree", "sessions", "queue", "files"]),
     ("clients", &["rows", "history", "tree", "cluster", "sessions", "queue", "files", "locks", "quota", "transfers"]),
-    ("retention", &["rows", "history", "tree", "cluster", "sessions"]),
-    ("accounts", &["rows", "history", "tree", "cluster", "sessions", "locks", "quota", "clients", "retention"]),
+    ("retention", &["rows", "history", "tree", "cluster", "sessions", "device_actions"]),
+    (
+        "accounts",
+        &["rows", "history", "tree", "cluster", "sessions", "locks", "quota", "clients", "retention", "device_actions"],
+    ),
 ];
 
 #[test]

@@ -13,6 +13,7 @@ mod apply;
 mod clients;
 mod cluster;
 mod command;
+mod device_actions;
 mod dump;
 mod features;
 mod files;
@@ -37,6 +38,7 @@ pub(crate) use accounts::{
 };
 pub(crate) use cluster::{Condition, Conditions, Problem};
 pub use cluster::{OF_NO_INCARNATION, Registered};
+pub(crate) use device_actions::actions_of_device;
 pub(crate) use features::Feature;
 pub use features::MACHINE_VERSION;
 pub use files::quotes_over;

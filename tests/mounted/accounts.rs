@@ -161,3 +161,32 @@ fn a_login_and_its_folder_follow_the_cluster_to_a_new_address() {
     laptop.kfs(&["logout"]).finish().unwrap();
     assert_eq!(harness::sh(laptop.home.path(), "find . -name credential", &[]).unwrap(), "");
 }
+
+#[test]
+fn revoking_a_device_prints_commands_that_undo_its_actions() {
+    let (cluster, user) = (shared(), "robbed");
+    [user, "fence"].into_iter().for_each(|name| cluster.user_add(name).unwrap());
+    let (lost, desk) = (Device::new(cluster), Device::new(cluster));
+    lost.login(user, "lost").finish().unwrap();
+    desk.login(user, "desk").finish().unwrap();
+    let run = |device: &Device, words: &str| device.kfs(&Vec::from_iter(words.split(' '))).finish().unwrap().text();
+    for words in [
+        "mkdir /taxes",
+        "share /taxes fence",
+        "snapshot create keep",
+        "snapshot delete keep",
+        "history retention 1h --yes",
+        "logout",
+    ] {
+        run(&lost, words);
+    }
+    let shown = run(&desk, "devices revoke lost");
+    let undo =
+        Vec::from_iter(shown.lines().filter_map(|line| Some(line.strip_prefix("  undo")?.split_once(": kfs ")?.1)));
+    assert_eq!(undo.len(), 4, "{shown}");
+    undo.iter().for_each(|words| drop(run(&desk, words)));
+    assert!(run(&desk, "snapshot list").contains("keep") && !run(&desk, "shares").contains("fence"));
+    assert!(run(&desk, "history").contains("retention: 30 days"));
+    let admin = cluster.server_command(&["user", "devices", user, "revoke", "lost"]).finish().unwrap().text();
+    assert!(admin.lines().skip(1).eq(shown.lines().skip(1)), "{admin}");
+}

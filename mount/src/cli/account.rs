@@ -143,14 +143,28 @@ fn passwd(options: &Options, new_file: Option<&Path>) -> anyhow::Result<()> {
 
 fn devices(options: &Options, args: &DeviceArgs) -> anyhow::Result<()> {
     let login = Login::from_config(&load_config(options)?)?;
-    let current = device_of(&login);
+    let (current, user) = (device_of(&login), login.user.clone());
     with_client(login, async |client| {
         let devices = client.devices().await.context("cannot list the devices")?;
         let Some(name) = &args.device else { return args.print(&devices, current.as_deref()) };
+        // A device that revokes itself cannot ask afterwards.
+        let own_actions = if args.device == current { Some(client.device_actions(name).await) } else { None };
         // Also for an unknown name: this waits for the revocation that an interrupted run has started.
         revoke(client, name, args.device == current).await.with_context(|| format!("cannot revoke {name:?}"))?;
-        ensure!(devices.iter().any(|device| device.name == *name), "no device is named {name:?}; see `kfs devices`");
-        Ok(outln!("revoked the device {}", name.escape_debug())?)
+        let actions = match own_actions {
+            Some(actions) => actions,
+            None => client.device_actions(name).await,
+        };
+        if devices.iter().any(|device| device.name == *name) {
+            outln!("revoked the device {}", name.escape_debug())?;
+        } else {
+            ensure!(
+                actions.as_ref().is_ok_and(|actions| !actions.is_empty()),
+                "no device is named {name:?}; see `kfs devices`"
+            );
+            outln!("the device {} was already revoked", name.escape_debug())?;
+        }
+        DeviceArgs::print_actions(&user, actions.map_err(Into::into))
     })
 }
 

@@ -3,7 +3,7 @@
 //! A change names the state that it was based on, so executing it twice changes nothing more.
 
 use super::share::{Member, ShareInfo, UserKey};
-use super::{LoginDone, NewCredential, ShareTransfer, UserName};
+use super::{DeviceAction, LoginDone, NewCredential, ShareTransfer, UserName};
 use crate::ids::{Ino, Name, NamespaceId, Position, Time};
 use crate::login::CredentialId;
 use crate::seal::Key;
@@ -39,12 +39,18 @@ pub enum AccountRequest {
     DeleteShare { share: NamespaceId },
     /// From machine version 3. → `Done`, once the change is on disk.
     TransferShare(Box<ShareTransfer>),
+    /// From machine version 4, also for a revoked device. The first page is 0. → `DeviceActions`.
+    DeviceActions { device: String, page: u32 },
 }
 
 impl AccountRequest {
     /// The first machine version that knows this request.
     pub fn machine_version(&self) -> u32 {
-        if matches!(self, AccountRequest::LeaveShare { .. } | AccountRequest::TransferShare(_)) { 3 } else { 2 }
+        match self {
+            AccountRequest::DeviceActions { .. } => 4,
+            AccountRequest::LeaveShare { .. } | AccountRequest::TransferShare(_) => 3,
+            _ => 2,
+        }
     }
 }
 
@@ -79,6 +85,11 @@ pub enum AccountResponse {
     Ticket {
         share: Box<ShareInfo>,
         login: Bytes,
+    },
+    /// Unordered. `next` is a higher page.
+    DeviceActions {
+        actions: Vec<DeviceAction>,
+        next: Option<u32>,
     },
 }
 

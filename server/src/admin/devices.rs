@@ -5,7 +5,8 @@ use crate::machine::{AccountRecord, AccountResult, Feature};
 use anyhow::{bail, ensure};
 use proto::Position;
 use proto::message::{
-    self, AccountRefusal, AccountRequest, AccountResponse, AdminOutcome, CredentialChange, Device, UserName,
+    self, AccountRefusal, AccountRequest, AccountResponse, AdminOutcome, CredentialChange, Device, DeviceAction,
+    UserName,
 };
 use std::time::Duration;
 use tokio::time::Instant;
@@ -39,8 +40,22 @@ impl Admin {
         bail!(AccountRefusal::Conflict)
     }
 
+    pub(crate) async fn device_actions(&mut self, user: &UserName, name: &str) -> anyhow::Result<Vec<DeviceAction>> {
+        self.require_version(Feature::DeviceActions).await?;
+        let (mut all, mut wanted) = (Vec::new(), Some(0));
+        while let Some(page) = wanted {
+            let request = AccountRequest::DeviceActions { device: name.to_owned(), page };
+            let AccountResponse::DeviceActions { actions, next } = self.account(user, request).await?? else {
+                bail!(AdminError::WrongAnswer { tried: "list the device's actions".into() });
+            };
+            all.extend(actions);
+            wanted = next.filter(|next| *next > page);
+        }
+        Ok(all)
+    }
+
     async fn account(&mut self, user: &UserName, request: AccountRequest) -> Result<AccountResult, AdminError> {
-        let change = request != AccountRequest::Devices;
+        let change = matches!(request, AccountRequest::ChangeCredential { .. });
         let record = AccountRecord::Admin { replies_partition: self.replies_partition, user: user.clone(), request };
         let done = |result: AccountResult| (!matches!(result, Ok(AccountResponse::Pending))).then_some(result);
         self.repeat(0, &record, change, done).await

@@ -1,15 +1,17 @@
 //! `kfs-server user devices`, and the parts that `kfs devices` shares with it.
 
+mod actions;
+
 use super::{Cluster, connected};
 use anyhow::{Context, ensure};
-use proto::message::{Device, UserName};
+use proto::message::{Device, DeviceAction, UserName};
 use proto::outln;
 
 /// `revoke` is a positional argument, so that connection flags may come before or after it.
 #[derive(clap::Args)]
 #[non_exhaustive]
 pub struct DeviceArgs {
-    /// Revoke a device and wait until its sessions have ended [default: list the devices].
+    /// Revoke a device, wait for its sessions to end, and show its destructive actions [default: list the devices].
     #[arg(value_name = "revoke", value_parser = ["revoke"], hide_possible_values = true, requires = "device")]
     action: Option<String>,
     /// The device to revoke.
@@ -20,6 +22,15 @@ pub struct DeviceArgs {
 }
 
 impl DeviceArgs {
+    /// Prints what a revoked device did, and how to undo it. A missing list is only a warning.
+    pub fn print_actions(user: &UserName, listed: anyhow::Result<Vec<DeviceAction>>) -> anyhow::Result<()> {
+        match listed {
+            Ok(listed) => actions::lines(user, listed).iter().try_for_each(|line| outln!("{line}"))?,
+            Err(error) => proto::errln!("warning: cannot list what the device did: {error:#}; {}", actions::CHECK),
+        }
+        Ok(())
+    }
+
     /// `current` is the device that runs the command.
     pub fn print(&self, devices: &[Device], current: Option<&str>) -> anyhow::Result<()> {
         let rows = devices.iter().map(|device| {
@@ -51,7 +62,16 @@ pub(super) fn run(user: &str, args: &DeviceArgs, cluster: &Cluster) -> anyhow::R
         };
         let revoked = admin.revoke_device(&user, device).await;
         let existed = revoked.with_context(|| format!("cannot revoke the device {device:?} of {user}"))?;
-        ensure!(existed, "{user} has no device {device:?}; list them with `kfs-server user devices {user}`");
-        Ok(outln!("revoked the device {} of {user}", device.escape_debug())?)
+        let actions = admin.device_actions(&user, device).await;
+        if existed {
+            outln!("revoked the device {} of {user}", device.escape_debug())?;
+        } else {
+            ensure!(
+                actions.as_ref().is_ok_and(|actions| !actions.is_empty()),
+                "{user} has no device {device:?}; list them with `kfs-server user devices {user}`"
+            );
+            outln!("the device {} of {user} was already revoked", device.escape_debug())?;
+        }
+        DeviceArgs::print_actions(&user, actions)
     })
 }

@@ -146,6 +146,7 @@ impl Check<'_> {
             table::HISTORY_STATE,
             table::RETAINED,
             table::TOMBSTONE,
+            table::DEVICE_ACTIONS,
             table::TRANSFER,
             table::PARTIAL,
         ];

@@ -73,6 +73,8 @@ pub(crate) enum Feature {
     ServerConditions,
     /// Partial files stay out of history, and uploads that no write will reference are freed early.
     AbandonedUploads,
+    /// The destructive actions of each device are recorded.
+    DeviceActions,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -105,7 +107,7 @@ impl Feature {
             | Self::ForwardedDownloads
             | Self::RestorePoints
             | Self::Routing => 3,
-            Self::OpeningLookups | Self::ServerConditions | Self::AbandonedUploads => 4,
+            Self::OpeningLookups | Self::ServerConditions | Self::AbandonedUploads | Self::DeviceActions => 4,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,
             Self::TestUpgrade => MACHINE_VERSION + 1,

@@ -5,7 +5,9 @@ use crate::client::account::Retry;
 use crate::client::types::AccountError;
 use proto::Position;
 use proto::login::{CredentialId, DeviceCredential, Registration};
-use proto::message::{AccountRefusal, AccountRequest, AccountResponse, CredentialChange, Device, NewCredential};
+use proto::message::{
+    AccountRefusal, AccountRequest, AccountResponse, CredentialChange, Device, DeviceAction, NewCredential,
+};
 use zeroize::Zeroizing;
 
 impl Client {
@@ -22,6 +24,20 @@ impl Client {
     /// device loses its session, and gets [`crate::client::CallError::ShutOut`] or [`AccountRefusal::Revoked`].
     pub async fn revoke_device(&self, name: &str) -> Result<(), AccountError> {
         self.change_credential(CredentialChange::Revoke { device: name.to_owned() }).await
+    }
+
+    /// The destructive actions of a current or revoked device, in no order.
+    pub(crate) async fn device_actions(&self, name: &str) -> Result<Vec<DeviceAction>, AccountError> {
+        let (mut all, mut wanted) = (Vec::new(), Some(0));
+        while let Some(page) = wanted {
+            let request = AccountRequest::DeviceActions { device: name.to_owned(), page };
+            let AccountResponse::DeviceActions { actions, next } = self.inner.account.request(request).await? else {
+                return Err(AccountError::UNEXPECTED);
+            };
+            all.extend(actions);
+            wanted = next.filter(|next| *next > page);
+        }
+        Ok(all)
     }
 
     /// Ends the other sessions that used the old password. The client must have logged in with it.

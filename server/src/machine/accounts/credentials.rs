@@ -3,6 +3,7 @@
 use super::Accounts;
 use super::revocation::Revoked;
 use super::users::MAX_DEVICES;
+use crate::machine::device_actions;
 use crate::machine::features::Feature;
 use crate::machine::kv::Kv;
 use crate::machine::notice::{Caller, Notice};
@@ -10,7 +11,7 @@ use crate::machine::rows::{Key, StoredUser, Turn, decode, table, user_key};
 use crate::machine::sessions;
 use proto::Position;
 use proto::login::CredentialId;
-use proto::message::{AccountRefusal, CredentialChange, Device, UserName};
+use proto::message::{AccountRefusal, ActionKind, CredentialChange, Device, UserName};
 
 /// An OPAQUE record and a wrapped key together take 264 bytes.
 const MAX_CREDENTIAL_BYTES: usize = 512;
@@ -51,6 +52,10 @@ impl Accounts {
             }
             CredentialId::Device(device) => {
                 turn.rows.delete(&user.login_key(device));
+                if let Some(by) = by.filter(|by| by.credential.as_ref() != Some(&id)) {
+                    let device = device_actions::shortened(device).to_owned();
+                    device_actions::record(turn, by, None, ActionKind::RevokedDevice { device });
+                }
                 // A device that revokes itself loses the asking session last, which tells it that the rest have ended.
                 if let Some(by) = by.filter(|by| by.credential.as_ref() == Some(&id)) {
                     self.begin_revocation(turn, name, Revoked::Device(device.clone()), Some(by.session));

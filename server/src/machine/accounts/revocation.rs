@@ -5,6 +5,7 @@
 
 use super::{Accounts, shares};
 use crate::machine::clients::Clients;
+use crate::machine::device_actions;
 use crate::machine::features::Feature;
 use crate::machine::kv::Kv;
 use crate::machine::notice::Notice;
@@ -113,6 +114,7 @@ pub fn apply_revocation(turn: &mut Turn, clients: &mut Clients, revocation: &Rev
     }
     if let Revoked::User { home } = revocation.revoked {
         shares::remove_from_shares(turn, clients, home);
+        device_actions::forget_user(turn, home);
     }
     for id in revoked_sessions(&clients.sessions, revocation) {
         clients.evict(turn, id);

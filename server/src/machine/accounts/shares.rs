@@ -5,6 +5,7 @@
 
 use super::AccountResult;
 use crate::machine::clients::Clients;
+use crate::machine::device_actions;
 use crate::machine::features::Feature;
 use crate::machine::notice::{Caller, Notice};
 use crate::machine::quota::Quotas;
@@ -15,7 +16,7 @@ use crate::machine::sessions::{self, Sessions};
 use crate::machine::{history, tree};
 use proto::keys::{ClusterKey, ShareSecret};
 use proto::message::{
-    AccountRefusal, AccountRequest, AccountResponse, HistoryRequest, Member, Role, ShareInfo, UserName,
+    AccountRefusal, AccountRequest, AccountResponse, ActionKind, HistoryRequest, Member, Role, ShareInfo, UserName,
 };
 use proto::{Ino, Name, NamespaceId, Position};
 use std::collections::BTreeSet;
@@ -88,12 +89,20 @@ fn set_members(
     members: &[Member],
 ) -> AccountResult {
     let (share, members) = with_members(owned(turn, owner, share)?, version, key_epoch, members)?;
-    for Member { user, .. } in share.members.iter().filter(|old| !contains(&members, old)) {
+    for Member { user, role, .. } in share.members.iter().filter(|old| !contains(&members, old)) {
         audit(&mut turn.results, owner, &format!("removed {} from", user.name), &share);
+        let action = ActionKind::ChangedMember { user: user.name.clone(), from: Some(*role), to: None };
+        device_actions::record(turn, owner, Some(&share), action);
     }
     for Member { user, role, .. } in &members {
         if !share.members.iter().any(|old| (&old.user, old.role) == (user, *role)) {
             audit(&mut turn.results, owner, &format!("gave {} {role} access to", user.name), &share);
+            let action = ActionKind::ChangedMember {
+                user: user.name.clone(),
+                from: share.role_of(&user.name, user.home),
+                to: Some(*role),
+            };
+            device_actions::record(turn, owner, Some(&share), action);
         }
     }
     replace_members(turn, clients, share, members);
@@ -111,6 +120,8 @@ pub fn leave_share(turn: &mut Turn, clients: &mut Clients, caller: &Caller, shar
     }
     let members = share.members.iter().filter(|member| *member != leaving).cloned().collect();
     audit(&mut turn.results, caller, "left", &share);
+    let action = ActionKind::LeftShare { owner: share.owner.clone(), role: leaving.role };
+    device_actions::record(turn, caller, Some(&share), action);
     replace_members(turn, clients, share, members);
 }
 
@@ -146,6 +157,9 @@ fn delete_share(
         retention.history_request(turn, &clients.sessions, &request).or(Err(AccountRefusal::Invalid))?;
     }
     audit(&mut turn.results, owner, "deleted", &share);
+    if share.is_committed {
+        device_actions::record(turn, owner, Some(&share), ActionKind::DeletedShare);
+    }
     Ok(AccountResponse::Done)
 }
 

@@ -6,6 +6,7 @@ use super::mirror;
 use super::shares::{self, MAX_KEY_BYTES, owned};
 use crate::machine::clients::Clients;
 use crate::machine::cluster::Cluster;
+use crate::machine::device_actions;
 use crate::machine::history;
 use crate::machine::kv::Kv;
 use crate::machine::notice::Caller;
@@ -16,7 +17,7 @@ use crate::machine::rows::{Mirror, NamespaceRow, PolicyChange, ShareRow, Transfe
 use crate::machine::sessions::Sessions;
 use proto::NamespaceId;
 use proto::keys::ClusterKey;
-use proto::message::{AccountRefusal, Each, Member, Resource, Role, ShareInfo, ShareTransfer};
+use proto::message::{AccountRefusal, ActionKind, Each, Member, Resource, Role, ShareInfo, ShareTransfer};
 
 /// Checks a transfer before its record is written. Without a caller, an administrator asks.
 pub fn check_transfer(
@@ -40,6 +41,9 @@ pub(super) fn transfer_share(
 ) {
     let Ok(mut share) = transferable(turn, by, transfer, recipient) else { return };
     let (from, to, members) = (share.owner_home, &transfer.to.entry.user, members_after(&share, transfer));
+    if let Some(caller) = by.filter(|_| from != to.home) {
+        device_actions::record(turn, caller, Some(&share), ActionKind::TransferredShare { to: to.name.clone() });
+    }
     let action = format!("made {} the owner of", to.name);
     match by {
         Some(caller) => shares::audit(&mut turn.results, caller, &action, &share),
@@ -122,6 +126,11 @@ fn transferable(
     }
     if members_after(&share, transfer).len() > ShareInfo::MAX_MEMBERS {
         return Err(AccountRefusal::TooManyMembers);
+    }
+    // Nothing but this list shows the previous owner a share that was given away and left.
+    let action = ActionKind::TransferredShare { to: to.entry.user.name.clone() };
+    if by.is_some_and(|caller| device_actions::is_full(turn, caller, &action)) {
+        return Err(AccountRefusal::PasswordRequired);
     }
     // The previous owner stays a writer, and could store without limit.
     if by.is_some() && turn.rows.quota(share.namespace).bytes.is_some() && recipient.settings.quota.bytes.is_none() {

@@ -1,11 +1,12 @@
 //! Refuses requests that would erase protected history, and audits all that erase history.
 
 use super::Retention;
+use crate::machine::device_actions;
 use crate::machine::history;
 use crate::machine::notice::Notice;
 use crate::machine::rows::Turn;
 use crate::machine::sessions::Sessions;
-use proto::message::{HistoryRequest, HistoryResponse, Refusal};
+use proto::message::{ActionKind, HistoryRequest, HistoryResponse, Refusal};
 
 impl Retention {
     /// Executes a client's history request.
@@ -24,8 +25,13 @@ impl Retention {
             }
             _ => false,
         };
+        let destruction = destruction(turn, request);
         let result =
             if is_protected { Err(Refusal::NotPermitted) } else { self.history_request(turn, sessions, request) };
+        if let Some(kind) = destruction.filter(|_| result.is_ok()) {
+            let share = turn.rows.share(turn.ctx.namespace);
+            device_actions::record(turn, &sessions.caller(turn.ctx.by), share.as_ref(), kind);
+        }
         let action = match request {
             HistoryRequest::SetRetention { retention_ms } => format!("a retention of {} s", retention_ms / 1000),
             HistoryRequest::DeleteSnapshot { name } => format!("the deletion of the snapshot {:?}", shortened(name)),
@@ -46,6 +52,24 @@ impl Retention {
             .notices
             .push(Notice::Audit(format!("{caller} requested {action} in namespace {namespace}: {outcome}")));
         result
+    }
+}
+
+/// What the request would destroy.
+fn destruction(turn: &mut Turn, request: &HistoryRequest) -> Option<ActionKind> {
+    match request {
+        HistoryRequest::SetRetention { retention_ms } => {
+            let (from_ms, to_ms) = (history::retention_ms(turn), *retention_ms);
+            (to_ms < from_ms).then_some(ActionKind::ShortenedRetention { from_ms, to_ms })
+        }
+        HistoryRequest::DeleteSnapshot { name } => {
+            let snapshot = history::snapshots(turn).into_iter().find(|snapshot| snapshot.name == *name)?;
+            Some(ActionKind::DeletedSnapshot { name: snapshot.name, mark: snapshot.mark.id })
+        }
+        HistoryRequest::Purge { .. } | HistoryRequest::PurgeInodes { is_dry_run: false, .. } => {
+            (!turn.is_in_unfinished_share()).then_some(ActionKind::PurgedHistory)
+        }
+        _ => None,
     }
 }
 

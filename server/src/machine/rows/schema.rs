@@ -54,6 +54,7 @@ pub mod table {
     // From machine version 4.
     pub const PARTIAL: u8 = b'p';
     pub const TRANSFER: u8 = b'u';
+    pub const DEVICE_ACTIONS: u8 = b'd';
 }
 
 /// The version of how values are written.

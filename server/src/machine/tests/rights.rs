@@ -1,6 +1,7 @@
 //! Who may send which request to a share, and what revocations end.
 
 mod authors;
+mod device_actions;
 mod erase;
 mod members;
 mod transfer;

@@ -167,6 +167,9 @@ impl Apply {
             AccountRequest::Devices => {
                 return Ok(AccountResponse::Devices { devices: user.devices(&mut zero.store), seen: user.seen });
             }
+            AccountRequest::DeviceActions { device, page } => {
+                return Ok(self.device_actions(user.namespace, device, *page));
+            }
             _ => return Err(AccountRefusal::Invalid),
         };
         // The caller's partition can be raised a moment before partition 0.
@@ -179,6 +182,14 @@ impl Apply {
             return Ok(AccountResponse::Done);
         }
         Ok(AccountResponse::Pending)
+    }
+
+    /// A page has one partition's actions, which always fit a record.
+    fn device_actions(&mut self, home: NamespaceId, device: &str, page: u32) -> AccountResponse {
+        let read = |at: &mut Partition| (at.number, machine::actions_of_device(&mut at.store, home, device));
+        let mut pages = self.partitions.iter_mut().skip(page as usize).map(read).filter(|(_, found)| !found.is_empty());
+        let (_, actions) = pages.next().unwrap_or_default();
+        AccountResponse::DeviceActions { actions, next: pages.next().map(|(number, _)| number) }
     }
 
     fn shares(&mut self, caller: &Caller, after: NamespaceId) -> AccountResponse {

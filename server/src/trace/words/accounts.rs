@@ -8,6 +8,7 @@ impl Words {
     pub(super) fn account_request(request: &AccountRequest) -> Words {
         match request {
             AccountRequest::Devices => Words::new("devices"),
+            AccountRequest::DeviceActions { page, .. } => Words::new("device-actions").with("page", *page),
             AccountRequest::StartRegistration { .. } => Words::new("start-registration"),
             AccountRequest::ChangeCredential { change, .. } => credential_change(change),
             AccountRequest::UserKey { user } => Words::new("user-key").with("of", user.to_string()),
