@@ -1,6 +1,6 @@
 //! Stores the problems that each server last reported, in one row of partition 0.
 //!
-//! A report is the payload of a heartbeat. Backups and bootstraps send heartbeats without one, and so have no entry.
+//! A report is the payload of a heartbeat. Backups and bootstraps send heartbeats without one, which change no entry.
 
 use super::Cluster;
 use crate::machine::features::Feature;
@@ -68,9 +68,9 @@ impl Cluster {
         let Some(run) = self.state.incarnations.get(&by).filter(|_| turn.ctx.has(Feature::ServerConditions)) else {
             return;
         };
-        let (mut all, reported) = (self.conditions(turn.rows.kv()), payload.first().copied().map(Condition));
-        if all.remove(&run.server) != reported {
-            all.extend(reported.map(|condition| (run.server, condition)));
+        let Some(reported) = payload.first().copied().map(Condition) else { return };
+        let mut all = self.conditions(turn.rows.kv());
+        if all.insert(run.server, reported) != Some(reported) {
             turn.rows.put(&key(), &all);
         }
     }
