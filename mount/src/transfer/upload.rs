@@ -189,7 +189,8 @@ impl Uploader {
         let claim = match self.room.claim(self, source, stored_bytes).await {
             Ok(claim) => claim,
             Err(error) => {
-                if let Some((name, _)) = earlier.filter(|_| is_out_of_space(&error)) {
+                // Running uploads may need less than they have claimed.
+                if let Some((name, _)) = earlier.filter(|_| is_out_of_space(&error) && self.room.claimed() == 0) {
                     name.discard().await;
                 }
                 return Err(error);

@@ -36,6 +36,14 @@ struct Scan {
     unused: BTreeMap<ChunkName, u64>,
 }
 
+/// Sorts in the order of eviction. A live session may still write its chunks.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    is_live: bool,
+    round: u64,
+    name: ChunkName,
+}
+
 impl UnusedUploads {
     pub async fn round(&mut self, keeper: &Keeper) -> Result<(), ServerError> {
         let ingested: u64 = (0..REQUEST_PARTITIONS).map(|partition| keeper.packs.next_to_ingest(partition)).sum();
@@ -48,9 +56,9 @@ impl UnusedUploads {
         let mut excess: BTreeMap<(u32, SessionId), Vec<ChunkName>> = BTreeMap::new();
         for mut chunks in self.scan_all(keeper).await?.into_values() {
             self.has_work |= chunks.len() > MAX_UNUSED_CHUNKS;
-            chunks.retain(|(round, _)| *round < self.rounds);
+            chunks.retain(|chunk| chunk.round < self.rounds);
             chunks.sort_unstable();
-            for (_, name) in chunks.into_iter().rev().skip(MAX_UNUSED_CHUNKS) {
+            for Candidate { name, .. } in chunks.into_iter().rev().skip(MAX_UNUSED_CHUNKS) {
                 excess.entry((name.partition, name.session)).or_default().push(name);
             }
         }
@@ -63,10 +71,10 @@ impl UnusedUploads {
     }
 
     /// The unused chunks by their user's home.
-    async fn scan_all(&mut self, keeper: &Keeper) -> Result<BTreeMap<NamespaceId, Vec<(u64, ChunkName)>>, ServerError> {
+    async fn scan_all(&mut self, keeper: &Keeper) -> Result<BTreeMap<NamespaceId, Vec<Candidate>>, ServerError> {
         let (mut earlier, mut after) = (std::mem::take(&mut self.sessions), None);
         let mut room = MAX_TRACKED_CHUNKS.saturating_sub(earlier.values().map(|scan| scan.unused.len()).sum());
-        let mut by_user: BTreeMap<NamespaceId, Vec<(u64, ChunkName)>> = BTreeMap::new();
+        let mut by_user: BTreeMap<NamespaceId, Vec<Candidate>> = BTreeMap::new();
         loop {
             let sessions = keeper.packs.fresh_sessions(after, SESSIONS_AT_ONCE)?;
             let Some((last, ..)) = sessions.last() else { return Ok(by_user) };
@@ -76,19 +84,25 @@ impl UnusedUploads {
                     keeper.asker.ask(|reply| Ask::Unused { partition, session, chunks, reply }).await.flatten()
                 };
                 let mut scan = earlier.remove(&session).unwrap_or_default();
-                let Some((home, still)) = unused(scan.unused.keys().copied().collect()).await else { continue };
+                let Some((home, is_live, still)) = unused(scan.unused.keys().copied().collect()).await else {
+                    continue;
+                };
                 scan.unused.retain(|name, _| still.binary_search(name).is_ok());
                 for _ in 0..MAX_PAGES {
                     let page = keeper.packs.fresh_after(session, scan.last, UPLOADS_AT_ONCE.min(room))?;
                     let Some((_, last)) = page.last() else { break };
                     (scan.last, self.has_work) = (Some(*last), true);
-                    let Some((_, found)) = unused(page.into_iter().map(|(_, name)| name).collect()).await else {
+                    let Some((.., found)) = unused(page.into_iter().map(|(_, name)| name).collect()).await else {
                         break;
                     };
                     room -= found.len();
                     scan.unused.extend(found.into_iter().map(|name| (name, self.rounds)));
                 }
-                by_user.entry(home).or_default().extend(scan.unused.iter().map(|(name, round)| (*round, *name)));
+                by_user.entry(home).or_default().extend(scan.unused.iter().map(|(&name, &round)| Candidate {
+                    is_live,
+                    round,
+                    name,
+                }));
                 self.sessions.insert(session, scan);
             }
         }

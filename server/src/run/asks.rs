@@ -55,12 +55,13 @@ pub(crate) enum Ask {
         chunks: Vec<(NamespaceId, ChunkName)>,
         reply: oneshot::Sender<Vec<bool>>,
     },
-    /// The user's home, and those of the chunks that are unused. `None` if the session is no transfer.
+    /// The user's home, whether the session lives, and those of the chunks that are unused.
+    /// `None` if the session is no transfer.
     Unused {
         partition: u32,
         session: SessionId,
         chunks: Vec<ChunkName>,
-        reply: oneshot::Sender<Option<(NamespaceId, Vec<ChunkName>)>>,
+        reply: oneshot::Sender<Option<(NamespaceId, bool, Vec<ChunkName>)>>,
     },
     /// Has a transfer's unused chunks freed, if this server is active.
     Discard {
@@ -149,10 +150,12 @@ impl Apply {
                 let _ = reply.send(quoted);
             }
             Ask::Unused { partition, session, mut chunks, reply } => {
-                let Some(Partition { store, .. }) = self.partitions.get_mut(partition as usize) else { return Ok(()) };
+                let Some(Partition { store, machine, .. }) = self.partitions.get_mut(partition as usize) else {
+                    return Ok(());
+                };
                 let unused = Transfer::of(store, session).map(|transfer| {
                     chunks.retain(|chunk| transfer.is_unused(store, chunk));
-                    (transfer.home, chunks)
+                    (transfer.home, machine.is_live(session), chunks)
                 });
                 let _ = reply.send(unused);
             }

@@ -118,7 +118,7 @@ impl Room {
         Ok(Measurement { began, free_bytes, unclaimed_bytes: free_bytes.saturating_sub(claimed), refusal })
     }
 
-    fn claimed(&self) -> u64 {
+    pub fn claimed(&self) -> u64 {
         self.claimed.load(Ordering::Relaxed)
     }
 }
