@@ -153,7 +153,7 @@ fn a_login_and_its_folder_follow_the_cluster_to_a_new_address() {
     )
     .unwrap();
     laptop.kfs(&["ls", "/docs", "--brokers", &new]).finish().unwrap();
-    laptop.kfs(&["login", &cluster.source(user), "--prefix", cluster.prefix()]).finish().unwrap();
+    laptop.kfs(&["login", "--moved", &cluster.source(user), "--prefix", cluster.prefix()]).finish().unwrap();
     fs::write(folder.join("note"), "text").unwrap();
     sync(&[]);
     assert_eq!(fs::read(mount.join("docs/note")).unwrap(), b"text");

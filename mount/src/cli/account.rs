@@ -24,6 +24,9 @@ pub(super) enum Command {
         /// This device's name in `kfs devices` [default: the host name].
         #[arg(long, value_name = "NAME", value_parser = device_name)]
         device: Option<String>,
+        /// The cluster has moved to this address: update the saved login and the folders that use it.
+        #[arg(long)]
+        moved: bool,
     },
     /// Revoke this device and delete its saved login. Mounts that use it lose access.
     Logout {
@@ -52,19 +55,21 @@ pub(super) enum Command {
 
 pub(super) fn run(command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Login { access, address, device } => login(&with_address(access.options(), address)?, device),
+        Command::Login { access, address, device, moved } => {
+            login(&with_address(access.options(), address)?, device, moved)
+        }
         Command::Logout { access, force } => logout(&access.options(), force),
         Command::Passwd { access, new_password_file } => passwd(&access.options(), new_password_file.as_deref()),
         Command::Devices { access, args } => devices(&access.options(), &args),
     }
 }
 
-fn login(options: &Options, name: Option<String>) -> anyhow::Result<()> {
+fn login(options: &Options, name: Option<String>, has_moved: bool) -> anyhow::Result<()> {
     // New brokers must not inherit the prefix of a saved login.
     let given = Config::load(options)?;
     let config = without_credential(if given.brokers.is_some() { given } else { load_config(options)? })?;
     let user = user_of(&config)?;
-    let saved = SavedLogin::prepare(options, &config, user.as_str()).context("cannot log in")?;
+    let saved = SavedLogin::prepare(options, &config, user.as_str(), has_moved).context("cannot log in")?;
     let file = saved.credential();
     let valid = valid_device(&config, &file)?;
     if let Some((old, new)) = valid.as_ref().zip(name.as_ref()) {

@@ -46,9 +46,8 @@ pub(crate) fn load_config_offline(options: &Options) -> anyhow::Result<Config> {
         if config.brokers == Some(login.default_brokers().replace(' ', "")) {
             return Ok(Config::load(&login.complete(options, &config))?);
         }
-        let configured = Config::load(&Options { brokers: None, ..options.clone() })?.brokers;
-        if configured.map(|brokers| brokers.replace(' ', "")) == config.brokers || !io::stdin().is_terminal() {
-            proto::errln!("kfs: trying the login saved for {}; `kfs login` updates its address", shown(&login.brokers));
+        if !io::stdin().is_terminal() {
+            proto::errln!("kfs: trying the login saved for {}; `kfs login --moved` updates it", shown(&login.brokers));
             return Ok(login.at_new_address(&config));
         }
     }
@@ -94,14 +93,22 @@ pub(crate) struct SavedLogin {
 
 impl SavedLogin {
     /// Creates the directory for a user of the configured cluster.
-    pub fn prepare(options: &Options, config: &Config, user: &str) -> anyhow::Result<SavedLogin> {
+    ///
+    /// A restored copy of a cluster accepts the same credential. A login therefore moves to another address only with
+    /// `has_moved`, or if its configuration now names that address.
+    pub fn prepare(options: &Options, config: &Config, user: &str, has_moved: bool) -> anyhow::Result<SavedLogin> {
         let (brokers, prefix) = (config.brokers()?.to_owned(), config.prefix.clone());
         SavedLogin::recognise_address(
             &Options { prefix: Some(prefix.clone()), ..options.clone() },
             &Config { user: Some(user.to_owned()), ..config.clone() },
         );
         let mut known = SavedLogin::of_cluster(options, config);
-        known.retain(|login| login.prefix == prefix);
+        let is_configured = options.brokers.is_none() && std::env::var_os("KFS_BROKERS").is_none();
+        known.retain(|login| {
+            let has_same_config = login.config.as_ref() == config.files.last().filter(|_| names_config(options));
+            login.prefix == prefix
+                && (overlap(&login.brokers, &brokers) || has_moved || is_configured && has_same_config)
+        });
         let cluster = blake3::hash(format!("{brokers} {prefix}").as_bytes()).to_hex();
         // A former address may belong to another cluster by now, whose login must not replace this one.
         known.retain(|login| {
@@ -113,10 +120,10 @@ impl SavedLogin {
             (other_brokers, former_brokers) = (earlier.other_brokers.clone(), earlier.former_brokers.clone());
             add_address(&mut former_brokers, &earlier.brokers);
             former_brokers.retain(|former| *former != brokers);
+            other_brokers.retain(|other| !former_brokers.contains(other));
         }
-        let follows_config = options.brokers.is_none()
-            && std::env::var_os("KFS_BROKERS").is_none()
-            && (names_config(options) || earlier.is_some_and(|login| login.follows_config));
+        let follows_config =
+            is_configured && (names_config(options) || earlier.is_some_and(|login| login.follows_config));
         let dir = match earlier {
             Some(login) => login.dir.clone(),
             None => {
@@ -168,11 +175,14 @@ impl SavedLogin {
 
     /// The address that has replaced `brokers` in this user's saved login.
     pub fn moved_to(user: &str, prefix: Option<&str>, brokers: &str) -> Option<String> {
+        let has_left = |login: &SavedLogin| login.former_brokers.iter().any(|former| overlap(former, brokers));
         let logins = SavedLogin::all().into_iter().filter(|(_, login)| {
-            login.user == user && prefix.is_none_or(|prefix| prefix == login.prefix) && login.has_broker(brokers)
+            login.user == user
+                && prefix.is_none_or(|prefix| prefix == login.prefix)
+                && (login.has_broker(brokers) || has_left(login))
         });
         let (_, login) = logins.max_by_key(|(saved, _)| *saved)?;
-        login.former_brokers.iter().any(|former| overlap(former, brokers)).then_some(login.brokers)
+        has_left(&login).then_some(login.brokers)
     }
 
     /// The flags that select a saved login of this user and prefix. A cluster has many addresses, so `brokers` only
@@ -288,11 +298,7 @@ impl SavedLogin {
     }
 
     fn has_broker(&self, brokers: &str) -> bool {
-        self.other_brokers
-            .iter()
-            .chain(&self.former_brokers)
-            .chain([&self.brokers])
-            .any(|known| overlap(known, brokers))
+        self.other_brokers.iter().chain([&self.brokers]).any(|known| overlap(known, brokers))
     }
 
     fn read(dir: &Path) -> Option<(SystemTime, SavedLogin)> {
