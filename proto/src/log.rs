@@ -3,6 +3,8 @@
 //! never leave [`kafka`].
 
 pub mod altered;
+#[doc(hidden)]
+pub mod connection;
 pub mod embedded;
 pub mod kafka;
 mod layout;
@@ -140,6 +142,16 @@ fn outage_summary(reason: &str) -> &'static str {
     if is_login { "cannot log in to Kafka" } else { "no Kafka broker is reachable" }
 }
 
+/// Tells a slow or broken link to the brokers from a silent server.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct LinkStatus {
+    /// The time since requests or replies were last held up on the way to or from Kafka.
+    pub since_disruption: Option<std::time::Duration>,
+    /// Rises while content arrives over a slow link, even before a record is complete.
+    pub slow_download_bytes: u64,
+}
+
 pub type Appended = Pin<Box<dyn Future<Output = Result<u64, LogError>> + Send>>;
 
 /// An ordered, partitioned log.
@@ -168,6 +180,11 @@ pub trait Log: Send + Sync + 'static {
     /// partitions succeed. Blocks as `read_from`.
     fn partition_count(&self, _topic: Topic) -> Result<Option<u32>, LogError> {
         Ok(None)
+    }
+
+    /// Does not block. A log without a network reports the default.
+    fn link_status(&self) -> LinkStatus {
+        LinkStatus::default()
     }
 
     /// Forgets every record before `before`. Blocks as `read_from`.

@@ -1,6 +1,6 @@
 //! A log with something in its way, for tests: records that come late or never, and logs that cannot be read.
 
-use super::{Appended, Log, LogError, Start, Tail, Topic};
+use super::{Appended, LinkStatus, Log, LogError, Start, Tail, Topic};
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -95,6 +95,10 @@ impl Log for Altered {
 
     fn partition_count(&self, topic: Topic) -> Result<Option<u32>, LogError> {
         self.log.partition_count(topic)
+    }
+
+    fn link_status(&self) -> LinkStatus {
+        self.log.link_status()
     }
 
     fn trim(&self, topic: Topic, partition: u32, before: u64) -> Result<(), LogError> {

@@ -4,7 +4,8 @@
 //!   not (acks differ), control or bulk (a connection each, so that 1 MB never
 //!   delays a small record).
 //! * One consumer and one polling thread a tail ([`reader`]), with explicit
-//!   offsets; consumer groups are never joined.
+//!   offsets; there are no consumer groups.
+//! * One [policy](super::connection) decides when a producer or consumer is replaced.
 //! * Every blocking call ends within the settings' timeout.
 //! * The embedded broker is recognised by its cluster id, since it does not
 //!   wake a waiting fetch and so must be asked all the time.
@@ -22,14 +23,16 @@ mod produce;
 pub(crate) mod properties;
 mod reader;
 pub(crate) mod script;
+mod sockets;
 mod stalled;
+mod supervisor;
 #[cfg(test)]
 mod tests;
 pub(crate) mod tls;
 mod token;
 pub mod topics;
 
-use crate::log::{Appended, Layout, Log, LogError, MAX_RECORD_BYTES, Start, Tail, Topic, block_on};
+use crate::log::{Appended, Layout, LinkStatus, Log, LogError, MAX_RECORD_BYTES, Start, Tail, Topic, block_on};
 use bytes::Bytes;
 use client::{Trouble, refusal};
 use lane::Lane;
@@ -129,12 +132,14 @@ pub(crate) struct Cluster {
     embedded: bool,
     /// How long the last answer that [`retried`] got was waited for.
     slice_ms: AtomicU64,
+    link: supervisor::Link,
 }
 
 impl Cluster {
     fn new(settings: KafkaSettings) -> Self {
         let names = Topic::ALL.iter().map(|&topic| (topic, settings.topic_name(topic))).collect();
-        Cluster { settings, names, embedded: false, slice_ms: AtomicU64::new(SLICE_MIN.as_millis() as u64) }
+        let slice_ms = AtomicU64::new(SLICE_MIN.as_millis() as u64);
+        Cluster { settings, names, embedded: false, slice_ms, link: supervisor::Link::default() }
     }
 
     fn name(&self, topic: Topic) -> &str {
@@ -189,7 +194,7 @@ impl KafkaLog {
             // before it is ready to; without a second the first append would wait for 0.5 s.
             retried(&cluster, trouble, timeout, |slice| client.fetch_metadata(topic, slice))?;
             Ok(client::is_embedded(client, timeout))
-        })??;
+        })?;
         let cluster = Arc::new(cluster);
         let lane = |durable, bulk| Lane::new(&cluster, durable, bulk);
         let lanes = [lane(false, false), lane(false, true), asking, lane(true, true)];
@@ -221,9 +226,8 @@ impl Log for KafkaLog {
 
     fn bounds(&self, topic: Topic, partition: u32) -> Result<(u64, u64), LogError> {
         let cluster = &self.cluster;
-        self.lanes[lane_of(Topic::Requests)].with_client(|client, trouble| {
-            bounds(cluster, client, trouble, topic, partition, cluster.settings.timeout)
-        })?
+        self.lanes[lane_of(Topic::Requests)]
+            .with_client(|client, trouble| bounds(cluster, client, trouble, topic, partition, cluster.settings.timeout))
     }
 
     fn partition_count(&self, topic: Topic) -> Result<Option<u32>, LogError> {
@@ -238,7 +242,11 @@ impl Log for KafkaLog {
                 [found] if found.error().is_none() => Ok(Some(found.partitions().len() as u32)),
                 _ => Err(cluster.no_topic(topic)),
             }
-        })?
+        })
+    }
+
+    fn link_status(&self) -> LinkStatus {
+        self.cluster.link.status()
     }
 
     /// On the embedded broker this does nothing: it cannot delete, and forgets by itself.

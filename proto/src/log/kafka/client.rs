@@ -1,8 +1,10 @@
 //! What all librdkafka instances have in common: properties, where their log
 //! lines go, and what went wrong last, in words that an administrator can use.
 
+use super::sockets::Sockets;
 use super::{KafkaSettings, incidents, msk, properties, tls, token};
 use crate::log::LogError;
+use crate::log::connection::SETUP_TIMEOUT;
 use rdkafka::admin::AdminClient;
 use rdkafka::client::{Client, ClientContext, OAuthToken};
 use rdkafka::config::{FromClientConfigAndContext, RDKafkaLogLevel};
@@ -17,8 +19,8 @@ const COMMON: &[(&str, &str)] = &[
     ("socket.nagle.disable", "true"),
     ("socket.keepalive.enable", "true"),
     ("socket.timeout.ms", SOCKET_TIMEOUT_MS),
-    // One of several addresses behind a name may be dead, and the next is tried only after this. A login over TLS takes some
-    // eight round trips.
+    // The next address behind a name is tried only after this. Supervised clients detect a dead address themselves, and
+    // wait longer.
     ("socket.connection.setup.timeout.ms", "8000"),
     ("reconnect.backoff.ms", "50"),
     ("reconnect.backoff.max.ms", "1000"),
@@ -57,6 +59,17 @@ pub(super) fn config(settings: &KafkaSettings, ours: &[(&str, &str)], fixed: &[(
         properties::enforce(&mut config, key, value);
     }
     config
+}
+
+/// [`config`] for [`super::supervisor::open`]. A connection in the broker's queue is subject to both timeouts.
+pub(super) fn supervised_config(
+    settings: &KafkaSettings,
+    ours: &[(&str, &str)],
+    fixed: &[(&str, &str)],
+) -> ClientConfig {
+    let setup_ms = SETUP_TIMEOUT.as_millis().to_string();
+    let setup = ["socket.connection.setup.timeout.ms", "api.version.request.timeout.ms"].map(|key| (key, &*setup_ms));
+    config(settings, &[&setup, ours].concat(), fixed)
 }
 
 /// Opens an instance, or says which property is wrong.
@@ -155,7 +168,7 @@ pub(super) fn is_no_topic(error: &KafkaError) -> bool {
 pub(super) struct Trouble(Arc<Mutex<Option<(RDKafkaErrorCode, String)>>>);
 
 impl Trouble {
-    fn note(&self, code: RDKafkaErrorCode, reason: &str) {
+    pub(super) fn note(&self, code: RDKafkaErrorCode, reason: &str) {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         // "1/1 brokers are down" says less than why each of them is.
         if code == RDKafkaErrorCode::AllBrokersDown && last.is_some() {
@@ -190,6 +203,13 @@ impl Trouble {
 #[derive(Clone, Default)]
 pub(super) struct Watch {
     pub(super) trouble: Trouble,
+    pub(super) sockets: Arc<Sockets>,
+}
+
+impl AsRef<Watch> for Watch {
+    fn as_ref(&self) -> &Watch {
+        self
+    }
 }
 
 impl ClientContext for Watch {

@@ -1,6 +1,7 @@
-//! One producer instance with its polling thread, opened at its first use, and another one in its place when that has lost
-//! sight of Kafka: a broker that wakes up can tell of its topics and of no broker at all, not even of itself, and then librdkafka
-//! (2.12.1) never connects to any again.
+//! One producer with its polling thread. It opens on demand, and closes when it is idle or the policy gives it up.
+//!
+//! A broker that wakes up can list no broker at all, not even itself. librdkafka 2.12.1 then has no address left, until
+//! the policy makes it bootstrap again.
 //!
 //! A record is in librdkafka's queue when `append` returns; the delivery report
 //! completes the future. Nothing here waits: a full queue is an error at once.
@@ -9,9 +10,11 @@ use super::acl::{self, Operation};
 use super::audit::MIN_MESSAGE_BYTES;
 use super::client::{self, Trouble, Watch};
 use super::produce::{Queued, produce};
+use super::supervisor::{self, Supervisor};
 use super::{Cluster, incidents};
 use crate::clock::monotonic_ms;
 use crate::inline;
+use crate::log::connection::{Action, PRODUCER_IDLE_LIMIT, Sample};
 use crate::log::{Appended, LogError, MAX_RECORD_BYTES, Topic};
 use bytes::Bytes;
 use rdkafka::client::{Client, ClientContext, OAuthToken};
@@ -21,7 +24,7 @@ use rdkafka::message::Message;
 use rdkafka::producer::{BaseProducer, DeliveryResult, Producer, ProducerContext};
 use rdkafka::{ClientConfig, Statistics};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::thread::Thread;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -39,9 +42,6 @@ const STOP_SEEN: Duration = Duration::from_micros(100_050);
 const IDLE_LOOK: Duration = Duration::from_millis(100);
 /// The same once a record has been delivered or has failed. No caller waits for the first login's result after that.
 const IDLE_LOOK_LATER: Duration = Duration::from_secs(1);
-/// An instance that has stored nothing for so long is not used again: a router may have forgotten its connections by then, or the
-/// machine have slept or gone to another network, and the next record would wait for 10 s or 20 s to find that out.
-const FORGOTTEN_MS: u64 = 200_000;
 /// How long a lane that is closed goes on sending what it holds.
 const CLOSING: Duration = Duration::from_secs(1);
 
@@ -51,10 +51,11 @@ pub(super) struct Lane {
     /// Nobody waits for what becomes of a small record, an answer says that; so its delivery
     /// report need not take a processor from that very answer.
     gather: bool,
-    /// How long a record waits for a broker, in milliseconds.
-    timeout_ms: u64,
-    running: RwLock<Option<Arc<Running>>>,
+    supervisor: Arc<Mutex<Supervisor>>,
+    running: Arc<Slot>,
 }
+
+type Slot = RwLock<Option<Arc<Running>>>;
 
 /// Stops its thread, which then flushes and closes the producer, when dropped.
 struct Running {
@@ -82,8 +83,7 @@ impl Drop for Running {
 
 impl Lane {
     pub(super) fn new(cluster: &Cluster, durable: bool, bulk: bool) -> Self {
-        let timeout_ms = cluster.settings.timeout.as_millis().clamp(1, i32::MAX as u128) as u64;
-        let timeout = timeout_ms.to_string();
+        let timeout = cluster.settings.timeout.as_millis().clamp(1, i32::MAX as u128).to_string();
         let request_timeout_ms = if bulk { client::BULK_TIMEOUT_MS } else { "10000" };
         let (client_id, batch_bytes) = (cluster.settings.client_id(bulk), MAX_RECORD_BYTES.to_string());
         let ours = [
@@ -124,8 +124,9 @@ impl Lane {
             (true, false) => "kfs-append-log",
             (true, true) => "kfs-append-chunk",
         };
-        let config = client::config(&cluster.settings, &ours, &fixed);
-        Lane { config, name, gather: !bulk, timeout_ms, running: RwLock::default() }
+        let config = client::supervised_config(&cluster.settings, &ours, &fixed);
+        let supervisor = Arc::new(Mutex::new(Supervisor::new(&cluster.link, bulk)));
+        Lane { config, name, gather: !bulk, supervisor, running: Arc::default() }
     }
 
     pub(super) fn append(&self, cluster: &Arc<Cluster>, topic: Topic, partition: u32, value: Bytes) -> Appended {
@@ -141,9 +142,18 @@ impl Lane {
     }
 
     /// Runs `ask` on the lane's client instance, opening it if need be.
-    pub(super) fn with_client<T>(&self, ask: impl FnOnce(&Client<Delivery>, &Trouble) -> T) -> Result<T, LogError> {
+    pub(super) fn with_client<T>(
+        &self,
+        ask: impl FnOnce(&Client<Delivery>, &Trouble) -> Result<T, LogError>,
+    ) -> Result<T, LogError> {
         let running = self.running()?;
-        Ok(ask(running.producer.client(), &running.producer.context().watch.trouble))
+        let context = running.producer.context();
+        context.queries.fetch_add(1, Ordering::Relaxed);
+        let result = ask(running.producer.client(), &context.watch.trouble);
+        context.last_query.set(!matches!(result, Err(LogError::Unreachable { .. })));
+        context.used_ms.store(monotonic_ms(), Ordering::Relaxed);
+        context.queries.fetch_sub(1, Ordering::Relaxed);
+        result
     }
 
     /// The next delivery report is taken as soon as it comes.
@@ -190,43 +200,76 @@ impl Lane {
         if let Some(running) = in_use(&running) {
             return Ok(running);
         }
-        let opened = Arc::new(Running::open(&self.config, self.name, self.gather, self.timeout_ms)?);
-        // What the one before it still held is said not to be appended when it is closed.
+        let opened = Arc::new(Running::open(self)?);
         *running = Some(Arc::clone(&opened));
         Ok(opened)
     }
 }
 
 fn in_use(running: &Option<Arc<Running>>) -> Option<Arc<Running>> {
-    running.as_ref().filter(|running| !running.is_lost()).cloned()
+    running.as_ref().filter(|running| !is_expired(&running.producer)).cloned()
+}
+
+fn is_expired(producer: &BaseProducer<Delivery>) -> bool {
+    let context = producer.context();
+    let unused = Duration::from_millis(monotonic_ms().saturating_sub(context.used_ms.load(Ordering::Relaxed)));
+    unused >= PRODUCER_IDLE_LIMIT && producer.in_flight_count() == 0 && context.queries.load(Ordering::Relaxed) == 0
 }
 
 impl Running {
-    fn open(config: &ClientConfig, name: &'static str, gather: bool, timeout_ms: u64) -> Result<Self, LogError> {
-        let producer: Arc<BaseProducer<Delivery>> = Arc::new(client::open(config, Delivery::new(timeout_ms))?);
+    fn open(lane: &Lane) -> Result<Self, LogError> {
+        let context = Delivery { used_ms: AtomicU64::new(monotonic_ms()), ..Delivery::default() };
+        let producer: Arc<BaseProducer<Delivery>> =
+            Arc::new(supervisor::open(&lane.config, context, BaseProducer::client)?);
+        lane.supervisor.lock().unwrap_or_else(PoisonError::into_inner).restart();
+        let upkeep = Upkeep {
+            config: lane.config.clone(),
+            supervisor: Arc::clone(&lane.supervisor),
+            slot: Arc::downgrade(&lane.running),
+        };
+        let gather = lane.gather;
         let (stop, signs) = (Arc::new(AtomicBool::new(false)), Arc::new(Signs::default()));
         let (its_producer, its_stop, its_signs) = (Arc::clone(&producer), Arc::clone(&stop), Arc::clone(&signs));
         let polls = std::thread::Builder::new()
-            .name(name.to_owned())
-            .spawn(move || take_reports(&its_producer, gather, &its_stop, &its_signs))
+            .name(lane.name.to_owned())
+            .spawn(move || take_reports(&its_producer, gather, &its_stop, &its_signs, &upkeep))
             .map_err(|error| LogError::Refused { tried: "start a client".to_owned(), reason: error.to_string() })?;
         Ok(Running { producer, stop, signs, thread: polls.thread().clone() })
     }
+}
 
-    /// Whether another instance is to take its place.
-    fn is_lost(&self) -> bool {
-        let context = self.producer.context();
-        let is_forgotten = monotonic_ms() >= context.stored_ms.load(Ordering::Relaxed) + FORGOTTEN_MS;
-        context.lost.load(Ordering::Relaxed) || (is_forgotten && self.producer.in_flight_count() == 0)
+/// Carries out the connection policy on a lane's thread.
+struct Upkeep {
+    config: ClientConfig,
+    supervisor: Arc<Mutex<Supervisor>>,
+    slot: Weak<Slot>,
+}
+
+impl Upkeep {
+    fn run(&self, producer: &BaseProducer<Delivery>) {
+        let context = producer.context();
+        let sample = || context.sample(producer.in_flight_count() > 0);
+        let action =
+            self.supervisor.lock().unwrap_or_else(PoisonError::into_inner).check(&context.watch.sockets, sample);
+        if action == Action::Bootstrap {
+            supervisor::bootstrap(producer.client(), &self.config);
+        } else if (action == Action::Replace || is_expired(producer))
+            && let Some(slot) = self.slot.upgrade()
+        {
+            // Records that are still queued fail, and the next append opens another producer.
+            let mut slot = slot.write().unwrap_or_else(PoisonError::into_inner);
+            slot.take_if(|running| std::ptr::eq(&*running.producer, producer));
+        }
     }
 }
 
 /// Takes delivery reports until it is told to stop. A poll that waits ends with up to a millisecond of spinning (`rdkafka`
 /// rounds what is left of its time down), so there is none where nothing is under way, and none where reports gather.
-fn take_reports(producer: &BaseProducer<Delivery>, gather: bool, stop: &AtomicBool, signs: &Signs) {
+fn take_reports(producer: &BaseProducer<Delivery>, gather: bool, stop: &AtomicBool, signs: &Signs, upkeep: &Upkeep) {
     let told = &producer.context().told;
     let mut is_busy = false;
     while !stop.load(Ordering::Relaxed) {
+        upkeep.run(producer);
         let before = told.load(Ordering::Relaxed);
         // Whoever waits from here on is seen at the next turn: a poll that waits goes on for all of its time, and what it
         // has taken need not be what was waited for last.
@@ -316,27 +359,58 @@ impl Receipt {
     }
 }
 
+#[derive(Default)]
 pub(super) struct Delivery {
     watch: Watch,
     /// Reports taken in so far.
     told: AtomicU64,
-    /// When a record was last stored, or the instance opened, by [`monotonic_ms`].
-    stored_ms: AtomicU64,
-    timeout_ms: u64,
-    /// No record has been stored for as long as one waits for that: it may be Kafka that is away, or the instance that does not
-    /// find it any more.
-    lost: AtomicBool,
+    /// When the producer was opened, or last finished a record or query, by [`monotonic_ms`].
+    used_ms: AtomicU64,
+    /// Queries in progress.
+    queries: AtomicU64,
+    last_record: LastResult,
+    last_query: LastResult,
 }
 
 impl Delivery {
-    fn new(timeout_ms: u64) -> Delivery {
-        Delivery {
-            watch: Watch::default(),
-            told: AtomicU64::new(0),
-            stored_ms: AtomicU64::new(monotonic_ms()),
-            timeout_ms,
-            lost: AtomicBool::new(false),
+    fn sample(&self, has_queue: bool) -> Sample {
+        let ((has_stored, record_failed), (has_answer, query_failed)) =
+            (self.last_record.take(), self.last_query.take());
+        let needs_to_store = has_queue || record_failed;
+        if has_stored {
+            self.last_query.has_failed.store(false, Ordering::Relaxed);
         }
+        Sample {
+            is_idle: !needs_to_store && !query_failed && self.queries.load(Ordering::Relaxed) == 0,
+            // A producer can get metadata and still be unable to store records.
+            has_succeeded: has_stored || has_answer && !needs_to_store,
+            holds_records: has_queue && !record_failed,
+            ..Sample::default()
+        }
+    }
+}
+
+#[derive(Default)]
+struct LastResult {
+    has_succeeded: AtomicBool,
+    has_failed: AtomicBool,
+}
+
+impl LastResult {
+    fn set(&self, is_ok: bool) {
+        self.has_succeeded.fetch_or(is_ok, Ordering::Relaxed);
+        self.has_failed.store(!is_ok, Ordering::Relaxed);
+    }
+
+    /// Whether any attempt has succeeded since the previous call, and whether the latest attempt failed.
+    fn take(&self) -> (bool, bool) {
+        (self.has_succeeded.swap(false, Ordering::Relaxed), self.has_failed.load(Ordering::Relaxed))
+    }
+}
+
+impl AsRef<Watch> for Delivery {
+    fn as_ref(&self) -> &Watch {
+        &self.watch
     }
 }
 
@@ -375,10 +449,9 @@ impl ProducerContext for Delivery {
         };
         if outcome.is_ok() {
             self.watch.trouble.clear();
-            self.stored_ms.store(monotonic_ms(), Ordering::Relaxed);
-        } else if monotonic_ms() >= self.stored_ms.load(Ordering::Relaxed) + self.timeout_ms {
-            self.lost.store(true, Ordering::Relaxed);
         }
+        self.last_record.set(outcome.is_ok());
+        self.used_ms.store(monotonic_ms(), Ordering::Relaxed);
         // Who waits for the log goes on here: a program's fsync is over one thread's wake-up sooner.
         inline::run_woken(|| receipt.settle(outcome));
     }

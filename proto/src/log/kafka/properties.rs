@@ -40,7 +40,7 @@ impl KafkaSettings {
         format!("{}-{}", self.property(CLIENT_NAME).unwrap_or("kfs"), if bulk { "bulk" } else { "control" })
     }
 
-    /// librdkafka assigns partitions only to a consumer with a group id. kfs never joins the group.
+    /// Earlier releases look up this group, so the ACLs still cover it.
     pub(super) fn group(&self) -> String {
         format!("{}-unused", self.prefix)
     }

@@ -1,33 +1,33 @@
 //! One consumer instance and one polling thread for each tail.
 //!
-//! * Offsets are always explicit; `group.id` is set because librdkafka assigns
-//!   only then, but no group is joined and nothing is committed.
-//! * An instance that has lost a broker while partitions have no leader is given up, as is one
-//!   that has stopped reading something ([`super::stalled`]): another one goes on where it
-//!   stood, once Kafka names a leader for every partition. In librdkafka 2.12.1 an instance that fetches from a broker
-//!   which does not know the leaders yet (it has just started) takes what is in fresh memory
-//!   for a partition's leader and epoch; then it refuses to hear of any other for good.
+//! * Offsets are always explicit, and nothing is committed.
+//! * After an outage or a [stall](super::stalled), [`recovery`] continues at the same offsets.
 //! * Where reading begins anew, the last record is read once more and compared: the log may have
 //!   been cut meanwhile and have grown again. While an instance reads on, librdkafka looks for
 //!   that whenever a partition's leader changes (KIP-320), but says only that an offset is not there.
 //! * Where somebody has written a transaction, Kafka keeps an offset for the mark of its end, which no reader is given. It
 //!   reads as an empty record: no offset is missing, and none is waited for in vain.
 //! * The thread ends within [`STOP_SEEN`] after the tail was dropped, at the latest, or
-//!   [`LEADERS_WITHIN`] or [`LOOK_MAX`] while no broker answers; while the tail's queue is full or its sink is
+//!   [`look_timeout`] while no broker answers; while the tail's queue is full or its sink is
 //!   busy it does not poll, and librdkafka stops fetching at its own bound.
 //! * The look for what has stalled is asked on a thread of its own, one at a time for an instance, so that reading goes on
 //!   meanwhile. Nobody waits for that thread; it ends within [`look_timeout`], and closes the instance if that was given up.
 
+mod fetcher;
 mod pause;
 mod profile;
+mod recovery;
 
 use super::client::{self, Trouble, Watch, refusal};
 use super::stalled::Stalled;
+use super::supervisor::Supervisor;
 use super::{Cluster, acl, asked_of_leaders, bounds, incidents};
+use crate::log::connection::SETUP_TIMEOUT;
 use crate::log::pause::Command;
 use crate::log::tail::{Poller, Sink};
 use crate::log::{LogError, PauseHandle, Record, Start, Tail, Topic};
 use bytes::Bytes;
+use fetcher::Fetcher;
 use profile::Profile;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
@@ -48,39 +48,22 @@ const STOP_SEEN: Duration = Duration::from_millis(100);
 /// one would mount from, as little as a dropped tail may take to end while no broker answers.
 const LEADERS_WITHIN: Duration = Duration::from_secs(1);
 
-/// The same while another instance looks for them: an answer that comes later is lost, so each question waits twice as long as the one
-/// before.
-const LEADERS_WITHIN_MAX: Duration = Duration::from_secs(4);
-
-/// An instance that has not seen all leaders for so long may have lost sight of Kafka for good, as a producer can (`lane.rs`):
-/// another one looks.
-const SEES_WITHIN: Duration = Duration::from_secs(15);
-
 /// The time between stall checks. A stall takes two checks to detect.
 const LOOK: Duration = Duration::from_secs(3);
 
-/// A throttled consumer can look stalled, and replacing it does not help. So each replacement doubles the time between
-/// checks, up to this, until none was needed for [`LOOK_BACKOFF_RESET`].
-const LOOK_BACKOFF_MAX: Duration = Duration::from_secs(60);
-const LOOK_BACKOFF_RESET: Duration = Duration::from_secs(300);
-
-/// Without a broker, a consumer's search for its group coordinator bypasses librdkafka's exponential backoff and
-/// reconnects after half of this time. Producers do not search, and would start more slowly with this value.
+/// Without a broker, a query for the leaders bypasses librdkafka's exponential backoff and reconnects after half of
+/// this time. Producers would start more slowly with this value.
 const RECONNECT_BACKOFF_MS: u32 = 500;
 
 /// Statistics describe every partition of a topic, and reply topics can have thousands. Each report covers its whole
 /// interval, so throttling is seen later, unless the consumer is replaced first.
 const MIN_STATISTICS_MS: u32 = 30_000;
 
-/// How long a new consumer waits for the first offsets of its partitions.
-const LOOK_MAX: Duration = Duration::from_secs(5);
-const LOOK_MAX_BULK: Duration = Duration::from_secs(10);
-
 /// How often a tail that is never idle asks whether it has passed marks that nothing stands behind.
 const MARKS_EVERY: Duration = Duration::from_millis(100);
 
-/// Before what came damaged is asked for again.
-const DAMAGED_AGAIN: Duration = Duration::from_secs(1);
+/// Kafka's framing of a record that is alone in its batch.
+const RECORD_OVERHEAD_BYTES: u64 = 70;
 
 /// The offset that comes next in a partition, and the record before it, if that has been read.
 #[derive(Clone, Copy)]
@@ -113,6 +96,8 @@ pub(super) fn start(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> R
 
 fn reader(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> Result<Reader, LogError> {
     let profile = Profile::of(cluster, starts);
+    let supervisor = Supervisor::new(&cluster.link, profile.is_bulk());
+    let profile = profile.with_fetch_size(supervisor.policy.fetch_size());
     let (consumer, trouble) = open(cluster, profile)?;
     let next = resolve(cluster, &consumer, &trouble, starts)?;
     let reader = Reader {
@@ -127,19 +112,20 @@ fn reader(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> Result<Read
         stalled: Stalled::default(),
         looked: Instant::now(),
         look_every: LOOK,
-        replaced: None,
         look: None,
-        unseen: None,
+        supervisor,
+        has_succeeded: true,
+        fetched_bytes: 0,
         marks_passed: Instant::now(),
     };
     reader.assign()?;
     Ok(reader)
 }
 
-fn open(cluster: &Cluster, profile: Profile) -> Result<(BaseConsumer<Watch>, Trouble), LogError> {
-    let watch = Watch::default();
-    let trouble = watch.trouble.clone();
-    Ok((client::open(&config(cluster, profile), watch)?, trouble))
+fn open(cluster: &Cluster, profile: Profile) -> Result<(Fetcher, Trouble), LogError> {
+    let consumer = Fetcher::open(&config(cluster, profile))?;
+    let trouble = consumer.context().trouble.clone();
+    Ok((consumer, trouble))
 }
 
 fn config(cluster: &Cluster, profile: Profile) -> rdkafka::ClientConfig {
@@ -147,7 +133,8 @@ fn config(cluster: &Cluster, profile: Profile) -> rdkafka::ClientConfig {
     let wait_ms = if cluster.embedded { 1 } else { profile.fetch_wait().as_millis() }.to_string();
     let bulk = profile.is_bulk();
     // Bytes that librdkafka itself may hold for a tail (and one fetch more).
-    let (queued_kib, fetch_bytes) = if bulk { ("16384", "8388608") } else { ("4096", "2097152") };
+    let queued_kib = if bulk { "16384" } else { "4096" };
+    let fetch_bytes = profile.fetch_bytes();
     let backoff_ms = RECONNECT_BACKOFF_MS.to_string();
     let client_id = cluster.settings.client_id(bulk);
     let mut ours = vec![
@@ -168,9 +155,7 @@ fn config(cluster: &Cluster, profile: Profile) -> rdkafka::ClientConfig {
         ours.push(("reconnect.backoff.ms", &backoff_ms));
     }
     ours.extend(profile.socket_timeout_ms().map(|ms| ("socket.timeout.ms", ms)));
-    let group = cluster.settings.group();
     let fixed = [
-        ("group.id", group.as_str()),
         ("enable.auto.commit", "false"),
         ("enable.auto.offset.store", "false"),
         ("auto.offset.reset", "error"),
@@ -179,10 +164,11 @@ fn config(cluster: &Cluster, profile: Profile) -> rdkafka::ClientConfig {
         // Every reader of a partition has to see the same. Downloads would gain about 4% without checksums, but nothing
         // else protects Kafka's batch headers.
         ("check.crcs", "true"),
-        // A slow reader is not an error.
-        ("max.poll.interval.ms", "86400000"),
     ];
-    let mut config = client::config(&cluster.settings, &ours, &fixed);
+    let mut config = client::supervised_config(&cluster.settings, &ours, &fixed);
+    config.remove("group.id");
+    // librdkafka rejects a fetch size below this, although a consumer sends no records.
+    config.set("message.max.bytes", "262144");
     if let Some(ms @ 1..) = config.get("statistics.interval.ms").and_then(|ms| ms.parse::<u32>().ok()) {
         config.set("statistics.interval.ms", ms.max(MIN_STATISTICS_MS).to_string());
     }
@@ -195,7 +181,7 @@ fn look_timeout(cluster: &Cluster, profile: Profile) -> Duration {
     // Not taken from `config`, which may read every CA file.
     let chosen = cluster.settings.property("socket.timeout.ms").or(profile.socket_timeout_ms());
     let fetch_ms = chosen.unwrap_or(client::SOCKET_TIMEOUT_MS).parse().ok();
-    fetch_ms.map_or(LOOK_MAX_BULK, Duration::from_millis) + profile.extra_wait() + Duration::from_secs(1)
+    fetch_ms.map_or(SETUP_TIMEOUT, Duration::from_millis) + profile.extra_wait() + Duration::from_secs(1)
 }
 
 /// The offset at which each partition's reading begins, for all of them in one or two round trips.
@@ -241,9 +227,13 @@ fn edges(
         return Ok(BTreeMap::new());
     }
     let timeout = cluster.settings.timeout;
+    let started = Instant::now();
     let list = asked_of_leaders(cluster, consumer.client(), trouble, partitions, timeout, |slice| {
         take_events(consumer);
-        let list = ask_edges(cluster, consumer, partitions, edge, slice)?;
+        // When a query times out, librdkafka also closes a connection that still waits in the broker's queue.
+        let is_queued = started.elapsed() >= LEADERS_WITHIN && consumer.context().sockets.is_queued();
+        let within = if is_queued { SETUP_TIMEOUT.min(timeout.saturating_sub(started.elapsed())) } else { slice };
+        let list = ask_edges(cluster, consumer, partitions, edge, within)?;
         list.elements().iter().try_for_each(|element| element.error())?;
         Ok(list)
     })?;
@@ -270,10 +260,10 @@ fn told(cluster: &Cluster, list: &TopicPartitionList, partitions: &[(Topic, u32)
     partitions.iter().filter_map(offset).collect()
 }
 
-/// Log lines and errors come with polling; no record does before something is assigned. It ends at a log line, which polls as nothing.
+/// Serves errors and token requests while nothing is fetched. A log line polls as nothing, so one empty poll is not enough.
 fn take_events(consumer: &BaseConsumer<Watch>) {
-    while let Some(event) = consumer.poll(Duration::ZERO) {
-        drop(event);
+    for _ in 0..8 {
+        while consumer.poll(Duration::ZERO).is_some() {}
     }
 }
 
@@ -296,7 +286,7 @@ fn ask_edges(
 struct Reader {
     cluster: Arc<Cluster>,
     /// Shared with a look that is under way.
-    consumer: Arc<BaseConsumer<Watch>>,
+    consumer: Arc<Fetcher>,
     trouble: Trouble,
     /// For each partition read.
     next: BTreeMap<(Topic, u32), Next>,
@@ -310,11 +300,11 @@ struct Reader {
     /// When it was last looked for what has stalled, and how often that is done.
     looked: Instant,
     look_every: Duration,
-    /// When a stall check last replaced the consumer.
-    replaced: Option<Instant>,
     look: Option<Look>,
-    /// Kafka did not tell its ends at the last look, when so much had been read.
-    unseen: Option<u64>,
+    supervisor: Supervisor,
+    /// For the supervisor's next sample.
+    has_succeeded: bool,
+    fetched_bytes: u64,
     /// When [`Reader::pass_last_marks`] was last done.
     marks_passed: Instant,
 }
@@ -348,14 +338,12 @@ impl Poller for Reader {
 
 impl Reader {
     fn assign(&self) -> Result<(), LogError> {
-        let wrong = |error: KafkaError| refusal("assign partitions".to_owned(), &error);
-        let mut list = TopicPartitionList::new();
-        for (&(topic, partition), next) in &self.next {
-            let offset = Offset::Offset((next.offset - u64::from(next.again)) as i64);
-            list.add_partition_offset(self.cluster.name(topic), partition as i32, offset).map_err(wrong)?;
-        }
-        set_epochs(&mut list, self.next.values().map(|next| next.last.and_then(|last| last.epoch)));
-        self.consumer.assign(&list).map_err(wrong)
+        self.consumer.stop();
+        self.next.iter().try_for_each(|(&(topic, partition), next)| {
+            let name = self.cluster.name(topic);
+            let started = self.consumer.start(name, partition, next.offset - u64::from(next.again));
+            started.map_err(|error| refusal(format!("read {name}/{partition}"), &error))
+        })
     }
 
     fn run(mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
@@ -378,7 +366,9 @@ impl Reader {
                 Some(Ok(message)) => {
                     let record = self.record(&message);
                     let mark = Mark { time: message.timestamp(), epoch: epoch_of(&message) };
+                    self.fetched_bytes += message.payload_len() as u64 + RECORD_OVERHEAD_BYTES;
                     drop(message);
+                    self.has_succeeded = true;
                     self.outage = false;
                     if let Some(record) = record {
                         self.pass_marks((record.topic, record.partition), record.offset, sink)?;
@@ -406,10 +396,18 @@ impl Reader {
             self.pass_last_marks(sink)?;
         }
         sink.rest()?;
-        // It may be over by now, or concern one broker of several.
-        if self.lost_broker.take().is_some_and(|within| !self.has_leaders(within)) {
+        // It may be over by now, or concern one broker of several. On a busy link the reply would come too late.
+        let lost_broker = self.lost_broker.take();
+        let is_receiving = || self.supervisor.policy.is_link_busy() && self.consumer.sockets().is_connected();
+        if lost_broker.is_some_and(|within| !is_receiving() && !self.has_leaders(within)) {
             self.report(sink, self.cluster.unreachable(&self.trouble))?;
-            return self.read_anew(sink, stop);
+            return self.resume_with_leaders(sink, stop);
+        }
+        if self.needs_replacement(true) {
+            if !self.consumer.sockets().is_connected() {
+                self.report(sink, self.cluster.unreachable(&self.trouble))?;
+            }
+            return self.replace(sink, stop);
         }
         self.look_for_stalled(sink, stop)
     }
@@ -503,18 +501,17 @@ impl Reader {
             // librdkafka would go on behind it. A batch's version is not under its checksum: damaged, it is "not implemented".
             BadMessage | NotImplemented | BadCompression => {
                 self.report(sink, LogError::Damaged { topics: self.topics(), reason: error.to_string() })?;
-                std::thread::sleep(DAMAGED_AGAIN);
-                self.read_anew(sink, stop)
+                self.replace_broken(sink, stop)
             }
             UnknownTopicOrPartition | UnknownTopic | UnknownPartition => match self.next.keys().next() {
                 Some(&(topic, _)) => {
                     self.report(sink, self.cluster.no_topic(topic))?;
                     // This instance would take the leader epochs of a topic that is made anew for outdated, and stay silent.
-                    self.read_anew(sink, stop)
+                    self.replace_broken(sink, stop)
                 }
                 None => ControlFlow::Continue(()),
             },
-            // One broker of several, the unused group, a request that is tried again.
+            // One broker of several, or a request that is tried again.
             _ => ControlFlow::Continue(()),
         }
     }
@@ -536,80 +533,15 @@ impl Reader {
     /// No record may come for long after an outage, so its end is asked for.
     fn look_for_end_of_outage(&mut self) {
         if self.outage && self.has_leaders(LEADERS_WITHIN + self.profile.extra_wait()) {
-            self.outage = false;
+            (self.outage, self.has_succeeded) = (false, true);
             self.trouble.clear();
         }
-    }
-
-    /// Reads on with another instance, which fetches nothing before Kafka names all leaders.
-    fn read_anew(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
-        let mut within = LEADERS_WITHIN;
-        while stop.has_changed().is_ok() {
-            self.open_another(sink)?;
-            let opened = Instant::now();
-            while opened.elapsed() < SEES_WITHIN && stop.has_changed().is_ok() {
-                let has_leaders = self.has_leaders(within);
-                within = (within * 2).min(LEADERS_WITHIN_MAX);
-                take_events(&self.consumer);
-                if has_leaders {
-                    self.outage = false;
-                    self.trouble.clear();
-                    let timeout = if self.profile.is_bulk() { LOOK_MAX_BULK } else { LOOK_MAX };
-                    let firsts = self.question(Offset::Beginning, timeout)().unwrap_or_default();
-                    for (partition, next) in &mut self.next {
-                        // Of one that is not told the record may be gone, and that is told too.
-                        next.compare(firsts.get(partition).copied().unwrap_or(0));
-                    }
-                    return self.assign_or_end(sink);
-                }
-                drop(self.consumer.poll(STOP_SEEN));
-                sink.rest()?;
-            }
-            // A stall check can replace the consumer before librdkafka has reported a deleted topic.
-            if !self.outage
-                && stop.has_changed().is_ok()
-                && let Some(topic) = self.missing_topic(within)
-            {
-                self.report(sink, self.cluster.no_topic(topic))?;
-            }
-        }
-        ControlFlow::Break(())
-    }
-
-    fn missing_topic(&self, within: Duration) -> Option<Topic> {
-        self.read_topics().into_iter().find(|topic| {
-            let metadata = self.consumer.fetch_metadata(Some(self.cluster.name(*topic)), within);
-            let error = metadata.ok().and_then(|metadata| metadata.topics().first()?.error());
-            error.map(RDKafkaErrorCode::from) == Some(RDKafkaErrorCode::UnknownTopicOrPartition)
-        })
     }
 
     fn read_topics(&self) -> Vec<Topic> {
         let mut topics: Vec<Topic> = self.next.keys().map(|&(topic, _)| topic).collect();
         topics.dedup();
         topics
-    }
-
-    fn open_another(&mut self, sink: &mut dyn Sink) -> ControlFlow<()> {
-        let (consumer, trouble) = match open(&self.cluster, self.profile) {
-            Ok(opened) => opened,
-            Err(error) => {
-                sink.take(Err(error))?;
-                return ControlFlow::Break(());
-            }
-        };
-        let given_up = std::mem::replace(&mut self.consumer, Arc::new(consumer));
-        self.trouble = trouble;
-        self.lost_broker = None;
-        // Its end waits for librdkafka's threads, and nobody shall wait for what may be in no good state.
-        if let Err(error) = std::thread::Builder::new().name("kfs-tail-end".to_owned()).spawn(|| drop(given_up)) {
-            tracing::debug!(target: "kafka", "cannot start a thread; closing the consumer synchronously: {error}");
-        }
-        self.stalled = Stalled::default();
-        self.looked = Instant::now();
-        self.look = None;
-        self.unseen = None;
-        ControlFlow::Continue(())
     }
 
     /// Whether Kafka says who leads each partition, which needs a broker that answers.
@@ -635,6 +567,10 @@ impl Reader {
     /// Has the log's ends asked for. The answer comes behind a waiting fetch, or not at all, and no record shall wait for it.
     fn begin_look(&mut self) {
         self.looked = Instant::now();
+        // The query's timeout would close a connection that still waits in the broker's queue.
+        if !self.consumer.sockets().is_connected() {
+            return;
+        }
         let stood = self.next.iter().map(|(partition, next)| (*partition, next.offset)).collect();
         let question = self.question(Offset::End, look_timeout(&self.cluster, self.profile));
         match std::thread::Builder::new().name("kfs-tail-look".to_owned()).spawn(question) {
@@ -650,43 +586,31 @@ impl Reader {
         if self.outage {
             return ControlFlow::Continue(());
         }
-        if self.replaced.take_if(|replaced| replaced.elapsed() >= LOOK_BACKOFF_RESET).is_some() {
-            self.look_every = LOOK;
-        }
         if self.look.is_none() && self.looked.elapsed() >= self.look_every {
             self.begin_look();
         }
         let Some(look) = self.look.take_if(|look| look.ends.is_finished()) else { return ControlFlow::Continue(()) };
         let ends = look.ends.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         self.looked = Instant::now();
-        let Ok(ends) = ends else {
-            // Kafka may be slow. Or the instance has lost sight of it, for good.
-            let read: u64 = self.next.values().map(|next| next.offset).sum();
-            return match self.unseen.replace(read) == Some(read) {
-                true => self.replace_stalled(sink, stop),
-                false => ControlFlow::Continue(()),
-            };
-        };
-        self.unseen = None;
+        let Ok(ends) = ends else { return ControlFlow::Continue(()) };
+        self.has_succeeded = true;
         // The log is another one, as that of a topic which was made anew. Another instance finds out, and tells.
         if look.stood.iter().any(|(partition, stood)| ends.get(partition).is_some_and(|end| end < stood)) {
-            return self.read_anew(sink, stop);
+            return self.replace_broken(sink, stop);
         }
         let next = self.next.iter().map(|(partition, next)| (*partition, next.offset));
         let Some(((topic, partition), offset, end)) = self.stalled.look(next, &ends) else {
             return ControlFlow::Continue(());
         };
+        // On a busy link, a partition can wait long for its turn.
+        if self.supervisor.policy.is_link_busy() || !self.supervisor.policy.try_replace() {
+            return ControlFlow::Continue(());
+        }
         tracing::warn!(
             "the Kafka consumer stalled on {}/{partition} at offset {offset} of {end}; replacing it",
             self.cluster.name(topic)
         );
-        self.replace_stalled(sink, stop)
-    }
-
-    fn replace_stalled(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> ControlFlow<()> {
-        self.look_every = (self.look_every * 2).min(LOOK_BACKOFF_MAX);
-        self.replaced = Some(Instant::now());
-        self.read_anew(sink, stop)
+        self.replace(sink, stop)
     }
 
     /// librdkafka does not say which partition it has stopped reading, so all are looked at.
@@ -705,7 +629,7 @@ impl Reader {
                 // What is out of range will be so for the next instance too.
                 Err(error @ LogError::Unreachable { .. }) => {
                     self.report(sink, error)?;
-                    return self.read_anew(sink, stop);
+                    return self.replace_broken(sink, stop);
                 }
                 Err(error) => {
                     sink.take(Err(error))?;
@@ -735,19 +659,6 @@ fn epoch_of(message: &BorrowedMessage<'_>) -> Option<i32> {
     // The crate has no word for it.
     let epoch = unsafe { rdkafka::bindings::rd_kafka_message_leader_epoch(message.ptr()) };
     (epoch >= 0).then_some(epoch)
-}
-
-/// Gives each partition of a list its leader epoch, in the list's order.
-fn set_epochs(list: &mut TopicPartitionList, epochs: impl Iterator<Item = Option<i32>>) {
-    let count = list.count();
-    for (index, epoch) in epochs.take(count).enumerate() {
-        // SAFETY: the list is borrowed for writing and has that many elements.
-        // The crate has no word for it.
-        unsafe {
-            let element = (*list.ptr()).elems.add(index);
-            rdkafka::bindings::rd_kafka_topic_partition_set_leader_epoch(element, epoch.unwrap_or(-1));
-        }
-    }
 }
 
 #[cfg(test)]

@@ -1,9 +1,8 @@
-//! The paused state of a consumer. It does not recover from failures: the tail ends, and its owner opens another.
+//! The paused state of a consumer. If it loses all brokers the tail ends, and its owner opens another on demand.
 
-use super::{Next, Offsets, Reader, Stalled};
+use super::{Next, Offsets, Reader, edges};
 use crate::log::Sink;
 use crate::log::pause::Command;
-use rdkafka::consumer::Consumer;
 use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::topic_partition_list::Offset;
 use std::ops::ControlFlow;
@@ -15,7 +14,6 @@ use tokio::sync::{oneshot, watch};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Brokers and NAT routers drop unused connections.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
-const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Reader {
     /// Blocks for the whole pause.
@@ -32,7 +30,7 @@ impl Reader {
     }
 
     fn pause(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> Option<oneshot::Sender<()>> {
-        self.consumer.unassign().ok()?;
+        self.consumer.stop();
         let paused = Instant::now();
         let resumed = self.wait_for_resume(sink, stop)?;
         // Until then an offset query could wait behind the last fetch, and there is little to skip.
@@ -41,13 +39,12 @@ impl Reader {
             self.next =
                 ends.map(|(partition, offset)| (partition, Next { offset, last: None, again: false })).collect();
         }
-        (self.stalled, self.look, self.unseen, self.looked) = (Stalled::default(), None, None, Instant::now());
+        self.restart_checks();
         self.assign().ok()?;
         Some(resumed)
     }
 
-    fn wait_for_resume(&self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> Option<oneshot::Sender<()>> {
-        let mut queried = Instant::now();
+    fn wait_for_resume(&mut self, sink: &mut dyn Sink, stop: &watch::Receiver<()>) -> Option<oneshot::Sender<()>> {
         while stop.has_changed().is_ok() && sink.rest().is_continue() {
             match self.commands.as_ref()?.recv_timeout(POLL_INTERVAL) {
                 Ok(Command::Resume(resumed)) => return Some(resumed),
@@ -59,9 +56,8 @@ impl Reader {
                     return None;
                 }
             }
-            if queried.elapsed() >= KEEPALIVE_INTERVAL {
-                self.ends()?;
-                queried = Instant::now();
+            if self.looked.elapsed() >= KEEPALIVE_INTERVAL {
+                self.begin_look();
             }
         }
         None
@@ -69,7 +65,11 @@ impl Reader {
 
     /// `None` if Kafka does not reply, or if a partition has shrunk and so may belong to a new topic.
     fn ends(&self) -> Option<Offsets> {
-        let ends = self.question(Offset::End, QUERY_TIMEOUT)().ok()?;
+        if !self.consumer.sockets().is_connected() {
+            return None;
+        }
+        let partitions = Vec::from_iter(self.next.keys().copied());
+        let ends = edges(&self.cluster, &self.consumer, &self.trouble, &partitions, Offset::End).ok()?;
         let is_intact = self.next.iter().all(|(partition, next)| ends.get(partition) >= Some(&next.offset));
         is_intact.then_some(ends)
     }

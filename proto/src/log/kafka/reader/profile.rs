@@ -1,13 +1,25 @@
-//! Chooses a consumer's timeouts by what it reads.
+//! Chooses a consumer's timeouts and fetch size by what it reads, and by the speed of its link.
 
+use crate::log::connection::FetchSize;
 use crate::log::kafka::{Cluster, client};
 use crate::log::{Start, Topic};
 use std::time::Duration;
 
 const FETCH_WAIT: Duration = Duration::from_millis(500);
 
+/// Less than a chunk. Kafka then sends exactly one batch, and wastes nothing on a part of the next.
+const SMALL_FETCH_BYTES: &str = "262144";
+/// Enough for the largest record on a quarter of a 0.5 Mbit/s link. The policy detects a silent broker sooner.
+const SMALL_FETCH_TIMEOUT_MS: &str = "60000";
+
+#[derive(Clone, Copy)]
+pub(super) struct Profile {
+    kind: Kind,
+    fetch_size: FetchSize,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Profile {
+enum Kind {
     Control,
     Bulk,
     /// For `replies`, which every idle client reads. A record still ends the wait at once.
@@ -18,15 +30,28 @@ impl Profile {
     pub fn of(cluster: &Cluster, starts: &[(Topic, u32, Start)]) -> Profile {
         // The user's timeout may be too short for a long poll.
         let may_wait = !cluster.embedded && !cluster.settings.properties.contains_key("socket.timeout.ms");
-        match starts {
-            [(Topic::Replies, ..)] if may_wait => Profile::LongPoll,
-            _ if starts.iter().any(|(topic, ..)| topic.is_bulk()) => Profile::Bulk,
-            _ => Profile::Control,
+        let kind = match starts {
+            [(Topic::Replies, ..)] if may_wait => Kind::LongPoll,
+            _ if starts.iter().any(|(topic, ..)| topic.is_bulk()) => Kind::Bulk,
+            _ => Kind::Control,
+        };
+        Profile { kind, fetch_size: FetchSize::Large }
+    }
+
+    pub fn with_fetch_size(self, fetch_size: FetchSize) -> Profile {
+        Profile { fetch_size, ..self }
+    }
+
+    pub fn fetch_bytes(self) -> &'static str {
+        match self.fetch_size {
+            FetchSize::Small => SMALL_FETCH_BYTES,
+            FetchSize::Large if self.is_bulk() => "8388608",
+            FetchSize::Large => "2097152",
         }
     }
 
     pub fn is_bulk(self) -> bool {
-        self == Profile::Bulk
+        self.kind == Kind::Bulk
     }
 
     pub fn fetch_wait(self) -> Duration {
@@ -35,15 +60,16 @@ impl Profile {
 
     /// How much longer than usual a query can wait behind a fetch.
     pub fn extra_wait(self) -> Duration {
-        if self == Profile::LongPoll { Duration::from_secs(2) } else { Duration::ZERO }
+        if self.kind == Kind::LongPoll { Duration::from_secs(2) } else { Duration::ZERO }
     }
 
     pub fn socket_timeout_ms(self) -> Option<&'static str> {
-        match self {
-            Profile::Control => None,
-            Profile::Bulk => Some(client::BULK_TIMEOUT_MS),
+        match self.kind {
+            _ if self.fetch_size == FetchSize::Small => Some(SMALL_FETCH_TIMEOUT_MS),
+            Kind::Control => None,
+            Kind::Bulk => Some(client::BULK_TIMEOUT_MS),
             // librdkafka adds the fetch's wait. With the same sum, it detects a silent broker as soon.
-            Profile::LongPoll => Some("8000"),
+            Kind::LongPoll => Some("8000"),
         }
     }
 }

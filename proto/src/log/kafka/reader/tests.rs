@@ -1,6 +1,7 @@
 //! Reading what Kafka, or a way to it, has marked, cut or damaged.
 
 use super::*;
+use crate::log::connection::FetchSize;
 use crate::log::kafka::tests::{SURELY, assert_only_holder, connected, mocked, next, next_but_outages};
 use crate::log::kafka::{KafkaLog, KafkaSettings};
 use crate::log::{Log, block_on, embedded::EmbeddedBroker};
@@ -244,6 +245,23 @@ fn what_was_told_of_an_outage_that_is_over_holds_no_record_up() {
     assert_eq!(record.value, "after");
 }
 
+fn profile(topic: Topic) -> Profile {
+    Profile::of(&Cluster::new(KafkaSettings::new("127.0.0.1:1", "t")), &[(topic, 0, Start::End)])
+}
+
+#[test]
+fn a_consumer_with_small_fetches_reads_the_largest_record_on_one_connection() {
+    let (_broker, log) = connected();
+    block_on(log.append(Topic::Bulk, 0, vec![7; crate::log::MAX_RECORD_BYTES].into())).expect("appended");
+    let (consumer, _) = open(&log.cluster, profile(Topic::Bulk).with_fetch_size(FetchSize::Small)).expect("opens");
+    consumer.start("t.bulk", 0, 0).expect("starts");
+    assert_eq!(consumer.poll(SURELY).expect("in time").expect("a record").payload_len(), crate::log::MAX_RECORD_BYTES);
+    assert!(consumer.sockets().take_traffic().received_bytes > crate::log::MAX_RECORD_BYTES as u64);
+    // The bootstrap connection closes in the background.
+    std::thread::sleep(Duration::from_secs(2));
+    assert_eq!(consumer.sockets().take_traffic().ready, 1);
+}
+
 struct Unused;
 
 impl Sink for Unused {
@@ -275,7 +293,9 @@ fn a_look_that_is_not_answered_is_not_waited_for_and_outlives_no_tail_for_long()
 fn a_stalled_bulk_consumer_is_replaced_with_the_default_settings() {
     let (_broker, log) = connected();
     let reader = reader(&log.cluster, &[(Topic::Chunks, 0, Start::At(0))]).expect("readable");
-    reader.consumer.pause(&reader.consumer.assignment().expect("assigned")).expect("it can pause");
+    let mut forgotten = TopicPartitionList::new();
+    forgotten.add_partition(log.cluster.name(Topic::Chunks), 0);
+    reader.consumer.pause(&forgotten).expect("it can pause");
     block_on(log.append(Topic::Chunks, 0, Bytes::from_static(b"stalled"))).expect("appended");
     assert_eq!(next(&mut Tail::polled(Box::new(reader))).expect("no trouble").value, "stalled");
 }
@@ -286,12 +306,15 @@ fn a_consumer_without_a_broker_spaces_its_connections() {
     let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
     let mut settings = KafkaSettings::new(listener.local_addr().expect("bound").to_string(), "t");
     let began = Instant::now();
-    let _consumer = open(&Cluster::new(settings.clone()), Profile::Control).expect("opens");
-    listener.incoming().take(10).for_each(drop);
+    let (consumer, _) = open(&Cluster::new(settings.clone()), profile(Topic::Requests)).expect("opens");
+    let refusing = std::thread::spawn(move || listener.incoming().take(10).for_each(drop));
+    while !refusing.is_finished() {
+        assert!(consumer.fetch_metadata(None, STOP_SEEN).is_err());
+    }
     assert!(began.elapsed() >= Duration::from_millis(1500), "10 connections in {:?}", began.elapsed());
 
     settings.properties.insert("reconnect.backoff.max.ms".to_owned(), "100".to_owned());
-    assert!(open(&Cluster::new(settings), Profile::Control).is_ok(), "a lower maximum stays valid");
+    assert!(open(&Cluster::new(settings), profile(Topic::Requests)).is_ok(), "a lower maximum stays valid");
 }
 
 #[test]
@@ -313,7 +336,8 @@ fn a_stall_check_outwaits_the_fetch_in_flight() {
         let mut settings = KafkaSettings::new("127.0.0.1:1", "t");
         settings.properties.extend(given.map(|ms| ("socket.timeout.ms".to_owned(), ms.to_owned())));
         let cluster = Cluster::new(settings);
-        for profile in [Profile::Control, Profile::Bulk, Profile::LongPoll] {
+        let large = [Topic::Requests, Topic::Bulk, Topic::Replies].map(profile);
+        for profile in large.into_iter().chain(large.map(|large| large.with_fetch_size(FetchSize::Small))) {
             let socket_ms = config(&cluster, profile).get("socket.timeout.ms").unwrap().parse().unwrap();
             assert!(look_timeout(&cluster, profile) > Duration::from_millis(socket_ms) + profile.fetch_wait());
         }
@@ -325,7 +349,7 @@ fn consumers_report_statistics_rarely_and_only_if_asked() {
     for (given, used) in [(None, None), (Some("0"), Some("0")), (Some("5000"), Some("30000"))] {
         let mut settings = KafkaSettings::new("127.0.0.1:1", "t");
         settings.properties.extend(given.map(|ms| ("statistics.interval.ms".to_owned(), ms.to_owned())));
-        assert_eq!(config(&Cluster::new(settings), Profile::Bulk).get("statistics.interval.ms"), used);
+        assert_eq!(config(&Cluster::new(settings), profile(Topic::Bulk)).get("statistics.interval.ms"), used);
     }
 }
 

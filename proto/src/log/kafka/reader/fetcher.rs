@@ -1,0 +1,86 @@
+//! A consumer without a group.
+//!
+//! `assign` needs a group id, and librdkafka then keeps a second connection, to the group's coordinator. Its simple
+//! consumer API needs neither, but the `rdkafka` crate does not wrap that.
+
+use crate::log::LogError;
+use crate::log::kafka::client::Watch;
+use crate::log::kafka::sockets::Sockets;
+use crate::log::kafka::supervisor;
+use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::error::KafkaError;
+use rdkafka::{ClientConfig, bindings};
+use std::ffi::CString;
+use std::ops::Deref;
+use std::sync::{Mutex, PoisonError};
+
+pub(super) struct Fetcher {
+    /// Declared first, because librdkafka needs every partition stopped before the client is destroyed.
+    started: Mutex<Vec<Started>>,
+    consumer: BaseConsumer<Watch>,
+}
+
+impl Fetcher {
+    pub fn open(config: &ClientConfig) -> Result<Fetcher, LogError> {
+        let consumer = supervisor::open(config, Watch::default(), BaseConsumer::client)?;
+        Ok(Fetcher { started: Mutex::default(), consumer })
+    }
+
+    pub fn sockets(&self) -> &Sockets {
+        &self.consumer.context().sockets
+    }
+
+    /// Starts a stopped partition. Its records and errors come from `poll`.
+    pub fn start(&self, topic: &str, partition: u32, offset: u64) -> Result<(), KafkaError> {
+        let (client, name, partition) = (self.consumer.client().native_ptr(), CString::new(topic)?, partition as i32);
+        // SAFETY: the client lives. Each handle is released once: the queue here, and the topic here or by `Started`.
+        let topic = unsafe {
+            let last_error = || KafkaError::MessageConsumption(bindings::rd_kafka_last_error().into());
+            let topic = bindings::rd_kafka_topic_new(client, name.as_ptr(), std::ptr::null_mut());
+            if topic.is_null() {
+                return Err(last_error());
+            }
+            let queue = bindings::rd_kafka_queue_get_main(client);
+            let result = bindings::rd_kafka_consume_start_queue(topic, partition, offset as i64, queue);
+            bindings::rd_kafka_queue_destroy(queue);
+            if result != 0 {
+                bindings::rd_kafka_topic_destroy(topic);
+                return Err(last_error());
+            }
+            topic
+        };
+        self.started.lock().unwrap_or_else(PoisonError::into_inner).push(Started { topic, partition });
+        Ok(())
+    }
+
+    /// Stops all partitions, and discards their records that were not polled.
+    pub fn stop(&self) {
+        self.started.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+}
+
+impl Deref for Fetcher {
+    type Target = BaseConsumer<Watch>;
+
+    fn deref(&self) -> &BaseConsumer<Watch> {
+        &self.consumer
+    }
+}
+
+struct Started {
+    topic: *mut bindings::rd_kafka_topic_t,
+    partition: i32,
+}
+
+// SAFETY: librdkafka's topic handles are thread-safe.
+unsafe impl Send for Started {}
+
+impl Drop for Started {
+    fn drop(&mut self) {
+        // SAFETY: this owns the handle, and `Fetcher` drops it before the client.
+        unsafe {
+            bindings::rd_kafka_consume_stop(self.topic, self.partition);
+            bindings::rd_kafka_topic_destroy(self.topic);
+        }
+    }
+}
