@@ -8,6 +8,7 @@ pub use grow::{grow_commands, grow_reply_topics};
 use super::inspect::{Inspector, Refusal, Survey, TopicState};
 use super::policy::TopicConfig;
 use super::{KafkaLog, KafkaSettings, acl, audit, policy, script};
+use crate::log::connection::Backoff;
 use crate::log::{Log, LogError, Start, Topic};
 use rdkafka::error::RDKafkaErrorCode;
 use std::collections::BTreeSet;
@@ -15,6 +16,9 @@ use std::time::{Duration, Instant};
 
 /// How long somebody is kept waiting for what is only good to know.
 const HASTE: Duration = Duration::from_secs(3);
+
+/// New topics may take this many times the settings' timeout to become readable.
+const NEW_TOPIC_TIMEOUTS: u32 = 10;
 
 /// What [`create_topics`] did.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,7 +75,7 @@ pub fn create_topics(settings: &KafkaSettings) -> Result<Created, LogError> {
             Vec::from_iter(omitted)
         );
     }
-    await_topics(settings)?;
+    await_topics(&inspector, settings)?;
     Ok(created)
 }
 
@@ -114,22 +118,45 @@ fn hasty(settings: &KafkaSettings) -> KafkaSettings {
     KafkaSettings { timeout: settings.timeout.min(HASTE), ..settings.clone() }
 }
 
-/// A broker answers that topics are created before it knows of each partition's
-/// leader. Waits until all can be read, at most the settings' timeout.
-fn await_topics(settings: &KafkaSettings) -> Result<(), LogError> {
-    const LOOK_AGAIN: Duration = Duration::from_millis(50);
-    let deadline = Instant::now() + settings.timeout;
-    let log = KafkaLog::connect(settings.clone())?;
+/// Waits until all partitions can be read. Kafka confirms a new topic before its brokers know of it.
+fn await_topics(inspector: &Inspector, settings: &KafkaSettings) -> Result<(), LogError> {
+    let (started, limit) = (Instant::now(), settings.timeout.saturating_mul(NEW_TOPIC_TIMEOUTS));
+    let seed = u64::from_le_bytes(crate::random::random());
+    let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1), seed);
+    let mut has_logged = false;
+    loop {
+        match read_all_topics(inspector, settings) {
+            Err(LogError::NoTopic { .. } | LogError::Unreachable { .. }) if started.elapsed() < limit => {}
+            Err(LogError::NoTopic { topic, .. }) => {
+                return Err(LogError::Refused {
+                    tried: format!("serve the new topic {topic}"),
+                    reason: format!(
+                        "the brokers do not list it after {limit:?}; check the brokers' load and logs, then try again"
+                    ),
+                });
+            }
+            result => return result,
+        }
+        if started.elapsed() >= HASTE && !std::mem::replace(&mut has_logged, true) {
+            tracing::info!("waiting up to {limit:?} for Kafka to serve the new topics");
+        }
+        std::thread::sleep(backoff.next_delay());
+    }
+}
+
+fn read_all_topics(inspector: &Inspector, settings: &KafkaSettings) -> Result<(), LogError> {
+    // The survey comes first, because it needs no new connection.
+    if let Some(&topic) = survey(inspector, settings)?.topics_in(&TopicState::Missing).first() {
+        return Err(LogError::NoTopic {
+            topic: settings.topic_name(topic),
+            partitions: settings.layout().partitions(topic),
+        });
+    }
     let all: Vec<(Topic, u32, Start)> = Topic::ALL
         .into_iter()
         .flat_map(|topic| (0..settings.layout().partitions(topic)).map(move |partition| (topic, partition, Start::End)))
         .collect();
-    loop {
-        match log.read_from(&all) {
-            Err(LogError::NoTopic { .. }) if Instant::now() < deadline => std::thread::sleep(LOOK_AGAIN),
-            read => return read.map(drop),
-        }
-    }
+    KafkaLog::connect(settings.clone())?.read_from(&all).map(drop)
 }
 
 /// The commands that create every topic, for an administrator to run. Unless replication is configured, it follows the
