@@ -28,6 +28,7 @@ use crate::packs::{PackError, Packs};
 use crate::routing::Router;
 use crate::run::{Ask, Asker, Sessions};
 use crate::snapshot::repair;
+use crate::stale::StaleFilter;
 use asked::Asked;
 use budget::{Budget, Permit};
 use bytes::Bytes;
@@ -35,6 +36,7 @@ use ends::Ends;
 use excerpts::Excerpts;
 use forward::Forwarder;
 use proto::chunk::{BlockSet, ChunkName, SEALED_MAX_BYTES};
+use proto::clock::monotonic_ms;
 use proto::frame::{Frame, Kind};
 use proto::log::{Log, LogError, Record, Topic};
 use proto::message::{Download, PartialDownload, Served};
@@ -51,6 +53,9 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 /// After so long a wait the broker is asked whether it has the chunk at all.
 const LATE: Duration = Duration::from_secs(1);
+
+/// A client that still waits has sent a probe by then. The reply to that makes it request the rest again.
+const STALE_AFTER: Duration = Duration::from_secs(30);
 
 /// Content that is being read or waits to be sent. A bucket needs more parallel reads to hide its latency.
 const DISK_READ_BYTES: usize = 16 << 20;
@@ -184,6 +189,7 @@ pub(crate) async fn serve(downloads: Downloads) {
         waiters: Default::default(),
     });
     let mut seen = Seen { records: VecDeque::new() };
+    let mut filter = StaleFilter::new(STALE_AFTER);
     loop {
         let records = tokio::select! {
             biased;
@@ -205,6 +211,9 @@ pub(crate) async fn serve(downloads: Downloads) {
                         Kind::Server => forwarder.receive(record.partition, &frame),
                         _ => {}
                     }
+                    continue;
+                }
+                if filter.is_stale(&record, monotonic_ms()) {
                     continue;
                 }
                 if !*speaks.borrow() {

@@ -28,6 +28,7 @@ mod routing;
 mod run;
 mod s3;
 pub mod snapshot;
+mod stale;
 pub mod store;
 pub mod trace;
 

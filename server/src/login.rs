@@ -18,9 +18,10 @@ use crate::machine::{Scope, StoredUser};
 use crate::routing::Router;
 use crate::run::own::OwnRecords;
 use crate::run::{Ask, Asker, LoginView, UserView};
+use crate::stale::StaleFilter;
 use audit::Audit;
 use lru::LruCache;
-use proto::clock::Clock;
+use proto::clock::{Clock, monotonic_ms};
 use proto::frame::{Frame, Kind};
 use proto::keys::ClusterKey;
 use proto::log::{Log, Topic};
@@ -43,6 +44,9 @@ const ATTEMPTS_MAX: usize = 1024;
 
 /// How long an attempt's record may take to come back. The client asks again anyway.
 const DECISION_WAIT: Duration = Duration::from_secs(10);
+
+/// A client that still waits repeats its message at least every 8 s.
+const STALE_AFTER: Duration = Duration::from_secs(15);
 
 /// Logins remembered in [`Service::proven`]. To have one forgotten takes that many logins, which is slower than guessing slowly.
 const PROVEN_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
@@ -117,8 +121,13 @@ pub(crate) async fn serve(logins: Logins) {
     let audit = Audit::default();
     let service = Arc::new(Service { log, cluster, own, asker, router, health, attempts, epoch, clock, proven, audit });
     let at_once = Arc::new(Semaphore::new(AT_ONCE));
+    let mut filter = StaleFilter::new(STALE_AFTER);
     loop {
-        let Ok(frame) = Frame::parse(asks.next().await.value) else { continue };
+        let record = asks.next().await;
+        if filter.is_stale(&record, monotonic_ms()) {
+            continue;
+        }
+        let Ok(frame) = Frame::parse(record.value) else { continue };
         // Answers stand in the same topic. What another server may have left unanswered
         // is asked again within a second.
         if frame.header().kind != Kind::Login || !*speaks.borrow() {

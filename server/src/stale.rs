@@ -1,0 +1,80 @@
+//! Recognises logins and download requests that their sender has repeated or given up.
+//!
+//! After an outage, replies to that backlog would delay the requests that clients still wait for.
+
+use proto::log::Record;
+use proto::log::connection::Lag;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Skipping a backlog is fast. If records still seem late after this time, a broker's clock was set back.
+const MAX_SKIPPING_MS: u64 = 900;
+
+/// For the records of one topic, in the order of their arrival.
+pub(crate) struct StaleFilter {
+    max_lag: Duration,
+    partitions: BTreeMap<u32, Partition>,
+}
+
+#[derive(Default)]
+struct Partition {
+    lag: Lag,
+    skipping_since_ms: Option<u64>,
+}
+
+impl StaleFilter {
+    pub fn new(max_lag: Duration) -> StaleFilter {
+        StaleFilter { max_lag, partitions: BTreeMap::new() }
+    }
+
+    /// `now_ms` is from a monotonic clock.
+    pub fn is_stale(&mut self, record: &Record, now_ms: u64) -> bool {
+        let partition = self.partitions.entry(record.partition).or_default();
+        if partition.lag.measure(record, now_ms) <= self.max_lag {
+            partition.skipping_since_ms = None;
+            return false;
+        }
+        let is_backlog = now_ms < *partition.skipping_since_ms.get_or_insert(now_ms) + MAX_SKIPPING_MS;
+        if !is_backlog {
+            *partition = Partition::default();
+        }
+        is_backlog
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::log::Topic;
+
+    /// Each record has a partition, the broker's time and the server's time, in seconds. Returns the stale ones' indexes.
+    fn stale(records: &[(u32, i64, u64)]) -> Vec<usize> {
+        let mut filter = StaleFilter::new(Duration::from_secs(10));
+        let is_stale = |index: &usize| {
+            let (partition, appended, now) = records[*index];
+            let append_time_ms = appended * 1000;
+            let record =
+                Record { topic: Topic::Reads, partition, offset: 0, append_time_ms, value: Default::default() };
+            filter.is_stale(&record, now * 1000)
+        };
+        (0..records.len()).filter(is_stale).collect()
+    }
+
+    #[test]
+    fn the_old_part_of_a_backlog_is_skipped_whatever_the_clocks_show() {
+        for start in [1, 5000, 1_800_000_000] {
+            let records = [(0, 5000), (1, 5060), (49, 5060), (50, 5060), (61, 5061)];
+            assert_eq!(stale(&records.map(|(appended, now)| (0, start + appended, now))), [1, 2]);
+        }
+    }
+
+    #[test]
+    fn a_clock_that_is_set_back_costs_one_retry() {
+        assert_eq!(stale(&[(0, 9000, 0), (0, 101, 1), (0, 102, 2), (0, 103, 3), (0, 104, 4)]), [1]);
+    }
+
+    #[test]
+    fn brokers_may_disagree_or_give_no_time() {
+        assert!(stale(&[(0, 9000, 0), (1, 100, 1), (2, 0, 2), (2, 0, 500)]).is_empty());
+    }
+}
