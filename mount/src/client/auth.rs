@@ -4,7 +4,7 @@ mod keys;
 mod opaque;
 
 pub use keys::{ContentKeys, KeyError, SealedContent, part};
-pub use opaque::{LoggedIn, login, try_login};
+pub use opaque::{LoggedIn, login, login_replies, try_login, try_login_with};
 
 use super::core::SessionLimits;
 use proto::chunk::SEALED_MAX_BYTES;

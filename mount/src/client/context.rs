@@ -48,6 +48,12 @@ impl ClientContext {
         self.link.send_replace(link);
     }
 
+    /// Differs between clients. It draws no random number, which would change a simulation's later draws.
+    pub fn jitter_seed(&self) -> u64 {
+        let session = self.link().map_or(0, |link| u128::from_le_bytes(link.session.0));
+        (session ^ (session >> 64)) as u64
+    }
+
     pub fn is_login_refused(&self) -> bool {
         *self.login_refused.borrow()
     }

@@ -41,13 +41,42 @@ pub async fn login(config: &ClientConfig, patience: Duration) -> Result<LoggedIn
 /// [`login`], with `None` if the server declines a correct secret, as it does for a disabled user.
 pub async fn try_login(config: &ClientConfig, patience: Duration) -> Result<Option<LoggedIn>, ConnectError> {
     let deadline = Instant::now() + patience;
+    let mut replies = timeout_at(deadline, login_replies(config)).await.map_err(|_| LogError::Unreachable {
+        brokers: config.brokers.clone(),
+        reason: format!("no reply within {} s", patience.as_secs()),
+    })??;
+    try_until(config, &mut replies, deadline, patience).await
+}
+
+/// [`try_login`] with a consumer from [`login_replies`], which several attempts can share.
+pub async fn try_login_with(
+    config: &ClientConfig,
+    replies: &mut Tail,
+    patience: Duration,
+) -> Result<Option<LoggedIn>, ConnectError> {
+    try_until(config, replies, Instant::now() + patience, patience).await
+}
+
+/// Opens a consumer of `auth`, within the log's timeout.
+pub async fn login_replies(config: &ClientConfig) -> Result<Tail, ConnectError> {
+    let log = Arc::clone(&config.log);
+    let opened = task::offload(move || log.read_from(&[(Topic::Auth, 0, Start::End)])).await;
+    Ok(opened.map_err(|error| protocol(error.to_string()))??)
+}
+
+async fn try_until(
+    config: &ClientConfig,
+    replies: &mut Tail,
+    deadline: Instant,
+    patience: Duration,
+) -> Result<Option<LoggedIn>, ConnectError> {
     let given = password(&config.secret);
     let mut secret = match config.secret {
         Secret::Password(_) => proto::text::password_of(given),
         Secret::Device(_) => Zeroizing::new(given.to_vec()),
     };
     loop {
-        match try_once(config, secret.clone(), deadline, patience).await {
+        match try_once(config, replies, secret.clone(), deadline, patience).await {
             // kfs 0.1.0 registered a password together with its file's byte order mark.
             Err(ConnectError::WrongLogin { .. }) if *secret != given => secret = Zeroizing::new(given.to_vec()),
             Err(ConnectError::SlowDown { retry, .. }) if retry < deadline.saturating_duration_since(Instant::now()) => {
@@ -63,11 +92,12 @@ const PROMPT_MS: i64 = 200;
 
 async fn try_once(
     config: &ClientConfig,
+    tail: &mut Tail,
     secret: Zeroizing<Vec<u8>>,
     deadline: Instant,
     patience: Duration,
 ) -> Result<Option<LoggedIn>, ConnectError> {
-    let mut attempt = Attempt::begin(config, deadline, patience).await?;
+    let mut attempt = Attempt { config, id: random(), tail, key: public_key(), deadline, patience };
     let credential = match &config.secret {
         Secret::Password(_) => CredentialId::Password,
         Secret::Device(device) => device.id(),
@@ -134,33 +164,13 @@ async fn try_once(
 struct Attempt<'a> {
     config: &'a ClientConfig,
     id: [u8; 16],
-    tail: Tail,
+    tail: &'a mut Tail,
     key: Key,
     deadline: Instant,
     patience: Duration,
 }
 
-impl<'a> Attempt<'a> {
-    async fn begin(
-        config: &'a ClientConfig,
-        deadline: Instant,
-        patience: Duration,
-    ) -> Result<Attempt<'a>, ConnectError> {
-        let log = Arc::clone(&config.log);
-        let reading = task::offload(move || log.read_from(&[(Topic::Auth, 0, Start::End)]));
-        let tail = match timeout_at(deadline, reading).await {
-            Ok(Ok(tail)) => tail?,
-            Ok(Err(error)) => return Err(protocol(error.to_string())),
-            Err(_) => {
-                return Err(ConnectError::Log(LogError::Unreachable {
-                    brokers: config.brokers.clone(),
-                    reason: format!("no reply within {} s", patience.as_secs()),
-                }));
-            }
-        };
-        Ok(Attempt { config, id: random(), tail, key: public_key(), deadline, patience })
-    }
-
+impl Attempt<'_> {
     /// Sends a step and waits for its answer; sends it again while nothing comes.
     async fn ask(&mut self, number: u64, request: &LoginRequest) -> Result<LoginAnswer, ConnectError> {
         let record = self.sealed(number, request)?;
@@ -198,7 +208,8 @@ impl<'a> Attempt<'a> {
                         Some(Err(_)) => {}
                         None => return Err(protocol("the Kafka consumer has stopped")),
                     },
-                    () = tokio::time::sleep_until(again) => break,
+                    // A copy would only queue behind a record that Kafka has not taken yet.
+                    () = tokio::time::sleep_until(if stored { again } else { self.deadline }) => break,
                 }
             }
             if Instant::now() >= self.deadline {

@@ -2,18 +2,21 @@
 
 use super::inbox::Inbox;
 use crate::client::account::Account;
-use crate::client::auth::{Identity, Link, try_login};
+use crate::client::auth::{Identity, Link, login_replies, try_login_with};
 use crate::client::context::ClientContext;
 use crate::client::core::Core;
 use crate::client::session::Session;
 use crate::client::types::ConnectError;
 use proto::clock::monotonic_ms;
-use proto::log::LogError;
+use proto::log::{LogError, Tail, connection};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// How long one login that replaces a session may take.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
+
+const LINK_POLL: Duration = Duration::from_millis(250);
 
 /// Between logins that failed: first, and at most.
 const LOGIN_AGAIN: Duration = Duration::from_millis(500);
@@ -54,14 +57,16 @@ impl Reconnector {
 
     /// Logs in again whenever the session has ended or nobody answers it.
     pub async fn run(self) {
-        let mut backoff = Backoff::default();
+        let mut backoff = Backoff::new(self.context.jitter_seed());
+        let mut replies = None;
         loop {
-            while !self.session.inspect(Core::wants_session) {
+            while !self.needs_login().await {
+                replies = None;
                 self.session.login_wanted().await;
-                backoff = Backoff::default();
+                backoff = Backoff::new(self.context.jitter_seed());
             }
             let changes = self.home.as_ref().map(|home| home.account.share_changes());
-            let wait = match self.log_in_again().await {
+            let wait = match self.log_in_again(&mut replies).await {
                 Ok(Some((link, ticket))) => {
                     // The server may have been heard meanwhile: then the session goes on.
                     if !self.session.inspect(Core::wants_session) {
@@ -90,15 +95,39 @@ impl Reconnector {
         }
     }
 
-    /// Refuses a new user of the same name, who could not decrypt what this client writes. `None` is as in [`try_login`].
-    async fn log_in_again(&self) -> Result<Option<(Link, Vec<u8>)>, ConnectError> {
+    /// Waits while an outage of Kafka explains the silence of a live session.
+    async fn needs_login(&self) -> bool {
+        let started = Instant::now();
+        while self.session.inspect(Core::wants_session) {
+            let since_disruption = self.context.config.log.link_status().since_disruption;
+            if !self.session.inspect(Core::is_live)
+                || connection::may_replace_silent_session(since_disruption, started.elapsed())
+            {
+                return true;
+            }
+            tokio::time::sleep(LINK_POLL).await;
+        }
+        false
+    }
+
+    /// Refuses a new user of the same name, who could not decrypt what this client writes.
+    /// Returns `None` if the server declines. While no server replies, `replies` keeps the consumer for the next attempt.
+    async fn log_in_again(&self, replies: &mut Option<Tail>) -> Result<Option<(Link, Vec<u8>)>, ConnectError> {
         let namespace = self.context.identity.namespace;
         let login = match &self.home {
             Some(home) => home.account.share_login(namespace).await.map_err(|error| home.account.login_error(error))?,
-            None => match try_login(&self.context.config, LOGIN_TIMEOUT).await? {
-                Some(login) => login,
-                None => return Ok(None),
-            },
+            None => {
+                let mut tail = match replies.take() {
+                    Some(tail) => tail,
+                    None => login_replies(&self.context.config).await?,
+                };
+                let result = try_login_with(&self.context.config, &mut tail, LOGIN_TIMEOUT).await;
+                if let Err(ConnectError::NoServer { .. } | ConnectError::Log(LogError::Unreachable { .. })) = result {
+                    *replies = Some(tail);
+                }
+                let Some(login) = result? else { return Ok(None) };
+                login
+            }
         };
         let (identity, link, ticket): (Identity, _, _) = login.into();
         self.context.identity.keys.update(&identity.keys);
@@ -136,22 +165,19 @@ fn is_refusal(error: &ConnectError) -> bool {
 
 /// How long to wait between logins that fail.
 struct Backoff {
-    again: Duration,
+    again: connection::Backoff,
     refused: Duration,
     declined: Duration,
 }
 
-impl Default for Backoff {
-    fn default() -> Backoff {
-        Backoff { again: LOGIN_AGAIN, refused: LOGIN_REFUSED, declined: LOGIN_AGAIN }
-    }
-}
-
 impl Backoff {
+    fn new(seed: u64) -> Backoff {
+        let again = connection::Backoff::new(LOGIN_AGAIN, LOGIN_AGAIN_MAX, seed);
+        Backoff { again, refused: LOGIN_REFUSED, declined: LOGIN_AGAIN }
+    }
+
     fn next(&mut self) -> Duration {
-        let next = self.again;
-        self.again = (next * 2).min(LOGIN_AGAIN_MAX);
-        next
+        self.again.next_delay()
     }
 
     /// A correct secret does not count as a guess, so a mount can resume soon after its user is enabled.
@@ -183,7 +209,7 @@ mod tests {
     #[test]
     fn a_password_that_is_wrong_by_now_is_tried_ever_less_often() {
         let user = UserName::new("ann").expect("a name");
-        let mut backoff = Backoff::default();
+        let mut backoff = Backoff::new(0);
         let tried: Vec<u64> =
             (0..6).map(|_| backoff.after(&ConnectError::WrongLogin { user: user.clone() }).as_secs()).collect();
         assert_eq!(tried, [60, 120, 240, 480, 900, 900]);
@@ -192,10 +218,13 @@ mod tests {
     #[test]
     fn nobody_can_send_a_mount_away_for_ever() {
         let user = UserName::new("ann").expect("a name");
-        let mut backoff = Backoff::default();
+        let mut backoff = Backoff::new(0);
         let mut told = |retry| backoff.after(&ConnectError::SlowDown { user: user.clone(), retry });
         assert_eq!(told(Duration::from_millis(u64::MAX)), Duration::from_secs(60));
         assert_eq!(told(Duration::from_secs(8)), Duration::from_secs(8));
-        assert_eq!(told(Duration::ZERO), Duration::from_secs(2), "as after any other failure");
+        let mut other = Backoff::new(0);
+        let [_, _, third] = [(); 3].map(|()| other.next());
+        assert!((Duration::from_secs(1)..=Duration::from_secs(2)).contains(&third));
+        assert_eq!(told(Duration::ZERO), third, "as after any other failure");
     }
 }
