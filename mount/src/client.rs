@@ -281,6 +281,11 @@ impl Client {
         self.inner.context.counters.downloaded.load(Ordering::Relaxed)
     }
 
+    /// Rises while downloads advance. On a slow link, that starts long before a chunk is complete.
+    pub(crate) fn download_progress(&self) -> u64 {
+        self.downloaded_chunks() + self.inner.context.config.log.link_status().slow_download_bytes
+    }
+
     /// Chunks that had better be uploaded side by side: more than that would only wait for each other. From 2 to
     /// [`UPLOADS_MOST`].
     pub fn uploads_at_once(&self) -> usize {
@@ -326,7 +331,7 @@ impl Client {
 
     /// What a download gives.
     pub async fn downloaded(&self, download: Download, patience: &Patience) -> Result<Bytes, CallError> {
-        patience.wait_for_content(download.done(), || self.downloaded_chunks()).await?
+        patience.wait_for_content(download.done(), || self.download_progress()).await?
     }
 
     /// The session that is open now: part of the names of content that its requests carry.

@@ -4,6 +4,7 @@
 //! Sessions share partitions, so the records of others are skipped by their header, before any cryptography. A record
 //! that names this session and fails authentication is counted and skipped.
 
+mod backlog;
 mod bulk;
 mod rebalance;
 mod routes;
@@ -14,6 +15,7 @@ use crate::client::session::{Incoming, Session};
 use crate::client::transfer::Downloader;
 use crate::client::types::ConnectError;
 use proto::frame::{Frame, Kind, frames};
+use proto::log::connection::Backoff;
 use proto::log::{LogError, Record, Sink, Start, Tail, Topic};
 use proto::message::{Answer, PushBody, Refusal, Response, ShareInfo};
 use proto::seal::{Context, Direction, Opened, open};
@@ -29,6 +31,7 @@ use tokio::task::JoinHandle;
 
 /// The delay before a failed consumer restarts.
 const READ_AGAIN: Duration = Duration::from_millis(250);
+const READ_AGAIN_MAX: Duration = Duration::from_secs(8);
 
 type ReaderTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -150,8 +153,9 @@ async fn tail(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Result<Tail, 
 
 /// Retries [`tail`]. Push numbers reveal missed notifications, and unacknowledged requests are resent.
 async fn tail_again(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Tail {
+    let mut backoff = Backoff::new(READ_AGAIN, READ_AGAIN_MAX, inbox.context.jitter_seed());
     loop {
-        tokio::time::sleep(READ_AGAIN).await;
+        tokio::time::sleep(backoff.next_delay()).await;
         match tail(inbox, topic, partition).await {
             Ok(tail) => return tail,
             Err(ConnectError::Log(error)) => inbox.context.log_error(&error),

@@ -248,7 +248,10 @@ impl Downloader {
     /// Returns whether anything is still to come.
     fn ask(&self, link: &Link, subscription: &Subscription, is_other_session: bool) -> bool {
         let mut downloads = lock(&self.downloads);
-        downloads.ask_again(is_other_session);
+        downloads.loss.observe_link(Instant::now(), self.context.config.log.link_status().slow_download_bytes);
+        let is_skipped = |ask: &Ask| ask.asked.and(ask.subscription.as_ref()).is_some_and(Subscription::is_cancelled);
+        let were_skipped = downloads.chunks.values().any(is_skipped);
+        downloads.ask_again(is_other_session || were_skipped);
         let room = downloads.window.room().min(link.most_chunks());
         loop {
             let (mut chunks, mut are_repeated) = (Vec::new(), true);

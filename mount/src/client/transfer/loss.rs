@@ -23,6 +23,8 @@ pub(super) struct LossDetector {
     /// When something was last asked for again after a silence, and how often since something came.
     probed: Option<Instant>,
     probes: u32,
+    slow_download_bytes: u64,
+    link_busy_until: Option<Instant>,
 }
 
 impl LossDetector {
@@ -30,6 +32,13 @@ impl LossDetector {
     pub fn came(&mut self, now: Instant, asked: Instant) {
         (self.last, self.probes) = (Some(now), 0);
         self.newest = self.newest.max(Some(asked));
+    }
+
+    /// While bytes arrive over a slow link, a probe would only add a duplicate to its queue.
+    pub fn observe_link(&mut self, now: Instant, slow_download_bytes: u64) {
+        if std::mem::replace(&mut self.slow_download_bytes, slow_download_bytes) != slow_download_bytes {
+            self.link_busy_until = Some(now + ASK_AGAIN);
+        }
     }
 
     /// Whether what was asked for then is lost.
@@ -41,6 +50,7 @@ impl LossDetector {
     /// that was asked for, `first` at the earliest. If so, that counts as done.
     pub fn probe(&mut self, now: Instant, first: Instant, expected: Duration) -> bool {
         let since = [Some(first), self.last, self.probed].into_iter().flatten().max().unwrap_or(first);
+        let expected = if self.link_busy_until > Some(now) { ASK_AGAIN_MAX } else { expected };
         let silence = expected.max(ASK_AGAIN).saturating_mul(1 << self.probes.min(4)).min(ASK_AGAIN_MAX);
         let is_silent = now >= since + silence;
         if is_silent {
@@ -55,6 +65,17 @@ mod tests {
     use super::*;
 
     const NONE: Duration = Duration::ZERO;
+
+    #[test]
+    fn arriving_bytes_delay_a_probe_up_to_the_bound() {
+        let (begun, mut loss) = (Instant::now(), LossDetector::default());
+        let first_probe = (1..100).find(|second| {
+            let now = begun + Duration::from_secs(*second);
+            loss.observe_link(now, second * 60_000);
+            loss.probe(now, begun, NONE)
+        });
+        assert_eq!(first_probe, Some(ASK_AGAIN_MAX.as_secs()));
+    }
 
     #[test]
     fn after_a_silence_a_little_is_asked_for_again_and_less_and_less_often() {

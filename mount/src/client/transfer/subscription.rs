@@ -3,6 +3,7 @@
 //! A request is sent only with a [`Subscription`], and holds it until the reply arrives.
 
 use crate::client::context::lock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -10,15 +11,29 @@ use tokio::time::Instant;
 
 /// Keeps a partition consumed. The consumer holds one, and so does [`Demand`] while it offers the partition.
 #[derive(Clone)]
-pub struct Subscription(Arc<u32>);
+pub struct Subscription(Arc<Shared>);
+
+struct Shared {
+    partition: u32,
+    is_cancelled: AtomicBool,
+}
 
 impl Subscription {
     pub fn new(partition: u32) -> Subscription {
-        Subscription(Arc::new(partition))
+        Subscription(Arc::new(Shared { partition, is_cancelled: AtomicBool::new(false) }))
     }
 
     pub fn partition(&self) -> u32 {
-        *self.0
+        self.0.partition
+    }
+
+    /// Tells the holders that their replies will not arrive.
+    pub fn cancel(&self) {
+        self.0.is_cancelled.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_cancelled(&self) -> bool {
+        self.0.is_cancelled.load(Ordering::Relaxed)
     }
 
     pub fn holders(&self) -> usize {

@@ -167,7 +167,7 @@ impl Chunks {
         let cell = waiting.cell.as_ref().expect("taken only when dropped");
         let load =
             cell.get_or_try_init(|| async { self.open_block(&extent.chunk, &extent.key, download.await?).await });
-        let moved = || self.context.client().downloaded_chunks();
+        let moved = || self.context.client().download_progress();
         Ok(patience.wait_for_content(load, moved).await??.clone())
     }
 

@@ -1,11 +1,14 @@
 //! Consumes `bulk` only while the client downloads, and moves away from other clients' traffic.
 //!
-//! Neither loses a reply: a partition is consumed as long as a request holds its [`Subscription`].
+//! Neither loses a reply: a partition is consumed as long as a request holds its [`Subscription`]. Only skipping
+//! a [`Backlog`] does, and it cancels the subscription.
 
+use super::backlog::Backlog;
 use super::rebalance::{REQUEST_NUMBER, Rebalancer};
 use super::{Inbox, tail, tail_again};
 use crate::client::auth::Link;
 use crate::client::transfer::{Demand, Subscription};
+use proto::clock::monotonic_ms;
 use proto::frame::{Frame, Kind};
 use proto::log::{Handing, LogError, PauseHandle, Record, Sink, Tail, Topic};
 use std::ops::ControlFlow;
@@ -29,7 +32,7 @@ pub(super) async fn receive(inbox: Arc<Inbox>, link: Arc<Link>, mut first: Tail)
     receiver.inbox.downloader.set_demand(Arc::clone(&receiver.demand));
     let partition = receiver.link.bulk_partition;
     loop {
-        let mut next = receiver.start(first, partition);
+        let mut next = receiver.start(first, partition, 0);
         while let Some(consumer) = next {
             let Some(idle) = receiver.run_until_idle(consumer).await else { break };
             next = receiver.pause_until_wanted(idle).await;
@@ -56,6 +59,7 @@ struct Consumer {
 
 enum Event {
     Shared,
+    Backlog,
     RebalanceReply(Frame),
 }
 
@@ -65,6 +69,7 @@ impl Receiver {
         let mut rebalancer = Rebalancer::default();
         // After a move, the previous consumer receives the replies that are still in flight.
         let mut draining: Option<Consumer> = None;
+        let mut skips = 0;
         let mut check_at = Instant::now() + IDLE_AFTER;
         loop {
             let event = timeout_at(check_at, consumer.events.recv()).await;
@@ -79,9 +84,19 @@ impl Receiver {
                 Ok(Some(Event::Shared)) => {
                     rebalancer.request_if_due(self.inbox.context.config.log.as_ref(), &self.link, partition);
                 }
+                Ok(Some(Event::Backlog)) => {
+                    tracing::debug!("skipping other clients' downloads on partition {partition}");
+                    self.demand.withdraw();
+                    consumer.subscription.cancel();
+                    drop(consumer);
+                    skips += 1;
+                    consumer = self.open(partition, skips).await?;
+                    rebalancer = Rebalancer::default();
+                    self.demand.offer(&consumer.subscription);
+                }
                 Ok(Some(Event::RebalanceReply(frame))) => {
                     if let Some(target) = rebalancer.accept(&self.link, partition, &frame)
-                        && let Some(moved) = self.open(target).await
+                        && let Some(moved) = self.open(target, skips).await
                     {
                         tracing::debug!("downloads move from partition {partition} to {target}");
                         self.demand.offer(&moved.subscription);
@@ -98,29 +113,35 @@ impl Receiver {
         let Some(handle) = &consumer.pause else {
             drop(consumer);
             self.demand.wanted().await;
-            return self.open(partition).await;
+            return self.open(partition, 0).await;
         };
         handle.pause();
         loop {
             tokio::select! {
                 biased;
-                event = consumer.events.recv() => drop(event?),
+                event = consumer.events.recv() => if event.is_none() {
+                    // An idle client opens no connection to brokers that have just failed.
+                    self.demand.wanted().await;
+                    break;
+                },
                 () = self.demand.wanted() => break,
             }
         }
-        if handle.resume().await { Some(consumer) } else { self.open(partition).await }
+        if handle.resume().await { Some(consumer) } else { self.open(partition, 0).await }
     }
 
-    async fn open(&self, partition: u32) -> Option<Consumer> {
+    async fn open(&self, partition: u32, skips: u32) -> Option<Consumer> {
         let opened = tail(&self.inbox, Topic::Bulk, partition).await;
-        self.start(opened.inspect_err(|error| tracing::debug!("cannot receive downloads: {error}")).ok()?, partition)
+        let tail = opened.inspect_err(|error| tracing::debug!("cannot receive downloads: {error}")).ok()?;
+        self.start(tail, partition, skips)
     }
 
-    fn start(&self, mut tail: Tail, partition: u32) -> Option<Consumer> {
+    fn start(&self, mut tail: Tail, partition: u32, skips: u32) -> Option<Consumer> {
         let (sender, events) = mpsc::channel(MAX_EVENTS);
         let (inbox, link) = (Arc::clone(&self.inbox), Arc::clone(&self.link));
         let pause = tail.pause_handle();
-        let reading = tail.hand_to("kfs-content", Dispatcher { inbox, link, events: sender, foreign_bytes: 0 });
+        let dispatcher = Dispatcher { inbox, link, events: sender, foreign_bytes: 0, backlog: Backlog::after(skips) };
+        let reading = tail.hand_to("kfs-content", dispatcher);
         let _reading = reading.inspect_err(|error| self.inbox.context.log_error(error)).ok()?;
         Some(Consumer { subscription: Subscription::new(partition), events, pause, _reading })
     }
@@ -138,6 +159,7 @@ struct Dispatcher {
     link: Arc<Link>,
     events: mpsc::Sender<Event>,
     foreign_bytes: usize,
+    backlog: Backlog,
 }
 
 impl Dispatcher {
@@ -146,7 +168,11 @@ impl Dispatcher {
         let (inbox, link) = share.as_ref().map_or((&self.inbox, &self.link), |(inbox, link)| (inbox, link));
         let bytes = record.value.len();
         let is_own = |frame: &Frame| frame.header().sender == link.session.0 && frame.header().kind == Kind::Served;
-        match Frame::parse(record.value).ok().filter(is_own) {
+        let own = Frame::parse(record.value.clone()).ok().filter(is_own);
+        if self.backlog.should_skip(&record, own.is_some(), monotonic_ms()) {
+            let _ = self.events.try_send(Event::Backlog);
+        }
+        match own {
             Some(frame) if frame.header().number == REQUEST_NUMBER => {
                 let _ = self.events.try_send(Event::RebalanceReply(frame));
             }
