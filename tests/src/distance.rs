@@ -2,11 +2,15 @@
 //! link of some rate would.
 //!
 //! What has not been handed on is bounded by what such a link has under way and a router's queue of [`QUEUE`]; whoever
-//! sends more is not read from. All connections of one proxy share its rate and its counters.
+//! sends more is not read from. All connections of one proxy share its rate, its counters and its [`Faults`].
 
+mod faults;
 mod frames;
 
+pub use faults::Faults;
+
 use anyhow::{Context, Result};
+use faults::Control;
 use frames::FrameCounter;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -20,6 +24,8 @@ const QUEUE: Duration = Duration::from_millis(50);
 /// Read at once, in bytes; and so many pieces may be under way, on a link that has no limit.
 const PIECE_BYTES: usize = 64 << 10;
 const MAX_PIECES: usize = 1024;
+/// As at a Kafka broker.
+const LISTEN_QUEUE: i32 = 50;
 
 /// How far away something is.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -56,6 +62,7 @@ pub struct Usage {
 /// One direction of a link.
 struct Lane {
     distance: Distance,
+    control: Arc<Control>,
     free_at: Mutex<Instant>,
     bytes: AtomicU64,
     frames: AtomicU64,
@@ -65,6 +72,7 @@ struct Lane {
 pub struct Far {
     port: u16,
     over: Arc<AtomicBool>,
+    control: Arc<Control>,
     /// To the service, and from it.
     lanes: [Arc<Lane>; 2],
 }
@@ -73,23 +81,27 @@ impl Far {
     /// Leads to a port of this machine where something will listen by the time that somebody comes.
     pub fn from(target: u16, distance: Distance) -> Result<Far> {
         let listener = TcpListener::bind(("127.0.0.1", 0)).context("listen for who comes from afar")?;
+        rustix::net::listen(&listener, LISTEN_QUEUE)?;
         let port = listener.local_addr()?.port();
         let over = Arc::new(AtomicBool::new(false));
         let is_over = over.clone();
-        let lanes = [(); 2].map(|()| Arc::new(Lane::new(distance)));
-        let shared = lanes.clone();
+        let control = Arc::new(Control::default());
+        let lanes = [(); 2].map(|()| Arc::new(Lane::new(distance, control.clone())));
+        let (shared, gate) = (lanes.clone(), control.clone());
         thread::Builder::new().name("far".into()).spawn(move || {
             while let Ok((near, _)) = listener.accept()
                 && !is_over.load(Ordering::Relaxed)
             {
+                let connection = gate.admit();
                 // Who comes too early sees it closed, as without a proxy.
                 let Ok(there) = TcpStream::connect(("127.0.0.1", target)) else { continue };
-                if let Err(error) = join(near, there, shared.clone()) {
+                if let Err(error) = join(near, there, connection, shared.clone()) {
                     eprintln!("a connection from afar is lost: {error}");
                 }
+                thread::sleep(gate.faults().accept_interval);
             }
         })?;
-        Ok(Far { port, over, lanes })
+        Ok(Far { port, over, control, lanes })
     }
 
     pub fn port(&self) -> u16 {
@@ -99,6 +111,20 @@ impl Far {
     /// `HOST:PORT`
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
+    }
+
+    pub fn set_faults(&self, faults: Faults) {
+        self.control.set(faults);
+    }
+
+    /// The open connections carry no more bytes, and neither end is told.
+    pub fn drop_connections(&self) {
+        self.control.drop_connections();
+    }
+
+    /// How many connections it has accepted.
+    pub fn connections(&self) -> u64 {
+        self.control.accepted()
     }
 
     /// Returns the counters and resets them.
@@ -111,60 +137,74 @@ impl Far {
 impl Drop for Far {
     fn drop(&mut self) {
         self.over.store(true, Ordering::Relaxed);
+        self.set_faults(Faults::default());
         // So that it looks.
         let _ = TcpStream::connect(("127.0.0.1", self.port));
     }
 }
 
 impl Lane {
-    fn new(distance: Distance) -> Lane {
-        Lane { distance, free_at: Mutex::new(Instant::now()), bytes: AtomicU64::new(0), frames: AtomicU64::new(0) }
+    fn new(distance: Distance, control: Arc<Control>) -> Lane {
+        Lane {
+            distance,
+            control,
+            free_at: Mutex::new(Instant::now()),
+            bytes: AtomicU64::new(0),
+            frames: AtomicU64::new(0),
+        }
     }
 
     /// Counts and forwards what arrives, until the stream ends or `forward` returns false.
-    fn read(&self, mut from: TcpStream, mut forward: impl FnMut(&[u8]) -> bool) {
+    fn read(&self, mut from: TcpStream, connection: u64, mut forward: impl FnMut(&[u8]) -> bool) {
         let (mut buffer, mut frames) = (vec![0; PIECE_BYTES], FrameCounter::default());
         while let Ok(len @ 1..) = from.read(&mut buffer) {
             self.bytes.fetch_add(len as u64, Ordering::Relaxed);
             self.frames.fetch_add(frames.count(&buffer[..len]), Ordering::Relaxed);
-            if !forward(&buffer[..len]) {
+            // A slow link carries small pieces, so that its connections take turns.
+            let piece_bytes = self.rate().map_or(PIECE_BYTES, |rate| (rate * QUEUE.as_secs_f64()).ceil() as usize);
+            if !buffer[..len].chunks(piece_bytes).all(|piece| !self.control.carries(connection) || forward(piece)) {
                 break;
             }
         }
     }
 
+    fn rate(&self) -> Option<f64> {
+        self.control.faults().rate.or(self.distance.rate)
+    }
+
     /// Queues bytes behind those of all connections. Returns when the last of them is sent.
     fn reserve(&self, bytes: usize) -> Instant {
-        let takes = self.distance.rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(bytes as f64 / rate));
+        let takes = self.rate().map_or(Duration::ZERO, |rate| Duration::from_secs_f64(bytes as f64 / rate));
         let mut free_at = self.free_at.lock().expect("no holder panics");
         *free_at = Instant::now().max(*free_at) + takes;
         *free_at
     }
 }
 
-fn join(here: TcpStream, there: TcpStream, [up, down]: [Arc<Lane>; 2]) -> std::io::Result<()> {
+fn join(here: TcpStream, there: TcpStream, connection: u64, [up, down]: [Arc<Lane>; 2]) -> std::io::Result<()> {
     for stream in [&here, &there] {
         stream.set_nodelay(true)?;
     }
-    carry(here.try_clone()?, there.try_clone()?, up)?;
-    carry(there, here, down)
+    carry(here.try_clone()?, there.try_clone()?, connection, up)?;
+    carry(there, here, connection, down)
 }
 
 /// Carries what comes from one to the other until it ends.
-fn carry(from: TcpStream, mut to: TcpStream, lane: Arc<Lane>) -> std::io::Result<()> {
+fn carry(from: TcpStream, mut to: TcpStream, connection: u64, lane: Arc<Lane>) -> std::io::Result<()> {
     if lane.distance == Distance::NONE {
         // Saves a thread and a copy on each of a fleet's hundreds of connections.
         let copy = move || {
-            lane.read(from, |piece| to.write_all(piece).is_ok());
+            lane.read(from, connection, |piece| to.write_all(piece).is_ok());
             let _ = to.shutdown(Shutdown::Both);
         };
         return thread::Builder::new().name("far-copy".into()).spawn(copy).map(drop);
     }
     let (pieces, due) = mpsc::sync_channel::<(Instant, Vec<u8>)>(MAX_PIECES);
     thread::Builder::new().name("far-read".into()).spawn(move || {
-        lane.read(from, |piece| {
+        lane.read(from, connection, |piece| {
             let sent_at = lane.reserve(piece.len());
-            let is_open = pieces.send((sent_at + lane.distance.round_trip / 2, piece.to_vec())).is_ok();
+            let round_trip = lane.distance.round_trip + lane.control.faults().delay;
+            let is_open = pieces.send((sent_at + round_trip / 2, piece.to_vec())).is_ok();
             thread::sleep(sent_at.saturating_duration_since(Instant::now()).saturating_sub(QUEUE));
             is_open
         });

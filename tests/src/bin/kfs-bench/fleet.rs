@@ -6,6 +6,7 @@
 pub mod bystanders;
 mod load;
 pub mod servers;
+mod stall;
 
 use crate::device::Device;
 use crate::table::{Table, number};
@@ -48,6 +49,9 @@ pub struct FleetArgs {
     /// Grow the reply topics to this many partitions before the mounts start.
     #[arg(long, value_name = "N")]
     reply_partitions: Option<u32>,
+    /// Finally freeze the broker for this long, and measure how soon all mounts can save a file.
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    stall: Option<u64>,
 }
 
 fn minutes(text: &str) -> Result<Duration, &'static str> {
@@ -81,7 +85,7 @@ fn measure_fleet(args: &FleetArgs, kafka: &Kafka, clients: usize) -> Result<()> 
         } else {
             (idle_link, busy + index - index.div_ceil(10))
         };
-        files.mount(&cluster, &devices[rank % users], &link.address())
+        files.mount(&cluster, &devices[rank % users], &link.address()).inspect(|mount| limit_cpu_share(mount, clients))
     })?;
     let prober = Device::of_new_user(&cluster, "prober")?;
     let probes = in_parallel(2, 1, |_| prober.mount(&cluster, &kafka.bootstrap(), &[]))?;
@@ -126,7 +130,19 @@ fn measure_fleet(args: &FleetArgs, kafka: &Kafka, clients: usize) -> Result<()> 
         "the server's MiB in each tenth (goal: no growth in the second half): {}\n",
         Vec::from_iter(tenths).join(" ")
     );
-    Ok(())
+    args.stall.map_or(Ok(()), |seconds| stall::measure(kafka, &mounts, Duration::from_secs(seconds)))
+}
+
+/// Each daemon calls `setsid`, so with autogroups it would get as much CPU as the broker and the server together.
+fn limit_cpu_share(mount: &Mount, clients: usize) {
+    // Each step of niceness divides the weight by 1.25.
+    let nice = ((clients as f64).log(1.25) as u32).min(19);
+    match fs::write(format!("/proc/{}/autogroup", mount.pid()), nice.to_string()) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            eprintln!("cannot lower a mount's CPU share ({error}), so the broker may starve; run as root");
+        }
+        _ => {}
+    }
 }
 
 /// Returns the bytes read.
