@@ -6,6 +6,7 @@
 mod accounts;
 mod atime;
 mod backup;
+mod bad_links;
 mod check;
 mod cli;
 mod coherence;
