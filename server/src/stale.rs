@@ -7,7 +7,7 @@ use proto::log::connection::Lag;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Skipping a backlog is fast. If records still seem late after this time, a broker's clock was set back.
+/// Skipping a backlog reduces the lag. If it has not fallen by this much in this time, a broker's clock was set back.
 const MAX_SKIPPING_MS: u64 = 900;
 
 /// For the records of one topic, in the order of their arrival.
@@ -19,7 +19,8 @@ pub(crate) struct StaleFilter {
 #[derive(Default)]
 struct Partition {
     lag: Lag,
-    skipping_since_ms: Option<u64>,
+    /// The time and the lag of the last progress through a backlog.
+    skipping: Option<(u64, Duration)>,
 }
 
 impl StaleFilter {
@@ -30,11 +31,13 @@ impl StaleFilter {
     /// `now_ms` is from a monotonic clock.
     pub fn is_stale(&mut self, record: &Record, now_ms: u64) -> bool {
         let partition = self.partitions.entry(record.partition).or_default();
-        if partition.lag.measure(record, now_ms) <= self.max_lag {
-            partition.skipping_since_ms = None;
+        let lag = partition.lag.measure(record, now_ms);
+        if lag <= self.max_lag {
+            partition.skipping = None;
             return false;
         }
-        let is_backlog = now_ms < *partition.skipping_since_ms.get_or_insert(now_ms) + MAX_SKIPPING_MS;
+        partition.skipping.take_if(|(_, earlier)| lag + Duration::from_millis(MAX_SKIPPING_MS) <= *earlier);
+        let is_backlog = now_ms < partition.skipping.get_or_insert((now_ms, lag)).0 + MAX_SKIPPING_MS;
         if !is_backlog {
             *partition = Partition::default();
         }
@@ -66,6 +69,11 @@ mod tests {
             let records = [(0, 5000), (1, 5060), (49, 5060), (50, 5060), (61, 5061)];
             assert_eq!(stale(&records.map(|(appended, now)| (0, start + appended, now))), [1, 2]);
         }
+    }
+
+    #[test]
+    fn a_backlog_that_arrives_slowly_is_skipped_too() {
+        assert_eq!(stale(&[(0, 1, 1), (0, 2, 60), (0, 20, 62), (0, 40, 64), (0, 60, 66)]), [1, 2, 3]);
     }
 
     #[test]
