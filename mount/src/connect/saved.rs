@@ -37,7 +37,7 @@ pub(crate) fn load_config(options: &Options) -> anyhow::Result<Config> {
 
 /// [`load_config`] for a process that will fork, and so cannot connect yet.
 ///
-/// At an unknown address it assumes the most recent login, unless the user typed the address on a terminal.
+/// At an unknown address it assumes the most recent login, unless it can ask for a password.
 pub(crate) fn load_config_offline(options: &Options) -> anyhow::Result<Config> {
     let config = Config::load(options)?;
     if !has_secret(&config)
