@@ -52,7 +52,7 @@ fn calls_by_path_get_only_local_errors_beside_a_busy_writer() {
 
 #[test]
 fn a_directory_that_another_mount_removed_behaves_like_a_local_one() {
-    let (one, other) = (crate::mounted("removed-dir"), crate::shared().mount("removed-dir").unwrap());
+    let (one, other) = (crate::mounted("removed-cwd"), crate::shared().mount("removed-cwd").unwrap());
     let script = r#"
         mkdir dir; touch dir/file; cd dir; rm -r "$1/dir"
         names=$(ls -A); test -z "$names"; chmod 700 .; rm -f file
