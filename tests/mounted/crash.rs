@@ -588,7 +588,12 @@ fn suspended_with_unsent(content: &[u8]) -> Option<(Cluster, Mount)> {
     mount.signal(libc::SIGSTOP);
     cluster.start_server().unwrap();
     let listing = cluster.kfs("aside", &["ls", "-l", "/dir"]).finish().unwrap().text();
-    (!listing.contains(&content.len().to_string())).then_some((cluster, mount))
+    if listing.contains(&content.len().to_string()) {
+        // The mount must end first: removing the cluster's directory would wait for it.
+        drop(mount);
+        return None;
+    }
+    Some((cluster, mount))
 }
 
 /// A directory is removed by others while a mount that has made a file there cannot be heard.
