@@ -4,7 +4,7 @@
 //!
 //! `kfs-bench-store DIR [MILLION_KEYS] [GIGABYTES] [SECONDS]`; `DIR` is emptied of what
 //! it wrote. Each of the two filling phases ends after SECONDS at the latest, so that
-//! a run is bounded; what was reached is printed.
+//! a run is bounded; what was reached is printed. Build it with `--features bench`.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
