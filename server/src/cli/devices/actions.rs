@@ -59,7 +59,11 @@ fn describe(me: &UserName, action: &DeviceAction) -> (String, String) {
         }
         ActionKind::TransferredShare { to } => (
             format!("made {to} the owner of {path}"),
-            format!("undo, as the administrator: kfs-server share transfer {path} {me} --recovery kfs-recovery.key"),
+            format!(
+                "undo, as the administrator: kfs-server share transfer {path} {me} --recovery kfs-recovery.key\n  \
+                 then, unless {to} is to keep read-write access: {}",
+                grant(to, None)
+            ),
         ),
         ActionKind::LeftShare { owner, role } => {
             (format!("left {path}"), format!("undo, as {owner}: {}", grant(me, Some(*role))))
