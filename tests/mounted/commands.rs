@@ -77,6 +77,20 @@ fn the_fstab_account_uses_its_own_login() {
 }
 
 #[test]
+fn flush_fails_while_an_earlier_mounts_journal_is_unsent() {
+    let mut cluster = Cluster::start(&executable()).unwrap();
+    cluster.user_add("ann").unwrap();
+    let [mount, earlier] = [(); 2].map(|()| cluster.mount("ann").unwrap());
+    script(&cluster, "ann", earlier.path(), "mkdir dir; cd dir; echo one >log; sync log; ls");
+    let server = cluster.server().pid();
+    script(&cluster, "ann", &earlier.join("dir"), &format!("kill -STOP {server}; echo two >>log || true"));
+    earlier.kill().unwrap();
+    let flush = cluster.kfs("ann", &["flush", "--timeout", "20s"]).arg(mount.path()).refused(1);
+    cluster.server().signal(libc::SIGCONT);
+    assert!(flush.as_ref().unwrap().contains("earlier mount"), "{flush:?}");
+}
+
+#[test]
 fn flush_and_sync_wait_for_a_share() {
     let mut cluster = Cluster::start(&executable()).unwrap();
     cluster.user_add("ann").unwrap();

@@ -2,9 +2,9 @@
 
 use crate::location::Origin;
 use crate::sync::status;
-use crate::sys::control::{self, Connection};
+use crate::sys::control::{self, Connection, Hello};
 use crate::text::shown;
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
@@ -40,11 +40,30 @@ fn flush(dir: PathBuf, timeout: Duration) -> Result<()> {
     let _ = finder.join();
     match target? {
         Target::Mount(mut mount) => {
+            // The mount closes a connection that stays idle.
+            let hello = mount.hello().clone();
+            if wait_for_predecessors(&hello, deadline)? {
+                *mount = control::connect_for(hello.mount.mountpoint())?;
+            }
             mount.flush(deadline.saturating_duration_since(Instant::now()))?.map_err(|why| anyhow!(why))
         }
         Target::Folder(dir) if status::flush::ask(&dir, deadline)? => Ok(()),
         Target::Folder(dir) => super::sync::flush(dir, deadline),
     }
+}
+
+/// An unmounted mount keeps its journal until it has sent it or given up. Returns whether there was one.
+fn wait_for_predecessors(mount: &Hello, deadline: Instant) -> Result<bool> {
+    let is_earlier = |other: &Hello| other.mountpoint == mount.mountpoint && other.pid != mount.pid && !other.is_served;
+    let mut all = control::connect_at(mount.mount.mountpoint());
+    all.retain(|other| is_earlier(other.hello()));
+    for earlier in &all {
+        ensure!(
+            earlier.wait_for_end(deadline.saturating_duration_since(Instant::now())),
+            "timed out while an earlier mount of this directory is still sending; raise --timeout"
+        );
+    }
+    Ok(!all.is_empty())
 }
 
 fn find(dir: &Path) -> Result<Target> {

@@ -21,6 +21,10 @@ pub async fn run(volumes: Arc<Volumes>, identity: MountIdentity, timeout: Durati
 }
 
 async fn flush(volumes: &Arc<Volumes>, identity: MountIdentity) -> Result<()> {
+    ensure!(
+        !volumes.has_left_journals().await?,
+        "an earlier mount has left changes in its journal; this mount replays them within 20 s, so try again then"
+    );
     let is_in_use = volumes.all().iter().any(Fs::has_open_files);
     let mapped = if is_in_use { spawn_blocking(move || write_mapped(&identity)).await? } else { Ok(()) };
     let (all, patience) = (volumes.all(), volumes.root().client().patience().without_timeout());

@@ -183,6 +183,15 @@ impl Volumes {
         Ok(patience.wait(self.wait_for_closing()).await?)
     }
 
+    /// Whether an ended mount of this user has left changes that no client has replayed yet.
+    pub async fn has_left_journals(&self) -> anyhow::Result<bool> {
+        let Some(journals) = &self.journals else { return Ok(false) };
+        // A journal that another client is replaying does not show as left.
+        let _turn = self.home().turn(journals).await?;
+        let (home, dir) = (self.home().clone(), journals.dir.clone());
+        Ok(!tokio::task::spawn_blocking(move || home.left_journals(&dir)).await??.is_empty())
+    }
+
     pub fn unsent(&self) -> Vec<Unsent> {
         let mut all = self.root.unsent();
         for fs in self.open_shares() {

@@ -319,8 +319,17 @@ pub(crate) fn connect_to(mount: &MountEntry) -> Result<Connection, ControlError>
 
 /// Connects to all daemons of this user, those that drain after a detach among them, and to those that root runs for it.
 pub fn connect_all() -> Vec<Connection> {
+    connect_own(None)
+}
+
+/// [`connect_all`] for one mountpoint.
+pub(crate) fn connect_at(mountpoint: &Path) -> Vec<Connection> {
+    connect_own(Some(mountpoint))
+}
+
+fn connect_own(at: Option<&Path>) -> Vec<Connection> {
     let owners = BTreeSet::from([0, rustix::process::geteuid().as_raw()]);
-    owners.into_iter().flat_map(|uid| connect_below(uid, None)).collect()
+    owners.into_iter().flat_map(|uid| connect_below(uid, at)).collect()
 }
 
 /// This user's mounts that none of these speaks for: their daemons have been stopped, or killed for good.
