@@ -284,7 +284,7 @@ impl Filesystem for KfsFuse {
         }
         let ((router, patience), inodes) = (self.opening(req, ino), self.inodes.clone());
         let attempt = self.retries.attempt(req.pid());
-        let work = async move { attempt.getattr(router.getattr(ino.0, &patience).await) };
+        let work = async move { attempt.getattr(router.getattr(ino.0, &patience).await).await };
         self.answer("getattr", reply, work, move |reply, result| match result {
             Ok((stat, ttl)) => reply.attr(&ttl, &file_attr(&stat, &inodes)),
             Err(errno) => reply.error(errno),

@@ -60,6 +60,20 @@ fn a_directory_that_another_mount_removed_behaves_like_a_local_one() {
     sh(one.path(), script, &[other.path()]).unwrap();
 }
 
+/// The new name's path leads through a stopped mount, so the source is replaced after its lookup.
+#[test]
+fn a_file_that_is_replaced_during_link_is_linked() {
+    let linker = crate::mounted("link-race");
+    let (writer, detour) = (crate::shared().mount("link-race").unwrap(), crate::mounted("link-detour"));
+    let script = r#"
+        echo old >"$1/file"; exec 3<"$1/file"; cat <&3; stat file; ln -s "$PWD" "$2/back"
+        trap "kill -CONT $3" EXIT; kill -STOP $3
+        link file "$2/back/copy" 3<&- & sleep 1
+        echo new >"$1/new"; mv "$1/new" "$1/file"; sync "$1"
+        kill -CONT $3; wait $!; cmp file copy"#;
+    sh(linker.path(), script, &[writer.path(), detour.path(), detour.pid().to_string().as_ref()]).unwrap();
+}
+
 fn run_seed(writer: &Mount, reader: &Mount, seed: u64) -> Vec<String> {
     let mut random = Random::new(seed);
     let cases = REPLACED.into_iter().chain(FLEETING).flat_map(calls::cases);

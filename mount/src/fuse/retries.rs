@@ -87,9 +87,17 @@ impl Attempt {
         result
     }
 
-    pub fn getattr<T>(&self, result: Result<T, FsError>) -> Result<T, FsError> {
+    /// `result` has the attributes, and how long the kernel may cache them.
+    pub async fn getattr(&self, mut result: Result<(Stat, Duration), FsError>) -> Result<(Stat, Duration), FsError> {
         if let Some(retry) = self.threads().peek_mut(&self.tid) {
             retry.has_begun = true;
+        }
+        // With `protected_hardlinks`, link(2) refreshes its source's attributes, and fails by itself at a count of 0.
+        if let Ok((stat @ Stat { kind: FileKind::File, nlink: 0, .. }, ttl)) = &mut result
+            && !self.retries.router.nearest(stat.ino).is_open_file(stat.ino)
+            && !Box::pin(syscall::creates_nothing(self.tid)).await
+        {
+            (stat.nlink, *ttl) = (1, Duration::ZERO);
         }
         self.watch(result)
     }
