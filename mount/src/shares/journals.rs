@@ -2,6 +2,8 @@
 
 use crate::client::{AccountError, CallError, Client, ConnectError, JournalConfig, unheld_journals};
 use proto::message::ShareInfo;
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch::Sender;
@@ -31,7 +33,7 @@ pub async fn watch(
         let (dir, shares) = (journals.dir.clone(), shares());
         let mut is_complete = shares.is_some();
         if let Some(shares) = shares.filter(|shares| !shares.is_empty())
-            && let Ok(Ok(unheld)) = spawn_blocking(move || unheld_journals(&dir)).await
+            && let Ok(unheld) = list_unheld(dir).await.inspect_err(|_| is_complete = false)
             && !unheld.is_empty()
             && settled.replace((unheld.clone(), shares.clone())) != Some((unheld, shares.clone()))
         {
@@ -48,6 +50,14 @@ pub async fn watch(
             replayed.send_replace(true);
         }
         tokio::time::sleep(SCAN_INTERVAL).await;
+    }
+}
+
+async fn list_unheld(dir: PathBuf) -> io::Result<Vec<PathBuf>> {
+    match spawn_blocking(move || unheld_journals(&dir)).await? {
+        // This account cannot keep a journal there.
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EACCES | libc::ENOTDIR)) => Ok(Vec::new()),
+        listed => listed.inspect_err(|error| tracing::warn!("cannot list the journals of earlier mounts: {error}")),
     }
 }
 
