@@ -153,6 +153,8 @@ fn a_login_and_its_folder_follow_the_cluster_to_a_new_address() {
     )
     .unwrap();
     laptop.kfs(&["ls", "/docs", "--brokers", &new]).finish().unwrap();
+    let wrong_user = laptop.kfs(&["login", "--moved", &cluster.source("typo"), "--prefix", cluster.prefix()]).finish();
+    assert!(format!("{:#}", wrong_user.unwrap_err()).contains("no saved login of typo"));
     laptop.kfs(&["login", "--moved", &cluster.source(user), "--prefix", cluster.prefix()]).finish().unwrap();
     fs::write(folder.join("note"), "text").unwrap();
     sync(&[]);

@@ -115,6 +115,11 @@ impl SavedLogin {
             overlap(&login.brokers, &brokers) || !matches!(is_registered(&login.at_new_address(config)), Ok(false))
         });
         let earlier = known.iter().rfind(|login| login.user == user);
+        anyhow::ensure!(
+            earlier.is_some() || !has_moved,
+            "no saved login of {user} is valid at {}; check the user in USER@HOST:PORT and --prefix, or omit --moved",
+            shown(&brokers)
+        );
         let (mut other_brokers, mut former_brokers) = (Vec::new(), Vec::new());
         if let Some(earlier) = earlier {
             (other_brokers, former_brokers) = (earlier.other_brokers.clone(), earlier.former_brokers.clone());
