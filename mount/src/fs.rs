@@ -26,7 +26,7 @@ pub use ops::{
     COPIED_HERE_BYTES, CreateHow, DirEntry, NewNode, OpenHow, Opened, SetAttr, SetTime, Showing, Stat, Statfs, Unsent,
     WriteHow, acl_kind,
 };
-pub(crate) use ops::{PAST_TTL, Past, PastFile};
+pub(crate) use ops::{PAST_TTL, Past, PastFile, unless_removed};
 pub use read::Seek;
 
 use crate::client::{Client, Patience, Reply};

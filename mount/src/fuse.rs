@@ -28,7 +28,8 @@ pub use serving::{Serving, serve, unless_gone};
 use crate::client::Patience;
 use crate::error::FsError;
 use crate::fs::{
-    Caller, CreateHow, DirEntry, Fs, LockCall, NewNode, OpenHow, Pages, ROOT, Seek, SetAttr, Stat, WriteHow, acl_kind,
+    Caller, CreateHow, DirEntry, Fs, LockCall, NewNode, OpenHow, Pages, ROOT, Seek, SetAttr, Showing, Stat, WriteHow,
+    acl_kind,
 };
 use crate::shares::{Router, is_past, is_virtual, past_attr_ttl};
 use crate::sys::group::{acts_as_owner, keeps_setgid, keeps_setid};
@@ -41,11 +42,11 @@ use convert::{
     found_reply, lock_mode, lock_reply, logged, node_kind, open_flags, route_errno, seek_reply, set_time, xattr_reply,
 };
 use fuser::{
-    AccessFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags,
-    KernelConfig, LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr, ReplyBmap,
-    ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock,
-    ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask,
-    TimeOrNow, WriteFlags,
+    AccessFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
+    IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags, ReplyAttr,
+    ReplyBmap, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl,
+    ReplyLock, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId,
+    StatxMask, TimeOrNow, WriteFlags,
 };
 use inodes::InodeNumbers;
 use interrupts::Interrupts;
@@ -108,11 +109,11 @@ impl KfsFuse {
     /// Answers with what stands under a name from now on; to be called before it is made.
     fn made(
         &self,
-        fs: &Fs,
+        showing: Showing,
         dir: INodeNo,
         name: &OsStr,
     ) -> impl FnOnce(ReplyEntry, Result<Stat, Errno>) + Send + 'static {
-        let (showing, inodes, name) = (fs.showing(), self.inodes.clone(), name.to_owned());
+        let (inodes, name) = (self.inodes.clone(), name.to_owned());
         move |reply, result| entry_reply(reply, &showing, &inodes, (dir.0, name.as_bytes()), result)
     }
 
@@ -268,7 +269,8 @@ impl Filesystem for KfsFuse {
             let real = |fs| attempt.lookup(fs, (parent.0, &name), ordinary, &patience);
             router.lookup(parent.0, &name, tid, real, &patience).await
         };
-        self.answer("lookup", reply, work, move |reply, result| found_reply(reply, &inodes, result));
+        let router = self.router.clone();
+        self.answer("lookup", reply, work, move |reply, result| found_reply(reply, &router, &inodes, result));
     }
 
     /// Lookups are not counted: what still has a name may be looked up again at any time.
@@ -321,14 +323,14 @@ impl Filesystem for KfsFuse {
         let patience = self.patience(&fs, req, Kind::Ordinary);
         let (showing, inodes, is_in_group) = (fs.showing(), self.inodes.clone(), in_group(req));
         let (tid, uid, is_owners) = (req.pid(), caller_uid(req), set.is_owners());
-        let attempt = self.retries.attempt(req.pid());
+        let (router, attempt) = (self.router.clone(), self.retries.attempt(req.pid()));
         let work = async move {
             let change = async {
                 if is_owners {
                     fs.is_owner(ino.0, uid, &set, || acts_as_owner(tid), &patience).await?;
                 }
                 let set = fs.disarming_as(ino.0, set, || !kill_suid_gid, is_in_group, &patience).await?;
-                fs.setattr(ino.0, set, &patience).await
+                fs.setattr(ino.0, set, &patience).await.map(|stat| router.adjusted(stat))
             };
             attempt.finish(attempt.step(&[ino.0], change.await, || fs.removed_stat(ino.0)).await)
         };
@@ -360,7 +362,7 @@ impl Filesystem for KfsFuse {
         let (name, who) = (name.to_owned(), caller(owner, umask));
         let patience = self.patience(&fs, req, Kind::Ordinary);
         let node = NewNode { kind, mode, rdev };
-        let made = self.made(&fs, parent, &name);
+        let made = self.made(fs.showing(), parent, &name);
         let attempt = self.retries.attempt(req.pid());
         let work = async move {
             attempt.finish_in(&[parent.0], fs.mknod(who, parent.0, name.as_bytes(), node, &patience).await).await
@@ -382,7 +384,7 @@ impl Filesystem for KfsFuse {
         let fs = routed!(reply, self.router.for_mkdir(parent.0, name.as_bytes()));
         let (name, who) = (name.to_owned(), caller(owner, umask));
         let patience = self.patience(&fs, req, Kind::Ordinary);
-        let made = self.made(&fs, parent, &name);
+        let made = self.made(fs.showing(), parent, &name);
         let attempt = self.retries.attempt(req.pid());
         let work = async move {
             attempt.finish_in(&[parent.0], fs.mkdir(who, parent.0, name.as_bytes(), mode, &patience).await).await
@@ -404,9 +406,10 @@ impl Filesystem for KfsFuse {
         let parent = self.inodes.to_fs(parent);
         let fs = routed!(reply, self.router.writable(parent.0));
         let (name, patience) = (name.to_owned(), self.patience(&fs, req, Kind::Ordinary));
-        let attempt = self.retries.attempt(req.pid());
-        let work =
-            async move { attempt.finish_in(&[parent.0], fs.rmdir(parent.0, name.as_bytes(), &patience).await).await };
+        let (router, attempt) = (self.router.clone(), self.retries.attempt(req.pid()));
+        let work = async move {
+            attempt.finish_in(&[parent.0], router.rmdir(&fs, (parent.0, name.as_bytes()), &patience).await).await
+        };
         self.answer("rmdir", reply, work, empty_reply);
     }
 
@@ -415,7 +418,8 @@ impl Filesystem for KfsFuse {
         let fs = routed!(reply, self.router.for_symlink(parent.0, target.as_os_str().as_bytes()));
         let (name, target) = (name.to_owned(), target.as_os_str().to_owned());
         let (who, patience) = (caller(owner, 0), self.patience(&fs, req, Kind::Ordinary));
-        let made = self.made(&fs, parent, &name);
+        let showing = fs.showing().without_names_if(self.router.may_become_dir(target.as_bytes()));
+        let made = self.made(showing, parent, &name);
         let attempt = self.retries.attempt(req.pid());
         let work = async move {
             attempt
@@ -447,14 +451,11 @@ impl Filesystem for KfsFuse {
         };
         let (name, newname) = (name.to_owned(), newname.to_owned());
         let patience = self.patience(&fs, req, Kind::Ordinary);
-        let attempt = self.retries.attempt(req.pid());
+        let (router, attempt) = (self.router.clone(), self.retries.attempt(req.pid()));
         let work = async move {
             let (from, to) = ((parent.0, name.as_bytes()), (newparent.0, newname.as_bytes()));
             // Only `RENAME_WHITEOUT` creates an inode, and so has an owner.
-            let result = match owner {
-                Some(owner) => fs.rename_with_whiteout(caller(owner, 0), from, to, how, &patience).await,
-                None => fs.rename(from, to, how, &patience).await,
-            };
+            let result = router.rename(&fs, [from, to], how, owner.map(|owner| caller(owner, 0)), &patience).await;
             attempt.finish_in(&[parent.0, newparent.0], result).await
         };
         self.answer("rename", reply, work, empty_reply);
@@ -465,7 +466,7 @@ impl Filesystem for KfsFuse {
         let newparent = self.inodes.to_fs(newparent);
         let fs = routed!(reply, self.router.writable_from(ino.0, newparent.0));
         let (name, patience) = (newname.to_owned(), self.patience(&fs, req, Kind::Ordinary));
-        let made = self.made(&fs, newparent, &name);
+        let made = self.made(fs.showing(), newparent, &name);
         let attempt = self.retries.attempt(req.pid());
         let work = async move { attempt.link(&fs, ino.0, newparent.0, name.as_bytes(), &patience).await };
         self.answer("link", reply, work, made);
@@ -709,7 +710,7 @@ impl Filesystem for KfsFuse {
         let ino = self.inodes.to_fs(ino);
         let (showing, inodes) = (self.router.nearest(ino.0).showing(), self.inodes.clone());
         let past_ttl = is_past(ino.0).then(|| self.router.history().listing_ttl(ino.0));
-        let work = self.list(req, ino, fh, offset, true);
+        let (work, router) = (self.list(req, ino, fh, offset, true), self.router.clone());
         self.answer("readdirplus", reply, work, move |mut reply, result| match result {
             Ok(entries) => {
                 for entry in &entries {
@@ -720,8 +721,8 @@ impl Filesystem for KfsFuse {
                     let ttl = entry.stat.as_ref().map_or(Duration::ZERO, keep);
                     let attr_ttl =
                         entry.stat.as_ref().zip(past_ttl).map_or(ttl, |(stat, ttl)| past_attr_ttl(stat, ttl));
-                    let name = OsStr::from_bytes(&entry.name);
-                    if reply.add_with_ttls(attr.ino, entry.offset, name, &attr_ttl, &ttl, &attr, GENERATION) {
+                    let (name, generation) = (OsStr::from_bytes(&entry.name), Generation(router.generation(entry.ino)));
+                    if reply.add_with_ttls(attr.ino, entry.offset, name, &attr_ttl, &ttl, &attr, generation) {
                         break;
                     }
                 }

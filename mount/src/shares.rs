@@ -3,6 +3,7 @@
 //! Each share is a namespace with its own client.
 
 mod directory;
+mod dirs;
 mod history;
 mod inventory;
 pub mod journals;

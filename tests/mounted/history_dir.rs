@@ -69,6 +69,24 @@ fn a_member_reads_a_shares_past_until_removed() {
 }
 
 #[test]
+fn only_the_user_who_shared_a_folder_browses_the_time_before() {
+    let [owner, member] = ["earlyowner", "earlymember"].map(User::new);
+    let body = r#"mkdir -p old/sub team; echo private > old/sub/plan; touch team/other; kfs snapshot create early
+        date -u +%FT%T.%NZ > $T/time; rm -r team; mv old team; echo public > team/sub/plan
+        kfs share team earlymember; kfs snapshot create late; kfs share team --transfer earlymember"#;
+    owner.run(body, &[]);
+    let body = r#"id=$(kfs versions team/sub/plan | awk '/before sharing/ && $3 == 8 && !seen++ { print $1 }')
+        for at in early $(cat $T/time) ${id:?}; do
+            test "$(ls team/.kfs-history/$at)" = sub
+            for dir in team/sub "$1"; do grep private "$dir/.kfs-history/$at/plan"; done
+            fails 'No such' ls "$2/Shared/earlyowner/team/.kfs-history/$at"
+        done
+        test "$(ls team/.kfs-history | grep '^[a-z]' | xargs)" = 'early earlyowner@late'
+        test "$(ls "$2/Shared/earlyowner/team/.kfs-history" | grep '^[a-z]')" = earlyowner@late"#;
+    owner.run(body, &[mount("earlyowner", &owner.state, "/team/sub").path(), member.mount.path()]);
+}
+
+#[test]
 fn a_mount_shows_no_past_from_outside_its_directory_or_its_time() {
     let user = User::new("pastsubdir");
     user.run("mkdir -p sub/in out; echo old > sub/in/f; touch out/secret; kfs snapshot create s; rm */secret sub/in/f; mv out sub", &[]);

@@ -50,6 +50,7 @@ mod rights;
 mod scenario;
 mod secured;
 mod servers;
+mod share_dirs;
 mod share_history;
 mod shares;
 mod suites;

@@ -19,9 +19,13 @@ pub struct User {
 
 impl User {
     pub fn new(name: &'static str) -> User {
+        User::with_options(name, "rw")
+    }
+
+    pub fn with_options(name: &'static str, options: &str) -> User {
         shared().user_add(name).unwrap();
         let state = Scratch::new("state");
-        User { name, mount: mount(name, &state, ""), state }
+        User { name, mount: mount_with(name, &state, "", options), state }
     }
 
     /// Runs a script in the mount. `$T` is a local directory. Only `login kfs ...` has the password.
@@ -41,8 +45,13 @@ impl User {
 }
 
 pub fn mount(user: &str, state: &Scratch, path: &str) -> Mount {
+    mount_with(user, state, path, "rw")
+}
+
+pub fn mount_with(user: &str, state: &Scratch, path: &str, options: &str) -> Mount {
     let dir = shared().mountpoint().unwrap();
     let mut command = shared().command("kfs-mount");
+    command.args(["-o", options]);
     command.env("XDG_STATE_HOME", state.path()).env("KFS_PASSWORD_FILE", shared().password_file(user));
     harness::command::run(command.arg(shared().source(user) + path).arg(&dir), READY_BOUND).unwrap().done().unwrap();
     Mount::at(&dir).expect("is mounted")

@@ -4,7 +4,7 @@
 //! `KFS_TEST_SEEDS` and `KFS_TEST_OPERATIONS` say how many seeds of how many operations `fsx` plays.
 
 use crate::mount8::{in_namespace, in_namespace_within};
-use crate::number;
+use crate::{number, shared};
 use harness::command;
 use std::time::Duration;
 
@@ -22,16 +22,11 @@ const PROLOGUE: &str = r#"
     mount -t kfs "$SOURCE" /mnt/kfs -o "$OPTIONS,dev,suid,allow_other"
 "#;
 
-#[test]
-#[cfg_attr(unprivileged, ignore = "needs root to act as other users")]
-fn pjdfstest_passes() {
-    let script = r#"
-        installed pjdfstest 0.2.2
-        mount -t tmpfs none /mnt/other
-        mkdir /mnt/kfs/suite
-        # Whether a mount may become read-only, and which cases.
-        suite() {
-            cat > "$SCRATCH/pjdfstest.toml" <<-TOML
+const PJDFSTEST: &str = r#"
+    installed pjdfstest 0.2.2
+    mount -t tmpfs none /mnt/other
+    configure() {
+        cat > "$SCRATCH/pjdfstest.toml" <<-TOML
 				[features]
 				posix_fallocate = {}
 				rename_ctime = {}
@@ -43,6 +38,17 @@ fn pjdfstest_passes() {
 				[dummy_auth]
 				entries = [["nobody", "nogroup"], ["daemon", "daemon"]]
 			TOML
+    }
+"#;
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root to act as other users")]
+fn pjdfstest_passes() {
+    let script = r#"
+        mkdir /mnt/kfs/suite
+        # Whether a mount may become read-only, and which cases.
+        suite() {
+            configure $1
             shift
             pjdfstest -c "$SCRATCH/pjdfstest.toml" -p /mnt/kfs/suite -s /mnt/other "$@" > "$SCRATCH/told" 2>&1 ||
                 { grep -v '^ *[0-9]*: \|^ *at ' "$SCRATCH/told" >&2; exit 1; }
@@ -53,7 +59,7 @@ fn pjdfstest_passes() {
         suite true erofs
         umount /mnt/kfs
     "#;
-    let told = in_namespace("pjdfstest", &format!("{PROLOGUE}{script}"));
+    let told = in_namespace("pjdfstest", &format!("{PROLOGUE}{PJDFSTEST}{script}"));
     let mut skipped: Vec<&str> = told.lines().filter_map(|line| line.strip_suffix("skipped")).map(str::trim).collect();
     skipped.retain(|name| !name.contains("erofs"));
     // The C library knows the limits of some filesystems only. The machine's own tests have a file with 65,000 names.
@@ -62,6 +68,29 @@ fn pjdfstest_passes() {
     let [all, read_only] = summaries[..] else { panic!("{told}") };
     assert!(all.starts_with("Summary: 0 failed, 14 skipped, 384 passed"), "{told}");
     assert!(read_only.starts_with("Summary: 0 failed, 0 skipped, 13 passed"), "{told}");
+}
+
+/// A share hides setuid bits and device numbers, so some cases fail in any share.
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root to act as other users")]
+fn pjdfstest_passes_with_share_dirs_wherever_it_passes_in_a_share() {
+    let script = r#"
+        run() { pjdfstest -c "$SCRATCH/pjdfstest.toml" -s /mnt/other -p "$@" 2>&1 | awk '$NF == "ok" { print $1 }'; }
+        passes() { configure false; run "$1"; configure true; run "$1" erofs; }
+        mkdir /mnt/kfs/suite
+        kfs share /mnt/kfs/suite pjdmember >&2
+        passes /mnt/kfs/Shared/pjdowner/suite | sort > "$SCRATCH/in-share"
+        umount /mnt/kfs
+        test "$(wc -l < "$SCRATCH/in-share")" -gt 300
+
+        mount -t kfs "$SOURCE" /mnt/kfs -o "$OPTIONS,dev,suid,allow_other,share_dirs"
+        test ! -L /mnt/kfs/suite
+        passes /mnt/kfs/suite | sort | comm -13 - "$SCRATCH/in-share"
+        umount /mnt/kfs
+    "#;
+    shared().user_add("pjdmember").unwrap();
+    let failed = in_namespace_within(2 * command::SCRIPT_BOUND, "pjdowner", &format!("{PROLOGUE}{PJDFSTEST}{script}"));
+    assert_eq!(failed, "", "these cases fail only with the option");
 }
 
 #[test]

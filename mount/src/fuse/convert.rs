@@ -5,7 +5,7 @@ use super::inodes::InodeNumbers;
 use crate::client::CallError;
 use crate::error::FsError;
 use crate::fs::{DirEntry, Opened, Pages, SetTime, Showing, Stat};
-use crate::shares::{Entry, RouteError};
+use crate::shares::{Entry, RouteError, Router};
 use bytes::Bytes;
 use fuser::{
     Errno, FileAttr, FileType, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry,
@@ -51,11 +51,14 @@ pub(super) fn entry_reply(
 }
 
 /// The same where nothing may stand there, which the kernel keeps as well.
-pub(super) fn found_reply(reply: ReplyEntry, inodes: &InodeNumbers, result: Result<Entry, Errno>) {
+pub(super) fn found_reply(reply: ReplyEntry, router: &Router, inodes: &InodeNumbers, result: Result<Entry, Errno>) {
     match result {
-        Ok(Entry { stat: Some(stat), attr_ttl, name_ttl }) => {
-            reply.entry_with_ttls(&attr_ttl, &name_ttl, &file_attr(&stat, inodes), GENERATION)
-        }
+        Ok(Entry { stat: Some(stat), attr_ttl, name_ttl }) => reply.entry_with_ttls(
+            &attr_ttl,
+            &name_ttl,
+            &file_attr(&stat, inodes),
+            Generation(router.generation(stat.ino)),
+        ),
         Ok(Entry { name_ttl: Duration::ZERO, .. }) => reply.error(Errno::ENOENT),
         Ok(Entry { name_ttl, .. }) => reply.entry(&name_ttl, &absent_attr(), GENERATION),
         Err(errno) => reply.error(errno),

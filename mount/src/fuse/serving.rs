@@ -54,11 +54,11 @@ pub fn serve(fs: Fs, attached: Attached) -> io::Result<Serving> {
 pub(crate) fn serve_with(
     volumes: Arc<Volumes>,
     Attached { fd, identity }: Attached,
-    &ExtraOptions { compat32, hide_shares, .. }: &ExtraOptions,
+    extra @ &ExtraOptions { compat32, .. }: &ExtraOptions,
 ) -> io::Result<Serving> {
     let inodes = Arc::new(if compat32 { InodeNumbers::of_32_bits() } else { InodeNumbers::of_53_bits() });
     let forgets_names = Arc::new(AtomicBool::new(false));
-    let router = Arc::new(Router::new(volumes.clone(), hide_shares));
+    let router = Arc::new(Router::new(volumes.clone(), extra));
     let filesystem = KfsFuse {
         retries: Retries::new(router.clone(), tokio::runtime::Handle::current()),
         router,

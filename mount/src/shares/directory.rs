@@ -42,7 +42,12 @@ impl Directories {
     }
 
     pub fn stat(&self, ino: u64) -> Stat {
-        let (kind, mode, size) = match target(ino) {
+        self.stat_with_target(ino, target(ino).as_deref().map(str::as_bytes))
+    }
+
+    /// Without a target, the inode is a directory.
+    pub fn stat_with_target(&self, ino: u64, target: Option<&[u8]>) -> Stat {
+        let (kind, mode, size) = match target {
             Some(target) => (FileKind::Symlink, 0o777, target.len() as u64),
             None => (FileKind::Dir, 0o755 & !self.shown_owner.umask, Attr::DIR_BYTES),
         };

@@ -4,10 +4,12 @@
 //! for other calls after [`PAST_TTL`].
 
 mod names;
+mod original;
 mod views;
 
 pub use views::is_past;
 
+use super::dirs::Links;
 use super::router::Entry;
 use super::volumes::{Volumes, lock};
 use crate::client::{CallError, Patience};
@@ -16,15 +18,16 @@ use crate::fs::{DirEntry, Fs, PAST_TTL, Past, PastFile, Seek, Stat};
 use bytes::Bytes;
 use foldhash::HashMap;
 use futures_util::future::try_join_all;
-use names::Names;
+use names::{Names, Sources};
+use original::Original;
 use proto::bytes_lru::BytesLru;
-use proto::message::{Attr, Cursor, FileKind, Refusal};
+use proto::message::{Attr, Cursor, FileKind, Refusal, When};
 use proto::{Ino, Name, NamespaceId};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::Instant;
-use views::{View, Views};
+use views::{SharePart, View, Views};
 
 pub const HISTORY_DIR: &[u8] = b".kfs-history";
 
@@ -38,6 +41,8 @@ const FIRST_VERSION_NUMBER: u64 = 1 << 52;
 
 pub struct HistoryDirs {
     volumes: Arc<Volumes>,
+    /// Set with the option `share_dirs`.
+    links: Option<Arc<Links>>,
     views: Mutex<Views>,
     names: Names,
     /// By inode number, with the time of the reply.
@@ -70,9 +75,10 @@ struct Node<'a> {
 }
 
 impl HistoryDirs {
-    pub fn new(volumes: Arc<Volumes>) -> HistoryDirs {
+    pub fn new(volumes: Arc<Volumes>, links: Option<Arc<Links>>) -> HistoryDirs {
         HistoryDirs {
             volumes,
+            links,
             views: Mutex::default(),
             names: Names::default(),
             attrs: Mutex::new(BytesLru::new(ATTRS_BYTES)),
@@ -83,7 +89,7 @@ impl HistoryDirs {
 
     /// The `.kfs-history` of a live directory. The kernel does not cache it, so a real entry can take its place.
     pub async fn entrance(&self, namespace: NamespaceId, live_dir: u64, patience: &Patience) -> Result<Entry, FsError> {
-        let number = self.number(&View { namespace, live_dir, state: None }, Ino::default())?;
+        let number = self.number(&View { namespace, live_dir, state: None, share: None }, Ino::default())?;
         Ok(Entry { stat: Some(self.getattr(number, patience).await?.0), ..Entry::default() })
     }
 
@@ -95,7 +101,9 @@ impl HistoryDirs {
                 ..Entry::default()
             });
         };
-        let stat = self.learn(&dir, past.lookup(dir.ino, Name::new(name)?).await?)?;
+        let name = Name::new(name)?;
+        let attr = past.lookup(dir.ino, name.clone()).await?;
+        let stat = self.child(&dir, &name, attr).await?;
         Ok(Entry { attr_ttl: past_attr_ttl(&stat, PAST_TTL), stat: Some(stat), name_ttl: PAST_TTL })
     }
 
@@ -119,7 +127,7 @@ impl HistoryDirs {
             let uid = if owners.keep_numbers { live.uid } else { owners.uid };
             return Ok((Stat { ino: number, mode: 0o500, uid, nlink: 1, covering: None, ..live }, Duration::ZERO));
         };
-        let mut stat = Stat { ino: number, ..node.past()?.stat(&self.attr(&node, number).await?) };
+        let mut stat = self.stat(&node, number, &self.attr(&node, number).await?)?;
         if node.ino != state.root {
             return Ok((stat, PAST_TTL));
         }
@@ -224,11 +232,11 @@ impl HistoryDirs {
             let listing = past.list(dir.ino, after).await?;
             is_last = listing.end;
             for listed in listing.entries {
-                entries.push(entry(&listed.name, self.learn(dir, listed.attr)?));
+                entries.push(entry(&listed.name, self.child(dir, &listed.name, listed.attr).await?));
             }
         } else {
             let mut names = Vec::new();
-            for text in names::list(&dir.live, dir.patience).await? {
+            for text in self.sources(dir).await?.list(dir.patience).await? {
                 let name = Name::new(text.as_bytes()).ok().filter(|name| Cursor::of(name).hash > after);
                 names.extend(name.map(|name| (name, text)));
             }
@@ -245,13 +253,17 @@ impl HistoryDirs {
     /// The top of the view that a name in `.kfs-history` selects.
     async fn enter(&self, entrance: &Node<'_>, name: &str, tid: Option<u32>) -> Result<Option<Stat>, FsError> {
         let View { namespace, live_dir, .. } = *entrance.view;
+        let sources = self.sources(entrance).await?;
         // The second attempt replaces a held state that has expired.
         for _ in 0..2 {
             let attempt = async {
-                let state = self.names.resolve(&entrance.live, live_dir, name, tid, entrance.patience).await?;
+                let state = self.names.resolve(&sources, live_dir, name, tid, entrance.patience).await?;
                 let root = state.root;
-                self.getattr(self.number(&View { namespace, live_dir, state: Some(state) }, root)?, entrance.patience)
-                    .await
+                self.getattr(
+                    self.number(&View { namespace, live_dir, state: Some(state), share: None }, root)?,
+                    entrance.patience,
+                )
+                .await
             };
             match attempt.await {
                 Err(error) if error.is(Refusal::Stale) => self.names.release(live_dir, name),
@@ -262,6 +274,41 @@ impl HistoryDirs {
         Ok(None)
     }
 
+    async fn sources<'a>(&self, entrance: &'a Node<'_>) -> Result<Sources<'a>, FsError> {
+        let namespace = entrance.view.namespace;
+        let original = Original::of(&self.volumes, namespace, entrance.patience).await?;
+        let has_share_dirs = !namespace.is_share() && self.links.as_ref().is_some_and(|links| links.has_shares());
+        Ok(Sources { live: &entrance.live, original, has_share_dirs })
+    }
+
+    /// An entry of a past directory. A link to a share stays a symlink if the share has no such state.
+    async fn child(&self, dir: &Node<'_>, name: &Name, attr: Attr) -> Result<Stat, FsError> {
+        let patience = dir.patience;
+        if let Some((links, when)) = self.shares_in(&dir.view)
+            && let Some(namespace) = links.share_in_past(dir.past()?, name, &attr, patience).await?
+            && let Some(mark) = names::find_mark(&self.volumes.open(namespace, patience).await?, when, patience).await?
+        {
+            patience.renew();
+            let share = Some(SharePart { link: (dir.ino, name.clone()), namespace, mark });
+            let number = self.number(&View { share, ..View::clone(&dir.view) }, Ino::root(namespace))?;
+            return Ok(self.getattr(number, patience).await?.0);
+        }
+        self.learn(dir, attr)
+    }
+
+    /// `Some` if the view shows links to shares as directories.
+    fn shares_in<'a>(&self, view: &'a View) -> Option<(&Links, &'a When)> {
+        self.links.as_deref().zip(view.state.as_ref()?.in_shares.as_ref()).filter(|_| view.share.is_none())
+    }
+
+    fn stat(&self, beside: &Node<'_>, number: u64, attr: &Attr) -> Result<Stat, FsError> {
+        let mut stat = Stat { ino: number, ..beside.past()?.stat(attr) };
+        if let Some((links, _)) = self.shares_in(&beside.view) {
+            links.hide_link_count(&mut stat);
+        }
+        Ok(stat)
+    }
+
     async fn node<'a>(&self, number: u64, patience: &'a Patience) -> Result<Node<'a>, FsError> {
         let (view, ino) = lock(&self.views).find(number).ok_or(FsError::refused(Refusal::Stale))?;
         self.names.hold(&view);
@@ -269,7 +316,13 @@ impl HistoryDirs {
         if live.client().is_login_refused() {
             return Err(CallError::ShutOut.into());
         }
-        let past = view.state.as_ref().map(|state| live.clone().at(state.mark, patience));
+        let past = match view.source() {
+            Some((source, mark)) if source.is_share() => {
+                Some(self.volumes.open(source, patience).await?.at(mark, patience))
+            }
+            Some((_, mark)) => Some(self.volumes.home_fs(patience).await?.at(mark, patience)),
+            None => None,
+        };
         Ok(Node { view, ino, live, past, patience })
     }
 
@@ -284,7 +337,7 @@ impl HistoryDirs {
 
     /// Numbers and caches an inode of the same view as `beside`.
     fn learn(&self, beside: &Node<'_>, attr: Attr) -> Result<Stat, FsError> {
-        let stat = Stat { ino: self.number(&beside.view, attr.ino)?, ..beside.past()?.stat(&attr) };
+        let stat = self.stat(beside, self.number(&beside.view, attr.ino)?, &attr)?;
         // An ACL takes up to a page.
         let bytes = 2 * size_of::<Attr>() + attr.rights.as_ref().map_or(0, |_| 4096);
         lock(&self.attrs).insert(stat.ino, (attr, Instant::now()), bytes);

@@ -3,16 +3,18 @@
 //! Only lookups and attribute reads open a share. The kernel sends one of those before any other call on a path.
 
 use super::directory::{self, Directories, MAX_LINK_DEPTH, TOP, is_virtual};
+use super::dirs::{Links, Place, Reach, ShareDirs, is_redirect};
 use super::history::{HISTORY_DIR, HistoryDirs, is_past};
 use super::volumes::Volumes;
 use crate::client::Patience;
 use crate::error::FsError;
-use crate::fs::{DirEntry, Fs, ROOT, Stat};
+use crate::fs::{Caller, DirEntry, Fs, ROOT, Stat};
 use crate::remote::is_moved;
 use crate::remote::place::{ALIAS, SHARED, is_link_target, is_visible, link_target};
+use crate::sys::options::ExtraOptions;
 use crate::sys::syscall;
 use bytes::Bytes;
-use proto::message::{Refusal, ShareInfo};
+use proto::message::{FileKind, Refusal, RenameHow, ShareInfo};
 use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,6 +29,8 @@ pub struct Router {
     volumes: Arc<Volumes>,
     directories: Directories,
     history: HistoryDirs,
+    /// Set with the option `share_dirs`.
+    dirs: Option<ShareDirs>,
     scope: Scope,
     /// Whether the root's listing includes `/Shared`.
     lists_shares: bool,
@@ -63,7 +67,7 @@ pub enum RouteError {
 }
 
 impl Router {
-    pub fn new(volumes: Arc<Volumes>, hide_shares: bool) -> Router {
+    pub fn new(volumes: Arc<Volumes>, &ExtraOptions { hide_shares, share_dirs, .. }: &ExtraOptions) -> Router {
         let (root, client) = (volumes.root(), volumes.root().client());
         let scope = match root.is_whole_namespace() {
             _ if client.namespace().is_share() || client.pinned().is_some() => Scope::None,
@@ -71,8 +75,10 @@ impl Router {
             false => Scope::Linked,
         };
         let directories = Directories::new(root.config().owners, client.now());
-        let (history, lists_shares) = (HistoryDirs::new(volumes.clone()), scope == Scope::All && !hide_shares);
-        Router { history, volumes, directories, scope, lists_shares, linked: Mutex::default() }
+        let links = (share_dirs && scope != Scope::None).then(|| Arc::new(Links::new(volumes.clone())));
+        let dirs = links.clone().map(|links| ShareDirs::new(volumes.clone(), links));
+        let (history, lists_shares) = (HistoryDirs::new(volumes.clone(), links), scope == Scope::All && !hide_shares);
+        Router { history, dirs, volumes, directories, scope, lists_shares, linked: Mutex::default() }
     }
 
     pub fn history(&self) -> &HistoryDirs {
@@ -139,10 +145,20 @@ impl Router {
         }
         let fs = self.volumes.open(self.namespace(dir), patience).await?;
         let showing = fs.showing();
-        let stat = found(real(fs).await)?;
+        let stat = found(match self.dirs_at(&[(dir, name)]) {
+            Some(dirs) => Box::pin(dirs.or_last_known((dir, name), real(fs))).await,
+            None => real(fs).await,
+        })?;
         if stat.is_none() && name == HISTORY_DIR {
             return Box::pin(self.lookup_history(dir, tid, patience)).await;
         }
+        if let (Some(dirs), Some(Stat { kind: FileKind::Symlink, ino, .. })) = (&self.dirs, &stat)
+            && let Some(root) = Box::pin(dirs.directory_for((dir, name), *ino, patience)).await?
+        {
+            let (root, attr_ttl) = Box::pin(self.open_share_dir(root, patience)).await?;
+            return Ok(Entry { stat: Some(root), attr_ttl, name_ttl: showing.name(dir, name) });
+        }
+        let stat = stat.map(|stat| self.adjusted(stat));
         let attr_ttl = stat.as_ref().map_or(Duration::ZERO, |stat| showing.attributes(stat));
         Ok(Entry { stat, attr_ttl, name_ttl: showing.name(dir, name) })
     }
@@ -150,7 +166,10 @@ impl Router {
     /// The attributes of an inode outside `.kfs-history`, and how long the kernel may cache them.
     pub async fn getattr(&self, ino: u64, patience: &Patience) -> Result<(Stat, Duration), FsError> {
         if is_virtual(ino) {
-            return Ok((self.directories.stat(ino), VIRTUAL_TTL));
+            return Ok((self.virtual_stat(ino)?, VIRTUAL_TTL));
+        }
+        if let Some(stat) = self.dirs.as_ref().and_then(|dirs| dirs.offline_stat(ino)) {
+            return Ok((stat, Duration::ZERO));
         }
         let fs = self.volumes.open(self.namespace(ino), patience).await?;
         let showing = fs.showing();
@@ -159,7 +178,52 @@ impl Router {
             false => fs.getattr_in_use(ino, patience).await?,
         };
         let ttl = showing.attributes(&stat);
-        Ok((stat, ttl))
+        Ok((self.adjusted(stat), ttl))
+    }
+
+    /// One filesystem's attributes, as the mount shows them.
+    pub fn adjusted(&self, mut stat: Stat) -> Stat {
+        if let Some(dirs) = &self.dirs {
+            dirs.adjust_stat(&mut stat);
+        }
+        stat
+    }
+
+    pub fn generation(&self, ino: u64) -> u64 {
+        self.dirs.as_ref().map_or(0, |dirs| dirs.generation(ino))
+    }
+
+    /// Whether the next lookup of a new symlink may find a directory.
+    pub fn may_become_dir(&self, target: &[u8]) -> bool {
+        self.dirs.is_some() && is_link_target(target)
+    }
+
+    pub async fn rmdir(&self, fs: &Fs, place: Place<'_>, patience: &Patience) -> Result<(), FsError> {
+        match self.dirs_at(&[place]) {
+            Some(dirs) => Box::pin(dirs.rmdir(place, patience)).await,
+            None => fs.rmdir(place.0, place.1, patience).await,
+        }
+    }
+
+    /// `whiteout` owns the inode that `RENAME_WHITEOUT` creates.
+    pub async fn rename(
+        &self,
+        fs: &Fs,
+        [from, to]: [Place<'_>; 2],
+        how: RenameHow,
+        whiteout: Option<Caller>,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        let stored = || async move {
+            match whiteout {
+                Some(who) => fs.rename_with_whiteout(who, from, to, how, patience).await,
+                None => fs.rename(from, to, how, patience).await,
+            }
+        };
+        match self.dirs_at(&[from, to]) {
+            Some(dirs) => Box::pin(dirs.rename([from, to], how, stored(), patience)).await,
+            None => stored().await,
+        }
     }
 
     /// Whether a `Stale` reply about these inodes means an ordinary deletion. Files that have moved into a share, an
@@ -179,6 +243,9 @@ impl Router {
     pub async fn readlink(&self, ino: u64, patience: &Patience) -> Result<Bytes, FsError> {
         if is_past(ino) {
             return Box::pin(self.history.readlink(ino, patience)).await;
+        }
+        if let Some(dirs) = self.dirs.as_ref().filter(|_| is_redirect(ino)) {
+            return dirs.redirect_target(ino);
         }
         if let Some(target) = directory::target(ino) {
             return Ok(target.into());
@@ -240,15 +307,58 @@ impl Router {
             if offset == 0 {
                 self.volumes.refresh().await;
             }
-            return Ok(self.directories.list(dir, offset, &self.shown()));
+            return Box::pin(self.list_virtual(dir, offset, patience)).await;
         }
         let fs = self.volumes.open(self.namespace(dir), patience).await?;
         let mut entries = fs.readdir(handle, offset, stats, patience).await?;
+        if let Some(dirs) = &self.dirs {
+            Box::pin(dirs.adjust_listing(dir, &mut entries, patience)).await?;
+        }
         if dir == ROOT && offset < TOP_OFFSET && self.lists_shares && !self.shown().is_empty() {
             let top = self.directories.entry(self.top_name(patience).await?.as_bytes(), TOP, TOP_OFFSET);
             entries.insert(entries.partition_point(|entry| entry.offset < TOP_OFFSET), top);
         }
         Ok(entries)
+    }
+
+    /// A failed lookup would end the name in the kernel, so during an outage only the calls after it fail.
+    async fn open_share_dir(&self, last: Stat, patience: &Patience) -> Result<(Stat, Duration), FsError> {
+        let current = tokio::select! {
+            biased;
+            current = self.getattr(last.ino, patience) => Some(current),
+            () = self.volumes.root().until_offline() => None,
+        };
+        current
+            .filter(|current| !current.as_ref().is_err_and(FsError::is_silence))
+            .unwrap_or(Ok((last, Duration::ZERO)))
+    }
+
+    async fn list_virtual(&self, dir: u64, offset: u64, patience: &Patience) -> Result<Vec<DirEntry>, FsError> {
+        let mut entries = self.directories.list(dir, offset, &self.shown());
+        for entry in &mut entries {
+            // A walk of the mount must not enter a share here that it will meet again.
+            if let Some(stat) = self.redirect(entry.ino, Reach::Far, patience).await? {
+                (entry.ino, entry.kind, entry.stat) = (stat.ino, stat.kind, Some(stat));
+            }
+        }
+        Ok(entries)
+    }
+
+    async fn redirect(&self, ino: u64, reach: Reach, patience: &Patience) -> Result<Option<Stat>, FsError> {
+        let Some(dirs) = &self.dirs else { return Ok(None) };
+        dirs.redirect(ino, reach, patience).await?.map(|ino| self.virtual_stat(ino)).transpose()
+    }
+
+    fn virtual_stat(&self, ino: u64) -> Result<Stat, FsError> {
+        match self.dirs.as_ref().filter(|_| is_redirect(ino)) {
+            Some(dirs) => Ok(self.directories.stat_with_target(ino, Some(&dirs.redirect_target(ino)?[..]))),
+            None => Ok(self.directories.stat(ino)),
+        }
+    }
+
+    /// `Some` if one of the names is a share's directory.
+    fn dirs_at(&self, places: &[Place<'_>]) -> Option<&ShareDirs> {
+        self.dirs.as_ref().filter(|dirs| places.iter().any(|place| dirs.is_at(*place)))
     }
 
     fn namespace(&self, ino: u64) -> NamespaceId {
@@ -303,6 +413,10 @@ impl Router {
         let Some(ino) = self.find(|shares| self.directories.children(dir, shares).remove(name)).await else {
             return Ok(Entry::default());
         };
+        if let Some(stat) = self.redirect(ino, Reach::Nearby, patience).await? {
+            // Any rename on the way to the directory changes the target.
+            return Ok(Entry { stat: Some(stat), attr_ttl: VIRTUAL_TTL, name_ttl: Duration::ZERO });
+        }
         let (stat, attr_ttl) = self.getattr(ino, patience).await?;
         Ok(Entry { stat: Some(stat), attr_ttl, name_ttl: VIRTUAL_TTL })
     }

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, OnceCell, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 /// After this long, a lookup uses the last list of shares.
@@ -31,6 +31,8 @@ const SETID_BITS: u32 = 0o6000;
 
 pub struct Volumes {
     root: Fs,
+    /// See [`Volumes::home_fs`].
+    home_fs: OnceCell<Fs>,
     /// Where left journals are, even if this mount keeps none.
     journals: Option<JournalConfig>,
     kernel: OnceLock<Arc<dyn Kernel>>,
@@ -73,6 +75,7 @@ impl Volumes {
     pub fn new(root: Fs, journals: Option<JournalConfig>) -> Arc<Volumes> {
         Arc::new(Volumes {
             root,
+            home_fs: OnceCell::new(),
             journals,
             kernel: OnceLock::new(),
             shares: Mutex::default(),
@@ -116,6 +119,18 @@ impl Volumes {
 
     pub fn home(&self) -> &Client {
         self.root.client().home()
+    }
+
+    /// For reading the home's past. A mount of a share opens it on first use.
+    pub async fn home_fs(&self, patience: &Patience) -> Result<Fs, FsError> {
+        if !self.root.client().namespace().is_share() {
+            return Ok(self.root.clone());
+        }
+        let open = || {
+            let generation = self.openings.fetch_add(1, Ordering::Relaxed);
+            self.root.open_beside(self.home().clone(), self.root.config().clone(), generation)
+        };
+        Box::pin(patience.wait(self.home_fs.get_or_try_init(open))).await?.cloned()
     }
 
     pub fn set_kernel(&self, kernel: Arc<dyn Kernel>) {
@@ -321,7 +336,7 @@ impl Volumes {
         .await;
     }
 
-    fn share(&self, namespace: NamespaceId) -> Option<ShareInfo> {
+    pub fn share(&self, namespace: NamespaceId) -> Option<ShareInfo> {
         self.shares().iter().find(|share| share.namespace == namespace).cloned()
     }
 

@@ -39,7 +39,8 @@ impl Device {
 
     pub fn start(&mut self, cluster: &Cluster) -> Result<()> {
         if self.is_mount() {
-            self.mount = Some(cluster.mount_at(self.user, "noatime", &self.dir)?);
+            let options = if self.user == "alice" { "noatime,share_dirs" } else { "noatime" };
+            self.mount = Some(cluster.mount_at(self.user, options, &self.dir)?);
         } else {
             let mut sync = self.kfs(cluster, self.root, &["sync", "."]).command;
             self.sync = Some(Process::start(self.name, &mut sync, &cluster.dir().join(self.name))?);

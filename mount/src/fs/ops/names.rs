@@ -179,8 +179,13 @@ impl Fs {
     }
 
     pub async fn readlink(&self, ino: u64, patience: &Patience) -> Result<Bytes, FsError> {
+        self.accessed(self.ino(ino));
+        self.link_target(ino, patience).await
+    }
+
+    /// [`Fs::readlink`] without a new access time.
+    pub(super) async fn link_target(&self, ino: u64, patience: &Patience) -> Result<Bytes, FsError> {
         let ino = self.ino(ino);
-        self.accessed(ino);
         let volume = self.volume(ino);
         if let Some(target) = volume.meta().symlink_target(ino) {
             return Ok(target);

@@ -22,6 +22,14 @@ impl Fs {
         self.root_volume().context().serves_stale()
     }
 
+    pub(crate) async fn until_offline(&self) {
+        self.root_volume().context().unheard().await;
+    }
+
+    pub(crate) fn last_root_stat(&self) -> Stat {
+        self.stored_stat(&self.last_root_attr())
+    }
+
     pub(super) fn last_root_attr(&self) -> Attr {
         self.root_volume().meta().last_attr(self.inner.root).unwrap_or_else(|| self.inner.found.clone())
     }

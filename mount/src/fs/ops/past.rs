@@ -44,6 +44,17 @@ impl Fs {
         Past { fs: self, mark, patience }
     }
 
+    /// The names by which a program last reached a directory, from its own up to the namespace's root.
+    pub(crate) fn names_up_from(&self, dir: u64) -> Option<Vec<Name>> {
+        let (mut dir, mut names) = (self.ino(dir), Vec::new());
+        while dir != self.client().root() {
+            let (parent, name) = self.client().names().get(dir).filter(|_| names.len() < MAX_DEPTH)?;
+            names.push(name);
+            dir = parent;
+        }
+        Some(names)
+    }
+
     pub(crate) async fn call_extended(
         &self,
         op: Op,
@@ -61,7 +72,7 @@ impl Past<'_> {
     /// A live directory as it was; if it is newer, the directory that had its name. Never one outside the mount.
     pub async fn find_dir(&self, live: u64) -> Result<Attr, FsError> {
         let (mut dir, mut names) = (self.fs.ino(live), Vec::new());
-        let mut found = loop {
+        let found = loop {
             match self.getattr(dir).await {
                 Ok(attr) if self.was_in_mount(&attr).await? => break attr,
                 Err(error) if !error.is(Refusal::Stale) && !error.is(Refusal::NotFound) => return Err(error),
@@ -73,6 +84,11 @@ impl Past<'_> {
             names.push(name);
             dir = parent;
         };
+        self.descend(found, names).await
+    }
+
+    /// The directory below `found` that `names` lead to, from the last name to the first.
+    pub async fn descend(&self, mut found: Attr, mut names: Vec<Name>) -> Result<Attr, FsError> {
         while let Some(name) = names.pop() {
             found = self.lookup(found.ino, name).await?;
             if found.kind != FileKind::Dir {
@@ -199,7 +215,7 @@ impl Past<'_> {
             .collect()
     }
 
-    async fn was_in_mount(&self, dir: &Attr) -> Result<bool, FsError> {
+    pub async fn was_in_mount(&self, dir: &Attr) -> Result<bool, FsError> {
         let (mut ino, mut parent) = (dir.ino, dir.parent);
         for _ in 0..MAX_DEPTH {
             if ino == self.fs.inner.root || self.fs.is_whole_namespace() {

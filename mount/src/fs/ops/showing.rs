@@ -12,9 +12,14 @@ use std::time::Duration;
 pub struct Showing {
     fs: Fs,
     since: Since,
+    caches_names: bool,
 }
 
 impl Showing {
+    pub(crate) fn without_names_if(self, condition: bool) -> Showing {
+        Showing { caches_names: !condition, ..self }
+    }
+
     /// An inode's attributes.
     pub fn attributes(&self, stat: &Stat) -> Duration {
         let ino = self.fs.ino(stat.ino);
@@ -37,7 +42,7 @@ impl Showing {
         let (dir, Ok(name)) = (self.fs.ino(dir), Name::new(name)) else { return Duration::ZERO };
         let volume = self.fs.volume(dir);
         let client = volume.client();
-        let forgets = self.fs.inner.kernel.forgets_names();
+        let forgets = self.caches_names && self.fs.inner.kernel.forgets_names();
         // Expiring a name needs the directory's lock, so a recall would wait for one create per cached name.
         if !forgets || volume.meta().is_contested(dir) || volume.meta().is_changing(&Promise::Dir(dir)) {
             return Duration::ZERO;
@@ -49,6 +54,6 @@ impl Showing {
 impl Fs {
     /// To be taken before an operation looks at anything: what it finds may then be kept by the kernel as long as that says.
     pub fn showing(&self) -> Showing {
-        Showing { fs: self.clone(), since: self.client().shown().since() }
+        Showing { fs: self.clone(), since: self.client().shown().since(), caches_names: true }
     }
 }

@@ -1,14 +1,15 @@
 //! Lists the names in `.kfs-history`, and resolves a name to a past state of its directory.
 
+use super::original::Original;
 use super::views::{State, View};
 use crate::client::Patience;
 use crate::error::FsError;
 use crate::fs::Fs;
-use crate::history::when::{Moment, is_recent};
+use crate::history::when::{Moment, is_recent, part_name};
 use crate::shares::volumes::lock;
 use chrono::{DateTime, Local, NaiveDate};
 use proto::bytes_lru::BytesLru;
-use proto::message::{Extension, HistoryRequest, HistoryResponse, MarkId, Refusal, Response, When};
+use proto::message::{Extension, HistoryRequest, HistoryResponse, Mark, MarkId, Refusal, Response, When};
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -36,31 +37,41 @@ impl Default for Names {
     }
 }
 
+/// The histories that one `.kfs-history` draws on.
+pub struct Sources<'a> {
+    pub live: &'a Fs,
+    pub original: Option<Original>,
+    /// Whether the past includes the shares below the directory.
+    pub has_share_dirs: bool,
+}
+
 impl Names {
     pub async fn resolve(
         &self,
-        fs: &Fs,
+        sources: &Sources<'_>,
         live_dir: u64,
         name: &str,
         tid: Option<u32>,
         patience: &Patience,
     ) -> Result<State, FsError> {
-        let key = (live_dir, name.to_owned());
-        for when in Moment::from(name.to_owned()).for_client(fs.client()).readings() {
+        let (fs, key) = (sources.live, (live_dir, name.to_owned()));
+        for (when, original) in sources.readings(name) {
             let can_hold = matches!(when, When::Time(_));
-            if can_hold && let Some(state) = self.held(&key, when, tid) {
+            if can_hold && let Some(state) = self.held(&key, &when, tid) {
                 return Ok(state);
             }
-            if is_recent(when) {
-                fs.call_extended(Extension::CARRIER, Extension::Barrier, patience).await?;
-            }
-            let mark = match request(fs, HistoryRequest::Resolve(when.clone()), patience).await {
-                Ok(HistoryResponse::Mark(mark)) if mark.id != MarkId::LEGACY => mark,
-                Err(error) if !error.is(Refusal::NotFound) => return Err(error),
-                _ => continue,
+            let holder = original.map_or(fs, |original| &original.home);
+            let Some(mark) = find_mark(holder, &when, patience).await? else { continue };
+            let root = match original {
+                Some(original) => original.find_dir(fs, live_dir, mark, patience).await?,
+                None => fs.clone().at(mark, patience).find_dir(live_dir).await?.ino,
             };
-            let root = fs.clone().at(mark, patience).find_dir(live_dir).await?.ino;
-            let state = State { name: name.to_owned(), mark, root };
+            let in_shares = sources.has_share_dirs.then(|| match when {
+                When::Snapshot(name) => When::Snapshot(sources.part_name(&name)),
+                When::Time(_) | When::Now => when,
+                _ => When::Time(mark.time),
+            });
+            let state = State { name: name.to_owned(), mark, root, in_shares };
             if can_hold {
                 lock(&self.0).insert(
                     key,
@@ -95,8 +106,46 @@ impl Names {
     }
 }
 
-/// The namespace's snapshots and days. A directory may be missing from some of them.
-pub async fn list(fs: &Fs, patience: &Patience) -> Result<BTreeSet<String>, FsError> {
+impl Sources<'_> {
+    /// Snapshots and days. A directory may be missing from some of them.
+    pub async fn list(&self, patience: &Patience) -> Result<BTreeSet<String>, FsError> {
+        let mut names = list(self.live, patience).await?;
+        if let Some(original) = &self.original {
+            let mut earlier = list(&original.home, patience).await?;
+            earlier.retain(|name| !names.contains(&self.part_name(name)));
+            names.append(&mut earlier);
+        }
+        Ok(names)
+    }
+
+    /// What a name can select, in order of preference. Readings with an [`Original`] apply to the home.
+    fn readings(&self, name: &str) -> Vec<(When, Option<&Original>)> {
+        let moment = Moment::from(name.to_owned());
+        let (earlier, own) = (moment.in_home(), moment.for_client(self.live.client()));
+        let mut readings = Vec::from_iter(own.readings().iter().map(|when| (when.clone(), None)));
+        if let (Some(original), Some(earlier)) = (&self.original, earlier) {
+            readings.extend(earlier.readings().iter().map(|when| (when.clone(), Some(original))));
+        }
+        readings
+    }
+
+    fn part_name(&self, snapshot: &str) -> String {
+        part_name(&self.live.client().home().own_key().name, snapshot)
+    }
+}
+
+pub async fn find_mark(fs: &Fs, when: &When, patience: &Patience) -> Result<Option<Mark>, FsError> {
+    if is_recent(when) {
+        fs.call_extended(Extension::CARRIER, Extension::Barrier, patience).await?;
+    }
+    match request(fs, HistoryRequest::Resolve(when.clone()), patience).await {
+        Ok(HistoryResponse::Mark(mark)) if mark.id != MarkId::LEGACY => Ok(Some(mark)),
+        Err(error) if !error.is(Refusal::NotFound) => Err(error),
+        _ => Ok(None),
+    }
+}
+
+async fn list(fs: &Fs, patience: &Patience) -> Result<BTreeSet<String>, FsError> {
     let replies = tokio::try_join!(
         request(fs, HistoryRequest::Snapshots, patience),
         request(fs, HistoryRequest::Usage, patience)

@@ -5,8 +5,8 @@
 
 use foldhash::HashMap;
 use lru::LruCache;
-use proto::message::Mark;
-use proto::{Ino, NamespaceId};
+use proto::message::{Mark, When};
+use proto::{Ino, Name, NamespaceId};
 use std::sync::Arc;
 
 /// Twice the longest listing.
@@ -28,13 +28,41 @@ pub struct View {
     pub live_dir: u64,
     /// `None` for `.kfs-history` itself.
     pub state: Option<State>,
+    /// Set for the tree of a share within that state.
+    pub share: Option<SharePart>,
+}
+
+/// A share that appears in the past of a parent directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SharePart {
+    /// The directory and name of its link.
+    pub link: (Ino, Name),
+    pub namespace: NamespaceId,
+    pub mark: Mark,
+}
+
+impl View {
+    /// Where the view's inodes are read.
+    pub fn source(&self) -> Option<(NamespaceId, Mark)> {
+        let own = self.state.as_ref().map(|state| (state.root.namespace(), state.mark));
+        self.share.as_ref().map(|share| (share.namespace, share.mark)).or(own)
+    }
+}
+
+impl std::hash::Hash for SharePart {
+    fn hash<H: std::hash::Hasher>(&self, hasher: &mut H) {
+        (&self.link, self.mark.id.0).hash(hasher);
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct State {
     pub name: String,
     pub mark: Mark,
+    /// In the home, if the state is from before the folder was shared.
     pub root: Ino,
+    /// Selects the same state in the shares below, if the mount shows them as directories.
+    pub in_shares: Option<When>,
 }
 
 impl std::hash::Hash for State {
@@ -108,7 +136,7 @@ mod tests {
     const FILE: Ino = Ino((7 << 40) + 300);
 
     fn view(live_dir: usize) -> View {
-        View { namespace: NamespaceId(7), live_dir: live_dir as u64, state: None }
+        View { namespace: NamespaceId(7), live_dir: live_dir as u64, state: None, share: None }
     }
 
     #[test]

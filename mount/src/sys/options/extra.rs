@@ -22,6 +22,8 @@ pub(crate) struct ExtraOptions {
     pub compat32: bool,
     /// `hide_shares`: keep `/Shared` out of the root's listing.
     pub hide_shares: bool,
+    /// `share_dirs`: show the owner's link to a share as a directory.
+    pub share_dirs: bool,
     /// `metrics=`: where to serve Prometheus metrics.
     pub metrics: Option<std::net::SocketAddr>,
 }
@@ -46,6 +48,8 @@ impl ExtraOptions {
                 self.compat32 = super::flag("compat32", value, true)?;
             } else if name == b"hide_shares" {
                 self.hide_shares = super::flag("hide_shares", value, true)?;
+            } else if name == b"share_dirs" {
+                self.share_dirs = super::flag("share_dirs", value, true)?;
             } else if name == b"offline_reads" {
                 self.offline_reads = super::flag("offline_reads", value, true)?;
             } else if name == b"metrics" {
@@ -72,6 +76,7 @@ impl ExtraOptions {
     pub fn of_daemon(&self, options: &MountOptions) -> BTreeMap<String, String> {
         let own = [
             ("hide_shares", self.hide_shares.then(String::new)),
+            ("share_dirs", self.share_dirs.then(String::new)),
             ("offline_reads", self.offline_reads.then(String::new)),
             ("compat32", self.compat32.then(String::new)),
             ("idmap", self.idmap_user.then(|| "user".to_owned())),

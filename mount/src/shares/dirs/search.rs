@@ -1,0 +1,106 @@
+//! Searches the home for links to shares, breadth first. The server has no index of them.
+
+use super::choice::Link;
+use crate::client::Patience;
+use crate::error::FsError;
+use crate::fs::{Fs, ROOT, Stat};
+use crate::history::is_internal;
+use crate::remote::place::link_target;
+use futures_util::future::try_join_all;
+use proto::Name;
+use proto::message::{FileKind, ShareInfo};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+use tokio::time::Instant;
+
+const PAGE_ENTRIES: u32 = 256;
+const PAGES_PER_ROUND: usize = 32;
+/// A lookup waits for these. They are counts, so that the result does not depend on the network.
+const NEARBY_ROUNDS: usize = 8;
+const NEARBY_ENTRIES: usize = 5000;
+const MAX_DURATION: Duration = Duration::from_secs(20);
+const MAX_QUEUED: usize = 1 << 18;
+const MAX_LINKS: usize = 1 << 14;
+
+pub struct Search<'a> {
+    home: &'a Fs,
+    by_target: BTreeMap<Vec<u8>, &'a ShareInfo>,
+    starts: Vec<u64>,
+    /// Directories, each with the offset of its next page.
+    queue: VecDeque<(u64, u64)>,
+    found: Vec<(Link, &'a ShareInfo)>,
+}
+
+impl<'a> Search<'a> {
+    /// Also looks above a mount of a subdirectory, so that all mounts choose alike.
+    pub fn new(home: &'a Fs, shares: &'a [ShareInfo], near: u64) -> Search<'a> {
+        let mut starts = vec![near, ROOT];
+        starts.dedup();
+        starts.extend((!home.is_whole_namespace()).then(|| home.client().root().0));
+        let by_target = shares.iter().map(|share| (link_target(share), share)).collect();
+        Search { home, by_target, queue: starts.iter().map(|dir| (*dir, 0)).collect(), starts, found: Vec::new() }
+    }
+
+    /// Returns whether that was the whole home.
+    pub async fn scan_nearby(&mut self, patience: &Patience) -> Result<bool, FsError> {
+        let (mut rounds, mut entries) = (0, 0);
+        while !self.queue.is_empty() && rounds < NEARBY_ROUNDS && entries < NEARBY_ENTRIES {
+            entries += self.round(patience).await?;
+            rounds += 1;
+        }
+        Ok(self.queue.is_empty())
+    }
+
+    /// Continues until each share has a link, or the time is over.
+    pub async fn scan_further(&mut self, patience: &Patience) -> Result<(), FsError> {
+        let deadline = Instant::now() + MAX_DURATION;
+        while !self.queue.is_empty() && !self.has_found_all() && Instant::now() < deadline {
+            self.round(patience).await?;
+        }
+        Ok(())
+    }
+
+    /// Oldest first. `cp -a` gives a copy the same mtime, so the name and the ctime break ties.
+    pub fn into_links(mut self) -> Vec<Link> {
+        self.found
+            .sort_by_key(|(Link { name, stat, .. }, share)| (stat.mtime, *name != share.name, stat.ctime, stat.ino));
+        self.found.into_iter().map(|(link, _)| link).collect()
+    }
+
+    fn has_found_all(&self) -> bool {
+        self.by_target.values().all(|share| self.found.iter().any(|(link, _)| link.share == share.namespace))
+    }
+
+    /// Returns how many entries it has read.
+    async fn round(&mut self, patience: &Patience) -> Result<usize, FsError> {
+        let (home, mut entries) = (self.home, 0);
+        let batch = Vec::from_iter(self.queue.drain(..self.queue.len().min(PAGES_PER_ROUND)));
+        let pages =
+            try_join_all(batch.iter().map(|(dir, offset)| home.scan(*dir, *offset, PAGE_ENTRIES, patience))).await?;
+        patience.renew();
+        for ((dir, _), page) in batch.into_iter().zip(pages) {
+            entries += page.entries.len();
+            if let Some(offset) = page.next {
+                self.queue.push_front((dir, offset));
+            }
+            for (name, stat) in page.entries {
+                self.visit(dir, name, stat, patience).await?;
+            }
+        }
+        Ok(entries)
+    }
+
+    async fn visit(&mut self, dir: u64, name: Name, stat: Stat, patience: &Patience) -> Result<(), FsError> {
+        match stat.kind {
+            _ if is_internal(&name) || self.starts.contains(&stat.ino) => {}
+            FileKind::Dir if self.queue.len() < MAX_QUEUED => self.queue.push_back((stat.ino, 0)),
+            FileKind::Symlink if self.found.len() < MAX_LINKS => {
+                let target = self.home.scan_link(stat.ino, patience).await?;
+                let share = self.by_target.get(&target[..]).copied();
+                self.found.extend(share.map(|share| (Link { share: share.namespace, dir, name, stat }, share)));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
