@@ -25,8 +25,8 @@ pub(crate) use journal::Links;
 pub use journal::{SetAside, Turn, set_aside, unheld as unheld_journals};
 pub use leases::{AsOf, Continued, Forget, Forgetter, Grant, Invalidation, KEEP_MS, LEASE_MS, Promises, Shown, Since};
 pub(crate) use ops::{BufferedWrite, conflicts, keyring};
-pub(crate) use session::OpenInode;
 pub use session::{First, Submitted};
+pub(crate) use session::{OpenInode, WriteAccess};
 pub(crate) use transfer::Partial;
 pub use transfer::{Download, Reader, UPLOADS_MOST};
 pub use types::{
@@ -385,6 +385,10 @@ impl Client {
     /// outlives its last name.
     pub fn set_open(&self, ino: Ino) {
         self.inner.session.set_open(ino);
+    }
+
+    pub(crate) fn write_access(&self, ino: Ino) -> WriteAccess {
+        self.inner.session.writers.add(ino)
     }
 
     /// One handle less; with the last one a nameless inode is released.

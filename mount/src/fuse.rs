@@ -485,6 +485,7 @@ impl Filesystem for KfsFuse {
         let keeps_atime = flags.0 & libc::O_NOATIME != 0;
         let work = async move {
             let opened = attempt.finish(fs.open_as(ino.0, how, &patience).await)?;
+            fs.note_access_mode(opened.handle, flags.0);
             if keeps_atime {
                 fs.keep_atime(opened.handle);
             } else if how.reads && opened.pages == Pages::Keep {
@@ -519,8 +520,10 @@ impl Filesystem for KfsFuse {
         let how = CreateHow { append: flags & libc::O_APPEND != 0, may_bypass };
         let (showing, inodes, made) = (fs.showing(), self.inodes.clone(), name.clone());
         let attempt = self.retries.attempt(req.pid());
-        let work =
-            async move { attempt.create(&fs, who, (parent.0, name.as_bytes()), (mode, flags, how), &patience).await };
+        let work = async move {
+            let created = attempt.create(&fs, who, (parent.0, name.as_bytes()), (mode, flags, how), &patience).await;
+            created.inspect(|(_, opened)| fs.note_access_mode(opened.handle, flags))
+        };
         self.answer("create", reply, work, move |reply, result| match result {
             Ok((stat, opened)) => {
                 let handle = FileHandle(opened.handle);
@@ -548,7 +551,9 @@ impl Filesystem for KfsFuse {
         let (who, append, inodes) = (caller(owner, umask), flags & libc::O_APPEND != 0, self.inodes.clone());
         let attempt = self.retries.attempt(req.pid());
         let work = async move {
-            attempt.finish_in(&[parent.0], fs.tmpfile(who, parent.0, mode, append, &patience).await).await
+            let created =
+                attempt.finish_in(&[parent.0], fs.tmpfile(who, parent.0, mode, append, &patience).await).await;
+            created.inspect(|(_, opened)| fs.note_access_mode(opened.handle, flags))
         };
         self.answer("tmpfile", reply, work, move |reply, result| match result {
             Ok((stat, opened)) => {

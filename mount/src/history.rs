@@ -1,5 +1,6 @@
 //! Times, versions, restore and undelete, for the command line and for mounts of the past.
 
+pub mod before_sharing;
 pub mod compare;
 pub mod deleted;
 pub mod original;

@@ -18,6 +18,8 @@ pub enum Work {
     Transfer { files: usize, bytes: u64 },
     /// Counts entries. The total grows as the engine finds them.
     Restore,
+    /// The same for a step with this label.
+    Entries(&'static str),
 }
 
 impl Work {

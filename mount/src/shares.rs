@@ -12,9 +12,11 @@ mod mirror;
 mod pins;
 mod relocate;
 mod resets;
+mod room;
 mod router;
 mod source;
 mod volumes;
+mod writers;
 
 pub use directory::is_virtual;
 pub use history::{is_past, past_attr_ttl};

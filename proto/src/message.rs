@@ -58,7 +58,7 @@ pub use login::{LoginAnswer, LoginDone, LoginRequest, Ticket};
 pub use promise::{Promise, Push, PushBody};
 pub use quota::{Each, Quota, Resource, Usage};
 pub use refusal::Refusal;
-pub use relocate::{CopyPass, Relocate};
+pub use relocate::{CopyPass, Preflight, PreflightResponse, Relocate, RelocationCost};
 pub use server::{Activity, DiskRoom, Heartbeat, Progress, ServerBody, ServerRecord};
 pub use session::{Ended, Open, SessionOp};
 pub use share::{Member, Role, ShareInfo, UserKey};

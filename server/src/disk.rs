@@ -78,6 +78,11 @@ impl Space {
         Space { free_bytes: self.free_bytes.saturating_sub(bytes), ..self }
     }
 
+    /// How much can be added before the disk is short.
+    pub(crate) fn spare_bytes(self) -> u64 {
+        self.free_bytes.saturating_sub(2 * reserve_bytes(self.total_bytes))
+    }
+
     /// Uploads that were under way may use half of the reserve. Checkpoints and garbage collection need the rest.
     pub(crate) fn fits_uploads(self) -> bool {
         self.free_bytes >= reserve_bytes(self.total_bytes) / 2

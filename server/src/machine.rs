@@ -49,7 +49,7 @@ pub(crate) use sessions::Scope;
 pub use sessions::{open_ticket, seal_ticket};
 pub(crate) use transfers::Transfer;
 
-use accounts::{Accounts, Relocations, Revocation};
+use accounts::{Accounts, Preflights, Relocations, Revocation};
 use clients::Clients;
 use cluster::Cluster;
 use dump::Live;
@@ -71,6 +71,7 @@ pub struct Machine {
     retention: Retention,
     accounts: Accounts,
     relocations: Relocations,
+    preflights: Preflights,
     unshown: Unshown,
     clients: Clients,
     partition: u32,

@@ -186,3 +186,16 @@ fn df_shows_the_smaller_of_quota_and_free_disk_space() {
         expect_free(mib);
     }
 }
+
+#[test]
+#[cfg_attr(unprivileged, ignore = "needs root to mount a small file system")]
+fn a_folder_is_not_shared_if_its_copy_would_leave_the_disk_low() {
+    let (cluster, disk) = cramped_server("128m", 1);
+    cluster.user_add("peer").unwrap();
+    let mount = cluster.mount("hoarder").unwrap();
+    sh(mount.path(), "mkdir team; head -c 2M /dev/urandom > team/film; sync team/film", &[]).unwrap();
+    // The disk is low below 32 MiB, and full below 16.
+    sh(&disk, "fallocate -l $(($(df -k --output=avail . | tail -1) - 30 * 1024))K filler", &[]).unwrap();
+    let said = cluster.kfs("hoarder", &["share", "/team", "peer"]).refused(1).unwrap();
+    assert!(said.contains("before history expires"), "{said}");
+}

@@ -21,6 +21,7 @@ mod doctor;
 mod epoch;
 mod exerciser;
 mod files;
+mod first_share;
 mod history_dir;
 mod holes;
 mod interrupts;

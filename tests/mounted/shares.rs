@@ -177,7 +177,7 @@ fn refused_shares_are_explained_and_change_nothing() {
 
         echo x > a/b/secret; fails locked flock a/b/file kfs share a/b $peer; rm a/b/secret; kfs snapshot create old
         key=$(kfs share a/b $peer | grep -oE '[0-9a-f-]{35}')
-        test -z "$(kfs ls --deleted a/b)"; test "$(kfs get --at old /a/b/file -)" = x
+        test -z "$(kfs ls --deleted -l a/b | grep -v ^@home)"; test "$(kfs get --at old /a/b/file -)" = x
         kfs restore a --at old; test -L a/b
         fails nested kfs share a $peer; fails nested kfs share a/b/c $peer
         fails --name kfs share other/b $peer
@@ -226,7 +226,7 @@ fn links_lead_to_their_shares_from_any_mount_and_after_a_move() {
     shared().user_add("linkpeer").unwrap();
     let body = r#"mkdir -p Shared public/deep/team private; cd public/deep/team
         echo x > file; chmod 4755 file; mkdir sub; ln file sub/second; setfattr -n user.a -v 1 file; setfacl -d -m u:5:r .
-        cd ../../..; exec 3>> public/deep/team/log
+        cd ../../..; touch public/deep/team/log; exec 3< public/deep/team/log
         (cd public/deep/team/sub; env -C "$1" kfs share public/deep/team linkpeer; fails Stale ls; fails Stale chmod 700 .)
         kfs share private linkpeer
         fails Stale dd conv=fsync of=/dev/fd/3 <<< late

@@ -1,5 +1,6 @@
 //! The commands for versions, snapshots and retention.
 
+mod before_sharing;
 mod diff;
 mod manage;
 mod restore;
@@ -89,7 +90,7 @@ pub(super) fn ls(WithAt { mut args, at }: WithAt<LsArgs>) -> anyhow::Result<()> 
         args.path = paths.first().cloned();
         match &at {
             Some(at) => list::ls(&past::enter(home, paths, at, &Terminal::default()).await?, &args).await,
-            None => versions::print_deleted(&home.enter_all(paths).await?, &args).await,
+            None => versions::print_deleted(home, &home.enter_all(paths).await?, &args).await,
         }
     })
 }

@@ -273,7 +273,7 @@ pub(super) fn to_json(name: &[u8], attr: &Attr) -> serde_json::Value {
         "name": String::from_utf8_lossy(name), "name_base64": exact,
         "kind": kind_name(attr.kind), "ino": attr.ino.0, "mode": attr.mode, "nlink": attr.nlink, "uid": number(attr.uid), "gid": number(attr.gid), "size": attr.size,
         "allocated": attr.allocated, "atime": time(attr.atime), "mtime": time(attr.mtime), "ctime": time(attr.ctime),
-        "rdev": attr.rdev, "version": attr.version.to_string(),
+        "rdev": crate::remote::place::device_number(attr), "version": attr.version.to_string(),
     })
 }
 

@@ -28,6 +28,7 @@ impl Reporter for Terminal {
                 format!("{files} file{}", if files == 1 { "" } else { "s" }),
                 "{binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {eta}",
             ),
+            Work::Entries(label) => (label.to_owned(), "{pos}/{len}"),
             Work::Restore => ("restoring".to_owned(), "{pos}/{len}"),
         };
         let style = ProgressStyle::with_template(&format!("{{msg}} {{wide_bar}} {counts}")).expect("a valid template");

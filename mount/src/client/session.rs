@@ -11,6 +11,7 @@ mod messages;
 mod open_inode;
 mod timer;
 mod waiter;
+mod writers;
 
 pub use messages::Incoming;
 pub use waiter::{First, Submitted};
@@ -45,6 +46,8 @@ use std::time::Duration;
 use timer::Timer;
 use tokio::sync::{Notify, oneshot};
 use waiter::Caller;
+pub(crate) use writers::WriteAccess;
+use writers::Writers;
 
 /// Changes stop completing locally while one has been unsent for this long. A recall waits for all of them, and after
 /// 10 s the server revokes the delegation and the locks.
@@ -56,6 +59,7 @@ pub type FirstOpen = (Vec<Ended>, Each<bool>);
 pub struct Session {
     context: Arc<ClientContext>,
     pub delivery: Delivery,
+    pub writers: Writers,
     leases: Arc<Leases>,
     me: Weak<Session>,
     state: Mutex<State>,
@@ -116,6 +120,7 @@ impl Session {
         let session = Arc::new_cyclic(|me| Session {
             context: Arc::clone(context),
             delivery: Delivery::new(is_share),
+            writers: Writers::default(),
             leases: Arc::clone(leases),
             me: me.clone(),
             state: Mutex::new(state),
@@ -181,6 +186,9 @@ impl Session {
             if let Some(Incoming::Push(number, body)) = messages.next() {
                 self.act(|state, now_ms, actions| {
                     if state.core.session() == Some(session) {
+                        for report in self.writers.reports(&body.push, now_ms) {
+                            state.core.submit(now_ms, report, actions);
+                        }
                         state.core.push(now_ms, number, body, actions);
                     }
                 });

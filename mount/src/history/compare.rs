@@ -1,5 +1,6 @@
 //! Compares two states of the tree by their metadata. Only files of different namespaces are downloaded.
 
+use crate::remote::place::device_number;
 use crate::remote::{RemoteError, Tree, child};
 use futures_util::TryStreamExt;
 use proto::Name;
@@ -66,7 +67,9 @@ pub async fn same_content(
     (new, b): (&Tree, &Attr),
 ) -> Result<bool, RemoteError> {
     match a.kind {
-        _ if (a.kind, a.size, a.allocated, a.rdev) != (b.kind, b.size, b.allocated, b.rdev) => Ok(false),
+        _ if (a.kind, a.size, a.allocated, device_number(a)) != (b.kind, b.size, b.allocated, device_number(b)) => {
+            Ok(false)
+        }
         _ if (a.ino, a.version) == (b.ino, b.version) => Ok(true),
         FileKind::Symlink => Ok(old.readlink(a.ino).await? == new.readlink(b.ino).await?),
         FileKind::File if a.ino.namespace() != b.ino.namespace() => {

@@ -48,6 +48,10 @@ impl Directory {
         Ok(dir)
     }
 
+    pub fn has_existed(&self) -> bool {
+        self.live.is_some() || !self.predecessors.is_empty()
+    }
+
     /// All ended names, or only `name`.
     pub async fn former_names(&self, tree: &Tree, name: Option<&Name>) -> Result<FormerNames, RemoteError> {
         let mut names = FormerNames::default();
@@ -95,6 +99,10 @@ impl FormerNames {
     pub fn deleted(&self, current: &BTreeMap<Name, Attr>) -> Vec<(Name, Version)> {
         let deleted = self.latest.values().filter(|entry| !entry.was_renamed && !current.contains_key(&entry.name));
         deleted.map(|entry| (entry.name.clone(), entry.version.clone())).collect()
+    }
+
+    pub fn contains(&self, name: &Name) -> bool {
+        self.latest.contains_key(name)
     }
 
     /// The subdirectory `name` at `path`, which now holds `current`.

@@ -114,7 +114,7 @@ async fn former_path(home: &Tree, share: &Tree, path: &OsStr) -> Result<(OsStrin
 }
 
 /// The folder that the share was made from, if it was this user's.
-async fn origin_of(home: &Tree, share: &Tree) -> Result<Option<Ino>> {
+pub async fn origin_of(home: &Tree, share: &Tree) -> Result<Option<Ino>> {
     let info = home.session.shares().await?.into_iter().find(|info| info.namespace == share.root.namespace());
     Ok(info.map(|info| info.origin).filter(|origin| origin.namespace() == home.root.namespace()))
 }

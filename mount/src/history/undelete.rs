@@ -17,7 +17,7 @@ use std::ffi::OsStr;
 /// Removals at most this many seconds apart belong to one deletion.
 const MAX_GAP_SECS: i64 = 5;
 /// SQLite would apply an old journal to the current database.
-const JOURNAL_SUFFIXES: [&[u8]; 3] = [b"-journal", b"-wal", b"-shm"];
+pub(super) const JOURNAL_SUFFIXES: [&[u8]; 3] = [b"-journal", b"-wal", b"-shm"];
 
 /// The last version of a deleted path. `None` for an existing directory that is to be refilled.
 pub async fn find_source(tree: &Tree, path: &OsStr, refills: bool) -> Result<Option<Source>> {
@@ -37,10 +37,6 @@ pub async fn find_source(tree: &Tree, path: &OsStr, refills: bool) -> Result<Opt
     }
     match candidates.into_iter().max_by_key(|version| version.last.at) {
         Some(version) => Ok(Some(source_of(tree, path, version).await?)),
-        None if tree.root.namespace().is_share() => bail!(
-            "{}; if you deleted it before you shared the folder, see `kfs versions` and `kfs restore`",
-            versions::not_in_history(tree, path).await
-        ),
         None => Err(versions::not_in_history(tree, path).await),
     }
 }
@@ -138,7 +134,7 @@ async fn subdirectories(
     Ok(below)
 }
 
-async fn source_of(tree: &Tree, path: &OsStr, Version { last, attr, .. }: Version) -> Result<Source> {
+pub(super) async fn source_of(tree: &Tree, path: &OsStr, Version { last, attr, .. }: Version) -> Result<Source> {
     if attr.kind != FileKind::Dir {
         return Ok(Source { mark: last, attr, original: None });
     }

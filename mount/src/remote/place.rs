@@ -39,6 +39,24 @@ pub fn is_link_target(target: &[u8]) -> bool {
     target.strip_prefix(ALIAS.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"))
 }
 
+/// What `kfs share` stores as `rdev` in its copy of a directory. It is never 0, which all other directories have.
+pub fn source_tag(dir: Ino) -> u32 {
+    let [a, b, c, d, ..] = *blake3::hash(&dir.0.to_le_bytes()).as_bytes();
+    u32::from_le_bytes([a, b, c, d]).max(1)
+}
+
+/// `rdev` without a [`source_tag`].
+pub fn device_number(attr: &Attr) -> u32 {
+    if attr.kind == FileKind::Dir { 0 } else { attr.rdev }
+}
+
+/// Whether `copy` is the directory that replaced `source` when `share` was made.
+pub fn is_shared_copy(share: &ShareInfo, source: Ino, copy: &Attr) -> bool {
+    let is_below = (share.origin.namespace(), share.namespace) == (source.namespace(), copy.ino.namespace())
+        && (copy.kind, copy.rdev) == (FileKind::Dir, source_tag(source));
+    is_below || (share.origin, Ino::root(share.namespace)) == (source, copy.ino)
+}
+
 pub fn share_path(share: &ShareInfo) -> Vec<u8> {
     Path::new("/").join(relative_path(share)).into_os_string().into_vec()
 }

@@ -1,7 +1,9 @@
 //! A session for commands: either this process's own client, or one that a running mount opens for it.
 
+mod relocation;
 mod sharing;
 
+pub use relocation::{BATCH_FILES, BATCHES_IN_FLIGHT, SmallFile};
 pub use sharing::ShareCall;
 
 use super::relay::Relay;
@@ -34,6 +36,7 @@ pub enum Call {
     Read(StoredExtent, Option<Bytes>),
     DecryptLink(SealedValue),
     Share(ShareCall),
+    Relocation(relocation::RelocationCall),
     /// Ends a session in a share.
     Close,
 }
@@ -44,6 +47,7 @@ pub enum Output {
     Reply(Box<Outcome>, Bytes),
     Plain(Bytes),
     Share(sharing::ShareOutput),
+    Relocation(relocation::RelocationOutput),
     Closed,
 }
 
@@ -173,6 +177,7 @@ pub async fn execute(client: &Client, call: Call) -> Result<Output, SessionError
     match call {
         Call::Root => Ok(Output::Root(client.root())),
         Call::Share(call) => sharing::execute(client, call).await,
+        Call::Relocation(call) => Box::pin(relocation::execute(client, call)).await.map(Output::Relocation),
         Call::Close => {
             client.clone().close().await;
             Ok(Output::Closed)

@@ -1,14 +1,19 @@
 //! A listing of a whole remote directory tree.
 
-use crate::remote::{LISTINGS_IN_FLIGHT, RemoteError, Tree, pipeline};
+use crate::remote::session::{BATCH_FILES, BATCHES_IN_FLIGHT};
+use crate::remote::{RemoteError, Tree};
+use crate::report::{Reporter, Work};
 use anyhow::Result;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use proto::message::{Attr, Delete, Each, Extension, FileKind, Op, Relocate, View};
+use proto::message::{Attr, Delete, Each, FileKind, Listed, Op, Relocate, View};
 use proto::{Ino, Name};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
+
+/// More than other walks use: all entries are kept anyway, and most directories are small.
+const LISTINGS_IN_FLIGHT: usize = 64;
 
 pub struct Inventory {
     pub top: Attr,
@@ -25,15 +30,19 @@ pub struct Node {
 }
 
 impl Inventory {
-    pub async fn read(tree: &Tree, top: Ino) -> Result<Inventory, RemoteError> {
+    pub async fn read(tree: &Tree, top: Ino, reporter: &dyn Reporter) -> Result<Inventory, RemoteError> {
+        let bar = reporter.progress(Work::Entries("listing"));
         let list = async |(above, dir): (PathBuf, Ino)| {
-            let node = |(name, attr): (Name, Attr)| Node {
-                path: above.join(OsStr::from_bytes(name.as_bytes())),
-                dir,
-                name,
-                attr,
+            let mut nodes = Vec::new();
+            let add = |Listed { name, attr, .. }: Listed| {
+                bar.inc_length(1);
+                bar.inc((attr.kind != FileKind::Dir).into());
+                nodes.push(Node { path: above.join(OsStr::from_bytes(name.as_bytes())), dir, name, attr });
+                Ok::<_, RemoteError>(())
             };
-            Ok::<_, RemoteError>(Vec::from_iter(tree.entries(dir).await?.into_iter().map(node)))
+            tree.each_entry(dir, add).await?;
+            bar.inc(1);
+            Ok::<_, RemoteError>(nodes)
         };
         let (mut dirs, mut levels) = (vec![(PathBuf::new(), top)], Vec::new());
         while !dirs.is_empty() {
@@ -60,15 +69,19 @@ impl Inventory {
         &self,
         tree: &Tree,
         guard: Option<Relocate>,
+        reporter: &dyn Reporter,
         is_selected: impl Fn(&Node) -> bool,
     ) -> Result<()> {
-        let remove = async |node: &Node| {
-            let (dir, name) = (node.dir, node.name.clone());
-            let delete = if node.is_dir() { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } };
-            Ok(tree.session.request(Op::Delete(delete), guard.clone().map(Extension::Relocate)).await.map(drop)?)
-        };
+        let bar = reporter.progress(Work::Entries("removing"));
+        bar.set_length(self.nodes().filter(|node| is_selected(node)).count() as u64);
         for level in self.levels.iter().rev() {
-            pipeline(level.iter().filter(|node| is_selected(node)).map(&remove)).await?;
+            let names = level.iter().filter(|node| is_selected(node)).map(Node::removal);
+            let remove = async |batch: Vec<Delete>| {
+                let count = batch.len() as u64;
+                tree.session.remove_all(guard.clone(), batch).await.map(|()| bar.inc(count))
+            };
+            let batches = stream::iter(names).chunks(BATCH_FILES).map(&remove);
+            batches.buffer_unordered(BATCHES_IN_FLIGHT).try_collect::<()>().await?;
         }
         Ok(())
     }
@@ -77,5 +90,10 @@ impl Inventory {
 impl Node {
     pub fn is_dir(&self) -> bool {
         self.attr.kind == FileKind::Dir
+    }
+
+    fn removal(&self) -> Delete {
+        let (dir, name) = (self.dir, self.name.clone());
+        if self.is_dir() { Delete::Rmdir { dir, name } } else { Delete::Unlink { dir, name } }
     }
 }

@@ -31,18 +31,23 @@ pub async fn grant(home: &Tree, path: &OsStr, grant: &Grant, reporter: &dyn Repo
     let (Grant { role, name, .. }, session) = (grant, &home.session);
     let shares = session.shares().await?;
     let (key, pin) = checked_key(home, grant, &shares).await?;
-    let share = match own_share(home, path, shares.iter().filter(|share| is_visible(share))).await? {
+    let (share, original) = match own_share(home, path, shares.iter().filter(|share| is_visible(share))).await? {
         Some(share) if name.as_ref().is_some_and(|name| *name != share.name) => {
             bail!("{} is already shared as {}; omit --name", shown(path), path_of(&share))
         }
-        Some(share) => share,
-        None => relocate::into_share(home, path, name.clone(), &shares, reporter).await?,
+        Some(share) => (share, None),
+        None => {
+            let (share, original) = relocate::into_share(home, path, name.clone(), &shares, reporter).await?;
+            (share, Some(original))
+        }
     };
     pin.save()?;
     session.sharing(ShareCall::Grant(share.namespace, key.clone(), *role)).await?;
-    relocate::remove_original(home, &share, reporter)
-        .await
-        .context("cannot remove the original files; run this command again")?;
+    let removed = match original {
+        Some(original) => relocate::discard(home, &share, &original, reporter).await,
+        None => relocate::remove_original(home, &share, reporter).await,
+    };
+    removed.context("the folder is shared, but its original files are not removed yet (run this command again)")?;
     Ok((share, key))
 }
 
@@ -174,7 +179,7 @@ pub async fn delete_share(
         home.session.sharing(ShareCall::Delete(share.namespace)).await?;
         remove_link(home, path).await?;
     } else {
-        relocate::cancel(home, &share).await?;
+        relocate::cancel(home, &share, reporter).await?;
     }
     Ok(share)
 }

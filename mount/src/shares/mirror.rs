@@ -4,65 +4,81 @@
 //! any machine, keeps exactly the inodes whose stamp still matches.
 
 use super::inventory::{Inventory, Node};
-use crate::remote::session::{SessionError, ShareCall};
+use super::room;
+use crate::remote::place::source_tag;
+use crate::remote::session::{BATCH_FILES, BATCHES_IN_FLIGHT, SessionError, ShareCall, SmallFile};
 use crate::remote::{Tree, pipeline};
 use crate::report::{Reporter, Work};
 use anyhow::Result;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use proto::chunk::ValuePurpose;
 use proto::message::{
-    AclKind, Attr, AttrChange, CopyPass, Extension, FileKind, NewInode, Op, Outcome, Relocate, StoredExtent, Upload,
-    XattrHow,
+    AclKind, Attr, AttrChange, CopyPass, Extension, FileKind, Mark, NewInode, Op, Outcome, Relocate, StoredExtent,
+    Upload, XattrHow,
 };
 use proto::{Ino, Time};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::OsStr;
 use std::path::Path;
 use tokio::sync::Semaphore;
 
 const BYTES_IN_FLIGHT: usize = 16 << 20;
+/// A larger file would fill a record alone.
+const SMALL_BYTES: u64 = 64 << 10;
+/// A batch must fit one message of a relay.
+const BATCH_BYTES: u64 = 512 << 10;
 
 pub struct Mirror<'a> {
-    from: &'a Tree,
+    from: Tree,
+    mark: Mark,
     to: &'a Tree,
     pass: CopyPass,
     budget: Semaphore,
 }
 
 impl<'a> Mirror<'a> {
-    pub fn new(from: &'a Tree, to: &'a Tree, pass: CopyPass) -> Mirror<'a> {
-        Mirror { from, to, pass, budget: Semaphore::new(BYTES_IN_FLIGHT) }
+    pub fn new(home: &Tree, mark: Mark, to: &'a Tree, pass: CopyPass) -> Mirror<'a> {
+        Mirror { from: home.at(mark), mark, to, pass, budget: Semaphore::new(BYTES_IN_FLIGHT) }
     }
 
     pub async fn run(&self, source: &Inventory, reporter: &dyn Reporter) -> Result<()> {
-        let present = Inventory::read(self.to, self.to.root).await?;
-        let wanted: BTreeMap<&Path, &Attr> = source.nodes().map(|node| (&*node.path, &node.attr)).collect();
-        let original = |copy: &Node| {
-            let is_kept = |attr: &&Attr| attr.kind == copy.attr.kind && (copy.is_dir() || is_current(&copy.attr, attr));
-            wanted.get(&*copy.path).copied().filter(is_kept)
-        };
-        present.remove(self.to, Some(Relocate::Copy(self.pass)), |copy| original(copy).is_none()).await?;
+        let has_batches = self.from.session.has_preflight().await?;
+        let present = Inventory::read(self.to, self.to.root, reporter).await?;
+        let wanted: HashMap<&Path, &Node> = source.nodes().map(|node| (&*node.path, node)).collect();
 
         // `copies` maps source inodes to their copies, and `changed` holds copied directories whose times have moved.
         let mut copies = BTreeMap::from([(source.top.ino, present.top.clone())]);
         let (mut kept, mut changed) = (BTreeSet::new(), BTreeSet::new());
         for copy in present.nodes() {
-            if let Some(attr) = original(copy) {
-                copies.insert(attr.ino, copy.attr.clone());
+            if let Some(Node { dir, attr, .. }) = wanted.get(&*copy.path)
+                && copies.contains_key(dir)
+                && is_reusable(&copy.attr, attr)
+            {
+                if copy.is_dir() || attr.nlink > 1 {
+                    copies.insert(attr.ino, copy.attr.clone());
+                }
                 kept.insert(&copy.path);
             } else {
                 changed.insert(copy.dir);
             }
         }
+        present.remove(self.to, Some(Relocate::Copy(self.pass)), reporter, |copy| !kept.contains(&copy.path)).await?;
+
         let is_missing = |node: &&Node| !kept.contains(&node.path);
         let missing = || source.nodes().filter(is_missing);
-        let bytes = missing().map(|node| node.attr.allocated).sum();
+        let bytes = missing().map(|node| node.attr.allocated / u64::from(node.attr.nlink.max(1))).sum();
+        room::check_disk(&self.from.session, bytes).await?;
         let bar = reporter.progress(Work::Transfer { files: missing().count(), bytes });
         for level in &source.levels {
             let mut first_names = BTreeSet::new();
             let is_new = |node: &&Node| !copies.contains_key(&node.attr.ino) && first_names.insert(node.attr.ino);
             let (new, links): (Vec<&Node>, Vec<&Node>) = level.iter().filter(is_missing).partition(is_new);
-            let created = pipeline(new.iter().map(|node| self.create(node, copies[&node.dir].ino, &bar))).await?;
+            let (small, mut others): (Vec<&Node>, Vec<&Node>) =
+                new.into_iter().partition(|node| has_batches && is_small(&node.attr));
+            let copied = stream::iter(batches(&small)).map(|batch| self.copy_small(batch, &copies, &bar));
+            others.extend(copied.buffer_unordered(BATCHES_IN_FLIGHT).try_concat().await?);
+            let created = pipeline(others.iter().map(|node| self.create(node, copies[&node.dir].ino, &bar))).await?;
             copies.extend(created);
             let link = |node: &Node| Upload::Link {
                 ino: copies[&node.attr.ino].ino,
@@ -80,16 +96,45 @@ impl<'a> Mirror<'a> {
         pipeline(outdated.map(|(dir, copy)| self.finish(dir, copy))).await.map(drop)
     }
 
+    /// Copies each file with one read and one create. Returns those that need more.
+    async fn copy_small<'n>(
+        &self,
+        batch: &[&'n Node],
+        copies: &BTreeMap<Ino, Attr>,
+        bar: &ProgressBar,
+    ) -> Result<Vec<&'n Node>> {
+        let contents =
+            self.from.session.read_small(self.mark, batch.iter().map(|node| node.attr.ino).collect()).await?;
+        let (mut files, mut rest) = (Vec::new(), Vec::new());
+        for (&node, content) in batch.iter().zip(contents) {
+            match content {
+                Some(plain) => files.push(SmallFile {
+                    dir: copies[&node.dir].ino,
+                    name: node.name.clone(),
+                    new: new_inode(&node.attr),
+                    atime: stamped_atime(&node.attr),
+                    mtime: node.attr.mtime,
+                    plain,
+                }),
+                None => rest.push(node),
+            }
+        }
+        let bytes = files.iter().map(|file| file.plain.len() as u64).sum();
+        self.to.session.create_small(self.pass, files).await?;
+        bar.inc(bytes);
+        Ok(rest)
+    }
+
     /// Returns the source inode and its copy. A directory is left unfinished.
     async fn create(&self, node: &Node, dir: Ino, bar: &ProgressBar) -> Result<(Ino, Attr)> {
-        let Attr { ino, kind, mode, uid, gid, rdev, allocated, .. } = node.attr;
+        let Attr { ino, kind, allocated, .. } = node.attr;
         let target = match kind {
             FileKind::Symlink => {
                 Some(self.to.session.encrypt(ValuePurpose::SymlinkTarget, self.from.readlink(ino).await?).await?)
             }
             _ => None,
         };
-        let new = NewInode { kind, mode, umask: 0, uid, gid, rdev, target, ino: None, reserved: false };
+        let new = NewInode { target, ..new_inode(&node.attr) };
         let copy = self.change(Upload::Create { dir, name: node.name.clone(), new }).await?;
         let mut next = (kind == FileKind::File && allocated > 0).then_some(0);
         while let Some(from) = next {
@@ -131,7 +176,7 @@ impl<'a> Mirror<'a> {
             uid: Some(source.uid),
             gid: Some(source.gid),
             size: (source.kind == FileKind::File).then_some(source.size),
-            atime: Some(Time { secs: source.atime.secs, nanos: stamp(source) }),
+            atime: Some(stamped_atime(source)),
             mtime: Some(source.mtime),
         };
         self.change(Upload::Setattr { ino, change }).await.map(drop)
@@ -143,6 +188,41 @@ impl<'a> Mirror<'a> {
             _ => Err(SessionError::wrong_reply().into()),
         }
     }
+}
+
+fn is_small(attr: &Attr) -> bool {
+    let is_plain = attr.kind == FileKind::File && attr.nlink == 1 && !attr.has_xattrs && attr.rights.is_none();
+    is_plain && attr.size <= SMALL_BYTES && attr.allocated == attr.size
+}
+
+fn batches<'a, 'n>(files: &'a [&'n Node]) -> impl Iterator<Item = &'a [&'n Node]> {
+    let (mut count, mut bytes) = (0, 0);
+    files.split_inclusive(move |node| {
+        (count, bytes) = (count + 1, bytes + node.attr.size);
+        let is_full = count == BATCH_FILES || bytes >= BATCH_BYTES;
+        if is_full {
+            (count, bytes) = (0, 0);
+        }
+        is_full
+    })
+}
+
+fn new_inode(&Attr { ino, kind, mode, uid, gid, rdev, .. }: &Attr) -> NewInode {
+    let rdev = if kind == FileKind::Dir { source_tag(ino) } else { rdev };
+    NewInode { kind, mode, umask: 0, uid, gid, rdev, target: None, ino: None, reserved: false }
+}
+
+/// Whether an earlier pass has made a copy that can stay. Older servers tag no directories.
+fn is_reusable(copy: &Attr, source: &Attr) -> bool {
+    match copy.kind {
+        kind if kind != source.kind => false,
+        FileKind::Dir => [0, source_tag(source.ino)].contains(&copy.rdev),
+        _ => is_current(copy, source),
+    }
+}
+
+fn stamped_atime(source: &Attr) -> Time {
+    Time { secs: source.atime.secs, nanos: stamp(source) }
 }
 
 fn is_current(copy: &Attr, source: &Attr) -> bool {

@@ -5,6 +5,8 @@
 
 use super::inventory::{Inventory, Node};
 use super::mirror::Mirror;
+use super::room::{self, HistoryCost};
+use super::writers;
 use crate::remote::place::{is_link_target, link_target, lookup, path_of};
 use crate::remote::session::{SessionError, ShareCall};
 use crate::remote::{RemoteError, Tree, moved_name, names, pipeline};
@@ -15,7 +17,7 @@ use indicatif::BinaryBytes;
 use proto::chunk::ValuePurpose;
 use proto::message::{
     Attr, CopyPass, Delete, Extension, FileKind, HistoryRequest, Mark, NewInode, Op, Outcome, Refusal, Relocate,
-    RenameHow, Role, SessionOp, ShareInfo, Upload, View,
+    RenameHow, Role, SessionOp, ShareInfo, Upload, View, When,
 };
 use proto::{Ino, Name};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,19 +35,21 @@ struct Folder<'a> {
     path: &'a Path,
     mark: Mark,
     inventory: Inventory,
+    cost: HistoryCost,
     /// See [`Relocate::Begin`].
     linked: BTreeSet<Ino>,
     /// Symlinks whose targets start by leaving the folder.
     outward_links: Vec<PathBuf>,
 }
 
+/// Returns the share, and the original for [`discard`].
 pub async fn into_share(
     home: &Tree,
     path: &OsStr,
     name: Option<Name>,
     shares: &[ShareInfo],
     reporter: &dyn Reporter,
-) -> Result<ShareInfo> {
+) -> Result<(ShareInfo, Inventory)> {
     let entry = names(path)?.pop().context("the root cannot be shared; share a folder in it")?;
     let dir = home.resolve(path).await?;
     ensure!(dir.kind == FileKind::Dir, "{} is not a folder; put it into a folder and share that", shown(path));
@@ -62,11 +66,11 @@ pub async fn into_share(
             path_of(share)
         );
     }
-    let mut folder = Folder::read(home, Path::new(path), dir.ino, home.session.mark_now().await?).await?;
+    let mut folder = Folder::read(home, Path::new(path), dir.ino, home.session.mark_now().await?, reporter).await?;
     if unfinished.is_none() {
         folder.check_quota().await?;
     }
-    folder.warn_of_expiry(reporter).await?;
+    folder.preflight(unfinished.is_some(), reporter).await.with_context(|| format!("cannot share {}", shown(path)))?;
     let share = home.session.create_share(name, dir.ino).await?;
     let (size, shared) = (BinaryBytes(folder.inventory.usage().bytes), path_of(&share));
     reporter.notice(format!("copying {} ({size}) to {shared}, without its earlier versions", shown(path)));
@@ -82,15 +86,19 @@ pub async fn into_share(
                 reporter
                     .notice(format!("warning: the symlink {} leads out of the share; change its target", shown(link)));
             }
-            reporter.notice(format!("{} now links to {shared}", shown(path)));
-            return Ok(share);
+            reporter.notice(format!(
+                "{} now links to {shared}; mount with `-o share_dirs` to see it as a directory, or `cp -r` and `tar` \
+                 copy only the link",
+                shown(path)
+            ));
+            return Ok((share, folder.inventory));
         };
         cause = match refusal(&error) {
             Some(Refusal::Conflict | Refusal::Overtaken) => "keeps changing",
             Some(Refusal::WouldBlock) => "has locked files",
             None if matches!(error.downcast_ref(), Some(RemoteError::Expired { .. })) => "keeps changing",
             Some(Refusal::QuotaExceeded | Refusal::NoSpace) => {
-                cancel(home, &share).await?;
+                cancel(home, &share, reporter).await?;
                 bail!("cannot copy {}: {error}; nothing was shared, so free some space and try again", shown(path));
             }
             Some(Refusal::Cancelled | Refusal::Stale | Refusal::NotFound) => {
@@ -106,15 +114,28 @@ pub async fn into_share(
 
 /// Removes the tree that a committed share has replaced, if it still exists.
 pub async fn remove_original(home: &Tree, share: &ShareInfo, reporter: &dyn Reporter) -> Result<()> {
+    if parent_of_origin(home, share).await?.is_none() {
+        return Ok(());
+    }
+    let original = Inventory::read(home, share.origin, reporter).await?;
+    // History may have grown since the command was interrupted.
+    HistoryCost::measure(&home.session, &original).await?.check(home).await?;
+    discard(home, share, &original, reporter).await
+}
+
+/// [`remove_original`] for a tree that has just been listed and checked.
+pub async fn discard(home: &Tree, share: &ShareInfo, original: &Inventory, reporter: &dyn Reporter) -> Result<()> {
     let Some(dir) = parent_of_origin(home, share).await? else { return Ok(()) };
     reporter.notice("removing the original files".to_owned());
-    Inventory::read(home, share.origin).await?.remove(home, Some(Relocate::Discard), |_| true).await?;
+    // This mark tells these removals from those that the user made before sharing.
+    home.session.find_mark(When::Now).await?;
+    original.remove(home, Some(Relocate::Discard), reporter, |_| true).await?;
     home.session.request(Op::Delete(Delete::Rmdir { dir, name: moved_name(share.namespace) }), None).await?;
     Ok(home.session.request(Op::Session(SessionOp::Sync), None).await.map(drop)?)
 }
 
 /// Deletes an unfinished share.
-pub async fn cancel(home: &Tree, share: &ShareInfo) -> Result<()> {
+pub async fn cancel(home: &Tree, share: &ShareInfo, reporter: &dyn Reporter) -> Result<()> {
     // A pass of our own keeps another command from committing a half-deleted copy.
     let guard = match begin(home, share, Vec::new()).await {
         Err(SessionError::Refused(Refusal::Stale)) => None,
@@ -127,7 +148,7 @@ pub async fn cancel(home: &Tree, share: &ShareInfo) -> Result<()> {
         path_of(share)
     );
     let copy = home.in_share(share.namespace, 0).await?;
-    Inventory::read(&copy, copy.root).await?.remove(&copy, guard, |_| true).await?;
+    Inventory::read(&copy, copy.root, reporter).await?.remove(&copy, guard, reporter, |_| true).await?;
     if let Some(dir) = parent_of_origin(home, share).await? {
         remove_spare_link(home, dir, share).await?;
     }
@@ -137,9 +158,9 @@ pub async fn cancel(home: &Tree, share: &ShareInfo) -> Result<()> {
 
 impl<'a> Folder<'a> {
     /// Fails if the folder cannot become a share.
-    async fn read(home: &'a Tree, path: &'a Path, dir: Ino, mark: Mark) -> Result<Folder<'a>> {
+    async fn read(home: &'a Tree, path: &'a Path, dir: Ino, mark: Mark, reporter: &dyn Reporter) -> Result<Folder<'a>> {
         let tree = home.at(mark);
-        let inventory = Inventory::read(&tree, dir).await?;
+        let inventory = Inventory::read(&tree, dir, reporter).await?;
         let mut link_counts = BTreeMap::<Ino, u32>::new();
         let parentless = || inventory.nodes().filter(|node| node.attr.parent.is_none());
         parentless().for_each(|node| *link_counts.entry(node.attr.ino).or_default() += 1);
@@ -164,7 +185,8 @@ impl<'a> Folder<'a> {
         };
         let symlinks = inventory.nodes().filter(|node| node.attr.kind == FileKind::Symlink);
         let outward_links = pipeline(symlinks.map(&check_symlink)).await?.into_iter().flatten().collect();
-        Ok(Folder { home, path, mark, inventory, linked: link_counts.into_keys().collect(), outward_links })
+        let cost = HistoryCost::measure(&home.session, &inventory).await?;
+        Ok(Folder { home, path, mark, inventory, cost, linked: link_counts.into_keys().collect(), outward_links })
     }
 
     async fn check_quota(&self) -> Result<()> {
@@ -192,17 +214,21 @@ impl<'a> Folder<'a> {
         )
     }
 
-    /// The removed original enters history, which drops its oldest versions at its limit.
-    async fn warn_of_expiry(&self, reporter: &dyn Reporter) -> Result<()> {
-        let history = self.home.session.manage(HistoryRequest::Usage).await?;
-        if history.limit_bytes.is_some_and(|limit| history.bytes + self.inventory.usage().bytes > limit) {
+    /// Refuses a move that would do harm, before anything is copied.
+    async fn preflight(&self, is_resumed: bool, reporter: &dyn Reporter) -> Result<()> {
+        let session = &self.home.session;
+        if !session.has_preflight().await? {
             reporter.notice(
-                "warning: moving this folder overflows your history, so older versions of all your files will \
-                 expire; to keep some, press Ctrl-C and run `kfs snapshot create --at WHEN NAME`"
+                "warning: cannot look for open files, so close them yourself; to have them checked, upgrade all \
+                 servers and mounts"
                     .to_owned(),
             );
         }
-        Ok(())
+        if !is_resumed {
+            room::check_disk(session, self.inventory.usage().bytes).await?;
+        }
+        self.cost.check(self.home).await?;
+        writers::wait(session, self.path, &self.inventory, reporter).await
     }
 
     /// Brings the copy up to date and commits it. `entry` is the folder's name in its parent.
@@ -211,16 +237,15 @@ impl<'a> Folder<'a> {
         let pass = begin(home, share, guarded.iter().copied().collect()).await?;
         let mark = home.session.mark_now().await?;
         if mark != self.mark {
-            *self = Folder::read(home, self.path, share.origin, mark).await?;
+            *self = Folder::read(home, self.path, share.origin, mark, reporter).await?;
         }
         ensure!(self.linked.is_subset(&guarded), SessionError::Refused(Refusal::Conflict));
-        Mirror::new(&home.at(mark), &home.in_share(share.namespace, 0).await?, pass)
-            .run(&self.inventory, reporter)
-            .await?;
-        self.commit(share, pass, entry).await
+        Mirror::new(home, mark, &home.in_share(share.namespace, 0).await?, pass).run(&self.inventory, reporter).await?;
+        self.cost.check(home).await?;
+        self.commit(share, pass, entry, reporter).await
     }
 
-    async fn commit(&self, share: &ShareInfo, pass: CopyPass, entry: &Name) -> Result<()> {
+    async fn commit(&self, share: &ShareInfo, pass: CopyPass, entry: &Name, reporter: &dyn Reporter) -> Result<()> {
         let (session, from) = (&self.home.session, moved_name(share.namespace));
         let Attr { parent: Some(dir), uid, gid, .. } = self.inventory.top else { bail!(SessionError::wrong_reply()) };
         let copy = self.home.in_share(share.namespace, 0).await?.session;
@@ -242,6 +267,11 @@ impl<'a> Folder<'a> {
         session.request(Op::Upload(create), Some(Extension::Relocate(Relocate::Copy(pass)))).await?;
         // Members must not find files that an earlier pass copied and the owner has deleted since.
         copy.manage(HistoryRequest::Purge { before: Some(copied) }).await?;
+        // Last, so that programs have the least time to open another file.
+        if let Err(error) = writers::wait(session, self.path, &self.inventory, reporter).await {
+            remove_spare_link(self.home, dir, share).await?;
+            return Err(error);
+        }
         let exchange = Upload::Rename { from_dir: dir, from, to_dir: dir, to: entry.clone(), how: RenameHow::Exchange };
         let committed = session.request(Op::Upload(exchange), Some(Extension::Relocate(Relocate::Commit(pass)))).await;
         if matches!(committed, Err(SessionError::Refused(refusal)) if refusal != Refusal::Cancelled) {

@@ -9,6 +9,7 @@ use super::state::State;
 use super::status::Monitor;
 use super::syncer::Syncer;
 use super::{Options, Request, overlap};
+use crate::remote::place::is_shared_copy;
 use crate::remote::{Remote, join, umask};
 use crate::text::shown;
 use crate::transfer::attributes::{local_mode, remote_mode};
@@ -62,7 +63,7 @@ pub async fn prepare<'a>(
     // An earlier syncer of this process may have renewed the tag.
     pairing.tag = stored.as_ref().map_or(pairing.tag, |stored| stored.tag.clone());
     pairing.claim_tag(is_copy);
-    if state.meta().root != ino && is_shared_as(home, state.meta().root, ino).await? {
+    if state.meta().root != ino && is_shared_as(home, state.meta().root, root.as_ref()).await? {
         state.change_meta(|meta| (meta.root, meta.horizon) = (ino, None))?;
     }
     if stored.is_none() || state.meta().root != ino && (args.init.is_some() || state.meta().root.is_none()) {
@@ -96,10 +97,10 @@ pub async fn prepare<'a>(
     Syncer::new(args, disk, pairing, &remote, state, merge, Arc::clone(monitor)).await
 }
 
-/// Whether `new` is the root of the share that has replaced the directory `old`.
-async fn is_shared_as(home: &Remote, old: Option<Ino>, new: Option<Ino>) -> Result<bool> {
-    let Some(roots) = old.zip(new) else { return Ok(false) };
-    Ok(home.client.shares().await?.iter().any(|share| (share.origin, Ino::root(share.namespace)) == roots))
+/// Whether `new` has replaced the directory `old` because that, or one above it, was shared.
+async fn is_shared_as(home: &Remote, old: Option<Ino>, new: Option<&Attr>) -> Result<bool> {
+    let Some((old, new)) = old.zip(new) else { return Ok(false) };
+    Ok(home.client.shares().await?.iter().any(|share| is_shared_copy(share, old, new)))
 }
 
 /// A misspelt path would sync nothing, successfully.

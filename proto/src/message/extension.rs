@@ -82,6 +82,7 @@ pub enum Response {
     Account(Result<AccountResponse, AccountRefusal>),
     /// The files whose locks the session now holds.
     Reclaimed(Vec<Ino>),
+    Preflight(super::PreflightResponse),
 }
 
 impl Response {

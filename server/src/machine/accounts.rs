@@ -6,6 +6,7 @@
 mod credentials;
 mod erase;
 mod mirror;
+mod preflight;
 mod relocate;
 mod revocation;
 mod share_records;
@@ -19,6 +20,7 @@ pub(super) use erase::erase_step;
 pub(crate) use erase::{deleted_share, homes_below, next_to_erase};
 pub(crate) use mirror::{OwnerState, mirrored_homes};
 pub(super) use mirror::{is_local, owner_state};
+pub(super) use preflight::Preflights;
 pub(super) use relocate::Relocations;
 #[cfg(test)]
 pub(super) use revocation::Revoked;

@@ -7,7 +7,7 @@ use super::features::is_understood;
 use bytes::Bytes;
 use proto::message::{
     AccountRequest, Acked, Burst, CopyPass, Expected, Extension, FeedRequest, HistoryRequest, InitialContent, Lock,
-    Mark, Op, Outcome, Owner, Refusal, Relocate, Request, Response, Then, Upload, View,
+    Mark, Op, Outcome, Owner, Preflight, Refusal, Relocate, Request, Response, Then, Upload, View,
 };
 use proto::planted::{Bug, planted};
 use proto::{Ino, Position, SessionId, Time};
@@ -33,6 +33,7 @@ pub enum Command {
     Burst(Burst),
     Feed(FeedRequest),
     History(HistoryRequest),
+    Preflight(Preflight),
     Reclaim(Vec<(Ino, Vec<Lock>)>),
 }
 
@@ -45,6 +46,7 @@ pub enum Modifier {
     NoRecall,
     Open,
     RelocateCopy(CopyPass),
+    RelocateFile { pass: CopyPass, content: Box<InitialContent>, atime: Time },
     RelocateCommit(CopyPass),
     RelocateDiscard,
     Tmpfile,
@@ -238,6 +240,9 @@ impl Command {
             Extension::NoRecall => Modifier::NoRecall,
             Extension::Open => Modifier::Open,
             Extension::Relocate(Relocate::Copy(pass)) => Modifier::RelocateCopy(pass),
+            Extension::Relocate(Relocate::CopyFile { pass, content, atime }) => {
+                Modifier::RelocateFile { pass, content, atime }
+            }
             Extension::Relocate(Relocate::Commit(pass)) => Modifier::RelocateCommit(pass),
             Extension::Relocate(Relocate::Discard) => Modifier::RelocateDiscard,
             Extension::Tmpfile => Modifier::Tmpfile,
@@ -256,6 +261,7 @@ impl Command {
             Extension::Burst(step) => Command::Burst(step),
             Extension::Feed(request) => Command::Feed(request),
             Extension::History(request) => Command::History(request),
+            Extension::Relocate(Relocate::Preflight(call)) => Command::Preflight(call),
             Extension::Reclaim(files) => Command::Reclaim(files),
             _ => return Err(Refusal::NotUnderstood),
         })
@@ -271,6 +277,7 @@ impl Command {
             Command::Burst(step) => Extension::Burst(step),
             Command::Feed(request) => Extension::Feed(request),
             Command::History(request) => Extension::History(request),
+            Command::Preflight(call) => Extension::Relocate(Relocate::Preflight(call)),
             Command::Reclaim(files) => Extension::Reclaim(files),
         };
         (Extension::CARRIER, Some(call))
@@ -282,7 +289,7 @@ impl Modifier {
         match self {
             Modifier::Acquire => matches!(op, Op::View(View::Getattr { .. })),
             Modifier::Checked(_) => matches!(op, Op::Upload(Upload::Rename { .. }) | Op::Delete(_)),
-            Modifier::Content(_) => matches!(op, Op::Upload(Upload::Create { .. })),
+            Modifier::Content(_) | Modifier::RelocateFile { .. } => matches!(op, Op::Upload(Upload::Create { .. })),
             Modifier::NoRecall => matches!(op, Op::View(_)),
             Modifier::Open => matches!(op, Op::View(View::Lookup { .. })),
             Modifier::RelocateCopy(_) | Modifier::RelocateCommit(_) | Modifier::RelocateDiscard => {
@@ -301,6 +308,9 @@ impl Modifier {
             Modifier::NoRecall => Extension::NoRecall,
             Modifier::Open => Extension::Open,
             Modifier::RelocateCopy(pass) => Extension::Relocate(Relocate::Copy(pass)),
+            Modifier::RelocateFile { pass, content, atime } => {
+                Extension::Relocate(Relocate::CopyFile { pass, content, atime })
+            }
             Modifier::RelocateCommit(pass) => Extension::Relocate(Relocate::Commit(pass)),
             Modifier::RelocateDiscard => Extension::Relocate(Relocate::Discard),
             Modifier::Tmpfile => Extension::Tmpfile,

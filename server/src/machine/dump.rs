@@ -4,7 +4,7 @@
 //! version-1 programs refuse.
 
 use super::Machine;
-use super::accounts::{Accounts, AccountsState, Bucket, Relocations, Revocation};
+use super::accounts::{Accounts, AccountsState, Bucket, Preflights, Relocations, Revocation};
 use super::clients::Clients;
 use super::cluster::{Cluster, ClusterState, Incarnation, Registered};
 use super::features::Feature;
@@ -109,6 +109,9 @@ pub(super) struct LiveV2 {
 pub(super) struct LiveV3 {
     pub authors: SessionAuthors,
     pub holds: Holds,
+    /// Empty before machine version 4.
+    #[serde(skip_serializing_if = "Preflights::is_empty")]
+    pub preflights: Preflights,
     pub gaps: Gaps,
     pub bursts: Bursts,
     pub flushes: Flushes,
@@ -141,6 +144,7 @@ impl Machine {
             }),
             accounts: Accounts::restore(AccountsState { buckets: live.buckets, revocations: live.v2.revocations }),
             relocations: live.v2.relocations,
+            preflights: live.v3.preflights,
             unshown: live.v2.unshown,
             clients: Clients {
                 sessions: Sessions::restore(SessionsState {
@@ -236,6 +240,7 @@ impl Machine {
             v3: LiveV3 {
                 authors: sessions.authors,
                 holds: retention.holds,
+                preflights: self.preflights.clone(),
                 gaps: retention.gaps,
                 bursts: self.clients.bursts.clone(),
                 flushes: self.clients.flushes.clone(),

@@ -3,7 +3,7 @@
 //! Replicas must agree on every record, so a feature is off until the log raises the version. A released feature's
 //! version never changes.
 
-use proto::message::{Extension, InitialContent, ShareTransfer};
+use proto::message::{Extension, InitialContent, Preflight, Relocate, ShareTransfer};
 
 /// The newest behaviour that this program knows; a `Version` record raises the
 /// state's own up to it.
@@ -67,6 +67,8 @@ pub(crate) enum Feature {
     InitialContent,
     /// A share can change its owner, and outlives a removed one.
     ShareTransfers,
+    /// A move into a share can be checked first, tags its directories, and has its copy thinned separately.
+    CheckedRelocation,
     /// A lookup can open the inode that it finds.
     OpeningLookups,
     /// Heartbeats report each server's free space, lag and restore points.
@@ -110,6 +112,7 @@ impl Feature {
             Self::OpeningLookups | Self::ServerConditions | Self::AbandonedUploads | Self::DeviceActions => 4,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,
+            Self::CheckedRelocation => Preflight::MACHINE_VERSION,
             Self::TestUpgrade => MACHINE_VERSION + 1,
         }
     }
@@ -124,6 +127,7 @@ pub fn is_understood(extension: &Extension, version: u32) -> bool {
     let since = match extension {
         Extension::History(call) => call.machine_version(),
         Extension::Account(call) => call.machine_version(),
+        Extension::Relocate(Relocate::CopyFile { .. } | Relocate::Preflight(_)) => Feature::CheckedRelocation.since(),
         Extension::Burst(_) | Extension::NoRecall => Feature::Bursts.since(),
         Extension::Content(_) => Feature::InitialContent.since(),
         Extension::Open => Feature::OpeningLookups.since(),

@@ -11,6 +11,7 @@
 
 mod authors;
 mod content;
+mod cost;
 mod feed;
 mod feed_names;
 mod feed_record;
@@ -27,6 +28,7 @@ mod versions;
 
 pub(super) use authors::{first_writer, intern_author, next_writer};
 pub(super) use content::{Charge, Retained, Transition, charge_content, retained_prefix};
+pub(super) use cost::deletion_cost;
 pub(super) use feed::{erase_feed, feed_key, read_feed};
 pub(super) use feed_names::{index_name, unindex_name};
 pub(super) use feed_record::record_change;

@@ -5,6 +5,7 @@
 
 mod accessed;
 mod acl;
+mod copies;
 mod delete;
 mod initial_content;
 mod inode_ranges;

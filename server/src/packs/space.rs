@@ -6,7 +6,11 @@
 use super::Packs;
 use crate::disk::Space;
 use crate::limits::limits;
-use proto::message::DiskRoom;
+use bytes::Bytes;
+use proto::message::{Answer, DiskRoom, Outcome, PreflightResponse, Response};
+
+/// A larger response is no `RelocationCost`, and is not worth decoding.
+const MAX_COST_BYTES: usize = 128;
 
 impl Packs {
     /// Looks whether the disk is running full. While it is, what may go goes at once.
@@ -67,6 +71,18 @@ impl Packs {
     /// The content that still fits on the disk. `None` if that is unknown, as with an object store.
     pub(crate) fn usable_bytes(&self) -> Option<u64> {
         self.shared.disk.databases.usable_bytes(&self.shared.dir).filter(|_| self.is_local())
+    }
+
+    /// Completes a reply's payload if it is a `RelocationCost`.
+    pub(crate) fn add_spare_bytes(&self, answer: &Answer, payload: Bytes) -> Bytes {
+        if matches!(answer.result, Ok(Outcome::Done))
+            && (1..=MAX_COST_BYTES).contains(&payload.len())
+            && let Some(Response::Preflight(PreflightResponse::Cost(mut cost))) = Response::decode(&payload)
+        {
+            cost.spare_disk_bytes = self.space().map(Space::spare_bytes);
+            return Response::Preflight(PreflightResponse::Cost(cost)).encode();
+        }
+        payload
     }
 
     pub(crate) fn buffered_bytes(&self) -> usize {

@@ -517,6 +517,7 @@ impl Apply {
                 {
                     *bytes_total = bytes_used.saturating_add(usable).min(*bytes_total);
                 }
+                let payload = self.packs.add_spare_bytes(&answer, payload);
                 match answer.result {
                     Ok(_) => REPLIES.add("Ok", 1),
                     Err(refusal) => REPLIES.add_variant(refusal),

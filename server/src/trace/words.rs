@@ -82,6 +82,7 @@ impl Words {
             Extension::History(request) => Words::new("history").with("request", format!("{request:?}")),
             Extension::Account(request) => Words::account_request(request),
             Extension::Feed(_) => Words::new("feed"),
+            Extension::Relocate(proto::message::Relocate::Preflight(_)) => Words::new("preflight"),
             Extension::Relocate(_) => Words::op(&envelope.request.op).with("relocate", true),
             Extension::Burst(step) => Words::new("burst").with("step", format!("{step:?}")),
             Extension::NoRecall => Words::op(&envelope.request.op).with("no_recall", true),

@@ -28,6 +28,24 @@ fn a_directory_keeps_syncing_after_it_is_shared() {
 }
 
 #[test]
+fn a_folder_paired_below_a_new_share_continues_only_with_the_same_directory() {
+    let [owner, _] = ["sync-below", "sync-below-peer"].map(|name| User::add(shared(), name));
+    owner.sh("mkdir a private; echo old | tee a/{edited,deleted,kept} private/diary");
+    for (folder, remote) in [("a", "deep/docs"), ("b", "deep/docs"), ("private", "replaced")] {
+        owner.output(&format!("sync {folder} --once --init /s/{remote}"));
+    }
+    let _syncer = owner.keep_syncing("a");
+    owner.sh("echo new >b/edited; rm b/deleted");
+    for command in ["rm -r /s/replaced", "mkdir /s/replaced", "share /s sync-below-peer", "history purge --yes"] {
+        owner.output(command);
+    }
+    owner.sync(&["b"]);
+    eventually("the changes", || owner.tree("a") == owner.tree("b"));
+    assert_eq!(owner.sh("ls a; cat a/edited"), "edited\nkept\nnew\n");
+    owner.fails("sync private --once", "pair them again");
+}
+
+#[test]
 fn a_read_only_share_keeps_updating_after_local_changes() {
     let [owner, reader] = ["sync-author", "sync-reader"].map(|name| User::add(shared(), name));
     owner.sh("mkdir -p a/d; echo old | tee a/{file,d/plan}");

@@ -1,5 +1,6 @@
 //! `kfs restore` and `kfs undelete`.
 
+use super::before_sharing;
 use crate::cli::connection;
 use crate::cli::terminal::{Terminal, ask};
 use crate::connect::Access;
@@ -15,6 +16,8 @@ use proto::outln;
 use std::cell::OnceCell;
 use std::ffi::{OsStr, OsString};
 use std::io::IsTerminal;
+
+pub(super) const PUBLISH_QUESTION: &str = "Let the share's members read these versions?";
 
 #[derive(clap::Args)]
 pub struct RestoreArgs {
@@ -57,8 +60,11 @@ pub fn restore(RestoreArgs { access, at, delete, dry_run, path }: RestoreArgs) -
 }
 
 pub fn undelete(args: &UndeleteArgs) -> Result<()> {
-    for_each_path(Location::find(&args.access, &args.paths)?, async |_, target, path| {
-        let source = undelete::find_source(target.live, path, args.recursive).await?;
+    for_each_path(Location::find(&args.access, &args.paths)?, async |home, target, path| {
+        let source = match undelete::find_source(target.live, path, args.recursive).await {
+            Err(error) => Some(before_sharing::find_source(home, target, path, error).await?),
+            Ok(source) => source,
+        };
         let is_directory = source.as_ref().is_none_or(|source| source.attr.kind == FileKind::Dir);
         if let Some(source) = source {
             restore_path(target, path, source, Mode::Keep).await?;
@@ -66,6 +72,7 @@ pub fn undelete(args: &UndeleteArgs) -> Result<()> {
         if is_directory && args.recursive {
             let count = undelete::refill(target, path).await?;
             outln!("restored {count} deleted name{} below {}", if count == 1 { "" } else { "s" }, shown(path))?;
+            before_sharing::refill(home, target, path).await?;
         } else if is_directory {
             undelete::report_remaining(target, path).await?;
         }
@@ -104,13 +111,17 @@ async fn confirm_publishing(live: &Tree, path: &OsStr, source: &Source, at: &Mom
         );
         return Ok(());
     }
+    list_published(live, path, source).await?;
+    ensure!(ask(PUBLISH_QUESTION).await?, "nothing was restored");
+    Ok(())
+}
+
+pub(super) async fn list_published(live: &Tree, path: &OsStr, source: &Source) -> Result<()> {
     restore::plan(live, path, source, Mode::Replace, |step, path| {
         proto::errln!("{:<8} {}", verb(step), shown(path));
         Ok(())
     })
-    .await?;
-    ensure!(ask("Let the share's members read these versions?").await?, "nothing was restored");
-    Ok(())
+    .await
 }
 
 async fn restore_path(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -> Result<()> {

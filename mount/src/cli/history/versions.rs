@@ -4,7 +4,7 @@ use crate::cli::author;
 use crate::cli::list::{LsArgs, long_line, to_json};
 use crate::history::versions::{NamedVersion, list, not_in_history};
 use crate::history::when::{local_time, version_id};
-use crate::history::{deleted, original};
+use crate::history::{before_sharing, original};
 use crate::remote::Tree;
 use crate::text::printable;
 use proto::message::{MarkId, Version, VersionAuthors};
@@ -49,13 +49,20 @@ pub async fn print(home: &Tree, path: &OsStr, json: bool, shows_authors: bool) -
     Ok(())
 }
 
-pub async fn print_deleted(tree: &Tree, args: &LsArgs) -> anyhow::Result<()> {
-    for (name, version) in &deleted::list(tree, args.path()).await? {
-        let (id, deleted_by) = (version_id(&version.first), version.authors.deleted_by.as_ref());
+pub async fn print_deleted(home: &Tree, tree: &Tree, args: &LsArgs) -> anyhow::Result<()> {
+    let deleted = before_sharing::list_deleted(home, tree, args.path()).await?;
+    let is_before_sharing = |version: &Version| version.attr.ino.namespace() != tree.root.namespace();
+    if !args.json && deleted.iter().any(|(_, version)| is_before_sharing(version)) {
+        proto::errln!("kfs: members cannot see the names deleted before sharing, which have an @home id with -l");
+    }
+    for (name, version) in &deleted {
+        let id = original::qualify(version_id(&version.first), is_before_sharing(version));
+        let deleted_by = version.authors.deleted_by.as_ref();
         let by = if args.author { format!("{:<16} ", author::label(deleted_by)) } else { String::new() };
         if args.json {
             let mut object = version_json(name.as_bytes(), version, id);
             object["author"] = author::to_json(deleted_by);
+            object["before_sharing"] = is_before_sharing(version).into();
             outln!("{object}")?;
         } else if args.long {
             outln!("{id:<8} {by}{}", long_line(name.as_bytes(), &version.attr))?;

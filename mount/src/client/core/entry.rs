@@ -3,7 +3,9 @@
 use super::attempts::Attempts;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
-use proto::message::{Acked, Attr, Extension, Op, Outcome, Promise, Request, SessionOp, Then, Upload};
+use proto::message::{
+    Acked, Attr, Extension, Op, Outcome, Preflight, Promise, Relocate, Request, SessionOp, Then, Upload,
+};
 use proto::{Position, RequestNo, SessionId, Time};
 use std::collections::BTreeSet;
 
@@ -178,6 +180,15 @@ impl<W> Entry<W> {
         matches!(outcome, Outcome::Entry(Attr { nlink: 0, .. }))
             && is_written(&self.op)
             && self.journaled.is_some_and(|journaled: Journaled| self.answered || journaled.is_adopted())
+    }
+
+    /// Whether it must reach the server before the invalidation of `leases` is confirmed.
+    pub(super) fn replies_to(&self, leases: &[Promise]) -> bool {
+        let Some(Extension::Relocate(Relocate::Preflight(Preflight::Writing(files)))) = self.extension.as_deref()
+        else {
+            return false;
+        };
+        files.first().is_some_and(|ino| leases == [Preflight::question(ino.namespace())])
     }
 
     pub(super) fn is_reclaim(&self) -> bool {

@@ -217,7 +217,9 @@ impl Notifications {
             entry.answered && (entry.under.is_empty() || entry.under.iter().any(|thing| things.contains(thing)))
         };
         let is_behind = grants.is_giving_up()
-            || queue.entries().any(|entry| self.again.has(entry.order) || is_recall && is_under(entry));
+            || queue
+                .entries()
+                .any(|entry| self.again.has(entry.order) || entry.replies_to(things) || is_recall && is_under(entry));
         match is_recall {
             _ if is_behind => Confirm::Behind,
             true => Confirm::Forgotten,

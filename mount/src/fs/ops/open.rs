@@ -84,6 +84,15 @@ impl Fs {
         Ok((self.stat(&attr), Opened { handle: self.inner.handles.add_file(handle), pages }))
     }
 
+    /// A handle whose open(2) flags allow writing keeps `kfs share` from moving its file.
+    pub(crate) fn note_access_mode(&self, handle: u64, flags: i32) {
+        if flags & libc::O_ACCMODE != libc::O_RDONLY
+            && let Ok(handle) = self.inner.handles.file(handle)
+        {
+            handle.keep_write_access(self.client().write_access(handle.ino()));
+        }
+    }
+
     /// `O_NOATIME`: what is read through this handle moves no atime.
     pub fn keep_atime(&self, handle: u64) {
         if let Ok(handle) = self.inner.handles.file(handle) {

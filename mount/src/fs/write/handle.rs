@@ -2,14 +2,15 @@
 
 use super::Writer;
 use super::file::File;
+use crate::client::WriteAccess;
 use crate::error::FsError;
 use crate::fs::context::Told;
 use crate::fs::kernel::{Pages, PagesDropped};
 use crate::fs::locktable::LostFlag;
 use proto::message::Attr;
 use proto::{Ino, Position};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 /// One open() of a file.
 pub struct FileHandle {
@@ -19,6 +20,7 @@ pub struct FileHandle {
     /// The kernel's pages have nothing to do with it.
     pub(super) bypasses: bool,
     keeps_atime: AtomicBool,
+    write_access: OnceLock<WriteAccess>,
     /// A lock that was taken through it has been lost.
     lost: LostFlag,
     /// Of the file's [`Failures`].
@@ -35,6 +37,7 @@ impl FileHandle {
             append,
             bypasses,
             keeps_atime: AtomicBool::new(false),
+            write_access: OnceLock::new(),
             lost: LostFlag::default(),
             told,
             dropped,
@@ -71,6 +74,10 @@ impl FileHandle {
     /// Whether its I/O bypasses the kernel's page cache.
     pub fn bypasses(&self) -> bool {
         self.bypasses
+    }
+
+    pub(crate) fn keep_write_access(&self, access: WriteAccess) {
+        self.write_access.get_or_init(|| access);
     }
 
     /// Applies `O_NOATIME`.

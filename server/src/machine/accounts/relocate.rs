@@ -50,7 +50,9 @@ impl Relocations {
     ) -> Result<Result<(), Refusal>, BTreeSet<Promise>> {
         self.note_changes(turn, || asked.ops().flat_map(Op::named));
         match (asked.modifier(), op) {
-            (Some(Modifier::RelocateCopy(pass)), _) => Ok(self.running(*pass).map(drop)),
+            (Some(Modifier::RelocateCopy(pass) | Modifier::RelocateFile { pass, .. }), _) => {
+                Ok(self.running(*pass).map(drop))
+            }
             (Some(Modifier::RelocateCommit(pass)), _) => {
                 let tree = match self.committable(turn, locks, *pass, asked) {
                     Ok(tree) => tree,
@@ -175,10 +177,14 @@ impl Relocations {
 
 impl Relocation {
     fn contains(&self, turn: &mut Turn, ino: Ino) -> bool {
-        let parent =
-            |ino: &Ino| turn.rows.get::<InodeRow>(&inode_key(*ino))?.attr.parent.filter(|parent| parent != ino);
-        self.linked.contains(&ino) || std::iter::successors(Some(ino), parent).any(|above| above == self.pass.dir)
+        self.linked.contains(&ino) || is_within(turn, ino, self.pass.dir)
     }
+}
+
+/// Misses the inodes that have no `Attr::parent`.
+pub(super) fn is_within(turn: &mut Turn, ino: Ino, dir: Ino) -> bool {
+    let parent = |ino: &Ino| turn.rows.get::<InodeRow>(&inode_key(*ino))?.attr.parent.filter(|parent| parent != ino);
+    std::iter::successors(Some(ino), parent).any(|above| above == dir)
 }
 
 fn inodes_of(namespace: NamespaceId) -> RangeInclusive<Ino> {

@@ -71,7 +71,7 @@ impl Machine {
             }
             Command::Reclaim(files) => respond(locks.reclaim(turn, sessions, queue, files).map(Response::Reclaimed)),
             // `serve_unqueued` has replied to these.
-            Command::Account(_) | Command::Feed(_) | Command::Past { .. } => {
+            Command::Account(_) | Command::Feed(_) | Command::Past { .. } | Command::Preflight(_) => {
                 (Err(Refusal::NotUnderstood), Bytes::new())
             }
         })

@@ -2,7 +2,7 @@
 
 use crate::limits::limits;
 use crate::machine::Machine;
-use crate::machine::command::{Asked, Command, Decoded, Later};
+use crate::machine::command::{Asked, Command, Decoded, Later, respond};
 use crate::machine::effect::{Stop, Urgency};
 use crate::machine::features::Feature;
 use crate::machine::queue::{DeferredView, Waiting};
@@ -10,7 +10,7 @@ use crate::machine::rows::Turn;
 use crate::machine::sessions::To;
 use bytes::Bytes;
 use proto::frame::Frame;
-use proto::message::{Envelope, Op, Outcome, Promise, Refusal, Request, Then, Upload};
+use proto::message::{Envelope, Op, Outcome, Promise, Refusal, Request, Response, Then, Upload};
 use proto::planted::{Bug, planted};
 use proto::seal::Key;
 use proto::{Position, RequestNo, SessionId, Time};
@@ -107,6 +107,11 @@ impl Machine {
                 self.clients.refuse(turn, to, Refusal::NotDelegated)
             }
             Command::Feed(request) => self.clients.answer_feed(turn, to, request),
+            Command::Preflight(call) => {
+                let response = self.preflights.serve(turn, &mut self.clients.sessions, call);
+                let (result, payload) = respond(response.map(Response::Preflight));
+                self.clients.answer(turn, to, result, payload, false);
+            }
             _ => return false,
         }
         true

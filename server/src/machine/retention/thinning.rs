@@ -120,9 +120,13 @@ fn namespaces_to_thin(turn: &mut Turn, goal_bytes: u64, reason: ExpiryReason) ->
         .iter()
         .copied()
         .partition(|(_, namespace)| turn.rows.share(*namespace).is_some_and(|share| share.is_received()));
+    // Nor must an unfinished copy, whose history is about to be purged.
+    let (copies, own): (Vec<_>, Vec<_>) = own.into_iter().partition(|(_, namespace)| {
+        turn.ctx.has(Feature::CheckedRelocation) && turn.rows.share(*namespace).is_some_and(|share| !share.is_committed)
+    });
     if reason == ExpiryReason::Limit {
         let is_over = |pool: &Vec<(u64, NamespaceId)>| pool.iter().map(|(bytes, _)| bytes).sum::<u64>() > goal_bytes;
-        sizes = [received, own].into_iter().filter(is_over).flatten().collect();
+        sizes = [received, copies, own].into_iter().filter(is_over).flatten().collect();
     }
     sizes.sort_unstable();
     sizes.into_iter().rev().filter(|(bytes, _)| *bytes > spared_bytes).map(|(_, namespace)| namespace).collect()

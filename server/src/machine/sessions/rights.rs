@@ -80,7 +80,8 @@ impl Sessions {
 
     /// Copying a folder into a new share makes nobody the author of its files.
     pub fn author_of(&self, turn: &mut Turn, session: SessionId, asked: &Asked) -> Option<AuthorId> {
-        let is_copy = matches!(asked.modifier(), Some(Modifier::RelocateCopy(_))) && turn.is_in_unfinished_share();
+        let is_copy = matches!(asked.modifier(), Some(Modifier::RelocateCopy(_) | Modifier::RelocateFile { .. }))
+            && turn.is_in_unfinished_share();
         self.state.authors.get(&session).copied().filter(|_| !is_copy)
     }
 
@@ -216,7 +217,9 @@ fn role_for_command(command: &Command) -> Role {
         Command::Reclaim(files) => {
             files.iter().flat_map(|(_, locks)| locks).map(role_for_lock).max().unwrap_or(Role::Reader)
         }
-        Command::History(_) | Command::Account(_) | Command::BeginRelocation { .. } => Role::Owner,
+        Command::History(_) | Command::Account(_) | Command::BeginRelocation { .. } | Command::Preflight(_) => {
+            Role::Owner
+        }
     }
 }
 
@@ -228,7 +231,10 @@ fn role_for_modifier(modifier: &Modifier) -> Role {
         | Modifier::Content(_)
         | Modifier::Tmpfile
         | Modifier::Whiteout { .. } => Role::Writer,
-        Modifier::RelocateCopy(_) | Modifier::RelocateCommit(_) | Modifier::RelocateDiscard => Role::Owner,
+        Modifier::RelocateCopy(_)
+        | Modifier::RelocateFile { .. }
+        | Modifier::RelocateCommit(_)
+        | Modifier::RelocateDiscard => Role::Owner,
     }
 }
 

@@ -1,7 +1,10 @@
 //! The commit that replaces a directory with a link to its share.
 
 use super::*;
-use proto::message::{AccountRequest, CopyPass, Extension, Relocate};
+use proto::message::{
+    AccountRequest, CopyPass, Extension, HistoryRequest, HistoryResponse, Preflight, PreflightResponse, Relocate,
+    Response, When,
+};
 
 /// `/dir/sub/file`, `/dir/sub/linked` with a second name in `/dir`, and the symlink `/link`.
 struct Scene {
@@ -49,6 +52,24 @@ impl Scene {
         )
     }
 
+    fn response(&mut self, call: Extension) -> Response {
+        let effects = self.world.send_extended(&mut self.client, Extension::CARRIER, call);
+        let response = effects.iter().find_map(|effect| match effect {
+            Effect::Answer { payload, .. } => Response::decode(payload),
+            _ => None,
+        });
+        response.expect("a response")
+    }
+
+    /// Also sets a mark.
+    fn history_bytes(&mut self) -> u64 {
+        self.response(Extension::History(HistoryRequest::Resolve(When::Now)));
+        match self.response(Extension::History(HistoryRequest::Usage)) {
+            Response::History(HistoryResponse::Usage(usage)) => usage.bytes,
+            other => panic!("{other:?}"),
+        }
+    }
+
     fn changes(&self) -> [Op; 6] {
         [
             write(self.file, 0, 1, 1),
@@ -59,6 +80,54 @@ impl Scene {
             rename((self.pass.dir, "sub"), (ROOT, "sub")),
         ]
     }
+}
+
+fn preflight(call: Preflight) -> Extension {
+    Extension::Relocate(Relocate::Preflight(call))
+}
+
+#[test]
+fn the_search_for_writers_waits_for_reports_and_keeps_those_inside_the_tree() {
+    let mut scene = Scene::new();
+    let (dir, mount) = (scene.pass.dir, &mut scene.world.open(2));
+    scene.world.send(&mut scene.client, Op::Session(SessionOp::Close));
+    scene.client = scene.world.open(3);
+    let outside = scene.world.mkfile(mount, ROOT, "outside");
+    let ask = |round| preflight(Preflight::AskWriters { dir, round });
+    let effects = scene.world.send_extended(&mut scene.client, Extension::CARRIER, ask(1));
+    assert!(answer_of(&effects, &scene.client).is_none());
+    let (number, question) = pushes(&effects, mount).remove(0);
+    assert_eq!(question, Push::Invalidate(vec![Preflight::question(NAMESPACE)]));
+
+    let report = preflight(Preflight::Writing(vec![outside, scene.file, scene.linked]));
+    scene.world.send_extended(mount, Extension::CARRIER, report);
+    scene.world.restart();
+    let effects = scene.world.send(mount, Op::Session(SessionOp::Confirm { pushes: vec![number] }));
+    assert!(answer_of(&effects, &scene.client).is_some());
+    for (round, files) in [(1, vec![scene.file, scene.linked]), (2, Vec::new())] {
+        scene.world.send_extended(&mut scene.client, Extension::CARRIER, ask(round));
+        assert_eq!(
+            scene.response(preflight(Preflight::Writers)),
+            Response::Preflight(PreflightResponse::Writers(files))
+        );
+    }
+    scene.world.assert_replayable();
+}
+
+#[test]
+fn the_measured_cost_includes_old_versions_that_share_a_chunk_with_the_file() {
+    let mut scene = Scene::new();
+    scene.call(write(scene.file, 0, 100_000, 1)).unwrap();
+    scene.history_bytes();
+    scene.call(truncate(scene.file, 1)).unwrap();
+    let before = scene.history_bytes();
+    let measured = scene.response(preflight(Preflight::Measure { inodes: vec![scene.file], from: 0 }));
+    let Response::Preflight(PreflightResponse::Cost(cost)) = measured else { panic!("{measured:?}") };
+    scene.call(unlink(scene.sub, "file")).unwrap();
+    scene.call(Op::Session(SessionOp::Release { inos: vec![scene.file] })).unwrap();
+    let added = scene.history_bytes() - before;
+    // The rest is the name and its directory.
+    assert!(added > 100_000 && added.abs_diff(cost.history_bytes) < 500, "{added}, {cost:?}");
 }
 
 #[test]

@@ -136,14 +136,24 @@ fn a_transfer_neither_thins_history_nor_ends_its_protection() {
 #[test]
 fn churn_in_a_received_share_expires_none_of_the_owners_own_versions() {
     let Fixture { mut world, shared, .. } = Fixture::new();
-    let UserKey { name: user, home, .. } = User::Writer.key();
-    let to = recipient(&mut world, home, None);
+    let to = recipient(&mut world, User::Writer.key().home, None);
     transfer(&mut world, User::Owner, User::Writer, to).expect("transfers");
+    assert_thinned_separately(world, User::Writer, User::Owner, shared.file);
+}
+
+#[test]
+fn churn_in_an_unfinished_share_expires_none_of_the_owners_own_versions() {
+    let Fixture { world, shared, .. } = Fixture::new();
+    assert_thinned_separately(world, User::Owner, User::Writer, shared.file);
+}
+
+fn assert_thinned_separately(mut world: World, owner: User, member: User, shared_file: Ino) {
+    let UserKey { name: user, home, .. } = owner.key();
     let change = PolicyChange { limit: Some(HistoryLimit::Bytes(500_000)), protect_ms: None };
     let record = world.sealed_server_body(&AccountRecord::HistoryPolicy { replies_partition: 0, user, home, change });
     world.effects(&record);
-    let own = &mut world.enter(9, User::Writer, None).expect("opens");
-    let giver = &mut world.enter(10, User::Owner, Some(Role::Writer)).expect("opens");
+    let own = &mut world.enter(9, owner, None).expect("opens");
+    let writer = &mut world.enter(10, member, Some(Role::Writer)).expect("opens");
     let churn = |world: &mut World, client: &mut Client, file: Ino, count: usize| {
         for _ in 0..count {
             world.call_with(client, write(file, 0, 100_000, 4), b"data").expect("writes");
@@ -155,9 +165,9 @@ fn churn_in_a_received_share_expires_none_of_the_owners_own_versions() {
             other => panic!("{other:?}"),
         }
     };
-    let file = world.mkfile(own, Ino::root(home), "file");
+    let file = world.mkfile(own, Ino::root(home), "own");
     let own_bytes = churn(&mut world, own, file, 5);
-    assert!(own_bytes >= 400_000 && churn(&mut world, giver, shared.file, 12) <= 500_000);
+    assert!(own_bytes >= 400_000 && churn(&mut world, writer, shared_file, 12) <= 500_000);
     assert_eq!(churn(&mut world, own, file, 0), own_bytes);
 }
 

@@ -1,0 +1,69 @@
+//! The part of `kfs undelete` that reaches the time before a folder was shared, and asks before it publishes.
+
+use super::restore::{PUBLISH_QUESTION, list_published};
+use crate::cli::terminal::ask;
+use crate::history::before_sharing::OriginalFolder;
+use crate::history::original;
+use crate::history::restore::{self, Mode, Source, Target};
+use crate::history::when::version_id;
+use crate::remote::Tree;
+use crate::text::{quoted, shown};
+use anyhow::{Result, ensure};
+use proto::message::FileKind;
+use proto::outln;
+use std::ffi::OsStr;
+use std::io::IsTerminal;
+
+/// For a path that the share's own history could not bring back, because of `error`.
+pub async fn find_source(home: &Tree, target: Target<'_>, path: &OsStr, error: anyhow::Error) -> Result<Source> {
+    let Some(folder) = OriginalFolder::open(home, target.live, path).await? else { return Err(error) };
+    let source = folder.find_source(path).await?.ok_or(error)?;
+    target
+        .reporter
+        .notice(format!("{} was deleted before the folder was shared; members can read what you restore", shown(path)));
+    if source.attr.kind == FileKind::Dir {
+        ensure!(
+            std::io::stdin().is_terminal(),
+            "undeleting it could publish private files; use a terminal, or check `kfs restore {} --at {}` with --dry-run \
+             and then run it",
+            quoted(path),
+            original::qualify(version_id(&source.mark), true)
+        );
+        list_published(target.live, path, &source).await?;
+        ensure!(ask(PUBLISH_QUESTION).await?, "nothing was restored");
+    }
+    Ok(source)
+}
+
+/// Ends `undelete -r`. A script never publishes names that it did not give.
+pub async fn refill(home: &Tree, target: Target<'_>, path: &OsStr) -> Result<()> {
+    let Some(folder) = OriginalFolder::open(home, target.live, path).await? else { return Ok(()) };
+    // A directory that comes back can have deleted names of its own.
+    loop {
+        let deleted = folder.deleted_below(path).await?;
+        if deleted.is_empty() {
+            return Ok(());
+        }
+        let skipped = format!("skipped the names that were deleted before the folder was shared ({})", deleted.len());
+        if !std::io::stdin().is_terminal() {
+            target.reporter.notice(format!("{skipped}; to publish them, name each one or use a terminal"));
+            return Ok(());
+        }
+        target.reporter.notice("these were deleted before the folder was shared:".to_owned());
+        let mut sources = Vec::new();
+        for (path, version) in deleted {
+            let source = folder.source(&path, version).await?;
+            list_published(target.live, &path, &source).await?;
+            sources.push((path, source));
+        }
+        if !ask(PUBLISH_QUESTION).await? {
+            target.reporter.notice(skipped);
+            return Ok(());
+        }
+        for (path, source) in sources {
+            let version = source.describe();
+            restore::run(target, &path, source, Mode::Keep).await?;
+            outln!("restored {} from version {version}", shown(path))?;
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! Finds the names that were deleted from a folder before it was shared.
+//!
+//! They are in the history of the user who shared it. A name that the share has, or has had, hides an earlier one.
+
+use super::deleted::{self, Directory, FormerNames};
+use super::restore::Source;
+use super::undelete::{JOURNAL_SUFFIXES, source_of};
+use super::{is_internal, original, versions};
+use crate::remote::{LISTINGS_IN_FLIGHT, RemoteError, Tree, child};
+use anyhow::Result;
+use futures_util::future::try_join_all;
+use proto::Name;
+use proto::message::{Attr, FileKind, HistoryRequest, Mark, Version, When};
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+
+/// The folder that a share was made from.
+pub struct OriginalFolder<'a> {
+    share: &'a Tree,
+    /// Rooted at the folder, so that it takes the same paths as `share`.
+    home: Tree,
+    /// The share's oldest mark. What the home still had after it was removed by `kfs share`.
+    start: Option<Mark>,
+}
+
+/// One directory, in the share and before.
+struct Pair<T> {
+    shared: T,
+    original: T,
+}
+
+struct Listing {
+    current: BTreeMap<Name, Attr>,
+    former: Pair<FormerNames>,
+    deleted: Vec<(Name, Version)>,
+}
+
+/// [`deleted::list`] with the names from before sharing.
+pub async fn list_deleted(home: &Tree, tree: &Tree, path: &OsStr) -> Result<Vec<(Name, Version)>> {
+    let later = deleted::list(tree, path).await;
+    let Some(folder) = OriginalFolder::open(home, tree, path).await? else { return later };
+    let dir = folder.directory(path, &tree.names(path)?).await?;
+    let mut all = if dir.original.has_existed() && !dir.shared.has_existed() { Vec::new() } else { later? };
+    all.extend(folder.list(&dir, None).await?.deleted);
+    all.sort_by(|(a, _), (b, _)| a.cmp(b));
+    Ok(all)
+}
+
+impl<'a> OriginalFolder<'a> {
+    /// `None` unless `share`, which holds `path`, was a folder of this user.
+    pub async fn open(home: &Tree, share: &'a Tree, path: &OsStr) -> Result<Option<OriginalFolder<'a>>> {
+        if !share.root.namespace().is_share() {
+            return Ok(None);
+        }
+        let Some(origin) = original::origin_of(home, share).await? else { return Ok(None) };
+        let usage = share.session.manage(HistoryRequest::Usage).await?;
+        // Machine version 2 cannot list a deleted directory.
+        if usage.status.is_none() {
+            return Ok(None);
+        }
+        let start = share.session.find_mark(When::Time(usage.oldest)).await?;
+        Ok(Some(OriginalFolder { share, home: home.rooted_at(&share.root_path(path)?, origin)?, start }))
+    }
+
+    /// The last version of `path`, if it was deleted before sharing.
+    pub async fn find_source(&self, path: &OsStr) -> Result<Option<Source>> {
+        let names = self.share.names(path)?;
+        let Some((name, parents)) = names.split_last() else { return Ok(None) };
+        let dir = self.directory(path, parents).await?;
+        match self.list(&dir, Some(name)).await?.deleted.pop() {
+            Some((_, version)) => Ok(Some(self.source(path, version).await?)),
+            None => Ok(None),
+        }
+    }
+
+    /// What was deleted from the current directories at and below `path`, without what would damage current data.
+    pub async fn deleted_below(&self, path: &OsStr) -> Result<BTreeMap<OsString, Version>> {
+        let (mut queue, mut found) = (vec![self.directory(path, &self.share.names(path)?).await?], BTreeMap::new());
+        while !queue.is_empty() {
+            let dirs = queue.split_off(queue.len().saturating_sub(LISTINGS_IN_FLIGHT));
+            for (deleted, below) in try_join_all(dirs.iter().map(|dir| self.visit(dir))).await? {
+                found.extend(deleted);
+                queue.extend(below);
+            }
+        }
+        Ok(found)
+    }
+
+    pub async fn source(&self, path: &OsStr, version: Version) -> Result<Source> {
+        let source = source_of(&self.home, path, version).await?;
+        let (past, mut names) = (self.home.at(source.mark), self.share.names(path)?);
+        // A restore looks up missing parents by path, and those that exist may have been renamed since.
+        let (mut original, mut parent) = (past.clone(), source.attr.parent);
+        while let Some(dir) = parent
+            && names.pop().is_some()
+        {
+            let above = below(self.share.root_path(path)?, &names);
+            if self.share.find(&above).await?.is_some() {
+                original = past.rooted_at(&above, dir)?;
+                break;
+            }
+            parent = past.linked_inode(path, dir).await?.and_then(|attr| attr.parent);
+        }
+        Ok(Source { original: Some(original), ..source })
+    }
+
+    /// The directory that `names` lead to from the root of the share that holds `path`.
+    async fn directory(&self, path: &OsStr, names: &[Name]) -> Result<Pair<Directory>, RemoteError> {
+        let (root, mut first) = (self.share.root_path(path)?, names.to_vec());
+        for depth in (1..=names.len()).rev() {
+            let ancestor = below(root.clone(), &names[..depth]);
+            let former = versions::first_path(self.share, &ancestor).await?;
+            if former != ancestor {
+                first = [&self.share.names(&former)?[..], &names[depth..]].concat();
+                break;
+            }
+        }
+        let (shared, original) =
+            tokio::try_join!(Directory::open(self.share, path, names), Directory::open(&self.home, path, &first))?;
+        Ok(Pair { shared, original })
+    }
+
+    /// Covers all names, or only `name`.
+    async fn list(&self, dir: &Pair<Directory>, name: Option<&Name>) -> Result<Listing, RemoteError> {
+        let (shared, original) =
+            tokio::try_join!(dir.shared.former_names(self.share, name), dir.original.former_names(&self.home, name))?;
+        let current = match dir.shared.live {
+            Some(ino) => self.share.entries(ino).await?,
+            None => BTreeMap::new(),
+        };
+        let mut deleted = original.deleted(&current);
+        deleted.retain(|(name, version)| {
+            !shared.contains(name) && self.start.is_none_or(|start| version.last.at < start.at)
+        });
+        Ok(Listing { current, former: Pair { shared, original }, deleted })
+    }
+
+    /// The deleted names and the subdirectories.
+    async fn visit(&self, dir: &Pair<Directory>) -> Result<(Vec<(OsString, Version)>, Vec<Pair<Directory>>)> {
+        let Listing { current, mut former, deleted } = self.list(dir, None).await?;
+        let mut subdirectories = Vec::new();
+        for (name, attr) in &current {
+            // Only directories that `kfs share` made have a tag.
+            let is_copy = attr.rdev != 0;
+            if attr.kind != FileKind::Dir || is_internal(name) || name.as_bytes() == b".git" {
+                continue;
+            }
+            let path = child(&dir.shared.path, name);
+            let original = former.original.directory(path.clone(), name, None);
+            subdirectories.push(match is_copy && !original.has_existed() {
+                true => self.directory(&path, &self.share.names(&path)?).await?,
+                false => Pair { shared: former.shared.directory(path, name, Some(attr)), original },
+            });
+        }
+        let safe = deleted.iter().filter(|(name, version)| !is_stale_journal(name, version, &current, &deleted));
+        Ok((safe.map(|(name, version)| (child(&dir.shared.path, name), version.clone())).collect(), subdirectories))
+    }
+}
+
+/// Whether `name` is the journal of a database, and was not deleted together with it.
+fn is_stale_journal(
+    name: &Name,
+    version: &Version,
+    current: &BTreeMap<Name, Attr>,
+    deleted: &[(Name, Version)],
+) -> bool {
+    let stem = JOURNAL_SUFFIXES.iter().find_map(|suffix| Name::new(name.as_bytes().strip_suffix(*suffix)?).ok());
+    let is_rollback = name.as_bytes().ends_with(JOURNAL_SUFFIXES[0]);
+    stem.is_some_and(|stem| {
+        current.contains_key(&stem)
+            || deleted
+                .iter()
+                .any(|(name, database)| *name == stem && (is_rollback || database.attr.version >= version.last.at))
+    })
+}
+
+fn below(dir: OsString, names: &[Name]) -> OsString {
+    names.iter().fold(dir, |dir, name| child(&dir, name))
+}

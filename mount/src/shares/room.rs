@@ -1,0 +1,111 @@
+//! Refuses to move a folder into a share if that would expire history.
+//!
+//! The removed original enters history like any deletion, and the copy takes space on the server's disk.
+
+use super::inventory::Inventory;
+use crate::remote::session::{Session, SessionError};
+use crate::remote::{LISTINGS_IN_FLIGHT, Tree};
+use anyhow::{Result, bail, ensure};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use indicatif::BinaryBytes;
+use proto::Ino;
+use proto::message::{HistoryRequest, Preflight, PreflightResponse, Role};
+use std::collections::BTreeSet;
+
+/// The history row of a name, with some slack for further versions of its directory.
+const NAME_BYTES: u64 = 192;
+/// The versions of the folder's parent and of the link.
+const FIXED_BYTES: u64 = 4096;
+/// Estimates for older servers: the rows of a small file, and the part of a large one that its rows add.
+const INODE_BYTES: u64 = 512;
+const EXTENTS_PART: u64 = 256;
+
+/// What removing a folder adds to history.
+pub struct HistoryCost {
+    /// `None` if history has no limit.
+    bytes: Option<u64>,
+}
+
+impl HistoryCost {
+    pub async fn measure(home: &Session, folder: &Inventory) -> Result<HistoryCost> {
+        if home.manage(HistoryRequest::Usage).await?.limit_bytes.is_none() {
+            return Ok(HistoryCost { bytes: None });
+        }
+        let inodes = BTreeSet::from_iter(folder.nodes().map(|node| node.attr.ino).chain([folder.top.ino]));
+        let pages = stream::iter(inodes).chunks(Preflight::MAX_INODES).map(|inodes| measure_inodes(home, inodes));
+        let pages: Vec<Option<u64>> = pages.buffer_unordered(LISTINGS_IN_FLIGHT).try_collect().await?;
+        let content = pages.into_iter().sum::<Option<u64>>().unwrap_or_else(|| {
+            let usage = folder.usage();
+            usage.bytes + usage.bytes / EXTENTS_PART + usage.inodes * INODE_BYTES
+        });
+        let names: u64 = folder.nodes().map(|node| NAME_BYTES + node.name.as_bytes().len() as u64).sum();
+        Ok(HistoryCost { bytes: Some(content + names + FIXED_BYTES) })
+    }
+
+    /// Fails unless the user's history has room now.
+    pub async fn check(&self, home: &Tree) -> Result<()> {
+        let Some(needed) = self.bytes else { return Ok(()) };
+        let usage = home.session.manage(HistoryRequest::Usage).await?;
+        let limit = usage.limit_bytes.unwrap_or(u64::MAX);
+        let mut used = usage.status.map_or(usage.bytes, |status| status.owner_bytes);
+        if used + needed > limit && usage.status.is_some() {
+            used = used.saturating_sub(thinned_separately(home).await?);
+        }
+        if used + needed <= limit {
+            return Ok(());
+        }
+        let purge = "delete old versions with `kfs history purge --before WHEN`, which keeps snapshots, or ";
+        bail!(
+            "the original files would add {} to your history, which has {} of its limit left, so older versions would \
+             expire; to make room, {}ask your administrator for `kfs-server user history {} --limit {}M`",
+            BinaryBytes(needed),
+            BinaryBytes(limit.saturating_sub(used)),
+            if needed <= limit { purge } else { "" },
+            home.session.user_key(None).await?.name,
+            (used + needed).div_ceil(1 << 20) + 1
+        )
+    }
+}
+
+/// Fails if copying this much would leave the server's disk so low that it thins history.
+pub async fn check_disk(home: &Session, bytes: u64) -> Result<()> {
+    let call = Preflight::Measure { inodes: Vec::new(), from: 0 };
+    if let Some(PreflightResponse::Cost(cost)) = home.preflight(call).await?
+        && let Some(spare) = cost.spare_disk_bytes
+    {
+        ensure!(
+            bytes <= spare,
+            "the copy needs {}, but the server's disk has only {} left before history expires; ask your administrator \
+             for more disk space",
+            BinaryBytes(bytes),
+            BinaryBytes(spare)
+        );
+    }
+    Ok(())
+}
+
+/// `None` below machine version 4.
+async fn measure_inodes(home: &Session, mut inodes: Vec<Ino>) -> Result<Option<u64>, SessionError> {
+    let (mut bytes, mut next) = (0, Some((0, 0)));
+    while let Some((index, from)) = next {
+        inodes = inodes.get(index as usize..).ok_or_else(SessionError::wrong_reply)?.to_vec();
+        match home.preflight(Preflight::Measure { inodes: inodes.clone(), from }).await? {
+            Some(PreflightResponse::Cost(cost)) => (bytes, next) = (bytes + cost.history_bytes, cost.next),
+            Some(_) => return Err(SessionError::wrong_reply()),
+            None => return Ok(None),
+        }
+    }
+    Ok(Some(bytes))
+}
+
+/// The history of received and unfinished shares, which does not expire the user's own.
+async fn thinned_separately(home: &Tree) -> Result<u64, SessionError> {
+    let mut bytes = 0;
+    for share in home.session.shares().await? {
+        let is_received = share.origin.namespace() != home.root.namespace();
+        if share.role == Some(Role::Owner) && (is_received || !share.is_committed) {
+            bytes += home.in_share(share.namespace, 0).await?.session.manage(HistoryRequest::Usage).await?.bytes;
+        }
+    }
+    Ok(bytes)
+}
