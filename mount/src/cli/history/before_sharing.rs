@@ -4,13 +4,12 @@ use super::restore::{PUBLISH_QUESTION, list_published};
 use crate::cli::terminal::ask;
 use crate::history::before_sharing::OriginalFolder;
 use crate::history::original;
-use crate::history::restore::{self, Mode, Source, Target};
+use crate::history::restore::{Source, Target};
 use crate::history::when::version_id;
 use crate::remote::Tree;
 use crate::text::{quoted, shown};
 use anyhow::{Result, ensure};
 use proto::message::FileKind;
-use proto::outln;
 use std::ffi::OsStr;
 use std::io::IsTerminal;
 
@@ -36,7 +35,12 @@ pub async fn find_source(home: &Tree, target: Target<'_>, path: &OsStr, error: a
 }
 
 /// Ends `undelete -r`. A script never publishes names that it did not give.
-pub async fn refill(home: &Tree, target: Target<'_>, path: &OsStr) -> Result<()> {
+pub async fn refill(
+    home: &Tree,
+    target: Target<'_>,
+    path: &OsStr,
+    restore: impl AsyncFn(&OsStr, Source) -> Result<()>,
+) -> Result<()> {
     let Some(folder) = OriginalFolder::open(home, target.live, path).await? else { return Ok(()) };
     // A directory that comes back can have deleted names of its own.
     loop {
@@ -61,9 +65,7 @@ pub async fn refill(home: &Tree, target: Target<'_>, path: &OsStr) -> Result<()>
             return Ok(());
         }
         for (path, source) in sources {
-            let version = source.describe();
-            restore::run(target, &path, source, Mode::Keep).await?;
-            outln!("restored {} from version {version}", shown(path))?;
+            restore(&path, source).await?;
         }
     }
 }

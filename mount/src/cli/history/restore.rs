@@ -72,7 +72,8 @@ pub fn undelete(args: &UndeleteArgs) -> Result<()> {
         if is_directory && args.recursive {
             let count = undelete::refill(target, path).await?;
             outln!("restored {count} deleted name{} below {}", if count == 1 { "" } else { "s" }, shown(path))?;
-            before_sharing::refill(home, target, path).await?;
+            let restore = async |path: &OsStr, source| restore_path(target, path, source, Mode::Keep).await;
+            before_sharing::refill(home, target, path, restore).await?;
         } else if is_directory {
             undelete::report_remaining(target, path).await?;
         }
