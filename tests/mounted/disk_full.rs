@@ -196,6 +196,6 @@ fn a_folder_is_not_shared_if_its_copy_would_leave_the_disk_low() {
     sh(mount.path(), "mkdir team; head -c 2M /dev/urandom > team/film; sync team/film", &[]).unwrap();
     // The disk is low below 32 MiB, and full below 16.
     sh(&disk, "fallocate -l $(($(df -k --output=avail . | tail -1) - 30 * 1024))K filler", &[]).unwrap();
-    let said = cluster.kfs("hoarder", &["share", "/team", "peer"]).refused(1).unwrap();
-    assert!(said.contains("before history expires"), "{said}");
+    let said = cluster.kfs("hoarder", &["share", "/team", "peer"]).run().unwrap();
+    assert!(said.code() == 1 && said.stderr.contains("before history expires"), "{said:?}");
 }
