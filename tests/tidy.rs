@@ -174,7 +174,7 @@ impl Source {
     fn all_in(directory: &str) -> Vec<Source> {
         let source = |path: String| {
             let parts: Vec<&str> = path.strip_prefix(directory)?.strip_suffix(".rs")?.split('/').collect();
-            let text = text(&path).filter(|_| !parts.contains(&"tests"))?;
+            let text = text(&path).filter(|_| !parts.contains(&"tests") && !path.contains("sync/simulation"))?;
             let lines: Vec<&str> = text.lines().take_while(|line| *line != "mod tests {").map(code).collect();
             Some(Source { module: parts[0].to_owned(), depth: parts.len(), code: lines.join("\n"), path })
         };

@@ -3,6 +3,8 @@
 pub mod before_sharing;
 pub mod compare;
 pub mod deleted;
+pub mod editor_files;
+pub mod emptied_share;
 pub mod original;
 pub mod past;
 pub mod purge;

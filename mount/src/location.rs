@@ -1,10 +1,12 @@
 //! Decides what a command's path arguments mean: which login to use, and which remote paths.
 
 mod account;
+mod folder_sync;
 mod origin;
 mod renames;
 pub mod spelling;
 
+pub use folder_sync::FolderSync;
 pub use origin::Origin;
 
 use crate::connect::{Access, Login, load_config};
@@ -87,6 +89,10 @@ impl Location {
     pub fn without_fallback(mut self) -> Location {
         self.arguments.iter_mut().for_each(|argument| argument.fallback = None);
         self
+    }
+
+    pub fn folder_sync(&self) -> FolderSync {
+        FolderSync::of(self.origin.as_ref())
     }
 
     /// Commands act on the server, which does not know the recent changes of a folder whose sync is stopped.

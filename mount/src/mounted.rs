@@ -95,6 +95,7 @@ impl Mounted {
             volumes.root().enable_offline_reads();
         }
         volumes.root().ask_statfs_ahead();
+        volumes.root().enable_close_reports();
         let attached = attach::attach_with(source, dir, options, &extra.labels)?;
         let identity = attached.identity.clone();
         let undo = |error: anyhow::Error| {

@@ -16,6 +16,7 @@ mod events;
 mod folder;
 mod git;
 mod guard;
+mod host;
 mod ledger;
 mod merge;
 mod modes;
@@ -27,6 +28,8 @@ mod plan;
 mod retry;
 mod rules;
 mod scan;
+#[cfg(all(test, feature = "simulation"))]
+mod simulation;
 mod start;
 mod state;
 pub mod status;
@@ -38,6 +41,7 @@ mod watcher;
 
 pub use choices::{Direction, Selection};
 pub use counterpart::Counterpart;
+pub use deletions::Decision;
 pub use events::Request;
 pub use folder::{Folder, Pairing, is_in_mount};
 pub use path::STATE_DIR;

@@ -47,7 +47,7 @@ pub use delete::Delete;
 pub use device_action::{ActionKind, DeviceAction};
 pub use download::{Download, PartialDownload, Served};
 pub use extension::{Envelope, Extension, Response};
-pub use feed::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse};
+pub use feed::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, UnclosedFile, WriteKind};
 pub use history::{
     EarlyExpiry, Expected, ExpiryReason, FormerEntry, HistoryPressure, HistoryRequest, HistoryResponse, HistoryStatus,
     HistoryUsage, Mark, MarkId, Snapshot, Version, When,

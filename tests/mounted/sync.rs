@@ -2,6 +2,7 @@
 
 mod access;
 mod choices;
+mod commands;
 mod failures;
 mod large;
 mod owners;
@@ -149,7 +150,7 @@ fn folders_merge_and_conflicts_keep_both_versions() {
     let found =
         user.sh("ls outside; cd a; cat edit.txt edit*conflict*.txt d/* kind*conflict*/file mode; stat -c %a mode");
     assert_eq!(found, "a\nb\nedit\ninner\n2\n700\n");
-    assert_eq!(user.sh("cat b/.kfs/trash/*/d/gone"), "1\n");
+    assert_eq!(user.sh("cat b/.kfs/trash/*-synced/d/gone"), "1\n");
     assert_eq!(user.status("a")["conflicts"]["count"], 2);
 }
 

@@ -19,10 +19,11 @@ pub fn read(location: Location, work: impl AsyncFnOnce(&Tree, &[OsString]) -> Re
 
 /// [`read`] for a command that changes or shares its paths.
 pub fn change(location: Location, work: impl AsyncFnOnce(&Tree, &[OsString]) -> Result<()>) -> Result<()> {
+    location.warn_if_stopped(&Terminal::default());
     change_with_cleanup(location, work, async || {})
 }
 
-/// `clean_up` also runs after a failure or Ctrl-C.
+/// `clean_up` also runs after a failure or Ctrl-C. The caller deals with a folder's sync.
 pub fn change_with_cleanup(
     location: Location,
     work: impl AsyncFnOnce(&Tree, &[OsString]) -> Result<()>,
@@ -32,7 +33,6 @@ pub fn change_with_cleanup(
         paths.iter().for_each(|path| name_path(path));
         work(home, paths).await
     };
-    location.warn_if_stopped(&Terminal::default());
     with_location(location.writable()?, work, clean_up)
 }
 

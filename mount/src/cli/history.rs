@@ -69,9 +69,11 @@ pub(super) fn run(command: Command) -> anyhow::Result<()> {
         Command::Restore(args) => restore::restore(args),
         Command::Undelete(args) => restore::undelete(&args),
         Command::Diff(mut args) => {
-            connection::read(Location::find(&args.access, from_ref(&args.path))?, async |home, paths| {
+            let location = Location::find(&args.access, from_ref(&args.path))?;
+            let sync = location.folder_sync();
+            connection::read(location, async |home, paths| {
                 args.path.clone_from(&paths[0]);
-                diff::run(home, &args).await
+                diff::run(home, &args, &sync).await
             })
         }
         Command::Snapshot(command) => manage::snapshot(command),

@@ -3,8 +3,11 @@
 use super::terminal::Terminal;
 use crate::connect::{Access, Login};
 use crate::location::spelling::{self, Intent};
+use crate::sync::status::commands::Answer;
 use crate::sync::status::{self, Monitor};
-use crate::sync::{Direction, Folder, Options, Pairing, Request, RootShared, Selection, connect, is_in_mount, prepare};
+use crate::sync::{
+    Decision, Direction, Folder, Options, Pairing, Request, RootShared, Selection, connect, is_in_mount, prepare,
+};
 use crate::sys::signals::Signals;
 use crate::text::shown;
 use crate::transfer::flow::Rate;
@@ -31,11 +34,14 @@ pub(super) struct SyncArgs {
     #[arg(long)]
     dry_run: bool,
     /// Apply deletions even if there are suspiciously many.
-    #[arg(long)]
+    #[arg(long, group = "decision")]
     allow_deletes: bool,
     /// Bring back deleted files that the other side still has.
-    #[arg(long, conflicts_with_all = ["allow_deletes", "dry_run"])]
+    #[arg(long, group = "decision", conflicts_with = "dry_run")]
     undo_deletes: bool,
+    /// Limit --allow-deletes or --undo-deletes to this hold, as `kfs status DIR` lists it; repeat it for more.
+    #[arg(long, value_name = "PATH", requires = "decision", conflicts_with = "dry_run")]
+    hold: Vec<PathBuf>,
     /// Upload the files that were ignored here until a change on another machine.
     #[arg(long)]
     allow_uploads: bool,
@@ -97,8 +103,8 @@ pub(super) fn flush(dir: PathBuf, deadline: Instant) -> Result<()> {
 
 fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
     let requests = given([
-        (args.allow_deletes, Request::AllowDeletes),
-        (args.undo_deletes, Request::UndoDeletes),
+        (args.allow_deletes && args.hold.is_empty(), Request::AllowDeletes),
+        (args.undo_deletes && args.hold.is_empty(), Request::UndoDeletes),
         (args.allow_uploads, Request::AllowUploads),
         (args.revert, Request::Revert),
     ]);
@@ -109,7 +115,10 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
     let stored = Pairing::load(&dir)?;
     let is_paired = stored.is_some();
     let is_only_request = args.init.is_none() && !args.dry_run && args.choices == ChoiceArgs::default();
-    if is_only_request && status::send_requests(&dir, &options.requests)? {
+    let decision = if args.allow_deletes { Decision::Allow } else { Decision::Undo };
+    let answer = Answer::parse(&dir, &args.hold, decision).context("invalid --hold")?;
+    let is_answered = is_only_request && !args.hold.is_empty() && answer.send(&dir)?;
+    if is_only_request && status::send_requests(&dir, &options.requests)? || is_answered {
         proto::errln!("kfs: passed the decision to the running sync of {}", shown(&dir));
         return Ok(());
     }
@@ -119,6 +128,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
     args.choices.apply(&dir, &mut pairing)?;
     let monitor = Arc::new(Monitor::new(&dir, &pairing, Arc::new(Terminal::default())));
     monitor.events.push(|queue| queue.requests.extend(&options.requests));
+    answer.enqueue(&monitor);
     // A new folder is created only after the login has succeeded.
     let mut folder = is_paired.then(|| Folder::open(&dir, &monitor)).transpose()?;
     if let Some(address) = args.metrics {

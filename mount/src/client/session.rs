@@ -291,6 +291,11 @@ impl Session {
     /// Submits a request in an envelope, bypassing the journal.
     pub fn submit_extended(&self, op: Op, extension: Extension) -> Submitted {
         self.context.counters.requests.fetch_add(1, Ordering::Relaxed);
+        self.submit_extended_uncounted(op, extension)
+    }
+
+    /// The same for a request of the client's own, which the counters omit.
+    pub fn submit_extended_uncounted(&self, op: Op, extension: Extension) -> Submitted {
         let (caller, mut submitted) = Submitted::new(&op);
         let (waiter, extension, time) = (Some(caller), Some(Box::new(extension)), self.context.now());
         submitted.order = self.act(|state, now_ms, actions| {

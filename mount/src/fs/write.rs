@@ -7,6 +7,7 @@
 
 mod abandon;
 mod budget;
+mod closes;
 mod delegated;
 mod dirty;
 mod file;
@@ -27,6 +28,7 @@ use crate::fs::kernel::KernelCache;
 use crate::fs::locktable::LockTable;
 use crate::fs::meta::Meta;
 use budget::Budget;
+use closes::Closes;
 use proto::{Ino, SessionId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -42,6 +44,7 @@ pub struct Writer {
     locktable: Arc<LockTable>,
     meta: Arc<Meta>,
     files: Files,
+    closes: Closes,
     budget: Budget,
     lying: Mutex<Lying>,
     uploads: Slots,
@@ -58,6 +61,7 @@ impl Writer {
     ) -> Writer {
         Writer {
             files: Files::default(),
+            closes: Closes::default(),
             budget: sibling.map_or_else(|| Budget::new(context.config().dirty_bytes), |other| other.budget.sibling()),
             lying: Mutex::default(),
             uploads: Slots::default(),
@@ -96,7 +100,10 @@ impl Writer {
     /// next has to wait for that.
     pub fn forget_if_done(&self, file: &Arc<File>) {
         let mut open = self.files.open();
-        let state = file.state();
+        let mut state = file.state();
+        if state.writers == 0 && state.is_clean() && std::mem::take(&mut state.is_unfinished) {
+            self.closes.schedule();
+        }
         let done = state.handles == 0 && state.is_clean() && file.locks().is_idle();
         if done && open.get(&file.ino).is_some_and(|known| Arc::ptr_eq(known, file)) {
             open.remove(&file.ino);

@@ -40,9 +40,8 @@ impl Purge {
         let listed = Vec::from_iter(versions.iter().map(|named| &named.version));
         let mut purges = vec![Purge::collect(&tree, path, &entries, &listed).await?];
 
-        let share = home.session.shares().await?.into_iter().find(|share| share.namespace == tree.root.namespace());
-        if let Some(share) = share.filter(|share| share.origin.namespace() == home.root.namespace()) {
-            let (original, mut entries) = (home.rooted_at(&tree.root_path(path)?, share.origin)?, Vec::new());
+        if let Some(original) = before_sharing(home, &tree, path).await? {
+            let mut entries = Vec::new();
             for name in BTreeSet::from_iter(versions.first().map(|named| &*named.path).into_iter().chain([path])) {
                 let found = former_entries(&original, name).await?;
                 if found.last().is_some_and(|last| !last.was_renamed) {
@@ -189,6 +188,13 @@ impl Purge {
             false => format!("snapshots contain it ({}); remove them with `kfs snapshot delete`", names.join(", ")),
         })
     }
+}
+
+/// The directory in the user's home that has become the share `tree`.
+pub(super) async fn before_sharing(home: &Tree, tree: &Tree, path: &OsStr) -> Result<Option<Tree>> {
+    let share = home.session.shares().await?.into_iter().find(|share| share.namespace == tree.root.namespace());
+    let Some(share) = share.filter(|share| share.origin.namespace() == home.root.namespace()) else { return Ok(None) };
+    Ok(Some(home.rooted_at(&tree.root_path(path)?, share.origin)?))
 }
 
 /// The ended entries that have had the path, oldest first.

@@ -6,6 +6,7 @@
 mod entry;
 mod hold;
 mod leftovers;
+mod links;
 mod plan;
 mod progress;
 mod prune;
@@ -16,13 +17,14 @@ pub use leftovers::{Leftovers, is_leftover};
 pub use plan::{Step, plan};
 
 use super::when::{Moment, describe, version_id};
-use super::{original, past};
+use super::{emptied_share, original, past};
 use crate::remote::place::lookup;
 use crate::remote::{RemoteError, Tree, child, no_directory};
 use crate::report::Reporter;
 use crate::text::shown;
 use anyhow::{Context, Result, ensure};
 use entry::Restorer;
+use links::Links;
 use progress::Progress;
 use proto::message::{Attr, FileKind, Mark, Op, SessionOp};
 use std::ffi::OsStr;
@@ -87,11 +89,14 @@ pub async fn run(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -
             // A killed restore prints no result.
             target.reporter.notice(format!("keeping the current state as version {}", version_id(&undo)));
         }
+        batch.restorer.links.top = Some(top.path.clone());
+        let mut around_shares = Vec::new();
         if mode == Mode::Exact {
-            prune::run(&batch.restorer, &top, &mut batch.progress).await?;
+            around_shares = prune::run(&batch.restorer, &top, &mut batch.progress).await?;
             top.current = target.live.find(path).await?;
         }
         batch.restore(vec![top]).await?;
+        prune::remove_directories(&batch.restorer, around_shares, &mut batch.progress).await?;
         batch.finish(path).await?;
         anyhow::Ok(existed.then_some(undo))
     };
@@ -123,21 +128,34 @@ async fn refuse_dead_link(live: &Tree, path: &OsStr) -> Result<()> {
 pub(super) struct Batch<'a> {
     restorer: Restorer<'a>,
     progress: Progress<'a>,
+    reporter: &'a dyn Reporter,
 }
 
 impl<'a> Batch<'a> {
     pub fn new(Target { live, leftovers, reporter }: Target<'a>, mode: Mode, undo: Mark) -> Batch<'a> {
-        Batch { restorer: Restorer { live, leftovers, mode, undo, original: None }, progress: Progress::new(reporter) }
+        let restorer = Restorer { live, leftovers, links: Links::default(), mode, undo, original: None };
+        Batch { restorer, progress: Progress::new(reporter), reporter }
     }
 
     pub async fn restore(&mut self, entries: Vec<Entry>) -> Result<()> {
         schedule::run(&self.restorer, entries, &mut self.progress).await
     }
 
-    /// Waits until the changes are durable. Fails if an entry was skipped.
+    /// Refills the shares whose links are back, and waits until the changes are durable. Fails if an entry was skipped.
     pub async fn finish(self, path: &OsStr) -> Result<()> {
-        self.restorer.live.call(path, Op::Session(SessionOp::Sync)).await?;
-        self.progress.finish()
+        let Batch { restorer: Restorer { live, links, mode, .. }, progress, reporter } = self;
+        live.call(path, Op::Session(SessionOp::Sync)).await?;
+        let mut result = progress.finish().and(links.report(mode, reporter));
+        for link in links.take_recreated() {
+            result = result.and(Box::pin(emptied_share::refill(live, &link.path, link.mark, reporter)).await);
+            if mode != Mode::Keep {
+                let path = shown(&link.path);
+                reporter.notice(format!(
+                    "undeleted the share {path}; for earlier versions of its files, restore that path"
+                ));
+            }
+        }
+        result
     }
 }
 

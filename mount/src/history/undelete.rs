@@ -121,7 +121,10 @@ async fn subdirectories(
     for (name, attr) in live.entries(ino).await? {
         let path = child(&dir.path, &name);
         if live.is_share_link(&attr).await? {
-            reporter.notice(format!("skipped {}: it is a share, which has its own history", shown(path)));
+            reporter.notice(format!(
+                "skipped the deleted names in {}: it is a share; run `kfs undelete -r` on that path",
+                shown(path)
+            ));
         } else if attr.kind == FileKind::Dir && name.as_bytes() == b".git" {
             reporter.notice(format!(
                 "skipped the deleted names in {}: old locks and refs would damage it; use `kfs restore --at WHEN`",
@@ -144,7 +147,7 @@ pub(super) async fn source_of(tree: &Tree, path: &OsStr, Version { last, attr, .
 }
 
 /// The last mark that shows a directory can fall in the middle of `rm -r`. Steps back while the directory only shrank.
-async fn before_emptying(tree: &Tree, path: &OsStr, last: Mark) -> Result<Mark> {
+pub(super) async fn before_emptying(tree: &Tree, path: &OsStr, last: Mark) -> Result<Mark> {
     let (mut best, mut mark) = (last, last);
     while mark.until.secs - mark.time.secs <= MAX_GAP_SECS
         && let Some(earlier) = previous_mark(tree, path, mark).await?

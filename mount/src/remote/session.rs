@@ -222,5 +222,5 @@ async fn read(client: Client, extent: StoredExtent, inline: Option<Bytes>) -> an
         let plain = client.keys().open_content(&extent.key, &extent.chunk.hash, &sealed)?;
         part(&plain, extent.chunk_from, extent.len).context("the file's content is shorter than its extents say")
     };
-    if is_small { decrypt() } else { tokio::task::spawn_blocking(decrypt).await? }
+    if is_small { decrypt() } else { proto::task::offload(decrypt).await? }
 }

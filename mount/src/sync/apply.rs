@@ -2,6 +2,7 @@
 
 mod attributes;
 mod content;
+mod unclosed;
 mod unsent;
 
 use super::conflict;
@@ -72,6 +73,9 @@ impl Executor<'_> {
         self.await_rest_of_save(path, item, step).await?;
         let set = |base| Update::Set(path.clone(), Box::new(base));
         let removed = |()| Update::Remove(path.clone());
+        if item.is_unchanged(Side::Local) {
+            self.disk.trash.note_synced(path);
+        }
         // The boxes keep the futures of cheap steps small.
         Ok(Outcome::Done(match step {
             Step::Forget => removed(()),

@@ -1,7 +1,7 @@
 //! Names conflict copies.
 
-use super::git;
 use super::path::RelPath;
+use super::{git, host};
 use proto::Name;
 use std::path::Path;
 
@@ -13,12 +13,15 @@ const MAX_EXTENSION_BYTES: usize = 16;
 /// The paths to try for a copy of `path` in the folder `root`. `origin` says where that version was made.
 pub fn candidates<'a>(root: &Path, path: &'a RelPath, origin: &str) -> impl Iterator<Item = RelPath> + use<'a> {
     let is_git = git::is_metadata(path, |path| root.join(path.as_path()).exists());
-    let label = format!("{origin} {}", chrono::Local::now().format("%Y-%m-%d %H%M%S"));
+    let label = format!("{origin} {}", host::local_time().format("%Y-%m-%d %H%M%S"));
     let labels = std::iter::once(label.clone()).chain((2..1000).map(move |number| format!("{label} {number}")));
     labels.map(move |label| path.parent().join(&conflict_name(path.name(), &label, is_git)))
 }
 
 pub fn host_name() -> String {
+    if host::simulated().is_some() {
+        return "simulated".to_owned();
+    }
     std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().replace(['/', '\n'], "")
 }
 

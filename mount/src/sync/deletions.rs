@@ -1,5 +1,8 @@
 //! Puts a plan's deletions through the guard, applies the user's decision, and stores the hold.
 
+mod holds;
+mod restores;
+
 use super::events::Events;
 use super::git::{self, Checkouts};
 use super::guard::{Deletion, Guard, Paths};
@@ -8,14 +11,17 @@ use super::path::{RelPath, Scope};
 use super::plan::{Action, Plan, Step};
 use super::state::{Note, Snapshot, State, is_counted};
 use anyhow::Result;
-use std::collections::BTreeSet;
-use std::time::Instant;
+use holds::Answers;
+use restores::Restores;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use tokio::time::Instant;
 
 /// A file with such a name belongs to the file without the suffix. A stale one blocks it or rolls it back.
 const COMPANION_SUFFIXES: [&str; 4] = [".lock", "-journal", "-wal", "-shm"];
 
 /// The user's answer to held deletions.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Decision {
     Allow,
     Undo,
@@ -24,17 +30,40 @@ pub enum Decision {
 pub struct Deletions {
     pub guard: Guard,
     pub checkouts: Checkouts,
+    pub restores: Restores,
     /// Applies until no deletion is pending.
     pub decision: Option<Decision>,
     allows_all: bool,
+    answers: Answers,
     stored: Paths,
+    /// The number of files in each stored hold.
+    holds: BTreeMap<RelPath, u64>,
 }
 
 impl Deletions {
     pub fn load(state: &mut State, allows_all: bool) -> Result<Deletions> {
         let stored: Paths = state.load(Note::Held)?;
         let guard = Guard::new(stored.clone(), state.meta().held_files);
-        Ok(Deletions { guard, checkouts: Checkouts::default(), decision: None, allows_all, stored })
+        Ok(Deletions {
+            guard,
+            checkouts: Checkouts::default(),
+            restores: Restores::default(),
+            decision: None,
+            allows_all,
+            answers: Answers::default(),
+            holds: holds::summarize(&stored),
+            stored,
+        })
+    }
+
+    pub fn holds(&self) -> &BTreeMap<RelPath, u64> {
+        &self.holds
+    }
+
+    /// Takes the user's decision about one hold.
+    pub fn answer(&mut self, hold: RelPath, decision: Decision, events: &Events) {
+        self.answers.add(&hold, decision, &self.guard);
+        events.rescan(hold);
     }
 
     pub fn begin_round(&self, scope: &mut Scope) {
@@ -58,6 +87,10 @@ impl Deletions {
     ) -> Vec<Action> {
         let rescan = |path: &RelPath| events.rescan(path.clone());
         let mut found = self.classify(items, actions, base);
+        for (_, kind) in found.iter_mut().filter(|(path, _)| self.restores.has_deleted(&items[*path])) {
+            *kind = Deletion::Routine;
+        }
+        self.answers.apply(actions, &mut found, events);
         if self.decision == Some(Decision::Undo) {
             found.retain(|_, kind| *kind == Deletion::Routine && !self.guard.held().is_empty());
             // Without a base, the remaining copy counts as new.
@@ -72,6 +105,7 @@ impl Deletions {
         let kept = BTreeSet::from_iter(self.guard.held().keys().filter(|path| path.is_within_any(&undecided)).cloned());
         let admitted =
             self.guard.admit(|path| scope.covers(path) && !kept.contains(path), found, total, Instant::now());
+        self.answers.drop_finished(&self.guard);
         // A long checkout writes the index after its deletions were held.
         self.guard
             .held()
@@ -94,7 +128,7 @@ impl Deletions {
         let (held, files) = (self.guard.held(), self.guard.held_files());
         if *held != self.stored {
             state.store(Note::Held, held)?;
-            self.stored = held.clone();
+            (self.stored, self.holds) = (held.clone(), holds::summarize(held));
         }
         state.change_meta(|meta| meta.held_files = files)
     }

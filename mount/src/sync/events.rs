@@ -9,8 +9,9 @@ use bytes::Bytes;
 use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 /// A round starts after this long without local events, so that it sees a whole save.
 const QUIET: Duration = Duration::from_millis(25);
@@ -65,11 +66,11 @@ impl Events {
 
     /// Waits for events, at most until the deadline, and then for a pause between them.
     pub async fn wait(&self, deadline: Instant) {
-        while self.is_empty() && tokio::time::timeout_at(deadline.into(), self.added.notified()).await.is_ok() {}
+        while self.is_empty() && tokio::time::timeout_at(deadline, self.added.notified()).await.is_ok() {}
         let latest = Instant::now() + MAX_DEBOUNCE;
         let quiet_at = || self.queue().quiet_at.filter(|at| (Instant::now()..latest).contains(at));
         while let Some(at) = quiet_at() {
-            tokio::time::sleep_until(at.into()).await;
+            tokio::time::sleep_until(at).await;
         }
     }
 

@@ -2,6 +2,7 @@
 
 use super::choices::Choices;
 use super::disk::STAGING_DIR;
+use super::host;
 use super::node::{Hash, hash};
 use super::path::STATE_DIR;
 use super::rules::Syntax;
@@ -100,7 +101,10 @@ impl Folder {
         for leftover in fs::read_dir(state_dir.join(STAGING_DIR)).with_context(unusable)? {
             fs::remove_file(leftover?.path()).with_context(unusable)?;
         }
-        status::serve(dir, Arc::clone(monitor)).with_context(unusable)?;
+        // The thread of the socket would outlive a simulated process.
+        if host::simulated().is_none() {
+            status::serve(dir, Arc::clone(monitor)).with_context(unusable)?;
+        }
         Ok(Folder { state_dir, _lock: lock })
     }
 

@@ -10,7 +10,7 @@ use super::path::RelPath;
 use super::plan::{Action, Step};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
-use std::time::Instant;
+use tokio::time::Instant;
 
 const MAX_INDEX_BYTES: u64 = 32 << 20;
 const MAX_REMOVED_FILES: usize = 200_000;

@@ -10,7 +10,8 @@ mod tests;
 use super::path::RelPath;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 const CONFIRM_AFTER: Duration = Duration::from_millis(150);
 /// Bounds the wait while new deletions keep coming.
@@ -27,7 +28,7 @@ pub enum Deletion {
     Uncounted,
     /// The remote directory of a share, which its members would lose.
     Share,
-    /// A file that a program removes in its normal work. It is never held.
+    /// A file that a program removes in its normal work, or that the user has chosen to delete. It is never held.
     Routine,
 }
 

@@ -1,7 +1,7 @@
 //! What sync knows about one path: its state on each side, and its base.
 
-use super::modes;
 use super::path::RelPath;
+use super::{host, modes};
 use crate::transfer::attributes::remote_mode;
 use crate::transfer::mtime_of;
 use proto::message::{Attr, Expected, FileKind};
@@ -151,7 +151,8 @@ impl Node {
         let tick = if meta.ctime_nsec() == 0 { COARSE_TICK_NANOS } else { FINE_TICK_NANOS };
         let stamp = if nanos(SystemTime::now()).abs_diff(ctime) < tick { Stamp::RecentCtime } else { Stamp::Ctime };
         let stamp = stamp(Time::from_nanos(ctime));
-        Node { kind, id, mode: meta.mode(), size: meta.len(), mtime: mtime_of(meta), stamp }.normalized()
+        let node = Node { kind, id, mode: meta.mode(), size: meta.len(), mtime: mtime_of(meta), stamp };
+        host::simulated().map_or(node, |host| host.stat(meta, node)).normalized()
     }
 
     pub fn remote(attr: &Attr) -> Node {

@@ -9,12 +9,15 @@ use proto::message::Refusal;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 const FIRST_DELAY: Duration = Duration::from_millis(25);
 const MAX_DELAY: Duration = Duration::from_secs(30);
 /// A race is reported only when it persists, after about three seconds.
 const SILENT_ATTEMPTS: u32 = 7;
+/// Gives a delay of under a second between the checks for a close.
+const POLL_ATTEMPTS: u32 = 5;
 /// Further failures of one round appear only in the status.
 const MAX_LOGGED: usize = 20;
 
@@ -25,6 +28,9 @@ pub enum Busy {
     Changed,
     #[error("a program has it open for writing; close it there")]
     Open,
+    /// It ends by itself, so the path stays pending and never counts as an error.
+    #[error("a program on a mount is overwriting it")]
+    Overwriting,
     #[error("it depends on another change that has failed")]
     Blocked,
     #[error("it is a symlink to a missing file")]
@@ -89,7 +95,8 @@ impl Retries {
         }
         let earlier = self.retried.remove(path);
         let (least, pause) = if is_race(error) { (0, Duration::ZERO) } else { (SILENT_ATTEMPTS, cost * 4) };
-        let attempts = earlier.as_ref().map_or(0, |earlier| earlier.attempts + 1).max(least);
+        let most = if matches!(error.downcast_ref(), Some(Busy::Overwriting)) { POLL_ATTEMPTS } else { u32::MAX };
+        let attempts = earlier.as_ref().map_or(0, |earlier| earlier.attempts + 1).max(least).min(most);
         let message = (attempts >= SILENT_ATTEMPTS).then(|| explain(error));
         if let Some(text) = &message
             && earlier.is_none_or(|earlier| earlier.message != message)
@@ -109,6 +116,10 @@ impl Retries {
 
     pub fn paths(&self) -> impl Iterator<Item = &RelPath> {
         self.failures.keys()
+    }
+
+    pub fn unreported(&self) -> impl Iterator<Item = &RelPath> {
+        self.failures.iter().filter(|(_, failure)| failure.message.is_none()).map(|(path, _)| path)
     }
 
     pub fn reported(&self) -> impl Iterator<Item = (&RelPath, &str)> {

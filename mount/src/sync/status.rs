@@ -1,6 +1,8 @@
 //! `kfs status` for a synced folder. A running sync answers on a socket in `.kfs`, which works on a full disk too.
 
+pub mod commands;
 pub mod flush;
+pub mod lag;
 pub mod metrics;
 
 use super::choices::{Direction, NOTHING_TO_REVERT};
@@ -13,8 +15,10 @@ use crate::report::Reporter;
 use crate::text::shown;
 use crate::transfer::flow::Rate;
 use anyhow::{Context, Result, ensure};
+use commands::Commands;
 use indicatif::{BinaryBytes, ProgressBar, WeakProgressBar};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsRawFd;
@@ -47,6 +51,8 @@ pub struct Report {
     pub errors: List,
     pub skipped: List,
     pub held_deletions: u64,
+    /// The parts of the held deletions that `--hold` can name.
+    pub holds: List,
     pub warning: Option<String>,
     /// What keeps the whole folder from syncing.
     pub problem: Option<String>,
@@ -90,6 +96,7 @@ struct Line {
 /// What a syncer shares with its socket.
 pub struct Monitor {
     pub events: Arc<Events>,
+    pub(super) commands: Commands,
     pub reporter: Arc<dyn Reporter>,
     live: Mutex<Live>,
 }
@@ -107,8 +114,7 @@ pub fn describe(dir: &Path, as_json: bool) -> Result<Option<String>> {
     let Some(pairing) = (if is_in_mount(&dir) { None } else { Pairing::load(&dir)? }) else { return Ok(None) };
     let report = match request(&dir, QUERY) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
-            let saved = serde_json::from_slice(&fs::read(dir.join(STATE_DIR).join(SAVED_FILE)).unwrap_or_default());
-            Report { pid: None, state: Phase::Stopped, ..saved.unwrap_or_default() }.with_pairing(&dir, &pairing)
+            Report { pid: None, state: Phase::Stopped, ..saved(&dir) }.with_pairing(&dir, &pairing)
         }
         report => report.with_context(|| format!("the sync of {} does not respond", shown(&dir)))?,
     };
@@ -152,6 +158,9 @@ pub fn serve(dir: &Path, monitor: Arc<Monitor>) -> io::Result<()> {
         if request == [flush::REQUEST] {
             return flush::enqueue(stream, &monitor);
         }
+        if request == [commands::REQUEST] {
+            return commands::accept(stream, &monitor);
+        }
         if let Some(known) = Request::ALL.into_iter().find(|known| [*known as u8] == request) {
             monitor.events.push(|queue| _ = queue.requests.insert(known));
         }
@@ -159,6 +168,10 @@ pub fn serve(dir: &Path, monitor: Arc<Monitor>) -> io::Result<()> {
     };
     let accept = move || listener.incoming().flatten().for_each(|stream| drop(answer(stream)));
     std::thread::Builder::new().name("kfs-status".to_owned()).spawn(accept).map(drop)
+}
+
+fn saved(dir: &Path) -> Report {
+    serde_json::from_slice(&fs::read(dir.join(STATE_DIR).join(SAVED_FILE)).unwrap_or_default()).unwrap_or_default()
 }
 
 fn request(dir: &Path, request: u8) -> io::Result<Report> {
@@ -181,7 +194,12 @@ impl Monitor {
         let events = Arc::new(Events::default());
         // Anything may have changed while no sync was running.
         events.push(|queue| queue.scope.add_everything());
-        Monitor { events, reporter, live: Mutex::new(Live { report, ..Live::default() }) }
+        Monitor {
+            events,
+            commands: Commands::default(),
+            reporter,
+            live: Mutex::new(Live { report, ..Live::default() }),
+        }
     }
 
     pub fn update<T>(&self, change: impl FnOnce(&mut Report) -> T) -> T {
@@ -238,6 +256,14 @@ impl Monitor {
 impl List {
     pub fn of<'a>(paths: impl Iterator<Item = &'a RelPath>) -> List {
         List::with_reasons(paths.map(|path| (path, "")))
+    }
+
+    pub fn of_holds(holds: &BTreeMap<RelPath, u64>) -> List {
+        let line = |(path, files): (&RelPath, &u64)| Line {
+            path: path.to_string(),
+            reason: format!("{files} file{}", if *files == 1 { "" } else { "s" }),
+        };
+        List { count: holds.len(), items: holds.iter().take(MAX_LISTED).map(line).collect() }
     }
 
     pub fn with_reasons<'a>(lines: impl Iterator<Item = (&'a RelPath, &'a str)>) -> List {
@@ -304,6 +330,7 @@ impl Report {
         ]
         .into_iter()
         .chain(differences)
+        .chain((self.holds.count > 0).then_some(("holds (add --hold PATH to answer only one)", &self.holds)))
         {
             lines.extend((list.count > 0 || self.pid.is_some()).then(|| format!("{title}: {}", list.count)));
             let line =

@@ -17,7 +17,8 @@ use crate::report::Reporter;
 use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
+use tokio::time::Instant;
 
 /// Finds what inotify does not report, such as writes through other hard links.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(3600);

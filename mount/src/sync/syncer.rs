@@ -1,5 +1,6 @@
 //! Runs the rounds of one folder, and decides when the next is due.
 
+mod commands;
 mod execute;
 
 use super::choices::Direction;
@@ -30,7 +31,8 @@ use crate::remote::Remote;
 use crate::text::shown;
 use anyhow::{Result, anyhow, bail, ensure};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 const ERROR_DELAY: Duration = Duration::from_secs(5);
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -106,7 +108,10 @@ impl<'a> Syncer<'a> {
             }
             self.publish();
             match result {
-                Ok(()) => self.monitor.set_problem(None),
+                Ok(()) => {
+                    self.monitor.set_problem(None);
+                    self.serve_commands();
+                }
                 Err(error) => self.recover(error).await?,
             }
             if !self.flushes.is_empty() && self.is_settled() {
@@ -306,6 +311,7 @@ impl<'a> Syncer<'a> {
     async fn guard_deletions(&mut self, scope: &Scope, items: &Items, plan: &mut Plan) -> Result<()> {
         let is_deleting = self.deletions.guard.pending().next().is_some();
         self.deletions.checkouts.observe(items, &plan.actions, is_deleting, &self.disk, &self.remote).await;
+        self.deletions.restores.observe(items, &plan.actions, &self.remote).await?;
         let (base, total) = (self.ledger.state.snapshot()?, self.survey.selected_files(&self.ledger.state));
         for action in self.deletions.filter(scope, items, plan, &base, total, &self.monitor.events) {
             self.retries.postpone(&action.path);
@@ -326,6 +332,7 @@ impl<'a> Syncer<'a> {
             ];
             (report.state, report.files) = (phase, self.survey.selected_files(&self.ledger.state));
             (report.held_deletions, report.warning) = (held, warning);
+            report.holds = List::of_holds(self.deletions.holds());
             report.pending = List::of(
                 self.deletions
                     .guard

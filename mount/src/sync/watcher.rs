@@ -1,6 +1,7 @@
 //! Watches the local directories that scans list, and knows when inotify can miss changes.
 
 use super::events::Events;
+use super::host;
 use super::path::RelPath;
 use notify::event::{AccessKind, AccessMode, ModifyKind};
 use notify::{ErrorKind, Event, EventKind, RecommendedWatcher, RecursiveMode, Watcher};
@@ -43,6 +44,9 @@ impl LocalWatcher {
 
     /// Watching the root begins a full scan, which watches every directory again.
     pub fn watch(&mut self, dir: &RelPath) {
+        if let Some(host) = host::simulated() {
+            return host.watch(&self.root, dir.as_path());
+        }
         if dir.is_root() {
             self.begin_full_scan();
         }

@@ -16,7 +16,8 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::ops::Range;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// A slower chunk shrinks the window, because small files queue behind it.
 const MAX_CHUNK_DELAY: Duration = Duration::from_secs(1);

@@ -1,15 +1,16 @@
-//! Requests that read a namespace's change feed.
+//! Requests that read a namespace's change feed, and the report from which it learns of closed files.
 //!
 //! Paths start at the namespace's root and have no leading slash; the root's own path is empty.
 
 use super::{Author, FileKind};
-use crate::ids::{Epoch, Time};
+use crate::ids::{Epoch, Ino, Position, Time};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// The first request starts the namespace's feed. A session that has sent one gets no more leases.
+/// Except for `Writing`, the first request starts the namespace's feed, and a session that has sent one gets no more
+/// leases.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum FeedRequest {
@@ -18,6 +19,27 @@ pub enum FeedRequest {
     /// → `Page`: the changes after a cursor that affect `path`. With `wait`, the request parks while there are no
     /// changes at all. It cancels the session's previous parked request.
     Changes { after: FeedCursor, path: Bytes, wait: bool },
+    /// `Changes`, with [`ChangeKind::Close`] and [`Change::is_unclosed`].
+    ChangesAndCloses { after: FeedCursor, path: Bytes, wait: bool },
+    /// → `Closed`. A mount names all files that it is still writing. This closes its other files, unless they changed
+    /// after the record at `seen`, so a late or repeated report does no harm.
+    ///
+    /// After the first report, each file that the session or a successor creates or writes is unclosed until the next.
+    Writing { files: Vec<Ino>, seen: Position },
+    /// → `Unclosed`, with one entry for each live session that is writing the file.
+    Unclosed { ino: Ino },
+    /// → `Files`: those of `files` that a restore has deleted, as far as the feed reaches back.
+    DeletedByRestore { files: Vec<Ino> },
+}
+
+impl FeedRequest {
+    /// The most files in one request, and the most unclosed files of one session.
+    pub const MAX_FILES: usize = 4096;
+
+    /// Older state machines refuse the request with `NotUnderstood`.
+    pub fn machine_version(&self) -> u32 {
+        if matches!(self, FeedRequest::Head { .. } | FeedRequest::Changes { .. }) { 2 } else { 4 }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +61,41 @@ pub enum FeedResponse {
     Expired,
     /// The cursor belongs to another feed, or the server has lost changes before it.
     Diverged,
+    Closed {
+        /// Some files changed after `seen`, and need another report.
+        has_more: bool,
+        /// Without a feed, nobody waits for reports.
+        has_feed: bool,
+    },
+    Unclosed(Vec<UnclosedFile>),
+    Files(Vec<Ino>),
+}
+
+/// What a mount has done to a file that it has not closed yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct UnclosedFile {
+    pub kind: WriteKind,
+    /// The time since it got this kind.
+    pub age_ms: u64,
+    /// The time since the last write.
+    pub idle_ms: u64,
+}
+
+impl UnclosedFile {
+    pub fn new(kind: WriteKind, age_ms: u64, idle_ms: u64) -> UnclosedFile {
+        UnclosedFile { kind, age_ms, idle_ms }
+    }
+}
+
+/// A file has the greatest kind among its writes since the last close.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum WriteKind {
+    Append,
+    Create,
+    /// Existing content was truncated or replaced.
+    Overwrite,
 }
 
 /// Identifies a change and all changes before it.
@@ -86,6 +143,10 @@ pub struct Change {
     pub from: Option<Bytes>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub author: Option<Author>,
+    /// A mount is writing the file, and a `Close` follows unless the file is deleted or the mount never returns.
+    /// Transfers publish complete files and older mounts report no closes, so their changes never have this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unclosed: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,11 +162,22 @@ pub enum ChangeKind {
     Exchange,
     /// Something below the path has changed, but its path is too long or it has too many names.
     Rescan,
+    /// A mount has finished writing the file, and the server has all of it.
+    Close,
 }
 
 impl Change {
     pub fn new(time: Time, kind: ChangeKind, file_kind: FileKind, path: Bytes) -> Change {
-        Change { cursor: FeedCursor::default(), time, kind, file_kind, path, from: None, author: None }
+        Change {
+            cursor: FeedCursor::default(),
+            time,
+            kind,
+            file_kind,
+            path,
+            from: None,
+            author: None,
+            is_unclosed: false,
+        }
     }
 
     pub fn paths(&self) -> impl Iterator<Item = &[u8]> {

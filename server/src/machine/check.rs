@@ -147,6 +147,8 @@ impl Check<'_> {
             table::RETAINED,
             table::TOMBSTONE,
             table::DEVICE_ACTIONS,
+            table::WRITER,
+            table::DELETED_BY_RESTORE,
             table::TRANSFER,
             table::PARTIAL,
         ];

@@ -9,6 +9,7 @@ mod session_ops;
 mod wait;
 
 use super::files::{OpenFiles, Uploads};
+use super::history::writers;
 use super::locks::Locks;
 use super::queue::{Bursts, Flushes, Queue};
 use super::quota::Quotas;
@@ -48,6 +49,7 @@ impl Clients {
         if let Some(evicted) = self.uploads.quotable_for_now(&turn.ctx, id) {
             self.quotas.drop_reserve(evicted);
             transfers::forget(&mut turn.rows, evicted);
+            writers::forget(&mut turn.rows, evicted);
         }
         self.sessions.release_leases(turn, id, &session);
         self.open_files.closed_all(turn, id);

@@ -25,6 +25,8 @@ pub(crate) enum Feature {
     Marks,
     /// The change feed.
     Feed,
+    /// The feed records closes, and the deletions that restores make.
+    FeedDetails,
     /// A silent session's locks and unlinked files wait for its successor.
     DormantSessions,
     /// Each session draws inode numbers from its own range.
@@ -110,6 +112,7 @@ impl Feature {
             | Self::RestorePoints
             | Self::Routing => 3,
             Self::OpeningLookups | Self::ServerConditions | Self::AbandonedUploads | Self::DeviceActions => 4,
+            Self::FeedDetails => 4,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,
             Self::CheckedRelocation => Preflight::MACHINE_VERSION,
@@ -125,6 +128,7 @@ impl Feature {
 /// Whether a state machine at `version` can decode `extension`.
 pub fn is_understood(extension: &Extension, version: u32) -> bool {
     let since = match extension {
+        Extension::Feed(call) => call.machine_version(),
         Extension::History(call) => call.machine_version(),
         Extension::Account(call) => call.machine_version(),
         Extension::Relocate(Relocate::CopyFile { .. } | Relocate::Preflight(_)) => Feature::CheckedRelocation.since(),

@@ -25,6 +25,7 @@ mod pressure;
 mod snapshots;
 mod tombstones;
 mod versions;
+pub(super) mod writers;
 
 pub(super) use authors::{first_writer, intern_author, next_writer};
 pub(super) use content::{Charge, Retained, Transition, charge_content, retained_prefix};

@@ -127,7 +127,7 @@ impl Queue {
     }
 
     /// Tells the namespace's parked readers to ask again.
-    fn wake_watchers(&mut self, turn: &mut Turn, sessions: &mut Sessions) {
+    pub fn wake_watchers(&mut self, turn: &mut Turn, sessions: &mut Sessions) {
         for (session, number) in self.state.watchers.remove(&turn.ctx.namespace).unwrap_or_default() {
             self.decide(turn, sessions, session, number, Err(Refusal::Again), &[]);
         }

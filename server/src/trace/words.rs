@@ -5,9 +5,9 @@ mod accounts;
 
 use proto::chunk::ChunkName;
 use proto::message::{
-    Acked, Admin, Answer, Attr, AttrChange, Delete, Envelope, Extension, Heartbeat, Listing, Lock, LockOp, LockOwner,
-    LockRange, Locked, NewUser, Op, Open, Outcome, Owner, Piece, Progress, Promise, Push, Quota, Refusal, Request,
-    Resource, ServerRecord, SessionOp, Source, Ticket, Upload, View, WriteAt,
+    Acked, Admin, Answer, Attr, AttrChange, Delete, Envelope, Extension, FeedRequest, Heartbeat, Listing, Lock, LockOp,
+    LockOwner, LockRange, Locked, NewUser, Op, Open, Outcome, Owner, Piece, Progress, Promise, Push, Quota, Refusal,
+    Request, Resource, ServerRecord, SessionOp, Source, Ticket, Upload, View, WriteAt,
 };
 use proto::{Ino, Name, Time};
 use serde::Serialize;
@@ -81,6 +81,9 @@ impl Words {
             Extension::Checked(_) => Words::op(&envelope.request.op).with("checked", true),
             Extension::History(request) => Words::new("history").with("request", format!("{request:?}")),
             Extension::Account(request) => Words::account_request(request),
+            Extension::Feed(FeedRequest::Writing { files, .. }) => {
+                Words::new("writing").with("files", files.len() as u64)
+            }
             Extension::Feed(_) => Words::new("feed"),
             Extension::Relocate(proto::message::Relocate::Preflight(_)) => Words::new("preflight"),
             Extension::Relocate(_) => Words::op(&envelope.request.op).with("relocate", true),

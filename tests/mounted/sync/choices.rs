@@ -32,7 +32,7 @@ fn a_receive_only_folder_keeps_its_changes_until_they_are_reverted() {
     assert_eq!(user.status("b")["differences"]["count"], 4);
     user.output("sync b --revert");
     eventually("the revert", || user.tree("a") == user.tree("b") && user.status("b")["state"] == "synced");
-    assert_eq!(user.sh("cat b/.kfs/trash/*/{edited,d/added}; echo later >b/edited"), "mine\nmine\n");
+    assert_eq!(user.sh("cat b/.kfs/trash/*Z/{edited,d/added}; echo later >b/edited"), "mine\nmine\n");
     eventually("the later edit", || user.status("b")["differences"]["count"] == 1);
 }
 

@@ -6,6 +6,7 @@ use crate::connect::Access;
 use crate::history::compare::{self, Change};
 use crate::history::past;
 use crate::history::when::{self, Moment};
+use crate::location::FolderSync;
 use crate::remote::Tree;
 use crate::text::printable;
 use proto::message::{Attr, FileKind};
@@ -36,8 +37,11 @@ pub struct DiffArgs {
     pub path: OsString,
 }
 
-pub async fn run(home: &Tree, args: &DiffArgs) -> anyhow::Result<()> {
+pub async fn run(home: &Tree, args: &DiffArgs, sync: &FolderSync) -> anyhow::Result<()> {
     let (path, shown) = (&args.path, printable(args.path.as_bytes()));
+    if args.to.is_none() {
+        sync.before_reading(from_ref(path), &Terminal::default()).await?;
+    }
     let tree = &home.enter(path).await?;
     let old = past::open(home, tree, from_ref(path), &args.at, &Terminal::default()).await?;
     let new = match &args.to {

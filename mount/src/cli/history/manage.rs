@@ -27,7 +27,18 @@ pub struct Scope {
 
 impl Scope {
     pub fn run(&self, is_change: bool, work: impl AsyncFnOnce(&Tree) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        self.run_synced(is_change, false, work)
+    }
+
+    /// With `awaits_sync`, first lets a synced folder send its changes.
+    fn run_synced(
+        &self,
+        is_change: bool,
+        awaits_sync: bool,
+        work: impl AsyncFnOnce(&Tree) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
         let location = Location::find_or_default(&self.access, self.share.clone())?;
+        let sync = location.folder_sync();
         connection::read(if is_change { location.writable()? } else { location }, async |home, paths| {
             let tree = home.enter(&paths[0]).await?;
             ensure!(
@@ -42,6 +53,9 @@ impl Scope {
                     "permission denied: only the owner of a share can manage its snapshots and history"
                 );
                 proto::errln!("kfs: this applies to {}", scope_name(&tree, &paths[0]).await?);
+            }
+            if awaits_sync {
+                sync.before_reading(&[tree.root_path(&paths[0])?], &Terminal::default()).await?;
             }
             work(&tree).await
         })
@@ -91,7 +105,7 @@ pub enum SnapshotCommand {
 
 pub fn snapshot(command: SnapshotCommand) -> anyhow::Result<()> {
     match command {
-        SnapshotCommand::Create { scope, at, name } => scope.run(true, async |tree| {
+        SnapshotCommand::Create { scope, at, name } => scope.run_synced(true, at.is_none(), async |tree| {
             let mark = snapshots::create(tree, &name, at.as_ref(), &Terminal::default()).await?;
             Ok(outln!("created snapshot {name} of version {}", describe(&mark))?)
         }),

@@ -5,15 +5,15 @@ use crate::cli::connection;
 use crate::cli::terminal::{Terminal, ask};
 use crate::connect::Access;
 use crate::history::restore::{self, Leftovers, Mode, Source, Step, Target};
-use crate::history::undelete;
 use crate::history::when::{self, Moment, version_id};
+use crate::history::{emptied_share, undelete};
 use crate::location::Location;
 use crate::remote::Tree;
 use crate::text::shown;
 use anyhow::{Result, ensure};
 use proto::message::{FileKind, When};
 use proto::outln;
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::ffi::{OsStr, OsString};
 use std::io::IsTerminal;
 
@@ -46,33 +46,51 @@ pub struct UndeleteArgs {
     paths: Vec<OsString>,
 }
 
+/// A line of output. It waits until a synced folder has caught up, so that "restored" is true there.
+enum Line {
+    Restored(String),
+    Undo(String),
+}
+
+type Output = RefCell<Vec<Line>>;
+
 pub fn restore(RestoreArgs { access, at, delete, dry_run, path }: RestoreArgs) -> Result<()> {
     let location = Location::find(&access, &[path])?;
     let (location, mode) = if delete { (location.without_fallback(), Mode::Exact) } else { (location, Mode::Replace) };
     if dry_run {
-        return connection::read(location, async |home, paths| print_plan(home, &paths[0], &at, mode).await);
+        let sync = location.folder_sync();
+        return connection::read(location, async |home, paths| {
+            sync.before_reading(paths, &Terminal::default()).await?;
+            print_plan(home, &paths[0], &at, mode).await
+        });
     }
-    for_each_path(location, async |home, target, path| {
+    for_each_path(location, mode, async |home, target, path, output| {
         let source = Source::find(home, target.live, path, &at, target.reporter).await?;
         confirm_publishing(target.live, path, &source, &at).await?;
-        restore_path(target, path, source, mode).await
+        restore_path(target, path, source, mode, output).await
     })
 }
 
 pub fn undelete(args: &UndeleteArgs) -> Result<()> {
-    for_each_path(Location::find(&args.access, &args.paths)?, async |home, target, path| {
+    for_each_path(Location::find(&args.access, &args.paths)?, Mode::Keep, async |home, target, path, output| {
+        emptied_share::refuse_below_deleted_link(target.live, path).await?;
         let source = match undelete::find_source(target.live, path, args.recursive).await {
             Err(error) => Some(before_sharing::find_source(home, target, path, error).await?),
             Ok(source) => source,
         };
         let is_directory = source.as_ref().is_none_or(|source| source.attr.kind == FileKind::Dir);
         if let Some(source) = source {
-            restore_path(target, path, source, Mode::Keep).await?;
+            restore_path(target, path, source, Mode::Keep, output).await?;
         }
+        // The path may have become the root of a share again.
+        let entered = if args.recursive && !is_directory { home.enter(path).await? } else { target.live.clone() };
+        let is_directory = is_directory || entered.root != target.live.root;
+        let target = Target { live: &entered, ..target };
         if is_directory && args.recursive {
             let count = undelete::refill(target, path).await?;
-            outln!("restored {count} deleted name{} below {}", if count == 1 { "" } else { "s" }, shown(path))?;
-            let restore = async |path: &OsStr, source| restore_path(target, path, source, Mode::Keep).await;
+            let text = format!("{count} deleted name{} below {}", if count == 1 { "" } else { "s" }, shown(path));
+            output.borrow_mut().push(Line::Restored(text));
+            let restore = async |path: &OsStr, source| restore_path(target, path, source, Mode::Keep, output).await;
             before_sharing::refill(home, target, path, restore).await?;
         } else if is_directory {
             undelete::report_remaining(target, path).await?;
@@ -81,21 +99,39 @@ pub fn undelete(args: &UndeleteArgs) -> Result<()> {
     })
 }
 
-fn for_each_path(location: Location, work: impl AsyncFn(&Tree, Target<'_>, &OsStr) -> Result<()>) -> Result<()> {
+fn for_each_path(
+    location: Location,
+    mode: Mode,
+    work: impl AsyncFn(&Tree, Target<'_>, &OsStr, &Output) -> Result<()>,
+) -> Result<()> {
     let (leftovers, entered, terminal) = (Leftovers::default(), OnceCell::new(), Terminal::default());
+    let (sync, output) = (location.folder_sync(), Output::default());
+    let mut is_everywhere = !sync.is_in_folder();
     let work = async |home: &Tree, paths: &[OsString]| {
+        match mode {
+            Mode::Keep => sync.before_reading(paths, &terminal).await?,
+            Mode::Replace | Mode::Exact => sync.before_replacing(paths, &terminal).await?,
+        }
         let tree = home.enter_all(paths).await?;
         let target = Target { live: entered.get_or_init(|| tree), leftovers: &leftovers, reporter: &terminal };
         for path in paths {
-            work(home, target, path).await?;
+            work(home, target, path, &output).await?;
         }
+        is_everywhere = sync.after_restoring(paths, &terminal).await?;
         Ok(())
     };
-    connection::change_with_cleanup(location, work, async || {
+    let result = connection::change_with_cleanup(location, work, async || {
         if let Some(tree) = entered.get() {
             leftovers.remove(&tree.session, &terminal).await;
         }
-    })
+    });
+    for line in output.take() {
+        match line {
+            Line::Restored(text) => outln!("restored {text}{}", if is_everywhere { "" } else { " on the server" })?,
+            Line::Undo(id) => outln!("the state before this restore is version {id}")?,
+        }
+    }
+    result
 }
 
 /// A directory from before sharing may hold files that were deleted to keep them from the members.
@@ -125,13 +161,11 @@ pub(super) async fn list_published(live: &Tree, path: &OsStr, source: &Source) -
     .await
 }
 
-async fn restore_path(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -> Result<()> {
+async fn restore_path(target: Target<'_>, path: &OsStr, source: Source, mode: Mode, output: &Output) -> Result<()> {
     let version = source.describe();
     let undo = restore::run(target, path, source, mode).await?;
-    outln!("restored {} from version {version}", shown(path))?;
-    if let Some(undo) = undo {
-        outln!("the state before this restore is version {}", version_id(&undo))?;
-    }
+    output.borrow_mut().push(Line::Restored(format!("{} from version {version}", shown(path))));
+    output.borrow_mut().extend(undo.map(|undo| Line::Undo(version_id(&undo))));
     Ok(())
 }
 

@@ -3,13 +3,14 @@
 use super::manage::{Scope, change};
 use crate::cli::connection;
 use crate::cli::terminal::ask;
+use crate::history::editor_files::EditorFiles;
 use crate::history::purge::Purge;
 use crate::history::when::{Moment, describe, local_time};
 use crate::history::{duration_text, explain_refusal};
 use crate::location::Location;
 use crate::remote::Tree;
 use crate::remote::session::Session;
-use crate::text::shown;
+use crate::text::{quoted, shown};
 use anyhow::{Context, Result, ensure};
 use indicatif::BinaryBytes;
 use proto::message::{HistoryPressure, HistoryRequest, HistoryUsage, Op, SessionOp};
@@ -153,6 +154,21 @@ async fn purge(session: &Session, before: Option<Moment>, is_confirmed: bool) ->
 }
 
 async fn purge_path(home: &Tree, path: &OsStr, is_confirmed: bool) -> Result<()> {
+    let editor_files = EditorFiles::of(home, path).await.with_context(|| format!("cannot purge {}", shown(path)))?;
+    let purged = purge_versions(home, path, is_confirmed).await;
+    // Also after a failure: a file that was never saved has only its swap file.
+    let listed = editor_files.list().await;
+    for copy in listed.iter().flatten() {
+        proto::errln!(
+            "kfs: warning: the editor's copy {} may have the same content; delete it if it exists, and run `kfs history purge {}`",
+            shown(copy),
+            quoted(copy)
+        );
+    }
+    purged.and(listed.map(drop).context("cannot look for editors' swap and backup files; see `kfs ls --deleted`"))
+}
+
+async fn purge_versions(home: &Tree, path: &OsStr, is_confirmed: bool) -> Result<()> {
     let name = shown(path);
     let purges = Purge::prepare(home, path).await.with_context(|| format!("cannot purge {name}"))?;
     confirm_purge(&name, is_confirmed).await?;

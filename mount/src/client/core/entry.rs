@@ -4,7 +4,7 @@ use super::attempts::Attempts;
 use bytes::Bytes;
 use proto::chunk::ChunkName;
 use proto::message::{
-    Acked, Attr, Extension, Op, Outcome, Preflight, Promise, Relocate, Request, SessionOp, Then, Upload,
+    Acked, Attr, Extension, FeedRequest, Op, Outcome, Preflight, Promise, Relocate, Request, SessionOp, Then, Upload,
 };
 use proto::{Position, RequestNo, SessionId, Time};
 use std::collections::BTreeSet;
@@ -199,7 +199,8 @@ impl<W> Entry<W> {
 impl<W: Waiter> Entry<W> {
     /// Whether a caller depends on this request.
     pub(super) fn is_wanted(&self) -> bool {
-        !is_upkeep(&self.op) && !self.is_moot() && !self.op.is_merge()
+        let is_report = matches!(self.extension.as_deref(), Some(Extension::Feed(FeedRequest::Writing { .. })));
+        !is_upkeep(&self.op) && !is_report && !self.is_moot() && !self.op.is_merge()
     }
 
     /// It is a view that nobody waits for any more.

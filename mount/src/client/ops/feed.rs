@@ -1,14 +1,19 @@
-//! Reads the namespace's change feed.
+//! Reads the namespace's change feed, and reports closed files to it.
 
 use crate::client::Client;
+use crate::client::session::Submitted;
 use crate::client::types::{CallError, ExtensionError};
-use proto::Epoch;
+use bytes::Bytes;
 use proto::message::{Extension, FeedCursor, FeedRequest, FeedResponse, Refusal, Response};
+use proto::{Epoch, Ino, Position};
 
 impl Client {
     /// Never returns `Indexing`. A request with `wait` has no timeout. The session gets no leases afterwards.
     pub(crate) async fn feed(&self, request: FeedRequest) -> Result<FeedResponse, ExtensionError> {
-        let waits = matches!(request, FeedRequest::Changes { wait: true, .. });
+        let waits = matches!(
+            request,
+            FeedRequest::Changes { wait: true, .. } | FeedRequest::ChangesAndCloses { wait: true, .. }
+        );
         loop {
             let patience = if waits { self.patience().without_timeout() } else { self.patience() };
             match self.request(Extension::Feed(request.clone()), &patience).await {
@@ -20,6 +25,24 @@ impl Client {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Asks about single files, in a record that concurrent questions share. `None` if the servers are too old.
+    pub(crate) async fn ask_feed(&self, request: FeedRequest) -> Result<Option<FeedResponse>, CallError> {
+        let call = Some(Extension::Feed(request));
+        match self.call_batched(Extension::CARRIER, call, Bytes::new(), &self.patience()).await {
+            Err(error) if error.refusal() == Some(Refusal::NotUnderstood) => Ok(None),
+            reply => match Response::decode(&reply?.payload) {
+                Some(Response::Feed(response)) => Ok(Some(response)),
+                _ => Err(CallError::WrongAnswer { op: "feed" }),
+            },
+        }
+    }
+
+    /// Submits [`FeedRequest::Writing`] behind all earlier requests.
+    pub(crate) fn report_writing(&self, files: Vec<Ino>, seen: Position) -> Submitted {
+        let report = Extension::Feed(FeedRequest::Writing { files, seen });
+        self.inner.session.submit_extended_uncounted(Extension::CARRIER, report)
     }
 
     pub(crate) async fn feed_head(&self) -> Result<(FeedCursor, Epoch), ExtensionError> {

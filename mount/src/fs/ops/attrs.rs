@@ -89,6 +89,7 @@ impl Fs {
         let change = self.stored_change(&set)?;
         let size = change.size;
         let volume = self.volume(ino);
+        let _writing = size.map(|_| volume.writer().path_write());
         if let Some(size) = size {
             if size > Upload::MAX_FILE_BYTES {
                 return Err(FsError::FileTooLarge { max: Upload::MAX_FILE_BYTES });

@@ -18,6 +18,9 @@ impl Fs {
         if self.root_volume().meta().has_bursts() {
             fs.enable_bursts();
         }
+        if self.root_volume().writer().has_close_reports() {
+            fs.enable_close_reports();
+        }
         if self.has_offline_reads() {
             fs.enable_offline_reads();
         }

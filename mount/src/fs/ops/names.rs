@@ -74,6 +74,7 @@ impl Fs {
         node: NewNode,
         patience: &Patience,
     ) -> Result<Stat, FsError> {
+        let _writing = self.root_volume().writer().path_write();
         let attr = self.make(who, self.ino(dir), name, node, None, patience).await?;
         Ok(self.stat(&attr))
     }

@@ -79,17 +79,24 @@ impl Fs {
     ) -> Result<(Stat, Opened), FsError> {
         let node = NewNode { kind: FileKind::File, mode, rdev: 0 };
         let bypasses = self.inner.kernel.count_create() && how.may_bypass;
+        let _writing = self.root_volume().writer().path_write();
         let attr = self.make(who, self.ino(dir), name, node, None, patience).await?;
         let (handle, pages) = self.volume(attr.ino).writer().create_handle(&attr, how.append, bypasses);
         Ok((self.stat(&attr), Opened { handle: self.inner.handles.add_file(handle), pages }))
     }
 
-    /// A handle whose open(2) flags allow writing keeps `kfs share` from moving its file.
+    /// Lets the change feed record closes. The caller must then use [`Fs::note_access_mode`].
+    pub(crate) fn enable_close_reports(&self) {
+        self.root_volume().writer().enable_close_reports();
+    }
+
+    /// A handle whose open(2) flags allow writing keeps its file unfinished, and keeps `kfs share` from moving it.
     pub(crate) fn note_access_mode(&self, handle: u64, flags: i32) {
         if flags & libc::O_ACCMODE != libc::O_RDONLY
             && let Ok(handle) = self.inner.handles.file(handle)
         {
             handle.keep_write_access(self.client().write_access(handle.ino()));
+            handle.set_writable();
         }
     }
 

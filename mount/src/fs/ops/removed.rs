@@ -97,6 +97,7 @@ impl Fs {
         let found = self.lookup_and_open(dir, name, patience).await?;
         let own = found.filter(|(stat, _)| is_ordinary(stat) && stat.uid == uid && stat.mode & 0o600 == 0o600);
         let (mut stat, _open) = own.ok_or(FsError::refused(Refusal::Stale))?;
+        let _writing = self.root_volume().writer().path_write();
         if flags & libc::O_TRUNC != 0 {
             let truncate = SetAttr { size: Some(0), mtime: Some(SetTime::Now), ..SetAttr::default() };
             stat = self.setattr(stat.ino, truncate, patience).await?;

@@ -52,6 +52,10 @@ pub struct State {
     pub(super) handles: u32,
     /// Of these, those that go past the kernel's pages.
     pub(super) bypassing: u32,
+    /// The handles that are open for writing.
+    pub(super) writers: u32,
+    /// Set from the first such handle until the last is closed and all writes are acknowledged.
+    pub(super) is_unfinished: bool,
     pub(super) dirty: Dirty,
     /// The session whose lock what lies in `dirty` was written under, as far as there was one.
     pub(super) only_in: Option<SessionId>,
@@ -182,6 +186,8 @@ impl File {
                 is_tmpfile: false,
                 handles: 0,
                 bypassing: 0,
+                writers: 0,
+                is_unfinished: false,
                 dirty: Dirty::default(),
                 only_in: None,
                 known: Known::default(),

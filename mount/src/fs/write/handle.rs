@@ -21,6 +21,7 @@ pub struct FileHandle {
     pub(super) bypasses: bool,
     keeps_atime: AtomicBool,
     write_access: OnceLock<WriteAccess>,
+    is_writable: AtomicBool,
     /// A lock that was taken through it has been lost.
     lost: LostFlag,
     /// Of the file's [`Failures`].
@@ -38,6 +39,7 @@ impl FileHandle {
             bypasses,
             keeps_atime: AtomicBool::new(false),
             write_access: OnceLock::new(),
+            is_writable: AtomicBool::new(false),
             lost: LostFlag::default(),
             told,
             dropped,
@@ -80,6 +82,13 @@ impl FileHandle {
         self.write_access.get_or_init(|| access);
     }
 
+    /// The file is unfinished while this handle is open.
+    pub fn set_writable(&self) {
+        let mut state = self.file.state();
+        state.writers += u32::from(!self.is_writable.swap(true, Ordering::Relaxed));
+        state.is_unfinished = true;
+    }
+
     /// Applies `O_NOATIME`.
     pub fn keep_atime(&self) {
         self.keeps_atime.store(true, Ordering::Relaxed);
@@ -116,7 +125,9 @@ impl Writer {
             // There are no pages of it, so whatever there is is right.
             self.kernel.pages_are(attr.ino, attr.version);
         }
-        (FileHandle::new(file, append, bypasses, PagesDropped::default()), pages)
+        let handle = FileHandle::new(file, append, bypasses, PagesDropped::default());
+        handle.set_writable();
+        (handle, pages)
     }
 
     /// Releases a handle. Buffered data is sent in the background.
@@ -124,6 +135,7 @@ impl Writer {
         let is_clean = {
             let mut state = handle.file.state();
             state.bypassing -= u32::from(handle.bypasses);
+            state.writers -= u32::from(handle.is_writable.load(Ordering::Relaxed));
             state.is_clean()
         };
         if !is_clean {

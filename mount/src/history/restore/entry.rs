@@ -5,9 +5,11 @@
 //!
 //! A share can neither reference nor decrypt what the home stores, so a source from before sharing is copied.
 
+use super::links::Links;
 use super::{Leftovers, Mode};
 use crate::history::compare::{same_access, same_content};
 use crate::history::is_internal;
+use crate::remote::place::is_link_target;
 use crate::remote::session::{SessionError, ShareCall};
 use crate::remote::{RemoteError, Tree, child, wrong};
 use crate::text::shown;
@@ -36,6 +38,7 @@ pub struct Entry {
 pub struct Restorer<'a> {
     pub live: &'a Tree,
     pub leftovers: &'a Leftovers,
+    pub links: Links,
     pub mode: Mode,
     /// The tree before the restore.
     pub undo: Mark,
@@ -51,6 +54,12 @@ impl Restorer<'_> {
 
     /// Returns the entry's live inode and, for a directory, its entries.
     pub async fn restore(&self, entry: &Entry) -> Result<(Ino, Vec<Entry>), RemoteError> {
+        if entry.old.kind == FileKind::Symlink && !self.live.root.namespace().is_share() {
+            let target = self.past(entry.mark).readlink(entry.old.ino).await?;
+            if is_link_target(&target) {
+                return Ok((Box::pin(self.links.restore(self, entry, &target)).await?, Vec::new()));
+            }
+        }
         self.refuse_share(entry).await?;
         if entry.old.kind != FileKind::Dir {
             return Ok((self.file(entry).await?, Vec::new()));
@@ -96,7 +105,7 @@ impl Restorer<'_> {
         self.replace(entry, async |dir, name| self.change(entry, Upload::Link { ino, dir, name }).await).await.map(drop)
     }
 
-    async fn refuse_share(&self, entry: &Entry) -> Result<(), RemoteError> {
+    pub async fn refuse_share(&self, entry: &Entry) -> Result<(), RemoteError> {
         match &entry.current {
             Some(current) if self.live.is_share_link(current).await? => {
                 Err(RemoteError::CrossShare { path: shown(&entry.path) })
@@ -105,7 +114,7 @@ impl Restorer<'_> {
         }
     }
 
-    async fn file(&self, entry: &Entry) -> Result<Ino, RemoteError> {
+    pub async fn file(&self, entry: &Entry) -> Result<Ino, RemoteError> {
         if let Some(current) = &entry.current
             && same_content(&entry.path, (&self.past(entry.mark), &entry.old), (self.live, current)).await?
         {

@@ -6,7 +6,6 @@ use super::schedule::ENTRIES_IN_FLIGHT;
 use crate::history::compare::children;
 use crate::history::is_internal;
 use crate::remote::{RemoteError, child};
-use crate::text::shown;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use proto::message::{Attr, Delete, FileKind, Mark, Op};
 use proto::{Ino, Name};
@@ -15,7 +14,7 @@ use std::ffi::OsString;
 use std::path::Path;
 
 /// A name in the undo state.
-struct Candidate {
+pub struct Candidate {
     path: OsString,
     place: Option<(Ino, Name)>,
     current: Attr,
@@ -33,8 +32,13 @@ impl Candidate {
     }
 }
 
-pub async fn run(restorer: &Restorer<'_>, top: &Entry, progress: &mut Progress<'_>) -> Result<(), RemoteError> {
-    let Some(current) = restorer.live.at(restorer.undo).find(&top.path).await? else { return Ok(()) };
+/// Returns the surplus directories that still contain a link to a share.
+pub async fn run(
+    restorer: &Restorer<'_>,
+    top: &Entry,
+    progress: &mut Progress<'_>,
+) -> Result<Vec<Candidate>, RemoteError> {
+    let Some(current) = restorer.live.at(restorer.undo).find(&top.path).await? else { return Ok(Vec::new()) };
     let mut queue =
         vec![Candidate { path: top.path.clone(), place: top.place.clone(), current, old: Some(top.old.clone()) }];
     let (mut running, mut emptied, mut skipped) = (FuturesUnordered::new(), Vec::new(), Vec::new());
@@ -55,6 +59,16 @@ pub async fn run(restorer: &Restorer<'_>, top: &Entry, progress: &mut Progress<'
         }
     }
     emptied.retain(|dir| !skipped.iter().any(|kept| Path::new(kept).starts_with(&dir.path)));
+    remove_directories(restorer, emptied, progress).await
+}
+
+/// Returns those that a link to a share keeps.
+pub async fn remove_directories(
+    restorer: &Restorer<'_>,
+    dirs: Vec<Candidate>,
+    progress: &mut Progress<'_>,
+) -> Result<Vec<Candidate>, RemoteError> {
+    let (kept, mut emptied): (Vec<_>, Vec<_>) = dirs.into_iter().partition(|dir| restorer.links.keeps(&dir.path));
     emptied.sort_by_cached_key(|dir| Reverse(dir.depth()));
     for level in emptied.chunk_by(|a, b| a.depth() == b.depth()) {
         let remove = async |candidate: &Candidate| {
@@ -63,7 +77,7 @@ pub async fn run(restorer: &Restorer<'_>, top: &Entry, progress: &mut Progress<'
         };
         progress.record_all(level.iter().map(remove)).await?;
     }
-    Ok(())
+    Ok(kept)
 }
 
 /// Deletes a surplus file, or returns the candidates in a directory.
@@ -71,9 +85,8 @@ async fn visit(restorer: &Restorer<'_>, source: Mark, candidate: &Candidate) -> 
     let (live, Candidate { path, current, .. }) = (restorer.live, candidate);
     if current.kind != FileKind::Dir {
         if live.is_share_link(current).await? {
-            return Err(RemoteError::CrossShare { path: shown(path) });
-        }
-        if let Some((dir, name)) = candidate.place.clone().filter(|_| candidate.is_surplus()) {
+            restorer.links.spare(path, live.readlink(current.ino).await?);
+        } else if let Some((dir, name)) = candidate.place.clone().filter(|_| candidate.is_surplus()) {
             restorer.checked(path, Some(current), Op::Delete(Delete::Unlink { dir, name })).await?;
         }
         return Ok(Vec::new());

@@ -150,7 +150,7 @@ pub(super) async fn execute(client: &Client, call: ShareCall) -> Result<Output, 
 
 async fn write(client: &Client, ino: Ino, offset: u64, plain: Bytes) -> Result<(), SessionError> {
     let (len, encrypting) = (plain.len() as u32, client.clone());
-    let content = tokio::task::spawn_blocking(move || encrypting.keys().seal_content(&plain)).await;
+    let content = proto::task::offload(move || encrypting.keys().seal_content(&plain)).await;
     let content = content.map_err(SessionError::failed)?.map_err(SessionError::failed)?;
     // The embedded broker keeps only a few megabytes of requests.
     let inline_bytes = if client.volatile() { INLINE_BYTES / 8 } else { INLINE_BYTES };

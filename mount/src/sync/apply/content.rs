@@ -42,6 +42,7 @@ impl Executor<'_> {
         if let Some(old) = item.now.local {
             self.disk.ensure_idle(path, old)?;
         }
+        self.await_close(item).await?;
         let (scanned, compared) = (node(item, Side::Remote), item.now.local.filter(|_| compares));
         let Fetched { remote, content, copy } = if scanned.kind == FileKind::Symlink {
             self.fetch_link(path, scanned, compared).await?
@@ -50,6 +51,9 @@ impl Executor<'_> {
             let order = self.order(path, Side::Remote, subject);
             self.transfers.downloads.get(order, async || self.fetching(path, item, compared).await).await?
         };
+        if remote.stamp != scanned.stamp {
+            self.await_close(item).await?;
+        }
         let Some(staged) = copy else {
             // With this base, the next round copies the remote time.
             let local = node(item, Side::Local);
@@ -109,7 +113,10 @@ impl Executor<'_> {
     /// The inode number survives a rename, but hard links share it.
     fn upload_key(&self, path: &RelPath) -> Result<ResumeKey> {
         let meta = fs::symlink_metadata(self.disk.join(path))?;
-        Ok(ResumeKey::of(&[&meta.ino().to_le_bytes(), if meta.nlink() > 1 { path.bytes() } else { b"" }]))
+        Ok(ResumeKey::of(&[
+            &Node::local(&meta).id.ino.to_le_bytes(),
+            if meta.nlink() > 1 { path.bytes() } else { b"" },
+        ]))
     }
 
     async fn fetching(&self, path: &RelPath, item: &Item, compared: Option<Node>) -> Result<Fetching> {

@@ -11,7 +11,8 @@ use crate::sync::status::{List, Phase};
 use crate::sync::transfers::InBackground;
 use anyhow::Result;
 use std::cell::RefCell;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Actions that share a commit. A crash makes sync compare at most these again.
 const BATCH_ACTIONS: usize = 2048;

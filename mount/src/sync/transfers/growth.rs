@@ -3,7 +3,8 @@
 use crate::sync::path::RelPath;
 use crate::sync::retry::Busy;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Each transfer reads the whole file, so the pause after it is a second for this many bytes.
 const BYTES_PER_PAUSE_SECOND: u64 = 32 << 20;

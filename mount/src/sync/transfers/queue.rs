@@ -3,6 +3,7 @@
 use super::growth::Growth;
 use crate::sync::disk::Disk;
 use crate::sync::events::Events;
+use crate::sync::host;
 use crate::sync::node::Node;
 use crate::sync::path::{RelPath, Scope};
 use crate::transfer::flow::{Flow, Lane, Rate};
@@ -14,10 +15,9 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tokio::runtime::Handle;
+use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// Files up to this size have their own slots, so that a photo does not wait for a film.
 const MEDIUM_BYTES: u64 = 32 << 20;
@@ -233,7 +233,7 @@ impl Task {
             _ = self.alive.changed() => return None,
         };
         let started = Instant::now();
-        let result = tokio::task::spawn_blocking(move || Handle::current().block_on(self.run(transfer))).await;
+        let result = host::spawn_blocking(move || self.run(transfer)).await;
         Some(Finished {
             result: result.unwrap_or_else(|panic| Err(panic.into())),
             duration: started.elapsed(),

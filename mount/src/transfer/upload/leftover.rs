@@ -60,7 +60,9 @@ impl Leftover {
 }
 
 pub fn new_name(prefix: &str, key: Option<ResumeKey>) -> Name {
-    let stem = format!("{prefix}{}-{:.12}", std::process::id(), SessionId::random().to_string());
+    // A simulated run must be the same in every process.
+    let pid = if cfg!(test) { 0 } else { std::process::id() };
+    let stem = format!("{prefix}{pid}-{:.12}", SessionId::random().to_string());
     let name = |text: String| Name::new(text.as_bytes()).expect("the parts are short and printable");
     let Some(key) = key else { return name(stem) };
     let mut names = (0..u64::MAX).map(|attempt| name(format!("{stem}{attempt:x}.{key}")));

@@ -14,8 +14,9 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
 const MEASUREMENT_LIFETIME: Duration = Duration::from_secs(5);
 /// How long an upload waits for running ones, which may need less than they have claimed.
@@ -61,7 +62,7 @@ impl Room {
             };
             if !std::mem::replace(&mut is_counted, true) {
                 let (file, limit) = (file.try_clone()?, free_bytes.saturating_add(stored_bytes));
-                let counted = tokio::task::spawn_blocking(move || data_bytes(&file, limit)).await??;
+                let counted = proto::task::offload(move || data_bytes(&file, limit)).await??;
                 bytes = counted.saturating_sub(stored_bytes);
             }
             if bytes > free_bytes || started.elapsed() >= CLAIM_TIMEOUT && bytes + self.claimed() > free_bytes {

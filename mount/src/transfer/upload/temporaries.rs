@@ -14,8 +14,8 @@ use proto::message::{Attr, AttrChange, Delete, FileKind, Listed, Op, Outcome, Re
 use proto::{Ino, Name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
-use tokio::time::timeout;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
 
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an upload waits for a cancelled one of the same file to stop.

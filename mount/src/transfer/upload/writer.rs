@@ -15,8 +15,9 @@ use proto::Ino;
 use proto::chunk::{CHUNK_BYTES, INLINE_BYTES, SEALED_OVERHEAD_BYTES};
 use proto::message::{FallocateHow, Op, Outcome, Piece, Range, Source, StoredExtent, Upload, View, WriteAt};
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 /// Smaller content is encrypted faster than another thread wakes.
 const SMALL_BYTES: usize = 64 << 10;
@@ -201,7 +202,7 @@ async fn upload_piece(client: Client, offset: u64, plain: Vec<u8>) -> Result<(Pi
         client.keys().seal_content(&plain)?
     } else {
         let client = client.clone();
-        tokio::task::spawn_blocking(move || client.keys().seal_content(&plain)).await??
+        proto::task::offload(move || client.keys().seal_content(&plain)).await??
     };
     let (source, payload) = if content.sealed.len() <= INLINE_BYTES + SEALED_OVERHEAD_BYTES {
         (Source::Inline { payload_from: 0, payload_len: content.sealed.len() as u32 }, content.sealed)

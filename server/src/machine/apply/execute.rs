@@ -245,6 +245,7 @@ fn apply(turn: &mut Turn, op: &Op, modifier: Option<&Modifier>, others: &dyn Oth
     if let Err(refusal) = tree::may_still(turn, op) {
         return (Err(refusal), Bytes::new());
     }
+    let write = history::writers::classify(turn, op);
     let done = match op {
         Op::View(view) => match tree::view(turn, view, others) {
             Ok((outcome, payload)) => (Ok(outcome), payload),
@@ -257,6 +258,7 @@ fn apply(turn: &mut Turn, op: &Op, modifier: Option<&Modifier>, others: &dyn Oth
         Op::Lock(_) | Op::Session(_) => unreachable!("locks and sessions are no rows"),
     };
     if let Ok(outcome) = &done.0 {
+        history::writers::note_write(turn, write, outcome);
         history::record_change(turn, op, outcome);
     }
     done

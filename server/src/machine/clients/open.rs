@@ -3,6 +3,7 @@
 use super::Clients;
 use crate::limits::limits;
 use crate::machine::effect::{Effect, Peer, Stop};
+use crate::machine::history::writers;
 use crate::machine::rows::{NamespaceRow, Rows, Turn, namespace_key};
 use crate::machine::sessions::{
     self, Delegations, EndedRow, MAX_MISSED, RESULTS_BYTES, Refused, Session, To, answer_effect, bound_results,
@@ -118,6 +119,9 @@ impl Clients {
             }
             waits.extend(self.sessions.waits_of_session(predecessor));
             ended.push(self.replace(turn, predecessor, &ticket, &mut left));
+        }
+        for predecessor in ended.iter().filter(|predecessor| predecessor.known) {
+            writers::inherit(&mut turn.rows, predecessor.session, id);
         }
         // All of them share one answer, which is to stay below a record's size.
         let mut room = RESULTS_BYTES;

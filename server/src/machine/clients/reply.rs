@@ -12,9 +12,19 @@ use proto::planted::{Bug, planted};
 
 impl Clients {
     pub fn answer_feed(&mut self, turn: &mut Turn, to: To, request: &FeedRequest) {
+        if let FeedRequest::Writing { files, seen } = request {
+            let (response, has_closed) = history::writers::report(turn, files, *seen);
+            if has_closed {
+                self.queue.wake_watchers(turn, &mut self.sessions);
+            }
+            let (result, payload) = respond(Ok(Response::Feed(response)));
+            return self.answer(turn, to, result, payload, false);
+        }
         // Feed readers cache nothing. With leases, a laptop that goes to sleep would stall every writer.
         self.sessions.bar_from_leases(to.session);
-        let (result, payload) = match history::read_feed(turn, request).transpose() {
+        let namespace = turn.ctx.namespace;
+        let live = self.sessions.live().iter().filter(|(_, session)| session.namespace == namespace).map(|(id, _)| *id);
+        let (result, payload) = match history::read_feed(turn, request, live).transpose() {
             Some(response) => respond(response.map(Response::Feed)),
             None => (self.queue.park_watcher(turn, &mut self.sessions, to), Bytes::new()),
         };

@@ -3,6 +3,7 @@
 use super::Clients;
 use crate::machine::cluster::Cluster;
 use crate::machine::effect::Effect;
+use crate::machine::history::writers;
 use crate::machine::queue::Parked;
 use crate::machine::quota::Reservation;
 use crate::machine::rows::Turn;
@@ -78,6 +79,9 @@ impl Clients {
             SessionOp::Undelegated => self.sessions.undelegated(to.session, self.queue.has_waiting_again(to.session)),
             SessionOp::Close => {
                 self.sessions.tell(turn, to, Ok(Outcome::Done));
+                if writers::log_out(turn) {
+                    self.queue.wake_watchers(turn, &mut self.sessions);
+                }
                 // It has nothing open that a successor could use.
                 self.open_files.closed_all(turn, to.session);
                 self.sessions.clear_opened(to.session);

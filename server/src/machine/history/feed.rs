@@ -4,12 +4,12 @@
 //! the invalidations of the changes in it, so that a watcher finds them on every mount.
 
 use super::authors::{self, MAX_AUTHOR_BYTES};
-use super::{feed_names, feed_record};
+use super::{feed_names, feed_record, writers};
 use crate::machine::features::Feature;
-use crate::machine::rows::{AuthorId, Key, Turn, decode, table};
+use crate::machine::rows::{AuthorId, Key, Rows, Turn, decode, encode, table};
 use bytes::Bytes;
 use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, Promise, Refusal};
-use proto::{Ino, LogTime, NamespaceId};
+use proto::{Ino, LogTime, NamespaceId, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -27,26 +27,75 @@ pub(super) struct FeedRow {
     pub(super) bytes: u64,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 pub(super) struct ChangeRow {
     pub(super) change: Change,
     pub(super) logged: LogTime,
     /// One of the leases that the change invalidated.
     pub(super) lease: Promise,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub(super) author: Option<AuthorId>,
+    #[serde(default)]
+    pub(super) detail: Option<Detail>,
 }
 
-/// Returns `None` if the request has to park.
-pub fn read_feed(turn: &mut Turn, request: &FeedRequest) -> Result<Option<FeedResponse>, Refusal> {
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Detail {
+    Unclosed,
+    /// The inode has a row in an index for as long as this change has one.
+    DeletedByRestore(Ino),
+}
+
+impl ChangeRow {
+    /// Fields are stored by position. Absent ones at the end are omitted, as older machine versions do.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let ChangeRow { change, logged, lease, author, detail } = self;
+        match (author, detail) {
+            (None, None) => encode(&(change, logged, lease)),
+            (_, None) => encode(&(change, logged, lease, author)),
+            _ => encode(&(change, logged, lease, author, detail)),
+        }
+    }
+
+    pub(super) fn delete(&self, rows: &mut Rows, key: &[u8]) {
+        rows.delete(key);
+        if let Some(Detail::DeletedByRestore(ino)) = self.detail {
+            rows.delete(&deleted_by_restore_key(ino));
+        }
+    }
+}
+
+/// Returns `None` if the request has to park. `live` are the namespace's sessions.
+pub fn read_feed(
+    turn: &mut Turn,
+    request: &FeedRequest,
+    live: impl Iterator<Item = SessionId>,
+) -> Result<Option<FeedResponse>, Refusal> {
     let Some(feed) = start_feed(turn) else { return Ok(Some(FeedResponse::Indexing)) };
     Ok(match request {
         FeedRequest::Head { since } => since
             .and_then(|cursor| reject_cursor(turn, &feed, cursor))
             .or(Some(FeedResponse::Head { cursor: feed.head, epoch: turn.ctx.at.epoch })),
-        FeedRequest::Changes { after, wait: true, .. } if *after == feed.head => None,
-        FeedRequest::Changes { after, path, .. } => {
-            reject_cursor(turn, &feed, *after).or_else(|| Some(feed_page(turn, &feed, *after, path)))
+        FeedRequest::Changes { after, wait: true, .. } | FeedRequest::ChangesAndCloses { after, wait: true, .. }
+            if *after == feed.head =>
+        {
+            None
+        }
+        FeedRequest::Changes { after, path, .. } | FeedRequest::ChangesAndCloses { after, path, .. } => {
+            let has_closes = matches!(request, FeedRequest::ChangesAndCloses { .. });
+            reject_cursor(turn, &feed, *after).or_else(|| Some(feed_page(turn, &feed, *after, path, has_closes)))
+        }
+        FeedRequest::Unclosed { ino } => {
+            Some(FeedResponse::Unclosed(live.filter_map(|session| writers::unclosed(turn, session, *ino)).collect()))
+        }
+        FeedRequest::DeletedByRestore { files } if files.len() > FeedRequest::MAX_FILES => {
+            return Err(Refusal::TooLarge);
+        }
+        FeedRequest::DeletedByRestore { files } => {
+            let is_indexed = |ino: &Ino| {
+                ino.namespace() == turn.ctx.namespace && turn.rows.get_bytes(&deleted_by_restore_key(*ino)).is_some()
+            };
+            Some(FeedResponse::Files(files.iter().copied().filter(is_indexed).collect()))
         }
         _ => return Err(Refusal::NotUnderstood),
     })
@@ -66,7 +115,7 @@ fn start_feed(turn: &mut Turn) -> Option<FeedRow> {
         if feed.index_from.is_none() {
             // The first cursor needs a row.
             let start = Change::new(turn.ctx.time, ChangeKind::Rescan, proto::message::FileKind::Dir, Bytes::new());
-            feed_record::append_change(turn, &mut feed, start, Promise::Dir(Ino::root(turn.ctx.namespace)));
+            feed_record::append_change(turn, &mut feed, start, Promise::Dir(Ino::root(turn.ctx.namespace)), None);
         }
         turn.rows.put(&key, &feed);
     }
@@ -81,13 +130,14 @@ fn reject_cursor(turn: &mut Turn, feed: &FeedRow, cursor: FeedCursor) -> Option<
     }
 }
 
-fn feed_page(turn: &mut Turn, feed: &FeedRow, after: FeedCursor, path: &[u8]) -> FeedResponse {
+fn feed_page(turn: &mut Turn, feed: &FeedRow, after: FeedCursor, path: &[u8], has_closes: bool) -> FeedResponse {
     let (mut changes, mut leases, mut next, mut bytes) = (Vec::new(), Vec::new(), after, 0);
     let [from, to] = [1, 1 + PAGE_ROWS].map(|ahead| change_key(turn.ctx.namespace, after.number + ahead));
     turn.rows.scan(&from, &to, &mut |_, value| {
-        let ChangeRow { change, lease, author, .. } = decode(value);
+        let ChangeRow { mut change, lease, author, detail, .. } = decode(value);
         next = change.cursor;
-        if change.affects(path) {
+        if change.affects(path) && (has_closes || change.kind != ChangeKind::Close) {
+            change.is_unclosed = has_closes && detail == Some(Detail::Unclosed);
             bytes += author.map_or(0, |_| MAX_AUTHOR_BYTES);
             changes.push((change, author));
             leases.push(lease);
@@ -107,7 +157,7 @@ fn feed_page(turn: &mut Turn, feed: &FeedRow, after: FeedCursor, path: &[u8]) ->
 /// Deletes up to `limit` changes of a namespace without files, and after the last one its feed.
 pub fn erase_feed(turn: &mut Turn, limit: usize) {
     let changes = turn.rows.list::<ChangeRow>(&Key::new(table::CHANGE).u32(turn.ctx.namespace.0).done(), limit);
-    changes.iter().for_each(|(key, _)| turn.rows.delete(key));
+    changes.iter().for_each(|(key, row)| row.delete(&mut turn.rows, key));
     if changes.len() < limit {
         turn.rows.delete(&feed_key(turn.ctx.namespace));
         turn.update_timeline(|timeline| timeline.has_feed = false);
@@ -124,4 +174,8 @@ pub fn feed_key(namespace: NamespaceId) -> Vec<u8> {
 
 pub(super) fn change_key(namespace: NamespaceId, number: u64) -> Vec<u8> {
     Key::new(table::CHANGE).u32(namespace.0).u64(number).done()
+}
+
+pub(super) fn deleted_by_restore_key(ino: Ino) -> Vec<u8> {
+    Key::new(table::DELETED_BY_RESTORE).u64(ino.0).done()
 }

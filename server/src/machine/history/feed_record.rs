@@ -1,8 +1,9 @@
 //! Appends executed changes to the feed and drops its oldest rows.
 
-use super::feed::{self, ChangeRow, FeedRow, change_key, feed_key};
-use super::feed_names;
+use super::feed::{self, ChangeRow, Detail, FeedRow, change_key, feed_key};
+use super::{feed_names, writers};
 use crate::limits::limits;
+use crate::machine::features::Feature;
 use crate::machine::rows::{Turn, covering, decode, encode};
 use bytes::Bytes;
 use proto::message::{Attr, Change, ChangeKind, Delete, FeedCursor, FileKind, Op, Outcome, Promise, RenameHow, Upload};
@@ -18,26 +19,74 @@ const TRIM_EVERY: u64 = 64;
 const TRIM_ROWS: u64 = 16_384;
 
 pub fn record_change(turn: &mut Turn, op: &Op, outcome: &Outcome) {
-    if !op.is_change() || !feed::has_feed(turn) {
-        return;
+    if op.is_change()
+        && let Some(feed) = recording_feed(turn)
+        && let Some((lease, changes)) = describe_change(turn, op, outcome)
+    {
+        let detail = detail_of(turn, outcome);
+        append_changes(turn, feed, changes, lease, detail);
     }
-    let key = feed_key(turn.ctx.namespace);
-    let Some(mut feed) = turn.rows.get::<FeedRow>(&key).filter(|feed| feed.index_from.is_none()) else { return };
-    let Some((lease, changes)) = describe_change(turn, op, outcome) else { return };
+}
+
+/// Records a close under each name that the file has now.
+pub(super) fn record_close(turn: &mut Turn, ino: Ino) {
+    if let Some(feed) = recording_feed(turn)
+        && let Ok(inode) = turn.inode(ino)
+    {
+        // Readers that ask for no closes would see a rescan, and the write has had its own.
+        let mut changes = changes_of_inode(turn, ChangeKind::Close, &inode.attr);
+        changes.retain(Option::is_some);
+        append_changes(turn, feed, changes, covering(&inode.attr), None);
+    }
+}
+
+fn recording_feed(turn: &mut Turn) -> Option<FeedRow> {
+    let key = feed::has_feed(turn).then(|| feed_key(turn.ctx.namespace))?;
+    turn.rows.get::<FeedRow>(&key).filter(|feed| feed.index_from.is_none())
+}
+
+fn detail_of(turn: &mut Turn, outcome: &Outcome) -> Option<Detail> {
+    let ino = match outcome {
+        _ if !turn.ctx.has(Feature::FeedDetails) => return None,
+        Outcome::Removed(attr) if turn.ctx.is_restoring => return Some(Detail::DeletedByRestore(attr.ino)),
+        Outcome::Entry(attr) | Outcome::Cloned { to: attr, .. } => attr.ino,
+        Outcome::Renamed { moved, .. } => moved.ino,
+        _ => return None,
+    };
+    let session = turn.ctx.by;
+    writers::unclosed(turn, session, ino).map(|_| Detail::Unclosed)
+}
+
+fn append_changes(
+    turn: &mut Turn,
+    mut feed: FeedRow,
+    changes: Vec<Option<Change>>,
+    lease: Promise,
+    detail: Option<Detail>,
+) {
+    if let Some(Detail::DeletedByRestore(ino)) = detail {
+        turn.rows.put(&feed::deleted_by_restore_key(ino), &());
+    }
     for change in changes {
         let rescan = || Change::new(turn.ctx.time, ChangeKind::Rescan, FileKind::Dir, Bytes::new());
         let change = change.unwrap_or_else(rescan);
-        append_change(turn, &mut feed, change, lease);
+        append_change(turn, &mut feed, change, lease, detail);
     }
-    turn.rows.put(&key, &feed);
+    turn.rows.put(&feed_key(turn.ctx.namespace), &feed);
 }
 
-pub(super) fn append_change(turn: &mut Turn, feed: &mut FeedRow, mut change: Change, lease: Promise) {
+pub(super) fn append_change(
+    turn: &mut Turn,
+    feed: &mut FeedRow,
+    mut change: Change,
+    lease: Promise,
+    detail: Option<Detail>,
+) {
     let hash = blake3::hash(&encode(&(feed.head, turn.ctx.at, &change)));
     let hash = u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
     feed.head = FeedCursor::new(feed.head.number + 1, hash);
     change.cursor = feed.head;
-    let row = encode(&ChangeRow { change, logged: turn.ctx.now, lease, author: turn.ctx.author });
+    let row = ChangeRow { change, logged: turn.ctx.now, lease, author: turn.ctx.author, detail }.encode();
     feed.bytes += row.len() as u64;
     turn.rows.put_bytes(&change_key(turn.ctx.namespace, feed.head.number), &row);
     if feed.head.number.is_multiple_of(TRIM_EVERY) {
@@ -54,9 +103,10 @@ fn trim_feed(turn: &mut Turn, feed: &mut FeedRow) {
             return;
         }
         let key = change_key(turn.ctx.namespace, number);
-        feed.bytes -= turn.rows.get_bytes(&key).map_or(0, |row| row.len() as u64);
+        let row = turn.rows.get_bytes(&key).expect("the feed has no gaps");
+        feed.bytes -= row.len() as u64;
         feed.dropped = number;
-        turn.rows.delete(&key);
+        decode::<ChangeRow>(&row).delete(&mut turn.rows, &key);
     }
 }
 

@@ -45,6 +45,10 @@ impl Retention {
         Ok(undo)
     }
 
+    pub fn has_hold(&self, namespace: NamespaceId, session: SessionId) -> bool {
+        self.state.holds.of(namespace).iter().any(|hold| hold.session == Some(session))
+    }
+
     /// The marks that running restores need.
     pub(super) fn actively_held(&self, sessions: &Sessions, namespace: NamespaceId) -> Vec<Mark> {
         let active = self.state.holds.of(namespace).iter().filter(|hold| is_active(sessions, hold));

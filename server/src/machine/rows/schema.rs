@@ -53,6 +53,8 @@ pub mod table {
     pub const TOMBSTONE: u8 = b't';
     // From machine version 4.
     pub const PARTIAL: u8 = b'p';
+    pub const WRITER: u8 = b'w';
+    pub const DELETED_BY_RESTORE: u8 = b'x';
     pub const TRANSFER: u8 = b'u';
     pub const DEVICE_ACTIONS: u8 = b'd';
 }

@@ -39,6 +39,8 @@ pub struct RequestContext {
     pub time: Time,
     pub by: SessionId,
     pub author: Option<AuthorId>,
+    /// The session has a hold, so it belongs to a restore.
+    pub is_restoring: bool,
     pub namespace: NamespaceId,
     /// The session and those it replaced: whose chunks it may quote.
     pub lineage: Vec<SessionId>,

@@ -10,7 +10,9 @@ use crate::machine::notice::Caller;
 use crate::machine::rows::{AuthorId, Key, Rows, ShareRow, Turn, after, decode, table};
 use proto::keys::ClusterKey;
 use proto::login::CredentialId;
-use proto::message::{Author, HistoryRequest, Lock, LockMode, LockOp, Op, Promise, Role, SessionOp, Ticket, UserName};
+use proto::message::{
+    Author, FeedRequest, HistoryRequest, Lock, LockMode, LockOp, Op, Promise, Role, SessionOp, Ticket, UserName,
+};
 use proto::seal::{SealError, open_blob_of, seal_blob_of};
 use proto::{NamespaceId, Position, SessionId};
 use serde::{Deserialize, Serialize};
@@ -202,6 +204,7 @@ pub fn is_user_ended(rows: &mut Rows, user: &UserName, seen: Position) -> bool {
 fn role_for_command(command: &Command) -> Role {
     match command {
         Command::Op(op, modifier) => role_for_op(op).max(modifier.as_ref().map_or(Role::Reader, role_for_modifier)),
+        Command::Feed(FeedRequest::Writing { .. }) => Role::Writer,
         Command::Past { .. }
         | Command::Barrier
         | Command::Feed(_)

@@ -2,7 +2,10 @@
 
 use super::*;
 use crate::limits::{Limits, limits, set_limits};
-use proto::message::{Extension, FeedCursor, FeedRequest, FeedResponse, Response};
+use crate::machine::rows::table;
+use proto::message::{
+    Extension, FeedCursor, FeedRequest, FeedResponse, HistoryRequest, HistoryResponse, Response, When, WriteKind,
+};
 
 fn start() -> (World, Client, Client) {
     let mut world = World::new();
@@ -68,7 +71,7 @@ fn indexing_takes_several_steps_and_follows_concurrent_renames() {
     let cursor = head(world, reader);
     world.call(writer, truncate(files[7], 1)).unwrap();
     assert_eq!(lines(ask(world, reader, since(cursor, ""))), ["Write e/7"]);
-    let indexed = world.kv.rows.keys().filter(|key| key[0] == crate::machine::rows::table::NAME);
+    let indexed = world.kv.rows.keys().filter(|key| key[0] == table::NAME);
     assert_eq!(indexed.count(), files.len() + 1);
 }
 
@@ -111,4 +114,83 @@ fn a_path_beyond_the_limit_asks_for_a_rescan() {
     let cursor = head(world, reader);
     world.mkfile(writer, deep, "f");
     assert_eq!(lines(ask(world, reader, since(cursor, ""))), ["Rescan "]);
+}
+
+fn report(world: &mut World, mount: &mut Client, files: &[Ino]) {
+    let request = FeedRequest::Writing { files: files.to_vec(), seen: world.last_position() };
+    assert!(matches!(ask(world, mount, request), Some(FeedResponse::Closed { has_more: false, .. })));
+}
+
+fn unclosed(world: &mut World, reader: &mut Client, ino: Ino) -> Option<WriteKind> {
+    match ask(world, reader, FeedRequest::Unclosed { ino }) {
+        Some(FeedResponse::Unclosed(writers)) => writers.first().map(|file| file.kind),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn with_closes(after: FeedCursor) -> FeedRequest {
+    FeedRequest::ChangesAndCloses { after, path: Bytes::new(), wait: true }
+}
+
+#[test]
+fn a_save_by_rename_is_finished_once_and_only_new_readers_see_the_close() {
+    let (world, mount, reader) = &mut start();
+    let cursor = head(world, reader);
+    world.mkfile(mount, ROOT, "untracked");
+    report(world, mount, &[]);
+    world.mkfile(mount, ROOT, "new");
+    world.call(mount, rename((ROOT, "new"), (ROOT, "f"))).unwrap();
+    let latest = head(world, reader);
+    assert_eq!(ask(world, reader, with_closes(latest)), None);
+    let closing = Extension::Feed(FeedRequest::Writing { files: Vec::new(), seen: world.last_position() });
+    assert_eq!(pushes(&world.send_extended(mount, Extension::CARRIER, closing), reader).len(), 1);
+
+    assert_eq!(lines(ask(world, reader, since(cursor, ""))), ["Create untracked", "Create new", "Rename new f"]);
+    let mut page = ask(world, reader, with_closes(cursor));
+    if let Some(FeedResponse::Page { changes, .. }) = &mut page {
+        changes.retain(|change| !change.is_unclosed);
+    }
+    assert_eq!(lines(page), ["Create untracked", "Close f"]);
+    world.assert_replayable();
+}
+
+#[test]
+fn an_overwrite_outlasts_a_late_report_and_its_session() {
+    let (world, mount, reader) = &mut start();
+    let (file, cursor) = (world.mkfile(mount, ROOT, "f"), head(world, reader));
+    report(world, mount, &[]);
+    let late = FeedRequest::Writing { files: Vec::new(), seen: world.last_position() };
+    for (size, kind) in [(9, WriteKind::Append), (0, WriteKind::Overwrite), (20, WriteKind::Overwrite)] {
+        world.entry(mount, truncate(file, size));
+        assert_eq!(unclosed(world, reader, file), Some(kind));
+    }
+    assert_eq!(ask(world, mount, late), Some(FeedResponse::Closed { has_more: true, has_feed: true }));
+    report(world, mount, &[file]);
+    world.restart();
+    let ticket = world.ticket(3);
+    let successor = &mut world.open_ticket(&ticket, &[mount.id]);
+    assert_eq!(unclosed(world, reader, file), Some(WriteKind::Overwrite));
+
+    world.send(successor, Op::Session(SessionOp::Close));
+    assert_eq!(lines(ask(world, reader, with_closes(cursor))), ["Write f", "Write f", "Write f", "Close f"]);
+    assert!(world.kv.rows.keys().all(|key| key[0] != table::WRITER));
+}
+
+#[test]
+fn the_deletions_of_a_restore_are_known_while_the_feed_has_them() {
+    set_limits(Limits { history_ms: 1000, ..limits() });
+    let (world, writer, reader) = &mut start();
+    head(world, reader);
+    let files = ["removed", "pruned", "kept"].map(|name| world.mkfile(writer, ROOT, name));
+    world.call(writer, unlink(ROOT, "removed")).unwrap();
+    let now = world.response_to(writer, Extension::History(HistoryRequest::Resolve(When::Now)));
+    let Response::History(HistoryResponse::Mark(source)) = now else { panic!("{now:?}") };
+    world.response_to(writer, Extension::History(HistoryRequest::Hold { source }));
+    world.call(writer, unlink(ROOT, "pruned")).unwrap();
+    world.entry(writer, truncate(files[2], 1));
+    let question = FeedRequest::DeletedByRestore { files: files.to_vec() };
+    assert_eq!(ask(world, reader, question.clone()), Some(FeedResponse::Files(vec![files[1]])));
+    world.pass_ms(2000);
+    (0..64).for_each(|size| drop(world.entry(writer, truncate(files[2], size))));
+    assert_eq!(ask(world, reader, question), Some(FeedResponse::Files(Vec::new())));
 }

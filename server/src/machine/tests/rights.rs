@@ -116,7 +116,7 @@ impl World {
         Tree { root, file, symlink, chunk: extents[0].chunk, mark }
     }
 
-    fn response_to(&mut self, client: &mut Client, call: Extension) -> Response {
+    pub(super) fn response_to(&mut self, client: &mut Client, call: Extension) -> Response {
         let response = self.send_extended(client, Extension::CARRIER, call).iter().find_map(|effect| match effect {
             Effect::Answer { payload, .. } => Response::decode(payload),
             _ => None,
@@ -313,6 +313,7 @@ fn namespace_cases(tree: &Tree) -> Vec<Case> {
         calls(Role::Reader, [Extension::Barrier, reclaim(LockMode::Shared)]),
         calls(Role::Writer, [reclaim(LockMode::Exclusive)]),
         calls(Role::Reader, feed.map(Extension::Feed)),
+        calls(Role::Writer, [Extension::Feed(FeedRequest::Writing { files: Vec::new(), seen: Position::default() })]),
         calls(Role::Reader, read_history.map(Extension::History)),
         plain(Role::Writer, [reserve(1), SessionOp::Inodes { count: 1 }].map(Op::Session)),
         calls(Role::Owner, manage_history.map(Extension::History)),

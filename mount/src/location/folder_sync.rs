@@ -1,0 +1,88 @@
+//! Lets a command, which acts on the server, wait for the sync of the folder that it runs in.
+
+use super::{Origin, from_root};
+use crate::report::Reporter;
+use crate::sync::status::commands;
+use crate::sync::status::lag::Lag;
+use crate::text::shown;
+use anyhow::{Result, ensure};
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const NOTICE_AFTER: Duration = Duration::from_secs(2);
+
+/// All methods take remote paths, and do nothing for those that no synced folder is known to have.
+#[derive(Default)]
+pub struct FolderSync {
+    dir: PathBuf,
+    /// `None` outside a synced folder.
+    remote_root: Option<PathBuf>,
+}
+
+impl FolderSync {
+    pub(super) fn of(origin: Option<&Origin>) -> FolderSync {
+        let Some(Origin::Folder { dir, pairing }) = origin else { return FolderSync::default() };
+        FolderSync { dir: dir.clone(), remote_root: Some(from_root(&pairing.remote)) }
+    }
+
+    pub fn is_in_folder(&self) -> bool {
+        self.remote_root.is_some()
+    }
+
+    /// Waits until the server has the folder's changes, or warns.
+    pub async fn before_reading(&self, paths: &[OsString], reporter: &dyn Reporter) -> Result<()> {
+        self.warn(self.wait(paths, reporter).await?, reporter);
+        Ok(())
+    }
+
+    /// Also refuses while sync is still at work there, because a late upload could undo the restore.
+    pub async fn before_replacing(&self, paths: &[OsString], reporter: &dyn Reporter) -> Result<()> {
+        let lag = self.wait(paths, reporter).await?;
+        ensure!(lag != Some(Lag::Busy), "nothing was restored: {}, or stop it", Lag::Busy.describe(&self.dir));
+        self.warn(lag, reporter);
+        Ok(())
+    }
+
+    /// Returns whether the folder has the restored paths now. Fails if sync is stuck there.
+    pub async fn after_restoring(&self, paths: &[OsString], reporter: &dyn Reporter) -> Result<bool> {
+        // The status does not list ignored and unselected paths.
+        let missing = || self.local(paths).into_iter().find(|path| self.dir.join(path).symlink_metadata().is_err());
+        let lag =
+            self.wait(paths, reporter).await?.or_else(|| missing().map(|path| Lag::Omitted { path: shown(path) }));
+        let Some(lag) = lag else { return Ok(true) };
+        let message = format!("the folder may lack what was restored: {}", lag.describe(&self.dir));
+        ensure!(!lag.is_stuck(), message);
+        reporter.notice(format!("warning: {message}"));
+        Ok(false)
+    }
+
+    fn warn(&self, lag: Option<Lag>, reporter: &dyn Reporter) {
+        if let Some(cause) = lag.map(|lag| lag.describe(&self.dir)) {
+            reporter.notice(format!("warning: this command acts on the server, which may lack local changes: {cause}"));
+        }
+    }
+
+    async fn wait(&self, paths: &[OsString], reporter: &dyn Reporter) -> Result<Option<Lag>> {
+        let (dir, paths) = (self.dir.clone(), self.local(paths));
+        if paths.is_empty() {
+            return Ok(None);
+        }
+        let mut waiting = tokio::task::spawn_blocking(move || commands::wait(&dir, &paths, TIMEOUT));
+        if let Ok(lag) = tokio::time::timeout(NOTICE_AFTER, &mut waiting).await {
+            return Ok(lag?);
+        }
+        reporter.notice(format!("waiting up to {} s for the sync of {}", TIMEOUT.as_secs(), shown(&self.dir)));
+        Ok(waiting.await?)
+    }
+
+    /// Relative to the folder. A path above it stands for all of it.
+    fn local(&self, paths: &[OsString]) -> Vec<PathBuf> {
+        let local = |path: PathBuf| {
+            let root = self.remote_root.as_ref()?;
+            path.strip_prefix(root).ok().map(PathBuf::from).or_else(|| root.starts_with(&path).then(PathBuf::new))
+        };
+        paths.iter().map(from_root).filter_map(local).collect()
+    }
+}

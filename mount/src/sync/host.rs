@@ -1,0 +1,62 @@
+//! The parts of the machine that the simulation replaces: file ids and times, inotify, threads and the date.
+//!
+//! For a seed to repeat, sync takes ids and times of local files only from [`Node::local`], and measures time only
+//! with `tokio::time::Instant`.
+
+use super::node::Node;
+use chrono::NaiveDateTime;
+use std::fs::Metadata;
+use std::path::Path;
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+
+/// A former fault that a test can put back, to show that the simulation finds it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// A node that has moved out of the selection counts as deleted.
+    UnselectedMoveDeletes,
+    /// A move counts only if the round's scope has both names.
+    HalfSeenMoveCopies,
+    /// A node that has moved into a read-only share counts as deleted.
+    ReadOnlyMoveDeletes,
+}
+
+pub trait SimulatedHost {
+    /// The node with simulated id and times. A user may change the folder before this returns.
+    fn stat(&self, meta: &Metadata, real: Node) -> Node;
+
+    /// Reports the changes in a directory to the sync of the folder `root`.
+    fn watch(&self, root: &Path, dir: &Path);
+
+    fn local_time(&self) -> NaiveDateTime;
+
+    fn fault(&self) -> Option<Fault>;
+}
+
+#[cfg(all(test, feature = "simulation"))]
+pub use super::simulation::current_host as simulated;
+
+#[cfg(not(all(test, feature = "simulation")))]
+pub fn simulated() -> Option<std::rc::Rc<dyn SimulatedHost>> {
+    None
+}
+
+/// Always false outside the simulation.
+pub fn has_fault(fault: Fault) -> bool {
+    simulated().is_some_and(|host| host.fault() == Some(fault))
+}
+
+pub fn local_time() -> NaiveDateTime {
+    simulated().map_or_else(|| chrono::Local::now().naive_local(), |host| host.local_time())
+}
+
+/// Runs a future that blocks on the disk on a thread of its own.
+pub fn spawn_blocking<F>(work: impl FnOnce() -> F + Send + 'static) -> JoinHandle<F::Output>
+where
+    F: Future<Output: Send> + 'static,
+{
+    match simulated() {
+        Some(_) => tokio::task::spawn_local(work()),
+        None => tokio::task::spawn_blocking(move || Handle::current().block_on(work())),
+    }
+}

@@ -1,0 +1,133 @@
+//! History commands and mounts beside a sync.
+
+use super::*;
+
+const PRELUDE: &str = r#"
+    says() { said=$("${@:2}" 2>&1); grep -q -- "$1" <<<"$said"; }
+    fails() { if said=$("${@:2}" 2>&1); then return 1; fi; grep -q -- "$1" <<<"$said"; }
+    set -x; cd "$1/a"
+"#;
+
+impl User {
+    /// Runs a script in the folder `a`, with that folder's login.
+    fn in_folder(&self, script: &str) {
+        shared().shell(&[PRELUDE, script].concat()).arg(self.home.path()).finish().unwrap();
+    }
+}
+
+#[test]
+fn history_commands_wait_for_sync_or_say_that_it_is_behind() {
+    let user = User::add(shared(), "agree-wait");
+    user.sh("mkdir -p a/d; echo one >a/file; touch a/d/{1..12}");
+    user.pair(&["a"]);
+    user.in_folder(
+        "says 'not running' kfs snapshot create one; says 'not running' kfs diff file --at one
+         says '^restored .* on the server$' kfs restore file --at one",
+    );
+    let _syncer = user.keep_syncing("a");
+    user.in_folder(
+        "head -c 3M /dev/urandom >large; kfs snapshot create two; kfs get large - --at two | cmp - large
+         echo two >file; says '^+two' kfs diff file --at one
+         echo three >file; kfs restore file --at one; grep one file
+         mv large ..; kfs undelete large; cmp large ../large
+         mv d ..; fails --undo-deletes kfs undelete -r d; fails --undo-deletes kfs restore d --at one
+         rm file; kfs undelete file; grep one file",
+    );
+}
+
+#[test]
+fn a_restore_starts_no_hold_on_any_machine() {
+    let user = User::add(shared(), "agree-prune");
+    user.sh("mkdir a; touch a/kept");
+    user.pair(&["a", "b"]);
+    let _syncer = user.keep_syncing("a");
+    user.in_folder(
+        "kfs snapshot create clean; mkdir junk; touch junk/{1..12}; kfs snapshot create full; kfs sync ../b --once
+         kfs restore . --at clean --delete; test ! -e junk; kfs sync ../b --once; test ! -e ../b/junk
+         kfs restore . --at full; kfs sync ../b --once",
+    );
+    user.output("rm -r /s/junk");
+    user.fails("sync b --once", "12 files is on hold");
+}
+
+#[test]
+fn holds_are_answered_separately() {
+    let user = User::add(shared(), "agree-holds");
+    user.sh("mkdir -p a/{w,x,y,z}; touch a/{w,x,y,z}/{1..3}");
+    user.pair(&["a"]);
+    user.sh("rm -r a/*");
+    user.fails("sync a --once --allow-deletes --hold w", "9 files is on hold");
+    user.fails("sync a --once --undo-deletes --hold x", "6 files is on hold");
+    let _syncer = user.start("sync a");
+    eventually("the start", || user.status("a")["state"] == "incomplete");
+    assert!(user.output("status a").contains("y: 3 files\n    z: 3 files"));
+    user.fails("sync a --allow-deletes --hold x", "no deletion is held");
+    user.output("sync a --allow-deletes --hold y");
+    eventually("the deletion", || user.output("ls /s") == "x\nz\n");
+    user.output("sync a --undo-deletes --hold z");
+    eventually("the files", || user.tree("a").len() == 8 && user.status("a")["state"] == "synced");
+}
+
+#[test]
+fn a_shared_folder_returns_with_its_files() {
+    let [owner, member] = ["agree-owner", "agree-member"].map(|name| User::add(shared(), name));
+    owner.sh("mkdir -p a/work/team/sub; echo text | tee a/{own,work/team/1,work/team/sub/2}");
+    owner.pair(&["a"]);
+    owner.output("share /s/work/team agree-member --rw");
+    owner.in_folder(
+        "is_back() { kfs sync . --once; cat work/team/{1,sub/2}; test ! -e old; }
+         remove() { rm -r $1; kfs sync . --once --allow-deletes; }
+         is_back; kfs snapshot create good
+         mv work old; kfs sync . --once
+         fails 'kfs mv /s/old/team /s/work/team' kfs restore work --at good
+         kfs restore . --at good --delete; is_back
+         remove work/team; fails 'undelete /s/work/team. first' kfs undelete work/team/1
+         kfs undelete work/team; is_back
+         remove work; kfs undelete work; is_back
+         remove work/team; kfs undelete -r work/team; is_back
+         remove work; kfs restore . --at good; is_back
+         mv work old; kfs sync . --once; kfs restore . --at good --delete; is_back",
+    );
+    assert_eq!(member.output("ls /Shared/agree-owner/team"), "1\nsub\n");
+    member.output("rm /Shared/agree-owner/team/1");
+    owner.output("rm /s/work/team");
+    owner.output("undelete /s/work/team");
+    assert_eq!(owner.output("ls /s/work/team"), "sub\n", "only the link was removed");
+}
+
+#[test]
+fn an_overwrite_on_a_mount_arrives_after_its_close() {
+    let user = User::add(shared(), "agree-close");
+    user.sh("mkdir a; echo old | tee a/{cut,recreated,log}");
+    user.pair(&["a"]);
+    let mount = shared().mount("agree-close").unwrap();
+    let reader = fs::File::open(mount.join("s/cut")).unwrap();
+    fs::remove_file(mount.join("s/recreated")).unwrap();
+    let mut log = fs::File::options().append(true).open(mount.join("s/log")).unwrap();
+    let mut files = ["s/cut", "s/recreated"].map(|name| fs::File::create(mount.join(name)).unwrap());
+    for file in files.iter_mut().chain([&mut log]) {
+        file.write_all(b"half").and_then(|()| file.sync_all()).unwrap();
+    }
+    let _syncer = user.start("sync a");
+    eventually("the append", || user.sh("cat a/log") == "old\nhalf" && user.status("a")["pending"]["count"] == 2);
+    assert_eq!(user.sh("cat a/{cut,recreated}"), "old\nold\n");
+    files.into_iter().for_each(|mut file| file.write_all(b" and rest\n").unwrap());
+    // Without the close, sync would wait for a minute.
+    user.in_folder("kfs flush . --timeout 40s");
+    assert_eq!(user.sh("cat a/{cut,recreated}"), "half and rest\nhalf and rest\n");
+    drop((reader, log));
+    mount.unmount().unwrap();
+}
+
+#[test]
+fn a_purge_names_the_copies_of_editors() {
+    let user = User::add(shared(), "agree-purge");
+    user.sh("mkdir a; echo secret | tee a/{key,.key.swp,key~}");
+    user.pair(&["a"]);
+    user.in_folder(
+        r#"rm key .key.swp; kfs sync . --once
+           says 'purge /s/.key.swp' kfs history purge key --yes
+           kfs history purge .key.swp --yes
+           fails /s/key~ kfs history purge key --yes; [[ $said != *swp* ]]"#,
+    );
+}
