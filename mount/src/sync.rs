@@ -3,6 +3,9 @@
 //! The base records the last state in which both sides agreed. Each round scans the paths that events have named, plans
 //! from the base and both sides, acts, flushes, and only then updates the base. After a crash the base is therefore
 //! behind at worst, and the next round compares contents.
+//!
+//! Nodes are tracked by identity: a scan grows until it has both paths of every move, and a local node counts as deleted
+//! only when it is nowhere in the folder.
 
 mod apply;
 mod choices;
@@ -14,17 +17,21 @@ mod differences;
 mod disk;
 mod events;
 mod folder;
-mod git;
+mod freshness;
 mod guard;
 mod host;
+mod journal;
 mod ledger;
 mod merge;
 mod modes;
+mod moves;
 mod namespaces;
 mod node;
 mod overlap;
 mod path;
+mod pauses;
 mod plan;
+mod policy;
 mod retry;
 mod rules;
 mod scan;

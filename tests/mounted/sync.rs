@@ -4,6 +4,7 @@ mod access;
 mod choices;
 mod commands;
 mod failures;
+mod identity;
 mod large;
 mod owners;
 mod paths;

@@ -27,7 +27,13 @@ synced_files() {
     anna ls --json /synced | grep -oE '"(name|ino|inode|ctime)":[^,]*'
 }
 
+plans_no_transfer() {
+    "$1" sync "$2" --dry-run >planned
+    test -z "$(grep -E '^(upload|download|compare|conflict) ' planned)"
+}
+
 synced_folder() {
+    plans_no_transfer anna folder
     synced_files >before
     fails '12 files is on hold' anna sync folder --once
     synced_files | diff before -
@@ -73,7 +79,7 @@ policies() {
 sync_choices() {
     list() { find choices -name .kfs -prune -o -type f -printf '%p %i %T@\n' | sort; }
     list >before
-    for folder in choices/*; do dora sync "$folder" --once; done
+    for folder in choices/*; do plans_no_transfer dora "$folder"; dora sync "$folder" --once; done
     list | diff before -
     test "$(dora ls /desk | xargs), $(dora ls /sent | xargs)" = 'chosen other team, file remote'
     echo second >choices/whole/team/file

@@ -164,6 +164,10 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
                     return result;
                 }
                 syncer = None;
+                // The selection may have followed a rename.
+                if let Some(stored) = Pairing::load(&dir)?.filter(|_| !args.dry_run) {
+                    pairing.choices = stored.choices;
+                }
             }
         };
         let result = tokio::select! {

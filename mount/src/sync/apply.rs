@@ -7,8 +7,9 @@ mod unsent;
 
 use super::conflict;
 use super::disk::{self, Disk, Staged};
+use super::journal::Journal;
 use super::namespaces::Namespaces;
-use super::node::{Base, Content, Item, Items, Node, Side, Sides, Stamp};
+use super::node::{Base, Content, FileId, Item, Items, Node, Side, Sides, Stamp};
 use super::path::RelPath;
 use super::plan::{Action, Step};
 use super::retry::Busy;
@@ -28,6 +29,7 @@ pub struct Executor<'a> {
     pub disk: &'a Disk,
     pub remote: &'a Namespaces,
     pub transfers: &'a Transfers,
+    pub journal: &'a Journal,
     pub base: Snapshot,
     pub items: &'a Items,
     pub progress: &'a ProgressBar,
@@ -65,12 +67,14 @@ impl Executor<'_> {
         Ok(())
     }
 
-    async fn start(&self, Action { path, step }: &Action) -> Result<Outcome> {
+    async fn start(&self, action: &Action) -> Result<Outcome> {
+        let Action { path, step } = action;
         let item = &self.items[path];
         let adds_file = matches!(step, Step::Copy(_) | Step::Compare | Step::Rename { .. });
         let is_blocked = adds_file && path.is_within_any(&self.unprotected.borrow());
         ensure!(!is_blocked, Busy::Blocked);
         self.await_rest_of_save(path, item, step).await?;
+        self.journal.started(action, self.items);
         let set = |base| Update::Set(path.clone(), Box::new(base));
         let removed = |()| Update::Remove(path.clone());
         if item.is_unchanged(Side::Local) {
@@ -91,6 +95,12 @@ impl Executor<'_> {
             Step::Rename { side, from } => {
                 self.rename(from, path, *side).await?;
                 Update::Move { from: from.clone(), to: path.clone() }
+            }
+            Step::Vacate(side) => {
+                let to = conflict::candidates(&self.disk.root, path, "moved").find(|to| !self.items.contains_key(to));
+                let to = to.ok_or(Busy::Changed)?;
+                self.rename(path, &to, Some(*side)).await?;
+                Update::Move { from: path.clone(), to }
             }
             Step::Copy(Side::Remote) => set(Box::pin(self.upload(path, item)).await?),
             Step::Copy(Side::Local) => return Box::pin(self.download(path, item, false)).await,
@@ -167,6 +177,9 @@ impl Executor<'_> {
         let mut nodes = Sides { local: source, remote: source };
         if side == Side::Local {
             nodes.local.id = self.disk.mkdir(path, source.mode)?.id;
+        } else if let Some(root) = self.restore_link(path, source).await? {
+            // Its entries wait for a scan of the share.
+            nodes.remote.id = FileId::remote(root);
         } else {
             let place = self.place(path)?;
             nodes.remote =
@@ -176,11 +189,21 @@ impl Executor<'_> {
         Ok(Base { nodes, content: Content::default() })
     }
 
+    /// If the local directory was a share, links to that again and returns its root.
+    async fn restore_link(&self, path: &RelPath, local: Node) -> Result<Option<Ino>> {
+        let (place, share) = (self.place(path)?, self.remote.links.share_of(local.id, path));
+        let Some(share) = share.filter(|_| !place.0.namespace().is_share()) else { return Ok(None) };
+        let target = self.remote.relink(share, path).await?;
+        self.remote.top.uploader.create(place, FileKind::Symlink, 0o777, Some(&target)).await?;
+        Ok(Some(Ino::root(share)))
+    }
+
     async fn rename(&self, from: &RelPath, to: &RelPath, side: Option<Side>) -> Result<()> {
         let Some(side) = side else { return Ok(()) };
-        let replaced = self.items[to].now[side];
+        let replaced = self.items.get(to).and_then(|target| target.now[side]);
         if side == Side::Local {
-            disk::stat(&self.disk.locate(from)?)?;
+            let (scanned, now) = (node(&self.items[from], side), disk::stat(&self.disk.locate(from)?)?);
+            ensure!((scanned.kind, scanned.id.ino) == (now.kind, now.id.ino), Busy::Changed);
             replaced.map_or(Ok(()), |old| self.disk.remove(to, old))?;
             return self.disk.rename(from, to);
         }

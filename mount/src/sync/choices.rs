@@ -2,7 +2,7 @@
 
 use super::node::Side;
 use super::path::RelPath;
-use super::rules::is_internal;
+use super::policy::is_reserved;
 use crate::remote::names;
 use crate::text::shown;
 use anyhow::{Result, ensure};
@@ -55,8 +55,8 @@ impl Selection {
                 shown(dir)
             );
             let names = names(path.as_os_str())?;
-            let is_reserved = names.iter().any(|name| is_internal(name.as_bytes()));
-            ensure!(!is_reserved, "{} belongs to kfs and is never synced", shown(typed));
+            let has_reserved = names.iter().any(|name| is_reserved(name.as_bytes()));
+            ensure!(!has_reserved, "{} belongs to kfs and is never synced", shown(typed));
             Ok(names.iter().fold(RelPath::default(), |path, name| path.join(name.as_bytes())))
         };
         let paths: BTreeSet<RelPath> = paths.iter().map(parse).collect::<Result<_>>()?;
@@ -65,6 +65,27 @@ impl Selection {
 
     pub fn paths(&self) -> &BTreeSet<RelPath> {
         &self.0
+    }
+
+    /// Selects at `to` what is selected within `from`. Returns whether that adds anything.
+    pub fn follow(&mut self, from: &RelPath, to: &RelPath) -> bool {
+        let has_followed = |path: &RelPath| to.is_within(from) && path.is_within(to);
+        let inside = self.0.iter().filter(|path| path.is_within(from) && !has_followed(path));
+        let moved = Vec::from_iter(inside.map(|path| path.moved(from, to)));
+        moved.iter().filter(|path| self.add(path)).count() > 0
+    }
+
+    /// Returns whether the tree is new.
+    pub fn add(&mut self, tree: &RelPath) -> bool {
+        !self.includes(tree, false) && self.0.insert(tree.clone())
+    }
+
+    /// Drops the paths within a directory that has been renamed.
+    pub fn leave(&mut self, dir: &RelPath) {
+        // An empty selection would be the whole folder.
+        if !self.0.iter().all(|path| path.is_within(dir)) {
+            self.0.retain(|path| !path.is_within(dir));
+        }
     }
 
     /// The directories above a selected path are included, without their other entries.

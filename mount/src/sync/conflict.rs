@@ -1,7 +1,8 @@
 //! Names conflict copies.
 
+use super::host;
 use super::path::RelPath;
-use super::{git, host};
+use super::policy::git;
 use proto::Name;
 use std::path::Path;
 

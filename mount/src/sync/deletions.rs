@@ -4,11 +4,11 @@ mod holds;
 mod restores;
 
 use super::events::Events;
-use super::git::{self, Checkouts};
 use super::guard::{Deletion, Guard, Paths};
 use super::node::{Items, Skip};
 use super::path::{RelPath, Scope};
 use super::plan::{Action, Plan, Step};
+use super::policy::{self, git::Checkouts};
 use super::state::{Note, Snapshot, State, is_counted};
 use anyhow::Result;
 use holds::Answers;
@@ -16,9 +16,6 @@ use restores::Restores;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
-
-/// A file with such a name belongs to the file without the suffix. A stale one blocks it or rolls it back.
-const COMPANION_SUFFIXES: [&str; 4] = [".lock", "-journal", "-wal", "-shm"];
 
 /// The user's answer to held deletions.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -143,17 +140,13 @@ impl Deletions {
             Some(item) => item.both().is_some(),
             None => !self.guard.held().contains_key(path) && base.get(path).is_ok_and(|base| base.is_some()),
         };
-        let is_companion = |path: &RelPath| {
-            let mut owners = COMPANION_SUFFIXES.iter().filter_map(|suffix| path.name().strip_suffix(suffix.as_bytes()));
-            owners.any(|name| stays(&path.parent().join(name)))
-        };
         let kind = |Action { path, .. }: &Action| {
             let item = &items[path];
             // A revert also deletes remote files that this folder has never had.
             let is_remote_file = item.now.local.is_none() && item.now.remote.is_some_and(|node| !node.is_dir());
             if !item.base.as_ref().map_or(is_remote_file, |base| is_counted(path, base)) {
                 Deletion::Uncounted
-            } else if is_companion(path) || self.checkouts.has_removed(path) || git::is_metadata(path, stays) {
+            } else if self.checkouts.has_removed(path) || policy::is_routine(path, stays) {
                 Deletion::Routine
             } else {
                 Deletion::File

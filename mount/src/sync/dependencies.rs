@@ -5,12 +5,9 @@
 use super::node::{Items, Node, Side};
 use super::path::{RelPath, Scope};
 use super::plan::{Action, Plan, Step};
-use crate::transfer::is_large;
+use super::policy::{self, Prerequisite};
 use proto::message::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
-
-const JOURNAL_SUFFIXES: [&str; 3] = ["-journal", "-wal", "-shm"];
-const GIT_PARTS: [&str; 4] = ["objects", "refs", "packed-refs", "HEAD"];
 
 #[derive(Default)]
 pub struct Dependencies {
@@ -28,10 +25,7 @@ enum Need {
         size: u64,
         mtime: (i64, u32),
     },
-    GitObjects {
-        repository: RelPath,
-    },
-    Database(RelPath),
+    Content(Prerequisite),
 }
 
 impl Dependencies {
@@ -60,7 +54,7 @@ impl Dependencies {
     pub fn done(&mut self, path: &RelPath) {
         self.released.remove(path);
         if self.copies.remove(path).is_some() {
-            let journals = JOURNAL_SUFFIXES.map(|suffix| RelPath::new(&[path.bytes(), suffix.as_bytes()].concat()));
+            let journals = policy::journals_of(path);
             self.released.extend(journals.into_iter().filter(|journal| self.waiting.contains_key(journal)));
         }
     }
@@ -72,29 +66,22 @@ impl Dependencies {
 
 fn provides(Action { path, step }: &Action, items: &Items) -> Option<Vec<(Side, Need)>> {
     let Step::Copy(side) = *step else { return None };
-    let (source, dir) = (items[path].now[side.other()]?, path.parent());
-    let (is_pack, is_loose) = (dir.name() == b"pack", dir.name().len() == 2);
-    let has_objects = dir.parent().name() == b"objects" && (is_pack || is_loose && is_large(source.size));
-    let objects = has_objects.then(|| Need::GitObjects { repository: dir.parent().parent() });
-    let database = is_large(source.size).then(|| Need::Database(path.clone()));
-    Some([moved(source), objects, database].into_iter().flatten().map(|need| (side, need)).collect())
+    let source = items[path].now[side.other()]?;
+    Some(
+        policy::provided_by(path, source.size)
+            .map(Need::Content)
+            .chain(moved(source))
+            .map(|need| (side, need))
+            .collect(),
+    )
 }
 
 fn needs(action: &Action, items: &Items) -> Vec<(Side, Need)> {
     let (Step::Copy(side) | Step::Delete(side)) = action.step else { return Vec::new() };
     let path = &action.path;
     let file = items[path].before(side.other()).filter(|_| action.is_delete()).and_then(moved);
-    let database = JOURNAL_SUFFIXES.iter().find_map(|suffix| path.bytes().strip_suffix(suffix.as_bytes()));
-    // New objects harm nothing, and a stale lock blocks git.
-    let is_urgent = match action.is_delete() {
-        true => path.name().ends_with(b".lock"),
-        false => path.parent().parent().name() == b"objects",
-    };
-    let parts =
-        path.ancestry().filter(|part| !is_urgent && GIT_PARTS.iter().any(|name| name.as_bytes() == part.name()));
-    let objects = parts.map(|part| Need::GitObjects { repository: part.parent() });
-    let database = database.filter(|_| !is_urgent).map(|database| Need::Database(RelPath::new(database)));
-    objects.chain(file).chain(database).map(|need| (side, need)).collect()
+    let content = policy::required_by(path, action.is_delete()).into_iter().map(Need::Content);
+    content.chain(file).map(|need| (side, need)).collect()
 }
 
 fn moved(Node { kind, size, mtime, .. }: Node) -> Option<Need> {

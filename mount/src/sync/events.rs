@@ -1,12 +1,14 @@
 //! Collects the paths that inotify and the change feed name. Events only say where to scan.
 
+use super::freshness::{DirRename, FeedEvents};
 use super::path::{RelPath, Scope};
-use super::rules::is_internal;
+use super::policy::is_reserved;
 use super::status::flush::Waiters;
 use crate::client::{CallError, Client, ExtensionError};
 use crate::remote::{PAGE_INTERVAL, hide_temporary};
 use bytes::Bytes;
-use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse};
+use proto::NamespaceId;
+use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, FileKind};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -30,6 +32,7 @@ pub struct Queue {
     pub requests: BTreeSet<Request>,
     /// The `kfs flush` commands that wait for a full scan.
     pub flushes: Waiters,
+    pub feed: FeedEvents,
     quiet_at: Option<Instant>,
 }
 
@@ -68,7 +71,7 @@ impl Events {
     pub async fn wait(&self, deadline: Instant) {
         while self.is_empty() && tokio::time::timeout_at(deadline, self.added.notified()).await.is_ok() {}
         let latest = Instant::now() + MAX_DEBOUNCE;
-        let quiet_at = || self.queue().quiet_at.filter(|at| (Instant::now()..latest).contains(at));
+        let quiet_at = || self.queue().quiet_at.filter(|at| Instant::now() < *at && *at < latest);
         while let Some(at) = quiet_at() {
             tokio::time::sleep_until(at).await;
         }
@@ -80,14 +83,24 @@ impl Events {
 
     pub fn changed_locally(&self, path: &[u8], is_tree: bool) {
         self.queue().quiet_at = Some(Instant::now() + QUIET);
-        self.changed(path, is_tree);
-    }
-
-    fn changed(&self, path: &[u8], is_tree: bool) {
         let add = if is_tree { Scope::add_tree } else { Scope::add_entry };
-        if !path.split(|byte| *byte == b'/').any(is_internal) {
+        if !path.split(|byte| *byte == b'/').any(is_reserved) {
             self.push(|queue| add(&mut queue.scope, RelPath::new(path)));
         }
+    }
+
+    /// `paths` are those of the change that are in the folder, its source first.
+    fn changed_remotely(&self, feed: NamespaceId, change: &Change, paths: &[RelPath]) {
+        let add = if change.kind == ChangeKind::Attributes { Scope::add_entry } else { Scope::add_tree };
+        self.push(|queue| {
+            paths.iter().for_each(|path| add(&mut queue.scope, path.clone()));
+            match paths {
+                [from, to] if (change.kind, change.file_kind) == (ChangeKind::Rename, FileKind::Dir) => queue
+                    .feed
+                    .add_rename(DirRename { feed, number: change.cursor.number, from: from.clone(), to: to.clone() }),
+                _ => paths.iter().for_each(|path| queue.feed.add_change(path.clone())),
+            }
+        });
     }
 }
 
@@ -97,13 +110,13 @@ pub async fn follow_feed(client: Client, root: Bytes, local: RelPath, mut after:
         match client.feed(FeedRequest::Changes { after, path: root.clone(), wait: true }).await {
             Ok(FeedResponse::Page { changes, next, is_head }) => {
                 for change in changes.into_iter().filter_map(hide_temporary) {
-                    for path in change.paths() {
+                    let paths = change.from.iter().chain([&change.path]).filter_map(|path| {
                         let above_root = || Change::relative(path, &root).map(|_| &b""[..]);
-                        if let Some(path) = Change::relative(&root, path).or_else(above_root) {
-                            let path = if path.is_empty() { local.clone() } else { local.join(path) };
-                            events.changed(path.bytes(), change.kind != ChangeKind::Attributes);
-                        }
-                    }
+                        let path = Change::relative(&root, path).or_else(above_root)?;
+                        let is_hidden = path.split(|byte| *byte == b'/').any(is_reserved);
+                        (!is_hidden).then(|| if path.is_empty() { local.clone() } else { local.join(path) })
+                    });
+                    events.changed_remotely(client.namespace(), &change, &Vec::from_iter(paths));
                 }
                 after = next;
                 if is_head {
@@ -114,7 +127,10 @@ pub async fn follow_feed(client: Client, root: Bytes, local: RelPath, mut after:
             // The scan replaces the missed changes, or reports the error.
             _ => {
                 after = client.feed_head().await.map_or(after, |(head, _)| head);
-                events.rescan(local.clone());
+                events.push(|queue| {
+                    queue.scope.add_tree(local.clone());
+                    queue.feed.add_change(local.clone());
+                });
                 tokio::time::sleep(FEED_RETRY).await;
             }
         }

@@ -8,6 +8,7 @@
 mod tests;
 
 use super::path::RelPath;
+use super::policy::{FEW_FILES, WINDOW, is_many};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -16,10 +17,6 @@ use tokio::time::Instant;
 const CONFIRM_AFTER: Duration = Duration::from_millis(150);
 /// Bounds the wait while new deletions keep coming.
 const MAX_WAIT: Duration = Duration::from_secs(10);
-pub const WINDOW: Duration = Duration::from_secs(600);
-const MAX_FILES: u64 = 1000;
-/// Up to this many files may be more than half of the folder.
-const FEW_FILES: u64 = 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Deletion {
@@ -148,7 +145,6 @@ impl Guard {
 
     /// Moves implausible deletions to the hold. Returns whether the burst is held.
     fn hold(&mut self, total: u64, is_held: bool, now: Instant) -> bool {
-        let is_many = |files: u64, of: u64| files > MAX_FILES || files > FEW_FILES && 2 * files > of;
         let (files, earlier) = (count_files(&self.pending), self.recent.len() as u64);
         let older = count_files(self.pending.iter().filter(|(path, _)| !self.newest.contains(path)));
         let left = total.saturating_sub(self.held_files());

@@ -3,15 +3,16 @@
 //! Without that, the files that a server restore has lost would look deleted.
 
 use super::disk::Disk;
+use super::journal;
 use super::namespaces::Namespaces;
 use super::node::Items;
 use super::plan::Action;
 use super::state::{Horizons, Note, State, Update};
 use crate::client::Client;
 use anyhow::{Context, Result, bail};
-use proto::Epoch;
 use proto::message::{FeedCursor, FeedRequest, FeedResponse};
-use std::collections::BTreeSet;
+use proto::{Epoch, NamespaceId};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 pub struct Ledger {
@@ -30,6 +31,29 @@ impl Ledger {
     pub fn new(mut state: State) -> Result<Ledger> {
         let horizons = Horizons { top: state.meta().horizon, shares: state.load(Note::ShareHorizons)? };
         Ok(Ledger { horizons, state, updates: Vec::new(), unflushed: BTreeSet::new() })
+    }
+
+    /// Takes over the results that a killed sync has not committed.
+    pub async fn recover(&mut self, disk: &Disk, remote: &Namespaces) -> Result<()> {
+        let results = journal::recover(disk, &mut self.state, remote).await?;
+        // The stored horizon may be from an earlier epoch than these results. The next round handles a failure.
+        if !results.is_empty() && self.verify(remote).await.is_ok() {
+            for (path, update) in results {
+                self.unflushed.extend([disk.join(&path), disk.join(&path.parent())]);
+                self.updates.push(update);
+            }
+        }
+        Ok(())
+    }
+
+    pub fn epoch(&self) -> Option<Epoch> {
+        self.horizons.top.map(|(_, epoch)| epoch)
+    }
+
+    /// For each feed, the number of a change after everything that the base records.
+    pub fn feed_numbers(&self, top: NamespaceId) -> BTreeMap<NamespaceId, u64> {
+        let horizons = self.horizons.shares.iter().chain([(&top, &self.horizons.top)]);
+        horizons.filter_map(|(feed, horizon)| Some((*feed, horizon.as_ref()?.0.number))).collect()
     }
 
     /// Commits changes of the base that depend on no action.

@@ -7,6 +7,7 @@ use super::folder::{LOCK_FILE, STATE_FILE};
 use super::guard::Guard;
 use super::node::{FileId, Item, Items, Side, Skip};
 use super::path::{RelPath, STATE_DIR};
+use super::pauses;
 use super::plan::{Action, Plan, Step, plan};
 use super::state::{State, Update};
 use anyhow::Result;
@@ -61,8 +62,7 @@ impl Merge {
             if trees.is_empty() {
                 return planned;
             }
-            items.iter_mut().filter(|(path, _)| path.is_within_any(&trees)).for_each(|(_, item)| item.base = None);
-            corrections.extend(trees.into_iter().map(Update::Remove));
+            corrections.extend(pauses::forget(items, trees));
         }
     }
 

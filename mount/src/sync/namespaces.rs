@@ -1,5 +1,7 @@
 //! The remote namespaces of a folder: that of its root, and each share that a link below the root leads to.
 
+mod links;
+
 use super::events::{Events, follow_feed};
 use super::folder::Pairing;
 use super::node::Node;
@@ -11,8 +13,9 @@ use crate::remote::place::{Place, is_visible, link_target, locate};
 use crate::remote::session::Session;
 use crate::remote::{Remote, Tree, join, names};
 use crate::transfer::upload::Uploader;
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use links::Links;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Attr, FileKind, Op, ShareInfo, View};
 use proto::{Ino, NamespaceId};
@@ -32,6 +35,7 @@ pub struct Namespace {
 
 pub struct Namespaces {
     pub top: Namespace,
+    pub links: Links,
     shares: BTreeMap<NamespaceId, Namespace>,
     /// Each share is synced at one path only. Otherwise, deleting its second local copy would delete both.
     entrances: BTreeMap<NamespaceId, RelPath>,
@@ -75,6 +79,7 @@ impl Namespaces {
         }
         Ok(Namespaces {
             top,
+            links: Links::load(state)?,
             shares: BTreeMap::new(),
             entrances: state.load(Note::Entrances)?,
             has_new_entrance: false,
@@ -125,14 +130,10 @@ impl Namespaces {
             ));
         };
         let (id, known) = (share.namespace, self.entrances.get(&share.namespace));
-        if let Some(other) = known.filter(|known| *known != path) {
-            let names = names(&join(&self.remote_root, other.as_path().as_os_str()))?;
-            let place = locate(&self.top.tree.session, &names, &self.visible).await?;
-            if matches!(place, Place::Share { share, depth } if share.namespace == id && depth == names.len()) {
-                return Ok(Entrance::Closed(
-                    "another link in this folder leads to the same share; remove one with `kfs rm`",
-                ));
-            }
+        if self.has_other_link(id, path, &self.visible).await? {
+            return Ok(Entrance::Closed(
+                "another link in this folder leads to the same share; remove one with `kfs rm`",
+            ));
         }
         let is_new = known != Some(path) || !self.shares.contains_key(&id);
         if is_new {
@@ -150,12 +151,37 @@ impl Namespaces {
         Ok(Entrance::Open { root: Box::new(self.shares[&id].stat(path, Ino::root(id)).await?), is_new })
     }
 
+    /// The target for a new link to a share. After a failure, its directory must not become a private copy.
+    pub async fn relink(&self, id: NamespaceId, path: &RelPath) -> Result<Vec<u8>> {
+        let mut shares = self.top.client.home().shares().await?;
+        shares.retain(is_visible);
+        let share = shares.iter().find(|share| share.namespace == id).context(
+            "it is the copy of a share that was deleted, or of which you are not a member; move its files to another directory, and delete it",
+        )?;
+        ensure!(
+            !self.has_other_link(id, path, &shares).await?,
+            "it is the copy of a share that the server has at another path; move your changes there, and delete it"
+        );
+        Ok(link_target(share))
+    }
+
+    /// Looks a path up without a scan.
+    pub async fn find(&self, path: &RelPath) -> Result<Option<(Namespace, Node)>> {
+        let path = join(&self.remote_root, path.as_path().as_os_str());
+        let tree = match self.top.client.namespace().is_share() {
+            true => self.top.tree.clone(),
+            false => self.top.tree.enter(&path).await?,
+        };
+        let found = tree.find(&path).await?;
+        Ok(found.map(|attr| (Namespace::new(tree, &self.tag), Node::remote(&attr))))
+    }
+
     pub fn save(&mut self, state: &mut State) -> Result<()> {
         if self.has_new_entrance {
             state.store(Note::Entrances, &self.entrances)?;
             self.has_new_entrance = false;
         }
-        Ok(())
+        self.links.save(state)
     }
 
     /// Removes the temporary files of interrupted uploads.
@@ -163,6 +189,13 @@ impl Namespaces {
         for namespace in self.all() {
             namespace.uploader.temporaries.clean_up().await;
         }
+    }
+
+    async fn has_other_link(&self, id: NamespaceId, path: &RelPath, shares: &[ShareInfo]) -> Result<bool> {
+        let Some(other) = self.entrances.get(&id).filter(|known| *known != path) else { return Ok(false) };
+        let names = names(&join(&self.remote_root, other.as_path().as_os_str()))?;
+        let place = locate(&self.top.tree.session, &names, shares).await?;
+        Ok(matches!(place, Place::Share { share, depth } if share.namespace == id && depth == names.len()))
     }
 
     async fn list_shares(&mut self) -> Result<()> {

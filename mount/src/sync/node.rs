@@ -5,7 +5,7 @@ use super::{host, modes};
 use crate::transfer::attributes::remote_mode;
 use crate::transfer::mtime_of;
 use proto::message::{Attr, Expected, FileKind};
-use proto::{Ino, Position, Time};
+use proto::{Ino, NamespaceId, Position, Time};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteArray;
 use std::collections::BTreeMap;
@@ -48,6 +48,13 @@ pub struct FileId {
     pub birth_nanos: i64,
 }
 
+/// Identifies a node on one side.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NodeKey {
+    pub kind: FileKind,
+    pub id: FileId,
+}
+
 /// Changes whenever the content does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stamp {
@@ -86,12 +93,24 @@ pub enum Skip {
     Ignored,
     /// It was ignored until a change elsewhere.
     Withheld,
-    /// `--only` leaves it out. It keeps its base, so that selecting it again causes no conflicts.
+    /// `--only` leaves it out.
     Unselected,
     /// Sync cannot handle it, or it belongs to kfs.
     Excluded,
     /// Its state is unknown for now.
     Unreadable,
+    /// The user cannot enter its share.
+    LostShare,
+}
+
+/// Why a tree that has a base is not synced for now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Pause {
+    /// An ignore rule that was written in this folder.
+    OwnRule,
+    ForeignRule,
+    Unselected,
+    LostShare,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -107,9 +126,14 @@ pub struct Item {
     pub reverts: bool,
     /// The remote symlink, if the remote node is the root of the share that it leads to.
     pub share_link: Option<Box<Node>>,
+    pub pause: Option<Pause>,
+    /// The directory has moved, and its content is scanned only after the rename.
+    pub is_pruned: bool,
+    /// The local node is at another path, where the server does not have it yet.
+    pub is_elsewhere: bool,
 }
 
-/// Includes the directories above each item, and everything below a directory that one side lacks.
+/// Includes the directories above each item, and everything below a directory that one side lacks, unless it is pruned.
 pub type Items = BTreeMap<RelPath, Item>;
 
 pub fn hash(bytes: &[u8]) -> Hash {
@@ -138,6 +162,27 @@ impl<T> IndexMut<Side> for Sides<T> {
     }
 }
 
+impl FileId {
+    /// No node has it.
+    pub const NONE: FileId = FileId { ino: 0, birth_nanos: 0 };
+
+    pub fn remote(ino: Ino) -> FileId {
+        FileId { ino: ino.0, birth_nanos: 0 }
+    }
+
+    pub fn has_birth(&self) -> bool {
+        self.birth_nanos != 0
+    }
+}
+
+impl Base {
+    /// The share whose root this is.
+    pub fn share(&self) -> Option<NamespaceId> {
+        let ino = self.nodes.remote.ino();
+        Some(ino.namespace()).filter(|id| id.is_share() && ino == Ino::root(*id))
+    }
+}
+
 impl Node {
     /// Every kind that is not synced becomes `Fifo`.
     pub fn local(meta: &Metadata) -> Node {
@@ -157,13 +202,17 @@ impl Node {
 
     pub fn remote(attr: &Attr) -> Node {
         let Attr { kind, size, mtime, version, allocated, .. } = *attr;
-        let id = FileId { ino: attr.ino.0, birth_nanos: 0 };
+        let id = FileId::remote(attr.ino);
         Node { kind, id, mode: remote_mode(attr), size, mtime, stamp: Stamp::Version { version, allocated } }
             .normalized()
     }
 
     pub fn is_dir(&self) -> bool {
         self.kind == FileKind::Dir
+    }
+
+    pub fn key(&self) -> NodeKey {
+        NodeKey { kind: self.kind, id: self.id }
     }
 
     pub fn ino(&self) -> Ino {
@@ -219,6 +268,25 @@ impl Item {
         self.share_link.is_some()
     }
 
+    /// Whether it is a directory on just one of two sides.
+    pub fn has_two_kinds(&self) -> bool {
+        self.both().is_some_and(|now| now.local.is_dir() != now.remote.is_dir())
+    }
+
+    /// Whether a directory on `side` has replaced a file that is unchanged on the other.
+    pub fn is_deleted_file(&self, side: Side) -> bool {
+        self.has_two_kinds() && self.is_unchanged(side.other()) && self.now[side].is_some_and(|node| node.is_dir())
+    }
+
+    /// Whether it is skipped, and its base is still of use.
+    pub fn keeps_base(&self) -> bool {
+        match self.skip {
+            None | Some(Skip::Excluded) => false,
+            Some(Skip::Unselected | Skip::LostShare) => self.now.local.is_some(),
+            Some(Skip::Ignored | Skip::Withheld | Skip::Unreadable) => true,
+        }
+    }
+
     pub fn both(&self) -> Option<Sides<Node>> {
         Some(Sides { local: self.now.local?, remote: self.now.remote? })
     }
@@ -231,6 +299,11 @@ impl Item {
             Side::Remote => (before.id, before.stamp) == (now.id, now.stamp),
         };
         before.kind == now.kind && (now.is_dir() || has_same_content)
+    }
+
+    /// Whether it can be one end of a move on this side. The link to a lost share can still move.
+    pub fn has_new_id(&self, side: Side) -> bool {
+        matches!(self.skip, None | Some(Skip::LostShare)) && !self.has_same_id(side)
     }
 
     pub fn has_same_id(&self, side: Side) -> bool {

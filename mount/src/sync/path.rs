@@ -71,6 +71,11 @@ impl RelPath {
         map.range(from..to)
     }
 
+    /// Whether `paths` has one inside this directory, which is not the root.
+    pub fn has_below(&self, paths: &BTreeSet<RelPath>) -> bool {
+        paths.range(self.join(b"")..).next().is_some_and(|path| path.is_within(self))
+    }
+
     /// This path after `from`, which contains it, was renamed.
     pub fn moved(&self, from: &RelPath, to: &RelPath) -> RelPath {
         RelPath([to.bytes(), &self.0[from.0.len()..]].concat().into())

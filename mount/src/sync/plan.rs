@@ -4,7 +4,7 @@
 //! edit, or a file that replaces a directory, takes two rounds.
 
 mod one_way;
-mod renames;
+pub mod renames;
 #[cfg(test)]
 mod tests;
 
@@ -38,6 +38,8 @@ pub enum Step {
     Delete(Side),
     /// Gives the local file or directory a conflict name, or the remote one if the local side is frozen.
     MoveAside,
+    /// Frees a name for a rename, by giving its node a conflict name. The base moves too.
+    Vacate(Side),
     Mkdir(Side),
     /// Moves the base too. Without a side, both have made the same rename.
     Rename {
@@ -64,8 +66,13 @@ enum Fate {
 }
 
 pub fn plan(items: &Items) -> Plan {
-    let (mut actions, deferred) = renames::find(items);
-    let rename_parents: BTreeSet<RelPath> = actions.iter().flat_map(|rename| rename.path.parent().ancestry()).collect();
+    let (mut actions, mut deferred) = renames::find(items);
+    deferred.extend(items.iter().filter(|(_, item)| item.is_pruned).map(|(path, _)| path.clone()));
+    let rename_parents: BTreeSet<RelPath> = actions
+        .iter()
+        .filter(|action| matches!(action.step, Step::Rename { .. }))
+        .flat_map(|rename| rename.path.parent().ancestry())
+        .collect();
     let mut fates: BTreeMap<RelPath, Fate> = rename_parents.iter().map(|dir| (dir.clone(), Fate::Stays)).collect();
     let (mut blocked, mut differences) = (BTreeSet::new(), Vec::new());
     let ignored = items.iter().filter(|(_, item)| item.skip == Some(Skip::Ignored) && item.now.local.is_some());
@@ -74,9 +81,8 @@ pub fn plan(items: &Items) -> Plan {
         let below = fates.remove(path).unwrap_or_default();
         let is_deferred = path.is_within_any(&deferred) && !rename_parents.contains(path);
         let (two_way, fate) = match decide(item, below) {
-            // A rename must not carry the base of an ignored file to a path without its rule.
-            (forget, _) if is_deferred && item.skip == Some(Skip::Ignored) => (forget, Fate::Undecided),
             _ if is_deferred => (None, Fate::Undecided),
+            (Some(Step::Delete(Side::Remote)), fate) if item.is_elsewhere => (None, fate.max(Fate::Undecided)),
             // A deletion on another machine must not publish the files that are ignored here.
             (Some(Step::Delete(Side::Local)), Fate::Gone)
                 if path.is_ignore_file() && above_ignored.contains(&path.parent()) =>
@@ -89,7 +95,7 @@ pub fn plan(items: &Items) -> Plan {
         if two_way.is_some() && step.is_none() {
             differences.push(path.clone());
         }
-        if item.both().is_some_and(|now| now.local.is_dir() != now.remote.is_dir()) {
+        if item.has_two_kinds() {
             blocked.insert(path.clone());
         }
         actions.extend(step.map(|step| Action { path: path.clone(), step }));
@@ -105,9 +111,8 @@ pub fn plan(items: &Items) -> Plan {
 }
 
 fn decide(item: &Item, below: Fate) -> (Option<Step>, Fate) {
-    if let Some(skip) = item.skip {
-        let keeps_base = skip == Skip::Unreadable || skip == Skip::Unselected && item.now.local.is_some();
-        return ((!keeps_base && item.base.is_some()).then_some(Step::Forget), Fate::Stays);
+    if item.skip.is_some() {
+        return ((!item.keeps_base() && item.base.is_some()).then_some(Step::Forget), Fate::Stays);
     }
     let (side, node) = match (item.now.local, item.now.remote) {
         (None, None) => return (item.base.as_ref().map(|_| Step::Forget), Fate::Gone),
@@ -157,7 +162,7 @@ impl Action {
             Step::Forget | Step::Record | Step::Attributes { .. } => (0, 0),
             Step::Delete(_) => (1, usize::MAX - self.path.depth()),
             Step::Mkdir(_) => (2, self.path.depth()),
-            Step::Rename { .. } => (3, 0),
+            Step::Rename { .. } | Step::Vacate(_) => (3, 0),
             Step::MoveAside => (4, 0),
             Step::Copy(_) | Step::Compare => (5, 0),
         }
@@ -185,6 +190,7 @@ impl Action {
             Step::Delete(on) => format!("delete {}", side(on)),
             Step::Mkdir(on) => format!("mkdir {}", side(on)),
             Step::Rename { side: Some(on), from } => format!("rename {} {from} ->", side(on)),
+            Step::Vacate(on) => format!("move aside {}", side(on)),
             Step::MoveAside => "conflict".to_owned(),
             Step::Copy(Side::Remote) => "upload".to_owned(),
             Step::Copy(Side::Local) => "download".to_owned(),

@@ -49,6 +49,7 @@ pub struct Retries {
 
 struct Failure {
     attempts: u32,
+    lacks_room: bool,
     due: Instant,
     /// Set once it is reported.
     message: Option<String>,
@@ -97,6 +98,7 @@ impl Retries {
         let (least, pause) = if is_race(error) { (0, Duration::ZERO) } else { (SILENT_ATTEMPTS, cost * 4) };
         let most = if matches!(error.downcast_ref(), Some(Busy::Overwriting)) { POLL_ATTEMPTS } else { u32::MAX };
         let attempts = earlier.as_ref().map_or(0, |earlier| earlier.attempts + 1).max(least).min(most);
+        let lacks_room = matches!(refusal(error), Some(Refusal::QuotaExceeded | Refusal::NoSpace));
         let message = (attempts >= SILENT_ATTEMPTS).then(|| explain(error));
         if let Some(text) = &message
             && earlier.is_none_or(|earlier| earlier.message != message)
@@ -105,8 +107,10 @@ impl Retries {
             self.logged += 1;
             self.reporter.notice(format!("cannot sync {path}: {text}"));
         }
-        self.failures
-            .insert(path.clone(), Failure { attempts, due: Instant::now() + delay(attempts).max(pause), message });
+        self.failures.insert(
+            path.clone(),
+            Failure { attempts, lacks_room, due: Instant::now() + delay(attempts).max(pause), message },
+        );
     }
 
     pub fn next_due(&self, includes_reported: bool) -> Option<Instant> {
@@ -120,6 +124,11 @@ impl Retries {
 
     pub fn unreported(&self) -> impl Iterator<Item = &RelPath> {
         self.failures.iter().filter(|(_, failure)| failure.message.is_none()).map(|(path, _)| path)
+    }
+
+    /// The paths that a remote deletion may make room for.
+    pub fn lacking_room(&self) -> impl Iterator<Item = &RelPath> {
+        self.failures.iter().filter(|(_, failure)| failure.lacks_room).map(|(path, _)| path)
     }
 
     pub fn reported(&self) -> impl Iterator<Item = (&RelPath, &str)> {

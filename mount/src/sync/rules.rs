@@ -1,4 +1,4 @@
-//! Decides which paths are not synced: kfs's own files, and those that `.kfsignore` files match.
+//! Decides which paths `.kfsignore` files exclude.
 
 mod pattern;
 pub mod sources;
@@ -7,9 +7,8 @@ mod tests;
 pub mod withheld;
 
 use super::disk::Disk;
-use super::path::{IGNORE_FILE, RelPath, STATE_DIR};
+use super::path::{IGNORE_FILE, RelPath};
 use super::retry::Busy;
-use crate::remote::{MOVED_PREFIX, is_temporary};
 use crate::text::printable;
 use anyhow::{Result, anyhow};
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
@@ -61,14 +60,6 @@ impl Rules {
         });
         verdict == Some(true)
     }
-}
-
-/// Sync's state, and the temporary names of `put`, `get`, `sync`, `restore` and `share`.
-pub fn is_internal(name: &[u8]) -> bool {
-    name == STATE_DIR.as_bytes()
-        || is_temporary(name)
-        || name.starts_with(b".kfs-restore-")
-        || name.starts_with(MOVED_PREFIX.as_bytes())
 }
 
 /// Adds the rules that only the local side of a conflict has, so that its ignored files stay ignored.

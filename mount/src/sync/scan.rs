@@ -7,22 +7,26 @@ mod remote;
 
 use super::choices::Direction;
 use super::conflict::is_conflict_copy;
-use super::disk::{Disk, hash_blocks, is_mountpoint, is_open_for_writing};
+use super::disk::{Disk, hash_blocks, is_mountpoint, is_open_for_writing, stat};
 use super::folder::Pairing;
+use super::freshness::Freshness;
 use super::modes;
 use super::namespaces::{Entrance, Namespaces};
-use super::node::{Item, Items, Node, Side, Skip, Stamp};
+use super::node::{FileId, Item, Items, Node, Side, Skip, Stamp};
 use super::path::{IGNORE_FILE, RelPath, Scope};
+use super::plan::renames;
+use super::policy::is_reserved;
+use super::retry::Busy;
+use super::rules::Rules;
 use super::rules::sources::{self, Links, Sources};
 use super::rules::withheld::{self, Withheld};
-use super::rules::{Rules, is_internal};
 use super::state::Snapshot;
 use super::watcher::LocalWatcher;
 use crate::remote::{LISTINGS_IN_FLIGHT, RemoteError};
 use crate::transfer::attributes::local_mode;
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
-use futures_util::{StreamExt, stream};
+use futures_util::future::join_all;
 use proto::Ino;
 use proto::message::{Attr, FileKind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,13 +39,18 @@ use std::os::unix::fs::MetadataExt;
 pub const SPECIAL_FILE: &str = "it is not a file, directory or symlink";
 /// The hashes of such a file take 32 MiB.
 const MAX_FILE_BYTES: u64 = 1 << 40;
+/// The directories that one request names: enough to fill its reply, but few enough to keep several requests busy.
+const DIRS_PER_WALK: std::ops::RangeInclusive<usize> = 32..=512;
 
 pub struct Scanner<'a> {
     pub disk: &'a Disk,
     pub pairing: &'a Pairing,
     pub sources: &'a Sources,
     pub withheld: &'a Withheld,
-    pub base: Snapshot,
+    pub base: &'a Snapshot,
+    pub freshness: &'a Freshness,
+    /// Whether to leave out the content of directories that are about to be renamed.
+    pub prunes: bool,
     pub watcher: Option<&'a mut LocalWatcher>,
     /// Gains the directories that turn out to need a full listing.
     pub scope: &'a mut Scope,
@@ -56,12 +65,14 @@ pub struct Scan {
     pub skipped: BTreeMap<RelPath, &'static str>,
     pub conflicts: Vec<RelPath>,
     pub links: Links,
+    /// Directories that were moved or deleted while the scan listed them.
+    pub raced: BTreeSet<RelPath>,
 }
 
 struct Dir {
     path: RelPath,
-    /// The device of the local directory, if there is one.
-    local: Option<u64>,
+    /// The device and id of the local directory, if there is one.
+    local: Option<(u64, FileId)>,
     remote: Option<Ino>,
     /// The entries to look at; `None` for all.
     only: Option<BTreeSet<RelPath>>,
@@ -69,6 +80,20 @@ struct Dir {
     /// Its rules are unknown. Only their files are synced, so that any machine can fix them.
     is_paused: bool,
     is_read_only: bool,
+    /// The base describes its remote entries.
+    is_fresh: bool,
+    may_have_moved: bool,
+}
+
+/// The directories that a scan has yet to list.
+#[derive(Default)]
+struct Backlog {
+    /// The entries of each directory that lead to the scope.
+    wanted: BTreeMap<RelPath, BTreeSet<RelPath>>,
+    /// Those that need a request.
+    remote: BTreeMap<Ino, Dir>,
+    local: Vec<Dir>,
+    moved: Vec<Dir>,
 }
 
 #[derive(Default)]
@@ -91,50 +116,131 @@ impl Entry {
     }
 }
 
+impl Scan {
+    /// Leaves a tree to a later round.
+    pub fn postpone(&mut self, tree: &RelPath) {
+        for path in Vec::from_iter(tree.below(&self.items).map(|(path, _)| path.clone())) {
+            self.items.remove(&path);
+        }
+        self.items.entry(tree.clone()).and_modify(|item| item.skip = item.skip.or(Some(Skip::Unreadable)));
+        self.errors.push((tree.clone(), Busy::Changed.into()));
+    }
+}
+
 impl Scanner<'_> {
     pub async fn run(mut self, namespaces: &mut Namespaces, remote: Option<Ino>) -> Result<Scan> {
-        let mut wanted: BTreeMap<RelPath, BTreeSet<RelPath>> = BTreeMap::new();
+        let mut backlog = Backlog::default();
         for path in self.scope.paths().flat_map(RelPath::ancestry) {
-            wanted.entry(path.parent()).or_default().insert(path);
+            backlog.wanted.entry(path.parent()).or_default().insert(path);
         }
-        let local = fs::metadata(&self.disk.root).ok().map(|meta| meta.dev());
-        let (rules, is_read_only) = (Rules::new(self.pairing.syntax), namespaces.top.is_read_only);
-        let mut level =
-            vec![Dir { path: RelPath::default(), local, remote, only: None, rules, is_paused: false, is_read_only }];
-        while !level.is_empty() {
-            level.retain_mut(|dir| {
-                dir.only = (!self.scope.covers_tree(&dir.path)).then(|| wanted.remove(&dir.path).unwrap_or_default());
-                dir.only.as_ref().is_none_or(|only| !only.is_empty())
-            });
-            level = self.visit(level, namespaces).await?;
+        let root = Dir {
+            path: RelPath::default(),
+            local: fs::metadata(&self.disk.root).ok().map(|meta| (meta.dev(), Node::local(&meta).id)),
+            remote,
+            only: None,
+            rules: Rules::new(self.pairing.syntax),
+            is_paused: false,
+            is_read_only: namespaces.top.is_read_only,
+            is_fresh: false,
+            may_have_moved: false,
+        };
+        self.enqueue(root, &mut backlog);
+        loop {
+            if let Some(dir) = backlog.local.pop() {
+                self.visit(dir, Entries::new(), namespaces, &mut backlog).await?;
+            } else if !backlog.remote.is_empty() {
+                self.list_remote(namespaces, &mut backlog).await?;
+            } else if !self.enqueue_unmoved(&mut backlog) {
+                break;
+            }
+        }
+        for dir in backlog.moved {
+            self.found.items.entry(dir.path).and_modify(|item| item.is_pruned = true);
         }
         Ok(self.found)
     }
 
-    /// Returns the subdirectories.
-    async fn visit(&mut self, level: Vec<Dir>, namespaces: &mut Namespaces) -> Result<Vec<Dir>> {
-        let (mut below, mut links, open) = (Vec::new(), Vec::new(), &*namespaces);
-        let listings = stream::iter(level).map(async |dir| (remote::list(open, &dir).await, dir));
-        let mut listings = listings.buffer_unordered(LISTINGS_IN_FLIGHT);
-        while let Some((listed, mut dir)) = listings.next().await {
-            if let Err(error @ RemoteError::NotFound { .. }) = listed {
-                self.fail_dir(dir.path, error.into());
-                continue;
-            }
-            let mut entries = self.complete(&mut dir, listed?)?;
-            let shares = Vec::from_iter(entries.extract_if(.., |_, entry| entry.share.is_some()));
-            below.extend(entries.into_iter().filter_map(|(path, entry)| self.add(&dir, path, entry)));
-            links.extend((!shares.is_empty()).then_some((dir, shares)));
+    fn enqueue(&mut self, mut dir: Dir, backlog: &mut Backlog) {
+        dir.only = (!self.scope.covers_tree(&dir.path)).then(|| backlog.wanted.remove(&dir.path).unwrap_or_default());
+        match dir.remote.filter(|_| !dir.is_fresh) {
+            _ if dir.only.as_ref().is_some_and(BTreeSet::is_empty) => {}
+            _ if dir.may_have_moved && self.prunes => backlog.moved.push(dir),
+            None => backlog.local.push(dir),
+            Some(_) => self.await_listing(dir, backlog),
         }
-        drop(listings);
-        for (dir, shares) in links {
-            for (path, mut entry) in shares {
+    }
+
+    fn await_listing(&mut self, dir: Dir, backlog: &mut Backlog) {
+        let Some(ino) = dir.remote else { return };
+        // A rename between two listings can show a directory twice.
+        if let Some(earlier) = backlog.remote.insert(ino, dir) {
+            self.fail_dir(earlier.path, Busy::Changed.into());
+        }
+    }
+
+    /// Continues in the directories that no rename explains. Returns whether there are any.
+    fn enqueue_unmoved(&mut self, backlog: &mut Backlog) -> bool {
+        let count = backlog.moved.len();
+        if count > 0 {
+            self.prunes = false;
+            let (_, deferred) = renames::find(&self.found.items);
+            let unmoved = Vec::from_iter(backlog.moved.extract_if(.., |dir| !deferred.contains(&dir.path)));
+            unmoved.into_iter().for_each(|dir| self.enqueue(dir, backlog));
+        }
+        backlog.moved.len() < count
+    }
+
+    /// Sends one set of concurrent requests, and visits the directories that they list.
+    async fn list_remote(&mut self, namespaces: &mut Namespaces, backlog: &mut Backlog) -> Result<()> {
+        let walks = |dir: &Dir| dir.only.is_none() && self.pairing.choices.only.includes(&dir.path, false);
+        let size = (backlog.remote.len() / LISTINGS_IN_FLIGHT).clamp(*DIRS_PER_WALK.start(), *DIRS_PER_WALK.end());
+        let mut groups = Vec::new();
+        while groups.len() < LISTINGS_IN_FLIGHT
+            && let Some((ino, first)) = backlog.remote.pop_first()
+        {
+            let joins = |other: &Ino, dir: &mut Dir| other.namespace() == ino.namespace() && walks(dir);
+            let others = backlog.remote.extract_if(.., joins).take(if walks(&first) { size - 1 } else { 0 });
+            groups.push(Vec::from_iter(std::iter::once(first).chain(others.map(|(_, dir)| dir))));
+        }
+        let replies = join_all(groups.iter().map(|dirs| remote::list(namespaces, dirs, walks(&dirs[0])))).await;
+        for (mut dirs, reply) in groups.into_iter().zip(replies) {
+            let listings = match reply {
+                Err(RemoteError::NotFound { .. }) => {
+                    self.fail_dir(dirs.remove(0).path, Busy::Changed.into());
+                    Vec::new()
+                }
+                reply => reply?,
+            };
+            dirs.into_iter().for_each(|dir| self.await_listing(dir, backlog));
+            for (ino, listed) in listings {
+                // A walk also enters directories that the scan leaves out.
+                let Some(dir) = backlog.remote.remove(&ino) else { continue };
+                match remote::entries(namespaces, ino, &dir, listed).await {
+                    Err(RemoteError::NotFound { .. }) => self.fail_dir(dir.path, Busy::Changed.into()),
+                    entries => self.visit(dir, entries?, namespaces, backlog).await?,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn visit(
+        &mut self,
+        mut dir: Dir,
+        remote: Entries,
+        namespaces: &mut Namespaces,
+        backlog: &mut Backlog,
+    ) -> Result<()> {
+        for (path, mut entry) in self.complete(&mut dir, remote)? {
+            if entry.share.is_some() {
                 entry.item.skip = self.left_out(&dir, &path, &entry.item, true);
                 self.enter_share(&path, &mut entry, namespaces).await?;
-                below.extend(self.add(&dir, path, entry));
+            }
+            if let Some(below) = self.add(&dir, path, entry) {
+                self.enqueue(below, backlog);
             }
         }
-        Ok(below)
+        Ok(())
     }
 
     /// Replaces a link with the root of its share.
@@ -152,25 +258,41 @@ impl Scanner<'_> {
                 if is_new {
                     self.scope.add_tree(path.clone());
                 }
+                return Ok(());
             }
-            // The base stays, so that the repair does not bring back what others have deleted.
-            Entrance::Locked(error) => {
-                entry.item.skip = Some(if entry.item.now.local.is_some() { Skip::Unreadable } else { Skip::Excluded });
-                self.found.errors.push((path.clone(), error));
-            }
+            Entrance::Locked(error) => self.found.errors.push((path.clone(), error)),
             // Local edits wait there, so the folder is not up to date.
             Entrance::Closed(reason) if entry.item.now.local.is_some() => {
-                entry.item.skip = Some(Skip::Excluded);
-                self.found.errors.push((path.clone(), anyhow!(reason)));
+                self.found.errors.push((path.clone(), anyhow!(reason)))
             }
-            Entrance::Closed(reason) => entry.unsupported = Some(reason),
+            Entrance::Closed(reason) => _ = self.found.skipped.insert(path.clone(), reason),
+        }
+        entry.item.skip = Some(Skip::LostShare);
+        if let Some(link) = entry.item.now.remote
+            && let Some(root) = namespaces.links.root_behind(link.ino())
+        {
+            entry.item.now.remote = Some(Node { kind: FileKind::Dir, id: FileId::remote(root), ..link });
+            entry.item.share_link = Some(Box::new(link));
         }
         Ok(())
     }
 
     /// Adds the local side and the base to a directory's remote entries, and reads its rules.
     fn complete(&mut self, dir: &mut Dir, mut entries: Entries) -> Result<Entries> {
-        if let Err(error) = self.list_local(dir, &mut entries) {
+        let listed = self.list_local(dir, &mut entries);
+        if let Some((_, id)) = dir.local {
+            let errors = self.found.errors.len();
+            if listed.is_ok() {
+                self.read_rules(dir);
+            }
+            // Otherwise, the entries and rules are missing or belong to another directory.
+            if !stat(&self.disk.join(&dir.path)).is_ok_and(|now| now.id == id) {
+                self.found.errors.truncate(errors);
+                self.fail_dir(dir.path.clone(), Busy::Changed.into());
+                return Ok(Entries::new());
+            }
+        }
+        if let Err(error) = listed {
             self.fail_dir(dir.path.clone(), error.into());
             return Ok(Entries::new());
         }
@@ -182,8 +304,12 @@ impl Scanner<'_> {
                 entries.entry(path).or_default().item.base = Some(base);
             }
         }
-        if dir.local.is_some() {
-            self.read_rules(dir);
+        for (path, entry) in &mut entries {
+            let Some(before) = entry.item.before(Side::Remote) else { continue };
+            entry.item.pause = self.base.pause(path)?;
+            if dir.is_fresh {
+                (entry.item.now.remote, entry.remote_mode) = (Some(before), before.mode);
+            }
         }
         Ok(entries)
     }
@@ -200,7 +326,7 @@ impl Scanner<'_> {
     }
 
     fn list_local(&mut self, dir: &Dir, entries: &mut Entries) -> io::Result<()> {
-        let Some(device) = dir.local else { return Ok(()) };
+        let Some((device, _)) = dir.local else { return Ok(()) };
         let mut add = |path: RelPath, meta: io::Result<fs::Metadata>| match meta {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => entries.entry(path).or_default().error = Some(error),
@@ -240,25 +366,39 @@ impl Scanner<'_> {
         let [local, remote] = Side::BOTH.map(|side| item.now[side].filter(Node::is_dir));
         let is_dir = local.or(remote).or(item.before(Side::Local).filter(Node::is_dir)).is_some();
         let is_same = Side::BOTH.into_iter().all(|side| item.has_same_id(side));
-        if is_dir && !is_same && !self.scope.covers_tree(&path) {
+        if is_dir && (!is_same || item.pause.is_some() && item.skip.is_none()) && !self.scope.covers_tree(&path) {
             self.scope.add_tree(path.clone());
         }
         let dir = (is_dir && item.skip.is_none()).then(|| Dir {
             path: path.clone(),
-            local: local.and(parent.local),
+            local: parent.local.zip(local).map(|((device, _), node)| (device, node.id)),
             remote: remote.map(|node| node.ino()),
             only: None,
             rules: parent.rules.clone(),
             is_paused: parent.is_paused,
             is_read_only,
+            is_fresh: item.has_same_id(Side::Remote) && self.freshness.is_fresh(&path),
+            may_have_moved: !is_same && self.can_prune(&path, &item),
         });
         let matches_base = !item.is_edited && Side::BOTH.into_iter().all(|side| item.now[side] == item.before(side));
         // An upload that has kept a new remote mode leaves the modes different.
         let has_two_modes = item.both().is_some_and(|now| now.local.mode != now.remote.mode);
-        if is_dir || item.skip.is_some() || !matches_base || has_two_modes {
+        if is_dir || item.skip.is_some() || item.pause.is_some() || !matches_base || has_two_modes {
             self.found.items.insert(path, item);
         }
         dir
+    }
+
+    /// Whether a changed directory may be one end of a rename that does not depend on its content.
+    fn can_prune(&self, path: &RelPath, item: &Item) -> bool {
+        let is_known = |side: Side| {
+            item.now[side].is_some_and(|node| self.base.paths_of(side, node).is_ok_and(|paths| !paths.is_empty()))
+        };
+        let is_resumed = |dir: RelPath| self.found.items.get(&dir).unwrap_or(item).pause.is_some();
+        self.pairing.choices.only.includes(path, false)
+            && !path.ancestry().any(is_resumed)
+            && item.now.local.into_iter().chain(item.before(Side::Local)).all(|node| node.id.has_birth())
+            && (item.base.is_some() || Side::BOTH.into_iter().any(is_known))
     }
 
     /// Decides whether an entry is skipped, and whether its local content has changed.
@@ -276,7 +416,7 @@ impl Scanner<'_> {
         if skip.is_some() {
             self.found.skipped.extend((skip == Some(Skip::Withheld)).then(|| (path.clone(), withheld::REASON)));
             item.skip = skip;
-        } else if unsupported.is_some() || is_internal(path.name()) {
+        } else if unsupported.is_some() || is_reserved(path.name()) {
             self.found.skipped.extend(unsupported.map(|reason| (path.clone(), reason)));
             item.skip = Some(Skip::Excluded);
         } else {
@@ -312,8 +452,7 @@ impl Scanner<'_> {
         } else if parent.is_paused && !has_rules() {
             Some(Skip::Unreadable)
         } else {
-            let is_new = item.base.is_none() && item.now.local.is_some();
-            (is_new && self.withheld.contains(path, &self.found.items)).then_some(Skip::Withheld)
+            (item.now.local.is_some() && self.withheld.contains(path, &self.found.items)).then_some(Skip::Withheld)
         }
     }
 
@@ -345,6 +484,7 @@ impl Scanner<'_> {
         if let Some(item) = self.found.items.get_mut(&path) {
             item.skip = Some(Skip::Unreadable);
         }
+        self.found.raced.extend(error.is::<Busy>().then(|| path.clone()));
         self.found.errors.push((path, error));
     }
 }

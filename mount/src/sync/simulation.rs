@@ -1,13 +1,120 @@
 //! Runs whole synced folders against the real server, on one thread and in virtual time.
+//!
+//! `tests/README.md` describes the rules and the environment variables.
 
-use super::host::SimulatedHost;
-use std::cell::RefCell;
-use std::rc::Rc;
+mod checker;
+mod cluster;
+mod device;
+mod files;
+mod generator;
+mod inotify;
+mod kernel;
+mod link;
+mod model;
+mod remote;
+mod script;
+mod shrink;
+mod trace;
+mod world;
 
-thread_local! {
-    static HOST: RefCell<Option<Rc<dyn SimulatedHost>>> = const { RefCell::new(None) };
+pub use kernel::current_host;
+
+use super::host::Fault;
+use checker::Rule;
+use proto::message::Role;
+use script::{Choice, Script, Setup};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use world::{Outcome, run};
+
+const DEFAULT_SEEDS: u64 = 60;
+const SEARCHED_SEEDS: u64 = 200;
+/// The failures of each rule that are shrunk and shown.
+const DEFAULT_SHOWN: u64 = 2;
+
+#[test]
+fn seeds_keep_the_rules() {
+    let seeds = match std::env::var("KFS_TEST_SYNC_SEEDS") {
+        Ok(list) => Vec::from_iter(list.split(',').flat_map(parse_range)),
+        Err(_) => Vec::from_iter(0..DEFAULT_SEEDS),
+    };
+    let mut failures = BTreeMap::<Rule, Vec<Outcome>>::new();
+    for seed in &seeds {
+        let outcome = run_seed(*seed, None);
+        if let Some(violation) = &outcome.violation {
+            println!("seed {seed}: {violation}");
+            if number("KFS_TEST_SYNC_TRACE") == Some(2) {
+                println!("{outcome}\n{}", outcome.trace.lines.join("\n"));
+            }
+            failures.entry(violation.rule).or_default().push(outcome);
+        }
+    }
+    let mut summary = String::new();
+    for (rule, mut outcomes) in failures {
+        let failed = Vec::from_iter(outcomes.iter().map(|outcome| outcome.script.setup.seed.to_string()));
+        summary += &format!("{rule:?} fails in {} of {} seeds: {}\n", failed.len(), seeds.len(), failed.join(","));
+        outcomes.sort_by_key(|outcome| outcome.script.steps.len());
+        for outcome in outcomes.into_iter().take(number("KFS_TEST_SYNC_SHOWN").unwrap_or(DEFAULT_SHOWN) as usize) {
+            let shrunk = shrink::shrink(outcome);
+            println!("\n{shrunk}");
+            if number("KFS_TEST_SYNC_TRACE") == Some(1) {
+                println!("{}", shrunk.trace.lines.join("\n"));
+            }
+        }
+    }
+    assert!(summary.is_empty(), "{summary}");
 }
 
-pub fn current_host() -> Option<Rc<dyn SimulatedHost>> {
-    HOST.with_borrow(Clone::clone)
+#[test]
+fn a_seed_and_its_script_repeat_exactly() {
+    for seed in 0..3 {
+        let first = run_seed(seed, None);
+        assert!(!first.script.steps.is_empty(), "{first}");
+        for again in [run_seed(seed, None), run(first.script.clone(), 0)] {
+            for (line, repeated) in first.trace.lines.iter().zip(&again.trace.lines) {
+                assert_eq!(line, repeated, "seed {seed}");
+            }
+            assert!(first.trace == again.trace, "seed {seed} sends other records");
+        }
+    }
+}
+
+#[test]
+fn finds_the_deletion_after_a_move_out_of_the_selection() {
+    let selects = |setup: &Setup| matches!(setup.devices[0].choice, Choice::Only(_));
+    let shrunk = shrink::shrink(find(Fault::UnselectedMoveDeletes, Rule::Lost, selects));
+    assert!(shrunk.script.steps.len() <= 2, "{shrunk}");
+}
+
+#[test]
+fn finds_the_private_copy_after_a_half_seen_move() {
+    find(Fault::HalfSeenMoveCopies, Rule::Unshared, |setup| setup.devices[0].choice == Choice::Everything);
+}
+
+#[test]
+fn finds_the_deletion_after_a_move_into_a_read_only_share() {
+    find(Fault::ReadOnlyMoveDeletes, Rule::Lost, |setup| setup.role == Role::Reader);
+}
+
+/// The first seed that breaks the rule with the fault, and none without it. Skipping setups saves time.
+fn find(fault: Fault, rule: Rule, is_exposed: impl Fn(&Setup) -> bool) -> Outcome {
+    let found = (0..SEARCHED_SEEDS)
+        .filter(|seed| is_exposed(&generator::setup(*seed)))
+        .map(|seed| run_seed(seed, Some(fault)))
+        .filter(|outcome| outcome.rule() == Some(rule))
+        .find(|outcome| run_seed(outcome.script.setup.seed, None).rule().is_none());
+    found.inspect(|outcome| println!("{outcome}")).unwrap_or_else(|| panic!("no seed finds {fault:?}"))
+}
+
+fn run_seed(seed: u64, fault: Option<Fault>) -> Outcome {
+    run(Script { setup: Setup { fault, ..generator::setup(seed) }, steps: Vec::new() }, generator::STEPS)
+}
+
+fn parse_range(text: &str) -> Range<u64> {
+    let parse = |text: &str| text.parse::<u64>().expect("seeds look like 7,100..200");
+    text.split_once("..").map_or_else(|| parse(text)..parse(text) + 1, |(from, to)| parse(from)..parse(to))
+}
+
+fn number(variable: &str) -> Option<u64> {
+    Some(std::env::var(variable).ok()?.parse().unwrap_or_else(|_| panic!("{variable} must be a number")))
 }

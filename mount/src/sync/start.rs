@@ -33,7 +33,12 @@ pub async fn prepare<'a>(
     // An old cluster fails here, before anything is created.
     remote.client.feed_head().await?;
     let is_one_way = pairing.choices.direction != Direction::TwoWay || !remote.client.role().can_write();
-    ensure!(is_one_way || !args.requests.contains(&Request::Revert), NOTHING_TO_REVERT);
+    if !is_one_way && args.requests.contains(&Request::Revert) {
+        // The folder may contain that share.
+        let has_read_only =
+            home.client.shares().await?.iter().any(|share| share.role.is_some_and(|role| !role.can_write()));
+        ensure!(has_read_only, NOTHING_TO_REVERT);
+    }
     let stored = Pairing::load(dir)?;
     let mut root = remote.find(&pairing.remote).await?;
     let is_dir = root.as_ref().is_none_or(|attr| attr.kind == FileKind::Dir);

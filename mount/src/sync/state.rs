@@ -1,12 +1,14 @@
 //! Stores the base in redb, keyed so that a directory's entries are adjacent.
 
+mod ids;
 mod index;
 
 use super::merge::{Identity, Merge};
-use super::node::{Base, Hash};
+use super::node::{Base, Hash, Node, Pause, Side};
 use super::path::RelPath;
 use crate::text::shown;
 use anyhow::{Context, Result};
+use ids::IDS;
 use index::INDEX;
 use proto::message::FeedCursor;
 use proto::{Epoch, Ino, NamespaceId};
@@ -18,6 +20,8 @@ use std::path::PathBuf;
 
 type Raw = &'static [u8];
 const BASE: TableDefinition<Raw, Raw> = TableDefinition::new("base");
+/// Has the keys of the base.
+const PAUSES: TableDefinition<Raw, Raw> = TableDefinition::new("pauses");
 const META: TableDefinition<(), Raw> = TableDefinition::new("meta");
 const NOTES: TableDefinition<u8, Raw> = TableDefinition::new("notes");
 const DAMAGED: &str = ".kfs/state is damaged; delete it, and sync merges both sides without deleting";
@@ -42,6 +46,9 @@ pub struct Meta {
     pub identity: Option<Identity>,
     /// Set until a scan of the whole folder has been merged.
     pub merge: Option<Merge>,
+    /// Counts the changes of the base. Earlier versions drop it.
+    #[serde(default)]
+    pub commits: u64,
 }
 
 /// The keys of values that other components store.
@@ -51,6 +58,7 @@ pub enum Note {
     Withheld = 1,
     Entrances = 2,
     ShareHorizons = 3,
+    ShareLinks = 8,
 }
 
 /// See [`Meta::horizon`]. Each share below the root has its own feed.
@@ -60,7 +68,9 @@ pub struct Horizons {
     pub shares: BTreeMap<NamespaceId, Option<(FeedCursor, Epoch)>>,
 }
 
+#[derive(Serialize, Deserialize)]
 pub enum Update {
+    Pause(RelPath, Option<Pause>),
     Set(RelPath, Box<Base>),
     /// This and `Move` include everything below the path.
     Remove(RelPath),
@@ -73,6 +83,8 @@ pub enum Update {
 pub struct Snapshot {
     table: ReadOnlyTable<Raw, Raw>,
     index: ReadOnlyTable<Raw, ()>,
+    ids: ReadOnlyTable<Raw, ()>,
+    pauses: ReadOnlyTable<Raw, Raw>,
 }
 
 impl State {
@@ -89,7 +101,12 @@ impl State {
 
     pub fn snapshot(&mut self) -> Result<Snapshot> {
         let read = self.read()?;
-        Ok(Snapshot { table: read.open_table(BASE)?, index: read.open_table(INDEX)? })
+        Ok(Snapshot {
+            table: read.open_table(BASE)?,
+            index: read.open_table(INDEX)?,
+            ids: read.open_table(IDS)?,
+            pauses: read.open_table(PAUSES)?,
+        })
     }
 
     pub fn load<T: DeserializeOwned + Default>(&mut self, note: Note) -> Result<T> {
@@ -104,8 +121,14 @@ impl State {
     /// Drops the base, so that the next round merges both sides without deleting.
     pub fn reset(&mut self, root: Option<Ino>) -> Result<()> {
         self.write(|writer| {
-            writer.meta = Meta { root, identity: writer.meta.identity, ..Meta::default() };
+            if writer.meta.root != root {
+                writer.notes.remove(Note::ShareLinks as u8)?;
+            }
+            writer.meta =
+                Meta { root, identity: writer.meta.identity, commits: writer.meta.commits + 1, ..Meta::default() };
             writer.notes.remove(Note::ShareHorizons as u8)?;
+            writer.ids.retain(|_, _| false)?;
+            writer.pauses.retain(|_, _| false)?;
             writer.index.retain(|_, _| false)?;
             Ok(writer.table.retain(|_, _| false)?)
         })
@@ -114,6 +137,7 @@ impl State {
     pub fn commit(&mut self, updates: &[Update], horizons: &Horizons) -> Result<()> {
         self.write(|writer| {
             writer.meta.horizon = horizons.top;
+            writer.meta.commits += 1;
             if !horizons.shares.is_empty() {
                 writer.store(Note::ShareHorizons, &horizons.shares)?;
             }
@@ -164,6 +188,8 @@ impl State {
             let mut writer = Writer {
                 table: transaction.open_table(BASE)?,
                 index: transaction.open_table(INDEX)?,
+                ids: transaction.open_table(IDS)?,
+                pauses: transaction.open_table(PAUSES)?,
                 notes: transaction.open_table(NOTES)?,
                 meta,
             };
@@ -187,8 +213,31 @@ impl Snapshot {
         index::find(&self.index, size, fingerprint)
     }
 
+    /// Where the base has this node.
+    pub fn paths_of(&self, side: Side, node: Node) -> Result<Vec<RelPath>> {
+        let mut paths = Vec::new();
+        for path in ids::find(&self.ids, side, node.id.ino)? {
+            // No scan may reach a row whose directory has none.
+            let is_reachable =
+                path.parent().ancestry().all(|dir| matches!(self.table.get(&key(&dir)[..]), Ok(Some(_))));
+            if is_reachable && self.get(&path)?.is_some_and(|base| base.nodes[side].key() == node.key()) {
+                paths.push(path);
+            }
+        }
+        Ok(paths)
+    }
+
+    pub fn pause(&self, path: &RelPath) -> Result<Option<Pause>> {
+        self.pauses.get(&key(path)[..])?.map(|row| rmp_serde::from_slice(row.value()).context(DAMAGED)).transpose()
+    }
+
     pub fn children(&self, dir: &RelPath) -> Result<Vec<(RelPath, Box<Base>)>> {
-        rows(&self.table, dir, 0)
+        let [start, end] = bounds(dir, 0);
+        let rows = self.table.range(&start[..]..&end[..])?.map(|row| {
+            let (key, value) = row?;
+            Ok((path_of(key.value()), decode(value.value())?))
+        });
+        rows.collect()
     }
 
     /// How much of [`Meta::files`] is at or below a path.
@@ -203,6 +252,8 @@ impl Snapshot {
 struct Writer<'a> {
     table: Table<'a, Raw, Raw>,
     index: Table<'a, Raw, ()>,
+    ids: Table<'a, Raw, ()>,
+    pauses: Table<'a, Raw, Raw>,
     notes: Table<'a, u8, Raw>,
     meta: Meta,
 }
@@ -213,14 +264,18 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Earlier versions kept no index. The empty key marks it as built.
+    /// Earlier versions do not keep every index up to date.
     fn build_index(&mut self) -> Result<()> {
-        if self.index.insert(&b""[..], ())?.is_some() {
+        if self.meta.commits > 0 {
             return Ok(());
         }
+        self.meta.commits = 1;
+        self.ids.retain(|_, _| false)?;
         self.table.iter()?.try_for_each(|row| {
             let (key, value) = row?;
-            index::update(&mut self.index, &path_of(key.value()), None, Some(&*decode(value.value())?))
+            let (path, base) = (path_of(key.value()), decode(value.value())?);
+            ids::update(&mut self.ids, &path, None, Some(&base))?;
+            index::update(&mut self.index, &path, None, Some(&base))
         })
     }
 
@@ -229,31 +284,46 @@ impl Writer<'_> {
             Update::Set(path, base) => {
                 let was_dir = self.replace(path, Some(base))?.is_some_and(|old| old.nodes.local.is_dir());
                 if was_dir && !base.nodes.local.is_dir() {
-                    self.remove_below(path)?;
+                    self.move_below(path, None)?;
                 }
             }
-            Update::Remove(path) => drop(self.remove_tree(path)?),
+            Update::Pause(path, Some(pause)) => {
+                drop(self.pauses.insert(&key(path)[..], &rmp_serde::to_vec(pause)?[..])?)
+            }
+            Update::Pause(path, None) => drop(self.pauses.remove(&key(path)[..])?),
+            Update::Remove(path) => self.move_tree(path, None)?,
             Update::Move { from, to } => {
-                self.remove_tree(to)?;
-                for (path, base) in self.remove_tree(from)? {
-                    self.replace(&path.moved(from, to), Some(&base))?;
-                }
+                self.move_tree(to, None)?;
+                self.move_tree(from, Some(to))?;
             }
         }
         Ok(())
     }
 
-    fn remove_tree(&mut self, path: &RelPath) -> Result<Vec<(RelPath, Box<Base>)>> {
-        let mut removed = self.remove_below(path)?;
-        removed.extend(self.replace(path, None)?.map(|base| (path.clone(), base)));
-        Ok(removed)
+    /// Without a target, the rows are removed, here and below.
+    fn move_tree(&mut self, from: &RelPath, to: Option<&RelPath>) -> Result<()> {
+        self.move_below(from, to)?;
+        self.move_row(from, to.cloned())
     }
 
-    fn remove_below(&mut self, dir: &RelPath) -> Result<Vec<(RelPath, Box<Base>)>> {
-        let mut removed = rows(&self.table, dir, 0)?;
-        removed.extend(rows(&self.table, dir, b'/')?);
-        removed.iter().try_for_each(|(path, _)| self.replace(path, None).map(drop))?;
-        Ok(removed)
+    fn move_below(&mut self, from: &RelPath, to: Option<&RelPath>) -> Result<()> {
+        for separator in [0, b'/'] {
+            let [start, end] = bounds(from, separator);
+            let paths = self.table.range(&start[..]..&end[..])?.map(|row| Ok(path_of(row?.0.value())));
+            for path in paths.collect::<Result<Vec<RelPath>>>()? {
+                self.move_row(&path, to.map(|to| path.moved(from, to)))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn move_row(&mut self, from: &RelPath, to: Option<RelPath>) -> Result<()> {
+        let pause = self.pauses.remove(&key(from)[..])?.map(|row| row.value().to_vec());
+        let Some((base, to)) = self.replace(from, None)?.zip(to) else { return Ok(()) };
+        if let Some(pause) = pause {
+            self.pauses.insert(&key(&to)[..], &pause[..])?;
+        }
+        self.replace(&to, Some(&base)).map(drop)
     }
 
     fn replace(&mut self, path: &RelPath, new: Option<&Base>) -> Result<Option<Box<Base>>> {
@@ -263,6 +333,7 @@ impl Writer<'_> {
         };
         let old = old.map(|row| decode(row.value())).transpose()?;
         index::update(&mut self.index, path, old.as_deref(), new)?;
+        ids::update(&mut self.ids, path, old.as_deref(), new)?;
         let files = |base: Option<&Base>| u64::from(base.is_some_and(|base| is_counted(path, base)));
         self.meta.files = (self.meta.files + files(new)).saturating_sub(files(old.as_deref()));
         Ok(old)
@@ -282,14 +353,9 @@ fn path_of(key: &[u8]) -> RelPath {
     key.split(|byte| *byte == 0).fold(RelPath::default(), |path, part| path.join(part))
 }
 
-/// The rows whose keys start with `dir` and `separator`: 0 for its entries, a slash for all deeper ones.
-fn rows(table: &impl ReadableTable<Raw, Raw>, dir: &RelPath, separator: u8) -> Result<Vec<(RelPath, Box<Base>)>> {
-    let [from, to] = [separator, separator + 1].map(|byte| [dir.bytes(), &[byte]].concat());
-    let rows = table.range(&from[..]..&to[..])?.map(|row| {
-        let (key, value) = row?;
-        Ok((path_of(key.value()), decode(value.value())?))
-    });
-    rows.collect()
+/// The range of the keys that start with `dir` and `separator`: 0 for its entries, a slash for all deeper ones.
+fn bounds(dir: &RelPath, separator: u8) -> [Vec<u8>; 2] {
+    [separator, separator + 1].map(|byte| [dir.bytes(), &[byte]].concat())
 }
 
 fn decode(row: &[u8]) -> Result<Box<Base>> {

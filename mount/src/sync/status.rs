@@ -57,7 +57,7 @@ pub struct Report {
     /// What keeps the whole folder from syncing.
     pub problem: Option<String>,
     direction: Direction,
-    only: Vec<String>,
+    pub only: Vec<String>,
     bwlimit: Rate,
     /// The folder is or contains a share that the user cannot change.
     pub read_only: bool,
@@ -65,6 +65,8 @@ pub struct Report {
     pub differences: List,
     /// If sync polls, later local changes may be unnoticed.
     pub polled_at: Option<String>,
+    /// Paths that were synced before a rule excluded them, unless they are `skipped`.
+    pub ignored: List,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -227,7 +229,7 @@ impl Monitor {
         let _ = fs::write(dir.join(STATE_DIR).join(SAVED_FILE), serde_json::to_vec(&self.report()).unwrap_or_default());
     }
 
-    fn report(&self) -> Report {
+    pub(super) fn report(&self) -> Report {
         let live = self.live();
         let mut report = live.report.clone();
         if let Some(progress) = live.progress.upgrade() {
@@ -331,6 +333,7 @@ impl Report {
         .into_iter()
         .chain(differences)
         .chain((self.holds.count > 0).then_some(("holds (add --hold PATH to answer only one)", &self.holds)))
+        .chain((self.ignored.count > 0).then_some(("ignored", &self.ignored)))
         {
             lines.extend((list.count > 0 || self.pid.is_some()).then(|| format!("{title}: {}", list.count)));
             let line =

@@ -3,7 +3,7 @@
 mod commands;
 mod execute;
 
-use super::choices::Direction;
+use super::choices::{Direction, Selection};
 use super::deletions::{Decision, Deletions};
 use super::dependencies::Dependencies;
 use super::differences::Differences;
@@ -13,6 +13,7 @@ use super::folder::Pairing;
 use super::guard::held_message;
 use super::ledger::{Ledger, RolledBack};
 use super::merge::Merge;
+use super::moves::unfinished::Unfinished;
 use super::namespaces::Namespaces;
 use super::node::Items;
 use super::path::{RelPath, Scope};
@@ -22,7 +23,7 @@ use super::scan::relocated;
 use super::state::{State, Update};
 use super::status::flush::{self, Waiters};
 use super::status::{List, Monitor, Phase};
-use super::survey::Survey;
+use super::survey::{Findings, Survey};
 use super::transfers::Transfers;
 use super::watcher::LocalWatcher;
 use super::{Fatal, Options, RootShared};
@@ -43,6 +44,7 @@ const READ_ONLY: &str = "the share is read-only; ask its owner for write access,
 pub struct Syncer<'a> {
     args: &'a Options,
     pairing: Pairing,
+    saved_selection: Selection,
     remote: Namespaces,
     disk: Disk,
     ledger: Ledger,
@@ -73,6 +75,7 @@ impl<'a> Syncer<'a> {
             args,
             remote: Namespaces::open(remote, &pairing, &mut state, events.clone()).await?,
             transfers: Transfers::new(pairing.bwlimit, args.once, &monitor.events),
+            saved_selection: pairing.choices.only.clone(),
             pairing,
             survey: Survey::load(
                 &mut state,
@@ -99,6 +102,7 @@ impl<'a> Syncer<'a> {
                 shown(&self.pairing.remote)
             ));
         }
+        self.ledger.recover(&self.disk, &self.remote).await?;
         let mut rounds = 0;
         loop {
             let result = self.round().await;
@@ -117,6 +121,9 @@ impl<'a> Syncer<'a> {
             if !self.flushes.is_empty() && self.is_settled() {
                 let durable = self.make_durable().await.map_err(|error| format!("{error:#}"));
                 self.flushes.answer(&durable.and_then(|()| flush::verdict(&self.monitor)));
+            }
+            if self.is_settled() && self.retries.paths().next().is_none() {
+                self.survey.freshness.idle(self.ledger.feed_numbers(self.remote.top.client.namespace()));
             }
             let due = self.retries.next_due(!self.args.once).into_iter().chain(self.deletions.guard.due()).min();
             if self.args.once && self.is_settled() {
@@ -195,6 +202,8 @@ impl<'a> Syncer<'a> {
         if plan.actions.iter().any(Action::is_delete) {
             self.check_remote_root().await?;
         }
+        self.save_selection()?;
+        self.remote.save(&mut self.ledger.state)?;
         self.ledger.correct(&corrections)?;
         // A pending rename or an unreadable root can hide deletions from the merge.
         self.merge.take_if(|_| plan.deferred.is_empty() && !self.retries.paths().any(RelPath::is_root));
@@ -202,13 +211,31 @@ impl<'a> Syncer<'a> {
         let state = &mut self.ledger.state;
         state.change_meta(|meta| meta.merge = self.merge)?;
         self.deletions.save(state)?;
-        self.remote.save(state)?;
         self.survey.protect_ignored(&scope, &items, &mut plan, &self.disk, &self.pairing, state)?;
         for path in self.dependencies.filter(&scope, &items, &mut plan) {
             self.monitor.events.rescan(path);
         }
         self.execute(&items, plan).await?;
         self.transfers.end_round(&scope, &self.retries, &self.disk, &self.remote).await;
+        Ok(())
+    }
+
+    fn save_selection(&mut self) -> Result<()> {
+        let only = &self.pairing.choices.only;
+        // The pairing in use can have connection flags that the folder must not remember.
+        if *only != self.saved_selection
+            && let Some(mut stored) = Pairing::load(&self.disk.root)?
+        {
+            stored.choices.only = only.clone();
+            stored.save(&self.disk.root)?;
+            for path in only.paths().difference(self.saved_selection.paths()) {
+                self.monitor
+                    .reporter
+                    .notice(format!("--only now includes {path}, because synced files have moved there"));
+            }
+            self.monitor.update(|report| report.only = only.paths().iter().map(RelPath::to_string).collect());
+            self.saved_selection = stored.choices.only;
+        }
         Ok(())
     }
 
@@ -254,7 +281,7 @@ impl<'a> Syncer<'a> {
 
     fn next_scope(&mut self) -> Scope {
         self.monitor.update(|report| report.state = Phase::Scanning);
-        let Queue { mut scope, requests, flushes, .. } = std::mem::take(&mut *self.monitor.events.queue());
+        let Queue { mut scope, requests, flushes, feed, .. } = std::mem::take(&mut *self.monitor.events.queue());
         self.flushes.add(flushes);
         for request in requests {
             match request {
@@ -269,7 +296,7 @@ impl<'a> Syncer<'a> {
         }
         self.deletions.begin_round(&mut scope);
         self.retries.begin_round(&mut scope, !self.args.once);
-        self.survey.begin_round(&mut scope);
+        self.survey.begin_round(&mut scope, feed);
         self.monitor.update(|report| report.pending = List::of(scope.paths()));
         scope
     }
@@ -281,13 +308,16 @@ impl<'a> Syncer<'a> {
             self.check_remote_root().await?;
         }
         let Syncer { disk, pairing, remote, ledger, retries, .. } = self;
-        let mut items = self.survey.scan(scope, disk, pairing, remote, &mut ledger.state, retries).await?;
-        let mut corrections = relocated::adopt(&mut items, disk, remote).await?;
+        let Findings { mut items, moves, mut corrections } =
+            self.survey.scan(scope, disk, pairing, remote, &mut ledger.state, retries).await?;
+        corrections.extend(relocated::adopt(&mut items, disk, remote).await?);
         self.differences.mark_reverts(&mut items);
+        corrections.extend(Unfinished::protect(&mut items, &moves));
         let plan = match self.merge {
             Some(merge) => merge.plan(&mut items, &self.deletions.guard, &mut corrections),
             None => plan(&items),
         };
+        self.survey.planned(scope, &items, &plan, moves);
         self.differences.planned(scope, &items, &plan);
         if pairing.choices.direction == Direction::TwoWay {
             plan.differences.iter().for_each(|path| retries.fail(path, &anyhow!(READ_ONLY), Duration::ZERO));
@@ -339,6 +369,7 @@ impl<'a> Syncer<'a> {
                     .pending()
                     .chain(self.retries.paths())
                     .chain(&background)
+                    .chain(self.survey.unfinished.pending())
                     .chain(self.dependencies.paths()),
             );
             report.differences = List::of(self.differences.paths());

@@ -76,3 +76,30 @@ fn transfers_stay_within_a_low_descriptor_limit() {
     user.assert_equal("a", "b");
     user.assert_equal("a", "c");
 }
+
+#[test]
+fn a_start_and_a_rename_take_no_request_per_directory() {
+    let cluster = Cluster::start(&crate::executable()).unwrap();
+    let user = User::add(&cluster, "wide");
+    let log = KafkaLog::connect(KafkaSettings::new(cluster.broker.bootstrap(), cluster.prefix())).unwrap();
+    let records = || log.bounds(Topic::Requests, 1).unwrap().1;
+    let walks = || {
+        let dump = cluster.server_command(&["log", "dump", "--namespace", "wide"]).finish().unwrap().text();
+        dump.matches(" walk ").count()
+    };
+    user.sh("mkdir -p a/old/{1..20}/{1..20}; touch a/old/{1..20}/{1..20}/{1,2}");
+    user.pair(&["a"]);
+    let before = records();
+    let _syncer = user.keep_syncing("a");
+    let start = records() - before;
+
+    let (earlier_walks, before) = (walks(), records());
+    user.sh("mv a/old a/new");
+    super::eventually("the rename", || records() > before + 5 && user.status("a")["state"] == "synced");
+    let rename = records() - before;
+    println!("request records: {start} for the start, {rename} for the rename");
+    assert!(start < 50 && rename < 50);
+    // On Kafka the server may have trimmed the records.
+    assert!(Kind::asked_for() == Kind::Kafka || earlier_walks > 0 && walks() == earlier_walks);
+    assert_eq!(user.output("ls /s"), "new\n");
+}

@@ -103,7 +103,7 @@ impl World {
             skip: (Some(path) == unreadable).then_some(Skip::Unreadable),
             frozen: self.frozen,
             reverts: self.reverts,
-            share_link: None,
+            ..Item::default()
         };
         let is_visible = |path: &RelPath| unreadable.is_none_or(|dir| !path.parent().is_within(dir));
         paths.filter(is_visible).map(|path| (path.clone(), item(&path))).collect()
@@ -133,6 +133,10 @@ impl World {
                 rename(&mut self.trees[REMOTE], path, &copy)
             }
             Step::MoveAside => rename(&mut self.trees[folder], path, &copy),
+            Step::Vacate(side) => {
+                rename(&mut self.trees[tree[*side]], path, &copy);
+                return rename(&mut self.bases[folder], path, &copy);
+            }
             Step::Rename { side, from } => {
                 if let Some(side) = side {
                     let tree = &mut self.trees[tree[*side]];
@@ -243,6 +247,26 @@ fn nested_and_chained_renames_copy_nothing() {
     world.copies = 0;
     world.converge();
     assert_eq!(world.copies, 0);
+}
+
+#[test]
+fn swapped_wrapped_and_contested_directories_copy_nothing() {
+    let swap = [(0, "a", "t"), (0, "b", "a"), (0, "t", "b")];
+    let wrap = [(0, "a", "b/inner"), (0, "b", "a")];
+    let contest = [(0, "a", "mine"), (REMOTE, "a", "theirs")];
+    for renames in [&swap[..], &wrap, &contest] {
+        let mut world = World::default();
+        for (dir, file) in [("a", "a/1"), ("b", "b/2")] {
+            world.create(0, &path(dir), FileKind::Dir);
+            world.create(0, &path(file), FileKind::File);
+        }
+        world.converge();
+        renames.iter().for_each(|(tree, from, to)| rename(&mut world.trees[*tree], &path(from), &path(to)));
+        let expected = world.view(0);
+        world.copies = 0;
+        world.converge();
+        assert_eq!((world.view(REMOTE), world.copies), (expected, 0), "{renames:?}");
+    }
 }
 
 /// Edits both sides of the first folder, and checks that syncing it leaves one alone.

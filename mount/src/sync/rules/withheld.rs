@@ -3,11 +3,13 @@
 //! The files are recorded before sync applies such a change. Those that a rule still matches are dropped afterwards.
 
 use super::sources::Sources;
-use super::{Rules, Syntax, is_internal};
+use super::{Rules, Syntax};
 use crate::sync::disk::{Disk, is_mountpoint, stat};
+use crate::sync::moves::is_pruned;
 use crate::sync::node::{FileId, Items, Node, Side, Skip};
 use crate::sync::path::{RelPath, Scope};
 use crate::sync::plan::{Action, Plan, Step};
+use crate::sync::policy::is_reserved;
 use crate::sync::state::{Note, State};
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
@@ -68,13 +70,13 @@ impl Withheld {
                 self.names.entry(RelPath::new(path.name())).or_default().insert(Dir::at(path.parent(), items));
             }
             let is_dir = item.now.local.is_some_and(|node| node.is_dir());
-            if item.skip == Some(Skip::Unselected) && is_dir && path.is_within_any(trees) {
+            if (item.skip == Some(Skip::Unselected) || item.is_pruned) && is_dir && path.is_within_any(trees) {
                 let mut rules = Rules::new(syntax);
                 for below in Vec::from_iter(path.ancestry()).iter().rev() {
                     // The scan has reported invalid rules.
                     let _ = rules.enter(disk, &below.parent());
                 }
-                self.record_unselected(path, rules, disk);
+                self.record_unscanned(path, rules, disk);
             }
         }
         if self.names != self.stored {
@@ -84,10 +86,10 @@ impl Withheld {
         Ok(())
     }
 
-    /// Scans leave this directory out, but the user may select it later.
-    fn record_unselected(&mut self, dir: &RelPath, mut rules: Rules, disk: &Disk) {
+    /// The scan has left this directory out, but a later one may enter it.
+    fn record_unscanned(&mut self, dir: &RelPath, mut rules: Rules, disk: &Disk) {
         let local = disk.join(dir);
-        if is_internal(dir.name()) || is_mountpoint(&local) {
+        if is_reserved(dir.name()) || is_mountpoint(&local) {
             return;
         }
         // Invalid rules will pause the directory.
@@ -99,7 +101,7 @@ impl Withheld {
             if rules.excludes(&path, is_dir) {
                 self.names.entry(RelPath::new(path.name())).or_default().insert(here.clone());
             } else if is_dir {
-                self.record_unselected(&path, rules.clone(), disk);
+                self.record_unscanned(&path, rules.clone(), disk);
             }
         }
     }
@@ -110,16 +112,24 @@ impl Withheld {
         let skip = |path: &RelPath| items.get(path).and_then(|item| item.skip);
         let is_gone = |dir: &RelPath| {
             let is_listed = dir.is_root() || items.contains_key(dir);
-            scope.is_everything() && !is_listed && dir.ancestry().all(|above| skip(&above).is_none())
+            scope.is_everything()
+                && !is_listed
+                && !is_pruned(items, dir)
+                && dir.ancestry().all(|above| skip(&above).is_none())
+        };
+        // A rule matches it again, or a download is about to take its name.
+        let is_safe = |path: &RelPath| {
+            items.get(path).is_some_and(|item| match item.skip {
+                Some(skip) => skip == Skip::Ignored,
+                None => item.now.local.is_none() && item.now.remote.is_some() && item.base.is_none(),
+            })
         };
         self.names.retain(|name, dirs| {
             let current = std::mem::take(dirs).into_iter().map(|old| {
                 let now = Dir::at(old.id.and_then(|id| by_id.get(&id).copied()).unwrap_or(&old.path).clone(), items);
                 if now.id.is_some() { now } else { old }
             });
-            dirs.extend(
-                current.filter(|dir| !is_gone(&dir.path) && skip(&dir.path.join(name.bytes())) != Some(Skip::Ignored)),
-            );
+            dirs.extend(current.filter(|dir| !is_gone(&dir.path) && !is_safe(&dir.path.join(name.bytes()))));
             !dirs.is_empty()
         });
     }

@@ -1,4 +1,4 @@
-//! Recognises the files that `kfs share` has copied into a share. They have new inodes, so they would look edited.
+//! Recognises the files that `kfs share` or a restore has copied. They have new inodes, so they would look edited.
 
 use crate::remote::LISTINGS_IN_FLIGHT;
 use crate::sync::disk::Disk;
@@ -23,7 +23,9 @@ fn copy_of(item: &Item) -> Option<Node> {
     let (before, now) = (item.base.as_ref()?.nodes.remote, item.now.remote?);
     let may_be_equal = (before.kind, before.size) == (now.kind, now.size) && before.stamp != Stamp::Outdated;
     let has_moved = before.ino().namespace() != now.ino().namespace();
-    (has_moved && may_be_equal && !now.is_dir() && item.skip.is_none()).then_some(now)
+    // The check takes a download, which is worthwhile only to avoid a conflict.
+    let may_be_restored = item.is_edited && !item.is_unchanged(Side::Remote) && before.mtime == now.mtime;
+    ((has_moved || may_be_restored) && may_be_equal && !now.is_dir() && item.skip.is_none()).then_some(now)
 }
 
 async fn check(

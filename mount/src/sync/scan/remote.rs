@@ -1,19 +1,44 @@
-//! Lists the remote side of one directory.
+//! Lists the remote side of directories, many with one request.
 
 use super::{Dir, Entries, Entry};
 use crate::remote::place::is_link_target;
 use crate::remote::{RemoteError, wrong};
 use crate::sync::namespaces::{Namespace, Namespaces};
-use crate::sync::rules::is_internal;
-use proto::Name;
-use proto::message::{FileKind, Listed, Op, Outcome, View};
+use crate::sync::policy::is_reserved;
+use proto::message::{FileKind, Listed, Listing, Op, Outcome, View};
+use proto::{Ino, Name};
 
 /// The reply fits one record even if all names are long.
 const LOOKUPS_PER_REQUEST: usize = 512;
+/// The most that a server puts in a reply.
+const ENTRIES_PER_REQUEST: u32 = 1000;
 
-pub(super) async fn list(namespaces: &Namespaces, dir: &Dir) -> Result<Entries, RemoteError> {
-    let Some(ino) = dir.remote else { return Ok(Entries::new()) };
-    let Namespace { tree, uploader, .. } = namespaces.of(ino);
+/// Lists the first of these directories. With `walks`, the others and those below them follow while the reply has room.
+pub(super) async fn list(
+    namespaces: &Namespaces,
+    dirs: &[Dir],
+    walks: bool,
+) -> Result<Vec<(Ino, Vec<Listed>)>, RemoteError> {
+    let inos = Vec::from_iter(dirs.iter().filter_map(|dir| dir.remote));
+    let (first, path, mut listed) = (inos[0], dirs[0].path.as_path().as_os_str(), Vec::new());
+    if walks {
+        let walk = Op::View(View::Walk { dirs: inos, limit: ENTRIES_PER_REQUEST });
+        let Outcome::Listings { listings, .. } = namespaces.of(first).tree.call(path, walk).await? else {
+            return Err(wrong(path));
+        };
+        listed.extend(
+            listings.into_iter().filter(|listing| listing.end).map(|Listing { dir, entries, .. }| (dir.ino, entries)),
+        );
+    }
+    // It is large, gone, or delegated to a mount.
+    if listed.first().is_none_or(|(ino, _)| *ino != first) {
+        listed.push((first, list_one(namespaces, first, &dirs[0]).await?));
+    }
+    Ok(listed)
+}
+
+async fn list_one(namespaces: &Namespaces, ino: Ino, dir: &Dir) -> Result<Vec<Listed>, RemoteError> {
+    let tree = &namespaces.of(ino).tree;
     let (path, mut listed) = (dir.path.as_path().as_os_str(), Vec::new());
     let names = Vec::from_iter(dir.only.iter().flatten().filter_map(|path| Name::new(path.name()).ok()));
     let mut left = &names[..];
@@ -32,6 +57,17 @@ pub(super) async fn list(namespaces: &Namespaces, dir: &Dir) -> Result<Entries, 
         };
         tree.each_entry(ino, add).await?;
     }
+    Ok(listed)
+}
+
+pub(super) async fn entries(
+    namespaces: &Namespaces,
+    ino: Ino,
+    dir: &Dir,
+    mut listed: Vec<Listed>,
+) -> Result<Entries, RemoteError> {
+    let (Namespace { tree, uploader, .. }, path) = (namespaces.of(ino), dir.path.as_path().as_os_str());
+    listed.retain(|entry| dir.only.as_ref().is_none_or(|only| only.contains(&dir.path.join(entry.name.as_bytes()))));
     listed.retain(|entry| !uploader.temporaries.adopt(ino, entry));
     let mut entries = Entries::new();
     for Listed { name, attr, target } in listed {
@@ -42,7 +78,7 @@ pub(super) async fn list(namespaces: &Namespaces, dir: &Dir) -> Result<Entries, 
         };
         let mut entry = Entry::default();
         entry.set_remote(&attr);
-        if is_link_target(&link) && !is_internal(name.as_bytes()) {
+        if is_link_target(&link) && !is_reserved(name.as_bytes()) {
             // A member could plant a link that sends this user's files to another share.
             match ino.namespace().is_share() {
                 true => entry.unsupported = Some("it links to a share, and shares cannot be nested"),

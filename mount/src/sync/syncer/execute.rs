@@ -3,10 +3,12 @@
 use super::Syncer;
 use crate::report::Work;
 use crate::sync::apply::Executor;
+use crate::sync::journal::Journal;
 use crate::sync::node::{Items, Side};
 use crate::sync::path::{RelPath, Scope};
 use crate::sync::plan::{Action, Plan, Step};
 use crate::sync::retry::Busy;
+use crate::sync::state::Update;
 use crate::sync::status::{List, Phase};
 use crate::sync::transfers::InBackground;
 use anyhow::Result;
@@ -29,7 +31,8 @@ impl Syncer<'_> {
         let new_bar = || if bytes == 0 { work.counter() } else { self.monitor.reporter.progress(work) };
         let bar = self.transfers.progress(bytes, new_bar);
         self.monitor.set_progress(&bar);
-        let Syncer { disk, ledger, monitor, retries, remote, transfers, dependencies, .. } = self;
+        let Syncer { disk, ledger, monitor, retries, remote, transfers, dependencies, survey, .. } = self;
+        let journal = &Journal::default();
         let new_dirs =
             RefCell::new(ledger.state.meta().root.map(|ino| (RelPath::default(), ino)).into_iter().collect());
         let base = ledger.state.snapshot()?;
@@ -37,6 +40,7 @@ impl Syncer<'_> {
             disk,
             remote,
             transfers,
+            journal,
             base,
             items,
             progress: &bar,
@@ -44,13 +48,14 @@ impl Syncer<'_> {
             unprotected: RefCell::default(),
         };
         let background = Vec::from_iter(transfers.paths().into_iter().filter(|path| !items.contains_key(path)));
-        let (mut next, mut has_renamed) = (0, false);
+        let (mut next, mut renamed, mut has_made_room) = (0, Vec::new(), false);
         while next < actions.len() {
             let pending = List::of(actions[next..].iter().map(|action| &action.path).chain(&background));
             monitor.update(|report| (report.state, report.pending) = (Phase::Syncing, pending));
             let (batch, started) = (&actions[next..][..batch_len(&sizes[next..])], Instant::now());
             ledger.prepare(batch, items)?;
-            let done = |action: &Action, result: Result<_>| match result {
+            journal.begin_batch(disk, ledger.state.meta(), ledger.epoch());
+            let done = |action: &Action, result: Result<Update>| match result {
                 Err(error) if error.is::<InBackground>() => retries.suspend(&action.path),
                 Err(error) => {
                     retries.fail(&action.path, &error, transfers.duration(&action.path).unwrap_or(started.elapsed()))
@@ -62,11 +67,27 @@ impl Syncer<'_> {
                     {
                         monitor.events.rescan(action.path.parent());
                     }
+                    if let Update::Move { from, to } = &update {
+                        renamed.push((from.clone(), to.clone()));
+                    }
+                    if let Some(source) = survey.unfinished.source_of(&action.path) {
+                        monitor.events.rescan(source.clone());
+                    }
+                    let is_linked = action.step == Step::Mkdir(Side::Remote)
+                        && matches!(&update, Update::Set(_, base) if base.share().is_some());
+                    if is_linked {
+                        monitor.reporter.notice(format!("{} is back, and is shared as before", action.path));
+                    }
+                    journal.done(action, &update);
                     ledger.add(disk, action, update);
                     dependencies.done(&action.path);
-                    has_renamed |= matches!(action.step, Step::Rename { .. });
+                    has_made_room |= action.step == Step::Delete(Side::Remote);
                     // The path may need a second step, and a new local directory needs a watch.
-                    let add = if action.step == Step::Mkdir(Side::Local) { Scope::add_tree } else { Scope::add_entry };
+                    let add = if action.step == Step::Mkdir(Side::Local) || is_linked {
+                        Scope::add_tree
+                    } else {
+                        Scope::add_entry
+                    };
                     if !matches!(action.step, Step::Record | Step::Forget) {
                         monitor.events.push(|queue| add(&mut queue.scope, action.path.clone()));
                     }
@@ -78,9 +99,14 @@ impl Syncer<'_> {
                 monitor.events.push(|queue| queue.scope.add_tree(copy));
             }
             ledger.commit(disk, remote).await?;
+            journal.end_batch(disk);
             executor.base = ledger.state.snapshot()?;
             next += batch.len();
         }
+        if has_made_room {
+            retries.lacking_room().for_each(|path| monitor.events.rescan(path.clone()));
+        }
+        let has_renamed = !renamed.is_empty();
         for path in deferred {
             match has_renamed {
                 true => monitor.events.push(|queue| queue.scope.add_tree(path)),
@@ -88,7 +114,20 @@ impl Syncer<'_> {
             }
         }
         self.deletions.end_round(has_renamed);
-        Ok(())
+        renamed.into_iter().for_each(|(from, to)| self.follow_rename(items, &from, to));
+        self.save_selection()
+    }
+
+    fn follow_rename(&mut self, items: &Items, from: &RelPath, to: RelPath) {
+        let (source, only) = (&items[from], &mut self.pairing.choices.only);
+        only.follow(from, &to);
+        // A file's name stays selected, because an editor may be about to write it again.
+        let is_vacant = Side::BOTH.into_iter().all(|side| source.now[side].is_none() || source.has_same_id(side));
+        if is_vacant && source.before(Side::Local).is_some_and(|node| node.is_dir()) {
+            only.leave(from);
+        }
+        self.survey.freshness.moved(from, &to, source.is_pruned);
+        self.monitor.events.rescan(to);
     }
 }
 

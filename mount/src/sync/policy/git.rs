@@ -2,12 +2,12 @@
 //!
 //! Sync never runs git: a synced repository's configuration can name any program.
 
-use super::disk::{self, Disk};
-use super::guard::WINDOW;
-use super::namespaces::Namespaces;
-use super::node::{Items, Node, Side, Sides};
-use super::path::RelPath;
-use super::plan::{Action, Step};
+use super::WINDOW;
+use crate::sync::disk::{self, Disk};
+use crate::sync::namespaces::Namespaces;
+use crate::sync::node::{Items, Node, Side, Sides};
+use crate::sync::path::RelPath;
+use crate::sync::plan::{Action, Step};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use tokio::time::Instant;

@@ -1,0 +1,155 @@
+//! Records what a batch does until the base has it, so that the start after a kill knows sync's changes from a user's.
+//!
+//! The file is never flushed, so it counts only until the machine restarts. Without it, sync compares both sides, which
+//! loses nothing but can make a needless conflict copy or bring a deleted file back. Write errors are therefore ignored.
+
+use super::disk::{Disk, stat};
+use super::namespaces::Namespaces;
+use super::node::{Base, Content, Items, Node, Side, Sides, hash};
+use super::path::{RelPath, STATE_DIR};
+use super::plan::{Action, Step};
+use super::state::{Meta, Snapshot, State, Update};
+use crate::remote::LISTINGS_IN_FLIGHT;
+use anyhow::Result;
+use futures_util::{StreamExt, stream};
+use proto::Epoch;
+use proto::message::FileKind;
+use serde::{Deserialize, Serialize};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{BufReader, Write};
+use std::path::PathBuf;
+
+const JOURNAL_FILE: &str = "journal";
+/// A larger upload is not read back for its hashes, so its file counts as edited.
+const MAX_READ_BYTES: u64 = 4 << 20;
+
+#[derive(Default)]
+pub struct Journal(RefCell<Option<File>>);
+
+#[derive(Serialize, Deserialize)]
+struct Header {
+    boot: String,
+    /// A server loses changes only between epochs.
+    epoch: Option<Epoch>,
+    meta: Meta,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Record<U> {
+    Started(RelPath, Attempt),
+    Done(RelPath, U),
+}
+
+/// A remote change, which can succeed without sync hearing of it.
+#[derive(Serialize, Deserialize)]
+enum Attempt {
+    Create { local: Node },
+    Rename { from: RelPath, remote: Node },
+}
+
+impl Journal {
+    pub fn begin_batch(&self, disk: &Disk, meta: Meta, epoch: Option<Epoch>) {
+        // Truncating it would make ext4 flush it.
+        let _ = fs::remove_file(file(disk));
+        self.0.replace(File::create_new(file(disk)).ok());
+        self.append(&Header { boot: boot_id(), epoch, meta });
+    }
+
+    pub fn started(&self, Action { path, step }: &Action, items: &Items) {
+        let attempt = match step {
+            Step::Copy(Side::Remote) | Step::Mkdir(Side::Remote) => {
+                items[path].now.local.map(|local| Attempt::Create { local })
+            }
+            Step::Rename { side: Some(Side::Remote), from } => {
+                items[from].now.remote.map(|remote| Attempt::Rename { from: from.clone(), remote })
+            }
+            _ => None,
+        };
+        if let Some(attempt) = attempt {
+            self.append(&Record::<()>::Started(path.clone(), attempt));
+        }
+    }
+
+    pub fn done(&self, action: &Action, update: &Update) {
+        self.append(&Record::Done(action.path.clone(), update));
+    }
+
+    pub fn end_batch(&self, disk: &Disk) {
+        self.0.take();
+        let _ = fs::remove_file(file(disk));
+    }
+
+    fn append(&self, record: &impl Serialize) {
+        self.0
+            .borrow_mut()
+            .take_if(|file| !rmp_serde::to_vec(record).is_ok_and(|bytes| file.write_all(&bytes).is_ok()));
+    }
+}
+
+/// The results of an interrupted batch that the base lacks.
+pub async fn recover(disk: &Disk, state: &mut State, remote: &Namespaces) -> Result<Vec<(RelPath, Update)>> {
+    let Ok(mut reader) = File::open(file(disk)).map(BufReader::new) else { return Ok(Vec::new()) };
+    let Ok(header) = rmp_serde::from_read::<_, Header>(&mut reader) else { return Ok(Vec::new()) };
+    let (meta, (_, epoch)) = (state.meta(), remote.top.client.feed_head().await?);
+    let is_same_pair = (header.meta.root, header.meta.identity) == (meta.root, meta.identity);
+    if !is_same_pair || header.boot.is_empty() || header.boot != boot_id() || header.epoch != Some(epoch) {
+        return Ok(Vec::new());
+    }
+    let is_committed = (header.meta.commits, header.meta.horizon) != (meta.commits, meta.horizon);
+    let (mut updates, mut attempts) = (Vec::new(), BTreeMap::new());
+    while let Ok(record) = rmp_serde::from_read::<_, Record<Update>>(&mut reader) {
+        match record {
+            Record::Started(path, attempt) => _ = attempts.insert(path, attempt),
+            Record::Done(path, update) => {
+                attempts.remove(&path);
+                updates.extend((!is_committed).then_some((path, update)));
+            }
+        }
+    }
+    let base = state.snapshot()?;
+    let checks = stream::iter(&attempts).map(|(path, attempt)| attempt.result(path, disk, &base, remote));
+    let results: Vec<Option<Update>> = checks.buffered(LISTINGS_IN_FLIGHT).collect().await;
+    updates.extend(attempts.into_keys().zip(results).filter_map(|(path, update)| Some((path, update?))));
+    Ok(updates)
+}
+
+impl Attempt {
+    /// `None` unless the server shows that it has succeeded.
+    async fn result(&self, path: &RelPath, disk: &Disk, base: &Snapshot, remote: &Namespaces) -> Option<Update> {
+        // A comparison finds an untouched file equal, without a download.
+        if matches!(self, Attempt::Create { local } if local.size > MAX_READ_BYTES && stat(&disk.join(path)).is_ok_and(|now| local.matches(now)))
+        {
+            return None;
+        }
+        let (namespace, found) = remote.find(path).await.ok()??;
+        if base.get(path).ok()?.is_some_and(|base| base.nodes.remote.id == found.id) {
+            return None;
+        }
+        match self {
+            Attempt::Rename { from, remote } => (remote.id == found.id && base.get(from).ok()?.is_some())
+                .then(|| Update::Move { from: from.clone(), to: path.clone() }),
+            Attempt::Create { local } => {
+                let attributes = |node: Node| (node.kind, node.mode, node.size, node.mtime);
+                if attributes(*local) != attributes(found) || found.kind == FileKind::Symlink {
+                    return None;
+                }
+                let mut content = Content::default();
+                if !found.is_dir() && found.size <= MAX_READ_BYTES {
+                    namespace.read_blocks(path, found, |block| content.blocks.push(hash(block))).await.ok()?;
+                }
+                let nodes = Sides { local: local.unverified(), remote: found };
+                Some(Update::Set(path.clone(), Box::new(Base { nodes, content })))
+            }
+        }
+    }
+}
+
+fn file(disk: &Disk) -> PathBuf {
+    disk.root.join(STATE_DIR).join(JOURNAL_FILE)
+}
+
+fn boot_id() -> String {
+    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
+}

@@ -1,0 +1,87 @@
+//! Nodes keep their identity through moves, deletions and times in which they are not synced.
+
+use super::*;
+
+/// The folder `a` has `mine/file`, and a share with `team/1` and `team/2`. Also returns the share's path.
+fn with_share(name: &str) -> (User, User, String) {
+    let [owner, member] = [name, &format!("{name}-member")].map(|name| User::add(shared(), name));
+    owner.sh("mkdir -p a/{mine,team}; echo old | tee a/{mine/file,team/1,team/2}");
+    owner.pair(&["a"]);
+    owner.output(&format!("share /s/team {name}-member --rw"));
+    owner.sync(&["a"]);
+    (owner, member, format!("/Shared/{name}/team"))
+}
+
+#[test]
+fn a_selection_follows_renames_on_both_sides() {
+    let (owner, member, share) = with_share("sync-follow");
+    owner.output("sync b --once --init /s --only mine --only team");
+    owner.sh("mkdir b/done; mv b/mine b/done/; touch b/team/3");
+    owner.output("mv /s/team /s/crew");
+    owner.sync(&["b"]);
+    assert_eq!(owner.status("b")["only"], serde_json::json!(["crew", "done/mine"]));
+    assert_eq!(owner.output("ls /s/done/mine") + &member.output(&format!("ls {share}")), "file\n1\n2\n3\n");
+}
+
+#[test]
+fn a_share_stays_one_through_a_swap_and_the_loss_of_its_link() {
+    let (owner, member, share) = with_share("sync-relink");
+    owner.sh("cd a; mv team t; mv mine team; mkdir mine; mv t mine/inner");
+    owner.sync(&["a"]);
+    owner.output("rm -r /s/mine");
+    owner.sh("touch a/mine/inner/3");
+    owner.sync(&["a"]);
+    assert_eq!(owner.output("ls /s/team") + &member.output(&format!("ls {share}")), "file\n1\n2\n3\n");
+}
+
+#[test]
+fn rejoining_and_reverting_a_refused_move_change_nothing_remote() {
+    let (former, heir, share) = with_share("sync-rejoin");
+    former.output(&format!("share {share} --transfer sync-rejoin-member"));
+    former.output(&format!("leave {share}"));
+    former.fails("sync a --once", "not a member");
+    heir.output(&format!("rm {share}/1"));
+    heir.output(&format!("share {share} sync-rejoin"));
+    former.sh("mv a/mine a/team/");
+    former.fails("sync a --once", "the server keeps the old name");
+    assert_eq!(former.sh("ls a/team"), "2\nmine\n");
+    former.output("sync a --once --revert");
+    assert_eq!(former.sh("ls a/team; cat a/mine/file"), "2\nold\n");
+}
+
+#[test]
+fn a_rule_from_elsewhere_is_reported_and_deletes_nothing() {
+    let user = User::add(shared(), "sync-stopped");
+    user.sh("mkdir -p a/d; echo old | tee a/d/{edited,freed}");
+    user.pair(&["a", "b"]);
+    user.sh("echo d >b/.kfsignore; rm b/d/freed; echo new >b/d/edited");
+    user.sync(&["b", "a", "a"]);
+    assert_eq!(user.status("a")["skipped"]["items"][0]["path"], "d");
+    assert_eq!(user.status("b")["ignored"]["items"][0]["path"], "d");
+    user.sh(": >b/.kfsignore");
+    user.sync(&["b"]);
+    assert_eq!(user.sh("cat b/d/*") + &user.output("get /s/d/edited -"), "new\nold\nnew\n");
+}
+
+#[test]
+fn an_undelete_does_not_conflict_with_an_edit() {
+    let user = User::add(shared(), "sync-undeleted");
+    user.sh("mkdir a; echo old >a/file");
+    user.pair(&["a"]);
+    user.sh("echo new >a/file");
+    for command in ["rm /s/file", "undelete /s/file", "sync a --once"] {
+        user.output(command);
+    }
+    assert_eq!(user.sh("cat a/*"), "new\n");
+}
+
+#[test]
+fn one_run_uploads_into_the_room_that_its_deletions_make() {
+    let user = User::add(shared(), "sync-room");
+    shared().server_command(&["user", "quota", "sync-room", "--bytes", "1M"]).finish().unwrap();
+    user.sh("mkdir a; head -c 700K /dev/urandom >a/old");
+    user.pair(&["a"]);
+    user.sh("rm a/old; head -c 800K /dev/urandom >a/new");
+    user.sync(&["a"]);
+    assert_eq!(user.output("ls /s"), "new\n");
+}
