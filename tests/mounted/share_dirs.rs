@@ -123,3 +123,12 @@ fn the_directory_stays_readable_offline() {
     assert_eq!(read(), online);
     cluster.start_server().unwrap();
 }
+
+#[test]
+fn one_undelete_brings_back_a_removed_directory_still_shared() {
+    let body = r#"for removed in work/team work; do
+            rm -r $removed; kfs undelete $removed
+            test ! -L work/team; grep one work/team/sub/plan; login kfs ls /Shared/dirundelete/team/sub | grep plan
+        done"#;
+    owner("dirundelete").run(body, &[]);
+}

@@ -128,7 +128,11 @@ pub(super) fn accept(mut stream: UnixStream, monitor: &Monitor) -> io::Result<()
             stream.set_nonblocking(true)?;
             // One step, so that no round ends with the waiter but without its scan.
             monitor.events.push(|queue| {
-                paths.iter().for_each(|path| queue.scope.add_tree(path.clone()));
+                for path in &paths {
+                    queue.scope.add_tree(path.clone());
+                    // The feed may not have reported the command's changes yet.
+                    queue.feed.add_change(path.clone());
+                }
                 let mut waiters = lock(&monitor.commands.waiters);
                 waiters.retain_mut(|(stream, _)| is_waiting(stream));
                 waiters.push((stream, paths));

@@ -12,7 +12,8 @@ impl Syncer<'_> {
         self.monitor.answer_waiters(|| {
             let transfers = self.transfers.paths();
             // Without a transfer, these depend on a path that has failed.
-            let dependent = self.dependencies.paths().filter(|_| !transfers.is_empty());
+            let dependent =
+                self.dependencies.paths().chain(self.survey.unfinished.pending()).filter(|_| !transfers.is_empty());
             let waiting = guard.unconfirmed().chain(self.retries.unreported()).chain(dependent);
             Backlog { busy: waiting.chain(&transfers).cloned().collect(), held: guard.held() }
         });
