@@ -193,8 +193,7 @@ impl Executor<'_> {
     async fn restore_link(&self, path: &RelPath, local: Node) -> Result<Option<Ino>> {
         let (place, share) = (self.place(path)?, self.remote.links.share_of(local.id, path));
         let Some(share) = share.filter(|_| !place.0.namespace().is_share()) else { return Ok(None) };
-        let target = self.remote.relink(share, path).await?;
-        self.remote.top.uploader.create(place, FileKind::Symlink, 0o777, Some(&target)).await?;
+        self.remote.relink(share, place).await?;
         Ok(Some(Ino::root(share)))
     }
 

@@ -2,7 +2,7 @@
 
 use super::node::Items;
 use super::path::{RelPath, Scope};
-use super::plan::{Plan, Step};
+use super::plan::{Action, Plan, Step};
 use std::collections::BTreeSet;
 
 #[derive(Default)]
@@ -33,6 +33,13 @@ impl Differences {
         let unfinished = plan.actions.iter().filter(|action| !matches!(action.step, Step::Record | Step::Forget));
         self.reverting.extend(unfinished.map(|action| &action.path).filter(|path| items[*path].reverts).cloned());
         self.reverts_all &= !plan.deferred.is_empty();
+    }
+
+    /// What returns after the revert has deleted it is a new change.
+    pub fn done(&mut self, action: &Action) {
+        if action.is_delete() {
+            self.reverting.remove(&action.path);
+        }
     }
 
     pub fn paths(&self) -> impl Iterator<Item = &RelPath> {

@@ -4,7 +4,7 @@
 //! new, and a missing one is searched for before it counts as deleted.
 
 mod local;
-mod remote;
+pub mod remote;
 pub mod unfinished;
 
 use super::disk::{Disk, stat};

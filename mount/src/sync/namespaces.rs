@@ -4,6 +4,7 @@ mod links;
 
 use super::events::{Events, follow_feed};
 use super::folder::Pairing;
+use super::moves;
 use super::node::Node;
 use super::path::RelPath;
 use super::retry::Busy;
@@ -12,13 +13,13 @@ use crate::client::Client;
 use crate::remote::place::{Place, is_visible, link_target, locate};
 use crate::remote::session::Session;
 use crate::remote::{Remote, Tree, join, names};
-use crate::transfer::upload::Uploader;
+use crate::transfer::upload::{Overwrite, Uploader};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use links::Links;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Attr, FileKind, Op, ShareInfo, View};
-use proto::{Ino, NamespaceId};
+use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::sync::Arc;
@@ -130,7 +131,7 @@ impl Namespaces {
             ));
         };
         let (id, known) = (share.namespace, self.entrances.get(&share.namespace));
-        if self.has_other_link(id, path, &self.visible).await? {
+        if self.has_other_link(id, path).await? {
             return Ok(Entrance::Closed(
                 "another link in this folder leads to the same share; remove one with `kfs rm`",
             ));
@@ -151,18 +152,22 @@ impl Namespaces {
         Ok(Entrance::Open { root: Box::new(self.shares[&id].stat(path, Ino::root(id)).await?), is_new })
     }
 
-    /// The target for a new link to a share. After a failure, its directory must not become a private copy.
-    pub async fn relink(&self, id: NamespaceId, path: &RelPath) -> Result<Vec<u8>> {
+    /// Puts the folder's link to a share into this remote directory, under this name.
+    pub async fn relink(&self, id: NamespaceId, place: (Ino, Name)) -> Result<()> {
         let mut shares = self.top.client.home().shares().await?;
         shares.retain(is_visible);
         let share = shares.iter().find(|share| share.namespace == id).context(
             "it is the copy of a share that was deleted, or of which you are not a member; move its files to another directory, and delete it",
         )?;
-        ensure!(
-            !self.has_other_link(id, path, &shares).await?,
-            "it is the copy of a share that the server has at another path; move your changes there, and delete it"
-        );
-        Ok(link_target(share))
+        let Namespace { tree, uploader, .. } = &self.top;
+        let root = tree.resolve(&self.remote_root).await?.ino;
+        if let Some(other) = moves::remote::path_in(self, root, self.links.link_to(Ino::root(id))).await? {
+            let other = join(&self.remote_root, other.as_path().as_os_str());
+            uploader.rename(tree.parent(&other).await?, place, Overwrite::Never).await?;
+        } else {
+            uploader.create(place, FileKind::Symlink, 0o777, Some(&link_target(share))).await?;
+        }
+        Ok(())
     }
 
     /// Looks a path up without a scan.
@@ -191,10 +196,10 @@ impl Namespaces {
         }
     }
 
-    async fn has_other_link(&self, id: NamespaceId, path: &RelPath, shares: &[ShareInfo]) -> Result<bool> {
+    async fn has_other_link(&self, id: NamespaceId, path: &RelPath) -> Result<bool> {
         let Some(other) = self.entrances.get(&id).filter(|known| *known != path) else { return Ok(false) };
         let names = names(&join(&self.remote_root, other.as_path().as_os_str()))?;
-        let place = locate(&self.top.tree.session, &names, shares).await?;
+        let place = locate(&self.top.tree.session, &names, &self.visible).await?;
         Ok(matches!(place, Place::Share { share, depth } if share.namespace == id && depth == names.len()))
     }
 

@@ -344,7 +344,10 @@ impl<'a> Syncer<'a> {
         self.deletions.restores.observe(items, &plan.actions, &self.remote).await?;
         let (base, total) = (self.ledger.state.snapshot()?, self.survey.selected_files(&self.ledger.state));
         for action in self.deletions.filter(scope, items, plan, &base, total, &self.monitor.events) {
-            self.retries.postpone(&action.path);
+            // A held deletion waits for the user, not for a retry.
+            if !self.deletions.guard.holds(&action.path) {
+                self.retries.postpone(&action.path);
+            }
         }
         Ok(())
     }

@@ -46,6 +46,14 @@ pub(super) async fn search(remote: &Namespaces, root: Option<Ino>, items: &Items
     Ok(found)
 }
 
+/// The path of a node below `root`, if it is there.
+pub async fn path_in(remote: &Namespaces, root: Ino, ino: Ino) -> Result<Option<RelPath>> {
+    let parent = if ino.namespace() == root.namespace() { parent_of(remote, ino).await? } else { None };
+    let Some(parent) = parent else { return Ok(None) };
+    let mut resolver = Resolver { remote, dirs: [(root, RelPath::default())].into(), names: BTreeMap::new() };
+    resolver.path_of(ino, parent).await
+}
+
 impl Resolver<'_> {
     /// `None` if the node is outside the folder.
     async fn path_of(&mut self, ino: Ino, mut dir: Ino) -> Result<Option<RelPath>> {

@@ -41,7 +41,7 @@ pub struct Change {
 pub enum Kind {
     Edit,
     Move,
-    /// Into or out of a share, which needs a copy.
+    /// Needs a copy: into or out of a share, or from an ignored path, which sync deletes nowhere.
     Transfer,
     /// `kfs share`, `restore` or `undelete`.
     Command,
@@ -95,6 +95,7 @@ impl Model {
         }
         let kind = match edit {
             Edit::Move(..) if share_above(source) != share_above(target) => Kind::Transfer,
+            Edit::Move(..) if is_ignored(before, source) => Kind::Transfer,
             Edit::Move(..) => Kind::Move,
             _ => Kind::Edit,
         };

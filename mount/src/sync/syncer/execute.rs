@@ -31,7 +31,7 @@ impl Syncer<'_> {
         let new_bar = || if bytes == 0 { work.counter() } else { self.monitor.reporter.progress(work) };
         let bar = self.transfers.progress(bytes, new_bar);
         self.monitor.set_progress(&bar);
-        let Syncer { disk, ledger, monitor, retries, remote, transfers, dependencies, survey, .. } = self;
+        let Syncer { disk, ledger, monitor, retries, remote, transfers, dependencies, differences, survey, .. } = self;
         let journal = &Journal::default();
         let new_dirs =
             RefCell::new(ledger.state.meta().root.map(|ino| (RelPath::default(), ino)).into_iter().collect());
@@ -81,6 +81,7 @@ impl Syncer<'_> {
                     journal.done(action, &update);
                     ledger.add(disk, action, update);
                     dependencies.done(&action.path);
+                    differences.done(action);
                     has_made_room |= action.step == Step::Delete(Side::Remote);
                     // The path may need a second step, and a new local directory needs a watch.
                     let add = if action.step == Step::Mkdir(Side::Local) || is_linked {
