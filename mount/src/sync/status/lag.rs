@@ -44,9 +44,12 @@ impl Lag {
             list.items.iter().find(is_meant).cloned()
         };
         let omitted = [&report.skipped, &report.differences];
+        // Ignored paths further down do not count, as for `kfs flush`.
+        let ignored = report.ignored.items.iter().find(|line| paths.iter().any(|path| line.covers(path)));
         find(&report.errors)
             .map(|Line { path, reason }| Lag::Failed { path, reason })
             .or_else(|| omitted.into_iter().find_map(find).map(|line| Lag::Omitted { path: line.path }))
+            .or_else(|| ignored.map(|line| Lag::Omitted { path: line.path.clone() }))
             .or_else(|| omitted.into_iter().chain([&report.errors]).any(List::is_cut).then_some(Lag::Unknown))
     }
 
@@ -86,18 +89,28 @@ impl List {
 }
 
 impl Line {
+    fn covers(&self, path: &RelPath) -> bool {
+        self.path == "." || path.ancestry().any(|above| above.to_string() == self.path)
+    }
+
     fn overlaps(&self, path: &RelPath) -> bool {
         // One odd byte makes a whole path appear escaped.
         let spellings = [path.to_string(), path.bytes().escape_ascii().to_string()];
-        self.path == "."
-            || path.ancestry().any(|above| above.to_string() == self.path)
-            || spellings.iter().any(|dir| Path::new(&self.path).starts_with(dir))
+        self.covers(path) || spellings.iter().any(|dir| Path::new(&self.path).starts_with(dir))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_path_that_is_ignored_now_is_not_in_sync() {
+        let report = Report { ignored: List::of([RelPath::from("a/out")].iter()), ..Report::default() };
+        let lag = |path: &str| Lag::of_idle(&BTreeSet::from([path.into()]), &Paths::new(), &report);
+        assert_eq!(lag("a/out/file"), Some(Lag::Omitted { path: "a/out".to_owned() }));
+        assert_eq!(lag("a"), None);
+    }
 
     #[test]
     fn only_problems_at_above_or_below_the_path_count() {
