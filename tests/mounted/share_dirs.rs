@@ -75,7 +75,8 @@ fn a_link_beyond_the_first_search_is_found_too() {
     let user = owner("dirdeep");
     let body = r#"deep=$(seq -s / 12); mkdir -p $deep; mv work/team $deep
         cd "$1"; test "$(find Shared 1 -name plan)" = $deep/team/sub/plan; ln -s .kfs-shared/dirdeep/team short
-        cd "$2"; grep one short/sub/plan; test ! -L $deep/team; grep one $deep/team/sub/plan; test -L short"#;
+        cd "$2"; test -L short; grep one short/sub/plan; rm -r short
+        test ! -L $deep/team; grep one $deep/team/sub/plan"#;
     let [first, second] = [(); 2].map(|()| mount_again("dirdeep", &user, ""));
     user.run(body, &[first.path(), second.path()]);
 }

@@ -73,6 +73,10 @@ impl Choices {
         self.chosen.insert(link.share, link);
     }
 
+    pub fn reject(&mut self, link: &Link) {
+        self.losers.put(link.stat.ino, ());
+    }
+
     pub fn forget(&mut self, share: NamespaceId) {
         self.chosen.remove(&share);
     }
@@ -93,6 +97,11 @@ impl Choices {
 }
 
 impl Link {
+    /// `kfs share` renames its link into place, which advances the ctime. `cp -r` and `ln -s` do not.
+    pub fn looks_copied(&self) -> bool {
+        self.stat.ctime == self.stat.mtime
+    }
+
     pub fn is_at(&self, dir: u64, name: &[u8]) -> bool {
         self.dir == dir && self.name.as_bytes() == name
     }

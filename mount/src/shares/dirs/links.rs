@@ -108,7 +108,12 @@ impl Links {
         let _turn = self.turn(patience).await?;
         // Cached listings must stay readable during an outage, when no search is possible.
         if !home.serves_stale() && self.follow(share, patience).await?.is_none() {
-            self.search(dir, Reach::Nearby, patience).await?;
+            let is_complete = self.search(dir, Reach::Nearby, patience).await?;
+            // The original may be further away, and `rm -r` of a copy must not empty the share.
+            if !is_complete && link.looks_copied() {
+                self.choices().reject(&link);
+                return Ok(None);
+            }
         }
         lock(&self.missed).remove(&share);
         Ok(self.choices().offer(link.clone()).then_some(link))
@@ -184,8 +189,8 @@ impl Links {
         Ok(self.choices().get(share))
     }
 
-    /// One search serves all shares that have no chosen link.
-    async fn search(&self, near: u64, reach: Reach, patience: &Patience) -> Result<(), FsError> {
+    /// One search serves all shares that have no chosen link. Returns whether it has read the whole home.
+    async fn search(&self, near: u64, reach: Reach, patience: &Patience) -> Result<bool, FsError> {
         let is_unplaced = |share: &ShareInfo| self.is_own(share) && self.choices().get(share.namespace).is_none();
         let mut wanted = self.volumes.shares().to_vec();
         wanted.retain(|share| is_unplaced(share) && self.can_open(share));
@@ -195,13 +200,14 @@ impl Links {
         if reached == Reach::Far {
             search.scan_further(patience).await?;
         }
-        for link in search.into_links() {
+        let is_complete = search.is_complete();
+        for link in search.into_links().into_iter().filter(|link| is_complete || !link.looks_copied()) {
             self.choices().offer(link);
         }
         let (shares, mut missed) = (self.volumes.shares(), lock(&self.missed));
         let unplaced = shares.iter().filter(|share| is_unplaced(share)).map(|share| share.namespace);
         *missed = unplaced.map(|share| (share, missed.get(&share).map_or(reached, |old| reached.max(*old)))).collect();
-        Ok(())
+        Ok(is_complete)
     }
 
     fn was_missed(&self, share: NamespaceId, reach: Reach) -> bool {

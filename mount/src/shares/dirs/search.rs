@@ -60,6 +60,10 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
+    pub fn is_complete(&self) -> bool {
+        self.queue.is_empty()
+    }
+
     /// Oldest first. `cp -a` gives a copy the same mtime, so the name and the ctime break ties.
     pub fn into_links(mut self) -> Vec<Link> {
         self.found
@@ -68,7 +72,9 @@ impl<'a> Search<'a> {
     }
 
     fn has_found_all(&self) -> bool {
-        self.by_target.values().all(|share| self.found.iter().any(|(link, _)| link.share == share.namespace))
+        self.by_target
+            .values()
+            .all(|share| self.found.iter().any(|(link, _)| link.share == share.namespace && !link.looks_copied()))
     }
 
     /// Returns how many entries it has read.
