@@ -151,7 +151,7 @@ fn folders_merge_and_conflicts_keep_both_versions() {
     let found =
         user.sh("ls outside; cd a; cat edit.txt edit*conflict*.txt d/* kind*conflict*/file mode; stat -c %a mode");
     assert_eq!(found, "a\nb\nedit\ninner\n2\n700\n");
-    assert_eq!(user.sh("cat b/.kfs/trash/*-synced/d/gone"), "1\n");
+    assert_eq!(user.sh("cat b/.kfs/trash/*Z/d/gone"), "1\n");
     assert_eq!(user.status("a")["conflicts"]["count"], 2);
 }
 

@@ -77,7 +77,7 @@ impl Executor<'_> {
         self.journal.started(action, self.items);
         let set = |base| Update::Set(path.clone(), Box::new(base));
         let removed = |()| Update::Remove(path.clone());
-        if item.is_unchanged(Side::Local) {
+        if matches!(step, Step::Copy(_)) && item.is_unchanged(Side::Local) {
             self.disk.trash.note_synced(path);
         }
         // The boxes keep the futures of cheap steps small.

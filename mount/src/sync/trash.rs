@@ -1,7 +1,7 @@
 //! Keeps the local files that sync has replaced or deleted, in `.kfs/trash/TIME/PATH`.
 //!
-//! A file that the server has had goes to `TIME-synced` instead. Only those count towards the size limit: any other may be
-//! the only copy.
+//! A synced version that a newer one replaces goes to `TIME-synced` instead. Only those count towards the size limit: any
+//! other file may be the only copy, because history can expire early.
 
 use super::path::RelPath;
 use std::cell::{Cell, RefCell};
@@ -39,7 +39,7 @@ impl Trash {
         }
     }
 
-    /// For this round, the file at `path` has the content that was last synced.
+    /// For this round, the file at `path` has the content that was last synced, and gets a newer version.
     pub fn note_synced(&self, path: &RelPath) {
         self.synced.borrow_mut().insert(path.clone());
     }
