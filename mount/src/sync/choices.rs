@@ -67,10 +67,15 @@ impl Selection {
         &self.0
     }
 
+    /// The selected paths at or below `dir`, which is not the root.
+    pub fn within<'a>(&'a self, dir: &'a RelPath) -> impl Iterator<Item = &'a RelPath> {
+        self.0.get(dir).into_iter().chain(self.0.range(dir.join(b"")..).take_while(move |path| path.is_within(dir)))
+    }
+
     /// Selects at `to` what is selected within `from`. Returns whether that adds anything.
     pub fn follow(&mut self, from: &RelPath, to: &RelPath) -> bool {
         let has_followed = |path: &RelPath| to.is_within(from) && path.is_within(to);
-        let inside = self.0.iter().filter(|path| path.is_within(from) && !has_followed(path));
+        let inside = self.within(from).filter(|path| !has_followed(path));
         let moved = Vec::from_iter(inside.map(|path| path.moved(from, to)));
         moved.iter().filter(|path| self.add(path)).count() > 0
     }

@@ -15,9 +15,11 @@ use super::path::{RelPath, Scope};
 use super::policy;
 use super::scan::Scan;
 use super::state::Snapshot;
+use super::watcher::LocalWatcher;
 use anyhow::Result;
 use proto::Ino;
 use std::collections::BTreeMap;
+use unfinished::Unfinished;
 
 /// On `side`, the node that the base has at `from` is now at `to`.
 pub struct Move {
@@ -42,6 +44,8 @@ pub struct Finder<'a> {
     pub remote: &'a Namespaces,
     pub base: &'a Snapshot,
     pub scope: &'a Scope,
+    pub unfinished: &'a Unfinished,
+    pub watcher: Option<&'a LocalWatcher>,
     pub root: Option<Ino>,
     /// The side that the folder never changes.
     pub frozen: Option<Side>,
@@ -81,17 +85,39 @@ impl Finder<'_> {
         // These files come and go too often for a search.
         missing.retain(|_, path| searches && !policy::is_routine(path, |other| self.disk.join(other).exists()));
         let found = match side {
-            Side::Local => local::search(self.disk, &missing),
-            Side::Remote => remote::search(self.remote, self.root, items, &missing).await?,
+            Side::Local => self.search_disk(missing),
+            Side::Remote => {
+                let found = remote::search(self.remote, self.root, items, &missing).await?;
+                found.into_iter().map(|(key, to)| Move { side, key, from: missing[&key].clone(), to }).collect()
+            }
         };
-        for (key, to) in found {
+        for Move { key, from, to, .. } in found {
             // After a copy, only the deletion of the old name is left.
             let is_synced = self.base.get(&to)?.is_some_and(|base| base.nodes[side].key() == key);
             if !is_synced && !policy::is_reserved(to.name()) {
-                moves.push(Move { side, key, from: missing[&key].clone(), to });
+                moves.push(Move { side, key, from, to });
             }
         }
         Ok(moves)
+    }
+
+    fn search_disk(&self, mut missing: Places) -> Vec<Move> {
+        let targets = self.unfinished.targets();
+        missing.retain(|_, path| {
+            targets.contains_key(&*path) || !self.watcher.is_some_and(|watcher| watcher.has_seen_deletion(path))
+        });
+        let mut found = local::search(self.disk, &missing);
+        // A save gives a file a new id, but it is still the file that was moved there.
+        let saved = |old: NodeKey, from: &RelPath| {
+            let to = *targets.get(from)?;
+            let node = stat(&self.disk.locate(to).ok()?).ok()?;
+            (node.kind == old.kind && !node.is_dir()).then(|| (node.key(), to.clone()))
+        };
+        let moves = missing.into_iter().filter_map(|(key, from)| {
+            let (key, to) = found.remove_entry(&key).or_else(|| saved(key, &from))?;
+            Some(Move { side: Side::Local, key, from, to })
+        });
+        moves.collect()
     }
 
     /// The nodes that have left their path, and are not synced under another.

@@ -2,17 +2,18 @@
 //!
 //! A paused tree keeps its base, so its return causes no conflicts. Local files that were deleted meanwhile come back.
 
+use super::disk::{Disk, stat};
 use super::node::{Item, Items, Pause, Side, Skip};
-use super::path::RelPath;
+use super::path::{IGNORE_FILE, RelPath};
 use super::rules::sources::Sources;
-use super::state::Update;
+use super::state::{Snapshot, Update};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub const FOREIGN_RULE: &str =
     "it was synced until a .kfsignore rule from elsewhere excluded it; remove that rule, or delete one of the copies";
 
 /// Updates the items, and returns the same changes for the state.
-pub fn apply(items: &mut Items, sources: &Sources) -> Vec<Update> {
+pub fn apply(items: &mut Items, sources: &Sources, disk: &Disk, base: &Snapshot) -> Vec<Update> {
     let resumed = items.iter().filter(|(_, item)| item.skip.is_none());
     let resumed = BTreeMap::from_iter(resumed.filter_map(|(path, item)| Some((path.clone(), item.pause?))));
     let mut updates = forget(items, missing(items, &resumed));
@@ -23,7 +24,9 @@ pub fn apply(items: &mut Items, sources: &Sources) -> Vec<Update> {
             let earlier = item.pause.or_else(|| path.ancestry().find_map(|dir| resumed.get(&dir).copied()));
             match skip {
                 _ if matches!(earlier, Some(Pause::OwnRule | Pause::ForeignRule)) => earlier,
-                Skip::Ignored if path.is_within_any(&own_rules) => Some(Pause::OwnRule),
+                Skip::Ignored if path.is_within_any(&own_rules) || has_edited_rules(path, disk, base) => {
+                    Some(Pause::OwnRule)
+                }
                 Skip::Ignored | Skip::Withheld => Some(Pause::ForeignRule),
                 Skip::LostShare => Some(Pause::LostShare),
                 Skip::Unselected => earlier.or(Some(Pause::Unselected)),
@@ -43,14 +46,30 @@ pub fn forget(items: &mut Items, trees: BTreeSet<RelPath>) -> Vec<Update> {
     trees.into_iter().map(Update::Remove).collect()
 }
 
+/// A scan reads the ignore files above a path even if the event of their edit has not arrived.
+fn has_edited_rules(path: &RelPath, disk: &Disk, base: &Snapshot) -> bool {
+    path.ancestry().map(|below| below.parent().join(IGNORE_FILE.as_bytes())).any(|file| {
+        let before = base.get(&file).ok().flatten().map(|base| (base.nodes.local.size, base.nodes.local.mtime));
+        stat(&disk.join(&file)).is_ok_and(|now| before != Some((now.size, now.mtime)))
+    })
+}
+
 /// The nodes in the resumed trees whose absence on one side is no deletion.
 fn missing(items: &Items, resumed: &BTreeMap<RelPath, Pause>) -> BTreeSet<RelPath> {
     if resumed.is_empty() {
         return BTreeSet::new();
     }
-    let ids = |side: Side| items.values().filter_map(move |item| Some((side, item.now[side]?.id)));
-    let present = BTreeSet::from_iter(Side::BOTH.into_iter().flat_map(ids));
-    let is_gone = |item: &Item, side: Side| item.before(side).is_some_and(|node| !present.contains(&(side, node.id)));
+    // A node that is already synced under another name was copied, so it has not moved.
+    let ids = |side: Side| {
+        items
+            .values()
+            .filter(move |item| !item.has_same_id(side))
+            .filter_map(move |item| Some((side, item.now[side]?.id)))
+    };
+    let moved = BTreeSet::from_iter(Side::BOTH.into_iter().flat_map(ids));
+    let is_gone = |item: &Item, side: Side| {
+        !item.has_same_id(side) && item.before(side).is_some_and(|node| !moved.contains(&(side, node.id)))
+    };
     let lacks = |item: &Item, side: Side| {
         is_gone(item, side) && item.now[side].map(|node| node.is_dir()) != item.before(side).map(|node| node.is_dir())
     };

@@ -31,6 +31,11 @@ pub fn is_reserved(name: &[u8]) -> bool {
     name == STATE_DIR.as_bytes() || RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix.as_bytes()))
 }
 
+/// Moving a file there is a file manager's way to delete it.
+pub fn is_desktop_trash(dir: &RelPath) -> bool {
+    dir.name() == b".Trash" || dir.name().starts_with(b".Trash-") || dir.as_path().ends_with(".local/share/Trash")
+}
+
 /// Whether deleting `files` of `total` needs the user's decision.
 pub fn is_many(files: u64, total: u64) -> bool {
     files > MAX_FILES || files > FEW_FILES && 2 * files > total

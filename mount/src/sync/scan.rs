@@ -270,6 +270,8 @@ impl Scanner<'_> {
         entry.item.skip = Some(Skip::LostShare);
         if let Some(link) = entry.item.now.remote
             && let Some(root) = namespaces.links.root_behind(link.ino())
+            // An open share is at the path of another link.
+            && namespaces.shares().all(|open| open.client.namespace() != root.namespace())
         {
             entry.item.now.remote = Some(Node { kind: FileKind::Dir, id: FileId::remote(root), ..link });
             entry.item.share_link = Some(Box::new(link));
@@ -348,8 +350,10 @@ impl Scanner<'_> {
         if let Some(watcher) = &mut self.watcher {
             watcher.watch(&dir.path);
         }
-        for entry in fs::read_dir(self.disk.join(&dir.path))? {
-            let entry = entry?;
+        let mut listed = fs::read_dir(self.disk.join(&dir.path))?.collect::<io::Result<Vec<_>>>()?;
+        // A simulation must not depend on the filesystem's order.
+        listed.sort_by_cached_key(fs::DirEntry::file_name);
+        for entry in listed {
             add(dir.path.join(entry.file_name().as_bytes()), entry.metadata());
         }
         Ok(())

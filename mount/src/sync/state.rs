@@ -59,6 +59,7 @@ pub enum Note {
     Entrances = 2,
     ShareHorizons = 3,
     ShareLinks = 8,
+    UnfinishedMoves = 9,
 }
 
 /// See [`Meta::horizon`]. Each share below the root has its own feed.

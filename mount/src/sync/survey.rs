@@ -1,7 +1,7 @@
 //! Runs the scans of a folder, and keeps what they find between rounds.
 
 use super::choices::Selection;
-use super::disk::Disk;
+use super::disk::{Disk, stat};
 use super::folder::Pairing;
 use super::freshness::{FeedEvents, Freshness};
 use super::host::{Fault, has_fault};
@@ -32,6 +32,8 @@ const RESCAN_INTERVAL: Duration = Duration::from_secs(3600);
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A round scans again while it finds moves that it has seen only one end of.
 const MAX_SCANS: usize = 5;
+const NAME_TAKEN: &str =
+    "a selected path was renamed to this one, where you have unselected files; add it to --only to merge them";
 
 /// The result of a round's scans.
 pub struct Findings {
@@ -69,7 +71,7 @@ impl Survey {
             skipped: BTreeMap::new(),
             paused: BTreeMap::new(),
             freshness: Freshness::default(),
-            unfinished: Unfinished::default(),
+            unfinished: Unfinished::load(state)?,
             ignored: BTreeSet::new(),
             full_scan: (Instant::now(), Duration::ZERO),
         })
@@ -110,8 +112,10 @@ impl Survey {
             let mut scan = scanner.run(remote, root).await?;
             remote.links.scanned(&scan.items);
             self.sources.scanned(scope, std::mem::take(&mut scan.links));
-            let corrections = pauses::apply(&mut scan.items, &self.sources);
-            let mut moves = Finder { disk, remote, base, scope, root, frozen }.run(&mut scan.items).await?;
+            let corrections = pauses::apply(&mut scan.items, &self.sources, disk, base);
+            let (unfinished, watcher) = (&self.unfinished, self.watcher.as_ref());
+            let mut moves =
+                Finder { disk, unfinished, watcher, remote, base, scope, root, frozen }.run(&mut scan.items).await?;
             if has_fault(Fault::UnselectedMoveDeletes) {
                 moves.retain(|found| found.target(&scan) != Coverage::Skipped(Skip::Unselected));
             }
@@ -120,7 +124,9 @@ impl Survey {
                 let ends = [found.source(&scan), found.target(&scan)];
                 prunes &= !ends.contains(&Coverage::Pruned);
                 let is_missed = ends.iter().any(|end| matches!(end, Coverage::Pruned | Coverage::Missed));
-                if is_missed || follow(&mut pairing.choices.only, found, ends) {
+                if !is_missed && would_publish(&pairing.choices.only, found, disk) {
+                    scan.skipped.insert(found.to.clone(), NAME_TAKEN);
+                } else if is_missed || follow(&mut pairing.choices.only, found, ends) {
                     unscanned.extend([found.from.clone(), found.to.clone()]);
                 }
             }
@@ -176,6 +182,7 @@ impl Survey {
         state: &mut State,
     ) -> Result<()> {
         self.sources.postpone_transfers(&mut plan.actions);
+        self.withheld.add_unselected(plan, items, &pairing.choices.only);
         self.withheld.record(scope, items, &endangered(plan, &self.sources), disk, pairing.syntax, state)
     }
 
@@ -225,4 +232,10 @@ fn follow(only: &mut Selection, Move { side, from, to, .. }: &Move, ends: [Cover
     }
     // What others move out of a selected directory leaves this machine, but the user's own moves have to be sent.
     if *side == Side::Local && only.includes(from, false) { only.add(to) } else { only.follow(from, to) }
+}
+
+/// Whether following a remote move would select local files that the user has left out.
+fn would_publish(only: &Selection, Move { side, from, to, .. }: &Move, disk: &Disk) -> bool {
+    let is_private = |path: RelPath| !only.includes(&path, false) && stat(&disk.join(&path)).is_ok();
+    *side == Side::Remote && only.within(from).map(|path| path.moved(from, to)).any(is_private)
 }

@@ -39,6 +39,8 @@ const ERROR_DELAY: Duration = Duration::from_secs(5);
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Ends `--once` in a folder that never stops changing.
 const MAX_ROUNDS: usize = 1000;
+/// Further additions to the selection appear only in the status.
+const MAX_NOTICES: usize = 20;
 const READ_ONLY: &str = "the share is read-only; ask its owner for write access, or discard the change with --revert";
 
 pub struct Syncer<'a> {
@@ -211,6 +213,7 @@ impl<'a> Syncer<'a> {
         let state = &mut self.ledger.state;
         state.change_meta(|meta| meta.merge = self.merge)?;
         self.deletions.save(state)?;
+        self.survey.unfinished.save(state)?;
         self.survey.protect_ignored(&scope, &items, &mut plan, &self.disk, &self.pairing, state)?;
         for path in self.dependencies.filter(&scope, &items, &mut plan) {
             self.monitor.events.rescan(path);
@@ -228,7 +231,7 @@ impl<'a> Syncer<'a> {
         {
             stored.choices.only = only.clone();
             stored.save(&self.disk.root)?;
-            for path in only.paths().difference(self.saved_selection.paths()) {
+            for path in only.paths().difference(self.saved_selection.paths()).take(MAX_NOTICES) {
                 self.monitor
                     .reporter
                     .notice(format!("--only now includes {path}, because synced files have moved there"));

@@ -5,10 +5,11 @@ use super::host;
 use super::path::RelPath;
 use notify::event::{AccessKind, AccessMode, ModifyKind};
 use notify::{ErrorKind, Event, EventKind, RecommendedWatcher, RecursiveMode, Watcher};
+use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// Filesystems whose files can change without this kernel, by their `statfs` type.
 const SHARED_FILESYSTEMS: [(u32, &str); 13] = [
@@ -27,7 +28,12 @@ const SHARED_FILESYSTEMS: [(u32, &str); 13] = [
     (0x786f_4256, "vboxsf"),
 ];
 
+/// Forgetting a deletion costs a search of the folder.
+const MAX_DELETIONS: usize = 65_536;
+
 pub struct LocalWatcher {
+    /// The paths that were deleted, and not created again.
+    deleted: Arc<Mutex<BTreeSet<PathBuf>>>,
     root: PathBuf,
     events: Arc<Events>,
     watcher: Option<RecommendedWatcher>,
@@ -39,7 +45,14 @@ pub struct LocalWatcher {
 
 impl LocalWatcher {
     pub fn new(root: &Path, events: Arc<Events>) -> LocalWatcher {
-        LocalWatcher { root: root.to_owned(), events, watcher: None, has_lost_events: Arc::default(), warning: None }
+        LocalWatcher {
+            root: root.to_owned(),
+            events,
+            watcher: None,
+            deleted: Arc::default(),
+            has_lost_events: Arc::default(),
+            warning: None,
+        }
     }
 
     /// Watching the root begins a full scan, which watches every directory again.
@@ -58,6 +71,12 @@ impl LocalWatcher {
         }
     }
 
+    /// Whether the path's node is known to be deleted, and not moved.
+    pub fn has_seen_deletion(&self, path: &RelPath) -> bool {
+        let is_reliable = self.warning.is_none() && !self.has_lost_events.load(Ordering::SeqCst);
+        is_reliable && self.deleted.lock().unwrap_or_else(PoisonError::into_inner).contains(path.as_path())
+    }
+
     fn begin_full_scan(&mut self) {
         self.warning = None;
         let kind = rustix::fs::statfs(&self.root).map(|disk| disk.f_type as u32);
@@ -65,7 +84,7 @@ impl LocalWatcher {
             self.poll(&format!("inotify can miss changes on {name}"), "a folder on a local disk syncs sooner");
         }
         if self.has_lost_events.swap(false, Ordering::SeqCst) || self.watcher.is_none() {
-            self.watcher = None;
+            (self.watcher, self.deleted) = (None, Arc::default());
             match self.start() {
                 Ok(watcher) => self.watcher = Some(watcher),
                 Err(error) => self
@@ -77,6 +96,7 @@ impl LocalWatcher {
     fn start(&self) -> notify::Result<RecommendedWatcher> {
         let (root, events, has_lost_events) =
             (self.root.clone(), Arc::clone(&self.events), Arc::clone(&self.has_lost_events));
+        let deleted = Arc::clone(&self.deleted);
         notify::recommended_watcher(move |event: notify::Result<Event>| {
             let Some(event) = event.ok().filter(|event| !event.need_rescan()) else {
                 has_lost_events.store(true, Ordering::SeqCst);
@@ -89,6 +109,7 @@ impl LocalWatcher {
                 _ => true,
             };
             for path in event.paths.iter().filter_map(|path| path.strip_prefix(&root).ok()) {
+                note_deletion(&mut deleted.lock().unwrap_or_else(PoisonError::into_inner), path, event.kind);
                 events.changed_locally(path.as_os_str().as_bytes(), is_tree);
             }
         })
@@ -96,5 +117,48 @@ impl LocalWatcher {
 
     fn poll(&mut self, cause: &str, advice: &str) {
         self.warning = Some(format!("{cause}, so sync polls for local changes; {advice}"));
+    }
+}
+
+fn note_deletion(deleted: &mut BTreeSet<PathBuf>, path: &Path, kind: EventKind) {
+    match kind {
+        EventKind::Remove(_) if deleted.len() >= MAX_DELETIONS => deleted.clear(),
+        EventKind::Remove(_) => _ = deleted.insert(path.to_owned()),
+        // A new directory can have entries before it has a watch.
+        EventKind::Create(_) | EventKind::Modify(ModifyKind::Name(_)) => {
+            let inside = deleted.range(path.to_owned()..).take_while(|other| other.starts_with(path));
+            for other in Vec::from_iter(inside.cloned()) {
+                deleted.remove(&other);
+            }
+        }
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    #[test]
+    fn a_move_is_never_seen_as_a_deletion() {
+        let dir = tempfile::tempdir().unwrap();
+        let sh = |script: &str| {
+            assert!(
+                std::process::Command::new("sh").args(["-ec", script]).current_dir(&dir).status().unwrap().success()
+            );
+        };
+        sh("mkdir d moved unwatched; touch d/again file last");
+        let mut watcher = LocalWatcher::new(dir.path(), Arc::default());
+        for path in ["", "d", "moved"] {
+            watcher.watch(&path.into());
+        }
+        sh("rm -r d; mkdir d; touch d/again; mv d/again file moved unwatched; rm last");
+        let is_deleted = |path: &str| watcher.has_seen_deletion(&path.into());
+        assert!((0..6000).any(|_| {
+            std::thread::sleep(Duration::from_millis(10));
+            is_deleted("last")
+        }));
+        assert_eq!(["d", "d/again", "file", "moved"].map(is_deleted), [false; 4]);
     }
 }

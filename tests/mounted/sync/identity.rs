@@ -85,3 +85,28 @@ fn one_run_uploads_into_the_room_that_its_deletions_make() {
     user.sync(&["a"]);
     assert_eq!(user.output("ls /s"), "new\n");
 }
+
+#[test]
+fn unsynced_targets_neither_delete_nor_publish() {
+    let user = User::add(shared(), "sync-target");
+    user.sh("mkdir -p a/{work,private}; echo '*.bak' >a/.kfsignore; touch a/{work/file,private/secret}");
+    user.output("sync a --once --init /s --only work");
+    for script in ["mv a/work/file a/work/file.bak", "echo saved >new; mv new a/work/file.bak"] {
+        user.sh(script);
+        user.sync(&["a"]);
+    }
+    user.output("mv /s/work /s/private");
+    user.sync(&["a"]);
+    assert_eq!(user.output("ls /s/private"), "file\n");
+}
+
+#[test]
+fn a_remote_move_into_the_selection_uploads_no_unselected_file() {
+    let user = User::add(shared(), "sync-inward");
+    user.sh("mkdir -p a/{x/chosen,y}; touch a/x/{chosen/file,private}");
+    for command in ["sync a --once --init /s --only x/chosen --only y", "mv /s/x /s/y/x", "sync a --once"] {
+        user.output(command);
+    }
+    assert_eq!(user.output("ls /s/y/x"), "chosen\n");
+    assert_eq!(user.status("a")["skipped"]["items"][0]["path"], "y/x/private");
+}

@@ -2,9 +2,9 @@
 
 use super::Places;
 use crate::sync::disk::{Disk, is_mountpoint};
-use crate::sync::host;
 use crate::sync::node::Node;
 use crate::sync::path::{RelPath, STATE_DIR};
+use crate::sync::{host, policy};
 use std::collections::{BTreeSet, VecDeque};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirEntryExt;
@@ -25,7 +25,7 @@ pub(super) fn search(disk: &Disk, wanted: &Places) -> Places {
         for entry in entries.iter().filter(|entry| entry.file_name() != STATE_DIR) {
             let Ok(meta) = entry.metadata() else { continue };
             let (node, path) = (Node::local(&meta), dir.join(entry.file_name().as_bytes()));
-            if node.is_dir() && !is_mountpoint(&entry.path()) {
+            if node.is_dir() && !policy::is_desktop_trash(&path) && !is_mountpoint(&entry.path()) {
                 // Most filesystems list true inode numbers, which saves a stat for each file.
                 dirs.push_back((path.clone(), entry.ino() == node.id.ino && host::simulated().is_none()));
             }

@@ -8,20 +8,39 @@ use crate::sync::node::{Item, Items, Side};
 use crate::sync::path::{RelPath, Scope};
 use crate::sync::pauses;
 use crate::sync::plan::Plan;
-use crate::sync::state::Update;
+use crate::sync::state::{Note, State, Update};
+use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub const REASON: &str = "it was moved to a path that is not uploaded, so the server keeps the old name; move it back, or remove that with `kfs rm`";
 
-#[derive(Default)]
 pub struct Unfinished {
     /// The source of each target.
     sources: BTreeMap<RelPath, RelPath>,
+    stored: BTreeMap<RelPath, RelPath>,
     /// The highest sources whose targets are skipped or read-only.
     stuck: BTreeSet<RelPath>,
 }
 
 impl Unfinished {
+    pub fn load(state: &mut State) -> Result<Unfinished> {
+        let sources: BTreeMap<RelPath, RelPath> = state.load(Note::UnfinishedMoves)?;
+        Ok(Unfinished { stored: sources.clone(), sources, stuck: BTreeSet::new() })
+    }
+
+    pub fn save(&mut self, state: &mut State) -> Result<()> {
+        if self.sources != self.stored {
+            state.store(Note::UnfinishedMoves, &self.sources)?;
+            self.stored = self.sources.clone();
+        }
+        Ok(())
+    }
+
+    /// The target of each source.
+    pub fn targets(&self) -> BTreeMap<&RelPath, &RelPath> {
+        self.sources.iter().map(|(to, from)| (from, to)).collect()
+    }
+
     pub fn begin_round(&self, scope: &mut Scope) {
         for (to, from) in &self.sources {
             if scope.covers(to) && !scope.covers_tree(from) {

@@ -34,7 +34,8 @@ impl Links {
             let Some(base) = item.base.as_ref().filter(|base| base.nodes.local.is_dir()) else { continue };
             let id = base.nodes.local.id;
             self.shares.values_mut().for_each(|link| _ = link.dir.take_if(|(known, _)| *known == id));
-            if let Some(share) = base.share() {
+            // Without a birth time, the next directory of this name could pass for the deleted one.
+            if let Some(share) = base.share().filter(|_| id.has_birth() || item.now.local.is_some()) {
                 self.shares.entry(share).or_default().dir = Some((id, path.clone()));
             }
         }

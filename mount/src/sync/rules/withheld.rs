@@ -4,6 +4,7 @@
 
 use super::sources::Sources;
 use super::{Rules, Syntax};
+use crate::sync::choices::Selection;
 use crate::sync::disk::{Disk, is_mountpoint, stat};
 use crate::sync::moves::is_pruned;
 use crate::sync::node::{FileId, Items, Node, Side, Skip};
@@ -16,8 +17,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
 
-pub const REASON: &str =
-    "it was ignored until a change elsewhere; add it to a .kfsignore, or run kfs sync with --allow-uploads";
+pub const REASON: &str = "it was ignored or unselected until a change elsewhere; add it to a .kfsignore, or run kfs sync with --allow-uploads";
 
 /// For each name, the directories that have it.
 type Names = BTreeMap<RelPath, BTreeSet<Dir>>;
@@ -50,6 +50,18 @@ impl Withheld {
 
     pub fn release(&mut self) {
         self.names.clear();
+    }
+
+    /// Adds the unselected local files that a remote move is about to bring into the selection. `record` stores them.
+    pub fn add_unselected(&mut self, plan: &Plan, items: &Items, only: &Selection) {
+        for Action { path: to, step } in &plan.actions {
+            let Step::Rename { side: Some(Side::Local), from } = step else { continue };
+            for (path, item) in from.below(items).filter(|(_, item)| item.skip == Some(Skip::Unselected)) {
+                if item.now.local.is_some_and(|node| only.includes(&path.moved(from, to), node.is_dir())) {
+                    self.names.entry(RelPath::new(path.name())).or_default().insert(Dir::at(path.parent(), items));
+                }
+            }
+        }
     }
 
     /// Records the ignored files in `trees`. Must succeed before the plan runs.

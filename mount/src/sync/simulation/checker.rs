@@ -55,6 +55,8 @@ pub struct Checker {
     /// The local files that have been synced at this path.
     synced: BTreeSet<(u64, RelPath)>,
     conflict_names: BTreeSet<Vec<u8>>,
+    /// A receive-only folder has brought a moved share back, which leaves its user with a private copy.
+    has_copy_of_share: bool,
 }
 
 type Verdict = Result<(), Violation>;
@@ -67,10 +69,12 @@ impl Rule {
 
 impl Checker {
     pub fn check(&mut self, model: &mut Model, now: Moment) -> Verdict {
+        now.places().for_each(|place| model.apply_rules(place, now.files(place)));
         nothing_is_lost(model, &now)?;
         nothing_has_leaked(model, &now)?;
         self.sharing_is_kept(model, &now)?;
         self.statuses_are_true(&now)?;
+        self.selections_follow(model, &now)?;
         self.nothing_has_returned(model, &now)?;
         self.moves_keep_identity(model, &now)?;
         self.conflicts_have_a_cause(model, &now)?;
@@ -79,8 +83,12 @@ impl Checker {
         Ok(())
     }
 
-    fn sharing_is_kept(&self, model: &Model, now: &Moment) -> Verdict {
-        for (path, entry) in &now.server.alice {
+    fn sharing_is_kept(&mut self, model: &Model, now: &Moment) -> Verdict {
+        self.has_copy_of_share |= now.folders.iter().any(|FolderState { files, status, .. }| {
+            status.direction() == Direction::ReceiveOnly
+                && files.keys().filter(|path| files::is_named(path, TEAM)).count() > 1
+        });
+        for (path, entry) in now.server.alice.iter().filter(|_| !self.has_copy_of_share) {
             if files::is_named(path, TEAM) && !Ino(entry.ino).namespace().is_share() {
                 return Rule::Unshared.broken(format!("{path} has become a private directory"));
             }
@@ -118,9 +126,28 @@ impl Checker {
         Ok(())
     }
 
+    fn selections_follow(&self, model: &Model, now: &Moment) -> Verdict {
+        // New choices replace the selection, and a directory that was deleted here or copied is no longer the same.
+        let is_plain = |tree: &RelPath| {
+            let has_it = |subjects: &Subjects| subjects.names.contains(&files::stem(tree));
+            model.open.iter().all(|it| it.kind == Kind::Move || it.kind != Kind::Merge && !has_it(&it.subjects))
+        };
+        for (before, FolderState { user, status, .. }) in self.last.folders.iter().zip(&now.folders) {
+            for tree in before.status.only().into_iter().filter(|tree| is_plain(tree) && status.named().is_empty()) {
+                let ino = self.last.server.of(*user).get(&tree).map(|entry| entry.ino);
+                if let Some((path, _)) = now.server.of(*user).iter().find(|(_, entry)| Some(entry.ino) == ino)
+                    && !status.selects(path)
+                {
+                    return Rule::Unequal.broken(format!("the selection has not followed {tree} to {path}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
     fn nothing_has_returned(&self, model: &Model, now: &Moment) -> Verdict {
         for change in model.open.iter().filter(|change| !now.cannot_send(change.place, change.affects_share)) {
-            for content in &change.destroyed {
+            for (_, content) in &change.destroyed {
                 let file = model.versions[content].file;
                 let is_restored = model.changes_of(file).any(|change| change.kind == Kind::Command);
                 let was_refused = model.changes_of(file).any(|it| now.cannot_send(it.place, it.affects_share));
@@ -148,10 +175,10 @@ impl Checker {
             {
                 continue;
             }
-            // A file that replaces another, or is replaced at its old name, cannot be told from an editor's save.
+            // A move whose old or new name another file has had cannot be told from an editor's save.
             let is_save = changes.iter().any(|moved| {
                 let mut others = model.open.iter().filter(|other| !other.subjects.files.contains(&version.file));
-                !moved.destroyed.is_empty() || others.any(|other| other.subjects.overlaps(&moved.subjects))
+                others.any(|other| other.subjects.overlaps(&moved.subjects))
             });
             for place in self.last.places().filter(|_| !is_save) {
                 let is_synced = |path: &RelPath| match place {
@@ -194,11 +221,16 @@ impl Checker {
             let mut paths = differences(trees[0], trees[1]);
             different.add(model.subjects(&paths, trees));
             paths.retain(|path| files.contains_key(*path) || status.selects(path));
+            // Equal content there says nothing about what sync has yet to see.
+            let failed = BTreeSet::from_iter(["errors", "pending"].into_iter().flat_map(|list| status.paths(list)));
+            paths.extend(files.keys().filter(|path| {
+                path.is_within_any(&failed) || !status.selects(path) && !files[*path].is_dir() && !path.is_ignore_file()
+            }));
             unsettled.add(model.subjects(&paths, trees));
         }
         model.open.retain(|change| change.subjects.overlaps(&unsettled));
         for change in &mut model.open {
-            change.destroyed.retain(|content| !has(now.files(change.place), content));
+            change.destroyed.retain(|(_, content)| !has(now.files(change.place), content));
         }
         // A version that has rightly returned is protected again.
         for (content, version) in &mut model.versions {

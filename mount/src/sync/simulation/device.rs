@@ -144,8 +144,12 @@ impl Status {
     }
 
     pub fn selects(&self, path: &RelPath) -> bool {
-        let only = self.0["only"].as_array().unwrap();
-        only.is_empty() || only.iter().any(|tree| path.is_within(&tree.as_str().unwrap().into()))
+        let only = self.only();
+        only.is_empty() || only.iter().any(|tree| path.is_within(tree))
+    }
+
+    pub fn only(&self) -> Vec<RelPath> {
+        self.0["only"].as_array().unwrap().iter().map(|tree| RelPath::from(tree.as_str().unwrap())).collect()
     }
 
     pub fn direction(&self) -> Direction {

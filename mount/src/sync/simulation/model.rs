@@ -32,7 +32,9 @@ pub struct Change {
     pub kind: Kind,
     pub subjects: Subjects,
     /// The versions whose last copy in this place it has destroyed, unless that was ignored.
-    pub destroyed: Vec<Content>,
+    pub destroyed: Vec<(RelPath, Content)>,
+    /// The old path of a move.
+    source: RelPath,
     /// Its target is in or around a share.
     pub affects_share: bool,
 }
@@ -69,6 +71,7 @@ impl Model {
 
     /// `before` and `after` are the files of the place.
     pub fn edited(&mut self, place: Place, edit: &Edit, before: &Files, after: &Files) {
+        self.apply_rules(place, before);
         let target = edit.target();
         let source = if let Edit::Move(from, _) = edit { from } else { target };
         if let Edit::Write { path, .. } = edit
@@ -85,7 +88,7 @@ impl Model {
             if path.is_within(target) && !(place == Place::Server && share_above(path).is_some_and(is_link)) {
                 version.is_discarded = true;
                 let is_synced = place == Place::Server || !is_ignored(before, path);
-                destroyed.extend((is_synced && !files::has(after, content)).then(|| content.clone()));
+                destroyed.extend((is_synced && !files::has(after, content)).then(|| (path.clone(), content.clone())));
             }
             if version.secret_of == Some(place) && (path == source || is_ignored(before, path)) {
                 version
@@ -96,7 +99,7 @@ impl Model {
         let kind = match edit {
             Edit::Move(..) if share_above(source) != share_above(target) => Kind::Transfer,
             Edit::Move(..) if is_ignored(before, source) => Kind::Transfer,
-            Edit::Move(..) => Kind::Move,
+            Edit::Move(..) if !before.contains_key(target) => Kind::Move,
             _ => Kind::Edit,
         };
         let paths = Vec::from_iter(before.keys().filter(|path| path.is_within(source)).chain([target]));
@@ -107,7 +110,25 @@ impl Model {
             subjects: self.subjects(&paths, [before, after]),
             destroyed,
             affects_share,
+            source: source.clone(),
         });
+        self.apply_rules(place, after);
+    }
+
+    /// Sync deletes an ignored path on neither side, even if the rule is newer than the change.
+    pub fn apply_rules(&mut self, place: Place, files: &Files) {
+        for change in self.open.iter_mut().filter(|_| place != Place::Server) {
+            change
+                .destroyed
+                .retain(|(_, content)| files::copies(files, content).iter().all(|(at, _)| !is_ignored(files, at)));
+            if change.place != place {
+                continue;
+            }
+            change.destroyed.retain(|(path, _)| !is_ignored(files, path));
+            if change.kind == Kind::Move && is_ignored(files, &change.source) {
+                change.kind = Kind::Transfer;
+            }
+        }
     }
 
     /// A command has changed the server's files.
@@ -119,7 +140,14 @@ impl Model {
     }
 
     pub fn push(&mut self, place: Place, kind: Kind, subjects: Subjects) {
-        self.open.push(Change { place, kind, subjects, destroyed: Vec::new(), affects_share: false });
+        self.open.push(Change {
+            place,
+            kind,
+            subjects,
+            destroyed: Vec::new(),
+            source: RelPath::default(),
+            affects_share: false,
+        });
     }
 
     pub fn discard(&mut self, files: &Files, is_meant: impl Fn(&RelPath, &Content) -> bool) {

@@ -180,6 +180,10 @@ impl World {
     }
 
     async fn command(&mut self, command: &Command) -> Result<()> {
+        // The command waits for sync to send the deletion.
+        if matches!(command, Command::Undelete(path) if self.server.alice.contains_key(path)) {
+            self.settle().await?;
+        }
         let _closed = self.gate.clone().lock_owned().await;
         let before = self.read_server().await?;
         if let Err(error) = self.remote.run(command, &before.alice).await {

@@ -82,7 +82,9 @@ impl Syncer<'_> {
                     ledger.add(disk, action, update);
                     dependencies.done(&action.path);
                     differences.done(action);
-                    has_made_room |= action.step == Step::Delete(Side::Remote);
+                    let is_smaller = items[&action.path].both().is_some_and(|now| now.local.size < now.remote.size);
+                    has_made_room |= action.step == Step::Delete(Side::Remote)
+                        || action.step == Step::Copy(Side::Remote) && is_smaller;
                     // The path may need a second step, and a new local directory needs a watch.
                     let add = if action.step == Step::Mkdir(Side::Local) || is_linked {
                         Scope::add_tree
