@@ -70,6 +70,10 @@ impl Rule {
 impl Checker {
     pub fn check(&mut self, model: &mut Model, now: Moment) -> Verdict {
         now.places().for_each(|place| model.apply_rules(place, now.files(place)));
+        for change in model.open.iter_mut().filter(|it| it.kind == Kind::Move && now.cannot_send(it.place, false)) {
+            // The old name has returned, so the new one is a copy.
+            change.kind = Kind::Transfer;
+        }
         nothing_is_lost(model, &now)?;
         nothing_has_leaked(model, &now)?;
         self.sharing_is_kept(model, &now)?;

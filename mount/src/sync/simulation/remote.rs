@@ -130,6 +130,8 @@ impl RemoteUsers {
 
     pub async fn run(&mut self, command: &Command, files: &Files) -> Result<()> {
         let (Command::Undelete(path) | Command::Restore { path, .. } | Command::Share(path)) = command;
+        // Without the link, the path means the private directory from before it was shared.
+        ensure!(files::share_above(path).is_none_or(|link| files.contains_key(&link)), "the share is elsewhere");
         let (live, path) = self.enter(path, files).await?;
         let (source, mode) = match command {
             Command::Share(_) => {
