@@ -4,6 +4,7 @@
 
 pub mod relocated;
 mod remote;
+pub mod replaced;
 
 use super::choices::Direction;
 use super::conflict::is_conflict_copy;
@@ -119,11 +120,15 @@ impl Entry {
 impl Scan {
     /// Leaves a tree to a later round.
     pub fn postpone(&mut self, tree: &RelPath) {
+        self.leave_out(tree);
+        self.errors.push((tree.clone(), Busy::Changed.into()));
+    }
+
+    fn leave_out(&mut self, tree: &RelPath) {
         for path in Vec::from_iter(tree.below(&self.items).map(|(path, _)| path.clone())) {
             self.items.remove(&path);
         }
         self.items.entry(tree.clone()).and_modify(|item| item.skip = item.skip.or(Some(Skip::Unreadable)));
-        self.errors.push((tree.clone(), Busy::Changed.into()));
     }
 }
 

@@ -5,6 +5,7 @@ use super::disk::{Disk, stat};
 use super::folder::Pairing;
 use super::freshness::{FeedEvents, Freshness};
 use super::host::{Fault, has_fault};
+use super::merge::Merge;
 use super::moves::unfinished::{self, Unfinished};
 use super::moves::{Coverage, Finder, Move};
 use super::namespaces::Namespaces;
@@ -14,6 +15,7 @@ use super::plan::Plan;
 use super::retry::Retries;
 use super::rules::sources::Sources;
 use super::rules::withheld::{Withheld, endangered};
+use super::scan::replaced::ReplacedShares;
 use super::scan::{Scan, Scanner};
 use super::state::{Snapshot, State, Update};
 use super::status::{List, Report};
@@ -52,6 +54,7 @@ pub struct Survey {
     watcher: Option<LocalWatcher>,
     sources: Sources,
     withheld: Withheld,
+    replaced: ReplacedShares,
     conflicts: BTreeSet<RelPath>,
     skipped: BTreeMap<RelPath, &'static str>,
     /// For each paused tree, the files that it keeps in the base.
@@ -67,6 +70,7 @@ impl Survey {
             watcher,
             sources: Sources::default(),
             withheld: Withheld::load(state)?,
+            replaced: ReplacedShares::default(),
             conflicts: BTreeSet::new(),
             skipped: BTreeMap::new(),
             paused: BTreeMap::new(),
@@ -79,6 +83,7 @@ impl Survey {
 
     pub fn allow_uploads(&mut self, scope: &mut Scope) {
         self.withheld.release();
+        self.replaced.allow();
         scope.add_everything();
     }
 
@@ -133,6 +138,10 @@ impl Survey {
             scans += 1;
             if unscanned.is_empty() || scans == MAX_SCANS {
                 unscanned.iter().for_each(|tree| scan.postpone(tree));
+                // In a copy, every directory has a new id.
+                if state.meta().merge != Some(Merge::CopiedFolder) {
+                    self.replaced.skip_in(&mut scan);
+                }
                 moves.retain(|found| found.source(&scan) == Coverage::Scanned);
                 break (scan, moves, corrections);
             }

@@ -35,6 +35,17 @@ fn a_share_stays_one_through_a_swap_and_the_loss_of_its_link() {
 }
 
 #[test]
+fn a_directory_that_takes_the_name_of_a_share_is_published_only_on_request() {
+    let (owner, member, share) = with_share("sync-replaced");
+    owner.sh("mv a/team old; cp -a old a/team; touch a/team/diary");
+    owner.sync(&["a", "a"]);
+    assert_eq!(owner.status("a")["skipped"]["items"][0]["path"], "team");
+    assert_eq!(member.output(&format!("ls {share}")), "1\n2\n");
+    owner.output("sync a --once --allow-uploads");
+    assert_eq!(member.output(&format!("ls {share}")), "1\n2\ndiary\n");
+}
+
+#[test]
 fn rejoining_and_reverting_a_refused_move_change_nothing_remote() {
     let (former, heir, share) = with_share("sync-rejoin");
     former.output(&format!("share {share} --transfer sync-rejoin-member"));
