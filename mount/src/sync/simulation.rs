@@ -88,7 +88,7 @@ fn finds_the_deletion_after_a_move_out_of_the_selection() {
 
 #[test]
 fn finds_the_private_copy_after_a_half_seen_move() {
-    find(Fault::HalfSeenMoveCopies, Rule::Unshared, 89, |setup| setup.devices[0].choice == Choice::Everything);
+    find(Fault::HalfSeenMoveCopies, Rule::Unshared, 150, |setup| setup.devices[0].choice == Choice::Everything);
 }
 
 #[test]

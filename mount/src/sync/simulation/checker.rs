@@ -151,7 +151,12 @@ impl Checker {
 
     fn nothing_has_returned(&self, model: &Model, now: &Moment) -> Verdict {
         for change in model.open.iter().filter(|change| !now.cannot_send(change.place, change.affects_share)) {
-            for (_, content) in &change.destroyed {
+            // A withheld file is as unsynced as an ignored one.
+            let skipped = match change.place {
+                Place::Device(device) => BTreeSet::from_iter(self.last.folders[device].status.paths("skipped")),
+                Place::Server => BTreeSet::new(),
+            };
+            for (_, content) in change.destroyed.iter().filter(|(path, _)| !path.is_within_any(&skipped)) {
                 let file = model.versions[content].file;
                 let is_restored = model.changes_of(file).any(|change| change.kind == Kind::Command);
                 let was_refused = model.changes_of(file).any(|it| now.cannot_send(it.place, it.affects_share));
