@@ -42,7 +42,7 @@ pub(super) struct SyncArgs {
     /// Limit --allow-deletes or --undo-deletes to this hold, as `kfs status DIR` lists it; repeat it for more.
     #[arg(long, value_name = "PATH", requires = "decision", conflicts_with = "dry_run")]
     hold: Vec<PathBuf>,
-    /// Upload the files that were ignored here until a change on another machine.
+    /// Upload the files that were ignored here until a change on another machine, and directories that replace a share.
     #[arg(long)]
     allow_uploads: bool,
     /// Discard the local changes of a receive-only folder or a read-only share, or the remote changes of a send-only one.

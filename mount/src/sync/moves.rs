@@ -12,6 +12,7 @@ use super::host::{Fault, has_fault};
 use super::namespaces::Namespaces;
 use super::node::{FileId, Item, Items, Node, NodeKey, Side, Skip};
 use super::path::{RelPath, Scope};
+use super::pauses::awaits_link;
 use super::policy;
 use super::scan::Scan;
 use super::state::Snapshot;
@@ -192,6 +193,9 @@ fn coverage(Scan { items, raced, .. }: &Scan, path: &RelPath, shows_move: impl F
         Some(skip) => Coverage::Skipped(skip),
         None if items.get(path).is_some_and(shows_move) => Coverage::Scanned,
         None if is_pruned(items, path) => Coverage::Pruned,
+        None if path.ancestry().any(|above| items.get(&above).is_some_and(awaits_link)) => {
+            Coverage::Skipped(Skip::LostShare)
+        }
         None => Coverage::Missed,
     }
 }

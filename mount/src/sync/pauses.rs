@@ -9,12 +9,12 @@ use super::rules::sources::Sources;
 use super::state::{Snapshot, Update};
 use std::collections::{BTreeMap, BTreeSet};
 
-pub const FOREIGN_RULE: &str =
-    "it was synced until a .kfsignore rule from elsewhere excluded it; remove that rule, or delete one of the copies";
+pub const FOREIGN_RULE: &str = "it was synced until a .kfsignore rule from elsewhere excluded it; remove that rule and run kfs sync with --allow-uploads, or delete one of the copies";
 
 /// Updates the items, and returns the same changes for the state.
 pub fn apply(items: &mut Items, sources: &Sources, disk: &Disk, base: &Snapshot) -> Vec<Update> {
-    let resumed = items.iter().filter(|(_, item)| item.skip.is_none());
+    await_links(items);
+    let resumed = items.iter().filter(|(_, item)| item.skip.is_none() && !awaits_link(item));
     let resumed = BTreeMap::from_iter(resumed.filter_map(|(path, item)| Some((path.clone(), item.pause?))));
     let mut updates = forget(items, missing(items, &resumed));
     let edited = items.iter().filter(|(_, item)| item.now.local.is_some() && !item.is_unchanged(Side::Local));
@@ -44,6 +44,26 @@ pub fn apply(items: &mut Items, sources: &Sources, disk: &Disk, base: &Snapshot)
 pub fn forget(items: &mut Items, trees: BTreeSet<RelPath>) -> Vec<Update> {
     items.iter_mut().filter(|(path, _)| path.is_within_any(&trees)).for_each(|(_, item)| item.base = None);
     trees.into_iter().map(Update::Remove).collect()
+}
+
+/// Whether it is a lost share whose content is left out until sync has restored its link.
+pub fn awaits_link(item: &Item) -> bool {
+    item.pause == Some(Pause::LostShare) && item.base.is_none()
+}
+
+/// Makes a lost share whose link was removed look like a new, empty directory. The stored base stays, so that files
+/// which members delete meanwhile do not return.
+fn await_links(items: &mut Items) {
+    let unlinked = items.iter().filter(|(_, item)| {
+        let Some(base) = item.base.as_ref().filter(|base| base.share().is_some()) else { return false };
+        (item.pause, item.skip, item.frozen, item.now.remote) == (Some(Pause::LostShare), None, None, None)
+            && item.has_same_id(Side::Local)
+            && items.values().all(|other| other.now.remote.is_none_or(|node| node.id != base.nodes.remote.id))
+    });
+    for top in Vec::from_iter(unlinked.map(|(path, _)| path.clone())) {
+        items.retain(|path, _| *path == top || !path.is_within(&top));
+        items.entry(top).and_modify(|item| item.base = None);
+    }
 }
 
 /// A scan reads the ignore files above a path even if the event of their edit has not arrived.

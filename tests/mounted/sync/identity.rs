@@ -61,6 +61,20 @@ fn rejoining_and_reverting_a_refused_move_change_nothing_remote() {
 }
 
 #[test]
+fn rejoining_without_the_link_brings_no_deleted_file_back() {
+    let (former, heir, share) = with_share("sync-unlinked");
+    former.output(&format!("share {share} --transfer sync-unlinked-member"));
+    for command in [format!("leave {share}"), "rm /s/team".to_owned()] {
+        former.output(&command);
+        former.fails("sync a --once", "not a member");
+    }
+    heir.output(&format!("rm {share}/1"));
+    heir.output(&format!("share {share} sync-unlinked --rw"));
+    former.sync(&["a"]);
+    assert_eq!(former.sh("ls a/team") + &heir.output(&format!("ls {share}")), "2\n2\n");
+}
+
+#[test]
 fn a_rule_from_elsewhere_is_reported_and_deletes_nothing() {
     let user = User::add(shared(), "sync-stopped");
     user.sh("mkdir -p a/d; echo old | tee a/d/{edited,freed}");
