@@ -27,6 +27,7 @@ const POLL_MS: i64 = 50;
 /// Longer than the feed takes to report a change.
 const IDLE_MS: i64 = 350;
 const MAX_SETTLE_MS: i64 = 30_000;
+const OUTAGE: Duration = Duration::from_secs(20);
 const QUIET_MS: i64 = 1500;
 /// How long an edit waits for the system call that it is to interrupt.
 const MAX_INTERRUPTION_WAIT: Duration = Duration::from_millis(300);
@@ -184,13 +185,18 @@ impl World {
         if matches!(command, Command::Undelete(path) if self.server.alice.contains_key(path)) {
             self.settle().await?;
         }
-        let _closed = self.gate.clone().lock_owned().await;
+        let (closed, started) = (self.gate.clone().lock_owned().await, tokio::time::Instant::now());
         let before = self.read_server().await?;
         if let Err(error) = self.remote.run(command, &before.alice).await {
             note(format_args!("  {error:#}"));
         }
         let after = self.read_server().await?;
         self.model.borrow_mut().commanded(&before.alice, &after.alice);
+        drop(closed);
+        // A command that waits for a lease has cut the devices off for as long, and their retries have backed off.
+        if started.elapsed() > OUTAGE {
+            tokio::time::sleep(OUTAGE).await;
+        }
         Ok(())
     }
 
