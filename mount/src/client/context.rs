@@ -108,6 +108,8 @@ pub struct Counts {
     pub sessions: AtomicU64,
     /// The highest order of those that have got to the log.
     pub appended: AtomicU64,
+    /// The highest order of the changes that were acknowledged locally and that the server has applied.
+    pub applied: AtomicU64,
     pub uploaded: AtomicU64,
     pub downloaded: AtomicU64,
     pub lost_changes: AtomicU64,

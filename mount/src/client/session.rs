@@ -320,7 +320,10 @@ impl Session {
     /// See [`crate::client::Client::gone_up`].
     pub fn progress(&self) -> impl Fn() -> u64 + use<'_> {
         let (counters, before) = (&self.context.counters, self.state().core.entered().saturating_sub(1));
-        move || counters.uploaded.load(Ordering::Relaxed) + counters.appended.load(Ordering::Relaxed).min(before)
+        move || {
+            let orders = [&counters.appended, &counters.applied].map(|order| order.load(Ordering::Relaxed).min(before));
+            counters.uploaded.load(Ordering::Relaxed) + orders.iter().sum::<u64>()
+        }
     }
 
     pub fn skip_recalls(&self) {
@@ -624,6 +627,10 @@ impl Session {
     }
 
     fn done(&self, entry: Entry<Caller>, result: Result<Reply, CallError>) {
+        // A call behind thousands of such changes must not time out while the server works through them.
+        if entry.local && result.is_ok() {
+            self.context.counters.applied.fetch_max(entry.order, Ordering::Relaxed);
+        }
         let is_settled = self.retention.settle(&entry, &result);
         if is_settled
             && entry.is_replay
