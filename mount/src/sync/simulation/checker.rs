@@ -200,7 +200,7 @@ impl Checker {
                 if let [(from, old)] = copies(self.last.files(place), content)[..]
                     && copies(&self.last.server.all, content).len() == 1
                     // Sync does not rename a file that the folder has begun to ignore.
-                    && !(place != Place::Server && is_ignored(now.files(place), from) && now.files(place).contains_key(from))
+                    && (place == Place::Server || !is_ignored(now.files(place), from))
                     && let Some((to, _)) = after.iter().find(|(to, new)| new.ino != old.ino && is_synced(to))
                 {
                     return Rule::Copied.broken(format!("{from} was copied to {to} on {place:?}"));

@@ -151,12 +151,17 @@ impl World {
         let (root, kernel, model) =
             (self.devices[device].root.clone(), Rc::clone(&self.kernel), Rc::clone(&self.model));
         let (running, ended) = tokio::sync::oneshot::channel::<()>();
+        let skipped = self.devices[device].status().paths("skipped");
         let work = move || {
             let before = files::read(&root);
             if edit.is_possible(&before) {
                 note(format_args!("Edit(Device({device}), {edit:?})"));
                 kernel.edit(&root, &edit, &before).unwrap();
                 model.borrow_mut().edited(Place::Device(device), &edit, &before, &files::read(&root));
+                // The checker does not know of paths that were withheld since its last run.
+                if let Some(change) = model.borrow_mut().open.last_mut() {
+                    change.destroyed.retain(|(path, _)| !skipped.iter().any(|tree| path.is_within(tree)));
+                }
             }
             drop(running);
         };
