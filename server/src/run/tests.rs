@@ -187,8 +187,16 @@ async fn login_step(log: &MemoryLog, attempt: [u8; 16], number: u64, request: &L
     let context = Context { direction: Direction::ToServer, topic: Topic::Auth, partition: 0, answers: None };
     let sealed = seal(&public_key(), &head, &context, request, &[]).expect("seals");
     let hash = record_hash(&sealed.record);
-    log.append(Topic::Auth, 0, sealed.record).await.expect("appends");
-    opened(&mut auth, Kind::LoginAnswer, &public_key(), Topic::Auth, 0, hash).await.0
+    let key = public_key();
+    // This log's clock stands still, so late in a test the server skips a message as stale. Real clients repeat it too.
+    for _ in 0..4 {
+        log.append(Topic::Auth, 0, sealed.record.clone()).await.expect("appends");
+        let answer = opened::<LoginAnswer>(&mut auth, Kind::LoginAnswer, &key, Topic::Auth, 0, hash);
+        if let Ok((answer, _)) = tokio::time::timeout(WAIT / 4, answer).await {
+            return answer;
+        }
+    }
+    panic!("the login got no reply")
 }
 
 async fn login(log: &MemoryLog, user: &str, password: &[u8]) -> Result<(ClientDone, LoginDone), LoginAnswer> {
