@@ -19,7 +19,7 @@ pub struct OriginalFolder<'a> {
     share: &'a Tree,
     /// Rooted at the folder, so that it takes the same paths as `share`.
     home: Tree,
-    /// The share's oldest mark. What the home still had after it was removed by `kfs share`.
+    /// The share's oldest mark. `kfs share` removed the entries that the home still had after this mark.
     start: Option<Mark>,
 }
 
@@ -73,7 +73,7 @@ impl<'a> OriginalFolder<'a> {
         }
     }
 
-    /// What was deleted from the current directories at and below `path`, without what would damage current data.
+    /// The deleted entries of the current directories at and below `path`, except those that would damage current data.
     pub async fn deleted_below(&self, path: &OsStr) -> Result<BTreeMap<OsString, Version>> {
         let (mut queue, mut found) = (vec![self.directory(path, &self.share.names(path)?).await?], BTreeMap::new());
         while !queue.is_empty() {

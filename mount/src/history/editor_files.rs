@@ -9,7 +9,7 @@ use proto::message::FormerEntry;
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 
-/// What Vim, Emacs, nano, Kate, JetBrains IDEs, `sed` and `patch` put before and after a name.
+/// The prefixes and suffixes of copies made by Vim, Emacs, nano, Kate, JetBrains IDEs, `sed` and `patch`.
 const AFFIXES: [(&str, &str); 11] = [
     ("", "~"),
     ("", ".bak"),

@@ -39,7 +39,7 @@ pub fn is_link_target(target: &[u8]) -> bool {
     target.strip_prefix(ALIAS.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"))
 }
 
-/// What `kfs share` stores as `rdev` in its copy of a directory. It is never 0, which all other directories have.
+/// The tag that `kfs share` stores as `rdev` in its copy of a directory. Only untagged directories have 0.
 pub fn source_tag(dir: Ino) -> u32 {
     let [a, b, c, d, ..] = *blake3::hash(&dir.0.to_le_bytes()).as_bytes();
     u32::from_le_bytes([a, b, c, d]).max(1)

@@ -20,7 +20,7 @@ const FIXED_BYTES: u64 = 4096;
 const INODE_BYTES: u64 = 512;
 const EXTENTS_PART: u64 = 256;
 
-/// What removing a folder adds to history.
+/// The history space needed to remove a folder.
 pub struct HistoryCost {
     /// `None` if history has no limit.
     bytes: Option<u64>,

@@ -35,7 +35,7 @@ impl Differences {
         self.reverts_all &= !plan.deferred.is_empty();
     }
 
-    /// What returns after the revert has deleted it is a new change.
+    /// A path that returns after the revert has deleted it is a new change.
     pub fn done(&mut self, action: &Action) {
         if action.is_delete() {
             self.reverting.remove(&action.path);

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// With more paths than this to remember, every directory is listed.
 const MAX_PATHS: usize = 1024;
 
-/// What the feeds have reported since the last round began.
+/// The changes that the feeds have reported since the last round began.
 #[derive(Default)]
 pub struct FeedEvents {
     changed: Changed,
@@ -72,7 +72,7 @@ impl Freshness {
             item.is_share() || is_hidden || !item.is_pruned && item.now.remote != item.before(Side::Remote)
         };
         self.unrecorded.extend(items.iter().filter(|(_, item)| is_unrecorded(item)).map(|(path, _)| path.clone()));
-        // What sync does about a local change should rest on a listing.
+        // Sync lists the remote directory before it acts on a local change.
         let has_changes = |dir: &RelPath| {
             dir.below(items).any(|(_, item)| {
                 (item.skip.is_none() || item.base.is_some()) && item.now.local != item.before(Side::Local)

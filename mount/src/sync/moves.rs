@@ -30,7 +30,7 @@ pub struct Move {
     pub to: RelPath,
 }
 
-/// What a scan has of one path of a move.
+/// How a scan covers the source or the target of a move.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Coverage {
     Scanned,

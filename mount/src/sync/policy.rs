@@ -51,7 +51,7 @@ pub fn journals_of(database: &RelPath) -> [RelPath; 3] {
     JOURNAL_SUFFIXES.map(|suffix| RelPath::new(&[database.bytes(), suffix.as_bytes()].concat()))
 }
 
-/// What arrives with a copy of this file.
+/// The prerequisites that a copy of this file satisfies.
 pub fn provided_by(path: &RelPath, size: u64) -> impl Iterator<Item = Prerequisite> {
     let dir = path.parent();
     let (is_pack, is_loose) = (dir.name() == b"pack", dir.name().len() == 2);

@@ -21,7 +21,7 @@ const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct Closes {
     due: OnceLock<mpsc::Sender<()>>,
-    /// What the client had seen when each [`PathWrite`] began.
+    /// The last log position seen when each [`PathWrite`] began.
     calls: Mutex<Vec<Position>>,
 }
 

@@ -118,7 +118,7 @@ impl Sources<'_> {
         Ok(names)
     }
 
-    /// What a name can select, in order of preference. Readings with an [`Original`] apply to the home.
+    /// The versions that a name can select, in order of preference. Readings with an [`Original`] apply to the home.
     fn readings(&self, name: &str) -> Vec<(When, Option<&Original>)> {
         let moment = Moment::from(name.to_owned());
         let (earlier, own) = (moment.in_home(), moment.for_client(self.live.client()));
