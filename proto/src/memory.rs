@@ -8,19 +8,20 @@
 //! It takes pages to be as large as on the machine that builds it, and does not start where they are larger. Whoever builds for
 //! other ARM machines sets `JEMALLOC_SYS_WITH_LG_PAGE=16`.
 
-use tikv_jemallocator::Jemalloc;
-
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
-static ALLOCATOR: Jemalloc = Jemalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// What jemalloc reads before it gives out anything: freed memory is kept for a second. With its own ten a mount that writes much has
 /// a seventh more, and is no faster.
+#[cfg(feature = "jemalloc")]
 #[unsafe(export_name = "malloc_conf")] // SAFETY: jemalloc looks for this name, and for a pointer to a string that ends in 0.
 static SETTINGS: &[u8; 20] = b"dirty_decay_ms:1000\0";
 
 /// Has a thread give back what a program that is idle has freed: without it only who allocates looks what has lain for long
 /// enough. For programs that run for months, once they do not fork any more.
 pub fn give_back_when_idle() {
+    #[cfg(feature = "jemalloc")]
     if let Err(error) = tikv_jemalloc_ctl::background_thread::write(true) {
         // It costs memory only.
         tracing::debug!("cannot enable the release of unused memory while idle: {error}");
