@@ -9,6 +9,7 @@ mod inventory;
 pub mod journals;
 pub mod members;
 mod mirror;
+mod past_links;
 mod pins;
 mod relocate;
 mod resets;

@@ -62,6 +62,9 @@ fn a_member_reads_a_shares_past_until_removed() {
         echo one > team/plan; kfs share team pastmember; (cd team; kfs snapshot create s; echo two > plan)
         cd "$1/Shared/pastowner/team"
         fails 'No such' ls .kfs-history/home
+        test "$(ls -F ../.kfs-history/s) $(cat ../../.kfs-history/s/pastowner/team/plan)" = 'team@ one'
+        for name in 2999-01-01 s/other home/team/; do fails 'No such' ls ../.kfs-history/$name; done
+        fails Read-only mkdir ../.kfs-history/s/new
         cd .kfs-history/s; test "$(cat plan)" = one
         login kfs unshare /team pastmember
         fails 'denied|No such' cat plan"#;

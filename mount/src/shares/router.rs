@@ -5,6 +5,7 @@
 use super::directory::{self, Directories, MAX_LINK_DEPTH, TOP, is_virtual};
 use super::dirs::{Links, Place, Reach, ShareDirs, is_redirect};
 use super::history::{HISTORY_DIR, HistoryDirs, is_past};
+use super::past_links::{PastLinks, is_past_link};
 use super::volumes::Volumes;
 use crate::client::Patience;
 use crate::error::FsError;
@@ -29,6 +30,7 @@ pub struct Router {
     volumes: Arc<Volumes>,
     directories: Directories,
     history: HistoryDirs,
+    past_links: PastLinks,
     /// Set with the option `share_dirs`.
     dirs: Option<ShareDirs>,
     scope: Scope,
@@ -78,7 +80,8 @@ impl Router {
         let links = (share_dirs && scope != Scope::None).then(|| Arc::new(Links::new(volumes.clone())));
         let dirs = links.clone().map(|links| ShareDirs::new(volumes.clone(), links));
         let (history, lists_shares) = (HistoryDirs::new(volumes.clone(), links), scope == Scope::All && !hide_shares);
-        Router { history, dirs, volumes, directories, scope, lists_shares, linked: Mutex::default() }
+        let past_links = PastLinks::default();
+        Router { history, past_links, dirs, volumes, directories, scope, lists_shares, linked: Mutex::default() }
     }
 
     pub fn history(&self) -> &HistoryDirs {
@@ -247,6 +250,9 @@ impl Router {
         if let Some(dirs) = self.dirs.as_ref().filter(|_| is_redirect(ino)) {
             return dirs.redirect_target(ino);
         }
+        if is_past_link(ino) {
+            return self.past_links.target(ino)?.ok_or(FsError::refused(Refusal::IsDirectory));
+        }
         if let Some(target) = directory::target(ino) {
             return Ok(target.into());
         }
@@ -334,6 +340,9 @@ impl Router {
     }
 
     async fn list_virtual(&self, dir: u64, offset: u64, patience: &Patience) -> Result<Vec<DirEntry>, FsError> {
+        if is_past_link(dir) {
+            return self.past_links.list(dir, offset, &self.directories, &self.shown());
+        }
         let mut entries = self.directories.list(dir, offset, &self.shown());
         for entry in &mut entries {
             // A walk of the mount must not enter a share here that it will meet again.
@@ -352,6 +361,7 @@ impl Router {
     fn virtual_stat(&self, ino: u64) -> Result<Stat, FsError> {
         match self.dirs.as_ref().filter(|_| is_redirect(ino)) {
             Some(dirs) => Ok(self.directories.stat_with_target(ino, Some(&dirs.redirect_target(ino)?[..]))),
+            None if is_past_link(ino) => self.past_links.stat(ino, &self.directories),
             None => Ok(self.directories.stat(ino)),
         }
     }
@@ -410,6 +420,12 @@ impl Router {
     }
 
     async fn lookup_virtual(&self, dir: u64, name: &Name, patience: &Patience) -> Result<Entry, FsError> {
+        if is_past_link(dir) {
+            return self.uncached(self.past_links.lookup(dir, name, &self.directories, &self.shown())?);
+        }
+        if name.as_bytes() == HISTORY_DIR && !self.directories.children(dir, &self.shown()).contains_key(name) {
+            return self.uncached(Some(self.past_links.entrance(dir)));
+        }
         let Some(ino) = self.find(|shares| self.directories.children(dir, shares).remove(name)).await else {
             return Ok(Entry::default());
         };
@@ -419,6 +435,10 @@ impl Router {
         }
         let (stat, attr_ttl) = self.getattr(ino, patience).await?;
         Ok(Entry { stat: Some(stat), attr_ttl, name_ttl: VIRTUAL_TTL })
+    }
+
+    fn uncached(&self, virtual_ino: Option<u64>) -> Result<Entry, FsError> {
+        Ok(Entry { stat: virtual_ino.map(|ino| self.virtual_stat(ino)).transpose()?, ..Entry::default() })
     }
 
     /// Asks the server after a miss, because the announcement of a new share may be late or lost.
