@@ -54,6 +54,15 @@ need_crates() {
         --config 'profile.dev.package."*".opt-level=0' "$@"
 }
 
+# Unpacks the Debian package $1 for the tests, unless its program $2 already runs. Installing it would enable services.
+need_unpacked() {
+    local dir=$HOME/.cache/kfs-tests/debian
+    if "$2" --version &>/dev/null || "$dir$2" --version &>/dev/null; then return; fi
+    mkdir -p "$dir"
+    (cd "$dir" && rm -f ./*.deb && apt-get download -q "$1" </dev/null && dpkg-deb -x ./*.deb .) ||
+        echo "$1 could not be unpacked, so its test will fail. Update and upgrade the system's packages, or install it." >&2
+}
+
 # Puts MinIO in PATH, from conda-forge if necessary. Fails if that is impossible.
 need_minio() {
     PATH=$PATH:$PWD/target/minio/bin

@@ -44,6 +44,7 @@ mod plain_user;
 mod programs;
 mod quota;
 mod readme;
+mod recipes;
 mod recover;
 mod refusals;
 mod restore_points;
