@@ -91,6 +91,7 @@ impl Client {
     /// again for the adopted requests' answers.
     pub async fn connect(config: ClientConfig) -> Result<Client, ConnectError> {
         let started = Instant::now();
+        Connection::prepare(&config).await;
         let login = auth::login(&config, config.timeout).await?;
         Ok(Client { inner: Arc::new(Connection::open(config, login, None, started).await?), home: None })
     }

@@ -114,7 +114,7 @@ impl Login {
     /// Connects to the brokers and makes the client's configuration. Blocks for at most the timeout.
     pub fn connect(self) -> anyhow::Result<ClientConfig> {
         let (prefix, brokers) = (self.kafka.prefix.clone(), self.kafka.brokers.clone());
-        let log = KafkaLog::connect(self.kafka)?;
+        let log = KafkaLog::connect_for_login(self.kafka)?;
         Ok(ClientConfig {
             log: Arc::new(log),
             brokers,

@@ -169,6 +169,12 @@ pub trait Log: Send + Sync + 'static {
     /// the next one. Without that word it may be told some milliseconds later, of many together.
     fn hurry(&self, _topic: Topic) {}
 
+    /// Starts to connect for appends that will follow soon, if possible to their partition's leader. Does not wait.
+    fn prepare_append(&self, _topic: Topic, _partition: Option<u32>) {}
+
+    /// Starts to connect for a [`Log::read_from`] of one partition that will follow soon. Does not wait.
+    fn prepare_read(&self, _topic: Topic) {}
+
     /// Reads the given partitions from their starts as one stream. Blocks until
     /// the starts are known (at most the log's timeout).
     fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Tail, LogError>;

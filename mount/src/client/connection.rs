@@ -18,6 +18,7 @@ use super::types::{ClientConfig, ClientStatus, ConnectError, JournalStatus};
 use bytes::Bytes;
 use inbox::Inbox;
 use proto::clock::monotonic_ms;
+use proto::log::Topic;
 use proto::message::{Op, Resource, SessionOp};
 use proto::task;
 use reconnect::{Home, Reconnector};
@@ -53,6 +54,17 @@ pub struct Connection {
 }
 
 impl Connection {
+    /// Lets the session's Kafka clients connect during the login.
+    pub async fn prepare(config: &ClientConfig) {
+        let log = Arc::clone(&config.log);
+        let _ = task::offload(move || {
+            log.prepare_read(Topic::Replies);
+            log.prepare_read(Topic::Bulk);
+            log.prepare_append(Topic::Requests, None);
+        })
+        .await;
+    }
+
     /// Opens a session and replays the journals of earlier clients. A share's connection needs its `home` to stay open.
     pub async fn open(
         config: ClientConfig,

@@ -31,6 +31,7 @@ mod tests;
 pub(crate) mod tls;
 mod token;
 pub mod topics;
+mod warm_up;
 
 use crate::log::{Appended, Layout, LinkStatus, Log, LogError, MAX_RECORD_BYTES, Start, Tail, Topic, block_on};
 use bytes::Bytes;
@@ -133,13 +134,21 @@ pub(crate) struct Cluster {
     /// How long the last answer that [`retried`] got was waited for.
     slice_ms: AtomicU64,
     link: supervisor::Link,
+    spares: reader::Spares,
 }
 
 impl Cluster {
     fn new(settings: KafkaSettings) -> Self {
         let names = Topic::ALL.iter().map(|&topic| (topic, settings.topic_name(topic))).collect();
         let slice_ms = AtomicU64::new(SLICE_MIN.as_millis() as u64);
-        Cluster { settings, names, embedded: false, slice_ms, link: supervisor::Link::default() }
+        Cluster {
+            settings,
+            names,
+            embedded: false,
+            slice_ms,
+            link: supervisor::Link::default(),
+            spares: reader::Spares::default(),
+        }
     }
 
     fn name(&self, topic: Topic) -> &str {
@@ -201,6 +210,32 @@ impl KafkaLog {
         Ok(KafkaLog { cluster, lanes, admin: Mutex::default() })
     }
 
+    /// [`KafkaLog::connect`] for a client that logs in next. Opens the producer and the consumer of `auth` together.
+    ///
+    /// # Errors
+    /// The same, but only for the configured addresses. An advertised address fails when it is first used.
+    pub fn connect_for_login(settings: KafkaSettings) -> Result<Self, LogError> {
+        let (mut cluster, started) = (Cluster::new(settings), Instant::now());
+        let lane = |durable, bulk| Lane::new(&cluster, durable, bulk);
+        let lanes = [lane(false, false), lane(false, true), lane(true, false), lane(true, true)];
+        let id = lanes[lane_of(Topic::Auth)].with_client(|client, trouble| {
+            for topic in [Topic::Auth, Topic::Reads] {
+                warm_up::expect_topic(client, cluster.name(topic));
+            }
+            cluster.spares.open(&cluster, Topic::Auth);
+            retried(&cluster, trouble, cluster.settings.timeout, |slice| warm_up::cluster_id(client, slice))
+        })?;
+        cluster.embedded = id.is_some_and(|id| id.starts_with(client::EMBEDDED_ID_PREFIX));
+        if cluster.embedded {
+            // The spare has the fetch settings for a real broker.
+            cluster.spares.clear();
+        }
+        // A new client's first query needs two such connections, and should not time out on the way.
+        let slice = (3 * started.elapsed()).clamp(SLICE_MIN, SLICE_MAX);
+        cluster.slice_ms.store(slice.as_millis() as u64, Ordering::Relaxed);
+        Ok(KafkaLog { cluster: Arc::new(cluster), lanes, admin: Mutex::default() })
+    }
+
     /// Whether this is the embedded broker of `kfs dev` and tests: in memory,
     /// forgetful, without `LogAppendTime`.
     pub fn is_embedded(&self) -> bool {
@@ -218,6 +253,14 @@ impl Log for KafkaLog {
 
     fn hurry(&self, topic: Topic) {
         self.lanes[lane_of(topic)].hurry();
+    }
+
+    fn prepare_append(&self, topic: Topic, partition: Option<u32>) {
+        self.lanes[lane_of(topic)].warm_up(self.cluster.name(topic).to_owned(), partition);
+    }
+
+    fn prepare_read(&self, topic: Topic) {
+        self.cluster.spares.open(&self.cluster, topic);
     }
 
     fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Tail, LogError> {

@@ -20,6 +20,9 @@ use zeroize::Zeroizing;
 /// Silence after which a login's frame is sent again; doubled each time.
 const RESEND: Duration = Duration::from_secs(1);
 
+/// The log usually has the same timeout as the login, and its error names the cause.
+const LOG_ERROR_GRACE: Duration = Duration::from_secs(1);
+
 /// A login that both ends have accepted.
 pub struct LoggedIn {
     pub done: LoginDone,
@@ -41,7 +44,9 @@ pub async fn login(config: &ClientConfig, patience: Duration) -> Result<LoggedIn
 /// [`login`], with `None` if the server declines a correct secret, as it does for a disabled user.
 pub async fn try_login(config: &ClientConfig, patience: Duration) -> Result<Option<LoggedIn>, ConnectError> {
     let deadline = Instant::now() + patience;
-    let mut replies = timeout_at(deadline, login_replies(config)).await.map_err(|_| LogError::Unreachable {
+    config.log.prepare_append(Topic::Auth, Some(0));
+    let opened = timeout_at(deadline + LOG_ERROR_GRACE, login_replies(config)).await;
+    let mut replies = opened.map_err(|_| LogError::Unreachable {
         brokers: config.brokers.clone(),
         reason: format!("no reply within {} s", patience.as_secs()),
     })??;

@@ -14,6 +14,7 @@ use crate::client::context::{ClientContext, lock};
 use crate::client::session::{Incoming, Session};
 use crate::client::transfer::Downloader;
 use crate::client::types::ConnectError;
+use futures_util::future::try_join;
 use proto::frame::{Frame, Kind, frames};
 use proto::log::connection::Backoff;
 use proto::log::{LogError, Record, Sink, Start, Tail, Topic};
@@ -57,8 +58,10 @@ impl Inbox {
         if let Some(home) = home {
             return Ok(vec![Box::pin(Route::add(home, self, link).receive())]);
         }
-        let reply_tail = tail(self, Topic::Replies, link.replies_partition).await?;
-        let bulk = tail(self, Topic::Bulk, link.bulk_partition).await?;
+        // Each of the three partitions may have another leader.
+        self.context.config.log.prepare_append(Topic::Requests, Some(link.partition));
+        let reply_tail = tail(self, Topic::Replies, link.replies_partition);
+        let (reply_tail, bulk) = try_join(reply_tail, tail(self, Topic::Bulk, link.bulk_partition)).await?;
         let replies = replies(Arc::clone(self), Arc::clone(link), reply_tail);
         Ok(vec![Box::pin(replies), Box::pin(bulk::receive(Arc::clone(self), Arc::clone(link), bulk))])
     }

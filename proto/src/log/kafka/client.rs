@@ -38,6 +38,9 @@ pub(super) const SOCKET_TIMEOUT_MS: &str = "10000";
 /// begins anew.
 pub(super) const BULK_TIMEOUT_MS: &str = "20000";
 
+/// The start of the embedded broker's cluster id.
+pub(super) const EMBEDDED_ID_PREFIX: &str = "mockCluster";
+
 /// The properties of one instance: ours, then the user's, then `fixed`, which
 /// the log's promises rest on.
 pub(super) fn config(settings: &KafkaSettings, ours: &[(&str, &str)], fixed: &[(&str, &str)]) -> ClientConfig {
@@ -115,7 +118,7 @@ pub(super) fn renew_token(admin: &AdminClient<Watch>, settings: &KafkaSettings) 
 }
 
 pub(super) fn is_embedded<C: ClientContext>(client: &Client<C>, timeout: Duration) -> bool {
-    client.fetch_cluster_id(timeout).is_some_and(|id| id.starts_with("mockCluster"))
+    client.fetch_cluster_id(timeout).is_some_and(|id| id.starts_with(EMBEDDED_ID_PREFIX))
 }
 
 /// Kafka's considered no.

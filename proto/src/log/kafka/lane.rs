@@ -11,7 +11,7 @@ use super::audit::MIN_MESSAGE_BYTES;
 use super::client::{self, Trouble, Watch};
 use super::produce::{Queued, produce};
 use super::supervisor::{self, Supervisor};
-use super::{Cluster, incidents};
+use super::{Cluster, incidents, warm_up};
 use crate::clock::monotonic_ms;
 use crate::inline;
 use crate::log::connection::{Action, PRODUCER_IDLE_LIMIT, Sample};
@@ -156,6 +156,16 @@ impl Lane {
         result
     }
 
+    /// Opens the producer and connects it in the background, unless it has sent records already.
+    pub(super) fn warm_up(&self, topic: String, partition: Option<u32>) {
+        if let Ok(running) = self.running()
+            && running.producer.context().told.load(Ordering::Relaxed) == 0
+        {
+            let producer = Arc::clone(&running.producer);
+            warm_up::spawn(move || warm_up::connect(producer.client(), &topic, partition));
+        }
+    }
+
     /// The next delivery report is taken as soon as it comes.
     pub(super) fn hurry(&self) {
         if let Some(running) = self.known()
@@ -220,7 +230,7 @@ impl Running {
     fn open(lane: &Lane) -> Result<Self, LogError> {
         let context = Delivery { used_ms: AtomicU64::new(monotonic_ms()), ..Delivery::default() };
         let producer: Arc<BaseProducer<Delivery>> =
-            Arc::new(supervisor::open(&lane.config, context, BaseProducer::client)?);
+            Arc::new(supervisor::open(&lane.config, context, BaseProducer::client, None)?);
         lane.supervisor.lock().unwrap_or_else(PoisonError::into_inner).restart();
         let upkeep = Upkeep {
             config: lane.config.clone(),

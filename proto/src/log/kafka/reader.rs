@@ -17,6 +17,9 @@ mod fetcher;
 mod pause;
 mod profile;
 mod recovery;
+mod spares;
+
+pub(super) use spares::Spares;
 
 use super::client::{self, Trouble, Watch, refusal};
 use super::stalled::Stalled;
@@ -98,11 +101,15 @@ fn reader(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> Result<Read
     let profile = Profile::of(cluster, starts);
     let supervisor = Supervisor::new(&cluster.link, profile.is_bulk());
     let profile = profile.with_fetch_size(supervisor.policy.fetch_size());
-    let (consumer, trouble) = open(cluster, profile)?;
+    let consumer = match starts.first().and_then(|start| cluster.spares.take(start.0, profile, LEADERS_WITHIN)) {
+        Some(spare) => spare,
+        None => Arc::new(open(cluster, profile)?.0),
+    };
+    let trouble = consumer.context().trouble.clone();
     let next = resolve(cluster, &consumer, &trouble, starts)?;
     let reader = Reader {
         cluster: Arc::clone(cluster),
-        consumer: Arc::new(consumer),
+        consumer,
         trouble,
         next,
         profile,
@@ -123,7 +130,7 @@ fn reader(cluster: &Arc<Cluster>, starts: &[(Topic, u32, Start)]) -> Result<Read
 }
 
 fn open(cluster: &Cluster, profile: Profile) -> Result<(Fetcher, Trouble), LogError> {
-    let consumer = Fetcher::open(&config(cluster, profile))?;
+    let consumer = Fetcher::open(&config(cluster, profile), None)?;
     let trouble = consumer.context().trouble.clone();
     Ok((consumer, trouble))
 }

@@ -2,6 +2,7 @@
 
 use super::client::{self, Watch};
 use super::sockets::Sockets;
+use super::warm_up;
 use crate::log::connection::{Action, FetchSize, Policy, SAMPLE_INTERVAL, Sample};
 use crate::log::{LinkStatus, LogError};
 use rdkafka::client::{Client, ClientContext};
@@ -82,8 +83,13 @@ impl Supervisor {
 /// Opens a client whose sockets its [`Watch`] tracks.
 ///
 /// The `rdkafka` crate cannot set socket callbacks before it creates a client. So the client starts without brokers,
-/// and gets them after the callbacks.
-pub(super) fn open<C, T>(config: &ClientConfig, context: C, client_of: fn(&T) -> &Client<C>) -> Result<T, LogError>
+/// and gets them after the callbacks. Its first metadata request includes `topic`.
+pub(super) fn open<C, T>(
+    config: &ClientConfig,
+    context: C,
+    client_of: fn(&T) -> &Client<C>,
+    topic: Option<&str>,
+) -> Result<T, LogError>
 where
     C: ClientContext + AsRef<Watch>,
     T: FromClientConfigAndContext<C>,
@@ -107,6 +113,9 @@ where
         let native_config = bindings::rd_kafka_conf(client.native_ptr()).cast_mut();
         bindings::rd_kafka_conf_set_socket_cb(native_config, Some(open_socket::<C>));
         bindings::rd_kafka_conf_set_closesocket_cb(native_config, Some(close_socket::<C>));
+    }
+    if let Some(topic) = topic {
+        warm_up::expect_topic(client, topic);
     }
     bootstrap(client, config);
     Ok(opened)

@@ -21,8 +21,8 @@ pub(super) struct Fetcher {
 }
 
 impl Fetcher {
-    pub fn open(config: &ClientConfig) -> Result<Fetcher, LogError> {
-        let consumer = supervisor::open(config, Watch::default(), BaseConsumer::client)?;
+    pub fn open(config: &ClientConfig, topic: Option<&str>) -> Result<Fetcher, LogError> {
+        let consumer = supervisor::open(config, Watch::default(), BaseConsumer::client, topic)?;
         Ok(Fetcher { started: Mutex::default(), consumer })
     }
 

@@ -12,7 +12,7 @@ const SMALL_FETCH_BYTES: &str = "262144";
 /// Enough for the largest record on a quarter of a 0.5 Mbit/s link. The policy detects a silent broker sooner.
 const SMALL_FETCH_TIMEOUT_MS: &str = "60000";
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 pub(super) struct Profile {
     kind: Kind,
     fetch_size: FetchSize,

@@ -1,0 +1,81 @@
+//! Consumers that connect in the background before their partition is known, at most one for each topic.
+//!
+//! A thread owns each spare, and closes it if no tail takes it. Only the tail polls it once it can be taken.
+
+use super::{Fetcher, Profile, config, take_events};
+use crate::log::kafka::{Cluster, warm_up};
+use crate::log::{Start, Topic};
+use rdkafka::consumer::Consumer;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, mpsc};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+/// No supervisor watches a spare, and its events pile up.
+const LIFETIME: Duration = Duration::from_secs(20);
+
+#[derive(Default)]
+pub(in crate::log::kafka) struct Spares(Mutex<BTreeMap<Topic, Spare>>);
+
+struct Spare {
+    profile: Profile,
+    opened: mpsc::Receiver<Weak<Fetcher>>,
+    owner: JoinHandle<()>,
+    /// Dropping it ends the owner.
+    _keep: mpsc::Sender<()>,
+}
+
+impl Spares {
+    pub fn open(&self, cluster: &Cluster, topic: Topic) {
+        let mut spares = self.lock();
+        if spares.get(&topic).is_some_and(|spare| !spare.owner.is_finished()) {
+            return;
+        }
+        let profile = Profile::of(cluster, &[(topic, 0, Start::End)]);
+        let (config, name) = (config(cluster, profile), cluster.name(topic).to_owned());
+        let ((offer, opened), (_keep, kept)) = (mpsc::channel(), mpsc::channel());
+        let owner = warm_up::spawn(move || {
+            let Ok(consumer) = Fetcher::open(&config, Some(&name)).map(Arc::new) else { return };
+            take_events(&consumer);
+            // `auth` is read right after the bootstrap, which connects to its leader.
+            if offer.send(Arc::downgrade(&consumer)).is_ok() && topic != Topic::Auth {
+                warm_up::connect(consumer.client(), &name, None);
+            }
+            let _ = kept.recv_timeout(LIFETIME);
+        });
+        spares.extend(owner.map(|owner| (topic, Spare { profile, opened, owner, _keep })));
+    }
+
+    pub fn clear(&self) {
+        self.lock().clear();
+    }
+
+    /// The consumer may still be connecting.
+    pub(super) fn take(&self, topic: Topic, profile: Profile, within: Duration) -> Option<Arc<Fetcher>> {
+        let spare = self.lock().remove(&topic).filter(|spare| spare.profile == profile)?;
+        spare.opened.recv_timeout(within).ok()?.upgrade()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Topic, Spare>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::kafka::tests::{connected, next};
+    use crate::log::{Log, block_on};
+
+    #[test]
+    fn a_tail_takes_the_spare_and_starts_at_the_current_end() {
+        let (_broker, log) = connected();
+        log.prepare_read(Topic::Replies);
+        block_on(log.append(Topic::Replies, 3, "before".into())).unwrap();
+        assert_eq!(log.cluster.spares.lock().len(), 1);
+        let mut tail = log.read_from(&[(Topic::Replies, 3, Start::End)]).unwrap();
+        assert!(log.cluster.spares.lock().is_empty());
+        block_on(log.append(Topic::Replies, 3, "after".into())).unwrap();
+        assert_eq!(next(&mut tail).unwrap().value, "after");
+    }
+}
