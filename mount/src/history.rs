@@ -2,6 +2,7 @@
 
 pub mod before_sharing;
 pub mod compare;
+mod created;
 pub mod deleted;
 pub mod editor_files;
 pub mod emptied_share;

@@ -2,7 +2,7 @@
 //!
 //! A path that existed at a mark always means itself there, so write-and-rename saves keep one list of versions.
 
-use super::is_internal;
+use super::{created, is_internal};
 use crate::remote::{RemoteError, Tree, child};
 use proto::Time;
 use proto::message::{Attr, FileKind, Listed, Mark, MarkId, Version, When};
@@ -29,11 +29,15 @@ pub async fn retain_related(tree: &Tree, path: &OsStr, versions: &mut Vec<Versio
     Ok(())
 }
 
-/// If a rename made `path` appear at `first`: the path before that, and the last mark that shows it.
-pub async fn former_path(tree: &Tree, path: &OsStr, first: Mark) -> Result<Option<(OsString, Mark)>, RemoteError> {
-    let Some(previous) = previous_mark(tree, path, first).await? else { return Ok(None) };
-    let (before, after) = (tree.at(previous), tree.at(first));
-    if before.find(path).await?.is_some() {
+/// If a rename made `path` appear with `version`: the path before that, and the last mark that shows it.
+pub async fn former_path(
+    tree: &Tree,
+    path: &OsStr,
+    version: &Version,
+) -> Result<Option<(OsString, Mark)>, RemoteError> {
+    let Some(previous) = previous_mark(tree, path, version.first).await? else { return Ok(None) };
+    let (before, after) = (tree.at(previous), tree.at(version.first));
+    if created::is_new(&before, &after, path, &version.attr).await? || before.find(path).await?.is_some() {
         return Ok(None);
     }
     let (root, names) = (tree.root_path(path)?, tree.names(path)?);

@@ -64,7 +64,7 @@ async fn under_all_names(tree: &Tree, path: &OsStr) -> Result<Vec<NamedVersion>,
                 version.first = version.last;
             } else if after.is_none_or(|after| after.id.0 + 1 < version.first.id.0)
                 && renames < MAX_RENAMES
-                && let Some((former, last)) = former_path(tree, &path, version.first).await?
+                && let Some((former, last)) = former_path(tree, &path, &version).await?
             {
                 searches.push((former, after, Some(last)));
                 renames += 1;

@@ -71,8 +71,9 @@ impl Tree {
 
     /// What the path names.
     pub async fn resolve(&self, path: &OsStr) -> Result<Attr, RemoteError> {
-        let names = self.names(path)?;
-        let mut attr = self.entry(path, Op::View(View::Getattr { ino: self.root })).await?;
+        let mut names = self.names(path)?.into_iter();
+        let first = names.next().map_or(View::Getattr { ino: self.root }, |name| View::Lookup { dir: self.root, name });
+        let mut attr = self.entry(path, Op::View(first)).await?;
         for name in names {
             attr = self.entry(path, Op::View(View::Lookup { dir: attr.ino, name })).await?;
         }

@@ -5,7 +5,7 @@ use crate::remote::place::{ALIAS, Place, SHARED, is_link_target, is_visible, loc
 use crate::remote::session::{Session, SessionError};
 use crate::remote::{RemoteError, child, names};
 use crate::text::shown;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join};
 use proto::message::{Attr, FileKind};
 use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
@@ -90,13 +90,14 @@ impl Tree {
 
     /// The name under which the root lists the shares, if there are any.
     pub async fn shares_entry(&self) -> Result<Option<Name>, RemoteError> {
-        for path in [SHARED, ALIAS].map(OsStr::new) {
-            let mut names = names(path)?;
-            if matches!(self.place(path, &names).await?, Place::Directory(owners) if !owners.is_empty()) {
-                return Ok(names.pop());
-            }
-        }
-        Ok(None)
+        let (shared, alias) = try_join(self.entrance_name(SHARED.as_ref()), self.entrance_name(ALIAS.as_ref())).await?;
+        Ok(shared.or(alias))
+    }
+
+    async fn entrance_name(&self, path: &OsStr) -> Result<Option<Name>, RemoteError> {
+        let mut names = names(path)?;
+        let has_shares = matches!(self.place(path, &names).await?, Place::Directory(owners) if !owners.is_empty());
+        Ok(names.pop().filter(|_| has_shares))
     }
 
     pub async fn is_share_link(&self, attr: &Attr) -> Result<bool, RemoteError> {
