@@ -21,6 +21,7 @@ use futures_util::future::LocalBoxFuture;
 use proto::Position;
 use spelling::Intent;
 use std::ffi::{OsStr, OsString};
+use std::os::unix::net::UnixStream;
 use std::path::{Component, Path, PathBuf};
 
 pub struct Location {
@@ -122,7 +123,15 @@ impl Location {
     pub fn connect(&self) -> Result<LocalBoxFuture<'static, Result<Tree>>> {
         let login = match &self.origin {
             None => log_in(&self.access)?,
-            Some(Origin::Folder { pairing, .. }) => log_in(&pairing.access(&self.access))?,
+            Some(Origin::Folder { dir, pairing }) => {
+                // A running sync would apply its own timeout.
+                if self.access.timeout.is_none()
+                    && let Some((stream, machine_version)) = crate::sync::status::relay::connect(dir)
+                {
+                    return Ok(Box::pin(relayed(stream, machine_version, self.intent)));
+                }
+                log_in(&pairing.access(&self.access))?
+            }
             Some(Origin::Mount(mount)) => {
                 let me = rustix::process::geteuid();
                 if !me.is_root() && mount.user_id() != Some(me.as_raw()) {
@@ -131,10 +140,7 @@ impl Location {
                 let stream = control::connect_for(&mount.mountpoint)?.into_relay();
                 let (stream, machine_version) = stream
                     .context("cannot use the mount's login; mount again with this version of kfs, or pass --brokers")?;
-                return Ok(Box::pin(async move {
-                    let session = Session::Relayed(Relay::start(stream, machine_version)?);
-                    Ok(Tree::live(session.clone(), session.root().await?))
-                }));
+                return Ok(Box::pin(relayed(stream, machine_version, self.intent)));
             }
         };
         Ok(Box::pin(async { Ok(Tree::clone(&*login.await?)) }))
@@ -199,6 +205,16 @@ pub fn looks_local(path: &OsStr) -> bool {
 /// The absolute form of a remote path.
 pub fn from_root(path: impl AsRef<Path>) -> PathBuf {
     Path::new("/").join(path).components().collect()
+}
+
+async fn relayed(stream: UnixStream, machine_version: u32, intent: Intent) -> Result<Tree> {
+    let relay = Relay::start(stream, machine_version)?;
+    // A change is planned in its own session, where a lookup recalls what the mount has not sent yet.
+    if let Intent::Read = intent {
+        relay.borrow_session().await?;
+    }
+    let session = Session::Relayed(relay);
+    Ok(Tree::live(session.clone(), session.root().await?))
 }
 
 fn has_connection_flags(access: &Access) -> bool {

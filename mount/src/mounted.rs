@@ -398,7 +398,7 @@ impl Controlled for Control {
     }
 
     fn relay(&self, stream: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        Box::pin(relay::serve(self.volumes.clone(), stream))
+        Box::pin(crate::remote::relay::serve(relay::MountHost(self.volumes.clone()), stream))
     }
 
     fn drain(&self, progress: mpsc::Sender<Pending>) -> Draining {

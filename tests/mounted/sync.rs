@@ -8,6 +8,7 @@ mod identity;
 mod large;
 mod owners;
 mod paths;
+mod relay;
 mod safety;
 mod shares;
 mod small;

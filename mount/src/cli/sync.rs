@@ -148,6 +148,9 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
             _ = signals.next() => return interrupted(options),
             error = expire(flush_deadline) => return Err(error),
         };
+        if options.keeps_running() {
+            status::relay::enable(&monitor, remote.client.clone());
+        }
         let mut syncer = None;
         let work = async {
             let intent = if args.dry_run { Intent::Read } else { Intent::Change };

@@ -1,7 +1,10 @@
-//! Lets a command use a running mount's login, over the mount's control socket.
+//! Lets a command use the login of a running mount or sync, over that program's control socket.
 //!
-//! The mount opens a separate session for the command, so its own caches see the command's changes like those of any
-//! other client. Messages are MessagePack after a 32-bit length. Replies come in the order of the calls.
+//! Messages are MessagePack after a 32-bit length. Replies come in the order of the calls.
+
+mod serve;
+
+pub use serve::{Host, serve};
 
 use super::session::{Call, Output, SessionError};
 use proto::NamespaceId;
@@ -15,6 +18,7 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{mpsc, oneshot};
 
 pub const CALLS_IN_FLIGHT: usize = 64;
+const BORROW_VERSION: u32 = 4;
 const MAX_MESSAGE_BYTES: usize = 2 * proto::log::MAX_RECORD_BYTES;
 /// The mount applies its own timeout to each call. This one only catches a stopped mount.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(600);
@@ -59,6 +63,11 @@ impl Relay {
         self.machine_version
     }
 
+    /// Sends [`Call::Borrow`], unless the host is too old for it.
+    pub async fn borrow_session(&self) -> Result<(), SessionError> {
+        if self.machine_version < BORROW_VERSION { Ok(()) } else { self.call(Call::Borrow).await.map(drop) }
+    }
+
     pub fn in_share(&self, share: NamespaceId) -> Relay {
         Relay { share: Some(share), ..self.clone() }
     }
@@ -70,7 +79,9 @@ impl Relay {
             reply.await.ok()
         };
         let reply = tokio::time::timeout(REPLY_TIMEOUT, exchange).await.ok().flatten();
-        reply.unwrap_or_else(|| Err(SessionError::failed("the mount stopped responding; check it with `kfs status`")))
+        reply.unwrap_or_else(|| {
+            Err(SessionError::failed("the mount or sync stopped responding; check it with `kfs status`"))
+        })
     }
 }
 

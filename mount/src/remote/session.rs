@@ -31,6 +31,8 @@ pub enum Session {
 #[derive(Serialize, Deserialize)]
 pub enum Call {
     Root,
+    /// [`Call::Root`], after which a relay may serve reads from its host's own sessions.
+    Borrow,
     Request(Op, Option<Extension>),
     /// Returns an extent's plain content. The bytes are its encrypted chunk, if that came with the extent.
     Read(StoredExtent, Option<Bytes>),
@@ -175,7 +177,7 @@ impl Session {
 
 pub async fn execute(client: &Client, call: Call) -> Result<Output, SessionError> {
     match call {
-        Call::Root => Ok(Output::Root(client.root())),
+        Call::Root | Call::Borrow => Ok(Output::Root(client.root())),
         Call::Share(call) => sharing::execute(client, call).await,
         Call::Relocation(call) => Box::pin(relocation::execute(client, call)).await.map(Output::Relocation),
         Call::Close => {

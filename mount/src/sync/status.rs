@@ -4,6 +4,7 @@ pub mod commands;
 pub mod flush;
 pub mod lag;
 pub mod metrics;
+pub mod relay;
 
 use super::choices::{Direction, NOTHING_TO_REVERT};
 use super::events::{Events, Request};
@@ -107,6 +108,7 @@ pub struct Monitor {
 struct Live {
     report: Report,
     client: Option<Client>,
+    relay: Option<relay::SyncHost>,
     progress: WeakProgressBar,
 }
 
@@ -162,6 +164,9 @@ pub fn serve(dir: &Path, monitor: Arc<Monitor>) -> io::Result<()> {
         }
         if request == [commands::REQUEST] {
             return commands::accept(stream, &monitor);
+        }
+        if request == [relay::REQUEST] {
+            return relay::accept(stream, &monitor);
         }
         if let Some(known) = Request::ALL.into_iter().find(|known| [*known as u8] == request) {
             monitor.events.push(|queue| _ = queue.requests.insert(known));

@@ -2,8 +2,9 @@
 
 use crate::client::Client;
 use crate::client::session::{OpenInode, Submitted};
-use crate::client::types::{CallError, ClientConfig, ConnectError, ExtensionError, Patience, Reply};
+use crate::client::types::{AccountError, CallError, ClientConfig, ConnectError, ExtensionError, Patience, Reply};
 use bytes::Bytes;
+use proto::NamespaceId;
 use proto::message::{Extension, Mark, Op, Response};
 
 impl Client {
@@ -58,8 +59,17 @@ impl Client {
 
     /// Opens another session for the same user and namespace, without a journal.
     pub async fn sibling(&self) -> Result<Client, ConnectError> {
-        let config = ClientConfig { journal: None, hard: false, ..self.inner.context.config.clone() };
+        let config = self.sibling_config();
         let Some(home) = &self.home else { return Client::connect(config).await };
         home.open_share_with(self.namespace(), config).await.map_err(|error| home.inner.account.login_error(error))
+    }
+
+    /// [`Client::sibling`] in a share. It needs no login.
+    pub(crate) async fn sibling_in(&self, share: NamespaceId) -> Result<Client, AccountError> {
+        self.open_share_with(share, self.sibling_config()).await
+    }
+
+    fn sibling_config(&self) -> ClientConfig {
+        ClientConfig { journal: None, hard: false, ..self.inner.context.config.clone() }
     }
 }

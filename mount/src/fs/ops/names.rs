@@ -7,7 +7,7 @@
 use super::attrs::Stat;
 use crate::client::{Forget, Patience};
 use crate::error::FsError;
-use crate::fs::meta::RoomToMake;
+use crate::fs::meta::{Found, RoomToMake};
 use crate::fs::{Caller, Fs};
 use bytes::Bytes;
 use proto::message::{Attr, Delete, FileKind, NewInode, Owner, Refusal, RenameHow};
@@ -58,6 +58,12 @@ impl Fs {
         let volume = self.volume(dir);
         let ino = volume.meta().last_inode(dir, &Name::new(name).ok()?)?;
         Some(Stat { covering: None, ..self.stat(&volume.meta().last_attr(ino)?) })
+    }
+
+    /// An entry that a lease covers.
+    pub(crate) fn cached_entry(&self, dir: Ino, name: &Name) -> Option<Attr> {
+        let Found::Entry(attr) = self.volume(dir).meta().cached_name(dir, name)? else { return None };
+        Some(attr)
     }
 
     /// Lets creates in quick succession keep or take a directory's delegation although other clients use it.
