@@ -49,6 +49,7 @@ mod recover;
 mod refusals;
 mod restore_points;
 mod rights;
+mod round_trips;
 mod scenario;
 mod secured;
 mod servers;

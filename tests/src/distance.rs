@@ -57,6 +57,9 @@ pub struct Usage {
     pub received_bytes: u64,
     /// Meaningful only for Kafka without TLS.
     pub requests: u64,
+    /// The longest chain of exchanges in which each began after the previous one had ended, over all connections.
+    /// TCP's handshakes do not count. Not for [`Distance::NONE`].
+    pub round_trips: u64,
 }
 
 /// One direction of a link.
@@ -66,6 +69,8 @@ struct Lane {
     free_at: Mutex<Instant>,
     bytes: AtomicU64,
     frames: AtomicU64,
+    /// The Lamport clock of the receiving side: the longest chain of one-way trips that has arrived there.
+    hops: AtomicU64,
 }
 
 /// A port of this machine behind which a service is far away; gone on drop, but for connections that are open.
@@ -75,6 +80,7 @@ pub struct Far {
     control: Arc<Control>,
     /// To the service, and from it.
     lanes: [Arc<Lane>; 2],
+    reported_hops: AtomicU64,
 }
 
 impl Far {
@@ -101,7 +107,7 @@ impl Far {
                 thread::sleep(gate.faults().accept_interval);
             }
         })?;
-        Ok(Far { port, over, control, lanes })
+        Ok(Far { port, over, control, lanes, reported_hops: AtomicU64::new(0) })
     }
 
     pub fn port(&self) -> u16 {
@@ -130,7 +136,14 @@ impl Far {
     /// Returns the counters and resets them.
     pub fn take_usage(&self) -> Usage {
         let ([up, down], take) = (&self.lanes, |counter: &AtomicU64| counter.swap(0, Ordering::Relaxed));
-        Usage { sent_bytes: take(&up.bytes), received_bytes: take(&down.bytes), requests: take(&up.frames) }
+        let hops = down.hops.load(Ordering::Relaxed);
+        let round_trips = hops.saturating_sub(self.reported_hops.swap(hops, Ordering::Relaxed)) / 2;
+        Usage {
+            sent_bytes: take(&up.bytes),
+            received_bytes: take(&down.bytes),
+            requests: take(&up.frames),
+            round_trips,
+        }
     }
 }
 
@@ -151,6 +164,7 @@ impl Lane {
             free_at: Mutex::new(Instant::now()),
             bytes: AtomicU64::new(0),
             frames: AtomicU64::new(0),
+            hops: AtomicU64::new(0),
         }
     }
 
@@ -185,12 +199,12 @@ fn join(here: TcpStream, there: TcpStream, connection: u64, [up, down]: [Arc<Lan
     for stream in [&here, &there] {
         stream.set_nodelay(true)?;
     }
-    carry(here.try_clone()?, there.try_clone()?, connection, up)?;
-    carry(there, here, connection, down)
+    carry(here.try_clone()?, there.try_clone()?, connection, [up.clone(), down.clone()])?;
+    carry(there, here, connection, [down, up])
 }
 
 /// Carries what comes from one to the other until it ends.
-fn carry(from: TcpStream, mut to: TcpStream, connection: u64, lane: Arc<Lane>) -> std::io::Result<()> {
+fn carry(from: TcpStream, mut to: TcpStream, connection: u64, [lane, back]: [Arc<Lane>; 2]) -> std::io::Result<()> {
     if lane.distance == Distance::NONE {
         // Saves a thread and a copy on each of a fleet's hundreds of connections.
         let copy = move || {
@@ -199,19 +213,22 @@ fn carry(from: TcpStream, mut to: TcpStream, connection: u64, lane: Arc<Lane>) -
         };
         return thread::Builder::new().name("far-copy".into()).spawn(copy).map(drop);
     }
-    let (pieces, due) = mpsc::sync_channel::<(Instant, Vec<u8>)>(MAX_PIECES);
+    let (pieces, due) = mpsc::sync_channel::<(Instant, u64, Vec<u8>)>(MAX_PIECES);
+    let arrivals = lane.clone();
     thread::Builder::new().name("far-read".into()).spawn(move || {
         lane.read(from, connection, |piece| {
             let sent_at = lane.reserve(piece.len());
             let round_trip = lane.distance.round_trip + lane.control.faults().delay;
-            let is_open = pieces.send((sent_at + round_trip / 2, piece.to_vec())).is_ok();
+            let hops = back.hops.load(Ordering::Relaxed) + 1;
+            let is_open = pieces.send((sent_at + round_trip / 2, hops, piece.to_vec())).is_ok();
             thread::sleep(sent_at.saturating_duration_since(Instant::now()).saturating_sub(QUEUE));
             is_open
         });
     })?;
     thread::Builder::new().name("far-write".into()).spawn(move || {
-        for (at, piece) in due {
+        for (at, hops, piece) in due {
             thread::sleep(at.saturating_duration_since(Instant::now()));
+            arrivals.hops.fetch_max(hops, Ordering::Relaxed);
             if to.write_all(&piece).is_err() {
                 break;
             }
