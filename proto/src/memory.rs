@@ -12,11 +12,11 @@
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// What jemalloc reads before it gives out anything: freed memory is kept for a second. With its own ten a mount that writes much has
-/// a seventh more, and is no faster.
+/// Freed memory is kept for up to 8 s. Packs and write buffers are freed in bursts, and with a shorter time the next ones
+/// pay a page fault for every 4 KiB.
 #[cfg(feature = "jemalloc")]
 #[unsafe(export_name = "malloc_conf")] // SAFETY: jemalloc looks for this name, and for a pointer to a string that ends in 0.
-static SETTINGS: &[u8; 20] = b"dirty_decay_ms:1000\0";
+static SETTINGS: &[u8; 20] = b"dirty_decay_ms:8000\0";
 
 /// Has a thread give back what a program that is idle has freed: without it only who allocates looks what has lain for long
 /// enough. For programs that run for months, once they do not fork any more.
