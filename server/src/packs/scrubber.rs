@@ -21,8 +21,9 @@ const DISK_ROUND_BYTES: u64 = 20 << 20;
 const BUCKET_BYTES: u64 = 1 << 20;
 const BUCKET_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The content that is in memory at once.
-const STEP_BYTES: u64 = 20 << 20;
+/// The content that is in memory at once. Small steps reuse their buffers, but a bucket charges for each request.
+const DISK_STEP_BYTES: u64 = 1 << 20;
+const BUCKET_STEP_BYTES: u64 = 20 << 20;
 
 /// Garbage collection and repair wait for a round.
 const MAX_ROUND: Duration = Duration::from_secs(10);
@@ -72,8 +73,9 @@ impl Scrubber {
         let due_bytes = period.map_or(0, |period| plan.due_bytes(period, now_ms)).max(self.minimum_bytes(now_ms));
         let limit = if self.packs.disk_room().is_enough() { MAX_ROUND } else { MAX_ROUND_ON_LOW_DISK };
         let (started, mut bytes, mut is_finished) = (Instant::now(), 0, false);
+        let step_bytes = if self.packs.bucket().is_some() { BUCKET_STEP_BYTES } else { DISK_STEP_BYTES };
         while bytes < due_bytes && !is_finished && started.elapsed() < limit {
-            let step = self.packs.scrub(STEP_BYTES.min(due_bytes - bytes)).await?;
+            let step = self.packs.scrub(step_bytes.min(due_bytes - bytes)).await?;
             bytes += step.bytes;
             plan.pass.next = self.packs.shared.lock().scrubbed().unwrap_or_default();
             is_finished = step.end || plan.pass.next.0 >= plan.pass.end_pack;
