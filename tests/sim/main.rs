@@ -11,6 +11,7 @@ mod outage;
 mod own;
 mod planted;
 mod routing;
+mod sqlite;
 
 use harness::sim::{
     ANSWERING, Content, Count, Fault, Forwarding, How, INLINE_BYTES, Kind, Lost, Plan, Range, Step, Unread, What,

@@ -191,6 +191,11 @@ impl<W> Entry<W> {
         files.first().is_some_and(|ino| leases == [Preflight::question(ino.namespace())])
     }
 
+    /// Whether this is a lock or unlock that was completed under a delegation of the present session.
+    pub(super) fn is_local_lock(&self) -> bool {
+        self.local && matches!(self.op, Op::Lock(_))
+    }
+
     pub(super) fn is_reclaim(&self) -> bool {
         self.waiter.is_none() && matches!(self.extension.as_deref(), Some(Extension::Reclaim(_)))
     }

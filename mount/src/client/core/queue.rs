@@ -5,6 +5,8 @@
 //!   view then gets a lower order, which tells the caches to apply those changes over its reply.
 //! * Completed, journaled changes are held back briefly to share a request, but not once a caller or another session
 //!   waits for something behind them.
+//! * So are repeated local locks and unlocks of one file. SQLite makes nine per transaction, and with a record for each,
+//!   its next fsync would wait for two more round trips.
 
 mod batch;
 mod views;
@@ -18,10 +20,10 @@ use super::entry::{is_upkeep, is_view};
 use super::incomplete::{IncompleteFiles, NO_SESSION};
 use super::{Action, Entry, Waiter, is_written};
 use crate::client::types::MAX_WAITING;
-use proto::SessionId;
 use proto::chunk::ChunkName;
-use proto::message::{Op, SessionOp};
+use proto::message::{LockOp, Op, SessionOp};
 use proto::planted::{Bug, planted};
+use proto::{Ino, SessionId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The limit for buffered writes, whose programs were told of success. The write buffer bounds their size.
@@ -44,6 +46,8 @@ pub(super) struct Queue<W> {
     last_replay: u64,
     /// Until when the queue is held back because the server has a backlog.
     backlog_due_ms: Option<u64>,
+    /// The file of the last lock or unlock.
+    last_locked: Option<Ino>,
 }
 
 impl<W: Waiter> Queue<W> {
@@ -56,6 +60,7 @@ impl<W: Waiter> Queue<W> {
             sent: 0,
             last_replay: 0,
             backlog_due_ms: None,
+            last_locked: None,
         }
     }
 
@@ -80,7 +85,7 @@ impl<W: Waiter> Queue<W> {
                 self.waiting.insert(place, entry);
             }
             None => {
-                if !batch::may_hold(&entry) {
+                if self.note_lock(&entry.op) || !batch::may_hold(&entry) {
                     self.hurried = entry.order;
                 }
                 self.waiting.push_back(entry);
@@ -201,7 +206,7 @@ impl<W: Waiter> Queue<W> {
             (entry.local, entry.of_earlier) = (false, true);
         }
         self.waiting.retain(|entry| !is_upkeep(&entry.op));
-        self.owed = 0;
+        (self.owed, self.last_locked) = (0, None);
     }
 
     pub fn entered(&self) -> u64 {
@@ -221,8 +226,7 @@ impl<W: Waiter> Queue<W> {
     }
 
     pub fn is_short(&self) -> bool {
-        self.waiting.len() <= SHORT_REQUESTS
-            && self.entries().map(|entry| entry.payload.len()).sum::<usize>() <= SHORT_BYTES
+        self.is_within(SHORT_REQUESTS, SHORT_BYTES)
     }
 
     /// Whether the server waits for the first request or for one behind it.
@@ -232,6 +236,17 @@ impl<W: Waiter> Queue<W> {
 
     pub fn is_replaying(&self) -> bool {
         self.waiting.iter().take_while(|entry| entry.order <= self.last_replay).any(|entry| entry.is_replay)
+    }
+
+    fn is_within(&self, requests: usize, bytes: usize) -> bool {
+        self.waiting.len() <= requests && self.entries().map(|entry| entry.payload.len()).sum::<usize>() <= bytes
+    }
+
+    /// Returns whether `op` is a lock request that must leave at once. The server must know a file's first lock to keep it
+    /// through an outage, and locks complete locally only while the queue is short.
+    fn note_lock(&mut self, op: &Op) -> bool {
+        let Op::Lock(LockOp::Lock { ino, .. } | LockOp::Unlock { ino, .. }) = op else { return false };
+        self.last_locked.replace(*ino) != Some(*ino) || !self.is_within(SHORT_REQUESTS / 2, SHORT_BYTES / 2)
     }
 
     fn batch_due_ms(&self) -> Option<u64> {

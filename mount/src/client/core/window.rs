@@ -281,7 +281,8 @@ impl<W> Window<W> {
         let mut stored = Stored::Safe;
         for flight in self.flight.range(..=*last).map(|(_, flight)| flight) {
             let entry = &flight.entry;
-            let counts = entry.local && !entry.asked_again && entry.only_in.is_none() && quotes(&entry.op).is_empty();
+            let needs_lock = entry.only_in.is_some() && !entry.is_local_lock();
+            let counts = entry.local && !entry.asked_again && !needs_lock && quotes(&entry.op).is_empty();
             match flight.append {
                 _ if is_meant(entry) && !counts => return Stored::Unknown,
                 Append::Queued => stored = Stored::Awaited,

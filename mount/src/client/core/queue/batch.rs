@@ -58,5 +58,5 @@ pub(super) fn join<W>(entry: &mut Entry<W>, waiting: &mut VecDeque<Entry<W>>) {
 
 /// Whether nobody waits for it.
 pub(super) fn may_hold<W>(entry: &Entry<W>) -> bool {
-    entry.answered && entry.journaled.is_some()
+    entry.answered && entry.journaled.is_some() || entry.is_local_lock()
 }
