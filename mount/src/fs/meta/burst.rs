@@ -4,11 +4,12 @@
 //! they wait.
 
 mod policy;
+mod turn;
 
 use super::{Known, Meta};
 use crate::client::{CallError, Patience};
 use crate::error::FsError;
-use policy::{Policy, ReaderLoad, Verdict};
+use policy::{Policy, ReaderLoad};
 use proto::Ino;
 use proto::clock::monotonic_ms;
 use proto::message::{Burst, Extension, Op, Outcome, Promise, Refusal, View};
@@ -16,17 +17,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const RENEW_MS: u64 = 500;
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The servers may have been upgraded by then.
 const UNSUPPORTED_MS: u64 = 60_000;
 /// The pause after a burst that cost readers more than it saved.
 const READERS_FIRST_MS: u64 = 3_000;
-/// A pause lets a reader recall and list the directory, and then use its cache.
-const PAUSE_TRIPS: u64 = 10;
-const MIN_PAUSE_MS: u64 = 300;
-const MAX_PAUSE_MS: u64 = 750;
 /// A time slice outlasts a handover, which takes about six round trips.
 const SLICE_TRIPS: u64 = 12;
 const MIN_SLICE_MS: u64 = 100;
@@ -89,12 +86,17 @@ impl Meta {
     /// Holds the writer back during a pause for readers. A create must not wait instead: it holds the kernel's lock on the
     /// directory, which the recall needs.
     pub async fn after_close(&self, file: Ino, patience: &Patience) {
-        let pause = self.bursts.policy().pause();
-        if let Some((dir, until_ms)) = pause
-            && self.parent(file) == Some(dir)
-        {
+        let now_ms = monotonic_ms();
+        if !self.bursts.policy().readers.is_open(now_ms) {
+            return;
+        }
+        let is_recalled = |dir: &Ino| !self.context.promises().is_delegated(&Promise::Dir(*dir));
+        let Some(dir) = self.parent(file).filter(is_recalled) else { return };
+        let trip_ms = self.context.client().trips().least_ms;
+        let pause_ms = self.bursts.policy().readers.pause_ms(now_ms, trip_ms, dir);
+        if pause_ms > 0 {
             // The file is closed, so a signal only ends the wait.
-            let _ = patience.wait(sleep(Duration::from_millis(until_ms.saturating_sub(monotonic_ms())))).await;
+            let _ = patience.wait(sleep(Duration::from_millis(pause_ms))).await;
         }
     }
 
@@ -124,25 +126,29 @@ impl Meta {
 
 /// Renews the burst until it is over. Returns `None` if the filesystem has ended.
 async fn run_burst(meta: Weak<Meta>) -> Option<()> {
-    let (mut renew_at_ms, mut load) = (0, ReaderLoad::default());
+    let (mut renew_at_ms, mut load) = (None, ReaderLoad::default());
     let pause_ms = loop {
         let now_ms = monotonic_ms();
-        let (dir, creates, flushes, trip_ms) = {
+        let (dir, creates, flushes, is_readers_turn) = {
             let meta = meta.upgrade()?;
             let client = meta.context.client();
             let is_waiting = client.awaits_recall() && !client.is_offline();
             let (trip_ms, flushes) = (client.trips().least_ms, client.flushes());
             let mut policy = meta.bursts.policy();
-            (policy.poll(now_ms, trip_ms, is_waiting), policy.creates(), flushes, trip_ms)
+            let is_readers_turn = policy.readers.poll(now_ms, trip_ms, flushes);
+            (policy.poll(now_ms, trip_ms, is_waiting), policy.creates(), flushes, is_readers_turn)
         };
         let Some(dir) = dir else { break 0 };
-        if now_ms >= renew_at_ms {
-            match load.judge(creates, flushes, trip_ms) {
-                Verdict::Continue => {}
-                Verdict::Pause => pause_for_readers(&meta).await?,
-                Verdict::End => break READERS_FIRST_MS,
+        if is_readers_turn {
+            if renew_at_ms.take().is_some() {
+                load = ReaderLoad::default();
+                send(&meta, Burst::End).await;
             }
-            renew_at_ms = monotonic_ms() + RENEW_MS;
+        } else if renew_at_ms.is_none_or(|at_ms| now_ms >= at_ms) {
+            if load.outweighs_writer(creates, flushes) {
+                break READERS_FIRST_MS;
+            }
+            renew_at_ms = Some(now_ms + RENEW_MS);
             if send(&meta, Burst::Renew { dir }).await == Some(Refusal::NotUnderstood) {
                 break UNSUPPORTED_MS;
             }
@@ -151,17 +157,6 @@ async fn run_burst(meta: Weak<Meta>) -> Option<()> {
     };
     meta.upgrade()?.bursts.policy().restart_at(monotonic_ms() + pause_ms);
     send(&meta, Burst::End).await;
-    Some(())
-}
-
-/// Returns `None` if the filesystem has ended.
-async fn pause_for_readers(meta: &Weak<Meta>) -> Option<()> {
-    let trip_ms = meta.upgrade()?.context.client().trips().least_ms;
-    let until_ms = monotonic_ms() + (MIN_PAUSE_MS + PAUSE_TRIPS * trip_ms).min(MAX_PAUSE_MS);
-    meta.upgrade()?.bursts.policy().pause_until(until_ms);
-    send(meta, Burst::End).await;
-    sleep(Duration::from_millis(until_ms.saturating_sub(monotonic_ms()))).await;
-    meta.upgrade()?.bursts.policy().resume(monotonic_ms());
     Some(())
 }
 

@@ -1,5 +1,6 @@
 //! Decides when a burst starts and ends, and when acquiring a directory is worth its round trips. No clocks or I/O.
 
+use super::turn::ReaderTurn;
 use proto::Ino;
 use std::collections::VecDeque;
 
@@ -15,11 +16,6 @@ const TRIPS_PER_FILE: u64 = 8;
 const MAX_BACKOFF: u32 = 32;
 /// So few flushes between two renewals never end a burst.
 const MIN_FLUSHES: u64 = 4;
-/// So many come from a reader that keeps asking.
-const BUSY_FLUSHES: u64 = 8;
-/// On a distant link, so do fewer that keep it waiting this long.
-const BUSY_WAIT_MS: u64 = 300;
-const MAX_BUSY_RENEWALS: u32 = 3;
 const MAX_MISSED: usize = 8;
 /// An acquired directory is likely to be recalled within this time.
 const CONTESTED_MS: u64 = 1_000;
@@ -40,13 +36,14 @@ pub struct Policy {
     backoff: u32,
     skips: u32,
     acquired: Option<(Ino, u64)>,
-    paused_until_ms: Option<u64>,
+    pub readers: ReaderTurn,
 }
 
 impl Policy {
     /// Ends the current burst, and allows the next from this time on.
     pub fn restart_at(&mut self, from_ms: u64) {
         (self.allowed_from_ms, self.current, self.streak) = (Some(from_ms), None, 0);
+        self.readers = ReaderTurn::default();
     }
 
     pub fn is_enabled(&self) -> bool {
@@ -62,6 +59,7 @@ impl Policy {
         let follows = now_ms <= self.active_ms + START_GAP_MS + TRIPS_PER_FILE * trip_ms;
         self.streak = if follows { self.streak + 1 } else { 1 };
         self.creates += 1;
+        self.readers.count_create(dir);
         self.active_ms = now_ms;
         let needed = if is_delegated { MIN_DELEGATED_CREATES } else { MIN_CREATES };
         let qualifies = self.streak >= needed && self.allowed_from_ms.is_some_and(|from_ms| now_ms >= from_ms);
@@ -70,7 +68,7 @@ impl Policy {
 
     /// The burst's directory, or `None` once it is idle. Waiting for another mount is not idleness.
     pub fn poll(&mut self, now_ms: u64, trip_ms: u64, is_waiting: bool) -> Option<Ino> {
-        if is_waiting {
+        if is_waiting || self.readers.is_paused(now_ms) {
             self.active_ms = now_ms;
         }
         self.current.filter(|_| now_ms <= self.active_ms + END_GAP_MS + TRIPS_PER_FILE * trip_ms)
@@ -84,7 +82,7 @@ impl Policy {
             self.missed.truncate(MAX_MISSED);
             return false;
         }
-        if self.current.is_none() || self.paused_until_ms.is_some() {
+        if self.current.is_none() || self.readers.is_open(self.active_ms) {
             return false;
         }
         let is_due = self.skips == 0;
@@ -95,19 +93,6 @@ impl Policy {
     /// Called for a create with a delegation. True once if that came back unasked, and so without the names.
     pub fn should_load(&mut self, dir: Ino) -> bool {
         self.current.is_some() && self.unloaded.take_if(|unloaded| *unloaded == dir).is_some()
-    }
-
-    pub fn pause_until(&mut self, until_ms: u64) {
-        self.paused_until_ms = Some(until_ms);
-    }
-
-    pub fn resume(&mut self, now_ms: u64) {
-        (self.paused_until_ms, self.active_ms) = (None, now_ms);
-    }
-
-    /// During a pause, the burst's directory and the end of the pause.
-    pub fn pause(&self) -> Option<(Ino, u64)> {
-        self.current.zip(self.paused_until_ms)
     }
 
     pub fn slice_started(&mut self, now_ms: u64, dir: Ino) {
@@ -131,33 +116,14 @@ impl Policy {
 pub struct ReaderLoad {
     /// The creates and flushes at the last renewal.
     counted: Option<(u64, u64)>,
-    busy_renewals: u32,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    Continue,
-    /// The writer waits for a moment, so that readers get leases and finish.
-    Pause,
-    /// The writer is slow enough to do without a delegation.
-    End,
 }
 
 impl ReaderLoad {
-    /// Takes the totals at a renewal.
-    pub fn judge(&mut self, creates: u64, flushes: u64, trip_ms: u64) -> Verdict {
-        let Some(before) = self.counted.replace((creates, flushes)) else { return Verdict::Continue };
+    /// Takes the totals at a renewal. Returns whether the writer is slow enough to do without a delegation.
+    pub fn outweighs_writer(&mut self, creates: u64, flushes: u64) -> bool {
+        let Some(before) = self.counted.replace((creates, flushes)) else { return false };
         let (creates, flushes) = (creates - before.0, flushes - before.1);
-        let is_busy = flushes >= BUSY_FLUSHES || flushes * 2 * trip_ms >= BUSY_WAIT_MS;
-        self.busy_renewals = if is_busy { self.busy_renewals + 1 } else { 0 };
-        if flushes > MIN_FLUSHES && 2 * flushes > creates {
-            Verdict::End
-        } else if self.busy_renewals >= MAX_BUSY_RENEWALS {
-            *self = ReaderLoad::default();
-            Verdict::Pause
-        } else {
-            Verdict::Continue
-        }
+        flushes > MIN_FLUSHES && 2 * flushes > creates
     }
 }
 
@@ -193,14 +159,13 @@ mod tests {
     }
 
     #[test]
-    fn busy_readers_pause_a_fast_writer_and_end_a_slow_burst() {
-        use Verdict::{Continue, End, Pause};
+    fn busy_readers_end_only_a_slow_burst() {
         let mut load = ReaderLoad::default();
-        let totals = [(0, 0), (500, 30), (1000, 60), (1500, 90), (1500, 90), (1501, 92), (1510, 101)];
-        let verdicts = totals.map(|(creates, flushes)| load.judge(creates, flushes, 0));
-        assert_eq!(verdicts, [Continue, Continue, Continue, Pause, Continue, Continue, End]);
-        let mut distant = ReaderLoad::default();
-        assert_eq!([0, 1, 2, 3].map(|n| distant.judge(500 * n, 2 * n, 100)), [Continue, Continue, Continue, Pause]);
+        let totals = [(0, 0), (500, 30), (501, 32), (510, 41)];
+        assert_eq!(
+            totals.map(|(creates, flushes)| load.outweighs_writer(creates, flushes)),
+            [false, false, false, true]
+        );
     }
 
     #[test]

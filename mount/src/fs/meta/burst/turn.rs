@@ -1,0 +1,127 @@
+//! Decides when a burst gives way to a reader such as `ls -l`, which needs a lease to finish. No clocks or I/O.
+//!
+//! A series of flush requests opens the readers' turn: the server may recall again. The writer pauses only once it loses
+//! the directory that it is filling, and in the long run for at most a third of its time.
+
+use proto::Ino;
+use std::collections::VecDeque;
+
+/// A single `stat` or a plain listing takes fewer.
+const MIN_FLUSHES: u64 = 5;
+/// The longest gap within a series of flushes.
+const GAP_MS: u64 = 100;
+const GAP_TRIPS: u64 = 3;
+/// A pause covers the recall, the listing's requests and a `stat` of each entry.
+const PAUSE_MS: u64 = 50;
+const PAUSE_TRIPS: u64 = 10;
+const ENTRIES_PER_MS: u64 = 5;
+const MAX_PAUSE_MS: u64 = 750;
+/// How long a turn waits for the recall, besides [`PAUSE_TRIPS`].
+const OFFER_MS: u64 = 750;
+/// Each millisecond of a pause takes this many to earn, and at most [`SAVED_MS`] are earned in advance.
+const PAUSE_COST: u64 = 3;
+const SAVED_MS: u64 = 750;
+const MAX_DIRS: usize = 16;
+
+#[derive(Default)]
+pub struct ReaderTurn {
+    /// The creates in each recent directory, latest first.
+    creates: VecDeque<(Ino, u64)>,
+    /// The session's total at the last poll.
+    flushes: Option<u64>,
+    series: u64,
+    flushed_ms: u64,
+    offered_until_ms: u64,
+    pause: Option<Pause>,
+    /// Rises while readers outlast their pauses: they may be distant, or the directory larger than it seems.
+    min_pause_ms: u64,
+    earned_at_ms: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Pause {
+    dir: Ino,
+    length_ms: u64,
+    until_ms: u64,
+}
+
+impl ReaderTurn {
+    pub fn count_create(&mut self, dir: Ino) {
+        let index = self.creates.iter().position(|(known, _)| *known == dir);
+        let before = index.and_then(|index| self.creates.remove(index)).map_or(0, |(_, count)| count);
+        self.creates.push_front((dir, before + 1));
+        self.creates.truncate(MAX_DIRS);
+    }
+
+    /// Takes the session's total of flushes. Returns whether it is the readers' turn.
+    pub fn poll(&mut self, now_ms: u64, trip_ms: u64, flushes: u64) -> bool {
+        let new = flushes - self.flushes.replace(flushes).unwrap_or(flushes);
+        if new > 0 && !self.is_open(now_ms) {
+            let follows = |at_ms: u64| now_ms <= at_ms + GAP_MS + GAP_TRIPS * trip_ms;
+            if let Some(pause) = self.pause.take() {
+                self.min_pause_ms = if follows(pause.until_ms) { 2 * pause.length_ms } else { 0 };
+            }
+            self.series = if follows(self.flushed_ms) { self.series + new } else { new };
+            self.flushed_ms = now_ms;
+            if self.series >= MIN_FLUSHES && now_ms >= self.earned_at_ms {
+                (self.series, self.offered_until_ms) = (0, now_ms + OFFER_MS + PAUSE_TRIPS * trip_ms);
+            }
+        }
+        self.is_open(now_ms)
+    }
+
+    /// How long the writer must wait after closing a file in `dir`, for which it has no delegation.
+    pub fn pause_ms(&mut self, now_ms: u64, trip_ms: u64, dir: Ino) -> u64 {
+        if now_ms < self.offered_until_ms
+            && let Some(&(_, entries)) = self.creates.front().filter(|(filled, _)| *filled == dir)
+        {
+            let estimate_ms = PAUSE_MS + PAUSE_TRIPS * trip_ms + entries / ENTRIES_PER_MS;
+            let length_ms = estimate_ms.max(self.min_pause_ms).min(MAX_PAUSE_MS);
+            self.pause = Some(Pause { dir, length_ms, until_ms: now_ms + length_ms });
+            self.earned_at_ms = self.earned_at_ms.max(now_ms.saturating_sub(SAVED_MS)) + PAUSE_COST * length_ms;
+            self.offered_until_ms = 0;
+        }
+        self.pause.filter(|pause| pause.dir == dir).map_or(0, |pause| pause.until_ms.saturating_sub(now_ms))
+    }
+
+    pub fn is_open(&self, now_ms: u64) -> bool {
+        now_ms < self.offered_until_ms || self.is_paused(now_ms)
+    }
+
+    pub fn is_paused(&self, now_ms: u64) -> bool {
+        self.pause.is_some_and(|pause| now_ms < pause.until_ms)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DIR: Ino = Ino(1);
+
+    /// The start and length of each pause in a minute, beside a reader that never stops.
+    fn pauses(flush_every_ms: u64, recalled: Ino) -> Vec<(u64, u64)> {
+        let (mut turn, mut pauses) = (ReaderTurn::default(), Vec::new());
+        (0..500).for_each(|_| turn.count_create(DIR));
+        for now_ms in (0..60_000).step_by(25) {
+            if turn.poll(now_ms, 0, now_ms / flush_every_ms) && !turn.is_paused(now_ms) {
+                pauses.push((now_ms, turn.pause_ms(now_ms, 0, recalled)));
+            }
+        }
+        pauses.retain(|(_, length_ms)| *length_ms > 0);
+        pauses
+    }
+
+    #[test]
+    fn a_busy_reader_gets_an_early_turn_and_then_a_third_of_the_time() {
+        let pauses = pauses(20, DIR);
+        assert_eq!(pauses[..4], [(100, 150), (450, 300), (1350, 600), (3150, 750)]);
+        assert!(pauses.iter().map(|(_, length_ms)| length_ms).sum::<u64>() <= 20_000 + MAX_PAUSE_MS);
+    }
+
+    #[test]
+    fn occasional_readers_and_those_of_other_directories_cause_no_pause() {
+        assert!(pauses(200, DIR).is_empty());
+        assert!(pauses(20, Ino(2)).is_empty());
+    }
+}
