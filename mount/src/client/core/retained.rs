@@ -27,6 +27,8 @@ const QUERY_EVERY_MS: u64 = 6_000;
 /// Bounds of the interval while the client waits for a checkpoint.
 const MIN_POLL_MS: u64 = 10;
 const MAX_POLL_MS: u64 = 1_000;
+/// The shortest interval while there is room and nobody waits. Each query costs as much CPU time as an fsync.
+const EARLY_POLL_MS: u64 = 60;
 /// The client asks for a checkpoint when a change is this old.
 const CHECKPOINT_AFTER_MS: u64 = 10_000;
 /// Unread chunks count as lost when the server reads nothing for this long: the log may end before them.
@@ -176,7 +178,8 @@ impl<W> Retained<W> {
     pub(super) fn query_due_ms(&self) -> u64 {
         match self.changes.front() {
             None => u64::MAX,
-            Some(_) if self.is_urgent() => self.queried_ms + self.poll_ms,
+            Some(_) if self.is_pressing() => self.queried_ms + self.poll_ms,
+            Some(_) if self.is_urgent() => self.queried_ms + self.poll_ms.max(EARLY_POLL_MS),
             Some(oldest) => self.queried_ms.max(oldest.since_ms) + QUERY_EVERY_MS,
         }
     }
@@ -249,7 +252,12 @@ impl<W> Retained<W> {
 
     /// Asking well below the limit lets the checkpoint finish before a writer has to wait.
     fn is_urgent(&self) -> bool {
-        self.is_awaited || self.is_verifying() || self.bytes >= self.limit_bytes / 3
+        self.is_pressing() || self.bytes >= self.limit_bytes / 3
+    }
+
+    /// Whether a caller waits, or soon will.
+    fn is_pressing(&self) -> bool {
+        self.is_awaited || self.is_verifying() || self.bytes >= self.limit_bytes / 3 * 2
     }
 }
 
