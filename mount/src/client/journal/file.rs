@@ -61,6 +61,8 @@ const SENT_PURPOSE: &str = "kfs journal sending v1";
 /// What a file is written anew as, before it takes the old one's place.
 pub(super) const REWRITTEN: &str = "rewritten";
 
+const COPY_BYTES: u64 = 64 << 10;
+
 /// How many answered requests are told in one record.
 const OVER_TOGETHER: usize = 256;
 
@@ -601,10 +603,17 @@ impl JournalFile {
         Ok(place)
     }
 
+    /// A failure can leave part of the record, so the caller must discard this file.
     fn copy(&mut self, from: &JournalFile, place: Place) -> io::Result<Place> {
-        let mut record = vec![0; place.bytes as usize];
-        from.file.read_exact_at(&mut record, place.at)?;
-        self.append_record(&mut [IoSlice::new(&record)])
+        // A zeroed buffer for a whole chunk would be new memory each time, with a page fault for every 4 KiB.
+        let mut buffer = vec![0; place.bytes.min(COPY_BYTES) as usize];
+        let at = self.end;
+        for done in (0..place.bytes).step_by(COPY_BYTES as usize) {
+            let part = &mut buffer[..(place.bytes - done).min(COPY_BYTES) as usize];
+            from.file.read_exact_at(part, place.at + done)?;
+            self.append_record(&mut [IoSlice::new(part)])?;
+        }
+        Ok(Place { at, ..place })
     }
 
     fn kept(&mut self, entry: u64, place: Place, quotes: BTreeSet<ChunkName>) {
