@@ -40,6 +40,7 @@ mod window;
 mod tests;
 
 pub(crate) use entry::{Entry, Journaled, Waiter, is_written};
+pub(crate) use queue::BATCH_IDLE_MS;
 pub use trips::Trips;
 pub(super) use window::Stored;
 

@@ -20,7 +20,7 @@ use super::auth::Link;
 use super::context::{ClientContext, lock};
 use super::core::attempts::Attempts;
 use super::core::incomplete::{NO_SESSION, written_file};
-use super::core::{Action, Core, Entry, Journaled, Stored};
+use super::core::{Action, BATCH_IDLE_MS, Core, Entry, Journaled, Stored};
 use super::journal::{AdoptedEntry, Journal};
 use super::leases::{Invalidation, Leases};
 use super::retention::Retention;
@@ -445,6 +445,7 @@ impl Session {
 
     /// Runs the session's timers until it is aborted.
     pub async fn keep_time(self: Arc<Self>) {
+        let mut entered = 0;
         loop {
             let (wake_ms, heard_ms) = self.act(|state, now_ms, actions| {
                 state.core.poll(now_ms, actions);
@@ -457,7 +458,9 @@ impl Session {
                         Err(_) => state.appends.postpone(now_ms),
                     }
                 }
-                let wake_ms = state.wake_ms();
+                // Each change sets a deadline for its batch. A timer that is armed earlier need not be woken for that.
+                let is_busy = std::mem::replace(&mut entered, state.core.entered()) != state.core.entered();
+                let wake_ms = state.wake_ms().min(if is_busy { now_ms + BATCH_IDLE_MS } else { u64::MAX });
                 self.timer.arm(wake_ms);
                 (wake_ms, state.core.heard_ms())
             });

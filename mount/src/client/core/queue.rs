@@ -13,6 +13,7 @@ mod views;
 
 #[cfg(test)]
 pub(super) use batch::BACKLOG_REQUESTS;
+pub(crate) use batch::BATCH_IDLE_MS;
 
 use super::alarm::Alarm;
 use super::content::rename;

@@ -9,7 +9,7 @@ use proto::message::Request;
 use std::collections::VecDeque;
 
 /// A batch leaves after this pause, which is longer than a busy program takes between calls.
-const IDLE_MS: u64 = 10;
+pub const BATCH_IDLE_MS: u64 = 10;
 /// The longest time for which a batch is held back.
 const HOLD_MS: u64 = 250;
 
@@ -21,7 +21,7 @@ const BACKLOG_HOLD_MS: u64 = 20;
 
 /// When the batch from `first` to `last` leaves, if it is held back.
 pub(super) fn due_ms<W>(first: &Entry<W>, last: &Entry<W>) -> Option<u64> {
-    may_hold(first).then(|| (first.entered_ms + HOLD_MS).min(last.entered_ms + IDLE_MS))
+    may_hold(first).then(|| (first.entered_ms + HOLD_MS).min(last.entered_ms + BATCH_IDLE_MS))
 }
 
 /// When `first` leaves, if the requests that were sent at these times are a backlog.
