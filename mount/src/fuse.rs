@@ -21,6 +21,7 @@ mod locks;
 mod retries;
 mod serving;
 mod signals;
+mod standby;
 
 pub(crate) use serving::serve_with;
 pub use serving::{Serving, serve, unless_gone};
