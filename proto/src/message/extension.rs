@@ -54,6 +54,9 @@ pub enum Extension {
     Reclaim(Vec<(Ino, Vec<Lock>)>),
     /// Modifier for `O_TMPFILE`: a create ignores its name and makes an open file without links; a link accepts one.
     Tmpfile,
+    /// Modifier, from machine version 4: a create makes a complete, closed copy of the file `ino` at `mark`, with its
+    /// mode, owners, ACL and times. `TooLarge` if it has extended attributes, or more extents than one write holds.
+    Restore { mark: Mark, ino: Ino },
     /// Modifier: a rename leaves a whiteout (character device 0:0) with this owner under the old name.
     Whiteout { uid: Owner, gid: Owner },
     /// A step of a burst of creates.
@@ -69,6 +72,9 @@ pub enum Extension {
 }
 
 impl Extension {
+    /// The first machine version with [`Extension::Restore`].
+    pub const RESTORE_VERSION: u32 = 4;
+
     /// The operation that a call wraps. Clients order it after all their earlier requests.
     pub const CARRIER: Op = Op::View(View::Statfs);
 }

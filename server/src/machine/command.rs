@@ -49,6 +49,7 @@ pub enum Modifier {
     RelocateFile { pass: CopyPass, content: Box<InitialContent>, atime: Time },
     RelocateCommit(CopyPass),
     RelocateDiscard,
+    Restore { mark: Mark, ino: Ino },
     Tmpfile,
     Whiteout { uid: Owner, gid: Owner },
 }
@@ -245,6 +246,7 @@ impl Command {
             }
             Extension::Relocate(Relocate::Commit(pass)) => Modifier::RelocateCommit(pass),
             Extension::Relocate(Relocate::Discard) => Modifier::RelocateDiscard,
+            Extension::Restore { mark, ino } => Modifier::Restore { mark, ino },
             Extension::Tmpfile => Modifier::Tmpfile,
             Extension::Whiteout { uid, gid } => Modifier::Whiteout { uid, gid },
             call if op == Extension::CARRIER => return Command::from_call(call),
@@ -289,7 +291,9 @@ impl Modifier {
         match self {
             Modifier::Acquire => matches!(op, Op::View(View::Getattr { .. })),
             Modifier::Checked(_) => matches!(op, Op::Upload(Upload::Rename { .. }) | Op::Delete(_)),
-            Modifier::Content(_) | Modifier::RelocateFile { .. } => matches!(op, Op::Upload(Upload::Create { .. })),
+            Modifier::Content(_) | Modifier::RelocateFile { .. } | Modifier::Restore { .. } => {
+                matches!(op, Op::Upload(Upload::Create { .. }))
+            }
             Modifier::NoRecall => matches!(op, Op::View(_)),
             Modifier::Open => matches!(op, Op::View(View::Lookup { .. })),
             Modifier::RelocateCopy(_) | Modifier::RelocateCommit(_) | Modifier::RelocateDiscard => {
@@ -313,6 +317,7 @@ impl Modifier {
             }
             Modifier::RelocateCommit(pass) => Extension::Relocate(Relocate::Commit(pass)),
             Modifier::RelocateDiscard => Extension::Relocate(Relocate::Discard),
+            Modifier::Restore { mark, ino } => Extension::Restore { mark, ino },
             Modifier::Tmpfile => Extension::Tmpfile,
             Modifier::Whiteout { uid, gid } => Extension::Whiteout { uid, gid },
         }

@@ -67,6 +67,8 @@ pub(crate) enum Feature {
     Routing,
     /// A create can carry the file's content.
     InitialContent,
+    /// A create can copy a file from history.
+    RestoredFiles,
     /// A share can change its owner, and outlives a removed one.
     ShareTransfers,
     /// A move into a share can be checked first, tags its directories, and has its copy thinned separately.
@@ -114,6 +116,7 @@ impl Feature {
             Self::OpeningLookups | Self::ServerConditions | Self::AbandonedUploads | Self::DeviceActions => 4,
             Self::FeedDetails => 4,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
+            Self::RestoredFiles => Extension::RESTORE_VERSION,
             Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,
             Self::CheckedRelocation => Preflight::MACHINE_VERSION,
             Self::TestUpgrade => MACHINE_VERSION + 1,
@@ -134,6 +137,7 @@ pub fn is_understood(extension: &Extension, version: u32) -> bool {
         Extension::Relocate(Relocate::CopyFile { .. } | Relocate::Preflight(_)) => Feature::CheckedRelocation.since(),
         Extension::Burst(_) | Extension::NoRecall => Feature::Bursts.since(),
         Extension::Content(_) => Feature::InitialContent.since(),
+        Extension::Restore { .. } => Feature::RestoredFiles.since(),
         Extension::Open => Feature::OpeningLookups.since(),
         _ => Feature::Extensions.since(),
     };

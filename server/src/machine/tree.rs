@@ -13,6 +13,7 @@ mod modifiers;
 mod orphans;
 mod rename;
 mod replay;
+mod restore;
 mod space;
 mod upload;
 mod view;

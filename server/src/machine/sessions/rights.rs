@@ -232,6 +232,7 @@ fn role_for_modifier(modifier: &Modifier) -> Role {
         Modifier::Acquire
         | Modifier::Checked(_)
         | Modifier::Content(_)
+        | Modifier::Restore { .. }
         | Modifier::Tmpfile
         | Modifier::Whiteout { .. } => Role::Writer,
         Modifier::RelocateCopy(_)

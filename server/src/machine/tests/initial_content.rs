@@ -103,6 +103,41 @@ fn a_refused_file_changes_no_row() {
 }
 
 #[test]
+fn a_file_is_copied_from_history_whole_or_not_at_all() {
+    let (world, client) = &mut start();
+    let (quota, decision) = (Quota { bytes: Some(7), inodes: None }, world.last_position());
+    world.server_record(ServerRecord::Quota { namespace: NAMESPACE, quota, decision });
+    let old = entry(put(world, client, "file", 4));
+    let now = call(world, client, Extension::History(HistoryRequest::Resolve(When::Now)));
+    let Response::History(HistoryResponse::Mark(mark)) = now else { panic!("{now:?}") };
+    let restore = |world: &mut World, client: &mut Client, mark, ino| {
+        let op = create(ROOT, "copy", FileKind::File);
+        let effects = world.send_extended(client, op, Extension::Restore { mark, ino });
+        answer_of(&effects, client).expect("a reply").result
+    };
+    let (before, mut forged) = (world.kv.clone(), mark);
+    forged.at.index += 1;
+    for (mark, ino, refusal) in [
+        (mark, old.ino, Refusal::QuotaExceeded),
+        (forged, old.ino, Refusal::Stale),
+        (mark, ROOT, Refusal::Invalid),
+        (mark, Ino::root(proto::NamespaceId::FIRST_SHARE), Refusal::NotPermitted),
+    ] {
+        assert_eq!(restore(world, client, mark, ino), Err(refusal));
+        assert!(world.kv == before, "{refusal}");
+    }
+
+    world.call(client, unlink(ROOT, "file")).expect("removes");
+    let copy = entry(restore(world, client, mark, old.ino));
+    assert_eq!((copy.size, copy.allocated, copy.mtime, copy.atime), (4, 4, MTIME, old.atime));
+    call(world, client, Extension::History(HistoryRequest::Purge { before: None }));
+    assert_eq!(payload(world.send_extended(client, extents(copy.ino), Extension::NoRecall)), "data");
+    let report = crate::machine::check::check(&world.machine, &mut world.kv, &mut |_, _| {});
+    assert_eq!(report.violations.told, Vec::<String>::new());
+    world.assert_replayable();
+}
+
+#[test]
 fn the_default_acl_applies() {
     let (world, client) = &mut start();
     let acl = Some(Acl { user: 7, users: vec![(9, 6)], group: 0, groups: Vec::new(), mask: Some(7), other: 0 });

@@ -251,6 +251,7 @@ fn inode_cases(tree: &Tree) -> Vec<Case> {
         (moved, Extension::Whiteout { uid: Owner::Namespace, gid: Owner::Namespace }),
         (create(dir, "new", FileKind::File), Extension::Tmpfile),
         (link(ino, dir, "new"), Extension::Tmpfile),
+        (create(dir, "new", FileKind::File), Extension::Restore { mark, ino }),
         (create(dir, "new", FileKind::File), Extension::Content(Box::new(InitialContent::new(4, None, None)))),
     ];
     let past =

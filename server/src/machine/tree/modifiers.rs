@@ -1,6 +1,6 @@
 //! The variants of create, link and rename for `O_TMPFILE` and `RENAME_WHITEOUT` (machine version 2).
 
-use super::{copies, initial_content, inode_ranges, space, upload};
+use super::{copies, initial_content, inode_ranges, restore, space, upload};
 use crate::machine::command::{Asked, Modifier};
 use crate::machine::history;
 use crate::machine::rows::{InodeRow, Turn, inode_key};
@@ -18,6 +18,9 @@ pub fn upload_with(turn: &mut Turn, upload: &Upload, modifier: Option<&Modifier>
         (Some(Modifier::RelocateCopy(_)), Upload::Create { dir, name, new }) => copies::create(turn, *dir, name, new),
         (Some(Modifier::RelocateFile { content, atime, .. }), Upload::Create { dir, name, new }) => {
             copies::create_file(turn, *dir, name, new, content, *atime)
+        }
+        (Some(Modifier::Restore { mark, ino }), Upload::Create { dir, name, new }) => {
+            restore::create_from_history(turn, *dir, name, new, mark, *ino)
         }
         (Some(Modifier::Tmpfile), Upload::Create { dir, new, .. }) => tmpfile(turn, *dir, new),
         (Some(Modifier::Tmpfile), Upload::Link { ino, dir, name }) => upload::link(turn, *ino, *dir, name, true),
