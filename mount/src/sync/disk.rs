@@ -11,11 +11,12 @@ use super::retry::Busy;
 use super::trash::Trash;
 use super::{Fatal, conflict};
 use crate::text::shown;
+use crate::transfer::extents::skip_hole;
 use crate::transfer::read_chunk;
 use anyhow::{Result, ensure};
 use proto::chunk::CHUNK_BYTES;
 use proto::message::FileKind;
-use rustix::fs::{AtFlags, CWD, RenameFlags, SeekFrom, StatxAttributes, StatxFlags, renameat_with};
+use rustix::fs::{AtFlags, CWD, RenameFlags, StatxAttributes, StatxFlags, renameat_with};
 use rustix::io::Errno;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -25,6 +26,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 pub const STAGING_DIR: &str = "tmp";
 /// Downloads leave this much, so that the state can still be written.
@@ -233,21 +235,20 @@ pub fn hash_blocks(file: &Path, node: Node) -> io::Result<Vec<Hash>> {
         return Ok(vec![hash(fs::read_link(file)?.as_os_str().as_bytes())]);
     }
     let file = open(file)?;
-    let (mut blocks, mut hole) = (Vec::new(), None);
+    let mut blocks = Vec::new();
     loop {
-        if node.size > CHUNK_BYTES as u64 {
-            let offset = (blocks.len() * CHUNK_BYTES) as u64;
-            let data = match rustix::fs::seek(&file, SeekFrom::Data(offset)) {
-                Err(Errno::NXIO) => node.size,
-                found => found.unwrap_or(offset).min(node.size),
-            };
-            let skipped = blocks.len().max(data as usize / CHUNK_BYTES);
-            blocks.resize_with(skipped, || *hole.get_or_insert_with(|| hash(&vec![0; CHUNK_BYTES])));
-            rustix::fs::seek(&file, SeekFrom::Start((skipped * CHUNK_BYTES) as u64))?;
-        }
+        hash_hole(&file, node.size, &mut blocks)?;
         let Some(block) = read_chunk(&file, node.size)? else { return Ok(blocks) };
         blocks.push(hash(&block));
     }
+}
+
+/// [`skip_hole`] that adds the hashes of the skipped blocks.
+pub fn hash_hole(file: &File, size: u64, blocks: &mut Vec<Hash>) -> io::Result<u64> {
+    static ZEROS: LazyLock<Hash> = LazyLock::new(|| hash(&vec![0; CHUNK_BYTES]));
+    let bytes = skip_hole(file, size)?;
+    blocks.resize_with(blocks.len() + (bytes / CHUNK_BYTES as u64) as usize, || *ZEROS);
+    Ok(bytes)
 }
 
 /// Also finds bind mounts, which keep the device number.

@@ -64,6 +64,22 @@ pub(super) fn find_data(file: &File, Range { mut start, end }: Range<u64>) -> io
     Ok(None)
 }
 
+/// Moves the file's position past the whole chunks of a hole, and returns their bytes. `size` is from an earlier `stat`.
+pub fn skip_hole(file: &File, size: u64) -> io::Result<u64> {
+    if size <= CHUNK_BYTES as u64 {
+        return Ok(0);
+    }
+    // A file that cannot seek has no holes.
+    let Ok(offset) = rustix::fs::tell(file) else { return Ok(0) };
+    let end = match next_data(file, offset) {
+        Some(data) => data,
+        None => file.metadata()?.len(),
+    };
+    let bytes = end.min(size).saturating_sub(offset) / CHUNK_BYTES as u64 * CHUNK_BYTES as u64;
+    rustix::fs::seek(file, SeekFrom::Start(offset + bytes))?;
+    Ok(bytes)
+}
+
 /// Skips a hole, and moves the file's position. `None` if no data follows.
 pub fn next_data(file: &File, offset: u64) -> Option<u64> {
     match rustix::fs::seek(file, SeekFrom::Data(offset)) {

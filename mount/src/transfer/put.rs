@@ -1,6 +1,7 @@
 //! `kfs put`: creates the directories level by level, then uploads all files.
 
 use super::attributes::local_mode;
+use super::extents::skip_hole;
 use super::flow::Flow;
 use super::upload::{Block, Inherit, Overwrite, Target, Uploader};
 use super::{Options, ResumeKey, STANDARD, is_large, mtime_of, read_chunk};
@@ -266,7 +267,7 @@ impl<'a> Put<'a> {
         // The file may have become a fifo, whose open would wait for a writer.
         let local = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(source);
         let local = local.with_context(|| unreadable(source))?;
-        let next = async || Ok(read_chunk(&local, meta.len()).with_context(|| unreadable(source))?.map(Block::Data));
+        let next = async || read_block(&local, meta.len()).with_context(|| unreadable(source));
         conclude(path, self.send(&target, meta.len(), Some(&local), next, bar).await)
     }
 
@@ -339,6 +340,13 @@ fn conclude(path: &OsStr, result: Result<Attr>) -> Result<()> {
 
 fn resume_key(dir: Ino, name: &Name) -> ResumeKey {
     ResumeKey::of(&[&dir.0.to_le_bytes(), name.as_bytes()])
+}
+
+fn read_block(file: &fs::File, size: u64) -> std::io::Result<Option<Block>> {
+    match skip_hole(file, size)? {
+        0 => Ok(read_chunk(file, size)?.map(Block::Data)),
+        len => Ok(Some(Block::Hole { len })),
+    }
 }
 
 fn unreadable(path: &Path) -> String {

@@ -67,9 +67,12 @@ pub enum Inherit {
     All,
 }
 
-/// The next part of a file, of at most one chunk.
+/// The next part of a file. Only a hole can be longer than one chunk.
 pub enum Block {
     Data(Vec<u8>),
+    Hole {
+        len: u64,
+    },
     /// A remote file has these bytes at the same offset.
     Unchanged {
         ino: Ino,

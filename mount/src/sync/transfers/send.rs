@@ -57,6 +57,9 @@ impl Transfer for Sending {
             if let Some(rest) = appended.take() {
                 return Ok(Some(Block::Data(rest)));
             }
+            if let len @ 1.. = reader.skip_hole()? {
+                return Ok(Some(Block::Hole { len }));
+            }
             let Some(mut plain) = reader.read()? else { return Ok(None) };
             let in_file = |base: &Base| Some((base.nodes.remote, known_bytes(base, reader.hashes(), &plain)?));
             let Some((source, len)) = self.known.iter().filter_map(in_file).max_by_key(|(_, len)| *len) else {

@@ -5,13 +5,13 @@
 
 use super::requests::Requests;
 use crate::remote::session::SessionError;
-use crate::transfer::extents::is_zero;
+use crate::transfer::extents::{is_zero, next_data};
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Op, Outcome, Refusal, Resource, SessionOp, View};
 use std::fs::File;
-use std::io;
+use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -152,13 +152,30 @@ async fn free_quota(requests: &Requests) -> Result<u64, SessionError> {
 }
 
 /// The bytes that an upload would store, which excludes blocks of zeros. Counting stops above `limit`.
-fn data_bytes(file: &File, limit: u64) -> io::Result<u64> {
+fn data_bytes(mut file: &File, limit: u64) -> io::Result<u64> {
+    // The upload reads on from this position.
+    let position = file.stream_position()?;
     let (mut block, mut offset, mut bytes) = (vec![0; CHUNK_BYTES], 0, 0);
     while bytes <= limit
-        && let len @ 1.. = file.read_at(&mut block, offset)?
+        && let Some(start) = next_data(file, offset).map(|data| offset.max(data - data % CHUNK_BYTES as u64))
+        && let len @ 1.. = file.read_at(&mut block, start)?
     {
-        offset += len as u64;
+        offset = start + len as u64;
         bytes += if is_zero(&block[..len]) { 0 } else { len as u64 };
     }
+    file.seek(SeekFrom::Start(position))?;
     Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counting_skips_holes_and_keeps_the_position() {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all_at(b"data", (1 << 40) + 9000).unwrap();
+        file.seek(SeekFrom::Start(7)).unwrap();
+        assert_eq!((data_bytes(&file, u64::MAX).unwrap(), file.stream_position().unwrap()), (9004, 7));
+    }
 }

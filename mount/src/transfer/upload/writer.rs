@@ -113,7 +113,7 @@ impl<'a> Writer<'a> {
     }
 
     async fn add(&mut self, block: Block) -> Result<()> {
-        let (ino, offset, client) = (self.ino, self.offset, &self.requests.client);
+        let (offset, client) = (self.offset, &self.requests.client);
         match block {
             Block::Unchanged { ino, len } => {
                 self.offset += len;
@@ -122,15 +122,13 @@ impl<'a> Writer<'a> {
                     _ => self.unchanged.push(Range { ino, offset, len }),
                 }
             }
+            Block::Hole { len } => self.leave_hole(len).await?,
+            Block::Data(plain) if is_zero(&plain) => self.leave_hole(plain.len() as u64).await?,
             Block::Data(plain) => {
                 let len = plain.len() as u64;
                 let earlier = self.next_earlier().await?.filter(|extent| extent.offset < offset + len);
                 self.offset += len;
-                if is_zero(&plain) {
-                    if earlier.is_some() {
-                        self.requests.change(Upload::Fallocate { ino, offset, len, how: FallocateHow::Clear }).await?;
-                    }
-                } else if !earlier.is_some_and(|extent| extent.offset == offset && holds(client, &extent, &plain)) {
+                if !earlier.is_some_and(|extent| extent.offset == offset && holds(client, &extent, &plain)) {
                     self.size = self.size.max(self.offset);
                     let (turn, upload) = (self.lane.pace(plain.len()), upload_piece(client.clone(), offset, plain));
                     self.uploads.push_back(tokio::spawn(async move {
@@ -144,6 +142,16 @@ impl<'a> Writer<'a> {
         self.progress.inc(self.offset - offset);
         // Lets an interrupt through.
         tokio::task::yield_now().await;
+        Ok(())
+    }
+
+    /// An interrupted upload may have put data there.
+    async fn leave_hole(&mut self, len: u64) -> Result<(), SessionError> {
+        let (ino, offset) = (self.ino, self.offset);
+        if self.next_earlier().await?.is_some_and(|extent| extent.offset < offset + len) {
+            self.requests.change(Upload::Fallocate { ino, offset, len, how: FallocateHow::Clear }).await?;
+        }
+        self.offset += len;
         Ok(())
     }
 

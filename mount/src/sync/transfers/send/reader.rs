@@ -2,6 +2,7 @@
 //!
 //! A file that has grown is read twice. If both passes agree, it had that content when the first pass reached its end.
 
+use crate::sync::disk::hash_hole;
 use crate::sync::node::{Hash, Node, hash};
 use crate::sync::retry::Busy;
 use crate::transfer::{is_large, read_chunk};
@@ -23,6 +24,16 @@ impl<'a> Reader<'a> {
         let mut reader = Reader { file, scanned, latest: scanned, hashes: Vec::new(), size: 0 };
         reader.check()?;
         Ok(reader)
+    }
+
+    /// Passes over the blocks of a hole, and returns their bytes.
+    pub fn skip_hole(&mut self) -> Result<u64> {
+        if !self.size.is_multiple_of(CHUNK_BYTES as u64) {
+            return Ok(0);
+        }
+        let bytes = hash_hole(self.file, self.latest.size, &mut self.hashes)?;
+        self.size += bytes;
+        Ok(bytes)
     }
 
     /// The next block. A short one is the last.
@@ -48,10 +59,14 @@ impl<'a> Reader<'a> {
         }
         ensure!(self.size >= self.scanned.size, Busy::Changed);
         self.file.rewind()?;
-        let mut again = self.file.take(self.size);
-        for expected in &self.hashes {
-            ensure!(read_chunk(&mut again, self.size)?.is_some_and(|block| hash(&block) == *expected), Busy::Changed);
+        let (mut again, mut left) = (Vec::new(), self.size);
+        loop {
+            left -= hash_hole(self.file, self.size, &mut again)?;
+            let Some(block) = read_chunk(self.file.take(left), left)? else { break };
+            left -= block.len() as u64;
+            again.push(hash(&block));
         }
+        ensure!(again == self.hashes, Busy::Changed);
         Ok((Node { size: self.size, mode: self.scanned.mode, ..self.latest }.unverified(), self.hashes))
     }
 
@@ -71,6 +86,22 @@ impl<'a> Reader<'a> {
 mod tests {
     use super::*;
     use std::os::unix::fs::FileExt;
+
+    #[test]
+    fn holes_are_not_read_but_a_write_into_one_is_noticed() {
+        const SIZE: u64 = 1 << 30;
+        let blocks_after_writes_at = |offsets: &[u64]| -> Result<usize> {
+            let file = tempfile::tempfile()?;
+            file.set_len(SIZE)?;
+            let mut reader = Reader::new(&file, Node::local(&file.metadata()?))?;
+            assert_eq!(reader.skip_hole()?, SIZE);
+            offsets.iter().try_for_each(|offset| file.write_all_at(b"x", *offset))?;
+            assert_eq!(reader.read()?, Some(b"x".to_vec()));
+            Ok(reader.finish()?.1.len())
+        };
+        assert_eq!(blocks_after_writes_at(&[SIZE]).unwrap(), 1 + SIZE as usize / CHUNK_BYTES);
+        assert!(blocks_after_writes_at(&[SIZE / 2, SIZE]).unwrap_err().is::<Busy>());
+    }
 
     #[test]
     fn an_append_is_accepted_unless_bytes_that_were_read_have_changed() {
