@@ -18,8 +18,8 @@ pub use entry::Entry;
 pub use error::{RemoteError, no_directory, wrong};
 pub use feed::{PAGE_INTERVAL, hide_paths, hide_temporary};
 pub use path::{
-    MOVED_PREFIX, TEMPORARY_PREFIX, child, is_generated, is_moved, is_temporary, join, means_directory, moved_name,
-    names,
+    MOVED_PREFIX, RESTORE_PREFIX, TEMPORARY_PREFIX, child, is_generated, is_moved, is_temporary, join, means_directory,
+    moved_name, names,
 };
 pub use pipeline::{files_in_flight, pipeline};
 pub use tree::{LISTINGS_IN_FLIGHT, Tree};

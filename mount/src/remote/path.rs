@@ -9,6 +9,8 @@ use std::os::unix::ffi::OsStrExt;
 /// Starts the name of a file whose transfer is incomplete.
 pub const TEMPORARY_PREFIX: &str = ".kfs-part-";
 const MIN_GENERATED_BYTES: usize = 16;
+/// Starts the name of a file that a restore is building.
+pub const RESTORE_PREFIX: &str = ".kfs-restore-";
 /// Starts each [`moved_name`].
 pub const MOVED_PREFIX: &str = ".kfs-moved-";
 

@@ -3,7 +3,7 @@
 pub mod git;
 
 use super::path::{RelPath, STATE_DIR};
-use crate::remote::{MOVED_PREFIX, TEMPORARY_PREFIX};
+use crate::remote::{MOVED_PREFIX, RESTORE_PREFIX, TEMPORARY_PREFIX};
 use crate::transfer::is_large;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub const FEW_FILES: u64 = 10;
 const MAX_FILES: u64 = 1000;
 
 /// The temporary names of transfers, `restore` and `share`.
-const RESERVED_PREFIXES: [&str; 3] = [TEMPORARY_PREFIX, ".kfs-restore-", MOVED_PREFIX];
+const RESERVED_PREFIXES: [&str; 3] = [TEMPORARY_PREFIX, RESTORE_PREFIX, MOVED_PREFIX];
 const JOURNAL_SUFFIXES: [&str; 3] = ["-journal", "-wal", "-shm"];
 const LOCK_SUFFIX: &[u8] = b".lock";
 const GIT_PARTS: [&str; 4] = ["objects", "refs", "packed-refs", "HEAD"];

@@ -1,7 +1,7 @@
 //! Removes a restore's temporary files: its own after a failure or Ctrl-C, and those of killed restores.
 
 use crate::remote::session::{Session, SessionError};
-use crate::remote::{RemoteError, Tree};
+use crate::remote::{RESTORE_PREFIX, RemoteError, Tree};
 use crate::report::Reporter;
 use futures_util::future::join_all;
 use proto::message::{Attr, AttrChange, Delete, Listed, Op, Outcome, Upload, View};
@@ -11,20 +11,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::time::Duration;
 
-const PREFIX: &str = ".kfs-restore-";
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Restoring one file does not list all of a huge directory.
 const SWEPT_PAGES: usize = 16;
 const PAGE_ENTRIES: u32 = 1000;
 
 pub fn is_leftover(name: &Name) -> bool {
-    let id = name.as_bytes().strip_prefix(PREFIX.as_bytes());
+    let id = name.as_bytes().strip_prefix(RESTORE_PREFIX.as_bytes());
     id.is_some_and(|id| id.len() >= 16 && id.iter().all(u8::is_ascii_hexdigit))
 }
 
 /// Tells the temporary files for one name from those of restores that run beside this one.
 fn prefix_for(target: &Name) -> String {
-    format!("{PREFIX}{}", &blake3::hash(target.as_bytes()).to_hex()[..8])
+    format!("{RESTORE_PREFIX}{}", &blake3::hash(target.as_bytes()).to_hex()[..8])
 }
 
 #[derive(Default)]
@@ -81,7 +80,7 @@ impl Leftovers {
         let files = self.files.borrow().clone();
         let removals = join_all(files.iter().map(|(name, dir)| self.discard(session, *dir, [name])));
         if tokio::time::timeout(REMOVE_TIMEOUT, removals).await.is_err() || !self.files.borrow().is_empty() {
-            reporter.notice(format!("cannot remove the temporary files {PREFIX}*; run the command again"));
+            reporter.notice(format!("cannot remove the temporary files {RESTORE_PREFIX}*; run the command again"));
         }
     }
 }
