@@ -20,6 +20,7 @@ mod watch;
 use crate::connect::Access;
 use crate::location::spelling::Intent;
 use crate::remote;
+use crate::report::{Reporter, Work};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, Parser, Subcommand};
 use connection::{with_paths, with_remote, with_uploads};
@@ -156,7 +157,8 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         }),
         Command::Rm(args) => with_paths(&args.access, &args.paths, Intent::Change, async |remote| {
             for path in &args.paths {
-                remote.remove(path, args.recursive).await?;
+                let progress = terminal::Terminal::new(!args.recursive).progress(Work::Entries("removing"));
+                remote.remove_with_progress(path, args.recursive, &progress).await?;
             }
             Ok(())
         }),

@@ -6,6 +6,7 @@ mod created;
 pub mod deleted;
 pub mod editor_files;
 pub mod emptied_share;
+mod emptying;
 pub mod original;
 pub mod past;
 pub mod purge;

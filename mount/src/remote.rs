@@ -12,6 +12,8 @@ pub mod place;
 pub mod relay;
 pub mod session;
 mod tree;
+mod usage;
+mod walk;
 
 pub use edit::umask;
 pub use entry::Entry;
@@ -23,6 +25,8 @@ pub use path::{
 };
 pub use pipeline::{files_in_flight, pipeline};
 pub use tree::{LISTINGS_IN_FLIGHT, Tree};
+pub use usage::Usage;
+pub use walk::{VISITS_IN_FLIGHT, Visited, walk};
 
 use crate::client::{Client, ClientConfig};
 use session::Session;

@@ -1,14 +1,15 @@
 //! `kfs ls`, `stat` and `du`: views, printed for people or, with `--json`, for programs.
 
+use super::terminal::Terminal;
 use crate::connect::Access;
 use crate::remote::place::Place;
-use crate::remote::{RemoteError, Tree, is_moved, names};
+use crate::remote::{Tree, Usage, is_moved, names};
+use crate::report::{Reporter, Work};
 use crate::text::printable;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use proto::message::{Attr, FileKind, Listed, Owner};
 use proto::{Ino, Time, outln};
 use serde_json::json;
-use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
@@ -155,34 +156,8 @@ pub(super) async fn stat(remote: &Tree, args: &StatArgs) -> anyhow::Result<()> {
 pub(super) async fn du(remote: &Tree, args: &DuArgs) -> anyhow::Result<()> {
     let remote = remote.enter(&args.path).await?;
     let top = remote.resolve(&args.path).await?;
-    let (mut bytes, mut files, mut dirs) = (0_u64, 0_u64, 0_u64);
-    // Only directories still to be walked are held, and inodes with several names, each of which counts once.
-    let (mut left, mut linked) = (Vec::new(), BTreeSet::new());
-    if top.kind == FileKind::Dir {
-        dirs += 1;
-        left.push(top.ino);
-    } else {
-        files += 1;
-        bytes += top.allocated;
-    }
-    while let Some(dir) = left.pop() {
-        let listed = remote.each_entry(dir, |entry| {
-            let Attr { kind, ino, nlink, allocated, .. } = entry.attr;
-            if kind == FileKind::Dir {
-                dirs += 1;
-                left.push(ino);
-            } else if nlink < 2 || linked.insert(ino) {
-                files += 1;
-                bytes += allocated;
-            }
-            Ok(())
-        });
-        match listed.await {
-            // Removed since it was seen.
-            Err(RemoteError::NotFound { .. }) => {}
-            listed => listed?,
-        }
-    }
+    let usage = Usage::measure(&remote, &top, &Terminal::default().progress(Work::Entries("listing"))).await?;
+    let (bytes, files, dirs) = (usage.bytes(), usage.files(), usage.directories);
     if args.json {
         outln!("{}", json!({ "bytes": bytes, "files": files, "directories": dirs }))?;
     } else {

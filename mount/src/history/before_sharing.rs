@@ -6,9 +6,10 @@ use super::deleted::{self, Directory, FormerNames};
 use super::restore::Source;
 use super::undelete::{JOURNAL_SUFFIXES, source_of};
 use super::{is_internal, original, versions};
-use crate::remote::{LISTINGS_IN_FLIGHT, RemoteError, Tree, child};
+use crate::remote::{RemoteError, Tree, Visited, child, walk};
+use crate::report::{Reporter, Work};
 use anyhow::Result;
-use futures_util::future::try_join_all;
+use indicatif::ProgressBar;
 use proto::Name;
 use proto::message::{Attr, FileKind, HistoryRequest, Mark, Version, When};
 use std::collections::BTreeMap;
@@ -74,20 +75,18 @@ impl<'a> OriginalFolder<'a> {
     }
 
     /// The deleted entries of the current directories at and below `path`, except those that would damage current data.
-    pub async fn deleted_below(&self, path: &OsStr) -> Result<BTreeMap<OsString, Version>> {
-        let (mut queue, mut found) = (vec![self.directory(path, &self.share.names(path)?).await?], BTreeMap::new());
-        while !queue.is_empty() {
-            let dirs = queue.split_off(queue.len().saturating_sub(LISTINGS_IN_FLIGHT));
-            for (deleted, below) in try_join_all(dirs.iter().map(|dir| self.visit(dir))).await? {
-                found.extend(deleted);
-                queue.extend(below);
-            }
-        }
+    pub async fn deleted_below(&self, path: &OsStr, reporter: &dyn Reporter) -> Result<BTreeMap<OsString, Version>> {
+        let (top, mut found) = (self.directory(path, &self.share.names(path)?).await?, BTreeMap::new());
+        let add = |deleted| {
+            found.extend(deleted);
+            Ok(())
+        };
+        walk(vec![top], &reporter.progress(Work::Entries("searching")), |dir| self.visit(dir), add).await?;
         Ok(found)
     }
 
     pub async fn source(&self, path: &OsStr, version: Version) -> Result<Source> {
-        let source = source_of(&self.home, path, version).await?;
+        let source = source_of(&self.home, path, version, &ProgressBar::hidden()).await?;
         let (past, mut names) = (self.home.at(source.mark), self.share.names(path)?);
         // A restore looks up missing parents by path, and those that exist may have been renamed since.
         let (mut original, mut parent) = (past.clone(), source.attr.parent);
@@ -136,8 +135,8 @@ impl<'a> OriginalFolder<'a> {
     }
 
     /// The deleted names and the subdirectories.
-    async fn visit(&self, dir: &Pair<Directory>) -> Result<(Vec<(OsString, Version)>, Vec<Pair<Directory>>)> {
-        let Listing { current, mut former, deleted } = self.list(dir, None).await?;
+    async fn visit(&self, dir: Pair<Directory>) -> Result<Visited<Pair<Directory>, Vec<(OsString, Version)>>> {
+        let Listing { current, mut former, deleted } = self.list(&dir, None).await?;
         let mut subdirectories = Vec::new();
         for (name, attr) in &current {
             // Only directories that `kfs share` made have a tag.
@@ -153,7 +152,8 @@ impl<'a> OriginalFolder<'a> {
             });
         }
         let safe = deleted.iter().filter(|(name, version)| !is_stale_journal(name, version, &current, &deleted));
-        Ok((safe.map(|(name, version)| (child(&dir.shared.path, name), version.clone())).collect(), subdirectories))
+        let output = Some(safe.map(|(name, version)| (child(&dir.shared.path, name), version.clone())).collect());
+        Ok(Visited { output, children: subdirectories })
     }
 }
 

@@ -1,51 +1,73 @@
 //! Compares two states of the tree by their metadata. Only files of different namespaces are downloaded.
 
 use crate::remote::place::device_number;
-use crate::remote::{RemoteError, Tree, child};
+use crate::remote::{RemoteError, Tree, Visited, child, walk};
+use crate::report::{Reporter, Work};
 use futures_util::TryStreamExt;
 use proto::Name;
 use proto::message::{Attr, FileKind};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
+
+/// A page of extents carries the content of a file up to about this size.
+pub const SMALL_BYTES: u64 = 64 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    Unchanged,
     Added,
     Deleted,
     /// Content, type, mode, owner or ACL.
     Modified,
 }
 
-/// Visits `path` and everything below it in name order, with its newest attributes. Does not enter added or deleted
+/// One path in two states of the tree.
+pub struct Pair {
+    pub path: OsString,
+    pub before: Option<Attr>,
+    pub after: Option<Attr>,
+}
+
+/// Reports the changes at and below `top` in name order, each with its newest attributes. Does not enter added or deleted
 /// directories.
-pub async fn walk(
-    old: &Tree,
-    new: &Tree,
-    path: &OsStr,
-    mut visit: impl FnMut(&OsStr, Change, &Attr) -> anyhow::Result<()>,
+pub async fn changes(
+    (old, new): (&Tree, &Tree),
+    top: Pair,
+    reporter: &dyn Reporter,
+    mut report: impl FnMut(&OsStr, Change, &Attr) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut left = vec![(path.to_owned(), old.find(path).await?, new.find(path).await?)];
-    while let Some((path, before, after)) = left.pop() {
-        match (before, after) {
-            (None, None) => {}
-            (None, Some(after)) => visit(&path, Change::Added, &after)?,
-            (Some(before), None) => visit(&path, Change::Deleted, &before)?,
+    let visit = |pair: Pair| async move {
+        let (change, attr) = match (&pair.before, &pair.after) {
+            (None, None) => return Ok(Visited::leaf(None)),
+            (None, Some(after)) => (Some(Change::Added), after),
+            (Some(before), None) => (Some(Change::Deleted), before),
             (Some(before), Some(after)) => {
                 let is_same =
-                    same_access(&before, &after) && same_content(&path, (old, &before), (new, &after)).await?;
-                visit(&path, if is_same { Change::Unchanged } else { Change::Modified }, &after)?;
-                if (before.kind, after.kind) == (FileKind::Dir, FileKind::Dir) {
-                    let (mut before, mut after) = tokio::try_join!(old.entries(before.ino), new.entries(after.ino))?;
-                    let names: BTreeSet<_> = before.keys().chain(after.keys()).cloned().collect();
-                    for name in names.iter().rev().filter(|name| !super::is_internal(name)) {
-                        left.push((child(&path, name), before.remove(name), after.remove(name)));
-                    }
-                }
+                    same_access(before, after) && same_content(&pair.path, (old, before), (new, after)).await?;
+                ((!is_same).then_some(Change::Modified), after)
             }
-        }
+        };
+        let is_dir = |attr: &Option<Attr>| attr.as_ref().is_some_and(|attr| attr.kind == FileKind::Dir);
+        let children =
+            if is_dir(&pair.before) && is_dir(&pair.after) { pair.children(old, new).await? } else { Vec::new() };
+        anyhow::Ok(Visited { output: change.map(|change| (pair.path.clone(), change, attr.clone())), children })
+    };
+    let progress = reporter.progress(Work::Entries("comparing"));
+    walk(vec![top], &progress, visit, |(path, change, attr)| progress.suspend(|| report(&path, change, &attr))).await
+}
+
+impl Pair {
+    /// The entries of either side in name order, without internal names and untouched files.
+    pub async fn children(&self, old: &Tree, new: &Tree) -> Result<Vec<Pair>, RemoteError> {
+        let (mut before, mut after) =
+            tokio::try_join!(children(old, self.before.as_ref()), children(new, self.after.as_ref()))?;
+        let is_untouched =
+            |name| before.get(name).is_some_and(|attr| attr.kind == FileKind::File && after.get(name) == Some(attr));
+        let names = before.keys().chain(after.keys()).filter(|name| !super::is_internal(name) && !is_untouched(*name));
+        let names = BTreeSet::from_iter(names.cloned());
+        let pair =
+            |name| Pair { path: child(&self.path, &name), before: before.remove(&name), after: after.remove(&name) };
+        Ok(names.into_iter().map(pair).collect())
     }
-    Ok(())
 }
 
 /// The entries of a directory; none for anything else.
@@ -76,6 +98,7 @@ pub async fn same_content(
             Ok(content_hash(old, path, a).await? == content_hash(new, path, b).await?)
         }
         FileKind::File => {
+            let _reservation = old.reserve(a.allocated.min(SMALL_BYTES)).await;
             let mut next = Some(0);
             while let Some(from) = next {
                 let (a, b) = tokio::try_join!(old.extents(path, a.ino, from), new.extents(path, b.ino, from))?;
@@ -92,6 +115,7 @@ pub async fn same_content(
 
 /// The hashes of a file's stored bytes and of where its holes are.
 async fn content_hash(tree: &Tree, path: &OsStr, attr: &Attr) -> Result<[blake3::Hash; 2], RemoteError> {
+    let _reservation = tree.reserve(attr.allocated).await;
     let (mut bytes, mut holes) = (Box::new(blake3::Hasher::new()), Box::new(blake3::Hasher::new()));
     let (mut next, mut end) = (Some(0), 0_u64);
     while let Some(from) = next {

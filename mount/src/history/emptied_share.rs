@@ -5,10 +5,10 @@
 
 use super::renames::previous_mark;
 use super::restore::{Batch, Entry, Leftovers, Mode, Target};
-use super::{is_internal, undelete, versions};
+use super::{emptying, is_internal, undelete, versions};
 use crate::remote::place::{is_visible, link_target};
 use crate::remote::{Tree, child};
-use crate::report::Reporter;
+use crate::report::{Reporter, Work};
 use crate::text::{quoted, shown};
 use anyhow::{Context, Result, ensure};
 use proto::message::{FileKind, Mark, Op, Outcome, View};
@@ -36,7 +36,7 @@ pub(super) async fn refill(home: &Tree, path: &OsStr, linked: Mark, reporter: &d
     let target = Target { live: share, leftovers: &Leftovers::default(), reporter };
     let refilled = async {
         let now = share.session.mark_now().await?;
-        if let Some(mark) = last_full_state(share, path, linked).await? {
+        if let Some(mark) = last_full_state(share, path, linked, reporter).await? {
             let (mut old, current) = (share.at(mark).entries(share.root).await?, share.entries(share.root).await?);
             old.retain(|name, _| !is_internal(name) && !current.contains_key(name));
             let entry = |(name, old)| Entry {
@@ -46,7 +46,7 @@ pub(super) async fn refill(home: &Tree, path: &OsStr, linked: Mark, reporter: &d
                 old,
                 current: None,
             };
-            let mut batch = Batch::new(target, Mode::Keep, now);
+            let batch = Batch::new(target, Mode::Keep, now);
             batch.restore(old.into_iter().map(entry).collect()).await?;
             batch.finish(path).await?;
         }
@@ -83,7 +83,7 @@ pub async fn refuse_below_deleted_link(tree: &Tree, path: &OsStr) -> Result<()> 
 }
 
 /// The share before the removals that last emptied it, unless those ended long before `linked`.
-async fn last_full_state(share: &Tree, path: &OsStr, linked: Mark) -> Result<Option<Mark>> {
+async fn last_full_state(share: &Tree, path: &OsStr, linked: Mark, reporter: &dyn Reporter) -> Result<Option<Mark>> {
     let mut emptied = None;
     for state in versions::of_path(share, path).await?.iter().rev().take(MAX_STATES) {
         if is_empty(&share.at(state.first), path).await? {
@@ -96,7 +96,8 @@ async fn last_full_state(share: &Tree, path: &OsStr, linked: Mark) -> Result<Opt
         return Ok(None);
     };
     let Some(last) = previous_mark(share, path, emptied).await? else { return Ok(None) };
-    Ok(Some(undelete::before_emptying(share, path, last).await?))
+    let root = share.at(last).resolve(path).await?;
+    Ok(Some(emptying::mark_before(share, path, root, last, &reporter.progress(Work::Entries("searching"))).await?))
 }
 
 async fn is_empty(tree: &Tree, path: &OsStr) -> Result<bool> {

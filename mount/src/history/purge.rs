@@ -6,9 +6,11 @@
 use super::deleted::{Directory, each_former};
 use super::{is_internal, renames, versions};
 use crate::remote::session::SessionError;
-use crate::remote::{RemoteError, Tree};
+use crate::remote::{RemoteError, Tree, Visited, walk};
+use crate::report::{Reporter, Work};
 use crate::text::shown;
 use anyhow::{Context, Result, bail, ensure};
+use indicatif::ProgressBar;
 use proto::Ino;
 use proto::message::{FileKind, FormerEntry, HistoryRequest, Refusal, Version};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +21,8 @@ use tokio::time::Instant;
 /// Mounts release a deleted file within this time, unless a program has it open.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Other users wait while the server checks a batch.
+const CHECKS_IN_FLIGHT: usize = 8;
 
 /// What a purge removes from one namespace.
 pub struct Purge {
@@ -29,18 +33,26 @@ pub struct Purge {
     pub survivors: Vec<String>,
 }
 
+/// The server's verdict on a batch of inodes.
+enum Verdict<'a> {
+    Accepted(&'a [Ino]),
+    Survivor(String),
+}
+
 impl Purge {
     /// One purge for the namespace of `path`, and one for the user's own if the path is older than its share.
-    pub async fn prepare(home: &Tree, path: &OsStr) -> Result<Vec<Purge>> {
+    pub async fn prepare(home: &Tree, path: &OsStr, reporter: &dyn Reporter) -> Result<Vec<Purge>> {
         let tree = home.enter(path).await?;
         let now = tree.at(tree.session.mark_now().await?);
         ensure!(now.find(path).await?.is_none(), "it exists; delete it first");
-        let (entries, versions) = (former_entries(&tree, path).await?, versions::list(&tree, path).await?);
+        let (entries, versions, original) =
+            tokio::join!(former_entries(&tree, path), versions::list(&tree, path), before_sharing(home, &tree, path));
+        let (entries, versions) = (entries?, versions?);
         ensure!(entries.last().is_none_or(|last| !last.was_renamed), "it was renamed; delete and purge its new name");
         let listed = Vec::from_iter(versions.iter().map(|named| &named.version));
-        let mut purges = vec![Purge::collect(&tree, path, &entries, &listed).await?];
+        let mut purges = vec![Purge::collect(&tree, path, &entries, &listed, reporter).await?];
 
-        if let Some(original) = before_sharing(home, &tree, path).await? {
+        if let Some(original) = original? {
             let mut entries = Vec::new();
             for name in BTreeSet::from_iter(versions.first().map(|named| &*named.path).into_iter().chain([path])) {
                 let found = former_entries(&original, name).await?;
@@ -48,7 +60,7 @@ impl Purge {
                     entries.extend(found);
                 }
             }
-            purges.push(Purge::collect(home, path, &entries, &[]).await?);
+            purges.push(Purge::collect(home, path, &entries, &[], reporter).await?);
         }
         purges.retain(|purge| !purge.inodes.is_empty() || !purge.survivors.is_empty());
         if purges.is_empty() {
@@ -57,40 +69,48 @@ impl Purge {
         Ok(purges)
     }
 
-    pub async fn execute(&self) -> Result<(), SessionError> {
+    pub async fn execute(&self, reporter: &dyn Reporter) -> Result<(), SessionError> {
+        let progress = reporter.progress(Work::Entries("purging"));
+        progress.set_length(self.inodes.len() as u64);
         for batch in self.inodes.rchunks(HistoryRequest::MAX_PURGED_INODES) {
             self.tree.session.manage(HistoryRequest::PurgeInodes { inodes: batch.to_vec(), is_dry_run: false }).await?;
+            progress.inc(batch.len() as u64);
         }
         Ok(())
     }
 
     /// Starts with `entries` and `listed`, and descends into directories.
-    async fn collect(tree: &Tree, path: &OsStr, entries: &[FormerEntry], listed: &[&Version]) -> Result<Purge> {
+    async fn collect(
+        tree: &Tree,
+        path: &OsStr,
+        entries: &[FormerEntry],
+        listed: &[&Version],
+        reporter: &dyn Reporter,
+    ) -> Result<Purge> {
         let mut purge = Purge { tree: tree.clone(), inodes: Vec::new(), survivors: Vec::new() };
-        let (mut level, mut seen) = (Vec::new(), BTreeSet::new());
+        let mut tops = BTreeMap::new();
         let listed = listed.iter().map(|version| (version.attr.ino, (*version, false)));
         let ended = entries.iter().map(|entry| (entry.version.attr.ino, (&entry.version, !entry.was_renamed)));
         for (ino, (version, was_deleted_here)) in BTreeMap::from_iter(listed.chain(ended)) {
             // A directory that went on under another name has entries that never had this path.
             if was_deleted_here || version.attr.kind != FileKind::Dir {
-                level.push((ino, version.attr.kind));
+                tops.insert(ino, version.attr.kind);
             } else {
                 let version = super::when::describe(&version.last);
                 purge.survivors.push(format!("a directory that was moved after version {version}"));
             }
         }
-        let deadline = Instant::now() + RELEASE_TIMEOUT;
-        while !level.is_empty() {
-            level.retain(|(ino, _)| seen.insert(*ino));
-            for (ino, kind) in purge.check(path, &std::mem::take(&mut level), deadline).await? {
-                purge.inodes.push(ino);
-                // What was moved out of a directory keeps its later history.
-                let add = |entry: FormerEntry| level.extend((!entry.was_renamed).then(|| inode_of(&entry)));
-                if kind == FileKind::Dir {
-                    each_former(tree, ino, None, add).await?;
-                }
-            }
-        }
+        purge.add(path, &Vec::from_iter(tops.keys().copied())).await?;
+        let dirs = Vec::from_iter(purge.inodes.iter().copied().filter(|ino| tops[ino] == FileKind::Dir));
+        let (mut below, mut seen) = (Vec::new(), BTreeSet::from_iter(tops.into_keys()));
+        let add = |inodes: Vec<Ino>| {
+            below.extend(inodes.into_iter().filter(|ino| seen.insert(*ino)));
+            Ok(())
+        };
+        let progress = reporter.progress(Work::Entries("listing"));
+        progress.set_length(dirs.len() as u64);
+        walk(dirs, &progress, |dir| deleted_in(tree, dir), add).await?;
+        purge.add(path, &below).await?;
         if !purge.inodes.is_empty() {
             purge.add_temporary_files(path, entries).await?;
         }
@@ -140,40 +160,53 @@ impl Purge {
         Ok(false)
     }
 
-    /// The inodes that the server would purge. Halves a refused batch to find the cause.
-    async fn check(
-        &mut self,
-        path: &OsStr,
-        all: &[(Ino, FileKind)],
-        deadline: Instant,
-    ) -> Result<Vec<(Ino, FileKind)>> {
-        let (mut batches, mut accepted) = (Vec::from_iter(all.chunks(HistoryRequest::MAX_PURGED_INODES)), Vec::new());
-        while let Some(batch) = batches.pop() {
-            let inodes = batch.iter().map(|(ino, _)| *ino).collect();
-            match self.tree.session.manage(HistoryRequest::PurgeInodes { inodes, is_dry_run: true }).await {
-                Ok(_) => accepted.extend_from_slice(batch),
-                Err(SessionError::Refused(Refusal::Exists | Refusal::Conflict)) if batch.len() > 1 => {
-                    batches.extend(batch.chunks(batch.len().div_ceil(2)));
-                }
-                Err(SessionError::Refused(Refusal::Conflict)) => bail!(self.describe_keepers(path, batch[0].0).await?),
-                Err(SessionError::Refused(Refusal::Exists)) => match self.tree.linked_inode(path, batch[0].0).await? {
-                    Some(attr) => {
-                        let name = renames::path_of(&self.tree, &self.tree.root_path(path)?, attr).await?;
-                        self.survivors.push(name.map_or("a hard link in another directory".to_owned(), shown));
-                    }
-                    None => {
-                        ensure!(
-                            Instant::now() < deadline,
-                            "a mount still has a deleted file open; close it and try again"
-                        );
-                        tokio::time::sleep(RETRY_INTERVAL).await;
-                        batches.push(batch);
-                    }
-                },
-                Err(error) => return Err(super::explain_refusal(&self.tree.session, error).await),
+    /// Adds those of `inodes` that the server would purge, in their order.
+    async fn add(&mut self, path: &OsStr, inodes: &[Ino]) -> Result<()> {
+        let (deadline, mut verdicts) = (Instant::now() + RELEASE_TIMEOUT, Vec::new());
+        for group in inodes.chunks(CHECKS_IN_FLIGHT * HistoryRequest::MAX_PURGED_INODES) {
+            let batches = group.chunks(HistoryRequest::MAX_PURGED_INODES).collect();
+            let note = |verdict| {
+                verdicts.push(verdict);
+                Ok(())
+            };
+            walk(batches, &ProgressBar::hidden(), |batch| self.check(path, batch, deadline), note).await?;
+        }
+        for verdict in verdicts {
+            match verdict {
+                Verdict::Accepted(batch) => self.inodes.extend_from_slice(batch),
+                Verdict::Survivor(name) => self.survivors.push(name),
             }
         }
-        Ok(accepted)
+        Ok(())
+    }
+
+    /// Halves a refused batch to find the cause.
+    async fn check<'a>(
+        &self,
+        path: &OsStr,
+        batch: &'a [Ino],
+        deadline: Instant,
+    ) -> Result<Visited<&'a [Ino], Verdict<'a>>> {
+        let request = HistoryRequest::PurgeInodes { inodes: batch.to_vec(), is_dry_run: true };
+        let children = match self.tree.session.manage(request).await {
+            Ok(_) => return Ok(Visited::leaf(Some(Verdict::Accepted(batch)))),
+            Err(SessionError::Refused(Refusal::Exists | Refusal::Conflict)) if batch.len() > 1 => {
+                batch.chunks(batch.len().div_ceil(2)).collect()
+            }
+            Err(SessionError::Refused(Refusal::Conflict)) => bail!(self.describe_keepers(path, batch[0]).await?),
+            Err(SessionError::Refused(Refusal::Exists)) => {
+                if let Some(attr) = self.tree.linked_inode(path, batch[0]).await? {
+                    let name = renames::path_of(&self.tree, &self.tree.root_path(path)?, attr).await?;
+                    let name = name.map_or("a hard link in another directory".to_owned(), shown);
+                    return Ok(Visited::leaf(Some(Verdict::Survivor(name))));
+                }
+                ensure!(Instant::now() < deadline, "a mount still has a deleted file open; close it and try again");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                vec![batch]
+            }
+            Err(error) => return Err(super::explain_refusal(&self.tree.session, error).await),
+        };
+        Ok(Visited { output: None, children })
     }
 
     async fn describe_keepers(&self, path: &OsStr, ino: Ino) -> Result<String> {
@@ -210,6 +243,15 @@ async fn former_entries(tree: &Tree, path: &OsStr) -> Result<Vec<FormerEntry>> {
     Ok(entries)
 }
 
-fn inode_of(entry: &FormerEntry) -> (Ino, FileKind) {
-    (entry.version.attr.ino, entry.version.attr.kind)
+/// The inodes that were deleted from a directory. One that was moved out keeps its later history.
+async fn deleted_in(tree: &Tree, dir: Ino) -> Result<Visited<Ino, Vec<Ino>>> {
+    let (mut inodes, mut children) = (Vec::new(), Vec::new());
+    let add = |FormerEntry { version, was_renamed, .. }| {
+        if !was_renamed {
+            inodes.push(version.attr.ino);
+            children.extend((version.attr.kind == FileKind::Dir).then_some(version.attr.ino));
+        }
+    };
+    each_former(tree, dir, None, add).await?;
+    Ok(Visited { output: Some(inodes), children })
 }

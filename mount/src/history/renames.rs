@@ -66,9 +66,8 @@ pub async fn path_of(tree: &Tree, root: &OsStr, mut attr: Attr) -> Result<Option
             if entry.attr.ino == attr.ino && !is_internal(&entry.name) {
                 found = Some(entry.name);
             }
-            Ok::<_, RemoteError>(())
         };
-        tree.each_entry(parent, visit).await?;
+        tree.scan(parent, visit).await?;
         let Some(name) = found else { return Ok(None) };
         names.push(name);
         attr = dir;

@@ -92,11 +92,11 @@ pub async fn run(target: Target<'_>, path: &OsStr, source: Source, mode: Mode) -
         batch.restorer.links.top = Some(top.path.clone());
         let mut around_shares = Vec::new();
         if mode == Mode::Exact {
-            around_shares = prune::run(&batch.restorer, &top, &mut batch.progress).await?;
+            around_shares = prune::run(&batch.restorer, &top, &batch.progress).await?;
             top.current = target.live.find(path).await?;
         }
         batch.restore(vec![top]).await?;
-        prune::remove_directories(&batch.restorer, around_shares, &mut batch.progress).await?;
+        prune::remove_directories(&batch.restorer, around_shares, &batch.progress).await?;
         batch.finish(path).await?;
         anyhow::Ok(existed.then_some(undo))
     };
@@ -133,12 +133,20 @@ pub(super) struct Batch<'a> {
 
 impl<'a> Batch<'a> {
     pub fn new(Target { live, leftovers, reporter }: Target<'a>, mode: Mode, undo: Mark) -> Batch<'a> {
-        let restorer = Restorer { live, leftovers, links: Links::default(), mode, undo, original: None };
+        let restorer = Restorer {
+            live,
+            leftovers,
+            links: Links::default(),
+            mode,
+            undo,
+            original: None,
+            has_old_server: Default::default(),
+        };
         Batch { restorer, progress: Progress::new(reporter), reporter }
     }
 
-    pub async fn restore(&mut self, entries: Vec<Entry>) -> Result<()> {
-        schedule::run(&self.restorer, entries, &mut self.progress).await
+    pub async fn restore(&self, entries: Vec<Entry>) -> Result<()> {
+        schedule::run(&self.restorer, entries, &self.progress).await
     }
 
     /// Refills the shares whose links are back, and waits until the changes are durable. Fails if an entry was skipped.

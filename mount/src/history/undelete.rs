@@ -1,26 +1,44 @@
 //! Chooses what `kfs undelete` brings back, and from which marks.
 
-use super::compare::{self, Change};
-use super::deleted::{self, Directory, FormerNames};
-use super::renames::previous_mark;
+use super::deleted::{self, Directory};
 use super::restore::{Batch, Entry, Mode, Source, Target};
-use super::versions;
-use crate::remote::{LISTINGS_IN_FLIGHT, Tree, child};
+use super::{emptying, versions};
+use crate::remote::place::lookup;
+use crate::remote::{Tree, Visited, child, walk};
+use crate::report::{Reporter, Work};
 use crate::text::shown;
 use anyhow::{Context, Result, bail};
-use futures_util::future::try_join_all;
+use indicatif::ProgressBar;
 use proto::message::{Attr, FileKind, Mark, Version};
-use proto::{Name, Time};
+use proto::{Ino, Name};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 
-/// Removals at most this many seconds apart belong to one deletion.
-const MAX_GAP_SECS: i64 = 5;
 /// SQLite would apply an old journal to the current database.
 pub(super) const JOURNAL_SUFFIXES: [&[u8]; 3] = [b"-journal", b"-wal", b"-shm"];
 
+/// A name that `undelete -r` looks at.
+struct Candidate {
+    place: (Ino, Name),
+    /// Its path, and the directories that have had it.
+    dir: Directory,
+    state: State,
+}
+
+enum State {
+    Present(Box<Attr>),
+    Deleted(Box<Version>),
+    /// Unless the restore has skipped it.
+    Restored,
+}
+
+enum Finding {
+    Missing(Box<Entry>, Candidate),
+    Notice(String),
+}
+
 /// The last version of a deleted path. `None` for an existing directory that is to be refilled.
-pub async fn find_source(tree: &Tree, path: &OsStr, refills: bool) -> Result<Option<Source>> {
+pub async fn find_source(tree: &Tree, path: &OsStr, refills: bool, reporter: &dyn Reporter) -> Result<Option<Source>> {
     if let Some(current) = tree.at(tree.session.mark_now().await?).find(path).await? {
         let advice = match current.kind {
             FileKind::Dir if refills => return Ok(None),
@@ -36,7 +54,9 @@ pub async fn find_source(tree: &Tree, path: &OsStr, refills: bool) -> Result<Opt
         candidates.extend(former.deleted(&BTreeMap::new()).into_iter().map(|(_, version)| version));
     }
     match candidates.into_iter().max_by_key(|version| version.last.at) {
-        Some(version) => Ok(Some(source_of(tree, path, version).await?)),
+        Some(version) => {
+            Ok(Some(source_of(tree, path, version, &reporter.progress(Work::Entries("searching"))).await?))
+        }
         None => Err(versions::not_in_history(tree, path).await),
     }
 }
@@ -57,16 +77,29 @@ pub async fn report_remaining(Target { live, reporter, .. }: Target<'_>, path: &
 pub async fn refill(target: Target<'_>, path: &OsStr) -> Result<usize> {
     let tree = target.live;
     let refilled = async {
-        let mut batch = Batch::new(target, Mode::Keep, tree.session.mark_now().await?);
-        let (mut queue, mut count) = (vec![Directory::open(tree, path, &tree.names(path)?).await?], 0);
-        while !queue.is_empty() {
-            let dirs = queue.split_off(queue.len().saturating_sub(LISTINGS_IN_FLIGHT));
-            let listings = try_join_all(dirs.iter().map(|dir| missing_entries(target, dir))).await?;
-            let (former, missing): (Vec<_>, Vec<_>) = listings.into_iter().unzip();
-            count += missing.iter().map(Vec::len).sum::<usize>();
-            batch.restore(missing.into_iter().flatten().collect()).await?;
-            let below = dirs.iter().zip(former).map(|(dir, former)| subdirectories(target, dir, former));
-            queue.extend(try_join_all(below).await?.into_iter().flatten());
+        let batch = Batch::new(target, Mode::Keep, tree.session.mark_now().await?);
+        let top = Directory::open(tree, path, &tree.names(path)?).await?;
+        let (mut candidates, mut count) = (candidates_in(target, &top).await?, 0);
+        // A directory that comes back can have deleted names of its own.
+        while !candidates.is_empty() {
+            let (mut missing, mut restored) = (Vec::new(), Vec::new());
+            let note = |finding| {
+                match finding {
+                    Finding::Notice(text) => target.reporter.notice(text),
+                    Finding::Missing(entry, candidate) => {
+                        restored.extend((entry.old.kind != FileKind::File).then_some(candidate));
+                        missing.push(*entry);
+                    }
+                }
+                Ok(())
+            };
+            let progress = target.reporter.progress(Work::Entries("searching"));
+            progress.set_length(candidates.len() as u64);
+            walk(candidates, &progress, |candidate| examine(target, candidate, &progress), note).await?;
+            drop(progress);
+            count += missing.len();
+            batch.restore(missing).await?;
+            candidates = restored;
         }
         batch.finish(path).await?;
         anyhow::Ok(count)
@@ -74,25 +107,59 @@ pub async fn refill(target: Target<'_>, path: &OsStr) -> Result<usize> {
     refilled.await.with_context(|| format!("{} is not fully restored (retry with `kfs undelete -r`)", shown(path)))
 }
 
-async fn missing_entries(
-    Target { live, leftovers, reporter }: Target<'_>,
-    dir: &Directory,
-) -> Result<(FormerNames, Vec<Entry>)> {
+async fn examine(
+    target: Target<'_>,
+    candidate: Candidate,
+    progress: &ProgressBar,
+) -> Result<Visited<Candidate, Finding>> {
+    let (live, Candidate { place, mut dir, state }) = (target.live, candidate);
+    let current = match state {
+        State::Present(attr) => Some(*attr),
+        State::Restored => lookup(&live.session, place.0, &place.1).await?,
+        State::Deleted(version) => {
+            let Source { mark, attr, .. } = source_of(live, &dir.path, *version, progress).await?;
+            let entry = Entry { path: dir.path.clone(), place: Some(place.clone()), mark, old: attr, current: None };
+            let restored = Candidate { place, dir, state: State::Restored };
+            return Ok(Visited::leaf(Some(Finding::Missing(Box::new(entry), restored))));
+        }
+    };
+    let reason = match current {
+        Some(attr) if live.is_share_link(&attr).await? => "it is a share; run `kfs undelete -r` on that path",
+        Some(Attr { kind: FileKind::Dir, .. }) if place.1.as_bytes() == b".git" => {
+            "old locks and refs would damage it; use `kfs restore --at WHEN`"
+        }
+        Some(Attr { kind: FileKind::Dir, ino, .. }) if !super::is_internal(&place.1) => {
+            dir.live = Some(ino);
+            return Ok(Visited { output: None, children: candidates_in(target, &dir).await? });
+        }
+        _ => return Ok(Visited::leaf(None)),
+    };
+    Ok(Visited::leaf(Some(Finding::Notice(format!("skipped the deleted names in {}: {reason}", shown(&dir.path))))))
+}
+
+/// The deleted names of a directory, and the current ones that may have more below them.
+async fn candidates_in(Target { live, leftovers, reporter }: Target<'_>, dir: &Directory) -> Result<Vec<Candidate>> {
     let ino = dir.live.with_context(|| format!("{} was deleted meanwhile", shown(&dir.path)))?;
-    let (former, mut names) = tokio::try_join!(dir.former_names(live, None), live.entries(ino))?;
+    let (mut former, mut names) = tokio::try_join!(dir.former_names(live, None), live.entries(ino))?;
     leftovers.discard(&live.session, ino, names.keys()).await;
-    let (deleted, mut entries) = (former.deleted(&names), Vec::new());
+    let present = names.iter().filter(|(_, attr)| attr.kind != FileKind::File);
+    let mut states = Vec::from_iter(present.map(|(name, attr)| (name.clone(), State::Present(Box::new(attr.clone())))));
+    let deleted = former.deleted(&names);
     names.extend(deleted.iter().map(|(name, version)| (name.clone(), version.attr.clone())));
     for (name, version) in deleted {
-        let path = child(&dir.path, &name);
         if is_stale_journal(live, dir, &name, version.last, &names).await? {
-            reporter.notice(format!("skipped {}: an old journal would damage its database", shown(&path)));
-            continue;
+            let path = shown(child(&dir.path, &name));
+            reporter.notice(format!("skipped {path}: an old journal would damage its database"));
+        } else {
+            states.push((name, State::Deleted(Box::new(version))));
         }
-        let Source { mark, attr, .. } = source_of(live, &path, version).await?;
-        entries.push(Entry { path, place: Some((ino, name)), mark, old: attr, current: None });
     }
-    Ok((former, entries))
+    let candidate = |(name, state)| Candidate {
+        dir: former.directory(child(&dir.path, &name), &name, None),
+        place: (ino, name),
+        state,
+    };
+    Ok(states.into_iter().map(candidate).collect())
 }
 
 /// Whether `name` is the journal of one of `names`, and was not deleted together with it.
@@ -112,62 +179,12 @@ async fn is_stale_journal(
     Ok(is_rollback || database.version >= mark.at || tree.linked_inode(&dir.path, database.ino).await?.is_some())
 }
 
-async fn subdirectories(
-    Target { live, reporter, .. }: Target<'_>,
-    dir: &Directory,
-    mut former: FormerNames,
-) -> Result<Vec<Directory>> {
-    let (Some(ino), mut below) = (dir.live, Vec::new()) else { return Ok(Vec::new()) };
-    for (name, attr) in live.entries(ino).await? {
-        let path = child(&dir.path, &name);
-        if live.is_share_link(&attr).await? {
-            reporter.notice(format!(
-                "skipped the deleted names in {}: it is a share; run `kfs undelete -r` on that path",
-                shown(path)
-            ));
-        } else if attr.kind == FileKind::Dir && name.as_bytes() == b".git" {
-            reporter.notice(format!(
-                "skipped the deleted names in {}: old locks and refs would damage it; use `kfs restore --at WHEN`",
-                shown(path)
-            ));
-        } else if attr.kind == FileKind::Dir && !super::is_internal(&name) {
-            below.push(former.directory(path, &name, Some(&attr)));
-        }
-    }
-    Ok(below)
-}
-
-pub(super) async fn source_of(tree: &Tree, path: &OsStr, Version { last, attr, .. }: Version) -> Result<Source> {
+pub(super) async fn source_of(tree: &Tree, path: &OsStr, version: Version, progress: &ProgressBar) -> Result<Source> {
+    let Version { last, attr, .. } = version;
     if attr.kind != FileKind::Dir {
         return Ok(Source { mark: last, attr, original: None });
     }
     let directory = tree.rooted_at(path, attr.ino)?;
-    let mark = before_emptying(&directory, path, last).await?;
+    let mark = Box::pin(emptying::mark_before(tree, path, attr, last, progress)).await?;
     Ok(Source { mark, attr: directory.at(mark).resolve(path).await?, original: None })
-}
-
-/// The last mark that shows a directory can fall in the middle of `rm -r`. Steps back while the directory only shrank.
-pub(super) async fn before_emptying(tree: &Tree, path: &OsStr, last: Mark) -> Result<Mark> {
-    let (mut best, mut mark) = (last, last);
-    while mark.until.secs - mark.time.secs <= MAX_GAP_SECS
-        && let Some(earlier) = previous_mark(tree, path, mark).await?
-        && tree.at(earlier).linked_inode(path, tree.root).await?.is_some()
-    {
-        let (mut has_shrunk, mut has_other_changes, mut last_change) = (false, false, Time::default());
-        compare::walk(&tree.at(earlier), &tree.at(mark), path, |_, change, attr| {
-            has_shrunk |= change == Change::Deleted;
-            has_other_changes |= matches!(change, Change::Added | Change::Modified);
-            last_change = last_change.max(attr.ctime);
-            Ok(())
-        })
-        .await?;
-        if has_other_changes || best.until.secs.saturating_sub(last_change.secs) > MAX_GAP_SECS {
-            break;
-        }
-        if has_shrunk {
-            best = earlier;
-        }
-        mark = earlier;
-    }
-    Ok(best)
 }

@@ -1,14 +1,24 @@
 //! Creates, renames and removes entries by path, in whichever share holds them.
 
-use super::{RemoteError, Tree, means_directory, no_directory};
+use super::{RemoteError, Tree, Visited, means_directory, no_directory, walk};
 use crate::text::printable;
-use futures_util::{StreamExt, TryStreamExt, stream};
-use proto::message::{Attr, Delete, FileKind, NewInode, Op, Owner, Refusal, RenameHow, Upload, View};
+use indicatif::ProgressBar;
+use proto::message::{Attr, Delete, FileKind, Listed, NewInode, Op, Owner, Refusal, RenameHow, Upload, View};
 use proto::{Ino, Name};
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
-const UNLINKS_IN_FLIGHT: usize = 4096;
+/// A step of `rm -r`.
+enum Removal {
+    Delete(Delete),
+    /// Empties the directory `ino`, which `rmdir` removes later.
+    Empty {
+        ino: Ino,
+        depth: usize,
+        rmdir: Delete,
+    },
+}
 
 impl Tree {
     /// The directory that the path's last name stands in, and that name.
@@ -89,6 +99,15 @@ impl Tree {
 
     /// `rm`: with `recursive` directories too, deepest first.
     pub async fn remove(&self, path: &OsStr, recursive: bool) -> Result<(), RemoteError> {
+        self.remove_with_progress(path, recursive, &ProgressBar::hidden()).await
+    }
+
+    pub async fn remove_with_progress(
+        &self,
+        path: &OsStr,
+        recursive: bool,
+        progress: &ProgressBar,
+    ) -> Result<(), RemoteError> {
         if path.as_bytes().split(|b| *b == b'/').rfind(|part| !part.is_empty()) == Some(b".") {
             let reason = "`.` cannot be removed; give the directory's name";
             return Err(RemoteError::BadName { path: printable(path.as_bytes()), reason });
@@ -103,33 +122,34 @@ impl Tree {
         if !recursive {
             return Err(RemoteError::IsDirectory { path: printable(path.as_bytes()) });
         }
-        // A directory stays on the stack, marked, until what was in it is gone.
-        let mut left = vec![(dir, name, attr.ino, false)];
-        while let Some((dir, name, ino, emptied)) = left.pop() {
-            if emptied {
-                tree.call(path, Op::Delete(Delete::Rmdir { dir, name })).await?;
-                continue;
-            }
-            left.push((dir, name, ino, true));
-            let mut files = Vec::new();
-            tree.each_entry(ino, |entry| {
-                match entry.attr.kind {
-                    FileKind::Dir => left.push((ino, entry.name, entry.attr.ino, false)),
-                    _ => files.push(entry.name),
-                }
-                Ok::<_, RemoteError>(())
-            })
-            .await?;
-            // Names do not depend on each other, so they need not wait for each other.
-            let unlink = |name| tree.call(path, Op::Delete(Delete::Unlink { dir: ino, name }));
-            stream::iter(files)
-                .map(unlink)
-                .buffer_unordered(UNLINKS_IN_FLIGHT)
-                .map_ok(drop)
-                .try_collect::<()>()
-                .await?;
+        let mut steps = vec![Removal::Empty { ino: attr.ino, depth: 0, rmdir: Delete::Rmdir { dir, name } }];
+        let mut levels = BTreeMap::<usize, Vec<Removal>>::new();
+        loop {
+            let postpone = |(depth, rmdir)| {
+                progress.inc_length(1);
+                levels.entry(depth).or_default().push(Removal::Delete(rmdir));
+                Ok(())
+            };
+            walk(steps, progress, |step| tree.remove_step(path, step), postpone).await?;
+            let Some((_, deepest)) = levels.pop_last() else { return Ok(()) };
+            steps = deepest;
         }
-        Ok(())
+    }
+
+    async fn remove_step(&self, path: &OsStr, step: Removal) -> Result<Visited<Removal, (usize, Delete)>, RemoteError> {
+        let (dir, depth, rmdir) = match step {
+            Removal::Delete(delete) => return self.call(path, Op::Delete(delete)).await.map(|_| Visited::leaf(None)),
+            Removal::Empty { ino, depth, rmdir } => (ino, depth, rmdir),
+        };
+        let mut children = Vec::new();
+        let add = |Listed { name, attr, .. }| {
+            children.push(match attr.kind {
+                FileKind::Dir => Removal::Empty { ino: attr.ino, depth: depth + 1, rmdir: Delete::Rmdir { dir, name } },
+                _ => Removal::Delete(Delete::Unlink { dir, name }),
+            });
+        };
+        self.scan(dir, add).await?;
+        Ok(Visited { output: Some((depth, rmdir)), children })
     }
 }
 

@@ -14,7 +14,7 @@ use proto::Ino;
 use proto::chunk::{SealedValue, ValuePurpose};
 use proto::message::{
     Extension, HistoryRequest, HistoryResponse, HistoryUsage, Mark, Op, Outcome, Refusal, Response, Snapshot,
-    StoredExtent, View, When,
+    StoredExtent, When,
 };
 use serde::{Deserialize, Serialize};
 
@@ -127,6 +127,14 @@ impl Session {
         }
     }
 
+    /// Sends a create with [`Extension::Restore`]. Fails with `NotUnderstood` if the servers or the relaying mount are older.
+    pub async fn restore_file(&self, create: Op, mark: Mark, ino: Ino) -> Result<Outcome, SessionError> {
+        if matches!(self, Session::Relayed(relay) if relay.machine_version() < Extension::RESTORE_VERSION) {
+            return Err(SessionError::Refused(Refusal::NotUnderstood));
+        }
+        Ok(self.request(create, Some(Extension::Restore { mark, ino })).await?.0)
+    }
+
     /// Sends a request whose response is the usage.
     pub async fn manage(&self, request: HistoryRequest) -> Result<HistoryUsage, SessionError> {
         match self.history(request).await? {
@@ -187,17 +195,25 @@ pub async fn execute(client: &Client, call: Call) -> Result<Output, SessionError
         Call::Request(op, extension) => {
             let reply = match extension {
                 Some(extension) => {
-                    let has_fallback =
-                        matches!(&extension, Extension::History(request) if request.machine_version() > 2);
-                    match client.call_extended(op, extension, &client.patience().bounded(client.timeout())).await {
+                    let has_fallback = match &extension {
+                        Extension::History(request) => request.machine_version() > 2,
+                        other => matches!(other, Extension::Restore { .. }),
+                    };
+                    let patience = client.patience().bounded(client.timeout());
+                    let reply = match is_per_entry(&op, Some(&extension)) {
+                        true => {
+                            client.call_batched(op, Some(extension), Bytes::new(), &patience).await.map_err(Into::into)
+                        }
+                        false => client.call_extended(op, extension, &patience).await,
+                    };
+                    match reply {
                         Err(ExtensionError::Unsupported) if has_fallback => {
                             return Err(SessionError::Refused(Refusal::NotUnderstood));
                         }
                         reply => reply?,
                     }
                 }
-                // Transfers send one of these per file.
-                None if matches!(op, Op::View(View::Extents { .. } | View::Lookup { .. })) => {
+                None if is_per_entry(&op, None) => {
                     client.call_batched(op, None, Bytes::new(), &client.patience()).await?
                 }
                 None => client.call(op, Bytes::new(), &client.patience()).await?,
@@ -211,6 +227,14 @@ pub async fn execute(client: &Client, call: Call) -> Result<Output, SessionError
             let plain = client.keys().open_value(ValuePurpose::SymlinkTarget, &target).map_err(SessionError::failed)?;
             Ok(Output::Plain(plain.into()))
         }
+    }
+}
+
+/// Whether walks and transfers send many such requests at once, which should then share records.
+fn is_per_entry(op: &Op, extension: Option<&Extension>) -> bool {
+    match extension {
+        Some(Extension::At { .. } | Extension::History(HistoryRequest::Former { .. })) => true,
+        _ => *op != Extension::CARRIER && matches!(op, Op::View(_) | Op::Upload(_) | Op::Delete(_)),
     }
 }
 

@@ -16,14 +16,20 @@ use proto::{Ino, Name, Position};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 const PAGE_ENTRIES: u32 = 1000;
+/// A walk asks for hundreds of first pages at once.
+const FIRST_PAGE_ENTRIES: u32 = 128;
 /// A restore writes each page with one request.
 const PAGE_EXTENTS: u32 = Upload::MAX_PIECES as u32;
 const DOWNLOADS_IN_FLIGHT: usize = 16;
 const DOWNLOADS_PER_FILE: usize = 2;
 /// A page of a listing can take half a megabyte.
 pub const LISTINGS_IN_FLIGHT: usize = 8;
+/// The most that one reader has in flight: a page of a listing, or [`DOWNLOADS_PER_FILE`] chunks.
+const READER_BYTES: u64 = 1 << 20;
 
 #[derive(Clone)]
 pub struct Tree {
@@ -33,6 +39,8 @@ pub struct Tree {
     /// How many names of a path lead to `root`.
     depth: usize,
     shares: shares::ShareSessions,
+    /// In bytes. See [`Tree::reserve`].
+    budget: Arc<Semaphore>,
 }
 
 pub struct ExtentPage {
@@ -45,7 +53,8 @@ pub struct ExtentPage {
 
 impl Tree {
     pub fn live(session: Session, root: Ino) -> Tree {
-        Tree { session, root, mark: None, depth: 0, shares: Default::default() }
+        let budget = Arc::new(Semaphore::new(LISTINGS_IN_FLIGHT * READER_BYTES as usize));
+        Tree { session, root, mark: None, depth: 0, shares: Default::default(), budget }
     }
 
     pub fn at(&self, mark: Mark) -> Tree {
@@ -113,12 +122,30 @@ impl Tree {
     pub async fn each_entry<E: From<RemoteError>>(
         &self,
         dir: Ino,
+        each: impl FnMut(Listed) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.list(dir, PAGE_ENTRIES, each).await
+    }
+
+    /// [`Tree::each_entry`] for callers that list many directories at once.
+    pub async fn scan(&self, dir: Ino, mut each: impl FnMut(Listed)) -> Result<(), RemoteError> {
+        let each = |entry| {
+            each(entry);
+            Ok(())
+        };
+        self.list(dir, FIRST_PAGE_ENTRIES, each).await
+    }
+
+    async fn list<E: From<RemoteError>>(
+        &self,
+        dir: Ino,
+        mut limit: u32,
         mut each: impl FnMut(Listed) -> Result<(), E>,
     ) -> Result<(), E> {
         let path = OsStr::new("(directory)");
-        let mut after = None;
+        let (mut after, mut reservation) = (None, None);
         loop {
-            let page = View::Readdir { dir, after: after.take(), limit: PAGE_ENTRIES };
+            let page = View::Readdir { dir, after: after.take(), limit };
             let Outcome::Listing(Listing { entries, end, .. }) = self.call(path, Op::View(page)).await? else {
                 return Err(wrong(path).into());
             };
@@ -127,17 +154,22 @@ impl Tree {
             if end || after.is_none() {
                 return Ok(());
             }
+            if reservation.is_none() {
+                reservation = Some(self.reserve(READER_BYTES).await);
+                limit = PAGE_ENTRIES;
+            }
         }
     }
 
     pub async fn entries(&self, dir: Ino) -> Result<BTreeMap<Name, Attr>, RemoteError> {
         let mut entries = BTreeMap::new();
-        let add = |entry: Listed| {
-            entries.insert(entry.name, entry.attr);
-            Ok::<_, RemoteError>(())
-        };
-        self.each_entry(dir, add).await?;
+        self.scan(dir, |entry| drop(entries.insert(entry.name, entry.attr))).await?;
         Ok(entries)
+    }
+
+    /// Waits for a turn to read this much, which bounds the replies that a walk has in flight. Hold only one at a time.
+    pub async fn reserve(&self, bytes: u64) -> SemaphorePermit<'_> {
+        self.budget.acquire_many(bytes.min(READER_BYTES) as u32).await.expect("nothing closes the semaphore")
     }
 
     pub async fn readlink(&self, ino: Ino) -> Result<Bytes, RemoteError> {

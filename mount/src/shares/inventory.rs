@@ -1,7 +1,7 @@
 //! A listing of a whole remote directory tree.
 
 use crate::remote::session::{BATCH_FILES, BATCHES_IN_FLIGHT};
-use crate::remote::{RemoteError, Tree};
+use crate::remote::{RemoteError, Tree, Visited, walk};
 use crate::report::{Reporter, Work};
 use anyhow::Result;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -11,9 +11,6 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-
-/// More than other walks use: all entries are kept anyway, and most directories are small.
-const LISTINGS_IN_FLIGHT: usize = 64;
 
 pub struct Inventory {
     pub top: Attr,
@@ -32,26 +29,25 @@ pub struct Node {
 impl Inventory {
     pub async fn read(tree: &Tree, top: Ino, reporter: &dyn Reporter) -> Result<Inventory, RemoteError> {
         let bar = reporter.progress(Work::Entries("listing"));
-        let list = async |(above, dir): (PathBuf, Ino)| {
+        let list = |(above, dir): (PathBuf, Ino)| async move {
             let mut nodes = Vec::new();
             let add = |Listed { name, attr, .. }: Listed| {
-                bar.inc_length(1);
-                bar.inc((attr.kind != FileKind::Dir).into());
                 nodes.push(Node { path: above.join(OsStr::from_bytes(name.as_bytes())), dir, name, attr });
-                Ok::<_, RemoteError>(())
             };
-            tree.each_entry(dir, add).await?;
-            bar.inc(1);
-            Ok::<_, RemoteError>(nodes)
+            tree.scan(dir, add).await?;
+            let children =
+                nodes.iter().filter(|node| node.is_dir()).map(|node| (node.path.clone(), node.attr.ino)).collect();
+            Ok(Visited { output: Some((above.iter().count(), nodes)), children })
         };
-        let (mut dirs, mut levels) = (vec![(PathBuf::new(), top)], Vec::new());
-        while !dirs.is_empty() {
-            let level: Vec<Node> =
-                stream::iter(dirs).map(list).buffer_unordered(LISTINGS_IN_FLIGHT).try_concat().await?;
-            dirs = level.iter().filter(|node| node.is_dir()).map(|node| (node.path.clone(), node.attr.ino)).collect();
-            levels.push(level);
-        }
-        Ok(Inventory { top: tree.entry(OsStr::new("."), Op::View(View::Getattr { ino: top })).await?, levels })
+        let mut levels = Vec::new();
+        let add = |(depth, nodes): (usize, Vec<Node>)| {
+            levels.resize_with(levels.len().max(depth + 1), Vec::new);
+            levels[depth].extend(nodes);
+            Ok(())
+        };
+        let attr = tree.entry(OsStr::new("."), Op::View(View::Getattr { ino: top }));
+        let ((), top) = tokio::try_join!(walk(vec![(PathBuf::new(), top)], &bar, list, add), attr)?;
+        Ok(Inventory { top, levels })
     }
 
     pub fn nodes(&self) -> impl Iterator<Item = &Node> {

@@ -15,6 +15,7 @@ mod remote;
 mod script;
 mod shrink;
 mod trace;
+mod tree_commands;
 mod world;
 
 pub use kernel::current_host;

@@ -1,15 +1,14 @@
-//! `kfs get`: lists and creates the directories level by level, then downloads all files.
+//! `kfs get`: lists and creates the directories, then downloads all files.
 
 use super::attributes::{inherit, remote_mode};
 use super::download::{Download, Overwritten, only_mtime};
 use super::flow::{Flow, Rate};
 use super::partial::{Partial, remove_expired};
 use super::{Options, ResumeKey, is_large};
-use crate::remote::{Entry, LISTINGS_IN_FLIGHT, TEMPORARY_PREFIX, Tree, is_temporary, pipeline};
+use crate::remote::{Entry, TEMPORARY_PREFIX, Tree, Visited, is_temporary, pipeline, walk};
 use crate::report::{Reporter, Work};
 use crate::text::{printable, shown};
 use anyhow::{Context, Result, bail, ensure};
-use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use proto::message::{Attr, FileKind};
 use proto::print::PrintError;
@@ -31,9 +30,12 @@ struct Get<'a> {
     reporter: &'a dyn Reporter,
     flow: Flow,
     /// By target, so that the last of several sources with one name wins.
-    files: BTreeMap<PathBuf, Entry>,
-    dirs: Vec<(PathBuf, Entry)>,
+    files: BTreeMap<PathBuf, Box<Entry>>,
+    dirs: Vec<Item>,
 }
+
+/// A local target and its source.
+type Item = (PathBuf, Box<Entry>);
 
 pub async fn get(
     remote: &Tree,
@@ -70,7 +72,7 @@ pub async fn get_one(remote: &Tree, name: &OsStr, file: &Path, reporter: &dyn Re
     let entry = open_file(remote, name).await?;
     let name = Path::new(name).file_name().filter(|_| file.is_dir());
     let mut get = Get::new(Options::default(), reporter);
-    get.files.insert(name.map_or_else(|| file.to_owned(), |name| file.join(name)), entry);
+    get.files.insert(name.map_or_else(|| file.to_owned(), |name| file.join(name)), Box::new(entry));
     get.finish().await
 }
 
@@ -85,10 +87,38 @@ async fn open_file(tree: &Tree, source: &OsStr) -> Result<Entry> {
     Ok(entry)
 }
 
-async fn children((target, dir): &(PathBuf, Entry)) -> Result<Vec<(PathBuf, Entry)>> {
-    let children = dir.children().await?.into_iter();
-    let children = children.filter(|(name, child)| child.attr.kind == FileKind::Dir || !is_temporary(name.as_bytes()));
-    Ok(children.map(|(name, child)| (target.join(OsStr::from_bytes(name.as_bytes())), child)).collect())
+/// Creates and lists a directory. The output is the item, unless it is skipped.
+async fn prepare((target, entry): Item, options: Options) -> Result<Visited<Item, Item>> {
+    let existing = || fs::symlink_metadata(&target).ok();
+    let is_dir = entry.attr.kind == FileKind::Dir;
+    match entry.attr.kind {
+        FileKind::Dir if !options.recursive => bail!("{} is a directory; -r downloads directories", shown(&entry.path)),
+        FileKind::Symlink if !options.recursive => bail!(
+            "{} is a symlink to {}; download its target, or the link itself with -r",
+            shown(&entry.path),
+            printable(&entry.tree.readlink(entry.attr.ino).await?)
+        ),
+        _ if options.no_clobber && existing().is_some_and(|meta| !(is_dir && meta.is_dir())) => {
+            return Ok(Visited::leaf(None));
+        }
+        FileKind::Dir => {}
+        _ => return Ok(Visited::leaf(Some((target, entry)))),
+    }
+    if existing().is_some_and(|meta| meta.is_symlink()) {
+        fs::remove_file(&target).with_context(|| format!("cannot replace {}", shown(&target)))?;
+    }
+    if !target.is_dir() {
+        // The owner must be able to fill it.
+        let created = fs::DirBuilder::new().mode(remote_mode(&entry.attr) | 0o700).create(&target);
+        created.with_context(|| format!("cannot create {}", shown(&target)))?;
+    }
+    let mut children = Vec::new();
+    for (name, child) in entry.children().await? {
+        if child.attr.kind == FileKind::Dir || !is_temporary(name.as_bytes()) {
+            children.push((target.join(OsStr::from_bytes(name.as_bytes())), Box::new(child)));
+        }
+    }
+    Ok(Visited { output: Some((target, entry)), children })
 }
 
 impl<'a> Get<'a> {
@@ -97,46 +127,18 @@ impl<'a> Get<'a> {
     }
 
     async fn add_tree(&mut self, target: PathBuf, top: Entry) -> Result<()> {
-        let mut level = vec![(target, top)];
-        while !level.is_empty() {
-            let listed = self.dirs.len();
-            for (target, entry) in level {
-                self.add(target, entry).await?;
+        let (options, reporter) = (self.options, self.reporter);
+        let add = |(target, entry): Item| {
+            match entry.attr.kind {
+                FileKind::Dir => self.dirs.push((target, entry)),
+                FileKind::File | FileKind::Symlink => drop(self.files.insert(target, entry)),
+                _ => reporter.notice(format!("skipped {}: not a file, directory or symlink", shown(&entry.path))),
             }
-            let listings = stream::iter(&self.dirs[listed..]).map(children);
-            level = listings.buffer_unordered(LISTINGS_IN_FLIGHT).try_concat().await?;
-        }
-        Ok(())
-    }
-
-    async fn add(&mut self, target: PathBuf, entry: Entry) -> Result<()> {
-        let existing = || fs::symlink_metadata(&target).ok();
-        let is_dir = entry.attr.kind == FileKind::Dir;
-        match entry.attr.kind {
-            FileKind::Dir if !self.options.recursive => {
-                bail!("{} is a directory; -r downloads directories", shown(&entry.path))
-            }
-            FileKind::Symlink if !self.options.recursive => bail!(
-                "{} is a symlink to {}; download its target, or the link itself with -r",
-                shown(&entry.path),
-                printable(&entry.tree.readlink(entry.attr.ino).await?)
-            ),
-            _ if self.options.no_clobber && existing().is_some_and(|meta| !(is_dir && meta.is_dir())) => {}
-            FileKind::Dir => {
-                if existing().is_some_and(|meta| meta.is_symlink()) {
-                    fs::remove_file(&target).with_context(|| format!("cannot replace {}", shown(&target)))?;
-                }
-                if !target.is_dir() {
-                    // The owner must be able to fill it.
-                    let created = fs::DirBuilder::new().mode(remote_mode(&entry.attr) | 0o700).create(&target);
-                    created.with_context(|| format!("cannot create {}", shown(&target)))?;
-                }
-                self.dirs.push((target, entry));
-            }
-            FileKind::File | FileKind::Symlink => drop(self.files.insert(target, entry)),
-            _ => self.reporter.notice(format!("skipped {}: not a file, directory or symlink", shown(&entry.path))),
-        }
-        Ok(())
+            Ok(())
+        };
+        let listing = Work::Entries("listing");
+        let progress = if top.attr.kind == FileKind::Dir { reporter.progress(listing) } else { listing.counter() };
+        walk(vec![(target, Box::new(top))], &progress, |item| prepare(item, options), add).await
     }
 
     async fn finish(self) -> Result<()> {
@@ -145,7 +147,7 @@ impl<'a> Get<'a> {
             .reporter
             .progress(Work::Transfer { files: self.files.len(), bytes: sizes.fold(0, u64::saturating_add) });
         let unwritable = |target: &Path| format!("cannot write {}", shown(target));
-        let download = async |(target, file): (&PathBuf, &Entry)| {
+        let download = async |target: &Path, file: &Entry| {
             let mut attempts = 1;
             loop {
                 match self.download(target, file, &bar).await {
@@ -155,7 +157,7 @@ impl<'a> Get<'a> {
                 }
             }
         };
-        let downloaded = pipeline(self.files.iter().map(download)).await;
+        let downloaded = pipeline(self.files.iter().map(|(target, file)| download(target, file))).await;
         BTreeSet::from_iter(self.files.keys().map(|target| dir_of(target))).into_iter().for_each(remove_expired);
         downloaded?;
         self.dirs

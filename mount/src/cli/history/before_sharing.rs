@@ -44,7 +44,7 @@ pub async fn refill(
     let Some(folder) = OriginalFolder::open(home, target.live, path).await? else { return Ok(()) };
     // A directory that comes back can have deleted names of its own.
     loop {
-        let deleted = folder.deleted_below(path).await?;
+        let deleted = folder.deleted_below(path, target.reporter).await?;
         if deleted.is_empty() {
             return Ok(());
         }

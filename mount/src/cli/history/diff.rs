@@ -3,7 +3,7 @@
 use crate::cli::list::to_json;
 use crate::cli::terminal::Terminal;
 use crate::connect::Access;
-use crate::history::compare::{self, Change};
+use crate::history::compare::{self, Change, Pair};
 use crate::history::past;
 use crate::history::when::{self, Moment};
 use crate::location::FolderSync;
@@ -48,22 +48,23 @@ pub async fn run(home: &Tree, args: &DiffArgs, sync: &FolderSync) -> anyhow::Res
         Some(to) => past::open(home, tree, from_ref(path), to, &Terminal::default()).await?,
         None => tree.at(tree.session.mark_now().await?),
     };
-    let (before, after) = (old.find(path).await?, new.find(path).await?);
+    let (before, after) = tokio::try_join!(old.find(path), new.find(path))?;
     anyhow::ensure!(before.is_some() || after.is_some(), "{shown}: no such file or directory in either version");
     if !args.json
-        && let Some(before) = text(&old, path, before).await?
-        && let Some(after) = text(&new, path, after).await?
+        && let Some(before) = text(&old, path, before.as_ref()).await?
+        && let Some(after) = text(&new, path, after.as_ref()).await?
     {
         let diff = similar::TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(&before, &after);
         let name = shown.trim_start_matches('/');
         return print_patch(&diff.unified_diff().header(&format!("a/{name}"), &format!("b/{name}")).to_string());
     }
     past::warn_of_shares(home, &old, from_ref(path), &Terminal::default()).await?;
-    compare::walk(&old, &new, path, |path, change, attr| print_change(path, change, attr, args.json)).await
+    let print = |path: &OsStr, change, attr: &Attr| print_change(path, change, attr, args.json);
+    compare::changes((&old, &new), Pair { path: path.clone(), before, after }, &Terminal::default(), print).await
 }
 
 /// The content of a text file; empty for a missing file, `None` for anything else.
-async fn text(tree: &Tree, path: &OsStr, attr: Option<Attr>) -> anyhow::Result<Option<String>> {
+async fn text(tree: &Tree, path: &OsStr, attr: Option<&Attr>) -> anyhow::Result<Option<String>> {
     let Some(attr) = attr else { return Ok(Some(String::new())) };
     if attr.kind != FileKind::File || attr.size > MAX_TEXT_BYTES || attr.allocated != attr.size {
         return Ok(None);
@@ -73,7 +74,7 @@ async fn text(tree: &Tree, path: &OsStr, attr: Option<Attr>) -> anyhow::Result<O
         content.extend_from_slice(bytes);
         Ok(())
     };
-    tree.read_file(path, &attr, append).await?;
+    tree.read_file(path, attr, append).await?;
     Ok(String::from_utf8(content).ok().filter(|text| !text.contains('\0')))
 }
 
@@ -92,7 +93,6 @@ fn print_patch(patch: &str) -> anyhow::Result<()> {
 
 fn print_change(path: &OsStr, change: Change, attr: &Attr, json: bool) -> anyhow::Result<()> {
     let word = match change {
-        Change::Unchanged => return Ok(()),
         Change::Added => "added",
         Change::Deleted => "deleted",
         Change::Modified => "modified",

@@ -74,7 +74,7 @@ pub fn restore(RestoreArgs { access, at, delete, dry_run, path }: RestoreArgs) -
 pub fn undelete(args: &UndeleteArgs) -> Result<()> {
     for_each_path(Location::find(&args.access, &args.paths)?, Mode::Keep, async |home, target, path, output| {
         emptied_share::refuse_below_deleted_link(target.live, path).await?;
-        let source = match undelete::find_source(target.live, path, args.recursive).await {
+        let source = match undelete::find_source(target.live, path, args.recursive, target.reporter).await {
             Err(error) => Some(before_sharing::find_source(home, target, path, error).await?),
             Ok(source) => source,
         };
@@ -154,7 +154,7 @@ async fn confirm_publishing(live: &Tree, path: &OsStr, source: &Source, at: &Mom
 }
 
 pub(super) async fn list_published(live: &Tree, path: &OsStr, source: &Source) -> Result<()> {
-    restore::plan(live, path, source, Mode::Replace, |step, path| {
+    restore::plan(live, path, source, Mode::Replace, &Terminal::default(), |step, path| {
         proto::errln!("{:<8} {}", verb(step), shown(path));
         Ok(())
     })
@@ -173,7 +173,10 @@ async fn print_plan(home: &Tree, path: &OsStr, at: &Moment, mode: Mode) -> Resul
     let tree = home.enter(path).await?;
     let source = Source::find(home, &tree, path, at, &Terminal::default()).await?;
     proto::errln!("kfs: dry run: restoring {} from version {}", shown(path), source.describe());
-    restore::plan(&tree, path, &source, mode, |step, path| Ok(outln!("{:<8} {}", verb(step), shown(path))?)).await
+    restore::plan(&tree, path, &source, mode, &Terminal::default(), |step, path| {
+        Ok(outln!("{:<8} {}", verb(step), shown(path))?)
+    })
+    .await
 }
 
 fn verb(step: Step) -> &'static str {

@@ -2,7 +2,7 @@
 
 use super::manage::{Scope, change};
 use crate::cli::connection;
-use crate::cli::terminal::ask;
+use crate::cli::terminal::{Terminal, ask};
 use crate::history::editor_files::EditorFiles;
 use crate::history::purge::Purge;
 use crate::history::when::{Moment, describe, local_time};
@@ -154,8 +154,10 @@ async fn purge(session: &Session, before: Option<Moment>, is_confirmed: bool) ->
 }
 
 async fn purge_path(home: &Tree, path: &OsStr, is_confirmed: bool) -> Result<()> {
-    let editor_files = EditorFiles::of(home, path).await.with_context(|| format!("cannot purge {}", shown(path)))?;
-    let purged = purge_versions(home, path, is_confirmed).await;
+    let (terminal, failure) = (Terminal::default(), || format!("cannot purge {}", shown(path)));
+    let (editor_files, purges) = tokio::join!(EditorFiles::of(home, path), Purge::prepare(home, path, &terminal));
+    let editor_files = editor_files.with_context(failure)?;
+    let purged = async { purge_versions(purges.with_context(failure)?, path, is_confirmed).await }.await;
     // Also after a failure: a file that was never saved has only its swap file.
     let listed = editor_files.list().await;
     for copy in listed.iter().flatten() {
@@ -168,12 +170,14 @@ async fn purge_path(home: &Tree, path: &OsStr, is_confirmed: bool) -> Result<()>
     purged.and(listed.map(drop).context("cannot look for editors' swap and backup files; see `kfs ls --deleted`"))
 }
 
-async fn purge_versions(home: &Tree, path: &OsStr, is_confirmed: bool) -> Result<()> {
+async fn purge_versions(purges: Vec<Purge>, path: &OsStr, is_confirmed: bool) -> Result<()> {
     let name = shown(path);
-    let purges = Purge::prepare(home, path).await.with_context(|| format!("cannot purge {name}"))?;
     confirm_purge(&name, is_confirmed).await?;
     for purge in &purges {
-        purge.execute().await.with_context(|| format!("{name} is not fully purged; run the command again"))?;
+        purge
+            .execute(&Terminal::default())
+            .await
+            .with_context(|| format!("{name} is not fully purged; run the command again"))?;
         wait_until_freed(&purge.tree.session).await?;
         purge.tree.call(path, Op::Session(SessionOp::Sync)).await?;
     }

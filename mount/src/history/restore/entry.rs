@@ -1,13 +1,14 @@
 //! Restores one directory entry.
 //!
-//! A file is rebuilt under a temporary name from references to its old chunks, so no content moves. A checked rename
-//! then replaces the current file atomically, unless that has changed.
+//! A file is rebuilt from references to its old chunks, so no content moves. The server does that in one step where it can.
+//! Unless that step fills a free name, the file starts under a temporary one. A checked rename then replaces the current
+//! file atomically, unless that has changed.
 //!
 //! A share can neither reference nor decrypt what the home stores, so a source from before sharing is copied.
 
 use super::links::Links;
 use super::{Leftovers, Mode};
-use crate::history::compare::{same_access, same_content};
+use crate::history::compare::{SMALL_BYTES, children, same_access, same_content};
 use crate::history::is_internal;
 use crate::remote::place::is_link_target;
 use crate::remote::session::{SessionError, ShareCall};
@@ -20,6 +21,7 @@ use proto::message::{
     RenameHow, Source, StoredExtent, Upload, View, WriteAt, XattrHow,
 };
 use proto::{Ino, Name};
+use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
 
 /// Per file.
@@ -44,6 +46,8 @@ pub struct Restorer<'a> {
     pub undo: Mark,
     /// See [`super::Source::original`].
     pub original: Option<Tree>,
+    /// The server has not understood [`Extension::Restore`].
+    pub has_old_server: Cell<bool>,
 }
 
 impl Restorer<'_> {
@@ -64,9 +68,12 @@ impl Restorer<'_> {
         if entry.old.kind != FileKind::Dir {
             return Ok((self.file(entry).await?, Vec::new()));
         }
-        let dir = self.directory(entry).await?;
         let past = self.past(entry.mark);
-        let (old, mut current) = tokio::try_join!(past.entries(entry.old.ino), self.live.entries(dir))?;
+        let (dir, old, mut current) = tokio::try_join!(
+            self.directory(entry),
+            past.entries(entry.old.ino),
+            children(self.live, entry.current.as_ref())
+        )?;
         self.leftovers.discard(&self.live.session, dir, current.keys()).await;
         let children = old.into_iter().filter(|(name, _)| !is_internal(name)).map(|(name, old)| Entry {
             path: child(&entry.path, &name),
@@ -121,7 +128,19 @@ impl Restorer<'_> {
             self.copy_attributes(entry, current).await?;
             return Ok(current.ino);
         }
-        let build = async |dir, name| {
+        if entry.current.is_none()
+            && let Some(copy) = self.copy_on_server(entry, self.replaceable(entry)?).await?
+        {
+            return Ok(copy.ino);
+        }
+        let build = async |dir, name: Name| {
+            if entry.current.is_some()
+                && let Some(copy) = self.copy_on_server(entry, (dir, name.clone())).await?
+            {
+                return Ok(copy);
+            }
+            let downloaded = if self.original.is_some() { u64::MAX } else { SMALL_BYTES };
+            let _reservation = self.live.reserve(entry.old.allocated.min(downloaded)).await;
             let mut copy = self.create(entry, dir, name).await?;
             let mut next = (entry.old.allocated > 0).then_some(0);
             while let Some(from) = next {
@@ -144,6 +163,24 @@ impl Restorer<'_> {
             Ok(copy)
         };
         self.replace(entry, build).await
+    }
+
+    /// Creates the complete file with one request. `None` if the server cannot, and has created nothing.
+    async fn copy_on_server(&self, entry: &Entry, (dir, name): (Ino, Name)) -> Result<Option<Attr>, RemoteError> {
+        let old = &entry.old;
+        if old.kind != FileKind::File || old.has_xattrs || self.original.is_some() || self.has_old_server.get() {
+            return Ok(None);
+        }
+        let create = Op::Upload(Upload::Create { dir, name, new: new_inode(old, None) });
+        match self.live.session.restore_file(create, entry.mark, old.ino).await {
+            Ok(Outcome::Entry(copy)) => return Ok(Some(copy)),
+            Ok(_) => return Err(wrong(&entry.path)),
+            Err(SessionError::Refused(Refusal::NotUnderstood)) => self.has_old_server.set(true),
+            // Separate requests tell an expired mark from a deleted directory.
+            Err(SessionError::Refused(Refusal::TooLarge | Refusal::Stale)) => {}
+            Err(error) => return Err(RemoteError::call(&entry.path)(error)),
+        }
+        Ok(None)
     }
 
     /// Lets `build` make an inode under a temporary name, and renames that to the entry's name.
@@ -181,7 +218,7 @@ impl Restorer<'_> {
     }
 
     async fn create(&self, entry: &Entry, dir: Ino, name: Name) -> Result<Attr, RemoteError> {
-        let Attr { ino, kind, mode, uid, gid, rdev, .. } = entry.old;
+        let Attr { ino, kind, .. } = entry.old;
         let target = match kind {
             FileKind::Symlink => {
                 match self.past(entry.mark).call(&entry.path, Op::View(View::Readlink { ino })).await? {
@@ -191,8 +228,7 @@ impl Restorer<'_> {
             }
             _ => None,
         };
-        let new = NewInode { kind, mode, umask: 0, uid, gid, rdev, target, ino: None, reserved: false };
-        self.change(entry, Upload::Create { dir, name, new }).await
+        self.change(entry, Upload::Create { dir, name, new: new_inode(&entry.old, target) }).await
     }
 
     /// Gives `to` the old extended attributes, ACLs, owner, mode, size and times.
@@ -252,6 +288,10 @@ impl Restorer<'_> {
         let unchanged = Extension::Checked(Expected::of(current));
         self.live.session.request(op, Some(unchanged)).await.map(drop).map_err(RemoteError::call(path))
     }
+}
+
+fn new_inode(&Attr { kind, mode, uid, gid, rdev, .. }: &Attr, target: Option<SealedValue>) -> NewInode {
+    NewInode { kind, mode, umask: 0, uid, gid, rdev, target, ino: None, reserved: false }
 }
 
 fn reference(StoredExtent { offset, len, chunk, chunk_from, key, .. }: StoredExtent) -> Piece {

@@ -1,12 +1,11 @@
 //! Lists what a restore would change.
 
 use super::{Mode, Source};
-use crate::history::compare::{children, same_access, same_content};
-use crate::history::is_internal;
-use crate::remote::{Tree, child};
+use crate::history::compare::{Pair, same_access, same_content};
+use crate::remote::{Tree, Visited, walk};
+use crate::report::{Reporter, Work};
 use anyhow::Result;
 use proto::message::FileKind;
-use std::collections::BTreeSet;
 use std::ffi::OsStr;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -18,20 +17,21 @@ pub enum Step {
     Skip,
 }
 
-/// Visits each step with its path, in name order. Changes of times and extended attributes are not listed.
+/// Reports each step with its path, in name order. Changes of times and extended attributes are not listed.
 pub async fn plan(
     live: &Tree,
     path: &OsStr,
     source: &Source,
     mode: Mode,
-    mut visit: impl FnMut(Step, &OsStr) -> Result<()>,
+    reporter: &dyn Reporter,
+    mut report: impl FnMut(Step, &OsStr) -> Result<()>,
 ) -> Result<()> {
     let (now, past) =
-        (live.at(live.session.mark_now().await?), source.original.as_ref().unwrap_or(live).at(source.mark));
-    let mut left = vec![(path.to_owned(), now.find(path).await?, Some(source.attr.clone()))];
-    while let Some((path, current, old)) = left.pop() {
-        let step = match (&current, &old) {
-            (_, None) if mode != Mode::Exact => continue,
+        &(live.at(live.session.mark_now().await?), source.original.as_ref().unwrap_or(live).at(source.mark));
+    let top = Pair { path: path.to_owned(), before: Some(source.attr.clone()), after: now.find(path).await? };
+    let visit = |pair: Pair| async move {
+        let step = match (&pair.after, &pair.before) {
+            (_, None) if mode != Mode::Exact => return Ok(Visited::leaf(None)),
             (Some(current), _) if live.is_share_link(current).await? => Some(Step::Skip),
             (None, _) => Some(Step::Create),
             (_, None) => Some(Step::Delete),
@@ -39,18 +39,14 @@ pub async fn plan(
                 Some(if mode == Mode::Exact { Step::Replace } else { Step::Skip })
             }
             (Some(current), Some(old)) => {
-                let is_same = same_access(old, current) && same_content(&path, (&past, old), (&now, current)).await?;
+                let is_same =
+                    same_access(old, current) && same_content(&pair.path, (past, old), (now, current)).await?;
                 (!is_same).then_some(Step::Replace)
             }
         };
-        step.map(|step| visit(step, &path)).transpose()?;
-        if step != Some(Step::Skip) {
-            let (mut current, mut old) =
-                tokio::try_join!(children(&now, current.as_ref()), children(&past, old.as_ref()))?;
-            let names =
-                BTreeSet::from_iter(current.keys().chain(old.keys()).filter(|name| !is_internal(name)).cloned());
-            left.extend(names.iter().rev().map(|name| (child(&path, name), current.remove(name), old.remove(name))));
-        }
-    }
-    Ok(())
+        let children = if step == Some(Step::Skip) { Vec::new() } else { pair.children(past, now).await? };
+        anyhow::Ok(Visited { output: step.map(|step| (step, pair.path)), children })
+    };
+    let progress = reporter.progress(Work::Entries("comparing"));
+    walk(vec![top], &progress, visit, |(step, path)| progress.suspend(|| report(step, &path))).await
 }

@@ -1,32 +1,37 @@
 //! Counts a restore's entries and reports the skipped ones.
 
-use super::schedule::ENTRIES_IN_FLIGHT;
-use crate::remote::RemoteError;
+use crate::remote::{RemoteError, VISITS_IN_FLIGHT};
 use crate::report::{Reporter, Work};
 use futures_util::stream::{self, StreamExt};
 use indicatif::ProgressBar;
 use proto::message::Refusal;
+use std::cell::Cell;
 
 pub struct Progress<'a> {
     reporter: &'a dyn Reporter,
-    bar: ProgressBar,
-    failed: u64,
+    pub bar: ProgressBar,
+    failed: Cell<u64>,
 }
 
 impl<'a> Progress<'a> {
     pub fn new(reporter: &'a dyn Reporter) -> Progress<'a> {
         let bar = reporter.progress(Work::Restore);
         bar.set_length(0);
-        Progress { reporter, bar, failed: 0 }
+        Progress { reporter, bar, failed: Cell::new(0) }
     }
 
     pub fn expect(&self, entries: usize) {
         self.bar.inc_length(entries as u64);
     }
 
-    /// Reports a conflict on one entry and continues. Any other error ends the restore.
-    pub fn record<T>(&mut self, result: Result<T, RemoteError>) -> Result<Option<T>, RemoteError> {
+    /// [`Progress::check`] for an entry that no walk counts.
+    pub fn record<T>(&self, result: Result<T, RemoteError>) -> Result<Option<T>, RemoteError> {
         self.bar.inc(1);
+        self.check(result)
+    }
+
+    /// Reports a conflict on one entry and continues. Any other error ends the restore.
+    pub fn check<T>(&self, result: Result<T, RemoteError>) -> Result<Option<T>, RemoteError> {
         let (path, reason) = match result {
             Err(
                 RemoteError::NotFound { path }
@@ -43,17 +48,17 @@ impl<'a> Progress<'a> {
             }
             result => return result.map(Some),
         };
-        self.failed += 1;
+        self.failed.update(|failed| failed + 1);
         self.reporter.notice(format!("skipped {path}: {reason}"));
         Ok(None)
     }
 
     pub async fn record_all(
-        &mut self,
+        &self,
         work: impl ExactSizeIterator<Item = impl Future<Output = Result<(), RemoteError>>>,
     ) -> Result<(), RemoteError> {
         self.expect(work.len());
-        let mut results = stream::iter(work).buffer_unordered(ENTRIES_IN_FLIGHT);
+        let mut results = stream::iter(work).buffer_unordered(VISITS_IN_FLIGHT);
         while let Some(result) = results.next().await {
             self.record(result)?;
         }
@@ -62,7 +67,7 @@ impl<'a> Progress<'a> {
 
     pub fn finish(self) -> anyhow::Result<()> {
         self.bar.finish_and_clear();
-        anyhow::ensure!(self.failed == 0, "some entries were skipped ({})", self.failed);
+        anyhow::ensure!(self.failed.get() == 0, "some entries were skipped ({})", self.failed.get());
         Ok(())
     }
 }

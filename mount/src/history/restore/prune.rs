@@ -2,11 +2,9 @@
 
 use super::entry::{Entry, Restorer};
 use super::progress::Progress;
-use super::schedule::ENTRIES_IN_FLIGHT;
 use crate::history::compare::children;
 use crate::history::is_internal;
-use crate::remote::{RemoteError, child};
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use crate::remote::{RemoteError, Visited, child, walk};
 use proto::message::{Attr, Delete, FileKind, Mark, Op};
 use proto::{Ino, Name};
 use std::cmp::Reverse;
@@ -33,31 +31,26 @@ impl Candidate {
 }
 
 /// Returns the surplus directories that still contain a link to a share.
-pub async fn run(
-    restorer: &Restorer<'_>,
-    top: &Entry,
-    progress: &mut Progress<'_>,
-) -> Result<Vec<Candidate>, RemoteError> {
+pub async fn run(restorer: &Restorer<'_>, top: &Entry, progress: &Progress<'_>) -> Result<Vec<Candidate>, RemoteError> {
     let Some(current) = restorer.live.at(restorer.undo).find(&top.path).await? else { return Ok(Vec::new()) };
-    let mut queue =
-        vec![Candidate { path: top.path.clone(), place: top.place.clone(), current, old: Some(top.old.clone()) }];
-    let (mut running, mut emptied, mut skipped) = (FuturesUnordered::new(), Vec::new(), Vec::new());
-    loop {
-        while running.len() < ENTRIES_IN_FLIGHT
-            && let Some(candidate) = queue.pop()
-        {
-            progress.expect(1);
-            running.push(async move { (visit(restorer, top.mark, &candidate).await, candidate) });
+    let root = Candidate { path: top.path.clone(), place: top.place.clone(), current, old: Some(top.old.clone()) };
+    let prune = |candidate: Candidate| async move {
+        let Some(children) = progress.check(visit(restorer, top.mark, &candidate).await)? else {
+            return Ok(Visited::leaf(Some((candidate, true))));
+        };
+        let is_emptied = candidate.current.kind == FileKind::Dir && candidate.is_surplus();
+        Ok::<_, RemoteError>(Visited { output: is_emptied.then_some((candidate, false)), children })
+    };
+    let (mut emptied, mut skipped) = (Vec::new(), Vec::new());
+    let note = |(candidate, is_skipped): (Candidate, bool)| {
+        match is_skipped {
+            true => skipped.push(candidate.path),
+            false => emptied.push(candidate),
         }
-        let Some((result, candidate)) = running.next().await else { break };
-        match progress.record(result)? {
-            Some(children) => queue.extend(children),
-            None => skipped.push(candidate.path.clone()),
-        }
-        if candidate.current.kind == FileKind::Dir && candidate.is_surplus() {
-            emptied.push(candidate);
-        }
-    }
+        Ok(())
+    };
+    progress.expect(1);
+    walk(vec![root], &progress.bar, prune, note).await?;
     emptied.retain(|dir| !skipped.iter().any(|kept| Path::new(kept).starts_with(&dir.path)));
     remove_directories(restorer, emptied, progress).await
 }
@@ -66,7 +59,7 @@ pub async fn run(
 pub async fn remove_directories(
     restorer: &Restorer<'_>,
     dirs: Vec<Candidate>,
-    progress: &mut Progress<'_>,
+    progress: &Progress<'_>,
 ) -> Result<Vec<Candidate>, RemoteError> {
     let (kept, mut emptied): (Vec<_>, Vec<_>) = dirs.into_iter().partition(|dir| restorer.links.keeps(&dir.path));
     emptied.sort_by_cached_key(|dir| Reverse(dir.depth()));

@@ -6,11 +6,11 @@
 use super::Mode;
 use super::entry::{Entry, Restorer};
 use super::progress::Progress;
-use crate::remote::RemoteError;
 use crate::remote::session::{Session, SessionError};
+use crate::remote::{RemoteError, VISITS_IN_FLIGHT, Visited, walk};
 use crate::text::shown;
 use anyhow::{Result, bail};
-use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use futures_util::stream::{self, StreamExt};
 use indicatif::BinaryBytes;
 use proto::message::{FileKind, Op, Outcome, Refusal, Resource, SessionOp};
 use proto::{Ino, Position};
@@ -19,7 +19,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-pub const ENTRIES_IN_FLIGHT: usize = 64;
 const RETRIES_IN_FLIGHT: usize = 8;
 /// How long a file waits for mounts to release replaced files and reserved quota. A killed client takes a minute.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(75);
@@ -27,39 +26,35 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A file and its further hard links. The replaced file frees its quota only with its last name.
 struct File {
-    entry: Entry,
+    entry: Box<Entry>,
     links: Vec<Entry>,
 }
 
-pub async fn run(restorer: &Restorer<'_>, mut queue: Vec<Entry>, progress: &mut Progress<'_>) -> Result<()> {
-    let (mut running, mut directories) = (FuturesUnordered::new(), Vec::new());
-    let mut deferred = BTreeMap::<(Ino, Position), File>::new();
-    let mut defer = |entry: Entry| match deferred.get_mut(&(entry.old.ino, entry.old.version)) {
-        Some(file) => file.links.push(entry),
-        None => drop(deferred.insert((entry.old.ino, entry.old.version), File { entry, links: Vec::new() })),
-    };
-    progress.expect(queue.len());
-    loop {
-        while running.len() < ENTRIES_IN_FLIGHT
-            && let Some(entry) = queue.pop()
-        {
-            if entry.old.kind != FileKind::Dir && (entry.old.nlink > 1 || restorer.mode != Mode::Keep && grows(&entry))
-            {
-                defer(entry);
-            } else {
-                running.push(async move { (restorer.restore(&entry).await, entry) });
+/// Work for after the walk.
+enum Deferred {
+    File(Box<Entry>),
+    /// The attributes of the directory with this live inode.
+    Directory(Box<Entry>, Ino),
+}
+
+pub async fn run(restorer: &Restorer<'_>, entries: Vec<Entry>, progress: &Progress<'_>) -> Result<()> {
+    let (mut files, mut directories) = (BTreeMap::<(Ino, Position), File>::new(), Vec::new());
+    let defer = |work| {
+        match work {
+            Deferred::Directory(entry, ino) => directories.push((entry, ino)),
+            Deferred::File(entry) => {
+                progress.expect(1);
+                match files.get_mut(&(entry.old.ino, entry.old.version)) {
+                    Some(file) => file.links.push(*entry),
+                    None => drop(files.insert((entry.old.ino, entry.old.version), File { entry, links: Vec::new() })),
+                }
             }
         }
-        let Some((result, entry)) = running.next().await else { break };
-        if entry.old.kind != FileKind::Dir && exceeds_quota(&result) {
-            defer(entry);
-        } else if let Some((ino, children)) = progress.record(result)?.filter(|_| entry.old.kind == FileKind::Dir) {
-            progress.expect(children.len());
-            queue.extend(children);
-            directories.push((entry, ino));
-        }
-    }
-    let (mut growing, mut shrinking): (Vec<_>, Vec<_>) = deferred.into_values().partition(|file| grows(&file.entry));
+        Ok(())
+    };
+    progress.expect(entries.len());
+    walk(entries, &progress.bar, |entry| visit(restorer, entry, progress), defer).await?;
+    let (mut growing, mut shrinking): (Vec<_>, Vec<_>) = files.into_values().partition(|file| grows(&file.entry));
     // In these orders the free quota that is needed at any time is smallest.
     shrinking.sort_by_key(|file| file.entry.old.allocated);
     growing.sort_by_key(|file| Reverse(current_bytes(&file.entry)));
@@ -70,10 +65,27 @@ pub async fn run(restorer: &Restorer<'_>, mut queue: Vec<Entry>, progress: &mut 
     Ok(progress.record_all(directories.iter().map(|(entry, ino)| restorer.finish_directory(entry, *ino))).await?)
 }
 
-async fn restore_files(restorer: &Restorer<'_>, files: &[File], progress: &mut Progress<'_>) -> Result<()> {
+async fn visit(restorer: &Restorer<'_>, entry: Entry, progress: &Progress<'_>) -> Result<Visited<Entry, Deferred>> {
+    if entry.old.kind == FileKind::Dir {
+        let Some((ino, children)) = progress.check(restorer.restore(&entry).await)? else {
+            return Ok(Visited::leaf(None));
+        };
+        return Ok(Visited { output: Some(Deferred::Directory(Box::new(entry), ino)), children });
+    }
+    if entry.old.nlink <= 1 && (restorer.mode == Mode::Keep || !grows(&entry)) {
+        let result = restorer.restore(&entry).await;
+        if !exceeds_quota(&result) {
+            progress.check(result)?;
+            return Ok(Visited::leaf(None));
+        }
+    }
+    Ok(Visited::leaf(Some(Deferred::File(Box::new(entry)))))
+}
+
+async fn restore_files(restorer: &Restorer<'_>, files: &[File], progress: &Progress<'_>) -> Result<()> {
     // Retrying within each group keeps the order roughly intact.
-    for group in files.chunks(4 * ENTRIES_IN_FLIGHT) {
-        let refused = attempt(restorer, group.iter().collect(), ENTRIES_IN_FLIGHT, progress).await?;
+    for group in files.chunks(VISITS_IN_FLIGHT) {
+        let refused = attempt(restorer, group.iter().collect(), VISITS_IN_FLIGHT, progress).await?;
         for file in attempt(restorer, refused, RETRIES_IN_FLIGHT, progress).await? {
             let (bytes, deadline) = (file.entry.old.allocated, Instant::now() + RELEASE_TIMEOUT);
             while !attempt(restorer, vec![file], 1, progress).await?.is_empty() {
@@ -96,7 +108,7 @@ async fn attempt<'f>(
     restorer: &Restorer<'_>,
     files: Vec<&'f File>,
     in_flight: usize,
-    progress: &mut Progress<'_>,
+    progress: &Progress<'_>,
 ) -> Result<Vec<&'f File>, RemoteError> {
     let restore = |file: &'f File| async move {
         let first = restorer.restore(&file.entry).await.map(|(ino, _)| ino);

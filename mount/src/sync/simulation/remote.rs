@@ -141,7 +141,7 @@ impl RemoteUsers {
                 return granted.map(drop);
             }
             Command::Undelete(_) => {
-                (undelete::find_source(&live, &path, false).await?.context("it exists")?, Mode::Keep)
+                (undelete::find_source(&live, &path, false, &Silent).await?.context("it exists")?, Mode::Keep)
             }
             Command::Restore { deletes, .. } => {
                 let mark = *self.first_marks.get(&live.root.namespace()).context("the share is new")?;
@@ -205,7 +205,7 @@ impl RemoteUsers {
     }
 }
 
-async fn replace(tree: &Tree, path: &OsStr, bytes: &[u8]) -> Result<()> {
+pub async fn replace(tree: &Tree, path: &OsStr, bytes: &[u8]) -> Result<()> {
     let ((dir, name), uploader, flow) = (tree.parent(path).await?, uploader(tree), Flow::new(Rate::default()));
     let target =
         Target { dir, name, mode: 0o644, mtime: None, overwrite: Overwrite::Always, inherit: Inherit::Nothing };
@@ -220,7 +220,7 @@ fn uploader(tree: &Tree) -> Uploader {
     Uploader::tagged(client.clone(), "000000000000-")
 }
 
-fn grant_to_bob(state_dir: &Path) -> Grant {
+pub fn grant_to_bob(state_dir: &Path) -> Grant {
     let (member, state_dir) = (user_name(User::Bob), state_dir.to_owned());
     Grant { member, role: Role::Writer, name: None, fingerprint: None, state_dir }
 }
