@@ -27,6 +27,7 @@ pub mod sys;
 mod text;
 pub mod tier;
 mod transfer;
+mod watch;
 mod worker;
 
 use std::ffi::OsString;

@@ -3,13 +3,13 @@
 use super::author;
 use super::list::kind_name;
 use crate::connect::Access;
-use crate::history::is_internal;
 use crate::history::when::local_time;
-use crate::remote::{PAGE_INTERVAL, Remote, hide_paths, hide_temporary, names};
+use crate::remote::Remote;
 use crate::text::{printable, shown};
+use crate::watch::{Select, Watch, WatchError};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse};
-use proto::{Name, errln, outln};
+use proto::message::{Change, ChangeKind, FeedCursor};
+use proto::{errln, outln};
 use serde_json::json;
 use std::ffi::OsString;
 
@@ -20,6 +20,9 @@ pub(super) struct WatchArgs {
     /// Resume after the change that was printed with this cursor [default: now].
     #[arg(long, value_name = "CURSOR")]
     since: Option<FeedCursor>,
+    /// Print only finished files: closed after writing, uploaded, or moved here.
+    #[arg(long)]
+    closed: bool,
     /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
@@ -32,43 +35,30 @@ pub(super) struct WatchArgs {
 }
 
 pub(super) async fn run(remote: &Remote, args: &WatchArgs) -> anyhow::Result<()> {
-    let path = remote.feed_path(&args.path)?;
-    // The part of the argument that leads to the namespace's root.
-    let mut prefix = Vec::from_iter(names(&args.path)?.iter().map(Name::as_bytes)).join(&b'/');
-    prefix.truncate(prefix.len() - path.len());
-    let (head, _) = remote.client.feed_head().await?;
-    if args.since.is_none() {
-        remote.resolve(&args.path).await?;
-    }
-    let mut after = args.since.unwrap_or(head);
-    errln!("kfs: watching {} from cursor {after}", shown(&args.path));
+    let select = if args.closed { Select::Finished } else { Select::All };
+    let mut watch = Watch::open(remote, &args.path, args.since, select).await.map_err(flatten)?;
+    errln!("kfs: watching {} from cursor {}", shown(&args.path), watch.cursor());
     loop {
-        let response = remote.client.feed(FeedRequest::Changes { after, path: path.clone(), wait: true }).await?;
-        let FeedResponse::Page { changes, next, is_head } = response else {
-            outln!("{}", if args.json { r#"{"kind":"reset"}"# } else { "reset" })?;
-            let cause = match response {
-                FeedResponse::Expired => "has expired",
-                _ => "belongs to another tree, or the server was restored to an earlier state",
-            };
-            anyhow::bail!("the cursor {after} {cause}; watch again without --since, then rescan the files");
-        };
-        for change in changes.into_iter().filter_map(hide_temporary).filter_map(hide_internal) {
-            outln!("{}", format(&change, &prefix, args))?;
-        }
-        after = next;
-        if is_head {
-            tokio::time::sleep(PAGE_INTERVAL).await;
+        match watch.next().await {
+            Ok(change) => outln!("{}", format(&change, args))?,
+            Err(error @ (WatchError::Expired(_) | WatchError::Diverged(_) | WatchError::BecameShare(_))) => {
+                outln!("{}", if args.json { r#"{"kind":"reset"}"# } else { "reset" })?;
+                anyhow::bail!("{error}; watch again without --since, then rescan the files");
+            }
+            Err(error) => return Err(flatten(error)),
         }
     }
 }
 
-fn hide_internal(change: Change) -> Option<Change> {
-    hide_paths(change, |path| {
-        path.split(|byte| *byte == b'/').any(|part| Name::new(part).is_ok_and(|name| is_internal(&name)))
-    })
+/// The caller adds advice to a `RemoteError`.
+fn flatten(error: WatchError) -> anyhow::Error {
+    match error {
+        WatchError::Remote(error) => error.into(),
+        error => error.into(),
+    }
 }
 
-fn format(change: &Change, prefix: &[u8], args: &WatchArgs) -> String {
+fn format(change: &Change, args: &WatchArgs) -> String {
     let kind = match change.kind {
         ChangeKind::Create => "create",
         ChangeKind::Write => "write",
@@ -76,25 +66,22 @@ fn format(change: &Change, prefix: &[u8], args: &WatchArgs) -> String {
         ChangeKind::Delete => "delete",
         ChangeKind::Rename | ChangeKind::Replace => "rename",
         ChangeKind::Exchange => "exchange",
+        ChangeKind::Close => "close",
         _ => "rescan",
-    };
-    let absolute = |path: &[u8]| {
-        let parts = [prefix.strip_suffix(b"/").unwrap_or(prefix), path].into_iter().filter(|part| !part.is_empty());
-        [b"/".to_vec(), Vec::from_iter(parts).join(&b'/')].concat()
     };
     let (cursor, time) = (change.cursor.to_string(), local_time(change.time));
     if !args.json {
-        let mut fields = Vec::from_iter(change.paths().map(|path| printable(&absolute(path))));
+        let mut fields = Vec::from_iter(change.paths().map(printable));
         fields.extend(args.author.then(|| author::label(change.author.as_ref())));
         return format!("{cursor}\t{time}\t{kind}\t{}", fields.join("\t"));
     }
     let mut object = json!({ "cursor": cursor, "time": time, "kind": kind, "type": kind_name(change.file_kind) });
     object["author"] = author::to_json(change.author.as_ref());
     for (key, path) in [("path", Some(&change.path)), ("from", change.from.as_ref())] {
-        let Some(path) = path.map(|path| absolute(path)) else { continue };
-        object[key] = String::from_utf8_lossy(&path).into();
-        if std::str::from_utf8(&path).is_err() {
-            object[format!("{key}_base64")] = BASE64_STANDARD.encode(&path).into();
+        let Some(path) = path else { continue };
+        object[key] = String::from_utf8_lossy(path).into();
+        if std::str::from_utf8(path).is_err() {
+            object[format!("{key}_base64")] = BASE64_STANDARD.encode(path).into();
         }
     }
     object.to_string()
