@@ -11,6 +11,7 @@ pub mod members;
 mod mirror;
 mod past_links;
 mod pins;
+mod primary;
 mod relocate;
 mod resets;
 mod room;
@@ -19,8 +20,10 @@ mod source;
 mod volumes;
 mod writers;
 
+pub use crate::remote::place::shown_mode;
 pub use directory::is_virtual;
 pub use history::{is_past, past_attr_ttl};
+pub use primary::make_primary;
 pub use resets::Resets;
 pub use router::{Entry, RouteError, Router};
 pub use source::{close, enter};

@@ -82,6 +82,23 @@ fn a_link_beyond_the_first_search_is_found_too() {
 }
 
 #[test]
+fn a_copy_stays_a_symlink_however_far_the_original_is() {
+    let user = owner("dircopier");
+    let body = r#"deep=$(seq -s / 12); mkdir -p $deep
+        copies_stay() { cd "$1"; tar c -C $deep real | tar x; mv real untarred; cp -a $deep/real team; sync .
+            cd "$2"; test -L team; test -L untarred; rm -r team untarred; test ! -L $deep/real; grep one $deep/real/sub/plan; }
+        cd "$1"; test "$(stat -c %a work/team)" = 777; mv work/team $deep/real; copies_stay "$1" "$2"
+        # The link of an earlier release.
+        cd "$1"; ln -sfn .kfs-shared/dircopier/team $deep/real; copies_stay "$1" "$3"
+        cd "$1"; cp -al $deep/real twin; test -L "$4/twin"; fails 'hard link' kfs share --primary twin; rm twin
+        kfs share --primary $deep/real; cp -a $deep/real chosen; kfs share --primary chosen
+        fails 'not a link' kfs share --primary work; fails 'not a link' kfs share --primary chosen/sub
+        cd "$5"; test -L $deep/real; test ! -L chosen"#;
+    let [a, b, c, d] = [(); 4].map(|()| mount_again("dircopier", &user, ""));
+    user.run(body, &[mount("dircopier", &user.state, "").path(), a.path(), b.path(), c.path(), d.path()]);
+}
+
+#[test]
 fn the_past_of_a_parent_includes_the_share() {
     let body = r#"kfs snapshot create daily; grep one .kfs-history/now/work/team/sub/plan
         echo two > work/team/sub/plan; grep two .kfs-history/now/work/team/sub/plan; diff -r work/.kfs-history/now work

@@ -2,7 +2,7 @@
 
 use super::terminal::Terminal;
 use crate::connect::Access;
-use crate::remote::place::Place;
+use crate::remote::place::{Place, shown_mode};
 use crate::remote::{Tree, Usage, is_moved, names};
 use crate::report::{Reporter, Work};
 use crate::text::printable;
@@ -144,7 +144,7 @@ pub(super) async fn stat(remote: &Tree, args: &StatArgs) -> anyhow::Result<()> {
         outln!("  File: {}", printable(path.as_bytes()))?;
         outln!("  Kind: {}  Inode: {}  Links: {}", kind_name(attr.kind), attr.ino.0, attr.nlink)?;
         outln!("  Size: {}  Stored: {}", attr.size, attr.allocated)?;
-        outln!("  Mode: {:04o}  Uid: {}  Gid: {}", attr.mode, owner(attr.uid), owner(attr.gid))?;
+        outln!("  Mode: {:04o}  Uid: {}  Gid: {}", shown_mode(attr.kind, attr.mode), owner(attr.uid), owner(attr.gid))?;
         outln!("Access: {}", civil(attr.atime))?;
         outln!("Modify: {}", civil(attr.mtime))?;
         outln!("Change: {}", civil(attr.ctime))?;
@@ -201,7 +201,7 @@ pub(super) fn long_line(name: &[u8], attr: &Attr) -> String {
     };
     format!(
         "{kind}{} {:>3} {:>6} {:>6} {:>12} {} {}",
-        permissions(attr.mode),
+        permissions(shown_mode(attr.kind, attr.mode)),
         attr.nlink,
         owner(attr.uid),
         owner(attr.gid),
@@ -246,7 +246,7 @@ pub(super) fn to_json(name: &[u8], attr: &Attr) -> serde_json::Value {
     let exact = std::str::from_utf8(name).err().map(|_| BASE64_STANDARD.encode(name));
     json!({
         "name": String::from_utf8_lossy(name), "name_base64": exact,
-        "kind": kind_name(attr.kind), "ino": attr.ino.0, "mode": attr.mode, "nlink": attr.nlink, "uid": number(attr.uid), "gid": number(attr.gid), "size": attr.size,
+        "kind": kind_name(attr.kind), "ino": attr.ino.0, "mode": shown_mode(attr.kind, attr.mode), "nlink": attr.nlink, "uid": number(attr.uid), "gid": number(attr.gid), "size": attr.size,
         "allocated": attr.allocated, "atime": time(attr.atime), "mtime": time(attr.mtime), "ctime": time(attr.ctime),
         "rdev": crate::remote::place::device_number(attr), "version": attr.version.to_string(),
     })

@@ -8,8 +8,8 @@ use crate::location::Location;
 use crate::program::journal_dir;
 use crate::remote::place::{path_of, share_path};
 use crate::remote::{Tree, pipeline};
-use crate::shares::Resets;
 use crate::shares::members::{self, Grant};
+use crate::shares::{Resets, make_primary};
 use anyhow::{Context, Result};
 use proto::keys::ShareSecret;
 use proto::message::{Member, Role, UserName};
@@ -75,6 +75,9 @@ pub(super) struct ShareArgs {
     /// Make this user the share's owner. It keeps its path, history and members, and you keep read-write access.
     #[arg(long, value_parser = UserName::new, value_name = "USER", conflicts_with_all = ["member", "rw", "name"])]
     transfer: Option<UserName>,
+    /// Make PATH the link that mounts with `share_dirs` show as the share's directory.
+    #[arg(long, conflicts_with_all = ["member", "rw", "name", "transfer", "fingerprint"])]
+    primary: bool,
     /// The name under /Shared/OWNER [default: the folder's name].
     #[arg(long)]
     name: Option<OsString>,
@@ -83,12 +86,21 @@ pub(super) struct ShareArgs {
     fingerprint: Option<String>,
     /// The folder: a path in a mount or synced folder, or a remote path.
     path: OsString,
-    #[arg(value_parser = UserName::new, value_name = "USER", required_unless_present = "transfer")]
+    #[arg(value_parser = UserName::new, value_name = "USER", required_unless_present_any = ["transfer", "primary"])]
     member: Option<UserName>,
 }
 
 pub(super) fn run(command: Command) -> Result<()> {
     match command {
+        Command::Share(ShareArgs { access, path, primary: true, .. }) => {
+            connection::change(Location::find(&access, &[path])?, async |home, paths| {
+                let share = path_of(&make_primary(home, &paths[0], &Terminal::default()).await?);
+                Ok(outln!(
+                    "{} is the primary link to {share}; mount again to see the change",
+                    crate::text::shown(&paths[0])
+                )?)
+            })
+        }
         Command::Share(args) => share(args),
         Command::Unshare { access, path, member, delete: _ } => {
             connection::change(Location::find(&access, &[path])?, async |home, paths| {
@@ -116,7 +128,7 @@ pub(super) fn run(command: Command) -> Result<()> {
     }
 }
 
-fn share(ShareArgs { access, rw, transfer, name, fingerprint, path, member }: ShareArgs) -> Result<()> {
+fn share(ShareArgs { access, rw, transfer, primary: _, name, fingerprint, path, member }: ShareArgs) -> Result<()> {
     let role = if rw { Role::Writer } else { Role::Reader };
     let name = name.map(|name| Name::new(name.as_bytes())).transpose().context("invalid --name")?;
     let state_dir = journal_dir().context("no directory for known keys; set XDG_STATE_HOME or HOME")?;

@@ -191,7 +191,7 @@ fn unmapped_attr(stat: &Stat) -> FileAttr {
         ctime: system_time(stat.ctime),
         crtime: UNIX_EPOCH,
         kind: file_type(stat.kind),
-        perm: (stat.mode & 0o7777) as u16,
+        perm: (crate::shares::shown_mode(stat.kind, stat.mode) & 0o7777) as u16,
         nlink: stat.nlink,
         uid: stat.uid,
         gid: stat.gid,

@@ -39,6 +39,14 @@ pub fn is_link_target(target: &[u8]) -> bool {
     target.strip_prefix(ALIAS.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"))
 }
 
+/// The mode of the link that stands for the folder itself. A restore keeps it, but no system call can give it to a copy.
+pub const PRIMARY_LINK_MODE: u32 = 0o1777;
+
+/// The permission bits, without the tag of [`PRIMARY_LINK_MODE`].
+pub fn shown_mode(kind: FileKind, mode: u32) -> u32 {
+    if kind == FileKind::Symlink { mode & 0o777 } else { mode }
+}
+
 /// The tag that `kfs share` stores as `rdev` in its copy of a directory. Only untagged directories have 0.
 pub fn source_tag(dir: Ino) -> u32 {
     let [a, b, c, d, ..] = *blake3::hash(&dir.0.to_le_bytes()).as_bytes();

@@ -7,7 +7,7 @@ use super::inventory::{Inventory, Node};
 use super::mirror::Mirror;
 use super::room::{self, HistoryCost};
 use super::writers;
-use crate::remote::place::{is_link_target, link_target, lookup, path_of};
+use crate::remote::place::{PRIMARY_LINK_MODE, is_link_target, link_target, lookup, path_of};
 use crate::remote::session::{SessionError, ShareCall};
 use crate::remote::{RemoteError, Tree, moved_name, names, pipeline};
 use crate::report::Reporter;
@@ -254,7 +254,7 @@ impl<'a> Folder<'a> {
         let target = Some(session.encrypt(ValuePurpose::SymlinkTarget, link_target(share).into()).await?);
         let new = NewInode {
             kind: FileKind::Symlink,
-            mode: 0o777,
+            mode: PRIMARY_LINK_MODE,
             umask: 0,
             uid,
             gid,

@@ -6,12 +6,13 @@ use crate::error::FsError;
 use crate::fs::Fs;
 use crate::fs::meta::PAGE_ENTRIES;
 use bytes::Bytes;
-use proto::Name;
 use proto::message::Refusal;
+use proto::{Name, Position};
 
 #[derive(Default)]
 pub struct Scanned {
-    pub entries: Vec<(Name, Stat)>,
+    /// Each with the position of the last change to its content.
+    pub entries: Vec<(Name, Stat, Position)>,
     /// The offset of the next page.
     pub next: Option<u64>,
 }
@@ -36,7 +37,8 @@ impl Fs {
         };
         let Some(page) = page else { return Ok(Scanned::default()) };
         let listed = page.behind(offset).unwrap_or_default().iter();
-        let entries = listed.map(|entry| (entry.name.clone(), self.stored_stat(&entry.attr))).collect();
+        let entries =
+            listed.map(|entry| (entry.name.clone(), self.stored_stat(&entry.attr), entry.attr.version)).collect();
         Ok(Scanned { entries, next: page.next() })
     }
 
@@ -74,7 +76,7 @@ impl Fs {
         let mut next = Some(0);
         while let Some(offset) = next {
             let page = self.scan(dir.0, offset, PAGE_ENTRIES, patience).await?;
-            if let Some((name, stat)) = page.entries.into_iter().find(|(_, stat)| stat.ino == ino) {
+            if let Some((name, stat, _)) = page.entries.into_iter().find(|(_, stat, _)| stat.ino == ino) {
                 self.client().names().note(dir, name.as_bytes(), stored, stat.kind);
                 return Ok(Some((kernel.shown_ino(dir), name)));
             }

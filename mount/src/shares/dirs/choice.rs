@@ -1,8 +1,10 @@
 //! Chooses the one link per share that appears as its directory. It does no I/O.
 //!
-//! The oldest known link wins. A link that has lost stays a symlink, so it does not change its type during an `rm -r`.
+//! The primary link wins, or else the oldest. A link that has lost stays a symlink, so it does not change its type during
+//! an `rm -r`.
 
 use crate::fs::Stat;
+use crate::remote::place::PRIMARY_LINK_MODE;
 use lru::LruCache;
 use proto::{Name, NamespaceId};
 use std::collections::BTreeMap;
@@ -53,10 +55,10 @@ impl Choices {
         if let Some(verdict) = self.verdict(&link) {
             return verdict;
         }
-        match self.chosen.get(&link.share).map(|chosen| &chosen.stat) {
+        match self.chosen.get(&link.share) {
             // A listing has the name from before a rename.
-            Some(chosen) if chosen.ino == link.stat.ino && link.stat.nlink == 1 => true,
-            Some(chosen) if chosen.ino == link.stat.ino || chosen.mtime <= link.stat.mtime => {
+            Some(chosen) if chosen.stat.ino == link.stat.ino && link.stat.nlink == 1 => true,
+            Some(chosen) if chosen.stat.ino == link.stat.ino || link.has_twin() || chosen.rank() <= link.rank() => {
                 self.losers.put(link.stat.ino, ());
                 false
             }
@@ -97,9 +99,18 @@ impl Choices {
 }
 
 impl Link {
-    /// `kfs share` renames its link into place, which advances the ctime. `cp -r` and `ln -s` do not.
-    pub fn looks_copied(&self) -> bool {
-        self.stat.ctime == self.stat.mtime
+    pub fn is_primary(&self) -> bool {
+        self.stat.mode == PRIMARY_LINK_MODE
+    }
+
+    /// After `cp -al`, nothing tells the original name from the copy.
+    pub fn has_twin(&self) -> bool {
+        self.stat.nlink > 1
+    }
+
+    /// The lowest wins. Only whole seconds count, because `tar` rounds a copy's time down.
+    pub fn rank(&self) -> (bool, i64) {
+        (!self.is_primary(), self.stat.mtime.secs)
     }
 
     pub fn is_at(&self, dir: u64, name: &[u8]) -> bool {

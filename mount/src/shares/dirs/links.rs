@@ -7,9 +7,11 @@ use crate::error::FsError;
 use crate::fs::{Past, ROOT, Stat, unless_removed};
 use crate::history::is_internal;
 use crate::remote::place::{is_link_target, is_visible, link_target};
+use crate::shares::primary;
 use crate::shares::volumes::{Volumes, lock};
+use crate::text::printable;
 use lru::LruCache;
-use proto::message::{Attr, FileKind, Role, ShareInfo};
+use proto::message::{Attr, FileKind, ShareInfo};
 use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -106,14 +108,23 @@ impl Links {
             return Ok(is_dir.then_some(link));
         }
         let _turn = self.turn(patience).await?;
+        // `rm -r` of a copy must not empty the share, so a link in doubt stays a symlink.
+        let is_in_doubt = || (!link.is_primary() || link.has_twin()) && self.choices().get(share).is_none();
         // Cached listings must stay readable during an outage, when no search is possible.
-        if !home.serves_stale() && self.follow(share, patience).await?.is_none() {
-            let is_complete = self.search(dir, Reach::Nearby, patience).await?;
-            // The original may be further away, and `rm -r` of a copy must not empty the share.
-            if !is_complete && link.looks_copied() {
-                self.choices().reject(&link);
-                return Ok(None);
+        if !home.serves_stale() {
+            self.follow(share, patience).await?;
+            if is_in_doubt() && !self.was_missed(share, Reach::Far) {
+                self.search(dir, Reach::Far, patience).await?;
             }
+        }
+        if is_in_doubt() {
+            tracing::warn!(
+                "share_dirs shows {} as a symlink, because it may be a copy; if it is the shared folder, run `kfs share \
+                 --primary` on it and mount again",
+                printable(link.name.as_bytes())
+            );
+            self.choices().reject(&link);
+            return Ok(None);
         }
         lock(&self.missed).remove(&share);
         Ok(self.choices().offer(link.clone()).then_some(link))
@@ -189,8 +200,8 @@ impl Links {
         Ok(self.choices().get(share))
     }
 
-    /// One search serves all shares that have no chosen link. Returns whether it has read the whole home.
-    async fn search(&self, near: u64, reach: Reach, patience: &Patience) -> Result<bool, FsError> {
+    /// One search serves all shares that have no chosen link.
+    async fn search(&self, near: u64, reach: Reach, patience: &Patience) -> Result<(), FsError> {
         let is_unplaced = |share: &ShareInfo| self.is_own(share) && self.choices().get(share.namespace).is_none();
         let mut wanted = self.volumes.shares().to_vec();
         wanted.retain(|share| is_unplaced(share) && self.can_open(share));
@@ -200,14 +211,13 @@ impl Links {
         if reached == Reach::Far {
             search.scan_further(patience).await?;
         }
-        let is_complete = search.is_complete();
-        for link in search.into_links().into_iter().filter(|link| is_complete || !link.looks_copied()) {
+        for link in search.into_originals() {
             self.choices().offer(link);
         }
         let (shares, mut missed) = (self.volumes.shares(), lock(&self.missed));
         let unplaced = shares.iter().filter(|share| is_unplaced(share)).map(|share| share.namespace);
         *missed = unplaced.map(|share| (share, missed.get(&share).map_or(reached, |old| reached.max(*old)))).collect();
-        Ok(is_complete)
+        Ok(())
     }
 
     fn was_missed(&self, share: NamespaceId, reach: Reach) -> bool {
@@ -218,10 +228,8 @@ impl Links {
         self.volumes.shares().iter().find(|share| self.is_own(share) && matches(share)).map(|share| share.namespace)
     }
 
-    /// After a transfer, the folder stays a directory for the user who shared it.
     fn is_own(&self, share: &ShareInfo) -> bool {
-        let is_creator = share.origin.namespace() == self.volumes.home().namespace();
-        is_visible(share) && (is_creator || share.role == Some(Role::Owner))
+        primary::is_own(share, self.volumes.home().root())
     }
 
     fn can_open(&self, share: &ShareInfo) -> bool {

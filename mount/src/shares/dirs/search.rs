@@ -7,8 +7,8 @@ use crate::fs::{Fs, ROOT, Stat};
 use crate::history::is_internal;
 use crate::remote::place::link_target;
 use futures_util::future::try_join_all;
-use proto::Name;
 use proto::message::{FileKind, ShareInfo};
+use proto::{Name, NamespaceId, Position};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -20,7 +20,6 @@ const NEARBY_ROUNDS: usize = 8;
 const NEARBY_ENTRIES: usize = 5000;
 const MAX_DURATION: Duration = Duration::from_secs(20);
 const MAX_QUEUED: usize = 1 << 18;
-const MAX_LINKS: usize = 1 << 14;
 
 pub struct Search<'a> {
     home: &'a Fs,
@@ -28,7 +27,9 @@ pub struct Search<'a> {
     starts: Vec<u64>,
     /// Directories, each with the offset of its next page.
     queue: VecDeque<(u64, u64)>,
-    found: Vec<(Link, &'a ShareInfo)>,
+    has_skipped: bool,
+    /// With the position of its creation, which tells a link from its `cp -a` copy.
+    best: BTreeMap<NamespaceId, (Link, Position)>,
 }
 
 impl<'a> Search<'a> {
@@ -38,43 +39,45 @@ impl<'a> Search<'a> {
         starts.dedup();
         starts.extend((!home.is_whole_namespace()).then(|| home.client().root().0));
         let by_target = shares.iter().map(|share| (link_target(share), share)).collect();
-        Search { home, by_target, queue: starts.iter().map(|dir| (*dir, 0)).collect(), starts, found: Vec::new() }
+        Search {
+            home,
+            by_target,
+            queue: starts.iter().map(|dir| (*dir, 0)).collect(),
+            starts,
+            has_skipped: false,
+            best: BTreeMap::new(),
+        }
     }
 
-    /// Returns whether that was the whole home.
+    /// Returns whether that was enough.
     pub async fn scan_nearby(&mut self, patience: &Patience) -> Result<bool, FsError> {
         let (mut rounds, mut entries) = (0, 0);
-        while !self.queue.is_empty() && rounds < NEARBY_ROUNDS && entries < NEARBY_ENTRIES {
+        while !self.is_done() && rounds < NEARBY_ROUNDS && entries < NEARBY_ENTRIES {
             entries += self.round(patience).await?;
             rounds += 1;
         }
-        Ok(self.queue.is_empty())
+        Ok(self.is_done())
     }
 
-    /// Continues until each share has a link, or the time is over.
+    /// Continues until each share has a primary link, or the time is over.
     pub async fn scan_further(&mut self, patience: &Patience) -> Result<(), FsError> {
         let deadline = Instant::now() + MAX_DURATION;
-        while !self.queue.is_empty() && !self.has_found_all() && Instant::now() < deadline {
+        while !self.is_done() && Instant::now() < deadline {
             self.round(patience).await?;
         }
         Ok(())
     }
 
-    pub fn is_complete(&self) -> bool {
+    /// The links that cannot be copies: at most one per share.
+    pub fn into_originals(self) -> impl Iterator<Item = Link> {
+        let is_complete = self.queue.is_empty() && !self.has_skipped;
+        let links = self.best.into_values().map(|(link, _)| link);
+        links.filter(move |link| (is_complete || link.is_primary()) && !link.has_twin())
+    }
+
+    fn is_done(&self) -> bool {
         self.queue.is_empty()
-    }
-
-    /// Oldest first. `cp -a` gives a copy the same mtime, so the name and the ctime break ties.
-    pub fn into_links(mut self) -> Vec<Link> {
-        self.found
-            .sort_by_key(|(Link { name, stat, .. }, share)| (stat.mtime, *name != share.name, stat.ctime, stat.ino));
-        self.found.into_iter().map(|(link, _)| link).collect()
-    }
-
-    fn has_found_all(&self) -> bool {
-        self.by_target
-            .values()
-            .all(|share| self.found.iter().any(|(link, _)| link.share == share.namespace && !link.looks_copied()))
+            || self.best.values().filter(|(link, _)| link.is_primary()).count() == self.by_target.len()
     }
 
     /// Returns how many entries it has read.
@@ -89,21 +92,31 @@ impl<'a> Search<'a> {
             if let Some(offset) = page.next {
                 self.queue.push_front((dir, offset));
             }
-            for (name, stat) in page.entries {
-                self.visit(dir, name, stat, patience).await?;
+            for entry in page.entries {
+                self.visit(dir, entry, patience).await?;
             }
         }
         Ok(entries)
     }
 
-    async fn visit(&mut self, dir: u64, name: Name, stat: Stat, patience: &Patience) -> Result<(), FsError> {
+    async fn visit(
+        &mut self,
+        dir: u64,
+        (name, stat, created): (Name, Stat, Position),
+        patience: &Patience,
+    ) -> Result<(), FsError> {
         match stat.kind {
             _ if is_internal(&name) || self.starts.contains(&stat.ino) => {}
             FileKind::Dir if self.queue.len() < MAX_QUEUED => self.queue.push_back((stat.ino, 0)),
-            FileKind::Symlink if self.found.len() < MAX_LINKS => {
+            FileKind::Dir => self.has_skipped = true,
+            FileKind::Symlink if self.by_target.keys().any(|target| target.len() as u64 == stat.size) => {
                 let target = self.home.scan_link(stat.ino, patience).await?;
-                let share = self.by_target.get(&target[..]).copied();
-                self.found.extend(share.map(|share| (Link { share: share.namespace, dir, name, stat }, share)));
+                let Some(share) = self.by_target.get(&target[..]) else { return Ok(()) };
+                let link = Link { share: share.namespace, dir, name, stat };
+                if self.best.get(&link.share).is_none_or(|(best, since)| (link.rank(), created) < (best.rank(), *since))
+                {
+                    self.best.insert(link.share, (link, created));
+                }
             }
             _ => {}
         }
