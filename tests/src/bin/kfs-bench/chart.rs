@@ -1,7 +1,7 @@
 //! Draws kfs's ratios to its peers as an SVG bar chart on a logarithmic axis.
 //!
 //! The input is Markdown. In a table column named `vs PEER`, each cell that starts with a ratio such as `2.7x` counts.
-//! A row gets one bar, for its fastest peer.
+//! A row gets one bar, for its fastest peer, and the bars are grouped under their headings.
 
 use crate::table::number;
 use anyhow::{Context, Result, ensure};
@@ -16,7 +16,7 @@ const ROWS_TOP: f64 = 54.0;
 const ROW_HEIGHT: f64 = 19.0;
 /// The chart has its own background, because a page's theme can differ from the browser's.
 const STYLE: &str = "text{font:12px sans-serif;fill:#1f2328}.page{fill:#fff}line{stroke:#888}\
-    .faster{fill:#2f81d6}.slower{fill:#d9730d}\
+    .faster{fill:#2f81d6}.slower{fill:#d9730d}.heading text{font-weight:bold}\
     @media(prefers-color-scheme:dark){text{fill:#e6edf3}.page{fill:#0d1117}}";
 
 #[derive(clap::Args)]
@@ -43,9 +43,15 @@ pub fn print(ChartArgs { file, sections }: &ChartArgs) -> Result<()> {
     }
     bars.retain(|bar| sections.is_empty() || sections.iter().any(|section| section == bar.section));
     ensure!(!bars.is_empty(), "{file:?} has no ratios; a table needs a column named `vs PEER`");
-    bars.sort_by(|one, other| other.ratio.total_cmp(&one.ratio));
+    for group in bars.chunk_by_mut(is_same_section) {
+        group.sort_by(|one, other| other.ratio.total_cmp(&one.ratio));
+    }
     print!("{}", draw(&bars)?);
     Ok(())
+}
+
+fn is_same_section(one: &Bar<'_>, other: &Bar<'_>) -> bool {
+    one.section == other.section
 }
 
 fn parse(text: &str) -> Result<Vec<Bar<'_>>> {
@@ -96,7 +102,7 @@ fn draw(bars: &[Bar<'_>]) -> Result<String> {
     let exponents = || bars.iter().map(|bar| bar.ratio.log10());
     let (least, most) = (exponents().fold(-1.0, f64::min), exponents().fold(1.0, f64::max));
     let x_of = |ratio: f64| (AXIS.start + (ratio.log10() - least) / (most - least) * (AXIS.end - AXIS.start)).round();
-    let bottom = ROWS_TOP + ROW_HEIGHT * bars.len() as f64;
+    let bottom = ROWS_TOP + ROW_HEIGHT * (bars.len() + bars.chunk_by(is_same_section).count()) as f64;
     let (mut svg, height) = (String::new(), bottom + 8.0);
     writeln!(
         svg,
@@ -111,13 +117,18 @@ fn draw(bars: &[Bar<'_>]) -> Result<String> {
         writeln!(svg, r#"<line x1="{x}" x2="{x}" y1="{ROWS_TOP}" y2="{bottom}" opacity="{opacity}"/>"#)?;
         svg += &text(x, ROWS_TOP - 6.0, "middle", &format!("{tick}x"));
     }
-    for (index, bar) in bars.iter().enumerate() {
+    let (mut y, mut section) = (ROWS_TOP + 3.0, None);
+    for bar in bars {
+        if section.replace(bar.section) != Some(bar.section) {
+            writeln!(svg, r#"<g class="heading">{}</g>"#, text(12.0, y + 11.0, "start", bar.section))?;
+            y += ROW_HEIGHT;
+        }
         let (left, right) = (x_of(bar.ratio.min(1.0)), x_of(bar.ratio.max(1.0)));
-        let (y, class) =
-            (ROWS_TOP + ROW_HEIGHT * index as f64 + 3.0, if bar.ratio < 1.0 { "slower" } else { "faster" });
+        let class = if bar.ratio < 1.0 { "slower" } else { "faster" };
         svg += &text(LABELS_END, y + 11.0, "end", bar.workload);
         writeln!(svg, r#"<rect class="{class}" x="{left}" y="{y}" width="{}" height="13"/>"#, right - left)?;
         svg += &text(right + 5.0, y + 11.0, "start", &format!("{}x {}", number(bar.ratio), bar.peer));
+        y += ROW_HEIGHT;
     }
     Ok(svg + "</svg>\n")
 }

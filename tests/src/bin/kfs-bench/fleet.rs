@@ -111,16 +111,16 @@ fn measure_fleet(args: &FleetArgs, kafka: &Kafka, clients: usize) -> Result<()> 
 
     let (mut table, idle_seconds) = (Table::default(), (clients - busy) as f64 * seconds);
     let received = idle_usage.received_bytes + busy_usage.received_bytes;
-    table.record("file content read, MiB/s", "", useful as f64 / MIB / seconds);
-    table.record("bytes received per byte read", "< 1.2", received as f64 / useful as f64);
-    table.record("an idle mount's broker requests, 1/s", "< 1", idle_usage.requests as f64 / idle_seconds);
-    table.record("an idle mount receives, bytes/s", "", idle_usage.received_bytes as f64 / idle_seconds);
+    table.record("file content read, MiB/s", useful as f64 / MIB / seconds);
+    table.record("bytes received per byte read", received as f64 / useful as f64);
+    table.record("an idle mount's broker requests, 1/s", idle_usage.requests as f64 / idle_seconds);
+    table.record("an idle mount receives, bytes/s", idle_usage.received_bytes as f64 / idle_seconds);
     for (what, share) in [("stat after a change, median, ms", 0.5), ("stat after a change, 99th percentile, ms", 0.99)]
     {
-        table.record(what, "", quantile(stat_ms.iter().copied(), share).context("no stat finished")?);
+        table.record(what, quantile(stat_ms.iter().copied(), share).context("no stat finished")?);
     }
     let mounts_mib = mounts.iter().map(|mount| through::resident_mib(mount.pid())).collect::<Result<Vec<_>>>()?;
-    table.record("a mount's memory, MiB", "", median(mounts_mib));
+    table.record("a mount's memory, MiB", median(mounts_mib));
     let partitions = args.reply_partitions.unwrap_or(args.layout.reply_partitions());
     println!(
         "{clients} mounts of {users} users, {busy} busy, {partitions} reply partitions, {seconds:.0} s\n\n{table}"

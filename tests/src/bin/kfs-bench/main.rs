@@ -22,6 +22,7 @@ mod sync;
 mod table;
 mod through;
 mod transfer;
+mod trees;
 mod versions;
 
 use anyhow::{Context, Result, ensure};
@@ -48,6 +49,10 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Beside {
+    /// Everyday tasks at a distance, beside sshfs and GlusterFS; about five minutes per round.
+    Distant(peers::distant::DistantArgs),
+    /// Time and peak memory of the commands that walk a large tree, at a distance.
+    Trees(trees::TreesArgs),
     /// Beside sshfs, on loopback: what people do with small files, trees, git and large files.
     Peers(peers::PeersArgs),
     /// Beside sshfs, Syncthing and raw Kafka: a second client, random reads and large files; about eight minutes.
@@ -135,6 +140,8 @@ fn main() -> ExitCode {
 
 fn run(args: &Args) -> Result<()> {
     match &args.beside {
+        Some(Beside::Distant(distant)) => peers::distant::measure(distant),
+        Some(Beside::Trees(trees)) => trees::measure(trees),
         Some(Beside::Peers(peers)) => peers::measure(peers),
         Some(Beside::Overhead(overhead)) => peers::overhead::measure(overhead),
         Some(Beside::Fleet(fleet)) => fleet::measure(fleet),
@@ -163,6 +170,8 @@ fn measure_all(all: &AllArgs) -> Result<()> {
     let tables = [
         words("--through 10240"),
         [words("peers"), all.peers.clone()].concat(),
+        words("distant"),
+        words("trees"),
         words("overhead"),
         words("peers --beside memory --bulk 64"),
         words("sessions"),

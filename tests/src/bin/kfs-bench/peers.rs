@@ -8,6 +8,8 @@
 //! * The server's side of sshfs is a directory of this machine, of kfs one broker, which answers when its own
 //!   page cache has a record, as Kafka does by default.
 
+pub mod distant;
+mod gluster;
 mod memory;
 pub mod overhead;
 mod scripted;
@@ -46,10 +48,13 @@ pub struct PeersArgs {
     #[arg(long, value_enum, default_value_t = Peer::Sshfs)]
     beside: Peer,
     /// Beside this one too, on loopback: a program that is called with `up`, `mnt` (it prints the mountpoint), `remount` (as one that
-    /// knows nothing) and `down`. May be given several times; a goal is one for the least of a row's ratios.
+    /// knows nothing) and `down`. May be given several times.
     /// With KFS_TEST_OBJECTS=s3, its AWS_* variables lead to the MinIO that kfs uses, which has a bucket `peer`.
     #[arg(long = "also", value_name = "PROGRAM", conflicts_with = "distance_ms")]
     others: Vec<PathBuf>,
+    /// Also beside GlusterFS with one brick.
+    #[arg(long)]
+    gluster: bool,
     /// Also beside the kfs programs in this directory, such as an earlier release. They use the same broker.
     #[arg(long, value_name = "DIR", conflicts_with = "distance_ms")]
     baseline: Option<PathBuf>,
@@ -88,6 +93,24 @@ pub trait Remote {
     fn dir(&self) -> &Path;
     /// Unmounts and mounts again.
     fn remount(&mut self) -> Result<()>;
+}
+
+/// A remote directory whose mounting can be timed apart from its unmounting.
+trait Mountable {
+    fn mountpoint(&self) -> &Path;
+    fn mount(&mut self) -> Result<()>;
+    fn unmount(&mut self) -> Result<()>;
+}
+
+impl<T: Mountable> Remote for T {
+    fn dir(&self) -> &Path {
+        self.mountpoint()
+    }
+
+    fn remount(&mut self) -> Result<()> {
+        self.unmount()?;
+        self.mount()
+    }
 }
 
 struct Kfs {
@@ -146,6 +169,9 @@ pub fn measure(args: &PeersArgs) -> Result<()> {
         Peer::Memory => vec![("memory".to_owned(), Box::new(Memory::start()?))],
         Peer::None => Vec::new(),
     };
+    if args.gluster {
+        peers.push(("GlusterFS".to_owned(), Box::new(gluster::Gluster::start(args.distance())?)));
+    }
     if let Some(programs) = &args.baseline {
         let baseline = Kfs::start(Some(programs), |_| Ok(Broker::at(kfs.cluster.broker.bootstrap())))?;
         peers.push(("baseline".to_owned(), Box::new(baseline)));
@@ -172,23 +198,17 @@ pub fn measure(args: &PeersArgs) -> Result<()> {
         acknowledged.push(raw.acknowledged(work::SINGLE, work::SMALL_BYTES)?);
     }
 
-    let goal_of = |row: &Row| match (args.beside, args.distance()) {
-        (Peer::Sshfs, None) => row.goal,
-        (Peer::Sshfs, Some(_)) => row.far_goal,
-        (Peer::Memory, _) => row.ceiling_goal,
-        (Peer::None, _) => "",
-    };
-    print_table(&WORK, &Vec::from_iter(peers.iter().map(|(name, _)| name.clone())), &rounds, goal_of);
+    print_table(&WORK, &Vec::from_iter(peers.iter().map(|(name, _)| name.clone())), &rounds);
     println!("Kafka alone acknowledges 4 KiB from near by in {:.2} ms", median(acknowledged));
     Ok(())
 }
 
 /// Each round has the figures of kfs and of every peer.
-fn print_table(rows: &[Row], peers: &[String], rounds: &[(Works, Vec<Works>)], goal_of: impl Fn(&Row) -> &'static str) {
+fn print_table(rows: &[Row], peers: &[String], rounds: &[(Works, Vec<Works>)]) {
     let mut table = Table::default();
     for (ours, theirs) in rounds {
         for (index, row) in rows.iter().enumerate() {
-            let line = table.record(row.what, goal_of(row), ours[index]);
+            let line = table.record(row.what, ours[index]);
             for (peer, theirs) in peers.iter().zip(theirs) {
                 line.compare(peer, theirs[index], row.better_by(ours[index], theirs[index]));
             }

@@ -10,7 +10,6 @@ pub struct Table {
 
 pub struct Line {
     what: String,
-    goal: &'static str,
     values: Vec<f64>,
     comparisons: Vec<Comparison>,
 }
@@ -23,10 +22,10 @@ struct Comparison {
 
 impl Table {
     /// Adds one round's figure to the line named `what`.
-    pub fn record(&mut self, what: &str, goal: &'static str, value: f64) -> &mut Line {
+    pub fn record(&mut self, what: &str, value: f64) -> &mut Line {
         let index = self.lines.iter().position(|line| line.what == what).unwrap_or(self.lines.len());
         if index == self.lines.len() {
-            self.lines.push(Line { what: what.to_owned(), goal, values: Vec::new(), comparisons: Vec::new() });
+            self.lines.push(Line { what: what.to_owned(), values: Vec::new(), comparisons: Vec::new() });
         }
         self.lines[index].values.push(value);
         &mut self.lines[index]
@@ -51,13 +50,11 @@ impl fmt::Display for Table {
         let peers = distinct(self.lines.iter().flat_map(|line| &line.comparisons).map(|round| round.peer.as_str()));
         let mut header = vec!["Median (range)".to_owned(), "kfs".to_owned()];
         header.extend(peers.iter().flat_map(|&peer| [peer.to_owned(), format!("vs {peer}")]));
-        header.push("Goal".to_owned());
         let rule = vec!["---".to_owned(); header.len()];
         let mut rows = vec![header, rule];
         for line in &self.lines {
             let mut cells = vec![line.what.clone(), with_range(&line.values, "")];
             cells.extend(peers.iter().flat_map(|peer| line.cells_of(peer)));
-            cells.push(line.goal.to_owned());
             rows.push(cells);
         }
         for row in &rows {

@@ -45,10 +45,9 @@ pub fn measure(args: &BystandersArgs) -> Result<()> {
         take_most_bytes();
         let seconds = crate::peers::timed(work)?;
         std::thread::sleep(DRAIN);
-        table.record(&format!("{what} of {} MiB, MB/s", args.bulk_mib), "", args.bulk_mib as f64 * MIB / 1e6 / seconds);
+        table.record(&format!("{what} of {} MiB, MB/s", args.bulk_mib), args.bulk_mib as f64 * MIB / 1e6 / seconds);
         table.record(
             &format!("most that an idle mount receives during the {what}, KiB"),
-            "< 2048",
             take_most_bytes() as f64 / 1024.0,
         );
         anyhow::Ok(())

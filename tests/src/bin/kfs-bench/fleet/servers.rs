@@ -50,14 +50,14 @@ pub fn measure(args: &ServersArgs) -> Result<()> {
         take_sent();
         let (bytes, seconds) = read_for(&files, &mounts, Duration::from_secs(args.seconds as u64))?;
         let (mbit, running) = (|bytes: u64| bytes as f64 * 8.0 / 1e6 / seconds, server + 1);
-        table.record(&format!("{running} running: file content read, Mbit/s"), "", mbit(bytes));
+        table.record(&format!("{running} running: file content read, Mbit/s"), mbit(bytes));
         for (index, sent) in take_sent().into_iter().enumerate() {
-            table.record(&format!("{running} running: server {} sends, Mbit/s", index + 1), "", mbit(sent));
+            table.record(&format!("{running} running: server {} sends, Mbit/s", index + 1), mbit(sent));
         }
         rates.push(mbit(bytes));
         in_parallel(args.users, args.users, |user| mounts[user].unmount())?;
     }
-    table.record("two servers against one", ">= 1.7", rates[1] / rates[0]);
+    table.record("two servers against one", rates[1] / rates[0]);
     println!("{} users, {} Mbit/s per server\n\n{table}", args.users, args.rate_mbit);
     Ok(())
 }

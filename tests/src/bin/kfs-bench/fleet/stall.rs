@@ -33,9 +33,9 @@ pub fn measure(kafka: &Kafka, mounts: &[Mount], stall: Duration) -> Result<()> {
         Ok(resumed.elapsed().as_secs_f64())
     })?;
     let mut table = Table::default();
-    table.record("half of the mounts work again, s", "", median(seconds.iter().copied()));
-    table.record("all mounts work again, s", "< 180", seconds.iter().copied().fold(0.0, f64::max));
-    table.record("new connections per mount", "", (connections() - connections_before) as f64 / mounts.len() as f64);
+    table.record("half of the mounts work again, s", median(seconds.iter().copied()));
+    table.record("all mounts work again, s", seconds.iter().copied().fold(0.0, f64::max));
+    table.record("new connections per mount", (connections() - connections_before) as f64 / mounts.len() as f64);
     println!("after a stall of {stall:?}\n\n{table}");
     Ok(())
 }

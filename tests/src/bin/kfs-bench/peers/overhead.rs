@@ -108,7 +108,7 @@ pub fn measure(args: &OverheadArgs) -> Result<()> {
         outcome?;
     }
     if workloads.contains(&Workload::Idle) {
-        println!("idle kfs dev: {:.1}% of a core (goal: under 2%)", idle_percent()?);
+        println!("idle kfs dev: {:.1}% of a core", idle_percent()?);
     }
     Ok(())
 }
@@ -167,7 +167,7 @@ impl<'a> Bench<'a> {
             eprintln!("{name} took {:.0?}", started.elapsed());
         }
         self.raw_trip_ms()?;
-        self.costs.record("the broker's JIT compiler, % of a core", "", jit.percent()?);
+        self.costs.record("the broker's JIT compiler, % of a core", jit.percent()?);
         if round < self.args.rounds {
             eprintln!("after round {round}:\n{}\n{}", self.speeds, self.costs);
         }
@@ -176,19 +176,19 @@ impl<'a> Bench<'a> {
 
     fn raw_trip_ms(&mut self) -> Result<f64> {
         let trip_ms = self.raw.round_trip(RAW_TRIPS)?;
-        self.costs.record("raw Kafka round trip, ms", "", trip_ms);
+        self.costs.record("raw Kafka round trip, ms", trip_ms);
         Ok(trip_ms)
     }
 
-    fn record_rates(&mut self, what: &str, goal: &'static str, ours: f64, sshfs: f64) {
-        self.speeds.record(what, goal, ours).compare("sshfs", sshfs, ours / sshfs);
+    fn record_rates(&mut self, what: &str, ours: f64, sshfs: f64) {
+        self.speeds.record(what, ours).compare("sshfs", sshfs, ours / sshfs);
     }
 
     fn copy(&mut self, name: &str) -> Result<()> {
         let (tree, dir) = (SourceTree::new(self.args.files)?, self.sshfs.dir().join(name));
         let rates = watched::measure(&self.kfs.cluster, &self.copier, &self.meter.kafka.bootstrap(), &tree, name)?;
         fs::create_dir(&dir)?;
-        self.record_rates("cp -r, alone, files/s", "", rates.alone, tree.copy_rate(&dir)?);
+        self.record_rates("cp -r, alone, files/s", rates.alone, tree.copy_rate(&dir)?);
         self.record_watched("cp -r", &rates);
         Ok(())
     }
@@ -196,20 +196,20 @@ impl<'a> Bench<'a> {
     fn far_copy(&mut self, name: &str) -> Result<()> {
         let (tree, brokers) = (SourceTree::new(self.args.files)?, self.meter.kafka.far_bootstrap());
         let rates = watched::measure(&self.kfs.cluster, &self.copier, &brokers, &tree, name)?;
-        self.speeds.record("cp -r at 20 ms, alone, files/s", "", rates.alone);
+        self.speeds.record("cp -r at 20 ms, alone, files/s", rates.alone);
         self.record_watched("cp -r at 20 ms", &rates);
-        self.costs.record("raw Kafka round trip at 20 ms, ms", "", self.raw.round_trip_from(&brokers, FAR_RAW_TRIPS)?);
+        self.costs.record("raw Kafka round trip at 20 ms, ms", self.raw.round_trip_from(&brokers, FAR_RAW_TRIPS)?);
         Ok(())
     }
 
     fn record_watched(&mut self, what: &str, rates: &watched::Rates) {
         for (how, rate) in [("listed", rates.listed), ("synced", rates.synced)] {
-            self.speeds.record(&format!("{what}, {how}, files/s"), "", rate);
-            self.costs.record(&format!("{what}, {how}, share of the speed alone"), ">= 0.5", rate / rates.alone);
+            self.speeds.record(&format!("{what}, {how}, files/s"), rate);
+            self.costs.record(&format!("{what}, {how}, share of the speed alone"), rate / rates.alone);
         }
         let longest = rates.listing_seconds.iter().copied().fold(0.0, f64::max);
-        self.costs.record(&format!("{what}, listings during the copy"), "", rates.listing_seconds.len() as f64);
-        self.costs.record(&format!("{what}, longest listing, s"), "", longest);
+        self.costs.record(&format!("{what}, listings during the copy"), rates.listing_seconds.len() as f64);
+        self.costs.record(&format!("{what}, longest listing, s"), longest);
     }
 
     fn shared(&mut self, name: &str) -> Result<()> {
@@ -222,11 +222,11 @@ impl<'a> Bench<'a> {
         let waits = self.kfs.cluster.counter(&second, "waits")?;
         second.unmount()?;
         let sshfs = self.sshfs.with_second_mount(|second| create_together([&theirs, &second.join(name)], files))?;
-        self.record_rates("two mounts create in one directory, files/s", ">= 0.25 x", rate, sshfs);
+        self.record_rates("two mounts create in one directory, files/s", rate, sshfs);
         // Each mount creates half of the files, so a program waits twice the interval between files.
-        self.costs.record("shared directory: a mount's time per file, raw round trips", "", 2e3 / rate / trip_ms);
-        self.costs.record("shared directory: waits for a reply per file", "<= 2", waits as f64 / (files / 2) as f64);
-        self.costs.record("shared directory: request records per file", "", records as f64 / files as f64);
+        self.costs.record("shared directory: a mount's time per file, raw round trips", 2e3 / rate / trip_ms);
+        self.costs.record("shared directory: waits for a reply per file", waits as f64 / (files / 2) as f64);
+        self.costs.record("shared directory: request records per file", records as f64 / files as f64);
         Ok(())
     }
 
@@ -234,7 +234,7 @@ impl<'a> Bench<'a> {
         let [ours, theirs] = self.filled_dirs(name)?;
         let [_, ours] = work::cold_stats(&mut self.kfs, &ours, self.args.files)?;
         let [_, theirs] = work::cold_stats(&mut self.sshfs, &theirs, self.args.files)?;
-        self.speeds.record("stat, cold, 99th percentile, us", ">= 0.5 x", ours).compare("sshfs", theirs, theirs / ours);
+        self.speeds.record("stat, cold, 99th percentile, us", ours).compare("sshfs", theirs, theirs / ours);
         Ok(())
     }
 
@@ -244,12 +244,12 @@ impl<'a> Bench<'a> {
         let (write, write_cpu) = self.meter.cpu_per_gib(&self.kfs, mib, || write_rate(&ours, mib))?;
         cold(&mut self.kfs)?;
         let (read, read_cpu) = self.meter.cpu_per_gib(&self.kfs, mib, || read_rate(&ours, mib))?;
-        self.record_rates("write in sequence and fsync, MB/s", ">= 1 x", write, write_rate(&theirs, mib)?);
+        self.record_rates("write in sequence and fsync, MB/s", write, write_rate(&theirs, mib)?);
         cold(&mut self.sshfs)?;
-        self.record_rates("read in sequence, cold, MB/s", ">= 1 x", read, read_rate(&theirs, mib)?);
+        self.record_rates("read in sequence, cold, MB/s", read, read_rate(&theirs, mib)?);
         for (how, seconds) in [("written", write_cpu), ("read", read_cpu)] {
             for (process, seconds) in ["broker", "server", "mount"].into_iter().zip(seconds) {
-                self.costs.record(&format!("CPU time of the {process} per GiB {how}, s"), "", seconds);
+                self.costs.record(&format!("CPU time of the {process} per GiB {how}, s"), seconds);
             }
         }
         Ok(())
@@ -268,9 +268,9 @@ impl<'a> Bench<'a> {
         let kib = self.meter.download_kib()? - before;
         self.kfs.remount()?;
         self.sshfs.remount()?;
-        self.record_rates("read 4 KiB at random beyond the cache, 1/s", "", rate, random_reads(&theirs, mib)?.0);
-        self.costs.record("random read: time, raw round trips", "<= 1.3", 1e3 / rate / trip_ms);
-        self.costs.record("random read: KiB through Kafka", "<= 80", kib / f64::from(reads));
+        self.record_rates("read 4 KiB at random beyond the cache, 1/s", rate, random_reads(&theirs, mib)?.0);
+        self.costs.record("random read: time, raw round trips", 1e3 / rate / trip_ms);
+        self.costs.record("random read: KiB through Kafka", kib / f64::from(reads));
         Ok(())
     }
 
@@ -280,8 +280,8 @@ impl<'a> Bench<'a> {
         let records = self.meter.records()? - before;
         let theirs = sync::first_of_syncthing(files)?;
         let what = format!("first sync of {files} files, s");
-        self.speeds.record(&what, ">= 3 x", ours).compare("Syncthing", theirs, theirs / ours);
-        self.costs.record("first sync: request records per file", "", records as f64 / files as f64);
+        self.speeds.record(&what, ours).compare("Syncthing", theirs, theirs / ours);
+        self.costs.record("first sync: request records per file", records as f64 / files as f64);
         Ok(())
     }
 

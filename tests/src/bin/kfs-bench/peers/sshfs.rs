@@ -1,6 +1,6 @@
-//! sshfs with its default options, to an sshd of this run's own.
+//! sshfs, connected to an sshd of this run's own.
 
-use super::Remote;
+use super::Mountable;
 use anyhow::{Context, Result};
 use harness::command::{self, sh};
 use harness::distance::{Distance, Far};
@@ -16,6 +16,7 @@ const READY_BOUND: Duration = Duration::from_secs(30);
 pub struct Sshfs {
     mount: PathBuf,
     port: u16,
+    options: &'static str,
     _far: Option<Far>,
     _sshd: Process,
     // After what uses it.
@@ -54,9 +55,14 @@ impl Sshfs {
         run::wait_for("sshd", READY_BOUND, || TcpStream::connect(("127.0.0.1", port)).ok())?;
         let far = distance.map(|distance| Far::from(port, distance)).transpose()?;
         let port = far.as_ref().map_or(port, Far::port);
-        let sshfs = Sshfs { mount: dir.join("mnt"), port, _far: far, _sshd: sshd, dir };
+        let sshfs = Sshfs { mount: dir.join("mnt"), port, options: "", _far: far, _sshd: sshd, dir };
         sshfs.mount_at(&sshfs.mount)?;
         Ok(sshfs)
+    }
+
+    /// From the next mount on, sshfs caches for a minute, without noticing other clients' changes.
+    pub fn enable_caches(&mut self) {
+        self.options = ",kernel_cache,dcache_timeout=60,attr_timeout=60,entry_timeout=60,negative_timeout=5";
     }
 
     /// Runs `work` on another mount of the same directory.
@@ -70,8 +76,9 @@ impl Sshfs {
     fn mount_at(&self, mountpoint: &Path) -> Result<()> {
         let user = std::env::var("USER").unwrap_or_else(|_| "root".to_owned());
         let options = format!(
-            "StrictHostKeyChecking=no,UserKnownHostsFile=/dev/null,LogLevel=ERROR,IdentityFile={}",
-            self.dir.join("id").display()
+            "StrictHostKeyChecking=no,UserKnownHostsFile=/dev/null,LogLevel=ERROR,IdentityFile={}{}",
+            self.dir.join("id").display(),
+            self.options
         );
         let mut command = Command::new("sshfs");
         command.args(["-p", &self.port.to_string(), "-o", &options]);
@@ -81,13 +88,16 @@ impl Sshfs {
     }
 }
 
-impl Remote for Sshfs {
-    fn dir(&self) -> &Path {
+impl Mountable for Sshfs {
+    fn mountpoint(&self) -> &Path {
         &self.mount
     }
 
-    fn remount(&mut self) -> Result<()> {
-        unmount(&self.mount)?;
+    fn unmount(&mut self) -> Result<()> {
+        unmount(&self.mount)
+    }
+
+    fn mount(&mut self) -> Result<()> {
         self.mount_at(&self.mount)
     }
 }

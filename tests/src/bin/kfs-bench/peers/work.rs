@@ -26,30 +26,17 @@ const AT_RANDOM_FOR: Duration = Duration::from_secs(10);
 /// One row of the table.
 pub struct Row {
     pub what: &'static str,
-    pub goal: &'static str,
-    /// At a distance.
-    pub far_goal: &'static str,
-    /// Beside the ceiling of FUSE.
-    pub ceiling_goal: &'static str,
     /// A rate; else a time.
     more_is_better: bool,
 }
 
 impl Row {
-    pub const fn rate(what: &'static str, goal: &'static str) -> Row {
-        Row { what, goal, far_goal: "", ceiling_goal: "", more_is_better: true }
+    pub const fn rate(what: &'static str) -> Row {
+        Row { what, more_is_better: true }
     }
 
-    pub const fn time(what: &'static str, goal: &'static str) -> Row {
-        Row { what, goal, far_goal: "", ceiling_goal: "", more_is_better: false }
-    }
-
-    const fn far(self, far_goal: &'static str) -> Row {
-        Row { far_goal, ..self }
-    }
-
-    const fn ceiling(self, ceiling_goal: &'static str) -> Row {
-        Row { ceiling_goal, ..self }
+    pub const fn time(what: &'static str) -> Row {
+        Row { what, more_is_better: false }
     }
 
     /// How many times as good `ours` is as `theirs`.
@@ -60,30 +47,30 @@ impl Row {
 
 /// In the order in which [`all`] measures.
 pub const WORK: [Row; 24] = [
-    Row::rate("create 4 KiB files, files/s", ">= 5 x").ceiling(">= 0.5 x"),
-    Row::rate("create 4 KiB files, 4 in parallel, files/s", ">= 5 x"),
-    Row::rate("untar, files/s", ">= 5 x").far(">= 50 x").ceiling(">= 0.5 x"),
-    Row::rate("untar until it is synced, files/s", ""),
-    Row::rate("cp -r inside, files/s", ">= 5 x").far(">= 50 x"),
-    Row::rate("rm -rf, files/s", ">= 2 x").far(">= 50 x"),
-    Row::rate("find, cold, entries/s", ">= 2 x"),
-    Row::rate("ls -lR, cold, entries/s", ">= 2 x"),
-    Row::rate("grep -r, cold, MB/s", ">= 2 x"),
-    Row::rate("read 4 KiB files, cold, files/s", ">= 2 x"),
-    Row::rate("list and stat, cold, files/s", ">= 1 x"),
-    Row::time("stat, cold, median, us", ">= 2 x"),
-    Row::time("stat, cold, 99th percentile, us", ">= 1 x"),
-    Row::rate("unlink, files/s", ">= 2 x"),
-    Row::time("git clone, s", ">= 2 x").far(">= 50 x"),
-    Row::time("git status, cold, s", ">= 2 x"),
-    Row::time("git status, warm, s", ">= 1 x"),
-    Row::time("append 4 KiB and fsync, median, ms", ">= 1.4 x"),
-    Row::time("append 4 KiB and fsync, 99th percentile, ms", ">= 1 x"),
-    Row::rate("write in sequence and fsync, MB/s", ">= 1 x").far("80 % of the link"),
-    Row::rate("read in sequence, cold, MB/s", ">= 1 x").far("80 % of the link"),
-    Row::rate("read in sequence, warm, MB/s", ">= 1 x"),
-    Row::rate("read 4 KiB at random, cold, 1/s", ">= 1 x"),
-    Row::rate("write 4 KiB at random, one fsync, 1/s", ">= 1 x"),
+    Row::rate("create 4 KiB files, files/s"),
+    Row::rate("create 4 KiB files, 4 in parallel, files/s"),
+    Row::rate("untar, files/s"),
+    Row::rate("untar until it is synced, files/s"),
+    Row::rate("cp -r inside, files/s"),
+    Row::rate("rm -rf, files/s"),
+    Row::rate("find, cold, entries/s"),
+    Row::rate("ls -lR, cold, entries/s"),
+    Row::rate("grep -r, cold, MB/s"),
+    Row::rate("read 4 KiB files, cold, files/s"),
+    Row::rate("list and stat, cold, files/s"),
+    Row::time("stat, cold, median, us"),
+    Row::time("stat, cold, 99th percentile, us"),
+    Row::rate("unlink, files/s"),
+    Row::time("git clone, s"),
+    Row::time("git status, cold, s"),
+    Row::time("git status, warm, s"),
+    Row::time("append 4 KiB and fsync, median, ms"),
+    Row::time("append 4 KiB and fsync, 99th percentile, ms"),
+    Row::rate("write in sequence and fsync, MB/s"),
+    Row::rate("read in sequence, cold, MB/s"),
+    Row::rate("read in sequence, warm, MB/s"),
+    Row::rate("read 4 KiB at random, cold, 1/s"),
+    Row::rate("write 4 KiB at random, one fsync, 1/s"),
 ];
 
 /// One figure for each of [`WORK`].
