@@ -155,6 +155,12 @@ impl Tree {
 
 /// What the caller lets no new file have.
 pub fn umask() -> u32 {
+    // The system call below clears the mask for a moment, also for the files that other threads create.
+    let status = std::fs::read("/proc/thread-self/status").unwrap_or_default();
+    let parse = |line: &str| u32::from_str_radix(line.strip_prefix("Umask:")?.trim(), 8).ok();
+    if let Some(umask) = String::from_utf8_lossy(&status).lines().find_map(parse) {
+        return umask;
+    }
     let umask = rustix::process::umask(rustix::fs::Mode::empty());
     rustix::process::umask(umask);
     umask.bits()
