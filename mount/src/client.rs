@@ -270,6 +270,11 @@ impl Client {
         patience.wait_for_content(upload, self.gone_up()).await?
     }
 
+    /// Frees the copy of an uploaded chunk that no request will reference.
+    pub(crate) fn discard_chunk(&self, name: &ChunkName) {
+        self.inner.uploader.take_back(name);
+    }
+
     /// What rises while chunks are uploaded, and while requests get to the log that were entered before the last one until
     /// now: whoever waits for that one waits as long. What others ask for later moves nothing, or nobody would ever hear that a server
     /// is away.

@@ -13,7 +13,7 @@ pub mod partial;
 mod put;
 pub mod upload;
 
-pub use get::{followed, get, get_one, write_content};
+pub use get::{followed, get, get_one, write_content, write_entry};
 pub use put::{Uploaders, put, put_one};
 
 use crate::remote::is_generated;

@@ -37,7 +37,7 @@ struct Booked {
 pub struct Lane<'a> {
     flow: &'a Flow,
     is_large: bool,
-    _permit: SemaphorePermit<'a>,
+    permit: Option<SemaphorePermit<'a>>,
 }
 
 impl FromStr for Rate {
@@ -69,13 +69,22 @@ impl Flow {
     pub async fn admit(&self, size: u64) -> Lane<'_> {
         let is_large = is_large(size);
         let (budget, cost) = if is_large { (&self.large_files, 1) } else { (&self.small_bytes, size as u32) };
-        Lane { flow: self, is_large, _permit: budget.acquire_many(cost).await.expect("nothing closes the semaphores") }
+        let permit = budget.acquire_many(cost).await.expect("nothing closes the semaphores");
+        Lane { flow: self, is_large, permit: Some(permit) }
+    }
+
+    /// Never waits, because the stream's writer may hold all other lanes. An extra lane has one chunk in flight.
+    pub fn admit_stream(&self) -> Lane<'_> {
+        Lane { flow: self, is_large: true, permit: self.large_files.try_acquire().ok() }
     }
 }
 
 impl Lane<'_> {
     /// The chunks that this file may have in flight, if the connection has room for `total`.
     pub(super) fn window(&self, total: usize) -> usize {
+        if self.permit.is_none() {
+            return 1;
+        }
         let Flow { rate: Rate(rate), large_files, .. } = self.flow;
         let total = if *rate == 0 { total } else { (total as u64).min(2 + rate / (4 * CHUNK_BYTES as u64)) as usize };
         let files = if self.is_large { CHUNKS_IN_FLIGHT - large_files.available_permits() } else { 1 };

@@ -229,8 +229,12 @@ impl<'a> Get<'a> {
     }
 }
 
-pub async fn write_content(tree: &Tree, source: &OsStr, bwlimit: Rate, mut output: impl Write) -> Result<()> {
-    let (Entry { tree, attr, .. }, mut written) = (open_file(tree, source).await?, 0);
+pub async fn write_content(tree: &Tree, source: &OsStr, bwlimit: Rate, output: impl Write) -> Result<()> {
+    write_entry(&open_file(tree, source).await?, bwlimit, output).await
+}
+
+pub async fn write_entry(file: &Entry, bwlimit: Rate, mut output: impl Write) -> Result<()> {
+    let (Entry { tree, path, attr }, mut written) = (file, 0);
     // Gaps are holes.
     let mut fill = |upto: u64, content: &[u8]| {
         io::copy(&mut io::repeat(0).take(upto.saturating_sub(written)), &mut output)?;
@@ -239,7 +243,7 @@ pub async fn write_content(tree: &Tree, source: &OsStr, bwlimit: Rate, mut outpu
         Ok::<(), PrintError>(())
     };
     let (flow, progress) = (Flow::new(bwlimit), &ProgressBar::hidden());
-    let download = Download { tree: &tree, path: source, ino: attr.ino, lane: &flow.admit(attr.size).await, progress };
+    let download = Download { tree, path, ino: attr.ino, lane: &flow.admit(attr.size).await, progress };
     let attr = download.read(|_| Ok(false), |extent, content| Ok(fill(extent.offset, content)?), |_| Ok(())).await?;
     fill(attr.size, &[])?;
     output.flush().map_err(PrintError::from)?;

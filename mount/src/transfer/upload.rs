@@ -78,6 +78,8 @@ pub enum Block {
         ino: Ino,
         len: u64,
     },
+    /// The source is idle. The chunks so far are written, which frees the session's window for other uploads.
+    Pause,
 }
 
 /// Complete content that waits for its name.

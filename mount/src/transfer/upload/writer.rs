@@ -10,6 +10,7 @@ use crate::transfer::extents::{end_of, holds, is_zero};
 use crate::transfer::flow::Lane;
 use anyhow::Result;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use indicatif::ProgressBar;
 use proto::Ino;
 use proto::chunk::{CHUNK_BYTES, INLINE_BYTES, SEALED_OVERHEAD_BYTES};
@@ -103,9 +104,7 @@ impl<'a> Writer<'a> {
             }
         };
         // If the source has failed, the next attempt can use these.
-        while !self.uploads.is_empty() {
-            self.complete_one().await?;
-        }
+        self.complete_all().await?;
         end?;
         self.claim.spend(u64::MAX);
         pipeline(self.unchanged.iter().map(async |run| Ok(self.requests.clone_range(*run, self.ino).await?))).await?;
@@ -115,6 +114,7 @@ impl<'a> Writer<'a> {
     async fn add(&mut self, block: Block) -> Result<()> {
         let (offset, client) = (self.offset, &self.requests.client);
         match block {
+            Block::Pause => self.complete_all().await?,
             Block::Unchanged { ino, len } => {
                 self.offset += len;
                 match self.unchanged.last_mut() {
@@ -170,10 +170,19 @@ impl<'a> Writer<'a> {
         Ok(self.earlier.front().cloned())
     }
 
+    async fn complete_all(&mut self) -> Result<()> {
+        while !self.uploads.is_empty() {
+            self.complete_one().await?;
+        }
+        Ok(())
+    }
+
     async fn complete_one(&mut self) -> Result<()> {
         let Some(upload) = self.uploads.front_mut() else { return Ok(()) };
-        let (piece, payload) = upload.await??;
+        let result = upload.await;
+        // The drop must not poll a completed task again.
         self.uploads.pop_front();
+        let (piece, payload) = result??;
         self.progress.inc(piece.len.into());
         self.pieces.push(piece);
         if !payload.is_empty()
@@ -200,6 +209,13 @@ impl<'a> Writer<'a> {
 impl Drop for Writer<'_> {
     fn drop(&mut self) {
         self.uploads.iter().for_each(JoinHandle::abort);
+        // A long-lived session would keep these chunks in memory forever.
+        let uploaded = self.uploads.drain(..).filter_map(|upload| Some(upload.now_or_never()?.ok()?.ok()?.0));
+        for piece in uploaded.chain(self.pieces.drain(..)) {
+            if let Source::Chunk(name) = piece.source {
+                self.requests.client.discard_chunk(&name);
+            }
+        }
     }
 }
 
