@@ -271,6 +271,12 @@ fn engines_use_only_their_listed_dependencies() {
 }
 
 #[test]
+fn the_library_does_not_use_the_programs() {
+    let allowed = ["watch", "history", "transfer", "remote", "client", "connect", "fuse", "text"];
+    assert_imports("mount/src/", "crate::", &[("library", &allowed)]);
+}
+
+#[test]
 fn engines_parse_no_flags_and_print_nothing() {
     const FORBIDDEN: [&str; 7] = ["clap::", "outln!", "errln!", "println!", "print!", "stdout()", "stderr()"];
     let mut sources = Source::all_in("mount/src/");

@@ -23,6 +23,8 @@ mod serving;
 mod signals;
 mod standby;
 
+pub(crate) use convert::system_time;
+
 pub(crate) use serving::serve_with;
 pub use serving::{Serving, serve, unless_gone};
 

@@ -1,4 +1,16 @@
-//! `kfs-mount` and `kfs`: a namespace as a directory, and its command line.
+//! The client of kfs, an encrypted filesystem over Kafka. [`Kfs`] reads, writes and watches files without a mount:
+//!
+//! ```no_run
+#![doc = include_str!("../examples/hello.rs")]
+//! ```
+//!
+//! `examples/drop_folder.rs` processes the files that arrive in a folder, and resumes after a restart.
+//!
+//! The package is `kfs-mount`. Its default feature `jemalloc` sets the global allocator and replaces `malloc`. To keep
+//! your own, set `default-features = false` on every kfs package that you depend on. The features `kerberos` and
+//! `oidc` add those Kafka logins.
+//!
+//! The modules are the parts of the programs `kfs` and `kfs-mount`. Applications need only the items at the top level.
 
 pub mod cli;
 pub mod client;
@@ -13,6 +25,7 @@ pub mod fuse;
 mod fuzz;
 mod history;
 mod kafka;
+mod library;
 mod location;
 mod logs;
 mod metrics;
@@ -29,6 +42,11 @@ pub mod tier;
 mod transfer;
 mod watch;
 mod worker;
+
+#[doc(inline)]
+pub use connect::Access;
+pub use library::{DirEntry, Error, ErrorKind, Event, Kfs, Metadata, Reader, Result, Version, Watcher, Writer};
+pub use proto::message::{Author, ChangeKind, FeedCursor, FileKind};
 
 use std::ffi::OsString;
 use std::path::Path;

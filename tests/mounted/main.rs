@@ -28,6 +28,7 @@ mod interrupts;
 mod jobs;
 mod large;
 mod layout;
+mod library;
 mod listings;
 mod locks;
 mod log;

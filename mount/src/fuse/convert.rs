@@ -202,7 +202,7 @@ fn unmapped_attr(stat: &Stat) -> FileAttr {
 }
 
 /// A time that the system's type cannot hold becomes 1970.
-fn system_time(time: Time) -> SystemTime {
+pub(crate) fn system_time(time: Time) -> SystemTime {
     let whole = Duration::from_secs(time.secs.unsigned_abs());
     let base = match time.secs >= 0 {
         true => UNIX_EPOCH.checked_add(whole),

@@ -1,8 +1,20 @@
 //! `kfs-server`, `kfs` and `kfs-mount` in one, for the tests: see `programs.rs` of the harness.
+//!
+//! It also runs the library's examples by their names.
 
-use std::process::ExitCode;
+#[path = "../../../mount/examples/drop_folder.rs"]
+mod drop_folder;
+#[path = "../../../mount/examples/hello.rs"]
+mod hello;
+
+use std::process::{ExitCode, Termination};
 
 fn main() -> ExitCode {
+    match std::env::args_os().next().unwrap_or_default().to_str() {
+        Some("drop_folder") => return drop_folder::main().report(),
+        Some("hello") => return hello::main().report(),
+        _ => {}
+    }
     proto::exit::now(harness::programs::dispatch().unwrap_or_else(|| {
         eprintln!("kfs-programs: call it by the name of one of {:?}", harness::programs::NAMES);
         ExitCode::from(2)

@@ -1,0 +1,224 @@
+//! The public handle: blocking calls by path, over the engines behind the `kfs` commands.
+
+mod connection;
+mod error;
+mod exit;
+mod metadata;
+mod reader;
+mod watcher;
+mod writer;
+
+pub use error::{Error, ErrorKind, Result};
+pub use metadata::{DirEntry, Metadata, Version};
+pub use reader::Reader;
+pub use watcher::{Event, Watcher};
+pub use writer::Writer;
+
+use crate::connect::Access;
+use crate::history::{is_internal, original, versions};
+use crate::remote::place::Place;
+use crate::remote::session::SessionError;
+use crate::remote::{Entry, RemoteError, means_directory, names, umask};
+use crate::text::shown;
+use crate::transfer::upload::Overwrite;
+use crate::watch::Select;
+use connection::Connection;
+use proto::message::{Delete, FeedCursor, FileKind, Op, Refusal};
+use std::ffi::OsStr;
+use std::fmt;
+use std::io::{Read, Write};
+use std::path::Path;
+use std::sync::Arc;
+
+/// A login to one user's files and shares. Threads can share it, and their calls run concurrently.
+///
+/// Paths start at the user's root, with shares in `/Shared/OWNER/NAME`. Links to shares are followed; other symlinks
+/// and `..` are not. A change that returns `Ok` is as durable as after `fsync` in a mount. During an outage, calls
+/// fail after [`Access::timeout`], and the handle reconnects by itself.
+///
+/// # Panics
+/// All calls block, so they panic in an async Tokio task. Use `spawn_blocking` there.
+pub struct Kfs {
+    connection: Arc<Connection>,
+}
+
+impl Kfs {
+    /// Logs in like the `kfs` command, but never prompts. `Access::default()` uses the environment, the configuration
+    /// file and the login that `kfs login` saved.
+    pub fn connect(access: &Access) -> Result<Kfs> {
+        Ok(Kfs { connection: Arc::new(Connection::open(access)?) })
+    }
+
+    /// Logs out, which fails open readers and writers. Reports a change that Kafka has acknowledged and then lost.
+    ///
+    /// Dropping the handle and all its streams logs out too. Do either before the process exits: the exit waits up to
+    /// 2 s for Kafka's threads, and one that still runs then can crash it.
+    pub fn close(self) -> Result<()> {
+        self.connection.close()
+    }
+
+    /// Describes a file or directory.
+    pub fn metadata(&self, path: impl AsRef<Path>) -> Result<Metadata> {
+        let path = path.as_ref().as_os_str();
+        self.connection.run(path, async |home| match home.open(path).await {
+            Err(RemoteError::OutsideShares { .. }) => Ok(Metadata::VIRTUAL_DIR),
+            entry => Ok(Metadata::of(&entry?.attr)),
+        })
+    }
+
+    /// Lists a directory, sorted by name and without the temporary names of kfs.
+    pub fn list(&self, path: impl AsRef<Path>) -> Result<Vec<DirEntry>> {
+        let path = path.as_ref().as_os_str();
+        let virtual_dir = |name: &[u8]| DirEntry::new(name, Metadata::VIRTUAL_DIR);
+        self.connection.run(path, async |home| {
+            let (names, dir) = (names(path)?, home.open(path).await);
+            if let Err(RemoteError::OutsideShares { .. }) = dir
+                && let Place::Directory(entries) = home.place(path, &names).await?
+            {
+                return Ok(entries.iter().map(|name| virtual_dir(name)).collect());
+            }
+            let dir = dir?;
+            anyhow::ensure!(dir.attr.kind == FileKind::Dir, SessionError::Refused(Refusal::NotDirectory));
+            let children = dir.children().await?.into_iter().filter(|(name, _)| !is_internal(name));
+            let mut entries =
+                Vec::from_iter(children.map(|(name, child)| DirEntry::new(name.as_bytes(), Metadata::of(&child.attr))));
+            if names.is_empty() {
+                entries.extend(home.shares_entry().await?.map(|name| virtual_dir(name.as_bytes())));
+            }
+            entries.sort_by(|a, b| a.name.cmp(&b.name));
+            Ok(entries)
+        })
+    }
+
+    /// Reads a whole file into memory.
+    pub fn read(&self, path: impl AsRef<Path>) -> Result<Vec<u8>> {
+        let mut content = Vec::new();
+        self.open(path)?.read_to_end(&mut content)?;
+        Ok(content)
+    }
+
+    /// Opens a file as a stream.
+    pub fn open(&self, path: impl AsRef<Path>) -> Result<Reader> {
+        let path = path.as_ref().as_os_str();
+        Reader::start(&self.connection, self.connection.run(path, async |home| Ok(home.open(path).await?))?)
+    }
+
+    /// Creates or replaces a file atomically.
+    pub fn write(&self, path: impl AsRef<Path>, content: impl AsRef<[u8]>) -> Result<()> {
+        let mut writer = self.create(path)?;
+        writer.write_all(content.as_ref())?;
+        writer.commit()
+    }
+
+    /// Starts a file that [`Writer::commit`] publishes. It keeps the owner, permissions and extended attributes of a
+    /// file that it replaces. A new file gets mode 0666 less the umask.
+    pub fn create(&self, path: impl AsRef<Path>) -> Result<Writer> {
+        Writer::start(&self.connection, new_path(path.as_ref())?, Overwrite::Always)
+    }
+
+    /// Like [`Kfs::create`], but this call or the commit fails with [`ErrorKind::AlreadyExists`] if the name is taken.
+    pub fn create_new(&self, path: impl AsRef<Path>) -> Result<Writer> {
+        Writer::start(&self.connection, new_path(path.as_ref())?, Overwrite::Never)
+    }
+
+    /// Creates a directory and its missing parents. It may exist already.
+    pub fn create_dir_all(&self, path: impl AsRef<Path>) -> Result<()> {
+        let path = new_path(path.as_ref())?;
+        self.connection.run(path, async |home| {
+            let tree = home.enter(path).await?;
+            self.connection.namespace(&tree).durably(tree.mkdir(path, true, 0o777 & !umask())).await
+        })
+    }
+
+    /// Renames atomically, and replaces a file or an empty directory at `to`, like [`std::fs::rename`].
+    pub fn rename(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<()> {
+        let (from, to) = (from.as_ref().as_os_str(), new_path(to.as_ref())?);
+        let both = format!("cannot rename {} to {}", shown(from), shown(to));
+        self.connection.run(both.as_ref(), async |home| {
+            let (source, target) = tokio::try_join!(home.enter_parent(from), home.enter(to))?;
+            anyhow::ensure!(source.root == target.root, RemoteError::CrossShare { path: shown(from) });
+            if means_directory(to) && source.resolve(from).await?.kind != FileKind::Dir {
+                anyhow::bail!(SessionError::Refused(Refusal::NotDirectory));
+            }
+            let (old, new) = tokio::try_join!(source.parent(from), target.parent(to))?;
+            let namespace = self.connection.namespace(&source);
+            namespace.durably(namespace.uploader.rename(old, new, Overwrite::Always)).await
+        })
+    }
+
+    /// Removes a file, a symlink or an empty directory.
+    pub fn remove(&self, path: impl AsRef<Path>) -> Result<()> {
+        let path = path.as_ref().as_os_str();
+        self.connection.run(path, async |home| {
+            let tree = home.enter_parent(path).await?;
+            let remove = async {
+                match tree.remove(path, false).await {
+                    Err(RemoteError::IsDirectory { .. }) => {
+                        let (dir, name) = tree.parent(path).await?;
+                        tree.call(path, Op::Delete(Delete::Rmdir { dir, name })).await.map(drop)
+                    }
+                    result => result,
+                }
+            };
+            self.connection.namespace(&tree).durably(remove).await
+        })
+    }
+
+    /// Removes a file, or a directory with its contents. Removing the link to a share leaves the share's files.
+    pub fn remove_all(&self, path: impl AsRef<Path>) -> Result<()> {
+        let path = path.as_ref().as_os_str();
+        self.connection.run(path, async |home| {
+            let tree = home.enter_parent(path).await?;
+            self.connection.namespace(&tree).durably(tree.remove(path, true)).await
+        })
+    }
+
+    /// Lists the versions of a path, oldest first, like `kfs versions`. The file may have been deleted.
+    pub fn versions(&self, path: impl AsRef<Path>) -> Result<Vec<Version>> {
+        let path = path.as_ref().as_os_str();
+        self.connection.run(path, async |home| {
+            let tree = home.enter(path).await?;
+            tree.session.mark_now().await?;
+            let mut all = original::versions(home, &tree, path).await?;
+            all.extend(versions::list(&tree, path).await?);
+            anyhow::ensure!(!all.is_empty(), SessionError::Refused(Refusal::NotFound));
+            Ok(all.into_iter().map(|named| Version::new(named, tree.root.namespace())).collect())
+        })
+    }
+
+    /// Opens one of [`Kfs::versions`] as a stream.
+    pub fn open_version(&self, version: &Version) -> Result<Reader> {
+        let (path, attr) = (version.path.as_os_str(), version.attr.clone());
+        let namespace = attr.ino.namespace();
+        let tree = self.connection.run(path, async |home| match namespace.is_share() {
+            true => Ok(home.in_share(namespace, 0).await?.at(version.mark)),
+            false => Ok(home.at(version.mark)),
+        })?;
+        Reader::start(&self.connection, Entry { tree, path: path.to_owned(), attr })
+    }
+
+    /// Reports every change at or below `path` after `since`, or from now on, like `kfs watch`.
+    pub fn watch(&self, path: impl AsRef<Path>, since: Option<FeedCursor>) -> Result<Watcher> {
+        Watcher::start(&self.connection, path.as_ref().as_os_str(), since, Select::All)
+    }
+
+    /// Like [`Kfs::watch`], but reports only finished files, like `kfs watch --closed`.
+    pub fn watch_closed(&self, path: impl AsRef<Path>, since: Option<FeedCursor>) -> Result<Watcher> {
+        Watcher::start(&self.connection, path.as_ref().as_os_str(), since, Select::Finished)
+    }
+}
+
+impl fmt::Debug for Kfs {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Kfs").finish_non_exhaustive()
+    }
+}
+
+/// Refuses the names that kfs hides and cleans up.
+fn new_path(path: &Path) -> Result<&OsStr> {
+    let path = path.as_os_str();
+    if names(path).is_ok_and(|names| names.iter().any(is_internal)) {
+        return Err(Error::at(path, ErrorKind::InvalidInput, "kfs reserves this name; choose another"));
+    }
+    Ok(path)
+}

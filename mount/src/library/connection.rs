@@ -1,0 +1,152 @@
+//! The runtime and the sessions that a handle shares with its streams.
+
+use super::{Error, ErrorKind, Result};
+use crate::client::ClientConfig;
+use crate::connect::{Access, Login, load_config};
+use crate::remote::session::{Session, SessionError};
+use crate::remote::{Remote, Tree};
+use crate::transfer::flow::{Flow, Rate};
+use crate::transfer::upload::Uploader;
+use proto::{NamespaceId, SessionId};
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::sync::{Arc, Mutex, Once, PoisonError};
+use std::thread::{self, JoinHandle};
+use tokio::runtime::{Builder, Handle, Runtime};
+
+const LOST: &str =
+    "Kafka lost an acknowledged change, and its replay failed; check your recent changes and repeat them";
+
+pub struct Connection {
+    home: Remote,
+    config: ClientConfig,
+    namespaces: Mutex<BTreeMap<NamespaceId, Arc<Namespace>>>,
+    logout: Once,
+    handle: Handle,
+    /// `None` only during the drop.
+    runtime: Option<Runtime>,
+}
+
+/// The state for changing the home or one share.
+pub struct Namespace {
+    pub uploader: Uploader,
+    pub flow: Flow,
+}
+
+/// The thread that transfers a stream between its owner's calls. Dropping it waits for the thread.
+pub struct Transfer {
+    thread: Option<JoinHandle<Result<()>>>,
+    result: Result<()>,
+}
+
+impl Connection {
+    pub fn open(access: &Access) -> Result<Connection> {
+        let login = read_login(access).map_err(|error| Error::new(ErrorKind::Config, error))?;
+        let config = Login { hard: false, ..login }.connect();
+        super::exit::register_handler();
+        let config = config.map_err(Error::from_engine)?;
+        let runtime = Builder::new_multi_thread().worker_threads(2).thread_name("kfs").enable_all().build()?;
+        Ok(Connection {
+            home: runtime.block_on(Box::pin(Remote::connect(config.clone()))).map_err(Error::from_engine)?,
+            config,
+            namespaces: Mutex::default(),
+            logout: Once::new(),
+            handle: runtime.handle().clone(),
+            runtime: Some(runtime),
+        })
+    }
+
+    /// Runs `work` on the caller's thread. `path` is for errors that name none.
+    pub fn run<T>(&self, path: &OsStr, work: impl AsyncFnOnce(&Tree) -> anyhow::Result<T>) -> Result<T> {
+        self.handle.block_on(Box::pin(work(&self.home))).map_err(|error| Error::from_engine_at(path, error))
+    }
+
+    pub fn namespace(&self, tree: &Tree) -> Arc<Namespace> {
+        let Session::Direct(client) = &tree.session else { unreachable!("a handle has its own login") };
+        let new = || {
+            // With the machine's tag, other handles and `kfs put` would take running uploads for their own leftovers.
+            let tag = format!("{:.16}-", SessionId::random().to_string());
+            Arc::new(Namespace { uploader: Uploader::tagged(client.clone(), &tag), flow: Flow::new(Rate::default()) })
+        };
+        let mut namespaces = self.namespaces.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(namespaces.entry(client.namespace()).or_insert_with(new))
+    }
+
+    /// Opens another session, which the caller closes.
+    pub async fn log_in(&self) -> anyhow::Result<Remote> {
+        Ok(Remote::connect(self.config.clone()).await?)
+    }
+
+    pub fn close(&self) -> Result<()> {
+        self.logout.call_once(|| self.log_out());
+        let namespaces = self.namespaces.lock().unwrap_or_else(PoisonError::into_inner);
+        namespaces.values().try_for_each(|namespace| namespace.ensure_no_loss(0))
+    }
+
+    /// Uses another thread, because a drop can happen in an async task.
+    fn log_out(&self) {
+        thread::scope(|scope| {
+            // Without a thread, the session expires instead.
+            let _ = thread::Builder::new().spawn_scoped(scope, || self.handle.block_on(self.home.close()));
+        });
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        if let Err(error) = self.close() {
+            tracing::error!("{error}");
+        }
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl Namespace {
+    /// Makes a change and waits like `fsync`.
+    pub async fn durably<T, E: Into<anyhow::Error>>(
+        &self,
+        change: impl Future<Output = Result<T, E>>,
+    ) -> anyhow::Result<()> {
+        let client = &self.uploader.client;
+        let lost_before = client.lost_changes();
+        change.await.map_err(Into::<anyhow::Error>::into)?;
+        client.sync(&client.patience()).await.map_err(SessionError::from)?;
+        Ok(self.ensure_no_loss(lost_before)?)
+    }
+
+    pub fn ensure_no_loss(&self, lost_before: u64) -> Result<()> {
+        if self.uploader.client.lost_changes() > lost_before { Err(Error::new(ErrorKind::Lost, LOST)) } else { Ok(()) }
+    }
+}
+
+impl Transfer {
+    pub fn start(work: impl FnOnce() -> Result<()> + Send + 'static) -> Result<Transfer> {
+        let thread = thread::Builder::new().name("kfs-transfer".to_owned()).spawn(work)?;
+        Ok(Transfer { thread: Some(thread), result: Err(Error::new(ErrorKind::Other, "the transfer has panicked")) })
+    }
+
+    /// Every call returns the same result, so a retry cannot mistake a failure for the end.
+    pub fn wait(&mut self) -> Result<()> {
+        if let Some(Ok(result)) = self.thread.take().map(JoinHandle::join) {
+            self.result = result;
+        }
+        self.result.clone()
+    }
+}
+
+impl Drop for Transfer {
+    fn drop(&mut self) {
+        let _ = self.wait();
+    }
+}
+
+fn read_login(access: &Access) -> anyhow::Result<Login> {
+    let config = load_config(&access.options())?;
+    anyhow::ensure!(
+        config.credential.is_some() || config.password_file.is_some(),
+        "no saved login matches; run `kfs login`, or set a credential or a password file"
+    );
+    Login::from_config(&config)
+}

@@ -1,0 +1,202 @@
+//! The handle's error type, and the kind of each error of the engines.
+
+use crate::client::{CallError, ConnectError, ExtensionError};
+use crate::remote::RemoteError;
+use crate::remote::session::SessionError;
+use crate::text::shown;
+use crate::transfer::download::Overwritten;
+use crate::watch::WatchError;
+use proto::log::LogError;
+use proto::message::{AccountRefusal, Refusal};
+use std::ffi::OsStr;
+use std::fmt::Display;
+use std::io;
+
+/// The result of the calls of [`Kfs`](super::Kfs).
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// A kind for programs and a message for users. Streams wrap it in an [`io::Error`], and `Error::from` unwraps it.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct Error {
+    kind: ErrorKind,
+    message: String,
+}
+
+/// The cause of an [`Error`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    NotFound,
+    AlreadyExists,
+    NotADirectory,
+    IsADirectory,
+    DirectoryNotEmpty,
+    /// The path is malformed or reserved, or the call does not apply to it.
+    InvalidInput,
+    /// For example, the share is read-only.
+    PermissionDenied,
+    /// A rename cannot enter or leave a share.
+    CrossesShares,
+    QuotaExceeded,
+    /// The server's disk is full.
+    StorageFull,
+    /// Another client overwrote the file during the transfer.
+    Changed,
+    /// The server no longer has the version, or the changes after the cursor; or the watched folder became a share.
+    Expired,
+    /// The settings, the credential file or the topics are missing or invalid.
+    Config,
+    /// Kafka or the server refuses the login, or has revoked it.
+    LoginRefused,
+    /// The request did not complete, usually because of an outage. A change may still take effect.
+    Unavailable,
+    /// The servers are too old.
+    Unsupported,
+    /// Kafka lost a change after acknowledging it.
+    Lost,
+    Other,
+}
+
+impl Error {
+    pub fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+
+    pub(super) fn new(kind: ErrorKind, message: impl Display) -> Error {
+        Error { kind, message: format!("{message:#}") }
+    }
+
+    pub(super) fn at(path: &OsStr, kind: ErrorKind, reason: impl Display) -> Error {
+        Error { kind, message: format!("{}: {reason:#}", shown(path)) }
+    }
+
+    pub(super) fn from_engine(error: impl Into<anyhow::Error>) -> Error {
+        let error: anyhow::Error = error.into();
+        Error::new(engine_kind(&error), error)
+    }
+
+    pub(super) fn from_engine_at(path: &OsStr, error: anyhow::Error) -> Error {
+        match engine_kind(&error) {
+            // The engines' advice for these names commands and flags.
+            kind @ ErrorKind::Changed => Error::at(path, kind, "changed during the transfer; try again"),
+            kind @ ErrorKind::CrossesShares => {
+                Error::at(path, kind, "only one is in the share; copy and remove instead")
+            }
+            kind if error.is::<RemoteError>() || error.is::<WatchError>() => Error::new(kind, error),
+            kind => Error::at(path, kind, error),
+        }
+    }
+}
+
+/// The kinds that `std::io` has too.
+const IO_KINDS: [(ErrorKind, io::ErrorKind); 11] = [
+    (ErrorKind::NotFound, io::ErrorKind::NotFound),
+    (ErrorKind::AlreadyExists, io::ErrorKind::AlreadyExists),
+    (ErrorKind::NotADirectory, io::ErrorKind::NotADirectory),
+    (ErrorKind::IsADirectory, io::ErrorKind::IsADirectory),
+    (ErrorKind::DirectoryNotEmpty, io::ErrorKind::DirectoryNotEmpty),
+    (ErrorKind::InvalidInput, io::ErrorKind::InvalidInput),
+    (ErrorKind::PermissionDenied, io::ErrorKind::PermissionDenied),
+    (ErrorKind::CrossesShares, io::ErrorKind::CrossesDevices),
+    (ErrorKind::QuotaExceeded, io::ErrorKind::QuotaExceeded),
+    (ErrorKind::StorageFull, io::ErrorKind::StorageFull),
+    (ErrorKind::Unsupported, io::ErrorKind::Unsupported),
+];
+
+impl From<Error> for io::Error {
+    fn from(error: Error) -> io::Error {
+        let kind = IO_KINDS.iter().find(|(own, _)| *own == error.kind).map_or(io::ErrorKind::Other, |(_, kind)| *kind);
+        io::Error::new(kind, error)
+    }
+}
+
+/// A local error becomes [`ErrorKind::Other`], so that it cannot pass for one about a remote file.
+impl From<io::Error> for Error {
+    fn from(error: io::Error) -> Error {
+        error.downcast::<Error>().unwrap_or_else(|local| Error::new(ErrorKind::Other, local))
+    }
+}
+
+fn engine_kind(error: &anyhow::Error) -> ErrorKind {
+    (error.downcast_ref().map(Error::kind))
+        .or_else(|| error.downcast_ref().map(remote_kind))
+        .or_else(|| error.downcast_ref().map(session_kind))
+        .or_else(|| error.downcast_ref().map(watch_kind))
+        .or_else(|| error.downcast_ref().map(log_kind))
+        .or_else(|| error.is::<Overwritten>().then_some(ErrorKind::Changed))
+        .unwrap_or(ErrorKind::Other)
+}
+
+fn watch_kind(error: &WatchError) -> ErrorKind {
+    match error {
+        WatchError::Expired(_) | WatchError::Diverged(_) | WatchError::BecameShare(_) => ErrorKind::Expired,
+        WatchError::Unsupported => ErrorKind::Unsupported,
+        WatchError::Remote(error) => remote_kind(error),
+    }
+}
+
+fn remote_kind(error: &RemoteError) -> ErrorKind {
+    match error {
+        RemoteError::NotFound { .. } | RemoteError::NoDirectory { .. } => ErrorKind::NotFound,
+        RemoteError::NotPermitted { .. } => ErrorKind::PermissionDenied,
+        RemoteError::Refused { refusal, .. } => refusal_kind(*refusal),
+        RemoteError::IsDirectory { .. } => ErrorKind::IsADirectory,
+        RemoteError::IntoItself { .. } | RemoteError::BadName { .. } | RemoteError::OutsideShares { .. } => {
+            ErrorKind::InvalidInput
+        }
+        RemoteError::Failed { why, .. } => session_kind(why),
+        RemoteError::Expired { .. } => ErrorKind::Expired,
+        RemoteError::CrossShare { .. } => ErrorKind::CrossesShares,
+        RemoteError::Connect(error) => connect_kind(error),
+    }
+}
+
+fn session_kind(error: &SessionError) -> ErrorKind {
+    // A failure is only text, because released mounts relay it in that form.
+    let is = |known: &dyn Display| error.to_string() == known.to_string();
+    match error {
+        SessionError::Refused(refusal) => refusal_kind(*refusal),
+        _ if is(&CallError::ShutOut) || is(&AccountRefusal::Revoked) => ErrorKind::LoginRefused,
+        _ if is(&AccountRefusal::NoSuchShare) => ErrorKind::NotFound,
+        _ if is(&ExtensionError::Unsupported) => ErrorKind::Unsupported,
+        _ => ErrorKind::Unavailable,
+    }
+}
+
+fn refusal_kind(refusal: Refusal) -> ErrorKind {
+    match refusal {
+        Refusal::NotFound | Refusal::Stale => ErrorKind::NotFound,
+        Refusal::Exists => ErrorKind::AlreadyExists,
+        Refusal::NotDirectory => ErrorKind::NotADirectory,
+        Refusal::IsDirectory => ErrorKind::IsADirectory,
+        Refusal::NotEmpty => ErrorKind::DirectoryNotEmpty,
+        Refusal::Invalid => ErrorKind::InvalidInput,
+        Refusal::NotPermitted => ErrorKind::PermissionDenied,
+        Refusal::QuotaExceeded => ErrorKind::QuotaExceeded,
+        Refusal::NoSpace => ErrorKind::StorageFull,
+        Refusal::Conflict | Refusal::Overtaken => ErrorKind::Changed,
+        Refusal::NotUnderstood => ErrorKind::Unsupported,
+        Refusal::SessionEnded | Refusal::Again => ErrorKind::Unavailable,
+        _ => ErrorKind::Other,
+    }
+}
+
+fn connect_kind(error: &ConnectError) -> ErrorKind {
+    match error {
+        ConnectError::WrongLogin { .. } | ConnectError::AnotherUser { .. } | ConnectError::SlowDown { .. } => {
+            ErrorKind::LoginRefused
+        }
+        ConnectError::NoServer { .. } => ErrorKind::Unavailable,
+        ConnectError::Log(error) => log_kind(error),
+        _ => ErrorKind::Other,
+    }
+}
+
+fn log_kind(error: &LogError) -> ErrorKind {
+    match error {
+        LogError::Refused { .. } => ErrorKind::LoginRefused,
+        LogError::NoTopic { .. } => ErrorKind::Config,
+        _ => ErrorKind::Unavailable,
+    }
+}

@@ -1,0 +1,122 @@
+//! The change feed as a blocking queue.
+
+use super::connection::{Connection, Transfer};
+use super::{Error, Result};
+use crate::fuse::system_time;
+use crate::watch::{Select, Watch};
+use anyhow::Context;
+use bytes::Bytes;
+use proto::message::{Author, Change, ChangeKind, FeedCursor, FileKind};
+use std::ffi::{OsStr, OsString};
+use std::fmt;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use tokio::sync::mpsc::{Receiver, Sender, channel};
+
+/// The changes below one path, in order. It waits through outages. Each share needs its own watcher.
+///
+/// After [`ErrorKind::Expired`](super::ErrorKind::Expired), watch again without a cursor, and then list the files.
+pub struct Watcher {
+    path: OsString,
+    cursor: FeedCursor,
+    /// This drops before the transfer, which ends its thread.
+    changes: Receiver<Result<Change>>,
+    _transfer: Transfer,
+    connection: Arc<Connection>,
+}
+
+/// A change, with the absolute paths that were valid when it happened.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Event {
+    /// `Close` for a finished file. On `Rescan`, which any watcher can report, list the files below `path`.
+    pub kind: ChangeKind,
+    pub file_kind: FileKind,
+    pub path: PathBuf,
+    /// The source of a rename or an exchange.
+    pub from: Option<PathBuf>,
+    pub time: SystemTime,
+    pub author: Option<Author>,
+}
+
+impl Watcher {
+    /// Waits for the next event. An error skips none.
+    pub fn recv(&mut self) -> Result<Event> {
+        loop {
+            if let Some(event) = self.recv_timeout(Duration::MAX)? {
+                return Ok(event);
+            }
+        }
+    }
+
+    /// Like [`Watcher::recv`], but returns `None` after `timeout`.
+    pub fn recv_timeout(&mut self, timeout: Duration) -> Result<Option<Event>> {
+        let changes = &mut self.changes;
+        let received = self.connection.run(&self.path, async |_| {
+            let received = tokio::time::timeout(timeout, changes.recv()).await.ok();
+            received.map(|change| change.context("the watcher has panicked")).transpose()
+        })?;
+        let Some(change) = received.transpose()? else { return Ok(None) };
+        self.cursor = change.cursor;
+        let path = |path: Bytes| PathBuf::from(OsStr::from_bytes(&path));
+        Ok(Some(Event {
+            kind: change.kind,
+            file_kind: change.file_kind,
+            path: path(change.path),
+            from: change.from.map(path),
+            time: system_time(change.time),
+            author: change.author,
+        }))
+    }
+
+    /// Save this as text once you have processed the events so far. A watch that resumes there misses no later event,
+    /// but may repeat some.
+    pub fn cursor(&self) -> FeedCursor {
+        self.cursor
+    }
+
+    pub(super) fn start(
+        connection: &Arc<Connection>,
+        path: &OsStr,
+        since: Option<FeedCursor>,
+        select: Select,
+    ) -> Result<Watcher> {
+        // A session can wait for only one page of the feed.
+        let (login, watch) = connection.run(path, async |_| {
+            let login = connection.log_in().await?;
+            let watch = async { Watch::open(&login.enter(path).await?, path, since, select).await }.await;
+            if watch.is_err() {
+                login.close().await;
+            }
+            Ok((login, watch?))
+        })?;
+        let (cursor, (sender, changes)) = (watch.cursor(), channel(1));
+        let (shared, watched) = (Arc::clone(connection), path.to_owned());
+        // If a timeout cancelled the request, a caller that polls faster than a round trip would get nothing.
+        let transfer = Transfer::start(move || {
+            shared.run(&watched, async |_| {
+                tokio::select! {
+                    () = forward(watch, &sender) => {}
+                    () = sender.closed() => {}
+                }
+                login.close().await;
+                Ok(())
+            })
+        })?;
+        Ok(Watcher { path: path.to_owned(), cursor, changes, _transfer: transfer, connection: Arc::clone(connection) })
+    }
+}
+
+impl fmt::Debug for Watcher {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Watcher").field("path", &self.path).field("cursor", &self.cursor).finish_non_exhaustive()
+    }
+}
+
+async fn forward(mut watch: Watch, sender: &Sender<Result<Change>>) {
+    while let Ok(slot) = sender.reserve().await {
+        slot.send(watch.next().await.map_err(Error::from_engine));
+    }
+}

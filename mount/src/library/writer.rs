@@ -1,0 +1,139 @@
+//! An upload as [`Write`]. Only an explicit end of its input publishes the file.
+
+use super::Result;
+use super::connection::{Connection, Namespace, Transfer};
+use crate::remote::place::lookup;
+use crate::remote::session::SessionError;
+use crate::remote::{Tree, means_directory, umask};
+use crate::transfer::upload::{Block, Inherit, Overwrite, Target};
+use anyhow::{Context, bail, ensure};
+use indicatif::ProgressBar;
+use proto::chunk::CHUNK_BYTES;
+use proto::message::{Attr, FileKind, Refusal};
+use std::ffi::OsStr;
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, mem};
+use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::time::timeout;
+
+/// A writer that is idle for this long gives up its part of the upload window.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// A new file, uploaded while you write. It has its own buffer, and `flush` stores nothing.
+///
+/// The path keeps its old content until [`Writer::commit`]. Dropping the writer removes the upload. After a crash, a
+/// hidden `.kfs-part-` file can remain. A later large upload to that directory removes it once it has been idle for an
+/// hour, or ten minutes near the quota. That also fails a writer that has sent nothing for as long.
+#[must_use = "the file appears only after `commit`"]
+pub struct Writer {
+    buffer: Vec<u8>,
+    /// `None` is the commit. This drops before `transfer`, which ends its thread.
+    blocks: Sender<Option<Block>>,
+    transfer: Transfer,
+}
+
+impl Writer {
+    /// Publishes the file atomically, and returns when it is durable. Fails if any write has failed.
+    pub fn commit(mut self) -> Result<()> {
+        if !self.buffer.is_empty() {
+            self.send_buffer()?;
+        }
+        self.send(None)?;
+        self.transfer.wait()
+    }
+
+    pub(super) fn start(connection: &Arc<Connection>, path: &OsStr, overwrite: Overwrite) -> Result<Writer> {
+        let (namespace, target) = connection.run(path, async |home| {
+            let tree = home.enter(path).await?;
+            Ok((connection.namespace(&tree), find_target(&tree, path, overwrite).await?))
+        })?;
+        let (connection, path, (blocks, input)) = (Arc::clone(connection), path.to_owned(), channel(1));
+        let transfer = Transfer::start(move || {
+            connection.run(&path, async |_| namespace.durably(Box::pin(upload(&namespace, &target, input))).await)
+        })?;
+        Ok(Writer { buffer: Vec::new(), blocks, transfer })
+    }
+
+    fn send_buffer(&mut self) -> Result<()> {
+        let content = mem::take(&mut self.buffer);
+        self.send(Some(Block::Data(content)))
+    }
+
+    fn send(&mut self, block: Option<Block>) -> Result<()> {
+        self.blocks.blocking_send(block).or_else(|_| self.transfer.wait())
+    }
+}
+
+impl Write for Writer {
+    fn write(&mut self, content: &[u8]) -> io::Result<usize> {
+        self.flush()?;
+        let len = content.len().min(CHUNK_BYTES - self.buffer.len());
+        self.buffer.extend_from_slice(&content[..len]);
+        if self.buffer.len() == CHUNK_BYTES {
+            self.send_buffer()?;
+        }
+        Ok(len)
+    }
+
+    /// Reports whether the upload has failed so far.
+    fn flush(&mut self) -> io::Result<()> {
+        if self.blocks.is_closed() {
+            self.transfer.wait()?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for Writer {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Writer").finish_non_exhaustive()
+    }
+}
+
+async fn find_target(tree: &Tree, path: &OsStr, overwrite: Overwrite) -> anyhow::Result<Target> {
+    ensure!(!means_directory(path) && !tree.names(path)?.is_empty(), SessionError::Refused(Refusal::IsDirectory));
+    let (dir, name) = tree.parent(path).await?;
+    let inherit = match lookup(&tree.session, dir, &name).await? {
+        None => Inherit::Nothing,
+        Some(_) if matches!(overwrite, Overwrite::Never) => bail!(SessionError::Refused(Refusal::Exists)),
+        Some(old) if old.kind == FileKind::Dir => bail!(SessionError::Refused(Refusal::IsDirectory)),
+        Some(_) => Inherit::All,
+    };
+    Ok(Target { dir, name, mode: 0o666 & !umask(), mtime: None, overwrite, inherit })
+}
+
+async fn upload(namespace: &Namespace, target: &Target, mut input: Receiver<Option<Block>>) -> anyhow::Result<Attr> {
+    let Namespace { uploader, flow } = namespace;
+    let lost_before = uploader.client.lost_changes();
+    let mut receive = async || input.recv().await.context("the writer was dropped");
+    let first = receive().await?;
+    let lane = match &first {
+        Some(Block::Data(content)) if content.len() == CHUNK_BYTES => {
+            uploader.temporaries.sweep(target.dir, 0, &[]).await;
+            flow.admit_stream()
+        }
+        Some(Block::Data(content)) => flow.admit(content.len() as u64).await,
+        _ => flow.admit(0).await,
+    };
+    let (mut first, mut is_paused) = (Some(first), false);
+    let next = async || {
+        let block = match first.take() {
+            Some(block) => block,
+            None if is_paused => receive().await?,
+            None => timeout(IDLE_TIMEOUT, receive()).await.unwrap_or(Ok(Some(Block::Pause)))?,
+        };
+        is_paused = matches!(block, Some(Block::Pause));
+        anyhow::Ok(block)
+    };
+    // Without a resume key, a failure removes the temporary file.
+    let uploaded = uploader.send(target, None, None, next, &lane, &ProgressBar::hidden()).await?;
+    // A file with a gap must not replace the old one.
+    if let Err(error) = namespace.ensure_no_loss(lost_before) {
+        drop(uploaded);
+        uploader.temporaries.clean_up().await;
+        bail!(error);
+    }
+    uploader.publish(uploaded, target).await
+}
