@@ -23,6 +23,17 @@ fn programs_from_cargo_install_store_a_source_tree() {
 
 #[test]
 #[ignore = "needs the artifacts of .ci/release"]
+fn a_crate_with_its_own_allocator_runs_the_library_example() {
+    let cluster = cluster_of(Programs::at(artifact("installed/bin")));
+    cluster.kfs(USER, &["login", &cluster.source(USER)]).finish().unwrap();
+    let output = cluster.shell(r#"cd; "$1""#).arg(artifact("release/kfs-dependent")).finish().unwrap().text();
+    let stored = cluster.kfs(USER, &["get", "/kfs-example/hello.txt", "-"]).finish().unwrap().text();
+    assert_eq!(stored, "Hello from Rust\n");
+    assert!(output.starts_with(&stored), "{output}");
+}
+
+#[test]
+#[ignore = "needs the artifacts of .ci/release"]
 fn packages_mount_from_fstab_and_a_purge_keeps_the_data() {
     let broker = Broker::shared("kfs").unwrap();
     let scratch = Scratch::new("packages");
