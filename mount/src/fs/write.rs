@@ -14,6 +14,7 @@ mod file;
 mod flush;
 mod handle;
 mod pack;
+mod prefault;
 mod through;
 mod upload;
 mod writeback;

@@ -5,6 +5,7 @@
 //! written, however scattered it is. Pure: no clock, no lock, no waiting.
 
 use super::budget::room;
+use super::prefault;
 use proto::chunk::CHUNK_BYTES;
 use proto::planted::{Bug, planted};
 use std::collections::BTreeMap;
@@ -121,7 +122,7 @@ impl Dirty {
         if !planted(Bug::OlderWriteWins) {
             segment[from..from + overlap].copy_from_slice(&data[..overlap]);
         }
-        segment.extend_from_slice(&data[overlap..]);
+        prefault::extend(segment, &data[overlap..]);
         if let Some((at, behind)) = tail
             && at + behind.len() as u64 > start + segment.len() as u64
         {
