@@ -19,7 +19,7 @@ mod types;
 
 pub(crate) use auth::try_login;
 pub use auth::{ContentKeys, KeyError, SealedContent, part};
-pub(crate) use context::without_numbers;
+pub(crate) use context::{RequestTimes, without_numbers};
 pub use core::Trips;
 pub(crate) use journal::Links;
 pub use journal::{SetAside, Turn, set_aside, unheld as unheld_journals};

@@ -18,6 +18,7 @@ mod interrupts;
 mod invalidator;
 mod linger;
 mod locks;
+mod notify;
 mod retries;
 mod serving;
 mod signals;
@@ -34,6 +35,7 @@ use crate::fs::{
     Caller, CreateHow, DirEntry, Fs, LockCall, NewNode, OpenHow, Pages, ROOT, Seek, SetAttr, Showing, Stat, WriteHow,
     acl_kind,
 };
+use crate::notify::Notifier;
 use crate::shares::{Router, is_past, is_virtual, past_attr_ttl};
 use crate::sys::group::{acts_as_owner, keeps_setgid, keeps_setid};
 use crate::sys::interrupt::{Kind, Watcher};
@@ -55,6 +57,7 @@ use inodes::InodeNumbers;
 use interrupts::Interrupts;
 use linger::Linger;
 use locks::{LockHandles, LockRequest};
+use notify::HELPER_HANDLE;
 use proto::inline;
 use proto::message::{FileKind, LockKind, LockRange, RenameHow, XattrHow};
 use retries::Retries;
@@ -100,6 +103,8 @@ struct KfsFuse {
     inodes: Arc<InodeNumbers>,
     /// Set with the option `compat32`.
     compat32: Option<Arc<ShortOffsets>>,
+    /// Set with the option `notify`.
+    notify: Option<Arc<Notifier>>,
     linger: Linger,
 }
 
@@ -116,8 +121,13 @@ impl KfsFuse {
         dir: INodeNo,
         name: &OsStr,
     ) -> impl FnOnce(ReplyEntry, Result<Stat, Errno>) + Send + 'static {
-        let (inodes, name) = (self.inodes.clone(), name.to_owned());
-        move |reply, result| entry_reply(reply, &showing, &inodes, (dir.0, name.as_bytes()), result)
+        let (inodes, name, notify) = (self.inodes.clone(), name.to_owned(), self.notify.clone());
+        move |reply, result| {
+            if let (Some(notify), Ok(stat)) = (notify, &result) {
+                notify.emitter.names().add(dir.0, name.as_bytes(), stat);
+            }
+            entry_reply(reply, &showing, &inodes, (dir.0, name.as_bytes()), result);
+        }
     }
 
     /// The entries after `offset`, with the offsets that the kernel is to see.
@@ -228,8 +238,6 @@ impl Filesystem for KfsFuse {
             // The kernel obeys access control lists, and leaves the umask to whoever knows of default ones.
             InitFlags::FUSE_POSIX_ACL,
             InitFlags::FUSE_DONT_MASK,
-            InitFlags::FUSE_DO_READDIRPLUS,
-            InitFlags::FUSE_READDIRPLUS_AUTO,
             InitFlags::FUSE_PARALLEL_DIROPS,
             InitFlags::FUSE_CACHE_SYMLINKS,
             // Since Linux 5.11; before, the kernel clears setuid bits itself.
@@ -244,8 +252,13 @@ impl Filesystem for KfsFuse {
         }
         // Since Linux 6.9. A file handle would work only while the kernel caches its inode.
         let _ = config.add_capabilities(InitFlags::FUSE_NO_EXPORT_SUPPORT);
+        // With `notify`, the kernel must look a name up before each use.
+        let caches_names = self.notify.is_none();
+        if caches_names {
+            let _ = config.add_capabilities(InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO);
+        }
         // Since Linux 6.2.
-        let forgets_names = config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok();
+        let forgets_names = caches_names && config.add_capabilities(InitFlags::FUSE_HAS_EXPIRE_ONLY).is_ok();
         self.forgets_names.store(forgets_names, Ordering::Relaxed);
         // Since Linux 6.6: whoever opens what is being written past the pages can map it.
         self.maps_bypassed = config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok();
@@ -264,26 +277,39 @@ impl Filesystem for KfsFuse {
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let parent = self.inodes.to_fs(parent);
+        if let Some(call) = self.helper_call(req) {
+            return call.lookup(parent, name, reply);
+        }
         let (router, patience) = self.opening(req, parent);
         let (name, inodes, device, tid) = (name.as_bytes().to_vec(), self.inodes.clone(), self.device, req.pid());
-        let attempt = self.retries.attempt(tid);
+        let (attempt, notify) = (self.retries.attempt(tid), self.notify.clone());
         let work = async move {
             let ordinary = |fs| lookup_in(fs, parent.0, &name, device, &patience);
             let real = |fs| attempt.lookup(fs, (parent.0, &name), ordinary, &patience);
-            router.lookup(parent.0, &name, tid, real, &patience).await
+            let entry = router.lookup(parent.0, &name, tid, real, &patience).await?;
+            if let (Some(notify), Some(stat)) = (&notify, &entry.stat) {
+                Box::pin(notify.found(parent.0, &name, stat)).await;
+            }
+            Ok(entry)
         };
         let router = self.router.clone();
         self.answer("lookup", reply, work, move |reply, result| found_reply(reply, &router, &inodes, result));
     }
 
-    /// Lookups are not counted: what still has a name may be looked up again at any time.
-    fn forget(&self, _req: &Request, ino: INodeNo, _nlookup: u64) {
+    /// Only `notify` counts lookups: what still has a name may be looked up again at any time.
+    fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
         let ino = self.inodes.to_fs(ino);
+        if let Some(notify) = &self.notify {
+            notify.emitter.names().forget(ino.0, nlookup);
+        }
         self.router.nearest(ino.0).forgotten(ino.0);
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
         let ino = self.inodes.to_fs(ino);
+        if let Some(call) = self.helper_call(req) {
+            return call.getattr(ino, reply);
+        }
         if is_past(ino.0) {
             return self.getattr_past(req, ino, reply);
         }
@@ -321,6 +347,9 @@ impl Filesystem for KfsFuse {
         reply: ReplyAttr,
     ) {
         let ino = self.inodes.to_fs(ino);
+        if self.helper_call(req).is_some() {
+            return reply.error(Errno::EPERM);
+        }
         let fs = routed!(reply, self.router.writable(ino.0));
         let set = SetAttr { mode, uid, gid, size, atime: atime.map(set_time), mtime: mtime.map(set_time) };
         let patience = self.patience(&fs, req, Kind::Ordinary);
@@ -360,6 +389,9 @@ impl Filesystem for KfsFuse {
         reply: ReplyEntry,
     ) {
         let parent = self.inodes.to_fs(parent);
+        if let Some(call) = self.helper_call(req) {
+            return call.make(parent, name, reply);
+        }
         let fs = routed!(reply, self.router.writable(parent.0));
         let Some(kind) = node_kind(mode) else { return reply.error(logged("mknod", FsError::BadFlags)) };
         let (name, who) = (name.to_owned(), caller(owner, umask));
@@ -384,6 +416,9 @@ impl Filesystem for KfsFuse {
         reply: ReplyEntry,
     ) {
         let parent = self.inodes.to_fs(parent);
+        if let Some(call) = self.helper_call(req) {
+            return call.make(parent, name, reply);
+        }
         let fs = routed!(reply, self.router.for_mkdir(parent.0, name.as_bytes()));
         let (name, who) = (name.to_owned(), caller(owner, umask));
         let patience = self.patience(&fs, req, Kind::Ordinary);
@@ -397,6 +432,9 @@ impl Filesystem for KfsFuse {
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let parent = self.inodes.to_fs(parent);
+        if let Some(call) = self.helper_call(req) {
+            return call.remove(parent, name, reply);
+        }
         let fs = routed!(reply, self.router.writable(parent.0));
         let (name, patience) = (name.to_owned(), self.patience(&fs, req, Kind::Ordinary));
         let attempt = self.retries.attempt(req.pid());
@@ -407,6 +445,9 @@ impl Filesystem for KfsFuse {
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let parent = self.inodes.to_fs(parent);
+        if let Some(call) = self.helper_call(req) {
+            return call.remove(parent, name, reply);
+        }
         let fs = routed!(reply, self.router.writable(parent.0));
         let (name, patience) = (name.to_owned(), self.patience(&fs, req, Kind::Ordinary));
         let (router, attempt) = (self.router.clone(), self.retries.attempt(req.pid()));
@@ -445,6 +486,9 @@ impl Filesystem for KfsFuse {
     ) {
         let parent = self.inodes.to_fs(parent);
         let newparent = self.inodes.to_fs(newparent);
+        if let Some(call) = self.helper_call(req) {
+            return call.rename((parent, name), (newparent, newname), reply);
+        }
         let fs = routed!(reply, self.router.writable_from(parent.0, newparent.0));
         let how = match flags.difference(RenameFlags::RENAME_WHITEOUT) {
             f if f.is_empty() => RenameHow::Replace,
@@ -455,10 +499,14 @@ impl Filesystem for KfsFuse {
         let (name, newname) = (name.to_owned(), newname.to_owned());
         let patience = self.patience(&fs, req, Kind::Ordinary);
         let (router, attempt) = (self.router.clone(), self.retries.attempt(req.pid()));
+        let notify = self.notify.clone();
         let work = async move {
             let (from, to) = ((parent.0, name.as_bytes()), (newparent.0, newname.as_bytes()));
             // Only `RENAME_WHITEOUT` creates an inode, and so has an owner.
             let result = router.rename(&fs, [from, to], how, owner.map(|owner| caller(owner, 0)), &patience).await;
+            if let Some(notify) = notify.filter(|_| result.is_ok()) {
+                notify.emitter.names().rename(from, to, how == RenameHow::Exchange);
+            }
             attempt.finish_in(&[parent.0, newparent.0], result).await
         };
         self.answer("rename", reply, work, empty_reply);
@@ -477,6 +525,9 @@ impl Filesystem for KfsFuse {
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let ino = self.inodes.to_fs(ino);
+        if let Some(call) = self.helper_call(req) {
+            return call.open(reply);
+        }
         let is_read_only = flags.0 & libc::O_ACCMODE == libc::O_RDONLY;
         if is_past(ino.0) && is_read_only {
             return self.open_past(req, ino, reply);
@@ -522,13 +573,16 @@ impl Filesystem for KfsFuse {
             self.maps_bypassed && flags & (libc::O_ACCMODE | libc::O_SYNC | libc::O_DSYNC) == libc::O_WRONLY;
         let how = CreateHow { append: flags & libc::O_APPEND != 0, may_bypass };
         let (showing, inodes, made) = (fs.showing(), self.inodes.clone(), name.clone());
-        let attempt = self.retries.attempt(req.pid());
+        let (attempt, notify) = (self.retries.attempt(req.pid()), self.notify.clone());
         let work = async move {
             let created = attempt.create(&fs, who, (parent.0, name.as_bytes()), (mode, flags, how), &patience).await;
             created.inspect(|(_, opened)| fs.note_access_mode(opened.handle, flags))
         };
         self.answer("create", reply, work, move |reply, result| match result {
             Ok((stat, opened)) => {
+                if let Some(notify) = notify {
+                    notify.emitter.names().add(parent.0, made.as_bytes(), &stat);
+                }
                 let handle = FileHandle(opened.handle);
                 let ttl = showing.entry(parent.0, made.as_bytes(), &stat);
                 reply.created(&ttl, &file_attr(&stat, &inodes), GENERATION, handle, open_flags(&opened));
@@ -643,7 +697,7 @@ impl Filesystem for KfsFuse {
     // Read-only handles need FLUSH too, because it releases the closing process's locks.
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, reply: ReplyEmpty) {
         let ino = self.inodes.to_fs(ino);
-        if is_past(ino.0) {
+        if is_past(ino.0) || fh == HELPER_HANDLE {
             return reply.ok();
         }
         let fs = routed!(reply, self.router.readable(ino.0));
@@ -664,6 +718,9 @@ impl Filesystem for KfsFuse {
         reply: ReplyEmpty,
     ) {
         let ino = self.inodes.to_fs(ino);
+        if fh == HELPER_HANDLE {
+            return reply.ok();
+        }
         if is_past(ino.0) {
             return self.release_past(fh, reply);
         }
@@ -824,6 +881,9 @@ impl Filesystem for KfsFuse {
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let ino = self.inodes.to_fs(ino);
+        if let Some(call) = self.helper_call(req) {
+            return call.getxattr(ino, name, reply);
+        }
         if is_past(ino.0) {
             return self.getxattr_past(req, ino, name.as_bytes().to_vec(), size, reply);
         }
@@ -860,6 +920,9 @@ impl Filesystem for KfsFuse {
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let ino = self.inodes.to_fs(ino);
+        if self.helper_call(req).is_some() {
+            return reply.ok();
+        }
         let fs = routed!(reply, self.router.writable(ino.0));
         let (name, patience) = (name.to_owned(), self.patience(&fs, req, Kind::Ordinary));
         let attempt = self.retries.attempt(req.pid());
@@ -991,6 +1054,9 @@ impl Filesystem for KfsFuse {
         reply: ReplyEmpty,
     ) {
         let ino = self.inodes.to_fs(ino);
+        if fh == HELPER_HANDLE {
+            return reply.ok();
+        }
         let fs = routed!(reply, self.router.writable(ino.0));
         let Some(what) = allocate(mode) else { return reply.error(Errno::EOPNOTSUPP) };
         let (patience, keeps_setid) = (self.patience(&fs, req, Kind::Ordinary), keeps(req));

@@ -30,6 +30,7 @@ mod location;
 mod logs;
 mod metrics;
 mod mounted;
+mod notify;
 pub mod program;
 mod recovery;
 mod remote;

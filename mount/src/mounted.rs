@@ -19,6 +19,7 @@ pub use metrics::MountMetrics;
 use crate::client::conflicts::Conflicts;
 use crate::fs::{Fs, Unsent};
 use crate::fuse;
+use crate::notify::Notifier;
 use crate::shares::Volumes;
 use crate::sys::attach;
 use crate::sys::control::server::{ControlServer, Controlled, Draining, Flushing};
@@ -55,9 +56,16 @@ const GOODBYE: Duration = Duration::from_secs(5);
 /// A mount that serves.
 pub struct Mounted {
     volumes: Arc<Volumes>,
+    notify: Option<Arc<Notifier>>,
     identity: MountIdentity,
     budget: Arc<UnmountBudget>,
     over: oneshot::Receiver<std::io::Result<()>>,
+}
+
+/// The parts of a mount that start before it is attached.
+pub struct Served {
+    pub volumes: Arc<Volumes>,
+    pub notify: Option<Arc<Notifier>>,
 }
 
 /// How a mount ended.
@@ -79,11 +87,12 @@ impl Mounted {
         umount_timeout: Duration,
         guardian: &mut Guardian,
     ) -> anyhow::Result<Mounted> {
-        Mounted::start_with(volumes, source, dir, options, &ExtraOptions::default(), umount_timeout, guardian)
+        let served = Served { volumes, notify: None };
+        Mounted::start_with(served, source, dir, options, &ExtraOptions::default(), umount_timeout, guardian)
     }
 
     pub(crate) fn start_with(
-        volumes: Arc<Volumes>,
+        Served { volumes, notify }: Served,
         source: &OsStr,
         dir: &Path,
         options: &MountOptions,
@@ -104,8 +113,9 @@ impl Mounted {
             error
         };
         guardian.watch(&identity).context("cannot supervise the mount").map_err(undo)?;
-        let serving =
-            fuse::serve_with(volumes.clone(), attached, extra).context("cannot serve the mount").map_err(undo)?;
+        let serving = fuse::serve_with(volumes.clone(), notify.clone(), attached, extra)
+            .context("cannot serve the mount")
+            .map_err(undo)?;
         if let Err(error) = attach::set_read_ahead(&identity) {
             // Plain users may not; the mount's own read-ahead carries them.
             tracing::debug!("{error}");
@@ -117,7 +127,7 @@ impl Mounted {
             .context("cannot start a thread")
             .map_err(undo)?;
         let budget = Arc::new(UnmountBudget::new(umount_timeout));
-        let mounted = Mounted { volumes, identity: identity.clone(), budget, over };
+        let mounted = Mounted { volumes, notify, identity: identity.clone(), budget, over };
         mounted.answer_control(source, options, extra, joining);
         Ok(mounted)
     }
@@ -129,6 +139,7 @@ impl Mounted {
         let hello = Hello { options: extra.of_daemon(options), ..hello };
         let controlled = Arc::new(Control {
             volumes: self.volumes.clone(),
+            notify: self.notify.clone(),
             identity: self.identity.clone(),
             budget: self.budget.clone(),
             serving,
@@ -188,6 +199,7 @@ impl Mounted {
         if !tokio::task::spawn_blocking(is_dead).await.unwrap_or(false) {
             guardian.forget();
         }
+        self.stop_events().await;
         // Whatever was written until the very end.
         let left = tokio::select! {
             _ = self.drain_unmounted(limit) => {
@@ -201,6 +213,12 @@ impl Mounted {
             return End::Drained;
         }
         End::Left(left)
+    }
+
+    async fn stop_events(&self) {
+        if let Some(notify) = &self.notify {
+            notify.stop().await;
+        }
     }
 
     /// The helper's wait counts only if giving up loses nothing.
@@ -253,6 +271,7 @@ impl Mounted {
             }
             () = at_once(signals) => return self.end_at_once(),
         }
+        self.stop_events().await;
         match detach(&self.identity, How::Idle) {
             Ok(_) => {}
             Err(DetachError::Busy(_)) => {
@@ -341,6 +360,7 @@ fn conflicts(volumes: &Volumes) -> Option<Conflicts> {
 /// What the control socket tells and does.
 struct Control {
     volumes: Arc<Volumes>,
+    notify: Option<Arc<Notifier>>,
     identity: MountIdentity,
     budget: Arc<UnmountBudget>,
     /// Ends when the kernel has let go of the filesystem.
@@ -403,6 +423,7 @@ impl Controlled for Control {
 
     fn drain(&self, progress: mpsc::Sender<Pending>) -> Draining {
         let (volumes, budget, begun) = (self.volumes.clone(), self.budget.clone(), Instant::now());
+        let notify = self.notify.clone();
         Box::pin(async move {
             let tell = async {
                 loop {
@@ -417,6 +438,9 @@ impl Controlled for Control {
                 left = drain(&volumes, Duration::from_secs(24 * 3600)) => match left.as_slice() {
                     [] => {
                         budget.reset();
+                        if let Some(notify) = &notify {
+                            notify.emitter.pause().await;
+                        }
                         Ok(Pending::default())
                     }
                     _ => Ok(Control::pending(&volumes)),

@@ -11,7 +11,8 @@ use crate::connect::{Login, SavedLogin};
 use crate::error::FsError;
 use crate::fs::{Fs, FsConfig, Owners};
 use crate::history::when::{Moment, describe};
-use crate::mounted::{End, MountMetrics, Mounted};
+use crate::mounted::{End, MountMetrics, Mounted, Served};
+use crate::notify::{self, Notifier};
 use crate::recovery::{send_first, send_what_others_left};
 use crate::remote::session::Session;
 use crate::shares::{self, Volumes};
@@ -92,6 +93,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         }
         Some((Helper::Mount, rest)) => mount_helper(rest),
         Some((Helper::Umount, rest)) => umount_helper(rest),
+        None if matches!(&args[..], [_, flag] if flag == notify::helper::FLAG) => notify::helper::main(),
         None => kfs_mount(args),
     }
 }
@@ -448,6 +450,12 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
             if let Some(metrics) = metrics {
                 metrics.attach(&volumes);
             }
+            // The past does not change.
+            let notify = match call.extra.notify && prepared.at.is_none() {
+                true => Some(Notifier::start(volumes.clone(), call.extra.share_dirs).await?),
+                false => None,
+            };
+            let served = Served { volumes, notify };
             let (source, dir) = (&prepared.source.text, &prepared.dir);
             let mut options = call.options.clone();
             if has_waited && !options.nonempty {
@@ -461,7 +469,7 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
                 }
             }
             let mounted =
-                Mounted::start_with(volumes, source, dir, &options, &call.extra, umount_timeout, &mut guardian)?;
+                Mounted::start_with(served, source, dir, &options, &call.extra, umount_timeout, &mut guardian)?;
             tokio::spawn(send_what_others_left(client, prepared.recovery_login()));
             Ok((mounted, signals))
         };

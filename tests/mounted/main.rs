@@ -19,6 +19,7 @@ mod disk_full;
 mod distant;
 mod doctor;
 mod epoch;
+mod events;
 mod exerciser;
 mod files;
 mod first_share;

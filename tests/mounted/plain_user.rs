@@ -9,8 +9,9 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Name filters of the tests to run.
-const SAMPLE: [&str; 12] = [
+const SAMPLE: [&str; 13] = [
     "jobs::git_works",
+    "events::read_only",
     "files::",
     "coherence::what_one_mount",
     "coherence::every_change",

@@ -1,9 +1,11 @@
 //! What the components of one client share: settings, keys, counters, time and the current session's link.
 
 mod faults;
+mod request_times;
 mod time;
 
 pub(crate) use faults::without_numbers;
+pub(crate) use request_times::RequestTimes;
 
 use super::auth::{Identity, Link};
 use super::types::{ClientConfig, Counters, Patience, Terms};
@@ -13,7 +15,7 @@ use proto::clock::monotonic_ms;
 use proto::log::LogError;
 use proto::seal::SealError;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use time::ServerTime;
 use tokio::sync::watch;
 
@@ -23,6 +25,8 @@ pub struct ClientContext {
     pub counters: Counts,
     pub time: ServerTime,
     pub faults: FaultLog,
+    /// Set with the mount option `notify`.
+    pub request_times: OnceLock<Arc<RequestTimes>>,
     link: watch::Sender<Option<Arc<Link>>>,
     login_refused: Arc<watch::Sender<bool>>,
     share_changes: watch::Sender<()>,
@@ -31,8 +35,8 @@ pub struct ClientContext {
 impl ClientContext {
     pub fn new(config: ClientConfig, identity: Identity, server_ahead_ms: i64) -> ClientContext {
         let time = ServerTime::new(server_ahead_ms);
-        let (counters, faults, link, login_refused, share_changes) = Default::default();
-        ClientContext { config, identity, counters, time, faults, link, login_refused, share_changes }
+        let (counters, faults, request_times, link, login_refused, share_changes) = Default::default();
+        ClientContext { config, identity, counters, time, faults, request_times, link, login_refused, share_changes }
     }
 
     /// The link of the session that opened last.

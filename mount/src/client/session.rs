@@ -298,6 +298,9 @@ impl Session {
     pub fn submit_extended_uncounted(&self, op: Op, extension: Extension) -> Submitted {
         let (caller, mut submitted) = Submitted::new(&op);
         let (waiter, extension, time) = (Some(caller), Some(Box::new(extension)), self.context.now());
+        if let Some(times) = self.context.request_times.get() {
+            times.add(time);
+        }
         submitted.order = self.act(|state, now_ms, actions| {
             // On replay, the server needs this to refuse a rename after a failed write.
             let seen = state.core.known().seen;
@@ -521,6 +524,9 @@ impl Session {
         let (local, under) = (local.is_some(), local.map_or(Vec::new(), |own| own.under));
         // Under the lock, so that the journal has changes in the order in which they are entered.
         let outlives_session = op.outlives_session();
+        if let Some(times) = self.context.request_times.get().filter(|_| op.is_change()) {
+            times.add(time);
+        }
         let now = state.core.known();
         let known = known.unwrap_or(now);
         let done_in = adopted.as_ref().and_then(|origin| origin.done_in);

@@ -16,6 +16,7 @@ mod offline;
 mod open;
 mod owners;
 mod past;
+mod peek;
 mod privileges;
 mod read;
 mod removed;

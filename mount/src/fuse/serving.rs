@@ -47,12 +47,13 @@ impl Serving {
 /// the handshake with the kernel is done. Must be called inside the runtime that
 /// is to run what waits.
 pub fn serve(fs: Fs, attached: Attached) -> io::Result<Serving> {
-    serve_with(Volumes::new(fs, None), attached, &ExtraOptions::default())
+    serve_with(Volumes::new(fs, None), None, attached, &ExtraOptions::default())
 }
 
 /// [`serve`]; with `compat32`, inode numbers, directory offsets and `statfs` counts fit 32-bit programs.
 pub(crate) fn serve_with(
     volumes: Arc<Volumes>,
+    notify: Option<Arc<crate::notify::Notifier>>,
     Attached { fd, identity }: Attached,
     extra @ &ExtraOptions { compat32, .. }: &ExtraOptions,
 ) -> io::Result<Serving> {
@@ -64,6 +65,7 @@ pub(crate) fn serve_with(
         router,
         forgets_names: forgets_names.clone(),
         maps_bypassed: false,
+        notify: notify.clone(),
         device: identity.device,
         runtime: tokio::runtime::Handle::current(),
         watcher: Watcher::start()?,
@@ -80,13 +82,11 @@ pub(crate) fn serve_with(
     let (invalidator, pages) = invalidator::start(session.notifier())?;
     let (forgetter, names) = forgetter::start(session.notifier())?;
     let notifier = Arc::new(session.notifier());
-    volumes.set_kernel(Arc::new(KernelCaches {
-        inodes,
-        pages,
-        names,
-        notifier: Arc::downgrade(&notifier),
-        forgets_names,
-    }));
+    let kernel = Arc::new(KernelCaches { inodes, pages, names, notifier: Arc::downgrade(&notifier), forgets_names });
+    volumes.set_kernel(kernel.clone());
+    if let Some(notify) = notify {
+        notify.emitter.attach(identity, kernel);
+    }
     let session = std::thread::Builder::new().name("kfs-fuse".to_owned()).spawn(move || session.run())?;
     Ok(Serving { session, _invalidator: invalidator, _forgetter: forgetter, _notifier: notifier })
 }

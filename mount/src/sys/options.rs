@@ -44,7 +44,8 @@ pub const KNOWN: &str = "ro, rw, uid=, gid=, umask=, allow_other, default_permis
                          nosuid, dev, nodev, noatime, sync, dirsync, timeout=, hard, bg, umount_timeout=, cache=, cache_dir=, \
                          cache_dir_size=, journal=, \
                          password_file=, credential=, config=, prefix=, context=, fscontext=, defcontext=, \
-                         rootcontext=, idmap=, compat32, hide_shares, share_dirs, offline_reads, metrics=, remount";
+                         rootcontext=, idmap=, compat32, hide_shares, share_dirs, notify, \
+                         offline_reads, metrics=, remount";
 
 /// The mount options of one call, each as given; `None` or `false` where nothing was said.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,11 +1,12 @@
 //! Reads the namespace's change feed, and reports closed files to it.
 
-use crate::client::Client;
 use crate::client::session::Submitted;
 use crate::client::types::{CallError, ExtensionError};
+use crate::client::{Client, RequestTimes};
 use bytes::Bytes;
 use proto::message::{Extension, FeedCursor, FeedRequest, FeedResponse, Refusal, Response};
 use proto::{Epoch, Ino, Position};
+use std::sync::Arc;
 
 impl Client {
     /// Never returns `Indexing`. A request with `wait` has no timeout. The session gets no leases afterwards.
@@ -43,6 +44,15 @@ impl Client {
     pub(crate) fn report_writing(&self, files: Vec<Ino>, seen: Position) -> Submitted {
         let report = Extension::Feed(FeedRequest::Writing { files, seen });
         self.inner.session.submit_extended_uncounted(Extension::CARRIER, report)
+    }
+
+    /// From now on, adds the time of each change and close report to `times`. Only the first call counts.
+    pub(crate) fn record_times(&self, times: Arc<RequestTimes>) {
+        self.inner.context.request_times.get_or_init(|| times);
+    }
+
+    pub(crate) fn recorded_times(&self) -> Option<Arc<RequestTimes>> {
+        self.inner.context.request_times.get().cloned()
     }
 
     pub(crate) async fn feed_head(&self) -> Result<(FeedCursor, Epoch), ExtensionError> {

@@ -14,6 +14,9 @@ impl Fs {
     pub(crate) async fn open_beside(&self, client: Client, config: FsConfig, generation: u64) -> Result<Fs, FsError> {
         let patience = client.patience().bounded(client.timeout());
         let root = entry(call(&client, View::Getattr { ino: client.root() }, &patience).await?, "getattr")?;
+        if let Some(times) = self.client().recorded_times() {
+            client.record_times(times);
+        }
         let fs = Fs::assemble(client, config, root, Some(self), Handles::of_generation(generation));
         if self.root_volume().meta().has_bursts() {
             fs.enable_bursts();

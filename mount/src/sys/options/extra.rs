@@ -24,6 +24,8 @@ pub(crate) struct ExtraOptions {
     pub hide_shares: bool,
     /// `share_dirs`: show the owner's link to a share as a directory.
     pub share_dirs: bool,
+    /// `notify`: give inotify events for other clients' changes.
+    pub notify: bool,
     /// `metrics=`: where to serve Prometheus metrics.
     pub metrics: Option<std::net::SocketAddr>,
 }
@@ -50,6 +52,8 @@ impl ExtraOptions {
                 self.hide_shares = super::flag("hide_shares", value, true)?;
             } else if name == b"share_dirs" {
                 self.share_dirs = super::flag("share_dirs", value, true)?;
+            } else if name == b"notify" {
+                self.notify = super::flag("notify", value, true)?;
             } else if name == b"offline_reads" {
                 self.offline_reads = super::flag("offline_reads", value, true)?;
             } else if name == b"metrics" {
@@ -77,6 +81,7 @@ impl ExtraOptions {
         let own = [
             ("hide_shares", self.hide_shares.then(String::new)),
             ("share_dirs", self.share_dirs.then(String::new)),
+            ("notify", self.notify.then(String::new)),
             ("offline_reads", self.offline_reads.then(String::new)),
             ("compat32", self.compat32.then(String::new)),
             ("idmap", self.idmap_user.then(|| "user".to_owned())),

@@ -1,0 +1,30 @@
+//! Reads the metadata cache for the option `notify`, which must cause no request on the mount's session.
+
+use super::Stat;
+use crate::fs::Fs;
+use crate::fs::meta::Found;
+use proto::{Ino, Name};
+
+impl Fs {
+    pub(crate) fn mounted_dir(&self) -> Ino {
+        self.inner.root
+    }
+
+    /// The last cached attributes, which may be outdated.
+    pub(crate) fn last_stat(&self, ino: u64) -> Option<Stat> {
+        self.stale_stat(self.ino(ino))
+    }
+
+    pub(crate) fn may_have_acl(&self, ino: u64) -> bool {
+        self.root_volume().meta().last_attr(self.ino(ino)).is_none_or(|attr| attr.rights.is_some())
+    }
+
+    /// The inode under a name, if a lease covers that name.
+    pub(crate) fn leased_inode(&self, dir: u64, name: &[u8]) -> Option<Ino> {
+        match self.root_volume().meta().cached_name(self.ino(dir), &Name::new(name).ok()?)? {
+            Found::Entry(attr) => Some(attr.ino),
+            Found::Inode(ino) => Some(ino),
+            Found::Absent => None,
+        }
+    }
+}

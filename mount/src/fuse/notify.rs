@@ -1,0 +1,108 @@
+//! Answers the calls of the `notify` helper from memory. None reaches the server, and the kernel may cache no reply.
+
+use super::KfsFuse;
+use super::convert::{empty_reply, file_attr};
+use crate::fs::{ROOT, Stat, acl_kind};
+use crate::notify::{Answer, Emitter, is_placeholder};
+use fuser::{
+    Errno, FileAttr, FileHandle, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyEmpty, ReplyEntry, ReplyOpen,
+    ReplyXattr, Request,
+};
+use proto::message::FileKind;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::time::Duration;
+
+/// Of each file that the helper opens. A release names no process.
+pub(super) const HELPER_HANDLE: FileHandle = FileHandle(u64::MAX);
+
+pub(super) struct HelperCall<'a> {
+    fuse: &'a KfsFuse,
+    emitter: &'a Emitter,
+}
+
+impl KfsFuse {
+    pub(super) fn helper_call(&self, req: &Request) -> Option<HelperCall<'_>> {
+        let emitter = &*self.notify.as_ref()?.emitter;
+        emitter.is_helper(req.pid()).then_some(HelperCall { fuse: self, emitter })
+    }
+}
+
+impl HelperCall<'_> {
+    pub fn lookup(&self, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let answer = self.emitter.script().lookup(dir.0, name.as_bytes(), &mut self.emitter.names());
+        self.entry(answer.map_err(errno), reply);
+    }
+
+    pub fn getattr(&self, ino: INodeNo, reply: ReplyAttr) {
+        let answer = match is_placeholder(ino.0) {
+            true => self.emitter.script().placeholder().ok(),
+            false => self.emitter.names().stat(ino.0).cloned().map(Answer::Held),
+        };
+        match answer {
+            Some(answer) => reply.attr(&Duration::ZERO, &self.attributes(answer).0),
+            None => reply.error(Errno::ENOENT),
+        }
+    }
+
+    pub fn make(&self, dir: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        self.entry(self.change(dir, name).and_then(|()| self.emitter.script().placeholder().map_err(errno)), reply);
+    }
+
+    pub fn remove(&self, dir: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        empty_reply(reply, self.change(dir, name));
+    }
+
+    pub fn rename(&self, (from_dir, from): (INodeNo, &OsStr), (to_dir, to): (INodeNo, &OsStr), reply: ReplyEmpty) {
+        let result = self.change(from_dir, from).and(self.change(to_dir, to));
+        if result.is_ok() {
+            self.emitter.names().rename((from_dir.0, from.as_bytes()), (to_dir.0, to.as_bytes()), false);
+        }
+        empty_reply(reply, result);
+    }
+
+    pub fn open(&self, reply: ReplyOpen) {
+        reply.opened(HELPER_HANDLE, FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_NOFLUSH);
+    }
+
+    /// The kernel would cache a wrong "no ACL" for all processes. It caches no error, and root passes regardless.
+    pub fn getxattr(&self, ino: INodeNo, name: &OsStr, reply: ReplyXattr) {
+        let may_exist = acl_kind(name.as_bytes()).is_some()
+            && !crate::shares::is_virtual(ino.0)
+            && self.fuse.router.nearest(ino.0).may_have_acl(ino.0);
+        reply.error(if may_exist { Errno::EACCES } else { Errno::ENODATA });
+    }
+
+    fn change(&self, dir: INodeNo, name: &OsStr) -> Result<(), Errno> {
+        self.emitter.script().change(dir.0, name.as_bytes()).map_err(errno)
+    }
+
+    fn entry(&self, answer: Result<Answer, Errno>, reply: ReplyEntry) {
+        match answer.map(|answer| self.attributes(answer)) {
+            Ok((attr, generation)) => reply.entry(&Duration::ZERO, &attr, generation),
+            Err(errno) => reply.error(errno),
+        }
+    }
+
+    fn attributes(&self, answer: Answer) -> (FileAttr, Generation) {
+        let (generation, stat) = match answer {
+            Answer::Placeholder { stat, generation } => (generation, stat),
+            Answer::Held(held) => (self.fuse.router.generation(held.ino), self.latest(held)),
+        };
+        (file_attr(&stat, &self.fuse.inodes), Generation(generation))
+    }
+
+    /// All processes share the kernel's inode, so an old size or mode must not replace a newer one.
+    fn latest(&self, held: Stat) -> Stat {
+        let fs = self.fuse.router.nearest(held.ino);
+        let cached = if held.ino == ROOT { Some(fs.last_root_stat()) } else { fs.last_stat(held.ino) };
+        if cached.is_none() || held.kind != FileKind::Dir {
+            self.emitter.discard_attributes(held.ino);
+        }
+        cached.map_or(held, |cached| self.fuse.router.adjusted(cached))
+    }
+}
+
+fn errno(errno: rustix::io::Errno) -> Errno {
+    Errno::from_i32(errno.raw_os_error())
+}

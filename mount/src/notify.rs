@@ -1,0 +1,155 @@
+//! The mount option `notify`: inotify events for the changes of other clients.
+//!
+//! The kernel creates events only for system calls. So a helper process repeats each change as a call on the mount, and
+//! the mount answers that process from memory.
+//!
+//! * The kernel caches no names on such a mount, so no other process can use an entry that was made for the helper.
+//! * The feed is the queue: a follower reads one page at a time, on a session that holds no leases and recalls nothing.
+
+mod dirs;
+mod emitter;
+mod follower;
+pub mod helper;
+mod items;
+mod names;
+mod planner;
+mod script;
+
+pub use emitter::Emitter;
+pub use script::{Answer, is_placeholder};
+
+use crate::client::RequestTimes;
+use crate::fs::Stat;
+use crate::shares::Volumes;
+use crate::watch::WatchError;
+use anyhow::Context;
+use follower::Follower;
+use proto::{Ino, NamespaceId};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+/// How long a mount, or the first lookup of a share, waits for its feed.
+const START_TIMEOUT: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const UNUSED_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Runs a follower for the mount's root, and for each share that the kernel knows.
+pub struct Notifier {
+    pub emitter: Arc<Emitter>,
+    volumes: Arc<Volumes>,
+    own_times: Arc<RequestTimes>,
+    has_share_dirs: bool,
+    /// With the end of the wait for each start.
+    followed: Mutex<BTreeMap<NamespaceId, (watch::Receiver<Start>, Instant)>>,
+    is_stopped: watch::Sender<bool>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Start {
+    Pending,
+    Tried,
+    Unsupported,
+}
+
+impl Notifier {
+    /// Call this before the mount changes anything.
+    pub async fn start(volumes: Arc<Volumes>, has_share_dirs: bool) -> anyhow::Result<Arc<Notifier>> {
+        let (root, own_times) = (volumes.root().clone(), Arc::<RequestTimes>::default());
+        root.client().record_times(own_times.clone());
+        let emitter = Arc::new(Emitter::new(root.last_root_stat()));
+        let (followed, is_stopped) = Default::default();
+        let notifier = Arc::new(Notifier { emitter, volumes, own_times, has_share_dirs, followed, is_stopped });
+        if notifier.follow(root.mounted_dir()).await == Start::Unsupported {
+            notifier.stop().await;
+            notifier.volumes.close().await;
+            return Err(WatchError::Unsupported).context("cannot mount with the option `notify`");
+        }
+        Ok(notifier)
+    }
+
+    /// Call this before a lookup's reply, so that a watch on a share misses nothing from its start.
+    pub async fn found(self: &Arc<Self>, dir: u64, name: &[u8], stat: &Stat) {
+        self.emitter.names().add(dir, name, stat);
+        let ino = Ino(stat.ino);
+        if ino.namespace().is_share() && ino == Ino::root(ino.namespace()) {
+            self.follow(ino).await;
+        }
+    }
+
+    /// Ends the followers' sessions.
+    pub async fn stop(&self) {
+        self.is_stopped.send_replace(true);
+        let _ = timeout(STOP_TIMEOUT, self.is_stopped.closed()).await;
+        self.emitter.pause().await;
+    }
+
+    async fn follow(self: &Arc<Self>, root: Ino) -> Start {
+        let spawn = || {
+            let (started, start) = watch::channel(Start::Pending);
+            self.volumes.root().runtime().spawn(self.clone().run(root, started));
+            (start, Instant::now() + START_TIMEOUT)
+        };
+        let (mut start, deadline) = lock(&self.followed).entry(root.namespace()).or_insert_with(spawn).clone();
+        let _ = timeout_at(deadline, start.wait_for(|start| *start != Start::Pending)).await;
+        *start.borrow()
+    }
+
+    async fn run(self: Arc<Self>, root: Ino, started: watch::Sender<Start>) {
+        let (mut is_stopped, mut follower) = (self.is_stopped.subscribe(), None);
+        let work = async {
+            let opened = self.open_follower(root, &started).await;
+            follower.insert(opened).run().await;
+        };
+        tokio::select! {
+            () = work => {}
+            () = self.until_unused(root) => {}
+            () = async { drop(is_stopped.wait_for(|is_stopped| *is_stopped).await) } => {}
+        }
+        if let Some(follower) = follower {
+            follower.close().await;
+        }
+    }
+
+    async fn open_follower(self: &Arc<Self>, root: Ino, started: &watch::Sender<Start>) -> Follower {
+        loop {
+            match Follower::open(self.clone(), root).await {
+                Ok(follower) => {
+                    started.send_replace(Start::Tried);
+                    return follower;
+                }
+                Err(error) if matches!(error.downcast_ref(), Some(WatchError::Unsupported)) => {
+                    started.send_replace(Start::Unsupported);
+                }
+                Err(error) => {
+                    if started.send_replace(Start::Tried) == Start::Pending {
+                        tracing::warn!("no events until the change feed opens: {error:#}; trying again");
+                    }
+                }
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// A watch keeps its inode in the kernel, so a share that the kernel has forgotten has none.
+    async fn until_unused(&self, root: Ino) {
+        if root == self.volumes.root().mounted_dir() {
+            return std::future::pending().await;
+        }
+        loop {
+            sleep(UNUSED_INTERVAL).await;
+            let mut followed = lock(&self.followed);
+            if !self.volumes.is_accessible(root.namespace()) || self.emitter.names().stat(root.0).is_none() {
+                followed.remove(&root.namespace());
+                return;
+            }
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

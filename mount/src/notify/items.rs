@@ -1,0 +1,56 @@
+//! Splits a page of the feed into the things that can each become an event.
+
+use crate::remote::hide_paths;
+use crate::watch::{Arrival, arrivals, is_hidden};
+use bytes::Bytes;
+use proto::message::{Change, ChangeKind, FeedCursor, FileKind};
+use std::collections::BTreeSet;
+
+pub struct Item {
+    pub kind: ItemKind,
+    pub path: Bytes,
+}
+
+pub enum ItemKind {
+    Appeared(FileKind),
+    Vanished(FileKind),
+    DirMovedFrom(Bytes),
+    Exchanged,
+    Arrived(Arrival, FeedCursor),
+}
+
+/// The second list has the contents of the directories that appear in the first. Nothing watches those yet.
+pub fn in_two_rounds<'a>(changes: impl Iterator<Item = &'a Change>) -> [Vec<Item>; 2] {
+    let (mut rounds, mut new_dirs) = ([Vec::new(), Vec::new()], BTreeSet::<Bytes>::new());
+    for item in changes.flat_map(items) {
+        let is_new = |end: usize| item.path[end] == b'/' && new_dirs.contains(&item.path[..end]);
+        let is_inside = matches!(item.kind, ItemKind::Arrived(Arrival::Tree, _)) || (0..item.path.len()).any(is_new);
+        if matches!(item.kind, ItemKind::Appeared(FileKind::Dir) | ItemKind::DirMovedFrom(_)) {
+            new_dirs.insert(item.path.clone());
+        }
+        rounds[usize::from(is_inside)].push(item);
+    }
+    rounds
+}
+
+fn items(change: &Change) -> Vec<Item> {
+    let mut all = Vec::new();
+    if let Some(Change { kind, file_kind, path, from, .. }) = hide_paths(change.clone(), is_hidden) {
+        // A file that replaces another is reported by its close alone.
+        let appears = matches!(kind, ChangeKind::Create | ChangeKind::Rename)
+            || matches!(kind, ChangeKind::Write | ChangeKind::Replace) && file_kind != FileKind::File;
+        match (kind, from) {
+            (ChangeKind::Exchange, Some(from)) => all.extend([from, path].map(|path| (ItemKind::Exchanged, path))),
+            (ChangeKind::Delete, _) => all.push((ItemKind::Vanished(file_kind), path)),
+            (_, Some(from)) if file_kind == FileKind::Dir && !is_hidden(&path) => {
+                all.push((ItemKind::DirMovedFrom(from), path));
+            }
+            (_, from) => {
+                all.extend(from.map(|from| (ItemKind::Vanished(file_kind), from)));
+                all.extend((appears && !is_hidden(&path)).then_some((ItemKind::Appeared(file_kind), path)));
+            }
+        }
+    }
+    all.extend(arrivals(change).into_iter().map(|(arrival, path)| (ItemKind::Arrived(arrival, change.cursor), path)));
+    all.into_iter().map(|(kind, path)| Item { kind, path }).collect()
+}

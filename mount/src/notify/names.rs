@@ -1,0 +1,162 @@
+//! The names that the kernel has been given, for as long as it holds their inodes. Its inode cache bounds this table.
+//!
+//! A name may be outdated. A directory stays while anything below it does, because a watch holds only its own inode.
+
+use crate::fs::{ROOT, Stat};
+use bytes::Bytes;
+use foldhash::HashMap;
+use proto::message::FileKind;
+
+/// The oldest hard link is dropped beyond this.
+const MAX_NAMES: usize = 64;
+/// Outdated names can form a cycle.
+const MAX_DEPTH: usize = 2048;
+
+/// A directory and a name in it.
+pub type Place = (u64, Bytes);
+
+pub struct KernelNames {
+    nodes: HashMap<u64, Node>,
+}
+
+struct Node {
+    /// As of the last lookup.
+    stat: Stat,
+    lookups: u64,
+    places: Vec<Place>,
+    children: HashMap<Bytes, u64>,
+}
+
+impl KernelNames {
+    pub fn new(root: Stat) -> KernelNames {
+        KernelNames { nodes: HashMap::from_iter([(ROOT, Node::new(Stat { ino: ROOT, ..root }))]) }
+    }
+
+    /// Counts a reply that gives the kernel an inode.
+    pub fn add(&mut self, dir: u64, name: &[u8], stat: &Stat) {
+        let node = self.nodes.entry(stat.ino).or_insert_with(|| Node::new(stat.clone()));
+        (node.stat, node.lookups) = (stat.clone(), node.lookups + 1);
+        self.attach((dir, name), stat.ino);
+    }
+
+    pub fn rename(&mut self, from: (u64, &[u8]), to: (u64, &[u8]), is_exchange: bool) {
+        let (moved, other) = (self.detach(from), self.detach(to));
+        for (place, ino) in [(to, moved), (from, other.filter(|_| is_exchange))] {
+            if let Some(ino) = ino {
+                self.attach(place, ino);
+            }
+        }
+    }
+
+    pub fn forget(&mut self, ino: u64, lookups: u64) {
+        if let Some(node) = self.nodes.get_mut(&ino) {
+            node.lookups = node.lookups.saturating_sub(lookups);
+            self.prune(ino);
+        }
+    }
+
+    pub fn stat(&self, ino: u64) -> Option<&Stat> {
+        self.nodes.get(&ino).map(|node| &node.stat)
+    }
+
+    pub fn get(&self, dir: u64, name: &[u8]) -> Option<&Stat> {
+        self.stat(*self.nodes.get(&dir)?.children.get(name)?)
+    }
+
+    /// The steps from the mount's root to a directory.
+    pub fn path(&self, mut dir: u64) -> Option<Vec<Place>> {
+        let mut path = Vec::new();
+        while dir != ROOT {
+            let place = self.nodes.get(&dir)?.places.last().filter(|_| path.len() < MAX_DEPTH)?;
+            dir = place.0;
+            path.push(place.clone());
+        }
+        path.reverse();
+        Some(path)
+    }
+
+    fn attach(&mut self, (dir, name): (u64, &[u8]), ino: u64) {
+        if self.get(dir, name).is_some_and(|held| held.ino == ino) {
+            return;
+        }
+        self.detach((dir, name));
+        let name = Bytes::copy_from_slice(name);
+        let Some(parent) = self.nodes.get_mut(&dir) else { return };
+        parent.children.insert(name.clone(), ino);
+        let Some(node) = self.nodes.get_mut(&ino) else { return };
+        node.places.push((dir, name));
+        if node.places.len() > if node.stat.kind == FileKind::Dir { 1 } else { MAX_NAMES } {
+            let (dir, name) = node.places[0].clone();
+            self.detach((dir, &name));
+            self.prune(dir);
+        }
+    }
+
+    fn detach(&mut self, (dir, name): (u64, &[u8])) -> Option<u64> {
+        let ino = self.nodes.get_mut(&dir)?.children.remove(name)?;
+        self.nodes.get_mut(&ino)?.places.retain(|place| (place.0, &place.1[..]) != (dir, name));
+        Some(ino)
+    }
+
+    fn prune(&mut self, ino: u64) {
+        let mut candidates = vec![ino];
+        while let Some(ino) = candidates.pop() {
+            let is_unused = self.nodes.get(&ino).is_some_and(|node| node.lookups == 0 && node.children.is_empty());
+            if is_unused
+                && ino != ROOT
+                && let Some(node) = self.nodes.remove(&ino)
+            {
+                for (dir, name) in node.places {
+                    self.detach((dir, &name));
+                    candidates.push(dir);
+                }
+            }
+        }
+    }
+}
+
+impl Node {
+    fn new(stat: Stat) -> Node {
+        Node { stat, lookups: 0, places: Vec::new(), children: HashMap::default() }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::notify::script::placeholder;
+
+    pub fn dir(ino: u64) -> Stat {
+        Stat { ino, ..placeholder(0, FileKind::Dir) }
+    }
+
+    /// `a` is inode 2, and `a/b` is inode 3.
+    pub fn nested() -> KernelNames {
+        let mut names = KernelNames::new(dir(ROOT));
+        names.add(ROOT, b"a", &dir(2));
+        names.add(2, b"b", &dir(3));
+        names
+    }
+
+    #[test]
+    fn a_held_directory_keeps_its_path_until_its_last_lookup_is_forgotten() {
+        let mut names = nested();
+        names.add(2, b"b", &dir(3));
+        names.forget(2, 1);
+        names.forget(3, 1);
+        assert_eq!(names.path(3), Some(vec![(ROOT, "a".into()), (2, "b".into())]));
+        names.forget(3, 1);
+        assert_eq!((names.nodes.len(), names.nodes[&ROOT].children.len()), (1, 0));
+    }
+
+    #[test]
+    fn a_directory_has_only_its_latest_name() {
+        let mut names = nested();
+        names.add(ROOT, b"c", &dir(3));
+        assert_eq!(names.get(2, b"b"), None);
+        names.rename((ROOT, b"a"), (ROOT, b"c"), true);
+        assert_eq!(names.path(3), Some(vec![(ROOT, "a".into())]));
+        names.rename((ROOT, b"c"), (ROOT, b"a"), false);
+        assert_eq!((names.path(2), names.path(3)), (Some(vec![(ROOT, "a".into())]), None));
+    }
+}

@@ -1,0 +1,128 @@
+//! Turns an item into events. The feed is behind the tree, so the server confirms each name that the kernel is to drop.
+
+use super::Notifier;
+use super::dirs::Dirs;
+use super::items::{Item, ItemKind};
+use super::names::Place;
+use super::script::{Event, EventKind};
+use crate::client::Client;
+use crate::fs::Stat;
+use crate::remote::Tree;
+use crate::shares::is_virtual;
+use crate::watch::{Arrival, MovedTree, WatchError, is_unclosed};
+use proto::Ino;
+use proto::message::FileKind;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+
+pub struct Planner<'a> {
+    pub notifier: &'a Notifier,
+    pub client: &'a Client,
+    pub tree: &'a Tree,
+    pub dirs: &'a Dirs,
+}
+
+pub enum Plan {
+    Events(Vec<Event>),
+    Walk(Box<MovedTree>),
+}
+
+impl Planner<'_> {
+    pub async fn plan(&self, item: &Item) -> Result<Plan, WatchError> {
+        Ok(Plan::Events(match (&item.kind, self.dirs.place(&item.path)) {
+            (ItemKind::DirMovedFrom(from), to) => self.moved(self.dirs.place(from), to).await?,
+            (_, None) => Vec::new(),
+            (ItemKind::Appeared(kind), Some(place)) => vec![self.appeared(place, *kind).await?],
+            (ItemKind::Vanished(kind), Some(place)) => vec![self.vanished(place, *kind).await?],
+            (ItemKind::Exchanged, Some(place)) => vec![Event { kind: EventKind::Touch, place, outdated: None }],
+            (ItemKind::Arrived(Arrival::Written, _), Some(place)) => vec![self.closed(place).await?],
+            (ItemKind::Arrived(arrival, cursor), Some(place)) => match self.dirs.lookup(place.clone()).await? {
+                Some(file) if file.kind == FileKind::File && !is_unclosed(self.client, file.ino).await? => {
+                    vec![self.closed(place).await?]
+                }
+                Some(dir) if (*arrival, dir.kind) == (Arrival::Tree, FileKind::Dir) && self.is_held(dir.ino) => {
+                    let walk = MovedTree::new(self.client.clone(), item.path.clone(), dir.ino, *cursor);
+                    return Ok(Plan::Walk(Box::new(walk)));
+                }
+                _ => Vec::new(),
+            },
+        }))
+    }
+
+    pub fn is_held(&self, ino: Ino) -> bool {
+        self.notifier.emitter.names().stat(ino.0).is_some()
+    }
+
+    async fn appeared(&self, place: Place, mut kind: FileKind) -> Result<Event, WatchError> {
+        if kind == FileKind::Symlink
+            && self.notifier.has_share_dirs
+            && let Some(link) = self.dirs.lookup(place.clone()).await?
+            && self.tree.is_share_link(&link).await?
+        {
+            kind = FileKind::Dir;
+        }
+        let outdated = self.outdated(&place).await?.map(|held| held.ino);
+        Ok(Event { kind: EventKind::Create(kind), place, outdated })
+    }
+
+    async fn vanished(&self, place: Place, kind: FileKind) -> Result<Event, WatchError> {
+        let outdated = self.outdated(&place).await?;
+        let kind = match &outdated {
+            Some(held) if self.is_share_dir(held) => EventKind::Delete(FileKind::Dir),
+            Some(held) if (kind, held.kind) == (FileKind::Dir, FileKind::Dir) => {
+                let elsewhere = self.tree.linked_inode(OsStr::from_bytes(&place.1), Ino(held.ino)).await?;
+                if elsewhere.is_some() { EventKind::Delete(kind) } else { EventKind::DeleteSelf }
+            }
+            _ => EventKind::Delete(kind),
+        };
+        Ok(Event { kind, place, outdated: outdated.map(|held| held.ino) })
+    }
+
+    async fn moved(&self, from: Option<Place>, to: Option<Place>) -> Result<Vec<Event>, WatchError> {
+        let mut events = Vec::new();
+        if let Some(from) = from {
+            events.push(self.vanished(from, FileKind::Dir).await?);
+        }
+        let Some(to) = to else { return Ok(events) };
+        if let [Event { kind, outdated: Some(moved), .. }] = &mut events[..]
+            && self.held(&to).is_none()
+            && self.dirs.lookup(to.clone()).await?.is_some_and(|found| found.ino.0 == *moved)
+        {
+            *kind = EventKind::MoveTo(to);
+            return Ok(events);
+        }
+        events.push(self.appeared(to, FileKind::Dir).await?);
+        Ok(events)
+    }
+
+    async fn closed(&self, place: Place) -> Result<Event, WatchError> {
+        let outdated = match self.held(&place) {
+            Some(held) if held.kind != FileKind::File => self.outdated(&place).await?.map(|held| held.ino),
+            _ => None,
+        };
+        Ok(Event { kind: EventKind::Close, place, outdated })
+    }
+
+    /// The inode that the kernel holds under this name, if the name no longer leads to it.
+    async fn outdated(&self, place: &Place) -> Result<Option<Stat>, WatchError> {
+        let Some(held) = self.held(place).filter(|held| !is_virtual(held.ino)) else { return Ok(None) };
+        // Under a delegation, the server may not have this mount's own changes yet.
+        let cached =
+            self.notifier.volumes.get(self.client.namespace()).and_then(|fs| fs.leased_inode(place.0, &place.1));
+        if cached == Some(Ino(held.ino)) {
+            return Ok(None);
+        }
+        let is_current = self.dirs.lookup(place.clone()).await?.is_some_and(|found| {
+            found.ino.0 == held.ino || found.kind == FileKind::Symlink && self.is_share_dir(&held)
+        });
+        Ok((!is_current).then_some(held))
+    }
+
+    fn held(&self, (dir, name): &Place) -> Option<Stat> {
+        self.notifier.emitter.names().get(*dir, name).cloned()
+    }
+
+    fn is_share_dir(&self, held: &Stat) -> bool {
+        Ino(held.ino).namespace() != self.client.namespace()
+    }
+}

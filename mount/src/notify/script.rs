@@ -1,0 +1,203 @@
+//! Decides the helper's call for one event, and the mount's answers to that call.
+//!
+//! A lookup that contradicts the kernel's entry drops it, with the mounts and working directories below it. So the
+//! helper is shown what the kernel holds. It gets a placeholder or "no such file" only for a name that the kernel does
+//! not hold or that is outdated, and for a file that it cannot open for writing.
+
+use super::helper::{Call, Operation, PROBE_ERRNO, PROBE_NAME, Target};
+use super::names::{KernelNames, Place};
+use crate::fs::Stat;
+use proto::message::FileKind;
+use proto::{Ino, NamespaceId, Time};
+use rustix::io::Errno;
+
+/// After this error, the kernel keeps the entry that it was checking.
+pub const RACE_ERRNO: Errno = Errno::NOMEM;
+/// They fit one block of `compat32`. The generation tells reused numbers apart.
+const PLACEHOLDERS: u64 = 1 << 16;
+
+#[derive(Clone, Debug)]
+pub struct Event {
+    pub kind: EventKind,
+    pub place: Place,
+    /// An inode that no longer has this name.
+    pub outdated: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum EventKind {
+    Create(FileKind),
+    Delete(FileKind),
+    /// The outdated directory exists nowhere, so its own watches end too.
+    DeleteSelf,
+    /// The outdated directory has this name now.
+    MoveTo(Place),
+    Close,
+    ClosePlaceholder(FileKind),
+    /// Reports only that the place's directory has changed.
+    Touch,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Answer {
+    Held(Stat),
+    Placeholder { stat: Stat, generation: u64 },
+}
+
+#[derive(Default)]
+pub struct Script {
+    steps: Vec<Step>,
+    /// The directories that the call works in.
+    dirs: Vec<u64>,
+    placeholder: Option<FileKind>,
+    serial: u64,
+}
+
+struct Step {
+    place: Place,
+    held: Option<u64>,
+    shown: Shown,
+    is_seen: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Shown {
+    Held,
+    Absent,
+    Placeholder,
+}
+
+impl Script {
+    /// Replaces the script. `None` if the event has no harmless call.
+    pub fn prepare(&mut self, event: &Event, names: &KernelNames) -> Option<Call> {
+        *self = Script { serial: self.serial + 1, ..Script::default() };
+        let held = names.get(event.place.0, &event.place.1);
+        let is_outdated = held.is_some_and(|held| Some(held.ino) == event.outdated);
+        let (is_free, is_file) = (held.is_none() || is_outdated, held.is_some_and(|held| held.kind == FileKind::File));
+        let (dir, file) = (Some(FileKind::Dir), Some(FileKind::File));
+        let (operation, shown, placeholder) = match &event.kind {
+            EventKind::Create(FileKind::Dir) if is_free => (Operation::Mkdir, Shown::Absent, dir),
+            EventKind::Create(_) if is_free => (Operation::Mknod, Shown::Absent, file),
+            EventKind::DeleteSelf if is_outdated => (Operation::Rmdir, Shown::Held, None),
+            EventKind::Delete(FileKind::Dir) | EventKind::DeleteSelf if is_free => {
+                (Operation::Rmdir, Shown::Placeholder, dir)
+            }
+            EventKind::Delete(_) if is_free => (Operation::Unlink, Shown::Placeholder, file),
+            EventKind::MoveTo(to) if is_outdated && names.get(to.0, &to.1).is_none() => {
+                (Operation::Rename(self.reach(to, Shown::Absent, names)?), Shown::Held, None)
+            }
+            EventKind::Close if is_file => (Operation::Write, Shown::Held, None),
+            EventKind::Close if is_free => (Operation::Write, Shown::Placeholder, file),
+            EventKind::ClosePlaceholder(kind) if is_free || is_file => {
+                (Operation::Write, Shown::Placeholder, Some(*kind))
+            }
+            EventKind::Touch => (Operation::Touch, Shown::Held, None),
+            _ => return None,
+        };
+        self.placeholder = placeholder;
+        Some(Call { operation, target: self.reach(&event.place, shown, names)? })
+    }
+
+    pub fn lookup(&mut self, dir: u64, name: &[u8], names: &mut KernelNames) -> Result<Answer, Errno> {
+        if name == PROBE_NAME && self.dirs.contains(&dir) {
+            return Err(PROBE_ERRNO);
+        }
+        let held = names.get(dir, name).cloned();
+        let step = self.step(dir, name).filter(|step| step.held == held.as_ref().map(|held| held.ino));
+        let step = step.ok_or(RACE_ERRNO)?;
+        step.is_seen = true;
+        match (step.shown, held) {
+            (Shown::Held, Some(held)) => {
+                names.add(dir, name, &held);
+                Ok(Answer::Held(held))
+            }
+            (Shown::Placeholder, _) => self.placeholder(),
+            _ => Err(Errno::NOENT),
+        }
+    }
+
+    pub fn placeholder(&self) -> Result<Answer, Errno> {
+        let stat = placeholder(self.serial, self.placeholder.ok_or(RACE_ERRNO)?);
+        Ok(Answer::Placeholder { stat, generation: self.serial })
+    }
+
+    /// The kernel may change an entry only if it has that entry from this script.
+    pub fn change(&mut self, dir: u64, name: &[u8]) -> Result<(), Errno> {
+        self.step(dir, name).filter(|step| step.is_seen).map(|_| ()).ok_or(RACE_ERRNO)
+    }
+
+    fn step(&mut self, dir: u64, name: &[u8]) -> Option<&mut Step> {
+        self.steps.iter_mut().find(|step| step.place.0 == dir && step.place.1 == name)
+    }
+
+    fn reach(&mut self, place: &Place, shown: Shown, names: &KernelNames) -> Option<Target> {
+        let path = names.path(place.0)?;
+        let dir = Vec::from_iter(path.iter().map(|(_, name)| &name[..])).join(&b'/').into();
+        for (place, shown) in path.into_iter().map(|above| (above, Shown::Held)).chain([(place.clone(), shown)]) {
+            let held = names.get(place.0, &place.1).map(|held| held.ino);
+            self.steps.push(Step { place, held, shown, is_seen: false });
+        }
+        self.dirs.push(place.0);
+        Some(Target { dir, name: place.1.clone() })
+    }
+}
+
+pub fn is_placeholder(ino: u64) -> bool {
+    ino >= first_placeholder()
+}
+
+/// An empty inode that belongs to the helper.
+pub(super) fn placeholder(serial: u64, kind: FileKind) -> Stat {
+    let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    let (ino, [atime, mtime, ctime]) = (first_placeholder() + serial % PLACEHOLDERS, [Time::default(); 3]);
+    Stat {
+        ino,
+        kind,
+        mode: 0o700,
+        uid,
+        gid,
+        nlink: 1,
+        size: 0,
+        blocks: 0,
+        atime,
+        mtime,
+        ctime,
+        rdev: 0,
+        covering: None,
+    }
+}
+
+fn first_placeholder() -> u64 {
+    Ino::new(NamespaceId::MAX, (1 << Ino::COUNTER_BITS) - PLACEHOLDERS).0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fs::ROOT;
+    use crate::notify::names::tests::{dir, nested};
+
+    #[test]
+    fn a_held_name_is_contradicted_only_if_it_is_outdated() {
+        for kind in [EventKind::Create(FileKind::Dir), EventKind::Delete(FileKind::Dir), EventKind::Close] {
+            let has_call = [None, Some(9), Some(3)].map(|outdated| {
+                let event = Event { kind: kind.clone(), place: (2, "b".into()), outdated };
+                Script::default().prepare(&event, &nested()).is_some()
+            });
+            assert_eq!(has_call, [false, false, true], "{kind:?}");
+        }
+    }
+
+    #[test]
+    fn a_lookup_by_another_process_stops_the_call() {
+        let (names, mut script) = (&mut nested(), Script::default());
+        let event = Event { kind: EventKind::Create(FileKind::Dir), place: (2, "new".into()), outdated: None };
+        script.prepare(&event, names).unwrap();
+        assert_eq!(script.lookup(ROOT, b"a", names), Ok(Answer::Held(dir(2))));
+        assert_eq!(script.lookup(ROOT, PROBE_NAME, names), Err(RACE_ERRNO));
+        assert_eq!(script.lookup(2, PROBE_NAME, names), Err(PROBE_ERRNO));
+        names.add(2, b"new", &dir(4));
+        assert_eq!(script.lookup(2, b"new", names), Err(RACE_ERRNO));
+        assert_eq!(script.change(2, b"new"), Err(RACE_ERRNO));
+    }
+}
