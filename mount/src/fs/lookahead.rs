@@ -20,6 +20,9 @@ use proto::message::{Attr, Refusal};
 use proto::{Ino, Name, Position};
 use std::sync::Arc;
 
+/// From this round trip on, in milliseconds, guessing gains more than it costs.
+const FAR_MS: u64 = 4;
+
 /// The access patterns of one volume, and its prefetches in flight.
 pub struct Lookahead {
     context: Arc<Context>,
@@ -51,9 +54,8 @@ impl Lookahead {
             Some(Found::Absent) => (Look::Known, Err(FsError::refused(Refusal::NotFound))),
             Some(Found::Inode(_)) | None => {
                 let asked = tokio::time::Instant::now();
-                // The listing is asked for behind the name, which is not to wait for it.
-                let around = async { is_unknown.then(|| self.look_around(dir)) };
-                match tokio::join!(biased; self.meta.ask_for_name(dir, name, patience), around).0 {
+                let sent = if is_unknown { self.look_around(dir, name) } else { None };
+                match self.meta.ask_for_name(dir, name, sent, patience).await {
                     Err(error) if error.is(Refusal::NotFound) => (Look::Absent(asked.elapsed()), Err(error)),
                     result => (Look::There(asked.elapsed()), Ok(result?)),
                 }

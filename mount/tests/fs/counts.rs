@@ -1,6 +1,7 @@
 //! How many requests, reads and chunks everyday work costs: the cheapest round trip is the one that is not made.
 
 mod bulk;
+mod deep;
 mod large;
 mod merge;
 mod neighbours;

@@ -8,14 +8,14 @@
 
 mod walk;
 
-use super::Lookahead;
-use crate::client::Patience;
+use super::{FAR_MS, Lookahead};
+use crate::client::{Patience, Submitted};
 use crate::error::FsError;
 use crate::fs::meta::{Known, page_view};
 use bytes::Bytes;
 use lru::LruCache;
-use proto::Ino;
 use proto::message::{Op, Promise, View};
+use proto::{Ino, Name};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::num::NonZeroUsize;
@@ -35,6 +35,9 @@ const TRIED_FOR: Duration = Duration::from_secs(8);
 const BUSY_FOR: Duration = Duration::from_secs(1);
 /// Directories of which is known how far they have been asked for.
 const MAX_LOOKED: usize = 1024;
+
+/// The listings of a chain of directories end after this many entries. The last one is completed.
+const CHAIN_ENTRIES: u32 = 32;
 
 /// Entries that are asked for at once, for each directory that is due.
 const ENTRIES_EACH: usize = 16;
@@ -126,12 +129,15 @@ impl Ahead {
 
 impl Lookahead {
     /// A name of the directory was not known: the next ones shall be.
-    pub(super) fn look_around(self: &Arc<Self>, dir: Ino) {
+    ///
+    /// If it requests a listing, it also sends and returns the lookup. They share a record, and so do their replies: a
+    /// second record would miss Kafka's fetch, and delay the next lookup by a round trip.
+    pub(super) fn look_around(self: &Arc<Self>, dir: Ino, name: &Name) -> Option<Submitted> {
         if self.meta.with_large_dir(dir, |_, _| ()).is_some() {
-            return;
+            return None;
         }
         let after = match self.meta.cached_reach(dir) {
-            Known::All => return,
+            Known::All => return None,
             Known::UpTo(hash) => hash,
             Known::Nothing => 0,
         };
@@ -144,9 +150,9 @@ impl Lookahead {
             let of = looked.get_or_insert_mut(dir, anew);
             let is_over = now > of.until || (of.is_unleased && may_be_paused);
             if of.pages >= MAX_PAGES && !is_over {
-                return;
+                return None;
             }
-            let Some(asking) = self.ahead.listings.begin(dir) else { return };
+            let asking = self.ahead.listings.begin(dir)?;
             self.ahead.walk().looks_into(dir, self.meta.parent(dir));
             if is_over {
                 *of = anew();
@@ -154,12 +160,22 @@ impl Lookahead {
             of.pages += 1;
             (if of.pages == 1 { self.context.config().dirs.first_entries } else { MORE_ENTRIES }, asking)
         };
-        let asked = self.context.client().submit(Op::View(page_view(dir, after, limit)), Bytes::new());
+        let is_chain = after == 0 && self.is_in_distant_chain(dir);
+        let listing = match is_chain {
+            true => View::Walk { dirs: vec![dir], limit: CHAIN_ENTRIES },
+            false => page_view(dir, after, limit),
+        };
+        let mut sent = self.context.client().look_ahead(vec![View::Lookup { dir, name: name.clone() }, listing]);
+        let asked = sent.pop()?;
         self.context.take_ahead(self, asked, move |lookahead, reply| {
             let is_unleased =
                 reply.as_ref().is_some_and(|reply| reply.granted.iter().all(|(lease, _)| *lease != Promise::Dir(dir)));
             if let Some(reply) = reply {
-                let _ = lookahead.meta.learn_page(after, reply);
+                if is_chain {
+                    lookahead.meta.learn_listings(&reply);
+                } else {
+                    let _ = lookahead.meta.learn_page(after, reply);
+                }
                 lookahead.walk_on(dir);
             }
             let is_kept = !matches!(lookahead.meta.cached_reach(dir), Known::Nothing);
@@ -168,6 +184,16 @@ impl Lookahead {
             }
             drop(asking);
         });
+        sent.pop()
+    }
+
+    /// Whether a directory and its parent have one subdirectory each, as in `java/org/example`. A path probably goes on
+    /// there. Near the server, that guess is not worth the leases.
+    fn is_in_distant_chain(&self, dir: Ino) -> bool {
+        let has_one_subdir = |dir| self.meta.last_attr(dir).is_some_and(|attr| attr.nlink == 3);
+        has_one_subdir(dir)
+            && self.meta.parent(dir).is_some_and(|parent| parent != dir && has_one_subdir(parent))
+            && self.context.client().trips().least_ms >= FAR_MS
     }
 
     /// A program asks for a directory's listing itself, unless it has been asked for already.

@@ -52,11 +52,22 @@ impl Meta {
         });
     }
 
-    pub async fn ask_for_name(&self, dir: Ino, name: &Name, patience: &Patience) -> Result<Attr, FsError> {
+    /// `sent` is the first request, if the caller has sent it.
+    pub async fn ask_for_name(
+        &self,
+        dir: Ino,
+        name: &Name,
+        mut sent: Option<Submitted>,
+        patience: &Patience,
+    ) -> Result<Attr, FsError> {
+        let client = self.context.client();
         let mut left = LOOKS;
         loop {
             left -= 1;
-            let reply = self.context.view(View::Lookup { dir, name: name.clone() }, patience).await;
+            let send = || client.submit(Op::View(View::Lookup { dir, name: name.clone() }), Bytes::new());
+            let lookup = sent.take().unwrap_or_else(send);
+            client.somebody_waits();
+            let reply = client.wait(lookup, patience).await?.map_err(FsError::from);
             match self.learn_lookup(dir, name, reply)? {
                 Looked::Before(_) if left > 0 => {}
                 Looked::Entry(attr) | Looked::Before(attr) => return Ok(attr),

@@ -5,12 +5,11 @@
 //! Guessing stops where it does not pay: where few of these files are opened, and where answers begin to stand in queues.
 
 use crate::client::Trips;
+use crate::fs::lookahead::FAR_MS;
 use lru::LruCache;
 use proto::Ino;
 use std::num::NonZeroUsize;
 
-/// From this round trip on, in milliseconds, guessing gains more than it costs.
-const FAR_MS: u64 = 4;
 /// Files that are asked for with one that is waited for, at most.
 const BATCH: usize = 64;
 /// A larger file is not guessed at, and a batch ends at so much content; in bytes.
