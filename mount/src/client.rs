@@ -289,7 +289,9 @@ impl Client {
 
     /// Rises while downloads advance. On a slow link, that starts long before a chunk is complete.
     pub(crate) fn download_progress(&self) -> u64 {
-        self.downloaded_chunks() + self.inner.context.config.log.link_status().slow_download_bytes
+        self.downloaded_chunks()
+            + self.inner.context.config.log.link_status().slow_download_bytes
+            + self.inner.downloader.throttle_ticks()
     }
 
     /// Chunks that had better be uploaded side by side: more than that would only wait for each other. From 2 to

@@ -260,6 +260,8 @@ impl Mounted {
 
     /// Drains and detaches. `false` when it was told to end at once instead.
     async fn stop(&mut self, limit: Duration, signals: &mut Signals, say: &impl Fn(&str)) -> bool {
+        // Memory-mapped files have only seconds to be written.
+        self.volumes.home().set_bwlimit(0);
         let dir = self.identity.mountpoint().display().to_string();
         say(&format!("stopping: sending pending changes in {dir} (press Ctrl-C again to exit immediately)"));
         tokio::select! {

@@ -590,6 +590,7 @@ async fn open(prepared: &Prepared, options: &MountOptions, extra: &ExtraOptions)
         shares::close(&client).await;
         return Err(error);
     }
+    client.set_bwlimit(extra.bwlimit.bytes_per_second());
     let mut owners = owners(options, client.owner_ids());
     if extra.idmap_user {
         owners = Owners { keep_numbers: false, every_uid: true, every_gid: true, ..owners };
@@ -598,7 +599,7 @@ async fn open(prepared: &Prepared, options: &MountOptions, extra: &ExtraOptions)
         cache_bytes: usize::try_from(config.mount.cache).unwrap_or(usize::MAX),
         close_timeout: config.mount.timeout,
         relatime: !options.noatime && !options.is_read_only(),
-        merge_from: (!options.is_read_only()).then(Default::default),
+        merge_from: (!options.is_read_only() && !client.has_bwlimit()).then(Default::default),
         tier: tier_config(config).map(|tier| Tier::start(&tier)).transpose()?.map(Arc::new),
         ..FsConfig::new(owners)
     };

@@ -7,6 +7,7 @@ mod accounts;
 mod atime;
 mod backup;
 mod bad_links;
+mod bwlimit;
 mod check;
 mod cli;
 mod coherence;

@@ -13,7 +13,7 @@ use super::leases::Leases;
 use super::reservations::{InodePool, Quota};
 use super::retention::Retention;
 use super::session::{FirstOpen, QuotaListener, Session};
-use super::transfer::{Downloader, Uploader};
+use super::transfer::{Bandwidth, Downloader, Uploader};
 use super::types::{ClientConfig, ClientStatus, ConnectError, JournalStatus};
 use bytes::Bytes;
 use inbox::Inbox;
@@ -45,6 +45,7 @@ pub struct Connection {
     pub names: Arc<NameIndex>,
     pub uploader: Arc<Uploader>,
     pub downloader: Arc<Downloader>,
+    pub bandwidth: Arc<Bandwidth>,
     pub quota: Arc<Quota>,
     pub inodes: Arc<InodePool>,
     pub account: Account,
@@ -87,7 +88,7 @@ impl Connection {
         // The wait for another client's replay may have used up the timeout.
         let started = Instant::now();
         let context = Arc::new(ClientContext::new(config, identity, link.server_ahead_ms));
-        let (this, first_open) = Connection::new(Arc::clone(&context), journal, &adopted, home.is_some());
+        let (this, first_open) = Connection::new(Arc::clone(&context), journal, &adopted, home);
         let session = || Arc::clone(&this.session);
         let (retention, uploader) = (Arc::clone(&this.retention), Arc::clone(&this.uploader));
         let replayer = Replayer { context: Arc::clone(&context), session: session(), retention, uploader };
@@ -251,12 +252,14 @@ impl Connection {
         context: Arc<ClientContext>,
         journal: Option<Arc<Journal>>,
         adopted: &Adopted,
-        is_share: bool,
+        home: Option<&Connection>,
     ) -> (Connection, oneshot::Receiver<FirstOpen>) {
+        let is_share = home.is_some();
         let leases = Arc::new(Leases::new());
         let names = journal.as_ref().map(|journal| journal.names()).unwrap_or_default();
         let uploader = Arc::new(Uploader::new(Arc::clone(&context), journal.clone()));
-        let downloader = Arc::new(Downloader::new(Arc::clone(&context)));
+        let bandwidth = home.map_or_else(Arc::default, |home| Arc::clone(&home.bandwidth));
+        let downloader = Arc::new(Downloader::new(Arc::clone(&context), Arc::clone(&bandwidth)));
         let retention = Arc::new(Retention::new(journal, Arc::clone(&uploader)));
         let (session, first_open) = Session::new(&context, &leases, &retention, adopted.sessions.clone(), is_share);
         let connection = Connection {
@@ -271,6 +274,7 @@ impl Connection {
             names,
             uploader,
             downloader,
+            bandwidth,
             retention,
         };
         (connection, first_open)

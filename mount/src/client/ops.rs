@@ -1,6 +1,7 @@
 //! Operations of [`super::Client`] that combine components and keep no state.
 
 mod abandon;
+mod bandwidth;
 pub(crate) mod conflicts;
 mod devices;
 mod extension;

@@ -4,6 +4,7 @@ mod download;
 mod loss;
 mod queue;
 mod subscription;
+mod throttle;
 mod upload;
 mod window;
 
@@ -11,4 +12,5 @@ pub(crate) use download::partial::{Partial, download_blocks};
 pub use download::{Download, Downloader};
 pub use queue::Reader;
 pub use subscription::{Demand, Subscription};
+pub use throttle::Bandwidth;
 pub use upload::{UPLOADS_MOST, Uploader};

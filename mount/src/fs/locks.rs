@@ -100,7 +100,10 @@ impl Locks {
                 let before = std::mem::replace(&mut unwanted, file.locks().with_owners(|owners| owners.unwanted()));
                 if before == unwanted {
                     // Else it would read what is older.
-                    return self.kernel.fresh_pages(file.ino(), version, patience).await;
+                    let unbounded = Patience::for_ever();
+                    let fresh = self.kernel.fresh_pages(file.ino(), version, &unbounded);
+                    // Pages stay locked while their read or write waits for the bandwidth limit.
+                    return patience.wait_while(fresh, || self.context.client().throttle_ticks()).await?;
                 }
                 // It may go with what another thread has not waited for.
                 file.locks().wait_idle(patience).await?;

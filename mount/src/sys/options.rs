@@ -42,7 +42,7 @@ const SIZE_BYTES_MAX: u64 = 1 << 44;
 /// Every option that does something, as `--help` lists them.
 pub const KNOWN: &str = "ro, rw, uid=, gid=, umask=, allow_other, default_permissions, nonempty, at=, exec, noexec, suid, \
                          nosuid, dev, nodev, noatime, sync, dirsync, timeout=, hard, bg, umount_timeout=, cache=, cache_dir=, \
-                         cache_dir_size=, journal=, \
+                         cache_dir_size=, journal=, bwlimit=, \
                          password_file=, credential=, config=, prefix=, context=, fscontext=, defcontext=, \
                          rootcontext=, idmap=, compat32, hide_shares, share_dirs, notify, \
                          offline_reads, metrics=, remount";

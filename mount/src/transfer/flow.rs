@@ -40,6 +40,12 @@ pub struct Lane<'a> {
     permit: Option<SemaphorePermit<'a>>,
 }
 
+impl Rate {
+    pub fn bytes_per_second(self) -> u64 {
+        self.0
+    }
+}
+
 impl FromStr for Rate {
     type Err = &'static str;
 

@@ -8,7 +8,7 @@ pub(super) mod partial;
 use super::loss::{LossDetector, PROBES};
 use super::queue::Queue;
 use super::window::Window;
-use super::{Demand, Reader, Subscription};
+use super::{Bandwidth, Demand, Reader, Subscription};
 use crate::client::auth::Link;
 use crate::client::context::{ClientContext, lock};
 use crate::client::types::CallError;
@@ -43,8 +43,12 @@ const GATHERED: usize = 24;
 /// Reads remembered for their answers' sake, at most; older ones' answers are passed over.
 const MAX_READS: usize = 4096;
 
+/// The assumed size of a chunk that was uploaded inside a request.
+const SMALL_CHUNK_BYTES: usize = 64 << 10;
+
 pub struct Downloader {
     context: Arc<ClientContext>,
+    bandwidth: Arc<Bandwidth>,
     downloads: Mutex<Downloads>,
     asked: Notify,
     /// Of the consumer that receives this client's downloads.
@@ -65,6 +69,7 @@ struct Downloads {
     under_way: usize,
     window: Window,
     loss: LossDetector,
+    throttle_ticks: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -100,8 +105,14 @@ impl Download {
 }
 
 impl Downloader {
-    pub fn new(context: Arc<ClientContext>) -> Downloader {
-        Downloader { context, downloads: Mutex::default(), asked: Notify::new(), demand: watch::Sender::default() }
+    pub fn new(context: Arc<ClientContext>, bandwidth: Arc<Bandwidth>) -> Downloader {
+        Downloader {
+            context,
+            bandwidth,
+            downloads: Mutex::default(),
+            asked: Notify::new(),
+            demand: watch::Sender::default(),
+        }
     }
 
     pub fn set_demand(&self, demand: Arc<Demand>) {
@@ -126,6 +137,15 @@ impl Downloader {
 
     pub fn bytes_in_flight(&self) -> u64 {
         lock(&self.downloads).under_way as u64 * SEALED_MAX_BYTES as u64
+    }
+
+    /// Rises while downloads wait only for the bandwidth limit. An unanswered request stops it, so outages time out.
+    pub fn throttle_ticks(&self) -> u64 {
+        let mut downloads = lock(&self.downloads);
+        if downloads.under_way == 0 {
+            downloads.throttle_ticks = self.bandwidth.down.ticks();
+        }
+        downloads.throttle_ticks
     }
 
     /// Downloads sealed content, for who waits for it or to have it ahead. What is asked for together leaves together.
@@ -165,7 +185,7 @@ impl Downloader {
                         live.mark_changed();
                         continue;
                     }
-                    subscription = self.subscribe() => self.ask(&link, &subscription, is_other_session),
+                    busy = self.ask_in_turn(&link, is_other_session) => busy,
                 },
                 None => false,
             };
@@ -205,6 +225,7 @@ impl Downloader {
         if let Some(waiter) = downloads.partial.take_waiter(number) {
             downloads.reads.remove(&number);
             drop(downloads);
+            self.bandwidth.down.charge(frame.payload().len());
             // The caller may have given up.
             let _ = waiter.send((frame.payload(), opened.payload_hash));
             return;
@@ -223,6 +244,8 @@ impl Downloader {
         match opened.body {
             Served::Chunk(name) if opened.payload_hash == name.hash => {
                 self.context.counters.downloaded.fetch_add(1, Ordering::Relaxed);
+                let estimate = if downloads.chunks.contains_key(&name) { estimated_bytes(&name) } else { 0 };
+                self.bandwidth.down.correct(estimate, frame.payload().len());
                 downloads.finish(&name, Ok(frame.payload()));
             }
             Served::Chunk(name) => {
@@ -245,6 +268,12 @@ impl Downloader {
         }
     }
 
+    async fn ask_in_turn(&self, link: &Link, is_other_session: bool) -> bool {
+        let subscription = self.subscribe().await;
+        let _turn = self.bandwidth.down.turn().await;
+        self.ask(link, &subscription, is_other_session)
+    }
+
     /// Returns whether anything is still to come.
     fn ask(&self, link: &Link, subscription: &Subscription, is_other_session: bool) -> bool {
         let mut downloads = lock(&self.downloads);
@@ -253,6 +282,7 @@ impl Downloader {
         let were_skipped = downloads.chunks.values().any(is_skipped);
         downloads.ask_again(is_other_session || were_skipped);
         let room = downloads.window.room().min(link.most_chunks());
+        let throttle = &self.bandwidth.down;
         loop {
             let (mut chunks, mut are_repeated) = (Vec::new(), true);
             // Where many are queued, what comes makes room for some before more are asked for, or each would have a record.
@@ -261,13 +291,17 @@ impl Downloader {
             while (!chunks.is_empty() || downloads.under_way + together <= room)
                 && downloads.under_way < room
                 && chunks.len() < message::Download::MAX_CHUNKS
-                && let Some(name) = downloads.queue.pop()
+                && throttle.is_open()
+                && let Some(name) = downloads.next_wanted()
             {
                 if let Some(ask) = downloads.chunks.get_mut(&name)
                     && ask.asked.is_none()
                 {
                     ask.asked = Some(Instant::now());
                     ask.subscription = Some(subscription.clone());
+                    if ask.times == 0 {
+                        throttle.charge(estimated_bytes(&name));
+                    }
                     are_repeated &= ask.times > 0;
                     ask.times = ask.times.saturating_add(1);
                     downloads.under_way += 1;
@@ -275,6 +309,9 @@ impl Downloader {
                 }
             }
             if chunks.is_empty() {
+                if !throttle.is_open() && !downloads.queue.is_empty() {
+                    self.asked.notify_one();
+                }
                 return !downloads.chunks.is_empty();
             }
             if !are_repeated {
@@ -284,6 +321,11 @@ impl Downloader {
             downloads.send(&self.context, link, subscription, PartialDownload::whole(chunks));
         }
     }
+}
+
+/// A chunk's name does not tell its size, so the bandwidth limit charges this until the chunk arrives.
+fn estimated_bytes(name: &ChunkName) -> usize {
+    if name.topic == Topic::Chunks { SEALED_MAX_BYTES } else { SMALL_CHUNK_BYTES }
 }
 
 /// Waits for more, up to [`GATHER`], while only a few small files are to be read ahead: they become known one by one.
@@ -309,6 +351,18 @@ impl Downloads {
             self.hurry(name, reader);
         }
         Download(content)
+    }
+
+    /// Takes the next chunk from the queue, and drops those whose readers have all given up.
+    fn next_wanted(&mut self) -> Option<ChunkName> {
+        let is_abandoned = |ask: &Ask| ask.asked.is_none() && ask.readers.iter().all(oneshot::Sender::is_closed);
+        loop {
+            let name = self.queue.pop()?;
+            if !self.chunks.get(&name).is_some_and(is_abandoned) {
+                return Some(name);
+            }
+            self.chunks.remove(&name);
+        }
     }
 
     /// Whether it was only to be had ahead until now.

@@ -162,7 +162,8 @@ impl Stride {
 impl Lookahead {
     /// Notes a read, and sets on its way what the reader will want next.
     pub fn read_ahead(self: &Arc<Self>, ino: Ino, pattern: &ReadPattern, offset: u64, len: u64, size: u64) {
-        let limit = AHEAD_BYTES.min(self.chunks.capacity_bytes() as u64 / 4);
+        let limit =
+            AHEAD_BYTES.min(self.chunks.capacity_bytes() as u64 / 4).min(self.context.client().max_read_ahead_bytes());
         let (wanted, behind) = {
             let mut sequence = pattern.sequence();
             (sequence.read(offset, len, limit), sequence.left_behind(offset, len))

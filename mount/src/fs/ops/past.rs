@@ -169,6 +169,7 @@ impl Past<'_> {
             // The kernel's reads grow while a program reads in sequence, and the read-ahead grows with them.
             let ahead =
                 (u64::from(len) * 64).min(end).min(AHEAD_BYTES).min(volume.chunks().capacity_bytes() as u64 / 4);
+            let ahead = ahead.min(volume.client().max_read_ahead_bytes());
             volume.chunks().load_all(&file.parts(end, end + ahead), None);
             for part in parts {
                 match part {

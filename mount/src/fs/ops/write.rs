@@ -22,7 +22,7 @@ impl Fs {
     /// says that it has to.
     pub fn write_now(&self, handle: u64, offset: u64, data: &[u8], how: WriteHow) -> Result<Option<u32>, FsError> {
         let handle = self.inner.handles.file(handle)?;
-        if how.syncs && handle.bypasses() {
+        if (how.syncs && handle.bypasses()) || self.client().has_bwlimit() {
             return Ok(None);
         }
         let volume = self.volume(handle.ino());
@@ -50,6 +50,7 @@ impl Fs {
         patience: &Patience,
     ) -> Result<u32, FsError> {
         let handle = self.inner.handles.file(number)?;
+        self.client().pace_write(data.len(), patience).await?;
         let written = self.write_to(&handle, (offset, how.appends), data, patience).await?;
         if how.syncs && handle.bypasses() {
             self.fsync(number, patience).await?;

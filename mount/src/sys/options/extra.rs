@@ -1,6 +1,7 @@
 //! Mount options that [`MountOptions`] cannot hold, because a new public field would break its users.
 
 use super::{MountOptions, OptionError, needed, split_unquoted, text};
+use crate::transfer::flow::Rate;
 use proto::metrics::parse_address;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -16,6 +17,8 @@ pub(crate) struct ExtraOptions {
     pub at: Option<String>,
     /// `offline_reads`: serve cached data during an outage.
     pub offline_reads: bool,
+    /// `bwlimit=`: the rate of file content in each direction.
+    pub bwlimit: Rate,
     /// `idmap=user`: show every file as owned by `uid=` and `gid=`.
     pub idmap_user: bool,
     /// `compat32`: keep numbers within the range of 32-bit programs.
@@ -59,6 +62,10 @@ impl ExtraOptions {
             } else if name == b"metrics" {
                 let address = checked("metrics", value, "PORT or IP:PORT", |text| parse_address(text).is_ok())?;
                 self.metrics = parse_address(&address).ok();
+            } else if name == b"bwlimit" {
+                let allowed = "RATE of at least 1K bytes per second, like 500K or 2M, or 0 for no limit";
+                let rate = checked("bwlimit", value, allowed, |text| text.parse::<Rate>().is_ok())?;
+                self.bwlimit = rate.parse().unwrap_or_default();
             } else if name == b"at" {
                 self.at = Some(checked("at", value, "WHEN, like yesterday or a snapshot name", |_| true)?);
             } else if let Some(name) = LABELS.into_iter().find(|label| label.as_bytes() == name) {
@@ -87,6 +94,7 @@ impl ExtraOptions {
             ("idmap", self.idmap_user.then(|| "user".to_owned())),
             ("metrics", self.metrics.map(|address| address.to_string())),
             ("prefix", self.prefix.clone()),
+            ("bwlimit", (self.bwlimit != Rate::default()).then(|| self.bwlimit.to_string())),
             ("at", self.at.clone()),
         ];
         own.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).chain(options.of_daemon()).collect()
@@ -124,9 +132,18 @@ mod tests {
         extra.add(&mut options, r#"prefix=team.a,context="u:r:t:s0:c1,c2",ro"#.as_ref(), false).unwrap();
         assert_eq!((extra.prefix.as_deref(), options.read_only), (Some("team.a"), Some(true)));
         assert_eq!(extra.labels.to_options(), r#",context="u:r:t:s0:c1,c2""#);
-        for bad in
-            ["prefix", "prefix=a/b", "context=", "context=a\\b", "contexts=a", "idmap", "idmap=file", "compat32=1"]
-        {
+        for bad in [
+            "prefix",
+            "prefix=a/b",
+            "context=",
+            "context=a\\b",
+            "contexts=a",
+            "idmap",
+            "idmap=file",
+            "compat32=1",
+            "bwlimit",
+            "bwlimit=500",
+        ] {
             assert!(extra.add(&mut options, bad.as_ref(), false).is_err(), "{bad}");
         }
     }

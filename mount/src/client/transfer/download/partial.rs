@@ -54,6 +54,8 @@ pub(crate) async fn download_blocks(
     blocks: BlockSet,
     patience: &Patience,
 ) -> Result<Option<Partial>, CallError> {
+    let throttle = &downloader.bandwidth.down;
+    drop(patience.wait_for_content(throttle.turn(), || throttle.ticks()).await?);
     let subscription = patience.wait_for_content(downloader.subscribe(), || 0).await?;
     let Some(mut request) = InFlight::send(downloader, &subscription, name, blocks) else { return Ok(None) };
     let downloaded = &downloader.context.counters.downloaded;

@@ -77,3 +77,11 @@ async fn after_a_silence_something_is_asked_for_again_that_is_still_wanted() {
     downloads.ask_again(false);
     assert_eq!(downloads.queue.pop(), Some(chunk(Topic::Chunks, 2)));
 }
+
+#[test]
+fn a_queued_chunk_that_nobody_wants_any_more_is_not_requested() {
+    let mut downloads = Downloads::default();
+    let [abandoned, _wanted] = [0, 1].map(|offset| downloads.want(&chunk(Topic::Chunks, offset), None));
+    drop(abandoned);
+    assert_eq!((downloads.next_wanted(), downloads.chunks.len()), (Some(chunk(Topic::Chunks, 1)), 1));
+}
