@@ -1,4 +1,4 @@
-//! Predicts what programs will read and prefetches it: listings, small files and file ranges.
+//! Predicts what programs will read and prefetches it: listings, files and file ranges.
 //!
 //! Results go to the metadata and chunk caches. A failed prefetch is ignored; the real request reports the error.
 
@@ -6,6 +6,7 @@ mod ahead;
 mod large;
 mod neighbours;
 mod prefetch;
+mod sweep;
 
 pub use prefetch::ReadPattern;
 
@@ -19,6 +20,7 @@ use neighbours::Neighbours;
 use proto::message::{Attr, Refusal};
 use proto::{Ino, Name, Position};
 use std::sync::Arc;
+use sweep::Sweeps;
 
 /// From this round trip on, in milliseconds, guessing gains more than it costs.
 const FAR_MS: u64 = 4;
@@ -30,11 +32,19 @@ pub struct Lookahead {
     meta: Arc<Meta>,
     ahead: Ahead,
     neighbours: Neighbours,
+    sweeps: Sweeps,
 }
 
 impl Lookahead {
     pub fn new(context: Arc<Context>, chunks: Arc<Chunks>, meta: Arc<Meta>) -> Lookahead {
-        Lookahead { ahead: Ahead::default(), neighbours: Neighbours::default(), context, chunks, meta }
+        Lookahead {
+            ahead: Ahead::default(),
+            neighbours: Neighbours::default(),
+            sweeps: Sweeps::default(),
+            context,
+            chunks,
+            meta,
+        }
     }
 
     /// Looks up a name, using a prefetch in flight if there is one, and prefetches the names likely to follow.

@@ -7,6 +7,7 @@ mod merge;
 mod neighbours;
 mod random;
 mod shared;
+mod sweep;
 
 use crate::place::{ME, OWNERS, Place, patience};
 use mount::client::Patience;

@@ -139,6 +139,10 @@ impl Downloader {
         lock(&self.downloads).under_way as u64 * SEALED_MAX_BYTES as u64
     }
 
+    pub fn window_chunks(&self) -> usize {
+        lock(&self.downloads).window.room()
+    }
+
     /// Rises while downloads wait only for the bandwidth limit. An unanswered request stops it, so outages time out.
     pub fn throttle_ticks(&self) -> u64 {
         let mut downloads = lock(&self.downloads);

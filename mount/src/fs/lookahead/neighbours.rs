@@ -457,7 +457,7 @@ impl Lookahead {
     }
 
     /// Of each [`AT_ONCE`] files up to `bytes` of content are fetched.
-    fn ask_ahead(self: &Arc<Self>, inos: Vec<Ino>, at_once: usize, bytes: u64) {
+    pub(super) fn ask_ahead(self: &Arc<Self>, inos: Vec<Ino>, at_once: usize, bytes: u64) {
         let begin = |ino: Ino| Some((ino, self.neighbours.asked.begin(ino)?));
         let mut begun: Vec<_> = inos.into_iter().filter_map(begin).collect();
         while !begun.is_empty() {

@@ -164,6 +164,8 @@ impl Lookahead {
     pub fn read_ahead(self: &Arc<Self>, ino: Ino, pattern: &ReadPattern, offset: u64, len: u64, size: u64) {
         let limit =
             AHEAD_BYTES.min(self.chunks.capacity_bytes() as u64 / 4).min(self.context.client().max_read_ahead_bytes());
+        let next_files = self.plan_sweep(ino, size, len, limit).unwrap_or_default();
+        let limit = if next_files.reads_heads { 0 } else { limit };
         let (wanted, behind) = {
             let mut sequence = pattern.sequence();
             (sequence.read(offset, len, limit), sequence.left_behind(offset, len))
@@ -174,6 +176,7 @@ impl Lookahead {
         let wanted = wanted.into_iter().map(|range| range.start..range.end.min(size)).filter(|range| !range.is_empty());
         // At once if it is known where that is: the reader would else come to it first, and ask chunk by chunk.
         let mut unknown = self.load_known(ino, Vec::new(), wanted);
+        self.start_prefetch(next_files);
         if unknown.is_empty() {
             return;
         }
