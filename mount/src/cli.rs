@@ -15,6 +15,7 @@ mod status;
 mod sync;
 mod terminal;
 mod transfer;
+mod warm;
 mod watch;
 
 use crate::connect::Access;
@@ -77,6 +78,8 @@ enum Command {
     Status(status::StatusArgs),
     /// Wait until all changes of a mount or a synced folder are durable. Exits with 1 if any is not.
     Flush(flush::FlushArgs),
+    /// Download a tree into its mount's cache. Exits with 1 unless all of it is cached.
+    Warm(warm::WarmArgs),
     /// Check FUSE, disk space, Kafka, the server and the credential. Exits with 1 on a problem.
     Doctor(doctor::DoctorArgs),
     /// Measure the speed of a mount or any other directory.
@@ -138,6 +141,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Command::Account(command) => account::run(command),
         Command::Status(args) => status::run(args),
         Command::Flush(args) => flush::run(&args),
+        Command::Warm(args) => warm::run(&args),
         Command::Doctor(args) => doctor::run(&args),
         Command::Bench(args) => bench::run(args),
         Command::Ls(args) => history::ls(args),

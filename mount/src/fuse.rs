@@ -23,6 +23,7 @@ mod retries;
 mod serving;
 mod signals;
 mod standby;
+mod warm;
 
 pub(crate) use convert::system_time;
 
@@ -1014,18 +1015,21 @@ impl Filesystem for KfsFuse {
         reply.error(Errno::EINVAL);
     }
 
-    /// Programs try ioctls to find out what a file is; this says "not that".
+    /// Programs try other ioctls to find out what a file is; `ENOTTY` says "not that".
     fn ioctl(
         &self,
-        _req: &Request,
-        _ino: INodeNo,
-        _fh: FileHandle,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
         _flags: IoctlFlags,
-        _cmd: u32,
-        _in_data: &[u8],
+        cmd: u32,
+        in_data: &[u8],
         _out_size: u32,
         reply: ReplyIoctl,
     ) {
+        if cmd == crate::sys::warm::COMMAND {
+            return self.warm(req, ino, fh, in_data, reply);
+        }
         reply.error(Errno::ENOTTY);
     }
 

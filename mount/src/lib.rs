@@ -41,6 +41,7 @@ pub mod sys;
 mod text;
 pub mod tier;
 mod transfer;
+mod warm;
 mod watch;
 mod worker;
 

@@ -94,3 +94,4 @@ pub(crate) mod systemd;
 pub mod umount;
 pub mod users_of;
 mod utab;
+pub(crate) mod warm;

@@ -10,6 +10,8 @@
 //! * Nobody waits for what is kept: a thread writes it, and what comes too fast or cannot be written is left out. Nor
 //!   does anybody wait for a disk that hangs: what it does not give within [`PATIENCE`] is asked of the server.
 
+mod warm;
+
 use crate::sys::attach::covers;
 use crate::worker::{Tasks, Worker};
 use bytes::Bytes;
@@ -25,7 +27,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 
 /// Files in one directory, at most: what makes room has all of their names in memory.
 const MAX_PIECES: usize = 262_144;
@@ -125,6 +127,8 @@ enum Task {
 struct Piece {
     hash: [u8; 32],
     sealed: Bytes,
+    /// Receives the result of the write.
+    done: Option<oneshot::Sender<Result<(), String>>>,
 }
 
 /// Bounded by [`WAITING_BYTES`].
@@ -212,26 +216,35 @@ impl Tier {
 
     /// What the disk says, if it says so in time.
     async fn ask<T: Send + Unpin + 'static>(&self, look: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        let asking = async {
-            let turn = self.reads.clone().acquire_owned().await.ok()?;
-            let look = move || {
-                let found = look();
-                drop(turn);
-                found
-            };
-            proto::task::offload(look).await.ok()
+        tokio::time::timeout(PATIENCE, self.on_disk(look)).await.ok().flatten()
+    }
+
+    async fn on_disk<T: Send + Unpin + 'static>(&self, look: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let turn = self.reads.clone().acquire_owned().await.ok()?;
+        let look = move || {
+            let found = look();
+            drop(turn);
+            found
         };
-        tokio::time::timeout(PATIENCE, asking).await.ok().flatten()
+        proto::task::offload(look).await.ok()
     }
 
     /// Keeps sealed content, if there is time for it.
     pub fn put(&self, name: &ChunkName, sealed: &Bytes) {
+        self.enqueue(Piece { hash: name.hash, sealed: sealed.clone(), done: None });
+    }
+
+    /// Returns whether the queue had room.
+    fn enqueue(&self, piece: Piece) -> bool {
+        let mut has_room = false;
         self.tasks.add(|waiting| {
-            if waiting.bytes + sealed.len() <= WAITING_BYTES {
-                waiting.bytes += sealed.len();
-                waiting.pieces.push_back(Piece { hash: name.hash, sealed: sealed.clone() });
+            has_room = waiting.bytes + piece.sealed.len() <= WAITING_BYTES;
+            if has_room {
+                waiting.bytes += piece.sealed.len();
+                waiting.pieces.push_back(piece);
             }
         });
+        has_room
     }
 
     pub(crate) fn capacity_bytes(&self) -> u64 {
@@ -310,6 +323,10 @@ impl Writer {
             Task::Keep(piece) => self.keep(piece),
         };
         let why = done.err().map(|error| error.to_string());
+        if let Task::Keep(Piece { done: Some(done), .. }) = task {
+            // The caller may have given up.
+            let _ = done.send(why.clone().map_or(Ok(()), Err));
+        }
         match &why {
             // Once, and again after it has worked.
             Some(why) if !shelf.is_warned.swap(true, Ordering::Relaxed) => {

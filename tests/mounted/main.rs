@@ -67,6 +67,7 @@ mod tier;
 mod unmount;
 mod unnamed;
 mod versions;
+mod warm;
 
 use harness::{Cluster, Mount};
 use std::sync::OnceLock;

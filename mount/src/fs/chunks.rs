@@ -6,6 +6,7 @@ mod blocks;
 mod load;
 mod merge;
 mod scattered;
+mod warm;
 
 pub use load::AHEAD_BYTES;
 

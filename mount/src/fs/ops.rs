@@ -26,6 +26,7 @@ mod showing;
 mod statfs;
 mod sync;
 mod unsent;
+mod warm;
 mod watch;
 mod write;
 mod xattrs;

@@ -1,0 +1,127 @@
+//! Fills a mount's cache with the content of a tree, for `kfs warm`.
+//!
+//! It works through the mount's own paths, which caches their metadata too. A second pass checks that nothing has been
+//! evicted or changed meanwhile.
+
+mod scan;
+
+use crate::report::{Reporter, Work};
+use crate::sys::warm::{self, Capacity, Reply, Request};
+use crate::text::shown;
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use indicatif::BinaryBytes;
+use proto::chunk::CHUNK_BYTES;
+use scan::{FoundFile, Inventory, Step};
+use std::path::Path;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Their steps together fill the largest download window.
+const THREADS: usize = 32;
+/// Each cached chunk takes up to this much beyond its content.
+const DISK_OVERHEAD_BYTES: u64 = 4096;
+const MEMORY_OVERHEAD_BYTES: u64 = 256;
+
+pub struct Warmed {
+    pub files: usize,
+    pub bytes: u64,
+    /// `None` if there were no files.
+    pub cache: Option<Capacity>,
+}
+
+/// `path` must be in a kfs mount.
+pub fn warm(path: &Path, reporter: &dyn Reporter) -> Result<Warmed> {
+    let inventory = Inventory::scan(path, reporter)?;
+    let (files, bytes) = (inventory.files.len(), inventory.files.iter().map(|file| file.data_bytes).sum());
+    let cache = capacity(&inventory)?;
+    if let Some(cache) = cache {
+        ensure_fits(&inventory, bytes, cache)?;
+    }
+    let steps = inventory.steps()?;
+
+    let bar = reporter.progress(Work::Transfer { files, bytes });
+    run_all(&steps, |step| send(step.file, Request::Fetch { offset: step.offset }).map(|_| bar.inc(step.bytes)))?;
+    drop(bar);
+    let bar = reporter.progress(Work::Entries("checking"));
+    bar.set_length(steps.len() as u64);
+    run_all(&steps, |step| check(step).map(|()| bar.inc(1)))?;
+
+    let unreadable = inventory.unreadable;
+    ensure!(unreadable == 0, "the paths above could not be read ({unreadable}); everything else is cached");
+    Ok(Warmed { files, bytes, cache })
+}
+
+fn capacity(inventory: &Inventory) -> Result<Option<Capacity>> {
+    let Some(file) = inventory.files.first() else { return Ok(None) };
+    match send(file, Request::Capacity)? {
+        Reply::Capacity(capacity) => Ok(Some(capacity)),
+        _ => bail!("the mount gave an unexpected reply; unmount it and mount again"),
+    }
+}
+
+fn ensure_fits(inventory: &Inventory, bytes: u64, cache: Capacity) -> Result<()> {
+    let chunks: u64 = inventory.files.iter().map(|file| file.data_bytes.div_ceil(CHUNK_BYTES as u64)).sum();
+    let (overhead, name, advice) = match cache.is_on_disk {
+        true => (DISK_OVERHEAD_BYTES, "disk", "raise cache_dir_size= and keep a tenth of its disk free"),
+        false => (MEMORY_OVERHEAD_BYTES, "memory", "mount with cache_dir= or a larger cache="),
+    };
+    let needed = bytes + chunks * overhead;
+    ensure!(
+        needed <= cache.bytes,
+        "it does not fit: it needs {}, and the {name} cache has room for {}; warm a smaller tree, or {advice}",
+        BinaryBytes(needed),
+        BinaryBytes(cache.bytes)
+    );
+    ensure!(
+        chunks <= cache.chunks,
+        "it does not fit: it has {chunks} chunks, and the {name} cache has room for {}; warm a smaller tree",
+        cache.chunks
+    );
+    Ok(())
+}
+
+fn check(step: &Step) -> Result<()> {
+    let reply = send(step.file, Request::Check { offset: step.offset })?;
+    let name = shown(&step.file.path);
+    ensure!(!step.file.has_grown(), "{name} has grown meanwhile; run this again");
+    ensure!(
+        matches!(reply, Reply::Cached),
+        "{name} was changed or evicted meanwhile; run this again, or mount with a larger cache"
+    );
+    Ok(())
+}
+
+fn send(file: &FoundFile, request: Request) -> Result<Reply> {
+    match warm::call(&file.open()?, request) {
+        Ok(Reply::Failed(why)) => {
+            bail!("the disk cache failed: {why}; free space on its disk, or choose another cache_dir=")
+        }
+        Ok(reply) => Ok(reply),
+        Err(error) => Err(match error.raw_os_error() {
+            Some(libc::ENOTTY) => anyhow!("the mount runs an older release of kfs; unmount it and mount again"),
+            Some(libc::EOPNOTSUPP) => {
+                anyhow!(".kfs-history is not cached; mount that version with at= and warm it there")
+            }
+            _ => anyhow!("cannot download {}: {error}; see `kfs status`, then run this again", shown(&file.path)),
+        }),
+    }
+}
+
+/// Stops at the first error.
+fn run_all(steps: &[Step], work: impl Fn(&Step) -> Result<()> + Sync) -> Result<()> {
+    let (next, failure) = (AtomicUsize::new(0), OnceLock::<anyhow::Error>::new());
+    let run = || {
+        while failure.get().is_none()
+            && let Some(step) = steps.get(next.fetch_add(1, Ordering::Relaxed))
+        {
+            if let Err(error) = work(step) {
+                failure.get_or_init(|| error);
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        (0..THREADS.min(steps.len())).try_for_each(|_| std::thread::Builder::new().spawn_scoped(scope, run).map(drop))
+    })
+    .context("cannot start a thread")?;
+    failure.into_inner().map_or(Ok(()), Err)
+}

@@ -1,0 +1,121 @@
+//! Lists the files of a tree in a mount, and divides their data into steps.
+//!
+//! The walk is depth-first in listing order, which the mount prefetches. It stays on one filesystem, and follows only
+//! the symlinks that stand for shared folders.
+
+use crate::remote::place::is_link_target;
+use crate::report::{Reporter, Work};
+use crate::sys::warm::STEP_BYTES;
+use crate::text::shown;
+use anyhow::{Context, Result};
+use rustix::fs::{Access, SeekFrom};
+use rustix::io::Errno;
+use std::collections::HashSet;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+#[derive(Default)]
+pub struct Inventory {
+    pub files: Vec<FoundFile>,
+    /// The number of paths that the user may not read. Each has been reported.
+    pub unreadable: usize,
+    inodes: HashSet<u64>,
+}
+
+pub struct FoundFile {
+    pub path: PathBuf,
+    pub size: u64,
+    /// Without holes.
+    pub data_bytes: u64,
+}
+
+pub struct Step<'a> {
+    pub file: &'a FoundFile,
+    pub offset: u64,
+    /// Its share of the file's data, for the progress bar.
+    pub bytes: u64,
+}
+
+impl Inventory {
+    pub fn scan(root: &Path, reporter: &dyn Reporter) -> Result<Inventory> {
+        let (device, bar) = (root.metadata()?.dev(), reporter.progress(Work::Entries("listing")));
+        let (mut inventory, mut pending) = (Inventory::default(), vec![root.to_owned()]);
+        while let Some(path) = pending.pop() {
+            match inventory.visit(&path, device) {
+                Ok(children) => {
+                    bar.inc_length(children.len() as u64);
+                    pending.extend(children.into_iter().rev());
+                }
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                    reporter.notice(format!("cannot read {}: {error}", shown(&path)));
+                    inventory.unreadable += 1;
+                }
+                Err(error) => return Err(error).with_context(|| format!("cannot read {}", shown(&path))),
+            }
+            bar.inc(1);
+        }
+        Ok(inventory)
+    }
+
+    pub fn steps(&self) -> Result<Vec<Step<'_>>> {
+        let mut steps = Vec::new();
+        for file in &self.files {
+            let offsets = file.data_offsets()?;
+            let bytes = file.data_bytes / offsets.len().max(1) as u64;
+            steps.extend(offsets.into_iter().map(|offset| Step { file, offset, bytes }));
+        }
+        Ok(steps)
+    }
+
+    /// Returns the entries of a directory.
+    fn visit(&mut self, path: &Path, device: u64) -> io::Result<Vec<PathBuf>> {
+        let mut meta = path.symlink_metadata()?;
+        if meta.is_symlink() && is_link_target(path.read_link()?.as_os_str().as_bytes()) {
+            meta = path.metadata()?;
+        }
+        if meta.dev() != device || !self.inodes.insert(meta.ino()) {
+            return Ok(Vec::new());
+        }
+        if meta.is_dir() {
+            return fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect();
+        }
+        if meta.is_file() {
+            rustix::fs::access(path, Access::READ_OK)?;
+            let data_bytes = meta.len().min(meta.blocks() * 512);
+            self.files.push(FoundFile { path: path.to_owned(), size: meta.len(), data_bytes });
+        }
+        Ok(Vec::new())
+    }
+}
+
+impl FoundFile {
+    pub fn open(&self) -> Result<File> {
+        // Another program may have replaced it with a FIFO or a symlink.
+        let opened = File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW).open(&self.path);
+        opened.with_context(|| format!("cannot open {}", shown(&self.path)))
+    }
+
+    pub fn has_grown(&self) -> bool {
+        self.path
+            .metadata()
+            .is_ok_and(|now| now.len() > self.size || now.len().min(now.blocks() * 512) > self.data_bytes)
+    }
+
+    fn data_offsets(&self) -> Result<Vec<u64>> {
+        if self.size - self.data_bytes <= STEP_BYTES {
+            return Ok((0..self.size).step_by(STEP_BYTES as usize).collect());
+        }
+        let (file, mut offsets) = (self.open()?, Vec::<u64>::new());
+        loop {
+            match rustix::fs::seek(&file, SeekFrom::Data(offsets.last().map_or(0, |last| last + STEP_BYTES))) {
+                Ok(offset) if offset < self.size => offsets.push(offset),
+                Ok(_) | Err(Errno::NXIO) => return Ok(offsets),
+                Err(error) => return Err(error).with_context(|| format!("cannot read {}", shown(&self.path))),
+            }
+        }
+    }
+}

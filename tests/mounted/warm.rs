@@ -1,0 +1,67 @@
+//! `kfs warm`: afterwards reads download nothing, and a tree that cannot be cached is an error.
+
+use crate::disk_full::small_disk;
+use crate::shared;
+use crate::shares::User;
+use harness::Mount;
+use harness::cluster::is_root;
+use std::path::PathBuf;
+
+/// Chunks, in the home and its shares.
+fn downloaded(mount: &Mount) -> u64 {
+    let status = shared().mount_status(mount).unwrap();
+    let volumes = status["shares"].as_array().unwrap().iter().chain([&status]);
+    volumes.map(|volume| volume["client"]["counters"]["chunks_downloaded"].as_u64().unwrap()).sum()
+}
+
+/// The cache keeps nothing on a disk that is nearly full, as this machine's may be.
+fn cache_dir(user: &User, name: &str) -> PathBuf {
+    if is_root() { small_disk(shared(), name, "32m") } else { user.state.join(name) }
+}
+
+#[test]
+fn a_warmed_tree_with_a_share_is_read_without_downloads() {
+    let [owner, member] = ["warmer", "warmerpeer"].map(User::new);
+    let setup = "mkdir -p tree/{sub,team}; kfs share tree/team warmerpeer; head -c 9M /dev/zero >outside; cd tree
+        head -c 2500K /dev/urandom >sub/large; head -c 600K /dev/urandom >team/shared; head -c 30K /dev/urandom >small
+        echo tiny >tiny; touch empty; ln small hard; ln -s .. up; mkfifo fifo
+        dd if=small of=sparse bs=1M seek=100000; kfs flush .";
+    owner.run(setup, &[]);
+    let compare = r#"cd tree; for file in sub/large team/shared small tiny; do cmp $file "$1/tree/$file"; done
+        tail -c 30K "$1/tree/sparse" | cmp small"#;
+
+    let in_memory = shared().mount_with("warmer", "cache=8M").unwrap();
+    owner.run(r#"kfs warm "$1/tree" | grep '3.09 MiB in 6 files cached in memory'"#, &[in_memory.path()]);
+    let before = downloaded(&in_memory);
+    owner.run(compare, &[in_memory.path()]);
+    // Reading may prefetch the first chunk of `outside`.
+    assert!(before >= 9 && downloaded(&in_memory) <= before + 1);
+
+    let options = format!("share_dirs,cache_dir={}", cache_dir(&owner, "warm-disk").display());
+    let [first, second] = [(); 2].map(|()| shared().mount_with("warmer", &options).unwrap());
+    owner.run(r#"kfs warm "$1" | grep '7 files cached on disk'; kfs warm "$2""#, &[first.path(), second.path()]);
+    owner.run(compare, &[second.path()]);
+    assert_eq!(downloaded(&second), 0);
+
+    member.run("kfs warm Shared | grep '600.00 KiB in 1 file '", &[]);
+}
+
+#[test]
+fn a_tree_that_cannot_be_cached_is_an_error() {
+    let user = User::new("unwarmed");
+    // Each of the six small files keeps a whole chunk, which its size does not show.
+    let setup = "head -c 3M /dev/urandom >large; mkdir cut; split -b 512K - cut/ < <(cat large); kfs flush .
+        truncate -s 10K cut/*; kfs flush .; fails 'not in a kfs mount' kfs warm $T; fails 'No such' kfs warm absent";
+    user.run(setup, &[]);
+    let dir = cache_dir(&user, "unwarmed-disk");
+    for options in ["cache=1M".to_owned(), format!("cache_dir={},cache_dir_size=1M", dir.display())] {
+        let mount = shared().mount_with("unwarmed", &options).unwrap();
+        user.run(r#"fails 'does not fit.*room for 896' kfs warm "$1""#, &[mount.path()]);
+        assert_eq!(downloaded(&mount), 0);
+        user.run(r#"fails evicted kfs warm "$1/cut""#, &[mount.path()]);
+    }
+    let mount = shared().mount_with("unwarmed", &format!("cache_dir={}/broken", dir.display())).unwrap();
+    let block_writes = r#"cd "$2/broken/kfs-content"; touch $(printf '%02x ' {0..255})
+        fails 'disk cache failed' kfs warm "$1/large""#;
+    user.run(block_writes, &[mount.path(), &dir]);
+}
