@@ -1,6 +1,6 @@
 //! Runs whole synced folders against the real server, on one thread and in virtual time.
 //!
-//! `tests/README.md` describes the rules and the environment variables.
+//! `tests/README.md` describes the environment variables, and [`checker`] the rules.
 
 mod checker;
 mod cluster;

@@ -1,4 +1,8 @@
 //! The rules that hold whenever all syncs are idle.
+//!
+//! `Returned`, `Copied` and `Conflict` exempt the cases in which sync merges by design: changes that a folder may not
+//! send or that it ignores or withholds, `--undo-deletes`, `--revert` and new choices. A kill counts as a change of the
+//! paths that the sync was working on.
 
 use super::device::Status;
 use super::files::{self, Files, TEAM, copies, differences, has, is_ignored};
@@ -13,15 +17,27 @@ use std::collections::BTreeSet;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
+    /// Content that no user deleted or replaced still exists, and stays current on the server once it is there.
     Lost,
+    /// Ignored content is not published, unless its own user uncovers it.
     Leaked,
+    /// A share stays a share, and only users move files into or out of it.
     Unshared,
+    /// Both sides are equal, except for paths that the status names, that are unselected, or that have always been
+    /// ignored. A selection follows a rename.
     Unequal,
+    /// Deleted content returns only through a concurrent change or a restore.
     Returned,
+    /// A move within a home or share keeps the inode on every side. Moves from an ignored path, and those that look
+    /// like an editor's save, are exempt.
     Copied,
+    /// Only concurrent changes make conflict copies.
     Conflict,
+    /// Sync becomes idle and then sends no request, and a restart changes nothing.
     Restless,
+    /// Sync catches up once it has access, space and consent to deletions.
     Stuck,
+    /// Sync keeps running.
     Crashed,
 }
 
