@@ -123,7 +123,7 @@ impl ReaderLoad {
     pub fn outweighs_writer(&mut self, creates: u64, flushes: u64) -> bool {
         let Some(before) = self.counted.replace((creates, flushes)) else { return false };
         let (creates, flushes) = (creates - before.0, flushes - before.1);
-        flushes > MIN_FLUSHES && 2 * flushes > creates
+        flushes > MIN_FLUSHES && flushes > 2 * creates
     }
 }
 
@@ -161,10 +161,10 @@ mod tests {
     #[test]
     fn busy_readers_end_only_a_slow_burst() {
         let mut load = ReaderLoad::default();
-        let totals = [(0, 0), (500, 30), (501, 32), (510, 41)];
+        let totals = [(0, 0), (500, 30), (501, 32), (550, 62), (554, 71)];
         assert_eq!(
             totals.map(|(creates, flushes)| load.outweighs_writer(creates, flushes)),
-            [false, false, false, true]
+            [false, false, false, false, true]
         );
     }
 

@@ -16,11 +16,14 @@ const PAUSE_MS: u64 = 50;
 const PAUSE_TRIPS: u64 = 10;
 const ENTRIES_PER_MS: u64 = 5;
 const MAX_PAUSE_MS: u64 = 750;
+/// A flush this soon after a pause comes from a reader that has not finished.
+const RESUME_MS: u64 = 60;
+const RESUME_TRIPS: u64 = 6;
 /// How long a turn waits for the recall, besides [`PAUSE_TRIPS`].
 const OFFER_MS: u64 = 750;
 /// Each millisecond of a pause takes this many to earn, and at most [`SAVED_MS`] are earned in advance.
 const PAUSE_COST: u64 = 3;
-const SAVED_MS: u64 = 750;
+const SAVED_MS: u64 = 1_500;
 const MAX_DIRS: usize = 16;
 
 #[derive(Default)]
@@ -57,11 +60,12 @@ impl ReaderTurn {
     pub fn poll(&mut self, now_ms: u64, trip_ms: u64, flushes: u64) -> bool {
         let new = flushes - self.flushes.replace(flushes).unwrap_or(flushes);
         if new > 0 && !self.is_open(now_ms) {
-            let follows = |at_ms: u64| now_ms <= at_ms + GAP_MS + GAP_TRIPS * trip_ms;
             if let Some(pause) = self.pause.take() {
-                self.min_pause_ms = if follows(pause.until_ms) { 2 * pause.length_ms } else { 0 };
+                let was_too_short = now_ms <= pause.until_ms + RESUME_MS + RESUME_TRIPS * trip_ms;
+                self.min_pause_ms = if was_too_short { pause.length_ms * 3 / 2 } else { 0 };
             }
-            self.series = if follows(self.flushed_ms) { self.series + new } else { new };
+            let follows = now_ms <= self.flushed_ms + GAP_MS + GAP_TRIPS * trip_ms;
+            self.series = if follows { self.series + new } else { new };
             self.flushed_ms = now_ms;
             if self.series >= MIN_FLUSHES && now_ms >= self.earned_at_ms {
                 (self.series, self.offered_until_ms) = (0, now_ms + OFFER_MS + PAUSE_TRIPS * trip_ms);
@@ -115,7 +119,7 @@ mod tests {
     #[test]
     fn a_busy_reader_gets_an_early_turn_and_then_a_third_of_the_time() {
         let pauses = pauses(20, DIR);
-        assert_eq!(pauses[..4], [(100, 150), (450, 300), (1350, 600), (3150, 750)]);
+        assert_eq!(pauses[..4], [(100, 150), (450, 225), (1125, 337), (2150, 505)]);
         assert!(pauses.iter().map(|(_, length_ms)| length_ms).sum::<u64>() <= 20_000 + MAX_PAUSE_MS);
     }
 
