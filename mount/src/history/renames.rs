@@ -30,12 +30,17 @@ pub async fn retain_related(tree: &Tree, path: &OsStr, versions: &mut Vec<Versio
 }
 
 /// If a rename made `path` appear with `version`: the path before that, and the last mark that shows it.
+/// `covered` is a mark whose version the caller has already.
 pub async fn former_path(
     tree: &Tree,
     path: &OsStr,
     version: &Version,
+    covered: Option<Mark>,
 ) -> Result<Option<(OsString, Mark)>, RemoteError> {
     let Some(previous) = previous_mark(tree, path, version.first).await? else { return Ok(None) };
+    if covered.is_some_and(|covered| covered.id == previous.id) {
+        return Ok(None);
+    }
     let (before, after) = (tree.at(previous), tree.at(version.first));
     if created::is_new(&before, &after, path, &version.attr).await? || before.find(path).await?.is_some() {
         return Ok(None);

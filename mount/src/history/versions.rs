@@ -4,12 +4,14 @@ use super::renames::{former_path, retain_related};
 use super::when::local_time;
 use crate::remote::{RemoteError, Tree};
 use crate::text::shown;
+use futures_util::future::try_join_all;
 use proto::Position;
 use proto::message::{HistoryRequest, Mark, Version};
 use std::ffi::{OsStr, OsString};
 
 /// The most renames that one listing follows.
 const MAX_RENAMES: usize = 256;
+const GAPS_IN_FLIGHT: usize = 32;
 
 /// A version, and the path that it had.
 pub struct NamedVersion {
@@ -54,6 +56,7 @@ async fn under_all_names(tree: &Tree, path: &OsStr) -> Result<Vec<NamedVersion>,
             versions.retain(|version| version.first.at <= until.at);
             retain_related(tree, &path, &mut versions).await?;
         }
+        let mut gaps = Vec::new();
         for mut version in versions {
             let is_covered = |mark: Mark| after.is_some_and(|after| mark.at <= after.at);
             if is_covered(version.last) {
@@ -62,15 +65,21 @@ async fn under_all_names(tree: &Tree, path: &OsStr) -> Result<Vec<NamedVersion>,
             version.last = until.filter(|until| until.at < version.last.at).unwrap_or(version.last);
             if is_covered(version.first) {
                 version.first = version.last;
-            } else if after.is_none_or(|after| after.id.0 + 1 < version.first.id.0)
-                && renames < MAX_RENAMES
-                && let Some((former, last)) = former_path(tree, &path, &version).await?
-            {
-                searches.push((former, after, Some(last)));
-                renames += 1;
+            } else if after.is_none_or(|after| after.id.0 + 1 < version.first.id.0) {
+                gaps.push((after, version.clone()));
             }
             after = Some(version.last);
             all.push(NamedVersion { path: path.clone(), version });
+        }
+        // Thinned history has a gap before most versions.
+        for gaps in gaps.chunks(GAPS_IN_FLIGHT) {
+            let checks = Vec::from_iter(gaps.iter().map(|(after, version)| former_path(tree, &path, version, *after)));
+            for (found, (after, _)) in try_join_all(checks).await?.into_iter().zip(gaps) {
+                if let Some((former, last)) = found.filter(|_| renames < MAX_RENAMES) {
+                    searches.push((former, *after, Some(last)));
+                    renames += 1;
+                }
+            }
         }
     }
     all.sort_by_key(|named| named.version.first.at);
