@@ -16,7 +16,7 @@ fn mounting_and_commands_take_few_round_trips() {
     let cluster = Cluster::start_with(&executable(), |_| Ok(Broker::at(kafka.bootstrap()))).unwrap();
     let (link, credential) = (kafka.link(0), cluster.dir().join("credential"));
     std::fs::write(cluster.password_file(USER), Cluster::password(USER)).unwrap();
-    let add = cluster.server_command(&["user", "add", USER, "--password-file"]).arg(cluster.password_file(USER));
+    let add = cluster.server_command(&["user", "add", USER]).arg("--password-file").arg(cluster.password_file(USER));
     add.arg("--credential").arg(&credential).finish().unwrap();
     let shell = |script| cluster.shell(script).env("CREDENTIAL", &credential).env("BROKERS", link.address());
 
