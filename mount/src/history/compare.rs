@@ -60,9 +60,10 @@ impl Pair {
     pub async fn children(&self, old: &Tree, new: &Tree) -> Result<Vec<Pair>, RemoteError> {
         let (mut before, mut after) =
             tokio::try_join!(children(old, self.before.as_ref()), children(new, self.after.as_ref()))?;
-        let is_untouched =
-            |name| before.get(name).is_some_and(|attr| attr.kind == FileKind::File && after.get(name) == Some(attr));
-        let names = before.keys().chain(after.keys()).filter(|name| !super::is_internal(name) && !is_untouched(*name));
+        let is_untouched = |name: &Name| {
+            before.get(name).is_some_and(|attr| attr.kind == FileKind::File && after.get(name) == Some(attr))
+        };
+        let names = before.keys().chain(after.keys()).filter(|name| !super::is_internal(name) && !is_untouched(name));
         let names = BTreeSet::from_iter(names.cloned());
         let pair =
             |name| Pair { path: child(&self.path, &name), before: before.remove(&name), after: after.remove(&name) };

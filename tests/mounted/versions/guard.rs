@@ -58,6 +58,8 @@ fn on_machine_version_2_a_restore_keeps_its_versions_as_snapshots() {
         fails 'upgrade all servers' kfs history purge --yes gone
         head -c 400K /dev/urandom > film
         undo=$(kfs restore film --at $id | tail -1 | grep -o '@.*')
-        test "$(cat film) $(kfs get --at $undo film - | wc -c) $(kfs snapshot list | wc -l)" = 'draft 409600 2'"#;
+        test "$(cat film) $(kfs get --at $undo film - | wc -c) $(kfs snapshot list | wc -l)" = 'draft 409600 2'
+        mkdir -p d/sub; echo a > d/sub/a; echo b > d/b; sync d; rm d/sub/a; echo x > other; rm -r d
+        kfs undelete d; test "$(cat d/sub/a d/b | xargs)" = 'a b'"#;
     script(&cluster, &cluster.mount("ann").unwrap(), body, &[]);
 }

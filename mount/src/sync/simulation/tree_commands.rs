@@ -9,6 +9,7 @@ use crate::history::compare::{self, Pair};
 use crate::history::purge::Purge;
 use crate::history::restore::{self, Leftovers, Mode, Source, Target};
 use crate::history::undelete;
+use crate::remote::session::ShareCall;
 use crate::remote::{Remote, Tree, Usage, pipeline};
 use crate::report::Silent;
 use crate::shares::members;
@@ -75,8 +76,9 @@ fn removing_and_purging_wait_per_level() {
 #[test]
 fn a_first_share_waits_per_level() {
     with_tree(async |_, far, dir| {
-        within(90, "share", members::grant(far, OsStr::new("/t"), &grant_to_bob(dir), &Silent)).await?;
-        assert_eq!(count_files(&*far.enter(OsStr::new("/t")).await?).await?, FILES);
+        within(60, "share", members::grant(far, OsStr::new("/t"), &grant_to_bob(dir), &Silent)).await?;
+        let share = far.enter(OsStr::new("/t")).await?;
+        assert_eq!(count_files(&share).await?, FILES);
         Ok(())
     });
 }
@@ -155,6 +157,32 @@ fn only_a_pause_or_another_change_in_the_tree_separates_two_deletions() {
             Ok(())
         });
     }
+}
+
+#[test]
+fn a_long_listing_and_a_fragmented_file_are_undeleted_whole() {
+    with_cluster(async |near, _, _| {
+        let path = OsStr::new("/t");
+        let files = Vec::from_iter((0..150).map(|number| OsString::from(format!("/t/{number}"))));
+        near.mkdir(path, false, 0o755).await?;
+        pipeline(files.iter().map(|file| replace(near, file, b"x"))).await?;
+        let (ino, extents) = (near.resolve(&files[0]).await?.ino, Upload::MAX_PIECES as u64 + 1);
+        for number in 1..extents {
+            near.session.sharing(ShareCall::Write { ino, offset: 2 * number, plain: "x".into() }).await?;
+        }
+        near.remove(path, true).await?;
+        let source = undelete::find_source(near, path, false, &Silent).await?.context("exists")?;
+        let target = Target { live: near, leftovers: &Leftovers::default(), reporter: &Silent };
+        restore::run(target, path, source, Mode::Keep).await?;
+        let mut bytes = 0;
+        let count = |_, content: &[u8]| {
+            bytes += content.len() as u64;
+            Ok(())
+        };
+        near.read_file(path, &near.resolve(&files[0]).await?, count).await?;
+        assert_eq!((count_files(near).await?, bytes), (files.len(), extents));
+        Ok(())
+    });
 }
 
 /// Reading the holes would take hours.
