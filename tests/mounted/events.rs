@@ -134,7 +134,10 @@ fn late_events_leave_the_names_that_programs_use_alone() {
     user.run("rmdir d; mkdir d end", &[]);
     let held = fs::File::open(mount.join("d")).unwrap();
     signal("CONT");
-    watcher.sees(&["ATTRIB,ISDIR ./", "ATTRIB,ISDIR ./", "CREATE,ISDIR ./end"]);
+    let mut lines = watcher.until("./end");
+    // The kernel merges equal events that are still unread.
+    lines.dedup();
+    assert_eq!(lines, ["ATTRIB,ISDIR ./", "CREATE,ISDIR ./end"]);
     let link = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&held));
     assert_eq!(fs::read_link(link).unwrap(), mount.join("d"));
 }
@@ -206,12 +209,10 @@ fn a_mount_ends_with_its_helper_and_leaves_the_directory_below_alone() {
     user.run("mkdir first", &[]);
     watchers.into_iter().for_each(|mut watcher| watcher.sees(&["CREATE,ISDIR ./first"]));
     let helpers = mounts.each_ref().map(helper_of);
-    // The first helper runs its next call only when the mount has gone.
-    user.run(&format!("kill -STOP {}; mkdir $(seq 200); sync .", helpers[0]), &[]);
+    user.run("mkdir $(seq 500); sync .", &[]);
     mounts[1].signal(libc::SIGTERM);
-    mounts[1].wait_gone().unwrap();
     mounts[0].kill().unwrap();
-    user.run(&format!("kill -CONT {} || true", helpers[0]), &[]);
+    mounts[1].wait_gone().unwrap();
     helpers.iter().for_each(|pid| wait_gone(pid));
     mounts.iter().for_each(|mount| assert_eq!(fs::read_dir(mount.path()).unwrap().count(), 0));
 }

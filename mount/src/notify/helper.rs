@@ -129,3 +129,17 @@ fn open_confirmed(mountpoint: &[u8], target: &Target) -> Result<OwnedFd, Errno> 
     let probe = fs::statat(&dir, PROBE_NAME, AtFlags::SYMLINK_NOFOLLOW);
     if probe.err() == Some(PROBE_ERRNO) { Ok(dir) } else { Err(UNREACHABLE_ERRNO) }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_that_is_not_the_mount_is_left_alone() {
+        let below = tempfile::tempdir().unwrap();
+        std::fs::write(below.path().join("f"), "1").unwrap();
+        let call = Call { operation: Operation::Unlink, target: Target { dir: Bytes::new(), name: "f".into() } };
+        assert_eq!(execute(below.path().as_os_str().as_bytes(), &call), Err(UNREACHABLE_ERRNO));
+        assert!(below.path().join("f").exists());
+    }
+}
