@@ -207,8 +207,8 @@ fn a_credential_works_until_its_user_is_disabled() {
     let (user, scratch) = ("library-device", Scratch::new("credential"));
     let access = Access { credential: Some(scratch.join("file")), password_file: None, ..access(user) };
     assert_eq!(kind(Kfs::connect(&access)), ErrorKind::Config);
-    let add = shared().server_command(&["user", "add", user, "--password-file", "-", "--credential"]);
-    add.arg(scratch.join("file")).input("a password\n").finish().unwrap();
+    let add = shared().server_command(&["user", "add", user, "--password-file", "-"]);
+    add.arg("--credential").arg(scratch.join("file")).input("a password\n").finish().unwrap();
     let kfs = Kfs::connect(&access).unwrap();
     kfs.create_dir_all("/dir").unwrap();
     shared().server_command(&["user", "disable", user]).finish().unwrap();
@@ -229,12 +229,13 @@ fn the_front_page_example_uses_the_saved_login() {
 
 #[test]
 fn the_drop_folder_example_resumes_after_a_kill() {
-    let (user, logs) = ("library-drop", Scratch::new("drop"));
+    let (user, home) = ("library-drop", Scratch::new("drop"));
     let (kfs, mount) = (new_user(user), shared().mount(user).unwrap());
+    shared().kfs(user, &["login"]).env("HOME", home.path()).finish().unwrap();
     let start = |name: &str| {
         let mut job = example("drop_folder");
-        job.args(["/in", "/out"]).env("KFS_USER", user).env("KFS_PASSWORD_FILE", shared().password_file(user));
-        Process::start(name, &mut job, &logs.join(name)).unwrap()
+        job.args(["/in", "/out"]).env("HOME", home.path());
+        Process::start(name, &mut job, &home.join(name)).unwrap()
     };
     let wait_for_count = |name: &str, count: &str| {
         let result = || kfs.read(format!("/out/lines/{name}")).ok().filter(|text| text == count.as_bytes());
@@ -242,8 +243,10 @@ fn the_drop_folder_example_resumes_after_a_kill() {
     };
     kfs.create_dir_all("/in").unwrap();
     kfs.write("/in/early", "a\n").unwrap();
+    // The job must replace an unusable cursor with a scan.
+    let foreign = FeedCursor::new(1, 1).to_string();
+    kfs.create_dir_all("/out").and_then(|()| kfs.write("/out/cursor", foreign)).unwrap();
     let mut job = start("first");
-    run::wait_for("the cursor", COMMAND_BOUND, || kfs.metadata("/out/cursor").ok()).unwrap();
     wait_for_count("early", "1\n");
 
     let mut open = File::create(mount.join("in/open")).unwrap();
@@ -257,14 +260,7 @@ fn the_drop_folder_example_resumes_after_a_kill() {
     open.write_all(b"b\nc\n").unwrap();
     drop(open);
     kfs.remove("/out/lines/early").unwrap();
-    let mut job = start("second");
+    let _job = start("second");
     wait_for_count("open", "3\n");
     assert_eq!(names(&kfs, "/out/lines"), ["live", "open"]);
-
-    job.kill();
-    // The killed job's last write may still arrive, so an unusable cursor gets a new directory.
-    kfs.rename("/out", "/old").and_then(|()| kfs.create_dir_all("/out")).unwrap();
-    kfs.write("/out/cursor", FeedCursor::new(1, 1).to_string()).unwrap();
-    let _job = start("third");
-    wait_for_count("early", "1\n");
 }
