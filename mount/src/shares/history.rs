@@ -285,8 +285,10 @@ impl HistoryDirs {
     async fn child(&self, dir: &Node<'_>, name: &Name, attr: Attr) -> Result<Stat, FsError> {
         let patience = dir.patience;
         if let Some((links, when)) = self.shares_in(&dir.view)
+            && let Some(state) = &dir.view.state
             && let Some(namespace) = links.share_in_past(dir.past()?, name, &attr, patience).await?
-            && let Some(mark) = names::find_mark(&self.volumes.open(namespace, patience).await?, when, patience).await?
+            && let Some(mark) =
+                names::find_mark(&self.volumes.open(namespace, patience).await?, &state.name, when, patience).await?
         {
             patience.renew();
             let share = Some(SharePart { link: (dir.ino, name.clone()), namespace, mark });

@@ -61,7 +61,7 @@ impl Names {
                 return Ok(state);
             }
             let holder = original.map_or(fs, |original| &original.home);
-            let Some(mark) = find_mark(holder, &when, patience).await? else { continue };
+            let Some(mark) = find_mark(holder, name, &when, patience).await? else { continue };
             let root = match original {
                 Some(original) => original.find_dir(fs, live_dir, mark, patience).await?,
                 None => fs.clone().at(mark, patience).find_dir(live_dir).await?.ino,
@@ -134,11 +134,14 @@ impl Sources<'_> {
     }
 }
 
-pub async fn find_mark(fs: &Fs, when: &When, patience: &Patience) -> Result<Option<Mark>, FsError> {
+/// `when` is a reading of `name`.
+pub async fn find_mark(fs: &Fs, name: &str, when: &When, patience: &Patience) -> Result<Option<Mark>, FsError> {
+    // Any change after the time of the lookup would make that time select an older mark.
+    let selector = if name == "now" && is_recent(when) { When::Now } else { when.clone() };
     if is_recent(when) {
         fs.call_extended(Extension::CARRIER, Extension::Barrier, patience).await?;
     }
-    match request(fs, HistoryRequest::Resolve(when.clone()), patience).await {
+    match request(fs, HistoryRequest::Resolve(selector), patience).await {
         Ok(HistoryResponse::Mark(mark)) if mark.id != MarkId::LEGACY => Ok(Some(mark)),
         Err(error) if !error.is(Refusal::NotFound) => Err(error),
         _ => Ok(None),
