@@ -116,7 +116,10 @@ impl Mounted {
         let serving = fuse::serve_with(volumes.clone(), notify.clone(), attached, extra)
             .context("cannot serve the mount")
             .map_err(undo)?;
-        if let Err(error) = attach::set_read_ahead(&identity) {
+        // Under a limit, megabytes of the kernel's read-ahead would compete with reads that programs wait for.
+        if !volumes.home().has_bwlimit()
+            && let Err(error) = attach::set_read_ahead(&identity)
+        {
             // Plain users may not; the mount's own read-ahead carries them.
             tracing::debug!("{error}");
         }
