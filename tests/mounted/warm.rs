@@ -16,7 +16,7 @@ fn downloaded(mount: &Mount) -> u64 {
 
 /// The cache keeps nothing on a disk that is nearly full, as this machine's may be.
 fn cache_dir(user: &User, name: &str) -> PathBuf {
-    if is_root() { small_disk(shared(), name, "32m") } else { user.state.join(name) }
+    if is_root() { small_disk(shared(), name, "64m") } else { user.state.join(name) }
 }
 
 #[test]
@@ -49,14 +49,14 @@ fn a_warmed_tree_with_a_share_is_read_without_downloads() {
 #[test]
 fn a_tree_that_cannot_be_cached_is_an_error() {
     let user = User::new("unwarmed");
-    // Each of the six small files keeps a whole chunk, which its size does not show.
-    let setup = "head -c 3M /dev/urandom >large; mkdir cut; split -b 512K - cut/ < <(cat large); kfs flush .
+    // Each of the small files keeps a whole chunk, which its size does not show.
+    let setup = "head -c 20M /dev/urandom >large; mkdir cut; split -b 512K - cut/ < <(cat large); kfs flush .
         truncate -s 10K cut/*; kfs flush .; fails 'not in a kfs mount' kfs warm $T; fails 'No such' kfs warm absent";
     user.run(setup, &[]);
     let dir = cache_dir(&user, "unwarmed-disk");
-    for options in ["cache=1M".to_owned(), format!("cache_dir={},cache_dir_size=1M", dir.display())] {
+    for options in ["cache=16M".to_owned(), format!("cache_dir={},cache_dir_size=16M", dir.display())] {
         let mount = shared().mount_with("unwarmed", &options).unwrap();
-        user.run(r#"fails 'does not fit.*room for 896' kfs warm "$1""#, &[mount.path()]);
+        user.run(r#"fails 'does not fit.*room for 14.00 MiB' kfs warm "$1""#, &[mount.path()]);
         assert_eq!(downloaded(&mount), 0);
         user.run(r#"fails evicted kfs warm "$1/cut""#, &[mount.path()]);
     }
