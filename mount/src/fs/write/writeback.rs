@@ -418,7 +418,9 @@ impl Writer {
                     if state.answers.len() >= UNANSWERED {
                         return true;
                     }
-                    let lies_for = if state.may_go_on { LIE_AT_MOST } else { LIE_STILL };
+                    // The pauses of a bandwidth limit would turn each write into an extent of its own.
+                    let expects_more = state.may_go_on || self.context.client().has_bwlimit();
+                    let lies_for = if expects_more { LIE_AT_MOST } else { LIE_STILL };
                     let still = state.written.is_none_or(|at| at.elapsed() >= lies_for);
                     let old = !state.may_go_on && state.dirty_since.is_some_and(|at| at.elapsed() >= LIE_AT_MOST);
                     if still || old {
