@@ -7,7 +7,7 @@ use harness::kafka::Kafka;
 use harness::{Cluster, Mount, sh};
 
 const USER: &str = "round-trips";
-const ATTEMPTS: usize = 4;
+const ATTEMPTS: usize = 12;
 
 #[test]
 #[ignore = "needs Apache Kafka"]
@@ -43,7 +43,7 @@ fn versions_in_a_mount_uses_its_session_and_does_not_walk_the_path() {
     kfs(r#"mkdir -p "$DIR"; kfs versions "$DIR""#);
     sh(&dir, "echo text >file; sync file", &[]).unwrap();
     let requests = || shared().counter(&mount, "requests").unwrap();
-    let counts = [(); ATTEMPTS].map(|()| {
+    let counts = [(); 4].map(|()| {
         let before = requests();
         assert!(kfs(r#"kfs versions "$DIR/file""#).contains("current"));
         requests() - before
