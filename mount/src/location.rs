@@ -124,8 +124,9 @@ impl Location {
         let login = match &self.origin {
             None => log_in(&self.access)?,
             Some(Origin::Folder { dir, pairing }) => {
-                // A running sync would apply its own timeout.
+                // A running sync would apply its own timeout, and exits if a change removes its root.
                 if self.access.timeout.is_none()
+                    && let Intent::Read = self.intent
                     && let Some((stream, machine_version)) = crate::sync::status::relay::connect(dir)
                 {
                     return Ok(Box::pin(relayed(stream, machine_version, self.intent)));

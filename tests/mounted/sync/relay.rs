@@ -4,7 +4,7 @@ use super::{User, eventually};
 use crate::shared;
 
 #[test]
-fn commands_need_no_login_of_their_own_while_sync_runs() {
+fn only_changes_need_their_own_login_while_sync_runs() {
     let user = User::add(shared(), "sync-relay");
     user.sh("mkdir a; echo one >a/file");
     user.pair(&["a"]);
@@ -15,8 +15,7 @@ fn commands_need_no_login_of_their_own_while_sync_runs() {
     assert!(versions().done().unwrap().text().contains("current"));
     user.sh("rm a/file");
     eventually("the deletion", || !versions().done().unwrap().text().contains("current"));
-    kfs(r#"kfs undelete "$FILE""#).done().unwrap();
-    eventually("the download", || user.home.join("a/file").exists());
+    assert!(kfs(r#"kfs undelete "$FILE""#).stderr.contains("credential"));
 
     drop(syncer);
     assert!(versions().stderr.contains("credential"));
