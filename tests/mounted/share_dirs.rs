@@ -144,9 +144,11 @@ fn the_directory_stays_readable_offline() {
 
 #[test]
 fn one_undelete_brings_back_a_removed_directory_still_shared() {
-    let body = r#"for removed in work/team work; do
+    let body = r#"kfs snapshot create before
+        for removed in work/team work; do
             rm -r $removed; kfs undelete $removed
             test ! -L work/team; grep one work/team/sub/plan; login kfs ls /Shared/dirundelete/team/sub | grep plan
-        done"#;
+        done
+        mv work/team moved; fails 'share has moved' kfs restore work --at before; test -z "$(ls work)""#;
     owner("dirundelete").run(body, &[]);
 }

@@ -1,12 +1,12 @@
 //! Chooses the link that `share_dirs` shows as a share's directory.
 
+use crate::remote::Tree;
 use crate::remote::place::{PRIMARY_LINK_MODE, is_visible, link_target};
-use crate::remote::{RemoteError, Tree, Visited, walk};
 use crate::report::{Reporter, Work};
 use crate::text::shown;
 use anyhow::{Context, Result, ensure};
 use proto::Ino;
-use proto::message::{AttrChange, FileKind, Listed, Op, Role, SessionOp, ShareInfo, Upload};
+use proto::message::{AttrChange, FileKind, Op, Role, SessionOp, ShareInfo, Upload};
 use std::ffi::OsStr;
 
 /// Makes the link at `path` its share's only primary link.
@@ -20,9 +20,9 @@ pub async fn make_primary(home: &Tree, path: &OsStr, reporter: &dyn Reporter) ->
     let is_target = |share: &ShareInfo| is_own(share, home.root) && link_target(share) == target;
     let share = shares.into_iter().find(is_target).with_context(no_link)?;
     // The old tag goes first, so that an interruption never leaves two.
-    for other in primary_links(home, reporter).await? {
-        if other != link.ino && home.readlink(other).await? == target {
-            home.call(path, chmod(other, 0o777)).await?;
+    for other in home.primary_links(&target, &reporter.progress(Work::Entries("searching"))).await? {
+        if other.ino != link.ino {
+            home.call(path, chmod(other.ino, 0o777)).await?;
         }
     }
     home.call(path, chmod(link.ino, PRIMARY_LINK_MODE)).await?;
@@ -33,28 +33,6 @@ pub async fn make_primary(home: &Tree, path: &OsStr, reporter: &dyn Reporter) ->
 /// After a transfer, the folder stays a directory for the user who shared it.
 pub fn is_own(share: &ShareInfo, home: Ino) -> bool {
     is_visible(share) && (share.origin.namespace() == home.namespace() || share.role == Some(Role::Owner))
-}
-
-async fn primary_links(home: &Tree, reporter: &dyn Reporter) -> Result<Vec<Ino>, RemoteError> {
-    let list = |dir: Ino| async move {
-        let (mut links, mut children) = (Vec::new(), Vec::new());
-        let add = |Listed { attr, .. }: Listed| match attr.kind {
-            FileKind::Dir => children.push(attr.ino),
-            FileKind::Symlink if attr.mode == PRIMARY_LINK_MODE => links.push(attr.ino),
-            _ => {}
-        };
-        match home.scan(dir, add).await {
-            Ok(()) | Err(RemoteError::NotFound { .. }) => Ok(Visited { output: Some(links), children }),
-            Err(error) => Err(error),
-        }
-    };
-    let mut found = Vec::new();
-    let add = |links: Vec<Ino>| {
-        found.extend(links);
-        Ok(())
-    };
-    walk(vec![home.root], &reporter.progress(Work::Entries("searching")), list, add).await?;
-    Ok(found)
 }
 
 fn chmod(ino: Ino, mode: u32) -> Op {

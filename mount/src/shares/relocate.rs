@@ -87,8 +87,8 @@ pub async fn into_share(
                     .notice(format!("warning: the symlink {} leads out of the share; change its target", shown(link)));
             }
             reporter.notice(format!(
-                "{} now links to {shared}; mount with `-o share_dirs` to see it as a directory, or `cp -r` and `tar` \
-                 copy only the link",
+                "{} now links to {shared}; mounts with `-o share_dirs` show it as a directory, while in others \
+                 `cp -r` and `tar` copy only the link",
                 shown(path)
             ));
             return Ok((share, folder.inventory));

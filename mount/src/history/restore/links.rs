@@ -5,11 +5,13 @@
 use super::Mode;
 use super::entry::{Entry, Restorer};
 use crate::history::renames::path_of;
+use crate::remote::place::PRIMARY_LINK_MODE;
 use crate::remote::{RemoteError, wrong};
 use crate::report::Reporter;
 use crate::text::{quoted, shown};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use indicatif::ProgressBar;
 use proto::Ino;
 use proto::message::{Mark, Op, RenameHow, Upload};
 use std::cell::RefCell;
@@ -117,6 +119,11 @@ impl Links {
             return path_of(live, OsStr::new("/"), link).await;
         }
         // An undelete gives a link a new inode.
+        if entry.old.mode == PRIMARY_LINK_MODE
+            && let Some(link) = live.primary_links(target, &ProgressBar::hidden()).await?.pop()
+        {
+            return path_of(live, OsStr::new("/"), link).await;
+        }
         Ok(self.surplus.borrow().iter().find(|(_, other)| other[..] == *target).map(|(path, _)| path.clone()))
     }
 }

@@ -1,12 +1,13 @@
 //! Follows a path into the share that holds it. A [`Tree`] covers one namespace, but takes paths as the user typed them.
 
 use super::Tree;
-use crate::remote::place::{ALIAS, Place, SHARED, is_link_target, is_visible, locate};
+use crate::remote::place::{ALIAS, PRIMARY_LINK_MODE, Place, SHARED, is_link_target, is_visible, locate};
 use crate::remote::session::{Session, SessionError};
-use crate::remote::{RemoteError, child, names};
+use crate::remote::{RemoteError, Visited, child, names, walk};
 use crate::text::shown;
 use futures_util::future::{join_all, try_join};
-use proto::message::{Attr, FileKind};
+use indicatif::ProgressBar;
+use proto::message::{Attr, FileKind, Listed};
 use proto::{Ino, Name, NamespaceId};
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -103,6 +104,32 @@ impl Tree {
     pub async fn is_share_link(&self, attr: &Attr) -> Result<bool, RemoteError> {
         let may_be = self.reaches_shares() && attr.kind == FileKind::Symlink && attr.size > ALIAS.len() as u64;
         Ok(may_be && is_link_target(&self.readlink(attr.ino).await?))
+    }
+
+    /// Searches the whole tree for the primary links with this target.
+    pub async fn primary_links(&self, target: &[u8], progress: &ProgressBar) -> Result<Vec<Attr>, RemoteError> {
+        let visit = |attr: Attr| async move {
+            let mut children = Vec::new();
+            let add = |Listed { attr, .. }: Listed| {
+                let is_primary = (attr.kind, attr.mode) == (FileKind::Symlink, PRIMARY_LINK_MODE);
+                children.extend((is_primary || attr.kind == FileKind::Dir).then_some(attr));
+            };
+            let is_match = match attr.kind {
+                FileKind::Dir => self.scan(attr.ino, add).await.map(|()| false),
+                _ => self.readlink(attr.ino).await.map(|found| found == target),
+            };
+            match is_match {
+                Err(RemoteError::NotFound { .. }) => Ok(Visited::leaf(None)),
+                is_match => is_match.map(|is_match| Visited { output: is_match.then_some(attr), children }),
+            }
+        };
+        let mut found = Vec::new();
+        let add = |link: Attr| {
+            found.push(link);
+            Ok(())
+        };
+        walk(vec![self.resolve(OsStr::new("/")).await?], progress, visit, add).await?;
+        Ok(found)
     }
 
     /// Equal for trees that resolve paths alike.
