@@ -53,9 +53,17 @@ impl Orders {
     }
 
     /// Up to `count` files that follow `recent`, whose newest is last.
-    pub fn predict(&self, recent: &[Ino], count: usize) -> Option<Prediction> {
-        let predictions = self.orders.iter().rev().filter_map(|order| order.predict(recent, count));
-        predictions.max_by_key(|prediction| prediction.confidence)
+    pub fn predict(&mut self, recent: &[Ino], count: usize) -> Option<Prediction> {
+        let predictions = self
+            .orders
+            .iter()
+            .enumerate()
+            .rev()
+            .filter_map(|(index, order)| Some((index, order.predict(recent, count)?)));
+        let (index, best) = predictions.max_by_key(|(_, prediction)| prediction.confidence)?;
+        // Orders agree for long stretches, such as from 20 to 29. The last winner wins those ties.
+        self.orders[..=index].rotate_right(1);
+        Some(best)
     }
 }
 

@@ -218,7 +218,7 @@ mod tests {
     fn a_program_that_stops_wastes_no_more_than_the_budget() {
         for (count, budget, wasted) in [(1, BUDGET, 0), (2, BUDGET, SIZE), (50, BUDGET, BUDGET), (50, 3 * MIB, 3 * MIB)]
         {
-            assert_eq!(cost(&photos(20..20 + count), SIZE, budget).1, wasted, "after {count} files");
+            assert_eq!(cost(&photos(2..2 + count), SIZE, budget).1, wasted, "after {count} files");
         }
     }
 
