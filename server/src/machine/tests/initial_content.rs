@@ -104,9 +104,11 @@ fn a_refused_file_changes_no_row() {
 
 #[test]
 fn a_file_is_copied_from_history_whole_or_not_at_all() {
-    let (world, client) = &mut start();
+    let world = &mut World::new();
+    world.raise();
     let (quota, decision) = (Quota { bytes: Some(7), inodes: None }, world.last_position());
     world.server_record(ServerRecord::Quota { namespace: NAMESPACE, quota, decision });
+    let client = &mut world.open(1);
     let old = entry(put(world, client, "file", 4));
     let now = call(world, client, Extension::History(HistoryRequest::Resolve(When::Now)));
     let Response::History(HistoryResponse::Mark(mark)) = now else { panic!("{now:?}") };

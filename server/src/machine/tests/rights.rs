@@ -107,11 +107,12 @@ impl World {
         let symlink = self.entry(client, create(root, "symlink", FileKind::Symlink)).ino;
         let file = self.mkfile(client, root, "file");
         self.call_with(client, write(file, 0, 4, 4), b"data").expect("writes");
-        self.entry(client, Op::Upload(set_xattr(file)));
         let extents = self.call(client, Op::View(View::Extents { ino: file, from: 0, limit: 1 }));
         let Ok(Outcome::Extents { extents, .. }) = extents else { panic!("{extents:?}") };
         let now = self.response_to(client, Extension::History(HistoryRequest::Resolve(When::Now)));
         let Response::History(HistoryResponse::Mark(mark)) = now else { panic!("{now:?}") };
+        // After the mark, because a create cannot copy a file with extended attributes.
+        self.entry(client, Op::Upload(set_xattr(file)));
         self.send(client, Op::Session(SessionOp::Close));
         Tree { root, file, symlink, chunk: extents[0].chunk, mark }
     }
