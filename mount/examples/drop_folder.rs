@@ -71,6 +71,11 @@ impl Job {
         const NO_FILE: [ErrorKind; 3] = [ErrorKind::NotFound, ErrorKind::IsADirectory, ErrorKind::InvalidInput];
         let lines = match self.count_lines(name) {
             Err(error) if NO_FILE.contains(&error.kind()) => return Ok(()),
+            // One damaged file must not block the later ones.
+            Err(error) if error.kind() == ErrorKind::Unreadable => {
+                eprintln!("skipped: {error}");
+                return Ok(());
+            }
             lines => lines?,
         };
         self.kfs.write(self.results.join(name), format!("{lines}\n"))?;

@@ -1,13 +1,11 @@
 //! The handle's error type, and the kind of each error of the engines.
 
-use crate::client::{CallError, ConnectError, ExtensionError};
 use crate::remote::RemoteError;
-use crate::remote::session::SessionError;
+use crate::remote::session::{Cause, SessionError};
 use crate::text::shown;
 use crate::transfer::download::Overwritten;
 use crate::watch::WatchError;
-use proto::log::LogError;
-use proto::message::{AccountRefusal, Refusal};
+use proto::message::Refusal;
 use std::ffi::OsStr;
 use std::fmt::Display;
 use std::io;
@@ -43,6 +41,8 @@ pub enum ErrorKind {
     StorageFull,
     /// Another client overwrote the file during the transfer.
     Changed,
+    /// The content is damaged or no longer stored, or this login lacks its key.
+    Unreadable,
     /// The server no longer has the version, or the changes after the cursor; or the watched folder became a share.
     Expired,
     /// The settings, the credential file or the topics are missing or invalid.
@@ -123,7 +123,7 @@ fn engine_kind(error: &anyhow::Error) -> ErrorKind {
         .or_else(|| error.downcast_ref().map(remote_kind))
         .or_else(|| error.downcast_ref().map(session_kind))
         .or_else(|| error.downcast_ref().map(watch_kind))
-        .or_else(|| error.downcast_ref().map(log_kind))
+        .or_else(|| error.downcast_ref().map(Cause::of_log).map(cause_kind))
         .or_else(|| error.is::<Overwritten>().then_some(ErrorKind::Changed))
         .unwrap_or(ErrorKind::Other)
 }
@@ -148,19 +148,27 @@ fn remote_kind(error: &RemoteError) -> ErrorKind {
         RemoteError::Failed { why, .. } => session_kind(why),
         RemoteError::Expired { .. } => ErrorKind::Expired,
         RemoteError::CrossShare { .. } => ErrorKind::CrossesShares,
-        RemoteError::Connect(error) => connect_kind(error),
+        RemoteError::Connect(error) => cause_kind(Cause::of_connect(error)),
     }
 }
 
 fn session_kind(error: &SessionError) -> ErrorKind {
-    // A failure is only text, because released mounts relay it in that form.
-    let is = |known: &dyn Display| error.to_string() == known.to_string();
     match error {
         SessionError::Refused(refusal) => refusal_kind(*refusal),
-        _ if is(&CallError::ShutOut) || is(&AccountRefusal::Revoked) => ErrorKind::LoginRefused,
-        _ if is(&AccountRefusal::NoSuchShare) => ErrorKind::NotFound,
-        _ if is(&ExtensionError::Unsupported) => ErrorKind::Unsupported,
-        _ => ErrorKind::Unavailable,
+        SessionError::Failed(failure) => cause_kind(failure.cause),
+    }
+}
+
+fn cause_kind(cause: Cause) -> ErrorKind {
+    match cause {
+        Cause::Transient => ErrorKind::Unavailable,
+        Cause::Refused(refusal) => refusal_kind(refusal),
+        Cause::LoginRefused => ErrorKind::LoginRefused,
+        Cause::NoShare => ErrorKind::NotFound,
+        Cause::NoTopic => ErrorKind::Config,
+        Cause::OldServers => ErrorKind::Unsupported,
+        Cause::Unreadable => ErrorKind::Unreadable,
+        Cause::Other => ErrorKind::Other,
     }
 }
 
@@ -182,21 +190,25 @@ fn refusal_kind(refusal: Refusal) -> ErrorKind {
     }
 }
 
-fn connect_kind(error: &ConnectError) -> ErrorKind {
-    match error {
-        ConnectError::WrongLogin { .. } | ConnectError::AnotherUser { .. } | ConnectError::SlowDown { .. } => {
-            ErrorKind::LoginRefused
-        }
-        ConnectError::NoServer { .. } => ErrorKind::Unavailable,
-        ConnectError::Log(error) => log_kind(error),
-        _ => ErrorKind::Other,
-    }
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::{AccountError, CallError, ExtensionError};
+    use proto::message::AccountRefusal;
 
-fn log_kind(error: &LogError) -> ErrorKind {
-    match error {
-        LogError::Refused { .. } => ErrorKind::LoginRefused,
-        LogError::NoTopic { .. } => ErrorKind::Config,
-        _ => ErrorKind::Unavailable,
+    fn kind(error: impl Into<SessionError>) -> ErrorKind {
+        session_kind(&error.into())
+    }
+
+    #[test]
+    fn only_transient_failures_are_unavailable() {
+        let timeout = CallError::TimedOut { waited: std::time::Duration::ZERO };
+        assert_eq!(kind(timeout.clone()), ErrorKind::Unavailable);
+        assert_eq!(kind(AccountError::Request(ExtensionError::Call(timeout))), ErrorKind::Unavailable);
+        assert_eq!(kind(CallError::ShutOut), ErrorKind::LoginRefused);
+        assert_eq!(kind(AccountError::Refused(AccountRefusal::Revoked)), ErrorKind::LoginRefused);
+        assert_eq!(kind(AccountError::Refused(AccountRefusal::NoSuchShare)), ErrorKind::NotFound);
+        assert_eq!(kind(ExtensionError::Unsupported), ErrorKind::Unsupported);
+        assert_eq!(kind(SessionError::wrong_reply()), ErrorKind::Other);
     }
 }

@@ -1,14 +1,15 @@
 //! A session for commands: either this process's own client, or one that a running mount opens for it.
 
+mod failure;
 mod relocation;
 mod sharing;
 
+pub use failure::{Cause, Failure};
 pub use relocation::{BATCH_FILES, BATCHES_IN_FLIGHT, SmallFile};
 pub use sharing::ShareCall;
 
 use super::relay::Relay;
 use crate::client::{CallError, Client, ExtensionError, part};
-use anyhow::Context;
 use bytes::Bytes;
 use proto::Ino;
 use proto::chunk::{SealedValue, ValuePurpose};
@@ -58,12 +59,20 @@ pub enum SessionError {
     #[error("{0}")]
     Refused(Refusal),
     #[error("{0}")]
-    Failed(String),
+    Failed(Failure),
 }
 
 impl SessionError {
     pub fn failed(error: impl std::fmt::Display) -> SessionError {
-        SessionError::Failed(format!("{error:#}"))
+        SessionError::caused(Cause::Other, error)
+    }
+
+    fn caused(cause: Cause, error: impl std::fmt::Display) -> SessionError {
+        SessionError::Failed(Failure { message: format!("{error:#}"), cause })
+    }
+
+    fn unreadable(error: impl std::fmt::Display) -> SessionError {
+        SessionError::caused(Cause::Unreadable, error)
     }
 
     pub fn wrong_reply() -> SessionError {
@@ -73,7 +82,7 @@ impl SessionError {
 
 impl From<CallError> for SessionError {
     fn from(error: CallError) -> SessionError {
-        error.refusal().map_or_else(|| SessionError::failed(error), SessionError::Refused)
+        error.refusal().map_or_else(|| SessionError::caused(Cause::of_call(&error), &error), SessionError::Refused)
     }
 }
 
@@ -81,7 +90,7 @@ impl From<ExtensionError> for SessionError {
     fn from(error: ExtensionError) -> SessionError {
         match error {
             ExtensionError::Call(error) => error.into(),
-            error => SessionError::failed(error),
+            ExtensionError::Unsupported => SessionError::caused(Cause::OldServers, error),
         }
     }
 }
@@ -220,11 +229,10 @@ pub async fn execute(client: &Client, call: Call) -> Result<Output, SessionError
             };
             Ok(Output::Reply(Box::new(reply.outcome), reply.payload))
         }
-        Call::Read(extent, inline) => {
-            read(client.clone(), extent, inline).await.map(Output::Plain).map_err(SessionError::failed)
-        }
+        Call::Read(extent, inline) => read(client.clone(), extent, inline).await.map(Output::Plain),
         Call::DecryptLink(target) => {
-            let plain = client.keys().open_value(ValuePurpose::SymlinkTarget, &target).map_err(SessionError::failed)?;
+            let plain =
+                client.keys().open_value(ValuePurpose::SymlinkTarget, &target).map_err(SessionError::unreadable)?;
             Ok(Output::Plain(plain.into()))
         }
     }
@@ -238,15 +246,18 @@ fn is_per_entry(op: &Op, extension: Option<&Extension>) -> bool {
     }
 }
 
-async fn read(client: Client, extent: StoredExtent, inline: Option<Bytes>) -> anyhow::Result<Bytes> {
+async fn read(client: Client, extent: StoredExtent, inline: Option<Bytes>) -> Result<Bytes, SessionError> {
+    let failed = |error: CallError| SessionError::caused(Cause::of_call(&error), error);
     let sealed = match inline {
         Some(sealed) => sealed,
-        None => client.download(&extent.chunk, Some(0), &client.patience()).await?,
+        None => client.download(&extent.chunk, Some(0), &client.patience()).await.map_err(failed)?,
     };
     let is_small = sealed.len().max(extent.len as usize) <= SMALL_BYTES;
     let decrypt = move || {
-        let plain = client.keys().open_content(&extent.key, &extent.chunk.hash, &sealed)?;
-        part(&plain, extent.chunk_from, extent.len).context("the file's content is shorter than its extents say")
+        let plain =
+            client.keys().open_content(&extent.key, &extent.chunk.hash, &sealed).map_err(SessionError::unreadable)?;
+        part(&plain, extent.chunk_from, extent.len)
+            .ok_or_else(|| SessionError::unreadable("the file's content is shorter than its extents say"))
     };
-    if is_small { decrypt() } else { proto::task::offload(decrypt).await? }
+    if is_small { decrypt() } else { proto::task::offload(decrypt).await.map_err(SessionError::failed)? }
 }

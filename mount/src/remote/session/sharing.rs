@@ -1,6 +1,6 @@
 //! The calls that manage shares and fill them, for commands that may have no keys of their own.
 
-use super::{Call, Output, Session, SessionError};
+use super::{Call, Cause, Output, Session, SessionError};
 use crate::client::{AccountError, Client, ExtensionError};
 use bytes::Bytes;
 use proto::chunk::{INLINE_BYTES, SealedValue, ValuePurpose};
@@ -49,7 +49,7 @@ impl From<AccountError> for SessionError {
             Some(AccountRefusal::NameTaken) => {
                 SessionError::failed("another share has or had this path; choose a different name with --name")
             }
-            _ => SessionError::failed(error),
+            _ => SessionError::caused(Cause::of_account(&error), error),
         }
     }
 }
