@@ -213,7 +213,7 @@ impl Uploader {
                 writer.take_over(old.ino, old.size, free_bytes).await?;
                 name.discard().await;
             }
-            anyhow::Ok((attr, writer.write_all(next).await?))
+            anyhow::Ok((attr, writer.write_all(key.is_some(), next).await?))
         };
         match fill.await {
             Ok((attr, size)) => Ok(TemporaryFile { temporary, attr, size, is_private }),

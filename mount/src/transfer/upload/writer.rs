@@ -93,7 +93,11 @@ impl<'a> Writer<'a> {
     }
 
     /// Returns the file's size if that still has to be set.
-    pub async fn write_all(mut self, mut next: impl AsyncFnMut() -> Result<Option<Block>>) -> Result<Option<u64>> {
+    pub async fn write_all(
+        mut self,
+        can_resume: bool,
+        mut next: impl AsyncFnMut() -> Result<Option<Block>>,
+    ) -> Result<Option<u64>> {
         let end = loop {
             match next().await {
                 Ok(Some(block)) => self.add(block).await?,
@@ -104,7 +108,9 @@ impl<'a> Writer<'a> {
             }
         };
         // If the source has failed, the next attempt can use these.
-        self.complete_all().await?;
+        if end.is_ok() || can_resume {
+            self.complete_all().await?;
+        }
         end?;
         self.claim.spend(u64::MAX);
         pipeline(self.unchanged.iter().map(async |run| Ok(self.requests.clone_range(*run, self.ino).await?))).await?;
