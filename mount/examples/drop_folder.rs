@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The cursor of a quiet folder would expire unless it is saved again.
+const IDLE_SAVE_INTERVAL: Duration = Duration::from_secs(3600);
 
 struct Job {
     kfs: Kfs,
@@ -52,11 +54,12 @@ impl Job {
             self.kfs.write(&self.cursor_file, watcher.cursor().to_string())?;
         }
         loop {
-            let event = watcher.recv()?;
-            match event.path.file_name() {
-                _ if event.kind == ChangeKind::Rescan => self.scan()?,
-                Some(name) if event.path == self.inbox.join(name) => self.process(name)?,
-                _ => continue,
+            if let Some(event) = watcher.recv_timeout(IDLE_SAVE_INTERVAL)? {
+                match event.path.file_name() {
+                    _ if event.kind == ChangeKind::Rescan => self.scan()?,
+                    Some(name) if event.path == self.inbox.join(name) => self.process(name)?,
+                    _ => continue,
+                }
             }
             self.kfs.write(&self.cursor_file, watcher.cursor().to_string())?;
         }

@@ -47,6 +47,8 @@ pub struct Watch {
     /// The rest of the last page.
     pending: VecDeque<Pending>,
     cursor: FeedCursor,
+    /// Makes [`Select::All`] fail with [`WatchError::BecameShare`] too.
+    pub stops_at_share: bool,
 }
 
 /// Reads a feed page by page. A session can wait for only one page at a time.
@@ -87,7 +89,7 @@ impl Watch {
             remote.client.skip_recalls();
         }
         let (tree, root) = (Tree::clone(remote), remote.root_path(path)?.into_vec());
-        Ok(Watch { cursor: feed.after, feed, tree, root, pending: VecDeque::new() })
+        Ok(Watch { cursor: feed.after, feed, tree, root, pending: VecDeque::new(), stops_at_share: false })
     }
 
     /// The place to resume from, once the changes returned so far are processed.
@@ -133,6 +135,14 @@ impl Watch {
         Ok(change)
     }
 
+    /// Waits for a page if none is pending. Returns the cursor after it, if it has nothing to report.
+    pub async fn skip_empty_page(&mut self) -> Result<Option<FeedCursor>, WatchError> {
+        if self.pending.is_empty() {
+            self.load_page().await?;
+        }
+        Ok(self.pending.is_empty().then_some(self.feed.after))
+    }
+
     async fn load_page(&mut self) -> Result<(), WatchError> {
         self.cursor = self.feed.after;
         let page = self.feed.read(true).await?;
@@ -148,15 +158,17 @@ impl Watch {
 
     async fn select(&self, change: &Change) -> Result<Vec<Pending>, WatchError> {
         let (client, watched) = (&self.feed.client, &self.feed.path);
-        if self.feed.select == Select::All {
+        let is_above = |path: &[u8]| Change::relative(path, watched).is_some();
+        let is_new_share =
+            change.kind == ChangeKind::Exchange && change.from.as_ref().is_some_and(|from| is_moved(split(from).1));
+        if self.feed.select == Select::All && !(self.stops_at_share && is_new_share && is_above(&change.path)) {
             return Ok(Vec::from_iter(hide_paths(change.clone(), is_hidden).map(Pending::Change)));
         }
-        let is_above = |path: &[u8]| Change::relative(path, watched).is_some();
         let rescan = |path: &Bytes| Pending::Change(derive(change, ChangeKind::Rescan, path.clone()));
         if change.kind == ChangeKind::Rescan {
             return Ok(vec![rescan(watched)]);
         }
-        if change.kind == ChangeKind::Exchange && change.from.as_ref().is_some_and(|from| is_moved(split(from).1)) {
+        if is_new_share {
             return Ok(vec![if is_above(&change.path) { Pending::BecameShare } else { rescan(&change.path) }]);
         }
         let mut pending = Vec::new();

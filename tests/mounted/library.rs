@@ -166,7 +166,11 @@ fn a_running_handle_follows_a_new_share_and_its_revocation() {
     owner.write("/team/file", "one").unwrap();
     assert_eq!(history(&owner, "/team/file"), ["one"]);
     assert_eq!(kind(member.read(file)), ErrorKind::NotFound);
+    let mut before = owner.watch("/team", None).unwrap();
     shared().kfs("library-owner", &["share", "/team", "library-member"]).finish().unwrap();
+    let error =
+        run::wait_for("the watch's end", COMMAND_BOUND, || before.recv_timeout(Default::default()).err()).unwrap();
+    assert_eq!(error.kind(), ErrorKind::Expired, "{error}");
 
     let mut watcher = member.watch_closed(share, None).unwrap();
     owner.write("/team/file", "two").unwrap();
@@ -198,6 +202,15 @@ fn watchers_are_independent_and_resume_from_a_cursor() {
     assert_eq!(next(&mut closed), (ChangeKind::Close, "/dir/one".into()));
     let mut resumed = kfs.watch_closed("/", Some(closed.cursor())).unwrap();
     assert_eq!(next(&mut resumed), (ChangeKind::Close, "/dir/two".into()));
+
+    let quiet = kfs.watch("/dir", None).unwrap();
+    let start = quiet.cursor();
+    kfs.create_dir_all("/elsewhere").unwrap();
+    run::wait_for("an idle cursor", COMMAND_BOUND, || (quiet.cursor() != start).then_some(())).unwrap();
+    kfs.create_dir_all("/dir/unread").and_then(|()| kfs.create_dir_all("/later")).unwrap();
+    let mut resumed = kfs.watch("/dir", Some(quiet.cursor())).unwrap();
+    assert_eq!(next(&mut resumed), (ChangeKind::Create, "/dir/unread".into()));
+
     let foreign = kfs.watch("/", Some(FeedCursor::new(1, 1)));
     assert_eq!(kind(foreign.and_then(|mut watcher| watcher.recv_timeout(COMMAND_BOUND))), ErrorKind::Expired);
 }

@@ -3,7 +3,7 @@
 use super::connection::{Connection, Transfer};
 use super::{Error, Result};
 use crate::fuse::system_time;
-use crate::watch::{Select, Watch};
+use crate::watch::{Select, Watch, WatchError};
 use anyhow::Context;
 use bytes::Bytes;
 use proto::message::{Author, Change, ChangeKind, FeedCursor, FileKind};
@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::sync::watch as latest;
 
 /// The changes below one path, in order. It waits through outages. Each share needs its own watcher.
 ///
@@ -21,6 +22,8 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 pub struct Watcher {
     path: OsString,
     cursor: FeedCursor,
+    /// The end of the last page without events.
+    idle: latest::Receiver<FeedCursor>,
     /// This drops before the transfer, which ends its thread.
     changes: Receiver<Result<Change>>,
     _transfer: Transfer,
@@ -72,9 +75,9 @@ impl Watcher {
     }
 
     /// Save this as text once you have processed the events so far. A watch that resumes there misses no later event,
-    /// but may repeat some.
+    /// but may repeat some. It also advances without events: save it now and then, so that it does not expire.
     pub fn cursor(&self) -> FeedCursor {
-        self.cursor
+        std::cmp::max_by_key(self.cursor, *self.idle.borrow(), |cursor| cursor.number)
     }
 
     pub(super) fn start(
@@ -84,7 +87,7 @@ impl Watcher {
         select: Select,
     ) -> Result<Watcher> {
         // A session can wait for only one page of the feed.
-        let (login, watch) = connection.run(path, async |_| {
+        let (login, mut watch) = connection.run(path, async |_| {
             let login = connection.log_in().await?;
             let watch = async { Watch::open(&login.enter(path).await?, path, since, select).await }.await;
             if watch.is_err() {
@@ -93,30 +96,47 @@ impl Watcher {
             Ok((login, watch?))
         })?;
         let (cursor, (sender, changes)) = (watch.cursor(), channel(1));
+        let (idle_sender, idle) = latest::channel(cursor);
+        watch.stops_at_share = true;
         let (shared, watched) = (Arc::clone(connection), path.to_owned());
         // If a timeout cancelled the request, a caller that polls faster than a round trip would get nothing.
         let transfer = Transfer::start(move || {
             shared.run(&watched, async |_| {
                 tokio::select! {
-                    () = forward(watch, &sender) => {}
+                    () = forward(watch, &sender, &idle_sender) => {}
                     () = sender.closed() => {}
                 }
                 login.close().await;
                 Ok(())
             })
         })?;
-        Ok(Watcher { path: path.to_owned(), cursor, changes, _transfer: transfer, connection: Arc::clone(connection) })
+        Ok(Watcher {
+            path: path.to_owned(),
+            cursor,
+            idle,
+            changes,
+            _transfer: transfer,
+            connection: Arc::clone(connection),
+        })
     }
 }
 
 impl fmt::Debug for Watcher {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.debug_struct("Watcher").field("path", &self.path).field("cursor", &self.cursor).finish_non_exhaustive()
+        out.debug_struct("Watcher").field("path", &self.path).field("cursor", &self.cursor()).finish_non_exhaustive()
     }
 }
 
-async fn forward(mut watch: Watch, sender: &Sender<Result<Change>>) {
+async fn forward(mut watch: Watch, sender: &Sender<Result<Change>>, idle: &latest::Sender<FeedCursor>) {
+    // The only slot is free once the caller has every earlier event, so an idle cursor cannot pass one.
     while let Ok(slot) = sender.reserve().await {
-        slot.send(watch.next().await.map_err(Error::from_engine));
+        slot.send(next_change(&mut watch, idle).await.map_err(Error::from_engine));
     }
+}
+
+async fn next_change(watch: &mut Watch, idle: &latest::Sender<FeedCursor>) -> Result<Change, WatchError> {
+    while let Some(cursor) = watch.skip_empty_page().await? {
+        idle.send_replace(cursor);
+    }
+    watch.next().await
 }
