@@ -26,6 +26,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 /// The path keeps its old content until [`Writer::commit`]. Dropping the writer removes the upload. After a crash, a
 /// hidden `.kfs-part-` file can remain. A later large upload to that directory removes it once it has been idle for an
 /// hour, or ten minutes near the quota. That also fails a writer that has sent nothing for as long.
+///
+/// The drop blocks for the removal, and for any chunks that the upload is already waiting for.
 #[must_use = "the file appears only after `commit`"]
 pub struct Writer {
     buffer: Vec<u8>,
