@@ -9,7 +9,7 @@ mod session_ops;
 mod wait;
 
 use super::files::{OpenFiles, Uploads};
-use super::history::writers;
+use super::history::{record_rescan, writers};
 use super::locks::Locks;
 use super::queue::{Bursts, Flushes, Queue};
 use super::quota::Quotas;
@@ -34,6 +34,15 @@ pub struct Clients {
 }
 
 impl Clients {
+    /// Gives up on the closes of an ended session, which may belong to another namespace than the turn.
+    pub fn forget_writer(&mut self, turn: &mut Turn, id: SessionId) {
+        let Some(namespace) = writers::forget(&mut turn.rows, id) else { return };
+        let outer = (std::mem::replace(&mut turn.ctx.namespace, namespace), turn.ctx.author.take());
+        record_rescan(turn);
+        self.queue.wake_watchers(turn, &mut self.sessions);
+        (turn.ctx.namespace, turn.ctx.author) = outer;
+    }
+
     /// Ends a session: what it held is free, and what it had not acknowledged is
     /// kept for a successor.
     pub fn end_session(&mut self, turn: &mut Turn, id: SessionId) {
@@ -49,7 +58,7 @@ impl Clients {
         if let Some(evicted) = self.uploads.quotable_for_now(&turn.ctx, id) {
             self.quotas.drop_reserve(evicted);
             transfers::forget(&mut turn.rows, evicted);
-            writers::forget(&mut turn.rows, evicted);
+            self.forget_writer(turn, evicted);
         }
         self.sessions.release_leases(turn, id, &session);
         self.open_files.closed_all(turn, id);

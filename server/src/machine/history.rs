@@ -32,7 +32,7 @@ pub(super) use content::{Charge, Retained, Transition, charge_content, retained_
 pub(super) use cost::deletion_cost;
 pub(super) use feed::{erase_feed, feed_key, read_feed};
 pub(super) use feed_names::{index_name, unindex_name};
-pub(super) use feed_record::record_change;
+pub(super) use feed_record::{record_change, record_rescan};
 pub(super) use losses::{forget_loss, losses, note_loss, note_overwrite};
 pub(super) use marks::{
     HOUR_MS, clock_ms, drop_expired_marks, is_readable, mark_by_id, mark_key, note_raise, oldest_time, resolve,

@@ -55,7 +55,11 @@ impl Writer {
         let latest = self.seen();
         let seen = self.closes.calls().iter().copied().fold(latest, Position::min);
         let writing = self.files.all().into_iter().filter(|file| file.state().is_unfinished);
-        self.context.client().report_writing(writing.map(|file| file.ino).take(FeedRequest::MAX_FILES).collect(), seen)
+        let mut files = Vec::from_iter(writing.map(|file| file.ino));
+        // The server closes no file above the end of a full list.
+        files.sort_unstable();
+        files.truncate(FeedRequest::MAX_FILES);
+        self.context.client().report_writing(files, seen)
     }
 
     fn seen(&self) -> Position {

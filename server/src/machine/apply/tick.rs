@@ -44,7 +44,7 @@ impl Machine {
         if let Some(expired) = self.clients.uploads.expire_quotes(turn) {
             self.clients.quotas.drop_reserve(expired);
             transfers::forget(&mut turn.rows, expired);
-            history::writers::forget(&mut turn.rows, expired);
+            self.clients.forget_writer(turn, expired);
         }
     }
 

@@ -40,6 +40,14 @@ pub(super) fn record_close(turn: &mut Turn, ino: Ino) {
     }
 }
 
+/// Tells readers that some files will get no close.
+pub fn record_rescan(turn: &mut Turn) {
+    let namespace = turn.ctx.namespace;
+    if let Some(feed) = turn.rows.get::<FeedRow>(&feed_key(namespace)).filter(|feed| feed.index_from.is_none()) {
+        append_changes(turn, feed, vec![None], Promise::Dir(Ino::root(namespace)), None);
+    }
+}
+
 fn recording_feed(turn: &mut Turn) -> Option<FeedRow> {
     let key = feed::has_feed(turn).then(|| feed_key(turn.ctx.namespace))?;
     turn.rows.get::<FeedRow>(&key).filter(|feed| feed.index_from.is_none())
@@ -54,7 +62,8 @@ fn detail_of(turn: &mut Turn, outcome: &Outcome) -> Option<Detail> {
         _ => return None,
     };
     let session = turn.ctx.by;
-    writers::unclosed(turn, session, ino).map(|_| Detail::Unclosed)
+    let is_unclosed = writers::unclosed(turn, session, ino).is_some() || writers::is_full(&mut turn.rows, session);
+    is_unclosed.then_some(Detail::Unclosed)
 }
 
 fn append_changes(

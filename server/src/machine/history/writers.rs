@@ -7,9 +7,12 @@ use super::{feed, feed_record};
 use crate::machine::features::Feature;
 use crate::machine::rows::{Key, Rows, Turn, table};
 use proto::message::{FeedRequest, FeedResponse, FileKind, Op, Outcome, UnclosedFile, Upload, WriteAt, WriteKind};
-use proto::{Ino, LogTime, Position, SessionId};
+use proto::{Ino, LogTime, NamespaceId, Position, SessionId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+
+/// Per session; one report reads them all. Further files count as unclosed too, but get a rescan instead of a close.
+pub const MAX_TRACKED: usize = if cfg!(test) { 64 } else { 4 * FeedRequest::MAX_FILES };
 
 #[derive(Serialize, Deserialize)]
 struct FileRow {
@@ -51,14 +54,20 @@ pub fn note_write(turn: &mut Turn, kind: Option<WriteKind>, outcome: &Outcome) {
 /// Executes [`FeedRequest::Writing`]. Also returns whether it has closed a file.
 pub fn report(turn: &mut Turn, writing: &[Ino], seen: Position) -> (FeedResponse, bool) {
     let (session, writing) = (turn.ctx.by, BTreeSet::from_iter(writing));
+    // A full list has only the lowest numbers.
+    let cut = writing.last().map(|last| **last).filter(|_| writing.len() >= FeedRequest::MAX_FILES);
+    let is_writing = |ino: Ino| writing.contains(&ino) || cut.is_some_and(|cut| ino > cut);
     let (closed, left): (Vec<_>, Vec<_>) =
-        files(&mut turn.rows, session).partition(|file| file.at <= seen && !writing.contains(&file.ino));
+        files(&mut turn.rows, session).partition(|file| file.at <= seen && !is_writing(file.ino));
     for file in &closed {
         turn.rows.delete(&file_key(session, file.ino));
         feed_record::record_close(turn, file.ino);
     }
+    if !closed.is_empty() && is_full(&mut turn.rows, session) {
+        feed_record::record_rescan(turn);
+    }
     turn.rows.put(&count_key(session), &left.len());
-    let has_more = left.iter().any(|file| !writing.contains(&file.ino));
+    let has_more = left.iter().any(|file| !is_writing(file.ino));
     (FeedResponse::Closed { has_more, has_feed: feed::has_feed(turn) }, !closed.is_empty())
 }
 
@@ -66,6 +75,9 @@ pub fn report(turn: &mut Turn, writing: &[Ino], seen: Position) -> (FeedResponse
 pub fn log_out(turn: &mut Turn) -> bool {
     let files = take(&mut turn.rows, turn.ctx.by).unwrap_or_default();
     files.iter().for_each(|file| feed_record::record_close(turn, file.ino));
+    if files.len() == MAX_TRACKED {
+        feed_record::record_rescan(turn);
+    }
     !files.is_empty()
 }
 
@@ -77,9 +89,13 @@ pub fn inherit(rows: &mut Rows, predecessor: SessionId, successor: SessionId) {
     files.into_iter().for_each(|file| add(rows, successor, file));
 }
 
-/// The session has had no successor. Its files may be incomplete, so they get no close.
-pub fn forget(rows: &mut Rows, session: SessionId) {
-    take(rows, session);
+/// The session has had no successor. Returns its namespace if it has left files, which may be complete or not.
+pub fn forget(rows: &mut Rows, session: SessionId) -> Option<NamespaceId> {
+    take(rows, session)?.into_iter().find(|file| rows.exists(file.ino)).map(|file| file.ino.namespace())
+}
+
+pub(super) fn is_full(rows: &mut Rows, session: SessionId) -> bool {
+    count(rows, session) == Some(MAX_TRACKED)
 }
 
 pub(super) fn unclosed(turn: &mut Turn, session: SessionId, ino: Ino) -> Option<UnclosedFile> {
@@ -94,7 +110,7 @@ fn add(rows: &mut Rows, session: SessionId, mut file: FileRow) {
         Some(known) if known.kind >= file.kind => (file.kind, file.since) = (known.kind, known.since),
         Some(_) => {}
         None => {
-            let Some(count) = count(rows, session).filter(|count| *count < FeedRequest::MAX_FILES) else { return };
+            let Some(count) = count(rows, session).filter(|count| *count < MAX_TRACKED) else { return };
             rows.put(&count_key(session), &(count + 1));
         }
     }
@@ -115,7 +131,7 @@ fn count(rows: &mut Rows, session: SessionId) -> Option<usize> {
 }
 
 fn files(rows: &mut Rows, session: SessionId) -> impl Iterator<Item = FileRow> + use<> {
-    rows.list::<FileRow>(&files_prefix(session).done(), FeedRequest::MAX_FILES).into_iter().map(|(_, file)| file)
+    rows.list::<FileRow>(&files_prefix(session).done(), MAX_TRACKED).into_iter().map(|(_, file)| file)
 }
 
 fn count_key(session: SessionId) -> Vec<u8> {

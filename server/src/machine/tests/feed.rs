@@ -177,6 +177,35 @@ fn an_overwrite_outlasts_a_late_report_and_its_session() {
 }
 
 #[test]
+fn files_beyond_the_tracked_number_stay_unclosed_and_cause_a_rescan() {
+    use crate::machine::history::writers::MAX_TRACKED;
+    let (world, mount, reader) = &mut start();
+    let cursor = head(world, reader);
+    report(world, mount, &[]);
+    for number in 0..=MAX_TRACKED {
+        world.mkfile(mount, ROOT, &number.to_string());
+    }
+    let Some(FeedResponse::Page { changes, next, .. }) = ask(world, reader, with_closes(cursor)) else {
+        panic!("no page")
+    };
+    assert_eq!(changes.iter().filter(|change| change.is_unclosed).count(), MAX_TRACKED + 1);
+    report(world, mount, &[]);
+    assert_eq!(lines(ask(world, reader, with_closes(next)))[MAX_TRACKED..], ["Rescan "]);
+}
+
+#[test]
+fn a_writer_that_never_returns_causes_a_rescan() {
+    set_limits(Limits { quote_ms: 90_000, ..limits() });
+    let (world, mount, reader) = &mut start();
+    let cursor = head(world, reader);
+    report(world, mount, &[]);
+    world.mkfile(mount, ROOT, "f");
+    world.pass_ms(900_000);
+    let reader = &mut world.open(3);
+    assert_eq!(lines(ask(world, reader, with_closes(cursor))), ["Create f", "Rescan "]);
+}
+
+#[test]
 fn the_deletions_of_a_restore_are_known_while_the_feed_has_them() {
     set_limits(Limits { history_ms: 1000, ..limits() });
     let (world, writer, reader) = &mut start();
