@@ -115,10 +115,14 @@ impl Notifier {
     }
 
     async fn open_follower(self: &Arc<Self>, root: Ino, started: &watch::Sender<Start>) -> Follower {
+        let begun = Instant::now();
         loop {
             match Follower::open(self.clone(), root).await {
                 Ok(follower) => {
-                    started.send_replace(Start::Tried);
+                    // Programs may have added watches without waiting for the feed.
+                    if started.send_replace(Start::Tried) != Start::Pending || begun.elapsed() > START_TIMEOUT / 2 {
+                        follower.touch_all().await;
+                    }
                     return follower;
                 }
                 Err(error) if matches!(error.downcast_ref(), Some(WatchError::Unsupported)) => {

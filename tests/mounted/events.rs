@@ -143,6 +143,16 @@ fn late_events_leave_the_names_that_programs_use_alone() {
 }
 
 #[test]
+fn a_change_without_a_path_reaches_every_watch() {
+    let user = User::new("evrescan");
+    user.run("mkdir in; touch in/f; for n in $(seq 64); do ln in/f in/$n; done; sync .", &[]);
+    let mount = mount_with("evrescan", &user.state, "", "notify");
+    let mut watcher = Watcher::inotifywait(&mount, "-e attrib in");
+    user.run("echo 1 >> in/f", &[]);
+    watcher.sees(&["ATTRIB,ISDIR in/"]);
+}
+
+#[test]
 fn a_watcher_library_reads_complete_files_also_in_a_moved_directory() {
     let user = User::new("evlibrary");
     user.run("mkdir -p in out/batch/sub; echo 1 > out/batch/sub/f; sync .", &[]);

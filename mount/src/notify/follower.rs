@@ -91,7 +91,7 @@ impl Follower {
             }
         }
         if page.changes.iter().any(|change| change.kind == ChangeKind::Rescan) {
-            self.touch_root().await;
+            self.touch_all().await;
         }
         if let Some((_, path)) = moved {
             self.dirs.reset(path);
@@ -163,12 +163,16 @@ impl Follower {
         tracing::warn!("events were lost, because {cause}; rescan the watched directories");
         self.dirs.reset(feed.path.clone());
         self.feed = feed;
-        self.touch_root().await;
+        self.touch_all().await;
     }
 
-    async fn touch_root(&self) {
-        let event = Event { kind: EventKind::Touch, place: (self.dirs.root(), Bytes::new()), outdated: None };
-        self.notifier.emitter.emit(vec![event]).await;
+    /// Tells every watch in the namespace that it may have missed events.
+    pub async fn touch_all(&self) {
+        let mut dirs = self.notifier.emitter.names().dirs();
+        dirs.retain(|dir| *dir == self.dirs.root() || Ino(*dir).namespace() == self.tree.root.namespace());
+        let touch = |dir| Event { kind: EventKind::Touch, place: (dir, Bytes::new()), outdated: None };
+        let events = Vec::from_iter(dirs.into_iter().map(touch));
+        self.notifier.emitter.emit(events).await;
     }
 }
 

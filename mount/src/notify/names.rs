@@ -63,6 +63,10 @@ impl KernelNames {
         self.stat(*self.nodes.get(&dir)?.children.get(name)?)
     }
 
+    pub fn dirs(&self) -> Vec<u64> {
+        self.nodes.values().filter(|node| node.stat.kind == FileKind::Dir).map(|node| node.stat.ino).collect()
+    }
+
     /// The steps from the mount's root to a directory.
     pub fn path(&self, mut dir: u64) -> Option<Vec<Place>> {
         let mut path = Vec::new();
