@@ -112,7 +112,7 @@ pub struct Counts {
     pub sessions: AtomicU64,
     /// The highest order of those that have got to the log.
     pub appended: AtomicU64,
-    /// The highest order of the changes that were acknowledged locally and that the server has applied.
+    /// The highest order of the locally acknowledged changes and the requests for pages that the server has answered.
     pub applied: AtomicU64,
     pub uploaded: AtomicU64,
     pub downloaded: AtomicU64,

@@ -636,8 +636,12 @@ impl Session {
     }
 
     fn done(&self, entry: Entry<Caller>, result: Result<Reply, CallError>) {
-        // A call behind thousands of such changes must not time out while the server works through them.
-        if entry.local && result.is_ok() {
+        // A call behind thousands of local changes, or behind a walk's pages, must not time out while those complete.
+        let is_page = |reply: &Reply| {
+            !reply.payload.is_empty()
+                || matches!(reply.outcome, Outcome::Listing(_) | Outcome::Listings { .. } | Outcome::Extents { .. })
+        };
+        if result.as_ref().is_ok_and(|reply| entry.local || is_page(reply)) {
             self.context.counters.applied.fetch_max(entry.order, Ordering::Relaxed);
         }
         let is_settled = self.retention.settle(&entry, &result);
