@@ -17,7 +17,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{mpsc, oneshot};
 
-pub const CALLS_IN_FLIGHT: usize = 64;
+pub const CALLS_IN_FLIGHT: usize = super::VISITS_IN_FLIGHT;
 const BORROW_VERSION: u32 = 4;
 const MAX_MESSAGE_BYTES: usize = 2 * proto::log::MAX_RECORD_BYTES;
 /// The mount applies its own timeout to each call. This one only catches a stopped mount.
