@@ -14,7 +14,7 @@ use std::time::Duration;
 
 const FILE_BYTES: usize = 1000;
 const COMMAND_BOUND: Duration = Duration::from_secs(3600);
-const COMMANDS: [&str; 14] = [
+const COMMANDS: [&str; 12] = [
     "put -r tree /tree",
     "get -r /tree copy",
     "du /tree",
@@ -26,9 +26,7 @@ const COMMANDS: [&str; 14] = [
     "snapshot delete first",
     "rm -r /tree",
     "undelete /tree",
-    "mv /tree /team",
-    "share /team member",
-    "history purge --yes /tree",
+    "share /tree member",
 ];
 
 #[derive(clap::Args)]
