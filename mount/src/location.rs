@@ -23,6 +23,7 @@ use spelling::Intent;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::net::UnixStream;
 use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
 
 pub struct Location {
     access: Access,
@@ -43,6 +44,20 @@ impl Location {
     /// Without connection flags, uses the mount or synced folder that holds the paths, or else the working directory.
     /// All other paths are remote.
     pub fn find(access: &Access, paths: &[OsString]) -> Result<Location> {
+        let Some(timeout) = access.timeout else { return Location::resolve(access, paths) };
+        // A lookup in a stalled mount blocks its thread.
+        let (access, paths) = (access.clone(), paths.to_vec());
+        let (sender, resolved) = std::sync::mpsc::sync_channel::<Result<Location>>(1);
+        std::thread::Builder::new()
+            .spawn(move || sender.send(Location::resolve(&access, &paths)).is_ok())
+            .context("cannot start a thread")?;
+        resolved
+            .recv_timeout(timeout)
+            .ok()
+            .context("timed out looking up the path; see `kfs status`, or raise --timeout")?
+    }
+
+    fn resolve(access: &Access, paths: &[OsString]) -> Result<Location> {
         let mut arguments = Vec::from_iter(paths.iter().map(|path| Argument { remote: path.clone(), fallback: None }));
         if has_connection_flags(access) {
             return Ok(Location {
@@ -129,7 +144,7 @@ impl Location {
                     && let Intent::Read = self.intent
                     && let Some((stream, machine_version)) = crate::sync::status::relay::connect(dir)
                 {
-                    return Ok(Box::pin(relayed(stream, machine_version, self.intent)));
+                    return Ok(Box::pin(relayed(stream, machine_version, self.intent, self.access.timeout)));
                 }
                 log_in(&pairing.access(&self.access))?
             }
@@ -141,7 +156,7 @@ impl Location {
                 let stream = control::connect_for(&mount.mountpoint)?.into_relay();
                 let (stream, machine_version) = stream
                     .context("cannot use the mount's login; mount again with this version of kfs, or pass --brokers")?;
-                return Ok(Box::pin(relayed(stream, machine_version, self.intent)));
+                return Ok(Box::pin(relayed(stream, machine_version, self.intent, self.access.timeout)));
             }
         };
         Ok(Box::pin(async { Ok(Tree::clone(&*login.await?)) }))
@@ -208,8 +223,8 @@ pub fn from_root(path: impl AsRef<Path>) -> PathBuf {
     Path::new("/").join(path).components().collect()
 }
 
-async fn relayed(stream: UnixStream, machine_version: u32, intent: Intent) -> Result<Tree> {
-    let relay = Relay::start(stream, machine_version)?;
+async fn relayed(stream: UnixStream, machine_version: u32, intent: Intent, timeout: Option<Duration>) -> Result<Tree> {
+    let relay = Relay::start(stream, machine_version, timeout)?;
     // A change is planned in its own session, where a lookup recalls what the mount has not sent yet.
     if let Intent::Read = intent {
         relay.borrow_session().await?;

@@ -11,6 +11,8 @@ use proto::NamespaceId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -22,6 +24,9 @@ const BORROW_VERSION: u32 = 4;
 const MAX_MESSAGE_BYTES: usize = 2 * proto::log::MAX_RECORD_BYTES;
 /// The mount applies its own timeout to each call. This one only catches a stopped mount.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(600);
+const TIMED_OUT: &str =
+    "timed out waiting for the mount or sync; the operation may still take effect; see `kfs status`";
+const ENDED: &str = "the mount or sync ended before this command finished; start it, then run the command again";
 
 /// A call, and the share that it is for.
 pub type Message = (Option<NamespaceId>, Call);
@@ -33,29 +38,42 @@ pub struct Relay {
     calls: mpsc::Sender<(Message, oneshot::Sender<Reply>)>,
     share: Option<NamespaceId>,
     machine_version: u32,
+    has_timed_out: Arc<AtomicBool>,
 }
 
 impl Relay {
-    pub fn start(stream: std::os::unix::net::UnixStream, machine_version: u32) -> io::Result<Relay> {
+    /// All calls fail once the next reply takes longer than `timeout`.
+    pub fn start(
+        stream: std::os::unix::net::UnixStream,
+        machine_version: u32,
+        timeout: Option<Duration>,
+    ) -> io::Result<Relay> {
         stream.set_nonblocking(true)?;
         let (mut reader, mut writer) = UnixStream::from_std(stream)?.into_split();
         let (calls, mut unsent) = mpsc::channel::<(Message, oneshot::Sender<Reply>)>(CALLS_IN_FLIGHT);
         let (sent, mut unanswered) = mpsc::channel(CALLS_IN_FLIGHT);
-        tokio::spawn(async move {
+        let sender = tokio::spawn(async move {
             while let Some((call, caller)) = unsent.recv().await {
-                if send(&mut writer, &call).await.is_err() || sent.send(caller).await.is_err() {
+                // The timeout starts first, because a stopped host blocks the write.
+                if sent.send(caller).await.is_err() || send(&mut writer, &call).await.is_err() {
                     break;
                 }
             }
         });
+        let has_timed_out = Arc::new(AtomicBool::new(false));
+        let relay = Relay { calls, share: None, machine_version, has_timed_out: Arc::clone(&has_timed_out) };
         tokio::spawn(async move {
             while let Some(caller) = unanswered.recv().await {
-                let Ok(reply) = receive(&mut reader).await else { break };
+                let received =
+                    tokio::time::timeout(timeout.unwrap_or(REPLY_TIMEOUT), receive::<Reply>(&mut reader)).await;
+                has_timed_out.store(received.is_err(), Ordering::SeqCst);
+                let Ok(Ok(reply)) = received else { break };
                 // The caller may have been interrupted.
                 let _ = caller.send(reply);
             }
+            sender.abort();
         });
-        Ok(Relay { calls, share: None, machine_version })
+        Ok(relay)
     }
 
     /// The mount disconnects when it gets a request of a later version.
@@ -78,10 +96,9 @@ impl Relay {
             self.calls.send(((self.share, call), caller)).await.ok()?;
             reply.await.ok()
         };
-        let reply = tokio::time::timeout(REPLY_TIMEOUT, exchange).await.ok().flatten();
-        reply.unwrap_or_else(|| {
-            Err(SessionError::failed("the mount or sync stopped responding; check it with `kfs status`"))
-        })
+        let reply = tokio::time::timeout(REPLY_TIMEOUT, exchange).await;
+        let has_timed_out = reply.is_err() || self.has_timed_out.load(Ordering::SeqCst);
+        reply.ok().flatten().unwrap_or_else(|| Err(SessionError::failed(if has_timed_out { TIMED_OUT } else { ENDED })))
     }
 }
 
@@ -98,4 +115,21 @@ pub async fn receive<T: DeserializeOwned>(reader: &mut OwnedReadHalf) -> io::Res
     let mut body = vec![0; bytes];
     reader.read_exact(&mut body).await?;
     rmp_serde::from_slice(&body).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn calls_tell_a_silent_host_from_one_that_has_ended() {
+        for (timeout, message) in [(Some(Duration::from_millis(1)), TIMED_OUT), (None, ENDED)] {
+            let (stream, host) = std::os::unix::net::UnixStream::pair().unwrap();
+            let _silent_host = timeout.is_some().then_some(host);
+            let relay = Relay::start(stream, BORROW_VERSION, timeout).unwrap();
+            for _ in 0..2 {
+                assert_eq!(relay.borrow_session().await.unwrap_err().to_string(), message);
+            }
+        }
+    }
 }
