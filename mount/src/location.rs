@@ -21,6 +21,7 @@ use futures_util::future::LocalBoxFuture;
 use proto::Position;
 use spelling::Intent;
 use std::ffi::{OsStr, OsString};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
@@ -132,6 +133,12 @@ impl Location {
             ensure!(!is_read_only, "the mount on {dir} is read-only; run this command in a writable mount");
         }
         Ok(self)
+    }
+
+    /// Keeps the mount busy, so that a clean unmount cannot abort the command.
+    pub fn hold_mount(&self) -> Option<OwnedFd> {
+        let Some(Origin::Mount(mount)) = &self.origin else { return None };
+        mountinfo::open_mountpoint(&mount.mountpoint).ok()
     }
 
     /// Does the blocking part of the login, including a password prompt, and returns the rest.

@@ -69,6 +69,7 @@ fn with_location(
     clean_up: impl AsyncFnOnce(),
 ) -> Result<()> {
     let work = async |home: &Tree| work(home, &location.remote_paths(home, &Terminal::default()).await?).await;
+    let _mount = location.hold_mount();
     with_connection(location.connect()?, work, async |home| {
         clean_up().await;
         home.close().await;
