@@ -93,6 +93,7 @@ fn a_copy_stays_a_symlink_however_far_the_original_is() {
         cd "$1"; cp -al $deep/real twin; test -L "$4/twin"; fails 'hard link' kfs share --primary twin; rm twin
         kfs share --primary $deep/real; cp -a $deep/real chosen; kfs share --primary chosen
         fails 'not a link' kfs share --primary work; fails 'not a link' kfs share --primary chosen/sub
+        fails 'path of its link' kfs share --primary /Shared/dircopier/team
         cd "$5"; test -L $deep/real; test ! -L chosen"#;
     let [a, b, c, d] = [(); 4].map(|()| mount_again("dircopier", &user, ""));
     user.run(body, &[mount("dircopier", &user.state, "").path(), a.path(), b.path(), c.path(), d.path()]);

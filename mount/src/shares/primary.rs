@@ -1,18 +1,23 @@
 //! Chooses the link that `share_dirs` shows as a share's directory.
 
-use crate::remote::Tree;
 use crate::remote::place::{PRIMARY_LINK_MODE, is_visible, link_target};
+use crate::remote::{RemoteError, Tree};
 use crate::report::{Reporter, Work};
 use crate::text::shown;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use proto::Ino;
 use proto::message::{AttrChange, FileKind, Op, Role, SessionOp, ShareInfo, Upload};
 use std::ffi::OsStr;
 
 /// Makes the link at `path` its share's only primary link.
 pub async fn make_primary(home: &Tree, path: &OsStr, reporter: &dyn Reporter) -> Result<ShareInfo> {
-    let no_link = || format!("{} is not a link to one of your shares; see `kfs shares`", shown(path));
-    ensure!(!home.enter_parent(path).await?.root.namespace().is_share(), no_link());
+    let no_link =
+        || format!("{} is not a link to one of your shares; give the path of its link, outside /Shared", shown(path));
+    let parent = match home.enter_parent(path).await {
+        Err(RemoteError::OutsideShares { .. }) => bail!(no_link()),
+        entered => entered?,
+    };
+    ensure!(!parent.root.namespace().is_share(), no_link());
     let link = home.resolve(path).await?;
     ensure!(link.kind == FileKind::Symlink, no_link());
     ensure!(link.nlink == 1, "{} has another hard link; remove that name first", shown(path));
