@@ -41,7 +41,7 @@ pub enum CallError {
     /// absent stays so until further notice).
     #[error("{refusal}")]
     Refused { refusal: Refusal, at: Position, order: u64, granted: Vec<(Promise, Grant)> },
-    #[error("no reply within {} s; the operation may still take effect", waited.as_secs_f32())]
+    #[error("no reply within {} s; the operation may still take effect", (waited.as_secs_f64() * 10.0).round() / 10.0)]
     TimedOut { waited: Duration },
     #[error("interrupted; the operation may still take effect")]
     Interrupted,
