@@ -57,6 +57,15 @@ fn a_members_restore_can_be_repeated_and_undone_whatever_the_limit() {
 }
 
 #[test]
+fn an_undelete_that_splits_hard_links_names_the_restore_that_joins_them() {
+    let body = r#"
+        mkdir d; echo one > d/a; ln d/a d/b; kfs snapshot create s; rm d/b
+        said=$(kfs undelete -r d 2>&1); grep '1 of its 2 hard links' <<<"$said"
+        kfs restore d --at "$(grep -oP 'DIR --at \K@[0-9]+' <<<"$said")"; test d/a -ef d/b"#;
+    script(shared(), &mounted("splitlinks"), body, &[]);
+}
+
+#[test]
 fn restore_with_delete_does_what_its_dry_run_prints() {
     let body = r#"
         mkdir d; for name in same changed gone retyped; do echo old > d/$name; done; kfs snapshot create s >&2

@@ -8,7 +8,7 @@ use proto::message::Refusal;
 use std::cell::Cell;
 
 pub struct Progress<'a> {
-    reporter: &'a dyn Reporter,
+    pub reporter: &'a dyn Reporter,
     pub bar: ProgressBar,
     failed: Cell<u64>,
 }

@@ -6,6 +6,8 @@
 use super::Mode;
 use super::entry::{Entry, Restorer};
 use super::progress::Progress;
+use crate::history::original::qualify;
+use crate::history::when::version_id;
 use crate::remote::session::{Session, SessionError};
 use crate::remote::{RemoteError, VISITS_IN_FLIGHT, Visited, walk};
 use crate::text::shown;
@@ -54,6 +56,9 @@ pub async fn run(restorer: &Restorer<'_>, entries: Vec<Entry>, progress: &Progre
     };
     progress.expect(entries.len());
     walk(entries, &progress.bar, |entry| visit(restorer, entry, progress), defer).await?;
+    if restorer.mode == Mode::Keep {
+        warn_of_split_links(restorer, &files, progress);
+    }
     let (mut growing, mut shrinking): (Vec<_>, Vec<_>) = files.into_values().partition(|file| grows(&file.entry));
     // In these orders the free quota that is needed at any time is smallest.
     shrinking.sort_by_key(|file| file.entry.old.allocated);
@@ -63,6 +68,21 @@ pub async fn run(restorer: &Restorer<'_>, entries: Vec<Entry>, progress: &Progre
     }
     // Last, because restoring entries changes a directory's mtime.
     Ok(progress.record_all(directories.iter().map(|(entry, ino)| restorer.finish_directory(entry, *ino))).await?)
+}
+
+/// An undelete cannot link to a name that exists, because nothing records which inode that was restored from.
+fn warn_of_split_links(restorer: &Restorer<'_>, files: &BTreeMap<(Ino, Position), File>, progress: &Progress<'_>) {
+    let split = Vec::from_iter(files.values().filter(|file| file.links.len() + 1 < file.entry.old.nlink as usize));
+    let Some(file) = split.iter().min_by_key(|file| file.entry.mark.at) else { return };
+    let others = if split.len() > 1 { format!(" ({} files lack links)", split.len()) } else { String::new() };
+    progress.reporter.notice(format!(
+        "warning: {} comes back with {} of its {} hard links{others}; to join them, run `kfs restore DIR --at {}` on a \
+         directory that held them all, which also reverts later changes there",
+        shown(&file.entry.path),
+        file.links.len() + 1,
+        file.entry.old.nlink,
+        qualify(version_id(&file.entry.mark), restorer.original.is_some())
+    ));
 }
 
 async fn visit(restorer: &Restorer<'_>, entry: Entry, progress: &Progress<'_>) -> Result<Visited<Entry, Deferred>> {
