@@ -30,6 +30,8 @@ fn a_snapshot_covers_owned_shares_and_leaves_their_own_snapshots_alone() {
         long=$(printf 'x%.0s' $(seq 128)); kfs snapshot create $long --at daily
         kfs restore team/plan --at $long; grep one team/plan; kfs snapshot delete $long
         kfs get -r --at daily . $T/copy 2> $T/said; grep 'warning.*/Shared/partowner/team' $T/said
+        kfs diff . --at daily 2> $T/said; grep 'warning.*/Shared/partowner/team' $T/said
+        mkdir plain; kfs get -r --at now plain $T/plain 2> $T/said; test -z "$(grep 'not follow' $T/said)"
         fails 'snapshot name' kfs snapshot create a@b; kfs snapshot create daily --share team"#;
     owner.run(body, &[]);
     let body = r#"team=Shared/partowner/team; grep one $team/.kfs-history/partowner@daily/plan

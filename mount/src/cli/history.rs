@@ -117,7 +117,6 @@ pub(super) fn get(WithAt { mut args, at }: WithAt<TransferArgs>) -> anyhow::Resu
     connection::read(Location::find(&args.access, &args.paths[..sources])?, async |home, paths| {
         args.paths[..sources].clone_from_slice(paths);
         let tree = past::enter(home, paths, &at, &Terminal::default()).await?;
-        past::warn_of_shares(home, &tree, paths, &Terminal::default()).await?;
         transfer::get(&tree, &args).await
     })
 }

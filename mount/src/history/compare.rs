@@ -1,6 +1,6 @@
 //! Compares two states of the tree by their metadata. Only files of different namespaces are downloaded.
 
-use crate::remote::place::device_number;
+use crate::remote::place::{device_number, may_link_to_share, unfollowed_warning};
 use crate::remote::{RemoteError, Tree, Visited, child, walk};
 use crate::report::{Reporter, Work};
 use futures_util::TryStreamExt;
@@ -46,6 +46,12 @@ pub async fn changes(
                 ((!is_same).then_some(Change::Modified), after)
             }
         };
+        let tree = if pair.after.is_some() { new } else { old };
+        if may_link_to_share(attr)
+            && let Some(warning) = unfollowed_warning(&tree.readlink(attr.ino).await?)
+        {
+            reporter.notice(warning);
+        }
         let is_dir = |attr: &Option<Attr>| attr.as_ref().is_some_and(|attr| attr.kind == FileKind::Dir);
         let children =
             if is_dir(&pair.before) && is_dir(&pair.after) { pair.children(old, new).await? } else { Vec::new() };

@@ -3,7 +3,6 @@
 use super::when::{Moment, describe};
 use super::{original, snapshots};
 use crate::remote::Tree;
-use crate::remote::place::path_of;
 use crate::report::Reporter;
 use crate::text::shown;
 use anyhow::{Result, ensure};
@@ -69,24 +68,6 @@ pub async fn select(
         [path] => Ok((follow(live, path, mark, reporter).await?, mark)),
         _ => Ok((live.at(mark), mark)),
     }
-}
-
-/// For commands that read whole directories of `past`, where a share is only a symlink.
-pub async fn warn_of_shares(home: &Tree, past: &Tree, paths: &[OsString], reporter: &dyn Reporter) -> Result<()> {
-    let shares = Vec::from_iter(snapshots::owned_shares(home).await?.iter().map(path_of));
-    if shares.is_empty() || home.enter_all(paths).await?.root != home.root {
-        return Ok(());
-    }
-    for path in paths {
-        if past.find(path).await?.is_some_and(|attr| attr.kind == FileKind::Dir) {
-            reporter.notice(format!(
-                "warning: --at does not follow links into shares; run the command for each one that you need: {}",
-                shares.join(", ")
-            ));
-            break;
-        }
-    }
-    Ok(())
 }
 
 /// The tree at `mark`. If `path` had another name then, it leads to what had that name.

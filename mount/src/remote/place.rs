@@ -39,6 +39,22 @@ pub fn is_link_target(target: &[u8]) -> bool {
     target.strip_prefix(ALIAS.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"))
 }
 
+/// The path of the share that a symlink with this target leads to, escaped for messages.
+pub fn linked_path(target: &[u8]) -> Option<String> {
+    is_link_target(target).then(|| format!("/{SHARED}{}", printable(&target[ALIAS.len()..])))
+}
+
+/// Whether the target is worth reading. Shares do not nest.
+pub fn may_link_to_share(attr: &Attr) -> bool {
+    attr.kind == FileKind::Symlink && attr.size > ALIAS.len() as u64 && !attr.ino.namespace().is_share()
+}
+
+/// The warning for a symlink in a past tree, if it leads to a share.
+pub fn unfollowed_warning(target: &[u8]) -> Option<String> {
+    let share = linked_path(target)?;
+    Some(format!("warning: --at does not follow links into shares; run the command for {share} if you need it"))
+}
+
 /// The mode of the link that stands for the folder itself. A restore keeps it, but no system call can give it to a copy.
 pub const PRIMARY_LINK_MODE: u32 = 0o1777;
 

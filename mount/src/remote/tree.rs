@@ -61,6 +61,10 @@ impl Tree {
         Tree { mark: Some(mark), ..self.clone() }
     }
 
+    pub fn is_past(&self) -> bool {
+        self.mark.is_some()
+    }
+
     /// A tree in which `path` leads to `ino`. It resolves only that path and those below it.
     pub fn rooted_at(&self, path: &OsStr, ino: Ino) -> Result<Tree, RemoteError> {
         Ok(Tree { root: ino, depth: super::names(path)?.len(), ..self.clone() })

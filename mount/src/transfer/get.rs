@@ -5,6 +5,7 @@ use super::download::{Download, Overwritten, only_mtime};
 use super::flow::{Flow, Rate};
 use super::partial::{Partial, remove_expired};
 use super::{Options, ResumeKey, is_large};
+use crate::remote::place::{may_link_to_share, unfollowed_warning};
 use crate::remote::{Entry, TEMPORARY_PREFIX, Tree, Visited, is_temporary, pipeline, walk};
 use crate::report::{Reporter, Work};
 use crate::text::{printable, shown};
@@ -174,7 +175,14 @@ impl<'a> Get<'a> {
         );
         let scratch = Scratch(target.with_file_name(format!("{TEMPORARY_PREFIX}{}", proto::SessionId::random())));
         if attr.kind == FileKind::Symlink {
-            std::os::unix::fs::symlink(OsStr::from_bytes(&tree.readlink(attr.ino).await?), &scratch.0)?;
+            let link = tree.readlink(attr.ino).await?;
+            if tree.is_past()
+                && may_link_to_share(attr)
+                && let Some(warning) = unfollowed_warning(&link)
+            {
+                self.reporter.notice(warning);
+            }
+            std::os::unix::fs::symlink(OsStr::from_bytes(&link), &scratch.0)?;
             return self.install(&scratch.0, target, attr);
         }
         let lane = &self.flow.admit(attr.size).await;

@@ -58,7 +58,6 @@ pub async fn run(home: &Tree, args: &DiffArgs, sync: &FolderSync) -> anyhow::Res
         let name = shown.trim_start_matches('/');
         return print_patch(&diff.unified_diff().header(&format!("a/{name}"), &format!("b/{name}")).to_string());
     }
-    past::warn_of_shares(home, &old, from_ref(path), &Terminal::default()).await?;
     let print = |path: &OsStr, change, attr: &Attr| print_change(path, change, attr, args.json);
     compare::changes((&old, &new), Pair { path: path.clone(), before, after }, &Terminal::default(), print).await
 }

@@ -1,7 +1,9 @@
 //! Follows a path into the share that holds it. A [`Tree`] covers one namespace, but takes paths as the user typed them.
 
 use super::Tree;
-use crate::remote::place::{ALIAS, PRIMARY_LINK_MODE, Place, SHARED, is_link_target, is_visible, locate};
+use crate::remote::place::{
+    ALIAS, PRIMARY_LINK_MODE, Place, SHARED, is_link_target, is_visible, locate, may_link_to_share,
+};
 use crate::remote::session::{Session, SessionError};
 use crate::remote::{RemoteError, Visited, child, names, walk};
 use crate::text::shown;
@@ -102,7 +104,7 @@ impl Tree {
     }
 
     pub async fn is_share_link(&self, attr: &Attr) -> Result<bool, RemoteError> {
-        let may_be = self.reaches_shares() && attr.kind == FileKind::Symlink && attr.size > ALIAS.len() as u64;
+        let may_be = self.reaches_shares() && may_link_to_share(attr);
         Ok(may_be && is_link_target(&self.readlink(attr.ino).await?))
     }
 
