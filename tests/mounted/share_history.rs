@@ -32,6 +32,7 @@ fn a_snapshot_covers_owned_shares_and_leaves_their_own_snapshots_alone() {
         kfs get -r --at daily . $T/copy 2> $T/said; grep 'warning.*/Shared/partowner/team' $T/said
         kfs diff . --at daily 2> $T/said; grep 'warning.*/Shared/partowner/team' $T/said
         mkdir plain; kfs get -r --at now plain $T/plain 2> $T/said; test -z "$(grep 'not follow' $T/said)"
+        login kfs du / 2> $T/said; grep 'leaves out.*/Shared/partowner/team' $T/said
         fails 'snapshot name' kfs snapshot create a@b; kfs snapshot create daily --share team"#;
     owner.run(body, &[]);
     let body = r#"team=Shared/partowner/team; grep one $team/.kfs-history/partowner@daily/plan

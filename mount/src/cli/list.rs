@@ -157,6 +157,9 @@ pub(super) async fn du(remote: &Tree, args: &DuArgs) -> anyhow::Result<()> {
     let remote = remote.enter(&args.path).await?;
     let top = remote.resolve(&args.path).await?;
     let usage = Usage::measure(&remote, &top, &Terminal::default().progress(Work::Entries("listing"))).await?;
+    for share in usage.omitted_shares(&remote).await? {
+        proto::errln!("kfs: the total leaves out the linked share {share}; run `kfs du` on that path");
+    }
     let (bytes, files, dirs) = (usage.bytes(), usage.files(), usage.directories);
     if args.json {
         outln!("{}", json!({ "bytes": bytes, "files": files, "directories": dirs }))?;

@@ -1,10 +1,11 @@
 //! Adds up the space and the entries below a path.
 
+use super::place::{linked_path, may_link_to_share};
 use super::{RemoteError, Tree, Visited, walk};
 use indicatif::ProgressBar;
 use proto::Ino;
 use proto::message::{Attr, FileKind};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub struct Usage {
@@ -13,6 +14,8 @@ pub struct Usage {
     bytes: u64,
     /// The sizes of the files with several names. Each counts once.
     linked: BTreeMap<Ino, u64>,
+    /// The symlinks that may lead to shares.
+    symlinks: Vec<Ino>,
 }
 
 impl Usage {
@@ -32,10 +35,29 @@ impl Usage {
             total.files += usage.files;
             total.bytes += usage.bytes;
             total.linked.extend(usage.linked);
+            total.symlinks.extend(usage.symlinks);
             Ok(())
         };
         walk(roots, progress, visit, add).await?;
         Ok(total)
+    }
+
+    /// The shares that the measured tree links to, escaped for messages. Their files are not counted.
+    pub async fn omitted_shares(&self, tree: &Tree) -> Result<BTreeSet<String>, RemoteError> {
+        let visit = |ino: Ino| async move {
+            match tree.readlink(ino).await {
+                Ok(target) => Ok(Visited::leaf(linked_path(&target))),
+                Err(RemoteError::NotFound { .. }) => Ok(Visited::leaf(None)),
+                Err(error) => Err(error),
+            }
+        };
+        let mut shares = BTreeSet::new();
+        let add = |share: String| {
+            shares.insert(share);
+            Ok(())
+        };
+        walk(self.symlinks.clone(), &ProgressBar::hidden(), visit, add).await?;
+        Ok(shares)
     }
 
     pub fn files(&self) -> u64 {
@@ -52,6 +74,7 @@ impl Usage {
             self.directories += 1;
             return Some(attr.ino);
         }
+        self.symlinks.extend(may_link_to_share(attr).then_some(attr.ino));
         if attr.nlink > 1 {
             self.linked.insert(attr.ino, attr.allocated);
         } else {
