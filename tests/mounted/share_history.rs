@@ -36,6 +36,7 @@ fn a_snapshot_covers_owned_shares_and_leaves_their_own_snapshots_alone() {
         fails 'snapshot name' kfs snapshot create a@b; kfs snapshot create daily --share team"#;
     owner.run(body, &[]);
     let body = r#"team=Shared/partowner/team; grep one $team/.kfs-history/partowner@daily/plan
+        echo x > $team/gone; kfs versions $team/gone; rm $team/gone; fails 'only the owner' kfs history purge --yes $team/gone
         kfs snapshot create mine; fails 'does not contain' kfs restore $team/plan --at mine"#;
     member.run(body, &[]);
     let body = r#"kfs snapshot delete daily; test "$(kfs snapshot list --share team | awk '{ print $3 }')" = daily

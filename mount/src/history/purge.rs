@@ -12,7 +12,7 @@ use crate::text::shown;
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use proto::Ino;
-use proto::message::{FileKind, FormerEntry, HistoryRequest, Refusal, Version};
+use proto::message::{FileKind, FormerEntry, HistoryRequest, Refusal, Role, ShareInfo, Version};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::time::Duration;
@@ -50,7 +50,16 @@ impl Purge {
         let (entries, versions) = (entries?, versions?);
         ensure!(entries.last().is_none_or(|last| !last.was_renamed), "it was renamed; delete and purge its new name");
         let listed = Vec::from_iter(versions.iter().map(|named| &named.version));
-        let mut purges = vec![Purge::collect(&tree, path, &entries, &listed, reporter).await?];
+        let collected = Purge::collect(&tree, path, &entries, &listed, reporter).await;
+        if collected.is_err() && tree.root.namespace().is_share() {
+            let is_foreign =
+                |share: &ShareInfo| share.namespace == tree.root.namespace() && share.role != Some(Role::Owner);
+            ensure!(
+                !home.session.shares().await?.iter().any(is_foreign),
+                "permission denied: only the owner of a share can purge its history; `kfs shares` names the owner"
+            );
+        }
+        let mut purges = vec![collected?];
 
         if let Some(original) = original? {
             let mut entries = Vec::new();
