@@ -73,7 +73,8 @@ impl Purge {
         }
         purges.retain(|purge| !purge.inodes.is_empty() || !purge.survivors.is_empty());
         if purges.is_empty() {
-            return Err(versions::not_in_history(&tree, path).await);
+            let oldest = tree.session.manage(HistoryRequest::Usage).await?.oldest;
+            bail!("no such file or directory in the history since {}", super::when::local_time(oldest));
         }
         Ok(purges)
     }

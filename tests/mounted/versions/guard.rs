@@ -20,6 +20,7 @@ fn a_purge_removes_every_version_of_one_path_and_nothing_else() {
         kfs snapshot delete s
         fails --yes kfs history purge secret
         for path in secret keys team/token; do kfs history purge --yes $path; fails 'no such file' kfs undelete $path; done
+        fails 'cannot purge /secret: no such file' kfs history purge --yes secret
         kfs get -r --at $id / "$1/past"; test "$(cd "$1"; find past -type f)" = past/report
         test "$(cat "$1/past/report" moved | xargs)" = '1 1'
         kfs versions moved
