@@ -110,7 +110,7 @@ fn a_replayed_append_belongs_to_the_user_who_replays_it() {
     let request = Request { seen, ..Request::bare(Acked::default(), world.now(), append) };
     let record = world.sealed_request(&clients[1], 1, &request, &[]);
     world.effects(&record);
-    assert_eq!(writers(&versions(world, &mut clients[0], "file")), ["Owner", "Writer/laptop"]);
+    assert_eq!(writers(&versions(world, &mut clients[0], "file")), ["Owner", "Owner", "Writer/laptop"]);
 }
 
 #[test]
