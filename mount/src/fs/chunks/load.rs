@@ -4,6 +4,7 @@ use super::Chunks;
 use super::blocks::BlockState;
 use crate::client::{Download, Patience, Reader};
 use crate::fs::context::{Extent, Part};
+use futures_util::FutureExt;
 use proto::chunk::ChunkName;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
@@ -74,8 +75,8 @@ impl Chunks {
         download: Option<Download>,
         reader: Option<Reader>,
     ) {
-        let chunks = self.clone();
-        proto::task::spawn_on(self.context.runtime(), async move {
+        let (chunks, has_begun) = (self.clone(), download.is_some());
+        let mut load = Box::pin(async move {
             let patience = Patience::within(chunks.context.config().close_timeout);
             // What cannot be fetched ahead will be asked for, and then says why.
             let _ = match download {
@@ -87,5 +88,10 @@ impl Chunks {
             };
             drop(slot);
         });
+        // The first poll marks the chunk as loading. If it arrived before that, a reader would download it again.
+        let _runtime = self.context.runtime().enter();
+        if !has_begun || tokio::task::unconstrained(&mut load).now_or_never().is_none() {
+            proto::task::spawn_on(self.context.runtime(), load);
+        }
     }
 }
