@@ -374,7 +374,8 @@ fn a_listing_that_is_asked_for_again_does_not_bring_a_cut_back() {
     let plan = |seed| {
         let steps = [Step::Create(at)].into_iter().chain((0..5).flat_map(visit)).collect();
         let mut plan = Plan { clients: vec![vec![steps]], journal: true, pace_ms: 0, ..quiet(seed) };
-        (plan.net.reply_lost, plan.servers.pause_ms) = (300, None);
+        // Only a nearby client goes on before its listing has arrived.
+        (plan.net.delay_us, plan.net.reply_lost, plan.servers.pause_ms) = (1, 300, None);
         plan
     };
     let shows_it = |plan: &Plan| run_with(plan, false, Some(Bug::RepeatedViewShowsLater)).violation.is_some();

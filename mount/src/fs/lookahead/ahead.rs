@@ -130,8 +130,8 @@ impl Ahead {
 impl Lookahead {
     /// A name of the directory was not known: the next ones shall be.
     ///
-    /// If it requests a listing, it also sends and returns the lookup. They share a record, and so do their replies: a
-    /// second record would miss Kafka's fetch, and delay the next lookup by a round trip.
+    /// If it requests a listing, it also sends and returns the lookup. At a distance they share a record, because a
+    /// second reply would miss Kafka's fetch and cost a round trip. Nearby, the lookup does not wait for the listing.
     pub(super) fn look_around(self: &Arc<Self>, dir: Ino, name: &Name) -> Option<Submitted> {
         if self.meta.with_large_dir(dir, |_, _| ()).is_some() {
             return None;
@@ -165,7 +165,11 @@ impl Lookahead {
             true => View::Walk { dirs: vec![dir], limit: CHAIN_ENTRIES },
             false => page_view(dir, after, limit),
         };
-        let mut sent = self.context.client().look_ahead(vec![View::Lookup { dir, name: name.clone() }, listing]);
+        let (client, views) = (self.context.client(), [View::Lookup { dir, name: name.clone() }, listing]);
+        let mut sent = match client.trips().least_ms >= FAR_MS {
+            true => client.look_ahead(views.into()),
+            false => views.map(|view| client.submit(Op::View(view), Bytes::new())).into(),
+        };
         let asked = sent.pop()?;
         self.context.take_ahead(self, asked, move |lookahead, reply| {
             let is_unleased =
