@@ -11,7 +11,8 @@ const PRELUDE: &str = r#"
 impl User {
     /// Runs a script in the folder `a`, with that folder's login.
     fn in_folder(&self, script: &str) {
-        shared().shell(&[PRELUDE, script].concat()).arg(self.home.path()).finish().unwrap();
+        let mut shell = shared().shell(&[PRELUDE, script].concat()).arg(self.home.path()).command;
+        harness::command::run(&mut shell, harness::command::SCRIPT_BOUND).unwrap().done().unwrap();
     }
 }
 
