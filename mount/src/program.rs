@@ -618,7 +618,8 @@ async fn open(prepared: &Prepared, options: &MountOptions, extra: &ExtraOptions)
 
 /// Makes the client show the tree at a past moment.
 async fn pin(client: &Client, at: &Moment) -> anyhow::Result<()> {
-    let mark = at.clone().for_client(client).resolve(&Session::Direct(client.clone())).await?;
+    // A mount that restarts must show the same tree.
+    let mark = at.clone().fixed().for_client(client).resolve(&Session::Direct(client.clone())).await?;
     anyhow::ensure!(
         mark.id != MarkId::LEGACY,
         "a version from before the upgrade cannot be mounted; use `kfs get --at`"

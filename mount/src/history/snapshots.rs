@@ -99,7 +99,7 @@ async fn mark_in_share(home: &Tree, share: &Session, at: Option<&Moment>, mark: 
         [When::Snapshot(name), ..] if exists(&home.session, name).await? => {
             When::Snapshot(part_name(&home.session.user_key(None).await?.name, name))
         }
-        [.., time @ (When::Time(_) | When::Now)] => time.clone(),
+        [.., time @ When::Time(_)] => at.selector(time),
         _ => When::Time(mark.time),
     };
     Ok(share.find_mark(when).await?)

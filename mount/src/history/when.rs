@@ -26,6 +26,7 @@ pub struct Moment {
     text: String,
     /// A word such as `3pm` is a snapshot if one has that name, and otherwise a time.
     readings: Result<Vec<When>, Invalid>,
+    is_now: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,10 +51,11 @@ impl From<String> for Moment {
 impl Moment {
     pub async fn find(&self, session: &Session) -> Result<Option<Mark>, SessionError> {
         for when in self.readings() {
+            let selector = self.selector(when);
             if is_recent(when) {
                 session.barrier().await?;
             }
-            if let Some(mark) = session.find_mark(when.clone()).await? {
+            if let Some(mark) = session.find_mark(selector).await? {
                 return Ok(Some(mark));
             }
         }
@@ -111,6 +113,18 @@ impl Moment {
         self.readings.as_deref().unwrap_or_default()
     }
 
+    /// What to ask the server for one of the readings.
+    ///
+    /// A fresh `now` is the current tree. As a time, it would round down to an older mark after any later change.
+    pub fn selector(&self, reading: &When) -> When {
+        if self.is_now && is_recent(reading) { When::Now } else { reading.clone() }
+    }
+
+    /// Makes `now` an ordinary time, which selects the same mark whenever it is resolved.
+    pub fn fixed(self) -> Moment {
+        Moment { is_now: false, ..self }
+    }
+
     /// `zoned_now` is `now` for the phrase parser, which alone needs the time zone database.
     fn parse<Z: TimeZone>(text: String, now: &DateTime<Z>, zoned_now: impl FnOnce() -> jiff::ZonedDateTime) -> Moment {
         let as_phrase = || {
@@ -125,7 +139,7 @@ impl Moment {
             Err(Invalid::Syntax) => as_phrase().map(|when| vec![when]),
             exact => exact.map(|when| vec![when]),
         };
-        Moment { text, readings }
+        Moment { is_now: phrase::normalize(&text) == "now", text, readings }
     }
 }
 
@@ -255,6 +269,19 @@ mod tests {
         ] {
             let secs = DateTime::parse_from_rfc3339(utc).expect("valid").timestamp();
             assert_eq!(parsed(text), Ok(When::Time(Time { secs, nanos: 0 })), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_a_fresh_now_selects_the_current_tree() {
+        let moment = |text: &str, hours: i64| {
+            Moment::parse(text.into(), &(Local::now() + TimeDelta::hours(hours)), jiff::ZonedDateTime::now)
+        };
+        let selectors = |moment: &Moment| Vec::from_iter(moment.readings().iter().map(|when| moment.selector(when)));
+        assert_eq!(selectors(&moment("now", 1)), [When::Now]);
+        assert_eq!(selectors(&moment("Now", 1)), [When::Snapshot("Now".into()), When::Now]);
+        for time in [moment("now", -1), moment("now", 1).fixed(), moment("1s ago", 1)] {
+            assert!(matches!(selectors(&time)[..], [When::Time(_)]), "{time:?}");
         }
     }
 

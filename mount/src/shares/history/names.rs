@@ -136,8 +136,7 @@ impl Sources<'_> {
 
 /// `when` is a reading of `name`.
 pub async fn find_mark(fs: &Fs, name: &str, when: &When, patience: &Patience) -> Result<Option<Mark>, FsError> {
-    // Any change after the time of the lookup would make that time select an older mark.
-    let selector = if name == "now" && is_recent(when) { When::Now } else { when.clone() };
+    let selector = Moment::from(name.to_owned()).selector(when);
     if is_recent(when) {
         fs.call_extended(Extension::CARRIER, Extension::Barrier, patience).await?;
     }
