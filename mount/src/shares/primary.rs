@@ -25,9 +25,9 @@ pub async fn make_primary(home: &Tree, path: &OsStr, reporter: &dyn Reporter) ->
     let is_target = |share: &ShareInfo| is_own(share, home.root) && link_target(share) == target;
     let share = shares.into_iter().find(is_target).with_context(no_link)?;
     // The old tag goes first, so that an interruption never leaves two.
-    for other in home.primary_links(&target, &reporter.progress(Work::Entries("searching"))).await? {
-        if other.ino != link.ino {
-            home.call(path, chmod(other.ino, 0o777)).await?;
+    for (other, other_target) in home.primary_links(&reporter.progress(Work::Entries("searching"))).await? {
+        if other_target == target && other != link.ino {
+            home.call(path, chmod(other, 0o777)).await?;
         }
     }
     home.call(path, chmod(link.ino, PRIMARY_LINK_MODE)).await?;

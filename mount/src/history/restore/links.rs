@@ -6,18 +6,19 @@ use super::Mode;
 use super::entry::{Entry, Restorer};
 use crate::history::renames::path_of;
 use crate::remote::place::PRIMARY_LINK_MODE;
-use crate::remote::{RemoteError, wrong};
+use crate::remote::{RemoteError, Tree, wrong};
 use crate::report::Reporter;
 use crate::text::{quoted, shown};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use indicatif::ProgressBar;
 use proto::Ino;
-use proto::message::{Mark, Op, RenameHow, Upload};
+use proto::message::{Attr, Mark, Op, RenameHow, Upload};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
+use tokio::sync::OnceCell;
 
 #[derive(Default)]
 pub struct Links {
@@ -28,6 +29,39 @@ pub struct Links {
     /// The old and the current paths of the links that have moved, and whether they are back.
     moved: RefCell<Vec<(OsString, OsString, bool)>>,
     recreated: RefCell<Vec<Recreated>>,
+    primaries: Primaries,
+}
+
+/// The home's primary links. Finding them walks the whole home, so a restore does that at most once.
+#[derive(Default)]
+struct Primaries {
+    searched: OnceCell<()>,
+    by_target: RefCell<BTreeMap<Bytes, Vec<Ino>>>,
+}
+
+impl Primaries {
+    fn add(&self, link: Ino, target: Bytes) {
+        self.by_target.borrow_mut().entry(target).or_default().push(link);
+    }
+
+    async fn find(&self, live: &Tree, path: &OsStr, target: &[u8]) -> Result<Option<Attr>, RemoteError> {
+        self.searched.get_or_try_init(|| self.search(live)).await?;
+        let links = self.by_target.borrow().get(target).cloned().unwrap_or_default();
+        for link in links.into_iter().rev() {
+            // The link may have been moved or deleted since the search.
+            if let Some(attr) = live.linked_inode(path, link).await? {
+                return Ok(Some(attr));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn search(&self, live: &Tree) -> Result<(), RemoteError> {
+        for (link, target) in live.primary_links(&ProgressBar::hidden()).await? {
+            self.add(link, target);
+        }
+        Ok(())
+    }
 }
 
 /// A link that had been deleted.
@@ -52,6 +86,9 @@ impl Links {
         let Some(now) = self.find_moved(restorer, entry, target).await? else {
             restorer.refuse_share(entry).await?;
             let ino = restorer.file(entry).await?;
+            if entry.old.mode == PRIMARY_LINK_MODE {
+                self.primaries.add(ino, Bytes::copy_from_slice(target));
+            }
             self.recreated.borrow_mut().push(Recreated { path: entry.path.clone(), mark: entry.mark });
             return Ok(ino);
         };
@@ -120,7 +157,7 @@ impl Links {
         }
         // An undelete gives a link a new inode.
         if entry.old.mode == PRIMARY_LINK_MODE
-            && let Some(link) = live.primary_links(target, &ProgressBar::hidden()).await?.pop()
+            && let Some(link) = Box::pin(self.primaries.find(live, &entry.path, target)).await?
         {
             return path_of(live, OsStr::new("/"), link).await;
         }

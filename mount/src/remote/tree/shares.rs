@@ -7,6 +7,7 @@ use crate::remote::place::{
 use crate::remote::session::{Session, SessionError};
 use crate::remote::{RemoteError, Visited, child, names, walk};
 use crate::text::shown;
+use bytes::Bytes;
 use futures_util::future::{join_all, try_join};
 use indicatif::ProgressBar;
 use proto::message::{Attr, FileKind, Listed};
@@ -108,25 +109,25 @@ impl Tree {
         Ok(may_be && is_link_target(&self.readlink(attr.ino).await?))
     }
 
-    /// Searches the whole tree for the primary links with this target.
-    pub async fn primary_links(&self, target: &[u8], progress: &ProgressBar) -> Result<Vec<Attr>, RemoteError> {
+    /// Searches the whole tree for the primary links and their targets.
+    pub async fn primary_links(&self, progress: &ProgressBar) -> Result<Vec<(Ino, Bytes)>, RemoteError> {
         let visit = |attr: Attr| async move {
             let mut children = Vec::new();
             let add = |Listed { attr, .. }: Listed| {
                 let is_primary = (attr.kind, attr.mode) == (FileKind::Symlink, PRIMARY_LINK_MODE);
                 children.extend((is_primary || attr.kind == FileKind::Dir).then_some(attr));
             };
-            let is_match = match attr.kind {
-                FileKind::Dir => self.scan(attr.ino, add).await.map(|()| false),
-                _ => self.readlink(attr.ino).await.map(|found| found == target),
+            let link = match attr.kind {
+                FileKind::Dir => self.scan(attr.ino, add).await.map(|()| None),
+                _ => self.readlink(attr.ino).await.map(|target| Some((attr.ino, target))),
             };
-            match is_match {
+            match link {
                 Err(RemoteError::NotFound { .. }) => Ok(Visited::leaf(None)),
-                is_match => is_match.map(|is_match| Visited { output: is_match.then_some(attr), children }),
+                link => link.map(|output| Visited { output, children }),
             }
         };
         let mut found = Vec::new();
-        let add = |link: Attr| {
+        let add = |link: (Ino, Bytes)| {
             found.push(link);
             Ok(())
         };
