@@ -153,3 +153,21 @@ fn one_undelete_brings_back_a_removed_directory_still_shared() {
         mv work/team moved; fails 'share has moved' kfs restore work --at before; test -z "$(ls work)""#;
     owner("dirundelete").run(body, &[]);
 }
+
+#[test]
+fn a_restore_finds_each_share_that_was_undeleted_and_moved() {
+    let body = r#"mkdir work/other; touch work/other/note; kfs share work/other dirfinder2; kfs snapshot create before
+        for name in team other; do login kfs rm /work/$name; kfs undelete work/$name; mv work/$name work/$name.moved; done
+        kfs restore work --at before; test "$(ls work | xargs)" = 'other team'
+        grep one work/team/sub/plan; test -e work/other/note"#;
+    owner("dirfinder").run(body, &[]);
+}
+
+#[test]
+fn the_primary_link_outranks_an_older_link_in_the_past() {
+    let user = owner("dirranker");
+    let body = r#"cd "$1"; ln -s .kfs-shared/dirranker/team older; touch -h -d 2020-01-01 older; sync .
+        cd "$2"; test ! -L work/team
+        cd .kfs-history/now; test -L older; test ! -L work/team; grep one work/team/sub/plan"#;
+    user.run(body, &[mount("dirranker", &user.state, "").path(), mount_again("dirranker", &user, "").path()]);
+}

@@ -98,6 +98,11 @@ impl Choices {
     }
 }
 
+/// The lowest wins. Only whole seconds count, because `tar` rounds a copy's time down.
+pub fn rank(link: &Stat) -> (bool, i64) {
+    (link.mode != PRIMARY_LINK_MODE, link.mtime.secs)
+}
+
 impl Link {
     pub fn is_primary(&self) -> bool {
         self.stat.mode == PRIMARY_LINK_MODE
@@ -108,9 +113,8 @@ impl Link {
         self.stat.nlink > 1
     }
 
-    /// The lowest wins. Only whole seconds count, because `tar` rounds a copy's time down.
     pub fn rank(&self) -> (bool, i64) {
-        (!self.is_primary(), self.stat.mtime.secs)
+        rank(&self.stat)
     }
 
     pub fn is_at(&self, dir: u64, name: &[u8]) -> bool {

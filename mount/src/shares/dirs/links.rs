@@ -1,6 +1,6 @@
 //! Recognises the user's links to their own shares, and follows the chosen ones as any client moves or removes them.
 
-use super::choice::{Choices, Link};
+use super::choice::{Choices, Link, rank};
 use super::search::Search;
 use crate::client::Patience;
 use crate::error::FsError;
@@ -78,7 +78,7 @@ impl Links {
         let is_dir = match self.locate(share, Reach::Nearby, patience).await? {
             Some(live) if live.stat.ino == attr.ino.0 => attr.nlink == 1 || live.name == *name,
             _ if self.choices().has_lost(attr.ino.0) => false,
-            Some(live) if live.stat.mtime <= attr.mtime => {
+            Some(live) if live.rank() <= rank(&past.stat(attr)) => {
                 unless_removed(past.getattr(Ino(live.stat.ino)).await)?.is_none()
             }
             _ => true,
