@@ -883,7 +883,7 @@ impl Filesystem for KfsFuse {
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let ino = self.inodes.to_fs(ino);
         if let Some(call) = self.helper_call(req) {
-            return call.getxattr(ino, name, reply);
+            return call.getxattr(ino, name, size, reply);
         }
         if is_past(ino.0) {
             return self.getxattr_past(req, ino, name.as_bytes().to_vec(), size, reply);

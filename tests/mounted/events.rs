@@ -180,6 +180,26 @@ fn read_only_files_and_mounts_of_a_moving_subdirectory_get_closes() {
 }
 
 #[test]
+#[cfg_attr(unprivileged, ignore = "needs root to give a directory to another user")]
+fn events_arrive_below_other_owners_directories_with_acls() {
+    let user = User::new("evacl");
+    let setup = "mkdir -p named/plain/in; chmod 750 named; chmod 755 named/plain; chown 4321:4321 named named/plain
+        setfacl -m u:0:rx named; setfacl -dm u:5:r named/plain; sync .";
+    user.run(setup, &[]);
+    // Without these capabilities, the kernel checks the helper like a plain user's.
+    let script = r#"caps=-dac_override,-dac_read_search
+        exec setpriv --bounding-set=$caps --inh-caps=$caps kfs-mount -o notify "$SOURCE" "$1""#;
+    let dir = shared().mountpoint().unwrap();
+    let mounting = shared().shell(script).arg(&dir).env("SOURCE", shared().source("evacl"));
+    let mount = Mount::start(mounting.env("KFS_PASSWORD_FILE", shared().password_file("evacl")), dir).unwrap();
+    let mut watcher = Watcher::inotifywait(&mount, "-e create,close_write named/plain/in");
+    user.run("setfacl -m u:6:x named named/plain; echo 1 > named/plain/in/f", &[]);
+    watcher.sees(&["CREATE named/plain/in/f", "CLOSE named/plain/in/f"]);
+    let acls = "getfacl -n named named/plain";
+    assert_eq!(sh(mount.path(), acls, &[]).unwrap(), user.run(acls, &[]));
+}
+
+#[test]
 fn a_share_gives_events_to_its_owner_and_to_a_reader() {
     let (owner, reader) = (User::with_options("evowner", "notify"), User::with_options("evreader", "notify"));
     owner.run("mkdir -p work/team; kfs share work/team evreader", &[]);

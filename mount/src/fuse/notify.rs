@@ -1,7 +1,7 @@
 //! Answers the calls of the `notify` helper from memory. None reaches the server, and the kernel may cache no reply.
 
 use super::KfsFuse;
-use super::convert::{empty_reply, file_attr};
+use super::convert::{empty_reply, file_attr, xattr_reply};
 use crate::fs::{ROOT, Stat, acl_kind};
 use crate::notify::{Answer, Emitter, is_placeholder};
 use fuser::{
@@ -65,12 +65,20 @@ impl HelperCall<'_> {
         reply.opened(HELPER_HANDLE, FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_NOFLUSH);
     }
 
-    /// The kernel would cache a wrong "no ACL" for all processes. It caches no error, and root passes regardless.
-    pub fn getxattr(&self, ino: INodeNo, name: &OsStr, reply: ReplyXattr) {
-        let may_exist = acl_kind(name.as_bytes()).is_some()
-            && !crate::shares::is_virtual(ino.0)
-            && self.fuse.router.nearest(ino.0).may_have_acl(ino.0);
-        reply.error(if may_exist { Errno::EACCES } else { Errno::ENODATA });
+    /// Each permission check on another owner's inode asks for its ACL.
+    pub fn getxattr(&self, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        let Some(which) = acl_kind(name.as_bytes()).filter(|_| !crate::shares::is_virtual(ino.0)) else {
+            return reply.error(Errno::ENODATA);
+        };
+        match self.fuse.router.nearest(ino.0).last_acl(ino.0, which) {
+            Some(acl) => {
+                // The kernel then uses the ACL for this check only.
+                self.emitter.discard_attributes(ino.0);
+                xattr_reply(reply, Ok(acl), size);
+            }
+            // The kernel then checks the mode. It would cache `ENODATA` as "no ACL" for all processes.
+            None => reply.error(Errno::EAGAIN),
+        }
     }
 
     fn change(&self, dir: INodeNo, name: &OsStr) -> Result<(), Errno> {

@@ -3,6 +3,8 @@
 use super::Stat;
 use crate::fs::Fs;
 use crate::fs::meta::Found;
+use bytes::Bytes;
+use proto::message::AclKind;
 use proto::{Ino, Name};
 
 impl Fs {
@@ -15,8 +17,9 @@ impl Fs {
         self.stale_stat(self.ino(ino))
     }
 
-    pub(crate) fn may_have_acl(&self, ino: u64) -> bool {
-        self.root_volume().meta().last_attr(self.ino(ino)).is_none_or(|attr| attr.rights.is_some())
+    /// The ACL in the last cached attributes, which may be outdated.
+    pub(crate) fn last_acl(&self, ino: u64, which: AclKind) -> Option<Bytes> {
+        self.shown_acl(&self.root_volume().meta().last_attr(self.ino(ino))?, which).ok()
     }
 
     /// The inode under a name, if a lease covers that name.
