@@ -65,6 +65,14 @@ fn helper_of(mount: &Mount) -> String {
     sh(Path::new("/"), &format!("pgrep -x -P {} kfs-notify", mount.pid()), &[]).unwrap().trim().to_owned()
 }
 
+/// An event precedes the end of its call. A helper that has closed the directory and then sleeps has also replied.
+fn idle_helper_of(mount: &Mount) -> String {
+    let pid = helper_of(mount);
+    let script = format!(r#"test -z "$(find /proc/{pid}/fd -lname "$1*")"; grep '^State:.S' /proc/{pid}/status"#);
+    run::wait_for("an idle helper", READY_BOUND, || sh(Path::new("/"), &script, &[mount.path()]).ok()).unwrap();
+    pid
+}
+
 fn wait_gone(pid: &str) {
     run::wait_for("the helper's end", READY_BOUND, || fs::read_link(format!("/proc/{pid}/exe")).err()).unwrap();
 }
@@ -126,10 +134,8 @@ fn late_events_leave_the_names_that_programs_use_alone() {
     let mut watcher = Watcher::inotifywait(&mount, "-e create,delete,attrib .");
     user.run("mkdir d", &[]);
     watcher.sees(&["CREATE,ISDIR ./d"]);
-    let helper = helper_of(&mount);
+    let helper = idle_helper_of(&mount);
     let signal = |name: &str| user.run(&format!("kill -{name} {helper}"), &[]);
-    // A helper that has closed the directory is between two calls.
-    user.run(&format!("soon 'test ! -L /proc/{helper}/fd/3'"), &[]);
     signal("STOP");
     user.run("rmdir d; mkdir d end", &[]);
     let held = fs::File::open(mount.join("d")).unwrap();
@@ -227,7 +233,7 @@ fn events_outlast_a_dead_writer_an_outage_and_a_killed_helper() {
     cluster.kill_server();
     cluster.start_server().unwrap();
     watcher.sees(&["CLOSE ./before"]);
-    sh(writer.path(), &format!("sync .; kill -9 {}; echo 1 > after", helper_of(&mount)), &[]).unwrap();
+    sh(writer.path(), &format!("sync .; kill -9 {}; echo 1 > after", idle_helper_of(&mount)), &[]).unwrap();
     watcher.sees(&["CLOSE ./after"]);
 }
 
