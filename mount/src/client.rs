@@ -396,7 +396,8 @@ impl Client {
     }
 
     pub(crate) fn write_access(&self, ino: Ino) -> WriteAccess {
-        self.inner.session.writers.add(ino)
+        let slot = self.inner.open_files().and_then(|list| list.add(ino));
+        self.inner.session.writers.add(ino, slot)
     }
 
     /// One handle less; with the last one a nameless inode is released.

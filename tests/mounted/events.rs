@@ -5,6 +5,7 @@ use crate::shares::{User, mount_with};
 use harness::cluster::READY_BOUND;
 use harness::{Cluster, Mount, Process, Scratch, run, sh};
 use std::fs;
+use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 
@@ -275,4 +276,23 @@ fn watch_prints_finished_files_and_resumes_inside_a_moved_directory() {
     }
     user.run("kfs share in evwatch2", &[]);
     live.sees(&["reset"]);
+}
+
+#[test]
+fn a_killed_mounts_open_file_is_not_finished_by_the_replay() {
+    let user = User::new("evkilled");
+    let mut watcher = Watcher::start(&mut shared().kfs("evkilled", &["watch", "--closed", "/"]).command, "from cursor");
+    user.run("echo 1 > whole", &[]);
+    let mut half = fs::File::create(user.mount.join("half")).unwrap();
+    half.write_all(b"1").unwrap();
+    half.sync_all().unwrap();
+    user.mount.kill().unwrap();
+    drop(half);
+
+    let next = crate::shares::mount("evkilled", &user.state, "");
+    fs::write(next.join("last"), "1").unwrap();
+    let lines = watcher.until("/last").join("\n");
+    assert!(lines.contains("/whole") && lines.contains("rescan") && !lines.contains("/half"), "{lines}");
+    fs::write(next.join("half"), "12").unwrap();
+    watcher.until("/half");
 }

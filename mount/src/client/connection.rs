@@ -8,7 +8,7 @@ use super::account::Account;
 use super::auth::LoggedIn;
 use super::context::{ClientContext, lock};
 use super::core::Core;
-use super::journal::{Adopted, Journal, NameIndex, Turn};
+use super::journal::{Adopted, Journal, NameIndex, OpenFiles, Turn};
 use super::leases::Leases;
 use super::reservations::{InodePool, Quota};
 use super::retention::Retention;
@@ -177,6 +177,10 @@ impl Connection {
         while is_pending() && Instant::now() < deadline && !self.context.is_login_refused() {
             sleep(Duration::from_millis(10).min(limit)).await;
         }
+    }
+
+    pub fn open_files(&self) -> Option<OpenFiles> {
+        self.retention.journal().map(|journal| journal.open_files.clone())
     }
 
     pub async fn save_conflicts(&self) {

@@ -11,12 +11,14 @@
 
 mod conflict;
 mod file;
+mod open_files;
 mod paths;
 
 #[cfg(test)]
 mod tests;
 
 pub use conflict::{SetAside, set_aside};
+pub(crate) use open_files::{OpenFiles, OpenSlot};
 pub(crate) use paths::{Links, NameIndex};
 
 use super::core::Journaled;
@@ -68,6 +70,7 @@ pub(super) struct Journal {
     key: Key,
     clock: Clock,
     names: Arc<NameIndex>,
+    pub open_files: OpenFiles,
     state: Mutex<State>,
 }
 
@@ -253,6 +256,8 @@ impl Journal {
                 state.make_at_ms = Some(clock.now_ms() + MAKE_AGAIN_MS);
             }
         }
+        let open_files = OpenFiles::beside(&own_path);
+        open_files.adopt(&config.dir, &tag, |path| state.files.values().any(|file| file.path() == path));
         let journal = Journal {
             dir: config.dir.clone(),
             own_path,
@@ -261,6 +266,7 @@ impl Journal {
             key,
             clock: clock.clone(),
             names: Arc::default(),
+            open_files,
             state: Mutex::new(state),
         };
         (journal, adopted)
@@ -508,6 +514,7 @@ impl Journal {
                 tracing::warn!("cannot sync the journal {}: {error}", file.path().display());
             }
         }
+        self.open_files.close();
     }
 
     /// Writes to the own file, within its bound; rewrites it without what is over if that makes room.

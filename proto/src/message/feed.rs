@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// Except for `Writing`, the first request starts the namespace's feed, and a session that has sent one gets no more
-/// leases.
+/// Except for `Writing` and `Abandoned`, the first request starts the namespace's feed, and a session that has sent one
+/// gets no more leases.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum FeedRequest {
@@ -30,10 +30,13 @@ pub enum FeedRequest {
     Unclosed { ino: Ino },
     /// → `Files`: those of `files` that a restore has deleted, as far as the feed reaches back.
     DeletedByRestore { files: Vec<Ino> },
+    /// → `Files`: those of `files` that were unclosed in this session. A killed predecessor had them open, so the feed
+    /// records one rescan instead of their closes.
+    Abandoned { files: Vec<Ino> },
 }
 
 impl FeedRequest {
-    /// The most files in one request, and the most unclosed files of one session.
+    /// The most files in one request.
     pub const MAX_FILES: usize = 4096;
 
     /// Older state machines refuse the request with `NotUnderstood`.

@@ -8,13 +8,16 @@ use crate::client::retention::{EARLIER_WRITE_LOST, LOCK_LOST, Retention};
 use crate::client::session::Session;
 use crate::client::transfer::Uploader;
 use crate::client::types::{CallError, ConnectError};
-use proto::message::{Answer, Ended, Op};
+use proto::message::{Answer, Ended, Extension, FeedRequest, Op};
 use proto::planted::{Bug, planted};
-use proto::task;
+use proto::{Ino, Position, task};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::task::JoinHandle;
+
+/// A request fails if its session is replaced meanwhile.
+const REPORT_ATTEMPTS: usize = 8;
 
 #[derive(Clone)]
 pub struct Replayer {
@@ -40,6 +43,13 @@ impl Replayer {
         // Decided before the first wait, while `ended` describes the server's state.
         let unapplied: Vec<AdoptedEntry> =
             adopted.entries.into_iter().filter_map(|entry| self.settle_adopted(journal, entry, &ended)).collect();
+        let open_files = journal.open_files.clone();
+        let abandoned = open_files.abandoned();
+        // A server that has forgotten the killed mount would count each replayed write as a finished file.
+        let tracking = (!abandoned.is_empty()).then(|| {
+            let report = FeedRequest::Writing { files: Vec::new(), seen: Position::default() };
+            self.session.submit_extended_uncounted(Extension::CARRIER, Extension::Feed(report))
+        });
         for mut entry in unapplied {
             entry.op = self.with_content(&entry.op).await.map_err(|error| ConnectError::Left { error })?;
             let done_in = entry.done_in(&ended);
@@ -51,11 +61,16 @@ impl Replayer {
         }
         let (session, turn) = (Arc::clone(&self.session), turn.take());
         let finishing = async move {
-            for submitted in sent {
+            for submitted in tracking.into_iter().chain(sent) {
                 // The session saves a rejected change as a conflict.
                 let _ = submitted.await;
             }
             session.forget(ended);
+            // Only now, because a write that waits on the server could be overtaken.
+            for files in abandoned.chunks(FeedRequest::MAX_FILES) {
+                report_abandoned(&session, files).await;
+            }
+            open_files.forget_abandoned();
             drop(turn);
         };
         Ok(task::spawn(finishing))
@@ -115,5 +130,16 @@ impl Replayer {
         let mut op = op.clone();
         content::rename(&mut op, &names);
         Ok(op)
+    }
+}
+
+async fn report_abandoned(session: &Session, files: &[Ino]) {
+    for _ in 0..REPORT_ATTEMPTS {
+        let report = Extension::Feed(FeedRequest::Abandoned { files: files.to_vec() });
+        match session.submit_extended_uncounted(Extension::CARRIER, report).await {
+            Err(error) if error.refusal().is_none() => {}
+            // Older servers refuse it, and record no closes either.
+            _ => return,
+        }
     }
 }

@@ -443,3 +443,22 @@ fn fuzz_journal() {
         !pending.is_empty()
     });
 }
+
+#[test]
+fn files_left_open_are_abandoned_until_a_successor_has_reported_them() {
+    let dir = Dir::new();
+    let (killed, _) = dir.open();
+    let [first, _second, closed] = [2, 2, 3].map(|ino| killed.open_files.add(Ino(ino)));
+    drop((first, closed));
+    let _reused = killed.open_files.add(Ino(4));
+    assert!(dir.open().0.open_files.abandoned().is_empty(), "the mount is still running");
+    drop(killed);
+    assert_eq!(dir.open().0.open_files.abandoned(), [Ino(2), Ino(4)]);
+
+    let (last, _) = dir.open();
+    assert_eq!(last.open_files.abandoned(), [Ino(2), Ino(4)]);
+    last.open_files.forget_abandoned();
+    let _open = last.open_files.add(Ino(5));
+    last.close();
+    assert!(dir.files().is_empty());
+}

@@ -46,6 +46,11 @@ impl Client {
         self.inner.session.submit_extended_uncounted(Extension::CARRIER, report)
     }
 
+    /// The files that a killed mount left open, while its journal is being replayed.
+    pub(crate) fn abandoned_files(&self) -> Vec<Ino> {
+        self.inner.open_files().map(|list| list.abandoned()).unwrap_or_default()
+    }
+
     /// From now on, adds the time of each change and close report to `times`. Only the first call counts.
     pub(crate) fn record_times(&self, times: Arc<RequestTimes>) {
         self.inner.context.request_times.get_or_init(|| times);

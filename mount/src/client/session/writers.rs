@@ -3,6 +3,7 @@
 use super::waiter::Caller;
 use crate::client::context::lock;
 use crate::client::core::Entry;
+use crate::client::journal::OpenSlot;
 use proto::Ino;
 use proto::message::{Extension, Preflight, Promise, Push, Relocate};
 use std::collections::BTreeMap;
@@ -15,12 +16,13 @@ pub struct Writers(Arc<Mutex<BTreeMap<Ino, u32>>>);
 pub(crate) struct WriteAccess {
     writers: Writers,
     ino: Ino,
+    _slot: Option<OpenSlot>,
 }
 
 impl Writers {
-    pub(crate) fn add(&self, ino: Ino) -> WriteAccess {
+    pub(crate) fn add(&self, ino: Ino, slot: Option<OpenSlot>) -> WriteAccess {
         *lock(&self.0).entry(ino).or_default() += 1;
-        WriteAccess { writers: self.clone(), ino }
+        WriteAccess { writers: self.clone(), ino, _slot: slot }
     }
 
     /// The requests to submit before `push` is confirmed.

@@ -12,9 +12,13 @@ use proto::planted::{Bug, planted};
 
 impl Clients {
     pub fn answer_feed(&mut self, turn: &mut Turn, to: To, request: &FeedRequest) {
-        if let FeedRequest::Writing { files, seen } = request {
-            let (response, has_closed) = history::writers::report(turn, files, *seen);
-            if has_closed {
+        let reported = match request {
+            FeedRequest::Writing { files, seen } => Some(history::writers::report(turn, files, *seen)),
+            FeedRequest::Abandoned { files } => Some(history::writers::abandon(turn, files)),
+            _ => None,
+        };
+        if let Some((response, has_recorded)) = reported {
+            if has_recorded {
                 self.queue.wake_watchers(turn, &mut self.sessions);
             }
             let (result, payload) = respond(Ok(Response::Feed(response)));

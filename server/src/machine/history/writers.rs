@@ -71,6 +71,25 @@ pub fn report(turn: &mut Turn, writing: &[Ino], seen: Position) -> (FeedResponse
     (FeedResponse::Closed { has_more, has_feed: feed::has_feed(turn) }, !closed.is_empty())
 }
 
+/// Executes [`FeedRequest::Abandoned`]. Also returns whether it has recorded a rescan.
+///
+/// The kernel tells a mount of the last close only after close(2) has returned, so one of the files may be complete.
+pub fn abandon(turn: &mut Turn, open: &[Ino]) -> (FeedResponse, bool) {
+    let (session, open) = (turn.ctx.by, BTreeSet::from_iter(open.iter().copied()));
+    let (dropped, left): (Vec<Ino>, Vec<Ino>) =
+        files(&mut turn.rows, session).map(|file| file.ino).partition(|ino| open.contains(ino));
+    if dropped.is_empty() {
+        return (FeedResponse::Files(dropped), false);
+    }
+    let needs_rescan = is_full(&mut turn.rows, session) || dropped.iter().any(|ino| turn.rows.exists(*ino));
+    dropped.iter().for_each(|ino| turn.rows.delete(&file_key(session, *ino)));
+    turn.rows.put(&count_key(session), &left.len());
+    if needs_rescan {
+        feed_record::record_rescan(turn);
+    }
+    (FeedResponse::Files(dropped), needs_rescan)
+}
+
 /// A mount that ends in order has closed everything. Returns whether there was a file.
 pub fn log_out(turn: &mut Turn) -> bool {
     let files = take(&mut turn.rows, turn.ctx.by).unwrap_or_default();

@@ -194,6 +194,25 @@ fn files_beyond_the_tracked_number_stay_unclosed_and_cause_a_rescan() {
 }
 
 #[test]
+fn an_abandoned_file_gets_no_close_until_it_is_written_again() {
+    let (world, mount, reader) = &mut start();
+    head(world, reader);
+    report(world, mount, &[]);
+    let [half, _] = ["half", "whole"].map(|name| world.mkfile(mount, ROOT, name));
+    let (cursor, ticket) = (head(world, reader), world.ticket(3));
+    let successor = &mut world.open_ticket(&ticket, &[mount.id]);
+    for dropped in [vec![half], Vec::new()] {
+        let request = FeedRequest::Abandoned { files: vec![half] };
+        assert_eq!(ask(world, successor, request), Some(FeedResponse::Files(dropped)));
+    }
+    report(world, successor, &[]);
+    world.entry(successor, truncate(half, 9));
+    report(world, successor, &[]);
+    assert_eq!(lines(ask(world, reader, with_closes(cursor))), ["Rescan ", "Close whole", "Write half", "Close half"]);
+    world.assert_replayable();
+}
+
+#[test]
 fn a_writer_that_never_returns_causes_a_rescan() {
     set_limits(Limits { quote_ms: 90_000, ..limits() });
     let (world, mount, reader) = &mut start();
