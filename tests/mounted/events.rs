@@ -296,3 +296,21 @@ fn a_killed_mounts_open_file_is_not_finished_by_the_replay() {
     fs::write(next.join("half"), "12").unwrap();
     watcher.until("/half");
 }
+
+#[test]
+fn a_stopped_mounts_open_file_is_not_finished() {
+    let user = User::new("evstopped");
+    let mut watcher =
+        Watcher::start(&mut shared().kfs("evstopped", &["watch", "--closed", "/"]).command, "from cursor");
+    let mut half = fs::File::create(user.mount.join("half")).unwrap();
+    half.write_all(b"1").unwrap();
+    half.sync_all().unwrap();
+    let pid = user.mount.pid().to_string();
+    sh(Path::new("/"), &format!("kill -TERM {pid}"), &[]).unwrap();
+    wait_gone(&pid);
+
+    let next = crate::shares::mount("evstopped", &user.state, "");
+    fs::write(next.join("last"), "1").unwrap();
+    let lines = watcher.until("/last").join("\n");
+    assert!(lines.contains("rescan") && !lines.contains("/half"), "{lines}");
+}

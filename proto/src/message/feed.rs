@@ -30,8 +30,8 @@ pub enum FeedRequest {
     Unclosed { ino: Ino },
     /// → `Files`: those of `files` that a restore has deleted, as far as the feed reaches back.
     DeletedByRestore { files: Vec<Ino> },
-    /// → `Files`: those of `files` that were unclosed in this session. A killed predecessor had them open, so the feed
-    /// records one rescan instead of their closes.
+    /// → `Files`: those of `files` that were unclosed in this session. Their mount has ended with them open, so the
+    /// feed records one rescan instead of their closes.
     Abandoned { files: Vec<Ino> },
 }
 

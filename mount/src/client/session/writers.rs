@@ -25,6 +25,10 @@ impl Writers {
         WriteAccess { writers: self.clone(), ino, _slot: slot }
     }
 
+    pub(crate) fn files(&self) -> Vec<Ino> {
+        lock(&self.0).keys().copied().collect()
+    }
+
     /// The requests to submit before `push` is confirmed.
     pub(super) fn reports(&self, push: &Push, now_ms: u64) -> Vec<Entry<Caller>> {
         let Push::Invalidate(leases) = push else { return Vec::new() };
@@ -35,8 +39,7 @@ impl Writers {
             let call = Extension::Relocate(Relocate::Preflight(Preflight::Writing(files.to_vec())));
             Entry { extension: Some(Box::new(call)), ..Entry::own(Extension::CARRIER, now_ms) }
         };
-        let files = Vec::from_iter(lock(&self.0).keys().copied());
-        files.chunks(Preflight::MAX_INODES).map(report).collect()
+        self.files().chunks(Preflight::MAX_INODES).map(report).collect()
     }
 }
 
