@@ -237,22 +237,24 @@ fn a_dead_mount_is_replaced_by_the_next_one() {
 
 #[test]
 fn a_broker_that_comes_back_is_used_again() {
-    let mut cluster = Cluster::start_with_own_broker(&executable()).unwrap();
-    cluster.user_add("patient").unwrap();
-    let mount = cluster.mount_with("patient", "timeout=120").unwrap();
-    fs::write(mount.join("before"), "before").unwrap();
-    cluster.broker.down().unwrap();
-    std::thread::scope(|scope| {
-        let during = scope.spawn(|| fs::write(mount.join("during"), content(33)));
-        std::thread::sleep(Duration::from_secs(3));
-        cluster.broker.up().unwrap();
-        during.join().unwrap().expect("an outage shorter than the timeout is only a pause");
+    crate::in_own_process(|| {
+        let mut cluster = Cluster::start_with_own_broker(&executable()).unwrap();
+        cluster.user_add("patient").unwrap();
+        let mount = cluster.mount_with("patient", "timeout=120").unwrap();
+        fs::write(mount.join("before"), "before").unwrap();
+        cluster.broker.down().unwrap();
+        std::thread::scope(|scope| {
+            let during = scope.spawn(|| fs::write(mount.join("during"), content(33)));
+            std::thread::sleep(Duration::from_secs(3));
+            cluster.broker.up().unwrap();
+            during.join().unwrap().expect("an outage shorter than the timeout is only a pause");
+        });
+        fs::write(mount.join("after"), "after").unwrap();
+        let cold = cluster.mount("patient").unwrap();
+        assert_eq!(fs::read(cold.join("before")).unwrap(), b"before");
+        assert!(fs::read(cold.join("during")).unwrap() == content(33));
+        assert_eq!(fs::read(cold.join("after")).unwrap(), b"after");
     });
-    fs::write(mount.join("after"), "after").unwrap();
-    let cold = cluster.mount("patient").unwrap();
-    assert_eq!(fs::read(cold.join("before")).unwrap(), b"before");
-    assert!(fs::read(cold.join("during")).unwrap() == content(33));
-    assert_eq!(fs::read(cold.join("after")).unwrap(), b"after");
 }
 
 #[test]
@@ -272,39 +274,41 @@ fn with_sync_all_that_returned_survives_a_kill() {
 
 #[test]
 fn a_mount_in_the_background_comes_when_broker_and_server_do() {
-    let mut cluster = Cluster::start_with_own_broker(&executable()).unwrap();
-    cluster.user_add("early").unwrap();
-    cluster.stop_server().unwrap();
-    cluster.broker.down().unwrap();
-    let mut dirs = Vec::new();
-    for (options, code) in [("timeout=2", 1), ("timeout=2,bg", 0)] {
-        let dir = cluster.mountpoint().unwrap();
-        let finished = cluster.mount_command("early", options, &dir).run().unwrap();
-        assert_eq!(finished.code(), code, "{}", finished.stderr);
-        assert!(finished.stderr.contains("no Kafka broker is reachable"), "{}", finished.stderr);
-        assert!(!is_mounted(&dir));
-        dirs.push(dir);
-    }
-    // Programs do not wait for it, and are told that it does.
-    fs::write(dirs[1].join("too early"), "below").unwrap();
-    let place = format!("on {} ", dirs[1].display());
-    let is_told = |cluster: &Cluster| {
-        let status = String::from_utf8(cluster.command("kfs").arg("status").output().unwrap().stdout).unwrap();
-        status.lines().skip_while(|line| !line.contains(&place)).nth(1).map(str::to_owned)
-    };
-    let told = run::wait_for("kfs status to show it", READY_BOUND, || is_told(&cluster)).unwrap();
-    assert!(told.contains("not mounted yet") && told.contains("no Kafka broker is reachable"), "{told}");
-    cluster.broker.up().unwrap();
-    // Time for it to find a broker and no server.
-    std::thread::sleep(Duration::from_secs(5));
-    cluster.start_server().unwrap();
-    let mount = run::wait_for("the mount to come", READY_BOUND, || Mount::at(&dirs[1])).unwrap();
-    fs::write(mount.join("file"), "content").unwrap();
-    assert!(!is_told(&cluster).unwrap().contains("not mounted yet"));
-    assert!(!mount.join("too early").exists());
-    mount.unmount().unwrap();
-    assert_eq!(fs::read(dirs[1].join("too early")).unwrap(), b"below");
-    assert!(!is_mounted(&dirs[0]));
+    crate::in_own_process(|| {
+        let mut cluster = Cluster::start_with_own_broker(&executable()).unwrap();
+        cluster.user_add("early").unwrap();
+        cluster.stop_server().unwrap();
+        cluster.broker.down().unwrap();
+        let mut dirs = Vec::new();
+        for (options, code) in [("timeout=2", 1), ("timeout=2,bg", 0)] {
+            let dir = cluster.mountpoint().unwrap();
+            let finished = cluster.mount_command("early", options, &dir).run().unwrap();
+            assert_eq!(finished.code(), code, "{}", finished.stderr);
+            assert!(finished.stderr.contains("no Kafka broker is reachable"), "{}", finished.stderr);
+            assert!(!is_mounted(&dir));
+            dirs.push(dir);
+        }
+        // Programs do not wait for it, and are told that it does.
+        fs::write(dirs[1].join("too early"), "below").unwrap();
+        let place = format!("on {} ", dirs[1].display());
+        let is_told = |cluster: &Cluster| {
+            let status = String::from_utf8(cluster.command("kfs").arg("status").output().unwrap().stdout).unwrap();
+            status.lines().skip_while(|line| !line.contains(&place)).nth(1).map(str::to_owned)
+        };
+        let told = run::wait_for("kfs status to show it", READY_BOUND, || is_told(&cluster)).unwrap();
+        assert!(told.contains("not mounted yet") && told.contains("no Kafka broker is reachable"), "{told}");
+        cluster.broker.up().unwrap();
+        // Time for it to find a broker and no server.
+        std::thread::sleep(Duration::from_secs(5));
+        cluster.start_server().unwrap();
+        let mount = run::wait_for("the mount to come", READY_BOUND, || Mount::at(&dirs[1])).unwrap();
+        fs::write(mount.join("file"), "content").unwrap();
+        assert!(!is_told(&cluster).unwrap().contains("not mounted yet"));
+        assert!(!mount.join("too early").exists());
+        mount.unmount().unwrap();
+        assert_eq!(fs::read(dirs[1].join("too early")).unwrap(), b"below");
+        assert!(!is_mounted(&dirs[0]));
+    });
 }
 
 /// To the kernel a name that cannot be looked up is gone, and what is mounted below it with it.

@@ -94,9 +94,9 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name}={value} is no number")))
 }
 
-/// Runs the calling test in a new process, for tests that keep files open on a stopped mount.
+/// Runs the calling test in a new process, for tests that keep files open on a stopped mount or stop the broker.
 ///
-/// Other tests' child processes would inherit those descriptors and hang when they close them.
+/// Other tests' child processes would inherit those descriptors and hang when they close them, or keep the broker's port.
 fn in_own_process(test: fn()) {
     const IS_CHILD: &str = "KFS_TEST_OWN_PROCESS";
     if std::env::var_os(IS_CHILD).is_some() {

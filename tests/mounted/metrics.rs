@@ -135,17 +135,19 @@ fn metrics_follow_the_work_and_contain_no_names() {
 
 #[test]
 fn the_health_page_reports_a_kafka_outage() {
-    let mut cluster = Cluster::start_with(&executable(), Broker::embedded).unwrap();
-    assert_eq!(listening_sockets(cluster.server().pid()), 0);
-    cluster.stop_server().unwrap();
-    let port = Port(run::free_port());
-    let mut run = cluster.server_command(&["run", "--timeout", "5s", "--metrics", &port.0.to_string()]);
-    let _server = Process::start("kfs-server", &mut run.command, &cluster.dir().join("health.log")).unwrap();
-    port.wait_for_page("/health", "success", |status, _| status == 200);
-    cluster.broker.down().unwrap();
-    port.wait_for_page("/health", "outage", |status, body| status == 503 && body.contains("Kafka"));
-    cluster.broker.up().unwrap();
-    port.wait_for("kfs_server_healthy", |healthy| healthy == 1.0);
+    crate::in_own_process(|| {
+        let mut cluster = Cluster::start_with(&executable(), Broker::embedded).unwrap();
+        assert_eq!(listening_sockets(cluster.server().pid()), 0);
+        cluster.stop_server().unwrap();
+        let port = Port(run::free_port());
+        let mut run = cluster.server_command(&["run", "--timeout", "5s", "--metrics", &port.0.to_string()]);
+        let _server = Process::start("kfs-server", &mut run.command, &cluster.dir().join("health.log")).unwrap();
+        port.wait_for_page("/health", "success", |status, _| status == 200);
+        cluster.broker.down().unwrap();
+        port.wait_for_page("/health", "outage", |status, body| status == 503 && body.contains("Kafka"));
+        cluster.broker.up().unwrap();
+        port.wait_for("kfs_server_healthy", |healthy| healthy == 1.0);
+    });
 }
 
 #[test]

@@ -133,6 +133,9 @@ impl Broker {
     }
 
     /// Nobody reaches it until [`Broker::up`]. Real Kafka is killed.
+    ///
+    /// Run the test in its own process. The embedded broker binds its port again, and aborts the process if another
+    /// thread's child still holds the old socket between fork and exec.
     pub fn down(&mut self) -> Result<()> {
         match &mut self.0 {
             Inner::Embedded(broker) => broker.down().context("stop the embedded broker"),

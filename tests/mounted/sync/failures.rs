@@ -49,62 +49,66 @@ impl Editor {
 
 #[test]
 fn three_folders_and_a_mount_converge_across_kills_and_an_outage() {
-    let mut cluster = Cluster::start_with_own_broker(&executable()).unwrap();
-    let (user, folders) = (User::add(&cluster, "chaos"), ["a", "b", "c"]);
-    user.pair(&folders);
-    let mount = cluster.mount_with("chaos", "hard").unwrap();
-    let roots = [&folders.map(|folder| user.home.join(folder))[..], &[mount.join("s")]].concat();
-    let start = |folder: &str| user.start(&format!("sync {folder} --allow-deletes"));
-    let mut syncers = folders.map(start);
-    let mut editor = Editor { random: Random::new(number("KFS_TEST_SEED").unwrap_or(1)), wanted: BTreeSet::new() };
-    for phase in 0..6 {
-        let is_outage = phase == 3;
-        if is_outage {
-            cluster.broker.down().unwrap();
-            roots[..3].iter().for_each(|root| editor.append(&root.join("offline.txt")).unwrap());
-        } else {
-            eventually("the logins", || folders.iter().all(|folder| user.status(folder)["state"] == "synced"));
-        }
-        for step in 0..60 {
-            let root = &roots[editor.random.below(if is_outage { 3 } else { 4 }) as usize];
-            let _ = editor.edit(root);
-            std::thread::sleep(Duration::from_millis(editor.random.below(40)));
-            if step == 40 {
-                syncers[phase % 3].kill();
-                syncers[phase % 3] = start(folders[phase % 3]);
+    crate::in_own_process(|| {
+        let mut cluster = Cluster::start_with_own_broker(&executable()).unwrap();
+        let (user, folders) = (User::add(&cluster, "chaos"), ["a", "b", "c"]);
+        user.pair(&folders);
+        let mount = cluster.mount_with("chaos", "hard").unwrap();
+        let roots = [&folders.map(|folder| user.home.join(folder))[..], &[mount.join("s")]].concat();
+        let start = |folder: &str| user.start(&format!("sync {folder} --allow-deletes"));
+        let mut syncers = folders.map(start);
+        let mut editor = Editor { random: Random::new(number("KFS_TEST_SEED").unwrap_or(1)), wanted: BTreeSet::new() };
+        for phase in 0..6 {
+            let is_outage = phase == 3;
+            if is_outage {
+                cluster.broker.down().unwrap();
+                roots[..3].iter().for_each(|root| editor.append(&root.join("offline.txt")).unwrap());
+            } else {
+                eventually("the logins", || folders.iter().all(|folder| user.status(folder)["state"] == "synced"));
+            }
+            for step in 0..60 {
+                let root = &roots[editor.random.below(if is_outage { 3 } else { 4 }) as usize];
+                let _ = editor.edit(root);
+                std::thread::sleep(Duration::from_millis(editor.random.below(40)));
+                if step == 40 {
+                    syncers[phase % 3].kill();
+                    syncers[phase % 3] = start(folders[phase % 3]);
+                }
+            }
+            if is_outage {
+                cluster.broker.up().unwrap();
             }
         }
-        if is_outage {
-            cluster.broker.up().unwrap();
-        }
-    }
-    eventually("equal trees", || {
-        folders
-            .iter()
-            .all(|folder| user.status(folder)["state"] == "synced" && user.tree(folder) == user.tree(&roots[3]))
+        eventually("equal trees", || {
+            folders
+                .iter()
+                .all(|folder| user.status(folder)["state"] == "synced" && user.tree(folder) == user.tree(&roots[3]))
+        });
+        let text = String::from_utf8(user.tree("a").into_values().flat_map(|(.., content)| content).collect()).unwrap();
+        let lost = Vec::from_iter(editor.wanted.iter().filter(|line| !text.contains(*line)));
+        assert!(lost.is_empty() && editor.wanted.len() > 50, "lost {lost:?} of {}", editor.wanted.len());
+        assert_eq!(user.sh("ls a/offline*conflict*.txt | wc -l"), "2\n");
     });
-    let text = String::from_utf8(user.tree("a").into_values().flat_map(|(.., content)| content).collect()).unwrap();
-    let lost = Vec::from_iter(editor.wanted.iter().filter(|line| !text.contains(*line)));
-    assert!(lost.is_empty() && editor.wanted.len() > 50, "lost {lost:?} of {}", editor.wanted.len());
-    assert_eq!(user.sh("ls a/offline*conflict*.txt | wc -l"), "2\n");
 }
 
 #[test]
 fn the_status_lists_pending_files_during_an_outage() {
-    let mut cluster = Cluster::start_with_own_broker(&executable()).unwrap();
-    let user = User::add(&cluster, "pending");
-    user.pair(&["a"]);
-    let _syncer = user.start("sync a");
-    eventually("the start", || user.status("a")["state"] == "synced");
-    cluster.broker.down().unwrap();
-    user.sh("echo 1 | tee a/{one,two}");
-    eventually("both files in the offline status", || {
-        let text = user.kfs("status a").run().unwrap().text();
-        ["OFFLINE", "pending: 2\n", "  one\n", "  two\n"].iter().all(|part| text.contains(part))
+    crate::in_own_process(|| {
+        let mut cluster = Cluster::start_with_own_broker(&executable()).unwrap();
+        let user = User::add(&cluster, "pending");
+        user.pair(&["a"]);
+        let _syncer = user.start("sync a");
+        eventually("the start", || user.status("a")["state"] == "synced");
+        cluster.broker.down().unwrap();
+        user.sh("echo 1 | tee a/{one,two}");
+        eventually("both files in the offline status", || {
+            let text = user.kfs("status a").run().unwrap().text();
+            ["OFFLINE", "pending: 2\n", "  one\n", "  two\n"].iter().all(|part| text.contains(part))
+        });
+        cluster.broker.up().unwrap();
+        eventually("the upload", || user.status("a")["state"] == "synced");
+        assert_eq!(user.kfs("ls /s").finish().unwrap().text(), "one\ntwo\n");
     });
-    cluster.broker.up().unwrap();
-    eventually("the upload", || user.status("a")["state"] == "synced");
-    assert_eq!(user.kfs("ls /s").finish().unwrap().text(), "one\ntwo\n");
 }
 
 #[test]
