@@ -90,10 +90,10 @@ impl Meta {
         if !self.bursts.policy().readers.is_open(now_ms) {
             return;
         }
-        let is_recalled = |dir: &Ino| !self.context.promises().is_delegated(&Promise::Dir(*dir));
-        let Some(dir) = self.parent(file).filter(is_recalled) else { return };
+        let Some(dir) = self.parent(file) else { return };
+        let is_delegated = self.context.promises().is_delegated(&Promise::Dir(dir));
         let trip_ms = self.context.client().trips().least_ms;
-        let pause_ms = self.bursts.policy().readers.pause_ms(now_ms, trip_ms, dir);
+        let pause_ms = self.bursts.policy().readers.pause_ms(now_ms, trip_ms, dir, is_delegated);
         if pause_ms > 0 {
             // The file is closed, so a signal only ends the wait.
             let _ = patience.wait(sleep(Duration::from_millis(pause_ms))).await;

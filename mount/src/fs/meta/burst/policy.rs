@@ -59,7 +59,7 @@ impl Policy {
         let follows = now_ms <= self.active_ms + START_GAP_MS + TRIPS_PER_FILE * trip_ms;
         self.streak = if follows { self.streak + 1 } else { 1 };
         self.creates += 1;
-        self.readers.count_create(dir);
+        self.readers.count_create(dir, is_delegated);
         self.active_ms = now_ms;
         let needed = if is_delegated { MIN_DELEGATED_CREATES } else { MIN_CREATES };
         let qualifies = self.streak >= needed && self.allowed_from_ms.is_some_and(|from_ms| now_ms >= from_ms);

@@ -1,7 +1,7 @@
 //! Decides when a burst gives way to a reader such as `ls -l`, which needs a lease to finish. No clocks or I/O.
 //!
 //! A series of flush requests opens the readers' turn: the server may recall again. The writer pauses only once it loses
-//! the directory that it is filling, and in the long run for at most a third of its time.
+//! a directory that it is filling, and in the long run for at most a third of its time.
 
 use proto::Ino;
 use std::collections::VecDeque;
@@ -35,6 +35,8 @@ pub struct ReaderTurn {
     series: u64,
     flushed_ms: u64,
     offered_until_ms: u64,
+    /// A directory in which a create has had no delegation since the offer.
+    missed: Option<Ino>,
     pause: Option<Pause>,
     /// Rises while readers outlast their pauses: they may be distant, or the directory larger than it seems.
     min_pause_ms: u64,
@@ -49,7 +51,10 @@ struct Pause {
 }
 
 impl ReaderTurn {
-    pub fn count_create(&mut self, dir: Ino) {
+    pub fn count_create(&mut self, dir: Ino, is_delegated: bool) {
+        if !is_delegated {
+            self.missed = Some(dir);
+        }
         let index = self.creates.iter().position(|(known, _)| *known == dir);
         let before = index.and_then(|index| self.creates.remove(index)).map_or(0, |(_, count)| count);
         self.creates.push_front((dir, before + 1));
@@ -68,16 +73,20 @@ impl ReaderTurn {
             self.series = if follows { self.series + new } else { new };
             self.flushed_ms = now_ms;
             if self.series >= MIN_FLUSHES && now_ms >= self.earned_at_ms {
+                self.missed = None;
                 (self.series, self.offered_until_ms) = (0, now_ms + OFFER_MS + PAUSE_TRIPS * trip_ms);
             }
         }
         self.is_open(now_ms)
     }
 
-    /// How long the writer must wait after closing a file in `dir`, for which it has no delegation.
-    pub fn pause_ms(&mut self, now_ms: u64, trip_ms: u64, dir: Ino) -> u64 {
+    /// How long the writer must wait after closing a file in `dir`.
+    pub fn pause_ms(&mut self, now_ms: u64, trip_ms: u64, dir: Ino, is_delegated: bool) -> u64 {
+        // A new subdirectory is delegated, but each `mkdir` invalidates the readers' listing of its parent.
+        let recalled = if is_delegated { self.missed } else { Some(dir) };
         if now_ms < self.offered_until_ms
-            && let Some(&(_, entries)) = self.creates.front().filter(|(filled, _)| *filled == dir)
+            && self.creates.front().is_some_and(|(filled, _)| *filled == dir)
+            && let Some(&(_, entries)) = self.creates.iter().find(|(filled, _)| Some(*filled) == recalled)
         {
             let estimate_ms = PAUSE_MS + PAUSE_TRIPS * trip_ms + entries / ENTRIES_PER_MS;
             let length_ms = estimate_ms.max(self.min_pause_ms).min(MAX_PAUSE_MS);
@@ -106,10 +115,10 @@ mod tests {
     /// The start and length of each pause in a minute, beside a reader that never stops.
     fn pauses(flush_every_ms: u64, recalled: Ino) -> Vec<(u64, u64)> {
         let (mut turn, mut pauses) = (ReaderTurn::default(), Vec::new());
-        (0..500).for_each(|_| turn.count_create(DIR));
+        (0..500).for_each(|_| turn.count_create(DIR, true));
         for now_ms in (0..60_000).step_by(25) {
             if turn.poll(now_ms, 0, now_ms / flush_every_ms) && !turn.is_paused(now_ms) {
-                pauses.push((now_ms, turn.pause_ms(now_ms, 0, recalled)));
+                pauses.push((now_ms, turn.pause_ms(now_ms, 0, recalled, false)));
             }
         }
         pauses.retain(|(_, length_ms)| *length_ms > 0);
@@ -121,6 +130,18 @@ mod tests {
         let pauses = pauses(20, DIR);
         assert_eq!(pauses[..4], [(100, 150), (450, 225), (1125, 337), (2150, 505)]);
         assert!(pauses.iter().map(|(_, length_ms)| length_ms).sum::<u64>() <= 20_000 + MAX_PAUSE_MS);
+    }
+
+    #[test]
+    fn a_writer_of_subdirectories_pauses_for_readers_of_their_parent() {
+        let mut turn = ReaderTurn::default();
+        (0..499).for_each(|_| turn.count_create(DIR, false));
+        assert!(!turn.poll(0, 0, 0) && turn.poll(1, 0, MIN_FLUSHES));
+        turn.count_create(Ino(2), true);
+        assert_eq!(turn.pause_ms(2, 0, Ino(2), true), 0);
+        turn.count_create(DIR, false);
+        turn.count_create(Ino(3), true);
+        assert_eq!(turn.pause_ms(3, 0, Ino(3), true), PAUSE_MS + 500 / ENTRIES_PER_MS);
     }
 
     #[test]
