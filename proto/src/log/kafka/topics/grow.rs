@@ -4,19 +4,46 @@ use crate::log::kafka::inspect::{Inspector, TopicState};
 use crate::log::kafka::{KafkaSettings, client, script};
 use crate::log::{LogError, Topic, block_on};
 use rdkafka::admin::{AdminOptions, NewPartitions};
+use rdkafka::error::RDKafkaErrorCode;
+use std::time::{Duration, Instant};
 
 const TOPICS: [Topic; 2] = [Topic::Replies, Topic::Bulk];
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const ASK_ADMINISTRATOR: &str = "add --print to get the commands for an administrator";
 
 /// Raises each topic that has fewer than `count` partitions. Repeating the call completes an interrupted one.
 pub fn grow_reply_topics(settings: &KafkaSettings, count: u32) -> Result<(), LogError> {
-    let refused = |topic: Topic, reason: String| LogError::Refused {
-        tried: format!("give {} {count} partitions", settings.topic_name(topic)),
-        reason,
-    };
     let inspector = Inspector::new(settings)?;
-    let survey = super::survey(&inspector, settings)?;
+    let smaller = smaller_topics(&inspector, settings, count)?;
+    let admin = client::admin(settings)?;
+    let options = AdminOptions::new().request_timeout(Some(settings.timeout)).operation_timeout(Some(settings.timeout));
+    for topic in smaller {
+        let name = settings.topic_name(topic);
+        let failure = match block_on(admin.create_partitions(&[NewPartitions::new(&name, count as usize)], &options)) {
+            Ok(results) => match results.into_iter().find_map(Result::err) {
+                // The topic may have grown already: a broker's metadata lags behind the controller.
+                None | Some((_, RDKafkaErrorCode::InvalidPartitions)) => continue,
+                Some((_, code)) => code.to_string(),
+            },
+            Err(error) => error.to_string(),
+        };
+        return Err(refused(settings, topic, count, format!("{failure}; {ASK_ADMINISTRATOR}")));
+    }
+    let started = Instant::now();
+    while let Some(&topic) = smaller_topics(&inspector, settings, count)?.first() {
+        if started.elapsed() >= settings.timeout {
+            let reason = format!("the brokers still list fewer; try again, or {ASK_ADMINISTRATOR}");
+            return Err(refused(settings, topic, count, reason));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+fn smaller_topics(inspector: &Inspector, settings: &KafkaSettings, count: u32) -> Result<Vec<Topic>, LogError> {
+    let survey = super::survey(inspector, settings)?;
     if inspector.is_embedded() {
-        return Err(refused(Topic::Replies, "the embedded broker cannot add partitions".to_owned()));
+        return Err(refused(settings, Topic::Replies, count, "the embedded broker cannot add partitions".to_owned()));
     }
     let mut smaller = Vec::new();
     for topic in TOPICS {
@@ -25,23 +52,16 @@ pub fn grow_reply_topics(settings: &KafkaSettings, count: u32) -> Result<(), Log
             return Err(LogError::NoTopic { topic: settings.topic_name(topic), partitions });
         };
         if leaders.len() > count as usize {
-            return Err(refused(topic, format!("it has {}, and partitions cannot be removed", leaders.len())));
+            let reason = format!("it has {}, and partitions cannot be removed", leaders.len());
+            return Err(refused(settings, topic, count, reason));
         }
         smaller.extend((leaders.len() < count as usize).then_some(topic));
     }
-    let admin = client::admin(settings)?;
-    let options = AdminOptions::new().request_timeout(Some(settings.timeout)).operation_timeout(Some(settings.timeout));
-    for topic in smaller {
-        let name = settings.topic_name(topic);
-        let failure = match block_on(admin.create_partitions(&[NewPartitions::new(&name, count as usize)], &options)) {
-            Ok(results) => results.into_iter().find_map(Result::err).map(|(_, code)| code.to_string()),
-            Err(error) => Some(error.to_string()),
-        };
-        if let Some(failure) = failure {
-            return Err(refused(topic, format!("{failure}; add --print to get the commands for an administrator")));
-        }
-    }
-    Ok(())
+    Ok(smaller)
+}
+
+fn refused(settings: &KafkaSettings, topic: Topic, count: u32, reason: String) -> LogError {
+    LogError::Refused { tried: format!("give {} {count} partitions", settings.topic_name(topic)), reason }
 }
 
 /// The commands with which an administrator does the same.
