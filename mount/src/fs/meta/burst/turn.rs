@@ -1,7 +1,7 @@
 //! Decides when a burst gives way to a reader such as `ls -l`, which needs a lease to finish. No clocks or I/O.
 //!
 //! A series of flush requests opens the readers' turn: the server may recall again. The writer pauses only once it loses
-//! a directory that it is filling, and in the long run for at most a third of its time.
+//! a directory that it is filling, and in the long run for at most a sixth of its time.
 
 use proto::Ino;
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ const RESUME_TRIPS: u64 = 6;
 /// How long a turn waits for the recall, besides [`PAUSE_TRIPS`].
 const OFFER_MS: u64 = 750;
 /// Each millisecond of a pause takes this many to earn, and at most [`SAVED_MS`] are earned in advance.
-const PAUSE_COST: u64 = 3;
+const PAUSE_COST: u64 = 6;
 const SAVED_MS: u64 = 1_500;
 const MAX_DIRS: usize = 16;
 
@@ -126,10 +126,10 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_reader_gets_an_early_turn_and_then_a_third_of_the_time() {
+    fn a_busy_reader_gets_an_early_turn_and_then_a_sixth_of_the_time() {
         let pauses = pauses(20, DIR);
-        assert_eq!(pauses[..4], [(100, 150), (450, 225), (1125, 337), (2150, 505)]);
-        assert!(pauses.iter().map(|(_, length_ms)| length_ms).sum::<u64>() <= 20_000 + MAX_PAUSE_MS);
+        assert_eq!(pauses[..4], [(100, 150), (900, 225), (2250, 337), (4275, 505)]);
+        assert!(pauses.iter().map(|(_, length_ms)| length_ms).sum::<u64>() <= 10_000 + MAX_PAUSE_MS);
     }
 
     #[test]
