@@ -72,11 +72,15 @@ async fn of_many_files_that_are_made_and_only_written_to_the_kernel_has_no_pages
     let p = patience();
     let how = CreateHow { may_bypass: true, ..CreateHow::default() };
     let mut made = Vec::new();
-    for number in 0..20 {
+    // Bypassing depends on the rate of creates, so a stalled machine needs more files. A unit test has the threshold.
+    for number in 0..500 {
         made.push(fs.create(ME, ROOT, format!("f{number}").as_bytes(), 0o644, how, &p).await.expect("makes"));
+        if made[number].1.pages != Pages::Keep {
+            break;
+        }
     }
     let pages: Vec<Pages> = made.iter().map(|(_, opened)| opened.pages).collect();
-    assert_eq!(pages, [[Pages::Keep; 16].as_slice(), &[Pages::Bypass; 4]].concat());
+    assert!(pages.len() > 16 && pages.ends_with(&[Pages::Bypass]), "{pages:?}");
     let (stat, writer) = made.pop().expect("was made");
     // Nobody else has pages either while it is being written, nor while one of these has it open.
     let first = fs.open(stat.ino, false, &p).await.expect("opens");
