@@ -113,7 +113,7 @@ impl Moment {
         self.readings.as_deref().unwrap_or_default()
     }
 
-    /// What to ask the server for one of the readings.
+    /// Converts a parsed time or name into the selector that the server resolves.
     ///
     /// A fresh `now` is the current tree. As a time, it would round down to an older mark after any later change.
     pub fn selector(&self, reading: &When) -> When {
