@@ -576,6 +576,7 @@ impl Filesystem for KfsFuse {
         let (showing, inodes, made) = (fs.showing(), self.inodes.clone(), name.clone());
         let (attempt, notify) = (self.retries.attempt(req.pid()), self.notify.clone());
         let work = async move {
+            let _creating = fs.client().creating_file();
             let created = attempt.create(&fs, who, (parent.0, name.as_bytes()), (mode, flags, how), &patience).await;
             created.inspect(|(_, opened)| fs.note_access_mode(opened.handle, flags))
         };

@@ -279,6 +279,26 @@ fn watch_prints_finished_files_and_resumes_inside_a_moved_directory() {
 }
 
 #[test]
+fn after_a_power_loss_no_unreported_file_counts_as_finished() {
+    let user = User::new("evpower");
+    let mut watcher = Watcher::start(&mut shared().kfs("evpower", &["watch", "--closed", "/"]).command, "from cursor");
+    let mut half = fs::File::create(user.mount.join("half")).unwrap();
+    half.write_all(b"1").unwrap();
+    half.sync_all().unwrap();
+    user.mount.kill().unwrap();
+    // The list of open files is lost, and the journal's header names another boot.
+    let reboot =
+        "rm $(find . -name '*.open'); echo other | dd of=$(find . -name '*.journal') bs=32 seek=1 conv=notrunc";
+    sh(user.state.path(), reboot, &[]).unwrap();
+    drop(half);
+
+    let next = crate::shares::mount("evpower", &user.state, "");
+    fs::write(next.join("last"), "1").unwrap();
+    let lines = watcher.until("/last").join("\n");
+    assert!(lines.contains("rescan") && !lines.contains("/half"), "{lines}");
+}
+
+#[test]
 fn a_killed_mounts_open_file_is_not_finished_by_the_replay() {
     let user = User::new("evkilled");
     let mut watcher = Watcher::start(&mut shared().kfs("evkilled", &["watch", "--closed", "/"]).command, "from cursor");

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use inbox::Inbox;
 use proto::clock::monotonic_ms;
 use proto::log::Topic;
-use proto::message::{Extension, FeedRequest, Op, Resource, SessionOp};
+use proto::message::{Op, Resource, SessionOp};
 use proto::task;
 use reconnect::{Home, Reconnector};
 use replay::Replayer;
@@ -191,11 +191,9 @@ impl Connection {
         self.wait_until_durable().await;
         if self.session.inspect(Core::is_live) {
             // Logging out would report these files as finished. The requests live until it has been answered.
-            let abandon = |files: &[proto::Ino]| {
-                let report = Extension::Feed(FeedRequest::Abandoned { files: files.to_vec() });
-                self.session.submit_extended_uncounted(Extension::CARRIER, report)
-            };
-            let _reports = Vec::from_iter(self.session.writers.files().chunks(FeedRequest::MAX_FILES).map(abandon));
+            let mut reports = OpenFiles::reports_of(&self.session.writers.files());
+            reports.extend(self.open_files().iter().flat_map(|list| list.reports(Vec::new())));
+            let _reports = Vec::from_iter(reports.into_iter().map(|report| self.session.report(report)));
             let closed = self.session.submit_now(Op::Session(SessionOp::Close), Bytes::new());
             // If the server does not hear of it, the session expires by itself.
             let _ = tokio::time::timeout(CLOSE_WAIT, closed).await;

@@ -16,6 +16,7 @@
 
 mod alarm;
 pub(super) mod attempts;
+mod close_reports;
 pub(super) mod content;
 mod durability;
 mod entry;
@@ -48,6 +49,7 @@ use super::leases::{Invalidation, Promises};
 use super::types::{CallError, Known, Reply};
 use alarm::Alarm;
 use bytes::Bytes;
+use close_reports::CloseReports;
 use grants::Grants;
 use incomplete::IncompleteFiles;
 use lifecycle::{Lifecycle, Phase};
@@ -144,6 +146,7 @@ pub(crate) struct Core<W> {
     grants: Grants,
     notifications: Notifications,
     no_recall: NoRecall,
+    close_reports: CloseReports,
     pub retained: Retained<W>,
     pub incomplete: IncompleteFiles,
     /// Of this session, once something has been answered.
@@ -169,6 +172,7 @@ impl<W: Waiter> Core<W> {
             grants: Grants::new(promises, delegable),
             notifications: Notifications::new(is_adopting),
             no_recall: NoRecall::default(),
+            close_reports: CloseReports::default(),
             retained: Retained::default(),
             incomplete: IncompleteFiles::default(),
             trips: None,

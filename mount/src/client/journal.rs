@@ -647,6 +647,9 @@ impl State {
             }
             seen.extend(once);
             adopted.sessions.extend(new);
+            if !file.is_whole() {
+                OpenFiles::distrust(file.path());
+            }
             if requests.is_empty() {
                 file.remove();
                 continue;

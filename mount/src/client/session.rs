@@ -34,7 +34,9 @@ pub(crate) use open_inode::OpenInode;
 use proto::chunk::ChunkName;
 use proto::clock::monotonic_ms;
 use proto::log::Topic;
-use proto::message::{Attr, Each, Ended, Extension, FileKind, Mark, Op, Outcome, Resource, Response, SessionOp, View};
+use proto::message::{
+    Attr, Each, Ended, Extension, FeedRequest, FileKind, Mark, Op, Outcome, Resource, Response, SessionOp, View,
+};
 use proto::seal::SealError;
 use proto::{Ino, RequestNo, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -295,7 +297,7 @@ impl Session {
     }
 
     /// The same for a request of the client's own, which the counters omit.
-    pub fn submit_extended_uncounted(&self, op: Op, extension: Extension) -> Submitted {
+    fn submit_extended_uncounted(&self, op: Op, extension: Extension) -> Submitted {
         let (caller, mut submitted) = Submitted::new(&op);
         let (waiter, extension, time) = (Some(caller), Some(Box::new(extension)), self.context.now());
         if let Some(times) = self.context.request_times.get() {
@@ -307,6 +309,11 @@ impl Session {
             state.core.submit(now_ms, Entry { waiter, extension, time, seen, ..Entry::own(op, now_ms) }, actions)
         });
         submitted
+    }
+
+    /// Tells the change feed which files are finished, behind all earlier requests.
+    pub fn report(&self, report: FeedRequest) -> Submitted {
+        self.submit_extended_uncounted(Extension::CARRIER, Extension::Feed(report))
     }
 
     /// Sends an extended request and decodes its response.

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// Except for `Writing` and `Abandoned`, the first request starts the namespace's feed, and a session that has sent one
-/// gets no more leases.
+/// Except for `Writing` and the `Abandoned` kinds, the first request starts the namespace's feed, and a session that
+/// has sent one gets no more leases.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum FeedRequest {
@@ -33,11 +33,18 @@ pub enum FeedRequest {
     /// → `Files`: those of `files` that were unclosed in this session. Their mount has ended with them open, so the
     /// feed records one rescan instead of their closes.
     Abandoned { files: Vec<Ino> },
+    /// `Abandoned` for all unclosed files but `files`, or for the empty ones among them. The reply lists none.
+    AbandonedExcept { files: Vec<Ino>, only_empty: bool },
 }
 
 impl FeedRequest {
     /// The most files in one request.
     pub const MAX_FILES: usize = 4096;
+
+    /// A `Writing` that closes nothing.
+    pub fn start_reports() -> FeedRequest {
+        FeedRequest::Writing { files: Vec::new(), seen: Position::default() }
+    }
 
     /// Older state machines refuse the request with `NotUnderstood`.
     pub fn machine_version(&self) -> u32 {

@@ -8,9 +8,9 @@ use crate::client::retention::{EARLIER_WRITE_LOST, LOCK_LOST, Retention};
 use crate::client::session::Session;
 use crate::client::transfer::Uploader;
 use crate::client::types::{CallError, ConnectError};
-use proto::message::{Answer, Ended, Extension, FeedRequest, Op};
+use proto::message::{Answer, Ended, FeedRequest, Op};
 use proto::planted::{Bug, planted};
-use proto::{Ino, Position, task};
+use proto::task;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -44,12 +44,8 @@ impl Replayer {
         let unapplied: Vec<AdoptedEntry> =
             adopted.entries.into_iter().filter_map(|entry| self.settle_adopted(journal, entry, &ended)).collect();
         let open_files = journal.open_files.clone();
-        let abandoned = open_files.abandoned();
         // A server that has forgotten the killed mount would count each replayed write as a finished file.
-        let tracking = (!abandoned.is_empty()).then(|| {
-            let report = FeedRequest::Writing { files: Vec::new(), seen: Position::default() };
-            self.session.submit_extended_uncounted(Extension::CARRIER, Extension::Feed(report))
-        });
+        let tracking = open_files.has_adopted().then(|| self.session.report(FeedRequest::start_reports()));
         for mut entry in unapplied {
             entry.op = self.with_content(&entry.op).await.map_err(|error| ConnectError::Left { error })?;
             let done_in = entry.done_in(&ended);
@@ -67,8 +63,8 @@ impl Replayer {
             }
             session.forget(ended);
             // Only now, because a write that waits on the server could be overtaken.
-            for files in abandoned.chunks(FeedRequest::MAX_FILES) {
-                report_abandoned(&session, files).await;
+            for report in open_files.reports(session.writers.files()) {
+                report_abandoned(&session, &report).await;
             }
             open_files.forget_abandoned();
             drop(turn);
@@ -133,10 +129,9 @@ impl Replayer {
     }
 }
 
-async fn report_abandoned(session: &Session, files: &[Ino]) {
+async fn report_abandoned(session: &Session, report: &FeedRequest) {
     for _ in 0..REPORT_ATTEMPTS {
-        let report = Extension::Feed(FeedRequest::Abandoned { files: files.to_vec() });
-        match session.submit_extended_uncounted(Extension::CARRIER, report).await {
+        match session.report(report.clone()).await {
             Err(error) if error.refusal().is_none() => {}
             // Older servers refuse it, and record no closes either.
             _ => return,

@@ -196,6 +196,10 @@ impl<W> Entry<W> {
         self.local && matches!(self.op, Op::Lock(_))
     }
 
+    pub(super) fn is_close_report(&self) -> bool {
+        matches!(self.extension.as_deref(), Some(Extension::Feed(FeedRequest::Writing { .. })))
+    }
+
     pub(super) fn is_reclaim(&self) -> bool {
         self.waiter.is_none() && matches!(self.extension.as_deref(), Some(Extension::Reclaim(_)))
     }
@@ -204,8 +208,7 @@ impl<W> Entry<W> {
 impl<W: Waiter> Entry<W> {
     /// Whether a caller depends on this request.
     pub(super) fn is_wanted(&self) -> bool {
-        let is_report = matches!(self.extension.as_deref(), Some(Extension::Feed(FeedRequest::Writing { .. })));
-        !is_upkeep(&self.op) && !is_report && !self.is_moot() && !self.op.is_merge()
+        !is_upkeep(&self.op) && !self.is_close_report() && !self.is_moot() && !self.op.is_merge()
     }
 
     /// It is a view that nobody waits for any more.

@@ -77,6 +77,7 @@ impl<W: Waiter> Core<W> {
         self.parked.begin_session();
         self.grants.begin_session(&self.queue);
         self.notifications.begin_session(now_ms, self.queue.entered());
+        self.close_reports.begin_session(now_ms, &mut self.queue);
         self.window.begin_session();
         self.trips = None;
         self.renewals.begin_session(now_ms, &mut self.alarm);

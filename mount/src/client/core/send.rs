@@ -28,6 +28,7 @@ impl<W: Waiter> Core<W> {
             self.renewals.submitted(now_ms);
             self.parked.note_request(&entry);
             self.locks.note_request(&entry);
+            self.close_reports.note_request(&entry);
             self.queue.push(entry);
             self.pump(now_ms, out);
         }

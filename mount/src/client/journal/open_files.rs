@@ -1,10 +1,11 @@
 //! Lists the files that are open for writing, so that a killed mount's successor does not report them as finished.
 //!
 //! The list lies beside its journal, where older versions ignore it. Each writable handle has a slot of 8 bytes with its
-//! inode number, little-endian. A free slot holds 0.
+//! inode number, little-endian. A free slot holds 0, and two more values stand for files whose numbers are unknown.
 
 use super::{SUFFIX, has_tag};
 use proto::Ino;
+use proto::message::FeedRequest;
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read};
@@ -15,6 +16,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 const EXTENSION: &str = "open";
 const SLOT_BYTES: usize = 8;
 const MAX_BYTES: u64 = 1 << 20;
+/// Any file may have been open.
+const ANY_FILE: Ino = Ino(u64::MAX);
+/// A file was being created, so it is still empty.
+const NEW_FILE: Ino = Ino(u64::MAX - 1);
 
 #[derive(Clone)]
 pub(crate) struct OpenFiles(Arc<Mutex<State>>);
@@ -40,6 +45,15 @@ pub(crate) struct OpenSlot {
 impl OpenFiles {
     pub(super) fn beside(journal: &Path) -> OpenFiles {
         OpenFiles(Arc::new(Mutex::new(State { path: journal.with_extension(EXTENSION), ..State::default() })))
+    }
+
+    /// Lists are not synced, so a power loss can take any slot.
+    pub(super) fn distrust(journal: &Path) {
+        let path = journal.with_extension(EXTENSION);
+        let list = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
+        if let Err(error) = list.and_then(|list| list.write_all_at(&ANY_FILE.0.to_le_bytes(), 0)) {
+            tracing::warn!("cannot write the list of open files {}: {error}", path.display());
+        }
     }
 
     /// Reads the lists whose journals this client holds, or that have no journal any more.
@@ -73,9 +87,34 @@ impl OpenFiles {
         Some(OpenSlot { list: self.clone(), offset })
     }
 
-    /// The files that earlier mounts left open, until the server knows of them.
-    pub(crate) fn abandoned(&self) -> Vec<Ino> {
-        self.state().abandoned.iter().copied().collect()
+    pub(crate) fn add_new_file(&self) -> Option<OpenSlot> {
+        self.add(NEW_FILE)
+    }
+
+    /// Whether an earlier mount may have left files that need a close report.
+    pub(crate) fn has_adopted(&self) -> bool {
+        !self.state().adopted_lists.is_empty()
+    }
+
+    /// Whether earlier mounts left files open, until the server knows of them.
+    pub(crate) fn has_abandoned(&self) -> bool {
+        !self.state().abandoned.is_empty()
+    }
+
+    /// The requests that tell the server of those files. This client has opened the files in `writing` since.
+    pub(crate) fn reports(&self, mut writing: Vec<Ino>) -> Vec<FeedRequest> {
+        let mut files = self.state().abandoned.clone();
+        let unknown = files.split_off(&NEW_FILE);
+        let mut reports = OpenFiles::reports_of(&Vec::from_iter(files));
+        if !unknown.is_empty() {
+            writing.truncate(FeedRequest::MAX_FILES);
+            reports.push(FeedRequest::AbandonedExcept { files: writing, only_empty: !unknown.contains(&ANY_FILE) });
+        }
+        reports
+    }
+
+    pub(crate) fn reports_of(abandoned: &[Ino]) -> Vec<FeedRequest> {
+        abandoned.chunks(FeedRequest::MAX_FILES).map(|files| FeedRequest::Abandoned { files: files.to_vec() }).collect()
     }
 
     /// Does nothing once the journal is closed, because the next client then needs the lists.

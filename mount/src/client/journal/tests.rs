@@ -3,7 +3,7 @@
 use super::*;
 use proto::Ino;
 use proto::log::Topic;
-use proto::message::{Delete, Piece, Source, Upload, WriteAt};
+use proto::message::{Delete, FeedRequest, Piece, Source, Upload, WriteAt};
 use proto::{Epoch, Name};
 
 const S1: SessionId = SessionId([1; 16]);
@@ -108,6 +108,8 @@ fn a_journal_of_an_earlier_start_of_the_machine_may_lack_notes() {
         let (journal, adopted) = dir.open();
         let lacks = (is_of_another && !is_ended).then_some(S1);
         assert_eq!(adopted.entries.iter().map(|entry| entry.may_lack_notes_of).collect::<Vec<_>>(), [lacks]);
+        let doubt = lacks.map(|_| FeedRequest::AbandonedExcept { files: Vec::new(), only_empty: false });
+        assert!(is_ended || journal.open_files.reports(Vec::new()) == doubt.as_slice());
         drop(journal);
     }
 }
@@ -451,12 +453,17 @@ fn files_left_open_are_abandoned_until_a_successor_has_reported_them() {
     let [first, _second, closed] = [2, 2, 3].map(|ino| killed.open_files.add(Ino(ino)));
     drop((first, closed));
     let _reused = killed.open_files.add(Ino(4));
-    assert!(dir.open().0.open_files.abandoned().is_empty(), "the mount is still running");
+    assert!(!dir.open().0.open_files.has_abandoned(), "the mount is still running");
+    let _creating = killed.open_files.add_new_file();
     drop(killed);
-    assert_eq!(dir.open().0.open_files.abandoned(), [Ino(2), Ino(4)]);
+    let reports = [
+        FeedRequest::Abandoned { files: vec![Ino(2), Ino(4)] },
+        FeedRequest::AbandonedExcept { files: vec![Ino(9)], only_empty: true },
+    ];
+    assert_eq!(dir.open().0.open_files.reports(vec![Ino(9)]), reports);
 
     let (last, _) = dir.open();
-    assert_eq!(last.open_files.abandoned(), [Ino(2), Ino(4)]);
+    assert_eq!(last.open_files.reports(vec![Ino(9)]), reports);
     last.open_files.forget_abandoned();
     let _open = last.open_files.add(Ino(5));
     last.close();

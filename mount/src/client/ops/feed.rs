@@ -1,5 +1,6 @@
 //! Reads the namespace's change feed, and reports closed files to it.
 
+use crate::client::journal::OpenSlot;
 use crate::client::session::Submitted;
 use crate::client::types::{CallError, ExtensionError};
 use crate::client::{Client, RequestTimes};
@@ -42,13 +43,18 @@ impl Client {
 
     /// Submits [`FeedRequest::Writing`] behind all earlier requests.
     pub(crate) fn report_writing(&self, files: Vec<Ino>, seen: Position) -> Submitted {
-        let report = Extension::Feed(FeedRequest::Writing { files, seen });
-        self.inner.session.submit_extended_uncounted(Extension::CARRIER, report)
+        // Until a killed mount's journal is replayed, this would also close the files that it left open.
+        let is_early = self.inner.open_files().is_some_and(|list| list.has_abandoned());
+        self.inner.session.report(if is_early {
+            FeedRequest::start_reports()
+        } else {
+            FeedRequest::Writing { files, seen }
+        })
     }
 
-    /// The files that a killed mount left open, while its journal is being replayed.
-    pub(crate) fn abandoned_files(&self) -> Vec<Ino> {
-        self.inner.open_files().map(|list| list.abandoned()).unwrap_or_default()
+    /// Covers a new file until it has a handle with [`Client::write_access`].
+    pub(crate) fn creating_file(&self) -> Option<OpenSlot> {
+        self.inner.open_files()?.add_new_file()
     }
 
     /// From now on, adds the time of each change and close report to `times`. Only the first call counts.

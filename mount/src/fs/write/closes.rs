@@ -56,10 +56,8 @@ impl Writer {
         let seen = self.closes.calls().iter().copied().fold(latest, Position::min);
         let writing = self.files.all().into_iter().filter(|file| file.state().is_unfinished);
         let mut files = Vec::from_iter(writing.map(|file| file.ino));
-        files.extend(self.context.client().abandoned_files());
         // The server closes no file above the end of a full list.
         files.sort_unstable();
-        files.dedup();
         files.truncate(FeedRequest::MAX_FILES);
         self.context.client().report_writing(files, seen)
     }

@@ -15,6 +15,9 @@ impl Clients {
         let reported = match request {
             FeedRequest::Writing { files, seen } => Some(history::writers::report(turn, files, *seen)),
             FeedRequest::Abandoned { files } => Some(history::writers::abandon(turn, files)),
+            FeedRequest::AbandonedExcept { files, only_empty } => {
+                Some(history::writers::abandon_except(turn, files, *only_empty))
+            }
             _ => None,
         };
         if let Some((response, has_recorded)) = reported {

@@ -90,6 +90,18 @@ pub fn abandon(turn: &mut Turn, open: &[Ino]) -> (FeedResponse, bool) {
     (FeedResponse::Files(dropped), needs_rescan)
 }
 
+/// Executes [`FeedRequest::AbandonedExcept`]. Also returns whether it has recorded a rescan.
+pub fn abandon_except(turn: &mut Turn, writing: &[Ino], only_empty: bool) -> (FeedResponse, bool) {
+    let writing = BTreeSet::from_iter(writing);
+    let mut doubtful = Vec::from_iter(files(&mut turn.rows, turn.ctx.by).map(|file| file.ino));
+    doubtful.retain(|ino| !writing.contains(ino));
+    if only_empty {
+        doubtful.retain(|ino| turn.inode(*ino).is_ok_and(|inode| inode.attr.size == 0));
+    }
+    let (_, has_recorded) = abandon(turn, &doubtful);
+    (FeedResponse::Files(Vec::new()), has_recorded)
+}
+
 /// A mount that ends in order has closed everything. Returns whether there was a file.
 pub fn log_out(turn: &mut Turn) -> bool {
     let files = take(&mut turn.rows, turn.ctx.by).unwrap_or_default();

@@ -204,7 +204,9 @@ pub fn is_user_ended(rows: &mut Rows, user: &UserName, seen: Position) -> bool {
 fn role_for_command(command: &Command) -> Role {
     match command {
         Command::Op(op, modifier) => role_for_op(op).max(modifier.as_ref().map_or(Role::Reader, role_for_modifier)),
-        Command::Feed(FeedRequest::Writing { .. } | FeedRequest::Abandoned { .. }) => Role::Writer,
+        Command::Feed(
+            FeedRequest::Writing { .. } | FeedRequest::Abandoned { .. } | FeedRequest::AbandonedExcept { .. },
+        ) => Role::Writer,
         Command::Past { .. }
         | Command::Barrier
         | Command::Feed(_)

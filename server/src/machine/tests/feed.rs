@@ -213,6 +213,22 @@ fn an_abandoned_file_gets_no_close_until_it_is_written_again() {
 }
 
 #[test]
+fn a_mount_can_abandon_files_that_it_cannot_name() {
+    for (only_empty, closes) in [(false, &["Close own"][..]), (true, &["Close own", "Close written"])] {
+        let (world, mount, reader) = &mut start();
+        head(world, reader);
+        report(world, mount, &[]);
+        let [own, written, _] = ["own", "written", "empty"].map(|name| world.mkfile(mount, ROOT, name));
+        world.entry(mount, truncate(written, 9));
+        let cursor = head(world, reader);
+        ask(world, mount, FeedRequest::AbandonedExcept { files: vec![own], only_empty });
+        report(world, mount, &[]);
+        assert_eq!(lines(ask(world, reader, with_closes(cursor))), [&["Rescan "], closes].concat());
+        world.assert_replayable();
+    }
+}
+
+#[test]
 fn a_writer_that_never_returns_causes_a_rescan() {
     set_limits(Limits { quote_ms: 90_000, ..limits() });
     let (world, mount, reader) = &mut start();

@@ -316,6 +316,7 @@ fn namespace_cases(tree: &Tree) -> Vec<Case> {
         calls(Role::Writer, [reclaim(LockMode::Exclusive)]),
         calls(Role::Reader, feed.map(Extension::Feed)),
         calls(Role::Writer, [Extension::Feed(FeedRequest::Abandoned { files: Vec::new() })]),
+        calls(Role::Writer, [Extension::Feed(FeedRequest::AbandonedExcept { files: Vec::new(), only_empty: true })]),
         calls(Role::Writer, [Extension::Feed(FeedRequest::Writing { files: Vec::new(), seen: Position::default() })]),
         calls(Role::Reader, read_history.map(Extension::History)),
         plain(Role::Writer, [reserve(1), SessionOp::Inodes { count: 1 }].map(Op::Session)),

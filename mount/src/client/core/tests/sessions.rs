@@ -438,3 +438,20 @@ fn nothing_is_promised_before_what_was_answered_in_an_earlier_session() {
         }
     }
 }
+
+#[test]
+fn a_new_session_announces_close_reports_before_its_writes() {
+    use proto::message::{Extension, FeedRequest};
+    let mut sim = opened();
+    let extension = Some(Box::new(Extension::Feed(FeedRequest::start_reports())));
+    sim.act(0, |core, now, out| {
+        core.submit(now, Entry { extension, ..Entry::own(Extension::CARRIER, now) }, out);
+    });
+    sim.call(0, create("online")).expect("is made");
+    sim.act(0, Core::ended);
+    sim.submit(0, create("offline"));
+    let is_create = |entry: &Entry<Token>| matches!(entry.op, Op::Upload(_));
+    sim.run_until(60_000, |sim| sim.clients[0].core.window.entries().any(is_create));
+    let mut before = sim.clients[0].core.window.entries().take_while(|entry| !is_create(entry));
+    assert!(before.any(Entry::is_close_report));
+}
