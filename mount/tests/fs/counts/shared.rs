@@ -4,7 +4,11 @@ use crate::place::{ME, Place, patience};
 use mount::fs::{CreateHow, Fs, ROOT};
 use proto::message::Refusal;
 
-const FILES: u64 = 100;
+/// A lookup, the create, the other mount's confirmation and the write.
+const RECORDS_PER_FILE: u64 = 4;
+/// How many steps must cost no more than that.
+const PLAIN_STEPS: usize = 20;
+const MAX_STEPS: u64 = 500;
 
 /// Both mounts do each step of `open`, `write` and `close` before either does the next one.
 async fn create_in_step(mounts: &[Fs; 2], dir: u64, number: u64) {
@@ -30,18 +34,17 @@ async fn a_file_in_a_shared_directory_costs_about_four_records() {
     let mounts = [place.fs().await, place.fs().await];
     let dir = mounts[0].mkdir(ME, ROOT, b"shared", 0o755, &patience()).await.expect("makes").ino;
     let sent = || mounts.iter().map(|fs| fs.client().status().counters.records_sent).sum::<u64>();
-    // A lookup, the create, the other mount's confirmation and the write. Prefetched listings add a few each second.
-    let mut costs = Vec::new();
-    for round in 0..5 {
+    // Each mount prefetches the listing about once a second, which adds several records to that step. An average would
+    // therefore measure the machine's speed.
+    let mut costs: Vec<u64> = Vec::new();
+    for number in 0..MAX_STEPS {
         let before = sent();
-        for number in round * FILES..(round + 1) * FILES {
-            create_in_step(&mounts, dir, number).await;
-        }
-        costs.push((sent() - before) as f64 / (2 * FILES) as f64);
-        if costs.last() <= Some(&4.5) {
-            let seen = mounts[1].lookup(dir, format!("0-{}", round * FILES).as_bytes(), &patience()).await;
+        create_in_step(&mounts, dir, number).await;
+        costs.push(sent() - before);
+        if costs.iter().filter(|cost| **cost <= 2 * RECORDS_PER_FILE).count() == PLAIN_STEPS {
+            let seen = mounts[1].lookup(dir, b"0-0", &patience()).await;
             return assert_eq!(seen.expect("is there").size, 4);
         }
     }
-    panic!("records per file: {costs:?}");
+    panic!("records per pair of files: {costs:?}");
 }
