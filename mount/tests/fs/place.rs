@@ -201,6 +201,14 @@ impl Place {
         Place::made_with(client, "/", OWNERS, true).await
     }
 
+    /// As [`Place::fs_slow`], and its requests can be held back.
+    pub async fn fs_slow_and_held(&self, each: Duration) -> (Fs, watch::Sender<bool>) {
+        let (held, is_held) = watch::channel(false);
+        let slow = logs::slow(Arc::clone(&self.log), Topic::Requests, each);
+        let client = self.client_on(logs::held(slow, Topic::Requests, is_held)).await;
+        (Place::made_with(client, "/", OWNERS, true).await, held)
+    }
+
     /// One on a machine with this clock.
     pub async fn fs_by(&self, clock: Clock) -> Fs {
         let client = self.client_with(Arc::clone(&self.log), clock).await;

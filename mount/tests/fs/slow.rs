@@ -2,9 +2,11 @@
 
 use crate::content::{bytes, make};
 use crate::place::{ME, Place, patience};
+use futures_util::FutureExt;
 use mount::client::Patience;
 use mount::fs::{CreateHow, Fs, ROOT};
 use std::time::{Duration, Instant};
+use tokio::sync::watch;
 
 /// Each record takes so long to the log.
 pub const EACH: Duration = Duration::from_millis(60);
@@ -22,6 +24,31 @@ pub async fn unpack(fs: &Fs, files: u64) {
     }
 }
 
+/// As [`unpack`], but the link is held during the writes, so all of them are queued even on a slow machine.
+async fn unpack_held(fs: &Fs, held: &watch::Sender<bool>, files: usize) {
+    let dir = fs.mkdir(ME, ROOT, b"unpacked", 0o755, &patience()).await.expect("makes").ino;
+    let mut handles: Vec<u64> = Vec::new();
+    for number in 0..files {
+        let (name, how) = (format!("{number}"), CreateHow::default());
+        handles.push(fs.create(ME, dir, name.as_bytes(), 0o644, how, &patience()).await.expect("makes").1.handle);
+    }
+    fs.client().drain(Duration::from_secs(300)).await;
+    let content = bytes(1, 48 << 10);
+    held.send_replace(true);
+    for handle in handles {
+        fs.write(handle, 0, &content, &patience()).await.expect("writes");
+        // Only starts the flush: behind an old backlog, it would wait for the server.
+        fs.flush(handle, &patience()).now_or_never().transpose().expect("flushes");
+    }
+    let queued = async {
+        while fs.client().unanswered().len() < files {
+            tokio::time::sleep(EACH).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(300), queued).await.expect("every write is queued");
+    held.send_replace(false);
+}
+
 /// A place where another mount, which is gone, has left a file in a directory.
 async fn left() -> Place {
     let place = Place::in_memory().await;
@@ -35,9 +62,9 @@ async fn left() -> Place {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_look_elsewhere_does_not_wait_for_what_is_unpacked() {
     let place = left().await;
-    let fs = place.fs_slow(EACH).await;
+    let (fs, held) = place.fs_slow_and_held(EACH).await;
     let dir = fs.lookup(ROOT, b"other", &patience()).await.expect("is there").ino;
-    unpack(&fs, 100).await;
+    unpack_held(&fs, &held, 100).await;
     let before = fs.dirty_bytes();
     let link = fs.lookup(dir, b"link", &patience()).await.expect("is there").ino;
     assert_eq!(fs.readlink(link, &patience()).await.expect("looks")[..], b"there"[..]);
