@@ -430,7 +430,9 @@ async fn passwords_are_checked_changed_and_guessing_is_slowed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_login_sent_once_more_forgives_no_guesses() {
     let place = Place::new();
-    let server = place.start();
+    // This server follows the log's clock, which stands still, so no delay expires between two guesses.
+    let server = Server::start(ServerConfig::new(place.data()), Arc::new(place.log.clone())).expect("starts");
+    server.ready().expect("becomes ready");
     place.add_user("ann", b"secret").await;
     let (.., finish) = login_by(&place.log, "ann", b"secret").await.expect("logs in");
     let mut slowed = false;
