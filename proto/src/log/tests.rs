@@ -6,10 +6,23 @@ use super::embedded::EmbeddedBroker;
 use super::kafka::{KafkaLog, KafkaSettings};
 use super::memory::MemoryLog;
 use super::*;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Far more than anything here takes; only a hang reaches it.
 const PATIENCE: Duration = Duration::from_secs(20);
+
+/// Every test holds this while it runs child processes.
+pub(super) fn lock_children() -> MutexGuard<'static, ()> {
+    static CHILDREN: Mutex<()> = Mutex::new(());
+    CHILDREN.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A mock broker that goes down binds its port again. It aborts the process if a forked child still has the old socket.
+pub(super) fn without_children<T>(stop_broker: impl FnOnce() -> T) -> T {
+    let _children = lock_children();
+    stop_broker()
+}
 
 struct Bench {
     log: Arc<dyn Log>,
@@ -267,7 +280,7 @@ async fn reading_and_appending_resume_after_an_outage() {
     assert_eq!(next(&mut tail).await.value, "before");
     // Twice: the second outage must be noticed like the first, though no record came in between.
     for round in ["one", "two"] {
-        broker.down().expect("down");
+        without_children(|| broker.down()).expect("down");
         let outage = next_item(&mut tail).await.expect_err("there is no broker");
         assert!(matches!(outage, LogError::Unreachable { .. }), "{outage}");
         let during = log.append(Topic::Requests, 0, Bytes::from(round));
@@ -295,7 +308,7 @@ async fn without_a_broker_everything_ends_in_time() {
     let settings = KafkaSettings { timeout, ..settings(&broker) };
     let log = KafkaLog::connect(settings.clone()).expect("the broker answers");
     log.append(Topic::Requests, 0, Bytes::new()).await.expect("appended");
-    broker.down().expect("down");
+    without_children(|| broker.down()).expect("down");
     let bounded = |what: &str, started: Instant| {
         assert!(started.elapsed() < timeout * 3, "{what} took {:?}", started.elapsed());
     };

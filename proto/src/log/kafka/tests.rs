@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::log::embedded::EmbeddedBroker;
+use crate::log::tests::without_children;
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
@@ -159,7 +160,7 @@ fn a_full_queue_is_an_error_at_once() {
     settings.properties.insert("queue.buffering.max.messages".to_owned(), "10".to_owned());
     let log = KafkaLog::connect(settings).expect("the broker answers");
     block_on(log.append(Topic::Chunks, 0, Bytes::new())).expect("appended");
-    broker.down().expect("down");
+    without_children(|| broker.down()).expect("down");
     let mut appends: Vec<_> = (0..20).map(|_| log.append(Topic::Chunks, 0, Bytes::from_static(b"x"))).collect();
     let refused = block_on(appends.pop().expect("the twentieth")).expect_err("ten are waiting");
     assert!(matches!(refused, LogError::NotAppended { .. }), "{refused}");

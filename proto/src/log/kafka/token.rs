@@ -219,9 +219,11 @@ fn read_in_background(pipe: impl Read + Send + 'static) -> JoinHandle<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::log::tests::lock_children;
 
     #[test]
     fn a_token_is_shared_and_renewed_before_it_expires() {
+        let _children = lock_children();
         let dir = tempfile::tempdir().unwrap();
         let command = Source::Command(format!("cd {:?}; echo >>runs; wc -l <runs; echo 100", dir.path()));
         let mut cache = Cache::default();
@@ -232,6 +234,7 @@ mod tests {
 
     #[test]
     fn failures_give_the_cause_and_never_the_output() {
+        let _children = lock_children();
         for (command, cause) in [
             ("echo secret; echo no credentials >&2; exit 3", "no credentials"),
             ("true", "must print a token"),
@@ -252,6 +255,7 @@ mod tests {
     #[test]
     fn an_outage_without_a_token_blames_the_command() {
         use super::super::{Cluster, Trouble};
+        let _children = lock_children();
         for (command, start) in [
             ("exit 7", "cannot log in to Kafka at b:1: token_command failed"),
             ("echo token", "no Kafka broker is reachable at b:1"),

@@ -2,6 +2,7 @@
 
 use super::environment::{CONFIG_FILE, CONTAINER_ENDPOINT, CREDENTIALS_FILE, INSTANCE_ENDPOINT};
 use super::*;
+use crate::log::tests::lock_children;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -109,6 +110,7 @@ fn the_token_has_the_signature_of_amazons_signer() {
 
 #[test]
 fn each_source_of_credentials_overrides_those_after_it() {
+    let _children = lock_children();
     let (aws, mut settings) = (Aws::start(), String::new());
     let container = format!("{CONTAINER_ENDPOINT}=$URL/task AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE=$DIR/token");
     for (added, key_id) in [

@@ -4,6 +4,7 @@ use super::*;
 use crate::log::connection::FetchSize;
 use crate::log::kafka::tests::{SURELY, assert_only_holder, connected, mocked, next, next_but_outages};
 use crate::log::kafka::{KafkaLog, KafkaSettings};
+use crate::log::tests::without_children;
 use crate::log::{Log, block_on, embedded::EmbeddedBroker};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use std::io::{Read, Write};
@@ -231,7 +232,7 @@ fn what_was_told_of_an_outage_that_is_over_holds_no_record_up() {
     eager.properties.insert("reconnect.backoff.ms".to_owned(), "50".to_owned());
     reader.cluster = Arc::new(Cluster { embedded: true, ..Cluster::new(eager) });
     reader.look_every = SURELY;
-    broker.broker_down(1).expect("it is a broker");
+    without_children(|| broker.broker_down(1)).expect("it is a broker");
     assert!(reader.open_another(&mut Unused).is_continue());
     // Nobody polls, as while a sink is busy or Kafka is asked for leaders.
     std::thread::sleep(Duration::from_secs(8));
