@@ -325,9 +325,8 @@ fn a_stopped_mounts_open_file_is_not_finished() {
     let mut half = fs::File::create(user.mount.join("half")).unwrap();
     half.write_all(b"1").unwrap();
     half.sync_all().unwrap();
-    let pid = user.mount.pid().to_string();
-    sh(Path::new("/"), &format!("kill -TERM {pid}"), &[]).unwrap();
-    wait_gone(&pid);
+    user.mount.signal(libc::SIGTERM);
+    user.mount.wait_gone().unwrap();
 
     let next = crate::shares::mount("evstopped", &user.state, "");
     fs::write(next.join("last"), "1").unwrap();
