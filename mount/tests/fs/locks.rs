@@ -181,9 +181,9 @@ async fn an_unlock_that_nobody_waits_for_waits_for_what_was_written() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lock_that_would_leave_behind_much_is_not_answered_before_the_server_has_it() {
     let place = Place::in_memory().await;
-    let fs = place.fs_slow(EACH).await;
+    let (fs, held) = place.fs_slow_and_held(EACH).await;
     let (_, handle) = make(&fs, "locked", CreateHow::default()).await;
-    unpack(&fs, 100).await;
+    unpack(&fs, &held, 100).await;
     let before = fs.dirty_bytes();
     assert!(try_lock(&fs, handle, of(1, Flock)).await);
     let left = fs.dirty_bytes();

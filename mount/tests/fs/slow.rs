@@ -11,21 +11,8 @@ use tokio::sync::watch;
 /// Each record takes so long to the log.
 pub const EACH: Duration = Duration::from_millis(60);
 
-/// Somebody unpacks files of 48 KiB, which do not get smaller, in a new directory, much faster than they leave.
-pub async fn unpack(fs: &Fs, files: u64) {
-    let dir = fs.mkdir(ME, ROOT, b"unpacked", 0o755, &patience()).await.expect("makes").ino;
-    for number in 0..files {
-        let (name, how) = (format!("{number}"), CreateHow::default());
-        let made = fs.create(ME, dir, name.as_bytes(), 0o644, how, &patience()).await;
-        let handle = made.expect("makes").1.handle;
-        fs.write(handle, 0, &bytes(number, 48 << 10), &patience()).await.expect("writes");
-        fs.flush(handle, &patience()).await.expect("closes");
-        fs.release(handle).expect("closes");
-    }
-}
-
-/// As [`unpack`], but the link is held during the writes, so all of them are queued even on a slow machine.
-async fn unpack_held(fs: &Fs, held: &watch::Sender<bool>, files: usize) {
+/// Writes incompressible files of 48 KiB. The link is held meanwhile, so all writes are queued even on a slow machine.
+pub async fn unpack(fs: &Fs, held: &watch::Sender<bool>, files: usize) {
     let dir = fs.mkdir(ME, ROOT, b"unpacked", 0o755, &patience()).await.expect("makes").ino;
     let mut handles: Vec<u64> = Vec::new();
     for number in 0..files {
@@ -64,7 +51,7 @@ async fn a_look_elsewhere_does_not_wait_for_what_is_unpacked() {
     let place = left().await;
     let (fs, held) = place.fs_slow_and_held(EACH).await;
     let dir = fs.lookup(ROOT, b"other", &patience()).await.expect("is there").ino;
-    unpack_held(&fs, &held, 100).await;
+    unpack(&fs, &held, 100).await;
     let before = fs.dirty_bytes();
     let link = fs.lookup(dir, b"link", &patience()).await.expect("is there").ino;
     assert_eq!(fs.readlink(link, &patience()).await.expect("looks")[..], b"there"[..]);
@@ -76,8 +63,8 @@ async fn a_look_elsewhere_does_not_wait_for_what_is_unpacked() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_stands_behind_much_is_waited_for_while_that_goes() {
     let place = left().await;
-    let fs = place.fs_slow(EACH).await;
-    unpack(&fs, 100).await;
+    let (fs, held) = place.fs_slow_and_held(EACH).await;
+    unpack(&fs, &held, 100).await;
     let (begun, timeout) = (Instant::now(), Duration::from_secs(1));
     // What is used depends on all of it.
     let told = fs.statfs(&Patience::within(timeout)).await.expect("is told in the end");

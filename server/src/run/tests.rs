@@ -385,7 +385,7 @@ async fn a_sync_on_a_volatile_log_waits_for_a_checkpoint() {
 #[tokio::test(flavor = "multi_thread")]
 async fn passwords_are_checked_changed_and_guessing_is_slowed() {
     let place = Place::new();
-    let server = place.start();
+    let server = start_with_frozen_clock(&place);
     place.add_user("ann", b"secret").await;
     assert_eq!(login(&place.log, "ann", b"wrong").await.err(), Some(LoginAnswer::Refused));
     assert_eq!(login(&place.log, "nobody", b"secret").await.err(), Some(LoginAnswer::Refused));
@@ -426,13 +426,18 @@ async fn passwords_are_checked_changed_and_guessing_is_slowed() {
     server.stop().expect("stops cleanly");
 }
 
+/// This server follows the log's clock, which stands still, so no delay expires between two guesses.
+fn start_with_frozen_clock(place: &Place) -> Server {
+    let server = Server::start(ServerConfig::new(place.data()), Arc::new(place.log.clone())).expect("starts");
+    server.ready().expect("becomes ready");
+    server
+}
+
 /// Everyone who may log in reads what others say while they do.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_login_sent_once_more_forgives_no_guesses() {
     let place = Place::new();
-    // This server follows the log's clock, which stands still, so no delay expires between two guesses.
-    let server = Server::start(ServerConfig::new(place.data()), Arc::new(place.log.clone())).expect("starts");
-    server.ready().expect("becomes ready");
+    let server = start_with_frozen_clock(&place);
     place.add_user("ann", b"secret").await;
     let (.., finish) = login_by(&place.log, "ann", b"secret").await.expect("logs in");
     let mut slowed = false;
