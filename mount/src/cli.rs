@@ -156,9 +156,9 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         }
         Command::Get(args) => history::get(args),
         Command::Sync(args) => sync::run(&args),
-        Command::Watch(args) => with_paths(&args.access, from_ref(&args.path), Intent::Read, async |remote| {
-            watch::run(&remote.enter(&args.path).await?, &args).await
-        }),
+        Command::Watch(args) => {
+            with_paths(&args.access, from_ref(&args.path), Intent::Read, async |remote| watch::run(remote, &args).await)
+        }
         Command::Rm(args) => with_paths(&args.access, &args.paths, Intent::Change, async |remote| {
             for path in &args.paths {
                 let progress = terminal::Terminal::new(!args.recursive).progress(Work::Entries("removing"));

@@ -3,6 +3,7 @@
 //! A watch that resumes at the cursor of a change misses nothing after that change. It may repeat some.
 
 mod finished;
+mod link;
 mod moved;
 
 pub use finished::{Arrival, arrivals, is_hidden, is_unclosed};
@@ -13,6 +14,7 @@ use crate::remote::{PAGE_INTERVAL, Remote, RemoteError, Tree, hide_paths, is_mov
 use crate::text::printable;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use link::ShareLink;
 use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, FileKind};
 use std::collections::VecDeque;
 use std::ffi::OsStr;
@@ -33,6 +35,8 @@ pub enum WatchError {
     Diverged(FeedCursor),
     #[error("{0} has moved into a share, which has its own cursors")]
     BecameShare(String),
+    #[error("the shared folder {0} was moved or removed")]
+    ShareMoved(String),
     #[error("the cluster does not record finished files, which needs machine version 4; upgrade all servers")]
     Unsupported,
     #[error(transparent)]
@@ -47,8 +51,8 @@ pub struct Watch {
     /// The rest of the last page.
     pending: VecDeque<Pending>,
     cursor: FeedCursor,
-    /// Makes [`Select::All`] fail with [`WatchError::BecameShare`] too.
-    pub stops_at_share: bool,
+    stops_at_share: bool,
+    link: Option<ShareLink>,
 }
 
 /// Reads a feed page by page. A session can wait for only one page at a time.
@@ -89,7 +93,14 @@ impl Watch {
             remote.client.skip_recalls();
         }
         let (tree, root) = (Tree::clone(remote), remote.root_path(path)?.into_vec());
-        Ok(Watch { cursor: feed.after, feed, tree, root, pending: VecDeque::new(), stops_at_share: false })
+        Ok(Watch { cursor: feed.after, feed, tree, root, pending: VecDeque::new(), stops_at_share: false, link: None })
+    }
+
+    /// Makes the watch fail when its path enters or leaves a share. It then occupies the feed of `home` too.
+    pub async fn stop_at_shares(&mut self, home: &Remote) -> Result<(), WatchError> {
+        self.stops_at_share = true;
+        self.link = ShareLink::follow(home, OsStr::from_bytes(&self.root)).await?;
+        Ok(())
     }
 
     /// The place to resume from, once the changes returned so far are processed.
@@ -145,7 +156,14 @@ impl Watch {
 
     async fn load_page(&mut self) -> Result<(), WatchError> {
         self.cursor = self.feed.after;
-        let page = self.feed.read(true).await?;
+        let page = match &mut self.link {
+            None => self.feed.read(true).await?,
+            Some(link) => tokio::select! {
+                biased;
+                () = link.moved() => return Err(WatchError::ShareMoved(printable(&self.root))),
+                page = self.feed.read(true) => page?,
+            },
+        };
         let mut jobs = Vec::new();
         for change in &page.changes {
             jobs.push(self.select(change));

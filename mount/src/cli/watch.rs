@@ -34,14 +34,23 @@ pub(super) struct WatchArgs {
     pub path: OsString,
 }
 
-pub(super) async fn run(remote: &Remote, args: &WatchArgs) -> anyhow::Result<()> {
+pub(super) async fn run(home: &Remote, args: &WatchArgs) -> anyhow::Result<()> {
     let select = if args.closed { Select::Finished } else { Select::All };
-    let mut watch = Watch::open(remote, &args.path, args.since, select).await.map_err(flatten)?;
+    let mut watch =
+        Watch::open(&home.enter(&args.path).await?, &args.path, args.since, select).await.map_err(flatten)?;
+    if args.closed {
+        watch.stop_at_shares(home).await.map_err(flatten)?;
+    }
     errln!("kfs: watching {} from cursor {}", shown(&args.path), watch.cursor());
     loop {
         match watch.next().await {
             Ok(change) => outln!("{}", format(&change, args))?,
-            Err(error @ (WatchError::Expired(_) | WatchError::Diverged(_) | WatchError::BecameShare(_))) => {
+            Err(
+                error @ (WatchError::Expired(_)
+                | WatchError::Diverged(_)
+                | WatchError::BecameShare(_)
+                | WatchError::ShareMoved(_)),
+            ) => {
                 outln!("{}", if args.json { r#"{"kind":"reset"}"# } else { "reset" })?;
                 anyhow::bail!("{error}; watch again without --since, then rescan the files");
             }

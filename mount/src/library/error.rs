@@ -32,7 +32,7 @@ pub enum ErrorKind {
     DirectoryNotEmpty,
     /// The path is malformed or reserved, or the call does not apply to it.
     InvalidInput,
-    /// For example, the share is read-only.
+    /// For example, the share is read-only, or the user lost it while a stream was open.
     PermissionDenied,
     /// A rename cannot enter or leave a share.
     CrossesShares,
@@ -43,7 +43,8 @@ pub enum ErrorKind {
     Changed,
     /// The content is damaged or no longer stored, or this login lacks its key.
     Unreadable,
-    /// The server no longer has the version, or the changes after the cursor; or the watched folder became a share.
+    /// The server no longer has the version, or the changes after the cursor; or the watched path entered or left
+    /// a share.
     Expired,
     /// The settings, the credential file or the topics are missing or invalid.
     Config,
@@ -82,6 +83,9 @@ impl Error {
             kind @ ErrorKind::Changed => Error::at(path, kind, "changed during the transfer; try again"),
             kind @ ErrorKind::CrossesShares => {
                 Error::at(path, kind, "only one is in the share; copy and remove instead")
+            }
+            kind if matches!(error.downcast_ref(), Some(SessionError::Refused(Refusal::Stale))) => {
+                Error::at(path, kind, "it or its directory was removed or moved into a share meanwhile")
             }
             kind if error.is::<RemoteError>() || error.is::<WatchError>() => Error::new(kind, error),
             kind => Error::at(path, kind, error),
@@ -130,7 +134,9 @@ fn engine_kind(error: &anyhow::Error) -> ErrorKind {
 
 fn watch_kind(error: &WatchError) -> ErrorKind {
     match error {
-        WatchError::Expired(_) | WatchError::Diverged(_) | WatchError::BecameShare(_) => ErrorKind::Expired,
+        WatchError::Expired(_) | WatchError::Diverged(_) | WatchError::BecameShare(_) | WatchError::ShareMoved(_) => {
+            ErrorKind::Expired
+        }
         WatchError::Unsupported => ErrorKind::Unsupported,
         WatchError::Remote(error) => remote_kind(error),
     }

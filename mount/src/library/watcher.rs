@@ -1,7 +1,7 @@
 //! The change feed as a blocking queue.
 
+use super::Result;
 use super::connection::{Connection, Transfer};
-use super::{Error, Result};
 use crate::fuse::system_time;
 use crate::watch::{Select, Watch, WatchError};
 use anyhow::Context;
@@ -25,7 +25,7 @@ pub struct Watcher {
     /// The end of the last page without events.
     idle: latest::Receiver<FeedCursor>,
     /// This drops before the transfer, which ends its thread.
-    changes: Receiver<Result<Change>>,
+    changes: Receiver<Result<Change, WatchError>>,
     _transfer: Transfer,
     connection: Arc<Connection>,
 }
@@ -59,9 +59,9 @@ impl Watcher {
         let changes = &mut self.changes;
         let received = self.connection.run(&self.path, async |_| {
             let received = tokio::time::timeout(timeout, changes.recv()).await.ok();
-            received.map(|change| change.context("the watcher has panicked")).transpose()
+            received.map(|change| Ok(change.context("the watcher has panicked")??)).transpose()
         })?;
-        let Some(change) = received.transpose()? else { return Ok(None) };
+        let Some(change) = received else { return Ok(None) };
         self.cursor = change.cursor;
         let path = |path: Bytes| PathBuf::from(OsStr::from_bytes(&path));
         Ok(Some(Event {
@@ -87,9 +87,13 @@ impl Watcher {
         select: Select,
     ) -> Result<Watcher> {
         // A session can wait for only one page of the feed.
-        let (login, mut watch) = connection.run(path, async |_| {
+        let (login, watch) = connection.run(path, async |_| {
             let login = connection.log_in().await?;
-            let watch = async { Watch::open(&login.enter(path).await?, path, since, select).await }.await;
+            let watch = async {
+                let mut watch = Watch::open(&login.enter(path).await?, path, since, select).await?;
+                watch.stop_at_shares(&login).await.map(|()| watch)
+            };
+            let watch = watch.await;
             if watch.is_err() {
                 login.close().await;
             }
@@ -97,7 +101,6 @@ impl Watcher {
         })?;
         let (cursor, (sender, changes)) = (watch.cursor(), channel(1));
         let (idle_sender, idle) = latest::channel(cursor);
-        watch.stops_at_share = true;
         let (shared, watched) = (Arc::clone(connection), path.to_owned());
         // If a timeout cancelled the request, a caller that polls faster than a round trip would get nothing.
         let transfer = Transfer::start(move || {
@@ -127,10 +130,10 @@ impl fmt::Debug for Watcher {
     }
 }
 
-async fn forward(mut watch: Watch, sender: &Sender<Result<Change>>, idle: &latest::Sender<FeedCursor>) {
+async fn forward(mut watch: Watch, sender: &Sender<Result<Change, WatchError>>, idle: &latest::Sender<FeedCursor>) {
     // The only slot is free once the caller has every earlier event, so an idle cursor cannot pass one.
     while let Ok(slot) = sender.reserve().await {
-        slot.send(next_change(&mut watch, idle).await.map_err(Error::from_engine));
+        slot.send(next_change(&mut watch, idle).await);
     }
 }
 

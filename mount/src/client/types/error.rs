@@ -48,7 +48,8 @@ pub enum CallError {
     /// The user was removed or has another password by now.
     #[error(
         "authentication failed: the device was revoked, the password has changed or the user is disabled or removed; \
-         run `kfs login` or give a valid password or credential, then repeat the command or mount again"
+         run `kfs login` or give a valid password or credential, then repeat the command or mount again. If only \
+         a share is affected, ask its owner for access"
     )]
     ShutOut,
     /// It was applied, but the session ended and its result is not known.

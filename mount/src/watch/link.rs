@@ -1,0 +1,53 @@
+//! Notices when a watched path stops leading into its share. The share's own feed cannot tell.
+
+use super::{Feed, Select, WatchError};
+use crate::remote::Remote;
+use proto::message::{Change, ChangeKind, FileKind};
+use std::ffi::OsStr;
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// The task ends when the link, or a directory above it, is moved or removed.
+pub struct ShareLink(JoinSet<()>);
+
+impl ShareLink {
+    /// `None` if `root`, the path of the watched namespace, is no link.
+    pub async fn follow(home: &Remote, root: &OsStr) -> Result<Option<ShareLink>, WatchError> {
+        if root == "/" {
+            return Ok(None);
+        }
+        let Some(link) = home.find(root).await?.filter(|found| found.kind == FileKind::Symlink) else {
+            return Ok(None);
+        };
+        let feed = Feed::open(home.client.clone(), home.feed_path(root)?, Select::All).await?;
+        let mut task = JoinSet::new();
+        // It may have moved before the feed was opened.
+        if home.find(root).await?.is_some_and(|found| found.ino == link.ino) {
+            task.spawn(wait_for_move(feed));
+        }
+        Ok(Some(ShareLink(task)))
+    }
+
+    pub async fn moved(&mut self) {
+        self.0.join_next().await;
+    }
+}
+
+async fn wait_for_move(mut feed: Feed) {
+    loop {
+        match feed.read(true).await {
+            Ok(page) if page.changes.iter().any(|change| displaces(change, &feed.path)) => return,
+            Ok(page) => feed.advance(&page),
+            // The share's feed reports a lasting failure.
+            Err(WatchError::Remote(_)) => tokio::time::sleep(RETRY_DELAY).await,
+            Err(_) => return,
+        }
+    }
+}
+
+fn displaces(change: &Change, link: &[u8]) -> bool {
+    (change.from.is_some() || change.kind == ChangeKind::Delete)
+        && change.paths().any(|path| Change::relative(path, link).is_some())
+}
