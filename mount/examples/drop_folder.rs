@@ -34,7 +34,7 @@ pub fn main() -> Result<(), Box<dyn std::error::Error>> {
         match error.kind() {
             ErrorKind::Expired => job.kfs.remove(&job.cursor_file)?,
             ErrorKind::Unavailable | ErrorKind::Changed => std::thread::sleep(RETRY_DELAY),
-            _ => return Err(error.into()),
+            _ => return Err(error.to_string().into()),
         }
         eprintln!("starting again: {error}");
     }

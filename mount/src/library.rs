@@ -18,11 +18,12 @@ use crate::connect::Access;
 use crate::history::{is_internal, original, versions};
 use crate::remote::place::Place;
 use crate::remote::session::SessionError;
-use crate::remote::{Entry, RemoteError, means_directory, names, umask};
+use crate::remote::{Entry, RemoteError, is_temporary, means_directory, names, umask};
 use crate::text::shown;
 use crate::transfer::upload::Overwrite;
 use crate::watch::Select;
 use connection::Connection;
+use proto::Name;
 use proto::message::{Delete, FeedCursor, FileKind, Op, Refusal};
 use std::ffi::OsStr;
 use std::fmt;
@@ -33,8 +34,8 @@ use std::sync::Arc;
 /// A login to one user's files and shares. Threads can share it, and their calls run concurrently.
 ///
 /// Paths start at the user's root, with shares in `/Shared/OWNER/NAME`. Links to shares are followed; other symlinks
-/// and `..` are not. A change that returns `Ok` is as durable as after `fsync` in a mount. During an outage, calls
-/// fail after [`Access::timeout`], and the handle reconnects by itself.
+/// and `..` are not. A change that returns `Ok` is as durable as after `fsync` in a mount. During an outage, each
+/// step of a call fails after [`Access::timeout`], and the handle reconnects by itself.
 ///
 /// # Panics
 /// All calls block, so they panic in an async Tokio task. Use `spawn_blocking` there.
@@ -79,7 +80,7 @@ impl Kfs {
             }
             let dir = dir?;
             anyhow::ensure!(dir.attr.kind == FileKind::Dir, SessionError::Refused(Refusal::NotDirectory));
-            let children = dir.children().await?.into_iter().filter(|(name, _)| !is_internal(name));
+            let children = dir.children().await?.into_iter().filter(|(name, _)| !is_reserved(name));
             let mut entries =
                 Vec::from_iter(children.map(|(name, child)| DirEntry::new(name.as_bytes(), Metadata::of(&child.attr))));
             if names.is_empty() {
@@ -217,8 +218,12 @@ impl fmt::Debug for Kfs {
 /// Refuses the names that kfs hides and cleans up.
 fn new_path(path: &Path) -> Result<&OsStr> {
     let path = path.as_os_str();
-    if names(path).is_ok_and(|names| names.iter().any(is_internal)) {
+    if names(path).is_ok_and(|names| names.iter().any(is_reserved)) {
         return Err(Error::at(path, ErrorKind::InvalidInput, "kfs reserves this name; choose another"));
     }
     Ok(path)
+}
+
+fn is_reserved(name: &Name) -> bool {
+    is_internal(name) || is_temporary(name.as_bytes())
 }

@@ -79,7 +79,7 @@ fn paths_change_and_errors_have_kinds() {
     for path in ["", "/", "/a/.", "/a/b/.."] {
         assert_eq!(kind(kfs.remove_all(path)), ErrorKind::InvalidInput, "{path}");
     }
-    assert_eq!(kind(kfs.create("/.kfs-part-0123456789abcdef")), ErrorKind::InvalidInput);
+    assert_eq!(kind(kfs.create("/.kfs-part-1")), ErrorKind::InvalidInput);
 
     let loser = kfs.create_new("/a/new").unwrap();
     kfs.rename("/a/file", "/a/new").unwrap();
@@ -96,7 +96,7 @@ fn paths_change_and_errors_have_kinds() {
 
     let late = kfs.create("/late").unwrap();
     kfs.close().unwrap();
-    assert_eq!(kind(late.commit()), ErrorKind::Unavailable);
+    assert_eq!(kind(late.commit()), ErrorKind::Other);
 }
 
 #[test]
@@ -187,7 +187,36 @@ fn a_running_handle_follows_a_new_share_and_its_revocation() {
     assert_eq!(kind(owner.create("/team")), ErrorKind::IsADirectory);
     shared().kfs("library-owner", &["unshare", "/team", "library-member"]).finish().unwrap();
     assert_eq!(kind(member.read(file)), ErrorKind::NotFound);
-    assert_eq!(kind(watcher.recv_timeout(COMMAND_BOUND)), ErrorKind::LoginRefused);
+    assert_eq!(kind(watcher.recv_timeout(COMMAND_BOUND)), ErrorKind::PermissionDenied);
+}
+
+#[test]
+fn a_watch_expires_when_its_shared_folder_moves() {
+    let kfs = new_user("library-mover");
+    shared().user_add("library-guest").unwrap();
+    kfs.create_dir_all("/a/team/in").unwrap();
+    shared().kfs("library-mover", &["share", "/a/team", "library-guest"]).finish().unwrap();
+    for (inbox, from, to) in [("/a/team/in", "/a", "/b"), ("/b/team/in", "/b/team", "/team")] {
+        let (mut watcher, file) = (kfs.watch_closed(inbox, None).unwrap(), format!("{inbox}/file"));
+        kfs.write(format!("{from}-other"), "1").and_then(|()| kfs.write(&file, "1")).unwrap();
+        assert_eq!(next(&mut watcher), (ChangeKind::Close, file.into()));
+        kfs.rename(from, to).unwrap();
+        assert_eq!(kind(watcher.recv_timeout(COMMAND_BOUND)), ErrorKind::Expired);
+    }
+}
+
+#[test]
+fn closing_the_handle_removes_an_open_writers_upload() {
+    let kfs = new_user("library-close");
+    kfs.create_dir_all("/dir").unwrap();
+    let mut writer = kfs.create("/dir/file").unwrap();
+    writer.write_all(&vec![1; 4 * CHUNK_BYTES]).unwrap();
+    let has_upload =
+        || shared().kfs("library-close", &["ls", "/dir"]).finish().unwrap().stdout.starts_with(b".kfs-part-");
+    run::wait_for("the upload", COMMAND_BOUND, || has_upload().then_some(())).unwrap();
+    kfs.close().unwrap();
+    assert!(!has_upload());
+    assert!(writer.commit().unwrap_err().to_string().contains("was closed"));
 }
 
 #[test]

@@ -7,12 +7,14 @@ use crate::remote::session::{Session, SessionError};
 use crate::remote::{Remote, Tree};
 use crate::transfer::flow::{Flow, Rate};
 use crate::transfer::upload::Uploader;
+use proto::message::{Op, View};
 use proto::{NamespaceId, SessionId};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::thread::{self, JoinHandle};
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::watch;
 
 const LOST: &str =
     "Kafka lost an acknowledged change, and its replay failed; check your recent changes and repeat them";
@@ -22,6 +24,7 @@ pub struct Connection {
     config: ClientConfig,
     namespaces: Mutex<BTreeMap<NamespaceId, Arc<Namespace>>>,
     logout: Once,
+    closing: watch::Sender<()>,
     handle: Handle,
     /// `None` only during the drop.
     runtime: Option<Runtime>,
@@ -51,6 +54,7 @@ impl Connection {
             config,
             namespaces: Mutex::default(),
             logout: Once::new(),
+            closing: watch::Sender::new(()),
             handle: runtime.handle().clone(),
             runtime: Some(runtime),
         })
@@ -58,7 +62,18 @@ impl Connection {
 
     /// Runs `work` on the caller's thread. `path` is for errors that name none.
     pub fn run<T>(&self, path: &OsStr, work: impl AsyncFnOnce(&Tree) -> anyhow::Result<T>) -> Result<T> {
-        self.handle.block_on(Box::pin(work(&self.home))).map_err(|error| Error::from_engine_at(path, error))
+        self.handle.block_on(Box::pin(work(&self.home))).map_err(|error| match Error::from_engine_at(path, error) {
+            // A share has its own session, whose login fails in the same way.
+            error if error.kind() == ErrorKind::LoginRefused && self.is_logged_in() => {
+                Error::at(path, ErrorKind::PermissionDenied, "you no longer have access to this share; ask its owner")
+            }
+            error => error,
+        })
+    }
+
+    /// Changes when the handle closes, which then waits until it is dropped.
+    pub fn closing(&self) -> watch::Receiver<()> {
+        self.closing.subscribe()
     }
 
     pub fn namespace(&self, tree: &Tree) -> Arc<Namespace> {
@@ -83,11 +98,21 @@ impl Connection {
         namespaces.values().try_for_each(|namespace| namespace.ensure_no_loss(0))
     }
 
+    fn is_logged_in(&self) -> bool {
+        self.handle.block_on(Box::pin(self.home.session.request(Op::View(View::Statfs), None))).is_ok()
+    }
+
     /// Uses another thread, because a drop can happen in an async task.
     fn log_out(&self) {
+        self.closing.send_replace(());
+        let log_out = async || {
+            // Open writers need the session to remove their uploads.
+            let _ = tokio::time::timeout(self.config.timeout, self.closing.closed()).await;
+            self.home.close().await;
+        };
         thread::scope(|scope| {
             // Without a thread, the session expires instead.
-            let _ = thread::Builder::new().spawn_scoped(scope, || self.handle.block_on(self.home.close()));
+            let _ = thread::Builder::new().spawn_scoped(scope, || self.handle.block_on(log_out()));
         });
     }
 }

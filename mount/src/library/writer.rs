@@ -1,7 +1,7 @@
 //! An upload as [`Write`]. Only an explicit end of its input publishes the file.
 
-use super::Result;
 use super::connection::{Connection, Namespace, Transfer};
+use super::{ErrorKind, Result};
 use crate::remote::place::lookup;
 use crate::remote::session::SessionError;
 use crate::remote::{Tree, means_directory, umask};
@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, mem};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// A writer that is idle for this long gives up its part of the upload window.
@@ -23,9 +24,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A new file, uploaded while you write. It has its own buffer, and `flush` stores nothing.
 ///
-/// The path keeps its old content until [`Writer::commit`]. Dropping the writer removes the upload. After a crash, a
-/// hidden `.kfs-part-` file can remain. A later large upload to that directory removes it once it has been idle for an
-/// hour, or ten minutes near the quota. That also fails a writer that has sent nothing for as long.
+/// The path keeps its old content until [`Writer::commit`]. If its directory is renamed meanwhile, the file moves too.
+///
+/// Dropping the writer removes the upload. After a crash or a loss of access, a `.kfs-part-` file can remain, which
+/// `kfs ls` shows. Once it has been idle for an hour, or ten minutes near the quota, an upload to that directory
+/// removes it if that reaches 512 KiB or the quota. This also fails a writer that has sent nothing for as long.
 ///
 /// The drop blocks for the removal, and for any chunks that the upload is already waiting for.
 #[must_use = "the file appears only after `commit`"]
@@ -52,8 +55,16 @@ impl Writer {
             Ok((connection.namespace(&tree), find_target(&tree, path, overwrite).await?))
         })?;
         let (connection, path, (blocks, input)) = (Arc::clone(connection), path.to_owned(), channel(1));
+        let closing = connection.closing();
         let transfer = Transfer::start(move || {
-            connection.run(&path, async |_| namespace.durably(Box::pin(upload(&namespace, &target, input))).await)
+            let upload = Box::pin(upload(&namespace, &target, input, closing));
+            let result = connection.run(&path, async |_| namespace.durably(upload).await);
+            if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::QuotaExceeded) {
+                // Leftovers of a crash must not fail the retry too.
+                connection
+                    .run(&path, async |_| Ok(namespace.uploader.temporaries.sweep(target.dir, u64::MAX, &[]).await))?;
+            }
+            result
         })?;
         Ok(Writer { buffer: Vec::new(), blocks, transfer })
     }
@@ -106,10 +117,20 @@ async fn find_target(tree: &Tree, path: &OsStr, overwrite: Overwrite) -> anyhow:
     Ok(Target { dir, name, mode: 0o666 & !umask(), mtime: None, overwrite, inherit })
 }
 
-async fn upload(namespace: &Namespace, target: &Target, mut input: Receiver<Option<Block>>) -> anyhow::Result<Attr> {
+async fn upload(
+    namespace: &Namespace,
+    target: &Target,
+    mut input: Receiver<Option<Block>>,
+    mut closing: watch::Receiver<()>,
+) -> anyhow::Result<Attr> {
     let Namespace { uploader, flow } = namespace;
     let lost_before = uploader.client.lost_changes();
-    let mut receive = async || input.recv().await.context("the writer was dropped");
+    let mut receive = async || {
+        tokio::select! {
+            block = input.recv() => block.context("the writer was dropped"),
+            _ = closing.changed() => bail!("the handle was closed before the commit"),
+        }
+    };
     let first = receive().await?;
     let lane = match &first {
         Some(Block::Data(content)) if content.len() == CHUNK_BYTES => {
