@@ -143,7 +143,13 @@ fn servers_upgrade_one_by_one_under_a_released_mount() {
 #[test]
 #[ignore = "needs the artifacts of .ci/release"]
 fn servers_upgrade_one_by_one_under_released_mounts_and_synced_folders() {
-    [LAST, SECOND].into_iter().for_each(upgrade_one_by_one);
+    upgrade_one_by_one(LAST);
+}
+
+#[test]
+#[ignore = "needs the artifacts of .ci/release"]
+fn servers_skip_a_release_under_mounts_and_synced_folders() {
+    upgrade_one_by_one(SECOND);
 }
 
 fn upgrade_one_by_one(release: Release) {
