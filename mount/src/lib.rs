@@ -15,6 +15,8 @@
 pub mod cli;
 pub mod client;
 pub mod connect;
+#[cfg(test)]
+mod damage;
 pub mod dev;
 pub mod error;
 #[cfg(test)]
