@@ -373,7 +373,7 @@ fn names_config(options: &Options) -> bool {
     options.config.is_some() || std::env::var_os("KFS_CONFIG").is_some_and(|file| !file.is_empty())
 }
 
-fn logins_dir() -> Option<PathBuf> {
+pub(crate) fn logins_dir() -> Option<PathBuf> {
     let absolute = |name| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
     Some(absolute("XDG_CONFIG_HOME").or_else(|| Some(absolute("HOME")?.join(".config")))?.join("kfs/logins"))
 }
