@@ -5,7 +5,7 @@ use mount::client::Patience;
 use mount::error::FsError;
 use mount::fs::{CreateHow, Fs, ROOT, SetAttr, Statfs};
 use proto::log::Topic;
-use proto::message::{Quota, Resource};
+use proto::message::{Quota, Resource, XattrHow};
 use std::time::Duration;
 
 async fn limited(bytes: u64) -> Place {
@@ -246,4 +246,25 @@ async fn a_file_that_is_opened_or_cut_just_after_its_removal_takes_no_room_for_e
         };
         assert!(tokio::time::timeout(Duration::from_secs(30), freed).await.is_ok(), "opens: {opens}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn setxattr_itself_reports_the_quota() {
+    let place = limited(100_000).await;
+    let fs = place.fs().await;
+    let mut stored = 0;
+    loop {
+        let (ino, handle) = make(&fs, &format!("f{stored}"), false).await;
+        // The write leaves a reservation, with which the attribute can complete locally.
+        assert_eq!(write(&fs, handle, 0, &[1; 1000]).await.0, 1000);
+        close(&fs, handle).await;
+        if let Err(error) = fs.setxattr(ino, b"user.a", &[2; 3000], XattrHow::Set, &patience()).await {
+            assert!(is_quota(Some(error)));
+            assert!(fs.getxattr(ino, b"user.a", &patience()).await.is_err());
+            break;
+        }
+        stored += 1;
+    }
+    assert_eq!(stored, 24);
+    assert!((97_000..=100_000).contains(&full(&fs).await.bytes_used));
 }

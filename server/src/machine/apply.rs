@@ -14,7 +14,7 @@ use super::features::Feature;
 use super::kv::Kv;
 use super::rows::Turn;
 use super::sessions::open_ticket;
-use super::{Machine, history};
+use super::{Machine, history, tree};
 use bytes::Bytes;
 use proto::Position;
 use proto::frame::{self, Frame, Kind};
@@ -84,9 +84,13 @@ impl Machine {
                     history::note_raise(&mut turn);
                 }
                 let had_authors = turn.ctx.has(Feature::Authors);
+                let had_xattr_quota = turn.ctx.has(Feature::XattrQuota);
                 turn.ctx.version = self.cluster.version();
                 if !had_authors && turn.ctx.has(Feature::Authors) {
                     self.clients.sessions.register_live_authors(&mut turn);
+                }
+                if !had_xattr_quota && turn.ctx.has(Feature::XattrQuota) {
+                    tree::begin_charging_xattrs(&mut turn);
                 }
                 self.clients.bound_kept(&mut turn);
                 self.serve_flushed(&mut turn);

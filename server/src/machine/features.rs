@@ -7,7 +7,7 @@ use proto::message::{Extension, InitialContent, Preflight, Relocate, ShareTransf
 
 /// The newest behaviour that this program knows; a `Version` record raises the
 /// state's own up to it.
-pub const MACHINE_VERSION: u32 = 4;
+pub const MACHINE_VERSION: u32 = 5;
 
 /// One more than that where upgrades are tested; it only chains hashes another way.
 pub const TESTED_VERSION: u32 =
@@ -81,6 +81,8 @@ pub(crate) enum Feature {
     AbandonedUploads,
     /// The destructive actions of each device are recorded.
     DeviceActions,
+    /// Extended attributes count against the quota.
+    XattrQuota,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -115,6 +117,7 @@ impl Feature {
             | Self::Routing => 3,
             Self::OpeningLookups | Self::ServerConditions | Self::AbandonedUploads | Self::DeviceActions => 4,
             Self::FeedDetails => 4,
+            Self::XattrQuota => 5,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::RestoredFiles => Extension::RESTORE_VERSION,
             Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,

@@ -18,6 +18,7 @@ mod space;
 mod upload;
 mod view;
 mod write;
+mod xattr_quota;
 
 pub(super) use delete::delete_name;
 pub(super) use inode_ranges::{drop_inode_ranges, next_inos, reserve_inode_ranges};
@@ -27,6 +28,7 @@ pub(super) use replay::may_still;
 pub(super) use space::{check_metadata_space, is_blocked_by_history};
 pub(super) use upload::ensure_root;
 pub(super) use view::{NoOthers, Others, view};
+pub(super) use xattr_quota::{begin_charging_xattrs, charge_older_xattrs, xattr_cursor_key};
 
 use super::effect::Effect;
 use super::features::Feature;
@@ -76,6 +78,7 @@ pub fn free(turn: &mut Turn, ino: Ino) {
     for (key, value) in turn.rows.list::<ValueRow>(&xattr_key(ino, b""), usize::MAX) {
         history::retire(turn, &key, &value.begin, &value);
     }
+    xattr_quota::charge(turn, &row, 0);
     history::retire(turn, &inode_key(ino), &row.state_begin(), &row);
     turn.ledger.inodes_used -= 1;
     turn.ledger.ended += 1;

@@ -200,7 +200,17 @@ fn explained(history: &Inner, known: &Known<'_>) -> Result<(), String> {
 fn quota(history: &Inner) -> Result<(), String> {
     let mut before: Option<Room> = None;
     let mut epoch = FIRST_EPOCH;
+    let mut changes = history.applied.iter().peekable();
     for (at, room) in &history.rooms {
+        // A mount's reservation for an attribute lasts until its next `Reserve`, so those bytes count twice.
+        let mut counted_twice = 0;
+        while let Some((_, change)) = changes.next_if(|(position, _)| *position <= at) {
+            if let Op::Upload(Upload::SetXattr { name, value, .. }) = &change.op
+                && (change.local || change.seen.is_some())
+            {
+                counted_twice += (name.len() + value.sealed.len()) as u64;
+            }
+        }
         if std::mem::replace(&mut epoch, at.epoch) != at.epoch {
             // It begins from what was kept.
             before = None;
@@ -210,7 +220,8 @@ fn quota(history: &Inner) -> Result<(), String> {
             let is_heard = |before: &Room| before.quota == room.quota && !before.is_free[of] && !room.is_free[of];
             let Some(before) = before.filter(is_heard) else { continue };
             let (was, is) = (before.full(of), room.full(of));
-            if room.quota[of].is_some_and(|quota| is > quota.max(was)) {
+            let slack = if of == Resource::Bytes { counted_twice } else { 0 };
+            if room.quota[of].is_some_and(|quota| is.saturating_sub(slack) > quota.max(was)) {
                 return Err(format!("at {at} more is used and reserved than the quota allows: {before:?}, {room:?}"));
             }
         }

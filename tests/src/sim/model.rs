@@ -330,6 +330,7 @@ impl Model {
                     Err("refused for the quota, though room was reserved for it".into())
                 }
                 Upload::Write { .. } | Upload::Create { .. } | Upload::Clone { .. } => Ok(()),
+                Upload::SetXattr { .. } if !applied.local => Ok(()),
                 _ if applied.op.adds_unreserved_metadata() && *result == Err(Refusal::NoSpace) => Ok(()),
                 _ => Err("refused for the quota, though it adds nothing".into()),
             };

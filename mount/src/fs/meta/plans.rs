@@ -295,6 +295,7 @@ impl Meta {
     ) -> Option<Result<Done<()>, FsError>> {
         self.change_locally(ino, written, |local, attr, time| {
             let mut xattrs = local.xattrs(&attr)?.to_vec();
+            let old_bytes = stored_bytes(&xattrs);
             // Sorted, as the server gives them.
             match (value, xattrs.binary_search_by(|(known, _)| known[..].cmp(name))) {
                 (None | Some((_, XattrHow::Replace)), Err(_)) => return Some(Err(Refusal::NoAttribute)),
@@ -303,14 +304,16 @@ impl Meta {
                 (Some((value, _)), Err(place)) => xattrs.insert(place, (name.to_vec(), Bytes::copy_from_slice(value))),
                 (None, Ok(known)) => drop(xattrs.remove(known)),
             }
-            let bytes = xattrs.iter().map(|(name, value)| name.len() + value.len() + SealedValue::OVERHEAD_BYTES);
-            if bytes.sum::<usize>() > Upload::MAX_XATTRS_BYTES {
+            let bytes = stored_bytes(&xattrs);
+            if bytes > Upload::MAX_XATTRS_BYTES {
                 return Some(Err(Refusal::NoSpace));
             }
+            // The server releases this part of the reservation with the session's next `Reserve`.
+            let room = self.context.client().take_room(Resource::Bytes, bytes.saturating_sub(old_bytes))?;
             let capability = (name == Rights::CAPABILITY).then_some(value.is_some());
             let effect = Effect::Xattrs { has_xattrs: !xattrs.is_empty(), capability, time };
             local.put_xattrs(&attr, Arc::new(xattrs));
-            Some(Ok((upload.clone(), effect)))
+            Some(Ok((upload.clone(), effect, Some(room))))
         })
     }
 
@@ -332,7 +335,7 @@ impl Meta {
             }
             let acl = acl.cloned();
             let upload = Upload::SetAcl { ino, which, acl: acl.clone(), clear_setgid };
-            Some(Ok((upload, Effect::Acl { which, acl, clear_setgid, time })))
+            Some(Ok((upload, Effect::Acl { which, acl, clear_setgid, time }, None)))
         })
     }
 
@@ -342,18 +345,23 @@ impl Meta {
         self: &Arc<Self>,
         ino: Ino,
         written: Option<Time>,
-        plan: impl FnOnce(&mut Local<'_>, Attr, Time) -> Option<Result<(Upload, Effect), Refusal>>,
+        plan: impl FnOnce(&mut Local<'_>, Attr, Time) -> Option<Result<(Upload, Effect, Option<Room>), Refusal>>,
     ) -> Option<Result<Done<()>, FsError>> {
         self.locally(|local, time| {
             let (attr, mut inodes) = with_written(local, ino, written)?;
-            let (upload, effect) = match plan(local, attr, time)? {
+            let (upload, effect, room) = match plan(local, attr, time)? {
                 Ok(planned) => planned,
                 Err(refusal) => return Some(Err(refusal)),
             };
             inodes.push((ino, effect));
-            Some(Ok(Plan { inodes, ..Plan::new(Op::Upload(upload), ()) }))
+            Some(Ok(Plan { inodes, room, ..Plan::new(Op::Upload(upload), ()) }))
         })
     }
+}
+
+/// What extended attributes take on the server.
+fn stored_bytes(xattrs: &[(Vec<u8>, Bytes)]) -> usize {
+    xattrs.iter().map(|(name, value)| name.len() + value.len() + SealedValue::OVERHEAD_BYTES).sum()
 }
 
 /// How much of a file's parts is no hole.

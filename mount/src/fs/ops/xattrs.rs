@@ -9,7 +9,7 @@ use crate::fs::Fs;
 use crate::fs::meta::Xattrs;
 use bytes::Bytes;
 use proto::Ino;
-use proto::message::{AclKind, Rights, Upload, XattrHow};
+use proto::message::{AclKind, Refusal, Rights, Upload, XattrHow};
 use std::pin::pin;
 
 /// What attributes' names may begin with, beside the two of access control lists: as ext4 has it.
@@ -113,6 +113,11 @@ impl Fs {
             volume.meta().set_xattr_locally(ino, name, value, &upload, volume.writer().when_written(ino))
         {
             return done?.safe(patience).await;
+        }
+        match volume.meta().set_xattr_remotely(ino, upload.clone(), patience).await {
+            // This mount's unused reservation and deleted files may be what fills the quota.
+            Err(error) if error.is(Refusal::QuotaExceeded) => volume.client().free_unused(),
+            result => return result,
         }
         volume.meta().set_xattr_remotely(ino, upload, patience).await
     }

@@ -111,10 +111,11 @@ async fn restore_files(restorer: &Restorer<'_>, files: &[File], progress: &Progr
             while !attempt(restorer, vec![file], 1, progress).await?.is_empty() {
                 if !wait_for_quota(&restorer.live.session, bytes, deadline).await? {
                     bail!(
-                        "{}: quota exceeded; this file needs {} and one inode of free quota. Delete files or ask for \
-                         a larger quota. If a mount or sync has just crashed, retry in a minute",
+                        "{}: quota exceeded; this file needs {} and one inode of free quota{}. Delete files or ask \
+                         for a larger quota. If a mount or sync has just crashed, retry in a minute",
                         shown(&file.entry.path),
-                        BinaryBytes(bytes)
+                        BinaryBytes(bytes),
+                        if file.entry.old.has_xattrs { ", and more for its extended attributes" } else { "" }
                     );
                 }
             }

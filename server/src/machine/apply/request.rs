@@ -165,6 +165,7 @@ impl Machine {
         turn.ctx.namespace = session.namespace;
         turn.ctx.author = self.clients.sessions.author_of(turn, id, asked);
         turn.ctx.is_restoring = self.retention.has_hold(session.namespace, id);
+        turn.ctx.may_have_completed = asked.local || asked.seen.is_some();
         turn.ctx.lineage = self.clients.uploads.quotable(turn.ctx.now, id, &session.lineage);
         turn.ctx.payload = asked.payload.clone();
         turn.ctx.stands = asked.stands;

@@ -28,6 +28,7 @@ impl Machine {
         self.link_displaced(turn);
         self.clients.open_files.free_forsaken(turn);
         tree::free_orphans(turn);
+        tree::charge_older_xattrs(turn);
         self.retention.expire_history(turn, &self.clients.sessions, !disk.is_enough());
         self.clients.quotas.set_disk_full(turn, &mut self.clients.sessions, disk == DiskRoom::Full);
     }

@@ -2,9 +2,11 @@
 //! namespace counts of them.
 
 use super::{Check, u64_at};
+use crate::machine::features::Feature;
 use crate::machine::rows::{
     Begin, DirentRow, ExtentRow, InodeRow, NamespaceRow, ValueRow, namespace_key, table, try_decode,
 };
+use crate::machine::tree::xattr_cursor_key;
 use proto::chunk::{CHUNK_BYTES, ChunkName};
 use proto::message::{Attr, Cursor, FileKind, Rights};
 use proto::{Ino, Name, NamespaceId, Position};
@@ -50,9 +52,14 @@ impl Check<'_> {
         self.names(namespace, &mut inodes);
         self.extents(namespace, &owners, &mut inodes, &mut references);
         self.values(namespace, &mut inodes);
+        let mut uncharged_from = (!Feature::XattrQuota.is_in(self.live.version)).then_some(Ino(0));
+        self.rows::<Ino>(&xattr_cursor_key(), |_, _, cursor| uncharged_from = Some(cursor));
         let mut used = 0;
         for (ino, seen) in &inodes {
             used += seen.covered;
+            if uncharged_from.is_none_or(|from| *ino < from) {
+                used += seen.xattr_bytes;
+            }
             self.inode(*ino, seen);
         }
         self.reachable(&inodes);

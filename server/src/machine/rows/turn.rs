@@ -41,6 +41,8 @@ pub struct RequestContext {
     pub author: Option<AuthorId>,
     /// The session has a hold, so it belongs to a restore.
     pub is_restoring: bool,
+    /// The change is delegated or replayed, so its program may have been told that it succeeded.
+    pub may_have_completed: bool,
     pub namespace: NamespaceId,
     /// The session and those it replaced: whose chunks it may quote.
     pub lineage: Vec<SessionId>,

@@ -1,5 +1,7 @@
 //! Quotas: what may be written and made, and what is reserved.
 
+mod xattrs;
+
 use super::*;
 use crate::limits::{Limits, limits, set_limits};
 use proto::message::{Quota, Resource, XattrHow};

@@ -429,14 +429,14 @@ fn a_reader_gets_no_delegation_and_a_silent_writer_loses_access_after_one_lease(
 #[test]
 fn home_and_share_use_one_quota() {
     let Fixture { mut world, mut home, shared, private, .. } = Fixture::new();
-    let quota = Quota { bytes: Some(100), inodes: None };
+    let quota = Quota { bytes: Some(194), inodes: None };
     world.server_record(ServerRecord::Quota { namespace: NAMESPACE, quota, decision: world.last_position() });
     let writer = &mut world.enter(9, User::Writer, Some(Role::Writer)).expect("opens");
     let reserved = |world: &mut World, client: &mut Client, need| match world.call(client, Op::Session(reserve(need))) {
         Ok(Outcome::Reserved { amount, .. }) => amount,
         other => panic!("{other:?}"),
     };
-    // Each tree has 4 bytes.
+    // Each tree has 4 bytes of content and 47 of attributes.
     world.call_with(writer, write(shared.file, 4, 42, 1), b"x").expect("fits");
     assert_eq!(reserved(&mut world, writer, 30), 30);
     assert_eq!(reserved(&mut world, &mut home, 99), 20);
@@ -450,7 +450,7 @@ fn home_and_share_use_one_quota() {
 #[test]
 fn a_members_expired_reservation_and_unlinked_files_return_to_the_owner() {
     let Fixture { mut world, shared, .. } = Fixture::new();
-    let quota = Quota { bytes: Some(100), inodes: None };
+    let quota = Quota { bytes: Some(194), inodes: None };
     world.server_record(ServerRecord::Quota { namespace: NAMESPACE, quota, decision: world.last_position() });
     let writer = &mut world.enter(9, User::Writer, Some(Role::Writer)).expect("opens");
     world.call(writer, Op::Session(reserve(92))).expect("reserves");

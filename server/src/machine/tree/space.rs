@@ -63,7 +63,7 @@ pub fn is_blocked_by_history(turn: &mut Turn, of: Resource) -> bool {
 }
 
 /// What is neither used nor reserved.
-fn room_left(turn: &mut Turn, of: Resource) -> u64 {
+pub(super) fn room_left(turn: &mut Turn, of: Resource) -> u64 {
     let Some(row) = turn.rows.quota_row(turn.ctx.namespace) else { return u64::MAX };
     let left = |quota: u64| quota.saturating_sub(row.used(of)).saturating_sub(turn.ctx.room.all[of]);
     row.quota[of].map_or(u64::MAX, left)

@@ -1,7 +1,7 @@
 //! Requests that add or change something (renames stand in `rename.rs`, content
 //! in `write.rs`). Checks stand above, changes below: a refused request leaves no trace.
 
-use super::{accessed, acl, inode_ranges, rename, save, space, write};
+use super::{accessed, acl, inode_ranges, rename, save, space, write, xattr_quota};
 use crate::machine::history;
 use crate::machine::rows::{
     DirentRow, InodeRow, NamespaceRow, Turn, ValueRow, bytes_total, covering, dirent_key, inode_key, link_key,
@@ -163,6 +163,7 @@ fn set_xattr(turn: &mut Turn, ino: Ino, name: &[u8], value: &SealedValue, how: X
     if total > Upload::MAX_XATTRS_BYTES as u64 {
         return Err(Refusal::NoSpace);
     }
+    xattr_quota::admit(turn, total.saturating_sub(old.xattr_bytes))?;
 
     if let Some(row) = before {
         history::retire(turn, &key, &row.begin, &row);
@@ -184,6 +185,7 @@ fn remove_xattr(turn: &mut Turn, ino: Ino, name: &[u8]) -> Result<Outcome, Refus
 }
 
 fn xattrs_changed(turn: &mut Turn, old: InodeRow, xattr_bytes: u64, (name, is_set): (&[u8], bool)) -> Attr {
+    xattr_quota::charge(turn, &old, xattr_bytes);
     let mut new = old.clone();
     new.xattr_bytes = xattr_bytes;
     let capability = (name == Rights::CAPABILITY).then_some(is_set);
