@@ -91,7 +91,7 @@ fn open_sessions_continue_with_their_new_rights() {
 fn usage_and_reservations_move_only_if_the_share_fits() {
     let Fixture { mut world, mut home, shared, .. } = Fixture::new();
     let mut to = recipient(&mut world, REMOTE, Some(10_000));
-    let quota = Quota { bytes: Some(100), inodes: None };
+    let quota = Quota { bytes: Some(147), inodes: None };
     world.server_record(ServerRecord::Quota { namespace: NAMESPACE, quota, decision: world.last_position() });
     let writer = &mut world.enter(9, User::Writer, Some(Role::Writer)).expect("opens");
     world.call(writer, Op::Session(reserve(30))).expect("reserves");
@@ -100,10 +100,10 @@ fn usage_and_reservations_move_only_if_the_share_fits() {
         transfer(&mut world, User::Owner, User::Stranger, unlimited),
         Err(AccountRefusal::AdministratorRequired)
     );
-    // Each tree has 4 bytes.
-    to.used_elsewhere.bytes = 9997;
+    // Each tree has 51 bytes.
+    to.used_elsewhere.bytes = 9950;
     assert_eq!(transfer(&mut world, User::Owner, User::Stranger, to.clone()), Err(AccountRefusal::QuotaExceeded));
-    to.used_elsewhere.bytes = 9960;
+    to.used_elsewhere.bytes = 9913;
     transfer(&mut world, User::Owner, User::Stranger, to).expect("fits");
     assert_eq!(world.call(&mut home, Op::Session(reserve(99))), Ok(Outcome::Reserved { amount: 96, more: false }));
     assert_eq!(world.call_with(writer, write(shared.file, 4, 7, 1), b"x"), Err(Refusal::QuotaExceeded));
@@ -215,5 +215,5 @@ fn an_administrators_deletion_ends_the_sessions_and_frees_only_the_share() {
     assert!(
         !is_referenced(&mut world.kv, SHARE, &shared.chunk) && is_referenced(&mut world.kv, NAMESPACE, &private.chunk)
     );
-    assert_eq!(world.machine.owner_state(&mut world.kv, NAMESPACE).used.bytes, 4);
+    assert_eq!(world.machine.owner_state(&mut world.kv, NAMESPACE).used.bytes, 51);
 }
