@@ -2,6 +2,7 @@
 //!
 //! * Connections are served one task each, at most [`CONNECTIONS_MAX`] at once; one that asks
 //!   nothing for [`IDLE_TIMEOUT`] is closed.
+//! * Flushes and relayed commands last long, so they have their own limit and cannot lock out `kfs status`.
 //! * Who connects must be the daemon's user, root or the socket's account, whatever the socket's mode says.
 //! * The socket's file is removed when the server is dropped; what a killed daemon left is removed
 //!   by the next one of that user.
@@ -17,12 +18,14 @@ use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::{Answer, Ask, Hello, MountUser, Pending, RunDir, SOCKETS_MAX, socket_prefix};
 
 /// Connections served at once, at most; further ones wait.
 pub const CONNECTIONS_MAX: usize = 16;
+/// Flushes and relayed commands at once; further ones are refused.
+const COMMANDS_MAX: usize = 64;
 /// How long a connection may stay silent, or take to accept a line.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A question is one short line.
@@ -116,6 +119,7 @@ impl ControlServer {
     pub async fn serve(self, controlled: Arc<dyn Controlled>) -> io::Result<()> {
         let listener = UnixListener::from_std(self.listener.try_clone()?)?;
         let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let commands = Arc::new(Semaphore::new(COMMANDS_MAX));
         loop {
             let place = places.clone().acquire_owned().await.expect("never closed");
             let stream = match listener.accept().await {
@@ -128,12 +132,11 @@ impl ControlServer {
                 }
             };
             let hello = line(&Hello { is_served: controlled.is_served(), ..self.hello.clone() })?;
-            let (controlled, account) = (controlled.clone(), self.account);
+            let (controlled, account, commands) = (controlled.clone(), self.account, commands.clone());
             tokio::spawn(async move {
-                if let Err(e) = converse(stream, &hello, account, &controlled).await {
+                if let Err(e) = converse(stream, &hello, account, &controlled, place, &commands).await {
                     tracing::debug!("a control connection ended: {e}");
                 }
-                drop(place);
             });
         }
     }
@@ -156,6 +159,8 @@ async fn converse(
     hello: &[u8],
     account: Option<u32>,
     controlled: &Arc<dyn Controlled>,
+    mut place: OwnedSemaphorePermit,
+    commands: &Arc<Semaphore>,
 ) -> io::Result<()> {
     let peer = stream.peer_cred()?.uid();
     if peer != 0 && peer != account.unwrap_or(rustix::process::geteuid().as_raw()) {
@@ -170,7 +175,17 @@ async fn converse(
         if text.is_empty() {
             return Ok(());
         }
-        match serde_json::from_slice(&text) {
+        let ask = serde_json::from_slice::<Ask>(&text);
+        if matches!(ask, Ok(Ask::Flush { .. } | Ask::Relay { .. })) && !Arc::ptr_eq(place.semaphore(), commands) {
+            let Ok(free) = commands.clone().try_acquire_owned() else {
+                let refusal = format!("{COMMANDS_MAX} commands are using this mount; wait for one to end");
+                let is_flush = matches!(ask, Ok(Ask::Flush { .. }));
+                let refusal = if is_flush { Answer::Flushed(Err(refusal)) } else { Answer::Error(refusal) };
+                return answer(&mut stream, &refusal).await;
+            };
+            place = free;
+        }
+        match ask {
             Ok(Ask::Status) => {
                 let controlled = controlled.clone();
                 let status = move || if account.is_some() { controlled.account_status() } else { controlled.status() };
@@ -263,6 +278,24 @@ mod tests {
         fn drain(&self, _: mpsc::Sender<Pending>) -> Draining {
             Box::pin(async { Ok(Pending::default()) })
         }
+
+        fn relay(&self, _: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+            Box::pin(std::future::pending())
+        }
+    }
+
+    #[test]
+    fn running_commands_do_not_lock_out_the_status() {
+        let (dir, runtime) = (tempfile::tempdir().unwrap(), tokio::runtime::Runtime::new().unwrap());
+        let mount = MountIdentity::of(&mountinfo::read().unwrap()[0]).unwrap();
+        let run_dir = RunDir::at(&dir.path().join("run")).unwrap();
+        let server = ControlServer::bind(&run_dir, Hello::new(&mount, "kfs".as_ref(), Duration::ZERO)).unwrap();
+        let (path, uid) = (server.path().to_owned(), rustix::process::geteuid().as_raw());
+        runtime.spawn(server.serve(Arc::new(Idle)));
+        let connect = || greeted([path.clone()].into_iter(), uid).remove(0);
+        let _commands = Vec::from_iter((0..COMMANDS_MAX).map(|_| connect().into_relay().unwrap()));
+        assert!(connect().into_relay().unwrap_err().to_string().contains("wait for one to end"));
+        assert_eq!(connect().status().unwrap(), "for root");
     }
 
     #[test]
