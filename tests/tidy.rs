@@ -243,7 +243,7 @@ fn filesystem_components_do_not_name_the_facade_or_export_a_mutex_guard() {
 const ENGINES: [(&str, &[&str]); 9] = [
     ("location", &["sync", "remote", "connect", "sys", "report", "text"]),
     ("sync", &["transfer", "remote", "client", "connect", "metrics", "sys", "report", "text"]),
-    ("shares", &["history", "remote", "fs", "client", "error", "sys", "report", "text"]),
+    ("shares", &["history", "transfer", "remote", "fs", "client", "error", "sys", "report", "text"]),
     ("watch", &["history", "remote", "client", "text"]),
     ("history", &["remote", "fs", "client", "error", "report", "text"]),
     ("transfer", &["remote", "client", "report", "text"]),

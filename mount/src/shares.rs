@@ -12,6 +12,7 @@ mod mirror;
 mod past_links;
 mod pins;
 mod primary;
+mod privacy;
 mod relocate;
 mod resets;
 mod room;

@@ -90,9 +90,9 @@ impl<'a> Mirror<'a> {
         changed.extend(missing().map(|node| copies[&node.dir].ino));
 
         let dirs = source.nodes().filter(|node| node.is_dir()).map(|node| &node.attr).chain([&source.top]);
-        let outdated = dirs
-            .map(|dir| (dir, &copies[&dir.ino]))
-            .filter(|(dir, copy)| changed.contains(&copy.ino) || !is_current(copy, dir));
+        let outdated = dirs.map(|dir| (dir, &copies[&dir.ino])).filter(|(dir, copy)| {
+            changed.contains(&copy.ino) || !is_current(copy, dir) || (copy.mode, copy.uid) != (dir.mode, dir.uid)
+        });
         pipeline(outdated.map(|(dir, copy)| self.finish(dir, copy))).await.map(drop)
     }
 

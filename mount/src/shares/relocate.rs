@@ -6,7 +6,7 @@
 use super::inventory::{Inventory, Node};
 use super::mirror::Mirror;
 use super::room::{self, HistoryCost};
-use super::writers;
+use super::{privacy, writers};
 use crate::remote::place::{PRIMARY_LINK_MODE, is_link_target, link_target, lookup, path_of};
 use crate::remote::session::{SessionError, ShareCall};
 use crate::remote::{RemoteError, Tree, moved_name, names, pipeline};
@@ -40,6 +40,8 @@ struct Folder<'a> {
     linked: BTreeSet<Ino>,
     /// Symlinks whose targets start by leaving the folder.
     outward_links: Vec<PathBuf>,
+    /// The inventory's top has taken on the restrictions of its parents.
+    is_narrowed: bool,
 }
 
 /// Returns the share, and the original for [`discard`].
@@ -82,6 +84,14 @@ pub async fn into_share(
     for number in 0..MAX_PASSES {
         tokio::time::sleep(PAUSE * number).await;
         let Err(error) = folder.pass(&share, &entry, reporter).await else {
+            if folder.is_narrowed {
+                reporter.notice(format!(
+                    "{} is below a private directory, so {shared} has mode {:o} to keep other local accounts out; \
+                     members keep their access",
+                    shown(path),
+                    folder.inventory.top.mode
+                ));
+            }
             for link in &folder.outward_links {
                 reporter
                     .notice(format!("warning: the symlink {} leads out of the share; change its target", shown(link)));
@@ -160,7 +170,8 @@ impl<'a> Folder<'a> {
     /// Fails if the folder cannot become a share.
     async fn read(home: &'a Tree, path: &'a Path, dir: Ino, mark: Mark, reporter: &dyn Reporter) -> Result<Folder<'a>> {
         let tree = home.at(mark);
-        let inventory = Inventory::read(&tree, dir, reporter).await?;
+        let mut inventory = Inventory::read(&tree, dir, reporter).await?;
+        let is_narrowed = privacy::inherit(&tree, path.as_os_str(), &mut inventory.top).await?;
         let mut link_counts = BTreeMap::<Ino, u32>::new();
         let parentless = || inventory.nodes().filter(|node| node.attr.parent.is_none());
         parentless().for_each(|node| *link_counts.entry(node.attr.ino).or_default() += 1);
@@ -186,7 +197,16 @@ impl<'a> Folder<'a> {
         let symlinks = inventory.nodes().filter(|node| node.attr.kind == FileKind::Symlink);
         let outward_links = pipeline(symlinks.map(&check_symlink)).await?.into_iter().flatten().collect();
         let cost = HistoryCost::measure(&home.session, &inventory).await?;
-        Ok(Folder { home, path, mark, inventory, cost, linked: link_counts.into_keys().collect(), outward_links })
+        Ok(Folder {
+            home,
+            path,
+            mark,
+            inventory,
+            cost,
+            linked: link_counts.into_keys().collect(),
+            outward_links,
+            is_narrowed,
+        })
     }
 
     async fn check_quota(&self) -> Result<()> {
