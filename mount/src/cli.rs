@@ -8,6 +8,7 @@ mod doctor;
 mod flush;
 mod history;
 mod list;
+mod own_files;
 mod recover;
 mod share;
 mod shell;
@@ -18,7 +19,7 @@ mod transfer;
 mod warm;
 mod watch;
 
-use crate::connect::Access;
+use crate::connect::{Access, load_config};
 use crate::location::spelling::Intent;
 use crate::remote;
 use crate::report::{Reporter, Work};
@@ -151,9 +152,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Command::Du(args) => {
             with_paths(&args.access, from_ref(&args.path), Intent::Read, async |remote| list::du(remote, &args).await)
         }
-        Command::Put(args) => {
-            with_uploads(args.access.clone(), async |remote, uploaders| transfer::put(remote, uploaders, &args).await)
-        }
+        Command::Put(args) => transfer::put(&args),
         Command::Get(args) => history::get(args),
         Command::Sync(args) => sync::run(&args),
         Command::Watch(args) => {
@@ -166,7 +165,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             }
             Ok(())
         }),
-        Command::Mkdir(args) => with_paths(&args.access, &args.paths, Intent::Change, async |remote| {
+        Command::Mkdir(args) => with_paths(&args.access, &args.paths, Intent::Create, async |remote| {
             for path in &args.paths {
                 remote.mkdir(path, args.parents, 0o777 & !remote::umask()).await?;
             }
@@ -180,7 +179,9 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         Command::Recover(args) => {
             with_remote(args.access.clone(), async |remote| recover::recover(remote, &args).await)
         }
-        Command::Shell(args) => with_uploads(args.access, shell::run),
+        Command::Shell(args) => {
+            load_config(&args.access.options()).and_then(|config| with_uploads(&config, shell::run))
+        }
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

@@ -6,7 +6,7 @@
 
 mod saved;
 
-pub(crate) use saved::{SavedLogin, load_config, load_config_offline};
+pub(crate) use saved::{SavedLogin, load_config, load_config_offline, logins_dir};
 
 use crate::client::{ClientConfig, JournalConfig, Secret};
 use anyhow::Context;

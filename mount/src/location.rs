@@ -19,7 +19,9 @@ use crate::text::shown;
 use anyhow::{Context, Result, ensure};
 use futures_util::future::LocalBoxFuture;
 use proto::Position;
+use proto::config::Config;
 use spelling::Intent;
+use std::cell::OnceCell;
 use std::ffi::{OsStr, OsString};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -33,6 +35,8 @@ pub struct Location {
     /// The arguments as the user wrote them.
     given: Vec<OsString>,
     intent: Intent,
+    /// Loaded once, because its file may be a pipe.
+    config: OnceCell<Config>,
 }
 
 struct Argument {
@@ -67,6 +71,7 @@ impl Location {
                 arguments,
                 given: paths.to_vec(),
                 intent: Intent::Read,
+                config: OnceCell::new(),
             });
         }
         let mounts = mountinfo::read().context("cannot read the mount table")?;
@@ -91,7 +96,14 @@ impl Location {
             selected = Some(origin);
         }
         let origin = if selected.is_some() { selected } else { Origin::of_working_dir(&mounts)? };
-        Ok(Location { access: access.clone(), origin, arguments, given: paths.to_vec(), intent: Intent::Read })
+        Ok(Location {
+            access: access.clone(),
+            origin,
+            arguments,
+            given: paths.to_vec(),
+            intent: Intent::Read,
+            config: OnceCell::new(),
+        })
     }
 
     /// Without a path, uses the working directory where local paths apply, and else the remote root.
@@ -141,11 +153,23 @@ impl Location {
         mountinfo::open_mountpoint(&mount.mountpoint).ok()
     }
 
+    /// The configuration of the synced folder, or else of the flags.
+    pub fn config(&self) -> Result<&Config> {
+        if let Some(config) = self.config.get() {
+            return Ok(config);
+        }
+        let config = load_config(&match &self.origin {
+            Some(Origin::Folder { pairing, .. }) => pairing.access(&self.access).options(),
+            _ => self.access.options(),
+        })?;
+        Ok(self.config.get_or_init(|| config))
+    }
+
     /// Does the blocking part of the login, including a password prompt, and returns the rest.
     pub fn connect(&self) -> Result<LocalBoxFuture<'static, Result<Tree>>> {
         let login = match &self.origin {
-            None => log_in(&self.access)?,
-            Some(Origin::Folder { dir, pairing }) => {
+            None => log_in_with(self.config()?)?,
+            Some(Origin::Folder { dir, .. }) => {
                 // A running sync would apply its own timeout, and exits if a change removes its root.
                 if self.access.timeout.is_none()
                     && let Intent::Read = self.intent
@@ -153,7 +177,7 @@ impl Location {
                 {
                     return Ok(Box::pin(relayed(stream, machine_version, self.intent, self.access.timeout)));
                 }
-                log_in(&pairing.access(&self.access))?
+                log_in_with(self.config()?)?
             }
             Some(Origin::Mount(mount)) => {
                 let me = rustix::process::geteuid();
@@ -214,9 +238,13 @@ impl Location {
 }
 
 /// [`Location::connect`] for commands that take only remote paths.
-pub fn log_in(access: &Access) -> Result<impl Future<Output = Result<Remote>> + use<>> {
-    let config = Login::from_config(&load_config(&access.options())?)?.connect()?;
+pub fn log_in_with(config: &Config) -> Result<impl Future<Output = Result<Remote>> + use<>> {
+    let config = Login::from_config(config)?.connect()?;
     Ok(async { Ok(Remote::connect(config).await?) })
+}
+
+fn log_in(access: &Access) -> Result<impl Future<Output = Result<Remote>> + use<>> {
+    log_in_with(&load_config(&access.options())?)
 }
 
 /// Whether a remote path could be mistaken for one in the working directory.

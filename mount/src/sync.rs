@@ -16,6 +16,7 @@ mod dependencies;
 mod differences;
 mod disk;
 mod events;
+mod exposed;
 mod folder;
 mod freshness;
 mod guard;
@@ -57,6 +58,7 @@ pub use start::prepare;
 use crate::client::ConnectError;
 use crate::connect::Login;
 use crate::remote::{Remote, RemoteError};
+use crate::transfer::own_files::OwnFiles;
 use anyhow::{Result, ensure};
 use status::Monitor;
 use std::ffi::OsString;
@@ -70,6 +72,7 @@ pub struct Options {
     pub once: bool,
     pub dry_run: bool,
     pub requests: Vec<Request>,
+    pub own_files: OwnFiles,
 }
 
 /// An error that retrying cannot fix.

@@ -9,6 +9,7 @@ pub mod download;
 pub mod extents;
 pub mod flow;
 mod get;
+pub mod own_files;
 pub mod partial;
 mod put;
 pub mod upload;
@@ -31,13 +32,20 @@ const PARTIAL_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// The flags of `put` and `get`.
 #[derive(Clone, Copy, Default)]
-pub struct Options {
+pub struct Options<'a> {
     pub recursive: bool,
     /// Keep modification times.
     pub preserve: bool,
     /// Skip files that exist at the target.
     pub no_clobber: bool,
     pub bwlimit: flow::Rate,
+    pub own_files: Option<&'a own_files::OwnFiles>,
+}
+
+impl Options<'_> {
+    fn exclusions(&self, top: &std::path::Path) -> own_files::Exclusions {
+        self.own_files.map(|files| files.below(top)).unwrap_or_default()
+    }
 }
 
 /// Finds the temporary file of an interrupted transfer. It says nothing about content.

@@ -40,6 +40,46 @@ fn a_dot_path_never_changes_another_file() {
 }
 
 #[test]
+fn a_bare_name_never_changes_another_file() {
+    let mount = mounted("bare");
+    let body = r#"
+        mkdir old; echo root | tee data other; echo inner | tee old/{data,new}; cd old
+        for command in 'rm -r' 'mv /other' 'put new' 'history purge --user bare --yes'; do
+            fails 'path /data .* sees /old/data' kfs $command data
+        done
+        fails 'sees /old/data' kfs share data nobody --user bare
+        says 'sees /old/data' kfs get data -; grep -x root <<<"$said"
+        kfs put new new; kfs rm other
+        cd ..; kfs rm data; test "$(echo * old/*)" = 'new old old/data old/new'"#;
+    script(shared(), "bare", mount.path(), body);
+}
+
+#[test]
+fn logins_stay_on_their_machine() {
+    shared().user_add("two-logins").unwrap();
+    let body = r#"
+        cd "$1"; mkdir -p {laptop,desktop}/kfs; echo dark >laptop/kfs/theme; unset KFS_PASSWORD_FILE
+        on() { XDG_CONFIG_HOME=$PWD/$1 kfs "${@:2}"; }
+        for machine in laptop desktop; do
+            on $machine login --device $machine --password-file - <<<'the password of two-logins'
+            says 'skipped kfs/logins' on $machine sync $machine --init /settings --once
+        done
+        on laptop flush laptop; test "$(on laptop ls /settings/kfs)" = theme
+        on laptop put -r laptop /copy; test "$(on laptop ls /copy/kfs)" = theme
+
+        # The state that an earlier release leaves.
+        on laptop put -r laptop/kfs/logins /settings/kfs
+        says 'skipped /settings/kfs/logins' on desktop get -r /settings/kfs desktop
+        on desktop sync desktop --once; says 'kfs devices revoke laptop' on desktop status desktop
+
+        on laptop mv /settings/kfs /settings/moved; on desktop sync desktop --once
+        test "$(grep -rh '^device = ' desktop)" = 'device = desktop'
+        cat desktop/moved/theme desktop/kfs/logins/*/login.json
+        says '"exposed":{"count":0' on desktop status --json desktop"#;
+    script(shared(), "two-logins", shared().dir(), body);
+}
+
+#[test]
 fn a_renamed_directory_is_not_confused_with_its_successor() {
     let mount = mounted("renamed-dot");
     let body = r#"

@@ -1,14 +1,15 @@
 //! Runs a command between login and logout, and handles Ctrl-C.
 
 use super::terminal::Terminal;
-use crate::connect::Access;
+use crate::connect::{Access, load_config};
 use crate::location::spelling::{self, Intent};
-use crate::location::{Location, from_root, log_in, looks_local};
+use crate::location::{Location, from_root, log_in_with, looks_local};
 use crate::remote::{Remote, Tree};
 use crate::sys::signals::Signals;
 use crate::text::shown;
 use crate::transfer::Uploaders;
 use anyhow::Result;
+use proto::config::Config;
 use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
 
@@ -43,17 +44,27 @@ pub fn with_paths(
     intent: Intent,
     work: impl AsyncFnOnce(&Remote) -> Result<()>,
 ) -> Result<()> {
-    let work = async |remote: &Remote| {
+    with_config(&load_config(&access.options())?, paths, intent, work)
+}
+
+/// [`with_paths`] for a command that has loaded its configuration.
+pub fn with_config(
+    config: &Config,
+    paths: &[OsString],
+    intent: Intent,
+    work: impl AsyncFnOnce(&Remote) -> Result<()>,
+) -> Result<()> {
+    let work = async |remote: &Remote, _: &Uploaders| {
         check_paths(remote, paths, intent).await?;
         work(remote).await
     };
-    with_remote(access.clone(), work).map_err(|error| spelling::explain_missing(error, paths))
+    with_uploads(config, work).map_err(|error| spelling::explain_missing(error, paths))
 }
 
 /// [`spelling::check`]. Before a change, also names the remote paths that could pass for local ones.
 pub async fn check_paths(home: &Tree, paths: &[OsString], intent: Intent) -> Result<()> {
     spelling::check(home, paths, intent, &Terminal::default()).await?;
-    if let Intent::Change = intent {
+    if let Intent::Change | Intent::Create = intent {
         paths.iter().filter(|path| looks_local(path)).for_each(|path| name_path(path));
     }
     Ok(())
@@ -88,11 +99,11 @@ pub async fn end_if_stuck(mut signals: Signals) {
 /// Logs in, works, and logs out again, so that nothing of the session stays behind: else others might have to wait until it
 /// has expired. A Ctrl-C ends the work and not the process; a second one ends that.
 pub fn with_remote(access: Access, work: impl AsyncFnOnce(&Remote) -> Result<()>) -> Result<()> {
-    with_uploads(access, async |remote, _| work(remote).await)
+    with_uploads(&load_config(&access.options())?, async |remote, _| work(remote).await)
 }
 
 /// [`with_remote`] for commands that upload.
-pub fn with_uploads(access: Access, work: impl AsyncFnOnce(&Remote, &Uploaders) -> Result<()>) -> Result<()> {
+pub fn with_uploads(config: &Config, work: impl AsyncFnOnce(&Remote, &Uploaders) -> Result<()>) -> Result<()> {
     let (uploaders, mut has_lost_changes) = (Uploaders::default(), false);
     let close = async |remote: Remote| {
         let clients = uploaders.clients();
@@ -103,7 +114,7 @@ pub fn with_uploads(access: Access, work: impl AsyncFnOnce(&Remote, &Uploaders) 
         remote.close().await;
         has_lost_changes = clients.iter().any(|client| client.lost_changes() > 0);
     };
-    with_connection(log_in(&access)?, async |remote| work(remote, &uploaders).await, close)?;
+    with_connection(log_in_with(config)?, async |remote| work(remote, &uploaders).await, close)?;
     anyhow::ensure!(!has_lost_changes, "Kafka lost a part of the upload, and its replay failed; repeat the command");
     Ok(())
 }

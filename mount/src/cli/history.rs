@@ -110,13 +110,17 @@ pub(super) fn stat(WithAt { mut args, at }: WithAt<StatArgs>) -> anyhow::Result<
 pub(super) fn get(WithAt { mut args, at }: WithAt<TransferArgs>) -> anyhow::Result<()> {
     let sources = args.paths.len().saturating_sub(1);
     let Some(at) = at else {
-        return with_paths(&args.access, &args.paths[..sources], Intent::Read, async |remote| {
-            transfer::get(remote, &args).await
+        let config = crate::connect::load_config(&args.access.options())?;
+        return connection::with_config(&config, &args.paths[..sources], Intent::Read, async |remote| {
+            transfer::get(remote, &args, Some(&config)).await
         });
     };
-    connection::read(Location::find(&args.access, &args.paths[..sources])?, async |home, paths| {
+    let location = Location::find(&args.access, &args.paths[..sources])?;
+    // A mount's login needs no configuration. Any other login reports this error itself.
+    let config = args.recursive.then(|| location.config().ok().cloned()).flatten();
+    connection::read(location, async |home, paths| {
         args.paths[..sources].clone_from_slice(paths);
         let tree = past::enter(home, paths, &at, &Terminal::default()).await?;
-        transfer::get(&tree, &args).await
+        transfer::get(&tree, &args, config.as_ref()).await
     })
 }

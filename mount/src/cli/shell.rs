@@ -9,6 +9,7 @@ use crate::connect::Access;
 use crate::location::spelling::Intent;
 use crate::remote::{Remote, RemoteError};
 use crate::transfer::{self, Uploaders};
+use anyhow::Context;
 use proto::outln;
 use proto::print::PrintError;
 use std::ffi::OsString;
@@ -29,7 +30,7 @@ const COMMANDS: &str = "UPLOAD file [name], DOWNLOAD name [file], DELETE name, V
 enum Line {
     Nothing,
     Upload { file: OsString, name: OsString },
-    Download { name: OsString, file: OsString },
+    Download { name: OsString, file: Option<OsString> },
     Delete { name: OsString },
     View { name: OsString },
     Exit,
@@ -74,6 +75,9 @@ pub(super) async fn run(remote: &Remote, uploaders: &Uploaders) -> anyhow::Resul
 async fn execute(remote: &Remote, uploaders: &Uploaders, line: Line) -> anyhow::Result<()> {
     match &line {
         Line::Nothing | Line::Exit => {}
+        Line::Upload { file, name } if Path::new(file).ends_with(name) => {
+            check_paths(remote, from_ref(name), Intent::Create).await?
+        }
         Line::Upload { name, .. } | Line::Delete { name } => {
             check_paths(remote, from_ref(name), Intent::Change).await?
         }
@@ -91,7 +95,12 @@ async fn execute(remote: &Remote, uploaders: &Uploaders, line: Line) -> anyhow::
         Line::Download { name, file } => {
             let remote = &remote_file("DOWNLOAD", remote.enter(&name).await)?;
             remote_file("DOWNLOAD", remote.resolve(&name).await)?;
-            transfer::get_one(remote, &name, &transfer::followed(Path::new(&file)), &Terminal::new(true)).await?;
+            // A symlink that the user has not named may come from an earlier download.
+            let (target, file) = match &file {
+                Some(file) => (transfer::followed(Path::new(file)), file.as_os_str()),
+                None => (".".into(), Path::new(&name).file_name().context("DOWNLOAD: invalid file name")?),
+            };
+            transfer::get_one(remote, &name, &target, &Terminal::new(true)).await?;
             outln!("downloaded {} to {}", name.display(), file.display())?;
             Ok(())
         }
@@ -144,11 +153,7 @@ fn parse(line: &str) -> Result<Line, String> {
             let name = name.ok_or_else(|| "UPLOAD: invalid file name".to_owned())?;
             Line::Upload { file, name }
         }
-        ("DOWNLOAD", Some(name)) => {
-            let file = second.or_else(|| Path::new(&name).file_name().map(OsString::from));
-            let file = file.ok_or_else(|| "DOWNLOAD: invalid file name".to_owned())?;
-            Line::Download { name, file }
-        }
+        ("DOWNLOAD", Some(name)) => Line::Download { name, file: second },
         ("DELETE", Some(name)) => Line::Delete { name },
         ("VIEW", name) => Line::View { name: name.unwrap_or_else(|| "/".into()) },
         _ => Line::Exit,
@@ -187,7 +192,7 @@ mod tests {
             parse("upload \"/tmp/a b.txt\""),
             Ok(Line::Upload { file: "/tmp/a b.txt".into(), name: "a b.txt".into() })
         );
-        assert_eq!(parse("DOWNLOAD x/y z"), Ok(Line::Download { name: "x/y".into(), file: "z".into() }));
+        assert_eq!(parse("DOWNLOAD x/y z"), Ok(Line::Download { name: "x/y".into(), file: Some("z".into()) }));
         assert_eq!(parse("View"), Ok(Line::View { name: "/".into() }));
         assert_eq!(parse("exit\n"), Ok(Line::Exit));
     }

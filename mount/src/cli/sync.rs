@@ -108,8 +108,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
         (args.allow_uploads, Request::AllowUploads),
         (args.revert, Request::Revert),
     ]);
-    let options =
-        &Options { init: args.init.clone(), once: args.once, dry_run: args.dry_run, requests: requests.collect() };
+    let requests = Vec::from_iter(requests);
     let dir = resolve(&args.dir)?;
     ensure!(!is_in_mount(&dir), "{} is in a kfs mount; sync a folder on a local disk", shown(&dir));
     let stored = Pairing::load(&dir)?;
@@ -118,7 +117,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
     let decision = if args.allow_deletes { Decision::Allow } else { Decision::Undo };
     let answer = Answer::parse(&dir, &args.hold, decision).context("invalid --hold")?;
     let is_answered = is_only_request && !args.hold.is_empty() && answer.send(&dir)?;
-    if is_only_request && status::send_requests(&dir, &options.requests)? || is_answered {
+    if is_only_request && status::send_requests(&dir, &requests)? || is_answered {
         proto::errln!("kfs: passed the decision to the running sync of {}", shown(&dir));
         return Ok(());
     }
@@ -127,14 +126,17 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
     })?;
     args.choices.apply(&dir, &mut pairing)?;
     let monitor = Arc::new(Monitor::new(&dir, &pairing, Arc::new(Terminal::default())));
-    monitor.events.push(|queue| queue.requests.extend(&options.requests));
+    monitor.events.push(|queue| queue.requests.extend(&requests));
     answer.enqueue(&monitor);
     // A new folder is created only after the login has succeeded.
     let mut folder = is_paired.then(|| Folder::open(&dir, &monitor)).transpose()?;
     if let Some(address) = args.metrics {
         status::metrics::serve(address, &dir, monitor.clone())?;
     }
-    let mut login = Login::from_config(&crate::connect::load_config(&pairing.access(&args.access).options())?)?;
+    let config = crate::connect::load_config(&pairing.access(&args.access).options())?;
+    let own_files = super::own_files::list(Some(&config));
+    let options = &Options { init: args.init.clone(), once: args.once, dry_run: args.dry_run, requests, own_files };
+    let mut login = Login::from_config(&config)?;
     // An upload that times out may still take effect, and would then conflict with the file's next edit.
     login.hard |= options.keeps_running();
     proto::memory::give_back_when_idle();

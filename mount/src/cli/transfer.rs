@@ -1,15 +1,18 @@
 //! `kfs put` and `kfs get`.
 
-use super::connection::check_paths;
+use super::connection::{check_paths, with_uploads};
+use super::own_files;
 use super::terminal::Terminal;
-use crate::connect::Access;
+use crate::connect::{Access, load_config};
 use crate::location::spelling::{Intent, explain_missing};
-use crate::remote::{Remote, Tree};
+use crate::remote::Tree;
 use crate::transfer::flow::Rate;
-use crate::transfer::{self, Options, STANDARD, Uploaders};
+use crate::transfer::own_files::OwnFiles;
+use crate::transfer::{self, Options, STANDARD};
 use anyhow::{Context, Result};
+use proto::config::Config;
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, absolute};
 use std::slice::from_ref;
 
 /// What `put` and `get` take.
@@ -19,7 +22,7 @@ pub(super) struct TransferArgs {
     pub access: Access,
     /// Copy directories and their contents.
     #[arg(short, long)]
-    recursive: bool,
+    pub recursive: bool,
     /// Keep modification times.
     #[arg(short, long)]
     preserve: bool,
@@ -38,27 +41,40 @@ pub(super) struct TransferArgs {
 }
 
 impl TransferArgs {
-    fn options(&self) -> Options {
+    fn options<'a>(&self, own_files: &'a OwnFiles) -> Options<'a> {
         Options {
             recursive: self.recursive,
             preserve: self.preserve,
             no_clobber: self.no_clobber,
             bwlimit: self.bwlimit,
+            own_files: Some(own_files),
         }
     }
 }
 
-pub(super) async fn put(home: &Remote, uploaders: &Uploaders, args: &TransferArgs) -> Result<()> {
+pub(super) fn put(args: &TransferArgs) -> Result<()> {
     let (to, sources) = args.paths.split_last().context("there is nothing to upload")?;
-    check_paths(home, from_ref(to), Intent::Change).await?;
-    let result = transfer::put(home, uploaders, sources, to, args.options(), &Terminal::new(args.quiet)).await;
-    result.map_err(|error| explain_missing(error, from_ref(to)))
+    let config = load_config(&args.access.options())?;
+    let own_files = own_files::list(Some(&config));
+    // In `put NAME NAME`, the target cannot mean the local file.
+    let intent = if sources.iter().any(|source| absolute(source).ok() == absolute(to).ok()) {
+        Intent::Create
+    } else {
+        Intent::Change
+    };
+    with_uploads(&config, async |home, uploaders| {
+        check_paths(home, from_ref(to), intent).await?;
+        let result =
+            transfer::put(home, uploaders, sources, to, args.options(&own_files), &Terminal::new(args.quiet)).await;
+        result.map_err(|error| explain_missing(error, from_ref(to)))
+    })
 }
 
-pub(super) async fn get(tree: &Tree, args: &TransferArgs) -> Result<()> {
+pub(super) async fn get(tree: &Tree, args: &TransferArgs, config: Option<&Config>) -> Result<()> {
     let (to, sources) = args.paths.split_last().context("there is nothing to download")?;
     if to != STANDARD {
-        return transfer::get(tree, sources, Path::new(to), args.options(), &Terminal::new(args.quiet)).await;
+        let own_files = own_files::list(config);
+        return transfer::get(tree, sources, Path::new(to), args.options(&own_files), &Terminal::new(args.quiet)).await;
     }
     for source in sources {
         transfer::write_content(tree, source, args.bwlimit, std::io::stdout().lock()).await?;

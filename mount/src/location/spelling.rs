@@ -1,7 +1,7 @@
 //! Detects remote arguments that the user may have meant as local paths.
 //!
-//! A remote `.` is the root. Inside a mount or synced folder, a command never changes `.`, `..` or a path that starts
-//! with one of them unless that is also the file that the shell sees.
+//! A relative remote path starts at the root. Inside a mount or synced folder, a command changes it only if the shell
+//! sees the same file there. A bare name, without a leading `.` or `..`, also passes if the shell sees none.
 
 use super::{Origin, from_root, renames};
 use crate::remote::{RemoteError, Tree};
@@ -10,22 +10,43 @@ use crate::sys::control::{self, Connection};
 use crate::sys::mountinfo;
 use crate::sys::options::Source;
 use crate::text::{quoted, shown};
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use std::ffi::OsString;
+use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+/// A stalled mount must not block a command that has its own login.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy)]
 pub enum Intent {
     Read,
+    /// A change that cannot be meant for the existing local file, such as `mkdir`.
+    Create,
     /// Also purging and sharing.
     Change,
 }
 
 /// For an ambiguous remote path, refuses a change or gives a notice about a read.
 pub async fn check(home: &Tree, paths: &[OsString], intent: Intent, reporter: &dyn Reporter) -> Result<()> {
-    for path in paths.iter().map(Path::new).filter(|path| starts_with_dot(path)) {
+    for path in paths.iter().map(Path::new).filter(|path| path.is_relative()) {
+        let is_bare = !starts_with_dot(path);
+        let refuses = matches!((intent, is_bare), (Intent::Change, _) | (Intent::Create, false));
+        if is_bare {
+            match is_seen_by_shell(path).await {
+                Ok(true) => {}
+                Ok(false) => continue,
+                Err(error) if refuses => bail!(
+                    "cannot tell which file your shell sees as {}: {error}; nothing was changed: start the remote path with /",
+                    quoted(path)
+                ),
+                Err(_) if matches!(intent, Intent::Read) => return Ok(()),
+                Err(_) => continue,
+            }
+        }
         let Some(local) = other_meaning(home, path).await? else {
-            if let Intent::Change = intent {
+            if refuses {
                 renames::check(home, path).await?;
             }
             continue;
@@ -34,14 +55,11 @@ pub async fn check(home: &Tree, paths: &[OsString], intent: Intent, reporter: &d
         let remote = quoted(from_root(PathBuf::from_iter(path.components().skip_while(is_dot))));
         let both =
             format!("{} means the remote path {remote} in this command, but your shell sees {local}", quoted(path));
-        match intent {
-            Intent::Read => reporter.notice(both),
-            Intent::Change => {
-                bail!(
-                    "{both}; nothing was changed: write the remote path that you mean, starting with / and without .."
-                )
-            }
-        }
+        ensure!(
+            !refuses,
+            "{both}; nothing was changed: write the remote path that you mean, starting with / and without .."
+        );
+        reporter.notice(both);
     }
     Ok(())
 }
@@ -61,6 +79,19 @@ pub fn explain_missing(error: anyhow::Error, paths: &[OsString]) -> anyhow::Erro
         return anyhow!("{error:#}; this command needs a remote path: write {}", quoted(from_root(remote)));
     }
     error
+}
+
+/// Whether the working directory is in a mount or synced folder, and has this path.
+async fn is_seen_by_shell(path: &Path) -> Result<bool> {
+    if matches!(Origin::of_working_dir(&mountinfo::read()?), Ok(None)) {
+        return Ok(false);
+    }
+    let path = path.to_owned();
+    let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::task::spawn_blocking(move || path.symlink_metadata()));
+    match lookup.await.context("the lookup timed out")?? {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(false),
+        found => Ok(found.map(|_| true)?),
+    }
 }
 
 /// Describes the file that the shell sees at `path`, unless it is the one that `path` names in `home`.
@@ -112,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_leading_dot_component_is_ambiguous() {
+    fn a_name_is_bare_without_a_leading_dot_component() {
         for path in [".", "./", ".//a", "..", "../a"] {
             assert!(starts_with_dot(Path::new(path)), "{path}");
         }

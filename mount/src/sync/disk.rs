@@ -12,6 +12,7 @@ use super::trash::Trash;
 use super::{Fatal, conflict};
 use crate::text::shown;
 use crate::transfer::extents::skip_hole;
+use crate::transfer::own_files::Exclusions;
 use crate::transfer::read_chunk;
 use anyhow::{Result, ensure};
 use proto::chunk::CHUNK_BYTES;
@@ -39,6 +40,7 @@ const F_SETSIG: libc::c_int = 10;
 pub struct Disk {
     pub root: PathBuf,
     pub trash: Trash,
+    pub own_files: Exclusions,
     /// The device and inode of the lock file; `None` in a dry run before pairing.
     identity: Option<(u64, u64)>,
     staged: Cell<u64>,
@@ -62,6 +64,7 @@ impl Disk {
         Disk {
             root: root.to_owned(),
             trash: Trash::new(&root.join(STATE_DIR)),
+            own_files: Exclusions::default(),
             identity: identity(root),
             staged: Cell::new(0),
             displaced: RefCell::default(),

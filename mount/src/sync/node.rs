@@ -127,6 +127,8 @@ pub struct Item {
     /// The remote symlink, if the remote node is the root of the share that it leads to.
     pub share_link: Option<Box<Node>>,
     pub pause: Option<Pause>,
+    /// kfs's own files belong below this path, so a local rename would uncover or replace them.
+    pub holds_own_files: bool,
     /// The directory has moved, and its content is scanned only after the rename.
     pub is_pruned: bool,
     /// The local node is at another path, where the server does not have it yet.

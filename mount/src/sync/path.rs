@@ -9,7 +9,8 @@ use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-pub const STATE_DIR: &str = ".kfs";
+pub use crate::transfer::own_files::STATE_DIR;
+
 pub const IGNORE_FILE: &str = ".kfsignore";
 /// A larger scope becomes the whole folder.
 const MAX_SCOPE_PATHS: usize = 100_000;

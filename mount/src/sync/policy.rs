@@ -2,9 +2,12 @@
 
 pub mod git;
 
+use super::node::{Item, Side};
 use super::path::{RelPath, STATE_DIR};
+use super::scan::SPECIAL_FILE;
 use crate::remote::{MOVED_PREFIX, RESTORE_PREFIX, TEMPORARY_PREFIX};
 use crate::transfer::is_large;
+use crate::transfer::own_files::{self, Exclusions};
 use std::time::Duration;
 
 /// Deletions within this time add up to a hold.
@@ -29,6 +32,20 @@ pub enum Prerequisite {
 /// Whether a name belongs to kfs, and is never synced.
 pub fn is_reserved(name: &[u8]) -> bool {
     name == STATE_DIR.as_bytes() || RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix.as_bytes()))
+}
+
+/// Why an entry is skipped to protect kfs's own files. Reserved names are skipped without a report.
+pub fn own_file_reason(own: &Exclusions, path: &RelPath, item: &Item) -> Option<&'static str> {
+    if item.holds_own_files && item.has_two_kinds() && !item.is_unchanged(Side::Remote) {
+        return Some("kfs keeps its own files below it, but only one side is a directory; rename the remote one");
+    }
+    let exists = item.now.local.or(item.now.remote).is_some();
+    (exists && !is_reserved(path.name()) && own.has_path(path.as_path())).then_some(own_files::REASON)
+}
+
+/// Whether a path that is skipped for this reason has content that the user expects on the server.
+pub fn omits_content(reason: &str) -> bool {
+    ![SPECIAL_FILE, own_files::REASON].contains(&reason)
 }
 
 /// Moving a file there is a file manager's way to delete it.

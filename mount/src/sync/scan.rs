@@ -16,7 +16,7 @@ use super::namespaces::{Entrance, Namespaces};
 use super::node::{FileId, Item, Items, Node, Side, Skip, Stamp};
 use super::path::{IGNORE_FILE, RelPath, Scope};
 use super::plan::renames;
-use super::policy::is_reserved;
+use super::policy::{is_reserved, own_file_reason};
 use super::retry::Busy;
 use super::rules::Rules;
 use super::rules::sources::{self, Links, Sources};
@@ -25,6 +25,7 @@ use super::state::Snapshot;
 use super::watcher::LocalWatcher;
 use crate::remote::{LISTINGS_IN_FLIGHT, RemoteError};
 use crate::transfer::attributes::local_mode;
+use crate::transfer::own_files;
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -341,8 +342,10 @@ impl Scanner<'_> {
                 let is_foreign = meta.is_dir() && (meta.dev() != device || is_mountpoint(&self.disk.join(&path)));
                 let entry = entries.entry(path).or_default();
                 entry.item.now.local = Some(Node::local(&meta));
-                // Unmounting it would look like deleting its files.
-                if is_foreign {
+                if self.disk.own_files.has_file(&meta) {
+                    entry.unsupported = Some(own_files::REASON);
+                } else if is_foreign {
+                    // Unmounting it would look like deleting its files.
                     entry.unsupported = Some("it is on another filesystem; sync it as a folder of its own");
                 }
             }
@@ -413,9 +416,11 @@ impl Scanner<'_> {
     /// Decides whether an entry is skipped, and whether its local content has changed.
     fn examine(&mut self, parent: &Dir, path: &RelPath, entry: Entry) -> Item {
         let Entry { mut item, error, unsupported, remote_mode, .. } = entry;
+        item.holds_own_files = self.disk.own_files.has_path_below(path.as_path());
         let nodes = || item.now.local.iter().chain(&item.now.remote);
         let is_special = nodes().any(|node| !matches!(node.kind, FileKind::File | FileKind::Dir | FileKind::Symlink));
-        let unsupported = unsupported
+        let unsupported = own_file_reason(&self.disk.own_files, path, &item)
+            .or(unsupported)
             .or(is_special.then_some(SPECIAL_FILE))
             .or(nodes().any(|node| node.size > MAX_FILE_BYTES).then_some("it is larger than 1 TiB"));
         if item.skip.is_some() {

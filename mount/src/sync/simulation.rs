@@ -11,6 +11,7 @@ mod inotify;
 mod kernel;
 mod link;
 mod model;
+mod private_files;
 mod remote;
 mod script;
 mod shrink;

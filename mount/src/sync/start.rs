@@ -57,7 +57,8 @@ pub async fn prepare<'a>(
         }
     }
     // A new folder's path is resolved only now.
-    let disk = Disk::new(&dir.canonicalize().unwrap_or_else(|_| dir.to_owned()));
+    let mut disk = Disk::new(&dir.canonicalize().unwrap_or_else(|_| dir.to_owned()));
+    disk.own_files = args.own_files.below(&disk.root);
     let (ino, mut state) = (root.as_ref().map(|attr| attr.ino), State::open(folder.as_ref().map(Folder::state_file))?);
     let is_copy = stored.is_some() && merge::is_copy(&disk, &mut state)?;
     if is_copy {

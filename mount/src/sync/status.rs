@@ -68,6 +68,8 @@ pub struct Report {
     pub polled_at: Option<String>,
     /// Paths that were synced before a rule excluded them, unless they are `skipped`.
     pub ignored: List,
+    /// Secrets of kfs that the server has, and how to revoke each.
+    pub exposed: List,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -339,6 +341,7 @@ impl Report {
         .chain(differences)
         .chain((self.holds.count > 0).then_some(("holds (add --hold PATH to answer only one)", &self.holds)))
         .chain((self.ignored.count > 0).then_some(("ignored", &self.ignored)))
+        .chain((self.exposed.count > 0).then_some(("EXPOSED SECRETS", &self.exposed)))
         {
             lines.extend((list.count > 0 || self.pid.is_some()).then(|| format!("{title}: {}", list.count)));
             let line =

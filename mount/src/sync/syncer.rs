@@ -9,6 +9,7 @@ use super::dependencies::Dependencies;
 use super::differences::Differences;
 use super::disk::Disk;
 use super::events::{Queue, Request};
+use super::exposed::Exposed;
 use super::folder::Pairing;
 use super::guard::held_message;
 use super::ledger::{Ledger, RolledBack};
@@ -55,6 +56,7 @@ pub struct Syncer<'a> {
     deletions: Deletions,
     dependencies: Dependencies,
     differences: Differences,
+    exposed: Exposed,
     retries: Retries,
     transfers: Transfers,
     merge: Option<Merge>,
@@ -91,6 +93,7 @@ impl<'a> Syncer<'a> {
             monitor,
             dependencies: Dependencies::default(),
             differences: Differences::default(),
+            exposed: Exposed::default(),
             merge,
             flushes: Waiters::default(),
         })
@@ -311,6 +314,7 @@ impl<'a> Syncer<'a> {
             self.check_remote_root().await?;
         }
         let Syncer { disk, pairing, remote, ledger, retries, .. } = self;
+        self.exposed.check(scope, &disk.own_files, &remote.top.tree, &pairing.remote, &self.monitor).await;
         let Findings { mut items, moves, mut corrections } =
             self.survey.scan(scope, disk, pairing, remote, &mut ledger.state, retries).await?;
         corrections.extend(relocated::adopt(&mut items, disk, remote).await?);

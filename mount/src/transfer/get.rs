@@ -4,7 +4,7 @@ use super::attributes::{inherit, remote_mode};
 use super::download::{Download, Overwritten, only_mtime};
 use super::flow::{Flow, Rate};
 use super::partial::{Partial, remove_expired};
-use super::{Options, ResumeKey, is_large};
+use super::{Options, ResumeKey, is_large, own_files};
 use crate::remote::place::{may_link_to_share, unfollowed_warning};
 use crate::remote::{Entry, TEMPORARY_PREFIX, Tree, Visited, is_temporary, pipeline, walk};
 use crate::report::{Reporter, Work};
@@ -15,6 +15,7 @@ use proto::message::{Attr, FileKind};
 use proto::print::PrintError;
 use rustix::fs::{AtFlags, CWD, RenameFlags};
 use rustix::io::Errno;
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -27,12 +28,14 @@ use std::path::{Path, PathBuf};
 const MAX_ATTEMPTS: u32 = 3;
 
 struct Get<'a> {
-    options: Options,
+    options: Options<'a>,
     reporter: &'a dyn Reporter,
     flow: Flow,
     /// By target, so that the last of several sources with one name wins.
     files: BTreeMap<PathBuf, Box<Entry>>,
     dirs: Vec<Item>,
+    /// The first directory that could not be created. The rest of its tree is still downloaded.
+    failure: OnceCell<anyhow::Error>,
 }
 
 /// A local target and its source.
@@ -42,7 +45,7 @@ pub async fn get(
     remote: &Tree,
     sources: &[OsString],
     to: &Path,
-    options: Options,
+    options: Options<'_>,
     reporter: &dyn Reporter,
 ) -> Result<()> {
     let into_dir = to.is_dir();
@@ -57,14 +60,20 @@ pub async fn get(
             let name = Path::new(source).file_name().filter(|_| into_dir);
             let target = name.map_or_else(|| to.to_owned(), |name| to.join(name));
             // Only symlinks that the user names are followed: one from an earlier download could lead anywhere.
-            let is_followed = !options.recursive || into_dir && name.is_none();
+            let is_followed = name.is_none() && (into_dir || !options.recursive);
             let target = if is_followed { followed(&target) } else { target };
+            if !options.recursive && !options.no_clobber && target.is_symlink() && !is_followed {
+                reporter.notice(format!(
+                    "not following the symlink {}; to write through it, name it as the target",
+                    shown(&target)
+                ));
+            }
             get.add_tree(target, remote.open(source).await?).await?;
         }
         anyhow::Ok(())
     };
     // The sources before a bad one are still downloaded.
-    let listed = listed.await;
+    let listed = listed.await.and(get.failure.take().map_or(Ok(()), Err));
     listed.and(get.finish().await)
 }
 
@@ -89,7 +98,7 @@ async fn open_file(tree: &Tree, source: &OsStr) -> Result<Entry> {
 }
 
 /// Creates and lists a directory. The output is the item, unless it is skipped.
-async fn prepare((target, entry): Item, options: Options) -> Result<Visited<Item, Item>> {
+async fn prepare((target, entry): Item, options: Options<'_>) -> Result<Visited<Item, Item>> {
     let existing = || fs::symlink_metadata(&target).ok();
     let is_dir = entry.attr.kind == FileKind::Dir;
     match entry.attr.kind {
@@ -123,12 +132,35 @@ async fn prepare((target, entry): Item, options: Options) -> Result<Visited<Item
 }
 
 impl<'a> Get<'a> {
-    fn new(options: Options, reporter: &'a dyn Reporter) -> Get<'a> {
-        Get { options, reporter, flow: Flow::new(options.bwlimit), files: BTreeMap::new(), dirs: Vec::new() }
+    fn new(options: Options<'a>, reporter: &'a dyn Reporter) -> Get<'a> {
+        Get {
+            options,
+            reporter,
+            flow: Flow::new(options.bwlimit),
+            files: BTreeMap::new(),
+            dirs: Vec::new(),
+            failure: OnceCell::new(),
+        }
     }
 
     async fn add_tree(&mut self, target: PathBuf, top: Entry) -> Result<()> {
         let (options, reporter) = (self.options, self.reporter);
+        let is_dir = top.attr.kind == FileKind::Dir;
+        let excluded = &if is_dir { options.exclusions(&target) } else { Default::default() };
+        let (root, failure) = (&target, &self.failure);
+        let visit = |item: Item| async move {
+            if item.0.strip_prefix(root).is_ok_and(|path| excluded.has_path(path)) {
+                reporter.notice(own_files::notice(Path::new(&item.1.path)));
+                return Ok(Visited::leaf(None));
+            }
+            match prepare(item, options).await {
+                Err(error) if error.is::<io::Error>() => {
+                    failure.set(error).unwrap_or_else(|further| reporter.notice(format!("{further:#}")));
+                    Ok(Visited::leaf(None))
+                }
+                visited => visited,
+            }
+        };
         let add = |(target, entry): Item| {
             match entry.attr.kind {
                 FileKind::Dir => self.dirs.push((target, entry)),
@@ -138,8 +170,8 @@ impl<'a> Get<'a> {
             Ok(())
         };
         let listing = Work::Entries("listing");
-        let progress = if top.attr.kind == FileKind::Dir { reporter.progress(listing) } else { listing.counter() };
-        walk(vec![(target, Box::new(top))], &progress, |item| prepare(item, options), add).await
+        let progress = if is_dir { reporter.progress(listing) } else { listing.counter() };
+        walk(vec![(target.clone(), Box::new(top))], &progress, visit, add).await
     }
 
     async fn finish(self) -> Result<()> {

@@ -4,7 +4,7 @@ use super::attributes::local_mode;
 use super::extents::skip_hole;
 use super::flow::Flow;
 use super::upload::{Block, Inherit, Overwrite, Target, Uploader};
-use super::{Options, ResumeKey, STANDARD, is_large, mtime_of, read_chunk};
+use super::{Options, ResumeKey, STANDARD, is_large, mtime_of, own_files, read_chunk};
 use crate::client::Client;
 use crate::remote::session::SessionError;
 use crate::remote::{Remote, RemoteError, is_temporary, join, means_directory, no_directory, pipeline, umask};
@@ -27,7 +27,7 @@ struct Put<'a> {
     remote: &'a Remote,
     uploader: Uploader,
     flow: Flow,
-    options: Options,
+    options: Options<'a>,
     reporter: &'a dyn Reporter,
     /// By target, so that the last of several sources with one name wins.
     files: BTreeMap<(Ino, Name), Entry>,
@@ -81,7 +81,7 @@ pub async fn put(
     uploaders: &Uploaders,
     sources: &[OsString],
     to: &OsStr,
-    options: Options,
+    options: Options<'_>,
     reporter: &dyn Reporter,
 ) -> Result<()> {
     let remote = &home.enter(to).await?;
@@ -136,7 +136,7 @@ pub async fn put_one(
 }
 
 impl<'a> Put<'a> {
-    fn new(remote: &'a Remote, uploaders: &Uploaders, options: Options, reporter: &'a dyn Reporter) -> Put<'a> {
+    fn new(remote: &'a Remote, uploaders: &Uploaders, options: Options<'a>, reporter: &'a dyn Reporter) -> Put<'a> {
         Put {
             remote,
             uploader: uploaders.of(remote),
@@ -180,6 +180,7 @@ impl<'a> Put<'a> {
     }
 
     async fn add_tree(&mut self, ino: Ino, top: Entry) -> Result<()> {
+        let (excluded, root) = (self.options.exclusions(&top.source), top.source.clone());
         let mut level = vec![(ino, top)];
         while !level.is_empty() {
             let mut subdirs = Vec::new();
@@ -193,6 +194,10 @@ impl<'a> Put<'a> {
                         continue;
                     }
                     let meta = child.metadata().with_context(|| unreadable(&source))?;
+                    if excluded.has_path(source.strip_prefix(&root)?) || excluded.has_file(&meta) {
+                        self.reporter.notice(own_files::notice(&source));
+                        continue;
+                    }
                     let place = (*ino, Name::new(name.as_bytes()).with_context(|| shown(&source))?);
                     let entry = Entry { source, meta, target: join(&dir.target, &name), is_new: dir.is_new };
                     if entry.meta.is_dir() { subdirs.push((place, entry)) } else { self.add_file(place, entry) }

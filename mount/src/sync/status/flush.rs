@@ -5,7 +5,7 @@
 use super::{List, Monitor, Report, with_socket};
 use crate::sync::choices::Direction;
 use crate::sync::guard::held_message;
-use crate::sync::scan::SPECIAL_FILE;
+use crate::sync::policy::omits_content;
 use anyhow::{Context, Result, anyhow, bail};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -92,9 +92,8 @@ fn judge(report: &Report) -> Verdict {
     if report.held_deletions > 0 {
         return Err(held_message(report.held_deletions));
     }
-    // Special files have no content to lose.
     let mut skipped = report.skipped.clone();
-    skipped.items.retain(|line| line.reason != SPECIAL_FILE);
+    skipped.items.retain(|line| omits_content(&line.reason));
     skipped.count -= report.skipped.items.len() - skipped.items.len();
     require_empty(&report.errors, "paths could not be synced")?;
     require_empty(&report.pending, "paths are still pending")?;
@@ -118,6 +117,7 @@ fn require_empty(list: &List, problem: &str) -> Verdict {
 mod tests {
     use super::*;
     use crate::sync::path::RelPath;
+    use crate::sync::scan::SPECIAL_FILE;
 
     fn one(reason: &str) -> List {
         List::with_reasons([(&RelPath::new(b"file"), reason)].into_iter())

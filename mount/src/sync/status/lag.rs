@@ -3,7 +3,7 @@
 use super::{Line, List, Report};
 use crate::sync::guard::{Deletion, Paths, held_message};
 use crate::sync::path::RelPath;
-use crate::sync::scan::SPECIAL_FILE;
+use crate::sync::policy::omits_content;
 use crate::text::{quoted, shown};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -40,7 +40,7 @@ impl Lag {
             return Some(Lag::Held { files: files as u64 });
         }
         let find = |list: &List| {
-            let is_meant = |line: &&Line| line.reason != SPECIAL_FILE && paths.iter().any(|path| line.overlaps(path));
+            let is_meant = |line: &&Line| omits_content(&line.reason) && paths.iter().any(|path| line.overlaps(path));
             list.items.iter().find(is_meant).cloned()
         };
         let omitted = [&report.skipped, &report.differences];

@@ -1,0 +1,149 @@
+//! The one rule that keeps kfs's own secrets and state out of `put -r`, `get -r` and sync, in both directions.
+//!
+//! It applies only below the top of a transfer, so a path that the user names is copied whole. Files are recognised by
+//! their path, which also covers those that do not exist yet, and by identity, which covers hard links and renames.
+
+use crate::text::shown;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+use std::time::SystemTime;
+
+/// Holds the pairing, state and trash of a synced folder.
+pub const STATE_DIR: &str = ".kfs";
+/// Why such a path is skipped.
+pub const REASON: &str = "kfs's own logins, secrets and state stay on their machine";
+/// In the name of a saved login's directory.
+const MIN_CLUSTER_DIGITS: usize = 8;
+
+/// The files and directories that kfs uses on this machine.
+#[derive(Default)]
+pub struct OwnFiles(pub Vec<(PathBuf, Kind)>);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    Secret,
+    State,
+}
+
+/// The rule for one local tree. All paths are relative to its top.
+#[derive(Default)]
+pub struct Exclusions {
+    paths: BTreeMap<PathBuf, Kind>,
+    identities: Vec<Identity>,
+}
+
+#[derive(PartialEq, Eq)]
+struct Identity {
+    device: u64,
+    inode: u64,
+    /// Tells a new file from a deleted one with the same number.
+    time: Option<SystemTime>,
+}
+
+impl OwnFiles {
+    /// `top` need not exist.
+    pub fn below(&self, top: &Path) -> Exclusions {
+        let (tops, top_identity) = (spellings(top), Identity::at(top));
+        // Only the identity shows a bind mount.
+        let is_top = |dir: &&Path| tops.contains(*dir) || top_identity.is_some() && Identity::at(dir) == top_identity;
+        let mut found = Exclusions::default();
+        for (file, kind) in &self.0 {
+            found.identities.extend(Identity::at(file));
+            for path in spellings(file) {
+                if tops.iter().any(|top| top.starts_with(&path)) {
+                    return Exclusions::default();
+                }
+                let relative = path.ancestors().skip(1).find(is_top).and_then(|top| path.strip_prefix(top).ok());
+                found.paths.extend(relative.map(|path| (path.to_owned(), *kind)));
+            }
+        }
+        found
+    }
+}
+
+impl Exclusions {
+    /// Whether to skip this entry, with everything below it.
+    pub fn has_path(&self, path: &Path) -> bool {
+        path.ends_with(STATE_DIR) || self.paths.contains_key(path) || is_saved_credential(path)
+    }
+
+    /// Whether this local entry is one of the files under another name.
+    pub fn has_file(&self, meta: &Metadata) -> bool {
+        self.identities.contains(&Identity::of(meta))
+    }
+
+    pub fn has_path_below(&self, dir: &Path) -> bool {
+        self.paths.keys().any(|path| path != dir && path.starts_with(dir))
+    }
+
+    /// The topmost paths that hold secrets.
+    pub fn secrets(&self) -> impl Iterator<Item = &Path> {
+        let is_secret = |path: &Path| self.paths.get(path) == Some(&Kind::Secret);
+        let paths = self.paths.keys().map(PathBuf::as_path);
+        paths.filter(move |path| is_secret(path) && !path.ancestors().skip(1).any(is_secret))
+    }
+}
+
+impl Identity {
+    fn at(path: &Path) -> Option<Identity> {
+        path.metadata().ok().as_ref().map(Identity::of)
+    }
+
+    fn of(meta: &Metadata) -> Identity {
+        Identity { device: meta.dev(), inode: meta.ino(), time: meta.created().or_else(|_| meta.modified()).ok() }
+    }
+}
+
+/// What `put` and `get` say about a skipped path.
+pub(super) fn notice(path: &Path) -> String {
+    format!("skipped {}: {REASON}; to copy it, name it in the command", shown(path))
+}
+
+/// Matches `logins/USER-CLUSTER/credential` and its conflict copies, also in a backup or another account's home.
+fn is_saved_credential(path: &Path) -> bool {
+    let mut names = path.iter().rev().map_while(OsStr::to_str);
+    let is_cluster = |hash: &str| hash.len() >= MIN_CLUSTER_DIGITS && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
+    names.next().is_some_and(|file| file == "credential" || file.starts_with("credential (conflict "))
+        && names.next().and_then(|dir| dir.rsplit_once('-')).is_some_and(|(_, hash)| is_cluster(hash))
+        && names.next() == Some("logins")
+}
+
+/// The absolute forms of a path, with none, some or all of its symlinks resolved.
+fn spellings(path: &Path) -> BTreeSet<PathBuf> {
+    let path = std::path::absolute(path).unwrap_or_default();
+    let resolve = |dir: &Path| -> Option<PathBuf> {
+        Some(dir.canonicalize().ok()?.iter().chain(path.strip_prefix(dir).ok()?).collect())
+    };
+    let is_direct = |path: &PathBuf| path.components().all(|part| part != Component::ParentDir);
+    path.ancestors().filter_map(resolve).filter(is_direct).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    #[test]
+    fn every_route_to_a_file_is_excluded() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |path: &str| dir.path().join(path);
+        fs::create_dir(at("dotfiles")).unwrap();
+        std::os::unix::fs::symlink("dotfiles", at("config")).unwrap();
+        fs::write(at("config/password"), "secret").unwrap();
+        fs::hard_link(at("config/password"), at("alias")).unwrap();
+        let own = OwnFiles(vec![(at("config/password"), Kind::Secret), (at("missing/kfs"), Kind::State)]);
+        let excluded = own.below(&at("dotfiles/.."));
+        for path in ["config/password", "dotfiles/password", "missing/kfs", "a/.kfs", "logins/a-0123abcd/credential"] {
+            assert!(excluded.has_path(path.as_ref()), "{path}");
+        }
+        for path in ["password", "config", "a.kfs", ".kfsignore", "logins/a-0123abcd", "logins/a-b/credential"] {
+            assert!(!excluded.has_path(path.as_ref()), "{path}");
+        }
+        assert!(excluded.has_file(&at("alias").metadata().unwrap()));
+        assert!(!excluded.has_file(&at("config").metadata().unwrap()));
+        assert!(own.below(&at("missing")).has_path("kfs".as_ref()));
+    }
+}
