@@ -233,7 +233,12 @@ impl Restorer<'_> {
 
     /// Gives `to` the old extended attributes, ACLs, owner, mode, size and times.
     async fn copy_attributes(&self, entry: &Entry, to: &Attr) -> Result<(), RemoteError> {
-        let (old, ino) = (&entry.old, to.ino);
+        // Before sharing, the folder's parents kept out the accounts that the share's top keeps out now.
+        let opens_share = self.original.is_some()
+            && to.ino == self.live.root
+            && (entry.old.mode & !to.mode & 0o077 != 0 || entry.old.uid != to.uid);
+        let Attr { mode, uid, gid, rights, .. } = if opens_share { to } else { &entry.old }.clone();
+        let (old, ino) = (&Attr { mode, uid, gid, rights, ..entry.old.clone() }, to.ino);
         let (wanted, present) =
             (self.past(entry.mark).xattrs(&entry.path, old).await?, self.live.xattrs(&entry.path, to).await?);
         for name in present.keys().filter(|name| !wanted.contains_key(*name)) {

@@ -3,6 +3,7 @@
 use super::cluster::{Cluster, simulate};
 use super::remote::{grant_to_bob, replace};
 use super::script::User;
+use crate::history::restore::{self, Leftovers, Mode, Source, Target};
 use crate::remote::Remote;
 use crate::report::Silent;
 use crate::shares::members;
@@ -91,8 +92,16 @@ fn a_share_is_as_private_as_the_directories_above_its_folder() {
             remote.mkdir(OsStr::new(&parent), false, mode).await?;
             remote.mkdir(OsStr::new(&format!("{parent}/open")), false, 0o755).await?;
             remote.mkdir(OsStr::new(&folder), false, 0o755).await?;
-            members::grant(remote, OsStr::new(&folder), &grant_to_bob(dir), &Silent).await?;
-            assert_eq!(remote.open(OsStr::new(&folder)).await?.attr.mode, mode);
+            let path = OsStr::new(&folder);
+            let (attr, mark) = (remote.resolve(path).await?, remote.session.mark_now().await?);
+            members::grant(remote, path, &grant_to_bob(dir), &Silent).await?;
+            let share = remote.open(path).await?;
+            assert_eq!(share.attr.mode, mode);
+
+            let source = Source { mark, original: Some(remote.rooted_at(path, attr.ino)?), attr };
+            let target = Target { live: &share.tree, leftovers: &Leftovers::default(), reporter: &Silent };
+            restore::run(target, path, source, Mode::Exact).await?;
+            assert_eq!(remote.open(path).await?.attr.mode, mode, "after restoring the unshared folder");
         }
         Ok(())
     });
