@@ -10,9 +10,10 @@ top=$PWD
 on() { XDG_CONFIG_HOME=$top/devices/$1/config XDG_STATE_HOME=$top/devices/$1/state "${@:2}"; }
 anna() { on anna kfs "$@"; }
 dora() { on dora kfs "$@"; }
+gina() { on gina kfs "$@"; }
 large_text() { printf '%0100000d\n' {1..120}; }
 server() { KFS_BROKERS=$BROKERS kfs-server "$@"; }
-mount_as() { mkdir -p "mnt/$1" && on "$1" kfs-mount -o timeout=120 "$top/mnt/$1"; }
+mount_as() { mkdir -p "mnt/$1" && on "$1" kfs-mount -o "timeout=120${2:+,$2}" "$top/mnt/$1"; }
 
 # fails PATTERN COMMAND...
 fails() {
@@ -36,7 +37,8 @@ s3() {
 
 # Prints cursor, time, kind and paths of anna's changes, from the recorded cursor to the creation of /last.
 read_feed() {
-    XDG_CONFIG_HOME=$top/devices/anna/config kfs watch --since "$(cat expected/cursor)" >watched &
+    : >watched
+    XDG_CONFIG_HOME=$top/devices/anna/config kfs watch "$@" --since "$(cat expected/cursor)" >watched &
     eventually grep -q /last watched
     kill $!
     sed '\|/last|q' watched | cut -f 1-5

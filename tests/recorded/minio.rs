@@ -20,6 +20,13 @@ async fn a_restore_point_of_version_3_restores_with_its_history() {
     serve(3, "use_restore_point").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MinIO"]
+async fn an_s3_server_and_a_restore_point_of_version_4_serve_their_history() {
+    serve(4, "use_s3_server").await;
+    serve(4, "use_restore_point").await;
+}
+
 async fn serve(version: u32, step: &str) {
     let minio = Minio::start().unwrap();
     let mut team = crate::team::unpack(version);

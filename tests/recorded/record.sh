@@ -21,12 +21,16 @@ online() {
     burst
     sync_choices
     interrupted_upload
+    reset_user
+    withheld_file
+    interrupted_sync
 
     # A pack needs 4 MiB, which sets the recording's size. The first file completes one, and the second stays in the index.
     noise 3000K | anna put - /packed
     eventually compgen -G 'data/packs/*.pack'
     noise 20000 | anna put - /last
     read_feed >expected/feed
+    read_feed --closed >expected/closes
     for dir in anna anna/project bob carl dora erik erik/Shared/dora/gift; do (cd mnt/$dir; kfs snapshot create final); done
     umount mnt/{anna,carl,dora,erik}
     server backup backup --data data
@@ -42,7 +46,7 @@ online() {
 
 accounts() {
     (umask 077; echo "$PASSWORD" >password)
-    for user in anna bob carl dora erik fred; do
+    for user in anna bob carl dora erik fred gina; do
         server user add $user --password-file password --data data
         on $user kfs login "$user@$BROKERS" --device laptop --password-file password
     done
@@ -165,6 +169,39 @@ interrupted_upload() {
     kill -KILL $!
 }
 
+# Her share has versions from before sharing, and the reset locks her out of dora's.
+reset_user() {
+    gina mkdir /album
+    echo unshared | gina put - /album/cover
+    gina snapshot create private
+    echo shared | gina put - /album/cover
+    gina share /album dora
+    dora mkdir /club
+    dora share /club gina
+    echo rules | dora put - /club/rules
+    server user passwd gina --recovery recovery.key --password-file password --data data
+    rm -r devices/gina/config/kfs/logins
+    gina login "gina@$BROKERS" --device tablet --password-file password
+}
+
+withheld_file() {
+    mkdir withheld
+    echo .env >withheld/.kfsignore; echo private >withheld/.env
+    gina sync withheld --init /withheld --once
+    echo | gina put - /withheld/.kfsignore
+    fails allow-uploads gina flush withheld
+}
+
+interrupted_sync() {
+    mkdir interrupted
+    gina sync interrupted --init /interrupted --once
+    for n in $(seq 150); do echo "$n" >"interrupted/$n"; done
+    XDG_CONFIG_HOME=$top/devices/gina/config kfs sync interrupted --once &
+    timeout 60 sh -c 'until grep -qsa Done interrupted/.kfs/journal; do :; done'
+    kill -KILL $!
+    test -s interrupted/.kfs/journal
+}
+
 s3_server() {
     server restore backup --data s3-data --objects s3://kfs/main
     KFS_BROKERS=$BROKERS kfs-server run --data s3-data --prefix s3 \
@@ -180,12 +217,15 @@ offline() {
     for dir in mnt/bob{,/Shared/anna/project}/work; do
         echo unsent >>$dir/log; echo inline >$dir/new; mv $dir/new $dir/inline
     done
+    # The mount is killed while this file is open.
+    { echo half; setsid -f sleep 30; } >mnt/bob/work/open 2>/dev/null </dev/null
     test "$(find devices/bob -name '*.journal' -size +256k | wc -l)" = 2
 }
 
 archive() {
+    test "$(find devices/bob -name '*.open' -exec cat {} + | tr -d '\0' | wc -c)" -gt 0
     tar -c --format posix --numeric-owner --exclude '*.log' -f data/team.tar \
-        backup choices devices expected folder objects recovery.key s3-data
+        backup choices devices expected folder interrupted objects recovery.key s3-data withheld
 }
 
 "$1"

@@ -93,6 +93,39 @@ interrupted_upload() {
     dora get /large - | cmp large -
 }
 
+closes() {
+    read_feed --closed | diff expected/closes -
+}
+
+open_file() {
+    test "$(on bob kfs get /work/open -)" = half
+}
+
+reset_user() {
+    test "$(gina get --at private /album/cover -)" = unshared
+    mount_as gina share_dirs
+    test "$(stat -c %F mnt/gina/album) $(cat mnt/gina/album/cover)" = 'directory shared'
+    echo later >mnt/gina/album/back; sync mnt/gina/album/back
+    fusermount3 -u mnt/gina
+    test "$(dora get /Shared/gina/album/back -)" = later
+    dora shares --json | grep -E '"locked_out": ?true'
+}
+
+withheld_file() {
+    gina sync withheld --once
+    fails allow-uploads gina flush withheld
+    fails '[Nn]o such' gina get /withheld/.env -
+    gina sync withheld --once --allow-uploads
+    test "$(gina get /withheld/.env -)" = private
+}
+
+interrupted_sync() {
+    gina sync interrupted --once
+    gina get -r /interrupted copy
+    diff -r -x '.kfs*' interrupted copy
+    test "$(cat copy/* | sort -n)" = "$(seq 150)"
+}
+
 restore_backup() {
     rm -r data
     server restore backup --data data

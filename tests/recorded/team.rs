@@ -1,7 +1,9 @@
-//! Today's programs continue from what the releases 29ccc48 and 1f148fe stored. `resume.sh` has the steps.
+//! Today's programs continue from what the releases from 29ccc48 on stored. `resume.sh` has the steps.
 
 use harness::recorded::{Recording, Team};
 use std::path::Path;
+
+const VERSION_3_STEPS: &[&str] = &["policies", "sync_choices", "interrupted_upload"];
 
 pub fn unpack(version: u32) -> Team {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("recorded/version-{version}-team.kfs"));
@@ -15,7 +17,13 @@ async fn history_logins_feed_sync_and_journals_of_version_2_are_usable() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn policies_sync_choices_and_uploads_of_version_3_are_usable_too() {
-    resume(3, &["policies", "sync_choices", "interrupted_upload"]).await;
+    resume(3, VERSION_3_STEPS).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn closes_open_files_resets_and_withheld_files_of_version_4_are_usable_too() {
+    let steps = ["closes", "open_file", "reset_user", "withheld_file", "interrupted_sync"];
+    resume(4, &[&steps[..], VERSION_3_STEPS].concat()).await;
 }
 
 async fn resume(version: u32, further_steps: &[&str]) {
@@ -44,6 +52,11 @@ async fn a_backup_of_version_2_restores_with_its_history_and_serves_as_a_base() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_version_3_restores_with_its_history_and_serves_as_a_base() {
     restore_backup(3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_of_version_4_restores_with_its_history_and_serves_as_a_base() {
+    restore_backup(4).await;
 }
 
 async fn restore_backup(version: u32) {

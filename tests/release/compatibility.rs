@@ -19,7 +19,8 @@ struct Release {
 
 const FIRST: Release = Release { commit: "ced86fe", machine_version: 1 };
 const SECOND: Release = Release { commit: "29ccc48", machine_version: 2 };
-const LAST: Release = Release { commit: "1f148fe", machine_version: 3 };
+const THIRD: Release = Release { commit: "1f148fe", machine_version: 3 };
+const LAST: Release = Release { commit: "28b35ae", machine_version: 4 };
 
 impl Release {
     fn programs(self) -> Programs {
@@ -28,7 +29,7 @@ impl Release {
 }
 
 fn with_each_release(test: fn(Release)) {
-    for release in [LAST, SECOND, FIRST] {
+    for release in [LAST, THIRD, SECOND, FIRST] {
         eprintln!("release {}", release.commit);
         test(release);
     }
@@ -62,7 +63,7 @@ fn released_clients_use_a_transferred_share() {
     cluster.kfs("bob", &["rekey", &share]).finish().unwrap();
     cluster.use_programs(SECOND.programs());
     cluster.kfs("bob", &["put", "-", &file]).input("text").finish().unwrap();
-    for programs in [SECOND.programs(), LAST.programs(), current()] {
+    for programs in [SECOND.programs(), THIRD.programs(), LAST.programs(), current()] {
         cluster.use_programs(programs);
         assert_eq!(cluster.kfs(USER, &["get", "/team/file", "-"]).finish().unwrap().text(), "text");
     }
@@ -149,6 +150,12 @@ fn servers_upgrade_one_by_one_under_released_mounts_and_synced_folders() {
 #[test]
 #[ignore = "needs the artifacts of .ci/release"]
 fn servers_skip_a_release_under_mounts_and_synced_folders() {
+    upgrade_one_by_one(THIRD);
+}
+
+#[test]
+#[ignore = "needs the artifacts of .ci/release"]
+fn servers_skip_two_releases_under_mounts_and_synced_folders() {
     upgrade_one_by_one(SECOND);
 }
 
