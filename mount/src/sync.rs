@@ -8,6 +8,7 @@
 //! only when it is nowhere in the folder.
 
 mod apply;
+mod checksum;
 mod choices;
 mod conflict;
 mod counterpart;

@@ -143,7 +143,8 @@ fn a_login_and_its_folder_follow_the_cluster_to_a_new_address() {
 
     // Both files now name an address of the same length at which nothing listens.
     let old = format!("{old:<0$}", new.len());
-    let script = r#"LC_ALL=C sed -i "s/$1/$2/" docs/.kfs/pairing $(find . -name login.json)"#;
+    let script = r#"truncate -s -16 docs/.kfs/pairing # A pairing without its hash is valid.
+        LC_ALL=C sed -i "s/$1/$2/" docs/.kfs/pairing $(find . -name login.json)"#;
     harness::sh(laptop.home.path(), script, &[new.as_ref(), old.as_ref()]).unwrap();
 
     let dir = cluster.mountpoint().unwrap();

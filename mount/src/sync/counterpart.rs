@@ -34,6 +34,9 @@ impl Counterpart {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         let mut state = State::open(Some(folder.join(STATE_DIR).join(STATE_FILE)).filter(|file| file.exists()))?;
+        if state.meta().root.is_none() {
+            return Ok(Counterpart::Unknown);
+        }
         let Some(base) = state.snapshot()?.get(&path)? else { return Ok(Counterpart::SamePath) };
         let is_same = base.nodes.local.id == Node::local(&folder.join(dir).symlink_metadata()?).id;
         Ok(if is_same { Counterpart::Recorded(Ino(base.nodes.remote.id.ino)) } else { Counterpart::Unknown })

@@ -2,11 +2,11 @@
 
 use super::choices::Choices;
 use super::disk::STAGING_DIR;
-use super::host;
 use super::node::{Hash, hash};
 use super::path::STATE_DIR;
 use super::rules::Syntax;
 use super::status::{self, Monitor};
+use super::{checksum, host};
 use crate::connect::{Access, SavedLogin};
 use crate::sys::mountinfo;
 use crate::text::shown;
@@ -120,11 +120,19 @@ impl Pairing {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return Ok(None),
             read => read.with_context(|| format!("cannot read {}", shown(&file)))?,
         };
-        let pairing = rmp_serde::from_slice(&bytes)
-            .ok()
-            .filter(|pairing: &Pairing| matches!(pairing.format, FORMAT | FORMAT_WITH_CHOICES));
-        let advice = "upgrade kfs, or delete the file and use --init";
-        pairing.map(Some).with_context(|| format!("{} is damaged or from a newer version; {advice}", shown(&file)))
+        let decode = |has_hash: bool| {
+            let mut rest = &bytes[..];
+            let pairing: Pairing = checksum::take(&mut rest, has_hash)?;
+            (rest.is_empty() && matches!(pairing.format, FORMAT | FORMAT_WITH_CHOICES)).then_some(pairing)
+        };
+        decode(true).or_else(|| decode(false)).map(Some).with_context(|| {
+            let flags = status::last_flags(dir);
+            format!(
+                "{} is damaged or from a newer version; upgrade kfs, or delete the file and run kfs sync with {}",
+                shown(&file),
+                flags.as_deref().unwrap_or("--init and the same --only, --send-only or --receive-only as before")
+            )
+        })
     }
 
     /// Applies the command line to what is stored. `None` if neither names a remote directory.
@@ -194,7 +202,11 @@ impl Pairing {
         let (new, file) = (state_dir.join(STAGING_DIR).join(PAIRING_FILE), state_dir.join(PAIRING_FILE));
         let format = if self.choices == Choices::default() { FORMAT } else { FORMAT_WITH_CHOICES };
         let write = || {
-            fs::write(&new, rmp_serde::to_vec_named(&Pairing { format, ..self.clone() })?)?;
+            let bytes = checksum::append(rmp_serde::to_vec_named(&Pairing { format, ..self.clone() })?);
+            if fs::read(&file).is_ok_and(|stored| stored == bytes) {
+                return Ok(());
+            }
+            fs::write(&new, bytes)?;
             File::open(&new)?.sync_all()?;
             fs::rename(&new, &file)?;
             anyhow::Ok(File::open(&state_dir)?.sync_all()?)

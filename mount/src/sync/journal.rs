@@ -1,8 +1,10 @@
 //! Records what a batch does until the base has it, so that the start after a kill knows sync's changes from a user's.
 //!
 //! The file is never flushed, so it counts only until the machine restarts. Without it, sync compares both sides, which
-//! loses nothing but can make a needless conflict copy or bring a deleted file back. Write errors are therefore ignored.
+//! loses nothing but can make a needless conflict copy or bring a deleted file back. Write errors are therefore ignored,
+//! and a damaged record ends the journal.
 
+use super::checksum;
 use super::disk::{Disk, stat};
 use super::namespaces::Namespaces;
 use super::node::{Base, Content, Items, Node, Side, Sides, hash};
@@ -18,10 +20,12 @@ use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{BufReader, Write};
+use std::io::Write;
 use std::path::PathBuf;
 
 const JOURNAL_FILE: &str = "journal";
+/// Starts a journal whose records have hashes.
+const MAGIC: &[u8] = b"kfs5";
 /// A larger upload is not read back for its hashes, so its file counts as edited.
 const MAX_READ_BYTES: u64 = 4 << 20;
 
@@ -53,7 +57,7 @@ impl Journal {
     pub fn begin_batch(&self, disk: &Disk, meta: Meta, epoch: Option<Epoch>) {
         // Truncating it would make ext4 flush it.
         let _ = fs::remove_file(file(disk));
-        self.0.replace(File::create_new(file(disk)).ok());
+        self.0.replace(File::create_new(file(disk)).and_then(|mut file| file.write_all(MAGIC).map(|()| file)).ok());
         self.append(&Header { boot: boot_id(), epoch, meta });
     }
 
@@ -82,16 +86,15 @@ impl Journal {
     }
 
     fn append(&self, record: &impl Serialize) {
-        self.0
-            .borrow_mut()
-            .take_if(|file| !rmp_serde::to_vec(record).is_ok_and(|bytes| file.write_all(&bytes).is_ok()));
+        self.0.borrow_mut().take_if(|file| {
+            !rmp_serde::to_vec(record).is_ok_and(|bytes| file.write_all(&checksum::append(bytes)).is_ok())
+        });
     }
 }
 
 /// The results of an interrupted batch that the base lacks.
 pub async fn recover(disk: &Disk, state: &mut State, remote: &Namespaces) -> Result<Vec<(RelPath, Update)>> {
-    let Ok(mut reader) = File::open(file(disk)).map(BufReader::new) else { return Ok(Vec::new()) };
-    let Ok(header) = rmp_serde::from_read::<_, Header>(&mut reader) else { return Ok(Vec::new()) };
+    let Some((header, records)) = read(disk) else { return Ok(Vec::new()) };
     let (meta, (_, epoch)) = (state.meta(), remote.top.client.feed_head().await?);
     let is_same_pair = (header.meta.root, header.meta.identity) == (meta.root, meta.identity);
     if !is_same_pair || header.boot.is_empty() || header.boot != boot_id() || header.epoch != Some(epoch) {
@@ -99,7 +102,7 @@ pub async fn recover(disk: &Disk, state: &mut State, remote: &Namespaces) -> Res
     }
     let is_committed = (header.meta.commits, header.meta.horizon) != (meta.commits, meta.horizon);
     let (mut updates, mut attempts) = (Vec::new(), BTreeMap::new());
-    while let Ok(record) = rmp_serde::from_read::<_, Record<Update>>(&mut reader) {
+    for record in records {
         match record {
             Record::Started(path, attempt) => _ = attempts.insert(path, attempt),
             Record::Done(path, update) => {
@@ -146,10 +149,43 @@ impl Attempt {
     }
 }
 
+fn read(disk: &Disk) -> Option<(Header, Vec<Record<Update>>)> {
+    let bytes = fs::read(file(disk)).ok()?;
+    let (mut rest, has_hashes) = (bytes.strip_prefix(MAGIC).unwrap_or(&bytes), bytes.starts_with(MAGIC));
+    let header = checksum::take(&mut rest, has_hashes)?;
+    Some((header, std::iter::from_fn(|| checksum::take(&mut rest, has_hashes)).collect()))
+}
+
 fn file(disk: &Disk) -> PathBuf {
     disk.root.join(STATE_DIR).join(JOURNAL_FILE)
 }
 
 fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_journal_gives_only_records_that_were_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, journal) = (Disk::new(dir.path()), Journal::default());
+        fs::create_dir(dir.path().join(STATE_DIR)).unwrap();
+        journal.begin_batch(&disk, Meta::default(), None);
+        for path in (0..40).map(|number| RelPath::new(format!("dir/file{number}").as_bytes())) {
+            journal.append(&Record::Done(path.clone(), Update::Remove(path)));
+        }
+        let parts = || {
+            let Some((header, records)) = read(&disk) else { return Vec::new() };
+            let parts = std::iter::once(rmp_serde::to_vec(&header)).chain(records.iter().map(rmp_serde::to_vec));
+            Vec::from_iter(parts.map(Result::unwrap))
+        };
+        let intact = parts();
+        assert_eq!(intact.len(), 41);
+        crate::damage::for_each(&file(&disk), 100, |_| assert!(intact.starts_with(&parts())));
+        fs::write(file(&disk), intact.concat()).unwrap();
+        assert_eq!(parts(), intact, "the format of 0.1.2");
+    }
 }

@@ -236,6 +236,11 @@ impl Node {
         self.mode & !later.mode == 0 && self.unverified() == Node { mode: self.mode, ..later }.unverified()
     }
 
+    /// Whether it is probably a copy of `other`, judging by attributes that transfers keep.
+    pub fn looks_like(self, other: Node) -> bool {
+        (self.kind, self.size, self.mtime) == (other.kind, other.size, other.mtime)
+    }
+
     /// Makes the next scan hash a local file.
     pub fn unverified(self) -> Node {
         if let Stamp::Ctime(time) = self.stamp { Node { stamp: Stamp::RecentCtime(time), ..self } } else { self }

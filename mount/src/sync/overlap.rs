@@ -22,7 +22,12 @@ struct Place(Ino, Vec<Name>);
 pub async fn check(home: &Remote, dir: &Path, pairing: &Pairing, is_new: bool) -> Result<()> {
     let inside = if is_new { folders_inside(dir) } else { Vec::new() };
     for other_dir in dir.ancestors().skip(1).chain(inside.iter().map(PathBuf::as_path)) {
-        let Ok(Some(other)) = Pairing::load(other_dir) else { continue };
+        let other = match Pairing::load(other_dir) {
+            Ok(Some(other)) => other,
+            // The pairing of another user's folder is never readable.
+            Err(error) if is_new && !error.is::<std::io::Error>() => return Err(error),
+            _ => continue,
+        };
         let mut folders = [(dir, pairing), (other_dir, &other)];
         folders.sort_by_key(|(dir, _)| *dir);
         let [(outer_dir, outer), (inner_dir, inner)] = folders;

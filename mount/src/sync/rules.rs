@@ -10,7 +10,7 @@ use super::disk::Disk;
 use super::path::{IGNORE_FILE, RelPath};
 use super::retry::Busy;
 use crate::text::printable;
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use proto::message::Change;
 use serde::{Deserialize, Serialize};
@@ -81,6 +81,7 @@ pub fn merge(local: &Path, downloaded: &Path) -> Result<()> {
 fn parse(text: &str, syntax: Syntax) -> Result<Gitignore> {
     let mut builder = GitignoreBuilder::new(".");
     let mut add = |line: &str| {
+        ensure!(!line.contains('\0'), "it has a NUL byte, so the file is damaged; restore or rewrite it");
         let glob = pattern::translate(line)?.unwrap_or_default();
         if syntax == Syntax::GitAndBraces && glob != line {
             // A line that only git's syntax allows has no earlier meaning.

@@ -252,8 +252,10 @@ impl Scanner<'_> {
     /// Replaces a link with the root of its share.
     async fn enter_share(&mut self, path: &RelPath, entry: &mut Entry, namespaces: &mut Namespaces) -> Result<()> {
         let Some(target) = entry.share.take().filter(|_| entry.item.skip.is_none()) else { return Ok(()) };
-        if matches!(Pairing::load(&self.disk.join(path)), Ok(Some(_))) {
+        if let Some(own) = Pairing::load(&self.disk.join(path)).transpose() {
             entry.unsupported = Some("it is a share that is paired as a folder of its own");
+            entry.item.skip = own.is_err().then_some(Skip::Unreadable);
+            self.found.errors.extend(own.err().map(|error| (path.clone(), error)));
             return Ok(());
         }
         match namespaces.enter(path, &target).await? {
@@ -466,7 +468,9 @@ impl Scanner<'_> {
         } else if parent.is_paused && !has_rules() {
             Some(Skip::Unreadable)
         } else {
-            (item.now.local.is_some() && self.withheld.contains(path, &self.found.items)).then_some(Skip::Withheld)
+            let is_unknown = self.withheld.is_unknown(item, self.pairing.choices.direction == Direction::SendOnly);
+            let is_recorded = item.now.local.is_some() && self.withheld.contains(path, &self.found.items);
+            (is_unknown || is_recorded).then_some(Skip::Withheld)
         }
     }
 

@@ -4,11 +4,13 @@
 
 mod checker;
 mod cluster;
+mod damaged;
 mod device;
 mod files;
 mod generator;
 mod inotify;
 mod kernel;
+mod laptop;
 mod link;
 mod model;
 mod private_files;

@@ -5,8 +5,9 @@ use super::disk::{self, Disk};
 use super::folder::{Folder, Pairing};
 use super::merge::{self, Identity, Merge};
 use super::modes::{self, GROUP, OTHERS};
+use super::rules::withheld::Withheld;
 use super::state::State;
-use super::status::Monitor;
+use super::status::{self, Monitor};
 use super::syncer::Syncer;
 use super::{Options, Request, overlap};
 use crate::remote::place::is_shared_copy;
@@ -73,10 +74,22 @@ pub async fn prepare<'a>(
         state.change_meta(|meta| (meta.root, meta.horizon) = (ino, None))?;
     }
     if stored.is_none() || state.meta().root != ino && (args.init.is_some() || state.meta().root.is_none()) {
+        let has_lost_records = match state.meta().root {
+            None => stored.is_some() || status::is_saved(dir),
+            Some(_) => stored.is_none(),
+        };
         if args.dry_run {
             state = State::open(None)?;
         } else if let Some(root) = &root {
             match_privacy(&disk.root, &pairing, &remote, root).await?;
+        }
+        if has_lost_records {
+            Withheld::note_lost_records(&mut state)?;
+            monitor.reporter.notice(format!(
+                "the state or pairing in {}/.kfs was lost, so sync merges both sides without deleting, and files that \
+                 only this machine has wait for --allow-uploads",
+                shown(dir)
+            ));
         }
         state.reset(ino)?;
     } else if args.init.is_some() && !is_copy {
@@ -94,9 +107,7 @@ pub async fn prepare<'a>(
             .as_ref()
             .filter(|_| args.init.is_none())
             .map_or_else(|| pairing.clone(), |stored| pairing.with_flags_of(stored));
-        if stored.as_ref() != Some(&kept) {
-            kept.save(dir)?;
-        }
+        kept.save(dir)?;
         let identity = Identity::of(&disk)?;
         state.change_meta(|meta| meta.identity = Some(identity))?;
     }

@@ -60,6 +60,7 @@ pub enum Note {
     ShareHorizons = 3,
     ShareLinks = 8,
     UnfinishedMoves = 9,
+    HasLostRecords = 10,
 }
 
 /// See [`Meta::horizon`]. Each share below the root has its own feed.
@@ -179,7 +180,9 @@ impl State {
     fn transact(&mut self, change: impl FnOnce(&mut Writer) -> Result<()>) -> Result<()> {
         let database = match (self.database.take(), &self.file) {
             (Some(database), _) => database,
-            (None, Some(file)) => Database::builder().set_cache_size(CACHE_BYTES).create(file)?,
+            (None, Some(file)) => {
+                Database::builder().set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true).create(file)?
+            }
             (None, None) => Database::builder().create_with_backend(redb::backends::InMemoryBackend::new())?,
         };
         let transaction = database.begin_write()?;

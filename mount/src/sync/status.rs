@@ -13,7 +13,7 @@ use super::guard::held_message;
 use super::path::{RelPath, STATE_DIR};
 use crate::client::Client;
 use crate::report::Reporter;
-use crate::text::shown;
+use crate::text::{quoted, shown};
 use crate::transfer::flow::Rate;
 use anyhow::{Context, Result, ensure};
 use commands::Commands;
@@ -179,8 +179,35 @@ pub fn serve(dir: &Path, monitor: Arc<Monitor>) -> io::Result<()> {
     std::thread::Builder::new().name("kfs-status".to_owned()).spawn(accept).map(drop)
 }
 
+/// Whether a sync has run and ended in this folder.
+pub(super) fn is_saved(dir: &Path) -> bool {
+    dir.join(STATE_DIR).join(SAVED_FILE).exists()
+}
+
+/// The flags that pair the folder as it was at the end of its last sync.
+pub(super) fn last_flags(dir: &Path) -> Option<String> {
+    let Report { remote, only, direction, .. } = saved(dir);
+    let direction = match direction {
+        Direction::TwoWay => "",
+        Direction::SendOnly => " --send-only",
+        Direction::ReceiveOnly => " --receive-only",
+    };
+    let only = String::from_iter(only.iter().map(|path| format!(" --only={}", quoted(path))));
+    let flags = format!("--init {}{only}{direction}", quoted(&remote));
+    // The report has escaped paths, which would name other files.
+    (!remote.is_empty() && !flags.contains('\\')).then_some(flags)
+}
+
 fn saved(dir: &Path) -> Report {
-    serde_json::from_slice(&fs::read(dir.join(STATE_DIR).join(SAVED_FILE)).unwrap_or_default()).unwrap_or_default()
+    let file = dir.join(STATE_DIR).join(SAVED_FILE);
+    match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice::<Report>(&bytes)?)) {
+        Ok(report) => report,
+        Err(error) if error.kind() == ErrorKind::NotFound => Report::default(),
+        Err(_) => {
+            let problem = format!("{} is unreadable, so the last result is unknown; run kfs sync", shown(&file));
+            Report { problem: Some(problem), ..Report::default() }
+        }
+    }
 }
 
 fn request(dir: &Path, request: u8) -> io::Result<Report> {

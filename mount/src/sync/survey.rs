@@ -34,6 +34,8 @@ const RESCAN_INTERVAL: Duration = Duration::from_secs(3600);
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A round scans again while it finds moves that it has seen only one end of.
 const MAX_SCANS: usize = 5;
+/// Further skipped paths of one round appear only in the status.
+const MAX_NOTICES: usize = 20;
 const NAME_TAKEN: &str =
     "a selected path was renamed to this one, where you have unselected files; add it to --only to merge them";
 
@@ -162,7 +164,7 @@ impl Survey {
                 self.ignored.insert(path.clone());
             }
         }
-        for (path, reason) in skipped.iter().filter(|(path, _)| !self.skipped.contains_key(path)) {
+        for (path, reason) in skipped.iter().filter(|(path, _)| !self.skipped.contains_key(path)).take(MAX_NOTICES) {
             self.reporter.notice(format!("skipped {path}: {reason}"));
         }
         self.skipped.retain(|path, _| !scope.covers(path));
@@ -193,6 +195,11 @@ impl Survey {
         self.sources.postpone_transfers(&mut plan.actions);
         self.withheld.add_unselected(plan, items, &pairing.choices.only);
         self.withheld.record(scope, items, &endangered(plan, &self.sources), disk, pairing.syntax, state)
+    }
+
+    /// Sync has nothing left to do, and no path has failed.
+    pub fn settled(&mut self, state: &mut State) -> Result<()> {
+        self.withheld.end_merge(state)
     }
 
     pub fn rescan_due(&self) -> Instant {

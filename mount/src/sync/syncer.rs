@@ -223,6 +223,9 @@ impl<'a> Syncer<'a> {
         }
         self.execute(&items, plan).await?;
         self.transfers.end_round(&scope, &self.retries, &self.disk, &self.remote).await;
+        if self.is_settled() && self.retries.paths().next().is_none() {
+            self.survey.settled(&mut self.ledger.state)?;
+        }
         Ok(())
     }
 

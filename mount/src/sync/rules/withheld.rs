@@ -7,7 +7,7 @@ use super::{Rules, Syntax};
 use crate::sync::choices::Selection;
 use crate::sync::disk::{Disk, is_mountpoint, stat};
 use crate::sync::moves::is_pruned;
-use crate::sync::node::{FileId, Items, Node, Side, Skip};
+use crate::sync::node::{FileId, Item, Items, Node, Side, Skip};
 use crate::sync::path::{RelPath, Scope};
 use crate::sync::plan::{Action, Plan, Step};
 use crate::sync::policy::is_reserved;
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
 
-pub const REASON: &str = "it was ignored or unselected until a change elsewhere; add it to a .kfsignore, or run kfs sync with --allow-uploads";
+pub const REASON: &str = "it may be private, because it was ignored or unselected, or sync has lost its records; add it to a .kfsignore, or run kfs sync with --allow-uploads";
 
 /// For each name, the directories that have it.
 type Names = BTreeMap<RelPath, BTreeSet<Dir>>;
@@ -25,6 +25,8 @@ type Names = BTreeMap<RelPath, BTreeSet<Dir>>;
 pub struct Withheld {
     names: Names,
     stored: Names,
+    /// Any file that the server lacks may be private, until the whole folder has been merged.
+    has_lost_records: bool,
 }
 
 /// The id survives a rename, and the path survives a copy of the folder. The root has no id.
@@ -37,7 +39,24 @@ struct Dir {
 impl Withheld {
     pub fn load(state: &mut State) -> Result<Withheld> {
         let names: Names = state.load(Note::Withheld)?;
-        Ok(Withheld { stored: names.clone(), names })
+        Ok(Withheld { stored: names.clone(), names, has_lost_records: state.load(Note::HasLostRecords)? })
+    }
+
+    pub fn note_lost_records(state: &mut State) -> Result<()> {
+        state.store(Note::HasLostRecords, &true)
+    }
+
+    /// Every file that the server lacks has its own record now, including the conflict copies of the merge.
+    pub fn end_merge(&mut self, state: &mut State) -> Result<()> {
+        self.has_lost_records = false;
+        self.save(state)
+    }
+
+    /// Whether only the lost records could tell if this item may be uploaded.
+    pub fn is_unknown(&self, item: &Item, is_send_only: bool) -> bool {
+        let Some(local) = item.now.local.filter(|_| self.has_lost_records && item.base.is_none()) else { return false };
+        // A send-only folder makes no local conflict copy, but replaces the remote file.
+        item.now.remote.is_none_or(|remote| is_send_only && !local.is_dir() && !local.looks_like(remote))
     }
 
     /// `items` has the path's directory.
@@ -50,6 +69,7 @@ impl Withheld {
 
     pub fn release(&mut self) {
         self.names.clear();
+        self.has_lost_records = false;
     }
 
     /// Adds the unselected local files that a remote move is about to bring into the selection. `record` stores them.
@@ -78,7 +98,9 @@ impl Withheld {
             self.refresh(scope, items);
         }
         for (path, item) in items {
-            if item.skip == Some(Skip::Ignored) && item.now.local.is_some() && path.is_within_any(trees) {
+            if item.skip == Some(Skip::Withheld)
+                || item.skip == Some(Skip::Ignored) && item.now.local.is_some() && path.is_within_any(trees)
+            {
                 self.names.entry(RelPath::new(path.name())).or_default().insert(Dir::at(path.parent(), items));
             }
             let is_dir = item.now.local.is_some_and(|node| node.is_dir());
@@ -91,9 +113,16 @@ impl Withheld {
                 self.record_unscanned(path, rules, disk);
             }
         }
+        self.save(state)
+    }
+
+    fn save(&mut self, state: &mut State) -> Result<()> {
         if self.names != self.stored {
             state.store(Note::Withheld, &self.names)?;
             self.stored = self.names.clone();
+        }
+        if !self.has_lost_records && state.load::<bool>(Note::HasLostRecords)? {
+            state.store(Note::HasLostRecords, &false)?;
         }
         Ok(())
     }

@@ -106,7 +106,7 @@ impl Kernel {
         Ok(())
     }
 
-    fn touch(&self, file: &Path) {
+    pub fn touch(&self, file: &Path) {
         if let Ok(meta) = fs::symlink_metadata(file) {
             self.inode(&meta).ctime_ms = tick_ms();
         }
