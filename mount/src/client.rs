@@ -17,8 +17,8 @@ mod session;
 mod transfer;
 mod types;
 
-pub(crate) use auth::try_login;
 pub use auth::{ContentKeys, KeyError, SealedContent, part};
+pub(crate) use auth::{KnownKeys, Subject, state_dir, try_login};
 pub(crate) use context::{RequestTimes, without_numbers};
 pub use core::Trips;
 pub(crate) use journal::Links;
@@ -89,10 +89,39 @@ impl Client {
     /// of this user and cluster left: what was never applied is sent again, in
     /// order, before anything else. Takes at most `config.timeout`, and as long
     /// again for the adopted requests' answers.
+    ///
+    /// Keys are pinned in the journal's directory, if there is one.
     pub async fn connect(config: ClientConfig) -> Result<Client, ConnectError> {
+        let state = config.journal.as_ref().map(|journal| journal.dir.clone());
+        Client::connect_with_state(config, state).await
+    }
+
+    /// [`Client::connect`] with the pinned keys in the directory `state`.
+    pub(crate) async fn connect_with_state(
+        config: ClientConfig,
+        state: Option<PathBuf>,
+    ) -> Result<Client, ConnectError> {
+        // Simulations reuse their users' keys.
+        #[cfg(feature = "simulation")]
+        let state = state.filter(|_| !proto::simulation::is_on());
+        let check = |login: &mut auth::LoggedIn| {
+            if let Some(state) = state {
+                login.trust = Arc::new(login.trust.with_pins(&state)?);
+            }
+            Ok(())
+        };
+        Client::connect_checked(config, check).await
+    }
+
+    async fn connect_checked(
+        config: ClientConfig,
+        check: impl FnOnce(&mut auth::LoggedIn) -> anyhow::Result<()>,
+    ) -> Result<Client, ConnectError> {
         let started = Instant::now();
         Connection::prepare(&config).await;
-        let login = auth::login(&config, config.timeout).await?;
+        let mut login = auth::login(&config, config.timeout).await?;
+        check(&mut login)
+            .map_err(|error| ConnectError::Keys { user: config.user.clone(), reason: error.to_string() })?;
         Ok(Client { inner: Arc::new(Connection::open(config, login, None, started).await?), home: None })
     }
 

@@ -6,6 +6,7 @@
 //! the forks, and only then threads, Kafka and the login. The caller hears `ready`
 //! when an authenticated look at the directory has succeeded and it is mounted.
 
+pub(crate) use crate::client::state_dir as journal_dir;
 use crate::client::{CallError, Client, ConnectError, JournalConfig};
 use crate::connect::{Login, SavedLogin};
 use crate::error::FsError;
@@ -323,19 +324,6 @@ fn tier_config(config: &Config) -> Option<TierConfig> {
     Some(TierConfig { dir, max_bytes: config.mount.cache_dir_size })
 }
 
-/// Where journals are kept: `$XDG_STATE_HOME/kfs`; where that is not set
-/// `/var/lib/kfs` for root, `~/.local/state/kfs` for others.
-pub(crate) fn journal_dir() -> Option<PathBuf> {
-    let absolute = |name| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
-    if let Some(state) = absolute("XDG_STATE_HOME") {
-        return Some(state.join("kfs"));
-    }
-    if rustix::process::geteuid().is_root() {
-        return Some(PathBuf::from("/var/lib/kfs"));
-    }
-    absolute("HOME").map(|home| home.join(".local/state/kfs"))
-}
-
 fn run(mut call: Call, launcher: Launcher) -> ExitCode {
     if call.extra.at.is_some() {
         // This overrides `rw`, which mount(8) passes by default.
@@ -568,7 +556,8 @@ fn is_away(error: &anyhow::Error, was_there: bool) -> bool {
 async fn open(prepared: &Prepared, options: &MountOptions, extra: &ExtraOptions) -> anyhow::Result<Fs> {
     let (config, source, login) = (&prepared.config, &prepared.source, prepared.login.clone());
     let client_config = tokio::task::spawn_blocking(move || login.connect()).await??;
-    let client = Client::connect(client_config).await.map_err(crate::kafka::root_cause)?;
+    let client =
+        Client::connect_with_state(client_config, prepared.journals.clone()).await.map_err(crate::kafka::root_cause)?;
     if prepared.login.journal.is_none()
         && let Err(error) = send_first(&client, prepared.recovery_login()).await
     {

@@ -49,7 +49,8 @@ impl std::ops::Deref for Remote {
 
 impl Remote {
     pub async fn connect(config: ClientConfig) -> Result<Remote, RemoteError> {
-        let client = Client::connect(config).await.map_err(crate::kafka::root_cause)?;
+        let client =
+            Client::connect_with_state(config, crate::client::state_dir()).await.map_err(crate::kafka::root_cause)?;
         Ok(Remote { tree: Tree::live(Session::Direct(client.clone()), client.root()), client })
     }
 

@@ -3,6 +3,7 @@
 //! promises between two clients, and everything going away and coming back.
 
 mod checked;
+mod keys;
 
 use bytes::Bytes;
 use checked::Checked;
@@ -646,7 +647,7 @@ async fn what_a_killed_client_left_is_done_by_the_next() {
     let left: Vec<_> = std::fs::read_dir(place.dir.path().join("journal"))
         .expect("there")
         .map(|entry| entry.expect("readable").path())
-        .filter(|path| path.extension().is_none_or(|suffix| suffix != "turn"))
+        .filter(|path| path.extension().is_none_or(|suffix| suffix != "turn") && !path.ends_with("known-keys"))
         .collect();
     assert_eq!(left.len(), 1, "only the conflicts stay: {left:?}");
     assert_eq!(std::fs::read_dir(&left[0]).expect("a directory").count(), 1);

@@ -53,5 +53,11 @@ impl fmt::Debug for SessionSecret {
     }
 }
 
+/// 128 bits of a key's hash.
+pub(crate) fn fingerprint(key: &[u8; 32]) -> String {
+    let hex = blake3::hash(key).to_hex();
+    [0, 8, 16, 24].map(|start| &hex[start..start + 8]).join("-")
+}
+
 #[cfg(test)]
 mod tests;

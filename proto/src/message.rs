@@ -63,7 +63,7 @@ pub use server::{Activity, DiskRoom, Heartbeat, Progress, ServerBody, ServerReco
 pub use session::{Ended, Open, SessionOp};
 pub use share::{Member, Role, ShareInfo, UserKey};
 pub use snapshot::{Held, Piece as PullPiece, Pull, Pulled, Row, Stored};
-pub use transfer::{OwnerKeys, ShareTransfer};
+pub use transfer::{OwnerKeys, ShareTransfer, TransferProof};
 pub use upload::{
     Access, AttrChange, FallocateHow, NewInode, Piece, Range, RenameHow, Source, Upload, WriteAt, XattrHow,
 };

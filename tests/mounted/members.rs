@@ -84,3 +84,21 @@ fn a_password_reset_is_reported_and_the_printed_command_repairs_a_transferred_sh
     shared().kfs(member, &["put", "-", &note]).input("back").finish().unwrap();
     assert_eq!(fs::read(owner.mount.join(note)).unwrap(), b"back");
 }
+
+#[test]
+fn an_unverified_transfer_waits_for_the_recipient_or_the_administrator() {
+    let [giver, taker] = ["doubted", "doubter"].map(User::new);
+    // Pins another key for the giver, as from before a password reset.
+    taker.run("key=$(kfs shares --fingerprint); echo $key >$T/kfs/known-keys/$key/doubted", &[]);
+    let body = r#"for dir in "it's" other; do
+            mkdir "$dir"; kfs share "$dir" doubter; kfs share "$dir" --transfer doubter
+        done"#;
+    giver.run(body, &[]);
+    let body = r#"soon 'echo text >Shared/doubted/other/file'; fails 'cannot verify' kfs rekey Shared/doubted/it*
+        eval "$(kfs shares 2>&1 | grep -v /other | grep -o 'kfs share --accept [^`]*')"
+        kfs rekey Shared/doubted/it*; fails 'cannot verify' kfs rekey Shared/doubted/other"#;
+    taker.run(body, &[]);
+    let again = shared().server_command(&["share", "transfer", "/Shared/doubted/other", "doubter"]);
+    again.arg("--recovery").arg(shared().dir().join("recovery.key")).finish().unwrap();
+    taker.run("kfs rekey Shared/doubted/other", &[]);
+}

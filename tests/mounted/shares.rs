@@ -182,7 +182,7 @@ fn refused_shares_are_explained_and_change_nothing() {
         fails nested kfs share a $peer; fails nested kfs share a/b/c $peer
         fails --name kfs share other/b $peer
         fails 'not a member' kfs unshare a/b nobody
-        echo 00 > $(ls $T/kfs/known-keys/*/$peer); fails 'has changed' kfs share a/b $peer --rw
+        kfs shares --fingerprint > $(ls $T/kfs/known-keys/*/$peer); fails 'has changed' kfs share a/b $peer --rw
         kfs share a/b $peer --rw --fingerprint $key; kfs shares --json | grep read-write
         fails members kfs unshare --delete a/b; kfs unshare a/b $peer
         fails 'not empty' kfs unshare --delete a/b; mv a/b/* a/

@@ -179,7 +179,11 @@ async fn revoke(client: &Client, device: &str, is_own: bool) -> Result<(), Accou
 
 fn with_client(login: Login, work: impl AsyncFnOnce(&Client) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let config = login.connect()?;
-    with_connection(async { Ok(Client::connect(config).await.map_err(crate::kafka::root_cause)?) }, work, Client::close)
+    with_connection(
+        async { Ok(Client::connect_with_state(config, journal_dir()).await.map_err(crate::kafka::root_cause)?) },
+        work,
+        Client::close,
+    )
 }
 
 /// The name of the device in `file`, if the server accepts it.

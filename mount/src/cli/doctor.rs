@@ -95,7 +95,7 @@ fn cluster(config: &Config, report: &mut Report) {
 fn log_in(login: Login) -> anyhow::Result<()> {
     let config = login.connect()?;
     tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?.block_on(async {
-        Client::connect(config).await?.close().await;
+        Client::connect_with_state(config, journal_dir()).await?.close().await;
         Ok(())
     })
 }

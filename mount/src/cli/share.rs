@@ -78,6 +78,9 @@ pub(super) struct ShareArgs {
     /// Make PATH the link that mounts with `share_dirs` show as the share's directory.
     #[arg(long, conflicts_with_all = ["member", "rw", "name", "transfer", "fingerprint"])]
     primary: bool,
+    /// Trust the server's key for the share at PATH, after kfs has said that it cannot verify it.
+    #[arg(long, conflicts_with_all = ["member", "rw", "name", "transfer", "fingerprint", "primary"])]
+    accept: bool,
     /// The name under /Shared/OWNER [default: the folder's name].
     #[arg(long)]
     name: Option<OsString>,
@@ -86,7 +89,7 @@ pub(super) struct ShareArgs {
     fingerprint: Option<String>,
     /// The folder: a path in a mount or synced folder, or a remote path.
     path: OsString,
-    #[arg(value_parser = UserName::new, value_name = "USER", required_unless_present_any = ["transfer", "primary"])]
+    #[arg(value_parser = UserName::new, value_name = "USER", required_unless_present_any = ["transfer", "primary", "accept"])]
     member: Option<UserName>,
 }
 
@@ -99,6 +102,11 @@ pub(super) fn run(command: Command) -> Result<()> {
                     "{} is the primary link to {share}; mount again to see the change",
                     crate::text::shown(&paths[0])
                 )?)
+            })
+        }
+        Command::Share(ShareArgs { access, path, accept: true, .. }) => {
+            connection::change(Location::find(&access, &[path])?, async |home, paths| {
+                Ok(outln!("this machine trusts the key of {}", path_of(&members::accept(home, &paths[0]).await?))?)
             })
         }
         Command::Share(args) => share(args),
@@ -128,7 +136,7 @@ pub(super) fn run(command: Command) -> Result<()> {
     }
 }
 
-fn share(ShareArgs { access, rw, transfer, primary: _, name, fingerprint, path, member }: ShareArgs) -> Result<()> {
+fn share(ShareArgs { access, rw, transfer, name, fingerprint, path, member, .. }: ShareArgs) -> Result<()> {
     let role = if rw { Role::Writer } else { Role::Reader };
     let name = name.map(|name| Name::new(name.as_bytes())).transpose().context("invalid --name")?;
     let state_dir = journal_dir().context("no directory for known keys; set XDG_STATE_HOME or HOME")?;
@@ -197,6 +205,9 @@ async fn list(home: &Tree, as_json: bool) -> Result<()> {
             let note = if resets.is_locked_out(&member.user) { "  (locked out)" } else { "" };
             outln!("  {:<16} {:<10} {}{note}", member.user.name.as_str(), member.role, member.user.fingerprint())?;
         }
+    }
+    for advice in shares.iter().filter_map(members::unverified_transfer) {
+        proto::errln!("kfs: {advice}");
     }
     for repair in shares.iter().filter(|_| !as_json).flat_map(|share| resets.repairs(share)) {
         proto::errln!("kfs: {repair}");

@@ -1,6 +1,6 @@
 //! Sends account requests through the user's home session, and gets the tickets and keys of shares.
 
-use super::auth::{ContentKeys, LoggedIn};
+use super::auth::{ContentKeys, Identity, LoggedIn};
 use super::context::ClientContext;
 use super::leases::LEASE_MS;
 use super::session::Session;
@@ -33,11 +33,7 @@ impl Account {
             let call = Extension::Account(Box::new(request.clone()));
             match self.session.request(call, &self.context.patience()).await? {
                 Response::Account(Ok(AccountResponse::Pending)) => retry.wait().await?,
-                Response::Account(result) => {
-                    let mut response = result?;
-                    response.shares_mut().iter_mut().for_each(ShareInfo::decode_owner);
-                    return Ok(response);
-                }
+                Response::Account(result) => return self.verified(&request, result?),
                 _ => return Err(AccountError::UNEXPECTED),
             }
         }
@@ -59,11 +55,15 @@ impl Account {
             return Err(AccountError::UNEXPECTED);
         };
         let (login, role) = ShareLogin::decode(&login).zip(share.role).ok_or(AccountError::UNEXPECTED)?;
+        if login.done.namespace != share.namespace {
+            return Err(AccountError::UNEXPECTED);
+        }
         Ok(LoggedIn {
             done: login.done,
             key: login.session_key,
             keys: self.share_keys(&share)?,
             pair: self.context.identity.pair.clone(),
+            trust: Arc::clone(&self.context.identity.trust),
             role,
             server_ahead_ms: self.context.link().map_or(0, |link| link.server_ahead_ms),
         })
@@ -90,6 +90,10 @@ impl Account {
             Some(secret) => secret.key(share.key_epoch).ok_or(AccountError::UNEXPECTED)?,
             None => self.member_key(share)?,
         };
+        // A former member writes nothing, and another share may have the path by now.
+        if secret.is_none() && share.role.is_some() {
+            self.context.identity.trust.check_member_key(share, &newest).map_err(AccountError::keys)?;
+        }
         Ok(self.context.identity.keys.of_share(share, newest, secret))
     }
 
@@ -104,6 +108,56 @@ impl Account {
                 share.name
             ))
         })
+    }
+
+    /// Pins the key that the server offers for a share.
+    pub async fn accept_key(&self, share: NamespaceId) -> Result<(), AccountError> {
+        let share = self.share(share).await?;
+        if share.role != Some(Role::Owner) {
+            let accepted = self.context.identity.trust.accept(&share, &self.member_key(&share)?);
+            accepted.map_err(|error| AccountError::Keys(format!("{error:#}")))?;
+            self.context.notify_share_change();
+        }
+        Ok(())
+    }
+
+    /// Every share in a reply passes through here, so the `owner_keys` that remain are trusted.
+    fn verified(
+        &self,
+        request: &AccountRequest,
+        mut response: AccountResponse,
+    ) -> Result<AccountResponse, AccountError> {
+        let trust = &self.context.identity.trust;
+        if let AccountResponse::Shares { shares, .. } = &mut response {
+            shares.retain(|share| trust.check_label(share).inspect_err(|error| tracing::warn!("{error}")).is_ok());
+        }
+        for info in response.shares_mut() {
+            let is_requested = match request {
+                AccountRequest::Share { share } | AccountRequest::Ticket { share } => info.namespace == *share,
+                AccountRequest::CreateShare { name, origin } => {
+                    (&info.owner, &info.name, info.origin) == (&self.context.config.user, name, *origin)
+                }
+                _ => true,
+            };
+            if !is_requested {
+                return Err(AccountError::UNEXPECTED);
+            }
+            trust.check_label(info).map_err(AccountError::keys)?;
+            self.verify_owner(info);
+        }
+        Ok(response)
+    }
+
+    /// The recipient of a secret that cannot be verified is only a writer, as on a client that predates transfers.
+    fn verify_owner(&self, share: &mut ShareInfo) {
+        let Identity { trust, pair, .. } = &self.context.identity;
+        let Some(entry) = share.owner_keys.as_ref().map(|keys| keys.entry.clone()) else { return };
+        share.decode_owner();
+        // Each use of a secret that cannot be decrypted fails with the same error.
+        let Ok(secret) = self.share_secret(share) else { return };
+        if !trust.admit_secret(share, &secret, pair).inspect_err(|error| tracing::warn!("{error:#}")).unwrap_or(false) {
+            (share.role, share.owner_keys, share.members) = (Some(Role::Writer), None, vec![entry]);
+        }
     }
 
     fn member_key(&self, share: &ShareInfo) -> Result<NamespaceKey, AccountError> {

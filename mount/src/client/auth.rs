@@ -1,9 +1,12 @@
 //! The login, and its results: the user's keys and the parameters of a session.
 
 mod keys;
+mod known_keys;
 mod opaque;
+mod trust;
 
 pub use keys::{ContentKeys, KeyError, SealedContent, part};
+pub use known_keys::{KnownKeys, Subject, state_dir};
 pub use opaque::{LoggedIn, login, login_replies, try_login, try_login_with};
 
 use super::core::SessionLimits;
@@ -12,6 +15,8 @@ use proto::keys::KeyPair;
 use proto::message::Role;
 use proto::seal::Key;
 use proto::{Epoch, NamespaceId, SessionId};
+use std::sync::Arc;
+use trust::Trust;
 
 /// What does not change while the client lives.
 pub struct Identity {
@@ -21,6 +26,7 @@ pub struct Identity {
     pub volatile: bool,
     pub keys: ContentKeys,
     pub pair: KeyPair,
+    pub trust: Arc<Trust>,
 }
 
 /// One session's keys, partitions and limits.
@@ -76,6 +82,7 @@ impl From<LoggedIn> for (Identity, Link, Vec<u8>) {
             volatile: done.volatile,
             keys: login.keys,
             pair: login.pair,
+            trust: login.trust,
         };
         (identity, link, done.ticket)
     }

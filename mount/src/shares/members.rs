@@ -3,11 +3,11 @@
 use super::pins::Pin;
 use super::relocate;
 use crate::history::snapshots;
-use crate::remote::place::{Place, is_visible, locate, path_of};
+use crate::remote::place::{Place, is_visible, locate, path_of, relative_path};
 use crate::remote::session::{SessionError, ShareCall};
 use crate::remote::{RemoteError, Tree, names};
 use crate::report::Reporter;
-use crate::text::shown;
+use crate::text::{quoted, shown};
 use anyhow::{Context, Result, bail, ensure};
 use proto::Name;
 use proto::keys::ShareSecret;
@@ -76,6 +76,28 @@ pub async fn transfer(
     let transferred = home.session.sharing(ShareCall::Transfer(share.namespace, key.clone())).await;
     transferred.with_context(|| format!("cannot transfer {} to {}", path_of(&share), key.name))?;
     Ok((share, key))
+}
+
+/// Trusts the key that the server offers for the share at `path`.
+pub async fn accept(home: &Tree, path: &OsStr) -> Result<ShareInfo> {
+    let mut shares = home.session.shares().await?;
+    shares.retain(is_visible);
+    let place = locate(&home.session, &names(path)?, &shares).await.map_err(RemoteError::call(path))?;
+    let Place::Share { share, .. } = place else { bail!("{} is not a share; see `kfs shares`", shown(path)) };
+    home.session.sharing(ShareCall::Accept(share.namespace)).await?;
+    Ok(*share)
+}
+
+/// The advice for a user who has received `share`, but stays a writer because its secret is not verified.
+pub fn unverified_transfer(share: &ShareInfo) -> Option<String> {
+    let is_recipient = share.members.first()?.user.name == *share.transferred_to.as_ref()?;
+    (is_recipient && share.role == Some(Role::Writer) && !share.is_owner_removed).then(|| {
+        let path = quoted(Path::new("/").join(relative_path(share)).as_os_str());
+        format!(
+            "{path} was transferred to you, but this machine cannot verify its key; if you can read its earlier \
+             files, run `kfs share --accept {path}`, and otherwise tell your administrator"
+        )
+    })
 }
 
 async fn checked_key(home: &Tree, grant: &Grant, shares: &[ShareInfo]) -> Result<(UserKey, Pin)> {
@@ -215,6 +237,9 @@ async fn own_share(home: &Tree, path: &OsStr, shares: impl Iterator<Item = &Shar
             bail!("the owner of {} was removed; ask the administrator for `kfs-server share transfer`", path_of(&share))
         }
         Place::Share { share, .. } if share.role != Some(Role::Owner) => {
+            if let Some(advice) = unverified_transfer(&share) {
+                bail!(advice);
+            }
             bail!("only {} can change who has access to {}", share.current_owner(), path_of(&share))
         }
         Place::Share { share, depth } if depth < names.len() => {

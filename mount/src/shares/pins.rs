@@ -1,14 +1,13 @@
 //! Remembers other users' public keys on this machine, so that a server cannot replace one unnoticed.
 
-use anyhow::{Context, Result, bail, ensure};
+use crate::client::{KnownKeys, Subject};
+use anyhow::{Result, anyhow, bail, ensure};
 use proto::message::{Role, ShareInfo, UserKey};
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::path::Path;
 
 /// A key that has been accepted.
 pub struct Pin {
-    dir: PathBuf,
+    known: KnownKeys,
     key: UserKey,
 }
 
@@ -21,8 +20,7 @@ impl Pin {
         shares: &[ShareInfo],
         confirmed: Option<&str>,
     ) -> Result<Pin> {
-        // The owner's key tells clusters apart.
-        let pin = Pin { dir: state.join("known-keys").join(owner.fingerprint()), key: key.clone() };
+        let pin = Pin { known: KnownKeys::new(state, owner), key: key.clone() };
         let (user, offered) = (&key.name, key.fingerprint());
         if let Some(confirmed) = confirmed {
             ensure!(
@@ -32,38 +30,54 @@ impl Pin {
             return Ok(pin);
         }
         let members = shares.iter().filter(|share| share.role == Some(Role::Owner)).flat_map(|share| &share.members);
-        let known = match pin.read()? {
+        let remedy = format!("ask {user} for the output of `kfs shares --fingerprint` and pass it with --fingerprint");
+        let known = match pin.known.read(Subject::User(user)).map_err(|error| anyhow!("{error:#}; {remedy}"))? {
+            // Another key differs in nearly all digits.
+            Some(pinned) if pinned.bytes().zip(offered.bytes()).filter(|(old, new)| old != new).count() == 1 => {
+                bail!("the pinned key {:?} is damaged; {remedy}", pin.known.file(Subject::User(user)))
+            }
             Some(pinned) => vec![pinned],
             None => {
                 members.filter(|member| member.user.name == *user).map(|member| member.user.fingerprint()).collect()
             }
         };
         if !known.is_empty() && !known.contains(&offered) {
-            bail!(
-                "the key of {user} has changed, as it does after a password reset; ask {user} for the output of `kfs \
-                 shares --fingerprint` and pass it with --fingerprint"
-            );
+            bail!("the key of {user} has changed, as it does after a password reset; {remedy}");
         }
         Ok(pin)
     }
 
     pub fn save(&self) -> Result<()> {
-        let partial = self.dir.join(format!(".{}", std::process::id()));
-        let saved = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
-        let saved = saved.and_then(|()| fs::write(&partial, self.key.fingerprint() + "\n"));
-        saved
-            .and_then(|()| fs::rename(&partial, self.file()))
-            .with_context(|| format!("cannot write {:?}", self.file()))
+        self.known.write(Subject::User(&self.key.name), &self.key.fingerprint())
     }
+}
 
-    fn read(&self) -> Result<Option<String>> {
-        match fs::read_to_string(self.file()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            text => Ok(Some(text.with_context(|| format!("cannot read {:?}", self.file()))?.trim().to_owned())),
-        }
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::damage::{self, assert_explains};
+    use proto::NamespaceId;
+    use proto::keys::PublicKey;
+    use proto::message::UserName;
 
-    fn file(&self) -> PathBuf {
-        self.dir.join(self.key.name.as_str())
+    #[test]
+    fn seeded_damage_to_a_pin_is_neither_a_changed_key_nor_a_first_use() {
+        let state = tempfile::tempdir().unwrap();
+        let key = |name: &str, byte| UserKey::new(UserName::new(name).unwrap(), NamespaceId(1), PublicKey([byte; 32]));
+        let (owner, bob, forged) = (key("alice", 1), key("bob", 2), key("bob", 3));
+        let check = |key: &UserKey, confirmed: Option<&str>| Pin::check(state.path(), &owner, key, &[], confirmed);
+        let pin = check(&bob, None).unwrap();
+        pin.save().unwrap();
+        assert!(check(&forged, None).is_err_and(|error| error.to_string().contains("has changed")));
+        let file = pin.known.file(Subject::User(&bob.name));
+        damage::for_each(&file, 60, |_| {
+            assert!(check(&forged, None).is_err());
+            if let Err(error) = check(&bob, None) {
+                assert_explains(&format!("{error:#}"), &file, "--fingerprint");
+                assert!(!error.to_string().contains("has changed"));
+            }
+            check(&bob, Some(&bob.fingerprint())).unwrap().save().unwrap();
+            assert!(check(&bob, None).is_ok());
+        });
     }
 }

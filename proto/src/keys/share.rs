@@ -34,6 +34,16 @@ impl ShareSecret {
         NamespaceKey { epoch: ShareSecret::LAST_EPOCH, key }.share_epochs().find(|key| key.epoch == epoch)
     }
 
+    /// The [`NamespaceKey::fingerprint`] of the share's keys.
+    pub fn fingerprint(&self) -> String {
+        self.key(1).expect("the first epoch").fingerprint()
+    }
+
+    /// What a transfer's proof covers: this secret, for the share that `label` describes.
+    pub(crate) fn transfer_statement(&self, label: &[u8]) -> Key {
+        self.0.derive("kfs 2027-01 share transfer v1", label)
+    }
+
     /// Proves that the owner accepted this public key for the user in this key epoch.
     pub fn member_mac(&self, name: &str, public_key: &PublicKey, epoch: u32) -> [u8; 32] {
         let material: [&[u8]; 4] = [self.0.as_bytes(), &epoch.to_le_bytes(), public_key.as_bytes(), name.as_bytes()];
@@ -42,6 +52,12 @@ impl ShareSecret {
 }
 
 impl NamespaceKey {
+    /// Identifies a key without disclosing it. All keys of one share have the same, and nobody can forge a later one.
+    pub fn fingerprint(&self) -> String {
+        let first = self.clone().share_epochs().last().expect("starts with this key");
+        super::fingerprint(first.key.derive("kfs 2027-01 key fingerprint v1", &first.epoch.to_le_bytes()).as_bytes())
+    }
+
     /// This key of a share, followed by the keys of all earlier epochs.
     pub fn share_epochs(self) -> impl Iterator<Item = NamespaceKey> {
         let earlier = |later: &NamespaceKey| {

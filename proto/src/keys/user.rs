@@ -5,7 +5,7 @@ use super::file::{KeyFileError, SecretFile, encode};
 use crate::credential::{CredentialId, bound_identity};
 use crate::ids::NamespaceId;
 use crate::random::Source;
-use crate::seal::{Key, derive_key, open_blob, random, seal_blob};
+use crate::seal::{Key, NONCE_BYTES, blob_with_nonce, derive_key, hash_of, open_blob, random};
 use hpke::aead::ChaCha20Poly1305;
 use hpke::kdf::HkdfSha256;
 use hpke::kem::X25519HkdfSha256;
@@ -60,6 +60,10 @@ impl PublicKey {
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
+
+    fn for_hpke(&self) -> Result<<X25519HkdfSha256 as Kem>::PublicKey, KeyError> {
+        Deserializable::from_bytes(&self.0).map_err(|_| KeyError::PublicKey)
+    }
 }
 
 impl fmt::Display for PublicKey {
@@ -76,6 +80,10 @@ impl fmt::Debug for PublicKey {
 
 const PRIVATE_KEY_PURPOSE: &str = "kfs user private key v1";
 
+/// Starts the nonce of a wrapped private key if the rest of that nonce commits to the home key. The cipher authenticates
+/// its nonce, so a server cannot remove the commitment, while older clients take it for random bytes.
+const COMMITMENT_MARKER: &[u8; 8] = b"kfs home";
+
 const RECOVERY_FILE: SecretFile = SecretFile {
     title: "kfs recovery key, version 1",
     remarks: &[
@@ -90,6 +98,7 @@ pub struct KeyPair {
     private: [u8; 32],
     #[zeroize(skip)]
     public: PublicKey,
+    home_commitment: Option<[u8; 16]>,
 }
 
 impl KeyPair {
@@ -101,11 +110,25 @@ impl KeyPair {
         self.public
     }
 
+    /// Makes credentials that wrap this pair accept only this home key. Fails if the pair is bound to another.
+    pub fn bind_to(mut self, home: &NamespaceKey) -> Result<KeyPair, KeyError> {
+        let mac = home.key.derive("kfs 2027-01 home key commitment v1", &self.private);
+        let commitment: [u8; 16] = *mac.as_bytes().first_chunk().expect("a key has 32 bytes");
+        let bound = self.home_commitment.get_or_insert(commitment);
+        // `Hash` compares in constant time.
+        if blake3::hash(bound) == hash_of(&commitment) { Ok(self) } else { Err(KeyError::Sealed) }
+    }
+
     /// The private half under a key from the login, bound to the user and the
     /// credential: the servers keep it, and only that login opens it.
     pub fn wrap(&self, export_key: &ExportKey, user: &str, credential: &CredentialId) -> Vec<u8> {
         let identity = bound_identity(user, credential);
-        seal_blob(&export_key.wrapping_key(), PRIVATE_KEY_PURPOSE, &identity, &self.private)
+        let mut nonce: [u8; NONCE_BYTES] = random();
+        // Each registration has its own export key, so this nonce is not reused.
+        if let Some(commitment) = &self.home_commitment {
+            nonce.copy_from_slice(&[&COMMITMENT_MARKER[..], &commitment[..]].concat());
+        }
+        blob_with_nonce(&export_key.wrapping_key(), PRIVATE_KEY_PURPOSE, &identity, &self.private, nonce)
     }
 
     /// The pair whose private half [`KeyPair::wrap`] wrapped.
@@ -118,7 +141,9 @@ impl KeyPair {
         let identity = bound_identity(user, credential);
         let private = open_blob(&export_key.wrapping_key(), PRIVATE_KEY_PURPOSE, &identity, wrapped)
             .map_err(|_| KeyError::Wrapped)?;
-        KeyPair::from_private(private[..].try_into().map_err(|_| KeyError::Wrapped)?)
+        let mut pair = KeyPair::from_private(private[..].try_into().map_err(|_| KeyError::Wrapped)?)?;
+        pair.home_commitment = wrapped.strip_prefix(COMMITMENT_MARKER).and_then(|rest| rest.first_chunk().copied());
+        Ok(pair)
     }
 
     /// A namespace's key that [`NamespaceKey::seal_to`] sealed to this pair.
@@ -128,19 +153,7 @@ impl KeyPair {
         key_epoch: u32,
         sealed: &[u8],
     ) -> Result<NamespaceKey, KeyError> {
-        let (encapped, text) = sealed.split_first_chunk::<ENCAPPED_BYTES>().ok_or(KeyError::Sealed)?;
-        let encapped = <X25519HkdfSha256 as Kem>::EncappedKey::from_bytes(encapped).map_err(|_| KeyError::Sealed)?;
-        let private = <X25519HkdfSha256 as Kem>::PrivateKey::from_bytes(&self.private).map_err(|_| KeyError::Sealed)?;
-        let plain = hpke::single_shot_open::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
-            &OpModeR::Base,
-            &private,
-            &encapped,
-            &namespace_info(namespace, key_epoch),
-            text,
-            &[],
-        )
-        .map_err(|_| KeyError::Sealed)?;
-        let plain = Zeroizing::new(plain);
+        let plain = self.hpke_open(&OpModeR::Base, &namespace_info(namespace, key_epoch), sealed)?;
         let key = plain[..].try_into().map_err(|_| KeyError::Sealed)?;
         Ok(NamespaceKey { epoch: key_epoch, key: Key::from_bytes(key) })
     }
@@ -165,7 +178,34 @@ impl KeyPair {
     pub(crate) fn from_private(private: [u8; 32]) -> Result<KeyPair, KeyError> {
         let key = <X25519HkdfSha256 as Kem>::PrivateKey::from_bytes(&private).map_err(|_| KeyError::Wrapped)?;
         let public = X25519HkdfSha256::sk_to_pk(&key).to_bytes().into();
-        Ok(KeyPair { private, public: PublicKey(public) })
+        Ok(KeyPair { private, public: PublicKey(public), home_commitment: None })
+    }
+
+    /// Proves to `recipient` that this pair made `statement`, with an empty message in HPKE's Auth mode.
+    pub(crate) fn authenticate(&self, recipient: &PublicKey, statement: &[u8]) -> Result<[u8; 48], KeyError> {
+        let mode = OpModeS::Auth((self.for_hpke()?, self.public.for_hpke()?));
+        hpke_seal(&mode, recipient, statement, &[])?.try_into().map_err(|_| KeyError::Sealed)
+    }
+
+    pub(crate) fn is_authentic(&self, sender: &PublicKey, statement: &[u8], tag: &[u8]) -> bool {
+        sender.for_hpke().and_then(|sender| self.hpke_open(&OpModeR::Auth(sender), statement, tag)).is_ok()
+    }
+
+    fn hpke_open(
+        &self,
+        mode: &OpModeR<'_, X25519HkdfSha256>,
+        info: &[u8],
+        sealed: &[u8],
+    ) -> Result<Zeroizing<Vec<u8>>, KeyError> {
+        let (encapped, text) = sealed.split_first_chunk::<ENCAPPED_BYTES>().ok_or(KeyError::Sealed)?;
+        let encapped = <X25519HkdfSha256 as Kem>::EncappedKey::from_bytes(encapped).map_err(|_| KeyError::Sealed)?;
+        hpke::single_shot_open::<ChaCha20Poly1305, HkdfSha256, _>(mode, &self.for_hpke()?, &encapped, info, text, &[])
+            .map(Zeroizing::new)
+            .map_err(|_| KeyError::Sealed)
+    }
+
+    fn for_hpke(&self) -> Result<<X25519HkdfSha256 as Kem>::PrivateKey, KeyError> {
+        Deserializable::from_bytes(&self.private).map_err(|_| KeyError::Sealed)
     }
 }
 
@@ -192,20 +232,7 @@ impl NamespaceKey {
     /// that only the recipient opens it, for this namespace and key epoch.
     /// Gives 32 bytes of encapsulated key, then 48 of sealed key.
     pub fn seal_to(&self, recipient: &PublicKey, namespace: NamespaceId) -> Result<Vec<u8>, KeyError> {
-        let recipient =
-            <X25519HkdfSha256 as Kem>::PublicKey::from_bytes(&recipient.0).map_err(|_| KeyError::PublicKey)?;
-        let (encapped, text) = hpke::single_shot_seal::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256, _>(
-            &OpModeS::Base,
-            &recipient,
-            &namespace_info(namespace, self.epoch),
-            self.key.as_bytes(),
-            &[],
-            &mut Source,
-        )
-        .map_err(|_| KeyError::PublicKey)?;
-        let mut sealed = encapped.to_bytes().to_vec();
-        sealed.extend_from_slice(&text);
-        Ok(sealed)
+        hpke_seal(&OpModeS::Base, recipient, &namespace_info(namespace, self.epoch), self.key.as_bytes())
     }
 
     /// Wraps the keys of content.
@@ -226,6 +253,19 @@ impl NamespaceKey {
 }
 
 const ENCAPPED_BYTES: usize = 32;
+
+fn hpke_seal(
+    mode: &OpModeS<'_, X25519HkdfSha256>,
+    recipient: &PublicKey,
+    info: &[u8],
+    plain: &[u8],
+) -> Result<Vec<u8>, KeyError> {
+    let recipient = recipient.for_hpke()?;
+    let (encapped, text) =
+        hpke::single_shot_seal::<ChaCha20Poly1305, HkdfSha256, _, _>(mode, &recipient, info, plain, &[], &mut Source)
+            .map_err(|_| KeyError::PublicKey)?;
+    Ok([encapped.to_bytes().to_vec(), text].concat())
+}
 
 /// What HPKE binds a sealed namespace key to.
 fn namespace_info(namespace: NamespaceId, key_epoch: u32) -> Vec<u8> {

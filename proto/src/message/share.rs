@@ -133,7 +133,6 @@ impl UserKey {
 
     /// 128 bits of the public key's hash, for people to compare.
     pub fn fingerprint(&self) -> String {
-        let hex = blake3::hash(self.public_key.as_bytes()).to_hex();
-        [0, 8, 16, 24].map(|start| &hex[start..start + 8]).join("-")
+        crate::keys::fingerprint(self.public_key.as_bytes())
     }
 }

@@ -2,7 +2,8 @@
 
 use super::share::{Member, Role, ShareInfo, UserKey};
 use crate::ids::{NamespaceId, Position};
-use crate::keys::{KeyError, ShareSecret};
+use crate::keys::{KeyError, KeyPair, NamespaceKey, ShareSecret};
+use crate::seal::Key;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +26,52 @@ pub struct OwnerKeys {
     pub entry: Member,
     /// The share's secret, encrypted to the owner.
     pub secret: Bytes,
+    /// Servers store it from machine version 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proof: Option<TransferProof>,
+}
+
+/// Shows the new owner who sent a share's secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum TransferProof {
+    /// The recipient must still check that the key in `user` is that user's.
+    Giver {
+        user: UserKey,
+        #[serde(with = "serde_bytes")]
+        tag: [u8; 48],
+    },
+    /// Under the recipient's home key, which the recovery key opens.
+    Administrator {
+        #[serde(with = "serde_bytes")]
+        mac: [u8; 32],
+    },
+}
+
+impl TransferProof {
+    pub fn by_giver(
+        share: &ShareInfo,
+        secret: &ShareSecret,
+        giver: UserKey,
+        pair: &KeyPair,
+        to: &UserKey,
+    ) -> Result<TransferProof, KeyError> {
+        let tag = pair.authenticate(&to.public_key, statement(share, secret).as_bytes())?;
+        Ok(TransferProof::Giver { user: giver, tag })
+    }
+
+    pub fn by_administrator(share: &ShareInfo, secret: &ShareSecret, home: &NamespaceKey) -> TransferProof {
+        TransferProof::Administrator { mac: home_mac(home, &statement(share, secret)).into() }
+    }
+
+    /// `pair` and `home` are the recipient's.
+    pub fn verify(&self, share: &ShareInfo, secret: &ShareSecret, pair: &KeyPair, home: &NamespaceKey) -> bool {
+        let statement = statement(share, secret);
+        match self {
+            TransferProof::Giver { user, tag } => pair.is_authentic(&user.public_key, statement.as_bytes(), tag),
+            TransferProof::Administrator { mac } => home_mac(home, &statement) == *mac,
+        }
+    }
 }
 
 impl ShareTransfer {
@@ -52,7 +99,11 @@ impl ShareTransfer {
         Ok(ShareTransfer {
             share: namespace,
             version,
-            to: OwnerKeys { entry: writer(to)?, secret: secret.encrypt_to(&to.public_key, namespace)?.into() },
+            to: OwnerKeys {
+                entry: writer(to)?,
+                secret: secret.encrypt_to(&to.public_key, namespace)?.into(),
+                proof: None,
+            },
             previous: previous.filter(|previous| previous.home != to.home).map(writer).transpose()?,
         })
     }
@@ -75,4 +126,15 @@ impl ShareInfo {
             self.members.retain(|member| *member != keys.entry);
         }
     }
+}
+
+fn statement(share: &ShareInfo, secret: &ShareSecret) -> Key {
+    secret.transfer_statement(
+        &[format!("{}/{}/", share.namespace.0, share.owner).as_bytes(), share.name.as_bytes()].concat(),
+    )
+}
+
+/// `Hash` compares in constant time.
+fn home_mac(home: &NamespaceKey, statement: &Key) -> blake3::Hash {
+    blake3::Hash::from(*home.key.derive("kfs 2027-01 administrator's transfer v1", statement.as_bytes()).as_bytes())
 }

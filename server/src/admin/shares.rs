@@ -5,7 +5,7 @@ use crate::machine::{AccountRecord, Feature, ShareRequest, ShareResponse, ShareR
 use anyhow::{Context, Result, bail, ensure};
 use proto::NamespaceId;
 use proto::keys::{KeyPair, ShareSecret};
-use proto::message::{AccountRefusal, ShareTransfer, UserName};
+use proto::message::{AccountRefusal, ShareTransfer, TransferProof, UserName};
 
 const TRIES: usize = 5;
 
@@ -49,7 +49,10 @@ impl Admin {
             if keys.share.transferred_to.is_none() && keys.to.home == keys.creator_home {
                 return Ok(());
             }
-            let transfer = ShareTransfer::new(&secret(&keys, recovery)?, &keys.share, &keys.to, keys.owner.as_ref())?;
+            let secret = secret(&keys, recovery)?;
+            let (home, ..) = self.home_key("read the new owner's key", to, recovery).await?;
+            let mut transfer = ShareTransfer::new(&secret, &keys.share, &keys.to, keys.owner.as_ref())?;
+            transfer.to.proof = Some(TransferProof::by_administrator(&keys.share, &secret, &home));
             match self.share_request(ShareRequest::Transfer(Box::new(transfer))).await? {
                 Err(AccountRefusal::Conflict) => {}
                 result => return Ok(result.map(drop)?),

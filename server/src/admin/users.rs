@@ -6,10 +6,10 @@
 
 use super::account_list::{self, Row};
 use super::{Admin, AdminError};
-use proto::NamespaceId;
 use proto::keys::{ClusterKey, KeyPair, NamespaceKey, PublicKey};
 use proto::login::{CredentialId, DeviceCredential, register};
 use proto::message::{self, AdminOutcome, NewCredential, NewUser, Refusal, SealedNamespaceKey, UserInfo, UserName};
+use proto::{NamespaceId, Position};
 use std::collections::BTreeMap;
 use zeroize::Zeroizing;
 
@@ -79,30 +79,17 @@ impl Admin {
         let tried = format!("change the password of {name}");
         let keys =
             |reason: &dyn std::fmt::Display| AdminError::Keys { tried: tried.clone(), reason: reason.to_string() };
-        let pair = KeyPair::generate();
-        let credential = register_one(&self.cluster, name, CredentialId::Password, password, &pair)?;
         for _ in 0..TRIES {
-            let asked = self.ask(&tried, message::Admin::User { user: name.clone() }).await?;
-            let AdminOutcome::User { info, seen, namespace_keys } = asked else {
-                return Err(AdminError::WrongAnswer { tried });
-            };
-            let mut resealed = Vec::new();
-            for old in namespace_keys.iter().filter(|key| key.recipient == recovery.public().as_bytes()) {
-                let key =
-                    recovery.open_namespace_key(info.namespace, old.key_epoch, &old.sealed).map_err(|e| keys(&e))?;
-                resealed.push(old.clone());
-                resealed.push(seal_to(&key, &pair.public(), info.namespace).map_err(|e| keys(&e))?);
-            }
-            if resealed.is_empty() {
-                let reason = "the recovery key is not this cluster's: it decrypts none of the namespace's keys";
-                return Err(keys(&reason));
-            }
+            let (home, namespace, seen) = self.home_key(&tried, name, recovery).await?;
+            let pair = new_pair(&home);
+            let credential = register_one(&self.cluster, name, CredentialId::Password, password, &pair)?;
+            let sealed = |to: &KeyPair| seal_to(&home, &to.public(), namespace).map_err(|e| keys(&e));
             let change = message::Admin::UserPasswd {
                 user: name.clone(),
                 seen,
-                credential: credential.clone(),
+                credential,
                 public_key: pair.public().as_bytes().to_vec(),
-                namespace_keys: resealed,
+                namespace_keys: vec![sealed(recovery)?, sealed(&pair)?],
             };
             match self.change(change).await? {
                 Ok(_) => return Ok(pair),
@@ -111,6 +98,25 @@ impl Admin {
             }
         }
         Err(AdminError::Refused { tried, reason: Refusal::Conflict })
+    }
+
+    /// Opens the recovery copy of a user's home key. Also returns the home, and the position of the user's last change.
+    pub(super) async fn home_key(
+        &mut self,
+        tried: &str,
+        name: &UserName,
+        recovery: &KeyPair,
+    ) -> Result<(NamespaceKey, NamespaceId, Position), AdminError> {
+        let asked = self.ask(tried, message::Admin::User { user: name.clone() }).await?;
+        let AdminOutcome::User { info, seen, namespace_keys } = asked else {
+            return Err(AdminError::WrongAnswer { tried: tried.into() });
+        };
+        let failed = |reason: &str| AdminError::Keys { tried: tried.into(), reason: reason.into() };
+        let Some(copy) = namespace_keys.iter().find(|key| key.recipient == recovery.public().as_bytes()) else {
+            return Err(failed("the recovery key is not this cluster's: it decrypts none of the namespace's keys"));
+        };
+        let key = recovery.open_namespace_key(info.namespace, copy.key_epoch, &copy.sealed);
+        Ok((key.map_err(|error| failed(&error.to_string()))?, info.namespace, seen))
     }
 
     /// Lets one more device log in as a user whose key pair is at hand.
@@ -239,13 +245,13 @@ struct Registered {
 
 impl Registered {
     fn new(cluster: &ClusterKey, spec: &UserSpec) -> Result<Registered, AdminError> {
-        let pair = KeyPair::generate();
+        let namespace_key = NamespaceKey::generate(FIRST_KEY_EPOCH);
+        let pair = new_pair(&namespace_key);
         let mut credentials = vec![register_one(cluster, &spec.name, CredentialId::Password, &spec.password, &pair)?];
         if let Some(device) = &spec.device {
             let secret = device.secret.as_password();
             credentials.push(register_one(cluster, &spec.name, device.id(), secret, &pair)?);
         }
-        let namespace_key = NamespaceKey::generate(FIRST_KEY_EPOCH);
         Ok(Registered { name: spec.name.clone(), uid: spec.uid, gid: spec.gid, pair, credentials, namespace_key })
     }
 
@@ -288,6 +294,10 @@ fn register_all(cluster: &ClusterKey, specs: &[UserSpec]) -> Result<Vec<Register
         }
         Ok(all)
     })
+}
+
+fn new_pair(home: &NamespaceKey) -> KeyPair {
+    KeyPair::generate().bind_to(home).expect("a new pair is not bound yet")
 }
 
 fn register_one(

@@ -71,6 +71,8 @@ pub(crate) enum Feature {
     RestoredFiles,
     /// A share can change its owner, and outlives a removed one.
     ShareTransfers,
+    /// A transferred share keeps the proof of who sent its secret.
+    TransferProofs,
     /// A move into a share can be checked first, tags its directories, and has its copy thinned separately.
     CheckedRelocation,
     /// A lookup can open the inode that it finds.
@@ -118,6 +120,7 @@ impl Feature {
             Self::OpeningLookups | Self::ServerConditions | Self::AbandonedUploads | Self::DeviceActions => 4,
             Self::FeedDetails => 4,
             Self::XattrQuota => 5,
+            Self::TransferProofs => 5,
             Self::InitialContent => InitialContent::MACHINE_VERSION,
             Self::RestoredFiles => Extension::RESTORE_VERSION,
             Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,

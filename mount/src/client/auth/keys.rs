@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use proto::NamespaceId;
 use proto::chunk::{ContentError, ContentKey, SealedValue, ValuePurpose, WrappedKey, open_content, seal_content};
-use proto::keys::{KeyPair, NamespaceKey, ShareSecret};
-use proto::message::{LoginDone, ShareInfo, UserName};
+use proto::keys::{NamespaceKey, ShareSecret};
+use proto::message::{ShareInfo, UserName};
 use proto::seal::{Key, hash_of};
 use std::collections::BTreeMap;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
@@ -42,31 +42,9 @@ pub enum KeyError {
 }
 
 impl ContentKeys {
-    /// The namespace's keys that a login of `user` gave, opened with the user's key pair.
-    pub(in crate::client) fn open(user: &UserName, pair: &KeyPair, done: &LoginDone) -> Result<ContentKeys, String> {
-        let mut epochs = BTreeMap::new();
-        for sealed in &done.namespace_keys {
-            if sealed.recipient == pair.public().as_bytes() {
-                let key = pair
-                    .open_namespace_key(done.namespace, sealed.key_epoch, &sealed.sealed)
-                    .map_err(|error| error.to_string())?;
-                epochs.insert(sealed.key_epoch, key);
-            }
-        }
-        let Some(oldest) = epochs.values().next() else {
-            return Err(
-                "the server has no namespace key for this user; ask the administrator to reset the password".to_owned()
-            );
-        };
-        // Every login gets that one, whatever came later.
-        let journal = oldest.journal_key(user.as_str());
-        Ok(ContentKeys {
-            namespace: done.namespace,
-            epochs: RwLock::new(epochs),
-            journal,
-            secret: None,
-            is_creator: true,
-        })
+    pub(super) fn of_home(user: &UserName, namespace: NamespaceId, key: NamespaceKey) -> ContentKeys {
+        let (journal, epochs) = (key.journal_key(user.as_str()), RwLock::new(BTreeMap::from([(key.epoch, key)])));
+        ContentKeys { namespace, epochs, journal, secret: None, is_creator: true }
     }
 
     /// The keys of a share. Its journal key derives from these home keys, so other members do not have it.
@@ -96,9 +74,9 @@ impl ContentKeys {
         self.is_creator
     }
 
-    /// Adds the later key epochs of `other`, if it is for the same namespace.
+    /// Adds the later key epochs of `other`, if the current key derives from them.
     pub(in crate::client) fn update(&self, other: &ContentKeys) {
-        if self.journal.as_bytes() == other.journal.as_bytes() && other.newest_epoch() > self.newest_epoch() {
+        if other.newest_epoch() > self.newest_epoch() && other.newest().fingerprint() == self.newest().fingerprint() {
             self.epochs.write().unwrap_or_else(PoisonError::into_inner).extend(other.epochs().clone());
         }
     }
@@ -170,9 +148,7 @@ mod tests {
 
     #[test]
     fn only_the_owner_reads_content_from_an_undone_rotation() {
-        let key = NamespaceKey::generate(1);
-        let (journal, epochs) = (key.journal_key("ann"), RwLock::new(BTreeMap::from([(1, key)])));
-        let home = ContentKeys { namespace: NamespaceId(1), epochs, journal, secret: None, is_creator: true };
+        let home = ContentKeys::of_home(&UserName::new("ann").unwrap(), NamespaceId(1), NamespaceKey::generate(1));
         let keys = |role, epoch| {
             let (owner, name) = (UserName::new("ann").unwrap(), proto::Name::new(b"s").unwrap());
             let share = ShareInfo::new(NamespaceId::FIRST_SHARE, owner, name, [1; 32]);
@@ -182,5 +158,20 @@ mod tests {
         let SealedContent { sealed, hash, key } = keys(Role::Writer, 3).seal_content(b"text").unwrap();
         assert_eq!(keys(Role::Owner, 2).open_content(&key, &hash, &sealed).unwrap(), &b"text"[..]);
         assert_eq!(keys(Role::Writer, 2).open_content(&key, &hash, &sealed), Err(KeyError::NoEpoch { needed: 3 }));
+    }
+
+    #[test]
+    fn an_open_share_takes_a_later_key_only_from_its_own_chain() {
+        let owner = UserName::new("ann").unwrap();
+        let home = ContentKeys::of_home(&owner, NamespaceId(1), NamespaceKey::generate(1));
+        let share = ShareInfo::new(NamespaceId::FIRST_SHARE, owner, proto::Name::new(b"s").unwrap(), [1; 32]);
+        let keys = |epoch| home.of_share(&share, home.share_secret(&share).key(epoch).unwrap(), None);
+        let open = keys(2);
+        for epoch in [3, u32::MAX] {
+            open.update(&home.of_share(&share, NamespaceKey::generate(epoch), None));
+            assert_eq!(open.newest_epoch(), 2);
+        }
+        open.update(&keys(4));
+        assert_eq!(open.newest_epoch(), 4);
     }
 }

@@ -2,14 +2,14 @@
 //!
 //! The password never leaves this process, and a server without the user's record is detected.
 
-use super::ContentKeys;
+use super::{ContentKeys, Trust};
 use crate::client::types::{ClientConfig, ConnectError, Secret};
 use bytes::Bytes;
 use proto::frame::{Frame, Kind, record_hash};
-use proto::keys::KeyPair;
+use proto::keys::{KeyPair, NamespaceKey};
 use proto::log::{LogError, Start, Tail, Topic};
 use proto::login::{ClientLogin, CredentialId, LoginError, public_key};
-use proto::message::{LoginAnswer, LoginDone, LoginRequest, Role};
+use proto::message::{LoginAnswer, LoginDone, LoginRequest, Role, UserKey};
 use proto::seal::{Context, Direction, Head, Key, open, random, seal};
 use proto::{Epoch, NamespaceId, task};
 use std::sync::Arc;
@@ -30,6 +30,7 @@ pub struct LoggedIn {
     pub key: Key,
     pub keys: ContentKeys,
     pub pair: KeyPair,
+    pub trust: Arc<Trust>,
     pub role: Role,
     /// The server's time minus our steady one, in milliseconds.
     pub server_ahead_ms: i64,
@@ -151,18 +152,35 @@ async fn try_once(
     let keys_failed = |reason: String| ConnectError::Keys { user: config.user.clone(), reason };
     let pair = KeyPair::unwrap(&done.wrapped_private_key, &finished.export_key, config.user.as_str(), &credential)
         .map_err(|error| keys_failed(error.to_string()))?;
-    let keys = ContentKeys::open(&config.user, &pair, &done).map_err(keys_failed)?;
+    let (pair, home) = open_home_key(pair, &done).map_err(keys_failed)?;
+    let own = UserKey::new(config.user.clone(), done.namespace, pair.public());
     // Its clock was read somewhere in between. What takes long has mostly waited to be asked again, and a clock that is ahead
     // moves those of all other mounts.
     let back_ms = (answered_ms - asked_ms).min(PROMPT_MS) / 2;
     Ok(Some(LoggedIn {
         key: finished.session_secret.partition_key(done.partition),
-        keys,
+        keys: ContentKeys::of_home(&config.user, done.namespace, home.clone()),
         pair,
+        trust: Arc::new(Trust::new(own, home)),
         role: Role::Owner,
         server_ahead_ms: done.server_time_ms.saturating_sub(answered_ms - back_ms),
         done,
     }))
+}
+
+/// Returns the pair bound to the home's only key. A pair from an older credential accepts any key.
+fn open_home_key(pair: KeyPair, done: &LoginDone) -> Result<(KeyPair, NamespaceKey), String> {
+    const FORGED: &str = "the server sent a home key that is not this account's; tell your administrator";
+    let mut offered = done.namespace_keys.iter().filter(|key| key.recipient == pair.public().as_bytes());
+    let sealed = offered
+        .next()
+        .ok_or("the server has no namespace key for this user; ask the administrator to reset the password")?;
+    if offered.next().is_some() || sealed.key_epoch != 1 {
+        return Err(FORGED.to_owned());
+    }
+    let home =
+        pair.open_namespace_key(done.namespace, sealed.key_epoch, &sealed.sealed).map_err(|error| error.to_string())?;
+    Ok((pair.bind_to(&home).or(Err(FORGED))?, home))
 }
 
 /// One attempt's place on the bus.

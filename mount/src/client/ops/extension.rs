@@ -60,7 +60,13 @@ impl Client {
     /// Opens another session for the same user and namespace, without a journal.
     pub async fn sibling(&self) -> Result<Client, ConnectError> {
         let config = self.sibling_config();
-        let Some(home) = &self.home else { return Client::connect(config).await };
+        let check = |login: &mut crate::client::auth::LoggedIn| {
+            let is_same = login.keys.journal_key().as_bytes() == self.keys().journal_key().as_bytes();
+            anyhow::ensure!(is_same, "the home key has changed since the first login; mount again");
+            login.trust = self.inner.context.identity.trust.clone();
+            Ok(())
+        };
+        let Some(home) = &self.home else { return Client::connect_checked(config, check).await };
         home.open_share_with(self.namespace(), config).await.map_err(|error| home.inner.account.login_error(error))
     }
 

@@ -7,7 +7,8 @@ use crate::client::connection::Connection;
 use crate::client::types::{AccountError, ClientConfig, ExtensionError, JournalConfig};
 use proto::keys::ShareSecret;
 use proto::message::{
-    AccountRefusal, AccountRequest, AccountResponse, Member, Role, ShareInfo, ShareTransfer, UserKey, UserName,
+    AccountRefusal, AccountRequest, AccountResponse, Member, Role, ShareInfo, ShareTransfer, TransferProof, UserKey,
+    UserName,
 };
 use proto::{Ino, Name, NamespaceId};
 use std::sync::Arc;
@@ -47,6 +48,7 @@ impl Client {
                 Err(error) => return Err(error),
             }
         }
+        self.inner.context.identity.trust.note_listing();
         Ok(all)
     }
 
@@ -100,14 +102,20 @@ impl Client {
             if info.transferred_to.as_ref() == Some(&to.name) && !info.is_owner_removed {
                 return self.wait_until_in_force(share).await.map(drop);
             }
-            let transfer = ShareTransfer::new(&account.share_secret(&info)?, &info, to, Some(&self.own_key()));
-            match account.request(AccountRequest::TransferShare(Box::new(transfer.map_err(AccountError::keys)?))).await
-            {
+            let (secret, own) = (account.share_secret(&info)?, self.own_key());
+            let mut transfer = ShareTransfer::new(&secret, &info, to, Some(&own)).map_err(AccountError::keys)?;
+            let proof = TransferProof::by_giver(&info, &secret, own, &self.inner.context.identity.pair, to);
+            transfer.to.proof = Some(proof.map_err(AccountError::keys)?);
+            match account.request(AccountRequest::TransferShare(Box::new(transfer))).await {
                 // An interrupted command may have made the same transfer meanwhile.
                 Err(AccountError::Refused(AccountRefusal::Conflict | AccountRefusal::NotOwner)) => retry.wait().await?,
                 result => return result.map(drop),
             }
         }
+    }
+
+    pub(crate) async fn accept_share_key(&self, share: NamespaceId) -> Result<(), AccountError> {
+        self.inner.account.accept_key(share).await
     }
 
     /// Deletes a share that has no files, members or snapshots.

@@ -32,6 +32,7 @@ pub enum ShareCall {
         offset: u64,
         plain: Bytes,
     },
+    Accept(NamespaceId),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -97,8 +98,12 @@ impl Session {
     }
 
     pub async fn sharing(&self, call: ShareCall) -> Result<ShareOutput, SessionError> {
-        let is_old_mount = matches!(self, Session::Relayed(relay) if relay.machine_version() < 3);
-        if is_old_mount && matches!(call, ShareCall::Leave(_) | ShareCall::Rekey(..) | ShareCall::Transfer(..)) {
+        let since = match call {
+            ShareCall::Accept(_) => 5,
+            ShareCall::Leave(_) | ShareCall::Rekey(..) | ShareCall::Transfer(..) => 3,
+            _ => 0,
+        };
+        if matches!(self, Session::Relayed(relay) if relay.machine_version() < since) {
             return Err(SessionError::failed("the mount runs an older kfs; mount again, or pass --brokers and --user"));
         }
         let Output::Share(output) = self.call(Call::Share(call)).await? else {
@@ -127,6 +132,7 @@ pub(super) async fn execute(client: &Client, call: ShareCall) -> Result<Output, 
             result => result.map(|()| ShareOutput::Done)?,
         },
         ShareCall::Rekey(share, epoch) => client.rekey_share(share, epoch).await.map(|_| ShareOutput::Done)?,
+        ShareCall::Accept(share) => client.accept_share_key(share).await.map(|()| ShareOutput::Done)?,
         ShareCall::Delete(share) => client.delete_share(share).await.map(|()| ShareOutput::Done)?,
         ShareCall::Transfer(share, to) => match client.transfer_share(share, &to).await {
             Err(AccountError::Request(ExtensionError::Unsupported)) => {

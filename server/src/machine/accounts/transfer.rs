@@ -7,6 +7,7 @@ use super::shares::{self, MAX_KEY_BYTES, owned};
 use crate::machine::clients::Clients;
 use crate::machine::cluster::Cluster;
 use crate::machine::device_actions;
+use crate::machine::features::Feature;
 use crate::machine::history;
 use crate::machine::kv::Kv;
 use crate::machine::notice::Caller;
@@ -52,8 +53,10 @@ pub(super) fn transfer_share(
     mirror::apply_mirror(turn, &mut clients.sessions, &mut clients.quotas, retention, secrets, recipient);
 
     turn.rows.delete(&share.name_key());
+    let mut keys = transfer.to.clone();
+    keys.proof = keys.proof.filter(|_| turn.ctx.has(Feature::TransferProofs));
     let (creator, creator_home) = share.creator();
-    share.transferred = Some(Transferred { creator: creator.clone(), creator_home, keys: transfer.to.clone() });
+    share.transferred = Some(Transferred { creator: creator.clone(), creator_home, keys });
     (share.owner, share.owner_home) = (to.name.clone(), to.home);
     turn.rows.put(&share.name_key(), &share.namespace);
     turn.rows.reserve_path(&share);

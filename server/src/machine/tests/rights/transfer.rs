@@ -3,7 +3,7 @@
 use super::*;
 use crate::machine::{Caller, HistoryLimit, Mirror, PolicyChange, ShareRecord, deleted_share, is_referenced};
 use proto::keys::{KeyPair, NamespaceKey, ShareSecret};
-use proto::message::{Each, ShareTransfer};
+use proto::message::{Each, ShareTransfer, TransferProof};
 
 /// A home in another partition.
 const REMOTE: NamespaceId = NamespaceId(17);
@@ -34,7 +34,9 @@ fn request(world: &mut World, to: User, home: NamespaceId) -> Box<ShareTransfer>
     let secret = ShareSecret::derive(&NamespaceKey::generate(1), SHARE, &info.salt);
     let key = |name, home| UserKey::new(name, home, KeyPair::generate().public());
     let (to, previous) = (key(to.key().name, home), key(share.owner, share.owner_home));
-    Box::new(ShareTransfer::new(&secret, &info, &to, Some(&previous)).expect("valid keys"))
+    let mut transfer = ShareTransfer::new(&secret, &info, &to, Some(&previous)).expect("valid keys");
+    transfer.to.proof = Some(TransferProof::by_administrator(&info, &secret, &NamespaceKey::generate(1)));
+    Box::new(transfer)
 }
 
 /// Applies the record even if the check refuses it, and then again.
@@ -65,6 +67,20 @@ fn only_the_owner_transfers_a_share_or_has_changes_forwarded() {
         assert_eq!(row(&mut world).members.len() == 1, expected.is_ok(), "{user:?}");
         let to = recipient(&mut world, REMOTE, None);
         assert_eq!(transfer(&mut world, user, User::Stranger, to), expected, "{user:?}");
+    }
+}
+
+#[test]
+fn a_transfers_proof_is_stored_from_version_5() {
+    for version in [4, 5] {
+        let mut world = World::new();
+        world.server_record(proto::message::ServerRecord::Version { version });
+        let mut home = world.enter(1, User::Owner, None).expect("opens");
+        world.account(&mut home, AccountRequest::CreateShare { name: name("share"), origin: ROOT }).expect("creates");
+        world.set_members(&mut home, &MEMBERS).expect("grants");
+        let to = recipient(&mut world, REMOTE, None);
+        transfer(&mut world, User::Owner, User::Stranger, to).expect("transfers");
+        assert_eq!(row(&mut world).transferred.expect("transferred").keys.proof.is_some(), version == 5);
     }
 }
 

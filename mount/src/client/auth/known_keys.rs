@@ -1,0 +1,82 @@
+//! The key fingerprints that this machine has pinned for one user, in one file each.
+
+use anyhow::{Context, Result, ensure};
+use proto::message::{ShareInfo, UserKey, UserName};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+const MAX_FILE_BYTES: u64 = 128;
+
+pub struct KnownKeys {
+    dir: PathBuf,
+}
+
+#[derive(Clone, Copy)]
+pub enum Subject<'a> {
+    Home,
+    User(&'a UserName),
+    /// By its path, because the server chooses its number.
+    Share(&'a ShareInfo),
+    /// Present once this machine has listed the user's shares, and so has pinned those received before.
+    FirstListing,
+}
+
+impl KnownKeys {
+    /// The user's `own` key tells clusters apart. It comes from the private key, so a server cannot select other pins.
+    pub fn new(state: &Path, own: &UserKey) -> KnownKeys {
+        KnownKeys { dir: state.join("known-keys").join(own.fingerprint()) }
+    }
+
+    pub fn read(&self, subject: Subject) -> Result<Option<String>> {
+        let path = self.file(subject);
+        let text = match proto::text::read_file(&path, MAX_FILE_BYTES) {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return Ok(None),
+            // The state directory belongs to another account.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied && !self.dir.exists() => return Ok(None),
+            result => result.with_context(|| format!("cannot read the pinned key {path:?}"))?,
+        };
+        let text = text.trim().to_owned();
+        let is_group = |group: &str| group.len() == 8 && group.bytes().all(|byte| byte.is_ascii_hexdigit());
+        ensure!(text.split('-').map(is_group).eq([true; 4]), "the pinned key {path:?} is damaged");
+        Ok(Some(text))
+    }
+
+    pub fn write(&self, subject: Subject, fingerprint: &str) -> Result<()> {
+        static WRITES: AtomicU64 = AtomicU64::new(0);
+        let path = self.file(subject);
+        let partial = self.dir.join(format!(".{}-{}", std::process::id(), WRITES.fetch_add(1, Ordering::Relaxed)));
+        let write = || -> io::Result<()> {
+            DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
+            let mut file = File::create(&partial)?;
+            writeln!(file, "{fingerprint}")?;
+            file.sync_all()?;
+            fs::rename(&partial, &path)
+        };
+        write().inspect_err(|_| drop(fs::remove_file(&partial))).with_context(|| format!("cannot write {path:?}"))
+    }
+
+    /// No user name starts with a dot.
+    pub fn file(&self, subject: Subject) -> PathBuf {
+        self.dir.join(match subject {
+            Subject::Home => ".home".to_owned(),
+            Subject::User(name) => name.to_string(),
+            Subject::Share(share) => format!(".share-{}-{}", share.owner, blake3::hash(share.name.as_bytes())),
+            Subject::FirstListing => ".listed".to_owned(),
+        })
+    }
+}
+
+/// Holds journals and pins: `$XDG_STATE_HOME/kfs`, or else `/var/lib/kfs` for root and `~/.local/state/kfs` for others.
+pub fn state_dir() -> Option<PathBuf> {
+    let absolute = |name| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
+    if let Some(state) = absolute("XDG_STATE_HOME") {
+        return Some(state.join("kfs"));
+    }
+    if rustix::process::geteuid().is_root() {
+        return Some(PathBuf::from("/var/lib/kfs"));
+    }
+    absolute("HOME").map(|home| home.join(".local/state/kfs"))
+}

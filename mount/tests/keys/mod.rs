@@ -1,0 +1,256 @@
+//! Clients refuse the keys that a server has chosen.
+
+mod double;
+
+use super::*;
+use double::Double;
+use mount::client::AccountError;
+use proto::NamespaceId;
+use proto::keys::{NamespaceKey, PublicKey, ShareSecret};
+use proto::login::{DeviceCredential, DeviceSecret};
+use proto::message::{LoginDone, OwnerKeys, Role, ShareInfo, ShareTransfer, TransferProof, UserKey};
+use std::fs;
+use std::sync::LazyLock;
+
+static SERVERS_KEY: LazyLock<NamespaceKey> = LazyLock::new(|| NamespaceKey::generate(1));
+
+type Forgery = fn(&mut ShareInfo, &UserKey);
+
+struct World {
+    place: Place,
+    server: Server,
+    double: Double,
+}
+
+impl World {
+    async fn new(users: &[&str]) -> World {
+        let place = Place::in_memory();
+        let server = place.server();
+        for name in users {
+            place.add_user(name).await;
+        }
+        let double = Double::new(data::Identity::read(&place.data(), None).unwrap().cluster_key);
+        World { place, server, double }
+    }
+
+    /// Logs in through the double. Each `machine` has its own state directory.
+    async fn login(&self, name: &str, machine: &str, secret: Option<&Secret>) -> Result<Client, ConnectError> {
+        let mut config = self.place.config(name);
+        config.log = self.double.in_front_of(config.log);
+        config.journal = Some(JournalConfig::new(self.place.dir.path().join(machine), 1 << 20));
+        config.secret = secret.cloned().unwrap_or(config.secret);
+        Client::connect(config).await
+    }
+
+    async fn assert_refused(&self, machine: &str, secret: Option<&Secret>) {
+        let error = self.login("anna", machine, secret).await.err();
+        assert!(matches!(error, Some(ConnectError::Keys { .. })), "the login took the server's key: {error:?}");
+    }
+
+    /// Anna, Bob, and her share with him.
+    async fn team(&self) -> (Client, Client, NamespaceId) {
+        let anna = Client::connect(self.place.journaled("anna")).await.unwrap();
+        let bob = self.login("bob", "laptop", None).await.unwrap();
+        let share = anna.create_share(&name("team"), anna.root()).await.unwrap().namespace;
+        anna.grant_share(share, &bob.own_key(), Role::Writer).await.unwrap();
+        (anna, bob, share)
+    }
+
+    fn known_keys(&self, machine: &str, of: &Client) -> PathBuf {
+        self.place.dir.path().join(machine).join("known-keys").join(of.own_key().fingerprint())
+    }
+
+    /// As `kfs share` of 0.1.2 does.
+    fn pin(&self, machine: &str, by: &Client, key: &UserKey) {
+        fs::create_dir_all(self.known_keys(machine, by)).unwrap();
+        fs::write(self.known_keys(machine, by).join(key.name.as_str()), key.fingerprint() + "\n").unwrap();
+    }
+}
+
+fn device(name: &str) -> DeviceCredential {
+    DeviceCredential { user: "anna".into(), device: name.into(), secret: DeviceSecret::random(), brokers: None }
+}
+
+fn add_home_key(done: &mut LoginDone, epoch: u32) {
+    let mut key = done.namespace_keys[0].clone();
+    let recipient = PublicKey::from_slice(&key.recipient).unwrap();
+    (key.key_epoch, key.sealed) = (epoch, NamespaceKey::generate(epoch).seal_to(&recipient, done.namespace).unwrap());
+    done.namespace_keys.push(key);
+}
+
+fn replace_home_key(done: &mut LoginDone) {
+    add_home_key(done, 1);
+    done.namespace_keys.remove(0);
+}
+
+fn forged_keys(share: &ShareInfo, to: &UserKey) -> OwnerKeys {
+    let secret = ShareSecret::derive(&SERVERS_KEY, share.namespace, &share.salt);
+    ShareTransfer::new(&secret, share, to, None).unwrap().to
+}
+
+fn forge_transfer(share: &mut ShareInfo, to: &UserKey) {
+    (share.owner_keys, share.transferred_to) = (Some(Box::new(forged_keys(share, to))), Some(to.name.clone()));
+    share.encode_owner();
+}
+
+fn forge_proof(share: &mut ShareInfo, to: &UserKey, giver: Option<&str>) {
+    forge_transfer(share, to);
+    let (secret, pair) = (ShareSecret::derive(&SERVERS_KEY, share.namespace, &share.salt), KeyPair::generate());
+    let proof = match giver.map(|name| UserKey::new(user(name), share.origin.namespace(), pair.public())) {
+        Some(giver) => TransferProof::by_giver(share, &secret, giver, &pair, to).unwrap(),
+        None => TransferProof::by_administrator(share, &secret, &SERVERS_KEY),
+    };
+    share.owner_keys.as_mut().unwrap().proof = Some(proof);
+}
+
+fn forge_membership(share: &mut ShareInfo, to: &UserKey) {
+    (share.role, share.owner_keys, share.members) = (Some(Role::Writer), None, vec![forged_keys(share, to).entry]);
+}
+
+fn forge_origin(share: &mut ShareInfo, to: &UserKey) {
+    share.origin = Ino::root(NamespaceId(99));
+    forge_transfer(share, to);
+}
+
+fn forge_creator(share: &mut ShareInfo, to: &UserKey) {
+    (share.owner, share.origin) = (user("stranger"), Ino::root(NamespaceId(99)));
+    forge_membership(share, to);
+}
+
+async fn assert_stays_closed(client: &Client, share: NamespaceId) {
+    let error = client.open_share(share, None).await.err();
+    assert!(matches!(error, Some(AccountError::Keys(_))), "the share opened with the server's key: {error:?}");
+}
+
+async fn role(client: &Client) -> Role {
+    client.shares().await.unwrap()[0].role.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_machine_verifies_the_home_key_with_any_new_credential() {
+    let (world, phone) = (World::new(&["anna"]).await, device("phone"));
+    let anna = world.login("anna", "laptop", None).await.unwrap();
+    world.double.alter_logins(|done| add_home_key(done, 2));
+    world.assert_refused("new", None).await;
+    world.double.alter_logins(|done| {
+        replace_home_key(done);
+        // Poses as an older credential.
+        done.wrapped_private_key[0] ^= 1;
+    });
+    world.assert_refused("new", None).await;
+    world.double.alter_logins(replace_home_key);
+    world.assert_refused("new", None).await;
+
+    anna.add_device(&phone).await.unwrap();
+    world.assert_refused("new", Some(&Secret::Device(phone))).await;
+    anna.change_password(PASSWORD).await.unwrap();
+    world.assert_refused("new", None).await;
+    let value = anna.keys().seal_value(ValuePurpose::Xattr, b"text");
+    anna.close().await;
+    world.place.set_password("anna").await;
+    world.assert_refused("new", None).await;
+
+    world.double.alter_logins(|_| ());
+    let anna = world.login("anna", "laptop", None).await.unwrap();
+    assert_eq!(anna.keys().open_value(ValuePurpose::Xattr, &value).unwrap(), b"text");
+    world.server.stop().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_credential_pins_the_home_key_at_its_first_login() {
+    let (world, phone) = (World::new(&["anna"]).await, device("phone"));
+    let (mut admin, dir) = (world.place.admin().await, world.place.dir.path());
+    let recovery = KeyPair::read_recovery(&dir.join("recovery.key")).unwrap();
+    let pair = admin.user_passwd(&user("anna"), PASSWORD.as_bytes(), &recovery).await.unwrap();
+    // The file has only the private key, as a credential of 0.1.2 does.
+    pair.write_recovery(&dir.join("pair")).unwrap();
+    admin.device_add(&user("anna"), &phone, &KeyPair::read_recovery(&dir.join("pair")).unwrap()).await.unwrap();
+    let phone = Secret::Device(phone);
+
+    let anna = world.login("anna", "phone", Some(&phone)).await.unwrap();
+    world.login("anna", "laptop", None).await.unwrap();
+    world.double.alter_logins(replace_home_key);
+    world.assert_refused("phone", Some(&phone)).await;
+    world.assert_refused("laptop", Some(&phone)).await;
+    assert!(anna.sibling().await.is_err());
+    world.double.alter_logins(|_| ());
+    world.login("anna", "phone", Some(&phone)).await.unwrap();
+    world.login("anna", "pair/unwritable", Some(&phone)).await.unwrap();
+
+    fs::write(world.known_keys("phone", &anna).join(".home"), "").unwrap();
+    let error = world.login("anna", "phone", Some(&phone)).await.err().unwrap().to_string();
+    assert!(error.contains(".home") && error.contains("damaged"), "{error}");
+    world.server.stop().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_creator_uses_only_the_derived_secret() {
+    let world = World::new(&["anna"]).await;
+    let anna = world.login("anna", "laptop", None).await.unwrap();
+    let share = anna.create_share(&name("team"), anna.root()).await.unwrap().namespace;
+    anna.open_share(share, None).await.unwrap().close().await;
+    for forge in [forge_transfer, forge_membership, forge_origin] {
+        let key = anna.own_key();
+        world.double.alter_shares(move |share| forge(share, &key));
+        let new = world.login("anna", "new", None).await.unwrap();
+        assert_eq!(new.shares().await.unwrap().len(), 1);
+        assert_stays_closed(&new, share).await;
+        assert!(new.rekey_share(share, 2).await.is_err());
+    }
+    let key = anna.own_key();
+    world.double.alter_shares(move |share| forge_creator(share, &key));
+    assert_stays_closed(&anna, share).await;
+    assert!(anna.create_share(&name("second"), anna.root()).await.is_err());
+    world.server.stop().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_received_secret_needs_the_pinned_givers_proof_and_then_stays_pinned() {
+    let world = World::new(&["anna", "bob"]).await;
+    let (anna, bob, share) = world.team().await;
+    world.pin("laptop", &bob, &anna.own_key());
+    assert_eq!(role(&bob).await, Role::Writer);
+    anna.transfer_share(share, &bob.own_key()).await.unwrap();
+
+    let keep_proof: Forgery = |share, to| {
+        let secret = forged_keys(share, to).secret;
+        share.owner_keys.as_mut().unwrap().secret = secret;
+    };
+    let as_giver: Forgery = |share, to| forge_proof(share, to, Some("anna"));
+    let as_stranger: Forgery = |share, to| forge_proof(share, to, Some("stranger"));
+    let as_administrator: Forgery = |share, to| forge_proof(share, to, None);
+    for forge in [forge_transfer, keep_proof, as_giver, as_stranger, as_administrator] {
+        let key = bob.own_key();
+        world.double.alter_shares(move |share| forge(share, &key));
+        assert_eq!(role(&bob).await, Role::Writer, "took the server's secret");
+        assert!(bob.rekey_share(share, 2).await.is_err());
+    }
+    world.double.alter_shares(|_| ());
+    assert_eq!(role(&bob).await, Role::Owner);
+    bob.rekey_share(share, 2).await.unwrap();
+    anna.open_share(share, None).await.unwrap().close().await;
+
+    let bob = world.login("bob", "laptop", None).await.unwrap();
+    for forge in [forge_transfer, forge_membership, as_stranger] {
+        let key = bob.own_key();
+        world.double.alter_shares(move |share| forge(share, &key));
+        assert_stays_closed(&bob, share).await;
+    }
+    world.server.stop().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_from_before_the_upgrade_is_pinned_by_the_first_listing() {
+    let world = World::new(&["anna", "bob"]).await;
+    let (anna, bob, share) = world.team().await;
+    world.pin("laptop", &bob, &anna.own_key());
+    anna.transfer_share(share, &bob.own_key()).await.unwrap();
+    world.double.alter_shares(|share| share.owner_keys.as_mut().unwrap().proof = None);
+    assert_eq!(role(&bob).await, Role::Owner);
+    bob.rekey_share(share, 2).await.unwrap();
+
+    let key = bob.own_key();
+    world.double.alter_shares(move |share| forge_transfer(share, &key));
+    assert_stays_closed(&bob, share).await;
+    world.server.stop().unwrap();
+}
