@@ -41,6 +41,17 @@ impl Report {
         all.extend(self.packs.violations.clone());
         all
     }
+
+    pub(crate) fn ensure_sound(&self, data: &Path) -> anyhow::Result<()> {
+        let count = self.violations().count;
+        anyhow::ensure!(
+            count == 0,
+            "{} failed the check with {count} violations; nothing was changed: take a snapshot of another server \
+             with `kfs-server bootstrap`, or restore a backup",
+            data.display()
+        );
+        Ok(())
+    }
 }
 
 /// Checks the data directory of a server that does not run. `key_file` stands in for

@@ -27,6 +27,7 @@ mod user_status;
 use crate::admin::users::UserSpec;
 use crate::admin::{self, Admin, AdminError, account_list};
 use crate::data::{self, DataError, Identity};
+use crate::disk::{Disk, UnverifiedFiles};
 use crate::machine::MACHINE_VERSION;
 use crate::metrics::{CountMessages, ServerMetrics};
 use crate::s3::Location;
@@ -97,6 +98,10 @@ enum Command {
         /// Verify all stored content within this period, such as 7d. The default is 30d on a disk; a bucket has no default.
         #[arg(long, value_name = "DURATION", env = "KFS_SCRUB_PERIOD", value_parser = restore_points::interval)]
         scrub_period: Option<std::time::Duration>,
+        /// Start although the metadata is damaged, to copy files out. Some may be wrong. Use it only without a standby
+        /// or backup, and copy the data directory first.
+        #[arg(long)]
+        salvage: bool,
         #[command(flatten)]
         policy: topics::Policy,
         #[command(flatten)]
@@ -352,8 +357,8 @@ fn run(command: Command) -> anyhow::Result<()> {
         }
         Command::Backup(args) => backup::backup(&args),
         Command::Restore(args) => backup::restore(&args),
-        Command::Run { machine_version, metrics, scrub_period, policy, points, cluster } => {
-            serve(&cluster, policy, &points, machine_version, metrics, scrub_period)
+        Command::Run { machine_version, metrics, scrub_period, salvage, policy, points, cluster } => {
+            serve(&cluster, policy, &points, machine_version, metrics, scrub_period, salvage)
         }
         Command::Check(args) => check::run(&args),
         Command::Topics(args) => topics::run(args),
@@ -387,6 +392,7 @@ struct Setting {
     metrics_address: Option<SocketAddr>,
     /// Only `run` serves them.
     metrics: Option<Arc<ServerMetrics>>,
+    disk: Disk,
 }
 
 impl Cluster {
@@ -420,7 +426,14 @@ impl Cluster {
         // Each command reports an unreadable data directory itself, after it has checked its arguments.
         let identity = Identity::read(&data, config.server.key_file.as_deref());
         let kafka = kafka.with_layout(identity.map(|identity| identity.cluster_key.layout()).unwrap_or_default());
-        Ok(Setting { kafka, data, key_file: config.server.key_file, metrics_address, metrics: None })
+        Ok(Setting {
+            kafka,
+            data,
+            key_file: config.server.key_file,
+            metrics_address,
+            metrics: None,
+            disk: Disk::default(),
+        })
     }
 }
 
@@ -431,8 +444,13 @@ fn serve(
     machine_version: u32,
     metrics: Option<SocketAddr>,
     scrub_period: Option<std::time::Duration>,
+    salvage: bool,
 ) -> anyhow::Result<()> {
     let mut setting = cluster.setting()?;
+    if salvage {
+        tracing::warn!("--salvage does not verify the metadata; copy the files to a new cluster, and check them");
+        setting.disk.databases = Arc::new(UnverifiedFiles);
+    }
     policy.apply(&mut setting.kafka);
     backup::begin_epoch_if_restored(&setting, machine_version)?;
     let scheduler = points.scheduler(&setting)?;
@@ -464,6 +482,7 @@ fn start(setting: &Setting, on_new_log: NewLog, machine_version: u32) -> anyhow:
     }
     let mut config = ServerConfig::new(&setting.data);
     config.key_file = setting.key_file.clone();
+    config.disk = setting.disk.clone();
     config.on_new_log = on_new_log;
     config.supports = machine_version;
     config.volatile = embedded;

@@ -16,6 +16,8 @@
 //!
 #![allow(clippy::disallowed_methods)] // Keys and the server's id are drawn at random here, once, outside the machine.
 
+mod checksums;
+
 use crate::error::fix_for_full_disk;
 use crate::packs;
 use crate::s3::{self, Bucket, Location, S3Error};
@@ -36,6 +38,10 @@ const FORMAT: u32 = 2;
 /// Marks a directory that was restored from a backup and has not joined a log yet.
 pub(crate) const RESTORED: &str = "restored";
 
+const REPAIR_EPOCH: &str = "delete it, and run `kfs-server run` or the interrupted `kfs-server epoch` again";
+const REPAIR_IDENTITY: &str = "copy cluster.key and recovery.pub from another server or a backup; for server.toml, see \
+                               \"Repair\" in STORAGE.md";
+
 /// Why a data directory cannot be made or used.
 #[derive(Debug, thiserror::Error)]
 pub enum DataError {
@@ -50,10 +56,11 @@ pub enum DataError {
     #[error("{path} is in use by a kfs-server{}; stop that server first", .pid.as_ref().map_or(String::new(), |pid| format!(" (process {pid})")))]
     InUse { path: PathBuf, pid: Option<String> },
     #[error(
-        "{path} belongs to the cluster {here}, but the key {key_file} belongs to {other}; use the matching cluster key"
+        "{path} belongs to the cluster {here}, but the key {key_file} belongs to {other}; use the matching cluster key. \
+         If that file or server.toml is damaged, {REPAIR_IDENTITY}"
     )]
     OtherCluster { path: PathBuf, here: String, key_file: PathBuf, other: ClusterId },
-    #[error("{path} has format {format}, but this kfs-server supports {FORMAT}; upgrade kfs-server")]
+    #[error("{path}/server.toml has format {format}, but this kfs-server supports {FORMAT}; upgrade kfs-server")]
     Format { path: PathBuf, format: u32 },
     #[error("the snapshot in {path} is incomplete; take it again with `kfs-server bootstrap --data {path}`")]
     HalfASnapshot { path: PathBuf },
@@ -74,6 +81,7 @@ pub enum DataError {
 
 #[derive(Serialize, Deserialize)]
 struct ServerFile {
+    checksums: Option<checksums::Checksums>,
     format: u32,
     server: String,
     cluster: String,
@@ -83,8 +91,8 @@ struct ServerFile {
 impl ServerFile {
     fn read(path: &Path) -> Result<ServerFile, DataError> {
         let file = path.join("server.toml");
-        match std::fs::read_to_string(&file) {
-            Ok(text) => toml::from_str(&text).map_err(|e| damaged(&file, &e.message())),
+        match std::fs::read(&file) {
+            Ok(text) => toml::from_slice(&text).map_err(|e| damaged_identity(&file, &e.message())),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Err(DataError::NotInitialised { path: path.into() }),
             Err(e) => Err(io("read", &file, &e)),
         }
@@ -212,7 +220,9 @@ pub(crate) fn write_server_file(
     key: &ClusterKey,
     objects: Option<&Location>,
 ) -> Result<(), DataError> {
+    let identity = Identity { server, cluster_key: key.clone(), recovery: read_recovery(path)? };
     let file = ServerFile {
+        checksums: Some(checksums::compute(&identity, objects.is_some())),
         // A program that assumes the standard layout and local packs must refuse anything else.
         format: if key.layout() == Layout::Standard && objects.is_none() { 1 } else { FORMAT },
         server: server.to_string(),
@@ -261,24 +271,34 @@ impl Identity {
         if !(1..=FORMAT).contains(&stored.format) {
             return Err(DataError::Format { path: path.into(), format: stored.format });
         }
-        let server = unhex(&stored.server).ok_or_else(|| damaged(&file, &"`server` is not 32 hex digits"))?;
+        let server = unhex(&stored.server).ok_or_else(|| damaged_identity(&file, &"`server` is not 32 hex digits"))?;
 
         let key_file = key_file.map_or_else(|| path.join("cluster.key"), Path::to_path_buf);
-        let cluster_key = ClusterKey::read(&key_file)?;
+        let cluster_key = ClusterKey::read(&key_file).map_err(|error| match error {
+            KeyFileError::Format { title, reason, .. } => {
+                damaged_identity(&key_file, &format!("it is not a {title}: {reason}"))
+            }
+            KeyFileError::Io { why, .. } if why.kind() == std::io::ErrorKind::InvalidData => {
+                damaged_identity(&key_file, &why)
+            }
+            error => error.into(),
+        })?;
         if cluster_key.id().to_string() != stored.cluster {
             let other = cluster_key.id();
             return Err(DataError::OtherCluster { path: path.into(), here: stored.cluster, key_file, other });
         }
 
-        let file = path.join("recovery.pub");
-        let text = std::fs::read_to_string(&file).map_err(|e| DataError::Io {
-            tried: "read",
-            path: file.clone(),
-            reason: e.to_string(),
-        })?;
-        let recovery = unhex(text.trim()).ok_or_else(|| damaged(&file, &"it is not 64 hex digits"))?;
-        Ok(Identity { server: ServerId(server), cluster_key, recovery: PublicKey(recovery) })
+        let identity = Identity { server: ServerId(server), cluster_key, recovery: read_recovery(path)? };
+        checksums::verify(path, &key_file, &stored, &identity)?;
+        Ok(identity)
     }
+}
+
+fn read_recovery(path: &Path) -> Result<PublicKey, DataError> {
+    let file = path.join("recovery.pub");
+    let text = std::fs::read(&file).map_err(|e| io("read", &file, &e))?;
+    let key = unhex(String::from_utf8_lossy(&text).trim());
+    key.map(PublicKey).ok_or_else(|| damaged_identity(&file, &"it is not 64 hex digits"))
 }
 
 /// The log's epoch when a server last opened it with this data directory.
@@ -287,8 +307,12 @@ pub fn epoch(path: &Path) -> Result<Epoch, DataError> {
 }
 
 fn epoch_in(file: &Path) -> Result<Option<Epoch>, DataError> {
-    match std::fs::read_to_string(file) {
-        Ok(text) => text.trim().parse().map(|epoch| Some(Epoch(epoch))).map_err(|e| damaged(file, &e)),
+    match std::fs::read(file) {
+        Ok(text) => String::from_utf8_lossy(&text)
+            .trim()
+            .parse()
+            .map(|epoch| Some(Epoch(epoch)))
+            .map_err(|e| damaged(file, &format!("{e}; {REPAIR_EPOCH}"))),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(io("read", file, &e)),
     }
@@ -363,6 +387,13 @@ impl DataDir {
     fn make_durable(&self) -> Result<(), DataError> {
         let path = &self.path;
         File::open(path).and_then(|dir| dir.sync_all()).map_err(|e| io("make durable", path, &e))
+    }
+
+    /// A failure must not keep a server on a full disk from starting.
+    pub(crate) fn add_checksums(&self) {
+        if let Err(error) = checksums::add_if_missing(&self.path, &self.identity) {
+            tracing::warn!("{error}; the next start tries again");
+        }
     }
 
     pub(crate) fn is_restored(&self) -> bool {
@@ -448,6 +479,10 @@ fn write_new(path: &Path, text: &str) -> Result<(), DataError> {
 
 fn damaged(path: &Path, reason: &dyn std::fmt::Display) -> DataError {
     DataError::Damaged { path: path.into(), reason: reason.to_string() }
+}
+
+fn damaged_identity(path: &Path, reason: &dyn std::fmt::Display) -> DataError {
+    damaged(path, &format!("{reason}; {REPAIR_IDENTITY}"))
 }
 
 /// The bytes that `N * 2` hex digits tell.

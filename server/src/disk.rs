@@ -10,6 +10,7 @@
 #[cfg(test)]
 pub mod full;
 pub(crate) mod metadata;
+pub(crate) mod verified;
 
 use object_store::ObjectStore;
 use proto::message::DiskRoom;
@@ -113,11 +114,12 @@ pub struct Files;
 
 impl Databases for Files {
     fn exists(&self, path: &Path) -> bool {
-        path.exists()
+        // If that is unknown, opening it reports why.
+        path.try_exists().unwrap_or(true)
     }
 
     fn open(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError> {
-        Database::builder().set_cache_size(cache_bytes).create(path)
+        verified::open(path, cache_bytes)
     }
 
     fn usable_bytes(&self, dir: &Path) -> Option<u64> {
@@ -129,6 +131,27 @@ impl Databases for Files {
         let disk = rustix::fs::statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
         let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
         Some(Space { free_bytes: bytes(disk.f_bavail), total_bytes: bytes(disk.f_blocks) })
+    }
+}
+
+/// Like [`Files`], but accepts damaged databases, for `run --salvage`.
+pub(crate) struct UnverifiedFiles;
+
+impl Databases for UnverifiedFiles {
+    fn exists(&self, path: &Path) -> bool {
+        Files.exists(path)
+    }
+
+    fn open(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError> {
+        Database::builder().set_cache_size(cache_bytes).create(path)
+    }
+
+    fn usable_bytes(&self, dir: &Path) -> Option<u64> {
+        Files.usable_bytes(dir)
+    }
+
+    fn space(&self, dir: &Path) -> Option<Space> {
+        Files.space(dir)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Why a server does not start, or stops. Each is one line for the operator.
 
 use crate::data::DataError;
+use crate::disk::verified::REPAIR;
 use crate::machine::effect::{NotApplied, short};
 use crate::packs::PackError;
 use crate::store::StoreError;
@@ -14,9 +15,9 @@ pub enum ServerError {
     #[error(transparent)]
     Data(#[from] Arc<DataError>),
     /// Requests wait safely in Kafka meanwhile.
-    #[error("{0}; the server stopped and requests remain in Kafka; {fix} and restart kfs-server", fix = fix_for(.0))]
+    #[error("{}", with_fix(.0))]
     Store(StoreError),
-    #[error("{0}; the server stopped and requests remain in Kafka; {fix} and restart kfs-server", fix = fix_for(.0))]
+    #[error("{}", with_fix(.0))]
     Packs(PackError),
     #[error(transparent)]
     Log(#[from] LogError),
@@ -152,8 +153,13 @@ pub(crate) fn fix_for_full_disk(error: &str) -> Option<&'static str> {
     is_full.then_some("enlarge the disk or delete other programs' files from it (never kfs's own)")
 }
 
-fn fix_for(error: &impl ToString) -> &'static str {
-    fix_for_full_disk(&error.to_string()).unwrap_or("fix the cause")
+fn with_fix(error: &impl ToString) -> String {
+    let error = error.to_string();
+    if error.ends_with(REPAIR) {
+        return error;
+    }
+    let fix = fix_for_full_disk(&error).unwrap_or("fix the cause");
+    format!("{error}; the server stopped and requests remain in Kafka; {fix} and restart kfs-server")
 }
 
 fn civil(ms: i64) -> String {

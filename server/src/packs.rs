@@ -89,7 +89,7 @@ const WRITES_WITHIN: Duration = Duration::from_secs(30);
 pub enum PackError {
     #[error("cannot {tried} the pack index {path}: {reason}")]
     Index { tried: &'static str, path: String, reason: String },
-    #[error("the pack index {path} is damaged: {reason}; take a snapshot of another server: kfs-server bootstrap")]
+    #[error("the pack index {path} is damaged: {reason}; {}", crate::disk::verified::REPAIR)]
     IndexDamaged { path: String, reason: String },
     #[error("cannot write the pack {pack} to {objects}: {reason}")]
     Write { pack: u64, objects: String, reason: String },

@@ -356,6 +356,7 @@ impl Parts {
         data.expect_content()?;
         let packs = Arc::new(open_packs(&data, config, runtime.clone())?);
         let plan = start::plan(&data, config, &cluster, &packs, log.as_ref())?;
+        data.add_checksums();
         let waiting = plan.partitions.iter().flat_map(|partition| partition.machine.waiting_frames()).collect();
         packs.recover(&plan.checkpoints, &waiting)?;
         packs.make_room(Instant::now())?;

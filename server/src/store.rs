@@ -15,6 +15,7 @@ mod overlay;
 pub mod snapshot;
 
 use crate::disk::Disk;
+use crate::disk::verified::{REPAIR, is_damage};
 use crate::machine::kv::Kv;
 use overlay::{Gaps, Overlay, merge};
 use proto::Epoch;
@@ -184,15 +185,15 @@ impl PartitionStore {
         match found {
             Ok(value) => value.map(|v| v.value().to_vec()),
             Err(error) => {
-                self.fail(&error);
+                self.fail(error.into());
                 None
             }
         }
     }
 
-    fn fail(&mut self, error: &dyn std::fmt::Display) {
+    fn fail(&mut self, error: redb::Error) {
         if self.failed.is_none() {
-            self.failed = Some(self.place.error("read", error));
+            self.failed = Some(self.place.database_error("read", &error));
         }
     }
 }
@@ -229,7 +230,7 @@ impl Kv for PartitionStore {
         let stored = match self.base.as_ref().map(|base| base.range::<&[u8]>(start..to)).transpose() {
             Ok(stored) => stored,
             Err(error) => {
-                self.fail(&error);
+                self.fail(error.into());
                 return;
             }
         };
@@ -237,7 +238,7 @@ impl Kv for PartitionStore {
         match merge(&self.changed, frozen, stored, start, to, visit) {
             Ok(Some(first)) => self.gaps.add(from, first),
             Ok(None) => {}
-            Err(error) => self.fail(&error),
+            Err(error) => self.fail(error.into()),
         }
     }
 }
@@ -279,7 +280,7 @@ impl Frozen {
             write.commit()?;
             Ok(())
         };
-        commit().map_err(|e| self.place.error("write a checkpoint to", &e))?;
+        commit().map_err(|e| self.place.database_error("write a checkpoint to", &e))?;
         let base = self.place.snapshot(&database)?;
         Ok(Written { database, base })
     }
@@ -292,12 +293,12 @@ impl Place {
 
     fn open(&self) -> Result<Arc<Database>, StoreError> {
         let opened = self.disk.database(&self.path, self.cache_bytes);
-        Ok(Arc::new(opened.map_err(|e| self.error("open", &e))?))
+        Ok(Arc::new(opened.map_err(|e| self.database_error("open", &e.into()))?))
     }
 
     fn snapshot(&self, database: &Database) -> Result<ReadOnlyTable<&'static [u8], &'static [u8]>, StoreError> {
         let open = || -> Result<_, redb::Error> { Ok(database.begin_read()?.open_table(ROWS)?) };
-        open().map_err(|e| self.error("read", &e))
+        open().map_err(|e| self.database_error("read", &e))
     }
 
     fn checkpoint(&self, database: &Database) -> Result<Option<Checkpoint>, StoreError> {
@@ -310,7 +311,7 @@ impl Place {
             };
             Ok(meta.get(CHECKPOINT)?.map(|v| v.value().to_vec()))
         };
-        let Some(bytes) = read().map_err(|e| self.error("read", &e))? else { return Ok(None) };
+        let Some(bytes) = read().map_err(|e| self.database_error("read", &e))? else { return Ok(None) };
         let stored: StoredCheckpoint = rmp_serde::from_slice(&bytes).map_err(|e| self.error("understand", &e))?;
         if stored.format != FORMAT {
             let reason =
@@ -321,6 +322,13 @@ impl Place {
             return Err(self.error("use", &"it belongs to another cluster (another cluster.key)"));
         }
         Ok(Some(stored.checkpoint))
+    }
+
+    fn database_error(&self, tried: &'static str, error: &redb::Error) -> StoreError {
+        match is_damage(error) {
+            true => self.error(tried, &format!("the file is damaged ({error}); {REPAIR}")),
+            false => self.error(tried, error),
+        }
     }
 
     fn error(&self, tried: &'static str, reason: &dyn std::fmt::Display) -> StoreError {

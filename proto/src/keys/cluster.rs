@@ -75,6 +75,12 @@ impl ClusterKey {
         ClusterId(hash.as_bytes()[..16].try_into().expect("16 bytes"))
     }
 
+    /// Changes with any damage to the key, and reveals nothing of it. The id does not cover the part for logins.
+    pub fn checksum(&self) -> [u8; 32] {
+        let opaque = Zeroizing::new(self.opaque.serialize().to_vec());
+        *self.derive("kfs 2027-01 cluster key checksum v1", &opaque).as_bytes()
+    }
+
     /// Seals the tickets that open sessions.
     pub fn ticket_key(&self) -> Key {
         self.derive("kfs 2026-11 cluster ticket key v1", &[])

@@ -14,6 +14,7 @@ use std::time::SystemTime;
 
 pub(super) const FILE: &str = "manifest.json";
 const FORMAT: u32 = 1;
+const REMEDY: &str = "use another backup";
 const READ_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -80,7 +81,7 @@ impl Manifest {
         let manifest = Manifest::parse(dir)?;
         for Entry { path, bytes, .. } in &manifest.files {
             let found = fs::metadata(dir.join(path)).with_context(|| format!("{path} is missing or unreadable"))?.len();
-            ensure!(found == *bytes, "{path} is damaged: it has {found} bytes instead of {bytes}");
+            ensure!(found == *bytes, "{path} is damaged: it has {found} bytes instead of {bytes}; {REMEDY}");
         }
         Ok(manifest)
     }
@@ -99,11 +100,17 @@ impl Manifest {
             }
             result => result.with_context(|| format!("cannot read {path:?}"))?,
         };
-        let damaged = || format!("{FILE} is damaged");
+        let damaged = || format!("{FILE} is damaged; {REMEDY}");
         let Format { format } = serde_json::from_slice(&text).with_context(damaged)?;
-        ensure!(format == FORMAT, "it has format {format}, but this kfs-server supports {FORMAT}; upgrade kfs-server");
+        ensure!(
+            format == FORMAT,
+            "{FILE} has format {format}, but this kfs-server supports {FORMAT}; upgrade kfs-server"
+        );
         let manifest: Manifest = serde_json::from_slice(&text).with_context(damaged)?;
-        ensure!(manifest.checksum == manifest.compute_checksum()?, "{FILE} is damaged: its checksum does not match");
+        ensure!(
+            manifest.checksum == manifest.compute_checksum()?,
+            "{FILE} is damaged: its checksum does not match; {REMEDY}"
+        );
         for Entry { path, .. } in &manifest.files {
             ensure!(is_backup_file(path), "{FILE} is damaged: it lists {path:?}");
         }
@@ -128,7 +135,7 @@ impl Entry {
     /// Copies the file from the backup in `dir`, and then fails if it was damaged.
     pub fn copy(&self, dir: &Path, to: &mut impl Write, progress: &Progress) -> Result<()> {
         let hash = copy_and_hash(&dir.join(&self.path), to, progress)?;
-        ensure!(hash == self.blake3, "{} is damaged: its checksum does not match", self.path);
+        ensure!(hash == self.blake3, "{} is damaged: its checksum does not match; {REMEDY}", self.path);
         Ok(())
     }
 

@@ -45,12 +45,6 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         true => outln!("{}", serde_json::to_string_pretty(&Json { report: &report, unreadable_files: &unreadable })?),
         false => unreadable.iter().try_for_each(|file| outln!("{file}")).and_then(|()| outln!("{report}")),
     };
-    match report.violations().count {
-        0 => Ok(printed?),
-        count => bail!(
-            "{} failed the check with {count} violations; nothing was changed: take a snapshot of another server \
-             with `kfs-server bootstrap`, or restore a backup",
-            data.display()
-        ),
-    }
+    report.ensure_sound(&data)?;
+    Ok(printed?)
 }

@@ -147,7 +147,9 @@ impl Check<'_> {
             let (from, to) = (place.offset as usize, place.offset as usize + place.bytes as usize);
             let whole = content.get(from..to).is_some_and(|part| *blake3::hash(part).as_bytes() == name.hash);
             if !whole {
-                self.report.violations.add(|| format!("the chunk {name} in pack {pack} does not match its hash"));
+                self.report
+                    .violations
+                    .add(|| format!("the chunk {name} in {} does not match its hash", pack_path(pack)));
                 self.report.damaged.push(*name);
             }
             self.report.violations.check(from >= end, || format!("chunks overlap in pack {pack} at {from}"));

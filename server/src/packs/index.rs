@@ -19,6 +19,7 @@ use super::PackError;
 use super::buffers::{Notes, Reached};
 use super::snapshot::Listed;
 use crate::disk::Disk;
+use crate::disk::verified::is_damage;
 use crate::error::panic_reason;
 use bytes::Bytes;
 use keys::{freed_key, fresh_key, next_session, requests_at, requests_key, split_fresh};
@@ -27,7 +28,6 @@ use proto::{Epoch, LogTime, NamespaceId, SessionId};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 use redb::{ReadTransaction, WriteTransaction};
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
 use std::ops::Bound;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
@@ -653,13 +653,8 @@ fn guarded<T>(path: &Path, tried: &'static str, work: impl FnOnce() -> Result<T,
         Ok(Err(error)) => error,
         Err(panic) => return Err(PackError::IndexDamaged { path: path(), reason: panic_reason(&*panic) }),
     };
-    let is_damaged = match &error {
-        redb::Error::Corrupted(_) | redb::Error::RepairAborted => true,
-        redb::Error::Io(error) => matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof),
-        _ => false,
-    };
     let reason = error.to_string();
-    Err(match is_damaged {
+    Err(match is_damage(&error) {
         true => PackError::IndexDamaged { path: path(), reason },
         false => PackError::Index { tried, path: path(), reason },
     })

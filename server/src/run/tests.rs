@@ -1,6 +1,7 @@
 //! Whole servers over the log in memory, spoken to as a client would.
 
 mod content;
+mod damage;
 mod full_disk;
 mod lost_topics;
 mod reading;

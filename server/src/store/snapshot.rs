@@ -72,7 +72,9 @@ impl StoreReader {
             let stored = meta.get(CHECKPOINT)?.map(|v| v.value().to_vec());
             Ok(Some((stored, read.open_table(ROWS)?)))
         };
-        let Some((Some(stored), rows)) = open().map_err(|e| self.place.error("read", &e))? else { return Ok(None) };
+        let Some((Some(stored), rows)) = open().map_err(|e| self.place.database_error("read", &e))? else {
+            return Ok(None);
+        };
         let stored: StoredCheckpoint =
             rmp_serde::from_slice(&stored).map_err(|e| self.place.error("understand", &e))?;
         Ok(Some(HeldRows { place: self.place.clone(), rows, checkpoint: stored.checkpoint }))
@@ -110,7 +112,7 @@ impl HeldRows {
             }
             Ok((parts, true))
         };
-        read().map_err(|e| self.place.error("read", &e))
+        read().map_err(|e| self.place.database_error("read", &e))
     }
 }
 

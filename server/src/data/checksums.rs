@@ -1,0 +1,49 @@
+//! Detects damage to the three files that identify a server. A changed digit is still a valid id or key.
+//!
+//! The checksums are the first line of `server.toml`, so that copies carry them and a truncation leaves them. They
+//! cover values instead of text, and leave out the bucket's address, so the files can still be edited.
+
+use super::{DataError, Identity, ServerFile, damaged_identity, io};
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::{MetadataExt, fchown};
+use std::path::Path;
+
+/// Of `server.toml`, `cluster.key` and `recovery.pub`.
+pub(super) type Checksums = [String; 3];
+
+pub(super) fn compute(identity: &Identity, has_bucket: bool) -> Checksums {
+    let server = [&identity.server.0[..], &[u8::from(has_bucket)]].concat();
+    let values = [&server[..], &identity.cluster_key.checksum()[..], &identity.recovery.0[..]];
+    values.map(|value| blake3::hash(value).to_hex()[..16].to_owned())
+}
+
+pub(super) fn verify(dir: &Path, key_file: &Path, stored: &ServerFile, identity: &Identity) -> Result<(), DataError> {
+    let Some(expected) = &stored.checksums else { return Ok(()) };
+    let found = compute(identity, stored.objects.is_some());
+    let files = [dir.join("server.toml"), key_file.to_owned(), dir.join("recovery.pub")];
+    match found.iter().zip(expected).position(|(found, expected)| found != expected) {
+        Some(at) => Err(damaged_identity(&files[at], &"it does not match its checksum in server.toml")),
+        None => Ok(()),
+    }
+}
+
+/// Releases before 0.1.3 wrote no checksums, and ignore them.
+pub(super) fn add_if_missing(dir: &Path, identity: &Identity) -> Result<(), DataError> {
+    let stored = ServerFile::read(dir)?;
+    if stored.checksums.is_some() {
+        return Ok(());
+    }
+    let (path, new) = (dir.join("server.toml"), dir.join("server.toml.new"));
+    let replace = || -> std::io::Result<()> {
+        let (text, old) = (fs::read_to_string(&path)?, fs::metadata(&path)?);
+        let mut file = File::create(&new)?;
+        file.set_permissions(old.permissions())?;
+        fchown(&file, Some(old.uid()), Some(old.gid()))?;
+        let checksums = compute(identity, stored.objects.is_some());
+        write!(file, "checksums = {checksums:?}\n{}", text.trim_start_matches('\u{feff}'))?;
+        file.sync_all()?;
+        fs::rename(&new, &path)
+    };
+    replace().map_err(|error| io("add checksums to", &path, &error))
+}

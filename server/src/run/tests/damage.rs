@@ -1,0 +1,153 @@
+//! Damages each kind of file that a server stores. Only the right result, or an error with the file and a remedy, passes.
+
+use super::*;
+use crate::backup::Backup;
+use crate::backup::manifest::Manifest;
+use crate::backup::progress::Progress;
+use crate::store::PartitionStore;
+use proto::log::Layout;
+use std::fs;
+
+const SEEDS: u64 = 8;
+const SECTOR_BYTES: usize = 512;
+const NAME: &str = "a name to find in the database";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_to_a_data_directory_is_harmless_or_named_with_a_remedy() {
+    let (place, partition) = filled().await;
+    let (data, rows) = (place.data(), format!("state/{partition}.redb"));
+    let files =
+        ["server.toml", "cluster.key", "recovery.pub", "epoch", &rows, "packs/index.redb", "packs/000000000001.pack"];
+    let expected = contents(&data, partition).expect("is intact");
+    for_each_damage(&data, &files, |name| match contents(&data, partition) {
+        Ok(found) => (found != expected).then(|| "wrong contents".to_owned()),
+        Err(error) => unhelpful(&error, name),
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_to_a_backup_is_harmless_or_named_with_a_remedy() {
+    let (place, partition) = filled().await;
+    let (server, dir, progress) = (place.start(), place.dir.path().join("backup"), Arc::new(Progress::new()));
+    let backup = Backup::open(&dir, &place.data(), None, Arc::new(place.log.clone())).expect("opens");
+    let expected = format!("{:?}", backup.run(None, &progress).await.expect("copies"));
+    server.stop().expect("stops");
+    let rows = format!("state/{partition}.redb");
+    for_each_damage(&dir, &["manifest.json", "cluster.key", "recovery.pub", &rows, "packs/index.redb"], |name| {
+        match Manifest::read(&dir).and_then(|manifest| manifest.verify(&dir, &progress).map(|()| manifest)) {
+            Ok(found) => (name != "manifest.json" || format!("{found:?}") != expected).then(|| "accepted".to_owned()),
+            Err(error) => unhelpful(&error, name),
+        }
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flipped_bit_in_a_row_reaches_no_copy_and_no_restarted_server() {
+    let (place, partition) = filled().await;
+    let name = format!("{partition}.redb");
+    let (store, path) = (open_rows(&place.data(), partition).expect("opens"), place.data().join("state").join(&name));
+    let held = store.reader().expect("has a file").hold().expect("reads").expect("has a checkpoint");
+    let intact = fs::read(&path).expect("reads");
+    let mut damaged = intact.clone();
+    for (at, _) in intact.windows(NAME.len()).enumerate().filter(|(_, text)| *text == NAME.as_bytes()) {
+        damaged[at + 2] ^= 1;
+    }
+    fs::write(&path, &damaged).expect("writes");
+    let copied = held.rows(&[], 0, usize::MAX).map(drop).expect_err("the copy fails").to_string();
+    drop((held, store));
+    let started = place.try_start(NewLog::Refuse).map(drop).expect_err("the start fails").to_string();
+    for error in [copied, started] {
+        assert!(error.contains(&name) && error.contains("kfs-server bootstrap"), "{error}");
+    }
+    fs::write(&path, intact).expect("writes");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_adds_checksums_to_an_older_directory() {
+    let place = Place::new();
+    let path = place.data().join("server.toml");
+    let text = fs::read_to_string(&path).expect("reads");
+    fs::write(&path, text.split_once('\n').expect("has lines").1).expect("writes");
+    place.start().stop().expect("stops");
+    assert_eq!(fs::read_to_string(&path).expect("reads"), text);
+}
+
+/// A stopped server with rows and a pack file, and the partition of those rows.
+async fn filled() -> (Place, u32) {
+    let place = Place { dir: Checked(tempfile::tempdir().expect("creates")), log: stamping_log() };
+    data::init_with_layout(&place.data(), &place.dir.path().join("recovery.key"), Layout::Small).expect("initialises");
+    let server = place.start();
+    place.add_user("ann", b"secret").await;
+    let mut client = Client::open(&place.log, "ann", b"secret").await;
+    let root = Ino::root(client.done.namespace);
+    client.call_together((0..50).map(|n| (mkdir(root, &format!("{NAME} {n}")), Vec::new())).collect()).await;
+    let ino = content::file(&mut client).await;
+    let mut names = Vec::new();
+    for n in 1..=9 {
+        names.push(client.upload(&vec![n; 500_000]).await);
+    }
+    for (offset, name) in (0..).step_by(1000).zip(names) {
+        assert!(client.call(content::quote(ino, offset, name)).await.result.is_ok());
+        assert_eq!(client.download(name).await.0, Served::Chunk(name));
+    }
+    server.stop().expect("stops");
+    (place, client.done.partition)
+}
+
+/// Without a cache, so that every read reaches the file.
+fn open_rows(data: &Path, partition: u32) -> anyhow::Result<PartitionStore> {
+    let cluster = Identity::read(data, None)?.cluster_key.id().0;
+    Ok(PartitionStore::open(&data.join("state"), partition, cluster, 0, &Disk::default())?.0)
+}
+
+/// A digest of all that a server would use.
+fn contents(data: &Path, partition: u32) -> anyhow::Result<blake3::Hash> {
+    let report = crate::check::check(data, None, &Disk::default())?;
+    report.ensure_sound(data).map_err(|error| error.context(report.to_string()))?;
+    let (identity, scratch) = (Identity::read(data, None)?, tempfile::tempdir()?);
+    let key_file = scratch.path().join("key");
+    identity.cluster_key.write(&key_file)?;
+    let mut digest = blake3::Hasher::new();
+    digest.update(format!("{report:?} {} {}", identity.server, identity.recovery).as_bytes());
+    digest.update(&fs::read(key_file)?);
+    open_rows(data, partition)?.for_each_row(|key, value| {
+        digest.update(key).update(value);
+        Ok(())
+    })?;
+    Ok(digest.finalize())
+}
+
+fn unhelpful(error: &anyhow::Error, name: &str) -> Option<String> {
+    let error = format!("{error:#}");
+    let has_remedy = ["a backup", "another backup", "upgrade kfs-server"].iter().any(|remedy| error.contains(remedy));
+    (!error.contains(name) || !has_remedy).then_some(error)
+}
+
+/// `fault` gets the damaged file's name, and says what is wrong with the outcome.
+fn for_each_damage(dir: &Path, files: &[&str], fault: impl Fn(&str) -> Option<String>) {
+    let mut faults = Vec::new();
+    for file in files {
+        let path = dir.join(file);
+        let intact = fs::read(&path).expect(file);
+        let mut try_with = |damage: String, bytes: &[u8]| {
+            fs::write(&path, bytes).expect("writes");
+            let name = file.rsplit('/').next().expect("has a name");
+            faults.extend(fault(name).map(|fault| format!("{file}, {damage}: {fault}")));
+        };
+        try_with("emptied".into(), &[]);
+        for seed in 0..SEEDS {
+            let random = u32::from_le_bytes(*blake3::hash(&seed.to_le_bytes()).as_bytes().first_chunk().expect("fits"));
+            // Seed 0 hits the header. The others skip unused space.
+            let start = if seed == 0 { 0 } else { random as usize % intact.len() };
+            let at = intact[..=start].iter().rposition(|byte| *byte != 0).unwrap_or(0);
+            try_with(format!("truncated to {at}"), &intact[..at]);
+            let mut bytes = intact.clone();
+            bytes[at] ^= 1 << (seed % 8);
+            try_with(format!("bit flipped at {at}"), &bytes);
+            bytes.chunks_mut(SECTOR_BYTES).nth(at / SECTOR_BYTES).expect("is inside").fill(0);
+            try_with(format!("sector zeroed at {at}"), &bytes);
+        }
+        fs::write(&path, intact).expect("writes");
+    }
+    assert!(faults.is_empty(), "{} faults:\n{}", faults.len(), faults.join("\n"));
+}
