@@ -169,6 +169,10 @@ pub trait Log: Send + Sync + 'static {
     /// the next one. Without that word it may be told some milliseconds later, of many together.
     fn hurry(&self, _topic: Topic) {}
 
+    /// Stops retrying the unacknowledged appends to this topic, which then fail. Those that have left this process may
+    /// still be stored. Does not wait.
+    fn abort_appends(&self, _topic: Topic) {}
+
     /// Starts to connect for appends that will follow soon, if possible to their partition's leader. Does not wait.
     fn prepare_append(&self, _topic: Topic, _partition: Option<u32>) {}
 

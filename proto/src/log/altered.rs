@@ -85,6 +85,10 @@ impl Log for Altered {
         self.log.hurry(topic);
     }
 
+    fn abort_appends(&self, topic: Topic) {
+        self.log.abort_appends(topic);
+    }
+
     fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Tail, LogError> {
         (self.read)(&self.log, starts)
     }

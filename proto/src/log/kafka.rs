@@ -255,6 +255,10 @@ impl Log for KafkaLog {
         self.lanes[lane_of(topic)].hurry();
     }
 
+    fn abort_appends(&self, topic: Topic) {
+        self.lanes[lane_of(topic)].purge();
+    }
+
     fn prepare_append(&self, topic: Topic, partition: Option<u32>) {
         self.lanes[lane_of(topic)].warm_up(self.cluster.name(topic).to_owned(), partition);
     }

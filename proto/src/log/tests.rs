@@ -302,6 +302,19 @@ async fn reading_and_appending_resume_after_an_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_aborted_append_is_not_stored_after_the_outage() {
+    let broker = EmbeddedBroker::start("t").expect("a broker starts");
+    let log = KafkaLog::connect(settings(&broker)).expect("the broker answers");
+    let first = log.append(Topic::Requests, 0, Bytes::new()).await.expect("appended");
+    without_children(|| broker.down()).expect("down");
+    let aborted = log.append(Topic::Requests, 0, Bytes::new());
+    log.abort_appends(Topic::Requests);
+    assert!(matches!(aborted.await, Err(LogError::NotAppended { .. })));
+    broker.up().expect("up");
+    assert_eq!(log.append(Topic::Requests, 0, Bytes::new()).await.expect("appended"), first + 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn without_a_broker_everything_ends_in_time() {
     let broker = EmbeddedBroker::start("t").expect("a broker starts");
     let timeout = Duration::from_secs(2);

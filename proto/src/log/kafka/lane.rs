@@ -21,7 +21,7 @@ use rdkafka::client::{Client, ClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::Message;
-use rdkafka::producer::{BaseProducer, DeliveryResult, Producer, ProducerContext};
+use rdkafka::producer::{BaseProducer, DeliveryResult, Producer, ProducerContext, PurgeConfig};
 use rdkafka::{ClientConfig, Statistics};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
@@ -172,6 +172,13 @@ impl Lane {
             && !running.signs.hurry.swap(true, Ordering::Relaxed)
         {
             running.thread.unpark();
+        }
+    }
+
+    /// Includes the records in flight, because librdkafka would send them again on its next connection.
+    pub(super) fn purge(&self) {
+        if let Some(running) = self.known() {
+            running.producer.purge(PurgeConfig::default().queue().inflight().non_blocking());
         }
     }
 
@@ -357,6 +364,9 @@ impl Receipt {
                 self.refused(format!("{code}; check that the topic has cleanup.policy=delete"))
             }
             Some(code @ (ClusterAuthorizationFailed | PolicyViolation)) => self.refused(code.to_string()),
+            Some(PurgeQueue | PurgeInflight) => {
+                self.not_appended("a caller stopped waiting for it; the broker is slow or unreachable".to_owned())
+            }
             Some(QueueFull) => {
                 self.not_appended("the send queue is full; the broker is slow or unreachable".to_owned())
             }
