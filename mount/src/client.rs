@@ -159,9 +159,10 @@ impl Client {
     }
 
     /// Sends one request and waits for its answer. `payload` travels raw beside
-    /// it. A request whose caller has given up may still take effect.
+    /// it. If the caller gives up, a change other than a write is withdrawn, unless Kafka already has it.
     pub async fn call(&self, op: Op, payload: Bytes, patience: &Patience) -> Result<Reply, CallError> {
-        self.inner.session.wait_for(self.submit(op, payload), patience).await
+        let submitted = self.inner.session.submit_awaited(op, payload, self.inner.context.terms());
+        self.inner.session.wait_for(submitted, patience).await
     }
 
     /// Waits for what hangs on requests: on a slow link as long as others still get there that go before.
@@ -196,6 +197,11 @@ impl Client {
     pub fn submit_answered(&self, terms: Terms, op: Op, room: Option<Room>) -> Option<Submitted> {
         let Some(room) = room else { return self.inner.session.submit_answered(op, terms) };
         self.inner.quota.submit_answered_reserved(terms, op, (room.of, room.amount)).inspect(|_| room.keep())
+    }
+
+    /// Sends a change whose caller is told of success at once, although no delegation covers it.
+    pub(crate) fn submit_accepted(&self, terms: Terms, op: Op) -> Submitted {
+        self.inner.session.submit_accepted(op, terms)
     }
 
     /// Enters looks that nobody waits for yet, in as few records as they fit in.
@@ -503,7 +509,7 @@ impl Client {
     /// Changes that the server has not answered for, the oldest first.
     pub fn unanswered(&self) -> Vec<Unanswered> {
         self.inner.session.inspect(|core| {
-            let changes = core.unanswered().filter(|entry| entry.op.outlives_session());
+            let changes = core.unanswered().filter(|entry| entry.op.outlives_session() && !entry.is_withdrawn);
             changes.map(|entry| Unanswered { op: entry.op.clone(), is_kept: entry.journaled.is_some() }).collect()
         })
     }

@@ -339,7 +339,7 @@ impl Filesystem for KfsFuse {
         atime: Option<TimeOrNow>,
         mtime: Option<TimeOrNow>,
         _ctime: Option<SystemTime>,
-        _fh: Option<FileHandle>,
+        fh: Option<FileHandle>,
         _crtime: Option<SystemTime>,
         _chgtime: Option<SystemTime>,
         _bkuptime: Option<SystemTime>,
@@ -363,7 +363,12 @@ impl Filesystem for KfsFuse {
                     fs.is_owner(ino.0, uid, &set, || acts_as_owner(tid), &patience).await?;
                 }
                 let set = fs.disarming_as(ino.0, set, || !kill_suid_gid, is_in_group, &patience).await?;
-                fs.setattr(ino.0, set, &patience).await.map(|stat| router.adjusted(stat))
+                // The kernel sends `O_TRUNC` after the open, and without its handle.
+                let stat = match size == Some(0) && fh.is_none() && fs.is_open_for_writing(ino.0) {
+                    true => Box::pin(fs.truncate_on_open(ino.0, set, &patience)).await,
+                    false => fs.setattr(ino.0, set, &patience).await,
+                };
+                stat.map(|stat| router.adjusted(stat))
             };
             attempt.finish(attempt.step(&[ino.0], change.await, || fs.removed_stat(ino.0)).await)
         };

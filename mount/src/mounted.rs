@@ -380,6 +380,7 @@ impl Control {
             (self.volumes.all().iter().map(Fs::dirty_bytes).sum::<usize>(), self.volumes.unsent());
         json!({ "client": client, "dirty_bytes": dirty_bytes, "unsent": unsent, "tier": tier, "used_by": users,
             "shares": self.volumes.status(), "kafka": crate::kafka::status(), "conflicts": conflicts, "offline_reads": self.volumes.root().has_offline_reads(),
+            "failed_calls": self.volumes.failed_calls(),
             "serving_stale": self.volumes.root().serves_stale(), "login_refused": self.volumes.root().client().is_login_refused() })
     }
 

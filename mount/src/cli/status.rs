@@ -140,6 +140,9 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
     for unsent in status["unsent"].as_array().into_iter().flatten() {
         lines.push(format!("    {}", unsent["what"].as_str().unwrap_or("?")));
     }
+    for call in status["failed_calls"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        lines.push(format!("  a failed call {call}"));
+    }
     lines.extend(conflict_lines(&status["conflicts"]));
     match &client["journal"] {
         Value::Null => lines.push("  no journal: close() waits for the server".to_owned()),

@@ -1,5 +1,6 @@
 //! Builds the components of one client, starts their tasks, and stops them on close or drop.
 
+pub(super) mod failed_calls;
 mod inbox;
 mod reconnect;
 mod replay;
@@ -16,6 +17,7 @@ use super::session::{FirstOpen, QuotaListener, Session};
 use super::transfer::{Bandwidth, Downloader, Uploader};
 use super::types::{ClientConfig, ClientStatus, ConnectError, JournalStatus};
 use bytes::Bytes;
+use failed_calls::FailedCalls;
 use inbox::Inbox;
 use proto::clock::monotonic_ms;
 use proto::log::Topic;
@@ -49,6 +51,7 @@ pub struct Connection {
     pub quota: Arc<Quota>,
     pub inodes: Arc<InodePool>,
     pub account: Account,
+    pub failed_calls: Arc<FailedCalls>,
     retention: Arc<Retention>,
     inbox: Arc<Inbox>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
@@ -91,7 +94,9 @@ impl Connection {
         let (this, first_open) = Connection::new(Arc::clone(&context), journal, &adopted, home);
         let session = || Arc::clone(&this.session);
         let (retention, uploader) = (Arc::clone(&this.retention), Arc::clone(&this.uploader));
-        let replayer = Replayer { context: Arc::clone(&context), session: session(), retention, uploader };
+        let failed_calls = Arc::clone(&this.failed_calls);
+        let replayer =
+            Replayer { context: Arc::clone(&context), session: session(), retention, uploader, failed_calls };
         // The simulator's recorded seeds depend on the order of these tasks.
         let spawn = |task| lock(&this.tasks).push(task);
         spawn(task::spawn(session().keep_time()));
@@ -275,6 +280,7 @@ impl Connection {
             inodes: Arc::new(InodePool::new(Arc::clone(&session))),
             account: Account::new(Arc::clone(&context), Arc::clone(&session)),
             inbox: Arc::new(Inbox::new(Arc::clone(&context), Arc::clone(&session), Arc::clone(&downloader))),
+            failed_calls: home.map_or_else(Arc::default, |home| Arc::clone(&home.failed_calls)),
             tasks: Mutex::default(),
             context,
             leases,

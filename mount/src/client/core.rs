@@ -5,7 +5,7 @@
 //! arguments, [`Action`]s go out; no clock, thread, randomness or I/O inside, so
 //! it runs in a simulator. Invariants:
 //!
-//! * A number's frame is sealed once; every resending is of the same bytes.
+//! * A number's frame is sealed once; every resending is of the same bytes, unless the change is withdrawn.
 //! * What was numbered under a session that may have ended is sent again only
 //!   after its successor's open was answered, and only if it was not applied.
 //! * Whoever enters a request hears of its end exactly once.
@@ -36,6 +36,7 @@ mod retained;
 mod send;
 mod trips;
 mod window;
+mod withdraw;
 
 #[cfg(test)]
 mod tests;

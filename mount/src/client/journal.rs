@@ -460,15 +460,20 @@ impl Journal {
         }
     }
 
-    /// A change that can no longer be applied: kept beside the journals, sealed, and told.
-    pub(super) fn conflict(&self, journaled: Journaled, op: &Op, reason: &str) {
+    /// A change in words, with the paths that it had when it was journaled.
+    pub(super) fn describe(&self, journaled: Journaled, op: &Op) -> String {
         let links: Links = self
             .state()
             .files
             .get(&journaled.file)
             .and_then(|file| file.links(&self.key, journaled.entry))
             .unwrap_or_default();
-        let what = describe(op, |ino| links.path(ino));
+        describe(op, |ino| links.path(ino))
+    }
+
+    /// A change that can no longer be applied: kept beside the journals, sealed, and told.
+    pub(super) fn conflict(&self, journaled: Journaled, op: &Op, reason: &str) {
+        let what = self.describe(journaled, op);
         match self.keep_conflict(journaled) {
             Ok(path) => {
                 tracing::warn!(

@@ -10,5 +10,6 @@ pub(crate) mod keyring;
 mod membership;
 mod outage;
 mod readers;
+mod withdraw;
 
 pub(crate) use abandon::BufferedWrite;

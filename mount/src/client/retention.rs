@@ -23,6 +23,9 @@ pub const LOCK_LOST: &str = "the lock that protected the write was lost";
 /// Why a write is not sent: it would leave zeros in place of the earlier one.
 pub const EARLIER_WRITE_LOST: &str = "an earlier write to the file may be lost";
 
+/// The journal binds a provisional change to this session, so that no mount replays it. Its acknowledgement lifts that.
+pub const PROVISIONAL: SessionId = SessionId([0xff; 16]);
+
 pub struct Retention {
     journal: Option<Arc<Journal>>,
     uploader: Arc<Uploader>,
@@ -159,7 +162,7 @@ impl Retention {
             _ => None,
         };
         if let (Some(journal), Some(journaled)) = (&self.journal, entry.journaled)
-            && (assigned.is_some() || entry.only_in.is_some())
+            && (assigned.is_some() || entry.only_in.is_some() || entry.is_provisional)
         {
             journal.acknowledged(journaled, assigned);
         }
@@ -178,6 +181,7 @@ impl Retention {
 fn conflict_reason<W>(entry: &Entry<W>, journaled: Journaled, error: &CallError) -> Option<String> {
     match error {
         CallError::Closed => None,
+        _ if entry.is_withdrawn => None,
         _ if entry.only_in == Some(NO_SESSION) => Some(EARLIER_WRITE_LOST.to_owned()),
         // No caller is left to receive the error.
         _ if journaled.is_adopted() || entry.answered => Some(error.to_string()),

@@ -23,7 +23,7 @@ use super::core::incomplete::{NO_SESSION, written_file};
 use super::core::{Action, BATCH_IDLE_MS, Core, Entry, Journaled, Stored};
 use super::journal::{AdoptedEntry, Journal};
 use super::leases::{Invalidation, Leases};
-use super::retention::Retention;
+use super::retention::{PROVISIONAL, Retention};
 use super::types::{CallError, ExtensionError, Known, Own, Patience, Reply, Terms, describe};
 use appends::Appends;
 use bytes::Bytes;
@@ -38,7 +38,7 @@ use proto::message::{
     Attr, Each, Ended, Extension, FeedRequest, FileKind, Mark, Op, Outcome, Resource, Response, SessionOp, View,
 };
 use proto::seal::SealError;
-use proto::{Ino, RequestNo, SessionId};
+use proto::{Ino, RequestNo, SessionId, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -87,11 +87,19 @@ struct State {
     appends: Appends,
 }
 
-/// What an earlier mount's journal says about a change.
-struct Origin {
-    journaled: Journaled,
-    done_in: Option<SessionId>,
-    attempts: Attempts,
+/// Who depends on a request, which decides how it is journaled.
+enum Origin {
+    Plain,
+    /// See [`Entry::is_provisional`].
+    Provisional,
+    /// Its caller was told of success, although no delegation covers it.
+    Accepted,
+    /// A journal has it already.
+    Journal {
+        journaled: Journaled,
+        done_in: Option<SessionId>,
+        attempts: Attempts,
+    },
 }
 
 /// Receives the server's messages about quotas. It is called without the session's lock, so it may submit requests.
@@ -254,9 +262,39 @@ impl Session {
     }
 
     pub fn submit(&self, op: Op, payload: Bytes, terms: Terms) -> Submitted {
+        self.submit_from(Origin::Plain, op, payload, terms)
+    }
+
+    /// Submits a request whose caller waits for the reply, and calls [`Session::withdraw`] if it gives up.
+    pub fn submit_awaited(&self, op: Op, payload: Bytes, terms: Terms) -> Submitted {
+        self.submit_from(if is_withdrawable(&op) { Origin::Provisional } else { Origin::Plain }, op, payload, terms)
+    }
+
+    /// Sends a change whose caller is told of success at once. Like a write, it is retried indefinitely.
+    pub fn submit_accepted(&self, op: Op, terms: Terms) -> Submitted {
+        let submitted = self.submit_from(Origin::Accepted, op, Bytes::new(), terms);
+        self.send_held();
+        submitted
+    }
+
+    /// Keeps a change from taking effect, unless Kafka has it. `submitted` then resolves to its fate.
+    pub fn withdraw(&self, submitted: &Submitted) {
+        let is_in_producer = self.act(|state, now_ms, actions| {
+            let entry = state.core.unanswered().find(|entry| entry.first_order == submitted.order);
+            let Some(entry) = entry.filter(|entry| !entry.answered && is_withdrawable(&entry.op)) else { return false };
+            note_withdrawn(entry.time, &entry.op);
+            state.core.withdraw(now_ms, submitted.order, actions)
+        });
+        if is_in_producer {
+            // The sessions resend their other requests.
+            self.context.config.log.abort_appends(Topic::Requests);
+        }
+    }
+
+    fn submit_from(&self, origin: Origin, op: Op, payload: Bytes, terms: Terms) -> Submitted {
         self.context.counters.requests.fetch_add(1, Ordering::Relaxed);
         let (caller, mut submitted) = Submitted::new(&op);
-        (submitted.may_answer, submitted.order) = self.enter(Some(caller), op, payload, terms, None);
+        (submitted.may_answer, submitted.order) = self.enter(Some(caller), op, payload, terms, origin);
         submitted
     }
 
@@ -269,13 +307,13 @@ impl Session {
     pub fn submit_uncounted(&self, op: SessionOp) -> Submitted {
         let op = Op::Session(op);
         let (caller, submitted) = Submitted::new(&op);
-        self.enter(Some(caller), op, Bytes::new(), self.context.terms(), None);
+        self.enter(Some(caller), op, Bytes::new(), self.context.terms(), Origin::Plain);
         submitted
     }
 
     /// Submits a request whose reply is not needed.
     pub fn notify(&self, op: SessionOp) {
-        self.enter(None, Op::Session(op), Bytes::new(), self.context.terms(), None);
+        self.enter(None, Op::Session(op), Bytes::new(), self.context.terms(), Origin::Plain);
     }
 
     /// Like [`Session::submit`], followed by a view in the same record.
@@ -285,7 +323,7 @@ impl Session {
         self.act(|state, now_ms, actions| {
             let terms = self.checked(state, &op, terms);
             (submitted.may_answer, submitted.order) =
-                self.take(state, now_ms, (Some(caller), op, payload), terms, None, actions);
+                self.take(state, now_ms, (Some(caller), op, payload), terms, Origin::Plain, actions);
             [submitted, self.look(state, now_ms, view, actions)]
         })
     }
@@ -322,9 +360,10 @@ impl Session {
         Ok(Response::decode(&reply.payload).ok_or(CallError::WrongAnswer { op: "extension" })?)
     }
 
-    pub async fn wait_for(&self, submitted: Submitted, patience: &Patience) -> Result<Reply, CallError> {
+    pub async fn wait_for(&self, mut submitted: Submitted, patience: &Patience) -> Result<Reply, CallError> {
         self.somebody_waits();
-        patience.wait_while(submitted, self.progress()).await?
+        let waited = patience.wait_while(&mut submitted, self.progress()).await;
+        waited.inspect_err(|_| self.withdraw(&submitted))?
     }
 
     /// See [`crate::client::Client::gone_up`].
@@ -358,8 +397,18 @@ impl Session {
     pub fn submit_answered(&self, op: Op, terms: Terms) -> Option<Submitted> {
         let (caller, mut submitted) = Submitted::new(&op);
         (submitted.may_answer, submitted.order) = self.act(|state, now_ms, actions| {
-            let stands = terms.local.as_ref().is_some_and(|own| self.stands(state, own, &op));
-            stands.then(|| self.take(state, now_ms, (Some(caller), op, Bytes::new()), terms, None, actions))
+            terms.local.as_ref().filter(|own| self.stands(state, own, &op))?;
+            let mut origin = Origin::Plain;
+            // Without a journal entry its caller must wait, and must be able to withdraw it.
+            if op.outlives_session() {
+                let (journal, seen) = (self.retention.journal()?, terms.known.unwrap_or(state.core.known()).seen);
+                let Some(journaled) = journal.request(&op, &Bytes::new(), terms.time, terms.only_in, seen) else {
+                    journal.unjournaled_done(&op);
+                    return None;
+                };
+                origin = Origin::Journal { journaled, done_in: None, attempts: Attempts::default() };
+            }
+            Some(self.take(state, now_ms, (Some(caller), op, Bytes::new()), terms, origin, actions))
         })?;
         self.context.counters.requests.fetch_add(1, Ordering::Relaxed);
         Some(submitted)
@@ -381,7 +430,7 @@ impl Session {
         let known = Some(Known { session: None, seen });
         let terms = Terms { time, only_in: None, local: None, known };
         (_, submitted.order) =
-            self.enter(Some(caller), op, payload, terms, Some(Origin { journaled, done_in, attempts }));
+            self.enter(Some(caller), op, payload, terms, Origin::Journal { journaled, done_in, attempts });
         submitted
     }
 
@@ -483,21 +532,14 @@ impl Session {
         let op = Op::View(view);
         let (caller, mut submitted) = Submitted::new(&op);
         (_, submitted.order) =
-            self.take(state, now_ms, (Some(caller), op, Bytes::new()), self.context.terms(), None, actions);
+            self.take(state, now_ms, (Some(caller), op, Bytes::new()), self.context.terms(), Origin::Plain, actions);
         submitted
     }
 
-    fn enter(
-        &self,
-        waiter: Option<Caller>,
-        op: Op,
-        payload: Bytes,
-        terms: Terms,
-        adopted: Option<Origin>,
-    ) -> (bool, u64) {
+    fn enter(&self, waiter: Option<Caller>, op: Op, payload: Bytes, terms: Terms, origin: Origin) -> (bool, u64) {
         self.act(|state, now_ms, actions| {
             let terms = self.checked(state, &op, terms);
-            self.take(state, now_ms, (waiter, op, payload), terms, adopted, actions)
+            self.take(state, now_ms, (waiter, op, payload), terms, origin, actions)
         })
     }
 
@@ -525,7 +567,7 @@ impl Session {
         now_ms: u64,
         (waiter, op, payload): (Option<Caller>, Op, Bytes),
         Terms { time, only_in, local, known }: Terms,
-        adopted: Option<Origin>,
+        origin: Origin,
         actions: &mut Vec<Action<Caller>>,
     ) -> (bool, u64) {
         let (local, under) = (local.is_some(), local.map_or(Vec::new(), |own| own.under));
@@ -536,11 +578,16 @@ impl Session {
         }
         let now = state.core.known();
         let known = known.unwrap_or(now);
-        let done_in = adopted.as_ref().and_then(|origin| origin.done_in);
-        let journaled = adopted.as_ref().map(|origin| origin.journaled).or_else(|| {
-            let journal = self.retention.journal().filter(|_| outlives_session);
-            journal.and_then(|journal| journal.request(&op, &payload, time, only_in, known.seen))
-        });
+        let (is_provisional, is_accepted) = (matches!(origin, Origin::Provisional), matches!(origin, Origin::Accepted));
+        let (journaled, done_in, attempts) = match origin {
+            Origin::Journal { journaled, done_in, attempts } => (Some(journaled), done_in, attempts),
+            _ => {
+                let journal = self.retention.journal().filter(|_| outlives_session);
+                let bound_to = if is_provisional { Some(PROVISIONAL) } else { only_in };
+                let journaled = journal.and_then(|journal| journal.request(&op, &payload, time, bound_to, known.seen));
+                (journaled, None, Attempts::default())
+            }
+        };
         #[cfg(feature = "simulation")]
         {
             let is_bound = only_in.is_some();
@@ -552,13 +599,14 @@ impl Session {
             time,
             journaled,
             only_in,
-            answered: local,
+            answered: local || is_accepted,
+            is_provisional,
             local,
             under,
             seen: known.seen,
             of_earlier: known.session != now.session,
             done_in,
-            attempts: adopted.map(|origin| origin.attempts).unwrap_or_default(),
+            attempts,
             ..Entry::own(op, now_ms)
         };
         let order = state.core.submit(now_ms, entry, actions);
@@ -658,10 +706,8 @@ impl Session {
         {
             self.replay_failed(&entry, error);
         }
-        #[cfg(feature = "simulation")]
         if is_settled && entry.only_in == Some(NO_SESSION) {
-            let (time, op) = (entry.time, &entry.op);
-            proto::simulation::seen(&proto::simulation::Seen::Entered { time, op, is_bound: true, is_local: false });
+            note_withdrawn(entry.time, &entry.op);
         }
         match &result {
             Ok(Reply { outcome: Outcome::Entry(attr), .. })
@@ -741,6 +787,18 @@ impl Session {
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }
+}
+
+/// A timeout does not cancel a write.
+fn is_withdrawable(op: &Op) -> bool {
+    op.outlives_session() && written_file(op).is_none()
+}
+
+/// Tells the simulator's checks that a change need not reach the server.
+#[cfg_attr(not(feature = "simulation"), expect(unused_variables))]
+pub fn note_withdrawn(time: Time, op: &Op) {
+    #[cfg(feature = "simulation")]
+    proto::simulation::seen(&proto::simulation::Seen::Entered { time, op, is_bound: true, is_local: false });
 }
 
 impl State {

@@ -21,7 +21,6 @@ pub use cache::{CachedEntry, Found, Known, Xattrs, covering};
 pub use content::{Mapped, content_view};
 pub use large::Look;
 pub use listing::{PAGE_ENTRIES, Page, page_view};
-pub use local::Done;
 pub use plans::{RoomToMake, Written};
 pub use stamps::Life;
 

@@ -25,6 +25,7 @@ mod scan;
 mod showing;
 mod statfs;
 mod sync;
+mod truncate;
 mod unsent;
 mod warm;
 mod watch;

@@ -218,6 +218,16 @@ impl Volumes {
         all
     }
 
+    /// [`Client::failed_calls`] of the home and of all shares, including closed ones.
+    pub fn failed_calls(&self) -> Vec<String> {
+        let mut all = self.root.client().failed_calls();
+        for share in self.shares().iter().filter(|share| share.namespace != self.root.client().namespace()) {
+            let path = String::from_utf8_lossy(&share_path(share)).into_owned();
+            all.extend(self.home().failed_calls_in(share.namespace).iter().map(|call| format!("{call} in {path:?}")));
+        }
+        all
+    }
+
     /// The open shares, for `kfs status`.
     pub fn status(&self) -> serde_json::Value {
         let status = |fs: &Fs| json!({ "path": self.path(fs), "access": fs.client().role().to_string(), "client": fs.client().status() });

@@ -1,11 +1,12 @@
 //! Replays the journals of earlier clients, and uploads chunks again that the log may have lost.
 
+use super::failed_calls::{Effect, FailedCalls};
 use crate::client::context::ClientContext;
 use crate::client::core::attempts::Fate;
 use crate::client::core::{Core, content};
 use crate::client::journal::{Adopted, AdoptedEntry, Journal, Turn};
-use crate::client::retention::{EARLIER_WRITE_LOST, LOCK_LOST, Retention};
-use crate::client::session::Session;
+use crate::client::retention::{EARLIER_WRITE_LOST, LOCK_LOST, PROVISIONAL, Retention};
+use crate::client::session::{Session, note_withdrawn};
 use crate::client::transfer::Uploader;
 use crate::client::types::{CallError, ConnectError};
 use proto::message::{Answer, Ended, FeedRequest, Op};
@@ -25,6 +26,7 @@ pub struct Replayer {
     pub session: Arc<Session>,
     pub retention: Arc<Retention>,
     pub uploader: Arc<Uploader>,
+    pub failed_calls: Arc<FailedCalls>,
 }
 
 impl Replayer {
@@ -90,6 +92,10 @@ impl Replayer {
     /// Retains an adopted change or saves it as a conflict. Returns it if it is to be sent instead.
     fn settle_adopted(&self, journal: &Journal, entry: AdoptedEntry, ended: &[Ended]) -> Option<AdoptedEntry> {
         let fate = Fate::of(entry.attempts().iter().filter(|_| !planted(Bug::JournalResendsAll)), ended);
+        if entry.only_in == Some(PROVISIONAL) && !entry.is_refused {
+            self.settle_provisional(journal, entry, fate, ended);
+            return None;
+        }
         let is_new_epoch =
             entry.seen.map(|seen| seen.epoch) != self.session.inspect(Core::known).seen.map(|seen| seen.epoch);
         let why = match fate {
@@ -108,6 +114,28 @@ impl Replayer {
         };
         self.retention.queue_conflict(journal, entry.journaled, &entry.op, why);
         None
+    }
+
+    /// The earlier mount ended before the reply to this change, so its caller got an error and it is not sent.
+    fn settle_provisional(&self, journal: &Journal, entry: AdoptedEntry, fate: Fate<'_>, ended: &[Ended]) {
+        let is_known = |session| ended.iter().any(|ended| ended.session == session && ended.known);
+        // After a power cut, the journal may lack the notes that the change was sent and acknowledged.
+        let has_notes = entry.may_lack_notes_of.is_none();
+        let effect = match fate {
+            Fate::Executed(Some(answer)) if answer.refusal().is_some() => Effect::Withdrawn,
+            Fate::Executed(Some(_)) if has_notes => Effect::Applied,
+            Fate::NotExecuted if has_notes && entry.attempts().sessions().all(is_known) => Effect::Withdrawn,
+            _ => Effect::Unknown,
+        };
+        self.failed_calls.add(self.context.identity.namespace, journal.describe(entry.journaled, &entry.op), effect);
+        if matches!(fate, Fate::Executed(_)) && effect != Effect::Withdrawn {
+            // Later changes may depend on it.
+            journal.acknowledged(entry.journaled, None);
+            self.session.retain_adopted(journal, entry);
+        } else {
+            note_withdrawn(entry.time, &entry.op);
+            journal.done(entry.journaled);
+        }
     }
 
     /// Uploads the request's journaled chunks again, because they may never have reached the log.

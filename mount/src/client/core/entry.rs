@@ -62,6 +62,12 @@ pub(crate) struct Entry<W> {
     pub attempts: Attempts,
     /// A server had acknowledged it before.
     pub is_replay: bool,
+    /// Its caller waits for the reply. Until that comes, the next mount must not send it.
+    pub is_provisional: bool,
+    /// Its caller got an error, so it is never sent again.
+    pub is_withdrawn: bool,
+    /// The order at its submission, by which its caller knows it. A retry changes `order`.
+    pub first_order: u64,
     /// Chunks that this client cannot upload again, as in a restore. The server decides whether they still exist.
     pub uncopied: BTreeSet<ChunkName>,
     /// Rises with each request entered; the log has them in this order.
@@ -91,6 +97,9 @@ impl<W> Entry<W> {
             done_in: None,
             attempts: Attempts::default(),
             is_replay: false,
+            is_provisional: false,
+            is_withdrawn: false,
+            first_order: 0,
             uncopied: Default::default(),
             order: 0,
             entered_ms: now_ms,
@@ -145,6 +154,11 @@ impl<W> Entry<W> {
     /// Whether it is a change that may meet what others are delegated, and keep later ones behind it.
     pub(super) fn may_be_parked(&self) -> bool {
         !self.local && self.op.named().next().is_some()
+    }
+
+    /// Whether the caches already show this change, and apply it over the replies that precede it.
+    pub(super) fn is_overlaid(&self) -> bool {
+        self.local || self.answered && !self.of_earlier
     }
 
     /// Whether the core retains this request once it is acknowledged with `outcome`.

@@ -47,6 +47,13 @@ impl<W: Waiter> Parked<W> {
         self.requests.remove(&number)
     }
 
+    /// Marks a change as withdrawn, and returns the number with which to cancel it.
+    pub fn withdraw(&mut self, first_order: u64) -> Option<RequestNo> {
+        let (number, entry) = self.requests.iter_mut().find(|(_, entry)| entry.first_order == first_order)?;
+        entry.is_withdrawn = true;
+        Some(*number)
+    }
+
     pub fn take(&mut self) -> BTreeMap<RequestNo, Entry<W>> {
         std::mem::take(&mut self.requests)
     }

@@ -42,6 +42,9 @@ impl<W: Waiter> Core<W> {
         if let Ok(Outcome::Gap { expected }) = answer.result {
             return self.window.fill_gap(now_ms, expected, out);
         }
+        if answer.result == Err(Refusal::NumberReused) && self.window.resend_original(now_ms, number, out) {
+            return;
+        }
         if answer.result == Err(Refusal::NotDelegated) {
             // What was answered under a delegation came too late. All of it is entered again, as what nobody has been
             // told of, in a session that has been delegated nothing.
@@ -72,7 +75,13 @@ impl<W: Waiter> Core<W> {
                 self.locks.reclaimed(&entry, &answer, &payload, out);
                 self.reclaim_next(now_ms, out);
             }
-            Ok(Outcome::Waiting) => self.parked.insert(self.session(), number, entry),
+            Ok(Outcome::Waiting) => {
+                let is_withdrawn = entry.is_withdrawn;
+                self.parked.insert(self.session(), number, entry);
+                if is_withdrawn {
+                    self.cancel(now_ms, number, out);
+                }
+            }
             Err(Refusal::Again) => self.queue.retry(entry, self.session(), out),
             Err(Refusal::NotUnderstood) if entry.extension.as_deref() == Some(&Extension::NoRecall) => {
                 self.no_recall.refused(now_ms);

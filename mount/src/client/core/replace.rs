@@ -127,6 +127,10 @@ impl<W: Waiter> Core<W> {
                     let lost = |entry| Action::Done { entry, result: Err(CallError::SessionLost) };
                     out.extend(entry.apart().map(lost));
                 }
+                // The server has forgotten the session, and with it whether the change was executed.
+                _ if entry.is_withdrawn && !fate.is_some_and(|fate| fate.known) => {
+                    out.push(Action::Done { entry, result: Err(CallError::SessionLost) });
+                }
                 _ if self.locks.is_lost(&entry, self.session()) => {
                     out.push(Action::Done { entry, result: Err(CallError::SessionLost) });
                 }

@@ -16,6 +16,7 @@ impl<W: Waiter> Core<W> {
     /// view's comes with its answer.
     pub(crate) fn submit(&mut self, now_ms: u64, mut entry: Entry<W>, out: &mut Vec<Action<W>>) -> u64 {
         entry.order = self.queue.next_order();
+        entry.first_order = entry.order;
         if let Some(mark) = self.pinned.filter(|_| !matches!(entry.op, Op::Session(_))) {
             entry.extension.get_or_insert_with(|| Box::new(Extension::At { mark, cache: true }));
         }
@@ -114,8 +115,7 @@ impl<W: Waiter> Core<W> {
                 return out.push(Action::WantContent);
             }
             let Some(entry) = self.queue.pop() else { return };
-            // Sending it would only delay others.
-            if entry.is_moot() {
+            if entry.is_moot() || entry.is_withdrawn {
                 out.push(Action::Done { entry, result: Err(CallError::Interrupted) });
             } else if self.locks.is_lost(&entry, self.session()) {
                 out.push(Action::Done { entry, result: Err(CallError::SessionLost) });

@@ -1,6 +1,7 @@
 //! Owns the session's request numbers and the requests in flight.
 //!
-//! * A number's record is sealed once, and the same bytes are resent until the server replies.
+//! * A number's record is sealed once, and the same bytes are resent until the server replies. Only a withdrawn change
+//!   gets a second record, its filler.
 //! * The reply to a change is held while the reply to an earlier, locally completed change is missing. Otherwise the
 //!   caches would apply that earlier reply over newer state. [`MAX_AHEAD`] bounds the held replies.
 
@@ -17,9 +18,9 @@ use super::{Action, Entry, Seal, SessionLimits};
 use crate::client::types::CallError;
 use acks::Acks;
 use bytes::Bytes;
-use flight::{Append, Flight, Flights};
-use proto::message::{Answer, Envelope, Op, SessionOp};
-use proto::{Position, RequestNo, SessionId};
+use flight::{Append, Filler, Flight, Flights};
+use proto::message::{Acked, Answer, Envelope, Op, Request, SessionOp, Then};
+use proto::{Position, RequestNo, SessionId, Time};
 use std::collections::BTreeMap;
 
 /// A gap is filled at most this often, because the replies to all requests behind a lost one report it.
@@ -125,9 +126,28 @@ impl<W> Window<W> {
             sends: 1,
             append: Append::Queued,
             overtaken: false,
+            filler: None,
         };
         self.flight.insert(number, flight);
         order
+    }
+
+    /// Marks a change as withdrawn. Returns whether it is in flight without the log's acknowledgement.
+    pub fn withdraw(&mut self, first_order: u64, seal: Option<&mut dyn Seal>) -> bool {
+        let found = self.flight.range_mut(..).find(|(_, flight)| flight.entry.first_order == first_order);
+        let Some((number, flight)) = found else { return false };
+        flight.entry.is_withdrawn = true;
+        let filler = filler(Acked { floor: self.acks.floor(), also: Vec::new() });
+        flight.filler = seal.and_then(|seal| seal.request(*number, &filler, &[]).ok()).map(Filler::Ready);
+        !matches!(flight.append, Append::Done { .. })
+    }
+
+    /// The server has admitted a withdrawn change before its filler, and repeats the reply only for the original record.
+    /// Returns whether this number has a filler.
+    pub fn resend_original(&mut self, now_ms: u64, number: RequestNo, out: &mut Vec<Action<W>>) -> bool {
+        let has_filler = self.flight.restore_original(number);
+        self.flight.send_again(now_ms, number..=number, |_, _| has_filler, out);
+        has_filler
     }
 
     /// Records the result of an append. Returns the order of a caller's request that its first append has stored.
@@ -165,8 +185,7 @@ impl<W> Window<W> {
     pub fn overtakes_change(&mut self, number: RequestNo) -> bool {
         let mut first = false;
         for (_, flight) in self.flight.range_mut(..number) {
-            // What was answered under a delegation is known here.
-            if flight.entry.op.outlives_session() && !flight.entry.local && !flight.overtaken {
+            if flight.entry.op.outlives_session() && !flight.entry.is_overlaid() && !flight.overtaken {
                 flight.overtaken = true;
                 first = true;
             }
@@ -304,8 +323,15 @@ impl<W> Window<W> {
     }
 
     fn is_behind_local(&self, number: RequestNo) -> bool {
-        self.flight.range(..number).any(|(_, flight)| flight.entry.local)
+        self.flight.range(..number).any(|(_, flight)| flight.entry.is_overlaid())
     }
+}
+
+/// A request that only uses up its number. Servers of all versions refuse a batch of renewals as `Invalid`. They remember
+/// a refusal, so a later session or mount also learns that the change was not executed.
+fn filler(acked: Acked) -> Request {
+    let (time, op) = (Time::default(), Op::Session(SessionOp::Renew));
+    Request { then: vec![Then { time, op: op.clone(), payload_bytes: 0 }], ..Request::bare(acked, time, op) }
 }
 
 #[cfg(test)]

@@ -22,6 +22,11 @@ impl Client {
         Duration::from_millis(since_ms.map_or(0, |since_ms| monotonic_ms().saturating_sub(since_ms)))
     }
 
+    /// The time since the server's last reply or notification.
+    pub(crate) fn since_heard(&self) -> Duration {
+        Duration::from_millis(monotonic_ms().saturating_sub(self.inner.session.inspect(Core::heard_ms)))
+    }
+
     /// Whether the server has refused the last login.
     pub(crate) fn is_login_refused(&self) -> bool {
         self.inner.context.is_login_refused()

@@ -3,7 +3,7 @@
 //! * Looking, submitting and bringing the cache up to date are one step under the cache's lock, so that what one program
 //!   was told is what the next one finds.
 //! * What is answered takes effect before the word that gives the place back; where it might not, the server is asked. It stands in
-//!   the journal; where it does not, the program waits for the server after all.
+//!   the journal; where it does not fit, the server is asked too. Only the truncation of an open needs neither.
 //! * One task takes the server's answers, in the order of the requests, where they are read. One that is not a yes (the
 //!   delegation had ended, and others have changed something) costs what is known of the places concerned; what was
 //!   asked for is set aside in the journal's `conflicts/`.
@@ -15,7 +15,7 @@ use super::pending::{Effect, Target, Touched};
 use crate::client::{CallError, Own, Patience, Reply, Room, Submitted, Terms};
 use crate::error::FsError;
 use crate::fs::context::{ExtentMap, Failures, Told};
-use proto::message::{Attr, Cursor, LockOp, Op, Outcome, Refusal};
+use proto::message::{Attr, AttrChange, Cursor, LockOp, Op, Outcome, Refusal, Upload};
 use proto::planted::{Bug, planted};
 use proto::{Ino, Name, Position, SessionId, Time, inline};
 use std::collections::{BTreeMap, VecDeque};
@@ -23,7 +23,7 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::Poll;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// Changes that are answered here and not answered for by the server.
 const UNDER_WAY: usize = 2048;
@@ -110,26 +110,7 @@ struct Sent {
     on_refused: Option<OnRefused>,
     touched: Touched,
     reshaped: Option<Reshaped>,
-    /// Whoever waits because it may not be told yet.
-    waits: Option<oneshot::Sender<Result<(), FsError>>>,
     slot: OwnedSemaphorePermit,
-}
-
-/// A change that has been answered here.
-pub struct Done<T> {
-    value: T,
-    /// It may not be told yet: the server's answer is waited for.
-    answer: Option<oneshot::Receiver<Result<(), FsError>>>,
-}
-
-impl<T> Done<T> {
-    /// When the change cannot be lost by a crash of this mount any more, and others find it.
-    pub async fn safe(self, patience: &Patience) -> Result<T, FsError> {
-        if let Some(answer) = self.answer {
-            patience.wait(answer).await?.map_err(|_| FsError::WrongAnswer { op: "change" })??;
-        }
-        Ok(self.value)
-    }
 }
 
 /// A change that may be answered here: what is sent, what it does to what is known, and what whoever asked is told.
@@ -209,6 +190,12 @@ impl Locals {
         }
     }
 
+    /// Call it under the cache's lock, so that the task has the changes in their order.
+    fn add(&self, sent: Sent) {
+        self.progress.send_modify(|progress| progress.begin(sent.submitted.order(), sent.reshaped.as_ref()));
+        self.sent().sent.push_back(sent);
+    }
+
     /// Locked behind the cache.
     fn sent(&self) -> MutexGuard<'_, Unanswered> {
         // The queue is whole after each step.
@@ -222,7 +209,7 @@ async fn take_answers(meta: Weak<Meta>) {
     // The first poll runs in the caller of `locally`, which may hold a mutex that an `OnRefused` takes.
     let mut is_in_caller = true;
     loop {
-        let Sent { submitted, is_lock, on_refused, touched, reshaped, waits, slot } = {
+        let Sent { submitted, is_lock, on_refused, touched, reshaped, slot } = {
             let Some(meta) = meta.upgrade() else { return };
             let mut unanswered = meta.locals.sent();
             let Some(sent) = unanswered.sent.pop_front() else {
@@ -239,34 +226,18 @@ async fn take_answers(meta: Weak<Meta>) {
                 on_refused(error);
             }
         };
-        let result = match answer {
+        match answer {
             // It was applied in a session that has ended, and that is all there is to learn.
-            Ok(Reply { outcome: Outcome::Done, .. }) => {
-                meta.cache.unsettle(order, &touched);
-                Ok(())
-            }
-            Ok(reply) => {
-                meta.settle(order, &reply, &touched, reshaped.as_ref());
-                Ok(())
-            }
-            Err(error) if is_lock => {
-                report(&error);
-                Err(error.into())
-            }
+            Ok(Reply { outcome: Outcome::Done, .. }) => meta.cache.unsettle(order, &touched),
+            Ok(reply) => meta.settle(order, &reply, &touched, reshaped.as_ref()),
+            Err(error) if is_lock => report(&error),
             Err(error) => {
                 tracing::warn!("a change that completed locally failed on the server: {error}");
-                if waits.is_none() {
-                    meta.locals.refused(&touched, &error);
-                    meta.context.losses().record(error.clone().into());
-                    report(&error);
-                }
+                meta.locals.refused(&touched, &error);
+                meta.context.losses().record(error.clone().into());
+                report(&error);
                 meta.cache.unsettle(order, &touched);
-                Err(error.into())
             }
-        };
-        if let Some(waits) = waits {
-            // Whoever has given up does not look.
-            let _ = waits.send(result);
         }
         drop(slot);
         meta.locals.progress.send_modify(|progress| progress.end(order, reshaped.as_ref()));
@@ -355,7 +326,7 @@ impl Meta {
     pub(super) fn locally<T>(
         self: &Arc<Self>,
         plan: impl FnOnce(&mut Local<'_>, Time) -> Option<Result<Plan<T>, Refusal>>,
-    ) -> Option<Result<Done<T>, FsError>> {
+    ) -> Option<Result<T, FsError>> {
         if !self.context.client().may_answer() {
             return None;
         }
@@ -386,26 +357,46 @@ impl Meta {
             for (ino, effect) in inodes {
                 local.changed(order, ino, effect);
             }
-            let (waits, answer) = match submitted.may_answer() {
-                true => (None, None),
-                false => {
-                    let (waits, answer) = oneshot::channel();
-                    (Some(waits), Some(answer))
-                }
-            };
-            // Under the lock, so that the task has them in their order.
-            self.locals.progress.send_modify(|progress| progress.begin(order, reshaped.as_ref()));
-            self.locals.sent().sent.push_back(Sent {
-                submitted,
-                is_lock: only_in.is_some(),
-                on_refused,
-                touched,
-                reshaped,
-                waits,
-                slot,
-            });
-            Some(Ok(Done { value, answer }))
+            self.locals.add(Sent { submitted, is_lock: only_in.is_some(), on_refused, touched, reshaped, slot });
+            Some(Ok(value))
         });
+        self.start_taking_answers();
+        done
+    }
+
+    /// Empties a file without a delegation and without waiting for the reply, as a write does. `change` has size 0.
+    /// Returns the new attributes and the request's order.
+    pub async fn empty_undelegated(
+        self: &Arc<Self>,
+        ino: Ino,
+        change: AttrChange,
+        locked_in: Option<SessionId>,
+        on_refused: OnRefused,
+        patience: &Patience,
+    ) -> Result<(Attr, u64), FsError> {
+        let client = self.context.client();
+        let mut attr = self.attr_once(ino, patience).await?;
+        let slot = client.wait(self.locals.slots.clone().acquire_owned(), patience).await?;
+        let slot = slot.map_err(|_| CallError::Closed)?;
+        let order = self.cache.locally(self.context.promises(), |local| {
+            let time = client.now();
+            let terms = Terms { time, only_in: locked_in, local: None, known: None };
+            let submitted = client.submit_accepted(terms, Op::Upload(Upload::Setattr { ino, change: change.clone() }));
+            let order = submitted.order();
+            for effect in [Effect::Resized { size: 0, allocated: 0, time }, Effect::Set { change, time }] {
+                effect.apply(&mut attr);
+                local.changed_undelegated(order, ino, effect);
+            }
+            let touched = Touched { inodes: vec![ino], names: Vec::new() };
+            let reshaped = Some(Reshaped { ino, how: How::Cut(0) });
+            self.locals.add(Sent { submitted, is_lock: false, on_refused: Some(on_refused), touched, reshaped, slot });
+            order
+        });
+        self.start_taking_answers();
+        Ok((attr, order))
+    }
+
+    fn start_taking_answers(self: &Arc<Self>) {
         let begins = {
             let mut unanswered = self.locals.sent();
             !unanswered.sent.is_empty() && !std::mem::replace(&mut unanswered.answering, true)
@@ -413,7 +404,6 @@ impl Meta {
         if begins {
             inline::start(self.context.runtime(), take_answers(Arc::downgrade(self)));
         }
-        done
     }
 
     /// A change that was answered here has taken effect.
@@ -451,17 +441,17 @@ impl Meta {
         on_refused: impl FnOnce(&CallError) + Send + 'static,
         decide: impl FnOnce(Position) -> Option<Result<(SessionId, T), Refusal>>,
     ) -> Option<Result<T, FsError>> {
-        let done = self.locally(|local, _| {
+        self.locally(|local, _| {
             let decided = decide(local.version(ino)?)?;
             Some(decided.map(|(session, value)| Plan::lock(session, op, value, on_refused)))
-        })?;
-        Some(done.map(|done| done.value))
+        })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::sync::oneshot;
 
     #[tokio::test]
     async fn an_immediate_refusal_is_handled_after_the_caller_unlocks() {

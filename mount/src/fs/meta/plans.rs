@@ -5,7 +5,7 @@
 
 use super::Meta;
 use super::cache::{Found, Local};
-use super::local::{Done, How, OnRefused, Plan, Reshaped};
+use super::local::{How, OnRefused, Plan, Reshaped};
 use super::pending::Effect;
 use crate::client::{CallError, Client, Room};
 use crate::error::FsError;
@@ -66,7 +66,7 @@ impl Meta {
         name: &Name,
         new: &NewInode,
         room: &mut RoomToMake,
-    ) -> Option<Result<Done<Attr>, FsError>> {
+    ) -> Option<Result<Attr, FsError>> {
         self.locally(|local, time| {
             let parent = local.dir(dir)?;
             match local.lookup(dir, name)? {
@@ -97,7 +97,7 @@ impl Meta {
         dir: Ino,
         name: &Name,
         written: Option<Time>,
-    ) -> Option<Result<Done<Attr>, FsError>> {
+    ) -> Option<Result<Attr, FsError>> {
         self.locally(|local, time| {
             local.dir(dir)?;
             let (mut attr, mut inodes) = with_written(local, ino, written)?;
@@ -122,7 +122,7 @@ impl Meta {
         })
     }
 
-    pub fn remove_locally(self: &Arc<Self>, delete: &Delete, written: Written) -> Option<Result<Done<()>, FsError>> {
+    pub fn remove_locally(self: &Arc<Self>, delete: &Delete, written: Written) -> Option<Result<(), FsError>> {
         let (Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }) = delete;
         let (dir, is_rmdir) = (*dir, matches!(delete, Delete::Rmdir { .. }));
         self.locally(|local, time| {
@@ -163,7 +163,7 @@ impl Meta {
         (to_dir, to): (Ino, &Name),
         how: RenameHow,
         written: [Written; 2],
-    ) -> Option<Result<Done<()>, FsError>> {
+    ) -> Option<Result<(), FsError>> {
         self.locally(|local, time| {
             local.dir(from_dir)?;
             local.dir(to_dir)?;
@@ -225,7 +225,7 @@ impl Meta {
         (to, to_offset): (Ino, u64),
         len: u64,
         on_refused: impl FnOnce(&CallError) + Send + 'static,
-    ) -> Option<Result<Done<u64>, FsError>> {
+    ) -> Option<Result<u64, FsError>> {
         // Under a quota room would have to be reserved for it.
         if from == to || self.context.client().is_limited(Resource::Bytes) {
             return None;
@@ -257,7 +257,7 @@ impl Meta {
         change: &AttrChange,
         written: Option<Time>,
         on_refused: impl FnOnce(&CallError) + Send + 'static,
-    ) -> Option<Result<Done<Attr>, FsError>> {
+    ) -> Option<Result<Attr, FsError>> {
         self.locally(|local, time| {
             let (mut attr, mut inodes) = with_written(local, ino, written)?;
             let mut effects = Vec::new();
@@ -292,7 +292,7 @@ impl Meta {
         value: Option<(&[u8], XattrHow)>,
         upload: &Upload,
         written: Option<Time>,
-    ) -> Option<Result<Done<()>, FsError>> {
+    ) -> Option<Result<(), FsError>> {
         self.change_locally(ino, written, |local, attr, time| {
             let mut xattrs = local.xattrs(&attr)?.to_vec();
             let old_bytes = stored_bytes(&xattrs);
@@ -325,7 +325,7 @@ impl Meta {
         acl: Option<&Acl>,
         clear_setgid: bool,
         written: Option<Time>,
-    ) -> Option<Result<Done<()>, FsError>> {
+    ) -> Option<Result<(), FsError>> {
         self.change_locally(ino, written, |_, attr, time| {
             match (attr.kind, which) {
                 (FileKind::Symlink, _) => return Some(Err(Refusal::Invalid)),
@@ -346,7 +346,7 @@ impl Meta {
         ino: Ino,
         written: Option<Time>,
         plan: impl FnOnce(&mut Local<'_>, Attr, Time) -> Option<Result<(Upload, Effect, Option<Room>), Refusal>>,
-    ) -> Option<Result<Done<()>, FsError>> {
+    ) -> Option<Result<(), FsError>> {
         self.locally(|local, time| {
             let (attr, mut inodes) = with_written(local, ino, written)?;
             let (upload, effect, room) = match plan(local, attr, time)? {

@@ -13,7 +13,7 @@ use proto::message::{
     Upload,
 };
 use proto::planted::{Bug, planted};
-use proto::{Ino, Name, SessionId};
+use proto::{Ino, Name, Position, SessionId};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -146,7 +146,12 @@ impl Meta {
         upload: Upload,
         patience: &Patience,
     ) -> Result<(), FsError> {
-        let (reply, _changing) = self.change(Op::Upload(upload), patience).await?;
+        let result = self.change(Op::Upload(upload), patience).await;
+        if result.is_err() {
+            // An attempt to complete the change locally may have cached the new value.
+            self.cache.learn_from(self.context.promises(), Position::default(), 0, &[], &[], |l| l.xattrs_changed(ino));
+        }
+        let (reply, _changing) = result?;
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "setxattr" }) };
         self.cache.learn(self.context.promises(), &reply, |l| {
             l.attr(attr);
@@ -221,9 +226,9 @@ impl Meta {
         locked_in: Option<SessionId>,
         patience: &Patience,
     ) -> Result<(Reply, Changing), FsError> {
-        let changing = Changing::begin(self, &op);
-        let terms = Terms { time: self.context.client().now(), only_in: locked_in, local: None, known: None };
-        self.await_change(self.context.client().submit_with(terms, op, room), changing, patience).await
+        let client = self.context.client();
+        let terms = || Terms { time: client.now(), only_in: locked_in, local: None, known: None };
+        self.await_change(op, |op| client.submit_awaited(terms(), op, room), patience).await
     }
 
     /// [`Meta::change`] with a modifier of machine version 2.
@@ -233,34 +238,42 @@ impl Meta {
         modifier: Extension,
         patience: &Patience,
     ) -> Result<(Reply, Changing), FsError> {
-        let op = Op::Upload(upload);
-        let changing = Changing::begin(self, &op);
-        self.await_change(self.context.client().submit_modified(op, modifier), changing, patience).await
+        self.await_change(Op::Upload(upload), |op| self.context.client().submit_modified(op, modifier), patience).await
     }
 
+    /// After an error, the change is either withdrawn or reported as a failed call.
     async fn await_change(
-        &self,
-        mut submitted: Submitted,
-        changing: Changing,
+        self: &Arc<Self>,
+        op: Op,
+        submit: impl FnOnce(Op) -> Submitted,
         patience: &Patience,
     ) -> Result<(Reply, Changing), FsError> {
-        self.context.client().somebody_waits();
-        match self.context.client().wait(&mut submitted, patience).await {
+        let client = self.context.client();
+        client.wait_until_online(patience).await?;
+        let changing = Changing::begin(self, &op);
+        let mut submitted = submit(op.clone());
+        client.somebody_waits();
+        match client.wait(&mut submitted, patience).await {
             Ok(answer) => {
+                if answer.is_err() {
+                    client.report_failed_call(&op, &answer);
+                }
                 let answer = answer?;
                 // What was answered here before it is taken in before it: some answers say only what they have changed.
                 if let Err(error) = self.settled(answer.order, patience).await {
                     changing.given_up();
                     changing.came_late(Some(&answer));
+                    client.report_failed_call(&op, &Ok(answer));
                     return Err(error);
                 }
                 Ok((answer, changing))
             }
             Err(error) => {
-                // It may still take effect, at any moment.
+                // If Kafka has it, it may still take effect at any moment.
                 changing.given_up();
+                let late_reply = client.withdraw(&op, submitted);
                 proto::task::spawn_on(self.context.runtime(), async move {
-                    changing.came_late(submitted.await.ok().as_ref());
+                    changing.came_late(late_reply.await.as_ref());
                     drop(changing);
                 });
                 Err(error.into())

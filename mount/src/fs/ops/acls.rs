@@ -94,7 +94,7 @@ impl Fs {
         if let Some(done) =
             volume.meta().set_acl_locally(ino, which, acl.as_ref(), clear_setgid, volume.writer().when_written(ino))
         {
-            return done?.safe(patience).await;
+            return done;
         }
         volume.meta().set_acl_remotely(ino, which, acl, clear_setgid, patience).await
     }

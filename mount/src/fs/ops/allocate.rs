@@ -70,12 +70,7 @@ impl Fs {
                 volume.writer().refusal_handler(ino),
             )
         {
-            let safe = done?.safe(patience).await;
-            if safe.is_err() {
-                // It is copied none the less, and the kernel keeps what was there.
-                self.inner.kernel.inval_pages(ino);
-            }
-            return safe;
+            return done;
         }
         for handle in [&source, &target] {
             volume.writer().all_answered(handle.file(), patience).await?;

@@ -106,12 +106,7 @@ impl Fs {
         }
         volume.meta().one_more(patience).await?;
         if let Some(done) = volume.writer().setattr_locally(ino, &change) {
-            let safe = done?.safe(patience).await;
-            if size.is_some() && safe.is_err() {
-                // It is cut none the less, and the kernel keeps what was there.
-                self.inner.kernel.inval_pages(ino);
-            }
-            return Ok(self.stat(&safe?));
+            return Ok(self.stat(&done?));
         }
         let locked_in = size.and_then(|_| volume.writer().locked_in(ino));
         let (attr, _changing) = volume.meta().set_remotely(ino, change, locked_in, patience).await?;
@@ -134,7 +129,7 @@ impl Fs {
         volume.writer().touch_dirty(&file).then(|| self.stat(&attr))
     }
 
-    fn stored_change(&self, set: &SetAttr) -> Result<AttrChange, FsError> {
+    pub(super) fn stored_change(&self, set: &SetAttr) -> Result<AttrChange, FsError> {
         let now = self.client().now();
         let time = |time| match time {
             SetTime::Now => now,

@@ -143,12 +143,12 @@ impl Fs {
         let note_name = |attr: &Attr| volume.client().names().note(dir, name.as_bytes(), attr.ino, attr.kind);
         let (mut room, mut has_asked) = (RoomToMake::NotLookedFor, false);
         if let Some(done) = volume.meta().make_locally(dir, &name, &new, &mut room) {
-            return done?.safe(patience).await.inspect(note_name);
+            return done.inspect(note_name);
         }
         if matches!(room, RoomToMake::Missing) {
             (room, has_asked) = (self.room_to_make(dir, patience).await?, true);
             if let Some(done) = volume.meta().make_locally(dir, &name, &new, &mut room) {
-                return done?.safe(patience).await.inspect(note_name);
+                return done.inspect(note_name);
             }
         }
         self.make_there(dir, &name, new, (room, has_asked), patience).await.inspect(note_name)
@@ -222,7 +222,7 @@ impl Fs {
         volume.writer().before_publishing_name(dir, name, patience).await?;
         volume.meta().one_more(patience).await?;
         if let Some(done) = volume.meta().remove_locally(&delete, volume.writer().when_named_written(dir, name)) {
-            return done?.safe(patience).await;
+            return done;
         }
         volume.meta().remove_remotely(dir, name, delete, patience).await
     }
@@ -236,7 +236,7 @@ impl Fs {
         volume.writer().before_publishing(ino, patience).await?;
         volume.meta().one_more(patience).await?;
         if let Some(done) = volume.meta().link_locally(ino, dir, &name, volume.writer().when_written(ino)) {
-            let attr = done?.safe(patience).await?;
+            let attr = done?;
             return Ok(self.stat(&attr));
         }
         let (attr, _changing) = volume.meta().link_remotely(ino, dir, &name, false, patience).await?;
@@ -260,7 +260,7 @@ impl Fs {
         let written =
             [volume.writer().when_named_written(from_dir, &from), volume.writer().when_named_written(to_dir, &to)];
         if let Some(done) = volume.meta().rename_locally((from_dir, &from), (to_dir, &to), how, written) {
-            done?.safe(patience).await?;
+            done?;
             self.moved((from_dir, &from), (to_dir, &to), how);
             return Ok(());
         }

@@ -98,11 +98,12 @@ impl Fs {
         let own = found.filter(|(stat, _)| is_ordinary(stat) && stat.uid == uid && stat.mode & 0o600 == 0o600);
         let (mut stat, _open) = own.ok_or(FsError::refused(Refusal::Stale))?;
         let _writing = self.root_volume().writer().path_write();
-        if flags & libc::O_TRUNC != 0 {
-            let truncate = SetAttr { size: Some(0), mtime: Some(SetTime::Now), ..SetAttr::default() };
-            stat = self.setattr(stat.ino, truncate, patience).await?;
-        }
         let opened = self.open_as(stat.ino, OpenHow::of_flags(flags), patience).await?;
+        if flags & libc::O_TRUNC != 0 {
+            let set = SetAttr { mtime: Some(SetTime::Now), ..SetAttr::default() };
+            let truncated = self.truncate_on_open(stat.ino, set, patience).await;
+            stat = truncated.inspect_err(|_| drop(self.release(opened.handle)))?;
+        }
         Ok((stat, opened))
     }
 }

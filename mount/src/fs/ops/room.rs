@@ -80,6 +80,12 @@ impl Fs {
                 volume.writer().send_everything(patience).await?;
                 continue;
             }
+            // A truncation that waits on the server has freed nothing yet.
+            if let Some(file) = volume.writer().file(ino)
+                && volume.writer().truncation_answered(&file, patience).await?
+            {
+                continue;
+            }
             if !more || wait > ASK_AGAIN_MAX {
                 return Ok(None);
             }

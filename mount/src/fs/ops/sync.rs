@@ -34,7 +34,7 @@ impl Fs {
             return Ok(());
         }
         let bounded = |patience: &Patience| patience.clone().bounded(self.config().close_timeout);
-        match volume.writer().wait_for(handle.file(), &bounded(patience), Progress::is_safe).await {
+        match volume.writer().all_visible(handle.file(), &bounded(patience)).await {
             Err(FsError::Call(CallError::Interrupted)) => {
                 volume.writer().all_sent(handle.file(), &bounded(parting)).await
             }
@@ -53,6 +53,7 @@ impl Fs {
         volume.locks().check_locks(&handle)?;
         volume.writer().write_back(&handle, patience, Progress::is_safe).await?;
         if !volume.client().stored(patience).await? {
+            volume.writer().truncation_answered(handle.file(), patience).await?;
             volume.writer().write_back(&handle, patience, Progress::is_answered).await?;
             volume.meta().all_settled(patience).await?;
         }
@@ -101,7 +102,7 @@ impl Fs {
         let failure = volume.writer().drain(patience).await?;
         volume.meta().all_settled(patience).await?;
         // Changes from an adopted journal belong to no file. A reply follows those of all earlier requests.
-        if !self.client().unanswered().is_empty() {
+        if !self.client().unanswered().is_empty() || self.client().is_withdrawing() {
             self.client().call(Op::Session(SessionOp::Sync), Bytes::new(), patience).await?;
         }
         failure.map_or(Ok(()), Err)

@@ -112,7 +112,7 @@ impl Fs {
         if let Some(done) =
             volume.meta().set_xattr_locally(ino, name, value, &upload, volume.writer().when_written(ino))
         {
-            return done?.safe(patience).await;
+            return done;
         }
         match volume.meta().set_xattr_remotely(ino, upload.clone(), patience).await {
             // This mount's unused reservation and deleted files may be what fills the quota.

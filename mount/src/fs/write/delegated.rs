@@ -4,7 +4,7 @@ use super::Writer;
 use crate::client::CallError;
 use crate::error::FsError;
 use crate::fs::context::lost;
-use crate::fs::meta::{Done, Written};
+use crate::fs::meta::Written;
 use proto::message::{Attr, AttrChange};
 use proto::{Ino, Name, Time};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ impl Writer {
     }
 
     /// Completes a setattr locally if possible. Holds the file's mutex, so no write can come in between.
-    pub fn setattr_locally(self: &Arc<Self>, ino: Ino, change: &AttrChange) -> Option<Result<Done<Attr>, FsError>> {
+    pub fn setattr_locally(self: &Arc<Self>, ino: Ino, change: &AttrChange) -> Option<Result<Attr, FsError>> {
         let file = self.files.get(ino);
         // A cut under a lock is made in its session or not at all, so the server answers for it.
         if change.size.is_some() && file.as_ref().is_some_and(|file| file.locks().session().is_some()) {

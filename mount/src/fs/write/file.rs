@@ -56,6 +56,8 @@ pub struct State {
     pub(super) writers: u32,
     /// Set from the first such handle until the last is closed and all writes are acknowledged.
     pub(super) is_unfinished: bool,
+    /// The order of the last truncation that was accepted without a delegation.
+    pub(super) undelegated_truncation: Option<u64>,
     pub(super) dirty: Dirty,
     /// The session whose lock what lies in `dirty` was written under, as far as there was one.
     pub(super) only_in: Option<SessionId>,
@@ -188,6 +190,7 @@ impl File {
                 bypassing: 0,
                 writers: 0,
                 is_unfinished: false,
+                undelegated_truncation: None,
                 dirty: Dirty::default(),
                 only_in: None,
                 known: Known::default(),
@@ -242,6 +245,14 @@ impl File {
 
     pub fn set_tmpfile(&self, is_tmpfile: bool) {
         self.state().is_tmpfile = is_tmpfile;
+    }
+
+    pub fn has_writers(&self) -> bool {
+        self.state().writers > 0
+    }
+
+    pub fn set_undelegated_truncation(&self, order: u64) {
+        self.state().undelegated_truncation = Some(order);
     }
 
     pub fn locks(&self) -> &InodeLocks {

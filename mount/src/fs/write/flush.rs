@@ -145,7 +145,23 @@ impl Writer {
 
     /// Before content is changed or asked about in the file's map: all that was written is answered for.
     pub async fn all_answered(self: &Arc<Self>, file: &Arc<File>, patience: &Patience) -> Result<(), FsError> {
-        self.wait_for(file, patience, Progress::is_answered).await
+        self.wait_for(file, patience, Progress::is_answered).await?;
+        self.truncation_answered(file, patience).await.map(drop)
+    }
+
+    /// Waits until other mounts see all writes and truncations of the file.
+    pub async fn all_visible(self: &Arc<Self>, file: &Arc<File>, patience: &Patience) -> Result<(), FsError> {
+        self.wait_for(file, patience, Progress::is_safe).await?;
+        self.truncation_answered(file, patience).await.map(drop)
+    }
+
+    /// Waits for the reply to a truncation that was accepted without a delegation. Returns whether one was pending.
+    pub async fn truncation_answered(&self, file: &File, patience: &Patience) -> Result<bool, FsError> {
+        let order = file.state().undelegated_truncation;
+        match order.is_some() && order == self.meta.last_reshaped(file.ino) {
+            true => self.meta.reshaped(file.ino, patience).await,
+            false => Ok(false),
+        }
     }
 
     /// All that was written here is in requests.

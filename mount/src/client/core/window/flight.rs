@@ -21,6 +21,13 @@ pub(super) struct Flight<W> {
     pub(super) append: Append,
     /// A later request has been answered, so this one has been applied.
     pub(super) overtaken: bool,
+    pub(super) filler: Option<Filler>,
+}
+
+/// The record that is resent in place of a withdrawn change, unless the log has stored that.
+pub(super) enum Filler {
+    Ready(Bytes),
+    Sent { original: Bytes },
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -94,6 +101,16 @@ impl<W> Flights<W> {
         Some(flight)
     }
 
+    /// Returns whether a filler had replaced this number's record.
+    pub(super) fn restore_original(&mut self, number: RequestNo) -> bool {
+        let Some(flight) = self.all.get_mut(&number) else { return false };
+        let Some(Filler::Sent { original }) = flight.filler.take() else { return false };
+        self.queued_bytes -= flight.queued_bytes();
+        flight.replace_record(original);
+        self.queued_bytes += flight.queued_bytes();
+        true
+    }
+
     /// Sends those of `range` again that `is_due`.
     pub(super) fn send_again(
         &mut self,
@@ -115,7 +132,18 @@ impl<W> Flight<W> {
         if self.append == Append::Queued { self.record.len() } else { 0 }
     }
 
+    fn replace_record(&mut self, record: Bytes) -> Bytes {
+        self.hash = proto::frame::record_hash(&record);
+        std::mem::replace(&mut self.record, record)
+    }
+
     fn send_again(&mut self, now_ms: u64, number: RequestNo) -> Action<W> {
+        if let Some(Filler::Ready(filler)) = &self.filler
+            && !matches!(self.append, Append::Done { .. })
+        {
+            let filler = filler.clone();
+            self.filler = Some(Filler::Sent { original: self.replace_record(filler) });
+        }
         self.sent_ms = now_ms;
         self.sends += 1;
         self.append = Append::Queued;

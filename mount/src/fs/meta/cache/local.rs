@@ -121,6 +121,14 @@ impl Local<'_> {
         }
     }
 
+    /// [`Local::changed`] for attributes that may be outdated, and so must not gain a lease.
+    pub fn changed_undelegated(&mut self, order: u64, ino: Ino, effect: Effect) {
+        if let Some(known) = self.inner.attrs.get(&ino) {
+            effect.apply(&mut known.attr);
+        }
+        self.inner.pending.attr(ino, order, effect);
+    }
+
     /// Attributes as they are now, though no answer has said so yet.
     pub fn put(&mut self, attr: Attr) {
         let at = self.inner.attrs.get(&attr.ino).map_or(Position::default(), |known| known.at);
