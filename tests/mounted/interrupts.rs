@@ -192,6 +192,38 @@ fn who_waits_dies_of_what_kills_and_gets_eintr_of_what_it_catches() {
 }
 
 #[test]
+fn a_failed_open_does_not_truncate_and_status_names_a_late_change() {
+    let mut cluster = cluster("saver");
+    let mount = cluster.mount_with("saver", "timeout=120,offline_reads").unwrap();
+    let other = cluster.mount_with("saver", "timeout=120").unwrap();
+    std::fs::write(mount.join("file"), "old").unwrap();
+    // With two readers, neither has a delegation.
+    for mount in [&other, &mount] {
+        assert_eq!(std::fs::read(mount.join("file")).unwrap(), b"old");
+    }
+    let path = c(&mount.join("file"));
+    cluster.server().signal(libc::SIGSTOP);
+    std::thread::sleep(3 * WHILE_WAITING);
+    // SAFETY: a plain system call; the path lives until it has returned.
+    let open: Call = ("open", |path| errno(unsafe { libc::open(path.as_ptr(), libc::O_RDWR | libc::O_TRUNC) }.into()));
+    // SAFETY: as above.
+    let chmod: Call = ("chmod", |path| errno(unsafe { libc::chmod(path.as_ptr(), 0o700) }.into()));
+    for (what, call) in [open, chmod] {
+        let child = Child::start(None, || call(&path));
+        child.waits(what);
+        child.signal(libc::SIGKILL);
+        child.ends(what);
+    }
+    cluster.server().signal(libc::SIGCONT);
+    cluster.kfs("saver", &["flush"]).arg(mount.path()).finish().unwrap();
+    assert_eq!(std::fs::read(other.join("file")).unwrap(), b"old");
+    // On a busy machine, the chmod may not have reached Kafka.
+    let is_applied = std::fs::metadata(other.join("file")).unwrap().mode() & 0o777 == 0o700;
+    let status = cluster.kfs("saver", &["status"]).arg(mount.path()).finish().unwrap().text();
+    assert_eq!(status.contains(r#"effect: change attributes of "file""#), is_applied, "{status}");
+}
+
+#[test]
 fn timers_and_children_disturb_no_call() {
     let mut cluster = cluster("timers");
     let mount = cluster.mount_with("timers", "timeout=120").unwrap();

@@ -1,5 +1,6 @@
 //! Mounts that sleep or lose their connection.
 
+mod calls;
 mod locks;
 mod reads;
 

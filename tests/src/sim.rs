@@ -34,6 +34,7 @@ pub use cluster::{Counts, Report, run, run_with};
 pub use counting::{Count, Kind};
 pub use minimise::minimise;
 pub use plan::{ANSWERING, Content, Fault, Forwarding, How, INLINE_BYTES, Lost, Plan, Range, Step, What};
+pub use rng::Rng;
 pub use script::{Backup, Mount, Script};
 pub use sharing::{open_share, read_file, run_sharing, write_file};
 pub use template::set_layout;

@@ -613,6 +613,25 @@ impl SimLog {
         state.cut_until_us = state.cut_until_us.max(until_us);
     }
 
+    /// Fails this machine's appends that wait for the end of an outage.
+    pub fn fail_queued(&self, of: Topic) {
+        let (now_us, mute_until_us) = (self.bus.now_us(), lock(&self.way).mute_until_us);
+        let mut state = self.bus.shared.state();
+        if now_us >= mute_until_us.max(state.down_until_us) {
+            return;
+        }
+        state.events.retain(|_, event| match event {
+            Event::Arrive { from, topic, partition, told, .. } if *from == self.machine && *topic == of => {
+                let (topic, partition) = (topic.suffix().to_owned(), *partition);
+                if let Some(told) = told.take() {
+                    let _ = told.to.send(Err(LogError::NotAppended { topic, partition, reason: "discarded".into() }));
+                }
+                false
+            }
+            _ => true,
+        });
+    }
+
     /// Nothing that it is sent arrives for so long; if `forgetful`, answers, pushes and served content never do.
     pub fn deaf_for(&self, us: u64, forgetful: bool) {
         let until_us = self.bus.now_us() + us;
@@ -691,6 +710,10 @@ impl Log for SimLog {
                 Err(_) => std::future::pending().await,
             }
         })
+    }
+
+    fn abort_appends(&self, topic: Topic) {
+        self.fail_queued(topic);
     }
 
     fn read_from(&self, starts: &[(Topic, u32, Start)]) -> Result<Tail, LogError> {

@@ -17,7 +17,7 @@ impl Rng {
         Rng(split_mix(&mut state))
     }
 
-    pub fn next(&mut self) -> u64 {
+    pub(super) fn next(&mut self) -> u64 {
         split_mix(&mut self.0)
     }
 

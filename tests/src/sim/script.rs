@@ -12,14 +12,16 @@ use super::servers::{Later, Servers};
 use super::sound::SHORT;
 use super::template::{Template, scratch, template};
 use super::trace::Trace;
-use mount::client::{Client, ClientConfig};
+use mount::client::{Client, ClientConfig, JournalConfig};
 use mount::fs::Fs;
+use proto::NamespaceId;
 use proto::log::{REQUEST_PARTITIONS, Topic};
 use proto::simulation::{Node, Simulation};
 use server::limits::{Limits, limits, set_limits};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::JoinHandle;
 
 /// The partition of the template's only user.
 const PARTITION: u32 = 1 % REQUEST_PARTITIONS;
@@ -43,6 +45,27 @@ impl Mount {
     pub fn disconnect(&self, time: Duration) {
         self.log.mute_for(time.as_micros() as u64);
         self.log.deaf_for(time.as_micros() as u64, true);
+    }
+
+    /// Runs a program's calls, which end when the mount is killed.
+    pub fn spawn<T: Send + 'static>(&self, calls: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+        self.node.spawn(&tokio::runtime::Handle::current(), calls)
+    }
+
+    /// Kills the mount, and with it the requests that an outage has kept in its producer.
+    pub fn kill(&self) {
+        self.node.kill();
+        self.log.fail_queued(Topic::Requests);
+    }
+
+    /// Replaces [`Mount::fs`] with a share.
+    pub async fn enter_share(&mut self, share: NamespaceId, journal: Option<JournalConfig>) {
+        let home = self.fs.client().clone();
+        let opening = self.spawn(async move {
+            let client = home.open_share(share, journal).await.expect("opens the share");
+            Fs::open_root(client, fs_config(), Path::new("/"), &patience()).await.expect("opens its root")
+        });
+        self.fs = opening.await.expect("mounts");
     }
 
     /// Suspends the mount's machine, and returns when it wakes.
@@ -129,6 +152,10 @@ impl Script {
     /// Begins a server fault. A server that it stops stays down until [`Script::recover`].
     pub fn fault(&mut self, what: &What) {
         self.servers.begin(0, what);
+    }
+
+    pub fn stop_broker(&self, time: Duration) {
+        self.bus.down_for(time.as_micros() as u64);
     }
 
     pub fn backup(&mut self) -> Backup {
