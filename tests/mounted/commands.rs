@@ -75,6 +75,8 @@ fn logins_stay_on_their_machine() {
         on laptop mv /settings/kfs /settings/moved; on desktop sync desktop --once
         test "$(grep -rh '^device = ' desktop)" = 'device = desktop'
         cat desktop/moved/theme desktop/kfs/logins/*/login.json
+        says 'revoke laptop.* /settings/moved/logins' on desktop status desktop
+        on desktop rm -r /settings/moved/logins; on desktop sync desktop --once
         says '"exposed":{"count":0' on desktop status --json desktop"#;
     script(shared(), "two-logins", shared().dir(), body);
 }

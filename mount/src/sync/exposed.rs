@@ -3,16 +3,17 @@
 //! It reads the remote copies, because a synced login may hold another machine's credential.
 
 use super::conflict::is_conflict_copy;
+use super::node::Items;
 use super::path::{RelPath, Scope};
 use super::status::{List, Monitor};
 use crate::remote::{Entry, RemoteError, Tree, join};
 use crate::text::{quoted, shown};
 use crate::transfer::flow::Rate;
-use crate::transfer::own_files::Exclusions;
+use crate::transfer::own_files::{Exclusions, is_saved_credential};
 use crate::transfer::write_entry;
 use anyhow::Result;
 use proto::message::FileKind;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use zeroize::Zeroizing;
@@ -27,8 +28,22 @@ pub struct Exposed(BTreeMap<RelPath, String>);
 
 impl Exposed {
     /// Sends no request unless the scope touches a secret path. `root` is the folder's remote path.
-    pub async fn check(&mut self, scope: &Scope, own: &Exclusions, tree: &Tree, root: &OsStr, monitor: &Monitor) {
-        let secrets = Vec::from_iter(own.secrets().map(|path| RelPath::new(path.as_os_str().as_bytes())));
+    pub async fn check(
+        &mut self,
+        scope: &Scope,
+        items: &Items,
+        own: &Exclusions,
+        tree: &Tree,
+        root: &OsStr,
+        monitor: &Monitor,
+    ) {
+        let mut secrets = BTreeSet::from_iter(own.secrets().map(|path| RelPath::new(path.as_os_str().as_bytes())));
+        // Logins that were moved, or that another machine keeps at another path.
+        let scanned = items.iter().filter(|(_, item)| item.skip.is_some() && item.now.remote.is_some());
+        let others = self.0.keys().chain(scanned.map(|(path, _)| path));
+        let others = others.filter(|path| is_saved_credential(path.as_path()) && !path.is_within_any(&secrets));
+        let others = Vec::from_iter(others.take(MAX_COPIES).cloned());
+        secrets.extend(others);
         let is_touched = |secret: &RelPath| scope.paths().any(|path| path.is_within(secret) || secret.is_within(path));
         if !secrets.iter().any(is_touched) && !self.0.keys().any(is_touched) {
             return;

@@ -317,10 +317,10 @@ impl<'a> Syncer<'a> {
             self.check_remote_root().await?;
         }
         let Syncer { disk, pairing, remote, ledger, retries, .. } = self;
-        self.exposed.check(scope, &disk.own_files, &remote.top.tree, &pairing.remote, &self.monitor).await;
         let Findings { mut items, moves, mut corrections } =
             self.survey.scan(scope, disk, pairing, remote, &mut ledger.state, retries).await?;
         corrections.extend(relocated::adopt(&mut items, disk, remote).await?);
+        self.exposed.check(scope, &items, &disk.own_files, &remote.top.tree, &pairing.remote, &self.monitor).await;
         self.differences.mark_reverts(&mut items);
         corrections.extend(Unfinished::protect(&mut items, &moves));
         let plan = match self.merge {

@@ -103,7 +103,7 @@ pub(super) fn notice(path: &Path) -> String {
 }
 
 /// Matches `logins/USER-CLUSTER/credential` and its conflict copies, also in a backup or another account's home.
-fn is_saved_credential(path: &Path) -> bool {
+pub fn is_saved_credential(path: &Path) -> bool {
     let mut names = path.iter().rev().map_while(OsStr::to_str);
     let is_cluster = |hash: &str| hash.len() >= MIN_CLUSTER_DIGITS && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
     names.next().is_some_and(|file| file == "credential" || file.starts_with("credential (conflict "))
