@@ -12,6 +12,7 @@ use crate::client::{ClientConfig, JournalConfig, Secret};
 use anyhow::Context;
 use proto::clock::Clock;
 use proto::config::{Config, Options};
+use proto::keys::KeyFileError;
 use proto::log::kafka::{KafkaLog, KafkaSettings};
 use proto::login::{DeviceCredential, LoginError, MAX_PASSWORD_BYTES};
 use proto::message::UserName;
@@ -87,7 +88,7 @@ impl Login {
         let mut config = config.clone();
         let (user, secret) = match &config.credential {
             Some(file) => {
-                let credential = DeviceCredential::read(file).context("cannot use the credential")?;
+                let credential = read_credential(file)?;
                 config.brokers = config.brokers.or_else(|| credential.brokers.clone());
                 let user = user_name(&credential.user)?;
                 if let Some(named) = &config.user {
@@ -127,6 +128,14 @@ impl Login {
             clock: Clock::default(),
         })
     }
+}
+
+fn read_credential(file: &Path) -> anyhow::Result<DeviceCredential> {
+    DeviceCredential::read(file).map_err(|error| {
+        let is_damaged = matches!(error, KeyFileError::Format { .. } | KeyFileError::Io { tried: "read", .. });
+        let remedy = if is_damaged { " (restore it, or run `kfs login USER@HOST:PORT` for a new one)" } else { "" };
+        anyhow::Error::new(error).context(format!("cannot use the credential{remedy}"))
+    })
 }
 
 /// The user of a password login.

@@ -6,6 +6,8 @@
 //! A cluster's address can change. An address belongs to a login once a server there has accepted its credential.
 //! Trying that is safe: the login reveals no secret, and only the server that registered the device can complete it.
 
+mod damage;
+
 use super::{Access, Login};
 use crate::client::{ConnectError, try_login};
 use crate::text::shown;
@@ -13,7 +15,7 @@ use anyhow::Context;
 use proto::config::{Config, Options};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, BufReader, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -44,9 +46,11 @@ pub(crate) fn load_config_offline(options: &Options) -> anyhow::Result<Config> {
         && let Some((_, login)) = SavedLogin::at_other_addresses(options, &config).pop()
     {
         if config.brokers == Some(login.default_brokers().replace(' ', "")) {
+            damage::check_choice(config.user.as_deref(), Some(&login))?;
             return Ok(Config::load(&login.complete(options, &config))?);
         }
         if !io::stdin().is_terminal() {
+            damage::check_choice(config.user.as_deref(), Some(&login))?;
             proto::errln!("kfs: trying the login saved for {}; `kfs login --moved` updates it", shown(&login.brokers));
             return Ok(login.at_new_address(&config));
         }
@@ -60,7 +64,12 @@ fn complete_config(options: &Options, config: Config) -> anyhow::Result<Config> 
     }
     let mut logins = SavedLogin::of_cluster(options, &config);
     logins.sort_by_key(|login| login.is_for_user(&config));
+    let own = logins.last().filter(|login| login.is_for_user(&config));
+    damage::check_choice(config.user.as_deref(), own)?;
     // Another user's login still names the cluster.
+    if own.is_none() && config.brokers.is_none() {
+        damage::check_choice(None, logins.last())?;
+    }
     let Some(login) = logins.pop().filter(|login| login.is_for_user(&config) || config.brokers.is_none()) else {
         return Ok(config);
     };
@@ -71,7 +80,7 @@ fn complete_config(options: &Options, config: Config) -> anyhow::Result<Config> 
     Ok(Config::load(&options)?)
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct SavedLogin {
     pub user: String,
     pub brokers: String,
@@ -87,6 +96,9 @@ pub(crate) struct SavedLogin {
     /// The addresses of earlier runs of `kfs login`. Folders that were paired with one now use `brokers`.
     #[serde(default)]
     former_brokers: Vec<String>,
+    /// Releases up to 0.1.2 write none.
+    #[serde(default)]
+    checksum: Option<String>,
     #[serde(skip)]
     dir: PathBuf,
 }
@@ -135,7 +147,7 @@ impl SavedLogin {
                 let logins = logins_dir().context("set HOME or XDG_CONFIG_HOME")?;
                 // A login that has moved keeps the directory of its first address.
                 let mut dirs = (8..cluster.len()).map(|digits| logins.join(format!("{user}-{}", &cluster[..digits])));
-                dirs.find(|dir| SavedLogin::read(dir).is_none()).context("too many saved logins; run `kfs logout`")?
+                dirs.find(|dir| SavedLogin::read(dir).is_err()).context("too many saved logins; run `kfs logout`")?
             }
         };
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
@@ -143,7 +155,9 @@ impl SavedLogin {
         let config = if names_config(options) {
             config.files.last().cloned()
         } else {
-            known.pop().and_then(|login| login.config)
+            known
+                .pop()
+                .and_then(|login| login.config.clone().filter(|file| file.exists() || !damage::is_altered(&login)))
         };
         Ok(SavedLogin {
             user: user.to_owned(),
@@ -153,6 +167,7 @@ impl SavedLogin {
             follows_config,
             other_brokers,
             former_brokers,
+            checksum: None,
             dir,
         })
     }
@@ -162,6 +177,7 @@ impl SavedLogin {
         let config = Config::load(options)?;
         SavedLogin::recognise_address(options, &config);
         let login = SavedLogin::of_cluster(options, &config).into_iter().rfind(|login| login.is_for_user(&config));
+        damage::check_choice(config.user.as_deref(), login.as_ref())?;
         let Some(login) = login else { return Ok(None) };
         let config = Config::load(&login.complete(options, &config))?;
         Ok(Some((login, config)))
@@ -173,6 +189,7 @@ impl SavedLogin {
         let known = SavedLogin::of_cluster(options, &config).into_iter().rfind(|login| login.is_for_user(&config));
         let moved = || SavedLogin::at_other_addresses(options, &config).pop().filter(|_| !has_secret(&config));
         let login = known.or_else(|| Some(moved()?.1));
+        damage::check_choice(config.user.as_deref(), login.as_ref())?;
         Ok(login.map(|login| {
             format!("{}@{}", login.user, config.brokers.clone().unwrap_or_else(|| login.default_brokers()))
         }))
@@ -192,22 +209,23 @@ impl SavedLogin {
 
     /// The flags that select a saved login of this user and prefix. A cluster has many addresses, so `brokers` only
     /// ranks the logins, and the caller must check which cluster it has reached.
-    pub fn access_for(user: &str, prefix: &str, brokers: &[String]) -> Option<Access> {
+    pub fn access_for(user: &str, prefix: &str, brokers: &[String]) -> anyhow::Result<Option<Access>> {
         let logins = SavedLogin::all().into_iter().filter(|(_, login)| login.user == user && login.prefix == prefix);
-        let (_, login) =
-            logins.max_by_key(|(saved, login)| (brokers.iter().any(|broker| login.has_broker(broker)), *saved))?;
+        let login = logins.max_by_key(|(saved, login)| (brokers.iter().any(|broker| login.has_broker(broker)), *saved));
+        damage::check_choice(Some(user), login.as_ref().map(|(_, login)| login))?;
+        let Some((_, login)) = login else { return Ok(None) };
         let brokers = brokers
             .iter()
             .find(|broker| login.other_brokers.iter().any(|other| overlap(other, broker)))
             .map_or_else(|| login.default_brokers(), |_| brokers.join(","));
-        Some(Access {
+        Ok(Some(Access {
             credential: Some(login.credential()),
             config: login.config.filter(|_| !names_config(&Options::default())),
             brokers: Some(brokers),
             prefix: Some(login.prefix),
             user: Some(login.user),
             ..Access::default()
-        })
+        }))
     }
 
     pub fn credential(&self) -> PathBuf {
@@ -223,7 +241,8 @@ impl SavedLogin {
         let write = || -> io::Result<()> {
             let temporary = self.dir.join(format!("login.{}.new", std::process::id()));
             let mut file = File::create(&temporary)?;
-            writeln!(file, "{}", serde_json::to_string_pretty(self)?)?;
+            let checksum = self.checksum.clone().or_else(|| Some(damage::checksum(self)));
+            writeln!(file, "{}", serde_json::to_string_pretty(&SavedLogin { checksum, ..self.clone() })?)?;
             file.set_modified(time)?;
             file.sync_all()?;
             fs::rename(temporary, self.dir.join(DESCRIPTION))
@@ -244,6 +263,10 @@ impl SavedLogin {
             let result = match is_registered(&login.at_new_address(config)) {
                 Ok(false) => continue,
                 Ok(true) => {
+                    // A checksum that does not match stays, so that saving does not hide damage.
+                    if !damage::is_altered(&login) {
+                        login.checksum = None;
+                    }
                     add_address(&mut login.other_brokers, brokers);
                     login.save_as_of(saved)
                 }
@@ -293,9 +316,10 @@ impl SavedLogin {
         logins
     }
 
+    /// The readable logins. A choice among them must pass [`damage::check_choice`].
     fn all() -> Vec<(SystemTime, SavedLogin)> {
         let entries = logins_dir().and_then(|dir| fs::read_dir(dir).ok()).into_iter().flatten();
-        entries.filter_map(|entry| SavedLogin::read(&entry.ok()?.path())).collect()
+        entries.filter_map(|entry| SavedLogin::read(&entry.ok()?.path()).ok()).collect()
     }
 
     fn is_at_address(&self, config: &Config) -> bool {
@@ -306,12 +330,14 @@ impl SavedLogin {
         self.other_brokers.iter().chain([&self.brokers]).any(|known| overlap(known, brokers))
     }
 
-    fn read(dir: &Path) -> Option<(SystemTime, SavedLogin)> {
+    fn read(dir: &Path) -> io::Result<(SystemTime, SavedLogin)> {
         let path = dir.join(DESCRIPTION);
-        let saved = fs::metadata(&path).ok().filter(fs::Metadata::is_file)?.modified().ok()?;
-        let login = serde_json::from_reader(BufReader::new(File::open(&path).ok()?.take(MAX_DESCRIPTION_BYTES)))
-            .inspect_err(|error| proto::errln!("kfs: ignoring {}: {error}; run `kfs login` again", path.display()));
-        Some((saved, SavedLogin { dir: dir.to_owned(), ..login.ok()? }))
+        let meta = fs::metadata(&path)?;
+        if !meta.is_file() {
+            return Err(io::Error::other("not a regular file"));
+        }
+        let login = serde_json::from_str(&proto::text::read_file(&path, MAX_DESCRIPTION_BYTES)?)?;
+        Ok((meta.modified()?, SavedLogin { dir: dir.to_owned(), ..login }))
     }
 
     /// The address for commands that name none.
@@ -374,6 +400,13 @@ fn names_config(options: &Options) -> bool {
 }
 
 pub(crate) fn logins_dir() -> Option<PathBuf> {
+    #[cfg(test)]
+    if let Some(dir) = tests::LOGINS_DIR.with_borrow(Clone::clone) {
+        return Some(dir);
+    }
     let absolute = |name| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
     Some(absolute("XDG_CONFIG_HOME").or_else(|| Some(absolute("HOME")?.join(".config")))?.join("kfs/logins"))
 }
+
+#[cfg(test)]
+mod tests;

@@ -18,7 +18,7 @@ pub fn connect(mount: &MountEntry, flags: &Access) -> Result<LocalBoxFuture<'sta
     let (dir, brokers) = (shown(&mount.mountpoint), Source::parse(&mount.source)?.brokers);
     let source = quoted(format!("{}@{}", user.name, brokers.join(",")));
     let advice = format!("run `kfs login {source} --prefix {}`", quoted(&user.prefix));
-    let Some(saved) = SavedLogin::access_for(&user.name, &user.prefix, &brokers) else {
+    let Some(saved) = SavedLogin::access_for(&user.name, &user.prefix, &brokers)? else {
         bail!("root has mounted {dir}, so this command needs a login of your own; {advice}");
     };
     let login = log_in(&Access { timeout: flags.timeout, ..saved })?;

@@ -2,10 +2,10 @@
 
 use super::CredentialId;
 use crate::keys::{KeyFileError, SecretFile, encode};
-use crate::seal::random;
+use crate::seal::{hash_of, random};
 use std::fmt;
 use std::path::Path;
-use zeroize::{Zeroize, ZeroizeOnDrop};
+use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 const FILE: SecretFile = SecretFile {
     title: "kfs device credential, version 1",
@@ -55,8 +55,9 @@ impl DeviceCredential {
     /// Writes the file, mode 0600; never over an existing one. Fails as well if
     /// a field is empty or would not come back the same from a line of text.
     pub fn write(&self, path: &Path) -> Result<(), KeyFileError> {
-        let secret = encode(&self.secret.0);
-        let mut fields = vec![("user", self.user.as_str()), ("device", &self.device), ("secret", &secret)];
+        let (secret, checksum) = (encode(&self.secret.0), self.checksum());
+        let mut fields =
+            vec![("user", self.user.as_str()), ("device", &self.device), ("secret", &secret), ("checksum", &checksum)];
         fields.extend(self.brokers.as_deref().map(|brokers| ("brokers", brokers)));
         for (name, value) in &fields {
             if value.is_empty() || value.trim() != *value || value.contains(char::is_control) {
@@ -70,11 +71,22 @@ impl DeviceCredential {
     /// Reads a file; refuses one that others can read.
     pub fn read(path: &Path) -> Result<DeviceCredential, KeyFileError> {
         let fields = FILE.read(path)?;
-        Ok(DeviceCredential {
+        let credential = DeviceCredential {
             user: fields.get("user")?.to_owned(),
             device: fields.get("device")?.to_owned(),
             secret: DeviceSecret(*fields.array("secret")?),
             brokers: fields.find("brokers").map(str::to_owned),
-        })
+        };
+        // Releases up to 0.1.2 write none.
+        if fields.find("checksum").is_some_and(|saved| saved != credential.checksum().as_str()) {
+            return Err(fields.malformed("its checksum does not match, so it is damaged".to_owned()));
+        }
+        Ok(credential)
+    }
+
+    /// Tells damage from a revoked device. It omits the brokers, which users may edit.
+    fn checksum(&self) -> Zeroizing<String> {
+        let hashes = [self.user.as_bytes(), self.device.as_bytes(), &self.secret.0].map(hash_of);
+        encode(&hash_of(hashes.as_flattened())[..6])
     }
 }
