@@ -163,3 +163,13 @@ async fn fails(tier: &Tier, before: impl FnOnce()) -> String {
     assert_eq!(tier.get(&name).await, None);
     why
 }
+
+#[tokio::test]
+async fn seeded_damage_to_a_cached_chunk_is_a_miss() {
+    let dir = tempfile::tempdir().unwrap();
+    let (tier, (name, content)) = (tier(dir.path(), 1 << 30), piece(7, 5000));
+    tier.store(&name, content).await.unwrap();
+    let path = tier.shelf.place(&name.hash);
+    crate::damage::for_each(&path, 50, |_| assert!(tier.shelf.read(&name.hash).is_none() && !path.exists()));
+    assert!(tier.shelf.read(&name.hash).is_some());
+}

@@ -216,4 +216,20 @@ mod tests {
         fs::hard_link(&file, &hard).unwrap();
         assert!(claim(&hard).is_err());
     }
+
+    #[test]
+    fn seeded_damage_to_a_partial_download_is_downloaded_again() {
+        const EXTENTS: usize = 300;
+        let (dir, key) = (tempfile::tempdir().unwrap(), ResumeKey::of(&[b"file"]));
+        let download = || {
+            let partial = Partial::resume(dir.path(), key).unwrap();
+            // A child process of another test may inherit the descriptors.
+            [&partial.file, partial.receipts.as_ref().unwrap()].iter().for_each(|file| file.unlock().unwrap());
+            let missing = (0..EXTENTS as u64).map(|index| extent(4 * index, 1)).filter(|extent| !partial.has(extent));
+            missing.for_each(|extent| partial.write(&extent, b"data").unwrap());
+            assert_eq!(fs::read(&partial.path).unwrap(), b"data".repeat(EXTENTS));
+        };
+        download();
+        files_of(dir.path(), key).iter().for_each(|path| crate::damage::for_each(path, 20, |_| download()));
+    }
 }
