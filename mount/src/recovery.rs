@@ -3,9 +3,9 @@
 //! A mount adopts journals only as it starts, so it looks for later ones periodically. A mount without a journal adopts
 //! none, so it also looks before it starts.
 
-use crate::client::{CallError, Client, ConnectError};
+use crate::client::{CallError, Client, ConnectError, set_aside};
 use crate::connect::Login;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// How often a mount looks. A journal that was there at two looks is nobody's: a killed mount's successor is quicker.
@@ -53,10 +53,8 @@ pub async fn send_what_others_left(client: Client, login: Login) {
             match send(login.clone(), SENDS_FOR).await {
                 Ok(()) => {
                     let all = left.clone();
-                    let gone = tokio::task::spawn_blocking(move || gone(all)).await.unwrap_or_default();
-                    for journal in &gone {
-                        tracing::warn!("replayed another mount's journal in {}", journal.display());
-                    }
+                    let report = move || Vec::from_iter(gone(all).into_iter().inspect(|journal| log_replay(journal)));
+                    let gone = tokio::task::spawn_blocking(report).await.unwrap_or_default();
                     // One client takes only so many: as long as some go, the rest may be next.
                     tried = if gone.is_empty() { left.clone() } else { Vec::new() };
                 }
@@ -86,6 +84,14 @@ async fn left_for(client: &Client, login: &Login) -> Option<Vec<PathBuf>> {
 fn gone(mut journals: Vec<PathBuf>) -> Vec<PathBuf> {
     journals.retain(|journal| journal.try_exists().is_ok_and(|is_there| !is_there));
     journals
+}
+
+/// A damaged journal is gone too, but to the conflicts.
+fn log_replay(journal: &Path) {
+    let conflicts = journal.parent().and_then(|dir| set_aside(dir).ok()).unwrap_or_default();
+    if !conflicts.iter().any(|kept| kept.with_extension("").file_stem() == journal.file_stem()) {
+        tracing::warn!("replayed another mount's journal in {}", journal.display());
+    }
 }
 
 async fn send(login: Login, limit: Duration) -> anyhow::Result<()> {

@@ -531,6 +531,31 @@ fn no_mount_without_a_journal_begins_while_another_one_sends_what_was_left() {
     cluster.mount_with("second", "sync").unwrap();
 }
 
+#[test]
+fn a_damaged_journal_fails_flush_and_its_readable_files_are_recovered() {
+    let mut cluster = cluster_with("damaged");
+    let first = cluster.mount("damaged").unwrap();
+    is_its_own(&cluster, &first, "");
+    cluster.kill_server();
+    (0..8).for_each(|i| write_and_close(&first.join(format!("unsent{i}")), &i.to_string()).unwrap());
+    first.kill().unwrap();
+    let journals = cluster.dir().join("state/kfs");
+    let journal = run::wait_for("a free journal", READY_BOUND, || unheld_journals(&journals).unwrap().pop()).unwrap();
+    fs::OpenOptions::new().write(true).open(journal).unwrap().write_all_at(&[0; 512], 0).unwrap();
+    cluster.start_server().unwrap();
+
+    let (second, back) = (cluster.mount("damaged").unwrap(), cluster.dir().join("back"));
+    let kept = mount::client::set_aside(&journals).unwrap().remove(0);
+    let kfs = |command: &str, path: &Path| cluster.kfs("damaged", &[command]).arg(path).finish();
+    let failures = [kfs("flush", second.path()), kfs("recover", &back)].map(|run| format!("{:#}", run.unwrap_err()));
+    for said in failures.into_iter().chain([kfs("status", second.path()).unwrap().text()]) {
+        assert!(said.contains(&format!("{} is damaged", kept.display())), "{said}");
+    }
+    (2..8).for_each(|i| assert_eq!(fs::read_to_string(back.join(format!("unsent{i}"))).unwrap(), i.to_string()));
+    fs::remove_file(kept).unwrap();
+    kfs("flush", second.path()).unwrap();
+}
+
 /// Who mounts while another mount still tries to send has not seen its journal.
 fn is_sent_by_one_that_runs(options: &str) {
     let mut cluster = cluster_with("heir");

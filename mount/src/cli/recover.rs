@@ -41,10 +41,15 @@ struct Change {
     op: Op,
     time: Time,
     links: Links,
+    /// Set if the file is damaged. A journal has too many changes to scan it again for each.
+    salvaged: Option<SetAside>,
 }
 
 impl Change {
     fn open(&self, keys: &ContentKeys) -> anyhow::Result<SetAside> {
+        if let Some(salvaged) = &self.salvaged {
+            return Ok(salvaged.clone());
+        }
         let path = self.path.display();
         let open = SetAside::open(&self.path, keys).with_context(|| format!("cannot read {path}"))?;
         open.with_context(|| format!("{path} has changed"))
@@ -61,17 +66,24 @@ pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Resu
     }
     let paths = set_aside(&journals).with_context(|| format!("cannot list {}", journals.display()))?;
     let keyring = Keyring::new(&remote.client, &shares);
-    let (mut changes, mut sealed, mut failed) = (BTreeMap::new(), 0, 0);
+    let (mut changes, mut sealed, mut damaged, mut failed) = (BTreeMap::new(), 0, 0, 0);
     for path in paths {
         match keyring.open(&path) {
-            Ok(Some((aside, origin))) => {
-                let (op, time, links) = (aside.op().clone(), aside.time(), aside.links().clone());
+            Ok(Some((saved, origin))) => {
+                if let Some(notice) = &saved.damage {
+                    damaged += 1;
+                    proto::errln!("kfs: {notice}");
+                }
                 let namespace = origin.share.map(|share| share.namespace);
-                changes
-                    .entry(namespace)
-                    .or_insert((origin, BTreeMap::new()))
-                    .1
-                    .insert(aside.order(), Change { path, op, time, links });
+                let (_, found) = changes.entry(namespace).or_insert((origin, BTreeMap::new()));
+                for aside in saved.changes {
+                    let (op, time, links) = (aside.op().clone(), aside.time(), aside.links().clone());
+                    let (order, salvaged) = (aside.order(), saved.damage.is_some().then_some(aside));
+                    // An intact copy of the same change wins.
+                    if salvaged.is_none() || !found.contains_key(&order) {
+                        found.insert(order, Change { path: path.clone(), op, time, links, salvaged });
+                    }
+                }
             }
             Ok(None) => sealed += 1,
             Err(error) => {
@@ -104,7 +116,7 @@ pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Resu
         match &args.to {
             Some(to) => failed += write(&to.join(&dir), origin.keys, &changes)?,
             None => {
-                for Change { path, op, time, links } in &changes {
+                for Change { path, op, time, links, .. } in &changes {
                     outln!(
                         "{}  {}, in {}",
                         civil(*time),
@@ -119,6 +131,10 @@ pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Resu
         Some(_) => say(format_args!("the saved conflicts are kept until you delete them"))?,
         None => outln!("run `kfs recover DIR` to write the saved content to DIR")?,
     }
+    anyhow::ensure!(
+        damaged == 0,
+        "damaged files ({damaged}) may have held further changes, so any recovered file may be incomplete; check them"
+    );
     anyhow::ensure!(failed == 0, "{failed} items could not be recovered");
     Ok(())
 }

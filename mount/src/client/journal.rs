@@ -8,6 +8,7 @@
 //! * Requests stand in the order in which they were entered; content that they
 //!   quote stands there from its upload until a server has them on disk.
 //! * What cannot be written is not journaled, and says so; nothing waits for it.
+//! * A damaged journal becomes a conflict as a whole. Its lost records may have said that others were already applied.
 
 mod conflict;
 mod file;
@@ -17,6 +18,7 @@ mod paths;
 #[cfg(test)]
 mod tests;
 
+pub(super) use conflict::{Saved, damage_notice, is_damaged_journal};
 pub use conflict::{SetAside, set_aside};
 pub(crate) use open_files::{OpenFiles, OpenSlot};
 pub(crate) use paths::{Links, NameIndex};
@@ -164,7 +166,8 @@ pub fn unheld(dir: &Path) -> io::Result<Vec<PathBuf>> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             found => found?,
         };
-        if path.extension().is_some_and(|end| end == SUFFIX) && meta.len() > file::EMPTY_BYTES && !is_held(meta.ino()) {
+        let has_no_request = (file::HEADER_BYTES..=file::EMPTY_BYTES).contains(&meta.len());
+        if path.extension().is_some_and(|end| end == SUFFIX) && !has_no_request && !is_held(meta.ino()) {
             found.push(path);
         }
     }
@@ -243,7 +246,7 @@ impl Journal {
         let mut adopted = Adopted::default();
         let made = make_dir(&config.dir).and_then(|()| state.adopt(&config.dir, &tag, &key, &mut adopted));
         // Later than all that it has adopted, whatever the clock says: the next one sends them in this order.
-        let last_ms = state.files.values().map(|file| file.made_ms() + 1).max().unwrap_or(0);
+        let last_ms = state.files.values().map(|file| file.made_ms().saturating_add(1)).max().unwrap_or(0);
         let made = made.and_then(|()| JournalFile::create(&own_path, last_ms.max(clock.now_ms().max(0) as u64)));
         match made {
             Ok(file) => {
@@ -492,8 +495,7 @@ impl Journal {
 
     /// Content that a journal holds.
     pub(super) fn content(&self, name: &ChunkName) -> Option<Bytes> {
-        let mut state = self.state();
-        state.files.values_mut().find_map(|file| file.content(&self.key, name))
+        self.state().files.values().find_map(|file| file.content(&self.key, name))
     }
 
     pub(super) fn status(&self) -> JournalStatus {
@@ -580,22 +582,19 @@ impl Journal {
     }
 
     fn keep_conflict(&self, journaled: Journaled) -> io::Result<PathBuf> {
-        let dir = self.dir.join(CONFLICTS);
-        make_dir(&dir)?;
-        let path =
-            dir.join(format!("{}-{}-{}.{SUFFIX}", self.clock.now_ms() / 1000, journaled.entry, SessionId::random()));
+        make_dir(&self.dir)?;
+        let unique = SessionId::random();
+        let name = format!("{}-{}-{unique}", self.clock.now_ms() / 1000, journaled.entry);
+        // In `conflicts/`, an unfinished copy would count as damaged.
+        let path = self.own_path.with_extension(format!("{unique}.{}", file::REWRITTEN));
         let copied = {
             let mut state = self.state();
             let file = state.files.get_mut(&journaled.file).ok_or(io::ErrorKind::NotFound)?;
             file.copy_entry(&self.key, journaled.entry, &path)
         };
         // The journal forgets it next: this one is worth waiting for the disk, which nobody else is to wait for.
-        if let Err(error) = copied.and_then(|copy| copy.sync()) {
-            // It would be taken for somebody's.
-            let _ = fs::remove_file(&path);
-            return Err(error);
-        }
-        Ok(path)
+        let kept = copied.and_then(|copy| copy.sync().and_then(|()| conflict::keep(&path, &name, SUFFIX, &self.key)));
+        kept.inspect_err(|_| drop(fs::remove_file(&path)))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -630,7 +629,7 @@ impl State {
         // Two made in one millisecond, or by a clock that was set back: by name, in whatever order the directory is.
         found.sort_by_key(|file| (file.made_ms(), file.path().to_owned()));
         let mut seen = HashSet::new();
-        for (index, mut file) in found.into_iter().enumerate() {
+        for (index, file) in found.into_iter().enumerate() {
             let requests = match file.requests(key) {
                 Ok(requests) => requests,
                 Err(error) => {
@@ -652,8 +651,12 @@ impl State {
             }
             seen.extend(once);
             adopted.sessions.extend(new);
-            if !file.is_whole() {
+            if !file.is_whole() || file.is_damaged() {
                 OpenFiles::distrust(file.path());
+            }
+            if file.is_damaged() {
+                conflict::keep_damaged_journal(file.path(), key);
+                continue;
             }
             if requests.is_empty() {
                 file.remove();

@@ -23,7 +23,8 @@ pub async fn run(volumes: Arc<Volumes>, identity: MountIdentity, timeout: Durati
 async fn flush(volumes: &Arc<Volumes>, identity: MountIdentity) -> Result<()> {
     ensure!(
         !volumes.has_left_journals().await?,
-        "an earlier mount has left changes in its journal; this mount replays them within 20 s, so try again then"
+        "an earlier mount has left changes in its journal; this mount replays them within 20 s, so try again then. \
+         If that fails, the mount's log names the journal and the cause"
     );
     let is_in_use = volumes.all().iter().any(Fs::has_open_files);
     let mapped = if is_in_use { spawn_blocking(move || write_mapped(&identity)).await? } else { Ok(()) };
@@ -55,10 +56,11 @@ fn write_mapped(identity: &MountIdentity) -> Result<()> {
 async fn check_conflicts(volumes: Arc<Volumes>) -> Result<()> {
     let conflicts = spawn_blocking(move || super::conflicts(&volumes)).await?.unwrap_or_default();
     let count = conflicts.listed.len() + conflicts.unlisted;
+    let first = conflicts.listed.first().map(|first| format!(". The first: {}", first.what)).unwrap_or_default();
     ensure!(
         count == 0,
         "changes are saved as conflicts on this machine ({count}); run `kfs recover` as the mount's user, then \
-         delete them from conflicts/ in the state directory"
+         delete them from conflicts/ in the state directory{first}"
     );
     Ok(())
 }

@@ -5,20 +5,21 @@
 //! * `sealed` says what the record is and binds `raw` (a payload, a chunk) by hash.
 //! * Where requests were sent, and which of them are answered, is told by records of their own, one for many. Where there
 //!   is no room for such a record, `sent` and `state` are overwritten in place, which needs none; what stands there counts.
-//! * A record that is cut off, or does not open, ends the file: what follows was
-//!   never told to be safe.
+//! * A torn last record is normal after a crash. Any other record that does not open is damage.
+
+mod scan;
 
 use super::Links;
 use crate::client::core::attempts::Attempts;
-use crate::client::core::content::quotes;
 use bytes::Bytes;
 use proto::chunk::{ChunkName, SEALED_MAX_BYTES};
 use proto::log::MAX_RECORD_BYTES;
 use proto::message::{Op, Upload};
-use proto::seal::{BLOB_OVERHEAD_BYTES, Key, hash_of, open_blob, open_blob_of, random, seal_blob, seal_blob_of};
+use proto::seal::{BLOB_OVERHEAD_BYTES, Key, hash_of, open_blob, open_blob_of, seal_blob, seal_blob_of};
 use proto::{Ino, Position, RequestNo, SessionId, Time};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::{pwritev, retry_on_intr};
+use scan::read_past_bad_sectors;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
@@ -30,7 +31,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const MAGIC: [u8; 8] = *b"kfs-jrn\x02";
-const HEADER_BYTES: u64 = 8 + 8 + 16 + 16;
+pub(super) const HEADER_BYTES: u64 = 8 + 8 + 16 + 16;
 
 /// What a file with a session and no request in it has at most.
 pub(super) const EMPTY_BYTES: u64 = 256;
@@ -50,6 +51,8 @@ const PENDING: u8 = 0;
 const OVER: u8 = 1;
 /// Answered, and to be set aside.
 const REFUSED: u8 = 2;
+/// These two states are repeated over the start of `sent`, so that a flipped bit cannot discard a request.
+const MARK_BYTES: usize = 9;
 
 /// Larger lengths are damage: nothing is allocated for them.
 const MAX_SEALED_BYTES: usize = MAX_RECORD_BYTES;
@@ -141,6 +144,8 @@ pub(super) struct JournalFile {
     session: Option<SessionId>,
     /// The last one in which something was sent, of a file that has been read: the open of a later one may never have arrived.
     sent_in: Option<SessionId>,
+    has_header: bool,
+    is_damaged: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -181,7 +186,7 @@ impl JournalFile {
     /// Makes and locks a new file. Nobody finds it before it is locked, and removes it as one that a crash has left.
     pub(super) fn create(path: &Path, made_ms: u64) -> io::Result<JournalFile> {
         let begun = path.with_extension(REWRITTEN);
-        let file = JournalFile::create_as(&begun, random(), made_ms)?;
+        let file = JournalFile::create_as(&begun, id_of(path), made_ms)?;
         fs::rename(&begun, path)?;
         Ok(JournalFile { path: path.to_owned(), ..file })
     }
@@ -209,6 +214,8 @@ impl JournalFile {
             over: Vec::new(),
             session: None,
             sent_in: None,
+            has_header: true,
+            is_damaged: false,
         })
     }
 
@@ -228,12 +235,15 @@ impl JournalFile {
         if !fs::metadata(path).is_ok_and(|there| file.metadata().is_ok_and(|here| here.ino() == there.ino())) {
             return Ok(None);
         }
-        if file.metadata()?.len() < HEADER_BYTES {
-            // Its maker died before the first record.
-            fs::remove_file(path)?;
-            return Ok(None);
-        }
         let mut adopted = JournalFile::scanned(file, path, key)?;
+        if adopted.is_damaged {
+            return Ok(Some(adopted));
+        }
+        if adopted.file.metadata()?.len() > adopted.end {
+            tracing::warn!("ignoring a truncated record at the end of {}", path.display());
+            // Behind new records, its rest would look like damage.
+            adopted.file.set_len(adopted.end)?;
+        }
         if adopted.boot == ENDED {
             // It is written to again.
             adopted.boot = this_boot();
@@ -242,22 +252,15 @@ impl JournalFile {
         Ok(Some(adopted))
     }
 
-    /// Reads a file as far as it is written, whoever holds it. `None` if its maker has not come further than its name.
-    pub(super) fn read_only(path: &Path, key: &Key) -> io::Result<Option<JournalFile>> {
-        let file = File::open(path)?;
-        if file.metadata()?.len() < HEADER_BYTES {
-            return Ok(None);
-        }
-        JournalFile::scanned(file, path, key).map(Some)
+    /// Reads a file as far as it is written, whoever holds it.
+    pub(super) fn read_only(path: &Path, key: &Key) -> io::Result<JournalFile> {
+        JournalFile::scanned(File::open(path)?, path, key)
     }
 
     fn scanned(file: File, path: &Path, key: &Key) -> io::Result<JournalFile> {
         let mut header = [0; HEADER_BYTES as usize];
         let length = file.metadata()?.len();
-        file.read_exact_at(&mut header, 0)?;
-        if header[..8] != MAGIC {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "not a journal of this version of kfs"));
-        }
+        read_past_bad_sectors(&file, &mut header[..length.min(HEADER_BYTES) as usize], 0)?;
         let mut scanned = JournalFile {
             file,
             path: path.to_owned(),
@@ -270,9 +273,24 @@ impl JournalFile {
             over: Vec::new(),
             session: None,
             sent_in: None,
+            has_header: true,
+            is_damaged: false,
         };
-        scanned.scan(key, length)?;
+        scanned.scan(key, &header[..8], length)?;
         Ok(scanned)
+    }
+
+    /// Also true if the file was read with the wrong key.
+    pub(super) fn is_damaged(&self) -> bool {
+        self.is_damaged
+    }
+
+    pub(super) fn has_header(&self) -> bool {
+        self.has_header
+    }
+
+    pub(super) fn has_records(&self) -> bool {
+        self.end > HEADER_BYTES
     }
 
     /// Made with the file, and the same in copies of its entries.
@@ -376,7 +394,7 @@ impl JournalFile {
         session: SessionId,
         number: RequestNo,
     ) -> io::Result<()> {
-        let Some(request) = self.requests.get_mut(&entry) else { return Ok(()) };
+        let Some(request) = self.requests.get_mut(&entry).filter(|of| !of.is_refused) else { return Ok(()) };
         request.in_place = true;
         let at = request.place.at + SENT_AT;
         let mut plain = session.0.to_vec();
@@ -405,13 +423,13 @@ impl JournalFile {
     pub(super) fn refused(&mut self, entry: u64) -> io::Result<()> {
         let Some(request) = self.requests.get_mut(&entry) else { return Ok(()) };
         request.is_refused = true;
-        self.file.write_all_at(&[REFUSED], request.place.at + STATE_AT)
+        self.file.write_all_at(&[REFUSED; MARK_BYTES], request.place.at + STATE_AT)
     }
 
     /// The request is over; the file says so when this returns.
     pub(super) fn done(&mut self, entry: u64) -> io::Result<()> {
         let place = self.forget(entry);
-        place.map_or(Ok(()), |place| self.file.write_all_at(&[OVER], place.at + STATE_AT))
+        place.map_or(Ok(()), |place| self.file.write_all_at(&[OVER; MARK_BYTES], place.at + STATE_AT))
     }
 
     /// The same for one that was applied. The file says so with others, or after [`JournalFile::tell_over`]; until then a successor
@@ -430,7 +448,7 @@ impl JournalFile {
         {
             return Ok(());
         }
-        over.iter().try_for_each(|(_, place)| self.file.write_all_at(&[OVER], place.at + STATE_AT))
+        over.iter().try_for_each(|(_, place)| self.file.write_all_at(&[OVER; MARK_BYTES], place.at + STATE_AT))
     }
 
     /// Keeps the request and what it quotes no longer; gives where it stands.
@@ -448,27 +466,25 @@ impl JournalFile {
     }
 
     /// Every pending request in order, with where it was sent last, and its payload.
-    pub(super) fn requests(&mut self, key: &Key) -> io::Result<Vec<Pending>> {
+    pub(super) fn requests(&self, key: &Key) -> io::Result<Vec<Pending>> {
         let mut out = Vec::new();
         for (entry, kept) in &self.requests {
-            if let Some((Entry::Request(mut request), sent, payload)) = self.read(key, kept.place)? {
-                if let Some(RequestNo(assigned)) = kept.acknowledged {
-                    request.only_in = None;
-                    if let Op::Upload(Upload::Create { new, .. }) = &mut request.op
-                        && assigned != 0
-                    {
-                        new.ino = Some(Ino(assigned));
-                    }
+            let Some((Entry::Request(mut request), sent, payload)) = self.read(key, kept.place)? else {
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "a record changed while it was read; check the disk",
+                ));
+            };
+            if let Some(RequestNo(assigned)) = kept.acknowledged {
+                request.only_in = None;
+                if let Op::Upload(Upload::Create { new, .. }) = &mut request.op
+                    && assigned != 0
+                {
+                    new.ino = Some(Ino(assigned));
                 }
-                let sent = self.open_sent(key, *entry, &sent).or(kept.sent);
-                out.push(Pending {
-                    request,
-                    sent,
-                    earlier: kept.earlier.clone(),
-                    payload,
-                    is_refused: kept.is_refused,
-                });
             }
+            let sent = self.open_sent(key, *entry, &sent).or(kept.sent);
+            out.push(Pending { request, sent, earlier: kept.earlier.clone(), payload, is_refused: kept.is_refused });
         }
         Ok(out)
     }
@@ -485,7 +501,7 @@ impl JournalFile {
         names.iter().all(|name| self.contents.contains_key(name))
     }
 
-    pub(super) fn content(&mut self, key: &Key, name: &ChunkName) -> Option<Bytes> {
+    pub(super) fn content(&self, key: &Key, name: &ChunkName) -> Option<Bytes> {
         let place = self.contents.get(name)?.place;
         match self.read(key, place) {
             Ok(Some((Entry::Content(_), _, sealed))) => Some(sealed),
@@ -636,83 +652,30 @@ impl JournalFile {
         );
     }
 
-    /// Finds what the file holds, up to the first record that is not whole.
-    fn scan(&mut self, key: &Key, length: u64) -> io::Result<()> {
-        while let Some(place) = self.place_at(self.end, length)? {
-            let Some((entry, sent, _)) = self.read(key, place)? else { break };
-            let mut state = [0];
-            self.file.read_exact_at(&mut state, place.at + STATE_AT)?;
-            match entry {
-                Entry::Session(session) => self.session = Some(session),
-                Entry::Content(content) => {
-                    let kept = KeptContent { place, quoted_by: 0, since: Instant::now() };
-                    self.contents.insert(content.name, kept);
-                }
-                Entry::Request(request) if state[0] != OVER => {
-                    self.kept(request.entry, place, quotes(&request.op));
-                    // What is told in place counts for good.
-                    if let Some(kept) = self.requests.get_mut(&request.entry) {
-                        kept.in_place = sent.iter().any(|byte| *byte != 0);
-                        kept.is_refused = state[0] == REFUSED;
-                    }
-                }
-                Entry::Request(_) => {}
-                Entry::Sent(session, numbers) => {
-                    self.sent_in = Some(session);
-                    for (entry, number) in numbers {
-                        if let Some(request) = self.requests.get_mut(&entry) {
-                            request.sent_as(session, number);
-                        } else if let Some(request) = self.requests.get_mut(&(entry & !ACKNOWLEDGED)) {
-                            request.acknowledged = Some(number);
-                        }
-                    }
-                }
-                Entry::Over(entries) => {
-                    for entry in entries {
-                        self.forget(entry);
-                    }
-                }
-            }
-            self.end = place.at + place.bytes;
-        }
-        if self.end < length {
-            tracing::warn!("ignoring a truncated record at the end of {}", self.path.display());
-        }
-        Ok(())
-    }
-
-    fn place_at(&self, at: u64, length: u64) -> io::Result<Option<Place>> {
-        if at + PREFIX_BYTES as u64 > length {
-            return Ok(None);
-        }
-        let mut lengths = [0; 8];
-        self.file.read_exact_at(&mut lengths, at)?;
-        let (sealed, raw) = split_lengths(&lengths);
-        let bytes = (PREFIX_BYTES + sealed + raw) as u64;
-        let is_plausible = sealed <= MAX_SEALED_BYTES && raw <= MAX_RAW_BYTES;
-        Ok((is_plausible && at + bytes <= length).then_some(Place { at, bytes }))
-    }
-
     /// A record's meaning, its note of sending and its raw part; `None` if it is damaged.
     fn read(&self, key: &Key, place: Place) -> io::Result<Option<(Entry, Vec<u8>, Bytes)>> {
         let mut record = vec![0; place.bytes as usize];
-        self.file.read_exact_at(&mut record, place.at)?;
+        read_past_bad_sectors(&self.file, &mut record, place.at)?;
+        Ok(self.decode(key, record))
+    }
+
+    fn decode(&self, key: &Key, record: Vec<u8>) -> Option<(Entry, Vec<u8>, Bytes)> {
         let lengths = record[..8].try_into().expect("8 bytes");
         let (sealed, raw) = split_lengths(&lengths);
         if PREFIX_BYTES + sealed + raw != record.len() {
-            return Ok(None);
+            return None;
         }
         let record = Bytes::from(record);
         let raw = record.slice(PREFIX_BYTES + sealed..);
         let text = &record[PREFIX_BYTES..PREFIX_BYTES + sealed];
-        let Ok(entry) = open_blob_of::<Entry>(key, RECORD_PURPOSE, &self.id, text) else { return Ok(None) };
+        let entry = open_blob_of::<Entry>(key, RECORD_PURPOSE, &self.id, text).ok()?;
         let is_whole = match &entry {
             Entry::Session(_) | Entry::Sent(..) | Entry::Over(_) => raw.is_empty(),
             Entry::Request(request) => hash_of(&raw) == request.payload_hash,
             Entry::Content(content) => hash_of(&raw) == content.name.hash,
         };
         let sent = record[SENT_AT as usize..PREFIX_BYTES].to_vec();
-        Ok(is_whole.then_some((entry, sent, raw)))
+        is_whole.then_some((entry, sent, raw))
     }
 
     fn open_sent(&self, key: &Key, entry: u64, sent: &[u8]) -> Option<(SessionId, RequestNo)> {
@@ -731,6 +694,11 @@ impl JournalFile {
         data[16..].copy_from_slice(&entry.to_le_bytes());
         data
     }
+}
+
+/// A journal's id follows from its random name, so that its records outlive its header.
+fn id_of(path: &Path) -> [u8; 16] {
+    hash_of(path.file_prefix().unwrap_or_default().as_encoded_bytes()).first_chunk().copied().expect("a hash is longer")
 }
 
 /// What the kernel calls this start of the machine.

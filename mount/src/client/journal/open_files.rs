@@ -66,7 +66,13 @@ impl OpenFiles {
             if is_list && (holds(&journal) || !journal.exists()) {
                 match read_list(&path) {
                     Ok(files) => state.abandoned.extend(files),
-                    Err(error) => tracing::warn!("cannot read the list of open files {}: {error}", path.display()),
+                    Err(error) => {
+                        tracing::warn!(
+                            "cannot read the list of open files {}: {error}; watchers rescan instead",
+                            path.display()
+                        );
+                        state.abandoned.insert(ANY_FILE);
+                    }
                 }
                 state.adopted_lists.push(path);
             }
@@ -154,7 +160,9 @@ impl Drop for OpenSlot {
 fn read_list(path: &Path) -> io::Result<Vec<Ino>> {
     let mut bytes = Vec::new();
     File::open(path)?.take(MAX_BYTES).read_to_end(&mut bytes)?;
-    let (slots, _) = bytes.as_chunks::<SLOT_BYTES>();
+    let (slots @ [_, ..], []) = bytes.as_chunks::<SLOT_BYTES>() else {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "it is truncated"));
+    };
     Ok(slots.iter().map(|slot| Ino(u64::from_le_bytes(*slot))).filter(|ino| ino.0 != 0).collect())
 }
 

@@ -1,5 +1,7 @@
 //! The journal over restarts: torn ends, full files, adoption, conflicts.
 
+mod damage;
+
 use super::*;
 use proto::Ino;
 use proto::log::Topic;
@@ -304,7 +306,7 @@ fn content_is_kept_until_what_quotes_it_is_answered() {
     assert_eq!(kept.len(), 1);
     // What was set aside is itself a whole journal.
     let path = kept[0].as_ref().expect("readable").path();
-    let mut file = JournalFile::adopt(&path, &dir.key).expect("readable").expect("not held");
+    let file = JournalFile::adopt(&path, &dir.key).expect("readable").expect("not held");
     assert_eq!(file.requests(&dir.key).expect("readable").len(), 1);
     assert!(file.content(&dir.key, &name).is_some());
 }
@@ -322,18 +324,9 @@ fn a_torn_end_costs_only_itself() {
     let (next, adopted) = dir.open();
     assert_eq!(adopted.entries.len(), 1);
     assert_eq!(adopted.entries[0].op, unlink("a"));
-    drop(next);
-    // The same for any damage: never a panic, never a wrong entry.
-    let whole = fs::read(&path).expect("readable");
-    for at in (0..whole.len()).step_by(7) {
-        let mut damaged = whole.clone();
-        damaged[at] ^= 0x55;
-        fs::write(&path, damaged).expect("written");
-        let (_journal, adopted) = dir.open();
-        assert!(adopted.entries.iter().all(|entry| entry.op == unlink("a")));
-        drop(_journal);
-        fs::write(&path, &whole).expect("written");
-    }
+    next.session(S1);
+    next.close();
+    assert!(!JournalFile::read_only(&path, &dir.key).expect("reads").is_damaged(), "the torn record was cut off");
 }
 
 #[test]
@@ -436,7 +429,7 @@ fn fuzz_journal() {
     crate::fuzz::run("journal", |choices| {
         let input = choices.mutate(&sample);
         fs::write(&path, &input).expect("writes");
-        let Ok(Some(mut file)) = JournalFile::read_only(&path, &dir.key) else { return false };
+        let Ok(file) = JournalFile::read_only(&path, &dir.key) else { return false };
         let pending = file.requests(&dir.key).expect("reads");
         assert!(input != sample || pending.len() == written.len());
         // Damage may drop a change, but never alters one.

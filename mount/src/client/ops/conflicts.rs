@@ -2,11 +2,14 @@
 
 use super::keyring::Keyring;
 use crate::client::Client;
-use crate::client::journal::set_aside;
+use crate::client::journal::{Saved, damage_notice, set_aside};
 use crate::client::types::describe;
+use crate::text::shown;
 use proto::message::ShareInfo;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -16,9 +19,9 @@ const MAX_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Default, Serialize, Deserialize)]
 pub struct Conflicts {
-    /// Oldest first.
+    /// Damaged and unreadable files, then the changes from the oldest.
     pub listed: Vec<Conflict>,
-    /// Saved files that are unreadable or beyond the limits.
+    /// Saved files that are beyond the limits.
     pub unlisted: usize,
 }
 
@@ -33,26 +36,51 @@ pub struct Conflict {
 /// The conflicts in the state directory `dir` that this user can decrypt. Reads the disk.
 pub fn status(home: &Client, shares: &[ShareInfo], dir: &Path) -> Conflicts {
     let keyring = Keyring::new(home, shares);
-    let mut paths = set_aside(dir).unwrap_or_else(|error| {
-        tracing::warn!("cannot list the conflicts in {}: {error}", dir.display());
-        Vec::new()
-    });
+    let mut paths = match set_aside(dir) {
+        Ok(paths) => paths,
+        // This account cannot have saved anything there.
+        Err(_)
+            if dir
+                .read_dir()
+                .is_err_and(|error| matches!(error.raw_os_error(), Some(libc::EACCES | libc::ENOTDIR))) =>
+        {
+            Vec::new()
+        }
+        Err(error) => {
+            let what = format!("cannot list conflicts/ in {}: {error}; make it a readable directory", shown(dir));
+            return Conflicts { listed: vec![problem(dir, what)], unlisted: 0 };
+        }
+    };
     // Names start with the time, so the newest are read first.
     paths.sort_unstable();
-    let (start, mut bytes, mut unreadable, mut listed) = (Instant::now(), 0, 0, BTreeMap::new());
+    let (start, mut bytes, mut problems, mut changes) = (Instant::now(), 0, Vec::new(), BTreeMap::new());
     while bytes < MAX_TEXT_BYTES
         && start.elapsed() < MAX_TIME
         && let Some(path) = paths.pop()
     {
-        match keyring.open(&path) {
-            Ok(Some((saved, origin))) => {
-                let what = describe(saved.op(), |ino| Some(origin.dir().join(saved.links().path(ino)?)));
-                bytes += what.len() + size_of::<Conflict>();
-                listed.insert(saved.order(), Conflict { time: saved.time().secs, what });
+        let what = if keyring.is_damaged_journal(&path) {
+            damage_notice(&path)
+        } else {
+            match keyring.open(&path) {
+                Ok(Some((Saved { damage: Some(notice), .. }, _))) => notice,
+                Ok(Some((file, origin))) => {
+                    for saved in file.changes {
+                        let what = describe(saved.op(), |ino| Some(origin.dir().join(saved.links().path(ino)?)));
+                        bytes += what.len() + size_of::<Conflict>();
+                        changes.insert(saved.order(), Conflict { time: saved.time().secs, what });
+                    }
+                    continue;
+                }
+                Err(error) if error.kind() != ErrorKind::NotFound => format!("cannot read {}: {error}", shown(&path)),
+                Ok(None) | Err(_) => continue,
             }
-            Ok(None) => {}
-            Err(_) => unreadable += 1,
-        }
+        };
+        bytes += what.len() + size_of::<Conflict>();
+        problems.push(problem(&path, what));
     }
-    Conflicts { listed: listed.into_values().collect(), unlisted: unreadable + paths.len() }
+    Conflicts { listed: problems.into_iter().chain(changes.into_values()).collect(), unlisted: paths.len() }
+}
+
+fn problem(path: &Path, what: String) -> Conflict {
+    Conflict { time: path.metadata().map_or(0, |meta| meta.mtime()), what }
 }

@@ -2,7 +2,7 @@
 
 use crate::client::Client;
 use crate::client::auth::ContentKeys;
-use crate::client::journal::SetAside;
+use crate::client::journal::{Saved, is_damaged_journal};
 use proto::message::ShareInfo;
 use std::cell::OnceCell;
 use std::io;
@@ -26,16 +26,25 @@ impl<'a> Keyring<'a> {
     }
 
     /// `None` if no key fits.
-    pub fn open(&self, path: &Path) -> io::Result<Option<(SetAside, Origin<'_>)>> {
-        let shares = self.shares.iter().filter_map(|(share, keys)| {
-            Some(Origin { share: Some(share), keys: keys.get_or_init(|| self.home.share_keys(share).ok()).as_ref()? })
-        });
-        for origin in std::iter::once(Origin { share: None, keys: self.home.keys() }).chain(shares) {
-            if let Some(saved) = SetAside::open(path, origin.keys)? {
+    pub fn open(&self, path: &Path) -> io::Result<Option<(Saved, Origin<'_>)>> {
+        for origin in self.origins() {
+            if let Some(saved) = Saved::read(path, origin.keys.journal_key())? {
                 return Ok(Some((saved, origin)));
             }
         }
         Ok(None)
+    }
+
+    /// Does not read the file, which may be large.
+    pub fn is_damaged_journal(&self, path: &Path) -> bool {
+        self.origins().any(|origin| is_damaged_journal(path, origin.keys.journal_key()))
+    }
+
+    fn origins(&self) -> impl Iterator<Item = Origin<'_>> {
+        let shares = self.shares.iter().filter_map(move |(share, keys)| {
+            Some(Origin { share: Some(share), keys: keys.get_or_init(|| self.home.share_keys(share).ok()).as_ref()? })
+        });
+        std::iter::once(Origin { share: None, keys: self.home.keys() }).chain(shares)
     }
 }
 
