@@ -4,6 +4,7 @@
 mod accounts;
 mod batches;
 mod bursts;
+mod contention;
 mod downloads;
 mod durability;
 mod lost;

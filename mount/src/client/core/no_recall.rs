@@ -27,6 +27,6 @@ impl NoRecall {
     }
 
     pub fn refused(&mut self, now_ms: u64) {
-        self.from_ms = Some(now_ms + UNSUPPORTED_MS);
+        self.from_ms = self.from_ms.map(|_| now_ms + UNSUPPORTED_MS);
     }
 }

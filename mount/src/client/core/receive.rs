@@ -6,7 +6,7 @@ use super::{Action, Core, Entry, Trips, Waiter};
 use crate::client::leases::Invalidation;
 use crate::client::types::{CallError, Reply};
 use bytes::Bytes;
-use proto::message::{Answer, Extension, Op, Outcome, Push, PushBody, Refusal, Resource, SessionOp};
+use proto::message::{Answer, Extension, Op, Outcome, Push, PushBody, Refusal, Resource, SessionOp, View};
 use proto::{Position, PushNo, RequestNo, SessionId};
 
 impl<W: Waiter> Core<W> {
@@ -214,6 +214,12 @@ impl<W: Waiter> Core<W> {
         }
         let Some(entry) = self.parked.remove(number) else { return };
         match result {
+            // A busy writer regains its delegation before a distant reader can ask again. The recall has delivered all
+            // that the writer had completed when the read began, so another one is not needed.
+            Err(Refusal::Again) if entry.asked_again && matches!(entry.op, Op::View(View::Extents { .. })) => {
+                let extension = Some(Box::new(Extension::NoRecall));
+                self.queue.retry(Entry { extension, ..entry }, self.session(), out);
+            }
             Err(Refusal::Again) => self.queue.retry(entry, self.session(), out),
             _ => self.finish(now_ms, entry, Answer::bare(at, PushNo(0), result), Bytes::new(), out),
         }

@@ -2,11 +2,12 @@
 
 use super::Meta;
 use super::stamps::Life;
-use crate::client::{CallError, Patience, Reply, Submitted};
+use crate::client::{CallError, ExtensionError, Patience, Reply, Submitted};
 use crate::error::FsError;
 use crate::fs::context::{ExtentMap, Part};
 use bytes::Bytes;
-use proto::message::{Attr, Op, Outcome, View};
+use futures_util::future::try_join_all;
+use proto::message::{Attr, Extension, HistoryRequest, HistoryResponse, Op, Outcome, Response, View, When};
 use proto::{Ino, Position};
 use std::ops::Range;
 use tokio::time::Instant;
@@ -15,7 +16,9 @@ use tokio::time::Instant;
 const OPEN_EXTENTS: u32 = 64;
 /// Extents asked for at once: 128 MiB of a file written in sequence.
 const READ_EXTENTS: u32 = 256;
-/// How often a range is fetched before giving up on getting all its pages from one version.
+/// Attempts to map a range from the live file before a mark is used. A mark makes history keep one more version.
+const LIVE_ATTEMPTS: u32 = 2;
+/// The same in total, for a namespace that keeps no history.
 const MAP_ATTEMPTS: u32 = 16;
 /// The most pages of an extent map that are requested together.
 const BATCH_PAGES: usize = 256;
@@ -45,7 +48,15 @@ impl Meta {
     ) -> Result<Mapped, FsError> {
         let (started, mut page_starts) = (Instant::now(), Vec::new());
         let mut previous: Option<Mapped> = None;
-        for _ in 0..MAP_ATTEMPTS {
+        for attempt in 0..MAP_ATTEMPTS {
+            if attempt == LIVE_ATTEMPTS {
+                // Boxed to keep the future of every other read small.
+                match Box::pin(self.map_at_mark(ino, from..to, patience)).await {
+                    Ok(mapped) => return Ok(mapped),
+                    Err(ExtensionError::Call(error)) if error.refusal().is_none() => return Err(error.into()),
+                    Err(error) => tracing::debug!(ino = ino.0, "cannot read a changing file at a mark: {error}"),
+                }
+            }
             let mapped = self.map_range(ino, from..to, &mut page_starts, patience).await?;
             if !mapped.is_mixed {
                 return Ok(mapped);
@@ -58,9 +69,36 @@ impl Meta {
         }
         tracing::warn!(
             ino = ino.0,
-            "a read failed because another mount kept changing the file; retry, or use a file lock"
+            "a read failed because another mount kept changing the file and history kept no version of it; use a \
+             file lock, or raise `kfs history retention`"
         );
         Err(CallError::TimedOut { waited: started.elapsed() }.into())
+    }
+
+    /// Maps a range at a new mark, where no writer can change it.
+    ///
+    /// A mark recalls no delegation, so the caller must have read the live file first.
+    async fn map_at_mark(&self, ino: Ino, range: Range<u64>, patience: &Patience) -> Result<Mapped, ExtensionError> {
+        let (client, unexpected) = (self.context.client(), CallError::WrongAnswer { op: "read" });
+        let now = Extension::History(HistoryRequest::Resolve(When::Now));
+        let Response::History(HistoryResponse::Mark(mark)) = client.request(now, patience).await? else {
+            return Err(unexpected.into());
+        };
+        let (mut map, mut next) = (ExtentMap::default(), range.start);
+        loop {
+            let at = Extension::At { mark, cache: false };
+            let reply = client.call_extended(Op::View(extents_view(ino, next)), at, patience).await?;
+            let Outcome::Extents { attr, extents, end } = &reply.outcome else { return Err(unexpected.into()) };
+            self.chunks.cache_inline(extents, &reply.payload);
+            self.kernel.promised_or_leaves(ino, &reply);
+            map.learn(next, extents, *end);
+            let to = range.end.min(attr.size);
+            match if range.start < to { map.parts(range.start, to) } else { Ok(Vec::new()) } {
+                Ok(parts) => return Ok(Mapped { size: attr.size, parts, is_mixed: false }),
+                Err(gap) if gap > next => next = gap,
+                Err(_) => return Err(unexpected.into()),
+            }
+        }
     }
 
     /// Maps a range from the cache or page by page, and replaces `page_starts` with the offsets for a retry.
@@ -78,7 +116,7 @@ impl Meta {
         {
             return Ok(Mapped { size: content.size, parts, is_mixed: false });
         }
-        let mut batch = self.request_pages(ino, std::mem::take(page_starts));
+        let mut batch = self.fetch_pages(ino, std::mem::take(page_starts), patience).await?;
         // Collected here as well, because the cache keeps nothing without a lease.
         let mut map = ExtentMap::default();
         let (mut next, mut version, mut is_mixed) = (from, None, false);
@@ -87,7 +125,7 @@ impl Meta {
             let usable = batch.partition_point(|(start, _)| *start <= next);
             let requested = batch.drain(..usable).next_back();
             let (start, reply) = match requested {
-                Some((start, submitted)) => (start, self.context.client().wait(submitted, patience).await??),
+                Some(page) => page,
                 None => (next, self.context.view(extents_view(ino, next), patience).await?),
             };
             let Outcome::Extents { attr, extents, end } = &reply.outcome else {
@@ -115,17 +153,22 @@ impl Meta {
         }
     }
 
-    /// Requests the pages at these offsets together, in rising order.
-    fn request_pages(&self, ino: Ino, mut starts: Vec<u64>) -> Vec<(u64, Submitted)> {
-        if starts.is_empty() {
-            return Vec::new();
-        }
+    /// Fetches the pages of a retry together, in rising order.
+    ///
+    /// The first attempt has recalled the writer's delegation. Waiting for another recall would separate the pages.
+    async fn fetch_pages(
+        &self,
+        ino: Ino,
+        mut starts: Vec<u64>,
+        patience: &Patience,
+    ) -> Result<Vec<(u64, Reply)>, CallError> {
         starts.sort_unstable();
         starts.dedup();
-        let submitted =
-            self.context.client().look_ahead(starts.iter().map(|start| extents_view(ino, *start)).collect());
-        self.context.client().somebody_waits();
-        starts.into_iter().zip(submitted).collect()
+        let fetch = |start| async move {
+            let (view, modifier) = (Op::View(extents_view(ino, start)), Some(Extension::NoRecall));
+            self.context.client().call_batched(view, modifier, Bytes::new(), patience).await.map(|reply| (start, reply))
+        };
+        try_join_all(starts.into_iter().map(fetch)).await
     }
 
     /// Takes an answer about extents into the caches, with the content that came along.
