@@ -27,6 +27,22 @@ fn a_read_beside_a_writer_needs_no_history_at_any_distance() {
     }
 }
 
+#[test]
+fn lookups_in_a_changing_directory_prefetch_ever_less() {
+    Script::run(MACHINE_VERSION, async |script| {
+        let (reader, writer) = (script.mount_at(0, DISTANCE, |_| ()).await, script.mount(1, |_| ()).await);
+        let (p, lookups) = (&Patience::for_ever(), 200);
+        let before = reader.fs.client().status().counters.requests;
+        for name in (0..lookups).map(|number: u64| number.to_string()) {
+            writer.fs.mkdir(USER, ROOT, name.as_bytes(), 0o755, p).await.expect("creates");
+            reader.fs.lookup(ROOT, name.as_bytes(), p).await.expect("exists");
+            sleep(Duration::from_millis(400)).await;
+        }
+        let listings = reader.fs.client().status().counters.requests - before - lookups;
+        assert!(listings <= 72, "{listings} listings");
+    });
+}
+
 /// Returns the number of requests for one read. Each round of the writer adds `growth` extents.
 fn read_beside_writer(distance: Duration, has_history: bool, growth: usize) -> u64 {
     const LAST: u64 = 600 * 1024;

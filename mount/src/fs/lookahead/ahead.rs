@@ -33,6 +33,8 @@ const MAX_PAGES: u32 = 12;
 const TRIED_FOR: Duration = Duration::from_secs(8);
 /// The same where nothing was to be kept, which is so while another mount looks on or has just done so.
 const BUSY_FOR: Duration = Duration::from_secs(1);
+/// Both times double up to this while the listings of a directory keep being wasted.
+const MAX_BACKOFF: Duration = Duration::from_secs(32);
 /// Directories of which is known how far they have been asked for.
 const MAX_LOOKED: usize = 1024;
 
@@ -102,6 +104,25 @@ struct Looked {
     until: Instant,
     /// The last page came without a lease, as during another mount's burst.
     is_unleased: bool,
+    /// Consecutive earlier periods that used up their pages.
+    failures: u32,
+}
+
+impl Looked {
+    fn new(now: Instant, failures: u32) -> Looked {
+        Looked { pages: 0, until: now + backoff(TRIED_FOR, failures), is_unleased: false, failures }
+    }
+
+    fn restart(&mut self, now: Instant) {
+        let has_failed = self.pages >= MAX_PAGES && now < self.until + TRIED_FOR;
+        // An early attempt, during a pause of a burst, does not lengthen the wait.
+        let failures = if has_failed { self.failures.saturating_add(u32::from(now > self.until)) } else { 0 };
+        *self = Looked::new(now, failures);
+    }
+}
+
+fn backoff(first: Duration, failures: u32) -> Duration {
+    first.saturating_mul(2u32.saturating_pow(failures)).min(MAX_BACKOFF)
 }
 
 pub struct Ahead {
@@ -146,8 +167,7 @@ impl Lookahead {
         let (limit, asking) = {
             let mut looked = self.ahead.looked();
             let now = Instant::now();
-            let anew = || Looked { pages: 0, until: now + TRIED_FOR, is_unleased: false };
-            let of = looked.get_or_insert_mut(dir, anew);
+            let of = looked.get_or_insert_mut(dir, || Looked::new(now, 0));
             let is_over = now > of.until || (of.is_unleased && may_be_paused);
             if of.pages >= MAX_PAGES && !is_over {
                 return None;
@@ -155,7 +175,7 @@ impl Lookahead {
             let asking = self.ahead.listings.begin(dir)?;
             self.ahead.walk().looks_into(dir, self.meta.parent(dir));
             if is_over {
-                *of = anew();
+                of.restart(now);
             }
             of.pages += 1;
             (if of.pages == 1 { self.context.config().dirs.first_entries } else { MORE_ENTRIES }, asking)
@@ -184,7 +204,8 @@ impl Lookahead {
             }
             let is_kept = !matches!(lookahead.meta.cached_reach(dir), Known::Nothing);
             if !is_kept && let Some(of) = lookahead.ahead.looked().get_mut(&dir) {
-                *of = Looked { pages: MAX_PAGES, until: Instant::now() + BUSY_FOR, is_unleased };
+                let until = Instant::now() + backoff(BUSY_FOR, of.failures);
+                *of = Looked { pages: MAX_PAGES, until, is_unleased, ..*of };
             }
             drop(asking);
         });
