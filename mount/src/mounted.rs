@@ -351,10 +351,24 @@ async fn drain(volumes: &Volumes, limit: Duration) -> Vec<Unsent> {
 
 async fn drain_one(fs: &Fs, limit: Duration) {
     let begun = Instant::now();
-    if let Err(error) = fs.sync_all(limit).await {
-        tracing::debug!("{error}");
+    let send = async {
+        if let Err(error) = fs.sync_all(limit).await {
+            tracing::debug!("{error}");
+        }
+        fs.client().drain(limit.saturating_sub(begun.elapsed())).await;
+    };
+    // Reads, releases and access times are not worth waiting for a silent server.
+    let only_upkeep_is_stuck = async {
+        let is_silent = || fs.client().is_stalled() || fs.client().is_offline();
+        while !(is_silent() && fs.dirty_bytes() == 0 && fs.unsent().is_empty()) {
+            tokio::time::sleep(PROGRESS_EVERY).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = send => {}
+        () = only_upkeep_is_stuck => {}
     }
-    fs.client().drain(limit.saturating_sub(begun.elapsed())).await;
 }
 
 /// Reads the disk.

@@ -60,3 +60,16 @@ fn noatime_moves_none() {
     "#;
     sh(mount.path(), script, &[]).unwrap();
 }
+
+#[test]
+fn an_unmount_in_an_outage_does_not_wait_for_access_times() {
+    let mut cluster = harness::Cluster::start(&crate::executable()).unwrap();
+    cluster.user_add("reader").unwrap();
+    cluster.kfs("reader", &["put", "-", "/note"]).input("text").finish().unwrap();
+    let mount = cluster.mount_with("reader", "offline_reads,umount_timeout=3600s").unwrap();
+    sh(mount.path(), "dd if=note iflag=noatime", &[]).unwrap();
+    cluster.kill_server();
+    sh(mount.path(), "cat note", &[]).unwrap();
+    mount.unmount().unwrap();
+    cluster.start_server().unwrap();
+}

@@ -3,6 +3,7 @@
 use crate::client::{Unanswered, describe, describe_inode};
 use crate::fs::Fs;
 use proto::Ino;
+use proto::message::{Op, Upload};
 use serde::Serialize;
 use std::fmt;
 use std::path::PathBuf;
@@ -34,7 +35,9 @@ impl Fs {
     pub fn unsent(&self) -> Vec<Unsent> {
         let volume = self.root_volume();
         let path_of = |ino: Ino| volume.meta().last_path(self.inner.root, ino);
-        let changes = self.client().unanswered();
+        let mut changes = self.client().unanswered();
+        // Access times are best effort, and must neither delay nor fail an unmount.
+        changes.retain(|change| !matches!(change.op, Op::Upload(Upload::Accessed { .. })));
         let files = volume.writer().all_files();
         let written: Vec<(Ino, usize)> =
             files.iter().map(|file| (file.ino(), file.unsent_bytes())).filter(|(_, bytes)| *bytes > 0).collect();
@@ -71,7 +74,7 @@ fn in_words(changes: &[Unanswered], written: &[(Ino, usize)], path_of: impl Fn(I
 mod tests {
     use super::*;
     use proto::Name;
-    use proto::message::{Delete, Op};
+    use proto::message::Delete;
 
     fn removal(name: &str, is_kept: bool) -> Unanswered {
         Unanswered {
