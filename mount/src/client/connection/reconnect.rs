@@ -154,7 +154,10 @@ impl Reconnector {
     fn report_failure(&self, reason: &str, is_refused: bool) {
         let fault = format!("the session has ended and could not be replaced yet: {reason}");
         self.context.faults.tell(monotonic_ms(), fault);
-        self.context.set_login_refused(is_refused);
+        // Only a new session ends a refusal. If an outage did, it would unlock the cache of a revoked mount.
+        if is_refused {
+            self.context.set_login_refused(true);
+        }
     }
 }
 
