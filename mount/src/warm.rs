@@ -11,7 +11,8 @@ use crate::text::shown;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use indicatif::BinaryBytes;
 use proto::chunk::CHUNK_BYTES;
-use scan::{FoundFile, Inventory, Step};
+use scan::{FoundFile, Inventory, Step, has_vanished};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -31,6 +32,7 @@ pub struct Warmed {
 
 /// `path` must be in a kfs mount.
 pub fn warm(path: &Path, reporter: &dyn Reporter) -> Result<Warmed> {
+    let device = path.metadata()?.dev();
     let inventory = Inventory::scan(path, reporter)?;
     let (files, bytes) = (inventory.files.len(), inventory.files.iter().map(|file| file.data_bytes).sum());
     let cache = capacity(&inventory)?;
@@ -41,20 +43,27 @@ pub fn warm(path: &Path, reporter: &dyn Reporter) -> Result<Warmed> {
 
     let bar = reporter.progress(Work::Transfer { files, bytes });
     run_all(&steps, |step| send(step.file, Request::Fetch { offset: step.offset }).map(|_| bar.inc(step.bytes)))?;
+    run_all(&inventory.paths, |path| cache_xattrs(path))?;
     drop(bar);
     let bar = reporter.progress(Work::Entries("checking"));
     bar.set_length(steps.len() as u64);
     run_all(&steps, |step| check(step).map(|()| bar.inc(1)))?;
 
+    // A renamed tree, or a mount that has ended, must not count as warmed.
+    ensure!(path.metadata().is_ok_and(|now| now.dev() == device), "it was moved, removed or unmounted meanwhile");
+    let (vanished, cached): (Vec<_>, Vec<_>) = inventory.files.iter().partition(|file| file.has_vanished());
+    for file in vanished {
+        reporter.notice(format!("skipped {}, which was moved or removed meanwhile", shown(&file.path)));
+    }
     let unreadable = inventory.unreadable;
     ensure!(unreadable == 0, "the paths above could not be read ({unreadable}); everything else is cached");
-    Ok(Warmed { files, bytes, cache })
+    Ok(Warmed { files: cached.len(), bytes: cached.iter().map(|file| file.data_bytes).sum(), cache })
 }
 
 fn capacity(inventory: &Inventory) -> Result<Option<Capacity>> {
-    let Some(file) = inventory.files.first() else { return Ok(None) };
-    match send(file, Request::Capacity)? {
-        Reply::Capacity(capacity) => Ok(Some(capacity)),
+    match inventory.files.iter().find_map(|file| send(file, Request::Capacity).transpose()).transpose()? {
+        None => Ok(None),
+        Some(Reply::Capacity(capacity)) => Ok(Some(capacity)),
         _ => bail!("the mount gave an unexpected reply; unmount it and mount again"),
     }
 }
@@ -80,8 +89,18 @@ fn ensure_fits(inventory: &Inventory, bytes: u64, cache: Capacity) -> Result<()>
     Ok(())
 }
 
+/// The mount fetches the values along with the names, and only for inodes that have any.
+fn cache_xattrs(path: &Path) -> Result<()> {
+    match rustix::fs::llistxattr(path, &mut [0u8; 0][..]) {
+        Err(error) if error != rustix::io::Errno::OPNOTSUPP && !has_vanished(path, &error.into()) => {
+            bail!("cannot read the extended attributes of {}: {error}; run this again", shown(path))
+        }
+        _ => Ok(()),
+    }
+}
+
 fn check(step: &Step) -> Result<()> {
-    let reply = send(step.file, Request::Check { offset: step.offset })?;
+    let Some(reply) = send(step.file, Request::Check { offset: step.offset })? else { return Ok(()) };
     let name = shown(&step.file.path);
     ensure!(!step.file.has_grown(), "{name} has grown meanwhile; run this again");
     ensure!(
@@ -91,12 +110,15 @@ fn check(step: &Step) -> Result<()> {
     Ok(())
 }
 
-fn send(file: &FoundFile, request: Request) -> Result<Reply> {
-    match warm::call(&file.open()?, request) {
+/// `None` if the file has vanished.
+fn send(file: &FoundFile, request: Request) -> Result<Option<Reply>> {
+    let Some(opened) = file.open()? else { return Ok(None) };
+    match warm::call(&opened, request) {
         Ok(Reply::Failed(why)) => {
             bail!("the disk cache failed: {why}; free space on its disk, or choose another cache_dir=")
         }
-        Ok(reply) => Ok(reply),
+        Ok(reply) => Ok(Some(reply)),
+        Err(error) if file.note_if_vanished(&error) => Ok(None),
         Err(error) => Err(match error.raw_os_error() {
             Some(libc::ENOTTY) => anyhow!("the mount runs an older release of kfs; unmount it and mount again"),
             Some(libc::EOPNOTSUPP) => {
@@ -108,7 +130,7 @@ fn send(file: &FoundFile, request: Request) -> Result<Reply> {
 }
 
 /// Stops at the first error.
-fn run_all(steps: &[Step], work: impl Fn(&Step) -> Result<()> + Sync) -> Result<()> {
+fn run_all<T: Sync>(steps: &[T], work: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
     let (next, failure) = (AtomicUsize::new(0), OnceLock::<anyhow::Error>::new());
     let run = || {
         while failure.get().is_none()
@@ -124,4 +146,28 @@ fn run_all(steps: &[Step], work: impl Fn(&Step) -> Result<()> + Sync) -> Result<
     })
     .context("cannot start a thread")?;
     failure.into_inner().map_or(Ok(()), Err)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::Silent;
+    use std::fs;
+
+    #[test]
+    fn every_stage_skips_files_that_vanish_after_the_scan() -> Result<()> {
+        let root = tempfile::tempdir()?;
+        let dir = root.path().join("dir");
+        fs::create_dir(&dir)?;
+        fs::write(dir.join("small"), "text")?;
+        fs::File::create(dir.join("sparse"))?.set_len(4 * warm::STEP_BYTES)?;
+        let inventory = Inventory::scan(root.path(), &Silent)?;
+        fs::remove_dir_all(&dir)?;
+
+        assert!(capacity(&inventory)?.is_none());
+        run_all(&inventory.steps()?, check)?;
+        run_all(&inventory.paths, |path| cache_xattrs(path))?;
+        assert_eq!(inventory.files.iter().filter(|file| file.has_vanished()).count(), 2);
+        Ok(())
+    }
 }

@@ -16,10 +16,13 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 #[derive(Default)]
 pub struct Inventory {
     pub files: Vec<FoundFile>,
+    /// Every inode, of any kind.
+    pub paths: Vec<PathBuf>,
     /// The number of paths that the user may not read. Each has been reported.
     pub unreadable: usize,
     inodes: HashSet<u64>,
@@ -30,6 +33,7 @@ pub struct FoundFile {
     pub size: u64,
     /// Without holes.
     pub data_bytes: u64,
+    vanished: AtomicBool,
 }
 
 pub struct Step<'a> {
@@ -49,7 +53,7 @@ impl Inventory {
                     bar.inc_length(children.len() as u64);
                     pending.extend(children.into_iter().rev());
                 }
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) if has_vanished(&path, &error) => {}
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                     reporter.notice(format!("cannot read {}: {error}", shown(&path)));
                     inventory.unreadable += 1;
@@ -80,23 +84,39 @@ impl Inventory {
         if meta.dev() != device || !self.inodes.insert(meta.ino()) {
             return Ok(Vec::new());
         }
+        // The slash leads through the link of a shared folder.
+        self.paths.push(if meta.is_dir() { path.join("") } else { path.to_owned() });
         if meta.is_dir() {
             return fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect();
         }
         if meta.is_file() {
             rustix::fs::access(path, Access::READ_OK)?;
             let data_bytes = meta.len().min(meta.blocks() * 512);
-            self.files.push(FoundFile { path: path.to_owned(), size: meta.len(), data_bytes });
+            self.files.push(FoundFile { path: path.to_owned(), size: meta.len(), data_bytes, vanished: false.into() });
         }
         Ok(Vec::new())
     }
 }
 
 impl FoundFile {
-    pub fn open(&self) -> Result<File> {
+    /// `None` if the file has vanished.
+    pub fn open(&self) -> Result<Option<File>> {
         // Another program may have replaced it with a FIFO or a symlink.
         let opened = File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW).open(&self.path);
-        opened.with_context(|| format!("cannot open {}", shown(&self.path)))
+        match opened {
+            Err(error) if self.note_if_vanished(&error) => Ok(None),
+            opened => opened.map(Some).with_context(|| format!("cannot open {}", shown(&self.path))),
+        }
+    }
+
+    pub fn note_if_vanished(&self, error: &io::Error) -> bool {
+        let is_gone = has_vanished(&self.path, error);
+        self.vanished.fetch_or(is_gone, Ordering::Relaxed);
+        is_gone
+    }
+
+    pub fn has_vanished(&self) -> bool {
+        self.vanished.load(Ordering::Relaxed)
     }
 
     pub fn has_grown(&self) -> bool {
@@ -109,7 +129,8 @@ impl FoundFile {
         if self.size - self.data_bytes <= STEP_BYTES {
             return Ok((0..self.size).step_by(STEP_BYTES as usize).collect());
         }
-        let (file, mut offsets) = (self.open()?, Vec::<u64>::new());
+        let mut offsets = Vec::<u64>::new();
+        let Some(file) = self.open()? else { return Ok(offsets) };
         loop {
             match rustix::fs::seek(&file, SeekFrom::Data(offsets.last().map_or(0, |last| last + STEP_BYTES))) {
                 Ok(offset) if offset < self.size => offsets.push(offset),
@@ -118,4 +139,12 @@ impl FoundFile {
             }
         }
     }
+}
+
+/// Whether a call failed because the path was removed after it had been listed.
+pub fn has_vanished(path: &Path, error: &io::Error) -> bool {
+    let is_absent = |error: &io::Error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory);
+    is_absent(error)
+        || error.kind() == ErrorKind::StaleNetworkFileHandle
+            && path.symlink_metadata().is_err_and(|now| is_absent(&now))
 }
