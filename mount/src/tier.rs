@@ -234,6 +234,11 @@ impl Tier {
         self.enqueue(Piece { hash: name.hash, sealed: sealed.clone(), done: None });
     }
 
+    /// [`Self::put`] for content that has no name yet, or is part of a larger buffer.
+    pub(crate) fn put_copy(&self, hash: [u8; 32], sealed: &[u8]) {
+        self.enqueue(Piece { hash, sealed: Bytes::copy_from_slice(sealed), done: None });
+    }
+
     /// Returns whether the queue had room.
     fn enqueue(&self, piece: Piece) -> bool {
         let mut has_room = false;

@@ -3,8 +3,8 @@
 use crate::disk_full::small_disk;
 use crate::shared;
 use crate::shares::User;
-use harness::Mount;
 use harness::cluster::is_root;
+use harness::{Cluster, Mount, sh};
 use std::path::PathBuf;
 
 /// Chunks, in the home and its shares.
@@ -64,4 +64,25 @@ fn a_tree_that_cannot_be_cached_is_an_error() {
     let block_writes = r#"cd "$2/broken/kfs-content"; touch $(printf '%02x ' {0..255})
         fails 'disk cache failed' kfs warm "$1/large""#;
     user.run(block_writes, &[mount.path(), &dir]);
+}
+
+#[test]
+fn attributes_and_own_writes_are_readable_offline() {
+    let mut cluster = Cluster::start(&crate::executable()).unwrap();
+    cluster.user_add("traveller").unwrap();
+    let desktop = cluster.mount("traveller").unwrap();
+    sh(desktop.path(), "mkdir tree; echo old >tree/log; touch tree/empty; setfattr -n user.a -v 1 tree tree/*", &[])
+        .unwrap();
+    let dir = if is_root() { small_disk(&cluster, "disk", "64m") } else { cluster.dir().join("disk") };
+    let options = format!("offline_reads,cache=8M,cache_dir={}", dir.display());
+    let laptop = cluster.mount_with("traveller", &options).unwrap();
+    cluster.kfs("traveller", &["warm"]).arg(laptop.join("tree")).finish().unwrap().done().unwrap();
+    // The large file evicts the appended line from memory.
+    sh(laptop.path(), "echo new >>tree/log; head -c 10M /dev/urandom >tree/large", &[]).unwrap();
+    let read = "cd tree; getfattr -d . *; for file in *; do dd if=$file iflag=direct bs=1M status=none | cksum; done";
+    let online = sh(desktop.path(), read, &[]).unwrap();
+    cluster.kfs("traveller", &["flush"]).arg(laptop.path()).finish().unwrap().done().unwrap();
+    cluster.kill_server();
+    assert_eq!(sh(laptop.path(), read, &[]).unwrap(), online);
+    cluster.start_server().unwrap();
 }

@@ -82,6 +82,7 @@ impl Chunks {
             return None;
         }
         let plain = self.context.keys().open_content(&extent.key, &extent.chunk.hash, sealed).ok()?;
+        self.context.keep_for_offline(extent.chunk.hash, sealed);
         Some(plain)
     }
 }

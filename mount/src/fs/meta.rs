@@ -14,6 +14,7 @@ mod listing;
 mod local;
 mod pending;
 mod plans;
+mod refetch;
 mod remote;
 mod stamps;
 

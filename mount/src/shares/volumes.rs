@@ -27,6 +27,8 @@ const KEPT_OPEN: usize = 8;
 const LONG_IDLE: Duration = Duration::from_secs(600);
 /// Longer than the kernel caches names and attributes.
 const SHORT_IDLE: Duration = Duration::from_secs(3);
+/// With `offline_reads`, so many shares with cached names stay open however long they are idle.
+const KEPT_FOR_OFFLINE: usize = 128;
 const SETID_BITS: u32 = 0o6000;
 
 pub struct Volumes {
@@ -304,8 +306,14 @@ impl Volumes {
         let mut slots = lock(&self.slots);
         let mut by_use = Vec::from_iter(slots.iter_mut().filter(|(_, slot)| slot.open.is_some()));
         by_use.sort_by_key(|(_, slot)| std::cmp::Reverse(slot.open.as_ref().map(|(_, used)| *used)));
+        let mut kept_for_offline = 0;
         for (rank, (namespace, slot)) in by_use.into_iter().enumerate() {
             let is_revoked = !self.is_accessible(*namespace);
+            let has_names = slot.open.as_ref().is_some_and(|(fs, _)| fs.has_offline_names());
+            if has_names && !is_revoked && kept_for_offline < KEPT_FOR_OFFLINE {
+                kept_for_offline += 1;
+                continue;
+            }
             let limit = if rank < KEPT_OPEN { LONG_IDLE } else { SHORT_IDLE };
             let is_due = |(fs, used): &mut (Fs, Instant)| {
                 // The next `kfs flush` must still find a failed write.

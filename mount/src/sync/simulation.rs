@@ -13,6 +13,7 @@ mod kernel;
 mod laptop;
 mod link;
 mod model;
+mod offline_shares;
 mod private_files;
 mod remote;
 mod script;

@@ -1,5 +1,7 @@
 //! What stays readable while the server is unreachable.
 
+mod kept;
+
 use super::*;
 use mount::client::{CallError, Invalidation};
 use mount::fs::{Seek, SetAttr};

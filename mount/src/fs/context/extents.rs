@@ -106,9 +106,14 @@ impl ExtentMap {
         self.mark_known(from, to);
     }
 
+    /// The first unknown byte at or after `from`.
+    pub fn known_to(&self, from: u64) -> u64 {
+        self.known.range(..=from).next_back().map_or(from, |(_, end)| (*end).max(from))
+    }
+
     /// The parts that make up `from..to`, or the first byte that is not known.
     pub fn parts(&self, from: u64, to: u64) -> Result<Vec<Part>, u64> {
-        let known_to = self.known.range(..=from).next_back().map_or(from, |(_, end)| (*end).max(from));
+        let known_to = self.known_to(from);
         if known_to < to {
             return Err(known_to);
         }

@@ -25,7 +25,15 @@ impl Context {
         self.has_offline_reads()
             && self.client.is_stalled()
             && !self.client.is_login_refused()
+            && !self.client.home().is_login_refused()
             && self.promises().allow_stale(monotonic_ms())
+    }
+
+    /// With `offline_reads`, the disk cache also takes the content that is not downloaded as a chunk.
+    pub fn keep_for_offline(&self, hash: [u8; 32], sealed: &[u8]) {
+        if let Some(tier) = self.config.tier.as_ref().filter(|_| self.has_offline_reads()) {
+            tier.put_copy(hash, sealed);
+        }
     }
 
     /// Waits for `asked`, unless stale data may be served and `stale` finds some.

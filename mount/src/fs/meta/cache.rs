@@ -8,6 +8,7 @@
 //!   [`VALUES_BYTES`].
 
 mod gone;
+mod last_names;
 mod lesson;
 mod local;
 mod paths;
@@ -23,6 +24,7 @@ use super::stamps::{Life, Stamps};
 use crate::client::{Continued, Grant, Promises, Reply};
 use crate::fs::context::{DirBounds, ExtentMap, NAMES_BYTES, Part};
 use bytes::Bytes;
+use last_names::LastNames;
 use proto::bytes_lru::BytesLru;
 use proto::message::{Attr, Cursor, FileKind, Outcome, Promise};
 use proto::planted::{Bug, planted};
@@ -119,6 +121,8 @@ pub struct Inner {
     changing_any: u32,
     attrs: BytesLru<Ino, KnownAttr>,
     dirs: BytesLru<Ino, KnownDir>,
+    /// Set with `offline_reads`.
+    last_names: Option<LastNames>,
     maps: BytesLru<Ino, KnownMap>,
     xattrs: BytesLru<Ino, (Promise, Life, Xattrs)>,
     /// Symlinks never change, and inode numbers are never used again: no promise needed.
@@ -174,6 +178,7 @@ impl Cache {
                 changing_any: 0,
                 attrs: BytesLru::new(ATTRS_BYTES),
                 dirs: BytesLru::new(NAMES_BYTES),
+                last_names: None,
                 maps: BytesLru::new(MAPS_BYTES),
                 xattrs: BytesLru::new(VALUES_BYTES / 2),
                 targets: BytesLru::new(VALUES_BYTES / 2),
@@ -223,9 +228,7 @@ impl Cache {
 
     /// The inode that a name was last known to be of.
     pub fn name_once(&self, dir: Ino, name: &Name) -> Option<Ino> {
-        let cursor = Cursor::of(name);
-        let mut inner = self.inner();
-        inner.dirs.get(&dir)?.names.get(&(cursor.hash, cursor.name))?.map(|(ino, _)| ino)
+        self.inner().last_target(dir, name)?.map(|(ino, _)| ino)
     }
 
     /// The same, if nothing can have changed that since. Own changes in other directories are no matter, even of inodes that are not
@@ -418,6 +421,7 @@ impl Cache {
             let (at, inner) = (l.at, &mut *l.inner);
             inner.pending.settle(touched, order, Some(at));
             for (dir, _) in &touched.names {
+                inner.remember(|names| names.changed(*dir, at));
                 if let Some(known) = inner.dirs.get(dir) {
                     known.changed_at = known.changed_at.max(at);
                 }
@@ -441,6 +445,10 @@ impl Cache {
         inner.pending.settle(touched, order, None);
         inner.drop_gone(&touched.inodes);
         for ino in &touched.inodes {
+            if inner.keeps_stale() {
+                inner.expire(*ino);
+                continue;
+            }
             inner.attrs.remove(ino);
             inner.maps.remove(ino);
             inner.xattrs.remove(ino);
@@ -520,9 +528,17 @@ impl Inner {
 impl Inner {
     fn put_attr(&mut self, known: KnownAttr) {
         // Of what happens to it elsewhere the promise says nothing that they are known under.
-        let is_elsewhere = |(promise, _, _): &mut (Promise, Life, Xattrs)| *promise != covering(&known.attr);
-        if self.xattrs.get(&known.attr.ino).is_some_and(is_elsewhere) {
-            self.xattrs.remove(&known.attr.ino);
+        let (ino, lease) = (known.attr.ino, covering(&known.attr));
+        if let Some((_, life, _)) = self.xattrs.get(&ino).filter(|(promise, _, _)| *promise != lease) {
+            *life = Life::ENDED;
+        }
+        if self.keeps_stale()
+            && known.attr.has_xattrs
+            && !self.xattrs.contains(&ino)
+            && self.attrs.peek(&ino).is_some_and(|before| !before.attr.has_xattrs)
+        {
+            // The last known set is the empty one.
+            self.put_xattrs(ino, (lease, Life::ENDED), Xattrs::default());
         }
         let rights = known.attr.rights.as_ref();
         let bytes = ATTR_BYTES + rights.map_or(0, |rights| RIGHTS_BYTES + rights.named() * NAMED_BYTES);
@@ -530,8 +546,8 @@ impl Inner {
     }
 
     fn put_xattrs(&mut self, ino: Ino, (promise, life): (Promise, Life), xattrs: Xattrs) {
-        let bytes = xattrs.iter().map(|(name, value)| name.len() + value.len() + NAME_BYTES).sum();
-        self.xattrs.insert(ino, (promise, life, xattrs), bytes);
+        let bytes: usize = xattrs.iter().map(|(name, value)| name.len() + value.len() + NAME_BYTES).sum();
+        self.xattrs.insert(ino, (promise, life, xattrs), bytes.max(NAME_BYTES));
     }
 
     /// Nothing is known of the directory's names but these.

@@ -10,6 +10,7 @@ use futures_util::future::try_join_all;
 use proto::message::{Attr, Extension, HistoryRequest, HistoryResponse, Op, Outcome, Response, View, When};
 use proto::{Ino, Position};
 use std::ops::Range;
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// Extents asked for when a file is opened: most files have fewer.
@@ -207,14 +208,19 @@ impl Meta {
     }
 
     /// Applies an acknowledged change of content to the cached map. The kernel's pages already reflect it.
-    pub fn content_changed(&self, reply: &Reply, attr: &Attr, change: impl FnOnce(&mut ExtentMap)) {
-        let mut before = None;
+    pub fn content_changed(self: &Arc<Self>, reply: &Reply, attr: &Attr, change: impl FnOnce(&mut ExtentMap)) {
+        let (mut before, was_mapped) = (None, self.mapped_version(attr.ino).is_some());
         self.cache.learn(self.context.promises(), reply, |l| before = l.content_changed(attr, change));
         self.kernel.pages_follow(attr.ino, before, attr.version);
+        if was_mapped && attr.size > 0 && self.mapped_version(attr.ino) < Some(attr.version) {
+            // Further writes then find the map incomplete, and start no second fetch.
+            self.forget_extents(attr.ino);
+            self.refetch_extents(attr.ino, 0);
+        }
     }
 }
 
-fn extents_view(ino: Ino, from: u64) -> View {
+pub(super) fn extents_view(ino: Ino, from: u64) -> View {
     View::Extents { ino, from, limit: READ_EXTENTS }
 }
 

@@ -5,7 +5,7 @@ use super::cache::{Found, Looked, Xattrs, covering};
 use crate::client::{CallError, Patience, Reply, Submitted};
 use crate::error::FsError;
 use bytes::Bytes;
-use proto::message::{Attr, Extension, Op, Outcome, Refusal, View};
+use proto::message::{Attr, Extension, Op, Outcome, Promise, Refusal, View};
 use proto::{Ino, Name};
 use std::sync::Arc;
 
@@ -118,12 +118,16 @@ impl Meta {
             return Ok(xattrs);
         }
         let reply = self.context.view(View::Xattrs { ino }, patience).await?;
+        self.learn_xattrs(ino, covering(&attr), &reply)
+    }
+
+    pub(super) fn learn_xattrs(&self, ino: Ino, lease: Promise, reply: &Reply) -> Result<Xattrs, FsError> {
         let Outcome::Xattrs(sealed) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "getxattr" }) };
         let open = |(name, value): &(serde_bytes::ByteBuf, _)| {
             Ok((name.to_vec(), Bytes::from(self.context.open_xattr(value)?)))
         };
         let xattrs: Xattrs = Arc::new(sealed.iter().map(open).collect::<Result<_, FsError>>()?);
-        self.cache.learn(self.context.promises(), &reply, |l| l.xattrs(covering(&attr), ino, xattrs.clone()));
+        self.cache.learn(self.context.promises(), reply, |l| l.xattrs(lease, ino, xattrs.clone()));
         Ok(xattrs)
     }
 

@@ -237,6 +237,7 @@ async fn take_answers(meta: Weak<Meta>) {
                 meta.context.losses().record(error.clone().into());
                 report(&error);
                 meta.cache.unsettle(order, &touched);
+                meta.refetch_refused(&touched);
             }
         }
         drop(slot);

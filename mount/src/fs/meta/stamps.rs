@@ -14,6 +14,11 @@ use proto::message::Promise;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Life(u64);
 
+impl Life {
+    /// For an entry that only offline reads may use. No lease has this life.
+    pub(super) const ENDED: Life = Life(0);
+}
+
 /// Promises whose lives are counted at once; beyond it those that are over are forgotten.
 const MAX_LIVES: usize = 1 << 17;
 

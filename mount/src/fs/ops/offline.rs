@@ -10,7 +10,7 @@ use proto::{Ino, Name};
 impl Fs {
     /// Keeps cached names, attributes and content readable while the server is unreachable. They may be stale.
     pub fn enable_offline_reads(&self) {
-        self.root_volume().context().enable_offline_reads();
+        self.root_volume().meta().enable_offline_reads();
     }
 
     pub fn has_offline_reads(&self) -> bool {
@@ -20,6 +20,11 @@ impl Fs {
     /// Whether reads may return stale data right now.
     pub fn serves_stale(&self) -> bool {
         self.root_volume().context().serves_stale()
+    }
+
+    /// Whether closing this filesystem would discard names that are kept for offline reads.
+    pub(crate) fn has_offline_names(&self) -> bool {
+        self.root_volume().meta().has_last_names()
     }
 
     pub(crate) async fn until_offline(&self) {

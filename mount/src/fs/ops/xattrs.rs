@@ -114,12 +114,13 @@ impl Fs {
         {
             return done;
         }
+        let refetch = |()| volume.meta().refetch_xattrs(ino);
         match volume.meta().set_xattr_remotely(ino, upload.clone(), patience).await {
             // This mount's unused reservation and deleted files may be what fills the quota.
             Err(error) if error.is(Refusal::QuotaExceeded) => volume.client().free_unused(),
-            result => return result,
+            result => return result.map(refetch),
         }
-        volume.meta().set_xattr_remotely(ino, upload, patience).await
+        volume.meta().set_xattr_remotely(ino, upload, patience).await.map(refetch)
     }
 }
 

@@ -53,6 +53,7 @@ impl Writer {
         let seal = |part: &pack::Part| {
             let plain = &draft.plain[part.from as usize..(part.from + part.len) as usize];
             let sealed = self.context.keys().seal_content(plain)?;
+            self.context.keep_for_offline(sealed.hash, &sealed.sealed);
             Ok::<_, KeyError>(Sealed { sealed: sealed.sealed, hash: sealed.hash, key: sealed.key })
         };
         match draft.parts.iter().map(seal).collect() {
@@ -89,7 +90,12 @@ impl Writer {
                 };
                 let Some((seq, plain)) = next else { break };
                 let context = self.context.clone();
-                let sealed = proto::task::offload(move || context.keys().seal_content(&plain));
+                let sealed = proto::task::offload(move || {
+                    context
+                        .keys()
+                        .seal_content(&plain)
+                        .inspect(|sealed| context.keep_for_offline(sealed.hash, &sealed.sealed))
+                });
                 sealing.push_back((seq, sealed, slot));
             }
             let Some((seq, sealed, slot)) = sealing.pop_front() else { continue };

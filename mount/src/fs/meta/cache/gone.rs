@@ -31,6 +31,11 @@ impl Inner {
     }
 
     fn drop_all_of(&mut self, ino: Ino) {
+        if self.last_names.as_ref().is_some_and(|names| names.refers_to(ino)) {
+            // Another mount has removed it, and offline listings still show it.
+            return;
+        }
+        self.remember(|names| names.remove_dir(ino));
         self.attrs.remove(&ino);
         self.dirs.remove(&ino);
         self.maps.remove(&ino);

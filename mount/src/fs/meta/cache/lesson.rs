@@ -82,6 +82,7 @@ impl Lesson<'_> {
 
     /// The inode's attributes have changed, and the answer does not say how.
     pub fn attr_changed(&mut self, ino: Ino) {
+        self.inner.remember(|names| names.changed(ino, self.at));
         if let Some(known) = self.inner.attrs.get(&ino)
             && known.at < self.at
         {
@@ -91,6 +92,7 @@ impl Lesson<'_> {
 
     /// An own change has moved the directory's times, and its links by so many.
     pub fn dir_changed(&mut self, dir: Ino, time: Time, links: i32) {
+        self.inner.remember(|names| names.changed(dir, self.at));
         let promise = Promise::Dir(dir);
         let life = self.inner.stamps.life(self.promises, &promise).map(|life| (promise, life));
         if let Some(known) = self.inner.attrs.get(&dir)
@@ -115,6 +117,7 @@ impl Lesson<'_> {
         self.attr(attr);
         match attr.kind {
             FileKind::Dir => {
+                self.inner.remember(|names| names.created(attr.ino));
                 if let Some(known) = self.dir(attr.ino)
                     && known.names.is_empty()
                     && known.large.is_none()
@@ -133,6 +136,7 @@ impl Lesson<'_> {
     pub fn name(&mut self, dir: Ino, name: &Name, target: Option<(Ino, FileKind)>) {
         let cursor = Cursor::of(name);
         let target = self.inner.pending.name_after(dir, &cursor, self.order).unwrap_or(target);
+        self.inner.remember(|names| names.set(dir, cursor.clone(), target));
         let Some(known) = self.dir(dir) else { return };
         known.put(cursor, target);
         self.inner.sized(dir);
@@ -166,13 +170,18 @@ impl Lesson<'_> {
     }
 
     /// A page of a listing: all names after `after` up to the last one.
-    pub fn page(&mut self, after: Option<&Cursor>, Listing { dir, entries, end }: &Listing) {
+    pub fn page(&mut self, after: Option<&Cursor>, listing: &Listing) {
+        let Listing { dir, entries, end } = listing;
         self.attr(dir);
         for entry in entries {
             self.attr(&entry.attr);
         }
         // It lacks what was changed here since, which counts, and would be taken for absent where it was made.
         let since = self.inner.pending.names_of(dir.ino, self.order);
+        self.inner.remember(|names| {
+            names.set_page(after.map_or(0, |after| after.hash), listing, self.at);
+            since.iter().for_each(|(name, target)| names.set(dir.ino, name.clone(), *target));
+        });
         let large_above = self.inner.bounds.large_above;
         let Some(known) = self.dir(dir.ino) else { return };
         if !end && known.large.is_none() {
@@ -276,6 +285,8 @@ impl Lesson<'_> {
             || inner.pending.is_before(self.at);
         if let Some(life) = self.lives.get(&promise).filter(|_| !is_late) {
             inner.put_xattrs(ino, (promise, *life), xattrs);
+        } else if inner.keeps_stale() && !(is_late && inner.xattrs.contains(&ino)) {
+            inner.put_xattrs(ino, (promise, Life::ENDED), xattrs);
         }
     }
 
@@ -298,8 +309,18 @@ impl Lesson<'_> {
     }
 
     fn map(&mut self, attr: &Attr) -> Option<&mut KnownMap> {
-        let life = *self.lives.get(&Promise::Content(attr.ino))?;
+        let (lease, keeps_stale) = (self.lives.get(&Promise::Content(attr.ino)).copied(), self.inner.keeps_stale());
+        let mut life = lease.or(keeps_stale.then_some(Life::ENDED))?;
         let maps = &mut self.inner.maps;
+        if let Some(known) = maps.get(&attr.ino).filter(|_| keeps_stale) {
+            if known.version == attr.version {
+                // The content is unchanged, so the pages from earlier leases are still right.
+                life = lease.unwrap_or(known.life);
+                known.life = life;
+            } else if lease.is_none() && known.version > attr.version {
+                return None;
+            }
+        }
         if maps.get(&attr.ino).is_none_or(|m| m.life != life) {
             let fresh = KnownMap {
                 life,

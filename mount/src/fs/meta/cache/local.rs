@@ -97,6 +97,9 @@ impl Local<'_> {
                 Promise::Inode(_) => {}
             }
         }
+        if attr.kind == FileKind::Dir {
+            self.inner.remember(|names| names.created(attr.ino));
+        }
         self.inner.pending.attr(attr.ino, order, Effect::Made);
         self.put(attr.clone());
     }
@@ -115,6 +118,7 @@ impl Local<'_> {
     pub fn named(&mut self, order: u64, dir: Ino, name: &Name, target: Target) {
         let cursor = Cursor::of(name);
         self.inner.pending.name(dir, cursor.clone(), order, target);
+        self.inner.remember(|names| names.set(dir, cursor.clone(), target));
         if let Some(known) = self.inner.dirs.get(&dir) {
             known.put(cursor, target);
             self.inner.sized(dir);
