@@ -49,8 +49,8 @@ pub use download::{Download, PartialDownload, Served};
 pub use extension::{Envelope, Extension, Response};
 pub use feed::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, UnclosedFile, WriteKind};
 pub use history::{
-    EarlyExpiry, Expected, ExpiryReason, FormerEntry, HistoryPressure, HistoryRequest, HistoryResponse, HistoryStatus,
-    HistoryUsage, Mark, MarkId, Snapshot, Version, When,
+    EarlyExpiry, Expected, ExpiryReason, FileIdentity, FormerEntry, HistoryPressure, HistoryRequest, HistoryResponse,
+    HistoryStatus, HistoryUsage, Mark, MarkId, Relative, Snapshot, Version, When,
 };
 pub use initial_content::InitialContent;
 pub use lock::{Lock, LockHolder, LockKind, LockMode, LockOp, LockOwner, LockRange, Locked};

@@ -69,6 +69,9 @@ pub enum Extension {
     /// Modifier, from machine version 4: a lookup also opens what it finds, unless that is a directory. The inode then
     /// outlives its last name until the session releases it.
     Open,
+    /// Modifier, from machine version 5: a create starts a restore of the inode `ino` at `mark`, and continues its file.
+    /// The client supplies content and attributes.
+    Continue { mark: Mark, ino: Ino },
 }
 
 impl Extension {

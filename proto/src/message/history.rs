@@ -77,15 +77,23 @@ pub enum HistoryRequest {
     /// Removes deleted inodes from every mark, all or none. → `Usage`. `Exists` if one is still linked or open,
     /// `Conflict` if a snapshot or a running restore needs one, `NotPermitted` if one is protected.
     PurgeInodes { inodes: Vec<Ino>, is_dry_run: bool },
+    /// The inodes that saves and restores connect with these, themselves included. → `Relatives`. An inode that was never
+    /// part of either is left out.
+    Relatives { inodes: Vec<Ino>, after: Option<(Ino, Ino)> },
+    /// For each inode that has lost its name, the linked inode that continues its file, if any. → `Successors`.
+    Successors { inodes: Vec<Ino> },
 }
 
 impl HistoryRequest {
     pub const MAX_PURGED_INODES: usize = 1024;
+    /// The most inodes in `Relatives` and `Successors`.
+    pub const MAX_TRACED_INODES: usize = 1024;
 
     /// Older state machines refuse the request with `NotUnderstood`.
     pub fn machine_version(&self) -> u32 {
         match self {
             HistoryRequest::Hold { .. } | HistoryRequest::Former { .. } | HistoryRequest::PurgeInodes { .. } => 3,
+            HistoryRequest::Relatives { .. } | HistoryRequest::Successors { .. } => Relative::MACHINE_VERSION,
             _ => 2,
         }
     }
@@ -101,6 +109,46 @@ pub enum HistoryResponse {
     Snapshots(Vec<Snapshot>),
     Usage(HistoryUsage),
     Former { entries: Vec<FormerEntry>, next: Option<(Name, Position)> },
+    Relatives { relatives: Vec<Relative>, next: Option<(Ino, Ino)> },
+    Successors(Vec<(Ino, Ino)>),
+}
+
+/// Identifies a file across the inodes that saves and restores give it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct FileIdentity(Ino);
+
+impl FileIdentity {
+    pub fn starting_with(ino: Ino) -> FileIdentity {
+        FileIdentity(ino)
+    }
+
+    pub fn first_inode(self) -> Ino {
+        self.0
+    }
+}
+
+/// One of the inodes that a file has had.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Relative {
+    pub ino: Ino,
+    pub file: FileIdentity,
+    /// Orders the inodes of one file.
+    pub since: Position,
+    /// The source of a restore. It belongs to another file if its own file still existed then.
+    pub restored_from: Option<Ino>,
+    /// A late mark that shows the inode with a name. `None` if there is none, or if the inode still has a name.
+    pub shown_by: Option<Mark>,
+}
+
+impl Relative {
+    /// The first machine version that records the identity of files.
+    pub const MACHINE_VERSION: u32 = 5;
+
+    pub fn new(ino: Ino, file: FileIdentity, since: Position) -> Relative {
+        Relative { ino, file, since, restored_from: None, shown_by: None }
+    }
 }
 
 /// A directory entry that has ended.

@@ -8,6 +8,7 @@
 
 pub(crate) mod files;
 mod history;
+mod identity;
 mod sessions;
 mod shares;
 mod tree;
@@ -97,6 +98,7 @@ pub fn check(machine: &Machine, kv: &mut dyn Kv, packed: &mut dyn FnMut(Namespac
     check.tables();
     check.sessions();
     check.shares();
+    check.identities();
     let mut owners = BTreeMap::new();
     for namespace in check.namespaces() {
         check.report.namespaces += 1;
@@ -151,6 +153,7 @@ impl Check<'_> {
             table::DELETED_BY_RESTORE,
             table::TRANSFER,
             table::PARTIAL,
+            table::IDENTITY,
         ];
         let mut from = vec![0];
         while let Some(key) = self.first(&from, &[0xff]) {

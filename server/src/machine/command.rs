@@ -43,6 +43,7 @@ pub enum Modifier {
     Acquire,
     Checked(Expected),
     Content(Box<InitialContent>),
+    Continue { mark: Mark, ino: Ino },
     NoRecall,
     Open,
     RelocateCopy(CopyPass),
@@ -238,6 +239,7 @@ impl Command {
             Extension::Burst(Burst::Acquire) => Modifier::Acquire,
             Extension::Checked(expected) => Modifier::Checked(expected),
             Extension::Content(content) => Modifier::Content(content),
+            Extension::Continue { mark, ino } => Modifier::Continue { mark, ino },
             Extension::NoRecall => Modifier::NoRecall,
             Extension::Open => Modifier::Open,
             Extension::Relocate(Relocate::Copy(pass)) => Modifier::RelocateCopy(pass),
@@ -291,7 +293,10 @@ impl Modifier {
         match self {
             Modifier::Acquire => matches!(op, Op::View(View::Getattr { .. })),
             Modifier::Checked(_) => matches!(op, Op::Upload(Upload::Rename { .. }) | Op::Delete(_)),
-            Modifier::Content(_) | Modifier::RelocateFile { .. } | Modifier::Restore { .. } => {
+            Modifier::Content(_)
+            | Modifier::Continue { .. }
+            | Modifier::RelocateFile { .. }
+            | Modifier::Restore { .. } => {
                 matches!(op, Op::Upload(Upload::Create { .. }))
             }
             Modifier::NoRecall => matches!(op, Op::View(_)),
@@ -309,6 +314,7 @@ impl Modifier {
             Modifier::Acquire => Extension::Burst(Burst::Acquire),
             Modifier::Checked(expected) => Extension::Checked(expected),
             Modifier::Content(content) => Extension::Content(content),
+            Modifier::Continue { mark, ino } => Extension::Continue { mark, ino },
             Modifier::NoRecall => Extension::NoRecall,
             Modifier::Open => Extension::Open,
             Modifier::RelocateCopy(pass) => Extension::Relocate(Relocate::Copy(pass)),

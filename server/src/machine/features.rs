@@ -3,7 +3,7 @@
 //! Replicas must agree on every record, so a feature is off until the log raises the version. A released feature's
 //! version never changes.
 
-use proto::message::{Extension, InitialContent, Preflight, Relocate, ShareTransfer};
+use proto::message::{Extension, InitialContent, Preflight, Relative, Relocate, ShareTransfer};
 
 /// The newest behaviour that this program knows; a `Version` record raises the
 /// state's own up to it.
@@ -85,6 +85,8 @@ pub(crate) enum Feature {
     DeviceActions,
     /// Extended attributes count against the quota.
     XattrQuota,
+    /// Saves and restores record which file their inode continues.
+    FileIdentity,
     /// Only in upgrade tests: state hashes are chained differently.
     TestUpgrade,
 }
@@ -125,6 +127,7 @@ impl Feature {
             Self::RestoredFiles => Extension::RESTORE_VERSION,
             Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,
             Self::CheckedRelocation => Preflight::MACHINE_VERSION,
+            Self::FileIdentity => Relative::MACHINE_VERSION,
             Self::TestUpgrade => MACHINE_VERSION + 1,
         }
     }
@@ -144,6 +147,7 @@ pub fn is_understood(extension: &Extension, version: u32) -> bool {
         Extension::Burst(_) | Extension::NoRecall => Feature::Bursts.since(),
         Extension::Content(_) => Feature::InitialContent.since(),
         Extension::Restore { .. } => Feature::RestoredFiles.since(),
+        Extension::Continue { .. } => Feature::FileIdentity.since(),
         Extension::Open => Feature::OpeningLookups.since(),
         _ => Feature::Extensions.since(),
     };

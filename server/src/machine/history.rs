@@ -15,6 +15,7 @@ mod cost;
 mod feed;
 mod feed_names;
 mod feed_record;
+pub(super) mod identity;
 mod losses;
 mod marks;
 mod paging;
@@ -58,7 +59,7 @@ use super::rows::{
     self, Begin, DirentRow, ExtentRow, InodeRow, Key, NamespaceRow, Rows, StoredUser, Timeline, Turn, ValueRow, after,
     decode, encode, namespace_key, next_position, table,
 };
-use proto::{Epoch, LogTime, NamespaceId, Position};
+use proto::{Epoch, Ino, LogTime, NamespaceId, Position};
 use serde::{Deserialize, Serialize};
 
 /// Before history policies, history may take this part of what a namespace may hold.
@@ -285,6 +286,9 @@ pub fn free_row(turn: &mut Turn, listed: &[u8], row: &PastRow) {
         if listed[0] == table::PINNED { Transition::PinnedFreed } else { Transition::Freed },
     );
     turn.rows.delete(&row.key);
+    if let Some(ino) = original(&row.key).and_then(|key| key.strip_prefix(&[table::INODE])?.first_chunk()) {
+        identity::note_freed(turn, Ino(u64::from_be_bytes(*ino)));
+    }
     turn.ledger.history_bytes -= row.bytes as i64;
 }
 

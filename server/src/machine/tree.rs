@@ -80,6 +80,7 @@ pub fn free(turn: &mut Turn, ino: Ino) {
     }
     xattr_quota::charge(turn, &row, 0);
     history::retire(turn, &inode_key(ino), &row.state_begin(), &row);
+    history::identity::note_freed(turn, ino);
     turn.ledger.inodes_used -= 1;
     turn.ledger.ended += 1;
 }

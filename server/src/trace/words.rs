@@ -76,7 +76,9 @@ impl Words {
         match &envelope.extension {
             Extension::At { mark, .. } => Words::op(&envelope.request.op).with("mark", mark.id.0),
             Extension::Content(content) => Words::op(&envelope.request.op).with("size", u64::from(content.size)),
-            Extension::Restore { mark, .. } => Words::op(&envelope.request.op).with("from_mark", mark.id.0),
+            Extension::Restore { mark, .. } | Extension::Continue { mark, .. } => {
+                Words::op(&envelope.request.op).with("from_mark", mark.id.0)
+            }
             Extension::Tmpfile => Words::op(&envelope.request.op).with("tmpfile", true),
             Extension::Whiteout { .. } => Words::op(&envelope.request.op).with("whiteout", true),
             Extension::Checked(_) => Words::op(&envelope.request.op).with("checked", true),

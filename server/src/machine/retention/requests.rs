@@ -37,6 +37,8 @@ impl Retention {
             HistoryRequest::Former { dir, name, after } => {
                 return history::former(turn, *dir, name.as_ref(), after.as_ref());
             }
+            HistoryRequest::Relatives { inodes, after } => return history::identity::relatives(turn, inodes, *after),
+            HistoryRequest::Successors { inodes } => return history::identity::successors(turn, inodes),
             HistoryRequest::Hold { source } => {
                 return self.hold_marks(turn, sessions, *source).map(HistoryResponse::Mark);
             }

@@ -57,6 +57,8 @@ pub mod table {
     pub const DELETED_BY_RESTORE: u8 = b'x';
     pub const TRANSFER: u8 = b'u';
     pub const DEVICE_ACTIONS: u8 = b'd';
+    // From machine version 5.
+    pub const IDENTITY: u8 = b'i';
 }
 
 /// The version of how values are written.

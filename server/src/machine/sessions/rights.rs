@@ -215,6 +215,8 @@ fn role_for_command(command: &Command) -> Role {
             | HistoryRequest::Versions { .. }
             | HistoryRequest::Deleted { .. }
             | HistoryRequest::Former { .. }
+            | HistoryRequest::Relatives { .. }
+            | HistoryRequest::Successors { .. }
             | HistoryRequest::Snapshots
             | HistoryRequest::Usage,
         ) => Role::Reader,
@@ -234,6 +236,7 @@ fn role_for_modifier(modifier: &Modifier) -> Role {
         Modifier::Acquire
         | Modifier::Checked(_)
         | Modifier::Content(_)
+        | Modifier::Continue { .. }
         | Modifier::Restore { .. }
         | Modifier::Tmpfile
         | Modifier::Whiteout { .. } => Role::Writer,

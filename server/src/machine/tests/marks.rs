@@ -2,6 +2,7 @@
 
 mod abandoned;
 mod deleted;
+mod identity;
 mod thinning;
 
 use super::audit::audit;

@@ -253,6 +253,7 @@ fn inode_cases(tree: &Tree) -> Vec<Case> {
         (create(dir, "new", FileKind::File), Extension::Tmpfile),
         (link(ino, dir, "new"), Extension::Tmpfile),
         (create(dir, "new", FileKind::File), Extension::Restore { mark, ino }),
+        (create(dir, "new", FileKind::File), Extension::Continue { mark, ino }),
         (create(dir, "new", FileKind::File), Extension::Content(Box::new(InitialContent::new(4, None, None)))),
     ];
     let past =
@@ -263,6 +264,8 @@ fn inode_cases(tree: &Tree) -> Vec<Case> {
         plain(Role::Reader, locks.map(Op::Lock)),
         calls(Role::Reader, [Extension::History(HistoryRequest::Deleted { dir, after: None })]),
         calls(Role::Reader, [Extension::History(HistoryRequest::Former { dir, name: None, after: None })]),
+        calls(Role::Reader, [Extension::History(HistoryRequest::Relatives { inodes: vec![ino], after: None })]),
+        calls(Role::Reader, [Extension::History(HistoryRequest::Successors { inodes: vec![ino] })]),
         calls(Role::Writer, [Extension::History(HistoryRequest::Hold { source: tree.mark })]),
         calls(
             Role::Owner,

@@ -67,6 +67,7 @@ pub(super) fn lose_name(turn: &mut Turn, old: InodeRow) -> Attr {
         turn.results.changes.extend([Promise::Inode(ino), Promise::Content(ino)]);
         turn.results.nameless.push(ino);
         history::note_loss(turn, &old);
+        history::identity::note_unlinked(turn, ino);
     }
     save(turn, &old, new.clone());
     new.attr

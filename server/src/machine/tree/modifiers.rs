@@ -22,6 +22,9 @@ pub fn upload_with(turn: &mut Turn, upload: &Upload, modifier: Option<&Modifier>
         (Some(Modifier::Restore { mark, ino }), Upload::Create { dir, name, new }) => {
             restore::create_from_history(turn, *dir, name, new, mark, *ino)
         }
+        (Some(Modifier::Continue { mark, ino }), Upload::Create { dir, name, new }) => {
+            restore::create_successor(turn, *dir, name, new, mark, *ino)
+        }
         (Some(Modifier::Tmpfile), Upload::Create { dir, new, .. }) => tmpfile(turn, *dir, new),
         (Some(Modifier::Tmpfile), Upload::Link { ino, dir, name }) => upload::link(turn, *ino, *dir, name, true),
         (Some(Modifier::Whiteout { .. }), Upload::Rename { how: RenameHow::Exchange, .. }) => Err(Refusal::Invalid),

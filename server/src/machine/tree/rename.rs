@@ -2,6 +2,7 @@
 //! kinds that do not fit, then directories that are not empty.
 
 use super::{delete, save, upload};
+use crate::machine::history::identity;
 use crate::machine::rows::{DirentRow, InodeRow, Turn, covering, inode_key};
 use proto::message::{Attr, FileKind, Outcome, Promise, Refusal, RenameHow};
 use proto::planted::{Bug, planted};
@@ -93,6 +94,7 @@ fn replace(turn: &mut Turn, from: Place, to: Place, moved: Found, target: Option
             upload::leave(turn, to.dir, to.name, &target.dirent);
             let replaced_subdir = i64::from(target.is_dir());
             let gone = delete::lose_name(turn, target.inode);
+            identity::note_replacement(turn, &gone, &moved.inode.attr);
             upload::enter(turn, to.dir, to.name, moved.dirent.ino);
             update_dir_of(turn, to.dir, 0, subdir - replaced_subdir);
             Some(gone.into())

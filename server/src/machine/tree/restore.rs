@@ -34,12 +34,36 @@ pub(super) fn create_from_history(
     turn.results.opened.retain(|opened| *opened != ino);
     // A restoring client caches nothing.
     turn.results.grants.clear();
-    let attr = Attr { ino, nlink, ctime, version, parent, ..old };
+    let attr = Attr { ino, nlink, ctime, version, parent, ..old.clone() };
+    history::identity::note_restore(turn, &old, mark, &attr);
     let row = InodeRow::new(attr.clone(), turn.ctx.begin(), history::first_writer(&turn.ctx));
     extents.iter_mut().for_each(|extent| extent.begin = turn.ctx.begin());
     write::place(turn, row.content(), &extents, &[]);
     turn.rows.put(&inode_key(ino), &row);
     Ok(Outcome::Entry(attr))
+}
+
+/// Creates the empty inode into which a client restores `source`.
+pub(super) fn create_successor(
+    turn: &mut Turn,
+    dir: Ino,
+    name: &Name,
+    new: &NewInode,
+    mark: &Mark,
+    source: Ino,
+) -> Result<Outcome, Refusal> {
+    turn.results.reads.push(Promise::Dir(dir));
+    turn.dir(dir)?;
+    if !history::is_readable(turn, mark) {
+        return Err(Refusal::Stale);
+    }
+    let now = turn.ctx.now;
+    let old = history::past(turn, mark.at).read(now, |past| past.inode(source))?;
+    let created = upload::create(turn, dir, name, new)?;
+    if let Outcome::Entry(attr) = &created {
+        history::identity::note_restore(turn, &old.attr, mark, attr);
+    }
+    Ok(created)
 }
 
 /// Examines no more rows than a view of the past does.
