@@ -52,6 +52,16 @@ impl Directory {
         self.live.is_some() || !self.predecessors.is_empty()
     }
 
+    /// The deleted directory that a past tree has, under any path.
+    pub(super) async fn predecessor_in(&self, past: &Tree) -> Result<Option<Attr>, RemoteError> {
+        for ino in self.predecessors.iter().rev() {
+            if let Some(attr) = past.linked_inode(&self.path, *ino).await? {
+                return Ok(Some(attr));
+            }
+        }
+        Ok(None)
+    }
+
     /// All ended names, or only `name`.
     pub async fn former_names(&self, tree: &Tree, name: Option<&Name>) -> Result<FormerNames, RemoteError> {
         let mut names = FormerNames::default();
@@ -63,6 +73,7 @@ impl Directory {
             }
             listed => listed?,
         }
+        names.note_renamed_and_saved(tree).await.map_err(RemoteError::call(&self.path))?;
         Ok(names)
     }
 
@@ -109,6 +120,18 @@ impl FormerNames {
     pub fn directory(&mut self, path: OsString, name: &Name, current: Option<&Attr>) -> Directory {
         let live = current.filter(|attr| attr.kind == FileKind::Dir).map(|attr| attr.ino);
         Directory { path, live, predecessors: self.directories.remove(name).unwrap_or_default() }
+    }
+
+    /// A file that was renamed and saved between two marks looks deleted, although nobody deleted it.
+    async fn note_renamed_and_saved(&mut self, tree: &Tree) -> Result<(), SessionError> {
+        let is_doubtful = |entry: &&mut FormerEntry| !entry.was_renamed && entry.version.authors.deleted_by.is_none();
+        let doubtful = Vec::from_iter(self.latest.values_mut().filter(is_doubtful));
+        let inodes = Vec::from_iter(doubtful.iter().map(|entry| entry.version.attr.ino));
+        let successors = tree.session.successors(&inodes).await?;
+        for entry in doubtful {
+            entry.was_renamed = successors.contains_key(&entry.version.attr.ino);
+        }
+        Ok(())
     }
 
     fn add(&mut self, entry: FormerEntry) {

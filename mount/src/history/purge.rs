@@ -4,15 +4,16 @@
 //! be run again.
 
 use super::deleted::{Directory, each_former};
+use super::identity::{Relatives, last_path};
 use super::{is_internal, renames, versions};
 use crate::remote::session::SessionError;
-use crate::remote::{RemoteError, Tree, Visited, walk};
+use crate::remote::{RemoteError, Tree, Visited, pipeline, walk};
 use crate::report::{Reporter, Work};
 use crate::text::shown;
 use anyhow::{Context, Result, bail, ensure};
 use indicatif::ProgressBar;
 use proto::Ino;
-use proto::message::{FileKind, FormerEntry, HistoryRequest, Refusal, Role, ShareInfo, Version};
+use proto::message::{FileKind, FormerEntry, HistoryRequest, Refusal, Relative, Role, ShareInfo, Version};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::time::Duration;
@@ -120,11 +121,34 @@ impl Purge {
         let progress = reporter.progress(Work::Entries("listing"));
         progress.set_length(dirs.len() as u64);
         walk(dirs, &progress, |dir| deleted_in(tree, dir), add).await?;
-        purge.add(path, &below).await?;
+        let mut relatives = Relatives::default();
+        let load = async { anyhow::Ok(relatives.load(&tree.session, seen.iter().copied().collect()).await?) };
+        tokio::try_join!(purge.add(path, &below), load)?;
+        // A file that has moved on keeps the versions from before it had this path.
+        let ended = &relatives.heads() & &BTreeSet::from_iter(purge.inodes.iter().copied());
+        let earlier = relatives.predecessors(&ended).into_iter().map(|relative| relative.ino);
+        let earlier = Vec::from_iter(earlier.filter(|ino| seen.insert(*ino)));
+        purge.add(path, &earlier).await?;
         if !purge.inodes.is_empty() {
             purge.add_temporary_files(path, entries).await?;
         }
+        purge.report_copies(path, &relatives, &seen).await?;
         Ok(purge)
+    }
+
+    /// A restored copy has versions of its own, so only its user can decide to purge it.
+    async fn report_copies(&mut self, path: &OsStr, relatives: &Relatives, checked: &BTreeSet<Ino>) -> Result<()> {
+        let mut copies = relatives.copies(&self.inodes.iter().copied().collect());
+        copies.retain(|copy| !checked.contains(&copy.ino));
+        let tree = &self.tree;
+        let describe = async |copy: &Relative| {
+            let is_readable = copy.shown_by.is_some() || tree.linked_inode(path, copy.ino).await?.is_some();
+            let name = last_path(tree, path, copy).await?;
+            Ok(is_readable.then(|| name.map_or("a restored copy in another directory".to_owned(), shown)))
+        };
+        let names = pipeline(copies.iter().map(&describe)).await?;
+        self.survivors.extend(BTreeSet::from_iter(names.into_iter().flatten()));
+        Ok(())
     }
 
     /// Interrupted uploads and restores leave parts of files under temporary names, in the root or beside the path. No

@@ -2,21 +2,28 @@
 //!
 //! A path that existed at a mark always means itself there, so write-and-rename saves keep one list of versions.
 
+use super::identity::Relatives;
 use super::{created, is_internal};
 use crate::remote::{RemoteError, Tree, child};
 use proto::Time;
 use proto::message::{Attr, FileKind, Listed, Mark, MarkId, Version, When};
 use std::ffi::{OsStr, OsString};
 
-/// A save by renaming takes at most this long.
+/// A save that the server has not recorded takes at most this long. That is one from before machine version 5, or one
+/// that frees the name before it creates the new file.
 const MAX_SAVE_SECS: i64 = 5;
 
 /// Drops the versions of other things that once had the name of the last one, such as an earlier `New Folder`.
-pub async fn retain_related(tree: &Tree, path: &OsStr, versions: &mut Vec<Version>) -> Result<(), RemoteError> {
+pub async fn retain_related(
+    tree: &Tree,
+    path: &OsStr,
+    relatives: &Relatives,
+    versions: &mut Vec<Version>,
+) -> Result<(), RemoteError> {
     let Some(renamed) = versions.last().map(|version| tree.at(version.last)) else { return Ok(()) };
     for index in (1..versions.len()).rev() {
         let (old, new) = (&versions[index - 1], &versions[index]);
-        let is_related = old.attr.ino == new.attr.ino
+        let is_related = relatives.is_same_file(old.attr.ino, new.attr.ino)
             || [old, new].iter().all(|version| version.attr.kind != FileKind::Dir)
                 && (new.first.time.secs - old.last.until.secs <= MAX_SAVE_SECS
                     || previous_mark(tree, path, new.first).await? == Some(old.last))

@@ -16,6 +16,7 @@ pub(super) use entry::Entry;
 pub use leftovers::{Leftovers, is_leftover};
 pub use plan::{Step, plan};
 
+use super::deleted::Directory;
 use super::when::{Moment, describe, version_id};
 use super::{emptied_share, original, past};
 use crate::remote::place::lookup;
@@ -179,7 +180,7 @@ async fn top_entry(
         let dir = match live.find(&reached).await? {
             Some(current) => current.ino,
             None => {
-                let old = restorer.past(mark).resolve(&reached).await?;
+                let old = missing_parent(restorer, &reached, mark).await?;
                 if old.kind != FileKind::Dir {
                     return Err(no_directory(&reached));
                 }
@@ -195,4 +196,15 @@ async fn top_entry(
         restorer.leftovers.sweep(live, *dir, name).await?;
     }
     Ok(Entry { current: live.find(&reached).await?, path: reached, place, mark, old: attr })
+}
+
+/// The directory to recreate at `path`. It had another path at `mark` if a directory above it was renamed since.
+async fn missing_parent(restorer: &Restorer<'_>, path: &OsStr, mark: Mark) -> Result<Attr, RemoteError> {
+    let (live, past) = (restorer.live, restorer.past(mark));
+    if restorer.original.is_none()
+        && let Some(deleted) = Directory::open(live, path, &live.names(path)?).await?.predecessor_in(&past).await?
+    {
+        return Ok(deleted);
+    }
+    past.resolve(path).await
 }

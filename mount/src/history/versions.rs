@@ -1,12 +1,14 @@
 //! Lists the versions of a path, including those under its former names.
 
+use super::identity::{Relatives, last_path};
 use super::renames::{former_path, retain_related};
 use super::when::local_time;
 use crate::remote::{RemoteError, Tree};
 use crate::text::shown;
 use futures_util::future::try_join_all;
 use proto::Position;
-use proto::message::{HistoryRequest, Mark, Version};
+use proto::message::{FileKind, HistoryRequest, Mark, Version};
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 
 /// The most renames that one listing follows.
@@ -47,14 +49,41 @@ pub async fn first_path(tree: &Tree, path: &OsStr) -> Result<OsString, RemoteErr
 }
 
 async fn under_all_names(tree: &Tree, path: &OsStr) -> Result<Vec<NamedVersion>, RemoteError> {
+    let mut relatives = Relatives::default();
+    let mut all = follow_renames(tree, path, None, &mut relatives).await?;
+    // Marks do not connect two names of a file if it was also saved, or was deleted, between them.
+    let mut visited = BTreeSet::new();
+    for _ in 0..MAX_RENAMES {
+        visited.extend(all.iter().map(|named| named.version.attr.ino));
+        let missing = relatives.predecessors(&visited).into_iter().rfind(|relative| relative.shown_by.is_some());
+        let Some(missing) = missing else { break };
+        if let Some(former) = last_path(tree, path, &missing).await? {
+            let earlier = follow_renames(tree, &former, missing.shown_by, &mut relatives).await?;
+            all.extend(earlier.into_iter().filter(|named| !visited.contains(&named.version.attr.ino)));
+        }
+        visited.insert(missing.ino);
+    }
+    all.sort_by_key(|named| named.version.first.at);
+    Ok(all)
+}
+
+/// The versions of `path`, or of what had it at `until`, and those under the former names that marks show.
+async fn follow_renames(
+    tree: &Tree,
+    path: &OsStr,
+    until: Option<Mark>,
+    relatives: &mut Relatives,
+) -> Result<Vec<NamedVersion>, RemoteError> {
     // Each search covers the marks at which the later name did not exist.
-    let mut searches = vec![(path.to_owned(), None::<Mark>, None::<Mark>)];
+    let mut searches = vec![(path.to_owned(), None::<Mark>, until)];
     let (mut all, mut renames) = (Vec::new(), 0);
     while let Some((path, mut after, until)) = searches.pop() {
         let mut versions = of_path(tree, &path).await?;
+        let inodes = Vec::from_iter(versions.iter().filter(|it| it.attr.kind != FileKind::Dir).map(|it| it.attr.ino));
+        relatives.load(&tree.session, inodes).await.map_err(RemoteError::call(&path))?;
         if let Some(until) = until {
             versions.retain(|version| version.first.at <= until.at);
-            retain_related(tree, &path, &mut versions).await?;
+            retain_related(tree, &path, relatives, &mut versions).await?;
         }
         let mut gaps = Vec::new();
         for mut version in versions {
@@ -82,7 +111,6 @@ async fn under_all_names(tree: &Tree, path: &OsStr) -> Result<Vec<NamedVersion>,
             }
         }
     }
-    all.sort_by_key(|named| named.version.first.at);
     Ok(all)
 }
 

@@ -14,10 +14,11 @@ use bytes::Bytes;
 use proto::Ino;
 use proto::chunk::{SealedValue, ValuePurpose};
 use proto::message::{
-    Extension, HistoryRequest, HistoryResponse, HistoryUsage, Mark, Op, Outcome, Refusal, Response, Snapshot,
+    Extension, HistoryRequest, HistoryResponse, HistoryUsage, Mark, Op, Outcome, Refusal, Relative, Response, Snapshot,
     StoredExtent, When,
 };
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// Smaller content is decrypted faster than another thread wakes.
 const SMALL_BYTES: usize = 64 << 10;
@@ -136,12 +137,39 @@ impl Session {
         }
     }
 
+    /// Sends a create with [`Extension::Continue`], or without it if the servers or the relaying mount are older.
+    pub(crate) async fn continue_file(&self, create: Op, mark: Mark, ino: Ino) -> Result<Outcome, SessionError> {
+        if !matches!(self, Session::Relayed(relay) if relay.machine_version() < Relative::MACHINE_VERSION) {
+            match self.request(create.clone(), Some(Extension::Continue { mark, ino })).await {
+                // After `Stale`, separate requests tell an expired mark from a deleted directory.
+                Err(SessionError::Refused(Refusal::NotUnderstood | Refusal::Stale)) => {}
+                reply => return Ok(reply?.0),
+            }
+        }
+        Ok(self.request(create, None).await?.0)
+    }
+
     /// Sends a create with [`Extension::Restore`]. Fails with `NotUnderstood` if the servers or the relaying mount are older.
     pub async fn restore_file(&self, create: Op, mark: Mark, ino: Ino) -> Result<Outcome, SessionError> {
         if matches!(self, Session::Relayed(relay) if relay.machine_version() < Extension::RESTORE_VERSION) {
             return Err(SessionError::Refused(Refusal::NotUnderstood));
         }
         Ok(self.request(create, Some(Extension::Restore { mark, ino })).await?.0)
+    }
+
+    /// For each of these inodes that a save or restore has replaced, the inode that its file has now. Empty below
+    /// machine version 5.
+    pub(crate) async fn successors(&self, inodes: &[Ino]) -> Result<BTreeMap<Ino, Ino>, SessionError> {
+        let mut all = BTreeMap::new();
+        for batch in inodes.chunks(HistoryRequest::MAX_TRACED_INODES) {
+            match self.history(HistoryRequest::Successors { inodes: batch.to_vec() }).await {
+                Ok(HistoryResponse::Successors(found)) => all.extend(found),
+                Ok(_) => return Err(SessionError::wrong_reply()),
+                Err(SessionError::Refused(Refusal::NotUnderstood)) => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(all)
     }
 
     /// Sends a request whose response is the usage.
@@ -206,7 +234,7 @@ pub async fn execute(client: &Client, call: Call) -> Result<Output, SessionError
                 Some(extension) => {
                     let has_fallback = match &extension {
                         Extension::History(request) => request.machine_version() > 2,
-                        other => matches!(other, Extension::Restore { .. }),
+                        other => matches!(other, Extension::Restore { .. } | Extension::Continue { .. }),
                     };
                     let patience = client.patience().bounded(client.timeout());
                     let reply = match is_per_entry(&op, Some(&extension)) {
@@ -241,7 +269,10 @@ pub async fn execute(client: &Client, call: Call) -> Result<Output, SessionError
 /// Whether walks and transfers send many such requests at once, which should then share records.
 fn is_per_entry(op: &Op, extension: Option<&Extension>) -> bool {
     match extension {
-        Some(Extension::At { .. } | Extension::History(HistoryRequest::Former { .. })) => true,
+        Some(
+            Extension::At { .. }
+            | Extension::History(HistoryRequest::Former { .. } | HistoryRequest::Successors { .. }),
+        ) => true,
         _ => *op != Extension::CARRIER && matches!(op, Op::View(_) | Op::Upload(_) | Op::Delete(_)),
     }
 }

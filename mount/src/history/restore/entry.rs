@@ -228,7 +228,15 @@ impl Restorer<'_> {
             }
             _ => None,
         };
-        self.change(entry, Upload::Create { dir, name, new: new_inode(&entry.old, target) }).await
+        let create = Upload::Create { dir, name, new: new_inode(&entry.old, target) };
+        if kind == FileKind::Dir || self.original.is_some() || self.has_old_server.get() {
+            return self.change(entry, create).await;
+        }
+        let created = self.live.session.continue_file(Op::Upload(create), entry.mark, ino).await;
+        match created.map_err(RemoteError::call(&entry.path))? {
+            Outcome::Entry(attr) => Ok(attr),
+            _ => Err(wrong(&entry.path)),
+        }
     }
 
     /// Gives `to` the old extended attributes, ACLs, owner, mode, size and times.

@@ -123,7 +123,7 @@ impl<H: Host> Sessions<H> {
 
 /// Whether a call leaves nothing in the host's session that matters, even if it is answered after the command has ended.
 fn can_borrow(call: &Call) -> bool {
-    use HistoryRequest::{Deleted, Former, Resolve, Snapshots, Usage, Versions};
+    use HistoryRequest::{Deleted, Former, Relatives, Resolve, Snapshots, Successors, Usage, Versions};
     match call {
         Call::Root | Call::Borrow | Call::Read(..) | Call::DecryptLink(_) => true,
         Call::Share(call) => matches!(call, ShareCall::List | ShareCall::Key(_) | ShareCall::DecryptXattr(_)),
@@ -134,6 +134,7 @@ fn can_borrow(call: &Call) -> bool {
             Extension::Barrier
                 | Extension::At { cache: false, .. }
                 | Extension::History(Resolve(_) | Versions { .. } | Deleted { .. } | Former { .. } | Snapshots | Usage)
+                | Extension::History(Relatives { .. } | Successors { .. })
         ),
         _ => false,
     }

@@ -30,7 +30,7 @@ const COMMANDS_MAX: usize = 64;
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A question is one short line.
 const ASK_BYTES_MAX: u64 = 4096;
-pub(crate) const RELAYED_MACHINE_VERSION: u32 = 4;
+pub(crate) const RELAYED_MACHINE_VERSION: u32 = 5;
 
 /// A drain under way: resolves to what could not be sent, or why it failed.
 pub type Draining = Pin<Box<dyn Future<Output = Result<Pending, String>> + Send>>;
