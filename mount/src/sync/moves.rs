@@ -5,6 +5,7 @@
 
 mod local;
 pub mod remote;
+mod saved;
 pub mod unfinished;
 
 use super::disk::{Disk, stat};
@@ -60,6 +61,9 @@ impl Finder<'_> {
     pub async fn run(&self, items: &mut Items) -> Result<Vec<Move>> {
         let mut moves = Vec::new();
         for side in Side::BOTH.into_iter().filter(|side| self.frozen != Some(side.other())) {
+            if side == Side::Remote {
+                saved::follow(self.remote, self.base, items).await?;
+            }
             for found in self.on_side(items, side).await? {
                 if !self.is_reused_number(&found)? {
                     moves.push(found);

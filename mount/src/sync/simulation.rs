@@ -8,6 +8,7 @@ mod damaged;
 mod device;
 mod files;
 mod generator;
+mod identity;
 mod inotify;
 mod kernel;
 mod laptop;

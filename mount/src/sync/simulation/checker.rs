@@ -187,17 +187,17 @@ impl Checker {
         Ok(())
     }
 
-    /// A transfer makes a new inode, so an equal inode shows that there was none, and that the versions stay.
+    /// A transfer makes a new inode, so an equal inode shows that there was none, and that the versions stay. A file that
+    /// was also edited must not be back under its old name.
     fn moves_keep_identity(&self, model: &Model, now: &Moment) -> Verdict {
         for (content, version) in &model.versions {
             let changes = Vec::from_iter(model.changes_of(version.file));
-            let is_only_moved = changes.iter().all(|it| {
-                matches!(it.kind, Kind::Move | Kind::Interruption) && !now.cannot_send(it.place, it.affects_share)
+            let needs_no_copy = changes.iter().all(|it| {
+                let is_own_edit = it.kind == Kind::Edit && it.subjects.files.len() == 1;
+                (is_own_edit || matches!(it.kind, Kind::Move | Kind::Interruption))
+                    && !now.cannot_send(it.place, it.affects_share)
             });
-            if !is_only_moved
-                || self.unsettled.files.contains(&version.file)
-                || model.is_contested(&Subjects::of(version.file))
-            {
+            if !needs_no_copy || self.unsettled.files.contains(&version.file) {
                 continue;
             }
             // A move whose old or new name another file has had cannot be told from an editor's save.
@@ -205,7 +205,29 @@ impl Checker {
                 let mut others = model.open.iter().filter(|other| !other.subjects.files.contains(&version.file));
                 others.any(|other| other.subjects.overlaps(&moved.subjects))
             });
-            for place in self.last.places().filter(|_| !is_save) {
+            let paths_in = |tree: &Files| {
+                let own = files::contents(tree)
+                    .filter(|(_, it)| model.versions.get(*it).is_some_and(|it| it.file == version.file));
+                Vec::from_iter(own.map(|(path, _)| path.clone()))
+            };
+            // A send-only folder repeats no move.
+            let can_follow = changes.iter().all(|it| match it.place {
+                Place::Device(device) => now.folders[device].status.direction() != Direction::SendOnly,
+                Place::Server => true,
+            });
+            let paths = paths_in(&now.server.all);
+            if let [from] = &paths_in(&self.last.server.all)[..]
+                && can_follow
+                && !is_save
+                && paths.contains(from)
+                && let Some(to) = paths.iter().find(|to| *to != from && !is_conflict_copy(to))
+            {
+                return Rule::Copied.broken(format!("{from} has moved to {to}, and is back without a conflict"));
+            }
+            // Edits and conflicts need a transfer.
+            let keeps_inode =
+                changes.iter().all(|it| it.kind != Kind::Edit) && !model.is_contested(&Subjects::of(version.file));
+            for place in self.last.places().filter(|_| keeps_inode && !is_save) {
                 let is_synced = |path: &RelPath| match place {
                     Place::Device(device) => {
                         now.folders[device].status.selects(path) && !is_ignored(now.files(place), path)

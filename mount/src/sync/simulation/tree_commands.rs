@@ -206,7 +206,7 @@ fn put_skips_holes() {
 }
 
 /// Passes a client without latency, a distant one and a scratch directory.
-fn with_cluster(test: impl AsyncFnOnce(&Remote, &Remote, &Path) -> Result<()> + Send) {
+pub fn with_cluster(test: impl AsyncFnOnce(&Remote, &Remote, &Path) -> Result<()> + Send) {
     let run = async |dir: &Path| {
         let cluster = Cluster::from_template(dir).await?;
         let link = Link::new(Arc::clone(&cluster.log), Gate::default(), ROUND_TRIP_MS / 2);
