@@ -30,6 +30,7 @@ pub enum Intent {
 
 /// For an ambiguous remote path, refuses a change or gives a notice about a read.
 pub async fn check(home: &Tree, paths: &[OsString], intent: Intent, reporter: &dyn Reporter) -> Result<()> {
+    let mut verified = None;
     for path in paths.iter().map(Path::new).filter(|path| path.is_relative()) {
         let is_bare = !starts_with_dot(path);
         let refuses = matches!((intent, is_bare), (Intent::Change, _) | (Intent::Create, false));
@@ -45,7 +46,11 @@ pub async fn check(home: &Tree, paths: &[OsString], intent: Intent, reporter: &d
                 Err(_) => continue,
             }
         }
-        let Some(local) = other_meaning(home, path).await? else {
+        let local = match other_meaning(home, path, &mut verified).await {
+            Err(_) if !refuses => continue,
+            local => local?,
+        };
+        let Some(local) = local else {
             if refuses {
                 renames::check(home, path).await?;
             }
@@ -95,7 +100,9 @@ async fn is_seen_by_shell(path: &Path) -> Result<bool> {
 }
 
 /// Describes the file that the shell sees at `path`, unless it is the one that `path` names in `home`.
-async fn other_meaning(home: &Tree, path: &Path) -> Result<Option<String>> {
+///
+/// `verified` keeps the last result of [`is_same_user`], which asks the mount.
+async fn other_meaning(home: &Tree, path: &Path, verified: &mut Option<(PathBuf, bool)>) -> Result<Option<String>> {
     let mounts = mountinfo::read().context("cannot read the mount table")?;
     let Ok(dir) = std::env::current_dir() else { return Ok(Some("a deleted directory".to_owned())) };
     let (here, remote_dir) = match Origin::of_real_path(&mounts, &dir) {
@@ -111,7 +118,12 @@ async fn other_meaning(home: &Tree, path: &Path) -> Result<Option<String>> {
         && origin.is_same(&here)
         && path.components().all(|part| part != Component::ParentDir);
     let spelling = quoted(from_root(&remote));
-    if !is_same_user(home, &origin).await? {
+    let is_same = match verified.take() {
+        Some((dir, is_same)) if dir == origin.dir() => is_same,
+        _ => is_same_user(home, &origin).await?,
+    };
+    *verified = Some((origin.dir().to_owned(), is_same));
+    if !is_same {
         return Ok(Some(format!("{spelling} in {}, which has another login", shown(origin.dir()))));
     }
     Ok((!walks_from_root && remote != from_root(path)).then_some(spelling))
