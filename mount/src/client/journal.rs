@@ -629,6 +629,7 @@ impl State {
         // Two made in one millisecond, or by a clock that was set back: by name, in whatever order the directory is.
         found.sort_by_key(|file| (file.made_ms(), file.path().to_owned()));
         let mut seen = HashSet::new();
+        let mut damaged_sessions: Vec<SessionId> = Vec::new();
         for (index, file) in found.into_iter().enumerate() {
             let requests = match file.requests(key) {
                 Ok(requests) => requests,
@@ -651,10 +652,14 @@ impl State {
             }
             seen.extend(once);
             adopted.sessions.extend(new);
-            if !file.is_whole() || file.is_damaged() {
+            // Journals end with the same session if one mount held both, so the later may depend on the earlier.
+            let follows_damage = file.session().is_some_and(|session| damaged_sessions.contains(&session));
+            let is_damaged = file.is_damaged() || follows_damage && !requests.is_empty();
+            if !file.is_whole() || is_damaged {
                 OpenFiles::distrust(file.path());
             }
-            if file.is_damaged() {
+            if is_damaged {
+                damaged_sessions.extend(file.session());
                 conflict::keep_damaged_journal(file.path(), key);
                 continue;
             }

@@ -185,3 +185,22 @@ fn a_zeroed_journal_is_damaged_and_another_versions_stays() {
         assert_eq!(journal.dir.join(sample.path.file_name().unwrap()).exists(), !is_damaged);
     }
 }
+
+#[test]
+fn a_journal_that_depends_on_a_damaged_one_is_not_replayed() {
+    let sample = Sample::new(Ending::Killed);
+    let second = successor(&sample.dir, &sample.path, &fs::read(&sample.path).unwrap());
+    let (heir, unrelated) = (second.open().0, second.open().0);
+    for (journal, session, name) in [(&heir, S2, "dependent"), (&unrelated, SessionId([3; 16]), "unrelated")] {
+        journal.session(session);
+        keep(journal, &unlink(name), b"");
+    }
+    let adopted = fs::read(heir.dir.join(sample.path.file_name().unwrap())).unwrap();
+    let third = successor(&sample.dir, &sample.path, &Damage::ZeroSector { offset: 1024 }.applied_to(&adopted));
+    for path in [&heir.own_path, &unrelated.own_path] {
+        fs::copy(path, third.dir.path().join("kfs").join(path.file_name().unwrap())).unwrap();
+    }
+    let (journal, adopted) = third.open();
+    assert_eq!(Vec::from_iter(adopted.entries.into_iter().map(|entry| entry.op)), [unlink("unrelated")]);
+    assert_eq!(set_aside(&journal.dir).unwrap().len(), 2);
+}
