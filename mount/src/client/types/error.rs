@@ -25,7 +25,7 @@ pub enum ConnectError {
     NoServer { brokers: String, prefix: String, waited: Duration },
     #[error("invalid reply from the server ({reason}); check that the server and client versions are compatible")]
     Protocol { reason: String },
-    #[error("cannot decrypt the keys of {user}: {reason}")]
+    #[error("cannot use the keys of {user}: {reason}")]
     Keys { user: UserName, reason: String },
     /// It may pass.
     #[error("cannot replay an earlier mount's journal: {error}; its changes are kept")]
