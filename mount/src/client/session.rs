@@ -35,7 +35,7 @@ use proto::chunk::ChunkName;
 use proto::clock::monotonic_ms;
 use proto::log::Topic;
 use proto::message::{
-    Attr, Each, Ended, Extension, FeedRequest, FileKind, Mark, Op, Outcome, Resource, Response, SessionOp, View,
+    Attr, Each, Ended, Extension, FeedRequest, FileKind, Mark, Op, Outcome, Resource, Response, SessionOp, Upload, View,
 };
 use proto::seal::SealError;
 use proto::{Ino, RequestNo, SessionId, Time};
@@ -789,9 +789,13 @@ impl Session {
     }
 }
 
-/// A timeout does not cancel a write.
+/// A timeout cancels neither a write nor a copy from another file, because the target may have been emptied for it.
 fn is_withdrawable(op: &Op) -> bool {
-    op.outlives_session() && written_file(op).is_none()
+    match op {
+        Op::Upload(Upload::Write { .. }) => false,
+        Op::Upload(Upload::Clone { from, to, .. }) => from.ino == *to,
+        _ => op.outlives_session(),
+    }
 }
 
 /// Tells the simulator's checks that a change need not reach the server.

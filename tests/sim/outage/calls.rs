@@ -7,7 +7,7 @@ use mount::client::{ClientConfig, JournalConfig};
 use mount::fs::{Fs, NewNode, SetAttr, SetTime};
 use proto::log::LogError;
 use proto::log::altered::Altered;
-use proto::message::{AclKind, FallocateHow, FileKind, Quota, RenameHow, XattrHow};
+use proto::message::{AclKind, Delete, FallocateHow, FileKind, Op, Quota, RenameHow, XattrHow};
 use proto::{Name, Time};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -157,6 +157,38 @@ fn a_change_that_times_out_behind_a_recall_is_cancelled() {
         desktop.fs.unlink(place.dir, b"file", &Patience::within(Duration::from_secs(1))).await.expect_err("times out");
         sleep(Duration::from_secs(20)).await;
         assert_eq!((state(&desktop.fs, "held").await, desktop.fs.client().failed_calls()), (before, Vec::new()));
+    });
+}
+
+/// Commands, sync and the library make their changes this way.
+#[test]
+fn direct_and_batched_calls_are_withdrawn() {
+    with_laptop(async |script, laptop| {
+        File::create(&laptop, ROOT, "file").await;
+        let (client, short) = (laptop.fs.client(), Patience::within(TIMEOUT));
+        let unlink = || Op::Delete(Delete::Unlink { dir: client.root(), name: Name::new(b"file").unwrap() });
+        let batched = || client.call_batched(unlink(), None, Bytes::new(), &short);
+        laptop.disconnect(2 * TIMEOUT);
+        let results = tokio::join!(client.call(unlink(), Bytes::new(), &short), batched(), batched());
+        assert!(matches!(results, (Err(_), Err(_), Err(_))));
+        client.drain(NAP).await;
+        assert_eq!(File::open(&script.mount(1, |_| ()).await, "file").await.read().await.expect("reads"), "old");
+    });
+}
+
+#[test]
+fn a_copy_into_a_file_that_its_open_emptied_is_retried() {
+    Script::run(MACHINE_VERSION, async |script| {
+        let laptop = script.mount(0, |config| config.journal = None).await;
+        let (source, target) = (File::create(&laptop, ROOT, "source").await, prepare(&laptop.fs, "cp").await);
+        let (fs, short) = (&laptop.fs, &Patience::within(TIMEOUT));
+        fs.sync_all(NAP).await.expect("syncs");
+        laptop.disconnect(2 * TIMEOUT);
+        fs.truncate_on_open(target.file, SetAttr::default(), short).await.expect("the server has just replied");
+        fs.copy_range((source.handle, 0), (target.handle, 0), 1 << 30, short).await.expect_err("times out");
+        sleep(NAP).await;
+        assert_eq!(fs.read(target.handle, 0, 100, &patience()).await.expect("reads"), "old");
+        assert_eq!(fs.client().failed_calls().len(), 1);
     });
 }
 

@@ -7,7 +7,7 @@ use crate::client::Patience;
 use crate::error::FsError;
 use crate::fs::Fs;
 use crate::fs::read::Seek;
-use crate::fs::write::FileHandle;
+use crate::fs::write::{FileHandle, Progress};
 use proto::message::{FallocateHow, Range, Upload};
 use std::pin::pin;
 
@@ -72,8 +72,9 @@ impl Fs {
         {
             return done;
         }
+        // The copy follows a pending truncation without waiting for it, or an outage would leave the target empty.
         for handle in [&source, &target] {
-            volume.writer().all_answered(handle.file(), patience).await?;
+            volume.writer().wait_for(handle.file(), patience, Progress::is_answered).await?;
         }
         let range = Range { ino: from_ino, offset, len };
         volume.meta().copy_remotely(range, (ino, to_offset), volume.writer().locked_in(ino), patience).await
