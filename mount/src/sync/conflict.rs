@@ -27,7 +27,8 @@ pub fn host_name() -> String {
 }
 
 pub fn is_conflict_copy(path: &RelPath) -> bool {
-    [MARK, GIT_MARK].iter().any(|mark| path.name().windows(mark.len()).any(|part| part == mark.as_bytes()))
+    let shape = String::from_utf8_lossy(path.name()).replace(|letter: char| letter.is_ascii_digit(), "0");
+    shape.contains(GIT_MARK) || shape.split_once(MARK).is_some_and(|(_, label)| label.contains(" 0000-00-00 000000"))
 }
 
 fn conflict_name(name: &[u8], label: &str, is_git: bool) -> Vec<u8> {
@@ -46,6 +47,12 @@ fn conflict_name(name: &[u8], label: &str, is_git: bool) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_mark_with_a_time_is_a_conflict_copy() {
+        assert!(candidates(Path::new("/none"), &"a.txt".into(), "pc").take(2).all(|path| is_conflict_copy(&path)));
+        assert!(!is_conflict_copy(&"minutes (conflict of interest).txt".into()));
+    }
 
     #[test]
     fn conflict_names_keep_the_extension_and_fit() {

@@ -63,21 +63,27 @@ pub struct Pairing {
 impl Folder {
     pub fn create(dir: &Path, monitor: &Arc<Monitor>) -> Result<Folder> {
         let state_dir = dir.join(STATE_DIR);
+        fs::create_dir_all(dir)
+            .and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o700).create(&state_dir))
+            .with_context(|| format!("cannot create {}", shown(&state_dir)))?;
+        Folder::open(dir, monitor)
+    }
+
+    /// Fails unless the filesystem can store what sync downloads.
+    pub(super) fn check_filesystem(dir: &Path) -> Result<()> {
+        let probe = dir.join(STATE_DIR).join("probe");
         let is_supported = || {
-            fs::create_dir_all(dir)?;
-            fs::DirBuilder::new().recursive(true).mode(0o700).create(&state_dir)?;
-            let probe = state_dir.join("probe");
             let chmod = File::create(&probe)?.set_permissions(fs::Permissions::from_mode(0o641));
             let keeps_modes = chmod.is_ok() && fs::metadata(&probe)?.mode() & 0o777 == 0o641;
-            let folds_case = state_dir.join("PROBE").exists();
-            fs::remove_file(probe).map(|()| keeps_modes && !folds_case)
+            let folds_case = probe.with_file_name("PROBE").exists();
+            fs::remove_file(&probe).map(|()| keeps_modes && !folds_case)
         };
         ensure!(
-            is_supported().with_context(|| format!("cannot create {}", shown(&state_dir)))?,
-            "the filesystem of {} ignores case or file modes; choose a folder on another one",
+            is_supported().with_context(|| format!("cannot create {}", shown(&probe)))?,
+            "the filesystem of {} ignores case or file modes; choose a folder on another one, or use --send-only",
             shown(dir)
         );
-        Folder::open(dir, monitor)
+        Ok(())
     }
 
     pub fn open(dir: &Path, monitor: &Arc<Monitor>) -> Result<Folder> {
@@ -100,6 +106,11 @@ impl Folder {
         fs::create_dir_all(state_dir.join(STAGING_DIR)).with_context(unusable)?;
         for leftover in fs::read_dir(state_dir.join(STAGING_DIR)).with_context(unusable)? {
             fs::remove_file(leftover?.path()).with_context(unusable)?;
+        }
+        // Keeps `git clean` and `git add` away. After a failure, the next start tries again.
+        let for_git = state_dir.join(".gitignore");
+        if !fs::read(&for_git).is_ok_and(|rules| rules == b"*\n") {
+            let _ = fs::write(for_git, "*\n");
         }
         // The thread of the socket would outlive a simulated process.
         if host::simulated().is_none() {

@@ -48,11 +48,15 @@ pub async fn prepare<'a>(
     pairing.fingerprint = Some(home.client.own_key().fingerprint());
     overlap::check(home, dir, &pairing, stored.as_ref().is_none_or(|stored| stored.remote != pairing.remote)).await?;
     check_selection(dir, &pairing, stored.as_ref(), home).await?;
-    if args.init.is_some() && !args.dry_run {
-        if folder.is_none() {
+    if !args.dry_run {
+        if args.init.is_some() && folder.is_none() {
             *folder = Some(Folder::create(dir, monitor)?);
         }
-        if root.is_none() {
+        let receives = |pairing: &Pairing| pairing.choices.direction != Direction::SendOnly;
+        if receives(&pairing) && !stored.as_ref().is_some_and(receives) {
+            Folder::check_filesystem(dir)?;
+        }
+        if args.init.is_some() && root.is_none() {
             remote.mkdir(&pairing.remote, true, (local_mode(dir, dir.metadata()?.mode())? | 0o700) & !umask()).await?;
             root = remote.find(&pairing.remote).await?;
         }
