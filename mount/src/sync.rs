@@ -81,9 +81,9 @@ pub struct Options {
 #[error("{0}")]
 struct Fatal(String);
 
-/// Ends a syncer. The next one continues in the share.
+/// Ends a syncer. The next one continues in the share, or at the new path.
 #[derive(Debug, thiserror::Error)]
-#[error("the remote directory has become a share; start sync again")]
+#[error("the remote directory has become a share or has moved; start sync again")]
 pub struct RootShared;
 
 impl Options {

@@ -42,7 +42,7 @@ pub(super) struct SyncArgs {
     /// Limit --allow-deletes or --undo-deletes to this hold, as `kfs status DIR` lists it; repeat it for more.
     #[arg(long, value_name = "PATH", requires = "decision", conflicts_with = "dry_run")]
     hold: Vec<PathBuf>,
-    /// Upload the files that were ignored here until a change on another machine, and directories that replace a share.
+    /// Upload the files that sync has skipped because they may be private, and let new directories join shares.
     #[arg(long)]
     allow_uploads: bool,
     /// Discard the local changes of a receive-only folder or a read-only share, or the remote changes of a send-only one.
@@ -169,9 +169,9 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
                     return result;
                 }
                 syncer = None;
-                // The selection may have followed a rename.
+                // The selection and the remote path may have followed a rename.
                 if let Some(stored) = Pairing::load(&dir)?.filter(|_| !args.dry_run) {
-                    pairing.choices = stored.choices;
+                    (pairing.choices, pairing.remote) = (stored.choices, stored.remote);
                 }
             }
         };

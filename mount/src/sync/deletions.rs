@@ -1,7 +1,9 @@
 //! Puts a plan's deletions through the guard, applies the user's decision, and stores the hold.
 
+pub mod doubts;
 mod holds;
 mod restores;
+mod successors;
 
 use super::events::Events;
 use super::guard::{Deletion, Guard, Paths};
@@ -11,6 +13,7 @@ use super::plan::{Action, Plan, Step};
 use super::policy::{self, git::Checkouts};
 use super::state::{Note, Snapshot, State, is_counted};
 use anyhow::Result;
+use doubts::Doubts;
 use holds::Answers;
 use restores::Restores;
 use serde::{Deserialize, Serialize};
@@ -26,6 +29,7 @@ pub enum Decision {
 
 pub struct Deletions {
     pub guard: Guard,
+    pub doubts: Doubts,
     pub checkouts: Checkouts,
     pub restores: Restores,
     /// Applies until no deletion is pending.
@@ -43,6 +47,7 @@ impl Deletions {
         let guard = Guard::new(stored.clone(), state.meta().held_files);
         Ok(Deletions {
             guard,
+            doubts: Doubts::load(state)?,
             checkouts: Checkouts::default(),
             restores: Restores::default(),
             decision: None,
@@ -99,6 +104,8 @@ impl Deletions {
         let unreadable = items.iter().filter(|(_, item)| item.skip == Some(Skip::Unreadable)).map(|(path, _)| path);
         let undecided = BTreeSet::from_iter(unreadable.chain(&*deferred).cloned());
         let total = (!self.allows_all && self.decision.is_none()).then_some(total);
+        let unexplained = found.iter().filter(|(_, kind)| **kind == Deletion::File && total.is_some());
+        self.doubts.planned(scope, unexplained.map(|(path, _)| path.clone()).collect());
         let kept = BTreeSet::from_iter(self.guard.held().keys().filter(|path| path.is_within_any(&undecided)).cloned());
         let admitted =
             self.guard.admit(|path| scope.covers(path) && !kept.contains(path), found, total, Instant::now());
@@ -140,13 +147,18 @@ impl Deletions {
             Some(item) => item.both().is_some(),
             None => !self.guard.held().contains_key(path) && base.get(path).is_ok_and(|base| base.is_some()),
         };
+        // The share's directory itself stays if it has an ignored or a new file.
+        let gone = items.iter().filter(|(_, item)| item.is_share() && item.now.local.is_none_or(|node| !node.is_dir()));
+        let shares = BTreeSet::from_iter(gone.map(|(path, _)| path.clone()));
         let kind = |Action { path, .. }: &Action| {
             let item = &items[path];
             // A revert also deletes remote files that this folder has never had.
             let is_remote_file = item.now.local.is_none() && item.now.remote.is_some_and(|node| !node.is_dir());
             if !item.base.as_ref().map_or(is_remote_file, |base| is_counted(path, base)) {
                 Deletion::Uncounted
-            } else if self.checkouts.has_removed(path) || policy::is_routine(path, stays) {
+            } else if self.checkouts.has_removed(path) && !path.is_within_any(&shares)
+                || policy::is_routine(path, stays)
+            {
                 Deletion::Routine
             } else {
                 Deletion::File
@@ -154,10 +166,9 @@ impl Deletions {
         };
         let deletions = actions.iter().filter(|action| action.is_delete());
         let mut found: Paths = deletions.map(|action| (action.path.clone(), kind(action))).collect();
-        // The share's directory itself stays if it has an ignored or a new file.
-        for (path, item) in items.iter().filter(|(_, item)| item.is_share()) {
-            if item.now.local.is_none_or(|node| !node.is_dir()) && path.below(&found).next().is_some() {
-                found.insert(path.clone(), Deletion::Share);
+        for path in shares {
+            if path.below(&found).next().is_some() {
+                found.insert(path, Deletion::Share);
             }
         }
         found

@@ -17,6 +17,10 @@ use tokio::time::Instant;
 const CONFIRM_AFTER: Duration = Duration::from_millis(150);
 /// Bounds the wait while new deletions keep coming.
 const MAX_WAIT: Duration = Duration::from_secs(10);
+/// Deletions that this many scans find, with at most this pause between them, are one slow removal.
+const SLOW_SCANS: u32 = 4;
+const SLOW_PAUSE: Duration = Duration::from_secs(2);
+const MAX_SLOW_WAIT: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Deletion {
@@ -36,6 +40,7 @@ pub struct Guard {
     /// Deletions that wait for their second scan.
     pending: Paths,
     burst: Option<Burst>,
+    removal: Option<Removal>,
     held: Paths,
     /// The stored hold has no paths, so it covers the deletions of the first scan.
     holds_everything: bool,
@@ -51,6 +56,15 @@ pub struct Guard {
 struct Burst {
     first: Instant,
     last: Instant,
+    is_held: bool,
+}
+
+/// A series of scans that each found more files deleted.
+#[derive(Clone, Copy)]
+struct Removal {
+    first: Instant,
+    last: Instant,
+    scans: u32,
     is_held: bool,
 }
 
@@ -85,11 +99,18 @@ impl Guard {
         if confirmed.len() < found.len() {
             burst.last = now;
         }
+        let is_removing = self.is_removing(&found, now) && total.is_some();
         self.pending.extend(found);
         self.recent.retain(|path, at| total.is_some() && now < *at + WINDOW && !self.pending.contains_key(path));
-        burst.is_held = total.is_some_and(|total| self.hold(total, burst.is_held && !self.held.is_empty(), now));
+        let continues = is_removing && self.removal.is_some_and(|removal| removal.is_held && removal.last == now);
+        let joins = (burst.is_held || continues) && !self.held.is_empty();
+        burst.is_held = total.is_some_and(|total| self.hold(total, joins, now));
+        if let Some(removal) = self.removal.as_mut().filter(|_| burst.is_held) {
+            (removal.first, removal.is_held) = (now, true);
+        }
         self.holds_everything = false;
-        confirmed.retain(|path| now >= burst.due() && self.pending.contains_key(path));
+        let may_run = |kind: &Deletion| now >= burst.due() && (!is_removing || *kind == Deletion::Routine);
+        confirmed.retain(|path| self.pending.get(path).is_some_and(may_run));
         for path in &confirmed {
             if self.pending.remove(path) == Some(Deletion::File) && total.is_some() && !self.newest.contains(path) {
                 self.recent.insert(path.clone(), now);
@@ -143,6 +164,20 @@ impl Guard {
         count_files(&self.held)
     }
 
+    /// Whether a slow `rm -r` is still running, which has to be judged as a whole.
+    fn is_removing(&mut self, found: &Paths, now: Instant) -> bool {
+        self.removal.take_if(|removal| now >= (removal.last + SLOW_PAUSE).min(removal.first + MAX_SLOW_WAIT));
+        let is_known = |path: &RelPath| {
+            self.pending.contains_key(path) || self.recent.contains_key(path) || self.newest.contains(path)
+        };
+        if count_files(found.iter().filter(|(path, _)| !is_known(path))) > 0 {
+            let removal = self.removal.get_or_insert(Removal { first: now, last: now, scans: 1, is_held: false });
+            removal.scans += u32::from(now > removal.last);
+            removal.last = now;
+        }
+        self.removal.is_some_and(|removal| removal.scans >= SLOW_SCANS)
+    }
+
     /// Moves implausible deletions to the hold. Returns whether the burst is held.
     fn hold(&mut self, total: u64, is_held: bool, now: Instant) -> bool {
         let (files, earlier) = (count_files(&self.pending), self.recent.len() as u64);
@@ -152,7 +187,7 @@ impl Guard {
         let is_mass = files > 0 && self.holds_everything
             || is_many(files, left)
             || files > 1 && files >= total
-            || shares.any(|(share, _)| count_files(share.below(&self.pending)) > 1);
+            || shares.any(|(share, _)| count_files(share.below(&self.pending)) > 0);
         let adds_up = older > 0 && is_many(older + earlier, left + earlier);
         if is_mass || adds_up {
             self.last_held = Some((now, common_directory(&self.pending)));

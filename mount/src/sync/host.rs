@@ -5,6 +5,7 @@
 
 use super::node::Node;
 use chrono::NaiveDateTime;
+use proto::Time;
 use std::fs::Metadata;
 use std::path::Path;
 use tokio::runtime::Handle;
@@ -48,6 +49,19 @@ pub fn has_fault(fault: Fault) -> bool {
 
 pub fn local_time() -> NaiveDateTime {
     simulated().map_or_else(|| chrono::Local::now().naive_local(), |host| host.local_time())
+}
+
+/// The time of day, for comparison with the times of local files.
+pub fn now_nanos() -> i64 {
+    let now = simulated().map_or_else(chrono::Utc::now, |host| host.local_time().and_utc());
+    now.timestamp_nanos_opt().unwrap_or_default()
+}
+
+pub fn boot_time() -> Option<Time> {
+    let uptime =
+        if simulated().is_some() { "3600".to_owned() } else { std::fs::read_to_string("/proc/uptime").ok()? };
+    let seconds: i64 = uptime.split('.').next()?.parse().ok()?;
+    Some(Time::from_millis(now_nanos() / 1_000_000 - seconds * 1000))
 }
 
 /// Runs a future that blocks on the disk on a thread of its own.

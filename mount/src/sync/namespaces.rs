@@ -203,7 +203,12 @@ impl Namespaces {
         Ok(matches!(place, Place::Share { share, depth } if share.namespace == id && depth == names.len()))
     }
 
-    async fn list_shares(&mut self) -> Result<()> {
+    /// The directory that a share was made from. `None` if the last list of shares lacks it.
+    pub fn origin_of(&self, id: NamespaceId) -> Option<Ino> {
+        self.visible.iter().find(|share| share.namespace == id).map(|share| share.origin)
+    }
+
+    pub async fn list_shares(&mut self) -> Result<()> {
         self.visible = self.top.client.home().shares().await?;
         self.visible.retain(is_visible);
         Ok(())

@@ -10,6 +10,7 @@ mod tests;
 
 use super::node::{Base, Item, Items, Node, Side, Sides, Skip, Stamp};
 use super::path::RelPath;
+use proto::message::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug)]
@@ -83,9 +84,11 @@ pub fn plan(items: &Items) -> Plan {
         let (two_way, fate) = match decide(item, below) {
             _ if is_deferred => (None, Fate::Undecided),
             (Some(Step::Delete(Side::Remote)), fate) if item.is_elsewhere => (None, fate.max(Fate::Undecided)),
-            // A deletion on another machine must not publish the files that are ignored here.
+            // The rules are still of use here. A link could return without its target.
             (Some(Step::Delete(Side::Local)), Fate::Gone)
-                if path.is_ignore_file() && above_ignored.contains(&path.parent()) =>
+                if path.is_ignore_file()
+                    && item.now.local.is_some_and(|node| node.kind == FileKind::File)
+                    && above_ignored.contains(&path.parent()) =>
             {
                 (Some(Step::Copy(Side::Remote)), Fate::Stays)
             }

@@ -84,6 +84,11 @@ impl Retries {
         }
     }
 
+    /// Keeps a tree pending, and scans it again at `due`.
+    pub fn defer(&mut self, tree: &RelPath, due: Instant) {
+        self.failures.entry(tree.clone()).or_insert(Failure { attempts: 0, lacks_room: false, due, message: None });
+    }
+
     /// The attempt outlasts the round, so the earlier ones still count when it fails.
     pub fn suspend(&mut self, path: &RelPath) {
         self.suspended.extend(self.retried.remove_entry(path));

@@ -1,5 +1,7 @@
 //! Decides which paths `.kfsignore` files exclude.
 
+pub mod filling;
+pub mod memory;
 mod pattern;
 pub mod sources;
 #[cfg(test)]
@@ -7,6 +9,7 @@ mod tests;
 pub mod withheld;
 
 use super::disk::Disk;
+use super::node::Node;
 use super::path::{IGNORE_FILE, RelPath};
 use super::retry::Busy;
 use crate::text::printable;
@@ -36,29 +39,41 @@ pub enum Syntax {
     GitAndBraces,
 }
 
+/// An ignore file, or the target of its link.
+pub struct RuleFile {
+    text: String,
+    /// From before the read.
+    node: Node,
+}
+
 impl Rules {
     pub fn new(syntax: Syntax) -> Rules {
         Rules { syntax, files: Vec::new() }
     }
 
     /// Adds the ignore file of a local directory, if it has one.
-    pub fn enter(&mut self, disk: &Disk, dir: &RelPath) -> Result<()> {
+    pub fn enter(&mut self, disk: &Disk, dir: &RelPath) -> Result<Option<RuleFile>> {
         let path = disk.join(dir).join(IGNORE_FILE);
-        let text = match std::fs::File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&path) {
+        let file = match std::fs::File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound && path.is_symlink() => return Err(Busy::Dangling.into()),
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            file => proto::text::read(file?, MAX_FILE_BYTES)?,
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            file => file?,
         };
+        let (node, text) = (Node::local(&file.metadata()?), proto::text::read(file, MAX_FILE_BYTES)?.to_string());
         self.files.push(Rc::new((dir.clone(), parse(&text, self.syntax)?)));
-        Ok(())
+        Ok(Some(RuleFile { text, node }))
     }
 
     pub fn excludes(&self, path: &RelPath, is_dir: bool) -> bool {
-        let verdict = self.files.iter().rev().find_map(|file| {
+        self.verdict(path, is_dir).is_some_and(|(_, is_ignored)| is_ignored)
+    }
+
+    /// The index of the file that decides about a path, and whether it excludes the path.
+    fn verdict(&self, path: &RelPath, is_dir: bool) -> Option<(usize, bool)> {
+        self.files.iter().enumerate().rev().find_map(|(index, file)| {
             let found = file.1.matched(RelPath::new(Change::relative(file.0.bytes(), path.bytes())?).as_path(), is_dir);
-            (!found.is_none()).then(|| found.is_ignore())
-        });
-        verdict == Some(true)
+            (!found.is_none()).then(|| (index, found.is_ignore()))
+        })
     }
 }
 

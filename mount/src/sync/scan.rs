@@ -2,9 +2,9 @@
 //!
 //! Files that match their base are dropped at once, so memory follows the changes and not the folder.
 
+pub mod joins;
 pub mod relocated;
 mod remote;
-pub mod replaced;
 
 use super::choices::Direction;
 use super::conflict::is_conflict_copy;
@@ -18,9 +18,10 @@ use super::path::{IGNORE_FILE, RelPath, Scope};
 use super::plan::renames;
 use super::policy::{is_reserved, own_file_reason};
 use super::retry::Busy;
-use super::rules::Rules;
+use super::rules::memory::{Layer, Visit};
 use super::rules::sources::{self, Links, Sources};
 use super::rules::withheld::{self, Withheld};
+use super::rules::{RuleFile, Rules};
 use super::state::Snapshot;
 use super::watcher::LocalWatcher;
 use crate::remote::{LISTINGS_IN_FLIGHT, RemoteError};
@@ -48,7 +49,7 @@ pub struct Scanner<'a> {
     pub disk: &'a Disk,
     pub pairing: &'a Pairing,
     pub sources: &'a Sources,
-    pub withheld: &'a Withheld,
+    pub withheld: &'a mut Withheld,
     pub base: &'a Snapshot,
     pub freshness: &'a Freshness,
     /// Whether to leave out the content of directories that are about to be renamed.
@@ -79,6 +80,8 @@ struct Dir {
     /// The entries to look at; `None` for all.
     only: Option<BTreeSet<RelPath>>,
     rules: Rules,
+    /// The remembered versions of `rules`.
+    layers: Vec<Layer>,
     /// Its rules are unknown. Only their files are synced, so that any machine can fix them.
     is_paused: bool,
     is_read_only: bool,
@@ -145,6 +148,7 @@ impl Scanner<'_> {
             remote,
             only: None,
             rules: Rules::new(self.pairing.syntax),
+            layers: Vec::new(),
             is_paused: false,
             is_read_only: namespaces.top.is_read_only,
             is_fresh: false,
@@ -289,21 +293,27 @@ impl Scanner<'_> {
 
     /// Adds the local side and the base to a directory's remote entries, and reads its rules.
     fn complete(&mut self, dir: &mut Dir, mut entries: Entries) -> Result<Entries> {
-        let listed = self.list_local(dir, &mut entries);
+        let mut listed = self.list_local(dir, &mut entries).map_err(anyhow::Error::from);
         if let Some((_, id)) = dir.local {
             let errors = self.found.errors.len();
-            if listed.is_ok() {
-                self.read_rules(dir);
-            }
+            let own_file = if listed.is_ok() { self.read_rules(dir) } else { None };
             // Otherwise, the entries and rules are missing or belong to another directory.
             if !stat(&self.disk.join(&dir.path)).is_ok_and(|now| now.id == id) {
                 self.found.errors.truncate(errors);
                 self.fail_dir(dir.path.clone(), Busy::Changed.into());
                 return Ok(Entries::new());
             }
+            if listed.is_ok() && !dir.is_paused {
+                let visit =
+                    Visit { disk: self.disk, base: self.base, path: &dir.path, id, rules: &dir.rules, own_file };
+                let scanned = entries.iter().filter_map(|(path, entry)| Some((path.clone(), entry.item.now.local?)));
+                let uncovered = self.withheld.memory.visit(&visit, &mut dir.layers, scanned);
+                listed =
+                    uncovered.map(|paths| paths.iter().for_each(|path| self.withheld.add(path, &self.found.items)));
+            }
         }
         if let Err(error) = listed {
-            self.fail_dir(dir.path.clone(), error.into());
+            self.fail_dir(dir.path.clone(), error);
             return Ok(Entries::new());
         }
         for path in dir.only.iter().flatten() {
@@ -324,15 +334,16 @@ impl Scanner<'_> {
         Ok(entries)
     }
 
-    fn read_rules(&mut self, dir: &mut Dir) {
+    fn read_rules(&mut self, dir: &mut Dir) -> Option<RuleFile> {
         let file = dir.path.join(IGNORE_FILE.as_bytes());
         if self.disk.join(&file).is_symlink() {
             self.found.links.insert(dir.path.clone(), sources::follow(self.disk, &file));
         }
-        if let Err(error) = dir.rules.enter(self.disk, &dir.path) {
+        dir.rules.enter(self.disk, &dir.path).unwrap_or_else(|error| {
             self.found.errors.push((file, error.context("its directory is not synced until this is fixed")));
             dir.is_paused = true;
-        }
+            None
+        })
     }
 
     fn list_local(&mut self, dir: &Dir, entries: &mut Entries) -> io::Result<()> {
@@ -389,6 +400,7 @@ impl Scanner<'_> {
             remote: remote.map(|node| node.ino()),
             only: None,
             rules: parent.rules.clone(),
+            layers: parent.layers.clone(),
             is_paused: parent.is_paused,
             is_read_only,
             is_fresh: item.has_same_id(Side::Remote) && self.freshness.is_fresh(&path),

@@ -61,6 +61,8 @@ pub enum Note {
     ShareLinks = 8,
     UnfinishedMoves = 9,
     HasLostRecords = 10,
+    Rules = 11,
+    UploadedUntil = 12,
 }
 
 /// See [`Meta::horizon`]. Each share below the root has its own feed.

@@ -2,6 +2,7 @@
 
 pub mod commands;
 pub mod flush;
+pub(super) mod growing;
 pub mod lag;
 pub mod metrics;
 pub mod relay;
@@ -41,7 +42,7 @@ const QUERY: u8 = b's';
 #[serde(default)]
 pub struct Report {
     folder: String,
-    remote: String,
+    pub(super) remote: String,
     pid: Option<u32>,
     pub state: Phase,
     pub files: u64,

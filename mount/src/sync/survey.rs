@@ -14,8 +14,8 @@ use super::path::{RelPath, Scope};
 use super::plan::Plan;
 use super::retry::Retries;
 use super::rules::sources::Sources;
-use super::rules::withheld::{Withheld, endangered};
-use super::scan::replaced::ReplacedShares;
+use super::rules::withheld::Withheld;
+use super::scan::joins::{self, Joins};
 use super::scan::{Scan, Scanner};
 use super::state::{Snapshot, State, Update};
 use super::status::{List, Report};
@@ -56,7 +56,7 @@ pub struct Survey {
     watcher: Option<LocalWatcher>,
     sources: Sources,
     withheld: Withheld,
-    replaced: ReplacedShares,
+    joins: Joins,
     conflicts: BTreeSet<RelPath>,
     skipped: BTreeMap<RelPath, &'static str>,
     /// For each paused tree, the files that it keeps in the base.
@@ -72,7 +72,7 @@ impl Survey {
             watcher,
             sources: Sources::default(),
             withheld: Withheld::load(state)?,
-            replaced: ReplacedShares::default(),
+            joins: Joins::default(),
             conflicts: BTreeSet::new(),
             skipped: BTreeMap::new(),
             paused: BTreeMap::new(),
@@ -85,14 +85,11 @@ impl Survey {
 
     pub fn allow_uploads(&mut self, scope: &mut Scope) {
         self.withheld.release();
-        self.replaced.allow();
+        self.joins.allow();
         scope.add_everything();
     }
 
     pub fn begin_round(&mut self, scope: &mut Scope, feed: FeedEvents) {
-        if Instant::now() >= self.rescan_due() {
-            scope.add_everything();
-        }
         self.unfinished.begin_round(scope);
         self.sources.begin_round(scope);
         self.freshness.begin_round(scope, feed);
@@ -140,9 +137,9 @@ impl Survey {
             scans += 1;
             if unscanned.is_empty() || scans == MAX_SCANS {
                 unscanned.iter().for_each(|tree| scan.postpone(tree));
-                // In a copy, every directory has a new id.
-                if state.meta().merge != Some(Merge::CopiedFolder) {
-                    self.replaced.skip_in(&mut scan);
+                if frozen != Some(Side::Remote) {
+                    let is_copy = state.meta().merge == Some(Merge::CopiedFolder);
+                    self.joins.ask(&mut scan, joins::Context { disk, base, remote, is_copy }).await?;
                 }
                 moves.retain(|found| found.source(&scan) == Coverage::Scanned);
                 break (scan, moves, corrections);
@@ -188,13 +185,12 @@ impl Survey {
         scope: &Scope,
         items: &Items,
         plan: &mut Plan,
-        disk: &Disk,
         pairing: &Pairing,
         state: &mut State,
     ) -> Result<()> {
         self.sources.postpone_transfers(&mut plan.actions);
         self.withheld.add_unselected(plan, items, &pairing.choices.only);
-        self.withheld.record(scope, items, &endangered(plan, &self.sources), disk, pairing.syntax, state)
+        self.withheld.record(scope, items, state)
     }
 
     /// Sync has nothing left to do, and no path has failed.
@@ -208,6 +204,10 @@ impl Survey {
             + if self.warning().is_some() { (took * 20).clamp(POLL_INTERVAL, RESCAN_INTERVAL) } else { RESCAN_INTERVAL }
     }
 
+    pub fn watcher(&self) -> Option<&LocalWatcher> {
+        self.watcher.as_ref()
+    }
+
     /// Why sync has to poll.
     pub fn warning(&self) -> Option<&str> {
         self.watcher.as_ref()?.warning.as_deref()
@@ -217,13 +217,13 @@ impl Survey {
         state.meta().files.saturating_sub(self.paused.values().sum())
     }
 
-    pub fn describe(&self, report: &mut Report) {
+    pub fn describe<'a>(&'a self, report: &mut Report, also_skipped: impl Iterator<Item = (&'a RelPath, &'a str)>) {
         let (ended, took) = self.full_scan;
         let started = humantime::format_rfc3339_seconds(SystemTime::now() - ended.elapsed() - took);
         report.polled_at = self.warning().map(|_| started.to_string());
         report.conflicts = List::of(self.conflicts.iter());
         report.ignored = List::of(self.ignored.iter());
-        let stuck = self.unfinished.stuck().map(|path| (path, unfinished::REASON));
+        let stuck = self.unfinished.stuck().map(|path| (path, unfinished::REASON)).chain(also_skipped);
         report.skipped = List::with_reasons(self.skipped.iter().map(|(path, reason)| (path, *reason)).chain(stuck));
     }
 

@@ -4,7 +4,7 @@ mod commands;
 mod execute;
 
 use super::choices::{Direction, Selection};
-use super::deletions::{Decision, Deletions};
+use super::deletions::{Decision, Deletions, doubts};
 use super::dependencies::Dependencies;
 use super::differences::Differences;
 use super::disk::Disk;
@@ -14,24 +14,29 @@ use super::folder::Pairing;
 use super::guard::held_message;
 use super::ledger::{Ledger, RolledBack};
 use super::merge::Merge;
+use super::moves::remote::path_in;
 use super::moves::unfinished::Unfinished;
 use super::namespaces::Namespaces;
 use super::node::Items;
 use super::path::{RelPath, Scope};
 use super::plan::{Action, Plan, plan};
+use super::policy::is_reserved;
 use super::retry::Retries;
+use super::rules::filling::Filling;
 use super::scan::relocated;
 use super::state::{State, Update};
 use super::status::flush::{self, Waiters};
+use super::status::growing::Growing;
 use super::status::{List, Monitor, Phase};
 use super::survey::{Findings, Survey};
 use super::transfers::Transfers;
 use super::watcher::LocalWatcher;
 use super::{Fatal, Options, RootShared};
 use crate::client::{CallError, ExtensionError};
-use crate::remote::Remote;
+use crate::remote::{Remote, join};
 use crate::text::shown;
 use anyhow::{Result, anyhow, bail, ensure};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -55,12 +60,14 @@ pub struct Syncer<'a> {
     survey: Survey,
     deletions: Deletions,
     dependencies: Dependencies,
+    filling: Filling,
     differences: Differences,
     exposed: Exposed,
     retries: Retries,
     transfers: Transfers,
     merge: Option<Merge>,
     flushes: Waiters,
+    growing: Growing,
 }
 
 impl<'a> Syncer<'a> {
@@ -92,10 +99,12 @@ impl<'a> Syncer<'a> {
             retries: Retries::new(Arc::clone(&monitor.reporter)),
             monitor,
             dependencies: Dependencies::default(),
+            filling: Filling::default(),
             differences: Differences::default(),
             exposed: Exposed::default(),
             merge,
             flushes: Waiters::default(),
+            growing: Growing::default(),
         })
     }
 
@@ -123,9 +132,12 @@ impl<'a> Syncer<'a> {
                 }
                 Err(error) => self.recover(error).await?,
             }
-            if !self.flushes.is_empty() && self.is_settled() {
+            if !self.flushes.is_empty() && self.is_flushed() {
                 let durable = self.make_durable().await.map_err(|error| format!("{error:#}"));
+                let pending = List::of(self.pending(&[]).filter(|path| !self.growing.has_caught_up(path)));
+                self.monitor.update(|report| report.pending = pending);
                 self.flushes.answer(&durable.and_then(|()| flush::verdict(&self.monitor)));
+                self.publish();
             }
             if self.is_settled() && self.retries.paths().next().is_none() {
                 self.survey.freshness.idle(self.ledger.feed_numbers(self.remote.top.client.namespace()));
@@ -185,6 +197,21 @@ impl<'a> Syncer<'a> {
         due.is_none() && self.transfers.is_empty() && self.monitor.events.is_empty()
     }
 
+    /// Like [`Syncer::is_settled`], but disregards what others have appended since the flush began.
+    fn is_flushed(&self) -> bool {
+        let (queue, transfers) = (self.monitor.events.queue(), self.transfers.paths());
+        let mut busy = queue.scope.paths().chain(&transfers).chain(self.retries.unreported());
+        queue.requests.is_empty()
+            && self.deletions.guard.due().is_none()
+            && busy.all(|it| self.growing.has_caught_up(it))
+    }
+
+    fn pending<'b>(&'b self, transfers: &'b [RelPath]) -> impl Iterator<Item = &'b RelPath> {
+        let deletions = self.deletions.guard.pending().chain(self.deletions.doubts.pending());
+        let moves = self.survey.unfinished.pending();
+        deletions.chain(self.retries.paths()).chain(transfers).chain(moves).chain(self.dependencies.paths())
+    }
+
     async fn make_durable(&self) -> Result<()> {
         for namespace in self.remote.all() {
             namespace.client.sync(&namespace.client.patience()).await?;
@@ -217,14 +244,19 @@ impl<'a> Syncer<'a> {
         state.change_meta(|meta| meta.merge = self.merge)?;
         self.deletions.save(state)?;
         self.survey.unfinished.save(state)?;
-        self.survey.protect_ignored(&scope, &items, &mut plan, &self.disk, &self.pairing, state)?;
+        self.survey.protect_ignored(&scope, &items, &mut plan, &self.pairing, state)?;
         for path in self.dependencies.filter(&scope, &items, &mut plan) {
             self.monitor.events.rescan(path);
         }
+        self.filling.filter(&scope, &items, &mut plan.actions, &self.disk);
         self.execute(&items, plan).await?;
+        self.filling.waiting().for_each(|(dir, due)| self.retries.defer(dir, due));
         self.transfers.end_round(&scope, &self.retries, &self.disk, &self.remote).await;
         if self.is_settled() && self.retries.paths().next().is_none() {
             self.survey.settled(&mut self.ledger.state)?;
+            if self.deletions.guard.held().is_empty() {
+                self.deletions.doubts.settled(&mut self.ledger.state)?;
+            }
         }
         Ok(())
     }
@@ -291,6 +323,9 @@ impl<'a> Syncer<'a> {
     fn next_scope(&mut self) -> Scope {
         self.monitor.update(|report| report.state = Phase::Scanning);
         let Queue { mut scope, requests, flushes, feed, .. } = std::mem::take(&mut *self.monitor.events.queue());
+        if self.flushes.is_empty() || !flushes.is_empty() {
+            self.growing = Growing::default();
+        }
         self.flushes.add(flushes);
         for request in requests {
             match request {
@@ -300,11 +335,12 @@ impl<'a> Syncer<'a> {
                 Request::Revert => self.differences.revert(&mut scope),
             }
         }
-        if self.merge.is_some() {
+        if self.merge.is_some() || Instant::now() >= self.survey.rescan_due() {
             scope.add_everything();
         }
         self.deletions.begin_round(&mut scope);
         self.retries.begin_round(&mut scope, !self.args.once);
+        self.deletions.doubts.begin_round(&mut scope, self.deletions.decision.is_some());
         self.survey.begin_round(&mut scope, feed);
         self.monitor.update(|report| report.pending = List::of(scope.paths()));
         scope
@@ -340,12 +376,30 @@ impl<'a> Syncer<'a> {
         let root = tree.find(path).await?.map(|attr| attr.ino);
         if root != self.ledger.state.meta().root || root.is_none() && !self.args.dry_run {
             ensure!(!tree.enter(path).await.is_ok_and(|now| now.root != tree.root), RootShared);
+            ensure!(!self.follow_renamed_parent().await?, RootShared);
             bail!(Fatal(format!(
                 "the remote directory {} was deleted, moved, replaced or shared, or this is another account; the local files are kept: pair them again with --init REMOTE",
                 shown(&self.pairing.remote)
             )));
         }
         Ok(())
+    }
+
+    /// Stores the new path of the remote directory, if it has kept its name. The next syncer continues there.
+    async fn follow_renamed_parent(&self) -> Result<bool> {
+        let (tree, old) = (&self.remote.top.tree, &self.pairing.remote);
+        let Some(root) = self.ledger.state.meta().root.filter(|_| !self.args.dry_run) else { return Ok(false) };
+        let path = path_in(&self.remote, tree.root, root).await?.filter(|path| {
+            path.as_path().file_name() == Path::new(old).file_name()
+                && !path.ancestry().any(|it| is_reserved(it.name()))
+        });
+        let stored = Pairing::load(&self.disk.root)?.filter(|stored| stored.remote == *old);
+        let Some((path, mut stored)) = path.zip(stored) else { return Ok(false) };
+        stored.remote = join(&tree.root_path(old)?, path.as_path().as_os_str());
+        stored.save(&self.disk.root)?;
+        self.monitor.reporter.notice(format!("{} has moved to {}", shown(old), shown(&stored.remote)));
+        self.monitor.update(|report| report.remote = shown(&stored.remote));
+        Ok(true)
     }
 
     async fn guard_deletions(&mut self, scope: &Scope, items: &Items, plan: &mut Plan) -> Result<()> {
@@ -359,7 +413,9 @@ impl<'a> Syncer<'a> {
                 self.retries.postpone(&action.path);
             }
         }
-        Ok(())
+        let Syncer { disk, pairing, survey, monitor, deletions, .. } = self;
+        let context = doubts::Context { disk, pairing, base: &base, watcher: survey.watcher(), monitor };
+        deletions.doubts.filter(scope, items, plan, &context)
     }
 
     /// Updates the status after a round, and logs what is new in it.
@@ -376,19 +432,11 @@ impl<'a> Syncer<'a> {
             (report.state, report.files) = (phase, self.survey.selected_files(&self.ledger.state));
             (report.held_deletions, report.warning) = (held, warning);
             report.holds = List::of_holds(self.deletions.holds());
-            report.pending = List::of(
-                self.deletions
-                    .guard
-                    .pending()
-                    .chain(self.retries.paths())
-                    .chain(&background)
-                    .chain(self.survey.unfinished.pending())
-                    .chain(self.dependencies.paths()),
-            );
+            report.pending = List::of(self.pending(&background));
             report.differences = List::of(self.differences.paths());
             report.read_only = self.remote.all().any(|namespace| namespace.is_read_only);
             report.errors = List::with_reasons(self.retries.reported());
-            self.survey.describe(report);
+            self.survey.describe(report, self.deletions.doubts.questions(&self.retries).into_iter());
             news
         });
         news.into_iter().flatten().for_each(|line| self.monitor.reporter.notice(line));

@@ -132,3 +132,20 @@ fn a_purge_names_the_copies_of_editors() {
            fails /s/key~ kfs history purge key --yes; [[ $said != *swp* ]]"#,
     );
 }
+
+#[test]
+fn a_flush_does_not_wait_for_a_remote_file_that_keeps_growing() {
+    let user = User::add(shared(), "agree-growing");
+    user.sh("mkdir a; head -c 2M /dev/urandom >a/log");
+    user.pair(&["a"]);
+    let (mount, _syncer) = (shared().mount("agree-growing").unwrap(), user.keep_syncing("a"));
+    let mut log = fs::File::options().append(true).open(mount.join("s/log")).unwrap();
+    let script = "until grep -q appended log; do sleep 0.1; done; touch own; kfs flush . --timeout 60s";
+    std::thread::scope(|scope| {
+        let flush = scope.spawn(|| user.in_folder(script));
+        while !flush.is_finished() {
+            log.write_all(b"appended\n").and_then(|()| log.sync_all()).unwrap();
+        }
+    });
+    assert_eq!(user.output("ls /s"), "log\nown\n");
+}

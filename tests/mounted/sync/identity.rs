@@ -135,3 +135,14 @@ fn a_remote_move_into_the_selection_uploads_no_unselected_file() {
     assert_eq!(user.output("ls /s/y/x"), "chosen\n");
     assert_eq!(user.status("a")["skipped"]["items"][0]["path"], "y/x/private");
 }
+
+#[test]
+fn a_folder_follows_the_rename_of_its_remote_parent() {
+    let user = User::add(shared(), "sync-parent");
+    user.output("sync a --once --init /old/docs");
+    user.output("mv /old /new");
+    user.sh("touch a/file");
+    user.sync(&["a"]);
+    assert_eq!(user.output("ls /new/docs"), "file\n");
+    assert_eq!(user.status("a")["remote"], "/new/docs");
+}

@@ -83,3 +83,19 @@ fn a_hold_survives_an_upgrade_and_a_rename() {
     assert!(!admits(guard, 3, 100, now) && !admits(guard, 3, 100, now + WINDOW));
     assert_eq!(guard.held_files(), 3);
 }
+
+#[test]
+fn a_slow_removal_is_judged_as_a_whole() {
+    for (pause_ms, most_deleted) in [(100, 0), (1000, 3)] {
+        let (guard, start, mut deleted) = (&mut Guard::default(), Instant::now(), BTreeSet::new());
+        for count in 1..=160 {
+            let mut found = files("d", count);
+            found.retain(|path, _| !deleted.contains(path));
+            let (total, now) = (200 - deleted.len() as u64, start + Duration::from_millis(pause_ms * count));
+            for now in [now, now + Duration::from_millis(pause_ms / 2)] {
+                deleted.extend(guard.admit(|_| true, found.clone(), Some(total), now));
+            }
+        }
+        assert!(deleted.len() <= most_deleted && guard.held_files() > 100, "{deleted:?}");
+    }
+}

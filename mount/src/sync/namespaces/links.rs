@@ -34,11 +34,25 @@ impl Links {
             let Some(base) = item.base.as_ref().filter(|base| base.nodes.local.is_dir()) else { continue };
             let id = base.nodes.local.id;
             self.shares.values_mut().for_each(|link| _ = link.dir.take_if(|(known, _)| *known == id));
-            // Without a birth time, the next directory of this name could pass for the deleted one.
-            if let Some(share) = base.share().filter(|_| id.has_birth() || item.now.local.is_some()) {
-                self.shares.entry(share).or_default().dir = Some((id, path.clone()));
+            if let Some(share) = base.share() {
+                // Without a birth time, the next directory of this name could pass for the deleted one.
+                self.adopt(share, if id.has_birth() || item.now.local.is_some() { id } else { FileId::NONE }, path);
+            } else if !item.is_share() {
+                // A private directory has taken the path for good.
+                let dirs = self.shares.values_mut().filter_map(|link| link.dir.as_mut());
+                dirs.filter(|(_, at)| at == path).for_each(|(_, at)| *at = RelPath::default());
             }
         }
+    }
+
+    pub fn adopt(&mut self, share: NamespaceId, id: FileId, path: &RelPath) {
+        self.shares.entry(share).or_default().dir = Some((id, path.clone()));
+    }
+
+    /// The newest share whose directory was last seen at this path.
+    pub fn last_at(&self, path: &RelPath) -> Option<NamespaceId> {
+        let is_at = |link: &Link| link.dir.as_ref().is_some_and(|(_, at)| at == path);
+        self.shares.iter().rfind(|(_, link)| is_at(link)).map(|(share, _)| *share)
     }
 
     pub fn save(&mut self, state: &mut State) -> Result<()> {

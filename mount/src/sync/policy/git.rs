@@ -9,10 +9,14 @@ use crate::sync::node::{Items, Node, Side, Sides};
 use crate::sync::path::RelPath;
 use crate::sync::plan::{Action, Step};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::io::Read;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use tokio::time::Instant;
 
 const MAX_INDEX_BYTES: u64 = 32 << 20;
+const MAX_LINK_BYTES: u64 = 8192;
 const MAX_REMOVED_FILES: usize = 200_000;
 /// An index entry starts with ten numbers from `stat`, then has an object id, flags and the path.
 const STAT_BYTES: usize = 40;
@@ -62,6 +66,27 @@ pub fn is_metadata(path: &RelPath, exists: impl Fn(&RelPath) -> bool) -> bool {
     let is_repository =
         |dir: RelPath| ["HEAD", "refs", "objects/pack"].iter().all(|part| exists(&dir.join(part.as_bytes())));
     path.ancestry().map(|path| path.parent()).any(is_repository)
+}
+
+/// Whether a checkout may have written this file: git is at work in its repository, or the index has its time.
+pub fn may_have_written(file: &Path) -> bool {
+    let Some(dot_git) = file.ancestors().map(|dir| dir.join(".git")).find(|path| path.exists()) else { return false };
+    // In a submodule or a further work tree, `.git` is a file that names the repository.
+    let link = disk::open(&dot_git).and_then(|link| proto::text::read(link, MAX_LINK_BYTES)).ok();
+    let target = link.and_then(|text| Some(dot_git.with_file_name(text.strip_prefix("gitdir:")?.trim())));
+    let (repository, mut index) = (target.unwrap_or(dot_git), Vec::new());
+    if repository.join("index.lock").exists() {
+        return true;
+    }
+    let read =
+        disk::open(&repository.join("index")).and_then(|file| file.take(MAX_INDEX_BYTES).read_to_end(&mut index));
+    match read.and_then(|_| fs::metadata(file)) {
+        Ok(meta) => {
+            let time = [meta.mtime(), meta.mtime_nsec()].map(|part| (part as u32).to_be_bytes()).concat();
+            index.len() as u64 == MAX_INDEX_BYTES || index.windows(time.len()).any(|bytes| bytes == time)
+        }
+        Err(error) => error.kind() != std::io::ErrorKind::NotFound,
+    }
 }
 
 async fn read_both(

@@ -1,21 +1,18 @@
-//! Keeps ignored files on this machine when a remote change or a conflict takes their rule away.
+//! Keeps a private file on this machine until its user says otherwise.
 //!
-//! The files are recorded before sync applies such a change. Those that a rule still matches are dropped afterwards.
+//! A file is withheld when it stops being ignored or unselected without an act of that user, or when sync has lost the
+//! records that would tell. That ends with `--allow-uploads`, a rule that matches it, or a move of the file itself.
 
-use super::sources::Sources;
-use super::{Rules, Syntax};
+use super::memory::Memory;
 use crate::sync::choices::Selection;
-use crate::sync::disk::{Disk, is_mountpoint, stat};
 use crate::sync::moves::is_pruned;
 use crate::sync::node::{FileId, Item, Items, Node, Side, Skip};
 use crate::sync::path::{RelPath, Scope};
 use crate::sync::plan::{Action, Plan, Step};
-use crate::sync::policy::is_reserved;
 use crate::sync::state::{Note, State};
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::ffi::OsStrExt;
 
 pub const REASON: &str = "it may be private, because it was ignored or unselected, or sync has lost its records; add it to a .kfsignore, or run kfs sync with --allow-uploads";
 
@@ -23,6 +20,7 @@ pub const REASON: &str = "it may be private, because it was ignored or unselecte
 type Names = BTreeMap<RelPath, BTreeSet<Dir>>;
 
 pub struct Withheld {
+    pub memory: Memory,
     names: Names,
     stored: Names,
     /// Any file that the server lacks may be private, until the whole folder has been merged.
@@ -39,7 +37,12 @@ struct Dir {
 impl Withheld {
     pub fn load(state: &mut State) -> Result<Withheld> {
         let names: Names = state.load(Note::Withheld)?;
-        Ok(Withheld { stored: names.clone(), names, has_lost_records: state.load(Note::HasLostRecords)? })
+        Ok(Withheld {
+            memory: state.load(Note::Rules)?,
+            stored: names.clone(),
+            names,
+            has_lost_records: state.load(Note::HasLostRecords)?,
+        })
     }
 
     pub fn note_lost_records(state: &mut State) -> Result<()> {
@@ -67,7 +70,13 @@ impl Withheld {
         })
     }
 
+    /// `items` has the path's directory.
+    pub fn add(&mut self, path: &RelPath, items: &Items) {
+        self.names.entry(RelPath::new(path.name())).or_default().insert(Dir::at(path.parent(), items));
+    }
+
     pub fn release(&mut self) {
+        self.memory.clear();
         self.names.clear();
         self.has_lost_records = false;
     }
@@ -78,40 +87,22 @@ impl Withheld {
             let Step::Rename { side: Some(Side::Local), from } = step else { continue };
             for (path, item) in from.below(items).filter(|(_, item)| item.skip == Some(Skip::Unselected)) {
                 if item.now.local.is_some_and(|node| only.includes(&path.moved(from, to), node.is_dir())) {
-                    self.names.entry(RelPath::new(path.name())).or_default().insert(Dir::at(path.parent(), items));
+                    self.add(path, items);
                 }
             }
         }
     }
 
-    /// Records the ignored files in `trees`. Must succeed before the plan runs.
-    pub fn record(
-        &mut self,
-        scope: &Scope,
-        items: &Items,
-        trees: &BTreeSet<RelPath>,
-        disk: &Disk,
-        syntax: Syntax,
-        state: &mut State,
-    ) -> Result<()> {
+    /// Must succeed before the plan runs.
+    pub fn record(&mut self, scope: &Scope, items: &Items, state: &mut State) -> Result<()> {
         if !self.names.is_empty() {
             self.refresh(scope, items);
         }
-        for (path, item) in items {
-            if item.skip == Some(Skip::Withheld)
-                || item.skip == Some(Skip::Ignored) && item.now.local.is_some() && path.is_within_any(trees)
-            {
-                self.names.entry(RelPath::new(path.name())).or_default().insert(Dir::at(path.parent(), items));
-            }
-            let is_dir = item.now.local.is_some_and(|node| node.is_dir());
-            if (item.skip == Some(Skip::Unselected) || item.is_pruned) && is_dir && path.is_within_any(trees) {
-                let mut rules = Rules::new(syntax);
-                for below in Vec::from_iter(path.ancestry()).iter().rev() {
-                    // The scan has reported invalid rules.
-                    let _ = rules.enter(disk, &below.parent());
-                }
-                self.record_unscanned(path, rules, disk);
-            }
+        if scope.is_everything() {
+            self.memory.drop_missing(items);
+        }
+        for (path, _) in items.iter().filter(|(_, item)| item.skip == Some(Skip::Withheld)) {
+            self.add(path, items);
         }
         self.save(state)
     }
@@ -124,27 +115,8 @@ impl Withheld {
         if !self.has_lost_records && state.load::<bool>(Note::HasLostRecords)? {
             state.store(Note::HasLostRecords, &false)?;
         }
-        Ok(())
-    }
-
-    /// The scan has left this directory out, but a later one may enter it.
-    fn record_unscanned(&mut self, dir: &RelPath, mut rules: Rules, disk: &Disk) {
-        let local = disk.join(dir);
-        if is_reserved(dir.name()) || is_mountpoint(&local) {
-            return;
-        }
-        // Invalid rules will pause the directory.
-        let _ = rules.enter(disk, dir);
-        let here = Dir { path: dir.clone(), id: stat(&local).ok().map(|node| node.id) };
-        for entry in std::fs::read_dir(&local).into_iter().flatten().flatten() {
-            let path = dir.join(entry.file_name().as_bytes());
-            let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
-            if rules.excludes(&path, is_dir) {
-                self.names.entry(RelPath::new(path.name())).or_default().insert(here.clone());
-            } else if is_dir {
-                self.record_unscanned(&path, rules.clone(), disk);
-            }
-        }
+        // The old rules are forgotten only after their files are recorded.
+        self.memory.save(state)
     }
 
     /// A record outlives its file, because an editor's save removes the name for a moment.
@@ -180,19 +152,4 @@ impl Dir {
     fn at(path: RelPath, items: &Items) -> Dir {
         Dir { id: items.get(&path).and_then(|item| item.now.local).filter(Node::is_dir).map(|node| node.id), path }
     }
-}
-
-/// The trees in which the plan can uncover ignored files.
-pub fn endangered(plan: &Plan, sources: &Sources) -> BTreeSet<RelPath> {
-    let mut trees = plan.deferred.clone();
-    for Action { path, step } in &plan.actions {
-        match step {
-            Step::Rename { side: Some(Side::Local), from } => trees.extend(sources.governed_by(from)),
-            Step::MoveAside => _ = trees.insert(path.clone()),
-            Step::Delete(Side::Local) | Step::Copy(Side::Local) | Step::Compare => {}
-            _ => continue,
-        }
-        trees.extend(sources.governed_by(path));
-    }
-    trees
 }

@@ -31,7 +31,19 @@ impl Syncer<'_> {
         let new_bar = || if bytes == 0 { work.counter() } else { self.monitor.reporter.progress(work) };
         let bar = self.transfers.progress(bytes, new_bar);
         self.monitor.set_progress(&bar);
-        let Syncer { disk, ledger, monitor, retries, remote, transfers, dependencies, differences, survey, .. } = self;
+        let Syncer {
+            disk,
+            ledger,
+            monitor,
+            retries,
+            remote,
+            transfers,
+            dependencies,
+            differences,
+            survey,
+            growing,
+            ..
+        } = self;
         let journal = &Journal::default();
         let new_dirs =
             RefCell::new(ledger.state.meta().root.map(|ino| (RelPath::default(), ino)).into_iter().collect());
@@ -82,6 +94,7 @@ impl Syncer<'_> {
                     ledger.add(disk, action, update);
                     dependencies.done(&action.path);
                     differences.done(action);
+                    growing.done(action, &items[&action.path]);
                     let is_smaller = items[&action.path].both().is_some_and(|now| now.local.size < now.remote.size);
                     has_made_room |= action.step == Step::Delete(Side::Remote)
                         || action.step == Step::Copy(Side::Remote) && is_smaller;
