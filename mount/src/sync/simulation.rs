@@ -4,10 +4,12 @@
 
 mod checker;
 mod cluster;
+mod consent;
 mod damaged;
 mod device;
 mod files;
 mod generator;
+mod habits;
 mod identity;
 mod inotify;
 mod kernel;

@@ -4,6 +4,7 @@
 //! send or that it ignores or withholds, `--undo-deletes`, `--revert` and new choices. A kill counts as a change of the
 //! paths that the sync was working on.
 
+use super::consent::Consent;
 use super::device::Status;
 use super::files::{self, Files, TEAM, copies, differences, has, is_ignored};
 use super::model::{Kind, Model, Subjects};
@@ -18,8 +19,9 @@ use std::collections::BTreeSet;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rule {
     /// Content that no user deleted or replaced still exists, and stays current on the server once it is there.
+    /// The server keeps some version of each file that no user deleted.
     Lost,
-    /// Ignored content is not published, unless its own user uncovers it.
+    /// Ignored content is not published, unless its own user edits the rule, moves it or allows that.
     Leaked,
     /// A share stays a share, and only users move files into or out of it.
     Unshared,
@@ -84,7 +86,7 @@ impl Rule {
 }
 
 impl Checker {
-    pub fn check(&mut self, model: &mut Model, now: Moment) -> Verdict {
+    pub fn check(&mut self, model: &mut Model, consent: &mut Consent, now: Moment) -> Verdict {
         now.places().for_each(|place| model.apply_rules(place, now.files(place)));
         for change in model.open.iter_mut().filter(|it| it.kind == Kind::Move && now.cannot_send(it.place, false)) {
             // The old name has returned, so the new one is a copy.
@@ -92,6 +94,7 @@ impl Checker {
         }
         nothing_is_lost(model, &now)?;
         nothing_has_leaked(model, &now)?;
+        self.has_copy_of_share |= consent.has_private_lookalike;
         self.sharing_is_kept(model, &now)?;
         self.statuses_are_true(&now)?;
         self.selections_follow(model, &now)?;
@@ -99,6 +102,9 @@ impl Checker {
         self.moves_keep_identity(model, &now)?;
         self.conflicts_have_a_cause(model, &now)?;
         self.close_changes(model, &now);
+        consent.check(model, &now.server.all)?;
+        model.seen = now.places().map(|place| (place, now.files(place).clone())).collect();
+        model.ignored.clear();
         self.last = now;
         Ok(())
     }
@@ -271,7 +277,8 @@ impl Checker {
             different.add(model.subjects(&paths, trees));
             paths.retain(|path| files.contains_key(*path) || status.selects(path));
             // Equal content there says nothing about what sync has yet to see.
-            let failed = BTreeSet::from_iter(["errors", "pending"].into_iter().flat_map(|list| status.paths(list)));
+            let failed = ["errors", "pending", "differences"].into_iter().flat_map(|list| status.paths(list));
+            let failed = BTreeSet::from_iter(failed.chain(status.paused()));
             paths.extend(files.keys().filter(|path| {
                 path.is_within_any(&failed) || !status.selects(path) && !files[*path].is_dir() && !path.is_ignore_file()
             }));

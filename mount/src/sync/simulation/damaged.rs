@@ -77,10 +77,33 @@ fn a_damaged_file_is_read_correctly_or_reported() {
 }
 
 #[test]
+fn a_damaged_ignore_file_uncovers_nothing() {
+    Laptop::test(async |laptop| {
+        for damage in Damage::cases(6, 5) {
+            laptop.sh("echo '*.key' >new; mv new .kfsignore; echo secret >team/my.key");
+            assert_eq!(laptop.sync().await.named(), []);
+            fs::write(laptop.device.root.join(".kfsignore"), damage.applied_to(b"*.key\n")).unwrap();
+            laptop.sync().await;
+            assert!(!laptop.server().await.contains("secret"), "{damage:?}");
+        }
+    });
+}
+
+#[test]
 fn a_zeroed_ignore_file_pauses_its_directory() {
     Laptop::test(async |laptop| {
         laptop.sh("echo secret >team/my.key; head -c 6 /dev/zero >.kfsignore");
         assert_eq!(laptop.sync().await.paths("errors"), [".kfsignore".into()]);
         assert!(!laptop.server().await.contains("secret"));
+    });
+}
+
+#[test]
+fn an_ignore_file_that_was_emptied_before_the_last_boot_uncovers_nothing() {
+    Laptop::test(async |laptop| {
+        laptop.sh("echo secret >team/my.key; touch -d 2001-01-01 .kfsignore");
+        laptop.sync().await;
+        laptop.sh(": >.kfsignore; touch -d 2001-01-02 .kfsignore");
+        assert_eq!(laptop.sync().await.paths("skipped"), ["team/my.key".into()]);
     });
 }

@@ -140,7 +140,14 @@ impl Status {
     /// The paths that it admits are not synced.
     pub fn named(&self) -> Vec<RelPath> {
         let lists = self.0.as_object().into_iter().flatten().filter(|(key, _)| *key != "conflicts");
-        lists.flat_map(|(key, _)| self.paths(key)).collect()
+        lists.flat_map(|(key, _)| self.paths(key)).chain(self.paused()).collect()
+    }
+
+    /// The directories whose rules are unreadable.
+    pub fn paused(&self) -> Vec<RelPath> {
+        let errors = self.0["errors"]["items"].as_array().into_iter().flatten();
+        let fatal = errors.filter(|item| item["reason"].as_str().is_some_and(|it| it.starts_with("its directory")));
+        fatal.filter_map(|item| Some(RelPath::from(item["path"].as_str()?).parent())).collect()
     }
 
     pub fn selects(&self, path: &RelPath) -> bool {

@@ -11,6 +11,8 @@ use std::{fmt, fs};
 /// Renames keep these prefixes, so a name tells whether a directory is Bob's share, or the one that Alice may share.
 pub const TEAM: &str = "team";
 pub const CLUB: &str = "club";
+/// The target of a linked ignore file. A snapshot has it as the content of the link.
+pub const LINKED_RULES: &str = ".kfsignore-linked";
 const PADDING: u8 = b'#';
 
 pub type Files = BTreeMap<RelPath, Entry>;
@@ -28,6 +30,7 @@ pub struct Entry {
 pub struct Content {
     text: String,
     hash: Hash,
+    pub size: usize,
 }
 
 impl Entry {
@@ -39,7 +42,7 @@ impl Entry {
 impl Content {
     pub fn of(bytes: &[u8]) -> Content {
         let text = bytes.split(|byte| *byte == PADDING).next().unwrap_or_default();
-        Content { text: String::from_utf8_lossy(text).into_owned(), hash: hash(bytes) }
+        Content { text: String::from_utf8_lossy(text).into_owned(), hash: hash(bytes), size: bytes.len() }
     }
 }
 
@@ -59,7 +62,8 @@ pub fn read(root: &Path) -> Files {
         for entry in fs::read_dir(root.join(dir.as_path())).unwrap().map(Result::unwrap) {
             let (path, meta) = (dir.join(entry.file_name().as_bytes()), entry.metadata().unwrap());
             if !is_reserved(&path) {
-                let content = (!meta.is_dir()).then(|| Content::of(&fs::read(entry.path()).unwrap()));
+                let bytes = || if meta.is_symlink() { LINKED_RULES.into() } else { fs::read(entry.path()).unwrap() };
+                let content = (!meta.is_dir()).then(|| Content::of(&bytes()));
                 dirs.extend(meta.is_dir().then(|| path.clone()));
                 files.insert(path, Entry { ino: meta.ino(), content });
             }
@@ -88,12 +92,19 @@ pub fn differences<'a>(one: &'a Files, other: &'a Files) -> Vec<&'a RelPath> {
 /// Knows only the patterns `*SUFFIX` and `PREFIX*`.
 pub fn is_ignored(files: &Files, path: &RelPath) -> bool {
     path.ancestry().any(|part| {
-        let rules = part.ancestry().filter_map(|at| files.get(&at.parent().join(IGNORE_FILE.as_bytes())));
+        let rules = part.ancestry().filter_map(|at| files.get(&rules_of(files, &at.parent())));
         let lines = rules.flat_map(|entry| &entry.content).flat_map(|content| content.text.lines());
         lines
             .filter_map(|line| line.split_once('*'))
             .any(|(start, end)| is_named(&part, start) && part.name().ends_with(end.as_bytes()))
     })
+}
+
+/// The file that would have a directory's rules.
+pub fn rules_of(files: &Files, dir: &RelPath) -> RelPath {
+    let file = dir.join(IGNORE_FILE.as_bytes());
+    let content = files.get(&file).and_then(|entry| entry.content.as_ref());
+    if content.is_some_and(|it| it.text == LINKED_RULES) { dir.join(LINKED_RULES.as_bytes()) } else { file }
 }
 
 pub fn is_reserved(path: &RelPath) -> bool {

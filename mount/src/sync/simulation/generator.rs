@@ -1,6 +1,6 @@
 //! Draws the setup and the steps of a seed. Each seed leaves out some kinds of step, so that the others meet more often.
 
-use super::files::{CLUB, Files, TEAM, is_named, may_be_share, share_above};
+use super::files::{CLUB, Files, LINKED_RULES, TEAM, is_named, may_be_share, share_above};
 use super::script::{Action, Answer, Choice, Command, DeviceSetup, Edit, Incident, Place, Setup, Step, Trigger, User};
 use crate::sync::path::{IGNORE_FILE, RelPath};
 use proto::message::Role;
@@ -26,6 +26,7 @@ enum Topic {
     Sharing,
     Quota,
     Settle,
+    Habit,
 }
 
 const WEIGHTS: [(Topic, usize); 14] = [
@@ -67,14 +68,21 @@ pub fn setup(seed: u64) -> Setup {
     let second = random.pick(&[None, Some(User::Alice), Some(User::Bob)]).map(|user| (user, Choice::Everything));
     let device = |(user, choice)| DeviceSetup { user, choice, latency_ms: random.pick(&[1, 7, 30]) };
     let devices = std::iter::once(first).chain(second).map(device).collect();
-    Setup { seed, devices, role: if random.one_in(5) { Role::Reader } else { Role::Writer }, fault: None }
+    Setup {
+        seed,
+        devices,
+        has_birth_times: seed % 8 != 5,
+        role: if random.one_in(5) { Role::Reader } else { Role::Writer },
+        fault: None,
+    }
 }
 
 impl Generator {
     pub fn new(setup: &Setup) -> Generator {
         let (mut random, devices) = (Random(!setup.seed), setup.devices.len());
         let topics = WEIGHTS.into_iter().filter(|_| !random.one_in(3)).flat_map(|(topic, weight)| vec![topic; weight]);
-        let topics = topics.chain([Topic::Create, Topic::Move, Topic::Settle]).collect();
+        let habits = vec![Topic::Habit; if setup.seed % 4 < 2 { 8 } else { 0 }];
+        let topics = topics.chain(habits).chain([Topic::Create, Topic::Move, Topic::Settle]).collect();
         let places = (0..devices).map(Place::Device).chain([Place::Server]).filter(|_| !random.one_in(4));
         let places = places.chain([Place::Device(0)]).collect();
         Generator { random, topics, places, devices, serial: 0, removed: Vec::new(), recent: RelPath::default() }
@@ -173,7 +181,63 @@ impl Generator {
                 Action::SetQuota(self.random.pick(&[User::Alice, User::Bob]), free_bytes)
             }
             Topic::Settle => Action::Settle,
+            Topic::Habit if place == Place::Server => return None,
+            Topic::Habit if self.random.one_in(8) => {
+                // Two machines make a directory of one name, and the other one shares it.
+                let new = RelPath::new(format!("{CLUB}{}", self.serial).as_bytes());
+                let (mkdir, notes) = (Edit::Mkdir(new.clone()), self.fresh(new.join(b"notes")));
+                let share = [Action::Edit(Place::Server, mkdir.clone()), Action::Command(Command::Share(new))];
+                return Some([incident(Incident::Stop), edit(mkdir), edit(notes)].into_iter().chain(share).collect());
+            }
+            Topic::Habit => {
+                let pause = self.random.pick(&[None, Some(stall), Some(Incident::Stop)]).map(incident);
+                return Some(pause.into_iter().chain(self.habit(&dir, files)?.into_iter().map(edit)).collect());
+            }
         }])
+    }
+
+    /// The edits of one command or routine.
+    fn habit(&mut self, dir: &RelPath, files: &Files) -> Option<Vec<Edit>> {
+        let rules = |path: RelPath| Edit::Write { path, text: "*.key\n*.log\n".to_owned(), size: 0, in_place: false };
+        let is_plain_file = |path: &RelPath| !files[path].is_dir() && !is_named(path, IGNORE_FILE);
+        let tree = self.existing(files, |path| files[path].is_dir())?;
+        let inside = Vec::from_iter(tree.below(files).map(|(path, _)| path.clone()));
+        let secret = dir.join(format!("file{}.key", self.serial).as_bytes());
+        Some(match self.random.below(7) {
+            // A save by rename, and a move.
+            0 | 1 => {
+                let from = self.existing(files, is_plain_file)?;
+                let to = if self.random.one_in(3) { self.new_path(dir, false) } else { dir.join(from.name()) };
+                vec![self.fresh(from.clone()), Edit::Move(from, to)]
+            }
+            // A checkout of a branch without the rules.
+            2 => vec![self.fresh(secret), Edit::Remove(self.existing(files, RelPath::is_ignore_file)?)],
+            // A checkout of a branch without the directory, and back.
+            3 => {
+                let mut edits = vec![Edit::Remove(tree.clone()), Edit::Mkdir(tree)];
+                for path in inside.into_iter().filter(|path| !is_named(path, IGNORE_FILE)) {
+                    edits.push(if files[&path].is_dir() { Edit::Mkdir(path) } else { self.fresh(path) });
+                }
+                edits
+            }
+            // A slow `rm -r`, which meets the ignore file first.
+            4 => inside.into_iter().filter(|path| !files[path].is_dir()).chain([tree]).map(Edit::Remove).collect(),
+            // A slow extraction, whose ignore file comes last.
+            5 => {
+                let new = dir.join(format!("dir{}", self.serial).as_bytes());
+                let log = self.fresh(new.join(format!("file{}.log", self.serial).as_bytes()));
+                vec![Edit::Mkdir(new.clone()), log, rules(new.join(IGNORE_FILE.as_bytes()))]
+            }
+            _ => {
+                let link = Edit::LinkRules(dir.join(IGNORE_FILE.as_bytes()));
+                vec![rules(dir.join(LINKED_RULES.as_bytes())), link, self.fresh(secret)]
+            }
+        })
+    }
+
+    fn fresh(&mut self, path: RelPath) -> Edit {
+        self.serial += 1;
+        Edit::Write { path, text: format!("V{}", self.serial), size: 20, in_place: false }
     }
 
     fn write(&mut self, path: RelPath) -> Edit {

@@ -2,7 +2,7 @@
 //!
 //! As on ext4, a new file gets the number of the last deleted one, and writes within one tick get the same time.
 
-use super::files::{Files, padded};
+use super::files::{Files, LINKED_RULES, padded};
 use super::inotify::Inotify;
 use super::script::Edit;
 use super::trace::now_ms;
@@ -39,6 +39,7 @@ pub struct Kernel {
     /// With the count of stats at which it is due.
     interruption: RefCell<Option<(u32, Interruption)>>,
     fault: Option<Fault>,
+    pub lacks_birth_times: Cell<bool>,
 }
 
 #[derive(Clone, Copy)]
@@ -91,6 +92,10 @@ impl Kernel {
                 file.set_modified(UNIX_EPOCH + Duration::from_millis(tick_ms() as u64))?;
                 fs::rename(written, &target)?;
             }
+            Edit::LinkRules(_) => {
+                std::os::unix::fs::symlink(LINKED_RULES, target.with_file_name("saving~"))?;
+                fs::rename(target.with_file_name("saving~"), &target)?;
+            }
             Edit::Mkdir(_) => mkdir(&target)?,
             Edit::Move(from, _) => fs::rename(root.join(from.as_path()), &target)?,
             Edit::Remove(_) if target.is_dir() => fs::remove_dir_all(&target)?,
@@ -125,11 +130,14 @@ impl Kernel {
 
 impl SimulatedHost for Kernel {
     fn stat(&self, meta: &Metadata, real: Node) -> Node {
-        let Inode { id, ctime_ms } = *self.inode(meta);
+        let Inode { mut id, ctime_ms } = *self.inode(meta);
         let stamp = if now_ms() - ctime_ms < RECENT_MS { Stamp::RecentCtime } else { Stamp::Ctime };
         // A time that nobody has set comes from the real clock, which is years ahead.
         let is_set = real.mtime.secs < now_ms() / 1000 + 86_400;
         let mtime = if is_set { real.mtime } else { Time::from_nanos(id.birth_nanos.into()) };
+        if self.lacks_birth_times.get() {
+            id.birth_nanos = if real.is_dir() { 0 } else { mtime.secs * 1_000_000_000 + i64::from(mtime.nanos) };
+        }
         self.stats.set(self.stats.get() + 1);
         assert!(self.stats.get() < MAX_STATS, "sync never stops scanning");
         if self.interruption.borrow().as_ref().is_some_and(|(due, _)| *due <= self.stats.get()) {

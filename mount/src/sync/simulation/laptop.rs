@@ -22,7 +22,7 @@ pub struct Laptop {
     pub cluster: Cluster,
     pub remote: RemoteUsers,
     pub device: Device,
-    kernel: Rc<Kernel>,
+    pub kernel: Rc<Kernel>,
 }
 
 impl Laptop {

@@ -12,6 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Model {
     pub versions: BTreeMap<Content, Version>,
     pub open: Vec<Change>,
+    /// What a folder has ignored at some time since the last check.
+    pub ignored: BTreeSet<(Place, Content)>,
+    /// Each folder at the last check.
+    pub seen: BTreeMap<Place, Files>,
 }
 
 /// Shared by a file's versions.
@@ -87,10 +91,10 @@ impl Model {
             let is_link = |dir: RelPath| dir.is_within(target) && Ino(before[&dir].ino).namespace().is_share();
             if path.is_within(target) && !(place == Place::Server && share_above(path).is_some_and(is_link)) {
                 version.is_discarded = true;
-                let is_synced = place == Place::Server || !is_ignored(before, path);
+                let is_synced = place == Place::Server || !self.ignored.contains(&(place, content.clone()));
                 destroyed.extend((is_synced && !files::has(after, content)).then(|| (path.clone(), content.clone())));
             }
-            if version.secret_of == Some(place) && (path == source || is_ignored(before, path)) {
+            if version.secret_of == Some(place) && releases(edit, path, before, &self.seen[&place]) {
                 version
                     .secret_of
                     .take_if(|_| files::copies(after, content).iter().any(|(at, _)| !is_ignored(after, at)));
@@ -117,6 +121,8 @@ impl Model {
 
     /// Sync deletes an ignored path on neither side, even if the rule is newer than the change.
     pub fn apply_rules(&mut self, place: Place, files: &Files) {
+        let ignored = contents(files).filter(|(path, _)| is_ignored(files, path));
+        self.ignored.extend(ignored.map(|(_, content)| (place, content.clone())));
         for change in self.open.iter_mut().filter(|_| place != Place::Server) {
             change
                 .destroyed
@@ -187,13 +193,30 @@ impl Model {
         related.iter().any(|change| change.place != related[0].place || change.kind == Kind::Merge)
     }
 
-    fn file_at(&self, files: &Files, path: &RelPath) -> Option<Lineage> {
+    pub fn file_at(&self, files: &Files, path: &RelPath) -> Option<Lineage> {
         Some(self.versions.get(files.get(path)?.content.as_ref()?)?.file)
     }
 
     fn add(&mut self, content: Content, file: Option<Lineage>, secret_of: Option<Place>) {
         let file = file.unwrap_or(Lineage(self.versions.len()));
         self.versions.insert(content, Version { file, is_discarded: false, was_published: false, secret_of });
+    }
+}
+
+/// Whether the secret at `path` may be published if the edit uncovers it. Sync has scanned the files `seen`.
+fn releases(edit: &Edit, path: &RelPath, before: &Files, seen: &Files) -> bool {
+    let Some(top) = path.ancestry().filter(|part| is_ignored(before, part)).last() else {
+        // It is withheld, by its own name or by that of an ignored directory.
+        let is_inside = |from: &RelPath| from.ancestry().any(|dir| files::is_named(&dir, "cache"));
+        return matches!(edit, Edit::Move(from, _) if from == path || path.is_within(from) && is_inside(from));
+    };
+    let old_path = |dir: &RelPath| seen.iter().find(|(_, old)| old.ino == before[dir].ino).map(|(old, _)| old.clone());
+    let was_covered = |dir: Option<RelPath>| dir.is_some_and(|dir| is_ignored(seen, &dir.join(top.name())));
+    match edit {
+        Edit::Write { .. } => true,
+        Edit::Move(from, _) if from.is_within(&top) => true,
+        // Sync cannot remember a rule or a directory that it has never seen.
+        _ => !was_covered(if top.parent().is_root() { Some(top.parent()) } else { old_path(&top.parent()) }),
     }
 }
 

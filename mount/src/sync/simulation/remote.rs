@@ -10,7 +10,7 @@ use crate::remote::session::{Session, ShareCall};
 use crate::remote::{Remote, Tree, join};
 use crate::report::Silent;
 use crate::shares::members::{self, Grant};
-use crate::sync::path::RelPath;
+use crate::sync::path::{IGNORE_FILE, RelPath};
 use crate::transfer::flow::{Flow, Rate};
 use crate::transfer::upload::{Block, Inherit, Overwrite, Target, Uploader};
 use anyhow::{Context, Result, ensure};
@@ -115,6 +115,7 @@ impl RemoteUsers {
                 }
                 _ => replace(&tree, &path, &padded(text, *size)).await?,
             },
+            Edit::LinkRules(_) => anyhow::bail!("only devices make links"),
             Edit::Mkdir(_) => _ = tree.create_dir(&path, tree.parent(&path).await?, 0o755).await?,
             Edit::Move(from, _) => {
                 let (source, from) = self.enter(from, files).await?;
@@ -182,6 +183,9 @@ impl RemoteUsers {
                 match attr.kind {
                     _ if files::is_reserved(&path) => continue,
                     FileKind::Dir => dirs.push((path.clone(), attr.ino)),
+                    FileKind::Symlink if files::is_named(&path, IGNORE_FILE) => {
+                        entry.content = Some(Content::of(&tree.readlink(attr.ino).await?));
+                    }
                     FileKind::Symlink => entry.ino = Ino::root(self.shares[&tree.readlink(attr.ino).await?[..]]).0,
                     _ => entry.content = Some(self.content(&tree, &attr).await?),
                 }

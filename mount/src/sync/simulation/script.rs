@@ -17,6 +17,7 @@ pub struct Setup {
     pub devices: Vec<DeviceSetup>,
     /// Alice's role in Bob's share.
     pub role: Role,
+    pub has_birth_times: bool,
     pub fault: Option<Fault>,
 }
 
@@ -73,7 +74,14 @@ pub enum Place {
 
 #[derive(Clone, Debug)]
 pub enum Edit {
-    Write { path: RelPath, text: String, size: usize, in_place: bool },
+    Write {
+        path: RelPath,
+        text: String,
+        size: usize,
+        in_place: bool,
+    },
+    /// Makes an ignore file a symlink to the rules beside it, on a device.
+    LinkRules(RelPath),
     Mkdir(RelPath),
     Move(RelPath, RelPath),
     Remove(RelPath),
@@ -130,7 +138,7 @@ impl Edit {
         let is_dir = |path: &RelPath| files.get(path).map(|entry| entry.is_dir());
         let has_parent = |path: &RelPath| path.parent().is_root() || is_dir(&path.parent()) == Some(true);
         match self {
-            Edit::Write { path, .. } => has_parent(path) && is_dir(path) != Some(true),
+            Edit::Write { path, .. } | Edit::LinkRules(path) => has_parent(path) && is_dir(path) != Some(true),
             Edit::Mkdir(path) => has_parent(path) && is_dir(path).is_none(),
             Edit::Move(from, to) => {
                 let fits = matches!((is_dir(from), is_dir(to)), (Some(_), None) | (Some(false), Some(false)));
@@ -142,7 +150,11 @@ impl Edit {
 
     /// The path whose earlier content the edit destroys.
     pub fn target(&self) -> &RelPath {
-        let (Edit::Write { path, .. } | Edit::Mkdir(path) | Edit::Move(_, path) | Edit::Remove(path)) = self;
+        let (Edit::Write { path, .. }
+        | Edit::LinkRules(path)
+        | Edit::Mkdir(path)
+        | Edit::Move(_, path)
+        | Edit::Remove(path)) = self;
         path
     }
 }

@@ -2,6 +2,7 @@
 
 use super::checker::{Checker, FolderState, Moment, Rule, Violation};
 use super::cluster::{Cluster, simulate};
+use super::consent::Consent;
 use super::device::Device;
 use super::files::{self, Files, differences};
 use super::generator::Generator;
@@ -46,6 +47,7 @@ struct World {
     kernel: Rc<Kernel>,
     devices: Vec<Device>,
     model: Rc<RefCell<Model>>,
+    consent: Rc<RefCell<Consent>>,
     checker: Checker,
     requests: Rc<Requests>,
     /// As last read, when the server had applied `changes_read` changes.
@@ -79,6 +81,7 @@ impl World {
     async fn new(dir: &Path, setup: &Setup) -> Result<World> {
         let (cluster, gate, kernel) =
             (Cluster::from_template(dir).await?, Gate::default(), Kernel::install(setup.fault));
+        kernel.lacks_birth_times.set(!setup.has_birth_times);
         let mut remote = RemoteUsers::connect(&cluster, dir).await?;
         let (server, mut devices) = (remote.read().await?, Vec::new());
         for (number, device) in setup.devices.iter().enumerate() {
@@ -91,6 +94,7 @@ impl World {
             kernel,
             devices,
             model: Rc::new(RefCell::new(Model::new(&server.all))),
+            consent: Rc::default(),
             checker: Checker::default(),
             requests: Requests::observe(),
             server,
@@ -144,6 +148,9 @@ impl World {
             }
             Action::Settle => self.settle().await?,
         }
+        for device in self.devices.iter().filter(|device| device.phase() != Phase::Stopped) {
+            self.consent.borrow_mut().scanned(&files::read(&device.root));
+        }
         Ok(())
     }
 
@@ -152,12 +159,15 @@ impl World {
             (self.devices[device].root.clone(), Rc::clone(&self.kernel), Rc::clone(&self.model));
         let (running, ended) = tokio::sync::oneshot::channel::<()>();
         let skipped = self.devices[device].status().paths("skipped");
+        let consent = Rc::clone(&self.consent);
         let work = move || {
             let before = files::read(&root);
             if edit.is_possible(&before) {
                 note(format_args!("Edit(Device({device}), {edit:?})"));
                 kernel.edit(&root, &edit, &before).unwrap();
-                model.borrow_mut().edited(Place::Device(device), &edit, &before, &files::read(&root));
+                let after = files::read(&root);
+                model.borrow_mut().edited(Place::Device(device), &edit, &before, &after);
+                consent.borrow_mut().edited(&model.borrow(), &edit, &before, &after);
                 // The checker does not know of paths that were withheld since its last run.
                 if let Some(change) = model.borrow_mut().open.last_mut() {
                     change.destroyed.retain(|(path, _)| !skipped.iter().any(|tree| path.is_within(tree)));
@@ -178,7 +188,10 @@ impl World {
             if edit.is_possible(&before) { self.remote.edit(edit, &before).await } else { Err(anyhow!("skipped")) };
         let after = self.read_server().await?;
         match result {
-            Ok(()) => self.model.borrow_mut().edited(Place::Server, edit, &before, &after.alice),
+            Ok(()) => {
+                self.model.borrow_mut().edited(Place::Server, edit, &before, &after.alice);
+                self.consent.borrow_mut().edited(&self.model.borrow(), edit, &before, &after.alice);
+            }
             Err(error) => note(format_args!("  {error:#}")),
         }
         self.model.borrow_mut().published(&after.all);
@@ -197,6 +210,16 @@ impl World {
         }
         let after = self.read_server().await?;
         self.model.borrow_mut().commanded(&before.alice, &after.alice);
+        match command {
+            Command::Share(dir) => {
+                let is_alice = |device: &usize| self.devices[*device].user == User::Alice;
+                for place in (0..self.devices.len()).filter(is_alice).map(Place::Device) {
+                    self.consent.borrow_mut().shared(dir, place, &self.files(place));
+                }
+            }
+            Command::Restore { .. } => self.consent.borrow_mut().allow_deletes(),
+            Command::Undelete(_) => {}
+        }
         drop(closed);
         // A command that waits for a lease has cut the devices off for as long, and their retries have backed off.
         if started.elapsed() > OUTAGE {
@@ -252,10 +275,14 @@ impl World {
         let (local, status) = (self.files(Place::Device(device)), self.devices[device].status());
         let remote = self.server.of(self.devices[device].user);
         match answer {
-            Answer::AllowDeletes => {}
-            Answer::AllowUploads => self.model.borrow_mut().release_secrets(Place::Device(device), &local),
+            Answer::AllowDeletes => self.consent.borrow_mut().allow_deletes(),
+            Answer::AllowUploads => {
+                self.model.borrow_mut().release_secrets(Place::Device(device), &local);
+                self.consent.borrow_mut().allow_uploads(Place::Device(device));
+            }
             Answer::UndoDeletes => self.record(device, Kind::Merge, &status.named()),
             Answer::Revert => {
+                self.consent.borrow_mut().allow_deletes();
                 let (different, mut model) = (differences(&local, remote), self.model.borrow_mut());
                 let is_frozen = |path: &RelPath| {
                     status.direction() == Direction::ReceiveOnly
@@ -290,7 +317,7 @@ impl World {
         let was_read_only = std::mem::replace(&mut self.was_read_only, self.role != Some(Role::Writer));
         let now = Moment { server: self.read_server().await?, folders, was_read_only };
         note("checking");
-        Ok(self.checker.check(&mut self.model.borrow_mut(), now)?)
+        Ok(self.checker.check(&mut self.model.borrow_mut(), &mut self.consent.borrow_mut(), now)?)
     }
 
     async fn wait_until_idle(&mut self) -> Result<()> {
@@ -324,12 +351,29 @@ impl World {
             while let Some(user) = self.users_with_quota.pop() {
                 self.cluster.set_quota(user, None).await?;
             }
-            self.devices.iter().filter(|it| it.status().has_hold()).for_each(|it| it.answer(Answer::AllowDeletes));
+            for device in self.devices.iter().filter(|it| it.status().has_hold()) {
+                self.consent.borrow_mut().allow_deletes();
+                device.answer(Answer::AllowDeletes);
+            }
+            self.repair_links().await;
             self.rescan();
             self.settle().await?;
         }
         let stuck = self.devices.iter().find(|device| device.phase() != Phase::Synced);
         Ok(stuck.map_or(Ok(()), |device| Rule::Stuck.broken(device.status().to_string()))?)
+    }
+
+    /// A dangling ignore file pauses its directory.
+    async fn repair_links(&self) {
+        for device in 0..self.devices.len() {
+            let local = self.files(Place::Device(device));
+            let rules =
+                local.keys().filter(|path| path.is_ignore_file()).map(|it| files::rules_of(&local, &it.parent()));
+            for path in rules.filter(|path| !local.contains_key(path)) {
+                let edit = Edit::Write { path, text: "*.key\n*.log\ncache*\n".to_owned(), size: 0, in_place: false };
+                self.edit_folder(device, edit, Trigger::AfterMs(0)).await;
+            }
+        }
     }
 
     /// An idle sync sends no request, and a new start changes nothing.

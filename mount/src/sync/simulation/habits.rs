@@ -1,0 +1,160 @@
+//! What people do with real tools: sync publishes and deletes only when it is sure, and otherwise asks nothing.
+
+use super::laptop::Laptop;
+use super::script::{Answer, Choice, Command, Edit, User};
+use super::trace::sleep_ms;
+
+#[test]
+fn an_ordinary_day_asks_no_question() {
+    const DAY: [&str; 11] = [
+        "mkdir src; seq 9 | tee src/{main,old}.c notes; printf '*.o\nbuild/\n*.txt\n' >.gitignore
+         ln -s .gitignore .kfsignore; git init -q --template= -b main; git add .; git commit -qm one",
+        "mkdir build; echo secret | tee src/{main,old}.o build/app; echo plan >plan.txt",
+        "sed -i s/1/one/ src/main.c; rm src/old.c src/*.o; echo secret >src/main.o; git commit -qam two",
+        "git checkout -qb topic; mkdir docs; seq 5 | tee docs/{1..12}; echo '*.tmp' >>.gitignore
+         git add .; git commit -qm docs",
+        "git checkout -q main; rm -r build; mkdir build; echo secret >build/app",
+        "git checkout -q topic",
+        "mv src lib",
+        "sed -i s/2/two/ notes; mv notes docs/todo",
+        "sed -i /txt/d .gitignore",
+        "echo '!kept.o' >lib/.kfsignore; echo kept >lib/kept.o",
+        "touch 'minutes (conflict of interest)'; cd ..; git init -q --template=; ! git clean -nd | grep -F .kfs/",
+    ];
+    for keeps_running in [false, true] {
+        Laptop::test(async |laptop| {
+            for script in DAY {
+                laptop.sh(&format!("cd work; {script}"));
+                let status = if keeps_running { laptop.settle().await.unwrap() } else { laptop.sync().await };
+                assert!(status.named().is_empty() && status.paths("conflicts").is_empty(), "{script}: {status}");
+            }
+            let server = laptop.server().await;
+            assert!(["plan.txt=", "docs/todo=", "kept.o="].iter().all(|it| server.contains(it)), "{server}");
+            assert!(["secret", "old.c=", "notes="].iter().all(|it| !server.contains(it)), "{server}");
+        });
+    }
+}
+
+#[test]
+fn a_rule_that_lapses_is_no_consent() {
+    for lapse in [
+        "git checkout -q old",
+        "rm .kfsignore",
+        "mv art pictures",
+        "echo other >new; touch -d 2001-01-01 new; mv new .gitignore",
+    ] {
+        Laptop::test(async |laptop| {
+            laptop.sh("cd team; touch .gitignore; ln -s .gitignore .kfsignore; git init -q --template=; git add .
+                git commit -qm one; git branch old; echo '/art/**/pay' >.gitignore; git commit -qam two");
+            laptop.sync().await;
+            laptop.sh(&format!("cd team; mkdir art/new; echo secret | tee art/pay art/new/pay; {lapse}"));
+            assert_eq!(laptop.sync().await.paths("skipped").len(), 2, "{lapse}");
+            laptop.sh("cd team; echo unrelated >new; mv new .gitignore");
+            laptop.sync().await;
+            assert!(!laptop.server().await.contains("secret"), "{lapse}");
+            laptop.answer(Answer::AllowUploads).await;
+            assert_eq!(laptop.server().await.matches("secret").count(), 2, "{lapse}");
+        });
+    }
+}
+
+#[test]
+fn a_slow_extraction_waits_for_its_ignore_file() {
+    Laptop::test(async |laptop| {
+        laptop.settle().await.unwrap();
+        laptop.sh("mkdir team/new");
+        for number in 0..12 {
+            sleep_ms(400).await;
+            laptop.sh(&format!("mkdir -p team/new/secrets; touch team/new/secrets/{number}"));
+        }
+        laptop.sh("cd team/new; echo 'sec*' >.kfsignore; touch public");
+        assert_eq!(laptop.sync().await.named(), []);
+        let server = laptop.server().await;
+        assert!(server.contains("public") && !server.contains("secret"), "{server}");
+    });
+}
+
+#[test]
+fn a_saved_file_that_moves_to_an_unsynced_path_stays_on_the_server() {
+    for (target, answer) in [("club/other", Answer::AllowDeletes), ("work/b.key", Answer::UndoDeletes)] {
+        Laptop::test(async |laptop| {
+            laptop.device.new_choice = Some(Choice::Only(vec!["work".into()]));
+            laptop.sync().await;
+            laptop.sh(&format!("sed -i s/B/final/ work/b; mv work/b {target}"));
+            for _ in 0..2 {
+                assert_eq!(laptop.sync().await.paths("skipped"), ["work/b".into()]);
+                assert!(laptop.server().await.contains("work/b=B"));
+            }
+            assert_eq!(laptop.answer(answer).await.named(), []);
+            assert_eq!(laptop.server().await.contains("work/b=B"), answer == Answer::UndoDeletes);
+        });
+    }
+}
+
+#[test]
+fn a_saved_and_moved_file_stays_until_the_quota_admits_it() {
+    Laptop::test(async |laptop| {
+        laptop.cluster.set_quota(User::Alice, Some(0)).await.unwrap();
+        laptop.sh("rm work/b; seq 9000 >club/b");
+        assert_eq!(laptop.sync().await.paths("skipped"), ["work/b".into()]);
+        assert!(laptop.server().await.contains("work/b=B"));
+        laptop.cluster.set_quota(User::Alice, None).await.unwrap();
+        assert_eq!(laptop.sync().await.named(), []);
+        assert!(!laptop.server().await.contains("work/b="));
+    });
+}
+
+#[test]
+fn a_private_directory_does_not_join_a_new_share_of_its_name() {
+    Laptop::test(async |laptop| {
+        laptop.sh("mkdir client; echo secret >client/notes");
+        let files = laptop.remote.read().await.unwrap().alice;
+        laptop.remote.edit(&Edit::Mkdir("client".into()), &files).await.unwrap();
+        laptop.remote.run(&Command::Share("client".into()), &files).await.unwrap();
+        assert_eq!(laptop.sync().await.paths("skipped"), ["client".into()]);
+        assert!(!laptop.server().await.contains("secret"));
+        laptop.sh("mv client mine");
+        assert_eq!(laptop.sync().await.named(), []);
+        assert!(laptop.server().await.contains("0/mine/notes=secret"));
+    });
+}
+
+#[test]
+fn a_directory_at_the_last_path_of_a_share_waits_for_an_answer() {
+    for shares in [true, false] {
+        Laptop::test(async |laptop| {
+            laptop.sh("git init -q --template=; git add a team; git commit -qm one");
+            laptop.sync().await;
+            laptop.sh("git rm -qr team");
+            assert!(laptop.sync().await.has_hold());
+            laptop.answer(Answer::AllowDeletes).await;
+            laptop.sh("git reset -q --hard");
+            assert_eq!(laptop.sync().await.paths("skipped"), ["team".into()]);
+            if shares {
+                laptop.answer(Answer::AllowUploads).await;
+            } else {
+                laptop.remote.edit(&Edit::Mkdir("team".into()), &Default::default()).await.unwrap();
+            }
+            assert_eq!(laptop.sync().await.named(), []);
+            let server = laptop.remote.read().await.unwrap();
+            assert!(server.alice.contains_key(&"team/f".into()) && server.bob.is_empty() != shares);
+        });
+    }
+}
+
+#[test]
+fn without_birth_times_a_share_is_neither_replaced_nor_emptied() {
+    // The first script keeps the directory's number, as `rm -r` and `mkdir` do on ext4.
+    for script in ["rm team/f; echo secret >team/diary", "mv team crew; sed -i s/F/new/ crew/f"] {
+        Laptop::test(async |laptop| {
+            laptop.kernel.lacks_birth_times.set(true);
+            laptop.sync().await;
+            laptop.sh("rm -r team/art");
+            laptop.sync().await;
+            let before = laptop.remote.read().await.unwrap().bob;
+            laptop.sh(script);
+            assert!(laptop.sync().await.named().contains(&"team".into()), "{script}");
+            assert!(before.len() == 1 && laptop.remote.read().await.unwrap().bob == before, "{script}");
+        });
+    }
+}
