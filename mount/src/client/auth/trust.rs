@@ -129,7 +129,9 @@ impl Trust {
             return Ok(false);
         }
         if self.pins.is_some() {
-            tracing::warn!("{} was transferred to you by {giver}; trusting its key on first use", path(share));
+            // Commands keep no log.
+            let path = path(share);
+            crate::logs::say(format_args!("kfs: {path} was transferred to you by {giver}; trusting it on first use"));
         }
         Ok(true)
     }
