@@ -6,7 +6,7 @@
 //! every hash compared. Memory: the names of all chunks that are referred to, about
 //! 150 MB for each TiB of content, and what the largest namespace's tree takes.
 
-use crate::data::DataDir;
+use crate::data::{DataDir, salvage};
 use crate::disk::Disk;
 use crate::error::ServerError;
 use crate::machine::Machine;
@@ -68,6 +68,7 @@ pub(crate) fn check_except(
     is_verified: &(dyn Fn(u64) -> bool + Sync),
 ) -> Result<Report, ServerError> {
     let data = DataDir::open(data, key_file)?;
+    salvage::ensure_unmarked(data.path())?;
     data.expect_content()?;
     let cluster = Arc::new(data.identity.cluster_key.clone());
     let bucket = data.bucket()?;

@@ -450,10 +450,13 @@ fn serve(
     if salvage {
         tracing::warn!("--salvage does not verify the metadata; copy the files to a new cluster, and check them");
         setting.disk.databases = Arc::new(UnverifiedFiles);
+        data::salvage::mark(&data::DataDir::open(&setting.data, setting.key_file.as_deref())?)?;
+    } else {
+        data::salvage::ensure_unmarked(&setting.data)?;
     }
     policy.apply(&mut setting.kafka);
     backup::begin_epoch_if_restored(&setting, machine_version)?;
-    let scheduler = points.scheduler(&setting)?;
+    let scheduler = points.scheduler(&setting)?.filter(|_| !salvage);
     let address = metrics.or(setting.metrics_address);
     setting.metrics = address.map(|address| ServerMetrics::serve(address, &setting.data)).transpose()?;
     let server = start(&setting, NewLog::Refuse, machine_version)?;

@@ -5,6 +5,7 @@
 //! recovery.pub   the public half of the recovery key
 //! server.toml    which server and which cluster this is, and its bucket if it has one
 //! restored       only between a restore and the first epoch or snapshot
+//! salvaged       only after `run --salvage`
 //! snapshot       only while a snapshot is taken: state and packs are not whole
 //! epoch          the log's epoch when a server last opened it, for administrators' programs
 //! lock           held by the running server, with its process id
@@ -17,6 +18,7 @@
 #![allow(clippy::disallowed_methods)] // Keys and the server's id are drawn at random here, once, outside the machine.
 
 mod checksums;
+pub(crate) mod salvage;
 
 use crate::error::fix_for_full_disk;
 use crate::packs;
@@ -354,6 +356,7 @@ impl DataDir {
 
     /// What the directory holds is whole.
     pub(crate) fn end_snapshot(&self) -> Result<(), DataError> {
+        salvage::clear(self)?;
         self.remove_mark("snapshot")
     }
 

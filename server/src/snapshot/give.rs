@@ -5,6 +5,7 @@
 use super::pipeline::{self, BATCH_TIME, BatchPull, MAX_PAGES};
 use super::{PARALLEL_READS, head, notice, pull_context, pulled_context};
 use crate::backup::age;
+use crate::data::salvage;
 use crate::error::ServerError;
 use crate::keeper::{Keeper, Logged};
 use crate::packs::{Needed, PackError};
@@ -156,6 +157,7 @@ impl Giver {
             }
             PullPiece::Begin if holdings.len() >= TAKERS => return Ok(Pulled::NotYet),
             PullPiece::Begin => {
+                salvage::ensure_unmarked(&self.data)?;
                 // Before the rows: content that came in after this is asked of the log.
                 let ingested = self.keeper.packs.ingested()?;
                 let Some(stores) = self.hold().await? else { return Ok(Pulled::NotYet) };

@@ -72,6 +72,20 @@ async fn a_start_adds_checksums_to_an_older_directory() {
     assert_eq!(fs::read_to_string(&path).expect("reads"), text);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_salvaged_directory_passes_no_check_and_gives_no_backup() {
+    let place = Place::new();
+    data::salvage::mark(&DataDir::open(&place.data(), None).expect("opens")).expect("marks");
+    let (server, dir) = (place.start(), tempfile::tempdir().expect("creates"));
+    let backup = Backup::open(dir.path(), &place.data(), None, Arc::new(place.log.clone())).expect("opens");
+    let copied = backup.run(None, &Arc::new(Progress::new())).await.expect_err("is refused").to_string();
+    server.stop().expect("stops");
+    let checked = crate::check::check(&place.data(), None, &Disk::default()).expect_err("is refused").to_string();
+    assert!(copied.contains("--salvage") && checked.contains("--salvage"), "{copied}; {checked}");
+    let data = DataDir::open(&place.data(), None).expect("opens");
+    data.begin_snapshot().and_then(|()| data.end_snapshot()).expect("clears the marker for the final check");
+}
+
 /// A stopped server with rows and a pack file, and the partition of those rows.
 async fn filled() -> (Place, u32) {
     let place = Place { dir: Checked(tempfile::tempdir().expect("creates")), log: stamping_log() };
