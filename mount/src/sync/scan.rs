@@ -353,6 +353,7 @@ impl Scanner<'_> {
             Err(error) => entries.entry(path).or_default().error = Some(error),
             Ok(meta) => {
                 let is_foreign = meta.is_dir() && (meta.dev() != device || is_mountpoint(&self.disk.join(&path)));
+                self.disk.own_files.observe(path.as_path(), &meta);
                 let entry = entries.entry(path).or_default();
                 entry.item.now.local = Some(Node::local(&meta));
                 if self.disk.own_files.has_file(&meta) {

@@ -9,6 +9,7 @@ use std::ffi::OsStr;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
 /// Holds the pairing, state and trash of a synced folder.
@@ -33,6 +34,8 @@ pub enum Kind {
 pub struct Exclusions {
     paths: BTreeMap<PathBuf, Kind>,
     identities: Vec<Identity>,
+    /// The file last seen at each of `paths`, because a save gives it a new identity.
+    latest: Mutex<BTreeMap<PathBuf, Identity>>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -72,7 +75,15 @@ impl Exclusions {
 
     /// Whether this local entry is one of the files under another name.
     pub fn has_file(&self, meta: &Metadata) -> bool {
-        self.identities.contains(&Identity::of(meta))
+        let (found, latest) = (Identity::of(meta), self.latest.lock().unwrap_or_else(PoisonError::into_inner));
+        self.identities.iter().chain(latest.values()).any(|identity| *identity == found)
+    }
+
+    /// Notes the local entry at `path`, so that a secret stays excluded if it is saved and then moved.
+    pub fn observe(&self, path: &Path, meta: &Metadata) {
+        if self.paths.contains_key(path) {
+            self.latest.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned(), Identity::of(meta));
+        }
     }
 
     pub fn has_path_below(&self, dir: &Path) -> bool {
@@ -102,13 +113,14 @@ pub(super) fn notice(path: &Path) -> String {
     format!("skipped {}: {REASON}; to copy it, name it in the command", shown(path))
 }
 
-/// Matches `logins/USER-CLUSTER/credential` and its conflict copies, also in a backup or another account's home.
+/// Matches `DIR/USER-CLUSTER/credential` and its conflict copies, also in a backup or another account's home.
 pub fn is_saved_credential(path: &Path) -> bool {
     let mut names = path.iter().rev().map_while(OsStr::to_str);
     let is_cluster = |hash: &str| hash.len() >= MIN_CLUSTER_DIGITS && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
     names.next().is_some_and(|file| file == "credential" || file.starts_with("credential (conflict "))
         && names.next().and_then(|dir| dir.rsplit_once('-')).is_some_and(|(_, hash)| is_cluster(hash))
-        && names.next() == Some("logins")
+        // Otherwise the user has named the directory of logins.
+        && path.iter().count() > 2
 }
 
 /// The absolute forms of a path, with none, some or all of its symlinks resolved.
@@ -136,7 +148,7 @@ mod tests {
         fs::hard_link(at("config/password"), at("alias")).unwrap();
         let own = OwnFiles(vec![(at("config/password"), Kind::Secret), (at("missing/kfs"), Kind::State)]);
         let excluded = own.below(&at("dotfiles/.."));
-        for path in ["config/password", "dotfiles/password", "missing/kfs", "a/.kfs", "logins/a-0123abcd/credential"] {
+        for path in ["config/password", "dotfiles/password", "missing/kfs", "a/.kfs", "backup/a-0123abcd/credential"] {
             assert!(excluded.has_path(path.as_ref()), "{path}");
         }
         for path in ["password", "config", "a.kfs", ".kfsignore", "logins/a-0123abcd", "logins/a-b/credential"] {
@@ -145,5 +157,12 @@ mod tests {
         assert!(excluded.has_file(&at("alias").metadata().unwrap()));
         assert!(!excluded.has_file(&at("config").metadata().unwrap()));
         assert!(own.below(&at("missing")).has_path("kfs".as_ref()));
+
+        fs::write(at("saved"), "new secret").unwrap();
+        let saved = at("saved").metadata().unwrap();
+        excluded.observe("saved".as_ref(), &saved);
+        assert!(!excluded.has_file(&saved));
+        excluded.observe("config/password".as_ref(), &saved);
+        assert!(excluded.has_file(&saved));
     }
 }
