@@ -26,7 +26,7 @@ fn a_dot_path_never_changes_another_file() {
             fails 'path /notes .* sees /project/notes' kfs $command ./notes
         done
         fails 'sees /project' kfs share . dot-other --user dot
-        fails 'sees /notes' kfs rm ../notes
+        fails 'local spelling of the remote path /notes' kfs rm ../notes
         fails 'sees /project/notes' kfs shell <<<'DELETE ./notes'
         test "$(kfs get ./notes -)" = root
         says 'sees /project' kfs du .

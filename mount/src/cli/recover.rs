@@ -99,6 +99,11 @@ pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Resu
     }
     if changes.is_empty() && failed == 0 {
         outln!("no {}conflicts are saved in {}", if sealed > 0 { "other " } else { "" }, journals.display())?;
+        if crate::client::unheld_journals(&journals).is_ok_and(|left| !left.is_empty()) {
+            proto::errln!(
+                "kfs: an ended mount has left a journal there; mount again to replay it, and repeat this command"
+            );
+        }
         if !rustix::process::geteuid().is_root() {
             outln!("root and fstab mounts save conflicts in /var/lib/kfs; run this command as root to list them")?;
         }

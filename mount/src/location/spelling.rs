@@ -58,8 +58,12 @@ pub async fn check(home: &Tree, paths: &[OsString], intent: Intent, reporter: &d
         };
         // Remote paths have no `..`, and the root is its own parent.
         let remote = quoted(from_root(PathBuf::from_iter(path.components().skip_while(is_dot))));
-        let both =
-            format!("{} means the remote path {remote} in this command, but your shell sees {local}", quoted(path));
+        let both = match local == remote {
+            true => format!("{} is a local spelling of the remote path {remote}", quoted(path)),
+            false => {
+                format!("{} means the remote path {remote} in this command, but your shell sees {local}", quoted(path))
+            }
+        };
         ensure!(
             !refuses,
             "{both}; nothing was changed: write the remote path that you mean, starting with / and without .."

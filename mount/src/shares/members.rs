@@ -95,7 +95,8 @@ pub fn unverified_transfer(share: &ShareInfo) -> Option<String> {
         let path = quoted(Path::new("/").join(relative_path(share)).as_os_str());
         format!(
             "{path} was transferred to you, but this machine cannot verify its key; if you can read its earlier \
-             files, run `kfs share --accept {path}`, and otherwise tell your administrator"
+             files or know that it was created again, run `kfs share --accept {path}`, and otherwise tell your \
+             administrator"
         )
     })
 }
@@ -151,6 +152,9 @@ pub async fn leave(home: &Tree, path: &OsStr, reporter: &dyn Reporter) -> Result
         share.role != Some(Role::Owner),
         "you own {shared}; hand it over with `kfs share --transfer`, or delete it with `kfs unshare --delete`"
     );
+    if let Some(advice) = unverified_transfer(&share) {
+        bail!("an owner cannot leave a share: {advice}");
+    }
     ensure!(depth == names.len(), "{} is inside the share {shared}; name that share to leave all of it", shown(path));
     // Lets a mount send its buffered writes. If that fails, it saves them as conflicts.
     if share.role == Some(Role::Writer)
