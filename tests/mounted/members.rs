@@ -100,5 +100,7 @@ fn an_unverified_transfer_waits_for_the_recipient_or_the_administrator() {
     taker.run(body, &[]);
     let again = shared().server_command(&["share", "transfer", "/Shared/doubted/other", "doubter"]);
     again.arg("--recovery").arg(shared().dir().join("recovery.key")).finish().unwrap();
-    taker.run("kfs rekey Shared/doubted/other", &[]);
+    let body = r#"kfs rekey Shared/doubted/other; rm -r $T/kfs/known-keys; touch $T/kfs/known-keys
+        fails 'cannot write' kfs share --accept Shared/doubted/other"#;
+    taker.run(body, &[]);
 }

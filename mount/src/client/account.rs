@@ -113,11 +113,12 @@ impl Account {
     /// Pins the key that the server offers for a share.
     pub async fn accept_key(&self, share: NamespaceId) -> Result<(), AccountError> {
         let share = self.share(share).await?;
-        if share.role != Some(Role::Owner) {
-            let accepted = self.context.identity.trust.accept(&share, &self.member_key(&share)?);
-            accepted.map_err(|error| AccountError::Keys(format!("{error:#}")))?;
-            self.context.notify_share_change();
-        }
+        let key = match share.role {
+            Some(Role::Owner) => self.share_secret(&share)?.key(share.key_epoch).ok_or(AccountError::UNEXPECTED)?,
+            _ => self.member_key(&share)?,
+        };
+        self.context.identity.trust.accept(&share, &key).map_err(|error| AccountError::Keys(format!("{error:#}")))?;
+        self.context.notify_share_change();
         Ok(())
     }
 
