@@ -483,7 +483,7 @@ impl Scanner<'_> {
         } else {
             let is_unknown = self.withheld.is_unknown(item, self.pairing.choices.direction == Direction::SendOnly);
             let is_recorded = item.now.local.is_some() && self.withheld.contains(path, &self.found.items);
-            (is_unknown || is_recorded).then_some(Skip::Withheld)
+            ((is_unknown || is_recorded) && !is_reserved(path.name())).then_some(Skip::Withheld)
         }
     }
 

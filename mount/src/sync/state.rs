@@ -175,6 +175,9 @@ impl State {
                 false => "if it is damaged, delete it, and sync merges both sides without deleting",
             };
             let file = shown(self.file.clone().unwrap_or_default());
+            if format!("{error:#}").contains("corrupted") {
+                return anyhow::anyhow!("{file} is damaged; delete it, and sync merges both sides without deleting");
+            }
             anyhow::anyhow!("cannot update {file}: {error:#}; {advice}")
         })
     }

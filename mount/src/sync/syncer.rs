@@ -158,7 +158,7 @@ impl<'a> Syncer<'a> {
             ));
         }
         ensure!(held == 0, held_message(held));
-        let failed = self.retries.reported().count();
+        let failed = self.retries.reported().count() + self.deletions.doubts.questions(&self.retries).len();
         let paths = if failed == 1 { "path was" } else { "paths were" };
         ensure!(failed == 0, "{failed} {paths} not synced; see `kfs status` with the folder's path");
         Ok(())

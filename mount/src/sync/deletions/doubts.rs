@@ -42,7 +42,9 @@ pub struct Context<'a> {
 struct Doubt {
     successor: RelPath,
     question: String,
-    /// No upload of the successor is to be expected.
+    /// The last scan of the successor has planned its upload, or the first is still to come.
+    expects_upload: bool,
+    /// The user has been asked.
     is_stuck: bool,
     noticed_nanos: i64,
 }
@@ -53,15 +55,14 @@ impl Doubts {
         Ok(Doubts { kept: BTreeMap::new(), unexplained: BTreeSet::new(), uploaded_until_nanos, full_scan_nanos: None })
     }
 
-    /// Makes a scope have both ends of a doubt or neither.
+    /// A deletion is judged again after each scan of its successor. The reverse would repeat a failing upload forever.
     pub fn begin_round(&mut self, scope: &mut Scope, has_answer: bool) {
         if scope.is_everything() {
             self.full_scan_nanos = Some(host::now_nanos() - TICK_NANOS);
         }
         for (path, Doubt { successor, .. }) in &self.kept {
-            if has_answer || scope.covers(path) || scope.covers(successor) {
+            if has_answer || scope.covers(successor) {
                 scope.add_entry(path.clone());
-                scope.add_entry(successor.clone());
             }
         }
     }
@@ -78,12 +79,17 @@ impl Doubts {
     /// Removes the doubtful deletions from those that the guard has admitted.
     pub fn filter(&mut self, scope: &Scope, items: &Items, plan: &mut Plan, context: &Context) -> Result<()> {
         let (missing, now) = (self.missing(items, &plan.actions, context)?, host::now_nanos());
+        let uploads = plan.actions.iter().filter(|it| matches!(it.step, Step::Copy(Side::Remote) | Step::Compare));
+        let uploads = BTreeSet::from_iter(uploads.map(|action| action.path.clone()));
+        let is_planned = |path: &RelPath| uploads.contains(path) || path.is_within_any(&plan.deferred);
+        for doubt in self.kept.values_mut().filter(|doubt| scope.covers(&doubt.successor)) {
+            doubt.expects_upload = is_planned(&doubt.successor);
+        }
         if let Some(oldest) = missing.iter().map(|(_, node)| node.id.birth_nanos).min() {
             let since = oldest.max(self.uploaded_until_nanos.min(now));
             let mut files = successors::search(context.disk, context.pairing, context.base, since)?;
             files.retain(|file| !needs_no_wait(&file.path, items));
-            let uploads = plan.actions.iter().filter(|it| matches!(it.step, Step::Copy(Side::Remote) | Step::Compare));
-            let (uploads, mut notices) = (BTreeSet::from_iter(uploads.map(|action| &action.path)), Vec::new());
+            let mut notices = Vec::new();
             for (path, old) in missing {
                 let earlier = self.kept.remove(&path);
                 let fits = |file: &&NewFile| {
@@ -94,12 +100,12 @@ impl Doubts {
                     continue;
                 };
                 let to = &file.path;
-                let is_unseen = earlier.as_ref().is_none_or(|doubt| doubt.successor != *to) || !scope.covers(to);
-                let is_expected = uploads.contains(to) || to.is_within_any(&plan.deferred);
-                if is_unseen && !is_expected && file.place == Place::Synced {
+                let known = earlier.as_ref().filter(|doubt| doubt.successor == *to);
+                let expects_upload = known.map_or(file.place == Place::Synced, |doubt| doubt.expects_upload);
+                if known.is_none() && expects_upload && !is_planned(to) {
                     context.monitor.events.rescan(to.clone());
                 }
-                let is_stuck = !is_expected && (!is_unseen || file.place != Place::Synced);
+                let is_stuck = !expects_upload;
                 let question = format!(
                     "it may have become {to}, which is not uploaded, so the server keeps it; run kfs sync with \
                      --allow-deletes to delete it, or with --undo-deletes to get it back"
@@ -108,7 +114,8 @@ impl Doubts {
                     notices.push(format!("skipped {path}: {question}"));
                 }
                 let noticed_nanos = earlier.map_or(now + TICK_NANOS, |doubt| doubt.noticed_nanos);
-                self.kept.insert(path, Doubt { successor: to.clone(), question, is_stuck, noticed_nanos });
+                self.kept
+                    .insert(path, Doubt { successor: to.clone(), question, expects_upload, is_stuck, noticed_nanos });
             }
             notices.into_iter().take(MAX_NOTICES).for_each(|line| context.monitor.reporter.notice(line));
         }

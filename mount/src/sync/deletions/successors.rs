@@ -67,10 +67,12 @@ impl NewFile {
     /// The more new files a place has in ordinary work, the more likeness it takes.
     pub fn may_continue(&self, path: &RelPath, old: Node) -> bool {
         let has_size = self.node.size.abs_diff(old.size) <= EDIT_BYTES + old.size / 10;
+        let is_within_double = self.node.size.abs_diff(old.size) <= self.node.size.min(old.size);
+        let may_be_filed = is_within_double && self.path.parent() != path.parent();
         is_born_since(self.node, old.id.birth_nanos)
             && match self.place {
                 Place::Unselected => true,
-                Place::Synced => has_size || self.has_name_of(path),
+                Place::Synced => has_size || may_be_filed || self.has_name_of(path),
                 Place::Ignored => has_size && self.has_name_of(path),
             }
     }

@@ -1,8 +1,8 @@
-//! Delays the uploads from a new directory while it gains entries, because its ignore file may come last.
+//! Delays the uploads from a new directory while it grows, because its ignore file may come last.
 
 use crate::sync::disk::Disk;
 use crate::sync::host;
-use crate::sync::node::{Items, Side, Stamp};
+use crate::sync::node::{Item, Items, Side, Stamp};
 use crate::sync::path::{RelPath, Scope};
 use crate::sync::plan::{Action, Step};
 use crate::sync::policy::git;
@@ -20,7 +20,8 @@ pub struct Filling(BTreeMap<RelPath, NewDir>);
 struct NewDir {
     deadline: Instant,
     quiet_at: Instant,
-    entries: BTreeSet<RelPath>,
+    /// With their sizes.
+    entries: BTreeMap<RelPath, u64>,
 }
 
 impl Filling {
@@ -45,12 +46,13 @@ impl Filling {
                 && !is_git()
             {
                 let quiet_at = now + QUIET.saturating_sub(age(path, items));
-                let entries = path.below(items).map(|(entry, _)| entry.clone()).collect();
+                let entries = path.below(items).map(|(entry, item)| (entry.clone(), size(item))).collect();
                 self.0.insert(path.clone(), NewDir { deadline: now + MAX_WAIT, quiet_at, entries });
             }
         }
         self.0.retain(|top, dir| {
-            if top.below(items).filter(|(path, _)| dir.entries.insert(RelPath::clone(path))).count() > 0 {
+            let sizes = top.below(items).map(|(path, item)| (path.clone(), size(item)));
+            if sizes.filter(|(path, bytes)| dir.entries.insert(path.clone(), *bytes) < Some(*bytes)).count() > 0 {
                 dir.quiet_at = (now + QUIET).min(dir.deadline);
             }
             now < dir.quiet_at || !scope.covers_tree(top)
@@ -67,6 +69,10 @@ impl Filling {
     fn top_of(&self, path: &RelPath) -> Option<RelPath> {
         path.parent().ancestry().find(|dir| self.0.contains_key(dir))
     }
+}
+
+fn size(item: &Item) -> u64 {
+    item.now.local.map_or(0, |node| node.size)
 }
 
 /// The time since a file in the directory last changed; zero if it has none.

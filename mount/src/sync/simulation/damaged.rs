@@ -34,7 +34,7 @@ fn a_damaged_state_or_pairing_changes_nothing_on_the_server() {
                 assert_eq!(laptop.server().await, before, "{name}: {damage:?}");
             }
             laptop.sh("echo later >team/new");
-            laptop.sync().await;
+            assert_eq!(laptop.sync().await.paths("skipped").len(), secrets);
             assert!(laptop.server().await.contains("new=later"));
             laptop.answer(Answer::AllowUploads).await;
             assert_eq!(laptop.server().await.matches("secret").count(), secrets);

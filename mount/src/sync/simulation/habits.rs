@@ -63,9 +63,9 @@ fn a_slow_extraction_waits_for_its_ignore_file() {
     Laptop::test(async |laptop| {
         laptop.settle().await.unwrap();
         laptop.sh("mkdir team/new");
-        for number in 0..12 {
+        for number in 0..12_u32 {
             sleep_ms(400).await;
-            laptop.sh(&format!("mkdir -p team/new/secrets; touch team/new/secrets/{number}"));
+            laptop.sh(&format!("mkdir -p team/new/secrets; echo more >>team/new/secrets/{}", number.min(5)));
         }
         laptop.sh("cd team/new; echo 'sec*' >.kfsignore; touch public");
         assert_eq!(laptop.sync().await.named(), []);
@@ -95,7 +95,7 @@ fn a_saved_file_that_moves_to_an_unsynced_path_stays_on_the_server() {
 fn a_saved_and_moved_file_stays_until_the_quota_admits_it() {
     Laptop::test(async |laptop| {
         laptop.cluster.set_quota(User::Alice, Some(0)).await.unwrap();
-        laptop.sh("rm work/b; seq 9000 >club/b");
+        laptop.sh("rm work/b; seq 200000 >club/b");
         assert_eq!(laptop.sync().await.paths("skipped"), ["work/b".into()]);
         assert!(laptop.server().await.contains("work/b=B"));
         laptop.cluster.set_quota(User::Alice, None).await.unwrap();
