@@ -48,8 +48,8 @@ fn versions_in_a_mount_uses_its_session_and_does_not_walk_the_path() {
         assert!(kfs(r#"kfs versions "$DIR/file""#).contains("current"));
         requests() - before
     });
-    // The last four requests travel together. With a separate session, the mount would send only the barrier.
-    assert!(counts.iter().any(|count| (5..=9).contains(count)), "{counts:?}");
+    // The last five requests travel together. With a separate session, the mount would send only the barrier.
+    assert!(counts.iter().any(|count| (6..=10).contains(count)), "{counts:?}");
     mount.unmount().unwrap();
 }
 

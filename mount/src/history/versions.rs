@@ -5,7 +5,7 @@ use super::renames::{former_path, retain_related};
 use super::when::local_time;
 use crate::remote::{RemoteError, Tree};
 use crate::text::shown;
-use futures_util::future::try_join_all;
+use futures_util::future::{join, try_join_all};
 use proto::Position;
 use proto::message::{FileKind, HistoryRequest, Mark, Version};
 use std::collections::BTreeSet;
@@ -79,9 +79,10 @@ async fn follow_renames(
     let (mut all, mut renames) = (Vec::new(), 0);
     while let Some((path, mut after, until)) = searches.pop() {
         let mut versions = of_path(tree, &path).await?;
-        let inodes = Vec::from_iter(versions.iter().filter(|it| it.attr.kind != FileKind::Dir).map(|it| it.attr.ino));
-        relatives.load(&tree.session, inodes).await.map_err(RemoteError::call(&path))?;
+        let mut inodes =
+            Vec::from_iter(versions.iter().filter(|it| it.attr.kind != FileKind::Dir).map(|it| it.attr.ino));
         if let Some(until) = until {
+            relatives.load(&tree.session, std::mem::take(&mut inodes)).await.map_err(RemoteError::call(&path))?;
             versions.retain(|version| version.first.at <= until.at);
             retain_related(tree, &path, relatives, &mut versions).await?;
         }
@@ -100,18 +101,30 @@ async fn follow_renames(
             after = Some(version.last);
             all.push(NamedVersion { path: path.clone(), version });
         }
-        // Thinned history has a gap before most versions.
-        for gaps in gaps.chunks(GAPS_IN_FLIGHT) {
-            let checks = Vec::from_iter(gaps.iter().map(|(after, version)| former_path(tree, &path, version, *after)));
-            for (found, (after, _)) in try_join_all(checks).await?.into_iter().zip(gaps) {
-                if let Some((former, last)) = found.filter(|_| renames < MAX_RENAMES) {
-                    searches.push((former, *after, Some(last)));
-                    renames += 1;
-                }
+        let (loaded, found) = join(relatives.load(&tree.session, inodes), former_paths(tree, &path, &gaps)).await;
+        loaded.map_err(RemoteError::call(&path))?;
+        for (found, (after, _)) in found?.into_iter().zip(gaps) {
+            if let Some((former, last)) = found.filter(|_| renames < MAX_RENAMES) {
+                searches.push((former, after, Some(last)));
+                renames += 1;
             }
         }
     }
     Ok(all)
+}
+
+/// One result for each gap. Thinned history has a gap before most versions.
+async fn former_paths(
+    tree: &Tree,
+    path: &OsStr,
+    gaps: &[(Option<Mark>, Version)],
+) -> Result<Vec<Option<(OsString, Mark)>>, RemoteError> {
+    let mut found = Vec::new();
+    for gaps in gaps.chunks(GAPS_IN_FLIGHT) {
+        let checks = Vec::from_iter(gaps.iter().map(|(after, version)| former_path(tree, path, version, *after)));
+        found.extend(try_join_all(checks).await?);
+    }
+    Ok(found)
 }
 
 /// The server's list for exactly this path.
