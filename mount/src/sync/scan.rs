@@ -353,10 +353,12 @@ impl Scanner<'_> {
             Err(error) => entries.entry(path).or_default().error = Some(error),
             Ok(meta) => {
                 let is_foreign = meta.is_dir() && (meta.dev() != device || is_mountpoint(&self.disk.join(&path)));
-                self.disk.own_files.observe(path.as_path(), &meta);
+                let own = &self.disk.own_files;
+                own.observe(path.as_path(), &meta);
+                let is_own = own.has_file(&meta) || own.has_copy(&meta, || self.disk.join(&path));
                 let entry = entries.entry(path).or_default();
                 entry.item.now.local = Some(Node::local(&meta));
-                if self.disk.own_files.has_file(&meta) {
+                if is_own {
                     entry.unsupported = Some(own_files::REASON);
                 } else if is_foreign {
                     // Unmounting it would look like deleting its files.

@@ -2,11 +2,13 @@
 //!
 //! It applies only below the top of a transfer, so a path that the user names is copied whole. Files are recognised by
 //! their path, which also covers those that do not exist yet, and by identity, which covers hard links and renames.
+//! Secrets are also recognised by content, which covers copies.
 
 use crate::text::shown;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
-use std::fs::Metadata;
+use std::fs::{File, Metadata};
+use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -18,6 +20,7 @@ pub const STATE_DIR: &str = ".kfs";
 pub const REASON: &str = "kfs's own logins, secrets and state stay on their machine";
 /// In the name of a saved login's directory.
 const MIN_CLUSTER_DIGITS: usize = 8;
+const MAX_SECRET_BYTES: u64 = 1 << 20;
 
 /// The files and directories that kfs uses on this machine.
 #[derive(Default)]
@@ -34,6 +37,7 @@ pub enum Kind {
 pub struct Exclusions {
     paths: BTreeMap<PathBuf, Kind>,
     identities: Vec<Identity>,
+    contents: Vec<Content>,
     /// The file last seen at each of `paths`, because a save gives it a new identity.
     latest: Mutex<BTreeMap<PathBuf, Identity>>,
 }
@@ -46,6 +50,12 @@ struct Identity {
     time: Option<SystemTime>,
 }
 
+#[derive(PartialEq, Eq)]
+struct Content {
+    bytes: u64,
+    hash: blake3::Hash,
+}
+
 impl OwnFiles {
     /// `top` need not exist.
     pub fn below(&self, top: &Path) -> Exclusions {
@@ -55,6 +65,9 @@ impl OwnFiles {
         let mut found = Exclusions::default();
         for (file, kind) in &self.0 {
             found.identities.extend(Identity::at(file));
+            if *kind == Kind::Secret {
+                found.contents.extend(Content::at(file));
+            }
             for path in spellings(file) {
                 if tops.iter().any(|top| top.starts_with(&path)) {
                     return Exclusions::default();
@@ -77,6 +90,13 @@ impl Exclusions {
     pub fn has_file(&self, meta: &Metadata) -> bool {
         let (found, latest) = (Identity::of(meta), self.latest.lock().unwrap_or_else(PoisonError::into_inner));
         self.identities.iter().chain(latest.values()).any(|identity| *identity == found)
+    }
+
+    /// Whether this local entry is a copy of a secret. Only a file of the same size is read.
+    pub fn has_copy(&self, meta: &Metadata, local: impl FnOnce() -> PathBuf) -> bool {
+        meta.is_file()
+            && self.contents.iter().any(|content| content.bytes == meta.len())
+            && Content::at(&local()).is_some_and(|content| self.contents.contains(&content))
     }
 
     /// Notes the local entry at `path`, so that a secret stays excluded if it is saved and then moved.
@@ -105,6 +125,16 @@ impl Identity {
 
     fn of(meta: &Metadata) -> Identity {
         Identity { device: meta.dev(), inode: meta.ino(), time: meta.created().or_else(|_| meta.modified()).ok() }
+    }
+}
+
+impl Content {
+    fn at(path: &Path) -> Option<Content> {
+        // A password can come from a pipe, which must not be read again.
+        let bytes =
+            path.metadata().ok().filter(|meta| meta.is_file() && (1..=MAX_SECRET_BYTES).contains(&meta.len()))?.len();
+        let file = File::open(path).ok()?.take(bytes);
+        Some(Content { bytes, hash: blake3::Hasher::new().update_reader(file).ok()?.finalize() })
     }
 }
 
@@ -157,6 +187,11 @@ mod tests {
         assert!(excluded.has_file(&at("alias").metadata().unwrap()));
         assert!(!excluded.has_file(&at("config").metadata().unwrap()));
         assert!(own.below(&at("missing")).has_path("kfs".as_ref()));
+
+        for (content, is_copy) in [("secret", true), ("public", false)] {
+            fs::write(at("copy"), content).unwrap();
+            assert_eq!(excluded.has_copy(&at("copy").metadata().unwrap(), || at("copy")), is_copy);
+        }
 
         fs::write(at("saved"), "new secret").unwrap();
         let saved = at("saved").metadata().unwrap();

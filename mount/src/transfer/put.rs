@@ -194,7 +194,10 @@ impl<'a> Put<'a> {
                         continue;
                     }
                     let meta = child.metadata().with_context(|| unreadable(&source))?;
-                    if excluded.has_path(source.strip_prefix(&root)?) || excluded.has_file(&meta) {
+                    if excluded.has_path(source.strip_prefix(&root)?)
+                        || excluded.has_file(&meta)
+                        || excluded.has_copy(&meta, || source.clone())
+                    {
                         self.reporter.notice(own_files::notice(&source));
                         continue;
                     }

@@ -21,8 +21,9 @@ fn put_and_get_skip_own_files_unless_they_are_named() {
     with_remote(async |remote, dir| {
         for file in OWN_FILES.iter().chain(&["docs/notes"]).map(|file| dir.join(file)) {
             fs::create_dir_all(file.parent().unwrap())?;
-            fs::write(file, "local")?;
+            fs::write(&file, file.file_name().unwrap().as_encoded_bytes())?;
         }
+        fs::copy(dir.join("password"), dir.join("copy"))?;
         fs::hard_link(dir.join("password"), dir.join("alias"))?;
         let own = ["logins", "logins/a/credential", "password", "state"].map(|path| (dir.join(path), Kind::Secret));
         let (own, uploaders) = (OwnFiles(own.into()), Uploaders::default());
@@ -35,7 +36,7 @@ fn put_and_get_skip_own_files_unless_they_are_named() {
         for file in OWN_FILES {
             assert!(!exists(file).await, "{file}");
         }
-        assert!(exists("docs/notes").await && !exists("alias").await);
+        assert!(exists("docs/notes").await && !exists("alias").await && !exists("copy").await);
 
         for named in ["logins", "password", "state", "docs/.kfs"] {
             put(&dir.join(named), &format!("/local/{named}")).await?;
@@ -48,9 +49,9 @@ fn put_and_get_skip_own_files_unless_they_are_named() {
         transfer::get(remote, &["/local".into()], dir.parent().unwrap(), options, &Silent).await?;
         let read = |file: &str| fs::read_to_string(dir.join(file)).unwrap_or_default();
         assert_eq!(OWN_FILES.map(read), ["newer", "newer", "", "newer"]);
-        assert_eq!(read("docs/notes"), "local");
+        assert_eq!(read("docs/notes"), "notes");
         transfer::get(remote, &["/local/logins".into()], dir, options, &Silent).await?;
-        assert_eq!(read("logins/a/credential"), "local");
+        assert_eq!(read("logins/a/credential"), "credential");
         Ok(())
     });
 }
