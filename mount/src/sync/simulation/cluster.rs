@@ -20,7 +20,7 @@ use server::limits::{Limits, limits, set_limits};
 use server::{ServerConfig, Tasks, data};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, PoisonError, RwLock};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,7 +30,10 @@ const TEMPLATE_AGE_MS: i64 = 200_000;
 const STACK_BYTES: usize = 64 << 20;
 
 static TEMPLATE: LazyLock<Template> =
-    LazyLock::new(|| simulate(u64::MAX, async |dir: &Path| Template::build(dir).await.unwrap()));
+    LazyLock::new(|| run_on_thread(u64::MAX, async |dir: &Path| Template::build(dir).await.unwrap()));
+
+/// A new process holds every thread's open files until its exec, which delays their `CLOSE_WRITE` events.
+static SPAWNING: RwLock<()> = RwLock::new(());
 
 pub struct Cluster {
     pub log: Arc<dyn Log>,
@@ -51,6 +54,17 @@ struct AmpleDisk;
 
 /// Runs `work` on a new thread with seeded randomness, virtual time and a scratch directory.
 pub fn simulate<T: Send>(seed: u64, work: impl AsyncFnOnce(&Path) -> T + Send) -> T {
+    let _shared = SPAWNING.read().unwrap_or_else(PoisonError::into_inner);
+    run_on_thread(seed, work)
+}
+
+/// [`simulate`] for work that starts processes.
+pub fn simulate_alone<T: Send>(seed: u64, work: impl AsyncFnOnce(&Path) -> T + Send) -> T {
+    let _exclusive = SPAWNING.write().unwrap_or_else(PoisonError::into_inner);
+    run_on_thread(seed, work)
+}
+
+fn run_on_thread<T: Send>(seed: u64, work: impl AsyncFnOnce(&Path) -> T + Send) -> T {
     let run = move || {
         // On tmpfs, fsync costs nothing, listings have a fixed order, and inode numbers are not reused.
         let dir = tempfile::tempdir_in("/dev/shm").expect("the simulation needs /dev/shm");

@@ -1,6 +1,6 @@
 //! One of Alice's devices, for tests that change its folder with shell commands.
 
-use super::cluster::{Cluster, simulate};
+use super::cluster::{Cluster, simulate_alone};
 use super::device::{Device, Status};
 use super::files;
 use super::kernel::Kernel;
@@ -28,7 +28,7 @@ pub struct Laptop {
 impl Laptop {
     /// The test starts with a synced folder whose sync is stopped.
     pub fn test(test: impl AsyncFnOnce(&mut Laptop) + Send) {
-        simulate(0, async move |dir: &Path| {
+        simulate_alone(0, async move |dir: &Path| {
             let (cluster, kernel) = (Cluster::from_template(dir).await.unwrap(), Kernel::install(None));
             let remote = RemoteUsers::connect(&cluster, dir).await.unwrap();
             let setup = DeviceSetup { user: User::Alice, choice: Choice::Everything, latency_ms: 1 };
