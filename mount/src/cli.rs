@@ -19,13 +19,13 @@ mod transfer;
 mod warm;
 mod watch;
 
-use crate::connect::{Access, load_config};
 use crate::location::spelling::Intent;
-use crate::remote;
-use crate::report::{Reporter, Work};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, Parser, Subcommand};
 use connection::{with_paths, with_remote, with_uploads};
+use kfs_client::connect::{Access, load_config};
+use kfs_engines::remote;
+use kfs_engines::report::{Reporter, Work};
 use proto::print::PrintError;
 use std::ffi::OsString;
 use std::process::ExitCode;

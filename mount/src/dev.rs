@@ -12,17 +12,17 @@
 mod data;
 mod shell;
 
-use crate::client::{Client, ClientConfig, JournalConfig, Secret};
-use crate::fs::{Fs, FsConfig};
 use crate::mounted::{End, Mounted};
 use crate::program::owners;
-use crate::shares::Volumes;
-use crate::sys::attach::{self, AttachError};
-use crate::sys::guardian::Guardian;
-use crate::sys::options::{MountOptions, UMOUNT_TIMEOUT_DEFAULT};
-use crate::sys::signals::Signals;
 use anyhow::Context;
 use data::Data;
+use kfs_client::{Client, ClientConfig, JournalConfig, Secret};
+use kfs_fs::{Fs, FsConfig};
+use kfs_routing::Volumes;
+use kfs_sys::attach::{self, AttachError};
+use kfs_sys::guardian::Guardian;
+use kfs_sys::options::{MountOptions, UMOUNT_TIMEOUT_DEFAULT};
+use kfs_sys::signals::Signals;
 use proto::log::Log;
 use proto::log::embedded::EmbeddedBroker;
 use proto::log::kafka::{KafkaLog, KafkaSettings};
@@ -74,7 +74,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
         server::data::init(&data.server(), &data.recovery_key())?;
     }
     let mut guardian = Guardian::fork()?;
-    crate::logs::start(None);
+    kfs_sys::logs::start(None);
 
     let broker = EmbeddedBroker::start_long_polling(PREFIX)?;
     let brokers = broker.bootstrap_servers().to_owned();
@@ -109,7 +109,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
         let mounted = Mounted::start(volumes, &source, &dir, &options, UMOUNT_TIMEOUT_DEFAULT, &mut guardian)?;
         // The mount goes on, whether or not anybody reads that.
         let _ = proto::outln!("{}", shell.greeting(std::io::stdout().is_terminal()));
-        let say = |line: &str| crate::logs::say(format_args!("kfs dev: {line}"));
+        let say = |line: &str| kfs_sys::logs::say(format_args!("kfs dev: {line}"));
         let lost = async {
             if let Ok(error) = server_failed.await {
                 say(&format!("the server stopped: {error}"));
@@ -122,7 +122,7 @@ pub fn run(args: DevArgs) -> anyhow::Result<()> {
     let stopped = server.stop();
     if let End::Left(left) = ended? {
         for unsent in &left {
-            crate::logs::say(format_args!("kfs dev: {unsent}"));
+            kfs_sys::logs::say(format_args!("kfs dev: {unsent}"));
         }
         anyhow::bail!("stopped with unsent changes; the journal is in {}", data.journal().display());
     }

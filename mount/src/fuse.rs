@@ -30,17 +30,7 @@ pub(crate) use convert::system_time;
 pub(crate) use serving::serve_with;
 pub use serving::{Serving, serve, unless_gone};
 
-use crate::client::Patience;
-use crate::error::FsError;
-use crate::fs::{
-    Caller, CreateHow, DirEntry, Fs, LockCall, NewNode, OpenHow, Pages, ROOT, Seek, SetAttr, Showing, Stat, WriteHow,
-    acl_kind,
-};
 use crate::notify::Notifier;
-use crate::shares::{Router, is_past, is_virtual, past_attr_ttl};
-use crate::sys::group::{acts_as_owner, keeps_setgid, keeps_setid};
-use crate::sys::interrupt::{Kind, Watcher};
-use crate::sys::mountinfo::carries_mounts;
 use bytes::Bytes;
 use compat32::ShortOffsets;
 use convert::{
@@ -56,6 +46,16 @@ use fuser::{
 };
 use inodes::InodeNumbers;
 use interrupts::Interrupts;
+use kfs_client::Patience;
+use kfs_fs::error::FsError;
+use kfs_fs::{
+    Caller, CreateHow, DirEntry, Fs, LockCall, NewNode, OpenHow, Pages, ROOT, Seek, SetAttr, Showing, Stat, WriteHow,
+    acl_kind,
+};
+use kfs_routing::{Router, is_past, is_virtual, past_attr_ttl};
+use kfs_sys::group::{acts_as_owner, keeps_setgid, keeps_setid};
+use kfs_sys::interrupt::{Kind, Watcher};
+use kfs_sys::mountinfo::carries_mounts;
 use linger::Linger;
 use locks::{LockHandles, LockRequest};
 use notify::HELPER_HANDLE;
@@ -1033,7 +1033,7 @@ impl Filesystem for KfsFuse {
         _out_size: u32,
         reply: ReplyIoctl,
     ) {
-        if cmd == crate::sys::warm::COMMAND {
+        if cmd == kfs_sys::warm::COMMAND {
             return self.warm(req, ino, fh, in_data, reply);
         }
         reply.error(Errno::ENOTTY);

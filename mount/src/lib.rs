@@ -9,48 +9,30 @@
 //! The package is `kfs-mount`. Its default feature `jemalloc` sets the global allocator and replaces `malloc`. To keep
 //! your own, set `default-features = false` on every kfs package that you depend on. The features `kerberos` and
 //! `oidc` add those Kafka logins.
-//!
-//! The modules are the parts of the programs `kfs` and `kfs-mount`. Applications need only the items at the top level.
 
+#[doc(hidden)]
 pub mod cli;
-pub mod client;
-pub mod connect;
-#[cfg(test)]
-mod damage;
+#[doc(hidden)]
 pub mod dev;
-pub mod error;
-#[cfg(test)]
-mod fixture;
-pub mod fs;
+#[doc(hidden)]
 pub mod fuse;
-#[cfg(test)]
-mod fuzz;
-mod history;
-mod kafka;
 mod library;
 mod location;
-mod logs;
 mod metrics;
 mod mounted;
 mod notify;
+#[doc(hidden)]
 pub mod program;
 mod recovery;
-mod remote;
-mod report;
-mod shares;
-mod sync;
-pub mod sys;
-mod text;
-pub mod tier;
-mod transfer;
+mod released;
 mod warm;
-mod watch;
-mod worker;
 
 #[doc(inline)]
-pub use connect::Access;
+pub use kfs_client::connect::Access;
 pub use library::{DirEntry, Error, ErrorKind, Event, Kfs, Metadata, Reader, Result, Version, Watcher, Writer};
 pub use proto::message::{Author, ChangeKind, FeedCursor, FileKind};
+#[doc(hidden)]
+pub use released::*;
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -64,6 +46,6 @@ pub fn main() -> ExitCode {
     unsafe { proto::config::ticket_cache::enable() };
     let args: Vec<OsString> = std::env::args_os().collect();
     let name = args.first().map(Path::new).and_then(Path::file_name);
-    let is_kfs = name.is_some_and(|name| name == "kfs") && crate::sys::helper::called_as(&args).is_none();
+    let is_kfs = name.is_some_and(|name| name == "kfs") && kfs_sys::helper::called_as(&args).is_none();
     if is_kfs { cli::main(args) } else { program::main(args) }
 }

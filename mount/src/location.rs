@@ -9,15 +9,15 @@ pub mod spelling;
 pub use folder_sync::FolderSync;
 pub use origin::Origin;
 
-use crate::connect::{Access, Login, load_config};
-use crate::remote::relay::Relay;
-use crate::remote::session::Session;
-use crate::remote::{Remote, RemoteError, Tree};
-use crate::report::Reporter;
-use crate::sys::{control, mountinfo};
-use crate::text::shown;
 use anyhow::{Context, Result, ensure};
 use futures_util::future::LocalBoxFuture;
+use kfs_client::connect::{Access, Login, load_config};
+use kfs_engines::remote::relay::Relay;
+use kfs_engines::remote::session::Session;
+use kfs_engines::remote::{Remote, RemoteError, Tree};
+use kfs_engines::report::Reporter;
+use kfs_sys::text::shown;
+use kfs_sys::{control, mountinfo};
 use proto::Position;
 use proto::config::Config;
 use spelling::Intent;
@@ -127,7 +127,7 @@ impl Location {
     /// Commands act on the server, which does not know the recent changes of a folder whose sync is stopped.
     pub fn warn_if_stopped(&self, reporter: &dyn Reporter) {
         if let Some(Origin::Folder { dir, .. }) = &self.origin
-            && !crate::sync::status::is_running(dir)
+            && !kfs_sync::status::is_running(dir)
         {
             reporter.notice(format!(
                 "sync is not running in {}, and this command acts on the server; run `kfs sync --once` on the folder before and after it",
@@ -173,7 +173,7 @@ impl Location {
                 // A running sync would apply its own timeout, and exits if a change removes its root.
                 if self.access.timeout.is_none()
                     && let Intent::Read = self.intent
-                    && let Some((stream, machine_version)) = crate::sync::status::relay::connect(dir)
+                    && let Some((stream, machine_version)) = kfs_sync::status::relay::connect(dir)
                 {
                     return Ok(Box::pin(relayed(stream, machine_version, self.intent, self.access.timeout)));
                 }

@@ -16,24 +16,24 @@ mod relay;
 
 pub use metrics::MountMetrics;
 
-use crate::client::conflicts::Conflicts;
-use crate::fs::{Fs, Unsent};
 use crate::fuse;
 use crate::notify::Notifier;
-use crate::shares::Volumes;
-use crate::sys::attach;
-use crate::sys::control::server::{ControlServer, Controlled, Draining, Flushing};
-use crate::sys::control::{Hello, MountUser, Pending, RunDir};
-use crate::sys::detach::{DetachError, How, detach};
-use crate::sys::guardian::Guardian;
-use crate::sys::mountinfo::{Answers, MountIdentity, PROBE_TIMEOUT, probe};
-use crate::sys::options::{ExtraOptions, MountOptions};
-use crate::sys::signals::{Signals, Stop};
-use crate::sys::users_of::{SCAN_TIMEOUT, users_of};
-use crate::tier::Tier;
 use anyhow::Context;
 use budget::UnmountBudget;
 use futures_util::future::join_all;
+use kfs_client::conflicts::Conflicts;
+use kfs_fs::tier::Tier;
+use kfs_fs::{Fs, Unsent};
+use kfs_routing::Volumes;
+use kfs_sys::attach;
+use kfs_sys::control::server::{ControlServer, Controlled, Draining, Flushing};
+use kfs_sys::control::{Hello, MountUser, Pending, RunDir};
+use kfs_sys::detach::{DetachError, How, detach};
+use kfs_sys::guardian::Guardian;
+use kfs_sys::mountinfo::{Answers, MountIdentity, PROBE_TIMEOUT, probe};
+use kfs_sys::options::{ExtraOptions, MountOptions};
+use kfs_sys::signals::{Signals, Stop};
+use kfs_sys::users_of::{SCAN_TIMEOUT, users_of};
 use serde_json::json;
 use std::ffi::OsStr;
 use std::io;
@@ -373,7 +373,7 @@ async fn drain_one(fs: &Fs, limit: Duration) {
 
 /// Reads the disk.
 fn conflicts(volumes: &Volumes) -> Option<Conflicts> {
-    Some(crate::client::conflicts::status(volumes.home(), &volumes.shares(), &crate::program::journal_dir()?))
+    Some(kfs_client::conflicts::status(volumes.home(), &volumes.shares(), &crate::program::journal_dir()?))
 }
 
 /// What the control socket tells and does.
@@ -393,7 +393,7 @@ impl Control {
         let (dirty_bytes, unsent) =
             (self.volumes.all().iter().map(Fs::dirty_bytes).sum::<usize>(), self.volumes.unsent());
         json!({ "client": client, "dirty_bytes": dirty_bytes, "unsent": unsent, "tier": tier, "used_by": users,
-            "shares": self.volumes.status(), "kafka": crate::kafka::status(), "conflicts": conflicts, "offline_reads": self.volumes.root().has_offline_reads(),
+            "shares": self.volumes.status(), "kafka": kfs_client::kafka::status(), "conflicts": conflicts, "offline_reads": self.volumes.root().has_offline_reads(),
             "failed_calls": self.volumes.failed_calls(),
             "serving_stale": self.volumes.root().serves_stale(), "login_refused": self.volumes.root().client().is_login_refused() })
     }
@@ -429,7 +429,7 @@ impl Controlled for Control {
     fn user(&self) -> Option<MountUser> {
         let home = self.volumes.home();
         let key = home.own_key();
-        Some(MountUser { name: key.name.to_string(), prefix: home.prefix().to_owned(), fingerprint: key.fingerprint() })
+        Some(MountUser::of(&key, home.prefix()))
     }
 
     fn flush(&self, timeout: Duration) -> Flushing {
@@ -438,7 +438,7 @@ impl Controlled for Control {
     }
 
     fn relay(&self, stream: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        Box::pin(crate::remote::relay::serve(relay::MountHost(self.volumes.clone()), stream))
+        Box::pin(kfs_engines::remote::relay::serve(relay::MountHost(self.volumes.clone()), stream))
     }
 
     fn drain(&self, progress: mpsc::Sender<Pending>) -> Draining {

@@ -18,12 +18,12 @@ mod script;
 pub use emitter::Emitter;
 pub use script::{Answer, is_placeholder};
 
-use crate::client::RequestTimes;
-use crate::fs::Stat;
-use crate::shares::Volumes;
-use crate::watch::WatchError;
 use anyhow::Context;
 use follower::Follower;
+use kfs_client::RequestTimes;
+use kfs_engines::watch::WatchError;
+use kfs_fs::Stat;
+use kfs_routing::Volumes;
 use proto::{Ino, NamespaceId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

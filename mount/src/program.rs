@@ -1,38 +1,38 @@
 //! `kfs-mount`, also under the names by which mount(8) and umount(8) call it:
 //! from the command line to a daemon that serves the mount.
 //!
-//! The order is what matters (see [`crate::sys`]): everything that can be refused
+//! The order is what matters (see [`kfs_sys`]): everything that can be refused
 //! without a broker comes first, then the password while there is a terminal, then
 //! the forks, and only then threads, Kafka and the login. The caller hears `ready`
 //! when an authenticated look at the directory has succeeded and it is mounted.
 
-pub(crate) use crate::client::state_dir as journal_dir;
-use crate::client::{CallError, Client, ConnectError, JournalConfig};
-use crate::connect::{Login, SavedLogin};
-use crate::error::FsError;
-use crate::fs::{Fs, FsConfig, Owners};
-use crate::history::when::{Moment, describe};
 use crate::mounted::{End, MountMetrics, Mounted, Served};
 use crate::notify::{self, Notifier};
 use crate::recovery::{send_first, send_what_others_left};
-use crate::remote::session::Session;
-use crate::shares::{self, Volumes};
-use crate::sys::attach;
-use crate::sys::automount;
-use crate::sys::control::waiting::{Note, Waits};
-use crate::sys::daemon::{Readiness, Side, daemonize};
-use crate::sys::detach::{How, detach};
-use crate::sys::guardian::{Guardian, Role};
-use crate::sys::helper::{self, Helper, MountCall};
-use crate::sys::mountinfo::{Answers, MountIdentity, PROBE_TIMEOUT, probe};
-use crate::sys::options::{ExtraOptions, MountOptions, Source, advice};
-use crate::sys::signals::Signals;
-use crate::sys::systemd::{self, Launcher};
-use crate::sys::umount;
-use crate::tier::{Tier, TierConfig};
 use anyhow::Context;
 use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, Parser};
+use kfs_client::connect::{Login, SavedLogin};
+pub(crate) use kfs_client::state_dir as journal_dir;
+use kfs_client::{CallError, Client, ConnectError, JournalConfig};
+use kfs_engines::history::when::{Moment, describe};
+use kfs_engines::remote::session::Session;
+use kfs_fs::error::FsError;
+use kfs_fs::tier::{Tier, TierConfig};
+use kfs_fs::{Fs, FsConfig, Owners};
+use kfs_routing::Volumes;
+use kfs_sys::attach;
+use kfs_sys::automount;
+use kfs_sys::control::waiting::{Note, Waits};
+use kfs_sys::daemon::{Readiness, Side, daemonize};
+use kfs_sys::detach::{How, detach};
+use kfs_sys::guardian::{Guardian, Role};
+use kfs_sys::helper::{self, Helper, MountCall};
+use kfs_sys::mountinfo::{Answers, MountIdentity, PROBE_TIMEOUT, probe};
+use kfs_sys::options::{ExtraOptions, MountOptions, Source, advice};
+use kfs_sys::signals::Signals;
+use kfs_sys::systemd::{self, Launcher};
+use kfs_sys::umount;
 use proto::config::{Config, Options};
 use proto::log::LogError;
 use proto::message::MarkId;
@@ -70,7 +70,7 @@ pub(crate) struct Args {
     dir: Option<PathBuf>,
 }
 
-const OPTIONS_HELP: &str = include_str!("sys/options/help.txt");
+const OPTIONS_HELP: &str = kfs_sys::OPTIONS_HELP;
 
 /// What is to be mounted, whoever asked.
 struct Call {
@@ -149,7 +149,7 @@ fn with_advice(mut error: clap::Error) -> clap::Error {
     error.remove(ContextKind::Suggested);
     let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
     let Some(advice) = advice::for_flag(&flag) else { return error };
-    Args::command().error(error.kind(), format!("unexpected argument '{}'; {advice}", crate::text::shown(flag)))
+    Args::command().error(error.kind(), format!("unexpected argument '{}'; {advice}", kfs_sys::text::shown(flag)))
 }
 
 /// The source for the login that `kfs login` saved, or else for a configuration with brokers and a credential.
@@ -200,7 +200,7 @@ fn mount_helper(args: &[OsString]) -> ExitCode {
         let checked = checked.and_then(|_| match &options.credential {
             Some(file) => File::open(file)
                 .map(drop)
-                .with_context(|| format!("cannot open the credential {}", crate::text::shown(file))),
+                .with_context(|| format!("cannot open the credential {}", kfs_sys::text::shown(file))),
             None => Ok(()),
         });
         return told("mount.kfs", checked, helper::FAILED);
@@ -295,9 +295,9 @@ fn prepare(call: &Call) -> anyhow::Result<Prepared> {
     layer.mount.cache_dir_size = call.options.cache_dir_bytes;
     layer.mount.journal = call.options.journal_bytes();
     layer.mount.umount_timeout = call.options.umount_timeout;
-    let config = crate::connect::load_config_offline(&layer)?;
+    let config = kfs_client::connect::load_config_offline(&layer)?;
     let mut login = Login::from_config(&config)?;
-    login.kafka = crate::kafka::for_mount(login.kafka, &dir);
+    login.kafka = kfs_client::kafka::for_mount(login.kafka, &dir);
     if config.mount.journal > 0 {
         let journals = journal_dir().context(
             "no directory for the journal; set XDG_STATE_HOME or HOME, or disable the journal with journal=0",
@@ -341,7 +341,7 @@ fn run(mut call: Call, launcher: Launcher) -> ExitCode {
         }
         Err(error) => return told(call.name, Err(error), call.failed),
     };
-    crate::logs::journald::detect();
+    kfs_sys::logs::journald::detect();
     let mut readiness = if call.foreground {
         Readiness::foreground()
     } else {
@@ -394,7 +394,7 @@ fn run(mut call: Call, launcher: Launcher) -> ExitCode {
             }
         }
     };
-    crate::logs::start(Some(prepared.dir.clone()));
+    kfs_sys::logs::start(Some(prepared.dir.clone()));
     if prepared.dead.is_some() {
         tracing::warn!("the process that served {} was killed; mounting again", prepared.dir.display());
     }
@@ -430,7 +430,7 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
                 _ = signals.next() => anyhow::bail!("interrupted"),
             };
             if let Err(error) = prepared.is_wanted() {
-                shares::close(fs.client()).await;
+                kfs_routing::close(fs.client()).await;
                 return Err(error);
             }
             let client = fs.client().home().clone();
@@ -478,7 +478,7 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
         };
         if call.foreground {
             let (source, dir) = (call.source.display(), prepared.dir.display());
-            crate::logs::say(format_args!("{}: {source} mounted on {dir}", call.name));
+            kfs_sys::logs::say(format_args!("{}: {source} mounted on {dir}", call.name));
         }
         if readiness.ready(log_file(&prepared).as_ref().map(AsFd::as_fd)).is_err() {
             // Whoever started it has gone: signalled, or killed. Nothing is left behind.
@@ -487,7 +487,7 @@ fn serve(call: &Call, prepared: Prepared, mut readiness: Readiness, mut guardian
         }
         Ok(mounted
             .until_end(&mut signals, &mut guardian, std::future::pending(), |line| {
-                crate::logs::say(format_args!("{}: {line}", call.name))
+                kfs_sys::logs::say(format_args!("{}: {line}", call.name))
             })
             .await)
     });
@@ -516,7 +516,7 @@ async fn open_patiently(call: &Call, prepared: &Prepared, readiness: &mut Readin
         let waited = std::mem::replace(readiness, Readiness::foreground());
         waited.ready(log_file(prepared).as_ref().map(AsFd::as_fd))?;
         let why = format!("{error:#}");
-        let reason = crate::client::without_numbers(&why);
+        let reason = kfs_client::without_numbers(&why);
         // Without a note only `kfs status` lacks it.
         if note.is_none() {
             note = Note::begin().ok();
@@ -556,8 +556,9 @@ fn is_away(error: &anyhow::Error, was_there: bool) -> bool {
 async fn open(prepared: &Prepared, options: &MountOptions, extra: &ExtraOptions) -> anyhow::Result<Fs> {
     let (config, source, login) = (&prepared.config, &prepared.source, prepared.login.clone());
     let client_config = tokio::task::spawn_blocking(move || login.connect()).await??;
-    let client =
-        Client::connect_with_state(client_config, prepared.journals.clone()).await.map_err(crate::kafka::root_cause)?;
+    let client = Client::connect_with_state(client_config, prepared.journals.clone())
+        .await
+        .map_err(kfs_client::kafka::root_cause)?;
     if prepared.login.journal.is_none()
         && let Err(error) = send_first(&client, prepared.recovery_login()).await
     {
@@ -566,7 +567,7 @@ async fn open(prepared: &Prepared, options: &MountOptions, extra: &ExtraOptions)
     }
     let unmountable = || format!("cannot mount {} of the remote tree", source.path.display());
     let journal = prepared.recovery_login().journal;
-    let (client, path) = match shares::enter(&client, Path::new(&source.path), journal.as_ref()).await {
+    let (client, path) = match kfs_routing::enter(&client, Path::new(&source.path), journal.as_ref()).await {
         Ok(entered) => entered,
         Err(error) => {
             client.close().await;
@@ -576,7 +577,7 @@ async fn open(prepared: &Prepared, options: &MountOptions, extra: &ExtraOptions)
     if let Some(at) = &prepared.at
         && let Err(error) = pin(&client, at).await
     {
-        shares::close(&client).await;
+        kfs_routing::close(&client).await;
         return Err(error);
     }
     client.set_bwlimit(extra.bwlimit.bytes_per_second());
@@ -592,14 +593,15 @@ async fn open(prepared: &Prepared, options: &MountOptions, extra: &ExtraOptions)
         tier: tier_config(config).map(|tier| Tier::start(&tier)).transpose()?.map(Arc::new),
         ..FsConfig::new(owners)
     };
-    let fs_config = if client.namespace().is_share() { shares::share_config(&fs_config, &client) } else { fs_config };
+    let fs_config =
+        if client.namespace().is_share() { kfs_routing::share_config(&fs_config, &client) } else { fs_config };
     // `hard` is for a mount that is there: whoever mounts is told in time.
     let patience = client.patience().bounded(client.timeout());
     let opened = Fs::open_root(client.clone(), fs_config, &path, &patience).await.inspect(Fs::enable_bursts);
     match opened {
         Ok(fs) => Ok(fs),
         Err(error) => {
-            shares::close(&client).await;
+            kfs_routing::close(&client).await;
             Err(error).with_context(unmountable)
         }
     }
@@ -613,7 +615,7 @@ async fn pin(client: &Client, at: &Moment) -> anyhow::Result<()> {
         mark.id != MarkId::LEGACY,
         "a version from before the upgrade cannot be mounted; use `kfs get --at`"
     );
-    crate::logs::say(format_args!("kfs-mount: showing version {}", describe(&mark)));
+    kfs_sys::logs::say(format_args!("kfs-mount: showing version {}", describe(&mark)));
     client.pin(mark);
     Ok(())
 }
@@ -661,7 +663,7 @@ mod tests {
         let first_column = help.lines().filter_map(|line| line.strip_prefix("  ")?.split("  ").next());
         let explained: Vec<&str> =
             first_column.flat_map(|names| names.split(", ")).filter_map(|name| name.split('=').next()).collect();
-        for option in crate::sys::options::KNOWN.split(", ") {
+        for option in kfs_sys::options::KNOWN.split(", ") {
             assert!(explained.contains(&option.trim_end_matches('=')), "--help does not explain {option}");
         }
     }

@@ -3,8 +3,8 @@
 //! A mount adopts journals only as it starts, so it looks for later ones periodically. A mount without a journal adopts
 //! none, so it also looks before it starts.
 
-use crate::client::{CallError, Client, ConnectError, set_aside};
-use crate::connect::Login;
+use kfs_client::connect::Login;
+use kfs_client::{CallError, Client, ConnectError, set_aside};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 

@@ -5,11 +5,11 @@
 
 mod scan;
 
-use crate::report::{Reporter, Work};
-use crate::sys::warm::{self, Capacity, Reply, Request};
-use crate::text::shown;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use indicatif::BinaryBytes;
+use kfs_engines::report::{Reporter, Work};
+use kfs_sys::text::shown;
+use kfs_sys::warm::{self, Capacity, Reply, Request};
 use proto::chunk::CHUNK_BYTES;
 use scan::{FoundFile, Inventory, Step, has_vanished};
 use std::os::unix::fs::MetadataExt;
@@ -151,7 +151,7 @@ fn run_all<T: Sync>(steps: &[T], work: impl Fn(&T) -> Result<()> + Sync) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::report::Silent;
+    use kfs_engines::report::Silent;
     use std::fs;
 
     #[test]

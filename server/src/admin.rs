@@ -4,7 +4,6 @@
 //!
 //! A question is asked again while no answer comes; a change is sent once, since
 //! nobody but the administrator can say whether it should happen twice.
-#![allow(clippy::disallowed_methods)] // Waits are bounded here, and ids drawn.
 
 pub(crate) mod account_list;
 mod devices;

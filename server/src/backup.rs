@@ -2,7 +2,6 @@
 //!
 //! It takes a snapshot, replays the log to a consistent point, checks the result and writes the manifest last. A finished
 //! backup has no `server.toml`, so no server can start in it and change it.
-#![allow(clippy::disallowed_methods)] // Ids and the backup's date are no part of the state machine.
 
 pub(crate) mod age;
 pub(crate) mod base;

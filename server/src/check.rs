@@ -1,5 +1,5 @@
 //! Whether a data directory is sound: every partition's state at its last checkpoint
-//! (`machine::check`), and the packs against what the states refer to.
+//! (`kfs_machine::check`), and the packs against what the states refer to.
 //!
 //! Nothing is changed, beyond what opening a database after a kill repairs; no
 //! server may be running on the directory. Everything is read, content included, and
@@ -9,10 +9,10 @@
 use crate::data::{DataDir, salvage};
 use crate::disk::Disk;
 use crate::error::ServerError;
-use crate::machine::Machine;
-use crate::machine::check::{StateReport, Violations, check as check_state};
 use crate::packs::PacksReport;
 use crate::store::PartitionStore;
+use kfs_machine::Machine;
+use kfs_machine::check::{StateReport, Violations, check as check_state};
 use proto::chunk::ChunkName;
 use serde::Serialize;
 use std::fmt;

@@ -2,7 +2,6 @@
 //!
 //! Exit codes: 0 done, 1 failed with a reason on stderr, 2 wrong usage. Secrets come
 //! from a terminal or a file, never from an argument, and are never logged.
-#![allow(clippy::disallowed_methods)] // A device's id is drawn at random here, and waits are bounded by the clock.
 
 mod accounts;
 mod backup;
@@ -28,13 +27,13 @@ use crate::admin::users::UserSpec;
 use crate::admin::{self, Admin, AdminError, account_list};
 use crate::data::{self, DataError, Identity};
 use crate::disk::{Disk, UnverifiedFiles};
-use crate::machine::MACHINE_VERSION;
 use crate::metrics::{CountMessages, ServerMetrics};
 use crate::s3::Location;
 use crate::{NewLog, Server, ServerConfig, ServerError, Waiter};
 use accounts::Accounts;
 use anyhow::{Context, bail};
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use kfs_machine::MACHINE_VERSION;
 use proto::config::{Config, Options, Properties, ServerOptions, check_brokers, check_prefix, parse_duration};
 use proto::keys::KeyPair;
 use proto::log::kafka::{KafkaLog, KafkaSettings};

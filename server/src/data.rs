@@ -15,7 +15,6 @@
 //! ```
 //! `server.toml` is written last: a directory without it was never initialised.
 //!
-#![allow(clippy::disallowed_methods)] // Keys and the server's id are drawn at random here, once, outside the machine.
 
 mod checksums;
 pub(crate) mod salvage;

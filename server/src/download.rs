@@ -8,7 +8,6 @@
 //!   [`LATE`], one that lies beyond the log's end ([`ends`]).
 //! * Reading and sending each have a [`budget`] of bytes, and a session may request only so many chunks ([`asked`]).
 //! * A busy active server lets standbys send a share of the chunks ([`forward`]).
-#![allow(clippy::disallowed_methods)] // Patience is measured here.
 
 mod asked;
 mod balancer;
@@ -23,7 +22,6 @@ use crate::health::Health;
 use crate::keeper::{Keeper, Logged};
 use crate::live::Live;
 use crate::login::share_of;
-use crate::machine::effect::Peer;
 use crate::packs::{PackError, Packs};
 use crate::routing::Router;
 use crate::run::{Ask, Asker, Sessions};
@@ -35,6 +33,7 @@ use bytes::Bytes;
 use ends::Ends;
 use excerpts::Excerpts;
 use forward::Forwarder;
+use kfs_machine::effect::Peer;
 use proto::chunk::{BlockSet, ChunkName, SEALED_MAX_BYTES};
 use proto::clock::monotonic_ms;
 use proto::frame::{Frame, Kind};

@@ -2,9 +2,9 @@
 
 use crate::data::DataError;
 use crate::disk::verified::REPAIR;
-use crate::machine::effect::{NotApplied, short};
 use crate::packs::PackError;
 use crate::store::StoreError;
+use kfs_machine::effect::{NotApplied, short};
 use proto::log::{LogError, Topic};
 use proto::{Epoch, ServerId};
 use rustix::io::Errno;

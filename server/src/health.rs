@@ -3,10 +3,9 @@
 //! Such a server still sends heartbeats, so no standby would take over. The monitor checks it in rounds, and a
 //! partition that fails [`STRIKES`] checks in a row is a [`Fault`]. A round starts only when the server has read its
 //! own heartbeat and has a standby. An outage of all of Kafka therefore causes no fault.
-#![allow(clippy::disallowed_methods)] // Rounds are timed here, outside the state machine.
 
-use crate::machine::Problem;
 use crate::packs::Packs;
+use kfs_machine::Problem;
 use proto::log::{Appended, Log, LogError, Record, Topic};
 use proto::task::offload;
 use std::collections::BTreeMap;

@@ -4,7 +4,6 @@
 //! the session's id alone, so this needs no state and decides the same at any
 //! moment. Who may quote a chunk is decided later, by the machine. How far each
 //! partition has been ingested is kept with the packs' index.
-#![allow(clippy::disallowed_methods)] // When skipped records were last told of.
 
 use crate::error::ServerError;
 use crate::packs::{Packs, Reached, VerifiedChunk};

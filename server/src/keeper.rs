@@ -6,17 +6,16 @@
 //! * Nothing is dropped on this task's word alone: what a record has freed is dropped
 //!   when a checkpoint is past it, and of uploads that nothing has quoted the loop is
 //!   asked, which has the state.
-#![allow(clippy::disallowed_methods)] // It waits by the clock; nothing of this is the state's.
 
 pub(crate) mod unused;
 
 use crate::error::ServerError;
 use crate::ingest;
-use crate::limits::limits;
-use crate::machine::quotes_over;
 use crate::packs::{PackError, Packs, Scrubber};
 use crate::run::{Ask, Asker};
 use bytes::Bytes;
+use kfs_machine::limits::limits;
+use kfs_machine::quotes_over;
 use proto::chunk::{ChunkName, INLINE_BYTES};
 use proto::clock::Clock;
 use proto::frame::{Frame, frames};

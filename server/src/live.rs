@@ -1,6 +1,5 @@
 //! Reads a topic whose records are soon worthless, as logins and downloads do: from
 //! its end on, through every outage. What was asked and not seen is asked again.
-#![allow(clippy::disallowed_methods)] // Attempts are spaced here.
 
 use crate::health::Health;
 use proto::frame::Frame;

@@ -4,7 +4,6 @@
 //! counted and slowed the same by every server. An unknown user is answered as a
 //! known one is, and fails at the same step. What a login gives is a ticket, with
 //! which the client opens its session in the namespace's partition itself.
-#![allow(clippy::disallowed_methods)] // Waits are bounded here.
 
 mod audit;
 mod tickets;
@@ -13,13 +12,13 @@ pub(crate) use tickets::{share_login, share_of};
 
 use crate::health::Health;
 use crate::live::Live;
-use crate::machine::effect::Verdict;
-use crate::machine::{Scope, StoredUser};
 use crate::routing::Router;
 use crate::run::own::OwnRecords;
 use crate::run::{Ask, Asker, LoginView, UserView};
 use crate::stale::StaleFilter;
 use audit::Audit;
+use kfs_machine::effect::Verdict;
+use kfs_machine::{Scope, StoredUser};
 use lru::LruCache;
 use proto::clock::{Clock, monotonic_ms};
 use proto::frame::{Frame, Kind};

@@ -3,9 +3,9 @@
 mod backlog;
 mod trimming;
 
-use crate::machine::Problem;
 use crate::run::{Probe, Progress};
 use backlog::Backlog;
+use kfs_machine::Problem;
 use proto::log::Log;
 use proto::log::kafka::KafkaSettings;
 use proto::message::{DiskRoom, ExpiryReason};

@@ -72,11 +72,7 @@ use tokio::time::Instant;
 use under_way::UnderWay;
 use uploads::Uploads;
 
-/// A buffer this full becomes a pack (`limits.rs`).
-pub const PACK_BYTES: usize = 32 << 20;
-
-/// A flush of fewer bytes goes into the index database until more has come (`limits.rs`).
-pub const TAIL_BYTES: usize = 4 << 20;
+pub use kfs_machine::limits::{PACK_BYTES, TAIL_BYTES};
 
 /// A disk that has given nothing for so long is taken to hang. Half a megabyte is read at a time, 16 times side by side.
 const READS_WITHIN: Duration = Duration::from_secs(10);

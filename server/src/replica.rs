@@ -26,7 +26,7 @@ pub mod upkeep;
 #[cfg(test)]
 mod tests;
 
-use crate::machine::Registered;
+use kfs_machine::Registered;
 use proto::log::REQUEST_PARTITIONS;
 use proto::planted::{Bug, planted};
 use proto::{IncarnationId, ServerId};

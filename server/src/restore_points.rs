@@ -2,7 +2,6 @@
 //!
 //! The bucket and the recovery key alone restore a point. Its manifest is written last and deleted first, and its packs
 //! are pinned for as long as the manifest exists.
-#![allow(clippy::disallowed_methods)] // The schedule is no part of the state machine.
 
 mod capture;
 mod format;

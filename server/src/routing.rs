@@ -3,14 +3,13 @@
 //! A login gets the partitions with the fewest sessions. A client that receives others' downloads asks to move, and
 //! gets the partition with the fewest downloading sessions. None of this is replicated: a poor choice costs only
 //! bandwidth.
-#![allow(clippy::disallowed_methods)] // Usage expires by this server's clock.
 
 mod usage;
 
 use crate::login::share_of;
-use crate::machine::Feature;
-use crate::machine::effect::Peer;
 use crate::run::{Ask, Asker, Sessions};
+use kfs_machine::Feature;
+use kfs_machine::effect::Peer;
 use proto::SessionId;
 use proto::frame::{Frame, Kind};
 use proto::log::{Layout, Log, LogError, Topic};

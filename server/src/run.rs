@@ -8,7 +8,6 @@
 //!   what they need of the state ([`Ask`]), so only the loop touches it.
 //! * Only metrics are global: several servers can run in one process.
 //!
-#![allow(clippy::disallowed_methods)] // Clocks are read here, outside the machine: for deadlines, and for ticks.
 
 mod answers;
 mod apply;
@@ -36,8 +35,6 @@ use crate::ingest;
 use crate::keeper::{self, Keeper};
 use crate::live::Live;
 use crate::login;
-use crate::machine::MACHINE_VERSION;
-use crate::machine::effect::Peer;
 use crate::packs::Packs;
 use crate::replica::Rules;
 use crate::routing::Router;
@@ -47,6 +44,8 @@ use crate::store::Written;
 use answers::Answers;
 use apply::{Answering, Apply, Opening};
 use checkpoints::Checkpoints;
+use kfs_machine::MACHINE_VERSION;
+use kfs_machine::effect::Peer;
 use own::OwnRecords;
 use proto::clock::Clock;
 use proto::keys::ClusterKey;

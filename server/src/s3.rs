@@ -2,7 +2,6 @@
 //!
 //! Requests are retried through an outage. A read fails only if it is not throttled and the marker object is readable at
 //! the same time. Even then only a missing or truncated object counts as damaged. No object is ever overwritten.
-#![allow(clippy::disallowed_methods)] // Retries are timed here, outside the state machine.
 
 mod crypto;
 mod failure;

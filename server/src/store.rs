@@ -16,7 +16,7 @@ pub mod snapshot;
 
 use crate::disk::Disk;
 use crate::disk::verified::{REPAIR, is_damage};
-use crate::machine::kv::Kv;
+use kfs_machine::kv::Kv;
 use overlay::{Gaps, Overlay, merge};
 use proto::Epoch;
 use proto::planted::{Bug, planted};

@@ -13,7 +13,7 @@ mod words;
 
 pub use words::{Part, Words};
 
-use crate::machine::open_ticket;
+use kfs_machine::open_ticket;
 use proto::frame::{self, Frame, Header, Kind};
 use proto::keys::ClusterKey;
 use proto::log::{Record, Topic};

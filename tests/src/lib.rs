@@ -18,8 +18,6 @@ pub mod quantile;
 pub mod recorded;
 pub mod run;
 pub mod servers;
-#[cfg(feature = "simulation")]
-pub mod sim;
 pub mod traffic;
 pub mod tree;
 mod watchdog;

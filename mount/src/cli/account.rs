@@ -1,10 +1,10 @@
 //! `kfs login`, `logout`, `passwd` and `devices`.
 
 use super::connection::with_connection;
-use crate::client::{AccountError, Client, ConnectError, Secret, try_login, unheld_journals};
-use crate::connect::{Access, Login, SavedLogin, load_config, user_of};
 use crate::program::journal_dir;
 use anyhow::{Context, bail, ensure};
+use kfs_client::connect::{Access, Login, SavedLogin, load_config, user_of};
+use kfs_client::{AccountError, Client, ConnectError, Secret, try_login, unheld_journals};
 use proto::config::{Config, Options};
 use proto::login::{DeviceCredential, DeviceSecret};
 use proto::message::Device;
@@ -180,7 +180,7 @@ async fn revoke(client: &Client, device: &str, is_own: bool) -> Result<(), Accou
 fn with_client(login: Login, work: impl AsyncFnOnce(&Client) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let config = login.connect()?;
     with_connection(
-        async { Ok(Client::connect_with_state(config, journal_dir()).await.map_err(crate::kafka::root_cause)?) },
+        async { Ok(Client::connect_with_state(config, journal_dir()).await.map_err(kfs_client::kafka::root_cause)?) },
         work,
         Client::close,
     )
@@ -210,7 +210,7 @@ fn without_credential(mut config: Config) -> anyhow::Result<Config> {
 
 fn with_address(mut options: Options, address: Option<String>) -> anyhow::Result<Options> {
     let Some(address) = address else { return Ok(options) };
-    let source = crate::sys::options::Source::parse(address.as_ref())?;
+    let source = kfs_sys::options::Source::parse(address.as_ref())?;
     ensure!(!address.contains('/'), "a login has no path; write [USER@]HOST:PORT");
     ensure!(source.user.is_none() || options.user.is_none(), "the user is given twice; omit --user");
     (options.user, options.brokers) = (source.user.or(options.user.take()), Some(source.brokers.join(",")));

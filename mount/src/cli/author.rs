@@ -1,6 +1,6 @@
 //! Formats the author of a change.
 
-use crate::text::shown;
+use kfs_sys::text::shown;
 use proto::message::Author;
 use serde_json::json;
 

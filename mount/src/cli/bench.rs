@@ -5,9 +5,9 @@
 //!   is read or changed. What it writes is bounded by `--files` and `--size`.
 //! * Content does not compress, so that nothing looks faster than it is.
 
-use crate::sys::control::{self, Connection};
-use crate::sys::signals::Signals;
 use anyhow::Context;
+use kfs_sys::control::{self, Connection};
+use kfs_sys::signals::Signals;
 use proto::config::parse_size;
 use proto::outln;
 use serde_json::{Value, json};

@@ -1,14 +1,14 @@
 //! Runs a command between login and logout, and handles Ctrl-C.
 
 use super::terminal::Terminal;
-use crate::connect::{Access, load_config};
 use crate::location::spelling::{self, Intent};
 use crate::location::{Location, from_root, log_in_with, looks_local};
-use crate::remote::{Remote, Tree};
-use crate::sys::signals::Signals;
-use crate::text::shown;
-use crate::transfer::Uploaders;
 use anyhow::Result;
+use kfs_client::connect::{Access, load_config};
+use kfs_engines::remote::{Remote, Tree};
+use kfs_engines::transfer::Uploaders;
+use kfs_sys::signals::Signals;
+use kfs_sys::text::shown;
 use proto::config::Config;
 use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;

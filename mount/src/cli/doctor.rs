@@ -1,10 +1,10 @@
 //! `kfs doctor`: checks what a mount needs, and names a fix for each problem.
 
-use crate::client::{Client, ConnectError, JournalConfig};
-use crate::connect::{Access, Login};
 use crate::program::journal_dir;
-use crate::sys::attach;
 use indicatif::BinaryBytes;
+use kfs_client::connect::{Access, Login};
+use kfs_client::{Client, ConnectError, JournalConfig};
+use kfs_sys::attach;
 use proto::config::Config;
 use proto::log::kafka::{acl, doctor};
 use proto::print::report::Report;
@@ -30,7 +30,8 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<()> {
     if report.require("fuse", attach::check_fuse(), fix).is_some() {
         report.ok("fuse", "FUSE is available");
     }
-    if let Some(config) = report.require("config", crate::connect::load_config(&args.access.options()), FIX_CONFIG) {
+    if let Some(config) = report.require("config", kfs_client::connect::load_config(&args.access.options()), FIX_CONFIG)
+    {
         disks(&config, &mut report);
         cluster(&config, &mut report);
     }

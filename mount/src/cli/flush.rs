@@ -1,10 +1,10 @@
 //! `kfs flush`: waits until all changes of a mount or synced folder are durable.
 
 use crate::location::Origin;
-use crate::sync::status;
-use crate::sys::control::{self, Connection, Hello};
-use crate::text::shown;
 use anyhow::{Context, Result, anyhow, ensure};
+use kfs_sync::status;
+use kfs_sys::control::{self, Connection, Hello};
+use kfs_sys::text::shown;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;

@@ -11,11 +11,11 @@ use super::connection::{self, with_paths};
 use super::list::{self, LsArgs, StatArgs};
 use super::terminal::Terminal;
 use super::transfer::{self, TransferArgs};
-use crate::connect::Access;
-use crate::history::past;
-use crate::history::when::{self, Moment};
 use crate::location::Location;
 use crate::location::spelling::Intent;
+use kfs_client::connect::Access;
+use kfs_engines::history::past;
+use kfs_engines::history::when::{self, Moment};
 use std::ffi::OsString;
 use std::slice::from_ref;
 
@@ -110,7 +110,7 @@ pub(super) fn stat(WithAt { mut args, at }: WithAt<StatArgs>) -> anyhow::Result<
 pub(super) fn get(WithAt { mut args, at }: WithAt<TransferArgs>) -> anyhow::Result<()> {
     let sources = args.paths.len().saturating_sub(1);
     let Some(at) = at else {
-        let config = crate::connect::load_config(&args.access.options())?;
+        let config = kfs_client::connect::load_config(&args.access.options())?;
         return connection::with_config(&config, &args.paths[..sources], Intent::Read, async |remote| {
             transfer::get(remote, &args, Some(&config)).await
         });

@@ -1,12 +1,12 @@
 //! `kfs ls`, `stat` and `du`: views, printed for people or, with `--json`, for programs.
 
 use super::terminal::Terminal;
-use crate::connect::Access;
-use crate::remote::place::{Place, shown_mode};
-use crate::remote::{Tree, Usage, is_moved, names};
-use crate::report::{Reporter, Work};
-use crate::text::printable;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use kfs_client::connect::Access;
+use kfs_engines::remote::place::{Place, shown_mode};
+use kfs_engines::remote::{Tree, Usage, is_moved, names};
+use kfs_engines::report::{Reporter, Work};
+use kfs_sys::text::printable;
 use proto::message::{Attr, FileKind, Listed, Owner};
 use proto::{Ino, Time, outln};
 use serde_json::json;
@@ -251,7 +251,7 @@ pub(super) fn to_json(name: &[u8], attr: &Attr) -> serde_json::Value {
         "name": String::from_utf8_lossy(name), "name_base64": exact,
         "kind": kind_name(attr.kind), "ino": attr.ino.0, "mode": shown_mode(attr.kind, attr.mode), "nlink": attr.nlink, "uid": number(attr.uid), "gid": number(attr.gid), "size": attr.size,
         "allocated": attr.allocated, "atime": time(attr.atime), "mtime": time(attr.mtime), "ctime": time(attr.ctime),
-        "rdev": crate::remote::place::device_number(attr), "version": attr.version.to_string(),
+        "rdev": kfs_engines::remote::place::device_number(attr), "version": attr.version.to_string(),
     })
 }
 

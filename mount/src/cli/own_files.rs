@@ -1,9 +1,9 @@
 //! Lists the local files that transfers leave alone.
 
-use crate::connect::logins_dir;
 use crate::program::journal_dir;
-use crate::transfer::STANDARD;
-use crate::transfer::own_files::{Kind, OwnFiles};
+use kfs_client::connect::logins_dir;
+use kfs_engines::transfer::STANDARD;
+use kfs_engines::transfer::own_files::{Kind, OwnFiles};
 use proto::config::Config;
 use std::path::{Path, PathBuf};
 

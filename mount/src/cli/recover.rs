@@ -6,14 +6,14 @@ mod tree;
 mod versions;
 
 use super::list::civil;
-use crate::client::keyring::Keyring;
-use crate::client::{ContentKeys, JournalConfig, Links, SetAside, describe, set_aside};
-use crate::connect::Access;
 use crate::program::journal_dir;
-use crate::remote::Remote;
-use crate::shares::journals::settle;
-use crate::text::printable;
 use anyhow::Context;
+use kfs_client::connect::Access;
+use kfs_client::keyring::Keyring;
+use kfs_client::{ContentKeys, JournalConfig, Links, SetAside, describe, set_aside};
+use kfs_engines::remote::Remote;
+use kfs_routing::journals::settle;
+use kfs_sys::text::printable;
 use proto::chunk::ValuePurpose;
 use proto::message::{FileKind, NewInode, Op, Upload};
 use proto::print::{self, PrintError};
@@ -99,7 +99,7 @@ pub(super) async fn recover(remote: &Remote, args: &RecoverArgs) -> anyhow::Resu
     }
     if changes.is_empty() && failed == 0 {
         outln!("no {}conflicts are saved in {}", if sealed > 0 { "other " } else { "" }, journals.display())?;
-        if crate::client::unheld_journals(&journals).is_ok_and(|left| !left.is_empty()) {
+        if kfs_client::unheld_journals(&journals).is_ok_and(|left| !left.is_empty()) {
             proto::errln!(
                 "kfs: an ended mount has left a journal there; mount again to replay it, and repeat this command"
             );

@@ -2,15 +2,15 @@
 
 use super::connection;
 use super::terminal::{Terminal, ask};
-use crate::connect::Access;
-use crate::history::original;
 use crate::location::Location;
 use crate::program::journal_dir;
-use crate::remote::place::{path_of, share_path};
-use crate::remote::{Tree, pipeline};
-use crate::shares::members::{self, Grant};
-use crate::shares::{Resets, make_primary};
 use anyhow::{Context, Result};
+use kfs_client::connect::Access;
+use kfs_engines::history::original;
+use kfs_engines::remote::place::{path_of, share_path};
+use kfs_engines::remote::{Tree, pipeline};
+use kfs_engines::shares::members::{self, Grant};
+use kfs_engines::shares::{Resets, make_primary};
 use proto::keys::ShareSecret;
 use proto::message::{Member, Role, UserName};
 use proto::{Name, outln};
@@ -100,7 +100,7 @@ pub(super) fn run(command: Command) -> Result<()> {
                 let share = path_of(&make_primary(home, &paths[0], &Terminal::default()).await?);
                 Ok(outln!(
                     "{} is the primary link to {share}; mount again to see the change",
-                    crate::text::shown(&paths[0])
+                    kfs_sys::text::shown(&paths[0])
                 )?)
             })
         }
@@ -172,7 +172,7 @@ async fn list(home: &Tree, as_json: bool) -> Result<()> {
     for path in pipeline(shares.iter().map(|share| original::leftover(home, share))).await?.into_iter().flatten() {
         proto::errln!(
             "kfs: an interrupted `kfs share` has left the hidden copy {}; remove it with `kfs rm -r`",
-            crate::text::shown(path)
+            kfs_sys::text::shown(path)
         );
     }
     let resets = Resets::find(home, &shares).await?;

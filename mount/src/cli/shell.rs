@@ -5,11 +5,11 @@
 use super::connection::check_paths;
 use super::list;
 use super::terminal::Terminal;
-use crate::connect::Access;
 use crate::location::spelling::Intent;
-use crate::remote::{Remote, RemoteError};
-use crate::transfer::{self, Uploaders};
 use anyhow::Context;
+use kfs_client::connect::Access;
+use kfs_engines::remote::{Remote, RemoteError};
+use kfs_engines::transfer::{self, Uploaders};
 use proto::outln;
 use proto::print::PrintError;
 use std::ffi::OsString;

@@ -1,13 +1,13 @@
 //! `kfs status [DIR]`: what a running mount says of itself over its control socket.
 
 use super::list::civil;
-use crate::client::conflicts::{Conflict, Conflicts};
-use crate::client::{set_aside, unheld_journals};
 use crate::location::Origin;
 use crate::program::{AGAIN, journal_dir};
-use crate::sys::control::waiting::{self, Waits};
-use crate::sys::control::{self, Connection};
 use anyhow::Context;
+use kfs_client::conflicts::{Conflict, Conflicts};
+use kfs_client::{set_aside, unheld_journals};
+use kfs_sys::control::waiting::{self, Waits};
+use kfs_sys::control::{self, Connection};
 use proto::Time;
 use proto::outln;
 use proto::print::PrintError;
@@ -44,7 +44,7 @@ pub(super) fn run(mut args: StatusArgs) -> anyhow::Result<()> {
         Some(_) if !waiting.is_empty() => Vec::new(),
         Some(dir) => match control::connect_for(dir) {
             Err(error) if !matches!(error, control::ControlError::Mute(_)) => {
-                return Ok(outln!("{}", crate::sync::status::describe(dir, args.json)?.ok_or(error)?)?);
+                return Ok(outln!("{}", kfs_sync::status::describe(dir, args.json)?.ok_or(error)?)?);
             }
             connection => vec![connection?],
         },
@@ -177,7 +177,7 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
         lines.push(format!("  last error, {ago} ago: {}", trouble["what"].as_str().unwrap_or("?")));
     }
     for share in shares() {
-        let [path, access] = ["path", "access"].map(|key| crate::text::shown(share[key].as_str().unwrap_or("?")));
+        let [path, access] = ["path", "access"].map(|key| kfs_sys::text::shown(share[key].as_str().unwrap_or("?")));
         let is_online = share["client"]["offline_ms"].is_null() && status["login_refused"] != true;
         let state = if is_online { "online" } else { "OFFLINE" };
         lines.push(format!(
@@ -185,7 +185,7 @@ fn show(connection: &mut Connection, as_json: bool) -> anyhow::Result<String> {
             number(&share["client"]["unanswered"])
         ));
     }
-    lines.extend(crate::kafka::status_lines(&status["kafka"]));
+    lines.extend(kfs_client::kafka::status_lines(&status["kafka"]));
     for user in status["used_by"].as_array().into_iter().flatten().filter_map(Value::as_str) {
         lines.push(format!("  used by {user}"));
     }

@@ -1,17 +1,17 @@
 //! `kfs sync`.
 
 use super::terminal::Terminal;
-use crate::connect::{Access, Login};
 use crate::location::spelling::{self, Intent};
-use crate::sync::status::commands::Answer;
-use crate::sync::status::{self, Monitor};
-use crate::sync::{
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use kfs_client::connect::{Access, Login};
+use kfs_engines::transfer::flow::Rate;
+use kfs_sync::status::commands::Answer;
+use kfs_sync::status::{self, Monitor};
+use kfs_sync::{
     Decision, Direction, Folder, Options, Pairing, Request, RootShared, Selection, connect, is_in_mount, prepare,
 };
-use crate::sys::signals::Signals;
-use crate::text::shown;
-use crate::transfer::flow::Rate;
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use kfs_sys::signals::Signals;
+use kfs_sys::text::shown;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -133,7 +133,7 @@ fn sync(args: &SyncArgs, flush_deadline: Option<Instant>) -> Result<()> {
     if let Some(address) = args.metrics {
         status::metrics::serve(address, &dir, monitor.clone())?;
     }
-    let config = crate::connect::load_config(&pairing.access(&args.access).options())?;
+    let config = kfs_client::connect::load_config(&pairing.access(&args.access).options())?;
     let own_files = super::own_files::list(Some(&config));
     let options = &Options { init: args.init.clone(), once: args.once, dry_run: args.dry_run, requests, own_files };
     let mut login = Login::from_config(&config)?;

@@ -1,7 +1,7 @@
 //! Shows the engines' notices and progress on stderr.
 
-use crate::report::{Reporter, Work};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use kfs_engines::report::{Reporter, Work};
 
 #[derive(Default)]
 pub(super) struct Terminal {

@@ -3,13 +3,13 @@
 use super::connection::{check_paths, with_uploads};
 use super::own_files;
 use super::terminal::Terminal;
-use crate::connect::{Access, load_config};
 use crate::location::spelling::{Intent, explain_missing};
-use crate::remote::Tree;
-use crate::transfer::flow::Rate;
-use crate::transfer::own_files::OwnFiles;
-use crate::transfer::{self, Options, STANDARD};
 use anyhow::{Context, Result};
+use kfs_client::connect::{Access, load_config};
+use kfs_engines::remote::Tree;
+use kfs_engines::transfer::flow::Rate;
+use kfs_engines::transfer::own_files::OwnFiles;
+use kfs_engines::transfer::{self, Options, STANDARD};
 use proto::config::Config;
 use std::ffi::OsString;
 use std::path::{Path, absolute};

@@ -2,10 +2,10 @@
 
 use super::terminal::Terminal;
 use crate::location::Origin;
-use crate::text::shown;
 use crate::warm::{Warmed, warm};
 use anyhow::{Context, Result, bail};
 use indicatif::BinaryBytes;
+use kfs_sys::text::shown;
 use std::path::PathBuf;
 
 #[derive(clap::Args)]

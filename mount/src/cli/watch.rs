@@ -2,12 +2,12 @@
 
 use super::author;
 use super::list::kind_name;
-use crate::connect::Access;
-use crate::history::when::local_time;
-use crate::remote::Remote;
-use crate::text::{printable, shown};
-use crate::watch::{Select, Watch, WatchError};
 use base64::prelude::{BASE64_STANDARD, Engine};
+use kfs_client::connect::Access;
+use kfs_engines::history::when::local_time;
+use kfs_engines::remote::Remote;
+use kfs_engines::watch::{Select, Watch, WatchError};
+use kfs_sys::text::{printable, shown};
 use proto::message::{Change, ChangeKind, FeedCursor};
 use proto::{errln, outln};
 use serde_json::json;

@@ -3,8 +3,8 @@
 //! All files are in the data directory. The user's own configuration and saved logins are neither read nor changed.
 
 use super::data::Data;
-use crate::text::quoted;
 use anyhow::Context;
+use kfs_sys::text::quoted;
 use std::path::Path;
 
 pub(super) struct Shell<'a> {

@@ -1,7 +1,7 @@
 //! Fits directory offsets and `statfs` counts into the fields of 32-bit programs without large-file support.
 
-use crate::fs::{DirEntry, Statfs};
 use foldhash::HashMap;
+use kfs_fs::{DirEntry, Statfs};
 use proto::message::Cursor;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -1,16 +1,16 @@
-//! What the kernel is told, from what [`crate::fs`] says: attributes, times and
+//! What the kernel is told, from what [`kfs_fs`] says: attributes, times and
 //! the replies that several operations share. Nothing here waits or decides.
 
 use super::inodes::InodeNumbers;
-use crate::client::CallError;
-use crate::error::FsError;
-use crate::fs::{DirEntry, Opened, Pages, SetTime, Showing, Stat};
-use crate::shares::{Entry, RouteError, Router};
 use bytes::Bytes;
 use fuser::{
     Errno, FileAttr, FileType, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry,
     ReplyLock, ReplyLseek, ReplyWrite, ReplyXattr, TimeOrNow,
 };
+use kfs_client::CallError;
+use kfs_fs::error::FsError;
+use kfs_fs::{DirEntry, Opened, Pages, SetTime, Showing, Stat};
+use kfs_routing::{Entry, RouteError, Router};
 use proto::Time;
 use proto::message::{FallocateHow, FileKind, LockHolder, LockMode};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -191,7 +191,7 @@ fn unmapped_attr(stat: &Stat) -> FileAttr {
         ctime: system_time(stat.ctime),
         crtime: UNIX_EPOCH,
         kind: file_type(stat.kind),
-        perm: (crate::shares::shown_mode(stat.kind, stat.mode) & 0o7777) as u16,
+        perm: (kfs_engines::remote::place::shown_mode(stat.kind, stat.mode) & 0o7777) as u16,
         nlink: stat.nlink,
         uid: stat.uid,
         gid: stat.gid,

@@ -4,9 +4,9 @@
 //! What stands under a name is not dropped, it is only asked for again: dropping it would take mounts away that stand
 //! there.
 
-use crate::fs::KernelForget;
-use crate::worker::{Tasks, Worker};
 use fuser::{INodeNo, Notifier};
+use kfs_fs::KernelForget;
+use kfs_sys::worker::{Tasks, Worker};
 use std::collections::VecDeque;
 use std::ffi::OsStr;
 use std::io;
@@ -19,7 +19,7 @@ type Recalls = VecDeque<(KernelForget, Done)>;
 
 pub(super) type Forgetter = Worker<Recalls>;
 
-/// The queue's end that [`crate::fs::Fs`] writes to.
+/// The queue's end that [`kfs_fs::Fs`] writes to.
 pub(super) struct KernelNames(Tasks<Recalls>);
 
 impl KernelNames {

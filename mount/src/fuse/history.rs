@@ -4,13 +4,13 @@
 
 use super::KfsFuse;
 use super::convert::{data_reply, file_attr, seek_reply, xattr_reply};
-use crate::fs::Seek;
-use crate::shares::past_attr_ttl;
-use crate::sys::interrupt::Kind;
 use fuser::{
     Errno, FileHandle, FileType, FopenFlags, INodeNo, ReplyAttr, ReplyData, ReplyEmpty, ReplyLseek, ReplyOpen,
     ReplyXattr, Request,
 };
+use kfs_fs::Seek;
+use kfs_routing::past_attr_ttl;
+use kfs_sys::interrupt::Kind;
 
 impl KfsFuse {
     pub(super) fn getattr_past(&self, req: &Request, ino: INodeNo, reply: ReplyAttr) {

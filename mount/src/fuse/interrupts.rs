@@ -1,10 +1,10 @@
 //! Ends lock waits on FUSE_INTERRUPT. The kernel restarts the call or returns `EINTR`, as the signal's handler asks.
 //!
-//! It restarts no other call, so those must know which signal came: see [`crate::sys::interrupt`].
+//! It restarts no other call, so those must know which signal came: see [`kfs_sys::interrupt`].
 
-use crate::client::Interrupt;
-use crate::sys::interrupt::PATIENCE;
 use fuser::RequestId;
+use kfs_client::Interrupt;
+use kfs_sys::interrupt::PATIENCE;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::watch;

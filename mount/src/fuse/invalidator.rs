@@ -2,8 +2,8 @@
 //! their own: the kernel lets the caller wait for pages that are just being read, so
 //! no operation, no promise's confirmation and no other inode may wait for it.
 
-use crate::worker::{Tasks, Worker};
 use fuser::{INodeNo, Notifier};
+use kfs_sys::worker::{Tasks, Worker};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use tokio::sync::oneshot;
@@ -32,7 +32,7 @@ impl Inodes {
 
 pub(super) type Invalidator = Worker<Inodes>;
 
-/// The queue's end that [`crate::fs::Fs`] writes to.
+/// The queue's end that [`kfs_fs::Fs`] writes to.
 pub(super) struct KernelPages(Tasks<Inodes>);
 
 impl KernelPages {

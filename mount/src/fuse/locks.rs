@@ -4,10 +4,10 @@
 //! * `close` waits for FLUSH but not for RELEASE, and FLUSH does not say whether it is the last. So a call that finds a
 //!   conflict just after a FLUSH waits briefly for the RELEASE, and tries again.
 
-use crate::client::Patience;
-use crate::error::FsError;
-use crate::fs::{Fs, LockCall};
-use crate::sys::lock_call;
+use kfs_client::Patience;
+use kfs_fs::error::FsError;
+use kfs_fs::{Fs, LockCall};
+use kfs_sys::lock_call;
 use proto::message::{LockHolder, LockKind, LockMode, Refusal};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

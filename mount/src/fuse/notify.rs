@@ -2,12 +2,12 @@
 
 use super::KfsFuse;
 use super::convert::{empty_reply, file_attr, xattr_reply};
-use crate::fs::{ROOT, Stat, acl_kind};
 use crate::notify::{Answer, Emitter, is_placeholder};
 use fuser::{
     Errno, FileAttr, FileHandle, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyEmpty, ReplyEntry, ReplyOpen,
     ReplyXattr, Request,
 };
+use kfs_fs::{ROOT, Stat, acl_kind};
 use proto::message::FileKind;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -67,7 +67,7 @@ impl HelperCall<'_> {
 
     /// Each permission check on another owner's inode asks for its ACL.
     pub fn getxattr(&self, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        let Some(which) = acl_kind(name.as_bytes()).filter(|_| !crate::shares::is_virtual(ino.0)) else {
+        let Some(which) = acl_kind(name.as_bytes()).filter(|_| !kfs_routing::is_virtual(ino.0)) else {
             return reply.error(Errno::ENODATA);
         };
         match self.fuse.router.nearest(ino.0).last_acl(ino.0, which) {

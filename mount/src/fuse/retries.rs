@@ -8,11 +8,11 @@
 //!
 //! FUSE does not report the end of a system call. A retry that lasts too long only costs requests.
 
-use crate::client::{OpenInode, Patience};
-use crate::error::FsError;
-use crate::fs::{Caller, CreateHow, Fs, Opened, Stat};
-use crate::shares::Router;
-use crate::sys::syscall;
+use kfs_client::{OpenInode, Patience};
+use kfs_fs::error::FsError;
+use kfs_fs::{Caller, CreateHow, Fs, Opened, Stat};
+use kfs_routing::Router;
+use kfs_sys::syscall;
 use lru::LruCache;
 use proto::Ino;
 use proto::message::{FileKind, Refusal};

@@ -4,10 +4,10 @@
 //! user could not otherwise stop the program. It never ends an fsync, whose failure a database takes for lost data.
 
 use super::KfsFuse;
-use crate::client::{Client, Patience};
-use crate::fs::Fs;
-use crate::sys::interrupt::{Kind, Watcher};
 use fuser::Request;
+use kfs_client::{Client, Patience};
+use kfs_fs::Fs;
+use kfs_sys::interrupt::{Kind, Watcher};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -2,10 +2,10 @@
 
 use super::KfsFuse;
 use super::convert::route_errno;
-use crate::shares::is_virtual;
-use crate::sys::interrupt::Kind;
-use crate::sys::warm::{decode, encode};
 use fuser::{Errno, FileHandle, INodeNo, ReplyIoctl, Request};
+use kfs_routing::is_virtual;
+use kfs_sys::interrupt::Kind;
+use kfs_sys::warm::{decode, encode};
 
 impl KfsFuse {
     pub(super) fn warm(&self, req: &Request, ino: INodeNo, fh: FileHandle, data: &[u8], reply: ReplyIoctl) {

@@ -1,12 +1,12 @@
 //! The runtime and the sessions that a handle shares with its streams.
 
 use super::{Error, ErrorKind, Result};
-use crate::client::ClientConfig;
-use crate::connect::{Access, Login, load_config};
-use crate::remote::session::{Session, SessionError};
-use crate::remote::{Remote, Tree};
-use crate::transfer::flow::{Flow, Rate};
-use crate::transfer::upload::Uploader;
+use kfs_client::ClientConfig;
+use kfs_client::connect::{Access, Login, load_config};
+use kfs_engines::remote::session::{Session, SessionError};
+use kfs_engines::remote::{Remote, Tree};
+use kfs_engines::transfer::flow::{Flow, Rate};
+use kfs_engines::transfer::upload::Uploader;
 use proto::message::{Op, View};
 use proto::{NamespaceId, SessionId};
 use std::collections::BTreeMap;

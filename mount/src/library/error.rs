@@ -1,10 +1,10 @@
 //! The handle's error type, and the kind of each error of the engines.
 
-use crate::remote::RemoteError;
-use crate::remote::session::{Cause, SessionError};
-use crate::text::shown;
-use crate::transfer::download::Overwritten;
-use crate::watch::WatchError;
+use kfs_engines::remote::RemoteError;
+use kfs_engines::remote::session::{Cause, SessionError};
+use kfs_engines::transfer::download::Overwritten;
+use kfs_engines::watch::WatchError;
+use kfs_sys::text::shown;
 use proto::message::Refusal;
 use std::ffi::OsStr;
 use std::fmt::Display;
@@ -199,7 +199,7 @@ fn refusal_kind(refusal: Refusal) -> ErrorKind {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::{AccountError, CallError, ExtensionError};
+    use kfs_client::{AccountError, CallError, ExtensionError};
     use proto::message::AccountRefusal;
 
     fn kind(error: impl Into<SessionError>) -> ErrorKind {

@@ -1,9 +1,9 @@
 //! The handle's descriptions of files, entries and versions.
 
 use crate::fuse::system_time;
-use crate::history::original::qualify;
-use crate::history::versions::NamedVersion;
-use crate::history::when::version_id;
+use kfs_engines::history::original::qualify;
+use kfs_engines::history::versions::NamedVersion;
+use kfs_engines::history::when::version_id;
 use proto::NamespaceId;
 use proto::message::{Attr, Author, FileKind, Mark, MarkId};
 use std::ffi::{OsStr, OsString};

@@ -2,10 +2,10 @@
 
 use super::connection::{Connection, Transfer};
 use super::{Error, ErrorKind, Result};
-use crate::remote::Entry;
-use crate::transfer::flow::Rate;
-use crate::transfer::write_entry;
 use bytes::{Buf, Bytes};
+use kfs_engines::remote::Entry;
+use kfs_engines::transfer::flow::Rate;
+use kfs_engines::transfer::write_entry;
 use proto::message::FileKind;
 use std::fmt;
 use std::io::{self, BufRead, Read, Write};

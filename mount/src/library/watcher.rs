@@ -3,9 +3,9 @@
 use super::Result;
 use super::connection::{Connection, Transfer};
 use crate::fuse::system_time;
-use crate::watch::{Select, Watch, WatchError};
 use anyhow::Context;
 use bytes::Bytes;
+use kfs_engines::watch::{Select, Watch, WatchError};
 use proto::message::{Author, Change, ChangeKind, FeedCursor, FileKind};
 use std::ffi::{OsStr, OsString};
 use std::fmt;

@@ -2,12 +2,12 @@
 
 use super::connection::{Connection, Namespace, Transfer};
 use super::{ErrorKind, Result};
-use crate::remote::place::lookup;
-use crate::remote::session::SessionError;
-use crate::remote::{Tree, means_directory, umask};
-use crate::transfer::upload::{Block, Inherit, Overwrite, Target};
 use anyhow::{Context, bail, ensure};
 use indicatif::ProgressBar;
+use kfs_engines::remote::place::lookup;
+use kfs_engines::remote::session::SessionError;
+use kfs_engines::remote::{Tree, means_directory, umask};
+use kfs_engines::transfer::upload::{Block, Inherit, Overwrite, Target};
 use proto::chunk::CHUNK_BYTES;
 use proto::message::{Attr, FileKind, Refusal};
 use std::ffi::OsStr;

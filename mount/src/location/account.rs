@@ -1,14 +1,14 @@
 //! Logs in for the local account of a mount that root has made, with that account's own saved login.
 
 use super::log_in;
-use crate::connect::{Access, SavedLogin};
-use crate::remote::Tree;
-use crate::sys::control::{self, Connection};
-use crate::sys::mountinfo::MountEntry;
-use crate::sys::options::Source;
-use crate::text::{quoted, shown};
 use anyhow::{Context, Result, bail};
 use futures_util::future::LocalBoxFuture;
+use kfs_client::connect::{Access, SavedLogin};
+use kfs_engines::remote::Tree;
+use kfs_sys::control::{self, Connection};
+use kfs_sys::mountinfo::MountEntry;
+use kfs_sys::options::Source;
+use kfs_sys::text::{quoted, shown};
 
 /// Fails unless the saved login leads to the mount's cluster and user.
 pub fn connect(mount: &MountEntry, flags: &Access) -> Result<LocalBoxFuture<'static, Result<Tree>>> {

@@ -1,11 +1,11 @@
 //! Lets a command, which acts on the server, wait for the sync of the folder that it runs in.
 
 use super::{Origin, from_root};
-use crate::report::Reporter;
-use crate::sync::status::commands;
-use crate::sync::status::lag::Lag;
-use crate::text::shown;
 use anyhow::{Result, ensure};
+use kfs_engines::report::Reporter;
+use kfs_sync::status::commands;
+use kfs_sync::status::lag::Lag;
+use kfs_sys::text::shown;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;

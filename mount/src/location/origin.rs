@@ -1,12 +1,12 @@
 //! Finds the mount or synced folder that holds a local path.
 
 use super::from_root;
-use crate::sync::status::SOCKET_FILE;
-use crate::sync::{Pairing, STATE_DIR};
-use crate::sys::mountinfo::{self, MountEntry};
-use crate::sys::options::Source;
-use crate::text::shown;
 use anyhow::{Context, Result, ensure};
+use kfs_sync::status::SOCKET_FILE;
+use kfs_sync::{Pairing, STATE_DIR};
+use kfs_sys::mountinfo::{self, MountEntry};
+use kfs_sys::options::Source;
+use kfs_sys::text::shown;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 

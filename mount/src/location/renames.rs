@@ -1,11 +1,11 @@
 //! Refuses to change a local path that a rename has separated from the remote path of the same name.
 
 use super::{Origin, from_root};
-use crate::remote::Tree;
-use crate::sync::Counterpart;
-use crate::sys::mountinfo;
-use crate::text::{quoted, shown};
 use anyhow::{Context, Result, ensure};
+use kfs_engines::remote::Tree;
+use kfs_sync::Counterpart;
+use kfs_sys::mountinfo;
+use kfs_sys::text::{quoted, shown};
 use proto::Ino;
 use std::fs;
 use std::os::unix::fs::MetadataExt;

@@ -4,13 +4,13 @@
 //! sees the same file there. A bare name, without a leading `.` or `..`, also passes if the shell sees none.
 
 use super::{Origin, from_root, renames};
-use crate::remote::{RemoteError, Tree};
-use crate::report::Reporter;
-use crate::sys::control::{self, Connection};
-use crate::sys::mountinfo;
-use crate::sys::options::Source;
-use crate::text::{quoted, shown};
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use kfs_engines::remote::{RemoteError, Tree};
+use kfs_engines::report::Reporter;
+use kfs_sys::control::{self, Connection};
+use kfs_sys::mountinfo;
+use kfs_sys::options::Source;
+use kfs_sys::text::{quoted, shown};
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};

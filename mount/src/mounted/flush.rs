@@ -2,11 +2,11 @@
 //!
 //! Unlike fsync, it also waits for the server's replies, because only they show which changes became conflicts.
 
-use crate::fs::Fs;
-use crate::shares::Volumes;
-use crate::sys::mountinfo::MountIdentity;
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::join_all;
+use kfs_fs::Fs;
+use kfs_routing::Volumes;
+use kfs_sys::mountinfo::MountIdentity;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,10 @@
 //! The current values in a mount's Prometheus metrics.
 
 use super::Control;
-use crate::metrics::{collect_client, declare_errors};
-use crate::shares::Volumes;
-use crate::tier::Tier;
+use crate::metrics::declare_errors;
+use kfs_client::metrics::collect_client;
+use kfs_fs::tier::Tier;
+use kfs_routing::Volumes;
 use proto::metrics::{Endpoint, Scrape, Source};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};

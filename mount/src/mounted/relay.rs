@@ -1,8 +1,8 @@
 //! A mount as the host of relayed commands.
 
-use crate::client::Client;
-use crate::remote::relay::Host;
-use crate::shares::Volumes;
+use kfs_client::Client;
+use kfs_engines::remote::relay::Host;
+use kfs_routing::Volumes;
 use proto::message::Attr;
 use proto::{Ino, Name, NamespaceId};
 use std::sync::Arc;

@@ -2,11 +2,11 @@
 
 use super::Emitter;
 use super::names::Place;
-use crate::fs::ROOT;
-use crate::remote::{RemoteError, Tree};
-use crate::watch::split;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use kfs_engines::remote::{RemoteError, Tree};
+use kfs_engines::watch::split;
+use kfs_fs::ROOT;
 use proto::message::{Attr, Change, FileKind, Op, View};
 use proto::{Ino, Name};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,8 +1,8 @@
 //! Splits a page of the feed into the things that can each become an event.
 
-use crate::remote::hide_paths;
-use crate::watch::{Arrival, arrivals, is_hidden};
 use bytes::Bytes;
+use kfs_engines::remote::hide_paths;
+use kfs_engines::watch::{Arrival, arrivals, is_hidden};
 use proto::message::{Change, ChangeKind, FeedCursor, FileKind};
 use std::collections::BTreeSet;
 

@@ -2,9 +2,9 @@
 //!
 //! A name may be outdated. A directory stays while anything below it does, because a watch holds only its own inode.
 
-use crate::fs::{ROOT, Stat};
 use bytes::Bytes;
 use foldhash::HashMap;
+use kfs_fs::{ROOT, Stat};
 use proto::message::FileKind;
 
 /// The oldest hard link is dropped beyond this.

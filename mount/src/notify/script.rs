@@ -6,7 +6,7 @@
 
 use super::helper::{Call, Operation, PROBE_ERRNO, PROBE_NAME, Target};
 use super::names::{KernelNames, Place};
-use crate::fs::Stat;
+use kfs_fs::Stat;
 use proto::message::FileKind;
 use proto::{Ino, NamespaceId, Time};
 use rustix::io::Errno;
@@ -174,8 +174,8 @@ fn first_placeholder() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fs::ROOT;
     use crate::notify::names::tests::{dir, nested};
+    use kfs_fs::ROOT;
 
     #[test]
     fn a_held_name_is_contradicted_only_if_it_is_outdated() {

@@ -3,11 +3,11 @@
 //! The walk is depth-first in listing order, which the mount prefetches. It stays on one filesystem, and follows only
 //! the symlinks that stand for shared folders.
 
-use crate::remote::place::is_link_target;
-use crate::report::{Reporter, Work};
-use crate::sys::warm::STEP_BYTES;
-use crate::text::shown;
 use anyhow::{Context, Result};
+use kfs_engines::remote::place::is_link_target;
+use kfs_engines::report::{Reporter, Work};
+use kfs_sys::text::shown;
+use kfs_sys::warm::STEP_BYTES;
 use rustix::fs::{Access, SeekFrom};
 use rustix::io::Errno;
 use std::collections::HashSet;

@@ -1,8 +1,8 @@
 //! Lists and revokes a user's devices.
 
 use super::{ASK_AGAIN_AFTER, Admin, AdminError};
-use crate::machine::{AccountRecord, AccountResult, Feature};
 use anyhow::{bail, ensure};
+use kfs_machine::{AccountRecord, AccountResult, Feature};
 use proto::Position;
 use proto::message::{
     self, AccountRefusal, AccountRequest, AccountResponse, AdminOutcome, CredentialChange, Device, DeviceAction,

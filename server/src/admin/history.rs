@@ -1,7 +1,7 @@
 //! Shows and changes the limit and the protection of a user's history.
 
 use super::Admin;
-use crate::machine::{AccountRecord, Feature, PolicyChange};
+use kfs_machine::{AccountRecord, Feature, PolicyChange};
 use proto::message::{HistoryUsage, UserName};
 
 impl Admin {

@@ -4,7 +4,7 @@
 //! forgotten users whose files survive. The new epoch ends those users' sessions, so an unused namespace stays unused.
 
 use super::{Admin, AdminError};
-use crate::machine::Feature;
+use kfs_machine::Feature;
 use proto::message::{self, AdminOutcome, Refusal};
 use proto::{Epoch, NamespaceId};
 

@@ -5,7 +5,7 @@
 
 use super::{Admin, AdminError};
 use crate::health::explain;
-use crate::machine::{AccountRecord, Conditions, Feature};
+use kfs_machine::{AccountRecord, Conditions, Feature};
 use proto::ServerId;
 use proto::log::{Log, Topic};
 use proto::message::{self, Activity, AdminOutcome, Progress, ServerInfo, ServerRecord};

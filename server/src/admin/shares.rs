@@ -1,8 +1,8 @@
 //! Lists, transfers and deletes the shares of all users.
 
 use super::{Admin, AdminError};
-use crate::machine::{AccountRecord, Feature, ShareRequest, ShareResponse, ShareResult, ShareSummary, TransferKeys};
 use anyhow::{Context, Result, bail, ensure};
+use kfs_machine::{AccountRecord, Feature, ShareRequest, ShareResponse, ShareResult, ShareSummary, TransferKeys};
 use proto::NamespaceId;
 use proto::keys::{KeyPair, ShareSecret};
 use proto::message::{AccountRefusal, ShareTransfer, TransferProof, UserName};

@@ -1,8 +1,8 @@
 //! Disables and enables users, and lists the shares that a user is a member of.
 
 use super::{Admin, AdminError};
-use crate::machine::{AccountRecord, Feature, Memberships, StatusRequest, StatusResponse, StatusResult};
 use anyhow::{Result, bail};
+use kfs_machine::{AccountRecord, Feature, Memberships, StatusRequest, StatusResponse, StatusResult};
 use proto::NamespaceId;
 use proto::message::{AccountRefusal, UserInfo, UserName};
 use std::collections::BTreeSet;

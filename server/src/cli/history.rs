@@ -1,8 +1,8 @@
 //! `kfs-server user history`.
 
 use super::{Cluster, connected};
-use crate::machine::{HistoryLimit, PolicyChange};
 use anyhow::Context;
+use kfs_machine::{HistoryLimit, PolicyChange};
 use proto::config::parse_size;
 use proto::message::{HistoryPressure, UserName};
 use proto::outln;

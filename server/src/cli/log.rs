@@ -8,12 +8,12 @@
 use super::{Cluster, Setting};
 use crate::data::{DataDir, DataError, Identity};
 use crate::disk::Disk;
-use crate::machine::{Machine, user};
 use crate::snapshot::take::machines;
 use crate::store::PartitionStore;
 use crate::trace::{Line, Said, Trace};
 use anyhow::bail;
 use clap::{Args, Subcommand};
+use kfs_machine::{Machine, user};
 use proto::NamespaceId;
 use proto::frame::Kind;
 use proto::log::kafka::KafkaLog;

@@ -4,11 +4,11 @@
 use super::{Cluster, connected, connected_by, start, topic_guard};
 use crate::admin::servers::{ServerWarning, Status};
 use crate::data::{self, Identity};
-use crate::machine::MACHINE_VERSION;
 use crate::s3::Location;
 use crate::snapshot::take::{Taken, take};
 use crate::{NewLog, ServerConfig};
 use anyhow::bail;
+use kfs_machine::MACHINE_VERSION;
 use proto::log::kafka::KafkaLog;
 use proto::log::kafka::audit::Issue;
 use proto::{ServerId, outln};

@@ -3,8 +3,8 @@
 use super::remove::{confirm, is_interactive};
 use super::{Cluster, Setting, connected};
 use crate::admin::Admin;
-use crate::machine::ShareSummary;
 use anyhow::{Context, Result, bail, ensure};
+use kfs_machine::ShareSummary;
 use proto::keys::KeyPair;
 use proto::message::UserName;
 use proto::print::escape_controls;

@@ -2,8 +2,8 @@
 
 use super::{Cluster, connected};
 use crate::admin::Admin;
-use crate::machine::Memberships;
 use anyhow::{Context, Result};
+use kfs_machine::Memberships;
 use proto::message::UserName;
 use proto::print::escape_controls;
 use proto::{errln, outln};

@@ -1,10 +1,10 @@
 //! Issues tickets: for a home namespace after a login, and for a share on request of a home session.
 
-use crate::limits::limits;
-use crate::machine::effect::Peer;
-use crate::machine::{Caller, Scope};
 use crate::run::UserView;
 use bytes::Bytes;
+use kfs_machine::effect::Peer;
+use kfs_machine::limits::limits;
+use kfs_machine::{Caller, Scope};
 use proto::keys::ClusterKey;
 use proto::message::{AccountRefusal, LoginDone, ShareInfo, ShareLogin, Ticket};
 use proto::seal::{SealError, hash_of};

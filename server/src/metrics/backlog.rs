@@ -1,7 +1,6 @@
 //! Samples how far the server is behind Kafka, how long retention keeps unread records, and whether read ones are trimmed.
 //!
 //! Sampling has its own thread, so that scrapes neither wait for Kafka nor add to its load.
-#![allow(clippy::disallowed_methods)] // Samples are timed here, outside the state machine.
 
 use super::trimming::Trimming;
 use crate::run::{Offsets, Probe};

@@ -30,7 +30,6 @@ impl Trimming {
 }
 
 #[test]
-#[allow(clippy::disallowed_methods)] // Any instant serves as the start.
 fn the_wait_grows_until_a_trim_catches_up() {
     let (mut trimming, start) = (Trimming::default(), Instant::now());
     // At second 3, retention has deleted only a few old records.

@@ -3,8 +3,8 @@
 //! asks [`Buffers::next`], does it, and tells [`Buffers::done`].
 
 use super::{Cut, PackError};
-use crate::limits::limits;
 use bytes::Bytes;
+use kfs_machine::limits::limits;
 use proto::chunk::{BlockHashes, ChunkName};
 use proto::durability::ChunkState;
 use proto::log::Topic;

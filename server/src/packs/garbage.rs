@@ -16,7 +16,7 @@
 
 use super::buffers::Chore;
 use super::{Cut, PackError, Packs};
-use crate::limits::limits;
+use kfs_machine::limits::limits;
 use proto::chunk::ChunkName;
 use proto::log::{REQUEST_PARTITIONS, Topic};
 use proto::{Epoch, LogTime, NamespaceId, Position, SessionId};

@@ -43,7 +43,6 @@ impl Packs {
             return Ok(Some(empty));
         }
         let not_before = *self.shared.no_rewrite_before.lock().expect("nobody panics while holding it");
-        #[allow(clippy::disallowed_methods)] // Each replica has its own disk.
         if not_before.is_some_and(|not_before| Instant::now() < not_before) {
             return Ok(None);
         }

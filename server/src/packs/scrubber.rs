@@ -2,7 +2,6 @@
 //!
 //! The remaining bytes are spread evenly over the remaining time. The start time and the position are saved, so a
 //! restarted server continues the pass, faster by the time that it was down.
-#![allow(clippy::disallowed_methods)] // Each server scrubs on its own schedule, outside the state machine.
 
 use super::index::ScrubPass;
 use super::{PackError, Packs};

@@ -5,8 +5,8 @@
 
 use super::Packs;
 use crate::disk::Space;
-use crate::limits::limits;
 use bytes::Bytes;
+use kfs_machine::limits::limits;
 use proto::message::{Answer, DiskRoom, Outcome, PreflightResponse, Response};
 
 /// A larger response is no `RelocationCost`, and is not worth decoding.

@@ -290,7 +290,6 @@ async fn what_was_read_twice_is_served_without_its_pack() {
 
 /// What is uploaded from then on nobody could read, though another server has it.
 #[tokio::test(flavor = "multi_thread")]
-#[allow(clippy::disallowed_methods)] // It waits for another thread.
 async fn a_disk_that_takes_nothing_while_uploads_wait_is_seen_to_hang() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     // Not the index: who waits for that holds the buffers, so the loop stands still too, and others take over for its silence.

@@ -1,5 +1,4 @@
 //! What has been asked of the disk and has not come. One that hangs gives no error, so somebody has to look.
-#![allow(clippy::disallowed_methods)] // How long a disk takes is no part of the state.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

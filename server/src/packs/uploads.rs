@@ -2,7 +2,6 @@
 //!
 //! The writer does not wait for a full bucket, because deletions need the writer and a checkpoint. It keeps refused
 //! content in the index's tail, and further uploads wait in Kafka once the buffer is full.
-#![allow(clippy::disallowed_methods)] // Retries are timed here, outside the state machine.
 
 use super::{PackError, WRITES_WITHIN};
 use crate::s3::reports_no_space;

@@ -125,7 +125,6 @@ impl Shared {
                 // Nothing is lost by that, and a disk that has no room for it may have some for what is to be kept.
                 Err(error) => {
                     tracing::warn!("{error}; keeping the old pack files until there is disk space to rewrite them");
-                    #[allow(clippy::disallowed_methods)] // Each replica has its own disk.
                     let again = Instant::now() + REWRITE_AGAIN;
                     *self.no_rewrite_before.lock().expect("nobody panics while holding it") = Some(again);
                     Ok(())

@@ -2,7 +2,7 @@
 //! any more, whom to wait for no longer, and which version all can run.
 
 use super::Rules;
-use crate::machine::Registered;
+use kfs_machine::Registered;
 use proto::ServerId;
 use proto::log::{REQUEST_PARTITIONS, Topic};
 use proto::message::Progress;

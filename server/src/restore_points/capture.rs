@@ -4,13 +4,13 @@
 //! quota and revocation that it regards as delivered. The content comes last, so it covers all rows.
 
 use super::format::{Item, PointWriter};
-use crate::machine::{Feature, counted_chunk, is_content_row};
 use crate::packs::{Needed, Packs, Reached};
 use crate::run::partition::Fork;
 use crate::run::{Ask, Asker};
 use crate::s3::block_on;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use kfs_machine::{Feature, counted_chunk, is_content_row};
 use proto::Epoch;
 use proto::log::{Layout, Log, Topic};
 use std::time::{Duration, Instant};

@@ -8,8 +8,8 @@
 //! would take broker and processors from the next fsync.
 
 use crate::health::Health;
-use crate::machine::effect::{Peer, Urgency};
 use bytes::Bytes;
+use kfs_machine::effect::{Peer, Urgency};
 use proto::frame::{GROUP_BYTES, GROUP_FRAMES, Kind, join};
 use proto::keys::ClusterKey;
 use proto::log::{Appended, Log, Topic};

@@ -4,11 +4,10 @@ use super::apply::Apply;
 use super::partition::{Fork, Partition};
 use super::{Control, Progress};
 use crate::error::ServerError;
-use crate::machine;
-use crate::machine::{AccountRecord, StoredUser, Transfer};
 use crate::snapshot::repair::Peers;
 use crate::store::snapshot::StoreReader;
 use bytes::Bytes;
+use kfs_machine::{AccountRecord, StoredUser, Transfer};
 use proto::chunk::ChunkName;
 use proto::login::AsOf;
 use proto::message::UserName;
@@ -120,7 +119,8 @@ impl Apply {
                 let now =
                     AsOf { time: zero.machine.log_time(), epoch: zero.machine.epoch(), applied: zero.next_offset };
                 let (home, store) = (self.user(&user), &mut self.partitions[0].store);
-                let is_disabled = home.as_ref().is_some_and(|home| machine::is_disabled(store, home.user.namespace));
+                let is_disabled =
+                    home.as_ref().is_some_and(|home| kfs_machine::is_disabled(store, home.user.namespace));
                 // An unreadable row looks absent, which would let a disabled user in.
                 store.check()?;
                 let _ = reply.send(LoginView { now, home, is_disabled });
@@ -137,7 +137,7 @@ impl Apply {
                 let Some(partition) = self.partitions.get_mut(partition as usize) else { return Ok(()) };
                 let mut quoted = Vec::with_capacity(chunks.len());
                 for (namespace, name) in &chunks {
-                    let is_quoted = machine::is_referenced(&mut partition.store, *namespace, name);
+                    let is_quoted = kfs_machine::is_referenced(&mut partition.store, *namespace, name);
                     quoted.push(is_quoted && !planted(Bug::SweepQuoted));
                 }
                 // What cannot be read looks as if it were not there.
@@ -185,7 +185,7 @@ impl Apply {
             }
             Ask::Content { partition, name, reply } => {
                 let Some(partition) = self.partitions.get_mut(partition as usize) else { return Ok(()) };
-                let content: Option<Bytes> = machine::content(&mut partition.store, &name);
+                let content: Option<Bytes> = kfs_machine::content(&mut partition.store, &name);
                 let (at, next) = ((name.epoch, name.offset), (partition.machine.epoch(), partition.next_offset));
                 let _ = reply.send((content, at < next && !partition.machine.is_waiting(name.position())));
             }
@@ -195,7 +195,7 @@ impl Apply {
 
     fn user(&mut self, user: &UserName) -> Option<UserView> {
         let zero = &mut self.partitions[0];
-        let user = machine::user(&mut zero.store, user)?;
+        let user = kfs_machine::user(&mut zero.store, user)?;
         let home = self.partitions.get(user.partition as usize)?;
         Some(UserView { log_time: home.machine.log_time(), volatile: home.machine.volatile(), user })
     }

@@ -1,5 +1,4 @@
 //! Writes checkpoints: content first, then the rows that refer to it.
-#![allow(clippy::disallowed_methods)] // How long content may take is measured here.
 
 use super::Control;
 use super::partition::Begun;

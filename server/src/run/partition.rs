@@ -3,12 +3,12 @@
 
 use super::last;
 use crate::error::{ServerError, panic_reason};
-use crate::limits::limits;
-use crate::machine::effect::{Applied, Effect};
-use crate::machine::{Image, Machine};
 use crate::packs::Cut;
 use crate::store::{Checkpoint, Frozen, PartitionStore, StoreError, Written};
 use bytes::Bytes;
+use kfs_machine::effect::{Applied, Effect};
+use kfs_machine::limits::limits;
+use kfs_machine::{Image, Machine};
 use proto::Epoch;
 use proto::log::{Record, Topic};
 use proto::message::DiskRoom;

@@ -3,7 +3,7 @@
 use super::{NewLog, ServerConfig};
 use crate::data::DataDir;
 use crate::error::ServerError;
-use crate::machine::{Feature, dated_epoch};
+use kfs_machine::{Feature, dated_epoch};
 use proto::Epoch;
 use proto::frame::{Frame, Kind};
 use proto::keys::ClusterKey;

@@ -1,6 +1,5 @@
 //! Gives a snapshot of this server, beside everything else that it does: also a quiet
 //! one does, so that the answering one need not.
-#![allow(clippy::disallowed_methods)] // What nobody asks for any more is let go.
 
 use super::pipeline::{self, BATCH_TIME, BatchPull, MAX_PAGES};
 use super::{PARALLEL_READS, head, notice, pull_context, pulled_context};

@@ -103,7 +103,6 @@ impl Batch {
 }
 
 #[cfg(test)]
-#[allow(clippy::disallowed_methods)] // Any instant will do.
 mod tests {
     use super::*;
     use proto::message::Pull;

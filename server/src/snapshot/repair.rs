@@ -1,10 +1,10 @@
 //! Fetches single chunks from other servers. It uses the snapshot requests, which every version serves.
 
 use super::take::{Pulls, SnapshotError, begin};
-use crate::machine::Registered;
 use crate::packs::Packs;
 use crate::run::{Ask, Asker};
 use anyhow::Result;
+use kfs_machine::Registered;
 use proto::chunk::ChunkName;
 use proto::keys::ClusterKey;
 use proto::log::Log;

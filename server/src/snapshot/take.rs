@@ -3,7 +3,6 @@
 //! From the moment that its offsets are known the log is kept for this server: it
 //! registers itself with them, and makes sure that it was heard. Until all is there,
 //! and on disk, the directory is marked and no server starts in it.
-#![allow(clippy::disallowed_methods)] // Waits are bounded here, and ids drawn.
 
 use super::pipeline::{self, Batch, BatchPull};
 use super::{PARTITION, content, head, pull_context, pulled_context};
@@ -11,13 +10,13 @@ use crate::admin::servers::{Role, ServerStatus};
 use crate::admin::{self, Admin, AdminError};
 use crate::data::{self, DataDir, DataError};
 use crate::live::next_frame;
-use crate::machine::{Machine, counted_chunk};
 use crate::packs::{INDEX_FILE, Needed, PackError, Packs, Reached, SpareUploads};
 use crate::routing::snapshot_partitions;
 use crate::run::ServerConfig;
 use crate::run::own::OwnRecords;
 use crate::store::snapshot::StoreWriter;
 use crate::store::{Checkpoint, StoreError};
+use kfs_machine::{Machine, counted_chunk};
 use proto::frame::{Kind, record_hash};
 use proto::keys::ClusterKey;
 use proto::log::{Log, LogError, Start, Tail, Topic};

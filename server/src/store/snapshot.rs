@@ -4,7 +4,7 @@
 use super::overlay::Gaps;
 use super::{CHECKPOINT, Checkpoint, FORMAT, META, PartitionStore, Place, ROWS, StoreError, StoredCheckpoint};
 use crate::disk::Disk;
-use crate::machine::kv::Kv;
+use kfs_machine::kv::Kv;
 use redb::{Database, Durability, ReadOnlyTable, ReadableDatabase};
 use std::path::Path;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! The store at its checkpoints, after crashes and against a plain map.
 
 use super::*;
-use crate::machine::kv::MemoryKv;
+use kfs_machine::kv::MemoryKv;
 use proptest::prelude::*;
 
 const CLUSTER: [u8; 16] = [7; 16];

@@ -1,8 +1,8 @@
 //! A small log in words, and what must never stand there.
 
 use super::*;
-use crate::machine::seal_ticket;
 use bytes::Bytes;
+use kfs_machine::seal_ticket;
 use proto::chunk::{SealedValue, WrappedKey};
 use proto::message::{
     Acked, Delete, FileKind, NewInode, Op, Owner, Piece, Promise, Refusal, ServerRecord, Source, Upload, UserName,

@@ -2,13 +2,13 @@
 
 use super::restore::{PUBLISH_QUESTION, list_published};
 use crate::cli::terminal::ask;
-use crate::history::before_sharing::OriginalFolder;
-use crate::history::original;
-use crate::history::restore::{Source, Target};
-use crate::history::when::version_id;
-use crate::remote::Tree;
-use crate::text::{quoted, shown};
 use anyhow::{Result, ensure};
+use kfs_engines::history::before_sharing::OriginalFolder;
+use kfs_engines::history::original;
+use kfs_engines::history::restore::{Source, Target};
+use kfs_engines::history::when::version_id;
+use kfs_engines::remote::Tree;
+use kfs_sys::text::{quoted, shown};
 use proto::message::FileKind;
 use std::ffi::OsStr;
 use std::io::IsTerminal;

@@ -2,13 +2,13 @@
 
 use crate::cli::list::to_json;
 use crate::cli::terminal::Terminal;
-use crate::connect::Access;
-use crate::history::compare::{self, Change, Pair};
-use crate::history::past;
-use crate::history::when::{self, Moment};
 use crate::location::FolderSync;
-use crate::remote::Tree;
-use crate::text::printable;
+use kfs_client::connect::Access;
+use kfs_engines::history::compare::{self, Change, Pair};
+use kfs_engines::history::past;
+use kfs_engines::history::when::{self, Moment};
+use kfs_engines::remote::Tree;
+use kfs_sys::text::printable;
 use proto::message::{Attr, FileKind};
 use proto::outln;
 use std::ffi::{OsStr, OsString};

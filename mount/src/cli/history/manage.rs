@@ -2,14 +2,14 @@
 
 use crate::cli::connection;
 use crate::cli::terminal::Terminal;
-use crate::connect::Access;
-use crate::history::snapshots;
-use crate::history::when::{self, Moment, describe, local_time, version_id};
 use crate::location::Location;
-use crate::remote::Tree;
-use crate::remote::session::Session;
-use crate::text::{printable, shown};
 use anyhow::ensure;
+use kfs_client::connect::Access;
+use kfs_engines::history::snapshots;
+use kfs_engines::history::when::{self, Moment, describe, local_time, version_id};
+use kfs_engines::remote::Tree;
+use kfs_engines::remote::session::Session;
+use kfs_sys::text::{printable, shown};
 use proto::message::{FileKind, Op, Role, SessionOp, ShareInfo, Snapshot};
 use proto::outln;
 use serde_json::json;

@@ -2,11 +2,11 @@
 
 use crate::cli::author;
 use crate::cli::list::{LsArgs, long_line, to_json};
-use crate::history::versions::{NamedVersion, list, not_in_history};
-use crate::history::when::{local_time, version_id};
-use crate::history::{before_sharing, original};
-use crate::remote::Tree;
-use crate::text::printable;
+use kfs_engines::history::versions::{NamedVersion, list, not_in_history};
+use kfs_engines::history::when::{local_time, version_id};
+use kfs_engines::history::{before_sharing, original};
+use kfs_engines::remote::Tree;
+use kfs_sys::text::printable;
 use proto::message::{MarkId, Version, VersionAuthors};
 use proto::outln;
 use std::ffi::OsStr;

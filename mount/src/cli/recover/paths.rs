@@ -1,8 +1,8 @@
 //! Asks the server for the paths that conflicts lack, such as those saved by a version-1 mount.
 
 use super::Change;
-use crate::client::{CallError, Client};
 use bytes::Bytes;
+use kfs_client::{CallError, Client};
 use proto::message::{Attr, Listed, Listing, Op, Outcome, Upload, View};
 use proto::{Ino, Name};
 use std::collections::btree_map::{BTreeMap, Entry};

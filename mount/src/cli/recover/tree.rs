@@ -3,8 +3,8 @@
 //! Everything is made under a name that nothing had, and only in directories that were made here: so nothing is written over,
 //! and no symbolic link leads out. A [`Name`] cannot, either.
 
-use crate::client::Links;
 use anyhow::Context;
+use kfs_client::Links;
 use proto::message::{Delete, Op, RenameHow, Upload};
 use proto::{Ino, Name};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,7 @@
 //! What was set aside of a file's content, version by version: each time that it was emptied another one begins.
 
 use super::Change;
-use crate::client::ContentKeys;
+use kfs_client::ContentKeys;
 use proto::Ino;
 use proto::message::{AttrChange, FileKind, NewInode, Op, Upload, WriteAt};
 use rustix::fs::{FallocateFlags, fallocate};

@@ -1,5 +1,4 @@
 //! Tries the Kafka operations that a server needs. A managed service can lack one although the ACLs allow it.
-#![allow(clippy::disallowed_methods)] // The wait for a record is bounded here.
 
 use anyhow::Context;
 use proto::log::kafka::{KafkaLog, KafkaSettings};

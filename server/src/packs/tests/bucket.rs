@@ -1,5 +1,4 @@
 //! Packs in a bucket: outages, quotas, late uploads and outdated copies of the index.
-#![allow(clippy::disallowed_methods)] // The test waits for retries.
 
 use super::garbage::{filled, free};
 use super::*;

@@ -135,7 +135,6 @@ async fn an_index_that_cannot_be_written_stops_the_packs() {
 
 /// A server could not end otherwise before it has waited in vain.
 #[tokio::test(flavor = "multi_thread")]
-#[allow(clippy::disallowed_methods)] // Or a failure would be a test without an end.
 async fn who_waits_for_content_hears_that_nothing_can_be_written() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let full = Full::default();

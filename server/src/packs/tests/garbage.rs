@@ -1,10 +1,9 @@
 //! What is freed goes, in its time and not before, whatever crashes in between; what
 //! is left is written anew, read again, and healed.
-#![allow(clippy::disallowed_methods)] // Moments are given to what is tested.
 
 use super::*;
 use crate::disk::full::Short;
-use crate::limits::limits;
+use kfs_machine::limits::limits;
 use proto::LogTime;
 use tokio::time::Instant;
 

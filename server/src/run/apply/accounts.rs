@@ -10,11 +10,11 @@ use super::Apply;
 use super::history::log_pressure;
 use crate::error::ServerError;
 use crate::login::share_login;
-use crate::machine::effect::{Effect, Peer};
-use crate::machine::{self, AccountRecord, AccountResult, Caller, Feature, Notice, ShareRow, StoredUser};
 use crate::run::UserView;
 use crate::run::partition::Partition;
 use bytes::Bytes;
+use kfs_machine::effect::{Effect, Peer};
+use kfs_machine::{AccountRecord, AccountResult, Caller, Feature, Notice, ShareRow, StoredUser};
 use proto::login::Registration;
 use proto::message::{
     AccountRefusal, AccountRequest, AccountResponse, Answer, Outcome, Response, Role, ShareInfo, UserName,
@@ -186,7 +186,7 @@ impl Apply {
 
     /// A page has one partition's actions, which always fit a record.
     fn device_actions(&mut self, home: NamespaceId, device: &str, page: u32) -> AccountResponse {
-        let read = |at: &mut Partition| (at.number, machine::actions_of_device(&mut at.store, home, device));
+        let read = |at: &mut Partition| (at.number, kfs_machine::actions_of_device(&mut at.store, home, device));
         let mut pages = self.partitions.iter_mut().skip(page as usize).map(read).filter(|(_, found)| !found.is_empty());
         let (_, actions) = pages.next().unwrap_or_default();
         AccountResponse::DeviceActions { actions, next: pages.next().map(|(number, _)| number) }
@@ -216,7 +216,7 @@ impl Apply {
     }
 
     fn stored_user(&mut self, name: &UserName) -> Result<StoredUser, AccountRefusal> {
-        machine::user(&mut self.partitions[0].store, name).ok_or(AccountRefusal::NoSuchUser)
+        kfs_machine::user(&mut self.partitions[0].store, name).ok_or(AccountRefusal::NoSuchUser)
     }
 
     fn partition_of(&mut self, namespace: NamespaceId) -> &mut Partition {

@@ -4,11 +4,11 @@
 //! chunk is on disk before the log can drop the record that carried it.
 
 use crate::error::ServerError;
-use crate::machine::effect::Effect;
-use crate::machine::is_referenced;
 use crate::packs::Packs;
 use crate::run::partition::Partition;
 use bytes::Bytes;
+use kfs_machine::effect::Effect;
+use kfs_machine::is_referenced;
 use proto::NamespaceId;
 use proto::chunk::ChunkName;
 use proto::durability::{ChunkState, Query, Report};

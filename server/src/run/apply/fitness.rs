@@ -4,8 +4,8 @@
 
 use super::Apply;
 use crate::error::ServerError;
-use crate::machine::{Condition, Conditions, Problem};
 use crate::replica::lag::Lag;
+use kfs_machine::{Condition, Conditions, Problem};
 use proto::ServerId;
 use proto::message::{DiskRoom, Progress};
 use tokio::time::Instant;

@@ -2,10 +2,10 @@
 //!
 //! A state machine sees only its partition, so the active server finds the user with the most history.
 
-use crate::machine::{AccountRecord, Feature};
 use crate::metrics::{EARLY_EXPIRY, expiry_label};
 use crate::run::own::OwnRecords;
 use crate::run::partition::Partition;
+use kfs_machine::{AccountRecord, Feature};
 use proto::NamespaceId;
 use proto::message::{DiskRoom, ExpiryReason, HistoryPressure};
 use std::collections::BTreeMap;

@@ -1,8 +1,8 @@
 //! Keeps the quota, history policy and usage of a user current in each partition where the user owns a share.
 
-use crate::machine::{AccountRecord, Mirror, OwnerState, ShareRecord, mirrored_homes};
 use crate::run::own::OwnRecords;
 use crate::run::partition::Partition;
+use kfs_machine::{AccountRecord, Mirror, OwnerState, ShareRecord, mirrored_homes};
 use proto::NamespaceId;
 use proto::message::Each;
 use std::collections::BTreeSet;

@@ -3,7 +3,6 @@
 
 use super::{Apply, Opening};
 use crate::error::ServerError;
-use crate::machine;
 use crate::run::partition::Partition;
 use proto::Epoch;
 use proto::log::Topic;
@@ -115,7 +114,7 @@ impl Apply {
         let at = &mut self.partitions[partition as usize];
         let epoch = at.machine.epoch();
         // Before it is open, what opens it may have been lost, and will be sent again.
-        if reason == machine::OF_NO_INCARNATION && at.opened {
+        if reason == kfs_machine::OF_NO_INCARNATION && at.opened {
             return Err(ServerError::Superseded { server: self.opening.server });
         }
         if at.tick_under_way == Some(number) {

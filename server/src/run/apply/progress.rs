@@ -1,8 +1,8 @@
 //! Tells monitoring how far the apply loop has come.
 
 use super::Apply;
-use crate::machine::Condition;
 use crate::run::{Ask, Control};
+use kfs_machine::Condition;
 use proto::log::Topic;
 use proto::message::DiskRoom;
 use std::collections::BTreeMap;

@@ -1,8 +1,8 @@
 //! Delivers partition 0's pending revocations to every partition, and reports when their sessions have ended.
 
-use crate::machine::{AccountRecord, Feature};
 use crate::run::own::OwnRecords;
 use crate::run::partition::Partition;
+use kfs_machine::{AccountRecord, Feature};
 use proto::Position;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -4,7 +4,7 @@
 use super::*;
 use crate::disk::full::{Full, Short};
 use crate::keeper::{Keeper, Logged};
-use crate::limits::{Limits, limits, set_limits};
+use kfs_machine::limits::{Limits, limits, set_limits};
 use proto::Position;
 use proto::chunk::WrappedKey;
 use proto::log::LogError;

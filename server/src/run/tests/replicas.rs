@@ -7,11 +7,11 @@ mod impaired;
 
 use super::*;
 use crate::admin::servers::{Agreement, Role, ServerStatus};
-use crate::machine::MACHINE_VERSION;
 use crate::packs::TAIL_BYTES;
 use crate::replica::Rules;
 use crate::run::own::OwnRecords;
 use crate::snapshot::take::{SnapshotError, Taken, take};
+use kfs_machine::MACHINE_VERSION;
 use proto::ServerId;
 use proto::chunk::CHUNK_BYTES;
 use proto::log::Appended;

@@ -1,7 +1,7 @@
 //! Describes account requests and records, without their keys.
 
 use super::{Words, list};
-use crate::machine::{AccountRecord, ShareRecord, ShareRequest, StatusRequest};
+use kfs_machine::{AccountRecord, ShareRecord, ShareRequest, StatusRequest};
 use proto::message::{AccountRequest, CredentialChange, ShareTransfer};
 
 impl Words {

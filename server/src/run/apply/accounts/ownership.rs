@@ -1,12 +1,12 @@
 //! Responds to transfers, to administrators' requests about shares, and to owners of shares in other partitions.
 
 use super::{Apply, PAGE_ENTRIES, needs_checkpoint};
-use crate::machine::{
+use crate::run::apply::mirrors::Owner;
+use crate::run::partition::Partition;
+use kfs_machine::{
     self, AccountRecord, AccountResult, Caller, ShareRecord, ShareRequest, ShareResponse, ShareResult, ShareRow,
     TransferKeys,
 };
-use crate::run::apply::mirrors::Owner;
-use crate::run::partition::Partition;
 use proto::keys::PublicKey;
 use proto::message::{AccountRefusal, AccountRequest, AccountResponse, ShareTransfer, UserKey, UserName};
 use proto::{Name, NamespaceId};
@@ -49,7 +49,7 @@ impl Apply {
         let recipient = Owner::read(&mut self.partitions, &self.own, to.home).mirror_for(number);
         let Partition { machine, store, .. } = self.partition_of(share.namespace);
         machine.check_transfer(store, by, transfer, &recipient)?;
-        if by.is_some() && machine::is_disabled(&mut self.partitions[0].store, to.home) {
+        if by.is_some() && kfs_machine::is_disabled(&mut self.partitions[0].store, to.home) {
             return Err(AccountRefusal::AdministratorRequired);
         }
         if self.is_owner_removed(&share) && !share.is_kept() {
@@ -115,7 +115,7 @@ impl Apply {
         Ok(TransferKeys {
             share: share.seen_by(&share.owner, share.owner_home).ok_or(AccountRefusal::NoSuchShare)?,
             creator_home,
-            creator_keys: machine::home_keys(&mut self.partitions[0].store, creator, creator_home),
+            creator_keys: kfs_machine::home_keys(&mut self.partitions[0].store, creator, creator_home),
             owner: self.user_key(&share.owner).ok().filter(|owner| owner.home == share.owner_home),
             to: self.user_key(to)?,
         })

@@ -1,8 +1,8 @@
 //! Responds to an administrator's requests about disabled users and memberships.
 
 use super::{Apply, PAGE_ENTRIES, needs_checkpoint};
-use crate::machine::{self, Memberships, ShareRow, StatusRequest, StatusResponse, StatusResult, StoredUser};
 use crate::run::partition::Partition;
+use kfs_machine::{Memberships, ShareRow, StatusRequest, StatusResponse, StatusResult, StoredUser};
 use proto::NamespaceId;
 use proto::message::{AccountRefusal, Role};
 use tokio::time::Instant;
@@ -12,14 +12,14 @@ impl Apply {
         match request {
             StatusRequest::Set { user, is_disabled, .. } => {
                 let (user, zero) = (self.stored_user(&user)?, &mut self.partitions[0]);
-                if machine::is_disabled(&mut zero.store, user.namespace) != is_disabled {
+                if kfs_machine::is_disabled(&mut zero.store, user.namespace) != is_disabled {
                     return Err(AccountRefusal::Conflict);
                 }
                 let is_pending = needs_checkpoint(zero, user.seen, now) || zero.machine.is_revoking(&user.name);
                 Ok(if is_pending { StatusResponse::Pending } else { StatusResponse::Done })
             }
             StatusRequest::Disabled { mut among } => {
-                among.retain(|home| machine::is_disabled(&mut self.partitions[0].store, *home));
+                among.retain(|home| kfs_machine::is_disabled(&mut self.partitions[0].store, *home));
                 Ok(StatusResponse::Disabled(among))
             }
             StatusRequest::Memberships { user } => {
@@ -42,8 +42,8 @@ impl Apply {
                 found.unlisted += 1;
                 continue;
             }
-            let is_gone =
-                self.is_owner_removed(&share) || machine::is_disabled(&mut self.partitions[0].store, share.owner_home);
+            let is_gone = self.is_owner_removed(&share)
+                || kfs_machine::is_disabled(&mut self.partitions[0].store, share.owner_home);
             found.listed.push((String::from_utf8_lossy(&share.path()).into_owned(), (!is_gone).then_some(share.owner)));
         }
         found.listed.sort();

@@ -1,0 +1,226 @@
+//! Receives replies and notifications from `replies`, and chunks from `bulk`.
+//!
+//! The consumer's thread handles each record itself, because a wake-up would add a tenth to a reply's latency.
+//! Sessions share partitions, so the records of others are skipped by their header, before any cryptography. A record
+//! that names this session and fails authentication is counted and skipped.
+
+mod backlog;
+mod bulk;
+mod rebalance;
+mod routes;
+
+use crate::auth::Link;
+use crate::context::{ClientContext, lock};
+use crate::session::{Incoming, Session};
+use crate::transfer::Downloader;
+use crate::types::ConnectError;
+use futures_util::future::try_join;
+use proto::frame::{Frame, Kind, frames};
+use proto::log::connection::Backoff;
+use proto::log::{LogError, Record, Sink, Start, Tail, Topic};
+use proto::message::{Answer, PushBody, Refusal, Response, ShareInfo};
+use proto::seal::{Context, Direction, Opened, open};
+use proto::{PushNo, RequestNo, inline, task};
+use routes::{Route, Routes};
+use std::ops::ControlFlow;
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+/// The delay before a failed consumer restarts.
+const READ_AGAIN: Duration = Duration::from_millis(250);
+const READ_AGAIN_MAX: Duration = Duration::from_secs(8);
+
+type ReaderTask = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+pub struct Inbox {
+    context: Arc<ClientContext>,
+    session: Arc<Session>,
+    downloader: Arc<Downloader>,
+    routes: Routes,
+    readers: Mutex<Vec<JoinHandle<()>>>,
+}
+
+impl Inbox {
+    pub fn new(context: Arc<ClientContext>, session: Arc<Session>, downloader: Arc<Downloader>) -> Inbox {
+        Inbox { context, session, downloader, routes: Routes::default(), readers: Mutex::default() }
+    }
+
+    /// Prepares the readers of a new session. A share reads through its `home`.
+    pub async fn subscribe(
+        self: &Arc<Self>,
+        link: &Arc<Link>,
+        home: Option<&Arc<Inbox>>,
+    ) -> Result<Vec<ReaderTask>, ConnectError> {
+        if let Some(home) = home {
+            return Ok(vec![Box::pin(Route::add(home, self, link).receive())]);
+        }
+        // Each of the three partitions may have another leader.
+        self.context.config.log.prepare_append(Topic::Requests, Some(link.partition));
+        let reply_tail = tail(self, Topic::Replies, link.replies_partition);
+        let (reply_tail, bulk) = try_join(reply_tail, tail(self, Topic::Bulk, link.bulk_partition)).await?;
+        let replies = replies(Arc::clone(self), Arc::clone(link), reply_tail);
+        Ok(vec![Box::pin(replies), Box::pin(bulk::receive(Arc::clone(self), Arc::clone(link), bulk))])
+    }
+
+    /// Aborts the running readers and starts these.
+    pub fn replace_readers(&self, new: Vec<ReaderTask>) {
+        let mut readers = lock(&self.readers);
+        readers.drain(..).for_each(|reader| reader.abort());
+        readers.extend(new.into_iter().map(task::spawn));
+    }
+
+    /// Tells the shares which session's partitions this inbox reads.
+    pub fn set_reading(&self, link: Option<&Link>) {
+        self.routes.set_reading(link);
+    }
+
+    fn reply(&self, link: &Link, record: Record) {
+        let (partition, appended_ms) = (record.partition, record.append_time_ms);
+        let Ok(frames) = frames(record.value) else { return };
+        if frames[0].header().sender != link.session.0 {
+            return;
+        }
+        let awaited: Vec<Option<[u8; 32]>> = self.session.inspect(|core| {
+            let number = |frame: &Frame| RequestNo(frame.header().number);
+            frames.iter().map(|frame| core.awaited(link.session, number(frame))).collect()
+        });
+        let told =
+            frames.iter().zip(awaited).filter_map(|(frame, hash)| self.opened_reply(link, partition, frame, hash));
+        let told: Vec<Incoming> = told.collect();
+        let steady_nanos = self.context.config.clock.steady_nanos();
+        for outcome in told.iter().filter_map(Incoming::outcome) {
+            self.context.time.see(outcome, appended_ms, steady_nanos);
+        }
+        self.session.receive(link.session, told);
+    }
+
+    /// Decrypts a notification or an awaited reply.
+    fn opened_reply(&self, link: &Link, partition: u32, frame: &Frame, awaited: Option<[u8; 32]>) -> Option<Incoming> {
+        let context = |answers| Context { direction: Direction::ToClient, topic: Topic::Replies, partition, answers };
+        let header = frame.header();
+        let (announcement, no_request) = ShareInfo::ANNOUNCEMENT;
+        match header.kind {
+            Kind::Answer if header.number == announcement.0 => {
+                open::<Answer>(&link.key, frame, &context(Some(no_request))).ok()?;
+                self.context.notify_share_change();
+                None
+            }
+            Kind::Answer => {
+                let hash = awaited?;
+                let context = context(Some(hash));
+                let answer = match open::<Answer>(&link.key, frame, &context) {
+                    Ok(Opened { body, .. }) => body,
+                    Err(error) => self.notice_of_end(link, frame, &context).or_else(|| {
+                        self.context.quarantined(&error);
+                        None
+                    })?,
+                };
+                let payload = Response::decrypt_payload(&link.key, &answer, frame.payload());
+                let payload = payload.inspect_err(|error| self.context.quarantined(error)).ok()?;
+                self.context.counters.answers.fetch_add(1, Ordering::Relaxed);
+                Some(Incoming::Answer { number: RequestNo(header.number), hash, answer, payload })
+            }
+            Kind::Push => match open::<PushBody>(&link.key, frame, &context(None)) {
+                Ok(Opened { body, .. }) => {
+                    self.context.counters.pushes.fetch_add(1, Ordering::Relaxed);
+                    Some(Incoming::Push(PushNo(header.number), body))
+                }
+                Err(error) => {
+                    self.context.quarantined(&error);
+                    None
+                }
+            },
+            _ => None,
+        }
+    }
+
+    /// A server without the session's key reports its end under the chunk key, which authenticates no other reply.
+    fn notice_of_end(&self, link: &Link, frame: &Frame, context: &Context) -> Option<Answer> {
+        let answer = open::<Answer>(&link.chunk_key, frame, context).ok()?.body;
+        matches!(answer.result, Err(Refusal::SessionEnded)).then_some(answer)
+    }
+}
+
+/// Reads a partition from its end on.
+async fn tail(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Result<Tail, ConnectError> {
+    let log = Arc::clone(&inbox.context.config.log);
+    task::offload(move || log.read_from(&[(topic, partition, Start::End)]))
+        .await
+        .map_err(|error| ConnectError::Protocol { reason: error.to_string() })?
+        .map_err(ConnectError::Log)
+}
+
+/// Retries [`tail`]. Push numbers reveal missed notifications, and unacknowledged requests are resent.
+async fn tail_again(inbox: &Arc<Inbox>, topic: Topic, partition: u32) -> Tail {
+    let mut backoff = Backoff::new(READ_AGAIN, READ_AGAIN_MAX, inbox.context.jitter_seed());
+    loop {
+        tokio::time::sleep(backoff.next_delay()).await;
+        match tail(inbox, topic, partition).await {
+            Ok(tail) => return tail,
+            Err(ConnectError::Log(error)) => inbox.context.log_error(&error),
+            Err(_) => {}
+        }
+    }
+}
+
+/// Receives one session's replies and notifications until aborted. After a gap it resumes at the partition's end.
+async fn replies(inbox: Arc<Inbox>, link: Arc<Link>, mut tail: Tail) {
+    loop {
+        let (lost, told) = oneshot::channel();
+        let sink = Consumer { inbox: Arc::clone(&inbox), link: Arc::clone(&link), routed: Vec::new(), lost };
+        match tail.hand_to("kfs-replies", sink) {
+            Ok(_reading) => {
+                // Told by being dropped too: then the reader has ended by itself.
+                let _ = told.await;
+            }
+            Err(error) => inbox.context.log_error(&error),
+        }
+        tail = tail_again(&inbox, Topic::Replies, link.replies_partition).await;
+        // The gap may have held an announcement.
+        inbox.context.notify_share_change();
+    }
+}
+
+struct Consumer {
+    inbox: Arc<Inbox>,
+    link: Arc<Link>,
+    /// The clients of shares that got a record since the last rest.
+    routed: Vec<Arc<Inbox>>,
+    /// Dropped when the reading ends.
+    #[expect(dead_code, reason = "being dropped is what tells")]
+    lost: oneshot::Sender<()>,
+}
+
+impl Sink for Consumer {
+    fn take(&mut self, item: Result<Record, LogError>) -> ControlFlow<()> {
+        match item {
+            // The woken callers run on this thread.
+            Ok(record) => match self.inbox.routes.find(&record) {
+                Some((share, link)) => {
+                    inline::run_woken(|| share.reply(&link, record));
+                    self.routed.push(share);
+                }
+                None => inline::run_woken(|| self.inbox.reply(&self.link, record)),
+            },
+            Err(error) => {
+                self.inbox.context.log_error(&error);
+                if matches!(error, LogError::OutOfRange { .. }) {
+                    return ControlFlow::Break(());
+                }
+            }
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn rest(&mut self) -> ControlFlow<()> {
+        // Confirmations are sent after each batch of records.
+        self.inbox.session.flush();
+        self.routed.dedup_by(|a, b| Arc::ptr_eq(a, b));
+        self.routed.drain(..).for_each(|share| share.session.flush());
+        ControlFlow::Continue(())
+    }
+}

@@ -1,0 +1,82 @@
+//! Lets the sessions of shares use their home client's Kafka consumers.
+//!
+//! A share's ticket names the partitions that the home session reads. If a later home session reads others, the
+//! share's session starts its own consumers.
+
+use super::{Inbox, bulk, replies, tail_again};
+use crate::auth::Link;
+use crate::context::lock;
+use proto::SessionId;
+use proto::frame::{HEADER_BYTES, Header};
+use proto::log::{Record, Topic};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
+use tokio::sync::watch;
+
+type Destination = (Weak<Inbox>, Arc<Link>);
+
+/// A home client's table of share sessions.
+#[derive(Default)]
+pub(super) struct Routes {
+    sessions: Mutex<BTreeMap<SessionId, Destination>>,
+    /// The partitions of `replies` and `bulk` that the home client reads.
+    partitions: watch::Sender<Option<(u32, u32)>>,
+}
+
+impl Routes {
+    pub fn set_reading(&self, link: Option<&Link>) {
+        self.partitions.send_replace(link.map(partitions));
+    }
+
+    /// The share session that a record is for.
+    pub fn find(&self, record: &Record) -> Option<(Arc<Inbox>, Arc<Link>)> {
+        let header = Header::decode(record.value.first_chunk::<HEADER_BYTES>()?).ok()?;
+        let (inbox, link) = lock(&self.sessions).get(&SessionId(header.sender))?.clone();
+        Some((inbox.upgrade()?, link))
+    }
+}
+
+/// An entry of [`Routes`], removed on drop.
+pub(super) struct Route {
+    home: Arc<Inbox>,
+    share: Arc<Inbox>,
+    link: Arc<Link>,
+}
+
+impl Route {
+    pub fn add(home: &Arc<Inbox>, share: &Arc<Inbox>, link: &Arc<Link>) -> Route {
+        lock(&home.routes.sessions).insert(link.session, (Arc::downgrade(share), Arc::clone(link)));
+        Route { home: Arc::clone(home), share: Arc::clone(share), link: Arc::clone(link) }
+    }
+
+    /// Keeps the session's records coming until it is aborted.
+    pub async fn receive(self) {
+        let (inbox, link) = (Arc::clone(&self.share), Arc::clone(&self.link));
+        let mut reading = self.home.routes.partitions.subscribe();
+        let mut demands = self.home.downloader.watch_demand();
+        while *reading.borrow_and_update() == Some(partitions(&link)) {
+            inbox.downloader.set_demand(Arc::clone(&demands.borrow_and_update()));
+            tokio::select! {
+                biased;
+                _ = reading.changed() => {}
+                _ = demands.changed() => {}
+            }
+        }
+        // Downloads wait for the share's own consumer.
+        inbox.downloader.set_demand(Arc::default());
+        drop(self);
+        let reply_tail = tail_again(&inbox, Topic::Replies, link.replies_partition).await;
+        let bulk = tail_again(&inbox, Topic::Bulk, link.bulk_partition).await;
+        tokio::join!(replies(Arc::clone(&inbox), Arc::clone(&link), reply_tail), bulk::receive(inbox, link, bulk));
+    }
+}
+
+impl Drop for Route {
+    fn drop(&mut self) {
+        lock(&self.home.routes.sessions).remove(&self.link.session);
+    }
+}
+
+fn partitions(link: &Link) -> (u32, u32) {
+    (link.replies_partition, link.bulk_partition)
+}

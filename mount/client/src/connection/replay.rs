@@ -1,0 +1,168 @@
+//! Replays the journals of earlier clients, and uploads chunks again that the log may have lost.
+
+use super::failed_calls::{Effect, FailedCalls};
+use crate::context::ClientContext;
+use crate::core::attempts::Fate;
+use crate::core::{Core, content};
+use crate::journal::{Adopted, AdoptedEntry, Journal, Turn};
+use crate::retention::{EARLIER_WRITE_LOST, LOCK_LOST, PROVISIONAL, Retention};
+use crate::session::{Session, note_withdrawn};
+use crate::transfer::Uploader;
+use crate::types::{CallError, ConnectError};
+use proto::message::{Answer, Ended, FeedRequest, Op};
+use proto::planted::{Bug, planted};
+use proto::task;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio::task::JoinHandle;
+
+/// A request fails if its session is replaced meanwhile.
+const REPORT_ATTEMPTS: usize = 8;
+
+#[derive(Clone)]
+pub struct Replayer {
+    pub context: Arc<ClientContext>,
+    pub session: Arc<Session>,
+    pub retention: Arc<Retention>,
+    pub uploader: Arc<Uploader>,
+    pub failed_calls: Arc<FailedCalls>,
+}
+
+impl Replayer {
+    /// Replays the unapplied changes in order. The returned task ends with the last reply.
+    ///
+    /// # Errors
+    /// A chunk cannot be uploaded. The client must not start, because a later replay would undo its changes.
+    pub async fn adopt(
+        &self,
+        adopted: Adopted,
+        ended: Vec<Ended>,
+        turn: &mut Option<Turn>,
+    ) -> Result<JoinHandle<()>, ConnectError> {
+        let Some(journal) = self.retention.journal() else { return Ok(task::spawn(async {})) };
+        let mut sent = Vec::new();
+        // Decided before the first wait, while `ended` describes the server's state.
+        let unapplied: Vec<AdoptedEntry> =
+            adopted.entries.into_iter().filter_map(|entry| self.settle_adopted(journal, entry, &ended)).collect();
+        let open_files = journal.open_files.clone();
+        // A server that has forgotten the killed mount would count each replayed write as a finished file.
+        let tracking = open_files.has_adopted().then(|| self.session.report(FeedRequest::start_reports()));
+        for mut entry in unapplied {
+            entry.op = self.with_content(&entry.op).await.map_err(|error| ConnectError::Left { error })?;
+            let done_in = entry.done_in(&ended);
+            sent.push(self.session.submit_journaled(entry, done_in));
+        }
+        self.session.finish_adoption();
+        if !sent.is_empty() {
+            tracing::info!("replayed {} requests from an earlier mount's journal", sent.len());
+        }
+        let (session, turn) = (Arc::clone(&self.session), turn.take());
+        let finishing = async move {
+            for submitted in tracking.into_iter().chain(sent) {
+                // The session saves a rejected change as a conflict.
+                let _ = submitted.await;
+            }
+            session.forget(ended);
+            // Only now, because a write that waits on the server could be overtaken.
+            for report in open_files.reports(session.writers.files()) {
+                report_abandoned(&session, &report).await;
+            }
+            open_files.forget_abandoned();
+            drop(turn);
+        };
+        Ok(task::spawn(finishing))
+    }
+
+    /// Uploads the chunks of an ended epoch or session again, whenever the core asks.
+    pub async fn upload_stale_chunks(self) {
+        loop {
+            let mut names = BTreeMap::new();
+            for name in self.session.stale_chunks().await {
+                let again = match self.retention.take_content(&name) {
+                    Some(content) => self.uploader.upload_again(content, name.hash).await.ok(),
+                    None => None,
+                };
+                names.insert(name, again);
+            }
+            self.session.rename_chunks(&names);
+        }
+    }
+
+    /// Retains an adopted change or saves it as a conflict. Returns it if it is to be sent instead.
+    fn settle_adopted(&self, journal: &Journal, entry: AdoptedEntry, ended: &[Ended]) -> Option<AdoptedEntry> {
+        let fate = Fate::of(entry.attempts().iter().filter(|_| !planted(Bug::JournalResendsAll)), ended);
+        if entry.only_in == Some(PROVISIONAL) && !entry.is_refused {
+            self.settle_provisional(journal, entry, fate, ended);
+            return None;
+        }
+        let is_new_epoch =
+            entry.seen.map(|seen| seen.epoch) != self.session.inspect(Core::known).seen.map(|seen| seen.epoch);
+        let why = match fate {
+            _ if entry.is_refused => "the server rejected the change".to_owned(),
+            Fate::Executed(answer) => match answer.and_then(Answer::refusal) {
+                Some(refusal) => refusal.to_string(),
+                None => {
+                    self.session.retain_adopted(journal, entry);
+                    return None;
+                }
+            },
+            // The lock that it was written under went with its session.
+            Fate::NotExecuted if entry.only_in.is_some() => LOCK_LOST.to_owned(),
+            Fate::NotExecuted if entry.follows_unjournaled && is_new_epoch => EARLIER_WRITE_LOST.to_owned(),
+            Fate::NotExecuted => return Some(entry),
+        };
+        self.retention.queue_conflict(journal, entry.journaled, &entry.op, why);
+        None
+    }
+
+    /// The earlier mount ended before the reply to this change, so its caller got an error and it is not sent.
+    fn settle_provisional(&self, journal: &Journal, entry: AdoptedEntry, fate: Fate<'_>, ended: &[Ended]) {
+        let is_known = |session| ended.iter().any(|ended| ended.session == session && ended.known);
+        // After a power cut, the journal may lack the notes that the change was sent and acknowledged.
+        let has_notes = entry.may_lack_notes_of.is_none();
+        let effect = match fate {
+            Fate::Executed(Some(answer)) if answer.refusal().is_some() => Effect::Withdrawn,
+            Fate::Executed(Some(_)) if has_notes => Effect::Applied,
+            Fate::NotExecuted if has_notes && entry.attempts().sessions().all(is_known) => Effect::Withdrawn,
+            _ => Effect::Unknown,
+        };
+        self.failed_calls.add(self.context.identity.namespace, journal.describe(entry.journaled, &entry.op), effect);
+        if matches!(fate, Fate::Executed(_)) && effect != Effect::Withdrawn {
+            // Later changes may depend on it.
+            journal.acknowledged(entry.journaled, None);
+            self.session.retain_adopted(journal, entry);
+        } else {
+            note_withdrawn(entry.time, &entry.op);
+            journal.done(entry.journaled);
+        }
+    }
+
+    /// Uploads the request's journaled chunks again, because they may never have reached the log.
+    async fn with_content(&self, op: &Op) -> Result<Op, CallError> {
+        let mut names = BTreeMap::new();
+        for name in content::quotes(op) {
+            if let Some(content) = self.retention.take_content(&name) {
+                let uploaded = || self.context.counters.uploaded.load(Ordering::Relaxed);
+                let again = self.uploader.upload_again(content, name.hash);
+                // Mounting times out even with `hard`.
+                let patience = self.context.patience().bounded(self.context.config.timeout);
+                let again = patience.wait_for_content(again, uploaded).await??;
+                names.insert(name, Some(again));
+            }
+        }
+        let mut op = op.clone();
+        content::rename(&mut op, &names);
+        Ok(op)
+    }
+}
+
+async fn report_abandoned(session: &Session, report: &FeedRequest) {
+    for _ in 0..REPORT_ATTEMPTS {
+        match session.report(report.clone()).await {
+            Err(error) if error.refusal().is_none() => {}
+            // Older servers refuse it, and record no closes either.
+            _ => return,
+        }
+    }
+}

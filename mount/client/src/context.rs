@@ -1,0 +1,144 @@
+//! What the components of one client share: settings, keys, counters, time and the current session's link.
+
+mod faults;
+mod request_times;
+mod time;
+
+pub use faults::without_numbers;
+pub use request_times::RequestTimes;
+
+use super::auth::{Identity, Link};
+use super::types::{ClientConfig, Counters, Patience, Terms};
+use faults::FaultLog;
+use proto::Time;
+use proto::clock::monotonic_ms;
+use proto::log::LogError;
+use proto::seal::SealError;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use time::ServerTime;
+use tokio::sync::watch;
+
+pub struct ClientContext {
+    pub config: ClientConfig,
+    pub identity: Identity,
+    pub counters: Counts,
+    pub time: ServerTime,
+    pub faults: FaultLog,
+    /// Set with the mount option `notify`.
+    pub request_times: OnceLock<Arc<RequestTimes>>,
+    link: watch::Sender<Option<Arc<Link>>>,
+    login_refused: Arc<watch::Sender<bool>>,
+    share_changes: watch::Sender<()>,
+}
+
+impl ClientContext {
+    pub fn new(config: ClientConfig, identity: Identity, server_ahead_ms: i64) -> ClientContext {
+        let time = ServerTime::new(server_ahead_ms);
+        let (counters, faults, request_times, link, login_refused, share_changes) = Default::default();
+        ClientContext { config, identity, counters, time, faults, request_times, link, login_refused, share_changes }
+    }
+
+    /// The link of the session that opened last.
+    pub fn link(&self) -> Option<Arc<Link>> {
+        self.link.borrow().clone()
+    }
+
+    pub fn watch_link(&self) -> watch::Receiver<Option<Arc<Link>>> {
+        self.link.subscribe()
+    }
+
+    pub fn set_link(&self, link: Option<Arc<Link>>) {
+        self.link.send_replace(link);
+    }
+
+    /// Differs between clients. It draws no random number, which would change a simulation's later draws.
+    pub fn jitter_seed(&self) -> u64 {
+        let session = self.link().map_or(0, |link| u128::from_le_bytes(link.session.0));
+        (session ^ (session >> 64)) as u64
+    }
+
+    pub fn is_login_refused(&self) -> bool {
+        *self.login_refused.borrow()
+    }
+
+    pub fn set_login_refused(&self, is_refused: bool) {
+        self.login_refused.send_replace(is_refused);
+    }
+
+    pub fn share_changes(&self) -> watch::Receiver<()> {
+        self.share_changes.subscribe()
+    }
+
+    pub fn notify_share_change(&self) {
+        self.share_changes.send_replace(());
+    }
+
+    pub fn patience(&self) -> Patience {
+        let patience = if self.config.hard { Patience::for_ever() } else { Patience::within(self.config.timeout) };
+        patience.unless(Arc::clone(&self.login_refused))
+    }
+
+    /// The server's time, as far as that is known: this machine's clock may be wrong, and be set meanwhile.
+    pub fn now(&self) -> Time {
+        self.time.at(self.config.clock.steady_nanos())
+    }
+
+    /// The terms of a request that is made now and valid in any session.
+    pub fn terms(&self) -> Terms {
+        Terms { time: self.now(), only_in: None, local: None, known: None }
+    }
+
+    pub fn log_error(&self, error: &LogError) {
+        self.faults.tell(monotonic_ms(), error.to_string());
+    }
+
+    pub fn quarantined(&self, error: &SealError) {
+        self.counters.quarantined.fetch_add(1, Ordering::Relaxed);
+        tracing::warn!("skipped an invalid record for this session: {error}");
+    }
+}
+
+#[derive(Default)]
+pub struct Counts {
+    pub requests: AtomicU64,
+    pub waits: AtomicU64,
+    pub reads: AtomicU64,
+    pub sent: AtomicU64,
+    pub resent: AtomicU64,
+    pub answers: AtomicU64,
+    pub pushes: AtomicU64,
+    pub quarantined: AtomicU64,
+    pub sessions: AtomicU64,
+    /// The highest order of those that have got to the log.
+    pub appended: AtomicU64,
+    /// The highest order of the locally acknowledged changes and the requests for pages that the server has answered.
+    pub applied: AtomicU64,
+    pub uploaded: AtomicU64,
+    pub downloaded: AtomicU64,
+    pub lost_changes: AtomicU64,
+}
+
+impl Counts {
+    pub fn snapshot(&self) -> Counters {
+        let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
+        Counters {
+            requests: load(&self.requests),
+            waits: load(&self.waits),
+            reads: load(&self.reads),
+            records_sent: load(&self.sent),
+            records_resent: load(&self.resent),
+            answers: load(&self.answers),
+            pushes: load(&self.pushes),
+            quarantined: load(&self.quarantined),
+            sessions: load(&self.sessions),
+            chunks_uploaded: load(&self.uploaded),
+            chunks_downloaded: load(&self.downloaded),
+        }
+    }
+}
+
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // Each step leaves the state consistent, so a panic elsewhere need not end the mount.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

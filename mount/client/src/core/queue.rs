@@ -1,0 +1,274 @@
+//! Owns the requests that wait to be sent, and gives each its order.
+//!
+//! * Changes leave in the order of their submission, and replayed changes in their original order.
+//! * A view overtakes the queued changes unless one of them concerns it, because they may wait long on a slow link. The
+//!   view then gets a lower order, which tells the caches to apply those changes over its reply.
+//! * Completed, journaled changes are held back briefly to share a request, but not once a caller or another session
+//!   waits for something behind them.
+//! * So are repeated local locks and unlocks of one file. SQLite makes nine per transaction, and with a record for each,
+//!   its next fsync would wait for two more round trips.
+
+mod batch;
+mod views;
+
+#[cfg(test)]
+pub(super) use batch::BACKLOG_REQUESTS;
+pub(crate) use batch::BATCH_IDLE_MS;
+
+use super::alarm::Alarm;
+use super::content::rename;
+use super::entry::{is_upkeep, is_view};
+use super::incomplete::{IncompleteFiles, NO_SESSION};
+use super::{Action, Entry, Waiter, is_written};
+use crate::types::MAX_WAITING;
+use proto::chunk::ChunkName;
+use proto::message::{LockOp, Op, SessionOp};
+use proto::planted::{Bug, planted};
+use proto::{Ino, SessionId};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// The limit for buffered writes, whose programs were told of success. The write buffer bounds their size.
+const MAX_WRITTEN_WAITING: usize = 2 * MAX_WAITING;
+/// Up to this size the queue delays a new request only negligibly.
+const SHORT_REQUESTS: usize = 64;
+const SHORT_BYTES: usize = 128 << 10;
+
+pub(super) struct Queue<W> {
+    waiting: VecDeque<Entry<W>>,
+    /// The order of the last request submitted.
+    entered: u64,
+    /// The order of the last request that the server waits for.
+    owed: u64,
+    /// Requests up to this order are not held back for a batch.
+    hurried: u64,
+    /// The highest order sent.
+    sent: u64,
+    /// The highest order among replayed changes.
+    last_replay: u64,
+    /// Until when the queue is held back because the server has a backlog.
+    backlog_due_ms: Option<u64>,
+    /// The file of the last lock or unlock.
+    last_locked: Option<Ino>,
+}
+
+impl<W: Waiter> Queue<W> {
+    pub fn new() -> Queue<W> {
+        Queue {
+            waiting: VecDeque::new(),
+            entered: 0,
+            owed: 0,
+            hurried: 0,
+            sent: 0,
+            last_replay: 0,
+            backlog_due_ms: None,
+            last_locked: None,
+        }
+    }
+
+    pub fn next_order(&mut self) -> u64 {
+        self.entered += 1;
+        self.entered
+    }
+
+    /// Returns whether `op` fits. A full queue first drops the views whose callers have gone.
+    pub fn make_room(&mut self, op: &Op) -> bool {
+        let most = if is_written(op) { MAX_WRITTEN_WAITING } else { MAX_WAITING };
+        if self.waiting.len() >= most {
+            self.waiting.retain(|entry| !entry.is_moot());
+        }
+        self.waiting.len() < most
+    }
+
+    pub fn push(&mut self, mut entry: Entry<W>) {
+        match self.place_ahead(&entry.op) {
+            Some(place) => {
+                entry.order = self.order_ahead();
+                self.waiting.insert(place, entry);
+            }
+            None => {
+                if self.note_lock(&entry.op) || !batch::may_hold(&entry) {
+                    self.hurried = entry.order;
+                }
+                self.waiting.push_back(entry);
+            }
+        }
+    }
+
+    /// Appends a request that the server waits for, and returns its order.
+    pub fn push_owed(&mut self, now_ms: u64, op: SessionOp) -> u64 {
+        self.owed = self.next_order();
+        self.waiting.push_back(Entry { order: self.owed, ..Entry::own(Op::Session(op), now_ms) });
+        self.owed
+    }
+
+    /// Returns a request to the front, with its order unchanged.
+    pub fn put_back(&mut self, entry: Entry<W>) {
+        self.waiting.push_front(entry);
+    }
+
+    /// Puts a request first that the server has declined to execute in `session`.
+    pub fn retry(&mut self, entry: Entry<W>, session: Option<SessionId>, out: &mut Vec<Action<W>>) {
+        let order = self.order_ahead();
+        out.push(Action::NotSent(entry.all().filter_map(|entry| entry.journaled).collect()));
+        for mut entry in entry.apart().rev() {
+            if let Some(session) = session {
+                entry.attempts.withdraw(session);
+            }
+            self.waiting.push_front(Entry { order, asked_again: true, ..entry });
+        }
+    }
+
+    pub fn pop(&mut self) -> Option<Entry<W>> {
+        self.waiting.pop_front()
+    }
+
+    /// Moves the changes that may share the request of `entry` into it.
+    pub fn fill_batch(&mut self, entry: &mut Entry<W>) {
+        batch::join(entry, &mut self.waiting);
+    }
+
+    pub fn note_sent(&mut self, order: u64) {
+        self.sent = self.sent.max(order);
+    }
+
+    /// Stops holding back the queued changes for a batch.
+    pub fn hurry(&mut self) {
+        self.hurried = self.entered;
+    }
+
+    /// Whether the first change waits for more to join it.
+    pub fn holds_for_batch(&mut self, now_ms: u64, alarm: &mut Alarm) -> bool {
+        let Some(due_ms) = self.batch_due_ms() else { return false };
+        if now_ms < due_ms {
+            alarm.wake_at(due_ms);
+        } else {
+            self.hurry();
+        }
+        now_ms < due_ms
+    }
+
+    /// Whether the queue waits for more requests to share a record. `backlog` has the send times of the requests that the
+    /// server has not reached, oldest first.
+    pub fn holds_for_backlog(&mut self, now_ms: u64, backlog: impl Iterator<Item = u64>, alarm: &mut Alarm) -> bool {
+        // Completed changes have their own delay, and other sessions wait for owed requests.
+        let first = self.front().filter(|first| !first.answered && first.order > self.owed);
+        let due_ms = first.and_then(|first| batch::backlog_due_ms(first, backlog));
+        self.backlog_due_ms = due_ms.filter(|due_ms| now_ms < *due_ms);
+        self.backlog_due_ms.inspect(|due_ms| alarm.wake_at(*due_ms)).is_some()
+    }
+
+    pub fn deadline_ms(&self) -> u64 {
+        self.batch_due_ms().unwrap_or(u64::MAX).min(self.backlog_due_ms.unwrap_or(u64::MAX))
+    }
+
+    /// Gives chunks that were uploaded again their new names.
+    pub fn rename_chunks(&mut self, names: &BTreeMap<ChunkName, Option<ChunkName>>) {
+        for entry in &mut self.waiting {
+            entry.uncopied.extend(rename(&mut entry.op, names));
+        }
+    }
+
+    /// Removes the requests for which `select` gives a value, and returns them with it.
+    pub fn extract<T>(&mut self, select: impl Fn(&Entry<W>) -> Option<T>) -> Vec<(Entry<W>, T)> {
+        let mut extracted = Vec::new();
+        for entry in self.take() {
+            match select(&entry) {
+                Some(value) => extracted.push((entry, value)),
+                None => self.waiting.push_back(entry),
+            }
+        }
+        extracted
+    }
+
+    pub fn take(&mut self) -> VecDeque<Entry<W>> {
+        std::mem::take(&mut self.waiting)
+    }
+
+    /// Queues acknowledged changes that the log has lost.
+    pub fn replay(&mut self, mut lost: Vec<Entry<W>>, out: &mut Vec<Action<W>>) {
+        if let Some(last) = lost.iter().map(|entry| entry.order).max() {
+            out.push(Action::Replaying { changes: lost.len() });
+            self.last_replay = self.last_replay.max(last);
+            lost.extend(self.waiting.drain(..));
+            lost.sort_by_key(|entry| entry.order);
+            self.waiting = lost.into();
+        }
+    }
+
+    /// Carries the requests over to a new session. The server must not be told to forget the `needed` sessions.
+    pub fn begin_session(&mut self, needed: &BTreeSet<SessionId>, incomplete: &IncompleteFiles) {
+        for entry in &mut self.waiting {
+            if let Op::Session(SessionOp::Forget { ended }) = &mut entry.op {
+                ended.retain(|session| !needed.contains(session));
+            } else if incomplete.rejects(&entry.op) {
+                entry.only_in = Some(NO_SESSION);
+            }
+            // The delegations under which changes were completed have ended with their session.
+            (entry.local, entry.of_earlier) = (false, true);
+        }
+        self.waiting.retain(|entry| !is_upkeep(&entry.op));
+        (self.owed, self.last_locked) = (0, None);
+    }
+
+    pub fn entered(&self) -> u64 {
+        self.entered
+    }
+
+    pub fn front(&self) -> Option<&Entry<W>> {
+        self.waiting.front()
+    }
+
+    pub fn entries(&self) -> impl ExactSizeIterator<Item = &Entry<W>> {
+        self.waiting.iter()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    pub fn is_short(&self) -> bool {
+        self.is_within(SHORT_REQUESTS, SHORT_BYTES)
+    }
+
+    /// Whether the server waits for the first request or for one behind it.
+    pub fn is_owed(&self) -> bool {
+        self.front().is_some_and(|entry| entry.order <= self.owed)
+    }
+
+    pub fn is_replaying(&self) -> bool {
+        self.waiting.iter().take_while(|entry| entry.order <= self.last_replay).any(|entry| entry.is_replay)
+    }
+
+    fn is_within(&self, requests: usize, bytes: usize) -> bool {
+        self.waiting.len() <= requests && self.entries().map(|entry| entry.payload.len()).sum::<usize>() <= bytes
+    }
+
+    /// Returns whether `op` is a lock request that must leave at once. The server must know a file's first lock to keep it
+    /// through an outage, and locks complete locally only while the queue is short.
+    fn note_lock(&mut self, op: &Op) -> bool {
+        let Op::Lock(LockOp::Lock { ino, .. } | LockOp::Unlock { ino, .. }) = op else { return false };
+        self.last_locked.replace(*ino) != Some(*ino) || !self.is_within(SHORT_REQUESTS / 2, SHORT_BYTES / 2)
+    }
+
+    fn batch_due_ms(&self) -> Option<u64> {
+        let first = self.front().filter(|first| first.order > self.hurried.max(self.owed))?;
+        batch::due_ms(first, self.waiting.back()?)
+    }
+
+    /// The order of a request that follows all sent ones and precedes all queued changes.
+    fn order_ahead(&self) -> u64 {
+        let first = self.waiting.iter().find(|entry| !is_view(entry)).map_or(u64::MAX, |entry| entry.order);
+        self.sent.min(first.saturating_sub(1))
+    }
+
+    /// The index for a view that overtakes changes, behind other such views.
+    fn place_ahead(&self, op: &Op) -> Option<usize> {
+        let Op::View(view) = op else { return None };
+        let place = self.waiting.iter().position(|entry| !is_view(entry))?;
+        // The caches cannot apply a replayed change over a reply that lacks it.
+        let inos = views::looked_at(view).filter(|_| !self.is_replaying())?;
+        let is_concerned = |entry: &Entry<W>| inos.iter().any(|ino| views::concerns(&entry.op, *ino));
+        let is_free = !self.waiting.iter().any(is_concerned) || planted(Bug::ViewOvertakesAll);
+        is_free.then_some(place)
+    }
+}

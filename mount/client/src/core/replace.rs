@@ -1,0 +1,174 @@
+//! Sessions beginning and ending: what was under way in one that may have ended is
+//! decided by the answer to its successor's open, and by nothing else.
+
+use super::entry::is_upkeep;
+use super::lifecycle::Phase;
+use super::window::RESEND_FIRST_MS;
+use super::{Action, Core, Entry, Journaled, Seal, SessionLimits, Waiter};
+use crate::leases::Invalidation;
+use crate::types::CallError;
+use bytes::Bytes;
+use proto::message::{Answer, Ended, Op, Open, Outcome};
+use proto::planted::{Bug, planted};
+use proto::seal::SealError;
+use proto::{Position, PushNo, RequestNo, SessionId};
+use std::collections::BTreeMap;
+
+impl<W: Waiter> Core<W> {
+    /// A login has succeeded: opens its session, naming those it replaces.
+    pub(crate) fn open(
+        &mut self,
+        now_ms: u64,
+        session: SessionId,
+        seal: Box<dyn Seal>,
+        limits: SessionLimits,
+        out: &mut Vec<Action<W>>,
+    ) -> Result<(), SealError> {
+        if matches!(self.lifecycle.phase(), Phase::Closed) {
+            return Ok(());
+        }
+        self.leave_session(now_ms, out);
+        // Any session in which a change was sent may have executed it.
+        let sessions = self.retained.entries().chain(self.unanswered()).flat_map(|entry| entry.attempts.sessions());
+        let body =
+            Open { predecessors: self.lifecycle.sessions_to_name(sessions), delegable: self.grants.is_delegable() };
+        out.push(self.lifecycle.open(now_ms, session, seal, &body, limits.quote_ms)?);
+        self.window.set_limits(limits);
+        self.liveness.expect_reply(now_ms);
+        self.alarm.wake_at(now_ms + RESEND_FIRST_MS);
+        Ok(())
+    }
+
+    /// Ends everything: what was entered and not answered is handed back as closed.
+    pub(crate) fn close(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        self.release_all_held(now_ms, out);
+        self.lifecycle.close();
+        self.retained.take();
+        self.grants.drop_leases();
+        let flight = self.window.take_unanswered().into_values();
+        let parked = self.parked.take().into_values();
+        for entry in flight.chain(parked).flat_map(Entry::apart).chain(self.queue.take()) {
+            out.push(Action::Done { entry, result: Err(CallError::Closed) });
+        }
+    }
+
+    /// The session has ended, or is to be replaced.
+    pub(super) fn ended(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        if matches!(self.lifecycle.phase(), Phase::Closed | Phase::Login) {
+            return;
+        }
+        self.liveness.expect_reply(now_ms);
+        self.leave_session(now_ms, out);
+        self.lifecycle.await_login();
+        out.push(Action::WantSession);
+    }
+
+    /// The open was answered. What was under way in the session before it is
+    /// completed from its results or entered again, in order.
+    pub(super) fn opened(&mut self, now_ms: u64, answer: Answer, out: &mut Vec<Action<W>>) {
+        let Ok(Outcome::Opened { root: _, ended, now: _, limited }) = answer.result else {
+            // Refused (the ticket has run out, the user was removed meanwhile): the next login will tell.
+            return self.ended(now_ms, out);
+        };
+        self.grants.note_position(answer.at);
+        self.settle_unfinished(now_ms, answer.at, &ended, out);
+        self.recover(now_ms, answer.at, &ended, out);
+        self.queue.begin_session(&self.retained.sessions(), &self.incomplete);
+        self.parked.begin_session();
+        self.grants.begin_session(&self.queue);
+        self.notifications.begin_session(now_ms, self.queue.entered());
+        self.close_reports.begin_session(now_ms, &mut self.queue);
+        self.window.begin_session();
+        self.trips = None;
+        self.renewals.begin_session(now_ms, &mut self.alarm);
+        self.liveness.expect_nothing();
+        self.lifecycle.opened(answer.at);
+        out.push(Action::Opened { ended, limited });
+        self.begin_reclaim(now_ms, out);
+        self.pump(now_ms, out);
+    }
+
+    /// Completes, fails or requeues each request that the previous session left in flight or parked.
+    fn settle_unfinished(&mut self, now_ms: u64, opened_at: Position, ended: &[Ended], out: &mut Vec<Action<W>>) {
+        let fate = self.window.session().and_then(|id| ended.iter().find(|ended| ended.session == id));
+        let mut results: BTreeMap<RequestNo, Answer> =
+            fate.map(|fate| fate.results.iter().cloned().collect()).unwrap_or_default();
+        if planted(Bug::ResendWithoutAsking) {
+            results.clear();
+        }
+        let last =
+            fate.filter(|fate| fate.known && !planted(Bug::ResendWithoutAsking)).map_or(RequestNo(0), |fate| fate.last);
+        let mut again = Vec::new();
+        let mut unfinished = self.window.take_unanswered();
+        unfinished.extend(self.parked.take());
+        for (number, entry) in unfinished {
+            match results.remove(&number) {
+                _ if is_upkeep(&entry.op) || entry.is_reclaim() => {}
+                // The reclaim decides which locks the new session holds.
+                _ if matches!(entry.op, Op::Lock(_)) => {
+                    out.push(Action::Done { entry, result: Err(CallError::SessionLost) });
+                }
+                Some(answer) if answer.is_void() => match self.locks.is_lost(&entry, self.session()) {
+                    false => again.push(entry),
+                    true => out.push(Action::Done { entry, result: Err(CallError::SessionLost) }),
+                },
+                // Its grants are of a session that is over.
+                Some(answer) if number <= last => {
+                    let answer = Answer::bare(answer.at, answer.pushed, answer.result);
+                    self.finish(now_ms, Entry { local: false, ..entry }, answer, Bytes::new(), out);
+                }
+                // It was applied, and how it went was left out; whoever asked has been answered long ago, or went with an earlier
+                // mount.
+                _ if number <= last && (entry.answered || entry.journaled.is_some_and(Journaled::is_adopted)) => {
+                    let done = Answer::bare(opened_at, PushNo(0), Ok(Outcome::Done));
+                    self.finish(now_ms, Entry { local: false, ..entry }, done, Bytes::new(), out);
+                }
+                _ if number <= last && entry.op.outlives_session() => {
+                    let lost = |entry| Action::Done { entry, result: Err(CallError::SessionLost) };
+                    out.extend(entry.apart().map(lost));
+                }
+                // The server has forgotten the session, and with it whether the change was executed.
+                _ if entry.is_withdrawn && !fate.is_some_and(|fate| fate.known) => {
+                    out.push(Action::Done { entry, result: Err(CallError::SessionLost) });
+                }
+                _ if self.locks.is_lost(&entry, self.session()) => {
+                    out.push(Action::Done { entry, result: Err(CallError::SessionLost) });
+                }
+                _ => again.push(entry),
+            }
+        }
+        for entry in again.into_iter().flat_map(Entry::apart).rev() {
+            self.queue.put_back(entry);
+        }
+    }
+
+    /// The first step of a new session.
+    fn begin_reclaim(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        let superseded = self.queue.extract(|entry| self.locks.supersedes(entry).then_some(CallError::SessionLost));
+        out.extend(superseded.into_iter().map(|(entry, error)| Action::Done { entry, result: Err(error) }));
+        self.reclaim_next(now_ms, out);
+    }
+
+    pub(super) fn reclaim_next(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        if let Some(entry) = self.locks.next_reclaim(now_ms) {
+            self.number(now_ms, entry, out);
+        }
+    }
+
+    /// From here on nothing is sent or taken under the session that there was.
+    fn leave_session(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        self.release_all_held(now_ms, out);
+        if self.lifecycle.leave() {
+            self.locks.session_ended();
+            self.grants.drop_leases();
+            out.push(Action::Invalidate(Invalidation::All));
+        }
+    }
+
+    /// Goes on with all that was held: the answers that are missing are not waited for.
+    fn release_all_held(&mut self, now_ms: u64, out: &mut Vec<Action<W>>) {
+        for (entry, answer, payload) in self.window.take_held() {
+            self.finish(now_ms, entry, answer, payload, out);
+        }
+    }
+}

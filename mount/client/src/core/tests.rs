@@ -1,0 +1,503 @@
+//! The core against the real machine over a log that loses, repeats, delays and
+//! reorders, in both directions: every change is applied once and in order, and
+//! what a promise lets a client believe is never older than what others were told.
+//! One seed, one run.
+
+mod line;
+mod sessions;
+
+use super::liveness::OFFLINE_MS;
+use super::window::RESEND_FIRST_MS;
+use super::*;
+use crate::leases::{Grant, Promises};
+use crate::types::MAX_WAITING;
+use kfs_machine::Machine;
+use kfs_machine::effect::Effect;
+use kfs_machine::kv::MemoryKv;
+use proto::chunk::{ChunkName, SealedValue, WrappedKey};
+use proto::frame::Kind;
+use proto::keys::ClusterKey;
+use proto::log::Topic;
+use proto::message::{Answer, Outcome, Refusal, SessionOp};
+use proto::message::{AttrChange, FileKind, NewInode, Owner, Promise, ServerBody, ServerRecord, Ticket, UserName};
+use proto::message::{Piece, Source, Upload, View, WriteAt, XattrHow};
+use proto::message::{Push, PushBody};
+use proto::seal::{Context, Direction, Head, Key, seal};
+use proto::{Epoch, IncarnationId, Ino, LogTime, Name, NamespaceId, ServerId};
+use proto::{Position, PushNo, Time};
+use std::collections::BTreeMap;
+
+const NAMESPACE: NamespaceId = NamespaceId(3);
+const PARTITION: u32 = 3;
+const EPOCH: Epoch = Epoch(1);
+const TICK_MS: u64 = 500;
+const LIMITS: SessionLimits = SessionLimits { window: 16, window_bytes: None, quote_ms: 24 * 3_600_000 };
+
+/// What can go wrong, in percent of the records, and delays in milliseconds.
+#[derive(Clone, Copy)]
+struct Trouble {
+    lost: u64,
+    repeated: u64,
+    delay_ms: u64,
+    /// Per client and second, in percent: it stands still for up to 90 s.
+    pause: u64,
+}
+
+struct Random(u64);
+
+impl Random {
+    fn below(&mut self, bound: u64) -> u64 {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        self.0 % bound.max(1)
+    }
+
+    fn percent(&mut self, chance: u64) -> bool {
+        self.below(100) < chance
+    }
+}
+
+/// What is under way, by the time of its arrival.
+enum Event {
+    ToLog {
+        record: Bytes,
+    },
+    Appended {
+        client: usize,
+        session: SessionId,
+        number: RequestNo,
+        stored: bool,
+    },
+    Answer {
+        client: usize,
+        session: SessionId,
+        number: RequestNo,
+        request: [u8; 32],
+        answer: Box<Answer>,
+        payload: Bytes,
+    },
+    Push {
+        client: usize,
+        session: SessionId,
+        number: PushNo,
+        body: PushBody,
+    },
+    Login {
+        client: usize,
+    },
+}
+
+struct TestSeal {
+    key: Key,
+    session: SessionId,
+    ticket: Vec<u8>,
+}
+
+impl TestSeal {
+    fn seal<T: serde::Serialize>(&self, kind: Kind, number: u64, body: &T, payload: &[u8]) -> Result<Bytes, SealError> {
+        let head = Head { kind, namespace: NAMESPACE, epoch: EPOCH, sender: self.session.0, number };
+        Ok(seal(&self.key, &head, &context(Direction::ToServer), body, payload)?.record)
+    }
+}
+
+impl Seal for TestSeal {
+    fn epoch(&self) -> Epoch {
+        EPOCH
+    }
+    fn open(&mut self, body: &Open) -> Result<Bytes, SealError> {
+        self.seal(Kind::Open, 0, body, &self.ticket)
+    }
+    fn envelope(&mut self, number: RequestNo, body: &Envelope, payload: &[u8]) -> Result<Bytes, SealError> {
+        self.seal(Kind::Request, number.0, body, payload)
+    }
+    fn request(&mut self, number: RequestNo, body: &Request, payload: &[u8]) -> Result<Bytes, SealError> {
+        self.seal(Kind::Request, number.0, body, payload)
+    }
+}
+
+fn context(direction: Direction) -> Context {
+    Context { direction, topic: Topic::Requests, partition: PARTITION, answers: None }
+}
+
+struct Token(u64);
+
+/// Whoever waited by this has given up.
+const GONE: u64 = u64::MAX;
+
+impl Waiter for Token {
+    fn is_gone(&self) -> bool {
+        self.0 == GONE
+    }
+
+    fn parked(&mut self, _: SessionId, _: RequestNo) {}
+}
+
+struct TestClient {
+    core: Core<Token>,
+    promises: Arc<Promises>,
+    results: BTreeMap<u64, Result<Reply, CallError>>,
+    next_token: u64,
+    login_pending: bool,
+    paused_until: u64,
+}
+
+struct Sim {
+    random: Random,
+    trouble: Trouble,
+    now_ms: u64,
+    events: BTreeMap<(u64, u64), Event>,
+    next_event: u64,
+    machine: Machine,
+    kv: MemoryKv,
+    offset: u64,
+    secrets: Arc<ClusterKey>,
+    incarnation: IncarnationId,
+    server_number: u64,
+    ticked_ms: u64,
+    clients: Vec<TestClient>,
+    sessions: u64,
+}
+
+impl Sim {
+    fn new(seed: u64, clients: usize, trouble: Trouble) -> Sim {
+        let secrets = Arc::new(ClusterKey::generate());
+        let client = |_| {
+            let promises = Arc::new(Promises::default());
+            TestClient {
+                core: Core::new(Arc::clone(&promises), Vec::new(), false),
+                promises,
+                results: BTreeMap::new(),
+                next_token: 0,
+                login_pending: false,
+                paused_until: 0,
+            }
+        };
+        let mut sim = Sim {
+            random: Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1),
+            trouble,
+            now_ms: 1_000,
+            events: BTreeMap::new(),
+            next_event: 0,
+            machine: Machine::new(PARTITION, Arc::clone(&secrets)),
+            kv: MemoryKv::default(),
+            offset: 0,
+            secrets,
+            incarnation: IncarnationId([7; 16]),
+            server_number: 0,
+            ticked_ms: 0,
+            clients: (0..clients).map(client).collect(),
+            sessions: 0,
+        };
+        let epoch = ServerRecord::Epoch {
+            server: ServerId([1; 16]),
+            supports: 1,
+            append_time: false,
+            volatile: false,
+            from: None,
+            uploads_lost: false,
+        };
+        sim.server_record(epoch);
+        for client in 0..clients {
+            sim.at(sim.now_ms, Event::Login { client });
+            sim.clients[client].login_pending = true;
+        }
+        sim
+    }
+
+    fn at(&mut self, ms: u64, event: Event) {
+        self.next_event += 1;
+        self.events.insert((ms, self.next_event), event);
+    }
+
+    fn delay(&mut self) -> u64 {
+        // Mostly short, sometimes long: that is what overtakes.
+        let long = self.random.percent(5);
+        1 + self.random.below(if long { self.trouble.delay_ms } else { 1 + self.trouble.delay_ms / 20 })
+    }
+
+    fn server_record(&mut self, record: ServerRecord) {
+        let number = self.server_number;
+        self.server_number += 1;
+        let head =
+            Head { kind: Kind::Server, namespace: NamespaceId(0), epoch: EPOCH, sender: self.incarnation.0, number };
+        let key = self.secrets.server_key(EPOCH);
+        let record = seal(&key, &head, &context(Direction::ServerToLog), &ServerBody { record }, &[]).expect("seals");
+        self.apply(record.record);
+    }
+
+    fn apply(&mut self, record: Bytes) {
+        let offset = self.offset;
+        self.offset += 1;
+        let applied = self.machine.apply(&mut self.kv, offset, self.now_ms as i64, &record).expect("understood");
+        for effect in applied.effects {
+            match effect {
+                Effect::Answer { to, number, request, answer, payload, .. } => {
+                    self.toward(to.session, |client, session| Event::Answer {
+                        client,
+                        session,
+                        number,
+                        request,
+                        answer: Box::new(answer.clone()),
+                        payload: payload.clone(),
+                    });
+                }
+                Effect::SessionEnded { session, number, request, at, .. } => {
+                    let result = Err(Refusal::SessionEnded);
+                    let answer = Answer::bare(at, PushNo(0), result);
+                    self.toward(session, |client, session| Event::Answer {
+                        client,
+                        session,
+                        number,
+                        request,
+                        answer: Box::new(answer.clone()),
+                        payload: Bytes::new(),
+                    });
+                }
+                Effect::Push { to, number, body } => {
+                    self.toward(to.session, |client, session| Event::Push {
+                        client,
+                        session,
+                        number,
+                        body: body.clone(),
+                    });
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn toward(&mut self, session: SessionId, event: impl Fn(usize, SessionId) -> Event) {
+        let client = usize::from(session.0[0]);
+        let copies = self.copies();
+        for _ in 0..copies {
+            let ms = self.now_ms + self.delay();
+            self.at(ms, event(client, session));
+        }
+    }
+
+    fn copies(&mut self) -> usize {
+        if self.random.percent(self.trouble.lost) {
+            0
+        } else {
+            1 + usize::from(self.random.percent(self.trouble.repeated))
+        }
+    }
+
+    fn act(&mut self, client: usize, step: impl FnOnce(&mut Core<Token>, u64, &mut Vec<Action<Token>>)) {
+        let mut actions = Vec::new();
+        step(&mut self.clients[client].core, self.now_ms, &mut actions);
+        for action in actions {
+            match action {
+                Action::Send { number, frame, .. } => {
+                    let copies = self.copies();
+                    for _ in 0..copies {
+                        let ms = self.now_ms + self.delay();
+                        self.at(ms, Event::ToLog { record: frame.clone() });
+                    }
+                    let session = self.clients[client].core.session().expect("records are sent in a session");
+                    // The log may say that it failed although it has not, and the other way round.
+                    let stored = !self.random.percent(self.trouble.lost);
+                    let ms = self.now_ms + self.delay();
+                    self.at(ms, Event::Appended { client, session, number, stored });
+                }
+                Action::Done { entry, result } => {
+                    if let Some(Token(token)) = entry.waiter {
+                        let twice = self.clients[client].results.insert(token, result);
+                        assert!(twice.is_none(), "a request ended twice");
+                    }
+                }
+                Action::WantSession => self.want_session(client),
+                // There is one epoch here.
+                Action::WantContent => panic!("content of another epoch is wanted"),
+                Action::NotSent(_)
+                | Action::Released(_)
+                | Action::Repair(_)
+                | Action::Replaying { .. }
+                | Action::Opened { .. }
+                | Action::Invalidate(_)
+                | Action::Limited(_)
+                | Action::GiveBack(_) => {}
+            }
+        }
+    }
+
+    fn want_session(&mut self, client: usize) {
+        if !self.clients[client].login_pending && self.clients[client].core.wants_session() {
+            self.clients[client].login_pending = true;
+            let ms = self.now_ms + 200 + self.delay();
+            self.at(ms, Event::Login { client });
+        }
+    }
+
+    fn login(&mut self, client: usize) {
+        self.clients[client].login_pending = false;
+        if !self.clients[client].core.wants_session() {
+            return;
+        }
+        self.sessions += 1;
+        let mut session = SessionId([0; 16]);
+        session.0[0] = client as u8;
+        session.0[8..].copy_from_slice(&self.sessions.to_be_bytes());
+        let key = Key::random();
+        let ticket = Ticket {
+            session,
+            user: UserName::new("anna").expect("valid"),
+            namespace: NAMESPACE,
+            partition: PARTITION,
+            epoch: EPOCH,
+            key: key.clone(),
+            issued: LogTime(self.machine.log_time().0),
+            user_seen: Position::default(),
+            replies_partition: 0,
+            bulk_partition: 0,
+            uid: 1000,
+            gid: 1000,
+        };
+        let ticket = kfs_machine::seal_ticket(&self.secrets, &ticket).expect("seals");
+        let seal = Box::new(TestSeal { key, session, ticket });
+        self.act(client, |core, now, out| core.open(now, session, seal, LIMITS, out).expect("seals"));
+    }
+
+    fn submit(&mut self, client: usize, op: Op) -> u64 {
+        self.clients[client].next_token += 1;
+        let token = self.clients[client].next_token;
+        self.act(client, |core, now, out| {
+            let time = Time::from_millis(now as i64);
+            let entry = Entry { waiter: Some(Token(token)), time, ..Entry::own(op, now) };
+            core.submit(now, entry, out);
+        });
+        token
+    }
+
+    /// A change whose program has been answered.
+    fn answered(&mut self, token: u64, op: Op) {
+        let journaled = Some(Journaled { file: Journaled::OWN_FILE, entry: token });
+        self.act(0, |core, now, out| {
+            let own = Entry::own(op, now);
+            core.submit(now, Entry { waiter: Some(Token(token)), journaled, answered: true, local: true, ..own }, out);
+        });
+    }
+
+    /// One step of one millisecond.
+    fn step(&mut self) {
+        self.now_ms += 1;
+        if self.now_ms >= self.ticked_ms + TICK_MS {
+            let elapsed_ms = self.now_ms - self.ticked_ms;
+            self.ticked_ms = self.now_ms;
+            self.server_record(ServerRecord::Tick { elapsed_ms, disk: proto::message::DiskRoom::Enough });
+        }
+        while let Some(entry) = self.events.first_entry() {
+            if entry.key().0 > self.now_ms {
+                break;
+            }
+            let event = entry.remove();
+            self.happen(event);
+        }
+        for client in 0..self.clients.len() {
+            if self.now_ms.is_multiple_of(1000) && self.random.percent(self.trouble.pause) {
+                self.clients[client].paused_until = self.now_ms + self.random.below(90_000);
+            }
+            if self.clients[client].paused_until > self.now_ms {
+                continue;
+            }
+            if self.clients[client].core.wake_ms() <= self.now_ms {
+                self.act(client, |core, now, out| core.poll(now, out));
+            }
+            self.want_session(client);
+        }
+    }
+
+    fn happen(&mut self, event: Event) {
+        let concerned = match &event {
+            Event::ToLog { .. } => None,
+            Event::Appended { client, .. }
+            | Event::Answer { client, .. }
+            | Event::Push { client, .. }
+            | Event::Login { client } => Some(*client),
+        };
+        if let Some(client) = concerned
+            && self.clients[client].paused_until > self.now_ms
+        {
+            let until = self.clients[client].paused_until;
+            return self.at(until, event);
+        }
+        match event {
+            Event::ToLog { record } => self.apply(record),
+            Event::Appended { client, session, number, stored } => {
+                self.act(client, |core, now, _| {
+                    core.appended(now, session, number, stored.then_some(now));
+                });
+            }
+            Event::Answer { client, session, number, request, answer, payload } => {
+                if self.clients[client].core.awaited(session, number) == Some(request) {
+                    self.act(client, |core, now, out| core.answer(now, number, *answer, payload, out));
+                }
+            }
+            Event::Push { client, session, number, body } => {
+                if self.clients[client].core.session() == Some(session) {
+                    self.act(client, |core, now, out| {
+                        core.push(now, number, body, out);
+                        core.flush(now, out);
+                    });
+                }
+            }
+            Event::Login { client } => self.login(client),
+        }
+    }
+
+    fn run_until(&mut self, limit_ms: u64, mut done: impl FnMut(&Sim) -> bool) {
+        let end = self.now_ms + limit_ms;
+        while !done(self) {
+            assert!(self.now_ms < end, "not done after {limit_ms} ms of simulated time");
+            self.step();
+        }
+    }
+
+    fn call(&mut self, client: usize, op: Op) -> Result<Reply, CallError> {
+        let token = self.submit(client, op);
+        self.run_until(600_000, |sim| sim.clients[client].results.contains_key(&token));
+        self.clients[client].results.remove(&token).expect("just seen")
+    }
+}
+
+fn root() -> Ino {
+    Ino::root(NAMESPACE)
+}
+
+fn create(name: &str) -> Op {
+    Op::Upload(Upload::Create {
+        dir: root(),
+        name: Name::new(name.as_bytes()).expect("valid"),
+        new: NewInode {
+            kind: FileKind::File,
+            mode: 0,
+            umask: 0,
+            uid: Owner::Namespace,
+            gid: Owner::Namespace,
+            rdev: 0,
+            target: None,
+            ino: None,
+            reserved: false,
+        },
+    })
+}
+
+fn set_mode(ino: Ino, mode: u32) -> Op {
+    Op::Upload(Upload::Setattr { ino, change: AttrChange { mode: Some(mode), ..AttrChange::default() } })
+}
+
+const QUIET: Trouble = Trouble { lost: 0, repeated: 0, delay_ms: 20, pause: 0 };
+const BAD: Trouble = Trouble { lost: 10, repeated: 10, delay_ms: 3_000, pause: 0 };
+const AWFUL: Trouble = Trouble { lost: 15, repeated: 15, delay_ms: 15_000, pause: 3 };
+
+/// One client whose session is open, and nothing under way.
+fn opened() -> Sim {
+    let mut sim = Sim::new(3, 1, QUIET);
+    sim.call(0, create("other")).expect("created");
+    sim
+}
+
+fn at(offset: u64) -> Position {
+    Position { epoch: EPOCH, partition: PARTITION, offset, index: 0 }
+}

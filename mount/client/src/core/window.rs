@@ -1,0 +1,350 @@
+//! Owns the session's request numbers and the requests in flight.
+//!
+//! * A number's record is sealed once, and the same bytes are resent until the server replies. Only a withdrawn change
+//!   gets a second record, its filler.
+//! * The reply to a change is held while the reply to an earlier, locally completed change is missing. Otherwise the
+//!   caches would apply that earlier reply over newer state. [`MAX_AHEAD`] bounds the held replies.
+
+mod acks;
+mod flight;
+
+pub(super) use acks::MAX_AHEAD;
+pub(super) use flight::{RESEND_FIRST_MS, backoff_ms};
+
+use super::alarm::Alarm;
+use super::content::quotes;
+use super::entry::{is_upkeep, is_view};
+use super::{Action, Entry, Seal, SessionLimits};
+use crate::types::CallError;
+use acks::Acks;
+use bytes::Bytes;
+use flight::{Append, Filler, Flight, Flights};
+use proto::message::{Acked, Answer, Envelope, Op, Request, SessionOp, Then};
+use proto::{Position, RequestNo, SessionId, Time};
+use std::collections::BTreeMap;
+
+/// A gap is filled at most this often, because the replies to all requests behind a lost one report it.
+const GAP_AGAIN_MS: u64 = 250;
+
+/// What is known about requests in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stored {
+    /// They take effect.
+    Safe,
+    /// The log has not told of all.
+    Awaited,
+    /// Only the server's answers can say.
+    Unknown,
+}
+
+/// A request with its reply and the reply's payload.
+pub(super) type Answered<W> = (Entry<W>, Answer, Bytes);
+
+pub(super) struct Window<W> {
+    max_requests: usize,
+    max_bytes: Option<usize>,
+    flight: Flights<W>,
+    /// The session in which the requests were numbered.
+    session: Option<SessionId>,
+    /// Requests in flight that count against `max_requests`.
+    ordinary: usize,
+    next: RequestNo,
+    acks: Acks,
+    /// The highest log offset of an answered request.
+    answered_offset: u64,
+    /// The last gap that was filled, and when.
+    gap_filled: (RequestNo, u64),
+    held: BTreeMap<RequestNo, Answered<W>>,
+}
+
+impl<W> Window<W> {
+    pub fn new() -> Window<W> {
+        Window {
+            max_requests: 1,
+            max_bytes: None,
+            flight: Flights::default(),
+            session: None,
+            ordinary: 0,
+            next: RequestNo(1),
+            acks: Acks::default(),
+            answered_offset: 0,
+            gap_filled: (RequestNo(0), 0),
+            held: BTreeMap::new(),
+        }
+    }
+
+    pub fn set_limits(&mut self, limits: SessionLimits) {
+        (self.max_requests, self.max_bytes) = (limits.window.max(1), limits.window_bytes);
+    }
+
+    /// Restarts the numbering. The old session's requests and held replies must have been taken.
+    pub fn begin_session(&mut self) {
+        *self = Window { max_requests: self.max_requests, max_bytes: self.max_bytes, ..Window::new() };
+    }
+
+    /// Numbers, seals and sends a request. Returns the highest order in it, or `None` if sealing has failed.
+    pub fn send(
+        &mut self,
+        now_ms: u64,
+        mut entry: Entry<W>,
+        session: SessionId,
+        seal: &mut dyn Seal,
+        out: &mut Vec<Action<W>>,
+    ) -> Option<u64> {
+        let number = self.next;
+        let (request, payload) = entry.request(self.acks.tell(number));
+        let sealed = match entry.extension.as_deref() {
+            Some(extension) => seal.envelope(number, &Envelope::new(request.clone(), extension.clone()), &payload),
+            None => seal.request(number, &request, &payload),
+        };
+        entry.restore(request);
+        let record = match sealed {
+            Ok(record) => record,
+            Err(error) => {
+                let error = CallError::Unsendable { reason: error.to_string() };
+                out.extend(entry.apart().map(|entry| Action::Done { entry, result: Err(error.clone()) }));
+                return None;
+            }
+        };
+        self.next = number.next();
+        self.session = Some(session);
+        if entry.op.outlives_session() {
+            entry.attempts.add((session, number));
+            entry.then.iter_mut().for_each(|later| later.attempts.add((session, number)));
+        }
+        self.ordinary += usize::from(!is_upkeep(&entry.op));
+        let journaled = entry.all().filter_map(|entry| entry.journaled).collect();
+        out.push(Action::Send { number, frame: record.clone(), journaled, again: false });
+        let hash = proto::frame::record_hash(&record);
+        let order = entry.all().map(|entry| entry.order).max();
+        let flight = Flight {
+            entry,
+            record,
+            hash,
+            first_sent_ms: now_ms,
+            sent_ms: now_ms,
+            sends: 1,
+            append: Append::Queued,
+            overtaken: false,
+            filler: None,
+        };
+        self.flight.insert(number, flight);
+        order
+    }
+
+    /// Marks a change as withdrawn. Returns whether it is in flight without the log's acknowledgement.
+    pub fn withdraw(&mut self, first_order: u64, seal: Option<&mut dyn Seal>) -> bool {
+        let found = self.flight.range_mut(..).find(|(_, flight)| flight.entry.first_order == first_order);
+        let Some((number, flight)) = found else { return false };
+        flight.entry.is_withdrawn = true;
+        let filler = filler(Acked { floor: self.acks.floor(), also: Vec::new() });
+        flight.filler = seal.and_then(|seal| seal.request(*number, &filler, &[]).ok()).map(Filler::Ready);
+        !matches!(flight.append, Append::Done { .. })
+    }
+
+    /// The server has admitted a withdrawn change before its filler, and repeats the reply only for the original record.
+    /// Returns whether this number has a filler.
+    pub fn resend_original(&mut self, now_ms: u64, number: RequestNo, out: &mut Vec<Action<W>>) -> bool {
+        let has_filler = self.flight.restore_original(number);
+        self.flight.send_again(now_ms, number..=number, |_, _| has_filler, out);
+        has_filler
+    }
+
+    /// Records the result of an append. Returns the order of a caller's request that its first append has stored.
+    pub fn appended(
+        &mut self,
+        now_ms: u64,
+        number: RequestNo,
+        offset: Option<u64>,
+        has_queued: bool,
+        alarm: &mut Alarm,
+    ) -> Option<u64> {
+        let append = offset.map_or(Append::Failed, |offset| Append::Done { offset, told_ms: now_ms });
+        let had_room = self.flight.have_room();
+        let flight = self.flight.told(number, append)?;
+        let is_first = flight.sends == 1 && offset.is_some() && !is_upkeep(&flight.entry.op);
+        let order = flight.entry.then.last().map_or(flight.entry.order, |last| last.order);
+        let due_ms = match offset {
+            Some(_) => now_ms + backoff_ms(flight.sends),
+            None => now_ms + RESEND_FIRST_MS,
+        };
+        let unblocks_queue = !had_room && self.flight.have_room() && has_queued;
+        alarm.wake_at(if unblocks_queue { now_ms } else { due_ms });
+        is_first.then_some(order)
+    }
+
+    /// Removes an answered request, and returns it with the time at which it was first sent.
+    pub fn answered(&mut self, number: RequestNo, at: Position) -> Option<(Entry<W>, u64)> {
+        let flight = self.remove(number)?;
+        self.answered_offset = self.answered_offset.max(at.offset);
+        self.acks.answered(number);
+        Some((flight.entry, flight.first_sent_ms))
+    }
+
+    /// Whether this reply is the first to overtake that of an earlier change, whose effects are therefore unknown.
+    pub fn overtakes_change(&mut self, number: RequestNo) -> bool {
+        let mut first = false;
+        for (_, flight) in self.flight.range_mut(..number) {
+            if flight.entry.op.outlives_session() && !flight.entry.is_overlaid() && !flight.overtaken {
+                flight.overtaken = true;
+                first = true;
+            }
+        }
+        first
+    }
+
+    /// Returns the reply, or holds it for [`Window::release`].
+    pub fn pass_or_hold(&mut self, number: RequestNo, answered: Answered<W>) -> Option<Answered<W>> {
+        let (entry, ..) = &answered;
+        if entry.op.outlives_session() && self.is_behind_local(number) {
+            self.held.insert(number, answered);
+            return None;
+        }
+        Some(answered)
+    }
+
+    /// The next held reply whose turn has come.
+    pub fn release(&mut self) -> Option<Answered<W>> {
+        let number = *self.held.keys().next().filter(|number| !self.is_behind_local(**number))?;
+        self.held.remove(&number)
+    }
+
+    pub fn take_held(&mut self) -> Vec<Answered<W>> {
+        std::mem::take(&mut self.held).into_values().collect()
+    }
+
+    pub fn take_unanswered(&mut self) -> BTreeMap<RequestNo, Entry<W>> {
+        self.ordinary = 0;
+        self.flight.take().into_iter().map(|(number, flight)| (number, flight.entry)).collect()
+    }
+
+    /// Resends the request that the server expects, and all later ones.
+    pub fn fill_gap(&mut self, now_ms: u64, expected: RequestNo, out: &mut Vec<Action<W>>) {
+        let (filled, when_ms) = self.gap_filled;
+        if filled == expected && now_ms < when_ms + GAP_AGAIN_MS {
+            return;
+        }
+        self.gap_filled = (expected, now_ms);
+        if self.flight.contains_key(&expected) {
+            self.flight.send_again(now_ms, expected.., |_, _| true, out);
+        }
+    }
+
+    pub fn resend_due(&mut self, now_ms: u64, heard_ms: u64, out: &mut Vec<Action<W>>) {
+        let top = self.acks.top();
+        self.flight.send_again(now_ms, .., |number, flight| now_ms >= flight.due_ms(number, top, heard_ms), out);
+    }
+
+    /// Removes the requests that are due for resending. Only a planted bug does this.
+    pub fn take_due(&mut self, now_ms: u64, heard_ms: u64) -> Vec<Entry<W>> {
+        let due = self.resend_times(heard_ms).filter(|(_, due_ms)| now_ms >= *due_ms);
+        let due: Vec<RequestNo> = due.map(|(number, _)| number).collect();
+        due.into_iter().filter_map(|number| self.remove(number)).map(|flight| flight.entry).collect()
+    }
+
+    pub fn deadline_ms(&self, heard_ms: u64) -> u64 {
+        self.resend_times(heard_ms).map(|(_, due_ms)| due_ms).min().unwrap_or(u64::MAX)
+    }
+
+    /// Whether the server's limits admit another request. A view is exempt from the byte limit.
+    pub fn is_open(&self, next: Option<&Entry<W>>) -> bool {
+        let bytes = || self.flight.values().map(|flight| flight.record.len()).sum::<usize>();
+        let fits = |limit: usize| next.is_some_and(is_view) || bytes() < limit;
+        self.ordinary < self.max_requests && self.max_bytes.is_none_or(fits)
+    }
+
+    /// Whether few enough bytes wait for the log's acknowledgement.
+    pub fn log_has_room(&self) -> bool {
+        self.flight.have_room()
+    }
+
+    /// Whether the server can remember the reply to one more number.
+    pub fn has_free_number(&self) -> bool {
+        self.next.0 - self.acks.floor().0 <= MAX_AHEAD
+    }
+
+    /// The send times of the requests behind the last answered one.
+    pub fn backlog(&self) -> impl Iterator<Item = u64> {
+        self.flight.range(self.acks.top().next()..).map(|(_, flight)| flight.first_sent_ms)
+    }
+
+    pub fn session(&self) -> Option<SessionId> {
+        self.session
+    }
+
+    /// The hash of a record in flight.
+    pub fn hash(&self, number: RequestNo) -> Option<[u8; 32]> {
+        self.flight.get(&number).map(|flight| flight.hash)
+    }
+
+    pub fn entries(&self) -> impl Iterator<Item = &Entry<W>> {
+        self.flight.values().map(|flight| &flight.entry)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.flight.is_empty()
+    }
+
+    pub fn is_renewing(&self) -> bool {
+        self.entries().any(|entry| matches!(entry.op, Op::Session(SessionOp::Renew)))
+    }
+
+    /// Whether the log has the selected requests, each behind all lower numbers. A retrying producer can reorder records,
+    /// and the server ignores those behind a gap. Only a reply can vouch for a request that needs chunks or a lock.
+    pub fn stored(&self, is_meant: impl Fn(&Entry<W>) -> bool) -> Stored {
+        let Some((last, _)) = self.flight.iter().rfind(|(_, flight)| is_meant(&flight.entry)) else {
+            return Stored::Safe;
+        };
+        // Those before the first one have been answered, from wherever they stand.
+        let mut behind = self.answered_offset;
+        let mut stored = Stored::Safe;
+        for flight in self.flight.range(..=*last).map(|(_, flight)| flight) {
+            let entry = &flight.entry;
+            let needs_lock = entry.only_in.is_some() && !entry.is_local_lock();
+            let counts = entry.local && !entry.asked_again && !needs_lock && quotes(&entry.op).is_empty();
+            match flight.append {
+                _ if is_meant(entry) && !counts => return Stored::Unknown,
+                Append::Queued => stored = Stored::Awaited,
+                Append::Done { offset, .. } if offset >= behind => behind = offset,
+                Append::Done { .. } | Append::Failed => return Stored::Unknown,
+            }
+        }
+        stored
+    }
+
+    fn remove(&mut self, number: RequestNo) -> Option<Flight<W>> {
+        let flight = self.flight.remove(&number)?;
+        self.ordinary -= usize::from(!is_upkeep(&flight.entry.op));
+        Some(flight)
+    }
+
+    fn resend_times(&self, heard_ms: u64) -> impl Iterator<Item = (RequestNo, u64)> {
+        self.flight.iter().map(move |(number, flight)| (*number, flight.due_ms(*number, self.acks.top(), heard_ms)))
+    }
+
+    fn is_behind_local(&self, number: RequestNo) -> bool {
+        self.flight.range(..number).any(|(_, flight)| flight.entry.is_overlaid())
+    }
+}
+
+/// A request that only uses up its number. Servers of all versions refuse a batch of renewals as `Invalid`. They remember
+/// a refusal, so a later session or mount also learns that the change was not executed.
+fn filler(acked: Acked) -> Request {
+    let (time, op) = (Time::default(), Op::Session(SessionOp::Renew));
+    Request { then: vec![Then { time, op: op.clone(), payload_bytes: 0 }], ..Request::bare(acked, time, op) }
+}
+
+#[cfg(test)]
+impl<W> Window<W> {
+    pub fn next_number(&self) -> RequestNo {
+        self.next
+    }
+
+    pub fn numbers(&self) -> Vec<RequestNo> {
+        self.flight.keys().copied().collect()
+    }
+
+    pub fn sends(&self, number: RequestNo) -> u32 {
+        self.flight[&number].sends
+    }
+}

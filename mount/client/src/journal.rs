@@ -1,0 +1,705 @@
+//! Changes that are not known to be on a server's disk, kept on this machine: a crash of this
+//! process loses nothing that it has taken. Not synced to disk: power loss is what fsync is for.
+//!
+//! * One file per client in the journals' directory, held by a lock. A client
+//!   that starts adopts the unlocked ones of its user and cluster.
+//! * An entry says under which session and number it was sent last, before it is
+//!   sent: so a successor learns from the server whether it was applied.
+//! * Requests stand in the order in which they were entered; content that they
+//!   quote stands there from its upload until a server has them on disk.
+//! * What cannot be written is not journaled, and says so; nothing waits for it.
+//! * A damaged journal becomes a conflict as a whole. Its lost records may have said that others were already applied.
+
+mod conflict;
+mod file;
+mod open_files;
+mod paths;
+
+#[cfg(test)]
+mod tests;
+
+pub(super) use conflict::{Saved, damage_notice, is_damaged_journal};
+pub use conflict::{SetAside, set_aside};
+pub(crate) use open_files::{OpenFiles, OpenSlot};
+pub use paths::{Links, NameIndex};
+
+use super::core::Journaled;
+use super::core::attempts::Attempts;
+use super::core::content::quotes;
+use super::core::incomplete::written_file;
+use super::types::{CallError, ConnectError, JournalConfig, JournalStatus, describe};
+use bytes::Bytes;
+use file::{Content, JournalFile, Pending, Request};
+use proto::chunk::ChunkName;
+use proto::clock::Clock;
+use proto::message::{Ended, Op, Open};
+use proto::planted::{Bug, planted};
+use proto::seal::{Key, hash_of};
+use proto::{Ino, Position, RequestNo, SessionId, Time};
+use rustix::fs::{FlockOperation, StatVfs, flock, statvfs};
+use std::collections::{BTreeMap, HashSet};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use std::{fs, io};
+use tokio::time::Instant;
+
+/// How often a client that is to begin looks whether another one has sent all that earlier ones have left.
+const TURN_AGAIN: Duration = Duration::from_millis(100);
+
+/// Files end in this; their names begin with a tag of the user and cluster.
+const SUFFIX: &str = "journal";
+
+/// Where what no longer applies is kept, in the journals' directory.
+const CONFLICTS: &str = "conflicts";
+
+/// An own file larger than this is emptied as soon as nothing is pending.
+const EMPTY_ABOVE_BYTES: u64 = 1 << 20;
+
+/// An own file larger than this is rewritten once an eighth of it or less is in use.
+const COMPACT_ABOVE_BYTES: u64 = 16 << 20;
+
+/// How long after a failure the own file is not tried again.
+const MAKE_AGAIN_MS: i64 = 10_000;
+
+/// The journals of one client: its own, and those that it has adopted.
+pub(super) struct Journal {
+    dir: PathBuf,
+    own_path: PathBuf,
+    max_bytes: u64,
+    leaves_bytes: u64,
+    key: Key,
+    clock: Clock,
+    names: Arc<NameIndex>,
+    pub open_files: OpenFiles,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// By [`Journaled::file`]; the own one is missing if it could not be made.
+    files: BTreeMap<u32, JournalFile>,
+    next_entry: u64,
+    /// For each file, how many writes did not fit and are not on a server's disk yet.
+    unjournaled: BTreeMap<Ino, usize>,
+    /// The session that the next record is sent under.
+    session: Option<SessionId>,
+    /// Why nothing new is journaled.
+    broken: Option<String>,
+    /// The own file could not be made; from then on, by the clock in milliseconds, it is tried again.
+    make_at_ms: Option<i64>,
+}
+
+/// What earlier clients have left.
+#[derive(Default)]
+pub(super) struct Adopted {
+    /// Their sessions, oldest first; at most [`Open::MAX_PREDECESSORS`].
+    pub sessions: Vec<SessionId>,
+    /// In the order in which they were entered.
+    pub entries: Vec<AdoptedEntry>,
+}
+
+pub(super) struct AdoptedEntry {
+    pub journaled: Journaled,
+    /// Under which session and number it was sent last, if ever.
+    pub sent: Option<(SessionId, RequestNo)>,
+    /// The attempts before that one.
+    pub earlier: Attempts,
+    /// See [`Request::follows_unjournaled`].
+    pub follows_unjournaled: bool,
+    pub op: Op,
+    pub payload: Bytes,
+    pub time: Time,
+    /// It must not be applied in any other session.
+    pub only_in: Option<SessionId>,
+    /// The highest position that its mount had heard of.
+    pub seen: Option<Position>,
+    /// The server has refused it, and it is not set aside yet.
+    pub is_refused: bool,
+    /// The machine may have lost its power since, and with it what was noted last: above all that this was sent, in this session or
+    /// one before.
+    pub may_lack_notes_of: Option<SessionId>,
+    /// The last session in which its file knows something to have been sent.
+    pub file_sent_in: Option<SessionId>,
+}
+
+impl AdoptedEntry {
+    pub fn attempts(&self) -> Attempts {
+        let mut attempts = self.earlier.clone();
+        if let Some(last) = self.sent {
+            attempts.add(last);
+        }
+        attempts
+    }
+
+    /// The last session that may have applied it without a note of that, given what the server tells of those that have `ended`: see
+    /// [`proto::message::Request::done_in`].
+    pub fn done_in(&self, ended: &[Ended]) -> Option<SessionId> {
+        let last_number =
+            |session| ended.iter().find(|ended| ended.session == session && ended.known).map(|ended| ended.last);
+        let noted = self.may_lack_notes_of?;
+        // One that was never opened, or has had no request, has sent nothing again.
+        let has_worked = last_number(noted).is_some_and(|last| last > RequestNo(0));
+        let last = self.file_sent_in.filter(|_| !has_worked).unwrap_or(noted);
+        let is_told = self.sent.is_some_and(|(session, _)| session == last) && last_number(last).is_some();
+        (!is_told).then_some(last)
+    }
+}
+
+/// The journals in `dir` that no client holds: what they have not sent the next mount of the same user and cluster sends.
+/// Whether there is anything is known to their owner's key alone.
+///
+/// # Errors
+/// A directory or `/proc/locks` that cannot be read; without the directory there is none.
+pub fn unheld(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    // To try their locks would keep them from a mount that starts now.
+    let locks = fs::read_to_string("/proc/locks")?;
+    let is_held = |ino: u64| locks.lines().any(|line| line.contains("FLOCK") && line.contains(&format!(":{ino} ")));
+    let mut found = Vec::new();
+    for entry in entries {
+        let (path, meta) = match entry.and_then(|entry| Ok((entry.path(), entry.metadata()?))) {
+            // Its mount has just ended.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            found => found?,
+        };
+        let has_no_request = (file::HEADER_BYTES..=file::EMPTY_BYTES).contains(&meta.len());
+        if path.extension().is_some_and(|end| end == SUFFIX) && !has_no_request && !is_held(meta.ino()) {
+            found.push(path);
+        }
+    }
+    Ok(found)
+}
+
+/// Those of them that are this user's and cluster's.
+///
+/// # Errors
+/// See [`unheld`].
+pub(super) fn left(dir: &Path, key: &Key, prefix: &str) -> io::Result<Vec<PathBuf>> {
+    let (mut left, tag) = (unheld(dir)?, tag_of(key, prefix));
+    left.retain(|path| has_tag(path, &tag));
+    Ok(left)
+}
+
+/// The right to send what earlier clients have left. While somebody has it no other client begins: what that did would come before
+/// older changes, and be undone by them.
+pub struct Turn {
+    _lock: Option<fs::File>,
+}
+
+impl Turn {
+    /// Waits while another client has it, at most until `timeout` after `started`.
+    pub(super) async fn wait(
+        config: &JournalConfig,
+        key: &Key,
+        prefix: &str,
+        started: Instant,
+        timeout: Duration,
+    ) -> Result<Turn, ConnectError> {
+        loop {
+            if let Some(turn) = Turn::take(config, key, prefix) {
+                return Ok(turn);
+            }
+            let waited = started.elapsed();
+            if waited >= timeout {
+                return Err(ConnectError::Left { error: CallError::TimedOut { waited } });
+            }
+            tokio::time::sleep(TURN_AGAIN).await;
+        }
+    }
+
+    /// `None` while another client has it. Where the disk cannot tell there is no journal either, which says so itself.
+    fn take(config: &JournalConfig, key: &Key, prefix: &str) -> Option<Turn> {
+        let path = config.dir.join(format!("{}.turn", tag_of(key, prefix)));
+        let open = || fs::OpenOptions::new().create(true).append(true).mode(0o600).open(&path);
+        let Ok(lock) = make_dir(&config.dir).and_then(|()| open()) else { return Some(Turn { _lock: None }) };
+        match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
+            Err(rustix::io::Errno::WOULDBLOCK) => None,
+            _ => Some(Turn { _lock: Some(lock) }),
+        }
+    }
+}
+
+/// With what the names of a user's journals of one cluster begin.
+fn tag_of(key: &Key, prefix: &str) -> String {
+    let tag = key.derive("kfs 2026-11 journal name v1", &hash_of(prefix.as_bytes()));
+    tag.as_bytes()[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+impl Journal {
+    /// Makes this client's journal and adopts what earlier ones left. Trouble with
+    /// the directory or a file is told (`status`, a warning), and costs only what it concerns.
+    pub(super) fn open(config: &JournalConfig, key: &Key, prefix: &str, clock: &Clock) -> (Journal, Adopted) {
+        let (key, tag) = (key.clone(), tag_of(key, prefix));
+        let own_path = config.dir.join(format!("{tag}-{}.{SUFFIX}", SessionId::random()));
+        let mut state = State {
+            files: BTreeMap::new(),
+            next_entry: 1,
+            unjournaled: BTreeMap::new(),
+            session: None,
+            broken: None,
+            make_at_ms: None,
+        };
+        let mut adopted = Adopted::default();
+        let made = make_dir(&config.dir).and_then(|()| state.adopt(&config.dir, &tag, &key, &mut adopted));
+        // Later than all that it has adopted, whatever the clock says: the next one sends them in this order.
+        let last_ms = state.files.values().map(|file| file.made_ms().saturating_add(1)).max().unwrap_or(0);
+        let made = made.and_then(|()| JournalFile::create(&own_path, last_ms.max(clock.now_ms().max(0) as u64)));
+        match made {
+            Ok(file) => {
+                state.files.insert(Journaled::OWN_FILE, file);
+            }
+            Err(error) => {
+                let reason = format!("cannot keep a journal in {}: {error}", config.dir.display());
+                tracing::warn!("{reason}; close() waits for the server until the journal works again");
+                state.broken = Some(reason);
+                state.make_at_ms = Some(clock.now_ms() + MAKE_AGAIN_MS);
+            }
+        }
+        let open_files = OpenFiles::beside(&own_path);
+        open_files.adopt(&config.dir, &tag, |path| state.files.values().any(|file| file.path() == path));
+        let journal = Journal {
+            dir: config.dir.clone(),
+            own_path,
+            max_bytes: config.max_bytes,
+            leaves_bytes: config.leaves_bytes,
+            key,
+            clock: clock.clone(),
+            names: Arc::default(),
+            open_files,
+            state: Mutex::new(state),
+        };
+        (journal, adopted)
+    }
+
+    /// Stands for the number of a change that has been sent, and of which nothing has come: an open has it.
+    pub(super) const NOT_SENT: RequestNo = RequestNo(0);
+
+    pub(super) fn names(&self) -> Arc<NameIndex> {
+        Arc::clone(&self.names)
+    }
+
+    /// A session is about to be opened: from now on records are sent under it.
+    pub(super) fn session(&self, session: SessionId) {
+        let mut state = self.state();
+        state.session = Some(session);
+        for (number, file) in &mut state.files {
+            // What is adopted may be on the disk: after a power cut it must not seem that nothing has been sent since.
+            let sync = |file: &JournalFile| if *number == Journaled::OWN_FILE { Ok(()) } else { file.sync() };
+            // Where this fails, the entries themselves still name it.
+            if let Err(error) = file.note_session(&self.key, session).and_then(|()| sync(file)) {
+                tracing::warn!("cannot record the session in {}: {error}", file.path().display());
+            }
+        }
+    }
+
+    /// Keeps a change that is about to enter the stream, with the highest position heard of. `None` if the journal is full or
+    /// cannot be written, or has no room for what the change quotes: then only its answer makes it safe.
+    pub(super) fn request(
+        &self,
+        op: &Op,
+        payload: &Bytes,
+        time: Time,
+        only_in: Option<SessionId>,
+        seen: Option<Position>,
+    ) -> Option<Journaled> {
+        let links = self.names.links(op);
+        let mut state = self.state();
+        let entry = state.next_entry;
+        let quotes = quotes(op);
+        let lacks_content = state.files.get(&Journaled::OWN_FILE).is_some_and(|file| !file.has(&quotes));
+        let follows_unjournaled = written_file(op).is_some_and(|ino| state.unjournaled.contains_key(&ino));
+        let request = Request {
+            entry,
+            op: op.clone(),
+            time,
+            only_in,
+            payload_hash: hash_of(payload),
+            seen,
+            follows_unjournaled,
+            links,
+        };
+        let room = (payload.len() + 64 * quotes.len() + request.links.bytes() + 4096) as u64;
+        if lacks_content
+            || self.write(&mut state, room, |file, key| file.add_request(key, request, payload, quotes)).is_none()
+        {
+            if let Some(ino) = written_file(op) {
+                *state.unjournaled.entry(ino).or_default() += 1;
+            }
+            return None;
+        }
+        state.next_entry += 1;
+        Some(Journaled { file: Journaled::OWN_FILE, entry })
+    }
+
+    /// A change that [`Journal::request`] did not take will not be sent again.
+    pub(super) fn unjournaled_done(&self, op: &Op) {
+        let Some(ino) = written_file(op) else { return };
+        let mut state = self.state();
+        if let Some(count) = state.unjournaled.remove(&ino).filter(|count| *count > 1) {
+            state.unjournaled.insert(ino, count - 1);
+        }
+        if let Some(file) = state.files.get_mut(&Journaled::OWN_FILE) {
+            file.drop_unquoted(&quotes(op));
+        }
+    }
+
+    /// Whether the uploads in flight may no longer fit, even after a rewrite.
+    pub(super) fn is_nearly_full(&self) -> bool {
+        let room = self.max_bytes / 16;
+        let is_full =
+            |file: &JournalFile| file.bytes() + room > self.max_bytes && file.live_bytes() + room > self.max_bytes / 2;
+        self.state().files.get(&Journaled::OWN_FILE).is_some_and(is_full)
+    }
+
+    /// Returns disk space while that is cheap. A busy mount always retains something, so its file is never emptied.
+    pub(super) fn compact(&self) {
+        let mut state = self.state();
+        let session = state.session;
+        if let Some(file) = state.files.get_mut(&Journaled::OWN_FILE)
+            && file.bytes() > COMPACT_ABOVE_BYTES
+            && file.live_bytes() <= file.bytes() / 8
+            && let Err(error) = file.rewrite(&self.key, session)
+        {
+            tracing::warn!("cannot compact {}: {error}", file.path().display());
+        }
+    }
+
+    /// Records that the server acknowledged a change, and the inode number that it assigned.
+    pub(super) fn acknowledged(&self, journaled: Journaled, assigned: Option<Ino>) {
+        if let Some(file) = self.state().files.get_mut(&journaled.file)
+            && let Err(error) = file.acknowledged(&self.key, journaled.entry, assigned)
+        {
+            tracing::warn!("cannot record an acknowledgement in {}: {error}", file.path().display());
+        }
+    }
+
+    /// Keeps uploaded content until the request that quotes it is over. If it does not
+    /// fit (`false`), nothing but the log has it after a crash, as without a journal.
+    pub(super) fn keep(&self, name: &ChunkName, sealed: &Bytes) -> bool {
+        let is_short = |disk: StatVfs| disk.f_bavail.saturating_mul(disk.f_frsize) < self.leaves_bytes;
+        if self.leaves_bytes > 0 && statvfs(&self.dir).is_ok_and(is_short) {
+            return false;
+        }
+        let mut state = self.state();
+        let content = Content { name: *name };
+        let room = sealed.len() as u64 + 4096;
+        self.write(&mut state, room, |file, key| file.add_content(key, &content, sealed)).is_some()
+    }
+
+    /// Notes that changes are about to be sent in a session, under these numbers, or [`Journal::NOT_SENT`].
+    pub(super) fn sent(&self, session: SessionId, numbers: &[(Journaled, RequestNo)]) {
+        if planted(Bug::JournalForgetsSending) || numbers.is_empty() {
+            return;
+        }
+        let mut state = self.state();
+        for together in numbers.chunk_by(|(a, _), (b, _)| a.file == b.file) {
+            let entries: Vec<(u64, RequestNo)> = together.iter().map(|(of, number)| (of.entry, *number)).collect();
+            if let Some(file) = state.files.get_mut(&together[0].0.file)
+                && let Err(error) = file.sent(&self.key, session, &entries)
+            {
+                tracing::warn!("cannot record a sent request in {}: {error}", file.path().display());
+            }
+        }
+    }
+
+    /// The server refuses a change, and nobody is left who could be told. The next record tells the server that its word has
+    /// been taken: from then on only the journal knows of it, until the change is set aside ([`Journal::conflict`]).
+    pub(super) fn refused(&self, journaled: Journaled) {
+        if let Some(file) = self.state().files.get_mut(&journaled.file)
+            && let Err(error) = file.refused(journaled.entry)
+        {
+            tracing::warn!("cannot record a rejection in {}: {error}", file.path().display());
+        }
+    }
+
+    /// The change was answered.
+    pub(super) fn done(&self, journaled: Journaled) {
+        self.over(journaled, |file| file.done(journaled.entry));
+    }
+
+    /// The same for one that was applied, which costs less: the next mount learns it from the server if this one is killed
+    /// before [`Journal::tell_applied`].
+    pub(super) fn applied(&self, journaled: Journaled) {
+        match journaled.is_adopted() {
+            true => self.done(journaled),
+            false => self.over(journaled, |file| file.applied(&self.key, journaled.entry)),
+        }
+    }
+
+    /// Notes all that was applied. To be done before the server may forget in which session that was.
+    pub(super) fn tell_applied(&self) {
+        if let Some(file) = self.state().files.get_mut(&Journaled::OWN_FILE)
+            && let Err(error) = file.tell_over(&self.key)
+        {
+            tracing::warn!("cannot record replies in {}: {error}", file.path().display());
+        }
+    }
+
+    fn over(&self, journaled: Journaled, note: impl FnOnce(&mut JournalFile) -> io::Result<()>) {
+        let mut state = self.state();
+        let session = state.session;
+        // The file may hold the content of unjournaled writes.
+        let may_empty = state.unjournaled.is_empty();
+        let Some(file) = state.files.get_mut(&journaled.file) else { return };
+        if let Err(error) = note(file) {
+            tracing::warn!("cannot record a reply in {}: {error}", file.path().display());
+        }
+        if !file.is_idle() {
+            return;
+        }
+        if journaled.is_adopted() {
+            if let Some(file) = state.files.remove(&journaled.file) {
+                file.remove();
+            }
+        } else if may_empty
+            && file.bytes() > EMPTY_ABOVE_BYTES
+            && let Err(error) = file.empty(&self.key, session)
+        {
+            tracing::warn!("cannot empty {}: {error}", file.path().display());
+        }
+    }
+
+    /// A change in words, with the paths that it had when it was journaled.
+    pub(super) fn describe(&self, journaled: Journaled, op: &Op) -> String {
+        let links: Links = self
+            .state()
+            .files
+            .get(&journaled.file)
+            .and_then(|file| file.links(&self.key, journaled.entry))
+            .unwrap_or_default();
+        describe(op, |ino| links.path(ino))
+    }
+
+    /// A change that can no longer be applied: kept beside the journals, sealed, and told.
+    pub(super) fn conflict(&self, journaled: Journaled, op: &Op, reason: &str) {
+        let what = self.describe(journaled, op);
+        match self.keep_conflict(journaled) {
+            Ok(path) => {
+                tracing::warn!(
+                    "could not {what} ({reason}); the change is saved as a conflict in {}; retrieve it with `kfs \
+                     recover`",
+                    path.display()
+                );
+                self.done(journaled);
+            }
+            // It stays in its journal, for the next start to try again.
+            Err(error) => {
+                tracing::warn!("could not {what} ({reason}), and cannot save the change as a conflict: {error}");
+            }
+        }
+    }
+
+    /// Content that a journal holds.
+    pub(super) fn content(&self, name: &ChunkName) -> Option<Bytes> {
+        self.state().files.values().find_map(|file| file.content(&self.key, name))
+    }
+
+    pub(super) fn status(&self) -> JournalStatus {
+        let state = self.state();
+        JournalStatus {
+            path: self.own_path.clone(),
+            bytes: state.files.values().map(JournalFile::bytes).sum(),
+            max_bytes: self.max_bytes,
+            entries: state.files.values().map(JournalFile::entries).sum(),
+            broken: state.broken.clone(),
+        }
+    }
+
+    /// Lets go of all files; those without pending entries are removed.
+    pub(super) fn close(&self) {
+        self.tell_applied();
+        let mut state = self.state();
+        state.make_at_ms = None;
+        for (_, file) in std::mem::take(&mut state.files) {
+            if file.entries() == 0 {
+                file.remove();
+            } else if let Err(error) = file.end() {
+                tracing::warn!("cannot sync the journal {}: {error}", file.path().display());
+            }
+        }
+        self.open_files.close();
+    }
+
+    /// Writes to the own file, within its bound; rewrites it without what is over if that makes room.
+    fn write(
+        &self,
+        state: &mut State,
+        room: u64,
+        write: impl FnOnce(&mut JournalFile, &Key) -> io::Result<()>,
+    ) -> Option<()> {
+        if state.make_at_ms.is_some() {
+            self.make_again(state);
+        }
+        let session = state.session;
+        let file = state.files.get_mut(&Journaled::OWN_FILE)?;
+        let outcome = (|| {
+            if file.bytes() + room > self.max_bytes {
+                // Half of it must be over, else every write would copy the file.
+                if file.live_bytes() + room > self.max_bytes / 2 {
+                    return Ok(None);
+                }
+                file.rewrite(&self.key, session)?;
+            }
+            write(file, &self.key).map(Some)
+        })();
+        match outcome {
+            Ok(written) => {
+                state.broken = None;
+                written
+            }
+            Err(error) => {
+                let reason = format!("cannot write {}: {error}", file.path().display());
+                if state.broken.as_ref() != Some(&reason) {
+                    tracing::warn!("{reason}; close() waits for the server until the journal works again");
+                }
+                state.broken = Some(reason);
+                None
+            }
+        }
+    }
+
+    /// Makes the own file, if the disk that had no room for it has some by now.
+    fn make_again(&self, state: &mut State) {
+        let now_ms = self.clock.now_ms();
+        if state.make_at_ms.is_none_or(|at| now_ms < at) {
+            return;
+        }
+        let made = make_dir(&self.dir).and_then(|()| JournalFile::create(&self.own_path, now_ms.max(0) as u64));
+        state.make_at_ms = match made {
+            Ok(mut file) => {
+                // Where this fails, the entries themselves name it.
+                let noted = state.session.map_or(Ok(()), |session| file.note_session(&self.key, session));
+                state.broken = noted.err().map(|error| format!("cannot write {}: {error}", file.path().display()));
+                state.files.insert(Journaled::OWN_FILE, file);
+                None
+            }
+            Err(_) => Some(now_ms + MAKE_AGAIN_MS),
+        };
+    }
+
+    fn keep_conflict(&self, journaled: Journaled) -> io::Result<PathBuf> {
+        make_dir(&self.dir)?;
+        let unique = SessionId::random();
+        let name = format!("{}-{}-{unique}", self.clock.now_ms() / 1000, journaled.entry);
+        // In `conflicts/`, an unfinished copy would count as damaged.
+        let path = self.own_path.with_extension(format!("{unique}.{}", file::REWRITTEN));
+        let copied = {
+            let mut state = self.state();
+            let file = state.files.get_mut(&journaled.file).ok_or(io::ErrorKind::NotFound)?;
+            file.copy_entry(&self.key, journaled.entry, &path)
+        };
+        // The journal forgets it next: this one is worth waiting for the disk, which nobody else is to wait for.
+        let kept = copied.and_then(|copy| copy.sync().and_then(|()| conflict::keep(&path, &name, SUFFIX, &self.key)));
+        kept.inspect_err(|_| drop(fs::remove_file(&path)))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        // What a panic could have left half done is on disk, where torn records are expected.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    /// Takes over every unlocked journal of this tag, oldest first, while the
+    /// sessions to be named fit one open; the rest is for the next start.
+    fn adopt(&mut self, dir: &Path, tag: &str, key: &Key, adopted: &mut Adopted) -> io::Result<()> {
+        let mut found = Vec::new();
+        for entry in fs::read_dir(dir)? {
+            let path = entry?.path();
+            if !has_tag(&path, tag) {
+                continue;
+            }
+            if path.extension().is_some_and(|suffix| suffix == file::REWRITTEN) {
+                file::remove_leftover(&path);
+            }
+            if path.extension().is_none_or(|suffix| suffix != SUFFIX) {
+                continue;
+            }
+            match JournalFile::adopt(&path, key) {
+                Ok(Some(file)) => found.push(file),
+                // Another client's, running.
+                Ok(None) => {}
+                Err(error) => tracing::warn!("cannot recover the journal {}: {error}", path.display()),
+            }
+        }
+        // Two made in one millisecond, or by a clock that was set back: by name, in whatever order the directory is.
+        found.sort_by_key(|file| (file.made_ms(), file.path().to_owned()));
+        let mut seen = HashSet::new();
+        let mut damaged_sessions: Vec<SessionId> = Vec::new();
+        for (index, file) in found.into_iter().enumerate() {
+            let requests = match file.requests(key) {
+                Ok(requests) => requests,
+                Err(error) => {
+                    tracing::warn!("cannot read the journal {}: {error}", file.path().display());
+                    continue;
+                }
+            };
+            let sent_under = requests.iter().filter_map(|pending| pending.sent.map(|(session, _)| session));
+            let mut new: Vec<SessionId> = sent_under.chain(file.sent_in()).chain(file.session()).collect();
+            new.retain(|session| !seen.contains(session));
+            let mut once = HashSet::new();
+            new.retain(|session| once.insert(*session));
+            if seen.len() + new.len() > Open::MAX_PREDECESSORS {
+                tracing::warn!(
+                    "too many journals to replay at once; {} is left for the next start",
+                    file.path().display()
+                );
+                continue;
+            }
+            seen.extend(once);
+            adopted.sessions.extend(new);
+            // Journals end with the same session if one mount held both, so the later may depend on the earlier.
+            let follows_damage = file.session().is_some_and(|session| damaged_sessions.contains(&session));
+            let is_damaged = file.is_damaged() || follows_damage && !requests.is_empty();
+            if !file.is_whole() || is_damaged {
+                OpenFiles::distrust(file.path());
+            }
+            if is_damaged {
+                damaged_sessions.extend(file.session());
+                conflict::keep_damaged_journal(file.path(), key);
+                continue;
+            }
+            if requests.is_empty() {
+                file.remove();
+                continue;
+            }
+            let may_lack_notes_of = file.session().filter(|_| !file.is_whole());
+            let number = Journaled::OWN_FILE + 1 + index as u32;
+            for Pending { request, sent, earlier, payload, is_refused } in requests {
+                adopted.entries.push(AdoptedEntry {
+                    journaled: Journaled { file: number, entry: request.entry },
+                    sent: sent.filter(|(_, number)| *number != Journal::NOT_SENT),
+                    earlier,
+                    follows_unjournaled: request.follows_unjournaled,
+                    op: request.op,
+                    payload,
+                    time: request.time,
+                    only_in: request.only_in,
+                    seen: request.seen,
+                    is_refused,
+                    may_lack_notes_of,
+                    file_sent_in: file.sent_in(),
+                });
+            }
+            self.files.insert(number, file);
+        }
+        let earlier = adopted.entries.iter().flat_map(|entry| entry.earlier.sessions());
+        let room = Open::MAX_PREDECESSORS - seen.len();
+        adopted.sessions.splice(..0, earlier.filter(|session| seen.insert(*session)).take(room));
+        Ok(())
+    }
+}
+
+/// Whether a file belongs to the user and cluster of this tag.
+fn has_tag(path: &Path, tag: &str) -> bool {
+    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    name.strip_prefix(tag).is_some_and(|rest| rest.starts_with('-'))
+}
+
+fn make_dir(dir: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)
+}

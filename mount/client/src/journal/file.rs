@@ -1,0 +1,737 @@
+//! One journal file: `magic 8 | made 8 | id 16 | boot 16`, then records:
+//! `sealed length 4 | raw length 4 | state 1 | sent 64 | sealed | raw`,
+//! numbers little-endian.
+//!
+//! * `sealed` says what the record is and binds `raw` (a payload, a chunk) by hash.
+//! * Where requests were sent, and which of them are answered, is told by records of their own, one for many. Where there
+//!   is no room for such a record, `sent` and `state` are overwritten in place, which needs none; what stands there counts.
+//! * A torn last record is normal after a crash. Any other record that does not open is damage.
+
+mod scan;
+
+use super::Links;
+use crate::core::attempts::Attempts;
+use bytes::Bytes;
+use proto::chunk::{ChunkName, SEALED_MAX_BYTES};
+use proto::log::MAX_RECORD_BYTES;
+use proto::message::{Op, Upload};
+use proto::seal::{BLOB_OVERHEAD_BYTES, Key, hash_of, open_blob, open_blob_of, seal_blob, seal_blob_of};
+use proto::{Ino, Position, RequestNo, SessionId, Time};
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::{pwritev, retry_on_intr};
+use scan::read_past_bad_sectors;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, IoSlice};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const MAGIC: [u8; 8] = *b"kfs-jrn\x02";
+pub(super) const HEADER_BYTES: u64 = 8 + 8 + 16 + 16;
+
+/// What a file with a session and no request in it has at most.
+pub(super) const EMPTY_BYTES: u64 = 256;
+
+const SENT_PLAIN_BYTES: usize = 16 + 8;
+const SENT_BYTES: usize = SENT_PLAIN_BYTES + BLOB_OVERHEAD_BYTES;
+const PREFIX_BYTES: usize = 4 + 4 + 1 + SENT_BYTES;
+const STATE_AT: u64 = 8;
+const SENT_AT: u64 = 9;
+
+const BOOT_AT: u64 = 8 + 8 + 16;
+/// Instead of a start of the machine: the journal was ended in order.
+const ENDED: [u8; 16] = [0; 16];
+
+/// States of a record.
+const PENDING: u8 = 0;
+const OVER: u8 = 1;
+/// Answered, and to be set aside.
+const REFUSED: u8 = 2;
+/// These two states are repeated over the start of `sent`, so that a flipped bit cannot discard a request.
+const MARK_BYTES: usize = 9;
+
+/// Larger lengths are damage: nothing is allocated for them.
+const MAX_SEALED_BYTES: usize = MAX_RECORD_BYTES;
+const MAX_RAW_BYTES: usize = if SEALED_MAX_BYTES > MAX_RECORD_BYTES { SEALED_MAX_BYTES } else { MAX_RECORD_BYTES };
+
+const RECORD_PURPOSE: &str = "kfs journal record v1";
+const SENT_PURPOSE: &str = "kfs journal sending v1";
+
+/// What a file is written anew as, before it takes the old one's place.
+pub(super) const REWRITTEN: &str = "rewritten";
+
+const COPY_BYTES: u64 = 64 << 10;
+
+/// How many answered requests are told in one record.
+const OVER_TOGETHER: usize = 256;
+
+/// Pairs in one [`Entry::Sent`] of a rewritten file, which keeps the record below [`MAX_SEALED_BYTES`].
+const SENT_TOGETHER: usize = 16_384;
+
+/// Set in an entry number of [`Entry::Sent`]: the request was acknowledged, and the pair holds the inode number that it
+/// was assigned, or 0. Version 1 skips unknown entry numbers, but would stop reading at a new kind of record.
+const ACKNOWLEDGED: u64 = 1 << 63;
+
+/// Content that nobody has quoted for this long is not waited for.
+const QUOTED_WITHIN: Duration = Duration::from_secs(120);
+
+/// What a record is.
+#[derive(Serialize, Deserialize)]
+enum Entry {
+    Session(SessionId),
+    Request(Request),
+    Content(Content),
+    /// These were sent in a session under these numbers.
+    Sent(SessionId, Vec<(u64, RequestNo)>),
+    /// These are answered.
+    Over(Vec<u64>),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Request {
+    pub entry: u64,
+    pub op: Op,
+    pub time: Time,
+    /// The only session in which it may be applied.
+    pub only_in: Option<SessionId>,
+    pub payload_hash: [u8; 32],
+    /// The highest position that the mount had heard of when it was entered.
+    #[serde(default)]
+    pub seen: Option<Position>,
+    /// An earlier write to the same file is not in the journal. If the log loses both, this one would leave a hole.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_unjournaled: bool,
+    /// The paths at the time of the change. Version 1 has none.
+    #[serde(default, skip_serializing_if = "Links::is_empty")]
+    pub links: Links,
+}
+
+/// A request that is not known to be applied.
+pub(super) struct Pending {
+    pub request: Request,
+    /// Under which session and number it was sent last, if ever.
+    pub sent: Option<(SessionId, RequestNo)>,
+    /// The attempts before that one.
+    pub earlier: Attempts,
+    pub payload: Bytes,
+    pub is_refused: bool,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Content {
+    pub name: ChunkName,
+}
+
+/// An open journal file, locked as long as it lives.
+pub(super) struct JournalFile {
+    file: File,
+    path: PathBuf,
+    id: [u8; 16],
+    made_ms: u64,
+    /// The start of the machine in which it was written, or [`ENDED`].
+    boot: [u8; 16],
+    /// Where the next record goes.
+    end: u64,
+    requests: BTreeMap<u64, KeptRequest>,
+    contents: BTreeMap<ChunkName, KeptContent>,
+    /// Requests that are answered, and the file does not say so yet; at most [`OVER_TOGETHER`].
+    over: Vec<(u64, Place)>,
+    /// The last session noted.
+    session: Option<SessionId>,
+    /// The last one in which something was sent, of a file that has been read: the open of a later one may never have arrived.
+    sent_in: Option<SessionId>,
+    has_header: bool,
+    is_damaged: bool,
+}
+
+#[derive(Clone, Copy)]
+struct Place {
+    at: u64,
+    bytes: u64,
+}
+
+struct KeptRequest {
+    place: Place,
+    quotes: BTreeSet<ChunkName>,
+    /// As a record of its own tells.
+    sent: Option<(SessionId, RequestNo)>,
+    earlier: Attempts,
+    /// See [`ACKNOWLEDGED`].
+    acknowledged: Option<RequestNo>,
+    /// That is told in place, now and from then on.
+    in_place: bool,
+    is_refused: bool,
+}
+
+impl KeptRequest {
+    fn sent_as(&mut self, session: SessionId, number: RequestNo) {
+        let before = self.sent.replace((session, number));
+        if let Some(before) = before.filter(|(of, number)| *of != session && *number != super::Journal::NOT_SENT) {
+            self.earlier.add(before);
+        }
+    }
+}
+
+struct KeptContent {
+    place: Place,
+    quoted_by: u32,
+    since: Instant,
+}
+
+impl JournalFile {
+    /// Makes and locks a new file. Nobody finds it before it is locked, and removes it as one that a crash has left.
+    pub(super) fn create(path: &Path, made_ms: u64) -> io::Result<JournalFile> {
+        let begun = path.with_extension(REWRITTEN);
+        let file = JournalFile::create_as(&begun, id_of(path), made_ms)?;
+        fs::rename(&begun, path)?;
+        Ok(JournalFile { path: path.to_owned(), ..file })
+    }
+
+    fn create_as(path: &Path, id: [u8; 16], made_ms: u64) -> io::Result<JournalFile> {
+        let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)?;
+        flock(&file, FlockOperation::NonBlockingLockExclusive)?;
+        let mut header = MAGIC.to_vec();
+        header.extend_from_slice(&made_ms.to_le_bytes());
+        header.extend_from_slice(&id);
+        header.extend_from_slice(&this_boot());
+        if let Err(error) = file.write_all_at(&header, 0) {
+            let _ = fs::remove_file(path);
+            return Err(error);
+        }
+        Ok(JournalFile {
+            file,
+            path: path.to_owned(),
+            id,
+            made_ms,
+            boot: this_boot(),
+            end: HEADER_BYTES,
+            requests: BTreeMap::new(),
+            contents: BTreeMap::new(),
+            over: Vec::new(),
+            session: None,
+            sent_in: None,
+            has_header: true,
+            is_damaged: false,
+        })
+    }
+
+    /// Takes over a file that nobody holds; `None` if someone does, or has just removed it.
+    pub(super) fn adopt(path: &Path, key: &Key) -> io::Result<Option<JournalFile>> {
+        let file = match OpenOptions::new().read(true).write(true).open(path) {
+            Ok(file) => file,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => {}
+            Err(rustix::io::Errno::WOULDBLOCK) => return Ok(None),
+            Err(error) => return Err(error.into()),
+        }
+        // Its holder may have put another file in its place before letting go.
+        if !fs::metadata(path).is_ok_and(|there| file.metadata().is_ok_and(|here| here.ino() == there.ino())) {
+            return Ok(None);
+        }
+        let mut adopted = JournalFile::scanned(file, path, key)?;
+        if adopted.is_damaged {
+            return Ok(Some(adopted));
+        }
+        if adopted.file.metadata()?.len() > adopted.end {
+            tracing::warn!("ignoring a truncated record at the end of {}", path.display());
+            // Behind new records, its rest would look like damage.
+            adopted.file.set_len(adopted.end)?;
+        }
+        if adopted.boot == ENDED {
+            // It is written to again.
+            adopted.boot = this_boot();
+            adopted.file.write_all_at(&adopted.boot, BOOT_AT)?;
+        }
+        Ok(Some(adopted))
+    }
+
+    /// Reads a file as far as it is written, whoever holds it.
+    pub(super) fn read_only(path: &Path, key: &Key) -> io::Result<JournalFile> {
+        JournalFile::scanned(File::open(path)?, path, key)
+    }
+
+    fn scanned(file: File, path: &Path, key: &Key) -> io::Result<JournalFile> {
+        let mut header = [0; HEADER_BYTES as usize];
+        let length = file.metadata()?.len();
+        read_past_bad_sectors(&file, &mut header[..length.min(HEADER_BYTES) as usize], 0)?;
+        let mut scanned = JournalFile {
+            file,
+            path: path.to_owned(),
+            id: header[16..32].try_into().expect("16 bytes"),
+            made_ms: u64::from_le_bytes(header[8..16].try_into().expect("8 bytes")),
+            boot: header[32..48].try_into().expect("16 bytes"),
+            end: HEADER_BYTES,
+            requests: BTreeMap::new(),
+            contents: BTreeMap::new(),
+            over: Vec::new(),
+            session: None,
+            sent_in: None,
+            has_header: true,
+            is_damaged: false,
+        };
+        scanned.scan(key, &header[..8], length)?;
+        Ok(scanned)
+    }
+
+    /// Also true if the file was read with the wrong key.
+    pub(super) fn is_damaged(&self) -> bool {
+        self.is_damaged
+    }
+
+    pub(super) fn has_header(&self) -> bool {
+        self.has_header
+    }
+
+    pub(super) fn has_records(&self) -> bool {
+        self.end > HEADER_BYTES
+    }
+
+    /// Made with the file, and the same in copies of its entries.
+    pub(super) fn id(&self) -> [u8; 16] {
+        self.id
+    }
+
+    /// Whether all that was written is there: the machine has been running since, or it was ended in order.
+    pub(super) fn is_whole(&self) -> bool {
+        self.boot == this_boot() || self.boot == ENDED
+    }
+
+    /// Nothing more is written, and a power cut takes nothing away.
+    pub(super) fn end(&self) -> io::Result<()> {
+        self.file.sync_all()?;
+        // Of another start's journal some may be missing all the same.
+        if self.boot == this_boot() { self.file.write_all_at(&ENDED, BOOT_AT) } else { Ok(()) }
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub(super) fn made_ms(&self) -> u64 {
+        self.made_ms
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.end
+    }
+
+    pub(super) fn entries(&self) -> usize {
+        self.requests.len()
+    }
+
+    /// Nothing is pending, and no content waits for a request that quotes it. What has waited for long is there none the less, as
+    /// long as the file is.
+    pub(super) fn is_idle(&self) -> bool {
+        let waits = |content: &KeptContent| content.quoted_by > 0 || content.since.elapsed() < QUOTED_WITHIN;
+        self.requests.is_empty() && !self.contents.values().any(waits)
+    }
+
+    pub(super) fn live_bytes(&self) -> u64 {
+        let requests = self.requests.values().map(|request| request.place.bytes);
+        let contents = self.contents.values().map(|content| content.place.bytes);
+        requests.chain(contents).sum::<u64>() + HEADER_BYTES
+    }
+
+    /// The session noted last.
+    pub(super) fn session(&self) -> Option<SessionId> {
+        self.session
+    }
+
+    pub(super) fn sent_in(&self) -> Option<SessionId> {
+        self.sent_in
+    }
+
+    pub(super) fn note_session(&mut self, key: &Key, session: SessionId) -> io::Result<()> {
+        self.append(key, &Entry::Session(session), &[])?;
+        self.session = Some(session);
+        Ok(())
+    }
+
+    pub(super) fn add_request(
+        &mut self,
+        key: &Key,
+        request: Request,
+        payload: &[u8],
+        quotes: BTreeSet<ChunkName>,
+    ) -> io::Result<()> {
+        let entry = request.entry;
+        let place = self.append(key, &Entry::Request(request), payload)?;
+        self.kept(entry, place, quotes);
+        Ok(())
+    }
+
+    pub(super) fn add_content(&mut self, key: &Key, content: &Content, sealed: &[u8]) -> io::Result<()> {
+        let place = self.append(key, &Entry::Content(*content), sealed)?;
+        self.contents.insert(content.name, KeptContent { place, quoted_by: 0, since: Instant::now() });
+        Ok(())
+    }
+
+    /// Notes under which numbers requests are about to be sent.
+    pub(super) fn sent(&mut self, key: &Key, session: SessionId, numbers: &[(u64, RequestNo)]) -> io::Result<()> {
+        let is_pending = |(entry, _): &(u64, RequestNo)| self.requests.get(entry).is_some_and(|of| !of.in_place);
+        let together: Vec<(u64, RequestNo)> = numbers.iter().copied().filter(is_pending).collect();
+        let is_told = !together.is_empty() && self.append(key, &Entry::Sent(session, together), &[]).is_ok();
+        for (entry, number) in numbers {
+            match self.requests.get_mut(entry) {
+                Some(request) if is_told && !request.in_place => request.sent_as(session, *number),
+                _ => self.sent_in_place(key, *entry, session, *number)?,
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn sent_in_place(
+        &mut self,
+        key: &Key,
+        entry: u64,
+        session: SessionId,
+        number: RequestNo,
+    ) -> io::Result<()> {
+        let Some(request) = self.requests.get_mut(&entry).filter(|of| !of.is_refused) else { return Ok(()) };
+        request.in_place = true;
+        let at = request.place.at + SENT_AT;
+        let mut plain = session.0.to_vec();
+        plain.extend_from_slice(&number.0.to_le_bytes());
+        let sealed = seal_blob(key, SENT_PURPOSE, &self.sent_data(entry), &plain);
+        self.file.write_all_at(&sealed, at)
+    }
+
+    /// See [`ACKNOWLEDGED`].
+    pub(super) fn acknowledged(&mut self, key: &Key, entry: u64, assigned: Option<Ino>) -> io::Result<()> {
+        let (Some(request), Some(session)) = (self.requests.get_mut(&entry), self.session) else { return Ok(()) };
+        let note = RequestNo(assigned.map_or(0, |ino| ino.0));
+        request.acknowledged = Some(note);
+        self.append(key, &Entry::Sent(session, vec![(entry | ACKNOWLEDGED, note)]), &[]).map(drop)
+    }
+
+    pub(super) fn drop_unquoted(&mut self, names: &BTreeSet<ChunkName>) {
+        for name in names {
+            if self.contents.get(name).is_some_and(|content| content.quoted_by == 0) {
+                self.contents.remove(name);
+            }
+        }
+    }
+
+    /// The request is not to be sent again, and not over either.
+    pub(super) fn refused(&mut self, entry: u64) -> io::Result<()> {
+        let Some(request) = self.requests.get_mut(&entry) else { return Ok(()) };
+        request.is_refused = true;
+        self.file.write_all_at(&[REFUSED; MARK_BYTES], request.place.at + STATE_AT)
+    }
+
+    /// The request is over; the file says so when this returns.
+    pub(super) fn done(&mut self, entry: u64) -> io::Result<()> {
+        let place = self.forget(entry);
+        place.map_or(Ok(()), |place| self.file.write_all_at(&[OVER; MARK_BYTES], place.at + STATE_AT))
+    }
+
+    /// The same for one that was applied. The file says so with others, or after [`JournalFile::tell_over`]; until then a successor
+    /// is told by the server.
+    pub(super) fn applied(&mut self, key: &Key, entry: u64) -> io::Result<()> {
+        let place = self.forget(entry);
+        self.over.extend(place.map(|place| (entry, place)));
+        if self.over.len() >= OVER_TOGETHER { self.tell_over(key) } else { Ok(()) }
+    }
+
+    /// Lets the file say of all that is over that it is.
+    pub(super) fn tell_over(&mut self, key: &Key) -> io::Result<()> {
+        let over = std::mem::take(&mut self.over);
+        if over.is_empty()
+            || self.append(key, &Entry::Over(over.iter().map(|(entry, _)| *entry).collect()), &[]).is_ok()
+        {
+            return Ok(());
+        }
+        over.iter().try_for_each(|(_, place)| self.file.write_all_at(&[OVER; MARK_BYTES], place.at + STATE_AT))
+    }
+
+    /// Keeps the request and what it quotes no longer; gives where it stands.
+    fn forget(&mut self, entry: u64) -> Option<Place> {
+        let request = self.requests.remove(&entry)?;
+        for name in &request.quotes {
+            if let Some(content) = self.contents.get_mut(name) {
+                content.quoted_by = content.quoted_by.saturating_sub(1);
+                if content.quoted_by == 0 {
+                    self.contents.remove(name);
+                }
+            }
+        }
+        Some(request.place)
+    }
+
+    /// Every pending request in order, with where it was sent last, and its payload.
+    pub(super) fn requests(&self, key: &Key) -> io::Result<Vec<Pending>> {
+        let mut out = Vec::new();
+        for (entry, kept) in &self.requests {
+            let Some((Entry::Request(mut request), sent, payload)) = self.read(key, kept.place)? else {
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "a record changed while it was read; check the disk",
+                ));
+            };
+            if let Some(RequestNo(assigned)) = kept.acknowledged {
+                request.only_in = None;
+                if let Op::Upload(Upload::Create { new, .. }) = &mut request.op
+                    && assigned != 0
+                {
+                    new.ino = Some(Ino(assigned));
+                }
+            }
+            let sent = self.open_sent(key, *entry, &sent).or(kept.sent);
+            out.push(Pending { request, sent, earlier: kept.earlier.clone(), payload, is_refused: kept.is_refused });
+        }
+        Ok(out)
+    }
+
+    pub(super) fn links(&self, key: &Key, entry: u64) -> Option<Links> {
+        match self.read(key, self.requests.get(&entry)?.place) {
+            Ok(Some((Entry::Request(request), ..))) => Some(request.links),
+            _ => None,
+        }
+    }
+
+    /// Whether it holds all of this content.
+    pub(super) fn has(&self, names: &BTreeSet<ChunkName>) -> bool {
+        names.iter().all(|name| self.contents.contains_key(name))
+    }
+
+    pub(super) fn content(&self, key: &Key, name: &ChunkName) -> Option<Bytes> {
+        let place = self.contents.get(name)?.place;
+        match self.read(key, place) {
+            Ok(Some((Entry::Content(_), _, sealed))) => Some(sealed),
+            _ => None,
+        }
+    }
+
+    /// Begins the file anew: nothing in it is pending.
+    pub(super) fn empty(&mut self, key: &Key, session: Option<SessionId>) -> io::Result<()> {
+        self.requests.clear();
+        self.contents.clear();
+        self.over.clear();
+        self.file.set_len(HEADER_BYTES)?;
+        self.end = HEADER_BYTES;
+        session.map_or(Ok(()), |session| self.note_session(key, session))
+    }
+
+    /// Puts a copy without what is over in the file's place.
+    pub(super) fn rewrite(&mut self, key: &Key, session: Option<SessionId>) -> io::Result<()> {
+        let path = self.path.with_extension(REWRITTEN);
+        // Left by a crash in the middle of this; the file itself was still whole.
+        let _ = fs::remove_file(&path);
+        let rewritten = self.rewrite_as(&path, key, session);
+        if rewritten.is_err() {
+            // The disk may be full.
+            let _ = fs::remove_file(&path);
+        }
+        rewritten
+    }
+
+    fn rewrite_as(&mut self, path: &Path, key: &Key, session: Option<SessionId>) -> io::Result<()> {
+        let mut copy = JournalFile::create_as(path, self.id, self.made_ms)?;
+        if let Some(session) = session {
+            copy.note_session(key, session)?;
+        }
+        for (name, content) in &self.contents {
+            let place = copy.copy(self, content.place)?;
+            copy.contents.insert(*name, KeptContent { place, quoted_by: content.quoted_by, since: content.since });
+        }
+        // Keyed by age first, so that each request's attempts are read back in order.
+        let mut sent: BTreeMap<(usize, SessionId), Vec<(u64, RequestNo)>> = BTreeMap::new();
+        for (entry, request) in &self.requests {
+            let place = copy.copy(self, request.place)?;
+            for (index, (session, number)) in request.earlier.iter().chain(request.sent).enumerate() {
+                sent.entry((index, session)).or_default().push((*entry, number));
+            }
+            if let Some((session, note)) =
+                request.sent.map(|(session, _)| session).or(session).zip(request.acknowledged)
+            {
+                sent.entry((0, session)).or_default().push((entry | ACKNOWLEDGED, note));
+            }
+            let (quotes, earlier) = (request.quotes.clone(), request.earlier.clone());
+            copy.requests.insert(*entry, KeptRequest { place, quotes, earlier, ..*request });
+        }
+        for ((_, session), numbers) in sent {
+            for numbers in numbers.chunks(SENT_TOGETHER) {
+                copy.append(key, &Entry::Sent(session, numbers.to_vec()), &[])?;
+            }
+        }
+        fs::rename(path, &self.path)?;
+        copy.path = self.path.clone();
+        *self = copy;
+        Ok(())
+    }
+
+    /// Copies one request and what it quotes to a file of their own.
+    pub(super) fn copy_entry(&mut self, key: &Key, entry: u64, path: &Path) -> io::Result<JournalFile> {
+        let Some(request) = self.requests.get(&entry) else { return Err(io::ErrorKind::NotFound.into()) };
+        let mut copy = JournalFile::create_as(path, self.id, self.made_ms)?;
+        if let Some(session) = self.session {
+            copy.note_session(key, session)?;
+        }
+        for name in &request.quotes {
+            if let Some(content) = self.contents.get(name) {
+                copy.copy(self, content.place)?;
+            }
+        }
+        copy.copy(self, request.place)?;
+        if let Some((session, note)) = self.session.zip(request.acknowledged) {
+            copy.append(key, &Entry::Sent(session, vec![(entry | ACKNOWLEDGED, note)]), &[])?;
+        }
+        Ok(copy)
+    }
+
+    /// Waits until all of it is on the disk.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        self.file.sync_all()
+    }
+
+    /// Removes the file and lets go of it.
+    pub(super) fn remove(self) {
+        if let Err(error) = fs::remove_file(&self.path) {
+            tracing::warn!("cannot remove the journal {}: {error}", self.path.display());
+        }
+    }
+
+    fn append(&mut self, key: &Key, entry: &Entry, raw: &[u8]) -> io::Result<Place> {
+        let sealed = seal_blob_of(key, RECORD_PURPOSE, &self.id, entry)
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error.to_string()))?;
+        let mut prefix = [0; PREFIX_BYTES];
+        prefix[..4].copy_from_slice(&(sealed.len() as u32).to_le_bytes());
+        prefix[4..8].copy_from_slice(&(raw.len() as u32).to_le_bytes());
+        prefix[STATE_AT as usize] = PENDING;
+        self.append_record(&mut [&prefix, &sealed[..], raw].map(IoSlice::new))
+    }
+
+    fn append_record(&mut self, parts: &mut [IoSlice<'_>]) -> io::Result<Place> {
+        let place = Place { at: self.end, bytes: parts.iter().map(|part| part.len() as u64).sum() };
+        if let Err(error) = write_all_vectored_at(&self.file, parts, place.at) {
+            // A part of it may be there: it would end the file for a successor.
+            let _ = self.file.set_len(place.at);
+            return Err(error);
+        }
+        self.end += place.bytes;
+        Ok(place)
+    }
+
+    /// A failure can leave part of the record, so the caller must discard this file.
+    fn copy(&mut self, from: &JournalFile, place: Place) -> io::Result<Place> {
+        // A zeroed buffer for a whole chunk would be new memory each time, with a page fault for every 4 KiB.
+        let mut buffer = vec![0; place.bytes.min(COPY_BYTES) as usize];
+        let at = self.end;
+        for done in (0..place.bytes).step_by(COPY_BYTES as usize) {
+            let part = &mut buffer[..(place.bytes - done).min(COPY_BYTES) as usize];
+            from.file.read_exact_at(part, place.at + done)?;
+            self.append_record(&mut [IoSlice::new(part)])?;
+        }
+        Ok(Place { at, ..place })
+    }
+
+    fn kept(&mut self, entry: u64, place: Place, quotes: BTreeSet<ChunkName>) {
+        for name in &quotes {
+            if let Some(content) = self.contents.get_mut(name) {
+                content.quoted_by += 1;
+            }
+        }
+        self.requests.insert(
+            entry,
+            KeptRequest {
+                place,
+                quotes,
+                sent: None,
+                earlier: Attempts::default(),
+                acknowledged: None,
+                in_place: false,
+                is_refused: false,
+            },
+        );
+    }
+
+    /// A record's meaning, its note of sending and its raw part; `None` if it is damaged.
+    fn read(&self, key: &Key, place: Place) -> io::Result<Option<(Entry, Vec<u8>, Bytes)>> {
+        let mut record = vec![0; place.bytes as usize];
+        read_past_bad_sectors(&self.file, &mut record, place.at)?;
+        Ok(self.decode(key, record))
+    }
+
+    fn decode(&self, key: &Key, record: Vec<u8>) -> Option<(Entry, Vec<u8>, Bytes)> {
+        let lengths = record[..8].try_into().expect("8 bytes");
+        let (sealed, raw) = split_lengths(&lengths);
+        if PREFIX_BYTES + sealed + raw != record.len() {
+            return None;
+        }
+        let record = Bytes::from(record);
+        let raw = record.slice(PREFIX_BYTES + sealed..);
+        let text = &record[PREFIX_BYTES..PREFIX_BYTES + sealed];
+        let entry = open_blob_of::<Entry>(key, RECORD_PURPOSE, &self.id, text).ok()?;
+        let is_whole = match &entry {
+            Entry::Session(_) | Entry::Sent(..) | Entry::Over(_) => raw.is_empty(),
+            Entry::Request(request) => hash_of(&raw) == request.payload_hash,
+            Entry::Content(content) => hash_of(&raw) == content.name.hash,
+        };
+        let sent = record[SENT_AT as usize..PREFIX_BYTES].to_vec();
+        is_whole.then_some((entry, sent, raw))
+    }
+
+    fn open_sent(&self, key: &Key, entry: u64, sent: &[u8]) -> Option<(SessionId, RequestNo)> {
+        if sent.iter().all(|byte| *byte == 0) {
+            return None;
+        }
+        let plain = open_blob(key, SENT_PURPOSE, &self.sent_data(entry), sent).ok()?;
+        let (session, number) = plain.split_at_checked(16)?;
+        Some((SessionId(session.try_into().ok()?), RequestNo(u64::from_le_bytes(number.try_into().ok()?))))
+    }
+
+    /// Binds a note of sending to its entry in this file.
+    fn sent_data(&self, entry: u64) -> [u8; 24] {
+        let mut data = [0; 24];
+        data[..16].copy_from_slice(&self.id);
+        data[16..].copy_from_slice(&entry.to_le_bytes());
+        data
+    }
+}
+
+/// A journal's id follows from its random name, so that its records outlive its header.
+fn id_of(path: &Path) -> [u8; 16] {
+    hash_of(path.file_prefix().unwrap_or_default().as_encoded_bytes()).first_chunk().copied().expect("a hash is longer")
+}
+
+/// What the kernel calls this start of the machine.
+fn this_boot() -> [u8; 16] {
+    static BOOT: LazyLock<[u8; 16]> = LazyLock::new(|| {
+        let name = fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        hash_of(&name).first_chunk().copied().expect("a hash is longer")
+    });
+    *BOOT
+}
+
+/// Removes what a crash left in the middle of a rewriting; the file itself is still whole.
+pub(super) fn remove_leftover(path: &Path) {
+    let is_free = File::open(path).is_ok_and(|file| flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok());
+    if is_free && let Err(error) = fs::remove_file(path) {
+        tracing::warn!("cannot remove {}: {error}", path.display());
+    }
+}
+
+fn write_all_vectored_at(file: &File, mut parts: &mut [IoSlice<'_>], mut at: u64) -> io::Result<()> {
+    while !parts.is_empty() {
+        let written = retry_on_intr(|| pwritev(file, parts, at))?;
+        if written == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        IoSlice::advance_slices(&mut parts, written);
+        at += written as u64;
+    }
+    Ok(())
+}
+
+fn split_lengths(lengths: &[u8; 8]) -> (usize, usize) {
+    let sealed = u32::from_le_bytes([lengths[0], lengths[1], lengths[2], lengths[3]]);
+    let raw = u32::from_le_bytes([lengths[4], lengths[5], lengths[6], lengths[7]]);
+    (sealed as usize, raw as usize)
+}

@@ -1,0 +1,195 @@
+//! Reads a left journal's records, and tells damage from the torn end that a crash leaves.
+//!
+//! Records are authenticated one by one, so the scan can find the intact ones that follow damage.
+
+use super::{
+    ACKNOWLEDGED, ENDED, Entry, HEADER_BYTES, JournalFile, KeptContent, MAGIC, MARK_BYTES, MAX_RAW_BYTES,
+    MAX_SEALED_BYTES, OVER, PENDING, PREFIX_BYTES, Place, REFUSED, STATE_AT, id_of, split_lengths,
+};
+use crate::core::content::quotes;
+use proto::seal::{BLOB_OVERHEAD_BYTES, Key};
+use std::io;
+use std::os::unix::fs::FileExt;
+use tokio::time::Instant;
+
+const SECTOR_BYTES: u64 = 512;
+const SEARCH_BYTES: usize = 64 << 10;
+/// Not zero, which would pass for a sector that a power loss left unwritten.
+const UNREADABLE: u8 = 0xff;
+
+impl JournalFile {
+    /// Afterwards, `end` follows the last intact record.
+    pub(super) fn scan(&mut self, key: &Key, magic: &[u8], length: u64) -> io::Result<()> {
+        self.scan_records(key, length)?;
+        if !self.has_records() && !self.has_id_of_name() {
+            // No record opens without the id, and the header may have lost it.
+            let in_header = std::mem::replace(&mut self.id, id_of(&self.path));
+            self.scan_records(key, length)?;
+            if self.has_records() {
+                self.is_damaged = true;
+            } else {
+                self.id = in_header;
+            }
+        }
+        if magic[..7] == MAGIC[..7] && ![0, MAGIC[7]].contains(&magic[7]) && !self.has_records() {
+            let reason = "another version of kfs wrote it; use that version, or delete the file to discard its changes";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
+        }
+        self.has_header = magic == MAGIC && length >= HEADER_BYTES;
+        self.is_damaged |= !self.has_header || self.end < length && !self.is_torn(key, length)?;
+        Ok(())
+    }
+
+    fn scan_records(&mut self, key: &Key, length: u64) -> io::Result<()> {
+        loop {
+            while let Some(place) = place_at(&self.bytes_at(self.end, 8, length)?, self.end, length)
+                && self.load(key, place)?
+            {}
+            if !self.load_next_intact(key, length)? {
+                return Ok(());
+            }
+            self.is_damaged = true;
+        }
+    }
+
+    fn load_next_intact(&mut self, key: &Key, length: u64) -> io::Result<bool> {
+        for start in (self.end + 1..length).step_by(SEARCH_BYTES) {
+            let bytes = self.bytes_at(start, SEARCH_BYTES + 7, length)?;
+            for place in bytes.windows(8).zip(start..).filter_map(|(lengths, at)| place_at(lengths, at, length)) {
+                if self.load(key, place)? {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns whether there is an intact record at `place`.
+    fn load(&mut self, key: &Key, place: Place) -> io::Result<bool> {
+        let Some((entry, sent, _)) = self.read(key, place)? else { return Ok(false) };
+        self.end = place.at + place.bytes;
+        match entry {
+            Entry::Session(session) => self.session = Some(session),
+            Entry::Content(content) => {
+                self.contents.insert(content.name, KeptContent { place, quoted_by: 0, since: Instant::now() });
+            }
+            Entry::Request(request) => {
+                let state = self.bytes_at(place.at + STATE_AT, 1, self.end)?[0];
+                let in_place = sent.iter().any(|byte| *byte != 0);
+                let is_valid = match state {
+                    PENDING => !in_place || self.open_sent(key, request.entry, &sent).is_some(),
+                    OVER | REFUSED => sent.starts_with(&[state; MARK_BYTES - 1]) || !self.has_id_of_name(),
+                    _ => false,
+                };
+                self.is_damaged |= !is_valid;
+                if state != OVER || !is_valid {
+                    self.kept(request.entry, place, quotes(&request.op));
+                }
+                if let Some(kept) = self.requests.get_mut(&request.entry) {
+                    (kept.in_place, kept.is_refused) = (in_place, state == REFUSED);
+                }
+            }
+            Entry::Sent(session, numbers) => {
+                self.sent_in = Some(session);
+                for (entry, number) in numbers {
+                    if let Some(request) = self.requests.get_mut(&entry) {
+                        request.sent_as(session, number);
+                    } else if let Some(request) = self.requests.get_mut(&(entry & !ACKNOWLEDGED)) {
+                        request.acknowledged = Some(number);
+                    }
+                }
+            }
+            Entry::Over(entries) => {
+                for entry in entries {
+                    self.forget(entry);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Whether a crash explains the bytes after the last intact record.
+    fn is_torn(&self, key: &Key, length: u64) -> io::Result<bool> {
+        if self.boot == ENDED && self.has_id_of_name() {
+            return Ok(false);
+        }
+        let last_sector = ((length - 1) / SECTOR_BYTES * SECTOR_BYTES).max(self.end);
+        let is_unwritten = self.bytes_at(last_sector, SECTOR_BYTES as usize, length)?.iter().all(|byte| *byte == 0);
+        let mut tail = self.bytes_at(self.end, PREFIX_BYTES + MAX_SEALED_BYTES + MAX_RAW_BYTES, length)?;
+        if tail.len() < PREFIX_BYTES || is_unwritten && !self.is_whole() {
+            return Ok(true);
+        }
+        let ((sealed, raw), body) = (split_lengths(tail.first_chunk().expect("a prefix")), tail.len() - PREFIX_BYTES);
+        if sealed > MAX_SEALED_BYTES || raw > MAX_RAW_BYTES {
+            // Releases up to 0.1.2 append over a torn record, and leave the rest of its ciphertext.
+            let is_ciphertext = sealed > MAX_SEALED_BYTES && raw > MAX_RAW_BYTES && tail[..8] != [UNREADABLE; 8];
+            return Ok(is_ciphertext && self.has_records() && !self.has_id_of_name());
+        }
+        // A complete record also looks cut off if one of its lengths has grown.
+        let is_complete = [sealed.min(body), body.saturating_sub(raw)].into_iter().any(|sealed| {
+            tail[..4].copy_from_slice(&(sealed as u32).to_le_bytes());
+            tail[4..8].copy_from_slice(&((body - sealed) as u32).to_le_bytes());
+            self.decode(key, tail.clone()).is_some()
+        });
+        Ok(sealed + raw > body && !is_complete)
+    }
+
+    /// False for a conflict, and for the journals of releases up to 0.1.2.
+    fn has_id_of_name(&self) -> bool {
+        self.id == id_of(&self.path)
+    }
+
+    fn bytes_at(&self, at: u64, max_bytes: usize, length: u64) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; length.saturating_sub(at).min(max_bytes as u64) as usize];
+        read_past_bad_sectors(&self.file, &mut bytes, at)?;
+        Ok(bytes)
+    }
+}
+
+/// Fills the sectors that the disk cannot read with [`UNREADABLE`], so that they cost only their own records.
+pub(super) fn read_past_bad_sectors(file: &impl FileExt, buffer: &mut [u8], at: u64) -> io::Result<()> {
+    match file.read_exact_at(buffer, at) {
+        Err(error) if error.raw_os_error() == Some(libc::EIO) => {}
+        result => return result,
+    }
+    for (index, part) in buffer.chunks_mut(SECTOR_BYTES as usize).enumerate() {
+        if file.read_exact_at(part, at + index as u64 * SECTOR_BYTES).is_err() {
+            part.fill(UNREADABLE);
+        }
+    }
+    Ok(())
+}
+
+/// The place of a record that starts with `lengths`, if these are plausible.
+fn place_at(lengths: &[u8], at: u64, file_bytes: u64) -> Option<Place> {
+    let (sealed, raw) = split_lengths(lengths.first_chunk()?);
+    let bytes = PREFIX_BYTES as u64 + sealed as u64 + raw as u64;
+    let is_plausible = (BLOB_OVERHEAD_BYTES..=MAX_SEALED_BYTES).contains(&sealed) && raw <= MAX_RAW_BYTES;
+    (is_plausible && at + bytes <= file_bytes).then_some(Place { at, bytes })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct BadSecondSector;
+
+    impl FileExt for BadSecondSector {
+        fn read_at(&self, buffer: &mut [u8], at: u64) -> io::Result<usize> {
+            buffer.fill(1);
+            let is_bad = at < 1024 && at + buffer.len() as u64 > 512;
+            if is_bad { Err(io::Error::from_raw_os_error(libc::EIO)) } else { Ok(buffer.len()) }
+        }
+
+        fn write_at(&self, _: &[u8], _: u64) -> io::Result<usize> {
+            Err(io::ErrorKind::ReadOnlyFilesystem.into())
+        }
+    }
+
+    #[test]
+    fn a_bad_sector_does_not_hide_its_neighbours() {
+        let mut buffer = [[0; 512]; 3];
+        read_past_bad_sectors(&BadSecondSector, buffer.as_flattened_mut(), 0).unwrap();
+        assert_eq!(buffer, [[1; 512], [UNREADABLE; 512], [1; 512]]);
+    }
+}

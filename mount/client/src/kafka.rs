@@ -1,0 +1,44 @@
+//! How a mount identifies itself to Kafka, and how it reports Kafka's refusals and throttling.
+
+use crate::ConnectError;
+use proto::log::kafka::{KafkaSettings, incidents};
+use serde_json::{Value, json};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+/// Gives the mount its own client ids, and so its own quota. They survive a remount and do not show the path.
+pub fn for_mount(settings: KafkaSettings, mountpoint: &Path) -> KafkaSettings {
+    let host = std::fs::read("/proc/sys/kernel/hostname").unwrap_or_default();
+    let hash = blake3::Hasher::new().update(&host).update(mountpoint.as_os_str().as_bytes()).finalize();
+    settings.with_client_name(&format!("kfs-mount-{}", &hash.to_hex()[..8])).with_throttle_reports()
+}
+
+/// A server also seems absent when Kafka refuses the request or withholds the reply. Names the refusal then.
+pub fn root_cause(error: ConnectError) -> ConnectError {
+    match (&error, incidents::last_refusal()) {
+        (ConnectError::NoServer { waited, .. }, Some((refusal, age))) if age <= *waited => refusal.into(),
+        _ => error,
+    }
+}
+
+/// The key `kafka` of a mount's status.
+pub fn status() -> Value {
+    let refused = incidents::last_refusal()
+        .map(|(error, age)| json!({ "what": error.to_string(), "ago_ms": age.as_millis() as u64 }));
+    let throttled = incidents::last_throttle().map(|(throttle, age)| {
+        json!({ "client_id": throttle.client_id, "delay_ms": throttle.delay_ms, "ago_ms": age.as_millis() as u64 })
+    });
+    json!({ "refused": refused, "throttled": throttled })
+}
+
+/// The lines of `kfs status` for a value of [`status`].
+pub fn status_lines(status: &Value) -> impl Iterator<Item = String> {
+    let seconds = |incident: &Value| incident["ago_ms"].as_u64().unwrap_or(0) / 1000;
+    let (refused, throttled) = (&status["refused"], &status["throttled"]);
+    let refused = refused["what"].as_str().map(|what| format!("  refused {} s ago: {what}", seconds(refused)));
+    let throttled = throttled["delay_ms"].as_u64().map(|delay_ms| {
+        let (ago, client) = (seconds(throttled), &throttled["client_id"]);
+        format!("  throttled {ago} s ago: a Kafka quota delayed the client {client} by up to {delay_ms} ms")
+    });
+    refused.into_iter().chain(throttled)
+}

@@ -1,0 +1,15 @@
+//! Operations of [`super::Client`] that combine components and keep no state.
+
+mod abandon;
+mod bandwidth;
+pub mod conflicts;
+mod devices;
+mod extension;
+mod feed;
+pub mod keyring;
+mod membership;
+mod outage;
+mod readers;
+mod withdraw;
+
+pub use abandon::BufferedWrite;

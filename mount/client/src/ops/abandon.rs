@@ -1,0 +1,85 @@
+//! Saves changes that the server will never accept as conflicts, for `kfs recover`. These calls block on the disk.
+
+use crate::Client;
+use crate::auth::ContentKeys;
+use crate::journal::{self, Journal};
+use crate::types::JournalConfig;
+use bytes::Bytes;
+use proto::Ino;
+use proto::chunk::INLINE_BYTES;
+use proto::message::{FileKind, Op, Piece, Source, Upload, WriteAt};
+
+const REASON: &str = "access was revoked";
+
+/// Written data that is in no request yet.
+pub struct BufferedWrite {
+    pub ino: Ino,
+    /// `None` if it was appended.
+    pub offset: Option<u64>,
+    pub data: Bytes,
+}
+
+impl Client {
+    /// The client of the user's own namespace, which may be this one.
+    pub fn home(&self) -> &Client {
+        self.home.as_deref().unwrap_or(self)
+    }
+
+    pub fn journal_config(&self) -> Option<&JournalConfig> {
+        self.inner.context.config.journal.as_ref()
+    }
+
+    pub fn has_left_journals(&self, keys: &ContentKeys, config: &JournalConfig) -> bool {
+        journal::left(&config.dir, keys.journal_key(), &self.inner.context.config.prefix)
+            .is_ok_and(|left| !left.is_empty())
+    }
+
+    /// Lets the journal drop acknowledged changes. A former member cannot, and would save them as conflicts.
+    pub async fn wait_until_durable(&self) {
+        self.inner.wait_until_durable().await;
+    }
+
+    /// Empties the left journals of the share with these keys.
+    pub fn abandon_journals(&self, keys: &ContentKeys, config: &JournalConfig) {
+        let (journal, left) = self.scratch_journal(keys, config);
+        left.entries.iter().for_each(|entry| journal.conflict(entry.journaled, &entry.op, REASON));
+        journal.close();
+    }
+
+    pub fn abandon_writes(&self, writes: &[BufferedWrite], config: &JournalConfig) {
+        let (journal, _) = self.scratch_journal(self.keys(), config);
+        for write in writes {
+            for (skipped, part) in (0..).step_by(INLINE_BYTES).zip(write.data.chunks(INLINE_BYTES)) {
+                if self.save_write(&journal, write, skipped, part).is_none() {
+                    tracing::warn!(
+                        "{REASON}, and {} bytes written to inode {} cannot be saved",
+                        part.len(),
+                        write.ino.0
+                    );
+                }
+            }
+        }
+        journal.close();
+    }
+
+    fn save_write(&self, journal: &Journal, write: &BufferedWrite, skipped: u64, part: &[u8]) -> Option<()> {
+        let content = self.keys().seal_content(part).ok()?;
+        let (at, offset) = write.offset.map_or((WriteAt::End, 0), |offset| (WriteAt::Offsets, offset + skipped));
+        let source = Source::Inline { payload_from: 0, payload_len: content.sealed.len() as u32 };
+        let pieces = vec![Piece { offset, len: part.len() as u32, source, chunk_from: 0, key: content.key }];
+        let op = Op::Upload(Upload::Write { ino: write.ino, at, pieces, reserved: false });
+        for (ino, dir, name) in self.names().links(&op).iter() {
+            journal.names().note(dir, name.as_bytes(), ino, FileKind::File);
+        }
+        let journaled = journal.request(&op, &content.sealed, self.now(), None, None)?;
+        journal.refused(journaled);
+        journal.conflict(journaled, &op, REASON);
+        Some(())
+    }
+
+    /// It holds one change at a time, so it needs no size limit.
+    fn scratch_journal(&self, keys: &ContentKeys, config: &JournalConfig) -> (Journal, journal::Adopted) {
+        let config = JournalConfig { max_bytes: u64::MAX, ..config.clone() };
+        Journal::open(&config, keys.journal_key(), &self.inner.context.config.prefix, &self.inner.context.config.clock)
+    }
+}

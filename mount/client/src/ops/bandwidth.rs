@@ -1,0 +1,44 @@
+//! The bandwidth limit of a mount, and the read-ahead that its link can afford.
+
+use crate::{CallError, Client, Patience};
+use proto::chunk::CHUNK_BYTES;
+
+/// Under a limit, read-ahead covers this many seconds.
+const READ_AHEAD_SECONDS: u64 = 2;
+
+impl Client {
+    /// Limits file content in each direction, for the home and all shares together. 0 lifts the limit.
+    pub fn set_bwlimit(&self, bytes_per_second: u64) {
+        self.inner.bandwidth.up.set_rate(bytes_per_second);
+        self.inner.bandwidth.down.set_rate(bytes_per_second);
+    }
+
+    pub fn has_bwlimit(&self) -> bool {
+        self.inner.bandwidth.up.rate().is_some()
+    }
+
+    /// Waits until the limit admits a write. The caller's timeout starts afterwards.
+    pub async fn pace_write(&self, bytes: usize, patience: &Patience) -> Result<(), CallError> {
+        if self.has_bwlimit() {
+            let pace = Box::pin(self.inner.bandwidth.up.pace(bytes));
+            patience.clone().without_timeout().wait(pace).await?;
+            patience.renew();
+        }
+        Ok(())
+    }
+
+    /// Rises while the limit delays a read or a write.
+    pub fn throttle_ticks(&self) -> u64 {
+        self.inner.bandwidth.up.ticks() + self.inner.downloader.throttle_ticks()
+    }
+
+    /// The bytes that may be in flight, which follows the speed of the link.
+    pub fn download_window_bytes(&self) -> u64 {
+        (self.inner.downloader.window_chunks() * CHUNK_BYTES) as u64
+    }
+
+    pub fn max_read_ahead_bytes(&self) -> u64 {
+        let rate = self.inner.bandwidth.down.rate();
+        rate.map_or(u64::MAX, |rate| rate.saturating_mul(READ_AHEAD_SECONDS).max(CHUNK_BYTES as u64))
+    }
+}

@@ -1,0 +1,49 @@
+//! What the filesystem asks the client during and after an outage.
+
+use crate::Client;
+use crate::core::Core;
+use crate::journal::NameIndex;
+use proto::clock::monotonic_ms;
+use proto::{Ino, SessionId};
+use std::time::Duration;
+
+/// How long a caller that can do with cached data waits for a silent server.
+const STALLED: Duration = Duration::from_secs(2);
+
+impl Client {
+    /// Whether the server has stopped replying. This holds sooner than [`Client::is_offline`].
+    pub fn is_stalled(&self) -> bool {
+        self.silence() >= STALLED
+    }
+
+    /// How long the server has sent nothing while a request was waiting for its reply.
+    pub fn silence(&self) -> Duration {
+        let since_ms = self.inner.session.inspect(Core::silent_since_ms);
+        Duration::from_millis(since_ms.map_or(0, |since_ms| monotonic_ms().saturating_sub(since_ms)))
+    }
+
+    /// The time since the server's last reply or notification.
+    pub fn since_heard(&self) -> Duration {
+        Duration::from_millis(monotonic_ms().saturating_sub(self.inner.session.inspect(Core::heard_ms)))
+    }
+
+    /// Whether the server has refused the last login.
+    pub fn is_login_refused(&self) -> bool {
+        self.inner.context.is_login_refused()
+    }
+
+    /// Names noted here are journaled with each change, in case it becomes a conflict.
+    pub fn names(&self) -> &NameIndex {
+        &self.inner.names
+    }
+
+    /// The id that a file's valid locks go by. It outlasts its session while the locks are or may be reclaimed.
+    pub fn lock_session(&self, ino: Ino) -> Option<SessionId> {
+        self.inner.session.inspect(|core| core.lock_session(ino))
+    }
+
+    /// Whether the server is sure to hold the locks that are not known to be lost.
+    pub fn are_locks_confirmed(&self) -> bool {
+        self.inner.session.inspect(|core| !core.is_reclaiming() && self.promises().count(monotonic_ms()))
+    }
+}

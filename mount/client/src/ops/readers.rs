@@ -1,0 +1,33 @@
+//! Reads that leave a delegation with its holder.
+
+use crate::Client;
+use crate::types::CallError;
+use proto::message::{Outcome, Refusal, View};
+
+impl Client {
+    /// From now on, views show what the server has applied and recall no delegation. They can lack changes that a
+    /// mount has completed locally, so the caller must follow the feed, which announces those when they arrive.
+    pub fn skip_recalls(&self) {
+        self.inner.session.skip_recalls();
+    }
+
+    /// After [`Client::skip_recalls`]: runs one view that does wait for the changes that mounts have completed locally.
+    /// Returns `None` if its subject does not exist, or if all views wait anyway.
+    pub async fn catch_up(&self, view: View) -> Result<Option<Outcome>, CallError> {
+        let Some(submitted) = self.inner.session.submit_recalling(view) else { return Ok(None) };
+        match self.inner.session.wait_for(submitted, &self.patience()).await {
+            Err(error) if matches!(error.refusal(), Some(Refusal::NotFound | Refusal::Stale)) => Ok(None),
+            reply => Ok(Some(reply?.outcome)),
+        }
+    }
+
+    /// How often this client has flushed for a reader.
+    pub fn flushes(&self) -> u64 {
+        self.inner.session.inspect(|core| core.flushes())
+    }
+
+    /// Whether a request is queued on the server for another session's delegation.
+    pub fn awaits_recall(&self) -> bool {
+        self.inner.session.inspect(|core| core.awaits_recall())
+    }
+}

@@ -1,0 +1,85 @@
+//! Changes whose callers wait for the server: they are withdrawn after an error, and reported if that comes too late.
+
+use crate::connection::failed_calls::Effect;
+use crate::{CallError, Client, Patience, Reply, Room, Submitted, Terms, describe};
+use bytes::Bytes;
+use futures_util::FutureExt;
+use proto::NamespaceId;
+use proto::message::Op;
+use std::sync::Arc;
+use std::time::Duration;
+
+const ONLINE_POLL: Duration = Duration::from_millis(50);
+
+impl Client {
+    /// The latest filesystem calls that returned an error, but took effect or may do so. Each line names the path.
+    pub fn failed_calls(&self) -> Vec<String> {
+        self.failed_calls_in(self.namespace())
+    }
+
+    /// The same for any share that was opened through this client's home.
+    pub fn failed_calls_in(&self, namespace: NamespaceId) -> Vec<String> {
+        self.inner.failed_calls.of(namespace)
+    }
+
+    /// Call this before a change: if only the server is down, Kafka would store it beyond recall.
+    pub async fn wait_until_online(&self, patience: &Patience) -> Result<(), CallError> {
+        if !self.is_offline() {
+            return Ok(());
+        }
+        let online = async {
+            while self.is_offline() {
+                tokio::time::sleep(ONLINE_POLL).await;
+            }
+        };
+        self.wait(online, patience).await
+    }
+
+    /// [`Client::submit_with`] for a caller that waits for the reply, or else calls [`Client::withdraw`].
+    pub fn submit_awaited(&self, terms: Terms, op: Op, room: Option<Room>) -> Submitted {
+        let submit = || self.inner.session.submit_awaited(op, Bytes::new(), terms);
+        let Some(room) = room else { return submit() };
+        let reserved = (room.of, room.amount);
+        room.keep();
+        self.inner.quota.spending(reserved, submit)
+    }
+
+    /// Withdraws the change `op`. The future reports its fate, and gives the reply if it took effect.
+    pub fn withdraw(&self, op: &Op, mut submitted: Submitted) -> impl Future<Output = Option<Reply>> + use<> {
+        self.inner.session.withdraw(&submitted);
+        let (calls, known) = (Arc::clone(&self.inner.failed_calls), (&mut submitted).now_or_never());
+        let call = calls.add(self.namespace(), self.in_words(op), known.as_ref().map_or(Effect::Pending, effect_of));
+        async move {
+            if let Some(result) = known {
+                return result.ok();
+            }
+            let result = submitted.await;
+            calls.update(call, effect_of(&result));
+            result.ok()
+        }
+    }
+
+    /// Reports a change that ended with `result`, and whose caller gets an error.
+    pub fn report_failed_call(&self, op: &Op, result: &Result<Reply, CallError>) {
+        if let effect @ (Effect::Applied | Effect::Unknown) = effect_of(result) {
+            self.inner.failed_calls.add(self.namespace(), self.in_words(op), effect);
+        }
+    }
+
+    /// Whether the fate of a withdrawn change is still open.
+    pub fn is_withdrawing(&self) -> bool {
+        self.inner.session.inspect(|core| core.unanswered().any(|entry| entry.is_withdrawn))
+    }
+
+    fn in_words(&self, op: &Op) -> String {
+        describe(op, |ino| self.names().path(ino))
+    }
+}
+
+fn effect_of(result: &Result<Reply, CallError>) -> Effect {
+    match result {
+        Ok(_) => Effect::Applied,
+        Err(CallError::SessionLost | CallError::Closed) => Effect::Unknown,
+        Err(_) => Effect::Withdrawn,
+    }
+}

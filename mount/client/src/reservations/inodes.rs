@@ -1,0 +1,63 @@
+//! Preallocated inode numbers for files created under a delegation.
+//!
+//! The numbers outlive the session but not the epoch, because the log may have lost their allocation.
+
+use crate::context::lock;
+use crate::session::Session;
+use crate::types::Reply;
+use proto::message::{Outcome, SessionOp};
+use proto::{Epoch, Ino, task};
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+
+/// Asked for at once.
+const AT_ONCE: u32 = 1024;
+/// More are asked for when fewer than this are left.
+const ENOUGH: u32 = 512;
+
+pub struct InodePool {
+    session: Arc<Session>,
+    inodes: Mutex<Inodes>,
+}
+
+/// Numbers that have been given to nobody. At most twice [`AT_ONCE`].
+#[derive(Default)]
+struct Inodes {
+    ranges: VecDeque<(Ino, u32, Epoch)>,
+    is_asking: bool,
+}
+
+impl InodePool {
+    pub fn new(session: Arc<Session>) -> InodePool {
+        InodePool { session, inodes: Mutex::default() }
+    }
+
+    /// A number for a new inode, if one is at hand.
+    pub fn take(self: &Arc<Self>, epoch: Epoch) -> Option<Ino> {
+        let mut inodes = lock(&self.inodes);
+        inodes.ranges.retain(|(.., of)| *of == epoch);
+        let taken = inodes.ranges.front_mut().map(|(next, left, _)| {
+            let ino = *next;
+            (*next, *left) = (Ino(ino.0 + 1), *left - 1);
+            ino
+        });
+        if inodes.ranges.front().is_some_and(|(_, left, _)| *left == 0) {
+            inodes.ranges.pop_front();
+        }
+        let left: u32 = inodes.ranges.iter().map(|(_, left, _)| *left).sum();
+        if left < ENOUGH && !inodes.is_asking {
+            inodes.is_asking = true;
+            task::spawn(Arc::clone(self).ask_for_inodes());
+        }
+        taken
+    }
+
+    async fn ask_for_inodes(self: Arc<Self>) {
+        let answer = self.session.submit_uncounted(SessionOp::Inodes { count: AT_ONCE }).await;
+        let mut inodes = lock(&self.inodes);
+        inodes.is_asking = false;
+        if let Ok(Reply { outcome: Outcome::Inodes { first, count }, at, .. }) = answer {
+            inodes.ranges.push_back((first, count, at.epoch));
+        }
+    }
+}

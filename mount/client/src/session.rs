@@ -1,0 +1,813 @@
+//! Runs the core: feeds it requests, replies and time, and carries out its actions. Only this module changes the core.
+//!
+//! Requests are numbered, journaled and queued under one lock, so the log has them in order. Callers are woken after
+//! the lock is released.
+
+mod appends;
+mod batch;
+mod delivery;
+mod inodes;
+mod messages;
+mod open_inode;
+mod timer;
+mod waiter;
+mod writers;
+
+pub use messages::Incoming;
+pub use waiter::{First, Submitted};
+
+use super::auth::Link;
+use super::context::{ClientContext, lock};
+use super::core::attempts::Attempts;
+use super::core::incomplete::{NO_SESSION, written_file};
+use super::core::{Action, BATCH_IDLE_MS, Core, Entry, Journaled, Stored};
+use super::journal::{AdoptedEntry, Journal};
+use super::leases::{Invalidation, Leases};
+use super::retention::{PROVISIONAL, Retention};
+use super::types::{CallError, ExtensionError, Known, Own, Patience, Reply, Terms, describe};
+use appends::Appends;
+use bytes::Bytes;
+use delivery::Delivery;
+use inodes::OpenInodes;
+use messages::SessionSeal;
+pub use open_inode::OpenInode;
+use proto::chunk::ChunkName;
+use proto::clock::monotonic_ms;
+use proto::log::Topic;
+use proto::message::{
+    Attr, Each, Ended, Extension, FeedRequest, FileKind, Mark, Op, Outcome, Resource, Response, SessionOp, Upload, View,
+};
+use proto::seal::SealError;
+use proto::{Ino, RequestNo, SessionId, Time};
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+use timer::Timer;
+use tokio::sync::{Notify, oneshot};
+use waiter::Caller;
+pub use writers::WriteAccess;
+use writers::Writers;
+
+/// Changes stop completing locally while one has been unsent for this long. A recall waits for all of them, and after
+/// 10 s the server revokes the delegation and the locks.
+const BEHIND_MS: u64 = 6_000;
+
+/// The sessions that the first one replaced, and the resources that have a quota.
+pub type FirstOpen = (Vec<Ended>, Each<bool>);
+
+pub struct Session {
+    context: Arc<ClientContext>,
+    pub delivery: Delivery,
+    pub writers: Writers,
+    leases: Arc<Leases>,
+    me: Weak<Session>,
+    state: Mutex<State>,
+    retention: Arc<Retention>,
+    quota: OnceLock<Weak<dyn QuotaListener>>,
+    /// Held while polling the appends, which keep only one waker.
+    polling: tokio::sync::Mutex<()>,
+    /// See [`Core::behind_since_ms`].
+    behind_since_ms: AtomicU64,
+    timer: Timer,
+    batch: Mutex<batch::Batch>,
+    /// The core needs a new session; it needs chunks uploaded again.
+    login_wanted: Notify,
+    content_wanted: Notify,
+}
+
+struct State {
+    core: Core<Caller>,
+    link: Option<Arc<Link>>,
+    /// Taken by the first `Opened`.
+    opened: Option<oneshot::Sender<FirstOpen>>,
+    inodes: OpenInodes,
+    appends: Appends,
+}
+
+/// Who depends on a request, which decides how it is journaled.
+enum Origin {
+    Plain,
+    /// See [`Entry::is_provisional`].
+    Provisional,
+    /// Its caller was told of success, although no delegation covers it.
+    Accepted,
+    /// A journal has it already.
+    Journal {
+        journaled: Journaled,
+        done_in: Option<SessionId>,
+        attempts: Attempts,
+    },
+}
+
+/// Receives the server's messages about quotas. It is called without the session's lock, so it may submit requests.
+pub trait QuotaListener: Send + Sync {
+    fn is_limited(&self, of: Resource) -> bool;
+    /// The resource has a quota.
+    fn limited(&self, of: Resource);
+    /// Returns the unused part of the reservation.
+    fn give_back_room(&self, of: Resource);
+}
+
+impl Session {
+    /// `predecessors` are the sessions of the adopted journals.
+    pub fn new(
+        context: &Arc<ClientContext>,
+        leases: &Arc<Leases>,
+        retention: &Arc<Retention>,
+        predecessors: Vec<SessionId>,
+        is_share: bool,
+    ) -> (Arc<Session>, oneshot::Receiver<FirstOpen>) {
+        let (opened, first_open) = oneshot::channel();
+        let mut core = Core::new(Arc::clone(&leases.table), predecessors, retention.journal().is_some());
+        if let Some(journal) = &context.config.journal {
+            core.retained.fit_journal(journal.max_bytes);
+        }
+        let (inodes, appends) = Default::default();
+        let state = State { core, link: None, opened: Some(opened), inodes, appends };
+        let session = Arc::new_cyclic(|me| Session {
+            context: Arc::clone(context),
+            delivery: Delivery::new(is_share),
+            writers: Writers::default(),
+            leases: Arc::clone(leases),
+            me: me.clone(),
+            state: Mutex::new(state),
+            retention: Arc::clone(retention),
+            quota: OnceLock::new(),
+            polling: tokio::sync::Mutex::default(),
+            behind_since_ms: AtomicU64::new(u64::MAX),
+            timer: Timer::new(),
+            batch: Mutex::default(),
+            login_wanted: Notify::new(),
+            content_wanted: Notify::new(),
+        });
+        (session, first_open)
+    }
+
+    /// Reads the core under the session's lock. `read` must not call the session.
+    pub fn inspect<T>(&self, read: impl FnOnce(&Core<Caller>) -> T) -> T {
+        read(&self.state().core)
+    }
+
+    /// Replaces the current session. `start_readers` runs under the lock, just before the first record is sent.
+    pub async fn open(&self, link: &Arc<Link>, ticket: Vec<u8>, start_readers: impl FnOnce()) -> Result<(), SealError> {
+        let seal = Box::new(SessionSeal { link: Arc::clone(link), ticket });
+        if let Some(journal) = self.retention.journal() {
+            journal.session(link.session);
+        }
+        // The kernel's entries must expire before the new session ends their delegations.
+        let kept_ms = self.leases.kernel.until_ms().saturating_sub(monotonic_ms());
+        if kept_ms > 0 {
+            tokio::time::sleep(Duration::from_millis(kept_ms)).await;
+        }
+        self.act(|state, now_ms, actions| {
+            start_readers();
+            state.link = Some(Arc::clone(link));
+            state.core.open(now_ms, link.session, seal, link.limits, actions)
+        })
+    }
+
+    pub fn close(&self) {
+        self.act(|state, now_ms, actions| state.core.close(now_ms, actions));
+    }
+
+    /// Resolves when [`Core::wants_session`] may have become true.
+    pub async fn login_wanted(&self) {
+        self.login_wanted.notified().await;
+    }
+
+    /// Applies the messages of one record.
+    pub fn receive(&self, session: SessionId, messages: Vec<Incoming>) {
+        let mut messages = messages.into_iter().peekable();
+        while messages.peek().is_some() {
+            self.act(|state, now_ms, actions| {
+                while let Some(Incoming::Answer { number, hash, answer, payload }) =
+                    messages.next_if(|message| matches!(message, Incoming::Answer { .. }))
+                {
+                    // Another session may have begun while the record was being opened.
+                    if state.core.awaited(session, number) == Some(hash) {
+                        state.core.answer(now_ms, number, answer, payload, actions);
+                    }
+                }
+            });
+            // A separate step, so that the kernel is invalidated before the next message.
+            if let Some(Incoming::Push(number, body)) = messages.next() {
+                self.act(|state, now_ms, actions| {
+                    if state.core.session() == Some(session) {
+                        for report in self.writers.reports(&body.push, now_ms) {
+                            state.core.submit(now_ms, report, actions);
+                        }
+                        state.core.push(now_ms, number, body, actions);
+                    }
+                });
+            }
+        }
+    }
+
+    /// Sends the pending confirmations.
+    pub fn flush(&self) {
+        self.act(|state, now_ms, actions| state.core.flush(now_ms, actions));
+    }
+
+    pub fn retain_adopted(&self, journal: &Journal, adopted: AdoptedEntry) {
+        let attempts = adopted.attempts();
+        let AdoptedEntry { op, payload, time, journaled, seen, .. } = adopted;
+        let entry =
+            Entry { payload, time, journaled: Some(journaled), seen, attempts, ..Entry::own(op, monotonic_ms()) };
+        match entry.is_retained(&Outcome::Done) {
+            true => self.act(|state, now_ms, _| state.core.retain_adopted(now_ms, entry)),
+            false => journal.done(journaled),
+        }
+    }
+
+    pub fn finish_adoption(&self) {
+        self.act(|state, now_ms, actions| state.core.adopted(now_ms, actions));
+    }
+
+    /// Waits until the next request references chunks that must be uploaded again.
+    pub async fn stale_chunks(&self) -> BTreeSet<ChunkName> {
+        loop {
+            match self.inspect(Core::wants_content) {
+                names if names.is_empty() => self.content_wanted.notified().await,
+                names => return names,
+            }
+        }
+    }
+
+    /// Gives each stale chunk its new name, or `None` if the client has no copy.
+    pub fn rename_chunks(&self, names: &BTreeMap<ChunkName, Option<ChunkName>>) {
+        self.act(|state, now_ms, actions| state.core.content_uploaded(now_ms, names, actions));
+    }
+
+    pub fn set_quota_listener(&self, listener: Weak<dyn QuotaListener>) {
+        assert!(self.quota.set(listener).is_ok(), "a session has one quota");
+    }
+
+    /// Counts a waiting caller and sends the current batch.
+    pub fn somebody_waits(&self) {
+        self.context.counters.waits.fetch_add(1, Ordering::Relaxed);
+        self.send_held();
+    }
+
+    pub fn send_held(&self) {
+        self.act(|state, now_ms, actions| state.core.hurry(now_ms, actions));
+    }
+
+    /// Whether changes may complete locally. That needs a journal and a short backlog.
+    pub fn may_answer(&self) -> bool {
+        self.retention.journal().is_some()
+            && monotonic_ms() < self.behind_since_ms.load(Ordering::Relaxed).saturating_add(BEHIND_MS)
+    }
+
+    pub fn submit(&self, op: Op, payload: Bytes, terms: Terms) -> Submitted {
+        self.submit_from(Origin::Plain, op, payload, terms)
+    }
+
+    /// Submits a request whose caller waits for the reply, and calls [`Session::withdraw`] if it gives up.
+    pub fn submit_awaited(&self, op: Op, payload: Bytes, terms: Terms) -> Submitted {
+        self.submit_from(if is_withdrawable(&op) { Origin::Provisional } else { Origin::Plain }, op, payload, terms)
+    }
+
+    /// Sends a change whose caller is told of success at once. Like a write, it is retried indefinitely.
+    pub fn submit_accepted(&self, op: Op, terms: Terms) -> Submitted {
+        let submitted = self.submit_from(Origin::Accepted, op, Bytes::new(), terms);
+        self.send_held();
+        submitted
+    }
+
+    /// Keeps a change from taking effect, unless Kafka has it. `submitted` then resolves to its fate.
+    pub fn withdraw(&self, submitted: &Submitted) {
+        let is_in_producer = self.act(|state, now_ms, actions| {
+            let entry = state.core.unanswered().find(|entry| entry.first_order == submitted.order);
+            let Some(entry) = entry.filter(|entry| !entry.answered && is_withdrawable(&entry.op)) else { return false };
+            note_withdrawn(entry.time, &entry.op);
+            state.core.withdraw(now_ms, submitted.order, actions)
+        });
+        if is_in_producer {
+            // The sessions resend their other requests.
+            self.context.config.log.abort_appends(Topic::Requests);
+        }
+    }
+
+    fn submit_from(&self, origin: Origin, op: Op, payload: Bytes, terms: Terms) -> Submitted {
+        self.context.counters.requests.fetch_add(1, Ordering::Relaxed);
+        let (caller, mut submitted) = Submitted::new(&op);
+        (submitted.may_answer, submitted.order) = self.enter(Some(caller), op, payload, terms, origin);
+        submitted
+    }
+
+    /// Submits a request that is made now and valid in any session.
+    pub fn submit_now(&self, op: Op, payload: Bytes) -> Submitted {
+        self.submit(op, payload, self.context.terms())
+    }
+
+    /// Submits a request of the client's own, which the counters omit.
+    pub fn submit_uncounted(&self, op: SessionOp) -> Submitted {
+        let op = Op::Session(op);
+        let (caller, submitted) = Submitted::new(&op);
+        self.enter(Some(caller), op, Bytes::new(), self.context.terms(), Origin::Plain);
+        submitted
+    }
+
+    /// Submits a request whose reply is not needed.
+    pub fn notify(&self, op: SessionOp) {
+        self.enter(None, Op::Session(op), Bytes::new(), self.context.terms(), Origin::Plain);
+    }
+
+    /// Like [`Session::submit`], followed by a view in the same record.
+    pub fn submit_and_look(&self, op: Op, payload: Bytes, terms: Terms, view: View) -> [Submitted; 2] {
+        self.context.counters.requests.fetch_add(2, Ordering::Relaxed);
+        let (caller, mut submitted) = Submitted::new(&op);
+        self.act(|state, now_ms, actions| {
+            let terms = self.checked(state, &op, terms);
+            (submitted.may_answer, submitted.order) =
+                self.take(state, now_ms, (Some(caller), op, payload), terms, Origin::Plain, actions);
+            [submitted, self.look(state, now_ms, view, actions)]
+        })
+    }
+
+    /// Submits a request in an envelope, bypassing the journal.
+    pub fn submit_extended(&self, op: Op, extension: Extension) -> Submitted {
+        self.context.counters.requests.fetch_add(1, Ordering::Relaxed);
+        self.submit_extended_uncounted(op, extension)
+    }
+
+    /// The same for a request of the client's own, which the counters omit.
+    fn submit_extended_uncounted(&self, op: Op, extension: Extension) -> Submitted {
+        let (caller, mut submitted) = Submitted::new(&op);
+        let (waiter, extension, time) = (Some(caller), Some(Box::new(extension)), self.context.now());
+        if let Some(times) = self.context.request_times.get() {
+            times.add(time);
+        }
+        submitted.order = self.act(|state, now_ms, actions| {
+            // On replay, the server needs this to refuse a rename after a failed write.
+            let seen = state.core.known().seen;
+            state.core.submit(now_ms, Entry { waiter, extension, time, seen, ..Entry::own(op, now_ms) }, actions)
+        });
+        submitted
+    }
+
+    /// Tells the change feed which files are finished, behind all earlier requests.
+    pub fn report(&self, report: FeedRequest) -> Submitted {
+        self.submit_extended_uncounted(Extension::CARRIER, Extension::Feed(report))
+    }
+
+    /// Sends an extended request and decodes its response.
+    pub async fn request(&self, call: Extension, patience: &Patience) -> Result<Response, ExtensionError> {
+        let reply = self.wait_for(self.submit_extended(Extension::CARRIER, call), patience).await?;
+        Ok(Response::decode(&reply.payload).ok_or(CallError::WrongAnswer { op: "extension" })?)
+    }
+
+    pub async fn wait_for(&self, mut submitted: Submitted, patience: &Patience) -> Result<Reply, CallError> {
+        self.somebody_waits();
+        let waited = patience.wait_while(&mut submitted, self.progress()).await;
+        waited.inspect_err(|_| self.withdraw(&submitted))?
+    }
+
+    /// See [`crate::Client::gone_up`].
+    pub fn progress(&self) -> impl Fn() -> u64 + use<'_> {
+        let (counters, before) = (&self.context.counters, self.state().core.entered().saturating_sub(1));
+        move || {
+            let orders = [&counters.appended, &counters.applied].map(|order| order.load(Ordering::Relaxed).min(before));
+            counters.uploaded.load(Ordering::Relaxed) + orders.iter().sum::<u64>()
+        }
+    }
+
+    pub fn skip_recalls(&self) {
+        self.state().core.skip_recalls_from(Some(0));
+    }
+
+    /// Submits a view that recalls, if the others do not.
+    pub fn submit_recalling(&self, view: View) -> Option<Submitted> {
+        self.act(|state, now_ms, actions| {
+            let from_ms = state.core.skip_recalls_from(None)?;
+            let submitted = self.look(state, now_ms, view, actions);
+            state.core.skip_recalls_from(Some(from_ms));
+            Some(submitted)
+        })
+    }
+
+    pub fn pin(&self, mark: Mark) {
+        self.state().core.pinned = Some(mark);
+    }
+
+    /// Submits the request only if it can complete locally.
+    pub fn submit_answered(&self, op: Op, terms: Terms) -> Option<Submitted> {
+        let (caller, mut submitted) = Submitted::new(&op);
+        (submitted.may_answer, submitted.order) = self.act(|state, now_ms, actions| {
+            terms.local.as_ref().filter(|own| self.stands(state, own, &op))?;
+            let mut origin = Origin::Plain;
+            // Without a journal entry its caller must wait, and must be able to withdraw it.
+            if op.outlives_session() {
+                let (journal, seen) = (self.retention.journal()?, terms.known.unwrap_or(state.core.known()).seen);
+                let Some(journaled) = journal.request(&op, &Bytes::new(), terms.time, terms.only_in, seen) else {
+                    journal.unjournaled_done(&op);
+                    return None;
+                };
+                origin = Origin::Journal { journaled, done_in: None, attempts: Attempts::default() };
+            }
+            Some(self.take(state, now_ms, (Some(caller), op, Bytes::new()), terms, origin, actions))
+        })?;
+        self.context.counters.requests.fetch_add(1, Ordering::Relaxed);
+        Some(submitted)
+    }
+
+    /// Submits prefetches in as few records as possible.
+    pub fn look_ahead(&self, views: Vec<View>) -> Vec<Submitted> {
+        self.context.counters.requests.fetch_add(views.len() as u64, Ordering::Relaxed);
+        self.act(|state, now_ms, actions| {
+            views.into_iter().map(|view| self.look(state, now_ms, view, actions)).collect()
+        })
+    }
+
+    /// Submits a change from an earlier mount's journal. `done_in`: see [`proto::message::Request`].
+    pub fn submit_journaled(&self, entry: AdoptedEntry, done_in: Option<SessionId>) -> Submitted {
+        let attempts = entry.attempts();
+        let AdoptedEntry { op, payload, time, journaled, seen, .. } = entry;
+        let (caller, mut submitted) = Submitted::new(&op);
+        let known = Some(Known { session: None, seen });
+        let terms = Terms { time, only_in: None, local: None, known };
+        (_, submitted.order) =
+            self.enter(Some(caller), op, payload, terms, Origin::Journal { journaled, done_in, attempts });
+        submitted
+    }
+
+    /// Cancels a request that is queued on the server.
+    pub fn cancel(&self, session: SessionId, number: RequestNo) {
+        self.act(|state, now_ms, actions| {
+            if state.core.session() == Some(session) {
+                state.core.cancel(now_ms, number, actions);
+            }
+        });
+    }
+
+    /// Waits until the log has all locally completed changes. After `false`, the caller must wait for their replies.
+    pub async fn stored(&self) -> bool {
+        let upto = self.state().core.entered();
+        self.send_held();
+        let before = self.state().core.stored(monotonic_ms(), upto);
+        if before == Stored::Awaited {
+            self.context.counters.waits.fetch_add(1, Ordering::Relaxed);
+        }
+        let _polling = self.polling.lock().await;
+        poll_fn(|context| {
+            let state = &mut *self.state();
+            let now_ms = monotonic_ms();
+            state.appends.poll(&self.context, &mut state.core, now_ms, context);
+            match state.core.stored(now_ms, upto) {
+                Stored::Safe => Poll::Ready(true),
+                Stored::Unknown => Poll::Ready(false),
+                Stored::Awaited => {
+                    self.context.config.log.hurry(Topic::Requests);
+                    Poll::Pending
+                }
+            }
+        })
+        .await
+    }
+
+    pub fn set_open(&self, ino: Ino) {
+        self.act(|state, now_ms, _| state.inodes.open(&mut state.core, now_ms, ino));
+    }
+
+    pub fn set_closed(&self, ino: Ino) {
+        let has_quota = self.has_quota();
+        self.act(|state, now_ms, _| state.inodes.close(&mut state.core, now_ms, has_quota, ino));
+    }
+
+    pub fn request_checkpoint(&self) {
+        self.act(|state, _, _| state.core.request_checkpoint());
+    }
+
+    /// Releases closed, unlinked inodes before any later request.
+    pub fn release_now(&self) {
+        self.act(|state, now_ms, actions| {
+            if state.core.is_live() && state.inodes.has_releases() {
+                state.inodes.release(&mut state.core, now_ms, actions);
+            }
+        });
+    }
+
+    /// Lets the server drop the results of ended sessions. A later mount then has only the journal's record of them.
+    pub fn forget(&self, ended: Vec<Ended>) {
+        let known = ended.iter().filter(|ended| ended.known).map(|ended| ended.session);
+        let ended = self.state().core.retained.forgettable(known);
+        if let Some(journal) = self.retention.journal() {
+            journal.tell_applied();
+        }
+        if !ended.is_empty() {
+            self.notify(SessionOp::Forget { ended });
+        }
+    }
+
+    /// Runs the session's timers until it is aborted.
+    pub async fn keep_time(self: Arc<Self>) {
+        let mut entered = 0;
+        loop {
+            let (wake_ms, heard_ms) = self.act(|state, now_ms, actions| {
+                state.core.poll(now_ms, actions);
+                state.inodes.poll(&mut state.core, now_ms, actions);
+                if now_ms >= state.appends.due_ms() {
+                    // Polling would replace the waker of a caller that waits for the log.
+                    let mut no_waker = Context::from_waker(Waker::noop());
+                    match self.polling.try_lock() {
+                        Ok(_polling) => state.appends.poll(&self.context, &mut state.core, now_ms, &mut no_waker),
+                        Err(_) => state.appends.postpone(now_ms),
+                    }
+                }
+                // Each change sets a deadline for its batch. A timer that is armed earlier need not be woken for that.
+                let is_busy = std::mem::replace(&mut entered, state.core.entered()) != state.core.entered();
+                let wake_ms = state.wake_ms().min(if is_busy { now_ms + BATCH_IDLE_MS } else { u64::MAX });
+                self.timer.arm(wake_ms);
+                (wake_ms, state.core.heard_ms())
+            });
+            self.context.faults.heard(heard_ms);
+            self.timer.sleep_until(wake_ms).await;
+        }
+    }
+
+    fn look(&self, state: &mut State, now_ms: u64, view: View, actions: &mut Vec<Action<Caller>>) -> Submitted {
+        let op = Op::View(view);
+        let (caller, mut submitted) = Submitted::new(&op);
+        (_, submitted.order) =
+            self.take(state, now_ms, (Some(caller), op, Bytes::new()), self.context.terms(), Origin::Plain, actions);
+        submitted
+    }
+
+    fn enter(&self, waiter: Option<Caller>, op: Op, payload: Bytes, terms: Terms, origin: Origin) -> (bool, u64) {
+        self.act(|state, now_ms, actions| {
+            let terms = self.checked(state, &op, terms);
+            self.take(state, now_ms, (waiter, op, payload), terms, origin, actions)
+        })
+    }
+
+    /// The terms on which a request can be entered now.
+    fn checked(&self, state: &mut State, op: &Op, mut terms: Terms) -> Terms {
+        // What was done in an earlier session is judged by what was known then, and may be refused.
+        let is_earlier = terms.known.is_some_and(|known| known.session != state.core.known().session);
+        if state.core.incomplete.rejects(op) {
+            (terms.only_in, terms.local) = (Some(NO_SESSION), None);
+        }
+        terms.local.take_if(|own| is_earlier || !self.stands(state, own, op));
+        terms
+    }
+
+    /// Whether the delegation still covers the request. This needs the lock, or a recall could be confirmed first.
+    fn stands(&self, state: &mut State, own: &Own, op: &Op) -> bool {
+        let may_be_refused = op.adds_unreserved_metadata() && state.core.retained.is_server_full();
+        own.as_of == self.leases.table.as_of() && !may_be_refused && !state.core.may_park_behind(op)
+    }
+
+    /// Returns whether the request completed locally, and its order. `local` must have passed [`Session::stands`].
+    fn take(
+        &self,
+        state: &mut State,
+        now_ms: u64,
+        (waiter, op, payload): (Option<Caller>, Op, Bytes),
+        Terms { time, only_in, local, known }: Terms,
+        origin: Origin,
+        actions: &mut Vec<Action<Caller>>,
+    ) -> (bool, u64) {
+        let (local, under) = (local.is_some(), local.map_or(Vec::new(), |own| own.under));
+        // Under the lock, so that the journal has changes in the order in which they are entered.
+        let outlives_session = op.outlives_session();
+        if let Some(times) = self.context.request_times.get().filter(|_| op.is_change()) {
+            times.add(time);
+        }
+        let now = state.core.known();
+        let known = known.unwrap_or(now);
+        let (is_provisional, is_accepted) = (matches!(origin, Origin::Provisional), matches!(origin, Origin::Accepted));
+        let (journaled, done_in, attempts) = match origin {
+            Origin::Journal { journaled, done_in, attempts } => (Some(journaled), done_in, attempts),
+            _ => {
+                let journal = self.retention.journal().filter(|_| outlives_session);
+                let bound_to = if is_provisional { Some(PROVISIONAL) } else { only_in };
+                let journaled = journal.and_then(|journal| journal.request(&op, &payload, time, bound_to, known.seen));
+                (journaled, None, Attempts::default())
+            }
+        };
+        #[cfg(feature = "simulation")]
+        {
+            let is_bound = only_in.is_some();
+            proto::simulation::seen(&proto::simulation::Seen::Entered { time, op: &op, is_bound, is_local: local });
+        }
+        let entry = Entry {
+            waiter,
+            payload,
+            time,
+            journaled,
+            only_in,
+            answered: local || is_accepted,
+            is_provisional,
+            local,
+            under,
+            seen: known.seen,
+            of_earlier: known.session != now.session,
+            done_in,
+            attempts,
+            ..Entry::own(op, now_ms)
+        };
+        let order = state.core.submit(now_ms, entry, actions);
+        (local && (journaled.is_some() || !outlives_session), order)
+    }
+
+    fn replay_failed(&self, entry: &Entry<Caller>, error: &CallError) {
+        if let Some(ino) = written_file(&entry.op) {
+            self.state().core.incomplete.add(ino);
+        }
+        if entry.journaled.is_none() {
+            self.context.counters.lost_changes.fetch_add(1, Ordering::Relaxed);
+            let change = describe(&entry.op, |_| None);
+            tracing::error!("cannot replay a change that Kafka lost ({change}): {error}; no journal has a copy");
+        }
+    }
+
+    /// Runs a step of the core and sends its requests under the lock, then carries out the other actions without it.
+    fn act<T>(&self, step: impl FnOnce(&mut State, u64, &mut Vec<Action<Caller>>) -> T) -> T {
+        let mut actions = Vec::new();
+        let now_ms = monotonic_ms();
+        let (out, wake_ms) = {
+            let state = &mut *self.state();
+            let out = step(state, now_ms, &mut actions);
+            self.invalidate_kernel(state, now_ms, &actions);
+            self.retention.note_outcomes(&actions);
+            if let Some(link) = &state.link {
+                self.retention.note_sent(link.session, &actions);
+                state.appends.send(&self.context, &state.core, link, now_ms, &mut actions);
+            }
+            self.behind_since_ms.store(state.core.behind_since_ms(), Ordering::Relaxed);
+            (out, state.wake_ms())
+        };
+        self.timer.wake_by(now_ms, wake_ms);
+        for action in actions {
+            self.carry_out(action);
+        }
+        out
+    }
+
+    /// Invalidates the kernel's entries. The core confirms no recall until that is done.
+    fn invalidate_kernel(&self, state: &mut State, now_ms: u64, actions: &[Action<Caller>]) {
+        for action in actions {
+            let Action::Invalidate(invalidation) = action else { continue };
+            let Some((forget, forgetter)) = self.leases.recall(invalidation) else { continue };
+            let number = (forget.until_ms > now_ms).then(|| state.core.kernel_forgets(forget.until_ms));
+            let me = self.me.clone();
+            let done = move || {
+                if let (Some(session), Some(number)) = (me.upgrade(), number) {
+                    session.act(|state, now_ms, actions| state.core.kernel_forgot(now_ms, number, actions));
+                }
+            };
+            forgetter(forget, Box::new(done));
+        }
+    }
+
+    fn carry_out(&self, action: Action<Caller>) {
+        match action {
+            Action::Send { .. } | Action::NotSent(_) => {}
+            Action::Done { entry, result } => self.done(entry, result),
+            Action::Opened { ended, limited } => self.opened(ended, limited),
+            Action::Released(entries) => {
+                self.retention.released(&entries);
+                self.forget(Vec::new());
+            }
+            Action::Repair(name) => {
+                let content = self.retention.copy_for_repair(name);
+                self.act(|state, now_ms, actions| state.core.repair(now_ms, name, content, actions));
+            }
+            Action::Replaying { changes } => self.retention.replaying(changes),
+            Action::Limited(of) => self.quota().iter().for_each(|quota| quota.limited(of)),
+            Action::GiveBack(of) => self.quota().iter().for_each(|quota| quota.give_back_room(of)),
+            Action::WantSession => self.login_wanted.notify_one(),
+            Action::WantContent => self.content_wanted.notify_one(),
+            Action::Invalidate(invalidation) => {
+                if let Invalidation::LastNameGone(ino) = invalidation {
+                    self.last_name_gone(ino);
+                }
+                self.leases.publish(invalidation);
+            }
+        }
+    }
+
+    fn done(&self, entry: Entry<Caller>, result: Result<Reply, CallError>) {
+        // A call behind thousands of local changes, or behind a walk's pages, must not time out while those complete.
+        let is_page = |reply: &Reply| {
+            !reply.payload.is_empty()
+                || matches!(reply.outcome, Outcome::Listing(_) | Outcome::Listings { .. } | Outcome::Extents { .. })
+        };
+        if result.as_ref().is_ok_and(|reply| entry.local || is_page(reply)) {
+            self.context.counters.applied.fetch_max(entry.order, Ordering::Relaxed);
+        }
+        let is_settled = self.retention.settle(&entry, &result);
+        if is_settled
+            && entry.is_replay
+            && let Err(error) = &result
+        {
+            self.replay_failed(&entry, error);
+        }
+        if is_settled && entry.only_in == Some(NO_SESSION) {
+            note_withdrawn(entry.time, &entry.op);
+        }
+        match &result {
+            Ok(Reply { outcome: Outcome::Entry(attr), .. })
+                if entry.extension.as_deref() == Some(&Extension::Tmpfile) =>
+            {
+                self.track_tmpfile(attr, entry.waiter.is_some());
+            }
+            Ok(Reply { outcome: Outcome::Removed(gone), .. }) => self.lost_a_name(gone),
+            Ok(Reply { outcome: Outcome::Renamed { other: Some(gone), .. }, .. }) => self.lost_a_name(gone),
+            // A client that opens or changes a file just after its last unlink gets no notification.
+            Ok(Reply {
+                outcome: Outcome::Entry(attr) | Outcome::Extents { attr, .. } | Outcome::Cloned { to: attr, .. },
+                ..
+            }) => self.lost_a_name(attr),
+            _ => {}
+        }
+        if let Some(caller) = entry.waiter {
+            self.delivery.deliver(&self.context.identity.keys, caller, result);
+        }
+    }
+
+    /// An `O_TMPFILE` file was created or linked.
+    fn track_tmpfile(&self, attr: &Attr, has_caller: bool) {
+        if attr.nlink > 0 {
+            self.state().inodes.linked(attr.ino);
+        } else if has_caller {
+            // The caller is about to open it, so only its close may release it.
+            self.state().inodes.keep_until_closed(attr.ino);
+        } else {
+            self.last_name_gone(attr.ino);
+        }
+    }
+
+    fn lost_a_name(&self, attr: &Attr) {
+        if attr.nlink == 0 && attr.kind != FileKind::Dir {
+            self.last_name_gone(attr.ino);
+        }
+    }
+
+    fn last_name_gone(&self, ino: Ino) {
+        let has_quota = self.has_quota();
+        self.act(|state, now_ms, _| state.inodes.unlinked(now_ms, has_quota, ino));
+    }
+
+    fn has_quota(&self) -> bool {
+        self.quota().is_some_and(|quota| Resource::ALL.into_iter().any(|of| quota.is_limited(of)))
+    }
+
+    fn opened(&self, ended: Vec<Ended>, limited: Each<bool>) {
+        self.context.counters.sessions.fetch_add(1, Ordering::Relaxed);
+        let (link, first) = {
+            let mut state = self.state();
+            (state.link.clone(), state.opened.take())
+        };
+        self.context.set_link(link);
+        // Announcements reach only open sessions.
+        self.context.notify_share_change();
+        match first {
+            // These sessions belong to adopted journals, and are forgotten after their replay.
+            Some(opened) => {
+                let _ = opened.send((ended, limited));
+            }
+            None => {
+                self.forget(ended);
+                // The reservation follows the requests in flight.
+                let Some(quota) = self.quota() else { return };
+                let is_new = |of: &Resource| limited[*of] && !quota.is_limited(*of);
+                Resource::ALL.into_iter().filter(is_new).for_each(|of| quota.limited(of));
+            }
+        }
+    }
+
+    fn quota(&self) -> Option<Arc<dyn QuotaListener>> {
+        self.quota.get()?.upgrade()
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+}
+
+/// A timeout cancels neither a write nor a copy from another file, because the target may have been emptied for it.
+fn is_withdrawable(op: &Op) -> bool {
+    match op {
+        Op::Upload(Upload::Write { .. }) => false,
+        Op::Upload(Upload::Clone { from, to, .. }) => from.ino == *to,
+        _ => op.outlives_session(),
+    }
+}
+
+/// Tells the simulator's checks that a change need not reach the server.
+#[cfg_attr(not(feature = "simulation"), expect(unused_variables))]
+pub fn note_withdrawn(time: Time, op: &Op) {
+    #[cfg(feature = "simulation")]
+    proto::simulation::seen(&proto::simulation::Seen::Entered { time, op, is_bound: true, is_local: false });
+}
+
+impl State {
+    /// The next deadline.
+    fn wake_ms(&self) -> u64 {
+        self.core.wake_ms().min(self.inodes.due_ms()).min(self.appends.due_ms())
+    }
+}

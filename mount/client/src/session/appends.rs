@@ -1,0 +1,193 @@
+//! Appends requests to the log, several to a record, and collects the log's acknowledgements.
+//!
+//! The server orders requests by number and ignores their grouping. Acknowledgements are polled, because a wake-up for
+//! each would cost more than the request. Only a caller that waits for the log is woken.
+
+use super::waiter::Caller;
+use crate::auth::Link;
+use crate::context::ClientContext;
+use crate::core::{Action, Core};
+use bytes::Bytes;
+use proto::frame::{GROUP_BYTES, GROUP_FRAMES, join};
+use proto::log::{Appended, LogError, Topic};
+use proto::{RequestNo, SessionId};
+use std::collections::VecDeque;
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use tokio::task::coop::unconstrained;
+
+/// The delay before a record's acknowledgement is polled.
+const APPENDS_AFTER_MS: u64 = 50;
+/// The delay while the window is full. It doubles after each empty poll.
+const APPENDS_SOON_MS: u64 = 2;
+
+/// Unacknowledged records in send order, with their request numbers. The core's window bounds them.
+pub(super) struct Appends {
+    records: VecDeque<(SessionId, Vec<RequestNo>, Appended)>,
+    due_ms: u64,
+    /// The interval between polls.
+    wait_ms: u64,
+}
+
+impl Default for Appends {
+    fn default() -> Self {
+        Appends { records: VecDeque::new(), due_ms: u64::MAX, wait_ms: APPENDS_AFTER_MS }
+    }
+}
+
+impl Appends {
+    /// Takes the requests out of `actions`, and appends them in order in as few records as possible.
+    pub fn send(
+        &mut self,
+        client: &ClientContext,
+        core: &Core<Caller>,
+        link: &Link,
+        now_ms: u64,
+        actions: &mut Vec<Action<Caller>>,
+    ) {
+        let mut group = Group::default();
+        actions.retain(|action| {
+            let Action::Send { number, frame, again, .. } = action else { return true };
+            if !group.has_room(frame) {
+                self.append_group(client, core, link, now_ms, std::mem::take(&mut group));
+            }
+            group.add(*number, frame.clone(), *again);
+            false
+        });
+        self.append_group(client, core, link, now_ms, group);
+    }
+
+    /// Passes the available results to the core, in send order.
+    pub fn poll(&mut self, client: &ClientContext, core: &mut Core<Caller>, now_ms: u64, context: &mut Context<'_>) {
+        let before = self.records.len();
+        while let Some((session, numbers, result)) = self.next(context) {
+            if let Err(error) = &result {
+                client.log_error(error);
+            }
+            for number in numbers {
+                let order = core.appended(now_ms, session, number, result.as_ref().ok().copied());
+                client.counters.appended.fetch_max(order.unwrap_or(0), Ordering::Relaxed);
+            }
+        }
+        self.back_off(now_ms);
+        if self.records.len() < before {
+            self.hurry_if_full(client, core, now_ms);
+        }
+    }
+
+    pub fn postpone(&mut self, now_ms: u64) {
+        self.due_ms = now_ms + APPENDS_AFTER_MS;
+    }
+
+    pub fn due_ms(&self) -> u64 {
+        self.due_ms
+    }
+
+    fn append_group(&mut self, client: &ClientContext, core: &Core<Caller>, link: &Link, now_ms: u64, group: Group) {
+        let Group { numbers, frames, is_new, .. } = group;
+        if frames.is_empty() {
+            return;
+        }
+        let count = if is_new { &client.counters.sent } else { &client.counters.resent };
+        count.fetch_add(1, Ordering::Relaxed);
+        let appended = client.config.log.append(Topic::Requests, link.partition, join(&frames));
+        self.add(now_ms, link.session, numbers, appended);
+        self.hurry_if_full(client, core, now_ms);
+    }
+
+    /// Polls sooner while sending waits for an acknowledgement.
+    fn hurry_if_full(&mut self, client: &ClientContext, core: &Core<Caller>, now_ms: u64) {
+        if !core.has_room() && !self.records.is_empty() {
+            client.config.log.hurry(Topic::Requests);
+            self.hurry(now_ms);
+        }
+    }
+
+    fn add(&mut self, now_ms: u64, session: SessionId, numbers: Vec<RequestNo>, appended: Appended) {
+        self.due_ms = self.due_ms.min(now_ms + APPENDS_AFTER_MS);
+        self.records.push_back((session, numbers, appended));
+    }
+
+    /// Takes the oldest record if its result has arrived. Otherwise the result wakes `context`.
+    fn next(&mut self, context: &mut Context<'_>) -> Option<(SessionId, Vec<RequestNo>, Result<u64, LogError>)> {
+        let (_, _, appended) = self.records.front_mut()?;
+        // Tokio's budget would stop after 128 results, and leave the rest here.
+        let told = pin!(unconstrained(appended.as_mut())).poll(context);
+        let Poll::Ready(result) = told else { return None };
+        let (session, numbers, _) = self.records.pop_front()?;
+        Some((session, numbers, result))
+    }
+
+    fn hurry(&mut self, now_ms: u64) {
+        self.wait_ms = APPENDS_SOON_MS;
+        self.due_ms = self.due_ms.min(now_ms + APPENDS_SOON_MS);
+    }
+
+    fn back_off(&mut self, now_ms: u64) {
+        self.wait_ms = (self.wait_ms * 2).min(APPENDS_AFTER_MS);
+        self.due_ms = if self.records.is_empty() { u64::MAX } else { now_ms + self.wait_ms };
+    }
+}
+
+/// Requests of one session that go in one record.
+#[derive(Default)]
+struct Group {
+    numbers: Vec<RequestNo>,
+    frames: Vec<Bytes>,
+    bytes: usize,
+    /// At least one request is not a resend.
+    is_new: bool,
+}
+
+impl Group {
+    fn add(&mut self, number: RequestNo, frame: Bytes, again: bool) {
+        self.bytes += frame.len();
+        self.is_new |= !again;
+        self.numbers.push(number);
+        self.frames.push(frame);
+    }
+
+    fn has_room(&self, frame: &Bytes) -> bool {
+        self.frames.is_empty() || self.frames.len() < GROUP_FRAMES && self.bytes + frame.len() <= GROUP_BYTES
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::task::Waker;
+
+    #[test]
+    fn a_log_that_tells_nothing_is_looked_at_less_and_less_often() {
+        let mut appends = Appends::default();
+        appends.add(0, SessionId::default(), Vec::new(), Box::pin(std::future::pending()));
+        assert_eq!(appends.due_ms(), 50);
+        appends.hurry(10);
+        let looks: Vec<u64> = std::iter::repeat_with(|| {
+            let due = appends.due_ms();
+            appends.back_off(due);
+            due
+        })
+        .take(7)
+        .collect();
+        assert_eq!(looks, [12, 16, 24, 40, 72, 122, 172]);
+    }
+
+    #[tokio::test]
+    async fn all_that_the_log_has_told_of_is_taken_at_once() {
+        let mut appends = Appends::default();
+        for number in 0..1000 {
+            let (told, appended) = tokio::sync::oneshot::channel();
+            told.send(Ok(number)).unwrap();
+            let appended = Box::pin(async move { appended.await.unwrap() });
+            appends.add(0, SessionId::default(), vec![RequestNo(number)], appended);
+        }
+        // In a task, which the runtime bounds.
+        let taken = tokio::spawn(async move {
+            let mut context = Context::from_waker(Waker::noop());
+            std::iter::from_fn(|| appends.next(&mut context)).count()
+        });
+        assert_eq!(taken.await.unwrap(), 1000);
+    }
+}

@@ -1,0 +1,469 @@
+//! Requests chunks on the `reads` topic and receives them on `bulk`.
+//!
+//! * The bytes in flight are bounded. Chunks requested together share a record, and readers of one chunk share a request.
+//! * A chunk is delivered only if it matches the hash in its name.
+
+pub(super) mod partial;
+
+use super::loss::{LossDetector, PROBES};
+use super::queue::Queue;
+use super::window::Window;
+use super::{Bandwidth, Demand, Reader, Subscription};
+use crate::auth::Link;
+use crate::context::{ClientContext, lock};
+use crate::types::CallError;
+use bytes::Bytes;
+use proto::chunk::{ChunkName, SEALED_MAX_BYTES};
+use proto::frame::{Frame, Kind};
+use proto::log::Topic;
+use proto::message::{self, PartialDownload, Served};
+use proto::seal::{Context, Direction, Head, open, seal};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::{Notify, oneshot, watch};
+use tokio::time::Instant;
+
+/// How often the asking task looks for silence while anything is asked for.
+const LOOK: Duration = Duration::from_millis(250);
+
+/// Times that a chunk may come damaged, or be said to be missing, before its
+/// readers are told so.
+const DAMAGED_MAX: u32 = 3;
+const MISSING_MAX: u32 = 3;
+
+/// Chunks that are asked for with one record at least, where so many wait.
+const TOGETHER: usize = 12;
+
+/// How long small content that nobody waits for gathers before it is asked for, and until there is how much of it.
+const GATHER: Duration = Duration::from_millis(2);
+const GATHERED: usize = 24;
+
+/// Reads remembered for their answers' sake, at most; older ones' answers are passed over.
+const MAX_READS: usize = 4096;
+
+/// The assumed size of a chunk that was uploaded inside a request.
+const SMALL_CHUNK_BYTES: usize = 64 << 10;
+
+pub struct Downloader {
+    context: Arc<ClientContext>,
+    bandwidth: Arc<Bandwidth>,
+    downloads: Mutex<Downloads>,
+    asked: Notify,
+    /// Of the consumer that receives this client's downloads.
+    demand: watch::Sender<Arc<Demand>>,
+}
+
+#[derive(Default)]
+struct Downloads {
+    /// Ordered, so that they are asked for again in an order.
+    chunks: BTreeMap<ChunkName, Ask>,
+    /// Names to be asked for.
+    queue: Queue,
+    /// By number, what was asked for with one record.
+    reads: HashMap<u64, Read>,
+    next_read: u64,
+    partial: partial::PartialDownloads,
+    /// Chunks asked for and not yet served.
+    under_way: usize,
+    window: Window,
+    loss: LossDetector,
+    throttle_ticks: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Read {
+    /// Of its frame, for its answers' seals.
+    hash: [u8; 32],
+    at: Instant,
+}
+
+struct Ask {
+    readers: Vec<oneshot::Sender<Result<Bytes, CallError>>>,
+    /// The first who has waited for it.
+    reader: Option<Reader>,
+    /// When it was last asked for; `None` while it is queued.
+    asked: Option<Instant>,
+    /// Of the last request.
+    subscription: Option<Subscription>,
+    /// How often it has been asked for.
+    times: u32,
+    damaged: u32,
+    missing: u32,
+}
+
+/// Content that is being downloaded; see [`crate::Client::download_all`].
+#[derive(Debug)]
+pub struct Download(oneshot::Receiver<Result<Bytes, CallError>>);
+
+impl Download {
+    /// Waits until it has come.
+    pub(crate) async fn done(self) -> Result<Bytes, CallError> {
+        self.0.await.unwrap_or(Err(CallError::Closed))
+    }
+}
+
+impl Downloader {
+    pub fn new(context: Arc<ClientContext>, bandwidth: Arc<Bandwidth>) -> Downloader {
+        Downloader {
+            context,
+            bandwidth,
+            downloads: Mutex::default(),
+            asked: Notify::new(),
+            demand: watch::Sender::default(),
+        }
+    }
+
+    pub fn set_demand(&self, demand: Arc<Demand>) {
+        self.demand.send_replace(demand);
+    }
+
+    pub fn watch_demand(&self) -> watch::Receiver<Arc<Demand>> {
+        self.demand.subscribe()
+    }
+
+    async fn subscribe(&self) -> Subscription {
+        let mut demands = self.watch_demand();
+        loop {
+            let demand = Arc::clone(&demands.borrow_and_update());
+            tokio::select! {
+                biased;
+                subscription = demand.subscribe() => return subscription,
+                _ = demands.changed() => {}
+            }
+        }
+    }
+
+    pub fn bytes_in_flight(&self) -> u64 {
+        lock(&self.downloads).under_way as u64 * SEALED_MAX_BYTES as u64
+    }
+
+    pub fn window_chunks(&self) -> usize {
+        lock(&self.downloads).window.room()
+    }
+
+    /// Rises while downloads wait only for the bandwidth limit. An unanswered request stops it, so outages time out.
+    pub fn throttle_ticks(&self) -> u64 {
+        let mut downloads = lock(&self.downloads);
+        if downloads.under_way == 0 {
+            downloads.throttle_ticks = self.bandwidth.down.ticks();
+        }
+        downloads.throttle_ticks
+    }
+
+    /// Downloads sealed content, for who waits for it or to have it ahead. What is asked for together leaves together.
+    pub fn download(&self, names: &[ChunkName], reader: Option<Reader>) -> Vec<Download> {
+        let mut downloads = lock(&self.downloads);
+        let started = names.iter().map(|name| downloads.want(name, reader)).collect();
+        let is_asked = downloads.queue.is_empty();
+        drop(downloads);
+        if !is_asked {
+            self.asked.notify_one();
+        }
+        started
+    }
+
+    /// Somebody waits for these now, as far as they are being downloaded.
+    pub fn hurry(&self, names: &[ChunkName], reader: Reader) {
+        let mut downloads = lock(&self.downloads);
+        let hurried = names.iter().filter(|name| downloads.hurry(name, reader)).count();
+        drop(downloads);
+        if hurried > 0 {
+            self.asked.notify_one();
+        }
+    }
+
+    /// Asks for what is queued, as far as the window allows, and again after silence.
+    pub async fn run(self: Arc<Self>) {
+        let mut live = self.context.watch_link();
+        loop {
+            // A session that has just begun is asked at once for what the one before it did not serve.
+            let is_other_session = live.has_changed().unwrap_or(false);
+            let link = live.borrow_and_update().clone();
+            let has_work = !lock(&self.downloads).chunks.is_empty();
+            let busy = match link.filter(|_| has_work) {
+                Some(link) => tokio::select! {
+                    biased;
+                    Ok(()) = live.changed() => {
+                        live.mark_changed();
+                        continue;
+                    }
+                    busy = self.ask_in_turn(&link, is_other_session) => busy,
+                },
+                None => false,
+            };
+            let look = async {
+                match busy {
+                    true => tokio::time::sleep(LOOK).await,
+                    false => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                () = self.asked.notified() => {}
+                changed = live.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    live.mark_changed();
+                }
+                () = look => {}
+            }
+            gather(&self.downloads, &self.asked).await;
+        }
+    }
+
+    /// A frame of kind `Served` that names this session.
+    pub fn served(&self, link: &Link, partition: u32, frame: &Frame) {
+        let number = frame.header().number;
+        let Some(read) = lock(&self.downloads).reads.get(&number).copied() else { return };
+        let context =
+            Context { direction: Direction::ToClient, topic: Topic::Bulk, partition, answers: Some(read.hash) };
+        // Opening hashes the whole content, so it is done without the lock.
+        let opened = match open::<Served>(&link.key, frame, &context) {
+            Ok(opened) => opened,
+            Err(error) => return self.context.quarantined(&error),
+        };
+        let mut downloads = lock(&self.downloads);
+        if let Some(waiter) = downloads.partial.take_waiter(number) {
+            downloads.reads.remove(&number);
+            drop(downloads);
+            self.bandwidth.down.charge(frame.payload().len());
+            // The caller may have given up.
+            let _ = waiter.send((frame.payload(), opened.payload_hash));
+            return;
+        }
+        // The caller of a partial download has given up meanwhile.
+        if !downloads.reads.contains_key(&number) {
+            return;
+        }
+        let (Served::Chunk(name) | Served::Missing(name)) = &opened.body;
+        let now = Instant::now();
+        tracing::debug!(took = ?(now - read.at), is_wanted = downloads.chunks.contains_key(name), "received content");
+        downloads.loss.came(now, read.at);
+        if let Served::Chunk(_) = &opened.body {
+            downloads.came(now, read.at, frame.payload().len(), link.most_chunks());
+        }
+        match opened.body {
+            Served::Chunk(name) if opened.payload_hash == name.hash => {
+                self.context.counters.downloaded.fetch_add(1, Ordering::Relaxed);
+                let estimate = if downloads.chunks.contains_key(&name) { estimated_bytes(&name) } else { 0 };
+                self.bandwidth.down.correct(estimate, frame.payload().len());
+                downloads.finish(&name, Ok(frame.payload()));
+            }
+            Served::Chunk(name) => {
+                downloads.retry(&name, |ask| {
+                    ask.damaged += 1;
+                    (ask.damaged >= DAMAGED_MAX).then_some(CallError::Corrupt { chunk: name })
+                });
+            }
+            Served::Missing(name) => {
+                downloads.retry(&name, |ask| {
+                    ask.missing += 1;
+                    (ask.missing >= MISSING_MAX).then_some(CallError::ChunkMissing { chunk: name })
+                });
+            }
+        }
+        let is_room_wanted = !downloads.queue.is_empty();
+        drop(downloads);
+        if is_room_wanted {
+            self.asked.notify_one();
+        }
+    }
+
+    async fn ask_in_turn(&self, link: &Link, is_other_session: bool) -> bool {
+        let subscription = self.subscribe().await;
+        let _turn = self.bandwidth.down.turn().await;
+        self.ask(link, &subscription, is_other_session)
+    }
+
+    /// Returns whether anything is still to come.
+    fn ask(&self, link: &Link, subscription: &Subscription, is_other_session: bool) -> bool {
+        let mut downloads = lock(&self.downloads);
+        downloads.loss.observe_link(Instant::now(), self.context.config.log.link_status().slow_download_bytes);
+        let is_skipped = |ask: &Ask| ask.asked.and(ask.subscription.as_ref()).is_some_and(Subscription::is_cancelled);
+        let were_skipped = downloads.chunks.values().any(is_skipped);
+        downloads.ask_again(is_other_session || were_skipped);
+        let room = downloads.window.room().min(link.most_chunks());
+        let throttle = &self.bandwidth.down;
+        loop {
+            let (mut chunks, mut are_repeated) = (Vec::new(), true);
+            // Where many are queued, what comes makes room for some before more are asked for, or each would have a record.
+            let enough = if downloads.queue.is_waited_for() { 1 } else { TOGETHER };
+            let together = downloads.queue.len().min(enough).min(room.div_ceil(2));
+            while (!chunks.is_empty() || downloads.under_way + together <= room)
+                && downloads.under_way < room
+                && chunks.len() < message::Download::MAX_CHUNKS
+                && throttle.is_open()
+                && let Some(name) = downloads.next_wanted()
+            {
+                if let Some(ask) = downloads.chunks.get_mut(&name)
+                    && ask.asked.is_none()
+                {
+                    ask.asked = Some(Instant::now());
+                    ask.subscription = Some(subscription.clone());
+                    if ask.times == 0 {
+                        throttle.charge(estimated_bytes(&name));
+                    }
+                    are_repeated &= ask.times > 0;
+                    ask.times = ask.times.saturating_add(1);
+                    downloads.under_way += 1;
+                    chunks.push(name);
+                }
+            }
+            if chunks.is_empty() {
+                if !throttle.is_open() && !downloads.queue.is_empty() {
+                    self.asked.notify_one();
+                }
+                return !downloads.chunks.is_empty();
+            }
+            if !are_repeated {
+                self.context.counters.reads.fetch_add(1, Ordering::Relaxed);
+            }
+            tracing::debug!(chunks = chunks.len(), under_way = downloads.under_way, room, "requested content");
+            downloads.send(&self.context, link, subscription, PartialDownload::whole(chunks));
+        }
+    }
+}
+
+/// A chunk's name does not tell its size, so the bandwidth limit charges this until the chunk arrives.
+fn estimated_bytes(name: &ChunkName) -> usize {
+    if name.topic == Topic::Chunks { SEALED_MAX_BYTES } else { SMALL_CHUNK_BYTES }
+}
+
+/// Waits for more, up to [`GATHER`], while only a few small files are to be read ahead: they become known one by one.
+async fn gather(downloads: &Mutex<Downloads>, asked: &Notify) {
+    let until = Instant::now() + GATHER;
+    let is_little = || {
+        let queue = &lock(downloads).queue;
+        (1..GATHERED).contains(&queue.len()) && queue.is_small_and_ahead()
+    };
+    while is_little() && tokio::time::timeout_at(until, asked.notified()).await.is_ok() {}
+}
+
+impl Downloads {
+    fn want(&mut self, name: &ChunkName, reader: Option<Reader>) -> Download {
+        let (done, content) = oneshot::channel();
+        let queue = &mut self.queue;
+        let ask = self.chunks.entry(*name).or_insert_with(|| {
+            queue.push(*name, reader);
+            Ask { readers: Vec::new(), reader, asked: None, subscription: None, times: 0, damaged: 0, missing: 0 }
+        });
+        ask.readers.push(done);
+        if let Some(reader) = reader {
+            self.hurry(name, reader);
+        }
+        Download(content)
+    }
+
+    /// Takes the next chunk from the queue, and drops those whose readers have all given up.
+    fn next_wanted(&mut self) -> Option<ChunkName> {
+        let is_abandoned = |ask: &Ask| ask.asked.is_none() && ask.readers.iter().all(oneshot::Sender::is_closed);
+        loop {
+            let name = self.queue.pop()?;
+            if !self.chunks.get(&name).is_some_and(is_abandoned) {
+                return Some(name);
+            }
+            self.chunks.remove(&name);
+        }
+    }
+
+    /// Whether it was only to be had ahead until now.
+    fn hurry(&mut self, name: &ChunkName, reader: Reader) -> bool {
+        let Some(ask) = self.chunks.get_mut(name).filter(|ask| ask.reader.is_none()) else { return false };
+        ask.reader = Some(reader);
+        self.queue.hurry(*name, reader);
+        true
+    }
+
+    /// Returns the number of the request.
+    fn send(
+        &mut self,
+        client: &ClientContext,
+        link: &Link,
+        subscription: &Subscription,
+        mut body: PartialDownload,
+    ) -> u64 {
+        body.bulk_partition = Some(subscription.partition()).filter(|partition| *partition != link.bulk_partition);
+        self.next_read += 1;
+        let number = self.next_read;
+        let head =
+            Head { kind: Kind::Read, namespace: link.namespace, epoch: link.epoch, sender: link.session.0, number };
+        let context =
+            Context { direction: Direction::ToServer, topic: Topic::Reads, partition: link.partition, answers: None };
+        match seal(&link.key, &head, &context, &body, &[]) {
+            Ok(sealed) => {
+                let read = Read { hash: proto::frame::record_hash(&sealed.record), at: Instant::now() };
+                self.reads.insert(number, read);
+                // Its loss shows as silence. Queued at once; nobody needs to hear of the acknowledgement.
+                drop(client.config.log.append(Topic::Reads, link.partition, sealed.record));
+            }
+            // Names of a fixed length, at most 64: it always fits.
+            Err(error) => tracing::error!("cannot request chunks: {error}"),
+        }
+        self.reads.remove(&number.saturating_sub(MAX_READS as u64));
+        number
+    }
+
+    /// Queues again what was asked for and is lost, as far as that can be told; or `all` of it.
+    fn ask_again(&mut self, all: bool) {
+        let asked = || self.chunks.iter().filter_map(|(name, ask)| Some((ask.asked?, *name)));
+        let Some((first, _)) = asked().min_by_key(|(asked, _)| *asked) else { return };
+        let is_silent = self.loss.probe(Instant::now(), first, self.window.takes(self.under_way + 1));
+        if !(all || is_silent || self.loss.is_overtaken(first)) {
+            return;
+        }
+        let mut asked: Vec<(Instant, ChunkName)> = asked().collect();
+        asked.sort_by_key(|(asked, _)| *asked);
+        let mut probes = if is_silent { PROBES } else { 0 };
+        tracing::debug!(under_way = self.under_way, all, is_silent, "requesting content again");
+        for (asked, name) in asked {
+            if !(all || probes > 0 || self.loss.is_overtaken(asked)) {
+                continue;
+            }
+            let Some(ask) = self.chunks.get_mut(&name) else { continue };
+            ask.asked = None;
+            self.under_way -= 1;
+            ask.readers.retain(|reader| !reader.is_closed());
+            if ask.readers.is_empty() {
+                self.chunks.remove(&name);
+            } else {
+                self.queue.push(name, ask.reader);
+                probes = probes.saturating_sub(1);
+            }
+        }
+    }
+
+    /// Tells the window of a chunk that is still counted as under way. A fetch brings many at once: with the last of these hardly
+    /// any is, however many more are wanted.
+    fn came(&mut self, now: Instant, asked: Instant, bytes: usize, most: usize) {
+        self.window.came(now, asked, bytes, self.under_way + self.queue.len(), most);
+    }
+
+    fn finish(&mut self, name: &ChunkName, content: Result<Bytes, CallError>) {
+        let Some(ask) = self.chunks.remove(name) else { return };
+        self.under_way -= usize::from(ask.asked.is_some());
+        for reader in ask.readers {
+            // A reader that has given up does not look.
+            let _ = reader.send(content.clone());
+        }
+    }
+
+    /// The chunk did not come as it should: asks again, unless that is an error by now.
+    fn retry(&mut self, name: &ChunkName, verdict: impl FnOnce(&mut Ask) -> Option<CallError>) {
+        let Some(ask) = self.chunks.get_mut(name) else { return };
+        match verdict(ask) {
+            Some(error) => self.finish(name, Err(error)),
+            None => {
+                if ask.asked.take().is_some() {
+                    self.under_way -= 1;
+                    self.queue.push(*name, ask.reader);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

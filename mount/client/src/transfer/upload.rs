@@ -1,0 +1,287 @@
+//! Uploads chunks to the `chunks` topic.
+//!
+//! * A writer waits while too many uploaded bytes are in no acknowledged request.
+//! * A chunk stays here or in the journal until a server has it on disk, because the log can lose it.
+
+use super::window::Window;
+use crate::auth::{Link, SealedContent};
+use crate::context::{ClientContext, lock};
+use crate::core::content::quotes;
+use crate::journal::Journal;
+use crate::types::CallError;
+use bytes::Bytes;
+use proto::chunk::{self, ChunkName};
+use proto::log::{LogError, Topic};
+use proto::message::Op;
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// Uploaded content that no answered request quotes within this time no longer counts as under way.
+const QUOTED_WITHIN: Duration = Duration::from_secs(120);
+
+/// How long an upload waits for room while what is under way stays within twice
+/// the window, and at all: requests that would quote it may be waiting for this very
+/// chunk, since a file's are sent in order.
+const ROOM_WAIT: Duration = Duration::from_millis(250);
+const ROOM_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Between uploads of a chunk whose append failed.
+const UPLOAD_AGAIN: Duration = Duration::from_millis(500);
+
+/// Chunks that are uploaded side by side, at most; with what is being sealed this is 16 MiB of memory.
+pub const UPLOADS_MOST: usize = 16;
+
+pub struct Uploader {
+    context: Arc<ClientContext>,
+    journal: Option<Arc<Journal>>,
+    uploads: Mutex<Uploads>,
+    /// Keeps new uploads in order while they wait for a checkpoint or a replay.
+    admission: tokio::sync::Mutex<()>,
+    /// Held by the upload that is next to get room.
+    turn: tokio::sync::Mutex<()>,
+    room: Notify,
+}
+
+#[derive(Default)]
+struct Uploads {
+    bytes: u64,
+    /// On their way to the log, and how many had better be.
+    appending: usize,
+    window: Window,
+    /// Uploaded and not on a server's disk. Bounded by the writers' buffers and by the limit on retained changes.
+    unquoted: HashMap<ChunkName, Unquoted>,
+}
+
+struct Unquoted {
+    /// Counted as under way.
+    bytes: u64,
+    since: Instant,
+    /// Unless the journal has it.
+    sealed: Option<Bytes>,
+}
+
+impl Uploader {
+    pub fn new(context: Arc<ClientContext>, journal: Option<Arc<Journal>>) -> Uploader {
+        let (uploads, admission, turn, room) = Default::default();
+        Uploader { context, journal, uploads, admission, turn, room }
+    }
+
+    /// Uploads a chunk once `copy_space` resolves. Uploads wait for it one at a time, in order.
+    pub async fn upload(
+        &self,
+        content: &SealedContent,
+        copy_space: impl Future<Output = ()>,
+    ) -> Result<ChunkName, CallError> {
+        let reserved = {
+            let _admission = self.admission.lock().await;
+            copy_space.await;
+            self.reserve(content.sealed.len() as u64).await?
+        };
+        let name = self.append(reserved, content.sealed.clone(), content.hash).await?;
+        if let Some(journal) = &self.journal
+            && journal.keep(&name, &content.sealed)
+            && let Some(unquoted) = lock(&self.uploads).unquoted.get_mut(&name)
+        {
+            unquoted.sealed = None;
+        }
+        Ok(name)
+    }
+
+    /// [`Self::upload`] of content that the journal holds already, and whose BLAKE3 is `hash`.
+    pub async fn upload_again(&self, sealed: Bytes, hash: [u8; 32]) -> Result<ChunkName, CallError> {
+        let reserved = self.reserve(sealed.len() as u64).await?;
+        self.append(reserved, sealed, hash).await
+    }
+
+    pub fn bytes_in_flight(&self) -> u64 {
+        lock(&self.uploads).bytes
+    }
+
+    /// So many chunks had better be uploaded side by side, from what the last ones took.
+    pub fn uploads_at_once(&self) -> usize {
+        lock(&self.uploads).window.room().min(UPLOADS_MOST)
+    }
+
+    pub fn uploads_wait(&self) -> bool {
+        self.turn.try_lock().is_err()
+    }
+
+    /// A write was acknowledged: its chunks leave the window, and their copies stay.
+    pub fn acknowledged(&self, op: &Op) {
+        for name in quotes(op) {
+            let mut uploads = lock(&self.uploads);
+            let bytes = uploads.unquoted.get_mut(&name).map_or(0, |upload| std::mem::take(&mut upload.bytes));
+            uploads.bytes -= bytes;
+            self.room.notify_waiters();
+        }
+    }
+
+    /// Frees the window for a replay, which the writes that fill it have to wait for.
+    pub fn reset_window(&self) {
+        let mut uploads = lock(&self.uploads);
+        let bytes: u64 = uploads.unquoted.values_mut().map(|upload| std::mem::take(&mut upload.bytes)).sum();
+        uploads.bytes -= bytes;
+        self.room.notify_waiters();
+    }
+
+    /// The content of an uploaded chunk, unless the journal has it.
+    pub fn copy_of(&self, name: &ChunkName) -> Option<Bytes> {
+        lock(&self.uploads).unquoted.get(name)?.sealed.clone()
+    }
+
+    /// A request will not be sent again: drops the chunks that it references.
+    pub fn quoted(&self, op: &Op) {
+        let names = quotes(op);
+        if names.is_empty() {
+            return;
+        }
+        let mut uploads = lock(&self.uploads);
+        let before = uploads.bytes;
+        for name in &names {
+            uploads.remove(name);
+        }
+        if uploads.bytes < before {
+            self.room.notify_waiters();
+        }
+    }
+
+    /// Content that nobody has quoted, which is to be uploaded again.
+    pub fn take_back(&self, name: &ChunkName) -> Option<Bytes> {
+        let unquoted = lock(&self.uploads).remove(name)?;
+        self.room.notify_waiters();
+        unquoted.sealed
+    }
+
+    /// Waits until `bytes` more fit; a chunk alone always does.
+    /// Whoever asks first gets it first: a caller that quotes its chunks in order
+    /// would else wait for room that only its own later chunks hold.
+    async fn reserve(&self, bytes: u64) -> Result<Reserved<'_>, CallError> {
+        let _turn = self.turn.lock().await;
+        let since = Instant::now();
+        loop {
+            // Registered before looking, so that room made meanwhile is not missed.
+            let mut room = std::pin::pin!(self.room.notified());
+            room.as_mut().enable();
+            let window = self.live().await?.window_bytes;
+            {
+                let mut uploads = lock(&self.uploads);
+                let waited = since.elapsed();
+                if uploads.bytes + bytes > window {
+                    uploads.count_only_fresh();
+                }
+                let limit = if waited < ROOM_WAIT { window } else { window.saturating_mul(2) };
+                if uploads.bytes == 0 || uploads.bytes + bytes <= limit || waited >= ROOM_WAIT_MAX {
+                    uploads.bytes += bytes;
+                    return Ok(Reserved { uploader: self, bytes });
+                }
+            }
+            let _ = tokio::time::timeout(ROOM_WAIT, room).await;
+        }
+    }
+
+    async fn append(&self, mut reserved: Reserved<'_>, sealed: Bytes, hash: [u8; 32]) -> Result<ChunkName, CallError> {
+        loop {
+            let link = self.live().await?;
+            let upload = chunk::Uploader {
+                session: link.session,
+                namespace: link.namespace,
+                epoch: link.epoch,
+                partition: link.partition,
+            };
+            let record = chunk::chunk_record(&link.chunk_key, &upload, &sealed, hash)
+                .map_err(|error| CallError::Unsendable { reason: error.to_string() })?
+                .record;
+            let appending = Appending::begin(self);
+            match self.context.config.log.append(Topic::Chunks, link.partition, record).await {
+                Ok(offset) => {
+                    appending.came(sealed.len());
+                    let name = ChunkName {
+                        topic: Topic::Chunks,
+                        epoch: link.epoch,
+                        partition: link.partition,
+                        offset,
+                        index: 0,
+                        session: link.session,
+                        hash,
+                    };
+                    let bytes = std::mem::take(&mut reserved.bytes);
+                    let unquoted = Unquoted { bytes, since: Instant::now(), sealed: Some(sealed) };
+                    lock(&self.uploads).unquoted.insert(name, unquoted);
+                    self.context.counters.uploaded.fetch_add(1, Ordering::Relaxed);
+                    return Ok(name);
+                }
+                // Where it is, if anywhere, is not known: nothing will ever quote it. A broker that has just started may not know of
+                // its topics yet.
+                Err(
+                    error @ (LogError::NotAppended { .. } | LogError::Unreachable { .. } | LogError::NoTopic { .. }),
+                ) => {
+                    self.context.log_error(&error);
+                    tokio::time::sleep(UPLOAD_AGAIN).await;
+                }
+                Err(error) => return Err(CallError::Log(error)),
+            }
+        }
+    }
+
+    async fn live(&self) -> Result<Arc<Link>, CallError> {
+        let mut live = self.context.watch_link();
+        live.wait_for(Option::is_some).await.ok().and_then(|link| link.clone()).ok_or(CallError::Closed)
+    }
+}
+
+impl Uploads {
+    fn remove(&mut self, name: &ChunkName) -> Option<Unquoted> {
+        let unquoted = self.unquoted.remove(name)?;
+        self.bytes -= unquoted.bytes;
+        Some(unquoted)
+    }
+
+    fn count_only_fresh(&mut self) {
+        for unquoted in self.unquoted.values_mut() {
+            if unquoted.since.elapsed() >= QUOTED_WITHIN {
+                self.bytes -= std::mem::take(&mut unquoted.bytes);
+            }
+        }
+    }
+}
+
+/// Gives reserved room back unless the chunk has made it to the log.
+struct Reserved<'a> {
+    uploader: &'a Uploader,
+    bytes: u64,
+}
+
+impl Drop for Reserved<'_> {
+    fn drop(&mut self) {
+        if self.bytes > 0 {
+            lock(&self.uploader.uploads).bytes -= self.bytes;
+            self.uploader.room.notify_waiters();
+        }
+    }
+}
+
+/// A chunk on its way to the log.
+struct Appending<'a>(&'a Uploader, Instant);
+
+impl Appending<'_> {
+    fn begin(uploader: &Uploader) -> Appending<'_> {
+        lock(&uploader.uploads).appending += 1;
+        Appending(uploader, Instant::now())
+    }
+
+    fn came(self, bytes: usize) {
+        let mut uploads = lock(&self.0.uploads);
+        let under_way = uploads.appending;
+        uploads.window.came(Instant::now(), self.1, bytes, under_way, UPLOADS_MOST);
+    }
+}
+
+impl Drop for Appending<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.uploads).appending -= 1;
+    }
+}

@@ -1,0 +1,144 @@
+//! The client's errors.
+
+use super::MAX_WAITING;
+use crate::leases::Grant;
+use proto::Position;
+use proto::chunk::ChunkName;
+use proto::log::LogError;
+use proto::message::{AccountRefusal, Promise, Refusal, UserName};
+use std::time::Duration;
+
+/// Why there is no client.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    #[error("cannot log in as {user}: wrong user name or password, or a revoked device or disabled user")]
+    WrongLogin { user: UserName },
+    #[error("{user} was removed and added again, so this mount's keys are invalid; mount again")]
+    AnotherUser { user: UserName },
+    #[error("cannot log in as {user}: too many failed attempts; try again in {} s", retry.as_secs_f64().ceil())]
+    SlowDown { user: UserName, retry: Duration },
+    #[error(
+        "Kafka is reachable at {brokers}, but no kfs-server with prefix {prefix:?} replied within {} s; start \
+         kfs-server, or check the prefix",
+        waited.as_secs()
+    )]
+    NoServer { brokers: String, prefix: String, waited: Duration },
+    #[error("invalid reply from the server ({reason}); check that the server and client versions are compatible")]
+    Protocol { reason: String },
+    #[error("cannot use the keys of {user}: {reason}")]
+    Keys { user: UserName, reason: String },
+    /// It may pass.
+    #[error("cannot replay an earlier mount's journal: {error}; its changes are kept")]
+    Left { error: CallError },
+    #[error(transparent)]
+    Log(#[from] LogError),
+}
+
+/// Why a request has no reply.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum CallError {
+    /// The server's considered no, and what it promised with it (a name that is
+    /// absent stays so until further notice).
+    #[error("{refusal}")]
+    Refused { refusal: Refusal, at: Position, order: u64, granted: Vec<(Promise, Grant)> },
+    #[error("no reply within {} s; the operation may still take effect", (waited.as_secs_f64() * 10.0).round() / 10.0)]
+    TimedOut { waited: Duration },
+    #[error("interrupted; the operation may still take effect")]
+    Interrupted,
+    /// The user was removed or has another password by now.
+    #[error(
+        "authentication failed: the device was revoked, the password has changed or the user is disabled or removed; \
+         run `kfs login` or give a valid password or credential, then repeat the command or mount again. If only \
+         a share is affected, ask its owner for access"
+    )]
+    ShutOut,
+    /// It was applied, but the session ended and its result is not known.
+    #[error("the session ended before the result was known")]
+    SessionLost,
+    #[error("the client is closed")]
+    Closed,
+    #[error("too many pending requests (the limit is {})", MAX_WAITING)]
+    Overloaded,
+    #[error(transparent)]
+    Log(LogError),
+    /// The request cannot be put into a record.
+    #[error("cannot send the request: {reason}")]
+    Unsendable { reason: String },
+    #[error("{op} got a reply meant for another operation")]
+    WrongAnswer { op: &'static str },
+    #[error("the server does not have the chunk {chunk}")]
+    ChunkMissing { chunk: ChunkName },
+    #[error("the chunk {chunk} failed verification repeatedly")]
+    Corrupt { chunk: ChunkName },
+}
+
+impl CallError {
+    /// The server's refusal, if it is one.
+    pub fn refusal(&self) -> Option<Refusal> {
+        match self {
+            CallError::Refused { refusal, .. } => Some(*refusal),
+            _ => None,
+        }
+    }
+}
+
+/// Why an extended request failed.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ExtensionError {
+    #[error(
+        "the cluster does not support this request, which needs machine version 2; upgrade all servers and run them \
+         without --machine-version (`kfs-server status` shows their versions)"
+    )]
+    Unsupported,
+    #[error(transparent)]
+    Call(CallError),
+}
+
+impl From<CallError> for ExtensionError {
+    fn from(error: CallError) -> ExtensionError {
+        match error.refusal() {
+            Some(Refusal::NotUnderstood) => ExtensionError::Unsupported,
+            _ => ExtensionError::Call(error),
+        }
+    }
+}
+
+/// Why a request about credentials or shares failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum AccountError {
+    #[error(transparent)]
+    Refused(#[from] AccountRefusal),
+    #[error(transparent)]
+    Request(#[from] ExtensionError),
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+    #[error("{0}")]
+    Keys(String),
+}
+
+impl AccountError {
+    pub(crate) const UNEXPECTED: AccountError =
+        AccountError::Request(ExtensionError::Call(CallError::WrongAnswer { op: "account request" }));
+
+    pub fn refusal(&self) -> Option<AccountRefusal> {
+        match self {
+            AccountError::Refused(refusal) => Some(*refusal),
+            _ => None,
+        }
+    }
+
+    /// The caller's own credential is no longer valid.
+    pub fn is_revoked(&self) -> bool {
+        matches!(
+            self,
+            AccountError::Refused(AccountRefusal::Revoked)
+                | AccountError::Request(ExtensionError::Call(CallError::ShutOut))
+        )
+    }
+
+    pub(crate) fn keys(error: impl ToString) -> AccountError {
+        AccountError::Keys(error.to_string())
+    }
+}

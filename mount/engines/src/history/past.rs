@@ -1,0 +1,84 @@
+//! Opens the remote tree as it was at WHEN.
+
+use super::when::{Moment, describe};
+use super::{original, snapshots};
+use crate::remote::Tree;
+use crate::report::Reporter;
+use anyhow::{Result, ensure};
+use kfs_sys::text::shown;
+use proto::message::{Attr, FileKind, Mark, When};
+use std::ffi::{OsStr, OsString};
+
+/// [`open`] for reading. A plain version id that a share lacks may be one of the home.
+pub async fn enter(home: &Tree, paths: &[OsString], at: &Moment, reporter: &dyn Reporter) -> Result<Tree> {
+    let entered = home.enter_all(paths).await?;
+    // The link to a share does not stand for its files.
+    let is_root = paths.first().is_some_and(|path| entered.names(path).is_ok_and(|names| names.is_empty()));
+    let is_content = |attr: Attr| !is_root || attr.kind != FileKind::Symlink;
+    match open(home, &entered, paths, at, reporter).await {
+        Err(error) if entered.root != home.root => match open(home, home, paths, at, reporter).await {
+            Ok(tree) if tree.find(&paths[0]).await?.is_some_and(is_content) => Ok(tree),
+            _ => Err(error),
+        },
+        tree => tree,
+    }
+}
+
+/// [`select`] that reports the mark, because a time can round down.
+pub async fn open(home: &Tree, live: &Tree, paths: &[OsString], at: &Moment, reporter: &dyn Reporter) -> Result<Tree> {
+    let (tree, mark) = select(home, live, paths, at, reporter).await?;
+    let is_before_sharing = tree.root.namespace() != live.root.namespace();
+    reporter.notice(format!("using version {}", original::qualify(describe(&mark), is_before_sharing)));
+    Ok(tree)
+}
+
+/// The tree that held `paths` at WHEN: `live`, or `home` before the folder was shared. A single path follows renames.
+pub async fn select(
+    home: &Tree,
+    live: &Tree,
+    paths: &[OsString],
+    at: &Moment,
+    reporter: &dyn Reporter,
+) -> Result<(Tree, Mark)> {
+    let mut own = at.clone();
+    if live.root != home.root {
+        let is_name = matches!(at.readings(), [When::Snapshot(_), ..]);
+        if is_name && snapshots::owned_shares(home).await?.iter().any(|share| share.namespace == live.root.namespace())
+        {
+            own = own.in_share_of(&home.session.user_key(None).await?.name);
+        }
+        if let Some(earlier) = at.in_home()
+            && own.find(&live.session).await?.is_none()
+            && let Some(mark) = earlier.find(&home.session).await?
+        {
+            let is_id = matches!(earlier.readings(), [When::Mark(_) | When::Legacy(_)]);
+            if let Some(tree) = original::open(home, live, paths, mark, is_id, reporter).await? {
+                return Ok((tree, mark));
+            }
+            ensure!(
+                !matches!(at.readings(), [When::Snapshot(_)]),
+                "your snapshot of that name does not contain {} as part of this shared folder; use an id from \
+                 `kfs versions`, or a name from `kfs snapshot list --share PATH`",
+                shown(&paths[0])
+            );
+        }
+    }
+    let mark = own.resolve(&live.session).await?;
+    match paths {
+        [path] => Ok((follow(live, path, mark, reporter).await?, mark)),
+        _ => Ok((live.at(mark), mark)),
+    }
+}
+
+/// The tree at `mark`. If `path` had another name then, it leads to what had that name.
+async fn follow(tree: &Tree, path: &OsStr, mark: Mark, reporter: &dyn Reporter) -> Result<Tree> {
+    let past = tree.at(mark);
+    if past.find(path).await?.is_some() {
+        return Ok(past);
+    }
+    // No mark may show the new name yet.
+    tree.session.mark_now().await?;
+    let Some(former) = super::versions::at_mark(tree, path, mark).await? else { return Ok(past) };
+    reporter.notice(format!("{} was named {} in that version", shown(path), shown(former.path)));
+    Ok(past.rooted_at(path, former.version.attr.ino)?)
+}

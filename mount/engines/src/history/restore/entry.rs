@@ -1,0 +1,312 @@
+//! Restores one directory entry.
+//!
+//! A file is rebuilt from references to its old chunks, so no content moves. The server does that in one step where it can.
+//! Unless that step fills a free name, the file starts under a temporary one. A checked rename then replaces the current
+//! file atomically, unless that has changed.
+//!
+//! A share can neither reference nor decrypt what the home stores, so a source from before sharing is copied.
+
+use super::links::Links;
+use super::{Leftovers, Mode};
+use crate::history::compare::{SMALL_BYTES, children, same_access, same_content};
+use crate::history::is_internal;
+use crate::remote::place::is_link_target;
+use crate::remote::session::{SessionError, ShareCall};
+use crate::remote::{RemoteError, Tree, child, wrong};
+use futures_util::TryStreamExt;
+use kfs_sys::text::shown;
+use proto::chunk::{SealedValue, ValuePurpose};
+use proto::message::{
+    AclKind, Attr, AttrChange, Delete, Expected, Extension, FileKind, Mark, NewInode, Op, Outcome, Piece, Refusal,
+    RenameHow, Source, StoredExtent, Upload, View, WriteAt, XattrHow,
+};
+use proto::{Ino, Name};
+use std::cell::Cell;
+use std::ffi::{OsStr, OsString};
+
+/// Per file.
+const UPLOADS_IN_FLIGHT: usize = 2;
+
+pub struct Entry {
+    pub path: OsString,
+    /// Directory and name in the live tree; `None` for the root.
+    pub place: Option<(Ino, Name)>,
+    /// The mark that shows `old`.
+    pub mark: Mark,
+    pub old: Attr,
+    pub current: Option<Attr>,
+}
+
+pub struct Restorer<'a> {
+    pub live: &'a Tree,
+    pub leftovers: &'a Leftovers,
+    pub links: Links,
+    pub mode: Mode,
+    /// The tree before the restore.
+    pub undo: Mark,
+    /// See [`super::Source::original`].
+    pub original: Option<Tree>,
+    /// The server has not understood [`Extension::Restore`].
+    pub has_old_server: Cell<bool>,
+}
+
+impl Restorer<'_> {
+    /// The source's tree.
+    pub fn past(&self, mark: Mark) -> Tree {
+        self.original.as_ref().unwrap_or(self.live).at(mark)
+    }
+
+    /// Returns the entry's live inode and, for a directory, its entries.
+    pub async fn restore(&self, entry: &Entry) -> Result<(Ino, Vec<Entry>), RemoteError> {
+        if entry.old.kind == FileKind::Symlink && !self.live.root.namespace().is_share() {
+            let target = self.past(entry.mark).readlink(entry.old.ino).await?;
+            if is_link_target(&target) {
+                return Ok((Box::pin(self.links.restore(self, entry, &target)).await?, Vec::new()));
+            }
+        }
+        self.refuse_share(entry).await?;
+        if entry.old.kind != FileKind::Dir {
+            return Ok((self.file(entry).await?, Vec::new()));
+        }
+        let past = self.past(entry.mark);
+        let (dir, old, mut current) = tokio::try_join!(
+            self.directory(entry),
+            past.entries(entry.old.ino),
+            children(self.live, entry.current.as_ref())
+        )?;
+        self.leftovers.discard(&self.live.session, dir, current.keys()).await;
+        let children = old.into_iter().filter(|(name, _)| !is_internal(name)).map(|(name, old)| Entry {
+            path: child(&entry.path, &name),
+            current: current.remove(&name),
+            place: Some((dir, name)),
+            mark: entry.mark,
+            old,
+        });
+        Ok((dir, children.collect()))
+    }
+
+    pub async fn directory(&self, entry: &Entry) -> Result<Ino, RemoteError> {
+        if let Some(current) = entry.current.as_ref().filter(|current| current.kind == FileKind::Dir) {
+            return Ok(current.ino);
+        }
+        let (dir, name) = self.replaceable(entry)?;
+        if entry.current.is_some() {
+            self.checked(&entry.path, entry.current.as_ref(), Op::Delete(Delete::Unlink { dir, name: name.clone() }))
+                .await?;
+        }
+        Ok(self.create(entry, dir, name).await?.ino)
+    }
+
+    pub async fn finish_directory(&self, entry: &Entry, ino: Ino) -> Result<(), RemoteError> {
+        let current = self.live.entry(&entry.path, Op::View(View::Getattr { ino })).await?;
+        self.copy_attributes(entry, &current).await
+    }
+
+    /// Restores a further name of a hard-linked file. `copy` is the restored inode, unless its entry was skipped.
+    pub async fn link(&self, entry: &Entry, copy: Option<Ino>) -> Result<(), RemoteError> {
+        self.refuse_share(entry).await?;
+        let Some(ino) = copy else { return self.file(entry).await.map(drop) };
+        if entry.current.as_ref().is_some_and(|current| current.ino == ino) {
+            return Ok(());
+        }
+        self.replace(entry, async |dir, name| self.change(entry, Upload::Link { ino, dir, name }).await).await.map(drop)
+    }
+
+    pub async fn refuse_share(&self, entry: &Entry) -> Result<(), RemoteError> {
+        match &entry.current {
+            Some(current) if self.live.is_share_link(current).await? => {
+                Err(RemoteError::CrossShare { path: shown(&entry.path) })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub async fn file(&self, entry: &Entry) -> Result<Ino, RemoteError> {
+        if let Some(current) = &entry.current
+            && same_content(&entry.path, (&self.past(entry.mark), &entry.old), (self.live, current)).await?
+        {
+            self.copy_attributes(entry, current).await?;
+            return Ok(current.ino);
+        }
+        if entry.current.is_none()
+            && let Some(copy) = self.copy_on_server(entry, self.replaceable(entry)?).await?
+        {
+            return Ok(copy.ino);
+        }
+        let build = async |dir, name: Name| {
+            if entry.current.is_some()
+                && let Some(copy) = self.copy_on_server(entry, (dir, name.clone())).await?
+            {
+                return Ok(copy);
+            }
+            let downloaded = if self.original.is_some() { u64::MAX } else { SMALL_BYTES };
+            let _reservation = self.live.reserve(entry.old.allocated.min(downloaded)).await;
+            let mut copy = self.create(entry, dir, name).await?;
+            let mut next = (entry.old.allocated > 0).then_some(0);
+            while let Some(from) = next {
+                let page = self.past(entry.mark).extents(&entry.path, entry.old.ino, from).await?;
+                next = page.next;
+                if let Some(original) = &self.original {
+                    let ino = copy.ino;
+                    let write = |(offset, plain)| self.live.session.sharing(ShareCall::Write { ino, offset, plain });
+                    let writes = original.contents(page).map_ok(write).try_buffer_unordered(UPLOADS_IN_FLIGHT);
+                    writes.map_ok(drop).try_collect::<()>().await.map_err(RemoteError::call(&entry.path))?;
+                    copy = self.live.entry(&entry.path, Op::View(View::Getattr { ino })).await?;
+                    continue;
+                }
+                let pieces = page.extents.into_iter().map(reference).collect();
+                copy = self
+                    .change(entry, Upload::Write { ino: copy.ino, at: WriteAt::Offsets, pieces, reserved: false })
+                    .await?;
+            }
+            self.copy_attributes(entry, &copy).await?;
+            Ok(copy)
+        };
+        self.replace(entry, build).await
+    }
+
+    /// Creates the complete file with one request. `None` if the server cannot, and has created nothing.
+    async fn copy_on_server(&self, entry: &Entry, (dir, name): (Ino, Name)) -> Result<Option<Attr>, RemoteError> {
+        let old = &entry.old;
+        if old.kind != FileKind::File || old.has_xattrs || self.original.is_some() || self.has_old_server.get() {
+            return Ok(None);
+        }
+        let create = Op::Upload(Upload::Create { dir, name, new: new_inode(old, None) });
+        match self.live.session.restore_file(create, entry.mark, old.ino).await {
+            Ok(Outcome::Entry(copy)) => return Ok(Some(copy)),
+            Ok(_) => return Err(wrong(&entry.path)),
+            Err(SessionError::Refused(Refusal::NotUnderstood)) => self.has_old_server.set(true),
+            // Separate requests tell an expired mark from a deleted directory.
+            Err(SessionError::Refused(Refusal::TooLarge | Refusal::Stale)) => {}
+            Err(error) => return Err(RemoteError::call(&entry.path)(error)),
+        }
+        Ok(None)
+    }
+
+    /// Lets `build` make an inode under a temporary name, and renames that to the entry's name.
+    async fn replace(
+        &self,
+        entry: &Entry,
+        build: impl AsyncFnOnce(Ino, Name) -> Result<Attr, RemoteError>,
+    ) -> Result<Ino, RemoteError> {
+        let (dir, to) = self.replaceable(entry)?;
+        let from = self.leftovers.temporary_name(dir, &to);
+        let replaced = async {
+            let built = build(dir, from.clone()).await?;
+            let rename = Upload::Rename { from_dir: dir, from: from.clone(), to_dir: dir, to, how: RenameHow::Replace };
+            self.checked(&entry.path, entry.current.as_ref(), Op::Upload(rename)).await?;
+            Ok(built.ino)
+        };
+        let replaced = replaced.await;
+        match &replaced {
+            Ok(_) => self.leftovers.renamed(&from),
+            Err(RemoteError::Failed { .. }) => {}
+            // The next file needs the quota.
+            Err(_) => self.leftovers.discard(&self.live.session, dir, [&from]).await,
+        }
+        replaced
+    }
+
+    /// The entry's place, if replacing what is there loses nothing.
+    fn replaceable(&self, entry: &Entry) -> Result<(Ino, Name), RemoteError> {
+        let refusal = match &entry.current {
+            Some(current) if current.kind == FileKind::Dir => Refusal::IsDirectory,
+            Some(current) if self.mode == Mode::Keep || current.version >= self.undo.at => Refusal::Conflict,
+            _ => return entry.place.clone().ok_or_else(|| wrong(&entry.path)),
+        };
+        Err(RemoteError::call(&entry.path)(SessionError::Refused(refusal)))
+    }
+
+    async fn create(&self, entry: &Entry, dir: Ino, name: Name) -> Result<Attr, RemoteError> {
+        let Attr { ino, kind, .. } = entry.old;
+        let target = match kind {
+            FileKind::Symlink => {
+                match self.past(entry.mark).call(&entry.path, Op::View(View::Readlink { ino })).await? {
+                    Outcome::Link(target) => Some(self.for_live(entry, ValuePurpose::SymlinkTarget, target).await?),
+                    _ => return Err(wrong(&entry.path)),
+                }
+            }
+            _ => None,
+        };
+        let create = Upload::Create { dir, name, new: new_inode(&entry.old, target) };
+        if kind == FileKind::Dir || self.original.is_some() || self.has_old_server.get() {
+            return self.change(entry, create).await;
+        }
+        let created = self.live.session.continue_file(Op::Upload(create), entry.mark, ino).await;
+        match created.map_err(RemoteError::call(&entry.path))? {
+            Outcome::Entry(attr) => Ok(attr),
+            _ => Err(wrong(&entry.path)),
+        }
+    }
+
+    /// Gives `to` the old extended attributes, ACLs, owner, mode, size and times.
+    async fn copy_attributes(&self, entry: &Entry, to: &Attr) -> Result<(), RemoteError> {
+        // Before sharing, the folder's parents kept out the accounts that the share's top keeps out now.
+        let opens_share = self.original.is_some()
+            && to.ino == self.live.root
+            && (entry.old.mode & !to.mode & 0o077 != 0 || entry.old.uid != to.uid);
+        let Attr { mode, uid, gid, rights, .. } = if opens_share { to } else { &entry.old }.clone();
+        let (old, ino) = (&Attr { mode, uid, gid, rights, ..entry.old.clone() }, to.ino);
+        let (wanted, present) =
+            (self.past(entry.mark).xattrs(&entry.path, old).await?, self.live.xattrs(&entry.path, to).await?);
+        for name in present.keys().filter(|name| !wanted.contains_key(*name)) {
+            self.change(entry, Upload::RemoveXattr { ino, name: name.clone() }).await?;
+        }
+        for (name, value) in wanted.into_iter().filter(|(name, value)| present.get(name) != Some(value)) {
+            let value = self.for_live(entry, ValuePurpose::Xattr, value).await?;
+            self.change(entry, Upload::SetXattr { ino, name, value, how: XattrHow::Set }).await?;
+        }
+        for which in [AclKind::Access, AclKind::Default] {
+            let acl = |attr: &Attr| attr.rights.as_ref().and_then(|rights| rights.acl(which).cloned());
+            if acl(old) != acl(to) {
+                self.change(entry, Upload::SetAcl { ino, which, acl: acl(old), clear_setgid: false }).await?;
+            }
+        }
+        if !same_access(old, to) || (old.size, old.mtime) != (to.size, to.mtime) {
+            let change = AttrChange {
+                mode: Some(old.mode),
+                uid: Some(old.uid),
+                gid: Some(old.gid),
+                size: (old.size != to.size).then_some(old.size),
+                atime: Some(old.atime),
+                mtime: Some(old.mtime),
+            };
+            self.change(entry, Upload::Setattr { ino, change }).await?;
+        }
+        Ok(())
+    }
+
+    /// A value of the source, under the live tree's key.
+    async fn for_live(
+        &self,
+        entry: &Entry,
+        purpose: ValuePurpose,
+        value: SealedValue,
+    ) -> Result<SealedValue, RemoteError> {
+        let Some(original) = &self.original else { return Ok(value) };
+        let plain = match purpose {
+            ValuePurpose::SymlinkTarget => original.session.decrypt_link(value).await,
+            _ => original.session.decrypt_xattr(value).await,
+        };
+        let plain = plain.map_err(RemoteError::call(&entry.path))?;
+        self.live.session.encrypt(purpose, plain).await.map_err(RemoteError::call(&entry.path))
+    }
+
+    async fn change(&self, entry: &Entry, upload: Upload) -> Result<Attr, RemoteError> {
+        self.live.entry(&entry.path, Op::Upload(upload)).await
+    }
+
+    /// Runs a rename or a deletion only if its target still is `current`.
+    pub async fn checked(&self, path: &OsStr, current: Option<&Attr>, op: Op) -> Result<(), RemoteError> {
+        let unchanged = Extension::Checked(Expected::of(current));
+        self.live.session.request(op, Some(unchanged)).await.map(drop).map_err(RemoteError::call(path))
+    }
+}
+
+fn new_inode(&Attr { kind, mode, uid, gid, rdev, .. }: &Attr, target: Option<SealedValue>) -> NewInode {
+    NewInode { kind, mode, umask: 0, uid, gid, rdev, target, ino: None, reserved: false }
+}
+
+fn reference(StoredExtent { offset, len, chunk, chunk_from, key, .. }: StoredExtent) -> Piece {
+    Piece { offset, len, source: Source::Chunk(chunk), chunk_from, key }
+}

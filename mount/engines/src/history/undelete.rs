@@ -1,0 +1,190 @@
+//! Chooses what `kfs undelete` brings back, and from which marks.
+
+use super::deleted::{self, Directory};
+use super::restore::{Batch, Entry, Mode, Source, Target};
+use super::{emptying, versions};
+use crate::remote::place::lookup;
+use crate::remote::{Tree, Visited, child, walk};
+use crate::report::{Reporter, Work};
+use anyhow::{Context, Result, bail};
+use indicatif::ProgressBar;
+use kfs_sys::text::shown;
+use proto::message::{Attr, FileKind, Mark, Version};
+use proto::{Ino, Name};
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+
+/// SQLite would apply an old journal to the current database.
+pub(super) const JOURNAL_SUFFIXES: [&[u8]; 3] = [b"-journal", b"-wal", b"-shm"];
+
+/// A name that `undelete -r` looks at.
+struct Candidate {
+    place: (Ino, Name),
+    /// Its path, and the directories that have had it.
+    dir: Directory,
+    state: State,
+}
+
+enum State {
+    Present(Box<Attr>),
+    Deleted(Box<Version>),
+    /// Unless the restore has skipped it.
+    Restored,
+}
+
+enum Finding {
+    Missing(Box<Entry>, Candidate),
+    Notice(String),
+}
+
+/// The last version of a deleted path. `None` for an existing directory that is to be refilled.
+pub async fn find_source(tree: &Tree, path: &OsStr, refills: bool, reporter: &dyn Reporter) -> Result<Option<Source>> {
+    if let Some(current) = tree.at(tree.session.mark_now().await?).find(path).await? {
+        let advice = match current.kind {
+            FileKind::Dir if refills => return Ok(None),
+            FileKind::Dir => "`kfs undelete -r` brings back what was deleted in it",
+            _ => "see `kfs versions` and `kfs restore`",
+        };
+        bail!("{} exists, and undelete never overwrites; {advice}", shown(path));
+    }
+    let mut candidates = Vec::from_iter(versions::of_path(tree, path).await?.pop());
+    // The name may have been deleted before its directory was renamed.
+    if let Some((name, parents)) = tree.names(path)?.split_last() {
+        let former = Directory::open(tree, path, parents).await?.former_names(tree, Some(name)).await?;
+        candidates.extend(former.deleted(&BTreeMap::new()).into_iter().map(|(_, version)| version));
+    }
+    match candidates.into_iter().max_by_key(|version| version.last.at) {
+        Some(version) => {
+            Ok(Some(source_of(tree, path, version, &reporter.progress(Work::Entries("searching"))).await?))
+        }
+        None => Err(versions::not_in_history(tree, path).await),
+    }
+}
+
+/// Tells the user if an undeleted directory still has deleted names.
+pub async fn report_remaining(Target { live, reporter, .. }: Target<'_>, path: &OsStr) -> Result<()> {
+    let count = deleted::list(live, path).await?.len();
+    if count > 0 {
+        reporter.notice(format!(
+            "{} has names that were deleted earlier ({count}); see `kfs ls --deleted` and `kfs undelete -r`",
+            shown(path)
+        ));
+    }
+    Ok(())
+}
+
+/// Brings back the deleted names in a directory and below it. Returns their number.
+pub async fn refill(target: Target<'_>, path: &OsStr) -> Result<usize> {
+    let tree = target.live;
+    let refilled = async {
+        let batch = Batch::new(target, Mode::Keep, tree.session.mark_now().await?);
+        let top = Directory::open(tree, path, &tree.names(path)?).await?;
+        let (mut candidates, mut count) = (candidates_in(target, &top).await?, 0);
+        // A directory that comes back can have deleted names of its own.
+        while !candidates.is_empty() {
+            let (mut missing, mut restored) = (Vec::new(), Vec::new());
+            let note = |finding| {
+                match finding {
+                    Finding::Notice(text) => target.reporter.notice(text),
+                    Finding::Missing(entry, candidate) => {
+                        restored.extend((entry.old.kind != FileKind::File).then_some(candidate));
+                        missing.push(*entry);
+                    }
+                }
+                Ok(())
+            };
+            let progress = target.reporter.progress(Work::Entries("searching"));
+            progress.set_length(candidates.len() as u64);
+            walk(candidates, &progress, |candidate| examine(target, candidate, &progress), note).await?;
+            drop(progress);
+            count += missing.len();
+            batch.restore(missing).await?;
+            candidates = restored;
+        }
+        batch.finish(path).await?;
+        anyhow::Ok(count)
+    };
+    refilled.await.with_context(|| format!("{} is not fully restored (retry with `kfs undelete -r`)", shown(path)))
+}
+
+async fn examine(
+    target: Target<'_>,
+    candidate: Candidate,
+    progress: &ProgressBar,
+) -> Result<Visited<Candidate, Finding>> {
+    let (live, Candidate { place, mut dir, state }) = (target.live, candidate);
+    let current = match state {
+        State::Present(attr) => Some(*attr),
+        State::Restored => lookup(&live.session, place.0, &place.1).await?,
+        State::Deleted(version) => {
+            let Source { mark, attr, .. } = source_of(live, &dir.path, *version, progress).await?;
+            let entry = Entry { path: dir.path.clone(), place: Some(place.clone()), mark, old: attr, current: None };
+            let restored = Candidate { place, dir, state: State::Restored };
+            return Ok(Visited::leaf(Some(Finding::Missing(Box::new(entry), restored))));
+        }
+    };
+    let reason = match current {
+        Some(attr) if live.is_share_link(&attr).await? => "it is a share; run `kfs undelete -r` on that path",
+        Some(Attr { kind: FileKind::Dir, .. }) if place.1.as_bytes() == b".git" => {
+            "old locks and refs would damage it; use `kfs restore --at WHEN`"
+        }
+        Some(Attr { kind: FileKind::Dir, ino, .. }) if !super::is_internal(&place.1) => {
+            dir.live = Some(ino);
+            return Ok(Visited { output: None, children: candidates_in(target, &dir).await? });
+        }
+        _ => return Ok(Visited::leaf(None)),
+    };
+    Ok(Visited::leaf(Some(Finding::Notice(format!("skipped the deleted names in {}: {reason}", shown(&dir.path))))))
+}
+
+/// The deleted names of a directory, and the current ones that may have more below them.
+async fn candidates_in(Target { live, leftovers, reporter }: Target<'_>, dir: &Directory) -> Result<Vec<Candidate>> {
+    let ino = dir.live.with_context(|| format!("{} was deleted meanwhile", shown(&dir.path)))?;
+    let (mut former, mut names) = tokio::try_join!(dir.former_names(live, None), live.entries(ino))?;
+    leftovers.discard(&live.session, ino, names.keys()).await;
+    let present = names.iter().filter(|(_, attr)| attr.kind != FileKind::File);
+    let mut states = Vec::from_iter(present.map(|(name, attr)| (name.clone(), State::Present(Box::new(attr.clone())))));
+    let deleted = former.deleted(&names);
+    names.extend(deleted.iter().map(|(name, version)| (name.clone(), version.attr.clone())));
+    for (name, version) in deleted {
+        if is_stale_journal(live, dir, &name, version.last, &names).await? {
+            let path = shown(child(&dir.path, &name));
+            reporter.notice(format!("skipped {path}: an old journal would damage its database"));
+        } else {
+            states.push((name, State::Deleted(Box::new(version))));
+        }
+    }
+    let candidate = |(name, state)| Candidate {
+        dir: former.directory(child(&dir.path, &name), &name, None),
+        place: (ino, name),
+        state,
+    };
+    Ok(states.into_iter().map(candidate).collect())
+}
+
+/// Whether `name` is the journal of one of `names`, and was not deleted together with it.
+async fn is_stale_journal(
+    tree: &Tree,
+    dir: &Directory,
+    name: &Name,
+    mark: Mark,
+    names: &BTreeMap<Name, Attr>,
+) -> Result<bool> {
+    let stem = JOURNAL_SUFFIXES.iter().find_map(|suffix| Name::new(name.as_bytes().strip_suffix(*suffix)?).ok());
+    let Some(database) = stem.and_then(|stem| names.get(&stem)).filter(|attr| attr.kind == FileKind::File) else {
+        return Ok(false);
+    };
+    // SQLite commits by deleting a rollback journal, even if the database does not change again.
+    let is_rollback = name.as_bytes().ends_with(JOURNAL_SUFFIXES[0]);
+    Ok(is_rollback || database.version >= mark.at || tree.linked_inode(&dir.path, database.ino).await?.is_some())
+}
+
+pub(super) async fn source_of(tree: &Tree, path: &OsStr, version: Version, progress: &ProgressBar) -> Result<Source> {
+    let Version { last, attr, .. } = version;
+    if attr.kind != FileKind::Dir {
+        return Ok(Source { mark: last, attr, original: None });
+    }
+    let directory = tree.rooted_at(path, attr.ino)?;
+    let mark = Box::pin(emptying::mark_before(tree, path, attr, last, progress)).await?;
+    Ok(Source { mark, attr: directory.at(mark).resolve(path).await?, original: None })
+}

@@ -1,0 +1,300 @@
+//! Parses WHEN (a time, a version id or a snapshot name) and resolves it to a mark.
+
+mod phrase;
+
+use crate::remote::session::{Session, SessionError};
+use chrono::{DateTime, Local, MappedLocalTime, NaiveDate, NaiveDateTime, NaiveTime, TimeDelta, TimeZone};
+use kfs_client::Client;
+use proto::message::{HistoryRequest, Mark, MarkId, Role, Snapshot, UserName, When};
+use proto::{Epoch, Position, Time};
+
+pub const HELP: &str =
+    "A time (`2h ago`, `last friday`, `2026-12-01 14:30`, RFC 3339), a version id (`@42`) or a snapshot name";
+
+/// Replaces the `@` of a version id from before a folder was shared.
+pub const HOME_ID_PREFIX: &str = "@home.";
+
+/// Users cannot put this in a name, so a [`part_name`] never collides with a share's own snapshot.
+const PART_SEPARATOR: char = '@';
+
+/// Changes reach the server within this many seconds of their date.
+const RECENT_SECS: i64 = 15;
+
+/// A parsed WHEN. Its error is reported by [`Moment::resolve`], which can add the available range.
+#[derive(Clone, Debug)]
+pub struct Moment {
+    text: String,
+    /// A word such as `3pm` is a snapshot if one has that name, and otherwise a time.
+    readings: Result<Vec<When>, Invalid>,
+    is_now: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+enum Invalid {
+    #[error(
+        "it is ambiguous or unknown; write a time like `2026-12-01 14:30` or `2h ago`, a version id or a snapshot name"
+    )]
+    Syntax,
+    #[error("a clock change makes that local time ambiguous; add an offset, as in 2026-10-25T02:30:00+02:00")]
+    ClockChange,
+    #[error("it is in the future")]
+    Future,
+}
+
+impl From<String> for Moment {
+    /// Relative times are fixed here, so a mount that restarts shows the same tree.
+    fn from(text: String) -> Moment {
+        Moment::parse(text, &Local::now(), jiff::ZonedDateTime::now)
+    }
+}
+
+impl Moment {
+    pub async fn find(&self, session: &Session) -> Result<Option<Mark>, SessionError> {
+        for when in self.readings() {
+            let selector = self.selector(when);
+            if is_recent(when) {
+                session.barrier().await?;
+            }
+            if let Some(mark) = session.find_mark(selector).await? {
+                return Ok(Some(mark));
+            }
+        }
+        Ok(None)
+    }
+
+    pub async fn resolve(&self, session: &Session) -> anyhow::Result<Mark> {
+        if let Some(mark) = self.find(session).await? {
+            return Ok(mark);
+        }
+        let reason = match self.readings.as_deref() {
+            Ok([.., When::Time(_)]) => "that time has expired or is before the start of history".to_owned(),
+            Ok([When::Snapshot(_), ..]) => "it is neither a time nor a snapshot (see `kfs snapshot list`)".to_owned(),
+            Ok(_) => "that version has expired or does not exist".to_owned(),
+            Err(_) if self.text.starts_with(HOME_ID_PREFIX) => {
+                "your history from before sharing has no such version of this path (see `kfs versions`)".to_owned()
+            }
+            Err(invalid) => invalid.to_string(),
+        };
+        let oldest = session.manage(HistoryRequest::Usage).await?.oldest;
+        anyhow::bail!(
+            "cannot use {:?}: {reason}. History is available from {} until now",
+            self.text,
+            local_time(oldest)
+        )
+    }
+
+    /// For a share of `owner`, where a name also selects that part of the owner's snapshot.
+    pub fn in_share_of(mut self, owner: &UserName) -> Moment {
+        if let Ok(readings) = &mut self.readings
+            && let Some(When::Snapshot(name)) = readings.first()
+        {
+            let part = When::Snapshot(part_name(owner, name));
+            readings.insert(1, part);
+        }
+        self
+    }
+
+    /// [`Moment::in_share_of`], if the client is in a share that its user owns.
+    pub fn for_client(self, client: &Client) -> Moment {
+        let is_owner = client.namespace().is_share() && client.role() == Role::Owner;
+        if is_owner { self.in_share_of(&client.home().own_key().name) } else { self }
+    }
+
+    /// For a path in a share: what the text selects in the user's home. A plain id always belongs to the share.
+    pub fn in_home(&self) -> Option<Moment> {
+        match self.text.trim().strip_prefix(HOME_ID_PREFIX) {
+            Some(id) => Some(Moment { text: self.text.clone(), ..Moment::from(format!("@{id}")) }),
+            None => matches!(self.readings(), [When::Time(_) | When::Snapshot(_), ..]).then(|| self.clone()),
+        }
+    }
+
+    /// What the text can select, in order of preference.
+    pub fn readings(&self) -> &[When] {
+        self.readings.as_deref().unwrap_or_default()
+    }
+
+    /// Converts a parsed time or name into the selector that the server resolves.
+    ///
+    /// A fresh `now` is the current tree. As a time, it would round down to an older mark after any later change.
+    pub fn selector(&self, reading: &When) -> When {
+        if self.is_now && is_recent(reading) { When::Now } else { reading.clone() }
+    }
+
+    /// Makes `now` an ordinary time, which selects the same mark whenever it is resolved.
+    pub fn fixed(self) -> Moment {
+        Moment { is_now: false, ..self }
+    }
+
+    /// `zoned_now` is `now` for the phrase parser, which alone needs the time zone database.
+    fn parse<Z: TimeZone>(text: String, now: &DateTime<Z>, zoned_now: impl FnOnce() -> jiff::ZonedDateTime) -> Moment {
+        let as_phrase = || {
+            let normal = phrase::normalize(&text);
+            match parse(&normal, now) {
+                Ok(When::Snapshot(_)) | Err(Invalid::Syntax) => phrase::parse(&normal, &zoned_now()).map(When::Time),
+                exact => exact,
+            }
+        };
+        let readings = match parse(text.trim(), now) {
+            Ok(name @ When::Snapshot(_)) => Ok([name].into_iter().chain(as_phrase()).collect()),
+            Err(Invalid::Syntax) => as_phrase().map(|when| vec![when]),
+            exact => exact.map(|when| vec![when]),
+        };
+        Moment { is_now: phrase::normalize(&text) == "now", text, readings }
+    }
+}
+
+/// Whether changes from before that time may still be on their way to the server.
+pub fn is_recent(when: &When) -> bool {
+    matches!(when, When::Time(time) if Local::now().timestamp() - time.secs < RECENT_SECS)
+}
+
+/// Accepts a name only if WHEN would select the snapshot with it.
+pub fn snapshot_name(name: &str) -> Result<String, String> {
+    match parse(name, &Local::now()) {
+        Ok(When::Snapshot(name)) if !name.contains(PART_SEPARATOR) => Ok(name),
+        _ => Err(format!(
+            "a snapshot name has up to {} bytes of letters, digits and . _ - : + and must not look like a time; \
+             for example daily-2026-12-01",
+            Snapshot::MAX_NAME_BYTES
+        )),
+    }
+}
+
+/// The name that a snapshot of the owner's home has in each of the owner's shares.
+pub fn part_name(owner: &UserName, snapshot: &str) -> String {
+    let name = format!("{owner}{PART_SEPARATOR}{snapshot}");
+    if name.len() <= Snapshot::MAX_NAME_BYTES {
+        return name;
+    }
+    let hash = blake3::hash(name.as_bytes()).to_hex()[..16].to_owned();
+    format!("{}{hash}", &name[..name.floor_char_boundary(Snapshot::MAX_NAME_BYTES - hash.len())])
+}
+
+pub fn version_id(mark: &Mark) -> String {
+    match mark.id {
+        MarkId::LEGACY => format!("@{}.{}.{}", mark.at.epoch.0, mark.at.offset, mark.at.index),
+        MarkId(id) => format!("@{id}"),
+    }
+}
+
+/// The id and time of a mark, for messages.
+pub fn describe(mark: &Mark) -> String {
+    let time = if mark.id == MarkId::LEGACY { "before the upgrade".to_owned() } else { local_time(mark.time) };
+    format!("{} ({time})", version_id(mark))
+}
+
+/// RFC 3339 in local time. It has milliseconds, so a mark's time selects that mark.
+pub fn local_time(time: Time) -> String {
+    match DateTime::from_timestamp(time.secs, time.nanos) {
+        Some(date) => date.with_timezone(&Local).to_rfc3339_opts(chrono::SecondsFormat::Millis, true),
+        None => format!("{} s after 1970", time.secs),
+    }
+}
+
+fn parse<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<When, Invalid> {
+    if let Some(id) = text.strip_prefix('@') {
+        return parse_id(id).ok_or(Invalid::Syntax);
+    }
+    let is_name_char = |c: char| c.is_alphanumeric() || "._-:+".contains(c) || c == PART_SEPARATOR;
+    match parse_time(text, now) {
+        Some(MappedLocalTime::Single(date)) if date > *now => Err(Invalid::Future),
+        Some(MappedLocalTime::Single(date)) => {
+            Ok(When::Time(Time { secs: date.timestamp(), nanos: date.timestamp_subsec_nanos() }))
+        }
+        Some(_) => Err(Invalid::ClockChange),
+        None if (1..=Snapshot::MAX_NAME_BYTES).contains(&text.len()) && text.chars().all(is_name_char) => {
+            Ok(When::Snapshot(text.to_owned()))
+        }
+        None => Err(Invalid::Syntax),
+    }
+}
+
+fn parse_id(id: &str) -> Option<When> {
+    match id.split('.').collect::<Vec<_>>()[..] {
+        [id] => Some(When::Mark(MarkId(id.parse().ok()?))),
+        [epoch, offset, index] => {
+            let (epoch, offset, index) = (Epoch(epoch.parse().ok()?), offset.parse().ok()?, index.parse().ok()?);
+            Some(When::Legacy(Position { epoch, partition: 0, offset, index }))
+        }
+        _ => None,
+    }
+}
+
+fn parse_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Option<MappedLocalTime<DateTime<Z>>> {
+    let ago = |delta| now.clone().checked_sub_signed(delta).map(MappedLocalTime::Single);
+    // `date -Ins` writes a decimal comma.
+    if let Ok(date) = text.replace(',', ".").parse::<DateTime<chrono::FixedOffset>>() {
+        return Some(MappedLocalTime::Single(date.with_timezone(&now.timezone())));
+    }
+    match (text, text.strip_suffix("ago")) {
+        ("now", _) => ago(TimeDelta::zero()),
+        ("yesterday", _) => ago(TimeDelta::days(1)),
+        (_, Some(span)) => ago(TimeDelta::from_std(humantime::parse_duration(span.trim()).ok()?).ok()?),
+        _ => Some(now.timezone().from_local_datetime(&parse_local(text, now.date_naive())?)),
+    }
+}
+
+fn parse_local(text: &str, today: NaiveDate) -> Option<NaiveDateTime> {
+    let day = |text: &str| match text {
+        "today" => Some(today),
+        "yesterday" => today.pred_opt(),
+        // With a shorter year, the order of the fields would be a guess.
+        _ => text.parse().ok().filter(|_| text.find('-') == Some(4)),
+    };
+    match text.split_once([' ', 'T']) {
+        Some((date, time)) => Some(day(date)?.and_time(time.parse().ok()?)),
+        None => day(text).map(|day| day.and_time(NaiveTime::MIN)).or_else(|| Some(today.and_time(text.parse().ok()?))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(text: &str) -> Result<When, Invalid> {
+        parse(text, &DateTime::parse_from_rfc3339("2026-12-02T16:00:00+01:00").expect("valid"))
+    }
+
+    #[test]
+    fn times_are_local_or_relative() {
+        for (text, utc) in [
+            ("2026-12-01 14:30", "2026-12-01T13:30:00Z"),
+            ("2026-12-01T14:30:05,000-02:00", "2026-12-01T16:30:05Z"),
+            ("2026-12-01", "2026-11-30T23:00:00Z"),
+            ("9:15", "2026-12-02T08:15:00Z"),
+            ("2h ago", "2026-12-02T13:00:00Z"),
+            ("1 day 30 minutes ago", "2026-12-01T14:30:00Z"),
+            ("yesterday", "2026-12-01T15:00:00Z"),
+            ("yesterday 18:00", "2026-12-01T17:00:00Z"),
+        ] {
+            let secs = DateTime::parse_from_rfc3339(utc).expect("valid").timestamp();
+            assert_eq!(parsed(text), Ok(When::Time(Time { secs, nanos: 0 })), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_a_fresh_now_selects_the_current_tree() {
+        let moment = |text: &str, hours: i64| {
+            Moment::parse(text.into(), &(Local::now() + TimeDelta::hours(hours)), jiff::ZonedDateTime::now)
+        };
+        let selectors = |moment: &Moment| Vec::from_iter(moment.readings().iter().map(|when| moment.selector(when)));
+        assert_eq!(selectors(&moment("now", 1)), [When::Now]);
+        assert_eq!(selectors(&moment("Now", 1)), [When::Snapshot("Now".into()), When::Now]);
+        for time in [moment("now", -1), moment("now", 1).fixed(), moment("1s ago", 1)] {
+            assert!(matches!(selectors(&time)[..], [When::Time(_)]), "{time:?}");
+        }
+    }
+
+    #[test]
+    fn ids_names_and_bad_input_are_distinct() {
+        assert_eq!(parsed("@42"), Ok(When::Mark(MarkId(42))));
+        for name in ["v1", "chicago", "daily-2026-12-01"] {
+            assert_eq!(parsed(name), Ok(When::Snapshot(name.into())));
+        }
+        assert_eq!(parsed("16:01"), Err(Invalid::Future));
+        for bad in ["", "@x", "01/02/2026", "01-02-03 10:00", "99999999999 years ago"] {
+            assert_eq!(parsed(bad), Err(Invalid::Syntax), "{bad}");
+        }
+        assert!(snapshot_name("2020-12-01").is_err() && snapshot_name("now").is_err());
+    }
+}

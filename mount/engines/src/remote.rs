@@ -1,0 +1,63 @@
+//! The remote tree by path, across shares, now or at a mark.
+//!
+//! Paths start at the user's root. Only links to shares are followed: other targets have a meaning only in a mount.
+
+mod edit;
+mod entry;
+mod error;
+mod feed;
+mod path;
+mod pipeline;
+pub mod place;
+pub mod relay;
+pub mod session;
+mod tree;
+mod usage;
+mod walk;
+
+pub use edit::umask;
+pub use entry::Entry;
+pub use error::{RemoteError, no_directory, wrong};
+pub use feed::{PAGE_INTERVAL, hide_paths, hide_temporary};
+pub use path::{
+    MOVED_PREFIX, RESTORE_PREFIX, TEMPORARY_PREFIX, child, is_generated, is_moved, is_temporary, join, means_directory,
+    moved_name, names,
+};
+pub use pipeline::{files_in_flight, pipeline};
+pub use tree::{LISTINGS_IN_FLIGHT, Tree};
+pub use usage::Usage;
+pub use walk::{VISITS_IN_FLIGHT, Visited, walk};
+
+use kfs_client::{Client, ClientConfig};
+use session::Session;
+use std::ffi::OsStr;
+
+/// A [`Tree`] on this process's own login, with the client that uploads and the change feed need.
+#[derive(Clone)]
+pub struct Remote {
+    pub client: Client,
+    tree: Tree,
+}
+
+impl std::ops::Deref for Remote {
+    type Target = Tree;
+
+    fn deref(&self) -> &Tree {
+        &self.tree
+    }
+}
+
+impl Remote {
+    pub async fn connect(config: ClientConfig) -> Result<Remote, RemoteError> {
+        let client =
+            Client::connect_with_state(config, kfs_client::state_dir()).await.map_err(kfs_client::kafka::root_cause)?;
+        Ok(Remote { tree: Tree::live(Session::Direct(client.clone()), client.root()), client })
+    }
+
+    /// See [`Tree::enter`]. The result is closed with `self`.
+    pub async fn enter(&self, path: &OsStr) -> Result<Remote, RemoteError> {
+        let tree = self.tree.enter(path).await?;
+        let Session::Direct(client) = tree.session.clone() else { unreachable!("a login opens its shares itself") };
+        Ok(Remote { client, tree })
+    }
+}

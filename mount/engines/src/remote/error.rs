@@ -1,0 +1,60 @@
+//! Errors that name a remote path.
+
+use super::session::SessionError;
+use kfs_client::ConnectError;
+use kfs_sys::text::printable;
+use proto::message::Refusal;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+
+/// What goes wrong with a remote path.
+#[derive(Debug, thiserror::Error)]
+pub enum RemoteError {
+    #[error("{path}: no such file or directory")]
+    NotFound { path: String },
+    #[error("{path}: no such directory")]
+    NoDirectory { path: String },
+    #[error("{path}: permission denied")]
+    NotPermitted { path: String },
+    #[error("{path}: {refusal}")]
+    Refused { path: String, refusal: Refusal },
+    #[error("{path}: is a directory; -r removes directories and their contents")]
+    IsDirectory { path: String },
+    #[error("{path}: cannot be moved into itself")]
+    IntoItself { path: String },
+    #[error("{path}: invalid name ({reason})")]
+    BadName { path: String, reason: &'static str },
+    #[error("{path}: {why}")]
+    Failed { path: String, why: SessionError },
+    #[error("{path}: this version has expired or is incomplete; `kfs history` shows the available range")]
+    Expired { path: String },
+    #[error("{path}: not inside a share; `kfs shares` lists them")]
+    OutsideShares { path: String },
+    #[error("{path}: cannot be moved into or out of a share; use `kfs get` and `kfs put`, or mv in a mount")]
+    CrossShare { path: String },
+    #[error(transparent)]
+    Connect(#[from] ConnectError),
+}
+
+impl RemoteError {
+    pub fn call<E: Into<SessionError>>(path: &OsStr) -> impl Fn(E) -> RemoteError {
+        let path = printable(path.as_bytes());
+        move |error| {
+            let path = path.clone();
+            match error.into() {
+                SessionError::Refused(Refusal::NotFound | Refusal::Stale) => RemoteError::NotFound { path },
+                SessionError::Refused(Refusal::NotPermitted) => RemoteError::NotPermitted { path },
+                SessionError::Refused(refusal) => RemoteError::Refused { path, refusal },
+                why => RemoteError::Failed { path, why },
+            }
+        }
+    }
+}
+
+pub fn wrong(path: &OsStr) -> RemoteError {
+    RemoteError::Failed { path: printable(path.as_bytes()), why: SessionError::wrong_reply() }
+}
+
+pub fn no_directory(path: &OsStr) -> RemoteError {
+    RemoteError::NoDirectory { path: printable(path.as_bytes()) }
+}

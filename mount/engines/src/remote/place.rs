@@ -1,0 +1,138 @@
+//! The names under which shares appear, and which namespace a remote path is in.
+
+use crate::remote::session::{Session, SessionError};
+use kfs_sys::text::printable;
+use proto::message::{Attr, FileKind, Op, Outcome, Refusal, ShareInfo, View};
+use proto::{Ino, Name};
+use std::collections::BTreeSet;
+use std::os::unix::ffi::OsStringExt;
+use std::path::Path;
+
+pub use kfs_client::share_path::{SHARED, relative_path};
+
+/// Leads to the same directory from every directory of the user's own tree, so links to shares can be moved.
+pub const ALIAS: &str = ".kfs-shared";
+
+pub enum Place {
+    Home,
+    /// A virtual directory with these entries.
+    Directory(BTreeSet<Vec<u8>>),
+    /// The first `depth` names of the path lead to the share's root.
+    Share {
+        share: Box<ShareInfo>,
+        depth: usize,
+    },
+}
+
+/// Whether the user can see the share: it is complete, and they are its owner or a member.
+pub fn is_visible(share: &ShareInfo) -> bool {
+    share.is_committed && share.role.is_some()
+}
+
+/// The target of the symlink that replaces a shared directory.
+pub fn link_target(share: &ShareInfo) -> Vec<u8> {
+    [ALIAS.as_bytes(), share.owner.as_str().as_bytes(), share.name.as_bytes()].join(&b'/')
+}
+
+pub fn is_link_target(target: &[u8]) -> bool {
+    target.strip_prefix(ALIAS.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"))
+}
+
+/// The path of the share that a symlink with this target leads to, escaped for messages.
+pub fn linked_path(target: &[u8]) -> Option<String> {
+    is_link_target(target).then(|| format!("/{SHARED}{}", printable(&target[ALIAS.len()..])))
+}
+
+/// Whether the target is worth reading. Shares do not nest.
+pub fn may_link_to_share(attr: &Attr) -> bool {
+    attr.kind == FileKind::Symlink && attr.size > ALIAS.len() as u64 && !attr.ino.namespace().is_share()
+}
+
+/// The warning for a symlink in a past tree, if it leads to a share.
+pub fn unfollowed_warning(target: &[u8]) -> Option<String> {
+    let share = linked_path(target)?;
+    Some(format!("warning: --at does not follow links into shares; run the command for {share} if you need it"))
+}
+
+/// The mode of the link that stands for the folder itself. A restore keeps it, but no system call can give it to a copy.
+pub const PRIMARY_LINK_MODE: u32 = 0o1777;
+
+/// The permission bits, without the tag of [`PRIMARY_LINK_MODE`].
+pub fn shown_mode(kind: FileKind, mode: u32) -> u32 {
+    if kind == FileKind::Symlink { mode & 0o777 } else { mode }
+}
+
+/// The tag that `kfs share` stores as `rdev` in its copy of a directory. Only untagged directories have 0.
+pub fn source_tag(dir: Ino) -> u32 {
+    let [a, b, c, d, ..] = *blake3::hash(&dir.0.to_le_bytes()).as_bytes();
+    u32::from_le_bytes([a, b, c, d]).max(1)
+}
+
+/// `rdev` without a [`source_tag`].
+pub fn device_number(attr: &Attr) -> u32 {
+    if attr.kind == FileKind::Dir { 0 } else { attr.rdev }
+}
+
+/// Whether `copy` is the directory that replaced `source` when `share` was made.
+pub fn is_shared_copy(share: &ShareInfo, source: Ino, copy: &Attr) -> bool {
+    let is_below = (share.origin.namespace(), share.namespace) == (source.namespace(), copy.ino.namespace())
+        && (copy.kind, copy.rdev) == (FileKind::Dir, source_tag(source));
+    is_below || (share.origin, Ino::root(share.namespace)) == (source, copy.ino)
+}
+
+pub fn share_path(share: &ShareInfo) -> Vec<u8> {
+    Path::new("/").join(relative_path(share)).into_os_string().into_vec()
+}
+
+/// [`share_path`], escaped for messages.
+pub fn path_of(share: &ShareInfo) -> String {
+    printable(&share_path(share))
+}
+
+/// Walks a path from the root of `home` until it enters one of `shares`.
+pub async fn locate(home: &Session, names: &[Name], shares: &[ShareInfo]) -> Result<Place, SessionError> {
+    let mut dir = home.root().await?;
+    for (depth, name) in (1..).zip(names) {
+        let is_entrance = name.as_bytes() == ALIAS.as_bytes() || depth == 1 && name.as_bytes() == SHARED.as_bytes();
+        match lookup(home, dir, name).await? {
+            Some(Attr { kind: FileKind::Dir, ino, .. }) => dir = ino,
+            Some(Attr { kind: FileKind::Symlink, ino, .. }) => {
+                let (Outcome::Link(target), _) = home.request(Op::View(View::Readlink { ino }), None).await? else {
+                    return Err(SessionError::wrong_reply());
+                };
+                let target = home.decrypt_link(target).await?;
+                let share = shares.iter().find(|share| link_target(share) == target);
+                return Ok(share.map_or(Place::Home, |share| Place::Share { share: Box::new(share.clone()), depth }));
+            }
+            None if is_entrance => return below_shared(&names[depth..], depth, shares),
+            _ => break,
+        }
+    }
+    Ok(Place::Home)
+}
+
+fn below_shared(names: &[Name], depth: usize, shares: &[ShareInfo]) -> Result<Place, SessionError> {
+    let Some(owner) = names.first() else {
+        return Ok(Place::Directory(shares.iter().map(|share| share.owner.as_str().into()).collect()));
+    };
+    let mut owned = shares.iter().filter(|share| share.owner.as_str().as_bytes() == owner.as_bytes()).peekable();
+    let place = match names.get(1) {
+        Some(name) => owned
+            .find(|share| share.name == *name)
+            .map(|share| Place::Share { share: Box::new(share.clone()), depth: depth + 2 }),
+        None => {
+            owned.peek().is_some().then(|| Place::Directory(owned.map(|share| share.name.as_bytes().into()).collect()))
+        }
+    };
+    // As a home path, `mkdir -p` would create a real directory that hides all shares.
+    place.ok_or(SessionError::Refused(Refusal::NotFound))
+}
+
+pub async fn lookup(session: &Session, dir: Ino, name: &Name) -> Result<Option<Attr>, SessionError> {
+    match session.request(Op::View(View::Lookup { dir, name: name.clone() }), None).await {
+        Ok((Outcome::Entry(attr), _)) => Ok(Some(attr)),
+        Ok(_) => Err(SessionError::wrong_reply()),
+        Err(SessionError::Refused(Refusal::NotFound)) => Ok(None),
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,172 @@
+//! The calls that manage shares and fill them, for commands that may have no keys of their own.
+
+use super::{Call, Cause, Output, Session, SessionError};
+use bytes::Bytes;
+use kfs_client::{AccountError, Client, ExtensionError};
+use proto::chunk::{INLINE_BYTES, SealedValue, ValuePurpose};
+use proto::message::{AccountRefusal, Op, Piece, Refusal, Role, ShareInfo, Source, Upload, UserKey, UserName, WriteAt};
+use proto::{Ino, Name, NamespaceId};
+use serde::{Deserialize, Serialize};
+
+#[derive(Serialize, Deserialize)]
+pub enum ShareCall {
+    List,
+    /// `None` is the caller.
+    Key(Option<UserName>),
+    Create(Name, Ino),
+    Grant(NamespaceId, UserKey, Role),
+    Revoke(NamespaceId, UserName),
+    Leave(NamespaceId),
+    /// With the new key epoch.
+    Rekey(NamespaceId, u32),
+    Delete(NamespaceId),
+    Transfer(NamespaceId, UserKey),
+    DecryptXattr(SealedValue),
+    Encrypt {
+        is_link: bool,
+        plain: Bytes,
+    },
+    /// At most one chunk.
+    Write {
+        ino: Ino,
+        offset: u64,
+        plain: Bytes,
+    },
+    Accept(NamespaceId),
+}
+
+#[derive(Serialize, Deserialize)]
+pub enum ShareOutput {
+    Done,
+    Shares(Vec<ShareInfo>),
+    Key(UserKey),
+    Value(SealedValue),
+}
+
+impl From<AccountError> for SessionError {
+    fn from(error: AccountError) -> SessionError {
+        match error.refusal() {
+            Some(AccountRefusal::NoSuchUser) => SessionError::Refused(Refusal::NoSuchUser),
+            Some(AccountRefusal::NameTaken) => {
+                SessionError::failed("another share has or had this path; choose a different name with --name")
+            }
+            _ => SessionError::caused(Cause::of_account(&error), error),
+        }
+    }
+}
+
+impl Session {
+    /// A session in a share. Close it before this one.
+    pub async fn open_share(&self, share: NamespaceId) -> Result<Session, SessionError> {
+        match self {
+            Session::Direct(home) => Ok(Session::Direct(home.open_share(share, None).await?)),
+            Session::Relayed(relay) => Ok(Session::Relayed(relay.in_share(share))),
+        }
+    }
+
+    pub async fn shares(&self) -> Result<Vec<ShareInfo>, SessionError> {
+        let ShareOutput::Shares(shares) = self.sharing(ShareCall::List).await? else {
+            return Err(SessionError::wrong_reply());
+        };
+        Ok(shares)
+    }
+
+    pub async fn create_share(&self, name: Name, origin: Ino) -> Result<ShareInfo, SessionError> {
+        match self.sharing(ShareCall::Create(name, origin)).await? {
+            ShareOutput::Shares(mut shares) => shares.pop().ok_or_else(SessionError::wrong_reply),
+            _ => Err(SessionError::wrong_reply()),
+        }
+    }
+
+    /// A user's public key, or the caller's own.
+    pub async fn user_key(&self, user: Option<UserName>) -> Result<UserKey, SessionError> {
+        let ShareOutput::Key(key) = self.sharing(ShareCall::Key(user)).await? else {
+            return Err(SessionError::wrong_reply());
+        };
+        Ok(key)
+    }
+
+    pub async fn decrypt_xattr(&self, value: SealedValue) -> Result<Bytes, SessionError> {
+        self.plain(Call::Share(ShareCall::DecryptXattr(value))).await
+    }
+
+    pub async fn encrypt(&self, purpose: ValuePurpose, plain: Bytes) -> Result<SealedValue, SessionError> {
+        match self.sharing(ShareCall::Encrypt { is_link: purpose == ValuePurpose::SymlinkTarget, plain }).await? {
+            ShareOutput::Value(value) => Ok(value),
+            _ => Err(SessionError::wrong_reply()),
+        }
+    }
+
+    pub async fn sharing(&self, call: ShareCall) -> Result<ShareOutput, SessionError> {
+        let since = match call {
+            ShareCall::Accept(_) => 5,
+            ShareCall::Leave(_) | ShareCall::Rekey(..) | ShareCall::Transfer(..) => 3,
+            _ => 0,
+        };
+        if matches!(self, Session::Relayed(relay) if relay.machine_version() < since) {
+            return Err(SessionError::failed("the mount runs an older kfs; mount again, or pass --brokers and --user"));
+        }
+        let Output::Share(output) = self.call(Call::Share(call)).await? else {
+            return Err(SessionError::wrong_reply());
+        };
+        Ok(output)
+    }
+}
+
+pub(super) async fn execute(client: &Client, call: ShareCall) -> Result<Output, SessionError> {
+    Ok(Output::Share(match call {
+        ShareCall::List => ShareOutput::Shares(client.shares().await?),
+        ShareCall::Key(None) => ShareOutput::Key(client.own_key()),
+        ShareCall::Key(Some(user)) => ShareOutput::Key(client.user_key(&user).await?),
+        ShareCall::Create(name, origin) => ShareOutput::Shares(vec![client.create_share(&name, origin).await?]),
+        ShareCall::Grant(share, user, role) => {
+            client.grant_share(share, &user, role).await.map(|_| ShareOutput::Done)?
+        }
+        ShareCall::Revoke(share, user) => client.revoke_share(share, &user).await.map(|_| ShareOutput::Done)?,
+        ShareCall::Leave(share) => match client.leave_share(share).await {
+            Err(AccountError::Request(ExtensionError::Unsupported)) => {
+                return Err(SessionError::failed(
+                    "leaving needs machine version 3; upgrade all servers, or ask the owner to run `kfs unshare`",
+                ));
+            }
+            result => result.map(|()| ShareOutput::Done)?,
+        },
+        ShareCall::Rekey(share, epoch) => client.rekey_share(share, epoch).await.map(|_| ShareOutput::Done)?,
+        ShareCall::Accept(share) => client.accept_share_key(share).await.map(|()| ShareOutput::Done)?,
+        ShareCall::Delete(share) => client.delete_share(share).await.map(|()| ShareOutput::Done)?,
+        ShareCall::Transfer(share, to) => match client.transfer_share(share, &to).await {
+            Err(AccountError::Request(ExtensionError::Unsupported)) => {
+                return Err(SessionError::failed("a transfer needs machine version 3; upgrade all servers"));
+            }
+            result => result.map(|()| ShareOutput::Done)?,
+        },
+        ShareCall::DecryptXattr(value) => {
+            let plain = client.keys().open_value(ValuePurpose::Xattr, &value).map_err(SessionError::failed)?;
+            return Ok(Output::Plain(plain.into()));
+        }
+        ShareCall::Encrypt { is_link, plain } => {
+            let purpose = if is_link { ValuePurpose::SymlinkTarget } else { ValuePurpose::Xattr };
+            ShareOutput::Value(client.keys().seal_value(purpose, &plain))
+        }
+        ShareCall::Write { ino, offset, plain } => {
+            write(client, ino, offset, plain).await.map(|()| ShareOutput::Done)?
+        }
+    }))
+}
+
+async fn write(client: &Client, ino: Ino, offset: u64, plain: Bytes) -> Result<(), SessionError> {
+    let (len, encrypting) = (plain.len() as u32, client.clone());
+    let content = proto::task::offload(move || encrypting.keys().seal_content(&plain)).await;
+    let content = content.map_err(SessionError::failed)?.map_err(SessionError::failed)?;
+    // The embedded broker keeps only a few megabytes of requests.
+    let inline_bytes = if client.volatile() { INLINE_BYTES / 8 } else { INLINE_BYTES };
+    let (source, payload) = match content.sealed.len() {
+        bytes if bytes <= inline_bytes => {
+            (Source::Inline { payload_from: 0, payload_len: bytes as u32 }, content.sealed)
+        }
+        _ => (Source::Chunk(client.upload_chunk(&content, &client.patience()).await?), Bytes::new()),
+    };
+    let pieces = vec![Piece { offset, len, source, chunk_from: 0, key: content.key }];
+    let write = Upload::Write { ino, at: WriteAt::Offsets, pieces, reserved: false };
+    Ok(client.call(Op::Upload(write), payload, &client.patience()).await.map(drop)?)
+}

@@ -1,0 +1,258 @@
+//! Reads the remote tree by path, as it is now or as it was at a mark.
+
+mod shares;
+
+use crate::remote::session::{Session, SessionError};
+use crate::remote::{RemoteError, wrong};
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt, stream};
+use kfs_sys::text::printable;
+use proto::chunk::SealedValue;
+use proto::message::{
+    Attr, Extension, HistoryRequest, HistoryResponse, Listed, Listing, Mark, Op, Outcome, Refusal, StoredExtent,
+    Upload, Version, View,
+};
+use proto::{Ino, Name, Position};
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+const PAGE_ENTRIES: u32 = 1000;
+/// A walk asks for hundreds of first pages at once.
+const FIRST_PAGE_ENTRIES: u32 = 128;
+/// A restore writes each page with one request.
+const PAGE_EXTENTS: u32 = Upload::MAX_PIECES as u32;
+const DOWNLOADS_IN_FLIGHT: usize = 16;
+const DOWNLOADS_PER_FILE: usize = 2;
+/// A page of a listing can take half a megabyte.
+pub const LISTINGS_IN_FLIGHT: usize = 8;
+/// The most that one reader has in flight: a page of a listing, or [`DOWNLOADS_PER_FILE`] chunks.
+const READER_BYTES: u64 = 1 << 20;
+
+#[derive(Clone)]
+pub struct Tree {
+    pub session: Session,
+    pub root: Ino,
+    mark: Option<Mark>,
+    /// How many names of a path lead to `root`.
+    depth: usize,
+    shares: shares::ShareSessions,
+    /// In bytes. See [`Tree::reserve`].
+    budget: Arc<Semaphore>,
+}
+
+pub struct ExtentPage {
+    pub attr: Attr,
+    pub extents: Vec<StoredExtent>,
+    pub payload: Bytes,
+    /// The offset of the next page.
+    pub next: Option<u64>,
+}
+
+impl Tree {
+    pub fn live(session: Session, root: Ino) -> Tree {
+        let budget = Arc::new(Semaphore::new(LISTINGS_IN_FLIGHT * READER_BYTES as usize));
+        Tree { session, root, mark: None, depth: 0, shares: Default::default(), budget }
+    }
+
+    pub fn at(&self, mark: Mark) -> Tree {
+        Tree { mark: Some(mark), ..self.clone() }
+    }
+
+    pub fn is_past(&self) -> bool {
+        self.mark.is_some()
+    }
+
+    /// A tree in which `path` leads to `ino`. It resolves only that path and those below it.
+    pub fn rooted_at(&self, path: &OsStr, ino: Ino) -> Result<Tree, RemoteError> {
+        Ok(Tree { root: ino, depth: super::names(path)?.len(), ..self.clone() })
+    }
+
+    /// `path` is for error messages, here and below.
+    pub async fn call(&self, path: &OsStr, op: Op) -> Result<Outcome, RemoteError> {
+        Ok(self.request(path, op).await?.0)
+    }
+
+    pub async fn entry(&self, path: &OsStr, op: Op) -> Result<Attr, RemoteError> {
+        match self.call(path, op).await? {
+            Outcome::Entry(attr) => Ok(attr),
+            _ => Err(wrong(path)),
+        }
+    }
+
+    /// What the path names.
+    pub async fn resolve(&self, path: &OsStr) -> Result<Attr, RemoteError> {
+        let mut names = self.names(path)?.into_iter();
+        let first = names.next().map_or(View::Getattr { ino: self.root }, |name| View::Lookup { dir: self.root, name });
+        let mut attr = self.entry(path, Op::View(first)).await?;
+        for name in names {
+            attr = self.entry(path, Op::View(View::Lookup { dir: attr.ino, name })).await?;
+        }
+        Ok(attr)
+    }
+
+    /// What the path names, if it exists.
+    pub async fn find(&self, path: &OsStr) -> Result<Option<Attr>, RemoteError> {
+        match self.resolve(path).await {
+            Err(RemoteError::NotFound { .. } | RemoteError::Refused { refusal: Refusal::NotDirectory, .. }) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    /// The inode, if it has a name in this tree.
+    pub async fn linked_inode(&self, path: &OsStr, ino: Ino) -> Result<Option<Attr>, RemoteError> {
+        match self.entry(path, Op::View(View::Getattr { ino })).await {
+            Err(RemoteError::NotFound { .. } | RemoteError::Expired { .. }) => Ok(None),
+            found => Ok(Some(found?).filter(|attr| attr.nlink > 0)),
+        }
+    }
+
+    /// One page of the path's versions, and the start of the next.
+    pub async fn versions(
+        &self,
+        path: &OsStr,
+        from: Position,
+    ) -> Result<(Vec<Version>, Option<Position>), RemoteError> {
+        let page = self.session.history(HistoryRequest::Versions { path: self.names(path)?, from }).await;
+        match page.map_err(RemoteError::call(path))? {
+            HistoryResponse::Versions { versions, next } => Ok((versions, next)),
+            _ => Err(wrong(path)),
+        }
+    }
+
+    /// Every entry of the directory, page by page, until `each` fails.
+    pub async fn each_entry<E: From<RemoteError>>(
+        &self,
+        dir: Ino,
+        each: impl FnMut(Listed) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.list(dir, PAGE_ENTRIES, each).await
+    }
+
+    /// [`Tree::each_entry`] for callers that list many directories at once.
+    pub async fn scan(&self, dir: Ino, mut each: impl FnMut(Listed)) -> Result<(), RemoteError> {
+        let each = |entry| {
+            each(entry);
+            Ok(())
+        };
+        self.list(dir, FIRST_PAGE_ENTRIES, each).await
+    }
+
+    async fn list<E: From<RemoteError>>(
+        &self,
+        dir: Ino,
+        mut limit: u32,
+        mut each: impl FnMut(Listed) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let path = OsStr::new("(directory)");
+        let (mut after, mut reservation) = (None, None);
+        loop {
+            let page = View::Readdir { dir, after: after.take(), limit };
+            let Outcome::Listing(Listing { entries, end, .. }) = self.call(path, Op::View(page)).await? else {
+                return Err(wrong(path).into());
+            };
+            after = entries.last().map(Listed::cursor);
+            entries.into_iter().try_for_each(&mut each)?;
+            if end || after.is_none() {
+                return Ok(());
+            }
+            if reservation.is_none() {
+                reservation = Some(self.reserve(READER_BYTES).await);
+                limit = PAGE_ENTRIES;
+            }
+        }
+    }
+
+    pub async fn entries(&self, dir: Ino) -> Result<BTreeMap<Name, Attr>, RemoteError> {
+        let mut entries = BTreeMap::new();
+        self.scan(dir, |entry| drop(entries.insert(entry.name, entry.attr))).await?;
+        Ok(entries)
+    }
+
+    /// Waits for a turn to read this much, which bounds the replies that a walk has in flight. Hold only one at a time.
+    pub async fn reserve(&self, bytes: u64) -> SemaphorePermit<'_> {
+        self.budget.acquire_many(bytes.min(READER_BYTES) as u32).await.expect("nothing closes the semaphore")
+    }
+
+    pub async fn readlink(&self, ino: Ino) -> Result<Bytes, RemoteError> {
+        let path = OsStr::new("(symlink)");
+        match self.call(path, Op::View(View::Readlink { ino })).await? {
+            Outcome::Link(target) => self.session.decrypt_link(target).await.map_err(RemoteError::call(path)),
+            _ => Err(wrong(path)),
+        }
+    }
+
+    pub async fn xattrs(&self, path: &OsStr, attr: &Attr) -> Result<BTreeMap<Vec<u8>, SealedValue>, RemoteError> {
+        if !attr.has_xattrs {
+            return Ok(BTreeMap::new());
+        }
+        match self.call(path, Op::View(View::Xattrs { ino: attr.ino })).await? {
+            Outcome::Xattrs(all) => Ok(all.into_iter().map(|(name, value)| (name.into_vec(), value)).collect()),
+            _ => Err(wrong(path)),
+        }
+    }
+
+    pub async fn extents(&self, path: &OsStr, ino: Ino, from: u64) -> Result<ExtentPage, RemoteError> {
+        let view = View::Extents { ino, from, limit: PAGE_EXTENTS };
+        let (Outcome::Extents { attr, extents, end }, payload) = self.request(path, Op::View(view)).await? else {
+            return Err(wrong(path));
+        };
+        let next = extents.last().filter(|_| !end).map(|last| last.offset + u64::from(last.len));
+        Ok(ExtentPage { attr, extents, payload, next })
+    }
+
+    /// Passes the file's content to `sink` in offset order, skipping holes.
+    pub async fn read_file(
+        &self,
+        path: &OsStr,
+        attr: &Attr,
+        mut sink: impl FnMut(u64, &[u8]) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let mut next = Some(0);
+        while let Some(from) = next {
+            let page = self.extents(path, attr.ino, from).await?;
+            self.read_page(&page, &mut sink).await?;
+            next = page.next;
+        }
+        Ok(())
+    }
+
+    /// [`Tree::read_file`] for the extents of one page.
+    pub async fn read_page(
+        &self,
+        page: &ExtentPage,
+        mut sink: impl FnMut(u64, &[u8]) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        // Tasks keep downloading while `sink` blocks.
+        let download = |extent: StoredExtent| {
+            let (offset, read) = (extent.offset, self.session.clone().read(extent, page.payload.clone()));
+            tokio::spawn(async move { (offset, read.await) })
+        };
+        let mut downloads = stream::iter(page.extents.iter().cloned()).map(download).buffered(DOWNLOADS_IN_FLIGHT);
+        while let Some((offset, content)) = downloads.next().await.transpose()? {
+            sink(offset, &content?)?;
+        }
+        Ok(())
+    }
+
+    /// The offset and content of each extent, in order. Reads little ahead, for callers that read many files at once.
+    pub fn contents(&self, page: ExtentPage) -> impl Stream<Item = Result<(u64, Bytes), SessionError>> {
+        let ExtentPage { extents, payload, .. } = page;
+        let download = move |extent: StoredExtent| {
+            let (offset, read) = (extent.offset, self.session.clone().read(extent, payload.clone()));
+            async move { read.await.map(|content| (offset, content)) }
+        };
+        stream::iter(extents).map(download).buffered(DOWNLOADS_PER_FILE)
+    }
+
+    async fn request(&self, path: &OsStr, op: Op) -> Result<(Outcome, Bytes), RemoteError> {
+        match self.session.request(op, self.mark.map(|mark| Extension::At { mark, cache: false })).await {
+            Err(SessionError::Refused(Refusal::Stale)) if self.mark.is_some() => {
+                Err(RemoteError::Expired { path: printable(path.as_bytes()) })
+            }
+            reply => reply.map_err(RemoteError::call(path)),
+        }
+    }
+}

@@ -1,0 +1,15 @@
+//! Creates shares and manages their members.
+
+mod inventory;
+pub mod members;
+mod mirror;
+mod pins;
+mod primary;
+mod privacy;
+mod relocate;
+mod resets;
+mod room;
+mod writers;
+
+pub use primary::{is_own, make_primary};
+pub use resets::Resets;

@@ -1,0 +1,258 @@
+//! Grants and revokes access to a folder, and transfers and deletes shares.
+
+use super::pins::Pin;
+use super::relocate;
+use crate::history::snapshots;
+use crate::remote::place::{Place, is_visible, locate, path_of, relative_path};
+use crate::remote::session::{SessionError, ShareCall};
+use crate::remote::{RemoteError, Tree, names};
+use crate::report::Reporter;
+use anyhow::{Context, Result, bail, ensure};
+use kfs_sys::text::{quoted, shown};
+use proto::Name;
+use proto::keys::ShareSecret;
+use proto::message::{Delete, Extension, FileKind, Op, Refusal, Role, ShareInfo, UserKey, UserName};
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+
+pub struct Grant {
+    pub member: UserName,
+    pub role: Role,
+    /// The name of a new share, if it differs from the folder's.
+    pub name: Option<Name>,
+    /// The member's key, if the user has confirmed it.
+    pub fingerprint: Option<String>,
+    /// Holds the known keys.
+    pub state_dir: PathBuf,
+}
+
+/// Shares the folder at `path` if it is not shared yet. Returns the share and the member's key.
+pub async fn grant(home: &Tree, path: &OsStr, grant: &Grant, reporter: &dyn Reporter) -> Result<(ShareInfo, UserKey)> {
+    let (Grant { role, name, .. }, session) = (grant, &home.session);
+    let shares = session.shares().await?;
+    let (key, pin) = checked_key(home, grant, &shares).await?;
+    let (share, original) = match own_share(home, path, shares.iter().filter(|share| is_visible(share))).await? {
+        Some(share) if name.as_ref().is_some_and(|name| *name != share.name) => {
+            bail!("{} is already shared as {}; omit --name", shown(path), path_of(&share))
+        }
+        Some(share) => (share, None),
+        None => {
+            let (share, original) = relocate::into_share(home, path, name.clone(), &shares, reporter).await?;
+            (share, Some(original))
+        }
+    };
+    pin.save()?;
+    session.sharing(ShareCall::Grant(share.namespace, key.clone(), *role)).await?;
+    let removed = match original {
+        Some(original) => relocate::discard(home, &share, &original, reporter).await,
+        None => relocate::remove_original(home, &share, reporter).await,
+    };
+    removed.context("the folder is shared, but its original files are not removed yet (run this command again)")?;
+    Ok((share, key))
+}
+
+/// Makes the user of `grant` the owner of the share at `path`. Returns the share and that user's key.
+pub async fn transfer(
+    home: &Tree,
+    path: &OsStr,
+    grant: &Grant,
+    reporter: &dyn Reporter,
+) -> Result<(ShareInfo, UserKey)> {
+    let mut shares = home.session.shares().await?;
+    let (key, pin) = checked_key(home, grant, &shares).await?;
+    // A repeated command finds that the share already has its new owner.
+    shares.retain(|share| {
+        is_visible(share) && share.transferred_to.as_ref() == Some(&key.name) && !share.is_owner_removed
+    });
+    let names = names(path)?;
+    let share = match locate(&home.session, &names, &shares).await {
+        Ok(Place::Share { share, depth }) if depth == names.len() => *share,
+        _ => existing_share(home, path).await?,
+    };
+    ensure!(share.is_committed, "{} is unfinished; run `kfs share` without --transfer first", path_of(&share));
+    // Only the owner's commands finish an interrupted `kfs share`.
+    relocate::remove_original(home, &share, reporter).await?;
+    pin.save()?;
+    let transferred = home.session.sharing(ShareCall::Transfer(share.namespace, key.clone())).await;
+    transferred.with_context(|| format!("cannot transfer {} to {}", path_of(&share), key.name))?;
+    Ok((share, key))
+}
+
+/// Trusts the key that the server offers for the share at `path`.
+pub async fn accept(home: &Tree, path: &OsStr) -> Result<ShareInfo> {
+    let mut shares = home.session.shares().await?;
+    shares.retain(is_visible);
+    let place = locate(&home.session, &names(path)?, &shares).await.map_err(RemoteError::call(path))?;
+    let Place::Share { share, .. } = place else { bail!("{} is not a share; see `kfs shares`", shown(path)) };
+    home.session.sharing(ShareCall::Accept(share.namespace)).await?;
+    Ok(*share)
+}
+
+/// The advice for a user who has received `share`, but stays a writer because its secret is not verified.
+pub fn unverified_transfer(share: &ShareInfo) -> Option<String> {
+    let is_recipient = share.members.first()?.user.name == *share.transferred_to.as_ref()?;
+    (is_recipient && share.role == Some(Role::Writer) && !share.is_owner_removed).then(|| {
+        let path = quoted(Path::new("/").join(relative_path(share)).as_os_str());
+        format!(
+            "{path} was transferred to you, but this machine cannot verify its key; if you can read its earlier \
+             files or know that it was created again, run `kfs share --accept {path}`, and otherwise tell your \
+             administrator"
+        )
+    })
+}
+
+async fn checked_key(home: &Tree, grant: &Grant, shares: &[ShareInfo]) -> Result<(UserKey, Pin)> {
+    let (Grant { member, fingerprint, state_dir, .. }, session) = (grant, &home.session);
+    let owner = session.user_key(None).await?;
+    ensure!(owner.name != *member, "you are {member}; name another user to share with");
+    let key = match session.user_key(Some(member.clone())).await {
+        Err(SessionError::Refused(Refusal::NoSuchUser)) => {
+            bail!("there is no user {member}; check the name with your administrator")
+        }
+        key => key?,
+    };
+    let pin = Pin::check(state_dir, &owner, &key, shares, fingerprint.as_deref())?;
+    Ok((key, pin))
+}
+
+pub async fn revoke(home: &Tree, path: &OsStr, member: UserName) -> Result<ShareInfo> {
+    let share = existing_share(home, path).await?;
+    let was_member = share.members.iter().any(|current| current.user.name == member);
+    // Also for a non-member: an interrupted command may not have waited for the sessions to end.
+    home.session.sharing(ShareCall::Revoke(share.namespace, member.clone())).await?;
+    ensure!(was_member, "{member} is not a member of {}; see `kfs shares`", path_of(&share));
+    Ok(share)
+}
+
+/// Raises the share's key epoch to `epoch`, or else by one. Returns the share and its new epoch.
+pub async fn rekey(home: &Tree, path: &OsStr, epoch: Option<u32>) -> Result<(ShareInfo, u32)> {
+    let share = existing_share(home, path).await?;
+    let epoch = epoch.unwrap_or(share.key_epoch.saturating_add(1)).max(share.key_epoch);
+    ensure!(
+        epoch <= ShareSecret::LAST_EPOCH,
+        "{} has reached its last key epoch; move its files into a new share",
+        path_of(&share)
+    );
+    home.session.sharing(ShareCall::Rekey(share.namespace, epoch)).await?;
+    Ok((share, epoch))
+}
+
+/// Also succeeds for a former member, so that an interrupted command can be repeated.
+pub async fn leave(home: &Tree, path: &OsStr, reporter: &dyn Reporter) -> Result<ShareInfo> {
+    let (mut shares, names) = (home.session.shares().await?, names(path)?);
+    // A former share can have the name of a current one.
+    shares.sort_by_key(|share| !is_visible(share));
+    let Place::Share { share, depth } =
+        locate(&home.session, &names, &shares).await.map_err(RemoteError::call(path))?
+    else {
+        bail!("{} is not a share; see `kfs shares`", shown(path))
+    };
+    let shared = path_of(&share);
+    ensure!(
+        share.role != Some(Role::Owner),
+        "you own {shared}; hand it over with `kfs share --transfer`, or delete it with `kfs unshare --delete`"
+    );
+    if let Some(advice) = unverified_transfer(&share) {
+        bail!("an owner cannot leave a share: {advice}");
+    }
+    ensure!(depth == names.len(), "{} is inside the share {shared}; name that share to leave all of it", shown(path));
+    // Lets a mount send its buffered writes. If that fails, it saves them as conflicts.
+    if share.role == Some(Role::Writer)
+        && let Ok(tree) = home.in_share(share.namespace, depth).await
+    {
+        let _ = tree.session.request(Extension::CARRIER, Some(Extension::Barrier)).await;
+    }
+    home.close_shares().await;
+    home.session.sharing(ShareCall::Leave(share.namespace)).await?;
+    let own = home.session.user_key(None).await?;
+    if share.members.iter().any(|member| member.user != own && member.role.can_write()) {
+        reporter.notice(format!(
+            "any unsent changes to {shared} from before your password reset stay in their journal until you are added again"
+        ));
+    }
+    if share.origin.namespace() == own.home {
+        reporter.notice(format!(
+            "your link to {shared} now leads nowhere; move any copies out of your synced folders, then remove the link \
+             with `kfs rm`"
+        ));
+    }
+    Ok(*share)
+}
+
+/// Calls `confirm` if snapshots of the user's home cover the share.
+pub async fn delete_share(
+    home: &Tree,
+    path: &OsStr,
+    confirm: impl AsyncFnOnce() -> Result<bool>,
+    reporter: &dyn Reporter,
+) -> Result<ShareInfo> {
+    let share = existing_share(home, path).await?;
+    if share.is_committed {
+        let (tree, shared) = (home.in_share(share.namespace, 0).await?, path_of(&share));
+        ensure!(share.members.is_empty(), "{shared} has members; remove each with `kfs unshare PATH USER` first");
+        ensure!(tree.entries(tree.root).await?.is_empty(), "{shared} is not empty; move or delete its files first");
+        let parts = snapshots::disposable(home, &tree.session).await?;
+        let parts = parts.with_context(|| format!("{shared} has snapshots; delete them first"))?;
+        if !parts.is_empty() {
+            reporter.notice(format!("your snapshots lose the files of {shared}: {}", shown(parts.join(", "))));
+            ensure!(confirm().await?, "nothing was deleted");
+        }
+        relocate::remove_original(home, &share, reporter).await?;
+        for part in &parts {
+            snapshots::remove(&tree.session, part).await?;
+        }
+        home.close_shares().await;
+        home.session.sharing(ShareCall::Delete(share.namespace)).await?;
+        remove_link(home, path).await?;
+    } else {
+        relocate::cancel(home, &share, reporter).await?;
+    }
+    Ok(share)
+}
+
+async fn remove_link(home: &Tree, path: &OsStr) -> Result<()> {
+    if home.find(path).await?.is_some_and(|attr| attr.kind == FileKind::Symlink)
+        && let Some((parent, name)) = Path::new(path).parent().zip(names(path)?.pop())
+    {
+        let dir = home.resolve(parent.as_os_str()).await?.ino;
+        home.call(path, Op::Delete(Delete::Unlink { dir, name })).await?;
+    }
+    Ok(())
+}
+
+/// The user's share at `path`, even an unfinished one.
+async fn existing_share(home: &Tree, path: &OsStr) -> Result<ShareInfo> {
+    let shares = home.session.shares().await?;
+    if let Some(share) = own_share(home, path, shares.iter().filter(|share| share.role.is_some())).await? {
+        return Ok(share);
+    }
+    let dir = home.resolve(path).await?.ino;
+    let unfinished = shares.into_iter().find(|share| share.role == Some(Role::Owner) && share.origin == dir);
+    unfinished.with_context(|| format!("{} is not shared; see `kfs shares`", shown(path)))
+}
+
+/// The share whose root is at `path`, or `None` for a path outside all shares.
+async fn own_share(home: &Tree, path: &OsStr, shares: impl Iterator<Item = &ShareInfo>) -> Result<Option<ShareInfo>> {
+    let names = names(path)?;
+    match locate(&home.session, &names, &Vec::from_iter(shares.cloned())).await.map_err(RemoteError::call(path))? {
+        Place::Home => Ok(None),
+        Place::Directory(_) => bail!("{} only lists shares; name a folder", shown(path)),
+        Place::Share { share, .. } if share.is_owner_removed => {
+            bail!("the owner of {} was removed; ask the administrator for `kfs-server share transfer`", path_of(&share))
+        }
+        Place::Share { share, .. } if share.role != Some(Role::Owner) => {
+            if let Some(advice) = unverified_transfer(&share) {
+                bail!(advice);
+            }
+            bail!("only {} can change who has access to {}", share.current_owner(), path_of(&share))
+        }
+        Place::Share { share, depth } if depth < names.len() => {
+            bail!(
+                "{} is inside the share {}, and shares cannot be nested; name that share instead",
+                shown(path),
+                path_of(&share)
+            )
+        }
+        Place::Share { share, .. } => Ok(Some(*share)),
+    }
+}

@@ -1,0 +1,71 @@
+//! Closes a new share to the local accounts that could not reach its folder, because `/Shared` bypasses the parents.
+
+use crate::remote::Tree;
+use crate::transfer::attributes::remote_mode;
+use anyhow::{Result, bail, ensure};
+use proto::message::{Attr, Op, View};
+use std::ffi::OsStr;
+
+const GROUP: u32 = 0o070;
+const OTHERS: u32 = 0o007;
+const SEARCH: u32 = 0o111;
+/// The group and others can list and enter.
+const PUBLIC: u32 = 0o055;
+const MAX_DEPTH: usize = 2048;
+
+/// Narrows `top`, which has the attributes of the folder at `path`. Returns whether they have changed.
+pub async fn inherit(home: &Tree, path: &OsStr, top: &mut Attr) -> Result<bool> {
+    let (before, mut next) = ((top.mode, top.uid), top.parent);
+    for _ in 0..MAX_DEPTH {
+        // The root is above `/Shared` too.
+        let Some(ino) = next.filter(|ino| *ino != home.root) else { return Ok((top.mode, top.uid) != before) };
+        let parent = home.entry(path, Op::View(View::Getattr { ino })).await?;
+        narrow(top, &parent)?;
+        next = parent.parent;
+    }
+    bail!("the folder is more than {MAX_DEPTH} directories deep; move it closer to the root")
+}
+
+fn narrow(top: &mut Attr, parent: &Attr) -> Result<()> {
+    // No mode keeps out a directory's owner, so the owner has to be an account that could read the folder.
+    if parent.mode & (GROUP | OTHERS) & SEARCH == 0 && top.uid != parent.uid {
+        ensure!(
+            remote_mode(top) & PUBLIC == PUBLIC,
+            "the folder and a private directory above it belong to different local accounts, and sharing would open it \
+             to one of them; move the folder, or give both one owner with chown"
+        );
+        top.uid = parent.uid;
+    }
+    let closed: u32 = [GROUP, OTHERS].into_iter().filter(|class| remote_mode(parent) & class & SEARCH == 0).sum();
+    let has_acl = top.rights.as_ref().is_some_and(|rights| rights.access.is_some());
+    // With another group or an ACL, either class can hold accounts that the parent kept out.
+    let has_same_classes = top.gid == parent.gid && !has_acl;
+    top.mode &= !if closed == 0 || has_same_classes { closed } else { GROUP | OTHERS };
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::Time;
+    use proto::message::Owner;
+
+    #[test]
+    fn a_share_admits_only_those_who_passed_its_parent() {
+        let (same, other) = (Owner::Namespace, Owner::Number(7));
+        let dir = |mode, id| Attr { mode, uid: id, gid: id, ..kfs_support::fixture::file(Time { secs: 0, nanos: 0 }) };
+        for (parent, expected) in [
+            (dir(0o711, other), (0o2775, same)),
+            (dir(0o744, same), (0o2700, same)),
+            (dir(0o750, same), (0o2770, same)),
+            (dir(0o750, other), (0o2700, same)),
+            (dir(0o705, other), (0o2700, same)),
+            (dir(0o700, other), (0o2700, other)),
+        ] {
+            let mut top = dir(0o2775, same);
+            narrow(&mut top, &parent).unwrap();
+            assert_eq!((top.mode, top.uid), expected, "{:o}", parent.mode);
+        }
+        assert!(narrow(&mut dir(0o700, same), &dir(0o700, other)).is_err());
+    }
+}

@@ -1,0 +1,332 @@
+//! Moves a folder into a new share: copies it, exchanges it for a link in one step, and removes the original.
+//!
+//! All progress is on the server, so the command can be killed anywhere and run again. Until the exchange the folder is
+//! untouched; from then on the share holds everything.
+
+use super::inventory::{Inventory, Node};
+use super::mirror::Mirror;
+use super::room::{self, HistoryCost};
+use super::{privacy, writers};
+use crate::remote::place::{PRIMARY_LINK_MODE, is_link_target, link_target, lookup, path_of};
+use crate::remote::session::{SessionError, ShareCall};
+use crate::remote::{RemoteError, Tree, moved_name, names, pipeline};
+use crate::report::Reporter;
+use anyhow::{Context, Result, bail, ensure};
+use indicatif::BinaryBytes;
+use kfs_sys::text::shown;
+use proto::chunk::ValuePurpose;
+use proto::message::{
+    Attr, CopyPass, Delete, Extension, FileKind, HistoryRequest, Mark, NewInode, Op, Outcome, Refusal, Relocate,
+    RenameHow, Role, SessionOp, ShareInfo, Upload, View, When,
+};
+use proto::{Ino, Name};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Each pass copies what changed during the one before.
+const MAX_PASSES: u32 = 6;
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// The folder at one mark.
+struct Folder<'a> {
+    home: &'a Tree,
+    path: &'a Path,
+    mark: Mark,
+    inventory: Inventory,
+    cost: HistoryCost,
+    /// See [`Relocate::Begin`].
+    linked: BTreeSet<Ino>,
+    /// Symlinks whose targets start by leaving the folder.
+    outward_links: Vec<PathBuf>,
+    /// The inventory's top has taken on the restrictions of its parents.
+    is_narrowed: bool,
+}
+
+/// Returns the share, and the original for [`discard`].
+pub async fn into_share(
+    home: &Tree,
+    path: &OsStr,
+    name: Option<Name>,
+    shares: &[ShareInfo],
+    reporter: &dyn Reporter,
+) -> Result<(ShareInfo, Inventory)> {
+    let entry = names(path)?.pop().context("the root cannot be shared; share a folder in it")?;
+    let dir = home.resolve(path).await?;
+    ensure!(dir.kind == FileKind::Dir, "{} is not a folder; put it into a folder and share that", shown(path));
+    let owned = || shares.iter().filter(|share| share.role == Some(Role::Owner) && share.transferred_to.is_none());
+    let unfinished = owned().find(|share| share.origin == dir.ino);
+    let name = name.or_else(|| unfinished.map(|share| share.name.clone())).unwrap_or_else(|| entry.clone());
+    if let Some(other) = owned().find(|share| share.name == name && share.origin != dir.ino) {
+        bail!("{} is another folder; choose a different name with --name", path_of(other));
+    }
+    if let Some(share) = unfinished.filter(|share| share.name != name) {
+        bail!(
+            "{} is partly copied to {}; omit --name, or run `kfs unshare --delete` on it",
+            shown(path),
+            path_of(share)
+        );
+    }
+    let mut folder = Folder::read(home, Path::new(path), dir.ino, home.session.mark_now().await?, reporter).await?;
+    if unfinished.is_none() {
+        folder.check_quota().await?;
+    }
+    folder.preflight(unfinished.is_some(), reporter).await.with_context(|| format!("cannot share {}", shown(path)))?;
+    let share = home.session.create_share(name, dir.ino).await?;
+    let (size, shared) = (BinaryBytes(folder.inventory.usage().bytes), path_of(&share));
+    reporter.notice(format!("copying {} ({size}) to {shared}, without its earlier versions", shown(path)));
+    let unfinished = format!(
+        "{} is not shared yet (run this command again, or delete the copy {shared} with `kfs unshare --delete`)",
+        shown(path)
+    );
+    let mut cause = "";
+    for number in 0..MAX_PASSES {
+        tokio::time::sleep(PAUSE * number).await;
+        let Err(error) = folder.pass(&share, &entry, reporter).await else {
+            if folder.is_narrowed {
+                reporter.notice(format!(
+                    "{} is below a private directory, so {shared} has mode {:o} to keep other local accounts out; \
+                     members keep their access",
+                    shown(path),
+                    folder.inventory.top.mode
+                ));
+            }
+            for link in &folder.outward_links {
+                reporter
+                    .notice(format!("warning: the symlink {} leads out of the share; change its target", shown(link)));
+            }
+            reporter.notice(format!(
+                "{} now links to {shared}; mounts with `-o share_dirs` show it as a directory, while in others \
+                 `cp -r` and `tar` copy only the link",
+                shown(path)
+            ));
+            return Ok((share, folder.inventory));
+        };
+        cause = match refusal(&error) {
+            Some(Refusal::Conflict | Refusal::Overtaken) => "keeps changing",
+            Some(Refusal::WouldBlock) => "has locked files",
+            None if matches!(error.downcast_ref(), Some(RemoteError::Expired { .. })) => "keeps changing",
+            Some(Refusal::QuotaExceeded | Refusal::NoSpace) => {
+                cancel(home, &share, reporter).await?;
+                bail!("cannot copy {}: {error}; nothing was shared, so free some space and try again", shown(path));
+            }
+            Some(Refusal::Cancelled | Refusal::Stale | Refusal::NotFound) => {
+                bail!("{} was moved, or another `kfs share` took over; see `kfs shares`", shown(path))
+            }
+            _ => {
+                return Err(error.context(unfinished));
+            }
+        };
+    }
+    bail!("{unfinished}: it {cause}; stop the programs that use it")
+}
+
+/// Removes the tree that a committed share has replaced, if it still exists.
+pub async fn remove_original(home: &Tree, share: &ShareInfo, reporter: &dyn Reporter) -> Result<()> {
+    if parent_of_origin(home, share).await?.is_none() {
+        return Ok(());
+    }
+    let original = Inventory::read(home, share.origin, reporter).await?;
+    // History may have grown since the command was interrupted.
+    HistoryCost::measure(&home.session, &original).await?.check(home).await?;
+    discard(home, share, &original, reporter).await
+}
+
+/// [`remove_original`] for a tree that has just been listed and checked.
+pub async fn discard(home: &Tree, share: &ShareInfo, original: &Inventory, reporter: &dyn Reporter) -> Result<()> {
+    let Some(dir) = parent_of_origin(home, share).await? else { return Ok(()) };
+    reporter.notice("removing the original files".to_owned());
+    // This mark tells these removals from those that the user made before sharing.
+    home.session.find_mark(When::Now).await?;
+    original.remove(home, Some(Relocate::Discard), reporter, |_| true).await?;
+    home.session.request(Op::Delete(Delete::Rmdir { dir, name: moved_name(share.namespace) }), None).await?;
+    Ok(home.session.request(Op::Session(SessionOp::Sync), None).await.map(drop)?)
+}
+
+/// Deletes an unfinished share.
+pub async fn cancel(home: &Tree, share: &ShareInfo, reporter: &dyn Reporter) -> Result<()> {
+    // A pass of our own keeps another command from committing a half-deleted copy.
+    let guard = match begin(home, share, Vec::new()).await {
+        Err(SessionError::Refused(Refusal::Stale)) => None,
+        pass => Some(Relocate::Copy(pass?)),
+    };
+    let is_unfinished = |now: &ShareInfo| now.namespace == share.namespace && !now.is_committed;
+    ensure!(
+        home.session.shares().await?.iter().any(is_unfinished),
+        "another command has changed {}; see `kfs shares`",
+        path_of(share)
+    );
+    let copy = home.in_share(share.namespace, 0).await?;
+    Inventory::read(&copy, copy.root, reporter).await?.remove(&copy, guard, reporter, |_| true).await?;
+    if let Some(dir) = parent_of_origin(home, share).await? {
+        remove_spare_link(home, dir, share).await?;
+    }
+    home.close_shares().await;
+    Ok(home.session.sharing(ShareCall::Delete(share.namespace)).await.map(drop)?)
+}
+
+impl<'a> Folder<'a> {
+    /// Fails if the folder cannot become a share.
+    async fn read(home: &'a Tree, path: &'a Path, dir: Ino, mark: Mark, reporter: &dyn Reporter) -> Result<Folder<'a>> {
+        let tree = home.at(mark);
+        let mut inventory = Inventory::read(&tree, dir, reporter).await?;
+        let is_narrowed = privacy::inherit(&tree, path.as_os_str(), &mut inventory.top).await?;
+        let mut link_counts = BTreeMap::<Ino, u32>::new();
+        let parentless = || inventory.nodes().filter(|node| node.attr.parent.is_none());
+        parentless().for_each(|node| *link_counts.entry(node.attr.ino).or_default() += 1);
+        if let Some(node) = parentless().find(|node| link_counts[&node.attr.ino] < node.attr.nlink) {
+            bail!("{} has a hard link outside the folder; replace it with a copy first", shown(path.join(&node.path)));
+        }
+        ensure!(
+            link_counts.len() <= Relocate::MAX_LINKED,
+            "{} has over {} files with hard links across directories; share an empty folder and move them into it",
+            shown(path),
+            Relocate::MAX_LINKED
+        );
+        let check_symlink = async |node: &Node| {
+            let (target, link) = (tree.readlink(node.attr.ino).await?, path.join(&node.path));
+            ensure!(
+                !is_link_target(&target),
+                "{} is shared, and shares cannot be nested; move it out first",
+                shown(link)
+            );
+            let steps_up = target.split(|byte| *byte == b'/').take_while(|part| *part == b"..").count();
+            Ok((steps_up >= node.path.iter().count()).then_some(link))
+        };
+        let symlinks = inventory.nodes().filter(|node| node.attr.kind == FileKind::Symlink);
+        let outward_links = pipeline(symlinks.map(&check_symlink)).await?.into_iter().flatten().collect();
+        let cost = HistoryCost::measure(&home.session, &inventory).await?;
+        Ok(Folder {
+            home,
+            path,
+            mark,
+            inventory,
+            cost,
+            linked: link_counts.into_keys().collect(),
+            outward_links,
+            is_narrowed,
+        })
+    }
+
+    async fn check_quota(&self) -> Result<()> {
+        let statfs = self.home.call(self.path.as_os_str(), Op::View(View::Statfs)).await?;
+        let Outcome::Statfs { bytes_total, bytes_used, inodes_total, inodes_used } = statfs else {
+            bail!(SessionError::wrong_reply())
+        };
+        let needed = self.inventory.usage();
+        let lack = match (bytes_total.saturating_sub(bytes_used), inodes_total.saturating_sub(inodes_used)) {
+            (bytes, _) if bytes < needed.bytes => {
+                // The server reports the smaller of the two.
+                let (needed, free) = (BinaryBytes(needed.bytes), BinaryBytes(bytes));
+                format!("{needed}, but the server's disk or your quota has only {free} free")
+            }
+            // The link takes one more.
+            (_, inodes) if inodes <= needed.inodes => {
+                format!("{} inodes, but your quota has only {inodes} free", needed.inodes + 1)
+            }
+            _ => return Ok(()),
+        };
+        bail!(
+            "sharing {} needs space for a temporary copy of {lack}; delete files, or share an empty folder and move them \
+             into it",
+            shown(self.path)
+        )
+    }
+
+    /// Refuses a move that would do harm, before anything is copied.
+    async fn preflight(&self, is_resumed: bool, reporter: &dyn Reporter) -> Result<()> {
+        let session = &self.home.session;
+        if !session.has_preflight().await? {
+            reporter.notice(
+                "warning: cannot look for open files, so close them yourself; to have them checked, upgrade all \
+                 servers and mounts"
+                    .to_owned(),
+            );
+        }
+        if !is_resumed {
+            room::check_disk(session, self.inventory.usage().bytes).await?;
+        }
+        self.cost.check(self.home).await?;
+        writers::wait(session, self.path, &self.inventory, reporter).await
+    }
+
+    /// Brings the copy up to date and commits it. `entry` is the folder's name in its parent.
+    async fn pass(&mut self, share: &ShareInfo, entry: &Name, reporter: &dyn Reporter) -> Result<()> {
+        let (home, guarded) = (self.home, self.linked.clone());
+        let pass = begin(home, share, guarded.iter().copied().collect()).await?;
+        let mark = home.session.mark_now().await?;
+        if mark != self.mark {
+            *self = Folder::read(home, self.path, share.origin, mark, reporter).await?;
+        }
+        ensure!(self.linked.is_subset(&guarded), SessionError::Refused(Refusal::Conflict));
+        Mirror::new(home, mark, &home.in_share(share.namespace, 0).await?, pass).run(&self.inventory, reporter).await?;
+        self.cost.check(home).await?;
+        self.commit(share, pass, entry, reporter).await
+    }
+
+    async fn commit(&self, share: &ShareInfo, pass: CopyPass, entry: &Name, reporter: &dyn Reporter) -> Result<()> {
+        let (session, from) = (&self.home.session, moved_name(share.namespace));
+        let Attr { parent: Some(dir), uid, gid, .. } = self.inventory.top else { bail!(SessionError::wrong_reply()) };
+        let copy = self.home.in_share(share.namespace, 0).await?.session;
+        let copied = copy.mark_now().await?;
+        remove_spare_link(self.home, dir, share).await?;
+        let target = Some(session.encrypt(ValuePurpose::SymlinkTarget, link_target(share).into()).await?);
+        let new = NewInode {
+            kind: FileKind::Symlink,
+            mode: PRIMARY_LINK_MODE,
+            umask: 0,
+            uid,
+            gid,
+            rdev: 0,
+            target,
+            ino: None,
+            reserved: false,
+        };
+        let create = Upload::Create { dir, name: from.clone(), new };
+        session.request(Op::Upload(create), Some(Extension::Relocate(Relocate::Copy(pass)))).await?;
+        // Members must not find files that an earlier pass copied and the owner has deleted since.
+        copy.manage(HistoryRequest::Purge { before: Some(copied) }).await?;
+        // Last, so that programs have the least time to open another file.
+        if let Err(error) = writers::wait(session, self.path, &self.inventory, reporter).await {
+            remove_spare_link(self.home, dir, share).await?;
+            return Err(error);
+        }
+        let exchange = Upload::Rename { from_dir: dir, from, to_dir: dir, to: entry.clone(), how: RenameHow::Exchange };
+        let committed = session.request(Op::Upload(exchange), Some(Extension::Relocate(Relocate::Commit(pass)))).await;
+        if matches!(committed, Err(SessionError::Refused(refusal)) if refusal != Refusal::Cancelled) {
+            remove_spare_link(self.home, dir, share).await?;
+        }
+        Ok(committed.map(drop)?)
+    }
+}
+
+async fn begin(home: &Tree, share: &ShareInfo, linked: Vec<Ino>) -> Result<CopyPass, SessionError> {
+    let pass = CopyPass::new(share.origin, share.namespace, u64::from_le_bytes(proto::seal::random()));
+    home.session.request(Extension::CARRIER, Some(Extension::Relocate(Relocate::Begin { pass, linked }))).await?;
+    Ok(pass)
+}
+
+async fn parent_of_origin(home: &Tree, share: &ShareInfo) -> Result<Option<Ino>, RemoteError> {
+    if share.origin.namespace() != home.root.namespace() {
+        return Ok(None);
+    }
+    match home.entry(OsStr::new("(directory)"), Op::View(View::Getattr { ino: share.origin })).await {
+        Err(RemoteError::NotFound { .. }) => Ok(None),
+        origin => Ok(origin?.parent),
+    }
+}
+
+/// Removes the link of a commit that did not happen.
+async fn remove_spare_link(home: &Tree, dir: Ino, share: &ShareInfo) -> Result<(), SessionError> {
+    let name = moved_name(share.namespace);
+    if lookup(&home.session, dir, &name).await?.is_some_and(|attr| attr.kind == FileKind::Symlink) {
+        home.session.request(Op::Delete(Delete::Unlink { dir, name }), None).await?;
+    }
+    Ok(())
+}
+
+fn refusal(error: &anyhow::Error) -> Option<Refusal> {
+    let SessionError::Refused(refusal) = error.downcast_ref()? else { return None };
+    Some(*refusal)
+}

@@ -1,0 +1,54 @@
+//! Waits for the files of a folder that programs have open for writing. After a move, their writes would fail.
+
+use super::inventory::Inventory;
+use crate::remote::session::{Session, SessionError};
+use crate::report::Reporter;
+use anyhow::{Result, ensure};
+use kfs_sys::text::shown;
+use proto::Ino;
+use proto::message::{Preflight, PreflightResponse};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_NAMES: usize = 10;
+
+/// Fails with the files' names if they stay open. Files newer than `folder` are left to the commit, which they fail.
+pub async fn wait(home: &Session, path: &Path, folder: &Inventory, reporter: &dyn Reporter) -> Result<()> {
+    let mut deadline = None;
+    loop {
+        let open = open_files(home, folder.top.ino).await?;
+        let files =
+            BTreeSet::from_iter(folder.nodes().filter(|node| open.contains(&node.attr.ino)).map(|node| &node.path));
+        if files.is_empty() {
+            return Ok(());
+        }
+        let mut names = Vec::from_iter(files.iter().take(MAX_NAMES).map(|file| shown(path.join(file))));
+        names.extend((files.len() > MAX_NAMES).then(|| format!("and {} more", files.len() - MAX_NAMES)));
+        let deadline = *deadline.get_or_insert_with(|| {
+            reporter.notice(format!("waiting up to {} s for programs to close their files", TIMEOUT.as_secs()));
+            Instant::now() + TIMEOUT
+        });
+        ensure!(
+            Instant::now() < deadline,
+            "files are open for writing on this or another machine: {}; close them and try again",
+            names.join(", ")
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Empty below machine version 4.
+async fn open_files(home: &Session, dir: Ino) -> Result<BTreeSet<Ino>, SessionError> {
+    let round = u64::from_le_bytes(proto::seal::random());
+    if home.preflight(Preflight::AskWriters { dir, round }).await?.is_none() {
+        return Ok(BTreeSet::new());
+    }
+    match home.preflight(Preflight::Writers).await? {
+        Some(PreflightResponse::Writers(files)) => Ok(files.into_iter().collect()),
+        _ => Err(SessionError::wrong_reply()),
+    }
+}

@@ -1,0 +1,186 @@
+//! Downloads the extents of a remote file that are not available locally.
+
+use super::extents::{ExtentId, end_of, extent_id, find_data, holds, read_extent};
+use super::flow::{CHUNKS_IN_FLIGHT, Lane};
+use super::partial::Partial;
+use crate::remote::Tree;
+use anyhow::{Result, ensure};
+use indicatif::ProgressBar;
+use kfs_client::Client;
+use kfs_sys::text::shown;
+use proto::message::{Attr, StoredExtent};
+use proto::{Ino, Time};
+use rustix::fs::{Timespec, Timestamps, UTIME_OMIT};
+use std::collections::VecDeque;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::ops::Range;
+use std::path::Path;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A slower chunk shrinks the window, because small files queue behind it.
+const MAX_CHUNK_DELAY: Duration = Duration::from_secs(1);
+const FIRST_WINDOW: usize = 4;
+
+/// The methods read one version of the file and return its attributes, or fail with [`Overwritten`].
+pub struct Download<'a> {
+    pub tree: &'a Tree,
+    /// For error messages.
+    pub path: &'a OsStr,
+    pub ino: Ino,
+    pub lane: &'a Lane<'a>,
+    pub progress: &'a ProgressBar,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{0} changed during the download; try again when nothing writes to it, or use --at")]
+pub struct Overwritten(String);
+
+#[derive(Debug, thiserror::Error)]
+#[error("the contents differ")]
+struct Differs;
+
+impl Download<'_> {
+    /// `reuse` sees every extent, and may supply its content.
+    pub async fn fill(
+        &self,
+        partial: &Partial,
+        mut reuse: impl FnMut(&StoredExtent) -> Result<Option<Vec<u8>>>,
+    ) -> Result<Attr> {
+        let is_present = |extent: &StoredExtent| match reuse(extent)? {
+            Some(content) => Ok(partial.write(extent, &content).map(|()| true)?),
+            None => Ok(partial.has(extent)),
+        };
+        let write = |extent: &StoredExtent, content: &[u8]| Ok(partial.write(extent, content)?);
+        let attr = self.read(is_present, write, |hole| Ok(partial.clear(hole)?)).await?;
+        partial.resize(attr.size)?;
+        Ok(attr)
+    }
+
+    /// Creates the file only when content has arrived, so that a kill does not leave one for each request in flight.
+    pub(super) async fn create(&self, file: &Path, mode: u32) -> Result<(Attr, Partial)> {
+        let mut created: Option<Partial> = None;
+        let write = |extent: &StoredExtent, content: &[u8]| -> Result<()> {
+            let partial = created.take().map_or_else(|| Partial::create(file, mode), Ok)?;
+            Ok(created.insert(partial).write(extent, content)?)
+        };
+        let attr = self.read(|_| Ok(false), write, |_| Ok(())).await?;
+        let partial = created.map_or_else(|| Partial::create(file, mode), Ok)?;
+        partial.resize(attr.size)?;
+        Ok((attr, partial))
+    }
+
+    /// `None` if the contents differ. Only extents whose keys cannot confirm them are downloaded; `visit` sees all.
+    pub async fn compare(
+        &self,
+        local: &File,
+        client: &Client,
+        mut visit: impl FnMut(&StoredExtent),
+    ) -> Result<Option<Attr>> {
+        let size = local.metadata()?.len();
+        let data = |extent: &StoredExtent, content: &[u8]| {
+            ensure!(read_extent(local, extent).is_some_and(|local| local == content), Differs);
+            Ok(())
+        };
+        let hole = |hole: Range<u64>| {
+            ensure!(hole.end <= size && find_data(local, hole)?.is_none(), Differs);
+            Ok(())
+        };
+        let is_equal = |extent: &StoredExtent| {
+            visit(extent);
+            Ok(read_extent(local, extent).is_some_and(|plain| holds(client, extent, &plain)))
+        };
+        match self.read(is_equal, data, hole).await {
+            Err(error) if error.is::<Differs>() => Ok(None),
+            attr => Ok(Some(attr?).filter(|attr| attr.size == size)),
+        }
+    }
+
+    /// Passes the extents that `skip` leaves to `data`, in order.
+    pub(super) async fn read(
+        &self,
+        mut skip: impl FnMut(&StoredExtent) -> Result<bool>,
+        mut data: impl FnMut(&StoredExtent, &[u8]) -> Result<()>,
+        mut hole: impl FnMut(Range<u64>) -> Result<()>,
+    ) -> Result<Attr> {
+        let Download { tree, path, ino, lane, progress } = *self;
+        let mut gap = |range: Range<u64>| {
+            progress.inc(range.end.saturating_sub(range.start));
+            if range.is_empty() { Ok(()) } else { hole(range) }
+        };
+        let (mut end, mut window) = (0, FIRST_WINDOW);
+        let (mut first_version, mut earlier) = (None, blake3::Hasher::new());
+        loop {
+            let page = tree.extents(path, ino, end).await?;
+            if *first_version.get_or_insert(page.attr.version) != page.attr.version && page.next.is_none() {
+                // An append leaves the earlier pages as they were.
+                ensure!(self.digest_below(end).await? == earlier.finalize(), Overwritten(shown(path)));
+            }
+            page.extents.iter().for_each(|extent| _ = earlier.update(&extent_id(extent)[..]));
+            let (mut extents, mut running) = (page.extents.iter(), VecDeque::new());
+            loop {
+                if running.len() < lane.window(window)
+                    && let Some(extent) = extents.next()
+                {
+                    gap(std::mem::replace(&mut end, end_of(extent))..extent.offset)?;
+                    if skip(extent)? {
+                        progress.inc(extent.len.into());
+                        // Lets an interrupt through.
+                        tokio::task::yield_now().await;
+                        continue;
+                    }
+                    let turn = lane.pace(extent.len as usize);
+                    let read = tree.session.clone().read(extent.clone(), page.payload.clone());
+                    if extent.inline.is_some() && page.extents.len() == 1 {
+                        turn.await;
+                        data(extent, &read.await?)?;
+                        progress.inc(extent.len.into());
+                        continue;
+                    }
+                    // Tasks keep downloading while `data` blocks.
+                    let task = tokio::spawn(async move {
+                        turn.await;
+                        let started = Instant::now();
+                        (read.await, started.elapsed())
+                    });
+                    running.push_back((extent, task));
+                    continue;
+                }
+                let Some((extent, task)) = running.pop_front() else { break };
+                let (content, delay) = task.await?;
+                window = if delay > MAX_CHUNK_DELAY { window - 1 } else { window + 1 }.clamp(2, CHUNKS_IN_FLIGHT);
+                data(extent, &content?)?;
+                progress.inc(extent.len.into());
+            }
+            if page.next.is_none() {
+                return gap(end..page.attr.size).map(|()| page.attr.clone());
+            }
+        }
+    }
+
+    async fn digest_below(&self, end: u64) -> Result<blake3::Hash> {
+        let mut digest = blake3::Hasher::new();
+        list_ids(self.tree, self.path, self.ino, end, |id| _ = digest.update(&id[..])).await?;
+        Ok(digest.finalize())
+    }
+}
+
+/// Visits the extents that start below `end`, in order.
+pub async fn list_ids(tree: &Tree, path: &OsStr, ino: Ino, end: u64, mut visit: impl FnMut(ExtentId)) -> Result<()> {
+    let mut next = Some(0);
+    while let Some(from) = next.filter(|from| *from < end) {
+        let page = tree.extents(path, ino, from).await?;
+        page.extents.iter().filter(|extent| extent.offset < end).map(extent_id).for_each(&mut visit);
+        next = page.next;
+    }
+    Ok(())
+}
+
+/// Sets the modification time and leaves the access time.
+pub fn only_mtime(mtime: Time) -> Timestamps {
+    Timestamps {
+        last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
+        last_modification: Timespec { tv_sec: mtime.secs, tv_nsec: mtime.nanos.into() },
+    }
+}

@@ -1,0 +1,108 @@
+//! Divides the memory and the bandwidth of one direction among files. A small file never waits for a large one.
+
+use super::is_large;
+pub use kfs_sys::rate::Rate;
+use proto::chunk::CHUNK_BYTES;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
+
+const SMALL_BYTES_IN_FLIGHT: usize = 8 << 20;
+/// Large files share this many chunks in flight, and each needs at least one.
+pub(super) const CHUNKS_IN_FLIGHT: usize = 16;
+/// Unused time that a transfer may make up for, so that round trips do not lower the rate.
+const MAX_CREDIT: Duration = Duration::from_millis(250);
+
+pub struct Flow {
+    rate: Rate,
+    small_bytes: Semaphore,
+    large_files: Semaphore,
+    booked: Mutex<Booked>,
+}
+
+/// Until when the rate is used up.
+struct Booked {
+    by_small_files: Instant,
+    by_all: Instant,
+}
+
+/// One file's share of a [`Flow`].
+pub struct Lane<'a> {
+    flow: &'a Flow,
+    is_large: bool,
+    permit: Option<SemaphorePermit<'a>>,
+}
+
+impl Flow {
+    pub fn new(rate: Rate) -> Flow {
+        Flow {
+            rate,
+            small_bytes: Semaphore::new(SMALL_BYTES_IN_FLIGHT),
+            large_files: Semaphore::new(CHUNKS_IN_FLIGHT),
+            booked: Mutex::new(Booked { by_small_files: Instant::now(), by_all: Instant::now() }),
+        }
+    }
+
+    pub async fn admit(&self, size: u64) -> Lane<'_> {
+        let is_large = is_large(size);
+        let (budget, cost) = if is_large { (&self.large_files, 1) } else { (&self.small_bytes, size as u32) };
+        let permit = budget.acquire_many(cost).await.expect("nothing closes the semaphores");
+        Lane { flow: self, is_large, permit: Some(permit) }
+    }
+
+    /// Never waits, because the stream's writer may hold all other lanes. An extra lane has one chunk in flight.
+    pub fn admit_stream(&self) -> Lane<'_> {
+        Lane { flow: self, is_large: true, permit: self.large_files.try_acquire().ok() }
+    }
+}
+
+impl Lane<'_> {
+    /// The chunks that this file may have in flight, if the connection has room for `total`.
+    pub(super) fn window(&self, total: usize) -> usize {
+        if self.permit.is_none() {
+            return 1;
+        }
+        let Flow { rate: Rate(rate), large_files, .. } = self.flow;
+        let total = if *rate == 0 { total } else { (total as u64).min(2 + rate / (4 * CHUNK_BYTES as u64)) as usize };
+        let files = if self.is_large { CHUNKS_IN_FLIGHT - large_files.available_permits() } else { 1 };
+        (total / files).max(1)
+    }
+
+    /// Books the bytes at once. The result waits until they may be transferred.
+    pub(super) fn pace(&self, bytes: usize) -> impl Future<Output = ()> + use<> {
+        let due = (self.flow.rate.0 > 0).then(|| {
+            let cost = Duration::from_secs_f64(bytes as f64 / self.flow.rate.0 as f64);
+            let book = |until: &mut Instant| {
+                *until += until.elapsed().saturating_sub(MAX_CREDIT) + cost;
+                *until
+            };
+            let mut booked = self.flow.booked.lock().unwrap_or_else(PoisonError::into_inner);
+            let after_all = book(&mut booked.by_all);
+            if self.is_large { after_all } else { book(&mut booked.by_small_files) }
+        });
+        async move {
+            if let Some(due) = due {
+                tokio::time::sleep_until(due).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn small_files_go_first_within_the_rate() {
+        let flow = Flow::new(Rate(1000));
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        let (large, small) = (flow.admit(u64::MAX).await, flow.admit(2000).await);
+        let start = Instant::now() - MAX_CREDIT;
+        let (first, second, third) = (large.pace(10_000), small.pace(2000), large.pace(10_000));
+        for (wait, seconds) in [(second, 2), (first, 10), (third, 22)] {
+            wait.await;
+            assert_eq!(start.elapsed().as_secs(), seconds);
+        }
+    }
+}

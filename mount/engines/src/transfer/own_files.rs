@@ -1,0 +1,203 @@
+//! The one rule that keeps kfs's own secrets and state out of `put -r`, `get -r` and sync, in both directions.
+//!
+//! It applies only below the top of a transfer, so a path that the user names is copied whole. Files are recognised by
+//! their path, which also covers those that do not exist yet, and by identity, which covers hard links and renames.
+//! Secrets are also recognised by content, which covers copies.
+
+use kfs_sys::text::shown;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::fs::{File, Metadata};
+use std::io::Read;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::time::SystemTime;
+
+/// Holds the pairing, state and trash of a synced folder.
+pub const STATE_DIR: &str = ".kfs";
+/// Why such a path is skipped.
+pub const REASON: &str = "kfs's own logins, secrets and state stay on their machine";
+/// In the name of a saved login's directory.
+const MIN_CLUSTER_DIGITS: usize = 8;
+const MAX_SECRET_BYTES: u64 = 1 << 20;
+
+/// The files and directories that kfs uses on this machine.
+#[derive(Default)]
+pub struct OwnFiles(pub Vec<(PathBuf, Kind)>);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    Secret,
+    State,
+}
+
+/// The rule for one local tree. All paths are relative to its top.
+#[derive(Default)]
+pub struct Exclusions {
+    paths: BTreeMap<PathBuf, Kind>,
+    identities: Vec<Identity>,
+    contents: Vec<Content>,
+    /// The file last seen at each of `paths`, because a save gives it a new identity.
+    latest: Mutex<BTreeMap<PathBuf, Identity>>,
+}
+
+#[derive(PartialEq, Eq)]
+struct Identity {
+    device: u64,
+    inode: u64,
+    /// Tells a new file from a deleted one with the same number.
+    time: Option<SystemTime>,
+}
+
+#[derive(PartialEq, Eq)]
+struct Content {
+    bytes: u64,
+    hash: blake3::Hash,
+}
+
+impl OwnFiles {
+    /// `top` need not exist.
+    pub fn below(&self, top: &Path) -> Exclusions {
+        let (tops, top_identity) = (spellings(top), Identity::at(top));
+        // Only the identity shows a bind mount.
+        let is_top = |dir: &&Path| tops.contains(*dir) || top_identity.is_some() && Identity::at(dir) == top_identity;
+        let mut found = Exclusions::default();
+        for (file, kind) in &self.0 {
+            found.identities.extend(Identity::at(file));
+            if *kind == Kind::Secret {
+                found.contents.extend(Content::at(file));
+            }
+            for path in spellings(file) {
+                if tops.iter().any(|top| top.starts_with(&path)) {
+                    return Exclusions::default();
+                }
+                let relative = path.ancestors().skip(1).find(is_top).and_then(|top| path.strip_prefix(top).ok());
+                found.paths.extend(relative.map(|path| (path.to_owned(), *kind)));
+            }
+        }
+        found
+    }
+}
+
+impl Exclusions {
+    /// Whether to skip this entry, with everything below it.
+    pub fn has_path(&self, path: &Path) -> bool {
+        path.ends_with(STATE_DIR) || self.paths.contains_key(path) || is_saved_credential(path)
+    }
+
+    /// Whether this local entry is one of the files under another name.
+    pub fn has_file(&self, meta: &Metadata) -> bool {
+        let (found, latest) = (Identity::of(meta), self.latest.lock().unwrap_or_else(PoisonError::into_inner));
+        self.identities.iter().chain(latest.values()).any(|identity| *identity == found)
+    }
+
+    /// Whether this local entry is a copy of a secret. Only a file of the same size is read.
+    pub fn has_copy(&self, meta: &Metadata, local: impl FnOnce() -> PathBuf) -> bool {
+        meta.is_file()
+            && self.contents.iter().any(|content| content.bytes == meta.len())
+            && Content::at(&local()).is_some_and(|content| self.contents.contains(&content))
+    }
+
+    /// Notes the local entry at `path`, so that a secret stays excluded if it is saved and then moved.
+    pub fn observe(&self, path: &Path, meta: &Metadata) {
+        if self.paths.contains_key(path) {
+            self.latest.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned(), Identity::of(meta));
+        }
+    }
+
+    pub fn has_path_below(&self, dir: &Path) -> bool {
+        self.paths.keys().any(|path| path != dir && path.starts_with(dir))
+    }
+
+    /// The topmost paths that hold secrets.
+    pub fn secrets(&self) -> impl Iterator<Item = &Path> {
+        let is_secret = |path: &Path| self.paths.get(path) == Some(&Kind::Secret);
+        let paths = self.paths.keys().map(PathBuf::as_path);
+        paths.filter(move |path| is_secret(path) && !path.ancestors().skip(1).any(is_secret))
+    }
+}
+
+impl Identity {
+    fn at(path: &Path) -> Option<Identity> {
+        path.metadata().ok().as_ref().map(Identity::of)
+    }
+
+    fn of(meta: &Metadata) -> Identity {
+        Identity { device: meta.dev(), inode: meta.ino(), time: meta.created().or_else(|_| meta.modified()).ok() }
+    }
+}
+
+impl Content {
+    fn at(path: &Path) -> Option<Content> {
+        // A password can come from a pipe, which must not be read again.
+        let bytes =
+            path.metadata().ok().filter(|meta| meta.is_file() && (1..=MAX_SECRET_BYTES).contains(&meta.len()))?.len();
+        let file = File::open(path).ok()?.take(bytes);
+        Some(Content { bytes, hash: blake3::Hasher::new().update_reader(file).ok()?.finalize() })
+    }
+}
+
+/// What `put` and `get` say about a skipped path.
+pub(super) fn notice(path: &Path) -> String {
+    format!("skipped {}: {REASON}; to copy it, name it in the command", shown(path))
+}
+
+/// Matches `DIR/USER-CLUSTER/credential` and its conflict copies, also in a backup or another account's home.
+pub fn is_saved_credential(path: &Path) -> bool {
+    let mut names = path.iter().rev().map_while(OsStr::to_str);
+    let is_cluster = |hash: &str| hash.len() >= MIN_CLUSTER_DIGITS && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
+    names.next().is_some_and(|file| file == "credential" || file.starts_with("credential (conflict "))
+        && names.next().and_then(|dir| dir.rsplit_once('-')).is_some_and(|(_, hash)| is_cluster(hash))
+        // Otherwise the user has named the directory of logins.
+        && path.iter().count() > 2
+}
+
+/// The absolute forms of a path, with none, some or all of its symlinks resolved.
+fn spellings(path: &Path) -> BTreeSet<PathBuf> {
+    let path = std::path::absolute(path).unwrap_or_default();
+    let resolve = |dir: &Path| -> Option<PathBuf> {
+        Some(dir.canonicalize().ok()?.iter().chain(path.strip_prefix(dir).ok()?).collect())
+    };
+    let is_direct = |path: &PathBuf| path.components().all(|part| part != Component::ParentDir);
+    path.ancestors().filter_map(resolve).filter(is_direct).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    #[test]
+    fn every_route_to_a_file_is_excluded() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |path: &str| dir.path().join(path);
+        fs::create_dir(at("dotfiles")).unwrap();
+        std::os::unix::fs::symlink("dotfiles", at("config")).unwrap();
+        fs::write(at("config/password"), "secret").unwrap();
+        fs::hard_link(at("config/password"), at("alias")).unwrap();
+        let own = OwnFiles(vec![(at("config/password"), Kind::Secret), (at("missing/kfs"), Kind::State)]);
+        let excluded = own.below(&at("dotfiles/.."));
+        for path in ["config/password", "dotfiles/password", "missing/kfs", "a/.kfs", "backup/a-0123abcd/credential"] {
+            assert!(excluded.has_path(path.as_ref()), "{path}");
+        }
+        for path in ["password", "config", "a.kfs", ".kfsignore", "logins/a-0123abcd", "logins/a-b/credential"] {
+            assert!(!excluded.has_path(path.as_ref()), "{path}");
+        }
+        assert!(excluded.has_file(&at("alias").metadata().unwrap()));
+        assert!(!excluded.has_file(&at("config").metadata().unwrap()));
+        assert!(own.below(&at("missing")).has_path("kfs".as_ref()));
+
+        for (content, is_copy) in [("secret", true), ("public", false)] {
+            fs::write(at("copy"), content).unwrap();
+            assert_eq!(excluded.has_copy(&at("copy").metadata().unwrap(), || at("copy")), is_copy);
+        }
+
+        fs::write(at("saved"), "new secret").unwrap();
+        let saved = at("saved").metadata().unwrap();
+        excluded.observe("saved".as_ref(), &saved);
+        assert!(!excluded.has_file(&saved));
+        excluded.observe("config/password".as_ref(), &saved);
+        assert!(excluded.has_file(&saved));
+    }
+}

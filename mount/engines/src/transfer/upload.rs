@@ -1,0 +1,295 @@
+//! Uploads files and symlinks under temporary names, and renames them when they are complete. A small new file
+//! is created with its content instead.
+//!
+//! A temporary file is private, unless it already has the directory and the permissions of the final file.
+
+mod leftover;
+mod requests;
+mod room;
+mod small;
+mod temporaries;
+mod writer;
+
+use super::ResumeKey;
+use super::attributes::outlives_content;
+use super::extents::is_zero;
+use super::flow::{Flow, Lane, Rate};
+use crate::remote::session::SessionError;
+use anyhow::Result;
+use indicatif::ProgressBar;
+use kfs_client::Client;
+use proto::message::{AclKind, Attr, AttrChange, Expected, FileKind, Outcome, Refusal, Upload, View, XattrHow};
+use proto::{Ino, Name, Time};
+use requests::{Requests, new_inode};
+use room::Room;
+use small::SmallFiles;
+use std::fs::File;
+use std::sync::Arc;
+use temporaries::{Temporaries, Temporary};
+use writer::Writer;
+
+const PRIVATE_MODE: u32 = 0o600;
+
+/// Errors from the server are [`SessionError`]s without a path.
+#[derive(Clone)]
+pub struct Uploader {
+    requests: Requests,
+    room: Arc<Room>,
+    small: Arc<SmallFiles>,
+    pub temporaries: Arc<Temporaries>,
+}
+
+#[derive(Clone)]
+pub struct Target {
+    pub dir: Ino,
+    pub name: Name,
+    pub mode: u32,
+    pub mtime: Option<Time>,
+    pub overwrite: Overwrite,
+    pub inherit: Inherit,
+}
+
+#[derive(Clone, Copy)]
+pub enum Overwrite {
+    Always,
+    /// Fails with `Exists`.
+    Never,
+    /// Fails with `Conflict`.
+    Only(Expected),
+}
+
+/// What a file keeps of the owner, group, mode, ACL and extended attributes of the file that it replaces.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Inherit {
+    /// The name was free, which saves a lookup.
+    Nothing,
+    AllButMode,
+    All,
+}
+
+/// The next part of a file. Only a hole can be longer than one chunk.
+pub enum Block {
+    Data(Vec<u8>),
+    Hole {
+        len: u64,
+    },
+    /// A remote file has these bytes at the same offset.
+    Unchanged {
+        ino: Ino,
+        len: u64,
+    },
+    /// The source is idle. The chunks so far are written, which frees the session's window for other uploads.
+    Pause,
+}
+
+/// Complete content that waits for its name.
+pub enum Uploaded {
+    /// It travels in the request that creates the file.
+    Buffered(Vec<u8>),
+    Stored(Box<TemporaryFile>),
+}
+
+pub struct TemporaryFile {
+    temporary: Temporary,
+    /// As of its creation.
+    attr: Attr,
+    /// The size, if the writes have not set it.
+    size: Option<u64>,
+    is_private: bool,
+}
+
+impl Uploaded {
+    pub fn ino(&self) -> Option<Ino> {
+        if let Uploaded::Stored(file) = self { Some(file.attr.ino) } else { None }
+    }
+}
+
+impl std::ops::Deref for Uploader {
+    type Target = Requests;
+
+    fn deref(&self) -> &Requests {
+        &self.requests
+    }
+}
+
+impl Uploader {
+    pub fn new(client: Client) -> Uploader {
+        Uploader::tagged(client, &leftover::machine_tag())
+    }
+
+    /// With the same `tag`, a later process recognises this one's temporary files.
+    pub fn tagged(client: Client, tag: &str) -> Uploader {
+        let requests = Requests { client };
+        Uploader {
+            temporaries: Temporaries::new(requests.clone(), tag),
+            requests,
+            room: Arc::default(),
+            small: Arc::default(),
+        }
+    }
+
+    /// Sends blocks until `next` returns `None`. With a `key`, the upload can resume, and can be published anywhere in
+    /// the namespace. If the blocks come from a `source` file that does not fit the quota, nothing is sent.
+    pub async fn send(
+        &self,
+        target: &Target,
+        key: Option<ResumeKey>,
+        source: Option<&File>,
+        mut next: impl AsyncFnMut() -> Result<Option<Block>>,
+        lane: &Lane<'_>,
+        progress: &ProgressBar,
+    ) -> Result<Uploaded> {
+        let mut peeked = Vec::new();
+        if key.is_none() && self.small.accepts(target) {
+            match next().await? {
+                None => return Ok(Uploaded::Buffered(Vec::new())),
+                Some(Block::Data(plain)) if plain.len() <= small::MAX_BYTES => {
+                    let Some(second) = next().await? else {
+                        let bytes = if is_zero(&plain) { 0 } else { plain.len() };
+                        self.room.check_small(self, bytes as u64).await?;
+                        lane.pace(bytes).await;
+                        progress.inc(plain.len() as u64);
+                        return Ok(Uploaded::Buffered(plain));
+                    };
+                    peeked.extend([second, Block::Data(plain)]);
+                }
+                Some(first) => peeked.push(first),
+            }
+        }
+        let all = async || if peeked.is_empty() { next().await } else { Ok(peeked.pop()) };
+        // The boxes here and below keep the futures of small files small.
+        Ok(Uploaded::Stored(Box::new(Box::pin(self.store(target, key, source, all, lane, progress)).await?)))
+    }
+
+    pub async fn publish(&self, uploaded: Uploaded, target: &Target) -> Result<Attr> {
+        let file = match uploaded {
+            Uploaded::Stored(file) => *file,
+            Uploaded::Buffered(plain) => {
+                if let Some(attr) = self.small.create(&self.client, target, &plain).await? {
+                    return Ok(attr);
+                }
+                // `send` has paced and counted these bytes.
+                let (flow, progress) = (Flow::new(Rate::default()), ProgressBar::hidden());
+                let (lane, mut block) = (flow.admit(0).await, Some(Block::Data(plain)));
+                Box::pin(self.store(target, None, None, async || Ok(block.take()), &lane, &progress)).await?
+            }
+        };
+        Box::pin(self.install(file, target)).await
+    }
+
+    async fn store(
+        &self,
+        target: &Target,
+        key: Option<ResumeKey>,
+        source: Option<&File>,
+        next: impl AsyncFnMut() -> Result<Option<Block>>,
+        lane: &Lane<'_>,
+        progress: &ProgressBar,
+    ) -> Result<TemporaryFile> {
+        let (dir, earlier) = match key {
+            Some(key) => (self.client.root(), self.temporaries.claim(key, target.dir).await?),
+            None => (target.dir, None),
+        };
+        let stored_bytes = earlier.as_ref().map_or(0, |(_, old)| old.allocated);
+        let claim = match self.room.claim(self, source, stored_bytes).await {
+            Ok(claim) => claim,
+            Err(error) => {
+                // Running uploads may need less than they have claimed.
+                if let Some((name, _)) = earlier.filter(|_| is_out_of_space(&error) && self.room.claimed() == 0) {
+                    name.discard().await;
+                }
+                return Err(error);
+            }
+        };
+        let is_private = key.is_some() || target.inherit != Inherit::Nothing;
+        let (temporary, mode) =
+            (self.temporaries.reserve(dir, key), if is_private { PRIVATE_MODE } else { target.mode });
+        let fill = async {
+            // A resumed upload gets a new inode too, in case the old one's writer is alive.
+            let attr = self.create(temporary.place(), FileKind::File, mode, None).await?;
+            let mut writer = Writer::new(self, attr.ino, claim, lane, progress);
+            if let Some((name, old)) = earlier {
+                let free_bytes = self.temporaries.room().await.map_or(u64::MAX, |(free, _)| free);
+                writer.take_over(old.ino, old.size, free_bytes).await?;
+                name.discard().await;
+            }
+            anyhow::Ok((attr, writer.write_all(key.is_some(), next).await?))
+        };
+        match fill.await {
+            Ok((attr, size)) => Ok(TemporaryFile { temporary, attr, size, is_private }),
+            Err(error) => {
+                if key.is_none() || is_out_of_space(&error) {
+                    temporary.discard().await;
+                }
+                Err(error)
+            }
+        }
+    }
+
+    pub async fn symlink(&self, target: &Target, link: &[u8]) -> Result<Attr> {
+        let temporary = self.temporaries.reserve(target.dir, None);
+        let attr = self.create(temporary.place(), FileKind::Symlink, 0o777, Some(link)).await?;
+        self.install(TemporaryFile { temporary, attr, size: None, is_private: false }, target).await
+    }
+
+    async fn install(&self, file: TemporaryFile, target: &Target) -> Result<Attr> {
+        let TemporaryFile { mut temporary, attr, size, is_private } = file;
+        // The directory may be what keeps other users out, so the file moves before its mode changes.
+        if temporary.dir != target.dir {
+            let beside = self.temporaries.reserve(target.dir, temporary.key);
+            self.rename(temporary.place(), beside.place(), Overwrite::Never).await?;
+            std::mem::replace(&mut temporary, beside).release();
+        }
+        let finish = async {
+            let change = AttrChange { size, mtime: target.mtime, ..AttrChange::default() };
+            match is_private {
+                true => self.grant_access(&attr, target, change).await?,
+                false => self.set_attributes(attr.ino, change).await?,
+            }
+            self.rename(temporary.place(), (target.dir, target.name.clone()), target.overwrite).await
+        };
+        let result = finish.await;
+        match &result {
+            Ok(_) => temporary.release(),
+            // The next attempt resumes it.
+            Err(SessionError::Failed(_)) if temporary.key.is_some() => {}
+            Err(_) => temporary.discard().await,
+        }
+        Ok(result?)
+    }
+
+    /// Applies `change`, and the attributes of the replaced file or else those of a new file in the directory.
+    async fn grant_access(&self, file: &Attr, target: &Target, change: AttrChange) -> Result<(), SessionError> {
+        let (ino, old) = (file.ino, self.lookup(target.dir, target.name.clone()).await?);
+        let mut model = match old.filter(|old| old.kind == FileKind::File) {
+            Some(old) => old,
+            None => {
+                let (dir, new) = (self.attributes(target.dir).await?, new_inode(FileKind::File, target.mode));
+                Attr::made(ino, &dir, &new, file.ctime, file.version)
+            }
+        };
+        if target.inherit == Inherit::AllButMode {
+            model.set(&AttrChange { mode: Some(target.mode), ..AttrChange::default() }, file.ctime);
+        }
+        if model.has_xattrs {
+            let Outcome::Xattrs(xattrs) = self.view(View::Xattrs { ino: model.ino }).await? else {
+                return Err(SessionError::wrong_reply());
+            };
+            for (name, value) in xattrs.into_iter().filter(|(name, _)| outlives_content(name)) {
+                self.change(Upload::SetXattr { ino, name: name.into_vec(), value, how: XattrHow::Set }).await?;
+            }
+        }
+        let mut acl = model.rights.and_then(|rights| rights.access);
+        if acl.is_some() || file.rights.is_some() {
+            // The ACL takes effect with the mode, together with the owner and the group.
+            acl.iter_mut().for_each(|acl| acl.chmod(PRIVATE_MODE));
+            self.change(Upload::SetAcl { ino, which: AclKind::Access, acl, clear_setgid: false }).await?;
+        }
+        let (mode, uid, gid) = (Some(model.mode & 0o777), Some(model.uid), Some(model.gid));
+        self.set_attributes(ino, AttrChange { mode, uid, gid, ..change }).await
+    }
+}
+
+fn is_out_of_space(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(SessionError::Refused(Refusal::QuotaExceeded | Refusal::NoSpace)))
+}

@@ -1,0 +1,103 @@
+//! Single requests of uploads, with typed results.
+
+use super::Overwrite;
+use crate::remote::session::SessionError;
+use bytes::Bytes;
+use kfs_client::Client;
+use proto::chunk::ValuePurpose;
+use proto::message::{
+    Attr, AttrChange, Expected, Extension, FileKind, NewInode, Op, Outcome, Owner, Range, Refusal, RenameHow, Upload,
+    View,
+};
+use proto::{Ino, Name};
+
+#[derive(Clone)]
+pub struct Requests {
+    pub client: Client,
+}
+
+impl Requests {
+    pub async fn create(
+        &self,
+        (dir, name): (Ino, Name),
+        kind: FileKind,
+        mode: u32,
+        link: Option<&[u8]>,
+    ) -> Result<Attr, SessionError> {
+        let target = link.map(|link| self.client.keys().seal_value(ValuePurpose::SymlinkTarget, link));
+        entry(self.change(Upload::Create { dir, name, new: NewInode { target, ..new_inode(kind, mode) } }).await?)
+    }
+
+    pub async fn rename(
+        &self,
+        (from_dir, from): (Ino, Name),
+        (to_dir, to): (Ino, Name),
+        overwrite: Overwrite,
+    ) -> Result<Attr, SessionError> {
+        let how = if matches!(overwrite, Overwrite::Never) { RenameHow::NoReplace } else { RenameHow::Replace };
+        let rename = Upload::Rename { from_dir, from, to_dir, to, how };
+        let outcome = match overwrite {
+            Overwrite::Only(expected) => self.call_checked(Op::Upload(rename), expected).await?,
+            _ => self.change(rename).await?,
+        };
+        let Outcome::Renamed { moved, .. } = outcome else { return Err(SessionError::wrong_reply()) };
+        Ok(moved)
+    }
+
+    pub async fn call_checked(&self, op: Op, expected: Expected) -> Result<Outcome, SessionError> {
+        Ok(self.client.call_extended(op, Extension::Checked(expected), &self.client.patience()).await?.outcome)
+    }
+
+    pub async fn set_attributes(&self, ino: Ino, change: AttrChange) -> Result<(), SessionError> {
+        if change != AttrChange::default() {
+            self.change(Upload::Setattr { ino, change }).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn attributes(&self, ino: Ino) -> Result<Attr, SessionError> {
+        entry(self.view(View::Getattr { ino }).await?)
+    }
+
+    pub(super) async fn lookup(&self, dir: Ino, name: Name) -> Result<Option<Attr>, SessionError> {
+        match self.view(View::Lookup { dir, name }).await {
+            Err(SessionError::Refused(Refusal::NotFound)) => Ok(None),
+            found => entry(found?).map(Some),
+        }
+    }
+
+    /// The range keeps its offset.
+    pub(super) async fn clone_range(&self, mut from: Range, to: Ino) -> Result<(), SessionError> {
+        while from.len > 0 {
+            let outcome = self.change(Upload::Clone { from, to, to_offset: from.offset }).await?;
+            // Nothing is cloned if the source was truncated meanwhile.
+            let Outcome::Cloned { len: len @ 1.., .. } = outcome else {
+                return Err(SessionError::Refused(Refusal::Conflict));
+            };
+            (from.offset, from.len) = (from.offset + len, from.len.saturating_sub(len));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn view(&self, view: View) -> Result<Outcome, SessionError> {
+        self.call(Op::View(view), Bytes::new()).await
+    }
+
+    pub(super) async fn change(&self, upload: Upload) -> Result<Outcome, SessionError> {
+        self.call(Op::Upload(upload), Bytes::new()).await
+    }
+
+    pub(super) async fn call(&self, op: Op, payload: Bytes) -> Result<Outcome, SessionError> {
+        Ok(self.client.call(op, payload, &self.client.patience()).await?.outcome)
+    }
+}
+
+/// It belongs to the namespace's owner.
+pub(super) fn new_inode(kind: FileKind, mode: u32) -> NewInode {
+    let (uid, gid) = (Owner::Namespace, Owner::Namespace);
+    NewInode { kind, mode, umask: 0, uid, gid, rdev: 0, target: None, ino: None, reserved: false }
+}
+
+pub(super) fn entry(outcome: Outcome) -> Result<Attr, SessionError> {
+    if let Outcome::Entry(attr) = outcome { Ok(attr) } else { Err(SessionError::wrong_reply()) }
+}

@@ -1,0 +1,103 @@
+//! What every component of a volume shares: the client, its keys, the settings and the runtime.
+//!
+//! A `Context` keeps the session and its journal open, so a task that only waits for a reply must not hold one.
+
+mod config;
+mod extents;
+mod failures;
+mod offline;
+mod seal;
+
+pub use config::{DirBounds, FsConfig, MergeFrom, NAMES_BYTES, Owners};
+pub use extents::{Extent, ExtentMap, Part};
+pub use failures::{Failures, Losses, Told, lost};
+
+use crate::error::FsError;
+use bytes::Bytes;
+use kfs_client::{CallError, Client, ContentKeys, Patience, Promises, Reply, Submitted};
+use proto::inline;
+use proto::message::{Op, View};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+/// The most content that travels in its request where the broker keeps little of a partition, in bytes.
+const INLINE_VOLATILE_BYTES: usize = 64 << 10;
+
+/// The connection and settings of one volume.
+pub struct Context {
+    client: Client,
+    config: FsConfig,
+    runtime: tokio::runtime::Handle,
+    offline_reads: AtomicBool,
+    losses: Losses,
+}
+
+impl Context {
+    /// Background tasks run on the current tokio runtime.
+    pub fn new(client: Client, config: FsConfig) -> Context {
+        Context {
+            client,
+            config,
+            runtime: tokio::runtime::Handle::current(),
+            offline_reads: AtomicBool::new(false),
+            losses: Losses::default(),
+        }
+    }
+
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    pub fn losses(&self) -> &Losses {
+        &self.losses
+    }
+
+    pub fn config(&self) -> &FsConfig {
+        &self.config
+    }
+
+    pub fn runtime(&self) -> &tokio::runtime::Handle {
+        &self.runtime
+    }
+
+    /// The keys for all encryption in this volume.
+    pub fn keys(&self) -> &ContentKeys {
+        self.client.keys()
+    }
+
+    pub fn promises(&self) -> &Promises {
+        self.client.promises()
+    }
+
+    pub fn inline_bytes(&self) -> usize {
+        let most = if self.client.volatile() { INLINE_VOLATILE_BYTES } else { usize::MAX };
+        self.config.inline_bytes.min(most)
+    }
+
+    pub async fn view(&self, view: View, patience: &Patience) -> Result<Reply, FsError> {
+        Ok(call(&self.client, view, patience).await?)
+    }
+
+    /// Hands `take` the answer to what nobody waits for, or none: what cannot be had ahead will be asked for, and then says why.
+    ///
+    /// That happens where the answer is read, since behind the answer to a later change it would be too old to be kept. Until then
+    /// the filesystem is not kept, nor its journal.
+    pub fn take_ahead<T: Send + Sync + 'static>(
+        &self,
+        owner: &Arc<T>,
+        submitted: Submitted,
+        take: impl FnOnce(Arc<T>, Option<Reply>) + Send + 'static,
+    ) {
+        let (owner, patience) = (Arc::downgrade(owner), Patience::within(self.config.close_timeout));
+        inline::start(&self.runtime, async move {
+            let reply = patience.wait(submitted).await.ok().and_then(Result::ok);
+            if let Some(owner) = owner.upgrade() {
+                take(owner, reply);
+            }
+        });
+    }
+}
+
+pub async fn call(client: &Client, view: View, patience: &Patience) -> Result<Reply, CallError> {
+    client.call(Op::View(view), Bytes::new(), patience).await
+}

@@ -1,0 +1,96 @@
+//! Decides when an operation stops waiting for the server and uses cached data instead.
+
+use super::Context;
+use crate::error::FsError;
+use kfs_client::CallError;
+use proto::clock::monotonic_ms;
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// How often a waiting operation checks the connection.
+const POLL: Duration = Duration::from_millis(250);
+
+impl Context {
+    pub fn enable_offline_reads(&self) {
+        self.offline_reads.store(true, Ordering::Relaxed);
+    }
+
+    pub fn has_offline_reads(&self) -> bool {
+        self.offline_reads.load(Ordering::Relaxed)
+    }
+
+    /// Whether reads may use cached data without a lease right now. A user who was locked out gets none.
+    pub fn serves_stale(&self) -> bool {
+        self.has_offline_reads()
+            && self.client.is_stalled()
+            && !self.client.is_login_refused()
+            && !self.client.home().is_login_refused()
+            && self.promises().allow_stale(monotonic_ms())
+    }
+
+    /// With `offline_reads`, the disk cache also takes the content that is not downloaded as a chunk.
+    pub fn keep_for_offline(&self, hash: [u8; 32], sealed: &[u8]) {
+        if let Some(tier) = self.config.tier.as_ref().filter(|_| self.has_offline_reads()) {
+            tier.put_copy(hash, sealed);
+        }
+    }
+
+    /// Waits for `asked`, unless stale data may be served and `stale` finds some.
+    pub async fn or_stale<T>(&self, asked: Pin<&mut impl Future<Output = T>>, stale: impl Fn() -> Option<T>) -> T {
+        if !self.has_offline_reads() {
+            return asked.await;
+        }
+        let cached = || self.serves_stale().then(&stale).flatten();
+        // Checked first, so that an outage does not queue a request for every read.
+        if let Some(found) = cached() {
+            return found;
+        }
+        tokio::select! {
+            biased;
+            reply = asked => reply,
+            found = poll(cached) => found,
+        }
+    }
+
+    /// For the mountpoint itself: waits for `asked` while the server replies and accepts the login, then uses `known`.
+    pub async fn or_known<T>(
+        &self,
+        asked: impl Future<Output = Result<T, FsError>>,
+        known: impl FnOnce() -> T,
+    ) -> Result<T, FsError> {
+        self.or_fallback(asked, true, known).await
+    }
+
+    /// Like [`Self::or_known`]. A fallback that is only a placeholder is not used before the client is offline.
+    pub async fn or_fallback<T>(
+        &self,
+        asked: impl Future<Output = Result<T, FsError>>,
+        is_known: bool,
+        fallback: impl FnOnce() -> T,
+    ) -> Result<T, FsError> {
+        let is_away = || is_known && self.client.is_stalled() || self.client.is_offline();
+        tokio::select! {
+            biased;
+            reply = asked => match reply {
+                Err(FsError::Call(CallError::ShutOut)) => Ok(fallback()),
+                reply => reply,
+            },
+            () = poll(|| is_away().then_some(())) => Ok(fallback()),
+        }
+    }
+
+    /// Returns once the client is offline.
+    pub async fn unheard(&self) {
+        poll(|| self.client.is_offline().then_some(())).await;
+    }
+}
+
+async fn poll<T>(check: impl Fn() -> Option<T>) -> T {
+    loop {
+        if let Some(found) = check() {
+            return found;
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}

@@ -1,0 +1,393 @@
+//! Acquires and releases file locks, and orders them with reads and writes.
+//!
+//! * An unlock waits until the file's writes are acknowledged, so the next holder sees them.
+//! * Locks on a delegated file complete locally. A recall waits one lease period at most, so a lock whose request
+//!   cannot be sent at once waits for the server instead.
+//! * A lock call returns only after stale pages have left the kernel's cache.
+//! * A write under a lock is valid only while the lock is. If a new session cannot reclaim the lock, the data is saved
+//!   as a conflict, and the handles that held the lock fail.
+//! * An abandoned request finishes in the background. Later lock calls on the file wait for it.
+
+mod loss;
+mod wal;
+
+use crate::context::Context;
+use crate::error::FsError;
+use crate::kernel::KernelCache;
+use crate::locktable::{Asking, Here};
+use crate::meta::Meta;
+use crate::write::{File, FileHandle, Writer};
+use bytes::Bytes;
+use kfs_client::{CallError, First, Patience, Reply, Submitted};
+use proto::locks::Held;
+use proto::message::{
+    Lock, LockHolder, LockKind, LockMode, LockOp, LockOwner, LockRange, Locked, Op, Outcome, Promise, Refusal,
+};
+use proto::planted::{Bug, planted};
+use proto::{Ino, Position};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long an interrupted caller waits for the server's word on what became of its request.
+const CANCEL_WAIT: Duration = Duration::from_millis(100);
+
+/// What a program does with a lock, as far as the kernel tells.
+#[derive(Clone, Copy, Debug)]
+pub struct LockCall {
+    pub owner: u64,
+    /// `None` where that cannot be told.
+    pub kind: Option<LockKind>,
+    pub pid: u32,
+    pub range: LockRange,
+}
+
+impl LockCall {
+    fn lock(&self, mode: LockMode) -> Lock {
+        let owner = LockOwner { id: self.owner, kind: self.kind.unwrap_or(LockKind::Unknown) };
+        Lock { owner, pid: self.pid, range: self.range, mode }
+    }
+}
+
+/// The lock protocol of one volume. The lock table holds its state.
+pub struct Locks {
+    context: Arc<Context>,
+    kernel: Arc<KernelCache>,
+    meta: Arc<Meta>,
+    writer: Arc<Writer>,
+    wal: wal::WalGate,
+}
+
+impl Locks {
+    pub fn new(context: Arc<Context>, kernel: Arc<KernelCache>, meta: Arc<Meta>, writer: Arc<Writer>) -> Locks {
+        Locks { context, kernel, meta, writer, wal: wal::WalGate::default() }
+    }
+
+    /// Acquires or converts a lock through the handle with this number.
+    pub async fn lock(
+        self: &Arc<Self>,
+        number: u64,
+        handle: &Arc<FileHandle>,
+        call: LockCall,
+        mode: LockMode,
+        wait: bool,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        let (file, lock) = (handle.file(), call.lock(mode));
+        if mode == LockMode::Shared {
+            // It may give up an exclusive one.
+            self.writer.all_answered(file, patience).await?;
+        }
+        let mut unwanted = file.locks().with_owners(|owners| owners.unwanted());
+        file.locks().wait_idle(patience).await?;
+        let had = file.locks().with_owners(|owners| owners.has(lock.owner, lock.range));
+        let mut was_given = false;
+        let taking = async {
+            loop {
+                self.check_locks(handle)?;
+                let version = match self.lock_here(number, handle, lock, wait) {
+                    Some(version) => version?,
+                    None => {
+                        let asked = Asked::new(self, number, handle, lock);
+                        let op = Op::Lock(LockOp::Lock { ino: file.ino(), lock, wait });
+                        match asked.answer(self.context.client().submit(op, Bytes::new()), wait, patience).await {
+                            // Nothing is known to be had; if something else has been lost, the check says so.
+                            Err(FsError::Call(CallError::SessionLost)) => continue,
+                            answer => asked.note(answer)?.version,
+                        }
+                    }
+                };
+                was_given = true;
+                let before = std::mem::replace(&mut unwanted, file.locks().with_owners(|owners| owners.unwanted()));
+                if before == unwanted {
+                    // Else it would read what is older.
+                    let unbounded = Patience::for_ever();
+                    let fresh = self.kernel.fresh_pages(file.ino(), version, &unbounded);
+                    // Pages stay locked while their read or write waits for the bandwidth limit.
+                    return patience.wait_while(fresh, || self.context.client().throttle_ticks()).await?;
+                }
+                // It may go with what another thread has not waited for.
+                file.locks().wait_idle(patience).await?;
+            }
+        };
+        let taken = taking.await;
+        // What the owner had before must not go with it.
+        if taken.is_err() && was_given && !had {
+            self.give_up_behind(file, vec![lock.owner], lock.range);
+        }
+        taken.and_then(|()| self.check_locks(handle))
+    }
+
+    /// Releases a range once the file's writes are acknowledged.
+    pub async fn unlock(
+        self: &Arc<Self>,
+        handle: &FileHandle,
+        call: LockCall,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        self.check_locks(handle)?;
+        let kinds = match call.kind {
+            Some(kind) => vec![kind, LockKind::Unknown],
+            None => LockKind::ALL.to_vec(),
+        };
+        let owners = handle.file().locks().with_owners(|owners| owners.of(call.owner, &kinds));
+        self.give_up(handle.file(), owners, call.range, patience).await
+    }
+
+    /// Finds a conflicting lock of another owner.
+    pub async fn test_lock(
+        self: &Arc<Self>,
+        handle: &FileHandle,
+        call: LockCall,
+        mode: LockMode,
+        patience: &Patience,
+    ) -> Result<Option<LockHolder>, FsError> {
+        self.check_locks(handle)?;
+        // A close releases its locks in the background.
+        handle.file().locks().wait_idle(patience).await?;
+        let (ino, lock) = (handle.ino(), call.lock(mode));
+        if let Some(session) = self.context.client().lock_session(ino)
+            && self.context.promises().is_delegated(&Promise::Content(ino))
+            && let Some(holder) = handle.file().locks().with_owners(|owners| owners.holder(&Held { session, lock }))
+        {
+            return Ok(holder);
+        }
+        let op = Op::Lock(LockOp::Test { ino, lock });
+        match self.context.client().call(op, Bytes::new(), patience).await?.outcome {
+            Outcome::Holder(holder) => Ok(holder),
+            _ => Err(FsError::WrongAnswer { op: "getlk" }),
+        }
+    }
+
+    /// Releases a process's locks on a file that it closes.
+    pub async fn unlock_process(self: &Arc<Self>, file: &Arc<File>, owner: u64, patience: &Patience) {
+        let owners = file.locks().with_owners(|owners| owners.of(owner, &[LockKind::Process, LockKind::Unknown]));
+        if !owners.is_empty() {
+            let bounded = patience.clone().bounded(self.context.config().close_timeout);
+            // It goes on by itself; what close() says is what became of the data.
+            let _ = self.give_up(file, owners, LockRange::WHOLE, &bounded).await;
+        }
+    }
+
+    /// Answers for a lock, and gives the version of the content then. `None` says that the server is to be asked.
+    fn lock_here(
+        self: &Arc<Self>,
+        number: u64,
+        handle: &Arc<FileHandle>,
+        lock: Lock,
+        wait: bool,
+    ) -> Option<Result<Position, FsError>> {
+        let ino = handle.ino();
+        handle.file().locks().with_owners(|owners| {
+            let op = LockOp::Lock { ino, lock, wait: false };
+            let done = self.meta.lock_locally(ino, op, self.loss_handler(ino), |version| {
+                let session =
+                    self.context.client().lock_session(ino).filter(|_| self.context.client().sends_at_once())?;
+                match owners.find(&Held { session, lock }) {
+                    Here::Free => {}
+                    Here::Taken if !wait => return Some(Err(Refusal::WouldBlock)),
+                    Here::Taken | Here::Unknown => return None,
+                }
+                Some(Ok((session, (session, version))))
+            })?;
+            Some(done.map(|(session, version)| {
+                owners.add(lock, session, number, handle.lost_flag().clone());
+                version
+            }))
+        })
+    }
+
+    /// The open file is gone, and with it what it had locked.
+    pub fn unlock_handle(self: &Arc<Self>, number: u64, handle: &FileHandle) {
+        let file = handle.file();
+        let owners = file.locks().with_owners(|owners| owners.of_handle(number));
+        if !owners.is_empty() {
+            self.give_up_behind(file, owners, LockRange::WHOLE);
+        }
+    }
+
+    /// Releases all byte-range locks of these owners in the background.
+    pub fn unlock_owners(self: &Arc<Self>, file: &Arc<File>, ids: &[u64]) {
+        let held: Vec<LockOwner> =
+            file.locks().with_owners(|owners| ids.iter().flat_map(|id| owners.of(*id, &[LockKind::Process])).collect());
+        if !held.is_empty() {
+            self.give_up_behind(file, held, LockRange::WHOLE);
+        }
+    }
+
+    async fn give_up(
+        self: &Arc<Self>,
+        file: &Arc<File>,
+        owners: Vec<LockOwner>,
+        range: LockRange,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        if owners.is_empty() {
+            return Ok(());
+        }
+        if !planted(Bug::UnlockDoesNotWait)
+            && let Err(error) = self.flush_before_unlock(file, range, patience).await
+        {
+            self.give_up_behind(file, owners, range);
+            return Err(error);
+        }
+        let submitted = self.submit_unlocks(file, owners, range);
+        for submitted in submitted {
+            match self.context.client().wait(submitted, patience).await? {
+                // It went with its session.
+                Ok(_) | Err(CallError::SessionLost) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
+    /// The same without anybody who waits. That all is in the stream is not enough: a write may have to wait in the
+    /// server until somebody gives back what it is delegated, and an unlock would overtake it.
+    fn give_up_behind(self: &Arc<Self>, file: &Arc<File>, owners: Vec<LockOwner>, range: LockRange) {
+        let (locks, file) = (self.clone(), file.clone());
+        file.locks().begin_background();
+        let work = async move {
+            // With nobody's patience it ends only with the client, and then the locks have gone too.
+            let _ = locks.flush_before_unlock(&file, range, &Patience::for_ever()).await;
+            for submitted in locks.submit_unlocks(&file, owners, range) {
+                let _ = submitted.await;
+            }
+            locks.is_settled(&file);
+        };
+        proto::task::spawn_on(self.context.runtime(), work);
+    }
+
+    async fn flush_before_unlock(
+        &self,
+        file: &Arc<File>,
+        range: LockRange,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        if let Some(wal) = self.wal_to_flush(file, range) {
+            self.writer.all_answered(&wal, patience).await?;
+        }
+        self.writer.all_answered(file, patience).await
+    }
+
+    /// Something that callers had left behind on this file has come to its end.
+    fn is_settled(&self, file: &Arc<File>) {
+        file.locks().end_background();
+        self.writer.forget_if_done(file);
+    }
+
+    /// Gives those requests that have to be waited for: others may find the locks until they are answered.
+    fn submit_unlocks(self: &Arc<Self>, file: &File, owners: Vec<LockOwner>, range: LockRange) -> Vec<Submitted> {
+        file.locks().with_owners(|noted| {
+            let submit = |owner: LockOwner| {
+                let op = LockOp::Unlock { ino: file.ino(), owner, range };
+                let is_done = noted.has_room() && self.unlock_here(file.ino(), op.clone());
+                noted.remove(owner, range);
+                (!is_done).then(|| self.context.client().submit(Op::Lock(op), Bytes::new()))
+            };
+            owners.into_iter().filter_map(submit).collect()
+        })
+    }
+
+    /// Whether a lock's end is answered for here.
+    fn unlock_here(self: &Arc<Self>, ino: Ino, op: LockOp) -> bool {
+        let decide = |_| Some(Ok((self.context.client().lock_session(ino)?, ())));
+        let done = self.meta.lock_locally(ino, op, self.loss_handler(ino), decide);
+        matches!(done, Some(Ok(_)))
+    }
+}
+
+/// One request for a lock.
+#[derive(Clone)]
+struct Asked {
+    locks: Arc<Locks>,
+    number: u64,
+    handle: Arc<FileHandle>,
+    lock: Lock,
+    _asking: Asking,
+}
+
+impl Asked {
+    /// Before it is submitted.
+    fn new(locks: &Arc<Locks>, number: u64, handle: &Arc<FileHandle>, lock: Lock) -> Asked {
+        let _asking = handle.file().locks().with_owners(|owners| owners.ask());
+        Asked { locks: locks.clone(), number, handle: handle.clone(), lock, _asking }
+    }
+
+    /// Waits for the answer. With `wait` the server may take as long as it likes once it has said that the request waits.
+    async fn answer(&self, mut submitted: Submitted, wait: bool, patience: &Patience) -> Result<Reply, FsError> {
+        let (session, number) = match self.locks.context.client().wait(submitted.first(), patience).await {
+            Ok(First::Answer(answer)) => return Ok((*answer)?),
+            Ok(First::Parked(session, number)) => (session, number),
+            Err(error) => {
+                self.see_to(submitted, false);
+                return Err(error.into());
+            }
+        };
+        let parked = if wait { patience.clone().without_timeout() } else { patience.clone() };
+        let gave_up = match parked.wait(&mut submitted).await {
+            Ok(answer) => {
+                // For the kernel's pages to go, and for another session if this one is lost.
+                patience.renew();
+                return Ok(answer?);
+            }
+            Err(gave_up) => gave_up,
+        };
+        self.locks.context.client().cancel(session, number);
+        match tokio::time::timeout(CANCEL_WAIT, &mut submitted).await {
+            // The lock may have come first: then it is had.
+            Ok(answer) => Ok(answer?),
+            Err(_) => {
+                self.see_to(submitted, true);
+                Err(gave_up.into())
+            }
+        }
+    }
+
+    /// Notes what the server has said.
+    fn note(&self, answer: Result<Reply, FsError>) -> Result<Locked, FsError> {
+        let (file, lock) = (self.handle.file(), self.lock);
+        if let Err(FsError::Call(CallError::Refused { .. })) = &answer
+            && lock.owner.kind == LockKind::Flock
+        {
+            // Whoever converts one gives up what it had first.
+            file.locks().with_owners(|owners| owners.remove(lock.owner, LockRange::WHOLE));
+        }
+        let Reply { outcome: Outcome::Locked(locked), session: Some(session), .. } = answer? else {
+            return Err(FsError::WrongAnswer { op: "setlk" });
+        };
+        // What another session had is not this one's.
+        self.locks.find_lost_locks(file);
+        file.locks().with_owners(|owners| owners.add(lock, session, self.number, self.handle.lost_flag().clone()));
+        Ok(locked)
+    }
+
+    /// The caller has been told that it has no lock. If it gets one all the same, that is given up, unless
+    /// the owner had something there before, which must not go with it.
+    fn see_to(&self, mut submitted: Submitted, mut cancelled: bool) {
+        let asked = self.clone();
+        asked.handle.file().locks().begin_background();
+        let work = async move {
+            let Asked { locks, handle, lock, .. } = &asked;
+            let answer = loop {
+                if cancelled {
+                    break submitted.await;
+                }
+                match submitted.first().await {
+                    First::Answer(answer) => break *answer,
+                    First::Parked(session, number) => {
+                        locks.context.client().cancel(session, number);
+                        cancelled = true;
+                    }
+                }
+            };
+            let is_unwanted = answer.is_ok() && handle.file().locks().with_owners(|owners| owners.is_unwanted(lock));
+            if asked.note(answer.map_err(FsError::from)).is_ok() && is_unwanted {
+                for submitted in locks.submit_unlocks(handle.file(), vec![lock.owner], lock.range) {
+                    let _ = submitted.await;
+                }
+            }
+            locks.is_settled(handle.file());
+        };
+        proto::task::spawn_on(self.locks.context.runtime(), work);
+    }
+}

@@ -1,0 +1,118 @@
+//! Predicts what programs will read and prefetches it: listings, files and file ranges.
+//!
+//! Results go to the metadata and chunk caches. A failed prefetch is ignored; the real request reports the error.
+
+mod ahead;
+mod large;
+mod neighbours;
+mod prefetch;
+mod sweep;
+
+pub use prefetch::ReadPattern;
+
+use crate::chunks::Chunks;
+use crate::context::Context;
+use crate::error::FsError;
+use crate::meta::{Found, Look, Meta};
+use ahead::Ahead;
+use kfs_client::Patience;
+use neighbours::Neighbours;
+use proto::message::{Attr, Refusal};
+use proto::{Ino, Name, Position};
+use std::sync::Arc;
+use sweep::Sweeps;
+
+/// From this round trip on, in milliseconds, guessing gains more than it costs.
+const FAR_MS: u64 = 4;
+
+/// The access patterns of one volume, and its prefetches in flight.
+pub struct Lookahead {
+    context: Arc<Context>,
+    chunks: Arc<Chunks>,
+    meta: Arc<Meta>,
+    ahead: Ahead,
+    neighbours: Neighbours,
+    sweeps: Sweeps,
+}
+
+impl Lookahead {
+    pub fn new(context: Arc<Context>, chunks: Arc<Chunks>, meta: Arc<Meta>) -> Lookahead {
+        Lookahead {
+            ahead: Ahead::default(),
+            neighbours: Neighbours::default(),
+            sweeps: Sweeps::default(),
+            context,
+            chunks,
+            meta,
+        }
+    }
+
+    /// Looks up a name, using a prefetch in flight if there is one, and prefetches the names likely to follow.
+    pub async fn lookup_attr(self: &Arc<Self>, dir: Ino, name: &Name, patience: &Patience) -> Result<Attr, FsError> {
+        let mut found = self.meta.cached_name(dir, name);
+        // It may be among those that are on their way, or have come just now.
+        if found.is_none() {
+            self.listing_arrives(dir, patience).await?;
+            found = self.meta.cached_name(dir, name);
+        }
+        let is_unknown = found.is_none();
+        if !is_unknown {
+            self.looks_into(dir);
+        }
+        let (look, result) = match found {
+            Some(Found::Entry(attr)) => (Look::Known, Ok(attr)),
+            Some(Found::Absent) => (Look::Known, Err(FsError::refused(Refusal::NotFound))),
+            Some(Found::Inode(_)) | None => {
+                let asked = tokio::time::Instant::now();
+                let sent = if is_unknown { self.look_around(dir, name) } else { None };
+                match self.meta.ask_for_name(dir, name, sent, patience).await {
+                    Err(error) if error.is(Refusal::NotFound) => (Look::Absent(asked.elapsed()), Err(error)),
+                    result => (Look::There(asked.elapsed()), Ok(result?)),
+                }
+            }
+        };
+        self.look_further(dir, name, look);
+        result
+    }
+
+    /// The content version of a file that is being opened. Prefetches the files likely to follow.
+    pub async fn open_version(
+        self: &Arc<Self>,
+        ino: Ino,
+        wants_data: bool,
+        patience: &Patience,
+    ) -> Result<Position, FsError> {
+        match self.meta.known_version(ino) {
+            Some(version) => {
+                self.read_neighbours(ino, wants_data, false);
+                Ok(version)
+            }
+            None => self.awaited_version(ino, wants_data, patience).await,
+        }
+    }
+
+    /// The version of a file's content, from what is being asked ahead about it, or by asking.
+    async fn awaited_version(
+        self: &Arc<Self>,
+        ino: Ino,
+        wants_data: bool,
+        patience: &Patience,
+    ) -> Result<Position, FsError> {
+        // In this order: an answer is known before it stops being asked for.
+        let is_seen_to = self.is_neighbour_asked(ino) || self.meta.known_version(ino).is_some();
+        // What a program waits for goes first, by itself.
+        let asked = (!is_seen_to).then(|| self.meta.ask_version(ino));
+        self.read_neighbours(ino, wants_data, true);
+        let asked = match asked {
+            Some(asked) => asked,
+            None => {
+                self.neighbour_arrives(ino, patience).await?;
+                if let Some(version) = self.meta.known_version(ino) {
+                    return Ok(version);
+                }
+                self.meta.ask_version(ino)
+            }
+        };
+        self.meta.content_version(asked, patience).await
+    }
+}

@@ -1,0 +1,315 @@
+//! Reading ahead. The kernel reads 128 KiB ahead for a plain user's mount, which
+//! does not fill a round trip, and nothing for whoever goes from place to place; so the mount itself notices reads in
+//! sequence, and reads at even distances (a column of a table, the index of each part of an archive), and keeps up to
+//! [`AHEAD_BYTES`] of what follows on their way into the block cache.
+
+use super::Lookahead;
+use crate::chunks::AHEAD_BYTES;
+use crate::context::Part;
+use kfs_client::Patience;
+use proto::Ino;
+use proto::chunk::CHUNK_BYTES;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// The least worth asking for, in bytes.
+const AHEAD_MIN_BYTES: u64 = 1 << 20;
+/// How much further than it has read a sequential reader is trusted to go on, as a multiple.
+const TRUST: u64 = 4;
+/// Kernel read-ahead arrives side by side, so out of order by this much, in bytes.
+const DISORDER_BYTES: u64 = 1 << 20;
+/// After this many jumps in a row, a read near the last one is probably a coincidence.
+const RANDOM_JUMPS: u32 = 8;
+
+/// More than the kernel has reads under way for, in bytes. So much of a file that only passes through the block cache stays behind
+/// a sequential reader.
+const BEHIND_BYTES: u64 = 20 << 20;
+
+/// So many distances alike, one after the other, are thought to go on; for how many more, as a multiple, and at most.
+const ALIKE: u32 = 2;
+const STRIDES_TRUST: u32 = 4;
+const STRIDES_MAX: u64 = 64;
+
+/// The access pattern of one file handle. Clones share it.
+#[derive(Clone, Default)]
+pub struct ReadPattern(Arc<Mutex<Sequence>>);
+
+impl ReadPattern {
+    /// Whether a read at this offset would leave the current sequence.
+    pub fn is_jump(&self, offset: u64, len: u64) -> bool {
+        self.sequence().is_jump(offset, len)
+    }
+
+    fn sequence(&self) -> MutexGuard<'_, Sequence> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Where a handle has been reading. Pure.
+#[derive(Debug, Default)]
+pub struct Sequence {
+    stride: Stride,
+    /// Consecutive reads that left the sequence.
+    jumps: u32,
+    /// Behind the last byte read.
+    next: u64,
+    /// Bytes read in sequence.
+    run: u64,
+    /// Bytes of that sequence which later reads have overtaken, and which are still to come.
+    skipped: u64,
+    /// How far has been asked for.
+    ahead: u64,
+    /// Where the content of what comes next is stored is being asked: once at a time.
+    is_map_asked: bool,
+}
+
+impl Sequence {
+    /// A read has come. What should be fetched now, with at most `limit` bytes ahead.
+    pub fn read(&mut self, offset: u64, len: u64, limit: u64) -> Vec<Range<u64>> {
+        let end = offset + len;
+        if self.is_jump(offset, len) {
+            self.jumps = self.jumps.saturating_add(1);
+            let piece = std::mem::replace(&mut self.run, len);
+            (self.next, self.ahead, self.skipped) = (end, end, 0);
+            return self.stride.goes_to(offset, piece, if self.is_map_asked { 0 } else { limit });
+        }
+        self.jumps = 0;
+        self.run += len;
+        self.skipped = match offset.checked_sub(self.next) {
+            Some(gap) => (self.skipped + gap).min(DISORDER_BYTES.max(len)),
+            None => self.skipped.saturating_sub(len),
+        };
+        self.next = self.next.max(end);
+        if self.is_map_asked || self.stride.covers(self.run) {
+            return Vec::new();
+        }
+        let window = (self.run * TRUST).max(AHEAD_MIN_BYTES).min(limit);
+        let from = self.ahead.max(self.next);
+        let to = self.next + window;
+        // Not one request per read: half of a window that grows at a time, a quarter of one that has grown.
+        let step = if window < limit { window / 2 } else { window / 4 };
+        if to < from + step.max(1) {
+            return Vec::new();
+        }
+        self.ahead = to;
+        std::iter::once(from..to).collect()
+    }
+
+    fn is_jump(&self, offset: u64, len: u64) -> bool {
+        if self.jumps >= RANDOM_JUMPS {
+            return offset.abs_diff(self.next) > (2 * len).min(DISORDER_BYTES);
+        }
+        // One of the kernel's reads may be overtaken by all that it has under way.
+        let late = if self.skipped >= len { BEHIND_BYTES } else { DISORDER_BYTES };
+        offset > self.next + DISORDER_BYTES || offset + late < self.next
+    }
+
+    /// What no read in sequence will come back to, now that this one has been noted.
+    fn left_behind(&self, offset: u64, len: u64) -> Option<Range<u64>> {
+        let from = offset.saturating_sub(BEHIND_BYTES);
+        (self.run >= BEHIND_BYTES + len).then_some(from..from + len)
+    }
+}
+
+/// Places at even distances, either way.
+#[derive(Debug, Default)]
+struct Stride {
+    /// Where the last one began, and how far that was from the one before.
+    start: u64,
+    step: i64,
+    /// Bytes read at each.
+    piece: u64,
+    /// How often the distance was the same as before.
+    alike: u32,
+    /// Places beyond the last one that have been asked for.
+    ahead: u64,
+}
+
+impl Stride {
+    /// Reading goes on at another place, after `piece` bytes at the last one.
+    fn goes_to(&mut self, offset: u64, piece: u64, limit: u64) -> Vec<Range<u64>> {
+        let step = offset.wrapping_sub(self.start) as i64;
+        let is_alike = step == self.step;
+        self.alike = if is_alike { self.alike.saturating_add(1) } else { 0 };
+        self.ahead = if is_alike { self.ahead.saturating_sub(1) } else { 0 };
+        (self.start, self.step) = (offset, step);
+        self.piece = if is_alike { self.piece.max(piece) } else { piece };
+        if self.alike < ALIKE {
+            return Vec::new();
+        }
+        // A whole chunk comes, however little of it is wanted.
+        let fit = limit / self.piece.max(CHUNK_BYTES as u64);
+        let most = fit.min(STRIDES_MAX).min(self.alike.saturating_mul(STRIDES_TRUST).into());
+        if self.ahead > most / 2 {
+            return Vec::new();
+        }
+        let place = |number: u64| {
+            let from = offset.checked_add_signed(step.checked_mul(number as i64)?)?;
+            Some(from..from.saturating_add(self.piece))
+        };
+        let places = (self.ahead + 1..=most).map_while(place).collect();
+        self.ahead = self.ahead.max(most);
+        places
+    }
+
+    /// Whether what has been read at this place is no more than at those before.
+    fn covers(&self, run: u64) -> bool {
+        self.alike >= ALIKE && run <= self.piece
+    }
+}
+
+impl Lookahead {
+    /// Notes a read, and sets on its way what the reader will want next.
+    pub fn read_ahead(self: &Arc<Self>, ino: Ino, pattern: &ReadPattern, offset: u64, len: u64, size: u64) {
+        let limit =
+            AHEAD_BYTES.min(self.chunks.capacity_bytes() as u64 / 4).min(self.context.client().max_read_ahead_bytes());
+        let next_files = self.plan_sweep(ino, size, len, limit).unwrap_or_default();
+        let limit = if next_files.reads_heads { 0 } else { limit };
+        let (wanted, behind) = {
+            let mut sequence = pattern.sequence();
+            (sequence.read(offset, len, limit), sequence.left_behind(offset, len))
+        };
+        if let Some(behind) = behind.filter(|_| self.chunks.is_streamed(size)) {
+            self.drop_blocks(ino, behind);
+        }
+        let wanted = wanted.into_iter().map(|range| range.start..range.end.min(size)).filter(|range| !range.is_empty());
+        // At once if it is known where that is: the reader would else come to it first, and ask chunk by chunk.
+        let mut unknown = self.load_known(ino, Vec::new(), wanted);
+        self.start_prefetch(next_files);
+        if unknown.is_empty() {
+            return;
+        }
+        pattern.sequence().is_map_asked = true;
+        let (lookahead, pattern) = (self.clone(), pattern.clone());
+        proto::task::spawn_on(self.context.runtime(), async move {
+            let patience = Patience::within(lookahead.context.config().close_timeout);
+            while let Some(range) = unknown.pop_front() {
+                // What cannot be fetched ahead will be asked for, and then says why.
+                let Ok(mapped) = lookahead.meta.content(ino, range.start, range.end, &patience).await else {
+                    break;
+                };
+                // One answer mostly tells of the next places too.
+                unknown = lookahead.load_known(ino, mapped.parts, unknown);
+            }
+            pattern.sequence().is_map_asked = false;
+        });
+    }
+
+    /// A reader in sequence is past a range of a file: that leaves memory, as far as its extents are known.
+    fn drop_blocks(&self, ino: Ino, range: Range<u64>) {
+        let content = self.meta.cached_content(ino, range.start, range.end);
+        for part in content.and_then(|content| content.parts.ok()).into_iter().flatten() {
+            if let Part::Data(extent) = part {
+                self.chunks.evict_behind(&extent);
+            }
+        }
+    }
+
+    /// Sets `parts` on their way, together with those of `ranges` whose extents are known. Gives the other ranges.
+    fn load_known(
+        &self,
+        ino: Ino,
+        mut parts: Vec<Part>,
+        ranges: impl IntoIterator<Item = Range<u64>>,
+    ) -> VecDeque<Range<u64>> {
+        let mut unknown = VecDeque::new();
+        for range in ranges {
+            let content = self.meta.cached_content(ino, range.start, range.end);
+            match content.and_then(|content| content.parts.ok()) {
+                Some(known) => parts.extend(known),
+                None => unknown.push_back(range),
+            }
+        }
+        self.chunks.load_all(&parts, None);
+        unknown
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KIB: u64 = 1024;
+
+    #[test]
+    fn reads_in_sequence_reach_further_and_further() {
+        let mut sequence = Sequence::default();
+        let first = sequence.read(0, 128 * KIB, AHEAD_BYTES);
+        let mut asked = (128 + 1024) * KIB;
+        assert_eq!((first.len(), first[0].start, first[0].end), (1, 128 * KIB, asked));
+        for i in 1..400 {
+            for range in sequence.read(i * 128 * KIB, 128 * KIB, AHEAD_BYTES) {
+                assert_eq!(range.start, asked, "nothing is asked for twice and nothing left out");
+                asked = range.end;
+            }
+        }
+        assert!(asked >= 399 * 128 * KIB + AHEAD_BYTES * 3 / 4);
+    }
+
+    #[test]
+    fn scattered_reads_fetch_nothing() {
+        let mut sequence = Sequence::default();
+        for offset in [50 << 20, 10 << 20, 90 << 20, 30 << 20] {
+            assert_eq!(sequence.read(offset, 4096, AHEAD_BYTES), []);
+        }
+        // Slight disorder is what the kernel makes of a sequence.
+        let mut sequence = Sequence::default();
+        for offset in [0, 256 * KIB, 128 * KIB, 384 * KIB] {
+            sequence.read(offset, 128 * KIB, AHEAD_BYTES);
+        }
+        assert_eq!(sequence.run, 512 * KIB);
+    }
+
+    #[test]
+    fn a_random_reader_starts_read_ahead_only_with_an_adjacent_read() {
+        let mut sequence = Sequence::default();
+        for mib in [50, 10, 90, 30, 75, 5, 62, 21] {
+            sequence.read(mib << 20, 4 * KIB, AHEAD_BYTES);
+        }
+        let nearby = (21 << 20) + 300 * KIB;
+        assert_eq!(sequence.read(nearby, 4 * KIB, AHEAD_BYTES), []);
+        assert_ne!(sequence.read(nearby + 4 * KIB, 16 * KIB, AHEAD_BYTES), []);
+        assert!(!sequence.is_jump(nearby + 300 * KIB, 4 * KIB), "a sequence may arrive out of order");
+    }
+
+    #[test]
+    fn a_large_read_that_is_overtaken_does_not_end_a_sequence() {
+        let mut sequence = Sequence::default();
+        for mib in (0..10).chain([11, 12, 13, 10, 14]) {
+            sequence.read(mib << 20, 1 << 20, AHEAD_BYTES);
+        }
+        assert_eq!(sequence.run, 15 << 20);
+        sequence.read(0, 1 << 20, AHEAD_BYTES);
+        assert_eq!(sequence.run, 1 << 20, "who goes back begins anew");
+    }
+
+    #[test]
+    fn reads_at_even_distances_are_met_by_what_was_asked_for() {
+        for (first, step) in [(0, 4i64 << 20), (900 << 20, -(3i64 << 20))] {
+            let mut sequence = Sequence::default();
+            let mut asked = Vec::new();
+            let mut missed = 0;
+            for i in 0..200 {
+                let place = first + step * i;
+                // In two reads each.
+                for (from, len) in [(place as u64, 64 * KIB), (place as u64 + 64 * KIB, 32 * KIB)] {
+                    missed += usize::from(!asked.iter().any(|r: &Range<u64>| r.start <= from && from + len <= r.end));
+                    asked.extend(sequence.read(from, len, AHEAD_BYTES));
+                }
+                asked.retain(|range| (range.start as i64 - place) * step.signum() >= 0);
+                let bytes: u64 = asked.len() as u64 * CHUNK_BYTES as u64;
+                assert!(bytes <= AHEAD_BYTES + 2 * CHUNK_BYTES as u64, "{bytes} at {place}");
+            }
+            assert!(missed <= 10, "{missed} of 400, {step}");
+        }
+    }
+
+    #[test]
+    fn places_behind_the_ends_are_not_asked_for() {
+        let mut stride = Stride::default();
+        let steps = [9u64 << 20, 6 << 20, 3 << 20].map(|offset| stride.goes_to(offset, 4096, AHEAD_BYTES));
+        assert!(steps.iter().all(Vec::is_empty));
+        assert_eq!(stride.goes_to(0, 4096, AHEAD_BYTES), [], "nothing is before the beginning");
+    }
+}

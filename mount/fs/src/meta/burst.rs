@@ -1,0 +1,186 @@
+//! Announces bursts of creates to the server, and acquires the directories that other clients also use.
+//!
+//! A failure here only costs speed: the create goes to the server. The background tasks hold no strong reference while
+//! they wait.
+
+mod policy;
+mod turn;
+
+use super::{Known, Meta};
+use crate::error::FsError;
+use kfs_client::{CallError, Patience};
+use policy::{Policy, ReaderLoad};
+use proto::Ino;
+use proto::clock::monotonic_ms;
+use proto::message::{Burst, Extension, Op, Outcome, Promise, Refusal, View};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+const RENEW_MS: u64 = 500;
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The servers may have been upgraded by then.
+const UNSUPPORTED_MS: u64 = 60_000;
+/// The pause after a burst that cost readers more than it saved.
+const READERS_FIRST_MS: u64 = 3_000;
+/// A time slice outlasts a handover, which takes about six round trips.
+const SLICE_TRIPS: u64 = 12;
+const MIN_SLICE_MS: u64 = 100;
+const MAX_SLICE_MS: u64 = 500;
+/// A slice ends early after this long without a create, plus two round trips.
+const SLICE_IDLE_MS: u64 = 20;
+
+#[derive(Default)]
+pub struct Bursts(Mutex<Policy>);
+
+impl Bursts {
+    fn policy(&self) -> MutexGuard<'_, Policy> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Meta {
+    pub fn enable_bursts(&self) {
+        self.bursts.policy().restart_at(0);
+    }
+
+    pub fn has_bursts(&self) -> bool {
+        self.bursts.policy().is_enabled()
+    }
+
+    /// Whether the directory has just been taken from other clients, which will probably recall it.
+    pub fn is_contested(&self, dir: Ino) -> bool {
+        self.bursts.policy().is_contested(monotonic_ms(), dir)
+    }
+
+    /// Counts a create, and during a burst tries to get the delegation for it. Fails only if the wait is cut short.
+    pub async fn before_create(self: &Arc<Self>, dir: Ino, patience: &Patience) -> Result<(), FsError> {
+        if !self.has_bursts() || !self.context.client().may_answer() {
+            return Ok(());
+        }
+        let trip_ms = self.context.client().trips().least_ms;
+        let is_delegated = self.context.promises().is_delegated(&Promise::Dir(dir));
+        if self.bursts.policy().create(monotonic_ms(), trip_ms, dir, is_delegated) {
+            proto::task::spawn_on(self.context.runtime(), run_burst(Arc::downgrade(self)));
+        }
+        if is_delegated && self.bursts.policy().should_load(dir) {
+            return self.load_for_creates(dir, patience).await;
+        }
+        if is_delegated || !self.bursts.policy().should_acquire(dir) {
+            return Ok(());
+        }
+        let client = self.context.client();
+        let acquire = client.submit_modified(Op::View(View::Getattr { ino: dir }), Extension::Burst(Burst::Acquire));
+        client.somebody_waits();
+        if client.wait(acquire, patience).await?.is_err() {
+            self.bursts.policy().slice_ended(0);
+            return Ok(());
+        }
+        self.bursts.policy().slice_started(monotonic_ms(), dir);
+        let loaded = self.load_for_creates(dir, patience).await;
+        proto::task::spawn_on(self.context.runtime(), run_slice(Arc::downgrade(self), dir, trip_ms));
+        loaded
+    }
+
+    /// Holds the writer back during a pause for readers. A create must not wait instead: it holds the kernel's lock on the
+    /// directory, which the recall needs.
+    pub async fn after_close(&self, file: Ino, patience: &Patience) {
+        let now_ms = monotonic_ms();
+        if !self.bursts.policy().readers.is_open(now_ms) {
+            return;
+        }
+        let Some(dir) = self.parent(file) else { return };
+        let is_delegated = self.context.promises().is_delegated(&Promise::Dir(dir));
+        let trip_ms = self.context.client().trips().least_ms;
+        let pause_ms = self.bursts.policy().readers.pause_ms(now_ms, trip_ms, dir, is_delegated);
+        if pause_ms > 0 {
+            // The file is closed, so a signal only ends the wait.
+            let _ = patience.wait(sleep(Duration::from_millis(pause_ms))).await;
+        }
+    }
+
+    /// Fetches what local creates need. Unlike a listing, fingerprints are small and recall no other mount's files.
+    async fn load_for_creates(&self, dir: Ino, patience: &Patience) -> Result<(), FsError> {
+        let (client, leases) = (self.context.client(), self.context.promises());
+        if leases.is_delegated(&Promise::Dir(dir))
+            && self.cached_reach(dir) == Known::All
+            && self.cached_attr(dir).is_some()
+        {
+            return Ok(());
+        }
+        let limit = self.context.config().dirs.fingerprints;
+        let views = client.look_ahead(vec![View::Getattr { ino: dir }, View::Fingerprints { dir, from: 0, limit }]);
+        client.somebody_waits();
+        for view in views {
+            let Ok(reply) = client.wait(view, patience).await? else { break };
+            self.cache.learn(leases, &reply, |lesson| match &reply.outcome {
+                Outcome::Entry(attr) => lesson.attr(attr),
+                Outcome::Fingerprints { fingerprints, end } => lesson.first_fingerprints(dir, fingerprints, *end),
+                _ => {}
+            });
+        }
+        Ok(())
+    }
+}
+
+/// Renews the burst until it is over. Returns `None` if the filesystem has ended.
+async fn run_burst(meta: Weak<Meta>) -> Option<()> {
+    let (mut renew_at_ms, mut load) = (None, ReaderLoad::default());
+    let pause_ms = loop {
+        let now_ms = monotonic_ms();
+        let (dir, creates, flushes, is_readers_turn) = {
+            let meta = meta.upgrade()?;
+            let client = meta.context.client();
+            let is_waiting = client.awaits_recall() && !client.is_offline();
+            let (trip_ms, flushes) = (client.trips().least_ms, client.flushes());
+            let mut policy = meta.bursts.policy();
+            let is_readers_turn = policy.readers.poll(now_ms, trip_ms, flushes);
+            (policy.poll(now_ms, trip_ms, is_waiting), policy.creates(), flushes, is_readers_turn)
+        };
+        let Some(dir) = dir else { break 0 };
+        if is_readers_turn {
+            if renew_at_ms.take().is_some() {
+                load = ReaderLoad::default();
+                send(&meta, Burst::End).await;
+            }
+        } else if renew_at_ms.is_none_or(|at_ms| now_ms >= at_ms) {
+            if load.outweighs_writer(creates, flushes) {
+                break READERS_FIRST_MS;
+            }
+            renew_at_ms = Some(now_ms + RENEW_MS);
+            if send(&meta, Burst::Renew { dir }).await == Some(Refusal::NotUnderstood) {
+                break UNSUPPORTED_MS;
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    };
+    meta.upgrade()?.bursts.policy().restart_at(monotonic_ms() + pause_ms);
+    send(&meta, Burst::End).await;
+    Some(())
+}
+
+/// Yields the directory when its time slice is over. Returns `None` if the filesystem has ended.
+async fn run_slice(meta: Weak<Meta>, dir: Ino, trip_ms: u64) -> Option<()> {
+    let count = || meta.upgrade().map(|meta| meta.bursts.policy().creates());
+    let end_ms = monotonic_ms() + (SLICE_TRIPS * trip_ms).clamp(MIN_SLICE_MS, MAX_SLICE_MS);
+    let first = count()?;
+    let mut last = first;
+    while let left_ms @ 1.. = end_ms.saturating_sub(monotonic_ms()) {
+        sleep(Duration::from_millis(left_ms.min(SLICE_IDLE_MS + 2 * trip_ms))).await;
+        let before = std::mem::replace(&mut last, count()?);
+        if last == before {
+            break;
+        }
+    }
+    meta.upgrade()?.bursts.policy().slice_ended(last - first);
+    send(&meta, Burst::Yield { dir }).await;
+    Some(())
+}
+
+/// Returns the server's refusal, if any. The server's timeouts make up for a call that is dropped.
+async fn send(meta: &Weak<Meta>, call: Burst) -> Option<Refusal> {
+    let submitted = meta.upgrade()?.context.client().submit_modified(Extension::CARRIER, Extension::Burst(call));
+    let error: CallError = timeout(CALL_TIMEOUT, submitted).await.ok()?.err()?;
+    error.refusal()
+}

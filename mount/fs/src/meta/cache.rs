@@ -1,0 +1,626 @@
+//! What the mount remembers of names, attributes and content maps.
+//!
+//! * Every entry is under a promise's [`Life`] and counts only while that lives;
+//!   nothing here is ever wrong for longer than it takes to look.
+//! * An answer enters only under what it granted itself, and before an older
+//!   fact only if it is newer.
+//! * All is bounded in bytes: [`NAMES_BYTES`], [`ATTRS_BYTES`], [`MAPS_BYTES`],
+//!   [`VALUES_BYTES`].
+
+mod gone;
+mod last_names;
+mod lesson;
+mod local;
+mod paths;
+mod stale;
+
+pub use lesson::{Lesson, Looked};
+pub use local::Local;
+
+use super::changing::Concerned;
+use super::large::Large;
+use super::pending::{Pending, Target, Touched};
+use super::stamps::{Life, Stamps};
+use crate::context::{DirBounds, ExtentMap, NAMES_BYTES, Part};
+use bytes::Bytes;
+use kfs_client::{Continued, Grant, Promises, Reply};
+use last_names::LastNames;
+use proto::bytes_lru::BytesLru;
+use proto::message::{Attr, Cursor, FileKind, Outcome, Promise};
+use proto::planted::{Bug, planted};
+use proto::{Ino, Name, Position, Time};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Bytes of attributes.
+pub const ATTRS_BYTES: usize = 64 << 20;
+/// Bytes of content maps, over all files.
+pub const MAPS_BYTES: usize = 64 << 20;
+/// Bytes of one file's content map: what is more starts anew.
+const MAP_BYTES: usize = MAPS_BYTES / 4;
+/// Bytes of extended attributes and symlink targets.
+pub const VALUES_BYTES: usize = 16 << 20;
+
+/// What one inode's attributes take, with their place in the cache.
+const ATTR_BYTES: usize = 272;
+/// What access control lists take beside, and each user and group that they name.
+const RIGHTS_BYTES: usize = 192;
+const NAMED_BYTES: usize = 8;
+/// What a name takes beside its own bytes.
+pub const NAME_BYTES: usize = 96;
+/// What a directory takes at least: its names' first node has room for 11.
+const SMALL_DIR_BYTES: usize = 704;
+
+/// What a promise on an inode's attributes is about.
+pub fn covering(attr: &Attr) -> Promise {
+    match (attr.kind, attr.parent) {
+        (FileKind::Dir, _) => Promise::Dir(attr.ino),
+        (_, Some(dir)) => Promise::Dir(dir),
+        (_, None) => Promise::Inode(attr.ino),
+    }
+}
+
+/// Whether an inode has the names that it had, as far as its attributes tell: a directory has one, and its links are those in it.
+fn has_same_names(now: &Attr, before: &Attr) -> bool {
+    let links = |attr: &Attr| if attr.kind == FileKind::Dir { attr.nlink.min(1) } else { attr.nlink };
+    (links(now), now.parent) == (links(before), before.parent)
+}
+
+/// What is known about a name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Found {
+    Entry(Attr),
+    /// The name is this inode, whose attributes are not known.
+    Inode(Ino),
+    Absent,
+}
+
+/// One entry of a directory that is known as a whole; its attributes where known.
+pub struct CachedEntry {
+    pub name: Name,
+    pub hash: u64,
+    pub ino: Ino,
+    pub kind: FileKind,
+    pub attr: Option<Attr>,
+}
+
+/// How far a directory is known without a gap, in the order of listings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Known {
+    Nothing,
+    /// All names up to this hash.
+    UpTo(u64),
+    All,
+}
+
+/// What is known of a file's content at some range.
+pub struct Content {
+    pub size: u64,
+    pub version: Position,
+    pub parts: Result<Vec<Part>, u64>,
+}
+
+/// An inode's extended attributes, opened.
+pub type Xattrs = std::sync::Arc<Vec<(Vec<u8>, Bytes)>>;
+
+pub struct Cache {
+    inner: Mutex<Inner>,
+}
+
+pub struct Inner {
+    bounds: DirBounds,
+    stamps: Stamps,
+    /// What was changed here and the server has not answered for.
+    pending: Pending,
+    /// Nobody can ask for these any more, and changes to them are among the pending ones.
+    gone: BTreeSet<Ino>,
+    /// Own changes to these that are on their way.
+    changing: BTreeMap<Promise, u32>,
+    /// Own changes on their way to inodes that were not known.
+    changing_any: u32,
+    attrs: BytesLru<Ino, KnownAttr>,
+    dirs: BytesLru<Ino, KnownDir>,
+    /// Set with `offline_reads`.
+    last_names: Option<LastNames>,
+    maps: BytesLru<Ino, KnownMap>,
+    xattrs: BytesLru<Ino, (Promise, Life, Xattrs)>,
+    /// Symlinks never change, and inode numbers are never used again: no promise needed.
+    targets: BytesLru<Ino, Bytes>,
+}
+
+struct KnownAttr {
+    attr: Attr,
+    /// Of the answer that brought it.
+    at: Position,
+    /// `None`: known once, good for what may be stale.
+    life: Option<(Promise, Life)>,
+}
+
+struct KnownDir {
+    life: Life,
+    /// By hash, then name, as listings come. `None` is a name known to be absent.
+    names: BTreeMap<(u64, Name), Option<(Ino, FileKind)>>,
+    /// A change that was answered here stands there: answers from before it say nothing about names.
+    changed_at: Position,
+    /// Every name up to and including this one is known.
+    listed: Reach,
+    /// Where it has shown to be large.
+    large: Option<Box<Large>>,
+    /// Of the names.
+    bytes: usize,
+}
+
+/// How far a directory is known without a gap.
+#[derive(PartialEq, Eq)]
+enum Reach {
+    Nothing,
+    UpTo(Cursor),
+    All,
+}
+
+struct KnownMap {
+    life: Life,
+    size: u64,
+    version: Position,
+    map: ExtentMap,
+}
+
+impl Cache {
+    pub fn new(bounds: DirBounds) -> Cache {
+        Cache {
+            inner: Mutex::new(Inner {
+                bounds,
+                stamps: Stamps::default(),
+                pending: Pending::default(),
+                gone: BTreeSet::new(),
+                changing: BTreeMap::new(),
+                changing_any: 0,
+                attrs: BytesLru::new(ATTRS_BYTES),
+                dirs: BytesLru::new(NAMES_BYTES),
+                last_names: None,
+                maps: BytesLru::new(MAPS_BYTES),
+                xattrs: BytesLru::new(VALUES_BYTES / 2),
+                targets: BytesLru::new(VALUES_BYTES / 2),
+            }),
+        }
+    }
+
+    fn inner(&self) -> MutexGuard<'_, Inner> {
+        // Entries are replaced whole, so a panic in between leaves only valid ones.
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The attributes, if they are known to be right.
+    pub fn attr(&self, promises: &Promises, ino: Ino) -> Option<Attr> {
+        if planted(Bug::AttributesForEver) {
+            return self.attr_once(ino);
+        }
+        self.inner().attr(promises, ino)
+    }
+
+    /// The attributes as they were last seen.
+    pub fn attr_once(&self, ino: Ino) -> Option<Attr> {
+        self.inner().attrs.get(&ino).map(|k| k.attr.clone())
+    }
+
+    /// What is known by now of an inode that was found, and whether that is known to be right. Where its names are others
+    /// by now only a file's content is taken from there: the rest would not fit the name that it was found under, and a directory's
+    /// times go with its links.
+    pub fn newest(&self, promises: &Promises, found: &Attr) -> (Attr, bool) {
+        let mut inner = self.inner();
+        let known = match inner.attr(promises, found.ino) {
+            Some(known) if has_same_names(&known, found) => return (known, true),
+            Some(known) => Some(known),
+            None => {
+                let once = inner.attrs.get(&found.ino).map(|known| &known.attr);
+                once.filter(|known| known.version > found.version).cloned()
+            }
+        };
+        let mut attr = found.clone();
+        if let Some(known) = known.filter(|_| found.kind == FileKind::File) {
+            (attr.size, attr.allocated, attr.version) = (known.size, known.allocated, known.version);
+            // The names may have moved the last ctime.
+            (attr.mtime, attr.ctime) = (known.mtime, attr.ctime.max(known.mtime.min(known.ctime)));
+        }
+        (attr, false)
+    }
+
+    /// The inode that a name was last known to be of.
+    pub fn name_once(&self, dir: Ino, name: &Name) -> Option<Ino> {
+        self.inner().last_target(dir, name)?.map(|(ino, _)| ino)
+    }
+
+    /// The same, if nothing can have changed that since. Own changes in other directories are no matter, even of inodes that are not
+    /// known: else one of these would make the next one such, and nothing would be answered for as long as they overlap.
+    pub fn name_promised(&self, promises: &Promises, dir: Ino, name: &Name) -> Option<Ino> {
+        let (cursor, promise) = (Cursor::of(name), Promise::Dir(dir));
+        let mut inner = self.inner();
+        let life = inner.stamps.life(promises, &promise).filter(|_| !inner.changing.contains_key(&promise))?;
+        let known = inner.dirs.get(&dir).filter(|known| known.life == life)?;
+        known.names.get(&(cursor.hash, cursor.name))?.map(|(ino, _)| ino)
+    }
+
+    /// From now on names, attributes and content that these cover are not answered for.
+    pub fn begin_changing(&self, concerned: &Concerned) {
+        let mut inner = self.inner();
+        inner.changing_any += u32::from(concerned.any_inode);
+        for thing in &concerned.things {
+            *inner.changing.entry(*thing).or_default() += 1;
+        }
+    }
+
+    /// One change less is on its way.
+    pub fn end_changing(&self, concerned: &Concerned) {
+        let mut inner = self.inner();
+        inner.changing_any -= u32::from(concerned.any_inode);
+        for thing in &concerned.things {
+            if let Some(count) = inner.changing.get_mut(thing) {
+                *count -= 1;
+                if *count == 0 {
+                    inner.changing.remove(thing);
+                }
+            }
+        }
+    }
+
+    /// Whether an own change to what this covers is on its way.
+    pub fn is_changing(&self, promise: &Promise) -> bool {
+        self.inner().is_changing(promise)
+    }
+
+    pub fn lookup(&self, promises: &Promises, dir: Ino, name: &Name) -> Option<Found> {
+        self.inner().lookup(promises, dir, name)
+    }
+
+    /// Up to `limit` entries behind the hash `after` of a directory that is known
+    /// as a whole; fewer only at its end.
+    pub fn listing(&self, promises: &Promises, dir: Ino, after: u64, limit: usize) -> Option<Vec<CachedEntry>> {
+        let mut inner = self.inner();
+        let mut entries = inner.dir(promises, dir)?.entries(after, limit)?;
+        for entry in &mut entries {
+            entry.attr = inner.attr(promises, entry.ino);
+        }
+        Some(entries)
+    }
+
+    /// How far a directory is known.
+    pub fn known_of(&self, promises: &Promises, dir: Ino) -> Known {
+        let mut inner = self.inner();
+        match inner.dir(promises, dir).map(|known| &known.listed) {
+            None | Some(Reach::Nothing) => Known::Nothing,
+            Some(Reach::UpTo(cursor)) => Known::UpTo(cursor.hash),
+            Some(Reach::All) => Known::All,
+        }
+    }
+
+    /// Does something with a directory that is large and not known as a whole, and with the hash up to which it is.
+    pub(super) fn large<T>(&self, promises: &Promises, dir: Ino, act: impl FnOnce(&mut Large, u64) -> T) -> Option<T> {
+        let mut inner = self.inner();
+        // Hardly any is, and each lookup comes here.
+        inner.dirs.peek(&dir)?.large.as_ref()?;
+        let known = inner.dir(promises, dir)?;
+        let listed = match &known.listed {
+            Reach::Nothing => 0,
+            Reach::UpTo(cursor) => cursor.hash,
+            Reach::All => return None,
+        };
+        Some(act(known.large.as_mut()?, listed))
+    }
+
+    /// Up to so many directories that stand in a directory, in the order of its listing, as far as it is known; `take` says what
+    /// is taken of each.
+    pub fn dirs_in<T>(&self, promises: &Promises, dir: Ino, limit: usize, take: impl Fn(&Name, Ino) -> T) -> Vec<T> {
+        let mut inner = self.inner();
+        let Some(known) = inner.dir(promises, dir) else { return Vec::new() };
+        let dirs = known.names.iter().filter_map(|((_, name), target)| match target {
+            Some((ino, FileKind::Dir)) => Some(take(name, *ino)),
+            _ => None,
+        });
+        dirs.take(limit).collect()
+    }
+
+    /// The names of two entries, with their places in listings, if they are known in a directory with up to so many.
+    pub fn names_of(&self, promises: &Promises, dir: Ino, inos: [Ino; 2], limit: usize) -> Option<[(u64, Name); 2]> {
+        let mut inner = self.inner();
+        let names = &inner.dir(promises, dir).filter(|known| known.names.len() <= limit)?.names;
+        let name = |of: Ino| names.iter().find(|(_, target)| target.is_some_and(|(ino, _)| ino == of));
+        let [(first, _), (second, _)] = [name(inos[0])?, name(inos[1])?];
+        Some([first.clone(), second.clone()])
+    }
+
+    /// What is known of a file's content in `from..to`, cut at its end.
+    pub fn content(&self, promises: &Promises, ino: Ino, from: u64, to: u64) -> Option<Content> {
+        self.inner().content(promises, ino, from, to)
+    }
+
+    /// A file's extents are to be asked for anew.
+    pub fn forget_extents(&self, ino: Ino) {
+        if let Some(known) = self.inner().maps.get(&ino) {
+            known.map = ExtentMap::default();
+        }
+    }
+
+    /// The current life of the promise of a file's content.
+    pub fn content_life(&self, promises: &Promises, ino: Ino) -> Option<Life> {
+        self.inner().stamps.life(promises, &Promise::Content(ino))
+    }
+
+    /// The current life of the lease on a directory.
+    pub fn dir_lease(&self, promises: &Promises, dir: Ino) -> Option<Life> {
+        self.inner().stamps.life(promises, &Promise::Dir(dir))
+    }
+
+    /// All extended attributes of an inode, if they are known to be right; so are these attributes.
+    pub fn xattrs(&self, promises: &Promises, attr: &Attr) -> Option<Xattrs> {
+        self.inner().xattrs(promises, attr)
+    }
+
+    pub fn target(&self, ino: Ino) -> Option<Bytes> {
+        self.inner().targets.get(&ino).cloned()
+    }
+
+    pub fn set_target(&self, ino: Ino, target: Bytes) {
+        let bytes = target.len() + NAME_BYTES;
+        self.inner().targets.insert(ino, target, bytes);
+    }
+
+    /// These were read by somebody: as of `at` their atime is this, unless one is set here behind that.
+    pub fn accessed(&self, at: Position, inodes: &[(Ino, Time)]) {
+        let mut inner = self.inner();
+        for (ino, time) in inodes {
+            if !inner.pending.sets_atime(*ino)
+                && let Some(known) = inner.attrs.get(ino).filter(|known| known.at < at)
+            {
+                known.attr.atime = known.attr.atime.max(*time);
+            }
+        }
+    }
+
+    /// Takes an answer in: `learn` is told what may be remembered under it.
+    pub fn learn(&self, promises: &Promises, reply: &Reply, learn: impl FnOnce(&mut Lesson<'_>)) {
+        self.learn_from(promises, reply.at, reply.order, &reply.granted, &reply.continued, learn);
+    }
+
+    pub fn learn_from(
+        &self,
+        promises: &Promises,
+        at: Position,
+        order: u64,
+        granted: &[(Promise, Grant)],
+        continued: &[Continued],
+        learn: impl FnOnce(&mut Lesson<'_>),
+    ) {
+        let mut inner = self.inner();
+        for c in continued {
+            inner.stamps.go_on(c);
+        }
+        let lives = granted
+            .iter()
+            .filter_map(|(promise, grant)| Some((*promise, inner.stamps.granted(promises, *promise, *grant)?)))
+            .collect();
+        learn(&mut Lesson { at, order, lives, promises, inner: &mut inner });
+    }
+
+    /// A change that was answered here is answered for: `learn` is told what else may be remembered.
+    pub fn settle(
+        &self,
+        promises: &Promises,
+        order: u64,
+        reply: &Reply,
+        touched: &Touched,
+        learn: impl FnOnce(&mut Lesson<'_>),
+    ) {
+        // The server corrects a time that is ahead of the log's.
+        let time = match &reply.outcome {
+            Outcome::Entry(attr) | Outcome::Removed(attr) => Some(attr.ctime),
+            Outcome::Renamed { moved, .. } => Some(moved.ctime),
+            _ => None,
+        };
+        self.learn(promises, reply, |l| {
+            let (at, inner) = (l.at, &mut *l.inner);
+            inner.pending.settle(touched, order, Some(at));
+            for (dir, _) in &touched.names {
+                inner.remember(|names| names.changed(*dir, at));
+                if let Some(known) = inner.dirs.get(dir) {
+                    known.changed_at = known.changed_at.max(at);
+                }
+                if let Some(known) = inner.attrs.get(dir)
+                    && known.at < at
+                {
+                    (known.at, known.attr.version) = (at, at);
+                    if let Some(time) = time.filter(|_| !inner.pending.has_touched(*dir, order)) {
+                        (known.attr.mtime, known.attr.ctime) = (time, time);
+                    }
+                }
+            }
+            learn(l);
+            l.inner.drop_gone(&touched.inodes);
+        });
+    }
+
+    /// A change that was answered here has not come about: nothing that it touched is known any more.
+    pub fn unsettle(&self, order: u64, touched: &Touched) {
+        let mut inner = self.inner();
+        inner.pending.settle(touched, order, None);
+        inner.drop_gone(&touched.inodes);
+        for ino in &touched.inodes {
+            if inner.keeps_stale() {
+                inner.expire(*ino);
+                continue;
+            }
+            inner.attrs.remove(ino);
+            inner.maps.remove(ino);
+            inner.xattrs.remove(ino);
+        }
+        for (dir, _) in &touched.names {
+            inner.dirs.remove(dir);
+        }
+    }
+
+    /// What may be answered here, and what then becomes of what is known, in one step.
+    pub fn locally<T>(&self, promises: &Promises, act: impl FnOnce(&mut Local<'_>) -> T) -> T {
+        act(&mut Local { promises, inner: &mut self.inner(), under: Vec::new() })
+    }
+}
+
+impl Inner {
+    fn lookup(&mut self, promises: &Promises, dir: Ino, name: &Name) -> Option<Found> {
+        let cursor = Cursor::of(name);
+        if planted(Bug::AbsentForEver)
+            && let Some(None) = self.dirs.get(&dir).and_then(|d| d.names.get(&(cursor.hash, cursor.name.clone())))
+        {
+            return Some(Found::Absent);
+        }
+        let Some((ino, _)) = self.dir(promises, dir)?.target(cursor)? else { return Some(Found::Absent) };
+        Some(self.attr(promises, ino).map_or(Found::Inode(ino), Found::Entry))
+    }
+
+    fn attr(&mut self, promises: &Promises, ino: Ino) -> Option<Attr> {
+        let known = self.attrs.get(&ino)?;
+        let (promise, life) = known.life?;
+        let attr = known.attr.clone();
+        (self.life_of(promises, ino, &promise) == Some(life)).then_some(attr)
+    }
+
+    fn xattrs(&mut self, promises: &Promises, attr: &Attr) -> Option<Xattrs> {
+        if !attr.has_xattrs {
+            return Some(Xattrs::default());
+        }
+        let (promise, life, xattrs) = self.xattrs.get(&attr.ino)?;
+        let (promise, life, xattrs) = (*promise, *life, xattrs.clone());
+        (self.life_of(promises, attr.ino, &promise) == Some(life) || planted(Bug::XattrsForEver)).then_some(xattrs)
+    }
+
+    fn content(&mut self, promises: &Promises, ino: Ino, from: u64, to: u64) -> Option<Content> {
+        let life = self.stamps.life(promises, &Promise::Content(ino));
+        let known = self.maps.get(&ino).filter(|m| Some(m.life) == life || planted(Bug::ContentForEver))?;
+        // Other mounts may have read what comes of an own change before its answer is here.
+        if self.changing.contains_key(&Promise::Content(ino)) {
+            return None;
+        }
+        let to = to.min(known.size);
+        let parts = if from < to { known.map.parts(from, to) } else { Ok(Vec::new()) };
+        Some(Content { size: known.size, version: known.version, parts })
+    }
+
+    /// What is known of a directory's names and counts.
+    fn dir(&mut self, promises: &Promises, dir: Ino) -> Option<&mut KnownDir> {
+        let life = self.life(promises, &Promise::Dir(dir))?;
+        self.dirs.get(&dir).filter(|known| known.life == life)
+    }
+
+    /// The life of names and attributes that the promise covers.
+    fn life(&self, promises: &Promises, promise: &Promise) -> Option<Life> {
+        if self.is_changing(promise) { None } else { self.stamps.life(promises, promise) }
+    }
+
+    /// The same of what covers an inode, which may have come under another promise since a change of it has left.
+    fn life_of(&self, promises: &Promises, ino: Ino, covering: &Promise) -> Option<Life> {
+        self.life(promises, covering).filter(|_| !self.is_changing(&Promise::Inode(ino)))
+    }
+
+    fn is_changing(&self, promise: &Promise) -> bool {
+        self.changing_any > 0 || self.changing.contains_key(promise)
+    }
+}
+
+impl Inner {
+    fn put_attr(&mut self, known: KnownAttr) {
+        // Of what happens to it elsewhere the promise says nothing that they are known under.
+        let (ino, lease) = (known.attr.ino, covering(&known.attr));
+        if let Some((_, life, _)) = self.xattrs.get(&ino).filter(|(promise, _, _)| *promise != lease) {
+            *life = Life::ENDED;
+        }
+        if self.keeps_stale()
+            && known.attr.has_xattrs
+            && !self.xattrs.contains(&ino)
+            && self.attrs.peek(&ino).is_some_and(|before| !before.attr.has_xattrs)
+        {
+            // The last known set is the empty one.
+            self.put_xattrs(ino, (lease, Life::ENDED), Xattrs::default());
+        }
+        let rights = known.attr.rights.as_ref();
+        let bytes = ATTR_BYTES + rights.map_or(0, |rights| RIGHTS_BYTES + rights.named() * NAMED_BYTES);
+        self.attrs.insert(known.attr.ino, known, bytes);
+    }
+
+    fn put_xattrs(&mut self, ino: Ino, (promise, life): (Promise, Life), xattrs: Xattrs) {
+        let bytes: usize = xattrs.iter().map(|(name, value)| name.len() + value.len() + NAME_BYTES).sum();
+        self.xattrs.insert(ino, (promise, life, xattrs), bytes.max(NAME_BYTES));
+    }
+
+    /// Nothing is known of the directory's names but these.
+    fn begin_dir(&mut self, dir: Ino, life: Life, names: Vec<(Cursor, Target)>) {
+        let mut known = KnownDir {
+            life,
+            names: BTreeMap::new(),
+            changed_at: Position::default(),
+            listed: Reach::Nothing,
+            large: None,
+            bytes: NAME_BYTES,
+        };
+        names.into_iter().for_each(|(name, target)| known.put(name, target));
+        let bytes = known.takes();
+        self.dirs.insert(dir, known, bytes);
+    }
+
+    fn sized(&mut self, dir: Ino) {
+        let Some(known) = self.dirs.get(&dir) else { return };
+        let (bytes, life, changed_at) = (known.takes(), known.life, known.changed_at);
+        if known.bytes <= self.bounds.names_bytes {
+            return self.dirs.resize(&dir, bytes);
+        }
+        // Others may have changed since what was changed here: what is known counts.
+        let mut changed = self.pending.names_of(dir, 0);
+        changed.retain_mut(|(name, target)| {
+            let now = known.names.get(&(name.hash, name.name.clone()));
+            now.map(|now| *target = *now).is_some()
+        });
+        let mut large = known.large.take().unwrap_or_default();
+        let there = known.names.iter().filter(|(_, target)| target.is_some());
+        large.take_over(known.names.len(), there.map(|((hash, _), _)| *hash), known.listed == Reach::All);
+        self.begin_dir(dir, life, changed);
+        if let Some(known) = self.dirs.get(&dir) {
+            (known.changed_at, known.large) = (changed_at, Some(large));
+            let bytes = known.takes();
+            self.dirs.resize(&dir, bytes);
+        }
+    }
+}
+
+impl KnownDir {
+    /// What a name refers to, if that is known.
+    fn target(&self, cursor: Cursor) -> Option<Target> {
+        match self.names.get(&(cursor.hash, cursor.name)) {
+            Some(target) => Some(*target),
+            None if self.listed == Reach::All => Some(None),
+            None => self.large.as_ref()?.lacks(cursor.hash).then_some(None),
+        }
+    }
+
+    /// Up to `limit` entries after a hash, without attributes, if the whole directory is known.
+    fn entries(&self, after: u64, limit: usize) -> Option<Vec<CachedEntry>> {
+        let first = (after.saturating_add(1), Name::new(b"\x01").expect("one byte is a name"));
+        let entries =
+            self.names.range((Bound::Included(first), Bound::Unbounded)).filter_map(|((hash, name), target)| {
+                target.map(|(ino, kind)| CachedEntry { name: name.clone(), hash: *hash, ino, kind, attr: None })
+            });
+        (self.listed == Reach::All).then(|| entries.take(limit).collect())
+    }
+
+    /// In bytes.
+    fn takes(&self) -> usize {
+        self.bytes.max(SMALL_DIR_BYTES) + self.large.as_ref().map_or(0, |large| large.bytes())
+    }
+
+    fn put(&mut self, cursor: Cursor, target: Option<(Ino, FileKind)>) {
+        let len = cursor.name.as_bytes().len();
+        if self.names.insert((cursor.hash, cursor.name), target).is_none() {
+            self.bytes += NAME_BYTES + len;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

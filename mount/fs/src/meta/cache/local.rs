@@ -1,0 +1,143 @@
+//! What is known while something is answered here, and what becomes of it.
+
+use super::{Content, Found, Inner, KnownAttr, KnownMap, Reach, Xattrs, covering};
+use crate::context::ExtentMap;
+use crate::meta::pending::{Effect, Target};
+use kfs_client::Promises;
+use proto::message::{Attr, Cursor, FileKind, Promise};
+use proto::{Ino, Name, Position};
+
+/// What is known while something is answered here.
+pub struct Local<'a> {
+    pub(super) promises: &'a Promises,
+    pub(super) inner: &'a mut Inner,
+    /// What was found to be delegated.
+    pub under: Vec<Promise>,
+}
+
+impl Local<'_> {
+    fn is_own(&mut self, promise: Promise) -> bool {
+        let is_own = self.promises.is_delegated(&promise);
+        if is_own && !self.under.contains(&promise) {
+            self.under.push(promise);
+        }
+        is_own
+    }
+
+    /// The attributes of a directory that this mount may answer for.
+    pub fn dir(&mut self, dir: Ino) -> Option<Attr> {
+        self.inode(dir).filter(|attr| attr.kind == FileKind::Dir)
+    }
+
+    /// The attributes of an inode that this mount may answer for. What has no name left is the server's to refuse.
+    pub fn inode(&mut self, ino: Ino) -> Option<Attr> {
+        let attr = self.inner.attr(self.promises, ino).filter(|attr| attr.nlink > 0)?;
+        self.is_own(covering(&attr)).then_some(attr)
+    }
+
+    /// The attributes of a file whose content, too, this mount may answer for.
+    pub fn file(&mut self, ino: Ino) -> Option<Attr> {
+        let attr = self.inode(ino).filter(|attr| attr.kind == FileKind::File)?;
+        self.is_own(Promise::Content(ino)).then_some(attr)
+    }
+
+    /// What is known of a file's content, as far as the server has answered for it.
+    pub fn content(&mut self, ino: Ino, from: u64, to: u64) -> Option<Content> {
+        self.inner.content(self.promises, ino, from, to)
+    }
+
+    /// The version of a file's content, if this mount may answer for what becomes of it.
+    pub fn version(&mut self, ino: Ino) -> Option<Position> {
+        let content = self.inner.content(self.promises, ino, 0, 0)?;
+        self.is_own(Promise::Content(ino)).then_some(content.version)
+    }
+
+    pub fn lookup(&mut self, dir: Ino, name: &Name) -> Option<Found> {
+        self.inner.lookup(self.promises, dir, name)
+    }
+
+    /// All extended attributes of an inode.
+    pub fn xattrs(&mut self, attr: &Attr) -> Option<Xattrs> {
+        self.inner.xattrs(self.promises, attr)
+    }
+
+    /// These are all from now on.
+    pub fn put_xattrs(&mut self, attr: &Attr, xattrs: Xattrs) {
+        let promise = covering(attr);
+        if let Some(life) = self.inner.stamps.life(self.promises, &promise) {
+            self.inner.put_xattrs(attr.ino, (promise, life), xattrs);
+        }
+    }
+
+    /// Whether a directory has no entry, if that is known.
+    pub fn is_empty(&mut self, dir: Ino) -> Option<bool> {
+        let known = self.inner.dir(self.promises, dir)?;
+        match known.names.values().any(Option::is_some) {
+            true => Some(false),
+            false => (known.listed == Reach::All).then_some(true),
+        }
+    }
+
+    /// A change of this order has made an inode.
+    pub fn made(&mut self, order: u64, attr: &Attr) {
+        for (promise, grant) in self.promises.made(Promise::inside(attr.ino, attr.kind).as_slice()) {
+            let Some(life) = self.inner.stamps.granted(self.promises, promise, grant) else { continue };
+            match promise {
+                Promise::Dir(dir) => {
+                    self.inner.begin_dir(dir, life, Vec::new());
+                    if let Some(known) = self.inner.dirs.get(&dir) {
+                        known.listed = Reach::All;
+                    }
+                }
+                Promise::Content(ino) => {
+                    let map = ExtentMap::empty_file();
+                    let bytes = map.bytes();
+                    self.inner.maps.insert(ino, KnownMap { life, size: 0, version: attr.version, map }, bytes);
+                }
+                Promise::Inode(_) => {}
+            }
+        }
+        if attr.kind == FileKind::Dir {
+            self.inner.remember(|names| names.created(attr.ino));
+        }
+        self.inner.pending.attr(attr.ino, order, Effect::Made);
+        self.put(attr.clone());
+    }
+
+    /// A change of this order has touched an inode.
+    pub fn changed(&mut self, order: u64, ino: Ino, effect: Effect) {
+        if let Some(known) = self.inner.attrs.get(&ino) {
+            let mut attr = known.attr.clone();
+            effect.apply(&mut attr);
+            self.put(attr);
+        }
+        self.inner.pending.attr(ino, order, effect);
+    }
+
+    /// Likewise a name.
+    pub fn named(&mut self, order: u64, dir: Ino, name: &Name, target: Target) {
+        let cursor = Cursor::of(name);
+        self.inner.pending.name(dir, cursor.clone(), order, target);
+        self.inner.remember(|names| names.set(dir, cursor.clone(), target));
+        if let Some(known) = self.inner.dirs.get(&dir) {
+            known.put(cursor, target);
+            self.inner.sized(dir);
+        }
+    }
+
+    /// [`Local::changed`] for attributes that may be outdated, and so must not gain a lease.
+    pub fn changed_undelegated(&mut self, order: u64, ino: Ino, effect: Effect) {
+        if let Some(known) = self.inner.attrs.get(&ino) {
+            effect.apply(&mut known.attr);
+        }
+        self.inner.pending.attr(ino, order, effect);
+    }
+
+    /// Attributes as they are now, though no answer has said so yet.
+    pub fn put(&mut self, attr: Attr) {
+        let at = self.inner.attrs.get(&attr.ino).map_or(Position::default(), |known| known.at);
+        let promise = covering(&attr);
+        let life = self.inner.stamps.life(self.promises, &promise).map(|life| (promise, life));
+        self.inner.put_attr(KnownAttr { attr, at, life });
+    }
+}

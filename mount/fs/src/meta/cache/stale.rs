@@ -1,0 +1,105 @@
+//! Keeps and reads cached metadata regardless of leases, for use during an outage.
+
+use super::{CachedEntry, Found, Inner, LastNames, Xattrs};
+use crate::context::{NAMES_BYTES, Part};
+use crate::meta::pending::Target;
+use crate::meta::{Life, Meta};
+use proto::bytes_lru::BytesLru;
+use proto::message::Cursor;
+use proto::{Ino, Name, Position};
+use std::ops::Range;
+
+impl Meta {
+    pub fn enable_offline_reads(&self) {
+        self.context.enable_offline_reads();
+        let mut inner = self.cache.inner();
+        if !inner.keeps_stale() {
+            // A listing that is served from `dirs` would never reach `last_names`.
+            (inner.last_names, inner.dirs) = (Some(LastNames::new(NAMES_BYTES)), BytesLru::new(NAMES_BYTES));
+        }
+    }
+
+    pub fn has_last_names(&self) -> bool {
+        self.cache.inner().last_names.as_ref().is_some_and(|names| !names.is_empty())
+    }
+
+    pub fn last_name(&self, dir: Ino, name: &Name) -> Option<Found> {
+        let target = self.cache.inner().last_target(dir, name)?;
+        Some(target.map_or(Found::Absent, |(ino, _)| self.last_attr(ino).map_or(Found::Inode(ino), Found::Entry)))
+    }
+
+    /// Up to `limit` entries after a hash, without attributes, if the whole directory is cached.
+    pub fn last_listing(&self, dir: Ino, after: u64, limit: usize) -> Option<Vec<CachedEntry>> {
+        let mut inner = self.cache.inner();
+        match &mut inner.last_names {
+            Some(names) => names.entries(dir, after, limit),
+            None => inner.dirs.get(&dir)?.entries(after, limit),
+        }
+    }
+
+    pub fn last_xattrs(&self, ino: Ino) -> Option<Xattrs> {
+        if !self.last_attr(ino)?.has_xattrs {
+            return Some(Xattrs::default());
+        }
+        self.cache.inner().xattrs.get(&ino).map(|(_, _, xattrs)| xattrs.clone())
+    }
+
+    /// A file's size and the extents of `from..to`. An extent map that is older than the attributes is not used.
+    pub fn last_content(&self, ino: Ino, from: u64, to: u64) -> Option<(u64, Vec<Part>)> {
+        let attr = self.last_attr(ino)?;
+        let to = to.min(attr.size);
+        if from >= to {
+            return Some((attr.size, Vec::new()));
+        }
+        if self.last_reshaped(ino).is_some() {
+            return None;
+        }
+        let mut inner = self.cache.inner();
+        let known = inner.maps.get(&ino).filter(|known| (known.version, known.size) == (attr.version, attr.size))?;
+        Some((attr.size, known.map.parts(from, to).ok()?))
+    }
+
+    /// From the first byte that the cached extent map lacks to the end of the file. Empty if the map is complete.
+    pub(in crate::meta) fn unmapped(&self, ino: Ino) -> Option<Range<u64>> {
+        self.cache.inner().maps.peek(&ino).map(|known| known.map.known_to(0)..known.size)
+    }
+
+    /// The version of a non-empty file whose complete extent map is kept for offline reads.
+    pub(in crate::meta) fn mapped_version(&self, ino: Ino) -> Option<Position> {
+        let inner = self.context.has_offline_reads().then(|| self.cache.inner())?;
+        let known = inner.maps.peek(&ino)?;
+        (1..=known.map.known_to(0)).contains(&known.size).then_some(known.version)
+    }
+}
+
+impl Inner {
+    pub(super) fn keeps_stale(&self) -> bool {
+        self.last_names.is_some()
+    }
+
+    pub(super) fn remember(&mut self, update: impl FnOnce(&mut LastNames)) {
+        if let Some(names) = &mut self.last_names {
+            update(names);
+        }
+    }
+
+    pub(super) fn last_target(&mut self, dir: Ino, name: &Name) -> Option<Target> {
+        let name = Cursor::of(name);
+        let last = self.last_names.as_mut().and_then(|names| names.target(dir, &name));
+        // Only `dirs` knows absent names outside the listed range.
+        last.or_else(|| self.dirs.get(&dir)?.target(name))
+    }
+
+    /// Detaches an inode's entries from their leases.
+    pub(super) fn expire(&mut self, ino: Ino) {
+        if let Some(known) = self.attrs.get(&ino) {
+            known.life = None;
+        }
+        if let Some(known) = self.maps.get(&ino) {
+            known.life = Life::ENDED;
+        }
+        if let Some((_, life, _)) = self.xattrs.get(&ino) {
+            *life = Life::ENDED;
+        }
+    }
+}

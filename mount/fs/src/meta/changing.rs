@@ -1,0 +1,188 @@
+//! Own changes that are on their way: while one is not answered, the cache does not
+//! answer for what it concerns. Requests of one mount run side by side, and their
+//! answers come in any order; without this a program could be shown the result of a
+//! later change and then, from the cache, a directory as it was before an earlier one.
+
+use super::Meta;
+use super::cache::{Cache, covering};
+use kfs_client::{Promises, Reply};
+use proto::Ino;
+use proto::message::{Delete, Op, Outcome, Promise, Upload};
+use std::sync::Arc;
+
+/// Ends when it is dropped.
+pub struct Changing {
+    meta: Arc<Meta>,
+    concerned: Concerned,
+    reshaped: Option<Ino>,
+}
+
+/// What covers the names, attributes and content that a change may touch.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Concerned {
+    pub things: Vec<Promise>,
+    /// It touches an inode that is not known here: its attributes may come, from before the
+    /// change, while that is on its way. So nothing is answered for.
+    pub any_inode: bool,
+}
+
+impl Changing {
+    pub(super) fn begin(meta: &Arc<Meta>, op: &Op) -> Changing {
+        let concerned = concerned(&meta.cache, meta.context.promises(), op);
+        meta.cache.begin_changing(&concerned);
+        let reshaped = reshaped(op);
+        // A read may bring the result before the answer does, and the kernel lets others look at the size meanwhile.
+        if let Some(ino) = reshaped {
+            meta.kernel.attributes_changed(ino);
+        }
+        Changing { meta: meta.clone(), concerned, reshaped }
+    }
+
+    /// Whoever asked for it has given up: the kernel, which has seen to what it concerns until now, must ask.
+    pub(super) fn given_up(&self) {
+        let shown = self.meta.context.client().shown();
+        let forget = if self.concerned.any_inode { shown.recall_all() } else { shown.recall(&self.concerned.things) };
+        self.meta.kernel.have_forgotten(forget, Box::new(|| ()));
+    }
+
+    /// It has come about, or may have, and who asked for it was told otherwise: the kernel, which drops its pages of what
+    /// was done, has kept them.
+    pub(super) fn came_late(&self, reply: Option<&Reply>) {
+        // A link into another directory leaves the promise standing under which the inode was known.
+        if let Some(Reply { at, order, outcome: Outcome::Entry(attr), .. }) = reply {
+            self.meta.cache.learn_from(self.meta.context.promises(), *at, *order, &[], &[], |l| l.attr(attr));
+            if attr.nlink == 0 {
+                // Releases an `O_TMPFILE` file that its caller will never open.
+                self.meta.context.client().set_open(attr.ino);
+                self.meta.context.client().set_closed(attr.ino);
+            }
+        }
+        if let Some(ino) = self.reshaped {
+            self.meta.kernel.inval_pages(ino);
+        }
+    }
+}
+
+impl Drop for Changing {
+    fn drop(&mut self) {
+        self.meta.cache.end_changing(&self.concerned);
+    }
+}
+
+/// The file whose content a change is about, if it brings none.
+fn reshaped(op: &Op) -> Option<Ino> {
+    match op {
+        Op::Upload(Upload::Fallocate { ino, .. } | Upload::Clone { to: ino, .. }) => Some(*ino),
+        Op::Upload(Upload::Setattr { ino, change }) if change.size.is_some() => Some(*ino),
+        _ => None,
+    }
+}
+
+fn concerned(cache: &Cache, promises: &Promises, op: &Op) -> Concerned {
+    // What is made finds nothing under its name, or changes nothing.
+    let (mut made, mut names, mut inodes) = (Vec::new(), Vec::new(), Vec::new());
+    match op {
+        Op::Upload(upload) => match upload {
+            Upload::Create { dir, name, .. } => made.push((*dir, name)),
+            Upload::Link { ino, dir, name } => {
+                made.push((*dir, name));
+                inodes.push(*ino);
+            }
+            Upload::Rename { from_dir, from, to_dir, to, .. } => names.extend([(*from_dir, from), (*to_dir, to)]),
+            Upload::Setattr { ino, .. }
+            | Upload::SetXattr { ino, .. }
+            | Upload::RemoveXattr { ino, .. }
+            | Upload::SetAcl { ino, .. }
+            | Upload::Fallocate { ino, .. }
+            | Upload::Clone { to: ino, .. } => inodes.push(*ino),
+            // Size and times of a file that is being written follow what is written; atime follows in its time.
+            Upload::Write { .. } | Upload::Accessed { .. } | Upload::Merge { .. } => {}
+        },
+        Op::Delete(Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }) => names.push((*dir, name)),
+        Op::View(_) | Op::Lock(_) | Op::Session(_) => {}
+    }
+    let mut things: Vec<Promise> = made.iter().chain(&names).map(|(dir, _)| Promise::Dir(*dir)).collect();
+    let mut any_inode = false;
+    for (dir, name) in names {
+        match cache.name_promised(promises, dir, name) {
+            Some(ino) => inodes.push(ino),
+            None => any_inode = true,
+        }
+    }
+    let of_inode = |ino: Ino| [Some(Promise::Inode(ino)), cache.attr_once(ino).as_ref().map(covering)];
+    things.extend(inodes.into_iter().flat_map(of_inode).flatten());
+    things.extend(reshaped(op).map(Promise::Content));
+    things.sort_unstable();
+    things.dedup();
+    Concerned { things, any_inode }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::message::{FileKind, RenameHow};
+    use proto::{Epoch, Name, Position};
+
+    const DIR: Ino = Ino(1);
+    const FILE: Ino = Ino(7);
+
+    fn name(name: &str) -> Name {
+        Name::new(name.as_bytes()).expect("a name")
+    }
+
+    /// A cache that knows one name of the directory.
+    fn cache(promises: &Promises) -> Cache {
+        let cache = Cache::new(Default::default());
+        let at = Position { epoch: Epoch(1), partition: 0, offset: 1, index: 0 };
+        let now_ms = proto::clock::monotonic_ms();
+        promises.extend(now_ms, now_ms, at);
+        let granted = promises.granted(at, &[Promise::Dir(DIR)]);
+        cache.learn_from(promises, at, 0, &granted, &[], |l| l.name(DIR, &name("known"), Some((FILE, FileKind::File))));
+        cache
+    }
+
+    /// The answer to a question from before the change may bring the attributes of what it
+    /// touches while it is on its way: others may have been shown more by then.
+    #[test]
+    fn nothing_is_answered_for_while_a_change_to_an_unknown_inode_is_on_its_way() {
+        let promises = Promises::default();
+        let cache = cache(&promises);
+        let unlink = |of: &str| concerned(&cache, &promises, &Op::Delete(Delete::Unlink { dir: DIR, name: name(of) }));
+        let known = unlink("known");
+        assert_eq!((known.things.contains(&Promise::Inode(FILE)), known.any_inode), (true, false));
+        let rename = Upload::Rename {
+            from_dir: DIR,
+            from: name("known"),
+            to_dir: DIR,
+            to: name("other"),
+            how: RenameHow::Replace,
+        };
+        assert!(concerned(&cache, &promises, &Op::Upload(rename)).any_inode);
+        let unknown = unlink("other");
+        assert!(unknown.any_inode);
+
+        let elsewhere = Ino(9);
+        let at = Position { epoch: Epoch(1), partition: 0, offset: 2, index: 0 };
+        let granted = promises.granted(at, &[Promise::Dir(elsewhere)]);
+        cache.learn_from(&promises, at, 0, &granted, &[], |l| l.name(elsewhere, &name("a"), None));
+        let looks = || cache.lookup(&promises, elsewhere, &name("a")).is_some();
+        assert!(looks());
+        cache.begin_changing(&unknown);
+        assert!(!looks());
+        cache.end_changing(&unknown);
+        assert!(looks());
+    }
+
+    #[test]
+    fn a_name_is_known_beside_changes_in_other_directories_only() {
+        let promises = Promises::default();
+        let cache = cache(&promises);
+        let unlink = |dir| concerned(&cache, &promises, &Op::Delete(Delete::Unlink { dir, name: name("known") }));
+        let elsewhere = unlink(Ino(9));
+        cache.begin_changing(&elsewhere);
+        let first = unlink(DIR);
+        assert!(elsewhere.any_inode && !first.any_inode);
+        cache.begin_changing(&first);
+        assert!(unlink(DIR).any_inode);
+    }
+}

@@ -1,0 +1,230 @@
+//! Fetches and caches the extent maps of files, and applies this mount's acknowledged changes to them.
+
+use super::Meta;
+use super::stamps::Life;
+use crate::context::{ExtentMap, Part};
+use crate::error::FsError;
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use kfs_client::{CallError, ExtensionError, Patience, Reply, Submitted};
+use proto::message::{Attr, Extension, HistoryRequest, HistoryResponse, Op, Outcome, Response, View, When};
+use proto::{Ino, Position};
+use std::ops::Range;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// Extents asked for when a file is opened: most files have fewer.
+const OPEN_EXTENTS: u32 = 64;
+/// Extents asked for at once: 128 MiB of a file written in sequence.
+const READ_EXTENTS: u32 = 256;
+/// Attempts to map a range from the live file before a mark is used. A mark makes history keep one more version.
+const LIVE_ATTEMPTS: u32 = 2;
+/// The same in total, for a namespace that keeps no history.
+const MAP_ATTEMPTS: u32 = 16;
+/// The most pages of an extent map that are requested together.
+const BATCH_PAGES: usize = 256;
+
+/// The extents of a range of a file.
+pub struct Mapped {
+    /// The file's size on the server.
+    pub size: u64,
+    pub parts: Vec<Part>,
+    /// The parts come from more than one version of the file.
+    is_mixed: bool,
+}
+
+impl Meta {
+    /// The extents of `from..to`, cut at the end of the file. Each was current at some time during the call.
+    pub async fn content(&self, ino: Ino, from: u64, to: u64, patience: &Patience) -> Result<Mapped, FsError> {
+        self.map_range(ino, from..to, &mut Vec::new(), patience).await
+    }
+
+    /// Like [`Self::content`], but all extents belong to one version of the file.
+    pub async fn consistent_content(
+        &self,
+        ino: Ino,
+        from: u64,
+        to: u64,
+        patience: &Patience,
+    ) -> Result<Mapped, FsError> {
+        let (started, mut page_starts) = (Instant::now(), Vec::new());
+        let mut previous: Option<Mapped> = None;
+        for attempt in 0..MAP_ATTEMPTS {
+            if attempt == LIVE_ATTEMPTS {
+                // Boxed to keep the future of every other read small.
+                match Box::pin(self.map_at_mark(ino, from..to, patience)).await {
+                    Ok(mapped) => return Ok(mapped),
+                    Err(ExtensionError::Call(error)) if error.refusal().is_none() => return Err(error.into()),
+                    Err(error) => tracing::debug!(ino = ino.0, "cannot read a changing file at a mark: {error}"),
+                }
+            }
+            let mapped = self.map_range(ino, from..to, &mut page_starts, patience).await?;
+            if !mapped.is_mixed {
+                return Ok(mapped);
+            }
+            // The same extents twice: the changes were appends or outside the range.
+            if let Some(unchanged) = previous.filter(|previous| mapped.parts.starts_with(&previous.parts)) {
+                return Ok(unchanged);
+            }
+            previous = Some(mapped);
+        }
+        tracing::warn!(
+            ino = ino.0,
+            "a read failed because another mount kept changing the file and history kept no version of it; use a \
+             file lock, or raise `kfs history retention`"
+        );
+        Err(CallError::TimedOut { waited: started.elapsed() }.into())
+    }
+
+    /// Maps a range at a new mark, where no writer can change it.
+    ///
+    /// A mark recalls no delegation, so the caller must have read the live file first.
+    async fn map_at_mark(&self, ino: Ino, range: Range<u64>, patience: &Patience) -> Result<Mapped, ExtensionError> {
+        let (client, unexpected) = (self.context.client(), CallError::WrongAnswer { op: "read" });
+        let now = Extension::History(HistoryRequest::Resolve(When::Now));
+        let Response::History(HistoryResponse::Mark(mark)) = client.request(now, patience).await? else {
+            return Err(unexpected.into());
+        };
+        let (mut map, mut next) = (ExtentMap::default(), range.start);
+        loop {
+            let at = Extension::At { mark, cache: false };
+            let reply = client.call_extended(Op::View(extents_view(ino, next)), at, patience).await?;
+            let Outcome::Extents { attr, extents, end } = &reply.outcome else { return Err(unexpected.into()) };
+            self.chunks.cache_inline(extents, &reply.payload);
+            self.kernel.promised_or_leaves(ino, &reply);
+            map.learn(next, extents, *end);
+            let to = range.end.min(attr.size);
+            match if range.start < to { map.parts(range.start, to) } else { Ok(Vec::new()) } {
+                Ok(parts) => return Ok(Mapped { size: attr.size, parts, is_mixed: false }),
+                Err(gap) if gap > next => next = gap,
+                Err(_) => return Err(unexpected.into()),
+            }
+        }
+    }
+
+    /// Maps a range from the cache or page by page, and replaces `page_starts` with the offsets for a retry.
+    ///
+    /// The pages at `page_starts` are requested together. No other mount's write comes between those in one record.
+    async fn map_range(
+        &self,
+        ino: Ino,
+        Range { start: from, end: to }: Range<u64>,
+        page_starts: &mut Vec<u64>,
+        patience: &Patience,
+    ) -> Result<Mapped, FsError> {
+        if let Some(content) = self.cache.content(self.context.promises(), ino, from, to)
+            && let Ok(parts) = content.parts
+        {
+            return Ok(Mapped { size: content.size, parts, is_mixed: false });
+        }
+        let mut batch = self.fetch_pages(ino, std::mem::take(page_starts), patience).await?;
+        // Collected here as well, because the cache keeps nothing without a lease.
+        let mut map = ExtentMap::default();
+        let (mut next, mut version, mut is_mixed) = (from, None, false);
+        loop {
+            // Of the requested pages that leave no gap, the last one reaches furthest.
+            let usable = batch.partition_point(|(start, _)| *start <= next);
+            let requested = batch.drain(..usable).next_back();
+            let (start, reply) = match requested {
+                Some(page) => page,
+                None => (next, self.context.view(extents_view(ino, next), patience).await?),
+            };
+            let Outcome::Extents { attr, extents, end } = &reply.outcome else {
+                return Err(FsError::WrongAnswer { op: "read" });
+            };
+            let size = attr.size;
+            self.kernel.promised_or_leaves(ino, &reply);
+            is_mixed |= version.replace(attr.version).is_some_and(|before| before != attr.version);
+            let reached = map.learn(start, extents, *end);
+            if page_starts.len() + 2 <= BATCH_PAGES {
+                // Pages of a retry overlap by half, so they still join after writes have split some extents.
+                page_starts.push(start);
+                page_starts.extend(extents.get(extents.len() / 2).map(|middle| middle.offset.max(start)));
+            }
+            self.learn_extents(start, reply);
+            let to = to.min(size);
+            if from >= to {
+                return Ok(Mapped { size, parts: Vec::new(), is_mixed: false });
+            }
+            match map.parts(from, to) {
+                Ok(parts) => return Ok(Mapped { size, parts, is_mixed }),
+                Err(_) if reached <= start => return Err(FsError::WrongAnswer { op: "read" }),
+                Err(_) => next = next.max(reached),
+            }
+        }
+    }
+
+    /// Fetches the pages of a retry together, in rising order.
+    ///
+    /// The first attempt has recalled the writer's delegation. Waiting for another recall would separate the pages.
+    async fn fetch_pages(
+        &self,
+        ino: Ino,
+        mut starts: Vec<u64>,
+        patience: &Patience,
+    ) -> Result<Vec<(u64, Reply)>, CallError> {
+        starts.sort_unstable();
+        starts.dedup();
+        let fetch = |start| async move {
+            let (view, modifier) = (Op::View(extents_view(ino, start)), Some(Extension::NoRecall));
+            self.context.client().call_batched(view, modifier, Bytes::new(), patience).await.map(|reply| (start, reply))
+        };
+        try_join_all(starts.into_iter().map(fetch)).await
+    }
+
+    /// Takes an answer about extents into the caches, with the content that came along.
+    pub fn learn_extents(&self, from: u64, reply: Reply) {
+        let Outcome::Extents { attr, extents, end } = &reply.outcome else { return };
+        // Content first: whoever finds the map before its content asks for that by name.
+        self.chunks.cache_inline(extents, &reply.payload);
+        self.cache.learn(self.context.promises(), &reply, |l| l.extents(attr, from, extents, *end));
+        self.chunks.merge_later(attr.ino, extents, from == 0 && *end);
+    }
+
+    /// The version of a file's content, if that is known without asking.
+    pub fn known_version(&self, ino: Ino) -> Option<Position> {
+        self.cache.content(self.context.promises(), ino, 0, 0).map(|content| content.version)
+    }
+
+    /// Asks for it, and for what comes along; somebody waits for that.
+    pub fn ask_version(&self, ino: Ino) -> Submitted {
+        let asked = self.context.client().submit(Op::View(content_view(ino)), Bytes::new());
+        self.context.client().somebody_waits();
+        asked
+    }
+
+    /// Takes in the answer.
+    pub async fn content_version(&self, asked: Submitted, patience: &Patience) -> Result<Position, FsError> {
+        let reply = self.context.client().wait(asked, patience).await??;
+        let Outcome::Extents { attr, .. } = &reply.outcome else { return Err(FsError::WrongAnswer { op: "open" }) };
+        let version = attr.version;
+        self.learn_extents(0, reply);
+        Ok(version)
+    }
+
+    /// Of the promise about a file's content, if that counts.
+    pub fn content_life(&self, ino: Ino) -> Option<Life> {
+        self.cache.content_life(self.context.promises(), ino)
+    }
+
+    /// Applies an acknowledged change of content to the cached map. The kernel's pages already reflect it.
+    pub fn content_changed(self: &Arc<Self>, reply: &Reply, attr: &Attr, change: impl FnOnce(&mut ExtentMap)) {
+        let (mut before, was_mapped) = (None, self.mapped_version(attr.ino).is_some());
+        self.cache.learn(self.context.promises(), reply, |l| before = l.content_changed(attr, change));
+        self.kernel.pages_follow(attr.ino, before, attr.version);
+        if was_mapped && attr.size > 0 && self.mapped_version(attr.ino) < Some(attr.version) {
+            // Further writes then find the map incomplete, and start no second fetch.
+            self.forget_extents(attr.ino);
+            self.refetch_extents(attr.ino, 0);
+        }
+    }
+}
+
+pub(super) fn extents_view(ino: Ino, from: u64) -> View {
+    View::Extents { ino, from, limit: READ_EXTENTS }
+}
+
+/// Asks for what opening a file takes.
+pub fn content_view(ino: Ino) -> View {
+    View::Extents { ino, from: 0, limit: OPEN_EXTENTS }
+}

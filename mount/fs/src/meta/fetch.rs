@@ -1,0 +1,144 @@
+//! Fetches attributes, names, symlink targets and extended attributes, and caches the replies.
+
+use super::Meta;
+use super::cache::{Found, Looked, Xattrs, covering};
+use crate::error::FsError;
+use bytes::Bytes;
+use kfs_client::{CallError, Patience, Reply, Submitted};
+use proto::message::{Attr, Extension, Op, Outcome, Promise, Refusal, View};
+use proto::{Ino, Name};
+use std::sync::Arc;
+
+/// How often a name is looked up while what it is of is given other names by this mount.
+const LOOKS: u32 = 4;
+
+impl Meta {
+    /// The attributes as they are now.
+    pub async fn attr(&self, ino: Ino, patience: &Patience) -> Result<Attr, FsError> {
+        if let Some(attr) = self.cache.attr(self.context.promises(), ino) {
+            return Ok(attr);
+        }
+        match self.context.view(View::Getattr { ino }, patience).await? {
+            Reply { outcome: Outcome::Entry(mut attr), at, order, granted, continued, .. } => {
+                self.cache.learn_from(self.context.promises(), at, order, &granted, &continued, |l| l.seen(&mut attr));
+                Ok(attr)
+            }
+            _ => Err(FsError::WrongAnswer { op: "getattr" }),
+        }
+    }
+
+    /// The attributes as they were once, if that is known, else as they are now:
+    /// for what never changes, and what is only asked about an open file.
+    pub async fn attr_once(&self, ino: Ino, patience: &Patience) -> Result<Attr, FsError> {
+        match self.cache.attr_once(ino) {
+            Some(attr) => Ok(attr),
+            None => self.attr(ino, patience).await,
+        }
+    }
+
+    /// The directory of an empty file, if another mount has changed it since its attributes were fetched. A program
+    /// that fills a new file is likely to create the next one there, and the kernel then asks for those attributes.
+    pub fn outdated_parent(&self, file: Ino) -> Option<Ino> {
+        let dir = self.cache.attr_once(file).filter(|attr| attr.size == 0)?.parent?;
+        self.cache.attr_once(dir).filter(|_| self.cached_attr(dir).is_none()).map(|_| dir)
+    }
+
+    /// Caches the reply to a `Getattr` that nobody waits for.
+    pub fn prefetch_attr(self: &Arc<Self>, getattr: Submitted) {
+        self.context.take_ahead(self, getattr, |meta, reply| {
+            if let Some(reply @ Reply { outcome: Outcome::Entry(attr), .. }) = &reply {
+                meta.cache.learn(meta.context.promises(), reply, |l| l.attr(attr));
+            }
+        });
+    }
+
+    /// `sent` is the first request, if the caller has sent it.
+    pub async fn ask_for_name(
+        &self,
+        dir: Ino,
+        name: &Name,
+        mut sent: Option<Submitted>,
+        patience: &Patience,
+    ) -> Result<Attr, FsError> {
+        let client = self.context.client();
+        let mut left = LOOKS;
+        loop {
+            left -= 1;
+            let send = || client.submit(Op::View(View::Lookup { dir, name: name.clone() }), Bytes::new());
+            let lookup = sent.take().unwrap_or_else(send);
+            client.somebody_waits();
+            let reply = client.wait(lookup, patience).await?.map_err(FsError::from);
+            match self.learn_lookup(dir, name, reply)? {
+                Looked::Before(_) if left > 0 => {}
+                Looked::Entry(attr) | Looked::Before(attr) => return Ok(attr),
+                Looked::Gone => return Err(FsError::refused(Refusal::NotFound)),
+            }
+        }
+    }
+
+    /// Looks a name up and opens its inode in one request. Needs machine version 4.
+    pub async fn open_name(&self, dir: Ino, name: &Name, patience: &Patience) -> Result<Attr, FsError> {
+        let client = self.context.client();
+        let lookup = client.submit_modified(Op::View(View::Lookup { dir, name: name.clone() }), Extension::Open);
+        client.somebody_waits();
+        match self.learn_lookup(dir, name, client.wait(lookup, patience).await?.map_err(FsError::from))? {
+            Looked::Entry(attr) | Looked::Before(attr) => Ok(attr),
+            Looked::Gone => Err(FsError::refused(Refusal::NotFound)),
+        }
+    }
+
+    fn learn_lookup(&self, dir: Ino, name: &Name, reply: Result<Reply, FsError>) -> Result<Looked, FsError> {
+        match reply {
+            Ok(Reply { outcome: Outcome::Entry(attr), at, order, granted, continued, .. }) => {
+                let mut looked = Looked::Gone;
+                self.cache.learn_from(self.context.promises(), at, order, &granted, &continued, |l| {
+                    looked = l.found(dir, name, attr);
+                });
+                // It may have been changed here since it was asked for.
+                Ok(match self.cache.lookup(self.context.promises(), dir, name) {
+                    Some(Found::Entry(newer)) => Looked::Entry(newer),
+                    Some(Found::Absent) => Looked::Gone,
+                    Some(Found::Inode(_)) | None => looked,
+                })
+            }
+            Ok(_) => Err(FsError::WrongAnswer { op: "lookup" }),
+            Err(error) => {
+                if let FsError::Call(CallError::Refused { refusal: Refusal::NotFound, at, order, granted }) = &error {
+                    self.cache
+                        .learn_from(self.context.promises(), *at, *order, granted, &[], |l| l.name(dir, name, None));
+                }
+                Err(error)
+            }
+        }
+    }
+
+    pub async fn xattrs(&self, ino: Ino, patience: &Patience) -> Result<Xattrs, FsError> {
+        let attr = self.attr(ino, patience).await?;
+        if let Some(xattrs) = self.cache.xattrs(self.context.promises(), &attr) {
+            return Ok(xattrs);
+        }
+        let reply = self.context.view(View::Xattrs { ino }, patience).await?;
+        self.learn_xattrs(ino, covering(&attr), &reply)
+    }
+
+    pub(super) fn learn_xattrs(&self, ino: Ino, lease: Promise, reply: &Reply) -> Result<Xattrs, FsError> {
+        let Outcome::Xattrs(sealed) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "getxattr" }) };
+        let open = |(name, value): &(serde_bytes::ByteBuf, _)| {
+            Ok((name.to_vec(), Bytes::from(self.context.open_xattr(value)?)))
+        };
+        let xattrs: Xattrs = Arc::new(sealed.iter().map(open).collect::<Result<_, FsError>>()?);
+        self.cache.learn(self.context.promises(), reply, |l| l.xattrs(lease, ino, xattrs.clone()));
+        Ok(xattrs)
+    }
+
+    pub async fn fetch_target(&self, ino: Ino, patience: &Patience) -> Result<Bytes, FsError> {
+        match self.context.view(View::Readlink { ino }, patience).await?.outcome {
+            Outcome::Link(sealed) => {
+                let target = Bytes::from(self.context.open_target(&sealed)?);
+                self.cache.set_target(ino, target.clone());
+                Ok(target)
+            }
+            _ => Err(FsError::WrongAnswer { op: "readlink" }),
+        }
+    }
+}

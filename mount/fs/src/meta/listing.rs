@@ -1,0 +1,167 @@
+//! Fetches pages of directory listings and caches them.
+
+use super::Meta;
+use super::cache::CachedEntry;
+use super::stamps::Life;
+use crate::error::FsError;
+use bytes::Bytes;
+use kfs_client::{Patience, Reply};
+use proto::message::{Cursor, Listed, Listing, Outcome, View};
+use proto::{Ino, Name};
+
+/// Entries asked for at once; the server gives fewer where they would not fit one record.
+pub const PAGE_ENTRIES: u32 = 1024;
+
+pub struct Page {
+    /// The offset that this page was asked for with; 0 is the beginning.
+    after: u64,
+    entries: Vec<Listed>,
+    end: bool,
+    /// The lease on the directory under which the entries were read.
+    lease: Option<Life>,
+}
+
+impl Page {
+    /// The entries behind `offset`, if the page knows them.
+    pub fn behind(&self, offset: u64) -> Option<&[Listed]> {
+        let last = self.entries.last().map_or(self.after, |e| e.cursor().hash);
+        if offset < self.after || (offset >= last && !self.end) {
+            return None;
+        }
+        let from = self.entries.partition_point(|e| e.cursor().hash <= offset);
+        Some(&self.entries[from..])
+    }
+
+    pub fn next(&self) -> Option<u64> {
+        (!self.end).then(|| self.entries.last().map_or(self.after, |e| e.cursor().hash))
+    }
+
+    pub fn is_last(&self) -> bool {
+        self.end
+    }
+}
+
+impl Meta {
+    /// Up to so many entries behind an offset.
+    pub async fn fetch_page(&self, dir: Ino, offset: u64, limit: u32, patience: &Patience) -> Result<Page, FsError> {
+        let reply = self.context.view(page_view(dir, offset, limit), patience).await?;
+        self.learn_page(offset, reply)
+    }
+
+    /// The current lease on a directory. It lasts through this mount's changes and ends with another mount's.
+    pub fn dir_lease(&self, dir: Ino) -> Option<Life> {
+        self.cache.dir_lease(self.context.promises(), dir)
+    }
+
+    /// Whether another mount may have changed the directory since the page was read.
+    pub fn is_outdated(&self, dir: Ino, page: &Page) -> bool {
+        page.lease.is_none() || page.lease != self.dir_lease(dir)
+    }
+
+    /// Makes a page of cached entries. Returns `None` if the attributes of one have been evicted.
+    pub fn page_of(&self, after: u64, entries: Vec<CachedEntry>, end: bool, lease: Option<Life>) -> Option<Page> {
+        let listed = |CachedEntry { name, ino, attr, .. }| {
+            Some(Listed { name, attr: attr.or_else(|| self.cache.attr_once(ino))?, target: None })
+        };
+        Some(Page { after, entries: entries.into_iter().map(listed).collect::<Option<_>>()?, end, lease })
+    }
+
+    /// Takes in what stands behind an offset.
+    pub fn learn_page(&self, offset: u64, reply: Reply) -> Result<Page, FsError> {
+        let after = cursor_behind(offset);
+        let Outcome::Listing(listing) = &reply.outcome else {
+            return Err(FsError::WrongAnswer { op: "readdir" });
+        };
+        let mut lease = None;
+        self.cache.learn(self.context.promises(), &reply, |l| {
+            l.page(after.as_ref(), listing);
+            lease = l.dir_lease(listing.dir.ino);
+        });
+        self.learn_targets(listing);
+        match reply.outcome {
+            // A page without entries that is not the end would be asked for for ever.
+            Outcome::Listing(Listing { entries, end, .. }) => {
+                Ok(Page { after: offset, end: end || entries.is_empty(), entries, lease })
+            }
+            _ => unreachable!("matched above"),
+        }
+    }
+
+    /// Takes many listings in. Says which, and which are missing because somebody has to be waited for.
+    pub fn learn_listings(&self, reply: &Reply) -> (Vec<Ino>, Vec<Ino>) {
+        let Outcome::Listings { listings, busy } = &reply.outcome else { return Default::default() };
+        self.cache.learn(self.context.promises(), reply, |l| listings.iter().for_each(|listing| l.page(None, listing)));
+        listings.iter().for_each(|listing| self.learn_targets(listing));
+        (listings.iter().map(|listing| listing.dir.ino).collect(), busy.clone())
+    }
+
+    pub fn learn_further(&self, dir: Ino, view: &View, reply: &Reply) {
+        self.cache.learn(self.context.promises(), reply, |l| match (view, &reply.outcome) {
+            (View::Lookups { names, .. }, Outcome::Listing(found)) => l.lookups(names, found),
+            (View::Readdir { after, .. }, Outcome::Listing(page)) => l.page(after.as_ref(), page),
+            (_, Outcome::Fingerprints { fingerprints, end }) => l.fingerprints(dir, fingerprints, *end),
+            // Whoever needs it asks, and is told what is wrong.
+            _ => {}
+        });
+        if let Outcome::Listing(listing) = &reply.outcome {
+            self.learn_targets(listing);
+        }
+    }
+
+    /// Remembers where the symlinks of a listing point to.
+    fn learn_targets(&self, listing: &Listing) {
+        for Listed { attr, target, .. } in &listing.entries {
+            if let Some(sealed) = target
+                && self.cache.target(attr.ino).is_none()
+                // Whoever asks for one that cannot be opened is told why.
+                && let Ok(target) = self.context.open_target(sealed)
+            {
+                self.cache.set_target(attr.ino, Bytes::from(target));
+            }
+        }
+    }
+}
+
+/// Asks for up to so many entries behind an offset.
+pub fn page_view(dir: Ino, offset: u64, limit: u32) -> View {
+    View::Readdir { dir, after: cursor_behind(offset), limit }
+}
+
+fn cursor_behind(offset: u64) -> Option<Cursor> {
+    (offset > 0).then(|| Cursor { hash: offset, name: last_name() })
+}
+
+/// The name that sorts behind all others: a cursor with it stands behind every
+/// entry of its hash.
+fn last_name() -> Name {
+    Name::new(&[0xff; Name::MAX_BYTES]).expect("it is as long as a name may be, and has no slash")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kfs_support::fixture;
+    use proto::Time;
+
+    fn listed(name: &str) -> Listed {
+        let name = Name::new(name.as_bytes()).expect("a name");
+        Listed { name, attr: fixture::file(Time::default()), target: None }
+    }
+
+    #[test]
+    fn a_page_knows_what_stands_behind_an_offset() {
+        let mut entries: Vec<Listed> = (0..10).map(|i| listed(&format!("n{i}"))).collect();
+        entries.sort_by_key(Listed::cursor);
+        let hashes: Vec<u64> = entries.iter().map(|e| e.cursor().hash).collect();
+        let mut page = Page { after: 0, entries, end: false, lease: None };
+        assert_eq!(page.behind(0).map(<[Listed]>::len), Some(10));
+        assert_eq!(page.behind(hashes[3]).map(<[Listed]>::len), Some(6));
+        // An offset between two entries, as after a removal, loses and repeats nothing.
+        assert_eq!(page.behind(hashes[3] + 1).map(<[Listed]>::len), Some(6));
+        assert!(page.behind(hashes[9]).is_none(), "that is the next page's");
+        assert_eq!(page.next(), Some(hashes[9]));
+        page.end = true;
+        assert_eq!(page.behind(hashes[9]).map(<[Listed]>::len), Some(0));
+        assert_eq!(page.next(), None);
+    }
+}

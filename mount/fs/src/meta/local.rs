@@ -1,0 +1,470 @@
+//! Changes that are answered here: all that they touch is delegated, and enough of it is known.
+//!
+//! * Looking, submitting and bringing the cache up to date are one step under the cache's lock, so that what one program
+//!   was told is what the next one finds.
+//! * What is answered takes effect before the word that gives the place back; where it might not, the server is asked. It stands in
+//!   the journal; where it does not fit, the server is asked too. Only the truncation of an open needs neither.
+//! * One task takes the server's answers, in the order of the requests, where they are read. One that is not a yes (the
+//!   delegation had ended, and others have changed something) costs what is known of the places concerned; what was
+//!   asked for is set aside in the journal's `conflicts/`.
+//! * At most [`UNDER_WAY`] are not answered for; further ones wait until one of them is (`one_more`).
+
+use super::Meta;
+use super::cache::Local;
+use super::pending::{Effect, Target, Touched};
+use crate::context::{ExtentMap, Failures, Told};
+use crate::error::FsError;
+use kfs_client::{CallError, Own, Patience, Reply, Room, Submitted, Terms};
+use proto::message::{Attr, AttrChange, Cursor, LockOp, Op, Outcome, Refusal, Upload};
+use proto::planted::{Bug, planted};
+use proto::{Ino, Name, Position, SessionId, Time, inline};
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::Poll;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+
+/// Changes that are answered here and not answered for by the server.
+const UNDER_WAY: usize = 2048;
+
+/// Directories of which it is remembered that changes were refused.
+const REFUSED_IN: usize = 1024;
+
+/// The changes that are under way.
+pub struct Locals {
+    slots: Arc<Semaphore>,
+    sent: Mutex<Unanswered>,
+    progress: watch::Sender<Progress>,
+    /// Those that the server has refused, by the directories that they were to change; at most [`REFUSED_IN`].
+    failures: Mutex<BTreeMap<Ino, Failures>>,
+}
+
+/// What the server has not been heard of, in its order; at most [`UNDER_WAY`].
+#[derive(Default)]
+struct Unanswered {
+    sent: VecDeque<Sent>,
+    /// A task takes the answers.
+    answering: bool,
+}
+
+#[derive(Default)]
+struct Progress {
+    /// The orders of the changes that are under way, rising.
+    orders: VecDeque<u64>,
+    /// The last of them that has copied into a file or cut it, by file: what is known of its content lacks that before it
+    /// is answered for.
+    reshaped: BTreeMap<Ino, u64>,
+}
+
+impl Progress {
+    /// Whether everything up to this order is answered for, and known to be.
+    fn is_settled(&self, upto: u64) -> bool {
+        self.orders.front().is_none_or(|first| *first > upto)
+    }
+
+    fn begin(&mut self, order: u64, reshaped: Option<&Reshaped>) {
+        self.orders.push_back(order);
+        self.reshaped.extend(reshaped.map(|reshaped| (reshaped.ino, order)));
+    }
+
+    fn end(&mut self, order: u64, reshaped: Option<&Reshaped>) {
+        self.orders.pop_front();
+        if let Some(reshaped) = reshaped
+            && self.reshaped.get(&reshaped.ino) == Some(&order)
+        {
+            self.reshaped.remove(&reshaped.ino);
+        }
+    }
+}
+
+/// A file whose content has changed otherwise than by a write.
+pub struct Reshaped {
+    pub(super) ino: Ino,
+    pub(super) how: How,
+}
+
+pub enum How {
+    /// Another file's content is in this range now.
+    Copied(Range<u64>),
+    /// It ends here.
+    Cut(u64),
+}
+
+impl Reshaped {
+    /// Brings what is known of the content up to the change.
+    fn apply(&self, map: &mut ExtentMap) {
+        match &self.how {
+            How::Copied(range) => map.forget(range.start, range.end),
+            How::Cut(size) => map.truncate(*size),
+        }
+    }
+}
+
+/// Runs when the server refuses a change, before any waiter wakes. It must hold only weak references.
+pub type OnRefused = Box<dyn FnOnce(&CallError) + Send>;
+
+struct Sent {
+    submitted: Submitted,
+    is_lock: bool,
+    on_refused: Option<OnRefused>,
+    touched: Touched,
+    reshaped: Option<Reshaped>,
+    slot: OwnedSemaphorePermit,
+}
+
+/// A change that may be answered here: what is sent, what it does to what is known, and what whoever asked is told.
+pub struct Plan<T> {
+    pub(super) op: Op,
+    /// Set for a lock request, which is valid in this session only.
+    pub(super) only_in: Option<SessionId>,
+    pub(super) on_refused: Option<OnRefused>,
+    pub(super) inodes: Vec<(Ino, Effect)>,
+    pub(super) names: Vec<(Ino, Name, Target)>,
+    pub(super) made: Option<Attr>,
+    pub(super) reshaped: Option<Reshaped>,
+    /// For what is made.
+    pub(super) room: Option<Room>,
+    pub(super) value: T,
+}
+
+impl<T> Plan<T> {
+    /// One that touches nothing that is shown.
+    pub fn new(op: Op, value: T) -> Plan<T> {
+        Plan {
+            op,
+            only_in: None,
+            on_refused: None,
+            inodes: Vec::new(),
+            names: Vec::new(),
+            made: None,
+            reshaped: None,
+            room: None,
+            value,
+        }
+    }
+
+    /// About a lock.
+    pub fn lock(
+        session: SessionId,
+        op: LockOp,
+        value: T,
+        on_refused: impl FnOnce(&CallError) + Send + 'static,
+    ) -> Plan<T> {
+        Plan { only_in: Some(session), on_refused: Some(Box::new(on_refused)), ..Plan::new(Op::Lock(op), value) }
+    }
+}
+
+impl Locals {
+    pub fn new() -> Locals {
+        Locals {
+            slots: Arc::new(Semaphore::new(UNDER_WAY)),
+            sent: Mutex::default(),
+            progress: watch::Sender::new(Progress::default()),
+            failures: Mutex::default(),
+        }
+    }
+
+    fn failures(&self) -> MutexGuard<'_, BTreeMap<Ino, Failures>> {
+        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Of these whoever opens a directory is to be told by its next fsync.
+    pub(super) fn told_of(&self, dir: Ino) -> Told {
+        Told::new(self.failures().get(&dir).unwrap_or(&Failures::default()))
+    }
+
+    /// Fails with what has been refused of the directory's changes since it was told.
+    pub(super) fn tell(&self, dir: Ino, told: &Told) -> Result<(), FsError> {
+        self.failures().get_mut(&dir).map_or(Ok(()), |failures| told.tell(failures))
+    }
+
+    fn refused(&self, touched: &Touched, error: &CallError) {
+        let mut failures = self.failures();
+        for (dir, _) in &touched.names {
+            let lost = FsError::Lost { ino: dir.0, reason: error.to_string(), errno: libc::EIO };
+            failures.entry(*dir).or_default().add(lost);
+        }
+        while failures.len() > REFUSED_IN {
+            failures.pop_first();
+        }
+    }
+
+    /// Call it under the cache's lock, so that the task has the changes in their order.
+    fn add(&self, sent: Sent) {
+        self.progress.send_modify(|progress| progress.begin(sent.submitted.order(), sent.reshaped.as_ref()));
+        self.sent().sent.push_back(sent);
+    }
+
+    /// Locked behind the cache.
+    fn sent(&self) -> MutexGuard<'_, Unanswered> {
+        // The queue is whole after each step.
+        self.sent.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Takes the server's answers as long as there is something to be answered. Ends with the filesystem, which it does not
+/// keep.
+async fn take_answers(meta: Weak<Meta>) {
+    // The first poll runs in the caller of `locally`, which may hold a mutex that an `OnRefused` takes.
+    let mut is_in_caller = true;
+    loop {
+        let Sent { submitted, is_lock, on_refused, touched, reshaped, slot } = {
+            let Some(meta) = meta.upgrade() else { return };
+            let mut unanswered = meta.locals.sent();
+            let Some(sent) = unanswered.sent.pop_front() else {
+                unanswered.answering = false;
+                return;
+            };
+            sent
+        };
+        let order = submitted.order();
+        let answer = if std::mem::take(&mut is_in_caller) { in_later_poll(submitted).await } else { submitted.await };
+        let Some(meta) = meta.upgrade() else { return };
+        let report = |error: &CallError| {
+            if let Some(on_refused) = on_refused {
+                on_refused(error);
+            }
+        };
+        match answer {
+            // It was applied in a session that has ended, and that is all there is to learn.
+            Ok(Reply { outcome: Outcome::Done, .. }) => meta.cache.unsettle(order, &touched),
+            Ok(reply) => meta.settle(order, &reply, &touched, reshaped.as_ref()),
+            Err(error) if is_lock => report(&error),
+            Err(error) => {
+                tracing::warn!("a change that completed locally failed on the server: {error}");
+                meta.locals.refused(&touched, &error);
+                meta.context.losses().record(error.clone().into());
+                report(&error);
+                meta.cache.unsettle(order, &touched);
+                meta.refetch_refused(&touched);
+            }
+        }
+        drop(slot);
+        meta.locals.progress.send_modify(|progress| progress.end(order, reshaped.as_ref()));
+    }
+}
+
+/// Awaits `future`, but never completes in the first poll. Only a future that is ready by then costs an extra wake.
+async fn in_later_poll<F: Future + Unpin>(mut future: F) -> F::Output {
+    let mut first = None;
+    std::future::poll_fn(|context| {
+        if first.is_some() {
+            return Poll::Ready(());
+        }
+        if first.insert(Pin::new(&mut future).poll(context)).is_ready() {
+            context.waker().wake_by_ref();
+        }
+        Poll::Pending
+    })
+    .await;
+    match first {
+        Some(Poll::Ready(output)) => output,
+        _ => future.await,
+    }
+}
+
+impl Meta {
+    /// Everything that was answered here is answered for.
+    pub async fn all_settled(&self, patience: &Patience) -> Result<(), FsError> {
+        let last = self.locals.progress.borrow().orders.back().copied();
+        let Some(last) = last else { return Ok(()) };
+        self.context.client().somebody_waits();
+        self.settled(last, patience).await
+    }
+
+    /// Waits until one more change may be answered here, where too many are under way: it would have to wait for all of them.
+    pub async fn one_more(&self, patience: &Patience) -> Result<(), FsError> {
+        let slots = &self.locals.slots;
+        if slots.available_permits() == 0 {
+            self.context.client().somebody_waits();
+            // Whoever takes it before this one does will be waited for.
+            drop(self.context.client().wait(slots.acquire(), patience).await?);
+        }
+        Ok(())
+    }
+
+    /// Everything up to this order that was answered here is answered for.
+    pub(super) async fn settled(&self, upto: u64, patience: &Patience) -> Result<(), FsError> {
+        // Written content stands in the requests before.
+        let moved = || self.locals.progress.borrow().orders.front().copied().unwrap_or(u64::MAX);
+        Ok(patience.wait_for_content(self.when_settled(upto), moved).await?)
+    }
+
+    /// The same for whoever does not keep the filesystem.
+    pub fn when_settled(&self, upto: u64) -> impl Future<Output = ()> + use<> {
+        let mut progress = self.locals.progress.subscribe();
+        async move {
+            // Or there is no filesystem any more.
+            let _ = progress.wait_for(|progress| progress.is_settled(upto)).await;
+        }
+    }
+
+    /// What was copied into a file here, or cut off, is answered for, so that its content can be known. Whether that had to
+    /// be waited for.
+    pub async fn reshaped(&self, ino: Ino, patience: &Patience) -> Result<bool, FsError> {
+        let last = self.last_reshaped(ino).filter(|_| !planted(Bug::ReadMissesCut));
+        let Some(order) = last else { return Ok(false) };
+        self.context.client().somebody_waits();
+        self.settled(order, patience).await?;
+        Ok(true)
+    }
+
+    /// The order of the last change that has copied into a file or cut it, and is not answered for.
+    pub fn last_reshaped(&self, ino: Ino) -> Option<u64> {
+        self.locals.progress.borrow().reshaped.get(&ino).copied()
+    }
+
+    /// By what it may be answered for before the server has it what is written to a file, if it may.
+    pub fn writes_locally(&self, ino: Ino) -> Option<Own> {
+        let as_of = self.context.promises().as_of();
+        let look = |local: &mut Local<'_>| local.file(ino).map(|_| std::mem::take(&mut local.under));
+        let under = self.context.client().may_answer().then(|| self.cache.locally(self.context.promises(), look))??;
+        Some(Own { as_of, under })
+    }
+
+    /// Answers a change here, if `plan` finds that it may be. `None` says that the server is to be asked.
+    pub(super) fn locally<T>(
+        self: &Arc<Self>,
+        plan: impl FnOnce(&mut Local<'_>, Time) -> Option<Result<Plan<T>, Refusal>>,
+    ) -> Option<Result<T, FsError>> {
+        if !self.context.client().may_answer() {
+            return None;
+        }
+        let slot = self.locals.slots.clone().try_acquire_owned().ok()?;
+        let as_of = self.context.promises().as_of();
+        let done = self.cache.locally(self.context.promises(), |local| {
+            let time = self.context.client().now();
+            let Plan { op, only_in, on_refused, inodes, names, made, reshaped, room, value } = match plan(local, time)?
+            {
+                Ok(plan) => plan,
+                Err(refusal) => return Some(Err(FsError::refused(refusal))),
+            };
+            let own = Own { as_of, under: std::mem::take(&mut local.under) };
+            let terms = Terms { time, only_in, local: Some(own), known: None };
+            let submitted = self.context.client().submit_answered(terms, op, room)?;
+            let order = submitted.order();
+            let mut touched = Touched {
+                inodes: inodes.iter().map(|(ino, _)| *ino).collect(),
+                names: names.iter().map(|(dir, name, _)| (*dir, Cursor::of(name))).collect(),
+            };
+            if let Some(attr) = made {
+                touched.inodes.push(attr.ino);
+                local.made(order, &attr);
+            }
+            for (dir, name, target) in names {
+                local.named(order, dir, &name, target);
+            }
+            for (ino, effect) in inodes {
+                local.changed(order, ino, effect);
+            }
+            self.locals.add(Sent { submitted, is_lock: only_in.is_some(), on_refused, touched, reshaped, slot });
+            Some(Ok(value))
+        });
+        self.start_taking_answers();
+        done
+    }
+
+    /// Empties a file without a delegation and without waiting for the reply, as a write does. `change` has size 0.
+    /// Returns the new attributes and the request's order.
+    pub async fn empty_undelegated(
+        self: &Arc<Self>,
+        ino: Ino,
+        change: AttrChange,
+        locked_in: Option<SessionId>,
+        on_refused: OnRefused,
+        patience: &Patience,
+    ) -> Result<(Attr, u64), FsError> {
+        let client = self.context.client();
+        let mut attr = self.attr_once(ino, patience).await?;
+        let slot = client.wait(self.locals.slots.clone().acquire_owned(), patience).await?;
+        let slot = slot.map_err(|_| CallError::Closed)?;
+        let order = self.cache.locally(self.context.promises(), |local| {
+            let time = client.now();
+            let terms = Terms { time, only_in: locked_in, local: None, known: None };
+            let submitted = client.submit_accepted(terms, Op::Upload(Upload::Setattr { ino, change: change.clone() }));
+            let order = submitted.order();
+            for effect in [Effect::Resized { size: 0, allocated: 0, time }, Effect::Set { change, time }] {
+                effect.apply(&mut attr);
+                local.changed_undelegated(order, ino, effect);
+            }
+            let touched = Touched { inodes: vec![ino], names: Vec::new() };
+            let reshaped = Some(Reshaped { ino, how: How::Cut(0) });
+            self.locals.add(Sent { submitted, is_lock: false, on_refused: Some(on_refused), touched, reshaped, slot });
+            order
+        });
+        self.start_taking_answers();
+        Ok((attr, order))
+    }
+
+    fn start_taking_answers(self: &Arc<Self>) {
+        let begins = {
+            let mut unanswered = self.locals.sent();
+            !unanswered.sent.is_empty() && !std::mem::replace(&mut unanswered.answering, true)
+        };
+        if begins {
+            inline::start(self.context.runtime(), take_answers(Arc::downgrade(self)));
+        }
+    }
+
+    /// A change that was answered here has taken effect.
+    fn settle(&self, order: u64, reply: &Reply, touched: &Touched, reshaped: Option<&Reshaped>) {
+        let mut before = None;
+        self.cache.settle(self.context.promises(), order, reply, touched, |l| match &reply.outcome {
+            Outcome::Entry(attr) | Outcome::Cloned { to: attr, .. } if let Some(reshaped) = reshaped => {
+                before = l.content_changed(attr, |map| reshaped.apply(map));
+            }
+            Outcome::Entry(attr) => {
+                l.attr(attr);
+                before = l.is_of(attr);
+            }
+            Outcome::Removed(attr) => l.attr(attr),
+            Outcome::Renamed { moved, other } => {
+                l.attr(moved);
+                other.iter().for_each(|other| l.attr(other));
+            }
+            _ => {}
+        });
+        if let Outcome::Entry(attr) | Outcome::Cloned { to: attr, .. } = &reply.outcome
+            && (before.is_some() || reshaped.is_some())
+        {
+            // The kernel has dropped its pages of what changed itself.
+            self.kernel.pages_follow(attr.ino, before, attr.version);
+        }
+    }
+
+    /// Completes a lock request locally if the file's content is delegated. `decide` gets the content's version, and
+    /// returns the session to send the request in, with the caller's result. `None` means that the server must decide.
+    pub fn lock_locally<T>(
+        self: &Arc<Self>,
+        ino: Ino,
+        op: LockOp,
+        on_refused: impl FnOnce(&CallError) + Send + 'static,
+        decide: impl FnOnce(Position) -> Option<Result<(SessionId, T), Refusal>>,
+    ) -> Option<Result<T, FsError>> {
+        self.locally(|local, _| {
+            let decided = decide(local.version(ino)?)?;
+            Some(decided.map(|(session, value)| Plan::lock(session, op, value, on_refused)))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::sync::oneshot;
+
+    #[tokio::test]
+    async fn an_immediate_refusal_is_handled_after_the_caller_unlocks() {
+        let file = Arc::new(Mutex::new(()));
+        let (shared, (report, reported)) = (file.clone(), oneshot::channel());
+        {
+            let _caller = file.lock().unwrap();
+            inline::start(&tokio::runtime::Handle::current(), async move {
+                let refusal = in_later_poll(std::future::ready(Refusal::Stale)).await;
+                report.send((refusal, shared.try_lock().is_ok())).unwrap();
+            });
+        }
+        assert_eq!(reported.await, Ok((Refusal::Stale, true)));
+    }
+}

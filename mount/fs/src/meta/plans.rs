@@ -1,0 +1,389 @@
+//! Validates each kind of change against the cache and predicts its effect, as the server would.
+//!
+//! A method returns `None` if a delegation or a cached fact is missing; the caller then asks the server.
+//! `written` is the time of the last unacknowledged write to the affected file.
+
+use super::Meta;
+use super::cache::{Found, Local};
+use super::local::{How, OnRefused, Plan, Reshaped};
+use super::pending::Effect;
+use crate::context::Part;
+use crate::error::FsError;
+use bytes::Bytes;
+use kfs_client::{CallError, Client, Room};
+use proto::chunk::SealedValue;
+use proto::message::{
+    Acl, AclKind, Attr, AttrChange, Delete, FileKind, NewInode, Op, Refusal, RenameHow, Resource, Rights, Upload,
+    XattrHow,
+};
+use proto::planted::{Bug, planted};
+use proto::{Ino, Name, Position, Time};
+use std::sync::Arc;
+
+/// Room for an inode that is about to be made.
+pub enum RoomToMake {
+    NotLookedFor,
+    Found(Room),
+    Missing,
+}
+
+impl RoomToMake {
+    /// Takes room if there was none yet; whether there is.
+    pub fn find(&mut self, client: &Client) -> bool {
+        if !matches!(self, RoomToMake::Found(_)) {
+            *self = client.take_room(Resource::Inodes, 1).map_or(RoomToMake::Missing, RoomToMake::Found);
+        }
+        matches!(self, RoomToMake::Found(_))
+    }
+
+    /// What was found.
+    pub fn take(&mut self) -> Option<Room> {
+        match std::mem::replace(self, RoomToMake::NotLookedFor) {
+            RoomToMake::Found(room) => Some(room),
+            RoomToMake::NotLookedFor | RoomToMake::Missing => None,
+        }
+    }
+}
+
+/// When an inode was written last, if it is being written.
+pub struct Written(Option<(Ino, Time)>);
+
+impl Written {
+    fn of(&self, ino: Ino) -> Option<Time> {
+        self.0.filter(|(written, _)| *written == ino).map(|(_, time)| time)
+    }
+
+    pub fn new(last: Option<(Ino, Time)>) -> Written {
+        Written(last)
+    }
+}
+
+impl Meta {
+    /// Room for the inode is taken from `room`, or looked for.
+    pub fn make_locally(
+        self: &Arc<Self>,
+        dir: Ino,
+        name: &Name,
+        new: &NewInode,
+        room: &mut RoomToMake,
+    ) -> Option<Result<Attr, FsError>> {
+        self.locally(|local, time| {
+            let parent = local.dir(dir)?;
+            match local.lookup(dir, name)? {
+                Found::Absent => {}
+                Found::Entry(_) | Found::Inode(_) => return Some(Err(Refusal::Exists)),
+            }
+            if !room.find(self.context.client()) {
+                return None;
+            }
+            let ino = self.context.client().take_ino()?;
+            let new = NewInode { ino: Some(ino), reserved: true, ..new.clone() };
+            let attr = Attr::made(ino, &parent, &new, time, Position::default());
+            let is_dir = attr.kind == FileKind::Dir;
+            Some(Ok(Plan {
+                inodes: vec![(dir, Effect::Entry { time, links: i32::from(is_dir) })],
+                names: vec![(dir, name.clone(), Some((ino, attr.kind)))],
+                made: Some(attr.clone()),
+                room: room.take(),
+                ..Plan::new(Op::Upload(Upload::Create { dir, name: name.clone(), new }), attr)
+            }))
+        })
+    }
+
+    /// What was written before is in the stream.
+    pub fn link_locally(
+        self: &Arc<Self>,
+        ino: Ino,
+        dir: Ino,
+        name: &Name,
+        written: Option<Time>,
+    ) -> Option<Result<Attr, FsError>> {
+        self.locally(|local, time| {
+            local.dir(dir)?;
+            let (mut attr, mut inodes) = with_written(local, ino, written)?;
+            match local.lookup(dir, name)? {
+                Found::Absent => {}
+                Found::Entry(_) | Found::Inode(_) => return Some(Err(Refusal::Exists)),
+            }
+            if attr.kind == FileKind::Dir {
+                return Some(Err(Refusal::NotPermitted));
+            }
+            if attr.nlink >= Upload::MAX_LINKS {
+                return Some(Err(Refusal::TooManyLinks));
+            }
+            let effect = Effect::Linked { dir, time };
+            effect.apply(&mut attr);
+            inodes.extend([(dir, Effect::Entry { time, links: 0 }), (ino, effect)]);
+            Some(Ok(Plan {
+                inodes,
+                names: vec![(dir, name.clone(), Some((ino, attr.kind)))],
+                ..Plan::new(Op::Upload(Upload::Link { ino, dir, name: name.clone() }), attr)
+            }))
+        })
+    }
+
+    pub fn remove_locally(self: &Arc<Self>, delete: &Delete, written: Written) -> Option<Result<(), FsError>> {
+        let (Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }) = delete;
+        let (dir, is_rmdir) = (*dir, matches!(delete, Delete::Rmdir { .. }));
+        self.locally(|local, time| {
+            local.dir(dir)?;
+            let attr = match local.lookup(dir, name)? {
+                Found::Absent => return Some(Err(Refusal::NotFound)),
+                Found::Entry(attr) => attr,
+                Found::Inode(_) => return planted(Bug::RemovedNotFound).then_some(Err(Refusal::NotFound)),
+            };
+            let is_dir = attr.kind == FileKind::Dir;
+            let mut inodes = Vec::new();
+            match (is_rmdir, is_dir) {
+                (true, false) => return Some(Err(Refusal::NotDirectory)),
+                (false, true) => return Some(Err(Refusal::IsDirectory)),
+                (true, true) => {
+                    local.dir(attr.ino)?;
+                    if !local.is_empty(attr.ino)? {
+                        return Some(Err(Refusal::NotEmpty));
+                    }
+                }
+                (false, false) => inodes = with_written(local, attr.ino, written.of(attr.ino))?.1,
+            }
+            inodes.extend([
+                (dir, Effect::Entry { time, links: -i32::from(is_dir) }),
+                (attr.ino, Effect::Unlinked { time }),
+            ]);
+            Some(Ok(Plan {
+                inodes,
+                names: vec![(dir, name.clone(), None)],
+                ..Plan::new(Op::Delete(delete.clone()), ())
+            }))
+        })
+    }
+
+    pub fn rename_locally(
+        self: &Arc<Self>,
+        (from_dir, from): (Ino, &Name),
+        (to_dir, to): (Ino, &Name),
+        how: RenameHow,
+        written: [Written; 2],
+    ) -> Option<Result<(), FsError>> {
+        self.locally(|local, time| {
+            local.dir(from_dir)?;
+            local.dir(to_dir)?;
+            let moved = match local.lookup(from_dir, from)? {
+                Found::Absent => return Some(Err(Refusal::NotFound)),
+                Found::Entry(attr) => attr,
+                Found::Inode(_) => return None,
+            };
+            // Whether a directory would come to stand below itself only the server knows.
+            let stays = |attr: &Attr| attr.kind != FileKind::Dir || from_dir == to_dir;
+            let (_, mut inodes) =
+                with_written(local, moved.ino, written[0].of(moved.ino)).filter(|(attr, _)| stays(attr))?;
+            let mut find_other = |local: &mut Local<'_>, ino| {
+                let (attr, effects) = with_written(local, ino, written[1].of(ino))?;
+                inodes.extend(effects);
+                Some(attr)
+            };
+            let other = match (local.lookup(to_dir, to)?, how) {
+                (Found::Absent, RenameHow::Exchange) => return Some(Err(Refusal::NotFound)),
+                (Found::Absent, _) => None,
+                (_, RenameHow::NoReplace) => return Some(Err(Refusal::Exists)),
+                (Found::Entry(other), RenameHow::Exchange) => Some(find_other(local, other.ino).filter(stays)?),
+                (Found::Entry(other), RenameHow::Replace)
+                    if moved.kind != FileKind::Dir && other.kind != FileKind::Dir =>
+                {
+                    Some(find_other(local, other.ino)?)
+                }
+                (Found::Entry(_) | Found::Inode(_), _) => return None,
+            };
+            if other.as_ref().is_some_and(|other| other.ino == moved.ino) {
+                return None;
+            }
+            inodes.push((from_dir, Effect::Entry { time, links: 0 }));
+            if to_dir != from_dir {
+                inodes.push((to_dir, Effect::Entry { time, links: 0 }));
+            }
+            inodes.push((moved.ino, Effect::Moved { dir: to_dir, time }));
+            let left = other.as_ref().filter(|_| how == RenameHow::Exchange).map(|other| (other.ino, other.kind));
+            inodes.extend(other.map(|other| match left {
+                Some(_) => (other.ino, Effect::Moved { dir: from_dir, time }),
+                None => (other.ino, Effect::Unlinked { time }),
+            }));
+            let (source, target) = (from.clone(), to.clone());
+            Some(Ok(Plan {
+                inodes,
+                names: vec![(from_dir, source, left), (to_dir, target, Some((moved.ino, moved.kind)))],
+                ..Plan::new(
+                    Op::Upload(Upload::Rename { from_dir, from: from.clone(), to_dir, to: to.clone(), how }),
+                    (),
+                )
+            }))
+        })
+    }
+
+    /// A copy to the end of another file, whole. What was written to either is answered for.
+    pub fn copy_locally(
+        self: &Arc<Self>,
+        (from, offset): (Ino, u64),
+        (to, to_offset): (Ino, u64),
+        len: u64,
+        on_refused: impl FnOnce(&CallError) + Send + 'static,
+    ) -> Option<Result<u64, FsError>> {
+        // Under a quota room would have to be reserved for it.
+        if from == to || self.context.client().is_limited(Resource::Bytes) {
+            return None;
+        }
+        self.locally(|local, time| {
+            local.file(from).filter(|_| self.last_reshaped(from).is_none())?;
+            let target = local.file(to)?;
+            let content = local.content(from, offset, offset.saturating_add(len))?;
+            let len = content.size.saturating_sub(offset).min(len);
+            let end = to_offset.checked_add(len).filter(|end| *end <= Upload::MAX_FILE_BYTES)?;
+            let extents = content.parts.ok()?;
+            if len == 0 || to_offset < target.size || extents.len() >= Upload::MAX_CLONED {
+                return None;
+            }
+            let range = proto::message::Range { ino: from, offset, len };
+            Some(Ok(Plan {
+                inodes: vec![(to, Effect::Copied { end, bytes: data_bytes(&extents), time })],
+                reshaped: Some(Reshaped { ino: to, how: How::Copied(to_offset..end) }),
+                on_refused: Some(Box::new(on_refused)),
+                ..Plan::new(Op::Upload(Upload::Clone { from: range, to, to_offset }), len)
+            }))
+        })
+    }
+
+    /// What was written before is in the stream; where the size changes it is answered for, or this is not answered here.
+    pub fn set_locally(
+        self: &Arc<Self>,
+        ino: Ino,
+        change: &AttrChange,
+        written: Option<Time>,
+        on_refused: impl FnOnce(&CallError) + Send + 'static,
+    ) -> Option<Result<Attr, FsError>> {
+        self.locally(|local, time| {
+            let (mut attr, mut inodes) = with_written(local, ino, written)?;
+            let mut effects = Vec::new();
+            if let Some(size) = change.size {
+                local.file(ino).filter(|_| written.is_none())?;
+                let allocated = match size {
+                    0 => 0,
+                    size if size >= attr.size => attr.allocated,
+                    // What is known of the content tells what stays of it.
+                    _ if self.last_reshaped(ino).is_some() => return None,
+                    size => data_bytes(&local.content(ino, 0, size)?.parts.ok()?),
+                };
+                effects.push(Effect::Resized { size, allocated, time });
+            }
+            effects.push(Effect::Set { change: change.clone(), time });
+            effects.iter().for_each(|effect| effect.apply(&mut attr));
+            inodes.extend(effects.into_iter().map(|effect| (ino, effect)));
+            Some(Ok(Plan {
+                inodes,
+                reshaped: change.size.map(|size| Reshaped { ino, how: How::Cut(size) }),
+                on_refused: change.size.map(|_| Box::new(on_refused) as OnRefused),
+                ..Plan::new(Op::Upload(Upload::Setattr { ino, change: change.clone() }), attr)
+            }))
+        })
+    }
+
+    /// Answered here, if it may be: all that the inode has is known.
+    pub fn set_xattr_locally(
+        self: &Arc<Self>,
+        ino: Ino,
+        name: &[u8],
+        value: Option<(&[u8], XattrHow)>,
+        upload: &Upload,
+        written: Option<Time>,
+    ) -> Option<Result<(), FsError>> {
+        self.change_locally(ino, written, |local, attr, time| {
+            let mut xattrs = local.xattrs(&attr)?.to_vec();
+            let old_bytes = stored_bytes(&xattrs);
+            // Sorted, as the server gives them.
+            match (value, xattrs.binary_search_by(|(known, _)| known[..].cmp(name))) {
+                (None | Some((_, XattrHow::Replace)), Err(_)) => return Some(Err(Refusal::NoAttribute)),
+                (Some((_, XattrHow::Create)), Ok(_)) => return Some(Err(Refusal::Exists)),
+                (Some((value, _)), Ok(known)) => xattrs[known].1 = Bytes::copy_from_slice(value),
+                (Some((value, _)), Err(place)) => xattrs.insert(place, (name.to_vec(), Bytes::copy_from_slice(value))),
+                (None, Ok(known)) => drop(xattrs.remove(known)),
+            }
+            let bytes = stored_bytes(&xattrs);
+            if bytes > Upload::MAX_XATTRS_BYTES {
+                return Some(Err(Refusal::NoSpace));
+            }
+            // The server releases this part of the reservation with the session's next `Reserve`.
+            let room = self.context.client().take_room(Resource::Bytes, bytes.saturating_sub(old_bytes))?;
+            let capability = (name == Rights::CAPABILITY).then_some(value.is_some());
+            let effect = Effect::Xattrs { has_xattrs: !xattrs.is_empty(), capability, time };
+            local.put_xattrs(&attr, Arc::new(xattrs));
+            Some(Ok((upload.clone(), effect, Some(room))))
+        })
+    }
+
+    /// Answered here, if it may be.
+    pub fn set_acl_locally(
+        self: &Arc<Self>,
+        ino: Ino,
+        which: AclKind,
+        acl: Option<&Acl>,
+        clear_setgid: bool,
+        written: Option<Time>,
+    ) -> Option<Result<(), FsError>> {
+        self.change_locally(ino, written, |_, attr, time| {
+            match (attr.kind, which) {
+                (FileKind::Symlink, _) => return Some(Err(Refusal::Invalid)),
+                (FileKind::Dir, _) | (_, AclKind::Access) => {}
+                (_, AclKind::Default) if acl.is_some() => return Some(Err(Refusal::NotDirectory)),
+                (_, AclKind::Default) => {}
+            }
+            let acl = acl.cloned();
+            let upload = Upload::SetAcl { ino, which, acl: acl.clone(), clear_setgid };
+            Some(Ok((upload, Effect::Acl { which, acl, clear_setgid, time }, None)))
+        })
+    }
+
+    /// A change of one inode that no content goes with, as for `locally`; `plan` gets its attributes. What was
+    /// written before is in the stream.
+    fn change_locally(
+        self: &Arc<Self>,
+        ino: Ino,
+        written: Option<Time>,
+        plan: impl FnOnce(&mut Local<'_>, Attr, Time) -> Option<Result<(Upload, Effect, Option<Room>), Refusal>>,
+    ) -> Option<Result<(), FsError>> {
+        self.locally(|local, time| {
+            let (attr, mut inodes) = with_written(local, ino, written)?;
+            let (upload, effect, room) = match plan(local, attr, time)? {
+                Ok(planned) => planned,
+                Err(refusal) => return Some(Err(refusal)),
+            };
+            inodes.push((ino, effect));
+            Some(Ok(Plan { inodes, room, ..Plan::new(Op::Upload(upload), ()) }))
+        })
+    }
+}
+
+/// What extended attributes take on the server.
+fn stored_bytes(xattrs: &[(Vec<u8>, Bytes)]) -> usize {
+    xattrs.iter().map(|(name, value)| name.len() + value.len() + SealedValue::OVERHEAD_BYTES).sum()
+}
+
+/// How much of a file's parts is no hole.
+fn data_bytes(parts: &[Part]) -> u64 {
+    let data = parts.iter().filter_map(|part| match part {
+        Part::Data(extent) => Some(u64::from(extent.len)),
+        Part::Hole { .. } => None,
+    });
+    data.sum()
+}
+
+/// The attributes of an inode that may be answered for here. What is being written has moved the times, and stands in the
+/// log before what is done to it now, whose answer tells them: until then they go with that.
+fn with_written(local: &mut Local<'_>, ino: Ino, written: Option<Time>) -> Option<(Attr, Vec<(Ino, Effect)>)> {
+    let mut attr = local.inode(ino)?;
+    let mut effects = Vec::new();
+    if let Some(time) = written.filter(|time| *time >= attr.ctime)
+        && !planted(Bug::WrittenLosesTime)
+    {
+        let effect = Effect::Written { time };
+        effect.apply(&mut attr);
+        effects.push((ino, effect));
+    }
+    Some((attr, effects))
+}

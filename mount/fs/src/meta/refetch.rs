@@ -1,0 +1,63 @@
+//! With `offline_reads`, fetches in the background the metadata that this mount's own changes have made unknown.
+//!
+//! Other mounts fetch it on its next use, but during an outage that is too late.
+
+use super::Meta;
+use super::cache::covering;
+use super::content::extents_view;
+use super::pending::Touched;
+use bytes::Bytes;
+use kfs_client::Reply;
+use proto::Ino;
+use proto::message::{Op, Outcome, View};
+use std::sync::Arc;
+
+impl Meta {
+    pub fn refetch_xattrs(self: &Arc<Self>, ino: Ino) {
+        self.refetch(View::Xattrs { ino }, move |meta, reply| {
+            if let Some(attr) = meta.last_attr(ino) {
+                // The next getxattr reports a value that cannot be decrypted.
+                let _ = meta.learn_xattrs(ino, covering(&attr), &reply);
+            }
+        });
+    }
+
+    /// Fetches an extent map page by page, until it is complete or the cache has dropped an earlier page.
+    pub(super) fn refetch_extents(self: &Arc<Self>, ino: Ino, from: u64) {
+        self.refetch(extents_view(ino, from), move |meta, reply| {
+            meta.learn_extents(from, reply);
+            if let Some(gap) = meta.unmapped(ino).filter(|gap| !gap.is_empty() && gap.start > from) {
+                meta.refetch_extents(ino, gap.start);
+            }
+        });
+    }
+
+    /// Corrects the last known names and attributes, which show a change that the server has refused.
+    pub(super) fn refetch_refused(self: &Arc<Self>, touched: &Touched) {
+        for &(dir, ref name) in &touched.names {
+            let view = View::Lookups { dir, names: vec![name.name.clone()] };
+            self.refetch(view.clone(), move |meta, reply| meta.learn_further(dir, &view, &reply));
+        }
+        for &ino in &touched.inodes {
+            self.refetch(View::Getattr { ino }, move |meta, reply| {
+                let Outcome::Entry(attr) = &reply.outcome else { return };
+                meta.cache.learn(meta.context.promises(), &reply, |l| l.attr(attr));
+                if attr.has_xattrs {
+                    meta.refetch_xattrs(ino);
+                }
+            });
+        }
+    }
+
+    fn refetch(self: &Arc<Self>, view: View, learn: impl FnOnce(Arc<Meta>, Reply) + Send + 'static) {
+        if !self.context.has_offline_reads() {
+            return;
+        }
+        let submitted = self.context.client().submit(Op::View(view), Bytes::new());
+        self.context.take_ahead(self, submitted, |meta, reply| {
+            if let Some(reply) = reply {
+                learn(meta, reply);
+            }
+        });
+    }
+}

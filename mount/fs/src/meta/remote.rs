@@ -1,0 +1,316 @@
+//! Changes that wait for the server, and the cache update for each reply.
+//!
+//! Some methods return their [`Changing`] guard, which the caller holds until it has built its own reply.
+//! `locked_in` is the session that holds a lock on the file: the change is valid in that session only.
+
+use super::Meta;
+use super::cache::Lesson;
+use super::changing::Changing;
+use crate::error::FsError;
+use kfs_client::{Patience, Reply, Room, Submitted, Terms};
+use proto::message::{
+    Acl, AclKind, Attr, AttrChange, Delete, Extension, FallocateHow, FileKind, NewInode, Op, Outcome, Owner, RenameHow,
+    Upload,
+};
+use proto::planted::{Bug, planted};
+use proto::{Ino, Name, Position, SessionId};
+use std::ops::Range;
+use std::sync::Arc;
+
+impl Meta {
+    pub async fn make_remotely(
+        self: &Arc<Self>,
+        dir: Ino,
+        name: &Name,
+        new: NewInode,
+        room: Option<Room>,
+        patience: &Patience,
+    ) -> Result<Attr, FsError> {
+        let create = Op::Upload(Upload::Create { dir, name: name.clone(), new });
+        let (reply, _changing) = self.change_with(create, room, None, patience).await?;
+        let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "create" }) };
+        self.cache.learn(self.context.promises(), &reply, |l| {
+            l.created(attr);
+            l.name(dir, name, Some((attr.ino, attr.kind)));
+            l.dir_changed(dir, attr.ctime, i32::from(attr.kind == FileKind::Dir));
+        });
+        Ok(attr.clone())
+    }
+
+    /// Creates a file without a name. The caller must open it, because only a close releases it.
+    pub async fn make_tmpfile(self: &Arc<Self>, dir: Ino, new: NewInode, patience: &Patience) -> Result<Attr, FsError> {
+        let create = Upload::Create { dir, name: Name::new(b"O_TMPFILE")?, new };
+        let (reply, _changing) = self.change_modified(create, Extension::Tmpfile, patience).await?;
+        let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "tmpfile" }) };
+        self.cache.learn(self.context.promises(), &reply, |l| l.created(attr));
+        Ok(attr.clone())
+    }
+
+    pub async fn remove_remotely(
+        self: &Arc<Self>,
+        dir: Ino,
+        name: &Name,
+        delete: Delete,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        let (reply, _changing) = self.change(Op::Delete(delete), patience).await?;
+        let Outcome::Removed(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "remove" }) };
+        self.cache.learn(self.context.promises(), &reply, |l| {
+            l.name(dir, name, None);
+            l.attr(attr);
+            l.dir_changed(dir, attr.ctime, -i32::from(attr.kind == FileKind::Dir));
+        });
+        Ok(())
+    }
+
+    pub async fn link_remotely(
+        self: &Arc<Self>,
+        ino: Ino,
+        dir: Ino,
+        name: &Name,
+        is_tmpfile: bool,
+        patience: &Patience,
+    ) -> Result<(Attr, Changing), FsError> {
+        let link = Upload::Link { ino, dir, name: name.clone() };
+        let (reply, changing) = match is_tmpfile {
+            true => self.change_modified(link, Extension::Tmpfile, patience).await?,
+            false => self.change(Op::Upload(link), patience).await?,
+        };
+        let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "link" }) };
+        self.cache.learn(self.context.promises(), &reply, |l| {
+            l.attr(attr);
+            l.name(dir, name, Some((attr.ino, attr.kind)));
+            l.dir_changed(dir, attr.ctime, 0);
+        });
+        Ok((attr.clone(), changing))
+    }
+
+    pub async fn rename_remotely(
+        self: &Arc<Self>,
+        (from_dir, from): (Ino, &Name),
+        (to_dir, to): (Ino, &Name),
+        how: RenameHow,
+        patience: &Patience,
+    ) -> Result<Changing, FsError> {
+        let op = Upload::Rename { from_dir, from: from.clone(), to_dir, to: to.clone(), how };
+        let (reply, changing) = self.change(Op::Upload(op), patience).await?;
+        let Outcome::Renamed { moved, other } = &reply.outcome else {
+            return Err(FsError::WrongAnswer { op: "rename" });
+        };
+        self.cache.learn(self.context.promises(), &reply, |l| {
+            renamed(l, (from_dir, from), (to_dir, to), how, moved, other.as_deref());
+        });
+        Ok(changing)
+    }
+
+    pub async fn rename_with_whiteout(
+        self: &Arc<Self>,
+        rename: Upload,
+        (uid, gid): (Owner, Owner),
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        let (reply, changing) = self.change_modified(rename, Extension::Whiteout { uid, gid }, patience).await?;
+        let Outcome::Renamed { moved, other } = &reply.outcome else {
+            return Err(FsError::WrongAnswer { op: "rename" });
+        };
+        // The reply lacks the whiteout, so the cache takes no leases from it and reads both directories again.
+        self.cache.learn_from(self.context.promises(), reply.at, reply.order, &[], &[], |l| {
+            l.attr(moved);
+            other.iter().for_each(|other| l.attr(other));
+        });
+        changing.given_up();
+        Ok(())
+    }
+
+    pub async fn set_remotely(
+        self: &Arc<Self>,
+        ino: Ino,
+        change: AttrChange,
+        locked_in: Option<SessionId>,
+        patience: &Patience,
+    ) -> Result<(Attr, Changing), FsError> {
+        let size = change.size;
+        let op = Op::Upload(Upload::Setattr { ino, change });
+        let (reply, changing) = self.change_with(op, None, locked_in, patience).await?;
+        let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "setattr" }) };
+        match size {
+            Some(size) => self.content_changed(&reply, attr, |map| map.truncate(size)),
+            None => self.cache.learn(self.context.promises(), &reply, |l| l.attr(attr)),
+        }
+        Ok((attr.clone(), changing))
+    }
+
+    pub async fn set_xattr_remotely(
+        self: &Arc<Self>,
+        ino: Ino,
+        upload: Upload,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        let result = self.change(Op::Upload(upload), patience).await;
+        if result.is_err() {
+            // An attempt to complete the change locally may have cached the new value.
+            self.cache.learn_from(self.context.promises(), Position::default(), 0, &[], &[], |l| l.xattrs_changed(ino));
+        }
+        let (reply, _changing) = result?;
+        let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "setxattr" }) };
+        self.cache.learn(self.context.promises(), &reply, |l| {
+            l.attr(attr);
+            l.xattrs_changed(ino);
+        });
+        Ok(())
+    }
+
+    pub async fn set_acl_remotely(
+        self: &Arc<Self>,
+        ino: Ino,
+        which: AclKind,
+        acl: Option<Acl>,
+        clear_setgid: bool,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        let op = Op::Upload(Upload::SetAcl { ino, which, acl, clear_setgid });
+        let (reply, _changing) = self.change(op, patience).await?;
+        let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "setxattr" }) };
+        self.cache.learn(self.context.promises(), &reply, |l| l.attr(attr));
+        Ok(())
+    }
+
+    pub async fn allocate_remotely(
+        self: &Arc<Self>,
+        ino: Ino,
+        range: Range<u64>,
+        how: FallocateHow,
+        locked_in: Option<SessionId>,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        let op = Op::Upload(Upload::Fallocate { ino, offset: range.start, len: range.end - range.start, how });
+        let (reply, _changing) = self.change_with(op, None, locked_in, patience).await?;
+        let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "fallocate" }) };
+        self.content_changed(&reply, attr, |map| {
+            if how.clears() {
+                map.clear(range.start, range.end);
+            }
+        });
+        Ok(())
+    }
+
+    /// Returns the number of bytes copied.
+    pub async fn copy_remotely(
+        self: &Arc<Self>,
+        from: proto::message::Range,
+        (to, to_offset): (Ino, u64),
+        locked_in: Option<SessionId>,
+        patience: &Patience,
+    ) -> Result<u64, FsError> {
+        let op = Op::Upload(Upload::Clone { from, to, to_offset });
+        let (reply, _changing) = self.change_with(op, None, locked_in, patience).await?;
+        let Outcome::Cloned { to: attr, len } = &reply.outcome else {
+            return Err(FsError::WrongAnswer { op: "copy_file_range" });
+        };
+        self.content_changed(&reply, attr, |map| map.forget(to_offset, to_offset.saturating_add(*len)));
+        Ok(*len)
+    }
+
+    /// Asks for a change of names or attributes. What it concerns is not answered from the
+    /// cache before the guard is dropped, which is after the answer is taken in: a later request
+    /// may have been answered before, and whoever saw that must not be shown what was before this.
+    async fn change(self: &Arc<Self>, op: Op, patience: &Patience) -> Result<(Reply, Changing), FsError> {
+        self.change_with(op, None, None, patience).await
+    }
+
+    /// The same with room for what it adds.
+    async fn change_with(
+        self: &Arc<Self>,
+        op: Op,
+        room: Option<Room>,
+        locked_in: Option<SessionId>,
+        patience: &Patience,
+    ) -> Result<(Reply, Changing), FsError> {
+        let client = self.context.client();
+        let terms = || Terms { time: client.now(), only_in: locked_in, local: None, known: None };
+        self.await_change(op, |op| client.submit_awaited(terms(), op, room), patience).await
+    }
+
+    /// [`Meta::change`] with a modifier of machine version 2.
+    async fn change_modified(
+        self: &Arc<Self>,
+        upload: Upload,
+        modifier: Extension,
+        patience: &Patience,
+    ) -> Result<(Reply, Changing), FsError> {
+        self.await_change(Op::Upload(upload), |op| self.context.client().submit_modified(op, modifier), patience).await
+    }
+
+    /// After an error, the change is either withdrawn or reported as a failed call.
+    async fn await_change(
+        self: &Arc<Self>,
+        op: Op,
+        submit: impl FnOnce(Op) -> Submitted,
+        patience: &Patience,
+    ) -> Result<(Reply, Changing), FsError> {
+        let client = self.context.client();
+        client.wait_until_online(patience).await?;
+        let changing = Changing::begin(self, &op);
+        let mut submitted = submit(op.clone());
+        client.somebody_waits();
+        match client.wait(&mut submitted, patience).await {
+            Ok(answer) => {
+                if answer.is_err() {
+                    client.report_failed_call(&op, &answer);
+                }
+                let answer = answer?;
+                // What was answered here before it is taken in before it: some answers say only what they have changed.
+                if let Err(error) = self.settled(answer.order, patience).await {
+                    changing.given_up();
+                    changing.came_late(Some(&answer));
+                    client.report_failed_call(&op, &Ok(answer));
+                    return Err(error);
+                }
+                Ok((answer, changing))
+            }
+            Err(error) => {
+                // If Kafka has it, it may still take effect at any moment.
+                changing.given_up();
+                let late_reply = client.withdraw(&op, submitted);
+                proto::task::spawn_on(self.context.runtime(), async move {
+                    changing.came_late(late_reply.await.as_ref());
+                    drop(changing);
+                });
+                Err(error.into())
+            }
+        }
+    }
+}
+
+/// What a rename says of the names and inodes that it has touched.
+fn renamed(
+    l: &mut Lesson<'_>,
+    from: (Ino, &Name),
+    to: (Ino, &Name),
+    how: RenameHow,
+    moved: &Attr,
+    other: Option<&Attr>,
+) {
+    let is_dir = |attr: &Attr| attr.kind == FileKind::Dir;
+    l.attr(moved);
+    if !planted(Bug::RenameForgetsTarget) {
+        l.name(to.0, to.1, Some((moved.ino, moved.kind)));
+    }
+    // Two names of one inode, or one name: POSIX lets all stay.
+    if other.is_some_and(|other| other.ino == moved.ino) {
+        return;
+    }
+    if let Some(other) = other {
+        l.attr(other);
+    }
+    let left = other.filter(|_| how == RenameHow::Exchange);
+    l.name(from.0, from.1, left.map(|other| (other.ino, other.kind)));
+    for dir in [from.0, to.0] {
+        // Links of directories move only where a directory is involved, which is
+        // rare; then they are asked about again.
+        match is_dir(moved) || other.is_some_and(is_dir) {
+            true => l.attr_changed(dir),
+            false => l.dir_changed(dir, moved.ctime, 0),
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Content that need not travel: holes, which are made and found here, and copies.
+//!
+//! Nothing is set aside for a range that is allocated; it only counts as part of the file.
+
+use super::write::WriteHow;
+use crate::Fs;
+use crate::error::FsError;
+use crate::read::Seek;
+use crate::write::{FileHandle, Progress};
+use kfs_client::Patience;
+use proto::message::{FallocateHow, Range, Upload};
+use std::pin::pin;
+
+/// So much is read and written to copy it, in bytes; of more the server makes a copy.
+pub const COPIED_HERE_BYTES: u64 = 64 << 10;
+
+impl Fs {
+    /// Sees to a range of a file. What was written before is sent before.
+    pub async fn fallocate(
+        &self,
+        handle: u64,
+        offset: u64,
+        len: u64,
+        how: FallocateHow,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        let handle = self.inner.handles.file(handle)?;
+        let volume = self.volume(handle.ino());
+        volume.locks().check_locks(&handle)?;
+        let ino = handle.ino();
+        let max = Upload::MAX_FILE_BYTES;
+        let end = offset.checked_add(len).filter(|end| *end <= max).ok_or(FsError::FileTooLarge { max })?;
+        volume.writer().all_answered(handle.file(), patience).await?;
+        volume.meta().allocate_remotely(ino, offset..end, how, volume.writer().locked_in(ino), patience).await
+    }
+
+    /// Copies bytes between two files, or within one. Gives how many: fewer where the first one ends, or has too many
+    /// extents for one request.
+    ///
+    /// On the server, or, if they are few, as a read and a write: these need not wait for what
+    /// is on its way, which most of a small file's copy otherwise is.
+    pub async fn copy_range(
+        &self,
+        (from, offset): (u64, u64),
+        (to, to_offset): (u64, u64),
+        len: u64,
+        patience: &Patience,
+    ) -> Result<u64, FsError> {
+        let (source, target) = (self.inner.handles.file(from)?, self.inner.handles.file(to)?);
+        let (from_ino, ino) = (source.ino(), target.ino());
+        if from_ino != ino && len <= COPIED_HERE_BYTES {
+            let data = self.read(from, offset, len as u32, patience).await?;
+            return match data.is_empty() {
+                true => Ok(0),
+                // Where it was asked for, however the file was opened.
+                false => Ok(self.write_as(to, to_offset, &data, WriteHow::default(), patience).await?.into()),
+            };
+        }
+        let is_plain = |handle: &FileHandle| handle.file().is_clean() && handle.file().locks().session().is_none();
+        let volume = self.volume(ino);
+        for handle in [&source, &target] {
+            volume.locks().check_locks(handle)?;
+        }
+        if is_plain(&source)
+            && is_plain(&target)
+            && let Some(done) = volume.meta().copy_locally(
+                (from_ino, offset),
+                (ino, to_offset),
+                len,
+                volume.writer().refusal_handler(ino),
+            )
+        {
+            return done;
+        }
+        // The copy follows a pending truncation without waiting for it, or an outage would leave the target empty.
+        for handle in [&source, &target] {
+            volume.writer().wait_for(handle.file(), patience, Progress::is_answered).await?;
+        }
+        let range = Range { ino: from_ino, offset, len };
+        volume.meta().copy_remotely(range, (ino, to_offset), volume.writer().locked_in(ino), patience).await
+    }
+
+    /// Where, from `offset` on, there is content or a hole; the file's end is a hole. `None` behind the end, and where
+    /// no content follows.
+    pub async fn seek(
+        &self,
+        handle: u64,
+        offset: u64,
+        what: Seek,
+        patience: &Patience,
+    ) -> Result<Option<u64>, FsError> {
+        let handle = self.inner.handles.file(handle)?;
+        let volume = self.volume(handle.ino());
+        let asked = pin!(volume.reader().seek_before(&handle, offset..u64::MAX, what, patience));
+        volume.context().or_stale(asked, || self.stale_seek(handle.ino(), offset, what)).await
+    }
+}

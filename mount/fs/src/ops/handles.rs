@@ -1,0 +1,78 @@
+//! What programs have open. Numbers are never used twice.
+
+use super::dir::DirHandle;
+use crate::error::FsError;
+use crate::lookahead::ReadPattern;
+use crate::write::FileHandle;
+use foldhash::HashMap;
+use proto::Ino;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+
+#[derive(Default)]
+pub struct Handles {
+    files: RwLock<HashMap<u64, (Arc<FileHandle>, ReadPattern)>>,
+    dirs: RwLock<HashMap<u64, Arc<DirHandle>>>,
+    next: AtomicU64,
+}
+
+impl Handles {
+    pub fn of_generation(generation: u64) -> Handles {
+        Handles { next: AtomicU64::new(generation << 40), ..Handles::default() }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.files.read().unwrap_or_else(PoisonError::into_inner).is_empty()
+            && self.dirs.read().unwrap_or_else(PoisonError::into_inner).is_empty()
+    }
+
+    pub fn add_file(&self, handle: FileHandle) -> u64 {
+        let number = self.next.fetch_add(1, Ordering::Relaxed) + 1;
+        self.files
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(number, (Arc::new(handle), ReadPattern::default()));
+        number
+    }
+
+    pub fn file(&self, number: u64) -> Result<Arc<FileHandle>, FsError> {
+        let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
+        files.get(&number).map(|(handle, _)| handle.clone()).ok_or(FsError::BadHandle(number))
+    }
+
+    pub fn has_file(&self, ino: Ino) -> bool {
+        self.files.read().unwrap_or_else(PoisonError::into_inner).values().any(|(handle, _)| handle.ino() == ino)
+    }
+
+    pub fn file_to_read(&self, number: u64) -> Result<(Arc<FileHandle>, ReadPattern), FsError> {
+        let files = self.files.read().unwrap_or_else(PoisonError::into_inner);
+        files.get(&number).cloned().ok_or(FsError::BadHandle(number))
+    }
+
+    pub fn remove_file(&self, number: u64) -> Result<Arc<FileHandle>, FsError> {
+        let mut files = self.files.write().unwrap_or_else(PoisonError::into_inner);
+        files.remove(&number).map(|(handle, _)| handle).ok_or(FsError::BadHandle(number))
+    }
+
+    pub fn add_dir(&self, handle: DirHandle) -> u64 {
+        let number = self.next.fetch_add(1, Ordering::Relaxed) + 1;
+        self.dirs.write().unwrap_or_else(PoisonError::into_inner).insert(number, Arc::new(handle));
+        number
+    }
+
+    pub fn dir(&self, number: u64) -> Result<Arc<DirHandle>, FsError> {
+        let dirs = self.dirs.read().unwrap_or_else(PoisonError::into_inner);
+        dirs.get(&number).cloned().ok_or(FsError::BadHandle(number))
+    }
+
+    /// All that are open on one directory.
+    pub fn of_dir(&self, dir: Ino) -> Vec<Arc<DirHandle>> {
+        let dirs = self.dirs.read().unwrap_or_else(PoisonError::into_inner);
+        dirs.values().filter(|handle| handle.dir == dir).cloned().collect()
+    }
+
+    pub fn remove_dir(&self, number: u64) -> Result<Arc<DirHandle>, FsError> {
+        let mut dirs = self.dirs.write().unwrap_or_else(PoisonError::into_inner);
+        dirs.remove(&number).ok_or(FsError::BadHandle(number))
+    }
+}

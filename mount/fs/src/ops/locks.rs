@@ -1,0 +1,71 @@
+//! The lock calls. Each resolves its handle and calls the lock protocol.
+
+use crate::Fs;
+use crate::error::FsError;
+use crate::locks::LockCall;
+use kfs_client::Patience;
+use proto::message::{LockHolder, LockMode};
+
+impl Fs {
+    /// Takes a lock, or gives an owner's lock another mode. With `wait` it waits in the server for as long as
+    /// that takes: only an interrupt ends it.
+    pub async fn lock(
+        &self,
+        handle: u64,
+        call: LockCall,
+        mode: LockMode,
+        wait: bool,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        let open = self.inner.handles.file(handle)?;
+        let locks = self.volume(open.ino()).locks();
+        if !wait && locks.is_wal_connection(open.ino(), &call) {
+            return locks.lock_wal_connection(handle, &open, call, mode, patience).await;
+        }
+        locks.lock(handle, &open, call, mode, wait, patience).await
+    }
+
+    /// Gives up what an owner has within a range, after everything written is answered for.
+    pub async fn unlock(&self, handle: u64, call: LockCall, patience: &Patience) -> Result<(), FsError> {
+        let open = self.inner.handles.file(handle)?;
+        self.volume(open.ino()).locks().unlock(&open, call, patience).await
+    }
+
+    /// A lock of somebody else's that stands in the way of this one.
+    pub async fn test_lock(
+        &self,
+        handle: u64,
+        call: LockCall,
+        mode: LockMode,
+        patience: &Patience,
+    ) -> Result<Option<LockHolder>, FsError> {
+        let open = self.inner.handles.file(handle)?;
+        let locks = self.volume(open.ino()).locks();
+        if locks.is_wal_connection(open.ino(), &call) {
+            return locks.test_wal_connection(&open, call, mode, patience).await;
+        }
+        locks.test_lock(&open, call, mode, patience).await
+    }
+
+    /// [`Fs::release`], which also ends the byte-range locks of `owners`.
+    pub fn release_and_unlock(&self, handle: u64, owners: &[u64]) -> Result<(), FsError> {
+        let open = self.inner.handles.file(handle)?;
+        self.volume(open.ino()).locks().unlock_owners(open.file(), owners);
+        self.release(handle)
+    }
+
+    /// close() by a process: [`Fs::flush`], then its own locks on the file go, whichever of its
+    /// open files they were taken through.
+    pub async fn flush_and_unlock(
+        &self,
+        handle: u64,
+        owner: u64,
+        patience: &Patience,
+        parting: &Patience,
+    ) -> Result<(), FsError> {
+        let flushed = self.flush_unless_gone(handle, patience, parting).await;
+        let file = self.inner.handles.file(handle)?.file().clone();
+        self.volume(file.ino()).locks().unlock_process(&file, owner, patience).await;
+        flushed
+    }
+}

@@ -1,0 +1,289 @@
+//! Names: finding them, making them, moving them, taking them away.
+//!
+//! Each of these is one request at most. Its answer tells the attributes of what
+//! it touched; what it did to the directories beside is the same everywhere
+//! (times, links), so it is noted without asking.
+
+use super::attrs::Stat;
+use crate::error::FsError;
+use crate::meta::{Found, RoomToMake};
+use crate::{Caller, Fs};
+use bytes::Bytes;
+use kfs_client::{Forget, Patience};
+use proto::message::{Attr, Delete, FileKind, NewInode, Owner, Refusal, RenameHow};
+use proto::{Ino, Name};
+use std::pin::pin;
+
+/// Linux allows no longer one.
+const MAX_TARGET_BYTES: usize = 4095;
+
+/// What a new inode is to be.
+#[derive(Clone, Copy, Debug)]
+pub struct NewNode {
+    pub kind: FileKind,
+    /// As asked for: the umask is the caller's.
+    pub mode: u32,
+    pub rdev: u32,
+}
+
+impl Fs {
+    pub async fn lookup(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
+        let (dir, name) = (self.ino(dir), Name::new(name)?);
+        let volume = self.volume(dir);
+        let asked = pin!(self.shown(|| volume.lookahead().lookup_attr(dir, &name, patience), patience));
+        let stat = volume.context().or_stale(asked, || self.stale_lookup(dir, &name)).await?;
+        volume.client().names().note(dir, name.as_bytes(), self.ino(stat.ino), stat.kind);
+        Ok(stat)
+    }
+
+    /// The same, but that a directory is shown as it was last known once the server is not heard any more: whoever is on the way to
+    /// something waits for that only.
+    pub async fn lookup_on_the_way(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
+        let asked = self.lookup(dir, name, patience);
+        tokio::pin!(asked);
+        tokio::select! {
+            biased;
+            found = &mut asked => return found,
+            () = self.volume(self.ino(dir)).context().unheard() => {}
+        }
+        match self.last_known(dir, name).filter(|known| known.kind == FileKind::Dir) {
+            Some(known) => Ok(known),
+            None => asked.await,
+        }
+    }
+
+    /// What was last known of a name, for whoever cannot be told what it is now. Nobody is to keep it.
+    pub fn last_known(&self, dir: u64, name: &[u8]) -> Option<Stat> {
+        let dir = self.ino(dir);
+        let volume = self.volume(dir);
+        let ino = volume.meta().last_inode(dir, &Name::new(name).ok()?)?;
+        Some(Stat { covering: None, ..self.stat(&volume.meta().last_attr(ino)?) })
+    }
+
+    /// An entry that a lease covers.
+    pub fn cached_entry(&self, dir: Ino, name: &Name) -> Option<Attr> {
+        let Found::Entry(attr) = self.volume(dir).meta().cached_name(dir, name)? else { return None };
+        Some(attr)
+    }
+
+    /// Lets creates in quick succession keep or take a directory's delegation although other clients use it.
+    pub fn enable_bursts(&self) {
+        self.root_volume().meta().enable_bursts();
+    }
+
+    /// Files, fifos, sockets and devices; an open file is [`Fs::create`].
+    pub async fn mknod(
+        &self,
+        who: Caller,
+        dir: u64,
+        name: &[u8],
+        node: NewNode,
+        patience: &Patience,
+    ) -> Result<Stat, FsError> {
+        let _writing = self.root_volume().writer().path_write();
+        let attr = self.make(who, self.ino(dir), name, node, None, patience).await?;
+        Ok(self.stat(&attr))
+    }
+
+    pub async fn mkdir(
+        &self,
+        who: Caller,
+        dir: u64,
+        name: &[u8],
+        mode: u32,
+        patience: &Patience,
+    ) -> Result<Stat, FsError> {
+        let node = NewNode { kind: FileKind::Dir, mode, rdev: 0 };
+        let attr = self.make(who, self.ino(dir), name, node, None, patience).await?;
+        Ok(self.stat(&attr))
+    }
+
+    pub async fn symlink(
+        &self,
+        who: Caller,
+        dir: u64,
+        name: &[u8],
+        target: &[u8],
+        patience: &Patience,
+    ) -> Result<Stat, FsError> {
+        if target.len() > MAX_TARGET_BYTES {
+            return Err(FsError::TargetTooLong);
+        }
+        let node = NewNode { kind: FileKind::Symlink, mode: 0o777, rdev: 0 };
+        let attr = self.make(who, self.ino(dir), name, node, Some(target), patience).await?;
+        self.volume(attr.ino).meta().set_symlink_target(attr.ino, Bytes::copy_from_slice(target));
+        Ok(self.stat(&attr))
+    }
+
+    pub(super) async fn make(
+        &self,
+        who: Caller,
+        dir: Ino,
+        name: &[u8],
+        node: NewNode,
+        target: Option<&[u8]>,
+        patience: &Patience,
+    ) -> Result<Attr, FsError> {
+        let name = Name::new(name)?;
+        let (uid, gid) = self.new_owner(who);
+        let volume = self.volume(dir);
+        let new = NewInode {
+            kind: node.kind,
+            mode: node.mode & 0o7777,
+            umask: who.umask,
+            uid,
+            gid,
+            rdev: node.rdev,
+            target: target.map(|target| volume.context().seal_target(target)),
+            ino: None,
+            reserved: false,
+        };
+        volume.meta().before_create(dir, patience).await?;
+        volume.meta().one_more(patience).await?;
+        let note_name = |attr: &Attr| volume.client().names().note(dir, name.as_bytes(), attr.ino, attr.kind);
+        let (mut room, mut has_asked) = (RoomToMake::NotLookedFor, false);
+        if let Some(done) = volume.meta().make_locally(dir, &name, &new, &mut room) {
+            return done.inspect(note_name);
+        }
+        if matches!(room, RoomToMake::Missing) {
+            (room, has_asked) = (self.room_to_make(dir, patience).await?, true);
+            if let Some(done) = volume.meta().make_locally(dir, &name, &new, &mut room) {
+                return done.inspect(note_name);
+            }
+        }
+        self.make_there(dir, &name, new, (room, has_asked), patience).await.inspect(note_name)
+    }
+
+    /// The stored user and group of an inode that `who` creates.
+    pub(super) fn new_owner(&self, who: Caller) -> (Owner, Owner) {
+        match self.config().owners.keep_numbers {
+            true => (Owner::Number(who.uid), Owner::Number(who.gid)),
+            false => (Owner::Namespace, Owner::Namespace),
+        }
+    }
+
+    /// Lets the server make something, with room for it or without.
+    async fn make_there(
+        &self,
+        dir: Ino,
+        name: &Name,
+        new: NewInode,
+        (mut room, mut has_asked): (RoomToMake, bool),
+        patience: &Patience,
+    ) -> Result<Attr, FsError> {
+        let volume = self.volume(dir);
+        loop {
+            let has_room = room.find(volume.client());
+            let new = NewInode { reserved: has_room, ..new.clone() };
+            match volume.meta().make_remotely(dir, name, new, room.take(), patience).await {
+                // There may be some that others have reserved; where the name is taken none is needed.
+                Err(error) if error.is(Refusal::QuotaExceeded) && !has_room && !has_asked => {
+                    (room, has_asked) = (self.room_to_make(dir, patience).await?, true);
+                }
+                made => return made,
+            }
+        }
+    }
+
+    pub async fn readlink(&self, ino: u64, patience: &Patience) -> Result<Bytes, FsError> {
+        self.accessed(self.ino(ino));
+        self.link_target(ino, patience).await
+    }
+
+    /// [`Fs::readlink`] without a new access time.
+    pub(super) async fn link_target(&self, ino: u64, patience: &Patience) -> Result<Bytes, FsError> {
+        let ino = self.ino(ino);
+        let volume = self.volume(ino);
+        if let Some(target) = volume.meta().symlink_target(ino) {
+            return Ok(target);
+        }
+        // Whoever follows it has looked for its name, which brings the listing along.
+        if let Some(dir) = volume.meta().parent(ino) {
+            volume.lookahead().listing_arrives(dir, patience).await?;
+        }
+        if let Some(target) = volume.meta().symlink_target(ino) {
+            return Ok(target);
+        }
+        volume.meta().fetch_target(ino, patience).await
+    }
+
+    pub async fn unlink(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<(), FsError> {
+        let (dir, name) = (self.ino(dir), Name::new(name)?);
+        self.remove(dir, &name, Delete::Unlink { dir, name: name.clone() }, patience).await
+    }
+
+    pub async fn rmdir(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<(), FsError> {
+        let (dir, name) = (self.ino(dir), Name::new(name)?);
+        self.remove(dir, &name, Delete::Rmdir { dir, name: name.clone() }, patience).await
+    }
+
+    async fn remove(&self, dir: Ino, name: &Name, delete: Delete, patience: &Patience) -> Result<(), FsError> {
+        let volume = self.volume(dir);
+        volume.writer().before_publishing_name(dir, name, patience).await?;
+        volume.meta().one_more(patience).await?;
+        if let Some(done) = volume.meta().remove_locally(&delete, volume.writer().when_named_written(dir, name)) {
+            return done;
+        }
+        volume.meta().remove_remotely(dir, name, delete, patience).await
+    }
+
+    pub async fn link(&self, ino: u64, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
+        let (ino, dir, name) = (self.ino(ino), self.ino(dir), Name::new(name)?);
+        let volume = self.volume(ino);
+        if let Some(file) = volume.writer().file(ino).filter(|file| file.is_tmpfile()) {
+            return self.link_tmpfile(&file, dir, &name, patience).await;
+        }
+        volume.writer().before_publishing(ino, patience).await?;
+        volume.meta().one_more(patience).await?;
+        if let Some(done) = volume.meta().link_locally(ino, dir, &name, volume.writer().when_written(ino)) {
+            let attr = done?;
+            return Ok(self.stat(&attr));
+        }
+        let (attr, _changing) = volume.meta().link_remotely(ino, dir, &name, false, patience).await?;
+        Ok(self.stat(&attr))
+    }
+
+    pub async fn rename(
+        &self,
+        from: (u64, &[u8]),
+        to: (u64, &[u8]),
+        how: RenameHow,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        let (from_dir, from) = (self.ino(from.0), Name::new(from.1)?);
+        let (to_dir, to) = (self.ino(to.0), Name::new(to.1)?);
+        let volume = self.volume(from_dir);
+        // Whoever finds a file under its new name finds all of it; and what is replaced may be open.
+        volume.writer().before_publishing_name(from_dir, &from, patience).await?;
+        volume.writer().before_publishing_name(to_dir, &to, patience).await?;
+        volume.meta().one_more(patience).await?;
+        let written =
+            [volume.writer().when_named_written(from_dir, &from), volume.writer().when_named_written(to_dir, &to)];
+        if let Some(done) = volume.meta().rename_locally((from_dir, &from), (to_dir, &to), how, written) {
+            done?;
+            self.moved((from_dir, &from), (to_dir, &to), how);
+            return Ok(());
+        }
+        let _changing = volume.meta().rename_remotely((from_dir, &from), (to_dir, &to), how, patience).await?;
+        self.moved((from_dir, &from), (to_dir, &to), how);
+        Ok(())
+    }
+
+    /// The kernel moves what it was told along with the names, and keeps it as long: what covers it is another directory's
+    /// delegation now.
+    fn moved(&self, from: (Ino, &Name), to: (Ino, &Name), how: RenameHow) {
+        let names = if how == RenameHow::Exchange { vec![to, from] } else { vec![to] };
+        for (dir, name) in &names {
+            let volume = self.volume(*dir);
+            if let Some(attr) = volume.meta().last_inode(*dir, name).and_then(|ino| volume.meta().last_attr(ino)) {
+                volume.client().names().note(*dir, name.as_bytes(), attr.ino, attr.kind);
+            }
+        }
+        let inodes = names.iter().filter_map(|(dir, name)| self.volume(to.0).meta().last_inode(*dir, name)).collect();
+        let is_kept = |(dir, name): &(Ino, &Name)| {
+            !self.showing().name(self.inner.kernel.shown_ino(*dir), name.as_bytes()).is_zero()
+        };
+        let names = names.into_iter().filter(|name| !is_kept(name)).map(|(dir, name)| (dir, name.clone())).collect();
+        self.inner.kernel.have_forgotten(Forget { inodes, names, until_ms: 0 }, Box::new(|| ()));
+    }
+}

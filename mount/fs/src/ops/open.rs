@@ -1,0 +1,118 @@
+//! Opens, creates and releases file handles.
+
+use super::attrs::Stat;
+use super::names::NewNode;
+use crate::error::FsError;
+use crate::kernel::Pages;
+use crate::{Caller, Fs};
+use kfs_client::Patience;
+use proto::message::FileKind;
+use std::pin::pin;
+
+/// How a file is opened.
+#[derive(Clone, Copy, Debug)]
+pub struct OpenHow {
+    /// `O_APPEND`.
+    pub append: bool,
+    /// Not `O_WRONLY`: content is worth fetching ahead.
+    pub reads: bool,
+}
+
+impl OpenHow {
+    pub fn of_flags(flags: i32) -> OpenHow {
+        OpenHow { append: flags & libc::O_APPEND != 0, reads: flags & libc::O_ACCMODE != libc::O_WRONLY }
+    }
+}
+
+/// How a file is created.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CreateHow {
+    /// `O_APPEND`.
+    pub append: bool,
+    /// Nothing is read or mapped through the handle, and no write through it waits until it is stored (`O_SYNC`), so it
+    /// may go past the kernel's pages.
+    pub may_bypass: bool,
+}
+
+/// A file that has just been opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Opened {
+    pub handle: u64,
+    pub pages: Pages,
+}
+
+impl Fs {
+    /// Opens a file to read and write it; a file of another mount's making is as its last close left it.
+    pub async fn open(&self, ino: u64, append: bool, patience: &Patience) -> Result<Opened, FsError> {
+        self.open_as(ino, OpenHow { append, reads: true }, patience).await
+    }
+
+    /// The same for a program that may say that it will read nothing.
+    pub async fn open_as(&self, ino: u64, how: OpenHow, patience: &Patience) -> Result<Opened, FsError> {
+        let ino = self.ino(ino);
+        let volume = self.volume(ino);
+        // Before asking, so that the server's "its last name is gone" finds it open.
+        let file = volume.writer().hold(ino);
+        let asked = pin!(volume.lookahead().open_version(ino, how.reads, patience));
+        let stale = || volume.meta().last_attr(ino).filter(|_| how.reads).map(|attr| Ok(attr.version));
+        match volume.context().or_stale(asked, stale).await {
+            Ok(version) => {
+                let (handle, pages) = volume.writer().open_handle(file, version, how.append);
+                Ok(Opened { handle: self.inner.handles.add_file(handle), pages })
+            }
+            Err(error) => {
+                volume.writer().let_go(&file);
+                Err(error)
+            }
+        }
+    }
+
+    /// Makes a file and opens it. One that somebody else has made meanwhile is `Exists`.
+    pub async fn create(
+        &self,
+        who: Caller,
+        dir: u64,
+        name: &[u8],
+        mode: u32,
+        how: CreateHow,
+        patience: &Patience,
+    ) -> Result<(Stat, Opened), FsError> {
+        let node = NewNode { kind: FileKind::File, mode, rdev: 0 };
+        let bypasses = self.inner.kernel.count_create() && how.may_bypass;
+        let _writing = self.root_volume().writer().path_write();
+        let attr = self.make(who, self.ino(dir), name, node, None, patience).await?;
+        let (handle, pages) = self.volume(attr.ino).writer().create_handle(&attr, how.append, bypasses);
+        Ok((self.stat(&attr), Opened { handle: self.inner.handles.add_file(handle), pages }))
+    }
+
+    /// Lets the change feed record closes. The caller must then use [`Fs::note_access_mode`].
+    pub fn enable_close_reports(&self) {
+        self.root_volume().writer().enable_close_reports();
+    }
+
+    /// A handle whose open(2) flags allow writing keeps its file unfinished, and keeps `kfs share` from moving it.
+    pub fn note_access_mode(&self, handle: u64, flags: i32) {
+        if flags & libc::O_ACCMODE != libc::O_RDONLY
+            && let Ok(handle) = self.inner.handles.file(handle)
+        {
+            handle.keep_write_access(self.client().write_access(handle.ino()));
+            handle.set_writable();
+        }
+    }
+
+    /// `O_NOATIME`: what is read through this handle moves no atime.
+    pub fn keep_atime(&self, handle: u64) {
+        if let Ok(handle) = self.inner.handles.file(handle) {
+            handle.keep_atime();
+        }
+    }
+
+    /// The last close() of a handle has long returned; what is left goes by itself.
+    pub fn release(&self, handle: u64) -> Result<(), FsError> {
+        let (number, handle) = (handle, self.inner.handles.remove_file(handle)?);
+        let volume = self.volume(handle.ino());
+        volume.locks().unlock_handle(number, &handle);
+        volume.writer().close_handle(&handle);
+        Ok(())
+    }
+}

@@ -1,0 +1,52 @@
+//! Maps between stored owners and the ids that programs see.
+
+use crate::Fs;
+use crate::error::FsError;
+use proto::message::{Attr, FileKind, Owner};
+
+impl Fs {
+    /// An unprivileged mount stores no user but its own.
+    pub(super) fn stored_uid(&self, uid: u32) -> Result<Owner, FsError> {
+        let owners = &self.config().owners;
+        match owners.keep_numbers {
+            true => Ok(Owner::Number(uid)),
+            false if uid == owners.uid => Ok(Owner::Namespace),
+            false => Err(FsError::Owner),
+        }
+    }
+
+    /// The kernel has checked that the caller may choose this group.
+    pub(super) fn stored_gid(&self, gid: u32) -> Owner {
+        let owners = &self.config().owners;
+        if !owners.keep_numbers && gid == owners.gid { Owner::Namespace } else { Owner::Number(gid) }
+    }
+
+    pub(super) fn shown_uid(&self, owner: Owner) -> u32 {
+        let owners = &self.config().owners;
+        match owner {
+            Owner::Number(uid) if !owners.every_uid => uid,
+            _ => owners.uid,
+        }
+    }
+
+    pub(super) fn shown_gid(&self, owner: Owner) -> u32 {
+        let owners = &self.config().owners;
+        match owner {
+            Owner::Number(gid) if !owners.every_gid => gid,
+            _ => owners.gid,
+        }
+    }
+
+    /// The bits of `umask=`, and those that would pass a secondary group's rights to the group shown in its place.
+    pub(super) fn hidden_mode_bits(&self, attr: &Attr) -> u32 {
+        let umask = self.config().owners.umask;
+        match (attr.uid, attr.gid) {
+            (Owner::Namespace, Owner::Number(gid)) if gid != self.shown_gid(attr.gid) => {
+                let common = attr.mode & (attr.mode >> 3) & 0o7;
+                let setgid = if attr.kind == FileKind::Dir { 0 } else { libc::S_ISGID };
+                umask | setgid | (0o77 ^ (common << 3 | common))
+            }
+            _ => umask,
+        }
+    }
+}

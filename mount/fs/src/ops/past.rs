@@ -1,0 +1,236 @@
+//! Reads the tree at a mark through the live session.
+//!
+//! A purge invalidates no lease, so replies never enter the metadata cache. Only chunks are shared with live files.
+
+use super::acls::{acl_kind, acl_name};
+use super::attrs::Stat;
+use super::xattrs::is_listed;
+use crate::chunks::AHEAD_BYTES;
+use crate::context::{ExtentMap, Part};
+use crate::error::FsError;
+use crate::meta::{PAGE_ENTRIES, page_view};
+use crate::{Fs, Seek, entry};
+use bytes::Bytes;
+use kfs_client::{ExtensionError, Patience, Reader, Reply};
+use proto::message::{AclKind, Attr, Extension, FileKind, Listing, Mark, Op, Outcome, Refusal, Rights, View};
+use proto::{Ino, Name};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a reply about the past is used. A purge or a revocation shows after this time.
+pub const PAST_TTL: Duration = Duration::from_secs(1);
+const PAGE_EXTENTS: u32 = 256;
+/// The directories of the longest path.
+const MAX_DEPTH: usize = 2048;
+
+/// A filesystem at a mark, for one call.
+pub struct Past<'a> {
+    fs: Fs,
+    mark: Mark,
+    patience: &'a Patience,
+}
+
+/// An open file of the past, with one page of its extents.
+pub struct PastFile {
+    ino: Ino,
+    size: u64,
+    extents: ExtentMap,
+    known: std::ops::Range<u64>,
+    fetched: Instant,
+}
+
+impl Fs {
+    pub fn at(self, mark: Mark, patience: &Patience) -> Past<'_> {
+        Past { fs: self, mark, patience }
+    }
+
+    /// The names by which a program last reached a directory, from its own up to the namespace's root.
+    pub fn names_up_from(&self, dir: u64) -> Option<Vec<Name>> {
+        let (mut dir, mut names) = (self.ino(dir), Vec::new());
+        while dir != self.client().root() {
+            let (parent, name) = self.client().names().get(dir).filter(|_| names.len() < MAX_DEPTH)?;
+            names.push(name);
+            dir = parent;
+        }
+        Some(names)
+    }
+
+    pub async fn call_extended(&self, op: Op, extension: Extension, patience: &Patience) -> Result<Reply, FsError> {
+        self.client().call_extended(op, extension, patience).await.map_err(|error| match error {
+            ExtensionError::Call(error) => error.into(),
+            _ => FsError::Unsupported("history before machine version 2"),
+        })
+    }
+}
+
+impl Past<'_> {
+    /// A live directory as it was; if it is newer, the directory that had its name. Never one outside the mount.
+    pub async fn find_dir(&self, live: u64) -> Result<Attr, FsError> {
+        let (mut dir, mut names) = (self.fs.ino(live), Vec::new());
+        let found = loop {
+            match self.getattr(dir).await {
+                Ok(attr) if self.was_in_mount(&attr).await? => break attr,
+                Err(error) if !error.is(Refusal::Stale) && !error.is(Refusal::NotFound) => return Err(error),
+                _ => {}
+            }
+            let above =
+                self.fs.client().names().get(dir).filter(|_| dir != self.fs.inner.root && names.len() < MAX_DEPTH);
+            let (parent, name) = above.ok_or(FsError::refused(Refusal::NotFound))?;
+            names.push(name);
+            dir = parent;
+        };
+        self.descend(found, names).await
+    }
+
+    /// The directory below `found` that `names` lead to, from the last name to the first.
+    pub async fn descend(&self, mut found: Attr, mut names: Vec<Name>) -> Result<Attr, FsError> {
+        while let Some(name) = names.pop() {
+            found = self.lookup(found.ino, name).await?;
+            if found.kind != FileKind::Dir {
+                return Err(FsError::refused(Refusal::NotFound));
+            }
+        }
+        Ok(found)
+    }
+
+    pub async fn lookup(&self, dir: Ino, name: Name) -> Result<Attr, FsError> {
+        entry(self.view(View::Lookup { dir, name }).await?, "lookup")
+    }
+
+    pub async fn getattr(&self, ino: Ino) -> Result<Attr, FsError> {
+        entry(self.view(View::Getattr { ino }).await?, "getattr")
+    }
+
+    /// A program or device that was removed for safety must not keep its privileges here.
+    pub fn stat(&self, attr: &Attr) -> Stat {
+        let stat = self.fs.stored_stat(attr);
+        Stat { mode: if attr.kind == FileKind::Dir { stat.mode } else { stat.mode & !0o6000 }, rdev: 0, ..stat }
+    }
+
+    /// The page after a directory offset.
+    pub async fn list(&self, dir: Ino, offset: u64) -> Result<Listing, FsError> {
+        match self.view(page_view(dir, offset, PAGE_ENTRIES)).await?.outcome {
+            Outcome::Listing(page) if page.end || !page.entries.is_empty() => Ok(page),
+            _ => Err(FsError::WrongAnswer { op: "readdir" }),
+        }
+    }
+
+    pub async fn readlink(&self, ino: Ino) -> Result<Bytes, FsError> {
+        match self.view(View::Readlink { ino }).await?.outcome {
+            Outcome::Link(target) => Ok(self.fs.root_volume().context().open_target(&target)?.into()),
+            _ => Err(FsError::WrongAnswer { op: "readlink" }),
+        }
+    }
+
+    pub async fn getxattr(&self, attr: &Attr, name: &[u8]) -> Result<Bytes, FsError> {
+        if let Some(which) = acl_kind(name) {
+            return self.fs.shown_acl(attr, which);
+        }
+        let found = self.xattrs(attr).await?.into_iter().find(|(stored, _)| stored == name);
+        found.map(|(_, value)| value).ok_or(FsError::NoAttribute)
+    }
+
+    /// See [`Fs::listxattr`].
+    pub async fn listxattr(&self, attr: &Attr, trusted: bool) -> Result<Bytes, FsError> {
+        let xattrs = self.xattrs(attr).await?;
+        let mut names =
+            Vec::from_iter(xattrs.iter().map(|(name, _)| &name[..]).filter(|name| is_listed(name, trusted)));
+        for which in [AclKind::Access, AclKind::Default] {
+            names.extend(self.fs.shown_acl(attr, which).map(|_| acl_name(which)));
+        }
+        Ok(names.into_iter().flat_map(|name| [name, b"\0"].concat()).collect())
+    }
+
+    /// Fetches the extents from a byte offset on.
+    pub async fn open(&self, ino: Ino, from: u64) -> Result<PastFile, FsError> {
+        let Reply { outcome, payload, .. } = self.view(View::Extents { ino, from, limit: PAGE_EXTENTS }).await?;
+        if let Outcome::Extents { attr, extents: stored, end } = outcome {
+            self.fs.root_volume().chunks().cache_inline(&stored, &payload);
+            let mut extents = ExtentMap::default();
+            let known = from..extents.learn(from, &stored, end);
+            if !known.is_empty() {
+                return Ok(PastFile { ino, size: attr.size, extents, known, fetched: Instant::now() });
+            }
+        }
+        Err(FsError::WrongAnswer { op: "read" })
+    }
+
+    pub async fn read(&self, file: &mut PastFile, reader: Reader, offset: u64, len: u32) -> Result<Bytes, FsError> {
+        let (volume, end) = (self.fs.root_volume(), file.size.min(offset.saturating_add(len.into())));
+        let mut data = Vec::with_capacity(end.saturating_sub(offset) as usize);
+        while offset + (data.len() as u64) < end {
+            let parts = self.parts(file, offset + data.len() as u64, end).await?;
+            volume.chunks().load_all(&parts, Some(reader));
+            // The kernel's reads grow while a program reads in sequence, and the read-ahead grows with them.
+            let ahead =
+                (u64::from(len) * 64).min(end).min(AHEAD_BYTES).min(volume.chunks().capacity_bytes() as u64 / 4);
+            let ahead = ahead.min(volume.client().max_read_ahead_bytes());
+            volume.chunks().load_all(&file.parts(end, end + ahead), None);
+            for part in parts {
+                match part {
+                    Part::Hole { len } => data.resize(data.len() + len as usize, 0),
+                    Part::Data(extent) => {
+                        data.extend_from_slice(&volume.reader().data(&extent, reader, false, self.patience).await?);
+                    }
+                }
+            }
+        }
+        Ok(data.into())
+    }
+
+    pub async fn seek(&self, file: &mut PastFile, offset: u64, what: Seek) -> Result<Option<u64>, FsError> {
+        let (mut at, size) = (offset, file.size);
+        while at < size {
+            let parts = self.parts(file, at, size).await?;
+            if what.advance(&mut at, &parts) {
+                return Ok(Some(at));
+            }
+        }
+        Ok((what == Seek::Hole && offset < size).then_some(size))
+    }
+
+    /// At least the first part of a range.
+    async fn parts(&self, file: &mut PastFile, from: u64, to: u64) -> Result<Vec<Part>, FsError> {
+        if !file.known.contains(&from) || file.fetched.elapsed() > PAST_TTL {
+            *file = self.open(file.ino, from).await?;
+        }
+        Ok(file.parts(from, to))
+    }
+
+    /// Without capabilities; see [`Past::stat`].
+    async fn xattrs(&self, attr: &Attr) -> Result<Vec<(Vec<u8>, Bytes)>, FsError> {
+        if !attr.has_xattrs {
+            return Ok(Vec::new());
+        }
+        let Outcome::Xattrs(stored) = self.view(View::Xattrs { ino: attr.ino }).await?.outcome else {
+            return Err(FsError::WrongAnswer { op: "getxattr" });
+        };
+        let shown = stored.iter().filter(|(name, _)| &name[..] != Rights::CAPABILITY);
+        shown
+            .map(|(name, value)| Ok((name.to_vec(), self.fs.root_volume().context().open_xattr(value)?.into())))
+            .collect()
+    }
+
+    pub async fn was_in_mount(&self, dir: &Attr) -> Result<bool, FsError> {
+        let (mut ino, mut parent) = (dir.ino, dir.parent);
+        for _ in 0..MAX_DEPTH {
+            if ino == self.fs.inner.root || self.fs.is_whole_namespace() {
+                return Ok(true);
+            }
+            let Some(above) = parent.filter(|above| *above != ino) else { break };
+            (ino, parent) = (above, self.getattr(above).await?.parent);
+        }
+        Ok(false)
+    }
+
+    async fn view(&self, view: View) -> Result<Reply, FsError> {
+        self.fs.call_extended(Op::View(view), Extension::At { mark: self.mark, cache: false }, self.patience).await
+    }
+}
+
+impl PastFile {
+    /// As much of a range as the page has.
+    fn parts(&self, from: u64, to: u64) -> Vec<Part> {
+        self.extents.parts(from, to.min(self.known.end).max(from)).unwrap_or_default()
+    }
+}

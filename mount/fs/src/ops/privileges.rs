@@ -1,0 +1,151 @@
+//! Setuid and setgid bits and capabilities: whoever changes what a file holds, or whose it is, takes them away.
+//!
+//! The kernel leaves this to us (`FUSE_HANDLE_KILLPRIV_V2`). If it saw to it itself it would ask for `security.capability`
+//! before every single write, and for the attributes before every change of an owner.
+
+use super::attrs::{SetAttr, SetTime};
+use crate::Fs;
+use crate::error::FsError;
+use kfs_client::Patience;
+use proto::message::{Attr, FileKind, Refusal, Rights};
+
+const SETUID: u32 = 0o4000;
+/// Together they are a setgid bit; without the second one the first means nothing to whoever runs the file.
+const SETGID_OF_PROGRAMS: u32 = 0o2010;
+const SETGID: u32 = 0o2000;
+
+/// The mode without what makes its file more than what it holds.
+fn disarmed(mode: u32) -> u32 {
+    let setgid = if mode & SETGID_OF_PROGRAMS == SETGID_OF_PROGRAMS { SETGID } else { 0 };
+    mode & !(SETUID | setgid)
+}
+
+pub(super) fn has_capability(attr: &Attr) -> bool {
+    attr.rights.as_ref().is_some_and(|rights| rights.capability)
+}
+
+impl SetAttr {
+    /// Whether only an inode's owner may do this. Times of now may be set by whoever may write.
+    pub fn is_owners(&self) -> bool {
+        let is_told = |time: Option<SetTime>| matches!(time, Some(SetTime::At(_)));
+        let is_owner = self.mode.is_some() || self.uid.is_some() || self.gid.is_some();
+        is_owner || is_told(self.atime) || is_told(self.mtime)
+    }
+}
+
+impl Fs {
+    /// Fails unless this user owns the inode, or `acts_as_owner`. The kernel has judged by what it knew when the file was opened, and
+    /// another mount may have taken it from them since.
+    pub async fn is_owner(
+        &self,
+        ino: u64,
+        uid: u32,
+        set: &SetAttr,
+        acts_as_owner: impl FnOnce() -> bool,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        let ino = self.ino(ino);
+        if uid == 0 {
+            return Ok(());
+        }
+        let attr = self.volume(ino).meta().attr(ino, patience).await?;
+        // Kernels before Linux 5.11 take these bits away themselves, in the name of who writes.
+        let is_disarmed =
+            set.mode.is_some_and(|mode| mode != attr.mode && mode | attr.mode & (SETUID | SETGID) == attr.mode);
+        if self.shown_uid(attr.uid) == uid || is_disarmed || acts_as_owner() {
+            return Ok(());
+        }
+        Err(FsError::refused(Refusal::NotPermitted))
+    }
+
+    /// Whether a write to this file, which is open, may have to take something from it first: [`Fs::disarm`].
+    pub fn is_armed(&self, ino: u64) -> bool {
+        let ino = self.ino(ino);
+        let known = self.volume(ino).meta().last_attr(ino);
+        known.is_none_or(|attr| attr.mode & (SETUID | SETGID) != 0 || has_capability(&attr))
+    }
+
+    /// Takes from a file what a change of its content takes. `keeps_setid` says whether whoever changes it may keep
+    /// setuid and setgid bits; a capability always goes.
+    pub async fn disarm(
+        &self,
+        ino: u64,
+        keeps_setid: impl FnOnce() -> bool,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        self.disarm_as(ino, keeps_setid, |_| true, patience).await
+    }
+
+    /// [`Fs::disarm`] for a caller that may be outside the file's group.
+    pub async fn disarm_as(
+        &self,
+        ino: u64,
+        keeps_setid: impl FnOnce() -> bool,
+        is_in_group: impl FnOnce(u32) -> bool,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        let attr = self.volume(self.ino(ino)).meta().attr_once(self.ino(ino), patience).await?;
+        if has_capability(&attr) {
+            self.removexattr(ino, Rights::CAPABILITY, patience).await?;
+        }
+        let mode = self.disarmed_mode(&attr, is_in_group);
+        if mode == attr.mode || keeps_setid() {
+            return Ok(());
+        }
+        self.setattr(ino, SetAttr { mode: Some(mode), ..SetAttr::default() }, patience).await?;
+        // The kernel learns nothing from the answer to a write.
+        self.inner.kernel.attributes_changed(self.ino(ino));
+        Ok(())
+    }
+
+    /// A change of attributes with what it takes along: one of the owners always, and one that changes nothing is
+    /// one that keeps both; one of the size as writing does. The kernel takes capabilities itself.
+    pub async fn disarming(
+        &self,
+        ino: u64,
+        set: SetAttr,
+        keeps_setid: impl FnOnce() -> bool,
+        patience: &Patience,
+    ) -> Result<SetAttr, FsError> {
+        self.disarming_as(ino, set, keeps_setid, |_| true, patience).await
+    }
+
+    /// [`Fs::disarming`] for a caller that may be outside the file's group.
+    pub async fn disarming_as(
+        &self,
+        ino: u64,
+        set: SetAttr,
+        keeps_setid: impl FnOnce() -> bool,
+        is_in_group: impl FnOnce(u32) -> bool,
+        patience: &Patience,
+    ) -> Result<SetAttr, FsError> {
+        let ino = self.ino(ino);
+        let changes_owner = set.uid.is_some() || set.gid.is_some() || set == SetAttr::default();
+        if set.mode.is_some() || !(changes_owner || set.size.is_some()) {
+            return Ok(set);
+        }
+        let attr = self.volume(ino).meta().attr_once(ino, patience).await?;
+        let mode = self.disarmed_mode(&attr, is_in_group);
+        if attr.kind == FileKind::Dir || mode == attr.mode || (!changes_owner && keeps_setid()) {
+            return Ok(set);
+        }
+        Ok(SetAttr { mode: Some(mode), ..set })
+    }
+
+    /// A caller outside the file's group clears setgid even if the group may not execute the file.
+    fn disarmed_mode(&self, attr: &Attr, is_in_group: impl FnOnce(u32) -> bool) -> u32 {
+        let mode = disarmed(attr.mode);
+        if mode & SETGID == 0 || is_in_group(self.stat(attr).gid) { mode } else { mode & !SETGID }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::disarmed;
+
+    #[test]
+    fn a_setgid_bit_that_runs_nothing_stays() {
+        let disarmed = [0o4777, 0o2777, 0o6755, 0o2767, 0o4666, 0o1777, 0o644].map(disarmed);
+        assert_eq!(disarmed, [0o777, 0o777, 0o755, 0o2767, 0o666, 0o1777, 0o644]);
+    }
+}

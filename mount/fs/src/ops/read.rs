@@ -1,0 +1,59 @@
+//! The read call: checks locks, records the access, and retries if a chunk has been replaced.
+
+use crate::Fs;
+use crate::error::FsError;
+use bytes::Bytes;
+use kfs_client::{CallError, Patience};
+use proto::message::View;
+use std::pin::pin;
+use std::time::Duration;
+
+/// After these times a file is looked at anew whose content was not there.
+const LOOK_AGAIN: [Duration; 3] = [Duration::from_millis(20), Duration::from_millis(200), Duration::from_millis(1000)];
+
+impl Fs {
+    /// Up to `len` bytes from `offset` on; fewer only at the file's end.
+    pub async fn read(&self, handle: u64, offset: u64, len: u32, patience: &Patience) -> Result<Bytes, FsError> {
+        for wait in LOOK_AGAIN {
+            match self.read_once(handle, offset, len, patience).await {
+                // Another mount has just replaced it, or it was merged with others, which nobody is told.
+                Err(FsError::Call(CallError::ChunkMissing { .. })) => {
+                    let ino = self.inner.handles.file(handle)?.ino();
+                    self.volume(ino).meta().forget_extents(ino);
+                    patience.wait(tokio::time::sleep(wait)).await?;
+                }
+                done => return self.still_locked(handle, done?, patience).await,
+            }
+        }
+        let data = self.read_once(handle, offset, len, patience).await?;
+        self.still_locked(handle, data, patience).await
+    }
+
+    /// What was read under a lock is given to the program only while that is sure to be held: an answer that comes late
+    /// may be older than the session's end, which the next one tells; or it may be of the next session.
+    async fn still_locked(&self, handle: u64, data: Bytes, patience: &Patience) -> Result<Bytes, FsError> {
+        let handle = self.inner.handles.file(handle)?;
+        let volume = self.volume(handle.ino());
+        loop {
+            // Read first: a reclaim that fails after the check must not count as a confirmation.
+            let is_sure = handle.file().locks().session().is_none() || volume.client().are_locks_confirmed();
+            volume.locks().check_locks(&handle)?;
+            if is_sure || volume.context().serves_stale() {
+                return Ok(data);
+            }
+            let asked = async { volume.context().view(View::Getattr { ino: handle.ino() }, patience).await.map(drop) };
+            volume.context().or_stale(pin!(asked), || Some(Ok(()))).await?;
+        }
+    }
+
+    async fn read_once(&self, number: u64, offset: u64, len: u32, patience: &Patience) -> Result<Bytes, FsError> {
+        let (handle, pattern) = self.inner.handles.file_to_read(number)?;
+        let volume = self.volume(handle.ino());
+        volume.locks().check_locks(&handle)?;
+        let ino = handle.ino();
+        if !handle.keeps_atime() {
+            self.accessed(ino);
+        }
+        volume.reader().read(handle.file(), (number, &pattern), offset, len, patience).await
+    }
+}

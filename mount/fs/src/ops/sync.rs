@@ -1,0 +1,126 @@
+//! Close, fsync and the final flush before an unmount.
+
+use crate::Fs;
+use crate::context::Losses;
+use crate::error::FsError;
+use crate::write::Progress;
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use kfs_client::{CallError, Patience};
+use proto::message::{Op, SessionOp};
+use proto::planted::{Bug, planted};
+use std::time::Duration;
+
+impl Fs {
+    /// close(): waits until what was written is answered for, or under a delegation in the stream, bounded even where
+    /// everything else waits for ever.
+    pub async fn flush(&self, handle: u64, patience: &Patience) -> Result<(), FsError> {
+        self.flush_unless_gone(handle, patience, &Patience::for_ever()).await
+    }
+
+    /// The same for a caller that may exit meanwhile: then it waits only until the requests are in the stream, and so
+    /// in the journal, which large content is once it is uploaded. If `parting` is interrupted it waits no more; what
+    /// is not there yet is sent all the same, but no journal has it.
+    pub(super) async fn flush_unless_gone(
+        &self,
+        handle: u64,
+        patience: &Patience,
+        parting: &Patience,
+    ) -> Result<(), FsError> {
+        let handle = self.inner.handles.file(handle)?;
+        let volume = self.volume(handle.ino());
+        volume.locks().check_locks(&handle)?;
+        if planted(Bug::CloseDoesNotWait) {
+            return Ok(());
+        }
+        let bounded = |patience: &Patience| patience.clone().bounded(self.config().close_timeout);
+        match volume.writer().all_visible(handle.file(), &bounded(patience)).await {
+            Err(FsError::Call(CallError::Interrupted)) => {
+                volume.writer().all_sent(handle.file(), &bounded(parting)).await
+            }
+            Ok(()) => {
+                volume.meta().after_close(handle.ino(), patience).await;
+                handle.check_failures()
+            }
+            other => other,
+        }
+    }
+
+    /// Waits until everything written is as safe as the cluster makes it: in the log under delegations, or answered for.
+    pub async fn fsync(&self, handle: u64, patience: &Patience) -> Result<(), FsError> {
+        let handle = self.inner.handles.file(handle)?;
+        let volume = self.volume(handle.ino());
+        volume.locks().check_locks(&handle)?;
+        volume.writer().write_back(&handle, patience, Progress::is_safe).await?;
+        if !volume.client().stored(patience).await? {
+            volume.writer().truncation_answered(handle.file(), patience).await?;
+            volume.writer().write_back(&handle, patience, Progress::is_answered).await?;
+            volume.meta().all_settled(patience).await?;
+        }
+        volume.locks().check_locks(&handle)?;
+        Ok(volume.client().sync(patience).await?)
+    }
+
+    /// Directories are changed by requests that have been answered, but for what was answered here. Fails, once for each that is
+    /// open, if any of that was refused after all.
+    pub async fn fsyncdir(&self, handle: u64, patience: &Patience) -> Result<(), FsError> {
+        let handle = self.inner.handles.dir(handle)?;
+        let volume = self.volume(handle.dir);
+        if !volume.client().stored(patience).await? {
+            volume.meta().all_settled(patience).await?;
+        }
+        volume.meta().report_refusals(handle.dir, &handle.told)?;
+        Ok(volume.client().sync(patience).await?)
+    }
+
+    /// Fails once for each open directory in which the server has refused a locally completed change.
+    pub fn report_refusals(&self, handle: u64) -> Result<(), FsError> {
+        let handle = self.inner.handles.dir(handle)?;
+        self.volume(handle.dir).meta().report_refusals(handle.dir, &handle.told)
+    }
+
+    /// [`Self::fsync`] for all files and directories, including the dirty data of open files.
+    pub async fn fsync_all(&self, patience: &Patience) -> Result<(), FsError> {
+        let (writer, client) = (self.root_volume().writer(), self.client());
+        let (files, losses) = (writer.all_files(), self.losses().count());
+        try_join_all(files.iter().map(|file| writer.wait_for(file, patience, Progress::is_safe))).await?;
+        if !client.stored(patience).await? {
+            self.wait_for_replies(patience).await?;
+        }
+        client.sync(patience).await?;
+        self.losses().since(losses).map_or(Ok(()), Err)
+    }
+
+    pub fn losses(&self) -> &Losses {
+        self.root_volume().context().losses()
+    }
+
+    /// Waits until the server has accepted or refused all changes so far. Fails with a write-back error that no
+    /// program has seen.
+    pub async fn wait_for_replies(&self, patience: &Patience) -> Result<(), FsError> {
+        let volume = self.root_volume();
+        let failure = volume.writer().drain(patience).await?;
+        volume.meta().all_settled(patience).await?;
+        // Changes from an adopted journal belong to no file. A reply follows those of all earlier requests.
+        if !self.client().unanswered().is_empty() || self.client().is_withdrawing() {
+            self.client().call(Op::Session(SessionOp::Sync), Bytes::new(), patience).await?;
+        }
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// A memory mapping keeps its file open.
+    pub fn has_open_files(&self) -> bool {
+        !self.root_volume().writer().all_files().is_empty()
+    }
+
+    /// Everything written so far, by anyone, is answered for, within `limit`. Gives the first failure; the program that has the
+    /// file open is told of its own all the same.
+    pub async fn sync_all(&self, limit: Duration) -> Result<(), FsError> {
+        let patience = self.client().patience().at_most(limit);
+        let volume = self.root_volume();
+        let failure = volume.writer().drain(&patience).await?;
+        volume.meta().all_settled(&patience).await?;
+        patience.wait(self.tell_accessed()).await??;
+        failure.map_or(Ok(()), Err)
+    }
+}

@@ -1,0 +1,110 @@
+//! What has not reached the server, in words: for `kfs status`, and for a mount that ends before it has sent everything.
+
+use crate::Fs;
+use kfs_client::{Unanswered, describe, describe_inode};
+use proto::Ino;
+use proto::message::{Op, Upload};
+use serde::Serialize;
+use std::fmt;
+use std::path::PathBuf;
+
+/// Changes that are told one by one, at most; of the others only their number is.
+const TOLD_MAX: usize = 10;
+
+/// Something that the server has not answered for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Unsent {
+    /// In words, with paths below the mount.
+    pub what: String,
+    /// The journal has it, for the next mount to send.
+    pub is_kept: bool,
+}
+
+impl fmt::Display for Unsent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Unsent { what, is_kept } = self;
+        match is_kept {
+            true => write!(f, "not sent, kept in the journal for the next mount: {what}"),
+            false => write!(f, "not sent and not in the journal, so it is lost: {what}"),
+        }
+    }
+}
+
+impl Fs {
+    /// What the server has not answered for, the oldest first, and behind that what was written and is in no request yet.
+    pub fn unsent(&self) -> Vec<Unsent> {
+        let volume = self.root_volume();
+        let path_of = |ino: Ino| volume.meta().last_path(self.inner.root, ino);
+        let mut changes = self.client().unanswered();
+        // Access times are best effort, and must neither delay nor fail an unmount.
+        changes.retain(|change| !matches!(change.op, Op::Upload(Upload::Accessed { .. })));
+        let files = volume.writer().all_files();
+        let written: Vec<(Ino, usize)> =
+            files.iter().map(|file| (file.ino(), file.unsent_bytes())).filter(|(_, bytes)| *bytes > 0).collect();
+        in_words(&changes, &written, path_of)
+    }
+
+    /// Bytes written and not yet answered for.
+    pub fn dirty_bytes(&self) -> usize {
+        let pending = self.root_volume().writer().all_files().into_iter().filter_map(|file| file.pending());
+        pending.map(|pending| pending.bytes as usize).sum()
+    }
+}
+
+fn in_words(changes: &[Unanswered], written: &[(Ino, usize)], path_of: impl Fn(Ino) -> Option<PathBuf>) -> Vec<Unsent> {
+    let (told, others) = changes.split_at(changes.len().min(TOLD_MAX));
+    let (files, other_files) = written.split_at(written.len().min(TOLD_MAX));
+    let change = |change: &Unanswered| Unsent { what: describe(&change.op, &path_of), is_kept: change.is_kept };
+    let written = |(ino, bytes): &(Ino, usize)| {
+        let what = format!("{bytes} bytes written to {}", describe_inode(*ino, &path_of));
+        Unsent { what, is_kept: false }
+    };
+    let more =
+        |count: usize, of: &str, is_kept| (count > 0).then(|| Unsent { what: format!("{count} more{of}"), is_kept });
+    let kept = others.iter().filter(|change| change.is_kept).count();
+    let mut unsent: Vec<Unsent> = told.iter().map(change).collect();
+    unsent.extend(more(kept, "", true));
+    unsent.extend(more(others.len() - kept, "", false));
+    unsent.extend(files.iter().map(written));
+    unsent.extend(more(other_files.len(), " with written content", false));
+    unsent
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::Name;
+    use proto::message::Delete;
+
+    fn removal(name: &str, is_kept: bool) -> Unanswered {
+        Unanswered {
+            op: Op::Delete(Delete::Unlink { dir: Ino(1), name: Name::new(name.as_bytes()).unwrap() }),
+            is_kept,
+        }
+    }
+
+    #[test]
+    fn a_few_changes_are_told_with_their_paths_and_the_rest_is_counted() {
+        let path_of = |ino: Ino| (ino == Ino(1)).then(|| PathBuf::from("Büro"));
+        let words = |changes: &[Unanswered], written: &[(Ino, usize)]| -> Vec<String> {
+            in_words(changes, written, path_of).iter().map(ToString::to_string).collect()
+        };
+        let (kept, lost) =
+            ("not sent, kept in the journal for the next mount: ", "not sent and not in the journal, so it is lost: ");
+        assert_eq!(
+            words(&[removal("a\n", true), removal("b", false)], &[(Ino(7), 5)]),
+            [
+                format!(r#"{kept}remove "Büro/a\n""#),
+                format!(r#"{lost}remove "Büro/b""#),
+                format!("{lost}5 bytes written to inode 7")
+            ]
+        );
+
+        let changes: Vec<Unanswered> = (0..TOLD_MAX + 5).map(|i| removal("x", i % 2 == 0)).collect();
+        let written: Vec<(Ino, usize)> = (0..TOLD_MAX as u64 + 1).map(|i| (Ino(i), 1)).collect();
+        let words = words(&changes, &written);
+        assert_eq!(words.len(), 2 * TOLD_MAX + 3);
+        assert_eq!(words[TOLD_MAX..TOLD_MAX + 2], [format!("{kept}3 more"), format!("{lost}2 more")]);
+        assert_eq!(words.last(), Some(&format!("{lost}1 more with written content")));
+    }
+}

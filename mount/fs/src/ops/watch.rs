@@ -1,0 +1,44 @@
+//! What others change while it is in use here: caches need no telling (their
+//! promise is over), but the kernel's pages do.
+
+use crate::Fs;
+use kfs_client::Invalidation;
+use proto::message::Promise;
+use std::sync::Arc;
+use tokio::sync::broadcast::error::RecvError;
+
+impl Fs {
+    pub(crate) fn watch_invalidations(&self) {
+        let mut invalidations = self.client().invalidations();
+        // Weak: a filesystem that nobody uses any more ends.
+        let inner = Arc::downgrade(&self.inner);
+        proto::task::spawn_on(self.root_volume().context().runtime(), async move {
+            loop {
+                let received = invalidations.recv().await;
+                let Some(fs) = Fs::if_there(&inner) else { return };
+                match received {
+                    Ok(Invalidation::Promises(promises)) => {
+                        for promise in promises {
+                            if let Promise::Content(ino) = promise {
+                                fs.inner.kernel.content_invalidated(ino);
+                            }
+                        }
+                    }
+                    Ok(Invalidation::All) | Err(RecvError::Lagged(_)) => fs.all_invalidated(),
+                    Ok(Invalidation::Accessed { at, inodes }) => fs.root_volume().meta().set_atimes(at, &inodes),
+                    Ok(Invalidation::LastNameGone(_)) => {}
+                    Err(RecvError::Closed) => return,
+                }
+            }
+        });
+    }
+
+    fn all_invalidated(&self) {
+        self.inner.kernel.all_pages_unknown();
+        let volume = self.root_volume();
+        for file in volume.writer().all_files() {
+            volume.locks().find_lost_locks(&file);
+            self.inner.kernel.inval_pages(file.ino());
+        }
+    }
+}

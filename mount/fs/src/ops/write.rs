@@ -1,0 +1,104 @@
+//! The write calls, and the one loop that waits for whatever a write lacks.
+
+use super::room::RoomFor;
+use crate::Fs;
+use crate::error::FsError;
+use crate::write::{FileHandle, Tried};
+use kfs_client::{CallError, Patience};
+use tokio::time::Instant;
+
+/// What the kernel says of a write: its program may have changed that since the file was opened.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WriteHow {
+    /// To the file's end, whatever the offset. What was written through a mapping stands where it was mapped, however the file
+    /// was opened.
+    pub appends: bool,
+    /// It is to be as safe as after an fsync. The kernel sees to that itself, but not past its pages.
+    pub syncs: bool,
+}
+
+impl Fs {
+    /// Writes from the thread that asks, if nothing has to be waited for; `None`
+    /// says that it has to.
+    pub fn write_now(&self, handle: u64, offset: u64, data: &[u8], how: WriteHow) -> Result<Option<u32>, FsError> {
+        let handle = self.inner.handles.file(handle)?;
+        if (how.syncs && handle.bypasses()) || self.client().has_bwlimit() {
+            return Ok(None);
+        }
+        let volume = self.volume(handle.ino());
+        let locked_in = volume.locks().session_for_write(&handle)?;
+        match volume.writer().try_write(&handle, locked_in, (offset, how.appends), data, None, &mut None)? {
+            Tried::Written(written) => Ok(Some(written)),
+            Tried::BufferFull | Tried::NoRoom | Tried::EndUnknown => Ok(None),
+        }
+    }
+
+    /// Writes as the handle was opened: with `O_APPEND` to the end, whatever the offset.
+    pub async fn write(&self, handle: u64, offset: u64, data: &[u8], patience: &Patience) -> Result<u32, FsError> {
+        let how = WriteHow { appends: self.inner.handles.file(handle)?.appends(), syncs: false };
+        self.write_as(handle, offset, data, how, patience).await
+    }
+
+    /// Writes; waits for room in the buffer, and under the quota, if there is none. Where the quota leaves room for a part only,
+    /// that is written.
+    pub async fn write_as(
+        &self,
+        number: u64,
+        offset: u64,
+        data: &[u8],
+        how: WriteHow,
+        patience: &Patience,
+    ) -> Result<u32, FsError> {
+        let handle = self.inner.handles.file(number)?;
+        self.client().pace_write(data.len(), patience).await?;
+        let written = self.write_to(&handle, (offset, how.appends), data, patience).await?;
+        if how.syncs && handle.bypasses() {
+            self.fsync(number, patience).await?;
+        }
+        Ok(written)
+    }
+
+    async fn write_to(
+        &self,
+        handle: &FileHandle,
+        (offset, appends): (u64, bool),
+        data: &[u8],
+        patience: &Patience,
+    ) -> Result<u32, FsError> {
+        let started = Instant::now();
+        let (mut data, mut room, mut end) = (data, None, None);
+        let volume = self.volume(handle.ino());
+        loop {
+            let freed = volume.writer().buffer_freed();
+            tokio::pin!(freed);
+            // Registered before looking, so that no release in between is missed.
+            freed.as_mut().enable();
+            let locked_in = volume.locks().session_for_write(handle)?;
+            match volume.writer().try_write(handle, locked_in, (offset, appends), data, end, &mut room)? {
+                Tried::Written(written) => return Ok(written),
+                Tried::BufferFull => {}
+                Tried::EndUnknown => {
+                    volume.meta().reshaped(handle.ino(), patience).await?;
+                    end = Some(volume.meta().attr(handle.ino(), patience).await?.size);
+                    continue;
+                }
+                Tried::NoRoom => match self.room_for(handle, (offset, appends), data, patience).await? {
+                    RoomFor::Reserved(reserved) => {
+                        data = &data[..reserved.amount()];
+                        (room, end) = (Some(reserved), None);
+                        continue;
+                    }
+                    RoomFor::Written(written) => return Ok(written),
+                },
+            }
+            volume.writer().free_buffer();
+            // The file may have another end by then.
+            end = None;
+            match patience.wait_for_content(freed, volume.client().gone_up()).await {
+                Ok(()) => {}
+                Err(CallError::TimedOut { .. }) => return Err(FsError::BufferFull { waited: started.elapsed() }),
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Extended attributes. All of an inode's come with one answer and are kept
+//! together; most inodes have none, which their attributes already say.
+
+use super::acls::{acl_kind, acl_name};
+use super::privileges::has_capability;
+use crate::Fs;
+use crate::error::FsError;
+use crate::meta::Xattrs;
+use bytes::Bytes;
+use kfs_client::Patience;
+use proto::Ino;
+use proto::message::{AclKind, Refusal, Rights, Upload, XattrHow};
+use std::pin::pin;
+
+/// What attributes' names may begin with, beside the two of access control lists: as ext4 has it.
+const NAMESPACES: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
+const TRUSTED: &[u8] = b"trusted.";
+
+/// A file's label. Where the kernel uses labels it answers for them itself, so who asks here has none to expect.
+const LABEL: &[u8] = b"security.selinux";
+
+impl Fs {
+    pub async fn getxattr(&self, ino: u64, name: &[u8], patience: &Patience) -> Result<Bytes, FsError> {
+        if let Some(which) = acl_kind(name) {
+            return self.acl(ino, which, patience).await;
+        }
+        may_be(name)?;
+        let ino = self.ino(ino);
+        // The kernel asks this one before it takes it away, whatever became of the promise.
+        if name == Rights::CAPABILITY
+            && (ino.namespace().is_share() || !has_capability(&self.attr_once(ino, patience).await?))
+        {
+            return Err(FsError::NoAttribute);
+        }
+        let xattrs = self.xattrs(ino, patience).await?;
+        match xattrs.iter().find(|(n, _)| n == name) {
+            Some((_, value)) => Ok(value.clone()),
+            // Then `ls -l` asks of no other file.
+            None if name == LABEL => Err(FsError::Unsupported("reading an unset SELinux label")),
+            None => Err(FsError::NoAttribute),
+        }
+    }
+
+    /// The names, each with a NUL behind it; those in `trusted.` only if asked for.
+    pub async fn listxattr(&self, ino: u64, trusted: bool, patience: &Patience) -> Result<Vec<u8>, FsError> {
+        let ino = self.ino(ino);
+        let xattrs = self.xattrs(ino, patience).await?;
+        let rights = self.attr_once(ino, patience).await?.rights.unwrap_or_default();
+        let acls = [AclKind::Access, AclKind::Default].into_iter().filter(|which| rights.acl(*which).is_some());
+        let mut names = Vec::new();
+        let mut add = |name: &[u8]| {
+            names.extend_from_slice(name);
+            names.push(0);
+        };
+        acls.for_each(|which| add(acl_name(which)));
+        let others = xattrs.iter().map(|(name, _)| &name[..]);
+        let others = others.filter(|name| *name != Rights::CAPABILITY || !ino.namespace().is_share());
+        others.filter(|name| is_listed(name, trusted)).for_each(add);
+        Ok(names)
+    }
+
+    /// An access control list goes by [`Fs::set_acl`].
+    pub async fn setxattr(
+        &self,
+        ino: u64,
+        name: &[u8],
+        value: &[u8],
+        how: XattrHow,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        may_be(name)?;
+        if name.len() > Upload::MAX_XATTR_NAME_BYTES || value.len() > Upload::MAX_XATTR_VALUE_BYTES {
+            return Err(FsError::AttributeTooLarge);
+        }
+        self.change_xattr(self.ino(ino), name, Some((value, how)), patience).await
+    }
+
+    pub async fn removexattr(&self, ino: u64, name: &[u8], patience: &Patience) -> Result<(), FsError> {
+        if let Some(which) = acl_kind(name) {
+            return self.change_acl(ino, which, None, false, patience).await;
+        }
+        may_be(name)?;
+        self.change_xattr(self.ino(ino), name, None, patience).await
+    }
+
+    async fn xattrs(&self, ino: Ino, patience: &Patience) -> Result<Xattrs, FsError> {
+        let volume = self.volume(ino);
+        let (asked, last) = (pin!(volume.meta().xattrs(ino, patience)), || volume.meta().last_xattrs(ino));
+        match ino == self.inner.root {
+            // `ls -l` of the mountpoint's parent asks for these.
+            true => volume.context().or_known(asked, || last().unwrap_or_default()).await,
+            false => volume.context().or_stale(asked, || last().map(Ok)).await,
+        }
+    }
+
+    async fn change_xattr(
+        &self,
+        ino: Ino,
+        name: &[u8],
+        value: Option<(&[u8], XattrHow)>,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        let volume = self.volume(ino);
+        volume.writer().before_publishing(ino, patience).await?;
+        let upload = match value {
+            Some((value, how)) => {
+                Upload::SetXattr { ino, name: name.to_vec(), value: volume.context().seal_xattr(value), how }
+            }
+            None => Upload::RemoveXattr { ino, name: name.to_vec() },
+        };
+        volume.meta().one_more(patience).await?;
+        if let Some(done) =
+            volume.meta().set_xattr_locally(ino, name, value, &upload, volume.writer().when_written(ino))
+        {
+            return done;
+        }
+        let refetch = |()| volume.meta().refetch_xattrs(ino);
+        match volume.meta().set_xattr_remotely(ino, upload.clone(), patience).await {
+            // This mount's unused reservation and deleted files may be what fills the quota.
+            Err(error) if error.is(Refusal::QuotaExceeded) => volume.client().free_unused(),
+            result => return result.map(refetch),
+        }
+        volume.meta().set_xattr_remotely(ino, upload, patience).await.map(refetch)
+    }
+}
+
+pub(super) fn is_listed(name: &[u8], trusted: bool) -> bool {
+    trusted || !name.starts_with(TRUSTED)
+}
+
+/// Whether an attribute may have this name at all.
+fn may_be(name: &[u8]) -> Result<(), FsError> {
+    match NAMESPACES.into_iter().find_map(|namespace| name.strip_prefix(namespace)) {
+        Some(b"") => Err(FsError::BadFlags),
+        Some(_) => Ok(()),
+        None => Err(FsError::Unsupported("this extended attribute namespace")),
+    }
+}

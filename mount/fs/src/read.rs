@@ -1,0 +1,270 @@
+//! Assembles file data: chunks from the extent map, zeros for holes, and this mount's unacknowledged writes on top.
+
+use crate::chunks::Chunks;
+use crate::context::{Context, Extent, Part};
+use crate::error::FsError;
+use crate::lookahead::{Lookahead, ReadPattern};
+use crate::meta::{Mapped, Meta};
+use crate::write::{File, FileHandle, Writer};
+use bytes::Bytes;
+use kfs_client::{Patience, Reader, part};
+use proto::planted::{Bug, planted};
+use std::pin::pin;
+use std::sync::Arc;
+
+/// So many cuts and copies, each made while the one before was waited for, hold a read up.
+const CUTS_AWAITED: u32 = 64;
+/// So often a read looks anew at what was written here, if that has moved on while the map was waited for.
+const WRITTEN_AGAIN: u32 = 2;
+/// Bytes of a file whose map is looked at in one go: first, since most that is looked for is near, and at most.
+const SEEK_FIRST_BYTES: u64 = 1 << 20;
+const SEEK_WINDOW_BYTES: u64 = 1 << 30;
+
+/// What lseek(2) looks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Seek {
+    Data,
+    Hole,
+}
+
+impl Seek {
+    /// Moves `at` from the start of `parts` to the first match, or to their end. Returns whether one matched.
+    pub(super) fn advance(self, at: &mut u64, parts: &[Part]) -> bool {
+        for part in parts {
+            *at += match (self, part) {
+                (Seek::Data, Part::Hole { len }) => *len,
+                (Seek::Hole, Part::Data(extent)) => extent.len.into(),
+                _ => return true,
+            };
+        }
+        false
+    }
+}
+
+/// What was written here in a range, and is not answered for.
+#[derive(Default)]
+struct Written {
+    /// The oldest first.
+    overlay: Vec<(u64, Bytes)>,
+    /// Where everything written ends.
+    end: u64,
+    /// The file's last packs that had been sent and answered by then.
+    as_of: (u64, u64),
+}
+
+/// Where the data of a range is.
+enum Located {
+    Buffered(Bytes),
+    /// The writes, and below them the file's size and extents on the server.
+    Layered(Written, u64, Vec<Part>),
+}
+
+/// Reads the files of one volume. It has no state of its own.
+pub struct FileReader {
+    context: Arc<Context>,
+    chunks: Arc<Chunks>,
+    meta: Arc<Meta>,
+    writer: Arc<Writer>,
+    lookahead: Arc<Lookahead>,
+}
+
+impl FileReader {
+    pub fn new(
+        context: Arc<Context>,
+        chunks: Arc<Chunks>,
+        meta: Arc<Meta>,
+        writer: Arc<Writer>,
+        lookahead: Arc<Lookahead>,
+    ) -> FileReader {
+        FileReader { context, chunks, meta, writer, lookahead }
+    }
+
+    /// Reads up to `len` bytes for the handle with this number and access pattern.
+    pub async fn read(
+        &self,
+        file: &Arc<File>,
+        (number, pattern): (Reader, &ReadPattern),
+        offset: u64,
+        len: u32,
+        patience: &Patience,
+    ) -> Result<Bytes, FsError> {
+        let ino = file.ino();
+        let located = pin!(self.locate(file, offset, len, patience));
+        let located = self.context.or_stale(located, || self.locate_offline(file, offset, len).map(Ok)).await?;
+        let (Written { overlay, end, .. }, size, parts) = match located {
+            Located::Buffered(data) => return Ok(data),
+            Located::Layered(written, size, parts) => (written, size, parts),
+        };
+        let size = size.max(end);
+        let len = size.saturating_sub(offset).min(u64::from(len)) as usize;
+        if len == 0 {
+            return Ok(Bytes::new());
+        }
+        let is_scattered = self.chunks.prefers_parts(size, &parts, len) && pattern.is_jump(offset, len as u64);
+        if !is_scattered {
+            self.chunks.load_all(&parts, Some(number));
+        }
+        if !self.context.serves_stale() {
+            self.lookahead.read_ahead(ino, pattern, offset, len as u64, size);
+        }
+        if let ([Part::Data(extent)], true) = (&parts[..], overlay.is_empty())
+            && extent.len as usize == len
+        {
+            return self.data(extent, number, is_scattered, patience).await;
+        }
+        let mut out = Vec::with_capacity(len);
+        for part in &parts {
+            match part {
+                Part::Hole { len } => out.resize(out.len() + *len as usize, 0),
+                Part::Data(extent) => out.extend_from_slice(&self.data(extent, number, is_scattered, patience).await?),
+            }
+        }
+        out.resize(len, 0);
+        for (place, data) in overlay {
+            let at = (place - offset) as usize;
+            let keep = data.len().min(len.saturating_sub(at));
+            out[at..at + keep].copy_from_slice(&data[..keep]);
+        }
+        Ok(Bytes::from(out))
+    }
+
+    /// Finds the next data or hole. Fetches no more of the extent map than the range needs.
+    pub async fn seek_before(
+        &self,
+        handle: &FileHandle,
+        std::ops::Range { start: offset, end }: std::ops::Range<u64>,
+        what: Seek,
+        patience: &Patience,
+    ) -> Result<Option<u64>, FsError> {
+        self.writer.all_answered(handle.file(), patience).await?;
+        self.meta.reshaped(handle.ino(), patience).await?;
+        let (mut at, mut window) = (offset, SEEK_FIRST_BYTES);
+        while at < end {
+            let Mapped { size, parts, .. } =
+                self.meta.content(handle.ino(), at, at.saturating_add(window), patience).await?;
+            window = (window * 8).min(SEEK_WINDOW_BYTES);
+            if what.advance(&mut at, &parts) {
+                return Ok(Some(at));
+            }
+            if at >= size {
+                return Ok((what == Seek::Hole && offset < size).then_some(size));
+            }
+        }
+        Ok(None)
+    }
+
+    pub async fn data(
+        &self,
+        extent: &Extent,
+        reader: Reader,
+        is_scattered: bool,
+        patience: &Patience,
+    ) -> Result<Bytes, FsError> {
+        if is_scattered {
+            // Boxed to keep the future of every other read small.
+            if let Some(data) = Box::pin(self.chunks.read_part(extent, reader, patience)).await? {
+                return Ok(data);
+            }
+            self.chunks.load_all(&[Part::Data(extent.clone())], Some(reader));
+        }
+        slice(&self.chunks.block(extent, Some(reader), patience).await?, extent.chunk_from, extent.len)
+    }
+
+    async fn locate(&self, file: &Arc<File>, offset: u64, len: u32, patience: &Patience) -> Result<Located, FsError> {
+        // First what was written here: what leaves it meanwhile is in the map by then.
+        let written = self.written(file, offset, len, patience).await?;
+        if let Some(data) = covering(&written.overlay, offset, len, || self.known_size(file)) {
+            return Ok(Located::Buffered(data));
+        }
+        let (written, size, parts) = self.below(written, file, offset, len, patience).await?;
+        Ok(Located::Layered(written, size, parts))
+    }
+
+    fn locate_offline(&self, file: &File, offset: u64, len: u32) -> Option<Located> {
+        let (overlay, end) = file.offline_overlay(offset, len.into());
+        let (size, parts) = self.meta.last_content(file.ino(), offset, offset.saturating_add(len.into()))?;
+        Some(Located::Layered(Written { overlay, end, as_of: file.as_of() }, size, parts))
+    }
+
+    /// The file's size on the server and what makes up a range there, with what was written here and belongs over just that.
+    async fn below(
+        &self,
+        mut written: Written,
+        file: &Arc<File>,
+        offset: u64,
+        len: u32,
+        patience: &Patience,
+    ) -> Result<(Written, u64, Vec<Part>), FsError> {
+        let mut again = 0;
+        loop {
+            // It may be cut again meanwhile, and what is written behind that belongs over no earlier map.
+            for _ in 0..if planted(Bug::ReadWaitsOnce) { 1 } else { CUTS_AWAITED } {
+                if !self.meta.reshaped(file.ino(), patience).await? {
+                    break;
+                }
+                written = self.written(file, offset, len, patience).await?;
+            }
+            let Mapped { size, parts, .. } =
+                self.meta.consistent_content(file.ino(), offset, offset.saturating_add(len.into()), patience).await?;
+            // The map may have what came behind it (later writes, also of others, or a cut), or another end to append at.
+            let is_as_it_was = || !self.writer.is_in_doubt(file) && written.as_of == file.as_of();
+            let is_elsewhere = written.overlay.is_empty() && offset.saturating_add(len.into()) <= size;
+            let adds_nothing = written.end == 0 || is_elsewhere;
+            if adds_nothing || is_as_it_was() || planted(Bug::ReadWaitsOnce) || planted(Bug::ReadOverOthers) {
+                return Ok((written, size, parts));
+            }
+            if again == WRITTEN_AGAIN {
+                return Ok((Written::default(), size, parts));
+            }
+            again += 1;
+            if again == WRITTEN_AGAIN {
+                // It is written to all the time. What comes after this wait is younger than the read, and need not be in it.
+                self.writer.all_answered(file, patience).await?;
+            }
+            written = self.written(file, offset, len, patience).await?;
+        }
+    }
+
+    async fn written(&self, file: &Arc<File>, offset: u64, len: u32, patience: &Patience) -> Result<Written, FsError> {
+        let overlay = || {
+            let (as_of, life) = (file.as_of(), || self.meta.content_life(file.ino()));
+            file.overlay(offset, u64::from(len), life).map(|(overlay, end)| Written { overlay, end, as_of })
+        };
+        let (mut round, mut is_young) = (0, false);
+        loop {
+            match overlay() {
+                Some(written) => return Ok(written),
+                None if is_young => return Ok(Written::default()),
+                None => round += 1,
+            }
+            is_young = self.writer.clear_doubt(file, round, patience).await?;
+        }
+    }
+
+    /// Where a file ends, with all that was done to it here.
+    fn known_size(&self, file: &File) -> Option<u64> {
+        let attr = self.meta.cached_attr(file.ino())?;
+        // Pending writes first: an acknowledged write enters the cache before it leaves the buffer.
+        let written_end = file.pending().map_or(0, |pending| pending.end);
+        Some(self.meta.newest_attr(&attr).0.size.max(written_end))
+    }
+}
+
+/// The range, or what there is of it before the file's end, as one piece of what was written here, if one piece has all of it
+/// and nothing lies over it. So a small file that was written anew is read back whatever is known of what it was before.
+fn covering(overlay: &[(u64, Bytes)], offset: u64, len: u32, size: impl FnOnce() -> Option<u64>) -> Option<Bytes> {
+    match overlay {
+        [(at, data)] if *at == offset && (data.len() == len as usize || size() == Some(offset + data.len() as u64)) => {
+            Some(data.clone())
+        }
+        _ => None,
+    }
+}
+
+fn slice(block: &Bytes, from: u32, len: u32) -> Result<Bytes, FsError> {
+    part(block, from, len).ok_or_else(|| {
+        let reason =
+            format!("the chunk has {} bytes, but the extent needs {}", block.len(), u64::from(from) + u64::from(len));
+        FsError::Sealed { what: "content", reason }
+    })
+}

@@ -1,0 +1,109 @@
+//! Tells the change feed when this mount has finished writing files.
+//!
+//! A file is finished once it has no writable handle and the server has acknowledged all its writes. One background
+//! report covers all files, so no call waits for it.
+
+use super::Writer;
+use kfs_client::Submitted;
+use proto::Position;
+use proto::message::{FeedRequest, FeedResponse, Refusal, Response};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// A report ends the current batch of changes, so it waits for more closes.
+const DELAY: Duration = Duration::from_millis(50);
+/// The pause after a report that nobody has needed.
+const NO_FEED_PAUSE: Duration = Duration::from_secs(2);
+/// The servers may have been upgraded by then.
+const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct Closes {
+    due: OnceLock<mpsc::Sender<()>>,
+    /// The last log position seen when each [`PathWrite`] began.
+    calls: Mutex<Vec<Position>>,
+}
+
+/// A call that creates or truncates a file without a handle. No report covers its change before it is dropped.
+pub struct PathWrite<'a> {
+    closes: &'a Closes,
+    seen: Position,
+}
+
+impl Writer {
+    /// Sends the first report, from which on the server expects them.
+    pub fn enable_close_reports(self: &Arc<Self>) {
+        let (sender, due) = mpsc::channel(1);
+        if self.context.client().pinned().is_none() && self.closes.due.set(sender).is_ok() {
+            self.context.runtime().spawn(keep_reporting(Arc::downgrade(self), self.report(), due));
+        }
+    }
+
+    pub fn has_close_reports(&self) -> bool {
+        self.closes.due.get().is_some()
+    }
+
+    pub fn path_write(&self) -> PathWrite<'_> {
+        let seen = self.seen();
+        self.closes.calls().push(seen);
+        PathWrite { closes: &self.closes, seen }
+    }
+
+    /// The position is read first, so a file that is opened meanwhile changes after it.
+    fn report(&self) -> Submitted {
+        let latest = self.seen();
+        let seen = self.closes.calls().iter().copied().fold(latest, Position::min);
+        let writing = self.files.all().into_iter().filter(|file| file.state().is_unfinished);
+        let mut files = Vec::from_iter(writing.map(|file| file.ino));
+        // The server closes no file above the end of a full list.
+        files.sort_unstable();
+        files.truncate(FeedRequest::MAX_FILES);
+        self.context.client().report_writing(files, seen)
+    }
+
+    fn seen(&self) -> Position {
+        self.context.client().known().seen.unwrap_or_default()
+    }
+}
+
+impl Closes {
+    pub fn schedule(&self) {
+        // A full channel means that a report is due already.
+        let _ = self.due.get().map(|due| due.try_send(()));
+    }
+
+    fn calls(&self) -> MutexGuard<'_, Vec<Position>> {
+        self.calls.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for PathWrite<'_> {
+    fn drop(&mut self) {
+        let mut calls = self.closes.calls();
+        if let Some(index) = calls.iter().position(|seen| *seen == self.seen) {
+            calls.swap_remove(index);
+        }
+        self.closes.schedule();
+    }
+}
+
+/// Keeps at most one report in flight, and ends with the writer.
+async fn keep_reporting(writer: Weak<Writer>, mut report: Submitted, mut due: mpsc::Receiver<()>) {
+    loop {
+        let (repeats, pause) = match report.await.map(|reply| Response::decode(&reply.payload)) {
+            Ok(Some(Response::Feed(FeedResponse::Closed { has_more, has_feed: true }))) => (has_more, Duration::ZERO),
+            Ok(_) => (false, NO_FEED_PAUSE),
+            Err(error) if error.refusal() == Some(Refusal::NotUnderstood) => (false, UNSUPPORTED_PAUSE),
+            Err(error) => (error.refusal().is_none(), NO_FEED_PAUSE),
+        };
+        tokio::time::sleep(pause).await;
+        if !repeats && due.recv().await.is_none() {
+            return;
+        }
+        tokio::time::sleep(DELAY).await;
+        let _ = due.try_recv();
+        let Some(writer) = writer.upgrade() else { return };
+        report = writer.report();
+    }
+}

@@ -1,0 +1,48 @@
+//! Coordinates delegated metadata changes with the unacknowledged writes of the same file.
+
+use super::Writer;
+use crate::context::lost;
+use crate::error::FsError;
+use crate::meta::Written;
+use kfs_client::CallError;
+use proto::message::{Attr, AttrChange};
+use proto::{Ino, Name, Time};
+use std::sync::Arc;
+
+impl Writer {
+    /// When a file that is being written was written last. To be asked before the cache's lock is taken.
+    pub fn when_written(&self, ino: Ino) -> Option<Time> {
+        Some(self.files.get(ino)?.pending()?.mtime)
+    }
+
+    /// The same of what a name was last known to be of.
+    pub fn when_named_written(&self, dir: Ino, name: &Name) -> Written {
+        Written::new(self.meta.last_inode(dir, name).and_then(|ino| Some((ino, self.when_written(ino)?))))
+    }
+
+    /// Completes a setattr locally if possible. Holds the file's mutex, so no write can come in between.
+    pub fn setattr_locally(self: &Arc<Self>, ino: Ino, change: &AttrChange) -> Option<Result<Attr, FsError>> {
+        let file = self.files.get(ino);
+        // A cut under a lock is made in its session or not at all, so the server answers for it.
+        if change.size.is_some() && file.as_ref().is_some_and(|file| file.locks().session().is_some()) {
+            return None;
+        }
+        // Before the cache's lock.
+        let state = file.as_ref().map(|file| file.state());
+        let written = state.as_ref().and_then(|state| Some(state.pending()?.mtime));
+        self.meta.set_locally(ino, change, written, self.refusal_handler(ino))
+    }
+
+    /// A callback that reports a refused truncate or copy to the file's open handles.
+    pub fn refusal_handler(self: &Arc<Self>, ino: Ino) -> impl FnOnce(&CallError) + Send + use<> {
+        let writer = Arc::downgrade(self);
+        move |error: &CallError| {
+            if let Some(writer) = writer.upgrade()
+                && let Some(file) = writer.files.get(ino)
+            {
+                file.state().failures.add(lost(ino, &error.clone().into()));
+                writer.kernel.inval_pages(ino);
+            }
+        }
+    }
+}

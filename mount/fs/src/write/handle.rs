@@ -1,0 +1,146 @@
+//! The state of one open(2) call, and its creation and release.
+
+use super::Writer;
+use super::file::File;
+use crate::context::Told;
+use crate::error::FsError;
+use crate::kernel::{Pages, PagesDropped};
+use crate::locktable::LostFlag;
+use kfs_client::WriteAccess;
+use proto::message::Attr;
+use proto::{Ino, Position};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+/// One open() of a file.
+pub struct FileHandle {
+    pub(super) file: Arc<File>,
+    /// Writes go to the end of the file, wherever that is.
+    pub(super) append: bool,
+    /// The kernel's pages have nothing to do with it.
+    pub(super) bypasses: bool,
+    keeps_atime: AtomicBool,
+    write_access: OnceLock<WriteAccess>,
+    is_writable: AtomicBool,
+    /// A lock that was taken through it has been lost.
+    lost: LostFlag,
+    /// Of the file's [`Failures`].
+    pub(super) told: Told,
+    /// Confirmed by the first use of this handle.
+    dropped: PagesDropped,
+}
+
+impl FileHandle {
+    fn new(file: Arc<File>, append: bool, bypasses: bool, dropped: PagesDropped) -> FileHandle {
+        let told = Told::new(&file.state().failures);
+        FileHandle {
+            file,
+            append,
+            bypasses,
+            keeps_atime: AtomicBool::new(false),
+            write_access: OnceLock::new(),
+            is_writable: AtomicBool::new(false),
+            lost: LostFlag::default(),
+            told,
+            dropped,
+        }
+    }
+
+    /// A program uses it, so its open(2) has returned, and the kernel has dropped the pages that it was to drop.
+    pub fn used(&self) {
+        self.dropped.confirm();
+    }
+
+    /// Whether its reads move no atime.
+    pub fn keeps_atime(&self) -> bool {
+        self.keeps_atime.load(Ordering::Relaxed)
+    }
+
+    pub fn lost_flag(&self) -> &LostFlag {
+        &self.lost
+    }
+
+    pub fn file(&self) -> &Arc<File> {
+        &self.file
+    }
+
+    pub fn ino(&self) -> Ino {
+        self.file.ino
+    }
+
+    /// Whether it was opened with `O_APPEND`.
+    pub fn appends(&self) -> bool {
+        self.append
+    }
+
+    /// Whether its I/O bypasses the kernel's page cache.
+    pub fn bypasses(&self) -> bool {
+        self.bypasses
+    }
+
+    pub(crate) fn keep_write_access(&self, access: WriteAccess) {
+        self.write_access.get_or_init(|| access);
+    }
+
+    /// The file is unfinished while this handle is open.
+    pub fn set_writable(&self) {
+        let mut state = self.file.state();
+        state.writers += u32::from(!self.is_writable.swap(true, Ordering::Relaxed));
+        state.is_unfinished = true;
+    }
+
+    /// Applies `O_NOATIME`.
+    pub fn keep_atime(&self) {
+        self.keeps_atime.store(true, Ordering::Relaxed);
+    }
+
+    /// Fails with a write-back error that no write or fsync on this handle has reported yet.
+    pub fn check_failures(&self) -> Result<(), FsError> {
+        self.told.untold(&mut self.file.state().failures)
+    }
+}
+
+impl Writer {
+    /// Makes a handle for a file from [`Self::hold`] whose content has this version.
+    pub fn open_handle(&self, file: Arc<File>, version: Position, append: bool) -> (FileHandle, Pages) {
+        let bypasses = {
+            let mut state = file.state();
+            let bypasses = state.bypassing > 0;
+            state.bypassing += u32::from(bypasses);
+            bypasses
+        };
+        let (pages, dropped) = match bypasses {
+            true => (Pages::Bypass, PagesDropped::default()),
+            false => self.kernel.open_pages(file.ino, version),
+        };
+        (FileHandle::new(file, append, bypasses, dropped), pages)
+    }
+
+    /// Makes the first handle of a newly created file.
+    pub fn create_handle(&self, attr: &Attr, append: bool, bypasses: bool) -> (FileHandle, Pages) {
+        let file = self.hold(attr.ino);
+        file.state().bypassing += u32::from(bypasses);
+        let pages = if bypasses { Pages::Bypass } else { Pages::Keep };
+        if !bypasses {
+            // There are no pages of it, so whatever there is is right.
+            self.kernel.pages_are(attr.ino, attr.version);
+        }
+        let handle = FileHandle::new(file, append, bypasses, PagesDropped::default());
+        handle.set_writable();
+        (handle, pages)
+    }
+
+    /// Releases a handle. Buffered data is sent in the background.
+    pub fn close_handle(self: &Arc<Self>, handle: &FileHandle) {
+        let is_clean = {
+            let mut state = handle.file.state();
+            state.bypassing -= u32::from(handle.bypasses);
+            state.writers -= u32::from(handle.is_writable.load(Ordering::Relaxed));
+            state.is_clean()
+        };
+        if !is_clean {
+            self.send_all(&handle.file);
+        }
+        self.let_go(&handle.file);
+    }
+}

@@ -1,0 +1,57 @@
+//! Writes without a quota reservation. They join the ordinary queue, but the caller waits for the reply.
+
+use super::Writer;
+use super::budget::room;
+use super::file::State;
+use super::handle::FileHandle;
+use super::pack::{Draft, Part, Through};
+use crate::error::FsError;
+use bytes::Bytes;
+use kfs_client::{CallError, Patience};
+use proto::SessionId;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+impl Writer {
+    /// Writes with the server's answer, behind all that was written to the file before.
+    pub async fn write_through(
+        self: &Arc<Self>,
+        handle: &FileHandle,
+        offset: u64,
+        data: &[u8],
+        check_locks: impl FnOnce() -> Result<Option<SessionId>, FsError>,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        let taken = room(data.len(), 1);
+        loop {
+            let freed = self.budget.freed();
+            tokio::pin!(freed);
+            freed.as_mut().enable();
+            if self.budget.try_take(taken) {
+                break;
+            }
+            patience.wait(freed).await?;
+        }
+        let (through, answer) = oneshot::channel();
+        let file = &handle.file;
+        // Checked only now, because a lock may be lost during the wait for buffer space.
+        let locked_in = check_locks().inspect_err(|_| self.budget.give_back(taken))?;
+        {
+            let mut state = file.state();
+            self.take_all(file, &mut state);
+            state.only_in = locked_in;
+            self.put_through(&mut state, offset, Bytes::copy_from_slice(data), through);
+        }
+        self.pump(file, true);
+        patience.wait(answer).await?.unwrap_or(Err(FsError::Call(CallError::Closed)))
+    }
+
+    fn put_through(&self, state: &mut State, offset: u64, plain: Bytes, through: Through) {
+        let part = Part { offset, from: 0, len: plain.len() as u32 };
+        let draft = Draft { parts: vec![part], plain, inline: true };
+        let stage = self.seal_inline(state, &draft);
+        state.known = self.context.client().known();
+        state.commit_upto = state.push_pack(draft, stage, false, Some(through));
+        state.mtime = self.context.client().now();
+    }
+}

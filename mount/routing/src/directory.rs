@@ -1,0 +1,99 @@
+//! The inodes that exist only in a mount: `/Shared`, its directory per owner, and the links that lead to it.
+
+use kfs_engines::remote::place::{ALIAS, SHARED};
+use kfs_fs::{DirEntry, Owners, ROOT, Stat};
+use proto::message::{Attr, Cursor, FileKind, ShareInfo, UserName};
+use proto::{Ino, Name, Time};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+/// Virtual inodes have numbers in namespace 0, which no user has.
+pub const TOP: u64 = 2;
+/// A link's number encodes its target, because the kernel caches targets by inode.
+const FIRST_LINK: u64 = 4;
+const FIRST_OWNER: u64 = 4096;
+/// The target of a deeper link would exceed `PATH_MAX`.
+pub const MAX_LINK_DEPTH: u64 = 1360;
+
+/// Includes the inodes of `.kfs-history`.
+pub fn is_virtual(ino: u64) -> bool {
+    ino != ROOT && Ino(ino).namespace().0 == 0
+}
+
+/// The link to [`TOP`] from `depth` directories below the root, where [`TOP`] is called `top_name`.
+pub fn link(depth: u64, top_name: &str) -> u64 {
+    FIRST_LINK + 2 * depth + u64::from(top_name == ALIAS)
+}
+
+pub fn target(ino: u64) -> Option<String> {
+    let number = (FIRST_LINK..FIRST_OWNER).contains(&ino).then(|| (ino - FIRST_LINK) as usize)?;
+    Some("../".repeat(number / 2) + [SHARED, ALIAS][number % 2])
+}
+
+pub struct Directories {
+    shown_owner: Owners,
+    mounted_at: Time,
+    owner_dirs: Mutex<BTreeMap<UserName, u64>>,
+}
+
+impl Directories {
+    pub fn new(shown_owner: Owners, mounted_at: Time) -> Directories {
+        Directories { shown_owner, mounted_at, owner_dirs: Mutex::default() }
+    }
+
+    pub fn stat(&self, ino: u64) -> Stat {
+        self.stat_with_target(ino, target(ino).as_deref().map(str::as_bytes))
+    }
+
+    /// Without a target, the inode is a directory.
+    pub fn stat_with_target(&self, ino: u64, target: Option<&[u8]>) -> Stat {
+        let (kind, mode, size) = match target {
+            Some(target) => (FileKind::Symlink, 0o777, target.len() as u64),
+            None => (FileKind::Dir, 0o755 & !self.shown_owner.umask, Attr::DIR_BYTES),
+        };
+        let (Owners { uid, gid, .. }, time) = (self.shown_owner, self.mounted_at);
+        Stat {
+            ino,
+            kind,
+            mode,
+            uid,
+            gid,
+            nlink: 1,
+            size,
+            blocks: 0,
+            atime: time,
+            mtime: time,
+            ctime: time,
+            rdev: 0,
+            covering: None,
+        }
+    }
+
+    /// The entries of a virtual directory: owners' directories, or the roots of one owner's shares.
+    pub fn children(&self, dir: u64, shares: &[ShareInfo]) -> BTreeMap<Name, u64> {
+        let mut owner_dirs = self.owner_dirs.lock().unwrap_or_else(PoisonError::into_inner);
+        let child = |share: &ShareInfo| {
+            let unused = FIRST_OWNER + owner_dirs.len() as u64;
+            let owner_dir = *owner_dirs.entry(share.owner.clone()).or_insert(unused);
+            match dir {
+                TOP => Some((Name::new(share.owner.as_str().as_bytes()).ok()?, owner_dir)),
+                _ => (dir == owner_dir).then(|| (share.name.clone(), Ino::root(share.namespace).0)),
+            }
+        };
+        shares.iter().filter_map(child).collect()
+    }
+
+    /// Opens no share: the kernel looks each entry up again before it uses the attributes.
+    pub fn list(&self, dir: u64, after: u64, shares: &[ShareInfo]) -> Vec<DirEntry> {
+        let mut entries = vec![self.entry(b".", dir, 1), self.entry(b"..", if dir == TOP { ROOT } else { TOP }, 2)];
+        let children = self.children(dir, shares);
+        entries.extend(children.iter().map(|(name, ino)| self.entry(name.as_bytes(), *ino, Cursor::of(name).hash)));
+        entries.retain(|entry| entry.offset > after);
+        entries.sort_by_key(|entry| entry.offset);
+        entries
+    }
+
+    pub fn entry(&self, name: &[u8], ino: u64, offset: u64) -> DirEntry {
+        DirEntry { name: name.to_vec(), ino, kind: FileKind::Dir, offset, stat: Some(self.stat(ino)) }
+    }
+}

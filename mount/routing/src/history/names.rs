@@ -1,0 +1,188 @@
+//! Lists the names in `.kfs-history`, and resolves a name to a past state of its directory.
+
+use super::original::Original;
+use super::views::{State, View};
+use crate::volumes::lock;
+use chrono::{DateTime, Local, NaiveDate};
+use kfs_client::Patience;
+use kfs_engines::history::when::{Moment, is_recent, part_name};
+use kfs_fs::Fs;
+use kfs_fs::error::FsError;
+use proto::bytes_lru::BytesLru;
+use proto::message::{Extension, HistoryRequest, HistoryResponse, Mark, MarkId, Refusal, Response, When};
+use std::collections::BTreeSet;
+use std::sync::Mutex;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const MAX_DAYS: usize = 1000;
+const INTERNAL_PREFIX: &str = "kfs-restore-";
+/// `yesterday` moves with the clock, but `cp -r` must see one tree. So a time keeps its state until it is this idle.
+const HOLD: Duration = Duration::from_secs(10);
+const HELD_BYTES: usize = 1 << 20;
+
+/// The times in use, by live directory and name.
+pub struct Names(Mutex<BytesLru<(u64, String), Held>>);
+
+struct Held {
+    state: State,
+    used: Instant,
+    /// Only this thread reuses a recent time, so the next command's `now` is current.
+    tid: Option<u32>,
+}
+
+impl Default for Names {
+    fn default() -> Names {
+        Names(Mutex::new(BytesLru::new(HELD_BYTES)))
+    }
+}
+
+/// The histories that one `.kfs-history` draws on.
+pub struct Sources<'a> {
+    pub live: &'a Fs,
+    pub original: Option<Original>,
+    /// Whether the past includes the shares below the directory.
+    pub has_share_dirs: bool,
+}
+
+impl Names {
+    pub async fn resolve(
+        &self,
+        sources: &Sources<'_>,
+        live_dir: u64,
+        name: &str,
+        tid: Option<u32>,
+        patience: &Patience,
+    ) -> Result<State, FsError> {
+        let (fs, key) = (sources.live, (live_dir, name.to_owned()));
+        for (when, original) in sources.readings(name) {
+            let can_hold = matches!(when, When::Time(_));
+            if can_hold && let Some(state) = self.held(&key, &when, tid) {
+                return Ok(state);
+            }
+            let holder = original.map_or(fs, |original| &original.home);
+            let Some(mark) = find_mark(holder, name, &when, patience).await? else { continue };
+            let root = match original {
+                Some(original) => original.find_dir(fs, live_dir, mark, patience).await?,
+                None => fs.clone().at(mark, patience).find_dir(live_dir).await?.ino,
+            };
+            let in_shares = sources.has_share_dirs.then(|| match when {
+                When::Snapshot(name) => When::Snapshot(sources.part_name(&name)),
+                When::Time(_) | When::Now => when,
+                _ => When::Time(mark.time),
+            });
+            let state = State { name: name.to_owned(), mark, root, in_shares };
+            if can_hold {
+                lock(&self.0).insert(
+                    key,
+                    Held { state: state.clone(), used: Instant::now(), tid },
+                    2 * (size_of::<State>() + name.len()),
+                );
+            }
+            return Ok(state);
+        }
+        Err(FsError::refused(Refusal::NotFound))
+    }
+
+    /// Notes that a program uses the view.
+    pub fn hold(&self, view: &View) {
+        if let Some(state) = &view.state
+            && let Some(held) = lock(&self.0).get(&(view.live_dir, state.name.clone()))
+            && held.state == *state
+        {
+            held.used = Instant::now();
+        }
+    }
+
+    /// For a state that has expired.
+    pub fn release(&self, live_dir: u64, name: &str) {
+        lock(&self.0).remove(&(live_dir, name.to_owned()));
+    }
+
+    fn held(&self, key: &(u64, String), when: &When, tid: Option<u32>) -> Option<State> {
+        let mut names = lock(&self.0);
+        let held = names.get(key)?;
+        (held.used.elapsed() < HOLD && (held.tid == tid || !is_recent(when))).then(|| held.state.clone())
+    }
+}
+
+impl Sources<'_> {
+    /// Snapshots and days. A directory may be missing from some of them.
+    pub async fn list(&self, patience: &Patience) -> Result<BTreeSet<String>, FsError> {
+        let mut names = list(self.live, patience).await?;
+        if let Some(original) = &self.original {
+            let mut earlier = list(&original.home, patience).await?;
+            earlier.retain(|name| !names.contains(&self.part_name(name)));
+            names.append(&mut earlier);
+        }
+        Ok(names)
+    }
+
+    /// The versions that a name can select, in order of preference. Readings with an [`Original`] apply to the home.
+    fn readings(&self, name: &str) -> Vec<(When, Option<&Original>)> {
+        let moment = Moment::from(name.to_owned());
+        let (earlier, own) = (moment.in_home(), moment.for_client(self.live.client()));
+        let mut readings = Vec::from_iter(own.readings().iter().map(|when| (when.clone(), None)));
+        if let (Some(original), Some(earlier)) = (&self.original, earlier) {
+            readings.extend(earlier.readings().iter().map(|when| (when.clone(), Some(original))));
+        }
+        readings
+    }
+
+    fn part_name(&self, snapshot: &str) -> String {
+        part_name(&self.live.client().home().own_key().name, snapshot)
+    }
+}
+
+/// `when` is a reading of `name`.
+pub async fn find_mark(fs: &Fs, name: &str, when: &When, patience: &Patience) -> Result<Option<Mark>, FsError> {
+    let selector = Moment::from(name.to_owned()).selector(when);
+    if is_recent(when) {
+        fs.call_extended(Extension::CARRIER, Extension::Barrier, patience).await?;
+    }
+    match request(fs, HistoryRequest::Resolve(selector), patience).await {
+        Ok(HistoryResponse::Mark(mark)) if mark.id != MarkId::LEGACY => Ok(Some(mark)),
+        Err(error) if !error.is(Refusal::NotFound) => Err(error),
+        _ => Ok(None),
+    }
+}
+
+async fn list(fs: &Fs, patience: &Patience) -> Result<BTreeSet<String>, FsError> {
+    let replies = tokio::try_join!(
+        request(fs, HistoryRequest::Snapshots, patience),
+        request(fs, HistoryRequest::Usage, patience)
+    )?;
+    let (HistoryResponse::Snapshots(snapshots), HistoryResponse::Usage(usage)) = replies else {
+        return Err(FsError::WrongAnswer { op: "history" });
+    };
+    let oldest = DateTime::from_timestamp(usage.oldest.secs, 0).unwrap_or_default().with_timezone(&Local);
+    let snapshots =
+        snapshots.into_iter().map(|snapshot| snapshot.name).filter(|name| !name.starts_with(INTERNAL_PREFIX));
+    Ok(snapshots.chain(days(oldest.date_naive(), Local::now().date_naive())).collect())
+}
+
+/// A date stands for the start of its day, which history lacks for the oldest one.
+fn days(oldest: NaiveDate, today: NaiveDate) -> impl Iterator<Item = String> {
+    let back = std::iter::successors(Some(today), NaiveDate::pred_opt);
+    back.take_while(move |day| *day > oldest).take(MAX_DAYS).map(|day| day.to_string())
+}
+
+async fn request(fs: &Fs, request: HistoryRequest, patience: &Patience) -> Result<HistoryResponse, FsError> {
+    match Response::decode(&fs.call_extended(Extension::CARRIER, Extension::History(request), patience).await?.payload)
+    {
+        Some(Response::History(response)) => Ok(response),
+        _ => Err(FsError::WrongAnswer { op: "history" }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_days_that_start_within_history_are_listed() {
+        let since = |oldest: &str| Vec::from_iter(days(oldest.parse().unwrap(), "2027-01-01".parse().unwrap()));
+        assert_eq!(since("2026-12-30"), ["2027-01-01", "2026-12-31"]);
+        assert_eq!((since("2027-01-02").len(), since("1970-01-01").len()), (0, MAX_DAYS));
+    }
+}

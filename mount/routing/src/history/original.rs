@@ -1,0 +1,40 @@
+//! Shows a share's directories from before the folder was shared.
+//!
+//! That history is in the home of the user who shared the folder, so no other user's session can read it.
+
+use crate::volumes::Volumes;
+use kfs_client::Patience;
+use kfs_engines::remote::moved_name;
+use kfs_fs::error::FsError;
+use kfs_fs::{Fs, unless_removed};
+use proto::message::{Mark, Refusal};
+use proto::{Ino, NamespaceId};
+
+/// The folder that a share was made from.
+pub struct Original {
+    pub home: Fs,
+    folder: Ino,
+}
+
+impl Original {
+    /// `None` unless this user has created the share.
+    pub async fn of(volumes: &Volumes, share: NamespaceId, patience: &Patience) -> Result<Option<Original>, FsError> {
+        let origin = volumes.share(share).map(|share| share.origin);
+        match origin.filter(|origin| origin.namespace() == volumes.home().namespace()) {
+            Some(folder) => Ok(Some(Original { home: volumes.home_fs(patience).await?, folder })),
+            None => Ok(None),
+        }
+    }
+
+    /// The directory of the folder that had the path of `live_dir` at a mark of the home.
+    pub async fn find_dir(&self, share: &Fs, live_dir: u64, mark: Mark, patience: &Patience) -> Result<Ino, FsError> {
+        let (past, missing) = (self.home.clone().at(mark, patience), || FsError::refused(Refusal::NotFound));
+        let folder = unless_removed(past.getattr(self.folder).await)?.ok_or_else(missing)?;
+        // Under its hidden name, the folder is being removed.
+        let hidden = past.lookup(folder.parent.ok_or_else(missing)?, moved_name(share.client().namespace())).await;
+        if unless_removed(hidden)?.is_some_and(|attr| attr.ino == folder.ino) || !past.was_in_mount(&folder).await? {
+            return Err(missing());
+        }
+        Ok(past.descend(folder, share.names_up_from(live_dir).ok_or_else(missing)?).await?.ino)
+    }
+}

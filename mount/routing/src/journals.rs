@@ -1,0 +1,83 @@
+//! Handles the journals that earlier mounts left for shares, without waiting for someone to use those shares.
+
+use kfs_client::{AccountError, CallError, Client, ConnectError, JournalConfig, unheld_journals};
+use proto::message::ShareInfo;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch::Sender;
+use tokio::task::spawn_blocking;
+
+const SCAN_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Opens a share with the home client's journal settings. Left journals are replayed first, even if it keeps none.
+pub async fn open(home: &Client, share: &ShareInfo, journals: Option<&JournalConfig>) -> Result<Client, AccountError> {
+    if let (None, Some(journals)) = (home.journal_config(), journals) {
+        settle(home, share, journals).await?;
+    }
+    home.open_share(share.namespace, home.journal_config().cloned()).await
+}
+
+/// Sets `replayed` once the journals that were there at the start are settled. `shares` is `None` while the list is
+/// outdated.
+pub async fn watch(
+    home: Client,
+    journals: JournalConfig,
+    replayed: Sender<bool>,
+    shares: impl Fn() -> Option<Arc<[ShareInfo]>>,
+) {
+    // Journals that remain after a pass are other users', or unreadable.
+    let mut settled = None;
+    loop {
+        let (dir, shares) = (journals.dir.clone(), shares());
+        let mut is_complete = shares.is_some();
+        if let Some(shares) = shares.filter(|shares| !shares.is_empty())
+            && let Ok(unheld) = list_unheld(dir).await.inspect_err(|_| is_complete = false)
+            && !unheld.is_empty()
+            && settled.replace((unheld.clone(), shares.clone())) != Some((unheld, shares.clone()))
+        {
+            for share in shares.iter() {
+                if let Err(error) = settle(&home, share, &journals).await {
+                    tracing::info!("cannot replay the journal of the share {:?} yet: {error}", share.name);
+                    settled = None;
+                    // Without the share's keys, this mount cannot have written to it.
+                    is_complete &= home.share_keys(share).is_err();
+                }
+            }
+        }
+        if is_complete {
+            replayed.send_replace(true);
+        }
+        tokio::time::sleep(SCAN_INTERVAL).await;
+    }
+}
+
+async fn list_unheld(dir: PathBuf) -> io::Result<Vec<PathBuf>> {
+    match spawn_blocking(move || unheld_journals(&dir)).await? {
+        // This account cannot keep a journal there.
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EACCES | libc::ENOTDIR)) => Ok(Vec::new()),
+        listed => listed.inspect_err(|error| tracing::warn!("cannot list the journals of earlier mounts: {error}")),
+    }
+}
+
+/// Replays a share's left journals. For a former member, saves their changes as conflicts.
+pub async fn settle(home: &Client, share: &ShareInfo, journals: &JournalConfig) -> Result<(), AccountError> {
+    let (keys, client, config, is_former) =
+        (home.share_keys(share)?, home.clone(), journals.clone(), share.role.is_none());
+    let needs_replay = spawn_blocking(move || {
+        let is_left = client.has_left_journals(&keys, &config);
+        if is_left && is_former {
+            client.abandon_journals(&keys, &config);
+        }
+        is_left && !is_former
+    });
+    if !needs_replay.await.unwrap_or(false) {
+        return Ok(());
+    }
+    let (client, waited) = (home.open_share(share.namespace, Some(journals.clone())).await?, home.timeout());
+    client.drain(waited).await;
+    let is_done = client.unanswered().is_empty();
+    client.close().await;
+    if is_done { Ok(()) } else { Err(ConnectError::Left { error: CallError::TimedOut { waited } }.into()) }
+}

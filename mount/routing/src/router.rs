@@ -1,0 +1,468 @@
+//! Decides which filesystem of a mount serves an inode, and joins them under `/Shared` and `.kfs-history`.
+//!
+//! Only lookups and attribute reads open a share. The kernel sends one of those before any other call on a path.
+
+use super::directory::{self, Directories, MAX_LINK_DEPTH, TOP, is_virtual};
+use super::dirs::{Links, Place, Reach, ShareDirs, is_redirect};
+use super::history::{HISTORY_DIR, HistoryDirs, is_past};
+use super::past_links::{PastLinks, is_past_link};
+use super::volumes::Volumes;
+use bytes::Bytes;
+use kfs_client::Patience;
+use kfs_engines::remote::is_moved;
+use kfs_engines::remote::place::{ALIAS, SHARED, is_link_target, is_visible, link_target};
+use kfs_fs::error::FsError;
+use kfs_fs::{Caller, DirEntry, Fs, ROOT, Stat};
+use kfs_sys::options::ExtraOptions;
+use kfs_sys::syscall;
+use proto::message::{FileKind, Refusal, RenameHow, ShareInfo};
+use proto::{Ino, Name, NamespaceId};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// How long the kernel caches virtual entries. A revoked share refuses access regardless.
+const VIRTUAL_TTL: Duration = Duration::from_secs(1);
+/// The place of `/Shared` in the root's listing: after the dots, before all real names.
+const TOP_OFFSET: u64 = 3;
+
+pub struct Router {
+    volumes: Arc<Volumes>,
+    directories: Directories,
+    history: HistoryDirs,
+    past_links: PastLinks,
+    /// Set with the option `share_dirs`.
+    dirs: Option<ShareDirs>,
+    scope: Scope,
+    /// Whether the root's listing includes `/Shared`.
+    lists_shares: bool,
+    /// For [`Scope::Linked`]: the shares whose link has been read.
+    linked: Mutex<BTreeSet<NamespaceId>>,
+}
+
+/// Which shares a mount shows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    All,
+    /// A mount of a subdirectory must not expose folders from outside it.
+    Linked,
+    /// A mount of a share, or of the past.
+    None,
+}
+
+/// The result of a lookup, and how long the kernel may cache it.
+#[derive(Default)]
+pub struct Entry {
+    /// `None` if the name does not exist.
+    pub stat: Option<Stat>,
+    pub attr_ttl: Duration,
+    pub name_ttl: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum RouteError {
+    ReadOnly,
+    Denied,
+    /// The share was idle, and the kernel has to look the path up again.
+    Closed,
+    CrossShare,
+}
+
+impl Router {
+    pub fn new(volumes: Arc<Volumes>, &ExtraOptions { hide_shares, share_dirs, .. }: &ExtraOptions) -> Router {
+        let (root, client) = (volumes.root(), volumes.root().client());
+        let scope = match root.is_whole_namespace() {
+            _ if client.namespace().is_share() || client.pinned().is_some() => Scope::None,
+            true => Scope::All,
+            false => Scope::Linked,
+        };
+        let directories = Directories::new(root.config().owners, client.now());
+        let links = (share_dirs && scope != Scope::None).then(|| Arc::new(Links::new(volumes.clone())));
+        let dirs = links.clone().map(|links| ShareDirs::new(volumes.clone(), links));
+        let (history, lists_shares) = (HistoryDirs::new(volumes.clone(), links), scope == Scope::All && !hide_shares);
+        let past_links = PastLinks::default();
+        Router { history, past_links, dirs, volumes, directories, scope, lists_shares, linked: Mutex::default() }
+    }
+
+    pub fn history(&self) -> &HistoryDirs {
+        &self.history
+    }
+
+    pub fn readable(&self, ino: u64) -> Result<Fs, RouteError> {
+        let namespace = self.namespace(ino);
+        self.volumes.get(namespace).ok_or_else(|| match self.volumes.is_accessible(namespace) {
+            true => RouteError::Closed,
+            false => RouteError::Denied,
+        })
+    }
+
+    pub fn writable(&self, ino: u64) -> Result<Fs, RouteError> {
+        if is_virtual(ino) {
+            return Err(RouteError::ReadOnly);
+        }
+        Some(self.readable(ino)?)
+            .filter(|fs| !fs.client().namespace().is_share() || fs.client().role().can_write())
+            .ok_or(RouteError::ReadOnly)
+    }
+
+    /// For a rename, link or copy.
+    pub fn writable_from(&self, from: u64, to: u64) -> Result<Fs, RouteError> {
+        let fs = self.writable(to)?;
+        if self.namespace(from) == self.namespace(to) { Ok(fs) } else { Err(RouteError::CrossShare) }
+    }
+
+    /// After the last revocation, `mkdir -p` must not rebuild a share's path as a private directory.
+    pub fn for_mkdir(&self, dir: u64, name: &[u8]) -> Result<Fs, RouteError> {
+        let is_reserved = self.is_entrance(dir, name) && !self.volumes.shares().is_empty();
+        if is_reserved { Err(RouteError::Denied) } else { self.writable(dir) }
+    }
+
+    /// A new link must not widen [`Scope::Linked`].
+    pub fn for_symlink(&self, dir: u64, target: &[u8]) -> Result<Fs, RouteError> {
+        if self.scope == Scope::Linked && is_link_target(target) { Err(RouteError::Denied) } else { self.writable(dir) }
+    }
+
+    /// The inode's filesystem if that is open, else the mount's root, which knows none of its handles.
+    pub fn nearest(&self, ino: u64) -> Fs {
+        self.volumes.get(self.namespace(ino)).unwrap_or_else(|| self.volumes.root().clone())
+    }
+
+    /// Looks a name up for the thread `tid`; `real` does that in one filesystem.
+    pub async fn lookup<F: Future<Output = Result<Stat, FsError>>>(
+        &self,
+        dir: u64,
+        name: &[u8],
+        tid: u32,
+        real: impl FnOnce(Fs) -> F,
+        patience: &Patience,
+    ) -> Result<Entry, FsError> {
+        // The rare paths are boxed to keep every lookup's future small.
+        if is_past(dir) {
+            return Box::pin(self.history.lookup(dir, name, tid, patience)).await;
+        }
+        if is_virtual(dir) {
+            return Box::pin(self.lookup_virtual(dir, &Name::new(name)?, patience)).await;
+        }
+        if self.is_entrance(dir, name) && !Box::pin(self.is_real(dir, name, patience)).await? {
+            return Box::pin(self.lookup_entrance(dir, name, patience)).await;
+        }
+        let fs = self.volumes.open(self.namespace(dir), patience).await?;
+        let showing = fs.showing();
+        let stat = found(match self.dirs_at(&[(dir, name)]) {
+            Some(dirs) => Box::pin(dirs.or_last_known((dir, name), real(fs))).await,
+            None => real(fs).await,
+        })?;
+        if stat.is_none() && name == HISTORY_DIR {
+            return Box::pin(self.lookup_history(dir, tid, patience)).await;
+        }
+        if let (Some(dirs), Some(Stat { kind: FileKind::Symlink, ino, .. })) = (&self.dirs, &stat)
+            && let Some(root) = Box::pin(dirs.directory_for((dir, name), *ino, patience)).await?
+        {
+            let (root, attr_ttl) = Box::pin(self.open_share_dir(root, patience)).await?;
+            return Ok(Entry { stat: Some(root), attr_ttl, name_ttl: showing.name(dir, name) });
+        }
+        let stat = stat.map(|stat| self.adjusted(stat));
+        let attr_ttl = stat.as_ref().map_or(Duration::ZERO, |stat| showing.attributes(stat));
+        Ok(Entry { stat, attr_ttl, name_ttl: showing.name(dir, name) })
+    }
+
+    /// The attributes of an inode outside `.kfs-history`, and how long the kernel may cache them.
+    pub async fn getattr(&self, ino: u64, patience: &Patience) -> Result<(Stat, Duration), FsError> {
+        if is_virtual(ino) {
+            return Ok((self.virtual_stat(ino)?, VIRTUAL_TTL));
+        }
+        if let Some(stat) = self.dirs.as_ref().and_then(|dirs| dirs.offline_stat(ino)) {
+            return Ok((stat, Duration::ZERO));
+        }
+        let fs = self.volumes.open(self.namespace(ino), patience).await?;
+        let showing = fs.showing();
+        let stat = match ino == ROOT || ino == fs.client().root().0 {
+            true => fs.mountpoint(patience).await?,
+            false => fs.getattr_in_use(ino, patience).await?,
+        };
+        let ttl = showing.attributes(&stat);
+        Ok((self.adjusted(stat), ttl))
+    }
+
+    /// One filesystem's attributes, as the mount shows them.
+    pub fn adjusted(&self, mut stat: Stat) -> Stat {
+        if let Some(dirs) = &self.dirs {
+            dirs.adjust_stat(&mut stat);
+        }
+        stat
+    }
+
+    pub fn generation(&self, ino: u64) -> u64 {
+        self.dirs.as_ref().map_or(0, |dirs| dirs.generation(ino))
+    }
+
+    /// Whether the next lookup of a new symlink may find a directory.
+    pub fn may_become_dir(&self, target: &[u8]) -> bool {
+        self.dirs.is_some() && is_link_target(target)
+    }
+
+    pub async fn rmdir(&self, fs: &Fs, place: Place<'_>, patience: &Patience) -> Result<(), FsError> {
+        match self.dirs_at(&[place]) {
+            Some(dirs) => Box::pin(dirs.rmdir(place, patience)).await,
+            None => fs.rmdir(place.0, place.1, patience).await,
+        }
+    }
+
+    /// `whiteout` owns the inode that `RENAME_WHITEOUT` creates.
+    pub async fn rename(
+        &self,
+        fs: &Fs,
+        [from, to]: [Place<'_>; 2],
+        how: RenameHow,
+        whiteout: Option<Caller>,
+        patience: &Patience,
+    ) -> Result<(), FsError> {
+        let stored = || async move {
+            match whiteout {
+                Some(who) => fs.rename_with_whiteout(who, from, to, how, patience).await,
+                None => fs.rename(from, to, how, patience).await,
+            }
+        };
+        match self.dirs_at(&[from, to]) {
+            Some(dirs) => Box::pin(dirs.rename([from, to], how, stored(), patience)).await,
+            None => stored().await,
+        }
+    }
+
+    /// Whether a `Stale` reply about these inodes means an ordinary deletion. Files that have moved into a share, an
+    /// expired past and a lost mount root must not look like an empty directory, which a mirror would copy.
+    pub async fn were_deleted(&self, inos: &[u64]) -> bool {
+        let fs = self.nearest(inos[0]);
+        let is_root = |ino: &u64| *ino == ROOT || *ino == fs.client().root().0;
+        let is_lost = |ino: &u64| is_virtual(*ino) || fs.is_open_file(*ino);
+        if fs.client().pinned().is_some() || inos.iter().all(is_root) || inos.iter().any(is_lost) {
+            return false;
+        }
+        self.volumes.refresh().await;
+        let origins = BTreeSet::from_iter(self.volumes.shares().iter().map(|share| share.origin));
+        !inos.iter().flat_map(|ino| fs.last_ancestors(*ino)).any(|ino| origins.contains(&ino))
+    }
+
+    pub async fn readlink(&self, ino: u64, patience: &Patience) -> Result<Bytes, FsError> {
+        if is_past(ino) {
+            return Box::pin(self.history.readlink(ino, patience)).await;
+        }
+        if let Some(dirs) = self.dirs.as_ref().filter(|_| is_redirect(ino)) {
+            return dirs.redirect_target(ino);
+        }
+        if is_past_link(ino) {
+            return self.past_links.target(ino)?.ok_or(FsError::refused(Refusal::IsDirectory));
+        }
+        if let Some(target) = directory::target(ino) {
+            return Ok(target.into());
+        }
+        let namespace = self.namespace(ino);
+        let target = self.volumes.open(namespace, patience).await?.readlink(ino, patience).await?;
+        if self.scope == Scope::Linked && !namespace.is_share() && is_link_target(&target) {
+            self.volumes.refresh().await;
+            let shares = self.volumes.shares();
+            self.linked()
+                .extend(shares.iter().filter(|share| link_target(share) == target).map(|share| share.namespace));
+        }
+        Ok(target)
+    }
+
+    pub async fn readdir(
+        &self,
+        open: (u64, u64),
+        mut offset: u64,
+        stats: bool,
+        patience: &Patience,
+    ) -> Result<Vec<DirEntry>, FsError> {
+        loop {
+            let mut entries = match self.all_entries(open, offset, stats, patience).await {
+                Err(error) if error.is(Refusal::Stale) && Box::pin(self.were_deleted(&[open.0])).await => Vec::new(),
+                entries => entries?,
+            };
+            let last = entries.last().map(|entry| entry.offset);
+            entries.retain(|entry| !is_moved(&entry.name));
+            match last {
+                // The kernel takes an empty reply for the end of the directory.
+                Some(last) if entries.is_empty() => offset = last,
+                _ => return Ok(entries),
+            }
+        }
+    }
+
+    /// On the mount's root this covers the whole mount, because it is the call that `sync MOUNTPOINT` makes.
+    pub async fn fsyncdir(&self, (dir, handle): (u64, u64), patience: &Patience) -> Result<(), FsError> {
+        let fs = self.nearest(dir);
+        if dir != ROOT {
+            return fs.fsyncdir(handle, patience).await;
+        }
+        self.volumes.fsync_all(patience).await?;
+        fs.report_refusals(handle)
+    }
+
+    async fn all_entries(
+        &self,
+        (dir, handle): (u64, u64),
+        offset: u64,
+        stats: bool,
+        patience: &Patience,
+    ) -> Result<Vec<DirEntry>, FsError> {
+        if is_past(dir) {
+            return Box::pin(self.history.readdir((dir, handle), offset, patience)).await;
+        }
+        if is_virtual(dir) {
+            if offset == 0 {
+                self.volumes.refresh().await;
+            }
+            return Box::pin(self.list_virtual(dir, offset, patience)).await;
+        }
+        let fs = self.volumes.open(self.namespace(dir), patience).await?;
+        let mut entries = fs.readdir(handle, offset, stats, patience).await?;
+        if let Some(dirs) = &self.dirs {
+            Box::pin(dirs.adjust_listing(dir, &mut entries, patience)).await?;
+        }
+        if dir == ROOT && offset < TOP_OFFSET && self.lists_shares && !self.shown().is_empty() {
+            let top = self.directories.entry(self.top_name(patience).await?.as_bytes(), TOP, TOP_OFFSET);
+            entries.insert(entries.partition_point(|entry| entry.offset < TOP_OFFSET), top);
+        }
+        Ok(entries)
+    }
+
+    /// A failed lookup would end the name in the kernel, so during an outage only the calls after it fail.
+    async fn open_share_dir(&self, last: Stat, patience: &Patience) -> Result<(Stat, Duration), FsError> {
+        let current = tokio::select! {
+            biased;
+            current = self.getattr(last.ino, patience) => Some(current),
+            () = self.volumes.root().until_offline() => None,
+        };
+        current
+            .filter(|current| !current.as_ref().is_err_and(FsError::is_silence))
+            .unwrap_or(Ok((last, Duration::ZERO)))
+    }
+
+    async fn list_virtual(&self, dir: u64, offset: u64, patience: &Patience) -> Result<Vec<DirEntry>, FsError> {
+        if is_past_link(dir) {
+            return self.past_links.list(dir, offset, &self.directories, &self.shown());
+        }
+        let mut entries = self.directories.list(dir, offset, &self.shown());
+        for entry in &mut entries {
+            // A walk of the mount must not enter a share here that it will meet again.
+            if let Some(stat) = self.redirect(entry.ino, Reach::Far, patience).await? {
+                (entry.ino, entry.kind, entry.stat) = (stat.ino, stat.kind, Some(stat));
+            }
+        }
+        Ok(entries)
+    }
+
+    async fn redirect(&self, ino: u64, reach: Reach, patience: &Patience) -> Result<Option<Stat>, FsError> {
+        let Some(dirs) = &self.dirs else { return Ok(None) };
+        dirs.redirect(ino, reach, patience).await?.map(|ino| self.virtual_stat(ino)).transpose()
+    }
+
+    fn virtual_stat(&self, ino: u64) -> Result<Stat, FsError> {
+        match self.dirs.as_ref().filter(|_| is_redirect(ino)) {
+            Some(dirs) => Ok(self.directories.stat_with_target(ino, Some(&dirs.redirect_target(ino)?[..]))),
+            None if is_past_link(ino) => self.past_links.stat(ino, &self.directories),
+            None => Ok(self.directories.stat(ino)),
+        }
+    }
+
+    /// `Some` if one of the names is a share's directory.
+    fn dirs_at(&self, places: &[Place<'_>]) -> Option<&ShareDirs> {
+        self.dirs.as_ref().filter(|dirs| places.iter().any(|place| dirs.is_at(*place)))
+    }
+
+    fn namespace(&self, ino: u64) -> NamespaceId {
+        if ino == ROOT { self.volumes.root().client().namespace() } else { Ino(ino).namespace() }
+    }
+
+    /// Whether the name leads to the shares, unless it exists.
+    fn is_entrance(&self, dir: u64, name: &[u8]) -> bool {
+        match self.scope {
+            Scope::None => false,
+            Scope::All if dir == ROOT && name == SHARED.as_bytes() => true,
+            _ => name == ALIAS.as_bytes() && !self.namespace(dir).is_share(),
+        }
+    }
+
+    async fn is_real(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<bool, FsError> {
+        let root = self.volumes.root();
+        if root.client().is_offline() {
+            return Ok(self.shown().is_empty() || root.last_known(dir, name).is_some());
+        }
+        Ok(found(root.lookup_on_the_way(dir, name, patience).await)?.is_some())
+    }
+
+    async fn top_name(&self, patience: &Patience) -> Result<&'static str, FsError> {
+        let is_free = self.scope == Scope::All && !self.is_real(ROOT, SHARED.as_bytes(), patience).await?;
+        Ok(if is_free { SHARED } else { ALIAS })
+    }
+
+    async fn lookup_entrance(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<Entry, FsError> {
+        if self.find(|shares| shares.first().map(|_| TOP)).await.is_none() {
+            return Ok(Entry::default());
+        }
+        let top_name = self.top_name(patience).await?;
+        let ino = match self.volumes.root().depth(dir, MAX_LINK_DEPTH, patience).await? {
+            0 if name == top_name.as_bytes() => TOP,
+            depth => directory::link(depth, top_name),
+        };
+        // Any other directory can be moved to another depth.
+        let name_ttl = if dir == ROOT { VIRTUAL_TTL } else { Duration::ZERO };
+        Ok(Entry { stat: Some(self.directories.stat(ino)), attr_ttl: VIRTUAL_TTL, name_ttl })
+    }
+
+    /// The kernel creates only names that a lookup has not found. A mount of the past must not show later states.
+    async fn lookup_history(&self, dir: u64, tid: u32, patience: &Patience) -> Result<Entry, FsError> {
+        if self.volumes.root().client().pinned().is_some() || syscall::creates(tid, HISTORY_DIR).await {
+            return Ok(Entry::default());
+        }
+        self.history.entrance(self.namespace(dir), dir, patience).await
+    }
+
+    async fn lookup_virtual(&self, dir: u64, name: &Name, patience: &Patience) -> Result<Entry, FsError> {
+        if is_past_link(dir) {
+            return self.uncached(self.past_links.lookup(dir, name, &self.directories, &self.shown())?);
+        }
+        if name.as_bytes() == HISTORY_DIR && !self.directories.children(dir, &self.shown()).contains_key(name) {
+            return self.uncached(Some(self.past_links.entrance(dir)));
+        }
+        let Some(ino) = self.find(|shares| self.directories.children(dir, shares).remove(name)).await else {
+            return Ok(Entry::default());
+        };
+        if let Some(stat) = self.redirect(ino, Reach::Nearby, patience).await? {
+            // Any rename on the way to the directory changes the target.
+            return Ok(Entry { stat: Some(stat), attr_ttl: VIRTUAL_TTL, name_ttl: Duration::ZERO });
+        }
+        let (stat, attr_ttl) = self.getattr(ino, patience).await?;
+        Ok(Entry { stat: Some(stat), attr_ttl, name_ttl: VIRTUAL_TTL })
+    }
+
+    fn uncached(&self, virtual_ino: Option<u64>) -> Result<Entry, FsError> {
+        Ok(Entry { stat: virtual_ino.map(|ino| self.virtual_stat(ino)).transpose()?, ..Entry::default() })
+    }
+
+    /// Asks the server after a miss, because the announcement of a new share may be late or lost.
+    async fn find(&self, search: impl Fn(&[ShareInfo]) -> Option<u64>) -> Option<u64> {
+        if let Some(ino) = search(&self.shown()) {
+            return Some(ino);
+        }
+        self.volumes.refresh().await;
+        search(&self.shown())
+    }
+
+    fn shown(&self) -> Vec<ShareInfo> {
+        let is_in_scope = |share: &ShareInfo| self.scope == Scope::All || self.linked().contains(&share.namespace);
+        self.volumes.shares().iter().filter(|share| is_visible(share) && is_in_scope(share)).cloned().collect()
+    }
+
+    fn linked(&self) -> MutexGuard<'_, BTreeSet<NamespaceId>> {
+        self.linked.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn found(result: Result<Stat, FsError>) -> Result<Option<Stat>, FsError> {
+    match result {
+        Err(error) if error.is(Refusal::NotFound) => Ok(None),
+        result => result.map(Some),
+    }
+}

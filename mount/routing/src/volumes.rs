@@ -1,0 +1,373 @@
+//! The filesystems of one mount: its root, and each share while it is in use.
+//!
+//! An unused share costs only its entry in the list. A share that the user has lost is closed, and its unsent changes
+//! are saved as conflicts.
+
+use super::journals;
+use futures_util::future::join_all;
+use kfs_client::{AccountError, BufferedWrite, CallError, Client, ExtensionError, JournalConfig, Patience};
+use kfs_engines::remote::place::{is_visible, share_path};
+use kfs_fs::error::FsError;
+use kfs_fs::{Fs, FsConfig, Kernel, Owners, Unsent};
+use proto::NamespaceId;
+use proto::message::ShareInfo;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+use tokio::sync::{Notify, OnceCell, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+/// After this long, a lookup uses the last list of shares.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
+/// Each open share has a session, a journal and a metadata cache. So many stay open for [`LONG_IDLE`].
+const KEPT_OPEN: usize = 8;
+const LONG_IDLE: Duration = Duration::from_secs(600);
+/// Longer than the kernel caches names and attributes.
+const SHORT_IDLE: Duration = Duration::from_secs(3);
+/// With `offline_reads`, so many shares with cached names stay open however long they are idle.
+const KEPT_FOR_OFFLINE: usize = 128;
+const SETID_BITS: u32 = 0o6000;
+
+pub struct Volumes {
+    root: Fs,
+    /// See [`Volumes::home_fs`].
+    home_fs: OnceCell<Fs>,
+    /// Where left journals are, even if this mount keeps none.
+    journals: Option<JournalConfig>,
+    kernel: OnceLock<Arc<dyn Kernel>>,
+    shares: Mutex<Arc<[ShareInfo]>>,
+    /// Orders the updates of `shares`.
+    refreshing: tokio::sync::Mutex<()>,
+    is_outdated: AtomicBool,
+    refreshed: Notify,
+    slots: Mutex<BTreeMap<NamespaceId, Slot>>,
+    openings: AtomicU64,
+    /// Whether the journals that a killed mount has left for shares are sent.
+    replayed: watch::Sender<bool>,
+}
+
+#[derive(Default)]
+struct Slot {
+    /// With the time of its last use.
+    open: Option<(Fs, Instant)>,
+    /// Held while the share opens or closes.
+    gate: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// A share's settings. Other users' numeric owners mean nothing here, and their setuid programs are not trusted.
+pub fn share_config(home: &FsConfig, share: &Client) -> FsConfig {
+    let role = share.role();
+    let owners = match share.keys().is_creator() {
+        true => home.owners,
+        false => Owners { keep_numbers: false, every_uid: true, every_gid: true, ..home.owners },
+    };
+    FsConfig {
+        owners: Owners { umask: owners.umask | SETID_BITS, ..owners },
+        relatime: home.relatime && role.can_write(),
+        merge_from: home.merge_from.filter(|_| role.can_write()),
+        ..home.clone()
+    }
+}
+
+impl Volumes {
+    /// Learns of shares only when a lookup misses, and never closes them. See [`Volumes::start`].
+    pub fn new(root: Fs, journals: Option<JournalConfig>) -> Arc<Volumes> {
+        Arc::new(Volumes {
+            root,
+            home_fs: OnceCell::new(),
+            journals,
+            kernel: OnceLock::new(),
+            shares: Mutex::default(),
+            refreshing: tokio::sync::Mutex::default(),
+            is_outdated: AtomicBool::new(true),
+            refreshed: Notify::new(),
+            slots: Mutex::default(),
+            openings: AtomicU64::new(1),
+            replayed: watch::Sender::new(true),
+        })
+    }
+
+    /// Loads the user's shares, and follows them for as long as the runtime runs.
+    pub async fn start(root: Fs, journals: Option<JournalConfig>) -> Arc<Volumes> {
+        let volumes = Volumes::new(root, journals);
+        let mut changes = volumes.home().share_changes();
+        volumes.refresh().await;
+        let kept = volumes.clone();
+        tokio::spawn(async move {
+            loop {
+                tokio::select! {
+                    Ok(()) = changes.changed() => kept.refresh().await,
+                    () = kept.refreshed.notified() => {}
+                    () = sleep(UPKEEP_INTERVAL) => if kept.needs_refresh() { kept.refresh().await },
+                }
+                kept.close_unused();
+            }
+        });
+        if let Some(config) = volumes.journals.clone() {
+            let (listed, replayed) = (volumes.clone(), volumes.replayed.clone());
+            replayed.send_replace(false);
+            let shares = move || (!listed.is_outdated.load(Ordering::Relaxed)).then(|| listed.shares());
+            tokio::spawn(journals::watch(volumes.home().clone(), config, replayed, shares));
+        }
+        volumes
+    }
+
+    pub fn root(&self) -> &Fs {
+        &self.root
+    }
+
+    pub fn home(&self) -> &Client {
+        self.root.client().home()
+    }
+
+    /// For reading the home's past. A mount of a share opens it on first use.
+    pub async fn home_fs(&self, patience: &Patience) -> Result<Fs, FsError> {
+        if !self.root.client().namespace().is_share() {
+            return Ok(self.root.clone());
+        }
+        let open = || {
+            let generation = self.openings.fetch_add(1, Ordering::Relaxed);
+            self.root.open_beside(self.home().clone(), self.root.config().clone(), generation)
+        };
+        Box::pin(patience.wait(self.home_fs.get_or_try_init(open))).await?.cloned()
+    }
+
+    pub fn set_kernel(&self, kernel: Arc<dyn Kernel>) {
+        self.root.set_kernel(self.kernel.get_or_init(|| kernel).clone());
+    }
+
+    /// The last known list, including unfinished and former shares.
+    pub fn shares(&self) -> Arc<[ShareInfo]> {
+        lock(&self.shares).clone()
+    }
+
+    pub fn is_accessible(&self, namespace: NamespaceId) -> bool {
+        self.share(namespace).is_some_and(|share| is_visible(&share))
+    }
+
+    /// Keeps the last list if the server does not reply.
+    pub async fn refresh(&self) {
+        let load = async {
+            let _ordered = self.refreshing.lock().await;
+            let shares = self.home().shares().await.inspect_err(|error| tracing::debug!("cannot list shares: {error}"));
+            shares.map(|shares| *lock(&self.shares) = shares.into()).is_ok()
+        };
+        let is_loaded = !self.home().is_offline() && timeout(REFRESH_TIMEOUT, load).await == Ok(true);
+        self.is_outdated.store(!is_loaded, Ordering::Relaxed);
+        self.refreshed.notify_one();
+    }
+
+    /// The namespace's filesystem, if it is open.
+    pub fn get(&self, namespace: NamespaceId) -> Option<Fs> {
+        if namespace == self.root.client().namespace() {
+            return Some(self.root.clone());
+        }
+        let mut slots = lock(&self.slots);
+        let (fs, used) = slots.get_mut(&namespace)?.open.as_mut()?;
+        *used = Instant::now();
+        Some(fs.clone())
+    }
+
+    pub async fn open(self: &Arc<Self>, namespace: NamespaceId, patience: &Patience) -> Result<Fs, FsError> {
+        match self.get(namespace) {
+            Some(fs) => Ok(fs),
+            None => Box::pin(patience.wait(self.clone().open_once(namespace))).await?,
+        }
+    }
+
+    /// The root and the open shares.
+    pub fn all(&self) -> Vec<Fs> {
+        std::iter::once(self.root.clone()).chain(self.open_shares()).collect()
+    }
+
+    /// Makes all changes so far durable, in the root and in every share. A failure in one does not stop the others.
+    pub async fn fsync_all(&self, patience: &Patience) -> Result<(), FsError> {
+        let mut all = self.all();
+        // A share that the user cannot change must not fail the call, unless it has earlier changes.
+        all.retain(|fs| {
+            let client = fs.client();
+            !client.namespace().is_share()
+                || client.role().can_write() && !client.is_login_refused()
+                || !fs.unsent().is_empty()
+        });
+        join_all(all.iter().map(|fs| fs.fsync_all(patience))).await.into_iter().collect::<Result<(), _>>()?;
+        let mut replayed = self.replayed.subscribe();
+        // The channel cannot close: `self` holds the sender.
+        patience.wait(async { drop(replayed.wait_for(|is_done| *is_done).await) }).await?;
+        Ok(patience.wait(self.wait_for_closing()).await?)
+    }
+
+    /// Whether an ended mount of this user has left changes that no client has replayed yet.
+    pub async fn has_left_journals(&self) -> anyhow::Result<bool> {
+        let Some(journals) = &self.journals else { return Ok(false) };
+        // A journal that another client is replaying does not show as left.
+        let _turn = self.home().turn(journals).await?;
+        let (home, dir) = (self.home().clone(), journals.dir.clone());
+        Ok(!tokio::task::spawn_blocking(move || home.left_journals(&dir)).await??.is_empty())
+    }
+
+    pub fn unsent(&self) -> Vec<Unsent> {
+        let mut all = self.root.unsent();
+        for fs in self.open_shares() {
+            let path = self.path(&fs);
+            all.extend(
+                fs.unsent().into_iter().map(|unsent| Unsent { what: format!("{} in {path:?}", unsent.what), ..unsent }),
+            );
+        }
+        all
+    }
+
+    /// [`Client::failed_calls`] of the home and of all shares, including closed ones.
+    pub fn failed_calls(&self) -> Vec<String> {
+        let mut all = self.root.client().failed_calls();
+        for share in self.shares().iter().filter(|share| share.namespace != self.root.client().namespace()) {
+            let path = String::from_utf8_lossy(&share_path(share)).into_owned();
+            all.extend(self.home().failed_calls_in(share.namespace).iter().map(|call| format!("{call} in {path:?}")));
+        }
+        all
+    }
+
+    /// The open shares, for `kfs status`.
+    pub fn status(&self) -> serde_json::Value {
+        let status = |fs: &Fs| json!({ "path": self.path(fs), "access": fs.client().role().to_string(), "client": fs.client().status() });
+        self.open_shares().iter().map(status).collect()
+    }
+
+    /// At an unmount: a session that the server refuses can never upload its buffers, so they become conflicts.
+    pub async fn save_refused(&self) {
+        let _ = timeout(self.home().timeout(), self.wait_for_closing()).await;
+        for fs in self.all().iter().filter(|fs| fs.client().is_login_refused()) {
+            self.save(fs, fs.take_buffered_writes(), false).await;
+        }
+    }
+
+    /// Ends all sessions.
+    pub async fn close(&self) {
+        join_all(self.open_shares().iter().map(|fs| fs.client().clone().close())).await;
+        super::close(self.root.client()).await;
+    }
+
+    /// A share that is closing may still be sending or saving its changes.
+    async fn wait_for_closing(&self) {
+        let gates = Vec::from_iter(lock(&self.slots).values().map(|slot| slot.gate.clone()));
+        for gate in gates {
+            drop(gate.lock().await);
+        }
+    }
+
+    async fn open_once(self: Arc<Self>, namespace: NamespaceId) -> Result<Fs, FsError> {
+        let gate = lock(&self.slots).entry(namespace).or_default().gate.clone();
+        let gate = gate.lock_owned().await;
+        if let Some(fs) = self.get(namespace) {
+            return Ok(fs);
+        }
+        // A task, so that an interrupted caller leaves no half-open session.
+        let opening = self.root.runtime().clone().spawn(async move {
+            let fs = self.connect(namespace).await?;
+            lock(&self.slots).entry(namespace).or_default().open = Some((fs.clone(), Instant::now()));
+            drop(gate);
+            Ok(fs)
+        });
+        opening.await.map_err(|_| CallError::Closed)?
+    }
+
+    async fn connect(&self, namespace: NamespaceId) -> Result<Fs, FsError> {
+        let share = self.share(namespace).filter(is_visible).ok_or(CallError::ShutOut)?;
+        let client = journals::open(self.home(), &share, self.journals.as_ref()).await.map_err(|error| {
+            tracing::warn!("cannot open the share {:?} of {}: {error}", share.name, share.owner);
+            match error {
+                AccountError::Request(ExtensionError::Call(error)) => error,
+                AccountError::Connect(_) => CallError::TimedOut { waited: self.home().timeout() },
+                _ => CallError::ShutOut,
+            }
+        })?;
+        let config = share_config(self.root.config(), &client);
+        let opened = self.root.open_beside(client.clone(), config, self.openings.fetch_add(1, Ordering::Relaxed)).await;
+        match (&opened, self.kernel.get()) {
+            (Ok(fs), Some(kernel)) => fs.set_kernel(kernel.clone()),
+            (Ok(_), None) => {}
+            (Err(_), _) => client.close().await,
+        }
+        opened
+    }
+
+    /// A refused share was revoked, even if the announcement was lost.
+    fn needs_refresh(&self) -> bool {
+        let is_suspect = self.is_outdated.load(Ordering::Relaxed)
+            || self.open_shares().iter().any(|fs| fs.client().is_login_refused());
+        is_suspect && !self.home().is_login_refused()
+    }
+
+    /// Starts closing revoked and idle shares.
+    fn close_unused(self: &Arc<Self>) {
+        let mut slots = lock(&self.slots);
+        let mut by_use = Vec::from_iter(slots.iter_mut().filter(|(_, slot)| slot.open.is_some()));
+        by_use.sort_by_key(|(_, slot)| std::cmp::Reverse(slot.open.as_ref().map(|(_, used)| *used)));
+        let mut kept_for_offline = 0;
+        for (rank, (namespace, slot)) in by_use.into_iter().enumerate() {
+            let is_revoked = !self.is_accessible(*namespace);
+            let has_names = slot.open.as_ref().is_some_and(|(fs, _)| fs.has_offline_names());
+            if has_names && !is_revoked && kept_for_offline < KEPT_FOR_OFFLINE {
+                kept_for_offline += 1;
+                continue;
+            }
+            let limit = if rank < KEPT_OPEN { LONG_IDLE } else { SHORT_IDLE };
+            let is_due = |(fs, used): &mut (Fs, Instant)| {
+                // The next `kfs flush` must still find a failed write.
+                let is_idle = || fs.is_idle() && !fs.losses().has_unreported();
+                is_revoked || used.elapsed() > limit && is_idle() && !self.home().is_offline()
+            };
+            let Ok(gate) = slot.gate.clone().try_lock_owned() else { continue };
+            let Some((fs, _)) = slot.open.take_if(is_due) else { continue };
+            let volumes = self.clone();
+            tokio::spawn(async move {
+                if is_revoked {
+                    volumes.abandon(&fs).await
+                } else {
+                    fs.client().clone().close().await
+                }
+                drop(gate);
+            });
+        }
+    }
+
+    async fn abandon(&self, fs: &Fs) {
+        let buffered = fs.take_buffered_writes();
+        fs.client().clone().close().await;
+        self.save(fs, buffered, true).await;
+    }
+
+    async fn save(&self, fs: &Fs, buffered: Vec<BufferedWrite>, with_journal: bool) {
+        let (Some(config), client) = (self.journals.clone(), fs.client().clone()) else { return };
+        // The journal logs each change that it saves or fails to save.
+        let _ = tokio::task::spawn_blocking(move || {
+            if !buffered.is_empty() {
+                client.abandon_writes(&buffered, &config);
+            }
+            if with_journal {
+                client.abandon_journals(client.keys(), &config);
+            }
+        })
+        .await;
+    }
+
+    pub fn share(&self, namespace: NamespaceId) -> Option<ShareInfo> {
+        self.shares().iter().find(|share| share.namespace == namespace).cloned()
+    }
+
+    fn open_shares(&self) -> Vec<Fs> {
+        lock(&self.slots).values().filter_map(|slot| Some(slot.open.as_ref()?.0.clone())).collect()
+    }
+
+    fn path(&self, fs: &Fs) -> String {
+        String::from_utf8_lossy(&self.share(fs.client().namespace()).as_ref().map(share_path).unwrap_or_default())
+            .into_owned()
+    }
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,225 @@
+//! Executes a plan's actions. Each checks that what it replaces is still as it was scanned.
+
+mod attributes;
+mod content;
+mod unclosed;
+mod unsent;
+
+use super::conflict;
+use super::disk::{self, Disk, Staged};
+use super::journal::Journal;
+use super::namespaces::Namespaces;
+use super::node::{Base, Content, FileId, Item, Items, Node, Side, Sides, Stamp};
+use super::path::RelPath;
+use super::plan::{Action, Step};
+use super::retry::Busy;
+use super::state::{Snapshot, Update};
+use super::transfers::Transfers;
+use anyhow::{Context, Result, ensure};
+use futures_util::{StreamExt, stream};
+use indicatif::ProgressBar;
+use kfs_engines::remote::files_in_flight;
+use kfs_engines::transfer::upload::Overwrite;
+use proto::message::{Delete, FileKind, Op, Upload, View};
+use proto::{Ino, Name};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+pub struct Executor<'a> {
+    pub disk: &'a Disk,
+    pub remote: &'a Namespaces,
+    pub transfers: &'a Transfers,
+    pub journal: &'a Journal,
+    pub base: Snapshot,
+    pub items: &'a Items,
+    pub progress: &'a ProgressBar,
+    /// The remote directories that have no item: the root, and those that this round has created.
+    pub new_dirs: RefCell<BTreeMap<RelPath, Ino>>,
+    /// Paths whose mode could not be changed. Files copied into them could be open to too many users.
+    pub unprotected: RefCell<BTreeSet<RelPath>>,
+}
+
+enum Outcome {
+    Done(Update),
+    /// A download that must be on disk before it gets its name.
+    Staged(Staged, Box<Base>),
+}
+
+impl Executor<'_> {
+    /// Runs actions that are sorted by stage. All downloads of a stage share one flush.
+    pub async fn run(&self, actions: &[Action], mut done: impl FnMut(&Action, Result<Update>)) -> Result<()> {
+        for stage in actions.chunk_by(|one, next| one.stage() == next.stage()) {
+            let running = stream::iter(stage).map(async |action| (action, self.start(action).await));
+            let (mut running, mut downloads) = (running.buffer_unordered(files_in_flight()), Vec::new());
+            while let Some((action, outcome)) = running.next().await {
+                match outcome {
+                    Ok(Outcome::Staged(staged, base)) => downloads.push((action, staged, base)),
+                    Ok(Outcome::Done(update)) => done(action, Ok(update)),
+                    Err(error) => done(action, Err(error)),
+                }
+            }
+            let files = downloads.iter().map(|(_, staged, _)| staged.0.clone()).collect();
+            self.disk.flush(&files).context("cannot flush downloads to the local disk")?;
+            for (action, staged, base) in downloads {
+                done(action, self.install(action, &staged).map(|()| Update::Set(action.path.clone(), base)));
+            }
+        }
+        Ok(())
+    }
+
+    async fn start(&self, action: &Action) -> Result<Outcome> {
+        let Action { path, step } = action;
+        let item = &self.items[path];
+        let adds_file = matches!(step, Step::Copy(_) | Step::Compare | Step::Rename { .. });
+        let is_blocked = adds_file && path.is_within_any(&self.unprotected.borrow());
+        ensure!(!is_blocked, Busy::Blocked);
+        self.await_rest_of_save(path, item, step).await?;
+        self.journal.started(action, self.items);
+        let set = |base| Update::Set(path.clone(), Box::new(base));
+        let removed = |()| Update::Remove(path.clone());
+        if matches!(step, Step::Copy(_)) && item.is_unchanged(Side::Local) {
+            self.disk.trash.note_synced(path);
+        }
+        // The boxes keep the futures of cheap steps small.
+        Ok(Outcome::Done(match step {
+            Step::Forget => removed(()),
+            Step::Record => set(self.copy_attributes(path, item, None, None).await?),
+            Step::Attributes { mode, mtime } => {
+                let changed = self.copy_attributes(path, item, *mode, *mtime).await;
+                self.unprotected.borrow_mut().extend(changed.is_err().then(|| path.clone()));
+                set(changed?)
+            }
+            Step::Delete(side) => self.delete(path, *side, node(item, *side)).await.map(removed)?,
+            Step::MoveAside => self.move_aside(path).await.map(removed)?,
+            Step::Mkdir(side) => set(self.mkdir(path, *side, node(item, side.other())).await?),
+            Step::Rename { side, from } => {
+                self.rename(from, path, *side).await?;
+                Update::Move { from: from.clone(), to: path.clone() }
+            }
+            Step::Vacate(side) => {
+                let to = conflict::candidates(&self.disk.root, path, "moved").find(|to| !self.items.contains_key(to));
+                let to = to.ok_or(Busy::Changed)?;
+                self.rename(path, &to, Some(*side)).await?;
+                Update::Move { from: path.clone(), to }
+            }
+            Step::Copy(Side::Remote) => set(Box::pin(self.upload(path, item)).await?),
+            Step::Copy(Side::Local) => return Box::pin(self.download(path, item, false)).await,
+            Step::Compare => return self.settle(path, Box::pin(self.download(path, item, true)).await?).await,
+        }))
+    }
+
+    /// Completes a comparison, which has staged the remote file if the contents differ.
+    async fn settle(&self, path: &RelPath, mut outcome: Outcome) -> Result<Outcome> {
+        let item = &self.items[path];
+        if let Outcome::Done(Update::Set(_, base)) = &mut outcome {
+            self.merge_modes(path, item, base).await?;
+        }
+        match outcome {
+            Outcome::Staged(_, mut base) if item.frozen == Some(Side::Local) => {
+                // The remote file keeps its name too, so that the upload in the next round inherits its attributes.
+                let ((dir, name), ino) = (self.conflict_place(path)?, base.nodes.remote.ino());
+                let local = node(item, Side::Local);
+                if local.kind == base.nodes.remote.kind {
+                    self.merge_modes(path, item, &mut base).await?;
+                }
+                let link = Op::Upload(Upload::Link { ino, dir, name });
+                self.remote.of(dir).tree.call(path.as_path().as_os_str(), link).await?;
+                base.nodes.local = Node { stamp: Stamp::Outdated, ..local };
+                Ok(Outcome::Done(Update::Set(path.clone(), base)))
+            }
+            outcome => Ok(outcome),
+        }
+    }
+
+    fn install(&self, Action { path, step }: &Action, staged: &Staged) -> Result<()> {
+        let install = if *step == Step::Compare { Disk::install_beside } else { Disk::install };
+        install(self.disk, staged, path, self.items[path].now.local)
+    }
+
+    async fn move_aside(&self, path: &RelPath) -> Result<()> {
+        if self.items[path].frozen != Some(Side::Local) {
+            return self.disk.move_aside(path);
+        }
+        let from = self.place(path)?;
+        self.remote.of(from.0).uploader.rename(from, self.conflict_place(path)?, Overwrite::Never).await?;
+        Ok(())
+    }
+
+    /// If the name is taken, a retry has a later time in it.
+    fn conflict_place(&self, path: &RelPath) -> Result<(Ino, Name)> {
+        let copy = conflict::candidates(&self.disk.root, path, "remote").next().ok_or(Busy::Changed)?;
+        self.place(&copy)
+    }
+
+    async fn delete(&self, path: &RelPath, side: Side, old: Node) -> Result<()> {
+        if side == Side::Local {
+            return self.disk.remove(path, old);
+        }
+        let (dir, name) = self.place(path)?;
+        if self.items[path].is_share() {
+            // Like `rmdir`, this must not hide files that a member has just added.
+            self.remote.of(old.ino()).client.catch_up(View::Getattr { ino: old.ino() }).await?;
+            ensure!(self.remote.of(old.ino()).tree.entries(old.ino()).await?.is_empty(), Busy::Changed);
+        }
+        let (namespace, old) = (self.remote.of(dir), self.items[path].share_link.as_deref().copied().unwrap_or(old));
+        if old.is_dir() {
+            namespace.tree.call(path.as_path().as_os_str(), Op::Delete(Delete::Rmdir { dir, name })).await?;
+        } else {
+            namespace
+                .uploader
+                .call_checked(Op::Delete(Delete::Unlink { dir, name }), Node::expected(Some(old)))
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn mkdir(&self, path: &RelPath, side: Side, source: Node) -> Result<Base> {
+        let mut nodes = Sides { local: source, remote: source };
+        if side == Side::Local {
+            nodes.local.id = self.disk.mkdir(path, source.mode)?.id;
+        } else if let Some(root) = self.restore_link(path, source).await? {
+            // Its entries wait for a scan of the share.
+            nodes.remote.id = FileId::remote(root);
+        } else {
+            let place = self.place(path)?;
+            nodes.remote =
+                Node::remote(&self.remote.of(place.0).uploader.create(place, FileKind::Dir, source.mode, None).await?);
+            self.new_dirs.borrow_mut().insert(path.clone(), nodes.remote.ino());
+        }
+        Ok(Base { nodes, content: Content::default() })
+    }
+
+    /// If the local directory was a share, links to that again and returns its root.
+    async fn restore_link(&self, path: &RelPath, local: Node) -> Result<Option<Ino>> {
+        let (place, share) = (self.place(path)?, self.remote.links.share_of(local.id, path));
+        let Some(share) = share.filter(|_| !place.0.namespace().is_share()) else { return Ok(None) };
+        self.remote.relink(share, place).await?;
+        Ok(Some(Ino::root(share)))
+    }
+
+    async fn rename(&self, from: &RelPath, to: &RelPath, side: Option<Side>) -> Result<()> {
+        let Some(side) = side else { return Ok(()) };
+        let replaced = self.items.get(to).and_then(|target| target.now[side]);
+        if side == Side::Local {
+            let (scanned, now) = (node(&self.items[from], side), disk::stat(&self.disk.locate(from)?)?);
+            ensure!((scanned.kind, scanned.id.ino) == (now.kind, now.id.ino), Busy::Changed);
+            replaced.map_or(Ok(()), |old| self.disk.remove(to, old))?;
+            return self.disk.rename(from, to);
+        }
+        let (from, to) = (self.place(from)?, self.place(to)?);
+        self.remote.of(from.0).uploader.rename(from, to, Overwrite::Only(Node::expected(replaced))).await?;
+        Ok(())
+    }
+
+    /// The remote directory and name of a path.
+    fn place(&self, path: &RelPath) -> Result<(Ino, Name)> {
+        let parent = path.parent();
+        let scanned = || Some(self.items.get(&parent)?.now.remote.filter(Node::is_dir)?.ino());
+        let dir = self.new_dirs.borrow().get(&parent).copied().or_else(scanned).ok_or(Busy::Blocked)?;
+        Ok((dir, Name::new(path.name())?))
+    }
+}
+
+fn node(item: &Item, side: Side) -> Node {
+    item.now[side].expect("the planner has seen this side")
+}

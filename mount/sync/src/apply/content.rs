@@ -1,0 +1,180 @@
+//! Copies one file or symlink: finds the files that may already have its content, orders the transfer, and publishes it.
+
+use super::{Executor, Outcome, node};
+use crate::disk::{self, hash_blocks, stat};
+use crate::node::{Base, Content, Hash, Item, Node, Side, Sides, hash};
+use crate::path::RelPath;
+use crate::state::Update;
+use crate::transfers::fetch::{Fetched, Fetching, LocalFile};
+use crate::transfers::send::{Sending, is_current};
+use crate::transfers::{Order, Subject, extent_ids, has_several_blocks};
+use crate::{modes, rules};
+use anyhow::Result;
+use kfs_engines::transfer::upload::{Inherit, Overwrite, Target};
+use kfs_engines::transfer::{ResumeKey, is_large, read_chunk};
+use proto::message::FileKind;
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+
+impl Executor<'_> {
+    pub(super) async fn upload(&self, path: &RelPath, item: &Item) -> Result<Base> {
+        let (local, target) = (node(item, Side::Local), self.target(path, item).await?);
+        let uploader = &self.remote.of(target.dir).uploader;
+        if local.kind == FileKind::Symlink {
+            let link = fs::read_link(self.disk.locate(path)?)?.into_os_string();
+            let remote = Node::remote(&uploader.symlink(&target, link.as_bytes()).await?);
+            return Ok(Base { nodes: Sides { local, remote }, content: link_content(link.as_bytes()) });
+        }
+        let order = self.order(
+            path,
+            Side::Local,
+            Subject::Upload { ino: local.id.ino, mode: local.mode, to: target.dir.namespace() },
+        );
+        let sent = self.transfers.uploads.get(order, async || self.sending(path, item, target.clone()).await).await?;
+        let attr = uploader.publish(sent.uploaded, &Target { mtime: Some(sent.local.mtime), ..target }).await?;
+        Ok(Base { nodes: Sides { local: sent.local, remote: Node::remote(&attr) }, content: sent.content })
+    }
+
+    /// With `compares`, nothing is staged if the local file has the same content.
+    pub(super) async fn download(&self, path: &RelPath, item: &Item, compares: bool) -> Result<Outcome> {
+        if let Some(old) = item.now.local {
+            self.disk.ensure_idle(path, old)?;
+        }
+        self.await_close(item).await?;
+        let (scanned, compared) = (node(item, Side::Remote), item.now.local.filter(|_| compares));
+        let Fetched { remote, content, copy } = if scanned.kind == FileKind::Symlink {
+            self.fetch_link(path, scanned, compared).await?
+        } else {
+            let subject = Subject::Download { mode: scanned.mode, replaces: item.now.local, compares };
+            let order = self.order(path, Side::Remote, subject);
+            self.transfers.downloads.get(order, async || self.fetching(path, item, compared).await).await?
+        };
+        if remote.stamp != scanned.stamp {
+            self.await_close(item).await?;
+        }
+        let Some(staged) = copy else {
+            // With this base, the next round copies the remote time.
+            let local = node(item, Side::Local);
+            let nodes = Sides { local, remote: Node { mtime: local.mtime, ..remote } };
+            return Ok(Outcome::Done(Update::Set(path.clone(), Box::new(Base { nodes, content }))));
+        };
+        let new = stat(&staged.0)?;
+        if remote.kind == FileKind::File {
+            if compares && path.is_ignore_file() {
+                rules::merge(&self.disk.locate(path)?, &staged.0)?;
+            }
+            fs::set_permissions(&staged.0, fs::Permissions::from_mode(item.merged_mode(Side::Remote, remote)))?;
+        }
+        // With this base, the next round uploads a local change of the mode.
+        let local = Node { mode: remote.mode, ..new }.unverified();
+        Ok(Outcome::Staged(staged, Box::new(Base { nodes: Sides { local, remote }, content })))
+    }
+
+    fn order<'a>(&'a self, path: &'a RelPath, source: Side, subject: Subject) -> Order<'a> {
+        let size = node(&self.items[path], source).size;
+        let has_grown = self.items[path].before(source).is_some_and(|before| before.size < size);
+        Order { path, subject, size, has_grown, disk: self.disk, progress: self.progress }
+    }
+
+    async fn target(&self, path: &RelPath, item: &Item) -> Result<Target> {
+        let ((dir, name), mode) = (self.place(path)?, item.merged_mode(Side::Local, node(item, Side::Local)));
+        let overwrite = item.now.remote.map_or(Overwrite::Never, |old| Overwrite::Only(Node::expected(Some(old))));
+        let (mode, inherit) = match item.now.remote.filter(|old| old.kind == FileKind::File) {
+            None => (mode, Inherit::Nothing),
+            Some(old) if old.mode == mode => (mode, Inherit::All),
+            Some(old) => {
+                let real = self.remote.of(dir).stat(path, old.ino()).await?.mode;
+                (modes::changed(real, old, mode), Inherit::AllButMode)
+            }
+        };
+        Ok(Target { dir, name, mode, mtime: None, overwrite, inherit })
+    }
+
+    async fn sending(&self, path: &RelPath, item: &Item, target: Target) -> Result<Sending> {
+        let (local, namespace, mut known) = (node(item, Side::Local), self.remote.of(target.dir), Vec::new());
+        let first_block = async || {
+            let block = read_chunk(disk::open(&self.disk.locate(path)?)?, local.size)?;
+            Ok(block.as_deref().map(hash))
+        };
+        for (_, other) in self.similar(path, local.size, first_block).await? {
+            let remote = other.nodes.remote;
+            if remote.ino().namespace() == target.dir.namespace() && is_current(&namespace.uploader, remote).await {
+                known.push(*other);
+            }
+        }
+        known.extend(unchanged_base(item, Side::Remote).cloned());
+        let key = is_large(local.size).then(|| self.upload_key(path)).transpose()?;
+        let (tree, uploader) = (namespace.tree.clone(), namespace.uploader.clone());
+        Ok(Sending { path: path.clone(), local, key, target, tree, uploader, known })
+    }
+
+    /// The inode number survives a rename, but hard links share it.
+    fn upload_key(&self, path: &RelPath) -> Result<ResumeKey> {
+        let meta = fs::symlink_metadata(self.disk.join(path))?;
+        Ok(ResumeKey::of(&[
+            &Node::local(&meta).id.ino.to_le_bytes(),
+            if meta.nlink() > 1 { path.bytes() } else { b"" },
+        ]))
+    }
+
+    async fn fetching(&self, path: &RelPath, item: &Item, compared: Option<Node>) -> Result<Fetching> {
+        let remote = node(item, Side::Remote);
+        let namespace = self.remote.of(remote.ino());
+        let lowest_extent = async || match has_several_blocks(remote.size) {
+            true => Ok(extent_ids(&namespace.tree, path, remote.ino(), remote.size).await?.first().copied()),
+            false => Ok(None),
+        };
+        let own = item.now.local.filter(|local| local.kind == FileKind::File).map(|node| {
+            let extents = unchanged_base(item, Side::Local).map(|base| base.content.extents.clone());
+            LocalFile { path: path.clone(), node, extents: extents.unwrap_or_default() }
+        });
+        let others = self.similar(path, remote.size, lowest_extent).await?.into_iter();
+        let others =
+            others.map(|(path, base)| LocalFile { path, node: base.nodes.local, extents: base.content.extents });
+        let (known, staged) = (own.into_iter().chain(others).collect(), self.disk.stage());
+        let (tree, client) = (namespace.tree.clone(), namespace.client.clone());
+        let fetching = Fetching { path: path.clone(), remote, compared, tree, client, staged, known };
+        self.transfers.follow_rename(&fetching, self.disk, namespace).await?;
+        Ok(fetching)
+    }
+
+    async fn fetch_link(&self, path: &RelPath, remote: Node, compared: Option<Node>) -> Result<Fetched> {
+        let link = self.remote.of(remote.ino()).tree.readlink(remote.ino()).await?;
+        let content = link_content(&link);
+        if let Some(local) = compared.filter(|local| local.kind == FileKind::Symlink)
+            && hash_blocks(&self.disk.locate(path)?, local)? == content.blocks
+        {
+            return Ok(Fetched { remote, content, copy: None });
+        }
+        let staged = self.disk.stage();
+        std::os::unix::fs::symlink(OsStr::from_bytes(&link), &staged.0)?;
+        Ok(Fetched { remote, content, copy: Some(staged) })
+    }
+
+    /// Other synced files of which this one may be a copy. The fingerprint is computed only if one has its size.
+    async fn similar(
+        &self,
+        path: &RelPath,
+        size: u64,
+        fingerprint: impl AsyncFnOnce() -> Result<Option<Hash>>,
+    ) -> Result<Vec<(RelPath, Box<Base>)>> {
+        let mut found = Vec::new();
+        if self.base.find(size, None)?.iter().any(|other| other != path) {
+            for other in self.base.find(size, fingerprint().await?)?.into_iter().filter(|other| other != path) {
+                found.extend(self.base.get(&other)?.map(|base| (other, base)));
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// The base, if the side still has its file.
+fn unchanged_base(item: &Item, side: Side) -> Option<&Base> {
+    item.base.as_deref().filter(|base| base.nodes[side].kind == FileKind::File && item.is_unchanged(side))
+}
+
+fn link_content(target: &[u8]) -> Content {
+    Content { blocks: vec![hash(target)], extents: Vec::new() }
+}

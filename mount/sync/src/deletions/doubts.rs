@@ -1,0 +1,180 @@
+//! Keeps a missing file on the server while it may have become a file that is not uploaded.
+//!
+//! Only the time of the last complete upload is stored. It stands still during a doubt, so each start finds that again.
+
+use super::successors::{self, NewFile, Place};
+use crate::disk::Disk;
+use crate::folder::Pairing;
+use crate::host;
+use crate::node::{Item, Items, Node, Side};
+use crate::path::{RelPath, Scope};
+use crate::plan::{Action, Plan, Step};
+use crate::retry::Retries;
+use crate::state::{Note, Snapshot, State};
+use crate::status::Monitor;
+use crate::watcher::LocalWatcher;
+use anyhow::Result;
+use proto::message::FileKind;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The times of files come from a coarser clock.
+const TICK_NANOS: i64 = 20_000_000;
+/// Further doubts of one round appear only in the status.
+const MAX_NOTICES: usize = 20;
+
+pub struct Doubts {
+    kept: BTreeMap<RelPath, Doubt>,
+    /// The deletions of this round that neither the user nor a program's routine explains.
+    unexplained: BTreeSet<RelPath>,
+    /// Every earlier save of a synced file is on the server.
+    uploaded_until_nanos: i64,
+    full_scan_nanos: Option<i64>,
+}
+
+pub struct Context<'a> {
+    pub disk: &'a Disk,
+    pub pairing: &'a Pairing,
+    pub base: &'a Snapshot,
+    pub watcher: Option<&'a LocalWatcher>,
+    pub monitor: &'a Monitor,
+}
+
+struct Doubt {
+    successor: RelPath,
+    question: String,
+    /// The last scan of the successor has planned its upload, or the first is still to come.
+    expects_upload: bool,
+    /// The user has been asked.
+    is_stuck: bool,
+    noticed_nanos: i64,
+}
+
+impl Doubts {
+    pub fn load(state: &mut State) -> Result<Doubts> {
+        let uploaded_until_nanos = state.load(Note::UploadedUntil)?;
+        Ok(Doubts { kept: BTreeMap::new(), unexplained: BTreeSet::new(), uploaded_until_nanos, full_scan_nanos: None })
+    }
+
+    /// A deletion is judged again after each scan of its successor. The reverse would repeat a failing upload forever.
+    pub fn begin_round(&mut self, scope: &mut Scope, has_answer: bool) {
+        if scope.is_everything() {
+            self.full_scan_nanos = Some(host::now_nanos() - TICK_NANOS);
+        }
+        for (path, Doubt { successor, .. }) in &self.kept {
+            if has_answer || scope.covers(successor) {
+                scope.add_entry(path.clone());
+            }
+        }
+    }
+
+    fn keeps(&self, path: &RelPath) -> bool {
+        self.kept.contains_key(path) || path.below(&self.kept).next().is_some()
+    }
+
+    pub fn planned(&mut self, scope: &Scope, unexplained: BTreeSet<RelPath>) {
+        self.kept.retain(|path, _| !scope.covers(path) || unexplained.contains(path));
+        self.unexplained = unexplained;
+    }
+
+    /// Removes the doubtful deletions from those that the guard has admitted.
+    pub fn filter(&mut self, scope: &Scope, items: &Items, plan: &mut Plan, context: &Context) -> Result<()> {
+        let (missing, now) = (self.missing(items, &plan.actions, context)?, host::now_nanos());
+        let uploads = plan.actions.iter().filter(|it| matches!(it.step, Step::Copy(Side::Remote) | Step::Compare));
+        let uploads = BTreeSet::from_iter(uploads.map(|action| action.path.clone()));
+        let is_planned = |path: &RelPath| uploads.contains(path) || path.is_within_any(&plan.deferred);
+        for doubt in self.kept.values_mut().filter(|doubt| scope.covers(&doubt.successor)) {
+            doubt.expects_upload = is_planned(&doubt.successor);
+        }
+        if let Some(oldest) = missing.iter().map(|(_, node)| node.id.birth_nanos).min() {
+            let since = oldest.max(self.uploaded_until_nanos.min(now));
+            let mut files = successors::search(context.disk, context.pairing, context.base, since)?;
+            files.retain(|file| !needs_no_wait(&file.path, items));
+            let mut notices = Vec::new();
+            for (path, old) in missing {
+                let earlier = self.kept.remove(&path);
+                let fits = |file: &&NewFile| {
+                    file.may_continue(&path, old)
+                        && earlier.as_ref().is_none_or(|doubt| doubt.admits(file, &path, items))
+                };
+                let Some(file) = files.iter().filter(fits).min_by_key(|file| !file.has_name_of(&path)) else {
+                    continue;
+                };
+                let to = &file.path;
+                let known = earlier.as_ref().filter(|doubt| doubt.successor == *to);
+                let expects_upload = known.map_or(file.place == Place::Synced, |doubt| doubt.expects_upload);
+                if known.is_none() && expects_upload && !is_planned(to) {
+                    context.monitor.events.rescan(to.clone());
+                }
+                let is_stuck = !expects_upload;
+                let question = format!(
+                    "it may have become {to}, which is not uploaded, so the server keeps it; run kfs sync with \
+                     --allow-deletes to delete it, or with --undo-deletes to get it back"
+                );
+                if is_stuck && earlier.as_ref().is_none_or(|doubt| !doubt.is_stuck) {
+                    notices.push(format!("skipped {path}: {question}"));
+                }
+                let noticed_nanos = earlier.map_or(now + TICK_NANOS, |doubt| doubt.noticed_nanos);
+                self.kept
+                    .insert(path, Doubt { successor: to.clone(), question, expects_upload, is_stuck, noticed_nanos });
+            }
+            notices.into_iter().take(MAX_NOTICES).for_each(|line| context.monitor.reporter.notice(line));
+        }
+        plan.actions.retain(|action| action.step != Step::Delete(Side::Remote) || !self.keeps(&action.path));
+        Ok(())
+    }
+
+    /// No upload and no other deletion is left.
+    pub fn settled(&mut self, state: &mut State) -> Result<()> {
+        if let Some(nanos) = self.full_scan_nanos.take_if(|_| self.kept.is_empty()) {
+            state.store(Note::UploadedUntil, &nanos)?;
+            self.uploaded_until_nanos = nanos;
+        }
+        Ok(())
+    }
+
+    /// The deletions that wait for an upload.
+    pub fn pending(&self) -> impl Iterator<Item = &RelPath> {
+        self.kept.iter().filter(|(_, doubt)| !doubt.is_stuck).map(|(path, _)| path)
+    }
+
+    /// The deletions that wait for the user, or for an upload that has failed.
+    pub fn questions(&self, retries: &Retries) -> Vec<(&RelPath, &str)> {
+        let failed = BTreeSet::from_iter(retries.reported().map(|(path, _)| path));
+        let stuck = self.kept.iter().filter(|(_, doubt)| doubt.is_stuck || failed.contains(&doubt.successor));
+        stuck.map(|(path, doubt)| (path, doubt.question.as_str())).collect()
+    }
+
+    /// The files that are about to be deleted on the server, although sync does not know what became of them.
+    fn missing(&mut self, items: &Items, actions: &[Action], context: &Context) -> Result<Vec<(RelPath, Node)>> {
+        let mut missing = Vec::new();
+        for Action { path, .. } in actions.iter().filter(|action| action.step == Step::Delete(Side::Remote)) {
+            if let Some(old) = items[path].before(Side::Local).filter(|node| node.kind == FileKind::File)
+                && self.unexplained.contains(path)
+                && !context.watcher.is_some_and(|watcher| watcher.has_seen_deletion(path))
+                && context.base.paths_of(Side::Local, old)?.iter().all(|it| it == path || self.unexplained.contains(it))
+            {
+                missing.push((path.clone(), old));
+            } else {
+                self.kept.remove(path);
+            }
+        }
+        Ok(missing)
+    }
+}
+
+impl Doubt {
+    /// Later files count only as further saves of the successor. Otherwise, a busy folder would delete nothing.
+    fn admits(&self, file: &NewFile, missing: &RelPath, items: &Items) -> bool {
+        let is_unsent = items.get(&file.path).is_none_or(|item| item.base.is_none());
+        file.node.id.birth_nanos <= self.noticed_nanos
+            || file.place != Place::Synced
+            || is_unsent && (file.has_name_of(&self.successor) || file.has_name_of(missing))
+    }
+}
+
+/// Whether the server has the file's content, or its upload needs a name that a deletion frees.
+fn needs_no_wait(path: &RelPath, items: &Items) -> bool {
+    let scanned = |path: &RelPath| items.get(path).filter(|item| item.skip.is_none());
+    scanned(path).is_some_and(|item| item.is_unchanged(Side::Local))
+        || path.ancestry().any(|above| scanned(&above).is_some_and(Item::has_two_kinds))
+}

@@ -1,0 +1,91 @@
+//! Finds the new local files that a missing file may have become. A save gives a file a new inode, so only names, sizes
+//! and times are left to judge by.
+
+use crate::disk::{Disk, is_mountpoint};
+use crate::folder::Pairing;
+use crate::node::{Node, Side};
+use crate::path::RelPath;
+use crate::policy::{is_desktop_trash, is_reserved};
+use crate::rules::Rules;
+use crate::state::Snapshot;
+use anyhow::Result;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+
+const SECOND_NANOS: i64 = 1_000_000_000;
+/// An edit is assumed to change a size by at most this plus a tenth.
+const EDIT_BYTES: u64 = 4096;
+
+/// A local file that the base lacks.
+pub struct NewFile {
+    pub path: RelPath,
+    pub node: Node,
+    pub place: Place,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Place {
+    Synced,
+    Unselected,
+    Ignored,
+}
+
+/// The new files in the whole folder that were created since this time. Those in synced places come first.
+pub fn search(disk: &Disk, pairing: &Pairing, base: &Snapshot, since_nanos: i64) -> Result<Vec<NewFile>> {
+    // An ignored directory has no rules.
+    let (mut found, mut dirs) = (Vec::new(), vec![(RelPath::default(), Some(Rules::new(pairing.syntax)))]);
+    while let Some((dir, mut rules)) = dirs.pop() {
+        // The scan reports invalid rules.
+        let _ = rules.as_mut().map(|rules| rules.enter(disk, &dir));
+        let mut entries = Vec::from_iter(fs::read_dir(disk.join(&dir)).into_iter().flatten().flatten());
+        let has_changed = disk.join(&dir).metadata().is_ok_and(|meta| meta.ctime() + 2 >= since_nanos / SECOND_NANOS);
+        entries.retain(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir() || kind.is_file() && has_changed));
+        entries.sort_by_cached_key(fs::DirEntry::file_name);
+        for entry in entries {
+            let path = dir.join(entry.file_name().as_bytes());
+            let is_internal = is_reserved(path.name()) || path.name() == b".git" || is_desktop_trash(&path);
+            let Some(meta) = entry.metadata().ok().filter(|_| !is_internal) else { continue };
+            let (node, rules) = (Node::local(&meta), rules.as_ref().filter(|it| !it.excludes(&path, meta.is_dir())));
+            if node.is_dir() {
+                dirs.extend((!is_mountpoint(&entry.path())).then(|| (path, rules.cloned())));
+            } else if is_born_since(node, since_nanos) && base.paths_of(Side::Local, node)?.is_empty() {
+                let place = match rules {
+                    None => Place::Ignored,
+                    Some(_) if pairing.choices.only.includes(&path, false) => Place::Synced,
+                    Some(_) => Place::Unselected,
+                };
+                found.push(NewFile { path, node, place });
+            }
+        }
+    }
+    found.sort_by_key(|file| file.place);
+    Ok(found)
+}
+
+impl NewFile {
+    /// The more new files a place has in ordinary work, the more likeness it takes.
+    pub fn may_continue(&self, path: &RelPath, old: Node) -> bool {
+        let has_size = self.node.size.abs_diff(old.size) <= EDIT_BYTES + old.size / 10;
+        let is_within_double = self.node.size.abs_diff(old.size) <= self.node.size.min(old.size);
+        let may_be_filed = is_within_double && self.path.parent() != path.parent();
+        is_born_since(self.node, old.id.birth_nanos)
+            && match self.place {
+                Place::Unselected => true,
+                Place::Synced => has_size || may_be_filed || self.has_name_of(path),
+                Place::Ignored => has_size && self.has_name_of(path),
+            }
+    }
+
+    /// Beside the old path, the name may have a suffix such as `.bak`.
+    pub fn has_name_of(&self, path: &RelPath) -> bool {
+        self.path.name() == path.name()
+            || self.path.bytes().strip_prefix(path.bytes()).is_some_and(|suffix| !suffix.contains(&b'/'))
+    }
+}
+
+fn is_born_since(node: Node, nanos: i64) -> bool {
+    // Some filesystems round times down to one or two seconds.
+    let rounding = if node.id.birth_nanos % SECOND_NANOS == 0 { 2 * SECOND_NANOS } else { 0 };
+    node.id.birth_nanos.saturating_add(rounding) >= nanos
+}

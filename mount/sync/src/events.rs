@@ -1,0 +1,138 @@
+//! Collects the paths that inotify and the change feed name. Events only say where to scan.
+
+use super::freshness::{DirRename, FeedEvents};
+use super::path::{RelPath, Scope};
+use super::policy::is_reserved;
+use super::status::flush::Waiters;
+use bytes::Bytes;
+use kfs_client::{CallError, Client, ExtensionError};
+use kfs_engines::remote::{PAGE_INTERVAL, hide_temporary};
+use proto::NamespaceId;
+use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, FileKind};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// A round starts after this long without local events, so that it sees a whole save.
+const QUIET: Duration = Duration::from_millis(25);
+const MAX_DEBOUNCE: Duration = Duration::from_millis(300);
+const FEED_RETRY: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub struct Events {
+    queue: Mutex<Queue>,
+    added: Notify,
+}
+
+#[derive(Default)]
+pub struct Queue {
+    pub scope: Scope,
+    pub requests: BTreeSet<Request>,
+    /// The `kfs flush` commands that wait for a full scan.
+    pub flushes: Waiters,
+    pub feed: FeedEvents,
+    quiet_at: Option<Instant>,
+}
+
+/// What the user can ask of a running sync. The values are sent over its socket.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub enum Request {
+    AllowDeletes = b'a',
+    UndoDeletes = b'u',
+    AllowUploads = b'p',
+    Revert = b'r',
+}
+
+impl Request {
+    pub const ALL: [Request; 4] = [Request::AllowDeletes, Request::UndoDeletes, Request::AllowUploads, Request::Revert];
+}
+
+impl Events {
+    pub fn push(&self, add: impl FnOnce(&mut Queue)) {
+        let mut queue = self.queue();
+        add(&mut queue);
+        queue.scope.limit();
+        self.added.notify_one();
+    }
+
+    pub fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        let queue = self.queue();
+        queue.scope.is_empty() && queue.requests.is_empty()
+    }
+
+    /// Waits for events, at most until the deadline, and then for a pause between them.
+    pub async fn wait(&self, deadline: Instant) {
+        while self.is_empty() && tokio::time::timeout_at(deadline, self.added.notified()).await.is_ok() {}
+        let latest = Instant::now() + MAX_DEBOUNCE;
+        let quiet_at = || self.queue().quiet_at.filter(|at| Instant::now() < *at && *at < latest);
+        while let Some(at) = quiet_at() {
+            tokio::time::sleep_until(at).await;
+        }
+    }
+
+    pub fn rescan(&self, tree: RelPath) {
+        self.push(|queue| queue.scope.add_tree(tree));
+    }
+
+    pub fn changed_locally(&self, path: &[u8], is_tree: bool) {
+        self.queue().quiet_at = Some(Instant::now() + QUIET);
+        let add = if is_tree { Scope::add_tree } else { Scope::add_entry };
+        if !path.split(|byte| *byte == b'/').any(is_reserved) {
+            self.push(|queue| add(&mut queue.scope, RelPath::new(path)));
+        }
+    }
+
+    /// `paths` are those of the change that are in the folder, its source first.
+    fn changed_remotely(&self, feed: NamespaceId, change: &Change, paths: &[RelPath]) {
+        let add = if change.kind == ChangeKind::Attributes { Scope::add_entry } else { Scope::add_tree };
+        self.push(|queue| {
+            paths.iter().for_each(|path| add(&mut queue.scope, path.clone()));
+            match paths {
+                [from, to] if (change.kind, change.file_kind) == (ChangeKind::Rename, FileKind::Dir) => queue
+                    .feed
+                    .add_rename(DirRename { feed, number: change.cursor.number, from: from.clone(), to: to.clone() }),
+                _ => paths.iter().for_each(|path| queue.feed.add_change(path.clone())),
+            }
+        });
+    }
+}
+
+/// Queues the remote changes below `root`, which is `local` in the folder, until the client closes.
+pub async fn follow_feed(client: Client, root: Bytes, local: RelPath, mut after: FeedCursor, events: Arc<Events>) {
+    loop {
+        match client.feed(FeedRequest::Changes { after, path: root.clone(), wait: true }).await {
+            Ok(FeedResponse::Page { changes, next, is_head }) => {
+                for change in changes.into_iter().filter_map(hide_temporary) {
+                    let paths = change.from.iter().chain([&change.path]).filter_map(|path| {
+                        let above_root = || Change::relative(path, &root).map(|_| &b""[..]);
+                        let path = Change::relative(&root, path).or_else(above_root)?;
+                        let is_hidden = path.split(|byte| *byte == b'/').any(is_reserved);
+                        (!is_hidden).then(|| if path.is_empty() { local.clone() } else { local.join(path) })
+                    });
+                    events.changed_remotely(client.namespace(), &change, &Vec::from_iter(paths));
+                }
+                after = next;
+                if is_head {
+                    tokio::time::sleep(PAGE_INTERVAL).await;
+                }
+            }
+            Err(ExtensionError::Call(CallError::Closed)) => return,
+            // The scan replaces the missed changes, or reports the error.
+            _ => {
+                after = client.feed_head().await.map_or(after, |(head, _)| head);
+                events.push(|queue| {
+                    queue.scope.add_tree(local.clone());
+                    queue.feed.add_change(local.clone());
+                });
+                tokio::time::sleep(FEED_RETRY).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! Remembers the rules that each local directory had, and finds the entries that have lost their rule without consent.
+//!
+//! A user's edit of an ignore file changes the remembered text too, so it uncovers nothing here. Any other change makes
+//! a new version. Directories are known by their ids, so the old rules are applied at the old path after a rename.
+
+use super::{RuleFile, Rules, Syntax, parse, sources};
+use crate::disk::{Disk, is_open_for_writing, stat};
+use crate::host;
+use crate::node::{FileId, Items, Node, Side, Stamp};
+use crate::path::{IGNORE_FILE, RelPath};
+use crate::policy::{git, is_reserved};
+use crate::retry::Busy;
+use crate::state::{Note, Snapshot, State};
+use anyhow::{Result, ensure};
+use ignore::gitignore::Gitignore;
+use proto::Time;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
+use std::ffi::OsString;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::rc::Rc;
+
+/// A directory that no scan enters collects one view for each change above it.
+const MAX_VIEWS: usize = 32;
+/// Up to this many missing directories are remembered, because they may return.
+const MAX_MISSING: usize = 1024;
+
+#[derive(Default, Serialize, Deserialize)]
+pub struct Memory {
+    versions: BTreeMap<VersionId, Version>,
+    /// The root has [`FileId::NONE`]. Directories without rules have no entry.
+    views: BTreeMap<FileId, Vec<View>>,
+    #[serde(skip)]
+    parsed: BTreeMap<Layer, Rc<(RelPath, Gitignore)>>,
+    #[serde(skip)]
+    is_dirty: bool,
+}
+
+/// An ignore file at or above a directory.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Layer {
+    dir: RelPath,
+    version: VersionId,
+}
+
+/// A local directory whose rules a scan has just read.
+pub struct Visit<'a> {
+    pub disk: &'a Disk,
+    pub base: &'a Snapshot,
+    pub path: &'a RelPath,
+    pub id: FileId,
+    pub rules: &'a Rules,
+    pub own_file: Option<RuleFile>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct VersionId(u64);
+
+#[derive(PartialEq, Serialize, Deserialize)]
+struct Version {
+    text: String,
+    link: Option<OsString>,
+    mtime: Time,
+    /// The file's time in the base, which a download changes.
+    synced_mtime: Option<Time>,
+    /// The user has created the file here, so its exceptions are consent.
+    is_own: bool,
+}
+
+/// A directory's path and rules at one time.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct View {
+    path: RelPath,
+    layers: Vec<Layer>,
+}
+
+impl Memory {
+    /// Returns the directory's uncovered entries, and adds its own ignore file to `layers`.
+    pub fn visit(
+        &mut self,
+        visit: &Visit,
+        layers: &mut Vec<Layer>,
+        scanned: impl Iterator<Item = (RelPath, Node)>,
+    ) -> Result<Vec<RelPath>> {
+        let key = if visit.path.is_root() { FileId::NONE } else { visit.id };
+        let mut former = self.views.get(&key).cloned().unwrap_or_default();
+        // A copy or a replacement has a new id.
+        let replaced = visit.base.get(visit.path)?.map(|base| base.nodes.local.id).filter(|id| *id != key);
+        let inherited = replaced.and_then(|id| self.views.get(&id)).into_iter().flatten();
+        former.extend(inherited.filter(|view| view.path == *visit.path).cloned());
+        if let Some(file) = &visit.own_file {
+            let earlier = former.iter().find_map(|view| view.layers.last().filter(|layer| layer.dir == view.path));
+            let version = self.version_of(visit, file, earlier.map(|layer| layer.version))?;
+            layers.push(Layer { dir: visit.path.clone(), version });
+        }
+        let (current, mut uncovered) = (View { path: visit.path.clone(), layers: layers.clone() }, Vec::new());
+        former.retain(|view| *view != current);
+        if !former.is_empty() {
+            let entries = BTreeMap::from_iter(scanned.chain(visit.list()?));
+            for view in &former {
+                uncovered.extend(self.excluded_by(view, &entries, visit.rules.syntax)?);
+            }
+            uncovered.retain(|path| match visit.rules.verdict(path, entries[path].is_dir()) {
+                Some((index, is_ignored)) => !is_ignored && !self.versions[&layers[index].version].is_own,
+                None => true,
+            });
+        }
+        let earlier = if layers.is_empty() { self.views.remove(&key) } else { self.views.insert(key, vec![current]) };
+        self.is_dirty |= earlier.as_ref() != self.views.get(&key);
+        Ok(uncovered)
+    }
+
+    pub fn clear(&mut self) {
+        *self = Memory { is_dirty: true, ..Memory::default() };
+    }
+
+    /// `items` come from a scan of the whole folder.
+    pub fn drop_missing(&mut self, items: &Items) {
+        let nodes = items.values().flat_map(|item| item.now.local.into_iter().chain(item.before(Side::Local)));
+        let present = BTreeSet::from_iter(nodes.filter(Node::is_dir).map(|node| node.id).chain([FileId::NONE]));
+        let is_unlisted = |dir: RelPath| items.get(&dir).is_some_and(|item| item.skip.is_some() || item.is_pruned);
+        let may_exist = |id: &FileId, views: &[View]| {
+            present.contains(id) || views.iter().flat_map(|view| view.path.ancestry()).any(is_unlisted)
+        };
+        if !items.is_empty() && self.views.iter().filter(|(id, views)| !may_exist(id, views)).count() > MAX_MISSING {
+            self.views.retain(|id, views| may_exist(id, views));
+            self.is_dirty = true;
+        }
+    }
+
+    pub fn save(&mut self, state: &mut State) -> Result<()> {
+        self.parsed.clear();
+        if self.is_dirty {
+            let layers = self.views.values().flatten().flat_map(|view| &view.layers);
+            let used = BTreeSet::from_iter(layers.map(|layer| layer.version));
+            self.versions.retain(|id, _| used.contains(id));
+            state.store(Note::Rules, &*self)?;
+            self.is_dirty = false;
+        }
+        Ok(())
+    }
+
+    /// Keeps the `earlier` id if the file is unchanged, or if only this machine's user has changed it.
+    fn version_of(&mut self, visit: &Visit, file: &RuleFile, earlier: Option<VersionId>) -> Result<VersionId> {
+        let name = visit.path.join(IGNORE_FILE.as_bytes());
+        let (local, mtime) = (visit.disk.join(&name), file.node.mtime);
+        let synced = visit.base.get(&sources::follow(visit.disk, &name).pop().unwrap_or(name))?.map(|base| base.nodes);
+        let (link, synced_mtime) = (local.read_link().ok().map(OsString::from), synced.map(|nodes| nodes.local.mtime));
+        let is_written_by_user = || {
+            let Ok(real) = local.canonicalize() else { return false };
+            let is_downloaded = synced.is_some_and(|it| it.local.mtime == mtime || it.remote.stamp == Stamp::Outdated);
+            // A power cut can empty a file that was just saved.
+            let may_be_cut = file.node.size == 0 && host::boot_time().is_none_or(|boot| mtime < boot);
+            !is_downloaded
+                && !may_be_cut
+                && !is_open_for_writing(&real)
+                && !git::may_have_written(&real)
+                && stat(&real).is_ok_and(|now| file.node.matches(now))
+        };
+        // Damage keeps the time, and a restore sets an older one.
+        let follows = |old: &Version| {
+            mtime > old.mtime && link == old.link && [old.synced_mtime, Some(old.mtime)].contains(&synced_mtime)
+        };
+        let (id, is_own) = match earlier.map(|id| (id, &self.versions[&id])) {
+            Some((id, old)) if old.text == file.text || follows(old) && is_written_by_user() => (id, old.is_own),
+            _ => {
+                let next = VersionId(self.versions.last_key_value().map_or(0, |(last, _)| last.0 + 1));
+                (next, earlier.is_none() && synced.is_none() && is_written_by_user())
+            }
+        };
+        let version = Version { text: file.text.clone(), link, mtime, synced_mtime, is_own };
+        if self.versions.get(&id) != Some(&version) {
+            self.versions.insert(id, version);
+            self.parsed.retain(|layer, _| layer.version != id);
+            self.is_dirty = true;
+        }
+        Ok(id)
+    }
+
+    /// Also passes the view to the subdirectories that lack it, because no scan has entered them in its time.
+    fn excluded_by(&mut self, view: &View, entries: &BTreeMap<RelPath, Node>, syntax: Syntax) -> Result<Vec<RelPath>> {
+        let (mut rules, mut excluded) = (Rules::new(syntax), Vec::new());
+        for layer in &view.layers {
+            if let Entry::Vacant(slot) = self.parsed.entry(layer.clone()) {
+                slot.insert(Rc::new((layer.dir.clone(), parse(&self.versions[&layer.version].text, syntax)?)));
+            }
+            rules.files.push(Rc::clone(&self.parsed[layer]));
+        }
+        for (path, node) in entries.iter().filter(|(path, _)| !is_reserved(path.name())) {
+            let old_path = view.path.join(path.name());
+            if rules.excludes(&old_path, node.is_dir()) {
+                excluded.push(path.clone());
+            } else if node.is_dir() {
+                let views = self.views.entry(node.id).or_default();
+                if !views.iter().any(|own| own.path == old_path && own.layers.starts_with(&view.layers)) {
+                    views.truncate(MAX_VIEWS - 1);
+                    views.push(View { path: old_path, layers: view.layers.clone() });
+                    self.is_dirty = true;
+                }
+            }
+        }
+        Ok(excluded)
+    }
+}
+
+impl Visit<'_> {
+    /// The scan may have listed only some entries, and did so before it read the rules.
+    fn list(&self) -> Result<Vec<(RelPath, Node)>> {
+        let dir = self.disk.join(self.path);
+        let names = fs::read_dir(&dir)?.map(|entry| Ok(self.path.join(entry?.file_name().as_bytes())));
+        let paths = names.collect::<Result<BTreeSet<RelPath>>>()?.into_iter();
+        let entries = paths.filter_map(|path| stat(&self.disk.join(&path)).ok().map(|node| (path, node))).collect();
+        ensure!(stat(&dir)?.id == self.id, Busy::Changed);
+        Ok(entries)
+    }
+}

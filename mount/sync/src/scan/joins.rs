@@ -1,0 +1,107 @@
+//! Asks before a local directory joins a share, or takes its place as a private one, just because it has its path.
+
+use super::Scan;
+use crate::disk::{Disk, stat};
+use crate::namespaces::Namespaces;
+use crate::node::{FileId, Item, Items, Node, Side};
+use crate::path::RelPath;
+use crate::plan::renames;
+use crate::state::Snapshot;
+use anyhow::Result;
+use proto::NamespaceId;
+use std::collections::BTreeSet;
+
+const CURRENT_PATH: &str = "a share has this path, but this is another directory; rename it with `mv` to keep it private, \
+                            or run kfs sync with --allow-uploads to make it the share's content";
+const LAST_PATH: &str = "a share had this path, but this is another directory; create its remote path with `kfs mkdir` to \
+                         keep it private, or run kfs sync with --allow-uploads to share it as before";
+
+#[derive(Default)]
+pub struct Joins {
+    /// The next scan finds the directories that the user has accepted.
+    has_answer: bool,
+    /// They stay until the base has them.
+    accepted: BTreeSet<FileId>,
+}
+
+pub struct Context<'a> {
+    pub disk: &'a Disk,
+    pub base: &'a Snapshot,
+    pub remote: &'a mut Namespaces,
+    /// In a copied folder, every directory has a new id.
+    pub is_copy: bool,
+}
+
+impl Joins {
+    pub fn allow(&mut self) {
+        self.has_answer = true;
+    }
+
+    /// Leaves the directories that need an answer out of the scan.
+    pub async fn ask(&mut self, scan: &mut Scan, mut context: Context<'_>) -> Result<()> {
+        let mut strangers = Vec::new();
+        for (path, item) in scan.items.iter().filter(|(_, item)| item.skip.is_none()) {
+            let Some(local) = item.now.local.filter(Node::is_dir) else { continue };
+            match context.claimed_share(path, local, &scan.items).await? {
+                Some(share) => strangers.push((path.clone(), local.id, share, item.is_share())),
+                None => _ = self.accepted.remove(&local.id),
+            }
+        }
+        let has_answer = std::mem::take(&mut self.has_answer);
+        let renamed = if strangers.is_empty() { BTreeSet::new() } else { renames::find(&scan.items).1 };
+        for (path, id, share, is_linked) in strangers.into_iter().filter(|(path, ..)| !path.is_within_any(&renamed)) {
+            if has_answer || self.accepted.contains(&id) {
+                context.remote.links.adopt(share, id, &path);
+                self.accepted.insert(id);
+            } else {
+                scan.leave_out(&path);
+                scan.skipped.insert(path, if is_linked { CURRENT_PATH } else { LAST_PATH });
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Context<'_> {
+    /// The share that has or last had the directory's path, unless the directory is known to be that share.
+    async fn claimed_share(&mut self, path: &RelPath, local: Node, items: &Items) -> Result<Option<NamespaceId>> {
+        let (item, known) = (&items[path], self.remote.links.share_of(local.id, path));
+        let Some(root) = item.now.remote else {
+            let is_nested = || path.ancestry().any(|dir| items.get(&dir).is_some_and(Item::is_share));
+            let last = self.remote.links.last_at(path).filter(|_| known.is_none() && !is_nested());
+            let Some(share) = last else { return Ok(None) };
+            self.remote.list_shares().await?;
+            return Ok(self.remote.origin_of(share).map(|_| share));
+        };
+        if !item.is_share() {
+            return Ok(None);
+        }
+        let share = root.ino().namespace();
+        let was_share = |old: Node| old.id == root.id || Some(old.ino()) == self.remote.origin_of(share);
+        let has_own_files = || path.below(items).any(|(_, item)| is_own_file(item));
+        let is_stranger = if item.before(Side::Remote).is_some_and(was_share) {
+            let is_replaced = !item.has_same_id(Side::Local) || !local.id.has_birth() && self.has_lost_all(path)?;
+            is_replaced && !self.is_copy && (item.frozen != Some(Side::Remote) || has_own_files())
+        } else {
+            known != Some(share) && has_own_files()
+        };
+        Ok(is_stranger.then_some(share))
+    }
+
+    /// Without birth times, only its entries tell a directory from a new one that has inherited its number.
+    fn has_lost_all(&self, dir: &RelPath) -> Result<bool> {
+        let children = self.base.children(dir)?;
+        if children.is_empty() || children.iter().any(|(path, _)| self.disk.join(path).symlink_metadata().is_ok()) {
+            return Ok(false);
+        }
+        let ids = BTreeSet::from_iter(children.iter().map(|(_, base)| base.nodes.local.id).filter(|id| id.has_birth()));
+        let mut entries = std::fs::read_dir(self.disk.join(dir)).into_iter().flatten().flatten();
+        Ok(!entries.any(|entry| stat(&entry.path()).is_ok_and(|node| ids.contains(&node.id))))
+    }
+}
+
+/// Whether a merge could upload it.
+fn is_own_file(item: &Item) -> bool {
+    let is_new = |local: Node| !local.is_dir() && !item.now.remote.is_some_and(|remote| local.looks_like(remote));
+    item.skip.is_none() && !item.is_unchanged(Side::Local) && item.now.local.is_some_and(is_new)
+}

@@ -1,0 +1,101 @@
+//! Tracks what sync may publish or delete only with its user's consent, apart from ignored files.
+
+use super::checker::{Rule, Violation};
+use super::files::{self, Content, Files, contents, copies, is_ignored};
+use super::model::{Lineage, Model};
+use super::script::{Edit, Place};
+use crate::path::RelPath;
+use proto::Ino;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// SYNC.md calls two sizes similar within this difference.
+const SIMILAR_BYTES: usize = 4096;
+
+#[derive(Default)]
+pub struct Consent {
+    /// The files that the server had at the last check and that nobody has deleted, with their path and size then.
+    kept: BTreeMap<Lineage, (RelPath, usize)>,
+    /// Directories with the name of a share that a user has made.
+    lookalikes: BTreeSet<u64>,
+    /// Those of them that no sync has seen yet.
+    unseen: BTreeSet<u64>,
+    /// What was in such a directory when another of its name was shared.
+    private: BTreeMap<Content, Place>,
+    /// A user has moved a lookalike away, which keeps it private.
+    pub has_private_lookalike: bool,
+}
+
+impl Consent {
+    /// `model` already has the edit.
+    pub fn edited(&mut self, model: &Model, edit: &Edit, before: &Files, after: &Files) {
+        let (target, written) = (edit.target(), model.file_at(after, edit.target()));
+        for path in before.keys().filter(|path| path.is_within(target)) {
+            self.kept.retain(|file, _| Some(*file) == written || Some(*file) != model.file_at(before, path));
+        }
+        // Another file at the old name is a save of that name.
+        self.kept.retain(|file, (old, _)| written.is_none_or(|new| new == *file) || old.name() != target.name());
+        match edit {
+            Edit::Mkdir(dir) if files::may_be_share(dir) => {
+                self.lookalikes.insert(after[dir].ino);
+                self.unseen.insert(after[dir].ino);
+            }
+            Edit::Move(..) => {
+                for (_, entry) in after.iter().filter(|(path, _)| path.is_within(target)) {
+                    self.has_private_lookalike |= self.lookalikes.contains(&entry.ino);
+                    self.private.retain(|content, _| entry.content.as_ref() != Some(content));
+                }
+            }
+            _ => {}
+        }
+        self.drop_unrecognisable(model, after);
+    }
+
+    /// A sync has run, or may have.
+    pub fn scanned(&mut self, local: &Files) {
+        local.values().for_each(|entry| _ = self.unseen.remove(&entry.ino));
+    }
+
+    pub fn shared(&mut self, dir: &RelPath, place: Place, local: &Files) {
+        if local.get(dir).is_some_and(|entry| self.unseen.contains(&entry.ino)) {
+            let inside = contents(local).filter(|(path, _)| path.is_within(dir) && !files::is_named(path, "."));
+            self.private.extend(inside.map(|(_, content)| (content.clone(), place)));
+        }
+    }
+
+    pub fn allow_uploads(&mut self, place: Place) {
+        self.private.retain(|_, owner| *owner != place);
+    }
+
+    pub fn allow_deletes(&mut self) {
+        self.kept.clear();
+    }
+
+    pub fn check(&mut self, model: &Model, server: &Files) -> Result<(), Violation> {
+        for (content, _) in self.private.extract_if(.., |content, _| files::has(server, content)) {
+            if copies(server, &content).iter().all(|(_, entry)| Ino(entry.ino).namespace().is_share()) {
+                return Rule::Unshared.broken(format!("the private {content:?} has joined a share"));
+            }
+        }
+        let current =
+            contents(server).filter_map(|(path, it)| Some((model.file_at(server, path)?, (path.clone(), it.size))));
+        let mut current = BTreeMap::from_iter(current);
+        if let Some((_, (path, _))) = self.kept.iter().find(|(file, _)| !current.contains_key(file)) {
+            return Rule::Lost.broken(format!("the server has no version of {path}, which nobody has deleted"));
+        }
+        current.retain(|file, _| self.kept.contains_key(file) || model.changes_of(*file).next().is_none());
+        self.kept = current;
+        Ok(())
+    }
+
+    /// With a new inode, name and size, a file cannot be told from a deletion beside an unrelated new file.
+    fn drop_unrecognisable(&mut self, model: &Model, local: &Files) {
+        for (path, content) in contents(local) {
+            let Some(file) = model.file_at(local, path) else { continue };
+            let Some((old, size)) = self.kept.get(&file) else { continue };
+            let likeness = [old.name() == path.name(), size.abs_diff(content.size) <= SIMILAR_BYTES];
+            if !likeness.contains(&true) || likeness.contains(&false) && is_ignored(local, path) {
+                self.kept.remove(&file);
+            }
+        }
+    }
+}

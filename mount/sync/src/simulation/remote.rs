@@ -1,0 +1,238 @@
+//! Reads and changes the server's files without sync, as commands and mounts do.
+
+use super::cluster::{Cluster, user_name};
+use super::files::{self, Content, Entry, Files, TEAM, padded};
+use super::script::{Command, Edit, User};
+use crate::path::{IGNORE_FILE, RelPath};
+use anyhow::{Context, Result, ensure};
+use indicatif::ProgressBar;
+use kfs_engines::history::restore::{self, Leftovers, Mode, Source};
+use kfs_engines::history::undelete;
+use kfs_engines::remote::place::link_target;
+use kfs_engines::remote::session::{Session, ShareCall};
+use kfs_engines::remote::{Remote, Tree, join};
+use kfs_engines::report::Silent;
+use kfs_engines::shares::members::{self, Grant};
+use kfs_engines::transfer::flow::{Flow, Rate};
+use kfs_engines::transfer::upload::{Block, Inherit, Overwrite, Target, Uploader};
+use proto::chunk::CHUNK_BYTES;
+use proto::message::{Attr, AttrChange, FileKind, Mark, Role};
+use proto::{Ino, NamespaceId, Position};
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::path::{Path, PathBuf};
+
+const DIRECTORIES: [&str; 6] = ["", "work", "work/old", "club", "team", "team/art"];
+const FILES: [&str; 9] =
+    ["a", "work/b", "work/c.log", "work/old/d", "club/e", "team/f", "team/art/g", "team/art/h.log", ".kfsignore"];
+
+#[derive(Clone, Default, PartialEq)]
+pub struct ServerFiles {
+    /// Alice's directory, with each share in place of its link.
+    pub alice: Files,
+    /// The share that Bob owns.
+    pub bob: Files,
+    /// Each file once, below the number of its namespace. It includes the shares that have no link.
+    pub all: Files,
+}
+
+pub struct RemoteUsers {
+    alice: Remote,
+    /// He can write to every share.
+    bob: Remote,
+    team: NamespaceId,
+    documents: Ino,
+    /// By the target of their links.
+    shares: BTreeMap<Vec<u8>, NamespaceId>,
+    first_marks: BTreeMap<NamespaceId, Mark>,
+    contents: BTreeMap<(Ino, Position), Content>,
+    state_dir: PathBuf,
+}
+
+/// Creates the files and the share that each run starts with.
+pub async fn populate(alice: &Remote, state_dir: &Path) -> Result<()> {
+    for dir in DIRECTORIES {
+        alice.mkdir(&absolute(&dir.into()), false, 0o755).await?;
+    }
+    for path in FILES.map(RelPath::from) {
+        let text = if path.is_ignore_file() { "*.key\n".to_owned() } else { files::stem(&path).to_uppercase() };
+        replace(alice, &absolute(&path), &padded(&text, if path.is_ignore_file() { 0 } else { 20 })).await?;
+    }
+    let (team, grant) = (absolute(&TEAM.into()), grant_to_bob(state_dir));
+    members::grant(alice, &team, &grant, &Silent).await?;
+    members::transfer(alice, &team, &grant, &Silent).await?;
+    alice.close().await;
+    Ok(())
+}
+
+impl ServerFiles {
+    pub fn of(&self, user: User) -> &Files {
+        if user == User::Alice { &self.alice } else { &self.bob }
+    }
+}
+
+impl RemoteUsers {
+    pub async fn connect(cluster: &Cluster, state_dir: &Path) -> Result<RemoteUsers> {
+        let (alice, bob) = (cluster.connect(User::Alice).await?, cluster.connect(User::Bob).await?);
+        let share = bob.client.shares().await?.pop().context("the template has no share")?;
+        let (team, documents) = (share.namespace, alice.resolve(User::Alice.remote_dir().as_ref()).await?.ino);
+        let first_marks = BTreeMap::from([
+            (documents.namespace(), alice.session.mark_now().await?),
+            (team, bob.in_share(team, 0).await?.session.mark_now().await?),
+        ]);
+        let (shares, state_dir) = (BTreeMap::from([(link_target(&share), team)]), state_dir.to_owned());
+        Ok(RemoteUsers { alice, bob, team, documents, shares, first_marks, contents: BTreeMap::new(), state_dir })
+    }
+
+    pub async fn read(&mut self) -> Result<ServerFiles> {
+        let home = self.list(Tree::clone(&self.alice), self.documents).await?;
+        let mut found = ServerFiles { alice: home.clone(), ..ServerFiles::default() };
+        graft(&mut found.all, &"0".into(), &home);
+        for id in self.shares.clone().into_values() {
+            let tree = self.bob.in_share(id, 0).await?;
+            let files = self.list(tree, Ino::root(id)).await?;
+            for (link, _) in home.iter().filter(|(_, entry)| entry.ino == Ino::root(id).0) {
+                graft(&mut found.alice, link, &files);
+            }
+            graft(&mut found.all, &id.0.to_string().as_str().into(), &files);
+            if id == self.team {
+                found.bob = files;
+            }
+        }
+        Ok(found)
+    }
+
+    /// `files` is Alice's directory.
+    pub async fn edit(&self, edit: &Edit, files: &Files) -> Result<()> {
+        let (tree, path) = self.enter(edit.target(), files).await?;
+        match edit {
+            Edit::Write { path: file, text, size, in_place } => match files.get(file) {
+                Some(old) if *in_place && *size <= CHUNK_BYTES => {
+                    let (ino, plain) = (Ino(old.ino), padded(text, *size));
+                    let change = AttrChange { size: Some(plain.len() as u64), ..AttrChange::default() };
+                    tree.session.sharing(ShareCall::Write { ino, offset: 0, plain: plain.into() }).await?;
+                    uploader(&tree).set_attributes(ino, change).await?;
+                }
+                _ => replace(&tree, &path, &padded(text, *size)).await?,
+            },
+            Edit::LinkRules(_) => anyhow::bail!("only devices make links"),
+            Edit::Mkdir(_) => _ = tree.create_dir(&path, tree.parent(&path).await?, 0o755).await?,
+            Edit::Move(from, _) => {
+                let (source, from) = self.enter(from, files).await?;
+                ensure!(source.root == tree.root, "a rename cannot leave its home or share");
+                uploader(&tree)
+                    .rename(source.parent(&from).await?, tree.parent(&path).await?, Overwrite::Always)
+                    .await?;
+            }
+            Edit::Remove(_) => tree.remove(&path, true).await?,
+        }
+        Ok(())
+    }
+
+    pub async fn run(&mut self, command: &Command, files: &Files) -> Result<()> {
+        let (Command::Undelete(path) | Command::Restore { path, .. } | Command::Share(path)) = command;
+        // Without the link, the path means the private directory from before it was shared.
+        ensure!(files::share_above(path).is_none_or(|link| files.contains_key(&link)), "the share is elsewhere");
+        let (live, path) = self.enter(path, files).await?;
+        let (source, mode) = match command {
+            Command::Share(_) => {
+                let granted = members::grant(&self.alice, &path, &grant_to_bob(&self.state_dir), &Silent).await;
+                let shares = self.bob.client.shares().await?;
+                self.shares.extend(shares.iter().map(|share| (link_target(share), share.namespace)));
+                return granted.map(drop);
+            }
+            Command::Undelete(_) => {
+                (undelete::find_source(&live, &path, false, &Silent).await?.context("it exists")?, Mode::Keep)
+            }
+            Command::Restore { deletes, .. } => {
+                let mark = *self.first_marks.get(&live.root.namespace()).context("the share is new")?;
+                let attr = live.at(mark).resolve(&path).await?;
+                (Source { mark, attr, original: None }, if *deletes { Mode::Exact } else { Mode::Replace })
+            }
+        };
+        let target = restore::Target { live: &live, leftovers: &Leftovers::default(), reporter: &Silent };
+        let restored = restore::run(target, &path, source, mode).await;
+        target.leftovers.remove(&live.session, &Silent).await;
+        restored.map(drop)
+    }
+
+    pub async fn set_role(&self, role: Option<Role>) -> Result<()> {
+        let (bob, alice) = (&self.bob.client, self.alice.client.own_key());
+        match role {
+            Some(role) => bob.grant_share(self.team, &alice, role).await?,
+            None => bob.revoke_share(self.team, &alice.name).await?,
+        };
+        Ok(())
+    }
+
+    /// The tree that has the path's last name, and the path in it.
+    async fn enter(&self, path: &RelPath, files: &Files) -> Result<(Tree, OsString)> {
+        let share = |dir: RelPath| Some((Ino(files.get(&dir)?.ino).namespace(), dir)).filter(|(id, _)| id.is_share());
+        let tree = match path.parent().ancestry().filter_map(share).last() {
+            Some((id, link)) => self.bob.in_share(id, link.depth() + 2).await?,
+            None => Tree::clone(&self.alice),
+        };
+        Ok((tree, absolute(path)))
+    }
+
+    async fn list(&mut self, tree: Tree, root: Ino) -> Result<Files> {
+        let (mut files, mut dirs) = (Files::new(), vec![(RelPath::default(), root)]);
+        while let Some((dir, ino)) = dirs.pop() {
+            for (name, attr) in tree.entries(ino).await? {
+                let (path, mut entry) = (dir.join(name.as_bytes()), Entry { ino: attr.ino.0, content: None });
+                match attr.kind {
+                    _ if files::is_reserved(&path) => continue,
+                    FileKind::Dir => dirs.push((path.clone(), attr.ino)),
+                    FileKind::Symlink if files::is_named(&path, IGNORE_FILE) => {
+                        entry.content = Some(Content::of(&tree.readlink(attr.ino).await?));
+                    }
+                    FileKind::Symlink => entry.ino = Ino::root(self.shares[&tree.readlink(attr.ino).await?[..]]).0,
+                    _ => entry.content = Some(self.content(&tree, &attr).await?),
+                }
+                files.insert(path, entry);
+            }
+        }
+        Ok(files)
+    }
+
+    async fn content(&mut self, tree: &Tree, attr: &Attr) -> Result<Content> {
+        if let Some(known) = self.contents.get(&(attr.ino, attr.version)) {
+            return Ok(known.clone());
+        }
+        let mut bytes = vec![0; attr.size as usize];
+        let copy = |offset: u64, part: &[u8]| {
+            bytes[offset as usize..][..part.len()].copy_from_slice(part);
+            Ok(())
+        };
+        tree.read_file(OsStr::new("(file)"), attr, copy).await?;
+        Ok(self.contents.entry((attr.ino, attr.version)).or_insert(Content::of(&bytes)).clone())
+    }
+}
+
+pub async fn replace(tree: &Tree, path: &OsStr, bytes: &[u8]) -> Result<()> {
+    let ((dir, name), uploader, flow) = (tree.parent(path).await?, uploader(tree), Flow::new(Rate::default()));
+    let target =
+        Target { dir, name, mode: 0o644, mtime: None, overwrite: Overwrite::Always, inherit: Inherit::Nothing };
+    let mut blocks = bytes.chunks(CHUNK_BYTES).map(|block| Block::Data(block.to_vec()));
+    let (lane, progress) = (flow.admit(0).await, ProgressBar::hidden());
+    let uploaded = uploader.send(&target, None, None, async || Ok(blocks.next()), &lane, &progress).await?;
+    uploader.publish(uploaded, &target).await.map(drop)
+}
+
+fn uploader(tree: &Tree) -> Uploader {
+    let Session::Direct(client) = &tree.session else { unreachable!("there is no mount") };
+    Uploader::tagged(client.clone(), "000000000000-")
+}
+
+pub fn grant_to_bob(state_dir: &Path) -> Grant {
+    let (member, state_dir) = (user_name(User::Bob), state_dir.to_owned());
+    Grant { member, role: Role::Writer, name: None, fingerprint: None, state_dir }
+}
+
+fn absolute(path: &RelPath) -> OsString {
+    join(User::Alice.remote_dir().as_ref(), path.as_path().as_os_str())
+}
+
+fn graft(tree: &mut Files, at: &RelPath, branch: &Files) {
+    tree.extend(branch.iter().map(|(path, entry)| (at.join(path.bytes()), entry.clone())));
+}

@@ -1,0 +1,401 @@
+//! `kfs status` for a synced folder. A running sync answers on a socket in `.kfs`, which works on a full disk too.
+
+pub mod commands;
+pub mod flush;
+pub(super) mod growing;
+pub mod lag;
+pub mod metrics;
+pub mod relay;
+
+use super::choices::{Direction, NOTHING_TO_REVERT};
+use super::events::{Events, Request};
+use super::folder::{Pairing, is_in_mount};
+use super::guard::held_message;
+use super::path::{RelPath, STATE_DIR};
+use anyhow::{Context, Result, ensure};
+use commands::Commands;
+use indicatif::{BinaryBytes, ProgressBar, WeakProgressBar};
+use kfs_client::Client;
+use kfs_engines::report::Reporter;
+use kfs_engines::transfer::flow::Rate;
+use kfs_sys::text::{quoted, shown};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// Stays after sync exits: other commands trust a pairing only beside it.
+pub const SOCKET_FILE: &str = "control";
+const SAVED_FILE: &str = "status.json";
+const TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_LISTED: usize = 100;
+/// This and each [`Request`] are answered with the report.
+const QUERY: u8 = b's';
+
+/// The output of `--json`. All text is escaped for terminals.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    folder: String,
+    pub(super) remote: String,
+    pid: Option<u32>,
+    pub state: Phase,
+    pub files: u64,
+    bytes_done: u64,
+    bytes_total: u64,
+    pub pending: List,
+    pub conflicts: List,
+    pub errors: List,
+    pub skipped: List,
+    pub held_deletions: u64,
+    /// The parts of the held deletions that `--hold` can name.
+    pub holds: List,
+    pub warning: Option<String>,
+    /// What keeps the whole folder from syncing.
+    pub problem: Option<String>,
+    direction: Direction,
+    pub only: Vec<String>,
+    bwlimit: Rate,
+    /// The folder is or contains a share that the user cannot change.
+    pub read_only: bool,
+    /// Changes that a one-way folder does not copy.
+    pub differences: List,
+    /// If sync polls, later local changes may be unnoticed.
+    pub polled_at: Option<String>,
+    /// Paths that were synced before a rule excluded them, unless they are `skipped`.
+    pub ignored: List,
+    /// Secrets of kfs that the server has, and how to revoke each.
+    pub exposed: List,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Phase {
+    #[default]
+    Stopped,
+    Offline,
+    Scanning,
+    Syncing,
+    Incomplete,
+    Synced,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct List {
+    pub count: usize,
+    /// The first [`MAX_LISTED`].
+    items: Vec<Line>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Line {
+    path: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    reason: String,
+}
+
+/// What a syncer shares with its socket.
+pub struct Monitor {
+    pub events: Arc<Events>,
+    pub(super) commands: Commands,
+    pub reporter: Arc<dyn Reporter>,
+    live: Mutex<Live>,
+}
+
+#[derive(Default)]
+struct Live {
+    report: Report,
+    client: Option<Client>,
+    relay: Option<relay::SyncHost>,
+    progress: WeakProgressBar,
+}
+
+/// The status as text, or `None` if `dir` is not a synced folder.
+pub fn describe(dir: &Path, as_json: bool) -> Result<Option<String>> {
+    let dir = std::path::absolute(dir)?;
+    let Some(pairing) = (if is_in_mount(&dir) { None } else { Pairing::load(&dir)? }) else { return Ok(None) };
+    let report = match request(&dir, QUERY) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {
+            Report { pid: None, state: Phase::Stopped, ..saved(&dir) }.with_pairing(&dir, &pairing)
+        }
+        report => report.with_context(|| format!("the sync of {} does not respond", shown(&dir)))?,
+    };
+    Ok(Some(if as_json { serde_json::to_string(&report)? } else { report.text() }))
+}
+
+pub fn is_running(dir: &Path) -> bool {
+    request(dir, QUERY).is_ok()
+}
+
+/// Whether sync may still have to move `path` or a directory above it. `None` if no sync is running.
+pub(super) fn is_behind(dir: &Path, path: &RelPath) -> Option<bool> {
+    let report = request(dir, QUERY).ok()?;
+    let is_pending = |above: RelPath| report.pending.items.iter().any(|line| line.path == above.to_string());
+    Some(match report.state {
+        Phase::Syncing => path.ancestry().any(is_pending),
+        state => matches!(state, Phase::Offline | Phase::Scanning),
+    })
+}
+
+/// Returns whether a running sync has taken the requests.
+pub fn send_requests(dir: &Path, requests: &[Request]) -> Result<bool> {
+    for sent in requests {
+        let Ok(report) = request(dir, *sent as u8) else { return Ok(false) };
+        let is_one_way = report.direction != Direction::TwoWay || report.read_only;
+        ensure!(*sent != Request::Revert || is_one_way, NOTHING_TO_REVERT);
+    }
+    Ok(!requests.is_empty())
+}
+
+/// The caller holds the folder's lock.
+pub fn serve(dir: &Path, monitor: Arc<Monitor>) -> io::Result<()> {
+    let listener = with_socket(dir, |socket| {
+        let _ = fs::remove_file(&socket);
+        UnixListener::bind(socket)
+    })?;
+    let answer = move |mut stream: UnixStream| {
+        let mut request = [0];
+        stream.set_read_timeout(Some(TIMEOUT)).and(stream.set_write_timeout(Some(TIMEOUT)))?;
+        stream.read_exact(&mut request)?;
+        if request == [flush::REQUEST] {
+            return flush::enqueue(stream, &monitor);
+        }
+        if request == [commands::REQUEST] {
+            return commands::accept(stream, &monitor);
+        }
+        if request == [relay::REQUEST] {
+            return relay::accept(stream, &monitor);
+        }
+        if let Some(known) = Request::ALL.into_iter().find(|known| [*known as u8] == request) {
+            monitor.events.push(|queue| _ = queue.requests.insert(known));
+        }
+        stream.write_all(&serde_json::to_vec(&monitor.report())?)
+    };
+    let accept = move || listener.incoming().flatten().for_each(|stream| drop(answer(stream)));
+    std::thread::Builder::new().name("kfs-status".to_owned()).spawn(accept).map(drop)
+}
+
+/// Whether a sync has run and ended in this folder.
+pub(super) fn is_saved(dir: &Path) -> bool {
+    dir.join(STATE_DIR).join(SAVED_FILE).exists()
+}
+
+/// The flags that pair the folder as it was at the end of its last sync.
+pub(super) fn last_flags(dir: &Path) -> Option<String> {
+    let Report { remote, only, direction, .. } = saved(dir);
+    let direction = match direction {
+        Direction::TwoWay => "",
+        Direction::SendOnly => " --send-only",
+        Direction::ReceiveOnly => " --receive-only",
+    };
+    let only = String::from_iter(only.iter().map(|path| format!(" --only={}", quoted(path))));
+    let flags = format!("--init {}{only}{direction}", quoted(&remote));
+    // The report has escaped paths, which would name other files.
+    (!remote.is_empty() && !flags.contains('\\')).then_some(flags)
+}
+
+fn saved(dir: &Path) -> Report {
+    let file = dir.join(STATE_DIR).join(SAVED_FILE);
+    match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice::<Report>(&bytes)?)) {
+        Ok(report) => report,
+        Err(error) if error.kind() == ErrorKind::NotFound => Report::default(),
+        Err(_) => {
+            let problem = format!("{} is unreadable, so the last result is unknown; run kfs sync", shown(&file));
+            Report { problem: Some(problem), ..Report::default() }
+        }
+    }
+}
+
+fn request(dir: &Path, request: u8) -> io::Result<Report> {
+    let mut stream = with_socket(dir, UnixStream::connect)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.write_all(&[request])?;
+    Ok(serde_json::from_reader(io::BufReader::new(stream))?)
+}
+
+/// A socket's path is limited to 107 bytes, so it goes through a descriptor.
+fn with_socket<T>(dir: &Path, open: impl FnOnce(PathBuf) -> io::Result<T>) -> io::Result<T> {
+    let state_dir = File::open(dir.join(STATE_DIR))?;
+    open(format!("/proc/self/fd/{}/{SOCKET_FILE}", state_dir.as_raw_fd()).into())
+}
+
+impl Monitor {
+    pub fn new(dir: &Path, pairing: &Pairing, reporter: Arc<dyn Reporter>) -> Monitor {
+        let pid = Some(std::process::id());
+        let report = Report { pid, state: Phase::Scanning, ..Report::default() }.with_pairing(dir, pairing);
+        let events = Arc::new(Events::default());
+        // Anything may have changed while no sync was running.
+        events.push(|queue| queue.scope.add_everything());
+        Monitor {
+            events,
+            commands: Commands::default(),
+            reporter,
+            live: Mutex::new(Live { report, ..Live::default() }),
+        }
+    }
+
+    pub fn update<T>(&self, change: impl FnOnce(&mut Report) -> T) -> T {
+        change(&mut self.live().report)
+    }
+
+    /// Logs the problem if it is new.
+    pub fn set_problem(&self, problem: Option<String>) {
+        let earlier = self.update(|report| std::mem::replace(&mut report.problem, problem.clone()));
+        if let Some(problem) = problem.filter(|problem| Some(problem) != earlier.as_ref()) {
+            self.reporter.notice(format!("{problem}; sync keeps trying"));
+        }
+    }
+
+    pub fn set_client(&self, client: Client) {
+        self.live().client = Some(client);
+    }
+
+    pub fn set_progress(&self, progress: &ProgressBar) {
+        self.live().progress = progress.downgrade();
+    }
+
+    /// Leaves the report for when no sync runs. Without it, the status only says so.
+    pub fn save(&self, dir: &Path) {
+        let _ = fs::write(dir.join(STATE_DIR).join(SAVED_FILE), serde_json::to_vec(&self.report()).unwrap_or_default());
+    }
+
+    pub(super) fn report(&self) -> Report {
+        let live = self.live();
+        let mut report = live.report.clone();
+        if let Some(progress) = live.progress.upgrade() {
+            (report.bytes_done, report.bytes_total) = (progress.position(), progress.length().unwrap_or(0));
+        }
+        let is_offline = live.client.as_ref().is_none_or(Client::is_offline);
+        // During a transfer, the queue mostly holds the echoes of finished files.
+        if is_offline || report.state != Phase::Syncing {
+            report.pending.add(self.events.queue().scope.paths().map(|path| (path, "")));
+        }
+        let is_stuck = report.problem.is_some() || report.errors.count > 0 || report.held_deletions > 0;
+        report.state = match report.state {
+            _ if is_offline => Phase::Offline,
+            Phase::Synced if is_stuck => Phase::Incomplete,
+            Phase::Synced if report.pending.count > 0 || !self.events.is_empty() => Phase::Scanning,
+            state => state,
+        };
+        report
+    }
+
+    fn live(&self) -> MutexGuard<'_, Live> {
+        self.live.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl List {
+    pub fn of<'a>(paths: impl Iterator<Item = &'a RelPath>) -> List {
+        List::with_reasons(paths.map(|path| (path, "")))
+    }
+
+    pub fn of_holds(holds: &BTreeMap<RelPath, u64>) -> List {
+        let line = |(path, files): (&RelPath, &u64)| Line {
+            path: path.to_string(),
+            reason: format!("{files} file{}", if *files == 1 { "" } else { "s" }),
+        };
+        List { count: holds.len(), items: holds.iter().take(MAX_LISTED).map(line).collect() }
+    }
+
+    pub fn with_reasons<'a>(lines: impl Iterator<Item = (&'a RelPath, &'a str)>) -> List {
+        let mut list = List::default();
+        list.add(lines);
+        list
+    }
+
+    fn add<'a>(&mut self, mut lines: impl Iterator<Item = (&'a RelPath, &'a str)>) {
+        while self.items.len() < MAX_LISTED
+            && let Some((path, reason)) = lines.next()
+        {
+            let path = path.to_string();
+            if self.items.iter().all(|line| line.path != path) {
+                self.items.push(Line { path, reason: reason.to_owned() });
+                self.count += 1;
+            }
+        }
+        self.count += lines.count();
+    }
+}
+
+impl Report {
+    fn with_pairing(self, dir: &Path, Pairing { remote, choices, bwlimit, .. }: &Pairing) -> Report {
+        let (direction, only) = (choices.direction, choices.only.paths().iter().map(RelPath::to_string).collect());
+        Report { folder: shown(dir), remote: shown(remote), direction, only, bwlimit: *bwlimit, ..self }
+    }
+
+    fn text(&self) -> String {
+        let pid = self.pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default();
+        let state = match self.state {
+            Phase::Stopped => "not running; `kfs sync` with --dry-run lists the changes since the last run".to_owned(),
+            Phase::Offline => "OFFLINE: changes are synced once the server is reachable".to_owned(),
+            Phase::Scanning => "scanning".to_owned(),
+            Phase::Syncing => format!("syncing: {} of {}", BinaryBytes(self.bytes_done), BinaryBytes(self.bytes_total)),
+            Phase::Incomplete => "NOT UP TO DATE".to_owned(),
+            Phase::Synced => {
+                let time = self.polled_at.as_ref().map(|time| format!(" as of {time}")).unwrap_or_default();
+                let except =
+                    if self.skipped.count + self.differences.count > 0 { ", except for the paths below" } else { "" };
+                format!("up to date{time}{except}: {} files", self.files)
+            }
+        };
+        let mut lines = vec![format!("{} is paired with {}{pid}", self.folder, self.remote), state];
+        match self.direction {
+            Direction::TwoWay => {}
+            Direction::SendOnly => {
+                lines.push("send-only: remote changes stay there; --revert discards them".to_owned())
+            }
+            Direction::ReceiveOnly => {
+                lines.push("receive-only: local changes stay here; --revert discards them".to_owned())
+            }
+        }
+        lines.extend(self.only.iter().map(|path| format!("only: {path}")));
+        lines.extend((self.bwlimit != Rate::default()).then(|| format!("bwlimit: {}", self.bwlimit)));
+        let differences = (self.direction != Direction::TwoWay).then_some(("differences", &self.differences));
+        let held = (self.held_deletions > 0).then(|| held_message(self.held_deletions));
+        lines.extend([self.problem.clone(), self.warning.clone(), held].into_iter().flatten());
+        for (title, list) in [
+            ("pending", &self.pending),
+            ("conflicts", &self.conflicts),
+            ("errors", &self.errors),
+            ("skipped", &self.skipped),
+        ]
+        .into_iter()
+        .chain(differences)
+        .chain((self.holds.count > 0).then_some(("holds (add --hold PATH to answer only one)", &self.holds)))
+        .chain((self.ignored.count > 0).then_some(("ignored", &self.ignored)))
+        .chain((self.exposed.count > 0).then_some(("EXPOSED SECRETS", &self.exposed)))
+        {
+            lines.extend((list.count > 0 || self.pid.is_some()).then(|| format!("{title}: {}", list.count)));
+            let line =
+                |Line { path, reason }: &Line| format!("  {path}{}{reason}", if reason.is_empty() { "" } else { ": " });
+            lines.extend(list.items.iter().map(line));
+        }
+        lines.join("\n  ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kfs_engines::report::{Silent, Work};
+
+    #[test]
+    fn the_status_shows_the_progress_of_the_running_transfer() {
+        let (monitor, bar) = (
+            Monitor::new(Path::new("/folder"), &Pairing::default(), Arc::new(Silent)),
+            Work::Transfer { files: 2, bytes: 4 << 20 }.counter(),
+        );
+        monitor.set_progress(&bar);
+        bar.inc(1 << 20);
+        let text = Report { state: Phase::Syncing, ..monitor.report() }.text();
+        assert!(text.contains("syncing: 1.00 MiB of 4.00 MiB"), "{text}");
+        drop(bar);
+        assert_eq!(monitor.report().bytes_total, 0);
+    }
+}

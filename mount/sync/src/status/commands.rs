@@ -1,0 +1,167 @@
+//! The requests about single paths that other commands send to a running sync: waiting for them, and answering holds.
+//!
+//! Sync answers a waiting command once it has scanned the paths again and has no work left there. Work elsewhere in the
+//! folder does not count.
+
+use super::lag::{Lag, overlaps};
+use super::{Monitor, QUERY, TIMEOUT, request, saved, with_socket};
+use crate::choices::Selection;
+use crate::deletions::Decision;
+use crate::guard::Paths;
+use crate::path::RelPath;
+use anyhow::{Context, Result, ensure};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// Sync echoes it, and then reads one line with a [`Command`]. Older releases send their status instead.
+pub(super) const REQUEST: u8 = b'c';
+const MAX_MESSAGE_BYTES: u64 = 16 << 20;
+
+#[derive(Serialize, Deserialize)]
+enum Command {
+    Wait(BTreeSet<RelPath>),
+    Answer(Answer),
+}
+
+/// The user's decision about some of the holds.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Answer {
+    holds: BTreeSet<RelPath>,
+    decision: Decision,
+}
+
+/// The commands that sync has yet to serve.
+#[derive(Default)]
+pub struct Commands {
+    /// Locked after the event queue.
+    waiters: Mutex<Vec<(UnixStream, BTreeSet<RelPath>)>>,
+    answers: Mutex<BTreeMap<RelPath, Decision>>,
+}
+
+/// What a round has left undone.
+pub struct Backlog<'a> {
+    pub busy: Vec<RelPath>,
+    pub held: &'a Paths,
+}
+
+/// Waits until the sync of `dir` has caught up with these relative paths, or returns why it has not.
+pub fn wait(dir: &Path, paths: &[PathBuf], timeout: Duration) -> Option<Lag> {
+    let paths = BTreeSet::from_iter(paths.iter().map(|path| RelPath::new(path.as_os_str().as_bytes())));
+    exchange(dir, &Command::Wait(paths), timeout).unwrap_or_else(|error| {
+        Some(match error.kind() {
+            ErrorKind::WouldBlock | ErrorKind::TimedOut => Lag::Busy,
+            ErrorKind::Unsupported => Lag::OlderRelease,
+            _ => Lag::Stopped { held_files: saved(dir).held_deletions },
+        })
+    })
+}
+
+impl Answer {
+    pub fn parse(dir: &Path, paths: &[PathBuf], decision: Decision) -> Result<Answer> {
+        let parse =
+            |path: &[PathBuf]| anyhow::Ok(Selection::parse(dir, path)?.paths().first().cloned().unwrap_or_default());
+        Ok(Answer { holds: paths.chunks(1).map(parse).collect::<Result<_>>()?, decision })
+    }
+
+    /// Returns whether a running sync has taken it.
+    pub fn send(&self, dir: &Path) -> Result<bool> {
+        let Ok(report) = request(dir, QUERY) else { return Ok(false) };
+        let is_older = report.held_deletions > 0 && report.holds.count == 0;
+        ensure!(!is_older, "--hold needs a newer release than the running sync; restart that sync");
+        for hold in &self.holds {
+            let is_held = report.holds.may_have(hold);
+            ensure!(is_held, "no deletion is held at {hold}; `kfs status` with the folder's path lists the holds");
+        }
+        exchange(dir, &Command::Answer(self.clone()), TIMEOUT).context("cannot talk to the running sync")?;
+        Ok(true)
+    }
+
+    /// Sync applies it after its current or first round, which finds the deletions.
+    pub fn enqueue(self, monitor: &Monitor) {
+        for hold in self.holds {
+            lock(&monitor.commands.answers).insert(hold.clone(), self.decision);
+            monitor.events.rescan(hold);
+        }
+    }
+}
+
+impl Commands {
+    pub fn take_answers(&self) -> BTreeMap<RelPath, Decision> {
+        std::mem::take(&mut lock(&self.answers))
+    }
+}
+
+impl Monitor {
+    /// Runs between rounds, when the report is current.
+    pub(crate) fn answer_waiters<'a>(&self, backlog: impl FnOnce() -> Backlog<'a>) {
+        if lock(&self.commands.waiters).is_empty() {
+            return;
+        }
+        let (Backlog { busy, held }, report) = (backlog(), self.update(|report| report.clone()));
+        let queue = self.events.queue();
+        lock(&self.commands.waiters).retain_mut(|(stream, paths)| {
+            if !queue.requests.is_empty() || queue.scope.paths().chain(&busy).any(|path| overlaps(path, paths)) {
+                return is_waiting(stream);
+            }
+            let _ = reply(stream, Lag::of_idle(paths, held, &report));
+            false
+        });
+    }
+}
+
+pub(super) fn accept(mut stream: UnixStream, monitor: &Monitor) -> io::Result<()> {
+    let mut line = Vec::new();
+    stream.write_all(&[REQUEST])?;
+    BufReader::new((&stream).take(MAX_MESSAGE_BYTES)).read_until(b'\n', &mut line)?;
+    match serde_json::from_slice(&line)? {
+        Command::Answer(answer) => {
+            answer.enqueue(monitor);
+            reply(&mut stream, None)
+        }
+        Command::Wait(paths) => {
+            stream.set_nonblocking(true)?;
+            // One step, so that no round ends with the waiter but without its scan.
+            monitor.events.push(|queue| {
+                for path in &paths {
+                    queue.scope.add_tree(path.clone());
+                    // The feed may not have reported the command's changes yet.
+                    queue.feed.add_change(path.clone());
+                }
+                let mut waiters = lock(&monitor.commands.waiters);
+                waiters.retain_mut(|(stream, _)| is_waiting(stream));
+                waiters.push((stream, paths));
+            });
+            Ok(())
+        }
+    }
+}
+
+fn exchange(dir: &Path, command: &Command, timeout: Duration) -> io::Result<Option<Lag>> {
+    let (mut stream, mut echo) = (with_socket(dir, UnixStream::connect)?, [0]);
+    stream.set_read_timeout(Some(timeout)).and(stream.set_write_timeout(Some(timeout)))?;
+    stream.write_all(&[REQUEST])?;
+    stream.read_exact(&mut echo)?;
+    if echo != [REQUEST] {
+        return Err(ErrorKind::Unsupported.into());
+    }
+    writeln!(stream, "{}", serde_json::to_string(command)?)?;
+    Ok(serde_json::from_reader(BufReader::new(stream.take(MAX_MESSAGE_BYTES)))?)
+}
+
+fn reply(stream: &mut UnixStream, lag: Option<Lag>) -> io::Result<()> {
+    stream.write_all(&serde_json::to_vec(&lag)?)
+}
+
+fn is_waiting(stream: &mut UnixStream) -> bool {
+    stream.read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,149 @@
+//! `kfs flush` for a synced folder: the exchange with a running sync, and the verdict.
+//!
+//! A sync answers only after a full scan that began after the request, and once it has nothing left to do.
+
+use super::{List, Monitor, Report, with_socket};
+use crate::choices::Direction;
+use crate::guard::held_message;
+use crate::policy::omits_content;
+use anyhow::{Context, Result, anyhow, bail};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+pub(super) const REQUEST: u8 = b'f';
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_REPLY_BYTES: u64 = 64 << 10;
+const TIMED_OUT: &str = "timed out; sync keeps running: see `kfs status` with the folder's path, or raise --timeout";
+
+/// The error says why some changes are not on the server.
+type Verdict = Result<(), String>;
+
+/// The connections of the commands that wait for a verdict.
+#[derive(Default)]
+pub struct Waiters(Vec<UnixStream>);
+
+/// Waits until the running sync has made all changes durable. Returns `false` if no sync is running.
+pub fn ask(dir: &Path, deadline: Instant) -> Result<bool> {
+    loop {
+        match exchange(dir, deadline) {
+            Ok(reply) if reply.is_empty() => {}
+            Ok(reply) => return parse(&reply).map(|()| true),
+            Err(error) => match error.kind() {
+                ErrorKind::NotFound | ErrorKind::ConnectionRefused => return Ok(false),
+                ErrorKind::WouldBlock | ErrorKind::TimedOut => bail!(TIMED_OUT),
+                ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {}
+                _ => return Err(error).context("cannot talk to its sync"),
+            },
+        }
+        // The sync has ended or restarted without an answer.
+        std::thread::sleep(RETRY_DELAY);
+    }
+}
+
+/// For a sync that has nothing left to do.
+pub fn verdict(monitor: &Monitor) -> Verdict {
+    judge(&monitor.live().report)
+}
+
+pub(super) fn enqueue(stream: UnixStream, monitor: &Monitor) -> io::Result<()> {
+    stream.set_nonblocking(true)?;
+    monitor.events.push(|queue| {
+        queue.flushes.add(Waiters(vec![stream]));
+        queue.scope.add_everything();
+    });
+    Ok(())
+}
+
+impl Waiters {
+    /// Also drops the commands that have hung up, which would pile up during an outage.
+    pub fn add(&mut self, others: Waiters) {
+        self.0.retain_mut(|stream| stream.read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock));
+        self.0.extend(others.0);
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn answer(&mut self, verdict: &Verdict) {
+        let reply = serde_json::to_vec(verdict).unwrap_or_default();
+        self.0.drain(..).for_each(|mut stream| drop(stream.write_all(&reply)));
+    }
+}
+
+fn exchange(dir: &Path, deadline: Instant) -> io::Result<Vec<u8>> {
+    let (mut stream, mut reply) = (with_socket(dir, UnixStream::connect)?, Vec::new());
+    let left = deadline.checked_duration_since(Instant::now()).ok_or(ErrorKind::TimedOut)?;
+    stream.set_read_timeout(Some(left))?;
+    stream.write_all(&[REQUEST])?;
+    stream.take(MAX_REPLY_BYTES).read_to_end(&mut reply)?;
+    Ok(reply)
+}
+
+/// Older releases answer every request with their status.
+fn parse(reply: &[u8]) -> Result<()> {
+    let verdict: Option<Verdict> = serde_json::from_slice(reply).ok();
+    verdict.context("its sync runs an older release of kfs; restart that sync")?.map_err(|why| anyhow!(why))
+}
+
+fn judge(report: &Report) -> Verdict {
+    if report.held_deletions > 0 {
+        return Err(held_message(report.held_deletions));
+    }
+    let mut skipped = report.skipped.clone();
+    skipped.items.retain(|line| omits_content(&line.reason));
+    skipped.count -= report.skipped.items.len() - skipped.items.len();
+    require_empty(&report.errors, "paths could not be synced")?;
+    require_empty(&report.pending, "paths are still pending")?;
+    require_empty(&skipped, "paths are skipped")?;
+    // The differences of a send-only folder are remote changes.
+    if report.direction != Direction::SendOnly || report.read_only {
+        require_empty(&report.differences, "local changes stay in this one-way folder")?;
+    }
+    require_empty(&report.conflicts, "conflict copies need to be merged or deleted")
+}
+
+fn require_empty(list: &List, problem: &str) -> Verdict {
+    if list.count == 0 {
+        return Ok(());
+    }
+    let example = list.items.first().map(|line| format!(", such as {}", line.path)).unwrap_or_default();
+    Err(format!("{problem} ({}{example}); `kfs status` with the folder's path lists them", list.count))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::path::RelPath;
+    use crate::scan::SPECIAL_FILE;
+
+    fn one(reason: &str) -> List {
+        List::with_reasons([(&RelPath::new(b"file"), reason)].into_iter())
+    }
+
+    #[test]
+    fn every_local_change_that_the_server_lacks_fails_the_flush() {
+        let clean = Report::default;
+        for report in [
+            Report { held_deletions: 1, ..clean() },
+            Report { errors: one("quota"), ..clean() },
+            Report { pending: one(""), ..clean() },
+            Report { skipped: one("too large"), ..clean() },
+            Report { conflicts: one(""), ..clean() },
+            Report { differences: one(""), direction: Direction::ReceiveOnly, ..clean() },
+        ] {
+            assert!(judge(&report).is_err(), "{}", report.text());
+        }
+        assert_eq!(judge(&Report { skipped: one(SPECIAL_FILE), ..clean() }), Ok(()));
+        assert_eq!(judge(&Report { differences: one(""), direction: Direction::SendOnly, ..clean() }), Ok(()));
+    }
+
+    #[test]
+    fn the_status_of_an_older_sync_is_no_success() {
+        let error = parse(&serde_json::to_vec(&Report::default()).unwrap()).unwrap_err();
+        assert!(error.to_string().contains("older release"), "{error}");
+        parse(&serde_json::to_vec(&Verdict::Ok(())).unwrap()).unwrap();
+    }
+}

@@ -1,0 +1,444 @@
+//! Runs the rounds of one folder, and decides when the next is due.
+
+mod commands;
+mod execute;
+
+use super::choices::{Direction, Selection};
+use super::deletions::{Decision, Deletions, doubts};
+use super::dependencies::Dependencies;
+use super::differences::Differences;
+use super::disk::Disk;
+use super::events::{Queue, Request};
+use super::exposed::Exposed;
+use super::folder::Pairing;
+use super::guard::held_message;
+use super::ledger::{Ledger, RolledBack};
+use super::merge::Merge;
+use super::moves::remote::path_in;
+use super::moves::unfinished::Unfinished;
+use super::namespaces::Namespaces;
+use super::node::Items;
+use super::path::{RelPath, Scope};
+use super::plan::{Action, Plan, plan};
+use super::policy::is_reserved;
+use super::retry::Retries;
+use super::rules::filling::Filling;
+use super::scan::relocated;
+use super::state::{State, Update};
+use super::status::flush::{self, Waiters};
+use super::status::growing::Growing;
+use super::status::{List, Monitor, Phase};
+use super::survey::{Findings, Survey};
+use super::transfers::Transfers;
+use super::watcher::LocalWatcher;
+use super::{Fatal, Options, RootShared};
+use anyhow::{Result, anyhow, bail, ensure};
+use kfs_client::{CallError, ExtensionError};
+use kfs_engines::remote::{Remote, join};
+use kfs_sys::text::shown;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const ERROR_DELAY: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Ends `--once` in a folder that never stops changing.
+const MAX_ROUNDS: usize = 1000;
+/// Further additions to the selection appear only in the status.
+const MAX_NOTICES: usize = 20;
+const READ_ONLY: &str = "the share is read-only; ask its owner for write access, or discard the change with --revert";
+
+pub struct Syncer<'a> {
+    args: &'a Options,
+    pairing: Pairing,
+    saved_selection: Selection,
+    remote: Namespaces,
+    disk: Disk,
+    ledger: Ledger,
+    monitor: Arc<Monitor>,
+    survey: Survey,
+    deletions: Deletions,
+    dependencies: Dependencies,
+    filling: Filling,
+    differences: Differences,
+    exposed: Exposed,
+    retries: Retries,
+    transfers: Transfers,
+    merge: Option<Merge>,
+    flushes: Waiters,
+    growing: Growing,
+}
+
+impl<'a> Syncer<'a> {
+    pub async fn new(
+        args: &'a Options,
+        disk: Disk,
+        pairing: Pairing,
+        remote: &Remote,
+        mut state: State,
+        merge: Option<Merge>,
+        monitor: Arc<Monitor>,
+    ) -> Result<Syncer<'a>> {
+        monitor.set_client(remote.client.clone());
+        let events = args.keeps_running().then(|| Arc::clone(&monitor.events));
+        Ok(Syncer {
+            args,
+            remote: Namespaces::open(remote, &pairing, &mut state, events.clone()).await?,
+            transfers: Transfers::new(pairing.bwlimit, args.once, &monitor.events),
+            saved_selection: pairing.choices.only.clone(),
+            pairing,
+            survey: Survey::load(
+                &mut state,
+                Arc::clone(&monitor.reporter),
+                events.map(|events| LocalWatcher::new(&disk.root, events)),
+            )?,
+            disk,
+            deletions: Deletions::load(&mut state, args.requests.contains(&Request::AllowDeletes))?,
+            ledger: Ledger::new(state)?,
+            retries: Retries::new(Arc::clone(&monitor.reporter)),
+            monitor,
+            dependencies: Dependencies::default(),
+            filling: Filling::default(),
+            differences: Differences::default(),
+            exposed: Exposed::default(),
+            merge,
+            flushes: Waiters::default(),
+            growing: Growing::default(),
+        })
+    }
+
+    pub async fn run(&mut self) -> Result<()> {
+        if !self.args.once {
+            self.monitor.reporter.notice(format!(
+                "syncing {} with {}",
+                shown(&self.disk.root),
+                shown(&self.pairing.remote)
+            ));
+        }
+        self.ledger.recover(&self.disk, &self.remote).await?;
+        let mut rounds = 0;
+        loop {
+            let result = self.round().await;
+            self.disk.trash.end_round();
+            if result.is_err() {
+                self.monitor.events.rescan(RelPath::default());
+            }
+            self.publish();
+            match result {
+                Ok(()) => {
+                    self.monitor.set_problem(None);
+                    self.serve_commands();
+                }
+                Err(error) => self.recover(error).await?,
+            }
+            if !self.flushes.is_empty() && self.is_flushed() {
+                let durable = self.make_durable().await.map_err(|error| format!("{error:#}"));
+                let pending = List::of(self.pending(&[]).filter(|path| !self.growing.has_caught_up(path)));
+                self.monitor.update(|report| report.pending = pending);
+                self.flushes.answer(&durable.and_then(|()| flush::verdict(&self.monitor)));
+                self.publish();
+            }
+            if self.is_settled() && self.retries.paths().next().is_none() {
+                self.survey.freshness.idle(self.ledger.feed_numbers(self.remote.top.client.namespace()));
+            }
+            let due = self.retries.next_due(!self.args.once).into_iter().chain(self.deletions.guard.due()).min();
+            if self.args.once && self.is_settled() {
+                break;
+            }
+            rounds += usize::from(self.args.once && self.transfers.is_empty());
+            ensure!(rounds < MAX_ROUNDS, "the files keep changing; run sync without --once");
+            self.monitor.events.wait(due.into_iter().fold(self.survey.rescan_due(), Instant::min)).await;
+        }
+        self.make_durable().await?;
+        let (held, differences) = (self.deletions.guard.held_files(), self.differences.paths().count());
+        if differences > 0 && self.pairing.choices.direction != Direction::TwoWay {
+            self.monitor.reporter.notice(format!(
+                "differences in this one-way folder: {differences}; `kfs status` with its path lists them"
+            ));
+        }
+        ensure!(held == 0, held_message(held));
+        let failed = self.retries.reported().count() + self.deletions.doubts.questions(&self.retries).len();
+        let paths = if failed == 1 { "path was" } else { "paths were" };
+        ensure!(failed == 0, "{failed} {paths} not synced; see `kfs status` with the folder's path");
+        Ok(())
+    }
+
+    /// Passes the next step of each path to `print`.
+    pub async fn dry_run(&mut self, print: impl Fn(String) -> Result<()>) -> Result<()> {
+        if let Err(error) = self.ledger.verify(&self.remote).await {
+            self.monitor.reporter.notice(format!("{}", error.downcast::<RolledBack>()?));
+            let mut state = State::open(None)?;
+            state.reset(self.ledger.state.meta().root)?;
+            self.ledger = Ledger::new(state)?;
+        }
+        let mut scope = self.next_scope();
+        let (items, mut plan, _) = self.plan(&mut scope).await?;
+        plan.actions.iter().filter_map(Action::describe).try_for_each(print)?;
+        self.guard_deletions(&scope, &items, &mut plan).await?;
+        self.publish();
+        Ok(())
+    }
+
+    /// Records what an interrupted round has finished. If that fails, the next start compares those files.
+    pub async fn stop(mut self, error: Option<&anyhow::Error>) {
+        let finish = async {
+            tokio::join!(self.ledger.commit(&self.disk, &self.remote), self.remote.clean_up(), self.transfers.stop())
+        };
+        let _ = tokio::time::timeout(STOP_TIMEOUT, finish).await;
+        self.monitor
+            .update(|report| report.problem = error.filter(|error| error.is::<Fatal>()).map(ToString::to_string));
+        self.monitor.save(&self.disk.root);
+    }
+
+    /// Whether only reported failures and held deletions are left.
+    fn is_settled(&self) -> bool {
+        let due = self.retries.next_due(false).or(self.deletions.guard.due());
+        due.is_none() && self.transfers.is_empty() && self.monitor.events.is_empty()
+    }
+
+    /// Like [`Syncer::is_settled`], but disregards what others have appended since the flush began.
+    fn is_flushed(&self) -> bool {
+        let (queue, transfers) = (self.monitor.events.queue(), self.transfers.paths());
+        let mut busy = queue.scope.paths().chain(&transfers).chain(self.retries.unreported());
+        queue.requests.is_empty()
+            && self.deletions.guard.due().is_none()
+            && busy.all(|it| self.growing.has_caught_up(it))
+    }
+
+    fn pending<'b>(&'b self, transfers: &'b [RelPath]) -> impl Iterator<Item = &'b RelPath> {
+        let deletions = self.deletions.guard.pending().chain(self.deletions.doubts.pending());
+        let moves = self.survey.unfinished.pending();
+        deletions.chain(self.retries.paths()).chain(transfers).chain(moves).chain(self.dependencies.paths())
+    }
+
+    async fn make_durable(&self) -> Result<()> {
+        for namespace in self.remote.all() {
+            namespace.client.sync(&namespace.client.patience()).await?;
+        }
+        Ok(())
+    }
+
+    async fn round(&mut self) -> Result<()> {
+        let mut scope = self.next_scope();
+        if scope.is_everything() {
+            self.remote.refresh().await?;
+        }
+        self.ledger.commit(&self.disk, &self.remote).await?;
+        let (items, mut plan, corrections) = self.plan(&mut scope).await?;
+        self.remote.clean_up().await;
+        // Both checks follow the scan, so that they cover everything that it saw.
+        if !plan.actions.is_empty() || !corrections.is_empty() {
+            self.ledger.verify(&self.remote).await?;
+        }
+        if plan.actions.iter().any(Action::is_delete) {
+            self.check_remote_root().await?;
+        }
+        self.save_selection()?;
+        self.remote.save(&mut self.ledger.state)?;
+        self.ledger.correct(&corrections)?;
+        // A pending rename or an unreadable root can hide deletions from the merge.
+        self.merge.take_if(|_| plan.deferred.is_empty() && !self.retries.paths().any(RelPath::is_root));
+        self.guard_deletions(&scope, &items, &mut plan).await?;
+        let state = &mut self.ledger.state;
+        state.change_meta(|meta| meta.merge = self.merge)?;
+        self.deletions.save(state)?;
+        self.survey.unfinished.save(state)?;
+        self.survey.protect_ignored(&scope, &items, &mut plan, &self.pairing, state)?;
+        for path in self.dependencies.filter(&scope, &items, &mut plan) {
+            self.monitor.events.rescan(path);
+        }
+        self.filling.filter(&scope, &items, &mut plan.actions, &self.disk);
+        self.execute(&items, plan).await?;
+        self.filling.waiting().for_each(|(dir, due)| self.retries.defer(dir, due));
+        self.transfers.end_round(&scope, &self.retries, &self.disk, &self.remote).await;
+        if self.is_settled() && self.retries.paths().next().is_none() {
+            self.survey.settled(&mut self.ledger.state)?;
+            if self.deletions.guard.held().is_empty() {
+                self.deletions.doubts.settled(&mut self.ledger.state)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn save_selection(&mut self) -> Result<()> {
+        let only = &self.pairing.choices.only;
+        // The pairing in use can have connection flags that the folder must not remember.
+        if *only != self.saved_selection
+            && let Some(mut stored) = Pairing::load(&self.disk.root)?
+        {
+            stored.choices.only = only.clone();
+            stored.save(&self.disk.root)?;
+            for path in only.paths().difference(self.saved_selection.paths()).take(MAX_NOTICES) {
+                self.monitor
+                    .reporter
+                    .notice(format!("--only now includes {path}, because synced files have moved there"));
+            }
+            self.monitor.update(|report| report.only = only.paths().iter().map(RelPath::to_string).collect());
+            self.saved_selection = stored.choices.only;
+        }
+        Ok(())
+    }
+
+    async fn recover(&mut self, error: anyhow::Error) -> Result<()> {
+        if error.is::<RolledBack>() {
+            self.monitor.reporter.notice(format!("{error}"));
+            self.transfers.stop().await;
+            return self.ledger.reset();
+        }
+        ensure!(!self.args.once && !error.is::<Fatal>() && !error.is::<RootShared>(), error);
+        self.disk.check_root()?;
+        if let Err(ExtensionError::Call(CallError::ShutOut)) = self.remote.top.client.feed_head().await {
+            self.check_access().await?;
+        }
+        self.monitor.set_problem(Some(format!("{error:#}")));
+        tokio::time::sleep(ERROR_DELAY).await;
+        Ok(())
+    }
+
+    /// After a refusal. Access may be back already, as when the user has just been enabled.
+    async fn check_access(&self) -> Result<()> {
+        let (client, path) = (&self.remote.top.client, shown(&self.pairing.remote));
+        let shares = match client.home().shares().await {
+            Ok(shares) => shares,
+            Err(error) if error.is_revoked() => bail!(Fatal(
+                "access has been revoked, the user is disabled or the password has changed; the local files are kept: \
+                 start sync again with a valid login"
+                    .to_owned()
+            )),
+            // The next round asks again.
+            Err(_) => return Ok(()),
+        };
+        let id = client.namespace();
+        ensure!(
+            !id.is_share() || shares.iter().any(|share| share.namespace == id && share.role.is_some()),
+            Fatal(format!(
+                "{path} is no longer shared with you; the local files are kept, and replaced ones are in .kfs/trash: \
+                 ask its owner for access"
+            ))
+        );
+        Ok(())
+    }
+
+    fn next_scope(&mut self) -> Scope {
+        self.monitor.update(|report| report.state = Phase::Scanning);
+        let Queue { mut scope, requests, flushes, feed, .. } = std::mem::take(&mut *self.monitor.events.queue());
+        if self.flushes.is_empty() || !flushes.is_empty() {
+            self.growing = Growing::default();
+        }
+        self.flushes.add(flushes);
+        for request in requests {
+            match request {
+                Request::AllowDeletes => self.deletions.decision = Some(Decision::Allow),
+                Request::UndoDeletes => self.deletions.decision = Some(Decision::Undo),
+                Request::AllowUploads => self.survey.allow_uploads(&mut scope),
+                Request::Revert => self.differences.revert(&mut scope),
+            }
+        }
+        if self.merge.is_some() || Instant::now() >= self.survey.rescan_due() {
+            scope.add_everything();
+        }
+        self.deletions.begin_round(&mut scope);
+        self.retries.begin_round(&mut scope, !self.args.once);
+        self.deletions.doubts.begin_round(&mut scope, self.deletions.decision.is_some());
+        self.survey.begin_round(&mut scope, feed);
+        self.monitor.update(|report| report.pending = List::of(scope.paths()));
+        scope
+    }
+
+    /// Scans and plans. Also returns the corrections of the base that the plan assumes.
+    async fn plan(&mut self, scope: &mut Scope) -> Result<(Items, Plan, Vec<Update>)> {
+        self.disk.check_root()?;
+        if scope.is_everything() {
+            self.check_remote_root().await?;
+        }
+        let Syncer { disk, pairing, remote, ledger, retries, .. } = self;
+        let Findings { mut items, moves, mut corrections } =
+            self.survey.scan(scope, disk, pairing, remote, &mut ledger.state, retries).await?;
+        corrections.extend(relocated::adopt(&mut items, disk, remote).await?);
+        self.exposed.check(scope, &items, &disk.own_files, &remote.top.tree, &pairing.remote, &self.monitor).await;
+        self.differences.mark_reverts(&mut items);
+        corrections.extend(Unfinished::protect(&mut items, &moves));
+        let plan = match self.merge {
+            Some(merge) => merge.plan(&mut items, &self.deletions.guard, &mut corrections),
+            None => plan(&items),
+        };
+        self.survey.planned(scope, &items, &plan, moves);
+        self.differences.planned(scope, &items, &plan);
+        if pairing.choices.direction == Direction::TwoWay {
+            plan.differences.iter().for_each(|path| retries.fail(path, &anyhow!(READ_ONLY), Duration::ZERO));
+        }
+        Ok((items, plan, corrections))
+    }
+
+    async fn check_remote_root(&self) -> Result<()> {
+        let (tree, path) = (&self.remote.top.tree, &self.pairing.remote);
+        let root = tree.find(path).await?.map(|attr| attr.ino);
+        if root != self.ledger.state.meta().root || root.is_none() && !self.args.dry_run {
+            ensure!(!tree.enter(path).await.is_ok_and(|now| now.root != tree.root), RootShared);
+            ensure!(!self.follow_renamed_parent().await?, RootShared);
+            bail!(Fatal(format!(
+                "the remote directory {} was deleted, moved, replaced or shared, or this is another account; the local files are kept: pair them again with --init REMOTE",
+                shown(&self.pairing.remote)
+            )));
+        }
+        Ok(())
+    }
+
+    /// Stores the new path of the remote directory, if it has kept its name. The next syncer continues there.
+    async fn follow_renamed_parent(&self) -> Result<bool> {
+        let (tree, old) = (&self.remote.top.tree, &self.pairing.remote);
+        let Some(root) = self.ledger.state.meta().root.filter(|_| !self.args.dry_run) else { return Ok(false) };
+        let path = path_in(&self.remote, tree.root, root).await?.filter(|path| {
+            path.as_path().file_name() == Path::new(old).file_name()
+                && !path.ancestry().any(|it| is_reserved(it.name()))
+        });
+        let stored = Pairing::load(&self.disk.root)?.filter(|stored| stored.remote == *old);
+        let Some((path, mut stored)) = path.zip(stored) else { return Ok(false) };
+        stored.remote = join(&tree.root_path(old)?, path.as_path().as_os_str());
+        stored.save(&self.disk.root)?;
+        self.monitor.reporter.notice(format!("{} has moved to {}", shown(old), shown(&stored.remote)));
+        self.monitor.update(|report| report.remote = shown(&stored.remote));
+        Ok(true)
+    }
+
+    async fn guard_deletions(&mut self, scope: &Scope, items: &Items, plan: &mut Plan) -> Result<()> {
+        let is_deleting = self.deletions.guard.pending().next().is_some();
+        self.deletions.checkouts.observe(items, &plan.actions, is_deleting, &self.disk, &self.remote).await;
+        self.deletions.restores.observe(items, &plan.actions, &self.remote).await?;
+        let (base, total) = (self.ledger.state.snapshot()?, self.survey.selected_files(&self.ledger.state));
+        for action in self.deletions.filter(scope, items, plan, &base, total, &self.monitor.events) {
+            // A held deletion waits for the user, not for a retry.
+            if !self.deletions.guard.holds(&action.path) {
+                self.retries.postpone(&action.path);
+            }
+        }
+        let Syncer { disk, pairing, survey, monitor, deletions, .. } = self;
+        let context = doubts::Context { disk, pairing, base: &base, watcher: survey.watcher(), monitor };
+        deletions.doubts.filter(scope, items, plan, &context)
+    }
+
+    /// Updates the status after a round, and logs what is new in it.
+    fn publish(&self) {
+        let (held, warning) = (self.deletions.guard.held_files(), self.survey.warning().map(str::to_owned));
+        let background = self.transfers.paths();
+        let phase = if background.is_empty() { Phase::Synced } else { Phase::Syncing };
+        let news = self.monitor.update(|report| {
+            let news = [
+                (held > 0 && report.held_deletions == 0 && (!self.args.once || self.args.dry_run))
+                    .then(|| held_message(held)),
+                warning.clone().filter(|_| report.warning.is_none()),
+            ];
+            (report.state, report.files) = (phase, self.survey.selected_files(&self.ledger.state));
+            (report.held_deletions, report.warning) = (held, warning);
+            report.holds = List::of_holds(self.deletions.holds());
+            report.pending = List::of(self.pending(&background));
+            report.differences = List::of(self.differences.paths());
+            report.read_only = self.remote.all().any(|namespace| namespace.is_read_only);
+            report.errors = List::with_reasons(self.retries.reported());
+            self.survey.describe(report, self.deletions.doubts.questions(&self.retries).into_iter());
+            news
+        });
+        news.into_iter().flatten().for_each(|line| self.monitor.reporter.notice(line));
+    }
+}

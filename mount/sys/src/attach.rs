@@ -1,0 +1,481 @@
+//! Makes the mount: from a source, a directory and options to a `/dev/fuse` descriptor for
+//! `fuser::Session::from_fd` and the [`MountIdentity`] that everything later goes by.
+//!
+//! * Root calls mount(2) itself, with type `fuse.kfs`: fuser would say `fuse`, whose remount runs
+//!   the source as a shell command. The source reaches mountinfo byte for byte, else `mount -a`
+//!   would mount again.
+//! * Anyone else goes through `fusermount3`, which hands the descriptor over by a socket.
+//! * Each way to fail has a message of its own that says what to do.
+//! * Read-ahead is set by [`set_read_ahead`] after the session's handshake, which resets it.
+
+use std::ffi::{CString, OsStr, OsString};
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use rustix::fs::{Mode, OFlags};
+use rustix::mount::MountFlags;
+
+use super::control::mount_alone;
+use super::detach::{How, detach};
+use super::mountinfo::{MountEntry, MountIdentity, Place, examine};
+use super::options::{Labels, MountOptions};
+
+/// The read-ahead that [`set_read_ahead`] asks for, in KiB: the fastest of those measured.
+pub const READ_AHEAD_KIB: u32 = 8192;
+
+/// How long `fusermount3` may take.
+const FUSERMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
+const DEV_FUSE: &str = "/dev/fuse";
+
+/// A mount that waits for its session.
+#[derive(Debug)]
+pub struct Attached {
+    /// For `fuser::Session::from_fd`. The mount is dead once all copies of it are closed.
+    pub fd: OwnedFd,
+    /// Which mount it is.
+    pub identity: MountIdentity,
+}
+
+/// Why there is no mount.
+#[derive(Debug, thiserror::Error)]
+pub enum AttachError {
+    #[error("mountpoint {} does not exist; create it: mkdir -p {}", .0.display(), .0.display())]
+    Missing(PathBuf),
+    #[error("mountpoint {} is not a directory", .0.display())]
+    NotADirectory(PathBuf),
+    #[error("mountpoint {} is not empty; choose an empty directory, or hide its content with -o nonempty", .0.display())]
+    NotEmpty(PathBuf),
+    #[error("{} is already mounted on {}; unmount it first: umount {}", .what.to_string_lossy(), .dir.display(), .dir.display())]
+    AlreadyMounted { dir: PathBuf, what: OsString },
+    #[error("mountpoint {} is a {fstype} mount that does not respond; unmount it first: umount -l {}", .dir.display(), .dir.display())]
+    DeadForeign { dir: PathBuf, fstype: String },
+    #[error("mountpoint {} is a dead kfs mount that cannot be detached: {why}; as its owner or root: umount -l {}", .dir.display(), .dir.display())]
+    DeadKfs { dir: PathBuf, why: String },
+    #[error("not permitted to mount on {}: {why}", .dir.display())]
+    NotPermitted { dir: PathBuf, why: String },
+    #[error("{DEV_FUSE} does not exist, so nothing can be mounted; load the module: modprobe fuse")]
+    NoDevFuse,
+    #[error("uid {uid} may not open {DEV_FUSE}; ask an administrator to run: chmod 666 {DEV_FUSE}")]
+    DevFuseNotPermitted { uid: u32 },
+    #[error("cannot open {DEV_FUSE}: {0}; load the module: modprobe fuse")]
+    DevFuse(io::Error),
+    #[error("fusermount3 is not installed, and only root can mount without it; install it: apt install fuse3")]
+    NoFusermount,
+    #[error("allow_other is disabled for unprivileged users; add user_allow_other to /etc/fuse.conf, or mount as root")]
+    AllowOther,
+    #[error("mount option `{0}` requires root; remove it, or mount as root")]
+    RootOnly(&'static str),
+    #[error("fusermount3 could not mount on {}: {said}", .dir.display())]
+    Fusermount { dir: PathBuf, said: String },
+    #[error("the source contains a NUL byte")]
+    SourceNul,
+    #[error("cannot mount on {}: {why}", .dir.display())]
+    Other { dir: PathBuf, why: io::Error },
+}
+
+/// Whether a mount there hides what stands at `path`, or will: it need not be there yet.
+pub fn covers(mountpoint: &Path, path: &Path) -> bool {
+    path.ancestors().find_map(|dir| dir.canonicalize().ok()).is_some_and(|there| there.starts_with(mountpoint))
+}
+
+/// Everything that can be known to fail before a password is asked or a broker tried: the state of
+/// the directory, `/dev/fuse`, `fusermount3`, options for root. A dead kfs mount there stays until
+/// [`attach`]: what programs save there must not go into the directory below.
+/// Returns the path without symbolic links.
+pub fn preflight(dir: &Path, options: &MountOptions) -> Result<PathBuf, AttachError> {
+    let (dir, _) = usable_mountpoint(dir, options)?;
+    if !is_root() {
+        refuse_options_for_root(options)?;
+    }
+    check_fuse()?;
+    Ok(dir)
+}
+
+/// Checks that this user has the means to mount: `/dev/fuse` and, without root, `fusermount3`.
+pub fn check_fuse() -> Result<(), AttachError> {
+    if is_root() {
+        open_dev_fuse()?;
+    } else {
+        // Who may open it is fusermount3's business, which need not be the same user.
+        if !Path::new(DEV_FUSE).exists() {
+            return Err(AttachError::NoDevFuse);
+        }
+        super::detach::find_fusermount().ok_or(AttachError::NoFusermount)?;
+    }
+    Ok(())
+}
+
+/// Mounts. Checks the directory again, as [`preflight`] does.
+pub fn attach(source: &OsStr, dir: &Path, options: &MountOptions) -> Result<Attached, AttachError> {
+    attach_with(source, dir, options, &Labels::default())
+}
+
+pub fn attach_with(
+    source: &OsStr,
+    dir: &Path,
+    options: &MountOptions,
+    labels: &Labels,
+) -> Result<Attached, AttachError> {
+    // Without a place for that it works all the same, as long as nobody else mounts there now.
+    let _alone = mount_alone().inspect_err(|e| tracing::debug!("cannot lock out concurrent mounts: {e}"));
+    let (dir, dead) = usable_mountpoint(dir, options)?;
+    let fd = match dead {
+        None => mount(source, &dir, options, labels)?,
+        Some(dead) => mount_in_place_of(&dead, source, &dir, options, labels)?,
+    };
+    match MountIdentity::at(&dir) {
+        Ok(Some((identity, entry))) if entry.is_kfs() => {
+            if is_root()
+                && let Err(e) = super::utab::add(source, &dir)
+            {
+                tracing::debug!("cannot update utab, so umount(8) may not wait for pending changes: {e}");
+            }
+            Ok(Attached { fd, identity })
+        }
+        Ok(_) => Err(AttachError::Other { dir, why: io::Error::other("the new mount has disappeared") }),
+        Err(why) => Err(AttachError::Other { dir, why }),
+    }
+}
+
+/// Lets the kernel read ahead [`READ_AHEAD_KIB`] on this mount. Call it as root, after the
+/// session's handshake; a plain user may not, and stays at what the kernel gave.
+pub fn set_read_ahead(identity: &MountIdentity) -> io::Result<()> {
+    let (major, minor) = identity.device;
+    let file = format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb");
+    std::fs::write(&file, READ_AHEAD_KIB.to_string())
+        .map_err(|e| io::Error::new(e.kind(), format!("cannot set the read-ahead in {file}: {e}")))
+}
+
+pub(super) fn is_root() -> bool {
+    rustix::process::geteuid().is_root()
+}
+
+fn mount(source: &OsStr, dir: &Path, options: &MountOptions, labels: &Labels) -> Result<OwnedFd, AttachError> {
+    if is_root() { mount_as_root(source, dir, options, labels) } else { mount_by_helper(source, dir, options, labels) }
+}
+
+/// Mounts where a dead mount is, with the directory below out of sight as far as that can be had.
+fn mount_in_place_of(
+    dead: &MountEntry,
+    source: &OsStr,
+    dir: &Path,
+    options: &MountOptions,
+    labels: &Labels,
+) -> Result<OwnedFd, AttachError> {
+    if is_root()
+        && options.nonempty
+        && let Ok(fd) = replace(dead, source, options, labels)
+    {
+        return Ok(fd);
+    }
+    let dir = bare_mountpoint(dir, options)?;
+    let below = std::fs::File::open(&dir);
+    let fd = mount(source, &dir, options, labels)?;
+    if let Ok(below) = below
+        && let Ok(mut entries) = std::fs::read_dir(format!("/proc/self/fd/{}", below.as_raw_fd()))
+        && entries.next().is_some()
+    {
+        tracing::warn!(
+            "files are hidden below the mount on {}, possibly saved while it restarted; unmount to reach them",
+            dir.display()
+        );
+    }
+    Ok(fd)
+}
+
+/// A directory to mount on, from which a dead kfs mount has been detached.
+fn bare_mountpoint(dir: &Path, options: &MountOptions) -> Result<PathBuf, AttachError> {
+    // Detaching a dead mount may uncover another dead one, so look again; a few are plenty.
+    for _ in 0..8 {
+        let (dir, dead) = usable_mountpoint(dir, options)?;
+        let Some(dead) = dead else { return Ok(dir) };
+        tracing::info!(dir = %dir.display(), source = ?dead.source, "detaching a dead kfs mount");
+        MountIdentity::of(&dead)
+            .map_err(|e| e.to_string())
+            .and_then(|identity| detach(&identity, How::Lazy).map_err(|e| e.to_string()))
+            .map_err(|why| AttachError::DeadKfs { dir, why })?;
+    }
+    Err(AttachError::DeadKfs { dir: dir.to_owned(), why: "dead mounts are stacked there".to_owned() })
+}
+
+/// A directory to mount on, as far as can be seen, and the dead kfs mount that is there.
+fn usable_mountpoint(dir: &Path, options: &MountOptions) -> Result<(PathBuf, Option<MountEntry>), AttachError> {
+    let (dir, place) = examine(dir).map_err(|why| not_permitted_or_other(dir, why))?;
+    match place {
+        Place::Empty => Ok((dir, None)),
+        Place::NotEmpty if options.nonempty => Ok((dir, None)),
+        Place::NotEmpty => Err(AttachError::NotEmpty(dir)),
+        Place::Missing => Err(AttachError::Missing(dir)),
+        Place::NotADirectory => Err(AttachError::NotADirectory(dir)),
+        Place::Mounted(entry) => Err(AttachError::AlreadyMounted { dir, what: entry.source }),
+        Place::DeadForeign(entry) => Err(AttachError::DeadForeign { dir, fstype: entry.fstype }),
+        Place::DeadKfs(entry) => Ok((dir, Some(entry))),
+    }
+}
+
+fn not_permitted_or_other(dir: &Path, why: io::Error) -> AttachError {
+    let dir = dir.to_owned();
+    match why.kind() {
+        io::ErrorKind::PermissionDenied => {
+            AttachError::NotPermitted { dir, why: format!("{why}; choose a directory that you own") }
+        }
+        _ => AttachError::Other { dir, why },
+    }
+}
+
+fn open_dev_fuse() -> Result<OwnedFd, AttachError> {
+    use rustix::io::Errno;
+    rustix::fs::open(DEV_FUSE, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()).map_err(|e| match e {
+        Errno::NOENT | Errno::NODEV | Errno::NXIO => AttachError::NoDevFuse,
+        Errno::ACCESS | Errno::PERM => AttachError::DevFuseNotPermitted { uid: rustix::process::geteuid().as_raw() },
+        other => AttachError::DevFuse(other.into()),
+    })
+}
+
+/// What the kernel's FUSE is told of a mount by root, each with its value if it has one.
+fn fuse_options(fd: &OwnedFd, options: &MountOptions) -> Vec<(&'static str, Option<String>)> {
+    let mut told = vec![
+        ("fd", Some(fd.as_raw_fd().to_string())),
+        ("rootmode", Some("40000".to_owned())),
+        ("user_id", Some(rustix::process::geteuid().as_raw().to_string())),
+        ("group_id", Some(rustix::process::getegid().as_raw().to_string())),
+        ("default_permissions", None),
+    ];
+    told.extend(options.allow_other.then_some(("allow_other", None)));
+    told
+}
+
+/// Mounts beneath a dead mount and detaches that, so that in between nobody saves anything in the directory below. Needs root
+/// and Linux 6.5.
+fn replace(dead: &MountEntry, source: &OsStr, options: &MountOptions, labels: &Labels) -> io::Result<OwnedFd> {
+    use rustix::mount::{
+        FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, fsconfig_create, fsconfig_set_flag,
+        fsconfig_set_string, fsmount, fsopen, move_mount,
+    };
+    let identity = MountIdentity::of(dead)?;
+    let fd = open_dev_fuse().map_err(io::Error::other)?;
+    let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_set_string(&context, "source", source)?;
+    fsconfig_set_string(&context, "subtype", "kfs")?;
+    for (name, value) in fuse_options(&fd, options) {
+        match value {
+            Some(value) => fsconfig_set_string(&context, name, value)?,
+            None => fsconfig_set_flag(&context, name)?,
+        }
+    }
+    for name in [options.is_read_only().then_some("ro"), options.sync.then_some("sync")].into_iter().flatten() {
+        fsconfig_set_flag(&context, name)?;
+    }
+    for (name, label) in labels.iter() {
+        fsconfig_set_string(&context, name, label)?;
+    }
+    fsconfig_create(&context)?;
+    let mut attributes = MountAttrFlags::empty();
+    for (flag, attribute) in [
+        (MountFlags::RDONLY, MountAttrFlags::MOUNT_ATTR_RDONLY),
+        (MountFlags::NOEXEC, MountAttrFlags::MOUNT_ATTR_NOEXEC),
+        (MountFlags::NOSUID, MountAttrFlags::MOUNT_ATTR_NOSUID),
+        (MountFlags::NODEV, MountAttrFlags::MOUNT_ATTR_NODEV),
+        (MountFlags::NOATIME, MountAttrFlags::MOUNT_ATTR_NOATIME),
+    ] {
+        attributes.set(attribute, flags(options).contains(flag));
+    }
+    let mount = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?;
+    let beneath = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_BENEATH;
+    move_mount(&mount, "", rustix::fs::CWD, identity.mountpoint(), beneath)?;
+    detach(&identity, How::Lazy).map_err(io::Error::other)?;
+    Ok(fd)
+}
+
+fn mount_as_root(source: &OsStr, dir: &Path, options: &MountOptions, labels: &Labels) -> Result<OwnedFd, AttachError> {
+    use rustix::io::Errno;
+    let fd = open_dev_fuse()?;
+    let told = fuse_options(&fd, options).into_iter();
+    let told = told.map(|(name, value)| value.map_or(name.to_owned(), |value| format!("{name}={value}")));
+    let data = CString::new(told.collect::<Vec<_>>().join(",") + &labels.to_options()).expect("options hold no NUL");
+    let source = CString::new(source.as_bytes()).map_err(|_| AttachError::SourceNul)?;
+    rustix::mount::mount(&source, dir, c"fuse.kfs", flags(options), data.as_c_str()).map_err(|e| match e {
+        Errno::PERM | Errno::ACCESS => AttachError::NotPermitted {
+            dir: dir.to_owned(),
+            why: "root lacks CAP_SYS_ADMIN here; in a container, give it --cap-add SYS_ADMIN --device /dev/fuse".into(),
+        },
+        Errno::NODEV => AttachError::NoDevFuse,
+        Errno::INVAL if labels.iter().next().is_some() => AttachError::Other {
+            dir: dir.to_owned(),
+            why: io::Error::other("the kernel rejects the SELinux context; check it, and that SELinux is enabled"),
+        },
+        other => AttachError::Other { dir: dir.to_owned(), why: other.into() },
+    })?;
+    Ok(fd)
+}
+
+/// Mount flags for root, whose mounts get what the options say.
+pub(super) fn flags(options: &MountOptions) -> MountFlags {
+    let mut flags = MountFlags::empty();
+    flags.set(MountFlags::RDONLY, options.is_read_only());
+    flags.set(MountFlags::NOEXEC, options.exec == Some(false));
+    flags.set(MountFlags::NOSUID, options.suid == Some(false));
+    flags.set(MountFlags::NODEV, options.dev == Some(false));
+    flags.set(MountFlags::NOATIME, options.noatime);
+    flags.set(MountFlags::SYNCHRONOUS, options.sync);
+    flags
+}
+
+fn refuse_options_for_root(options: &MountOptions) -> Result<(), AttachError> {
+    match (options.suid, options.dev) {
+        (Some(true), _) => Err(AttachError::RootOnly("suid")),
+        (_, Some(true)) => Err(AttachError::RootOnly("dev")),
+        _ => Ok(()),
+    }
+}
+
+fn mount_by_helper(
+    source: &OsStr,
+    dir: &Path,
+    options: &MountOptions,
+    labels: &Labels,
+) -> Result<OwnedFd, AttachError> {
+    refuse_options_for_root(options)?;
+    let helper = super::detach::find_fusermount().ok_or(AttachError::NoFusermount)?;
+    let other = |why: io::Error| AttachError::Other { dir: dir.to_owned(), why };
+    let (ours, theirs) = UnixStream::pair().map_err(other)?;
+    ours.set_read_timeout(Some(FUSERMOUNT_TIMEOUT)).map_err(other)?;
+    let theirs_number = theirs.as_raw_fd();
+    let mut command = Command::new(helper);
+    command
+        .arg("-o")
+        .arg(OsString::from_iter([helper_options(source, options), labels.to_options().into()]))
+        .arg("--")
+        .arg(dir)
+        .env("_FUSE_COMMFD", theirs_number.to_string())
+        // Its messages are matched below.
+        .env("LC_ALL", "C")
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped());
+    // SAFETY: runs between fork and exec, and only calls fcntl, which is async-signal-safe.
+    unsafe {
+        command.pre_exec(move || match libc::fcntl(theirs_number, libc::F_SETFD, 0) {
+            -1 => Err(io::Error::last_os_error()),
+            _ => Ok(()),
+        });
+    }
+    let child = command.spawn().map_err(other)?;
+    drop(theirs);
+    let received = receive_fd(&ours);
+    drop(ours);
+    if received.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock) {
+        let mut child = child;
+        // It runs as root, so this may not reach it; then it ends by itself once its socket has gone.
+        let _ = child.kill();
+        let said = format!("timed out after {FUSERMOUNT_TIMEOUT:?}");
+        return Err(AttachError::Fusermount { dir: dir.to_owned(), said });
+    }
+    let output = child.wait_with_output().map_err(other)?;
+    match received {
+        Ok(Some(fd)) => Ok(fd),
+        Ok(None) => Err(helper_error(dir, &String::from_utf8_lossy(&output.stderr))),
+        Err(why) => Err(other(why)),
+    }
+}
+
+fn helper_options(source: &OsStr, options: &MountOptions) -> OsString {
+    let mut text = b"fsname=".to_vec();
+    for byte in source.as_bytes() {
+        if matches!(byte, b',' | b'\\') {
+            text.push(b'\\');
+        }
+        text.push(*byte);
+    }
+    text.extend_from_slice(b",subtype=kfs,default_permissions,nosuid,nodev");
+    for (on, option) in [
+        (options.allow_other, ",allow_other"),
+        (options.is_read_only(), ",ro"),
+        (options.exec == Some(false), ",noexec"),
+        (options.noatime, ",noatime"),
+        (options.sync, ",sync"),
+    ] {
+        if on {
+            text.extend_from_slice(option.as_bytes());
+        }
+    }
+    OsString::from_vec(text)
+}
+
+/// The descriptor that fusermount3 sends, or `None` if it ended without sending one.
+fn receive_fd(socket: &UnixStream) -> io::Result<Option<OwnedFd>> {
+    use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut ancillary = RecvAncillaryBuffer::new(&mut space);
+    let mut byte = [0];
+    let mut buffers = [io::IoSliceMut::new(&mut byte)];
+    loop {
+        match recvmsg(socket.as_fd(), &mut buffers, &mut ancillary, RecvFlags::CMSG_CLOEXEC) {
+            Err(rustix::io::Errno::INTR) => continue,
+            Err(e) => return Err(e.into()),
+            Ok(_) => break,
+        }
+    }
+    let fd = ancillary.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
+        _ => None,
+    });
+    Ok(fd)
+}
+
+fn helper_error(dir: &Path, stderr: &str) -> AttachError {
+    let said = stderr.trim().trim_start_matches("fusermount3:").trim().replace('\n', "; ");
+    let has = |part: &str| said.contains(part);
+    let dir = dir.to_owned();
+    if has("user_allow_other") {
+        AttachError::AllowOther
+    } else if has("fuse device not found") {
+        AttachError::NoDevFuse
+    } else if has("failed to open /dev/fuse") {
+        AttachError::DevFuseNotPermitted { uid: rustix::process::getuid().as_raw() }
+    } else if has("no write access to mountpoint") || has("not owner of mountpoint") || has("bad mount point") {
+        AttachError::NotPermitted { dir, why: format!("{said}; choose a directory that you own") }
+    } else if has("mount failed: Operation not permitted") {
+        let why =
+            "fusermount3 is not permitted to mount; it must be installed setuid root (apt install --reinstall fuse3)";
+        AttachError::NotPermitted { dir, why: why.to_owned() }
+    } else if said.is_empty() {
+        AttachError::Fusermount { dir, said: "it exited without an error message".to_owned() }
+    } else {
+        AttachError::Fusermount { dir, said }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_helper_gets_the_source_escaped() {
+        let options = MountOptions::parse(OsStr::new("ro,noexec,allow_other")).expect("known");
+        let text = helper_options(OsStr::new(r"a@h:1,i:2/x\y"), &options);
+        assert_eq!(text, r"fsname=a@h:1\,i:2/x\\y,subtype=kfs,default_permissions,nosuid,nodev,allow_other,ro,noexec");
+    }
+
+    #[test]
+    fn the_helpers_complaints_become_ours() {
+        let of = |stderr: &str| helper_error(Path::new("/d"), stderr).to_string();
+        assert!(
+            of("fusermount3: option allow_other only allowed if 'user_allow_other' is set in /etc/fuse.conf\n")
+                .contains("/etc/fuse.conf")
+        );
+        assert!(of("fusermount3: fuse device not found, try 'modprobe fuse' first\n").contains("modprobe fuse"));
+        assert!(of("fusermount3: failed to open /dev/fuse: Permission denied\n").contains("chmod 666"));
+        assert!(of("fusermount3: user has no write access to mountpoint /d\n").contains("not permitted"));
+        assert!(of("fusermount3: mount failed: Operation not permitted\n").contains("setuid root"));
+        assert!(of("fusermount3: odd\nthing\n").ends_with("odd; thing"));
+        assert!(of("").contains("without an error message"));
+    }
+}

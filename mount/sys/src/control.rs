@@ -1,0 +1,570 @@
+//! Talking to a running mount through a unix socket: its status, a flush, and a drain before an unmount.
+//!
+//! * One socket for each mount, in a directory of the user's own; only that user and root may
+//!   connect, by mode bits and by the peer's credentials.
+//! * A mount that root makes for another account (`uid=`) has a second socket for that account. It never lends the login.
+//! * The daemon speaks first, one JSON line that says who it is ([`Hello`]). Then one line asks and
+//!   one or more lines answer. Lines are bounded, and so is every wait.
+//! * A mount that was detached and still drains is found as well: its socket lives as long as it.
+//! * The daemon's side is [`server::ControlServer`]; the client's side here needs no runtime.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::fs::{DirBuilder, DirEntry, File, Metadata, TryLockError};
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+use super::mountinfo::{MountEntry, MountIdentity, at, read, resolve};
+use crate::text::shown;
+
+pub mod server;
+pub mod waiting;
+
+/// The longest line either side accepts, in bytes.
+pub const LINE_BYTES_MAX: usize = 1 << 20;
+/// How long a client waits for the daemon's first line, or for a status.
+pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// What has been said is heard, however late that is.
+const HEARD_WITHIN: Duration = Duration::from_millis(10);
+/// How long one program may mount while others wait.
+const MOUNTS_WITHIN: Duration = Duration::from_secs(30);
+/// How often whoever waits for a lock looks.
+const LOCK_AGAIN: Duration = Duration::from_millis(10);
+/// Sockets looked at in one directory, at most.
+const SOCKETS_MAX: usize = 1024;
+const ACCOUNT_DIRS: [&str; 2] = ["/run/kfs-accounts", "/tmp/kfs-accounts"];
+/// Raised when a client of before could not understand the lines any more.
+const VERSION: u32 = 1;
+
+/// The daemon's first line.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hello {
+    /// Of this exchange of lines; 1.
+    pub version: u32,
+    /// Where it is mounted, for people; `mount` has the exact bytes.
+    pub mountpoint: String,
+    /// What is mounted, for people.
+    pub source: String,
+    /// The daemon's process id, in its own pid namespace.
+    pub pid: u32,
+    /// How long an unmount may wait for this daemon, in milliseconds.
+    pub umount_timeout_ms: u64,
+    /// Which mount it is.
+    pub mount: MountIdentity,
+    /// [`MountOptions::of_daemon`](super::options::MountOptions::of_daemon) of what it was mounted with.
+    #[serde(default)]
+    pub options: BTreeMap<String, String>,
+    /// The kernel still has the filesystem, at `mount` or a bind mount. Afterwards it gives its device number to the next one.
+    #[serde(default)]
+    pub is_served: bool,
+}
+
+impl Hello {
+    /// The line for this process, mounted without options.
+    pub fn new(mount: &MountIdentity, source: &OsStr, umount_timeout: Duration) -> Self {
+        Self {
+            version: VERSION,
+            mountpoint: mount.mountpoint().to_string_lossy().into_owned(),
+            source: source.to_string_lossy().into_owned(),
+            pid: std::process::id(),
+            umount_timeout_ms: u64::try_from(umount_timeout.as_millis()).unwrap_or(u64::MAX),
+            mount: mount.clone(),
+            options: BTreeMap::new(),
+            is_served: true,
+        }
+    }
+
+    /// Whether this daemon serves `entry`, which may be a bind mount.
+    pub fn serves(&self, entry: &MountEntry) -> bool {
+        self.is_served && entry.device == self.mount.device
+    }
+}
+
+/// The kfs user that a mount is logged in as. It holds no secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct MountUser {
+    pub name: String,
+    /// The cluster's topic prefix.
+    pub prefix: String,
+    /// Of the user's key, which tells clusters apart.
+    pub fingerprint: String,
+}
+
+impl MountUser {
+    pub fn of(key: &proto::message::UserKey, prefix: &str) -> MountUser {
+        MountUser { name: key.name.to_string(), prefix: prefix.to_owned(), fingerprint: key.fingerprint() }
+    }
+}
+
+/// What waits to be sent, or was left.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pending {
+    /// Changes that the server has not applied yet.
+    pub changes: u64,
+    /// Bytes of content among them.
+    pub bytes: u64,
+}
+
+impl std::fmt::Display for Pending {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} changes, {} bytes", self.changes, self.bytes)
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "ask", rename_all = "snake_case")]
+enum Ask {
+    Status,
+    Drain,
+    Flush {
+        timeout: Duration,
+    },
+    User,
+    Relay {
+        #[serde(default)]
+        wants_version: bool,
+    },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Answer {
+    Status(serde_json::Value),
+    Progress(Pending),
+    Drained(Pending),
+    Flushed(Result<(), String>),
+    User(Option<MountUser>),
+    Relaying,
+    /// With the newest machine version whose requests the mount can decode.
+    RelayingUpTo(u32),
+    Error(String),
+}
+
+/// Why a running mount could not be asked.
+#[derive(Debug, thiserror::Error)]
+pub enum ControlError {
+    #[error("no kfs mount of yours runs on {}; list your mounts with `kfs status`", .0.display())]
+    NoDaemon(PathBuf),
+    #[error("the mount on {} {}", shown(.0), why_mute(.0))]
+    Mute(PathBuf),
+    #[error("cannot use {} for control sockets: {why}", .dir.display())]
+    Dir { dir: PathBuf, why: String },
+    #[error("the mount on {mountpoint} (pid {pid}) did not respond within {waited:?}")]
+    Silent { mountpoint: String, pid: u32, waited: Duration },
+    #[error("the mount on {mountpoint} (pid {pid}) reports: {said}")]
+    Refused { mountpoint: String, pid: u32, said: String },
+    #[error("cannot talk to the mount on {mountpoint} (pid {pid}): {why}")]
+    Broken { mountpoint: String, pid: u32, why: io::Error },
+    #[error("cannot read the mount table: {0}")]
+    Mounts(io::Error),
+}
+
+fn why_mute(mountpoint: &Path) -> String {
+    let me = rustix::process::geteuid();
+    let owner = read().ok().and_then(|mounts| at(&mounts, mountpoint)?.user_id());
+    match owner.filter(|owner| !me.is_root() && *owner != me.as_raw()) {
+        Some(0) => "belongs to root and does not answer this account; use sudo, or have root mount it again with \
+                    this account as uid="
+            .to_owned(),
+        Some(owner) => format!("belongs to uid {owner}; run this command as that user, or use sudo"),
+        None => "does not respond: its process was stopped or killed; continue that process, or mount again".to_owned(),
+    }
+}
+
+/// The directory for one user's sockets.
+#[derive(Clone, Debug)]
+pub struct RunDir {
+    path: PathBuf,
+}
+
+impl RunDir {
+    /// This user's: `/run/kfs` for root, else `$XDG_RUNTIME_DIR/kfs`, else `/tmp/kfs-UID`. Created
+    /// if missing; refused if someone else could have put a socket there.
+    pub fn mine() -> Result<Self, ControlError> {
+        let uid = rustix::process::geteuid().as_raw();
+        let mut refused = None;
+        for path in places(uid) {
+            match Self::at(&path) {
+                Ok(dir) => return Ok(dir),
+                Err(e) => refused = Some(e),
+            }
+        }
+        Err(refused.expect("there is always one place"))
+    }
+
+    /// Root's directory for the sockets of other accounts. Anyone may list it, but each socket admits one account.
+    pub fn for_accounts() -> Result<Self, ControlError> {
+        let [usual, fallback] = ACCOUNT_DIRS.map(Path::new);
+        let dir = Self::at(usual).or_else(|_| Self::at(fallback))?;
+        match std::fs::set_permissions(&dir.path, std::fs::Permissions::from_mode(0o755)) {
+            Ok(()) => Ok(dir),
+            Err(error) => Err(ControlError::Dir { dir: dir.path, why: error.to_string() }),
+        }
+    }
+
+    /// Another directory, held to the same rules; its parent must exist.
+    pub fn at(path: &Path) -> Result<Self, ControlError> {
+        let refused = |why: String| ControlError::Dir { dir: path.to_owned(), why };
+        match DirBuilder::new().mode(0o700).create(path) {
+            Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(refused(e.to_string())),
+            _ => {}
+        }
+        let meta = std::fs::symlink_metadata(path).map_err(|e| refused(e.to_string()))?;
+        if !is_owned_by(&meta, rustix::process::geteuid().as_raw()) {
+            return Err(refused("it must be a directory of yours that others cannot write to; remove it".to_owned()));
+        }
+        Ok(Self { path: path.to_owned() })
+    }
+}
+
+/// Waits until no other program of this user is mounting, at most [`MOUNTS_WITHIN`]: what stands at a directory is known by
+/// looking, and two that look at once would take each other's mount for their own. Lasts as long as what it gives.
+pub(super) fn mount_alone() -> io::Result<File> {
+    let dir = File::open(RunDir::mine().map_err(io::Error::other)?.path)?;
+    lock_within(&dir, MOUNTS_WITHIN)?;
+    Ok(dir)
+}
+
+/// Locks a file, or a directory, that others lock for moments.
+pub(super) fn lock_within(file: &File, limit: Duration) -> io::Result<()> {
+    let begun = Instant::now();
+    loop {
+        match file.try_lock() {
+            Err(TryLockError::WouldBlock) if begun.elapsed() < limit => std::thread::sleep(LOCK_AGAIN),
+            done => return Ok(done?),
+        }
+    }
+}
+
+fn places(uid: u32) -> Vec<PathBuf> {
+    if uid == 0 && !rustix::process::geteuid().is_root() {
+        return ACCOUNT_DIRS.map(PathBuf::from).into();
+    }
+    if uid == 0 {
+        return vec![PathBuf::from("/run/kfs"), PathBuf::from("/tmp/kfs-0")];
+    }
+    let mut places = Vec::new();
+    if uid == rustix::process::geteuid().as_raw()
+        && let Some(dir) = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|dir| dir.is_absolute())
+    {
+        places.push(dir.join("kfs"));
+    }
+    let usual = PathBuf::from(format!("/run/user/{uid}/kfs"));
+    if !places.contains(&usual) {
+        places.push(usual);
+    }
+    places.push(PathBuf::from(format!("/tmp/kfs-{uid}")));
+    places
+}
+
+/// Those of a user's places that are there, and that nobody else can have written to.
+fn run_dirs(uid: u32) -> impl Iterator<Item = PathBuf> {
+    let is_safe = move |dir: &PathBuf| std::fs::symlink_metadata(dir).is_ok_and(|meta| is_owned_by(&meta, uid));
+    places(uid).into_iter().filter(is_safe)
+}
+
+fn is_owned_by(meta: &Metadata, uid: u32) -> bool {
+    meta.is_dir() && meta.uid() == uid && meta.mode() & 0o022 == 0
+}
+
+fn socket_prefix(mountpoint: &Path) -> String {
+    blake3::hash(mountpoint.as_os_str().as_bytes()).to_hex()[..16].to_owned()
+}
+
+/// A conversation with one daemon.
+#[derive(Debug)]
+pub struct Connection {
+    stream: BufReader<UnixStream>,
+    hello: Hello,
+    process: Option<OwnedFd>,
+}
+
+/// Connects to the daemon of the mount on `dir`, which may be a bind mount; to one that still drains after a detach if
+/// nothing of ours is mounted there. Never touches the mount itself.
+pub fn connect_for(dir: &Path) -> Result<Connection, ControlError> {
+    let mounts = read().map_err(ControlError::Mounts)?;
+    // A directory that is gone can still have a daemon that drains.
+    let (path, entry) = resolve(dir, &mounts).unwrap_or_else(|_| (dir.to_owned(), None));
+    let mut owners = vec![rustix::process::geteuid().as_raw()];
+    if let Some(owner) = entry.as_ref().and_then(|entry| entry.user_id()).filter(|owner| !owners.contains(owner)) {
+        owners.push(owner);
+    }
+    let found = |at| owners.iter().flat_map(move |uid| connect_below(*uid, at));
+    let entry = entry.filter(MountEntry::is_kfs);
+    let is_now = |connection: &Connection| entry.as_ref().is_some_and(|entry| connection.hello.mount.is_entry(entry));
+    let by_path = found(Some(&path)).filter(|connection| connection.hello.mount.mountpoint() == path);
+    // What is mounted there now comes first, then the youngest.
+    let best = by_path.max_by_key(|connection| (is_now(connection), connection.hello.mount.unique));
+    if entry.is_none() {
+        return best.ok_or_else(|| ControlError::NoDaemon(dir.to_owned()));
+    }
+    match best {
+        Some(connection) if is_now(&connection) => Ok(connection),
+        // It may have been mounted elsewhere, and moved or bound here.
+        other => found(None)
+            .find(|connection| entry.as_ref().is_some_and(|entry| connection.hello.serves(entry)))
+            .or(other)
+            .ok_or(ControlError::Mute(path)),
+    }
+}
+
+/// [`connect_for`], but never to an earlier mount on the same directory that still drains.
+pub fn connect_to(mount: &MountEntry) -> Result<Connection, ControlError> {
+    let connection = connect_for(&mount.mountpoint)?;
+    let is_current = connection.hello.mount.is_entry(mount) || connection.hello.serves(mount);
+    if is_current { Ok(connection) } else { Err(ControlError::Mute(mount.mountpoint.clone())) }
+}
+
+/// Connects to all daemons of this user, those that drain after a detach among them, and to those that root runs for it.
+pub fn connect_all() -> Vec<Connection> {
+    connect_own(None)
+}
+
+/// [`connect_all`] for one mountpoint.
+pub fn connect_at(mountpoint: &Path) -> Vec<Connection> {
+    connect_own(Some(mountpoint))
+}
+
+fn connect_own(at: Option<&Path>) -> Vec<Connection> {
+    let owners = BTreeSet::from([0, rustix::process::geteuid().as_raw()]);
+    owners.into_iter().flat_map(|uid| connect_below(uid, at)).collect()
+}
+
+/// This user's mounts that none of these speaks for: their daemons have been stopped, or killed for good.
+pub fn mute(connections: &[Connection]) -> Result<Vec<PathBuf>, ControlError> {
+    let uid = rustix::process::geteuid().as_raw();
+    let mounts = read().map_err(ControlError::Mounts)?;
+    let is_mute = |entry: &&MountEntry| {
+        let speaks = |connection: &Connection| connection.hello.mount.is_entry(entry) || connection.hello.serves(entry);
+        entry.is_kfs() && entry.user_id() == Some(uid) && !connections.iter().any(speaks)
+    };
+    Ok(mounts.iter().filter(is_mute).map(|entry| entry.mountpoint.clone()).collect())
+}
+
+/// Where what `connection` speaks for is mounted now, if it is: its own mount, else a bind mount.
+pub fn mounted_at(connection: &Connection) -> Result<Option<PathBuf>, ControlError> {
+    let mounts = read().map_err(ControlError::Mounts)?;
+    let bound = || mounts.iter().find(|entry| connection.hello.serves(entry));
+    Ok(connection.hello.mount.find(&mounts).or_else(bound).map(|entry| entry.mountpoint.clone()))
+}
+
+fn connect_below(uid: u32, mountpoint: Option<&Path>) -> Vec<Connection> {
+    let prefix = mountpoint.map(socket_prefix).unwrap_or_default();
+    greeted(run_dirs(uid).flat_map(|dir| sockets(&dir, &prefix)), uid)
+}
+
+fn sockets(dir: &Path, prefix: &str) -> Vec<PathBuf> {
+    let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
+    let is_ours = |entry: &DirEntry| {
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        name.starts_with(prefix) && name.ends_with(".sock")
+    };
+    entries.flatten().take(SOCKETS_MAX).filter(is_ours).map(|entry| entry.path()).collect()
+}
+
+/// Those that answer. All have the same [`ANSWER_TIMEOUT`]: however many do not, root's `umount` waits no longer.
+fn greeted(sockets: impl Iterator<Item = PathBuf>, uid: u32) -> Vec<Connection> {
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
+    let called: Vec<Called> = sockets.filter_map(|path| Called::connect(&path, uid).ok()).collect();
+    let hello = |called: Called| called.hello(deadline.max(Instant::now() + HEARD_WITHIN)).ok();
+    called.into_iter().filter_map(hello).collect()
+}
+
+/// A daemon that has not said who it is.
+struct Called {
+    stream: UnixStream,
+    process: Option<OwnedFd>,
+}
+
+impl Called {
+    /// Connects to the socket at `path`, which must belong to a process of `uid` or root. Does not wait for one that
+    /// lets nobody in.
+    fn connect(path: &Path, uid: u32) -> io::Result<Self> {
+        use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_peercred};
+        use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let socket = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+        connect(&socket, &SocketAddrUnix::new(path)?)?;
+        set_socket_timeout(&socket, Timeout::Send, Some(ANSWER_TIMEOUT))?;
+        let peer = socket_peercred(&socket)?;
+        if peer.uid.as_raw() != uid && !peer.uid.is_root() {
+            return Err(io::Error::from(io::ErrorKind::PermissionDenied));
+        }
+        // Taken while it certainly lives, so that its number cannot be another's.
+        let process = rustix::process::pidfd_open(peer.pid, rustix::process::PidfdFlags::empty()).ok();
+        let stream = UnixStream::from(socket);
+        stream.set_nonblocking(false)?;
+        Ok(Self { stream, process })
+    }
+
+    fn hello(self, deadline: Instant) -> io::Result<Connection> {
+        let mut stream = BufReader::new(self.stream);
+        let hello: Hello = serde_json::from_str(&read_line(&mut stream, deadline)?)?;
+        if hello.version != VERSION {
+            return Err(io::Error::other(format!("unsupported control protocol version {}", hello.version)));
+        }
+        Ok(Connection { stream, hello, process: self.process })
+    }
+}
+
+impl Connection {
+    /// Who answers.
+    pub fn hello(&self) -> &Hello {
+        &self.hello
+    }
+
+    /// Asks for the status. Waits at most [`ANSWER_TIMEOUT`].
+    pub fn status(&mut self) -> Result<serde_json::Value, ControlError> {
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        match self.ask(&Ask::Status).and_then(|()| self.answer(deadline)) {
+            Ok(Answer::Status(status)) => Ok(status),
+            other => Err(self.failed(other, ANSWER_TIMEOUT)),
+        }
+    }
+
+    /// Asks the daemon to send everything it holds, and tells `progress` how much is left. Returns
+    /// what could not be sent within `timeout`.
+    pub fn drain(&mut self, timeout: Duration, mut progress: impl FnMut(Pending)) -> Result<Pending, ControlError> {
+        let deadline = Instant::now() + timeout;
+        let mut answer = self.ask(&Ask::Drain).and_then(|()| self.answer(deadline));
+        let mut last = None;
+        while let Ok(Answer::Progress(pending)) = answer {
+            last = Some(pending);
+            progress(pending);
+            answer = self.answer(deadline);
+        }
+        match (answer, last) {
+            (Ok(Answer::Drained(left)), _) => Ok(left),
+            // The daemon has answered; whom it sends to has not.
+            (Err(e), Some(left)) if e.kind() == io::ErrorKind::TimedOut => Ok(left),
+            (other, _) => Err(self.failed(other, timeout)),
+        }
+    }
+
+    /// Waits until all changes of the mount are durable. The inner error says why they are not.
+    pub fn flush(&mut self, timeout: Duration) -> Result<Result<(), String>, ControlError> {
+        let limit = timeout + ANSWER_TIMEOUT;
+        match self.ask(&Ask::Flush { timeout }).and_then(|()| self.answer(Instant::now() + limit)) {
+            Ok(Answer::Flushed(result)) => Ok(result),
+            Ok(Answer::Error(_)) => {
+                Ok(Err("the mount runs an older release of kfs; unmount it and mount again".into()))
+            }
+            other => Err(self.failed(other, limit)),
+        }
+    }
+
+    /// Fails for a mount of an older release.
+    pub fn user(mut self) -> Result<MountUser, ControlError> {
+        match self.ask(&Ask::User).and_then(|()| self.answer(Instant::now() + ANSWER_TIMEOUT)) {
+            Ok(Answer::User(Some(user))) => Ok(user),
+            other => Err(self.failed(other, ANSWER_TIMEOUT)),
+        }
+    }
+
+    /// Switches the connection to the protocol of [`server::Controlled::relay`]. Also returns the mount's machine version.
+    pub fn into_relay(mut self) -> Result<(UnixStream, u32), ControlError> {
+        match self.ask(&Ask::Relay { wants_version: true }).and_then(|()| self.answer(Instant::now() + ANSWER_TIMEOUT))
+        {
+            Ok(Answer::Relaying) => Ok((self.stream.into_inner(), 2)),
+            Ok(Answer::RelayingUpTo(version)) => Ok((self.stream.into_inner(), version)),
+            other => Err(self.failed(other, ANSWER_TIMEOUT)),
+        }
+    }
+
+    /// Waits until the daemon's process has ended, at most `timeout`; says whether it has.
+    pub fn wait_for_end(&self, timeout: Duration) -> bool {
+        // Without a process to watch, it had ended or is not to be seen from here.
+        let Some(process) = &self.process else { return true };
+        let deadline = Instant::now() + timeout;
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now()).as_millis();
+            let mut poll = libc::pollfd { fd: process.as_fd().as_raw_fd(), events: libc::POLLIN, revents: 0 };
+            // SAFETY: one entry, which is ours.
+            match unsafe { libc::poll(&mut poll, 1, i32::try_from(left).unwrap_or(i32::MAX)) } {
+                1.. => return true,
+                0 if Instant::now() >= deadline => return false,
+                _ => {}
+            }
+        }
+    }
+
+    fn ask(&mut self, ask: &Ask) -> io::Result<()> {
+        let mut line = serde_json::to_vec(ask)?;
+        line.push(b'\n');
+        self.stream.get_mut().write_all(&line)
+    }
+
+    fn answer(&mut self, deadline: Instant) -> io::Result<Answer> {
+        Ok(serde_json::from_str(&read_line(&mut self.stream, deadline)?)?)
+    }
+
+    fn failed(&self, answer: io::Result<Answer>, waited: Duration) -> ControlError {
+        let (mountpoint, pid) = (self.hello.mountpoint.clone(), self.hello.pid);
+        match answer {
+            Ok(Answer::Error(said)) => ControlError::Refused { mountpoint, pid, said },
+            Ok(_) => ControlError::Broken { mountpoint, pid, why: io::Error::other("unexpected reply") },
+            Err(e) if e.kind() == io::ErrorKind::TimedOut => ControlError::Silent { mountpoint, pid, waited },
+            Err(why) => ControlError::Broken { mountpoint, pid, why },
+        }
+    }
+}
+
+/// Reads one line, not beyond `deadline` nor [`LINE_BYTES_MAX`].
+fn read_line(stream: &mut BufReader<UnixStream>, deadline: Instant) -> io::Result<String> {
+    let mut line = Vec::new();
+    loop {
+        let left = deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        stream.get_ref().set_read_timeout(Some(left))?;
+        let room = (LINE_BYTES_MAX - line.len()) as u64;
+        match stream.by_ref().take(room).read_until(b'\n', &mut line) {
+            Ok(_) if line.ends_with(b"\n") => {
+                line.pop();
+                return String::from_utf8(line).map_err(io::Error::other);
+            }
+            Ok(_) if line.len() >= LINE_BYTES_MAX => return Err(io::Error::other("the reply is too long")),
+            Ok(_) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Err(io::ErrorKind::TimedOut.into()),
+            Err(e) => return Err(e),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::net::UnixListener;
+
+    #[test]
+    fn who_never_answers_holds_up_nobody_for_longer() {
+        let dir = tempfile::tempdir().expect("makes a directory");
+        let listen = |name: &str| UnixListener::bind(dir.path().join(name)).expect("binds");
+        let _silent: Vec<UnixListener> = (0..10).map(|number| listen(&format!("m-{number}.sock"))).collect();
+        let daemon = listen("m-daemon.sock");
+        let mounts = read().expect("there are mounts");
+        let mount = MountIdentity::of(&mounts[0]).expect("it is there");
+        let hello = Hello::new(&mount, OsStr::new("kfs"), Duration::ZERO);
+        let answers = std::thread::spawn(move || {
+            let (mut stream, _) = daemon.accept().expect("is called");
+            let line = serde_json::to_string(&hello).expect("has an encoding");
+            stream.write_all(format!("{line}\n").as_bytes()).expect("says who it is");
+        });
+        let begun = Instant::now();
+        let found = greeted(sockets(dir.path(), "m").into_iter(), rustix::process::geteuid().as_raw());
+        assert_eq!(found.len(), 1);
+        assert!(begun.elapsed() < ANSWER_TIMEOUT * 5, "each was waited for");
+        answers.join().expect("answers");
+    }
+}

@@ -1,0 +1,317 @@
+//! The daemon's side of the control socket.
+//!
+//! * Connections are served one task each, at most [`CONNECTIONS_MAX`] at once; one that asks
+//!   nothing for [`IDLE_TIMEOUT`] is closed.
+//! * Flushes and relayed commands last long, so they have their own limit and cannot lock out `kfs status`.
+//! * Who connects must be the daemon's user, root or the socket's account, whatever the socket's mode says.
+//! * The socket's file is removed when the server is dropped; what a killed daemon left is removed
+//!   by the next one of that user.
+
+use std::future::Future;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{UnixListener as StdListener, UnixStream as StdStream};
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+
+use super::{Answer, Ask, Hello, MountUser, Pending, RunDir, SOCKETS_MAX, socket_prefix};
+
+/// Connections served at once, at most; further ones wait.
+pub const CONNECTIONS_MAX: usize = 16;
+/// Flushes and relayed commands at once; further ones are refused.
+const COMMANDS_MAX: usize = 64;
+/// How long a connection may stay silent, or take to accept a line.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A question is one short line.
+const ASK_BYTES_MAX: u64 = 4096;
+pub const RELAYED_MACHINE_VERSION: u32 = 5;
+
+/// A drain under way: resolves to what could not be sent, or why it failed.
+pub type Draining = Pin<Box<dyn Future<Output = Result<Pending, String>> + Send>>;
+
+/// A flush under way: resolves once all changes are durable, or to the reason why they are not.
+pub type Flushing = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
+
+/// What a mount tells and does when asked.
+pub trait Controlled: Send + Sync + 'static {
+    /// See [`Hello::is_served`].
+    fn is_served(&self) -> bool;
+
+    /// The state for `kfs status`. May wait: it is called on a thread for that, not on one that serves the mount.
+    fn status(&self) -> serde_json::Value;
+
+    /// Sends everything held, while the mount goes on serving. Tells `progress` how much is left
+    /// every now and then (with `try_send`: a slow listener misses some). Dropped if the one who
+    /// asked goes away; what it has started may go on.
+    fn drain(&self, progress: mpsc::Sender<Pending>) -> Draining;
+
+    /// The part of the state that the account of a root mount may see.
+    fn account_status(&self) -> serde_json::Value {
+        serde_json::Value::Null
+    }
+
+    /// Makes all changes durable within the timeout. Dropped if the caller hangs up.
+    fn flush(&self, _timeout: Duration) -> Flushing {
+        Box::pin(async { Err("this mount cannot be flushed".to_owned()) })
+    }
+
+    /// The kfs user of the mount.
+    fn user(&self) -> Option<MountUser> {
+        None
+    }
+
+    /// Takes over the connection of a command that uses the mount's login. The default closes it.
+    fn relay(&self, _stream: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        Box::pin(async {})
+    }
+}
+
+/// A bound socket.
+#[derive(Debug)]
+pub struct ControlServer {
+    listener: StdListener,
+    path: PathBuf,
+    hello: Hello,
+    /// The uid that this socket is for, if that is not the daemon's.
+    account: Option<u32>,
+}
+
+impl ControlServer {
+    /// Binds the socket for this mount in `dir`, and removes what dead daemons left there.
+    pub fn bind(dir: &RunDir, hello: Hello) -> io::Result<Self> {
+        remove_dead(&dir.path);
+        let name = format!("{}-{}-{}.sock", socket_prefix(hello.mount.mountpoint()), hello.mount.id, hello.pid);
+        let path = dir.path.join(name);
+        // Of a dead process with our pid; a living one cannot have it.
+        match std::fs::remove_file(&path) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+            _ => {}
+        }
+        let listener = StdListener::bind(&path).map_err(|e| {
+            io::Error::new(e.kind(), format!("cannot create the control socket {}: {e}", path.display()))
+        })?;
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
+        listener.set_nonblocking(true)?;
+        Ok(Self { listener, path, hello, account: None })
+    }
+
+    /// Binds a socket for the local account `uid`, which gets neither the mount's login nor its options.
+    pub fn bind_for_account(dir: &RunDir, mut hello: Hello, uid: u32) -> io::Result<Self> {
+        hello.options.clear();
+        let mut server = Self::bind(dir, hello)?;
+        std::os::unix::fs::chown(&server.path, Some(uid), None)?;
+        server.account = Some(uid);
+        Ok(server)
+    }
+
+    /// Where the socket is.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Answers until dropped. Needs a tokio runtime with I/O and time.
+    pub async fn serve(self, controlled: Arc<dyn Controlled>) -> io::Result<()> {
+        let listener = UnixListener::from_std(self.listener.try_clone()?)?;
+        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let commands = Arc::new(Semaphore::new(COMMANDS_MAX));
+        loop {
+            let place = places.clone().acquire_owned().await.expect("never closed");
+            let stream = match listener.accept().await {
+                Ok((stream, _)) => stream,
+                Err(e) => {
+                    // Out of descriptors, most likely; others will be closed.
+                    tracing::warn!("cannot accept on the control socket: {e}");
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                    continue;
+                }
+            };
+            let hello = line(&Hello { is_served: controlled.is_served(), ..self.hello.clone() })?;
+            let (controlled, account, commands) = (controlled.clone(), self.account, commands.clone());
+            tokio::spawn(async move {
+                if let Err(e) = converse(stream, &hello, account, &controlled, place, &commands).await {
+                    tracing::debug!("a control connection ended: {e}");
+                }
+            });
+        }
+    }
+}
+
+impl Drop for ControlServer {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.path);
+    }
+}
+
+fn line(value: &impl serde::Serialize) -> io::Result<Vec<u8>> {
+    let mut line = serde_json::to_vec(value)?;
+    line.push(b'\n');
+    Ok(line)
+}
+
+async fn converse(
+    stream: UnixStream,
+    hello: &[u8],
+    account: Option<u32>,
+    controlled: &Arc<dyn Controlled>,
+    mut place: OwnedSemaphorePermit,
+    commands: &Arc<Semaphore>,
+) -> io::Result<()> {
+    let peer = stream.peer_cred()?.uid();
+    if peer != 0 && peer != account.unwrap_or(rustix::process::geteuid().as_raw()) {
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("permission denied for uid {peer}")));
+    }
+    let mut stream = BufReader::new(stream);
+    send(&mut stream, hello).await?;
+    loop {
+        let mut text = Vec::new();
+        let mut asked = (&mut stream).take(ASK_BYTES_MAX);
+        tokio::time::timeout(IDLE_TIMEOUT, asked.read_until(b'\n', &mut text)).await??;
+        if text.is_empty() {
+            return Ok(());
+        }
+        let ask = serde_json::from_slice::<Ask>(&text);
+        if matches!(ask, Ok(Ask::Flush { .. } | Ask::Relay { .. })) && !Arc::ptr_eq(place.semaphore(), commands) {
+            let Ok(free) = commands.clone().try_acquire_owned() else {
+                let refusal = format!("{COMMANDS_MAX} commands are using this mount; wait for one to end");
+                let is_flush = matches!(ask, Ok(Ask::Flush { .. }));
+                let refusal = if is_flush { Answer::Flushed(Err(refusal)) } else { Answer::Error(refusal) };
+                return answer(&mut stream, &refusal).await;
+            };
+            place = free;
+        }
+        match ask {
+            Ok(Ask::Status) => {
+                let controlled = controlled.clone();
+                let status = move || if account.is_some() { controlled.account_status() } else { controlled.status() };
+                let status = tokio::task::spawn_blocking(status).await?;
+                answer(&mut stream, &Answer::Status(status)).await?;
+            }
+            Ok(Ask::Flush { timeout }) => {
+                let result = tokio::select! {
+                    result = controlled.flush(timeout) => result,
+                    _ = stream.fill_buf() => return Ok(()),
+                };
+                answer(&mut stream, &Answer::Flushed(result)).await?;
+            }
+            Ok(Ask::User) => answer(&mut stream, &Answer::User(controlled.user())).await?,
+            Ok(Ask::Relay { .. } | Ask::Drain) if account.is_some() => {
+                let refusal = "only root may unmount it or use its login".to_owned();
+                return answer(&mut stream, &Answer::Error(refusal)).await;
+            }
+            Ok(Ask::Relay { wants_version }) => {
+                let ready =
+                    if wants_version { Answer::RelayingUpTo(RELAYED_MACHINE_VERSION) } else { Answer::Relaying };
+                answer(&mut stream, &ready).await?;
+                controlled.relay(stream.into_inner()).await;
+                return Ok(());
+            }
+            Ok(Ask::Drain) => drain(&mut stream, controlled.as_ref()).await?,
+            Err(e) => {
+                answer(&mut stream, &Answer::Error(format!("invalid request: {e}"))).await?;
+                return Ok(());
+            }
+        }
+    }
+}
+
+async fn drain(stream: &mut BufReader<UnixStream>, controlled: &dyn Controlled) -> io::Result<()> {
+    let (sender, mut progress) = mpsc::channel(16);
+    let mut draining = controlled.drain(sender);
+    loop {
+        tokio::select! {
+            biased;
+            Some(pending) = progress.recv() => answer(stream, &Answer::Progress(pending)).await?,
+            done = &mut draining => {
+                return match done {
+                    Ok(left) => answer(stream, &Answer::Drained(left)).await,
+                    Err(why) => answer(stream, &Answer::Error(why)).await,
+                };
+            }
+        }
+    }
+}
+
+async fn answer(stream: &mut BufReader<UnixStream>, answer: &Answer) -> io::Result<()> {
+    send(stream, &line(answer)?).await
+}
+
+async fn send(stream: &mut BufReader<UnixStream>, line: &[u8]) -> io::Result<()> {
+    tokio::time::timeout(IDLE_TIMEOUT, stream.write_all(line)).await??;
+    Ok(())
+}
+
+/// Removes sockets that nobody listens on.
+fn remove_dead(dir: &Path) {
+    let Ok(entries) = std::fs::read_dir(dir) else { return };
+    for path in entries.flatten().take(SOCKETS_MAX).map(|entry| entry.path()) {
+        let is_socket = path.extension().is_some_and(|e| e == "sock");
+        let refused = |e: io::Error| e.kind() == io::ErrorKind::ConnectionRefused;
+        if is_socket && StdStream::connect(&path).is_err_and(refused) {
+            let _ = std::fs::remove_file(&path);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::{ControlError, greeted};
+    use crate::mountinfo::{self, MountIdentity};
+
+    struct Idle;
+
+    impl Controlled for Idle {
+        fn is_served(&self) -> bool {
+            true
+        }
+
+        fn status(&self) -> serde_json::Value {
+            "for root".into()
+        }
+
+        fn drain(&self, _: mpsc::Sender<Pending>) -> Draining {
+            Box::pin(async { Ok(Pending::default()) })
+        }
+
+        fn relay(&self, _: UnixStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+            Box::pin(std::future::pending())
+        }
+    }
+
+    #[test]
+    fn running_commands_do_not_lock_out_the_status() {
+        let (dir, runtime) = (tempfile::tempdir().unwrap(), tokio::runtime::Runtime::new().unwrap());
+        let mount = MountIdentity::of(&mountinfo::read().unwrap()[0]).unwrap();
+        let run_dir = RunDir::at(&dir.path().join("run")).unwrap();
+        let server = ControlServer::bind(&run_dir, Hello::new(&mount, "kfs".as_ref(), Duration::ZERO)).unwrap();
+        let (path, uid) = (server.path().to_owned(), rustix::process::geteuid().as_raw());
+        runtime.spawn(server.serve(Arc::new(Idle)));
+        let connect = || greeted([path.clone()].into_iter(), uid).remove(0);
+        let _commands = Vec::from_iter((0..COMMANDS_MAX).map(|_| connect().into_relay().unwrap()));
+        assert!(connect().into_relay().unwrap_err().to_string().contains("wait for one to end"));
+        assert_eq!(connect().status().unwrap(), "for root");
+    }
+
+    #[test]
+    fn an_account_gets_neither_the_login_nor_the_options() {
+        let (dir, uid) = (tempfile::tempdir().unwrap(), rustix::process::geteuid().as_raw());
+        let mount = MountIdentity::of(&mountinfo::read().unwrap()[0]).unwrap();
+        let mut hello = Hello::new(&mount, "kfs".as_ref(), Duration::ZERO);
+        hello.options.insert("credential".to_owned(), "file".to_owned());
+        let run_dir = RunDir::at(&dir.path().join("run")).unwrap();
+        let server = ControlServer::bind_for_account(&run_dir, hello, uid).unwrap();
+        let (path, runtime) = (server.path().to_owned(), tokio::runtime::Runtime::new().unwrap());
+        runtime.spawn(server.serve(Arc::new(Idle)));
+        let mut connection = greeted([path].into_iter(), uid).remove(0);
+        assert!(connection.hello().options.is_empty());
+        assert!(connection.status().unwrap().is_null());
+        assert!(connection.flush(Duration::ZERO).unwrap().is_err());
+        assert!(matches!(connection.into_relay(), Err(ControlError::Refused { .. })));
+    }
+}

@@ -1,0 +1,478 @@
+//! What `-o` and the source say: text in, a typed [`MountOptions`] or [`Source`] out.
+//!
+//! * Options follow mount(8): a later one overrides an earlier one, and what mount(8), systemd and
+//!   fstab add for themselves (`_netdev`, `x-*`, ...) is accepted and ignored.
+//! * What was not given stays `None`, so that the configuration file and the environment can fill
+//!   it in; the defaults are the constants here.
+//! * A bad or unknown option is an error that names it and says what is allowed. Only options that
+//!   do something are known.
+//! * Paths are made absolute while parsing, since a daemon leaves the caller's directory.
+
+pub mod advice;
+mod extra;
+
+pub use extra::{ExtraOptions, Labels};
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use nix::unistd::{Group, User};
+use proto::config::{parse_duration, parse_size};
+use proto::print::escape_controls;
+
+use super::mountinfo::MountEntry;
+
+/// How long an operation waits for broker or server when neither `timeout=` nor `hard` is given.
+pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
+/// How long an unmount waits for the daemon to drain and end when `umount_timeout=` is not given.
+pub const UMOUNT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
+/// The block cache's size when `cache=` is not given, in bytes.
+pub const CACHE_BYTES_DEFAULT: u64 = 256 << 20;
+/// The journal's size when `journal=` is not given, in bytes.
+pub const JOURNAL_BYTES_DEFAULT: u64 = 1 << 30;
+
+const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
+const CACHE_BYTES_MIN: u64 = 1 << 20;
+const CACHE_DIR_BYTES_MIN: u64 = 16 << 20;
+const SIZE_BYTES_MAX: u64 = 1 << 44;
+
+/// Every option that does something, as `--help` lists them.
+pub const KNOWN: &str = "ro, rw, uid=, gid=, umask=, allow_other, default_permissions, nonempty, at=, exec, noexec, suid, \
+                         nosuid, dev, nodev, noatime, sync, dirsync, timeout=, hard, bg, umount_timeout=, cache=, cache_dir=, \
+                         cache_dir_size=, journal=, bwlimit=, \
+                         password_file=, credential=, config=, prefix=, context=, fscontext=, defcontext=, \
+                         rootcontext=, idmap=, compat32, hide_shares, share_dirs, notify, \
+                         offline_reads, metrics=, remount";
+
+/// The mount options of one call, each as given; `None` or `false` where nothing was said.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MountOptions {
+    /// `ro` (true) or `rw`.
+    pub read_only: Option<bool>,
+    /// `uid=`: the owner shown for every file.
+    pub uid: Option<u32>,
+    /// `gid=`: the group shown for every file.
+    pub gid: Option<u32>,
+    /// `umask=`: permission bits taken away from every file shown, at most 0o777.
+    pub umask: Option<u32>,
+    /// `allow_other`: users other than the mounting one may enter.
+    pub allow_other: bool,
+    /// `nonempty`: mount over a directory that has content.
+    pub nonempty: bool,
+    /// `exec` (true) or `noexec`.
+    pub exec: Option<bool>,
+    /// `suid` (true) or `nosuid`; unset means off for a plain user, on for root: but see [`MountOptions::by_hand`].
+    pub suid: Option<bool>,
+    /// `dev` (true) or `nodev`; unset means the same.
+    pub dev: Option<bool>,
+    /// `noatime`.
+    pub noatime: bool,
+    /// `sync`: a write returns when it is safe, and so does all that `dirsync` is about.
+    pub sync: bool,
+    /// `dirsync`: what makes, moves or removes names returns when the server has done it.
+    pub dirsync: bool,
+    /// `timeout=`: 1 ms to 24 h.
+    pub timeout: Option<Duration>,
+    /// `hard`: operations wait for ever.
+    pub hard: bool,
+    /// `bg`: whoever mounts does not wait for a broker or server that is away.
+    pub background: bool,
+    /// `umount_timeout=`: 1 ms to 24 h.
+    pub umount_timeout: Option<Duration>,
+    /// `cache=`: bytes of file content kept in memory, 1 MiB to 16 TiB.
+    pub cache_bytes: Option<u64>,
+    /// `cache_dir=`, absolute: where file content is kept on disk, too.
+    pub cache_dir: Option<PathBuf>,
+    /// `cache_dir_size=`: bytes of that, 16 MiB to 16 TiB.
+    pub cache_dir_bytes: Option<u64>,
+    /// `journal=`: bytes, at most 16 TiB; 0 means that close() waits for the answer instead.
+    pub journal_bytes: Option<u64>,
+    /// `password_file=`, absolute.
+    pub password_file: Option<PathBuf>,
+    /// `credential=`, absolute.
+    pub credential: Option<PathBuf>,
+    /// `config=`, absolute.
+    pub config: Option<PathBuf>,
+    /// `remount`: change `ro`/`rw` of what is mounted already.
+    pub remount: bool,
+    /// Unknown options that were passed over because the caller asked to be sloppy (mount -s).
+    pub skipped: Vec<String>,
+}
+
+/// What is wrong with an option.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OptionError {
+    /// Not one of ours.
+    #[error("unknown mount option `{}`; {}", escape_controls(.0), advice::for_option(.0))]
+    Unknown(String),
+    /// `timeout` without `=VALUE`.
+    #[error("mount option `{name}` needs a value: {name}={allowed}")]
+    NeedsValue { name: &'static str, allowed: &'static str },
+    /// `ro=1`.
+    #[error("mount option `{name}` takes no value, but got `{}`; write just `{name}`", escape_controls(.value))]
+    TakesNoValue { name: &'static str, value: String },
+    /// A value that is no such thing, or outside the bounds.
+    #[error("mount option `{name}={}` is invalid; expected {allowed}", escape_controls(.value))]
+    BadValue { name: &'static str, value: String, allowed: &'static str },
+    /// `"` without its partner.
+    #[error("mount options `{}` have an unmatched double quote", escape_controls(.0))]
+    Quote(String),
+}
+
+impl MountOptions {
+    /// Parses one `-o` text.
+    pub fn parse(text: &OsStr) -> Result<Self, OptionError> {
+        let mut options = Self::default();
+        options.add(text, false)?;
+        Ok(options)
+    }
+
+    /// Parses a further `-o` text into these options; what it says wins. With `sloppy`, unknown
+    /// options are noted in `skipped` instead of refused.
+    pub fn add(&mut self, text: &OsStr, sloppy: bool) -> Result<(), OptionError> {
+        split_unquoted(text)?.iter().try_for_each(|option| self.add_one(option, sloppy))
+    }
+
+    fn add_one(&mut self, option: &[u8], sloppy: bool) -> Result<(), OptionError> {
+        match self.set(option) {
+            Err(OptionError::Unknown(name)) if sloppy => self.skipped.push(name),
+            other => other?,
+        }
+        Ok(())
+    }
+
+    /// Takes over how a mount is mounted now: a remount may have changed that.
+    pub fn take_flags(&mut self, entry: &MountEntry) {
+        (self.read_only, self.exec, self.suid, self.dev, self.noatime) = (None, None, None, None, false);
+        // The filesystem itself may be read-only as well.
+        let read_only = entry.super_options.split(',').filter(|option| *option == "ro");
+        for option in entry.options.split(',').chain(read_only) {
+            // Other words of the kernel say nothing to us.
+            let _ = self.set(option.as_bytes());
+        }
+    }
+
+    /// What the daemon goes by for as long as it runs, by name: a remount does not change it.
+    pub fn of_daemon(&self) -> BTreeMap<String, String> {
+        fn value<T: std::fmt::Debug>(given: &Option<T>) -> Option<String> {
+            given.as_ref().map(|given| format!("{given:?}"))
+        }
+        let flag = |on: bool| on.then(String::new);
+        let all = [
+            ("uid", value(&self.uid)),
+            ("gid", value(&self.gid)),
+            ("umask", value(&self.umask)),
+            ("noatime", flag(self.noatime)),
+            ("sync", flag(self.sync)),
+            ("dirsync", flag(self.dirsync)),
+            ("allow_other", flag(self.allow_other)),
+            ("timeout", value(&self.timeout)),
+            ("hard", flag(self.hard)),
+            ("umount_timeout", value(&self.umount_timeout)),
+            ("cache", value(&self.cache_bytes)),
+            ("cache_dir", value(&self.cache_dir)),
+            ("cache_dir_size", value(&self.cache_dir_bytes)),
+            ("journal", value(&self.journal_bytes)),
+            ("password_file", value(&self.password_file)),
+            ("credential", value(&self.credential)),
+            ("config", value(&self.config)),
+        ];
+        all.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
+    }
+
+    /// `journal=`, but with `sync` and `dirsync` there is none: nothing is answered before the server has done it.
+    pub fn journal_bytes(&self) -> Option<u64> {
+        if self.sync || self.dirsync { Some(0) } else { self.journal_bytes }
+    }
+
+    /// Whether the mount is read-only (the default is not).
+    pub fn is_read_only(&self) -> bool {
+        self.read_only.unwrap_or(false)
+    }
+
+    /// These options as `kfs-mount` takes them from a person: programs that run as root and device nodes count only if
+    /// asked for, since whoever is root elsewhere may have put them there. mount(8) passes on neither `suid` nor `dev`,
+    /// which it takes for granted, so its helper has to do likewise.
+    pub fn by_hand(mut self) -> Self {
+        self.suid.get_or_insert(false);
+        self.dev.get_or_insert(false);
+        self
+    }
+
+    /// These options as mount(8) passes them on for a remount: all that are to hold, without those that it takes for granted.
+    pub fn by_mount8(mut self) -> Self {
+        for granted in [&mut self.exec, &mut self.suid, &mut self.dev] {
+            granted.get_or_insert(true);
+        }
+        self
+    }
+
+    fn set(&mut self, option: &[u8]) -> Result<(), OptionError> {
+        let (name, value) = match option.iter().position(|b| *b == b'=') {
+            Some(at) => (&option[..at], Some(&option[at + 1..])),
+            None => (option, None),
+        };
+        match name {
+            b"ro" => self.read_only = Some(flag("ro", value, true)?),
+            b"rw" => self.read_only = Some(flag("rw", value, false)?),
+            b"uid" => self.uid = Some(id("uid", value, |name| Some(User::from_name(name).ok()??.uid.as_raw()))?),
+            b"gid" => self.gid = Some(id("gid", value, |name| Some(Group::from_name(name).ok()??.gid.as_raw()))?),
+            b"umask" => self.umask = Some(umask(value)?),
+            b"allow_other" => self.allow_other = flag("allow_other", value, true)?,
+            // Always on: the kernel checks mode bits, whatever is said here.
+            b"default_permissions" => drop(flag("default_permissions", value, true)?),
+            b"nonempty" => self.nonempty = flag("nonempty", value, true)?,
+            b"exec" => self.exec = Some(flag("exec", value, true)?),
+            b"noexec" => self.exec = Some(flag("noexec", value, false)?),
+            b"suid" => self.suid = Some(flag("suid", value, true)?),
+            b"nosuid" => self.suid = Some(flag("nosuid", value, false)?),
+            b"dev" => self.dev = Some(flag("dev", value, true)?),
+            b"nodev" => self.dev = Some(flag("nodev", value, false)?),
+            b"noatime" => self.noatime = flag("noatime", value, true)?,
+            b"atime" => self.noatime = flag("atime", value, false)?,
+            b"sync" => self.sync = flag("sync", value, true)?,
+            b"async" => self.sync = flag("async", value, false)?,
+            b"dirsync" => self.dirsync = flag("dirsync", value, true)?,
+            b"timeout" => self.timeout = Some(duration("timeout", value)?),
+            // Whatever `timeout=` says beside it, as in fstab lines of NFS.
+            b"hard" => self.hard = flag("hard", value, true)?,
+            b"bg" => self.background = flag("bg", value, true)?,
+            b"fg" => self.background = flag("fg", value, false)?,
+            b"umount_timeout" => self.umount_timeout = Some(duration("umount_timeout", value)?),
+            b"cache" => {
+                let allowed = "SIZE from 1M to 16T, like 256M";
+                self.cache_bytes = Some(size("cache", value, CACHE_BYTES_MIN, allowed)?);
+            }
+            b"cache_dir" => self.cache_dir = Some(path("cache_dir", value)?),
+            b"cache_dir_size" => {
+                let allowed = "SIZE from 16M to 16T, like 4G";
+                self.cache_dir_bytes = Some(size("cache_dir_size", value, CACHE_DIR_BYTES_MIN, allowed)?);
+            }
+            b"journal" => {
+                let allowed = "SIZE up to 16T, like 1G, or 0 for none";
+                self.journal_bytes = Some(size("journal", value, 0, allowed)?);
+            }
+            b"password_file" => self.password_file = Some(path("password_file", value)?),
+            b"credential" => self.credential = Some(path("credential", value)?),
+            b"config" => self.config = Some(path("config", value)?),
+            b"remount" => self.remount = flag("remount", value, true)?,
+            _ if is_for_others(name) => {}
+            _ => return Err(OptionError::Unknown(text(name))),
+        }
+        Ok(())
+    }
+}
+
+/// Options that mount(8), systemd or autofs act on, and that mean nothing to us.
+fn is_for_others(name: &[u8]) -> bool {
+    const NAMES: [&[u8]; 29] = [
+        b"",
+        b"_netdev",
+        b"nofail",
+        b"user",
+        b"nouser",
+        b"users",
+        b"owner",
+        b"group",
+        b"auto",
+        b"noauto",
+        b"defaults",
+        b"comment",
+        b"relatime",
+        // Of these kfs has its own way, whatever is said, as network filesystems have.
+        b"norelatime",
+        b"strictatime",
+        b"nostrictatime",
+        b"diratime",
+        b"nodiratime",
+        b"lazytime",
+        b"nolazytime",
+        b"iversion",
+        b"noiversion",
+        b"nomand",
+        b"symfollow",
+        b"silent",
+        b"loud",
+        b"nousers",
+        b"noowner",
+        b"nogroup",
+    ];
+    // What the kernel shows of a FUSE mount, and what `utab.rs` notes; at a remount mount(8) hands it back to us.
+    const SHOWN: [&[u8]; 6] = [b"seclabel", b"user_id", b"group_id", b"max_read", b"blksize", b"uhelper"];
+    NAMES.contains(&name) || SHOWN.contains(&name) || name.starts_with(b"x-") || name.starts_with(b"X-")
+}
+
+/// Splits at commas outside double quotes (mount(8) quotes values that hold a comma) and takes the
+/// quotes away.
+fn split_unquoted(text_in: &OsStr) -> Result<Vec<Vec<u8>>, OptionError> {
+    let mut parts = vec![Vec::new()];
+    let mut quoted = false;
+    for byte in text_in.as_bytes() {
+        match byte {
+            b'"' => quoted = !quoted,
+            b',' if !quoted => parts.push(Vec::new()),
+            other => parts.last_mut().expect("starts with one part").push(*other),
+        }
+    }
+    if quoted {
+        return Err(OptionError::Quote(text(text_in.as_bytes())));
+    }
+    Ok(parts)
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+fn flag(name: &'static str, value: Option<&[u8]>, means: bool) -> Result<bool, OptionError> {
+    match value {
+        None => Ok(means),
+        Some(value) => Err(OptionError::TakesNoValue { name, value: text(value) }),
+    }
+}
+
+fn needed<'a>(name: &'static str, value: Option<&'a [u8]>, allowed: &'static str) -> Result<&'a [u8], OptionError> {
+    value.filter(|value| !value.is_empty()).ok_or(OptionError::NeedsValue { name, allowed })
+}
+
+fn id(name: &'static str, value: Option<&[u8]>, look_up: fn(&str) -> Option<u32>) -> Result<u32, OptionError> {
+    let allowed = "NAME that exists on this machine, or NUMBER below 4294967295, like 1000";
+    let value = needed(name, value, allowed)?;
+    // u32::MAX means "no id" to every system call that takes one.
+    match decimal(value).or_else(|| look_up(str::from_utf8(value).ok()?).map(u64::from)) {
+        Some(number) if number < u64::from(u32::MAX) => Ok(number as u32),
+        _ => Err(OptionError::BadValue { name, value: text(value), allowed }),
+    }
+}
+
+fn umask(value: Option<&[u8]>) -> Result<u32, OptionError> {
+    let (name, allowed) = ("umask", "OCTAL up to 777, like 022");
+    let value = needed(name, value, allowed)?;
+    let bad = || OptionError::BadValue { name, value: text(value), allowed };
+    let digits = std::str::from_utf8(value).ok().filter(|v| v.bytes().all(|b| b.is_ascii_digit())).ok_or_else(bad)?;
+    u32::from_str_radix(digits, 8).ok().filter(|mask| *mask <= 0o777).ok_or_else(bad)
+}
+
+fn duration(name: &'static str, value: Option<&[u8]>) -> Result<Duration, OptionError> {
+    let allowed = "TIME from 1ms to 24h, like 30, 30s, 500ms or 2m (plain numbers are seconds)";
+    let value = needed(name, value, allowed)?;
+    word(value)
+        .and_then(|word| parse_duration(word).ok())
+        .filter(|time| *time <= DURATION_MAX)
+        .ok_or_else(|| OptionError::BadValue { name, value: text(value), allowed })
+}
+
+fn size(name: &'static str, value: Option<&[u8]>, min: u64, allowed: &'static str) -> Result<u64, OptionError> {
+    let value = needed(name, value, allowed)?;
+    word(value)
+        .and_then(|word| parse_size(word).ok())
+        .filter(|bytes| (min..=SIZE_BYTES_MAX).contains(bytes))
+        .ok_or_else(|| OptionError::BadValue { name, value: text(value), allowed })
+}
+
+fn path(name: &'static str, value: Option<&[u8]>) -> Result<PathBuf, OptionError> {
+    let allowed = "FILE";
+    let value = needed(name, value, allowed)?;
+    std::path::absolute(OsStr::from_bytes(value)).map_err(|_| OptionError::BadValue {
+        name,
+        value: text(value),
+        allowed: "a path (an absolute one if the current directory is gone)",
+    })
+}
+
+/// Mount options allow no whitespace in a number, unlike the configuration file.
+fn word(value: &[u8]) -> Option<&str> {
+    str::from_utf8(value).ok().filter(|text| !text.contains(char::is_whitespace))
+}
+
+fn decimal(digits: &[u8]) -> Option<u64> {
+    let digits = std::str::from_utf8(digits).ok()?;
+    if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
+        return None;
+    }
+    digits.parse().ok()
+}
+
+/// A parsed source, `[USER@]HOST:PORT[,HOST:PORT][/PATH]`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Source {
+    /// The text as given: this, byte for byte, is what mountinfo must show.
+    pub text: OsString,
+    /// Who logs in, if the source says so. May hold `@` itself: the last one separates.
+    pub user: Option<String>,
+    /// Kafka's `bootstrap.servers`: at least one `HOST:PORT`, IPv6 addresses in brackets.
+    pub brokers: Vec<String>,
+    /// The directory inside the namespace that becomes the mount's root; starts with `/`, any bytes.
+    pub path: OsString,
+}
+
+/// What is wrong with a source.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SourceError {
+    #[error("the source is empty; write it as [USER@]HOST:PORT[,HOST:PORT][/PATH]")]
+    Empty,
+    #[error("source `{source_text}`: broker `{broker}` has no port; write HOST:PORT (Kafka's is usually 9092)")]
+    NoPort { source_text: String, broker: String },
+    #[error("source `{source_text}`: {}", advice::for_port(.source_text, .port))]
+    BadPort { source_text: String, port: String },
+    #[error(
+        "source `{source_text}`: `{broker}` is not a valid host; write HOST:PORT, with an IPv6 address in brackets: \
+         [::1]:9092"
+    )]
+    BadHost { source_text: String, broker: String },
+    #[error("source `{source_text}`: the user name before `@` is empty; write USER@HOST:PORT, or omit the `@`")]
+    NoUser { source_text: String },
+    #[error("source `{source_text}`: the user and brokers must be valid UTF-8")]
+    NotText { source_text: String },
+}
+
+impl Source {
+    /// Parses a source as `kfs-mount`, `mount.kfs` and fstab give it.
+    pub fn parse(source: &OsStr) -> Result<Self, SourceError> {
+        let bytes = source.as_bytes();
+        let source_text = escape_controls(&source.to_string_lossy());
+        let (head, path) = bytes.split_at(bytes.iter().position(|b| *b == b'/').unwrap_or(bytes.len()));
+        let head = std::str::from_utf8(head).map_err(|_| SourceError::NotText { source_text: source_text.clone() })?;
+        let (user, hosts) = match head.rsplit_once('@') {
+            Some(("", _)) => return Err(SourceError::NoUser { source_text }),
+            Some((user, hosts)) => (Some(user.to_owned()), hosts),
+            None => (None, head),
+        };
+        if hosts.is_empty() {
+            return Err(SourceError::Empty);
+        }
+        let brokers = hosts.split(',').map(|broker| check_broker(broker, &source_text)).collect::<Result<_, _>>()?;
+        let path = if path.is_empty() { b"/" } else { path };
+        Ok(Self { text: source.to_owned(), user, brokers, path: OsString::from_vec(path.to_vec()) })
+    }
+}
+
+fn check_broker(broker: &str, source_text: &str) -> Result<String, SourceError> {
+    let source_text = source_text.to_owned();
+    let bad_host = || SourceError::BadHost { source_text: source_text.clone(), broker: escape_controls(broker) };
+    let no_port = || SourceError::NoPort { source_text: source_text.clone(), broker: escape_controls(broker) };
+    let port = if let Some(rest) = broker.strip_prefix('[') {
+        let (address, rest) = rest.split_once(']').ok_or_else(bad_host)?;
+        // A zone (fe80::1%eth0) is for the resolver to judge.
+        let address = address.split('%').next().unwrap_or(address);
+        address.parse::<std::net::Ipv6Addr>().map_err(|_| bad_host())?;
+        rest.strip_prefix(':').ok_or_else(no_port)?
+    } else {
+        let (host, port) = broker.split_once(':').ok_or_else(no_port)?;
+        let fits = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
+        if host.is_empty() || !host.chars().all(fits) || port.contains(':') {
+            return Err(bad_host());
+        }
+        port
+    };
+    match decimal(port.as_bytes()) {
+        Some(1..=65535) => Ok(broker.to_owned()),
+        _ => Err(SourceError::BadPort { source_text, port: escape_controls(port) }),
+    }
+}
+
+#[cfg(test)]
+mod tests;

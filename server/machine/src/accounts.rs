@@ -1,0 +1,104 @@
+//! Owns users, credentials, login throttling, revocations and shares.
+//!
+//! Partition 0 decides about users. Its decisions are repeated until the other partitions have applied them. A session
+//! that loses its credential or role ends within one lease, which gives it time to return its delegations.
+
+mod credentials;
+mod erase;
+mod mirror;
+mod preflight;
+mod relocate;
+mod revocation;
+mod share_records;
+mod shares;
+mod transfer;
+mod user_status;
+mod users;
+
+pub(super) use credentials::note_login;
+pub(super) use erase::erase_step;
+pub use erase::{deleted_share, homes_below, next_to_erase};
+pub use mirror::{OwnerState, mirrored_homes};
+pub(super) use mirror::{is_local, owner_state};
+pub(super) use preflight::Preflights;
+pub(super) use relocate::Relocations;
+#[cfg(test)]
+pub(super) use revocation::Revoked;
+pub(super) use revocation::{Revocation, apply_revocation, revoked_sessions};
+pub use share_records::{ShareRecord, ShareResponse, ShareResult, ShareSummary, TransferKeys};
+pub(super) use share_records::{check_forward, share_record, share_summary};
+pub(super) use shares::{change_share, create_share, leave_share, skip_shares};
+pub(super) use transfer::check_transfer;
+pub use user_status::{Memberships, StatusResponse, StatusResult, is_disabled};
+pub(super) use users::{Bucket, deliveries, landed, user_ended, users_into_epoch};
+pub use users::{UsersRow, home_keys};
+
+use super::notice::{Caller, ShareRequest, StatusRequest};
+use super::rows::PolicyChange;
+use proto::chunk::ChunkName;
+use proto::message::{AccountRefusal, AccountRequest, AccountResponse, CredentialChange, UserName};
+use proto::{NamespaceId, Position, SessionId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Recent login failures and pending revocations.
+pub struct Accounts {
+    state: AccountsState,
+}
+
+/// The part of [`Accounts`] that checkpoints store.
+#[derive(Clone)]
+pub struct AccountsState {
+    pub buckets: BTreeMap<UserName, Bucket>,
+    /// Partition 0: revocations that are not in force everywhere yet.
+    pub revocations: Vec<Revocation>,
+}
+
+pub type AccountResult = Result<AccountResponse, AccountRefusal>;
+
+/// A server record of machine version 2. It stops a version-1 server, so none is written before the raise.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum AccountRecord {
+    /// Partition 0: an administrator's request for a user.
+    Admin { replies_partition: u32, user: UserName, request: AccountRequest },
+    /// Partition 0. Without a caller, an administrator asked.
+    Change { user: UserName, by: Option<Caller>, seen: Position, change: CredentialChange },
+    /// Partition 0, from machine version 3: an administrator's request.
+    UserStatus { replies_partition: u32, request: StatusRequest },
+    /// The share's partition, from machine version 3: a member leaves, unless the share has changed since `version`.
+    Leave { share: NamespaceId, member: Caller, version: Position },
+    /// Every partition.
+    Revoke(Revocation),
+    /// Partition 0: no partition has a session left that this decision revokes.
+    Revoked { decision: Position },
+    /// The user's partition, from machine version 3: an administrator's request.
+    HistoryPolicy { replies_partition: u32, user: UserName, home: NamespaceId, change: PolicyChange },
+    /// The user's partition, from machine version 3: the disk is low, and this user has the most history.
+    ShrinkHistory { home: NamespaceId, target_bytes: u64 },
+    /// The namespace's partition, from machine version 3: the content disk is full, so silent mounts lose unlinked files.
+    FreeDormantFiles { namespace: NamespaceId },
+    /// The user's partition, from machine version 3: frees some data of a user who no longer exists, or of a deleted share.
+    Erase { home: NamespaceId },
+    /// Partition 0, from machine version 3.
+    AdminShares { replies_partition: u32, request: ShareRequest },
+    /// The share's partition, from machine version 3.
+    Share(Box<ShareRecord>),
+    /// Partition 0, from machine version 4: an administrator asks for the servers' conditions.
+    Conditions { replies_partition: u32 },
+    /// The session's partition, from machine version 4: its user has too many unused uploads.
+    DiscardUploads { session: SessionId, chunks: Vec<ChunkName> },
+}
+
+impl Accounts {
+    pub fn restore(state: AccountsState) -> Accounts {
+        Accounts { state }
+    }
+
+    pub fn state(&self) -> &AccountsState {
+        &self.state
+    }
+
+    pub fn has_login_failures(&self) -> bool {
+        !self.state.buckets.is_empty()
+    }
+}

@@ -1,0 +1,94 @@
+//! Serves the checks that precede the move of a tree into a share.
+//!
+//! A mount opens files without a request, so the server has to ask it which ones programs are writing.
+
+use super::relocate::is_within;
+use crate::history;
+use crate::rows::Turn;
+use crate::sessions::Sessions;
+use proto::message::{Preflight, PreflightResponse, Refusal};
+use proto::{Ino, SessionId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Each session's last search for writers. Those of ended sessions go with the next call.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Preflights(BTreeMap<SessionId, Search>);
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Search {
+    dir: Ino,
+    round: u64,
+    files: BTreeSet<Ino>,
+}
+
+impl Preflights {
+    pub fn serve(
+        &mut self,
+        turn: &mut Turn,
+        sessions: &mut Sessions,
+        call: &Preflight,
+    ) -> Result<PreflightResponse, Refusal> {
+        self.0.retain(|id, _| sessions.live().contains_key(id));
+        match call {
+            // Shares do not nest, and their members owe the owner no reply.
+            _ if turn.ctx.namespace.is_share() => Err(Refusal::Invalid),
+            Preflight::Measure { inodes, .. } | Preflight::Writing(inodes) if inodes.len() > Preflight::MAX_INODES => {
+                Err(Refusal::TooLarge)
+            }
+            Preflight::Measure { inodes, from } => {
+                Ok(PreflightResponse::Cost(history::deletion_cost(turn, inodes, *from)))
+            }
+            Preflight::AskWriters { dir, round } => {
+                turn.dir(*dir)?;
+                self.ask(turn, sessions, *dir, *round);
+                Ok(PreflightResponse::Done)
+            }
+            Preflight::Writing(files) => {
+                self.record(turn, files);
+                Ok(PreflightResponse::Done)
+            }
+            Preflight::Writers => {
+                let search = self.0.get(&turn.ctx.by).ok_or(Refusal::Conflict)?;
+                Ok(PreflightResponse::Writers(search.files.iter().copied().collect()))
+            }
+            _ => Err(Refusal::NotUnderstood),
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn ask(&mut self, turn: &mut Turn, sessions: &mut Sessions, dir: Ino, round: u64) {
+        let (asker, question) = (turn.ctx.by, Preflight::question(turn.ctx.namespace));
+        // Holds the reply until the invalidations are confirmed.
+        turn.results.reads.push(question);
+        // A resent request must not forget a report.
+        if self.0.get(&asker).is_some_and(|search| (search.dir, search.round) == (dir, round)) {
+            return;
+        }
+        self.0.insert(asker, Search { dir, round, files: BTreeSet::new() });
+        let others = sessions.live().iter().filter(|(id, session)| {
+            **id != asker && session.namespace == dir.namespace() && (session.opens_any || !session.opened.is_empty())
+        });
+        for id in Vec::from_iter(others.map(|(id, _)| *id)) {
+            sessions.revoke(turn, id, vec![question], BTreeSet::from([question]));
+        }
+    }
+
+    fn record(&mut self, turn: &mut Turn, files: &[Ino]) {
+        let namespace = turn.ctx.namespace;
+        for search in self.0.values_mut().filter(|search| search.dir.namespace() == namespace) {
+            for &ino in files {
+                if search.files.len() < Preflight::MAX_INODES
+                    && let Ok(file) = turn.inode(ino)
+                    && file.attr.nlink > 0
+                    && file.attr.parent.is_none_or(|parent| is_within(turn, parent, search.dir))
+                {
+                    search.files.insert(ino);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The server records and administrators' requests that manage shares, from machine version 3.
+
+use super::shares::{self, check_empty, owned, with_members};
+use super::{mirror, transfer};
+use crate::clients::Clients;
+use crate::cluster::Cluster;
+use crate::kv::Kv;
+use crate::notice::Caller;
+use crate::retention::Retention;
+use crate::rows::shares::{key, kind};
+use crate::rows::{Mirror, ShareRow, Turn};
+use crate::sessions;
+use bytes::Bytes;
+use proto::NamespaceId;
+use proto::keys::{ClusterKey, PublicKey};
+use proto::message::{
+    AccountRefusal, AccountRequest, Each, Member, Role, SealedNamespaceKey, ShareInfo, ShareTransfer, UserKey, UserName,
+};
+use serde::{Deserialize, Serialize};
+
+/// The active server repeats a record until the state shows it, so none has a reply.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum ShareRecord {
+    /// `SetMembers` or `DeleteShare` from an owner whose home is in another partition.
+    Forward {
+        caller: Caller,
+        request: AccountRequest,
+    },
+    /// Without a caller, an administrator asked.
+    Transfer {
+        by: Option<Caller>,
+        transfer: Box<ShareTransfer>,
+        recipient: Mirror,
+    },
+    /// An administrator deletes a share with everything in it.
+    Destroy {
+        share: NamespaceId,
+    },
+    Mirror(Mirror),
+}
+
+pub type ShareResult = Result<ShareResponse, AccountRefusal>;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ShareResponse {
+    Done,
+    Pending,
+    List { shares: Vec<ShareSummary>, next: Option<NamespaceId> },
+    Keys(Box<TransferKeys>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ShareSummary {
+    pub namespace: NamespaceId,
+    #[serde(with = "serde_bytes")]
+    pub path: Vec<u8>,
+    pub owner: UserName,
+    pub is_owner_removed: bool,
+    pub is_transferred: bool,
+    pub is_committed: bool,
+    pub members: Vec<(UserName, Role)>,
+    pub used: Each<u64>,
+}
+
+/// What an administrator needs for a transfer, besides the recovery key.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct TransferKeys {
+    pub share: ShareInfo,
+    /// The share's secret derives from the first key of this home.
+    pub creator_home: NamespaceId,
+    pub creator_keys: Vec<SealedNamespaceKey>,
+    pub owner: Option<UserKey>,
+    pub to: UserKey,
+}
+
+pub fn share_summary(cluster: &Cluster, kv: &mut dyn Kv, share: &ShareRow, is_owner_removed: bool) -> ShareSummary {
+    ShareSummary {
+        namespace: share.namespace,
+        path: share.path(),
+        owner: share.owner.clone(),
+        is_owner_removed,
+        is_transferred: share.transferred.is_some(),
+        is_committed: share.is_committed,
+        members: share.members.iter().map(|member| (member.user.name.clone(), member.role)).collect(),
+        used: cluster.read_turn(kv).rows.usage_below_root(share.namespace),
+    }
+}
+
+/// The refusal that a [`ShareRecord::Forward`] would meet.
+pub fn check_forward(
+    cluster: &Cluster,
+    kv: &mut dyn Kv,
+    caller: &Caller,
+    request: &AccountRequest,
+) -> Result<(), AccountRefusal> {
+    let turn = &mut cluster.read_turn(kv);
+    match request {
+        AccountRequest::SetMembers { share, version, key_epoch, members } => {
+            with_members(owned(turn, caller, *share)?, *version, *key_epoch, members).map(drop)
+        }
+        AccountRequest::DeleteShare { share } => {
+            owned(turn, caller, *share).and_then(|share| check_empty(turn, &share))
+        }
+        _ => Err(AccountRefusal::Invalid),
+    }
+}
+
+pub fn share_record(
+    turn: &mut Turn,
+    clients: &mut Clients,
+    retention: &mut Retention,
+    secrets: &ClusterKey,
+    record: &ShareRecord,
+) {
+    match record {
+        ShareRecord::Forward { caller, .. } | ShareRecord::Transfer { by: Some(caller), .. }
+            if sessions::is_revoked(&mut turn.rows, &caller.user, caller.credential.as_ref(), caller.user_seen) => {}
+        ShareRecord::Forward { caller, request } => {
+            drop(shares::change_share(turn, clients, retention, caller, request))
+        }
+        ShareRecord::Transfer { by, transfer, recipient } => {
+            transfer::transfer_share(turn, clients, retention, secrets, by.as_ref(), transfer, recipient)
+        }
+        ShareRecord::Destroy { share } => destroy_share(turn, clients, *share),
+        ShareRecord::Mirror(mirror) => {
+            mirror::apply_mirror(turn, &mut clients.sessions, &mut clients.quotas, retention, secrets, mirror)
+        }
+    }
+    turn.results.touch_nothing();
+}
+
+/// The files are erased only after the last session has ended, so no synced folder sees them go.
+fn destroy_share(turn: &mut Turn, clients: &mut Clients, namespace: NamespaceId) {
+    let Some(mut share) = turn.rows.share(namespace) else { return };
+    shares::audit(&mut turn.results, &"an administrator", "deleted", &share);
+    turn.rows.delete(&share.name_key());
+    // Links to the path remain. A synced folder would take a new share there for this one without its files.
+    if share.is_committed && share.path_holder(turn.rows.kv()).is_none() {
+        turn.rows.reserve_path(&share);
+    }
+    turn.rows.put(&key(kind::ERASING, namespace).done(), &namespace);
+    // The owner becomes a former member too, to recover unsent changes. A creator derives the key.
+    let creator = UserKey::new(share.owner.clone(), share.owner_home, PublicKey([0; 32]));
+    share.members.push(match &share.transferred {
+        Some(transferred) => transferred.keys.entry.clone(),
+        None => Member::new(creator, Role::Writer, share.key_epoch, Bytes::new(), [0; 32]),
+    });
+    shares::replace_members(turn, clients, ShareRow { is_deleted: true, ..share }, Vec::new());
+}

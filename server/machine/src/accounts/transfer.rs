@@ -1,0 +1,177 @@
+//! Gives a share another owner in one record, from machine version 3.
+//!
+//! No file moves: the share keeps its namespace, partition, history and path. Sessions that could write stay open.
+
+use super::mirror;
+use super::shares::{self, MAX_KEY_BYTES, owned};
+use crate::clients::Clients;
+use crate::cluster::Cluster;
+use crate::device_actions;
+use crate::features::Feature;
+use crate::history;
+use crate::kv::Kv;
+use crate::notice::Caller;
+use crate::quota::Quotas;
+use crate::retention::Retention;
+use crate::rows::shares::{key, kind};
+use crate::rows::{Mirror, NamespaceRow, PolicyChange, ShareRow, Transferred, Turn, namespace_key};
+use crate::sessions::Sessions;
+use proto::NamespaceId;
+use proto::keys::ClusterKey;
+use proto::message::{AccountRefusal, ActionKind, Each, Member, Resource, Role, ShareInfo, ShareTransfer};
+
+/// Checks a transfer before its record is written. Without a caller, an administrator asks.
+pub fn check_transfer(
+    cluster: &Cluster,
+    kv: &mut dyn Kv,
+    by: Option<&Caller>,
+    transfer: &ShareTransfer,
+    recipient: &Mirror,
+) -> Result<(), AccountRefusal> {
+    transferable(&mut cluster.read_turn(kv), by, transfer, recipient).map(drop)
+}
+
+pub(super) fn transfer_share(
+    turn: &mut Turn,
+    clients: &mut Clients,
+    retention: &mut Retention,
+    secrets: &ClusterKey,
+    by: Option<&Caller>,
+    transfer: &ShareTransfer,
+    recipient: &Mirror,
+) {
+    let Ok(mut share) = transferable(turn, by, transfer, recipient) else { return };
+    let (from, to, members) = (share.owner_home, &transfer.to.entry.user, members_after(&share, transfer));
+    if let Some(caller) = by.filter(|_| from != to.home) {
+        device_actions::record(turn, caller, Some(&share), ActionKind::TransferredShare { to: to.name.clone() });
+    }
+    let action = format!("made {} the owner of", to.name);
+    match by {
+        Some(caller) => shares::audit(&mut turn.results, caller, &action, &share),
+        None => shares::audit(&mut turn.results, &"an administrator", &action, &share),
+    }
+    mirror::apply_mirror(turn, &mut clients.sessions, &mut clients.quotas, retention, secrets, recipient);
+
+    turn.rows.delete(&share.name_key());
+    let mut keys = transfer.to.clone();
+    keys.proof = keys.proof.filter(|_| turn.ctx.has(Feature::TransferProofs));
+    let (creator, creator_home) = share.creator();
+    share.transferred = Some(Transferred { creator: creator.clone(), creator_home, keys });
+    (share.owner, share.owner_home) = (to.name.clone(), to.home);
+    turn.rows.put(&share.name_key(), &share.namespace);
+    turn.rows.reserve_path(&share);
+    share.members.clone_from(&members);
+    share.former.retain(|former| former.user.home != to.home);
+
+    clients.sessions.update_sessions(&share);
+    if from != to.home {
+        move_usage(turn, &mut clients.sessions, &mut clients.quotas, retention, share.namespace, from, to.home);
+    }
+    shares::replace_members(turn, clients, share, members);
+}
+
+fn move_usage(
+    turn: &mut Turn,
+    sessions: &mut Sessions,
+    quotas: &mut Quotas,
+    retention: &mut Retention,
+    share: NamespaceId,
+    from: NamespaceId,
+    to: NamespaceId,
+) {
+    let used = turn.rows.usage_below_root(share);
+    let (old, new) = (turn.rows.shared_usage(from), turn.rows.shared_usage(to));
+    turn.rows.put(&key(kind::USAGE, from).done(), &Each::of(|of| old[of].saturating_sub(used[of])));
+    turn.rows.put(&key(kind::USAGE, to).done(), &Each::of(|of| new[of].saturating_add(used[of])));
+    turn.rows.put(&key(kind::OWNER, share).done(), &to);
+
+    if let Some(row) = turn.rows.get::<NamespaceRow>(&namespace_key(share))
+        && let Some(home) = turn.rows.get::<NamespaceRow>(&namespace_key(to))
+    {
+        // The previous owner's quota may be the more recent decision.
+        turn.rows.put(&namespace_key(share), &NamespaceRow { quota_decision: None, ..row });
+        quotas.set_quota(turn, sessions, share, home.quota, home.quota_decision.unwrap_or_default());
+    }
+    // Reservations cover writes that mounts have already acknowledged.
+    quotas.move_reserves(&mut turn.rows, sessions, share, from, to);
+    // The share's history may have been what blocked the previous owner's writes.
+    retention.enforce_policy(turn, from, PolicyChange::default());
+}
+
+fn transferable(
+    turn: &mut Turn,
+    by: Option<&Caller>,
+    transfer: &ShareTransfer,
+    recipient: &Mirror,
+) -> Result<ShareRow, AccountRefusal> {
+    let share = match by {
+        Some(caller) => owned(turn, caller, transfer.share)?,
+        None => turn.rows.share(transfer.share).ok_or(AccountRefusal::NoSuchShare)?,
+    };
+    if share.version != transfer.version {
+        return Err(AccountRefusal::Conflict);
+    }
+    if !share.is_committed && share.members.is_empty() && share.transferred.is_none() {
+        return Err(AccountRefusal::Unfinished);
+    }
+    let ShareTransfer { to, previous, .. } = transfer;
+    let is_valid = |entry: &Member| {
+        (entry.role, entry.key_epoch) == (Role::Writer, share.key_epoch) && entry.key.len() <= MAX_KEY_BYTES
+    };
+    let is_previous = |Member { user, .. }: &Member| {
+        share.role_of(&user.name, user.home) == Some(Role::Owner) && user.home != recipient.home
+    };
+    if !previous.iter().chain([&to.entry]).all(is_valid)
+        || !previous.iter().all(is_previous)
+        || to.secret.len() > MAX_KEY_BYTES
+    {
+        return Err(AccountRefusal::Invalid);
+    }
+    if members_after(&share, transfer).len() > ShareInfo::MAX_MEMBERS {
+        return Err(AccountRefusal::TooManyMembers);
+    }
+    // Nothing but this list shows the previous owner a share that was given away and left.
+    let action = ActionKind::TransferredShare { to: to.entry.user.name.clone() };
+    if by.is_some_and(|caller| device_actions::is_full(turn, caller, &action)) {
+        return Err(AccountRefusal::PasswordRequired);
+    }
+    // The previous owner stays a writer, and could store without limit.
+    if by.is_some() && turn.rows.quota(share.namespace).bytes.is_some() && recipient.settings.quota.bytes.is_none() {
+        return Err(AccountRefusal::AdministratorRequired);
+    }
+    // A transfer to the current owner only renews that user's keys.
+    if share.owner_home != recipient.home {
+        check_quota(turn, share.namespace, recipient)?;
+        history::check_history_transfer(
+            turn,
+            share.namespace,
+            recipient.home,
+            recipient.settings.policy,
+            recipient.settings.quota.bytes,
+        )?;
+    }
+    Ok(share)
+}
+
+fn check_quota(turn: &mut Turn, share: NamespaceId, recipient: &Mirror) -> Result<(), AccountRefusal> {
+    let Mirror { home, settings, used_elsewhere } = *recipient;
+    if turn.rows.owned_shares(home).len() >= ShareInfo::MAX_PER_OWNER {
+        return Err(AccountRefusal::TooManyShares);
+    }
+    let root = Each { bytes: 0, inodes: 1 };
+    let parts = [
+        root,
+        used_elsewhere,
+        turn.rows.usage_below_root(home),
+        turn.rows.shared_usage(home),
+        turn.rows.usage_below_root(share),
+    ];
+    let total = |of: Resource| parts.iter().map(|part| part[of]).fold(0, u64::saturating_add);
+    let fits = Resource::ALL.into_iter().all(|of| settings.quota[of].is_none_or(|quota| total(of) <= quota));
+    if fits { Ok(()) } else { Err(AccountRefusal::QuotaExceeded) }
+}
+
+fn members_after(share: &ShareRow, transfer: &ShareTransfer) -> Vec<Member> {
+    let others = share.members.iter().filter(|member| member.user.home != transfer.to.entry.user.home);
+    others.chain(&transfer.previous).cloned().collect()
+}

@@ -1,0 +1,454 @@
+//! Users, credentials and logins: partition 0's own rows.
+//!
+//! What is decided here about a namespace of another partition goes into an outbox
+//! and is delivered there as a server record, again and again until it has landed;
+//! the target drops what it has seen. Logins with a password are slowed down here,
+//! by user, so that every replica decides the same.
+
+use super::revocation::{self, Revoked};
+use super::{Accounts, user_status};
+use crate::clients::Clients;
+use crate::cluster::{self, Cluster, staged_key};
+use crate::effect::{Effect, Verdict};
+use crate::features::Feature;
+use crate::history::{self, history_prefix};
+use crate::kv::Kv;
+use crate::rows::{self, Jump, Key, Rows, StoredUser, Turn, after, decode, removed_keys_key, table, user, user_key};
+use crate::sessions::{Session, UserEndedRow, user_ended_key};
+use proto::frame::Frame;
+use proto::keys::ClusterKey;
+use proto::login::CredentialId;
+use proto::message::{
+    Admin, AdminAnswer, AdminOutcome, AdminRequest, NewCredential, NewUser, Quota, Refusal, SealedNamespaceKey,
+    ServerRecord, Usage, UserInfo, UserName,
+};
+use proto::{Epoch, IncarnationId, LogTime, NamespaceId, Position, SessionId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// Failed attempts before a user's next one has to wait.
+const FREE_FAILURES: u32 = 5;
+/// The longest wait between attempts, in seconds of log time.
+const MAX_WAIT_S: u64 = 60;
+/// Failures are forgotten after this much log time.
+const BUCKET_MS: u64 = 3_600_000;
+/// Users whose failures are counted; beyond them the one longest ago is forgotten.
+const MAX_BUCKETS: usize = 65_536;
+/// Devices of one user.
+pub(super) const MAX_DEVICES: usize = 256;
+/// Users of one page, and its bytes, estimated from above.
+const MAX_USERS_PAGE: usize = 1000;
+const USERS_PAGE_BYTES: usize = 600_000;
+/// Users of one import.
+const MAX_IMPORT: usize = 1_000_000;
+
+/// Namespaces that are left out with each epoch. Its state may lack the last users that were added, and have their files.
+/// Not more: from namespace 8192 on inode numbers exceed 2^53, which programs that keep them as doubles cannot tell apart.
+const EPOCH_SKIPS: u32 = 256;
+
+/// How many login attempts of a user have failed lately.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Bucket {
+    failures: u32,
+    last: LogTime,
+}
+
+/// A decision on its way to another partition.
+#[derive(Clone, Serialize, Deserialize)]
+struct OutboxRow {
+    partition: u32,
+    decision: Position,
+    record: ServerRecord,
+}
+
+/// Counts over all users; partition 0 only.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct UsersRow {
+    pub next_namespace: NamespaceId,
+    users: u64,
+}
+
+impl Accounts {
+    pub fn login_attempt(&mut self, turn: &mut Turn, attempt: [u8; 16], user: UserName, by: CredentialId) {
+        let verdict = match by {
+            // Its secret cannot be guessed, and a known device is never locked out.
+            CredentialId::Device(_) => Verdict::Answer,
+            CredentialId::Password => self.count_attempt(turn.ctx.now, user),
+        };
+        turn.results.effects.push(Effect::Decision { attempt, verdict });
+    }
+
+    /// Counts an attempt as failed until its success is seen, unless it is too early.
+    fn count_attempt(&mut self, now: LogTime, user: UserName) -> Verdict {
+        let buckets = &mut self.state.buckets;
+        let bucket = buckets.entry(user).or_insert(Bucket { failures: 0, last: now });
+        if let Some(beyond) = bucket.failures.checked_sub(FREE_FAILURES) {
+            let wait_s = 1_u64.checked_shl(beyond).map_or(MAX_WAIT_S, |wait| wait.min(MAX_WAIT_S));
+            let allowed = bucket.last.plus_ms(wait_s * 1000);
+            if now < allowed {
+                return Verdict::SlowDown { retry_ms: allowed.0 - now.0 };
+            }
+        }
+        bucket.failures = bucket.failures.saturating_add(1);
+        bucket.last = now;
+        if buckets.len() > MAX_BUCKETS
+            && let Some(oldest) = buckets.iter().min_by_key(|(_, bucket)| bucket.last).map(|(user, _)| user.clone())
+        {
+            buckets.remove(&oldest);
+        }
+        Verdict::Answer
+    }
+
+    pub fn login_success(&mut self, user: &UserName) {
+        self.state.buckets.remove(user);
+    }
+
+    pub fn admin(
+        &mut self,
+        turn: &mut Turn,
+        cluster: &Cluster,
+        secrets: &ClusterKey,
+
+        frame: &Frame,
+        request: AdminRequest,
+        append_time_ms: i64,
+    ) {
+        let id = IncarnationId(frame.header().sender);
+        let result = match request.admin {
+            Admin::State => Ok(admin_state(turn)),
+            Admin::UserStage { users } => user_stage(turn, id, users),
+            Admin::UserAdd { first_namespace, users } => user_add(turn, secrets, id, first_namespace, users),
+            Admin::UserPasswd { user, seen, credential, public_key, namespace_keys } => {
+                self.user_passwd(turn, &user, seen, credential, public_key, namespace_keys)
+            }
+            Admin::DeviceAdd { user, seen, credential } => device_add(turn, &user, seen, credential),
+            Admin::UserQuota { user, seen, quota } => user_quota(turn, &user, seen, quota),
+            Admin::Usage { namespaces } => usage(turn, &namespaces),
+            Admin::UserRemove { user } => self.user_remove(turn, &user),
+            Admin::User { user } => known(&mut turn.rows, &user).map(|user| AdminOutcome::User {
+                info: user.info(),
+                seen: user.seen,
+                namespace_keys: user.namespace_keys,
+            }),
+            Admin::UserList { after } => Ok(user_list(&mut turn.rows, after)),
+            Admin::Servers => Ok(cluster.server_list(append_time_ms)),
+        };
+        turn.results.effects.push(Effect::Admin {
+            to: id,
+            replies_partition: request.replies_partition,
+            number: frame.header().number,
+            request: frame.hash(),
+            answer: AdminAnswer { at: turn.ctx.at, result },
+        });
+    }
+
+    fn user_passwd(
+        &mut self,
+        turn: &mut Turn,
+        name: &UserName,
+        seen: Position,
+        credential: NewCredential,
+        public_key: Vec<u8>,
+        namespace_keys: Vec<SealedNamespaceKey>,
+    ) -> Result<AdminOutcome, Refusal> {
+        let mut user = known(&mut turn.rows, name)?;
+        if user.seen != seen {
+            return Err(Refusal::Conflict);
+        }
+        if credential.id != CredentialId::Password {
+            return Err(Refusal::Invalid);
+        }
+
+        if public_key.is_empty() {
+            user.credentials.retain(|other| other.id != CredentialId::Password);
+        } else {
+            // Nothing sealed to the old key pair can be opened with the new one.
+            user.credentials.clear();
+            user.public_key = public_key;
+            user.namespace_keys = namespace_keys;
+        }
+        user.credentials.push(credential);
+        user.seen = turn.ctx.at;
+        turn.rows.put(&user_key(name), &user);
+        self.state.buckets.remove(name);
+        self.begin_revocation(turn, name, Revoked::AllCredentials, None);
+        end_sessions_of(turn, &user);
+        Ok(AdminOutcome::Done)
+    }
+
+    fn user_remove(&mut self, turn: &mut Turn, name: &UserName) -> Result<AdminOutcome, Refusal> {
+        let user = known(&mut turn.rows, name)?;
+
+        let mut counts = user_counts(&mut turn.rows);
+        counts.users = counts.users.saturating_sub(1);
+        turn.rows.put(&users_key(), &counts);
+        user_status::clear_disabled(&mut turn.rows, user.namespace);
+        let begin = turn.ctx.begin_of(user.seen);
+        turn.ctx.namespace = user.namespace;
+        history::retire(turn, &user_key(name), &begin, &user);
+        rows::keep_recovery_keys(turn, &user);
+        self.begin_revocation(turn, name, Revoked::User { home: user.namespace }, None);
+        end_sessions_of(turn, &user);
+        Ok(AdminOutcome::Done)
+    }
+
+    pub fn forget_buckets(&mut self, now: LogTime) {
+        self.state.buckets.retain(|_, bucket| now < bucket.last.plus_ms(BUCKET_MS));
+    }
+}
+
+impl OutboxRow {
+    fn effect(self) -> Effect {
+        Effect::Deliver { partition: self.partition, decision: self.decision, record: self.record }
+    }
+}
+
+impl UsersRow {
+    pub fn read(kv: &mut dyn Kv) -> UsersRow {
+        kv.get(&users_key()).map_or(UsersRow { next_namespace: NamespaceId(1), users: 0 }, |row| decode(&row))
+    }
+
+    /// How many namespaces below the next one have no user. It grows with each removal.
+    pub fn vacant(&self) -> u64 {
+        u64::from(self.next_namespace.0).saturating_sub(self.users + 1)
+    }
+
+    /// The homes of all users. `None` if their number is wrong, as when a row cannot be read.
+    pub fn homes(&self, kv: &mut dyn Kv) -> Option<BTreeSet<NamespaceId>> {
+        let mut homes = BTreeSet::new();
+        kv.scan(&[table::USER], &after(&[table::USER]), &mut |_, row| {
+            homes.insert(decode::<StoredUser>(row).namespace)
+        });
+        (homes.len() as u64 == self.users).then_some(homes)
+    }
+}
+
+/// A decision about a user has arrived in the partition of its namespace.
+pub fn user_ended(turn: &mut Turn, clients: &mut Clients, user: &UserName, decision: Position) {
+    let key = user_ended_key(user);
+    if turn.rows.get::<UserEndedRow>(&key).is_some_and(|row| decision <= row.decision) {
+        // Delivered again; sessions opened since then are none of its business.
+        return;
+    }
+    turn.rows.put(&key, &UserEndedRow { decision });
+    clients.locks.drop_dormant_where(turn, &mut clients.open_files, |dormant| dormant.user == *user);
+    let of_user = |session: &Session| session.user == *user && session.user_seen < decision;
+    let ended = clients.sessions.live().iter().filter(|(_, session)| of_user(session));
+    let ids: Vec<SessionId> = ended.map(|(id, _)| *id).collect();
+    for id in ids {
+        clients.end_when_given_back(turn, id);
+    }
+}
+
+/// An epoch begins. Partition 0 may have lost decisions that other partitions have seen.
+pub fn users_into_epoch(turn: &mut Turn, cluster: &Cluster, epoch: Epoch, may_lack_users: bool) {
+    // Earlier tickets are void anyway, and a user whose last change was lost could never log in behind it.
+    for (key, _) in turn.rows.list::<UserEndedRow>(&[table::USER_ENDED], usize::MAX) {
+        turn.rows.delete(&key);
+    }
+    revocation::forget_revocations(&mut turn.rows);
+    let jump = Jump::between(cluster.epoch(), epoch);
+    if turn.ctx.at.partition == 0 && (may_lack_users || jump.is_some()) {
+        let mut counts = user_counts(&mut turn.rows);
+        let counted = epoch.0.saturating_sub(cluster.epoch().0).saturating_mul(EPOCH_SKIPS);
+        let next = counts.next_namespace.0.saturating_add(jump.map_or(counted, Jump::skipped_namespaces));
+        counts.next_namespace = NamespaceId(next.min(NamespaceId::MAX.0));
+        turn.rows.put(&users_key(), &counts);
+    }
+}
+
+pub fn landed(rows: &mut Rows, decision: Position) {
+    let key = outbox_key(decision);
+    if rows.get_bytes(&key).is_some() {
+        rows.delete(&key);
+    }
+}
+
+fn user_counts(rows: &mut Rows) -> UsersRow {
+    UsersRow::read(rows.kv())
+}
+
+fn known(rows: &mut Rows, name: &UserName) -> Result<StoredUser, Refusal> {
+    rows.get(&user_key(name)).ok_or(Refusal::NoSuchUser)
+}
+
+fn admin_state(turn: &mut Turn) -> AdminOutcome {
+    let row = user_counts(&mut turn.rows);
+    AdminOutcome::State { next_namespace: row.next_namespace, users: row.users, version: turn.ctx.version }
+}
+
+fn user_stage(turn: &mut Turn, id: IncarnationId, users: Vec<NewUser>) -> Result<AdminOutcome, Refusal> {
+    let key = staged_key(id).u64(turn.ctx.at.offset).done();
+    turn.rows.put(&key, &users);
+    Ok(AdminOutcome::Done)
+}
+
+fn user_add(
+    turn: &mut Turn,
+    secrets: &ClusterKey,
+    id: IncarnationId,
+    first: NamespaceId,
+    users: Vec<NewUser>,
+) -> Result<AdminOutcome, Refusal> {
+    let staged: Vec<(Vec<u8>, Vec<NewUser>)> = turn.rows.list(&staged_key(id).done(), usize::MAX);
+    cluster::unstage(&mut turn.rows, id);
+    let users: Vec<NewUser> = staged.into_iter().flat_map(|(_, users)| users).chain(users).collect();
+    let mut counts = user_counts(&mut turn.rows);
+    if turn.ctx.has(Feature::NamespaceGaps) {
+        counts.next_namespace = counts.next_namespace.max(first);
+    }
+    if first != counts.next_namespace {
+        return Err(Refusal::Conflict);
+    }
+    let last = u64::from(first.0) + users.len() as u64;
+    let limit = if turn.ctx.has(Feature::Shares) { NamespaceId::FIRST_SHARE } else { NamespaceId::MAX };
+    if users.len() > MAX_IMPORT || last > u64::from(limit.0) {
+        return Err(Refusal::TooLarge);
+    }
+    let mut names = BTreeSet::new();
+    for user in &users {
+        if !names.insert(&user.name) || turn.rows.get_bytes(&user_key(&user.name)).is_some() {
+            return Err(Refusal::UserExists);
+        }
+    }
+
+    for user in users {
+        let namespace = counts.next_namespace;
+        counts.next_namespace = NamespaceId(namespace.0 + 1);
+        counts.users += 1;
+        let stored = StoredUser {
+            name: user.name,
+            uid: user.uid,
+            gid: user.gid,
+            namespace,
+            partition: secrets.layout().partition_of(namespace),
+            credentials: user.credentials,
+            public_key: user.public_key,
+            namespace_keys: user.namespace_keys,
+            quota: Quota::default(),
+            seen: turn.ctx.at,
+        };
+        turn.rows.put(&user_key(&stored.name), &stored);
+    }
+    turn.rows.put(&users_key(), &counts);
+    Ok(AdminOutcome::Done)
+}
+
+fn device_add(
+    turn: &mut Turn,
+    name: &UserName,
+    seen: Position,
+    credential: NewCredential,
+) -> Result<AdminOutcome, Refusal> {
+    let mut user = known(&mut turn.rows, name)?;
+    if user.seen != seen {
+        return Err(Refusal::Conflict);
+    }
+    if credential.id == CredentialId::Password {
+        return Err(Refusal::Invalid);
+    }
+    if user.credential(&credential.id).is_some() {
+        return Err(Refusal::Exists);
+    }
+    if user.credentials.len() > MAX_DEVICES {
+        return Err(Refusal::TooLarge);
+    }
+
+    user.credentials.push(credential);
+    user.seen = turn.ctx.at;
+    turn.rows.put(&user_key(name), &user);
+    Ok(AdminOutcome::Done)
+}
+
+fn user_quota(turn: &mut Turn, name: &UserName, seen: Position, quota: Quota) -> Result<AdminOutcome, Refusal> {
+    let mut user = known(&mut turn.rows, name)?;
+    if user.seen != seen {
+        return Err(Refusal::Conflict);
+    }
+
+    user.quota = quota;
+    user.seen = turn.ctx.at;
+    turn.rows.put(&user_key(name), &user);
+    let decision = turn.ctx.at;
+    let record = ServerRecord::Quota { namespace: user.namespace, quota, decision };
+    deliver(turn, OutboxRow { partition: user.partition, decision, record });
+    Ok(AdminOutcome::Done)
+}
+
+fn user_list(rows: &mut Rows, from: Option<UserName>) -> AdminOutcome {
+    let start = match &from {
+        // No name contains a zero byte, so this is just after the name's own row.
+        Some(name) => [user_key(name), vec![0]].concat(),
+        None => vec![table::USER],
+    };
+    let mut users: Vec<UserInfo> = Vec::new();
+    let (mut bytes, mut end) = (0, true);
+    rows.scan(&start, &after(&[table::USER]), &mut |_, value| {
+        let info = decode::<StoredUser>(value).info();
+        bytes += 200 + info.devices.iter().map(|device| device.len() + 5).sum::<usize>();
+        if users.len() == MAX_USERS_PAGE || (bytes > USERS_PAGE_BYTES && !users.is_empty()) {
+            end = false;
+            return false;
+        }
+        users.push(info);
+        true
+    });
+    AdminOutcome::Users { users, end }
+}
+
+/// Decides that a user's sessions end, where they are.
+fn end_sessions_of(turn: &mut Turn, user: &StoredUser) {
+    let decision = turn.ctx.at;
+    let record = ServerRecord::UserEnded { user: user.name.clone(), decision };
+    deliver(turn, OutboxRow { partition: user.partition, decision, record });
+}
+
+fn deliver(turn: &mut Turn, row: OutboxRow) {
+    turn.rows.put(&outbox_key(row.decision), &row);
+    turn.results.effects.push(row.effect());
+}
+
+/// The encrypted keys of a home, also after its user's removal: the secrets of shares derive from them.
+pub fn home_keys(kv: &mut dyn Kv, name: &UserName, home: NamespaceId) -> Vec<SealedNamespaceKey> {
+    if let Some(keys) = kv.get(&removed_keys_key(home)) {
+        return decode(&keys);
+    }
+    let mut found = user(kv, name).filter(|user| user.namespace == home);
+    // A removal before machine version 3 left the user's row only in history.
+    let prefix = history_prefix(home, &user_key(name)).done();
+    kv.scan(&prefix, &after(&prefix), &mut |_, row| {
+        found.get_or_insert_with(|| decode(row));
+        false
+    });
+    found.map(|user| user.namespace_keys).unwrap_or_default()
+}
+
+/// What has been decided and has not landed.
+pub fn deliveries(kv: &mut dyn Kv) -> Vec<Effect> {
+    let mut effects = Vec::new();
+    kv.scan(&[table::OUTBOX], &after(&[table::OUTBOX]), &mut |_, value| {
+        effects.push(decode::<OutboxRow>(value).effect());
+        true
+    });
+    effects
+}
+
+fn users_key() -> Vec<u8> {
+    Key::new(table::META).bytes(b"users").done()
+}
+
+fn outbox_key(decision: Position) -> Vec<u8> {
+    Key::new(table::OUTBOX).u32(decision.epoch.0).u64(decision.offset).u32(decision.index).done()
+}
+
+/// What namespaces of this partition hold; one that nobody has opened yet holds nothing.
+fn usage(turn: &mut Turn, namespaces: &[NamespaceId]) -> Result<AdminOutcome, Refusal> {
+    if namespaces.len() > Admin::MAX_USAGES {
+        return Err(Refusal::TooLarge);
+    }
+    let mut usage = |namespace: &NamespaceId| {
+        let row = turn.rows.quota_row(*namespace);
+        row.map_or(Usage::default(), |row| Usage { bytes: row.bytes_used, inodes: row.inodes_used, quota: row.quota })
+    };
+    Ok(AdminOutcome::Usages(namespaces.iter().map(&mut usage).collect()))
+}

@@ -1,0 +1,116 @@
+//! Dispatches account requests and the server records that follow from them.
+//!
+//! The state machine executes changes to the caller's own shares, if they are in its partition. Other requests need
+//! other partitions, so it only authenticates them and leaves a [`Notice`] for the apply loop.
+
+use crate::Machine;
+use crate::accounts::{self, AccountRecord};
+use crate::effect::Stop;
+use crate::features::Feature;
+use crate::notice::{Notice, StatusRequest};
+use crate::rows::Turn;
+use crate::sessions::To;
+use crate::transfers;
+use bytes::Bytes;
+use proto::IncarnationId;
+use proto::frame::Frame;
+use proto::message::{AccountRefusal, AccountRequest, AccountResponse, Outcome, Refusal, Response};
+
+impl Machine {
+    pub(super) fn account_request(&mut self, turn: &mut Turn, to: To, request: &AccountRequest) {
+        let session = &self.clients.sessions.live()[&to.session];
+        if session.namespace.is_share() {
+            return self.clients.answer(turn, to, Err(Refusal::NotPermitted), Bytes::new(), false);
+        }
+        let caller = self.clients.sessions.caller(to.session);
+        let has_transfers = turn.ctx.has(Feature::ShareTransfers);
+        let defer = |notices: &mut Vec<Notice>| {
+            notices.push(Notice::Call { caller: caller.clone(), frame: to.request, request: request.clone() });
+            AccountResponse::Pending
+        };
+        let result = match request {
+            _ if session.delegations.ends.is_some() => Err(AccountRefusal::Revoked),
+            AccountRequest::CreateShare { name, origin } => {
+                // A share in another partition may have the same path.
+                let created =
+                    accounts::create_share(turn, &mut self.clients, &self.secrets, &caller, name, *origin, to.request);
+                created.map(|response| if has_transfers { defer(&mut turn.results.notices) } else { response })
+            }
+            AccountRequest::SetMembers { share, .. } | AccountRequest::DeleteShare { share }
+                if !has_transfers || accounts::is_local(self.partition, &self.secrets, *share) =>
+            {
+                accounts::change_share(turn, &mut self.clients, &mut self.retention, &caller, request)
+            }
+            _ => Ok(defer(&mut turn.results.notices)),
+        };
+        // Ending other sessions can execute their waiting requests in this turn.
+        turn.results.touch_nothing();
+        turn.ctx.namespace = caller.home;
+        self.clients.answer(turn, to, Ok(Outcome::Done), Response::Account(result).encode(), false);
+    }
+
+    pub(super) fn account_record(&mut self, turn: &mut Turn, frame: &Frame, record: AccountRecord) -> Result<(), Stop> {
+        let header = frame.header();
+        if header.epoch != self.cluster.epoch() {
+            return Err(Stop::NotBegun(header.epoch));
+        }
+        let to = IncarnationId(header.sender);
+        self.cluster.admit_server_record(&turn.ctx, to, header.number)?;
+        match record {
+            AccountRecord::Revoke(revocation) => accounts::apply_revocation(turn, &mut self.clients, &revocation),
+            AccountRecord::Leave { share, member, version } => {
+                accounts::leave_share(turn, &mut self.clients, &member, share, version)
+            }
+            // Partition 0 can be raised a moment earlier. The sender repeats the record.
+            AccountRecord::HistoryPolicy { .. } | AccountRecord::ShrinkHistory { .. }
+                if !turn.ctx.has(Feature::HistoryPolicy) => {}
+            AccountRecord::HistoryPolicy { replies_partition, user, home, change } => {
+                let (usage, changed) = self.retention.change_policy(turn, &user, home, change);
+                let (number, frame) = (header.number, frame.hash());
+                turn.results.notices.push(Notice::PolicyCall { to, replies_partition, number, frame, usage, changed });
+            }
+            AccountRecord::ShrinkHistory { home, target_bytes } => {
+                self.retention.shrink_history(turn, home, target_bytes)
+            }
+            AccountRecord::FreeDormantFiles { namespace } => {
+                self.clients
+                    .locks
+                    .free_dormant_files(turn, &mut self.clients.open_files, |dormant| dormant.namespace == namespace)
+            }
+            AccountRecord::DiscardUploads { session, chunks } => transfers::discard(turn, session, chunks),
+            AccountRecord::Erase { home } => {
+                accounts::erase_step(turn, &self.clients.sessions, &mut self.retention, home)
+            }
+            AccountRecord::Share(_) if !turn.ctx.has(Feature::ShareTransfers) => {}
+            AccountRecord::Share(record) => {
+                accounts::share_record(turn, &mut self.clients, &mut self.retention, &self.secrets, &record)
+            }
+            _ if self.partition != 0 => {}
+            AccountRecord::Conditions { replies_partition } => {
+                let (number, frame) = (header.number, frame.hash());
+                turn.results.notices.push(Notice::ConditionsCall { to, replies_partition, number, frame });
+            }
+            AccountRecord::AdminShares { replies_partition, request } => {
+                let (number, frame) = (header.number, frame.hash());
+                turn.results.notices.push(Notice::SharesCall { to, replies_partition, number, frame, request });
+            }
+            AccountRecord::Admin { replies_partition, user, request } => {
+                let (number, frame) = (header.number, frame.hash());
+                turn.results.notices.push(Notice::AdminCall { to, replies_partition, number, frame, user, request });
+            }
+            AccountRecord::Change { user, by, seen, change } => {
+                self.accounts.change_credential(turn, &user, by.as_ref(), seen, change);
+            }
+            AccountRecord::UserStatus { .. } if !turn.ctx.has(Feature::UserStatus) => {}
+            AccountRecord::UserStatus { replies_partition, request } => {
+                if let StatusRequest::Set { user, seen, is_disabled } = &request {
+                    self.accounts.set_disabled(turn, user, *seen, *is_disabled);
+                }
+                let (number, frame) = (header.number, frame.hash());
+                turn.results.notices.push(Notice::StatusCall { to, replies_partition, number, frame, request });
+            }
+            AccountRecord::Revoked { decision } => self.accounts.finish_revocation(decision),
+        }
+        Ok(())
+    }
+}

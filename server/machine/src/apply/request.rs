@@ -1,0 +1,284 @@
+//! Takes a client's request from its frame to its reply, and resumes the requests that had to wait.
+
+use crate::Machine;
+use crate::command::{Asked, Command, Decoded, Later, respond};
+use crate::effect::{Stop, Urgency};
+use crate::features::Feature;
+use crate::limits::limits;
+use crate::queue::{DeferredView, Waiting};
+use crate::rows::Turn;
+use crate::sessions::To;
+use bytes::Bytes;
+use proto::frame::Frame;
+use proto::message::{Envelope, Op, Outcome, Promise, Refusal, Request, Response, Then, Upload};
+use proto::planted::{Bug, planted};
+use proto::seal::Key;
+use proto::{Position, RequestNo, SessionId, Time};
+use std::collections::BTreeSet;
+
+/// A request's time may be this far ahead of its record's own.
+const TIME_AHEAD_MS: i64 = 10_000;
+
+struct Admitted {
+    to: To,
+    asked: Asked,
+    /// The session has sent this request before.
+    repeat: bool,
+    urgency: Urgency,
+}
+
+impl Machine {
+    /// The path of a request: decode, authorise, wait, execute, reply.
+    pub(super) fn apply_request(&mut self, turn: &mut Turn, frame: &Frame, append_time_ms: i64) -> Result<(), Stop> {
+        let Some(Admitted { to, asked, repeat, urgency }) = self.decode(turn, frame, append_time_ms)? else {
+            return Ok(());
+        };
+        self.prepare(turn, to.session, &asked);
+        if !self.clients.sessions.is_permitted(to.session, &asked) {
+            self.clients.refuse(turn, to, Refusal::NotPermitted);
+            return Ok(());
+        }
+        turn.results.urgency = urgency;
+        if self.serve_unqueued(turn, to, &asked.command, repeat) {
+            return Ok(());
+        }
+        if let Some(earlier) = self.clients.queue.must_follow(to.session, &asked) {
+            self.clients.wait(turn, to, asked, BTreeSet::new(), earlier);
+            return Ok(());
+        }
+        match self.execute_or_wait(turn, to, &asked, repeat) {
+            Ok((result, payload)) => self.clients.answer(turn, to, result, payload, asked.is_change()),
+            Err(delegations) => self.clients.flush_or_wait(turn, to, asked, repeat, delegations),
+        }
+        Ok(())
+    }
+
+    /// Authenticates, decodes and admits a request. `None` means that it needs no further reply.
+    fn decode(&mut self, turn: &mut Turn, frame: &Frame, append_time_ms: i64) -> Result<Option<Admitted>, Stop> {
+        let id = SessionId(frame.header().sender);
+        if let Some(mark) = self.clients.sessions.ended().get(&id) {
+            let _: Result<Request, Refusal> = self.open(&mark.key, frame)?;
+            turn.results.effects.push(mark.tell(id, frame, turn.ctx.at));
+            return Ok(None);
+        }
+        let session = self.clients.sessions.live().get(&id).ok_or(Stop::Skip("unknown session"))?;
+        if frame.header().namespace != session.namespace {
+            return Err(Stop::Skip("the session belongs to another namespace"));
+        }
+        let request = self.decode_request(&session.key, frame)?;
+        let to = To { session: id, number: RequestNo(frame.header().number), request: frame.hash() };
+        // A request that cannot be decoded uses up its number too.
+        let acked = request.as_ref().ok().map(|request| &request.acked);
+        let Some(repeat) = self.clients.sessions.admit_number(turn, to, acked) else { return Ok(None) };
+        if repeat && self.clients.flushes.contains(to) {
+            return Ok(None);
+        }
+        // A repeated read would show its session's later changes, which the client would then apply twice.
+        let is_overtaken =
+            repeat && to.number < self.clients.sessions.live()[&id].admitted && !planted(Bug::RepeatedViewShowsLater);
+        if is_overtaken && request.as_ref().is_ok_and(|request| request.command.is_read_or_call()) {
+            self.clients.answer(turn, to, Err(Refusal::Again), Bytes::new(), false);
+            return Ok(None);
+        }
+        let admitted = request.and_then(|request| {
+            let is_ahead = request.acked.floor.0.saturating_add(1) < to.number.0;
+            let asked = self.attach_payload(request, frame.payload(), turn.ctx.at, append_time_ms)?;
+            let is_write_back =
+                asked.local && !repeat && asked.ops().all(|op| matches!(op, Op::Upload(Upload::Write { .. })));
+            let urgency = match (is_write_back, is_ahead) {
+                (true, true) => Urgency::Ahead,
+                (true, false) => Urgency::InStep,
+                (false, _) => Urgency::Awaited,
+            };
+            Ok(Admitted { to, asked, repeat, urgency })
+        });
+        Ok(admitted.map_err(|refusal| self.clients.refuse(turn, to, refusal)).ok())
+    }
+
+    /// Serves the commands that never wait for a delegation. Returns whether it has replied.
+    fn serve_unqueued(&mut self, turn: &mut Turn, to: To, command: &Command, repeat: bool) -> bool {
+        match command {
+            Command::Account(request) => self.account_request(turn, to, request),
+            Command::Op(Op::Session(op), _) => self.clients.session_op(turn, &self.cluster, to, op, repeat),
+            Command::Past { view, mark, cache } => {
+                self.retention.answer_at(turn, &self.clients.sessions, to, view, mark, *cache)
+            }
+            _ if self.clients.sessions.is_broken_off(to.session) => {
+                self.clients.refuse(turn, to, Refusal::NotDelegated)
+            }
+            Command::Feed(request) => self.clients.answer_feed(turn, to, request),
+            Command::Preflight(call) => {
+                let response = self.preflights.serve(turn, &mut self.clients.sessions, call);
+                let (result, payload) = respond(response.map(Response::Preflight));
+                self.clients.answer(turn, to, result, payload, false);
+            }
+            _ => return false,
+        }
+        true
+    }
+
+    fn attach_payload(
+        &self,
+        request: Decoded,
+        payload: Bytes,
+        stands: Position,
+        append_time_ms: i64,
+    ) -> Result<Asked, Refusal> {
+        let Decoded { command, time: sent, local, then, seen, done_in, acked: _ } = request;
+        let may_share = local && command.op().is_some_and(Op::may_share) && then.iter().all(|then| then.op.may_share());
+        let split = self.split(then, payload, append_time_ms);
+        let (payload, then) = split.filter(|(_, then)| then.is_empty() || may_share).ok_or(Refusal::Invalid)?;
+        let time = self.request_time(sent, append_time_ms);
+        Ok(Asked { command, payload, sent, time, stands, local, then, seen, done_in, flushed: None })
+    }
+
+    /// What is the first change's of a payload, and what comes behind it; `None` if that is too much.
+    fn split(&self, then: Vec<Then>, payload: Bytes, append_time_ms: i64) -> Option<(Bytes, Vec<Later>)> {
+        if then.len() > Request::MAX_THEN {
+            return None;
+        }
+        let later: usize = then.iter().map(|then| then.payload_bytes as usize).sum();
+        let mut from = payload.len().checked_sub(later)?;
+        let first = payload.slice(..from);
+        let then = then.into_iter().map(|Then { time, op, payload_bytes }| {
+            let own = payload.slice(from..from + payload_bytes as usize);
+            from += own.len();
+            Later { op, sent: time, time: self.request_time(time, append_time_ms), payload: own }
+        });
+        Some((first, then.collect()))
+    }
+
+    /// The request's own time, unless it is ahead of the record's.
+    fn request_time(&self, time: Time, append_time_ms: i64) -> Time {
+        let time = Time { secs: time.secs, nanos: time.nanos.min(999_999_999) };
+        let append = Time::from_millis(append_time_ms);
+        let ahead = Time::from_millis(append_time_ms.saturating_add(TIME_AHEAD_MS));
+        let is_ahead = (time.secs, time.nanos) > (ahead.secs, ahead.nanos);
+        if self.cluster.append_time() && is_ahead { append } else { time }
+    }
+
+    /// Makes the turn this request's.
+    pub(super) fn prepare(&self, turn: &mut Turn, id: SessionId, asked: &Asked) {
+        let session = &self.clients.sessions.live()[&id];
+        turn.results.touch_nothing();
+        turn.ctx.by = id;
+        turn.ctx.namespace = session.namespace;
+        turn.ctx.author = self.clients.sessions.author_of(turn, id, asked);
+        turn.ctx.is_restoring = self.retention.has_hold(session.namespace, id);
+        turn.ctx.may_have_completed = asked.local || asked.seen.is_some();
+        turn.ctx.lineage = self.clients.uploads.quotable(turn.ctx.now, id, &session.lineage);
+        turn.ctx.payload = asked.payload.clone();
+        turn.ctx.stands = asked.stands;
+        turn.ctx.time = asked.time;
+        turn.ctx.room = self.clients.quotas.room(&self.clients.sessions, id);
+        turn.ctx.again = self.clients.sessions.again(turn, id, asked);
+    }
+
+    /// Before the raise an envelope is refused exactly as a version-1 program refuses it, so that replicas agree.
+    fn decode_request(&self, key: &Key, frame: &Frame) -> Result<Result<Decoded, Refusal>, Stop> {
+        let version = self.cluster.version();
+        match self.open::<Request>(key, frame)? {
+            Err(_) if Feature::Extensions.is_in(version) => Ok(self
+                .open(key, frame)?
+                .and_then(|Envelope { request, extension, .. }| Decoded::new(request, Some(extension), version))),
+            plain => Ok(plain.and_then(|request| Decoded::new(request, None, version))),
+        }
+    }
+
+    /// Ends a turn: if something was given back in it, whoever waits for nothing more goes on.
+    pub(super) fn go_on(&mut self, turn: &mut Turn) {
+        if !self.clients.queue.begin_resuming(&mut self.clients.sessions) {
+            return;
+        }
+        self.clients.end_given_back(turn);
+        let (mut from, mut left) = (0, limits().waited_at_once);
+        while left > 0
+            && let Some(order) = self.clients.queue.next_free(&self.clients.sessions, from)
+        {
+            let waiting = &self.clients.queue.waiting()[&order];
+            let id = waiting.to.session;
+            left = left.saturating_sub(waiting.change.as_ref().map_or(1, |change| change.ops().count()));
+            // It must not quote what one before it has freed.
+            self.clients.uploads.mark_freed(turn, &self.clients.sessions);
+            self.go_on_with(turn, order);
+            // Unless something is given back by that, it has freed later ones of its session only.
+            from = if self.clients.queue.confirm_put_off(turn, &mut self.clients.sessions, id) { 0 } else { order + 1 };
+        }
+        self.clients.queue.end_resuming(&mut self.clients.sessions, left == 0);
+    }
+
+    fn go_on_with(&mut self, turn: &mut Turn, order: u64) {
+        let Some(waiting) = self.clients.queue.waiting().get(&order).cloned() else { return };
+        let Waiting { to, change, things, .. } = &*waiting;
+        let Some(asked) = change else {
+            self.clients.sessions.note_asked_again(turn.ctx.now, things);
+            self.clients.queue.stop_waiting(order);
+            return self.clients.queue.decide(
+                turn,
+                &mut self.clients.sessions,
+                to.session,
+                to.number,
+                Err(Refusal::Again),
+                &[],
+            );
+        };
+        if !asked.is_barrier() {
+            self.clients.sessions.note_contended(turn.ctx.now, things);
+        }
+        // The frame's number above it is never reached: a change takes more than four of the bytes that may wait.
+        turn.ctx.at.index += 1;
+        self.prepare(turn, to.session, asked);
+        match self.execute_or_wait(turn, *to, asked, false) {
+            // For others' locks from now on.
+            Ok((Ok(Outcome::Waiting), _)) => self.clients.queue.stop_waiting(order),
+            Ok((result, _)) => {
+                self.clients.queue.stop_waiting(order);
+                let changes = self.clients.queue.break_changed(turn, &mut self.clients.sessions, to.session);
+                if !turn.results.made.is_empty() {
+                    let made = turn.results.made.clone();
+                    let granted = self.clients.sessions.grant(turn, to.session, made);
+                    self.clients.delegate(turn, to.session, &granted);
+                }
+                let shown: Vec<Promise> = turn.results.reads.iter().copied().chain(changes).collect();
+                self.clients.queue.decide(turn, &mut self.clients.sessions, to.session, to.number, result, &shown);
+            }
+            Err(things) => {
+                self.clients.sessions.note_contended(turn.ctx.now, &things);
+                self.clients.bursts.recall_for(turn, &mut self.clients.sessions, to.session, asked, &things);
+                self.clients.queue.wait_again(order, things);
+            }
+        }
+    }
+
+    /// Runs after each frame and before queued changes, because a reply carries the position of the frame's start.
+    pub(super) fn serve_flushed(&mut self, turn: &mut Turn) {
+        let now = turn.ctx.now;
+        let due = self.clients.flushes.take_due(&self.clients.sessions, now);
+        for view in due {
+            let (id, is_flushed) = (
+                view.to.session,
+                now < view.deadline && self.clients.queue.can_flush(&self.clients.sessions, view.holder),
+            );
+            let may_retry = self.clients.flushes.may_retry(id);
+            if is_flushed && !view.is_overtaken {
+                self.clients.flushes.reset_retries(id);
+                self.serve_view(turn, view);
+            } else if is_flushed && may_retry {
+                turn.results.touch_nothing();
+                self.clients.answer(turn, view.to, Err(Refusal::Again), Bytes::new(), false);
+            } else {
+                self.clients.recall_instead(turn, view);
+            }
+        }
+    }
+
+    fn serve_view(&mut self, turn: &mut Turn, DeferredView { to, mut asked, repeat, holder, .. }: DeferredView) {
+        asked.flushed = Some(holder);
+        turn.ctx.at.index += 1;
+        self.prepare(turn, to.session, &asked);
+        match self.execute_or_wait(turn, to, &asked, repeat) {
+            Ok((result, payload)) => self.clients.answer(turn, to, result, payload, false),
+            Err(leases) => self.clients.wait(turn, to, asked, leases, BTreeSet::new()),
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Completes a request: invalidates other sessions' leases, grants leases and delegations, and replies.
+
+use super::Clients;
+use crate::command::respond;
+use crate::history;
+use crate::rows::Turn;
+use crate::sessions::{To, Word};
+use bytes::Bytes;
+use proto::SessionId;
+use proto::message::{FeedRequest, Outcome, Promise, Refusal, Response};
+use proto::planted::{Bug, planted};
+
+impl Clients {
+    pub fn answer_feed(&mut self, turn: &mut Turn, to: To, request: &FeedRequest) {
+        let reported = match request {
+            FeedRequest::Writing { files, seen } => Some(history::writers::report(turn, files, *seen)),
+            FeedRequest::Abandoned { files } => Some(history::writers::abandon(turn, files)),
+            FeedRequest::AbandonedExcept { files, only_empty } => {
+                Some(history::writers::abandon_except(turn, files, *only_empty))
+            }
+            _ => None,
+        };
+        if let Some((response, has_recorded)) = reported {
+            if has_recorded {
+                self.queue.wake_watchers(turn, &mut self.sessions);
+            }
+            let (result, payload) = respond(Ok(Response::Feed(response)));
+            return self.answer(turn, to, result, payload, false);
+        }
+        // Feed readers cache nothing. With leases, a laptop that goes to sleep would stall every writer.
+        self.sessions.bar_from_leases(to.session);
+        let namespace = turn.ctx.namespace;
+        let live = self.sessions.live().iter().filter(|(_, session)| session.namespace == namespace).map(|(id, _)| *id);
+        let (result, payload) = match history::read_feed(turn, request, live).transpose() {
+            Some(response) => respond(response.map(Response::Feed)),
+            None => (self.queue.park_watcher(turn, &mut self.sessions, to), Bytes::new()),
+        };
+        self.answer(turn, to, result, payload, false);
+    }
+
+    /// Ends a request's turn: breaks others' promises, grants new ones, and answers
+    /// now or when it may. What a repeat must hear again is remembered.
+    pub fn answer(
+        &mut self,
+        turn: &mut Turn,
+        to: To,
+        result: Result<Outcome, Refusal>,
+        payload: Bytes,
+        remember: bool,
+    ) {
+        let changes = self.queue.break_changed(turn, &mut self.sessions, to.session);
+        let mut waits = self.sessions.waits(&turn.results.reads, to.session);
+        waits.extend(self.sessions.waits(&changes, to.session));
+        if planted(Bug::ViewBeforeConfirmed) && !remember {
+            waits.clear();
+        }
+        let grants = std::mem::take(&mut turn.results.grants);
+        let granted = self.sessions.grant(turn, to.session, grants);
+        let delegated = self.delegate(turn, to.session, &granted);
+        let answer = self.sessions.compose_answer(&turn.ctx, to, result, granted, delegated, remember);
+        self.sessions.hold_or_send(&mut turn.results, to, answer, payload, waits);
+    }
+
+    /// Replies with a refusal that a repeat gets too.
+    pub fn refuse(&mut self, turn: &mut Turn, to: To, refusal: Refusal) {
+        self.answer(turn, to, Err(refusal), Bytes::new(), true);
+    }
+
+    /// Delegates to a session what it has just been promised, as far as nobody else has to do with it; says what it
+    /// is delegated of that. What it has `made` itself it works in already, whoever waits there and whatever others have not
+    /// heard yet. There are as many as promises: with the oldest of those, delegations are asked back.
+    pub fn delegate(&mut self, turn: &mut Turn, id: SessionId, promised: &[Promise]) -> Vec<Promise> {
+        let delegations = &self.sessions.live()[&id].delegations;
+        if !delegations.able || delegations.word != Word::All {
+            return Vec::new();
+        }
+        let is_ending = delegations.ends.is_some();
+        let mut delegated = Vec::new();
+        for thing in promised {
+            if self.sessions.delegated().holder(thing) != Some(id) {
+                let is_free = || {
+                    !is_ending
+                        && !self.queue.is_contended(&self.sessions, turn.ctx.now, thing)
+                        && self.is_left_to(thing, id)
+                };
+                if !turn.results.has_made(thing) && !is_free() {
+                    continue;
+                }
+                self.sessions.add_delegation(id, *thing);
+                if let Promise::Content(ino) = thing {
+                    self.locks.content_delegated(*ino, id);
+                }
+            }
+            delegated.push(*thing);
+        }
+        if is_ending {
+            self.sessions.recall(turn, &delegated.iter().copied().collect());
+            // The push may come before the answer, which would then delegate anew what is given back.
+            delegated.clear();
+        }
+        delegated
+    }
+
+    /// Whether nobody but this session has to do with a thing.
+    fn is_left_to(&self, thing: &Promise, id: SessionId) -> bool {
+        let is_promised = self.sessions.holders_of(*thing).any(|holder| holder != id) && !planted(Bug::DelegateShared);
+        let is_locked = matches!(thing, Promise::Content(ino) if self.locks.is_locked_by_other(*ino, id));
+        !is_promised
+            && !is_locked
+            && self.sessions.delegated().holder(thing).is_none()
+            && self.sessions.waits([thing], id).is_empty()
+    }
+}

@@ -1,0 +1,104 @@
+//! Queues a request that has met other sessions' delegations, and sends the recalls or the flush that it needs.
+
+use super::Clients;
+use crate::command::{Asked, Command, Modifier};
+use crate::queue::{DeferredView, Waiting, is_kept};
+use crate::rows::Turn;
+use crate::sessions::To;
+use bytes::Bytes;
+use proto::message::{Op, Outcome, Promise, Refusal, View};
+use std::collections::BTreeSet;
+
+const FLUSH_TIMEOUT_MS: u64 = 1_500;
+const MAX_NAMES: usize = 512;
+
+impl Clients {
+    /// Lets a request wait until these things are given back and those before it have gone.
+    pub fn wait(&mut self, turn: &mut Turn, to: To, asked: Asked, things: BTreeSet<Promise>, behind: BTreeSet<u64>) {
+        turn.results.touch_nothing();
+        // A barrier does not use what it recalls, so the holder may have it back at once.
+        if !asked.is_barrier() {
+            self.sessions.note_contended(turn.ctx.now, &things);
+        }
+        self.bursts.recall_for(turn, &mut self.sessions, to.session, &asked, &things);
+        let is_change = asked.is_change();
+        let copied = |mut asked: Asked| {
+            asked.own_payloads();
+            asked
+        };
+        let change =
+            (asked.is_barrier() || asked.is_acquire() || asked.op().is_some_and(is_kept)).then(|| copied(asked));
+        let bytes = change.as_ref().map_or(0, Asked::bytes);
+        if !self.queue.may_park(&self.sessions, to.session) || !self.queue.may_keep(to.session, bytes) {
+            let refusal = match change.as_ref().and_then(Asked::op) {
+                // What comes behind it may name the same. So nothing does, until a successor enters all of it again in its order.
+                Some(Op::Upload(_) | Op::Delete(_)) => {
+                    self.sessions.break_off(to.session);
+                    Refusal::NotDelegated
+                }
+                // As if it had waited already: that is no program's business, and what it asks for is being given back.
+                _ => Refusal::Again,
+            };
+            return self.answer(turn, to, Err(refusal), Bytes::new(), is_change);
+        }
+        #[cfg(feature = "simulation")]
+        if let Some(asked) = &change {
+            asked.tell_waits();
+        }
+        self.queue.enqueue(Waiting { to, change, things, behind, bytes });
+        // Remembered for views too: a repeat must not begin anew what has an outcome by then.
+        self.answer(turn, to, Ok(Outcome::Waiting), Bytes::new(), true);
+    }
+
+    /// Handles a request that has met these delegations of other sessions.
+    pub fn flush_or_wait(
+        &mut self,
+        turn: &mut Turn,
+        to: To,
+        mut asked: Asked,
+        repeat: bool,
+        mut leases: BTreeSet<Promise>,
+    ) {
+        let busy = leases
+            .iter()
+            .find_map(|lease| Some((*lease, self.bursts.busy_holder(&self.sessions, &self.queue, lease)?)));
+        if let Some((dir, holder)) = busy.filter(|_| may_defer(&asked) && self.flushes.can_defer()) {
+            // The reader gets leases on idle directories and on the files that it opens, so those are recalled first.
+            let opens = matches!(asked.op(), Some(Op::View(View::Extents { .. })));
+            leases.retain(|lease| match lease {
+                Promise::Dir(_) => self.bursts.busy_holder(&self.sessions, &self.queue, lease) != Some(holder),
+                _ => opens || !self.sessions.keeps_delegation(holder, lease),
+            });
+            if leases.is_empty() {
+                turn.results.touch_nothing();
+                self.sessions.revoke(turn, holder, Vec::new(), BTreeSet::new());
+                asked.own_payloads();
+                let flush = self.sessions.live()[&holder].pushed;
+                let deadline = turn.ctx.now.plus_ms(FLUSH_TIMEOUT_MS);
+                let view = DeferredView { to, asked, repeat, dir, holder, flush, deadline, is_overtaken: false };
+                self.flushes.defer(view);
+                return;
+            }
+        }
+        self.wait(turn, to, asked, leases, BTreeSet::new());
+    }
+
+    pub fn recall_instead(&mut self, turn: &mut Turn, DeferredView { to, asked, dir, .. }: DeferredView) {
+        let mut leases = BTreeSet::from([dir]);
+        self.sessions.forfeit_lapsed(turn.ctx.now, &leases);
+        leases.retain(|lease| self.sessions.is_delegated_to_other(lease, to.session));
+        self.bursts.keep_shared(&leases, None, turn.ctx.now);
+        if leases.is_empty() {
+            self.queue.resume_soon();
+        }
+        self.wait(turn, to, asked, leases, BTreeSet::new());
+    }
+}
+
+fn may_defer(asked: &Asked) -> bool {
+    let is_small_view = match &asked.command {
+        Command::Op(Op::View(View::Lookups { names, .. }), None) => names.len() <= MAX_NAMES,
+        command => matches!(command, Command::Op(Op::View(_), None | Some(Modifier::Open))),
+    };
+    is_small_view && asked.payload.is_empty()
+}

@@ -1,0 +1,113 @@
+//! Admits the records of server runs.
+//!
+//! Each start of a server is a new incarnation, whose records are numbered. Late
+//! or replayed records of an ended one are void, and so is whatever comes from an
+//! incarnation that never opened here.
+
+use super::Cluster;
+use crate::effect::Stop;
+use crate::rows::{Key, RequestContext, Rows, Turn, after, table};
+use proto::{IncarnationId, ServerId};
+use serde::{Deserialize, Serialize};
+
+/// Incarnations kept at once. Programs of administrators open one each and never
+/// say that they have ended: of those the one that has spoken least recently goes first. A
+/// server may have nothing to say in a partition for long.
+const MAX_INCARNATIONS: usize = 1024;
+
+/// Why a server's record is skipped once a later start of the same server has ended
+/// the incarnation that wrote it.
+pub const OF_NO_INCARNATION: &str = "sent by an unknown or ended server run";
+
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Incarnation {
+    pub server: ServerId,
+    pub supports: u32,
+    last_number: u64,
+    /// Offset of its last record.
+    last_offset: u64,
+    /// Whether it has sent its first tick, which moves nothing.
+    pub ticked: bool,
+}
+
+impl Cluster {
+    /// Skips duplicates and the records of ended server runs.
+    pub fn admit_server_record(&mut self, ctx: &RequestContext, id: IncarnationId, number: u64) -> Result<(), Stop> {
+        let incarnation = self.state.incarnations.get_mut(&id).ok_or(Stop::Skip(OF_NO_INCARNATION))?;
+        if number <= incarnation.last_number {
+            return Err(Stop::Skip("duplicate server record"));
+        }
+        incarnation.last_number = number;
+        incarnation.last_offset = ctx.at.offset;
+        if self.unproven.as_ref().is_some_and(|known| known.contains(&id)) {
+            self.unproven = None;
+        }
+        Ok(())
+    }
+
+    pub fn begin_incarnation(&mut self, turn: &mut Turn, id: IncarnationId, server: ServerId, supports: u32) {
+        let before: Vec<IncarnationId> =
+            self.state.incarnations.iter().filter(|(_, other)| other.server == server).map(|(id, _)| *id).collect();
+        for id in before {
+            self.end_incarnation(&mut turn.rows, id);
+        }
+        if self.state.incarnations.len() >= MAX_INCARNATIONS
+            && let Some(idle) = {
+                let idle = |(_, other): &(&IncarnationId, &Incarnation)| (other.supports > 0, other.last_offset);
+                self.state.incarnations.iter().min_by_key(idle).map(|(id, _)| *id)
+            }
+        {
+            self.end_incarnation(&mut turn.rows, idle);
+        }
+        turn.rows.put(&seen_key(id), &());
+        let last_offset = turn.ctx.at.offset;
+        let incarnation = Incarnation { server, supports, last_number: 0, last_offset, ticked: false };
+        self.state.incarnations.insert(id, incarnation);
+    }
+
+    fn end_incarnation(&mut self, rows: &mut Rows, id: IncarnationId) {
+        self.state.incarnations.remove(&id);
+        unstage(rows, id);
+    }
+
+    pub fn end_incarnations(&mut self, rows: &mut Rows) {
+        let incarnations: Vec<IncarnationId> = self.state.incarnations.keys().copied().collect();
+        for id in incarnations {
+            self.end_incarnation(rows, id);
+        }
+        let mut seen = Vec::new();
+        rows.scan(&[table::INCARNATION], &after(&[table::INCARNATION]), &mut |key, _| {
+            seen.push(key.to_vec());
+            true
+        });
+        for key in seen {
+            rows.delete(&key);
+        }
+    }
+
+    /// See `Machine::on_unproven_log`.
+    pub fn distrust_log(&mut self) {
+        self.unproven = Some(self.state.incarnations.keys().copied().collect());
+    }
+}
+
+/// Drops what an incarnation has staged.
+pub fn unstage(rows: &mut Rows, id: IncarnationId) {
+    let prefix = staged_key(id).done();
+    let mut keys = Vec::new();
+    rows.scan(&prefix, &after(&prefix), &mut |key, _| {
+        keys.push(key.to_vec());
+        true
+    });
+    for key in keys {
+        rows.delete(&key);
+    }
+}
+
+pub fn seen_key(id: IncarnationId) -> Vec<u8> {
+    Key::new(table::INCARNATION).bytes(&id.0).done()
+}
+
+pub fn staged_key(id: IncarnationId) -> Key {
+    Key::new(table::STAGED).bytes(&id.0)
+}

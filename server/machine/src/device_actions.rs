@@ -1,0 +1,114 @@
+//! Records each device's destructive actions, in the partition where they happen. All of its state is in rows.
+//!
+//! No request removes an entry, and no action displaces one. Each device has one list per kind of action, and a full
+//! list counts what it cannot hold. Entries expire by log time, which no client can advance.
+
+use super::features::Feature;
+use super::kv::Kv;
+use super::notice::Caller;
+use super::rows::{Key, ShareRow, Turn, after, decode, table};
+use proto::login::CredentialId;
+use proto::message::{ActionKind, DeviceAction, UserName};
+use proto::{LogTime, NamespaceId, Time};
+
+pub(super) const MAX_PER_KIND: usize = 64;
+const LIFETIME_MS: u64 = 90 * 24 * 3_600_000;
+/// Twice what a user's devices can fill. Only a login with the password can add devices, and so exceed it.
+const MAX_LISTS_PER_USER: usize = 4096;
+
+/// Oldest first, each with the time at which it expires.
+type List = Vec<(LogTime, DeviceAction)>;
+
+/// Records nothing for a login with the password.
+pub fn record(turn: &mut Turn, by: &Caller, share: Option<&ShareRow>, kind: ActionKind) {
+    let Some(key) = list_key(by, &kind).filter(|_| turn.ctx.has(Feature::DeviceActions)) else { return };
+    let mut list = unexpired(turn, &key);
+    if list.is_empty() {
+        make_room(turn, by.home);
+    }
+    let (time, expiry) =
+        (turn.ctx.append_ms.map_or(turn.ctx.time, Time::from_millis), turn.ctx.now.plus_ms(LIFETIME_MS));
+    let (action, is_full) =
+        (DeviceAction::new(time, share.map(|share| share.path().into()), kind), list.len() >= MAX_PER_KIND);
+    match list.last_mut() {
+        // Clients resend requests, and one purge takes many.
+        Some((until, last)) if (&last.share, &last.kind) == (&action.share, &action.kind) => {
+            (*until, last.time) = (expiry, time)
+        }
+        Some((until, last)) if is_full => (*until, last.unlisted) = (expiry, last.unlisted + 1),
+        _ => list.push((expiry, action)),
+    }
+    turn.rows.put(&key, &list);
+}
+
+/// Whether [`record`] would only count this action.
+pub fn is_full(turn: &mut Turn, by: &Caller, kind: &ActionKind) -> bool {
+    list_key(by, kind).is_some_and(|key| unexpired(turn, &key).len() >= MAX_PER_KIND)
+}
+
+/// It can include expired entries.
+pub fn actions_of_device(kv: &mut dyn Kv, home: NamespaceId, device: &str) -> Vec<DeviceAction> {
+    let (prefix, mut actions) = (device_prefix(home, device).done(), Vec::new());
+    kv.scan(&prefix, &after(&prefix), &mut |_, list| {
+        actions.extend(decode::<List>(list).into_iter().map(|(_, action)| action));
+        true
+    });
+    actions
+}
+
+pub fn forget_user(turn: &mut Turn, home: NamespaceId) {
+    lists(turn, home).iter().for_each(|(_, key)| turn.rows.delete(key));
+}
+
+fn unexpired(turn: &mut Turn, key: &[u8]) -> List {
+    let mut list: List = turn.rows.get(key).unwrap_or_default();
+    list.retain(|(expiry, _)| turn.ctx.now < *expiry);
+    list
+}
+
+fn make_room(turn: &mut Turn, home: NamespaceId) {
+    let mut lists = lists(turn, home);
+    lists.sort();
+    let expired = lists.partition_point(|(expiry, _)| *expiry <= turn.ctx.now);
+    let excess = (lists.len() + 1).saturating_sub(MAX_LISTS_PER_USER);
+    lists.iter().take(expired.max(excess)).for_each(|(_, key)| turn.rows.delete(key));
+}
+
+/// The last expiry and the key of each of a user's lists.
+fn lists(turn: &mut Turn, home: NamespaceId) -> Vec<(LogTime, Vec<u8>)> {
+    let (prefix, mut lists) = (user_prefix(home).done(), Vec::new());
+    turn.rows.scan(&prefix, &after(&prefix), &mut |key, list| {
+        lists.extend(decode::<List>(list).last().map(|(expiry, _)| (*expiry, key.to_vec())));
+        true
+    });
+    lists
+}
+
+fn list_key(by: &Caller, kind: &ActionKind) -> Option<Vec<u8>> {
+    let Some(CredentialId::Device(device)) = &by.credential else { return None };
+    let number = match kind {
+        ActionKind::DeletedSnapshot { .. } => 1,
+        ActionKind::ShortenedRetention { .. } => 2,
+        ActionKind::PurgedHistory => 3,
+        ActionKind::ChangedMember { .. } => 4,
+        ActionKind::TransferredShare { .. } => 5,
+        ActionKind::LeftShare { .. } => 6,
+        ActionKind::DeletedShare => 7,
+        ActionKind::RevokedDevice { .. } => 8,
+        _ => 0,
+    };
+    Some(device_prefix(by.home, device).bytes(&[number]).done())
+}
+
+/// Version 1 accepted device names of any length.
+pub fn shortened(device: &str) -> &str {
+    &device[..device.floor_char_boundary(UserName::MAX_BYTES)]
+}
+
+fn device_prefix(home: NamespaceId, device: &str) -> Key {
+    user_prefix(home).bytes(blake3::hash(device.as_bytes()).as_bytes())
+}
+
+fn user_prefix(home: NamespaceId) -> Key {
+    Key::new(table::DEVICE_ACTIONS).u32(home.0)
+}

@@ -1,0 +1,155 @@
+//! Names each behaviour that depends on the state machine version.
+//!
+//! Replicas must agree on every record, so a feature is off until the log raises the version. A released feature's
+//! version never changes.
+
+use proto::message::{Extension, InitialContent, Preflight, Relative, Relocate, ShareTransfer};
+
+/// The newest behaviour that this program knows; a `Version` record raises the
+/// state's own up to it.
+pub const MACHINE_VERSION: u32 = 5;
+
+/// One more than that where upgrades are tested; it only chains hashes another way.
+pub const TESTED_VERSION: u32 =
+    if cfg!(any(test, feature = "simulation")) { MACHINE_VERSION + 1 } else { MACHINE_VERSION };
+
+#[derive(Clone, Copy)]
+pub enum Feature {
+    /// Requests can carry an extension.
+    Extensions,
+    /// Account records, scoped tickets, revocations and last logins.
+    Accounts,
+    /// The upper namespace numbers belong to shares.
+    Shares,
+    /// History keeps the rows that marks see.
+    Marks,
+    /// The change feed.
+    Feed,
+    /// The feed records closes, and the deletions that restores make.
+    FeedDetails,
+    /// A silent session's locks and unlinked files wait for its successor.
+    DormantSessions,
+    /// Each session draws inode numbers from its own range.
+    InodeRanges,
+    /// Replays are also checked for conflicts after the log has lost records.
+    ReplayAfterLoss,
+    /// An open, unlinked file can get a name again.
+    RelinkedFiles,
+    /// Writes to a file that only its creator has seen invalidate no directory lease.
+    UnshownFiles,
+    /// `UserAdd` may skip namespaces, for a loss of more users than an epoch skips.
+    NamespaceGaps,
+    /// Checkpoints include `LiveV2`.
+    SecondDumpPart,
+    /// Checkpoints include `LiveV3`.
+    ThirdDumpPart,
+    /// Changes record their user and device.
+    Authors,
+    /// Bursts of creates, and reads that recall nothing.
+    Bursts,
+    /// Epochs numbered by the clock. One raises the version, because earlier ones would exhaust their counters.
+    DatedEpochs,
+    /// The data of removed users and deleted shares is freed.
+    Erasure,
+    /// History limits, thinning, holds and the purge of single files.
+    HistoryPolicy,
+    /// A full disk also refuses hard links, ACLs and extended attributes.
+    FullDiskRefusesMetadata,
+    /// A member can leave a share.
+    LeavingShares,
+    /// An administrator can disable a user.
+    UserStatus,
+    /// Every server understands the messages that forward downloads.
+    ForwardedDownloads,
+    /// Restore points pin packs. Older programs would delete those, but refuse a state of this version.
+    RestorePoints,
+    /// Every server replies on the partition that a request names, and discovers added partitions.
+    Routing,
+    /// A create can carry the file's content.
+    InitialContent,
+    /// A create can copy a file from history.
+    RestoredFiles,
+    /// A share can change its owner, and outlives a removed one.
+    ShareTransfers,
+    /// A transferred share keeps the proof of who sent its secret.
+    TransferProofs,
+    /// A move into a share can be checked first, tags its directories, and has its copy thinned separately.
+    CheckedRelocation,
+    /// A lookup can open the inode that it finds.
+    OpeningLookups,
+    /// Heartbeats report each server's free space, lag and restore points.
+    ServerConditions,
+    /// Partial files stay out of history, and uploads that no write will reference are freed early.
+    AbandonedUploads,
+    /// The destructive actions of each device are recorded.
+    DeviceActions,
+    /// Extended attributes count against the quota.
+    XattrQuota,
+    /// Saves and restores record which file their inode continues.
+    FileIdentity,
+    /// Only in upgrade tests: state hashes are chained differently.
+    TestUpgrade,
+}
+
+impl Feature {
+    /// The first version that has the feature.
+    pub const fn since(self) -> u32 {
+        match self {
+            Self::Extensions
+            | Self::Accounts
+            | Self::Shares
+            | Self::Marks
+            | Self::Feed
+            | Self::DormantSessions
+            | Self::InodeRanges
+            | Self::ReplayAfterLoss
+            | Self::RelinkedFiles
+            | Self::UnshownFiles
+            | Self::NamespaceGaps
+            | Self::SecondDumpPart => 2,
+            Self::ThirdDumpPart
+            | Self::Authors
+            | Self::Bursts
+            | Self::DatedEpochs
+            | Self::Erasure
+            | Self::HistoryPolicy
+            | Self::FullDiskRefusesMetadata
+            | Self::LeavingShares
+            | Self::UserStatus
+            | Self::ForwardedDownloads
+            | Self::RestorePoints
+            | Self::Routing => 3,
+            Self::OpeningLookups | Self::ServerConditions | Self::AbandonedUploads | Self::DeviceActions => 4,
+            Self::FeedDetails => 4,
+            Self::XattrQuota => 5,
+            Self::TransferProofs => 5,
+            Self::InitialContent => InitialContent::MACHINE_VERSION,
+            Self::RestoredFiles => Extension::RESTORE_VERSION,
+            Self::ShareTransfers => ShareTransfer::MACHINE_VERSION,
+            Self::CheckedRelocation => Preflight::MACHINE_VERSION,
+            Self::FileIdentity => Relative::MACHINE_VERSION,
+            Self::TestUpgrade => MACHINE_VERSION + 1,
+        }
+    }
+
+    pub const fn is_in(self, version: u32) -> bool {
+        version >= self.since()
+    }
+}
+
+/// Whether a state machine at `version` can decode `extension`.
+pub fn is_understood(extension: &Extension, version: u32) -> bool {
+    let since = match extension {
+        Extension::Feed(call) => call.machine_version(),
+        Extension::History(call) => call.machine_version(),
+        Extension::Account(call) => call.machine_version(),
+        Extension::Relocate(Relocate::CopyFile { .. } | Relocate::Preflight(_)) => Feature::CheckedRelocation.since(),
+        Extension::Burst(_) | Extension::NoRecall => Feature::Bursts.since(),
+        Extension::Content(_) => Feature::InitialContent.since(),
+        Extension::Restore { .. } => Feature::RestoredFiles.since(),
+        Extension::Continue { .. } => Feature::FileIdentity.since(),
+        Extension::Open => Feature::OpeningLookups.since(),
+        _ => Feature::Extensions.since(),
+    };
+    version >= since
+}

@@ -1,0 +1,96 @@
+//! Keeps late writes to an open file that sync or restore has replaced or deleted.
+//!
+//! A `Checked` removal is meant for one version of the content. If the content changes afterwards, a tick links the file
+//! under a conflict name. The write itself cannot do that: its mount would not expect the directory to change.
+
+use super::OpenFiles;
+use crate::command::{Asked, Modifier};
+use crate::rows::Turn;
+use proto::message::{Delete, Expected, Op, Upload};
+use proto::{Ino, Name, Position};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+const MAX_ANCESTORS: usize = 16;
+const LINKS_PER_TICK: usize = 64;
+const MAX_EXTENSION_BYTES: usize = 16;
+
+/// The part of `OpenFilesState::nameless` that `Checked` requests have removed.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Displaced {
+    origins: BTreeMap<Ino, Origin>,
+    /// These wait for a name, and stay even without a holder.
+    edited: BTreeSet<Ino>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Origin {
+    /// The file's directory, then its ancestors.
+    pub dirs: Vec<Ino>,
+    pub name: Name,
+    version: Position,
+}
+
+impl OpenFiles {
+    /// After a request: records the file that it has displaced, or the displaced files that it has edited.
+    pub fn track_displaced(&mut self, turn: &mut Turn, asked: &Asked, has_succeeded: bool) {
+        let Displaced { origins, edited } = &mut self.state.displaced;
+        if let Some(&Modifier::Checked(Expected::Inode { ino, version })) = asked.modifier()
+            && let Some(
+                Op::Upload(Upload::Rename { to_dir: dir, to: name, .. }) | Op::Delete(Delete::Unlink { dir, name }),
+            ) = asked.op()
+            && has_succeeded
+            && self.state.nameless.contains_key(&ino)
+        {
+            let parent = |dir: &Ino| turn.dir(*dir).ok()?.attr.parent.filter(|parent| parent != dir);
+            let dirs = std::iter::successors(Some(*dir), parent).take(MAX_ANCESTORS).collect();
+            origins.insert(ino, Origin { dirs, name: name.clone(), version });
+        }
+        for ino in asked.ops().flat_map(Op::named) {
+            if let Some(origin) = origins.get(&ino)
+                && turn.inode(ino).is_ok_and(|row| row.attr.version != origin.version)
+            {
+                edited.insert(ino);
+            }
+        }
+    }
+
+    /// The edited files that one tick links.
+    pub fn next_edited(&self) -> Vec<Ino> {
+        Vec::from_iter(self.state.displaced.edited.iter().copied().take(LINKS_PER_TICK))
+    }
+
+    pub fn origin_of(&self, ino: Ino) -> Origin {
+        self.state.displaced.origins[&ino].clone()
+    }
+}
+
+impl Displaced {
+    pub fn is_empty(&self) -> bool {
+        self.origins.is_empty()
+    }
+
+    pub fn is_edited(&self, ino: Ino) -> bool {
+        self.edited.contains(&ino)
+    }
+
+    pub fn needs_ticks(&self) -> bool {
+        !self.edited.is_empty()
+    }
+
+    pub fn forget(&mut self, ino: Ino) {
+        self.origins.remove(&ino);
+        self.edited.remove(&ino);
+    }
+}
+
+/// `kfs status` recognises conflict copies by this format.
+pub fn conflict_name(name: &Name, label: &str) -> Name {
+    let name = name.as_bytes();
+    let dot = (name.len().saturating_sub(MAX_EXTENSION_BYTES).max(1)..name.len()).rfind(|at| name[*at] == b'.');
+    let (stem, extension) = name.split_at(dot.unwrap_or(name.len()));
+    let suffix = [format!(" (conflict mount {label})").as_bytes(), extension].concat();
+    let room = stem.len().min(Name::MAX_BYTES - suffix.len());
+    let kept = std::str::from_utf8(stem).map_or(room, |text| text.floor_char_boundary(room));
+    Name::new(&[&stem[..kept], &suffix[..]].concat()).expect("the parts are valid and fit")
+}

@@ -1,0 +1,181 @@
+//! Serves the change feed: each namespace's changes in order, with their paths.
+//!
+//! A namespace has no feed until a client asks for it. Reading the feed recalls no delegation, but a reply waits for
+//! the invalidations of the changes in it, so that a watcher finds them on every mount.
+
+use super::authors::{self, MAX_AUTHOR_BYTES};
+use super::{feed_names, feed_record, writers};
+use crate::features::Feature;
+use crate::rows::{AuthorId, Key, Rows, Turn, decode, encode, table};
+use bytes::Bytes;
+use proto::message::{Change, ChangeKind, FeedCursor, FeedRequest, FeedResponse, Promise, Refusal};
+use proto::{Ino, LogTime, NamespaceId, SessionId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Rows that one request reads. With field names, they fit one record.
+const PAGE_ROWS: u64 = 1000;
+const PAGE_BYTES: usize = 256 << 10;
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct FeedRow {
+    /// The next directory entry to index. Recording starts once there is none.
+    pub(super) index_from: Option<Bytes>,
+    /// Changes after this number, up to the head, have rows.
+    pub(super) dropped: u64,
+    pub(super) head: FeedCursor,
+    pub(super) bytes: u64,
+}
+
+#[derive(Deserialize)]
+pub(super) struct ChangeRow {
+    pub(super) change: Change,
+    pub(super) logged: LogTime,
+    /// One of the leases that the change invalidated.
+    pub(super) lease: Promise,
+    #[serde(default)]
+    pub(super) author: Option<AuthorId>,
+    #[serde(default)]
+    pub(super) detail: Option<Detail>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Detail {
+    Unclosed,
+    /// The inode has a row in an index for as long as this change has one.
+    DeletedByRestore(Ino),
+}
+
+impl ChangeRow {
+    /// Fields are stored by position. Absent ones at the end are omitted, as older machine versions do.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let ChangeRow { change, logged, lease, author, detail } = self;
+        match (author, detail) {
+            (None, None) => encode(&(change, logged, lease)),
+            (_, None) => encode(&(change, logged, lease, author)),
+            _ => encode(&(change, logged, lease, author, detail)),
+        }
+    }
+
+    pub(super) fn delete(&self, rows: &mut Rows, key: &[u8]) {
+        rows.delete(key);
+        if let Some(Detail::DeletedByRestore(ino)) = self.detail {
+            rows.delete(&deleted_by_restore_key(ino));
+        }
+    }
+}
+
+/// Returns `None` if the request has to park. `live` are the namespace's sessions.
+pub fn read_feed(
+    turn: &mut Turn,
+    request: &FeedRequest,
+    live: impl Iterator<Item = SessionId>,
+) -> Result<Option<FeedResponse>, Refusal> {
+    let Some(feed) = start_feed(turn) else { return Ok(Some(FeedResponse::Indexing)) };
+    Ok(match request {
+        FeedRequest::Head { since } => since
+            .and_then(|cursor| reject_cursor(turn, &feed, cursor))
+            .or(Some(FeedResponse::Head { cursor: feed.head, epoch: turn.ctx.at.epoch })),
+        FeedRequest::Changes { after, wait: true, .. } | FeedRequest::ChangesAndCloses { after, wait: true, .. }
+            if *after == feed.head =>
+        {
+            None
+        }
+        FeedRequest::Changes { after, path, .. } | FeedRequest::ChangesAndCloses { after, path, .. } => {
+            let has_closes = matches!(request, FeedRequest::ChangesAndCloses { .. });
+            reject_cursor(turn, &feed, *after).or_else(|| Some(feed_page(turn, &feed, *after, path, has_closes)))
+        }
+        FeedRequest::Unclosed { ino } => {
+            Some(FeedResponse::Unclosed(live.filter_map(|session| writers::unclosed(turn, session, *ino)).collect()))
+        }
+        FeedRequest::DeletedByRestore { files } if files.len() > FeedRequest::MAX_FILES => {
+            return Err(Refusal::TooLarge);
+        }
+        FeedRequest::DeletedByRestore { files } => {
+            let is_indexed = |ino: &Ino| {
+                ino.namespace() == turn.ctx.namespace && turn.rows.get_bytes(&deleted_by_restore_key(*ino)).is_some()
+            };
+            Some(FeedResponse::Files(files.iter().copied().filter(is_indexed).collect()))
+        }
+        _ => return Err(Refusal::NotUnderstood),
+    })
+}
+
+/// Does one step of indexing, if needed. Returns the feed once it records.
+fn start_feed(turn: &mut Turn) -> Option<FeedRow> {
+    let key = feed_key(turn.ctx.namespace);
+    let mut feed = turn.rows.get(&key).unwrap_or_else(|| {
+        let hash = u64::from_le_bytes(*turn.ctx.by.0.first_chunk().expect("an id has 16 bytes"));
+        // The session id is random, so no other cluster accepts this feed's cursors.
+        FeedRow { index_from: Some(Bytes::new()), head: FeedCursor::new(0, hash), ..FeedRow::default() }
+    });
+    if let Some(from) = feed.index_from.take() {
+        turn.update_timeline(|timeline| timeline.has_feed = true);
+        feed.index_from = feed_names::index_names(turn, &from);
+        if feed.index_from.is_none() {
+            // The first cursor needs a row.
+            let start = Change::new(turn.ctx.time, ChangeKind::Rescan, proto::message::FileKind::Dir, Bytes::new());
+            feed_record::append_change(turn, &mut feed, start, Promise::Dir(Ino::root(turn.ctx.namespace)), None);
+        }
+        turn.rows.put(&key, &feed);
+    }
+    feed.index_from.is_none().then_some(feed)
+}
+
+fn reject_cursor(turn: &mut Turn, feed: &FeedRow, cursor: FeedCursor) -> Option<FeedResponse> {
+    match turn.rows.get::<ChangeRow>(&change_key(turn.ctx.namespace, cursor.number)) {
+        Some(row) if row.change.cursor == cursor => None,
+        None if cursor.number <= feed.dropped => Some(FeedResponse::Expired),
+        _ => Some(FeedResponse::Diverged),
+    }
+}
+
+fn feed_page(turn: &mut Turn, feed: &FeedRow, after: FeedCursor, path: &[u8], has_closes: bool) -> FeedResponse {
+    let (mut changes, mut leases, mut next, mut bytes) = (Vec::new(), Vec::new(), after, 0);
+    let [from, to] = [1, 1 + PAGE_ROWS].map(|ahead| change_key(turn.ctx.namespace, after.number + ahead));
+    turn.rows.scan(&from, &to, &mut |_, value| {
+        let ChangeRow { mut change, lease, author, detail, .. } = decode(value);
+        next = change.cursor;
+        if change.affects(path) && (has_closes || change.kind != ChangeKind::Close) {
+            change.is_unclosed = has_closes && detail == Some(Detail::Unclosed);
+            bytes += author.map_or(0, |_| MAX_AUTHOR_BYTES);
+            changes.push((change, author));
+            leases.push(lease);
+        }
+        bytes += value.len();
+        bytes < PAGE_BYTES
+    });
+    turn.results.reads.extend(leases);
+    let mut names = BTreeMap::new();
+    let with_author = |(mut change, id): (Change, Option<AuthorId>)| {
+        change.author = names.entry(id).or_insert_with(|| authors::author_named(&mut turn.rows, id)).clone();
+        change
+    };
+    FeedResponse::Page { changes: changes.into_iter().map(with_author).collect(), next, is_head: next == feed.head }
+}
+
+/// Deletes up to `limit` changes of a namespace without files, and after the last one its feed.
+pub fn erase_feed(turn: &mut Turn, limit: usize) {
+    let changes = turn.rows.list::<ChangeRow>(&Key::new(table::CHANGE).u32(turn.ctx.namespace.0).done(), limit);
+    changes.iter().for_each(|(key, row)| row.delete(&mut turn.rows, key));
+    if changes.len() < limit {
+        turn.rows.delete(&feed_key(turn.ctx.namespace));
+        turn.update_timeline(|timeline| timeline.has_feed = false);
+    }
+}
+
+pub(super) fn has_feed(turn: &mut Turn) -> bool {
+    turn.ctx.has(Feature::Feed) && turn.timeline().has_feed
+}
+
+pub fn feed_key(namespace: NamespaceId) -> Vec<u8> {
+    Key::new(table::FEED).u32(namespace.0).done()
+}
+
+pub(super) fn change_key(namespace: NamespaceId, number: u64) -> Vec<u8> {
+    Key::new(table::CHANGE).u32(namespace.0).u64(number).done()
+}
+
+pub(super) fn deleted_by_restore_key(ino: Ino) -> Vec<u8> {
+    Key::new(table::DELETED_BY_RESTORE).u64(ino.0).done()
+}

@@ -1,0 +1,171 @@
+//! Appends executed changes to the feed and drops its oldest rows.
+
+use super::feed::{self, ChangeRow, Detail, FeedRow, change_key, feed_key};
+use super::{feed_names, writers};
+use crate::features::Feature;
+use crate::limits::limits;
+use crate::rows::{Turn, covering, decode, encode};
+use bytes::Bytes;
+use proto::message::{Attr, Change, ChangeKind, Delete, FeedCursor, FileKind, Op, Outcome, Promise, RenameHow, Upload};
+use proto::{Ino, Name};
+
+/// Per namespace: about a million changes.
+const MAX_FEED_BYTES: u64 = 128 << 20;
+/// Hard links that one change is reported for.
+const MAX_NAMES: u32 = 64;
+/// Old rows are dropped in batches, which keeps that read out of most changes.
+const TRIM_EVERY: u64 = 64;
+/// Enough of the smallest rows to make up for [`TRIM_EVERY`] of the largest.
+const TRIM_ROWS: u64 = 16_384;
+
+pub fn record_change(turn: &mut Turn, op: &Op, outcome: &Outcome) {
+    if op.is_change()
+        && let Some(feed) = recording_feed(turn)
+        && let Some((lease, changes)) = describe_change(turn, op, outcome)
+    {
+        let detail = detail_of(turn, outcome);
+        append_changes(turn, feed, changes, lease, detail);
+    }
+}
+
+/// Records a close under each name that the file has now.
+pub(super) fn record_close(turn: &mut Turn, ino: Ino) {
+    if let Some(feed) = recording_feed(turn)
+        && let Ok(inode) = turn.inode(ino)
+    {
+        // Readers that ask for no closes would see a rescan, and the write has had its own.
+        let mut changes = changes_of_inode(turn, ChangeKind::Close, &inode.attr);
+        changes.retain(Option::is_some);
+        append_changes(turn, feed, changes, covering(&inode.attr), None);
+    }
+}
+
+/// Tells readers that some files will get no close.
+pub fn record_rescan(turn: &mut Turn) {
+    let namespace = turn.ctx.namespace;
+    if let Some(feed) = turn.rows.get::<FeedRow>(&feed_key(namespace)).filter(|feed| feed.index_from.is_none()) {
+        append_changes(turn, feed, vec![None], Promise::Dir(Ino::root(namespace)), None);
+    }
+}
+
+fn recording_feed(turn: &mut Turn) -> Option<FeedRow> {
+    let key = feed::has_feed(turn).then(|| feed_key(turn.ctx.namespace))?;
+    turn.rows.get::<FeedRow>(&key).filter(|feed| feed.index_from.is_none())
+}
+
+fn detail_of(turn: &mut Turn, outcome: &Outcome) -> Option<Detail> {
+    let ino = match outcome {
+        _ if !turn.ctx.has(Feature::FeedDetails) => return None,
+        Outcome::Removed(attr) if turn.ctx.is_restoring => return Some(Detail::DeletedByRestore(attr.ino)),
+        Outcome::Entry(attr) | Outcome::Cloned { to: attr, .. } => attr.ino,
+        Outcome::Renamed { moved, .. } => moved.ino,
+        _ => return None,
+    };
+    let session = turn.ctx.by;
+    let is_unclosed = writers::unclosed(turn, session, ino).is_some() || writers::is_full(&mut turn.rows, session);
+    is_unclosed.then_some(Detail::Unclosed)
+}
+
+fn append_changes(
+    turn: &mut Turn,
+    mut feed: FeedRow,
+    changes: Vec<Option<Change>>,
+    lease: Promise,
+    detail: Option<Detail>,
+) {
+    if let Some(Detail::DeletedByRestore(ino)) = detail {
+        turn.rows.put(&feed::deleted_by_restore_key(ino), &());
+    }
+    for change in changes {
+        let rescan = || Change::new(turn.ctx.time, ChangeKind::Rescan, FileKind::Dir, Bytes::new());
+        let change = change.unwrap_or_else(rescan);
+        append_change(turn, &mut feed, change, lease, detail);
+    }
+    turn.rows.put(&feed_key(turn.ctx.namespace), &feed);
+}
+
+pub(super) fn append_change(
+    turn: &mut Turn,
+    feed: &mut FeedRow,
+    mut change: Change,
+    lease: Promise,
+    detail: Option<Detail>,
+) {
+    let hash = blake3::hash(&encode(&(feed.head, turn.ctx.at, &change)));
+    let hash = u64::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
+    feed.head = FeedCursor::new(feed.head.number + 1, hash);
+    change.cursor = feed.head;
+    let row = ChangeRow { change, logged: turn.ctx.now, lease, author: turn.ctx.author, detail }.encode();
+    feed.bytes += row.len() as u64;
+    turn.rows.put_bytes(&change_key(turn.ctx.namespace, feed.head.number), &row);
+    if feed.head.number.is_multiple_of(TRIM_EVERY) {
+        trim_feed(turn, feed);
+    }
+}
+
+/// A row expires with its successor, so that a reader's cursor survives an idle month.
+fn trim_feed(turn: &mut Turn, feed: &mut FeedRow) {
+    for number in feed.dropped + 1..feed.head.number.min(feed.dropped + TRIM_ROWS) {
+        let next = turn.rows.get_bytes(&change_key(turn.ctx.namespace, number + 1)).expect("the feed has no gaps");
+        if feed.bytes <= MAX_FEED_BYTES && turn.ctx.now < decode::<ChangeRow>(&next).logged.plus_ms(limits().history_ms)
+        {
+            return;
+        }
+        let key = change_key(turn.ctx.namespace, number);
+        let row = turn.rows.get_bytes(&key).expect("the feed has no gaps");
+        feed.bytes -= row.len() as u64;
+        feed.dropped = number;
+        decode::<ChangeRow>(&row).delete(&mut turn.rows, &key);
+    }
+}
+
+/// A change is `None` if its paths cannot be given.
+fn describe_change(turn: &mut Turn, op: &Op, outcome: &Outcome) -> Option<(Promise, Vec<Option<Change>>)> {
+    let mut named = |kind, attr: &Attr, dir: &Ino, name: &Name| change_at(turn, kind, attr, *dir, name.as_bytes());
+    Some(match (op, outcome) {
+        (Op::Upload(Upload::Create { dir, name, .. } | Upload::Link { dir, name, .. }), Outcome::Entry(attr)) => {
+            (Promise::Dir(*dir), Vec::from_iter((attr.nlink > 0).then(|| named(ChangeKind::Create, attr, dir, name))))
+        }
+        (Op::Delete(Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }), Outcome::Removed(attr)) => {
+            (Promise::Dir(*dir), vec![named(ChangeKind::Delete, attr, dir, name)])
+        }
+        (Op::Upload(Upload::Rename { from_dir, from, to_dir, to, how }), Outcome::Renamed { moved, other }) => {
+            let kind = match other {
+                None => ChangeKind::Rename,
+                Some(other) if other.ino == moved.ino => return None,
+                Some(_) if *how == RenameHow::Exchange => ChangeKind::Exchange,
+                Some(_) => ChangeKind::Replace,
+            };
+            let change = named(kind, moved, to_dir, to).and_then(|mut change| {
+                change.from = Some(feed_names::path_of(turn, *from_dir, from.as_bytes())?);
+                Some(change)
+            });
+            (Promise::Dir(*to_dir), vec![change])
+        }
+        (Op::Upload(upload), Outcome::Entry(attr) | Outcome::Cloned { to: attr, len: 1.. }) => {
+            let kind = match upload {
+                Upload::Write { .. } | Upload::Fallocate { .. } | Upload::Clone { .. } => ChangeKind::Write,
+                Upload::Setattr { change, .. } if change.size.is_some() => ChangeKind::Write,
+                _ => ChangeKind::Attributes,
+            };
+            (covering(attr), changes_of_inode(turn, kind, attr))
+        }
+        _ => return None,
+    })
+}
+
+fn changes_of_inode(turn: &mut Turn, kind: ChangeKind, attr: &Attr) -> Vec<Option<Change>> {
+    if attr.ino == Ino::root(turn.ctx.namespace) {
+        return vec![Some(Change::new(turn.ctx.time, kind, attr.kind, Bytes::new()))];
+    }
+    let count = if attr.kind == FileKind::Dir { 1 } else { attr.nlink };
+    if count > MAX_NAMES {
+        return vec![None];
+    }
+    let names = feed_names::names_of(&mut turn.rows, attr.ino, count as usize);
+    names.iter().map(|(dir, name)| change_at(turn, kind, attr, *dir, name)).collect()
+}
+
+fn change_at(turn: &mut Turn, kind: ChangeKind, attr: &Attr, dir: Ino, name: &[u8]) -> Option<Change> {
+    Some(Change::new(turn.ctx.time, kind, attr.kind, feed_names::path_of(turn, dir, name)?))
+}

@@ -1,0 +1,118 @@
+//! Finds the marks that precede large deletions and overwrites, so that thinning keeps them.
+//!
+//! Without this, the state before `rm -r` would be one minute mark among many.
+
+use super::State;
+use crate::features::Feature;
+use crate::rows::{InodeRow, NamespaceRow, Turn, namespace_key};
+use proto::{LogTime, Position};
+use serde::{Deserialize, Serialize};
+
+/// A loss is complete after this long without another file.
+const GAP_MS: u64 = 60_000;
+/// A loss is large if it removes this part of the tree.
+const LARGE_PART: u64 = 50;
+/// The same for writes in place, which are routine for databases.
+const OVERWRITTEN_PART: u64 = 2;
+const MAX_COUNTED_EXTENTS: usize = 4096;
+const MAX_OPEN: usize = 8;
+/// Makes empty files count.
+const INODE_BYTES: u64 = 512;
+
+#[derive(Default, Serialize, Deserialize)]
+pub struct Losses {
+    open: Vec<Loss>,
+    latest: Option<Loss>,
+    largest: Option<Loss>,
+}
+
+/// The content that one mark shows and that was removed, replaced or overwritten soon after it.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Loss {
+    mark: Position,
+    bytes: u64,
+    /// The part of `bytes` that was lost with whole files.
+    removed_bytes: u64,
+    last: LogTime,
+}
+
+impl Loss {
+    /// The largest tree for which this loss is large.
+    fn weight(&self) -> u64 {
+        self.removed_bytes.saturating_mul(LARGE_PART).max(self.bytes.saturating_mul(OVERWRITTEN_PART))
+    }
+}
+
+impl Losses {
+    /// Includes the loss that is most likely to become large.
+    pub fn is_latest(&self, mark: Position) -> bool {
+        self.latest.iter().chain(self.open.first()).any(|loss| loss.mark == mark)
+    }
+
+    pub fn is_largest(&self, mark: Position) -> bool {
+        self.largest.is_some_and(|loss| loss.mark == mark)
+    }
+
+    fn forget(&mut self, is_gone: impl Fn(Position) -> bool) {
+        self.open.retain(|loss| !is_gone(loss.mark));
+        self.latest.take_if(|loss| is_gone(loss.mark));
+        self.largest = self.largest.filter(|loss| !is_gone(loss.mark)).or(self.latest);
+    }
+}
+
+/// Counts a file that loses its last name or all its content.
+pub fn note_loss(turn: &mut Turn, file: &InodeRow) {
+    if !super::is_partial(turn, file.attr.ino) {
+        count_loss(turn, &[(file.attr.version, file.attr.allocated + INODE_BYTES)], true);
+    }
+}
+
+/// Counts the content in `from..to`, before it is overwritten or cut off.
+pub fn note_overwrite(turn: &mut Turn, file: &InodeRow, from: u64, to: u64) {
+    if turn.ctx.has(Feature::HistoryPolicy) && from < file.attr.size && !super::is_partial(turn, file.attr.ino) {
+        let (extents, _) = turn.rows.extents_in(file.content(), from, to, MAX_COUNTED_EXTENTS);
+        let parts = extents.iter().map(|extent| (extent.begin.at, extent.end().min(to) - extent.offset.max(from)));
+        count_loss(turn, &Vec::from_iter(parts), false);
+    }
+}
+
+/// Each part has the position at which it was written, and its size.
+fn count_loss(turn: &mut Turn, parts: &[(Position, u64)], is_removal: bool) {
+    if !turn.ctx.has(Feature::HistoryPolicy) || parts.iter().all(|(written, _)| *written >= turn.timeline().newest_at) {
+        return;
+    }
+    let (mut losses, newest, now) = (losses(turn), turn.timeline().newest_at, turn.ctx.now);
+    losses.open.retain(|loss| now < loss.last.plus_ms(GAP_MS));
+    if losses.open.iter().all(|loss| loss.mark != newest) {
+        losses.open.truncate(MAX_OPEN - 1);
+        losses.open.push(Loss { mark: newest, bytes: 0, removed_bytes: 0, last: now });
+    }
+    for (written, bytes) in parts {
+        for loss in losses.open.iter_mut().filter(|loss| *written < loss.mark) {
+            (loss.bytes, loss.last) = (loss.bytes.saturating_add(*bytes), now);
+            loss.removed_bytes = loss.removed_bytes.saturating_add(if is_removal { *bytes } else { 0 });
+        }
+    }
+    // Of equal losses, the later mark has more recent work.
+    losses.open.sort_by_key(|loss| std::cmp::Reverse((loss.weight(), loss.mark)));
+
+    let (top, tree) = (losses.open[0], turn.rows.get::<NamespaceRow>(&namespace_key(turn.ctx.namespace)));
+    if tree.is_some_and(|tree| top.weight() >= tree.bytes_used + tree.inodes_used * INODE_BYTES) {
+        losses.latest = Some(top);
+        losses.largest = losses.largest.filter(|largest| largest.bytes >= top.bytes).or(Some(top));
+    }
+    turn.rows.put(&State::Losses.key(turn.ctx.namespace), &losses);
+}
+
+pub fn losses(turn: &mut Turn) -> Losses {
+    let mut losses: Losses = turn.rows.get(&State::Losses.key(turn.ctx.namespace)).unwrap_or_default();
+    let horizon = turn.timeline().horizon;
+    losses.forget(|mark| mark < horizon);
+    losses
+}
+
+pub fn forget_loss(turn: &mut Turn, dropped: Position) {
+    let mut losses = losses(turn);
+    losses.forget(|mark| mark == dropped);
+    turn.rows.put(&State::Losses.key(turn.ctx.namespace), &losses);
+}

@@ -1,0 +1,287 @@
+//! Sets and finds marks: the positions at which history holds the whole tree.
+//!
+//! A mark at position P sees the rows with begin < P <= end. History keeps an ended row only if a mark sees it, so
+//! the rules for setting marks decide what history costs.
+
+use super::{authors, pressure, snapshots};
+use crate::features::Feature;
+use crate::rows::{InodeRow, Key, RequestContext, Timeline, Turn, decode, table};
+use proto::message::{Delete, FileKind, HistoryPressure, Mark, MarkId, Op, Upload, When, WriteAt};
+use proto::{Ino, Name, NamespaceId, Position, Time};
+
+const MINUTE_MS: i64 = 60_000;
+pub const HOUR_MS: i64 = 60 * MINUTE_MS;
+/// A change after this much quiet gets a mark.
+const PAUSE_MS: i64 = 1000;
+/// How far a change's date may be from its record's append time.
+const MAX_SKEW_MS: i64 = 10_000;
+/// Marks per minute and [`Loss`], so that builds and databases coalesce.
+const BUDGET: u8 = 30;
+/// The part of the budget open to files changed within [`PAUSE_MS`]. The rest serves people who work beside a build.
+const BUSY_FILE_BUDGET: u8 = 20;
+/// Streamed writes are flushed at multiples of this; a finished append rarely ends on one.
+const PAGE_BYTES: u64 = 4096;
+/// The row that holds the time of the raise to version 2, in milliseconds.
+const RAISED_KEY: [u8; 1] = [table::TIMELINE];
+
+/// How a change would destroy a state that no mark has seen.
+#[derive(Clone, Copy)]
+enum Loss {
+    Removal,
+    Replacement,
+    Append,
+}
+
+pub fn mark_key(namespace: NamespaceId, id: MarkId) -> Vec<u8> {
+    Key::new(table::MARK).u32(namespace.0).u64(id.0).done()
+}
+
+/// Rounds up, so that a change is never dated before it happened.
+fn millis(time: Time) -> i64 {
+    time.secs.saturating_mul(1000).saturating_add(i64::from(time.nanos.div_ceil(1_000_000)))
+}
+
+/// Records when the partition reached version 2, which dates each namespace's first mark.
+pub fn note_raise(turn: &mut Turn) {
+    if let Some(append_ms) = turn.ctx.append_ms {
+        turn.rows.put(&RAISED_KEY, &append_ms);
+    }
+}
+
+/// Runs `change`, after setting a mark if `op` calls for one. A refused change sets none.
+pub fn with_mark<T, E>(turn: &mut Turn, op: &Op, change: impl FnOnce(&mut Turn) -> Result<T, E>) -> Result<T, E> {
+    if !turn.ctx.has(Feature::Marks) || matches!(op, Op::Upload(Upload::Accessed { .. } | Upload::Merge { .. })) {
+        return change(turn);
+    }
+    let before = turn.timeline();
+    let mut timeline = dated_timeline(turn);
+    let now_ms = change_ms(&turn.ctx, &timeline);
+    let is_new_minute = now_ms / MINUTE_MS != timeline.last_change_ms / MINUTE_MS;
+    if is_new_minute {
+        timeline.spent = [0; 3];
+    }
+    let is_due = is_new_minute || now_ms.saturating_sub(timeline.last_change_ms) >= PAUSE_MS;
+    let is_new_hour = now_ms / HOUR_MS != timeline.last_change_ms / HOUR_MS;
+    let needs_mark = !timeline.has_marks()
+        || timeline.has_changes
+            && (is_due || spend(turn, &mut timeline, op))
+            && (is_new_hour || pressure::history_pressure(turn) == HistoryPressure::Normal);
+    let mark = needs_mark.then(|| timeline.add_mark(turn.ctx.at, now_ms));
+    (timeline.last_change_ms, timeline.has_changes) = (now_ms, true);
+    timeline.has_additions |= !matches!(op, Op::Delete(_));
+
+    // The change must already keep what the mark sees.
+    turn.ledger.cached_timeline = Some((turn.ctx.namespace, timeline));
+    let result = change(turn);
+    turn.ledger.cached_timeline = Some((turn.ctx.namespace, before));
+    if result.is_ok() {
+        store_timeline(turn, timeline, mark);
+    }
+    result
+}
+
+/// A mark expires with the first row that ends after it, even if the tree stays the same, as in a merge. It must
+/// then not stand for the state before a later change.
+pub(super) fn outdate_newest_mark(turn: &mut Turn) {
+    if turn.ctx.has(Feature::HistoryPolicy) {
+        turn.update_timeline(|timeline| timeline.has_changes |= timeline.start.is_some());
+    }
+}
+
+fn store_timeline(turn: &mut Turn, timeline: Timeline, mark: Option<Mark>) {
+    if let Some(mark) = mark {
+        turn.rows.put(&mark_key(turn.ctx.namespace, mark.id), &mark);
+    }
+    turn.update_timeline(|stored| *stored = timeline);
+}
+
+/// The timeline. Before the first mark, the tree is known to be unchanged since the raise or its creation.
+fn dated_timeline(turn: &mut Turn) -> Timeline {
+    let mut timeline = turn.timeline();
+    if timeline.start.is_none() {
+        let now_ms = change_ms(&turn.ctx, &timeline);
+        let root_ms = turn.inode(Ino::root(turn.ctx.namespace)).map_or(now_ms, |root| millis(root.attr.ctime));
+        timeline.last_change_ms = turn.rows.get(&RAISED_KEY).unwrap_or(now_ms).max(root_ms).min(now_ms);
+    }
+    timeline
+}
+
+/// The broker's time, which no client can advance. Without one, time passes only with changes.
+pub fn clock_ms(turn: &mut Turn) -> i64 {
+    turn.ctx.append_ms.unwrap_or_else(|| turn.timeline().last_change_ms)
+}
+
+pub(super) fn last_change(turn: &mut Turn) -> Time {
+    Time::from_millis(turn.timeline().last_change_ms)
+}
+
+/// The date of the current request. It goes back only if the broker's clock does.
+fn change_ms(ctx: &RequestContext, timeline: &Timeline) -> i64 {
+    let ms = millis(ctx.time).max(timeline.last_change_ms);
+    ctx.append_ms.map_or(ms, |append| ms.clamp(append.saturating_sub(MAX_SKEW_MS), append.saturating_add(MAX_SKEW_MS)))
+}
+
+/// Takes a mark from the budget if `op` would destroy an unmarked state.
+fn spend(turn: &mut Turn, timeline: &mut Timeline, op: &Op) -> bool {
+    let Some((loss, victim)) = loss(turn, timeline, op) else { return false };
+    let budget = if is_busy(&turn.ctx, &victim) { BUSY_FILE_BUDGET } else { BUDGET };
+    let spent = &mut timeline.spent[loss as usize];
+    let has_budget = *spent < budget;
+    *spent += u8::from(has_budget);
+    has_budget
+}
+
+fn loss(turn: &mut Turn, timeline: &Timeline, op: &Op) -> Option<(Loss, InodeRow)> {
+    let is_unmarked = |row: &InodeRow| row.attr.version >= timeline.newest_at;
+    if let Some(row) = authors::file_of_other_writer(turn, op).filter(is_unmarked) {
+        return Some((Loss::Replacement, row));
+    }
+    match op {
+        // One mark covers a whole `rm -r`.
+        Op::Delete(Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }) if timeline.has_additions => {
+            let (_, row) = find(turn, *dir, name)?;
+            // Lock files and temporary links would use up the budget.
+            let is_scratch = row.attr.kind == FileKind::File && (row.attr.size == 0 || row.attr.nlink > 1);
+            (!is_scratch || !is_busy(&turn.ctx, &row)).then_some((Loss::Removal, row))
+        }
+        Op::Upload(Upload::Rename { from_dir, from, to_dir, to, .. }) => {
+            let (named_at, row) = find(turn, *to_dir, to).or_else(|| find(turn, *from_dir, from))?;
+            (named_at >= timeline.newest_at || is_unmarked(&row)).then_some((Loss::Replacement, row))
+        }
+        Op::Upload(Upload::Setattr { ino, change }) => {
+            let (size, row) = (change.size?, turn.inode(*ino).ok()?);
+            (size < row.attr.size && row.state_begin().at >= timeline.newest_at).then_some((Loss::Replacement, row))
+        }
+        Op::Upload(Upload::Write { ino, at, pieces, .. }) => {
+            let offset = pieces.first()?.offset;
+            if *at == WriteAt::Offsets && offset.is_multiple_of(PAGE_BYTES) {
+                return None;
+            }
+            let row = turn.inode(*ino).ok()?;
+            let appends = (*at == WriteAt::End || offset == row.attr.size) && !row.attr.size.is_multiple_of(PAGE_BYTES);
+            (appends && row.state_begin().at >= timeline.newest_at).then_some((Loss::Append, row))
+        }
+        _ => None,
+    }
+}
+
+/// The inode with this name, and the position at which it got the name.
+fn find(turn: &mut Turn, dir: Ino, name: &Name) -> Option<(Position, InodeRow)> {
+    let dirent = turn.rows.dirent(dir, name)?;
+    Some((dirent.begin.at, turn.inode(dirent.ino).ok()?))
+}
+
+fn is_busy(ctx: &RequestContext, row: &InodeRow) -> bool {
+    millis(ctx.time).saturating_sub(millis(row.attr.ctime)) < PAUSE_MS
+}
+
+/// The readable mark that `when` selects.
+pub fn resolve(turn: &mut Turn, when: &When) -> Option<Mark> {
+    let mut timeline = dated_timeline(turn);
+    match when {
+        When::Time(time) if *time < Time::from_millis(timeline.last_change_ms) => mark_at_time(turn, *time),
+        When::Now | When::Time(_) if timeline.has_marks() && !timeline.has_changes => mark_by_id(turn, timeline.newest),
+        When::Now | When::Time(_) => {
+            let mark = timeline.add_mark(turn.ctx.at, change_ms(&turn.ctx, &timeline));
+            store_timeline(turn, timeline, Some(mark));
+            Some(mark)
+        }
+        When::Mark(id) => mark_by_id(turn, *id).or_else(|| {
+            snapshots::snapshot_marks(turn).into_iter().find(|mark| mark.id == *id && *id != MarkId::LEGACY)
+        }),
+        When::Snapshot(name) => snapshots::snapshot_named(turn, name).map(|snapshot| snapshot.mark),
+        When::Legacy(at) => legacy_mark(turn, Position { partition: turn.ctx.at.partition, ..*at }),
+        _ => None,
+    }
+}
+
+/// A time keeps selecting a thinned or expired mark that a snapshot or a hold keeps, so a restore can be repeated.
+fn mark_at_time(turn: &mut Turn, time: Time) -> Option<Mark> {
+    let retained = split_marks(turn, |mark| mark.time <= time).0;
+    if !turn.ctx.has(Feature::HistoryPolicy) {
+        return retained;
+    }
+    let pinned = snapshots::snapshot_marks(turn).into_iter().rfind(|mark| mark.time <= time);
+    pinned.filter(|pinned| retained.map_or(time <= pinned.until, |retained| retained.at < pinned.at)).or(retained)
+}
+
+/// Whether a mark from a client is genuine and has not expired.
+pub fn is_readable(turn: &mut Turn, mark: &Mark) -> bool {
+    let known = match mark.id {
+        MarkId::LEGACY => legacy_mark(turn, mark.at),
+        id => mark_by_id(turn, id).or_else(|| snapshots::first_snapshot_from(turn, mark.at)),
+    };
+    known == Some(*mark)
+}
+
+/// The earliest time that [`When::Time`] can select.
+pub fn oldest_time(turn: &mut Turn) -> Time {
+    let oldest = split_marks(turn, |_| false).1;
+    oldest.map_or_else(|| Time::from_millis(dated_timeline(turn).last_change_ms), |mark| mark.time)
+}
+
+/// The first readable mark at or after a position.
+pub(super) fn first_mark_from(turn: &mut Turn, at: Position) -> Option<Mark> {
+    let horizon = turn.timeline().horizon;
+    let retained = legacy_mark(turn, at.max(horizon)).or_else(|| split_marks(turn, |mark| mark.at < at).1);
+    retained.into_iter().chain(snapshots::first_snapshot_from(turn, at)).min_by_key(|mark| mark.at)
+}
+
+/// The last readable mark at or before a position. `snapshots` are the namespace's, in order.
+pub(super) fn last_mark_until(turn: &mut Turn, at: Position, snapshots: &[Mark]) -> Option<Mark> {
+    let retained = legacy_mark(turn, at).or_else(|| split_marks(turn, |mark| mark.at <= at).0);
+    snapshots.iter().rfind(|mark| mark.at <= at).copied().into_iter().chain(retained).max_by_key(|mark| mark.at)
+}
+
+fn legacy_mark(turn: &mut Turn, at: Position) -> Option<Mark> {
+    let timeline = turn.timeline();
+    let is_legacy = (timeline.horizon..timeline.start?).contains(&at);
+    let mark = Mark::new(MarkId::LEGACY, at, Time::default(), Time::default());
+    (is_legacy || Some(at) < timeline.start && snapshots::first_snapshot_from(turn, at) == Some(mark)).then_some(mark)
+}
+
+pub fn mark_by_id(turn: &mut Turn, id: MarkId) -> Option<Mark> {
+    let horizon = turn.timeline().horizon;
+    turn.rows.get(&mark_key(turn.ctx.namespace, id)).filter(|mark: &Mark| mark.at >= horizon)
+}
+
+/// The first mark with a row from this id on, even if it has expired.
+fn stored_mark_from(turn: &mut Turn, id: MarkId) -> Option<Mark> {
+    let from = mark_key(turn.ctx.namespace, id);
+    let mut found = turn.rows.get(&from);
+    if found.is_none() {
+        turn.rows.scan(&from, &mark_key(turn.ctx.namespace, MarkId(u64::MAX)), &mut |_, value| {
+            found = Some(decode(value));
+            false
+        });
+    }
+    found
+}
+
+/// Binary search over the unexpired marks: the last for which `is_before` holds, and the next.
+pub fn split_marks(turn: &mut Turn, is_before: impl Fn(&Mark) -> bool) -> (Option<Mark>, Option<Mark>) {
+    let timeline = turn.timeline();
+    let (mut low, mut high, mut next) = (timeline.dropped.0, timeline.newest.0 + 1, None);
+    while low + 1 < high {
+        let middle = low.midpoint(high);
+        match stored_mark_from(turn, MarkId(middle)) {
+            Some(mark) if mark.at < timeline.horizon || is_before(&mark) => low = mark.id.0,
+            later => (high, next) = (middle, later),
+        }
+    }
+    (mark_by_id(turn, MarkId(low)), next)
+}
+
+/// Deletes the rows of up to `limit` expired marks. Returns how many.
+pub fn drop_expired_marks(turn: &mut Turn, limit: usize) -> usize {
+    let Timeline { mut dropped, horizon, .. } = turn.timeline();
+    let mut count = 0;
+    while count < limit
+        && let Some(mark) = stored_mark_from(turn, MarkId(dropped.0 + 1)).filter(|mark| mark.at < horizon)
+    {
+        turn.rows.delete(&mark_key(turn.ctx.namespace, mark.id));
+        (dropped, count) = (mark.id, count + 1);
+    }
+    turn.update_timeline(|timeline| timeline.dropped = dropped);
+    count
+}

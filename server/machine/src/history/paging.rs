@@ -1,0 +1,99 @@
+//! Bounds the rows that one view of the past examines, from machine version 3.
+//!
+//! A view that runs out of rows returns a short page. Clients continue after a page's last entry, so an empty page is
+//! impossible: the server then remembers the [`Gap`] and answers `Again`, which every client retries.
+
+use crate::rows::table;
+use proto::message::{Outcome, Refusal};
+use proto::{Ino, NamespaceId, Position};
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+
+const ROWS_PER_VIEW: usize = 8192;
+const MAX_GAPS: usize = 1024;
+const MAX_GAPS_PER_NAMESPACE: usize = 128;
+
+/// The most recently used gaps, last.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Gaps(VecDeque<Gap>);
+
+/// The mark at `at` shows no key in `from..=through`.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Gap {
+    pub namespace: NamespaceId,
+    pub at: Position,
+    #[serde(with = "serde_bytes")]
+    pub from: Vec<u8>,
+    #[serde(with = "serde_bytes")]
+    pub through: Vec<u8>,
+}
+
+/// The budget of one view.
+pub struct Paging<'a> {
+    gaps: &'a mut Gaps,
+    rows_left: usize,
+    /// The first scan that was cut short.
+    cut: Option<Gap>,
+}
+
+impl<'a> Paging<'a> {
+    pub fn new(gaps: &'a mut Gaps) -> Paging<'a> {
+        Paging { gaps, rows_left: ROWS_PER_VIEW, cut: None }
+    }
+
+    /// Whether replies about this key's table have pages.
+    pub fn covers(key: &[u8]) -> bool {
+        matches!(key.first(), Some(&(table::DIRENT | table::EXTENT)))
+    }
+
+    pub fn is_cut(&self) -> bool {
+        self.cut.is_some()
+    }
+
+    /// The last key that a scan can skip.
+    pub fn skip(&self, at: Position, from: &[u8]) -> Option<Vec<u8>> {
+        self.gaps.0.iter().find(|gap| gap.at == at && gap.from == from).map(|gap| gap.through.clone())
+    }
+
+    /// Counts examined rows, and returns whether the scan may continue beyond `scanned`.
+    pub fn spend(&mut self, rows: usize, scanned: impl FnOnce() -> Gap) -> bool {
+        self.rows_left = self.rows_left.saturating_sub(rows);
+        self.cut = (self.rows_left == 0).then(scanned);
+        self.cut.is_none()
+    }
+
+    /// Corrects an outcome that took a cut for the end.
+    pub fn finish(self, outcome: &mut Outcome) -> Result<(), Refusal> {
+        let Some(cut) = self.cut else { return Ok(()) };
+        let (is_empty, end) = match outcome {
+            Outcome::Listing(listing) => (listing.entries.is_empty(), &mut listing.end),
+            Outcome::Extents { extents, end, .. } => (extents.is_empty(), end),
+            Outcome::Fingerprints { fingerprints, end } => (fingerprints.is_empty(), end),
+            Outcome::Listings { listings, busy } => {
+                // A prefetch leaves the directory to an ordinary listing.
+                let dir = Ino(u64::from_be_bytes(*cut.from[1..].first_chunk().expect("the key has a directory")));
+                listings.truncate(listings.iter().take_while(|listing| listing.dir.ino != dir).count());
+                busy.push(dir);
+                return Ok(());
+            }
+            _ => unreachable!("only views with pages scan these tables"),
+        };
+        *end = false;
+        if is_empty {
+            self.gaps.insert(cut);
+            return Err(Refusal::Again);
+        }
+        Ok(())
+    }
+}
+
+impl Gaps {
+    fn insert(&mut self, new: Gap) {
+        self.0.retain(|gap| (gap.at, &gap.from) != (new.at, &new.from));
+        let mut own = (0..self.0.len()).rev().filter(|index| self.0[*index].namespace == new.namespace);
+        if let Some(oldest) = own.nth(MAX_GAPS_PER_NAMESPACE - 1).or((self.0.len() >= MAX_GAPS).then_some(0)) {
+            self.0.remove(oldest);
+        }
+        self.0.push_back(new);
+    }
+}

@@ -1,0 +1,47 @@
+//! The stored progress of thinning, and the pressure that protected history puts on new marks and writes.
+
+use super::{State, policy};
+use crate::rows::{QUOTAS, Turn};
+use proto::message::HistoryPressure;
+use proto::{NamespaceId, Position};
+use serde::{Deserialize, Serialize};
+
+/// One user's progress.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Thinning {
+    pub sweep: Option<Sweep>,
+    /// The size that a low disk asks for.
+    pub target_bytes: Option<u64>,
+    pub pressure: HistoryPressure,
+}
+
+/// The rows of a deleted mark that are still to be examined.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sweep {
+    pub namespace: NamespaceId,
+    #[serde(with = "serde_bytes")]
+    pub from: Vec<u8>,
+    /// The neighbouring marks. No mark sees a row that lived only between them.
+    pub previous: Position,
+    pub next: Position,
+}
+
+pub fn history_pressure(turn: &mut Turn) -> HistoryPressure {
+    thinning(turn).pressure
+}
+
+pub fn thinning(turn: &mut Turn) -> Thinning {
+    let home = turn.rows.quota_namespace(turn.ctx.namespace);
+    turn.rows.get(&State::Thinning.key(home)).unwrap_or_default()
+}
+
+pub fn measure_pressure(turn: &mut Turn, limit: u64) -> HistoryPressure {
+    if policy::owner_policy(turn).protect_ms == 0 {
+        return HistoryPressure::Normal;
+    }
+    match (policy::user_history_bytes(turn).saturating_sub(limit), turn.rows.quota(turn.ctx.namespace).bytes) {
+        (0, _) => HistoryPressure::Normal,
+        (excess, Some(quota)) if excess > quota.saturating_mul(QUOTAS) => HistoryPressure::WritesRefused,
+        _ => HistoryPressure::HourlyMarks,
+    }
+}

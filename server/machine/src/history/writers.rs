@@ -1,0 +1,178 @@
+//! Tracks the files that mounts have written and not closed, in namespaces that have a feed.
+//!
+//! A write itself makes a file unclosed, so no reader sees the write first, and opening a file costs no request. Only
+//! sessions that report their closes are tracked. Each has a row with its number of files, and a row for each file.
+
+use super::{feed, feed_record};
+use crate::features::Feature;
+use crate::rows::{Key, Rows, Turn, table};
+use proto::message::{FeedRequest, FeedResponse, FileKind, Op, Outcome, UnclosedFile, Upload, WriteAt, WriteKind};
+use proto::{Ino, LogTime, NamespaceId, Position, SessionId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// Per session; one report reads them all. Further files count as unclosed too, but get a rescan instead of a close.
+pub const MAX_TRACKED: usize = if cfg!(test) { 64 } else { 4 * FeedRequest::MAX_FILES };
+
+#[derive(Serialize, Deserialize)]
+struct FileRow {
+    ino: Ino,
+    kind: WriteKind,
+    since: LogTime,
+    written: LogTime,
+    /// The start of the record that executed the last write.
+    at: Position,
+}
+
+/// What `op` is about to do to a file's content, if that is tracked.
+pub fn classify(turn: &mut Turn, op: &Op) -> Option<WriteKind> {
+    let Op::Upload(upload) = op else { return None };
+    if !turn.ctx.has(Feature::FeedDetails) || !feed::has_feed(turn) {
+        return None;
+    }
+    count(&mut turn.rows, turn.ctx.by)?;
+    let (ino, offset) = match upload {
+        Upload::Create { new, .. } if new.kind == FileKind::File => return Some(WriteKind::Create),
+        Upload::Write { ino, at: WriteAt::Offsets, pieces, .. } => {
+            (ino, pieces.iter().map(|piece| piece.offset).min()?)
+        }
+        Upload::Write { .. } => return Some(WriteKind::Append),
+        Upload::Setattr { ino, change } => (ino, change.size?),
+        Upload::Fallocate { ino, offset, .. } | Upload::Clone { to: ino, to_offset: offset, .. } => (ino, *offset),
+        _ => return None,
+    };
+    Some(if offset < turn.inode(*ino).ok()?.attr.size { WriteKind::Overwrite } else { WriteKind::Append })
+}
+
+/// Takes the result of [`classify`] once the operation has succeeded.
+pub fn note_write(turn: &mut Turn, kind: Option<WriteKind>, outcome: &Outcome) {
+    let (Some(kind), Outcome::Entry(attr) | Outcome::Cloned { to: attr, .. }) = (kind, outcome) else { return };
+    let (now, at) = (turn.ctx.now, Position { index: 0, ..turn.ctx.at });
+    add(&mut turn.rows, turn.ctx.by, FileRow { ino: attr.ino, kind, since: now, written: now, at });
+}
+
+/// Executes [`FeedRequest::Writing`]. Also returns whether it has closed a file.
+pub fn report(turn: &mut Turn, writing: &[Ino], seen: Position) -> (FeedResponse, bool) {
+    let (session, writing) = (turn.ctx.by, BTreeSet::from_iter(writing));
+    // A full list has only the lowest numbers.
+    let cut = writing.last().map(|last| **last).filter(|_| writing.len() >= FeedRequest::MAX_FILES);
+    let is_writing = |ino: Ino| writing.contains(&ino) || cut.is_some_and(|cut| ino > cut);
+    let (closed, left): (Vec<_>, Vec<_>) =
+        files(&mut turn.rows, session).partition(|file| file.at <= seen && !is_writing(file.ino));
+    for file in &closed {
+        turn.rows.delete(&file_key(session, file.ino));
+        feed_record::record_close(turn, file.ino);
+    }
+    if !closed.is_empty() && is_full(&mut turn.rows, session) {
+        feed_record::record_rescan(turn);
+    }
+    turn.rows.put(&count_key(session), &left.len());
+    let has_more = left.iter().any(|file| !is_writing(file.ino));
+    (FeedResponse::Closed { has_more, has_feed: feed::has_feed(turn) }, !closed.is_empty())
+}
+
+/// Executes [`FeedRequest::Abandoned`]. Also returns whether it has recorded a rescan.
+///
+/// The kernel tells a mount of the last close only after close(2) has returned, so one of the files may be complete.
+pub fn abandon(turn: &mut Turn, open: &[Ino]) -> (FeedResponse, bool) {
+    let (session, open) = (turn.ctx.by, BTreeSet::from_iter(open.iter().copied()));
+    let (dropped, left): (Vec<Ino>, Vec<Ino>) =
+        files(&mut turn.rows, session).map(|file| file.ino).partition(|ino| open.contains(ino));
+    if dropped.is_empty() {
+        return (FeedResponse::Files(dropped), false);
+    }
+    let needs_rescan = is_full(&mut turn.rows, session) || dropped.iter().any(|ino| turn.rows.exists(*ino));
+    dropped.iter().for_each(|ino| turn.rows.delete(&file_key(session, *ino)));
+    turn.rows.put(&count_key(session), &left.len());
+    if needs_rescan {
+        feed_record::record_rescan(turn);
+    }
+    (FeedResponse::Files(dropped), needs_rescan)
+}
+
+/// Executes [`FeedRequest::AbandonedExcept`]. Also returns whether it has recorded a rescan.
+pub fn abandon_except(turn: &mut Turn, writing: &[Ino], only_empty: bool) -> (FeedResponse, bool) {
+    let writing = BTreeSet::from_iter(writing);
+    let mut doubtful = Vec::from_iter(files(&mut turn.rows, turn.ctx.by).map(|file| file.ino));
+    doubtful.retain(|ino| !writing.contains(ino));
+    if only_empty {
+        doubtful.retain(|ino| turn.inode(*ino).is_ok_and(|inode| inode.attr.size == 0));
+    }
+    let (_, has_recorded) = abandon(turn, &doubtful);
+    (FeedResponse::Files(Vec::new()), has_recorded)
+}
+
+/// A mount that ends in order has closed everything. Returns whether there was a file.
+pub fn log_out(turn: &mut Turn) -> bool {
+    let files = take(&mut turn.rows, turn.ctx.by).unwrap_or_default();
+    files.iter().for_each(|file| feed_record::record_close(turn, file.ino));
+    if files.len() == MAX_TRACKED {
+        feed_record::record_rescan(turn);
+    }
+    !files.is_empty()
+}
+
+/// A successor sends the writes of an outage before its first report.
+pub fn inherit(rows: &mut Rows, predecessor: SessionId, successor: SessionId) {
+    let Some(files) = take(rows, predecessor) else { return };
+    let count = count(rows, successor).unwrap_or(0);
+    rows.put(&count_key(successor), &count);
+    files.into_iter().for_each(|file| add(rows, successor, file));
+}
+
+/// The session has had no successor. Returns its namespace if it has left files, which may be complete or not.
+pub fn forget(rows: &mut Rows, session: SessionId) -> Option<NamespaceId> {
+    take(rows, session)?.into_iter().find(|file| rows.exists(file.ino)).map(|file| file.ino.namespace())
+}
+
+pub(super) fn is_full(rows: &mut Rows, session: SessionId) -> bool {
+    count(rows, session) == Some(MAX_TRACKED)
+}
+
+pub(super) fn unclosed(turn: &mut Turn, session: SessionId, ino: Ino) -> Option<UnclosedFile> {
+    let file: FileRow = turn.rows.get(&file_key(session, ino))?;
+    let [age_ms, idle_ms] = [file.since, file.written].map(|time| turn.ctx.now.0.saturating_sub(time.0));
+    Some(UnclosedFile::new(file.kind, age_ms, idle_ms))
+}
+
+fn add(rows: &mut Rows, session: SessionId, mut file: FileRow) {
+    let key = file_key(session, file.ino);
+    match rows.get::<FileRow>(&key) {
+        Some(known) if known.kind >= file.kind => (file.kind, file.since) = (known.kind, known.since),
+        Some(_) => {}
+        None => {
+            let Some(count) = count(rows, session).filter(|count| *count < MAX_TRACKED) else { return };
+            rows.put(&count_key(session), &(count + 1));
+        }
+    }
+    rows.put(&key, &file);
+}
+
+/// Deletes a session's rows. `None` if it reports no closes.
+fn take(rows: &mut Rows, session: SessionId) -> Option<Vec<FileRow>> {
+    count(rows, session)?;
+    rows.delete(&count_key(session));
+    let files = Vec::from_iter(files(rows, session));
+    files.iter().for_each(|file| rows.delete(&file_key(session, file.ino)));
+    Some(files)
+}
+
+fn count(rows: &mut Rows, session: SessionId) -> Option<usize> {
+    rows.get(&count_key(session))
+}
+
+fn files(rows: &mut Rows, session: SessionId) -> impl Iterator<Item = FileRow> + use<> {
+    rows.list::<FileRow>(&files_prefix(session).done(), MAX_TRACKED).into_iter().map(|(_, file)| file)
+}
+
+fn count_key(session: SessionId) -> Vec<u8> {
+    Key::new(table::WRITER).bytes(&session.0).done()
+}
+
+fn files_prefix(session: SessionId) -> Key {
+    Key::new(table::WRITER).bytes(&session.0).bytes(b"f")
+}
+
+fn file_key(session: SessionId, ino: Ino) -> Vec<u8> {
+    files_prefix(session).u64(ino.0).done()
+}

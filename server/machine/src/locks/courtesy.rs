@@ -1,0 +1,269 @@
+//! Keeps the locks and unlinked files of a silent client for its next session, from machine version 2.
+//!
+//! * The session still ends, and its locks block nobody. It leaves a *dormant* record for
+//!   [`Limits::quote_ms`](crate::limits::Limits::quote_ms), the time in which a successor can finish its work.
+//! * A successor reclaims a file's locks only if no other session has been granted a conflicting one or was told that
+//!   it is free. Such a file is not delegated meanwhile, so every grant passes through here.
+//! * A session that is closed, revoked or ended by an epoch leaves nothing.
+
+use super::Locks;
+use crate::features::Feature;
+use crate::files::OpenFiles;
+use crate::limits::limits;
+use crate::queue::Queue;
+use crate::rows::{RequestContext, Shared, Turn};
+use crate::sessions::Sessions;
+use crate::tree;
+use proto::locks::{FileLocks, Held, MAX_HELD_ON_FILE};
+use proto::message::{Lock, Refusal, UserName};
+use proto::{Ino, LogTime, NamespaceId, SessionId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+/// Dormant sessions per namespace. The oldest makes way.
+const MAX_DORMANT: usize = 256;
+/// Files per namespace whose last locker is known.
+const MAX_LAST_LOCKERS: usize = 256;
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Courtesy {
+    dormant: BTreeMap<SessionId, Dormant>,
+    /// What dormant sessions held when they ended.
+    locks: BTreeMap<Ino, Shared<FileLocks>>,
+    /// The session that was last granted a lock on a file, unless another has been delegated the file since. Its
+    /// successor can also reclaim locks that were granted under a delegation and never reached the log.
+    last_lockers: BTreeMap<Ino, SessionId>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Dormant {
+    pub user: UserName,
+    pub namespace: NamespaceId,
+    until: LogTime,
+    /// It is a holder in `OpenFilesState::nameless`.
+    has_files: bool,
+}
+
+impl Locks {
+    /// Passes a dormant session's unlinked files to its successor, and returns them.
+    pub fn inherit_dormant_files(
+        &mut self,
+        turn: &mut Turn,
+        open_files: &mut OpenFiles,
+        from: SessionId,
+        to: SessionId,
+    ) -> Vec<Ino> {
+        if !self.state.courtesy.keeps_files_for(from) {
+            return Vec::new();
+        }
+        let files = open_files.nameless_of(from);
+        open_files.hand_on_nameless(from, to);
+        self.close_dormant_files(turn, open_files, from);
+        files
+    }
+
+    /// Executes [`Extension::Reclaim`](proto::message::Extension::Reclaim).
+    pub fn reclaim(
+        &mut self,
+        turn: &mut Turn,
+        sessions: &Sessions,
+        queue: &Queue,
+        files: &[(Ino, Vec<Lock>)],
+    ) -> Result<Vec<Ino>, Refusal> {
+        if files.iter().map(|(_, locks)| locks.len().max(1)).sum::<usize>() > MAX_HELD_ON_FILE {
+            return Err(Refusal::NoLocks);
+        }
+        let (id, namespace) = (turn.ctx.by, turn.ctx.namespace);
+        let lineage = sessions.live()[&id].lineage.clone();
+        let mut reclaimed = Vec::new();
+        for (ino, locks) in files.iter().filter(|(ino, _)| ino.namespace() == namespace) {
+            let is_repeat = self.state.files.get(ino).is_some_and(|file| covers(file, id, locks));
+            let courtesy = &mut self.state.courtesy;
+            let is_allowed = courtesy.allows(*ino, locks, &lineage);
+            for predecessor in &lineage {
+                courtesy.forget_locks(*ino, *predecessor);
+            }
+            if is_repeat
+                || is_allowed
+                    && turn.rows.exists(*ino)
+                    && self.lock_all(sessions, queue, turn.ctx.version, *ino, id, locks)
+            {
+                reclaimed.push(*ino);
+            }
+        }
+        Ok(reclaimed)
+    }
+
+    pub fn expire_dormant(&mut self, turn: &mut Turn, open_files: &mut OpenFiles) {
+        let now = turn.ctx.now;
+        self.drop_dormant_where(turn, open_files, |dormant| now >= dormant.until);
+    }
+
+    pub fn drop_dormant_where(
+        &mut self,
+        turn: &mut Turn,
+        open_files: &mut OpenFiles,
+        selects: impl Fn(&Dormant) -> bool,
+    ) {
+        for id in self.dormant_where(selects) {
+            self.drop_dormant(turn, open_files, id);
+        }
+    }
+
+    pub fn drop_dormant(&mut self, turn: &mut Turn, open_files: &mut OpenFiles, id: SessionId) {
+        self.close_dormant_files(turn, open_files, id);
+        let courtesy = &mut self.state.courtesy;
+        let Some(dormant) = courtesy.dormant.remove(&id) else { return };
+        let locked: Vec<Ino> = courtesy.locks.range(inodes_of(dormant.namespace)).map(|(ino, _)| *ino).collect();
+        for ino in locked {
+            courtesy.forget_locks(ino, id);
+        }
+    }
+
+    /// The namespace of each dormant session that may still keep unlinked files.
+    pub fn namespaces_with_dormant_files(&self) -> impl Iterator<Item = NamespaceId> {
+        self.state.courtesy.dormant.values().filter(|dormant| dormant.has_files).map(|dormant| dormant.namespace)
+    }
+
+    /// Frees unlinked files because other clients need the space. Locks stay.
+    pub fn free_dormant_files(
+        &mut self,
+        turn: &mut Turn,
+        open_files: &mut OpenFiles,
+        selects: impl Fn(&Dormant) -> bool,
+    ) {
+        for id in self.dormant_where(selects) {
+            self.close_dormant_files(turn, open_files, id);
+        }
+    }
+
+    fn close_dormant_files(&mut self, turn: &mut Turn, open_files: &mut OpenFiles, id: SessionId) {
+        if let Some(dormant) = self.state.courtesy.dormant.get_mut(&id).filter(|dormant| dormant.has_files) {
+            (dormant.has_files, turn.ctx.namespace) = (false, dormant.namespace);
+            open_files.closed_all(turn, id);
+            tree::settle(turn);
+        }
+    }
+
+    fn dormant_where(&self, selects: impl Fn(&Dormant) -> bool) -> Vec<SessionId> {
+        self.state.courtesy.dormant.iter().filter(|(_, dormant)| selects(dormant)).map(|(id, _)| *id).collect()
+    }
+
+    /// Keeps a live session's locks for its successor. Returns `false` if the session leaves nothing.
+    pub fn make_dormant(&mut self, ctx: &RequestContext, sessions: &Sessions, id: SessionId, has_files: bool) -> bool {
+        let (session, locks) = (&sessions.live()[&id], self.locks_of(id));
+        let (namespace, courtesy) = (session.namespace, &mut self.state.courtesy);
+        let is_last_locker = courtesy.last_lockers.range(inodes_of(namespace)).any(|(_, locker)| *locker == id);
+        let has_nothing = !has_files && locks.is_empty() && !is_last_locker;
+        if !ctx.has(Feature::DormantSessions) || session.delegations.ends.is_some() || has_nothing {
+            return false;
+        }
+        let until = ctx.now.plus_ms(limits().quote_ms);
+        let dormant = Dormant { user: session.user.clone(), namespace, until, has_files };
+        courtesy.dormant.insert(id, dormant);
+        // Before the end, which grants the locks to those who wait for them.
+        for (ino, held) in locks {
+            courtesy.locks.entry(ino).or_insert_with(|| Shared::new(FileLocks::default())).take(held);
+        }
+        true
+    }
+
+    pub fn bound_dormant(&mut self, turn: &mut Turn, open_files: &mut OpenFiles, namespace: NamespaceId) {
+        let peers = self.dormant_where(|dormant| dormant.namespace == namespace);
+        if peers.len() > MAX_DORMANT
+            && let Some(oldest) = peers.into_iter().min_by_key(|id| self.state.courtesy.dormant[id].until)
+        {
+            self.drop_dormant(turn, open_files, oldest);
+        }
+    }
+
+    /// The holder may now grant locks that the server does not see.
+    pub fn content_delegated(&mut self, ino: Ino, holder: SessionId) {
+        self.state.courtesy.forget_other_locker(ino, holder);
+    }
+
+    pub fn has_dormant_files(&self) -> bool {
+        self.state.courtesy.needs_ticks()
+    }
+}
+
+impl Courtesy {
+    pub fn is_empty(&self) -> bool {
+        self.dormant.is_empty() && self.locks.is_empty() && self.last_lockers.is_empty()
+    }
+
+    /// Only files use space, so locks alone do not keep log time moving.
+    pub fn needs_ticks(&self) -> bool {
+        self.dormant.values().any(|dormant| dormant.has_files)
+    }
+
+    pub fn keeps_files_for(&self, id: SessionId) -> bool {
+        self.dormant.get(&id).is_some_and(|dormant| dormant.has_files)
+    }
+
+    pub fn has_locks_on(&self, ino: Ino) -> bool {
+        self.locks.contains_key(&ino)
+    }
+
+    pub fn forget_other_locker(&mut self, ino: Ino, user: SessionId) {
+        if self.last_lockers.get(&ino).is_some_and(|locker| *locker != user) {
+            self.last_lockers.remove(&ino);
+        }
+    }
+
+    /// A session was told that nothing conflicts with this lock, and may act on that.
+    pub fn reported_free(&mut self, ino: Ino, lock: &Held) {
+        self.forget_other_locker(ino, lock.session);
+        self.forget_conflicting(ino, lock);
+    }
+
+    fn forget_conflicting(&mut self, ino: Ino, lock: &Held) {
+        let blockers = self.locks.get(&ino).into_iter().flat_map(|file| file.blockers(lock));
+        for loser in blockers.map(|held| held.session).collect::<BTreeSet<_>>() {
+            self.forget_locks(ino, loser);
+        }
+    }
+
+    pub fn lock_granted(&mut self, ino: Ino, granted: &Held) {
+        self.forget_conflicting(ino, granted);
+        if self.last_lockers.insert(ino, granted.session).is_none()
+            && self.last_lockers.range(inodes_of(ino.namespace())).count() > MAX_LAST_LOCKERS
+        {
+            self.last_lockers.retain(|other, _| *other == ino || other.namespace() != ino.namespace());
+        }
+    }
+
+    fn forget_locks(&mut self, ino: Ino, id: SessionId) {
+        if let Some(file) = self.locks.get_mut(&ino).filter(|file| file.held_by(id) > 0) {
+            file.forget(id);
+            if file.is_empty() {
+                self.locks.remove(&ino);
+            }
+        }
+    }
+
+    /// Whether no other session can have held a conflicting lock since one of `lineage` took these.
+    fn allows(&self, ino: Ino, locks: &[Lock], lineage: &[SessionId]) -> bool {
+        lineage.iter().filter(|id| self.dormant.contains_key(id)).any(|id| {
+            self.last_lockers.get(&ino) == Some(id) || self.locks.get(&ino).is_some_and(|file| covers(file, *id, locks))
+        })
+    }
+}
+
+/// Whether a session holds at least these locks.
+fn covers(file: &FileLocks, id: SessionId, locks: &[Lock]) -> bool {
+    locks.iter().all(|lock| {
+        file.held().iter().any(|held| {
+            let Lock { range, mode, .. } = held.lock;
+            range.start <= lock.range.start
+                && lock.range.end <= range.end
+                && mode >= lock.mode
+                && held.is_of(id, lock.owner)
+        })
+    })
+}
+
+fn inodes_of(namespace: NamespaceId) -> RangeInclusive<Ino> {
+    Ino::new(namespace, 0)..=Ino::new(namespace, (1 << Ino::COUNTER_BITS) - 1)
+}

@@ -1,0 +1,117 @@
+//! Notices: the work that a record leaves to the apply loop, because it needs other partitions or I/O.
+
+use proto::chunk::ChunkName;
+use proto::login::CredentialId;
+use proto::message::{
+    AccountRefusal, AccountRequest, ExpiryReason, HistoryPressure, HistoryUsage, ShareTransfer, UserName,
+};
+use proto::{IncarnationId, NamespaceId, Position, SessionId};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The authenticated sender of a request.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Caller {
+    pub session: SessionId,
+    pub user: UserName,
+    pub home: NamespaceId,
+    pub credential: Option<CredentialId>,
+    pub user_seen: Position,
+}
+
+/// Work that a record leaves to the apply loop. Unlike effects, notices are not hashed.
+#[derive(Debug)]
+pub enum Notice {
+    /// The reply to the frame with this hash needs a response.
+    Call {
+        caller: Caller,
+        frame: [u8; 32],
+        request: AccountRequest,
+    },
+    AdminCall {
+        to: IncarnationId,
+        replies_partition: u32,
+        number: u64,
+        frame: [u8; 32],
+        user: UserName,
+        request: AccountRequest,
+    },
+    /// The reply to `AccountRecord::HistoryPolicy`, which is final once a checkpoint covers `changed`.
+    PolicyCall {
+        to: IncarnationId,
+        replies_partition: u32,
+        number: u64,
+        frame: [u8; 32],
+        usage: HistoryUsage,
+        changed: Position,
+    },
+    StatusCall {
+        to: IncarnationId,
+        replies_partition: u32,
+        number: u64,
+        frame: [u8; 32],
+        request: StatusRequest,
+    },
+    SharesCall {
+        to: IncarnationId,
+        replies_partition: u32,
+        number: u64,
+        frame: [u8; 32],
+        request: ShareRequest,
+    },
+    ConditionsCall {
+        to: IncarnationId,
+        replies_partition: u32,
+        number: u64,
+        frame: [u8; 32],
+    },
+    /// One mark has expired before its retention time.
+    EarlyExpiry {
+        home: NamespaceId,
+        reason: ExpiryReason,
+    },
+    HistoryPressure {
+        home: NamespaceId,
+        pressure: HistoryPressure,
+    },
+    /// A share of the user with this home namespace has changed.
+    SharesChanged(NamespaceId),
+    /// No file ever had this freed chunk, so no reader needs a grace period.
+    Discarded(ChunkName),
+    /// A line for the server's log.
+    Audit(String),
+}
+
+/// An administrator's request about users' access.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum StatusRequest {
+    /// `seen` is the user's last change. → `Done`, once the change is on disk and the revoked sessions have ended.
+    Set { user: UserName, seen: Position, is_disabled: bool },
+    /// → `Disabled`.
+    Disabled { among: Vec<NamespaceId> },
+    /// → `Memberships`.
+    Memberships { user: UserName },
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum ShareRequest {
+    List { after: NamespaceId },
+    Keys { share: NamespaceId, to: UserName },
+    Transfer(Box<ShareTransfer>),
+    Destroy { share: NamespaceId },
+}
+
+impl Caller {
+    pub fn require_password(&self) -> Result<(), AccountRefusal> {
+        if self.credential == Some(CredentialId::Password) { Ok(()) } else { Err(AccountRefusal::PasswordRequired) }
+    }
+}
+
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.credential {
+            Some(credential) => write!(f, "{} ({})", self.user, credential.to_string().escape_debug()),
+            None => write!(f, "{} (unknown device)", self.user),
+        }
+    }
+}

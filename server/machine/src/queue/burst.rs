@@ -1,0 +1,191 @@
+//! Tracks the sessions that create files in quick succession, and lets them take turns in a directory.
+//!
+//! A burst only decides when a delegation is granted and recalled. Everything here expires with log time, and the end
+//! of a time slice sends the recall that it has postponed.
+
+use super::Queue;
+use crate::command::Asked;
+use crate::rows::Turn;
+use crate::sessions::{Sessions, Word};
+use proto::message::{Burst, FileKind, Op, Outcome, Promise, Refusal, Upload};
+use proto::{Ino, LogTime, SessionId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Clients renew a burst twice a second.
+const BURST_MS: u64 = 3_000;
+/// How long a directory counts as busy after a create.
+const BUSY_MS: u64 = 1_500;
+/// Clients yield much sooner.
+const SLICE_MS: u64 = 1_500;
+const SHARED_MS: u64 = 1_000;
+/// Bounds each map of directories.
+const MAX_DIRS: usize = 4_096;
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Bursts {
+    sessions: BTreeMap<SessionId, LogTime>,
+    busy: BTreeMap<Ino, LogTime>,
+    slices: BTreeMap<Ino, (SessionId, LogTime)>,
+    /// Directories that cannot be acquired, unless the session that needs them starts a burst too.
+    shared: BTreeMap<Ino, (Option<SessionId>, LogTime)>,
+}
+
+impl Bursts {
+    pub fn burst_call(
+        &mut self,
+        turn: &mut Turn,
+        sessions: &mut Sessions,
+        queue: &Queue,
+        call: Burst,
+    ) -> Result<Outcome, Refusal> {
+        match call {
+            Burst::Renew { dir } if dir.namespace() == turn.ctx.namespace => self.renew(turn.ctx.by, dir, turn.ctx.now),
+            Burst::Yield { dir } if self.slice_owner(dir) == Some(turn.ctx.by) => {
+                self.end_slice(turn, sessions, queue, dir)
+            }
+            Burst::Yield { .. } => {}
+            Burst::End => {
+                self.sessions.remove(&turn.ctx.by);
+            }
+            _ => return Err(Refusal::Invalid),
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Completes a [`Burst::Acquire`] whose `Getattr` has met no other session's delegation.
+    pub fn acquire(
+        &mut self,
+        turn: &mut Turn,
+        sessions: &Sessions,
+        queue: &Queue,
+        found: Outcome,
+    ) -> Result<Outcome, Refusal> {
+        let dir = match &found {
+            Outcome::Entry(attr) if attr.kind == FileKind::Dir => attr.ino,
+            _ => return Err(Refusal::NotDirectory),
+        };
+        let (id, lease) = (turn.ctx.by, Promise::Dir(dir));
+        let delegations = &sessions.live()[&id].delegations;
+        let is_eligible = delegations.able && delegations.word == Word::All && delegations.ends.is_none();
+        // A request that needs two directories would starve if each kept passing from one burst to the next.
+        let is_awaited = queue.waiting().values().any(|waiting| {
+            let needs_dir = waiting.things.contains(&lease) || waiting.names().any(|named| named == dir);
+            needs_dir && !waiting.change.as_ref().is_some_and(Asked::is_acquire)
+        });
+        let is_grantable = turn.results.grants.contains(&lease) && sessions.may_lease(turn.ctx.now, id, lease);
+        if !is_eligible || !is_grantable || is_awaited || !self.may_start_slice(dir) {
+            return Err(Refusal::Conflict);
+        }
+        self.renew(id, dir, turn.ctx.now);
+        // Acquiring again does not prolong a slice.
+        if sessions.delegated().holder(&lease).is_none() {
+            self.slices.insert(dir, (id, turn.ctx.now.plus_ms(SLICE_MS)));
+            // As after a change, every reply that shows the directory waits until the other leases are gone.
+            turn.results.changes.push(lease);
+            turn.results.made.push(lease);
+        }
+        Ok(found)
+    }
+
+    /// Recalls what a request waits for. A burst waits for the end of a time slice; other sessions never do.
+    pub fn recall_for(
+        &mut self,
+        turn: &mut Turn,
+        sessions: &mut Sessions,
+        id: SessionId,
+        asked: &Asked,
+        leases: &BTreeSet<Promise>,
+    ) {
+        if !asked.is_acquire() && !self.sessions.contains_key(&id) {
+            if asked.is_change() {
+                self.keep_shared(leases, Some(id), turn.ctx.now);
+            }
+            return sessions.recall(turn, leases);
+        }
+        let is_due = |lease: &Promise| match lease {
+            Promise::Dir(dir) => self.slice_owner(*dir) != sessions.delegated().holder(lease),
+            _ => true,
+        };
+        let due = leases.iter().copied().filter(is_due).collect();
+        sessions.recall(turn, &due);
+    }
+
+    pub fn expire_bursts(&mut self, turn: &mut Turn, sessions: &mut Sessions, queue: &Queue) {
+        let now = turn.ctx.now;
+        self.sessions.retain(|_, until| now < *until);
+        self.busy.retain(|_, until| now < *until);
+        self.shared.retain(|_, (_, until)| now < *until);
+        let over = Vec::from_iter(self.slices.iter().filter(|(_, (_, until))| now >= *until).map(|(dir, _)| *dir));
+        for dir in over {
+            self.end_slice(turn, sessions, queue, dir);
+        }
+    }
+
+    fn end_slice(&mut self, turn: &mut Turn, sessions: &mut Sessions, queue: &Queue, dir: Ino) {
+        self.slices.remove(&dir);
+        let lease = Promise::Dir(dir);
+        if queue.waiting().values().any(|waiting| waiting.things.contains(&lease)) {
+            let leases = BTreeSet::from([lease]);
+            sessions.forfeit_lapsed(turn.ctx.now, &leases);
+            sessions.recall(turn, &leases);
+        }
+    }
+
+    /// Whether a burst of `holder` is filling the directory.
+    pub fn is_busy(&self, dir: Ino, holder: SessionId) -> bool {
+        self.sessions.contains_key(&holder) && self.busy.contains_key(&dir)
+    }
+
+    /// Called after each executed request.
+    pub fn track(&mut self, turn: &Turn, asked: &Asked, results: &[Result<Outcome, Refusal>]) {
+        if !self.sessions.contains_key(&turn.ctx.by) {
+            return;
+        }
+        for (op, result) in asked.ops().zip(results) {
+            if let (Op::Upload(Upload::Create { dir, .. }), Ok(Outcome::Entry(attr))) = (op, result) {
+                self.mark_busy(*dir, turn.ctx.now);
+                if attr.kind == FileKind::Dir {
+                    self.mark_busy(attr.ino, turn.ctx.now);
+                }
+            }
+        }
+    }
+
+    /// Keeps bursts from taking the busy directories among `leases` back at once.
+    pub fn keep_shared(&mut self, leases: &BTreeSet<Promise>, needed_by: Option<SessionId>, now: LogTime) {
+        for lease in leases {
+            if let Promise::Dir(dir) = lease
+                && self.busy.contains_key(dir)
+            {
+                insert_bounded(&mut self.shared, *dir, (needed_by, now.plus_ms(SHARED_MS)));
+            }
+        }
+    }
+
+    fn renew(&mut self, session: SessionId, dir: Ino, now: LogTime) {
+        self.sessions.insert(session, now.plus_ms(BURST_MS));
+        self.mark_busy(dir, now);
+    }
+
+    fn mark_busy(&mut self, dir: Ino, now: LogTime) {
+        insert_bounded(&mut self.busy, dir, now.plus_ms(BUSY_MS));
+    }
+
+    fn slice_owner(&self, dir: Ino) -> Option<SessionId> {
+        self.slices.get(&dir).map(|(session, _)| *session)
+    }
+
+    fn may_start_slice(&self, dir: Ino) -> bool {
+        let is_bursting = |session: SessionId| self.sessions.contains_key(&session);
+        self.slices.len() < MAX_DIRS && self.shared.get(&dir).is_none_or(|(by, _)| by.is_some_and(is_bursting))
+    }
+}
+
+/// Forgetting a directory only costs a recall.
+fn insert_bounded<T>(map: &mut BTreeMap<Ino, T>, dir: Ino, value: T) {
+    if map.len() >= MAX_DIRS && !map.contains_key(&dir) {
+        map.pop_first();
+    }
+    map.insert(dir, value);
+}

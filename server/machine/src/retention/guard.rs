@@ -1,0 +1,78 @@
+//! Refuses requests that would erase protected history, and audits all that erase history.
+
+use super::Retention;
+use crate::device_actions;
+use crate::history;
+use crate::notice::Notice;
+use crate::rows::Turn;
+use crate::sessions::Sessions;
+use proto::message::{ActionKind, HistoryRequest, HistoryResponse, Refusal};
+
+impl Retention {
+    /// Executes a client's history request.
+    pub fn guarded_history_request(
+        &mut self,
+        turn: &mut Turn,
+        sessions: &Sessions,
+        request: &HistoryRequest,
+    ) -> Result<HistoryResponse, Refusal> {
+        let is_protected = match request {
+            HistoryRequest::SetRetention { retention_ms } => *retention_ms < history::owner_policy(turn).protect_ms,
+            // An unfinished share holds only copies, and `kfs share` purges those of its earlier passes.
+            HistoryRequest::Purge { .. } if turn.is_in_unfinished_share() => false,
+            HistoryRequest::Purge { before } => {
+                history::protected_from(turn).is_some_and(|from| before.is_none_or(|mark| mark.at > from))
+            }
+            _ => false,
+        };
+        let destruction = destruction(turn, request);
+        let result =
+            if is_protected { Err(Refusal::NotPermitted) } else { self.history_request(turn, sessions, request) };
+        if let Some(kind) = destruction.filter(|_| result.is_ok()) {
+            let share = turn.rows.share(turn.ctx.namespace);
+            device_actions::record(turn, &sessions.caller(turn.ctx.by), share.as_ref(), kind);
+        }
+        let action = match request {
+            HistoryRequest::SetRetention { retention_ms } => format!("a retention of {} s", retention_ms / 1000),
+            HistoryRequest::DeleteSnapshot { name } => format!("the deletion of the snapshot {:?}", shortened(name)),
+            HistoryRequest::Purge { before: Some(mark) } => format!("a purge before version @{}", mark.id.0),
+            HistoryRequest::Purge { before: None } => "a purge of all history".to_owned(),
+            HistoryRequest::PurgeInodes { inodes, is_dry_run } if !is_dry_run || result.is_err() => {
+                format!("a purge of {} deleted files", inodes.len())
+            }
+            _ => return result,
+        };
+        let outcome = match result {
+            Ok(_) => "done",
+            Err(Refusal::NotPermitted) => "refused, because the history is protected",
+            Err(_) => return result,
+        };
+        let (caller, namespace) = (sessions.caller(turn.ctx.by), turn.ctx.namespace.0);
+        turn.results
+            .notices
+            .push(Notice::Audit(format!("{caller} requested {action} in namespace {namespace}: {outcome}")));
+        result
+    }
+}
+
+/// What the request would destroy.
+fn destruction(turn: &mut Turn, request: &HistoryRequest) -> Option<ActionKind> {
+    match request {
+        HistoryRequest::SetRetention { retention_ms } => {
+            let (from_ms, to_ms) = (history::retention_ms(turn), *retention_ms);
+            (to_ms < from_ms).then_some(ActionKind::ShortenedRetention { from_ms, to_ms })
+        }
+        HistoryRequest::DeleteSnapshot { name } => {
+            let snapshot = history::snapshots(turn).into_iter().find(|snapshot| snapshot.name == *name)?;
+            Some(ActionKind::DeletedSnapshot { name: snapshot.name, mark: snapshot.mark.id })
+        }
+        HistoryRequest::Purge { .. } | HistoryRequest::PurgeInodes { is_dry_run: false, .. } => {
+            (!turn.is_in_unfinished_share()).then_some(ActionKind::PurgedHistory)
+        }
+        _ => None,
+    }
+}
+
+fn shortened(name: &str) -> &str {
+    &name[..name.floor_char_boundary(proto::message::Snapshot::MAX_NAME_BYTES)]
+}

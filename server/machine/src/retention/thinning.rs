@@ -1,0 +1,240 @@
+//! Expires marks early while a user's history exceeds its limit or the disk is low, from machine version 3.
+//!
+//! Marks go by [`Rank`], and oldest first within a rank. A mark is deleted before its rows, so every readable mark
+//! stays complete. Protected marks never go; [`HistoryPressure`] then slows and finally stops the growth.
+
+use super::{Retention, first_with_history};
+use crate::cluster::Cluster;
+use crate::features::Feature;
+use crate::history::{self, HOUR_MS, PastRow, State, Sweep, Thinning, end_of, mark_key, past_prefix};
+use crate::kv::Kv;
+use crate::notice::Notice;
+use crate::rows::{HistoryLimit, Key, Turn, after, decode, table};
+use crate::tree;
+use proto::message::{EarlyExpiry, ExpiryReason, Mark, MarkId};
+use proto::{NamespaceId, Position, Time};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The searches for one mark cost about as much as freeing this many rows.
+const MARK_COST: usize = 32;
+/// Namespaces that together have less than this part of the limit are spared: thinning them gains little.
+const SPARED_PART: u64 = 16;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    Minute,
+    /// The last mark of an hour.
+    Hour,
+    /// The last mark of a day in UTC, the oldest mark, or the one before the latest large loss.
+    Day,
+    /// The newest mark, or the one before the largest loss. The default limit never expires these.
+    Last,
+}
+
+struct Victim {
+    previous: Option<Mark>,
+    mark: Mark,
+    next: Position,
+}
+
+/// Where the searches of one step continue, so that each passes a kept mark once.
+type Cursors = BTreeMap<(NamespaceId, Rank), Option<MarkId>>;
+
+impl Retention {
+    /// Starts to shrink a user's history because the disk is low.
+    pub fn shrink_history(&mut self, turn: &mut Turn, home: NamespaceId, target_bytes: u64) {
+        turn.ctx.namespace = home;
+        let state = Thinning { target_bytes: Some(target_bytes), ..history::thinning(turn) };
+        turn.rows.put(&State::Thinning.key(home), &state);
+        self.clean_up(turn);
+    }
+}
+
+/// Thins the history of the current namespace's owner for about `budget` rows. Returns whether work remains.
+pub(super) fn thin(turn: &mut Turn, mut budget: usize) -> bool {
+    let (own, home) = (turn.ctx.namespace, turn.rows.quota_namespace(turn.ctx.namespace));
+    let (before, limit) = (history::thinning(turn), history::history_limit(turn).unwrap_or(u64::MAX));
+    let (mut state, mut cursors) = (before.clone(), Cursors::new());
+    let has_default_limit = history::owner_policy(turn).limit == HistoryLimit::Default;
+    while budget > 0 {
+        if let Some(sweep) = state.sweep.take() {
+            state.sweep = sweep_unmarked(turn, sweep, &mut budget);
+            continue;
+        }
+        let (goal, reason) = match state.target_bytes {
+            Some(target) => (target, ExpiryReason::LowDisk),
+            None => (limit, ExpiryReason::Limit),
+        };
+        let namespaces = namespaces_to_thin(turn, goal, reason);
+        if free_expired(turn, &namespaces, &mut budget) {
+            continue;
+        }
+        let highest = if reason == ExpiryReason::Limit && has_default_limit { Rank::Day } else { Rank::Last };
+        let Some(victim) = choose_victim(turn, &namespaces, highest, &mut cursors) else {
+            (state.target_bytes, state.pressure) = (None, history::measure_pressure(turn, limit));
+            break;
+        };
+        state.sweep = expire_early(turn, &victim, reason);
+        turn.results.notices.push(Notice::EarlyExpiry { home, reason });
+        budget = budget.saturating_sub(MARK_COST + namespaces.len());
+    }
+    if state.pressure != before.pressure {
+        turn.results.notices.push(Notice::HistoryPressure { home, pressure: state.pressure });
+    }
+    if state != before {
+        turn.rows.put(&State::Thinning.key(home), &state);
+    }
+    turn.ctx.namespace = own;
+    budget == 0
+}
+
+/// The size and home of this partition's largest history that can shrink.
+pub fn largest_history(cluster: &Cluster, kv: &mut dyn Kv) -> Option<(u64, NamespaceId)> {
+    cluster.applied().filter(|_| Feature::HistoryPolicy.is_in(cluster.version()))?;
+    let mut turn = cluster.read_turn(kv);
+    let (mut homes, mut from) = (BTreeSet::new(), NamespaceId(0));
+    while let Some(namespace) = first_with_history(&mut turn, from) {
+        homes.insert(turn.rows.quota_namespace(namespace));
+        from = NamespaceId(namespace.0 + 1);
+    }
+    let sizes = BTreeSet::from_iter(homes.into_iter().map(|home| {
+        turn.ctx.namespace = home;
+        (history::user_history_bytes(&mut turn), home)
+    }));
+    sizes.into_iter().rfind(|(_, home)| {
+        turn.ctx.namespace = *home;
+        let namespaces = namespaces_to_thin(&mut turn, 0, ExpiryReason::LowDisk);
+        choose_victim(&mut turn, &namespaces, Rank::Last, &mut Cursors::new()).is_some()
+    })
+}
+
+/// The owner's namespaces, largest history first; none if together they are within `goal_bytes`.
+fn namespaces_to_thin(turn: &mut Turn, goal_bytes: u64, reason: ExpiryReason) -> Vec<NamespaceId> {
+    let mut sizes = history::for_each_owned(turn, |turn| (history::expiring_bytes(turn), turn.ctx.namespace));
+    if sizes.iter().map(|(bytes, _)| bytes).sum::<u64>() <= goal_bytes {
+        return Vec::new();
+    }
+    let spared_bytes = goal_bytes / SPARED_PART / sizes.len() as u64;
+    // A user does not choose to receive a share, so it must not cost that user's own versions.
+    let (received, own): (Vec<_>, Vec<_>) = sizes
+        .iter()
+        .copied()
+        .partition(|(_, namespace)| turn.rows.share(*namespace).is_some_and(|share| share.is_received()));
+    // Nor must an unfinished copy, whose history is about to be purged.
+    let (copies, own): (Vec<_>, Vec<_>) = own.into_iter().partition(|(_, namespace)| {
+        turn.ctx.has(Feature::CheckedRelocation) && turn.rows.share(*namespace).is_some_and(|share| !share.is_committed)
+    });
+    if reason == ExpiryReason::Limit {
+        let is_over = |pool: &Vec<(u64, NamespaceId)>| pool.iter().map(|(bytes, _)| bytes).sum::<u64>() > goal_bytes;
+        sizes = [received, copies, own].into_iter().filter(is_over).flatten().collect();
+    }
+    sizes.sort_unstable();
+    sizes.into_iter().rev().filter(|(bytes, _)| *bytes > spared_bytes).map(|(_, namespace)| namespace).collect()
+}
+
+/// Frees rows that have expired anyway, which may make thinning unnecessary. Returns whether there were any.
+fn free_expired(turn: &mut Turn, namespaces: &[NamespaceId], budget: &mut usize) -> bool {
+    namespaces.iter().any(|namespace| {
+        turn.ctx.namespace = *namespace;
+        let freed = history::free_history(turn, *budget, false);
+        tree::settle(turn);
+        *budget -= freed;
+        freed > 0
+    })
+}
+
+/// Switches to the namespace of the mark that goes next.
+fn choose_victim(turn: &mut Turn, namespaces: &[NamespaceId], highest: Rank, cursors: &mut Cursors) -> Option<Victim> {
+    for rank in [Rank::Minute, Rank::Hour, Rank::Day, Rank::Last].into_iter().filter(|rank| *rank <= highest) {
+        for &namespace in namespaces {
+            let cursor = cursors.entry((namespace, rank)).or_insert(Some(MarkId::LEGACY));
+            let Some(from) = cursor.take() else { continue };
+            turn.ctx.namespace = namespace;
+            if let Some(victim) = oldest_of_rank(turn, rank, from) {
+                *cursor = Some(victim.previous.map_or(MarkId::LEGACY, |mark| mark.id));
+                return Some(victim);
+            }
+        }
+    }
+    None
+}
+
+/// The oldest unprotected mark of at most this rank after the kept mark `kept`, or from the start.
+fn oldest_of_rank(turn: &mut Turn, rank: Rank, kept: MarkId) -> Option<Victim> {
+    let (losses, protected_from) = (history::losses(turn), history::protected_from(turn));
+    let is_unprotected = |mark: &Mark| protected_from.is_none_or(|from| mark.at < from);
+    let mut previous = history::mark_by_id(turn, kept);
+    let Some(mut mark) = history::split_marks(turn, |mark| mark.id <= kept).1 else {
+        // History from machine version 1 has no marks.
+        let is_due = rank == Rank::Last && protected_from.is_none() && turn.timeline().horizon < turn.ctx.at;
+        return is_due.then(|| Victim { previous: None, mark: Mark::default(), next: turn.ctx.at });
+    };
+    let (from, to) =
+        (mark_key(turn.ctx.namespace, MarkId(mark.id.0 + 1)), mark_key(turn.ctx.namespace, MarkId(u64::MAX)));
+    let mut next_at = (rank == Rank::Last).then_some(turn.ctx.at);
+    turn.rows.scan(&from, &to, &mut |_, value| {
+        let next: Mark = decode(value);
+        let hour = |mark: &Mark| mark.time.secs / (HOUR_MS / 1000);
+        let own_rank = if losses.is_largest(mark.at) {
+            Rank::Last
+        } else if previous.is_none() || losses.is_latest(mark.at) || hour(&mark) / 24 != hour(&next) / 24 {
+            Rank::Day
+        } else if hour(&mark) != hour(&next) {
+            Rank::Hour
+        } else {
+            Rank::Minute
+        };
+        if own_rank <= rank {
+            next_at = Some(next.at);
+            return false;
+        }
+        (previous, mark) = (Some(mark), next);
+        is_unprotected(&mark)
+    });
+    let next = next_at.filter(|next| mark.at < *next && is_unprotected(&mark))?;
+    Some(Victim { previous, mark, next })
+}
+
+fn expire_early(turn: &mut Turn, &Victim { previous, mark, next }: &Victim, reason: ExpiryReason) -> Option<Sweep> {
+    let key = State::EarlyExpiry.key(turn.ctx.namespace);
+    let marks = turn.rows.get::<EarlyExpiry>(&key).map_or(0, |expiry| expiry.marks) + 1;
+    let expiry = EarlyExpiry::new(marks, Time::from_millis(history::clock_ms(turn)), reason);
+    turn.rows.put(&key, &expiry);
+    let Some(previous) = previous else {
+        turn.update_timeline(|timeline| timeline.horizon = next);
+        return None;
+    };
+    turn.rows.delete(&mark_key(turn.ctx.namespace, mark.id));
+    history::forget_loss(turn, mark.at);
+    Some(Sweep { namespace: turn.ctx.namespace, from: listing_key_of(turn, mark.at), previous: previous.at, next })
+}
+
+/// The key in [`table::PAST`] of the rows that ended in the record at `at`. That table is ordered by log time,
+/// which marks do not store, so this is a binary search.
+fn listing_key_of(turn: &mut Turn, at: Position) -> Vec<u8> {
+    let (all, end) = (Key::new(table::PAST).u32(turn.ctx.namespace.0), after(&past_prefix(turn.ctx.namespace)));
+    let (mut low, mut high) = (0, turn.ctx.now.0 + 1);
+    while high - low > 1 {
+        let (middle, mut is_earlier) = (u64::midpoint(low, high), false);
+        turn.rows.scan(&all.clone().u64(middle).done(), &end, &mut |_, value| {
+            is_earlier = end_of(&decode::<PastRow>(value).key, at.partition) < at;
+            false
+        });
+        if is_earlier { low = middle } else { high = middle }
+    }
+    all.u64(low).u32(at.epoch.0).u64(at.offset).done()
+}
+
+/// Frees or pins the rows that only a deleted mark saw. Returns the rest of the sweep.
+fn sweep_unmarked(turn: &mut Turn, sweep: Sweep, budget: &mut usize) -> Option<Sweep> {
+    turn.ctx.namespace = sweep.namespace;
+    let (rows, rest) = history::listed_rows(turn, &sweep.from, *budget, Some(sweep.next));
+    *budget -= rows.len();
+    for (key, row) in rows {
+        if history::begin_of_listed(&mut turn.rows, &row) >= Some(sweep.previous) {
+            history::expire_row(turn, &key, &row, true);
+        }
+    }
+    tree::settle(turn);
+    rest.map(|from| Sweep { from, ..sweep })
+}

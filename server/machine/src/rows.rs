@@ -1,0 +1,144 @@
+//! Owns access to a partition's rows, their formats, and the [`Turn`] in which one frame changes them.
+//!
+//! Every write through [`Rows`] feeds the state hash, so replicas that diverge show it.
+
+mod dated_epochs;
+mod schema;
+mod shared;
+pub(super) mod shares;
+mod trial;
+mod turn;
+mod users;
+
+pub use dated_epochs::dated_epoch;
+pub(super) use dated_epochs::{Jump, is_dated};
+pub use schema::is_content_row;
+pub(super) use schema::{
+    AuthorId, Begin, DirentRow, EPOCH_SKIPS, ExtentRow, InodeRow, Key, NamespaceRow, Timeline, ValueRow, Writer, after,
+    bytes_total, chunk_key, content_key, covering, decode, dirent_key, encode, extent_key, freed_key, freed_prefix,
+    inode_key, link_key, namespace_key, next_position, table, timeline_key, try_decode, xattr_key,
+};
+pub use schema::{STATE_CONTENT_BYTES, content, counted_chunk, is_referenced};
+pub(super) use shared::Shared;
+pub use shares::{HistoryLimit, Mirror, PolicyChange, ShareRow};
+pub(super) use shares::{OwnerSettings, QUOTAS, Transferred};
+pub(super) use turn::{Again, RequestContext, Results, Room, Turn, claimed};
+pub use users::{StoredUser, user};
+pub(super) use users::{keep_recovery_keys, removed_keys_key, user_key};
+
+use super::kv::Kv;
+use bytes::Bytes;
+use proto::chunk::ChunkName;
+use proto::message::{Cursor, Quota};
+use proto::{Ino, Name, NamespaceId};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// Reads rows, and adds every write to the state hash.
+pub struct Rows<'a> {
+    kv: &'a mut dyn Kv,
+    digest: blake3::Hasher,
+}
+
+impl Rows<'_> {
+    /// For reading only: writes must feed the hash.
+    pub fn kv(&mut self) -> &mut dyn Kv {
+        self.kv
+    }
+
+    pub fn get<T: DeserializeOwned>(&mut self, key: &[u8]) -> Option<T> {
+        self.kv.get(key).map(|bytes| decode(&bytes))
+    }
+
+    pub fn put<T: Serialize>(&mut self, key: &[u8], row: &T) {
+        self.put_bytes(key, &encode(row));
+    }
+
+    pub fn put_bytes(&mut self, key: &[u8], value: &[u8]) {
+        self.digest.update(&[1]);
+        self.digest.update(&(key.len() as u32).to_le_bytes());
+        self.digest.update(key);
+        self.digest.update(&(value.len() as u32).to_le_bytes());
+        self.digest.update(value);
+        self.kv.put(key, value);
+    }
+
+    pub fn get_bytes(&mut self, key: &[u8]) -> Option<Vec<u8>> {
+        self.kv.get(key)
+    }
+
+    pub fn delete(&mut self, key: &[u8]) {
+        self.digest.update(&[2]);
+        self.digest.update(&(key.len() as u32).to_le_bytes());
+        self.digest.update(key);
+        self.kv.delete(key);
+    }
+
+    pub fn scan(&mut self, from: &[u8], to: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) {
+        self.kv.scan(from, to, visit);
+    }
+
+    /// Up to `limit` rows whose keys start with `prefix`, in order.
+    pub fn list<T: DeserializeOwned>(&mut self, prefix: &[u8], limit: usize) -> Vec<(Vec<u8>, T)> {
+        let mut rows = Vec::new();
+        if limit > 0 {
+            self.kv.scan(prefix, &after(prefix), &mut |key, value| {
+                rows.push((key.to_vec(), decode(value)));
+                rows.len() < limit
+            });
+        }
+        rows
+    }
+
+    pub fn dirent(&mut self, dir: Ino, name: &Name) -> Option<DirentRow> {
+        self.get(&dirent_key(dir, &Cursor::of(name)))
+    }
+
+    /// The inode that a directory entry names.
+    pub fn named(&mut self, dirent: &DirentRow) -> InodeRow {
+        self.get(&inode_key(dirent.ino)).expect("a directory entry names an inode that exists")
+    }
+
+    pub fn content(&mut self, name: &ChunkName) -> Option<Bytes> {
+        content(self.kv, name)
+    }
+
+    /// Whether the inode exists at all.
+    pub fn exists(&mut self, ino: Ino) -> bool {
+        self.get_bytes(&inode_key(ino)).is_some()
+    }
+
+    /// The extents that overlap `from..to`, and where what they tell ends if there are more than `most`.
+    pub fn extents_in(&mut self, content: Ino, from: u64, to: u64, most: usize) -> (Vec<ExtentRow>, u64) {
+        let mut extents: Vec<ExtentRow> = Vec::new();
+        let (start, stop) = (extent_key(content, from.saturating_add(1)), after(&extent_key(content, u64::MAX)));
+        self.scan(&start, &stop, &mut |_, value| {
+            let extent: ExtentRow = decode(value);
+            let inside = extent.offset < to;
+            if inside {
+                extents.push(extent);
+            }
+            inside && extents.len() < most
+        });
+        let is_all = extents.len() < most;
+        let reached = extents.last().filter(|_| !is_all).map_or(to, |last| last.end().min(to));
+        (extents, reached)
+    }
+
+    /// How many bytes of `from..to` have an extent.
+    pub fn covered(&mut self, content: Ino, from: u64, to: u64) -> u64 {
+        let mut covered = 0;
+        let (start, stop) = (extent_key(content, from.saturating_add(1)), after(&extent_key(content, u64::MAX)));
+        self.scan(&start, &stop, &mut |_, value| {
+            let extent: ExtentRow = decode(value);
+            let (start, end) = (extent.offset.max(from), extent.end().min(to));
+            covered += end.saturating_sub(start);
+            extent.offset < to
+        });
+        covered
+    }
+
+    pub fn quota(&mut self, namespace: NamespaceId) -> Quota {
+        self.get::<NamespaceRow>(&namespace_key(namespace)).map_or(Quota::default(), |row| row.quota)
+    }
+}

@@ -1,0 +1,290 @@
+//! The rows of shares: members, each user's index, and the usage that counts against the owner's quota.
+
+use super::Rows;
+use super::schema::{Key, NamespaceRow, after, decode, namespace_key, table};
+use super::turn::Turn;
+use crate::kv::Kv;
+use proto::message::{Each, Member, OwnerKeys, Quota, Role, ShareInfo, UserName};
+use proto::{Ino, Name, NamespaceId, Position};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// The second byte of the keys in [`table::SHARES`].
+pub mod kind {
+    /// Share → `ShareRow`.
+    pub const SHARE: u8 = b's';
+    /// Home namespace and share → the share, for its owner, members and former members.
+    pub const INDEX: u8 = b'i';
+    /// Owner's home namespace and share name → share. See `ShareRow::name_key`.
+    pub const NAME: u8 = b'n';
+    /// Share → owner's home namespace. It outlives the share, whose files may be freed later.
+    pub const OWNER: u8 = b'o';
+    /// Home namespace → the usage of the user's shares, without their roots.
+    pub const USAGE: u8 = b'u';
+    /// The number of this partition's next share.
+    pub const NEXT: u8 = b'x';
+    /// Path → a share that was transferred, has outlived its owner, or was deleted by an administrator.
+    pub const PATH: u8 = b'p';
+    /// Home namespace → `Mirror`.
+    pub const MIRROR: u8 = b'm';
+    /// The shares that an administrator has deleted, until their files are freed.
+    pub const ERASING: u8 = b'e';
+}
+
+/// The default limit, in quotas: one for undoing the loss of everything, and one for daily work.
+pub const QUOTAS: u64 = 2;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ShareRow {
+    pub namespace: NamespaceId,
+    pub owner: UserName,
+    pub owner_home: NamespaceId,
+    pub name: Name,
+    pub origin: Ino,
+    pub is_committed: bool,
+    pub salt: [u8; 32],
+    pub key_epoch: u32,
+    pub version: Position,
+    pub members: Vec<Member>,
+    /// Oldest first. Former members need their last key to recover unsent changes.
+    pub former: Vec<Member>,
+    /// The row only remains for its former members.
+    pub is_deleted: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub transferred: Option<Transferred>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Transferred {
+    pub creator: UserName,
+    pub creator_home: NamespaceId,
+    pub keys: OwnerKeys,
+}
+
+/// What one partition knows about a user from the others.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Mirror {
+    pub home: NamespaceId,
+    pub settings: OwnerSettings,
+    pub used_elsewhere: Each<u64>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct OwnerSettings {
+    pub quota: Quota,
+    pub quota_decision: Option<Position>,
+    pub policy: PolicyChange,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HistoryLimit {
+    #[default]
+    Default,
+    Unlimited,
+    Bytes(u64),
+}
+
+/// An administrator's request. Absent fields keep their values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyChange {
+    pub limit: Option<HistoryLimit>,
+    pub protect_ms: Option<u64>,
+}
+
+impl Rows<'_> {
+    pub fn share(&mut self, share: NamespaceId) -> Option<ShareRow> {
+        ShareRow::read(self.kv(), share).filter(|share| !share.is_deleted)
+    }
+
+    pub fn reserve_path(&mut self, share: &ShareRow) {
+        self.put(&share.path_key(), &share.namespace);
+    }
+
+    /// A received share keeps its path: the creator's link remains, and must not lead to another share.
+    pub fn release_path(&mut self, share: &ShareRow) {
+        if !share.is_received() && share.path_holder(self.kv()) == Some(share.namespace) {
+            self.delete(&share.path_key());
+        }
+    }
+
+    pub fn usage_below_root(&mut self, namespace: NamespaceId) -> Each<u64> {
+        let row = self.get::<NamespaceRow>(&namespace_key(namespace));
+        row.map(|row| Each { bytes: row.bytes_used, inodes: row.inodes_used.saturating_sub(1) }).unwrap_or_default()
+    }
+
+    /// The usage of a user's shares in this partition.
+    pub fn shared_usage(&mut self, home: NamespaceId) -> Each<u64> {
+        self.get(&key(kind::USAGE, home).done()).unwrap_or_default()
+    }
+
+    /// A user's shares in this partition.
+    pub fn owned_shares(&mut self, home: NamespaceId) -> Vec<NamespaceId> {
+        self.list(&key(kind::NAME, home).done(), usize::MAX).into_iter().map(|(_, share)| share).collect()
+    }
+
+    /// The home namespace whose quota a namespace uses.
+    pub fn quota_namespace(&mut self, namespace: NamespaceId) -> NamespaceId {
+        namespace.is_share().then(|| self.get(&key(kind::OWNER, namespace).done())).flatten().unwrap_or(namespace)
+    }
+
+    /// All namespaces that use the same quota as this one.
+    pub fn quota_group(&mut self, namespace: NamespaceId) -> BTreeSet<NamespaceId> {
+        let home = self.quota_namespace(namespace);
+        self.owned_shares(home).into_iter().chain([home]).collect()
+    }
+
+    /// The row of [`Rows::quota_namespace`], with the usage of the owner's shares added. It must not be stored.
+    pub fn quota_row(&mut self, namespace: NamespaceId) -> Option<NamespaceRow> {
+        let home = self.quota_namespace(namespace);
+        let mut row: NamespaceRow = self.get(&namespace_key(home))?;
+        for shared in self.mirror(home).map(|mirror| mirror.used_elsewhere).into_iter().chain([self.shared_usage(home)])
+        {
+            row.bytes_used = row.bytes_used.saturating_add(shared.bytes);
+            row.inodes_used = row.inodes_used.saturating_add(shared.inodes);
+        }
+        Some(row)
+    }
+
+    pub fn mirror(&mut self, home: NamespaceId) -> Option<Mirror> {
+        self.get(&key(kind::MIRROR, home).done())
+    }
+}
+
+impl Turn<'_> {
+    pub fn is_in_unfinished_share(&mut self) -> bool {
+        self.rows.share(self.ctx.namespace).is_some_and(|share| !share.is_committed)
+    }
+
+    /// Counts a change of the current namespace's usage against its owner, if it is a share.
+    pub fn charge_owner(&mut self, change: Each<i64>) {
+        let home = self.rows.quota_namespace(self.ctx.namespace);
+        if home != self.ctx.namespace {
+            let key = key(kind::USAGE, home).done();
+            let used: Each<u64> = self.rows.get(&key).unwrap_or_default();
+            self.rows.put(&key, &Each::of(|of| used[of].saturating_add_signed(change[of])));
+        }
+    }
+}
+
+impl ShareRow {
+    pub fn read(kv: &mut dyn Kv, share: NamespaceId) -> Option<ShareRow> {
+        share.is_share().then(|| kv.get(&key(kind::SHARE, share).done()))?.map(|row| decode(&row))
+    }
+
+    /// Up to `limit` of a user's shares in this partition, with numbers above `start`.
+    pub fn list(kv: &mut dyn Kv, home: NamespaceId, start: NamespaceId, limit: usize) -> Vec<NamespaceId> {
+        let prefix = key(kind::INDEX, home);
+        let mut shares = Vec::new();
+        kv.scan(&prefix.clone().u32(start.0.saturating_add(1)).done(), &after(&prefix.done()), &mut |_, row| {
+            shares.push(decode(row));
+            shares.len() < limit
+        });
+        shares
+    }
+
+    /// The same for all users, including deleted shares.
+    pub fn all(kv: &mut dyn Kv, start: NamespaceId, limit: usize) -> Vec<NamespaceId> {
+        namespaces_after(kv, kind::SHARE, start, limit)
+    }
+
+    /// The share of this name that the user has created and never transferred.
+    pub fn named(kv: &mut dyn Kv, home: NamespaceId, name: &Name) -> Option<NamespaceId> {
+        kv.get(&key(kind::NAME, home).bytes(name.as_bytes()).done()).map(|row| decode(&row))
+    }
+
+    /// A received share is listed by its path, so it takes none of its owner's names.
+    pub fn name_key(&self) -> Vec<u8> {
+        let prefix = key(kind::NAME, self.owner_home);
+        if self.transferred.is_some() {
+            prefix.bytes(&self.path()).done()
+        } else {
+            prefix.bytes(self.name.as_bytes()).done()
+        }
+    }
+
+    pub fn creator(&self) -> (&UserName, NamespaceId) {
+        self.transferred.as_ref().map_or((&self.owner, self.owner_home), |share| (&share.creator, share.creator_home))
+    }
+
+    pub fn is_received(&self) -> bool {
+        self.creator().1 != self.owner_home
+    }
+
+    pub fn path(&self) -> Vec<u8> {
+        [format!("/Shared/{}/", self.creator().0).as_bytes(), self.name.as_bytes()].concat()
+    }
+
+    /// The share in the partition of `kv` that has reserved this one's path.
+    pub fn path_holder(&self, kv: &mut dyn Kv) -> Option<NamespaceId> {
+        kv.get(&self.path_key()).map(|row| decode(&row))
+    }
+
+    fn path_key(&self) -> Vec<u8> {
+        Key::new(table::SHARES).bytes(&[kind::PATH]).bytes(&self.path()).done()
+    }
+
+    /// Whether a removed owner's share stays. Those who were members at the removal have the current key.
+    pub fn is_kept(&self) -> bool {
+        !self.members.is_empty() || self.former.iter().any(|member| member.key_epoch >= self.key_epoch)
+    }
+
+    pub fn role_of(&self, user: &UserName, home: NamespaceId) -> Option<Role> {
+        if (&self.owner, self.owner_home) == (user, home) {
+            return (!self.is_deleted).then_some(Role::Owner);
+        }
+        find(&self.members, user, home).map(|member| member.role)
+    }
+
+    /// `None` for a stranger.
+    pub fn seen_by(&self, user: &UserName, home: NamespaceId) -> Option<ShareInfo> {
+        let mut info = ShareInfo::new(self.namespace, self.creator().0.clone(), self.name.clone(), self.salt);
+        (info.role, info.origin, info.is_committed) = (self.role_of(user, home), self.origin, self.is_committed);
+        info.transferred_to = self.transferred.as_ref().map(|_| self.owner.clone());
+        if info.role == Some(Role::Owner) {
+            info.owner_keys = self.transferred.as_ref().map(|transferred| Box::new(transferred.keys.clone()));
+            (info.members, info.key_epoch, info.version) = (self.members.clone(), self.key_epoch, self.version);
+        } else {
+            let member = find(&self.members, user, home).or_else(|| find(&self.former, user, home))?;
+            (info.members, info.key_epoch) = (vec![member.clone()], member.key_epoch);
+        }
+        Some(info)
+    }
+
+    /// The home namespaces of all users who list this share.
+    pub fn users(&self) -> BTreeSet<NamespaceId> {
+        let owner = (!self.is_deleted).then_some(self.owner_home);
+        self.members.iter().chain(&self.former).map(|member| member.user.home).chain(owner).collect()
+    }
+}
+
+impl HistoryLimit {
+    pub fn bytes(self, quota: Option<u64>, floor: u64) -> Option<u64> {
+        match self {
+            HistoryLimit::Default => quota.map(|quota| quota.saturating_mul(QUOTAS).max(floor)),
+            HistoryLimit::Unlimited => None,
+            HistoryLimit::Bytes(bytes) => Some(bytes),
+        }
+    }
+}
+
+pub fn key(kind: u8, namespace: NamespaceId) -> Key {
+    Key::new(table::SHARES).bytes(&[kind]).u32(namespace.0)
+}
+
+/// Up to `limit` namespaces above `start` that have a row of this kind.
+pub fn namespaces_after(kv: &mut dyn Kv, kind: u8, start: NamespaceId, limit: usize) -> Vec<NamespaceId> {
+    let mut found = Vec::new();
+    kv.scan(
+        &key(kind, NamespaceId(start.0.saturating_add(1))).done(),
+        &after(&[table::SHARES, kind]),
+        &mut |key, _| {
+            found.extend(key.last_chunk().map(|number| NamespaceId(u32::from_be_bytes(*number))));
+            found.len() < limit
+        },
+    );
+    found
+}
+
+pub fn find<'a>(members: &'a [Member], user: &UserName, home: NamespaceId) -> Option<&'a Member> {
+    members.iter().find(|member| (&member.user.name, member.user.home) == (user, home))
+}

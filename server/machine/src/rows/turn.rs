@@ -1,0 +1,323 @@
+//! The parts of one frame's transaction: row access, request context, results and unsettled usage.
+//!
+//! A turn lasts for one frame and gives no access to any component's in-memory state.
+
+use super::Rows;
+use super::schema::{
+    AuthorId, Begin, InodeRow, STATE_CONTENT_BYTES, Timeline, chunk_key, content_key, covering, encode, inode_key,
+    timeline_key,
+};
+use crate::effect::{Effect, Urgency};
+use crate::features::Feature;
+use crate::kv::Kv;
+use crate::notice::Notice;
+use bytes::Bytes;
+use proto::chunk::ChunkName;
+use proto::message::{Attr, Each, FileKind, Op, Promise, Refusal, Resource, Upload};
+use proto::planted::{Bug, planted};
+use proto::{Ino, LogTime, NamespaceId, Position, SessionId, Time};
+use std::collections::BTreeMap;
+
+/// The transaction of one frame of the log.
+pub struct Turn<'a> {
+    pub rows: Rows<'a>,
+    pub ctx: RequestContext,
+    pub results: Results,
+    pub ledger: Ledger,
+}
+
+/// Who asks, and when. A frame that resumes queued requests sets it again for each.
+#[derive(Clone, Default)]
+pub struct RequestContext {
+    /// The machine version in force.
+    pub version: u32,
+    /// The record's append time, if the broker stamps records.
+    pub append_ms: Option<i64>,
+    pub at: Position,
+    pub now: LogTime,
+    /// Civil time of the request.
+    pub time: Time,
+    pub by: SessionId,
+    pub author: Option<AuthorId>,
+    /// The session has a hold, so it belongs to a restore.
+    pub is_restoring: bool,
+    /// The change is delegated or replayed, so its program may have been told that it succeeded.
+    pub may_have_completed: bool,
+    pub namespace: NamespaceId,
+    /// The session and those it replaced: whose chunks it may quote.
+    pub lineage: Vec<SessionId>,
+    pub payload: Bytes,
+    /// Where the request itself stands in the log: what came in it is named by that.
+    pub stands: Position,
+    /// What it may add.
+    pub room: Room,
+    /// If it is entered again: what it is judged by.
+    pub again: Option<Again>,
+}
+
+/// The events of a turn. Lower components add them, and higher ones act on them.
+pub struct Results {
+    /// What the outcome depends on.
+    pub reads: Vec<Promise>,
+    /// What is no longer as it was.
+    pub changes: Vec<Promise>,
+    /// What the outcome promises, if the session may have promises.
+    pub grants: Vec<Promise>,
+    /// What the session has made by its own word, and works with already.
+    pub made: Vec<Promise>,
+    pub urgency: Urgency,
+    /// Files that the session may have open from now on.
+    pub opened: Vec<Ino>,
+    /// What was read, by what covers its attributes.
+    pub accesses: Vec<(Promise, Ino, Time)>,
+    /// Inodes that have lost their last name.
+    pub nameless: Vec<Ino>,
+    pub effects: Vec<Effect>,
+    pub notices: Vec<Notice>,
+    /// Chunks that nothing refers to any more.
+    pub freed: Vec<ChunkName>,
+    /// The uploads that are quoted stand before this offset of the partition's chunks.
+    pub quoted_before: u64,
+}
+
+/// The usage that `tree::settle` has yet to store, and the counters that bound a turn's work.
+#[derive(Default)]
+pub struct Ledger {
+    pub references: BTreeMap<ChunkName, i64>,
+    pub bytes_used: i64,
+    pub inodes_used: i64,
+    pub history_bytes: i64,
+    /// Rows that went to history so far, and those that have been made room for.
+    pub remembered: usize,
+    pub bounded: usize,
+    /// Extents are still to be taken out of files that have ended.
+    pub has_orphans: bool,
+    /// Extents and inodes that have been taken out in this turn.
+    pub ended: usize,
+    pub cached_timeline: Option<(NamespaceId, Timeline)>,
+}
+
+/// What a request may add.
+#[derive(Clone, Copy, Default)]
+pub struct Room {
+    /// The session has not heard of the quota.
+    pub unlimited: Each<bool>,
+    /// What the session has reserved, and all sessions together.
+    pub own: Each<u64>,
+    pub all: Each<u64>,
+    pub disk_full: bool,
+}
+
+/// What a change that is entered again is judged by.
+#[derive(Clone)]
+pub struct Again {
+    /// The highest position that its mount had heard of when it was made.
+    pub seen: Position,
+    /// The session and those that it follows, but for those in which the change may have been applied.
+    pub own: Vec<SessionId>,
+    pub may_be_done: bool,
+    /// The last of its kind that was refused.
+    pub refused_at: Option<Position>,
+}
+
+impl<'a> Turn<'a> {
+    pub fn new(kv: &'a mut dyn Kv, before: &[u8; 32], at: Position, now: LogTime) -> Turn<'a> {
+        let mut digest = blake3::Hasher::new();
+        digest.update(before);
+        digest.update(&encode(&at));
+        let ctx = RequestContext { version: 1, at, now, stands: at, ..RequestContext::default() };
+        Turn { rows: Rows { kv, digest }, ctx, results: Results::default(), ledger: Ledger::default() }
+    }
+
+    /// Ends the turn: the state's hash after it, and what the world is to do.
+    pub fn finish(mut self) -> ([u8; 32], Vec<Effect>) {
+        for effect in &self.results.effects {
+            effect.digest(&mut self.rows.digest);
+        }
+        (*self.rows.digest.finalize().as_bytes(), self.results.effects)
+    }
+
+    /// The inode, if this session may have to do with it.
+    pub fn inode(&mut self, ino: Ino) -> Result<InodeRow, Refusal> {
+        if ino.namespace() != self.ctx.namespace {
+            return Err(Refusal::NotPermitted);
+        }
+        self.rows.get(&inode_key(ino)).ok_or(Refusal::Stale)
+    }
+
+    pub fn dir(&mut self, ino: Ino) -> Result<InodeRow, Refusal> {
+        let row = self.inode(ino)?;
+        if row.attr.kind != FileKind::Dir {
+            return Err(Refusal::NotDirectory);
+        }
+        Ok(row)
+    }
+
+    /// Whether the namespace refers to this chunk, history included.
+    pub fn is_referenced(&mut self, chunk: &ChunkName) -> bool {
+        let key = chunk_key(self.ctx.namespace, &chunk.to_bytes());
+        self.rows.get_bytes(&key).is_some()
+    }
+
+    /// Keeps sealed content: small in the state, larger in the packs.
+    pub fn keep(&mut self, name: &ChunkName, content: Bytes) {
+        if content.len() <= STATE_CONTENT_BYTES {
+            self.rows.put_bytes(&content_key(&name.to_bytes()), &content);
+        } else {
+            self.results.effects.push(Effect::Keep { name: *name, content });
+        }
+    }
+
+    pub fn timeline(&mut self) -> Timeline {
+        match self.ledger.cached_timeline {
+            Some((namespace, timeline)) if namespace == self.ctx.namespace => timeline,
+            _ => {
+                let timeline = self.rows.get(&timeline_key(self.ctx.namespace)).unwrap_or_default();
+                self.ledger.cached_timeline = Some((self.ctx.namespace, timeline));
+                timeline
+            }
+        }
+    }
+
+    pub fn update_timeline(&mut self, update: impl FnOnce(&mut Timeline)) {
+        let before = self.timeline();
+        let mut timeline = before;
+        update(&mut timeline);
+        if timeline != before {
+            self.rows.put(&timeline_key(self.ctx.namespace), &timeline);
+            self.ledger.cached_timeline = Some((self.ctx.namespace, timeline));
+        }
+    }
+}
+
+impl RequestContext {
+    pub fn has(&self, feature: Feature) -> bool {
+        feature.is_in(self.version)
+    }
+
+    /// The mark of a row that begins here.
+    pub fn begin(&self) -> Begin {
+        Begin { at: self.at, time: self.now, by: self.by }
+    }
+
+    /// The mark of a row that began at an earlier position, by nobody's session.
+    pub fn begin_of(&self, at: Position) -> Begin {
+        Begin { at, time: LogTime(0), by: SessionId::default() }
+    }
+
+    /// What is reserved in the namespace.
+    pub fn reserved(&self) -> Each<u64> {
+        self.room.all
+    }
+}
+
+impl Results {
+    /// Forgets what an earlier request of the turn has touched.
+    pub fn touch_nothing(&mut self) {
+        self.reads.clear();
+        self.changes.clear();
+        self.grants.clear();
+        self.made.clear();
+        self.opened.clear();
+        self.accesses.clear();
+        self.nameless.clear();
+    }
+
+    /// Whether the session works with this already, as it has made it by its own word.
+    pub fn has_made(&self, thing: &Promise) -> bool {
+        self.made.contains(thing) && !planted(Bug::MadeNotDelegated)
+    }
+
+    /// Notes that the outcome shows these attributes.
+    pub fn reads_attr(&mut self, attr: &Attr) {
+        self.reads.push(covering(attr));
+        if attr.kind == FileKind::File {
+            self.reads.push(Promise::Content(attr.ino));
+        }
+    }
+
+    /// Notes that the answer shows these attributes, and promises them.
+    pub fn shown(&mut self, attr: Attr) -> Attr {
+        self.reads_attr(&attr);
+        self.grants.push(covering(&attr));
+        attr
+    }
+
+    /// That an inode is gone is known by its number alone.
+    pub fn reads_gone(&mut self, ino: Ino) {
+        self.reads.extend([Promise::Inode(ino), Promise::Dir(ino), Promise::Content(ino)]);
+    }
+
+    /// Notes that an inode is now like this, and that the answer says so.
+    pub fn changed(&mut self, attr: Attr) -> Attr {
+        let covering = covering(&attr);
+        self.changes.push(covering);
+        self.grants.push(covering);
+        let content = Promise::Content(attr.ino);
+        if attr.kind == FileKind::File {
+            self.reads.push(content);
+        }
+        if self.changes.contains(&content) {
+            self.grants.push(content);
+        }
+        attr
+    }
+}
+
+impl Ledger {
+    /// One more (or one less) extent or history row that refers to a chunk.
+    pub fn refer(&mut self, chunk: &ChunkName, by: i64) {
+        *self.references.entry(*chunk).or_default() += by;
+    }
+
+    pub fn uses_bytes(&mut self, by: i64) {
+        self.bytes_used += by;
+    }
+}
+
+impl Default for Results {
+    fn default() -> Results {
+        Results {
+            reads: Vec::new(),
+            changes: Vec::new(),
+            grants: Vec::new(),
+            made: Vec::new(),
+            urgency: Urgency::Awaited,
+            opened: Vec::new(),
+            accesses: Vec::new(),
+            nameless: Vec::new(),
+            effects: Vec::new(),
+            notices: Vec::new(),
+            freed: Vec::new(),
+            quoted_before: 0,
+        }
+    }
+}
+
+impl Room {
+    /// A change has been executed, done or refused: what was reserved for it is not needed any more.
+    pub fn spend(&mut self, op: &Op) {
+        let Some((of, amount)) = claimed(op).filter(|_| !planted(Bug::ReserveNotSpent)) else { return };
+        let amount = amount.min(self.own[of]);
+        self.own[of] -= amount;
+        self.all[of] = self.all[of].saturating_sub(amount);
+    }
+}
+
+impl Again {
+    /// Whether others have done this since.
+    pub fn is_others(&self, begin: &Begin) -> bool {
+        begin.at > self.seen && !self.own.contains(&begin.by)
+    }
+}
+
+/// What a request adds at most, if it says that this was reserved.
+pub fn claimed(op: &Op) -> Option<(Resource, u64)> {
+    match op {
+        Op::Upload(Upload::Write { pieces, reserved: true, .. }) => {
+            Some((Resource::Bytes, pieces.iter().map(|piece| u64::from(piece.len)).sum()))
+        }
+        Op::Upload(Upload::Create { new, .. }) if new.reserved => Some((Resource::Inodes, 1)),
+        _ => None,
+    }
+}

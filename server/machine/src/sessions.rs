@@ -1,0 +1,338 @@
+//! Owns the sessions with their rights, leases, delegations, notifications and remembered replies.
+//!
+//! * Requests are admitted in order. A change's reply is kept until the client acknowledges it, so a repeated request
+//!   takes effect once.
+//! * A reply that shows a change waits until the other lease holders have confirmed it, or their leases have expired.
+//! * A delegation has one holder, and excludes other sessions' leases.
+//!
+//! Other components can read a live [`Session`], but never get a mutable reference to one.
+
+mod delegations;
+mod ended;
+mod kept;
+mod leases;
+mod replay;
+mod replies;
+mod rights;
+mod unshown;
+
+pub(super) use delegations::{Delegations, Word};
+pub(super) use ended::{
+    EndedMark, EndedRow, MAX_ENDED, MAX_KEPT_OPEN, RESULTS_BYTES, Refused, bound_results, ended_key,
+    forget_old_results, forget_results, user_of_ended,
+};
+pub(super) use leases::MAX_MISSED;
+pub(super) use replies::{Held, To, answer_effect};
+pub use rights::Scope;
+pub(super) use rights::{
+    Access, SessionAuthors, UserEndedRow, admit, is_revoked, is_user_ended, revocation_key, user_ended_key,
+};
+pub use rights::{open_ticket, seal_ticket};
+pub(super) use unshown::Unshown;
+
+use super::effect::{Effect, Peer};
+use super::features::Feature;
+use super::rows::{Shared, Turn};
+use crate::limits::limits;
+use delegations::Delegated;
+use kept::{Kept, weight};
+use leases::{Pending, Things};
+use proto::message::{Acked, Answer, Each, Outcome, Promise, Refusal, Resource, UserName};
+use proto::planted::{Bug, planted};
+use proto::seal::Key;
+use proto::{Ino, LogTime, NamespaceId, Position, PushNo, RequestNo, SessionId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Promises hold this much log time from a session's last admitted record.
+pub const LEASE_MS: u64 = 10_000;
+/// A session expires after this much log time without an admitted record.
+pub const EXPIRY_MS: u64 = 60_000;
+
+/// Numbers of one session whose hash and result are remembered.
+const MAX_REMEMBERED: usize = 1024;
+
+/// All sessions, with their leases, delegations, notifications and replies.
+#[derive(Default)]
+pub struct Sessions {
+    state: SessionsState,
+    /// Who holds which promise; follows from the sessions.
+    holders: BTreeSet<(Promise, SessionId)>,
+    things: Things,
+    delegated: Delegated,
+    kept: Kept,
+    /// A delegation has ended in this turn.
+    has_freed: bool,
+}
+
+/// The part of [`Sessions`] that checkpoints store.
+#[derive(Clone, Default)]
+pub struct SessionsState {
+    pub live: BTreeMap<SessionId, Shared<Session>>,
+    /// Ended sessions that are still told so, and whose id cannot be used again.
+    pub ended: BTreeMap<SessionId, EndedMark>,
+    /// The same by the order of their ends.
+    pub ended_order: BTreeSet<(Position, SessionId)>,
+    pub held: BTreeMap<u64, Held>,
+    pub next_held: u64,
+    /// Sessions of the epoch before may rely on their promises until then, so nobody is
+    /// told before that a session is open.
+    pub grace_until: Option<LogTime>,
+    /// What somebody has had to wait for lately, and until when.
+    pub contended: BTreeMap<Promise, LogTime>,
+    /// The rights of the sessions that opened after the raise.
+    pub access: BTreeMap<SessionId, Access>,
+    pub authors: SessionAuthors,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Session {
+    pub user: UserName,
+    /// The user's last change that its login took account of.
+    pub user_seen: Position,
+    pub namespace: NamespaceId,
+    pub key: Key,
+    pub replies_partition: u32,
+    pub bulk_partition: u32,
+    /// Hash of the frame that opened it, and what that was answered.
+    pub open_hash: [u8; 32],
+    pub opened_answer: Answer,
+    pub opened_held: bool,
+    /// The last number admitted.
+    pub admitted: RequestNo,
+    pub admitted_at: LogTime,
+    pub lineage: Vec<SessionId>,
+    pub remembered: BTreeMap<RequestNo, Remembered>,
+    /// Files that it may have open.
+    pub opened: BTreeSet<Ino>,
+    /// The last push's number.
+    pub pushed: PushNo,
+    pub pending: BTreeMap<PushNo, Pending>,
+    /// What it has been promised, each with its turn.
+    pub promises: BTreeMap<Promise, u64>,
+    pub promise_order: BTreeMap<u64, Promise>,
+    pub next_promise: u64,
+    /// When its last deadlines passed unconfirmed; at most [`MAX_MISSED`].
+    pub missed: Vec<LogTime>,
+    /// Gets no promises before this.
+    pub barred_until: LogTime,
+    /// Of what it adds without reserving room: there is no quota, or it may not have heard of it.
+    pub unlimited: Each<bool>,
+    #[serde(default)]
+    pub delegations: Delegations,
+    /// Where something that it, or one before it, had entered again was refused last.
+    #[serde(default)]
+    pub refused_at: Option<Position>,
+    /// It has opened more files than are remembered: it may have any of them open.
+    #[serde(default)]
+    pub opens_any: bool,
+    /// Numbers that its mount had given to new inodes in an earlier epoch, and that others have. Last, since it is left out where
+    /// there are none.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub taken: BTreeSet<Ino>,
+}
+
+/// An admitted number whose answer has not been taken.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Remembered {
+    pub hash: [u8; 32],
+    /// Of changes, and of what waits.
+    pub answer: Option<Answer>,
+    /// The answer has not left yet.
+    pub held: bool,
+}
+
+impl Sessions {
+    pub fn restore(state: SessionsState) -> Sessions {
+        let mut sessions = Sessions { state, ..Sessions::default() };
+        sessions.index_promises();
+        sessions.index_delegations();
+        sessions.index_kept();
+        sessions
+    }
+
+    pub fn state(&self) -> &SessionsState {
+        &self.state
+    }
+
+    pub fn live(&self) -> &BTreeMap<SessionId, Shared<Session>> {
+        &self.state.live
+    }
+
+    pub fn ended(&self) -> &BTreeMap<SessionId, EndedMark> {
+        &self.state.ended
+    }
+
+    pub fn delegated(&self) -> &Delegated {
+        &self.delegated
+    }
+
+    pub fn access(&self) -> &BTreeMap<SessionId, Access> {
+        &self.state.access
+    }
+
+    pub fn grace_until(&self) -> Option<LogTime> {
+        self.state.grace_until
+    }
+
+    pub fn holders(&self) -> &BTreeSet<(Promise, SessionId)> {
+        &self.holders
+    }
+
+    pub fn things(&self) -> &Things {
+        &self.things
+    }
+
+    pub fn kept(&self) -> &Kept {
+        &self.kept
+    }
+
+    /// Checks a request's sequence number. Returns whether it is a repeat, or `None` if it must not be executed.
+    pub fn admit_number(&mut self, turn: &mut Turn, to: To, acked: Option<&Acked>) -> Option<bool> {
+        let To { session: id, number, request: hash } = to;
+        let session = self.state.live.get_mut(&id).expect("the caller found the session");
+        if number > session.admitted.next() && !planted(Bug::ApplyAcrossGap) {
+            let expected = session.admitted.next();
+            self.tell(turn, to, Ok(Outcome::Gap { expected }));
+            return None;
+        }
+        let repeat = number <= session.admitted;
+        if repeat {
+            match session.remembered.get(&number) {
+                // Its answer has been taken: a late duplicate.
+                None => return None,
+                Some(known) if known.hash != hash => {
+                    self.tell(turn, to, Err(Refusal::NumberReused));
+                    return None;
+                }
+                Some(Remembered { answer: Some(answer), held, .. }) if !planted(Bug::SkipDedup) => {
+                    if !held {
+                        let effect = answer_effect(session.peer(id), number, hash, answer.clone());
+                        turn.results.effects.push(effect);
+                    }
+                    return None;
+                }
+                Some(_) => {}
+            }
+        } else {
+            session.admitted = number;
+            session.admitted_at = turn.ctx.now;
+            let mut forgotten = acked.map_or(0, |acked| session.acknowledge(acked));
+            session.remembered.insert(number, Remembered { hash, answer: None, held: false });
+            if session.remembered.len() > MAX_REMEMBERED
+                && let Some((_, first)) = session.remembered.pop_first()
+            {
+                forgotten += first.weight();
+            }
+            self.kept.remove(id, forgotten);
+        }
+        Some(repeat)
+    }
+
+    pub fn add_session(&mut self, turn: &mut Turn, id: SessionId, session: Session, access: Access) {
+        turn.results.effects.push(Effect::SessionOpened { to: session.peer(id) });
+        self.state.live.insert(id, Shared::new(session));
+        if turn.ctx.has(Feature::Accounts) {
+            self.state.access.insert(id, access);
+        }
+        self.register_author(turn, id);
+    }
+
+    /// Lets a namespace's sessions add without a reservation.
+    pub fn set_unlimited(&mut self, namespace: NamespaceId, of: Resource) {
+        let sessions = self.state.live.values_mut().filter(|session| session.namespace == namespace);
+        sessions.for_each(|session| session.unlimited[of] = true);
+    }
+
+    pub fn add_opened(&mut self, id: SessionId, ino: Ino) {
+        let session = self.state.live.get_mut(&id).expect("only its end removes a session");
+        if !session.opens_any {
+            session.opened.insert(ino);
+        }
+        if session.opened.len() > limits().opened {
+            session.opened.clear();
+            session.opens_any = true;
+        }
+    }
+
+    /// Returns whether the session may have had the file open.
+    pub fn remove_opened(&mut self, id: SessionId, ino: Ino) -> bool {
+        let session = self.session_mut(id);
+        session.opened.remove(&ino) || session.opens_any
+    }
+
+    pub fn clear_opened(&mut self, id: SessionId) {
+        self.session_mut(id).opened.clear();
+    }
+
+    /// The session has learned of the quota. Returns whether it could add without a reservation until now.
+    pub fn take_unlimited(&mut self, id: SessionId, of: Resource) -> bool {
+        std::mem::take(&mut self.session_mut(id).unlimited[of])
+    }
+
+    pub fn set_user_seen(&mut self, id: SessionId, seen: Position) {
+        if let Some(session) = self.state.live.get_mut(&id) {
+            session.user_seen = seen;
+        }
+    }
+
+    fn session_mut(&mut self, id: SessionId) -> &mut Session {
+        self.state.live.get_mut(&id).expect("a request's session lives")
+    }
+
+    /// Whether anything here ends with log time.
+    pub fn has_deadlines(&self) -> bool {
+        !self.state.live.is_empty()
+            || !self.state.ended.is_empty()
+            || !self.state.held.is_empty()
+            || self.state.grace_until.is_some()
+    }
+}
+
+impl Remembered {
+    pub fn weight(&self) -> u64 {
+        self.answer.as_ref().map_or(0, |answer| weight(&answer.result))
+    }
+}
+
+impl Session {
+    pub fn peer(&self, id: SessionId) -> Peer {
+        Peer {
+            session: id,
+            namespace: self.namespace,
+            key: self.key.clone(),
+            replies_partition: self.replies_partition,
+            bulk_partition: self.bulk_partition,
+        }
+    }
+
+    /// Until when its promises hold if nothing more is heard.
+    pub fn lease_end(&self) -> LogTime {
+        self.admitted_at.plus_ms(if planted(Bug::LeaseTooShort) { 1000 } else { LEASE_MS })
+    }
+
+    /// Whether it is delegated this since its beginning: it was asked for then.
+    pub fn has_inherited(&self, thing: &Promise) -> bool {
+        let recall = self.delegations.has.get(thing).copied().flatten();
+        recall.is_some_and(|number| self.asks_for_inherited(number))
+    }
+
+    /// Whether this push is of its beginning, and not confirmed.
+    pub fn asks_for_inherited(&self, number: PushNo) -> bool {
+        self.pending.get(&number).is_some_and(|push| push.body.at == self.opened_answer.at)
+    }
+
+    /// Forgets answers that have been taken; says what they weighed.
+    pub fn acknowledge(&mut self, acked: &Acked) -> u64 {
+        let mut taken = 0;
+        while let Some(first) = self.remembered.first_entry()
+            && *first.key() <= acked.floor
+        {
+            taken += first.remove().weight();
+        }
+        for number in acked.also.iter().take(Acked::MAX_ALSO) {
+            taken += self.remembered.remove(number).map_or(0, |remembered| remembered.weight());
+        }
+        taken
+    }
+}

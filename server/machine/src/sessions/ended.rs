@@ -1,0 +1,234 @@
+//! Removes sessions, and keeps what a successor needs for its replay.
+
+use super::replay::MAX_TAKEN;
+use super::{Session, Sessions};
+use crate::effect::Effect;
+use crate::rows::{Key as RowKey, Rows, Turn, table};
+use proto::frame::Frame;
+use proto::message::{Answer, Each, Outcome, Push, UserName};
+use proto::seal::Key;
+use proto::{Ino, LogTime, NamespaceId, Position, RequestNo, SessionId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// An ended session's id is remembered for this much log time.
+const ENDED_MS: u64 = 60_000;
+/// What an ended session left is kept for its successor this long: 400 days of log time.
+const RESULTS_MS: u64 = 400 * 24 * 3_600_000;
+/// Ended sessions remembered by id.
+pub const MAX_ENDED: usize = 65_536;
+/// Results of replaced sessions in one answer, encoded; older sessions' are left out first.
+pub const RESULTS_BYTES: usize = 500_000;
+
+/// Files that an ended session had open and that its successor has open again.
+pub const MAX_KEPT_OPEN: usize = 4096;
+
+/// What is remembered of an ended session for a minute.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct EndedMark {
+    pub key: Key,
+    pub replies_partition: u32,
+    pub at: Position,
+    pub until: LogTime,
+}
+
+/// What is kept of an ended session for its successor.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct EndedRow {
+    pub user: UserName,
+    pub namespace: NamespaceId,
+    pub last: RequestNo,
+    pub results: Vec<(RequestNo, Answer)>,
+    pub lineage: Vec<SessionId>,
+    /// What it had open, at most `MAX_KEPT_OPEN`.
+    pub opened: Vec<Ino>,
+    /// What it had added of these may not have been reserved.
+    pub unlimited: Each<bool>,
+    pub at: Position,
+    pub until: LogTime,
+    /// Last, since it is left out where there is nothing: rows have no fields' names.
+    #[serde(default, skip_serializing_if = "Refused::is_empty")]
+    pub refused: Refused,
+}
+
+/// What has been refused of that which was entered again: [`Session::refused_at`] and [`Session::taken`]. What a successor
+/// enters again stands behind it.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Refused {
+    pub at: Option<Position>,
+    pub taken: BTreeSet<Ino>,
+}
+
+impl Sessions {
+    /// A session and those that it followed, as far as they are known.
+    pub(super) fn lineage_of(&self, rows: &mut Rows, id: SessionId) -> Vec<SessionId> {
+        let live = self.state.live.get(&id).map(|session| session.lineage.clone());
+        let known = live.or_else(|| rows.get::<EndedRow>(&ended_key(id)).map(|row| row.lineage));
+        known.unwrap_or_else(|| vec![id])
+    }
+
+    /// Frees a removed session's leases and delegations, and the replies that waited for it.
+    pub fn release_leases(&mut self, turn: &mut Turn, id: SessionId, session: &Session) {
+        self.drop_delegations(id, &session.delegations);
+        for promise in session.promises.keys() {
+            self.holders.remove(&(*promise, id));
+        }
+        for (number, pending) in &session.pending {
+            self.released(turn, id, *number, pending);
+        }
+    }
+
+    /// Stores what a removed session's successor needs.
+    pub fn record_end(&mut self, turn: &mut Turn, id: SessionId, session: Session, results: Vec<(RequestNo, Answer)>) {
+        let until = turn.ctx.now.plus_ms(RESULTS_MS);
+        let row = EndedRow {
+            user: session.user,
+            namespace: session.namespace,
+            last: session.admitted,
+            results,
+            lineage: session.lineage,
+            opened: session.opened.iter().take(MAX_KEPT_OPEN).copied().collect(),
+            unlimited: session.unlimited,
+            at: turn.ctx.at,
+            until,
+            refused: Refused { at: session.refused_at, taken: session.taken },
+        };
+        turn.rows.put(&ended_key(id), &row);
+        turn.rows.put(&ended_time_key(until, id), &());
+
+        let mark = EndedMark {
+            key: session.key,
+            replies_partition: session.replies_partition,
+            at: turn.ctx.at,
+            until: turn.ctx.now.plus_ms(ENDED_MS),
+        };
+        self.state.ended_order.insert((mark.at, id));
+        self.state.ended.insert(id, mark);
+        if self.state.ended.len() > MAX_ENDED
+            && let Some((_, oldest)) = self.state.ended_order.pop_first()
+        {
+            self.state.ended.remove(&oldest);
+        }
+        turn.results.effects.push(Effect::SessionOver { session: id });
+    }
+
+    /// The first step of a session's end. `release_leases` and `record_end` must follow.
+    pub fn remove_session(&mut self, id: SessionId) -> Option<Session> {
+        let session = self.state.live.remove(&id)?;
+        self.kept.forget(id);
+        self.state.authors.remove(&id);
+        Some(session.into_inner())
+    }
+
+    pub fn expire_ended(&mut self, now: LogTime) {
+        while let Some((at, id)) = self.state.ended_order.first().copied() {
+            if self.state.ended.get(&id).is_some_and(|mark| now < mark.until) {
+                break;
+            }
+            self.state.ended_order.remove(&(at, id));
+            self.state.ended.remove(&id);
+        }
+    }
+
+    pub fn clear_ended(&mut self) {
+        self.state.ended.clear();
+        self.state.ended_order.clear();
+    }
+}
+
+impl EndedMark {
+    pub fn tell(&self, session: SessionId, frame: &Frame, at: Position) -> Effect {
+        Effect::SessionEnded {
+            session,
+            replies_partition: self.replies_partition,
+            number: RequestNo(frame.header().number),
+            request: frame.hash(),
+            at,
+        }
+    }
+}
+
+impl Refused {
+    fn is_empty(&self) -> bool {
+        self.at.is_none() && self.taken.is_empty()
+    }
+
+    pub fn add(&mut self, other: &Refused) {
+        self.at = self.at.max(other.at);
+        self.taken.extend(other.taken.iter().take(MAX_TAKEN.saturating_sub(self.taken.len())));
+    }
+}
+
+impl Session {
+    /// Files that others have deleted without this session's noticing. It has probably closed them long ago.
+    pub fn deleted_while_silent(&self) -> BTreeSet<Ino> {
+        let deleted = self.pending.values().filter_map(|pending| match pending.body.push {
+            Push::LastNameGone(ino) if pending.body.at != self.opened_answer.at => Some(ino),
+            _ => None,
+        });
+        deleted.collect()
+    }
+}
+
+/// The user of an ended session, if it was in this namespace.
+pub fn user_of_ended(rows: &mut Rows, id: SessionId, namespace: NamespaceId) -> Option<UserName> {
+    rows.get::<EndedRow>(&ended_key(id)).filter(|row| row.namespace == namespace).map(|row| row.user)
+}
+
+/// Forgets what no successor has asked for in all that time; a few at a time.
+pub fn forget_old_results(turn: &mut Turn) {
+    const AT_ONCE: usize = 16;
+    let mut due = Vec::new();
+    let (from, to) = (vec![table::ENDED_BY_TIME], RowKey::new(table::ENDED_BY_TIME).u64(turn.ctx.now.0).done());
+    turn.rows.scan(&from, &to, &mut |key, _| {
+        due.push(key.to_vec());
+        due.len() < AT_ONCE
+    });
+    for key in due {
+        turn.rows.delete(&RowKey::new(table::ENDED).bytes(&key[9..]).done());
+        turn.rows.delete(&key);
+    }
+}
+
+/// Deletes what an ended session has left, if it was this user's in this namespace. Returns whether it did.
+pub fn forget_results(rows: &mut Rows, id: SessionId, user: &UserName, namespace: NamespaceId) -> bool {
+    let row = rows.get::<EndedRow>(&ended_key(id));
+    let Some(row) = row.filter(|row| (&row.user, row.namespace) == (user, namespace)) else { return false };
+    rows.delete(&ended_key(id));
+    rows.delete(&ended_time_key(row.until, id));
+    true
+}
+
+pub fn ended_key(id: SessionId) -> Vec<u8> {
+    RowKey::new(table::ENDED).bytes(&id.0).done()
+}
+
+fn ended_time_key(until: LogTime, id: SessionId) -> Vec<u8> {
+    RowKey::new(table::ENDED_BY_TIME).u64(until.0).bytes(&id.0).done()
+}
+
+/// Keeps what is told of a session's results within so many bytes, and gives what is left of these: most tell only how a request
+/// went that is known anyway to have been applied. Those of many changes go first, since nobody waits for them. That a
+/// request was not applied is left out only where there are hundreds of those.
+pub fn bound_results(results: &mut Vec<(RequestNo, Answer)>, room: usize) -> usize {
+    let is_of_many = |answer: &Answer| matches!(answer.result, Ok(Outcome::Each(_))) && answer.refusal().is_none();
+    let bytes =
+        |results: &[(RequestNo, Answer)]| rmp_serde::to_vec_named(results).expect("results have an encoding").len();
+    if bytes(results) > room {
+        results.retain(|(_, answer)| !is_of_many(answer));
+        let each = results.iter_mut().filter_map(|(_, answer)| match &mut answer.result {
+            Ok(Outcome::Each(each)) => Some(each),
+            _ => None,
+        });
+        // Of what was answered long ago only the refusals count.
+        each.flatten().filter(|result| result.is_ok()).for_each(|result| *result = Ok(Outcome::Done));
+    }
+    if bytes(results) > room {
+        results.retain(|(_, answer)| answer.refusal().is_some());
+    }
+    // Nobody has been refused so much who means well.
+    while bytes(results) > room.max(RESULTS_BYTES / 2) {
+        results.drain(..results.len().div_ceil(8));
+    }
+    room.saturating_sub(bytes(results))
+}

@@ -1,0 +1,82 @@
+//! Tracks what a session's replay has been refused. `tree/replay.rs` has the rules for conflicts.
+
+use super::Sessions;
+use crate::command::Asked;
+use crate::features::Feature;
+use crate::rows::{Again, RequestContext, Turn};
+use proto::message::{Op, Outcome, Refusal, Upload};
+use proto::{Epoch, Position, SessionId};
+
+/// Numbers that are remembered as taken, for one session: more than a mount has at hand.
+pub(super) const MAX_TAKEN: usize = 4096;
+
+impl Sessions {
+    pub fn again(&self, turn: &mut Turn, id: SessionId, asked: &Asked) -> Option<Again> {
+        let seen = match asked.seen? {
+            seen if seen.epoch == turn.ctx.at.epoch => seen,
+            // Positions in a lost log cannot be compared, but the mount has seen nothing of the epochs after it.
+            seen if seen.epoch < turn.ctx.at.epoch && turn.ctx.has(Feature::ReplayAfterLoss) => {
+                Position { epoch: Epoch(seen.epoch.0 + 1), ..Position::default() }
+            }
+            _ => return None,
+        };
+        let session = &self.state.live[&id];
+        let mut own = session.lineage.clone();
+        if let Some(done_in) = asked.done_in {
+            let may_have = self.lineage_of(&mut turn.rows, done_in);
+            own.retain(|of| *of == id || !may_have.contains(of));
+        }
+        Some(Again { seen, own, may_be_done: asked.done_in.is_some(), refused_at: session.refused_at })
+    }
+
+    /// Whether a change of an earlier epoch names an inode by a number that another one has.
+    pub fn names_taken(&mut self, turn: &mut Turn, id: SessionId, asked: &Asked, op: &Op) -> bool {
+        // Clients also replay after a loss that no server has noticed, and so within one epoch.
+        if asked.local
+            || asked.seen.is_none_or(|seen| seen.epoch >= turn.ctx.at.epoch && !turn.ctx.has(Feature::ReplayAfterLoss))
+        {
+            return false;
+        }
+        let Some(session) = self.state.live.get_mut(&id) else { return false };
+        if let Op::Upload(Upload::Create { new, .. }) = op
+            && let Some(ino) = new.ino.filter(|ino| ino.namespace() == turn.ctx.namespace)
+            && asked.done_in.is_none()
+            && session.taken.len() < MAX_TAKEN
+            && turn.rows.exists(ino)
+        {
+            session.taken.insert(ino);
+        }
+        op.named().any(|ino| session.taken.contains(&ino))
+    }
+
+    /// Remembers that something was refused which may have been to take the place of what goes after it.
+    pub fn note_refused(
+        &mut self,
+        ctx: &RequestContext,
+        id: SessionId,
+        asked: &Asked,
+
+        result: &Result<Outcome, Refusal>,
+    ) {
+        let counts = match result {
+            Ok(_) => false,
+            // A file without a name goes with its session, and what is written to it with that.
+            Err(Refusal::Stale) => !matches!(asked.op(), Some(Op::Upload(Upload::Write { .. }))),
+            Err(_) => true,
+        };
+        if counts
+            && asked.puts_again()
+            && let Some(session) = self.state.live.get_mut(&id)
+        {
+            session.refused_at = Some(ctx.at);
+            if let Some(&Op::Upload(Upload::Write { ino, .. })) = asked.op()
+                && matches!(result, Err(Refusal::ForeignChunk | Refusal::QuotaExceeded | Refusal::NoSpace))
+                && ctx.has(Feature::ReplayAfterLoss)
+                && asked.seen.is_some_and(|seen| seen.epoch < ctx.at.epoch)
+                && session.taken.len() < MAX_TAKEN
+            {
+                session.taken.insert(ino);
+            }
+        }
+    }
+}

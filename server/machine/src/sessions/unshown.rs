@@ -1,0 +1,66 @@
+//! Lets a mount fill a new file without invalidating other mounts' leases on its directory.
+//!
+//! A directory's lease covers the attributes of its files. But a session cannot have cached attributes that no reply has
+//! shown it, and every reply that shows a file reads its [`Promise::Content`].
+
+use crate::command::Asked;
+use crate::features::Feature;
+use crate::rows::Turn;
+use proto::message::{FileKind, Op, Outcome, Promise, Refusal, Upload};
+use proto::{Ino, SessionId};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+
+/// Forgetting a file only costs an invalidation.
+const MAX_FILES: usize = 256;
+
+/// Recently created files that only their creator has seen.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Unshown {
+    creators: BTreeMap<Ino, SessionId>,
+    oldest_first: VecDeque<Ino>,
+}
+
+impl Unshown {
+    pub fn is_empty(&self) -> bool {
+        self.oldest_first.is_empty()
+    }
+
+    /// Called after each executed request, with the result of its first operation.
+    pub fn track(&mut self, turn: &mut Turn, asked: &Asked, op: &Op, result: &Result<Outcome, Refusal>) {
+        let session = turn.ctx.by;
+        for thing in turn.results.reads.iter().chain(&turn.results.changes).chain(&turn.results.grants) {
+            if let Promise::Content(ino) = thing
+                && self.creators.get(ino).is_some_and(|creator| *creator != session)
+            {
+                self.creators.remove(ino);
+            }
+        }
+        // A local change was made under the directory's delegation, so there are no other leases.
+        if !turn.ctx.has(Feature::UnshownFiles) || asked.local {
+            return;
+        }
+        match (op, result) {
+            (Op::Upload(Upload::Create { .. }), Ok(Outcome::Entry(attr))) if attr.kind == FileKind::File => {
+                self.insert(attr.ino, session);
+            }
+            (Op::Upload(Upload::Write { ino, .. }), Ok(_)) if self.creators.get(ino) == Some(&session) => {
+                // The reply grants the directory's lease, so it still waits for earlier invalidations.
+                turn.results
+                    .reads
+                    .extend(turn.results.changes.extract_if(.., |thing| matches!(thing, Promise::Dir(_))));
+            }
+            _ => {}
+        }
+    }
+
+    fn insert(&mut self, ino: Ino, creator: SessionId) {
+        self.creators.insert(ino, creator);
+        self.oldest_first.push_back(ino);
+        if self.oldest_first.len() > MAX_FILES
+            && let Some(oldest) = self.oldest_first.pop_front()
+        {
+            self.creators.remove(&oldest);
+        }
+    }
+}

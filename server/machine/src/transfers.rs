@@ -1,0 +1,109 @@
+//! Frees uploads that no write will reference, before their session's day is over. All of its state is in rows.
+//!
+//! Two kinds of chunks can go without risk to an acknowledged or journaled write:
+//!
+//! * Those of a write that was refused for lack of room while its caller waited. The refusal is final.
+//! * Those of a transfer: a session of `kfs put` or `kfs sync`. It has no journal, acknowledges nothing early, and
+//!   still has the source. Only servers know what was uploaded, so the active one names these chunks in a record.
+//!
+//! A write that names a freed chunk is refused, so no file ever lacks content.
+
+use super::command::Asked;
+use super::effect::Effect;
+use super::features::Feature;
+use super::history;
+use super::kv::Kv;
+use super::notice::Notice;
+use super::rows::{Key, Rows, Turn, decode, freed_key, is_referenced, table};
+use super::sessions::Sessions;
+use proto::chunk::ChunkName;
+use proto::log::Topic;
+use proto::message::{FileKind, Op, Outcome, Refusal, Source, Upload};
+use proto::{NamespaceId, SessionId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct Transfer {
+    /// Identifies the session's user.
+    pub home: NamespaceId,
+    namespace: NamespaceId,
+}
+
+impl Transfer {
+    pub fn of(kv: &mut dyn Kv, session: SessionId) -> Option<Transfer> {
+        kv.get(&key(session)).map(|row| decode(&row))
+    }
+
+    /// Whether one of the session's chunks is neither referenced nor freed.
+    pub fn is_unused(self, kv: &mut dyn Kv, chunk: &ChunkName) -> bool {
+        is_unused(kv, self.namespace, chunk)
+    }
+}
+
+/// Recognises transfers by their temporary files, and frees the chunks of a refused write.
+pub fn track(turn: &mut Turn, sessions: &Sessions, asked: &Asked, op: &Op, result: &Result<Outcome, Refusal>) {
+    let Op::Upload(upload) = op else { return };
+    if !turn.ctx.has(Feature::AbandonedUploads) {
+        return;
+    }
+    let (id, namespace) = (turn.ctx.by, turn.ctx.namespace);
+    // Exactly the clients with a journal accept delegations. A mount without one still reserves room.
+    let has_journal = sessions.live().get(&id).is_none_or(|session| session.delegations.able);
+    let is_awaited = !asked.local && asked.seen.is_none() && asked.then.is_empty();
+    match (upload, result) {
+        (Upload::Create { name, new, .. }, Ok(Outcome::Entry(attr)))
+            if is_awaited
+                && !has_journal
+                && !new.reserved
+                && new.kind == FileKind::File
+                && history::is_upload_name(name) =>
+        {
+            history::begin_partial(turn, attr.ino);
+            turn.rows.put(&key(id), &Transfer { home: sessions.caller(id).home, namespace });
+        }
+        (Upload::Write { reserved: true, .. }, _) if !has_journal => forget(&mut turn.rows, id),
+        (Upload::Write { pieces, reserved: false, .. }, Err(Refusal::QuotaExceeded | Refusal::NoSpace))
+            if is_awaited =>
+        {
+            let chunks = pieces.iter().filter_map(|piece| match piece.source {
+                Source::Chunk(name) => Some(name),
+                Source::Inline { .. } => None,
+            });
+            free_unused(turn, id, namespace, chunks.collect());
+        }
+        _ => {}
+    }
+}
+
+/// Frees those of a transfer's chunks that are still unused.
+pub fn discard(turn: &mut Turn, session: SessionId, chunks: Vec<ChunkName>) {
+    if let Some(transfer) = Transfer::of(turn.rows.kv(), session) {
+        free_unused(turn, session, transfer.namespace, chunks.into_iter().collect());
+    }
+}
+
+pub fn forget(rows: &mut Rows, session: SessionId) {
+    if rows.get_bytes(&key(session)).is_some() {
+        rows.delete(&key(session));
+    }
+}
+
+fn free_unused(turn: &mut Turn, session: SessionId, namespace: NamespaceId, chunks: BTreeSet<ChunkName>) {
+    for name in chunks {
+        let is_own = (name.topic, name.partition, name.session) == (Topic::Chunks, turn.ctx.at.partition, session);
+        if is_own && is_unused(turn.rows.kv(), namespace, &name) {
+            turn.results.freed.push(name);
+            turn.results.effects.push(Effect::Unreferenced { name });
+            turn.results.notices.push(Notice::Discarded(name));
+        }
+    }
+}
+
+fn is_unused(kv: &mut dyn Kv, namespace: NamespaceId, chunk: &ChunkName) -> bool {
+    !is_referenced(kv, namespace, chunk) && kv.get(&freed_key(chunk)).is_none()
+}
+
+fn key(session: SessionId) -> Vec<u8> {
+    Key::new(table::TRANSFER).bytes(&session.0).done()
+}

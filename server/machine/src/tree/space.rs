@@ -1,0 +1,70 @@
+//! Checks that a change fits its reservation, the quota and the disk.
+
+use crate::command::Asked;
+use crate::features::Feature;
+use crate::history;
+use crate::rows::{ExtentRow, RequestContext, Turn};
+use proto::message::{HistoryPressure, Op, Refusal, Resource};
+use proto::planted::{Bug, planted};
+
+/// Looks whether there is room for what adds `amount - covered` to the namespace. `covered` is only looked at
+/// where it matters.
+pub(super) fn find_room(
+    turn: &mut Turn,
+    of: Resource,
+    amount: u64,
+    reserved: bool,
+    covered: impl FnOnce(&mut Turn) -> u64,
+) -> Result<(), Refusal> {
+    let own = if reserved { turn.ctx.room.own[of] } else { 0 };
+    let beyond = match of {
+        Resource::Bytes => Bug::WriteBeyondQuota,
+        Resource::Inodes => Bug::CreateBeyondQuota,
+    };
+    if amount > own && !turn.ctx.room.unlimited[of] && !planted(beyond) {
+        if turn.ctx.room.disk_full {
+            return Err(Refusal::NoSpace);
+        }
+        let most = own.saturating_add(room_left(turn, of));
+        if amount > most && amount - covered(turn) > most {
+            return Err(Refusal::QuotaExceeded);
+        }
+    }
+    Ok(())
+}
+
+/// Refuses further metadata on a full disk, unless a program may have been told that the change succeeded.
+pub fn check_metadata_space(ctx: &RequestContext, asked: &Asked) -> Result<(), Refusal> {
+    let is_new = !asked.local && asked.seen.is_none() && asked.modifier().is_none();
+    let is_full = ctx.room.disk_full && ctx.has(Feature::FullDiskRefusesMetadata);
+    if is_full && is_new && asked.op().is_some_and(Op::adds_unreserved_metadata) {
+        Err(Refusal::NoSpace)
+    } else {
+        Ok(())
+    }
+}
+
+/// Refuses new content while protected history is far over its limit. A restore only references stored content.
+pub(super) fn check_history_pressure(
+    turn: &mut Turn,
+    extents: &[ExtentRow],
+    bytes: u64,
+    reserved: bool,
+) -> Result<(), Refusal> {
+    let is_granted = turn.ctx.room.unlimited.bytes || reserved && bytes <= turn.ctx.room.own.bytes;
+    let is_refused = !is_granted
+        && is_blocked_by_history(turn, Resource::Bytes)
+        && extents.iter().any(|extent| !turn.is_referenced(&extent.chunk));
+    if is_refused { Err(Refusal::QuotaExceeded) } else { Ok(()) }
+}
+
+pub fn is_blocked_by_history(turn: &mut Turn, of: Resource) -> bool {
+    of == Resource::Bytes && history::history_pressure(turn) == HistoryPressure::WritesRefused
+}
+
+/// What is neither used nor reserved.
+pub(super) fn room_left(turn: &mut Turn, of: Resource) -> u64 {
+    let Some(row) = turn.rows.quota_row(turn.ctx.namespace) else { return u64::MAX };
+    let left = |quota: u64| quota.saturating_sub(row.used(of)).saturating_sub(turn.ctx.room.all[of]);
+    row.quota[of].map_or(u64::MAX, left)
+}

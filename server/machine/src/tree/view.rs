@@ -1,0 +1,358 @@
+//! Requests that read the state, each at its place in the log. They change
+//! nothing, so a repeat is simply executed again.
+
+use crate::rows::{
+    DirentRow, ExtentRow, Rows, Turn, ValueRow, after, covering, decode, dirent_key, extent_key, link_key, table,
+    xattr_key,
+};
+use bytes::{Bytes, BytesMut};
+use proto::chunk::{ChunkName, SealedValue};
+use proto::message::{Attr, Cursor, FileKind, Listed, Listing, Outcome, Promise, Refusal, StoredExtent, View};
+use proto::{Ino, Name};
+use std::collections::BTreeMap;
+
+/// Entries and extents of one answer.
+const MAX_PAGE: u32 = 1000;
+/// Fingerprints of one answer: these take about as long to find as a page of entries with their attributes.
+const MAX_FINGERPRINTS: u32 = 32_768;
+/// Bytes of the listings in one answer, estimated from above.
+const LISTING_BYTES: usize = 600_000;
+/// What a listed entry takes beside its name, from above: attributes with their fields' names.
+const LISTED_BYTES: usize = 450;
+/// What one named user or group takes in a listing, from above.
+const NAMED_BYTES: usize = 8;
+/// Users and groups that the access control lists in one answer name, in bytes.
+const LISTED_NAMED_BYTES: usize = 150_000;
+/// What a symlink's target takes beside its bytes, from above.
+const TARGET_BYTES: usize = 40;
+/// Targets of symlinks in one answer, in bytes.
+const LISTED_TARGETS_BYTES: usize = 100_000;
+/// Bytes of one page of extents, without content.
+const EXTENTS_BYTES: usize = 400_000;
+/// Content from the state that goes along with one page of extents.
+const INLINE_BYTES: usize = 256 * 1024;
+
+/// What is left of the room that one answer has for listings.
+struct Space {
+    entries: usize,
+    bytes: usize,
+    named_bytes: usize,
+    target_bytes: usize,
+}
+
+/// What a read needs to know about other sessions.
+pub trait Others {
+    /// Whether another session has a delegation of `lease`.
+    fn have(&self, lease: &Promise) -> bool;
+
+    /// Whether a reply that depends on `leases` would wait for another session.
+    fn stand_before(&self, leases: &[Promise]) -> bool;
+}
+
+/// For reads of the past, which wait for no session.
+pub struct NoOthers;
+
+impl Space {
+    fn new(limit: u32) -> Space {
+        let entries = limit.clamp(1, MAX_PAGE) as usize;
+        Space { entries, bytes: LISTING_BYTES, named_bytes: LISTED_NAMED_BYTES, target_bytes: LISTED_TARGETS_BYTES }
+    }
+
+    fn is_used_up(&self) -> bool {
+        self.entries == 0 || self.bytes == 0 || self.named_bytes == 0
+    }
+
+    /// Takes room for an entry with this name; whether there is any.
+    fn take(&mut self, name: &[u8]) -> bool {
+        let bytes = self.bytes.checked_sub(LISTED_BYTES + name.len());
+        let left = self.entries.checked_sub(1).zip(bytes);
+        (self.entries, self.bytes) = left.unwrap_or_default();
+        left.is_some()
+    }
+
+    /// The same for whom its access control lists name.
+    fn take_named(&mut self, attr: &Attr) -> bool {
+        let left = self.named_bytes.checked_sub(attr.rights.as_ref().map_or(0, |rights| rights.named() * NAMED_BYTES));
+        self.named_bytes = left.unwrap_or_default();
+        left.is_some()
+    }
+
+    /// The same for a symlink's target. What finds none is asked for by itself, and shorter ones behind it may.
+    fn take_target(&mut self, target: &SealedValue) -> bool {
+        let left = self.target_bytes.checked_sub(target.sealed.len() + TARGET_BYTES);
+        self.target_bytes = left.unwrap_or(self.target_bytes);
+        left.is_some()
+    }
+}
+
+impl Others for NoOthers {
+    fn have(&self, _: &Promise) -> bool {
+        false
+    }
+
+    fn stand_before(&self, _: &[Promise]) -> bool {
+        false
+    }
+}
+
+/// The outcome, and content from the state that goes along.
+pub fn view(turn: &mut Turn, view: &View, others: &dyn Others) -> Result<(Outcome, Bytes), Refusal> {
+    let outcome = match view {
+        View::Lookup { dir, name } => lookup(turn, *dir, name)?,
+        View::Getattr { ino } => getattr(turn, *ino)?,
+        View::Readdir { dir, after, limit } => {
+            Outcome::Listing(readdir(turn, *dir, after.as_ref(), &mut Space::new(*limit), others)?)
+        }
+        View::Walk { dirs, limit } => walk(turn, dirs, *limit, others),
+        View::Lookups { dir, names } => Outcome::Listing(lookups(turn, *dir, names, others)?),
+        View::Fingerprints { dir, from, limit } => fingerprints(turn, *dir, *from, *limit)?,
+        View::Readlink { ino } => readlink(turn, *ino)?,
+        View::Xattrs { ino } => xattrs(turn, *ino)?,
+        View::Statfs => statfs(turn)?,
+        View::Extents { ino, from, limit } => return extents(turn, *ino, *from, *limit),
+    };
+    Ok((outcome, Bytes::new()))
+}
+
+/// Notes that the answer shows names of this directory, and promises them: those that are not there too.
+fn looks_into(turn: &mut Turn, dir: Ino) -> Result<Attr, Refusal> {
+    turn.results.reads.push(Promise::Dir(dir));
+    let row = turn.dir(dir)?;
+    turn.results.grants.push(Promise::Dir(dir));
+    Ok(row.attr)
+}
+
+fn lookup(turn: &mut Turn, dir: Ino, name: &Name) -> Result<Outcome, Refusal> {
+    looks_into(turn, dir)?;
+    let dirent = turn.rows.dirent(dir, name).ok_or(Refusal::NotFound)?;
+    let attr = turn.rows.named(&dirent).attr;
+    Ok(Outcome::Entry(turn.results.shown(attr)))
+}
+
+fn lookups(turn: &mut Turn, dir: Ino, names: &[Name], others: &dyn Others) -> Result<Listing, Refusal> {
+    let attr = looks_into(turn, dir)?;
+    let mut space = Space::new(MAX_PAGE);
+    let fit = names.iter().take_while(|name| space.take(name.as_bytes())).count();
+    let found = names[..fit].iter().filter_map(|name| Some((name.clone(), turn.rows.dirent(dir, name)?))).collect();
+    Ok(listing(turn, attr, found, fit == names.len(), &mut space, others))
+}
+
+fn fingerprints(turn: &mut Turn, dir: Ino, from: u32, limit: u32) -> Result<Outcome, Refusal> {
+    looks_into(turn, dir)?;
+    let limit = limit.clamp(1, MAX_FINGERPRINTS) as usize;
+    let all = dirents_of(dir);
+    let start = [&all[..], &Cursor::first_with(from).to_be_bytes()].concat();
+    let mut fingerprints = Vec::new();
+    turn.rows.scan(&start, &after(&all), &mut |key, _| {
+        let hash = key[all.len()..].first_chunk().expect("an entry's key has its name's hash");
+        fingerprints.push(Cursor::fingerprint(u64::from_be_bytes(*hash)));
+        fingerprints.len() <= limit
+    });
+    let end = fingerprints.len() <= limit;
+    fingerprints.truncate(limit);
+    Ok(Outcome::Fingerprints { fingerprints, end })
+}
+
+fn getattr(turn: &mut Turn, ino: Ino) -> Result<Outcome, Refusal> {
+    turn.results.reads_gone(ino);
+    let attr = turn.inode(ino)?.attr;
+    Ok(Outcome::Entry(turn.results.shown(attr)))
+}
+
+/// Lists these directories and what is below them, as far as there is room.
+fn walk(turn: &mut Turn, dirs: &[Ino], limit: u32, others: &dyn Others) -> Outcome {
+    let mut space = Space::new(MAX_PAGE);
+    let enough = (MAX_PAGE - limit.clamp(1, MAX_PAGE)) as usize;
+    let mut next: Vec<Ino> = dirs.iter().rev().copied().collect();
+    let (mut listings, mut busy) = (Vec::<Listing>::new(), Vec::new());
+    while space.entries > enough
+        && !space.is_used_up()
+        && let Some(dir) = next.pop()
+    {
+        space.take(b"");
+        let (reads, grants) = (turn.results.reads.len(), turn.results.grants.len());
+        let listing = readdir(turn, dir, None, &mut space, others).ok();
+        let is_free = !others.stand_before(&turn.results.reads[reads..]);
+        match listing {
+            Some(_) if !is_free => busy.push(dir),
+            // One that does not end has used up all the room there is. Later it may have more.
+            Some(listing) if listing.end || listings.is_empty() => {
+                let inside = listing.entries.iter().rev().filter(|entry| entry.attr.kind == FileKind::Dir);
+                next.extend(inside.map(|entry| entry.attr.ino));
+                listings.push(listing);
+                continue;
+            }
+            _ => {}
+        }
+        turn.results.reads.truncate(reads);
+        turn.results.grants.truncate(grants);
+    }
+    Outcome::Listings { listings, busy }
+}
+
+fn readdir(
+    turn: &mut Turn,
+    dir: Ino,
+    from: Option<&Cursor>,
+    space: &mut Space,
+    others: &dyn Others,
+) -> Result<Listing, Refusal> {
+    let attr = looks_into(turn, dir)?;
+    let all = dirents_of(dir);
+    let start = match from {
+        // No name contains a zero byte, so this is just after the cursor's own row.
+        Some(cursor) => [dirent_key(dir, cursor), vec![0]].concat(),
+        None => all.clone(),
+    };
+    let mut found = Vec::new();
+    let mut end = true;
+    turn.rows.scan(&start, &after(&all), &mut |key, value| {
+        // Table, directory and hash stand before the name.
+        let name = &key[all.len() + 8..];
+        if !space.take(name) {
+            end = false;
+            return false;
+        }
+        let name = Name::new(name).expect("a stored name is a name");
+        found.push((name, decode::<DirentRow>(value)));
+        true
+    });
+    Ok(listing(turn, attr, found, end, space, others))
+}
+
+/// These entries of a directory with their attributes, as far as there is room for those.
+fn listing(
+    turn: &mut Turn,
+    dir: Attr,
+    found: Vec<(Name, DirentRow)>,
+    mut end: bool,
+    space: &mut Space,
+    others: &dyn Others,
+) -> Listing {
+    end &= space.take_named(&dir);
+    let mut entries: Vec<Listed> = Vec::with_capacity(found.len());
+    for (name, dirent) in found {
+        let attr = turn.rows.named(&dirent).attr;
+        if !space.take_named(&attr) {
+            end = false;
+            break;
+        }
+        let covering = covering(&attr);
+        // Whoever wants names is not to wait for those who work in a directory below: its attributes are as they are here, and not
+        // promised, so whoever needs them asks for them, and waits then.
+        if attr.kind != FileKind::Dir || !others.have(&covering) {
+            turn.results.reads_attr(&attr);
+            if covering != Promise::Dir(dir.ino) {
+                turn.results.grants.push(covering);
+            }
+        }
+        let target = (attr.kind == FileKind::Symlink).then(|| target(&mut turn.rows, attr.ino));
+        entries.push(Listed { name, attr, target: target.filter(|target| space.take_target(target)) });
+    }
+    Listing { dir, entries, end }
+}
+
+fn readlink(turn: &mut Turn, ino: Ino) -> Result<Outcome, Refusal> {
+    turn.results.reads_gone(ino);
+    let attr = turn.inode(ino)?.attr;
+    if attr.kind != FileKind::Symlink {
+        return Err(Refusal::Invalid);
+    }
+    turn.results.shown(attr);
+    Ok(Outcome::Link(target(&mut turn.rows, ino)))
+}
+
+/// What a symlink points to.
+fn target(rows: &mut Rows, ino: Ino) -> SealedValue {
+    let link: ValueRow = rows.get(&link_key(ino)).expect("a symlink has a target");
+    link.value
+}
+
+fn xattrs(turn: &mut Turn, ino: Ino) -> Result<Outcome, Refusal> {
+    turn.results.reads_gone(ino);
+    let attr = turn.inode(ino)?.attr;
+    turn.results.shown(attr);
+    let prefix = xattr_key(ino, b"");
+    let rows: Vec<(Vec<u8>, ValueRow)> = turn.rows.list(&prefix, usize::MAX);
+    let named = |(key, row): (Vec<u8>, ValueRow)| (serde_bytes::ByteBuf::from(&key[prefix.len()..]), row.value);
+    Ok(Outcome::Xattrs(rows.into_iter().map(named).collect()))
+}
+
+fn statfs(turn: &mut Turn) -> Result<Outcome, Refusal> {
+    let row = turn.rows.quota_row(turn.ctx.namespace).ok_or(Refusal::Stale)?;
+    Ok(Outcome::Statfs {
+        bytes_total: row.quota.bytes.unwrap_or(row.bytes_total.max(row.bytes_used)),
+        // What others have reserved nobody else can have.
+        bytes_used: row.bytes_used.saturating_add(turn.ctx.reserved().bytes),
+        inodes_total: row.quota.inodes.unwrap_or(1 << Ino::COUNTER_BITS),
+        inodes_used: row.inodes_used.saturating_add(turn.ctx.reserved().inodes),
+    })
+}
+
+fn extents(turn: &mut Turn, ino: Ino, from: u64, limit: u32) -> Result<(Outcome, Bytes), Refusal> {
+    turn.results.reads_gone(ino);
+    let row = turn.inode(ino)?;
+    let (content, attr) = (row.content(), row.attr);
+    match attr.kind {
+        FileKind::File => {}
+        FileKind::Dir => return Err(Refusal::IsDirectory),
+        _ => return Err(Refusal::Invalid),
+    }
+    let attr = turn.results.shown(attr);
+    turn.results.grants.push(Promise::Content(ino));
+    turn.results.opened.push(ino);
+
+    let limit = limit.clamp(1, MAX_PAGE) as usize;
+    let mut rows: Vec<ExtentRow> = Vec::new();
+    let (start, stop) = (extent_key(content, from.saturating_add(1)), after(&extent_key(content, u64::MAX)));
+    turn.rows.scan(&start, &stop, &mut |_, value| {
+        rows.push(decode(value));
+        rows.len() <= limit
+    });
+    let mut end = rows.len() <= limit;
+    rows.truncate(limit);
+
+    let mut extents = Vec::with_capacity(rows.len());
+    let mut payload = BytesMut::new();
+    let mut carried: BTreeMap<ChunkName, Option<(u32, u32)>> = BTreeMap::new();
+    let mut bytes = 0;
+    for row in rows {
+        let inline = match carried.get(&row.chunk) {
+            Some(place) => *place,
+            None => {
+                let content = turn.rows.content(&row.chunk);
+                if payload.len() + content.as_ref().map_or(0, Bytes::len) > INLINE_BYTES {
+                    end = false;
+                    break;
+                }
+                let place = content.map(|content| {
+                    let from = payload.len() as u32;
+                    payload.extend_from_slice(&content);
+                    (from, content.len() as u32)
+                });
+                carried.insert(row.chunk, place);
+                place
+            }
+        };
+        let extent = StoredExtent {
+            offset: row.offset,
+            len: row.len,
+            chunk: row.chunk,
+            chunk_from: row.chunk_from,
+            key: row.key,
+            inline,
+        };
+        bytes += rmp_serde::to_vec_named(&extent).expect("an extent has an encoding").len();
+        if bytes > EXTENTS_BYTES {
+            end = false;
+            break;
+        }
+        extents.push(extent);
+    }
+    Ok((Outcome::Extents { attr, extents, end }, payload.freeze()))
+}
+
+/// What the keys of a directory's entries begin with.
+fn dirents_of(dir: Ino) -> Vec<u8> {
+    [&[table::DIRENT][..], &dir.0.to_be_bytes()].concat()
+}

@@ -1,0 +1,190 @@
+//! What a change that is entered again must leave alone: what others have done behind all that its mount had heard of.
+
+use super::{Inode, Model};
+use crate::history::Applied;
+use proto::message::{Delete, FileKind, Op, Refusal, RenameHow, Upload, WriteAt};
+use proto::{Ino, Name, Position, SessionId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Who has done something last, and where in the log.
+#[derive(Clone, Copy, Default)]
+pub struct Mark {
+    at: Position,
+    session: SessionId,
+    client: u32,
+}
+
+impl Mark {
+    pub fn of(at: Position, applied: &Applied) -> Mark {
+        Mark { at, session: applied.session, client: applied.id.client() }
+    }
+}
+
+#[derive(Default)]
+pub struct Marks {
+    /// The request that is taken in.
+    pub now: Mark,
+    /// Whether a change from an earlier epoch conflicts with what others did in later ones.
+    pub spans_epochs: bool,
+    /// By inode, who changed its content or mode last.
+    changed: BTreeMap<u64, Mark>,
+    /// By directory and name, who put it there.
+    named: BTreeMap<(u64, Vec<u8>), Mark>,
+    /// By session and by client, where something that was entered again was refused last.
+    refused: (BTreeMap<SessionId, Position>, BTreeMap<u32, Position>),
+    /// Numbers that clients had given to inodes in a lost epoch, and that others have.
+    taken: BTreeSet<(u32, Ino)>,
+}
+
+impl Marks {
+    /// An inode is another one from now on. What is appended again leaves what others have done since theirs.
+    pub fn change(&mut self, ino: u64, seen: Option<Position>) {
+        let is_others =
+            |before: &&Mark| seen.is_some_and(|seen| self.is_since(before, seen)) && before.session != self.now.session;
+        let whose = self.changed.get(&ino).filter(is_others).copied().unwrap_or(self.now);
+        self.changed.insert(ino, Mark { at: self.now.at, ..whose });
+    }
+
+    fn is_since(&self, mark: &Mark, seen: Position) -> bool {
+        self.is_after(mark.at, seen)
+    }
+
+    fn is_after(&self, at: Position, seen: Position) -> bool {
+        if self.now.at.epoch == seen.epoch { at > seen } else { self.spans_epochs && at.epoch > seen.epoch }
+    }
+
+    pub fn name(&mut self, dir: u64, name: &[u8]) {
+        self.named.insert((dir, name.to_vec()), self.now);
+    }
+}
+
+impl Model {
+    /// Whether a change of a lost epoch was rightly refused, since it means another inode than the one that has that number.
+    pub fn names_taken(&mut self, applied: &Applied) -> Result<bool, String> {
+        let Mark { at, client, .. } = self.marks.now;
+        if applied.seen.is_none_or(|seen| seen.epoch == at.epoch) {
+            return Ok(false);
+        }
+        let named = match &applied.op {
+            Op::Upload(Upload::Create { dir, new, .. }) => {
+                // One without a name may have been freed.
+                let is_there = |inode: &Inode| inode.nlink > 0 || applied.result.is_err();
+                let taken = new.ino.filter(|ino| self.inodes.get(&ino.0).is_some_and(is_there));
+                self.marks.taken.extend(taken.map(|ino| (client, ino)));
+                [*dir, taken.unwrap_or(*dir)]
+            }
+            Op::Upload(Upload::Link { ino, dir, .. }) => [*ino, *dir],
+            Op::Upload(Upload::Rename { from_dir, to_dir, .. }) => [*from_dir, *to_dir],
+            Op::Upload(Upload::Clone { from, to, .. }) => [from.ino, *to],
+            Op::Delete(Delete::Unlink { dir: ino, .. } | Delete::Rmdir { dir: ino, .. })
+            | Op::Upload(
+                Upload::Write { ino, .. }
+                | Upload::Setattr { ino, .. }
+                | Upload::SetXattr { ino, .. }
+                | Upload::RemoveXattr { ino, .. }
+                | Upload::Fallocate { ino, .. },
+            ) => [*ino; 2],
+            _ => return Ok(false),
+        };
+        let is_taken = named.iter().any(|ino| self.marks.taken.contains(&(client, *ino)));
+        // A write that cannot be replayed blocks the later changes to its file.
+        if let Op::Upload(Upload::Write { ino, .. }) = applied.op
+            && matches!(applied.result, Err(Refusal::ForeignChunk | Refusal::QuotaExceeded | Refusal::NoSpace))
+            && self.marks.spans_epochs
+        {
+            self.marks.taken.insert((client, ino));
+        }
+        match is_taken {
+            true if applied.result.is_ok() => Err("entered again, it has changed another inode of that number".into()),
+            is_taken => Ok(is_taken),
+        }
+    }
+
+    /// Whether a request was rightly refused for what others have done since, or an earlier refusal.
+    pub fn was_overtaken(&mut self, applied: &Applied) -> Result<bool, String> {
+        let now = self.marks.now;
+        let is_for_that = matches!(applied.result, Err(Refusal::Overtaken | Refusal::NotWithoutEarlier));
+        let Some(seen) = applied.seen else {
+            return if is_for_that { Err("refused as if it had been entered again".into()) } else { Ok(false) };
+        };
+        let marks: Vec<Mark> = match &applied.op {
+            Op::Upload(
+                Upload::Write { ino, at: WriteAt::Offsets, .. }
+                | Upload::Setattr { ino, .. }
+                | Upload::Fallocate { ino, .. }
+                | Upload::Clone { to: ino, .. },
+            ) => self.marks.changed.get(&ino.0).copied().filter(|_| !self.is_dir(ino.0)).into_iter().collect(),
+            Op::Upload(Upload::Rename { from_dir, from, to_dir, to, .. }) => {
+                self.marks_of(*from_dir, from).chain(self.marks_of(*to_dir, to)).collect()
+            }
+            Op::Delete(Delete::Unlink { dir, name }) => self.marks_of(*dir, name).collect(),
+            _ => Vec::new(),
+        };
+        // Whether what is copied is among what has changed there is not looked at here.
+        let source = match &applied.op {
+            Op::Upload(Upload::Clone { from, .. }) => self.marks.changed.get(&from.ino.0),
+            _ => None,
+        };
+        let since = |mark: &&Mark| self.marks.is_since(mark, seen);
+        let is_unlink = matches!(applied.op, Op::Delete(Delete::Unlink { .. }));
+        // Where what takes another one's place got its name.
+        let replaces = match &applied.op {
+            Op::Upload(Upload::Rename { from_dir, from, to_dir, to, how: RenameHow::Replace })
+                if self.named(*to_dir, to.as_bytes()).is_some() && self.named(*from_dir, from.as_bytes()).is_some() =>
+            {
+                Some(self.marks.named.get(&(from_dir.0, from.as_bytes().to_vec())).copied().unwrap_or_default().at)
+            }
+            _ => None,
+        };
+        let refused = &self.marks.refused;
+        let is_behind = |at: Option<&Position>| at.is_some_and(|at| self.marks.is_after(*at, seen));
+        let depends =
+            |at: Option<&Position>| is_behind(at) && (is_unlink || replaces.is_some_and(|named| Some(&named) < at));
+        match &applied.result {
+            Err(Refusal::Overtaken)
+                if !marks.iter().chain(source).filter(since).any(|mark| mark.session != now.session) =>
+            {
+                return Err("refused, though nobody else has changed that since".into());
+            }
+            Err(Refusal::NotWithoutEarlier) if !depends(refused.1.get(&now.client)) => {
+                return Err("refused, though nothing before it was".into());
+            }
+            Ok(_) if marks.iter().filter(since).any(|mark| mark.client != now.client) => {
+                return Err("entered again, it has undone what somebody else had done since".into());
+            }
+            Ok(_) if depends(refused.0.get(&now.session)) => {
+                return Err(
+                    "entered again, it has removed or replaced what may depend on a change that was refused".into()
+                );
+            }
+            _ => {}
+        }
+        let puts = matches!(
+            applied.op,
+            Op::Upload(
+                Upload::Create { .. }
+                    | Upload::Link { .. }
+                    | Upload::Rename { .. }
+                    | Upload::Write { .. }
+                    | Upload::Clone { .. }
+            )
+        );
+        let is_nameless =
+            applied.result == Err(Refusal::Stale) && matches!(applied.op, Op::Upload(Upload::Write { .. }));
+        if applied.result.is_err() && puts && !is_nameless {
+            self.marks.refused.0.insert(now.session, now.at);
+            self.marks.refused.1.insert(now.client, now.at);
+        }
+        Ok(is_for_that)
+    }
+
+    /// Who has changed the file of that name, and who has put it there.
+    fn marks_of(&self, dir: Ino, name: &Name) -> impl Iterator<Item = Mark> + use<> {
+        let found = self.named(dir, name.as_bytes()).filter(|ino| self.inodes[ino].kind != FileKind::Dir);
+        let marks = found.map(|ino| {
+            let named = self.marks.named.get(&(dir.0, name.as_bytes().to_vec()));
+            [self.marks.changed.get(&ino).copied(), named.copied()]
+        });
+        marks.into_iter().flatten().flatten()
+    }
+}

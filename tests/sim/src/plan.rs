@@ -1,0 +1,737 @@
+//! What a seed draws before anything runs: how many clients, what each does, what
+//! the network is like, and which faults come when. A plan is data, so a failing
+//! one can be made smaller piece by piece, and printed.
+
+mod apart;
+mod bursts;
+mod extras;
+mod relay;
+mod scenes;
+mod servers;
+
+use super::bus::{Net, Unread};
+use super::counting::{self, Count};
+use super::rng::Rng;
+use super::workload::Kind;
+use kfs_fs::COPIED_HERE_BYTES;
+use proto::log::Topic;
+use proto::message::{FallocateHow, Quota};
+use proto::planted::Bug;
+use scenes::Scene;
+use serde::{Deserialize, Serialize};
+pub use servers::{Forwarding, Servers};
+use std::time::Duration;
+
+/// Directories that are there from the beginning and are never moved: the root and these below it.
+pub const DIRS: u8 = 3;
+
+/// Names that operations draw from.
+pub const NAMES: u8 = 6;
+
+/// [`Plan::inline_bytes`] in most runs: few files have the 256 KiB of production.
+pub const INLINE_BYTES: usize = 64 << 10;
+
+/// Virtual time within which a run ends after its last fault and its last step, and how much longer it takes for each time of
+/// counting: these go one after the other, and where many records are lost each takes some 20 s.
+const CONVERGES_WITHIN: Duration = Duration::from_secs(900);
+const EACH_COUNTS_WITHIN: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Plan {
+    pub seed: u64,
+    pub net: Net,
+    /// The broker stamps records.
+    pub append_time: bool,
+    /// Clients keep journals.
+    pub journal: bool,
+    /// A client that crashes loses its journal, which nobody has brought to disk.
+    pub power_goes: bool,
+    pub servers: Servers,
+    /// Requests that a client may have unanswered: where these are few, others wait for them.
+    pub window: u32,
+    /// Mounts take every directory for a large one, and keep so many of its names.
+    pub large_dirs: Option<u8>,
+    /// Mounts merge any two small extents that they have read.
+    pub merges: bool,
+    /// Between two steps everybody thinks for up to so long.
+    pub pace_ms: u32,
+    /// Half of the writes and copies come so long after their files were opened, as a log's do; by then others may be delegated
+    /// these. And some programs set a file's mode before they close it.
+    pub holds_ms: Option<u32>,
+    /// Programs read what they have written before they close it, and some files have been open for a while when they are read.
+    pub reads_back: bool,
+    /// Mounts upload what is larger than this, instead of putting it into its request.
+    pub inline_bytes: usize,
+    /// By client, by worker: what is done, one after the other.
+    pub clients: Vec<Vec<Vec<Step>>>,
+    pub faults: Vec<Fault>,
+    /// What an administrator lets the namespace hold, and when.
+    pub quotas: Vec<(u64, Quota)>,
+    /// When everything is over, the server goes on until all garbage must have gone.
+    pub tidies_up: bool,
+}
+
+/// Stands for the number of whichever server answers.
+pub const ANSWERING: u8 = u8::MAX;
+
+/// A place for a name: directory and name, by number.
+pub type Place = (u8, u8);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    Create(Place),
+    /// Makes a file in the directory that stands there.
+    CreateIn(Place, u8),
+    UnlinkIn(Place, u8),
+    Mkdir(Place),
+    Symlink(Place),
+    Unlink(Place),
+    Rmdir(Place),
+    Rename(Place, Place, How),
+    Link(Place, Place),
+    Chmod(Place, u16),
+    /// Sets the extended attribute `user.mark` to this number, or takes it away; looks at it sometimes.
+    Mark(Place, Option<u16>),
+    Marked(Place),
+    Truncate(Place, u32),
+    /// Opens, makes a hole of so many bytes or the file reach so far or both, closes.
+    Fallocate(Place, Range, FallocateHow),
+    /// Opens both, copies so much of the first one to the second one, closes.
+    Clone(Place, Range, Place, u32),
+    /// Opens, writes, closes.
+    Write(Place, Content),
+    /// As `Write`, with an fsync before the close.
+    WriteSynced(Place, Content),
+    Append(Place, Content),
+    /// Opens, writes one after the other, closes.
+    WriteSome(Place, Vec<Content>),
+    /// Opens, removes the name, writes and reads through the handle.
+    Unlinked(Place, Content),
+    Lookup(Place),
+    Stat(Place),
+    List(u8),
+    Read(Place),
+    ReadPart(Place, Range),
+    StatDir(u8),
+    /// Looks at a place again and again, as `watch` and a file manager do.
+    Watch {
+        at: Place,
+        times: u8,
+        every_ms: u16,
+    },
+    /// Counts a number in a shared file up, under a lock.
+    Count(Count),
+    SleepMs(u32),
+    /// Does something with the last of these names, each of which stands in the one before; the first is a directory's number.
+    Deep(Vec<u8>, Deep),
+    /// Waits for its turn among the steps of all clients.
+    InTurn(u32, Box<Step>),
+    /// Waits until so many milliseconds after the next full second, as other clients may.
+    OnBeat(u16, Box<Step>),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Deep {
+    Mkdir,
+    Create,
+    Look,
+}
+
+impl Step {
+    /// Changes an inode's attributes, as often the extended one.
+    pub fn chmod_or_mark(rng: &mut Rng, at: Place) -> Step {
+        match rng.below(0o1000) as u16 {
+            mode if mode % 2 == 0 => Step::Chmod(at, mode),
+            mark => Step::Mark(at, (mark % 5 > 0).then_some(mark)),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Range {
+    pub offset: u32,
+    pub len: u32,
+}
+
+impl Range {
+    /// What there is of it in a file.
+    pub fn of(self, content: &[u8]) -> &[u8] {
+        let rest = content.get(self.offset as usize..).unwrap_or_default();
+        &rest[..rest.len().min(self.len as usize)]
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum How {
+    Replace,
+    NoReplace,
+    Exchange,
+}
+
+/// `len` bytes at `offset` that follow from `fill`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Content {
+    pub offset: u32,
+    pub len: u32,
+    pub fill: u32,
+}
+
+impl Content {
+    pub fn bytes(&self) -> Vec<u8> {
+        let mut state = u64::from(self.fill);
+        let mut bytes = Vec::with_capacity(self.len as usize + 8);
+        while bytes.len() < self.len as usize {
+            bytes.extend_from_slice(&proto::simulation::split_mix(&mut state).to_le_bytes());
+        }
+        bytes.truncate(self.len as usize);
+        bytes
+    }
+}
+
+/// Something that goes wrong at a virtual moment.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fault {
+    pub at_ms: u64,
+    /// Which server, if it comes over one; [`ANSWERING`] for the one that answers then.
+    pub server: u8,
+    pub what: What,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum What {
+    /// Killed, and started again after so long.
+    ServerCrash {
+        for_ms: u64,
+    },
+    /// The same after so many more writes and syncs of its databases, if these come soon.
+    ServerCrashWriting {
+        steps: u32,
+    },
+    ServerPause {
+        for_ms: u64,
+    },
+    /// All that it sends or is sent takes longer.
+    ServerSlow {
+        by_ms: u64,
+        for_ms: u64,
+    },
+    /// Stopped cleanly, and started again.
+    ServerRestart {
+        for_ms: u64,
+    },
+    /// If `busy`, as soon as it has something under way.
+    ClientCrash {
+        client: u8,
+        for_ms: u64,
+        busy: bool,
+    },
+    ClientPause {
+        client: u8,
+        for_ms: u64,
+    },
+    /// Nothing that it sends arrives before the end, nor does what it is sent.
+    ClientCut {
+        client: u8,
+        for_ms: u64,
+        forgetful: bool,
+    },
+    /// Nothing that it sends arrives before the end.
+    ClientMute {
+        client: u8,
+        for_ms: u64,
+    },
+    /// What it sends arrives, but not what it is sent: that comes at the end, or never if `forgetful`.
+    ClientDeaf {
+        client: u8,
+        for_ms: u64,
+        forgetful: bool,
+    },
+    ServerCut {
+        for_ms: u64,
+    },
+    /// All that it sends arrives, and all that it is sent but this.
+    ServerDeaf {
+        unread: Unread,
+        for_ms: u64,
+    },
+    BrokerDown {
+        for_ms: u64,
+    },
+    BrokerClock {
+        by_ms: i64,
+    },
+    ClientClock {
+        client: u8,
+        by_ms: i64,
+    },
+    ServerClock {
+        by_ms: i64,
+    },
+    /// Killed, and all that it had is gone; it takes a snapshot after so long.
+    ServerLost {
+        for_ms: u64,
+    },
+    /// Killed, and deregistered by an administrator; comes back after so long.
+    ServerGivenUp {
+        for_ms: u64,
+    },
+    /// Stopped, and started again as a newer program, which knows one more version of the machine.
+    ServerUpgrade {
+        for_ms: u64,
+    },
+    /// Killed for so long that the others deregister it.
+    ServerLongDead {
+        for_ms: u64,
+    },
+    /// A server's disk has no room for anything new.
+    DiskFull {
+        for_ms: u64,
+    },
+    /// A server's disk has room for what it writes itself, and for nothing that users add.
+    DiskRunsFull {
+        for_ms: u64,
+    },
+    /// So many in a thousand of a server's writes and syncs fail.
+    DiskFails {
+        for_ms: u64,
+        often: u32,
+    },
+    /// So many bits flip in packs that lie on a server's disk.
+    BitFlips {
+        count: u8,
+    },
+    /// The broker comes back without some of what it had.
+    LogLost {
+        lost: Lost,
+    },
+}
+
+/// What a broker comes back without.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Lost {
+    All,
+    /// All but what was uploaded.
+    ButUploads,
+    /// Only what was uploaded.
+    Uploads,
+    /// The last records of some partitions.
+    Ends,
+    /// Retention deletes all uploads, read or not. Offsets continue.
+    ExpiredUploads,
+    /// Retention empties `requests` as well.
+    Expired,
+}
+
+impl Lost {
+    pub fn is_expiry(self) -> bool {
+        matches!(self, Lost::ExpiredUploads | Lost::Expired)
+    }
+
+    pub fn takes(self, topic: Topic) -> bool {
+        match self {
+            Lost::All => true,
+            Lost::ButUploads => topic != Topic::Chunks,
+            Lost::Uploads | Lost::ExpiredUploads => topic == Topic::Chunks,
+            Lost::Ends | Lost::Expired => topic.is_durable(),
+        }
+    }
+}
+
+impl What {
+    /// Whether a server can lose by it what it has not on disk.
+    pub fn takes_memory(&self) -> bool {
+        matches!(
+            self,
+            What::ServerCrash { .. }
+                | What::ServerCrashWriting { .. }
+                | What::ServerSlow { .. }
+                | What::DiskFull { .. }
+                | What::DiskFails { .. }
+                | What::ServerCut { .. }
+                | What::ServerDeaf { .. }
+        ) || self.is_of_servers_that_differ()
+    }
+
+    /// Whether one server has not all that there is, or knows more than others: an epoch cannot begin from any.
+    fn is_of_servers_that_differ(&self) -> bool {
+        matches!(
+            self,
+            What::ServerLost { .. }
+                | What::ServerGivenUp { .. }
+                | What::ServerLongDead { .. }
+                | What::ServerUpgrade { .. }
+        )
+    }
+}
+
+impl Plan {
+    /// What `seed` draws. Faults stop coming at some moment, so that everything can converge.
+    pub fn draw(seed: u64) -> Plan {
+        let mut plan = bursts::add(extras::add(Plan::plain(seed)));
+        plan.servers.forwarding = Forwarding::draw(seed);
+        plan
+    }
+
+    fn plain(seed: u64) -> Plan {
+        let mut rng = Rng::new(seed, "plan");
+        let clients = match rng.below(10) {
+            0..2 => 1,
+            2..7 => 2,
+            _ => 3,
+        };
+        let is_calm = rng.chance(120);
+        let kind = Kind::draw(&mut rng);
+        // Whoever looks on sees little if it is over at once.
+        let is_watched = matches!(kind, Kind::Watched | Kind::Links);
+        let mut pace_ms = *rng.pick(if is_watched { &[40, 200, 1000, 3000] } else { &[0, 5, 40, 200, 1000, 3000] });
+        let mut clients: Vec<Vec<Vec<Step>>> = (0..clients)
+            .map(|client| {
+                let workers = rng.range(1, 2);
+                // Whoever thinks for long does less.
+                let steps = rng.range(4, if pace_ms >= 1000 { 14 } else { 26 } / workers);
+                (0..workers).map(|_| (0..steps).map(|_| kind.step(&mut rng, client)).collect()).collect()
+            })
+            .collect();
+        let (scene, mut scenery) = Scene::draw(seed).filter(|_| !is_calm && clients.len() > 1).unzip();
+        if let Some((scene, rng)) = scene.zip(scenery.as_mut()) {
+            pace_ms = scene.pace_ms();
+            clients = scene.steps(rng, clients.len()).into_iter().map(|steps| vec![steps]).collect();
+        }
+        let (mut holes, mut copies) = (Rng::new(seed, "holes"), Rng::new(seed, "copies"));
+        for step in clients.iter_mut().flatten().flatten() {
+            if let Step::Truncate(at, size) = *step
+                && holes.chance(400)
+            {
+                let (offset, len) = (size / 2, 1 + holes.below(20_000) as u32);
+                let how =
+                    [FallocateHow::Extend, FallocateHow::Clear, FallocateHow::Clear, FallocateHow::ClearAndExtend];
+                *step = Step::Fallocate(at, Range { offset, len }, *holes.pick(&how));
+            }
+            if let Step::Append(at, content) = *step
+                && holes.chance(400)
+            {
+                // A short one is a write, between two files.
+                let more = if copies.chance(700) { COPIED_HERE_BYTES as u32 } else { 0 };
+                let range = Range { offset: content.offset / 2, len: content.len + more };
+                let to = if holes.chance(800) { (at.0, at.1 ^ 1) } else { at };
+                *step = Step::Clone(at, range, to, holes.below(20_000) as u32);
+            }
+        }
+        let mut locks = Rng::new(seed, "locks");
+        // A tenth of them.
+        if seed % 10 == 8 && !matches!(scene, Some(Scene::Locks | Scene::LockedAlone)) {
+            let kind = *locks.pick(&[counting::Kind::Range, counting::Kind::Flock]);
+            for workers in &mut clients {
+                for _ in 0..locks.range(1, 2) {
+                    let counts = locks.range(3, 10);
+                    workers.push((0..counts).map(|_| Step::Count(Count::draw(&mut locks, kind))).collect());
+                }
+            }
+        }
+        let mut net = if is_calm { Net { delay_us: 2000, ..Net::default() } } else { net(&mut rng) };
+        let mut faults = Vec::new();
+        if !is_calm {
+            let takes_ms = clients.iter().flatten().map(|steps| takes_ms(steps, pace_ms)).max().unwrap_or(0);
+            let theme = Theme::draw(&mut rng);
+            for _ in 0..rng.below(5) {
+                let at_ms = rng.range(20, takes_ms.clamp(200, 20_000));
+                faults.push(Fault { at_ms, server: 0, what: theme.what(&mut rng, clients.len() as u8) });
+            }
+        }
+        if let Some((scene, rng)) = scene.zip(scenery.as_mut()) {
+            scene.net(rng, &mut net);
+            if scene == Scene::Away {
+                // Whatever else goes wrong, it would not get that far.
+                faults.clear();
+            }
+            faults.extend(scene.faults(rng, clients.len()));
+        }
+        let mut servers = Servers::draw(seed, is_calm, &mut faults);
+        let mut flips = Rng::new(seed, "flips");
+        let they_differ = faults.iter().any(|fault| fault.what.is_of_servers_that_differ());
+        if !is_calm && !they_differ && kind == Kind::Large && flips.chance(400) {
+            // What flips can be healed, since the log keeps everything.
+            servers.keeps_log = true;
+            servers.upkeep_ms = 3_600_000;
+            for _ in 0..flips.range(1, 4) {
+                let (at_ms, server) = (flips.range(500, 20_000), flips.below(u64::from(servers.count)) as u8);
+                faults.push(Fault { at_ms, server, what: What::BitFlips { count: flips.range(1, 20) as u8 } });
+            }
+        }
+        let mut log = Rng::new(seed, "log");
+        if !is_calm && !they_differ {
+            for lost in [Lost::All, Lost::ButUploads, Lost::Uploads] {
+                if log.chance(60) {
+                    let what = What::LogLost { lost };
+                    faults.push(Fault { at_ms: log.range(100, 5000), server: 0, what });
+                    break;
+                }
+            }
+        }
+        let mut ends = Rng::new(seed, "ends");
+        let is_lost = faults.iter().any(|fault| matches!(fault.what, What::LogLost { .. }));
+        if !is_calm && !they_differ && !is_lost && ends.chance(80) {
+            let at_ms = ends.range(100, 5000);
+            faults.push(Fault { at_ms, server: 0, what: What::LogLost { lost: Lost::Ends } });
+            if ends.chance(400) {
+                // Whatever took the broker down.
+                for server in 0..servers.count {
+                    let for_ms = *ends.pick(&[50, 3_000]);
+                    let at_ms = at_ms - ends.below(100);
+                    faults.push(Fault { at_ms, server, what: What::ServerCrash { for_ms } });
+                }
+            }
+        }
+        let mut fuller = Rng::new(seed, "fuller disks");
+        if scene.is_none() && !is_calm && !loses_ends(&faults) && fuller.chance(60) {
+            for _ in 0..fuller.range(1, 3) {
+                let at_ms = if fuller.chance(500) { 0 } else { fuller.below(8000) };
+                let what = What::DiskRunsFull { for_ms: *fuller.pick(&[1000, 6000, 15_000]) };
+                faults.push(Fault { at_ms, server: ANSWERING, what });
+            }
+        }
+        let mut deaf = Rng::new(seed, "deaf servers");
+        if !is_calm && deaf.chance(80) {
+            for _ in 0..deaf.range(1, 2) {
+                let unread = *deaf.pick(&[Unread::First, Unread::Others, Unread::Others, Unread::Uploads]);
+                let what = What::ServerDeaf { unread, for_ms: *deaf.pick(&[3_000, 14_000, 25_000, 75_000]) };
+                let server = if deaf.chance(700) { ANSWERING } else { deaf.below(u64::from(servers.count)) as u8 };
+                faults.push(Fault { at_ms: deaf.range(100, 6000), server, what });
+            }
+        }
+        faults.sort_by_key(|fault| fault.at_ms);
+        // Five minutes in which nothing but this happens: in very many runs it is seen often enough.
+        let rarer = if cfg!(kfs_few_partitions) { 3 } else { 1 };
+        let tidies_up = rng.chance(if kind == Kind::Large { 600 } else { 150 } / rarer);
+        let quotas = quotas(seed, scene, &mut clients, &faults);
+        // Without one nothing is delegated.
+        let mut journal = rng.chance(500) || matches!(scene, Some(Scene::Relay | Scene::LockedAlone | Scene::Away));
+        if let Some(mut rng) = apart::draw(seed).filter(|_| matches!(scene, None | Some(Scene::Power))) {
+            // Without one nothing is delegated.
+            journal |= rng.chance(700);
+            apart::apart(&mut rng, &mut clients);
+        }
+        let mut power = Rng::new(seed, "power");
+        let power_goes = !is_calm && (power.chance(150) || scene == Some(Scene::Power));
+        if power_goes {
+            // Without one nothing is answered before the server has it, and so nothing can be lost.
+            journal = true;
+            power_goes_at(&mut power, &mut clients, &mut faults);
+        }
+        let mut few = Rng::new(seed, "window");
+        let window = if few.chance(200) { few.range(1, 5) as u32 } else { 256 };
+        let mut large = Rng::new(seed, "large directories");
+        let large_dirs = large.chance(150).then(|| *large.pick(&[2, 4, 6, 100]));
+        let mut held = Rng::new(seed, "held files");
+        let holds_ms = held.chance(150).then(|| *held.pick(&[200, 1500, 3000]));
+        Plan {
+            seed,
+            net,
+            append_time: true,
+            journal,
+            power_goes,
+            servers,
+            window,
+            large_dirs,
+            merges: Rng::new(seed, "merges").chance(200),
+            pace_ms,
+            holds_ms,
+            reads_back: false,
+            inline_bytes: INLINE_BYTES,
+            clients,
+            faults,
+            quotas,
+            tidies_up,
+        }
+    }
+
+    /// What `seed` draws to find a planted bug: mounts go by other bounds than in production, programs hold files, and there are
+    /// [`extras`], only where it takes that. No server is deaf.
+    pub fn to_find(bug: Bug, seed: u64) -> Plan {
+        let mut plan = Plan::plain(seed);
+        plan.faults.retain(|fault| !matches!(fault.what, What::ServerDeaf { .. }));
+        match bug {
+            Bug::AnsweredBehindParked => plan,
+            Bug::CheckpointInTwoSteps | Bug::ReadOverOthers => extras::add(plan),
+            Bug::AbsentBeyondFingerprints | Bug::DroppedNamesAbsent | Bug::MergeOverNewer => {
+                Plan { holds_ms: None, ..plan }
+            }
+            _ => Plan { large_dirs: None, merges: false, holds_ms: None, ..plan },
+        }
+    }
+
+    /// Whether nothing goes wrong that a program may notice: no record is lost or late, and at most a server dies beside another one.
+    pub fn is_calm(&self) -> bool {
+        self.net == Net { delay_us: self.net.delay_us, slow_us: self.net.slow_us, ..Net::default() }
+            && (self.faults.is_empty() || self.servers.pause_ms.is_some())
+    }
+
+    /// Whether anything may be refused for lack of room.
+    pub fn may_lack_room(&self) -> bool {
+        let fills = |fault: &Fault| matches!(fault.what, What::DiskFull { .. } | What::DiskRunsFull { .. });
+        !self.quotas.is_empty() || self.faults.iter().any(fills)
+    }
+
+    /// Whether partitions lose their last records, and nothing else.
+    pub fn loses_ends(&self) -> bool {
+        loses_ends(&self.faults)
+    }
+
+    /// Virtual time within which everything ends after the last fault and the last step.
+    pub fn converges_within(&self) -> Duration {
+        let counts = self.clients.iter().flatten().flatten().filter(|step| matches!(step, Step::Count(_))).count();
+        CONVERGES_WITHIN + EACH_COUNTS_WITHIN * counts as u32
+    }
+
+    /// Whether a client or the next epoch's server has every acknowledged change. With several servers, an epoch may
+    /// begin from one that lacks what another had reported on disk.
+    pub fn copies_survive(&self) -> bool {
+        let crashes = self.faults.iter().any(|fault| matches!(fault.what, What::ClientCrash { .. }));
+        self.servers.count == 1 && (!crashes || self.journal && !self.power_goes)
+    }
+
+    /// How many things could be left out.
+    pub fn size(&self) -> usize {
+        self.clients.iter().flatten().map(Vec::len).sum::<usize>() + self.faults.len()
+    }
+}
+
+fn loses_ends(faults: &[Fault]) -> bool {
+    faults.iter().any(|fault| matches!(fault.what, What::LogLost { lost: Lost::Ends }))
+}
+
+/// In some runs there is a quota, mostly a tight one for people who write much.
+fn quotas(seed: u64, scene: Option<Scene>, clients: &mut [Vec<Vec<Step>>], faults: &[Fault]) -> Vec<(u64, Quota)> {
+    let mut rng = Rng::new(seed, "quota");
+    let often = match scene {
+        Some(Scene::Reserves) => 1000,
+        Some(_) => 0,
+        None => 70,
+    };
+    // What stood in one place and what came to stand there cannot be told apart afterwards.
+    if loses_ends(faults) || !rng.chance(often) {
+        return Vec::new();
+    }
+    let writes = rng.chance(600);
+    if writes {
+        for (client, workers) in clients.iter_mut().enumerate() {
+            workers.iter_mut().flatten().for_each(|step| *step = Kind::Contents.step(&mut rng, client));
+        }
+    }
+    let quota = |rng: &mut Rng| Quota {
+        bytes: rng.chance(850).then(|| rng.range(1000, if writes { 60_000 } else { 10_000 })),
+        inodes: rng.chance(400).then(|| rng.range(4, 16)),
+    };
+    let at_ms = if rng.chance(600) { 0 } else { rng.range(1, 3000) };
+    let mut quotas = vec![(at_ms, quota(&mut rng))];
+    if rng.chance(300) {
+        let at_ms = at_ms + rng.range(50, 5000);
+        quotas.push((at_ms, if rng.chance(400) { Quota::default() } else { quota(&mut rng) }));
+    }
+    quotas
+}
+
+fn net(rng: &mut Rng) -> Net {
+    let some = |rng: &mut Rng, often: u32, most: u64| if rng.chance(often) { rng.range(1, most) as u32 } else { 0 };
+    Net {
+        delay_us: *rng.pick(&[200, 1000, 3000, 10_000]),
+        slow: some(rng, 600, 80),
+        slow_us: *rng.pick(&[20_000, 200_000, 2_000_000, 6_000_000]),
+        lost: some(rng, 400, 80),
+        no_offset: some(rng, 300, 60),
+        late_ack: some(rng, 300, 200),
+        repeated: some(rng, 400, 100),
+        reply_lost: some(rng, 400, 120),
+    }
+}
+
+/// Clients crash while something is under way, and what they write is often synced.
+fn power_goes_at(rng: &mut Rng, clients: &mut [Vec<Vec<Step>>], faults: &mut Vec<Fault>) {
+    for step in clients.iter_mut().flatten().flatten() {
+        if let Step::Write(at, content) = *step
+            && rng.chance(600)
+        {
+            *step = Step::WriteSynced(at, content);
+        }
+    }
+    let clients = clients.len() as u64;
+    for _ in 0..rng.range(1, 4) {
+        let what = What::ClientCrash { client: rng.below(clients) as u8, for_ms: *rng.pick(&[50, 1500]), busy: true };
+        faults.push(Fault { at_ms: rng.range(100, 8000), server: 0, what });
+    }
+    faults.sort_by_key(|fault| fault.at_ms);
+}
+
+/// About how long a worker's steps take if nothing goes wrong.
+fn takes_ms(steps: &[Step], pace_ms: u32) -> u64 {
+    let each = steps.iter().map(|step| match step {
+        Step::SleepMs(ms) => u64::from(*ms),
+        Step::Count(count) => u64::from(count.hold_ms),
+        Step::Watch { times, every_ms, .. } => u64::from(*times) * u64::from(*every_ms),
+        _ => 10,
+    });
+    each.map(|ms| ms + u64::from(pace_ms) / 2).sum()
+}
+
+/// What goes wrong in a run, mostly.
+#[derive(Clone, Copy)]
+enum Theme {
+    Anything,
+    Network,
+    Clients,
+    Server,
+    Disk,
+}
+
+impl Theme {
+    fn draw(rng: &mut Rng) -> Theme {
+        *rng.pick(&[
+            Theme::Anything,
+            Theme::Anything,
+            Theme::Network,
+            Theme::Network,
+            Theme::Network,
+            Theme::Clients,
+            Theme::Clients,
+            Theme::Server,
+            Theme::Disk,
+        ])
+    }
+
+    fn what(self, rng: &mut Rng, clients: u8) -> What {
+        let for_ms = match rng.chance(60) {
+            // Sessions expire meanwhile.
+            true => 75_000,
+            false => *rng.pick(&[5, 50, 400, 1500, 5000, 12_000, 20_000]),
+        };
+        let client = rng.below(u64::from(clients)) as u8;
+        let by_ms = *rng.pick(&[-3_600_000, -20_000, -500, 500, 20_000, 3_600_000]);
+        let forgetful = rng.chance(400);
+        let busy = rng.chance(700);
+        let kind = match self {
+            Theme::Anything => rng.below(24),
+            Theme::Network => rng.below(10),
+            Theme::Clients => 9 + rng.below(5),
+            Theme::Server => 14 + rng.below(7),
+            Theme::Disk => 18 + rng.below(6),
+        };
+        match kind {
+            0..4 => What::ClientCut { client, for_ms, forgetful },
+            4..7 => What::ClientDeaf { client, for_ms, forgetful },
+            7 => What::ClientMute { client, for_ms },
+            8 => What::BrokerDown { for_ms },
+            9 => What::ClientPause { client, for_ms },
+            10..13 => What::ClientCrash { client, for_ms, busy },
+            13 => What::ClientClock { client, by_ms },
+            14 => What::BrokerClock { by_ms },
+            15 => What::ServerClock { by_ms },
+            16 => What::ServerPause { for_ms },
+            17 => What::ServerCut { for_ms },
+            18..20 => What::ServerCrash { for_ms },
+            20 => What::ServerRestart { for_ms },
+            21 => What::DiskFull { for_ms },
+            22 => What::DiskFails { for_ms, often: *rng.pick(&[5, 50, 500]) },
+            _ => What::BitFlips { count: rng.range(1, 20) as u8 },
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! One program that works through several mounts in turn, as a script does that goes from machine to machine: what it has
+//! done through one of them it relies on through the next, at once.
+
+use super::{Deep, Step};
+use crate::rng::Rng;
+
+/// Trees that are begun, and what is done in each.
+const TREES: u8 = 12;
+const EACH: usize = 7;
+
+/// Names above those that other steps draw from.
+const FIRST: u8 = 100;
+
+/// What each client does.
+pub fn relay(rng: &mut Rng, clients: usize) -> Vec<Vec<Step>> {
+    let mut steps = vec![Vec::new(); clients];
+    let program = (0..TREES).flat_map(|tree| {
+        let top = vec![0, FIRST + tree];
+        if rng.chance(500) { made_for_another(rng, clients, &top) } else { anything(rng, clients, &top) }
+    });
+    for (turn, (client, step)) in (0..).zip(program) {
+        steps[client].push(Step::InTurn(turn, Box::new(step)));
+    }
+    steps
+}
+
+/// One client makes a tree and goes on in it, while another one looks and takes part.
+fn made_for_another(rng: &mut Rng, clients: usize, top: &[u8]) -> Vec<(usize, Step)> {
+    let one = rng.below(clients as u64) as usize;
+    let other = (one + 1) % clients;
+    let below = |names: &[u8]| [top, names].concat();
+    let steps = [
+        (one, Deep::Mkdir, below(&[])),
+        (one, Deep::Mkdir, below(&[0])),
+        (other, Deep::Look, below(&[0, 1])),
+        (one, Deep::Mkdir, below(&[0, 2])),
+        (other, Deep::Mkdir, below(&[0, 2, 0])),
+        (one, Deep::Create, below(&[1])),
+        (other, Deep::Create, below(&[1])),
+    ];
+    steps.into_iter().map(|(client, what, path)| (client, Step::Deep(path, what))).collect()
+}
+
+fn anything(rng: &mut Rng, clients: usize, top: &[u8]) -> Vec<(usize, Step)> {
+    let mut steps = vec![(0, Step::Deep(top.to_vec(), Deep::Mkdir))];
+    steps.extend((1..EACH).map(|_| {
+        let mut path = top.to_vec();
+        path.extend((0..rng.range(1, 3)).map(|_| rng.below(2) as u8));
+        let what = *rng.pick(&[Deep::Mkdir, Deep::Mkdir, Deep::Create, Deep::Look]);
+        (rng.below(clients as u64) as usize, Step::Deep(path, what))
+    }));
+    steps
+}

@@ -1,0 +1,581 @@
+//! A client's programs: each worker does its steps one after the other through the
+//! real filesystem, and notes what it was given.
+
+mod content;
+
+use super::history::{Entry, Failure, Found, History, as_operation};
+use super::kernel::Kernel;
+use super::model::Times;
+use super::plan::{DIRS, Deep, How, Place, Step};
+use super::rng::Rng;
+use kfs_client::{CallError, Patience};
+use kfs_fs::error::FsError;
+use kfs_fs::{Caller, Fs, NewNode, ROOT, SetAttr, Stat};
+use proto::message::{FileKind, Refusal, RenameHow, XattrHow};
+use proto::{Ino, Position};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+/// How long an operation waits before it counts as not answered.
+pub const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The one extended attribute that programs set.
+pub const MARK: &[u8] = b"user.mark";
+
+pub const ME: Caller = Caller { uid: 1000, gid: 1000, umask: 0 };
+
+/// What one worker still has to do; outlives crashes of its client.
+pub type Todo = Arc<Mutex<VecDeque<Step>>>;
+
+/// A directory, and a name in it.
+type Named = (u64, Vec<u8>);
+
+/// How long a step waits for its turn.
+const TURN: Duration = Duration::from_secs(15);
+
+/// How long programs take: see the fields of these names in [`Plan`](super::Plan).
+#[derive(Clone, Copy, Default)]
+pub struct Pace {
+    pub pace_ms: u32,
+    pub holds_ms: Option<u32>,
+    pub reads_back: bool,
+}
+
+/// One mount's programs.
+#[derive(Clone)]
+pub struct Work {
+    pub fs: Fs,
+    pub kernel: Kernel,
+    pub history: History,
+    pub client: usize,
+    pace: Pace,
+    /// The root, and the directories below it that steps name.
+    pub dirs: Vec<u64>,
+    /// Files that this mount is writing or may have written without an answer: which times it shows
+    /// of them is its own business.
+    own: Arc<Mutex<BTreeMap<u64, Own>>>,
+}
+
+/// One file's writers in this mount.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Own {
+    now: u32,
+    /// Since the beginning; changes of its content that are no writes count too.
+    ever: u32,
+    /// The number of the last spell, and whether something was written in it that is not known.
+    spell: usize,
+    is_unknown: bool,
+}
+
+impl Work {
+    /// Finds the directories that are there from the beginning.
+    pub async fn begin(fs: Fs, history: History, client: usize, pace: Pace) -> Result<Work, FsError> {
+        let mut found = vec![ROOT];
+        for number in 1..DIRS {
+            found.push(fs.lookup(ROOT, &dir_name(number), &Patience::within(PATIENCE)).await?.ino);
+        }
+        let kernel = Kernel::before(&fs, client, pace.pace_ms);
+        Ok(Work { fs, kernel, history, client, pace, dirs: found, own: Arc::default() })
+    }
+
+    /// Does what is to be done until nothing is left.
+    pub async fn run(self, todo: Todo) {
+        loop {
+            let (step, left) = {
+                let mut todo = todo.lock().unwrap_or_else(PoisonError::into_inner);
+                (todo.pop_front(), todo.len())
+            };
+            let Some(step) = step else { return };
+            self.kernel.serve(&self.fs, self.step(&step)).await;
+            if self.pace.pace_ms > 0 {
+                // By what is left, so that leaving out a step moves no other's pause.
+                let mut rng = Rng::new(u64::from(self.pace.pace_ms) << 32 | (self.client << 16 | left) as u64, "pace");
+                tokio::time::sleep(Duration::from_millis(rng.range(0, u64::from(self.pace.pace_ms)))).await;
+            }
+        }
+    }
+
+    pub async fn step(&self, step: &Step) {
+        let fs = &self.fs;
+        let p = &Patience::within(PATIENCE);
+        let text = || format!("{step:?}");
+        match step {
+            Step::Create(at) => {
+                let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
+                self.make(text(), self.named(at), fs.mknod(ME, self.dir(at), &name(at), node, p)).await;
+            }
+            Step::CreateIn(at, number) => {
+                if let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::Dir) {
+                    let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
+                    let name = inner_name(*number);
+                    self.make(text(), (found.ino, name.clone()), fs.mknod(ME, found.ino, &name, node, p)).await;
+                }
+            }
+            Step::UnlinkIn(at, number) => {
+                if let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::Dir) {
+                    let name = inner_name(*number);
+                    self.change_names(text(), vec![(found.ino, name.clone())], fs.unlink(found.ino, &name, p)).await;
+                }
+            }
+            Step::Mkdir(at) => self.make(text(), self.named(at), fs.mkdir(ME, self.dir(at), &name(at), 0o755, p)).await,
+            Step::Symlink(at) => {
+                self.make(text(), self.named(at), fs.symlink(ME, self.dir(at), &name(at), b"target", p)).await
+            }
+            Step::Unlink(at) => {
+                self.change_names(text(), vec![self.named(at)], fs.unlink(self.dir(at), &name(at), p)).await
+            }
+            Step::Rmdir(at) => {
+                self.change_names(text(), vec![self.named(at)], fs.rmdir(self.dir(at), &name(at), p)).await
+            }
+            Step::Rename(from, to, how) => {
+                let how = match how {
+                    How::Replace => RenameHow::Replace,
+                    How::NoReplace => RenameHow::NoReplace,
+                    How::Exchange => RenameHow::Exchange,
+                };
+                let (from, to) = (self.named(from), self.named(to));
+                let names = vec![from.clone(), to.clone()];
+                self.change_names(text(), names, fs.rename((from.0, &from.1), (to.0, &to.1), how, p)).await;
+            }
+            Step::Link(from, to) => {
+                if let Some(found) = self.lookup(from).await {
+                    self.change_names(text(), vec![self.named(to)], fs.link(found.ino, self.dir(to), &name(to), p))
+                        .await;
+                }
+            }
+            Step::Chmod(at, mode) => {
+                if let Some(found) = self.lookup(at).await {
+                    self.chmod(text(), found.ino, u32::from(*mode)).await;
+                }
+            }
+            Step::Mark(at, mark) => {
+                if let Some(found) = self.lookup(at).await {
+                    let marking = Box::pin(async {
+                        match mark {
+                            Some(mark) => {
+                                fs.setxattr(found.ino, MARK, mark.to_string().as_bytes(), XattrHow::Set, p).await
+                            }
+                            None => fs.removexattr(found.ino, MARK, p).await,
+                        }
+                    });
+                    self.change(text(), self.kernel.changing(self.kernel.alone(found.ino, marking))).await;
+                    if mark.is_some_and(|mark| mark % 3 == 0) {
+                        self.marked(found.ino).await;
+                    }
+                }
+            }
+            Step::Marked(at) => {
+                if let Some(found) = self.lookup(at).await {
+                    self.marked(found.ino).await;
+                }
+            }
+            Step::Truncate(at, size) => {
+                if let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::File) {
+                    Box::pin(self.truncate(text(), found.ino, u64::from(*size))).await;
+                    // At once, as its answer may still be on its way.
+                    match size % 4 {
+                        0 => self.stat(found.ino).await,
+                        1 => drop(self.read(found.ino).await),
+                        _ => {}
+                    }
+                }
+            }
+            Step::Fallocate(at, range, how) => self.fallocate(text(), at, *range, *how).await,
+            Step::Clone(from, range, to, offset) => self.clone_range(text(), (from, *range), (to, *offset)).await,
+            Step::Write(at, content) => self.write(text(), at, &[*content], false, false).await,
+            Step::WriteSynced(at, content) => self.write(text(), at, &[*content], false, true).await,
+            Step::WriteSome(at, contents) => self.write(text(), at, contents, false, false).await,
+            Step::Append(at, content) => self.write(text(), at, &[*content], true, false).await,
+            Step::Unlinked(at, content) => self.unlinked(text(), at, content).await,
+            Step::Lookup(at) => {
+                self.lookup(at).await;
+            }
+            Step::Stat(at) => {
+                if let Some(found) = self.lookup(at).await {
+                    self.stat(found.ino).await;
+                }
+            }
+            Step::StatDir(dir) => self.stat(self.dirs[usize::from(*dir)]).await,
+            Step::List(dir) => drop(self.list(self.dirs[usize::from(*dir)]).await),
+            Step::Read(at) => {
+                if let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::File) {
+                    drop(self.read(found.ino).await);
+                }
+            }
+            Step::ReadPart(at, range) => {
+                if let Some(found) = self.lookup(at).await.filter(|found| found.kind == FileKind::File) {
+                    drop(self.read_part(found.ino, *range).await);
+                }
+            }
+            Step::Watch { at, times, every_ms } => {
+                self.watch(at, *times, Duration::from_millis((*every_ms).into())).await
+            }
+            Step::Count(count) => self.count(text(), *count).await,
+            Step::SleepMs(ms) => tokio::time::sleep(Duration::from_millis(u64::from(*ms))).await,
+            Step::Deep(path, what) => self.deep(text(), path, *what).await,
+            Step::OnBeat(ms, step) => {
+                let wait_us = 1_000_000 - self.history.now_us() % 1_000_000 + u64::from(*ms) * 1000;
+                tokio::time::sleep(Duration::from_micros(wait_us)).await;
+                Box::pin(self.step(step)).await;
+            }
+            Step::InTurn(turn, step) => {
+                let mut turns = self.history.turns();
+                // Nobody waits for a client that has died.
+                let _ = tokio::time::timeout(TURN, turns.wait_for(|now| now >= turn)).await;
+                Box::pin(self.step(step)).await;
+                self.history.pass_to(turn + 1);
+            }
+        }
+    }
+
+    async fn chmod(&self, text: String, ino: u64, mode: u32) {
+        let (set, p) = (SetAttr { mode: Some(mode), ..SetAttr::default() }, &Patience::within(PATIENCE));
+        self.change(text, self.kernel.changing(self.kernel.alone(ino, self.fs.setattr(ino, set, p)))).await;
+    }
+
+    /// Does something in directories that steps have made, as far as they are there.
+    async fn deep(&self, text: String, path: &[u8], what: Deep) {
+        let Some(([first, above @ ..], last)) = path.split_last().map(|(last, above)| (above, last)) else { return };
+        let mut dir = self.dirs[usize::from(*first)];
+        for number in above {
+            match self.lookup_name(dir, &name(&(0, *number))).await {
+                Some(found) if found.kind == FileKind::Dir => dir = found.ino,
+                _ => return,
+            }
+        }
+        let (name, patience) = (name(&(0, *last)), Patience::within(PATIENCE));
+        match what {
+            Deep::Mkdir => self.make(text, (dir, name.clone()), self.fs.mkdir(ME, dir, &name, 0o755, &patience)).await,
+            Deep::Create => {
+                let node = NewNode { kind: FileKind::File, mode: 0o644, rdev: 0 };
+                self.make(text, (dir, name.clone()), self.fs.mknod(ME, dir, &name, node, &patience)).await;
+            }
+            Deep::Look => {
+                self.lookup_name(dir, &name).await;
+            }
+        }
+    }
+
+    /// Looks at a place until there is something new, or for ever, as far as that goes.
+    async fn watch(&self, at: &Place, times: u8, every: Duration) {
+        for round in 0..times {
+            if let Some(found) = self.lookup(at).await {
+                match (round % 3, found.kind) {
+                    (0, _) => self.stat(found.ino).await,
+                    (1, FileKind::File) => drop(self.read(found.ino).await),
+                    (1, FileKind::Dir) => drop(self.list(found.ino).await),
+                    (1, _) => {}
+                    _ => self.marked(found.ino).await,
+                }
+            }
+            if round % 4 == 3 {
+                self.list(self.dir(at)).await;
+            }
+            tokio::time::sleep(every).await;
+        }
+    }
+
+    fn dir(&self, place: &Place) -> u64 {
+        self.dirs[usize::from(place.0)]
+    }
+
+    fn named(&self, place: &Place) -> Named {
+        (self.dir(place), name(place))
+    }
+
+    /// The number that the cluster knows an inode by.
+    fn true_ino(&self, ino: u64) -> u64 {
+        if ino == ROOT { Ino::root(self.fs.client().namespace()).0 } else { ino }
+    }
+
+    /// Notes one operation: what it is, and what it found.
+    ///
+    /// What passes work on, here and below, boxes it: an `async fn` holds what it is given twice, and each layer
+    /// more would double what a step takes of the stack.
+    fn operation<T>(
+        &self,
+        text: String,
+        work: impl Future<Output = Result<T, FsError>>,
+        found: impl FnOnce(&Result<T, FsError>) -> Found,
+    ) -> impl Future<Output = Option<T>> {
+        let work = Box::pin(work);
+        async move {
+            let operation = self.history.invoked(self.client, text);
+            let result = as_operation(operation, work).await;
+            if let Err(FsError::Call(CallError::SessionLost)) = &result {
+                // What is remembered of an ended session is more than a run has under way.
+                self.history.violated(format!("nobody knows what became of operation {operation}"));
+            }
+            self.history.returned(operation, found(&result));
+            result.ok()
+        }
+    }
+
+    fn change<T>(&self, text: String, work: impl Future<Output = Result<T, FsError>>) -> impl Future<Output = ()> {
+        self.change_as(text, Vec::new(), work, |_| Found::Changed(Ok(())))
+    }
+
+    /// A change that may be refused for what stands under these names.
+    fn change_names<T>(
+        &self,
+        text: String,
+        names: Vec<Named>,
+        work: impl Future<Output = Result<T, FsError>>,
+    ) -> impl Future<Output = ()> {
+        self.change_as(text, names, self.kernel.changing(work), |_| Found::Changed(Ok(())))
+    }
+
+    /// A cut where what lies in the buffer ends needs no request. Then it has only looked, and must have found that size.
+    async fn truncate(&self, text: String, ino: u64, size: u64) {
+        let (own, set) = (self.all_own(), SetAttr { size: Some(size), ..SetAttr::default() });
+        let cut = async {
+            let stat = self.alone(ino, self.fs.setattr(ino, set, &Patience::within(PATIENCE))).await?;
+            Ok((!self.history.has_entered()).then_some(Stat { size, ..stat }))
+        };
+        let done = |seen: &Option<Stat>| match seen {
+            Some(stat) if self.own(ino).now > 0 => {
+                Found::Inode { ino: self.true_ino(ino), entry: Some(self.entry(stat, &own)) }
+            }
+            _ => Found::Changed(Ok(())),
+        };
+        self.change_as(text, Vec::new(), cut, done).await;
+    }
+
+    fn change_as<T>(
+        &self,
+        text: String,
+        names: Vec<Named>,
+        work: impl Future<Output = Result<T, FsError>>,
+        done: impl FnOnce(&T) -> Found,
+    ) -> impl Future<Output = ()> {
+        let work = Box::pin(work);
+        let work = async {
+            // It keeps what lists out of a directory that is being changed.
+            self.kernel.changed();
+            let result = work.await;
+            self.kernel.changed();
+            result
+        };
+        let changed = self.operation(text, work, |result| match result {
+            Ok(result) => done(result),
+            Err(FsError::NoAttribute) => Found::Changed(Err(Refusal::NoAttribute)),
+            // No request has a place.
+            Err(FsError::Call(CallError::Refused { refusal, at, .. }))
+                if *at == Position::default() && !names.is_empty() && *refusal != Refusal::NotPermitted =>
+            {
+                let names = names.into_iter().map(|(dir, name)| (self.true_ino(dir), name)).collect();
+                Found::Refused { refusal: *refusal, names }
+            }
+            Err(error) => not_changed(error),
+        });
+        async { drop(changed.await) }
+    }
+
+    /// A change that makes an inode, which the kernel is shown.
+    fn make(
+        &self,
+        text: String,
+        named: Named,
+        work: impl Future<Output = Result<Stat, FsError>>,
+    ) -> impl Future<Output = ()> {
+        let work = Box::pin(work);
+        self.change_names(text, vec![named], async { work.await.inspect(|made| self.kernel.refer_to(made.ino)) })
+    }
+
+    async fn lookup(&self, at: &Place) -> Option<Stat> {
+        self.lookup_name(self.dir(at), &name(at)).await
+    }
+
+    pub async fn lookup_name(&self, dir: u64, name: &[u8]) -> Option<Stat> {
+        let true_dir = self.true_ino(dir);
+        let text = format!("lookup {}/{}", true_dir, String::from_utf8_lossy(name));
+        let patience = Patience::within(PATIENCE);
+        let looking = self.kernel.lookup(&self.fs, dir, name, &patience);
+        let own = self.all_own();
+        self.operation(text, looking, |result| match result {
+            Ok(found) => {
+                let entry = found.as_ref().map(|stat| self.entry(stat, &own));
+                Found::Entry { dir: true_dir, name: name.to_vec(), entry }
+            }
+            Err(error) => failed(true_dir, error),
+        })
+        .await
+        .flatten()
+    }
+
+    /// What was shown, while `own` was this mount's own when it was asked for.
+    fn entry(&self, stat: &Stat, own: &BTreeMap<u64, Own>) -> Entry {
+        let own = own.get(&stat.ino).copied().unwrap_or_default();
+        let is_file = stat.kind == FileKind::File;
+        let is_shared = own.now == 0 && own == self.own(stat.ino);
+        let size = (is_file && is_shared).then_some(stat.size);
+        let times = (!is_file || is_shared).then_some(Times { mtime: stat.mtime, ctime: stat.ctime });
+        let own_size = (is_file && !is_shared).then_some(stat.size);
+        let Stat { kind, mode, nlink, .. } = *stat;
+        Entry { ino: self.true_ino(stat.ino), kind, mode, nlink, size, own_size, times }
+    }
+
+    pub async fn stat(&self, ino: u64) {
+        let true_ino = self.true_ino(ino);
+        let text = format!("stat {true_ino}");
+        let patience = Patience::within(PATIENCE);
+        let own = self.all_own();
+        self.operation(text, self.kernel.getattr(&self.fs, ino, &patience), |result| match result {
+            Ok(stat) => Found::Inode { ino: true_ino, entry: Some(self.entry(stat, &own)) },
+            Err(error) => failed(true_ino, error),
+        })
+        .await;
+    }
+
+    async fn marked(&self, ino: u64) {
+        let true_ino = self.true_ino(ino);
+        let looking = async {
+            match self.fs.getxattr(ino, MARK, &Patience::within(PATIENCE)).await {
+                Ok(mark) => Ok(Some(mark)),
+                Err(FsError::NoAttribute) => Ok(None),
+                Err(error) => Err(error),
+            }
+        };
+        self.operation(format!("mark of {true_ino}"), looking, |result| match result {
+            Ok(mark) => Found::Mark { ino: true_ino, mark: mark.as_deref().map(<[u8]>::to_vec) },
+            Err(error) => failed(true_ino, error),
+        })
+        .await;
+    }
+
+    /// The names in a directory, each with its inode.
+    pub async fn list(&self, dir: u64) -> Option<BTreeMap<Vec<u8>, u64>> {
+        let true_dir = self.true_ino(dir);
+        let listing = async {
+            let handle = self.fs.opendir(dir);
+            let (mut names, mut offset) = (BTreeMap::new(), 0);
+            loop {
+                let patience = Patience::within(PATIENCE);
+                let entries = self.kernel.list(&self.fs, dir, (handle, offset), &patience).await?;
+                let Some(last) = entries.last() else { break };
+                offset = last.offset;
+                names.extend(entries.into_iter().map(|entry| (entry.name, entry.ino)));
+            }
+            self.fs.releasedir(handle)?;
+            names.remove(&b"."[..]);
+            names.remove(&b".."[..]);
+            Ok(names)
+        };
+        self.operation(format!("list {true_dir}"), listing, |result| match result {
+            Ok(names) => Found::Names { dir: true_dir, names: names.clone() },
+            Err(error) => failed(true_dir, error),
+        })
+        .await
+    }
+
+    /// Everything that is there, looked at once more by somebody who knows nothing yet.
+    /// What cannot be read at all is a violation, unless `may_be_lost` says so of its inode.
+    pub async fn look_at_all(&self, may_be_lost: impl Fn(u64) -> bool) {
+        let mut dirs = VecDeque::from([ROOT]);
+        let mut seen = BTreeSet::new();
+        self.stat(ROOT).await;
+        while let Some(dir) = dirs.pop_front() {
+            let Some(names) = self.list(dir).await else {
+                self.history.violated("the tree cannot be listed when all faults are over".into());
+                return;
+            };
+            for name in names.keys() {
+                let Some(stat) = self.lookup_name(dir, name).await else { continue };
+                self.marked(stat.ino).await;
+                match stat.kind {
+                    FileKind::Dir if seen.insert(stat.ino) => dirs.push_back(stat.ino),
+                    FileKind::File
+                        if seen.insert(stat.ino) && self.read(stat.ino).await.is_none() && !may_be_lost(stat.ino) =>
+                    {
+                        self.history.violated(format!("inode {} cannot be read when all faults are over", stat.ino));
+                    }
+                    _ => {}
+                }
+            }
+        }
+    }
+
+    /// One more program writes to a file.
+    fn owned(&self, ino: u64) {
+        let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
+        let own = own.entry(ino).or_default();
+        if own.now == 0 {
+            (own.spell, own.is_unknown) = (self.history.spell(self.client, ino), false);
+        }
+        (own.now, own.ever) = (own.now + 1, own.ever + 1);
+    }
+
+    /// A call that changes a file's content otherwise than by writing. Who writes to it meanwhile may find it between two of
+    /// its writes.
+    fn alone<T>(&self, ino: u64, call: impl Future<Output = T>) -> impl Future<Output = T> {
+        let call = Box::pin(call);
+        self.kernel.alone(ino, async move {
+            let done = call.await;
+            self.own.lock().unwrap_or_else(PoisonError::into_inner).entry(ino).or_default().ever += 1;
+            done
+        })
+    }
+
+    /// One has closed it, which may know what it has written. Gives the spell, if that is over and all of it is known.
+    fn disowned(&self, ino: u64, is_known: bool) -> Option<usize> {
+        let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
+        let own = own.get_mut(&ino)?;
+        (own.now, own.is_unknown) = (own.now - 1, own.is_unknown || !is_known);
+        let spell = (own.now == 0 && !own.is_unknown).then_some(own.spell)?;
+        let ended = self.history.moment();
+        self.history.lock().spells[spell].ended = Some(ended);
+        Some(spell)
+    }
+
+    fn all_own(&self) -> BTreeMap<u64, Own> {
+        self.own.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn own(&self, ino: u64) -> Own {
+        self.own.lock().unwrap_or_else(PoisonError::into_inner).get(&ino).copied().unwrap_or_default()
+    }
+}
+
+/// The directory of a number, below the root.
+pub fn dir_name(number: u8) -> Vec<u8> {
+    format!("dir{number}").into_bytes()
+}
+
+fn name(place: &Place) -> Vec<u8> {
+    format!("n{}", place.1).into_bytes()
+}
+
+/// A name in a directory that steps make.
+fn inner_name(number: u8) -> Vec<u8> {
+    format!("in{number}").into_bytes()
+}
+
+/// What the error of a change says.
+fn not_changed(error: &FsError) -> Found {
+    match error {
+        FsError::Call(CallError::Refused { refusal, .. }) => Found::Changed(Err(*refusal)),
+        FsError::Lost { .. } => Found::Failed(Failure::Lost),
+        error => Found::Failed(failure(error)),
+    }
+}
+
+/// What the error of anything else says that was done with an inode.
+fn failed(ino: u64, error: &FsError) -> Found {
+    match i32::from(error.errno()) {
+        libc::ESTALE => Found::Inode { ino, entry: None },
+        libc::EISDIR | libc::ENOTDIR | libc::EINVAL => Found::Failed(Failure::OtherKind(ino)),
+        _ => Found::Failed(failure(error)),
+    }
+}
+
+fn failure(error: &FsError) -> Failure {
+    match (error, i32::from(error.errno())) {
+        (_, libc::ETIMEDOUT) => Failure::NoAnswer,
+        (_, libc::EDQUOT | libc::ENOSPC) => Failure::NoRoom,
+        (FsError::Call(CallError::ChunkMissing { .. }), _) => Failure::NoContent,
+        (FsError::Lost { .. }, _) => Failure::Lost,
+        _ if error.is(Refusal::Overtaken) => Failure::Lost,
+        _ => Failure::Other(error.to_string()),
+    }
+}

@@ -1,0 +1,88 @@
+//! What a distant reader pays while another mount never stops writing.
+
+use kfs_client::Patience;
+use kfs_fs::{Caller, CreateHow, ROOT};
+use kfs_machine::MACHINE_VERSION;
+use kfs_sim::Script;
+use proto::message::{Extension, HistoryRequest};
+use std::time::Duration;
+use tokio::time::sleep;
+
+const USER: Caller = Caller { uid: 1000, gid: 1000, umask: 0 };
+const DISTANCE: Duration = Duration::from_millis(40);
+
+/// The writer adds extents so fast that the pages of one attempt do not join in the next.
+#[test]
+fn a_read_finishes_while_a_writer_fragments_its_range() {
+    let requests = read_beside_writer(DISTANCE, true, 60);
+    assert!(requests <= 30, "{requests} requests");
+}
+
+/// At the longer distances, the writer regains its delegation between the reader's requests.
+#[test]
+fn a_read_beside_a_writer_needs_no_history_at_any_distance() {
+    for distance_ms in [40, 600, 2500] {
+        let requests = read_beside_writer(Duration::from_millis(distance_ms), false, 0);
+        assert!(requests <= 12, "{requests} requests at {distance_ms} ms");
+    }
+}
+
+#[test]
+fn lookups_in_a_changing_directory_prefetch_ever_less() {
+    Script::run(MACHINE_VERSION, async |script| {
+        let (reader, writer) = (script.mount_at(0, DISTANCE, |_| ()).await, script.mount(1, |_| ()).await);
+        let (p, lookups) = (&Patience::for_ever(), 200);
+        let before = reader.fs.client().status().counters.requests;
+        for name in (0..lookups).map(|number: u64| number.to_string()) {
+            writer.fs.mkdir(USER, ROOT, name.as_bytes(), 0o755, p).await.expect("creates");
+            reader.fs.lookup(ROOT, name.as_bytes(), p).await.expect("exists");
+            sleep(Duration::from_millis(400)).await;
+        }
+        let listings = reader.fs.client().status().counters.requests - before - lookups;
+        assert!(listings <= 72, "{listings} listings");
+    });
+}
+
+/// Returns the number of requests for one read. Each round of the writer adds `growth` extents.
+fn read_beside_writer(distance: Duration, has_history: bool, growth: usize) -> u64 {
+    const LAST: u64 = 600 * 1024;
+    Script::run(MACHINE_VERSION, async |script| {
+        let (reader, writer) = (script.mount_at(0, distance, |_| ()).await, script.mount(1, |_| ()).await);
+        let (reader, writer, p) = (&reader.fs, &writer.fs, &Patience::for_ever());
+        if !has_history {
+            let none = Extension::History(HistoryRequest::SetRetention { retention_ms: 0 });
+            writer.client().request(none, p).await.expect("sets the retention");
+        }
+        let (file, output) = writer.create(USER, ROOT, b"file", 0o644, CreateHow::default(), p).await.expect("creates");
+        let write = async |offset, value: u64| {
+            writer.write(output.handle, offset, &value.to_le_bytes(), p).await.expect("writes");
+        };
+        for offset in (0..=LAST).step_by(1024) {
+            write(offset, 0).await;
+        }
+        writer.fsync(output.handle, p).await.expect("syncs");
+        let input = reader.open(file.ino, false, p).await.expect("opens").handle;
+        let writing = async {
+            let mut gaps = (1..LAST / 16).map(|number| 16 * number);
+            for counter in 1..1000 {
+                write(0, counter).await;
+                for offset in gaps.by_ref().take(growth) {
+                    write(offset, counter).await;
+                }
+                write(LAST, counter).await;
+                // Sends the writes without waiting for the reader to confirm the invalidation.
+                let _ = writer.flush(output.handle, &Patience::within(Duration::from_millis(1))).await;
+                sleep((distance / 2).min(Duration::from_millis(100))).await;
+            }
+        };
+        let before = reader.client().status().counters.requests;
+        let data = tokio::select! {
+            () = writing => panic!("the read has starved"),
+            data = reader.read(input, 0, LAST as u32 + 8, p) => data.expect("reads"),
+        };
+        let [first, last] =
+            [data.first_chunk(), data.last_chunk()].map(|end| u64::from_le_bytes(*end.expect("has data")));
+        assert!(last > 0 && (first == last || first == last + 1), "no version has {first} and {last}");
+        reader.client().status().counters.requests - before
+    })
+}

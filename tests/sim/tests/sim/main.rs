@@ -1,0 +1,448 @@
+//! Whole clusters from seeds, and whether the checks that hold them to their promises would
+//! find a bug. A violation names its seed; `cargo sim --seed N` tells all that happened there.
+
+mod accounts;
+mod batches;
+mod bursts;
+mod contention;
+mod downloads;
+mod durability;
+mod lost;
+mod outage;
+mod own;
+mod planted;
+mod routing;
+mod sqlite;
+
+use kfs_sim::{
+    ANSWERING, Content, Count, Fault, Forwarding, How, INLINE_BYTES, Kind, Lost, Plan, Range, Step, Unread, What,
+    minimise, run, run_with,
+};
+use proto::planted::Bug;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// How many random seeds this run tries.
+fn seed_count() -> u64 {
+    std::env::var("KFS_TEST_SIM_SEEDS").map_or(200, |count| count.parse().expect("a number of seeds"))
+}
+
+/// Runs `work` for numbers below `count`, on all cores.
+fn side_by_side(count: u64, work: impl Fn(u64) + Sync) {
+    let next = AtomicU64::new(0);
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    std::thread::scope(|scope| {
+        for _ in 0..threads {
+            scope.spawn(|| {
+                loop {
+                    let number = next.fetch_add(1, Ordering::Relaxed);
+                    if number >= count {
+                        return;
+                    }
+                    work(number);
+                }
+            });
+        }
+    });
+}
+
+/// What the seeds break, each told with its seed.
+fn broken_by(count: u64, plan: impl Fn(u64) -> Plan + Sync) -> Vec<String> {
+    let broken = Mutex::new(Vec::new());
+    side_by_side(count, |number| {
+        let plan = plan(number);
+        if let Some(violation) = run(&plan, false).violation {
+            broken.lock().expect("nobody panics here").push(format!("seed {}: {violation}", plan.seed));
+        }
+    });
+    broken.into_inner().expect("nobody panics here")
+}
+
+#[test]
+fn random_seeds_break_no_guarantee() {
+    let seeds = seed_count();
+    let broken = broken_by(seeds, Plan::draw);
+    assert!(broken.is_empty(), "{} of {seeds}, see `cargo sim --seed N`:\n{}", broken.len(), broken.join("\n"));
+}
+
+/// Seeds that have found bugs, whatever they draw by now.
+const FOUND: &[u64] = &[
+    20_007_961, 166, 2380, 4031, 1_001_228, 1_003_254, 1_005_248, 1_006_180, 1_007_146, 1_008_923, 1_009_847,
+    1_010_869, 1_013_626, 1_014_878, 2_000_096, 4_002_342, 7_005_259, 7_010_085, 7_011_010, 7_014_853, 7_024_370,
+    7_034_701, 7_043_172, 7_045_951, 7_046_510, 7_062_743, 7_128_794, 7_150_609, 8_007_878, 9_009_620, 10_012_147,
+    10_060_457, 10_101_610, 10_108_189, 10_161_336, 12_083_067, 12_123_150, 12_131_110, 14_010_383, 20_000_111,
+    20_000_811, 20_002_192, 20_003_978, 20_006_306, 20_008_675, 20_011_885, 20_025_528, 20_025_584, 20_046_903,
+    20_067_216, 20_085_598, 20_055_729, 20_097_719, 20_101_278, 20_131_406, 20_154_074, 20_361_977, 20_372_548,
+    20_374_679, 42_045_999,
+];
+
+#[test]
+fn seeds_that_have_found_bugs_find_none() {
+    let broken = broken_by(FOUND.len() as u64, |number| recorded(FOUND[number as usize]));
+    assert!(broken.is_empty(), "see `cargo sim --seed N --no-forwarding`:\n{}", broken.join("\n"));
+}
+
+/// A seed's plan with the schedule that it was recorded with.
+fn recorded(seed: u64) -> Plan {
+    let mut plan = Plan::draw(seed);
+    plan.servers.forwarding = Forwarding::Never;
+    plan
+}
+
+/// A seed's cluster with nothing in it, and nothing that goes wrong.
+fn quiet(seed: u64) -> Plan {
+    let mut plan = recorded(seed);
+    (plan.net.slow, plan.net.lost, plan.net.no_offset, plan.net.late_ack) = (0, 0, 0, 0);
+    (plan.net.repeated, plan.net.reply_lost) = (0, 0);
+    (plan.clients, plan.faults, plan.quotas, plan.window) = (Vec::new(), Vec::new(), Vec::new(), 256);
+    (plan.journal, plan.power_goes, plan.append_time, plan.tidies_up) = (false, false, true, false);
+    (plan.servers.count, plan.servers.upkeep_ms, plan.servers.keeps_log) = (1, 30_000, false);
+    (plan.large_dirs, plan.merges, plan.holds_ms, plan.reads_back) = (None, false, None, false);
+    plan.inline_bytes = INLINE_BYTES;
+    plan
+}
+
+/// Each at its millisecond; those of a server come over the first one.
+fn faults_at(faults: impl IntoIterator<Item = (u64, What)>) -> Vec<Fault> {
+    faults.into_iter().map(|(at_ms, what)| Fault { at_ms, server: 0, what }).collect()
+}
+
+/// It looks twice while it has a shared lock. Before it hears the second answer its session ends, and another one counts.
+#[test]
+fn whoever_was_deaf_while_its_lock_was_lost_does_not_look_under_it() {
+    let count = |looks, hold_ms| Step::Count(Count { looks, kind: Kind::Range, open_ms: 0, hold_ms, give_up_ms: None });
+    let mut plan = quiet(20_372_548);
+    plan.clients = vec![vec![], vec![vec![count(true, 12_000)]], vec![vec![count(false, 1500)]]];
+    let what = What::ClientDeaf { client: 1, for_ms: 75_000, forgetful: false };
+    plan.faults = vec![Fault { at_ms: 4460, server: 0, what }];
+    assert_eq!(run(&plan, false).violation, None);
+}
+
+/// The log is lost with the server's memory of a session. The client goes on in another one, and is killed.
+#[test]
+fn what_was_answered_in_a_lost_epoch_does_not_come_again_behind_later_changes() {
+    let count = |open_ms| Step::Count(Count { looks: true, kind: Kind::Flock, open_ms, hold_ms: 80, give_up_ms: None });
+    let mut plan = quiet(50_000_824);
+    plan.clients = vec![vec![], vec![vec![count(4998), count(5667)]]];
+    let faults = [
+        (4581, What::ServerCrash { for_ms: 400 }),
+        (4792, What::LogLost { lost: Lost::All }),
+        (18_582, What::ClientCrash { client: 1, for_ms: 5000, busy: false }),
+    ];
+    plan.faults = faults_at(faults);
+    plan.journal = true;
+    assert_eq!(run(&plan, false).violation, None);
+}
+
+/// What a trace says of each create, and of its answer.
+fn answers_to_creates(trace: &[String]) -> Vec<(&str, &str)> {
+    let frames = |topic| trace.iter().filter(move |line| line.contains(topic)).flat_map(|line| line.split(" anna "));
+    let creates = frames("-> requests").filter_map(|frame| frame.split_once("create "));
+    let answer = |request| {
+        frames("-> replies").find_map(|frame| frame.strip_prefix(request).filter(|answer| answer.contains(" at=")))
+    };
+    creates.filter_map(|(request, create)| Some((create, answer(request)?))).collect()
+}
+
+/// Each fsync waits for the log alone, so nobody waits for the answers.
+#[test]
+fn answers_to_writes_that_are_synced_one_by_one_share_records() {
+    const WRITES: usize = 100;
+    let write = |fill| Step::WriteSynced((1, 0), Content { offset: 100 * fill, len: 100, fill });
+    let steps = [Step::Create((1, 0))].into_iter().chain((0..WRITES as u32).map(write)).collect();
+    let mut plan = Plan { clients: vec![vec![steps]], journal: true, pace_ms: 0, ..quiet(1) };
+    (plan.net.delay_us, plan.servers.pause_ms) = (200, None);
+    let report = run(&plan, true);
+    assert_eq!(report.violation, None);
+    let count = |way, what| report.trace.iter().filter(|line| line.contains(way) && line.contains(what)).count();
+    assert_eq!(count("-> requests", " write "), WRITES, "each has a record, and none is sent again");
+    let replies = count("-> replies", "kind=file");
+    assert!(replies < WRITES / 2, "{replies} records");
+}
+
+/// One mount has two directories. A rename from one to the other is refused there while a create in the first is held back, and
+/// another mount changes the second before that has left.
+#[test]
+fn what_a_mount_refuses_itself_puts_no_directory_ahead_of_the_log() {
+    use Step::{Create, Lookup, OnBeat, Rename, SleepMs};
+    let takes = [SleepMs(2000), Lookup((1, 0)), Lookup((2, 0)), SleepMs(2000), Create((1, 1)), Create((2, 2))];
+    let knows =
+        [SleepMs(1000), Step::List(1), Step::List(2), Create((2, 3)), Create((1, 2)), Create((1, 3)), SleepMs(100)];
+    let works = knows.into_iter().chain([OnBeat(0, Box::new(Create((1, 0)))), Rename((1, 5), (2, 0), How::Replace)]);
+    let other = vec![SleepMs(5100), OnBeat(2, Box::new(Create((2, 1))))];
+    let clients = vec![vec![takes.into_iter().chain(works).collect()], vec![other]];
+    let mut plan = Plan { clients, journal: true, pace_ms: 0, ..quiet(1) };
+    (plan.net.delay_us, plan.servers.pause_ms) = (200, None);
+    assert_eq!(run(&plan, false).violation, None);
+}
+
+/// The server calls no directory overtaken, so a mode that is entered again after an outage counts over another mount's.
+#[test]
+fn the_mode_of_a_directory_is_set_when_it_is_entered_again() {
+    use Step::{Chmod, Lookup, Mkdir, SleepMs};
+    let at = (1, 0);
+    let is_mute = vec![Mkdir(at), Lookup(at), SleepMs(4000), Chmod(at, 0o700)];
+    let clients = vec![vec![is_mute], vec![vec![SleepMs(20_000), Chmod(at, 0o750)]]];
+    let faults = vec![Fault { at_ms: 3000, server: 0, what: What::ClientMute { client: 0, for_ms: 70_000 } }];
+    let mut plan = Plan { clients, journal: true, pace_ms: 0, faults, ..quiet(1) };
+    (plan.net.delay_us, plan.servers.pause_ms) = (1000, None);
+    assert_eq!(run(&plan, false).violation, None);
+}
+
+/// The link goes between an upload and the request that quotes it, for longer than its session may be quoted from (seed 93904 of
+/// `sim-many`).
+#[test]
+fn what_was_uploaded_before_a_long_outage_is_written_after_it() {
+    let at = (1, 0);
+    let write = |fill| Step::Write(at, Content { offset: 0, len: 600_000, fill });
+    let plan = |seed: u64, for_ms| {
+        let writes = [Step::Create(at)].into_iter().chain((0..10).map(write)).chain([Step::Read(at)]).collect();
+        let what = What::ClientCut { client: 0, for_ms, forgetful: true };
+        let faults = vec![Fault { at_ms: 1000 + 30 * seed, server: 0, what }];
+        let mut plan = Plan { clients: vec![vec![writes]], journal: true, pace_ms: 0, faults, ..quiet(seed) };
+        (plan.net.delay_us, plan.servers.pause_ms) = (50_000, None);
+        plan
+    };
+    // After the shorter one the server still tells that the session has ended, which is no sign of its life.
+    for for_ms in [110_000, 150_000] {
+        let shows_it = |plan: &Plan| run_with(plan, false, Some(Bug::QuotedForEver)).violation.is_some();
+        let plan = (0..40).map(|seed| plan(seed, for_ms)).find(shows_it).expect("the bug is found");
+        assert_eq!(run(&plan, false).violation, None, "{for_ms} ms");
+    }
+}
+
+/// Two mounts have a directory each and rename in it all the time. In one moment each moves a file to the other's.
+#[test]
+fn recalls_cross_while_their_holders_rename() {
+    use Step::{Create, Lookup, OnBeat, Rename, SleepMs};
+    let plan = |seed: u64| {
+        let workers = |own: u8, other: u8, late_ms: u16| {
+            let looks = [SleepMs(2000), Lookup((own, 0)), SleepMs(2000)];
+            let makes = looks.into_iter().chain([Create((own, 0)), SleepMs(1000), Create((own, 1)), SleepMs(300)]);
+            let moves = OnBeat(late_ms, Box::new(Rename((own, 0), (other, 3), How::Replace)));
+            let dance = [(1, 2), (2, 1)].map(|(from, to)| [Rename((own, from), (own, to), How::Replace), SleepMs(7)]);
+            let dances = dance.into_iter().flatten().cycle().take(240);
+            vec![makes.chain([moves]).collect(), [SleepMs(5400)].into_iter().chain(dances).collect()]
+        };
+        let clients = vec![workers(1, 2, 0), workers(2, 1, seed as u16 % 4)];
+        let mut plan = Plan { clients, journal: true, pace_ms: 0, ..quiet(seed) };
+        (plan.net.delay_us, plan.net.reply_lost, plan.servers.pause_ms) = (3000, seed as u32 / 8 * 100, None);
+        plan
+    };
+    let met = AtomicU64::new(0);
+    side_by_side(16, |seed| {
+        let report = run(&plan(seed), true);
+        assert_eq!(report.violation, None, "plan {seed}");
+        // From the first move on: both wait, and renames that were answered stand before the first confirmation.
+        let moved = report.trace.iter().skip_while(|line| !line.contains("to=n3"));
+        let lines = Vec::from_iter(moved.take_while(|line| !line.contains("confirm")));
+        let count = |words| lines.iter().filter(|line| line.contains(words)).count();
+        met.fetch_add((count("waiting") >= 2 && count("local=true") > 0).into(), Ordering::Relaxed);
+    });
+    assert!(met.into_inner() > 0, "no two moves have crossed");
+    assert!((0..16).any(|seed| run_with(&plan(seed), false, Some(Bug::RecallDoesNotWait)).violation.is_some()));
+}
+
+/// One mount works in a directory and then rests. Another one that comes there soon has to wait until it is given back, and one
+/// that comes late has not, wherever that is between two renewals.
+#[test]
+fn what_is_delegated_is_given_back_when_its_holder_is_idle() {
+    use Step::{Create, Lookup, SleepMs};
+    let waits_after = |ms: u32| {
+        let works = vec![SleepMs(2000), Lookup((1, 0)), SleepMs(2000), Create((1, 0)), SleepMs(1000), Create((1, 1))];
+        let clients = vec![vec![works], vec![vec![SleepMs(5000 + ms), Create((1, 2))]]];
+        let mut plan = Plan { clients, journal: true, pace_ms: 0, ..quiet(1) };
+        (plan.net.delay_us, plan.servers.pause_ms) = (1000, None);
+        let report = run(&plan, true);
+        assert_eq!(report.violation, None);
+        let comes = report.trace.iter().skip_while(|line| !(line.contains("client1 ") && line.contains("n2")));
+        let lines = Vec::from_iter(comes.take_while(|line| !line.contains("steps are over")));
+        assert!(!lines.is_empty());
+        lines.iter().any(|line| line.contains("-> replies") && line.contains("waiting"))
+    };
+    assert!(waits_after(2000));
+    for ms in (60_000..80_000).step_by(3000) {
+        assert!(!waits_after(ms), "{ms} ms later");
+    }
+}
+
+/// A program has had files open for six seconds, and what it does then waits for what another mount has been delegated meanwhile. The
+/// mode of one of them is set right behind that, in a directory which its mount has for itself.
+#[test]
+fn nothing_is_answered_behind_a_change_that_waits() {
+    use Step::{Chmod, Create, Lookup, Read, SleepMs};
+    let (mine, theirs) = ((1, 0), (2, 0));
+    let write = |at, fill| Step::Write(at, Content { offset: 0, len: 100, fill });
+    let plan = |holds, other, beside: Vec<Step>| {
+        let first = vec![Create(mine), write(mine, 1), Create(theirs), holds];
+        let takes_dir = [SleepMs(2000), Lookup(mine), SleepMs(2000), Create((1, 1)), SleepMs(1000), Create((1, 2))];
+        let clients = vec![vec![first, takes_dir.into_iter().chain(beside).collect()], vec![other]];
+        let mut plan = Plan { clients, journal: true, pace_ms: 0, holds_ms: Some(6000), ..quiet(1) };
+        (plan.net.delay_us, plan.servers.pause_ms) = (20_000, None);
+        plan
+    };
+    let takes = |first, last| vec![SleepMs(1200), first, SleepMs(2200), last];
+    // The writer sets the mode itself; beside a copy another program does.
+    let writes = vec![plan(write(mine, 6), takes(Lookup(mine), Read(mine)), Vec::new())];
+    let copy = || Step::Clone(mine, Range { offset: 0, len: 1 << 20 }, theirs, 0);
+    let beside = |step: u32| vec![SleepMs(800 + 25 * step), Chmod(mine, 0o600)];
+    let copies = (0..30).map(|step| plan(copy(), takes(write(theirs, 1), write(theirs, 1)), beside(step))).collect();
+    for (what, plans) in [("write", writes), ("copy", copies)] {
+        let planted = |plan| run_with(plan, false, Some(Bug::AnsweredBehindParked)).violation;
+        assert!(plans.iter().filter_map(planted).any(|violation| violation.contains("had to wait")), "{what}");
+        assert_eq!(plans.iter().find_map(|plan| run(plan, false).violation), None, "{what}");
+    }
+}
+
+/// What a mount has answered goes with the log's end. It comes again as a request like any other, and another mount has the directory by
+/// then: that is no answered change that is parked.
+#[test]
+fn what_comes_again_after_a_lost_end_may_wait() {
+    let plan = |seed| {
+        let works = vec![Step::Create((0, 0)), Step::SleepMs(700), Step::Create((0, 1)), Step::SleepMs(25_000)];
+        let mut plan = Plan { clients: vec![vec![], vec![works]], journal: true, pace_ms: 0, ..quiet(seed) };
+        let faults = [
+            (1007, What::ClientMute { client: 0, for_ms: 13_000 }),
+            (2988, What::ServerCrash { for_ms: 50 }),
+            (3028, What::LogLost { lost: Lost::Ends }),
+            (5000, What::ClientCrash { client: 1, for_ms: 16_000, busy: false }),
+            (15_037, What::ClientCrash { client: 0, for_ms: 1500, busy: false }),
+        ];
+        plan.faults = faults_at(faults);
+        (plan.net.delay_us, plan.servers.pause_ms, plan.servers.checkpoint_ms) = (200, None, 5000);
+        plan
+    };
+    let met = AtomicU64::new(0);
+    side_by_side(30, |seed| {
+        let report = run(&plan(seed), true);
+        assert_eq!(report.violation, None, "plan {seed}");
+        let answers = answers_to_creates(&report.trace);
+        let was_answered = answers.iter().any(|(create, _)| create.contains("=n1") && create.contains("local=true"));
+        let waits = answers.iter().any(|(create, answer)| create.contains("=n1") && answer.starts_with("waiting"));
+        met.fetch_add((was_answered && waits).into(), Ordering::Relaxed);
+    });
+    assert!(met.into_inner() > 0, "nothing that had been answered has waited when it came again");
+}
+
+/// It goes on with its heartbeats, and reads them: they stand in another partition.
+#[test]
+fn another_server_takes_over_from_one_that_cannot_read_a_namespace() {
+    for seed in 0..4 {
+        let steps = (0..6).flat_map(|name| [Step::Create((0, name)), Step::SleepMs(3000)]).collect();
+        let mut plan = Plan { clients: vec![vec![steps]], pace_ms: 0, ..quiet(seed) };
+        let what = What::ServerDeaf { unread: Unread::Others, for_ms: 40_000 };
+        plan.faults = vec![Fault { at_ms: 5000, server: ANSWERING, what }];
+        (plan.net.delay_us, plan.servers.count, plan.servers.pause_ms) = (1000, 2 + seed as u8 % 2, Some(14_000));
+        assert_eq!(run(&plan, false).violation, None, "plan {seed}");
+        let planted = run_with(&plan, false, Some(Bug::LagInPartitionZeroOnly)).violation;
+        assert!(planted.as_ref().is_some_and(|violation| violation.contains("took")), "plan {seed}: {planted:?}");
+    }
+}
+
+/// A directory's new mode waits for a mount that is deaf, which still shows the old one. That a third one has renamed a file
+/// onto itself behind that, and looked into the directory above, has shown nobody the new mode (seed 90024641 of `sim-many`).
+#[test]
+fn a_change_of_nothing_puts_nobody_behind_other_changes() {
+    use Step::{Chmod, Create, Lookup, Mkdir, SleepMs};
+    let (dir, beside) = ((1, 0), (1, 1));
+    let changes = vec![Mkdir(dir), SleepMs(2000), Chmod(dir, 0o700)];
+    let is_deaf = vec![SleepMs(1000), Lookup(dir), SleepMs(2000), Lookup(dir)];
+    let third = vec![
+        Create(beside),
+        SleepMs(1000),
+        Lookup(beside),
+        SleepMs(1500),
+        Step::Rename(beside, beside, How::Replace),
+        Lookup(beside),
+    ];
+    let mut plan = Plan { clients: vec![vec![changes], vec![is_deaf], vec![third]], pace_ms: 0, ..quiet(1) };
+    plan.faults =
+        vec![Fault { at_ms: 2500, server: 0, what: What::ClientDeaf { client: 1, for_ms: 3000, forgetful: false } }];
+    (plan.net.delay_us, plan.servers.pause_ms) = (200, None);
+    assert_eq!(run(&plan, false).violation, None);
+}
+
+/// The answers to a listing and to a cut behind it are lost, and that to a write behind both is not. One seed in thousands draws that.
+#[test]
+fn a_listing_that_is_asked_for_again_does_not_bring_a_cut_back() {
+    let at = (1, 0);
+    let visit = |fill| {
+        let write = Step::Write(at, Content { offset: 0, len: 100, fill });
+        let looks = Step::Watch { at, times: 5, every_ms: 400 };
+        // Until nothing is promised any more.
+        [Step::Read(at), Step::Truncate(at, 0), Step::SleepMs(30), write, looks, Step::SleepMs(45_000)]
+    };
+    let plan = |seed| {
+        let steps = [Step::Create(at)].into_iter().chain((0..5).flat_map(visit)).collect();
+        let mut plan = Plan { clients: vec![vec![steps]], journal: true, pace_ms: 0, ..quiet(seed) };
+        // Only a nearby client goes on before its listing has arrived.
+        (plan.net.delay_us, plan.net.reply_lost, plan.servers.pause_ms) = (1, 300, None);
+        plan
+    };
+    let shows_it = |plan: &Plan| run_with(plan, false, Some(Bug::RepeatedViewShowsLater)).violation.is_some();
+    let plan = (0..200).map(plan).find(shows_it).expect("the bug is found");
+    assert_eq!(run(&plan, false).violation, None);
+}
+
+/// A mount goes on knowing the extents that it has merged, while their content leaves its memory and the server's history.
+#[test]
+fn whoever_knows_extents_that_have_been_merged_and_are_gone_reads_on() {
+    let (log, large) = ((1, 0), (2, 0));
+    let write = |at, offset, len| Step::Write(at, Content { offset, len, fill: offset });
+    let writer = vec![
+        Step::Create(log),
+        write(log, 0, 100),
+        write(log, 100, 100),
+        Step::Create(large),
+        write(large, 0, 2 << 20),
+    ];
+    let busy = |times| Step::Watch { at: (0, 0), times, every_ms: 1000 };
+    let reader = vec![busy(10), Step::Read(log), busy(5), Step::Read(large), busy(30), Step::Read(log)];
+    let plan = Plan { clients: vec![vec![writer], vec![reader]], merges: true, pace_ms: 0, ..quiet(1) };
+    let report = run(&plan, true);
+    assert_eq!(report.violation, None);
+    let count = |what| report.trace.iter().filter(|line| line.contains("client1 ") && line.contains(what)).count();
+    let last = report.trace.iter().rposition(|line| line.contains("client1 read")).expect("it reads");
+    let next = report.trace[last..].iter().find(|line| line.contains("-> reads") || line.contains("extents"));
+    assert!(next.is_some_and(|line| line.contains("-> reads")), "it asks for what is gone first: {next:?}");
+    assert_eq!(["merge", "extents", "with 200 bytes"].map(count), [1, 3, 2]);
+}
+
+/// The chmod waits for the first client, which has not heard of it. Meanwhile the second one, which has been further on in the log
+/// with other things, looks at a file that has not changed. The first one looks at that too, and then at the old mode.
+#[test]
+fn a_look_at_one_inode_makes_no_change_of_another_one_seen() {
+    use Step::{Chmod, Create, CreateIn, Mkdir, SleepMs, Stat};
+    let (file, dir, elsewhere) = ((2, 0), (2, 1), (1, 1));
+    let caches = vec![Mkdir(dir), Create(file), Stat(dir), SleepMs(2000), Stat(file), Stat(dir)];
+    let changes = vec![SleepMs(1200), Chmod(dir, 0o700)];
+    let looks = vec![SleepMs(600), Mkdir(elsewhere), SleepMs(900), CreateIn(elsewhere, 0), Stat(file)];
+    let mut plan = Plan { clients: vec![vec![caches], vec![changes, looks]], pace_ms: 0, ..quiet(4_613_675) };
+    (plan.net.delay_us, plan.servers.pause_ms) = (1000, None);
+    plan.faults = faults_at([(2000, What::ClientDeaf { client: 0, for_ms: 2000, forgetful: false })]);
+    assert_eq!(run(&plan, false).violation, None);
+}
+
+#[test]
+fn one_seed_is_one_run() {
+    side_by_side((seed_count() / 5).clamp(1, 40), |number| {
+        let plan = Plan::draw(700 + number);
+        let (first, second) = (run(&plan, true), run(&plan, true));
+        for (number, (one, other)) in first.trace.iter().zip(&second.trace).enumerate() {
+            assert_eq!(one, other, "line {number} of seed {}", plan.seed);
+        }
+        assert_eq!(first.fingerprint, second.fingerprint, "seed {}", plan.seed);
+    });
+}
+
+#[test]
+fn a_failing_plan_is_made_smaller() {
+    let bug = Some(Bug::LinkDoesNotCount);
+    let plan = (0..200).map(Plan::draw).find(|plan| run_with(plan, false, bug).violation.is_some());
+    let plan = plan.expect("the bug is found");
+    let small = minimise(&plan, bug, 150);
+    assert!(run_with(&small, false, bug).violation.is_some());
+    assert!(small.size() < plan.size() && small.size() <= 6, "{small:?}");
+    let steps: Vec<&Step> = small.clients.iter().flatten().flatten().collect();
+    assert!(steps.iter().any(|step| matches!(step, Step::Link(..))), "{steps:?}");
+}

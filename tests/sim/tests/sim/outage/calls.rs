@@ -1,0 +1,440 @@
+//! Every changing call meets every kind of outage. What it leaves on the server must match what its caller was told.
+
+use super::*;
+use crate::side_by_side;
+use kfs_client::{ClientConfig, JournalConfig};
+use kfs_fs::{Fs, NewNode, SetAttr, SetTime};
+use kfs_sim::{Rng, What};
+use proto::log::LogError;
+use proto::log::altered::Altered;
+use proto::message::{AclKind, Delete, FallocateHow, FileKind, Op, Quota, RenameHow, XattrHow};
+use proto::{Name, Time};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+const ROUND_TRIP_MS: u64 = 40;
+const TIMEOUT: Duration = Duration::from_secs(6);
+const LONG_AGO: Time = Time { secs: 1_000_000, nanos: 0 };
+/// u::rw-,g::---,o::---
+const ACL: &[u8] = b"\x02\0\0\0\x01\0\x06\0\xff\xff\xff\xff\x04\0\0\0\xff\xff\xff\xff\x20\0\0\0\xff\xff\xff\xff";
+/// Each has a directory of this name.
+const CALLS: [&str; 19] = [
+    "save",
+    "write",
+    "create",
+    "mknod",
+    "mkdir",
+    "symlink",
+    "link",
+    "rename",
+    "exchange",
+    "unlink",
+    "rmdir",
+    "chmod",
+    "utimens",
+    "truncate",
+    "setxattr",
+    "removexattr",
+    "setfacl",
+    "fallocate",
+    "copy",
+];
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Down {
+    Link,
+    Broker,
+    Server,
+}
+
+/// When the outage begins, relative to the calls.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Moment {
+    /// The mount knows that it is offline.
+    LongBefore,
+    /// Its leases are still valid.
+    Before,
+    During,
+    After,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Trouble {
+    None,
+    JournalFull,
+    KilledInCall,
+    KilledAfterCall,
+}
+
+#[derive(Debug)]
+struct Scenario {
+    down: Down,
+    moment: Moment,
+    trouble: Trouble,
+    in_share: bool,
+    is_delegated: bool,
+    has_quota: bool,
+    has_offline_reads: bool,
+    outage: Duration,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Told {
+    Error,
+    /// A save's open succeeded, and its write did not.
+    Opened,
+    Success,
+}
+
+/// A directory with the file "file" and the directory "dir".
+#[derive(Clone, Copy)]
+struct Place {
+    dir: u64,
+    file: u64,
+    handle: u64,
+}
+
+#[test]
+fn an_outage_leaves_what_the_caller_was_told() {
+    let healthy = Script::run(MACHINE_VERSION, async |script| {
+        let (mount, mut states) = (script.mount(0, |_| ()).await, BTreeMap::new());
+        for call in CALLS {
+            let place = prepare(&mount.fs, call).await;
+            let before = state(&mount.fs, call).await;
+            perform(&mount.fs, call, place, &Mutex::new(Told::Error)).await.expect(call);
+            let after = state(&mount.fs, call).await;
+            assert_ne!(before, after, "{call}");
+            states.insert(call, [before, after]);
+        }
+        states
+    });
+    let seeds = std::env::var("KFS_TEST_OUTAGE_SEEDS").map_or(24, |count| count.parse().expect("a number of seeds"));
+    let wrong = Mutex::new(Vec::new());
+    side_by_side(seeds, |seed| {
+        let mut rng = Rng::new(seed, "outage");
+        let scenario = Scenario::draw(seed, &mut rng);
+        let found = Script::run(MACHINE_VERSION, async |script| scenario.run(script, &mut rng, &healthy).await);
+        if !found.is_empty() {
+            wrong.lock().unwrap().push(format!("seed {seed}, {scenario:?}:\n  {}", found.join("\n  ")));
+        }
+    });
+    let wrong = wrong.into_inner().unwrap();
+    assert!(wrong.is_empty(), "{} of {seeds} seeds failed:\n{}", wrong.len(), wrong.join("\n"));
+}
+
+#[test]
+fn a_save_without_a_delegation_takes_two_round_trips_at_most() {
+    const TRIP: Duration = Duration::from_millis(200);
+    Script::run(MACHINE_VERSION, async |script| {
+        let (laptop, desktop) = (script.mount_at(0, TRIP, |_| ()).await, script.mount(1, |_| ()).await);
+        let (fs, p) = (&laptop.fs, &Patience::for_ever());
+        let Place { file, handle, .. } = prepare(fs, "save").await;
+        let (watched, unset) = (desktop.fs.open(file, false, p).await.expect("opens").handle, SetAttr::default());
+        for (text, pause, trips) in [("first", 1, 2), ("2nd", 0, 1), ("", 0, 1)] {
+            fs.getattr(file, p).await.expect("exists");
+            sleep(Duration::from_secs(pause)).await;
+            let start = Instant::now();
+            assert_eq!(fs.truncate_on_open(file, unset, p).await.expect("truncates").size, 0);
+            assert_eq!(fs.getattr(file, p).await.expect("exists").size, 0);
+            if !text.is_empty() {
+                fs.write(handle, 0, text.as_bytes(), p).await.expect("writes");
+            }
+            fs.flush(handle, p).await.expect("closes");
+            assert_eq!(start.elapsed().as_millis() / TRIP.as_millis(), trips, "{text:?}, in virtual time");
+            assert_eq!(desktop.fs.read(watched, 0, 100, p).await.expect("reads"), text);
+        }
+    });
+}
+
+#[test]
+fn a_change_that_times_out_behind_a_recall_is_cancelled() {
+    with_laptop(async |script, laptop| {
+        let (desktop, place) = (script.mount(1, |_| ()).await, prepare(&laptop.fs, "held").await);
+        laptop.fs.sync_all(NAP).await.expect("syncs");
+        let before = state(&laptop.fs, "held").await;
+        laptop.disconnect(Duration::from_secs(5));
+        desktop.fs.unlink(place.dir, b"file", &Patience::within(Duration::from_secs(1))).await.expect_err("times out");
+        sleep(Duration::from_secs(20)).await;
+        assert_eq!((state(&desktop.fs, "held").await, desktop.fs.client().failed_calls()), (before, Vec::new()));
+    });
+}
+
+/// Commands, sync and the library make their changes this way.
+#[test]
+fn direct_and_batched_calls_are_withdrawn() {
+    with_laptop(async |script, laptop| {
+        File::create(&laptop, ROOT, "file").await;
+        let (client, short) = (laptop.fs.client(), Patience::within(TIMEOUT));
+        let unlink = || Op::Delete(Delete::Unlink { dir: client.root(), name: Name::new(b"file").unwrap() });
+        let batched = || client.call_batched(unlink(), None, Bytes::new(), &short);
+        laptop.disconnect(2 * TIMEOUT);
+        let results = tokio::join!(client.call(unlink(), Bytes::new(), &short), batched(), batched());
+        assert!(matches!(results, (Err(_), Err(_), Err(_))));
+        client.drain(NAP).await;
+        assert_eq!(File::open(&script.mount(1, |_| ()).await, "file").await.read().await.expect("reads"), "old");
+    });
+}
+
+#[test]
+fn a_copy_into_a_file_that_its_open_emptied_is_retried() {
+    Script::run(MACHINE_VERSION, async |script| {
+        let laptop = script.mount(0, |config| config.journal = None).await;
+        let (source, target) = (File::create(&laptop, ROOT, "source").await, prepare(&laptop.fs, "cp").await);
+        let (fs, short) = (&laptop.fs, &Patience::within(TIMEOUT));
+        fs.sync_all(NAP).await.expect("syncs");
+        laptop.disconnect(2 * TIMEOUT);
+        fs.truncate_on_open(target.file, SetAttr::default(), short).await.expect("the server has just replied");
+        fs.copy_range((source.handle, 0), (target.handle, 0), 1 << 30, short).await.expect_err("times out");
+        sleep(NAP).await;
+        assert_eq!(fs.read(target.handle, 0, 100, &patience()).await.expect("reads"), "old");
+        assert_eq!(fs.client().failed_calls().len(), 1);
+    });
+}
+
+/// A new session would give other clients a chance to take the mount's locks.
+#[test]
+fn a_withdrawal_keeps_the_session_whether_or_not_the_change_arrived() {
+    for has_arrived in [false, true] {
+        Script::run(MACHINE_VERSION, async |script| {
+            let is_mounted = Arc::new(AtomicBool::new(false));
+            let loses_acks = is_mounted.clone();
+            let configure = |config: &mut ClientConfig| {
+                let log = Altered::new(config.log.clone()).appends(move |log, topic, partition, value| {
+                    let appended = log.append(topic, partition, value);
+                    let lost = LogError::Unreachable { brokers: "test".into(), reason: "no acknowledgement".into() };
+                    if loses_acks.load(Ordering::Relaxed) {
+                        Box::pin(async { appended.await.and(Err(lost)) })
+                    } else {
+                        appended
+                    }
+                });
+                config.log = Arc::new(log);
+                config.journal = None;
+            };
+            let laptop = script.mount_at(0, Duration::from_millis(200), configure).await;
+            is_mounted.store(true, Ordering::Relaxed);
+            let (fs, short) = (&laptop.fs, Patience::within(Duration::from_secs(3)));
+            let session = fs.client().session();
+            let cut = async {
+                if has_arrived {
+                    sleep(Duration::from_millis(150)).await;
+                }
+                laptop.disconnect(Duration::from_secs(6));
+            };
+            tokio::join!(cut, fs.mkdir(USER, ROOT, b"lock", 0o755, &short)).1.expect_err("times out");
+            assert_eq!(fs.client().failed_calls(), [r#"may still take effect: create "lock""#]);
+            sleep(Duration::from_secs(20)).await;
+            assert_eq!(fs.lookup(ROOT, b"lock", &patience()).await.is_ok(), has_arrived);
+            let expected = Vec::from_iter(has_arrived.then_some(r#"took effect: create "lock""#));
+            assert_eq!(fs.client().failed_calls(), expected);
+            assert_eq!(fs.client().session(), session);
+        });
+    }
+}
+
+impl Scenario {
+    /// Any 12 consecutive seeds cover all combinations of the first two fields, and any 48 those of the first three.
+    fn draw(seed: u64, rng: &mut Rng) -> Scenario {
+        let troubles = [Trouble::None, Trouble::JournalFull, Trouble::KilledInCall, Trouble::KilledAfterCall];
+        Scenario {
+            down: [Down::Link, Down::Broker, Down::Server][seed as usize % 3],
+            moment: [Moment::LongBefore, Moment::Before, Moment::During, Moment::After][seed as usize / 3 % 4],
+            trouble: troubles[(seed + seed / 12) as usize % 4],
+            in_share: rng.chance(400),
+            is_delegated: rng.chance(300),
+            has_quota: rng.chance(300),
+            has_offline_reads: rng.chance(500),
+            // A session survives the short outage.
+            outage: if rng.chance(250) { NAP } else { Duration::from_secs(25) },
+        }
+    }
+
+    /// Returns the violations. `healthy` has each directory's state before and after its call.
+    async fn run(&self, script: &mut Script, rng: &mut Rng, healthy: &BTreeMap<&str, [String; 2]>) -> Vec<String> {
+        let mut laptop = self.mount(script, 0).await;
+        if self.has_quota {
+            let (user, limit) = (laptop.fs.client().status().user, |old| Quota { bytes: Some(1 << 30), ..old });
+            let user = proto::message::UserName::new(&user).expect("a name");
+            script.admin().await.user_quota(&user, limit).await.expect("sets the quota");
+        }
+        let mut places = Vec::new();
+        for call in CALLS {
+            let fs = laptop.fs.clone();
+            places.push(laptop.spawn(async move { prepare(&fs, call).await }).await.expect("prepares"));
+        }
+        let desktop = self.mount(script, 1).await;
+        for mount in [&desktop, &laptop].into_iter().skip(usize::from(self.is_delegated)) {
+            states(mount).await;
+        }
+        sleep(Duration::from_secs(2)).await;
+
+        let begins = Instant::now() + Duration::from_secs(1);
+        let told = CALLS.map(|_| Arc::new(Mutex::new(Told::Error)));
+        let mut last_call = begins;
+        for ((call, place), told) in CALLS.into_iter().zip(places).zip(told.clone()) {
+            let jitter = Duration::from_millis(rng.below(ROUND_TRIP_MS));
+            let at = match self.moment {
+                Moment::LongBefore => begins + Duration::from_secs(15) + jitter,
+                Moment::Before => begins + Duration::from_secs(1) + jitter,
+                Moment::During => begins - jitter,
+                Moment::After => begins - Duration::from_millis(ROUND_TRIP_MS) - 2 * jitter,
+            };
+            last_call = last_call.max(at);
+            let fs = laptop.fs.clone();
+            laptop.spawn(async move {
+                tokio::time::sleep_until(at).await;
+                perform(&fs, call, place, &told).await
+            });
+        }
+        tokio::time::sleep_until(begins).await;
+        match self.down {
+            Down::Link => laptop.disconnect(self.outage),
+            Down::Broker => script.stop_broker(self.outage),
+            Down::Server => script.fault(&What::ServerCrash { for_ms: 0 }),
+        }
+        let is_killed = matches!(self.trouble, Trouble::KilledInCall | Trouble::KilledAfterCall);
+        let waited = if self.trouble == Trouble::KilledInCall { TIMEOUT / 2 } else { TIMEOUT * 3 / 2 };
+        tokio::time::sleep_until(last_call + waited).await;
+        let named_in_outage = laptop.fs.client().failed_calls();
+        if is_killed {
+            laptop.kill();
+        }
+        tokio::time::sleep_until(begins + self.outage).await;
+        if self.down == Down::Server {
+            script.recover().await;
+        }
+        if is_killed {
+            drop(laptop);
+            sleep(Duration::from_secs(1)).await;
+            laptop = self.mount(script, 0).await;
+        }
+        laptop.fs.client().drain(NAP).await;
+        sleep(Duration::from_secs(10)).await;
+
+        let (own, found) = (states(&laptop).await, states(&desktop).await);
+        let named = laptop.fs.client().failed_calls();
+        let mut wrong = Vec::new();
+        for (((call, told), own), found) in CALLS.into_iter().zip(told).zip(own).zip(found) {
+            let ([before, after], told) = (&healthy[call], *told.lock().unwrap());
+            let names = |lines: &[String]| lines.iter().any(|line| line.contains(&format!("\"{call}/")));
+            let is_reported = names(&named) && (names(&named_in_outage) || self.trouble == Trouble::KilledInCall);
+            let is_right = match told {
+                Told::Success => found == *after && !names(&named),
+                Told::Opened => matches!(self.moment, Moment::During | Moment::After),
+                Told::Error if found == *before => !names(&named),
+                Told::Error => found == *after && call != "save" && self.may_reach_kafka() && is_reported,
+            };
+            if !is_right || own != found {
+                wrong.push(format!("{call}: told {told:?}, named {}, left {found}, sees {own}", names(&named)));
+            }
+        }
+        let conflicts = set_aside(&script.journal_dir(0)).expect("lists").len();
+        wrong.extend((conflicts > 0).then(|| format!("{conflicts} conflicts")));
+        wrong
+    }
+
+    fn may_reach_kafka(&self) -> bool {
+        match self.moment {
+            Moment::LongBefore => false,
+            Moment::Before => self.down == Down::Server,
+            Moment::During | Moment::After => true,
+        }
+    }
+
+    async fn mount(&self, script: &Script, number: u32) -> Mount {
+        let max_bytes = if self.trouble == Trouble::JournalFull { 1024 } else { 16 << 20 };
+        let journal = JournalConfig { dir: script.journal_dir(number), max_bytes, leaves_bytes: 0 };
+        let (journal, distance) = ((number == 0).then_some(journal), Duration::from_millis(ROUND_TRIP_MS));
+        let mut mount = script.mount_at(number, distance, |config| config.journal.clone_from(&journal)).await;
+        if self.in_share {
+            let home = mount.fs.client();
+            let share = match home.shares().await.expect("lists").pop() {
+                Some(share) => share.namespace,
+                None => home.create_share(&Name::new(b"team").unwrap(), home.root()).await.expect("shares").namespace,
+            };
+            mount.enter_share(share, journal).await;
+        }
+        if self.has_offline_reads && number == 0 {
+            mount.fs.enable_offline_reads();
+        }
+        mount
+    }
+}
+
+async fn prepare(fs: &Fs, name: &str) -> Place {
+    let p = &patience();
+    let dir = fs.mkdir(USER, ROOT, name.as_bytes(), 0o755, p).await.expect("creates").ino;
+    fs.mkdir(USER, dir, b"dir", 0o755, p).await.expect("creates");
+    let (file, opened) = fs.create(USER, dir, b"file", 0o644, CreateHow::default(), p).await.expect("creates");
+    fs.write(opened.handle, 0, b"old text", p).await.expect("writes");
+    fs.setxattr(file.ino, b"user.x", b"old", XattrHow::Set, p).await.expect("sets");
+    Place { dir, file: file.ino, handle: opened.handle }
+}
+
+/// Keeps `told` up to date, because the mount may be killed meanwhile.
+async fn perform(fs: &Fs, call: &str, Place { dir, file, handle }: Place, told: &Mutex<Told>) -> Result<(), FsError> {
+    let (p, unset) = (&Patience::within(TIMEOUT), SetAttr::default());
+    match call {
+        "save" => {
+            let handle = fs.open(file, false, p).await?.handle;
+            fs.truncate_on_open(file, unset, p).await?;
+            *told.lock().unwrap() = Told::Opened;
+            fs.write(handle, 0, b"new", p).await?;
+        }
+        "write" => _ = fs.write(handle, 0, b"new", p).await?,
+        "create" => _ = fs.create(USER, dir, b"new", 0o644, CreateHow::default(), p).await?,
+        "mknod" => _ = fs.mknod(USER, dir, b"new", NewNode { kind: FileKind::Fifo, mode: 0o644, rdev: 0 }, p).await?,
+        "mkdir" => _ = fs.mkdir(USER, dir, b"new", 0o755, p).await?,
+        "symlink" => _ = fs.symlink(USER, dir, b"new", b"file", p).await?,
+        "link" => _ = fs.link(file, dir, b"new", p).await?,
+        "rename" => fs.rename((dir, b"file"), (dir, b"new"), RenameHow::Replace, p).await?,
+        "exchange" => fs.rename((dir, b"file"), (dir, b"dir"), RenameHow::Exchange, p).await?,
+        "unlink" => fs.unlink(dir, b"file", p).await?,
+        "rmdir" => fs.rmdir(dir, b"dir", p).await?,
+        "chmod" => _ = fs.setattr(file, SetAttr { mode: Some(0o666), ..unset }, p).await?,
+        "utimens" => _ = fs.setattr(file, SetAttr { mtime: Some(SetTime::At(LONG_AGO)), ..unset }, p).await?,
+        "truncate" => _ = fs.setattr(file, SetAttr { size: Some(0), ..unset }, p).await?,
+        "setxattr" => fs.setxattr(file, b"user.x", b"new", XattrHow::Set, p).await?,
+        "removexattr" => fs.removexattr(file, b"user.x", p).await?,
+        "setfacl" => fs.set_acl(file, AclKind::Access, ACL, |_| true, p).await?,
+        "fallocate" => fs.fallocate(handle, 0, 3, FallocateHow::Clear, p).await?,
+        "copy" => _ = fs.copy_range((handle, 0), (handle, 8), 3, p).await?,
+        _ => unreachable!("{call} is not a call"),
+    }
+    // An accepted write must arrive even if the close fails.
+    *told.lock().unwrap() = Told::Success;
+    fs.flush(handle, p).await
+}
+
+async fn states(mount: &Mount) -> Vec<String> {
+    let mut states = Vec::new();
+    for task in CALLS.map(|call| {
+        let fs = mount.fs.clone();
+        mount.spawn(async move { state(&fs, call).await })
+    }) {
+        states.push(task.await.expect("reads"));
+    }
+    states
+}
+
+/// All that the calls can change in a directory.
+async fn state(fs: &Fs, name: &str) -> String {
+    let (p, mut words) = (&patience(), Vec::new());
+    let dir = fs.lookup(ROOT, name.as_bytes(), p).await.expect("exists").ino;
+    for name in ["dir", "file", "new"] {
+        let stat = match fs.lookup(dir, name.as_bytes(), p).await {
+            Err(error) if error.is(proto::message::Refusal::NotFound) => continue,
+            stat => stat.expect("looks up"),
+        };
+        words.push(format!("{name}={:?}", stat.kind));
+        if stat.kind == FileKind::File {
+            let handle = fs.open(stat.ino, false, p).await.expect("opens").handle;
+            let content = fs.read(handle, 0, 100, p).await.expect("reads");
+            fs.release(handle).expect("closes");
+            let xattr = fs.getxattr(stat.ino, b"user.x", p).await.ok();
+            words.push(format!("{:o} {} {content:?} {xattr:?} {}", stat.mode, stat.size, stat.mtime == LONG_AGO));
+        }
+    }
+    words.join(" ")
+}

@@ -1,0 +1,415 @@
+//! Tidiness as a test: what must be true of the tree itself.
+//!
+//! Looks at what is committed (`git ls-files`), so that scratch files of the
+//! moment do not matter. Each test prints every offender, not only the first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+fn top() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("tests/tidy lies in the workspace").to_owned()
+}
+
+/// Every committed file that still exists, as a path relative to the top.
+fn files() -> Vec<String> {
+    let output = Command::new("git")
+        .args(["-c", "safe.directory=*", "ls-files", "-z"])
+        .current_dir(top())
+        .output()
+        .expect("git is installed");
+    assert!(output.status.success(), "git ls-files failed: {}", String::from_utf8_lossy(&output.stderr));
+    let list = String::from_utf8(output.stdout).expect("our file names are UTF-8");
+    list.split('\0').filter(|path| !path.is_empty() && top().join(path).is_file()).map(str::to_owned).collect()
+}
+
+fn rust_files() -> Vec<String> {
+    files().into_iter().filter(|path| path.ends_with(".rs")).collect()
+}
+
+/// A committed text file; `None` for samples of bytes.
+fn text(path: &str) -> Option<String> {
+    String::from_utf8(std::fs::read(top().join(path)).expect("it was there a moment ago")).ok()
+}
+
+/// `path:line: text` of every line for which `bad` holds.
+fn offenders(paths: &[String], bad: impl Fn(&str) -> bool) -> Vec<String> {
+    let mut found = Vec::new();
+    for path in paths {
+        for (i, line) in text(path).unwrap_or_default().lines().enumerate() {
+            if bad(line) {
+                found.push(format!("{path}:{}: {}", i + 1, line.trim()));
+            }
+        }
+    }
+    found
+}
+
+fn assert_none(what: &str, found: Vec<String>) {
+    assert!(found.is_empty(), "{what}:\n{}", found.join("\n"));
+}
+
+/// Code without its line comment; good enough for words that never stand in our strings.
+fn code(line: &str) -> &str {
+    line.split("//").next().unwrap_or_default()
+}
+
+#[test]
+fn the_top_level_holds_the_workspace_and_nothing_else() {
+    const DIRECTORIES: [&str; 5] = ["mount", "packaging", "proto", "server", "tests"];
+    const FILES: [&str; 3] = ["Cargo.lock", "Cargo.toml", "README.md"];
+    let found = files()
+        .into_iter()
+        .filter(|path| match path.split_once('/') {
+            _ if path.starts_with('.') => false,
+            Some((directory, _)) => !DIRECTORIES.contains(&directory),
+            None => !(FILES.contains(&path.as_str()) || path.starts_with("LICENSE")),
+        })
+        .collect();
+    assert_none("does not belong at the top level", found);
+}
+
+#[test]
+fn no_committed_file_names_a_path_of_one_machine() {
+    // Put together here, so that this file does not accuse itself.
+    let mut paths = vec![["/ho", "me/"].concat(), ["/ro", "ot/"].concat()];
+    paths.push(format!("{}/", top().display()));
+    let found = offenders(&files(), |line| paths.iter().any(|path| line.contains(path.as_str())));
+    assert_none("names a path that only one machine has", found);
+}
+
+#[test]
+fn every_rust_file_says_first_what_it_is_for() {
+    let found = rust_files()
+        .into_iter()
+        .filter(|path| {
+            let text = text(path).expect("Rust files are UTF-8");
+            !text.starts_with("//!")
+        })
+        .collect();
+    assert_none("does not start with `//!`", found);
+}
+
+#[test]
+fn the_machine_has_no_clock_no_io_and_no_random_order() {
+    const FORBIDDEN: [&str; 12] = [
+        "#![allow",
+        "HashMap",
+        "HashSet",
+        "Instant::now",
+        "Mutex",
+        "RandomState",
+        "SystemTime",
+        "std::env",
+        "std::fs",
+        "std::net",
+        "std::process",
+        "std::thread",
+    ];
+    let files: Vec<String> = rust_files().into_iter().filter(|path| path.starts_with("server/machine/")).collect();
+    assert!(!files.is_empty(), "the machine has moved; this test must follow it");
+    let found = offenders(&files, |line| FORBIDDEN.iter().any(|word| code(line).contains(word)));
+    assert_none("is not a pure function of the log", found);
+}
+
+#[test]
+fn nothing_is_unfinished_or_switched_off() {
+    let words: Vec<String> = ["to|do!(", "unimple|mented!(", "#[ig|nore", "FIX|ME", "XX|X", "db|g!("]
+        .map(|word| word.replace('|', ""))
+        .into();
+    // `.ci/run` runs the ignored tests that state a prerequisite.
+    let is_off = |line: &str| words.iter().any(|word| line.contains(word.as_str())) && !line.contains("= \"needs ");
+    let found = offenders(&rust_files(), is_off);
+    assert_none("is unfinished or switched off", found);
+}
+
+#[test]
+fn every_link_in_a_document_leads_to_a_file() {
+    let mut found = Vec::new();
+    for path in files().into_iter().filter(|path| path.ends_with(".md")) {
+        let directory = top().join(&path).parent().expect("a file lies in a directory").to_owned();
+        for target in text(&path).unwrap_or_default().split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
+            let file = target.split('#').next().unwrap_or_default();
+            let is_crate_page = path == "README.md" && file.ends_with("/README.md");
+            if !(file.is_empty() || is_crate_page || file.contains("://") || directory.join(file).exists()) {
+                found.push(format!("{path}: {target}"));
+            }
+        }
+    }
+    assert_none("links to nothing", found);
+}
+
+/// The components of `mount/fs/src`, and the components that each may use besides `context`.
+const COMPONENTS: [(&str, &[&str]); 9] = [
+    ("context", &[]),
+    ("kernel", &[]),
+    ("chunks", &[]),
+    ("locktable", &[]),
+    ("meta", &["kernel", "chunks"]),
+    ("write", &["kernel", "chunks", "locktable", "meta"]),
+    ("lookahead", &["meta", "chunks"]),
+    ("locks", &["write", "meta", "locktable", "kernel"]),
+    ("read", &["write", "lookahead", "meta", "chunks"]),
+];
+
+/// A source file below some parent module.
+struct Source {
+    path: String,
+    /// The child of the parent module that the file belongs to.
+    module: String,
+    /// How many `super::` lead from the file to the parent module.
+    depth: usize,
+    /// The text without comments and unit tests.
+    code: String,
+}
+
+impl Source {
+    fn all_in(directory: &str) -> Vec<Source> {
+        let source = |path: String| {
+            let parts: Vec<&str> = path.strip_prefix(directory)?.strip_suffix(".rs")?.split('/').collect();
+            let text = text(&path)
+                .filter(|_| parts != ["lib"] && !parts.contains(&"tests") && !path.contains("sync/src/simulation"))?;
+            let lines: Vec<&str> = text.lines().take_while(|line| *line != "mod tests {").map(code).collect();
+            Some(Source { module: parts[0].to_owned(), depth: parts.len(), code: lines.join("\n"), path })
+        };
+        let sources: Vec<Source> = rust_files().into_iter().filter_map(source).collect();
+        assert!(!sources.is_empty(), "{directory} has moved; update this test");
+        sources
+    }
+
+    /// The items of the parent module that the file names.
+    fn imports(&self) -> BTreeSet<String> {
+        let code = self.code.replace(&"super::".repeat(self.depth), "crate::");
+        code.split("crate::").skip(1).flat_map(first_segments).filter(|name| *name != self.module).collect()
+    }
+}
+
+/// The first segment of the path that `text` starts with, or of each path in a `{...}` group.
+fn first_segments(text: &str) -> Vec<String> {
+    let first =
+        |text: &str| text.trim_start().chars().take_while(|c| c.is_alphanumeric() || "_*".contains(*c)).collect();
+    let (mut names, mut depth): (Vec<String>, i32) = (vec![first(text)], 0);
+    for (at, c) in text.char_indices() {
+        depth += i32::from(c == '{') - i32::from(c == '}');
+        match (depth, c) {
+            (0, _) => break,
+            (1, '{' | ',') => names.push(first(&text[at + 1..])),
+            _ => {}
+        }
+    }
+    names.retain(|name| !name.is_empty());
+    names
+}
+
+#[test]
+fn the_import_scanner_finds_absolute_relative_and_grouped_paths() {
+    let code = "use crate::{a::{x, y}, b}; use super::super::c::Z; use super::sibling; crate::d::f(crate::own::G);";
+    let source = Source { path: String::new(), module: "own".to_owned(), depth: 2, code: code.to_owned() };
+    assert_eq!(Vec::from_iter(source.imports()), ["a", "b", "c", "d"]);
+}
+
+#[test]
+fn filesystem_components_use_only_their_listed_dependencies() {
+    let mut found = Vec::new();
+    for source in Source::all_in("mount/fs/src/") {
+        let allowed = match COMPONENTS.iter().find(|(name, _)| *name == source.module) {
+            Some((_, allowed)) => [*allowed, &["context", "error", "metrics", "tier"]].concat(),
+            None if source.module == "volume" => [&COMPONENTS.map(|(name, _)| name)[..], &["error", "tier"]].concat(),
+            None if ["error", "metrics", "tier"].contains(&source.module.as_str()) => Vec::new(),
+            None if source.module == "ops" => continue,
+            None => panic!("{} belongs to no component; add it to COMPONENTS", source.path),
+        };
+        let forbidden = source.imports().into_iter().filter(|name| !allowed.contains(&name.as_str()));
+        found.extend(forbidden.map(|name| format!("{}: {name}", source.path)));
+    }
+    assert_none("uses a module that its component may not depend on", found);
+}
+
+#[test]
+fn filesystem_components_do_not_name_the_facade_or_export_a_mutex_guard() {
+    let sources = Source::all_in("mount/fs/src/").into_iter().filter(|source| source.module != "ops");
+    let paths: Vec<String> = sources.map(|source| source.path).collect();
+    let names_facade = |line: &str| code(line).split(|c: char| !c.is_alphanumeric()).any(|word| word == "Fs");
+    assert_none("names `Fs` outside lib.rs and ops/", offenders(&paths, names_facade));
+    assert_none("exports a guard", offenders(&paths, |line| line.contains("pub fn") && line.contains("Guard<")));
+}
+
+/// The modules of `mount/engines`, and the modules that each may use.
+const ENGINES: [(&str, &[&str]); 5] = [
+    ("shares", &["history", "transfer", "remote", "report"]),
+    ("watch", &["history", "remote"]),
+    ("history", &["remote", "report"]),
+    ("transfer", &["remote", "report"]),
+    ("remote", &[]),
+];
+
+/// Checks the modules in `directory` that have a row in `table`.
+fn assert_imports(directory: &str, table: &[(&str, &[&str])]) {
+    let (sources, mut found) = (Source::all_in(directory), Vec::new());
+    for (module, allowed) in table {
+        assert!(sources.iter().any(|source| source.module == *module), "{module} has moved; update the table");
+        for source in sources.iter().filter(|source| source.module == *module) {
+            let forbidden = source.imports().into_iter().filter(|name| !allowed.contains(&name.as_str()));
+            found.extend(forbidden.map(|name| format!("{}: {name}", source.path)));
+        }
+    }
+    assert_none("uses a module that it may not depend on", found);
+}
+
+#[test]
+fn engines_use_only_their_listed_dependencies() {
+    assert_imports("mount/engines/src/", &ENGINES);
+}
+
+#[test]
+fn the_library_does_not_use_the_programs() {
+    assert_imports("mount/src/", &[("library", &["fuse"]), ("location", &[])]);
+}
+
+#[test]
+fn engines_print_nothing() {
+    const FORBIDDEN: [&str; 6] = ["outln!", "errln!", "println!", "print!", "stdout()", "stderr()"];
+    let directories = ["mount/engines/src/", "mount/routing/src/", "mount/sync/src/", "mount/src/location/"];
+    let mut sources: Vec<Source> = directories.into_iter().flat_map(Source::all_in).collect();
+    sources.retain(|source| FORBIDDEN.iter().any(|word| source.code.contains(word)));
+    assert_none("belongs in cli/; engines use a `Reporter`", sources.into_iter().map(|source| source.path).collect());
+}
+
+/// The components of `mount/client/src`, and the components that each may use.
+const CLIENT_COMPONENTS: [(&str, &[&str]); 11] = [
+    ("leases", &[]),
+    ("types", &["leases"]),
+    ("core", &["types", "leases"]),
+    ("auth", &["core", "types", "share_path"]),
+    ("context", &["auth", "types"]),
+    ("journal", &["auth", "core", "types"]),
+    ("transfer", &["journal", "context", "auth", "core", "types"]),
+    ("retention", &["transfer", "journal", "context", "core", "types"]),
+    ("session", &["retention", "journal", "context", "auth", "core", "types", "leases", "metrics"]),
+    ("reservations", &["session", "context", "types"]),
+    ("account", &["session", "context", "auth", "types", "leases"]),
+];
+
+#[test]
+fn client_components_use_only_their_listed_dependencies() {
+    let all = CLIENT_COMPONENTS.map(|(name, _)| name);
+    let mut table = CLIENT_COMPONENTS.to_vec();
+    table.push(("connection", &all));
+    assert_imports("mount/client/src/", &table);
+
+    let mut sources = Source::all_in("mount/client/src/");
+    sources.retain(|source| {
+        !["ops", "connect", "kafka", "metrics", "share_path"].contains(&source.module.as_str())
+            && table.iter().all(|(name, _)| *name != source.module)
+    });
+    assert_none("has no row in CLIENT_COMPONENTS", sources.into_iter().map(|source| source.path).collect());
+}
+
+/// The modules of `server/machine/src` that every component may use, and the modules that each uses itself.
+const MACHINE_TYPES: [(&str, &[&str]); 6] =
+    [("features", &[]), ("limits", &[]), ("kv", &[]), ("notice", &[]), ("command", &["features"]), ("effect", &["kv"])];
+
+/// The components of `server/machine/src`, lowest first, and the components that each may use.
+const MACHINE_COMPONENTS: [(&str, &[&str]); 14] = [
+    ("rows", &[]),
+    ("history", &["rows"]),
+    ("tree", &["rows", "history"]),
+    ("cluster", &["rows"]),
+    ("sessions", &["rows", "history"]),
+    ("transfers", &["rows", "history", "sessions"]),
+    ("device_actions", &["rows"]),
+    ("queue", &["rows", "sessions"]),
+    ("files", &["rows", "tree", "sessions"]),
+    ("locks", &["rows", "tree", "sessions", "queue", "files"]),
+    ("quota", &["rows", "history", "tree", "sessions", "queue", "files"]),
+    ("clients", &["rows", "history", "tree", "cluster", "sessions", "queue", "files", "locks", "quota", "transfers"]),
+    ("retention", &["rows", "history", "tree", "cluster", "sessions", "device_actions"]),
+    (
+        "accounts",
+        &["rows", "history", "tree", "cluster", "sessions", "locks", "quota", "clients", "retention", "device_actions"],
+    ),
+];
+
+#[test]
+fn machine_components_use_only_their_listed_dependencies() {
+    const SEE_ALL: [&str; 3] = ["apply", "check", "dump"];
+    let types = MACHINE_TYPES.map(|(name, _)| name);
+    let components = MACHINE_COMPONENTS.map(|(name, uses)| (name, [uses, &types].concat()));
+    let mut table = MACHINE_TYPES.to_vec();
+    for (name, uses) in &components {
+        assert!(uses.iter().all(|used| table.iter().any(|(lower, _)| lower == used)), "{name} uses a higher component");
+        table.push((name, uses));
+    }
+    assert_imports("server/machine/src/", &table);
+
+    let is_listed = |module: &str| SEE_ALL.contains(&module) || table.iter().any(|(name, _)| *name == module);
+    let unlisted = Source::all_in("server/machine/src/").into_iter().filter(|source| !is_listed(&source.module));
+    assert_none("has no row in MACHINE_COMPONENTS", unlisted.map(|source| source.path).collect());
+}
+
+#[test]
+fn the_server_readme_shows_the_machine_components() {
+    let readme = text("server/README.md").expect("the page is UTF-8");
+    for (name, uses) in MACHINE_COMPONENTS {
+        let uses = Vec::from_iter(uses.iter().map(|used| format!("`{used}`"))).join(", ");
+        let (start, end) = (format!("| `{name}` |"), format!("| {uses} |"));
+        assert!(
+            readme.lines().any(|line| line.starts_with(&start) && line.ends_with(&end)),
+            "no row {start} ... {end}"
+        );
+    }
+}
+
+#[test]
+fn the_machine_compares_its_version_only_in_the_table_of_features() {
+    let compares = |line: &str| {
+        let line = code(line).replace("version()", "version");
+        let operands = ["<", "<=", "==", "!=", ">=", ">"].map(|sign| line.split(&format!("version {sign} ")).nth(1));
+        operands.into_iter().flatten().any(|rest| rest.starts_with(char::is_numeric) || rest.contains("_VERSION"))
+    };
+    assert!(compares("if turn.ctx.version >= 2 {") && !compares("if attr.version <= seen {"));
+    let sources = Source::all_in("server/machine/src/").into_iter().filter(|source| source.module != "features");
+    assert_none("needs a `Feature`", offenders(&Vec::from_iter(sources.map(|source| source.path)), compares));
+}
+
+/// Central types, their modules, and the number of files that may give each one methods.
+const METHOD_FILE_LIMITS: &[(&str, &str, usize)] = &[
+    ("Machine", "server/machine/src", 8),
+    ("Turn", "server/machine/src", 8),
+    ("Clients", "server/machine/src", 8),
+    ("Core", "mount/client/src", 8),
+];
+
+/// Whether `line` starts an `impl` block for the type `name`.
+fn implements(line: &str, name: &str) -> bool {
+    let target = line.rsplit(" for ").next().unwrap_or_default();
+    line.starts_with("impl") && target.split(|c: char| !c.is_alphanumeric()).any(|word| word == name)
+}
+
+#[test]
+fn central_types_have_methods_in_few_files() {
+    for &(name, module, limit) in METHOD_FILE_LIMITS {
+        let mut paths = rust_files();
+        paths.retain(|path| path.starts_with(module) && !path.contains("/tests"));
+        paths.retain(|path| text(path).unwrap_or_default().lines().any(|line| implements(line, name)));
+        assert!(!paths.is_empty(), "`{name}` has moved; update the table");
+        assert!(paths.len() <= limit, "`{name}` has methods in more than {limit} files:\n{}", paths.join("\n"));
+    }
+}
+
+#[test]
+fn the_modules_of_proto_have_no_dependency_cycle() {
+    let mut graph: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for source in Source::all_in("proto/src/") {
+        // The types at the crate's root are re-exports from `ids`.
+        let module = |name: String| if name.starts_with(char::is_uppercase) { "ids".to_owned() } else { name };
+        let imports = source.imports().into_iter().map(module);
+        graph.entry(source.module).or_default().extend(imports);
+    }
+    while let Some(leaf) = graph.keys().find(|name| graph[*name].iter().all(|used| !graph.contains_key(used))).cloned()
+    {
+        graph.remove(&leaf);
+    }
+    let found = graph.iter().map(|(name, imports)| format!("{name} uses {imports:?}")).collect();
+    assert_none("is part of a cycle, or depends on one", found);
+}
