@@ -15,8 +15,7 @@ use crate::ids::{Epoch, NamespaceId};
 use crate::log::{MAX_RECORD_BYTES, Topic};
 pub use crate::random::random;
 use bytes::Bytes;
-use chacha20poly1305::aead::AeadInPlace;
-use chacha20poly1305::{KeyInit, XChaCha20Poly1305};
+use kfs_codec::cipher;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -208,13 +207,8 @@ fn encrypt_record(
     }
     .encode();
     record[..HEADER_BYTES].copy_from_slice(&header);
-    let tag = cipher(key)
-        .encrypt_in_place_detached(
-            &nonce.into(),
-            &associated_data(&header, context, &payload_hash),
-            &mut record[HEADER_BYTES..],
-        )
-        .expect("a record is far below the cipher's limit of 256 GiB");
+    let tag =
+        cipher::encrypt(&key.0, &nonce, &associated_data(&header, context, &payload_hash), &mut record[HEADER_BYTES..]);
     record.extend_from_slice(&tag);
     record.extend_from_slice(payload);
     Ok(Sealed { record: record.into(), payload_hash })
@@ -250,13 +244,7 @@ fn decrypt_record(
     let (text, tag) = frame.body().split_last_chunk::<TAG_BYTES>().ok_or(SealError::Forged)?;
     let header = frame.header_bytes().try_into().expect("a frame has a whole header");
     let mut body = text.to_vec();
-    cipher(key)
-        .decrypt_in_place_detached(
-            &frame.header().nonce.into(),
-            &associated_data(header, context, &payload_hash),
-            &mut body,
-            tag.into(),
-        )
+    cipher::decrypt(&key.0, &frame.header().nonce, &associated_data(header, context, &payload_hash), &mut body, tag)
         .map_err(|_| SealError::Forged)?;
     Ok(Zeroizing::new(body))
 }
@@ -302,10 +290,6 @@ fn associated_data(header: &[u8; HEADER_BYTES], context: &Context, payload_hash:
     out
 }
 
-fn cipher(key: &Key) -> XChaCha20Poly1305 {
-    XChaCha20Poly1305::new((&key.0).into())
-}
-
 /// BLAKE3 of a payload.
 pub fn hash_of(payload: &[u8]) -> [u8; 32] {
     *blake3::hash(payload).as_bytes()
@@ -327,9 +311,7 @@ pub(crate) fn blob_with_nonce(
     let mut blob = Vec::with_capacity(plain.len() + BLOB_OVERHEAD_BYTES);
     blob.extend_from_slice(&nonce);
     blob.extend_from_slice(plain);
-    let tag = cipher(key)
-        .encrypt_in_place_detached(&nonce.into(), &blob_data(purpose, associated), &mut blob[NONCE_BYTES..])
-        .expect("what fits into memory is below the cipher's limit of 256 GiB");
+    let tag = cipher::encrypt(&key.0, &nonce, &blob_data(purpose, associated), &mut blob[NONCE_BYTES..]);
     blob.extend_from_slice(&tag);
     blob
 }
@@ -339,9 +321,7 @@ pub fn open_blob(key: &Key, purpose: &str, associated: &[u8], blob: &[u8]) -> Re
     let (nonce, rest) = blob.split_first_chunk::<NONCE_BYTES>().ok_or(SealError::Forged)?;
     let (text, tag) = rest.split_last_chunk::<TAG_BYTES>().ok_or(SealError::Forged)?;
     let mut plain = Zeroizing::new(text.to_vec());
-    cipher(key)
-        .decrypt_in_place_detached(nonce.into(), &blob_data(purpose, associated), &mut plain, tag.into())
-        .map_err(|_| SealError::Forged)?;
+    cipher::decrypt(&key.0, nonce, &blob_data(purpose, associated), &mut plain, tag).map_err(|_| SealError::Forged)?;
     Ok(plain)
 }
 

@@ -1,0 +1,6 @@
+//! The loops that every record passes through. This crate is small, so every build profile optimises it.
+//!
+//! Its work must stay in functions that are not generic, because the calling crate compiles generic ones.
+//! `kfs-proto` has the tests.
+
+pub mod cipher;
