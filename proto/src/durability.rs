@@ -67,7 +67,7 @@ impl Query {
 
     /// `None` for any other payload, and for a query with too many chunks.
     pub fn decode(payload: &[u8]) -> Option<Query> {
-        let query: Query = rmp_serde::from_slice(payload.strip_prefix(Query::MAGIC)?).ok()?;
+        let query: Query = kfs_codec::msgpack::decode(payload.strip_prefix(Query::MAGIC)?).ok()?;
         (query.chunks.len() <= Query::MAX_CHUNKS).then_some(query)
     }
 }
@@ -82,6 +82,6 @@ impl Report {
     }
 
     pub fn decode(payload: &[u8]) -> Option<Report> {
-        rmp_serde::from_slice(payload).ok()
+        kfs_codec::msgpack::decode(payload).ok()
     }
 }

@@ -36,3 +36,5 @@ pub use ids::{
     Epoch, IncarnationId, Ino, LogTime, Name, NameError, NamespaceId, Position, PushNo, RequestNo, ServerId, SessionId,
     Time,
 };
+#[doc(hidden)]
+pub use kfs_codec::msgpack;

@@ -15,8 +15,8 @@ use crate::ids::{Epoch, NamespaceId};
 use crate::log::{MAX_RECORD_BYTES, Topic};
 pub use crate::random::random;
 use bytes::Bytes;
-use kfs_codec::cipher;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use kfs_codec::{cipher, msgpack};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
@@ -260,19 +260,11 @@ pub fn open_record<T: DeserializeOwned>(
     Ok((frame, opened))
 }
 
-/// Decodes MessagePack that fills its bytes exactly.
-///
-/// It reads a slice, as the server's tables do: for another kind of reader the
-/// compiler would make all of the messages' decoders once more.
-fn read_body<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, SealError> {
+/// Decodes one MessagePack value, and refuses a second.
+fn read_body<T: DeserializeOwned>(mut bytes: &[u8]) -> Result<T, SealError> {
     let unreadable = |reason: String| SealError::Unreadable { reason };
-    let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
-    let body = T::deserialize(&mut decoder).map_err(|error| unreadable(error.to_string()))?;
-    match IgnoredAny::deserialize(&mut decoder) {
-        // There is not even the first byte of another value.
-        Err(rmp_serde::decode::Error::InvalidMarkerRead(_)) => Ok(body),
-        _ => Err(unreadable("unexpected bytes after the body".into())),
-    }
+    let body = msgpack::take(&mut bytes).map_err(|error| unreadable(error.to_string()))?;
+    if msgpack::lacks_value(bytes) { Ok(body) } else { Err(unreadable("unexpected bytes after the body".into())) }
 }
 
 const ASSOCIATED_BYTES: usize = HEADER_BYTES + 1 + 1 + 4 + 32 + 32;

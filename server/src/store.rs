@@ -312,7 +312,7 @@ impl Place {
             Ok(meta.get(CHECKPOINT)?.map(|v| v.value().to_vec()))
         };
         let Some(bytes) = read().map_err(|e| self.database_error("read", &e))? else { return Ok(None) };
-        let stored: StoredCheckpoint = rmp_serde::from_slice(&bytes).map_err(|e| self.error("understand", &e))?;
+        let stored: StoredCheckpoint = proto::msgpack::decode(&bytes).map_err(|e| self.error("understand", &e))?;
         if stored.format != FORMAT {
             let reason =
                 format!("it has format {}, but this kfs-server supports {FORMAT}; upgrade kfs-server", stored.format);

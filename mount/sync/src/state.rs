@@ -115,7 +115,7 @@ impl State {
 
     pub fn load<T: DeserializeOwned + Default>(&mut self, note: Note) -> Result<T> {
         let row = self.read()?.open_table(NOTES)?.get(note as u8)?;
-        row.map_or_else(|| Ok(T::default()), |row| rmp_serde::from_slice(row.value()).context(DAMAGED))
+        row.map_or_else(|| Ok(T::default()), |row| proto::msgpack::decode(row.value()).context(DAMAGED))
     }
 
     pub fn store(&mut self, note: Note, value: &impl Serialize) -> Result<()> {
@@ -193,7 +193,7 @@ impl State {
         let transaction = database.begin_write()?;
         let meta = {
             let mut metas = transaction.open_table(META)?;
-            let meta = metas.get(())?.map(|row| rmp_serde::from_slice(row.value())).transpose()?.unwrap_or_default();
+            let meta = metas.get(())?.map(|row| proto::msgpack::decode(row.value())).transpose()?.unwrap_or_default();
             let mut writer = Writer {
                 table: transaction.open_table(BASE)?,
                 index: transaction.open_table(INDEX)?,
@@ -237,7 +237,7 @@ impl Snapshot {
     }
 
     pub fn pause(&self, path: &RelPath) -> Result<Option<Pause>> {
-        self.pauses.get(&key(path)[..])?.map(|row| rmp_serde::from_slice(row.value()).context(DAMAGED)).transpose()
+        self.pauses.get(&key(path)[..])?.map(|row| proto::msgpack::decode(row.value()).context(DAMAGED)).transpose()
     }
 
     pub fn children(&self, dir: &RelPath) -> Result<Vec<(RelPath, Box<Base>)>> {
@@ -368,5 +368,5 @@ fn bounds(dir: &RelPath, separator: u8) -> [Vec<u8>; 2] {
 }
 
 fn decode(row: &[u8]) -> Result<Box<Base>> {
-    rmp_serde::from_slice(row).context(DAMAGED)
+    proto::msgpack::decode(row).context(DAMAGED)
 }

@@ -56,5 +56,5 @@ pub fn encode(message: &impl Serialize) -> Option<Buffer> {
 }
 
 pub fn decode<T: DeserializeOwned>(buffer: &[u8]) -> Option<T> {
-    rmp_serde::from_slice(buffer).ok()
+    proto::msgpack::decode(buffer).ok()
 }

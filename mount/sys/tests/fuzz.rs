@@ -61,12 +61,12 @@ fn message<T: Serialize + DeserializeOwned>(choices: &mut Choices) -> bool {
     let encode = |message: &T| rmp_serde::to_vec_named(message).expect("encodes");
     let sample = encode(&choices.value());
     let input = choices.mutate(&sample);
-    let Ok(decoded) = rmp_serde::from_slice::<T>(&input) else {
+    let Ok(decoded) = proto::msgpack::decode::<T>(&input) else {
         assert_ne!(input, sample, "a valid message was refused");
         return false;
     };
     let encoded = encode(&decoded);
-    assert_eq!(encode(&rmp_serde::from_slice(&encoded).expect("decodes again")), encoded);
+    assert_eq!(encode(&proto::msgpack::decode(&encoded).expect("decodes again")), encoded);
     true
 }
 

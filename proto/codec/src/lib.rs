@@ -4,3 +4,4 @@
 //! `kfs-proto` has the tests.
 
 pub mod cipher;
+pub mod msgpack;

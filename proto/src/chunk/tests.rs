@@ -141,7 +141,7 @@ fn names_are_as_pinned_and_sort_as_bytes() {
     assert!(ChunkName::from_bytes(&bytes).is_err());
     let packed = rmp_serde::to_vec_named(&name()).expect("bytes");
     assert_eq!(packed.len(), 2 + ChunkName::BYTES);
-    assert_eq!(rmp_serde::from_slice::<ChunkName>(&packed).expect("just packed"), name());
+    assert_eq!(kfs_codec::msgpack::decode::<ChunkName>(&packed).expect("just packed"), name());
     let larger = ChunkName { offset: 256, hash: [0; 32], ..name() };
     assert!(larger > name() && larger.to_bytes() > name().to_bytes());
 }

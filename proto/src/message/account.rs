@@ -137,7 +137,7 @@ impl ShareLogin {
     }
 
     pub fn decode(bytes: &[u8]) -> Option<ShareLogin> {
-        rmp_serde::from_slice(bytes).ok()
+        kfs_codec::msgpack::decode(bytes).ok()
     }
 }
 

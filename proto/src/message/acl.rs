@@ -150,8 +150,8 @@ mod tests {
             // With named fields on the wire, without names in rows.
             let named = rmp_serde::to_vec_named(has).unwrap();
             let row = rmp_serde::to_vec(has).unwrap();
-            assert_eq!(rmp_serde::from_slice::<Has>(&named).unwrap(), *has);
-            assert_eq!(rmp_serde::from_slice::<Has>(&row).unwrap(), *has);
+            assert_eq!(kfs_codec::msgpack::decode::<Has>(&named).unwrap(), *has);
+            assert_eq!(kfs_codec::msgpack::decode::<Has>(&row).unwrap(), *has);
         }
         assert_eq!(rmp_serde::to_vec_named(&none).unwrap().len(), 4);
     }

@@ -102,7 +102,7 @@ impl Response {
     }
 
     pub fn decode(payload: &[u8]) -> Option<Response> {
-        rmp_serde::from_slice(payload).ok()
+        kfs_codec::msgpack::decode(payload).ok()
     }
 
     /// Encrypts an answer's payload if it is a response: frames only authenticate payloads, and responses contain names.

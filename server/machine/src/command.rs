@@ -390,7 +390,7 @@ mod tests {
             Extension::Barrier,
         );
         let stored = rmp_serde::to_vec(&fields).unwrap();
-        let asked: Asked = rmp_serde::from_slice(&stored).unwrap();
+        let asked: Asked = proto::msgpack::decode(&stored).unwrap();
         assert!(asked.is_barrier() && asked.op().is_none());
         assert_eq!(asked.bytes(), Extension::CARRIER.bytes() as u64);
         assert_eq!(rmp_serde::to_vec(&asked).unwrap(), stored);

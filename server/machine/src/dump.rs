@@ -271,9 +271,9 @@ impl Live {
 
     pub(super) fn from_dump(dump: &[u8]) -> Result<Live, String> {
         let live = match dump.split_first() {
-            Some((&FORMAT_V1, rest)) => rmp_serde::from_slice(rest),
-            Some((&FORMAT_V2, rest)) => rmp_serde::from_slice(rest).map(|(live, v2)| Live { v2, ..live }),
-            Some((&FORMAT_V3, rest)) => rmp_serde::from_slice(rest).map(|(live, v2, v3)| Live { v2, v3, ..live }),
+            Some((&FORMAT_V1, rest)) => proto::msgpack::decode(rest),
+            Some((&FORMAT_V2, rest)) => proto::msgpack::decode(rest).map(|(live, v2)| Live { v2, ..live }),
+            Some((&FORMAT_V3, rest)) => proto::msgpack::decode(rest).map(|(live, v2, v3)| Live { v2, v3, ..live }),
             Some((version, _)) => return Err(format!("unknown version {version}")),
             None => return Err("it is empty".into()),
         };

@@ -58,7 +58,7 @@ mod tests {
 
     /// As a client sends it.
     fn blocks(bits: u128) -> BlockSet {
-        rmp_serde::from_slice(&rmp_serde::to_vec(&bits).unwrap()).unwrap()
+        proto::msgpack::decode(&rmp_serde::to_vec(&bits).unwrap()).unwrap()
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -198,7 +198,7 @@ impl PointReader {
         let plain = plain.ok().with_context(|| format!("{path} is damaged; choose another point with --point"))?;
         let (mut rest, mut items) = (plain.as_slice(), Vec::new());
         while !rest.is_empty() {
-            items.push(rmp_serde::from_read(&mut rest).with_context(|| format!("cannot decode {path}"))?);
+            items.push(proto::msgpack::take(&mut rest).with_context(|| format!("cannot decode {path}"))?);
         }
         Ok(items)
     }

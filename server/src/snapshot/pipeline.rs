@@ -111,9 +111,9 @@ mod tests {
     fn older_servers_understand_requests_and_are_understood() {
         let (of, what) = (ServerId([1; 16]), PullPiece::Content { after: None });
         let new = BatchPull { of, bulk_partition: 2, hold: 3, what: what.clone(), pages: 8 };
-        let old: Pull = rmp_serde::from_slice(&rmp_serde::to_vec_named(&new).unwrap()).unwrap();
+        let old: Pull = proto::msgpack::decode(&rmp_serde::to_vec_named(&new).unwrap()).unwrap();
         assert_eq!(old, Pull { of, bulk_partition: 2, hold: 3, what });
-        assert_eq!(rmp_serde::from_slice::<BatchPull>(&rmp_serde::to_vec_named(&old).unwrap()).unwrap().pages, 0);
+        assert_eq!(proto::msgpack::decode::<BatchPull>(&rmp_serde::to_vec_named(&old).unwrap()).unwrap().pages, 0);
         let mut batch = Batch::new([0; 32], 8, Instant::now());
         assert!(batch.accept([1; 32], &[]) && !batch.announces([2; 32]) && !batch.accept([2; 32], &[]));
     }

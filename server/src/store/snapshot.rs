@@ -76,7 +76,7 @@ impl StoreReader {
             return Ok(None);
         };
         let stored: StoredCheckpoint =
-            rmp_serde::from_slice(&stored).map_err(|e| self.place.error("understand", &e))?;
+            proto::msgpack::decode(&stored).map_err(|e| self.place.error("understand", &e))?;
         Ok(Some(HeldRows { place: self.place.clone(), rows, checkpoint: stored.checkpoint }))
     }
 }

@@ -179,7 +179,7 @@ mod tests {
     fn a_path_survives_encoding() {
         let names: [&[u8]; 3] = [b"a", &[b'x'; Name::MAX_BYTES], b"\xff\n"];
         let encoded = rmp_serde::to_vec_named(&nested(&names).links_of([ino(4), ino(3)])).unwrap();
-        let links: Links = rmp_serde::from_slice(&encoded).unwrap();
+        let links: Links = proto::msgpack::decode(&encoded).unwrap();
         assert_eq!(links.path(ino(4)).unwrap().as_os_str().as_bytes(), names.join(&b'/'));
         assert_eq!(links.iter().map(|(of, ..)| of).collect::<Vec<_>>(), [ino(4), ino(3), ino(2)]);
     }

@@ -114,7 +114,7 @@ pub async fn receive<T: DeserializeOwned>(reader: &mut OwnedReadHalf) -> io::Res
     }
     let mut body = vec![0; bytes];
     reader.read_exact(&mut body).await?;
-    rmp_serde::from_slice(&body).map_err(io::Error::other)
+    proto::msgpack::decode(&body).map_err(io::Error::other)
 }
 
 #[cfg(test)]

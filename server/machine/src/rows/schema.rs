@@ -371,7 +371,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> T {
 /// The same of a row that may be damaged; says what is wrong with it.
 pub fn try_decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     match bytes.split_first() {
-        Some((&ROW_VERSION, row)) => rmp_serde::from_slice(row).map_err(|e| e.to_string()),
+        Some((&ROW_VERSION, row)) => proto::msgpack::decode(row).map_err(|e| e.to_string()),
         Some((version, _)) => Err(format!("it has the unknown version {version}")),
         None => Err("it is empty".into()),
     }

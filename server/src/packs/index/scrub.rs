@@ -19,7 +19,7 @@ pub struct ScrubPass {
 impl Index {
     pub fn scrub_pass(&self) -> Result<Option<ScrubPass>, PackError> {
         self.read(|read| {
-            Ok(read.open_table(META)?.get(SCRUB_PASS)?.and_then(|row| rmp_serde::from_slice(row.value()).ok()))
+            Ok(read.open_table(META)?.get(SCRUB_PASS)?.and_then(|row| proto::msgpack::decode(row.value()).ok()))
         })
     }
 

@@ -27,7 +27,7 @@ async fn read(
     bits: u128,
     cached: Option<Arc<BlockHashes>>,
 ) -> Option<Arc<BlockHashes>> {
-    let blocks: BlockSet = rmp_serde::from_slice(&rmp_serde::to_vec(&bits).unwrap()).unwrap();
+    let blocks: BlockSet = proto::msgpack::decode(&rmp_serde::to_vec(&bits).unwrap()).unwrap();
     let read = packs.read_blocks(name, blocks, cached).await?;
     assert!(Excerpt::verify(&name.hash, blocks, &[read.hashes.encode(), read.data].concat().into()).is_some());
     Some(read.hashes)

@@ -91,6 +91,6 @@ mod tests {
         }
         let released = rmp_serde::to_vec_named(&Released::Failed("why".to_owned())).unwrap();
         assert_eq!(rmp_serde::to_vec_named(&SessionError::caused(Cause::Transient, "why")).unwrap(), released);
-        assert_eq!(rmp_serde::from_slice::<SessionError>(&released).unwrap().to_string(), "why");
+        assert_eq!(proto::msgpack::decode::<SessionError>(&released).unwrap().to_string(), "why");
     }
 }
