@@ -23,6 +23,8 @@ pub fn spawn_on<F>(runtime: &Handle, future: F) -> JoinHandle<F::Output>
 where
     F: Future<Output: Send + 'static> + Send + 'static,
 {
+    // Tokio compiles its task code for each type of future. Boxing leaves one copy for each type of result.
+    let future: Pin<Box<dyn Future<Output = F::Output> + Send>> = Box::pin(future);
     #[cfg(feature = "simulation")]
     if let Some(node) = crate::virtual_world::Node::current() {
         return node.spawn(runtime, future);
@@ -46,6 +48,7 @@ pub fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> 
     if crate::virtual_world::is_on() {
         return Offloaded(Where::Here(Some(work())));
     }
+    let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
     Offloaded(Where::Thread(tokio::task::spawn_blocking(work)))
 }
 
