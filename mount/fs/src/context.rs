@@ -10,7 +10,7 @@ mod seal;
 
 pub use config::{DirBounds, FsConfig, MergeFrom, NAMES_BYTES, Owners};
 pub use extents::{Extent, ExtentMap, Part};
-pub use failures::{Failures, Losses, Told, lost};
+pub use failures::{FailureCursor, Failures, Losses, lost};
 
 use crate::error::FsError;
 use bytes::Bytes;
@@ -65,39 +65,39 @@ impl Context {
         self.client.keys()
     }
 
-    pub fn promises(&self) -> &Promises {
+    pub fn leases(&self) -> &Promises {
         self.client.promises()
     }
 
     pub fn inline_bytes(&self) -> usize {
-        let most = if self.client.volatile() { INLINE_VOLATILE_BYTES } else { usize::MAX };
-        self.config.inline_bytes.min(most)
+        let max_bytes = if self.client.volatile() { INLINE_VOLATILE_BYTES } else { usize::MAX };
+        self.config.inline_bytes.min(max_bytes)
     }
 
-    pub async fn view(&self, view: View, patience: &Patience) -> Result<Reply, FsError> {
-        Ok(call(&self.client, view, patience).await?)
+    pub async fn view(&self, view: View, timeout: &Patience) -> Result<Reply, FsError> {
+        Ok(call(&self.client, view, timeout).await?)
     }
 
     /// Hands `take` the answer to what nobody waits for, or none: what cannot be had ahead will be asked for, and then says why.
     ///
     /// That happens where the answer is read, since behind the answer to a later change it would be too old to be kept. Until then
     /// the filesystem is not kept, nor its journal.
-    pub fn take_ahead<T: Send + Sync + 'static>(
+    pub fn on_background_reply<T: Send + Sync + 'static>(
         &self,
         owner: &Arc<T>,
         submitted: Submitted,
-        take: impl FnOnce(Arc<T>, Option<Reply>) + Send + 'static,
+        on_reply: impl FnOnce(Arc<T>, Option<Reply>) + Send + 'static,
     ) {
-        let (owner, patience) = (Arc::downgrade(owner), Patience::within(self.config.close_timeout));
+        let (owner, timeout) = (Arc::downgrade(owner), Patience::within(self.config.close_timeout));
         inline::start(&self.runtime, async move {
-            let reply = patience.wait(submitted).await.ok().and_then(Result::ok);
+            let reply = timeout.wait(submitted).await.ok().and_then(Result::ok);
             if let Some(owner) = owner.upgrade() {
-                take(owner, reply);
+                on_reply(owner, reply);
             }
         });
     }
 }
 
-pub async fn call(client: &Client, view: View, patience: &Patience) -> Result<Reply, CallError> {
-    client.call(Op::View(view), Bytes::new(), patience).await
+pub async fn call(client: &Client, view: View, timeout: &Patience) -> Result<Reply, CallError> {
+    client.call(Op::View(view), Bytes::new(), timeout).await
 }

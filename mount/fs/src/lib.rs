@@ -62,7 +62,7 @@ pub struct Fs {
 struct Inner {
     root: Ino,
     /// The root directory as it was when it was mounted.
-    found: Attr,
+    root_attr: Attr,
     volume: Volume,
     kernel: Arc<KernelCache>,
     handles: Handles,
@@ -72,19 +72,19 @@ struct Inner {
 
 impl Fs {
     /// For work that goes on by itself and must not keep a filesystem that nobody uses any more.
-    fn if_there(fs: &Weak<Inner>) -> Option<Fs> {
+    fn upgrade(fs: &Weak<Inner>) -> Option<Fs> {
         fs.upgrade().map(|inner| Fs { inner })
     }
 
     /// The filesystem below `path` of the client's namespace; an authenticated
     /// look at that directory has succeeded when this returns. Must be called
     /// inside a tokio runtime, which then runs its tasks.
-    pub async fn open_root(client: Client, config: FsConfig, path: &Path, patience: &Patience) -> Result<Fs, FsError> {
+    pub async fn open_root(client: Client, config: FsConfig, path: &Path, timeout: &Patience) -> Result<Fs, FsError> {
         use std::os::unix::ffi::OsStrExt;
-        let mut attr = entry(call(&client, View::Getattr { ino: client.root() }, patience).await?, "getattr")?;
+        let mut attr = entry(call(&client, View::Getattr { ino: client.root() }, timeout).await?, "getattr")?;
         for part in path.as_os_str().as_bytes().split(|b| *b == b'/').filter(|part| !part.is_empty()) {
             let dir = attr.ino;
-            attr = entry(call(&client, View::Lookup { dir, name: Name::new(part)? }, patience).await?, "lookup")?;
+            attr = entry(call(&client, View::Lookup { dir, name: Name::new(part)? }, timeout).await?, "lookup")?;
             client.names().note(dir, part, attr.ino, attr.kind);
         }
         if attr.kind != FileKind::Dir {
@@ -100,7 +100,7 @@ impl Fs {
         let fs = Fs {
             inner: Arc::new(Inner {
                 root: attr.ino,
-                found: attr,
+                root_attr: attr,
                 volume: Volume::new(context, &kernel, beside.map(Fs::root_volume)),
                 kernel,
                 handles,
@@ -125,7 +125,7 @@ impl Fs {
         self.inner.kernel.attach(kernel);
         let inner = Arc::downgrade(&self.inner);
         self.client().set_forgetter(Box::new(move |forget, done| {
-            if let Some(fs) = Fs::if_there(&inner) {
+            if let Some(fs) = Fs::upgrade(&inner) {
                 fs.inner.kernel.have_forgotten(forget, done);
             }
         }));

@@ -70,15 +70,15 @@ impl Locks {
         call: LockCall,
         mode: LockMode,
         wait: bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         let (file, lock) = (handle.file(), call.lock(mode));
         if mode == LockMode::Shared {
             // It may give up an exclusive one.
-            self.writer.all_answered(file, patience).await?;
+            self.writer.all_answered(file, timeout).await?;
         }
         let mut unwanted = file.locks().with_owners(|owners| owners.unwanted());
-        file.locks().wait_idle(patience).await?;
+        file.locks().wait_idle(timeout).await?;
         let had = file.locks().with_owners(|owners| owners.has(lock.owner, lock.range));
         let mut was_given = false;
         let taking = async {
@@ -87,12 +87,12 @@ impl Locks {
                 let version = match self.lock_here(number, handle, lock, wait) {
                     Some(version) => version?,
                     None => {
-                        let asked = Asked::new(self, number, handle, lock);
+                        let request = Asked::new(self, number, handle, lock);
                         let op = Op::Lock(LockOp::Lock { ino: file.ino(), lock, wait });
-                        match asked.answer(self.context.client().submit(op, Bytes::new()), wait, patience).await {
+                        match request.answer(self.context.client().submit(op, Bytes::new()), wait, timeout).await {
                             // Nothing is known to be had; if something else has been lost, the check says so.
                             Err(FsError::Call(CallError::SessionLost)) => continue,
-                            answer => asked.note(answer)?.version,
+                            answer => request.note(answer)?.version,
                         }
                     }
                 };
@@ -103,10 +103,10 @@ impl Locks {
                     let unbounded = Patience::for_ever();
                     let fresh = self.kernel.fresh_pages(file.ino(), version, &unbounded);
                     // Pages stay locked while their read or write waits for the bandwidth limit.
-                    return patience.wait_while(fresh, || self.context.client().throttle_ticks()).await?;
+                    return timeout.wait_while(fresh, || self.context.client().throttle_ticks()).await?;
                 }
                 // It may go with what another thread has not waited for.
-                file.locks().wait_idle(patience).await?;
+                file.locks().wait_idle(timeout).await?;
             }
         };
         let taken = taking.await;
@@ -122,7 +122,7 @@ impl Locks {
         self: &Arc<Self>,
         handle: &FileHandle,
         call: LockCall,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         self.check_locks(handle)?;
         let kinds = match call.kind {
@@ -130,7 +130,7 @@ impl Locks {
             None => LockKind::ALL.to_vec(),
         };
         let owners = handle.file().locks().with_owners(|owners| owners.of(call.owner, &kinds));
-        self.give_up(handle.file(), owners, call.range, patience).await
+        self.give_up(handle.file(), owners, call.range, timeout).await
     }
 
     /// Finds a conflicting lock of another owner.
@@ -139,30 +139,30 @@ impl Locks {
         handle: &FileHandle,
         call: LockCall,
         mode: LockMode,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Option<LockHolder>, FsError> {
         self.check_locks(handle)?;
         // A close releases its locks in the background.
-        handle.file().locks().wait_idle(patience).await?;
+        handle.file().locks().wait_idle(timeout).await?;
         let (ino, lock) = (handle.ino(), call.lock(mode));
         if let Some(session) = self.context.client().lock_session(ino)
-            && self.context.promises().is_delegated(&Promise::Content(ino))
+            && self.context.leases().is_delegated(&Promise::Content(ino))
             && let Some(holder) = handle.file().locks().with_owners(|owners| owners.holder(&Held { session, lock }))
         {
             return Ok(holder);
         }
         let op = Op::Lock(LockOp::Test { ino, lock });
-        match self.context.client().call(op, Bytes::new(), patience).await?.outcome {
+        match self.context.client().call(op, Bytes::new(), timeout).await?.outcome {
             Outcome::Holder(holder) => Ok(holder),
             _ => Err(FsError::WrongAnswer { op: "getlk" }),
         }
     }
 
     /// Releases a process's locks on a file that it closes.
-    pub async fn unlock_process(self: &Arc<Self>, file: &Arc<File>, owner: u64, patience: &Patience) {
+    pub async fn unlock_process(self: &Arc<Self>, file: &Arc<File>, owner: u64, timeout: &Patience) {
         let owners = file.locks().with_owners(|owners| owners.of(owner, &[LockKind::Process, LockKind::Unknown]));
         if !owners.is_empty() {
-            let bounded = patience.clone().bounded(self.context.config().close_timeout);
+            let bounded = timeout.clone().bounded(self.context.config().close_timeout);
             // It goes on by itself; what close() says is what became of the data.
             let _ = self.give_up(file, owners, LockRange::WHOLE, &bounded).await;
         }
@@ -219,20 +219,20 @@ impl Locks {
         file: &Arc<File>,
         owners: Vec<LockOwner>,
         range: LockRange,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         if owners.is_empty() {
             return Ok(());
         }
         if !planted(Bug::UnlockDoesNotWait)
-            && let Err(error) = self.flush_before_unlock(file, range, patience).await
+            && let Err(error) = self.flush_before_unlock(file, range, timeout).await
         {
             self.give_up_behind(file, owners, range);
             return Err(error);
         }
         let submitted = self.submit_unlocks(file, owners, range);
         for submitted in submitted {
-            match self.context.client().wait(submitted, patience).await? {
+            match self.context.client().wait(submitted, timeout).await? {
                 // It went with its session.
                 Ok(_) | Err(CallError::SessionLost) => {}
                 Err(error) => return Err(error.into()),
@@ -257,16 +257,11 @@ impl Locks {
         proto::task::spawn_on(self.context.runtime(), work);
     }
 
-    async fn flush_before_unlock(
-        &self,
-        file: &Arc<File>,
-        range: LockRange,
-        patience: &Patience,
-    ) -> Result<(), FsError> {
+    async fn flush_before_unlock(&self, file: &Arc<File>, range: LockRange, timeout: &Patience) -> Result<(), FsError> {
         if let Some(wal) = self.wal_to_flush(file, range) {
-            self.writer.all_answered(&wal, patience).await?;
+            self.writer.all_answered(&wal, timeout).await?;
         }
-        self.writer.all_answered(file, patience).await
+        self.writer.all_answered(file, timeout).await
     }
 
     /// Something that callers had left behind on this file has come to its end.
@@ -314,8 +309,8 @@ impl Asked {
     }
 
     /// Waits for the answer. With `wait` the server may take as long as it likes once it has said that the request waits.
-    async fn answer(&self, mut submitted: Submitted, wait: bool, patience: &Patience) -> Result<Reply, FsError> {
-        let (session, number) = match self.locks.context.client().wait(submitted.first(), patience).await {
+    async fn answer(&self, mut submitted: Submitted, wait: bool, timeout: &Patience) -> Result<Reply, FsError> {
+        let (session, number) = match self.locks.context.client().wait(submitted.first(), timeout).await {
             Ok(First::Answer(answer)) => return Ok((*answer)?),
             Ok(First::Parked(session, number)) => (session, number),
             Err(error) => {
@@ -323,11 +318,11 @@ impl Asked {
                 return Err(error.into());
             }
         };
-        let parked = if wait { patience.clone().without_timeout() } else { patience.clone() };
+        let parked = if wait { timeout.clone().without_timeout() } else { timeout.clone() };
         let gave_up = match parked.wait(&mut submitted).await {
             Ok(answer) => {
                 // For the kernel's pages to go, and for another session if this one is lost.
-                patience.renew();
+                timeout.renew();
                 return Ok(answer?);
             }
             Err(gave_up) => gave_up,
@@ -364,10 +359,10 @@ impl Asked {
     /// The caller has been told that it has no lock. If it gets one all the same, that is given up, unless
     /// the owner had something there before, which must not go with it.
     fn see_to(&self, mut submitted: Submitted, mut cancelled: bool) {
-        let asked = self.clone();
-        asked.handle.file().locks().begin_background();
+        let request = self.clone();
+        request.handle.file().locks().begin_background();
         let work = async move {
-            let Asked { locks, handle, lock, .. } = &asked;
+            let Asked { locks, handle, lock, .. } = &request;
             let answer = loop {
                 if cancelled {
                     break submitted.await;
@@ -381,7 +376,7 @@ impl Asked {
                 }
             };
             let is_unwanted = answer.is_ok() && handle.file().locks().with_owners(|owners| owners.is_unwanted(lock));
-            if asked.note(answer.map_err(FsError::from)).is_ok() && is_unwanted {
+            if request.note(answer.map_err(FsError::from)).is_ok() && is_unwanted {
                 for submitted in locks.submit_unlocks(handle.file(), vec![lock.owner], lock.range) {
                     let _ = submitted.await;
                 }

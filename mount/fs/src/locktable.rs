@@ -60,11 +60,11 @@ impl InodeLocks {
     }
 
     /// Waits for all background requests.
-    pub async fn wait_idle(&self, patience: &Patience) -> Result<(), FsError> {
+    pub async fn wait_idle(&self, timeout: &Patience) -> Result<(), FsError> {
         let mut unsettled = self.unsettled.subscribe();
         if *unsettled.borrow_and_update() > 0 {
             // The channel cannot close: `self` holds the sender.
-            drop(patience.wait(unsettled.wait_for(|count| *count == 0)).await?);
+            drop(timeout.wait(unsettled.wait_for(|count| *count == 0)).await?);
         }
         Ok(())
     }

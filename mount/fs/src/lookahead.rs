@@ -48,11 +48,11 @@ impl Lookahead {
     }
 
     /// Looks up a name, using a prefetch in flight if there is one, and prefetches the names likely to follow.
-    pub async fn lookup_attr(self: &Arc<Self>, dir: Ino, name: &Name, patience: &Patience) -> Result<Attr, FsError> {
+    pub async fn lookup_attr(self: &Arc<Self>, dir: Ino, name: &Name, timeout: &Patience) -> Result<Attr, FsError> {
         let mut found = self.meta.cached_name(dir, name);
         // It may be among those that are on their way, or have come just now.
         if found.is_none() {
-            self.listing_arrives(dir, patience).await?;
+            self.listing_arrives(dir, timeout).await?;
             found = self.meta.cached_name(dir, name);
         }
         let is_unknown = found.is_none();
@@ -63,11 +63,11 @@ impl Lookahead {
             Some(Found::Entry(attr)) => (Look::Known, Ok(attr)),
             Some(Found::Absent) => (Look::Known, Err(FsError::refused(Refusal::NotFound))),
             Some(Found::Inode(_)) | None => {
-                let asked = tokio::time::Instant::now();
+                let request = tokio::time::Instant::now();
                 let sent = if is_unknown { self.look_around(dir, name) } else { None };
-                match self.meta.ask_for_name(dir, name, sent, patience).await {
-                    Err(error) if error.is(Refusal::NotFound) => (Look::Absent(asked.elapsed()), Err(error)),
-                    result => (Look::There(asked.elapsed()), Ok(result?)),
+                match self.meta.ask_for_name(dir, name, sent, timeout).await {
+                    Err(error) if error.is(Refusal::NotFound) => (Look::Absent(request.elapsed()), Err(error)),
+                    result => (Look::There(request.elapsed()), Ok(result?)),
                 }
             }
         };
@@ -80,14 +80,14 @@ impl Lookahead {
         self: &Arc<Self>,
         ino: Ino,
         wants_data: bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Position, FsError> {
         match self.meta.known_version(ino) {
             Some(version) => {
                 self.read_neighbours(ino, wants_data, false);
                 Ok(version)
             }
-            None => self.awaited_version(ino, wants_data, patience).await,
+            None => self.awaited_version(ino, wants_data, timeout).await,
         }
     }
 
@@ -96,23 +96,23 @@ impl Lookahead {
         self: &Arc<Self>,
         ino: Ino,
         wants_data: bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Position, FsError> {
         // In this order: an answer is known before it stops being asked for.
         let is_seen_to = self.is_neighbour_asked(ino) || self.meta.known_version(ino).is_some();
         // What a program waits for goes first, by itself.
-        let asked = (!is_seen_to).then(|| self.meta.ask_version(ino));
+        let request = (!is_seen_to).then(|| self.meta.ask_version(ino));
         self.read_neighbours(ino, wants_data, true);
-        let asked = match asked {
-            Some(asked) => asked,
+        let request = match request {
+            Some(request) => request,
             None => {
-                self.neighbour_arrives(ino, patience).await?;
+                self.neighbour_arrives(ino, timeout).await?;
                 if let Some(version) = self.meta.known_version(ino) {
                     return Ok(version);
                 }
                 self.meta.ask_version(ino)
             }
         };
-        self.meta.content_version(asked, patience).await
+        self.meta.content_version(request, timeout).await
     }
 }

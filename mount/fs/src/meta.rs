@@ -26,7 +26,7 @@ pub use plans::{RoomToMake, Written};
 pub use stamps::Life;
 
 use crate::chunks::Chunks;
-use crate::context::{Context, Told};
+use crate::context::{Context, FailureCursor};
 use crate::error::FsError;
 use crate::kernel::KernelCache;
 use burst::Bursts;
@@ -58,12 +58,12 @@ impl Meta {
     }
 
     /// The starting point for [`Self::report_refusals`] on a newly opened directory.
-    pub fn refusals_seen(&self, dir: Ino) -> Told {
-        self.locals.told_of(dir)
+    pub fn refusals_seen(&self, dir: Ino) -> FailureCursor {
+        self.locals.failure_cursor(dir)
     }
 
     /// Fails once if the server has refused a locally completed change in the directory.
-    pub fn report_refusals(&self, dir: Ino, told: &Told) -> Result<(), FsError> {
-        self.locals.tell(dir, told)
+    pub fn report_refusals(&self, dir: Ino, failure_cursor: &FailureCursor) -> Result<(), FsError> {
+        self.locals.report(dir, failure_cursor)
     }
 }

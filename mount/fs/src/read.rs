@@ -86,10 +86,10 @@ impl FileReader {
         (number, pattern): (Reader, &ReadPattern),
         offset: u64,
         len: u32,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Bytes, FsError> {
         let ino = file.ino();
-        let located = pin!(self.locate(file, offset, len, patience));
+        let located = pin!(self.locate(file, offset, len, timeout));
         let located = self.context.or_stale(located, || self.locate_offline(file, offset, len).map(Ok)).await?;
         let (Written { overlay, end, .. }, size, parts) = match located {
             Located::Buffered(data) => return Ok(data),
@@ -110,13 +110,13 @@ impl FileReader {
         if let ([Part::Data(extent)], true) = (&parts[..], overlay.is_empty())
             && extent.len as usize == len
         {
-            return self.data(extent, number, is_scattered, patience).await;
+            return self.data(extent, number, is_scattered, timeout).await;
         }
         let mut out = Vec::with_capacity(len);
         for part in &parts {
             match part {
                 Part::Hole { len } => out.resize(out.len() + *len as usize, 0),
-                Part::Data(extent) => out.extend_from_slice(&self.data(extent, number, is_scattered, patience).await?),
+                Part::Data(extent) => out.extend_from_slice(&self.data(extent, number, is_scattered, timeout).await?),
             }
         }
         out.resize(len, 0);
@@ -134,14 +134,14 @@ impl FileReader {
         handle: &FileHandle,
         std::ops::Range { start: offset, end }: std::ops::Range<u64>,
         what: Seek,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Option<u64>, FsError> {
-        self.writer.all_answered(handle.file(), patience).await?;
-        self.meta.reshaped(handle.ino(), patience).await?;
+        self.writer.all_answered(handle.file(), timeout).await?;
+        self.meta.reshaped(handle.ino(), timeout).await?;
         let (mut at, mut window) = (offset, SEEK_FIRST_BYTES);
         while at < end {
             let Mapped { size, parts, .. } =
-                self.meta.content(handle.ino(), at, at.saturating_add(window), patience).await?;
+                self.meta.content(handle.ino(), at, at.saturating_add(window), timeout).await?;
             window = (window * 8).min(SEEK_WINDOW_BYTES);
             if what.advance(&mut at, &parts) {
                 return Ok(Some(at));
@@ -158,25 +158,25 @@ impl FileReader {
         extent: &Extent,
         reader: Reader,
         is_scattered: bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Bytes, FsError> {
         if is_scattered {
             // Boxed to keep the future of every other read small.
-            if let Some(data) = Box::pin(self.chunks.read_part(extent, reader, patience)).await? {
+            if let Some(data) = Box::pin(self.chunks.read_part(extent, reader, timeout)).await? {
                 return Ok(data);
             }
             self.chunks.load_all(&[Part::Data(extent.clone())], Some(reader));
         }
-        slice(&self.chunks.block(extent, Some(reader), patience).await?, extent.chunk_from, extent.len)
+        slice(&self.chunks.block(extent, Some(reader), timeout).await?, extent.chunk_from, extent.len)
     }
 
-    async fn locate(&self, file: &Arc<File>, offset: u64, len: u32, patience: &Patience) -> Result<Located, FsError> {
+    async fn locate(&self, file: &Arc<File>, offset: u64, len: u32, timeout: &Patience) -> Result<Located, FsError> {
         // First what was written here: what leaves it meanwhile is in the map by then.
-        let written = self.written(file, offset, len, patience).await?;
+        let written = self.written(file, offset, len, timeout).await?;
         if let Some(data) = covering(&written.overlay, offset, len, || self.known_size(file)) {
             return Ok(Located::Buffered(data));
         }
-        let (written, size, parts) = self.below(written, file, offset, len, patience).await?;
+        let (written, size, parts) = self.below(written, file, offset, len, timeout).await?;
         Ok(Located::Layered(written, size, parts))
     }
 
@@ -193,19 +193,19 @@ impl FileReader {
         file: &Arc<File>,
         offset: u64,
         len: u32,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(Written, u64, Vec<Part>), FsError> {
         let mut again = 0;
         loop {
             // It may be cut again meanwhile, and what is written behind that belongs over no earlier map.
             for _ in 0..if planted(Bug::ReadWaitsOnce) { 1 } else { CUTS_AWAITED } {
-                if !self.meta.reshaped(file.ino(), patience).await? {
+                if !self.meta.reshaped(file.ino(), timeout).await? {
                     break;
                 }
-                written = self.written(file, offset, len, patience).await?;
+                written = self.written(file, offset, len, timeout).await?;
             }
             let Mapped { size, parts, .. } =
-                self.meta.consistent_content(file.ino(), offset, offset.saturating_add(len.into()), patience).await?;
+                self.meta.consistent_content(file.ino(), offset, offset.saturating_add(len.into()), timeout).await?;
             // The map may have what came behind it (later writes, also of others, or a cut), or another end to append at.
             let is_as_it_was = || !self.writer.is_in_doubt(file) && written.as_of == file.as_of();
             let is_elsewhere = written.overlay.is_empty() && offset.saturating_add(len.into()) <= size;
@@ -219,13 +219,13 @@ impl FileReader {
             again += 1;
             if again == WRITTEN_AGAIN {
                 // It is written to all the time. What comes after this wait is younger than the read, and need not be in it.
-                self.writer.all_answered(file, patience).await?;
+                self.writer.all_answered(file, timeout).await?;
             }
-            written = self.written(file, offset, len, patience).await?;
+            written = self.written(file, offset, len, timeout).await?;
         }
     }
 
-    async fn written(&self, file: &Arc<File>, offset: u64, len: u32, patience: &Patience) -> Result<Written, FsError> {
+    async fn written(&self, file: &Arc<File>, offset: u64, len: u32, timeout: &Patience) -> Result<Written, FsError> {
         let overlay = || {
             let (as_of, life) = (file.as_of(), || self.meta.content_life(file.ino()));
             file.overlay(offset, u64::from(len), life).map(|(overlay, end)| Written { overlay, end, as_of })
@@ -237,7 +237,7 @@ impl FileReader {
                 None if is_young => return Ok(Written::default()),
                 None => round += 1,
             }
-            is_young = self.writer.clear_doubt(file, round, patience).await?;
+            is_young = self.writer.clear_doubt(file, round, timeout).await?;
         }
     }
 

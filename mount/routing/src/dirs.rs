@@ -64,12 +64,12 @@ impl ShareDirs {
         &self,
         (dir, name): Place<'_>,
         ino: u64,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Option<Stat>, FsError> {
         if !is_in_home(dir) {
             return Ok(None);
         }
-        Ok(self.links.resolve(dir, name, ino, patience).await?.map(|link| self.last_stat(link)))
+        Ok(self.links.resolve(dir, name, ino, timeout).await?.map(|link| self.last_stat(link)))
     }
 
     /// Lets `ls -l` of the parent finish while an outage keeps the share from opening.
@@ -85,7 +85,7 @@ impl ShareDirs {
         }
     }
 
-    pub async fn adjust_listing(&self, dir: u64, entries: &mut [DirEntry], patience: &Patience) -> Result<(), FsError> {
+    pub async fn adjust_listing(&self, dir: u64, entries: &mut [DirEntry], timeout: &Patience) -> Result<(), FsError> {
         let own_link = share_with_root(dir).and_then(|share| self.links.choices().get(share));
         let mut symlinks = Vec::new();
         for entry in entries {
@@ -93,7 +93,7 @@ impl ShareDirs {
                 self.adjust_stat(stat);
             }
             if entry.kind == FileKind::Symlink {
-                symlinks.push(self.adjust_symlink(dir, entry, patience));
+                symlinks.push(self.adjust_symlink(dir, entry, timeout));
             } else if let Some(link) = own_link.as_ref().filter(|_| entry.name == b"..") {
                 entry.ino = link.dir;
             }
@@ -102,10 +102,10 @@ impl ShareDirs {
     }
 
     /// The symlink that stands for `ino` in `/Shared/OWNER`, if that is a share with a directory elsewhere.
-    pub async fn redirect(&self, ino: u64, reach: Reach, patience: &Patience) -> Result<Option<u64>, FsError> {
+    pub async fn redirect(&self, ino: u64, reach: Reach, timeout: &Patience) -> Result<Option<u64>, FsError> {
         let Some(share) = share_with_root(ino) else { return Ok(None) };
-        let Some(link) = self.links.locate(share, reach, patience).await? else { return Ok(None) };
-        let target = redirects::target_for(self.volumes.root(), &link, patience).await?;
+        let Some(link) = self.links.locate(share, reach, timeout).await? else { return Ok(None) };
+        let target = redirects::target_for(self.volumes.root(), &link, timeout).await?;
         Ok(target.map(|target| lock(&self.redirects).number(share, target)))
     }
 
@@ -118,9 +118,9 @@ impl ShareDirs {
         share_with_root(ino).map_or(0, |share| self.links.choices().removals(share))
     }
 
-    pub async fn rmdir(&self, place: Place<'_>, patience: &Patience) -> Result<(), FsError> {
-        let _turn = self.links.turn(patience).await?;
-        self.remove_dir(place, patience).await
+    pub async fn rmdir(&self, place: Place<'_>, timeout: &Patience) -> Result<(), FsError> {
+        let _turn = self.links.turn(timeout).await?;
+        self.remove_dir(place, timeout).await
     }
 
     /// `rename` renames the stored entries.
@@ -129,17 +129,17 @@ impl ShareDirs {
         [from, to]: [Place<'_>; 2],
         how: RenameHow,
         rename: impl Future<Output = Result<(), FsError>>,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
-        let _turn = self.links.turn(patience).await?;
-        let (source, target) = (self.link_at(from, patience).await?, self.link_at(to, patience).await?);
+        let _turn = self.links.turn(timeout).await?;
+        let (source, target) = (self.link_at(from, timeout).await?, self.link_at(to, timeout).await?);
         // The server would not replace a directory with a link, or the reverse, nor check that a share is empty.
         if how == RenameHow::Replace && (source.is_some() || target.is_some()) {
-            if source.is_none() && self.volumes.root().lookup(from.0, from.1, patience).await?.kind != FileKind::Dir {
+            if source.is_none() && self.volumes.root().lookup(from.0, from.1, timeout).await?.kind != FileKind::Dir {
                 return Err(FsError::refused(Refusal::IsDirectory));
             }
-            if unless_removed(self.volumes.root().lookup(to.0, to.1, patience).await)?.is_some() {
-                self.remove_dir(to, patience).await?;
+            if unless_removed(self.volumes.root().lookup(to.0, to.1, timeout).await)?.is_some() {
+                self.remove_dir(to, timeout).await?;
             }
         }
         rename.await?;
@@ -152,28 +152,28 @@ impl ShareDirs {
     }
 
     /// A file that a member adds meanwhile stays in the share.
-    async fn remove_dir(&self, place @ (dir, name): Place<'_>, patience: &Patience) -> Result<(), FsError> {
+    async fn remove_dir(&self, place @ (dir, name): Place<'_>, timeout: &Patience) -> Result<(), FsError> {
         let home = self.volumes.root();
-        let Some(link) = self.link_at(place, patience).await? else { return home.rmdir(dir, name, patience).await };
-        let share = self.volumes.open(link.share, patience).await?;
-        if !share.scan(Ino::root(link.share).0, 0, 1, patience).await?.entries.is_empty() {
+        let Some(link) = self.link_at(place, timeout).await? else { return home.rmdir(dir, name, timeout).await };
+        let share = self.volumes.open(link.share, timeout).await?;
+        if !share.scan(Ino::root(link.share).0, 0, 1, timeout).await?.entries.is_empty() {
             return Err(FsError::refused(Refusal::NotEmpty));
         }
         // Another client may have put a file there during that wait.
-        self.link_at(place, patience).await?.ok_or(FsError::refused(Refusal::NotFound))?;
-        home.unlink(dir, name, patience).await?;
+        self.link_at(place, timeout).await?.ok_or(FsError::refused(Refusal::NotFound))?;
+        home.unlink(dir, name, timeout).await?;
         self.links.choices().remove(link.share);
         Ok(())
     }
 
-    async fn link_at(&self, (dir, name): Place<'_>, patience: &Patience) -> Result<Option<Link>, FsError> {
+    async fn link_at(&self, (dir, name): Place<'_>, timeout: &Patience) -> Result<Option<Link>, FsError> {
         let Some(link) = self.links.last_at(dir, name) else { return Ok(None) };
-        let is_current = self.volumes.root().has_entry(dir, &link.name, link.stat.ino, patience).await?;
+        let is_current = self.volumes.root().has_entry(dir, &link.name, link.stat.ino, timeout).await?;
         Ok(is_current.then_some(link))
     }
 
-    async fn adjust_symlink(&self, dir: u64, entry: &mut DirEntry, patience: &Patience) -> Result<(), FsError> {
-        if let Some(stat) = self.directory_for((dir, &entry.name), entry.ino, patience).await? {
+    async fn adjust_symlink(&self, dir: u64, entry: &mut DirEntry, timeout: &Patience) -> Result<(), FsError> {
+        if let Some(stat) = self.directory_for((dir, &entry.name), entry.ino, timeout).await? {
             (entry.ino, entry.kind, entry.stat) = (stat.ino, stat.kind, Some(stat));
         }
         Ok(())

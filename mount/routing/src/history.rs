@@ -71,7 +71,7 @@ struct Node<'a> {
     live: Fs,
     /// `None` for `.kfs-history` itself.
     past: Option<Past<'a>>,
-    patience: &'a Patience,
+    timeout: &'a Patience,
 }
 
 impl HistoryDirs {
@@ -88,13 +88,13 @@ impl HistoryDirs {
     }
 
     /// The `.kfs-history` of a live directory. The kernel does not cache it, so a real entry can take its place.
-    pub async fn entrance(&self, namespace: NamespaceId, live_dir: u64, patience: &Patience) -> Result<Entry, FsError> {
+    pub async fn entrance(&self, namespace: NamespaceId, live_dir: u64, timeout: &Patience) -> Result<Entry, FsError> {
         let number = self.number(&View { namespace, live_dir, state: None, share: None }, Ino::default())?;
-        Ok(Entry { stat: Some(self.getattr(number, patience).await?.0), ..Entry::default() })
+        Ok(Entry { stat: Some(self.getattr(number, timeout).await?.0), ..Entry::default() })
     }
 
-    pub async fn lookup(&self, dir: u64, name: &[u8], tid: u32, patience: &Patience) -> Result<Entry, FsError> {
-        let dir = self.node(dir, patience).await?;
+    pub async fn lookup(&self, dir: u64, name: &[u8], tid: u32, timeout: &Patience) -> Result<Entry, FsError> {
+        let dir = self.node(dir, timeout).await?;
         let Some(past) = &dir.past else {
             return Ok(Entry {
                 stat: self.enter(&dir, &String::from_utf8_lossy(name), Some(tid)).await?,
@@ -109,8 +109,8 @@ impl HistoryDirs {
 
     /// The `st_ino` of a file. It is the same in every view and mount until the file changes, so backup programs skip
     /// unchanged files, while `diff` and `tar` never take two versions for one.
-    pub async fn version_number(&self, number: u64, patience: &Patience) -> Result<u64, FsError> {
-        let attr = self.attr(&self.node(number, patience).await?, number).await?;
+    pub async fn version_number(&self, number: u64, timeout: &Patience) -> Result<u64, FsError> {
+        let attr = self.attr(&self.node(number, timeout).await?, number).await?;
         let version = rmp_serde::to_vec(&(attr.ino, attr.version, attr.ctime)).expect("numbers have an encoding");
         let hash = u64::from_le_bytes(*blake3::hash(&version).as_bytes().first_chunk().expect("a hash has 32 bytes"));
         Ok(FIRST_VERSION_NUMBER + hash % FIRST_VERSION_NUMBER)
@@ -118,11 +118,11 @@ impl HistoryDirs {
 
     /// Old modes may be wider than today's, and those of former parents are not on the path. So the kernel is told
     /// modes that admit only root and one user, who must own the directory both now and then.
-    pub async fn getattr(&self, number: u64, patience: &Patience) -> Result<(Stat, Duration), FsError> {
-        let node = self.node(number, patience).await?;
+    pub async fn getattr(&self, number: u64, timeout: &Patience) -> Result<(Stat, Duration), FsError> {
+        let node = self.node(number, timeout).await?;
         let owners = node.live.config().owners;
         let Some(state) = &node.view.state else {
-            let live = node.live.getattr(node.view.live_dir, patience).await?;
+            let live = node.live.getattr(node.view.live_dir, timeout).await?;
             // A plain user's mount shows only what that user may read anyway.
             let uid = if owners.keep_numbers { live.uid } else { owners.uid };
             return Ok((Stat { ino: number, mode: 0o500, uid, nlink: 1, covering: None, ..live }, Duration::ZERO));
@@ -131,36 +131,36 @@ impl HistoryDirs {
         if node.ino != state.root {
             return Ok((stat, PAST_TTL));
         }
-        if owners.keep_numbers && stat.uid != node.live.getattr(node.view.live_dir, patience).await?.uid {
+        if owners.keep_numbers && stat.uid != node.live.getattr(node.view.live_dir, timeout).await?.uid {
             stat.mode &= 0o700;
         }
         Ok((stat, Duration::ZERO))
     }
 
-    pub async fn readlink(&self, number: u64, patience: &Patience) -> Result<Bytes, FsError> {
-        let node = self.node(number, patience).await?;
+    pub async fn readlink(&self, number: u64, timeout: &Patience) -> Result<Bytes, FsError> {
+        let node = self.node(number, timeout).await?;
         node.past()?.readlink(node.ino).await
     }
 
-    pub async fn getxattr(&self, number: u64, name: &[u8], patience: &Patience) -> Result<Bytes, FsError> {
-        let node = self.node(number, patience).await?;
+    pub async fn getxattr(&self, number: u64, name: &[u8], timeout: &Patience) -> Result<Bytes, FsError> {
+        let node = self.node(number, timeout).await?;
         node.past.as_ref().ok_or(FsError::NoAttribute)?.getxattr(&self.attr(&node, number).await?, name).await
     }
 
-    pub async fn listxattr(&self, number: u64, trusted: bool, patience: &Patience) -> Result<Bytes, FsError> {
-        let node = self.node(number, patience).await?;
+    pub async fn listxattr(&self, number: u64, trusted: bool, timeout: &Patience) -> Result<Bytes, FsError> {
+        let node = self.node(number, timeout).await?;
         let Some(past) = &node.past else { return Ok(Bytes::new()) };
         past.listxattr(&self.attr(&node, number).await?, trusted).await
     }
 
-    pub async fn open(&self, number: u64, patience: &Patience) -> Result<u64, FsError> {
-        let node = self.node(number, patience).await?;
+    pub async fn open(&self, number: u64, timeout: &Patience) -> Result<u64, FsError> {
+        let node = self.node(number, timeout).await?;
         let file = node.past()?.open(node.ino, 0).await?;
         Ok(self.add_handle(node.view, Handle::File(Arc::new(file.into()))))
     }
 
-    pub async fn opendir(&self, number: u64, patience: &Patience) -> Result<u64, FsError> {
-        Ok(self.add_handle(self.node(number, patience).await?.view, Handle::Dir(None)))
+    pub async fn opendir(&self, number: u64, timeout: &Patience) -> Result<u64, FsError> {
+        Ok(self.add_handle(self.node(number, timeout).await?.view, Handle::Dir(None)))
     }
 
     pub fn release(&self, handle: u64) {
@@ -172,10 +172,10 @@ impl HistoryDirs {
         (number, handle): (u64, u64),
         offset: u64,
         len: u32,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Bytes, FsError> {
-        let mut file = self.file(handle, patience).await?;
-        self.node(number, patience).await?.past()?.read(&mut file, handle, offset, len).await
+        let mut file = self.file(handle, timeout).await?;
+        self.node(number, timeout).await?.past()?.read(&mut file, handle, offset, len).await
     }
 
     pub async fn seek(
@@ -183,19 +183,19 @@ impl HistoryDirs {
         (number, handle): (u64, u64),
         offset: u64,
         what: Seek,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Option<u64>, FsError> {
-        let mut file = self.file(handle, patience).await?;
-        self.node(number, patience).await?.past()?.seek(&mut file, offset, what).await
+        let mut file = self.file(handle, timeout).await?;
+        self.node(number, timeout).await?.past()?.seek(&mut file, offset, what).await
     }
 
     pub async fn readdir(
         &self,
         (number, handle): (u64, u64),
         offset: u64,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Vec<DirEntry>, FsError> {
-        let dir = self.node(number, patience).await?;
+        let dir = self.node(number, timeout).await?;
         let after = if offset < Cursor::FIRST { 0 } else { offset };
         let page = match self.handle(handle)? {
             Handle::Dir(Some(page)) if offset > 0 && page.continues(after) => page,
@@ -236,14 +236,14 @@ impl HistoryDirs {
             }
         } else {
             let mut names = Vec::new();
-            for text in self.sources(dir).await?.list(dir.patience).await? {
+            for text in self.sources(dir).await?.list(dir.timeout).await? {
                 let name = Name::new(text.as_bytes()).ok().filter(|name| Cursor::of(name).hash > after);
                 names.extend(name.map(|name| (name, text)));
             }
             for batch in names.chunks(RESOLVE_BATCH) {
                 let stats = try_join_all(batch.iter().map(|(_, text)| self.enter(dir, text, None))).await?;
                 entries.extend(batch.iter().zip(stats).filter_map(|((name, _), stat)| Some(entry(name, stat?))));
-                dir.patience.renew();
+                dir.timeout.renew();
             }
             entries.sort_by_key(|entry| entry.offset);
         }
@@ -257,11 +257,11 @@ impl HistoryDirs {
         // The second attempt replaces a held state that has expired.
         for _ in 0..2 {
             let attempt = async {
-                let state = self.names.resolve(&sources, live_dir, name, tid, entrance.patience).await?;
+                let state = self.names.resolve(&sources, live_dir, name, tid, entrance.timeout).await?;
                 let root = state.root;
                 self.getattr(
                     self.number(&View { namespace, live_dir, state: Some(state), share: None }, root)?,
-                    entrance.patience,
+                    entrance.timeout,
                 )
                 .await
             };
@@ -276,24 +276,24 @@ impl HistoryDirs {
 
     async fn sources<'a>(&self, entrance: &'a Node<'_>) -> Result<Sources<'a>, FsError> {
         let namespace = entrance.view.namespace;
-        let original = Original::of(&self.volumes, namespace, entrance.patience).await?;
+        let original = Original::of(&self.volumes, namespace, entrance.timeout).await?;
         let has_share_dirs = !namespace.is_share() && self.links.as_ref().is_some_and(|links| links.has_shares());
         Ok(Sources { live: &entrance.live, original, has_share_dirs })
     }
 
     /// An entry of a past directory. A link to a share stays a symlink if the share has no such state.
     async fn child(&self, dir: &Node<'_>, name: &Name, attr: Attr) -> Result<Stat, FsError> {
-        let patience = dir.patience;
+        let timeout = dir.timeout;
         if let Some((links, when)) = self.shares_in(&dir.view)
             && let Some(state) = &dir.view.state
-            && let Some(namespace) = links.share_in_past(dir.past()?, name, &attr, patience).await?
+            && let Some(namespace) = links.share_in_past(dir.past()?, name, &attr, timeout).await?
             && let Some(mark) =
-                names::find_mark(&self.volumes.open(namespace, patience).await?, &state.name, when, patience).await?
+                names::find_mark(&self.volumes.open(namespace, timeout).await?, &state.name, when, timeout).await?
         {
-            patience.renew();
+            timeout.renew();
             let share = Some(SharePart { link: (dir.ino, name.clone()), namespace, mark });
             let number = self.number(&View { share, ..View::clone(&dir.view) }, Ino::root(namespace))?;
-            return Ok(self.getattr(number, patience).await?.0);
+            return Ok(self.getattr(number, timeout).await?.0);
         }
         self.learn(dir, attr)
     }
@@ -311,21 +311,21 @@ impl HistoryDirs {
         Ok(stat)
     }
 
-    async fn node<'a>(&self, number: u64, patience: &'a Patience) -> Result<Node<'a>, FsError> {
+    async fn node<'a>(&self, number: u64, timeout: &'a Patience) -> Result<Node<'a>, FsError> {
         let (view, ino) = lock(&self.views).find(number).ok_or(FsError::refused(Refusal::Stale))?;
         self.names.hold(&view);
-        let live = self.volumes.open(view.namespace, patience).await?;
+        let live = self.volumes.open(view.namespace, timeout).await?;
         if live.client().is_login_refused() {
             return Err(CallError::ShutOut.into());
         }
         let past = match view.source() {
             Some((source, mark)) if source.is_share() => {
-                Some(self.volumes.open(source, patience).await?.at(mark, patience))
+                Some(self.volumes.open(source, timeout).await?.at(mark, timeout))
             }
-            Some((_, mark)) => Some(self.volumes.home_fs(patience).await?.at(mark, patience)),
+            Some((_, mark)) => Some(self.volumes.home_fs(timeout).await?.at(mark, timeout)),
             None => None,
         };
-        Ok(Node { view, ino, live, past, patience })
+        Ok(Node { view, ino, live, past, timeout })
     }
 
     async fn attr(&self, node: &Node<'_>, number: u64) -> Result<Attr, FsError> {
@@ -360,11 +360,11 @@ impl HistoryDirs {
         lock(&self.handles).get(&handle).map(|(_, open)| open.clone()).ok_or(FsError::BadHandle(handle))
     }
 
-    async fn file(&self, handle: u64, patience: &Patience) -> Result<tokio::sync::OwnedMutexGuard<PastFile>, FsError> {
+    async fn file(&self, handle: u64, timeout: &Patience) -> Result<tokio::sync::OwnedMutexGuard<PastFile>, FsError> {
         let Handle::File(file) = self.handle(handle)? else { return Err(FsError::BadHandle(handle)) };
         // The holder's own timeout bounds this wait, and a slow download is no failure.
-        let file = patience.clone().without_timeout().wait(file.lock_owned()).await?;
-        patience.renew();
+        let file = timeout.clone().without_timeout().wait(file.lock_owned()).await?;
+        timeout.renew();
         Ok(file)
     }
 }

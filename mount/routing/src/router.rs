@@ -134,31 +134,31 @@ impl Router {
         name: &[u8],
         tid: u32,
         real: impl FnOnce(Fs) -> F,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Entry, FsError> {
         // The rare paths are boxed to keep every lookup's future small.
         if is_past(dir) {
-            return Box::pin(self.history.lookup(dir, name, tid, patience)).await;
+            return Box::pin(self.history.lookup(dir, name, tid, timeout)).await;
         }
         if is_virtual(dir) {
-            return Box::pin(self.lookup_virtual(dir, &Name::new(name)?, patience)).await;
+            return Box::pin(self.lookup_virtual(dir, &Name::new(name)?, timeout)).await;
         }
-        if self.is_entrance(dir, name) && !Box::pin(self.is_real(dir, name, patience)).await? {
-            return Box::pin(self.lookup_entrance(dir, name, patience)).await;
+        if self.is_entrance(dir, name) && !Box::pin(self.is_real(dir, name, timeout)).await? {
+            return Box::pin(self.lookup_entrance(dir, name, timeout)).await;
         }
-        let fs = self.volumes.open(self.namespace(dir), patience).await?;
+        let fs = self.volumes.open(self.namespace(dir), timeout).await?;
         let showing = fs.showing();
         let stat = found(match self.dirs_at(&[(dir, name)]) {
             Some(dirs) => Box::pin(dirs.or_last_known((dir, name), real(fs))).await,
             None => real(fs).await,
         })?;
         if stat.is_none() && name == HISTORY_DIR {
-            return Box::pin(self.lookup_history(dir, tid, patience)).await;
+            return Box::pin(self.lookup_history(dir, tid, timeout)).await;
         }
         if let (Some(dirs), Some(Stat { kind: FileKind::Symlink, ino, .. })) = (&self.dirs, &stat)
-            && let Some(root) = Box::pin(dirs.directory_for((dir, name), *ino, patience)).await?
+            && let Some(root) = Box::pin(dirs.directory_for((dir, name), *ino, timeout)).await?
         {
-            let (root, attr_ttl) = Box::pin(self.open_share_dir(root, patience)).await?;
+            let (root, attr_ttl) = Box::pin(self.open_share_dir(root, timeout)).await?;
             return Ok(Entry { stat: Some(root), attr_ttl, name_ttl: showing.name(dir, name) });
         }
         let stat = stat.map(|stat| self.adjusted(stat));
@@ -167,18 +167,18 @@ impl Router {
     }
 
     /// The attributes of an inode outside `.kfs-history`, and how long the kernel may cache them.
-    pub async fn getattr(&self, ino: u64, patience: &Patience) -> Result<(Stat, Duration), FsError> {
+    pub async fn getattr(&self, ino: u64, timeout: &Patience) -> Result<(Stat, Duration), FsError> {
         if is_virtual(ino) {
             return Ok((self.virtual_stat(ino)?, VIRTUAL_TTL));
         }
         if let Some(stat) = self.dirs.as_ref().and_then(|dirs| dirs.offline_stat(ino)) {
             return Ok((stat, Duration::ZERO));
         }
-        let fs = self.volumes.open(self.namespace(ino), patience).await?;
+        let fs = self.volumes.open(self.namespace(ino), timeout).await?;
         let showing = fs.showing();
         let stat = match ino == ROOT || ino == fs.client().root().0 {
-            true => fs.mountpoint(patience).await?,
-            false => fs.getattr_in_use(ino, patience).await?,
+            true => fs.mountpoint(timeout).await?,
+            false => fs.getattr_in_use(ino, timeout).await?,
         };
         let ttl = showing.attributes(&stat);
         Ok((self.adjusted(stat), ttl))
@@ -201,10 +201,10 @@ impl Router {
         self.dirs.is_some() && is_link_target(target)
     }
 
-    pub async fn rmdir(&self, fs: &Fs, place: Place<'_>, patience: &Patience) -> Result<(), FsError> {
+    pub async fn rmdir(&self, fs: &Fs, place: Place<'_>, timeout: &Patience) -> Result<(), FsError> {
         match self.dirs_at(&[place]) {
-            Some(dirs) => Box::pin(dirs.rmdir(place, patience)).await,
-            None => fs.rmdir(place.0, place.1, patience).await,
+            Some(dirs) => Box::pin(dirs.rmdir(place, timeout)).await,
+            None => fs.rmdir(place.0, place.1, timeout).await,
         }
     }
 
@@ -215,16 +215,16 @@ impl Router {
         [from, to]: [Place<'_>; 2],
         how: RenameHow,
         whiteout: Option<Caller>,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         let stored = || async move {
             match whiteout {
-                Some(who) => fs.rename_with_whiteout(who, from, to, how, patience).await,
-                None => fs.rename(from, to, how, patience).await,
+                Some(who) => fs.rename_with_whiteout(who, from, to, how, timeout).await,
+                None => fs.rename(from, to, how, timeout).await,
             }
         };
         match self.dirs_at(&[from, to]) {
-            Some(dirs) => Box::pin(dirs.rename([from, to], how, stored(), patience)).await,
+            Some(dirs) => Box::pin(dirs.rename([from, to], how, stored(), timeout)).await,
             None => stored().await,
         }
     }
@@ -243,9 +243,9 @@ impl Router {
         !inos.iter().flat_map(|ino| fs.last_ancestors(*ino)).any(|ino| origins.contains(&ino))
     }
 
-    pub async fn readlink(&self, ino: u64, patience: &Patience) -> Result<Bytes, FsError> {
+    pub async fn readlink(&self, ino: u64, timeout: &Patience) -> Result<Bytes, FsError> {
         if is_past(ino) {
-            return Box::pin(self.history.readlink(ino, patience)).await;
+            return Box::pin(self.history.readlink(ino, timeout)).await;
         }
         if let Some(dirs) = self.dirs.as_ref().filter(|_| is_redirect(ino)) {
             return dirs.redirect_target(ino);
@@ -257,7 +257,7 @@ impl Router {
             return Ok(target.into());
         }
         let namespace = self.namespace(ino);
-        let target = self.volumes.open(namespace, patience).await?.readlink(ino, patience).await?;
+        let target = self.volumes.open(namespace, timeout).await?.readlink(ino, timeout).await?;
         if self.scope == Scope::Linked && !namespace.is_share() && is_link_target(&target) {
             self.volumes.refresh().await;
             let shares = self.volumes.shares();
@@ -272,10 +272,10 @@ impl Router {
         open: (u64, u64),
         mut offset: u64,
         stats: bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Vec<DirEntry>, FsError> {
         loop {
-            let mut entries = match self.all_entries(open, offset, stats, patience).await {
+            let mut entries = match self.all_entries(open, offset, stats, timeout).await {
                 Err(error) if error.is(Refusal::Stale) && Box::pin(self.were_deleted(&[open.0])).await => Vec::new(),
                 entries => entries?,
             };
@@ -290,12 +290,12 @@ impl Router {
     }
 
     /// On the mount's root this covers the whole mount, because it is the call that `sync MOUNTPOINT` makes.
-    pub async fn fsyncdir(&self, (dir, handle): (u64, u64), patience: &Patience) -> Result<(), FsError> {
+    pub async fn fsyncdir(&self, (dir, handle): (u64, u64), timeout: &Patience) -> Result<(), FsError> {
         let fs = self.nearest(dir);
         if dir != ROOT {
-            return fs.fsyncdir(handle, patience).await;
+            return fs.fsyncdir(handle, timeout).await;
         }
-        self.volumes.fsync_all(patience).await?;
+        self.volumes.fsync_all(timeout).await?;
         fs.report_refusals(handle)
     }
 
@@ -304,34 +304,34 @@ impl Router {
         (dir, handle): (u64, u64),
         offset: u64,
         stats: bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Vec<DirEntry>, FsError> {
         if is_past(dir) {
-            return Box::pin(self.history.readdir((dir, handle), offset, patience)).await;
+            return Box::pin(self.history.readdir((dir, handle), offset, timeout)).await;
         }
         if is_virtual(dir) {
             if offset == 0 {
                 self.volumes.refresh().await;
             }
-            return Box::pin(self.list_virtual(dir, offset, patience)).await;
+            return Box::pin(self.list_virtual(dir, offset, timeout)).await;
         }
-        let fs = self.volumes.open(self.namespace(dir), patience).await?;
-        let mut entries = fs.readdir(handle, offset, stats, patience).await?;
+        let fs = self.volumes.open(self.namespace(dir), timeout).await?;
+        let mut entries = fs.readdir(handle, offset, stats, timeout).await?;
         if let Some(dirs) = &self.dirs {
-            Box::pin(dirs.adjust_listing(dir, &mut entries, patience)).await?;
+            Box::pin(dirs.adjust_listing(dir, &mut entries, timeout)).await?;
         }
         if dir == ROOT && offset < TOP_OFFSET && self.lists_shares && !self.shown().is_empty() {
-            let top = self.directories.entry(self.top_name(patience).await?.as_bytes(), TOP, TOP_OFFSET);
+            let top = self.directories.entry(self.top_name(timeout).await?.as_bytes(), TOP, TOP_OFFSET);
             entries.insert(entries.partition_point(|entry| entry.offset < TOP_OFFSET), top);
         }
         Ok(entries)
     }
 
     /// A failed lookup would end the name in the kernel, so during an outage only the calls after it fail.
-    async fn open_share_dir(&self, last: Stat, patience: &Patience) -> Result<(Stat, Duration), FsError> {
+    async fn open_share_dir(&self, last: Stat, timeout: &Patience) -> Result<(Stat, Duration), FsError> {
         let current = tokio::select! {
             biased;
-            current = self.getattr(last.ino, patience) => Some(current),
+            current = self.getattr(last.ino, timeout) => Some(current),
             () = self.volumes.root().until_offline() => None,
         };
         current
@@ -339,23 +339,23 @@ impl Router {
             .unwrap_or(Ok((last, Duration::ZERO)))
     }
 
-    async fn list_virtual(&self, dir: u64, offset: u64, patience: &Patience) -> Result<Vec<DirEntry>, FsError> {
+    async fn list_virtual(&self, dir: u64, offset: u64, timeout: &Patience) -> Result<Vec<DirEntry>, FsError> {
         if is_past_link(dir) {
             return self.past_links.list(dir, offset, &self.directories, &self.shown());
         }
         let mut entries = self.directories.list(dir, offset, &self.shown());
         for entry in &mut entries {
             // A walk of the mount must not enter a share here that it will meet again.
-            if let Some(stat) = self.redirect(entry.ino, Reach::Far, patience).await? {
+            if let Some(stat) = self.redirect(entry.ino, Reach::Far, timeout).await? {
                 (entry.ino, entry.kind, entry.stat) = (stat.ino, stat.kind, Some(stat));
             }
         }
         Ok(entries)
     }
 
-    async fn redirect(&self, ino: u64, reach: Reach, patience: &Patience) -> Result<Option<Stat>, FsError> {
+    async fn redirect(&self, ino: u64, reach: Reach, timeout: &Patience) -> Result<Option<Stat>, FsError> {
         let Some(dirs) = &self.dirs else { return Ok(None) };
-        dirs.redirect(ino, reach, patience).await?.map(|ino| self.virtual_stat(ino)).transpose()
+        dirs.redirect(ino, reach, timeout).await?.map(|ino| self.virtual_stat(ino)).transpose()
     }
 
     fn virtual_stat(&self, ino: u64) -> Result<Stat, FsError> {
@@ -384,25 +384,25 @@ impl Router {
         }
     }
 
-    async fn is_real(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<bool, FsError> {
+    async fn is_real(&self, dir: u64, name: &[u8], timeout: &Patience) -> Result<bool, FsError> {
         let root = self.volumes.root();
         if root.client().is_offline() {
             return Ok(self.shown().is_empty() || root.last_known(dir, name).is_some());
         }
-        Ok(found(root.lookup_on_the_way(dir, name, patience).await)?.is_some())
+        Ok(found(root.lookup_on_the_way(dir, name, timeout).await)?.is_some())
     }
 
-    async fn top_name(&self, patience: &Patience) -> Result<&'static str, FsError> {
-        let is_free = self.scope == Scope::All && !self.is_real(ROOT, SHARED.as_bytes(), patience).await?;
+    async fn top_name(&self, timeout: &Patience) -> Result<&'static str, FsError> {
+        let is_free = self.scope == Scope::All && !self.is_real(ROOT, SHARED.as_bytes(), timeout).await?;
         Ok(if is_free { SHARED } else { ALIAS })
     }
 
-    async fn lookup_entrance(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<Entry, FsError> {
+    async fn lookup_entrance(&self, dir: u64, name: &[u8], timeout: &Patience) -> Result<Entry, FsError> {
         if self.find(|shares| shares.first().map(|_| TOP)).await.is_none() {
             return Ok(Entry::default());
         }
-        let top_name = self.top_name(patience).await?;
-        let ino = match self.volumes.root().depth(dir, MAX_LINK_DEPTH, patience).await? {
+        let top_name = self.top_name(timeout).await?;
+        let ino = match self.volumes.root().depth(dir, MAX_LINK_DEPTH, timeout).await? {
             0 if name == top_name.as_bytes() => TOP,
             depth => directory::link(depth, top_name),
         };
@@ -412,14 +412,14 @@ impl Router {
     }
 
     /// The kernel creates only names that a lookup has not found. A mount of the past must not show later states.
-    async fn lookup_history(&self, dir: u64, tid: u32, patience: &Patience) -> Result<Entry, FsError> {
+    async fn lookup_history(&self, dir: u64, tid: u32, timeout: &Patience) -> Result<Entry, FsError> {
         if self.volumes.root().client().pinned().is_some() || syscall::creates(tid, HISTORY_DIR).await {
             return Ok(Entry::default());
         }
-        self.history.entrance(self.namespace(dir), dir, patience).await
+        self.history.entrance(self.namespace(dir), dir, timeout).await
     }
 
-    async fn lookup_virtual(&self, dir: u64, name: &Name, patience: &Patience) -> Result<Entry, FsError> {
+    async fn lookup_virtual(&self, dir: u64, name: &Name, timeout: &Patience) -> Result<Entry, FsError> {
         if is_past_link(dir) {
             return self.uncached(self.past_links.lookup(dir, name, &self.directories, &self.shown())?);
         }
@@ -429,11 +429,11 @@ impl Router {
         let Some(ino) = self.find(|shares| self.directories.children(dir, shares).remove(name)).await else {
             return Ok(Entry::default());
         };
-        if let Some(stat) = self.redirect(ino, Reach::Nearby, patience).await? {
+        if let Some(stat) = self.redirect(ino, Reach::Nearby, timeout).await? {
             // Any rename on the way to the directory changes the target.
             return Ok(Entry { stat: Some(stat), attr_ttl: VIRTUAL_TTL, name_ttl: Duration::ZERO });
         }
-        let (stat, attr_ttl) = self.getattr(ino, patience).await?;
+        let (stat, attr_ttl) = self.getattr(ino, timeout).await?;
         Ok(Entry { stat: Some(stat), attr_ttl, name_ttl: VIRTUAL_TTL })
     }
 

@@ -124,7 +124,7 @@ impl Volumes {
     }
 
     /// For reading the home's past. A mount of a share opens it on first use.
-    pub async fn home_fs(&self, patience: &Patience) -> Result<Fs, FsError> {
+    pub async fn home_fs(&self, timeout: &Patience) -> Result<Fs, FsError> {
         if !self.root.client().namespace().is_share() {
             return Ok(self.root.clone());
         }
@@ -132,7 +132,7 @@ impl Volumes {
             let generation = self.openings.fetch_add(1, Ordering::Relaxed);
             self.root.open_beside(self.home().clone(), self.root.config().clone(), generation)
         };
-        Box::pin(patience.wait(self.home_fs.get_or_try_init(open))).await?.cloned()
+        Box::pin(timeout.wait(self.home_fs.get_or_try_init(open))).await?.cloned()
     }
 
     pub fn set_kernel(&self, kernel: Arc<dyn Kernel>) {
@@ -171,10 +171,10 @@ impl Volumes {
         Some(fs.clone())
     }
 
-    pub async fn open(self: &Arc<Self>, namespace: NamespaceId, patience: &Patience) -> Result<Fs, FsError> {
+    pub async fn open(self: &Arc<Self>, namespace: NamespaceId, timeout: &Patience) -> Result<Fs, FsError> {
         match self.get(namespace) {
             Some(fs) => Ok(fs),
-            None => Box::pin(patience.wait(self.clone().open_once(namespace))).await?,
+            None => Box::pin(timeout.wait(self.clone().open_once(namespace))).await?,
         }
     }
 
@@ -184,7 +184,7 @@ impl Volumes {
     }
 
     /// Makes all changes so far durable, in the root and in every share. A failure in one does not stop the others.
-    pub async fn fsync_all(&self, patience: &Patience) -> Result<(), FsError> {
+    pub async fn fsync_all(&self, timeout: &Patience) -> Result<(), FsError> {
         let mut all = self.all();
         // A share that the user cannot change must not fail the call, unless it has earlier changes.
         all.retain(|fs| {
@@ -193,11 +193,11 @@ impl Volumes {
                 || client.role().can_write() && !client.is_login_refused()
                 || !fs.unsent().is_empty()
         });
-        join_all(all.iter().map(|fs| fs.fsync_all(patience))).await.into_iter().collect::<Result<(), _>>()?;
+        join_all(all.iter().map(|fs| fs.fsync_all(timeout))).await.into_iter().collect::<Result<(), _>>()?;
         let mut replayed = self.replayed.subscribe();
         // The channel cannot close: `self` holds the sender.
-        patience.wait(async { drop(replayed.wait_for(|is_done| *is_done).await) }).await?;
-        Ok(patience.wait(self.wait_for_closing()).await?)
+        timeout.wait(async { drop(replayed.wait_for(|is_done| *is_done).await) }).await?;
+        Ok(timeout.wait(self.wait_for_closing()).await?)
     }
 
     /// Whether an ended mount of this user has left changes that no client has replayed yet.

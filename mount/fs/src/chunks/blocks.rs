@@ -126,17 +126,17 @@ impl Drop for Waiting<'_> {
 
 impl Chunks {
     /// The plain content of an extent's chunk, from memory, from this machine's disk or from the server.
-    pub async fn block(&self, extent: &Extent, reader: Option<Reader>, patience: &Patience) -> Result<Bytes, FsError> {
-        self.block_from(extent, self.sealed(&extent.chunk, reader, patience), patience).await
+    pub async fn block(&self, extent: &Extent, reader: Option<Reader>, timeout: &Patience) -> Result<Bytes, FsError> {
+        self.block_from(extent, self.sealed(&extent.chunk, reader, timeout), timeout).await
     }
 
-    async fn sealed(&self, name: &ChunkName, reader: Option<Reader>, patience: &Patience) -> Result<Bytes, CallError> {
+    async fn sealed(&self, name: &ChunkName, reader: Option<Reader>, timeout: &Patience) -> Result<Bytes, CallError> {
         if let Some(tier) = &self.context.config().tier
             && let Some(sealed) = tier.get(name).await
         {
             return Ok(sealed);
         }
-        self.kept(name, self.context.client().download(name, reader, patience)).await
+        self.kept(name, self.context.client().download(name, reader, timeout)).await
     }
 
     /// What is downloaded, which is then kept on this machine's disk.
@@ -157,7 +157,7 @@ impl Chunks {
         &self,
         extent: &Extent,
         download: impl Future<Output = Result<Bytes, CallError>>,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Bytes, FsError> {
         let blocks = &self.blocks;
         if let Some(plain) = blocks.get(&extent.chunk) {
@@ -168,7 +168,7 @@ impl Chunks {
         let load =
             cell.get_or_try_init(|| async { self.open_block(&extent.chunk, &extent.key, download.await?).await });
         let moved = || self.context.client().download_progress();
-        Ok(patience.wait_for_content(load, moved).await??.clone())
+        Ok(timeout.wait_for_content(load, moved).await??.clone())
     }
 
     /// Opens sealed content, on a worker thread unless it is small.

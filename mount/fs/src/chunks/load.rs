@@ -77,14 +77,14 @@ impl Chunks {
     ) {
         let (chunks, has_begun) = (self.clone(), download.is_some());
         let mut load = Box::pin(async move {
-            let patience = Patience::within(chunks.context.config().close_timeout);
+            let timeout = Patience::within(chunks.context.config().close_timeout);
             // What cannot be fetched ahead will be asked for, and then says why.
             let _ = match download {
                 Some(download) => {
-                    let download = chunks.kept(&extent.chunk, chunks.context.client().downloaded(download, &patience));
-                    chunks.block_from(&extent, download, &patience).await
+                    let download = chunks.kept(&extent.chunk, chunks.context.client().downloaded(download, &timeout));
+                    chunks.block_from(&extent, download, &timeout).await
                 }
-                None => chunks.block(&extent, reader, &patience).await,
+                None => chunks.block(&extent, reader, &timeout).await,
             };
             drop(slot);
         });

@@ -78,7 +78,7 @@ impl Chunks {
         &self,
         extent: &Extent,
         reader: Reader,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Option<Bytes>, FsError> {
         let name = &extent.chunk;
         if self.is_local(name).await || self.scattered.count_read(*name, extent.len) {
@@ -93,11 +93,11 @@ impl Chunks {
                 None => self.scattered.guess_blocks(reader, &range),
             };
             let Some(blocks) = blocks else { return Ok(None) };
-            let excerpt = match self.context.client().download_blocks(name, blocks, patience).await? {
+            let excerpt = match self.context.client().download_blocks(name, blocks, timeout).await? {
                 Some(Partial::Blocks(excerpt)) => excerpt,
                 Some(Partial::Whole(sealed)) => {
                     let download = self.kept(name, std::future::ready(Ok(sealed)));
-                    return self.block_from(extent, download, patience).await.map(|_| None);
+                    return self.block_from(extent, download, timeout).await.map(|_| None);
                 }
                 None => return Ok(None),
             };

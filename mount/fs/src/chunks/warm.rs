@@ -13,18 +13,18 @@ use kfs_sys::warm::{Capacity, Reply};
 const CONCURRENT_CHUNKS: usize = 8;
 
 impl Chunks {
-    pub async fn warm_capacity(&self, patience: &Patience) -> Result<Reply, FsError> {
+    pub async fn warm_capacity(&self, timeout: &Patience) -> Result<Reply, FsError> {
         let Some(tier) = &self.context.config().tier else {
             // The rest is for read-ahead and other programs.
             let bytes = self.capacity_bytes() as u64 / 8 * 7;
             return Ok(Reply::Capacity(Capacity { bytes, chunks: u64::MAX, is_on_disk: false }));
         };
-        Ok(patience.wait(tier.warm_capacity()).await?.map_or_else(Reply::Failed, Reply::Capacity))
+        Ok(timeout.wait(tier.warm_capacity()).await?.map_or_else(Reply::Failed, Reply::Capacity))
     }
 
-    pub async fn warm(&self, extents: &[Extent], patience: &Patience) -> Result<Reply, FsError> {
+    pub async fn warm(&self, extents: &[Extent], timeout: &Patience) -> Result<Reply, FsError> {
         for batch in extents.chunks(CONCURRENT_CHUNKS) {
-            let stored = try_join_all(batch.iter().map(|extent| self.warm_chunk(extent, patience))).await?;
+            let stored = try_join_all(batch.iter().map(|extent| self.warm_chunk(extent, timeout))).await?;
             if let Some(why) = stored.into_iter().find_map(Result::err) {
                 return Ok(Reply::Failed(why));
             }
@@ -32,25 +32,25 @@ impl Chunks {
         Ok(Reply::Cached)
     }
 
-    pub async fn check(&self, extents: &[Extent], patience: &Patience) -> Result<Reply, FsError> {
+    pub async fn check(&self, extents: &[Extent], timeout: &Patience) -> Result<Reply, FsError> {
         let names = Vec::from_iter(extents.iter().map(|extent| extent.chunk));
         let is_cached = match &self.context.config().tier {
-            Some(tier) => patience.wait(tier.has_all(names)).await?,
+            Some(tier) => timeout.wait(tier.has_all(names)).await?,
             None => names.iter().all(|name| self.blocks.contains(name)),
         };
         Ok(if is_cached { Reply::Cached } else { Reply::Missing })
     }
 
     /// The inner error says why the disk cache did not take the chunk.
-    async fn warm_chunk(&self, extent: &Extent, patience: &Patience) -> Result<Result<(), String>, FsError> {
+    async fn warm_chunk(&self, extent: &Extent, timeout: &Patience) -> Result<Result<(), String>, FsError> {
         let Some(tier) = &self.context.config().tier else {
-            return self.block(extent, None, patience).await.map(|_| Ok(()));
+            return self.block(extent, None, timeout).await.map(|_| Ok(()));
         };
-        patience.renew();
-        if patience.wait(tier.refresh(&extent.chunk)).await? {
+        timeout.renew();
+        if timeout.wait(tier.refresh(&extent.chunk)).await? {
             return Ok(Ok(()));
         }
-        let sealed = self.context.client().download(&extent.chunk, None, patience).await?;
-        Ok(patience.wait(tier.store(&extent.chunk, sealed)).await?)
+        let sealed = self.context.client().download(&extent.chunk, None, timeout).await?;
+        Ok(timeout.wait(tier.store(&extent.chunk, sealed)).await?)
     }
 }

@@ -51,10 +51,10 @@ impl ExtentMap {
     /// Takes in one answer: `extents` are all that overlap `from..to`; `to` is
     /// the end of the last one, or `None` when no extent follows at all.
     /// Returns where the answer ends.
-    pub fn learn(&mut self, from: u64, extents: &[StoredExtent], end: bool) -> u64 {
+    pub fn insert_page(&mut self, from: u64, extents: &[StoredExtent], end: bool) -> u64 {
         let last = extents.last().map_or(from, |e| e.offset + u64::from(e.len));
         let to = if end { u64::MAX } else { last.max(from) };
-        self.cut(from, to);
+        self.remove_range(from, to);
         for e in extents {
             self.put(e.offset, Extent { len: e.len, chunk: e.chunk, chunk_from: e.chunk_from, key: e.key.clone() });
         }
@@ -68,14 +68,14 @@ impl ExtentMap {
         if extent.len == 0 {
             return;
         }
-        self.cut(offset, end);
+        self.remove_range(offset, end);
         self.extents.insert(offset, Box::new(extent));
         self.mark_known(offset, end);
     }
 
     /// Forgets what stands in a range, so that it is asked about again.
     pub fn forget(&mut self, from: u64, to: u64) {
-        self.cut(from, to);
+        self.remove_range(from, to);
         let overlapping: Vec<(u64, u64)> = self
             .known
             .range(..to)
@@ -96,13 +96,13 @@ impl ExtentMap {
 
     /// The file has been cut or extended to `size`: nothing stands behind it.
     pub fn truncate(&mut self, size: u64) {
-        self.cut(size, u64::MAX);
+        self.remove_range(size, u64::MAX);
         self.mark_known(size, u64::MAX);
     }
 
     /// Nothing stands in a range any more.
     pub fn clear(&mut self, from: u64, to: u64) {
-        self.cut(from, to);
+        self.remove_range(from, to);
         self.mark_known(from, to);
     }
 
@@ -144,7 +144,7 @@ impl ExtentMap {
     }
 
     /// Removes extents, or their parts, within a range.
-    fn cut(&mut self, from: u64, to: u64) {
+    fn remove_range(&mut self, from: u64, to: u64) {
         if from >= to {
             return;
         }
@@ -156,14 +156,14 @@ impl ExtentMap {
             let whole = extent.clone();
             extent.len = (from - offset) as u32;
             if end > to {
-                self.extents.insert(to, behind(whole, (to - offset) as u32));
+                self.extents.insert(to, without_prefix(whole, (to - offset) as u32));
             }
         }
         let within: Vec<u64> = self.extents.range(from..to).map(|(offset, _)| *offset).collect();
         for offset in within {
             let extent = self.extents.remove(&offset).expect("listed just now");
             if offset + u64::from(extent.len) > to {
-                self.extents.insert(to, behind(extent, (to - offset) as u32));
+                self.extents.insert(to, without_prefix(extent, (to - offset) as u32));
             }
         }
     }
@@ -189,7 +189,7 @@ impl ExtentMap {
 }
 
 /// An extent without its first `skipped` bytes.
-fn behind(mut extent: Box<Extent>, skipped: u32) -> Box<Extent> {
+fn without_prefix(mut extent: Box<Extent>, skipped: u32) -> Box<Extent> {
     extent.len -= skipped;
     extent.chunk_from += skipped;
     extent
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn the_unknown_is_asked_about_and_holes_are_known() {
+    fn unknown_ranges_differ_from_holes() {
         let mut map = ExtentMap::default();
         assert_eq!(map.parts(10, 20), Err(10));
         map.put(0, extent(1, 15, 0));
@@ -234,7 +234,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_map_says_what_was_put_last(
+        fn the_last_change_to_a_range_wins(
             changes in proptest::collection::vec((0u64..300, 1u32..100, 0u8..10), 1..40)
         ) {
             // Each byte of the model is (chunk, byte of the chunk).

@@ -12,12 +12,12 @@ pub struct Failures {
     count: u64,
     last: Option<FsError>,
     /// Somebody has been told of the last one.
-    is_told: bool,
+    is_reported: bool,
 }
 
 impl Failures {
     pub fn add(&mut self, failure: FsError) {
-        *self = Failures { count: self.count + 1, last: Some(failure), is_told: false };
+        *self = Failures { count: self.count + 1, last: Some(failure), is_reported: false };
     }
 
     pub fn last(&self) -> Option<&FsError> {
@@ -25,25 +25,25 @@ impl Failures {
     }
 
     /// The last one, if nobody has been told of it.
-    pub fn untold(&self) -> Option<&FsError> {
-        self.last().filter(|_| !self.is_told)
+    pub fn unreported(&self) -> Option<&FsError> {
+        self.last().filter(|_| !self.is_reported)
     }
 }
 
 /// How many of these the program knows of that has something open.
-pub struct Told(AtomicU64);
+pub struct FailureCursor(AtomicU64);
 
-impl Told {
+impl FailureCursor {
     /// Of what is opened now: what others have been told of is no matter.
-    pub fn new(failures: &Failures) -> Told {
-        Told(AtomicU64::new(failures.count - u64::from(failures.untold().is_some())))
+    pub fn new(failures: &Failures) -> FailureCursor {
+        FailureCursor(AtomicU64::new(failures.count - u64::from(failures.unreported().is_some())))
     }
 
     /// Fails with what has gone wrong since the program was told last.
-    pub fn untold(&self, failures: &mut Failures) -> Result<(), FsError> {
+    pub fn check(&self, failures: &mut Failures) -> Result<(), FsError> {
         match &failures.last {
             Some(last) if self.0.load(Ordering::Relaxed) < failures.count => {
-                failures.is_told = true;
+                failures.is_reported = true;
                 Err(last.clone())
             }
             _ => Ok(()),
@@ -51,10 +51,10 @@ impl Told {
     }
 
     /// The same, and the program is told by that.
-    pub fn tell(&self, failures: &mut Failures) -> Result<(), FsError> {
-        let untold = self.untold(failures);
+    pub fn report(&self, failures: &mut Failures) -> Result<(), FsError> {
+        let unreported = self.check(failures);
         self.0.store(failures.count, Ordering::Relaxed);
-        untold
+        unreported
     }
 }
 
@@ -80,13 +80,13 @@ impl Losses {
     }
 
     pub fn has_unreported(&self) -> bool {
-        self.failures().untold().is_some()
+        self.failures().unreported().is_some()
     }
 
     /// Fails if there has been a failure since the last call.
     pub fn report(&self) -> Result<(), FsError> {
         let mut failures = self.failures();
-        Told::new(&failures).tell(&mut failures)
+        FailureCursor::new(&failures).report(&mut failures)
     }
 
     fn failures(&self) -> MutexGuard<'_, Failures> {

@@ -26,7 +26,7 @@ impl Context {
             && self.client.is_stalled()
             && !self.client.is_login_refused()
             && !self.client.home().is_login_refused()
-            && self.promises().allow_stale(monotonic_ms())
+            && self.leases().allow_stale(monotonic_ms())
     }
 
     /// With `offline_reads`, the disk cache also takes the content that is not downloaded as a chunk.
@@ -37,9 +37,9 @@ impl Context {
     }
 
     /// Waits for `asked`, unless stale data may be served and `stale` finds some.
-    pub async fn or_stale<T>(&self, asked: Pin<&mut impl Future<Output = T>>, stale: impl Fn() -> Option<T>) -> T {
+    pub async fn or_stale<T>(&self, request: Pin<&mut impl Future<Output = T>>, stale: impl Fn() -> Option<T>) -> T {
         if !self.has_offline_reads() {
-            return asked.await;
+            return request.await;
         }
         let cached = || self.serves_stale().then(&stale).flatten();
         // Checked first, so that an outage does not queue a request for every read.
@@ -48,7 +48,7 @@ impl Context {
         }
         tokio::select! {
             biased;
-            reply = asked => reply,
+            reply = request => reply,
             found = poll(cached) => found,
         }
     }
@@ -56,32 +56,32 @@ impl Context {
     /// For the mountpoint itself: waits for `asked` while the server replies and accepts the login, then uses `known`.
     pub async fn or_known<T>(
         &self,
-        asked: impl Future<Output = Result<T, FsError>>,
+        request: impl Future<Output = Result<T, FsError>>,
         known: impl FnOnce() -> T,
     ) -> Result<T, FsError> {
-        self.or_fallback(asked, true, known).await
+        self.or_fallback(request, true, known).await
     }
 
     /// Like [`Self::or_known`]. A fallback that is only a placeholder is not used before the client is offline.
     pub async fn or_fallback<T>(
         &self,
-        asked: impl Future<Output = Result<T, FsError>>,
+        request: impl Future<Output = Result<T, FsError>>,
         is_known: bool,
         fallback: impl FnOnce() -> T,
     ) -> Result<T, FsError> {
-        let is_away = || is_known && self.client.is_stalled() || self.client.is_offline();
+        let is_unreachable = || is_known && self.client.is_stalled() || self.client.is_offline();
         tokio::select! {
             biased;
-            reply = asked => match reply {
+            reply = request => match reply {
                 Err(FsError::Call(CallError::ShutOut)) => Ok(fallback()),
                 reply => reply,
             },
-            () = poll(|| is_away().then_some(())) => Ok(fallback()),
+            () = poll(|| is_unreachable().then_some(())) => Ok(fallback()),
         }
     }
 
     /// Returns once the client is offline.
-    pub async fn unheard(&self) {
+    pub async fn until_offline(&self) {
         poll(|| self.client.is_offline().then_some(())).await;
     }
 }

@@ -110,7 +110,7 @@ impl KernelCache {
     /// what others were delegated) leaves this mount untold of others' next change. So the kernel's pages go a little later,
     /// once for all that came until then. Whoever reads on is promised the content by then, or this comes again.
     pub fn promised_or_leaves(self: &Arc<Self>, ino: Ino, reply: &Reply) {
-        if reply.granted.iter().any(|(promise, _)| *promise == Promise::Content(ino)) {
+        if reply.granted.iter().any(|(lease, _)| *lease == Promise::Content(ino)) {
             return;
         }
         let Some(is_leaving) = self.open_inodes().get(&ino).cloned() else { return };
@@ -137,7 +137,7 @@ impl KernelCache {
     }
 
     /// Drops the kernel's pages unless they are of this version, and waits for that.
-    pub async fn fresh_pages(&self, ino: Ino, version: Position, patience: &Patience) -> Result<(), FsError> {
+    pub async fn fresh_pages(&self, ino: Ino, version: Position, timeout: &Patience) -> Result<(), FsError> {
         let Some(kernel) = self.notifier.get() else { return Ok(()) };
         if self.has_pages_of(ino, version) {
             return Ok(());
@@ -145,7 +145,7 @@ impl KernelCache {
         let (tell, told) = oneshot::channel();
         kernel.inval_inode(self.shown_ino(ino), Some(tell));
         // One that is not told has lost the kernel.
-        if patience.wait(told).await?.is_ok() {
+        if timeout.wait(told).await?.is_ok() {
             self.pages_are(ino, version);
         }
         Ok(())

@@ -37,12 +37,12 @@ impl Locks {
         handle: &FileHandle,
         call: LockCall,
         mode: LockMode,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Option<LockHolder>, FsError> {
-        let mut logged = patience.wait(self.wal.0.lock()).await?;
-        handle.file().locks().wait_idle(patience).await?;
+        let mut logged = timeout.wait(self.wal.0.lock()).await?;
+        handle.file().locks().wait_idle(timeout).await?;
         let is_open_here = connections(handle.file()) > 0;
-        match self.test_lock(handle, call, mode, patience).await? {
+        match self.test_lock(handle, call, mode, timeout).await? {
             Some(_) if !is_open_here => Err(self.refuse_connection(handle.ino(), &mut logged)),
             holder => Ok(holder),
         }
@@ -55,20 +55,20 @@ impl Locks {
         handle: &Arc<FileHandle>,
         call: LockCall,
         mode: LockMode,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
-        let mut logged = patience.wait(self.wal.0.lock()).await?;
+        let mut logged = timeout.wait(self.wal.0.lock()).await?;
         let (file, owner) = (handle.file(), call.lock(mode).owner);
-        file.locks().wait_idle(patience).await?;
+        file.locks().wait_idle(timeout).await?;
         // Now, because the names may be evicted by the time of the unlock.
         let wal = self.find_wal(file.ino());
         file.locks().with_owners(|owners| owners.wal = wal.or(owners.wal));
         let is_conversion = file.locks().with_owners(|owners| owners.has(owner, CONNECTION_BYTE));
-        self.lock(number, handle, call, mode, false, patience).await?;
+        self.lock(number, handle, call, mode, false, timeout).await?;
         if mode == LockMode::Exclusive || is_conversion || connections(file) > 1 {
             return Ok(());
         }
-        let error = match self.test_lock(handle, call, LockMode::Exclusive, patience).await {
+        let error = match self.test_lock(handle, call, LockMode::Exclusive, timeout).await {
             Ok(None) => return Ok(()),
             Ok(Some(_)) => self.refuse_connection(handle.ino(), &mut logged),
             Err(error) => error,

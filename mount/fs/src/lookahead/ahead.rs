@@ -88,11 +88,11 @@ impl Asked {
     }
 
     /// Waits for it, if it is under way. Whether it was.
-    pub async fn arrives(&self, ino: Ino, patience: &Patience) -> Result<bool, FsError> {
+    pub async fn arrives(&self, ino: Ino, timeout: &Patience) -> Result<bool, FsError> {
         let asked = self.table().get(&ino).cloned();
         let Some(mut asked) = asked else { return Ok(false) };
         // Nothing is ever sent: it ends.
-        let _ = patience.wait(asked.changed()).await?;
+        let _ = timeout.wait(asked.changed()).await?;
         Ok(true)
     }
 }
@@ -191,7 +191,7 @@ impl Lookahead {
             false => views.map(|view| client.submit(Op::View(view), Bytes::new())).into(),
         };
         let asked = sent.pop()?;
-        self.context.take_ahead(self, asked, move |lookahead, reply| {
+        self.context.on_background_reply(self, asked, move |lookahead, reply| {
             let is_unleased =
                 reply.as_ref().is_some_and(|reply| reply.granted.iter().all(|(lease, _)| *lease != Promise::Dir(dir)));
             if let Some(reply) = reply {
@@ -227,8 +227,8 @@ impl Lookahead {
     }
 
     /// Waits for a listing that has been asked for, if it is under way. Whether it was.
-    pub async fn listing_arrives(&self, dir: Ino, patience: &Patience) -> Result<bool, FsError> {
-        self.ahead.listings.arrives(dir, patience).await
+    pub async fn listing_arrives(&self, dir: Ino, timeout: &Patience) -> Result<bool, FsError> {
+        self.ahead.listings.arrives(dir, timeout).await
     }
 
     /// A program looks for a name in a directory that is known: it may have been asked for ahead.
@@ -301,7 +301,7 @@ impl Lookahead {
         let dirs = asked.iter().map(|(dir, _)| *dir).collect();
         let limit = (self.ahead.walk().batch * ENTRIES_EACH) as u32;
         let submitted = self.context.client().submit(Op::View(View::Walk { dirs, limit }), Bytes::new());
-        self.context.take_ahead(self, submitted, move |lookahead, reply| {
+        self.context.on_background_reply(self, submitted, move |lookahead, reply| {
             let (listed, busy) = reply.map(|reply| lookahead.meta.learn_listings(&reply)).unwrap_or_default();
             let (busy, over): (Vec<_>, Vec<_>) = asked.into_iter().partition(|(dir, _)| busy.contains(dir));
             let over: Vec<Ino> = over.into_iter().map(|(dir, _)| dir).collect();
@@ -329,7 +329,7 @@ impl Lookahead {
         let views = asked.iter().map(|(dir, _)| page_view(*dir, 0, MORE_ENTRIES)).collect();
         let submitted = self.context.client().look_ahead(views);
         for ((dir, asking), submitted) in asked.into_iter().zip(submitted) {
-            self.context.take_ahead(self, submitted, move |lookahead, reply| {
+            self.context.on_background_reply(self, submitted, move |lookahead, reply| {
                 let _ = reply.map(|reply| lookahead.meta.learn_page(0, reply));
                 drop(asking);
                 lookahead.ahead.walk().are_over(1);

@@ -25,7 +25,7 @@ impl Lookahead {
         }
         let submitted = self.context.client().submit(Op::View(view.clone()), Bytes::new());
         let sent = Instant::now();
-        self.context.take_ahead(self, submitted, move |lookahead, reply| {
+        self.context.on_background_reply(self, submitted, move |lookahead, reply| {
             if let Some(reply) = reply {
                 lookahead.meta.learn_further(dir, &view, &reply);
                 lookahead.meta.with_large_dir(dir, |large, _| large.answered(due, &reply.outcome, sent.elapsed()));

@@ -306,8 +306,8 @@ impl Lookahead {
     }
 
     /// Waits for what has been asked ahead about a file, if something has.
-    pub(super) async fn neighbour_arrives(&self, ino: Ino, patience: &Patience) -> Result<(), FsError> {
-        self.neighbours.asked.arrives(ino, patience).await.map(|_| ())
+    pub(super) async fn neighbour_arrives(&self, ino: Ino, timeout: &Patience) -> Result<(), FsError> {
+        self.neighbours.asked.arrives(ino, timeout).await.map(|_| ())
     }
 
     /// Notes that a file has been opened, and sets on its way what will be opened next.
@@ -473,7 +473,7 @@ impl Lookahead {
         for ((ino, asking), submitted) in begun.into_iter().zip(submitted) {
             let room = Arc::clone(&room);
             // Each by itself: one that others have may come late, and whoever opens another one does not wait for it.
-            self.context.take_ahead(self, submitted, move |lookahead, reply| {
+            self.context.on_background_reply(self, submitted, move |lookahead, reply| {
                 if let Some(reply) = reply {
                     lookahead.meta.learn_extents(0, reply);
                     let content = lookahead.meta.cached_content(ino, 0, FIRST_BYTES);

@@ -183,10 +183,10 @@ impl Lookahead {
         pattern.sequence().is_map_asked = true;
         let (lookahead, pattern) = (self.clone(), pattern.clone());
         proto::task::spawn_on(self.context.runtime(), async move {
-            let patience = Patience::within(lookahead.context.config().close_timeout);
+            let timeout = Patience::within(lookahead.context.config().close_timeout);
             while let Some(range) = unknown.pop_front() {
                 // What cannot be fetched ahead will be asked for, and then says why.
-                let Ok(mapped) = lookahead.meta.content(ino, range.start, range.end, &patience).await else {
+                let Ok(mapped) = lookahead.meta.content(ino, range.start, range.end, &timeout).await else {
                     break;
                 };
                 // One answer mostly tells of the next places too.

@@ -51,13 +51,13 @@ impl Lookahead {
         }
         let lookahead = self.clone();
         proto::task::spawn_on(self.context.runtime(), async move {
-            let patience = Patience::within(lookahead.context.config().close_timeout);
+            let timeout = Patience::within(lookahead.context.config().close_timeout);
             let mut parts = Vec::new();
             for (ino, range) in ranges {
                 if lookahead.is_neighbour_asked(ino) {
                     lookahead.chunks.load_all(&std::mem::take(&mut parts), None);
                 }
-                if lookahead.neighbour_arrives(ino, &patience).await.is_err() {
+                if lookahead.neighbour_arrives(ino, &timeout).await.is_err() {
                     return;
                 }
                 let content = lookahead.meta.cached_content(ino, range.start, range.end);

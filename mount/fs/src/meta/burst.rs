@@ -55,17 +55,17 @@ impl Meta {
     }
 
     /// Counts a create, and during a burst tries to get the delegation for it. Fails only if the wait is cut short.
-    pub async fn before_create(self: &Arc<Self>, dir: Ino, patience: &Patience) -> Result<(), FsError> {
+    pub async fn before_create(self: &Arc<Self>, dir: Ino, timeout: &Patience) -> Result<(), FsError> {
         if !self.has_bursts() || !self.context.client().may_answer() {
             return Ok(());
         }
         let trip_ms = self.context.client().trips().least_ms;
-        let is_delegated = self.context.promises().is_delegated(&Promise::Dir(dir));
+        let is_delegated = self.context.leases().is_delegated(&Promise::Dir(dir));
         if self.bursts.policy().create(monotonic_ms(), trip_ms, dir, is_delegated) {
             proto::task::spawn_on(self.context.runtime(), run_burst(Arc::downgrade(self)));
         }
         if is_delegated && self.bursts.policy().should_load(dir) {
-            return self.load_for_creates(dir, patience).await;
+            return self.load_for_creates(dir, timeout).await;
         }
         if is_delegated || !self.bursts.policy().should_acquire(dir) {
             return Ok(());
@@ -73,36 +73,36 @@ impl Meta {
         let client = self.context.client();
         let acquire = client.submit_modified(Op::View(View::Getattr { ino: dir }), Extension::Burst(Burst::Acquire));
         client.somebody_waits();
-        if client.wait(acquire, patience).await?.is_err() {
+        if client.wait(acquire, timeout).await?.is_err() {
             self.bursts.policy().slice_ended(0);
             return Ok(());
         }
         self.bursts.policy().slice_started(monotonic_ms(), dir);
-        let loaded = self.load_for_creates(dir, patience).await;
+        let loaded = self.load_for_creates(dir, timeout).await;
         proto::task::spawn_on(self.context.runtime(), run_slice(Arc::downgrade(self), dir, trip_ms));
         loaded
     }
 
     /// Holds the writer back during a pause for readers. A create must not wait instead: it holds the kernel's lock on the
     /// directory, which the recall needs.
-    pub async fn after_close(&self, file: Ino, patience: &Patience) {
+    pub async fn after_close(&self, file: Ino, timeout: &Patience) {
         let now_ms = monotonic_ms();
         if !self.bursts.policy().readers.is_open(now_ms) {
             return;
         }
         let Some(dir) = self.parent(file) else { return };
-        let is_delegated = self.context.promises().is_delegated(&Promise::Dir(dir));
+        let is_delegated = self.context.leases().is_delegated(&Promise::Dir(dir));
         let trip_ms = self.context.client().trips().least_ms;
         let pause_ms = self.bursts.policy().readers.pause_ms(now_ms, trip_ms, dir, is_delegated);
         if pause_ms > 0 {
             // The file is closed, so a signal only ends the wait.
-            let _ = patience.wait(sleep(Duration::from_millis(pause_ms))).await;
+            let _ = timeout.wait(sleep(Duration::from_millis(pause_ms))).await;
         }
     }
 
     /// Fetches what local creates need. Unlike a listing, fingerprints are small and recall no other mount's files.
-    async fn load_for_creates(&self, dir: Ino, patience: &Patience) -> Result<(), FsError> {
-        let (client, leases) = (self.context.client(), self.context.promises());
+    async fn load_for_creates(&self, dir: Ino, timeout: &Patience) -> Result<(), FsError> {
+        let (client, leases) = (self.context.client(), self.context.leases());
         if leases.is_delegated(&Promise::Dir(dir))
             && self.cached_reach(dir) == Known::All
             && self.cached_attr(dir).is_some()
@@ -113,7 +113,7 @@ impl Meta {
         let views = client.look_ahead(vec![View::Getattr { ino: dir }, View::Fingerprints { dir, from: 0, limit }]);
         client.somebody_waits();
         for view in views {
-            let Ok(reply) = client.wait(view, patience).await? else { break };
+            let Ok(reply) = client.wait(view, timeout).await? else { break };
             self.cache.learn(leases, &reply, |lesson| match &reply.outcome {
                 Outcome::Entry(attr) => lesson.attr(attr),
                 Outcome::Fingerprints { fingerprints, end } => lesson.first_fingerprints(dir, fingerprints, *end),

@@ -192,11 +192,11 @@ impl Cache {
     }
 
     /// The attributes, if they are known to be right.
-    pub fn attr(&self, promises: &Promises, ino: Ino) -> Option<Attr> {
+    pub fn attr(&self, leases: &Promises, ino: Ino) -> Option<Attr> {
         if planted(Bug::AttributesForEver) {
             return self.attr_once(ino);
         }
-        self.inner().attr(promises, ino)
+        self.inner().attr(leases, ino)
     }
 
     /// The attributes as they were last seen.
@@ -207,9 +207,9 @@ impl Cache {
     /// What is known by now of an inode that was found, and whether that is known to be right. Where its names are others
     /// by now only a file's content is taken from there: the rest would not fit the name that it was found under, and a directory's
     /// times go with its links.
-    pub fn newest(&self, promises: &Promises, found: &Attr) -> (Attr, bool) {
+    pub fn newest(&self, leases: &Promises, found: &Attr) -> (Attr, bool) {
         let mut inner = self.inner();
-        let known = match inner.attr(promises, found.ino) {
+        let known = match inner.attr(leases, found.ino) {
             Some(known) if has_same_names(&known, found) => return (known, true),
             Some(known) => Some(known),
             None => {
@@ -233,10 +233,10 @@ impl Cache {
 
     /// The same, if nothing can have changed that since. Own changes in other directories are no matter, even of inodes that are not
     /// known: else one of these would make the next one such, and nothing would be answered for as long as they overlap.
-    pub fn name_promised(&self, promises: &Promises, dir: Ino, name: &Name) -> Option<Ino> {
-        let (cursor, promise) = (Cursor::of(name), Promise::Dir(dir));
+    pub fn name_promised(&self, leases: &Promises, dir: Ino, name: &Name) -> Option<Ino> {
+        let (cursor, lease) = (Cursor::of(name), Promise::Dir(dir));
         let mut inner = self.inner();
-        let life = inner.stamps.life(promises, &promise).filter(|_| !inner.changing.contains_key(&promise))?;
+        let life = inner.stamps.life(leases, &lease).filter(|_| !inner.changing.contains_key(&lease))?;
         let known = inner.dirs.get(&dir).filter(|known| known.life == life)?;
         known.names.get(&(cursor.hash, cursor.name))?.map(|(ino, _)| ino)
     }
@@ -265,29 +265,29 @@ impl Cache {
     }
 
     /// Whether an own change to what this covers is on its way.
-    pub fn is_changing(&self, promise: &Promise) -> bool {
-        self.inner().is_changing(promise)
+    pub fn is_changing(&self, lease: &Promise) -> bool {
+        self.inner().is_changing(lease)
     }
 
-    pub fn lookup(&self, promises: &Promises, dir: Ino, name: &Name) -> Option<Found> {
-        self.inner().lookup(promises, dir, name)
+    pub fn lookup(&self, leases: &Promises, dir: Ino, name: &Name) -> Option<Found> {
+        self.inner().lookup(leases, dir, name)
     }
 
     /// Up to `limit` entries behind the hash `after` of a directory that is known
     /// as a whole; fewer only at its end.
-    pub fn listing(&self, promises: &Promises, dir: Ino, after: u64, limit: usize) -> Option<Vec<CachedEntry>> {
+    pub fn listing(&self, leases: &Promises, dir: Ino, after: u64, limit: usize) -> Option<Vec<CachedEntry>> {
         let mut inner = self.inner();
-        let mut entries = inner.dir(promises, dir)?.entries(after, limit)?;
+        let mut entries = inner.dir(leases, dir)?.entries(after, limit)?;
         for entry in &mut entries {
-            entry.attr = inner.attr(promises, entry.ino);
+            entry.attr = inner.attr(leases, entry.ino);
         }
         Some(entries)
     }
 
     /// How far a directory is known.
-    pub fn known_of(&self, promises: &Promises, dir: Ino) -> Known {
+    pub fn known_of(&self, leases: &Promises, dir: Ino) -> Known {
         let mut inner = self.inner();
-        match inner.dir(promises, dir).map(|known| &known.listed) {
+        match inner.dir(leases, dir).map(|known| &known.listed) {
             None | Some(Reach::Nothing) => Known::Nothing,
             Some(Reach::UpTo(cursor)) => Known::UpTo(cursor.hash),
             Some(Reach::All) => Known::All,
@@ -295,11 +295,11 @@ impl Cache {
     }
 
     /// Does something with a directory that is large and not known as a whole, and with the hash up to which it is.
-    pub(super) fn large<T>(&self, promises: &Promises, dir: Ino, act: impl FnOnce(&mut Large, u64) -> T) -> Option<T> {
+    pub(super) fn large<T>(&self, leases: &Promises, dir: Ino, act: impl FnOnce(&mut Large, u64) -> T) -> Option<T> {
         let mut inner = self.inner();
         // Hardly any is, and each lookup comes here.
         inner.dirs.peek(&dir)?.large.as_ref()?;
-        let known = inner.dir(promises, dir)?;
+        let known = inner.dir(leases, dir)?;
         let listed = match &known.listed {
             Reach::Nothing => 0,
             Reach::UpTo(cursor) => cursor.hash,
@@ -310,9 +310,9 @@ impl Cache {
 
     /// Up to so many directories that stand in a directory, in the order of its listing, as far as it is known; `take` says what
     /// is taken of each.
-    pub fn dirs_in<T>(&self, promises: &Promises, dir: Ino, limit: usize, take: impl Fn(&Name, Ino) -> T) -> Vec<T> {
+    pub fn dirs_in<T>(&self, leases: &Promises, dir: Ino, limit: usize, take: impl Fn(&Name, Ino) -> T) -> Vec<T> {
         let mut inner = self.inner();
-        let Some(known) = inner.dir(promises, dir) else { return Vec::new() };
+        let Some(known) = inner.dir(leases, dir) else { return Vec::new() };
         let dirs = known.names.iter().filter_map(|((_, name), target)| match target {
             Some((ino, FileKind::Dir)) => Some(take(name, *ino)),
             _ => None,
@@ -321,17 +321,17 @@ impl Cache {
     }
 
     /// The names of two entries, with their places in listings, if they are known in a directory with up to so many.
-    pub fn names_of(&self, promises: &Promises, dir: Ino, inos: [Ino; 2], limit: usize) -> Option<[(u64, Name); 2]> {
+    pub fn names_of(&self, leases: &Promises, dir: Ino, inos: [Ino; 2], limit: usize) -> Option<[(u64, Name); 2]> {
         let mut inner = self.inner();
-        let names = &inner.dir(promises, dir).filter(|known| known.names.len() <= limit)?.names;
+        let names = &inner.dir(leases, dir).filter(|known| known.names.len() <= limit)?.names;
         let name = |of: Ino| names.iter().find(|(_, target)| target.is_some_and(|(ino, _)| ino == of));
         let [(first, _), (second, _)] = [name(inos[0])?, name(inos[1])?];
         Some([first.clone(), second.clone()])
     }
 
     /// What is known of a file's content in `from..to`, cut at its end.
-    pub fn content(&self, promises: &Promises, ino: Ino, from: u64, to: u64) -> Option<Content> {
-        self.inner().content(promises, ino, from, to)
+    pub fn content(&self, leases: &Promises, ino: Ino, from: u64, to: u64) -> Option<Content> {
+        self.inner().content(leases, ino, from, to)
     }
 
     /// A file's extents are to be asked for anew.
@@ -342,18 +342,18 @@ impl Cache {
     }
 
     /// The current life of the promise of a file's content.
-    pub fn content_life(&self, promises: &Promises, ino: Ino) -> Option<Life> {
-        self.inner().stamps.life(promises, &Promise::Content(ino))
+    pub fn content_life(&self, leases: &Promises, ino: Ino) -> Option<Life> {
+        self.inner().stamps.life(leases, &Promise::Content(ino))
     }
 
     /// The current life of the lease on a directory.
-    pub fn dir_lease(&self, promises: &Promises, dir: Ino) -> Option<Life> {
-        self.inner().stamps.life(promises, &Promise::Dir(dir))
+    pub fn dir_lease(&self, leases: &Promises, dir: Ino) -> Option<Life> {
+        self.inner().stamps.life(leases, &Promise::Dir(dir))
     }
 
     /// All extended attributes of an inode, if they are known to be right; so are these attributes.
-    pub fn xattrs(&self, promises: &Promises, attr: &Attr) -> Option<Xattrs> {
-        self.inner().xattrs(promises, attr)
+    pub fn xattrs(&self, leases: &Promises, attr: &Attr) -> Option<Xattrs> {
+        self.inner().xattrs(leases, attr)
     }
 
     pub fn target(&self, ino: Ino) -> Option<Bytes> {
@@ -378,13 +378,13 @@ impl Cache {
     }
 
     /// Takes an answer in: `learn` is told what may be remembered under it.
-    pub fn learn(&self, promises: &Promises, reply: &Reply, learn: impl FnOnce(&mut Lesson<'_>)) {
-        self.learn_from(promises, reply.at, reply.order, &reply.granted, &reply.continued, learn);
+    pub fn learn(&self, leases: &Promises, reply: &Reply, learn: impl FnOnce(&mut Lesson<'_>)) {
+        self.learn_from(leases, reply.at, reply.order, &reply.granted, &reply.continued, learn);
     }
 
     pub fn learn_from(
         &self,
-        promises: &Promises,
+        leases: &Promises,
         at: Position,
         order: u64,
         granted: &[(Promise, Grant)],
@@ -397,15 +397,15 @@ impl Cache {
         }
         let lives = granted
             .iter()
-            .filter_map(|(promise, grant)| Some((*promise, inner.stamps.granted(promises, *promise, *grant)?)))
+            .filter_map(|(lease, grant)| Some((*lease, inner.stamps.granted(leases, *lease, *grant)?)))
             .collect();
-        learn(&mut Lesson { at, order, lives, promises, inner: &mut inner });
+        learn(&mut Lesson { at, order, lives, leases, inner: &mut inner });
     }
 
     /// A change that was answered here is answered for: `learn` is told what else may be remembered.
     pub fn settle(
         &self,
-        promises: &Promises,
+        leases: &Promises,
         order: u64,
         reply: &Reply,
         touched: &Touched,
@@ -417,7 +417,7 @@ impl Cache {
             Outcome::Renamed { moved, .. } => Some(moved.ctime),
             _ => None,
         };
-        self.learn(promises, reply, |l| {
+        self.learn(leases, reply, |l| {
             let (at, inner) = (l.at, &mut *l.inner);
             inner.pending.settle(touched, order, Some(at));
             for (dir, _) in &touched.names {
@@ -459,41 +459,41 @@ impl Cache {
     }
 
     /// What may be answered here, and what then becomes of what is known, in one step.
-    pub fn locally<T>(&self, promises: &Promises, act: impl FnOnce(&mut Local<'_>) -> T) -> T {
-        act(&mut Local { promises, inner: &mut self.inner(), under: Vec::new() })
+    pub fn locally<T>(&self, leases: &Promises, act: impl FnOnce(&mut Local<'_>) -> T) -> T {
+        act(&mut Local { leases, inner: &mut self.inner(), under: Vec::new() })
     }
 }
 
 impl Inner {
-    fn lookup(&mut self, promises: &Promises, dir: Ino, name: &Name) -> Option<Found> {
+    fn lookup(&mut self, leases: &Promises, dir: Ino, name: &Name) -> Option<Found> {
         let cursor = Cursor::of(name);
         if planted(Bug::AbsentForEver)
             && let Some(None) = self.dirs.get(&dir).and_then(|d| d.names.get(&(cursor.hash, cursor.name.clone())))
         {
             return Some(Found::Absent);
         }
-        let Some((ino, _)) = self.dir(promises, dir)?.target(cursor)? else { return Some(Found::Absent) };
-        Some(self.attr(promises, ino).map_or(Found::Inode(ino), Found::Entry))
+        let Some((ino, _)) = self.dir(leases, dir)?.target(cursor)? else { return Some(Found::Absent) };
+        Some(self.attr(leases, ino).map_or(Found::Inode(ino), Found::Entry))
     }
 
-    fn attr(&mut self, promises: &Promises, ino: Ino) -> Option<Attr> {
+    fn attr(&mut self, leases: &Promises, ino: Ino) -> Option<Attr> {
         let known = self.attrs.get(&ino)?;
-        let (promise, life) = known.life?;
+        let (lease, life) = known.life?;
         let attr = known.attr.clone();
-        (self.life_of(promises, ino, &promise) == Some(life)).then_some(attr)
+        (self.life_of(leases, ino, &lease) == Some(life)).then_some(attr)
     }
 
-    fn xattrs(&mut self, promises: &Promises, attr: &Attr) -> Option<Xattrs> {
+    fn xattrs(&mut self, leases: &Promises, attr: &Attr) -> Option<Xattrs> {
         if !attr.has_xattrs {
             return Some(Xattrs::default());
         }
-        let (promise, life, xattrs) = self.xattrs.get(&attr.ino)?;
-        let (promise, life, xattrs) = (*promise, *life, xattrs.clone());
-        (self.life_of(promises, attr.ino, &promise) == Some(life) || planted(Bug::XattrsForEver)).then_some(xattrs)
+        let (lease, life, xattrs) = self.xattrs.get(&attr.ino)?;
+        let (lease, life, xattrs) = (*lease, *life, xattrs.clone());
+        (self.life_of(leases, attr.ino, &lease) == Some(life) || planted(Bug::XattrsForEver)).then_some(xattrs)
     }
 
-    fn content(&mut self, promises: &Promises, ino: Ino, from: u64, to: u64) -> Option<Content> {
-        let life = self.stamps.life(promises, &Promise::Content(ino));
+    fn content(&mut self, leases: &Promises, ino: Ino, from: u64, to: u64) -> Option<Content> {
+        let life = self.stamps.life(leases, &Promise::Content(ino));
         let known = self.maps.get(&ino).filter(|m| Some(m.life) == life || planted(Bug::ContentForEver))?;
         // Other mounts may have read what comes of an own change before its answer is here.
         if self.changing.contains_key(&Promise::Content(ino)) {
@@ -505,23 +505,23 @@ impl Inner {
     }
 
     /// What is known of a directory's names and counts.
-    fn dir(&mut self, promises: &Promises, dir: Ino) -> Option<&mut KnownDir> {
-        let life = self.life(promises, &Promise::Dir(dir))?;
+    fn dir(&mut self, leases: &Promises, dir: Ino) -> Option<&mut KnownDir> {
+        let life = self.life(leases, &Promise::Dir(dir))?;
         self.dirs.get(&dir).filter(|known| known.life == life)
     }
 
     /// The life of names and attributes that the promise covers.
-    fn life(&self, promises: &Promises, promise: &Promise) -> Option<Life> {
-        if self.is_changing(promise) { None } else { self.stamps.life(promises, promise) }
+    fn life(&self, leases: &Promises, lease: &Promise) -> Option<Life> {
+        if self.is_changing(lease) { None } else { self.stamps.life(leases, lease) }
     }
 
     /// The same of what covers an inode, which may have come under another promise since a change of it has left.
-    fn life_of(&self, promises: &Promises, ino: Ino, covering: &Promise) -> Option<Life> {
-        self.life(promises, covering).filter(|_| !self.is_changing(&Promise::Inode(ino)))
+    fn life_of(&self, leases: &Promises, ino: Ino, covering: &Promise) -> Option<Life> {
+        self.life(leases, covering).filter(|_| !self.is_changing(&Promise::Inode(ino)))
     }
 
-    fn is_changing(&self, promise: &Promise) -> bool {
-        self.changing_any > 0 || self.changing.contains_key(promise)
+    fn is_changing(&self, lease: &Promise) -> bool {
+        self.changing_any > 0 || self.changing.contains_key(lease)
     }
 }
 
@@ -529,7 +529,7 @@ impl Inner {
     fn put_attr(&mut self, known: KnownAttr) {
         // Of what happens to it elsewhere the promise says nothing that they are known under.
         let (ino, lease) = (known.attr.ino, covering(&known.attr));
-        if let Some((_, life, _)) = self.xattrs.get(&ino).filter(|(promise, _, _)| *promise != lease) {
+        if let Some((_, life, _)) = self.xattrs.get(&ino).filter(|(cached, _, _)| *cached != lease) {
             *life = Life::ENDED;
         }
         if self.keeps_stale()
@@ -545,9 +545,9 @@ impl Inner {
         self.attrs.insert(known.attr.ino, known, bytes);
     }
 
-    fn put_xattrs(&mut self, ino: Ino, (promise, life): (Promise, Life), xattrs: Xattrs) {
+    fn put_xattrs(&mut self, ino: Ino, (lease, life): (Promise, Life), xattrs: Xattrs) {
         let bytes: usize = xattrs.iter().map(|(name, value)| name.len() + value.len() + NAME_BYTES).sum();
-        self.xattrs.insert(ino, (promise, life, xattrs), bytes.max(NAME_BYTES));
+        self.xattrs.insert(ino, (lease, life, xattrs), bytes.max(NAME_BYTES));
     }
 
     /// Nothing is known of the directory's names but these.

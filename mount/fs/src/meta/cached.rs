@@ -13,31 +13,31 @@ use std::path::PathBuf;
 
 impl Meta {
     pub fn cached_attr(&self, ino: Ino) -> Option<Attr> {
-        self.cache.attr(self.context.promises(), ino)
+        self.cache.attr(self.context.leases(), ino)
     }
 
     pub fn cached_name(&self, dir: Ino, name: &Name) -> Option<Found> {
-        self.cache.lookup(self.context.promises(), dir, name)
+        self.cache.lookup(self.context.leases(), dir, name)
     }
 
     pub fn cached_listing(&self, dir: Ino, after: u64, limit: usize) -> Option<Vec<CachedEntry>> {
-        self.cache.listing(self.context.promises(), dir, after, limit)
+        self.cache.listing(self.context.leases(), dir, after, limit)
     }
 
     pub fn cached_reach(&self, dir: Ino) -> Known {
-        self.cache.known_of(self.context.promises(), dir)
+        self.cache.known_of(self.context.leases(), dir)
     }
 
     pub fn cached_subdirs<T>(&self, dir: Ino, limit: usize, take: impl Fn(&Name, Ino) -> T) -> Vec<T> {
-        self.cache.dirs_in(self.context.promises(), dir, limit, take)
+        self.cache.dirs_in(self.context.leases(), dir, limit, take)
     }
 
     pub fn cached_names_of(&self, dir: Ino, inos: [Ino; 2], limit: usize) -> Option<[(u64, Name); 2]> {
-        self.cache.names_of(self.context.promises(), dir, inos, limit)
+        self.cache.names_of(self.context.leases(), dir, inos, limit)
     }
 
     pub fn cached_content(&self, ino: Ino, from: u64, to: u64) -> Option<Content> {
-        self.cache.content(self.context.promises(), ino, from, to)
+        self.cache.content(self.context.leases(), ino, from, to)
     }
 
     pub fn last_attr(&self, ino: Ino) -> Option<Attr> {
@@ -53,15 +53,15 @@ impl Meta {
     }
 
     pub fn newest_attr(&self, found: &Attr) -> (Attr, bool) {
-        self.cache.newest(self.context.promises(), found)
+        self.cache.newest(self.context.leases(), found)
     }
 
     pub fn with_large_dir<T>(&self, dir: Ino, act: impl FnOnce(&mut Large, u64) -> T) -> Option<T> {
-        self.cache.large(self.context.promises(), dir, act)
+        self.cache.large(self.context.leases(), dir, act)
     }
 
-    pub fn is_changing(&self, promise: &Promise) -> bool {
-        self.cache.is_changing(promise)
+    pub fn is_changing(&self, lease: &Promise) -> bool {
+        self.cache.is_changing(lease)
     }
 
     pub fn symlink_target(&self, ino: Ino) -> Option<Bytes> {

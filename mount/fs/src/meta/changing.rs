@@ -28,7 +28,7 @@ pub struct Concerned {
 
 impl Changing {
     pub(super) fn begin(meta: &Arc<Meta>, op: &Op) -> Changing {
-        let concerned = concerned(&meta.cache, meta.context.promises(), op);
+        let concerned = concerned(&meta.cache, meta.context.leases(), op);
         meta.cache.begin_changing(&concerned);
         let reshaped = reshaped(op);
         // A read may bring the result before the answer does, and the kernel lets others look at the size meanwhile.
@@ -50,7 +50,7 @@ impl Changing {
     pub(super) fn came_late(&self, reply: Option<&Reply>) {
         // A link into another directory leaves the promise standing under which the inode was known.
         if let Some(Reply { at, order, outcome: Outcome::Entry(attr), .. }) = reply {
-            self.meta.cache.learn_from(self.meta.context.promises(), *at, *order, &[], &[], |l| l.attr(attr));
+            self.meta.cache.learn_from(self.meta.context.leases(), *at, *order, &[], &[], |l| l.attr(attr));
             if attr.nlink == 0 {
                 // Releases an `O_TMPFILE` file that its caller will never open.
                 self.meta.context.client().set_open(attr.ino);
@@ -78,7 +78,7 @@ fn reshaped(op: &Op) -> Option<Ino> {
     }
 }
 
-fn concerned(cache: &Cache, promises: &Promises, op: &Op) -> Concerned {
+fn concerned(cache: &Cache, leases: &Promises, op: &Op) -> Concerned {
     // What is made finds nothing under its name, or changes nothing.
     let (mut made, mut names, mut inodes) = (Vec::new(), Vec::new(), Vec::new());
     match op {
@@ -104,7 +104,7 @@ fn concerned(cache: &Cache, promises: &Promises, op: &Op) -> Concerned {
     let mut things: Vec<Promise> = made.iter().chain(&names).map(|(dir, _)| Promise::Dir(*dir)).collect();
     let mut any_inode = false;
     for (dir, name) in names {
-        match cache.name_promised(promises, dir, name) {
+        match cache.name_promised(leases, dir, name) {
             Some(ino) => inodes.push(ino),
             None => any_inode = true,
         }
@@ -131,13 +131,13 @@ mod tests {
     }
 
     /// A cache that knows one name of the directory.
-    fn cache(promises: &Promises) -> Cache {
+    fn cache(leases: &Promises) -> Cache {
         let cache = Cache::new(Default::default());
         let at = Position { epoch: Epoch(1), partition: 0, offset: 1, index: 0 };
         let now_ms = proto::clock::monotonic_ms();
-        promises.extend(now_ms, now_ms, at);
-        let granted = promises.granted(at, &[Promise::Dir(DIR)]);
-        cache.learn_from(promises, at, 0, &granted, &[], |l| l.name(DIR, &name("known"), Some((FILE, FileKind::File))));
+        leases.extend(now_ms, now_ms, at);
+        let granted = leases.granted(at, &[Promise::Dir(DIR)]);
+        cache.learn_from(leases, at, 0, &granted, &[], |l| l.name(DIR, &name("known"), Some((FILE, FileKind::File))));
         cache
     }
 
@@ -145,9 +145,9 @@ mod tests {
     /// touches while it is on its way: others may have been shown more by then.
     #[test]
     fn nothing_is_answered_for_while_a_change_to_an_unknown_inode_is_on_its_way() {
-        let promises = Promises::default();
-        let cache = cache(&promises);
-        let unlink = |of: &str| concerned(&cache, &promises, &Op::Delete(Delete::Unlink { dir: DIR, name: name(of) }));
+        let leases = Promises::default();
+        let cache = cache(&leases);
+        let unlink = |of: &str| concerned(&cache, &leases, &Op::Delete(Delete::Unlink { dir: DIR, name: name(of) }));
         let known = unlink("known");
         assert_eq!((known.things.contains(&Promise::Inode(FILE)), known.any_inode), (true, false));
         let rename = Upload::Rename {
@@ -157,15 +157,15 @@ mod tests {
             to: name("other"),
             how: RenameHow::Replace,
         };
-        assert!(concerned(&cache, &promises, &Op::Upload(rename)).any_inode);
+        assert!(concerned(&cache, &leases, &Op::Upload(rename)).any_inode);
         let unknown = unlink("other");
         assert!(unknown.any_inode);
 
         let elsewhere = Ino(9);
         let at = Position { epoch: Epoch(1), partition: 0, offset: 2, index: 0 };
-        let granted = promises.granted(at, &[Promise::Dir(elsewhere)]);
-        cache.learn_from(&promises, at, 0, &granted, &[], |l| l.name(elsewhere, &name("a"), None));
-        let looks = || cache.lookup(&promises, elsewhere, &name("a")).is_some();
+        let granted = leases.granted(at, &[Promise::Dir(elsewhere)]);
+        cache.learn_from(&leases, at, 0, &granted, &[], |l| l.name(elsewhere, &name("a"), None));
+        let looks = || cache.lookup(&leases, elsewhere, &name("a")).is_some();
         assert!(looks());
         cache.begin_changing(&unknown);
         assert!(!looks());
@@ -175,9 +175,9 @@ mod tests {
 
     #[test]
     fn a_name_is_known_beside_changes_in_other_directories_only() {
-        let promises = Promises::default();
-        let cache = cache(&promises);
-        let unlink = |dir| concerned(&cache, &promises, &Op::Delete(Delete::Unlink { dir, name: name("known") }));
+        let leases = Promises::default();
+        let cache = cache(&leases);
+        let unlink = |dir| concerned(&cache, &leases, &Op::Delete(Delete::Unlink { dir, name: name("known") }));
         let elsewhere = unlink(Ino(9));
         cache.begin_changing(&elsewhere);
         let first = unlink(DIR);

@@ -35,8 +35,8 @@ pub struct Mapped {
 
 impl Meta {
     /// The extents of `from..to`, cut at the end of the file. Each was current at some time during the call.
-    pub async fn content(&self, ino: Ino, from: u64, to: u64, patience: &Patience) -> Result<Mapped, FsError> {
-        self.map_range(ino, from..to, &mut Vec::new(), patience).await
+    pub async fn content(&self, ino: Ino, from: u64, to: u64, timeout: &Patience) -> Result<Mapped, FsError> {
+        self.map_range(ino, from..to, &mut Vec::new(), timeout).await
     }
 
     /// Like [`Self::content`], but all extents belong to one version of the file.
@@ -45,20 +45,20 @@ impl Meta {
         ino: Ino,
         from: u64,
         to: u64,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Mapped, FsError> {
         let (started, mut page_starts) = (Instant::now(), Vec::new());
         let mut previous: Option<Mapped> = None;
         for attempt in 0..MAP_ATTEMPTS {
             if attempt == LIVE_ATTEMPTS {
                 // Boxed to keep the future of every other read small.
-                match Box::pin(self.map_at_mark(ino, from..to, patience)).await {
+                match Box::pin(self.map_at_mark(ino, from..to, timeout)).await {
                     Ok(mapped) => return Ok(mapped),
                     Err(ExtensionError::Call(error)) if error.refusal().is_none() => return Err(error.into()),
                     Err(error) => tracing::debug!(ino = ino.0, "cannot read a changing file at a mark: {error}"),
                 }
             }
-            let mapped = self.map_range(ino, from..to, &mut page_starts, patience).await?;
+            let mapped = self.map_range(ino, from..to, &mut page_starts, timeout).await?;
             if !mapped.is_mixed {
                 return Ok(mapped);
             }
@@ -79,20 +79,20 @@ impl Meta {
     /// Maps a range at a new mark, where no writer can change it.
     ///
     /// A mark recalls no delegation, so the caller must have read the live file first.
-    async fn map_at_mark(&self, ino: Ino, range: Range<u64>, patience: &Patience) -> Result<Mapped, ExtensionError> {
+    async fn map_at_mark(&self, ino: Ino, range: Range<u64>, timeout: &Patience) -> Result<Mapped, ExtensionError> {
         let (client, unexpected) = (self.context.client(), CallError::WrongAnswer { op: "read" });
         let now = Extension::History(HistoryRequest::Resolve(When::Now));
-        let Response::History(HistoryResponse::Mark(mark)) = client.request(now, patience).await? else {
+        let Response::History(HistoryResponse::Mark(mark)) = client.request(now, timeout).await? else {
             return Err(unexpected.into());
         };
         let (mut map, mut next) = (ExtentMap::default(), range.start);
         loop {
             let at = Extension::At { mark, cache: false };
-            let reply = client.call_extended(Op::View(extents_view(ino, next)), at, patience).await?;
+            let reply = client.call_extended(Op::View(extents_view(ino, next)), at, timeout).await?;
             let Outcome::Extents { attr, extents, end } = &reply.outcome else { return Err(unexpected.into()) };
             self.chunks.cache_inline(extents, &reply.payload);
             self.kernel.promised_or_leaves(ino, &reply);
-            map.learn(next, extents, *end);
+            map.insert_page(next, extents, *end);
             let to = range.end.min(attr.size);
             match if range.start < to { map.parts(range.start, to) } else { Ok(Vec::new()) } {
                 Ok(parts) => return Ok(Mapped { size: attr.size, parts, is_mixed: false }),
@@ -110,14 +110,14 @@ impl Meta {
         ino: Ino,
         Range { start: from, end: to }: Range<u64>,
         page_starts: &mut Vec<u64>,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Mapped, FsError> {
-        if let Some(content) = self.cache.content(self.context.promises(), ino, from, to)
+        if let Some(content) = self.cache.content(self.context.leases(), ino, from, to)
             && let Ok(parts) = content.parts
         {
             return Ok(Mapped { size: content.size, parts, is_mixed: false });
         }
-        let mut batch = self.fetch_pages(ino, std::mem::take(page_starts), patience).await?;
+        let mut batch = self.fetch_pages(ino, std::mem::take(page_starts), timeout).await?;
         // Collected here as well, because the cache keeps nothing without a lease.
         let mut map = ExtentMap::default();
         let (mut next, mut version, mut is_mixed) = (from, None, false);
@@ -127,7 +127,7 @@ impl Meta {
             let requested = batch.drain(..usable).next_back();
             let (start, reply) = match requested {
                 Some(page) => page,
-                None => (next, self.context.view(extents_view(ino, next), patience).await?),
+                None => (next, self.context.view(extents_view(ino, next), timeout).await?),
             };
             let Outcome::Extents { attr, extents, end } = &reply.outcome else {
                 return Err(FsError::WrongAnswer { op: "read" });
@@ -135,7 +135,7 @@ impl Meta {
             let size = attr.size;
             self.kernel.promised_or_leaves(ino, &reply);
             is_mixed |= version.replace(attr.version).is_some_and(|before| before != attr.version);
-            let reached = map.learn(start, extents, *end);
+            let reached = map.insert_page(start, extents, *end);
             if page_starts.len() + 2 <= BATCH_PAGES {
                 // Pages of a retry overlap by half, so they still join after writes have split some extents.
                 page_starts.push(start);
@@ -161,13 +161,13 @@ impl Meta {
         &self,
         ino: Ino,
         mut starts: Vec<u64>,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Vec<(u64, Reply)>, CallError> {
         starts.sort_unstable();
         starts.dedup();
         let fetch = |start| async move {
             let (view, modifier) = (Op::View(extents_view(ino, start)), Some(Extension::NoRecall));
-            self.context.client().call_batched(view, modifier, Bytes::new(), patience).await.map(|reply| (start, reply))
+            self.context.client().call_batched(view, modifier, Bytes::new(), timeout).await.map(|reply| (start, reply))
         };
         try_join_all(starts.into_iter().map(fetch)).await
     }
@@ -177,25 +177,25 @@ impl Meta {
         let Outcome::Extents { attr, extents, end } = &reply.outcome else { return };
         // Content first: whoever finds the map before its content asks for that by name.
         self.chunks.cache_inline(extents, &reply.payload);
-        self.cache.learn(self.context.promises(), &reply, |l| l.extents(attr, from, extents, *end));
+        self.cache.learn(self.context.leases(), &reply, |l| l.extents(attr, from, extents, *end));
         self.chunks.merge_later(attr.ino, extents, from == 0 && *end);
     }
 
     /// The version of a file's content, if that is known without asking.
     pub fn known_version(&self, ino: Ino) -> Option<Position> {
-        self.cache.content(self.context.promises(), ino, 0, 0).map(|content| content.version)
+        self.cache.content(self.context.leases(), ino, 0, 0).map(|content| content.version)
     }
 
     /// Asks for it, and for what comes along; somebody waits for that.
     pub fn ask_version(&self, ino: Ino) -> Submitted {
-        let asked = self.context.client().submit(Op::View(content_view(ino)), Bytes::new());
+        let request = self.context.client().submit(Op::View(content_view(ino)), Bytes::new());
         self.context.client().somebody_waits();
-        asked
+        request
     }
 
     /// Takes in the answer.
-    pub async fn content_version(&self, asked: Submitted, patience: &Patience) -> Result<Position, FsError> {
-        let reply = self.context.client().wait(asked, patience).await??;
+    pub async fn content_version(&self, request: Submitted, timeout: &Patience) -> Result<Position, FsError> {
+        let reply = self.context.client().wait(request, timeout).await??;
         let Outcome::Extents { attr, .. } = &reply.outcome else { return Err(FsError::WrongAnswer { op: "open" }) };
         let version = attr.version;
         self.learn_extents(0, reply);
@@ -204,13 +204,13 @@ impl Meta {
 
     /// Of the promise about a file's content, if that counts.
     pub fn content_life(&self, ino: Ino) -> Option<Life> {
-        self.cache.content_life(self.context.promises(), ino)
+        self.cache.content_life(self.context.leases(), ino)
     }
 
     /// Applies an acknowledged change of content to the cached map. The kernel's pages already reflect it.
     pub fn content_changed(self: &Arc<Self>, reply: &Reply, attr: &Attr, change: impl FnOnce(&mut ExtentMap)) {
         let (mut before, was_mapped) = (None, self.mapped_version(attr.ino).is_some());
-        self.cache.learn(self.context.promises(), reply, |l| before = l.content_changed(attr, change));
+        self.cache.learn(self.context.leases(), reply, |l| before = l.content_changed(attr, change));
         self.kernel.pages_follow(attr.ino, before, attr.version);
         if was_mapped && attr.size > 0 && self.mapped_version(attr.ino) < Some(attr.version) {
             // Further writes then find the map incomplete, and start no second fetch.

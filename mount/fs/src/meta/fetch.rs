@@ -14,13 +14,13 @@ const LOOKS: u32 = 4;
 
 impl Meta {
     /// The attributes as they are now.
-    pub async fn attr(&self, ino: Ino, patience: &Patience) -> Result<Attr, FsError> {
-        if let Some(attr) = self.cache.attr(self.context.promises(), ino) {
+    pub async fn attr(&self, ino: Ino, timeout: &Patience) -> Result<Attr, FsError> {
+        if let Some(attr) = self.cache.attr(self.context.leases(), ino) {
             return Ok(attr);
         }
-        match self.context.view(View::Getattr { ino }, patience).await? {
+        match self.context.view(View::Getattr { ino }, timeout).await? {
             Reply { outcome: Outcome::Entry(mut attr), at, order, granted, continued, .. } => {
-                self.cache.learn_from(self.context.promises(), at, order, &granted, &continued, |l| l.seen(&mut attr));
+                self.cache.learn_from(self.context.leases(), at, order, &granted, &continued, |l| l.seen(&mut attr));
                 Ok(attr)
             }
             _ => Err(FsError::WrongAnswer { op: "getattr" }),
@@ -29,10 +29,10 @@ impl Meta {
 
     /// The attributes as they were once, if that is known, else as they are now:
     /// for what never changes, and what is only asked about an open file.
-    pub async fn attr_once(&self, ino: Ino, patience: &Patience) -> Result<Attr, FsError> {
+    pub async fn attr_once(&self, ino: Ino, timeout: &Patience) -> Result<Attr, FsError> {
         match self.cache.attr_once(ino) {
             Some(attr) => Ok(attr),
-            None => self.attr(ino, patience).await,
+            None => self.attr(ino, timeout).await,
         }
     }
 
@@ -45,9 +45,9 @@ impl Meta {
 
     /// Caches the reply to a `Getattr` that nobody waits for.
     pub fn prefetch_attr(self: &Arc<Self>, getattr: Submitted) {
-        self.context.take_ahead(self, getattr, |meta, reply| {
+        self.context.on_background_reply(self, getattr, |meta, reply| {
             if let Some(reply @ Reply { outcome: Outcome::Entry(attr), .. }) = &reply {
-                meta.cache.learn(meta.context.promises(), reply, |l| l.attr(attr));
+                meta.cache.learn(meta.context.leases(), reply, |l| l.attr(attr));
             }
         });
     }
@@ -58,7 +58,7 @@ impl Meta {
         dir: Ino,
         name: &Name,
         mut sent: Option<Submitted>,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Attr, FsError> {
         let client = self.context.client();
         let mut left = LOOKS;
@@ -67,7 +67,7 @@ impl Meta {
             let send = || client.submit(Op::View(View::Lookup { dir, name: name.clone() }), Bytes::new());
             let lookup = sent.take().unwrap_or_else(send);
             client.somebody_waits();
-            let reply = client.wait(lookup, patience).await?.map_err(FsError::from);
+            let reply = client.wait(lookup, timeout).await?.map_err(FsError::from);
             match self.learn_lookup(dir, name, reply)? {
                 Looked::Before(_) if left > 0 => {}
                 Looked::Entry(attr) | Looked::Before(attr) => return Ok(attr),
@@ -77,11 +77,11 @@ impl Meta {
     }
 
     /// Looks a name up and opens its inode in one request. Needs machine version 4.
-    pub async fn open_name(&self, dir: Ino, name: &Name, patience: &Patience) -> Result<Attr, FsError> {
+    pub async fn open_name(&self, dir: Ino, name: &Name, timeout: &Patience) -> Result<Attr, FsError> {
         let client = self.context.client();
         let lookup = client.submit_modified(Op::View(View::Lookup { dir, name: name.clone() }), Extension::Open);
         client.somebody_waits();
-        match self.learn_lookup(dir, name, client.wait(lookup, patience).await?.map_err(FsError::from))? {
+        match self.learn_lookup(dir, name, client.wait(lookup, timeout).await?.map_err(FsError::from))? {
             Looked::Entry(attr) | Looked::Before(attr) => Ok(attr),
             Looked::Gone => Err(FsError::refused(Refusal::NotFound)),
         }
@@ -91,11 +91,11 @@ impl Meta {
         match reply {
             Ok(Reply { outcome: Outcome::Entry(attr), at, order, granted, continued, .. }) => {
                 let mut looked = Looked::Gone;
-                self.cache.learn_from(self.context.promises(), at, order, &granted, &continued, |l| {
+                self.cache.learn_from(self.context.leases(), at, order, &granted, &continued, |l| {
                     looked = l.found(dir, name, attr);
                 });
                 // It may have been changed here since it was asked for.
-                Ok(match self.cache.lookup(self.context.promises(), dir, name) {
+                Ok(match self.cache.lookup(self.context.leases(), dir, name) {
                     Some(Found::Entry(newer)) => Looked::Entry(newer),
                     Some(Found::Absent) => Looked::Gone,
                     Some(Found::Inode(_)) | None => looked,
@@ -105,36 +105,36 @@ impl Meta {
             Err(error) => {
                 if let FsError::Call(CallError::Refused { refusal: Refusal::NotFound, at, order, granted }) = &error {
                     self.cache
-                        .learn_from(self.context.promises(), *at, *order, granted, &[], |l| l.name(dir, name, None));
+                        .learn_from(self.context.leases(), *at, *order, granted, &[], |l| l.name(dir, name, None));
                 }
                 Err(error)
             }
         }
     }
 
-    pub async fn xattrs(&self, ino: Ino, patience: &Patience) -> Result<Xattrs, FsError> {
-        let attr = self.attr(ino, patience).await?;
-        if let Some(xattrs) = self.cache.xattrs(self.context.promises(), &attr) {
+    pub async fn xattrs(&self, ino: Ino, timeout: &Patience) -> Result<Xattrs, FsError> {
+        let attr = self.attr(ino, timeout).await?;
+        if let Some(xattrs) = self.cache.xattrs(self.context.leases(), &attr) {
             return Ok(xattrs);
         }
-        let reply = self.context.view(View::Xattrs { ino }, patience).await?;
+        let reply = self.context.view(View::Xattrs { ino }, timeout).await?;
         self.learn_xattrs(ino, covering(&attr), &reply)
     }
 
     pub(super) fn learn_xattrs(&self, ino: Ino, lease: Promise, reply: &Reply) -> Result<Xattrs, FsError> {
         let Outcome::Xattrs(sealed) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "getxattr" }) };
         let open = |(name, value): &(serde_bytes::ByteBuf, _)| {
-            Ok((name.to_vec(), Bytes::from(self.context.open_xattr(value)?)))
+            Ok((name.to_vec(), Bytes::from(self.context.decrypt_xattr(value)?)))
         };
         let xattrs: Xattrs = Arc::new(sealed.iter().map(open).collect::<Result<_, FsError>>()?);
-        self.cache.learn(self.context.promises(), reply, |l| l.xattrs(lease, ino, xattrs.clone()));
+        self.cache.learn(self.context.leases(), reply, |l| l.xattrs(lease, ino, xattrs.clone()));
         Ok(xattrs)
     }
 
-    pub async fn fetch_target(&self, ino: Ino, patience: &Patience) -> Result<Bytes, FsError> {
-        match self.context.view(View::Readlink { ino }, patience).await?.outcome {
+    pub async fn fetch_target(&self, ino: Ino, timeout: &Patience) -> Result<Bytes, FsError> {
+        match self.context.view(View::Readlink { ino }, timeout).await?.outcome {
             Outcome::Link(sealed) => {
-                let target = Bytes::from(self.context.open_target(&sealed)?);
+                let target = Bytes::from(self.context.decrypt_target(&sealed)?);
                 self.cache.set_target(ino, target.clone());
                 Ok(target)
             }

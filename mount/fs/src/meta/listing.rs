@@ -43,14 +43,14 @@ impl Page {
 
 impl Meta {
     /// Up to so many entries behind an offset.
-    pub async fn fetch_page(&self, dir: Ino, offset: u64, limit: u32, patience: &Patience) -> Result<Page, FsError> {
-        let reply = self.context.view(page_view(dir, offset, limit), patience).await?;
+    pub async fn fetch_page(&self, dir: Ino, offset: u64, limit: u32, timeout: &Patience) -> Result<Page, FsError> {
+        let reply = self.context.view(page_view(dir, offset, limit), timeout).await?;
         self.learn_page(offset, reply)
     }
 
     /// The current lease on a directory. It lasts through this mount's changes and ends with another mount's.
     pub fn dir_lease(&self, dir: Ino) -> Option<Life> {
-        self.cache.dir_lease(self.context.promises(), dir)
+        self.cache.dir_lease(self.context.leases(), dir)
     }
 
     /// Whether another mount may have changed the directory since the page was read.
@@ -73,7 +73,7 @@ impl Meta {
             return Err(FsError::WrongAnswer { op: "readdir" });
         };
         let mut lease = None;
-        self.cache.learn(self.context.promises(), &reply, |l| {
+        self.cache.learn(self.context.leases(), &reply, |l| {
             l.page(after.as_ref(), listing);
             lease = l.dir_lease(listing.dir.ino);
         });
@@ -90,13 +90,13 @@ impl Meta {
     /// Takes many listings in. Says which, and which are missing because somebody has to be waited for.
     pub fn learn_listings(&self, reply: &Reply) -> (Vec<Ino>, Vec<Ino>) {
         let Outcome::Listings { listings, busy } = &reply.outcome else { return Default::default() };
-        self.cache.learn(self.context.promises(), reply, |l| listings.iter().for_each(|listing| l.page(None, listing)));
+        self.cache.learn(self.context.leases(), reply, |l| listings.iter().for_each(|listing| l.page(None, listing)));
         listings.iter().for_each(|listing| self.learn_targets(listing));
         (listings.iter().map(|listing| listing.dir.ino).collect(), busy.clone())
     }
 
     pub fn learn_further(&self, dir: Ino, view: &View, reply: &Reply) {
-        self.cache.learn(self.context.promises(), reply, |l| match (view, &reply.outcome) {
+        self.cache.learn(self.context.leases(), reply, |l| match (view, &reply.outcome) {
             (View::Lookups { names, .. }, Outcome::Listing(found)) => l.lookups(names, found),
             (View::Readdir { after, .. }, Outcome::Listing(page)) => l.page(after.as_ref(), page),
             (_, Outcome::Fingerprints { fingerprints, end }) => l.fingerprints(dir, fingerprints, *end),
@@ -114,7 +114,7 @@ impl Meta {
             if let Some(sealed) = target
                 && self.cache.target(attr.ino).is_none()
                 // Whoever asks for one that cannot be opened is told why.
-                && let Ok(target) = self.context.open_target(sealed)
+                && let Ok(target) = self.context.decrypt_target(sealed)
             {
                 self.cache.set_target(attr.ino, Bytes::from(target));
             }

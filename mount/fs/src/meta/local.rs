@@ -12,7 +12,7 @@
 use super::Meta;
 use super::cache::Local;
 use super::pending::{Effect, Target, Touched};
-use crate::context::{ExtentMap, Failures, Told};
+use crate::context::{ExtentMap, FailureCursor, Failures};
 use crate::error::FsError;
 use kfs_client::{CallError, Own, Patience, Reply, Room, Submitted, Terms};
 use proto::message::{Attr, AttrChange, Cursor, LockOp, Op, Outcome, Refusal, Upload};
@@ -170,13 +170,13 @@ impl Locals {
     }
 
     /// Of these whoever opens a directory is to be told by its next fsync.
-    pub(super) fn told_of(&self, dir: Ino) -> Told {
-        Told::new(self.failures().get(&dir).unwrap_or(&Failures::default()))
+    pub(super) fn failure_cursor(&self, dir: Ino) -> FailureCursor {
+        FailureCursor::new(self.failures().get(&dir).unwrap_or(&Failures::default()))
     }
 
     /// Fails with what has been refused of the directory's changes since it was told.
-    pub(super) fn tell(&self, dir: Ino, told: &Told) -> Result<(), FsError> {
-        self.failures().get_mut(&dir).map_or(Ok(()), |failures| told.tell(failures))
+    pub(super) fn report(&self, dir: Ino, failure_cursor: &FailureCursor) -> Result<(), FsError> {
+        self.failures().get_mut(&dir).map_or(Ok(()), |failures| failure_cursor.report(failures))
     }
 
     fn refused(&self, touched: &Touched, error: &CallError) {
@@ -266,29 +266,29 @@ async fn in_later_poll<F: Future + Unpin>(mut future: F) -> F::Output {
 
 impl Meta {
     /// Everything that was answered here is answered for.
-    pub async fn all_settled(&self, patience: &Patience) -> Result<(), FsError> {
+    pub async fn all_settled(&self, timeout: &Patience) -> Result<(), FsError> {
         let last = self.locals.progress.borrow().orders.back().copied();
         let Some(last) = last else { return Ok(()) };
         self.context.client().somebody_waits();
-        self.settled(last, patience).await
+        self.settled(last, timeout).await
     }
 
     /// Waits until one more change may be answered here, where too many are under way: it would have to wait for all of them.
-    pub async fn one_more(&self, patience: &Patience) -> Result<(), FsError> {
+    pub async fn one_more(&self, timeout: &Patience) -> Result<(), FsError> {
         let slots = &self.locals.slots;
         if slots.available_permits() == 0 {
             self.context.client().somebody_waits();
             // Whoever takes it before this one does will be waited for.
-            drop(self.context.client().wait(slots.acquire(), patience).await?);
+            drop(self.context.client().wait(slots.acquire(), timeout).await?);
         }
         Ok(())
     }
 
     /// Everything up to this order that was answered here is answered for.
-    pub(super) async fn settled(&self, upto: u64, patience: &Patience) -> Result<(), FsError> {
+    pub(super) async fn settled(&self, upto: u64, timeout: &Patience) -> Result<(), FsError> {
         // Written content stands in the requests before.
         let moved = || self.locals.progress.borrow().orders.front().copied().unwrap_or(u64::MAX);
-        Ok(patience.wait_for_content(self.when_settled(upto), moved).await?)
+        Ok(timeout.wait_for_content(self.when_settled(upto), moved).await?)
     }
 
     /// The same for whoever does not keep the filesystem.
@@ -302,11 +302,11 @@ impl Meta {
 
     /// What was copied into a file here, or cut off, is answered for, so that its content can be known. Whether that had to
     /// be waited for.
-    pub async fn reshaped(&self, ino: Ino, patience: &Patience) -> Result<bool, FsError> {
+    pub async fn reshaped(&self, ino: Ino, timeout: &Patience) -> Result<bool, FsError> {
         let last = self.last_reshaped(ino).filter(|_| !planted(Bug::ReadMissesCut));
         let Some(order) = last else { return Ok(false) };
         self.context.client().somebody_waits();
-        self.settled(order, patience).await?;
+        self.settled(order, timeout).await?;
         Ok(true)
     }
 
@@ -317,9 +317,9 @@ impl Meta {
 
     /// By what it may be answered for before the server has it what is written to a file, if it may.
     pub fn writes_locally(&self, ino: Ino) -> Option<Own> {
-        let as_of = self.context.promises().as_of();
+        let as_of = self.context.leases().as_of();
         let look = |local: &mut Local<'_>| local.file(ino).map(|_| std::mem::take(&mut local.under));
-        let under = self.context.client().may_answer().then(|| self.cache.locally(self.context.promises(), look))??;
+        let under = self.context.client().may_answer().then(|| self.cache.locally(self.context.leases(), look))??;
         Some(Own { as_of, under })
     }
 
@@ -332,8 +332,8 @@ impl Meta {
             return None;
         }
         let slot = self.locals.slots.clone().try_acquire_owned().ok()?;
-        let as_of = self.context.promises().as_of();
-        let done = self.cache.locally(self.context.promises(), |local| {
+        let as_of = self.context.leases().as_of();
+        let done = self.cache.locally(self.context.leases(), |local| {
             let time = self.context.client().now();
             let Plan { op, only_in, on_refused, inodes, names, made, reshaped, room, value } = match plan(local, time)?
             {
@@ -373,13 +373,13 @@ impl Meta {
         change: AttrChange,
         locked_in: Option<SessionId>,
         on_refused: OnRefused,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(Attr, u64), FsError> {
         let client = self.context.client();
-        let mut attr = self.attr_once(ino, patience).await?;
-        let slot = client.wait(self.locals.slots.clone().acquire_owned(), patience).await?;
+        let mut attr = self.attr_once(ino, timeout).await?;
+        let slot = client.wait(self.locals.slots.clone().acquire_owned(), timeout).await?;
         let slot = slot.map_err(|_| CallError::Closed)?;
-        let order = self.cache.locally(self.context.promises(), |local| {
+        let order = self.cache.locally(self.context.leases(), |local| {
             let time = client.now();
             let terms = Terms { time, only_in: locked_in, local: None, known: None };
             let submitted = client.submit_accepted(terms, Op::Upload(Upload::Setattr { ino, change: change.clone() }));
@@ -410,7 +410,7 @@ impl Meta {
     /// A change that was answered here has taken effect.
     fn settle(&self, order: u64, reply: &Reply, touched: &Touched, reshaped: Option<&Reshaped>) {
         let mut before = None;
-        self.cache.settle(self.context.promises(), order, reply, touched, |l| match &reply.outcome {
+        self.cache.settle(self.context.leases(), order, reply, touched, |l| match &reply.outcome {
             Outcome::Entry(attr) | Outcome::Cloned { to: attr, .. } if let Some(reshaped) = reshaped => {
                 before = l.content_changed(attr, |map| reshaped.apply(map));
             }

@@ -41,7 +41,7 @@ impl Meta {
         for &ino in &touched.inodes {
             self.refetch(View::Getattr { ino }, move |meta, reply| {
                 let Outcome::Entry(attr) = &reply.outcome else { return };
-                meta.cache.learn(meta.context.promises(), &reply, |l| l.attr(attr));
+                meta.cache.learn(meta.context.leases(), &reply, |l| l.attr(attr));
                 if attr.has_xattrs {
                     meta.refetch_xattrs(ino);
                 }
@@ -54,7 +54,7 @@ impl Meta {
             return;
         }
         let submitted = self.context.client().submit(Op::View(view), Bytes::new());
-        self.context.take_ahead(self, submitted, |meta, reply| {
+        self.context.on_background_reply(self, submitted, |meta, reply| {
             if let Some(reply) = reply {
                 learn(meta, reply);
             }

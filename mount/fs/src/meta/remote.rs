@@ -24,12 +24,12 @@ impl Meta {
         name: &Name,
         new: NewInode,
         room: Option<Room>,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Attr, FsError> {
         let create = Op::Upload(Upload::Create { dir, name: name.clone(), new });
-        let (reply, _changing) = self.change_with(create, room, None, patience).await?;
+        let (reply, _changing) = self.change_with(create, room, None, timeout).await?;
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "create" }) };
-        self.cache.learn(self.context.promises(), &reply, |l| {
+        self.cache.learn(self.context.leases(), &reply, |l| {
             l.created(attr);
             l.name(dir, name, Some((attr.ino, attr.kind)));
             l.dir_changed(dir, attr.ctime, i32::from(attr.kind == FileKind::Dir));
@@ -38,11 +38,11 @@ impl Meta {
     }
 
     /// Creates a file without a name. The caller must open it, because only a close releases it.
-    pub async fn make_tmpfile(self: &Arc<Self>, dir: Ino, new: NewInode, patience: &Patience) -> Result<Attr, FsError> {
+    pub async fn make_tmpfile(self: &Arc<Self>, dir: Ino, new: NewInode, timeout: &Patience) -> Result<Attr, FsError> {
         let create = Upload::Create { dir, name: Name::new(b"O_TMPFILE")?, new };
-        let (reply, _changing) = self.change_modified(create, Extension::Tmpfile, patience).await?;
+        let (reply, _changing) = self.change_modified(create, Extension::Tmpfile, timeout).await?;
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "tmpfile" }) };
-        self.cache.learn(self.context.promises(), &reply, |l| l.created(attr));
+        self.cache.learn(self.context.leases(), &reply, |l| l.created(attr));
         Ok(attr.clone())
     }
 
@@ -51,11 +51,11 @@ impl Meta {
         dir: Ino,
         name: &Name,
         delete: Delete,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
-        let (reply, _changing) = self.change(Op::Delete(delete), patience).await?;
+        let (reply, _changing) = self.change(Op::Delete(delete), timeout).await?;
         let Outcome::Removed(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "remove" }) };
-        self.cache.learn(self.context.promises(), &reply, |l| {
+        self.cache.learn(self.context.leases(), &reply, |l| {
             l.name(dir, name, None);
             l.attr(attr);
             l.dir_changed(dir, attr.ctime, -i32::from(attr.kind == FileKind::Dir));
@@ -69,15 +69,15 @@ impl Meta {
         dir: Ino,
         name: &Name,
         is_tmpfile: bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(Attr, Changing), FsError> {
         let link = Upload::Link { ino, dir, name: name.clone() };
         let (reply, changing) = match is_tmpfile {
-            true => self.change_modified(link, Extension::Tmpfile, patience).await?,
-            false => self.change(Op::Upload(link), patience).await?,
+            true => self.change_modified(link, Extension::Tmpfile, timeout).await?,
+            false => self.change(Op::Upload(link), timeout).await?,
         };
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "link" }) };
-        self.cache.learn(self.context.promises(), &reply, |l| {
+        self.cache.learn(self.context.leases(), &reply, |l| {
             l.attr(attr);
             l.name(dir, name, Some((attr.ino, attr.kind)));
             l.dir_changed(dir, attr.ctime, 0);
@@ -90,14 +90,14 @@ impl Meta {
         (from_dir, from): (Ino, &Name),
         (to_dir, to): (Ino, &Name),
         how: RenameHow,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Changing, FsError> {
         let op = Upload::Rename { from_dir, from: from.clone(), to_dir, to: to.clone(), how };
-        let (reply, changing) = self.change(Op::Upload(op), patience).await?;
+        let (reply, changing) = self.change(Op::Upload(op), timeout).await?;
         let Outcome::Renamed { moved, other } = &reply.outcome else {
             return Err(FsError::WrongAnswer { op: "rename" });
         };
-        self.cache.learn(self.context.promises(), &reply, |l| {
+        self.cache.learn(self.context.leases(), &reply, |l| {
             renamed(l, (from_dir, from), (to_dir, to), how, moved, other.as_deref());
         });
         Ok(changing)
@@ -107,14 +107,14 @@ impl Meta {
         self: &Arc<Self>,
         rename: Upload,
         (uid, gid): (Owner, Owner),
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
-        let (reply, changing) = self.change_modified(rename, Extension::Whiteout { uid, gid }, patience).await?;
+        let (reply, changing) = self.change_modified(rename, Extension::Whiteout { uid, gid }, timeout).await?;
         let Outcome::Renamed { moved, other } = &reply.outcome else {
             return Err(FsError::WrongAnswer { op: "rename" });
         };
         // The reply lacks the whiteout, so the cache takes no leases from it and reads both directories again.
-        self.cache.learn_from(self.context.promises(), reply.at, reply.order, &[], &[], |l| {
+        self.cache.learn_from(self.context.leases(), reply.at, reply.order, &[], &[], |l| {
             l.attr(moved);
             other.iter().for_each(|other| l.attr(other));
         });
@@ -127,15 +127,15 @@ impl Meta {
         ino: Ino,
         change: AttrChange,
         locked_in: Option<SessionId>,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(Attr, Changing), FsError> {
         let size = change.size;
         let op = Op::Upload(Upload::Setattr { ino, change });
-        let (reply, changing) = self.change_with(op, None, locked_in, patience).await?;
+        let (reply, changing) = self.change_with(op, None, locked_in, timeout).await?;
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "setattr" }) };
         match size {
             Some(size) => self.content_changed(&reply, attr, |map| map.truncate(size)),
-            None => self.cache.learn(self.context.promises(), &reply, |l| l.attr(attr)),
+            None => self.cache.learn(self.context.leases(), &reply, |l| l.attr(attr)),
         }
         Ok((attr.clone(), changing))
     }
@@ -144,16 +144,16 @@ impl Meta {
         self: &Arc<Self>,
         ino: Ino,
         upload: Upload,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
-        let result = self.change(Op::Upload(upload), patience).await;
+        let result = self.change(Op::Upload(upload), timeout).await;
         if result.is_err() {
             // An attempt to complete the change locally may have cached the new value.
-            self.cache.learn_from(self.context.promises(), Position::default(), 0, &[], &[], |l| l.xattrs_changed(ino));
+            self.cache.learn_from(self.context.leases(), Position::default(), 0, &[], &[], |l| l.xattrs_changed(ino));
         }
         let (reply, _changing) = result?;
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "setxattr" }) };
-        self.cache.learn(self.context.promises(), &reply, |l| {
+        self.cache.learn(self.context.leases(), &reply, |l| {
             l.attr(attr);
             l.xattrs_changed(ino);
         });
@@ -166,12 +166,12 @@ impl Meta {
         which: AclKind,
         acl: Option<Acl>,
         clear_setgid: bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         let op = Op::Upload(Upload::SetAcl { ino, which, acl, clear_setgid });
-        let (reply, _changing) = self.change(op, patience).await?;
+        let (reply, _changing) = self.change(op, timeout).await?;
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "setxattr" }) };
-        self.cache.learn(self.context.promises(), &reply, |l| l.attr(attr));
+        self.cache.learn(self.context.leases(), &reply, |l| l.attr(attr));
         Ok(())
     }
 
@@ -181,10 +181,10 @@ impl Meta {
         range: Range<u64>,
         how: FallocateHow,
         locked_in: Option<SessionId>,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         let op = Op::Upload(Upload::Fallocate { ino, offset: range.start, len: range.end - range.start, how });
-        let (reply, _changing) = self.change_with(op, None, locked_in, patience).await?;
+        let (reply, _changing) = self.change_with(op, None, locked_in, timeout).await?;
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "fallocate" }) };
         self.content_changed(&reply, attr, |map| {
             if how.clears() {
@@ -200,10 +200,10 @@ impl Meta {
         from: proto::message::Range,
         (to, to_offset): (Ino, u64),
         locked_in: Option<SessionId>,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<u64, FsError> {
         let op = Op::Upload(Upload::Clone { from, to, to_offset });
-        let (reply, _changing) = self.change_with(op, None, locked_in, patience).await?;
+        let (reply, _changing) = self.change_with(op, None, locked_in, timeout).await?;
         let Outcome::Cloned { to: attr, len } = &reply.outcome else {
             return Err(FsError::WrongAnswer { op: "copy_file_range" });
         };
@@ -214,8 +214,8 @@ impl Meta {
     /// Asks for a change of names or attributes. What it concerns is not answered from the
     /// cache before the guard is dropped, which is after the answer is taken in: a later request
     /// may have been answered before, and whoever saw that must not be shown what was before this.
-    async fn change(self: &Arc<Self>, op: Op, patience: &Patience) -> Result<(Reply, Changing), FsError> {
-        self.change_with(op, None, None, patience).await
+    async fn change(self: &Arc<Self>, op: Op, timeout: &Patience) -> Result<(Reply, Changing), FsError> {
+        self.change_with(op, None, None, timeout).await
     }
 
     /// The same with room for what it adds.
@@ -224,11 +224,11 @@ impl Meta {
         op: Op,
         room: Option<Room>,
         locked_in: Option<SessionId>,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(Reply, Changing), FsError> {
         let client = self.context.client();
         let terms = || Terms { time: client.now(), only_in: locked_in, local: None, known: None };
-        self.await_change(op, |op| client.submit_awaited(terms(), op, room), patience).await
+        self.await_change(op, |op| client.submit_awaited(terms(), op, room), timeout).await
     }
 
     /// [`Meta::change`] with a modifier of machine version 2.
@@ -236,9 +236,9 @@ impl Meta {
         self: &Arc<Self>,
         upload: Upload,
         modifier: Extension,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(Reply, Changing), FsError> {
-        self.await_change(Op::Upload(upload), |op| self.context.client().submit_modified(op, modifier), patience).await
+        self.await_change(Op::Upload(upload), |op| self.context.client().submit_modified(op, modifier), timeout).await
     }
 
     /// After an error, the change is either withdrawn or reported as a failed call.
@@ -246,21 +246,21 @@ impl Meta {
         self: &Arc<Self>,
         op: Op,
         submit: impl FnOnce(Op) -> Submitted,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(Reply, Changing), FsError> {
         let client = self.context.client();
-        client.wait_until_online(patience).await?;
+        client.wait_until_online(timeout).await?;
         let changing = Changing::begin(self, &op);
         let mut submitted = submit(op.clone());
         client.somebody_waits();
-        match client.wait(&mut submitted, patience).await {
+        match client.wait(&mut submitted, timeout).await {
             Ok(answer) => {
                 if answer.is_err() {
                     client.report_failed_call(&op, &answer);
                 }
                 let answer = answer?;
                 // What was answered here before it is taken in before it: some answers say only what they have changed.
-                if let Err(error) = self.settled(answer.order, patience).await {
+                if let Err(error) = self.settled(answer.order, timeout).await {
                     changing.given_up();
                     changing.came_late(Some(&answer));
                     client.report_failed_call(&op, &Ok(answer));

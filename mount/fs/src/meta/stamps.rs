@@ -30,9 +30,9 @@ pub struct Stamps {
 
 impl Stamps {
     /// The promise's current life, if it counts right now.
-    pub fn life(&self, promises: &Promises, promise: &Promise) -> Option<Life> {
-        let (grant, life) = self.lives.get(promise)?;
-        (promises.grant(promise)? == *grant).then_some(*life)
+    pub fn life(&self, leases: &Promises, lease: &Promise) -> Option<Life> {
+        let (grant, life) = self.lives.get(lease)?;
+        (leases.grant(lease)? == *grant).then_some(*life)
     }
 
     /// An own change's answer says that what counted before goes on; whoever says
@@ -50,21 +50,21 @@ impl Stamps {
     /// An answer has granted this. The life that its facts belong to, unless they
     /// are over already. That life may have gone on since, by a change of our own
     /// whose answer is not taken in yet: then its effect comes over these facts.
-    pub fn granted(&mut self, promises: &Promises, promise: Promise, grant: Grant) -> Option<Life> {
-        if let Some((known, life)) = self.lives.get(&promise)
+    pub fn granted(&mut self, leases: &Promises, lease: Promise, grant: Grant) -> Option<Life> {
+        if let Some((known, life)) = self.lives.get(&lease)
             && *known == grant
         {
             return Some(*life);
         }
-        if promises.grant(&promise) != Some(grant) {
+        if leases.grant(&lease) != Some(grant) {
             return None;
         }
         if self.lives.len() >= MAX_LIVES {
-            self.lives.retain(|promise, (grant, _)| promises.grant(promise) == Some(*grant));
+            self.lives.retain(|lease, (grant, _)| leases.grant(lease) == Some(*grant));
         }
         self.next += 1;
         let life = Life(self.next);
-        self.lives.insert(promise, (grant, life));
+        self.lives.insert(lease, (grant, life));
         Some(life)
     }
 }
@@ -83,37 +83,37 @@ mod tests {
 
     #[test]
     fn changes_of_our_own_are_all_taken_in_though_the_client_is_ahead() {
-        let (promises, now) = (Promises::default(), now_ms());
-        promises.extend(now, now, at(0));
-        let first = promises.granted(at(1), &[P])[0].1;
+        let (leases, now) = (Promises::default(), now_ms());
+        leases.extend(now, now, at(0));
+        let first = leases.granted(at(1), &[P])[0].1;
         let mut stamps = Stamps::default();
-        let life = stamps.granted(&promises, P, first).expect("it counts");
+        let life = stamps.granted(&leases, P, first).expect("it counts");
         // The client has both answers before the first is taken in here.
-        let (one, continued_one) = promises.changed_here(now, at(2), &[P], &[P]);
-        let (two, continued_two) = promises.changed_here(now, at(3), &[P], &[P]);
-        assert_eq!(stamps.life(&promises, &P), None, "what is not taken in yet may be missing");
+        let (one, continued_one) = leases.changed_here(now, at(2), &[P], &[P]);
+        let (two, continued_two) = leases.changed_here(now, at(3), &[P], &[P]);
+        assert_eq!(stamps.life(&leases, &P), None, "what is not taken in yet may be missing");
         stamps.go_on(&continued_one[0]);
-        assert_eq!(stamps.granted(&promises, P, one[0].1), Some(life), "its effect belongs to the same life");
-        assert_eq!(stamps.life(&promises, &P), None);
+        assert_eq!(stamps.granted(&leases, P, one[0].1), Some(life), "its effect belongs to the same life");
+        assert_eq!(stamps.life(&leases, &P), None);
         stamps.go_on(&continued_two[0]);
-        assert_eq!(stamps.granted(&promises, P, two[0].1), Some(life));
-        assert_eq!(stamps.life(&promises, &P), Some(life));
+        assert_eq!(stamps.granted(&leases, P, two[0].1), Some(life));
+        assert_eq!(stamps.life(&leases, &P), Some(life));
     }
 
     #[test]
     fn a_change_taken_in_out_of_order_begins_anew() {
-        let (promises, now) = (Promises::default(), now_ms());
-        promises.extend(now, now, at(0));
-        let first = promises.granted(at(1), &[P])[0].1;
+        let (leases, now) = (Promises::default(), now_ms());
+        leases.extend(now, now, at(0));
+        let first = leases.granted(at(1), &[P])[0].1;
         let mut stamps = Stamps::default();
-        let life = stamps.granted(&promises, P, first).expect("it counts");
-        let (one, continued_one) = promises.changed_here(now, at(2), &[P], &[P]);
-        let (two, continued_two) = promises.changed_here(now, at(3), &[P], &[P]);
+        let life = stamps.granted(&leases, P, first).expect("it counts");
+        let (one, continued_one) = leases.changed_here(now, at(2), &[P], &[P]);
+        let (two, continued_two) = leases.changed_here(now, at(3), &[P], &[P]);
         stamps.go_on(&continued_two[0]);
-        let anew = stamps.granted(&promises, P, two[0].1).expect("it counts");
+        let anew = stamps.granted(&leases, P, two[0].1).expect("it counts");
         assert_ne!(anew, life);
         stamps.go_on(&continued_one[0]);
-        assert_eq!(stamps.granted(&promises, P, one[0].1), None);
-        assert_eq!(stamps.life(&promises, &P), Some(anew));
+        assert_eq!(stamps.granted(&leases, P, one[0].1), None);
+        assert_eq!(stamps.life(&leases, &P), Some(anew));
     }
 }

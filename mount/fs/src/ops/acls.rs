@@ -41,10 +41,10 @@ pub(super) fn acl_name(which: AclKind) -> &'static [u8] {
 }
 
 impl Fs {
-    pub(super) async fn acl(&self, ino: u64, which: AclKind, patience: &Patience) -> Result<Bytes, FsError> {
+    pub(super) async fn acl(&self, ino: u64, which: AclKind, timeout: &Patience) -> Result<Bytes, FsError> {
         let ino = self.ino(ino);
         // As of the last look at the inode: the kernel has just taken one, and keeps what it is told until the next.
-        self.shown_acl(&self.attr_once(ino, patience).await?, which)
+        self.shown_acl(&self.attr_once(ino, timeout).await?, which)
     }
 
     pub(super) fn shown_acl(&self, attr: &Attr, which: AclKind) -> Result<Bytes, FsError> {
@@ -65,14 +65,14 @@ impl Fs {
         which: AclKind,
         value: &[u8],
         keeps_setgid: impl Fn(u32) -> bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         let acl = parsed(value)?;
         let clear_setgid = match (which, &acl) {
-            (AclKind::Access, Some(_)) => !keeps_setgid(self.getattr(ino, patience).await?.gid),
+            (AclKind::Access, Some(_)) => !keeps_setgid(self.getattr(ino, timeout).await?.gid),
             _ => false,
         };
-        self.change_acl(ino, which, acl, clear_setgid, patience).await
+        self.change_acl(ino, which, acl, clear_setgid, timeout).await
     }
 
     pub(super) async fn change_acl(
@@ -81,7 +81,7 @@ impl Fs {
         which: AclKind,
         acl: Option<Acl>,
         clear_setgid: bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         let ino = self.ino(ino);
         let has = |attr: Attr| attr.rights.is_some_and(|rights| rights.acl(which).is_some());
@@ -89,14 +89,14 @@ impl Fs {
         if acl.is_none() && volume.meta().cached_attr(ino).is_some_and(|attr| !has(attr)) {
             return Ok(());
         }
-        volume.writer().before_publishing(ino, patience).await?;
-        volume.meta().one_more(patience).await?;
+        volume.writer().before_publishing(ino, timeout).await?;
+        volume.meta().one_more(timeout).await?;
         if let Some(done) =
             volume.meta().set_acl_locally(ino, which, acl.as_ref(), clear_setgid, volume.writer().when_written(ino))
         {
             return done;
         }
-        volume.meta().set_acl_remotely(ino, which, acl, clear_setgid, patience).await
+        volume.meta().set_acl_remotely(ino, which, acl, clear_setgid, timeout).await
     }
 }
 

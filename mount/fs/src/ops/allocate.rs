@@ -22,7 +22,7 @@ impl Fs {
         offset: u64,
         len: u64,
         how: FallocateHow,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());
@@ -30,8 +30,8 @@ impl Fs {
         let ino = handle.ino();
         let max = Upload::MAX_FILE_BYTES;
         let end = offset.checked_add(len).filter(|end| *end <= max).ok_or(FsError::FileTooLarge { max })?;
-        volume.writer().all_answered(handle.file(), patience).await?;
-        volume.meta().allocate_remotely(ino, offset..end, how, volume.writer().locked_in(ino), patience).await
+        volume.writer().all_answered(handle.file(), timeout).await?;
+        volume.meta().allocate_remotely(ino, offset..end, how, volume.writer().locked_in(ino), timeout).await
     }
 
     /// Copies bytes between two files, or within one. Gives how many: fewer where the first one ends, or has too many
@@ -44,16 +44,16 @@ impl Fs {
         (from, offset): (u64, u64),
         (to, to_offset): (u64, u64),
         len: u64,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<u64, FsError> {
         let (source, target) = (self.inner.handles.file(from)?, self.inner.handles.file(to)?);
         let (from_ino, ino) = (source.ino(), target.ino());
         if from_ino != ino && len <= COPIED_HERE_BYTES {
-            let data = self.read(from, offset, len as u32, patience).await?;
+            let data = self.read(from, offset, len as u32, timeout).await?;
             return match data.is_empty() {
                 true => Ok(0),
                 // Where it was asked for, however the file was opened.
-                false => Ok(self.write_as(to, to_offset, &data, WriteHow::default(), patience).await?.into()),
+                false => Ok(self.write_as(to, to_offset, &data, WriteHow::default(), timeout).await?.into()),
             };
         }
         let is_plain = |handle: &FileHandle| handle.file().is_clean() && handle.file().locks().session().is_none();
@@ -74,24 +74,18 @@ impl Fs {
         }
         // The copy follows a pending truncation without waiting for it, or an outage would leave the target empty.
         for handle in [&source, &target] {
-            volume.writer().wait_for(handle.file(), patience, Progress::is_answered).await?;
+            volume.writer().wait_for(handle.file(), timeout, Progress::is_answered).await?;
         }
         let range = Range { ino: from_ino, offset, len };
-        volume.meta().copy_remotely(range, (ino, to_offset), volume.writer().locked_in(ino), patience).await
+        volume.meta().copy_remotely(range, (ino, to_offset), volume.writer().locked_in(ino), timeout).await
     }
 
     /// Where, from `offset` on, there is content or a hole; the file's end is a hole. `None` behind the end, and where
     /// no content follows.
-    pub async fn seek(
-        &self,
-        handle: u64,
-        offset: u64,
-        what: Seek,
-        patience: &Patience,
-    ) -> Result<Option<u64>, FsError> {
+    pub async fn seek(&self, handle: u64, offset: u64, what: Seek, timeout: &Patience) -> Result<Option<u64>, FsError> {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());
-        let asked = pin!(volume.reader().seek_before(&handle, offset..u64::MAX, what, patience));
-        volume.context().or_stale(asked, || self.stale_seek(handle.ino(), offset, what)).await
+        let request = pin!(volume.reader().seek_before(&handle, offset..u64::MAX, what, timeout));
+        volume.context().or_stale(request, || self.stale_seek(handle.ino(), offset, what)).await
     }
 }

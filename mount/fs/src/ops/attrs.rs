@@ -49,29 +49,29 @@ pub enum SetTime {
 }
 
 impl Fs {
-    pub async fn getattr(&self, ino: u64, patience: &Patience) -> Result<Stat, FsError> {
+    pub async fn getattr(&self, ino: u64, timeout: &Patience) -> Result<Stat, FsError> {
         let ino = self.ino(ino);
-        let asked = pin!(self.shown(|| self.volume(ino).meta().attr(ino, patience), patience));
-        self.volume(ino).context().or_stale(asked, || self.stale_stat(ino).map(Ok)).await
+        let request = pin!(self.shown(|| self.volume(ino).meta().attr(ino, timeout), timeout));
+        self.volume(ino).context().or_stale(request, || self.stale_stat(ino).map(Ok)).await
     }
 
     /// The attributes of the root directory: as they were last known while the server is not heard. Whoever looks at a
     /// mountpoint from outside, as umount(8) does, wants nothing of it, and must not hang.
-    pub async fn mountpoint(&self, patience: &Patience) -> Result<Stat, FsError> {
+    pub async fn mountpoint(&self, timeout: &Patience) -> Result<Stat, FsError> {
         let root = self.inner.root;
         let volume = self.root_volume();
         let known = || self.last_root_attr();
-        Ok(self.stat(&volume.context().or_known(volume.meta().attr(root, patience), known).await?))
+        Ok(self.stat(&volume.context().or_known(volume.meta().attr(root, timeout), known).await?))
     }
 
     /// The last known attributes, fetched only if there are none.
-    pub(super) async fn attr_once(&self, ino: Ino, patience: &Patience) -> Result<Attr, FsError> {
+    pub(super) async fn attr_once(&self, ino: Ino, timeout: &Patience) -> Result<Attr, FsError> {
         let volume = self.volume(ino);
-        let asked = volume.meta().attr_once(ino, patience);
+        let request = volume.meta().attr_once(ino, timeout);
         if ino == self.inner.root {
-            volume.context().or_known(asked, || self.last_root_attr()).await
+            volume.context().or_known(request, || self.last_root_attr()).await
         } else {
-            asked.await
+            request.await
         }
     }
 
@@ -84,7 +84,7 @@ impl Fs {
     /// Changes attributes. Data written before leaves before, so that a size or a
     /// time set now is what remains. With nothing set (a chown that keeps both owners)
     /// only ctime moves.
-    pub async fn setattr(&self, ino: u64, set: SetAttr, patience: &Patience) -> Result<Stat, FsError> {
+    pub async fn setattr(&self, ino: u64, set: SetAttr, timeout: &Patience) -> Result<Stat, FsError> {
         let ino = self.ino(ino);
         let change = self.stored_change(&set)?;
         let size = change.size;
@@ -97,19 +97,19 @@ impl Fs {
             if let Some(stat) = self.cut_at_end(ino, &set) {
                 return Ok(stat);
             }
-            volume.writer().before_truncate(ino, patience).await?;
+            volume.writer().before_truncate(ino, timeout).await?;
         } else {
-            volume.writer().before_publishing(ino, patience).await?;
+            volume.writer().before_publishing(ino, timeout).await?;
         }
         if change.atime.is_some() {
             self.inner.accessed.forget(ino);
         }
-        volume.meta().one_more(patience).await?;
+        volume.meta().one_more(timeout).await?;
         if let Some(done) = volume.writer().setattr_locally(ino, &change) {
             return Ok(self.stat(&done?));
         }
         let locked_in = size.and_then(|_| volume.writer().locked_in(ino));
-        let (attr, _changing) = volume.meta().set_remotely(ino, change, locked_in, patience).await?;
+        let (attr, _changing) = volume.meta().set_remotely(ino, change, locked_in, timeout).await?;
         Ok(self.stat(&attr))
     }
 
@@ -147,7 +147,7 @@ impl Fs {
 
     /// [`Fs::stat`] of what `find` finds. Where what was written here is in doubt its answer is waited for, and the inode is
     /// found anew: anything may have happened meanwhile.
-    pub(super) async fn shown<F>(&self, find: impl Fn() -> F, patience: &Patience) -> Result<Stat, FsError>
+    pub(super) async fn shown<F>(&self, find: impl Fn() -> F, timeout: &Patience) -> Result<Stat, FsError>
     where
         F: Future<Output = Result<Attr, FsError>>,
     {
@@ -160,7 +160,7 @@ impl Fs {
                 return Ok(Stat { covering: None, ..self.stat_below(&found, None) });
             }
             round += 1;
-            young = self.volume(found.ino).writer().clear_doubt(&file, round, patience).await?.then_some(found.ino);
+            young = self.volume(found.ino).writer().clear_doubt(&file, round, timeout).await?.then_some(found.ino);
         }
     }
 

@@ -12,8 +12,8 @@ impl Fs {
     /// The whole namespace of `client`, using this filesystem's content cache and write buffer. Its root keeps its own
     /// inode number. Each `generation`, from 1, has its own handle numbers.
     pub async fn open_beside(&self, client: Client, config: FsConfig, generation: u64) -> Result<Fs, FsError> {
-        let patience = client.patience().bounded(client.timeout());
-        let root = entry(call(&client, View::Getattr { ino: client.root() }, &patience).await?, "getattr")?;
+        let timeout = client.patience().bounded(client.timeout());
+        let root = entry(call(&client, View::Getattr { ino: client.root() }, &timeout).await?, "getattr")?;
         if let Some(times) = self.client().recorded_times() {
             client.record_times(times);
         }
@@ -48,14 +48,14 @@ impl Fs {
     }
 
     /// How far a directory is below the root. `NotFound` beyond `limit`.
-    pub async fn depth(&self, dir: u64, limit: u64, patience: &Patience) -> Result<u64, FsError> {
+    pub async fn depth(&self, dir: u64, limit: u64, timeout: &Patience) -> Result<u64, FsError> {
         let mut dir = self.ino(dir);
         for depth in 0..=limit {
             if dir == self.inner.root {
                 return Ok(depth);
             }
             // The path walk that led here has just loaded these attributes.
-            dir = self.volume(dir).meta().attr_once(dir, patience).await?.parent.unwrap_or(dir);
+            dir = self.volume(dir).meta().attr_once(dir, timeout).await?.parent.unwrap_or(dir);
         }
         Err(FsError::refused(Refusal::NotFound))
     }

@@ -13,7 +13,7 @@
 
 use super::attrs::Stat;
 use crate::Fs;
-use crate::context::Told;
+use crate::context::FailureCursor;
 use crate::error::FsError;
 use crate::meta::{CachedEntry, Found, PAGE_ENTRIES, Page};
 use kfs_client::Patience;
@@ -43,7 +43,7 @@ pub struct DirEntry {
 pub struct DirHandle {
     pub dir: Ino,
     /// Of changes that were answered here and refused.
-    pub told: Told,
+    pub failure_cursor: FailureCursor,
     place: Mutex<Place>,
 }
 
@@ -79,8 +79,8 @@ impl DirHandle {
 impl Fs {
     pub fn opendir(&self, ino: u64) -> u64 {
         let dir = self.ino(ino);
-        let told = self.volume(dir).meta().refusals_seen(dir);
-        self.inner.handles.add_dir(DirHandle { dir, told, place: Mutex::default() })
+        let failure_cursor = self.volume(dir).meta().refusals_seen(dir);
+        self.inner.handles.add_dir(DirHandle { dir, failure_cursor, place: Mutex::default() })
     }
 
     pub fn releasedir(&self, handle: u64) -> Result<(), FsError> {
@@ -100,7 +100,7 @@ impl Fs {
         handle: u64,
         offset: u64,
         stats: bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Vec<DirEntry>, FsError> {
         let handle = self.inner.handles.dir(handle)?;
         self.accessed(handle.dir);
@@ -118,9 +118,9 @@ impl Fs {
         if offset < 2 {
             self.dots(handle.dir, offset, &mut out);
         }
-        let asked = pin!(self.entries_behind(&handle, offset, stats, patience));
+        let request = pin!(self.entries_behind(&handle, offset, stats, timeout));
         let stale = || self.stale_entries(handle.dir, offset, CACHED_ENTRIES, stats).map(Ok);
-        let (entries, is_end) = self.volume(handle.dir).context().or_stale(asked, stale).await?;
+        let (entries, is_end) = self.volume(handle.dir).context().or_stale(request, stale).await?;
         // The kernel needs no lookup to use an entry that came with its attributes.
         for entry in entries.iter().filter(|_| stats) {
             self.volume(handle.dir).client().names().note(handle.dir, &entry.name, self.ino(entry.ino), entry.kind);
@@ -138,7 +138,7 @@ impl Fs {
         handle: &DirHandle,
         offset: u64,
         stats: bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(Vec<DirEntry>, bool), FsError> {
         let begins = offset == 0;
         let mut offset = if offset < Cursor::FIRST { 0 } else { offset };
@@ -166,11 +166,11 @@ impl Fs {
             asking = volume.lookahead().asks_for_listing(handle.dir);
             // Whoever has waited once, and still does not know it, asks as well: it is not to be kept.
             if asking.is_none() {
-                was_known = !volume.lookahead().listing_arrives(handle.dir, patience).await?;
+                was_known = !volume.lookahead().listing_arrives(handle.dir, timeout).await?;
             }
         }
         loop {
-            let page = self.page(handle, offset, patience).await?;
+            let page = self.page(handle, offset, timeout).await?;
             drop(asking.take());
             if begins {
                 volume.lookahead().walks(handle.dir, false);
@@ -274,7 +274,7 @@ impl Fs {
     }
 
     /// The page that has what is behind `offset`.
-    async fn page(&self, handle: &DirHandle, offset: u64, patience: &Patience) -> Result<Arc<Page>, FsError> {
+    async fn page(&self, handle: &DirHandle, offset: u64, timeout: &Patience) -> Result<Arc<Page>, FsError> {
         let ahead = {
             let mut place = handle.place();
             match &place.page {
@@ -292,19 +292,19 @@ impl Fs {
         let volume = self.volume(handle.dir);
         let page = match ahead {
             // One that was given up (the timeout of its own) is asked for again.
-            Some(ahead) => match volume.client().wait(ahead, patience).await? {
+            Some(ahead) => match volume.client().wait(ahead, timeout).await? {
                 Ok(Ok(page)) => page,
-                _ => volume.meta().fetch_page(handle.dir, offset, PAGE_ENTRIES, patience).await?,
+                _ => volume.meta().fetch_page(handle.dir, offset, PAGE_ENTRIES, timeout).await?,
             },
-            None => volume.meta().fetch_page(handle.dir, offset, PAGE_ENTRIES, patience).await?,
+            None => volume.meta().fetch_page(handle.dir, offset, PAGE_ENTRIES, timeout).await?,
         };
         let page = Arc::new(page);
         let mut place = handle.place();
         place.page = Some(page.clone());
         if let Some(next) = page.next() {
             let (meta, dir) = (volume.meta().clone(), handle.dir);
-            let patience = Patience::within(self.config().close_timeout);
-            let fetch = async move { meta.fetch_page(dir, next, PAGE_ENTRIES, &patience).await };
+            let timeout = Patience::within(self.config().close_timeout);
+            let fetch = async move { meta.fetch_page(dir, next, PAGE_ENTRIES, &timeout).await };
             place.ahead = Some(proto::task::spawn_on(volume.context().runtime(), fetch));
         }
         Ok(page)

@@ -15,20 +15,20 @@ impl Fs {
         call: LockCall,
         mode: LockMode,
         wait: bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         let open = self.inner.handles.file(handle)?;
         let locks = self.volume(open.ino()).locks();
         if !wait && locks.is_wal_connection(open.ino(), &call) {
-            return locks.lock_wal_connection(handle, &open, call, mode, patience).await;
+            return locks.lock_wal_connection(handle, &open, call, mode, timeout).await;
         }
-        locks.lock(handle, &open, call, mode, wait, patience).await
+        locks.lock(handle, &open, call, mode, wait, timeout).await
     }
 
     /// Gives up what an owner has within a range, after everything written is answered for.
-    pub async fn unlock(&self, handle: u64, call: LockCall, patience: &Patience) -> Result<(), FsError> {
+    pub async fn unlock(&self, handle: u64, call: LockCall, timeout: &Patience) -> Result<(), FsError> {
         let open = self.inner.handles.file(handle)?;
-        self.volume(open.ino()).locks().unlock(&open, call, patience).await
+        self.volume(open.ino()).locks().unlock(&open, call, timeout).await
     }
 
     /// A lock of somebody else's that stands in the way of this one.
@@ -37,14 +37,14 @@ impl Fs {
         handle: u64,
         call: LockCall,
         mode: LockMode,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Option<LockHolder>, FsError> {
         let open = self.inner.handles.file(handle)?;
         let locks = self.volume(open.ino()).locks();
         if locks.is_wal_connection(open.ino(), &call) {
-            return locks.test_wal_connection(&open, call, mode, patience).await;
+            return locks.test_wal_connection(&open, call, mode, timeout).await;
         }
-        locks.test_lock(&open, call, mode, patience).await
+        locks.test_lock(&open, call, mode, timeout).await
     }
 
     /// [`Fs::release`], which also ends the byte-range locks of `owners`.
@@ -60,12 +60,12 @@ impl Fs {
         &self,
         handle: u64,
         owner: u64,
-        patience: &Patience,
+        timeout: &Patience,
         parting: &Patience,
     ) -> Result<(), FsError> {
-        let flushed = self.flush_unless_gone(handle, patience, parting).await;
+        let flushed = self.flush_unless_gone(handle, timeout, parting).await;
         let file = self.inner.handles.file(handle)?.file().clone();
-        self.volume(file.ino()).locks().unlock_process(&file, owner, patience).await;
+        self.volume(file.ino()).locks().unlock_process(&file, owner, timeout).await;
         flushed
     }
 }

@@ -17,14 +17,14 @@ impl Fs {
         dir: u64,
         mode: u32,
         append: bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(Stat, Opened), FsError> {
         let (dir, (uid, gid)) = (self.ino(dir), self.new_owner(who));
         let (kind, mode, umask) = (FileKind::File, mode & 0o7777, who.umask);
         let new = NewInode { kind, mode, umask, uid, gid, rdev: 0, target: None, ino: None, reserved: false };
         let volume = self.volume(dir);
-        let create = || volume.meta().make_tmpfile(dir, new.clone(), patience);
-        let attr = self.add_unreserved_inode(dir, create, patience).await?;
+        let create = || volume.meta().make_tmpfile(dir, new.clone(), timeout);
+        let attr = self.add_unreserved_inode(dir, create, timeout).await?;
         let (handle, pages) = volume.writer().create_handle(&attr, append, false);
         handle.file().set_tmpfile(true);
         Ok((self.stat(&attr), Opened { handle: self.inner.handles.add_file(handle), pages }))
@@ -35,12 +35,12 @@ impl Fs {
         file: &Arc<File>,
         dir: Ino,
         name: &Name,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Stat, FsError> {
         let volume = self.volume(file.ino());
         // The name must never show a partial file.
-        volume.writer().all_answered(file, patience).await?;
-        let (attr, _changing) = volume.meta().link_remotely(file.ino(), dir, name, true, patience).await?;
+        volume.writer().all_answered(file, timeout).await?;
+        let (attr, _changing) = volume.meta().link_remotely(file.ino(), dir, name, true, timeout).await?;
         file.set_tmpfile(false);
         Ok(self.stat(&attr))
     }
@@ -52,23 +52,23 @@ impl Fs {
         from: (u64, &[u8]),
         to: (u64, &[u8]),
         how: RenameHow,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         let (from_dir, to_dir, from, to) = (self.ino(from.0), self.ino(to.0), Name::new(from.1)?, Name::new(to.1)?);
         let volume = self.volume(from_dir);
         for (dir, name) in [(from_dir, &from), (to_dir, &to)] {
-            volume.writer().before_publishing_name(dir, name, patience).await?;
+            volume.writer().before_publishing_name(dir, name, timeout).await?;
         }
         let upload = Upload::Rename { from_dir, from, to_dir, to, how };
-        let rename = || volume.meta().rename_with_whiteout(upload.clone(), self.new_owner(who), patience);
-        match self.add_unreserved_inode(from_dir, rename, patience).await {
+        let rename = || volume.meta().rename_with_whiteout(upload.clone(), self.new_owner(who), timeout);
+        match self.add_unreserved_inode(from_dir, rename, timeout).await {
             Err(error) if error.is(Refusal::NotUnderstood) => Err(FsError::BadFlags),
             result => result,
         }
     }
 
     /// Runs `add`. At the inode quota, reclaims what sessions have reserved and runs it again.
-    async fn add_unreserved_inode<T, F>(&self, dir: Ino, add: impl Fn() -> F, patience: &Patience) -> Result<T, FsError>
+    async fn add_unreserved_inode<T, F>(&self, dir: Ino, add: impl Fn() -> F, timeout: &Patience) -> Result<T, FsError>
     where
         F: Future<Output = Result<T, FsError>>,
     {
@@ -76,7 +76,7 @@ impl Fs {
             Err(error) if error.is(Refusal::QuotaExceeded) => {}
             result => return result,
         }
-        drop(self.room_to_make(dir, patience).await?);
+        drop(self.room_to_make(dir, timeout).await?);
         self.volume(dir).client().free_unused();
         add().await
     }

@@ -27,28 +27,28 @@ pub struct NewNode {
 }
 
 impl Fs {
-    pub async fn lookup(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
+    pub async fn lookup(&self, dir: u64, name: &[u8], timeout: &Patience) -> Result<Stat, FsError> {
         let (dir, name) = (self.ino(dir), Name::new(name)?);
         let volume = self.volume(dir);
-        let asked = pin!(self.shown(|| volume.lookahead().lookup_attr(dir, &name, patience), patience));
-        let stat = volume.context().or_stale(asked, || self.stale_lookup(dir, &name)).await?;
+        let request = pin!(self.shown(|| volume.lookahead().lookup_attr(dir, &name, timeout), timeout));
+        let stat = volume.context().or_stale(request, || self.stale_lookup(dir, &name)).await?;
         volume.client().names().note(dir, name.as_bytes(), self.ino(stat.ino), stat.kind);
         Ok(stat)
     }
 
     /// The same, but that a directory is shown as it was last known once the server is not heard any more: whoever is on the way to
     /// something waits for that only.
-    pub async fn lookup_on_the_way(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
-        let asked = self.lookup(dir, name, patience);
-        tokio::pin!(asked);
+    pub async fn lookup_on_the_way(&self, dir: u64, name: &[u8], timeout: &Patience) -> Result<Stat, FsError> {
+        let request = self.lookup(dir, name, timeout);
+        tokio::pin!(request);
         tokio::select! {
             biased;
-            found = &mut asked => return found,
-            () = self.volume(self.ino(dir)).context().unheard() => {}
+            found = &mut request => return found,
+            () = self.volume(self.ino(dir)).context().until_offline() => {}
         }
         match self.last_known(dir, name).filter(|known| known.kind == FileKind::Dir) {
             Some(known) => Ok(known),
-            None => asked.await,
+            None => request.await,
         }
     }
 
@@ -78,10 +78,10 @@ impl Fs {
         dir: u64,
         name: &[u8],
         node: NewNode,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Stat, FsError> {
         let _writing = self.root_volume().writer().path_write();
-        let attr = self.make(who, self.ino(dir), name, node, None, patience).await?;
+        let attr = self.make(who, self.ino(dir), name, node, None, timeout).await?;
         Ok(self.stat(&attr))
     }
 
@@ -91,10 +91,10 @@ impl Fs {
         dir: u64,
         name: &[u8],
         mode: u32,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Stat, FsError> {
         let node = NewNode { kind: FileKind::Dir, mode, rdev: 0 };
-        let attr = self.make(who, self.ino(dir), name, node, None, patience).await?;
+        let attr = self.make(who, self.ino(dir), name, node, None, timeout).await?;
         Ok(self.stat(&attr))
     }
 
@@ -104,13 +104,13 @@ impl Fs {
         dir: u64,
         name: &[u8],
         target: &[u8],
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Stat, FsError> {
         if target.len() > MAX_TARGET_BYTES {
             return Err(FsError::TargetTooLong);
         }
         let node = NewNode { kind: FileKind::Symlink, mode: 0o777, rdev: 0 };
-        let attr = self.make(who, self.ino(dir), name, node, Some(target), patience).await?;
+        let attr = self.make(who, self.ino(dir), name, node, Some(target), timeout).await?;
         self.volume(attr.ino).meta().set_symlink_target(attr.ino, Bytes::copy_from_slice(target));
         Ok(self.stat(&attr))
     }
@@ -122,7 +122,7 @@ impl Fs {
         name: &[u8],
         node: NewNode,
         target: Option<&[u8]>,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Attr, FsError> {
         let name = Name::new(name)?;
         let (uid, gid) = self.new_owner(who);
@@ -138,20 +138,20 @@ impl Fs {
             ino: None,
             reserved: false,
         };
-        volume.meta().before_create(dir, patience).await?;
-        volume.meta().one_more(patience).await?;
+        volume.meta().before_create(dir, timeout).await?;
+        volume.meta().one_more(timeout).await?;
         let note_name = |attr: &Attr| volume.client().names().note(dir, name.as_bytes(), attr.ino, attr.kind);
         let (mut room, mut has_asked) = (RoomToMake::NotLookedFor, false);
         if let Some(done) = volume.meta().make_locally(dir, &name, &new, &mut room) {
             return done.inspect(note_name);
         }
         if matches!(room, RoomToMake::Missing) {
-            (room, has_asked) = (self.room_to_make(dir, patience).await?, true);
+            (room, has_asked) = (self.room_to_make(dir, timeout).await?, true);
             if let Some(done) = volume.meta().make_locally(dir, &name, &new, &mut room) {
                 return done.inspect(note_name);
             }
         }
-        self.make_there(dir, &name, new, (room, has_asked), patience).await.inspect(note_name)
+        self.make_there(dir, &name, new, (room, has_asked), timeout).await.inspect(note_name)
     }
 
     /// The stored user and group of an inode that `who` creates.
@@ -169,29 +169,29 @@ impl Fs {
         name: &Name,
         new: NewInode,
         (mut room, mut has_asked): (RoomToMake, bool),
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Attr, FsError> {
         let volume = self.volume(dir);
         loop {
             let has_room = room.find(volume.client());
             let new = NewInode { reserved: has_room, ..new.clone() };
-            match volume.meta().make_remotely(dir, name, new, room.take(), patience).await {
+            match volume.meta().make_remotely(dir, name, new, room.take(), timeout).await {
                 // There may be some that others have reserved; where the name is taken none is needed.
                 Err(error) if error.is(Refusal::QuotaExceeded) && !has_room && !has_asked => {
-                    (room, has_asked) = (self.room_to_make(dir, patience).await?, true);
+                    (room, has_asked) = (self.room_to_make(dir, timeout).await?, true);
                 }
                 made => return made,
             }
         }
     }
 
-    pub async fn readlink(&self, ino: u64, patience: &Patience) -> Result<Bytes, FsError> {
+    pub async fn readlink(&self, ino: u64, timeout: &Patience) -> Result<Bytes, FsError> {
         self.accessed(self.ino(ino));
-        self.link_target(ino, patience).await
+        self.link_target(ino, timeout).await
     }
 
     /// [`Fs::readlink`] without a new access time.
-    pub(super) async fn link_target(&self, ino: u64, patience: &Patience) -> Result<Bytes, FsError> {
+    pub(super) async fn link_target(&self, ino: u64, timeout: &Patience) -> Result<Bytes, FsError> {
         let ino = self.ino(ino);
         let volume = self.volume(ino);
         if let Some(target) = volume.meta().symlink_target(ino) {
@@ -199,47 +199,47 @@ impl Fs {
         }
         // Whoever follows it has looked for its name, which brings the listing along.
         if let Some(dir) = volume.meta().parent(ino) {
-            volume.lookahead().listing_arrives(dir, patience).await?;
+            volume.lookahead().listing_arrives(dir, timeout).await?;
         }
         if let Some(target) = volume.meta().symlink_target(ino) {
             return Ok(target);
         }
-        volume.meta().fetch_target(ino, patience).await
+        volume.meta().fetch_target(ino, timeout).await
     }
 
-    pub async fn unlink(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<(), FsError> {
+    pub async fn unlink(&self, dir: u64, name: &[u8], timeout: &Patience) -> Result<(), FsError> {
         let (dir, name) = (self.ino(dir), Name::new(name)?);
-        self.remove(dir, &name, Delete::Unlink { dir, name: name.clone() }, patience).await
+        self.remove(dir, &name, Delete::Unlink { dir, name: name.clone() }, timeout).await
     }
 
-    pub async fn rmdir(&self, dir: u64, name: &[u8], patience: &Patience) -> Result<(), FsError> {
+    pub async fn rmdir(&self, dir: u64, name: &[u8], timeout: &Patience) -> Result<(), FsError> {
         let (dir, name) = (self.ino(dir), Name::new(name)?);
-        self.remove(dir, &name, Delete::Rmdir { dir, name: name.clone() }, patience).await
+        self.remove(dir, &name, Delete::Rmdir { dir, name: name.clone() }, timeout).await
     }
 
-    async fn remove(&self, dir: Ino, name: &Name, delete: Delete, patience: &Patience) -> Result<(), FsError> {
+    async fn remove(&self, dir: Ino, name: &Name, delete: Delete, timeout: &Patience) -> Result<(), FsError> {
         let volume = self.volume(dir);
-        volume.writer().before_publishing_name(dir, name, patience).await?;
-        volume.meta().one_more(patience).await?;
+        volume.writer().before_publishing_name(dir, name, timeout).await?;
+        volume.meta().one_more(timeout).await?;
         if let Some(done) = volume.meta().remove_locally(&delete, volume.writer().when_named_written(dir, name)) {
             return done;
         }
-        volume.meta().remove_remotely(dir, name, delete, patience).await
+        volume.meta().remove_remotely(dir, name, delete, timeout).await
     }
 
-    pub async fn link(&self, ino: u64, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
+    pub async fn link(&self, ino: u64, dir: u64, name: &[u8], timeout: &Patience) -> Result<Stat, FsError> {
         let (ino, dir, name) = (self.ino(ino), self.ino(dir), Name::new(name)?);
         let volume = self.volume(ino);
         if let Some(file) = volume.writer().file(ino).filter(|file| file.is_tmpfile()) {
-            return self.link_tmpfile(&file, dir, &name, patience).await;
+            return self.link_tmpfile(&file, dir, &name, timeout).await;
         }
-        volume.writer().before_publishing(ino, patience).await?;
-        volume.meta().one_more(patience).await?;
+        volume.writer().before_publishing(ino, timeout).await?;
+        volume.meta().one_more(timeout).await?;
         if let Some(done) = volume.meta().link_locally(ino, dir, &name, volume.writer().when_written(ino)) {
             let attr = done?;
             return Ok(self.stat(&attr));
         }
-        let (attr, _changing) = volume.meta().link_remotely(ino, dir, &name, false, patience).await?;
+        let (attr, _changing) = volume.meta().link_remotely(ino, dir, &name, false, timeout).await?;
         Ok(self.stat(&attr))
     }
 
@@ -248,15 +248,15 @@ impl Fs {
         from: (u64, &[u8]),
         to: (u64, &[u8]),
         how: RenameHow,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         let (from_dir, from) = (self.ino(from.0), Name::new(from.1)?);
         let (to_dir, to) = (self.ino(to.0), Name::new(to.1)?);
         let volume = self.volume(from_dir);
         // Whoever finds a file under its new name finds all of it; and what is replaced may be open.
-        volume.writer().before_publishing_name(from_dir, &from, patience).await?;
-        volume.writer().before_publishing_name(to_dir, &to, patience).await?;
-        volume.meta().one_more(patience).await?;
+        volume.writer().before_publishing_name(from_dir, &from, timeout).await?;
+        volume.writer().before_publishing_name(to_dir, &to, timeout).await?;
+        volume.meta().one_more(timeout).await?;
         let written =
             [volume.writer().when_named_written(from_dir, &from), volume.writer().when_named_written(to_dir, &to)];
         if let Some(done) = volume.meta().rename_locally((from_dir, &from), (to_dir, &to), how, written) {
@@ -264,7 +264,7 @@ impl Fs {
             self.moved((from_dir, &from), (to_dir, &to), how);
             return Ok(());
         }
-        let _changing = volume.meta().rename_remotely((from_dir, &from), (to_dir, &to), how, patience).await?;
+        let _changing = volume.meta().rename_remotely((from_dir, &from), (to_dir, &to), how, timeout).await?;
         self.moved((from_dir, &from), (to_dir, &to), how);
         Ok(())
     }

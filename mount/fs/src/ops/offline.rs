@@ -28,7 +28,7 @@ impl Fs {
     }
 
     pub async fn until_offline(&self) {
-        self.root_volume().context().unheard().await;
+        self.root_volume().context().until_offline().await;
     }
 
     pub fn last_root_stat(&self) -> Stat {
@@ -36,7 +36,7 @@ impl Fs {
     }
 
     pub(super) fn last_root_attr(&self) -> Attr {
-        self.root_volume().meta().last_attr(self.inner.root).unwrap_or_else(|| self.inner.found.clone())
+        self.root_volume().meta().last_attr(self.inner.root).unwrap_or_else(|| self.inner.root_attr.clone())
     }
 
     pub(super) fn stale_stat(&self, ino: Ino) -> Option<Stat> {

@@ -43,19 +43,19 @@ pub struct Opened {
 
 impl Fs {
     /// Opens a file to read and write it; a file of another mount's making is as its last close left it.
-    pub async fn open(&self, ino: u64, append: bool, patience: &Patience) -> Result<Opened, FsError> {
-        self.open_as(ino, OpenHow { append, reads: true }, patience).await
+    pub async fn open(&self, ino: u64, append: bool, timeout: &Patience) -> Result<Opened, FsError> {
+        self.open_as(ino, OpenHow { append, reads: true }, timeout).await
     }
 
     /// The same for a program that may say that it will read nothing.
-    pub async fn open_as(&self, ino: u64, how: OpenHow, patience: &Patience) -> Result<Opened, FsError> {
+    pub async fn open_as(&self, ino: u64, how: OpenHow, timeout: &Patience) -> Result<Opened, FsError> {
         let ino = self.ino(ino);
         let volume = self.volume(ino);
         // Before asking, so that the server's "its last name is gone" finds it open.
         let file = volume.writer().hold(ino);
-        let asked = pin!(volume.lookahead().open_version(ino, how.reads, patience));
+        let request = pin!(volume.lookahead().open_version(ino, how.reads, timeout));
         let stale = || volume.meta().last_attr(ino).filter(|_| how.reads).map(|attr| Ok(attr.version));
-        match volume.context().or_stale(asked, stale).await {
+        match volume.context().or_stale(request, stale).await {
             Ok(version) => {
                 let (handle, pages) = volume.writer().open_handle(file, version, how.append);
                 Ok(Opened { handle: self.inner.handles.add_file(handle), pages })
@@ -75,12 +75,12 @@ impl Fs {
         name: &[u8],
         mode: u32,
         how: CreateHow,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(Stat, Opened), FsError> {
         let node = NewNode { kind: FileKind::File, mode, rdev: 0 };
         let bypasses = self.inner.kernel.count_create() && how.may_bypass;
         let _writing = self.root_volume().writer().path_write();
-        let attr = self.make(who, self.ino(dir), name, node, None, patience).await?;
+        let attr = self.make(who, self.ino(dir), name, node, None, timeout).await?;
         let (handle, pages) = self.volume(attr.ino).writer().create_handle(&attr, how.append, bypasses);
         Ok((self.stat(&attr), Opened { handle: self.inner.handles.add_file(handle), pages }))
     }

@@ -27,7 +27,7 @@ const MAX_DEPTH: usize = 2048;
 pub struct Past<'a> {
     fs: Fs,
     mark: Mark,
-    patience: &'a Patience,
+    timeout: &'a Patience,
 }
 
 /// An open file of the past, with one page of its extents.
@@ -40,8 +40,8 @@ pub struct PastFile {
 }
 
 impl Fs {
-    pub fn at(self, mark: Mark, patience: &Patience) -> Past<'_> {
-        Past { fs: self, mark, patience }
+    pub fn at(self, mark: Mark, timeout: &Patience) -> Past<'_> {
+        Past { fs: self, mark, timeout }
     }
 
     /// The names by which a program last reached a directory, from its own up to the namespace's root.
@@ -55,8 +55,8 @@ impl Fs {
         Some(names)
     }
 
-    pub async fn call_extended(&self, op: Op, extension: Extension, patience: &Patience) -> Result<Reply, FsError> {
-        self.client().call_extended(op, extension, patience).await.map_err(|error| match error {
+    pub async fn call_extended(&self, op: Op, extension: Extension, timeout: &Patience) -> Result<Reply, FsError> {
+        self.client().call_extended(op, extension, timeout).await.map_err(|error| match error {
             ExtensionError::Call(error) => error.into(),
             _ => FsError::Unsupported("history before machine version 2"),
         })
@@ -117,7 +117,7 @@ impl Past<'_> {
 
     pub async fn readlink(&self, ino: Ino) -> Result<Bytes, FsError> {
         match self.view(View::Readlink { ino }).await?.outcome {
-            Outcome::Link(target) => Ok(self.fs.root_volume().context().open_target(&target)?.into()),
+            Outcome::Link(target) => Ok(self.fs.root_volume().context().decrypt_target(&target)?.into()),
             _ => Err(FsError::WrongAnswer { op: "readlink" }),
         }
     }
@@ -147,7 +147,7 @@ impl Past<'_> {
         if let Outcome::Extents { attr, extents: stored, end } = outcome {
             self.fs.root_volume().chunks().cache_inline(&stored, &payload);
             let mut extents = ExtentMap::default();
-            let known = from..extents.learn(from, &stored, end);
+            let known = from..extents.insert_page(from, &stored, end);
             if !known.is_empty() {
                 return Ok(PastFile { ino, size: attr.size, extents, known, fetched: Instant::now() });
             }
@@ -170,7 +170,7 @@ impl Past<'_> {
                 match part {
                     Part::Hole { len } => data.resize(data.len() + len as usize, 0),
                     Part::Data(extent) => {
-                        data.extend_from_slice(&volume.reader().data(&extent, reader, false, self.patience).await?);
+                        data.extend_from_slice(&volume.reader().data(&extent, reader, false, self.timeout).await?);
                     }
                 }
             }
@@ -207,7 +207,7 @@ impl Past<'_> {
         };
         let shown = stored.iter().filter(|(name, _)| &name[..] != Rights::CAPABILITY);
         shown
-            .map(|(name, value)| Ok((name.to_vec(), self.fs.root_volume().context().open_xattr(value)?.into())))
+            .map(|(name, value)| Ok((name.to_vec(), self.fs.root_volume().context().decrypt_xattr(value)?.into())))
             .collect()
     }
 
@@ -224,7 +224,7 @@ impl Past<'_> {
     }
 
     async fn view(&self, view: View) -> Result<Reply, FsError> {
-        self.fs.call_extended(Op::View(view), Extension::At { mark: self.mark, cache: false }, self.patience).await
+        self.fs.call_extended(Op::View(view), Extension::At { mark: self.mark, cache: false }, self.timeout).await
     }
 }
 

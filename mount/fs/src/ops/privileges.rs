@@ -42,13 +42,13 @@ impl Fs {
         uid: u32,
         set: &SetAttr,
         acts_as_owner: impl FnOnce() -> bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         let ino = self.ino(ino);
         if uid == 0 {
             return Ok(());
         }
-        let attr = self.volume(ino).meta().attr(ino, patience).await?;
+        let attr = self.volume(ino).meta().attr(ino, timeout).await?;
         // Kernels before Linux 5.11 take these bits away themselves, in the name of who writes.
         let is_disarmed =
             set.mode.is_some_and(|mode| mode != attr.mode && mode | attr.mode & (SETUID | SETGID) == attr.mode);
@@ -71,9 +71,9 @@ impl Fs {
         &self,
         ino: u64,
         keeps_setid: impl FnOnce() -> bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
-        self.disarm_as(ino, keeps_setid, |_| true, patience).await
+        self.disarm_as(ino, keeps_setid, |_| true, timeout).await
     }
 
     /// [`Fs::disarm`] for a caller that may be outside the file's group.
@@ -82,17 +82,17 @@ impl Fs {
         ino: u64,
         keeps_setid: impl FnOnce() -> bool,
         is_in_group: impl FnOnce(u32) -> bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
-        let attr = self.volume(self.ino(ino)).meta().attr_once(self.ino(ino), patience).await?;
+        let attr = self.volume(self.ino(ino)).meta().attr_once(self.ino(ino), timeout).await?;
         if has_capability(&attr) {
-            self.removexattr(ino, Rights::CAPABILITY, patience).await?;
+            self.removexattr(ino, Rights::CAPABILITY, timeout).await?;
         }
         let mode = self.disarmed_mode(&attr, is_in_group);
         if mode == attr.mode || keeps_setid() {
             return Ok(());
         }
-        self.setattr(ino, SetAttr { mode: Some(mode), ..SetAttr::default() }, patience).await?;
+        self.setattr(ino, SetAttr { mode: Some(mode), ..SetAttr::default() }, timeout).await?;
         // The kernel learns nothing from the answer to a write.
         self.inner.kernel.attributes_changed(self.ino(ino));
         Ok(())
@@ -105,9 +105,9 @@ impl Fs {
         ino: u64,
         set: SetAttr,
         keeps_setid: impl FnOnce() -> bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<SetAttr, FsError> {
-        self.disarming_as(ino, set, keeps_setid, |_| true, patience).await
+        self.disarming_as(ino, set, keeps_setid, |_| true, timeout).await
     }
 
     /// [`Fs::disarming`] for a caller that may be outside the file's group.
@@ -117,14 +117,14 @@ impl Fs {
         set: SetAttr,
         keeps_setid: impl FnOnce() -> bool,
         is_in_group: impl FnOnce(u32) -> bool,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<SetAttr, FsError> {
         let ino = self.ino(ino);
         let changes_owner = set.uid.is_some() || set.gid.is_some() || set == SetAttr::default();
         if set.mode.is_some() || !(changes_owner || set.size.is_some()) {
             return Ok(set);
         }
-        let attr = self.volume(ino).meta().attr_once(ino, patience).await?;
+        let attr = self.volume(ino).meta().attr_once(ino, timeout).await?;
         let mode = self.disarmed_mode(&attr, is_in_group);
         if attr.kind == FileKind::Dir || mode == attr.mode || (!changes_owner && keeps_setid()) {
             return Ok(set);

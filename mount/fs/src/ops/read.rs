@@ -13,25 +13,25 @@ const LOOK_AGAIN: [Duration; 3] = [Duration::from_millis(20), Duration::from_mil
 
 impl Fs {
     /// Up to `len` bytes from `offset` on; fewer only at the file's end.
-    pub async fn read(&self, handle: u64, offset: u64, len: u32, patience: &Patience) -> Result<Bytes, FsError> {
+    pub async fn read(&self, handle: u64, offset: u64, len: u32, timeout: &Patience) -> Result<Bytes, FsError> {
         for wait in LOOK_AGAIN {
-            match self.read_once(handle, offset, len, patience).await {
+            match self.read_once(handle, offset, len, timeout).await {
                 // Another mount has just replaced it, or it was merged with others, which nobody is told.
                 Err(FsError::Call(CallError::ChunkMissing { .. })) => {
                     let ino = self.inner.handles.file(handle)?.ino();
                     self.volume(ino).meta().forget_extents(ino);
-                    patience.wait(tokio::time::sleep(wait)).await?;
+                    timeout.wait(tokio::time::sleep(wait)).await?;
                 }
-                done => return self.still_locked(handle, done?, patience).await,
+                done => return self.still_locked(handle, done?, timeout).await,
             }
         }
-        let data = self.read_once(handle, offset, len, patience).await?;
-        self.still_locked(handle, data, patience).await
+        let data = self.read_once(handle, offset, len, timeout).await?;
+        self.still_locked(handle, data, timeout).await
     }
 
     /// What was read under a lock is given to the program only while that is sure to be held: an answer that comes late
     /// may be older than the session's end, which the next one tells; or it may be of the next session.
-    async fn still_locked(&self, handle: u64, data: Bytes, patience: &Patience) -> Result<Bytes, FsError> {
+    async fn still_locked(&self, handle: u64, data: Bytes, timeout: &Patience) -> Result<Bytes, FsError> {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());
         loop {
@@ -41,12 +41,12 @@ impl Fs {
             if is_sure || volume.context().serves_stale() {
                 return Ok(data);
             }
-            let asked = async { volume.context().view(View::Getattr { ino: handle.ino() }, patience).await.map(drop) };
-            volume.context().or_stale(pin!(asked), || Some(Ok(()))).await?;
+            let request = async { volume.context().view(View::Getattr { ino: handle.ino() }, timeout).await.map(drop) };
+            volume.context().or_stale(pin!(request), || Some(Ok(()))).await?;
         }
     }
 
-    async fn read_once(&self, number: u64, offset: u64, len: u32, patience: &Patience) -> Result<Bytes, FsError> {
+    async fn read_once(&self, number: u64, offset: u64, len: u32, timeout: &Patience) -> Result<Bytes, FsError> {
         let (handle, pattern) = self.inner.handles.file_to_read(number)?;
         let volume = self.volume(handle.ino());
         volume.locks().check_locks(&handle)?;
@@ -54,6 +54,6 @@ impl Fs {
         if !handle.keeps_atime() {
             self.accessed(ino);
         }
-        volume.reader().read(handle.file(), (number, &pattern), offset, len, patience).await
+        volume.reader().read(handle.file(), (number, &pattern), offset, len, timeout).await
     }
 }

@@ -13,8 +13,8 @@ const MAX_DEPTH: usize = 4096;
 
 impl Fs {
     /// Like [`Fs::getattr`], but a removed inode shows its last cached attributes.
-    pub async fn getattr_in_use(&self, ino: u64, patience: &Patience) -> Result<Stat, FsError> {
-        match self.getattr(ino, patience).await {
+    pub async fn getattr_in_use(&self, ino: u64, timeout: &Patience) -> Result<Stat, FsError> {
+        match self.getattr(ino, timeout).await {
             Err(error) if error.is(Refusal::Stale) && !self.is_open_file(ino) => self.removed_stat(ino),
             result => result,
         }
@@ -56,7 +56,7 @@ impl Fs {
         &self,
         dir: u64,
         name: &[u8],
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Option<(Stat, OpenInode)>, FsError> {
         let (dir, name) = (self.ino(dir), Name::new(name)?);
         let (meta, client) = (self.volume(dir).meta(), self.volume(dir).client());
@@ -68,7 +68,7 @@ impl Fs {
             return Ok(None);
         }
         let expected = client.expect_open_inode();
-        let stat = match self.shown(|| meta.open_name(dir, &name, patience), patience).await {
+        let stat = match self.shown(|| meta.open_name(dir, &name, timeout), timeout).await {
             Err(error) if error.is(Refusal::NotUnderstood) || error.is_silence() => return Ok(None),
             stat => stat?,
         };
@@ -78,9 +78,9 @@ impl Fs {
     }
 
     /// Links a file from [`Fs::lookup_and_open`] that has lost its last name since.
-    pub async fn relink(&self, ino: u64, dir: u64, name: &[u8], patience: &Patience) -> Result<Stat, FsError> {
+    pub async fn relink(&self, ino: u64, dir: u64, name: &[u8], timeout: &Patience) -> Result<Stat, FsError> {
         let (ino, dir, name) = (self.ino(ino), self.ino(dir), Name::new(name)?);
-        let (attr, _changing) = self.volume(ino).meta().link_remotely(ino, dir, &name, true, patience).await?;
+        let (attr, _changing) = self.volume(ino).meta().link_remotely(ino, dir, &name, true, timeout).await?;
         Ok(self.stat(&attr))
     }
 
@@ -91,17 +91,17 @@ impl Fs {
         uid: u32,
         (dir, name): (u64, &[u8]),
         flags: i32,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(Stat, Opened), FsError> {
         let is_ordinary = |stat: &Stat| stat.kind == FileKind::File && !self.is_armed(stat.ino);
-        let found = self.lookup_and_open(dir, name, patience).await?;
+        let found = self.lookup_and_open(dir, name, timeout).await?;
         let own = found.filter(|(stat, _)| is_ordinary(stat) && stat.uid == uid && stat.mode & 0o600 == 0o600);
         let (mut stat, _open) = own.ok_or(FsError::refused(Refusal::Stale))?;
         let _writing = self.root_volume().writer().path_write();
-        let opened = self.open_as(stat.ino, OpenHow::of_flags(flags), patience).await?;
+        let opened = self.open_as(stat.ino, OpenHow::of_flags(flags), timeout).await?;
         if flags & libc::O_TRUNC != 0 {
             let set = SetAttr { mtime: Some(SetTime::Now), ..SetAttr::default() };
-            let truncated = self.truncate_on_open(stat.ino, set, patience).await;
+            let truncated = self.truncate_on_open(stat.ino, set, timeout).await;
             stat = truncated.inspect_err(|_| drop(self.release(opened.handle)))?;
         }
         Ok((stat, opened))

@@ -35,23 +35,23 @@ impl Fs {
         handle: &FileHandle,
         (offset, appends): (u64, bool),
         data: &[u8],
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<RoomFor, FsError> {
-        if let Some(room) = self.all_room(handle.ino(), Resource::Bytes, data.len(), patience).await? {
+        if let Some(room) = self.all_room(handle.ino(), Resource::Bytes, data.len(), timeout).await? {
             return Ok(RoomFor::Reserved(room));
         }
-        if !appends && let written @ 1.. = self.write_over(handle, offset, data, patience).await? {
+        if !appends && let written @ 1.. = self.write_over(handle, offset, data, timeout).await? {
             return Ok(RoomFor::Written(written));
         }
-        match self.volume(handle.ino()).client().ask_for_room(Resource::Bytes, data.len(), true, patience).await? {
+        match self.volume(handle.ino()).client().ask_for_room(Resource::Bytes, data.len(), true, timeout).await? {
             (Some(room), _) => Ok(RoomFor::Reserved(room)),
             (None, _) => Err(FsError::QuotaExceeded),
         }
     }
 
     /// Room for an inode, if there is any.
-    pub(super) async fn room_to_make(&self, dir: Ino, patience: &Patience) -> Result<RoomToMake, FsError> {
-        match self.all_room(dir, Resource::Inodes, 1, patience).await {
+    pub(super) async fn room_to_make(&self, dir: Ino, timeout: &Patience) -> Result<RoomToMake, FsError> {
+        match self.all_room(dir, Resource::Inodes, 1, timeout).await {
             Ok(room) => Ok(room.map_or(RoomToMake::Missing, RoomToMake::Found)),
             // Where the name is taken, that is what the program is to be told.
             Err(error) if error.is(Refusal::NoSpace) => Ok(RoomToMake::Missing),
@@ -65,31 +65,31 @@ impl Fs {
         ino: Ino,
         of: Resource,
         amount: usize,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Option<Room>, FsError> {
         let mut wait = ASK_AGAIN;
         let mut has_sent = of == Resource::Inodes;
         let volume = self.volume(ino);
         loop {
-            let (room, more) = volume.client().ask_for_room(of, amount, false, patience).await?;
+            let (room, more) = volume.client().ask_for_room(of, amount, false, timeout).await?;
             if let Some(room) = room.filter(|room| room.amount() == amount) {
                 return Ok(Some(room));
             }
             if !has_sent && volume.writer().has_buffered_data() {
                 has_sent = true;
-                volume.writer().send_everything(patience).await?;
+                volume.writer().send_everything(timeout).await?;
                 continue;
             }
             // A truncation that waits on the server has freed nothing yet.
             if let Some(file) = volume.writer().file(ino)
-                && volume.writer().truncation_answered(&file, patience).await?
+                && volume.writer().truncation_answered(&file, timeout).await?
             {
                 continue;
             }
             if !more || wait > ASK_AGAIN_MAX {
                 return Ok(None);
             }
-            patience.wait(tokio::time::sleep(wait)).await?;
+            timeout.wait(tokio::time::sleep(wait)).await?;
             wait *= 2;
         }
     }
@@ -100,15 +100,15 @@ impl Fs {
         handle: &FileHandle,
         offset: u64,
         data: &[u8],
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<u32, FsError> {
         let volume = self.volume(handle.ino());
-        volume.writer().all_answered(handle.file(), patience).await?;
-        let size = volume.meta().attr(handle.ino(), patience).await?.size;
+        volume.writer().all_answered(handle.file(), timeout).await?;
+        let size = volume.meta().attr(handle.ino(), timeout).await?.size;
         let mut written = 0;
         while written < data.len() && offset + (written as u64) < size {
             let part = &data[written..data.len().min(written + INLINE_BYTES)];
-            match self.write_what_fits(handle, offset + written as u64, part, patience).await {
+            match self.write_what_fits(handle, offset + written as u64, part, timeout).await {
                 Ok(all) if all == part.len() => written += all,
                 Ok(some) => return Ok((written + some) as u32),
                 Err(error) if error.is(Refusal::QuotaExceeded) => break,
@@ -127,17 +127,17 @@ impl Fs {
         handle: &FileHandle,
         offset: u64,
         data: &[u8],
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<usize, FsError> {
         let volume = self.volume(handle.ino());
         let check_locks = || volume.locks().session_for_write(handle);
-        let refused = match volume.writer().write_through(handle, offset, data, check_locks, patience).await {
+        let refused = match volume.writer().write_through(handle, offset, data, check_locks, timeout).await {
             Err(error) if error.is(Refusal::QuotaExceeded) => error,
             done => return done.map(|()| data.len()),
         };
         let end = offset + data.len() as u64;
-        let hole = volume.reader().seek_before(handle, offset..end, Seek::Hole, patience).await?;
+        let hole = volume.reader().seek_before(handle, offset..end, Seek::Hole, timeout).await?;
         let len = (hole.filter(|hole| offset < *hole && *hole < end).ok_or(refused)? - offset) as usize;
-        volume.writer().write_through(handle, offset, &data[..len], check_locks, patience).await.map(|()| len)
+        volume.writer().write_through(handle, offset, &data[..len], check_locks, timeout).await.map(|()| len)
     }
 }

@@ -19,7 +19,7 @@ pub struct Scanned {
 
 impl Fs {
     /// Up to `limit` entries after `offset`. A removed directory has none.
-    pub async fn scan(&self, dir: u64, offset: u64, limit: u32, patience: &Patience) -> Result<Scanned, FsError> {
+    pub async fn scan(&self, dir: u64, offset: u64, limit: u32, timeout: &Patience) -> Result<Scanned, FsError> {
         let (dir, meta) = (self.ino(dir), self.root_volume().meta());
         let cached = meta.cached_listing(dir, offset, limit as usize).and_then(|entries| {
             let is_last = entries.len() < limit as usize;
@@ -27,7 +27,7 @@ impl Fs {
         });
         let page = match cached {
             Some(page) => Some(page),
-            None => unless_removed(meta.fetch_page(dir, offset, limit, patience).await)?,
+            None => unless_removed(meta.fetch_page(dir, offset, limit, timeout).await)?,
         };
         let Some(page) = page else { return Ok(Scanned::default()) };
         let listed = page.behind(offset).unwrap_or_default().iter();
@@ -37,38 +37,38 @@ impl Fs {
     }
 
     /// A symlink's target. It is empty for a removed or damaged link, which must not fail a whole listing.
-    pub async fn scan_link(&self, ino: u64, patience: &Patience) -> Result<Bytes, FsError> {
-        match self.link_target(ino, patience).await {
+    pub async fn scan_link(&self, ino: u64, timeout: &Patience) -> Result<Bytes, FsError> {
+        match self.link_target(ino, timeout).await {
             Err(FsError::Sealed { .. }) => Ok(Bytes::new()),
             target => Ok(unless_removed(target)?.unwrap_or_default()),
         }
     }
 
-    pub async fn has_entry(&self, dir: u64, name: &Name, ino: u64, patience: &Patience) -> Result<bool, FsError> {
-        Ok(unless_removed(self.lookup(dir, name.as_bytes(), patience).await)?.is_some_and(|stat| stat.ino == ino))
+    pub async fn has_entry(&self, dir: u64, name: &Name, ino: u64, timeout: &Patience) -> Result<bool, FsError> {
+        Ok(unless_removed(self.lookup(dir, name.as_bytes(), timeout).await)?.is_some_and(|stat| stat.ino == ino))
     }
 
     /// An inode's current directory and name. `None` if it was removed, or has no single parent.
-    pub async fn find_entry(&self, ino: u64, patience: &Patience) -> Result<Option<(u64, Name)>, FsError> {
+    pub async fn find_entry(&self, ino: u64, timeout: &Patience) -> Result<Option<(u64, Name)>, FsError> {
         let (stored, kernel) = (self.ino(ino), &self.inner.kernel);
         if stored == self.client().root() {
             return Ok(None);
         }
         if let Some((dir, name)) = self.client().names().get(stored)
-            && self.has_entry(dir.0, &name, ino, patience).await?
+            && self.has_entry(dir.0, &name, ino, timeout).await?
         {
             return Ok(Some((kernel.shown_ino(dir), name)));
         }
-        let attr = unless_removed(self.root_volume().meta().attr(stored, patience).await)?;
+        let attr = unless_removed(self.root_volume().meta().attr(stored, timeout).await)?;
         let Some(dir) = attr.and_then(|attr| attr.parent) else { return Ok(None) };
         let mut next = Some(0);
         while let Some(offset) = next {
-            let page = self.scan(dir.0, offset, PAGE_ENTRIES, patience).await?;
+            let page = self.scan(dir.0, offset, PAGE_ENTRIES, timeout).await?;
             if let Some((name, stat, _)) = page.entries.into_iter().find(|(_, stat, _)| stat.ino == ino) {
                 self.client().names().note(dir, name.as_bytes(), stored, stat.kind);
                 return Ok(Some((kernel.shown_ino(dir), name)));
             }
-            patience.renew();
+            timeout.renew();
             next = page.next;
         }
         Ok(None)

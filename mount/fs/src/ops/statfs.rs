@@ -49,15 +49,15 @@ struct Last {
 impl Fs {
     /// How full the namespace is. Without a quota one answer is repeated for a second; so is the last one while the server is away,
     /// for whoever asks of every mount on the machine.
-    pub async fn statfs(&self, patience: &Patience) -> Result<Statfs, FsError> {
+    pub async fn statfs(&self, timeout: &Patience) -> Result<Statfs, FsError> {
         self.client().free_unused();
         let is_fresh = self.last_statfs().waited.is_some_and(|when| when.elapsed() < GOOD_FOR);
         if let Some(statfs) = self.known_statfs().filter(|_| is_fresh) {
             return Ok(statfs);
         }
         let volume = self.root_volume();
-        let asked = async {
-            let reply = volume.context().view(View::Statfs, patience).await?;
+        let request = async {
+            let reply = volume.context().view(View::Statfs, timeout).await?;
             let statfs = Statfs::of(&reply).ok_or(FsError::WrongAnswer { op: "statfs" })?;
             let mut last = self.last_statfs();
             (last.told, last.waited) = (Some(statfs), Some(Instant::now()));
@@ -65,11 +65,11 @@ impl Fs {
         };
         let is_known = self.last_statfs().told.is_some();
         // df leaves out what has no size.
-        volume.context().or_fallback(asked, is_known, || self.last_statfs().told.unwrap_or_default()).await
+        volume.context().or_fallback(request, is_known, || self.last_statfs().told.unwrap_or_default()).await
     }
 
     /// The same for who asks about an inode, which may be a directory that is being listed, or stand in one.
-    pub async fn statfs_at(&self, ino: u64, patience: &Patience) -> Result<Statfs, FsError> {
+    pub async fn statfs_at(&self, ino: u64, timeout: &Patience) -> Result<Statfs, FsError> {
         let ino = self.ino(ino);
         let mut dirs = std::iter::once(ino).chain(self.volume(ino).meta().parent(ino));
         match self.known_statfs().filter(|_| dirs.any(|dir| self.is_being_listed(dir, LISTED_WITHIN))) {
@@ -77,7 +77,7 @@ impl Fs {
                 self.ask_statfs_ahead();
                 Ok(statfs)
             }
-            None => self.statfs(patience).await,
+            None => self.statfs(timeout).await,
         }
     }
 
@@ -87,7 +87,7 @@ impl Fs {
             return;
         }
         let submitted = self.client().submit(Op::View(View::Statfs), Bytes::new());
-        self.root_volume().context().take_ahead(&self.inner, submitted, |inner, reply| {
+        self.root_volume().context().on_background_reply(&self.inner, submitted, |inner, reply| {
             let fs = Fs { inner };
             let mut last = fs.last_statfs();
             (last.told, last.is_asked) = (reply.as_ref().and_then(Statfs::of).or(last.told), false);

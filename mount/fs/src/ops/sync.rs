@@ -14,8 +14,8 @@ use std::time::Duration;
 impl Fs {
     /// close(): waits until what was written is answered for, or under a delegation in the stream, bounded even where
     /// everything else waits for ever.
-    pub async fn flush(&self, handle: u64, patience: &Patience) -> Result<(), FsError> {
-        self.flush_unless_gone(handle, patience, &Patience::for_ever()).await
+    pub async fn flush(&self, handle: u64, timeout: &Patience) -> Result<(), FsError> {
+        self.flush_unless_gone(handle, timeout, &Patience::for_ever()).await
     }
 
     /// The same for a caller that may exit meanwhile: then it waits only until the requests are in the stream, and so
@@ -24,7 +24,7 @@ impl Fs {
     pub(super) async fn flush_unless_gone(
         &self,
         handle: u64,
-        patience: &Patience,
+        timeout: &Patience,
         parting: &Patience,
     ) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
@@ -33,13 +33,13 @@ impl Fs {
         if planted(Bug::CloseDoesNotWait) {
             return Ok(());
         }
-        let bounded = |patience: &Patience| patience.clone().bounded(self.config().close_timeout);
-        match volume.writer().all_visible(handle.file(), &bounded(patience)).await {
+        let bounded = |timeout: &Patience| timeout.clone().bounded(self.config().close_timeout);
+        match volume.writer().all_visible(handle.file(), &bounded(timeout)).await {
             Err(FsError::Call(CallError::Interrupted)) => {
                 volume.writer().all_sent(handle.file(), &bounded(parting)).await
             }
             Ok(()) => {
-                volume.meta().after_close(handle.ino(), patience).await;
+                volume.meta().after_close(handle.ino(), timeout).await;
                 handle.check_failures()
             }
             other => other,
@@ -47,47 +47,47 @@ impl Fs {
     }
 
     /// Waits until everything written is as safe as the cluster makes it: in the log under delegations, or answered for.
-    pub async fn fsync(&self, handle: u64, patience: &Patience) -> Result<(), FsError> {
+    pub async fn fsync(&self, handle: u64, timeout: &Patience) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());
         volume.locks().check_locks(&handle)?;
-        volume.writer().write_back(&handle, patience, Progress::is_safe).await?;
-        if !volume.client().stored(patience).await? {
-            volume.writer().truncation_answered(handle.file(), patience).await?;
-            volume.writer().write_back(&handle, patience, Progress::is_answered).await?;
-            volume.meta().all_settled(patience).await?;
+        volume.writer().write_back(&handle, timeout, Progress::is_safe).await?;
+        if !volume.client().stored(timeout).await? {
+            volume.writer().truncation_answered(handle.file(), timeout).await?;
+            volume.writer().write_back(&handle, timeout, Progress::is_answered).await?;
+            volume.meta().all_settled(timeout).await?;
         }
         volume.locks().check_locks(&handle)?;
-        Ok(volume.client().sync(patience).await?)
+        Ok(volume.client().sync(timeout).await?)
     }
 
     /// Directories are changed by requests that have been answered, but for what was answered here. Fails, once for each that is
     /// open, if any of that was refused after all.
-    pub async fn fsyncdir(&self, handle: u64, patience: &Patience) -> Result<(), FsError> {
+    pub async fn fsyncdir(&self, handle: u64, timeout: &Patience) -> Result<(), FsError> {
         let handle = self.inner.handles.dir(handle)?;
         let volume = self.volume(handle.dir);
-        if !volume.client().stored(patience).await? {
-            volume.meta().all_settled(patience).await?;
+        if !volume.client().stored(timeout).await? {
+            volume.meta().all_settled(timeout).await?;
         }
-        volume.meta().report_refusals(handle.dir, &handle.told)?;
-        Ok(volume.client().sync(patience).await?)
+        volume.meta().report_refusals(handle.dir, &handle.failure_cursor)?;
+        Ok(volume.client().sync(timeout).await?)
     }
 
     /// Fails once for each open directory in which the server has refused a locally completed change.
     pub fn report_refusals(&self, handle: u64) -> Result<(), FsError> {
         let handle = self.inner.handles.dir(handle)?;
-        self.volume(handle.dir).meta().report_refusals(handle.dir, &handle.told)
+        self.volume(handle.dir).meta().report_refusals(handle.dir, &handle.failure_cursor)
     }
 
     /// [`Self::fsync`] for all files and directories, including the dirty data of open files.
-    pub async fn fsync_all(&self, patience: &Patience) -> Result<(), FsError> {
+    pub async fn fsync_all(&self, timeout: &Patience) -> Result<(), FsError> {
         let (writer, client) = (self.root_volume().writer(), self.client());
         let (files, losses) = (writer.all_files(), self.losses().count());
-        try_join_all(files.iter().map(|file| writer.wait_for(file, patience, Progress::is_safe))).await?;
-        if !client.stored(patience).await? {
-            self.wait_for_replies(patience).await?;
+        try_join_all(files.iter().map(|file| writer.wait_for(file, timeout, Progress::is_safe))).await?;
+        if !client.stored(timeout).await? {
+            self.wait_for_replies(timeout).await?;
         }
-        client.sync(patience).await?;
+        client.sync(timeout).await?;
         self.losses().since(losses).map_or(Ok(()), Err)
     }
 
@@ -97,13 +97,13 @@ impl Fs {
 
     /// Waits until the server has accepted or refused all changes so far. Fails with a write-back error that no
     /// program has seen.
-    pub async fn wait_for_replies(&self, patience: &Patience) -> Result<(), FsError> {
+    pub async fn wait_for_replies(&self, timeout: &Patience) -> Result<(), FsError> {
         let volume = self.root_volume();
-        let failure = volume.writer().drain(patience).await?;
-        volume.meta().all_settled(patience).await?;
+        let failure = volume.writer().drain(timeout).await?;
+        volume.meta().all_settled(timeout).await?;
         // Changes from an adopted journal belong to no file. A reply follows those of all earlier requests.
         if !self.client().unanswered().is_empty() || self.client().is_withdrawing() {
-            self.client().call(Op::Session(SessionOp::Sync), Bytes::new(), patience).await?;
+            self.client().call(Op::Session(SessionOp::Sync), Bytes::new(), timeout).await?;
         }
         failure.map_or(Ok(()), Err)
     }
@@ -116,11 +116,11 @@ impl Fs {
     /// Everything written so far, by anyone, is answered for, within `limit`. Gives the first failure; the program that has the
     /// file open is told of its own all the same.
     pub async fn sync_all(&self, limit: Duration) -> Result<(), FsError> {
-        let patience = self.client().patience().at_most(limit);
+        let timeout = self.client().patience().at_most(limit);
         let volume = self.root_volume();
-        let failure = volume.writer().drain(&patience).await?;
-        volume.meta().all_settled(&patience).await?;
-        patience.wait(self.tell_accessed()).await??;
+        let failure = volume.writer().drain(&timeout).await?;
+        volume.meta().all_settled(&timeout).await?;
+        timeout.wait(self.tell_accessed()).await??;
         failure.map_or(Ok(()), Err)
     }
 }

@@ -19,19 +19,19 @@ const FIRST_WRITE_BYTES: usize = 1 << 20;
 impl Fs {
     /// Empties a file that has just been opened, and makes the other changes in `set`. After an error nothing has changed.
     /// Other mounts see the result once the file is closed, at the latest.
-    pub async fn truncate_on_open(&self, ino: u64, set: SetAttr, patience: &Patience) -> Result<Stat, FsError> {
+    pub async fn truncate_on_open(&self, ino: u64, set: SetAttr, timeout: &Patience) -> Result<Stat, FsError> {
         let (set, volume) = (SetAttr { size: Some(0), ..set }, self.volume(self.ino(ino)));
-        let Some(file) = volume.writer().file(self.ino(ino)) else { return self.setattr(ino, set, patience).await };
+        let Some(file) = volume.writer().file(self.ino(ino)) else { return self.setattr(ino, set, timeout).await };
         let (ino, change, writer) = (file.ino(), self.stored_change(&set)?, volume.writer());
         let _writing = writer.path_write();
-        writer.before_truncate(ino, patience).await?;
-        volume.meta().one_more(patience).await?;
-        self.probe_server(ino, patience).await?;
+        writer.before_truncate(ino, timeout).await?;
+        volume.meta().one_more(timeout).await?;
+        self.probe_server(ino, timeout).await?;
         if let Some(done) = writer.setattr_locally(ino, &change) {
             return Ok(self.stat(&done?));
         }
         let (locked_in, on_refused) = (writer.locked_in(ino), Box::new(writer.refusal_handler(ino)));
-        let (attr, order) = volume.meta().empty_undelegated(ino, change, locked_in, on_refused, patience).await?;
+        let (attr, order) = volume.meta().empty_undelegated(ino, change, locked_in, on_refused, timeout).await?;
         file.set_undelegated_truncation(order);
         Ok(self.stat(&attr))
     }
@@ -43,7 +43,7 @@ impl Fs {
 
     /// Fails a save during an outage, while the old content is intact. The round trip takes the place of the first
     /// write's reservation, or of the truncation's own.
-    async fn probe_server(&self, ino: Ino, patience: &Patience) -> Result<(), FsError> {
+    async fn probe_server(&self, ino: Ino, timeout: &Patience) -> Result<(), FsError> {
         let volume = self.volume(ino);
         let client = volume.client();
         if client.since_heard() < JUST_HEARD {
@@ -51,7 +51,7 @@ impl Fs {
         }
         if client.take_room(Resource::Bytes, FIRST_WRITE_BYTES).is_none() {
             // The room stays reserved for the write. A refusal is a reply too, and the truncation may free enough.
-            if let Err(error) = client.ask_for_room(Resource::Bytes, FIRST_WRITE_BYTES, true, patience).await
+            if let Err(error) = client.ask_for_room(Resource::Bytes, FIRST_WRITE_BYTES, true, timeout).await
                 && error.refusal().is_none()
             {
                 return Err(error.into());
@@ -59,7 +59,7 @@ impl Fs {
         } else if client.is_stalled() || volume.meta().writes_locally(ino).is_none() {
             // This brings the file's leases, and its delegation if that is free, but no content.
             let from = Upload::MAX_FILE_BYTES;
-            let reply = volume.context().view(View::Extents { ino, from, limit: 1 }, patience).await?;
+            let reply = volume.context().view(View::Extents { ino, from, limit: 1 }, timeout).await?;
             volume.meta().learn_extents(from, reply);
         }
         Ok(())

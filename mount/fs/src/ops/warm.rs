@@ -8,19 +8,19 @@ use kfs_client::{CallError, Patience};
 use kfs_sys::warm::{Reply, Request, STEP_BYTES};
 
 impl Fs {
-    pub async fn warm(&self, handle: u64, request: Request, patience: &Patience) -> Result<Reply, FsError> {
+    pub async fn warm(&self, handle: u64, request: Request, timeout: &Patience) -> Result<Reply, FsError> {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());
         let chunks = volume.chunks();
         match request {
-            Request::Capacity => chunks.warm_capacity(patience).await,
-            Request::Check { offset } => chunks.check(&self.step(&handle, offset, patience).await?, patience).await,
+            Request::Capacity => chunks.warm_capacity(timeout).await,
+            Request::Check { offset } => chunks.check(&self.step(&handle, offset, timeout).await?, timeout).await,
             Request::Fetch { offset } => {
-                match chunks.warm(&self.step(&handle, offset, patience).await?, patience).await {
+                match chunks.warm(&self.step(&handle, offset, timeout).await?, timeout).await {
                     // Merging extents replaces their chunks without an invalidation.
                     Err(FsError::Call(CallError::ChunkMissing { .. })) => {
                         volume.meta().forget_extents(handle.ino());
-                        chunks.warm(&self.step(&handle, offset, patience).await?, patience).await
+                        chunks.warm(&self.step(&handle, offset, timeout).await?, timeout).await
                     }
                     reply => reply,
                 }
@@ -29,11 +29,11 @@ impl Fs {
     }
 
     /// One extent for each chunk of a step, including this mount's latest writes.
-    async fn step(&self, handle: &FileHandle, offset: u64, patience: &Patience) -> Result<Vec<Extent>, FsError> {
+    async fn step(&self, handle: &FileHandle, offset: u64, timeout: &Patience) -> Result<Vec<Extent>, FsError> {
         let (ino, volume) = (handle.ino(), self.volume(handle.ino()));
-        volume.writer().all_answered(handle.file(), patience).await?;
-        volume.meta().reshaped(ino, patience).await?;
-        let mapped = volume.meta().content(ino, offset, offset.saturating_add(STEP_BYTES), patience).await?;
+        volume.writer().all_answered(handle.file(), timeout).await?;
+        volume.meta().reshaped(ino, timeout).await?;
+        let mapped = volume.meta().content(ino, offset, offset.saturating_add(STEP_BYTES), timeout).await?;
         let mut extents = Vec::from_iter(mapped.parts.into_iter().filter_map(|part| match part {
             Part::Data(extent) => Some(extent),
             Part::Hole { .. } => None,

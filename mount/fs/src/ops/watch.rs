@@ -15,11 +15,11 @@ impl Fs {
         proto::task::spawn_on(self.root_volume().context().runtime(), async move {
             loop {
                 let received = invalidations.recv().await;
-                let Some(fs) = Fs::if_there(&inner) else { return };
+                let Some(fs) = Fs::upgrade(&inner) else { return };
                 match received {
-                    Ok(Invalidation::Promises(promises)) => {
-                        for promise in promises {
-                            if let Promise::Content(ino) = promise {
+                    Ok(Invalidation::Promises(leases)) => {
+                        for lease in leases {
+                            if let Promise::Content(ino) = lease {
                                 fs.inner.kernel.content_invalidated(ino);
                             }
                         }

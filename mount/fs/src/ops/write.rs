@@ -34,9 +34,9 @@ impl Fs {
     }
 
     /// Writes as the handle was opened: with `O_APPEND` to the end, whatever the offset.
-    pub async fn write(&self, handle: u64, offset: u64, data: &[u8], patience: &Patience) -> Result<u32, FsError> {
+    pub async fn write(&self, handle: u64, offset: u64, data: &[u8], timeout: &Patience) -> Result<u32, FsError> {
         let how = WriteHow { appends: self.inner.handles.file(handle)?.appends(), syncs: false };
-        self.write_as(handle, offset, data, how, patience).await
+        self.write_as(handle, offset, data, how, timeout).await
     }
 
     /// Writes; waits for room in the buffer, and under the quota, if there is none. Where the quota leaves room for a part only,
@@ -47,13 +47,13 @@ impl Fs {
         offset: u64,
         data: &[u8],
         how: WriteHow,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<u32, FsError> {
         let handle = self.inner.handles.file(number)?;
-        self.client().pace_write(data.len(), patience).await?;
-        let written = self.write_to(&handle, (offset, how.appends), data, patience).await?;
+        self.client().pace_write(data.len(), timeout).await?;
+        let written = self.write_to(&handle, (offset, how.appends), data, timeout).await?;
         if how.syncs && handle.bypasses() {
-            self.fsync(number, patience).await?;
+            self.fsync(number, timeout).await?;
         }
         Ok(written)
     }
@@ -63,7 +63,7 @@ impl Fs {
         handle: &FileHandle,
         (offset, appends): (u64, bool),
         data: &[u8],
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<u32, FsError> {
         let started = Instant::now();
         let (mut data, mut room, mut end) = (data, None, None);
@@ -78,11 +78,11 @@ impl Fs {
                 Tried::Written(written) => return Ok(written),
                 Tried::BufferFull => {}
                 Tried::EndUnknown => {
-                    volume.meta().reshaped(handle.ino(), patience).await?;
-                    end = Some(volume.meta().attr(handle.ino(), patience).await?.size);
+                    volume.meta().reshaped(handle.ino(), timeout).await?;
+                    end = Some(volume.meta().attr(handle.ino(), timeout).await?.size);
                     continue;
                 }
-                Tried::NoRoom => match self.room_for(handle, (offset, appends), data, patience).await? {
+                Tried::NoRoom => match self.room_for(handle, (offset, appends), data, timeout).await? {
                     RoomFor::Reserved(reserved) => {
                         data = &data[..reserved.amount()];
                         (room, end) = (Some(reserved), None);
@@ -94,7 +94,7 @@ impl Fs {
             volume.writer().free_buffer();
             // The file may have another end by then.
             end = None;
-            match patience.wait_for_content(freed, volume.client().gone_up()).await {
+            match timeout.wait_for_content(freed, volume.client().gone_up()).await {
                 Ok(()) => {}
                 Err(CallError::TimedOut { .. }) => return Err(FsError::BufferFull { waited: started.elapsed() }),
                 Err(error) => return Err(error.into()),

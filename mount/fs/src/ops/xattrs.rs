@@ -20,19 +20,19 @@ const TRUSTED: &[u8] = b"trusted.";
 const LABEL: &[u8] = b"security.selinux";
 
 impl Fs {
-    pub async fn getxattr(&self, ino: u64, name: &[u8], patience: &Patience) -> Result<Bytes, FsError> {
+    pub async fn getxattr(&self, ino: u64, name: &[u8], timeout: &Patience) -> Result<Bytes, FsError> {
         if let Some(which) = acl_kind(name) {
-            return self.acl(ino, which, patience).await;
+            return self.acl(ino, which, timeout).await;
         }
         may_be(name)?;
         let ino = self.ino(ino);
         // The kernel asks this one before it takes it away, whatever became of the promise.
         if name == Rights::CAPABILITY
-            && (ino.namespace().is_share() || !has_capability(&self.attr_once(ino, patience).await?))
+            && (ino.namespace().is_share() || !has_capability(&self.attr_once(ino, timeout).await?))
         {
             return Err(FsError::NoAttribute);
         }
-        let xattrs = self.xattrs(ino, patience).await?;
+        let xattrs = self.xattrs(ino, timeout).await?;
         match xattrs.iter().find(|(n, _)| n == name) {
             Some((_, value)) => Ok(value.clone()),
             // Then `ls -l` asks of no other file.
@@ -42,10 +42,10 @@ impl Fs {
     }
 
     /// The names, each with a NUL behind it; those in `trusted.` only if asked for.
-    pub async fn listxattr(&self, ino: u64, trusted: bool, patience: &Patience) -> Result<Vec<u8>, FsError> {
+    pub async fn listxattr(&self, ino: u64, trusted: bool, timeout: &Patience) -> Result<Vec<u8>, FsError> {
         let ino = self.ino(ino);
-        let xattrs = self.xattrs(ino, patience).await?;
-        let rights = self.attr_once(ino, patience).await?.rights.unwrap_or_default();
+        let xattrs = self.xattrs(ino, timeout).await?;
+        let rights = self.attr_once(ino, timeout).await?.rights.unwrap_or_default();
         let acls = [AclKind::Access, AclKind::Default].into_iter().filter(|which| rights.acl(*which).is_some());
         let mut names = Vec::new();
         let mut add = |name: &[u8]| {
@@ -66,30 +66,30 @@ impl Fs {
         name: &[u8],
         value: &[u8],
         how: XattrHow,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         may_be(name)?;
         if name.len() > Upload::MAX_XATTR_NAME_BYTES || value.len() > Upload::MAX_XATTR_VALUE_BYTES {
             return Err(FsError::AttributeTooLarge);
         }
-        self.change_xattr(self.ino(ino), name, Some((value, how)), patience).await
+        self.change_xattr(self.ino(ino), name, Some((value, how)), timeout).await
     }
 
-    pub async fn removexattr(&self, ino: u64, name: &[u8], patience: &Patience) -> Result<(), FsError> {
+    pub async fn removexattr(&self, ino: u64, name: &[u8], timeout: &Patience) -> Result<(), FsError> {
         if let Some(which) = acl_kind(name) {
-            return self.change_acl(ino, which, None, false, patience).await;
+            return self.change_acl(ino, which, None, false, timeout).await;
         }
         may_be(name)?;
-        self.change_xattr(self.ino(ino), name, None, patience).await
+        self.change_xattr(self.ino(ino), name, None, timeout).await
     }
 
-    async fn xattrs(&self, ino: Ino, patience: &Patience) -> Result<Xattrs, FsError> {
+    async fn xattrs(&self, ino: Ino, timeout: &Patience) -> Result<Xattrs, FsError> {
         let volume = self.volume(ino);
-        let (asked, last) = (pin!(volume.meta().xattrs(ino, patience)), || volume.meta().last_xattrs(ino));
+        let (request, last) = (pin!(volume.meta().xattrs(ino, timeout)), || volume.meta().last_xattrs(ino));
         match ino == self.inner.root {
             // `ls -l` of the mountpoint's parent asks for these.
-            true => volume.context().or_known(asked, || last().unwrap_or_default()).await,
-            false => volume.context().or_stale(asked, || last().map(Ok)).await,
+            true => volume.context().or_known(request, || last().unwrap_or_default()).await,
+            false => volume.context().or_stale(request, || last().map(Ok)).await,
         }
     }
 
@@ -98,29 +98,29 @@ impl Fs {
         ino: Ino,
         name: &[u8],
         value: Option<(&[u8], XattrHow)>,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         let volume = self.volume(ino);
-        volume.writer().before_publishing(ino, patience).await?;
+        volume.writer().before_publishing(ino, timeout).await?;
         let upload = match value {
             Some((value, how)) => {
                 Upload::SetXattr { ino, name: name.to_vec(), value: volume.context().seal_xattr(value), how }
             }
             None => Upload::RemoveXattr { ino, name: name.to_vec() },
         };
-        volume.meta().one_more(patience).await?;
+        volume.meta().one_more(timeout).await?;
         if let Some(done) =
             volume.meta().set_xattr_locally(ino, name, value, &upload, volume.writer().when_written(ino))
         {
             return done;
         }
         let refetch = |()| volume.meta().refetch_xattrs(ino);
-        match volume.meta().set_xattr_remotely(ino, upload.clone(), patience).await {
+        match volume.meta().set_xattr_remotely(ino, upload.clone(), timeout).await {
             // This mount's unused reservation and deleted files may be what fills the quota.
             Err(error) if error.is(Refusal::QuotaExceeded) => volume.client().free_unused(),
             result => return result.map(refetch),
         }
-        volume.meta().set_xattr_remotely(ino, upload, patience).await.map(refetch)
+        volume.meta().set_xattr_remotely(ino, upload, timeout).await.map(refetch)
     }
 }
 

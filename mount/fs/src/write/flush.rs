@@ -17,24 +17,24 @@ impl Writer {
     pub async fn write_back(
         self: &Arc<Self>,
         handle: &FileHandle,
-        patience: &Patience,
+        timeout: &Patience,
         reached: impl Fn(&Progress, u64) -> bool,
     ) -> Result<(), FsError> {
-        self.wait_for(&handle.file, patience, reached).await?;
-        handle.told.tell(&mut handle.file.state().failures)
+        self.wait_for(&handle.file, timeout, reached).await?;
+        handle.failure_cursor.report(&mut handle.file.state().failures)
     }
 
     pub async fn wait_for(
         self: &Arc<Self>,
         file: &Arc<File>,
-        patience: &Patience,
+        timeout: &Patience,
         reached: impl Fn(&Progress, u64) -> bool,
     ) -> Result<(), FsError> {
         if file.state().is_clean() {
             return Ok(());
         }
         let last = self.send_all(file);
-        self.reach(file, last, patience, reached).await
+        self.reach(file, last, timeout, reached).await
     }
 
     /// Waits until the file's packs up to `last` are as far as that.
@@ -42,15 +42,15 @@ impl Writer {
         &self,
         file: &File,
         last: u64,
-        patience: &Patience,
+        timeout: &Patience,
         reached: impl Fn(&Progress, u64) -> bool,
     ) -> Result<(), FsError> {
         if !reached(&file.progress.borrow(), last) {
             self.context.client().somebody_waits();
         }
         // What its requests stand behind is known when they are entered.
-        self.progress(file, last, patience, |p| p.sent >= last || reached(p, last)).await?;
-        self.progress(file, last, patience, |p| reached(p, last)).await
+        self.progress(file, last, timeout, |p| p.sent >= last || reached(p, last)).await?;
+        self.progress(file, last, timeout, |p| reached(p, last)).await
     }
 
     /// Waits as long as packs up to `last` go on, and not because others are written behind them.
@@ -58,7 +58,7 @@ impl Writer {
         &self,
         file: &File,
         last: u64,
-        patience: &Patience,
+        timeout: &Patience,
         reached: impl Fn(&Progress) -> bool,
     ) -> Result<(), FsError> {
         let mut progress = file.progress.subscribe();
@@ -68,15 +68,15 @@ impl Writer {
             let progress = *file.progress.borrow();
             gone_up() + progress.sent.min(last) + progress.answered.min(last)
         };
-        let waited = patience.wait_for_content(done, moved).await?.map(drop);
+        let waited = timeout.wait_for_content(done, moved).await?.map(drop);
         waited.map_err(|_| FsError::BadHandle(file.ino.0))
     }
 
     /// Before an operation on an inode that others may see, or that moves its ctime (what came behind it would get a
     /// later time): what was written to it goes first. Only its place in the stream matters, so no answer is awaited.
-    pub async fn before_publishing(self: &Arc<Self>, ino: Ino, patience: &Patience) -> Result<(), FsError> {
+    pub async fn before_publishing(self: &Arc<Self>, ino: Ino, timeout: &Patience) -> Result<(), FsError> {
         match self.files.get(ino) {
-            Some(file) => self.all_sent(&file, patience).await,
+            Some(file) => self.all_sent(&file, timeout).await,
             None => Ok(()),
         }
     }
@@ -87,7 +87,7 @@ impl Writer {
         self: &Arc<Self>,
         dir: Ino,
         name: &Name,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         if self.budget.used() == 0 {
             return Ok(());
@@ -98,23 +98,23 @@ impl Writer {
             None => self.files.all(),
         };
         for file in files {
-            self.wait_for(&file, patience, Progress::is_safe).await?;
+            self.wait_for(&file, timeout, Progress::is_safe).await?;
         }
         Ok(())
     }
 
     /// Before a file gets another size: all that was written is answered for, so that nothing old shows up when it grows again. What
     /// is to be cut off goes as well: nobody knows yet whether it will be.
-    pub async fn before_truncate(self: &Arc<Self>, ino: Ino, patience: &Patience) -> Result<(), FsError> {
+    pub async fn before_truncate(self: &Arc<Self>, ino: Ino, timeout: &Patience) -> Result<(), FsError> {
         match self.files.get(ino) {
-            Some(file) => self.all_answered(&file, patience).await,
+            Some(file) => self.all_answered(&file, timeout).await,
             None => Ok(()),
         }
     }
 
     /// Everything that was written is in requests.
-    pub async fn all_sent(self: &Arc<Self>, file: &Arc<File>, patience: &Patience) -> Result<(), FsError> {
-        self.wait_for(file, patience, |p, last| p.sent >= last).await
+    pub async fn all_sent(self: &Arc<Self>, file: &Arc<File>, timeout: &Patience) -> Result<(), FsError> {
+        self.wait_for(file, timeout, |p, last| p.sent >= last).await
     }
 
     /// Waits for the answers that tell what became of what is in doubt, for the `round`th time from 1. `true` if that were all to
@@ -123,7 +123,7 @@ impl Writer {
         self: &Arc<Self>,
         file: &Arc<File>,
         round: u32,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<bool, FsError> {
         let (overtaken, is_all) = {
             let (state, life) = (file.state(), self.meta.content_life(file.ino));
@@ -131,9 +131,9 @@ impl Writer {
             (state.overtaken(life), round >= DOUBTS || state.may_stand_elsewhere(|| life))
         };
         if is_all {
-            self.all_answered(file, patience).await?;
+            self.all_answered(file, timeout).await?;
         } else if let Some(last) = overtaken {
-            self.reach(file, last, patience, Progress::is_answered).await?;
+            self.reach(file, last, timeout, Progress::is_answered).await?;
         }
         Ok(is_all)
     }
@@ -144,36 +144,36 @@ impl Writer {
     }
 
     /// Before content is changed or asked about in the file's map: all that was written is answered for.
-    pub async fn all_answered(self: &Arc<Self>, file: &Arc<File>, patience: &Patience) -> Result<(), FsError> {
-        self.wait_for(file, patience, Progress::is_answered).await?;
-        self.truncation_answered(file, patience).await.map(drop)
+    pub async fn all_answered(self: &Arc<Self>, file: &Arc<File>, timeout: &Patience) -> Result<(), FsError> {
+        self.wait_for(file, timeout, Progress::is_answered).await?;
+        self.truncation_answered(file, timeout).await.map(drop)
     }
 
     /// Waits until other mounts see all writes and truncations of the file.
-    pub async fn all_visible(self: &Arc<Self>, file: &Arc<File>, patience: &Patience) -> Result<(), FsError> {
-        self.wait_for(file, patience, Progress::is_safe).await?;
-        self.truncation_answered(file, patience).await.map(drop)
+    pub async fn all_visible(self: &Arc<Self>, file: &Arc<File>, timeout: &Patience) -> Result<(), FsError> {
+        self.wait_for(file, timeout, Progress::is_safe).await?;
+        self.truncation_answered(file, timeout).await.map(drop)
     }
 
     /// Waits for the reply to a truncation that was accepted without a delegation. Returns whether one was pending.
-    pub async fn truncation_answered(&self, file: &File, patience: &Patience) -> Result<bool, FsError> {
+    pub async fn truncation_answered(&self, file: &File, timeout: &Patience) -> Result<bool, FsError> {
         let order = file.state().undelegated_truncation;
         match order.is_some() && order == self.meta.last_reshaped(file.ino) {
-            true => self.meta.reshaped(file.ino, patience).await,
+            true => self.meta.reshaped(file.ino, timeout).await,
             false => Ok(false),
         }
     }
 
     /// All that was written here is in requests.
-    pub async fn send_everything(self: &Arc<Self>, patience: &Patience) -> Result<(), FsError> {
+    pub async fn send_everything(self: &Arc<Self>, timeout: &Patience) -> Result<(), FsError> {
         for file in self.files.all() {
-            self.all_sent(&file, patience).await?;
+            self.all_sent(&file, timeout).await?;
         }
         Ok(())
     }
 
     /// Waits until all writes are acknowledged. Returns the first write-back error that no program has seen.
-    pub async fn drain(self: &Arc<Self>, patience: &Patience) -> Result<Option<FsError>, FsError> {
+    pub async fn drain(self: &Arc<Self>, timeout: &Patience) -> Result<Option<FsError>, FsError> {
         let files = self.files.all();
         files.iter().for_each(|file| {
             self.send_all(file);
@@ -182,9 +182,9 @@ impl Writer {
         for file in files {
             // Each wait has all the time: of many that nobody answers one is enough.
             if waited.is_ok() {
-                waited = self.wait_for(&file, patience, Progress::is_answered).await;
+                waited = self.wait_for(&file, timeout, Progress::is_answered).await;
             }
-            written = written.and(file.state().failures.untold().cloned().map_or(Ok(()), Err));
+            written = written.and(file.state().failures.unreported().cloned().map_or(Ok(()), Err));
         }
         waited?;
         Ok(written.err())

@@ -2,7 +2,7 @@
 
 use super::Writer;
 use super::file::File;
-use crate::context::Told;
+use crate::context::FailureCursor;
 use crate::error::FsError;
 use crate::kernel::{Pages, PagesDropped};
 use crate::locktable::LostFlag;
@@ -25,14 +25,14 @@ pub struct FileHandle {
     /// A lock that was taken through it has been lost.
     lost: LostFlag,
     /// Of the file's [`Failures`].
-    pub(super) told: Told,
+    pub(super) failure_cursor: FailureCursor,
     /// Confirmed by the first use of this handle.
     dropped: PagesDropped,
 }
 
 impl FileHandle {
     fn new(file: Arc<File>, append: bool, bypasses: bool, dropped: PagesDropped) -> FileHandle {
-        let told = Told::new(&file.state().failures);
+        let failure_cursor = FailureCursor::new(&file.state().failures);
         FileHandle {
             file,
             append,
@@ -41,7 +41,7 @@ impl FileHandle {
             write_access: OnceLock::new(),
             is_writable: AtomicBool::new(false),
             lost: LostFlag::default(),
-            told,
+            failure_cursor,
             dropped,
         }
     }
@@ -96,7 +96,7 @@ impl FileHandle {
 
     /// Fails with a write-back error that no write or fsync on this handle has reported yet.
     pub fn check_failures(&self) -> Result<(), FsError> {
-        self.told.untold(&mut self.file.state().failures)
+        self.failure_cursor.check(&mut self.file.state().failures)
     }
 }
 

@@ -20,7 +20,7 @@ impl Writer {
         offset: u64,
         data: &[u8],
         check_locks: impl FnOnce() -> Result<Option<SessionId>, FsError>,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         let taken = room(data.len(), 1);
         loop {
@@ -30,7 +30,7 @@ impl Writer {
             if self.budget.try_take(taken) {
                 break;
             }
-            patience.wait(freed).await?;
+            timeout.wait(freed).await?;
         }
         let (through, answer) = oneshot::channel();
         let file = &handle.file;
@@ -43,7 +43,7 @@ impl Writer {
             self.put_through(&mut state, offset, Bytes::copy_from_slice(data), through);
         }
         self.pump(file, true);
-        patience.wait(answer).await?.unwrap_or(Err(FsError::Call(CallError::Closed)))
+        timeout.wait(answer).await?.unwrap_or(Err(FsError::Call(CallError::Closed)))
     }
 
     fn put_through(&self, state: &mut State, offset: u64, plain: Bytes, through: Through) {

@@ -114,7 +114,7 @@ impl Writer {
             return Err(FsError::FileTooLarge { max: Upload::MAX_FILE_BYTES });
         }
         let mut state = file.state();
-        handle.told.tell(&mut state.failures)?;
+        handle.failure_cursor.report(&mut state.failures)?;
         let at = match appends {
             true => self.end_to_append_at(file, &state, known_end),
             false => Some((offset, state.end_life)),

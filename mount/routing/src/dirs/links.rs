@@ -65,7 +65,7 @@ impl Links {
         past: &Past<'_>,
         name: &Name,
         attr: &Attr,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Option<NamespaceId>, FsError> {
         if attr.kind != FileKind::Symlink
             || self.own_share(|share| link_target(share).len() as u64 == attr.size).is_none()
@@ -75,7 +75,7 @@ impl Links {
         let target = past.readlink(attr.ino).await?;
         let share = self.own_share(|share| link_target(share) == target && self.can_open(share));
         let Some(share) = share else { return Ok(None) };
-        let is_dir = match self.locate(share, Reach::Nearby, patience).await? {
+        let is_dir = match self.locate(share, Reach::Nearby, timeout).await? {
             Some(live) if live.stat.ino == attr.ino.0 => attr.nlink == 1 || live.name == *name,
             _ if self.choices().has_lost(attr.ino.0) => false,
             Some(live) if live.rank() <= rank(&past.stat(attr)) => {
@@ -92,7 +92,7 @@ impl Links {
         dir: u64,
         name: &[u8],
         ino: u64,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Option<Link>, FsError> {
         if let Some(link) = self.last_at(dir, name).filter(|link| link.stat.ino == ino) {
             return Ok(Some(link));
@@ -101,20 +101,20 @@ impl Links {
         if is_internal(&name) {
             return Ok(None);
         }
-        let Some(share) = self.share_of(ino, patience).await? else { return Ok(None) };
-        let Some(stat) = unless_removed(home.getattr(ino, patience).await)? else { return Ok(None) };
+        let Some(share) = self.share_of(ino, timeout).await? else { return Ok(None) };
+        let Some(stat) = unless_removed(home.getattr(ino, timeout).await)? else { return Ok(None) };
         let link = Link { share, dir, name, stat };
         if let Some(is_dir) = self.choices().verdict(&link) {
             return Ok(is_dir.then_some(link));
         }
-        let _turn = self.turn(patience).await?;
+        let _turn = self.turn(timeout).await?;
         // `rm -r` of a copy must not empty the share, so a link in doubt stays a symlink.
         let is_in_doubt = || (!link.is_primary() || link.has_twin()) && self.choices().get(share).is_none();
         // Cached listings must stay readable during an outage, when no search is possible.
         if !home.serves_stale() {
-            self.follow(share, patience).await?;
+            self.follow(share, timeout).await?;
             if is_in_doubt() && !self.was_missed(share, Reach::Far) {
-                self.search(dir, Reach::Far, patience).await?;
+                self.search(dir, Reach::Far, timeout).await?;
             }
         }
         if is_in_doubt() {
@@ -135,7 +135,7 @@ impl Links {
         &self,
         share: NamespaceId,
         reach: Reach,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<Option<Link>, FsError> {
         let home = self.volumes.root();
         if self.own_share(|own| own.namespace == share).is_none() {
@@ -146,15 +146,15 @@ impl Links {
             return Ok(last);
         }
         let is_current = match &last {
-            Some(link) => home.has_entry(link.dir, &link.name, link.stat.ino, patience).await?,
+            Some(link) => home.has_entry(link.dir, &link.name, link.stat.ino, timeout).await?,
             None => self.was_missed(share, reach),
         };
         if is_current {
             return Ok(last);
         }
-        let _turn = self.turn(patience).await?;
-        if self.follow(share, patience).await?.is_none() && !self.was_missed(share, reach) {
-            self.search(ROOT, reach, patience).await?;
+        let _turn = self.turn(timeout).await?;
+        if self.follow(share, timeout).await?.is_none() && !self.was_missed(share, reach) {
+            self.search(ROOT, reach, timeout).await?;
         }
         Ok(self.choices().get(share))
     }
@@ -169,12 +169,12 @@ impl Links {
         lock(&self.choices)
     }
 
-    pub(super) async fn turn(&self, patience: &Patience) -> Result<tokio::sync::MutexGuard<'_, ()>, FsError> {
-        Ok(patience.wait(self.turn.lock()).await?)
+    pub(super) async fn turn(&self, timeout: &Patience) -> Result<tokio::sync::MutexGuard<'_, ()>, FsError> {
+        Ok(timeout.wait(self.turn.lock()).await?)
     }
 
-    async fn share_of(&self, link: u64, patience: &Patience) -> Result<Option<NamespaceId>, FsError> {
-        let target = self.volumes.root().scan_link(link, patience).await?;
+    async fn share_of(&self, link: u64, timeout: &Patience) -> Result<Option<NamespaceId>, FsError> {
+        let target = self.volumes.root().scan_link(link, timeout).await?;
         if !is_link_target(&target) {
             return Ok(None);
         }
@@ -188,11 +188,11 @@ impl Links {
     }
 
     /// Updates the place of a share's chosen link.
-    async fn follow(&self, share: NamespaceId, patience: &Patience) -> Result<Option<Link>, FsError> {
+    async fn follow(&self, share: NamespaceId, timeout: &Patience) -> Result<Option<Link>, FsError> {
         let Some(link) = self.choices().get(share) else { return Ok(None) };
         let home = self.volumes.root();
-        if !home.has_entry(link.dir, &link.name, link.stat.ino, patience).await? {
-            match home.find_entry(link.stat.ino, patience).await? {
+        if !home.has_entry(link.dir, &link.name, link.stat.ino, timeout).await? {
+            match home.find_entry(link.stat.ino, timeout).await? {
                 Some((dir, name)) => self.choices().place(Link { dir, name, ..link }),
                 None => self.choices().forget(share),
             }
@@ -201,15 +201,15 @@ impl Links {
     }
 
     /// One search serves all shares that have no chosen link.
-    async fn search(&self, near: u64, reach: Reach, patience: &Patience) -> Result<(), FsError> {
+    async fn search(&self, near: u64, reach: Reach, timeout: &Patience) -> Result<(), FsError> {
         let is_unplaced = |share: &ShareInfo| self.is_own(share) && self.choices().get(share.namespace).is_none();
         let mut wanted = self.volumes.shares().to_vec();
         wanted.retain(|share| is_unplaced(share) && self.can_open(share));
         let mut search = Search::new(self.volumes.root(), &wanted, near);
         // A small home is cheap to search again, and another client may add a link.
-        let reached = if search.scan_nearby(patience).await? { Reach::Nearby } else { reach };
+        let reached = if search.scan_nearby(timeout).await? { Reach::Nearby } else { reach };
         if reached == Reach::Far {
-            search.scan_further(patience).await?;
+            search.scan_further(timeout).await?;
         }
         for link in search.into_originals() {
             self.choices().offer(link);

@@ -18,13 +18,13 @@ pub fn is_redirect(ino: u64) -> bool {
 }
 
 /// `None` if the link is outside the mount, or too deep for a symlink.
-pub async fn target_for(home: &Fs, link: &Link, patience: &Patience) -> Result<Option<Bytes>, FsError> {
+pub async fn target_for(home: &Fs, link: &Link, timeout: &Patience) -> Result<Option<Bytes>, FsError> {
     let (mut dir, mut path) = (link.dir, link.name.as_bytes().to_vec());
     while TO_ROOT.len() + path.len() < libc::PATH_MAX as usize {
         if dir == ROOT {
             return Ok(Some([TO_ROOT, &path[..]].concat().into()));
         }
-        let Some((parent, name)) = home.find_entry(dir, patience).await? else { break };
+        let Some((parent, name)) = home.find_entry(dir, timeout).await? else { break };
         (dir, path) = (parent, [name.as_bytes(), &path[..]].join(&b'/'));
     }
     Ok(None)

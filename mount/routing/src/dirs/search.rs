@@ -50,20 +50,20 @@ impl<'a> Search<'a> {
     }
 
     /// Returns whether that was enough.
-    pub async fn scan_nearby(&mut self, patience: &Patience) -> Result<bool, FsError> {
+    pub async fn scan_nearby(&mut self, timeout: &Patience) -> Result<bool, FsError> {
         let (mut rounds, mut entries) = (0, 0);
         while !self.is_done() && rounds < NEARBY_ROUNDS && entries < NEARBY_ENTRIES {
-            entries += self.round(patience).await?;
+            entries += self.round(timeout).await?;
             rounds += 1;
         }
         Ok(self.is_done())
     }
 
     /// Continues until each share has a primary link, or the time is over.
-    pub async fn scan_further(&mut self, patience: &Patience) -> Result<(), FsError> {
+    pub async fn scan_further(&mut self, timeout: &Patience) -> Result<(), FsError> {
         let deadline = Instant::now() + MAX_DURATION;
         while !self.is_done() && Instant::now() < deadline {
-            self.round(patience).await?;
+            self.round(timeout).await?;
         }
         Ok(())
     }
@@ -81,19 +81,19 @@ impl<'a> Search<'a> {
     }
 
     /// Returns how many entries it has read.
-    async fn round(&mut self, patience: &Patience) -> Result<usize, FsError> {
+    async fn round(&mut self, timeout: &Patience) -> Result<usize, FsError> {
         let (home, mut entries) = (self.home, 0);
         let batch = Vec::from_iter(self.queue.drain(..self.queue.len().min(PAGES_PER_ROUND)));
         let pages =
-            try_join_all(batch.iter().map(|(dir, offset)| home.scan(*dir, *offset, PAGE_ENTRIES, patience))).await?;
-        patience.renew();
+            try_join_all(batch.iter().map(|(dir, offset)| home.scan(*dir, *offset, PAGE_ENTRIES, timeout))).await?;
+        timeout.renew();
         for ((dir, _), page) in batch.into_iter().zip(pages) {
             entries += page.entries.len();
             if let Some(offset) = page.next {
                 self.queue.push_front((dir, offset));
             }
             for entry in page.entries {
-                self.visit(dir, entry, patience).await?;
+                self.visit(dir, entry, timeout).await?;
             }
         }
         Ok(entries)
@@ -103,14 +103,14 @@ impl<'a> Search<'a> {
         &mut self,
         dir: u64,
         (name, stat, created): (Name, Stat, Position),
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<(), FsError> {
         match stat.kind {
             _ if is_internal(&name) || self.starts.contains(&stat.ino) => {}
             FileKind::Dir if self.queue.len() < MAX_QUEUED => self.queue.push_back((stat.ino, 0)),
             FileKind::Dir => self.has_skipped = true,
             FileKind::Symlink if self.by_target.keys().any(|target| target.len() as u64 == stat.size) => {
-                let target = self.home.scan_link(stat.ino, patience).await?;
+                let target = self.home.scan_link(stat.ino, timeout).await?;
                 let Some(share) = self.by_target.get(&target[..]) else { return Ok(()) };
                 let link = Link { share: share.namespace, dir, name, stat };
                 if self.best.get(&link.share).is_none_or(|(best, since)| (link.rank(), created) < (best.rank(), *since))

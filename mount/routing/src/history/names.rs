@@ -52,7 +52,7 @@ impl Names {
         live_dir: u64,
         name: &str,
         tid: Option<u32>,
-        patience: &Patience,
+        timeout: &Patience,
     ) -> Result<State, FsError> {
         let (fs, key) = (sources.live, (live_dir, name.to_owned()));
         for (when, original) in sources.readings(name) {
@@ -61,10 +61,10 @@ impl Names {
                 return Ok(state);
             }
             let holder = original.map_or(fs, |original| &original.home);
-            let Some(mark) = find_mark(holder, name, &when, patience).await? else { continue };
+            let Some(mark) = find_mark(holder, name, &when, timeout).await? else { continue };
             let root = match original {
-                Some(original) => original.find_dir(fs, live_dir, mark, patience).await?,
-                None => fs.clone().at(mark, patience).find_dir(live_dir).await?.ino,
+                Some(original) => original.find_dir(fs, live_dir, mark, timeout).await?,
+                None => fs.clone().at(mark, timeout).find_dir(live_dir).await?.ino,
             };
             let in_shares = sources.has_share_dirs.then(|| match when {
                 When::Snapshot(name) => When::Snapshot(sources.part_name(&name)),
@@ -108,10 +108,10 @@ impl Names {
 
 impl Sources<'_> {
     /// Snapshots and days. A directory may be missing from some of them.
-    pub async fn list(&self, patience: &Patience) -> Result<BTreeSet<String>, FsError> {
-        let mut names = list(self.live, patience).await?;
+    pub async fn list(&self, timeout: &Patience) -> Result<BTreeSet<String>, FsError> {
+        let mut names = list(self.live, timeout).await?;
         if let Some(original) = &self.original {
-            let mut earlier = list(&original.home, patience).await?;
+            let mut earlier = list(&original.home, timeout).await?;
             earlier.retain(|name| !names.contains(&self.part_name(name)));
             names.append(&mut earlier);
         }
@@ -135,23 +135,21 @@ impl Sources<'_> {
 }
 
 /// `when` is a reading of `name`.
-pub async fn find_mark(fs: &Fs, name: &str, when: &When, patience: &Patience) -> Result<Option<Mark>, FsError> {
+pub async fn find_mark(fs: &Fs, name: &str, when: &When, timeout: &Patience) -> Result<Option<Mark>, FsError> {
     let selector = Moment::from(name.to_owned()).selector(when);
     if is_recent(when) {
-        fs.call_extended(Extension::CARRIER, Extension::Barrier, patience).await?;
+        fs.call_extended(Extension::CARRIER, Extension::Barrier, timeout).await?;
     }
-    match request(fs, HistoryRequest::Resolve(selector), patience).await {
+    match request(fs, HistoryRequest::Resolve(selector), timeout).await {
         Ok(HistoryResponse::Mark(mark)) if mark.id != MarkId::LEGACY => Ok(Some(mark)),
         Err(error) if !error.is(Refusal::NotFound) => Err(error),
         _ => Ok(None),
     }
 }
 
-async fn list(fs: &Fs, patience: &Patience) -> Result<BTreeSet<String>, FsError> {
-    let replies = tokio::try_join!(
-        request(fs, HistoryRequest::Snapshots, patience),
-        request(fs, HistoryRequest::Usage, patience)
-    )?;
+async fn list(fs: &Fs, timeout: &Patience) -> Result<BTreeSet<String>, FsError> {
+    let replies =
+        tokio::try_join!(request(fs, HistoryRequest::Snapshots, timeout), request(fs, HistoryRequest::Usage, timeout))?;
     let (HistoryResponse::Snapshots(snapshots), HistoryResponse::Usage(usage)) = replies else {
         return Err(FsError::WrongAnswer { op: "history" });
     };
@@ -167,9 +165,8 @@ fn days(oldest: NaiveDate, today: NaiveDate) -> impl Iterator<Item = String> {
     back.take_while(move |day| *day > oldest).take(MAX_DAYS).map(|day| day.to_string())
 }
 
-async fn request(fs: &Fs, request: HistoryRequest, patience: &Patience) -> Result<HistoryResponse, FsError> {
-    match Response::decode(&fs.call_extended(Extension::CARRIER, Extension::History(request), patience).await?.payload)
-    {
+async fn request(fs: &Fs, request: HistoryRequest, timeout: &Patience) -> Result<HistoryResponse, FsError> {
+    match Response::decode(&fs.call_extended(Extension::CARRIER, Extension::History(request), timeout).await?.payload) {
         Some(Response::History(response)) => Ok(response),
         _ => Err(FsError::WrongAnswer { op: "history" }),
     }

@@ -18,17 +18,17 @@ pub struct Original {
 
 impl Original {
     /// `None` unless this user has created the share.
-    pub async fn of(volumes: &Volumes, share: NamespaceId, patience: &Patience) -> Result<Option<Original>, FsError> {
+    pub async fn of(volumes: &Volumes, share: NamespaceId, timeout: &Patience) -> Result<Option<Original>, FsError> {
         let origin = volumes.share(share).map(|share| share.origin);
         match origin.filter(|origin| origin.namespace() == volumes.home().namespace()) {
-            Some(folder) => Ok(Some(Original { home: volumes.home_fs(patience).await?, folder })),
+            Some(folder) => Ok(Some(Original { home: volumes.home_fs(timeout).await?, folder })),
             None => Ok(None),
         }
     }
 
     /// The directory of the folder that had the path of `live_dir` at a mark of the home.
-    pub async fn find_dir(&self, share: &Fs, live_dir: u64, mark: Mark, patience: &Patience) -> Result<Ino, FsError> {
-        let (past, missing) = (self.home.clone().at(mark, patience), || FsError::refused(Refusal::NotFound));
+    pub async fn find_dir(&self, share: &Fs, live_dir: u64, mark: Mark, timeout: &Patience) -> Result<Ino, FsError> {
+        let (past, missing) = (self.home.clone().at(mark, timeout), || FsError::refused(Refusal::NotFound));
         let folder = unless_removed(past.getattr(self.folder).await)?.ok_or_else(missing)?;
         // Under its hidden name, the folder is being removed.
         let hidden = past.lookup(folder.parent.ok_or_else(missing)?, moved_name(share.client().namespace())).await;

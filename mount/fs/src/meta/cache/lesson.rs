@@ -15,7 +15,7 @@ pub struct Lesson<'a> {
     /// Of the request.
     pub(super) order: u64,
     pub(super) lives: HashMap<Promise, Life>,
-    pub(super) promises: &'a Promises,
+    pub(super) leases: &'a Promises,
     pub(super) inner: &'a mut Inner,
 }
 
@@ -43,15 +43,15 @@ impl Lesson<'_> {
         }
         let (mut attr, before) = (attr.clone(), known.and_then(|known| known.life));
         let is_put_over = self.inner.pending.put_over(&mut attr, self.order);
-        let promise = covering(&attr);
-        let life = match self.lives.get(&promise) {
+        let lease = covering(&attr);
+        let life = match self.lives.get(&lease) {
             // What was known with that change goes on; in a later life others may have changed it since.
             None if is_put_over => {
-                self.inner.stamps.life(self.promises, &promise).filter(|life| before == Some((promise, *life)))
+                self.inner.stamps.life(self.leases, &lease).filter(|life| before == Some((lease, *life)))
             }
             life => life.copied(),
         };
-        self.inner.put_attr(KnownAttr { attr, at: self.at, life: life.map(|life| (promise, life)) });
+        self.inner.put_attr(KnownAttr { attr, at: self.at, life: life.map(|life| (lease, life)) });
     }
 
     /// The same; makes of them what they are by now, as far as that is known: the cache may not be allowed to say it.
@@ -75,7 +75,7 @@ impl Lesson<'_> {
     /// A file that was made here, and is known as its maker knew it, is of the version that this answer tells. Gives the
     /// one before.
     pub fn is_of(&mut self, attr: &Attr) -> Option<Position> {
-        let life = self.inner.stamps.life(self.promises, &Promise::Content(attr.ino))?;
+        let life = self.inner.stamps.life(self.leases, &Promise::Content(attr.ino))?;
         let known = self.inner.maps.get(&attr.ino).filter(|known| known.life == life)?;
         (known.version == Position::default()).then(|| std::mem::replace(&mut known.version, attr.version))
     }
@@ -93,8 +93,8 @@ impl Lesson<'_> {
     /// An own change has moved the directory's times, and its links by so many.
     pub fn dir_changed(&mut self, dir: Ino, time: Time, links: i32) {
         self.inner.remember(|names| names.changed(dir, self.at));
-        let promise = Promise::Dir(dir);
-        let life = self.inner.stamps.life(self.promises, &promise).map(|life| (promise, life));
+        let lease = Promise::Dir(dir);
+        let life = self.inner.stamps.life(self.leases, &lease).map(|life| (lease, life));
         if let Some(known) = self.inner.attrs.get(&dir)
             && known.at < self.at
         {
@@ -250,7 +250,7 @@ impl Lesson<'_> {
             }
             known.size = attr.size;
             known.version = attr.version;
-            known.map.learn(from, extents, end);
+            known.map.insert_page(from, extents, end);
         }
         self.map_sized(attr.ino);
     }
@@ -278,15 +278,15 @@ impl Lesson<'_> {
     }
 
     /// All extended attributes of an inode as of this answer, unless they may have changed here since.
-    pub fn xattrs(&mut self, promise: Promise, ino: Ino, xattrs: Xattrs) {
+    pub fn xattrs(&mut self, lease: Promise, ino: Ino, xattrs: Xattrs) {
         let inner = &mut *self.inner;
         let is_late = inner.attrs.get(&ino).is_none_or(|known| known.at > self.at)
             || inner.pending.has_touched(ino, self.order)
             || inner.pending.is_before(self.at);
-        if let Some(life) = self.lives.get(&promise).filter(|_| !is_late) {
-            inner.put_xattrs(ino, (promise, *life), xattrs);
+        if let Some(life) = self.lives.get(&lease).filter(|_| !is_late) {
+            inner.put_xattrs(ino, (lease, *life), xattrs);
         } else if inner.keeps_stale() && !(is_late && inner.xattrs.contains(&ino)) {
-            inner.put_xattrs(ino, (promise, Life::ENDED), xattrs);
+            inner.put_xattrs(ino, (lease, Life::ENDED), xattrs);
         }
     }
 

@@ -9,17 +9,17 @@ use proto::{Ino, Name, Position};
 
 /// What is known while something is answered here.
 pub struct Local<'a> {
-    pub(super) promises: &'a Promises,
+    pub(super) leases: &'a Promises,
     pub(super) inner: &'a mut Inner,
     /// What was found to be delegated.
     pub under: Vec<Promise>,
 }
 
 impl Local<'_> {
-    fn is_own(&mut self, promise: Promise) -> bool {
-        let is_own = self.promises.is_delegated(&promise);
-        if is_own && !self.under.contains(&promise) {
-            self.under.push(promise);
+    fn is_own(&mut self, lease: Promise) -> bool {
+        let is_own = self.leases.is_delegated(&lease);
+        if is_own && !self.under.contains(&lease) {
+            self.under.push(lease);
         }
         is_own
     }
@@ -31,7 +31,7 @@ impl Local<'_> {
 
     /// The attributes of an inode that this mount may answer for. What has no name left is the server's to refuse.
     pub fn inode(&mut self, ino: Ino) -> Option<Attr> {
-        let attr = self.inner.attr(self.promises, ino).filter(|attr| attr.nlink > 0)?;
+        let attr = self.inner.attr(self.leases, ino).filter(|attr| attr.nlink > 0)?;
         self.is_own(covering(&attr)).then_some(attr)
     }
 
@@ -43,35 +43,35 @@ impl Local<'_> {
 
     /// What is known of a file's content, as far as the server has answered for it.
     pub fn content(&mut self, ino: Ino, from: u64, to: u64) -> Option<Content> {
-        self.inner.content(self.promises, ino, from, to)
+        self.inner.content(self.leases, ino, from, to)
     }
 
     /// The version of a file's content, if this mount may answer for what becomes of it.
     pub fn version(&mut self, ino: Ino) -> Option<Position> {
-        let content = self.inner.content(self.promises, ino, 0, 0)?;
+        let content = self.inner.content(self.leases, ino, 0, 0)?;
         self.is_own(Promise::Content(ino)).then_some(content.version)
     }
 
     pub fn lookup(&mut self, dir: Ino, name: &Name) -> Option<Found> {
-        self.inner.lookup(self.promises, dir, name)
+        self.inner.lookup(self.leases, dir, name)
     }
 
     /// All extended attributes of an inode.
     pub fn xattrs(&mut self, attr: &Attr) -> Option<Xattrs> {
-        self.inner.xattrs(self.promises, attr)
+        self.inner.xattrs(self.leases, attr)
     }
 
     /// These are all from now on.
     pub fn put_xattrs(&mut self, attr: &Attr, xattrs: Xattrs) {
-        let promise = covering(attr);
-        if let Some(life) = self.inner.stamps.life(self.promises, &promise) {
-            self.inner.put_xattrs(attr.ino, (promise, life), xattrs);
+        let lease = covering(attr);
+        if let Some(life) = self.inner.stamps.life(self.leases, &lease) {
+            self.inner.put_xattrs(attr.ino, (lease, life), xattrs);
         }
     }
 
     /// Whether a directory has no entry, if that is known.
     pub fn is_empty(&mut self, dir: Ino) -> Option<bool> {
-        let known = self.inner.dir(self.promises, dir)?;
+        let known = self.inner.dir(self.leases, dir)?;
         match known.names.values().any(Option::is_some) {
             true => Some(false),
             false => (known.listed == Reach::All).then_some(true),
@@ -80,9 +80,9 @@ impl Local<'_> {
 
     /// A change of this order has made an inode.
     pub fn made(&mut self, order: u64, attr: &Attr) {
-        for (promise, grant) in self.promises.made(Promise::inside(attr.ino, attr.kind).as_slice()) {
-            let Some(life) = self.inner.stamps.granted(self.promises, promise, grant) else { continue };
-            match promise {
+        for (lease, grant) in self.leases.made(Promise::inside(attr.ino, attr.kind).as_slice()) {
+            let Some(life) = self.inner.stamps.granted(self.leases, lease, grant) else { continue };
+            match lease {
                 Promise::Dir(dir) => {
                     self.inner.begin_dir(dir, life, Vec::new());
                     if let Some(known) = self.inner.dirs.get(&dir) {
@@ -136,8 +136,8 @@ impl Local<'_> {
     /// Attributes as they are now, though no answer has said so yet.
     pub fn put(&mut self, attr: Attr) {
         let at = self.inner.attrs.get(&attr.ino).map_or(Position::default(), |known| known.at);
-        let promise = covering(&attr);
-        let life = self.inner.stamps.life(self.promises, &promise).map(|life| (promise, life));
+        let lease = covering(&attr);
+        let life = self.inner.stamps.life(self.leases, &lease).map(|life| (lease, life));
         self.inner.put_attr(KnownAttr { attr, at, life });
     }
 }
