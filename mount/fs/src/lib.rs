@@ -9,6 +9,7 @@
 
 mod chunks;
 mod context;
+pub mod disk_cache;
 pub mod error;
 mod kernel;
 mod locks;
@@ -18,7 +19,6 @@ mod meta;
 mod metrics;
 mod ops;
 mod read;
-pub mod tier;
 mod volume;
 mod write;
 
@@ -32,8 +32,11 @@ pub use ops::{
 pub use ops::{PAST_TTL, Past, PastFile, unless_removed};
 pub use read::Seek;
 
+#[doc(hidden)]
+pub use disk_cache as tier;
+
+use crate::disk_cache::DiskCache;
 use crate::error::FsError;
-use crate::tier::Tier;
 use context::{Context, call};
 use kernel::KernelCache;
 use kfs_client::{Client, Patience, Reply};
@@ -116,7 +119,7 @@ impl Fs {
         self.root_volume().context().client()
     }
 
-    pub fn tier(&self) -> Option<&Tier> {
+    pub fn tier(&self) -> Option<&DiskCache> {
         self.config().tier.as_deref()
     }
 

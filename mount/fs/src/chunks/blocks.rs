@@ -131,8 +131,8 @@ impl Chunks {
     }
 
     async fn sealed(&self, name: &ChunkName, reader: Option<Reader>, timeout: &Patience) -> Result<Bytes, CallError> {
-        if let Some(tier) = &self.context.config().tier
-            && let Some(sealed) = tier.get(name).await
+        if let Some(disk_cache) = &self.context.config().tier
+            && let Some(sealed) = disk_cache.get(name).await
         {
             return Ok(sealed);
         }
@@ -146,8 +146,8 @@ impl Chunks {
         download: impl Future<Output = Result<Bytes, CallError>>,
     ) -> Result<Bytes, CallError> {
         let sealed = download.await?;
-        if let Some(tier) = &self.context.config().tier {
-            tier.put(name, &sealed);
+        if let Some(disk_cache) = &self.context.config().tier {
+            disk_cache.put(name, &sealed);
         }
         Ok(sealed)
     }

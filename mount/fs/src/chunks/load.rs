@@ -44,11 +44,11 @@ impl Chunks {
         if missing.is_empty() {
             return;
         }
-        let Some(tier) = self.context.config().tier.clone() else { return self.download_all(missing, reader) };
+        let Some(disk_cache) = self.context.config().tier.clone() else { return self.download_all(missing, reader) };
         let chunks = self.clone();
         proto::task::spawn_on(self.context.runtime(), async move {
             let names: Vec<_> = missing.iter().map(|(extent, _)| extent.chunk).collect();
-            let mut seen = tier.seen(&names).await.into_iter();
+            let mut seen = disk_cache.seen(&names).await.into_iter();
             let (here, there): (Vec<_>, _) = missing.into_iter().partition(|_| seen.next().unwrap_or(false));
             here.into_iter().for_each(|ahead| chunks.load_ahead(ahead, None, reader));
             chunks.download_all(there, reader);

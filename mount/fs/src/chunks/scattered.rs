@@ -68,7 +68,7 @@ impl Chunks {
     /// Whether a read at a random place should try [`Chunks::read_part`]. If the file fits a cache, its whole chunks
     /// will serve later reads.
     pub fn prefers_parts(&self, file_bytes: u64, parts: &[Part], read_bytes: usize) -> bool {
-        let disk_bytes = self.context.config().tier.as_ref().map_or(0, |tier| tier.capacity_bytes());
+        let disk_bytes = self.context.config().tier.as_ref().map_or(0, |disk_cache| disk_cache.capacity_bytes());
         let exceeds_caches = file_bytes > disk_bytes.max(self.capacity_bytes() as u64);
         exceeds_caches && read_bytes <= MAX_READ_BYTES && parts.len() <= MAX_PARTS && !self.context.serves_stale()
     }
@@ -118,7 +118,7 @@ impl Chunks {
     async fn is_local(&self, name: &ChunkName) -> bool {
         match &self.context.config().tier {
             _ if self.blocks.state(name).is_some() => true,
-            Some(tier) => tier.seen(std::slice::from_ref(name)).await == [true],
+            Some(disk_cache) => disk_cache.seen(std::slice::from_ref(name)).await == [true],
             None => false,
         }
     }

@@ -14,12 +14,12 @@ const CONCURRENT_CHUNKS: usize = 8;
 
 impl Chunks {
     pub async fn warm_capacity(&self, timeout: &Patience) -> Result<Reply, FsError> {
-        let Some(tier) = &self.context.config().tier else {
+        let Some(disk_cache) = &self.context.config().tier else {
             // The rest is for read-ahead and other programs.
             let bytes = self.capacity_bytes() as u64 / 8 * 7;
             return Ok(Reply::Capacity(Capacity { bytes, chunks: u64::MAX, is_on_disk: false }));
         };
-        Ok(timeout.wait(tier.warm_capacity()).await?.map_or_else(Reply::Failed, Reply::Capacity))
+        Ok(timeout.wait(disk_cache.warm_capacity()).await?.map_or_else(Reply::Failed, Reply::Capacity))
     }
 
     pub async fn warm(&self, extents: &[Extent], timeout: &Patience) -> Result<Reply, FsError> {
@@ -35,7 +35,7 @@ impl Chunks {
     pub async fn check(&self, extents: &[Extent], timeout: &Patience) -> Result<Reply, FsError> {
         let names = Vec::from_iter(extents.iter().map(|extent| extent.chunk));
         let is_cached = match &self.context.config().tier {
-            Some(tier) => timeout.wait(tier.has_all(names)).await?,
+            Some(disk_cache) => timeout.wait(disk_cache.has_all(names)).await?,
             None => names.iter().all(|name| self.blocks.contains(name)),
         };
         Ok(if is_cached { Reply::Cached } else { Reply::Missing })
@@ -43,14 +43,14 @@ impl Chunks {
 
     /// The inner error says why the disk cache did not take the chunk.
     async fn warm_chunk(&self, extent: &Extent, timeout: &Patience) -> Result<Result<(), String>, FsError> {
-        let Some(tier) = &self.context.config().tier else {
+        let Some(disk_cache) = &self.context.config().tier else {
             return self.block(extent, None, timeout).await.map(|_| Ok(()));
         };
         timeout.renew();
-        if timeout.wait(tier.refresh(&extent.chunk)).await? {
+        if timeout.wait(disk_cache.refresh(&extent.chunk)).await? {
             return Ok(Ok(()));
         }
         let sealed = self.context.client().download(&extent.chunk, None, timeout).await?;
-        Ok(timeout.wait(tier.store(&extent.chunk, sealed)).await?)
+        Ok(timeout.wait(disk_cache.store(&extent.chunk, sealed)).await?)
     }
 }

@@ -1,6 +1,6 @@
 //! The settings of a filesystem.
 
-use crate::tier::Tier;
+use crate::disk_cache::DiskCache;
 use proto::chunk::INLINE_BYTES;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ pub struct FsConfig {
     /// Whether reading moves atime, as relatime has it.
     pub relatime: bool,
     /// Where downloaded content is kept on this machine's disk, if it is.
-    pub tier: Option<Arc<Tier>>,
+    pub tier: Option<Arc<DiskCache>>,
     /// What counts as a large directory.
     pub dirs: DirBounds,
     /// Small extents are made one when they have been read; `None` where nothing may be written.

@@ -31,8 +31,8 @@ impl Context {
 
     /// With `offline_reads`, the disk cache also takes the content that is not downloaded as a chunk.
     pub fn keep_for_offline(&self, hash: [u8; 32], sealed: &[u8]) {
-        if let Some(tier) = self.config.tier.as_ref().filter(|_| self.has_offline_reads()) {
-            tier.put_copy(hash, sealed);
+        if let Some(disk_cache) = self.config.tier.as_ref().filter(|_| self.has_offline_reads()) {
+            disk_cache.put_copy(hash, sealed);
         }
     }
 
