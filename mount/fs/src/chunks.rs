@@ -8,12 +8,12 @@ mod merge;
 mod scattered;
 mod warm;
 
-pub use load::AHEAD_BYTES;
+pub use load::READ_AHEAD_BYTES;
 
 use crate::context::{Context, Extent};
 use blocks::Blocks;
 use bytes::Bytes;
-use load::PAGES;
+use load::MAX_PREFETCH_PAGES;
 use merge::Merges;
 use proto::chunk::{ChunkName, INLINE_BYTES};
 use proto::message::StoredExtent;
@@ -35,7 +35,7 @@ impl Chunks {
         Chunks {
             blocks: sibling
                 .map_or_else(|| Arc::new(Blocks::new(context.config().cache_bytes)), |other| other.blocks.clone()),
-            prefetches: Arc::new(Semaphore::new(PAGES)),
+            prefetches: Arc::new(Semaphore::new(MAX_PREFETCH_PAGES)),
             merges: Merges::default(),
             scattered: Scattered::new(),
             context,
@@ -49,12 +49,12 @@ impl Chunks {
 
     /// Whether a file of this size is too large to keep after sequential access.
     pub fn is_streamed(&self, size: u64) -> bool {
-        self.blocks.passes(size)
+        self.blocks.is_streamed(size)
     }
 
     /// Evicts an extent's chunk if the extent reaches the end of it.
-    pub fn evict_behind(&self, extent: &Extent) {
-        self.blocks.passed(extent);
+    pub fn evict_if_consumed(&self, extent: &Extent) {
+        self.blocks.evict_if_consumed(extent);
     }
 
     pub fn cache_chunk(&self, name: ChunkName, plain: Bytes) {
@@ -64,7 +64,7 @@ impl Chunks {
     /// Caches the data that a reply carried along with its extents.
     pub fn cache_inline(&self, extents: &[StoredExtent], payload: &Bytes) {
         for extent in extents {
-            if let Some(plain) = self.came_along(extent, payload) {
+            if let Some(plain) = self.decrypt_inline(extent, payload) {
                 self.blocks.insert(extent.chunk, plain);
             }
         }
@@ -72,7 +72,7 @@ impl Chunks {
 
     /// The plain content that an answer brought for an extent. One that does not
     /// open is asked for by name, which then says why.
-    fn came_along(&self, extent: &StoredExtent, payload: &Bytes) -> Option<Bytes> {
+    fn decrypt_inline(&self, extent: &StoredExtent, payload: &Bytes) -> Option<Bytes> {
         let (from, len) = extent.inline?;
         if self.blocks.contains(&extent.chunk) {
             return None;

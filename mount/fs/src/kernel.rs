@@ -7,7 +7,7 @@ mod pages;
 
 pub use pages::{Pages, PagesDropped};
 
-use bypass::Making;
+use bypass::CreateRate;
 use foldhash::HashMap;
 use kfs_client::Forget;
 use pages::{KernelPages, PAGES_BYTES};
@@ -29,7 +29,7 @@ pub trait Kernel: Send + Sync {
     fn inval_inode(&self, ino: u64, done: Option<oneshot::Sender<()>>);
 
     /// The kernel may keep these no longer. Says when it has forgotten them.
-    fn forget(&self, forget: KernelForget, done: Box<dyn FnOnce() + Send>);
+    fn forget(&self, forget: KernelInvalidation, done: Box<dyn FnOnce() + Send>);
 
     /// The kernel is to ask for these attributes when it needs them next. Done when this returns; never waits.
     fn attributes_changed(&self, ino: u64);
@@ -40,7 +40,7 @@ pub trait Kernel: Send + Sync {
 
 /// What the kernel is to forget, by its own numbers: attributes, and names in directories.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KernelForget {
+pub struct KernelInvalidation {
     pub inodes: Vec<u64>,
     pub names: Vec<(u64, Name)>,
 }
@@ -50,7 +50,7 @@ pub struct KernelCache {
     root: Ino,
     runtime: tokio::runtime::Handle,
     notifier: OnceLock<Arc<dyn Kernel>>,
-    making: Making,
+    create_rate: CreateRate,
     pages: Mutex<BytesLru<Ino, KernelPages>>,
     /// Open files, each with a flag that is set while a delayed invalidation is scheduled.
     open: Mutex<HashMap<Ino, Arc<AtomicBool>>>,
@@ -62,7 +62,7 @@ impl KernelCache {
             root,
             runtime,
             notifier: OnceLock::new(),
-            making: Making::default(),
+            create_rate: CreateRate::default(),
             pages: Mutex::new(BytesLru::new(PAGES_BYTES)),
             open: Mutex::default(),
         }
@@ -84,7 +84,7 @@ impl KernelCache {
 
     /// Counts a new file. Returns whether files are created fast enough to bypass the page cache.
     pub fn count_create(&self) -> bool {
-        self.making.makes(Instant::now())
+        self.create_rate.record(Instant::now())
     }
 
     /// The kfs number behind a kernel's.
@@ -93,22 +93,22 @@ impl KernelCache {
     }
 
     /// The kernel's number of an inode.
-    pub fn shown_ino(&self, ino: Ino) -> u64 {
+    pub fn kernel_ino(&self, ino: Ino) -> u64 {
         if ino == self.root { ROOT } else { ino.0 }
     }
 
     /// See [`Kernel::attributes_changed`].
     pub fn attributes_changed(&self, ino: Ino) {
         if let Some(kernel) = self.notifier.get() {
-            kernel.attributes_changed(self.shown_ino(ino));
+            kernel.attributes_changed(self.kernel_ino(ino));
         }
     }
 
     /// The kernel must not keep these any longer. Only queues.
-    pub fn have_forgotten(&self, forget: Forget, done: Box<dyn FnOnce() + Send>) {
+    pub fn invalidate(&self, forget: Forget, done: Box<dyn FnOnce() + Send>) {
         let Some(kernel) = self.notifier.get() else { return };
-        let inodes = forget.inodes.into_iter().map(|ino| self.shown_ino(ino)).collect();
-        let names = forget.names.into_iter().map(|(dir, name)| (self.shown_ino(dir), name)).collect();
-        kernel.forget(KernelForget { inodes, names }, done);
+        let inodes = forget.inodes.into_iter().map(|ino| self.kernel_ino(ino)).collect();
+        let names = forget.names.into_iter().map(|(dir, name)| (self.kernel_ino(dir), name)).collect();
+        kernel.forget(KernelInvalidation { inodes, names }, done);
     }
 }

@@ -23,7 +23,7 @@ mod volume;
 mod write;
 
 pub use context::{DirBounds, FsConfig, MergeFrom, Owners};
-pub use kernel::{Kernel, KernelForget, Pages, ROOT};
+pub use kernel::{Kernel, KernelInvalidation, Pages, ROOT};
 pub use locks::LockCall;
 pub use ops::{
     COPIED_HERE_BYTES, CreateHow, DirEntry, NewNode, OpenHow, Opened, SetAttr, SetTime, Showing, Stat, Statfs, Unsent,
@@ -34,6 +34,8 @@ pub use read::Seek;
 
 #[doc(hidden)]
 pub use disk_cache as tier;
+#[doc(hidden)]
+pub use kernel::KernelInvalidation as KernelForget;
 
 use crate::disk_cache::DiskCache;
 use crate::error::FsError;
@@ -129,7 +131,7 @@ impl Fs {
         let inner = Arc::downgrade(&self.inner);
         self.client().set_forgetter(Box::new(move |forget, done| {
             if let Some(fs) = Fs::upgrade(&inner) {
-                fs.inner.kernel.have_forgotten(forget, done);
+                fs.inner.kernel.invalidate(forget, done);
             }
         }));
     }

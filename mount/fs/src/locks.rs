@@ -101,7 +101,7 @@ impl Locks {
                 if before == unwanted {
                     // Else it would read what is older.
                     let unbounded = Patience::for_ever();
-                    let fresh = self.kernel.fresh_pages(file.ino(), version, &unbounded);
+                    let fresh = self.kernel.drop_stale_pages(file.ino(), version, &unbounded);
                     // Pages stay locked while their read or write waits for the bandwidth limit.
                     return timeout.wait_while(fresh, || self.context.client().throttle_ticks()).await?;
                 }

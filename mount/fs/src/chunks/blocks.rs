@@ -5,7 +5,7 @@
 //! everything else out, its own beginning too, and the kernel has its pages.
 
 use super::Chunks;
-use super::load::AHEAD_BYTES;
+use super::load::READ_AHEAD_BYTES;
 use crate::context::Extent;
 use crate::error::FsError;
 use bytes::Bytes;
@@ -17,10 +17,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::OnceCell;
 
 /// Below this, opening content costs less than handing it to another thread.
-const OPEN_HERE_BYTES: usize = 16 * 1024;
+const OFFLOAD_THRESHOLD_BYTES: usize = 16 * 1024;
 
 /// What a cached block takes beside its content, in bytes.
-const BLOCK_BYTES: usize = 160;
+const ENTRY_OVERHEAD_BYTES: usize = 160;
 
 pub struct Blocks {
     inner: Mutex<Inner>,
@@ -38,7 +38,7 @@ pub enum BlockState {
     /// In memory.
     Ready,
     /// Being fetched by somebody, perhaps by one who does not wait for it.
-    Fetched,
+    Loading,
 }
 
 impl Blocks {
@@ -57,17 +57,17 @@ impl Blocks {
     /// Whether it is in memory or being fetched, and which of these.
     pub fn state(&self, name: &ChunkName) -> Option<BlockState> {
         let inner = self.lock();
-        let is_fetched = inner.loading.contains_key(name).then_some(BlockState::Fetched);
-        inner.ready.contains(name).then_some(BlockState::Ready).or(is_fetched)
+        let is_loading = inner.loading.contains_key(name).then_some(BlockState::Loading);
+        inner.ready.contains(name).then_some(BlockState::Ready).or(is_loading)
     }
 
     pub fn insert(&self, name: ChunkName, plain: Bytes) {
-        let bytes = plain.len() + BLOCK_BYTES;
+        let bytes = plain.len() + ENTRY_OVERHEAD_BYTES;
         self.lock().ready.insert(name, plain, bytes);
     }
 
     /// Drops the block that this extent ends. One of scattered writes has parts from all over its file, in their order.
-    pub fn passed(&self, extent: &Extent) {
+    pub fn evict_if_consumed(&self, extent: &Extent) {
         let ready = &mut self.lock().ready;
         if ready
             .peek(&extent.chunk)
@@ -78,8 +78,8 @@ impl Blocks {
     }
 
     /// Whether a file of so many bytes only passes through.
-    pub fn passes(&self, size: u64) -> bool {
-        size > AHEAD_BYTES.max(self.limit() as u64 / 2)
+    pub fn is_streamed(&self, size: u64) -> bool {
+        size > READ_AHEAD_BYTES.max(self.limit() as u64 / 2)
     }
 
     /// How many bytes fit.
@@ -97,10 +97,10 @@ impl Blocks {
     }
 
     /// The last one who waited for the cell takes it away.
-    fn loaded(&self, name: &ChunkName, cell: Arc<OnceCell<Bytes>>) {
+    fn finish_load(&self, name: &ChunkName, cell: Arc<OnceCell<Bytes>>) {
         let mut inner = self.lock();
         if let Some(bytes) = cell.get() {
-            inner.ready.insert(*name, bytes.clone(), bytes.len() + BLOCK_BYTES);
+            inner.ready.insert(*name, bytes.clone(), bytes.len() + ENTRY_OVERHEAD_BYTES);
         }
         drop(cell);
         if inner.loading.get(name).is_some_and(|c| c.initialized() || Arc::strong_count(c) == 1) {
@@ -110,16 +110,16 @@ impl Blocks {
 }
 
 /// Gives the cell back even when its waiter is dropped.
-struct Waiting<'a> {
+struct LoadGuard<'a> {
     blocks: &'a Blocks,
     name: ChunkName,
     cell: Option<Arc<OnceCell<Bytes>>>,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for LoadGuard<'_> {
     fn drop(&mut self) {
         if let Some(cell) = self.cell.take() {
-            self.blocks.loaded(&self.name, cell);
+            self.blocks.finish_load(&self.name, cell);
         }
     }
 }
@@ -127,20 +127,25 @@ impl Drop for Waiting<'_> {
 impl Chunks {
     /// The plain content of an extent's chunk, from memory, from this machine's disk or from the server.
     pub async fn block(&self, extent: &Extent, reader: Option<Reader>, timeout: &Patience) -> Result<Bytes, FsError> {
-        self.block_from(extent, self.sealed(&extent.chunk, reader, timeout), timeout).await
+        self.block_from(extent, self.fetch_encrypted(&extent.chunk, reader, timeout), timeout).await
     }
 
-    async fn sealed(&self, name: &ChunkName, reader: Option<Reader>, timeout: &Patience) -> Result<Bytes, CallError> {
+    async fn fetch_encrypted(
+        &self,
+        name: &ChunkName,
+        reader: Option<Reader>,
+        timeout: &Patience,
+    ) -> Result<Bytes, CallError> {
         if let Some(disk_cache) = &self.context.config().tier
             && let Some(sealed) = disk_cache.get(name).await
         {
             return Ok(sealed);
         }
-        self.kept(name, self.context.client().download(name, reader, timeout)).await
+        self.download_and_cache(name, self.context.client().download(name, reader, timeout)).await
     }
 
     /// What is downloaded, which is then kept on this machine's disk.
-    pub(super) async fn kept(
+    pub(super) async fn download_and_cache(
         &self,
         name: &ChunkName,
         download: impl Future<Output = Result<Bytes, CallError>>,
@@ -163,25 +168,25 @@ impl Chunks {
         if let Some(plain) = blocks.get(&extent.chunk) {
             return Ok(plain);
         }
-        let waiting = Waiting { blocks, name: extent.chunk, cell: Some(blocks.loading(&extent.chunk)) };
-        let cell = waiting.cell.as_ref().expect("taken only when dropped");
+        let guard = LoadGuard { blocks, name: extent.chunk, cell: Some(blocks.loading(&extent.chunk)) };
+        let cell = guard.cell.as_ref().expect("taken only when dropped");
         let load =
-            cell.get_or_try_init(|| async { self.open_block(&extent.chunk, &extent.key, download.await?).await });
-        let moved = || self.context.client().download_progress();
-        Ok(timeout.wait_for_content(load, moved).await??.clone())
+            cell.get_or_try_init(|| async { self.decrypt_block(&extent.chunk, &extent.key, download.await?).await });
+        let progress = || self.context.client().download_progress();
+        Ok(timeout.wait_for_content(load, progress).await??.clone())
     }
 
     /// Opens sealed content, on a worker thread unless it is small.
-    async fn open_block(&self, name: &ChunkName, key: &WrappedKey, sealed: Bytes) -> Result<Bytes, FsError> {
+    async fn decrypt_block(&self, name: &ChunkName, key: &WrappedKey, sealed: Bytes) -> Result<Bytes, FsError> {
         let fail = |reason: String| FsError::Sealed { what: "content", reason };
-        let opened = match sealed.len() <= OPEN_HERE_BYTES {
+        let decrypted = match sealed.len() <= OFFLOAD_THRESHOLD_BYTES {
             true => self.context.keys().open_content(key, &name.hash, &sealed),
             false => {
                 let (context, key, hash) = (self.context.clone(), key.clone(), name.hash);
-                let open = move || context.keys().open_content(&key, &hash, &sealed);
-                proto::task::offload(open).await.map_err(|e| fail(e.to_string()))?
+                let decrypt = move || context.keys().open_content(&key, &hash, &sealed);
+                proto::task::offload(decrypt).await.map_err(|e| fail(e.to_string()))?
             }
         };
-        opened.map_err(|e| fail(e.to_string()))
+        decrypted.map_err(|e| fail(e.to_string()))
     }
 }

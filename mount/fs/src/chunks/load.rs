@@ -11,18 +11,18 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// What is kept on its way before a sequential reader, in bytes; the client's
 /// window bounds it further.
-pub const AHEAD_BYTES: u64 = 20 << 20;
+pub const READ_AHEAD_BYTES: u64 = 20 << 20;
 /// Content on its way ahead, in pages, at most: 32 MiB.
-pub const PAGES: usize = (32 << 20) / PAGE_BYTES;
+pub const MAX_PREFETCH_PAGES: usize = (32 << 20) / PAGE_BYTES;
 const PAGE_BYTES: usize = 4096;
 /// What a chunk counts for at least: little of it may be wanted, but all of it comes. So 512 are on their way at most.
-const PAGES_MIN: usize = 16;
+const MIN_PAGES_PER_CHUNK: usize = 16;
 
 impl Chunks {
     /// Sets every chunk of these parts on its way that is not in memory, all with one
     /// record, as far as there is room for them: for who waits for them, or to have them ahead.
     pub fn load_all(self: &Arc<Self>, parts: &[Part], reader: Option<Reader>) {
-        let (mut missing, mut fetched): (Vec<&Extent>, Vec<ChunkName>) = (Vec::new(), Vec::new());
+        let (mut missing, mut loading): (Vec<&Extent>, Vec<ChunkName>) = (Vec::new(), Vec::new());
         for part in parts {
             let Part::Data(extent) = part else { continue };
             let state = self.blocks.state(&extent.chunk);
@@ -31,15 +31,15 @@ impl Chunks {
             }
             match state {
                 Some(BlockState::Ready) => {}
-                Some(BlockState::Fetched) => fetched.push(extent.chunk),
+                Some(BlockState::Loading) => loading.push(extent.chunk),
                 None if missing.last().is_some_and(|last| last.chunk == extent.chunk) => {}
                 None => missing.push(extent),
             }
         }
-        if let Some(reader) = reader.filter(|_| !fetched.is_empty()) {
-            self.context.client().hurry(&fetched, reader);
+        if let Some(reader) = reader.filter(|_| !loading.is_empty()) {
+            self.context.client().hurry(&loading, reader);
         }
-        let slots: Vec<_> = missing.iter().map_while(|extent| self.room_ahead(extent.len as usize)).collect();
+        let slots: Vec<_> = missing.iter().map_while(|extent| self.try_prefetch_permit(extent.len as usize)).collect();
         let missing: Vec<_> = missing.into_iter().cloned().zip(slots).collect();
         if missing.is_empty() {
             return;
@@ -49,15 +49,15 @@ impl Chunks {
         proto::task::spawn_on(self.context.runtime(), async move {
             let names: Vec<_> = missing.iter().map(|(extent, _)| extent.chunk).collect();
             let mut seen = disk_cache.seen(&names).await.into_iter();
-            let (here, there): (Vec<_>, _) = missing.into_iter().partition(|_| seen.next().unwrap_or(false));
-            here.into_iter().for_each(|ahead| chunks.load_ahead(ahead, None, reader));
-            chunks.download_all(there, reader);
+            let (on_disk, remote): (Vec<_>, _) = missing.into_iter().partition(|_| seen.next().unwrap_or(false));
+            on_disk.into_iter().for_each(|ahead| chunks.prefetch(ahead, None, reader));
+            chunks.download_all(remote, reader);
         });
     }
 
     /// Room for so many bytes on their way ahead.
-    fn room_ahead(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let pages = bytes.div_ceil(PAGE_BYTES).max(PAGES_MIN);
+    fn try_prefetch_permit(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let pages = bytes.div_ceil(PAGE_BYTES).max(MIN_PAGES_PER_CHUNK);
         self.prefetches.clone().try_acquire_many_owned(pages as u32).ok()
     }
 
@@ -65,11 +65,11 @@ impl Chunks {
     fn download_all(self: &Arc<Self>, missing: Vec<(Extent, OwnedSemaphorePermit)>, reader: Option<Reader>) {
         let names: Vec<_> = missing.iter().map(|(extent, _)| extent.chunk).collect();
         let downloads = self.context.client().download_all(&names, reader);
-        missing.into_iter().zip(downloads).for_each(|(ahead, download)| self.load_ahead(ahead, Some(download), reader));
+        missing.into_iter().zip(downloads).for_each(|(ahead, download)| self.prefetch(ahead, Some(download), reader));
     }
 
     /// Brings a chunk into memory, from a download that has begun, or as a reader would.
-    fn load_ahead(
+    fn prefetch(
         self: &Arc<Self>,
         (extent, slot): (Extent, OwnedSemaphorePermit),
         download: Option<Download>,
@@ -81,7 +81,8 @@ impl Chunks {
             // What cannot be fetched ahead will be asked for, and then says why.
             let _ = match download {
                 Some(download) => {
-                    let download = chunks.kept(&extent.chunk, chunks.context.client().downloaded(download, &timeout));
+                    let download = chunks
+                        .download_and_cache(&extent.chunk, chunks.context.client().downloaded(download, &timeout));
                     chunks.block_from(&extent, download, &timeout).await
                 }
                 None => chunks.block(&extent, reader, &timeout).await,

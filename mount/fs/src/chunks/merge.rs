@@ -17,69 +17,70 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// An extent of more bytes is left as it is, so nothing is rewritten again and again.
-const SMALL_BYTES: u32 = 16 << 10;
+const MAX_SMALL_EXTENT_BYTES: u32 = 16 << 10;
 /// Runs that wait, with 20 KiB each at most. Others are found again when the file is read again.
 const MAX_RUNS: usize = 512;
 /// Whoever reads goes first.
-const BEGIN_AFTER: Duration = Duration::from_secs(1);
+const START_DELAY: Duration = Duration::from_secs(1);
 /// Between two requests passes so many times what one has taken.
-const PAUSES: u32 = 4;
+const PAUSE_FACTOR: u32 = 4;
 
 /// Small extents without a gap, as [`Upload::digest`] takes them.
 type Run = Vec<(ChunkName, u32, u32)>;
 
 /// What is to be merged.
 #[derive(Default)]
-pub struct Merges(Mutex<Due>);
+pub struct Merges(Mutex<MergeQueue>);
 
 #[derive(Default)]
-struct Due {
+struct MergeQueue {
     /// By file and offset.
     runs: BTreeMap<(Ino, u64), Run>,
-    is_seen_to: bool,
+    is_task_running: bool,
 }
 
 impl Merges {
-    fn due(&self) -> MutexGuard<'_, Due> {
+    fn queue(&self) -> MutexGuard<'_, MergeQueue> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whoever gets none sees to them no longer.
     fn next(&self) -> Option<((Ino, u64), Run)> {
-        let mut due = self.due();
-        due.is_seen_to = !due.runs.is_empty();
-        due.runs.pop_first()
+        let mut queue = self.queue();
+        queue.is_task_running = !queue.runs.is_empty();
+        queue.runs.pop_first()
     }
 }
 
 /// Divides extents where one is not small, where there is a hole, and where they would be more than `most` bytes.
-fn runs(extents: &[StoredExtent], most: usize) -> impl Iterator<Item = &[StoredExtent]> {
+fn runs(extents: &[StoredExtent], max_bytes: usize) -> impl Iterator<Item = &[StoredExtent]> {
     let mut bytes = 0;
     extents.chunk_by(move |one, next| {
         bytes += one.len as usize;
         let touch = one.offset + u64::from(one.len) == next.offset;
-        let goes_on = touch && one.len.max(next.len) <= SMALL_BYTES && bytes + next.len as usize <= most;
-        if !goes_on {
+        let continues =
+            touch && one.len.max(next.len) <= MAX_SMALL_EXTENT_BYTES && bytes + next.len as usize <= max_bytes;
+        if !continues {
             bytes = 0;
         }
-        goes_on
+        continues
     })
 }
 
 impl Chunks {
     /// These extents of a file have been asked for, to be read; `are_all` that it has.
-    pub fn merge_later(self: &Arc<Self>, ino: Ino, extents: &[StoredExtent], are_all: bool) {
+    pub fn merge_later(self: &Arc<Self>, ino: Ino, extents: &[StoredExtent], is_whole_file: bool) {
         let Some(MergeFrom { in_a_row, in_all }) = self.context.config().merge_from else { return };
-        if extents.len() < if are_all { in_all } else { in_a_row } {
+        if extents.len() < if is_whole_file { in_all } else { in_a_row } {
             return;
         }
         let runs = runs(extents, self.context.inline_bytes()).flat_map(|run| run.chunks(Upload::MAX_PIECES));
-        let mut due = self.merges.due();
-        for run in runs.filter(|run| run.len() >= in_a_row).take(MAX_RUNS - due.runs.len()) {
+        let mut queue = self.merges.queue();
+        for run in runs.filter(|run| run.len() >= in_a_row).take(MAX_RUNS - queue.runs.len()) {
             let parts = run.iter().map(|extent| (extent.chunk, extent.chunk_from, extent.len));
-            due.runs.insert((ino, run[0].offset), parts.collect());
+            queue.runs.insert((ino, run[0].offset), parts.collect());
         }
-        if !due.runs.is_empty() && !std::mem::replace(&mut due.is_seen_to, true) {
+        if !queue.runs.is_empty() && !std::mem::replace(&mut queue.is_task_running, true) {
             proto::task::spawn_on(self.context.runtime(), merge_all(Arc::downgrade(self)));
         }
     }
@@ -98,7 +99,7 @@ impl Chunks {
 
 /// Ends with the filesystem, which it does not keep.
 async fn merge_all(chunks: Weak<Chunks>) {
-    sleep(BEGIN_AFTER).await;
+    sleep(START_DELAY).await;
     let next = |chunks: Arc<Chunks>| chunks.merges.next().map(|(place, run)| chunks.merge(place, run));
     while let Some(merge) = chunks.upgrade().and_then(next) {
         let Some(submitted) = merge else { continue };
@@ -106,6 +107,6 @@ async fn merge_all(chunks: Weak<Chunks>) {
         if let Err(error) = submitted.await {
             tracing::debug!("could not merge small extents; the file is unchanged: {error}");
         }
-        sleep(PAUSES * sent.elapsed()).await;
+        sleep(PAUSE_FACTOR * sent.elapsed()).await;
     }
 }

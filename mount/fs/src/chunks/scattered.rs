@@ -96,7 +96,7 @@ impl Chunks {
             let excerpt = match self.context.client().download_blocks(name, blocks, timeout).await? {
                 Some(Partial::Blocks(excerpt)) => excerpt,
                 Some(Partial::Whole(sealed)) => {
-                    let download = self.kept(name, std::future::ready(Ok(sealed)));
+                    let download = self.download_and_cache(name, std::future::ready(Ok(sealed)));
                     return self.block_from(extent, download, timeout).await.map(|_| None);
                 }
                 None => return Ok(None),

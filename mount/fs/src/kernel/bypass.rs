@@ -17,20 +17,20 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// So many files made within so long are many.
-const MANY: usize = 16;
-const WITHIN: Duration = Duration::from_secs(1);
+const MIN_CREATES: usize = 16;
+const WINDOW: Duration = Duration::from_secs(1);
 
 /// When the last files were made.
 #[derive(Default)]
-pub struct Making(Mutex<VecDeque<Instant>>);
+pub struct CreateRate(Mutex<VecDeque<Instant>>);
 
-impl Making {
+impl CreateRate {
     /// A file is made. Whether many have been just now.
-    pub fn makes(&self, now: Instant) -> bool {
+    pub fn record(&self, now: Instant) -> bool {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let first = if last.len() == MANY { last.pop_front() } else { None };
+        let first = if last.len() == MIN_CREATES { last.pop_front() } else { None };
         last.push_back(now);
-        first.is_some_and(|first| now.duration_since(first) <= WITHIN)
+        first.is_some_and(|first| now.duration_since(first) <= WINDOW)
     }
 }
 
@@ -39,11 +39,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_files_are_many_within_a_second() {
-        let (making, begin) = (Making::default(), Instant::now());
+    fn sixteen_creates_within_a_second_enable_the_bypass() {
+        let (create_rate, begin) = (CreateRate::default(), Instant::now());
         let at = |ms| begin + Duration::from_millis(ms);
-        assert!((0..16).all(|number| !making.makes(at(number * 10))));
-        assert!(making.makes(at(160)) && making.makes(at(1010)));
-        assert!(!making.makes(at(1100)), "the sixteenth before was made too long ago");
+        assert!((0..16).all(|number| !create_rate.record(at(number * 10))));
+        assert!(create_rate.record(at(160)) && create_rate.record(at(1010)));
+        assert!(!create_rate.record(at(1100)), "the sixteenth before was made too long ago");
     }
 }

@@ -17,7 +17,7 @@ pub const PAGES_BYTES: usize = 4 << 20;
 const PAGE_ENTRY_BYTES: usize = 144;
 /// How long the kernel keeps what was read or written without a promise. So whoever has mapped it gets on, and what
 /// another mount writes all the time is read anew no more often than that.
-const UNPROMISED_FOR: Duration = Duration::from_millis(250);
+const UNLEASED_PAGES_TTL: Duration = Duration::from_millis(250);
 
 /// What the kernel is to do with the pages that it has of a file that has just been opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl KernelCache {
     }
 
     /// The kernel has no pages but of this version.
-    pub fn pages_are(&self, ino: Ino, version: Position) {
+    pub fn set_pages_version(&self, ino: Ino, version: Position) {
         let dropped = PagesDropped(Arc::new(AtomicBool::new(true)));
         self.pages().insert(ino, KernelPages { version, dropped }, PAGE_ENTRY_BYTES);
     }
@@ -78,7 +78,7 @@ impl KernelCache {
     }
 
     /// A change of our own, which the kernel's pages know, has led from one version to the next.
-    pub fn pages_follow(&self, ino: Ino, before: Option<Position>, now: Position) {
+    pub fn advance_pages_version(&self, ino: Ino, before: Option<Position>, now: Position) {
         let mut pages = self.pages();
         match (pages.get(&ino), before) {
             (Some(known), Some(before)) if known.version == before => known.version = now,
@@ -87,11 +87,11 @@ impl KernelCache {
     }
 
     /// The kernel's pages may be wrong.
-    fn pages_unknown(&self, ino: Ino) {
+    fn forget_pages_version(&self, ino: Ino) {
         self.pages().remove(&ino);
     }
 
-    pub fn all_pages_unknown(&self) {
+    pub fn forget_all_pages_versions(&self) {
         *self.pages() = BytesLru::new(PAGES_BYTES);
     }
 
@@ -100,7 +100,7 @@ impl KernelCache {
     }
 
     pub fn content_invalidated(&self, ino: Ino) {
-        self.pages_unknown(ino);
+        self.forget_pages_version(ino);
         if self.open_inodes().contains_key(&ino) {
             self.inval_pages(ino);
         }
@@ -109,19 +109,19 @@ impl KernelCache {
     /// The answer to a program's read or write. One that does not promise the content (that to a write which had to wait for
     /// what others were delegated) leaves this mount untold of others' next change. So the kernel's pages go a little later,
     /// once for all that came until then. Whoever reads on is promised the content by then, or this comes again.
-    pub fn promised_or_leaves(self: &Arc<Self>, ino: Ino, reply: &Reply) {
+    pub fn expire_pages_unless_leased(self: &Arc<Self>, ino: Ino, reply: &Reply) {
         if reply.granted.iter().any(|(lease, _)| *lease == Promise::Content(ino)) {
             return;
         }
-        let Some(is_leaving) = self.open_inodes().get(&ino).cloned() else { return };
-        if is_leaving.swap(true, Ordering::AcqRel) {
+        let Some(is_expiry_scheduled) = self.open_inodes().get(&ino).cloned() else { return };
+        if is_expiry_scheduled.swap(true, Ordering::AcqRel) {
             return;
         }
         let kernel = Arc::downgrade(self);
         proto::task::spawn_on(&self.runtime, async move {
-            tokio::time::sleep(UNPROMISED_FOR).await;
+            tokio::time::sleep(UNLEASED_PAGES_TTL).await;
             // First: what is read from now on may come behind it.
-            is_leaving.store(false, Ordering::Release);
+            is_expiry_scheduled.store(false, Ordering::Release);
             if let Some(kernel) = kernel.upgrade() {
                 kernel.inval_pages(ino);
             }
@@ -130,23 +130,23 @@ impl KernelCache {
 
     /// Asks the kernel to drop its pages of an inode, some time soon.
     pub fn inval_pages(&self, ino: Ino) {
-        self.pages_unknown(ino);
+        self.forget_pages_version(ino);
         if let Some(kernel) = self.notifier.get() {
-            kernel.inval_inode(self.shown_ino(ino), None);
+            kernel.inval_inode(self.kernel_ino(ino), None);
         }
     }
 
     /// Drops the kernel's pages unless they are of this version, and waits for that.
-    pub async fn fresh_pages(&self, ino: Ino, version: Position, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn drop_stale_pages(&self, ino: Ino, version: Position, timeout: &Patience) -> Result<(), FsError> {
         let Some(kernel) = self.notifier.get() else { return Ok(()) };
         if self.has_pages_of(ino, version) {
             return Ok(());
         }
-        let (tell, told) = oneshot::channel();
-        kernel.inval_inode(self.shown_ino(ino), Some(tell));
+        let (sender, dropped) = oneshot::channel();
+        kernel.inval_inode(self.kernel_ino(ino), Some(sender));
         // One that is not told has lost the kernel.
-        if timeout.wait(told).await?.is_ok() {
-            self.pages_are(ino, version);
+        if timeout.wait(dropped).await?.is_ok() {
+            self.set_pages_version(ino, version);
         }
         Ok(())
     }

@@ -78,7 +78,7 @@ impl Locks {
 
     /// For people: which process has lost its lock, and on what.
     fn tell_lost(&self, file: &File, pid: u32) {
-        let (ino, runtime) = (self.kernel.shown_ino(file.ino()), self.context.runtime());
+        let (ino, runtime) = (self.kernel.kernel_ino(file.ino()), self.context.runtime());
         let noted = self.context.client().names().path(file.ino());
         let tell = move || {
             let path =

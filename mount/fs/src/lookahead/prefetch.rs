@@ -4,7 +4,7 @@
 //! [`AHEAD_BYTES`] of what follows on their way into the block cache.
 
 use super::Lookahead;
-use crate::chunks::AHEAD_BYTES;
+use crate::chunks::READ_AHEAD_BYTES;
 use crate::context::Part;
 use kfs_client::Patience;
 use proto::Ino;
@@ -162,8 +162,9 @@ impl Stride {
 impl Lookahead {
     /// Notes a read, and sets on its way what the reader will want next.
     pub fn read_ahead(self: &Arc<Self>, ino: Ino, pattern: &ReadPattern, offset: u64, len: u64, size: u64) {
-        let limit =
-            AHEAD_BYTES.min(self.chunks.capacity_bytes() as u64 / 4).min(self.context.client().max_read_ahead_bytes());
+        let limit = READ_AHEAD_BYTES
+            .min(self.chunks.capacity_bytes() as u64 / 4)
+            .min(self.context.client().max_read_ahead_bytes());
         let next_files = self.plan_sweep(ino, size, len, limit).unwrap_or_default();
         let limit = if next_files.reads_heads { 0 } else { limit };
         let (wanted, behind) = {
@@ -201,7 +202,7 @@ impl Lookahead {
         let content = self.meta.cached_content(ino, range.start, range.end);
         for part in content.and_then(|content| content.parts.ok()).into_iter().flatten() {
             if let Part::Data(extent) = part {
-                self.chunks.evict_behind(&extent);
+                self.chunks.evict_if_consumed(&extent);
             }
         }
     }
@@ -235,28 +236,28 @@ mod tests {
     #[test]
     fn reads_in_sequence_reach_further_and_further() {
         let mut sequence = Sequence::default();
-        let first = sequence.read(0, 128 * KIB, AHEAD_BYTES);
+        let first = sequence.read(0, 128 * KIB, READ_AHEAD_BYTES);
         let mut asked = (128 + 1024) * KIB;
         assert_eq!((first.len(), first[0].start, first[0].end), (1, 128 * KIB, asked));
         for i in 1..400 {
-            for range in sequence.read(i * 128 * KIB, 128 * KIB, AHEAD_BYTES) {
+            for range in sequence.read(i * 128 * KIB, 128 * KIB, READ_AHEAD_BYTES) {
                 assert_eq!(range.start, asked, "nothing is asked for twice and nothing left out");
                 asked = range.end;
             }
         }
-        assert!(asked >= 399 * 128 * KIB + AHEAD_BYTES * 3 / 4);
+        assert!(asked >= 399 * 128 * KIB + READ_AHEAD_BYTES * 3 / 4);
     }
 
     #[test]
     fn scattered_reads_fetch_nothing() {
         let mut sequence = Sequence::default();
         for offset in [50 << 20, 10 << 20, 90 << 20, 30 << 20] {
-            assert_eq!(sequence.read(offset, 4096, AHEAD_BYTES), []);
+            assert_eq!(sequence.read(offset, 4096, READ_AHEAD_BYTES), []);
         }
         // Slight disorder is what the kernel makes of a sequence.
         let mut sequence = Sequence::default();
         for offset in [0, 256 * KIB, 128 * KIB, 384 * KIB] {
-            sequence.read(offset, 128 * KIB, AHEAD_BYTES);
+            sequence.read(offset, 128 * KIB, READ_AHEAD_BYTES);
         }
         assert_eq!(sequence.run, 512 * KIB);
     }
@@ -265,11 +266,11 @@ mod tests {
     fn a_random_reader_starts_read_ahead_only_with_an_adjacent_read() {
         let mut sequence = Sequence::default();
         for mib in [50, 10, 90, 30, 75, 5, 62, 21] {
-            sequence.read(mib << 20, 4 * KIB, AHEAD_BYTES);
+            sequence.read(mib << 20, 4 * KIB, READ_AHEAD_BYTES);
         }
         let nearby = (21 << 20) + 300 * KIB;
-        assert_eq!(sequence.read(nearby, 4 * KIB, AHEAD_BYTES), []);
-        assert_ne!(sequence.read(nearby + 4 * KIB, 16 * KIB, AHEAD_BYTES), []);
+        assert_eq!(sequence.read(nearby, 4 * KIB, READ_AHEAD_BYTES), []);
+        assert_ne!(sequence.read(nearby + 4 * KIB, 16 * KIB, READ_AHEAD_BYTES), []);
         assert!(!sequence.is_jump(nearby + 300 * KIB, 4 * KIB), "a sequence may arrive out of order");
     }
 
@@ -277,10 +278,10 @@ mod tests {
     fn a_large_read_that_is_overtaken_does_not_end_a_sequence() {
         let mut sequence = Sequence::default();
         for mib in (0..10).chain([11, 12, 13, 10, 14]) {
-            sequence.read(mib << 20, 1 << 20, AHEAD_BYTES);
+            sequence.read(mib << 20, 1 << 20, READ_AHEAD_BYTES);
         }
         assert_eq!(sequence.run, 15 << 20);
-        sequence.read(0, 1 << 20, AHEAD_BYTES);
+        sequence.read(0, 1 << 20, READ_AHEAD_BYTES);
         assert_eq!(sequence.run, 1 << 20, "who goes back begins anew");
     }
 
@@ -295,11 +296,11 @@ mod tests {
                 // In two reads each.
                 for (from, len) in [(place as u64, 64 * KIB), (place as u64 + 64 * KIB, 32 * KIB)] {
                     missed += usize::from(!asked.iter().any(|r: &Range<u64>| r.start <= from && from + len <= r.end));
-                    asked.extend(sequence.read(from, len, AHEAD_BYTES));
+                    asked.extend(sequence.read(from, len, READ_AHEAD_BYTES));
                 }
                 asked.retain(|range| (range.start as i64 - place) * step.signum() >= 0);
                 let bytes: u64 = asked.len() as u64 * CHUNK_BYTES as u64;
-                assert!(bytes <= AHEAD_BYTES + 2 * CHUNK_BYTES as u64, "{bytes} at {place}");
+                assert!(bytes <= READ_AHEAD_BYTES + 2 * CHUNK_BYTES as u64, "{bytes} at {place}");
             }
             assert!(missed <= 10, "{missed} of 400, {step}");
         }
@@ -308,8 +309,8 @@ mod tests {
     #[test]
     fn places_behind_the_ends_are_not_asked_for() {
         let mut stride = Stride::default();
-        let steps = [9u64 << 20, 6 << 20, 3 << 20].map(|offset| stride.goes_to(offset, 4096, AHEAD_BYTES));
+        let steps = [9u64 << 20, 6 << 20, 3 << 20].map(|offset| stride.goes_to(offset, 4096, READ_AHEAD_BYTES));
         assert!(steps.iter().all(Vec::is_empty));
-        assert_eq!(stride.goes_to(0, 4096, AHEAD_BYTES), [], "nothing is before the beginning");
+        assert_eq!(stride.goes_to(0, 4096, READ_AHEAD_BYTES), [], "nothing is before the beginning");
     }
 }

@@ -42,7 +42,7 @@ impl Changing {
     pub(super) fn given_up(&self) {
         let shown = self.meta.context.client().shown();
         let forget = if self.concerned.any_inode { shown.recall_all() } else { shown.recall(&self.concerned.things) };
-        self.meta.kernel.have_forgotten(forget, Box::new(|| ()));
+        self.meta.kernel.invalidate(forget, Box::new(|| ()));
     }
 
     /// It has come about, or may have, and who asked for it was told otherwise: the kernel, which drops its pages of what

@@ -91,7 +91,7 @@ impl Meta {
             let reply = client.call_extended(Op::View(extents_view(ino, next)), at, timeout).await?;
             let Outcome::Extents { attr, extents, end } = &reply.outcome else { return Err(unexpected.into()) };
             self.chunks.cache_inline(extents, &reply.payload);
-            self.kernel.promised_or_leaves(ino, &reply);
+            self.kernel.expire_pages_unless_leased(ino, &reply);
             map.insert_page(next, extents, *end);
             let to = range.end.min(attr.size);
             match if range.start < to { map.parts(range.start, to) } else { Ok(Vec::new()) } {
@@ -133,7 +133,7 @@ impl Meta {
                 return Err(FsError::WrongAnswer { op: "read" });
             };
             let size = attr.size;
-            self.kernel.promised_or_leaves(ino, &reply);
+            self.kernel.expire_pages_unless_leased(ino, &reply);
             is_mixed |= version.replace(attr.version).is_some_and(|before| before != attr.version);
             let reached = map.insert_page(start, extents, *end);
             if page_starts.len() + 2 <= BATCH_PAGES {
@@ -211,7 +211,7 @@ impl Meta {
     pub fn content_changed(self: &Arc<Self>, reply: &Reply, attr: &Attr, change: impl FnOnce(&mut ExtentMap)) {
         let (mut before, was_mapped) = (None, self.mapped_version(attr.ino).is_some());
         self.cache.learn(self.context.leases(), reply, |l| before = l.content_changed(attr, change));
-        self.kernel.pages_follow(attr.ino, before, attr.version);
+        self.kernel.advance_pages_version(attr.ino, before, attr.version);
         if was_mapped && attr.size > 0 && self.mapped_version(attr.ino) < Some(attr.version) {
             // Further writes then find the map incomplete, and start no second fetch.
             self.forget_extents(attr.ino);

@@ -429,7 +429,7 @@ impl Meta {
             && (before.is_some() || reshaped.is_some())
         {
             // The kernel has dropped its pages of what changed itself.
-            self.kernel.pages_follow(attr.ino, before, attr.version);
+            self.kernel.advance_pages_version(attr.ino, before, attr.version);
         }
     }
 

@@ -197,7 +197,7 @@ impl Fs {
     /// Without unsent changes, and without a lease.
     pub(super) fn stored_stat(&self, attr: &Attr) -> Stat {
         Stat {
-            ino: self.inner.kernel.shown_ino(attr.ino),
+            ino: self.inner.kernel.kernel_ino(attr.ino),
             kind: attr.kind,
             mode: match attr.kind {
                 FileKind::Symlink => attr.mode,

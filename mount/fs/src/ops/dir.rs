@@ -236,7 +236,7 @@ impl Fs {
     fn dots(&self, dir: Ino, offset: u64, out: &mut Vec<DirEntry>) {
         let dot = |name: &[u8], ino, offset| DirEntry {
             name: name.to_vec(),
-            ino: self.inner.kernel.shown_ino(ino),
+            ino: self.inner.kernel.kernel_ino(ino),
             kind: FileKind::Dir,
             offset,
             stat: None,
@@ -261,7 +261,7 @@ impl Fs {
             return None;
         }
         let shown = |e: &CachedEntry| DirEntry {
-            ino: self.inner.kernel.shown_ino(e.ino),
+            ino: self.inner.kernel.kernel_ino(e.ino),
             kind: e.kind,
             offset: e.hash,
             stat: e.attr.as_ref().filter(|_| stats).map(|attr| self.listed_stat(attr)),

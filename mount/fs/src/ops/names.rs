@@ -281,9 +281,9 @@ impl Fs {
         }
         let inodes = names.iter().filter_map(|(dir, name)| self.volume(to.0).meta().last_inode(*dir, name)).collect();
         let is_kept = |(dir, name): &(Ino, &Name)| {
-            !self.showing().name(self.inner.kernel.shown_ino(*dir), name.as_bytes()).is_zero()
+            !self.showing().name(self.inner.kernel.kernel_ino(*dir), name.as_bytes()).is_zero()
         };
         let names = names.into_iter().filter(|name| !is_kept(name)).map(|(dir, name)| (dir, name.clone())).collect();
-        self.inner.kernel.have_forgotten(Forget { inodes, names, until_ms: 0 }, Box::new(|| ()));
+        self.inner.kernel.invalidate(Forget { inodes, names, until_ms: 0 }, Box::new(|| ()));
     }
 }

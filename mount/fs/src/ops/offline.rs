@@ -65,7 +65,7 @@ impl Fs {
             let stat = if stats { Some(self.stale_stat(ino)?) } else { None };
             Some(DirEntry {
                 name: name.as_bytes().to_vec(),
-                ino: self.inner.kernel.shown_ino(ino),
+                ino: self.inner.kernel.kernel_ino(ino),
                 kind,
                 offset: hash,
                 stat,

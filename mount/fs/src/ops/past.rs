@@ -5,7 +5,7 @@
 use super::acls::{acl_kind, acl_name};
 use super::attrs::Stat;
 use super::xattrs::is_listed;
-use crate::chunks::AHEAD_BYTES;
+use crate::chunks::READ_AHEAD_BYTES;
 use crate::context::{ExtentMap, Part};
 use crate::error::FsError;
 use crate::meta::{PAGE_ENTRIES, page_view};
@@ -163,7 +163,7 @@ impl Past<'_> {
             volume.chunks().load_all(&parts, Some(reader));
             // The kernel's reads grow while a program reads in sequence, and the read-ahead grows with them.
             let ahead =
-                (u64::from(len) * 64).min(end).min(AHEAD_BYTES).min(volume.chunks().capacity_bytes() as u64 / 4);
+                (u64::from(len) * 64).min(end).min(READ_AHEAD_BYTES).min(volume.chunks().capacity_bytes() as u64 / 4);
             let ahead = ahead.min(volume.client().max_read_ahead_bytes());
             volume.chunks().load_all(&file.parts(end, end + ahead), None);
             for part in parts {

@@ -57,7 +57,7 @@ impl Fs {
         if let Some((dir, name)) = self.client().names().get(stored)
             && self.has_entry(dir.0, &name, ino, timeout).await?
         {
-            return Ok(Some((kernel.shown_ino(dir), name)));
+            return Ok(Some((kernel.kernel_ino(dir), name)));
         }
         let attr = unless_removed(self.root_volume().meta().attr(stored, timeout).await)?;
         let Some(dir) = attr.and_then(|attr| attr.parent) else { return Ok(None) };
@@ -66,7 +66,7 @@ impl Fs {
             let page = self.scan(dir.0, offset, PAGE_ENTRIES, timeout).await?;
             if let Some((name, stat, _)) = page.entries.into_iter().find(|(_, stat, _)| stat.ino == ino) {
                 self.client().names().note(dir, name.as_bytes(), stored, stat.kind);
-                return Ok(Some((kernel.shown_ino(dir), name)));
+                return Ok(Some((kernel.kernel_ino(dir), name)));
             }
             timeout.renew();
             next = page.next;

@@ -34,7 +34,7 @@ impl Fs {
     }
 
     fn all_invalidated(&self) {
-        self.inner.kernel.all_pages_unknown();
+        self.inner.kernel.forget_all_pages_versions();
         let volume = self.root_volume();
         for file in volume.writer().all_files() {
             volume.locks().find_lost_locks(&file);

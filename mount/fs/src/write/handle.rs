@@ -123,7 +123,7 @@ impl Writer {
         let pages = if bypasses { Pages::Bypass } else { Pages::Keep };
         if !bypasses {
             // There are no pages of it, so whatever there is is right.
-            self.kernel.pages_are(attr.ino, attr.version);
+            self.kernel.set_pages_version(attr.ino, attr.version);
         }
         let handle = FileHandle::new(file, append, bypasses, PagesDropped::default());
         handle.set_writable();

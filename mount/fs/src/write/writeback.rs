@@ -345,7 +345,7 @@ impl Writer {
                 }
             }
         });
-        self.kernel.promised_or_leaves(file.ino, reply);
+        self.kernel.expire_pages_unless_leased(file.ino, reply);
         if moved {
             self.kernel.inval_pages(file.ino);
         }
