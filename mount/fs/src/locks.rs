@@ -14,7 +14,7 @@ mod wal;
 use crate::context::Context;
 use crate::error::FsError;
 use crate::kernel::KernelCache;
-use crate::locktable::{Asking, Here};
+use crate::locktable::{Availability, RequestGuard};
 use crate::meta::Meta;
 use crate::write::{File, FileHandle, Writer};
 use bytes::Bytes;
@@ -77,28 +77,34 @@ impl Locks {
             // It may give up an exclusive one.
             self.writer.all_answered(file, timeout).await?;
         }
-        let mut unwanted = file.locks().with_owners(|owners| owners.unwanted());
+        let mut abandoned_grants = file.locks().with_owners(|owners| owners.abandoned_grants());
         file.locks().wait_idle(timeout).await?;
-        let had = file.locks().with_owners(|owners| owners.has(lock.owner, lock.range));
-        let mut was_given = false;
+        let held_before = file.locks().with_owners(|owners| owners.has(lock.owner, lock.range));
+        let mut was_granted = false;
         let taking = async {
             loop {
                 self.check_locks(handle)?;
-                let version = match self.lock_here(number, handle, lock, wait) {
+                let version = match self.try_lock_locally(number, handle, lock, wait) {
                     Some(version) => version?,
                     None => {
-                        let request = Asked::new(self, number, handle, lock);
+                        let request = LockRequest::new(self, number, handle, lock);
                         let op = Op::Lock(LockOp::Lock { ino: file.ino(), lock, wait });
-                        match request.answer(self.context.client().submit(op, Bytes::new()), wait, timeout).await {
+                        match request
+                            .wait_for_reply(self.context.client().submit(op, Bytes::new()), wait, timeout)
+                            .await
+                        {
                             // Nothing is known to be had; if something else has been lost, the check says so.
                             Err(FsError::Call(CallError::SessionLost)) => continue,
-                            answer => request.note(answer)?.version,
+                            reply => request.record_reply(reply)?.version,
                         }
                     }
                 };
-                was_given = true;
-                let before = std::mem::replace(&mut unwanted, file.locks().with_owners(|owners| owners.unwanted()));
-                if before == unwanted {
+                was_granted = true;
+                let before = std::mem::replace(
+                    &mut abandoned_grants,
+                    file.locks().with_owners(|owners| owners.abandoned_grants()),
+                );
+                if before == abandoned_grants {
                     // Else it would read what is older.
                     let unbounded = Patience::for_ever();
                     let fresh = self.kernel.drop_stale_pages(file.ino(), version, &unbounded);
@@ -111,8 +117,8 @@ impl Locks {
         };
         let taken = taking.await;
         // What the owner had before must not go with it.
-        if taken.is_err() && was_given && !had {
-            self.give_up_behind(file, vec![lock.owner], lock.range);
+        if taken.is_err() && was_granted && !held_before {
+            self.release_in_background(file, vec![lock.owner], lock.range);
         }
         taken.and_then(|()| self.check_locks(handle))
     }
@@ -130,7 +136,7 @@ impl Locks {
             None => LockKind::ALL.to_vec(),
         };
         let owners = handle.file().locks().with_owners(|owners| owners.of(call.owner, &kinds));
-        self.give_up(handle.file(), owners, call.range, timeout).await
+        self.release(handle.file(), owners, call.range, timeout).await
     }
 
     /// Finds a conflicting lock of another owner.
@@ -164,12 +170,12 @@ impl Locks {
         if !owners.is_empty() {
             let bounded = timeout.clone().bounded(self.context.config().close_timeout);
             // It goes on by itself; what close() says is what became of the data.
-            let _ = self.give_up(file, owners, LockRange::WHOLE, &bounded).await;
+            let _ = self.release(file, owners, LockRange::WHOLE, &bounded).await;
         }
     }
 
     /// Answers for a lock, and gives the version of the content then. `None` says that the server is to be asked.
-    fn lock_here(
+    fn try_lock_locally(
         self: &Arc<Self>,
         number: u64,
         handle: &Arc<FileHandle>,
@@ -183,9 +189,9 @@ impl Locks {
                 let session =
                     self.context.client().lock_session(ino).filter(|_| self.context.client().sends_at_once())?;
                 match owners.find(&Held { session, lock }) {
-                    Here::Free => {}
-                    Here::Taken if !wait => return Some(Err(Refusal::WouldBlock)),
-                    Here::Taken | Here::Unknown => return None,
+                    Availability::Free => {}
+                    Availability::Taken if !wait => return Some(Err(Refusal::WouldBlock)),
+                    Availability::Taken | Availability::Unknown => return None,
                 }
                 Some(Ok((session, (session, version))))
             })?;
@@ -201,7 +207,7 @@ impl Locks {
         let file = handle.file();
         let owners = file.locks().with_owners(|owners| owners.of_handle(number));
         if !owners.is_empty() {
-            self.give_up_behind(file, owners, LockRange::WHOLE);
+            self.release_in_background(file, owners, LockRange::WHOLE);
         }
     }
 
@@ -210,11 +216,11 @@ impl Locks {
         let held: Vec<LockOwner> =
             file.locks().with_owners(|owners| ids.iter().flat_map(|id| owners.of(*id, &[LockKind::Process])).collect());
         if !held.is_empty() {
-            self.give_up_behind(file, held, LockRange::WHOLE);
+            self.release_in_background(file, held, LockRange::WHOLE);
         }
     }
 
-    async fn give_up(
+    async fn release(
         self: &Arc<Self>,
         file: &Arc<File>,
         owners: Vec<LockOwner>,
@@ -227,7 +233,7 @@ impl Locks {
         if !planted(Bug::UnlockDoesNotWait)
             && let Err(error) = self.flush_before_unlock(file, range, timeout).await
         {
-            self.give_up_behind(file, owners, range);
+            self.release_in_background(file, owners, range);
             return Err(error);
         }
         let submitted = self.submit_unlocks(file, owners, range);
@@ -243,7 +249,7 @@ impl Locks {
 
     /// The same without anybody who waits. That all is in the stream is not enough: a write may have to wait in the
     /// server until somebody gives back what it is delegated, and an unlock would overtake it.
-    fn give_up_behind(self: &Arc<Self>, file: &Arc<File>, owners: Vec<LockOwner>, range: LockRange) {
+    fn release_in_background(self: &Arc<Self>, file: &Arc<File>, owners: Vec<LockOwner>, range: LockRange) {
         let (locks, file) = (self.clone(), file.clone());
         file.locks().begin_background();
         let work = async move {
@@ -252,7 +258,7 @@ impl Locks {
             for submitted in locks.submit_unlocks(&file, owners, range) {
                 let _ = submitted.await;
             }
-            locks.is_settled(&file);
+            locks.finish_background(&file);
         };
         proto::task::spawn_on(self.context.runtime(), work);
     }
@@ -265,18 +271,18 @@ impl Locks {
     }
 
     /// Something that callers had left behind on this file has come to its end.
-    fn is_settled(&self, file: &Arc<File>) {
+    fn finish_background(&self, file: &Arc<File>) {
         file.locks().end_background();
         self.writer.forget_if_done(file);
     }
 
     /// Gives those requests that have to be waited for: others may find the locks until they are answered.
     fn submit_unlocks(self: &Arc<Self>, file: &File, owners: Vec<LockOwner>, range: LockRange) -> Vec<Submitted> {
-        file.locks().with_owners(|noted| {
+        file.locks().with_owners(|table| {
             let submit = |owner: LockOwner| {
                 let op = LockOp::Unlock { ino: file.ino(), owner, range };
-                let is_done = noted.has_room() && self.unlock_here(file.ino(), op.clone());
-                noted.remove(owner, range);
+                let is_done = table.has_capacity() && self.try_unlock_locally(file.ino(), op.clone());
+                table.remove(owner, range);
                 (!is_done).then(|| self.context.client().submit(Op::Lock(op), Bytes::new()))
             };
             owners.into_iter().filter_map(submit).collect()
@@ -284,7 +290,7 @@ impl Locks {
     }
 
     /// Whether a lock's end is answered for here.
-    fn unlock_here(self: &Arc<Self>, ino: Ino, op: LockOp) -> bool {
+    fn try_unlock_locally(self: &Arc<Self>, ino: Ino, op: LockOp) -> bool {
         let decide = |_| Some(Ok((self.context.client().lock_session(ino)?, ())));
         let done = self.meta.lock_locally(ino, op, self.loss_handler(ino), decide);
         matches!(done, Some(Ok(_)))
@@ -293,61 +299,61 @@ impl Locks {
 
 /// One request for a lock.
 #[derive(Clone)]
-struct Asked {
+struct LockRequest {
     locks: Arc<Locks>,
     number: u64,
     handle: Arc<FileHandle>,
     lock: Lock,
-    _asking: Asking,
+    _in_flight: RequestGuard,
 }
 
-impl Asked {
+impl LockRequest {
     /// Before it is submitted.
-    fn new(locks: &Arc<Locks>, number: u64, handle: &Arc<FileHandle>, lock: Lock) -> Asked {
-        let _asking = handle.file().locks().with_owners(|owners| owners.ask());
-        Asked { locks: locks.clone(), number, handle: handle.clone(), lock, _asking }
+    fn new(locks: &Arc<Locks>, number: u64, handle: &Arc<FileHandle>, lock: Lock) -> LockRequest {
+        let _in_flight = handle.file().locks().with_owners(|owners| owners.begin_request());
+        LockRequest { locks: locks.clone(), number, handle: handle.clone(), lock, _in_flight }
     }
 
     /// Waits for the answer. With `wait` the server may take as long as it likes once it has said that the request waits.
-    async fn answer(&self, mut submitted: Submitted, wait: bool, timeout: &Patience) -> Result<Reply, FsError> {
+    async fn wait_for_reply(&self, mut submitted: Submitted, wait: bool, timeout: &Patience) -> Result<Reply, FsError> {
         let (session, number) = match self.locks.context.client().wait(submitted.first(), timeout).await {
-            Ok(First::Answer(answer)) => return Ok((*answer)?),
+            Ok(First::Answer(reply)) => return Ok((*reply)?),
             Ok(First::Parked(session, number)) => (session, number),
             Err(error) => {
-                self.see_to(submitted, false);
+                self.finish_abandoned(submitted, false);
                 return Err(error.into());
             }
         };
-        let parked = if wait { timeout.clone().without_timeout() } else { timeout.clone() };
-        let gave_up = match parked.wait(&mut submitted).await {
-            Ok(answer) => {
+        let queue_timeout = if wait { timeout.clone().without_timeout() } else { timeout.clone() };
+        let gave_up = match queue_timeout.wait(&mut submitted).await {
+            Ok(reply) => {
                 // For the kernel's pages to go, and for another session if this one is lost.
                 timeout.renew();
-                return Ok(answer?);
+                return Ok(reply?);
             }
             Err(gave_up) => gave_up,
         };
         self.locks.context.client().cancel(session, number);
         match tokio::time::timeout(CANCEL_WAIT, &mut submitted).await {
             // The lock may have come first: then it is had.
-            Ok(answer) => Ok(answer?),
+            Ok(reply) => Ok(reply?),
             Err(_) => {
-                self.see_to(submitted, true);
+                self.finish_abandoned(submitted, true);
                 Err(gave_up.into())
             }
         }
     }
 
     /// Notes what the server has said.
-    fn note(&self, answer: Result<Reply, FsError>) -> Result<Locked, FsError> {
+    fn record_reply(&self, reply: Result<Reply, FsError>) -> Result<Locked, FsError> {
         let (file, lock) = (self.handle.file(), self.lock);
-        if let Err(FsError::Call(CallError::Refused { .. })) = &answer
+        if let Err(FsError::Call(CallError::Refused { .. })) = &reply
             && lock.owner.kind == LockKind::Flock
         {
             // Whoever converts one gives up what it had first.
             file.locks().with_owners(|owners| owners.remove(lock.owner, LockRange::WHOLE));
         }
-        let Reply { outcome: Outcome::Locked(locked), session: Some(session), .. } = answer? else {
+        let Reply { outcome: Outcome::Locked(locked), session: Some(session), .. } = reply? else {
             return Err(FsError::WrongAnswer { op: "setlk" });
         };
         // What another session had is not this one's.
@@ -358,30 +364,31 @@ impl Asked {
 
     /// The caller has been told that it has no lock. If it gets one all the same, that is given up, unless
     /// the owner had something there before, which must not go with it.
-    fn see_to(&self, mut submitted: Submitted, mut cancelled: bool) {
+    fn finish_abandoned(&self, mut submitted: Submitted, mut cancelled: bool) {
         let request = self.clone();
         request.handle.file().locks().begin_background();
         let work = async move {
-            let Asked { locks, handle, lock, .. } = &request;
-            let answer = loop {
+            let LockRequest { locks, handle, lock, .. } = &request;
+            let reply = loop {
                 if cancelled {
                     break submitted.await;
                 }
                 match submitted.first().await {
-                    First::Answer(answer) => break *answer,
+                    First::Answer(reply) => break *reply,
                     First::Parked(session, number) => {
                         locks.context.client().cancel(session, number);
                         cancelled = true;
                     }
                 }
             };
-            let is_unwanted = answer.is_ok() && handle.file().locks().with_owners(|owners| owners.is_unwanted(lock));
-            if request.note(answer.map_err(FsError::from)).is_ok() && is_unwanted {
+            let is_unwanted =
+                reply.is_ok() && handle.file().locks().with_owners(|owners| owners.count_if_unwanted(lock));
+            if request.record_reply(reply.map_err(FsError::from)).is_ok() && is_unwanted {
                 for submitted in locks.submit_unlocks(handle.file(), vec![lock.owner], lock.range) {
                     let _ = submitted.await;
                 }
             }
-            locks.is_settled(handle.file());
+            locks.finish_background(handle.file());
         };
         proto::task::spawn_on(self.locks.context.runtime(), work);
     }

@@ -4,7 +4,7 @@
 
 mod owners;
 
-pub use owners::{Asking, Here, LostFlag};
+pub use owners::{Availability, LostFlag, RequestGuard};
 
 use crate::error::FsError;
 use kfs_client::Patience;
@@ -23,7 +23,7 @@ pub struct LockTable {
 impl LockTable {
     /// The empty lock state for a newly opened inode.
     pub fn new_inode(&self) -> InodeLocks {
-        InodeLocks { owners: Mutex::new(Owners::new(self.total.clone())), unsettled: watch::Sender::new(0) }
+        InodeLocks { owners: Mutex::new(Owners::new(self.total.clone())), background_requests: watch::Sender::new(0) }
     }
 }
 
@@ -31,7 +31,7 @@ impl LockTable {
 pub struct InodeLocks {
     owners: Mutex<Owners>,
     /// Lock requests in flight that no caller waits for.
-    unsettled: watch::Sender<u32>,
+    background_requests: watch::Sender<u32>,
 }
 
 impl InodeLocks {
@@ -47,24 +47,24 @@ impl InodeLocks {
 
     /// Counts a request that continues without its caller.
     pub fn begin_background(&self) {
-        self.unsettled.send_modify(|count| *count += 1);
+        self.background_requests.send_modify(|count| *count += 1);
     }
 
     pub fn end_background(&self) {
-        self.unsettled.send_modify(|count| *count -= 1);
+        self.background_requests.send_modify(|count| *count -= 1);
     }
 
     /// Whether no background request is in flight.
     pub fn is_idle(&self) -> bool {
-        *self.unsettled.borrow() == 0
+        *self.background_requests.borrow() == 0
     }
 
     /// Waits for all background requests.
     pub async fn wait_idle(&self, timeout: &Patience) -> Result<(), FsError> {
-        let mut unsettled = self.unsettled.subscribe();
-        if *unsettled.borrow_and_update() > 0 {
+        let mut background_requests = self.background_requests.subscribe();
+        if *background_requests.borrow_and_update() > 0 {
             // The channel cannot close: `self` holds the sender.
-            drop(timeout.wait(unsettled.wait_for(|count| *count == 0)).await?);
+            drop(timeout.wait(background_requests.wait_for(|count| *count == 0)).await?);
         }
         Ok(())
     }

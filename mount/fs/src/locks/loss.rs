@@ -40,19 +40,19 @@ impl Locks {
         let locks = Arc::downgrade(self);
         move |error: &CallError| {
             if let Some(locks) = locks.upgrade() {
-                locks.locks_unsent(ino, error);
+                locks.on_local_lock_failed(ino, error);
             }
         }
     }
 
     /// What was answered for here about a file's locks did not get to the server.
-    fn locks_unsent(self: &Arc<Self>, ino: Ino, error: &CallError) {
+    fn on_local_lock_failed(self: &Arc<Self>, ino: Ino, error: &CallError) {
         let Some(file) = self.writer.file(ino).filter(|_| !matches!(error, CallError::Closed)) else { return };
         let locks = self.clone();
         // Whoever submits it may be the first to hear, and holds what is needed for this.
-        let is_over = matches!(error, CallError::SessionLost);
+        let is_session_lost = matches!(error, CallError::SessionLost);
         proto::task::spawn_on(self.context.runtime(), async move {
-            let session = is_over.then(|| locks.context.client().lock_session(file.ino())).flatten();
+            let session = is_session_lost.then(|| locks.context.client().lock_session(file.ino())).flatten();
             locks.lose_locks(&file, session);
         });
     }
@@ -64,25 +64,26 @@ impl Locks {
             return;
         }
         // Where the session goes on, the server has those of them that were not refused.
-        let living = self.context.client().lock_session(file.ino());
-        let had: Vec<LockOwner> =
-            lost.iter().filter(|lost| Some(lost.session) == living).map(|lost| lost.owner).collect();
+        let current_session = self.context.client().lock_session(file.ino());
+        let held_before: Vec<LockOwner> =
+            lost.iter().filter(|lost| Some(lost.session) == current_session).map(|lost| lost.owner).collect();
         for lost in lost {
-            self.tell_lost(file, lost.pid);
+            self.log_lost_lock(file, lost.pid);
         }
         self.writer.send_all(file);
-        if !had.is_empty() {
-            self.give_up_behind(file, had, LockRange::WHOLE);
+        if !held_before.is_empty() {
+            self.release_in_background(file, held_before, LockRange::WHOLE);
         }
     }
 
     /// For people: which process has lost its lock, and on what.
-    fn tell_lost(&self, file: &File, pid: u32) {
+    fn log_lost_lock(&self, file: &File, pid: u32) {
         let (ino, runtime) = (self.kernel.kernel_ino(file.ino()), self.context.runtime());
-        let noted = self.context.client().names().path(file.ino());
-        let tell = move || {
-            let path =
-                holder::path_of(pid, ino).or(noted).map_or_else(|| "?".to_owned(), |path| path.display().to_string());
+        let last_path = self.context.client().names().path(file.ino());
+        let log = move || {
+            let path = holder::path_of(pid, ino)
+                .or(last_path)
+                .map_or_else(|| "?".to_owned(), |path| path.display().to_string());
             tracing::warn!(
                 ino,
                 pid,
@@ -93,7 +94,7 @@ impl Locks {
         };
         proto::task::spawn_on(runtime, async move {
             // A panic in it would only cost the message.
-            let _ = proto::task::offload(tell).await;
+            let _ = proto::task::offload(log).await;
         });
     }
 }

@@ -73,7 +73,7 @@ impl Locks {
             Ok(Some(_)) => self.refuse_connection(handle.ino(), &mut logged),
             Err(error) => error,
         };
-        self.give_up_behind(file, vec![owner], CONNECTION_BYTE);
+        self.release_in_background(file, vec![owner], CONNECTION_BYTE);
         Err(error)
     }
 

@@ -14,16 +14,16 @@ pub struct Owners {
     table: FileLocks,
     /// How many locks this mount has, on all files.
     total: Arc<AtomicUsize>,
-    asking: Asking,
+    in_flight: RequestGuard,
     /// How often a lock was to be given up because its caller had not waited for it.
-    unwanted: u64,
+    abandoned_grants: u64,
     /// For the index of a SQLite database, the log that its locks protect.
     pub wal: Option<Ino>,
 }
 
 /// Kept while the server is asked for a lock, until what it says is noted.
 #[derive(Clone, Default)]
-pub struct Asking(Arc<()>);
+pub struct RequestGuard(Arc<()>);
 
 struct Owner {
     pid: u32,
@@ -52,7 +52,7 @@ pub struct Lost {
 
 /// What is known here of whether a lock can be had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Here {
+pub enum Availability {
     Free,
     Taken,
     /// The server is to be asked.
@@ -65,8 +65,8 @@ impl Owners {
             owners: BTreeMap::new(),
             table: FileLocks::default(),
             total,
-            asking: Asking::default(),
-            unwanted: 0,
+            in_flight: RequestGuard::default(),
+            abandoned_grants: 0,
             wal: None,
         }
     }
@@ -77,40 +77,40 @@ impl Owners {
     }
 
     /// The server is about to be asked for a lock.
-    pub fn ask(&self) -> Asking {
-        self.asking.clone()
+    pub fn begin_request(&self) -> RequestGuard {
+        self.in_flight.clone()
     }
 
     /// Whether the server has the same locks as this once it has all that was sent in this session.
-    fn is_whole(&self, session: SessionId) -> bool {
-        let is_asked = Arc::strong_count(&self.asking.0) > 1;
-        !is_asked && self.owners.values().all(|owner| owner.session == session)
+    fn matches_server(&self, session: SessionId) -> bool {
+        let has_requests = Arc::strong_count(&self.in_flight.0) > 1;
+        !has_requests && self.owners.values().all(|owner| owner.session == session)
     }
 
     /// Whether a lock can be had that the server gives to whoever asks for it in time: there must be room for two more than
     /// are needed, and half of what the session may have is left to those who ask the server.
-    pub fn find(&self, wants: &Held) -> Here {
+    pub fn find(&self, wanted: &Held) -> Availability {
         // A flock that is converted is given up first, and may be lost by that.
-        let is_conversion = wants.lock.owner.kind == LockKind::Flock && self.owners.contains_key(&wants.lock.owner);
-        if !self.is_whole(wants.session) || !self.has_room() {
-            return Here::Unknown;
+        let is_conversion = wanted.lock.owner.kind == LockKind::Flock && self.owners.contains_key(&wanted.lock.owner);
+        if !self.matches_server(wanted.session) || !self.has_capacity() {
+            return Availability::Unknown;
         }
-        match self.table.blockers(wants).next() {
-            None => Here::Free,
-            Some(_) if is_conversion => Here::Unknown,
-            Some(_) => Here::Taken,
+        match self.table.blockers(wanted).next() {
+            None => Availability::Free,
+            Some(_) if is_conversion => Availability::Unknown,
+            Some(_) => Availability::Taken,
         }
     }
 
     /// Whether what is taken or given up here cannot lead to more locks than there may be.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.table.held().len() + 2 <= MAX_HELD_ON_FILE
             && self.total.load(Ordering::Relaxed) + 2 <= MAX_HELD_BY_SESSION / 2
     }
 
     /// Who stands in a lock's way, if that is known here.
-    pub fn holder(&self, wants: &Held) -> Option<Option<LockHolder>> {
-        self.is_whole(wants.session).then(|| self.table.holder(wants))
+    pub fn holder(&self, wanted: &Held) -> Option<Option<LockHolder>> {
+        self.matches_server(wanted.session).then(|| self.table.holder(wanted))
     }
 
     pub fn add(&mut self, lock: Lock, session: SessionId, number: u64, handle: LostFlag) {
@@ -138,15 +138,15 @@ impl Owners {
     }
 
     /// Whether a lock is to be given up that has come when nobody waited for it any more: not if the owner had something there.
-    pub fn is_unwanted(&mut self, lock: &Lock) -> bool {
+    pub fn count_if_unwanted(&mut self, lock: &Lock) -> bool {
         let is_unwanted = !self.has(lock.owner, lock.range);
-        self.unwanted += u64::from(is_unwanted);
+        self.abandoned_grants += u64::from(is_unwanted);
         is_unwanted
     }
 
     /// How many were. What another thread of such an owner was given meanwhile may go with one.
-    pub fn unwanted(&self) -> u64 {
-        self.unwanted
+    pub fn abandoned_grants(&self) -> u64 {
+        self.abandoned_grants
     }
 
     /// The owners with this number that are of one of these kinds.
@@ -206,40 +206,46 @@ mod tests {
         owners.add(lock, SESSION, 1, LostFlag::default());
     }
 
-    fn find(owners: &Owners, lock: Lock) -> Here {
+    fn find(owners: &Owners, lock: Lock) -> Availability {
         owners.find(&Held { session: SESSION, lock })
     }
 
     #[test]
-    fn what_stands_in_a_locks_way_is_known_to_the_byte() {
+    fn conflicts_are_detected_to_the_byte() {
         let total = Arc::<AtomicUsize>::default();
         let mut owners = Owners::new(total.clone());
         let range = |id, start, end| lock(id, LockKind::Process, LockMode::Exclusive, start, end);
         add(&mut owners, range(7, 0, 9));
         add(&mut owners, range(7, 20, 29));
         assert_eq!(total.load(Ordering::Relaxed), 2);
-        assert_eq!((find(&owners, range(8, 10, 19)), find(&owners, range(8, 10, 20))), (Here::Free, Here::Taken));
-        assert_eq!(find(&owners, range(7, 0, 100)), Here::Free, "its own");
+        assert_eq!(
+            (find(&owners, range(8, 10, 19)), find(&owners, range(8, 10, 20))),
+            (Availability::Free, Availability::Taken)
+        );
+        assert_eq!(find(&owners, range(7, 0, 100)), Availability::Free, "its own");
         owners.remove(range(7, 0, 0).owner, LockRange { start: 5, end: 24 });
-        assert_eq!((find(&owners, range(8, 5, 24)), find(&owners, range(8, 4, 4))), (Here::Free, Here::Taken));
+        assert_eq!(
+            (find(&owners, range(8, 5, 24)), find(&owners, range(8, 4, 4))),
+            (Availability::Free, Availability::Taken)
+        );
         assert_eq!(owners.of_handle(1), [], "a process's locks do not end with one of its open files");
         owners.remove(range(7, 0, 0).owner, LockRange::WHOLE);
         assert_eq!((owners.session(), total.load(Ordering::Relaxed)), (None, 0));
     }
 
     #[test]
-    fn the_server_is_asked_where_it_may_know_more() {
+    fn the_server_decides_when_the_table_may_be_incomplete() {
         let mut owners = Owners::new(Arc::default());
         let flock = |id, mode| lock(id, LockKind::Flock, mode, 0, LockRange::LAST);
         add(&mut owners, flock(1, LockMode::Shared));
         add(&mut owners, flock(2, LockMode::Shared));
-        assert_eq!(find(&owners, flock(3, LockMode::Exclusive)), Here::Taken);
-        assert_eq!(find(&owners, flock(1, LockMode::Exclusive)), Here::Unknown, "it would lose the shared one");
-        let wants = Held { session: SessionId([2; 16]), lock: flock(3, LockMode::Shared) };
-        assert_eq!(owners.find(&wants), Here::Unknown, "what it has is of another session");
-        let asking = owners.ask();
-        assert_eq!(find(&owners, flock(3, LockMode::Shared)), Here::Unknown);
-        drop(asking);
-        assert_eq!(find(&owners, flock(3, LockMode::Shared)), Here::Free);
+        assert_eq!(find(&owners, flock(3, LockMode::Exclusive)), Availability::Taken);
+        assert_eq!(find(&owners, flock(1, LockMode::Exclusive)), Availability::Unknown, "it would lose the shared one");
+        let wanted = Held { session: SessionId([2; 16]), lock: flock(3, LockMode::Shared) };
+        assert_eq!(owners.find(&wanted), Availability::Unknown, "what it has is of another session");
+        let in_flight = owners.begin_request();
+        assert_eq!(find(&owners, flock(3, LockMode::Shared)), Availability::Unknown);
+        drop(in_flight);
+        assert_eq!(find(&owners, flock(3, LockMode::Shared)), Availability::Free);
     }
 }
