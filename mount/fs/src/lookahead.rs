@@ -13,7 +13,7 @@ pub use prefetch::ReadPattern;
 use crate::chunks::Chunks;
 use crate::context::Context;
 use crate::error::FsError;
-use crate::meta::{Found, Look, Meta};
+use crate::meta::{Found, LookupOutcome, Meta};
 use ahead::Ahead;
 use kfs_client::Patience;
 use neighbours::Neighbours;
@@ -60,14 +60,14 @@ impl Lookahead {
             self.looks_into(dir);
         }
         let (look, result) = match found {
-            Some(Found::Entry(attr)) => (Look::Known, Ok(attr)),
-            Some(Found::Absent) => (Look::Known, Err(FsError::refused(Refusal::NotFound))),
+            Some(Found::Entry(attr)) => (LookupOutcome::Cached, Ok(attr)),
+            Some(Found::Absent) => (LookupOutcome::Cached, Err(FsError::refused(Refusal::NotFound))),
             Some(Found::Inode(_)) | None => {
                 let request = tokio::time::Instant::now();
                 let sent = if is_unknown { self.look_around(dir, name) } else { None };
-                match self.meta.ask_for_name(dir, name, sent, timeout).await {
-                    Err(error) if error.is(Refusal::NotFound) => (Look::Absent(request.elapsed()), Err(error)),
-                    result => (Look::There(request.elapsed()), Ok(result?)),
+                match self.meta.fetch_name(dir, name, sent, timeout).await {
+                    Err(error) if error.is(Refusal::NotFound) => (LookupOutcome::Absent(request.elapsed()), Err(error)),
+                    result => (LookupOutcome::Present(request.elapsed()), Ok(result?)),
                 }
             }
         };
@@ -101,7 +101,7 @@ impl Lookahead {
         // In this order: an answer is known before it stops being asked for.
         let is_seen_to = self.is_neighbour_asked(ino) || self.meta.known_version(ino).is_some();
         // What a program waits for goes first, by itself.
-        let request = (!is_seen_to).then(|| self.meta.ask_version(ino));
+        let request = (!is_seen_to).then(|| self.meta.request_version(ino));
         self.read_neighbours(ino, wants_data, true);
         let request = match request {
             Some(request) => request,
@@ -110,7 +110,7 @@ impl Lookahead {
                 if let Some(version) = self.meta.known_version(ino) {
                     return Ok(version);
                 }
-                self.meta.ask_version(ino)
+                self.meta.request_version(ino)
             }
         };
         self.meta.content_version(request, timeout).await

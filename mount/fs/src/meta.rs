@@ -6,24 +6,24 @@
 mod burst;
 mod cache;
 mod cached;
-mod changing;
 mod content;
 mod fetch;
+mod in_flight;
 mod large;
+mod lease_spans;
 mod listing;
 mod local;
 mod pending;
 mod plans;
 mod refetch;
 mod remote;
-mod stamps;
 
-pub use cache::{CachedEntry, Found, Known, Xattrs, covering};
+pub use cache::{CachedEntry, Coverage, Found, Xattrs, covering_lease};
 pub use content::{Mapped, content_view};
-pub use large::Look;
+pub use large::LookupOutcome;
+pub use lease_spans::LeaseSpan;
 pub use listing::{PAGE_ENTRIES, Page, page_view};
-pub use plans::{RoomToMake, Written};
-pub use stamps::Life;
+pub use plans::{InodeReservation, LastWrite};
 
 use crate::chunks::Chunks;
 use crate::context::{Context, FailureCursor};
@@ -31,7 +31,7 @@ use crate::error::FsError;
 use crate::kernel::KernelCache;
 use burst::Bursts;
 use cache::Cache;
-use local::Locals;
+use local::LocalChanges;
 use proto::Ino;
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ pub struct Meta {
     kernel: Arc<KernelCache>,
     chunks: Arc<Chunks>,
     cache: Cache,
-    locals: Locals,
+    local_changes: LocalChanges,
     bursts: Bursts,
 }
 
@@ -49,7 +49,7 @@ impl Meta {
     pub fn new(context: Arc<Context>, kernel: Arc<KernelCache>, chunks: Arc<Chunks>) -> Meta {
         Meta {
             cache: Cache::new(context.config().dirs),
-            locals: Locals::new(),
+            local_changes: LocalChanges::new(),
             bursts: Bursts::default(),
             context,
             kernel,
@@ -59,11 +59,11 @@ impl Meta {
 
     /// The starting point for [`Self::report_refusals`] on a newly opened directory.
     pub fn refusals_seen(&self, dir: Ino) -> FailureCursor {
-        self.locals.failure_cursor(dir)
+        self.local_changes.failure_cursor(dir)
     }
 
     /// Fails once if the server has refused a locally completed change in the directory.
     pub fn report_refusals(&self, dir: Ino, failure_cursor: &FailureCursor) -> Result<(), FsError> {
-        self.locals.report(dir, failure_cursor)
+        self.local_changes.report(dir, failure_cursor)
     }
 }

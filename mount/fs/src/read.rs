@@ -137,7 +137,7 @@ impl FileReader {
         timeout: &Patience,
     ) -> Result<Option<u64>, FsError> {
         self.writer.all_answered(handle.file(), timeout).await?;
-        self.meta.reshaped(handle.ino(), timeout).await?;
+        self.meta.wait_for_extent_changes(handle.ino(), timeout).await?;
         let (mut at, mut window) = (offset, SEEK_FIRST_BYTES);
         while at < end {
             let Mapped { size, parts, .. } =
@@ -199,7 +199,7 @@ impl FileReader {
         loop {
             // It may be cut again meanwhile, and what is written behind that belongs over no earlier map.
             for _ in 0..if planted(Bug::ReadWaitsOnce) { 1 } else { CUTS_AWAITED } {
-                if !self.meta.reshaped(file.ino(), timeout).await? {
+                if !self.meta.wait_for_extent_changes(file.ino(), timeout).await? {
                     break;
                 }
                 written = self.written(file, offset, len, timeout).await?;
@@ -227,8 +227,8 @@ impl FileReader {
 
     async fn written(&self, file: &Arc<File>, offset: u64, len: u32, timeout: &Patience) -> Result<Written, FsError> {
         let overlay = || {
-            let (as_of, life) = (file.as_of(), || self.meta.content_life(file.ino()));
-            file.overlay(offset, u64::from(len), life).map(|(overlay, end)| Written { overlay, end, as_of })
+            let (as_of, span) = (file.as_of(), || self.meta.content_span(file.ino()));
+            file.overlay(offset, u64::from(len), span).map(|(overlay, end)| Written { overlay, end, as_of })
         };
         let (mut round, mut is_young) = (0, false);
         loop {

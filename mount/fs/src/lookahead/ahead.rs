@@ -10,7 +10,7 @@ mod walk;
 
 use super::{FAR_MS, Lookahead};
 use crate::error::FsError;
-use crate::meta::{Known, page_view};
+use crate::meta::{Coverage, page_view};
 use bytes::Bytes;
 use kfs_client::{Patience, Submitted};
 use lru::LruCache;
@@ -157,10 +157,10 @@ impl Lookahead {
         if self.meta.with_large_dir(dir, |_, _| ()).is_some() {
             return None;
         }
-        let after = match self.meta.cached_reach(dir) {
-            Known::All => return None,
-            Known::UpTo(hash) => hash,
-            Known::Nothing => 0,
+        let after = match self.meta.cached_coverage(dir) {
+            Coverage::All => return None,
+            Coverage::UpTo(hash) => hash,
+            Coverage::Nothing => 0,
         };
         // A burst pauses only briefly for its readers.
         let may_be_paused = self.meta.has_bursts() && self.meta.dir_lease(dir).is_some();
@@ -196,13 +196,13 @@ impl Lookahead {
                 reply.as_ref().is_some_and(|reply| reply.granted.iter().all(|(lease, _)| *lease != Promise::Dir(dir)));
             if let Some(reply) = reply {
                 if is_chain {
-                    lookahead.meta.learn_listings(&reply);
+                    lookahead.meta.cache_listings(&reply);
                 } else {
-                    let _ = lookahead.meta.learn_page(after, reply);
+                    let _ = lookahead.meta.cache_page(after, reply);
                 }
                 lookahead.walk_on(dir);
             }
-            let is_kept = !matches!(lookahead.meta.cached_reach(dir), Known::Nothing);
+            let is_kept = !matches!(lookahead.meta.cached_coverage(dir), Coverage::Nothing);
             if !is_kept && let Some(of) = lookahead.ahead.looked().get_mut(&dir) {
                 let until = Instant::now() + backoff(BUSY_FOR, of.failures);
                 *of = Looked { pages: MAX_PAGES, until, is_unleased, ..*of };
@@ -302,7 +302,7 @@ impl Lookahead {
         let limit = (self.ahead.walk().batch * ENTRIES_EACH) as u32;
         let submitted = self.context.client().submit(Op::View(View::Walk { dirs, limit }), Bytes::new());
         self.context.on_background_reply(self, submitted, move |lookahead, reply| {
-            let (listed, busy) = reply.map(|reply| lookahead.meta.learn_listings(&reply)).unwrap_or_default();
+            let (listed, busy) = reply.map(|reply| lookahead.meta.cache_listings(&reply)).unwrap_or_default();
             let (busy, over): (Vec<_>, Vec<_>) = asked.into_iter().partition(|(dir, _)| busy.contains(dir));
             let over: Vec<Ino> = over.into_iter().map(|(dir, _)| dir).collect();
             // Those above others come first.
@@ -330,7 +330,7 @@ impl Lookahead {
         let submitted = self.context.client().look_ahead(views);
         for ((dir, asking), submitted) in asked.into_iter().zip(submitted) {
             self.context.on_background_reply(self, submitted, move |lookahead, reply| {
-                let _ = reply.map(|reply| lookahead.meta.learn_page(0, reply));
+                let _ = reply.map(|reply| lookahead.meta.cache_page(0, reply));
                 drop(asking);
                 lookahead.ahead.walk().are_over(1);
                 lookahead.walk_on(dir);
@@ -339,6 +339,6 @@ impl Lookahead {
     }
 
     fn is_listed(&self, dir: Ino) -> bool {
-        matches!(self.meta.cached_reach(dir), Known::All)
+        matches!(self.meta.cached_coverage(dir), Coverage::All)
     }
 }

@@ -1,7 +1,7 @@
 //! Prefetches names in large directories. The state in `meta/large.rs` decides what to request.
 
 use super::Lookahead;
-use crate::meta::Look;
+use crate::meta::LookupOutcome;
 use bytes::Bytes;
 use proto::message::{Op, View};
 use proto::{Ino, Name};
@@ -10,13 +10,13 @@ use tokio::time::Instant;
 
 impl Lookahead {
     /// A program has looked at a name. If the directory is a large one, sets on its way what it will miss next.
-    pub(super) fn look_further(self: &Arc<Self>, dir: Ino, name: &Name, look: Look) {
+    pub(super) fn look_further(self: &Arc<Self>, dir: Ino, name: &Name, outcome: LookupOutcome) {
         let bounds = &self.context.config().dirs;
-        let asked = self.meta.with_large_dir(dir, |large, listed| {
-            let due = large.looked(name, look, bounds)?;
-            Some((self.asks_for_listing(dir)?, due, large.ask(dir, due, listed, bounds)))
+        let requested = self.meta.with_large_dir(dir, |large, listed| {
+            let due = large.record_lookup(name, outcome, bounds)?;
+            Some((self.asks_for_listing(dir)?, due, large.next_request(dir, due, listed, bounds)))
         });
-        let Some((asking, due, mut view)) = asked.flatten() else { return };
+        let Some((asking, due, mut view)) = requested.flatten() else { return };
         if let View::Lookups { names, .. } = &mut view {
             names.retain(|name| self.meta.cached_name(dir, name).is_none());
             if names.is_empty() {
@@ -27,8 +27,8 @@ impl Lookahead {
         let sent = Instant::now();
         self.context.on_background_reply(self, submitted, move |lookahead, reply| {
             if let Some(reply) = reply {
-                lookahead.meta.learn_further(dir, &view, &reply);
-                lookahead.meta.with_large_dir(dir, |large, _| large.answered(due, &reply.outcome, sent.elapsed()));
+                lookahead.meta.cache_prefetched(dir, &view, &reply);
+                lookahead.meta.with_large_dir(dir, |large, _| large.record_reply(due, &reply.outcome, sent.elapsed()));
             }
             drop(asking);
         });

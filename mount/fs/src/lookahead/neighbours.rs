@@ -402,7 +402,7 @@ impl Lookahead {
         if walk.is_done {
             return Vec::new();
         }
-        if let Some(mut next) = self.meta.with_large_dir(dir, |large, _| large.coming_behind(ino, wanted)) {
+        if let Some(mut next) = self.meta.with_large_dir(dir, |large, _| large.take_expected_after(ino, wanted)) {
             next.retain(|next| self.meta.cached_attr(*next).is_some_and(|attr| self.is_unread(&attr)));
             return next;
         }
@@ -475,7 +475,7 @@ impl Lookahead {
             // Each by itself: one that others have may come late, and whoever opens another one does not wait for it.
             self.context.on_background_reply(self, submitted, move |lookahead, reply| {
                 if let Some(reply) = reply {
-                    lookahead.meta.learn_extents(0, reply);
+                    lookahead.meta.cache_extents(0, reply);
                     let content = lookahead.meta.cached_content(ino, 0, FIRST_BYTES);
                     let take =
                         |size| room.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |room| room.checked_sub(size));

@@ -6,7 +6,7 @@
 mod policy;
 mod turn;
 
-use super::{Known, Meta};
+use super::{Coverage, Meta};
 use crate::error::FsError;
 use kfs_client::{CallError, Patience};
 use policy::{Policy, ReaderLoad};
@@ -104,7 +104,7 @@ impl Meta {
     async fn load_for_creates(&self, dir: Ino, timeout: &Patience) -> Result<(), FsError> {
         let (client, leases) = (self.context.client(), self.context.leases());
         if leases.is_delegated(&Promise::Dir(dir))
-            && self.cached_reach(dir) == Known::All
+            && self.cached_coverage(dir) == Coverage::All
             && self.cached_attr(dir).is_some()
         {
             return Ok(());
@@ -114,9 +114,9 @@ impl Meta {
         client.somebody_waits();
         for view in views {
             let Ok(reply) = client.wait(view, timeout).await? else { break };
-            self.cache.learn(leases, &reply, |lesson| match &reply.outcome {
-                Outcome::Entry(attr) => lesson.attr(attr),
-                Outcome::Fingerprints { fingerprints, end } => lesson.first_fingerprints(dir, fingerprints, *end),
+            self.cache.update(leases, &reply, |update| match &reply.outcome {
+                Outcome::Entry(attr) => update.attr(attr),
+                Outcome::Fingerprints { fingerprints, end } => update.first_fingerprints(dir, fingerprints, *end),
                 _ => {}
             });
         }

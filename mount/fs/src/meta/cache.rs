@@ -7,20 +7,20 @@
 //! * All is bounded in bytes: [`NAMES_BYTES`], [`ATTRS_BYTES`], [`MAPS_BYTES`],
 //!   [`VALUES_BYTES`].
 
-mod gone;
 mod last_names;
-mod lesson;
 mod local;
 mod paths;
 mod stale;
+mod unlinked;
+mod update;
 
-pub use lesson::{Lesson, Looked};
-pub use local::Local;
+pub use local::LocalChange;
+pub use update::{CacheUpdate, LookupResult};
 
-use super::changing::Concerned;
-use super::large::Large;
+use super::in_flight::ChangeScope;
+use super::large::LargeDir;
+use super::lease_spans::{LeaseSpan, LeaseSpans};
 use super::pending::{Pending, Target, Touched};
-use super::stamps::{Life, Stamps};
 use crate::context::{DirBounds, ExtentMap, NAMES_BYTES, Part};
 use bytes::Bytes;
 use kfs_client::{Continued, Grant, Promises, Reply};
@@ -46,14 +46,14 @@ pub const VALUES_BYTES: usize = 16 << 20;
 const ATTR_BYTES: usize = 272;
 /// What access control lists take beside, and each user and group that they name.
 const RIGHTS_BYTES: usize = 192;
-const NAMED_BYTES: usize = 8;
+const ACL_ENTRY_BYTES: usize = 8;
 /// What a name takes beside its own bytes.
 pub const NAME_BYTES: usize = 96;
 /// What a directory takes at least: its names' first node has room for 11.
 const SMALL_DIR_BYTES: usize = 704;
 
 /// What a promise on an inode's attributes is about.
-pub fn covering(attr: &Attr) -> Promise {
+pub fn covering_lease(attr: &Attr) -> Promise {
     match (attr.kind, attr.parent) {
         (FileKind::Dir, _) => Promise::Dir(attr.ino),
         (_, Some(dir)) => Promise::Dir(dir),
@@ -87,7 +87,7 @@ pub struct CachedEntry {
 
 /// How far a directory is known without a gap, in the order of listings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Known {
+pub enum Coverage {
     Nothing,
     /// All names up to this hash.
     UpTo(u64),
@@ -110,57 +110,57 @@ pub struct Cache {
 
 pub struct Inner {
     bounds: DirBounds,
-    stamps: Stamps,
+    lease_spans: LeaseSpans,
     /// What was changed here and the server has not answered for.
     pending: Pending,
     /// Nobody can ask for these any more, and changes to them are among the pending ones.
-    gone: BTreeSet<Ino>,
+    unlinked: BTreeSet<Ino>,
     /// Own changes to these that are on their way.
     changing: BTreeMap<Promise, u32>,
     /// Own changes on their way to inodes that were not known.
     changing_any: u32,
-    attrs: BytesLru<Ino, KnownAttr>,
-    dirs: BytesLru<Ino, KnownDir>,
+    attrs: BytesLru<Ino, CachedAttr>,
+    dirs: BytesLru<Ino, CachedDir>,
     /// Set with `offline_reads`.
     last_names: Option<LastNames>,
-    maps: BytesLru<Ino, KnownMap>,
-    xattrs: BytesLru<Ino, (Promise, Life, Xattrs)>,
+    maps: BytesLru<Ino, CachedMap>,
+    xattrs: BytesLru<Ino, (Promise, LeaseSpan, Xattrs)>,
     /// Symlinks never change, and inode numbers are never used again: no promise needed.
     targets: BytesLru<Ino, Bytes>,
 }
 
-struct KnownAttr {
+struct CachedAttr {
     attr: Attr,
     /// Of the answer that brought it.
     at: Position,
     /// `None`: known once, good for what may be stale.
-    life: Option<(Promise, Life)>,
+    span: Option<(Promise, LeaseSpan)>,
 }
 
-struct KnownDir {
-    life: Life,
+struct CachedDir {
+    span: LeaseSpan,
     /// By hash, then name, as listings come. `None` is a name known to be absent.
     names: BTreeMap<(u64, Name), Option<(Ino, FileKind)>>,
     /// A change that was answered here stands there: answers from before it say nothing about names.
     changed_at: Position,
     /// Every name up to and including this one is known.
-    listed: Reach,
+    listed: ListedRange,
     /// Where it has shown to be large.
-    large: Option<Box<Large>>,
+    large: Option<Box<LargeDir>>,
     /// Of the names.
     bytes: usize,
 }
 
 /// How far a directory is known without a gap.
 #[derive(PartialEq, Eq)]
-enum Reach {
+enum ListedRange {
     Nothing,
     UpTo(Cursor),
     All,
 }
 
-struct KnownMap {
-    life: Life,
+struct CachedMap {
+    span: LeaseSpan,
     size: u64,
     version: Position,
     map: ExtentMap,
@@ -171,9 +171,9 @@ impl Cache {
         Cache {
             inner: Mutex::new(Inner {
                 bounds,
-                stamps: Stamps::default(),
+                lease_spans: LeaseSpans::default(),
                 pending: Pending::default(),
-                gone: BTreeSet::new(),
+                unlinked: BTreeSet::new(),
                 changing: BTreeMap::new(),
                 changing_any: 0,
                 attrs: BytesLru::new(ATTRS_BYTES),
@@ -194,13 +194,13 @@ impl Cache {
     /// The attributes, if they are known to be right.
     pub fn attr(&self, leases: &Promises, ino: Ino) -> Option<Attr> {
         if planted(Bug::AttributesForEver) {
-            return self.attr_once(ino);
+            return self.last_attr(ino);
         }
         self.inner().attr(leases, ino)
     }
 
     /// The attributes as they were last seen.
-    pub fn attr_once(&self, ino: Ino) -> Option<Attr> {
+    pub fn last_attr(&self, ino: Ino) -> Option<Attr> {
         self.inner().attrs.get(&ino).map(|k| k.attr.clone())
     }
 
@@ -213,8 +213,8 @@ impl Cache {
             Some(known) if has_same_names(&known, found) => return (known, true),
             Some(known) => Some(known),
             None => {
-                let once = inner.attrs.get(&found.ino).map(|known| &known.attr);
-                once.filter(|known| known.version > found.version).cloned()
+                let last = inner.attrs.get(&found.ino).map(|known| &known.attr);
+                last.filter(|known| known.version > found.version).cloned()
             }
         };
         let mut attr = found.clone();
@@ -227,38 +227,38 @@ impl Cache {
     }
 
     /// The inode that a name was last known to be of.
-    pub fn name_once(&self, dir: Ino, name: &Name) -> Option<Ino> {
+    pub fn last_inode(&self, dir: Ino, name: &Name) -> Option<Ino> {
         self.inner().last_target(dir, name)?.map(|(ino, _)| ino)
     }
 
     /// The same, if nothing can have changed that since. Own changes in other directories are no matter, even of inodes that are not
     /// known: else one of these would make the next one such, and nothing would be answered for as long as they overlap.
-    pub fn name_promised(&self, leases: &Promises, dir: Ino, name: &Name) -> Option<Ino> {
+    pub fn leased_inode(&self, leases: &Promises, dir: Ino, name: &Name) -> Option<Ino> {
         let (cursor, lease) = (Cursor::of(name), Promise::Dir(dir));
         let mut inner = self.inner();
-        let life = inner.stamps.life(leases, &lease).filter(|_| !inner.changing.contains_key(&lease))?;
-        let known = inner.dirs.get(&dir).filter(|known| known.life == life)?;
+        let span = inner.lease_spans.span(leases, &lease).filter(|_| !inner.changing.contains_key(&lease))?;
+        let known = inner.dirs.get(&dir).filter(|known| known.span == span)?;
         known.names.get(&(cursor.hash, cursor.name))?.map(|(ino, _)| ino)
     }
 
     /// From now on names, attributes and content that these cover are not answered for.
-    pub fn begin_changing(&self, concerned: &Concerned) {
+    pub fn begin_change(&self, scope: &ChangeScope) {
         let mut inner = self.inner();
-        inner.changing_any += u32::from(concerned.any_inode);
-        for thing in &concerned.things {
-            *inner.changing.entry(*thing).or_default() += 1;
+        inner.changing_any += u32::from(scope.any_inode);
+        for lease in &scope.affected {
+            *inner.changing.entry(*lease).or_default() += 1;
         }
     }
 
     /// One change less is on its way.
-    pub fn end_changing(&self, concerned: &Concerned) {
+    pub fn end_change(&self, scope: &ChangeScope) {
         let mut inner = self.inner();
-        inner.changing_any -= u32::from(concerned.any_inode);
-        for thing in &concerned.things {
-            if let Some(count) = inner.changing.get_mut(thing) {
+        inner.changing_any -= u32::from(scope.any_inode);
+        for lease in &scope.affected {
+            if let Some(count) = inner.changing.get_mut(lease) {
                 *count -= 1;
                 if *count == 0 {
-                    inner.changing.remove(thing);
+                    inner.changing.remove(lease);
                 }
             }
         }
@@ -285,32 +285,32 @@ impl Cache {
     }
 
     /// How far a directory is known.
-    pub fn known_of(&self, leases: &Promises, dir: Ino) -> Known {
+    pub fn coverage(&self, leases: &Promises, dir: Ino) -> Coverage {
         let mut inner = self.inner();
         match inner.dir(leases, dir).map(|known| &known.listed) {
-            None | Some(Reach::Nothing) => Known::Nothing,
-            Some(Reach::UpTo(cursor)) => Known::UpTo(cursor.hash),
-            Some(Reach::All) => Known::All,
+            None | Some(ListedRange::Nothing) => Coverage::Nothing,
+            Some(ListedRange::UpTo(cursor)) => Coverage::UpTo(cursor.hash),
+            Some(ListedRange::All) => Coverage::All,
         }
     }
 
     /// Does something with a directory that is large and not known as a whole, and with the hash up to which it is.
-    pub(super) fn large<T>(&self, leases: &Promises, dir: Ino, act: impl FnOnce(&mut Large, u64) -> T) -> Option<T> {
+    pub(super) fn large<T>(&self, leases: &Promises, dir: Ino, act: impl FnOnce(&mut LargeDir, u64) -> T) -> Option<T> {
         let mut inner = self.inner();
         // Hardly any is, and each lookup comes here.
         inner.dirs.peek(&dir)?.large.as_ref()?;
         let known = inner.dir(leases, dir)?;
         let listed = match &known.listed {
-            Reach::Nothing => 0,
-            Reach::UpTo(cursor) => cursor.hash,
-            Reach::All => return None,
+            ListedRange::Nothing => 0,
+            ListedRange::UpTo(cursor) => cursor.hash,
+            ListedRange::All => return None,
         };
         Some(act(known.large.as_mut()?, listed))
     }
 
     /// Up to so many directories that stand in a directory, in the order of its listing, as far as it is known; `take` says what
     /// is taken of each.
-    pub fn dirs_in<T>(&self, leases: &Promises, dir: Ino, limit: usize, take: impl Fn(&Name, Ino) -> T) -> Vec<T> {
+    pub fn subdirs<T>(&self, leases: &Promises, dir: Ino, limit: usize, take: impl Fn(&Name, Ino) -> T) -> Vec<T> {
         let mut inner = self.inner();
         let Some(known) = inner.dir(leases, dir) else { return Vec::new() };
         let dirs = known.names.iter().filter_map(|((_, name), target)| match target {
@@ -342,13 +342,13 @@ impl Cache {
     }
 
     /// The current life of the promise of a file's content.
-    pub fn content_life(&self, leases: &Promises, ino: Ino) -> Option<Life> {
-        self.inner().stamps.life(leases, &Promise::Content(ino))
+    pub fn content_span(&self, leases: &Promises, ino: Ino) -> Option<LeaseSpan> {
+        self.inner().lease_spans.span(leases, &Promise::Content(ino))
     }
 
     /// The current life of the lease on a directory.
-    pub fn dir_lease(&self, leases: &Promises, dir: Ino) -> Option<Life> {
-        self.inner().stamps.life(leases, &Promise::Dir(dir))
+    pub fn dir_lease(&self, leases: &Promises, dir: Ino) -> Option<LeaseSpan> {
+        self.inner().lease_spans.span(leases, &Promise::Dir(dir))
     }
 
     /// All extended attributes of an inode, if they are known to be right; so are these attributes.
@@ -378,38 +378,38 @@ impl Cache {
     }
 
     /// Takes an answer in: `learn` is told what may be remembered under it.
-    pub fn learn(&self, leases: &Promises, reply: &Reply, learn: impl FnOnce(&mut Lesson<'_>)) {
-        self.learn_from(leases, reply.at, reply.order, &reply.granted, &reply.continued, learn);
+    pub fn update(&self, leases: &Promises, reply: &Reply, apply: impl FnOnce(&mut CacheUpdate<'_>)) {
+        self.update_from(leases, reply.at, reply.order, &reply.granted, &reply.continued, apply);
     }
 
-    pub fn learn_from(
+    pub fn update_from(
         &self,
         leases: &Promises,
         at: Position,
         order: u64,
         granted: &[(Promise, Grant)],
         continued: &[Continued],
-        learn: impl FnOnce(&mut Lesson<'_>),
+        apply: impl FnOnce(&mut CacheUpdate<'_>),
     ) {
         let mut inner = self.inner();
         for c in continued {
-            inner.stamps.go_on(c);
+            inner.lease_spans.continue_span(c);
         }
-        let lives = granted
+        let spans = granted
             .iter()
-            .filter_map(|(lease, grant)| Some((*lease, inner.stamps.granted(leases, *lease, *grant)?)))
+            .filter_map(|(lease, grant)| Some((*lease, inner.lease_spans.granted(leases, *lease, *grant)?)))
             .collect();
-        learn(&mut Lesson { at, order, lives, leases, inner: &mut inner });
+        apply(&mut CacheUpdate { at, order, spans, leases, inner: &mut inner });
     }
 
     /// A change that was answered here is answered for: `learn` is told what else may be remembered.
-    pub fn settle(
+    pub fn complete_change(
         &self,
         leases: &Promises,
         order: u64,
         reply: &Reply,
         touched: &Touched,
-        learn: impl FnOnce(&mut Lesson<'_>),
+        apply: impl FnOnce(&mut CacheUpdate<'_>),
     ) {
         // The server corrects a time that is ahead of the log's.
         let time = match &reply.outcome {
@@ -417,11 +417,11 @@ impl Cache {
             Outcome::Renamed { moved, .. } => Some(moved.ctime),
             _ => None,
         };
-        self.learn(leases, reply, |l| {
-            let (at, inner) = (l.at, &mut *l.inner);
-            inner.pending.settle(touched, order, Some(at));
+        self.update(leases, reply, |update| {
+            let (at, inner) = (update.at, &mut *update.inner);
+            inner.pending.complete_change(touched, order, Some(at));
             for (dir, _) in &touched.names {
-                inner.remember(|names| names.changed(*dir, at));
+                inner.update_last_names(|names| names.changed(*dir, at));
                 if let Some(known) = inner.dirs.get(dir) {
                     known.changed_at = known.changed_at.max(at);
                 }
@@ -434,16 +434,16 @@ impl Cache {
                     }
                 }
             }
-            learn(l);
-            l.inner.drop_gone(&touched.inodes);
+            apply(update);
+            update.inner.evict_unlinked(&touched.inodes);
         });
     }
 
     /// A change that was answered here has not come about: nothing that it touched is known any more.
-    pub fn unsettle(&self, order: u64, touched: &Touched) {
+    pub fn discard_change(&self, order: u64, touched: &Touched) {
         let mut inner = self.inner();
-        inner.pending.settle(touched, order, None);
-        inner.drop_gone(&touched.inodes);
+        inner.pending.complete_change(touched, order, None);
+        inner.evict_unlinked(&touched.inodes);
         for ino in &touched.inodes {
             if inner.keeps_stale() {
                 inner.expire(*ino);
@@ -459,8 +459,8 @@ impl Cache {
     }
 
     /// What may be answered here, and what then becomes of what is known, in one step.
-    pub fn locally<T>(&self, leases: &Promises, act: impl FnOnce(&mut Local<'_>) -> T) -> T {
-        act(&mut Local { leases, inner: &mut self.inner(), under: Vec::new() })
+    pub fn locally<T>(&self, leases: &Promises, act: impl FnOnce(&mut LocalChange<'_>) -> T) -> T {
+        act(&mut LocalChange { leases, inner: &mut self.inner(), delegations: Vec::new() })
     }
 }
 
@@ -478,23 +478,23 @@ impl Inner {
 
     fn attr(&mut self, leases: &Promises, ino: Ino) -> Option<Attr> {
         let known = self.attrs.get(&ino)?;
-        let (lease, life) = known.life?;
+        let (lease, span) = known.span?;
         let attr = known.attr.clone();
-        (self.life_of(leases, ino, &lease) == Some(life)).then_some(attr)
+        (self.inode_span(leases, ino, &lease) == Some(span)).then_some(attr)
     }
 
     fn xattrs(&mut self, leases: &Promises, attr: &Attr) -> Option<Xattrs> {
         if !attr.has_xattrs {
             return Some(Xattrs::default());
         }
-        let (lease, life, xattrs) = self.xattrs.get(&attr.ino)?;
-        let (lease, life, xattrs) = (*lease, *life, xattrs.clone());
-        (self.life_of(leases, attr.ino, &lease) == Some(life) || planted(Bug::XattrsForEver)).then_some(xattrs)
+        let (lease, span, xattrs) = self.xattrs.get(&attr.ino)?;
+        let (lease, span, xattrs) = (*lease, *span, xattrs.clone());
+        (self.inode_span(leases, attr.ino, &lease) == Some(span) || planted(Bug::XattrsForEver)).then_some(xattrs)
     }
 
     fn content(&mut self, leases: &Promises, ino: Ino, from: u64, to: u64) -> Option<Content> {
-        let life = self.stamps.life(leases, &Promise::Content(ino));
-        let known = self.maps.get(&ino).filter(|m| Some(m.life) == life || planted(Bug::ContentForEver))?;
+        let span = self.lease_spans.span(leases, &Promise::Content(ino));
+        let known = self.maps.get(&ino).filter(|m| Some(m.span) == span || planted(Bug::ContentForEver))?;
         // Other mounts may have read what comes of an own change before its answer is here.
         if self.changing.contains_key(&Promise::Content(ino)) {
             return None;
@@ -505,19 +505,19 @@ impl Inner {
     }
 
     /// What is known of a directory's names and counts.
-    fn dir(&mut self, leases: &Promises, dir: Ino) -> Option<&mut KnownDir> {
-        let life = self.life(leases, &Promise::Dir(dir))?;
-        self.dirs.get(&dir).filter(|known| known.life == life)
+    fn dir(&mut self, leases: &Promises, dir: Ino) -> Option<&mut CachedDir> {
+        let span = self.span(leases, &Promise::Dir(dir))?;
+        self.dirs.get(&dir).filter(|known| known.span == span)
     }
 
     /// The life of names and attributes that the promise covers.
-    fn life(&self, leases: &Promises, lease: &Promise) -> Option<Life> {
-        if self.is_changing(lease) { None } else { self.stamps.life(leases, lease) }
+    fn span(&self, leases: &Promises, lease: &Promise) -> Option<LeaseSpan> {
+        if self.is_changing(lease) { None } else { self.lease_spans.span(leases, lease) }
     }
 
     /// The same of what covers an inode, which may have come under another promise since a change of it has left.
-    fn life_of(&self, leases: &Promises, ino: Ino, covering: &Promise) -> Option<Life> {
-        self.life(leases, covering).filter(|_| !self.is_changing(&Promise::Inode(ino)))
+    fn inode_span(&self, leases: &Promises, ino: Ino, covering: &Promise) -> Option<LeaseSpan> {
+        self.span(leases, covering).filter(|_| !self.is_changing(&Promise::Inode(ino)))
     }
 
     fn is_changing(&self, lease: &Promise) -> bool {
@@ -526,11 +526,11 @@ impl Inner {
 }
 
 impl Inner {
-    fn put_attr(&mut self, known: KnownAttr) {
+    fn put_attr(&mut self, known: CachedAttr) {
         // Of what happens to it elsewhere the promise says nothing that they are known under.
-        let (ino, lease) = (known.attr.ino, covering(&known.attr));
-        if let Some((_, life, _)) = self.xattrs.get(&ino).filter(|(cached, _, _)| *cached != lease) {
-            *life = Life::ENDED;
+        let (ino, lease) = (known.attr.ino, covering_lease(&known.attr));
+        if let Some((_, span, _)) = self.xattrs.get(&ino).filter(|(cached, _, _)| *cached != lease) {
+            *span = LeaseSpan::ENDED;
         }
         if self.keeps_stale()
             && known.attr.has_xattrs
@@ -538,36 +538,36 @@ impl Inner {
             && self.attrs.peek(&ino).is_some_and(|before| !before.attr.has_xattrs)
         {
             // The last known set is the empty one.
-            self.put_xattrs(ino, (lease, Life::ENDED), Xattrs::default());
+            self.put_xattrs(ino, (lease, LeaseSpan::ENDED), Xattrs::default());
         }
         let rights = known.attr.rights.as_ref();
-        let bytes = ATTR_BYTES + rights.map_or(0, |rights| RIGHTS_BYTES + rights.named() * NAMED_BYTES);
+        let bytes = ATTR_BYTES + rights.map_or(0, |rights| RIGHTS_BYTES + rights.named() * ACL_ENTRY_BYTES);
         self.attrs.insert(known.attr.ino, known, bytes);
     }
 
-    fn put_xattrs(&mut self, ino: Ino, (lease, life): (Promise, Life), xattrs: Xattrs) {
+    fn put_xattrs(&mut self, ino: Ino, (lease, span): (Promise, LeaseSpan), xattrs: Xattrs) {
         let bytes: usize = xattrs.iter().map(|(name, value)| name.len() + value.len() + NAME_BYTES).sum();
-        self.xattrs.insert(ino, (lease, life, xattrs), bytes.max(NAME_BYTES));
+        self.xattrs.insert(ino, (lease, span, xattrs), bytes.max(NAME_BYTES));
     }
 
     /// Nothing is known of the directory's names but these.
-    fn begin_dir(&mut self, dir: Ino, life: Life, names: Vec<(Cursor, Target)>) {
-        let mut known = KnownDir {
-            life,
+    fn begin_dir(&mut self, dir: Ino, span: LeaseSpan, names: Vec<(Cursor, Target)>) {
+        let mut known = CachedDir {
+            span,
             names: BTreeMap::new(),
             changed_at: Position::default(),
-            listed: Reach::Nothing,
+            listed: ListedRange::Nothing,
             large: None,
             bytes: NAME_BYTES,
         };
         names.into_iter().for_each(|(name, target)| known.put(name, target));
-        let bytes = known.takes();
+        let bytes = known.memory_bytes();
         self.dirs.insert(dir, known, bytes);
     }
 
-    fn sized(&mut self, dir: Ino) {
+    fn enforce_dir_limit(&mut self, dir: Ino) {
         let Some(known) = self.dirs.get(&dir) else { return };
-        let (bytes, life, changed_at) = (known.takes(), known.life, known.changed_at);
+        let (bytes, span, changed_at) = (known.memory_bytes(), known.span, known.changed_at);
         if known.bytes <= self.bounds.names_bytes {
             return self.dirs.resize(&dir, bytes);
         }
@@ -578,24 +578,24 @@ impl Inner {
             now.map(|now| *target = *now).is_some()
         });
         let mut large = known.large.take().unwrap_or_default();
-        let there = known.names.iter().filter(|(_, target)| target.is_some());
-        large.take_over(known.names.len(), there.map(|((hash, _), _)| *hash), known.listed == Reach::All);
-        self.begin_dir(dir, life, changed);
+        let present = known.names.iter().filter(|(_, target)| target.is_some());
+        large.absorb_evicted(known.names.len(), present.map(|((hash, _), _)| *hash), known.listed == ListedRange::All);
+        self.begin_dir(dir, span, changed);
         if let Some(known) = self.dirs.get(&dir) {
             (known.changed_at, known.large) = (changed_at, Some(large));
-            let bytes = known.takes();
+            let bytes = known.memory_bytes();
             self.dirs.resize(&dir, bytes);
         }
     }
 }
 
-impl KnownDir {
+impl CachedDir {
     /// What a name refers to, if that is known.
     fn target(&self, cursor: Cursor) -> Option<Target> {
         match self.names.get(&(cursor.hash, cursor.name)) {
             Some(target) => Some(*target),
-            None if self.listed == Reach::All => Some(None),
-            None => self.large.as_ref()?.lacks(cursor.hash).then_some(None),
+            None if self.listed == ListedRange::All => Some(None),
+            None => self.large.as_ref()?.is_absent(cursor.hash).then_some(None),
         }
     }
 
@@ -606,11 +606,11 @@ impl KnownDir {
             self.names.range((Bound::Included(first), Bound::Unbounded)).filter_map(|((hash, name), target)| {
                 target.map(|(ino, kind)| CachedEntry { name: name.clone(), hash: *hash, ino, kind, attr: None })
             });
-        (self.listed == Reach::All).then(|| entries.take(limit).collect())
+        (self.listed == ListedRange::All).then(|| entries.take(limit).collect())
     }
 
     /// In bytes.
-    fn takes(&self) -> usize {
+    fn memory_bytes(&self) -> usize {
         self.bytes.max(SMALL_DIR_BYTES) + self.large.as_ref().map_or(0, |large| large.bytes())
     }
 

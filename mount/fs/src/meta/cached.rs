@@ -4,8 +4,8 @@
 //! [`Cache`](super::cache::Cache) documents each query.
 
 use super::Meta;
-use super::cache::{CachedEntry, Content, Found, Known};
-use super::large::Large;
+use super::cache::{CachedEntry, Content, Coverage, Found};
+use super::large::LargeDir;
 use bytes::Bytes;
 use proto::message::{Attr, Promise};
 use proto::{Ino, Name, Position, Time};
@@ -24,12 +24,12 @@ impl Meta {
         self.cache.listing(self.context.leases(), dir, after, limit)
     }
 
-    pub fn cached_reach(&self, dir: Ino) -> Known {
-        self.cache.known_of(self.context.leases(), dir)
+    pub fn cached_coverage(&self, dir: Ino) -> Coverage {
+        self.cache.coverage(self.context.leases(), dir)
     }
 
     pub fn cached_subdirs<T>(&self, dir: Ino, limit: usize, take: impl Fn(&Name, Ino) -> T) -> Vec<T> {
-        self.cache.dirs_in(self.context.leases(), dir, limit, take)
+        self.cache.subdirs(self.context.leases(), dir, limit, take)
     }
 
     pub fn cached_names_of(&self, dir: Ino, inos: [Ino; 2], limit: usize) -> Option<[(u64, Name); 2]> {
@@ -41,22 +41,22 @@ impl Meta {
     }
 
     pub fn last_attr(&self, ino: Ino) -> Option<Attr> {
-        self.cache.attr_once(ino)
+        self.cache.last_attr(ino)
     }
 
     pub fn last_inode(&self, dir: Ino, name: &Name) -> Option<Ino> {
-        self.cache.name_once(dir, name)
+        self.cache.last_inode(dir, name)
     }
 
     pub fn last_path(&self, root: Ino, ino: Ino) -> Option<PathBuf> {
-        self.cache.path_once(root, ino)
+        self.cache.last_path(root, ino)
     }
 
     pub fn newest_attr(&self, found: &Attr) -> (Attr, bool) {
         self.cache.newest(self.context.leases(), found)
     }
 
-    pub fn with_large_dir<T>(&self, dir: Ino, act: impl FnOnce(&mut Large, u64) -> T) -> Option<T> {
+    pub fn with_large_dir<T>(&self, dir: Ino, act: impl FnOnce(&mut LargeDir, u64) -> T) -> Option<T> {
         self.cache.large(self.context.leases(), dir, act)
     }
 
@@ -85,6 +85,6 @@ impl Meta {
     }
 
     pub fn parent(&self, dir: Ino) -> Option<Ino> {
-        self.cache.attr_once(dir).and_then(|attr| attr.parent)
+        self.cache.last_attr(dir).and_then(|attr| attr.parent)
     }
 }

@@ -1,7 +1,7 @@
 //! Fetches and caches the extent maps of files, and applies this mount's acknowledged changes to them.
 
 use super::Meta;
-use super::stamps::Life;
+use super::lease_spans::LeaseSpan;
 use crate::context::{ExtentMap, Part};
 use crate::error::FsError;
 use bytes::Bytes;
@@ -141,7 +141,7 @@ impl Meta {
                 page_starts.push(start);
                 page_starts.extend(extents.get(extents.len() / 2).map(|middle| middle.offset.max(start)));
             }
-            self.learn_extents(start, reply);
+            self.cache_extents(start, reply);
             let to = to.min(size);
             if from >= to {
                 return Ok(Mapped { size, parts: Vec::new(), is_mixed: false });
@@ -173,11 +173,11 @@ impl Meta {
     }
 
     /// Takes an answer about extents into the caches, with the content that came along.
-    pub fn learn_extents(&self, from: u64, reply: Reply) {
+    pub fn cache_extents(&self, from: u64, reply: Reply) {
         let Outcome::Extents { attr, extents, end } = &reply.outcome else { return };
         // Content first: whoever finds the map before its content asks for that by name.
         self.chunks.cache_inline(extents, &reply.payload);
-        self.cache.learn(self.context.leases(), &reply, |l| l.extents(attr, from, extents, *end));
+        self.cache.update(self.context.leases(), &reply, |update| update.extents(attr, from, extents, *end));
         self.chunks.merge_later(attr.ino, extents, from == 0 && *end);
     }
 
@@ -187,7 +187,7 @@ impl Meta {
     }
 
     /// Asks for it, and for what comes along; somebody waits for that.
-    pub fn ask_version(&self, ino: Ino) -> Submitted {
+    pub fn request_version(&self, ino: Ino) -> Submitted {
         let request = self.context.client().submit(Op::View(content_view(ino)), Bytes::new());
         self.context.client().somebody_waits();
         request
@@ -198,19 +198,19 @@ impl Meta {
         let reply = self.context.client().wait(request, timeout).await??;
         let Outcome::Extents { attr, .. } = &reply.outcome else { return Err(FsError::WrongAnswer { op: "open" }) };
         let version = attr.version;
-        self.learn_extents(0, reply);
+        self.cache_extents(0, reply);
         Ok(version)
     }
 
     /// Of the promise about a file's content, if that counts.
-    pub fn content_life(&self, ino: Ino) -> Option<Life> {
-        self.cache.content_life(self.context.leases(), ino)
+    pub fn content_span(&self, ino: Ino) -> Option<LeaseSpan> {
+        self.cache.content_span(self.context.leases(), ino)
     }
 
     /// Applies an acknowledged change of content to the cached map. The kernel's pages already reflect it.
     pub fn content_changed(self: &Arc<Self>, reply: &Reply, attr: &Attr, change: impl FnOnce(&mut ExtentMap)) {
         let (mut before, was_mapped) = (None, self.mapped_version(attr.ino).is_some());
-        self.cache.learn(self.context.leases(), reply, |l| before = l.content_changed(attr, change));
+        self.cache.update(self.context.leases(), reply, |update| before = update.content_changed(attr, change));
         self.kernel.advance_pages_version(attr.ino, before, attr.version);
         if was_mapped && attr.size > 0 && self.mapped_version(attr.ino) < Some(attr.version) {
             // Further writes then find the map incomplete, and start no second fetch.

@@ -1,7 +1,7 @@
 //! Fetches attributes, names, symlink targets and extended attributes, and caches the replies.
 
 use super::Meta;
-use super::cache::{Found, Looked, Xattrs, covering};
+use super::cache::{Found, LookupResult, Xattrs, covering_lease};
 use crate::error::FsError;
 use bytes::Bytes;
 use kfs_client::{CallError, Patience, Reply, Submitted};
@@ -10,7 +10,7 @@ use proto::{Ino, Name};
 use std::sync::Arc;
 
 /// How often a name is looked up while what it is of is given other names by this mount.
-const LOOKS: u32 = 4;
+const MAX_LOOKUP_ATTEMPTS: u32 = 4;
 
 impl Meta {
     /// The attributes as they are now.
@@ -20,7 +20,9 @@ impl Meta {
         }
         match self.context.view(View::Getattr { ino }, timeout).await? {
             Reply { outcome: Outcome::Entry(mut attr), at, order, granted, continued, .. } => {
-                self.cache.learn_from(self.context.leases(), at, order, &granted, &continued, |l| l.seen(&mut attr));
+                self.cache.update_from(self.context.leases(), at, order, &granted, &continued, |update| {
+                    update.attr_and_refresh(&mut attr)
+                });
                 Ok(attr)
             }
             _ => Err(FsError::WrongAnswer { op: "getattr" }),
@@ -29,8 +31,8 @@ impl Meta {
 
     /// The attributes as they were once, if that is known, else as they are now:
     /// for what never changes, and what is only asked about an open file.
-    pub async fn attr_once(&self, ino: Ino, timeout: &Patience) -> Result<Attr, FsError> {
-        match self.cache.attr_once(ino) {
+    pub async fn last_or_fetch_attr(&self, ino: Ino, timeout: &Patience) -> Result<Attr, FsError> {
+        match self.cache.last_attr(ino) {
             Some(attr) => Ok(attr),
             None => self.attr(ino, timeout).await,
         }
@@ -39,21 +41,21 @@ impl Meta {
     /// The directory of an empty file, if another mount has changed it since its attributes were fetched. A program
     /// that fills a new file is likely to create the next one there, and the kernel then asks for those attributes.
     pub fn outdated_parent(&self, file: Ino) -> Option<Ino> {
-        let dir = self.cache.attr_once(file).filter(|attr| attr.size == 0)?.parent?;
-        self.cache.attr_once(dir).filter(|_| self.cached_attr(dir).is_none()).map(|_| dir)
+        let dir = self.cache.last_attr(file).filter(|attr| attr.size == 0)?.parent?;
+        self.cache.last_attr(dir).filter(|_| self.cached_attr(dir).is_none()).map(|_| dir)
     }
 
     /// Caches the reply to a `Getattr` that nobody waits for.
     pub fn prefetch_attr(self: &Arc<Self>, getattr: Submitted) {
         self.context.on_background_reply(self, getattr, |meta, reply| {
             if let Some(reply @ Reply { outcome: Outcome::Entry(attr), .. }) = &reply {
-                meta.cache.learn(meta.context.leases(), reply, |l| l.attr(attr));
+                meta.cache.update(meta.context.leases(), reply, |update| update.attr(attr));
             }
         });
     }
 
     /// `sent` is the first request, if the caller has sent it.
-    pub async fn ask_for_name(
+    pub async fn fetch_name(
         &self,
         dir: Ino,
         name: &Name,
@@ -61,17 +63,17 @@ impl Meta {
         timeout: &Patience,
     ) -> Result<Attr, FsError> {
         let client = self.context.client();
-        let mut left = LOOKS;
+        let mut left = MAX_LOOKUP_ATTEMPTS;
         loop {
             left -= 1;
             let send = || client.submit(Op::View(View::Lookup { dir, name: name.clone() }), Bytes::new());
             let lookup = sent.take().unwrap_or_else(send);
             client.somebody_waits();
             let reply = client.wait(lookup, timeout).await?.map_err(FsError::from);
-            match self.learn_lookup(dir, name, reply)? {
-                Looked::Before(_) if left > 0 => {}
-                Looked::Entry(attr) | Looked::Before(attr) => return Ok(attr),
-                Looked::Gone => return Err(FsError::refused(Refusal::NotFound)),
+            match self.cache_lookup(dir, name, reply)? {
+                LookupResult::Outdated(_) if left > 0 => {}
+                LookupResult::Entry(attr) | LookupResult::Outdated(attr) => return Ok(attr),
+                LookupResult::Gone => return Err(FsError::refused(Refusal::NotFound)),
             }
         }
     }
@@ -81,31 +83,32 @@ impl Meta {
         let client = self.context.client();
         let lookup = client.submit_modified(Op::View(View::Lookup { dir, name: name.clone() }), Extension::Open);
         client.somebody_waits();
-        match self.learn_lookup(dir, name, client.wait(lookup, timeout).await?.map_err(FsError::from))? {
-            Looked::Entry(attr) | Looked::Before(attr) => Ok(attr),
-            Looked::Gone => Err(FsError::refused(Refusal::NotFound)),
+        match self.cache_lookup(dir, name, client.wait(lookup, timeout).await?.map_err(FsError::from))? {
+            LookupResult::Entry(attr) | LookupResult::Outdated(attr) => Ok(attr),
+            LookupResult::Gone => Err(FsError::refused(Refusal::NotFound)),
         }
     }
 
-    fn learn_lookup(&self, dir: Ino, name: &Name, reply: Result<Reply, FsError>) -> Result<Looked, FsError> {
+    fn cache_lookup(&self, dir: Ino, name: &Name, reply: Result<Reply, FsError>) -> Result<LookupResult, FsError> {
         match reply {
             Ok(Reply { outcome: Outcome::Entry(attr), at, order, granted, continued, .. }) => {
-                let mut looked = Looked::Gone;
-                self.cache.learn_from(self.context.leases(), at, order, &granted, &continued, |l| {
-                    looked = l.found(dir, name, attr);
+                let mut looked = LookupResult::Gone;
+                self.cache.update_from(self.context.leases(), at, order, &granted, &continued, |update| {
+                    looked = update.lookup_result(dir, name, attr);
                 });
                 // It may have been changed here since it was asked for.
                 Ok(match self.cache.lookup(self.context.leases(), dir, name) {
-                    Some(Found::Entry(newer)) => Looked::Entry(newer),
-                    Some(Found::Absent) => Looked::Gone,
+                    Some(Found::Entry(newer)) => LookupResult::Entry(newer),
+                    Some(Found::Absent) => LookupResult::Gone,
                     Some(Found::Inode(_)) | None => looked,
                 })
             }
             Ok(_) => Err(FsError::WrongAnswer { op: "lookup" }),
             Err(error) => {
                 if let FsError::Call(CallError::Refused { refusal: Refusal::NotFound, at, order, granted }) = &error {
-                    self.cache
-                        .learn_from(self.context.leases(), *at, *order, granted, &[], |l| l.name(dir, name, None));
+                    self.cache.update_from(self.context.leases(), *at, *order, granted, &[], |update| {
+                        update.name(dir, name, None)
+                    });
                 }
                 Err(error)
             }
@@ -118,16 +121,16 @@ impl Meta {
             return Ok(xattrs);
         }
         let reply = self.context.view(View::Xattrs { ino }, timeout).await?;
-        self.learn_xattrs(ino, covering(&attr), &reply)
+        self.cache_xattrs(ino, covering_lease(&attr), &reply)
     }
 
-    pub(super) fn learn_xattrs(&self, ino: Ino, lease: Promise, reply: &Reply) -> Result<Xattrs, FsError> {
+    pub(super) fn cache_xattrs(&self, ino: Ino, lease: Promise, reply: &Reply) -> Result<Xattrs, FsError> {
         let Outcome::Xattrs(sealed) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "getxattr" }) };
         let open = |(name, value): &(serde_bytes::ByteBuf, _)| {
             Ok((name.to_vec(), Bytes::from(self.context.decrypt_xattr(value)?)))
         };
         let xattrs: Xattrs = Arc::new(sealed.iter().map(open).collect::<Result<_, FsError>>()?);
-        self.cache.learn(self.context.leases(), reply, |l| l.xattrs(lease, ino, xattrs.clone()));
+        self.cache.update(self.context.leases(), reply, |update| update.xattrs(lease, ino, xattrs.clone()));
         Ok(xattrs)
     }
 

@@ -2,7 +2,7 @@
 
 use super::Meta;
 use super::cache::CachedEntry;
-use super::stamps::Life;
+use super::lease_spans::LeaseSpan;
 use crate::error::FsError;
 use bytes::Bytes;
 use kfs_client::{Patience, Reply};
@@ -18,12 +18,12 @@ pub struct Page {
     entries: Vec<Listed>,
     end: bool,
     /// The lease on the directory under which the entries were read.
-    lease: Option<Life>,
+    lease: Option<LeaseSpan>,
 }
 
 impl Page {
     /// The entries behind `offset`, if the page knows them.
-    pub fn behind(&self, offset: u64) -> Option<&[Listed]> {
+    pub fn entries_after(&self, offset: u64) -> Option<&[Listed]> {
         let last = self.entries.last().map_or(self.after, |e| e.cursor().hash);
         if offset < self.after || (offset >= last && !self.end) {
             return None;
@@ -45,11 +45,11 @@ impl Meta {
     /// Up to so many entries behind an offset.
     pub async fn fetch_page(&self, dir: Ino, offset: u64, limit: u32, timeout: &Patience) -> Result<Page, FsError> {
         let reply = self.context.view(page_view(dir, offset, limit), timeout).await?;
-        self.learn_page(offset, reply)
+        self.cache_page(offset, reply)
     }
 
     /// The current lease on a directory. It lasts through this mount's changes and ends with another mount's.
-    pub fn dir_lease(&self, dir: Ino) -> Option<Life> {
+    pub fn dir_lease(&self, dir: Ino) -> Option<LeaseSpan> {
         self.cache.dir_lease(self.context.leases(), dir)
     }
 
@@ -59,25 +59,25 @@ impl Meta {
     }
 
     /// Makes a page of cached entries. Returns `None` if the attributes of one have been evicted.
-    pub fn page_of(&self, after: u64, entries: Vec<CachedEntry>, end: bool, lease: Option<Life>) -> Option<Page> {
+    pub fn page_of(&self, after: u64, entries: Vec<CachedEntry>, end: bool, lease: Option<LeaseSpan>) -> Option<Page> {
         let listed = |CachedEntry { name, ino, attr, .. }| {
-            Some(Listed { name, attr: attr.or_else(|| self.cache.attr_once(ino))?, target: None })
+            Some(Listed { name, attr: attr.or_else(|| self.cache.last_attr(ino))?, target: None })
         };
         Some(Page { after, entries: entries.into_iter().map(listed).collect::<Option<_>>()?, end, lease })
     }
 
     /// Takes in what stands behind an offset.
-    pub fn learn_page(&self, offset: u64, reply: Reply) -> Result<Page, FsError> {
-        let after = cursor_behind(offset);
+    pub fn cache_page(&self, offset: u64, reply: Reply) -> Result<Page, FsError> {
+        let after = cursor_after(offset);
         let Outcome::Listing(listing) = &reply.outcome else {
             return Err(FsError::WrongAnswer { op: "readdir" });
         };
         let mut lease = None;
-        self.cache.learn(self.context.leases(), &reply, |l| {
-            l.page(after.as_ref(), listing);
-            lease = l.dir_lease(listing.dir.ino);
+        self.cache.update(self.context.leases(), &reply, |update| {
+            update.page(after.as_ref(), listing);
+            lease = update.dir_lease(listing.dir.ino);
         });
-        self.learn_targets(listing);
+        self.cache_targets(listing);
         match reply.outcome {
             // A page without entries that is not the end would be asked for for ever.
             Outcome::Listing(Listing { entries, end, .. }) => {
@@ -88,28 +88,30 @@ impl Meta {
     }
 
     /// Takes many listings in. Says which, and which are missing because somebody has to be waited for.
-    pub fn learn_listings(&self, reply: &Reply) -> (Vec<Ino>, Vec<Ino>) {
+    pub fn cache_listings(&self, reply: &Reply) -> (Vec<Ino>, Vec<Ino>) {
         let Outcome::Listings { listings, busy } = &reply.outcome else { return Default::default() };
-        self.cache.learn(self.context.leases(), reply, |l| listings.iter().for_each(|listing| l.page(None, listing)));
-        listings.iter().for_each(|listing| self.learn_targets(listing));
+        self.cache.update(self.context.leases(), reply, |update| {
+            listings.iter().for_each(|listing| update.page(None, listing))
+        });
+        listings.iter().for_each(|listing| self.cache_targets(listing));
         (listings.iter().map(|listing| listing.dir.ino).collect(), busy.clone())
     }
 
-    pub fn learn_further(&self, dir: Ino, view: &View, reply: &Reply) {
-        self.cache.learn(self.context.leases(), reply, |l| match (view, &reply.outcome) {
-            (View::Lookups { names, .. }, Outcome::Listing(found)) => l.lookups(names, found),
-            (View::Readdir { after, .. }, Outcome::Listing(page)) => l.page(after.as_ref(), page),
-            (_, Outcome::Fingerprints { fingerprints, end }) => l.fingerprints(dir, fingerprints, *end),
+    pub fn cache_prefetched(&self, dir: Ino, view: &View, reply: &Reply) {
+        self.cache.update(self.context.leases(), reply, |update| match (view, &reply.outcome) {
+            (View::Lookups { names, .. }, Outcome::Listing(found)) => update.lookups(names, found),
+            (View::Readdir { after, .. }, Outcome::Listing(page)) => update.page(after.as_ref(), page),
+            (_, Outcome::Fingerprints { fingerprints, end }) => update.fingerprints(dir, fingerprints, *end),
             // Whoever needs it asks, and is told what is wrong.
             _ => {}
         });
         if let Outcome::Listing(listing) = &reply.outcome {
-            self.learn_targets(listing);
+            self.cache_targets(listing);
         }
     }
 
     /// Remembers where the symlinks of a listing point to.
-    fn learn_targets(&self, listing: &Listing) {
+    fn cache_targets(&self, listing: &Listing) {
         for Listed { attr, target, .. } in &listing.entries {
             if let Some(sealed) = target
                 && self.cache.target(attr.ino).is_none()
@@ -124,10 +126,10 @@ impl Meta {
 
 /// Asks for up to so many entries behind an offset.
 pub fn page_view(dir: Ino, offset: u64, limit: u32) -> View {
-    View::Readdir { dir, after: cursor_behind(offset), limit }
+    View::Readdir { dir, after: cursor_after(offset), limit }
 }
 
-fn cursor_behind(offset: u64) -> Option<Cursor> {
+fn cursor_after(offset: u64) -> Option<Cursor> {
     (offset > 0).then(|| Cursor { hash: offset, name: last_name() })
 }
 
@@ -149,19 +151,19 @@ mod tests {
     }
 
     #[test]
-    fn a_page_knows_what_stands_behind_an_offset() {
+    fn a_page_returns_the_entries_after_an_offset() {
         let mut entries: Vec<Listed> = (0..10).map(|i| listed(&format!("n{i}"))).collect();
         entries.sort_by_key(Listed::cursor);
         let hashes: Vec<u64> = entries.iter().map(|e| e.cursor().hash).collect();
         let mut page = Page { after: 0, entries, end: false, lease: None };
-        assert_eq!(page.behind(0).map(<[Listed]>::len), Some(10));
-        assert_eq!(page.behind(hashes[3]).map(<[Listed]>::len), Some(6));
+        assert_eq!(page.entries_after(0).map(<[Listed]>::len), Some(10));
+        assert_eq!(page.entries_after(hashes[3]).map(<[Listed]>::len), Some(6));
         // An offset between two entries, as after a removal, loses and repeats nothing.
-        assert_eq!(page.behind(hashes[3] + 1).map(<[Listed]>::len), Some(6));
-        assert!(page.behind(hashes[9]).is_none(), "that is the next page's");
+        assert_eq!(page.entries_after(hashes[3] + 1).map(<[Listed]>::len), Some(6));
+        assert!(page.entries_after(hashes[9]).is_none(), "that is the next page's");
         assert_eq!(page.next(), Some(hashes[9]));
         page.end = true;
-        assert_eq!(page.behind(hashes[9]).map(<[Listed]>::len), Some(0));
+        assert_eq!(page.entries_after(hashes[9]).map(<[Listed]>::len), Some(0));
         assert_eq!(page.next(), None);
     }
 }

@@ -10,7 +10,7 @@
 //! * At most [`UNDER_WAY`] are not answered for; further ones wait until one of them is (`one_more`).
 
 use super::Meta;
-use super::cache::Local;
+use super::cache::LocalChange;
 use super::pending::{Effect, Target, Touched};
 use crate::context::{ExtentMap, FailureCursor, Failures};
 use crate::error::FsError;
@@ -26,15 +26,15 @@ use std::task::Poll;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// Changes that are answered here and not answered for by the server.
-const UNDER_WAY: usize = 2048;
+const MAX_IN_FLIGHT: usize = 2048;
 
 /// Directories of which it is remembered that changes were refused.
-const REFUSED_IN: usize = 1024;
+const MAX_FAILED_DIRS: usize = 1024;
 
 /// The changes that are under way.
-pub struct Locals {
+pub struct LocalChanges {
     slots: Arc<Semaphore>,
-    sent: Mutex<Unanswered>,
+    sent: Mutex<ReplyQueue>,
     progress: watch::Sender<Progress>,
     /// Those that the server has refused, by the directories that they were to change; at most [`REFUSED_IN`].
     failures: Mutex<BTreeMap<Ino, Failures>>,
@@ -42,10 +42,10 @@ pub struct Locals {
 
 /// What the server has not been heard of, in its order; at most [`UNDER_WAY`].
 #[derive(Default)]
-struct Unanswered {
-    sent: VecDeque<Sent>,
+struct ReplyQueue {
+    sent: VecDeque<SentChange>,
     /// A task takes the answers.
-    answering: bool,
+    is_reply_task_running: bool,
 }
 
 #[derive(Default)]
@@ -54,49 +54,49 @@ struct Progress {
     orders: VecDeque<u64>,
     /// The last of them that has copied into a file or cut it, by file: what is known of its content lacks that before it
     /// is answered for.
-    reshaped: BTreeMap<Ino, u64>,
+    extent_change: BTreeMap<Ino, u64>,
 }
 
 impl Progress {
     /// Whether everything up to this order is answered for, and known to be.
-    fn is_settled(&self, upto: u64) -> bool {
+    fn is_acknowledged(&self, upto: u64) -> bool {
         self.orders.front().is_none_or(|first| *first > upto)
     }
 
-    fn begin(&mut self, order: u64, reshaped: Option<&Reshaped>) {
+    fn begin(&mut self, order: u64, extent_change: Option<&ExtentChange>) {
         self.orders.push_back(order);
-        self.reshaped.extend(reshaped.map(|reshaped| (reshaped.ino, order)));
+        self.extent_change.extend(extent_change.map(|extent_change| (extent_change.ino, order)));
     }
 
-    fn end(&mut self, order: u64, reshaped: Option<&Reshaped>) {
+    fn end(&mut self, order: u64, extent_change: Option<&ExtentChange>) {
         self.orders.pop_front();
-        if let Some(reshaped) = reshaped
-            && self.reshaped.get(&reshaped.ino) == Some(&order)
+        if let Some(extent_change) = extent_change
+            && self.extent_change.get(&extent_change.ino) == Some(&order)
         {
-            self.reshaped.remove(&reshaped.ino);
+            self.extent_change.remove(&extent_change.ino);
         }
     }
 }
 
 /// A file whose content has changed otherwise than by a write.
-pub struct Reshaped {
+pub struct ExtentChange {
     pub(super) ino: Ino,
-    pub(super) how: How,
+    pub(super) how: ExtentChangeKind,
 }
 
-pub enum How {
+pub enum ExtentChangeKind {
     /// Another file's content is in this range now.
     Copied(Range<u64>),
     /// It ends here.
-    Cut(u64),
+    Truncated(u64),
 }
 
-impl Reshaped {
+impl ExtentChange {
     /// Brings what is known of the content up to the change.
     fn apply(&self, map: &mut ExtentMap) {
         match &self.how {
-            How::Copied(range) => map.forget(range.start, range.end),
-            How::Cut(size) => map.truncate(*size),
+            ExtentChangeKind::Copied(range) => map.forget(range.start, range.end),
+            ExtentChangeKind::Truncated(size) => map.truncate(*size),
         }
     }
 }
@@ -104,12 +104,12 @@ impl Reshaped {
 /// Runs when the server refuses a change, before any waiter wakes. It must hold only weak references.
 pub type OnRefused = Box<dyn FnOnce(&CallError) + Send>;
 
-struct Sent {
+struct SentChange {
     submitted: Submitted,
     is_lock: bool,
     on_refused: Option<OnRefused>,
     touched: Touched,
-    reshaped: Option<Reshaped>,
+    extent_change: Option<ExtentChange>,
     slot: OwnedSemaphorePermit,
 }
 
@@ -122,9 +122,9 @@ pub struct Plan<T> {
     pub(super) inodes: Vec<(Ino, Effect)>,
     pub(super) names: Vec<(Ino, Name, Target)>,
     pub(super) made: Option<Attr>,
-    pub(super) reshaped: Option<Reshaped>,
+    pub(super) extent_change: Option<ExtentChange>,
     /// For what is made.
-    pub(super) room: Option<Room>,
+    pub(super) reservation: Option<Room>,
     pub(super) value: T,
 }
 
@@ -138,8 +138,8 @@ impl<T> Plan<T> {
             inodes: Vec::new(),
             names: Vec::new(),
             made: None,
-            reshaped: None,
-            room: None,
+            extent_change: None,
+            reservation: None,
             value,
         }
     }
@@ -155,10 +155,10 @@ impl<T> Plan<T> {
     }
 }
 
-impl Locals {
-    pub fn new() -> Locals {
-        Locals {
-            slots: Arc::new(Semaphore::new(UNDER_WAY)),
+impl LocalChanges {
+    pub fn new() -> LocalChanges {
+        LocalChanges {
+            slots: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
             sent: Mutex::default(),
             progress: watch::Sender::new(Progress::default()),
             failures: Mutex::default(),
@@ -185,19 +185,19 @@ impl Locals {
             let lost = FsError::Lost { ino: dir.0, reason: error.to_string(), errno: libc::EIO };
             failures.entry(*dir).or_default().add(lost);
         }
-        while failures.len() > REFUSED_IN {
+        while failures.len() > MAX_FAILED_DIRS {
             failures.pop_first();
         }
     }
 
     /// Call it under the cache's lock, so that the task has the changes in their order.
-    fn add(&self, sent: Sent) {
-        self.progress.send_modify(|progress| progress.begin(sent.submitted.order(), sent.reshaped.as_ref()));
+    fn add(&self, sent: SentChange) {
+        self.progress.send_modify(|progress| progress.begin(sent.submitted.order(), sent.extent_change.as_ref()));
         self.sent().sent.push_back(sent);
     }
 
     /// Locked behind the cache.
-    fn sent(&self) -> MutexGuard<'_, Unanswered> {
+    fn sent(&self) -> MutexGuard<'_, ReplyQueue> {
         // The queue is whole after each step.
         self.sent.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -205,43 +205,43 @@ impl Locals {
 
 /// Takes the server's answers as long as there is something to be answered. Ends with the filesystem, which it does not
 /// keep.
-async fn take_answers(meta: Weak<Meta>) {
+async fn process_replies(meta: Weak<Meta>) {
     // The first poll runs in the caller of `locally`, which may hold a mutex that an `OnRefused` takes.
     let mut is_in_caller = true;
     loop {
-        let Sent { submitted, is_lock, on_refused, touched, reshaped, slot } = {
+        let SentChange { submitted, is_lock, on_refused, touched, extent_change, slot } = {
             let Some(meta) = meta.upgrade() else { return };
-            let mut unanswered = meta.locals.sent();
-            let Some(sent) = unanswered.sent.pop_front() else {
-                unanswered.answering = false;
+            let mut queue = meta.local_changes.sent();
+            let Some(sent) = queue.sent.pop_front() else {
+                queue.is_reply_task_running = false;
                 return;
             };
             sent
         };
         let order = submitted.order();
-        let answer = if std::mem::take(&mut is_in_caller) { in_later_poll(submitted).await } else { submitted.await };
+        let reply = if std::mem::take(&mut is_in_caller) { in_later_poll(submitted).await } else { submitted.await };
         let Some(meta) = meta.upgrade() else { return };
         let report = |error: &CallError| {
             if let Some(on_refused) = on_refused {
                 on_refused(error);
             }
         };
-        match answer {
+        match reply {
             // It was applied in a session that has ended, and that is all there is to learn.
-            Ok(Reply { outcome: Outcome::Done, .. }) => meta.cache.unsettle(order, &touched),
-            Ok(reply) => meta.settle(order, &reply, &touched, reshaped.as_ref()),
+            Ok(Reply { outcome: Outcome::Done, .. }) => meta.cache.discard_change(order, &touched),
+            Ok(reply) => meta.complete_change(order, &reply, &touched, extent_change.as_ref()),
             Err(error) if is_lock => report(&error),
             Err(error) => {
                 tracing::warn!("a change that completed locally failed on the server: {error}");
-                meta.locals.refused(&touched, &error);
+                meta.local_changes.refused(&touched, &error);
                 meta.context.losses().record(error.clone().into());
                 report(&error);
-                meta.cache.unsettle(order, &touched);
+                meta.cache.discard_change(order, &touched);
                 meta.refetch_refused(&touched);
             }
         }
         drop(slot);
-        meta.locals.progress.send_modify(|progress| progress.end(order, reshaped.as_ref()));
+        meta.local_changes.progress.send_modify(|progress| progress.end(order, extent_change.as_ref()));
     }
 }
 
@@ -266,16 +266,16 @@ async fn in_later_poll<F: Future + Unpin>(mut future: F) -> F::Output {
 
 impl Meta {
     /// Everything that was answered here is answered for.
-    pub async fn all_settled(&self, timeout: &Patience) -> Result<(), FsError> {
-        let last = self.locals.progress.borrow().orders.back().copied();
+    pub async fn wait_all_acknowledged(&self, timeout: &Patience) -> Result<(), FsError> {
+        let last = self.local_changes.progress.borrow().orders.back().copied();
         let Some(last) = last else { return Ok(()) };
         self.context.client().somebody_waits();
-        self.settled(last, timeout).await
+        self.wait_acknowledged(last, timeout).await
     }
 
     /// Waits until one more change may be answered here, where too many are under way: it would have to wait for all of them.
-    pub async fn one_more(&self, timeout: &Patience) -> Result<(), FsError> {
-        let slots = &self.locals.slots;
+    pub async fn wait_for_slot(&self, timeout: &Patience) -> Result<(), FsError> {
+        let slots = &self.local_changes.slots;
         if slots.available_permits() == 0 {
             self.context.client().somebody_waits();
             // Whoever takes it before this one does will be waited for.
@@ -285,40 +285,40 @@ impl Meta {
     }
 
     /// Everything up to this order that was answered here is answered for.
-    pub(super) async fn settled(&self, upto: u64, timeout: &Patience) -> Result<(), FsError> {
+    pub(super) async fn wait_acknowledged(&self, upto: u64, timeout: &Patience) -> Result<(), FsError> {
         // Written content stands in the requests before.
-        let moved = || self.locals.progress.borrow().orders.front().copied().unwrap_or(u64::MAX);
-        Ok(timeout.wait_for_content(self.when_settled(upto), moved).await?)
+        let moved = || self.local_changes.progress.borrow().orders.front().copied().unwrap_or(u64::MAX);
+        Ok(timeout.wait_for_content(self.when_acknowledged(upto), moved).await?)
     }
 
     /// The same for whoever does not keep the filesystem.
-    pub fn when_settled(&self, upto: u64) -> impl Future<Output = ()> + use<> {
-        let mut progress = self.locals.progress.subscribe();
+    pub fn when_acknowledged(&self, upto: u64) -> impl Future<Output = ()> + use<> {
+        let mut progress = self.local_changes.progress.subscribe();
         async move {
             // Or there is no filesystem any more.
-            let _ = progress.wait_for(|progress| progress.is_settled(upto)).await;
+            let _ = progress.wait_for(|progress| progress.is_acknowledged(upto)).await;
         }
     }
 
     /// What was copied into a file here, or cut off, is answered for, so that its content can be known. Whether that had to
     /// be waited for.
-    pub async fn reshaped(&self, ino: Ino, timeout: &Patience) -> Result<bool, FsError> {
-        let last = self.last_reshaped(ino).filter(|_| !planted(Bug::ReadMissesCut));
+    pub async fn wait_for_extent_changes(&self, ino: Ino, timeout: &Patience) -> Result<bool, FsError> {
+        let last = self.last_extent_change(ino).filter(|_| !planted(Bug::ReadMissesCut));
         let Some(order) = last else { return Ok(false) };
         self.context.client().somebody_waits();
-        self.settled(order, timeout).await?;
+        self.wait_acknowledged(order, timeout).await?;
         Ok(true)
     }
 
     /// The order of the last change that has copied into a file or cut it, and is not answered for.
-    pub fn last_reshaped(&self, ino: Ino) -> Option<u64> {
-        self.locals.progress.borrow().reshaped.get(&ino).copied()
+    pub fn last_extent_change(&self, ino: Ino) -> Option<u64> {
+        self.local_changes.progress.borrow().extent_change.get(&ino).copied()
     }
 
     /// By what it may be answered for before the server has it what is written to a file, if it may.
-    pub fn writes_locally(&self, ino: Ino) -> Option<Own> {
+    pub fn write_delegation(&self, ino: Ino) -> Option<Own> {
         let as_of = self.context.leases().as_of();
-        let look = |local: &mut Local<'_>| local.file(ino).map(|_| std::mem::take(&mut local.under));
+        let look = |local: &mut LocalChange<'_>| local.file(ino).map(|_| std::mem::take(&mut local.delegations));
         let under = self.context.client().may_answer().then(|| self.cache.locally(self.context.leases(), look))??;
         Some(Own { as_of, under })
     }
@@ -326,23 +326,23 @@ impl Meta {
     /// Answers a change here, if `plan` finds that it may be. `None` says that the server is to be asked.
     pub(super) fn locally<T>(
         self: &Arc<Self>,
-        plan: impl FnOnce(&mut Local<'_>, Time) -> Option<Result<Plan<T>, Refusal>>,
+        plan: impl FnOnce(&mut LocalChange<'_>, Time) -> Option<Result<Plan<T>, Refusal>>,
     ) -> Option<Result<T, FsError>> {
         if !self.context.client().may_answer() {
             return None;
         }
-        let slot = self.locals.slots.clone().try_acquire_owned().ok()?;
+        let slot = self.local_changes.slots.clone().try_acquire_owned().ok()?;
         let as_of = self.context.leases().as_of();
         let done = self.cache.locally(self.context.leases(), |local| {
             let time = self.context.client().now();
-            let Plan { op, only_in, on_refused, inodes, names, made, reshaped, room, value } = match plan(local, time)?
-            {
-                Ok(plan) => plan,
-                Err(refusal) => return Some(Err(FsError::refused(refusal))),
-            };
-            let own = Own { as_of, under: std::mem::take(&mut local.under) };
+            let Plan { op, only_in, on_refused, inodes, names, made, extent_change, reservation, value } =
+                match plan(local, time)? {
+                    Ok(plan) => plan,
+                    Err(refusal) => return Some(Err(FsError::refused(refusal))),
+                };
+            let own = Own { as_of, under: std::mem::take(&mut local.delegations) };
             let terms = Terms { time, only_in, local: Some(own), known: None };
-            let submitted = self.context.client().submit_answered(terms, op, room)?;
+            let submitted = self.context.client().submit_answered(terms, op, reservation)?;
             let order = submitted.order();
             let mut touched = Touched {
                 inodes: inodes.iter().map(|(ino, _)| *ino).collect(),
@@ -350,18 +350,25 @@ impl Meta {
             };
             if let Some(attr) = made {
                 touched.inodes.push(attr.ino);
-                local.made(order, &attr);
+                local.created(order, &attr);
             }
             for (dir, name, target) in names {
-                local.named(order, dir, &name, target);
+                local.set_name(order, dir, &name, target);
             }
             for (ino, effect) in inodes {
                 local.changed(order, ino, effect);
             }
-            self.locals.add(Sent { submitted, is_lock: only_in.is_some(), on_refused, touched, reshaped, slot });
+            self.local_changes.add(SentChange {
+                submitted,
+                is_lock: only_in.is_some(),
+                on_refused,
+                touched,
+                extent_change,
+                slot,
+            });
             Some(Ok(value))
         });
-        self.start_taking_answers();
+        self.start_reply_task();
         done
     }
 
@@ -376,8 +383,8 @@ impl Meta {
         timeout: &Patience,
     ) -> Result<(Attr, u64), FsError> {
         let client = self.context.client();
-        let mut attr = self.attr_once(ino, timeout).await?;
-        let slot = client.wait(self.locals.slots.clone().acquire_owned(), timeout).await?;
+        let mut attr = self.last_or_fetch_attr(ino, timeout).await?;
+        let slot = client.wait(self.local_changes.slots.clone().acquire_owned(), timeout).await?;
         let slot = slot.map_err(|_| CallError::Closed)?;
         let order = self.cache.locally(self.context.leases(), |local| {
             let time = client.now();
@@ -389,44 +396,51 @@ impl Meta {
                 local.changed_undelegated(order, ino, effect);
             }
             let touched = Touched { inodes: vec![ino], names: Vec::new() };
-            let reshaped = Some(Reshaped { ino, how: How::Cut(0) });
-            self.locals.add(Sent { submitted, is_lock: false, on_refused: Some(on_refused), touched, reshaped, slot });
+            let extent_change = Some(ExtentChange { ino, how: ExtentChangeKind::Truncated(0) });
+            self.local_changes.add(SentChange {
+                submitted,
+                is_lock: false,
+                on_refused: Some(on_refused),
+                touched,
+                extent_change,
+                slot,
+            });
             order
         });
-        self.start_taking_answers();
+        self.start_reply_task();
         Ok((attr, order))
     }
 
-    fn start_taking_answers(self: &Arc<Self>) {
+    fn start_reply_task(self: &Arc<Self>) {
         let begins = {
-            let mut unanswered = self.locals.sent();
-            !unanswered.sent.is_empty() && !std::mem::replace(&mut unanswered.answering, true)
+            let mut queue = self.local_changes.sent();
+            !queue.sent.is_empty() && !std::mem::replace(&mut queue.is_reply_task_running, true)
         };
         if begins {
-            inline::start(self.context.runtime(), take_answers(Arc::downgrade(self)));
+            inline::start(self.context.runtime(), process_replies(Arc::downgrade(self)));
         }
     }
 
     /// A change that was answered here has taken effect.
-    fn settle(&self, order: u64, reply: &Reply, touched: &Touched, reshaped: Option<&Reshaped>) {
+    fn complete_change(&self, order: u64, reply: &Reply, touched: &Touched, extent_change: Option<&ExtentChange>) {
         let mut before = None;
-        self.cache.settle(self.context.leases(), order, reply, touched, |l| match &reply.outcome {
-            Outcome::Entry(attr) | Outcome::Cloned { to: attr, .. } if let Some(reshaped) = reshaped => {
-                before = l.content_changed(attr, |map| reshaped.apply(map));
+        self.cache.complete_change(self.context.leases(), order, reply, touched, |update| match &reply.outcome {
+            Outcome::Entry(attr) | Outcome::Cloned { to: attr, .. } if let Some(extent_change) = extent_change => {
+                before = update.content_changed(attr, |map| extent_change.apply(map));
             }
             Outcome::Entry(attr) => {
-                l.attr(attr);
-                before = l.is_of(attr);
+                update.attr(attr);
+                before = update.set_initial_version(attr);
             }
-            Outcome::Removed(attr) => l.attr(attr),
+            Outcome::Removed(attr) => update.attr(attr),
             Outcome::Renamed { moved, other } => {
-                l.attr(moved);
-                other.iter().for_each(|other| l.attr(other));
+                update.attr(moved);
+                other.iter().for_each(|other| update.attr(other));
             }
             _ => {}
         });
         if let Outcome::Entry(attr) | Outcome::Cloned { to: attr, .. } = &reply.outcome
-            && (before.is_some() || reshaped.is_some())
+            && (before.is_some() || extent_change.is_some())
         {
             // The kernel has dropped its pages of what changed itself.
             self.kernel.advance_pages_version(attr.ino, before, attr.version);

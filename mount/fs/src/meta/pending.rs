@@ -14,7 +14,7 @@ pub type Target = Option<(Ino, FileKind)>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// It was made: nothing is known of it from before.
-    Made,
+    Created,
     Set {
         change: AttrChange,
         time: Time,
@@ -73,7 +73,7 @@ impl Effect {
     /// Brings attributes up to the change, as the server does.
     pub fn apply(&self, attr: &mut Attr) {
         match self {
-            Effect::Made => {}
+            Effect::Created => {}
             Effect::Set { change, time } => attr.set(change, *time),
             Effect::Resized { size, allocated, time } => {
                 (attr.size, attr.allocated, attr.mtime) = (*size, *allocated, *time);
@@ -112,7 +112,7 @@ pub struct Pending {
     attrs: BTreeMap<Ino, VecDeque<(u64, Effect)>>,
     names: BTreeMap<(Ino, Cursor), VecDeque<(u64, Target)>>,
     /// The last change that was answered for stands here.
-    settled_at: Position,
+    acknowledged_at: Position,
 }
 
 impl Pending {
@@ -125,7 +125,7 @@ impl Pending {
     }
 
     /// Puts the changes that came after `order` over attributes. Says whether there are any.
-    pub fn put_over(&self, attr: &mut Attr, order: u64) -> bool {
+    pub fn overlay(&self, attr: &mut Attr, order: u64) -> bool {
         let Some(effects) = self.attrs.get(&attr.ino) else { return false };
         let later = effects.iter().filter(|(at, _)| *at > order);
         later.map(|(_, effect)| effect.apply(attr)).count() > 0
@@ -157,23 +157,23 @@ impl Pending {
     }
 
     /// Whether an answer as of `at` may be older than what has been known and is not remembered any more.
-    pub fn is_before(&self, at: Position) -> bool {
-        at < self.settled_at
+    pub fn predates_acknowledged(&self, at: Position) -> bool {
+        at < self.acknowledged_at
     }
 
     /// The change of this order is answered for: it stands at `at`, or nowhere.
-    pub fn settle(&mut self, touched: &Touched, order: u64, at: Option<Position>) {
+    pub fn complete_change(&mut self, touched: &Touched, order: u64, at: Option<Position>) {
         for ino in &touched.inodes {
-            settle(&mut self.attrs, ino, order);
+            complete_change(&mut self.attrs, ino, order);
         }
         for name in &touched.names {
-            settle(&mut self.names, name, order);
+            complete_change(&mut self.names, name, order);
         }
-        self.settled_at = at.map_or(self.settled_at, |at| self.settled_at.max(at));
+        self.acknowledged_at = at.map_or(self.acknowledged_at, |at| self.acknowledged_at.max(at));
     }
 }
 
-fn settle<K: Ord, T>(all: &mut BTreeMap<K, VecDeque<(u64, T)>>, key: &K, order: u64) {
+fn complete_change<K: Ord, T>(all: &mut BTreeMap<K, VecDeque<(u64, T)>>, key: &K, order: u64) {
     let Some(effects) = all.get_mut(key) else { return };
     // A directory has one for each change in it, thousands, and the first is answered for first.
     let [from, to] = [order, order + 1].map(|order| effects.partition_point(|(at, _)| *at < order));
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_lacks_what_was_submitted_after_its_request() {
+    fn only_changes_after_the_request_are_overlaid() {
         let mut pending = Pending::default();
         let mode =
             |mode| Effect::Set { change: AttrChange { mode: Some(mode), ..AttrChange::default() }, time: time(2) };
@@ -213,19 +213,19 @@ mod tests {
         pending.attr(FILE, 7, mode(0o640));
         let shown = |pending: &Pending, order| {
             let mut attr = attr();
-            (pending.put_over(&mut attr, order), attr.mode)
+            (pending.overlay(&mut attr, order), attr.mode)
         };
         assert_eq!(shown(&pending, 4), (true, 0o640));
         assert_eq!(shown(&pending, 6), (true, 0o640));
         assert_eq!(shown(&pending, 8), (false, 0o644), "it has them all");
-        pending.settle(&touches(&[]), 7, None);
+        pending.complete_change(&touches(&[]), 7, None);
         assert_eq!(shown(&pending, 4), (true, 0o600));
-        pending.settle(&touches(&[]), 5, None);
+        pending.complete_change(&touches(&[]), 5, None);
         assert_eq!(shown(&pending, 4), (false, 0o644));
     }
 
     #[test]
-    fn a_name_is_what_the_last_change_has_made_of_it() {
+    fn the_last_change_to_a_name_wins() {
         let mut pending = Pending::default();
         let name = |name: &str| Cursor::of(&Name::new(name.as_bytes()).unwrap());
         let (a, b) = (name("a"), name("b"));
@@ -240,9 +240,9 @@ mod tests {
         assert_eq!(names, [(a.clone(), None), (b.clone(), Some((FILE, FileKind::File)))]);
 
         let at = Position { epoch: Epoch(1), partition: 0, offset: 9, index: 0 };
-        pending.settle(&touches(&[&a]), 3, Some(at));
-        pending.settle(&touches(&[&a, &b]), 4, None);
+        pending.complete_change(&touches(&[&a]), 3, Some(at));
+        pending.complete_change(&touches(&[&a, &b]), 4, None);
         assert_eq!((pending.name_after(DIR, &a, 0), pending.names_of(DIR, 0).len()), (None, 0));
-        assert!(pending.is_before(Position { offset: 8, ..at }) && !pending.is_before(at));
+        assert!(pending.predates_acknowledged(Position { offset: 8, ..at }) && !pending.predates_acknowledged(at));
     }
 }

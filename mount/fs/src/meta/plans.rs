@@ -4,8 +4,8 @@
 //! `written` is the time of the last unacknowledged write to the affected file.
 
 use super::Meta;
-use super::cache::{Found, Local};
-use super::local::{How, OnRefused, Plan, Reshaped};
+use super::cache::{Found, LocalChange};
+use super::local::{ExtentChange, ExtentChangeKind, OnRefused, Plan};
 use super::pending::Effect;
 use crate::context::Part;
 use crate::error::FsError;
@@ -21,51 +21,51 @@ use proto::{Ino, Name, Position, Time};
 use std::sync::Arc;
 
 /// Room for an inode that is about to be made.
-pub enum RoomToMake {
-    NotLookedFor,
+pub enum InodeReservation {
+    NotRequested,
     Found(Room),
     Missing,
 }
 
-impl RoomToMake {
+impl InodeReservation {
     /// Takes room if there was none yet; whether there is.
     pub fn find(&mut self, client: &Client) -> bool {
-        if !matches!(self, RoomToMake::Found(_)) {
-            *self = client.take_room(Resource::Inodes, 1).map_or(RoomToMake::Missing, RoomToMake::Found);
+        if !matches!(self, InodeReservation::Found(_)) {
+            *self = client.take_room(Resource::Inodes, 1).map_or(InodeReservation::Missing, InodeReservation::Found);
         }
-        matches!(self, RoomToMake::Found(_))
+        matches!(self, InodeReservation::Found(_))
     }
 
     /// What was found.
     pub fn take(&mut self) -> Option<Room> {
-        match std::mem::replace(self, RoomToMake::NotLookedFor) {
-            RoomToMake::Found(room) => Some(room),
-            RoomToMake::NotLookedFor | RoomToMake::Missing => None,
+        match std::mem::replace(self, InodeReservation::NotRequested) {
+            InodeReservation::Found(reservation) => Some(reservation),
+            InodeReservation::NotRequested | InodeReservation::Missing => None,
         }
     }
 }
 
 /// When an inode was written last, if it is being written.
-pub struct Written(Option<(Ino, Time)>);
+pub struct LastWrite(Option<(Ino, Time)>);
 
-impl Written {
+impl LastWrite {
     fn of(&self, ino: Ino) -> Option<Time> {
         self.0.filter(|(written, _)| *written == ino).map(|(_, time)| time)
     }
 
-    pub fn new(last: Option<(Ino, Time)>) -> Written {
-        Written(last)
+    pub fn new(last: Option<(Ino, Time)>) -> LastWrite {
+        LastWrite(last)
     }
 }
 
 impl Meta {
     /// Room for the inode is taken from `room`, or looked for.
-    pub fn make_locally(
+    pub fn create_locally(
         self: &Arc<Self>,
         dir: Ino,
         name: &Name,
         new: &NewInode,
-        room: &mut RoomToMake,
+        reservation: &mut InodeReservation,
     ) -> Option<Result<Attr, FsError>> {
         self.locally(|local, time| {
             let parent = local.dir(dir)?;
@@ -73,7 +73,7 @@ impl Meta {
                 Found::Absent => {}
                 Found::Entry(_) | Found::Inode(_) => return Some(Err(Refusal::Exists)),
             }
-            if !room.find(self.context.client()) {
+            if !reservation.find(self.context.client()) {
                 return None;
             }
             let ino = self.context.client().take_ino()?;
@@ -84,7 +84,7 @@ impl Meta {
                 inodes: vec![(dir, Effect::Entry { time, links: i32::from(is_dir) })],
                 names: vec![(dir, name.clone(), Some((ino, attr.kind)))],
                 made: Some(attr.clone()),
-                room: room.take(),
+                reservation: reservation.take(),
                 ..Plan::new(Op::Upload(Upload::Create { dir, name: name.clone(), new }), attr)
             }))
         })
@@ -122,7 +122,7 @@ impl Meta {
         })
     }
 
-    pub fn remove_locally(self: &Arc<Self>, delete: &Delete, written: Written) -> Option<Result<(), FsError>> {
+    pub fn remove_locally(self: &Arc<Self>, delete: &Delete, written: LastWrite) -> Option<Result<(), FsError>> {
         let (Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }) = delete;
         let (dir, is_rmdir) = (*dir, matches!(delete, Delete::Rmdir { .. }));
         self.locally(|local, time| {
@@ -162,7 +162,7 @@ impl Meta {
         (from_dir, from): (Ino, &Name),
         (to_dir, to): (Ino, &Name),
         how: RenameHow,
-        written: [Written; 2],
+        written: [LastWrite; 2],
     ) -> Option<Result<(), FsError>> {
         self.locally(|local, time| {
             local.dir(from_dir)?;
@@ -176,7 +176,7 @@ impl Meta {
             let stays = |attr: &Attr| attr.kind != FileKind::Dir || from_dir == to_dir;
             let (_, mut inodes) =
                 with_written(local, moved.ino, written[0].of(moved.ino)).filter(|(attr, _)| stays(attr))?;
-            let mut find_other = |local: &mut Local<'_>, ino| {
+            let mut find_other = |local: &mut LocalChange<'_>, ino| {
                 let (attr, effects) = with_written(local, ino, written[1].of(ino))?;
                 inodes.extend(effects);
                 Some(attr)
@@ -231,7 +231,7 @@ impl Meta {
             return None;
         }
         self.locally(|local, time| {
-            local.file(from).filter(|_| self.last_reshaped(from).is_none())?;
+            local.file(from).filter(|_| self.last_extent_change(from).is_none())?;
             let target = local.file(to)?;
             let content = local.content(from, offset, offset.saturating_add(len))?;
             let len = content.size.saturating_sub(offset).min(len);
@@ -243,7 +243,7 @@ impl Meta {
             let range = proto::message::Range { ino: from, offset, len };
             Some(Ok(Plan {
                 inodes: vec![(to, Effect::Copied { end, bytes: data_bytes(&extents), time })],
-                reshaped: Some(Reshaped { ino: to, how: How::Copied(to_offset..end) }),
+                extent_change: Some(ExtentChange { ino: to, how: ExtentChangeKind::Copied(to_offset..end) }),
                 on_refused: Some(Box::new(on_refused)),
                 ..Plan::new(Op::Upload(Upload::Clone { from: range, to, to_offset }), len)
             }))
@@ -267,7 +267,7 @@ impl Meta {
                     0 => 0,
                     size if size >= attr.size => attr.allocated,
                     // What is known of the content tells what stays of it.
-                    _ if self.last_reshaped(ino).is_some() => return None,
+                    _ if self.last_extent_change(ino).is_some() => return None,
                     size => data_bytes(&local.content(ino, 0, size)?.parts.ok()?),
                 };
                 effects.push(Effect::Resized { size, allocated, time });
@@ -277,7 +277,7 @@ impl Meta {
             inodes.extend(effects.into_iter().map(|effect| (ino, effect)));
             Some(Ok(Plan {
                 inodes,
-                reshaped: change.size.map(|size| Reshaped { ino, how: How::Cut(size) }),
+                extent_change: change.size.map(|size| ExtentChange { ino, how: ExtentChangeKind::Truncated(size) }),
                 on_refused: change.size.map(|_| Box::new(on_refused) as OnRefused),
                 ..Plan::new(Op::Upload(Upload::Setattr { ino, change: change.clone() }), attr)
             }))
@@ -309,11 +309,11 @@ impl Meta {
                 return Some(Err(Refusal::NoSpace));
             }
             // The server releases this part of the reservation with the session's next `Reserve`.
-            let room = self.context.client().take_room(Resource::Bytes, bytes.saturating_sub(old_bytes))?;
+            let reservation = self.context.client().take_room(Resource::Bytes, bytes.saturating_sub(old_bytes))?;
             let capability = (name == Rights::CAPABILITY).then_some(value.is_some());
             let effect = Effect::Xattrs { has_xattrs: !xattrs.is_empty(), capability, time };
             local.put_xattrs(&attr, Arc::new(xattrs));
-            Some(Ok((upload.clone(), effect, Some(room))))
+            Some(Ok((upload.clone(), effect, Some(reservation))))
         })
     }
 
@@ -345,16 +345,16 @@ impl Meta {
         self: &Arc<Self>,
         ino: Ino,
         written: Option<Time>,
-        plan: impl FnOnce(&mut Local<'_>, Attr, Time) -> Option<Result<(Upload, Effect, Option<Room>), Refusal>>,
+        plan: impl FnOnce(&mut LocalChange<'_>, Attr, Time) -> Option<Result<(Upload, Effect, Option<Room>), Refusal>>,
     ) -> Option<Result<(), FsError>> {
         self.locally(|local, time| {
             let (attr, mut inodes) = with_written(local, ino, written)?;
-            let (upload, effect, room) = match plan(local, attr, time)? {
+            let (upload, effect, reservation) = match plan(local, attr, time)? {
                 Ok(planned) => planned,
                 Err(refusal) => return Some(Err(refusal)),
             };
             inodes.push((ino, effect));
-            Some(Ok(Plan { inodes, room, ..Plan::new(Op::Upload(upload), ()) }))
+            Some(Ok(Plan { inodes, reservation, ..Plan::new(Op::Upload(upload), ()) }))
         })
     }
 }
@@ -375,7 +375,7 @@ fn data_bytes(parts: &[Part]) -> u64 {
 
 /// The attributes of an inode that may be answered for here. What is being written has moved the times, and stands in the
 /// log before what is done to it now, whose answer tells them: until then they go with that.
-fn with_written(local: &mut Local<'_>, ino: Ino, written: Option<Time>) -> Option<(Attr, Vec<(Ino, Effect)>)> {
+fn with_written(local: &mut LocalChange<'_>, ino: Ino, written: Option<Time>) -> Option<(Attr, Vec<(Ino, Effect)>)> {
     let mut attr = local.inode(ino)?;
     let mut effects = Vec::new();
     if let Some(time) = written.filter(|time| *time >= attr.ctime)

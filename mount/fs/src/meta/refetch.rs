@@ -3,7 +3,7 @@
 //! Other mounts fetch it on its next use, but during an outage that is too late.
 
 use super::Meta;
-use super::cache::covering;
+use super::cache::covering_lease;
 use super::content::extents_view;
 use super::pending::Touched;
 use bytes::Bytes;
@@ -17,7 +17,7 @@ impl Meta {
         self.refetch(View::Xattrs { ino }, move |meta, reply| {
             if let Some(attr) = meta.last_attr(ino) {
                 // The next getxattr reports a value that cannot be decrypted.
-                let _ = meta.learn_xattrs(ino, covering(&attr), &reply);
+                let _ = meta.cache_xattrs(ino, covering_lease(&attr), &reply);
             }
         });
     }
@@ -25,7 +25,7 @@ impl Meta {
     /// Fetches an extent map page by page, until it is complete or the cache has dropped an earlier page.
     pub(super) fn refetch_extents(self: &Arc<Self>, ino: Ino, from: u64) {
         self.refetch(extents_view(ino, from), move |meta, reply| {
-            meta.learn_extents(from, reply);
+            meta.cache_extents(from, reply);
             if let Some(gap) = meta.unmapped(ino).filter(|gap| !gap.is_empty() && gap.start > from) {
                 meta.refetch_extents(ino, gap.start);
             }
@@ -36,12 +36,12 @@ impl Meta {
     pub(super) fn refetch_refused(self: &Arc<Self>, touched: &Touched) {
         for &(dir, ref name) in &touched.names {
             let view = View::Lookups { dir, names: vec![name.name.clone()] };
-            self.refetch(view.clone(), move |meta, reply| meta.learn_further(dir, &view, &reply));
+            self.refetch(view.clone(), move |meta, reply| meta.cache_prefetched(dir, &view, &reply));
         }
         for &ino in &touched.inodes {
             self.refetch(View::Getattr { ino }, move |meta, reply| {
                 let Outcome::Entry(attr) = &reply.outcome else { return };
-                meta.cache.learn(meta.context.leases(), &reply, |l| l.attr(attr));
+                meta.cache.update(meta.context.leases(), &reply, |update| update.attr(attr));
                 if attr.has_xattrs {
                     meta.refetch_xattrs(ino);
                 }
@@ -49,14 +49,14 @@ impl Meta {
         }
     }
 
-    fn refetch(self: &Arc<Self>, view: View, learn: impl FnOnce(Arc<Meta>, Reply) + Send + 'static) {
+    fn refetch(self: &Arc<Self>, view: View, apply: impl FnOnce(Arc<Meta>, Reply) + Send + 'static) {
         if !self.context.has_offline_reads() {
             return;
         }
         let submitted = self.context.client().submit(Op::View(view), Bytes::new());
         self.context.on_background_reply(self, submitted, |meta, reply| {
             if let Some(reply) = reply {
-                learn(meta, reply);
+                apply(meta, reply);
             }
         });
     }

@@ -4,8 +4,8 @@
 //! `locked_in` is the session that holds a lock on the file: the change is valid in that session only.
 
 use super::Meta;
-use super::cache::Lesson;
-use super::changing::Changing;
+use super::cache::CacheUpdate;
+use super::in_flight::ChangeGuard;
 use crate::error::FsError;
 use kfs_client::{Patience, Reply, Room, Submitted, Terms};
 use proto::message::{
@@ -18,31 +18,36 @@ use std::ops::Range;
 use std::sync::Arc;
 
 impl Meta {
-    pub async fn make_remotely(
+    pub async fn create_remotely(
         self: &Arc<Self>,
         dir: Ino,
         name: &Name,
         new: NewInode,
-        room: Option<Room>,
+        reservation: Option<Room>,
         timeout: &Patience,
     ) -> Result<Attr, FsError> {
         let create = Op::Upload(Upload::Create { dir, name: name.clone(), new });
-        let (reply, _changing) = self.change_with(create, room, None, timeout).await?;
+        let (reply, _changing) = self.change_with(create, reservation, None, timeout).await?;
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "create" }) };
-        self.cache.learn(self.context.leases(), &reply, |l| {
-            l.created(attr);
-            l.name(dir, name, Some((attr.ino, attr.kind)));
-            l.dir_changed(dir, attr.ctime, i32::from(attr.kind == FileKind::Dir));
+        self.cache.update(self.context.leases(), &reply, |update| {
+            update.created(attr);
+            update.name(dir, name, Some((attr.ino, attr.kind)));
+            update.dir_changed(dir, attr.ctime, i32::from(attr.kind == FileKind::Dir));
         });
         Ok(attr.clone())
     }
 
     /// Creates a file without a name. The caller must open it, because only a close releases it.
-    pub async fn make_tmpfile(self: &Arc<Self>, dir: Ino, new: NewInode, timeout: &Patience) -> Result<Attr, FsError> {
+    pub async fn create_tmpfile(
+        self: &Arc<Self>,
+        dir: Ino,
+        new: NewInode,
+        timeout: &Patience,
+    ) -> Result<Attr, FsError> {
         let create = Upload::Create { dir, name: Name::new(b"O_TMPFILE")?, new };
         let (reply, _changing) = self.change_modified(create, Extension::Tmpfile, timeout).await?;
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "tmpfile" }) };
-        self.cache.learn(self.context.leases(), &reply, |l| l.created(attr));
+        self.cache.update(self.context.leases(), &reply, |update| update.created(attr));
         Ok(attr.clone())
     }
 
@@ -55,10 +60,10 @@ impl Meta {
     ) -> Result<(), FsError> {
         let (reply, _changing) = self.change(Op::Delete(delete), timeout).await?;
         let Outcome::Removed(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "remove" }) };
-        self.cache.learn(self.context.leases(), &reply, |l| {
-            l.name(dir, name, None);
-            l.attr(attr);
-            l.dir_changed(dir, attr.ctime, -i32::from(attr.kind == FileKind::Dir));
+        self.cache.update(self.context.leases(), &reply, |update| {
+            update.name(dir, name, None);
+            update.attr(attr);
+            update.dir_changed(dir, attr.ctime, -i32::from(attr.kind == FileKind::Dir));
         });
         Ok(())
     }
@@ -70,17 +75,17 @@ impl Meta {
         name: &Name,
         is_tmpfile: bool,
         timeout: &Patience,
-    ) -> Result<(Attr, Changing), FsError> {
+    ) -> Result<(Attr, ChangeGuard), FsError> {
         let link = Upload::Link { ino, dir, name: name.clone() };
         let (reply, changing) = match is_tmpfile {
             true => self.change_modified(link, Extension::Tmpfile, timeout).await?,
             false => self.change(Op::Upload(link), timeout).await?,
         };
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "link" }) };
-        self.cache.learn(self.context.leases(), &reply, |l| {
-            l.attr(attr);
-            l.name(dir, name, Some((attr.ino, attr.kind)));
-            l.dir_changed(dir, attr.ctime, 0);
+        self.cache.update(self.context.leases(), &reply, |update| {
+            update.attr(attr);
+            update.name(dir, name, Some((attr.ino, attr.kind)));
+            update.dir_changed(dir, attr.ctime, 0);
         });
         Ok((attr.clone(), changing))
     }
@@ -91,14 +96,14 @@ impl Meta {
         (to_dir, to): (Ino, &Name),
         how: RenameHow,
         timeout: &Patience,
-    ) -> Result<Changing, FsError> {
+    ) -> Result<ChangeGuard, FsError> {
         let op = Upload::Rename { from_dir, from: from.clone(), to_dir, to: to.clone(), how };
         let (reply, changing) = self.change(Op::Upload(op), timeout).await?;
         let Outcome::Renamed { moved, other } = &reply.outcome else {
             return Err(FsError::WrongAnswer { op: "rename" });
         };
-        self.cache.learn(self.context.leases(), &reply, |l| {
-            renamed(l, (from_dir, from), (to_dir, to), how, moved, other.as_deref());
+        self.cache.update(self.context.leases(), &reply, |update| {
+            renamed(update, (from_dir, from), (to_dir, to), how, moved, other.as_deref());
         });
         Ok(changing)
     }
@@ -114,11 +119,11 @@ impl Meta {
             return Err(FsError::WrongAnswer { op: "rename" });
         };
         // The reply lacks the whiteout, so the cache takes no leases from it and reads both directories again.
-        self.cache.learn_from(self.context.leases(), reply.at, reply.order, &[], &[], |l| {
-            l.attr(moved);
-            other.iter().for_each(|other| l.attr(other));
+        self.cache.update_from(self.context.leases(), reply.at, reply.order, &[], &[], |update| {
+            update.attr(moved);
+            other.iter().for_each(|other| update.attr(other));
         });
-        changing.given_up();
+        changing.abandon();
         Ok(())
     }
 
@@ -128,14 +133,14 @@ impl Meta {
         change: AttrChange,
         locked_in: Option<SessionId>,
         timeout: &Patience,
-    ) -> Result<(Attr, Changing), FsError> {
+    ) -> Result<(Attr, ChangeGuard), FsError> {
         let size = change.size;
         let op = Op::Upload(Upload::Setattr { ino, change });
         let (reply, changing) = self.change_with(op, None, locked_in, timeout).await?;
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "setattr" }) };
         match size {
             Some(size) => self.content_changed(&reply, attr, |map| map.truncate(size)),
-            None => self.cache.learn(self.context.leases(), &reply, |l| l.attr(attr)),
+            None => self.cache.update(self.context.leases(), &reply, |update| update.attr(attr)),
         }
         Ok((attr.clone(), changing))
     }
@@ -149,13 +154,15 @@ impl Meta {
         let result = self.change(Op::Upload(upload), timeout).await;
         if result.is_err() {
             // An attempt to complete the change locally may have cached the new value.
-            self.cache.learn_from(self.context.leases(), Position::default(), 0, &[], &[], |l| l.xattrs_changed(ino));
+            self.cache.update_from(self.context.leases(), Position::default(), 0, &[], &[], |update| {
+                update.xattrs_changed(ino)
+            });
         }
         let (reply, _changing) = result?;
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "setxattr" }) };
-        self.cache.learn(self.context.leases(), &reply, |l| {
-            l.attr(attr);
-            l.xattrs_changed(ino);
+        self.cache.update(self.context.leases(), &reply, |update| {
+            update.attr(attr);
+            update.xattrs_changed(ino);
         });
         Ok(())
     }
@@ -171,7 +178,7 @@ impl Meta {
         let op = Op::Upload(Upload::SetAcl { ino, which, acl, clear_setgid });
         let (reply, _changing) = self.change(op, timeout).await?;
         let Outcome::Entry(attr) = &reply.outcome else { return Err(FsError::WrongAnswer { op: "setxattr" }) };
-        self.cache.learn(self.context.leases(), &reply, |l| l.attr(attr));
+        self.cache.update(self.context.leases(), &reply, |update| update.attr(attr));
         Ok(())
     }
 
@@ -214,7 +221,7 @@ impl Meta {
     /// Asks for a change of names or attributes. What it concerns is not answered from the
     /// cache before the guard is dropped, which is after the answer is taken in: a later request
     /// may have been answered before, and whoever saw that must not be shown what was before this.
-    async fn change(self: &Arc<Self>, op: Op, timeout: &Patience) -> Result<(Reply, Changing), FsError> {
+    async fn change(self: &Arc<Self>, op: Op, timeout: &Patience) -> Result<(Reply, ChangeGuard), FsError> {
         self.change_with(op, None, None, timeout).await
     }
 
@@ -222,13 +229,13 @@ impl Meta {
     async fn change_with(
         self: &Arc<Self>,
         op: Op,
-        room: Option<Room>,
+        reservation: Option<Room>,
         locked_in: Option<SessionId>,
         timeout: &Patience,
-    ) -> Result<(Reply, Changing), FsError> {
+    ) -> Result<(Reply, ChangeGuard), FsError> {
         let client = self.context.client();
         let terms = || Terms { time: client.now(), only_in: locked_in, local: None, known: None };
-        self.await_change(op, |op| client.submit_awaited(terms(), op, room), timeout).await
+        self.await_change(op, |op| client.submit_awaited(terms(), op, reservation), timeout).await
     }
 
     /// [`Meta::change`] with a modifier of machine version 2.
@@ -237,7 +244,7 @@ impl Meta {
         upload: Upload,
         modifier: Extension,
         timeout: &Patience,
-    ) -> Result<(Reply, Changing), FsError> {
+    ) -> Result<(Reply, ChangeGuard), FsError> {
         self.await_change(Op::Upload(upload), |op| self.context.client().submit_modified(op, modifier), timeout).await
     }
 
@@ -247,33 +254,33 @@ impl Meta {
         op: Op,
         submit: impl FnOnce(Op) -> Submitted,
         timeout: &Patience,
-    ) -> Result<(Reply, Changing), FsError> {
+    ) -> Result<(Reply, ChangeGuard), FsError> {
         let client = self.context.client();
         client.wait_until_online(timeout).await?;
-        let changing = Changing::begin(self, &op);
+        let changing = ChangeGuard::begin(self, &op);
         let mut submitted = submit(op.clone());
         client.somebody_waits();
         match client.wait(&mut submitted, timeout).await {
-            Ok(answer) => {
-                if answer.is_err() {
-                    client.report_failed_call(&op, &answer);
+            Ok(reply) => {
+                if reply.is_err() {
+                    client.report_failed_call(&op, &reply);
                 }
-                let answer = answer?;
+                let reply = reply?;
                 // What was answered here before it is taken in before it: some answers say only what they have changed.
-                if let Err(error) = self.settled(answer.order, timeout).await {
-                    changing.given_up();
-                    changing.came_late(Some(&answer));
-                    client.report_failed_call(&op, &Ok(answer));
+                if let Err(error) = self.wait_acknowledged(reply.order, timeout).await {
+                    changing.abandon();
+                    changing.on_late_reply(Some(&reply));
+                    client.report_failed_call(&op, &Ok(reply));
                     return Err(error);
                 }
-                Ok((answer, changing))
+                Ok((reply, changing))
             }
             Err(error) => {
                 // If Kafka has it, it may still take effect at any moment.
-                changing.given_up();
+                changing.abandon();
                 let late_reply = client.withdraw(&op, submitted);
                 proto::task::spawn_on(self.context.runtime(), async move {
-                    changing.came_late(late_reply.await.as_ref());
+                    changing.on_late_reply(late_reply.await.as_ref());
                     drop(changing);
                 });
                 Err(error.into())
@@ -284,7 +291,7 @@ impl Meta {
 
 /// What a rename says of the names and inodes that it has touched.
 fn renamed(
-    l: &mut Lesson<'_>,
+    update: &mut CacheUpdate<'_>,
     from: (Ino, &Name),
     to: (Ino, &Name),
     how: RenameHow,
@@ -292,25 +299,25 @@ fn renamed(
     other: Option<&Attr>,
 ) {
     let is_dir = |attr: &Attr| attr.kind == FileKind::Dir;
-    l.attr(moved);
+    update.attr(moved);
     if !planted(Bug::RenameForgetsTarget) {
-        l.name(to.0, to.1, Some((moved.ino, moved.kind)));
+        update.name(to.0, to.1, Some((moved.ino, moved.kind)));
     }
     // Two names of one inode, or one name: POSIX lets all stay.
     if other.is_some_and(|other| other.ino == moved.ino) {
         return;
     }
     if let Some(other) = other {
-        l.attr(other);
+        update.attr(other);
     }
     let left = other.filter(|_| how == RenameHow::Exchange);
-    l.name(from.0, from.1, left.map(|other| (other.ino, other.kind)));
+    update.name(from.0, from.1, left.map(|other| (other.ino, other.kind)));
     for dir in [from.0, to.0] {
         // Links of directories move only where a directory is involved, which is
         // rare; then they are asked about again.
         match is_dir(moved) || other.is_some_and(is_dir) {
-            true => l.attr_changed(dir),
-            false => l.dir_changed(dir, moved.ctime, 0),
+            true => update.attr_changed(dir),
+            false => update.dir_changed(dir, moved.ctime, 0),
         }
     }
 }

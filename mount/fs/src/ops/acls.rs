@@ -44,7 +44,7 @@ impl Fs {
     pub(super) async fn acl(&self, ino: u64, which: AclKind, timeout: &Patience) -> Result<Bytes, FsError> {
         let ino = self.ino(ino);
         // As of the last look at the inode: the kernel has just taken one, and keeps what it is told until the next.
-        self.shown_acl(&self.attr_once(ino, timeout).await?, which)
+        self.shown_acl(&self.last_or_fetch_attr(ino, timeout).await?, which)
     }
 
     pub(super) fn shown_acl(&self, attr: &Attr, which: AclKind) -> Result<Bytes, FsError> {
@@ -90,7 +90,7 @@ impl Fs {
             return Ok(());
         }
         volume.writer().before_publishing(ino, timeout).await?;
-        volume.meta().one_more(timeout).await?;
+        volume.meta().wait_for_slot(timeout).await?;
         if let Some(done) =
             volume.meta().set_acl_locally(ino, which, acl.as_ref(), clear_setgid, volume.writer().when_written(ino))
         {

@@ -2,7 +2,7 @@
 
 use crate::Fs;
 use crate::error::FsError;
-use crate::meta::covering;
+use crate::meta::covering_lease;
 use crate::write::Pending;
 use kfs_client::Patience;
 use proto::message::{Attr, AttrChange, FileKind, Promise, Upload};
@@ -65,9 +65,9 @@ impl Fs {
     }
 
     /// The last known attributes, fetched only if there are none.
-    pub(super) async fn attr_once(&self, ino: Ino, timeout: &Patience) -> Result<Attr, FsError> {
+    pub(super) async fn last_or_fetch_attr(&self, ino: Ino, timeout: &Patience) -> Result<Attr, FsError> {
         let volume = self.volume(ino);
-        let request = volume.meta().attr_once(ino, timeout);
+        let request = volume.meta().last_or_fetch_attr(ino, timeout);
         if ino == self.inner.root {
             volume.context().or_known(request, || self.last_root_attr()).await
         } else {
@@ -104,7 +104,7 @@ impl Fs {
         if change.atime.is_some() {
             self.inner.accessed.forget(ino);
         }
-        volume.meta().one_more(timeout).await?;
+        volume.meta().wait_for_slot(timeout).await?;
         if let Some(done) = volume.writer().setattr_locally(ino, &change) {
             return Ok(self.stat(&done?));
         }
@@ -177,8 +177,8 @@ impl Fs {
     }
 
     fn stat_below(&self, found: &Attr, pending: Option<Pending>) -> Stat {
-        let (attr, is_right) = self.volume(found.ino).meta().newest_attr(found);
-        let mut stat = Stat { covering: is_right.then(|| covering(&attr)), ..self.stored_stat(&attr) };
+        let (attr, is_valid) = self.volume(found.ino).meta().newest_attr(found);
+        let mut stat = Stat { covering: is_valid.then(|| covering_lease(&attr)), ..self.stored_stat(&attr) };
         if let Some(pending) = pending {
             stat.size = stat.size.max(pending.end);
             stat.blocks = stat.blocks.max(pending.end.min(stat.blocks * 512 + pending.bytes).div_ceil(512));

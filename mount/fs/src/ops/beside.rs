@@ -55,7 +55,7 @@ impl Fs {
                 return Ok(depth);
             }
             // The path walk that led here has just loaded these attributes.
-            dir = self.volume(dir).meta().attr_once(dir, timeout).await?.parent.unwrap_or(dir);
+            dir = self.volume(dir).meta().last_or_fetch_attr(dir, timeout).await?.parent.unwrap_or(dir);
         }
         Err(FsError::refused(Refusal::NotFound))
     }

@@ -198,7 +198,7 @@ impl Fs {
         stats: bool,
     ) -> Option<(Vec<DirEntry>, bool)> {
         let entry = |listed| self.listed_entry(handle.dir, page, listed, stats);
-        let shown: Vec<DirEntry> = page.behind(offset)?.iter().filter_map(entry).collect();
+        let shown: Vec<DirEntry> = page.entries_after(offset)?.iter().filter_map(entry).collect();
         handle.place().served = Some(page.clone());
         // The kernel takes an empty reply for the end of the directory.
         (!shown.is_empty() || page.is_last()).then_some((shown, page.is_last()))
@@ -278,7 +278,7 @@ impl Fs {
         let ahead = {
             let mut place = handle.place();
             match &place.page {
-                Some(page) if page.behind(offset).is_some() => return Ok(page.clone()),
+                Some(page) if page.entries_after(offset).is_some() => return Ok(page.clone()),
                 // The very end of this page is where the next one begins.
                 Some(page) if page.next() == Some(offset) => place.ahead.take(),
                 _ => {

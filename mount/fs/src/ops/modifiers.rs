@@ -23,7 +23,7 @@ impl Fs {
         let (kind, mode, umask) = (FileKind::File, mode & 0o7777, who.umask);
         let new = NewInode { kind, mode, umask, uid, gid, rdev: 0, target: None, ino: None, reserved: false };
         let volume = self.volume(dir);
-        let create = || volume.meta().make_tmpfile(dir, new.clone(), timeout);
+        let create = || volume.meta().create_tmpfile(dir, new.clone(), timeout);
         let attr = self.add_unreserved_inode(dir, create, timeout).await?;
         let (handle, pages) = volume.writer().create_handle(&attr, append, false);
         handle.file().set_tmpfile(true);

@@ -6,7 +6,7 @@
 
 use super::attrs::Stat;
 use crate::error::FsError;
-use crate::meta::{Found, RoomToMake};
+use crate::meta::{Found, InodeReservation};
 use crate::{Caller, Fs};
 use bytes::Bytes;
 use kfs_client::{Forget, Patience};
@@ -139,15 +139,15 @@ impl Fs {
             reserved: false,
         };
         volume.meta().before_create(dir, timeout).await?;
-        volume.meta().one_more(timeout).await?;
+        volume.meta().wait_for_slot(timeout).await?;
         let note_name = |attr: &Attr| volume.client().names().note(dir, name.as_bytes(), attr.ino, attr.kind);
-        let (mut room, mut has_asked) = (RoomToMake::NotLookedFor, false);
-        if let Some(done) = volume.meta().make_locally(dir, &name, &new, &mut room) {
+        let (mut room, mut has_asked) = (InodeReservation::NotRequested, false);
+        if let Some(done) = volume.meta().create_locally(dir, &name, &new, &mut room) {
             return done.inspect(note_name);
         }
-        if matches!(room, RoomToMake::Missing) {
+        if matches!(room, InodeReservation::Missing) {
             (room, has_asked) = (self.room_to_make(dir, timeout).await?, true);
-            if let Some(done) = volume.meta().make_locally(dir, &name, &new, &mut room) {
+            if let Some(done) = volume.meta().create_locally(dir, &name, &new, &mut room) {
                 return done.inspect(note_name);
             }
         }
@@ -168,14 +168,14 @@ impl Fs {
         dir: Ino,
         name: &Name,
         new: NewInode,
-        (mut room, mut has_asked): (RoomToMake, bool),
+        (mut room, mut has_asked): (InodeReservation, bool),
         timeout: &Patience,
     ) -> Result<Attr, FsError> {
         let volume = self.volume(dir);
         loop {
             let has_room = room.find(volume.client());
             let new = NewInode { reserved: has_room, ..new.clone() };
-            match volume.meta().make_remotely(dir, name, new, room.take(), timeout).await {
+            match volume.meta().create_remotely(dir, name, new, room.take(), timeout).await {
                 // There may be some that others have reserved; where the name is taken none is needed.
                 Err(error) if error.is(Refusal::QuotaExceeded) && !has_room && !has_asked => {
                     (room, has_asked) = (self.room_to_make(dir, timeout).await?, true);
@@ -220,7 +220,7 @@ impl Fs {
     async fn remove(&self, dir: Ino, name: &Name, delete: Delete, timeout: &Patience) -> Result<(), FsError> {
         let volume = self.volume(dir);
         volume.writer().before_publishing_name(dir, name, timeout).await?;
-        volume.meta().one_more(timeout).await?;
+        volume.meta().wait_for_slot(timeout).await?;
         if let Some(done) = volume.meta().remove_locally(&delete, volume.writer().when_named_written(dir, name)) {
             return done;
         }
@@ -234,7 +234,7 @@ impl Fs {
             return self.link_tmpfile(&file, dir, &name, timeout).await;
         }
         volume.writer().before_publishing(ino, timeout).await?;
-        volume.meta().one_more(timeout).await?;
+        volume.meta().wait_for_slot(timeout).await?;
         if let Some(done) = volume.meta().link_locally(ino, dir, &name, volume.writer().when_written(ino)) {
             let attr = done?;
             return Ok(self.stat(&attr));
@@ -256,7 +256,7 @@ impl Fs {
         // Whoever finds a file under its new name finds all of it; and what is replaced may be open.
         volume.writer().before_publishing_name(from_dir, &from, timeout).await?;
         volume.writer().before_publishing_name(to_dir, &to, timeout).await?;
-        volume.meta().one_more(timeout).await?;
+        volume.meta().wait_for_slot(timeout).await?;
         let written =
             [volume.writer().when_named_written(from_dir, &from), volume.writer().when_named_written(to_dir, &to)];
         if let Some(done) = volume.meta().rename_locally((from_dir, &from), (to_dir, &to), how, written) {

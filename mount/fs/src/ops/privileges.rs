@@ -84,7 +84,7 @@ impl Fs {
         is_in_group: impl FnOnce(u32) -> bool,
         timeout: &Patience,
     ) -> Result<(), FsError> {
-        let attr = self.volume(self.ino(ino)).meta().attr_once(self.ino(ino), timeout).await?;
+        let attr = self.volume(self.ino(ino)).meta().last_or_fetch_attr(self.ino(ino), timeout).await?;
         if has_capability(&attr) {
             self.removexattr(ino, Rights::CAPABILITY, timeout).await?;
         }
@@ -124,7 +124,7 @@ impl Fs {
         if set.mode.is_some() || !(changes_owner || set.size.is_some()) {
             return Ok(set);
         }
-        let attr = self.volume(ino).meta().attr_once(ino, timeout).await?;
+        let attr = self.volume(ino).meta().last_or_fetch_attr(ino, timeout).await?;
         let mode = self.disarmed_mode(&attr, is_in_group);
         if attr.kind == FileKind::Dir || mode == attr.mode || (!changes_owner && keeps_setid()) {
             return Ok(set);

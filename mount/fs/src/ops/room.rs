@@ -8,7 +8,7 @@
 
 use crate::Fs;
 use crate::error::FsError;
-use crate::meta::RoomToMake;
+use crate::meta::InodeReservation;
 use crate::read::Seek;
 use crate::write::FileHandle;
 use kfs_client::{Patience, Room};
@@ -50,11 +50,11 @@ impl Fs {
     }
 
     /// Room for an inode, if there is any.
-    pub(super) async fn room_to_make(&self, dir: Ino, timeout: &Patience) -> Result<RoomToMake, FsError> {
+    pub(super) async fn room_to_make(&self, dir: Ino, timeout: &Patience) -> Result<InodeReservation, FsError> {
         match self.all_room(dir, Resource::Inodes, 1, timeout).await {
-            Ok(room) => Ok(room.map_or(RoomToMake::Missing, RoomToMake::Found)),
+            Ok(room) => Ok(room.map_or(InodeReservation::Missing, InodeReservation::Found)),
             // Where the name is taken, that is what the program is to be told.
-            Err(error) if error.is(Refusal::NoSpace) => Ok(RoomToMake::Missing),
+            Err(error) if error.is(Refusal::NoSpace) => Ok(InodeReservation::Missing),
             Err(error) => Err(error),
         }
     }

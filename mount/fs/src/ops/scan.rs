@@ -30,7 +30,7 @@ impl Fs {
             None => unless_removed(meta.fetch_page(dir, offset, limit, timeout).await)?,
         };
         let Some(page) = page else { return Ok(Scanned::default()) };
-        let listed = page.behind(offset).unwrap_or_default().iter();
+        let listed = page.entries_after(offset).unwrap_or_default().iter();
         let entries =
             listed.map(|entry| (entry.name.clone(), self.stored_stat(&entry.attr), entry.attr.version)).collect();
         Ok(Scanned { entries, next: page.next() })

@@ -55,7 +55,7 @@ impl Fs {
         if !volume.client().stored(timeout).await? {
             volume.writer().truncation_answered(handle.file(), timeout).await?;
             volume.writer().write_back(&handle, timeout, Progress::is_answered).await?;
-            volume.meta().all_settled(timeout).await?;
+            volume.meta().wait_all_acknowledged(timeout).await?;
         }
         volume.locks().check_locks(&handle)?;
         Ok(volume.client().sync(timeout).await?)
@@ -67,7 +67,7 @@ impl Fs {
         let handle = self.inner.handles.dir(handle)?;
         let volume = self.volume(handle.dir);
         if !volume.client().stored(timeout).await? {
-            volume.meta().all_settled(timeout).await?;
+            volume.meta().wait_all_acknowledged(timeout).await?;
         }
         volume.meta().report_refusals(handle.dir, &handle.failure_cursor)?;
         Ok(volume.client().sync(timeout).await?)
@@ -100,7 +100,7 @@ impl Fs {
     pub async fn wait_for_replies(&self, timeout: &Patience) -> Result<(), FsError> {
         let volume = self.root_volume();
         let failure = volume.writer().drain(timeout).await?;
-        volume.meta().all_settled(timeout).await?;
+        volume.meta().wait_all_acknowledged(timeout).await?;
         // Changes from an adopted journal belong to no file. A reply follows those of all earlier requests.
         if !self.client().unanswered().is_empty() || self.client().is_withdrawing() {
             self.client().call(Op::Session(SessionOp::Sync), Bytes::new(), timeout).await?;
@@ -119,7 +119,7 @@ impl Fs {
         let timeout = self.client().patience().at_most(limit);
         let volume = self.root_volume();
         let failure = volume.writer().drain(&timeout).await?;
-        volume.meta().all_settled(&timeout).await?;
+        volume.meta().wait_all_acknowledged(&timeout).await?;
         timeout.wait(self.tell_accessed()).await??;
         failure.map_or(Ok(()), Err)
     }

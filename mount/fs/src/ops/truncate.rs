@@ -25,7 +25,7 @@ impl Fs {
         let (ino, change, writer) = (file.ino(), self.stored_change(&set)?, volume.writer());
         let _writing = writer.path_write();
         writer.before_truncate(ino, timeout).await?;
-        volume.meta().one_more(timeout).await?;
+        volume.meta().wait_for_slot(timeout).await?;
         self.probe_server(ino, timeout).await?;
         if let Some(done) = writer.setattr_locally(ino, &change) {
             return Ok(self.stat(&done?));
@@ -56,11 +56,11 @@ impl Fs {
             {
                 return Err(error.into());
             }
-        } else if client.is_stalled() || volume.meta().writes_locally(ino).is_none() {
+        } else if client.is_stalled() || volume.meta().write_delegation(ino).is_none() {
             // This brings the file's leases, and its delegation if that is free, but no content.
             let from = Upload::MAX_FILE_BYTES;
             let reply = volume.context().view(View::Extents { ino, from, limit: 1 }, timeout).await?;
-            volume.meta().learn_extents(from, reply);
+            volume.meta().cache_extents(from, reply);
         }
         Ok(())
     }

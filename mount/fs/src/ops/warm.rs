@@ -32,7 +32,7 @@ impl Fs {
     async fn step(&self, handle: &FileHandle, offset: u64, timeout: &Patience) -> Result<Vec<Extent>, FsError> {
         let (ino, volume) = (handle.ino(), self.volume(handle.ino()));
         volume.writer().all_answered(handle.file(), timeout).await?;
-        volume.meta().reshaped(ino, timeout).await?;
+        volume.meta().wait_for_extent_changes(ino, timeout).await?;
         let mapped = volume.meta().content(ino, offset, offset.saturating_add(STEP_BYTES), timeout).await?;
         let mut extents = Vec::from_iter(mapped.parts.into_iter().filter_map(|part| match part {
             Part::Data(extent) => Some(extent),

@@ -78,7 +78,7 @@ impl Fs {
                 Tried::Written(written) => return Ok(written),
                 Tried::BufferFull => {}
                 Tried::EndUnknown => {
-                    volume.meta().reshaped(handle.ino(), timeout).await?;
+                    volume.meta().wait_for_extent_changes(handle.ino(), timeout).await?;
                     end = Some(volume.meta().attr(handle.ino(), timeout).await?.size);
                     continue;
                 }

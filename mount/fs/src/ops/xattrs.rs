@@ -28,7 +28,7 @@ impl Fs {
         let ino = self.ino(ino);
         // The kernel asks this one before it takes it away, whatever became of the promise.
         if name == Rights::CAPABILITY
-            && (ino.namespace().is_share() || !has_capability(&self.attr_once(ino, timeout).await?))
+            && (ino.namespace().is_share() || !has_capability(&self.last_or_fetch_attr(ino, timeout).await?))
         {
             return Err(FsError::NoAttribute);
         }
@@ -45,7 +45,7 @@ impl Fs {
     pub async fn listxattr(&self, ino: u64, trusted: bool, timeout: &Patience) -> Result<Vec<u8>, FsError> {
         let ino = self.ino(ino);
         let xattrs = self.xattrs(ino, timeout).await?;
-        let rights = self.attr_once(ino, timeout).await?.rights.unwrap_or_default();
+        let rights = self.last_or_fetch_attr(ino, timeout).await?.rights.unwrap_or_default();
         let acls = [AclKind::Access, AclKind::Default].into_iter().filter(|which| rights.acl(*which).is_some());
         let mut names = Vec::new();
         let mut add = |name: &[u8]| {
@@ -108,7 +108,7 @@ impl Fs {
             }
             None => Upload::RemoveXattr { ino, name: name.to_vec() },
         };
-        volume.meta().one_more(timeout).await?;
+        volume.meta().wait_for_slot(timeout).await?;
         if let Some(done) =
             volume.meta().set_xattr_locally(ino, name, value, &upload, volume.writer().when_written(ino))
         {

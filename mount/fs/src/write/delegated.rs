@@ -3,7 +3,7 @@
 use super::Writer;
 use crate::context::lost;
 use crate::error::FsError;
-use crate::meta::Written;
+use crate::meta::LastWrite;
 use kfs_client::CallError;
 use proto::message::{Attr, AttrChange};
 use proto::{Ino, Name, Time};
@@ -16,8 +16,8 @@ impl Writer {
     }
 
     /// The same of what a name was last known to be of.
-    pub fn when_named_written(&self, dir: Ino, name: &Name) -> Written {
-        Written::new(self.meta.last_inode(dir, name).and_then(|ino| Some((ino, self.when_written(ino)?))))
+    pub fn when_named_written(&self, dir: Ino, name: &Name) -> LastWrite {
+        LastWrite::new(self.meta.last_inode(dir, name).and_then(|ino| Some((ino, self.when_written(ino)?))))
     }
 
     /// Completes a setattr locally if possible. Holds the file's mutex, so no write can come in between.

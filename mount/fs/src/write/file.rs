@@ -7,7 +7,7 @@ use super::pack::{Draft, Pack, Stage, Through};
 use super::writeback::Sent;
 use crate::context::Failures;
 use crate::locktable::InodeLocks;
-use crate::meta::Life;
+use crate::meta::LeaseSpan;
 use bytes::Bytes;
 use kfs_client::Known;
 use proto::planted::{Bug, planted};
@@ -64,7 +64,7 @@ pub struct State {
     /// What was known when the oldest of it was written.
     pub(super) known: Known,
     /// Of the content's promise, when the end was known that what is appended begins at.
-    pub(super) end_life: Option<Life>,
+    pub(super) end_span: Option<LeaseSpan>,
     /// When the oldest and the newest of it was written.
     pub(super) dirty_since: Option<Instant>,
     pub(super) written: Option<Instant>,
@@ -80,7 +80,7 @@ pub struct State {
     pub(super) answers: VecDeque<Sent>,
     /// A task uploads, and one takes the answers.
     pub(super) uploading: bool,
-    pub(super) answering: bool,
+    pub(super) is_reply_task_running: bool,
     /// It is among those that may have content left lying.
     pub(super) is_lying: bool,
     pub(super) failures: Failures,
@@ -104,8 +104,8 @@ impl State {
     pub fn push_pack(&mut self, draft: Draft, stage: Stage, append: bool, through: Option<Through>) -> u64 {
         self.last_seq += 1;
         let (Draft { parts, plain, .. }, may_not_fit) = (draft, through.is_some());
-        let State { last_seq: seq, only_in, known, end_life, .. } = *self;
-        self.packs.push_back(Pack { seq, parts, plain, stage, only_in, known, append, end_life, through, may_not_fit });
+        let State { last_seq: seq, only_in, known, end_span, .. } = *self;
+        self.packs.push_back(Pack { seq, parts, plain, stage, only_in, known, append, end_span, through, may_not_fit });
         seq
     }
 
@@ -154,26 +154,26 @@ impl State {
 
     /// Whether something was appended that has not left, and others may have appended before it since its end was known.
     /// Most files have nothing appended, and then the promise's life need not be looked up.
-    pub fn may_stand_elsewhere(&self, life: impl FnOnce() -> Option<Life>) -> bool {
+    pub fn may_stand_elsewhere(&self, span: impl FnOnce() -> Option<LeaseSpan>) -> bool {
         let is_waiting = |pack: &Pack| pack.append && !matches!(pack.stage, Stage::Sent { .. } | Stage::Failed);
         let lies = !self.dirty.is_empty() && self.dirty.is_appended();
         if !lies && !self.packs.iter().any(is_waiting) {
             return false;
         }
-        let life = life();
-        lies && (life.is_none() || self.end_life != life)
-            || self.packs.iter().any(|pack| is_waiting(pack) && !pack.is_in_place(life))
+        let span = span();
+        lies && (span.is_none() || self.end_span != span)
+            || self.packs.iter().any(|pack| is_waiting(pack) && !pack.is_in_place(span))
     }
 
     /// Whether others' changes may have moved something that was written here, or stand over it.
-    pub fn is_in_doubt(&self, life: impl Fn() -> Option<Life>) -> bool {
-        self.may_stand_elsewhere(&life) || !self.packs.is_empty() && self.overtaken(life()).is_some()
+    pub fn is_in_doubt(&self, span: impl Fn() -> Option<LeaseSpan>) -> bool {
+        self.may_stand_elsewhere(&span) || !self.packs.is_empty() && self.overtaken(span()).is_some()
     }
 
     /// The last pack that has left in no life of the content's promise, or in another one than this.
-    pub fn overtaken(&self, life: Option<Life>) -> Option<u64> {
+    pub fn overtaken(&self, span: Option<LeaseSpan>) -> Option<u64> {
         let is_overtaken = |pack: &&Pack| match pack.stage {
-            Stage::Sent { life: left_in } => left_in.is_none() || left_in != life,
+            Stage::Sent { span: left_in } => left_in.is_none() || left_in != span,
             _ => false,
         };
         self.packs.iter().rev().find(is_overtaken).map(|pack| pack.seq)
@@ -194,7 +194,7 @@ impl File {
                 dirty: Dirty::default(),
                 only_in: None,
                 known: Known::default(),
-                end_life: None,
+                end_span: None,
                 dirty_since: None,
                 written: None,
                 may_go_on: false,
@@ -204,7 +204,7 @@ impl File {
                 uploads: VecDeque::new(),
                 answers: VecDeque::new(),
                 uploading: false,
-                answering: false,
+                is_reply_task_running: false,
                 is_lying: false,
                 failures: Failures::default(),
                 mtime: Time::default(),
@@ -226,9 +226,14 @@ impl File {
     /// What was written in a range and is not answered for, oldest first, and
     /// where everything written ends.
     /// `None` if that is in doubt, in this life of the content's promise.
-    pub fn overlay(&self, offset: u64, len: u64, life: impl Fn() -> Option<Life>) -> Option<(Vec<(u64, Bytes)>, u64)> {
+    pub fn overlay(
+        &self,
+        offset: u64,
+        len: u64,
+        span: impl Fn() -> Option<LeaseSpan>,
+    ) -> Option<(Vec<(u64, Bytes)>, u64)> {
         let state = self.state();
-        if state.is_in_doubt(life) && !planted(Bug::ReadOverOthers) {
+        if state.is_in_doubt(span) && !planted(Bug::ReadOverOthers) {
             return None;
         }
         Some(state.overlay(offset, len))

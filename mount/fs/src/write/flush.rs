@@ -126,9 +126,9 @@ impl Writer {
         timeout: &Patience,
     ) -> Result<bool, FsError> {
         let (overtaken, is_all) = {
-            let (state, life) = (file.state(), self.meta.content_life(file.ino));
+            let (state, span) = (file.state(), self.meta.content_span(file.ino));
             // Where something appended stands is told by its own answer alone.
-            (state.overtaken(life), round >= DOUBTS || state.may_stand_elsewhere(|| life))
+            (state.overtaken(span), round >= DOUBTS || state.may_stand_elsewhere(|| span))
         };
         if is_all {
             self.all_answered(file, timeout).await?;
@@ -140,7 +140,7 @@ impl Writer {
 
     /// Whether others' changes may have moved something that was written here, or stand over it.
     pub fn is_in_doubt(&self, file: &File) -> bool {
-        file.state().is_in_doubt(|| self.meta.content_life(file.ino))
+        file.state().is_in_doubt(|| self.meta.content_span(file.ino))
     }
 
     /// Before content is changed or asked about in the file's map: all that was written is answered for.
@@ -158,8 +158,8 @@ impl Writer {
     /// Waits for the reply to a truncation that was accepted without a delegation. Returns whether one was pending.
     pub async fn truncation_answered(&self, file: &File, timeout: &Patience) -> Result<bool, FsError> {
         let order = file.state().undelegated_truncation;
-        match order.is_some() && order == self.meta.last_reshaped(file.ino) {
-            true => self.meta.reshaped(file.ino, timeout).await,
+        match order.is_some() && order == self.meta.last_extent_change(file.ino) {
+            true => self.meta.wait_for_extent_changes(file.ino, timeout).await,
             false => Ok(false),
         }
     }

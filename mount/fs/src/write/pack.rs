@@ -8,7 +8,7 @@
 use super::budget::room;
 use super::dirty::Segment;
 use crate::error::FsError;
-use crate::meta::Life;
+use crate::meta::LeaseSpan;
 use bytes::{Bytes, BytesMut};
 use kfs_client::Known;
 use proto::SessionId;
@@ -34,7 +34,7 @@ pub struct Pack {
     /// Its one range stood at the file's end when it was written, wherever that is.
     pub append: bool,
     /// Of the content's promise, when that end was known.
-    pub end_life: Option<Life>,
+    pub end_span: Option<LeaseSpan>,
     /// It has no room reserved: its request goes alone, and this one is told what came of it.
     pub through: Option<Through>,
     /// It was such a one, whether or not it has left: it may be refused, so it does not make the file longer yet.
@@ -43,8 +43,8 @@ pub struct Pack {
 
 impl Pack {
     /// Whether it is known to stand where its parts say, in this life of the content's promise.
-    pub fn is_in_place(&self, life: Option<Life>) -> bool {
-        !self.append || life.is_some() && self.end_life == life
+    pub fn is_in_place(&self, span: Option<LeaseSpan>) -> bool {
+        !self.append || span.is_some() && self.end_span == span
     }
 
     /// What it takes of the buffer, as its ranges did before.
@@ -80,7 +80,7 @@ pub enum Stage {
     Failed,
     /// Quoted by a request that is not answered yet, and that left in this life of the content's promise.
     Sent {
-        life: Option<Life>,
+        span: Option<LeaseSpan>,
     },
 }
 
@@ -259,7 +259,7 @@ mod tests {
             only_in: None,
             known: Known::default(),
             append: false,
-            end_life: None,
+            end_span: None,
             through: None,
             may_not_fit: false,
         }
@@ -281,10 +281,10 @@ mod tests {
     fn what_overlaps_leaves_in_two_requests() {
         let mut packs: VecDeque<Pack> = [chunk(1, 0, 100), chunk(2, 200, 100), chunk(3, 50, 100)].into();
         assert_eq!(next_batch(&packs), Some(Batch { packs: 0..2, bytes: 200, more_to_come: false }));
-        packs[0].stage = Stage::Sent { life: None };
+        packs[0].stage = Stage::Sent { span: None };
         packs[1].stage = Stage::Uploading;
         assert_eq!(next_batch(&packs), None, "a later pack never overtakes an earlier one");
-        packs[1].stage = Stage::Sent { life: None };
+        packs[1].stage = Stage::Sent { span: None };
         assert_eq!(next_batch(&packs), Some(Batch { packs: 2..3, bytes: 100, more_to_come: false }));
     }
 

@@ -15,7 +15,7 @@ use super::handle::FileHandle;
 use super::pack::{self, Pack, Stage, Through};
 use crate::context::{Extent, lost};
 use crate::error::FsError;
-use crate::meta::Life;
+use crate::meta::LeaseSpan;
 use bytes::Bytes;
 use kfs_client::{Reply, Room, Submitted, Terms};
 use proto::chunk::{CHUNK_BYTES, ChunkName};
@@ -58,11 +58,11 @@ pub struct Sent {
 impl State {
     /// Takes packs for sent up to `last`, in this life of the content's promise; gives where the first of them was
     /// thought to stand.
-    fn leave(&mut self, last: u64, life: Option<Life>) -> u64 {
+    fn leave(&mut self, last: u64, span: Option<LeaseSpan>) -> u64 {
         let mut start = u64::MAX;
         for pack in self.packs.iter_mut().filter(|p| p.seq <= last && !matches!(p.stage, Stage::Sent { .. })) {
             start = pack.parts.iter().map(|p| p.offset).min().unwrap_or(start).min(start);
-            pack.stage = Stage::Sent { life };
+            pack.stage = Stage::Sent { span };
         }
         start
     }
@@ -117,9 +117,9 @@ impl Writer {
         handle.failure_cursor.report(&mut state.failures)?;
         let at = match appends {
             true => self.end_to_append_at(file, &state, known_end),
-            false => Some((offset, state.end_life)),
+            false => Some((offset, state.end_span)),
         };
-        let Some((at, end_life)) = at else { return Ok(Tried::EndUnknown) };
+        let Some((at, end_span)) = at else { return Ok(Tried::EndUnknown) };
         let taken = Dirty::room_for(at, data.len());
         if !self.budget.try_take(taken) {
             return Ok(Tried::BufferFull);
@@ -144,7 +144,7 @@ impl Writer {
             state.known = now;
         }
         let before = (state.dirty.room(), state.dirty.bytes());
-        state.end_life = end_life;
+        state.end_span = end_span;
         state.dirty.write(at, data, appends);
         room.keep();
         // What was overwritten takes no more room.
@@ -172,24 +172,24 @@ impl Writer {
 
     /// Where what is appended stands, as far as is known here, and in which life of the content's promise that was known;
     /// `known_end` is what was asked for. What a copy or a cut has left is not known before that is answered for.
-    fn end_to_append_at(&self, file: &File, state: &State, known_end: Option<u64>) -> Option<(u64, Option<Life>)> {
-        if self.meta.last_reshaped(file.ino).is_some() {
+    fn end_to_append_at(&self, file: &File, state: &State, known_end: Option<u64>) -> Option<(u64, Option<LeaseSpan>)> {
+        if self.meta.last_extent_change(file.ino).is_some() {
             return None;
         }
         // What follows on something appended stands behind that, wherever it comes to stand: others may have appended before it.
         if state.dirty.is_appended()
             && let Some(end) = state.dirty.end()
         {
-            return Some((end, state.end_life));
+            return Some((end, state.end_span));
         }
         let pending = state.pending().map(|pending| pending.end);
         if state.dirty.is_empty() && state.packs.back().is_some_and(|pack| pack.append) {
-            return pending.map(|end| (end, state.end_life));
+            return pending.map(|end| (end, state.end_span));
         }
         // A write elsewhere says nothing of the end, which may lie behind it.
-        let life = self.meta.content_life(file.ino);
+        let span = self.meta.content_span(file.ino);
         let known = self.meta.cached_content(file.ino, 0, 0).map(|c| c.size).or(known_end)?;
-        Some((known.max(pending.unwrap_or(0)), life.filter(|_| !state.is_in_doubt(|| life))))
+        Some((known.max(pending.unwrap_or(0)), span.filter(|_| !state.is_in_doubt(|| span))))
     }
 
     /// Takes ranges out of the buffer: inline ones are ready at once, others are
@@ -246,15 +246,15 @@ impl Writer {
             let hashes = inline_hashes(&pieces, state.packs.range(batch.packs.clone()));
             // Before it leaves: what others write behind it ends this life. So has what they had appended since its end was known.
             let is_in_place =
-                |life: &Life| state.packs.range(batch.packs.clone()).all(|pack| pack.is_in_place(Some(*life)));
-            let life = self.meta.content_life(file.ino).filter(is_in_place);
+                |span: &LeaseSpan| state.packs.range(batch.packs.clone()).all(|pack| pack.is_in_place(Some(*span)));
+            let span = self.meta.content_span(file.ino).filter(is_in_place);
             let first = &mut state.packs[batch.packs.start];
             let (only_in, known, through) = (first.only_in, first.known, first.through.take());
             let reserved = through.is_none();
             let write = Op::Upload(Upload::Write { ino: file.ino, at, pieces: pieces.clone(), reserved });
             // Of when it was written, or the file's times would move once more now that it is sent.
             // What has no room reserved may be refused, and what is written under a lock counts in one session only.
-            let local = if reserved && only_in.is_none() { self.meta.writes_locally(file.ino) } else { None };
+            let local = if reserved && only_in.is_none() { self.meta.write_delegation(file.ino) } else { None };
             let is_first_remote = local.is_none() && state.answers.is_empty();
             let parent = is_first_remote.then(|| self.meta.outdated_parent(file.ino)).flatten();
             let (client, terms) =
@@ -275,13 +275,13 @@ impl Writer {
             }
             let answer = Waiting::For(submitted);
             // What may be refused is in doubt until it is answered: nobody is to read it before.
-            let start = state.leave(last, life.filter(|_| reserved));
+            let start = state.leave(last, span.filter(|_| reserved));
             state.expect(file, Sent { last, at, pieces, hashes, start, answer, through });
         }
-        let begins = !state.answers.is_empty() && !std::mem::replace(&mut state.answering, true);
+        let begins = !state.answers.is_empty() && !std::mem::replace(&mut state.is_reply_task_running, true);
         drop(state);
         if begins {
-            inline::start(self.context.runtime(), take_answers(Arc::downgrade(self), file.clone()));
+            inline::start(self.context.runtime(), process_replies(Arc::downgrade(self), file.clone()));
         }
     }
 
@@ -470,7 +470,7 @@ impl Writer {
     /// Sets the mtime of buffered data to now. Returns false if there is none, or if its position is in doubt.
     pub fn touch_dirty(&self, file: &File) -> bool {
         let mut state = file.state();
-        if state.dirty.is_empty() || state.is_in_doubt(|| self.meta.content_life(file.ino)) {
+        if state.dirty.is_empty() || state.is_in_doubt(|| self.meta.content_span(file.ino)) {
             return false;
         }
         state.mtime = self.context.client().now();
@@ -480,14 +480,14 @@ impl Writer {
 
 /// Takes the answers to a file's requests, in their order, where they are read. Ends with the filesystem, which it does
 /// not keep.
-async fn take_answers(writer: Weak<Writer>, file: Arc<File>) {
+async fn process_replies(writer: Weak<Writer>, file: Arc<File>) {
     loop {
         let sent = {
             let mut state = file.state();
             match state.answers.pop_front() {
                 Some(sent) => sent,
                 None => {
-                    state.answering = false;
+                    state.is_reply_task_running = false;
                     break;
                 }
             }
@@ -497,8 +497,8 @@ async fn take_answers(writer: Weak<Writer>, file: Arc<File>) {
             Waiting::Nothing(error) => (0, Err(error)),
         };
         // The answer to what has cut the file before is here, and may still be being taken in on another thread.
-        let reshaped = writer.upgrade().filter(|writer| writer.meta.last_reshaped(file.ino).is_some());
-        if let Some(settled) = reshaped.map(|writer| writer.meta.when_settled(order)) {
+        let extent_change = writer.upgrade().filter(|writer| writer.meta.last_extent_change(file.ino).is_some());
+        if let Some(settled) = extent_change.map(|writer| writer.meta.when_acknowledged(order)) {
             settled.await;
         }
         let Some(writer) = writer.upgrade() else { return };

@@ -1,6 +1,6 @@
 //! What is known while something is answered here, and what becomes of it.
 
-use super::{Content, Found, Inner, KnownAttr, KnownMap, Reach, Xattrs, covering};
+use super::{CachedAttr, CachedMap, Content, Found, Inner, ListedRange, Xattrs, covering_lease};
 use crate::context::ExtentMap;
 use crate::meta::pending::{Effect, Target};
 use kfs_client::Promises;
@@ -8,20 +8,20 @@ use proto::message::{Attr, Cursor, FileKind, Promise};
 use proto::{Ino, Name, Position};
 
 /// What is known while something is answered here.
-pub struct Local<'a> {
+pub struct LocalChange<'a> {
     pub(super) leases: &'a Promises,
     pub(super) inner: &'a mut Inner,
     /// What was found to be delegated.
-    pub under: Vec<Promise>,
+    pub delegations: Vec<Promise>,
 }
 
-impl Local<'_> {
-    fn is_own(&mut self, lease: Promise) -> bool {
-        let is_own = self.leases.is_delegated(&lease);
-        if is_own && !self.under.contains(&lease) {
-            self.under.push(lease);
+impl LocalChange<'_> {
+    fn require_delegation(&mut self, lease: Promise) -> bool {
+        let is_delegated = self.leases.is_delegated(&lease);
+        if is_delegated && !self.delegations.contains(&lease) {
+            self.delegations.push(lease);
         }
-        is_own
+        is_delegated
     }
 
     /// The attributes of a directory that this mount may answer for.
@@ -32,13 +32,13 @@ impl Local<'_> {
     /// The attributes of an inode that this mount may answer for. What has no name left is the server's to refuse.
     pub fn inode(&mut self, ino: Ino) -> Option<Attr> {
         let attr = self.inner.attr(self.leases, ino).filter(|attr| attr.nlink > 0)?;
-        self.is_own(covering(&attr)).then_some(attr)
+        self.require_delegation(covering_lease(&attr)).then_some(attr)
     }
 
     /// The attributes of a file whose content, too, this mount may answer for.
     pub fn file(&mut self, ino: Ino) -> Option<Attr> {
         let attr = self.inode(ino).filter(|attr| attr.kind == FileKind::File)?;
-        self.is_own(Promise::Content(ino)).then_some(attr)
+        self.require_delegation(Promise::Content(ino)).then_some(attr)
     }
 
     /// What is known of a file's content, as far as the server has answered for it.
@@ -49,7 +49,7 @@ impl Local<'_> {
     /// The version of a file's content, if this mount may answer for what becomes of it.
     pub fn version(&mut self, ino: Ino) -> Option<Position> {
         let content = self.inner.content(self.leases, ino, 0, 0)?;
-        self.is_own(Promise::Content(ino)).then_some(content.version)
+        self.require_delegation(Promise::Content(ino)).then_some(content.version)
     }
 
     pub fn lookup(&mut self, dir: Ino, name: &Name) -> Option<Found> {
@@ -63,9 +63,9 @@ impl Local<'_> {
 
     /// These are all from now on.
     pub fn put_xattrs(&mut self, attr: &Attr, xattrs: Xattrs) {
-        let lease = covering(attr);
-        if let Some(life) = self.inner.stamps.life(self.leases, &lease) {
-            self.inner.put_xattrs(attr.ino, (lease, life), xattrs);
+        let lease = covering_lease(attr);
+        if let Some(span) = self.inner.lease_spans.span(self.leases, &lease) {
+            self.inner.put_xattrs(attr.ino, (lease, span), xattrs);
         }
     }
 
@@ -74,33 +74,33 @@ impl Local<'_> {
         let known = self.inner.dir(self.leases, dir)?;
         match known.names.values().any(Option::is_some) {
             true => Some(false),
-            false => (known.listed == Reach::All).then_some(true),
+            false => (known.listed == ListedRange::All).then_some(true),
         }
     }
 
     /// A change of this order has made an inode.
-    pub fn made(&mut self, order: u64, attr: &Attr) {
+    pub fn created(&mut self, order: u64, attr: &Attr) {
         for (lease, grant) in self.leases.made(Promise::inside(attr.ino, attr.kind).as_slice()) {
-            let Some(life) = self.inner.stamps.granted(self.leases, lease, grant) else { continue };
+            let Some(span) = self.inner.lease_spans.granted(self.leases, lease, grant) else { continue };
             match lease {
                 Promise::Dir(dir) => {
-                    self.inner.begin_dir(dir, life, Vec::new());
+                    self.inner.begin_dir(dir, span, Vec::new());
                     if let Some(known) = self.inner.dirs.get(&dir) {
-                        known.listed = Reach::All;
+                        known.listed = ListedRange::All;
                     }
                 }
                 Promise::Content(ino) => {
                     let map = ExtentMap::empty_file();
                     let bytes = map.bytes();
-                    self.inner.maps.insert(ino, KnownMap { life, size: 0, version: attr.version, map }, bytes);
+                    self.inner.maps.insert(ino, CachedMap { span, size: 0, version: attr.version, map }, bytes);
                 }
                 Promise::Inode(_) => {}
             }
         }
         if attr.kind == FileKind::Dir {
-            self.inner.remember(|names| names.created(attr.ino));
+            self.inner.update_last_names(|names| names.created(attr.ino));
         }
-        self.inner.pending.attr(attr.ino, order, Effect::Made);
+        self.inner.pending.attr(attr.ino, order, Effect::Created);
         self.put(attr.clone());
     }
 
@@ -115,13 +115,13 @@ impl Local<'_> {
     }
 
     /// Likewise a name.
-    pub fn named(&mut self, order: u64, dir: Ino, name: &Name, target: Target) {
+    pub fn set_name(&mut self, order: u64, dir: Ino, name: &Name, target: Target) {
         let cursor = Cursor::of(name);
         self.inner.pending.name(dir, cursor.clone(), order, target);
-        self.inner.remember(|names| names.set(dir, cursor.clone(), target));
+        self.inner.update_last_names(|names| names.set(dir, cursor.clone(), target));
         if let Some(known) = self.inner.dirs.get(&dir) {
             known.put(cursor, target);
-            self.inner.sized(dir);
+            self.inner.enforce_dir_limit(dir);
         }
     }
 
@@ -136,8 +136,8 @@ impl Local<'_> {
     /// Attributes as they are now, though no answer has said so yet.
     pub fn put(&mut self, attr: Attr) {
         let at = self.inner.attrs.get(&attr.ino).map_or(Position::default(), |known| known.at);
-        let lease = covering(&attr);
-        let life = self.inner.stamps.life(self.leases, &lease).map(|life| (lease, life));
-        self.inner.put_attr(KnownAttr { attr, at, life });
+        let lease = covering_lease(&attr);
+        let span = self.inner.lease_spans.span(self.leases, &lease).map(|span| (lease, span));
+        self.inner.put_attr(CachedAttr { attr, at, span });
     }
 }

@@ -7,16 +7,16 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// Names in a path, at most: what is known of different times could go round.
-const DEPTH_MAX: usize = 256;
+const MAX_DEPTH: usize = 256;
 
 impl Cache {
     /// The path from `root` by which an inode was last known.
-    pub fn path_once(&self, root: Ino, ino: Ino) -> Option<PathBuf> {
+    pub fn last_path(&self, root: Ino, ino: Ino) -> Option<PathBuf> {
         let mut inner = self.inner();
         let mut names: Vec<Name> = Vec::new();
         let mut at = ino;
         while at != root {
-            let parent = inner.attrs.get(&at)?.attr.parent.filter(|_| names.len() < DEPTH_MAX)?;
+            let parent = inner.attrs.get(&at)?.attr.parent.filter(|_| names.len() < MAX_DEPTH)?;
             let mut in_parent = inner.dirs.get(&parent)?.names.iter();
             let ((_, name), _) = in_parent.find(|(_, target)| target.is_some_and(|(of, _)| of == at))?;
             names.push(name.clone());

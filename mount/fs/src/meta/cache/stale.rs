@@ -3,7 +3,7 @@
 use super::{CachedEntry, Found, Inner, LastNames, Xattrs};
 use crate::context::{NAMES_BYTES, Part};
 use crate::meta::pending::Target;
-use crate::meta::{Life, Meta};
+use crate::meta::{LeaseSpan, Meta};
 use proto::bytes_lru::BytesLru;
 use proto::message::Cursor;
 use proto::{Ino, Name, Position};
@@ -51,7 +51,7 @@ impl Meta {
         if from >= to {
             return Some((attr.size, Vec::new()));
         }
-        if self.last_reshaped(ino).is_some() {
+        if self.last_extent_change(ino).is_some() {
             return None;
         }
         let mut inner = self.cache.inner();
@@ -77,7 +77,7 @@ impl Inner {
         self.last_names.is_some()
     }
 
-    pub(super) fn remember(&mut self, update: impl FnOnce(&mut LastNames)) {
+    pub(super) fn update_last_names(&mut self, update: impl FnOnce(&mut LastNames)) {
         if let Some(names) = &mut self.last_names {
             update(names);
         }
@@ -93,13 +93,13 @@ impl Inner {
     /// Detaches an inode's entries from their leases.
     pub(super) fn expire(&mut self, ino: Ino) {
         if let Some(known) = self.attrs.get(&ino) {
-            known.life = None;
+            known.span = None;
         }
         if let Some(known) = self.maps.get(&ino) {
-            known.life = Life::ENDED;
+            known.span = LeaseSpan::ENDED;
         }
-        if let Some((_, life, _)) = self.xattrs.get(&ino) {
-            *life = Life::ENDED;
+        if let Some((_, span, _)) = self.xattrs.get(&ino) {
+            *span = LeaseSpan::ENDED;
         }
     }
 }

@@ -7,17 +7,17 @@ use std::collections::VecDeque;
 use std::iter::successors;
 
 /// Series that are told apart in one directory: pictures beside their labels, several workers.
-const SIDE_BY_SIDE: usize = 8;
+const MAX_SERIES: usize = 8;
 /// The largest step from one number to the next.
-const STEP_MOST: u64 = 1024;
+const MAX_STEP: u64 = 1024;
 /// Names asked for at once, at most.
-const BATCH_MOST: usize = 512;
+const MAX_BATCH: usize = 512;
 
 /// Where in a name the number stands, by the bytes before and behind it, and how it goes on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Step {
-    before: usize,
-    behind: usize,
+    prefix_len: usize,
+    suffix_len: usize,
     by: u64,
 }
 
@@ -26,24 +26,24 @@ impl Step {
     fn between(from: &Name, to: &Name) -> Option<Step> {
         let (one, other) = (from.as_bytes(), to.as_bytes());
         let same = one.iter().zip(other).take_while(|(one, other)| one == other).count();
-        let before = same - one[..same].iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
-        let behind = one[before..].iter().skip_while(|byte| byte.is_ascii_digit()).count();
-        let place = Step { before, behind, by: 0 };
-        let by = place.number(to)?.checked_sub(place.number(from)?).filter(|by| (1..=STEP_MOST).contains(by))?;
+        let prefix_len = same - one[..same].iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
+        let suffix_len = one[prefix_len..].iter().skip_while(|byte| byte.is_ascii_digit()).count();
+        let place = Step { prefix_len, suffix_len, by: 0 };
+        let by = place.number(to)?.checked_sub(place.number(from)?).filter(|by| (1..=MAX_STEP).contains(by))?;
         Some(Step { by, ..place }).filter(|step| step.after(from).as_ref() == Some(to))
     }
 
     fn number(self, name: &Name) -> Option<u64> {
-        let digits = name.as_bytes().get(self.before..name.as_bytes().len().checked_sub(self.behind)?)?;
+        let digits = name.as_bytes().get(self.prefix_len..name.as_bytes().len().checked_sub(self.suffix_len)?)?;
         str::from_utf8(digits).ok()?.parse().ok()
     }
 
     /// The next name. Its number has at least as many digits.
     fn after(self, name: &Name) -> Option<Name> {
         let number = self.number(name)?.checked_add(self.by)?;
-        let (before, rest) = name.as_bytes().split_at(self.before);
-        let width = rest.len() - self.behind;
-        Name::new(&[before, format!("{number:0width$}").as_bytes(), &rest[width..]].concat()).ok()
+        let (prefix, rest) = name.as_bytes().split_at(self.prefix_len);
+        let width = rest.len() - self.suffix_len;
+        Name::new(&[prefix, format!("{number:0width$}").as_bytes(), &rest[width..]].concat()).ok()
     }
 }
 
@@ -59,7 +59,7 @@ struct Run {
 
 impl Run {
     /// What becomes of it if this is its next name.
-    fn on_to(&self, name: &Name) -> Option<Run> {
+    fn advance(&self, name: &Name) -> Option<Run> {
         let step = Some(Step::between(&self.last, name)?);
         let (steps, ahead) = if step == self.step { (self.steps + 1, self.ahead.saturating_sub(1)) } else { (1, 0) };
         Some(Run { last: name.clone(), step, steps, ahead })
@@ -67,7 +67,7 @@ impl Run {
 
     /// So at most a few times as many are asked for in vain as have been looked at.
     fn batch(&self) -> usize {
-        (4 * self.steps).min(BATCH_MOST)
+        (4 * self.steps).min(MAX_BATCH)
     }
 }
 
@@ -77,19 +77,19 @@ pub struct Series(VecDeque<Run>);
 
 impl Series {
     /// A program looks at this name.
-    pub fn looked(&mut self, name: &Name) {
+    pub fn record_lookup(&mut self, name: &Name) {
         if self.0.iter().any(|run| run.last == *name) {
             return;
         }
-        let followed = self.0.iter().enumerate().filter_map(|(at, run)| Some((at, run.on_to(name)?)));
+        let followed = self.0.iter().enumerate().filter_map(|(at, run)| Some((at, run.advance(name)?)));
         // Of two numbers in a name the last one mostly counts.
-        let best = followed.min_by_key(|(_, next)| (Reverse(next.steps), next.step.map(|step| step.behind)));
+        let best = followed.min_by_key(|(_, next)| (Reverse(next.steps), next.step.map(|step| step.suffix_len)));
         // Until it is certain, the name before may turn out to begin another series.
-        if let Some((at, _)) = best.as_ref().filter(|(_, next)| next.steps >= SIDE_BY_SIDE) {
+        if let Some((at, _)) = best.as_ref().filter(|(_, next)| next.steps >= MAX_SERIES) {
             self.0.remove(*at);
         }
         let next = best.map_or_else(|| Run { last: name.clone(), step: None, steps: 0, ahead: 0 }, |(_, next)| next);
-        self.0.truncate(SIDE_BY_SIDE - 1);
+        self.0.truncate(MAX_SERIES - 1);
         self.0.push_front(next);
     }
 
@@ -99,7 +99,7 @@ impl Series {
     }
 
     /// The next ones, which are asked for now.
-    pub fn ask(&mut self) -> Vec<Name> {
+    pub fn next_request(&mut self) -> Vec<Name> {
         let Some(run @ &mut Run { step: Some(step), .. }) = self.0.front_mut() else { return Vec::new() };
         let names =
             successors(step.after(&run.last), |name| step.after(name)).skip(run.ahead).take(run.batch()).collect();
@@ -119,44 +119,44 @@ mod tests {
 
     /// How many of the names had not been asked for when they were looked at, and how many were asked for in vain.
     fn missed(names: impl Iterator<Item = String>) -> (usize, usize) {
-        let (mut series, mut asked, mut missed) = (Series::default(), BTreeSet::new(), 0);
+        let (mut series, mut requested, mut missed) = (Series::default(), BTreeSet::new(), 0);
         for name in names.map(|text| name(&text)) {
-            missed += usize::from(!asked.remove(&name));
+            missed += usize::from(!requested.remove(&name));
             // The kernel may ask twice.
-            (0..2).for_each(|_| series.looked(&name));
+            (0..2).for_each(|_| series.record_lookup(&name));
             if series.is_due(3) {
-                asked.extend(series.ask());
+                requested.extend(series.next_request());
             }
         }
-        (missed, asked.len())
+        (missed, requested.len())
     }
 
     #[test]
-    fn the_number_that_changes_is_counted_on() {
+    fn the_changing_number_is_extrapolated() {
         let third = |first, second| Step::between(&name(first), &name(second))?.after(&name(second));
         for [first, second, next] in
             [["8", "9", "10"], ["a9", "a10", "a11"], ["x2_0090.mp4", "x2_0095.mp4", "x2_0100.mp4"]]
         {
             assert_eq!(third(first, second), Some(name(next)));
         }
-        let most = ["18446744073709551614", "18446744073709551615"];
+        let largest = ["18446744073709551614", "18446744073709551615"];
         for [first, second] in
-            [["a", "b"], ["a2", "a1"], ["1.a", "2.b"], ["1.long", "2"], ["1", "+2"], ["1", "5000"], most]
+            [["a", "b"], ["a2", "a1"], ["1.a", "2.b"], ["1.long", "2"], ["1", "+2"], ["1", "5000"], largest]
         {
             assert_eq!(third(first, second), None, "{first} {second}");
         }
     }
 
     #[test]
-    fn series_side_by_side_are_each_followed() {
-        let (one, in_vain) = missed((0..5000).map(|number| format!("file{number}")));
-        assert!(one == 4 && in_vain <= BATCH_MOST * 3 / 2, "{one} {in_vain}");
+    fn interleaved_series_are_each_followed() {
+        let (one, wasted) = missed((0..5000).map(|number| format!("file{number}")));
+        assert!(one == 4 && wasted <= MAX_BATCH * 3 / 2, "{one} {wasted}");
         assert_eq!(missed((0..5000).map(|number| format!("{}.{}", number / 2, ["png", "txt"][number % 2]))).0, 8);
         assert!(missed((0..5000).map(|number| format!("{}-{}", number % 4, number / 4))).0 <= 20);
     }
 
     #[test]
-    fn nothing_is_asked_for_whoever_looks_here_and_there() {
+    fn random_lookups_prefetch_nothing() {
         assert_eq!(missed((0..5000_u64).map(|number| format!("file{}", number * number % 99_991))), (5000, 0));
     }
 }

@@ -4,73 +4,73 @@
 //! later change and then, from the cache, a directory as it was before an earlier one.
 
 use super::Meta;
-use super::cache::{Cache, covering};
+use super::cache::{Cache, covering_lease};
 use kfs_client::{Promises, Reply};
 use proto::Ino;
 use proto::message::{Delete, Op, Outcome, Promise, Upload};
 use std::sync::Arc;
 
 /// Ends when it is dropped.
-pub struct Changing {
+pub struct ChangeGuard {
     meta: Arc<Meta>,
-    concerned: Concerned,
-    reshaped: Option<Ino>,
+    scope: ChangeScope,
+    extent_change: Option<Ino>,
 }
 
 /// What covers the names, attributes and content that a change may touch.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Concerned {
-    pub things: Vec<Promise>,
+pub struct ChangeScope {
+    pub affected: Vec<Promise>,
     /// It touches an inode that is not known here: its attributes may come, from before the
     /// change, while that is on its way. So nothing is answered for.
     pub any_inode: bool,
 }
 
-impl Changing {
-    pub(super) fn begin(meta: &Arc<Meta>, op: &Op) -> Changing {
-        let concerned = concerned(&meta.cache, meta.context.leases(), op);
-        meta.cache.begin_changing(&concerned);
-        let reshaped = reshaped(op);
+impl ChangeGuard {
+    pub(super) fn begin(meta: &Arc<Meta>, op: &Op) -> ChangeGuard {
+        let scope = scope_of(&meta.cache, meta.context.leases(), op);
+        meta.cache.begin_change(&scope);
+        let extent_change = changed_extents_of(op);
         // A read may bring the result before the answer does, and the kernel lets others look at the size meanwhile.
-        if let Some(ino) = reshaped {
+        if let Some(ino) = extent_change {
             meta.kernel.attributes_changed(ino);
         }
-        Changing { meta: meta.clone(), concerned, reshaped }
+        ChangeGuard { meta: meta.clone(), scope, extent_change }
     }
 
     /// Whoever asked for it has given up: the kernel, which has seen to what it concerns until now, must ask.
-    pub(super) fn given_up(&self) {
+    pub(super) fn abandon(&self) {
         let shown = self.meta.context.client().shown();
-        let forget = if self.concerned.any_inode { shown.recall_all() } else { shown.recall(&self.concerned.things) };
+        let forget = if self.scope.any_inode { shown.recall_all() } else { shown.recall(&self.scope.affected) };
         self.meta.kernel.invalidate(forget, Box::new(|| ()));
     }
 
     /// It has come about, or may have, and who asked for it was told otherwise: the kernel, which drops its pages of what
     /// was done, has kept them.
-    pub(super) fn came_late(&self, reply: Option<&Reply>) {
+    pub(super) fn on_late_reply(&self, reply: Option<&Reply>) {
         // A link into another directory leaves the promise standing under which the inode was known.
         if let Some(Reply { at, order, outcome: Outcome::Entry(attr), .. }) = reply {
-            self.meta.cache.learn_from(self.meta.context.leases(), *at, *order, &[], &[], |l| l.attr(attr));
+            self.meta.cache.update_from(self.meta.context.leases(), *at, *order, &[], &[], |update| update.attr(attr));
             if attr.nlink == 0 {
                 // Releases an `O_TMPFILE` file that its caller will never open.
                 self.meta.context.client().set_open(attr.ino);
                 self.meta.context.client().set_closed(attr.ino);
             }
         }
-        if let Some(ino) = self.reshaped {
+        if let Some(ino) = self.extent_change {
             self.meta.kernel.inval_pages(ino);
         }
     }
 }
 
-impl Drop for Changing {
+impl Drop for ChangeGuard {
     fn drop(&mut self) {
-        self.meta.cache.end_changing(&self.concerned);
+        self.meta.cache.end_change(&self.scope);
     }
 }
 
 /// The file whose content a change is about, if it brings none.
-fn reshaped(op: &Op) -> Option<Ino> {
+fn changed_extents_of(op: &Op) -> Option<Ino> {
     match op {
         Op::Upload(Upload::Fallocate { ino, .. } | Upload::Clone { to: ino, .. }) => Some(*ino),
         Op::Upload(Upload::Setattr { ino, change }) if change.size.is_some() => Some(*ino),
@@ -78,7 +78,7 @@ fn reshaped(op: &Op) -> Option<Ino> {
     }
 }
 
-fn concerned(cache: &Cache, leases: &Promises, op: &Op) -> Concerned {
+fn scope_of(cache: &Cache, leases: &Promises, op: &Op) -> ChangeScope {
     // What is made finds nothing under its name, or changes nothing.
     let (mut made, mut names, mut inodes) = (Vec::new(), Vec::new(), Vec::new());
     match op {
@@ -101,20 +101,20 @@ fn concerned(cache: &Cache, leases: &Promises, op: &Op) -> Concerned {
         Op::Delete(Delete::Unlink { dir, name } | Delete::Rmdir { dir, name }) => names.push((*dir, name)),
         Op::View(_) | Op::Lock(_) | Op::Session(_) => {}
     }
-    let mut things: Vec<Promise> = made.iter().chain(&names).map(|(dir, _)| Promise::Dir(*dir)).collect();
+    let mut affected: Vec<Promise> = made.iter().chain(&names).map(|(dir, _)| Promise::Dir(*dir)).collect();
     let mut any_inode = false;
     for (dir, name) in names {
-        match cache.name_promised(leases, dir, name) {
+        match cache.leased_inode(leases, dir, name) {
             Some(ino) => inodes.push(ino),
             None => any_inode = true,
         }
     }
-    let of_inode = |ino: Ino| [Some(Promise::Inode(ino)), cache.attr_once(ino).as_ref().map(covering)];
-    things.extend(inodes.into_iter().flat_map(of_inode).flatten());
-    things.extend(reshaped(op).map(Promise::Content));
-    things.sort_unstable();
-    things.dedup();
-    Concerned { things, any_inode }
+    let of_inode = |ino: Ino| [Some(Promise::Inode(ino)), cache.last_attr(ino).as_ref().map(covering_lease)];
+    affected.extend(inodes.into_iter().flat_map(of_inode).flatten());
+    affected.extend(changed_extents_of(op).map(Promise::Content));
+    affected.sort_unstable();
+    affected.dedup();
+    ChangeScope { affected, any_inode }
 }
 
 #[cfg(test)]
@@ -137,19 +137,21 @@ mod tests {
         let now_ms = proto::clock::monotonic_ms();
         leases.extend(now_ms, now_ms, at);
         let granted = leases.granted(at, &[Promise::Dir(DIR)]);
-        cache.learn_from(leases, at, 0, &granted, &[], |l| l.name(DIR, &name("known"), Some((FILE, FileKind::File))));
+        cache.update_from(leases, at, 0, &granted, &[], |update| {
+            update.name(DIR, &name("known"), Some((FILE, FileKind::File)))
+        });
         cache
     }
 
     /// The answer to a question from before the change may bring the attributes of what it
     /// touches while it is on its way: others may have been shown more by then.
     #[test]
-    fn nothing_is_answered_for_while_a_change_to_an_unknown_inode_is_on_its_way() {
+    fn the_cache_is_bypassed_while_a_change_to_an_unknown_inode_is_in_flight() {
         let leases = Promises::default();
         let cache = cache(&leases);
-        let unlink = |of: &str| concerned(&cache, &leases, &Op::Delete(Delete::Unlink { dir: DIR, name: name(of) }));
+        let unlink = |of: &str| scope_of(&cache, &leases, &Op::Delete(Delete::Unlink { dir: DIR, name: name(of) }));
         let known = unlink("known");
-        assert_eq!((known.things.contains(&Promise::Inode(FILE)), known.any_inode), (true, false));
+        assert_eq!((known.affected.contains(&Promise::Inode(FILE)), known.any_inode), (true, false));
         let rename = Upload::Rename {
             from_dir: DIR,
             from: name("known"),
@@ -157,32 +159,32 @@ mod tests {
             to: name("other"),
             how: RenameHow::Replace,
         };
-        assert!(concerned(&cache, &leases, &Op::Upload(rename)).any_inode);
+        assert!(scope_of(&cache, &leases, &Op::Upload(rename)).any_inode);
         let unknown = unlink("other");
         assert!(unknown.any_inode);
 
         let elsewhere = Ino(9);
         let at = Position { epoch: Epoch(1), partition: 0, offset: 2, index: 0 };
         let granted = leases.granted(at, &[Promise::Dir(elsewhere)]);
-        cache.learn_from(&leases, at, 0, &granted, &[], |l| l.name(elsewhere, &name("a"), None));
+        cache.update_from(&leases, at, 0, &granted, &[], |update| update.name(elsewhere, &name("a"), None));
         let looks = || cache.lookup(&leases, elsewhere, &name("a")).is_some();
         assert!(looks());
-        cache.begin_changing(&unknown);
+        cache.begin_change(&unknown);
         assert!(!looks());
-        cache.end_changing(&unknown);
+        cache.end_change(&unknown);
         assert!(looks());
     }
 
     #[test]
-    fn a_name_is_known_beside_changes_in_other_directories_only() {
+    fn only_changes_in_its_own_directory_make_a_name_unknown() {
         let leases = Promises::default();
         let cache = cache(&leases);
-        let unlink = |dir| concerned(&cache, &leases, &Op::Delete(Delete::Unlink { dir, name: name("known") }));
+        let unlink = |dir| scope_of(&cache, &leases, &Op::Delete(Delete::Unlink { dir, name: name("known") }));
         let elsewhere = unlink(Ino(9));
-        cache.begin_changing(&elsewhere);
+        cache.begin_change(&elsewhere);
         let first = unlink(DIR);
         assert!(elsewhere.any_inode && !first.any_inode);
-        cache.begin_changing(&first);
+        cache.begin_change(&first);
         assert!(unlink(DIR).any_inode);
     }
 }

@@ -13,29 +13,29 @@ impl Cache {
         }
         // The answers to own changes would bring it back.
         match inner.pending.has_touched(ino, 0) {
-            true => drop(inner.gone.insert(ino)),
-            false => inner.drop_all_of(ino),
+            true => drop(inner.unlinked.insert(ino)),
+            false => inner.evict_inode(ino),
         }
     }
 }
 
 impl Inner {
     /// Own changes to these have been answered for.
-    pub(super) fn drop_gone(&mut self, inodes: &[Ino]) {
+    pub(super) fn evict_unlinked(&mut self, inodes: &[Ino]) {
         for ino in inodes {
-            if self.gone.contains(ino) && !self.pending.has_touched(*ino, 0) {
-                self.gone.remove(ino);
-                self.drop_all_of(*ino);
+            if self.unlinked.contains(ino) && !self.pending.has_touched(*ino, 0) {
+                self.unlinked.remove(ino);
+                self.evict_inode(*ino);
             }
         }
     }
 
-    fn drop_all_of(&mut self, ino: Ino) {
+    fn evict_inode(&mut self, ino: Ino) {
         if self.last_names.as_ref().is_some_and(|names| names.refers_to(ino)) {
             // Another mount has removed it, and offline listings still show it.
             return;
         }
-        self.remember(|names| names.remove_dir(ino));
+        self.update_last_names(|names| names.remove_dir(ino));
         self.attrs.remove(&ino);
         self.dirs.remove(&ino);
         self.maps.remove(&ino);
