@@ -2,8 +2,8 @@
 //!
 //! Results go to the metadata and chunk caches. A failed prefetch is ignored; the real request reports the error.
 
-mod ahead;
 mod large;
+mod listings;
 mod neighbours;
 mod prefetch;
 mod sweep;
@@ -14,8 +14,8 @@ use crate::chunks::Chunks;
 use crate::context::Context;
 use crate::error::FsError;
 use crate::meta::{Found, LookupOutcome, Meta};
-use ahead::Ahead;
 use kfs_client::Patience;
+use listings::ListingPrefetcher;
 use neighbours::Neighbours;
 use proto::message::{Attr, Refusal};
 use proto::{Ino, Name, Position};
@@ -23,14 +23,14 @@ use std::sync::Arc;
 use sweep::Sweeps;
 
 /// From this round trip on, in milliseconds, guessing gains more than it costs.
-const FAR_MS: u64 = 4;
+const HIGH_LATENCY_MS: u64 = 4;
 
 /// The access patterns of one volume, and its prefetches in flight.
 pub struct Lookahead {
     context: Arc<Context>,
     chunks: Arc<Chunks>,
     meta: Arc<Meta>,
-    ahead: Ahead,
+    listings: ListingPrefetcher,
     neighbours: Neighbours,
     sweeps: Sweeps,
 }
@@ -38,7 +38,7 @@ pub struct Lookahead {
 impl Lookahead {
     pub fn new(context: Arc<Context>, chunks: Arc<Chunks>, meta: Arc<Meta>) -> Lookahead {
         Lookahead {
-            ahead: Ahead::default(),
+            listings: ListingPrefetcher::default(),
             neighbours: Neighbours::default(),
             sweeps: Sweeps::default(),
             context,
@@ -52,26 +52,26 @@ impl Lookahead {
         let mut found = self.meta.cached_name(dir, name);
         // It may be among those that are on their way, or have come just now.
         if found.is_none() {
-            self.listing_arrives(dir, timeout).await?;
+            self.wait_for_listing(dir, timeout).await?;
             found = self.meta.cached_name(dir, name);
         }
         let is_unknown = found.is_none();
         if !is_unknown {
-            self.looks_into(dir);
+            self.record_lookup(dir);
         }
-        let (look, result) = match found {
+        let (outcome, result) = match found {
             Some(Found::Entry(attr)) => (LookupOutcome::Cached, Ok(attr)),
             Some(Found::Absent) => (LookupOutcome::Cached, Err(FsError::refused(Refusal::NotFound))),
             Some(Found::Inode(_)) | None => {
-                let request = tokio::time::Instant::now();
-                let sent = if is_unknown { self.look_around(dir, name) } else { None };
+                let started = tokio::time::Instant::now();
+                let sent = if is_unknown { self.prefetch_listing(dir, name) } else { None };
                 match self.meta.fetch_name(dir, name, sent, timeout).await {
-                    Err(error) if error.is(Refusal::NotFound) => (LookupOutcome::Absent(request.elapsed()), Err(error)),
-                    result => (LookupOutcome::Present(request.elapsed()), Ok(result?)),
+                    Err(error) if error.is(Refusal::NotFound) => (LookupOutcome::Absent(started.elapsed()), Err(error)),
+                    result => (LookupOutcome::Present(started.elapsed()), Ok(result?)),
                 }
             }
         };
-        self.look_further(dir, name, look);
+        self.prefetch_in_large_dir(dir, name, outcome);
         result
     }
 
@@ -84,29 +84,29 @@ impl Lookahead {
     ) -> Result<Position, FsError> {
         match self.meta.known_version(ino) {
             Some(version) => {
-                self.read_neighbours(ino, wants_data, false);
+                self.prefetch_neighbours(ino, wants_data, false);
                 Ok(version)
             }
-            None => self.awaited_version(ino, wants_data, timeout).await,
+            None => self.fetch_version(ino, wants_data, timeout).await,
         }
     }
 
     /// The version of a file's content, from what is being asked ahead about it, or by asking.
-    async fn awaited_version(
+    async fn fetch_version(
         self: &Arc<Self>,
         ino: Ino,
         wants_data: bool,
         timeout: &Patience,
     ) -> Result<Position, FsError> {
         // In this order: an answer is known before it stops being asked for.
-        let is_seen_to = self.is_neighbour_asked(ino) || self.meta.known_version(ino).is_some();
+        let is_requested = self.is_prefetching(ino) || self.meta.known_version(ino).is_some();
         // What a program waits for goes first, by itself.
-        let request = (!is_seen_to).then(|| self.meta.request_version(ino));
-        self.read_neighbours(ino, wants_data, true);
+        let request = (!is_requested).then(|| self.meta.request_version(ino));
+        self.prefetch_neighbours(ino, wants_data, true);
         let request = match request {
             Some(request) => request,
             None => {
-                self.neighbour_arrives(ino, timeout).await?;
+                self.wait_for_prefetch(ino, timeout).await?;
                 if let Some(version) = self.meta.known_version(ino) {
                     return Ok(version);
                 }

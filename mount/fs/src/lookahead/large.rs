@@ -10,13 +10,13 @@ use tokio::time::Instant;
 
 impl Lookahead {
     /// A program has looked at a name. If the directory is a large one, sets on its way what it will miss next.
-    pub(super) fn look_further(self: &Arc<Self>, dir: Ino, name: &Name, outcome: LookupOutcome) {
+    pub(super) fn prefetch_in_large_dir(self: &Arc<Self>, dir: Ino, name: &Name, outcome: LookupOutcome) {
         let bounds = &self.context.config().dirs;
         let requested = self.meta.with_large_dir(dir, |large, listed| {
             let due = large.record_lookup(name, outcome, bounds)?;
-            Some((self.asks_for_listing(dir)?, due, large.next_request(dir, due, listed, bounds)))
+            Some((self.begin_listing_request(dir)?, due, large.next_request(dir, due, listed, bounds)))
         });
-        let Some((asking, due, mut view)) = requested.flatten() else { return };
+        let Some((request_guard, due, mut view)) = requested.flatten() else { return };
         if let View::Lookups { names, .. } = &mut view {
             names.retain(|name| self.meta.cached_name(dir, name).is_none());
             if names.is_empty() {
@@ -30,7 +30,7 @@ impl Lookahead {
                 lookahead.meta.cache_prefetched(dir, &view, &reply);
                 lookahead.meta.with_large_dir(dir, |large, _| large.record_reply(due, &reply.outcome, sent.elapsed()));
             }
-            drop(asking);
+            drop(request_guard);
         });
     }
 }

@@ -14,22 +14,22 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The least worth asking for, in bytes.
-const AHEAD_MIN_BYTES: u64 = 1 << 20;
+const MIN_WINDOW_BYTES: u64 = 1 << 20;
 /// How much further than it has read a sequential reader is trusted to go on, as a multiple.
-const TRUST: u64 = 4;
+const WINDOW_FACTOR: u64 = 4;
 /// Kernel read-ahead arrives side by side, so out of order by this much, in bytes.
-const DISORDER_BYTES: u64 = 1 << 20;
+const MAX_REORDER_BYTES: u64 = 1 << 20;
 /// After this many jumps in a row, a read near the last one is probably a coincidence.
 const RANDOM_JUMPS: u32 = 8;
 
 /// More than the kernel has reads under way for, in bytes. So much of a file that only passes through the block cache stays behind
 /// a sequential reader.
-const BEHIND_BYTES: u64 = 20 << 20;
+const KEEP_BEHIND_BYTES: u64 = 20 << 20;
 
 /// So many distances alike, one after the other, are thought to go on; for how many more, as a multiple, and at most.
-const ALIKE: u32 = 2;
-const STRIDES_TRUST: u32 = 4;
-const STRIDES_MAX: u64 = 64;
+const MIN_STRIDE_REPEATS: u32 = 2;
+const STRIDES_PER_REPEAT: u32 = 4;
+const MAX_STRIDES: u64 = 64;
 
 /// The access pattern of one file handle. Clones share it.
 #[derive(Clone, Default)]
@@ -61,7 +61,7 @@ pub struct Sequence {
     /// How far has been asked for.
     ahead: u64,
     /// Where the content of what comes next is stored is being asked: once at a time.
-    is_map_asked: bool,
+    is_fetching_map: bool,
 }
 
 impl Sequence {
@@ -70,21 +70,21 @@ impl Sequence {
         let end = offset + len;
         if self.is_jump(offset, len) {
             self.jumps = self.jumps.saturating_add(1);
-            let piece = std::mem::replace(&mut self.run, len);
+            let read_bytes = std::mem::replace(&mut self.run, len);
             (self.next, self.ahead, self.skipped) = (end, end, 0);
-            return self.stride.goes_to(offset, piece, if self.is_map_asked { 0 } else { limit });
+            return self.stride.move_to(offset, read_bytes, if self.is_fetching_map { 0 } else { limit });
         }
         self.jumps = 0;
         self.run += len;
         self.skipped = match offset.checked_sub(self.next) {
-            Some(gap) => (self.skipped + gap).min(DISORDER_BYTES.max(len)),
+            Some(gap) => (self.skipped + gap).min(MAX_REORDER_BYTES.max(len)),
             None => self.skipped.saturating_sub(len),
         };
         self.next = self.next.max(end);
-        if self.is_map_asked || self.stride.covers(self.run) {
+        if self.is_fetching_map || self.stride.covers(self.run) {
             return Vec::new();
         }
-        let window = (self.run * TRUST).max(AHEAD_MIN_BYTES).min(limit);
+        let window = (self.run * WINDOW_FACTOR).max(MIN_WINDOW_BYTES).min(limit);
         let from = self.ahead.max(self.next);
         let to = self.next + window;
         // Not one request per read: half of a window that grows at a time, a quarter of one that has grown.
@@ -98,17 +98,17 @@ impl Sequence {
 
     fn is_jump(&self, offset: u64, len: u64) -> bool {
         if self.jumps >= RANDOM_JUMPS {
-            return offset.abs_diff(self.next) > (2 * len).min(DISORDER_BYTES);
+            return offset.abs_diff(self.next) > (2 * len).min(MAX_REORDER_BYTES);
         }
         // One of the kernel's reads may be overtaken by all that it has under way.
-        let late = if self.skipped >= len { BEHIND_BYTES } else { DISORDER_BYTES };
-        offset > self.next + DISORDER_BYTES || offset + late < self.next
+        let late = if self.skipped >= len { KEEP_BEHIND_BYTES } else { MAX_REORDER_BYTES };
+        offset > self.next + MAX_REORDER_BYTES || offset + late < self.next
     }
 
     /// What no read in sequence will come back to, now that this one has been noted.
-    fn left_behind(&self, offset: u64, len: u64) -> Option<Range<u64>> {
-        let from = offset.saturating_sub(BEHIND_BYTES);
-        (self.run >= BEHIND_BYTES + len).then_some(from..from + len)
+    fn evictable_range(&self, offset: u64, len: u64) -> Option<Range<u64>> {
+        let from = offset.saturating_sub(KEEP_BEHIND_BYTES);
+        (self.run >= KEEP_BEHIND_BYTES + len).then_some(from..from + len)
     }
 }
 
@@ -119,43 +119,43 @@ struct Stride {
     start: u64,
     step: i64,
     /// Bytes read at each.
-    piece: u64,
+    read_bytes: u64,
     /// How often the distance was the same as before.
-    alike: u32,
+    repeats: u32,
     /// Places beyond the last one that have been asked for.
     ahead: u64,
 }
 
 impl Stride {
     /// Reading goes on at another place, after `piece` bytes at the last one.
-    fn goes_to(&mut self, offset: u64, piece: u64, limit: u64) -> Vec<Range<u64>> {
+    fn move_to(&mut self, offset: u64, read_bytes: u64, limit: u64) -> Vec<Range<u64>> {
         let step = offset.wrapping_sub(self.start) as i64;
-        let is_alike = step == self.step;
-        self.alike = if is_alike { self.alike.saturating_add(1) } else { 0 };
-        self.ahead = if is_alike { self.ahead.saturating_sub(1) } else { 0 };
+        let is_repeat = step == self.step;
+        self.repeats = if is_repeat { self.repeats.saturating_add(1) } else { 0 };
+        self.ahead = if is_repeat { self.ahead.saturating_sub(1) } else { 0 };
         (self.start, self.step) = (offset, step);
-        self.piece = if is_alike { self.piece.max(piece) } else { piece };
-        if self.alike < ALIKE {
+        self.read_bytes = if is_repeat { self.read_bytes.max(read_bytes) } else { read_bytes };
+        if self.repeats < MIN_STRIDE_REPEATS {
             return Vec::new();
         }
         // A whole chunk comes, however little of it is wanted.
-        let fit = limit / self.piece.max(CHUNK_BYTES as u64);
-        let most = fit.min(STRIDES_MAX).min(self.alike.saturating_mul(STRIDES_TRUST).into());
-        if self.ahead > most / 2 {
+        let fit = limit / self.read_bytes.max(CHUNK_BYTES as u64);
+        let max = fit.min(MAX_STRIDES).min(self.repeats.saturating_mul(STRIDES_PER_REPEAT).into());
+        if self.ahead > max / 2 {
             return Vec::new();
         }
         let place = |number: u64| {
             let from = offset.checked_add_signed(step.checked_mul(number as i64)?)?;
-            Some(from..from.saturating_add(self.piece))
+            Some(from..from.saturating_add(self.read_bytes))
         };
-        let places = (self.ahead + 1..=most).map_while(place).collect();
-        self.ahead = self.ahead.max(most);
+        let places = (self.ahead + 1..=max).map_while(place).collect();
+        self.ahead = self.ahead.max(max);
         places
     }
 
     /// Whether what has been read at this place is no more than at those before.
     fn covers(&self, run: u64) -> bool {
-        self.alike >= ALIKE && run <= self.piece
+        self.repeats >= MIN_STRIDE_REPEATS && run <= self.read_bytes
     }
 }
 
@@ -169,7 +169,7 @@ impl Lookahead {
         let limit = if next_files.reads_heads { 0 } else { limit };
         let (wanted, behind) = {
             let mut sequence = pattern.sequence();
-            (sequence.read(offset, len, limit), sequence.left_behind(offset, len))
+            (sequence.read(offset, len, limit), sequence.evictable_range(offset, len))
         };
         if let Some(behind) = behind.filter(|_| self.chunks.is_streamed(size)) {
             self.drop_blocks(ino, behind);
@@ -181,7 +181,7 @@ impl Lookahead {
         if unknown.is_empty() {
             return;
         }
-        pattern.sequence().is_map_asked = true;
+        pattern.sequence().is_fetching_map = true;
         let (lookahead, pattern) = (self.clone(), pattern.clone());
         proto::task::spawn_on(self.context.runtime(), async move {
             let timeout = Patience::within(lookahead.context.config().close_timeout);
@@ -193,7 +193,7 @@ impl Lookahead {
                 // One answer mostly tells of the next places too.
                 unknown = lookahead.load_known(ino, mapped.parts, unknown);
             }
-            pattern.sequence().is_map_asked = false;
+            pattern.sequence().is_fetching_map = false;
         });
     }
 
@@ -234,18 +234,18 @@ mod tests {
     const KIB: u64 = 1024;
 
     #[test]
-    fn reads_in_sequence_reach_further_and_further() {
+    fn sequential_reads_grow_the_window() {
         let mut sequence = Sequence::default();
         let first = sequence.read(0, 128 * KIB, READ_AHEAD_BYTES);
-        let mut asked = (128 + 1024) * KIB;
-        assert_eq!((first.len(), first[0].start, first[0].end), (1, 128 * KIB, asked));
+        let mut requested = (128 + 1024) * KIB;
+        assert_eq!((first.len(), first[0].start, first[0].end), (1, 128 * KIB, requested));
         for i in 1..400 {
             for range in sequence.read(i * 128 * KIB, 128 * KIB, READ_AHEAD_BYTES) {
-                assert_eq!(range.start, asked, "nothing is asked for twice and nothing left out");
-                asked = range.end;
+                assert_eq!(range.start, requested, "nothing is asked for twice and nothing left out");
+                requested = range.end;
             }
         }
-        assert!(asked >= 399 * 128 * KIB + READ_AHEAD_BYTES * 3 / 4);
+        assert!(requested >= 399 * 128 * KIB + READ_AHEAD_BYTES * 3 / 4);
     }
 
     #[test]
@@ -286,20 +286,21 @@ mod tests {
     }
 
     #[test]
-    fn reads_at_even_distances_are_met_by_what_was_asked_for() {
+    fn strided_reads_are_prefetched() {
         for (first, step) in [(0, 4i64 << 20), (900 << 20, -(3i64 << 20))] {
             let mut sequence = Sequence::default();
-            let mut asked = Vec::new();
+            let mut requested = Vec::new();
             let mut missed = 0;
             for i in 0..200 {
                 let place = first + step * i;
                 // In two reads each.
                 for (from, len) in [(place as u64, 64 * KIB), (place as u64 + 64 * KIB, 32 * KIB)] {
-                    missed += usize::from(!asked.iter().any(|r: &Range<u64>| r.start <= from && from + len <= r.end));
-                    asked.extend(sequence.read(from, len, READ_AHEAD_BYTES));
+                    missed +=
+                        usize::from(!requested.iter().any(|r: &Range<u64>| r.start <= from && from + len <= r.end));
+                    requested.extend(sequence.read(from, len, READ_AHEAD_BYTES));
                 }
-                asked.retain(|range| (range.start as i64 - place) * step.signum() >= 0);
-                let bytes: u64 = asked.len() as u64 * CHUNK_BYTES as u64;
+                requested.retain(|range| (range.start as i64 - place) * step.signum() >= 0);
+                let bytes: u64 = requested.len() as u64 * CHUNK_BYTES as u64;
                 assert!(bytes <= READ_AHEAD_BYTES + 2 * CHUNK_BYTES as u64, "{bytes} at {place}");
             }
             assert!(missed <= 10, "{missed} of 400, {step}");
@@ -307,10 +308,10 @@ mod tests {
     }
 
     #[test]
-    fn places_behind_the_ends_are_not_asked_for() {
+    fn strides_before_the_start_are_not_prefetched() {
         let mut stride = Stride::default();
-        let steps = [9u64 << 20, 6 << 20, 3 << 20].map(|offset| stride.goes_to(offset, 4096, READ_AHEAD_BYTES));
+        let steps = [9u64 << 20, 6 << 20, 3 << 20].map(|offset| stride.move_to(offset, 4096, READ_AHEAD_BYTES));
         assert!(steps.iter().all(Vec::is_empty));
-        assert_eq!(stride.goes_to(0, 4096, READ_AHEAD_BYTES), [], "nothing is before the beginning");
+        assert_eq!(stride.move_to(0, 4096, READ_AHEAD_BYTES), [], "nothing is before the beginning");
     }
 }

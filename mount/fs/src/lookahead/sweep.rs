@@ -45,7 +45,7 @@ impl Lookahead {
 
     pub(super) fn start_prefetch(self: &Arc<Self>, Prefetch { mut maps, ranges, .. }: Prefetch) {
         maps.retain(|ino| self.meta.known_version(*ino).is_none());
-        self.ask_ahead(maps, usize::MAX, 0);
+        self.prefetch_files(maps, usize::MAX, 0);
         if ranges.is_empty() {
             return;
         }
@@ -54,10 +54,10 @@ impl Lookahead {
             let timeout = Patience::within(lookahead.context.config().close_timeout);
             let mut parts = Vec::new();
             for (ino, range) in ranges {
-                if lookahead.is_neighbour_asked(ino) {
+                if lookahead.is_prefetching(ino) {
                     lookahead.chunks.load_all(&std::mem::take(&mut parts), None);
                 }
-                if lookahead.neighbour_arrives(ino, &timeout).await.is_err() {
+                if lookahead.wait_for_prefetch(ino, &timeout).await.is_err() {
                     return;
                 }
                 let content = lookahead.meta.cached_content(ino, range.start, range.end);

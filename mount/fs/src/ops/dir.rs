@@ -142,7 +142,7 @@ impl Fs {
     ) -> Result<(Vec<DirEntry>, bool), FsError> {
         let begins = offset == 0;
         let mut offset = if offset < Cursor::FIRST { 0 } else { offset };
-        let (mut was_known, mut asking) = (true, None);
+        let (mut was_known, mut request_guard) = (true, None);
         let volume = self.volume(handle.dir);
         let served = handle.place().served.take();
         if offset == 0 {
@@ -156,24 +156,24 @@ impl Fs {
         loop {
             if let Some(cached) = self.cached_entries(handle, offset, stats) {
                 if begins {
-                    volume.lookahead().walks(handle.dir, was_known);
+                    volume.lookahead().record_listing(handle.dir, was_known);
                 }
                 return Ok(cached);
             }
-            if asking.is_some() || !was_known {
+            if request_guard.is_some() || !was_known {
                 break;
             }
-            asking = volume.lookahead().asks_for_listing(handle.dir);
+            request_guard = volume.lookahead().begin_listing_request(handle.dir);
             // Whoever has waited once, and still does not know it, asks as well: it is not to be kept.
-            if asking.is_none() {
-                was_known = !volume.lookahead().listing_arrives(handle.dir, timeout).await?;
+            if request_guard.is_none() {
+                was_known = !volume.lookahead().wait_for_listing(handle.dir, timeout).await?;
             }
         }
         loop {
             let page = self.page(handle, offset, timeout).await?;
-            drop(asking.take());
+            drop(request_guard.take());
             if begins {
-                volume.lookahead().walks(handle.dir, false);
+                volume.lookahead().record_listing(handle.dir, false);
             }
             // The page may lack what was done here since it was asked for; and what follows will come from there as well.
             if let Some(cached) = self.cached_entries(handle, offset, stats) {

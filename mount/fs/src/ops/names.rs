@@ -199,7 +199,7 @@ impl Fs {
         }
         // Whoever follows it has looked for its name, which brings the listing along.
         if let Some(dir) = volume.meta().parent(ino) {
-            volume.lookahead().listing_arrives(dir, timeout).await?;
+            volume.lookahead().wait_for_listing(dir, timeout).await?;
         }
         if let Some(target) = volume.meta().symlink_target(ino) {
             return Ok(target);

@@ -8,7 +8,7 @@
 
 mod walk;
 
-use super::{FAR_MS, Lookahead};
+use super::{HIGH_LATENCY_MS, Lookahead};
 use crate::error::FsError;
 use crate::meta::{Coverage, page_view};
 use bytes::Bytes;
@@ -23,57 +23,57 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use walk::{MAX_NEXT, Walk};
+use walk::{MAX_CANDIDATES, Walk};
 
 /// Names that each one but the first brings along.
-const MORE_ENTRIES: u32 = 1024;
+const LATER_PAGE_ENTRIES: u32 = 1024;
 /// So often one directory's names are asked for: enough for one that was taken for smaller than it is. For large ones see `large.rs`.
 const MAX_PAGES: u32 = 12;
 /// After this it may be tried again: promises have run out.
-const TRIED_FOR: Duration = Duration::from_secs(8);
+const RETRY_AFTER: Duration = Duration::from_secs(8);
 /// The same where nothing was to be kept, which is so while another mount looks on or has just done so.
-const BUSY_FOR: Duration = Duration::from_secs(1);
+const UNLEASED_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Both times double up to this while the listings of a directory keep being wasted.
 const MAX_BACKOFF: Duration = Duration::from_secs(32);
 /// Directories of which is known how far they have been asked for.
-const MAX_LOOKED: usize = 1024;
+const MAX_TRACKED_DIRS: usize = 1024;
 
 /// The listings of a chain of directories end after this many entries. The last one is completed.
 const CHAIN_ENTRIES: u32 = 32;
 
 /// Entries that are asked for at once, for each directory that is due.
-const ENTRIES_EACH: usize = 16;
+const ENTRIES_PER_DIR: usize = 16;
 
 /// What is being asked for, so that nobody asks for it once more.
 #[derive(Clone, Default)]
-pub struct Asked(Arc<Mutex<BTreeMap<Ino, watch::Receiver<()>>>>);
+pub struct InFlight(Arc<Mutex<BTreeMap<Ino, watch::Receiver<()>>>>);
 
 /// One of these. It is over when this is dropped, which is to be after the answer has been learnt.
-pub struct Asking {
+pub struct RequestGuard {
     ino: Ino,
-    all: Asked,
-    _over: watch::Sender<()>,
+    all: InFlight,
+    _done: watch::Sender<()>,
 }
 
-impl Drop for Asking {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
         self.all.table().remove(&self.ino);
     }
 }
 
-impl Asked {
+impl InFlight {
     fn table(&self) -> MutexGuard<'_, BTreeMap<Ino, watch::Receiver<()>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Begins it, unless it is under way.
-    pub fn begin(&self, ino: Ino) -> Option<Asking> {
+    pub fn begin(&self, ino: Ino) -> Option<RequestGuard> {
         match self.table().entry(ino) {
             Entry::Occupied(_) => None,
             Entry::Vacant(free) => {
-                let (over, asked) = watch::channel(());
-                free.insert(asked);
-                Some(Asking { ino, all: self.clone(), _over: over })
+                let (done, requested) = watch::channel(());
+                free.insert(requested);
+                Some(RequestGuard { ino, all: self.clone(), _done: done })
             }
         }
     }
@@ -83,22 +83,22 @@ impl Asked {
         self.table().len()
     }
 
-    pub fn is_under_way(&self, ino: Ino) -> bool {
+    pub fn contains(&self, ino: Ino) -> bool {
         self.table().contains_key(&ino)
     }
 
     /// Waits for it, if it is under way. Whether it was.
-    pub async fn arrives(&self, ino: Ino, timeout: &Patience) -> Result<bool, FsError> {
-        let asked = self.table().get(&ino).cloned();
-        let Some(mut asked) = asked else { return Ok(false) };
+    pub async fn wait(&self, ino: Ino, timeout: &Patience) -> Result<bool, FsError> {
+        let requested = self.table().get(&ino).cloned();
+        let Some(mut requested) = requested else { return Ok(false) };
         // Nothing is ever sent: it ends.
-        let _ = timeout.wait(asked.changed()).await?;
+        let _ = timeout.wait(requested.changed()).await?;
         Ok(true)
     }
 }
 
 /// How far a directory's names have been asked for.
-struct Looked {
+struct PageBudget {
     pages: u32,
     /// When it begins anew.
     until: Instant,
@@ -108,16 +108,16 @@ struct Looked {
     failures: u32,
 }
 
-impl Looked {
-    fn new(now: Instant, failures: u32) -> Looked {
-        Looked { pages: 0, until: now + backoff(TRIED_FOR, failures), is_unleased: false, failures }
+impl PageBudget {
+    fn new(now: Instant, failures: u32) -> PageBudget {
+        PageBudget { pages: 0, until: now + backoff(RETRY_AFTER, failures), is_unleased: false, failures }
     }
 
     fn restart(&mut self, now: Instant) {
-        let has_failed = self.pages >= MAX_PAGES && now < self.until + TRIED_FOR;
+        let has_failed = self.pages >= MAX_PAGES && now < self.until + RETRY_AFTER;
         // An early attempt, during a pause of a burst, does not lengthen the wait.
         let failures = if has_failed { self.failures.saturating_add(u32::from(now > self.until)) } else { 0 };
-        *self = Looked::new(now, failures);
+        *self = PageBudget::new(now, failures);
     }
 }
 
@@ -125,22 +125,22 @@ fn backoff(first: Duration, failures: u32) -> Duration {
     first.saturating_mul(2u32.saturating_pow(failures)).min(MAX_BACKOFF)
 }
 
-pub struct Ahead {
-    looked: Mutex<LruCache<Ino, Looked>>,
+pub struct ListingPrefetcher {
+    budgets: Mutex<LruCache<Ino, PageBudget>>,
     walk: Mutex<Walk>,
-    listings: Asked,
+    in_flight: InFlight,
 }
 
-impl Default for Ahead {
-    fn default() -> Ahead {
-        let looked = LruCache::new(NonZeroUsize::new(MAX_LOOKED).expect("the bound is not zero"));
-        Ahead { looked: Mutex::new(looked), walk: Mutex::default(), listings: Asked::default() }
+impl Default for ListingPrefetcher {
+    fn default() -> ListingPrefetcher {
+        let budgets = LruCache::new(NonZeroUsize::new(MAX_TRACKED_DIRS).expect("the bound is not zero"));
+        ListingPrefetcher { budgets: Mutex::new(budgets), walk: Mutex::default(), in_flight: InFlight::default() }
     }
 }
 
-impl Ahead {
-    fn looked(&self) -> MutexGuard<'_, LruCache<Ino, Looked>> {
-        self.looked.lock().unwrap_or_else(PoisonError::into_inner)
+impl ListingPrefetcher {
+    fn budgets(&self) -> MutexGuard<'_, LruCache<Ino, PageBudget>> {
+        self.budgets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn walk(&self) -> MutexGuard<'_, Walk> {
@@ -153,7 +153,7 @@ impl Lookahead {
     ///
     /// If it requests a listing, it also sends and returns the lookup. At a distance they share a record, because a
     /// second reply would miss Kafka's fetch and cost a round trip. Nearby, the lookup does not wait for the listing.
-    pub(super) fn look_around(self: &Arc<Self>, dir: Ino, name: &Name) -> Option<Submitted> {
+    pub(super) fn prefetch_listing(self: &Arc<Self>, dir: Ino, name: &Name) -> Option<Submitted> {
         if self.meta.with_large_dir(dir, |_, _| ()).is_some() {
             return None;
         }
@@ -164,21 +164,24 @@ impl Lookahead {
         };
         // A burst pauses only briefly for its readers.
         let may_be_paused = self.meta.has_bursts() && self.meta.dir_lease(dir).is_some();
-        let (limit, asking) = {
-            let mut looked = self.ahead.looked();
+        let (limit, request_guard) = {
+            let mut budgets = self.listings.budgets();
             let now = Instant::now();
-            let of = looked.get_or_insert_mut(dir, || Looked::new(now, 0));
-            let is_over = now > of.until || (of.is_unleased && may_be_paused);
-            if of.pages >= MAX_PAGES && !is_over {
+            let budget = budgets.get_or_insert_mut(dir, || PageBudget::new(now, 0));
+            let has_expired = now > budget.until || (budget.is_unleased && may_be_paused);
+            if budget.pages >= MAX_PAGES && !has_expired {
                 return None;
             }
-            let asking = self.ahead.listings.begin(dir)?;
-            self.ahead.walk().looks_into(dir, self.meta.parent(dir));
-            if is_over {
-                of.restart(now);
+            let request_guard = self.listings.in_flight.begin(dir)?;
+            self.listings.walk().record_lookup(dir, self.meta.parent(dir));
+            if has_expired {
+                budget.restart(now);
             }
-            of.pages += 1;
-            (if of.pages == 1 { self.context.config().dirs.first_entries } else { MORE_ENTRIES }, asking)
+            budget.pages += 1;
+            (
+                if budget.pages == 1 { self.context.config().dirs.first_entries } else { LATER_PAGE_ENTRIES },
+                request_guard,
+            )
         };
         let is_chain = after == 0 && self.is_in_distant_chain(dir);
         let listing = match is_chain {
@@ -186,12 +189,12 @@ impl Lookahead {
             false => page_view(dir, after, limit),
         };
         let (client, views) = (self.context.client(), [View::Lookup { dir, name: name.clone() }, listing]);
-        let mut sent = match client.trips().least_ms >= FAR_MS {
+        let mut sent = match client.trips().least_ms >= HIGH_LATENCY_MS {
             true => client.look_ahead(views.into()),
             false => views.map(|view| client.submit(Op::View(view), Bytes::new())).into(),
         };
-        let asked = sent.pop()?;
-        self.context.on_background_reply(self, asked, move |lookahead, reply| {
+        let requested = sent.pop()?;
+        self.context.on_background_reply(self, requested, move |lookahead, reply| {
             let is_unleased =
                 reply.as_ref().is_some_and(|reply| reply.granted.iter().all(|(lease, _)| *lease != Promise::Dir(dir)));
             if let Some(reply) = reply {
@@ -200,14 +203,14 @@ impl Lookahead {
                 } else {
                     let _ = lookahead.meta.cache_page(after, reply);
                 }
-                lookahead.walk_on(dir);
+                lookahead.continue_walk(dir);
             }
-            let is_kept = !matches!(lookahead.meta.cached_coverage(dir), Coverage::Nothing);
-            if !is_kept && let Some(of) = lookahead.ahead.looked().get_mut(&dir) {
-                let until = Instant::now() + backoff(BUSY_FOR, of.failures);
-                *of = Looked { pages: MAX_PAGES, until, is_unleased, ..*of };
+            let is_cached = !matches!(lookahead.meta.cached_coverage(dir), Coverage::Nothing);
+            if !is_cached && let Some(budget) = lookahead.listings.budgets().get_mut(&dir) {
+                let until = Instant::now() + backoff(UNLEASED_RETRY_AFTER, budget.failures);
+                *budget = PageBudget { pages: MAX_PAGES, until, is_unleased, ..*budget };
             }
-            drop(asking);
+            drop(request_guard);
         });
         sent.pop()
     }
@@ -218,122 +221,122 @@ impl Lookahead {
         let has_one_subdir = |dir| self.meta.last_attr(dir).is_some_and(|attr| attr.nlink == 3);
         has_one_subdir(dir)
             && self.meta.parent(dir).is_some_and(|parent| parent != dir && has_one_subdir(parent))
-            && self.context.client().trips().least_ms >= FAR_MS
+            && self.context.client().trips().least_ms >= HIGH_LATENCY_MS
     }
 
     /// A program asks for a directory's listing itself, unless it has been asked for already.
-    pub fn asks_for_listing(&self, dir: Ino) -> Option<Asking> {
-        self.ahead.listings.begin(dir)
+    pub fn begin_listing_request(&self, dir: Ino) -> Option<RequestGuard> {
+        self.listings.in_flight.begin(dir)
     }
 
     /// Waits for a listing that has been asked for, if it is under way. Whether it was.
-    pub async fn listing_arrives(&self, dir: Ino, timeout: &Patience) -> Result<bool, FsError> {
-        self.ahead.listings.arrives(dir, timeout).await
+    pub async fn wait_for_listing(&self, dir: Ino, timeout: &Patience) -> Result<bool, FsError> {
+        self.listings.in_flight.wait(dir, timeout).await
     }
 
     /// A program looks for a name in a directory that is known: it may have been asked for ahead.
-    pub(super) fn looks_into(self: &Arc<Self>, dir: Ino) {
+    pub(super) fn record_lookup(self: &Arc<Self>, dir: Ino) {
         {
-            let mut walk = self.ahead.walk();
+            let mut walk = self.listings.walk();
             if !walk.is_unread(dir) {
                 return;
             }
-            walk.looks_into(dir, self.meta.parent(dir));
+            walk.record_lookup(dir, self.meta.parent(dir));
         }
-        self.walk_on(dir);
+        self.continue_walk(dir);
     }
 
     /// A program begins to list a directory: who follows it through the tree is to find the next ones listed.
-    pub fn walks(self: &Arc<Self>, dir: Ino, was_known: bool) {
+    pub fn record_listing(self: &Arc<Self>, dir: Ino, was_known: bool) {
         {
-            let mut walk = self.ahead.walk();
+            let mut walk = self.listings.walk();
             let parent = self.meta.parent(dir);
             // What was known all along needs nobody's help.
             if was_known && !walk.is_unread(dir) {
-                walk.goes_to(dir, parent);
+                walk.move_to(dir, parent);
                 return;
             }
-            walk.lists(dir, parent);
+            walk.record_listing(dir, parent);
         }
-        self.walk_on(dir);
+        self.continue_walk(dir);
     }
 
     /// The directory is known: those in it may be next.
-    fn walk_on(self: &Arc<Self>, dir: Ino) {
-        self.walk_finds(dir);
-        self.walk_ahead();
+    fn continue_walk(self: &Arc<Self>, dir: Ino) {
+        self.queue_subdirs(dir);
+        self.prefetch_due();
     }
 
-    fn walk_finds(&self, dir: Ino) {
-        let dirs = self.meta.cached_subdirs(dir, MAX_NEXT, |_, ino| ino);
-        self.ahead.walk().found(dir, &dirs);
+    fn queue_subdirs(&self, dir: Ino) {
+        let dirs = self.meta.cached_subdirs(dir, MAX_CANDIDATES, |_, ino| ino);
+        self.listings.walk().add_subdirs(dir, &dirs);
     }
 
     /// Asks for what is due.
-    fn walk_ahead(self: &Arc<Self>) {
+    fn prefetch_due(self: &Arc<Self>) {
         loop {
-            let due = self.ahead.walk().due();
+            let due = self.listings.walk().take_due();
             if due.is_empty() {
                 return;
             }
             // First it begins: a program that asks itself meanwhile has learnt the answer by the time that it begins.
-            let begin = |dir: &Ino| Some((*dir, self.ahead.listings.begin(*dir)?));
+            let begin = |dir: &Ino| Some((*dir, self.listings.in_flight.begin(*dir)?));
             let (known, unknown): (Vec<_>, Vec<_>) =
                 due.iter().filter_map(begin).partition(|(dir, _)| self.is_listed(*dir));
-            self.ahead.walk().are_over(due.len() - unknown.len());
+            self.listings.walk().finish_requests(due.len() - unknown.len());
             // Nobody will miss these; what is below may be.
-            known.iter().for_each(|(dir, _)| self.walk_finds(*dir));
+            known.iter().for_each(|(dir, _)| self.queue_subdirs(*dir));
             if !unknown.is_empty() {
-                return self.list_ahead(unknown);
+                return self.prefetch_listings(unknown);
             }
         }
     }
 
     /// Asks for the listings of these directories, in the way that has shown to be the quicker one.
-    fn list_ahead(self: &Arc<Self>, asked: Vec<(Ino, Asking)>) {
-        let is_shared = self.ahead.walk().is_shared;
-        if is_shared { self.list_each(asked) } else { self.list_together(asked) }
+    fn prefetch_listings(self: &Arc<Self>, requested: Vec<(Ino, RequestGuard)>) {
+        let is_shared = self.listings.walk().is_shared;
+        if is_shared { self.list_each(requested) } else { self.list_together(requested) }
     }
 
     /// Asks for the listings of these directories and of what is below them. Those that somebody has to be waited for are then
     /// asked for by themselves.
-    fn list_together(self: &Arc<Self>, asked: Vec<(Ino, Asking)>) {
-        let dirs = asked.iter().map(|(dir, _)| *dir).collect();
-        let limit = (self.ahead.walk().batch * ENTRIES_EACH) as u32;
+    fn list_together(self: &Arc<Self>, requested: Vec<(Ino, RequestGuard)>) {
+        let dirs = requested.iter().map(|(dir, _)| *dir).collect();
+        let limit = (self.listings.walk().batch * ENTRIES_PER_DIR) as u32;
         let submitted = self.context.client().submit(Op::View(View::Walk { dirs, limit }), Bytes::new());
         self.context.on_background_reply(self, submitted, move |lookahead, reply| {
             let (listed, busy) = reply.map(|reply| lookahead.meta.cache_listings(&reply)).unwrap_or_default();
-            let (busy, over): (Vec<_>, Vec<_>) = asked.into_iter().partition(|(dir, _)| busy.contains(dir));
-            let over: Vec<Ino> = over.into_iter().map(|(dir, _)| dir).collect();
+            let (busy, done): (Vec<_>, Vec<_>) = requested.into_iter().partition(|(dir, _)| busy.contains(dir));
+            let done: Vec<Ino> = done.into_iter().map(|(dir, _)| dir).collect();
             // Those above others come first.
             for dir in &listed {
-                lookahead.ahead.walk().mark(*dir, true);
-                lookahead.walk_finds(*dir);
+                lookahead.listings.walk().set_prefetched(*dir, true);
+                lookahead.queue_subdirs(*dir);
             }
             {
-                let mut walk = lookahead.ahead.walk();
+                let mut walk = lookahead.listings.walk();
                 if !listed.is_empty() {
                     // There was no room for the others.
-                    over.iter().filter(|dir| !listed.contains(dir)).for_each(|dir| walk.mark(*dir, false));
+                    done.iter().filter(|dir| !listed.contains(dir)).for_each(|dir| walk.set_prefetched(*dir, false));
                 }
                 walk.is_shared |= listed.is_empty() && !busy.is_empty();
-                walk.are_over(over.len());
+                walk.finish_requests(done.len());
             }
             lookahead.list_each(busy);
-            lookahead.walk_ahead();
+            lookahead.prefetch_due();
         });
     }
 
     /// Asks for the listing of each of these, in as few records as they fit in.
-    fn list_each(self: &Arc<Self>, asked: Vec<(Ino, Asking)>) {
-        let views = asked.iter().map(|(dir, _)| page_view(*dir, 0, MORE_ENTRIES)).collect();
+    fn list_each(self: &Arc<Self>, requested: Vec<(Ino, RequestGuard)>) {
+        let views = requested.iter().map(|(dir, _)| page_view(*dir, 0, LATER_PAGE_ENTRIES)).collect();
         let submitted = self.context.client().look_ahead(views);
-        for ((dir, asking), submitted) in asked.into_iter().zip(submitted) {
+        for ((dir, request_guard), submitted) in requested.into_iter().zip(submitted) {
             self.context.on_background_reply(self, submitted, move |lookahead, reply| {
                 let _ = reply.map(|reply| lookahead.meta.cache_page(0, reply));
-                drop(asking);
-                lookahead.ahead.walk().are_over(1);
-                lookahead.walk_on(dir);
+                drop(request_guard);
+                lookahead.listings.walk().finish_requests(1);
+                lookahead.continue_walk(dir);
             });
         }
     }
