@@ -75,7 +75,7 @@ impl Locks {
         let (file, lock) = (handle.file(), call.lock(mode));
         if mode == LockMode::Shared {
             // It may give up an exclusive one.
-            self.writer.all_answered(file, timeout).await?;
+            self.writer.wait_acknowledged(file, timeout).await?;
         }
         let mut abandoned_grants = file.locks().with_owners(|owners| owners.abandoned_grants());
         file.locks().wait_idle(timeout).await?;
@@ -265,9 +265,9 @@ impl Locks {
 
     async fn flush_before_unlock(&self, file: &Arc<File>, range: LockRange, timeout: &Patience) -> Result<(), FsError> {
         if let Some(wal) = self.wal_to_flush(file, range) {
-            self.writer.all_answered(&wal, timeout).await?;
+            self.writer.wait_acknowledged(&wal, timeout).await?;
         }
-        self.writer.all_answered(file, timeout).await
+        self.writer.wait_acknowledged(file, timeout).await
     }
 
     /// Something that callers had left behind on this file has come to its end.

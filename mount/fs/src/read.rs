@@ -13,9 +13,9 @@ use std::pin::pin;
 use std::sync::Arc;
 
 /// So many cuts and copies, each made while the one before was waited for, hold a read up.
-const CUTS_AWAITED: u32 = 64;
+const MAX_EXTENT_CHANGE_WAITS: u32 = 64;
 /// So often a read looks anew at what was written here, if that has moved on while the map was waited for.
-const WRITTEN_AGAIN: u32 = 2;
+const MAX_OVERLAY_RETRIES: u32 = 2;
 /// Bytes of a file whose map is looked at in one go: first, since most that is looked for is near, and at most.
 const SEEK_FIRST_BYTES: u64 = 1 << 20;
 const SEEK_WINDOW_BYTES: u64 = 1 << 30;
@@ -43,20 +43,20 @@ impl Seek {
 
 /// What was written here in a range, and is not answered for.
 #[derive(Default)]
-struct Written {
+struct PendingWrites {
     /// The oldest first.
     overlay: Vec<(u64, Bytes)>,
     /// Where everything written ends.
     end: u64,
     /// The file's last packs that had been sent and answered by then.
-    as_of: (u64, u64),
+    batch_progress: (u64, u64),
 }
 
 /// Where the data of a range is.
 enum Located {
     Buffered(Bytes),
     /// The writes, and below them the file's size and extents on the server.
-    Layered(Written, u64, Vec<Part>),
+    Layered(PendingWrites, u64, Vec<Part>),
 }
 
 /// Reads the files of one volume. It has no state of its own.
@@ -91,7 +91,7 @@ impl FileReader {
         let ino = file.ino();
         let located = pin!(self.locate(file, offset, len, timeout));
         let located = self.context.or_stale(located, || self.locate_offline(file, offset, len).map(Ok)).await?;
-        let (Written { overlay, end, .. }, size, parts) = match located {
+        let (PendingWrites { overlay, end, .. }, size, parts) = match located {
             Located::Buffered(data) => return Ok(data),
             Located::Layered(written, size, parts) => (written, size, parts),
         };
@@ -136,7 +136,7 @@ impl FileReader {
         what: Seek,
         timeout: &Patience,
     ) -> Result<Option<u64>, FsError> {
-        self.writer.all_answered(handle.file(), timeout).await?;
+        self.writer.wait_acknowledged(handle.file(), timeout).await?;
         self.meta.wait_for_extent_changes(handle.ino(), timeout).await?;
         let (mut at, mut window) = (offset, SEEK_FIRST_BYTES);
         while at < end {
@@ -172,72 +172,82 @@ impl FileReader {
 
     async fn locate(&self, file: &Arc<File>, offset: u64, len: u32, timeout: &Patience) -> Result<Located, FsError> {
         // First what was written here: what leaves it meanwhile is in the map by then.
-        let written = self.written(file, offset, len, timeout).await?;
-        if let Some(data) = covering(&written.overlay, offset, len, || self.known_size(file)) {
+        let written = self.pending_writes(file, offset, len, timeout).await?;
+        if let Some(data) = fully_buffered(&written.overlay, offset, len, || self.known_size(file)) {
             return Ok(Located::Buffered(data));
         }
-        let (written, size, parts) = self.below(written, file, offset, len, timeout).await?;
+        let (written, size, parts) = self.map_under_writes(written, file, offset, len, timeout).await?;
         Ok(Located::Layered(written, size, parts))
     }
 
     fn locate_offline(&self, file: &File, offset: u64, len: u32) -> Option<Located> {
         let (overlay, end) = file.offline_overlay(offset, len.into());
         let (size, parts) = self.meta.last_content(file.ino(), offset, offset.saturating_add(len.into()))?;
-        Some(Located::Layered(Written { overlay, end, as_of: file.as_of() }, size, parts))
+        Some(Located::Layered(PendingWrites { overlay, end, batch_progress: file.batch_progress() }, size, parts))
     }
 
     /// The file's size on the server and what makes up a range there, with what was written here and belongs over just that.
-    async fn below(
+    async fn map_under_writes(
         &self,
-        mut written: Written,
+        mut written: PendingWrites,
         file: &Arc<File>,
         offset: u64,
         len: u32,
         timeout: &Patience,
-    ) -> Result<(Written, u64, Vec<Part>), FsError> {
-        let mut again = 0;
+    ) -> Result<(PendingWrites, u64, Vec<Part>), FsError> {
+        let mut retries = 0;
         loop {
             // It may be cut again meanwhile, and what is written behind that belongs over no earlier map.
-            for _ in 0..if planted(Bug::ReadWaitsOnce) { 1 } else { CUTS_AWAITED } {
+            for _ in 0..if planted(Bug::ReadWaitsOnce) { 1 } else { MAX_EXTENT_CHANGE_WAITS } {
                 if !self.meta.wait_for_extent_changes(file.ino(), timeout).await? {
                     break;
                 }
-                written = self.written(file, offset, len, timeout).await?;
+                written = self.pending_writes(file, offset, len, timeout).await?;
             }
             let Mapped { size, parts, .. } =
                 self.meta.consistent_content(file.ino(), offset, offset.saturating_add(len.into()), timeout).await?;
             // The map may have what came behind it (later writes, also of others, or a cut), or another end to append at.
-            let is_as_it_was = || !self.writer.is_in_doubt(file) && written.as_of == file.as_of();
+            let is_unchanged = || !self.writer.is_in_doubt(file) && written.batch_progress == file.batch_progress();
             let is_elsewhere = written.overlay.is_empty() && offset.saturating_add(len.into()) <= size;
             let adds_nothing = written.end == 0 || is_elsewhere;
-            if adds_nothing || is_as_it_was() || planted(Bug::ReadWaitsOnce) || planted(Bug::ReadOverOthers) {
+            if adds_nothing || is_unchanged() || planted(Bug::ReadWaitsOnce) || planted(Bug::ReadOverOthers) {
                 return Ok((written, size, parts));
             }
-            if again == WRITTEN_AGAIN {
-                return Ok((Written::default(), size, parts));
+            if retries == MAX_OVERLAY_RETRIES {
+                return Ok((PendingWrites::default(), size, parts));
             }
-            again += 1;
-            if again == WRITTEN_AGAIN {
+            retries += 1;
+            if retries == MAX_OVERLAY_RETRIES {
                 // It is written to all the time. What comes after this wait is younger than the read, and need not be in it.
-                self.writer.all_answered(file, timeout).await?;
+                self.writer.wait_acknowledged(file, timeout).await?;
             }
-            written = self.written(file, offset, len, timeout).await?;
+            written = self.pending_writes(file, offset, len, timeout).await?;
         }
     }
 
-    async fn written(&self, file: &Arc<File>, offset: u64, len: u32, timeout: &Patience) -> Result<Written, FsError> {
+    async fn pending_writes(
+        &self,
+        file: &Arc<File>,
+        offset: u64,
+        len: u32,
+        timeout: &Patience,
+    ) -> Result<PendingWrites, FsError> {
         let overlay = || {
-            let (as_of, span) = (file.as_of(), || self.meta.content_span(file.ino()));
-            file.overlay(offset, u64::from(len), span).map(|(overlay, end)| Written { overlay, end, as_of })
+            let (batch_progress, span) = (file.batch_progress(), || self.meta.content_span(file.ino()));
+            file.overlay(offset, u64::from(len), span).map(|(overlay, end)| PendingWrites {
+                overlay,
+                end,
+                batch_progress,
+            })
         };
-        let (mut round, mut is_young) = (0, false);
+        let (mut round, mut has_flushed_all) = (0, false);
         loop {
             match overlay() {
                 Some(written) => return Ok(written),
-                None if is_young => return Ok(Written::default()),
+                None if has_flushed_all => return Ok(PendingWrites::default()),
                 None => round += 1,
             }
-            is_young = self.writer.clear_doubt(file, round, timeout).await?;
+            has_flushed_all = self.writer.resolve_doubt(file, round, timeout).await?;
         }
     }
 
@@ -252,7 +262,12 @@ impl FileReader {
 
 /// The range, or what there is of it before the file's end, as one piece of what was written here, if one piece has all of it
 /// and nothing lies over it. So a small file that was written anew is read back whatever is known of what it was before.
-fn covering(overlay: &[(u64, Bytes)], offset: u64, len: u32, size: impl FnOnce() -> Option<u64>) -> Option<Bytes> {
+fn fully_buffered(
+    overlay: &[(u64, Bytes)],
+    offset: u64,
+    len: u32,
+    size: impl FnOnce() -> Option<u64>,
+) -> Option<Bytes> {
     match overlay {
         [(at, data)] if *at == offset && (data.len() == len as usize || size() == Some(offset + data.len() as u64)) => {
             Some(data.clone())

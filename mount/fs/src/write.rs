@@ -6,6 +6,7 @@
 //! Lock order: the file table, one file's state, then the metadata cache or the list of dirty files.
 
 mod abandon;
+mod batch;
 mod budget;
 mod closes;
 mod delegated;
@@ -13,7 +14,6 @@ mod dirty;
 mod file;
 mod flush;
 mod handle;
-mod pack;
 mod prefault;
 mod through;
 mod upload;
@@ -21,7 +21,7 @@ mod writeback;
 
 pub use file::{File, Pending, Progress};
 pub use handle::FileHandle;
-pub use writeback::Tried;
+pub use writeback::WriteAttempt;
 
 use crate::chunks::Chunks;
 use crate::context::Context;
@@ -34,8 +34,8 @@ use proto::{Ino, SessionId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::futures::Notified;
-use upload::Slots;
-use writeback::Lying;
+use upload::UploadSlots;
+use writeback::DirtyFiles;
 
 /// The write-back state of one volume.
 pub struct Writer {
@@ -47,8 +47,8 @@ pub struct Writer {
     files: Files,
     closes: Closes,
     budget: Budget,
-    lying: Mutex<Lying>,
-    uploads: Slots,
+    dirty_files: Mutex<DirtyFiles>,
+    uploads: UploadSlots,
 }
 
 impl Writer {
@@ -64,8 +64,8 @@ impl Writer {
             files: Files::default(),
             closes: Closes::default(),
             budget: sibling.map_or_else(|| Budget::new(context.config().dirty_bytes), |other| other.budget.sibling()),
-            lying: Mutex::default(),
-            uploads: Slots::default(),
+            dirty_files: Mutex::default(),
+            uploads: UploadSlots::default(),
             context,
             kernel,
             chunks,
@@ -80,7 +80,7 @@ impl Writer {
     }
 
     /// One holder more.
-    pub fn hold(&self, ino: Ino) -> Arc<File> {
+    pub fn acquire_file(&self, ino: Ino) -> Arc<File> {
         let mut open = self.files.open();
         let file = open.entry(ino).or_insert_with(|| {
             self.context.client().set_open(ino);
@@ -92,7 +92,7 @@ impl Writer {
     }
 
     /// One holder less.
-    pub fn let_go(&self, file: &Arc<File>) {
+    pub fn release_file(&self, file: &Arc<File>) {
         file.state().handles -= 1;
         self.forget_if_done(file);
     }

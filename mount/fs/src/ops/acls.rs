@@ -92,7 +92,7 @@ impl Fs {
         volume.writer().before_publishing(ino, timeout).await?;
         volume.meta().wait_for_slot(timeout).await?;
         if let Some(done) =
-            volume.meta().set_acl_locally(ino, which, acl.as_ref(), clear_setgid, volume.writer().when_written(ino))
+            volume.meta().set_acl_locally(ino, which, acl.as_ref(), clear_setgid, volume.writer().pending_mtime(ino))
         {
             return done;
         }

@@ -30,7 +30,7 @@ impl Fs {
         let ino = handle.ino();
         let max = Upload::MAX_FILE_BYTES;
         let end = offset.checked_add(len).filter(|end| *end <= max).ok_or(FsError::FileTooLarge { max })?;
-        volume.writer().all_answered(handle.file(), timeout).await?;
+        volume.writer().wait_acknowledged(handle.file(), timeout).await?;
         volume.meta().allocate_remotely(ino, offset..end, how, volume.writer().locked_in(ino), timeout).await
     }
 
@@ -74,7 +74,7 @@ impl Fs {
         }
         // The copy follows a pending truncation without waiting for it, or an outage would leave the target empty.
         for handle in [&source, &target] {
-            volume.writer().wait_for(handle.file(), timeout, Progress::is_answered).await?;
+            volume.writer().wait_for(handle.file(), timeout, Progress::is_acknowledged).await?;
         }
         let range = Range { ino: from_ino, offset, len };
         volume.meta().copy_remotely(range, (ino, to_offset), volume.writer().locked_in(ino), timeout).await

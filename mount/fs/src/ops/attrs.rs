@@ -160,7 +160,7 @@ impl Fs {
                 return Ok(Stat { covering: None, ..self.stat_below(&found, None) });
             }
             round += 1;
-            young = self.volume(found.ino).writer().clear_doubt(&file, round, timeout).await?.then_some(found.ino);
+            young = self.volume(found.ino).writer().resolve_doubt(&file, round, timeout).await?.then_some(found.ino);
         }
     }
 

@@ -39,7 +39,7 @@ impl Fs {
     ) -> Result<Stat, FsError> {
         let volume = self.volume(file.ino());
         // The name must never show a partial file.
-        volume.writer().all_answered(file, timeout).await?;
+        volume.writer().wait_acknowledged(file, timeout).await?;
         let (attr, _changing) = volume.meta().link_remotely(file.ino(), dir, name, true, timeout).await?;
         file.set_tmpfile(false);
         Ok(self.stat(&attr))

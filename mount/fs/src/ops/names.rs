@@ -221,7 +221,7 @@ impl Fs {
         let volume = self.volume(dir);
         volume.writer().before_publishing_name(dir, name, timeout).await?;
         volume.meta().wait_for_slot(timeout).await?;
-        if let Some(done) = volume.meta().remove_locally(&delete, volume.writer().when_named_written(dir, name)) {
+        if let Some(done) = volume.meta().remove_locally(&delete, volume.writer().pending_mtime_by_name(dir, name)) {
             return done;
         }
         volume.meta().remove_remotely(dir, name, delete, timeout).await
@@ -235,7 +235,7 @@ impl Fs {
         }
         volume.writer().before_publishing(ino, timeout).await?;
         volume.meta().wait_for_slot(timeout).await?;
-        if let Some(done) = volume.meta().link_locally(ino, dir, &name, volume.writer().when_written(ino)) {
+        if let Some(done) = volume.meta().link_locally(ino, dir, &name, volume.writer().pending_mtime(ino)) {
             let attr = done?;
             return Ok(self.stat(&attr));
         }
@@ -257,8 +257,10 @@ impl Fs {
         volume.writer().before_publishing_name(from_dir, &from, timeout).await?;
         volume.writer().before_publishing_name(to_dir, &to, timeout).await?;
         volume.meta().wait_for_slot(timeout).await?;
-        let written =
-            [volume.writer().when_named_written(from_dir, &from), volume.writer().when_named_written(to_dir, &to)];
+        let written = [
+            volume.writer().pending_mtime_by_name(from_dir, &from),
+            volume.writer().pending_mtime_by_name(to_dir, &to),
+        ];
         if let Some(done) = volume.meta().rename_locally((from_dir, &from), (to_dir, &to), how, written) {
             done?;
             self.moved((from_dir, &from), (to_dir, &to), how);

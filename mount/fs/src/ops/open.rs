@@ -52,7 +52,7 @@ impl Fs {
         let ino = self.ino(ino);
         let volume = self.volume(ino);
         // Before asking, so that the server's "its last name is gone" finds it open.
-        let file = volume.writer().hold(ino);
+        let file = volume.writer().acquire_file(ino);
         let request = pin!(volume.lookahead().open_version(ino, how.reads, timeout));
         let stale = || volume.meta().last_attr(ino).filter(|_| how.reads).map(|attr| Ok(attr.version));
         match volume.context().or_stale(request, stale).await {
@@ -61,7 +61,7 @@ impl Fs {
                 Ok(Opened { handle: self.inner.handles.add_file(handle), pages })
             }
             Err(error) => {
-                volume.writer().let_go(&file);
+                volume.writer().release_file(&file);
                 Err(error)
             }
         }

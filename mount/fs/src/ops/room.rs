@@ -77,12 +77,12 @@ impl Fs {
             }
             if !has_sent && volume.writer().has_buffered_data() {
                 has_sent = true;
-                volume.writer().send_everything(timeout).await?;
+                volume.writer().wait_all_sent(timeout).await?;
                 continue;
             }
             // A truncation that waits on the server has freed nothing yet.
             if let Some(file) = volume.writer().file(ino)
-                && volume.writer().truncation_answered(&file, timeout).await?
+                && volume.writer().wait_for_truncation(&file, timeout).await?
             {
                 continue;
             }
@@ -103,7 +103,7 @@ impl Fs {
         timeout: &Patience,
     ) -> Result<u32, FsError> {
         let volume = self.volume(handle.ino());
-        volume.writer().all_answered(handle.file(), timeout).await?;
+        volume.writer().wait_acknowledged(handle.file(), timeout).await?;
         let size = volume.meta().attr(handle.ino(), timeout).await?.size;
         let mut written = 0;
         while written < data.len() && offset + (written as u64) < size {

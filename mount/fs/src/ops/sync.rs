@@ -34,9 +34,9 @@ impl Fs {
             return Ok(());
         }
         let bounded = |timeout: &Patience| timeout.clone().bounded(self.config().close_timeout);
-        match volume.writer().all_visible(handle.file(), &bounded(timeout)).await {
+        match volume.writer().wait_visible(handle.file(), &bounded(timeout)).await {
             Err(FsError::Call(CallError::Interrupted)) => {
-                volume.writer().all_sent(handle.file(), &bounded(parting)).await
+                volume.writer().wait_sent(handle.file(), &bounded(parting)).await
             }
             Ok(()) => {
                 volume.meta().after_close(handle.ino(), timeout).await;
@@ -51,10 +51,10 @@ impl Fs {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());
         volume.locks().check_locks(&handle)?;
-        volume.writer().write_back(&handle, timeout, Progress::is_safe).await?;
+        volume.writer().write_back(&handle, timeout, Progress::is_visible).await?;
         if !volume.client().stored(timeout).await? {
-            volume.writer().truncation_answered(handle.file(), timeout).await?;
-            volume.writer().write_back(&handle, timeout, Progress::is_answered).await?;
+            volume.writer().wait_for_truncation(handle.file(), timeout).await?;
+            volume.writer().write_back(&handle, timeout, Progress::is_acknowledged).await?;
             volume.meta().wait_all_acknowledged(timeout).await?;
         }
         volume.locks().check_locks(&handle)?;
@@ -83,7 +83,7 @@ impl Fs {
     pub async fn fsync_all(&self, timeout: &Patience) -> Result<(), FsError> {
         let (writer, client) = (self.root_volume().writer(), self.client());
         let (files, losses) = (writer.all_files(), self.losses().count());
-        try_join_all(files.iter().map(|file| writer.wait_for(file, timeout, Progress::is_safe))).await?;
+        try_join_all(files.iter().map(|file| writer.wait_for(file, timeout, Progress::is_visible))).await?;
         if !client.stored(timeout).await? {
             self.wait_for_replies(timeout).await?;
         }

@@ -31,7 +31,7 @@ impl Fs {
     /// One extent for each chunk of a step, including this mount's latest writes.
     async fn step(&self, handle: &FileHandle, offset: u64, timeout: &Patience) -> Result<Vec<Extent>, FsError> {
         let (ino, volume) = (handle.ino(), self.volume(handle.ino()));
-        volume.writer().all_answered(handle.file(), timeout).await?;
+        volume.writer().wait_acknowledged(handle.file(), timeout).await?;
         volume.meta().wait_for_extent_changes(ino, timeout).await?;
         let mapped = volume.meta().content(ino, offset, offset.saturating_add(STEP_BYTES), timeout).await?;
         let mut extents = Vec::from_iter(mapped.parts.into_iter().filter_map(|part| match part {

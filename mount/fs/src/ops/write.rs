@@ -3,7 +3,7 @@
 use super::room::RoomFor;
 use crate::Fs;
 use crate::error::FsError;
-use crate::write::{FileHandle, Tried};
+use crate::write::{FileHandle, WriteAttempt};
 use kfs_client::{CallError, Patience};
 use tokio::time::Instant;
 
@@ -28,8 +28,8 @@ impl Fs {
         let volume = self.volume(handle.ino());
         let locked_in = volume.locks().session_for_write(&handle)?;
         match volume.writer().try_write(&handle, locked_in, (offset, how.appends), data, None, &mut None)? {
-            Tried::Written(written) => Ok(Some(written)),
-            Tried::BufferFull | Tried::NoRoom | Tried::EndUnknown => Ok(None),
+            WriteAttempt::Written(written) => Ok(Some(written)),
+            WriteAttempt::BufferFull | WriteAttempt::NoReservation | WriteAttempt::EndUnknown => Ok(None),
         }
     }
 
@@ -75,14 +75,14 @@ impl Fs {
             freed.as_mut().enable();
             let locked_in = volume.locks().session_for_write(handle)?;
             match volume.writer().try_write(handle, locked_in, (offset, appends), data, end, &mut room)? {
-                Tried::Written(written) => return Ok(written),
-                Tried::BufferFull => {}
-                Tried::EndUnknown => {
+                WriteAttempt::Written(written) => return Ok(written),
+                WriteAttempt::BufferFull => {}
+                WriteAttempt::EndUnknown => {
                     volume.meta().wait_for_extent_changes(handle.ino(), timeout).await?;
                     end = Some(volume.meta().attr(handle.ino(), timeout).await?.size);
                     continue;
                 }
-                Tried::NoRoom => match self.room_for(handle, (offset, appends), data, timeout).await? {
+                WriteAttempt::NoReservation => match self.room_for(handle, (offset, appends), data, timeout).await? {
                     RoomFor::Reserved(reserved) => {
                         data = &data[..reserved.amount()];
                         (room, end) = (Some(reserved), None);

@@ -110,7 +110,7 @@ impl Fs {
         };
         volume.meta().wait_for_slot(timeout).await?;
         if let Some(done) =
-            volume.meta().set_xattr_locally(ino, name, value, &upload, volume.writer().when_written(ino))
+            volume.meta().set_xattr_locally(ino, name, value, &upload, volume.writer().pending_mtime(ino))
         {
             return done;
         }

@@ -1,7 +1,7 @@
 //! Gives up buffered writes that can never be sent.
 
 use super::Writer;
-use super::pack::Stage;
+use super::batch::Stage;
 use crate::context::lost;
 use bytes::Bytes;
 use kfs_client::{BufferedWrite, CallError};
@@ -20,31 +20,31 @@ impl Writer {
                 writes.push(BufferedWrite { ino: file.ino, offset: (!is_appended).then_some(offset), data });
             };
             let sent = state
-                .packs
+                .batches
                 .iter()
-                .rposition(|pack| matches!(pack.stage, Stage::Sent { .. }))
+                .rposition(|batch| matches!(batch.stage, Stage::Sent { .. }))
                 .map_or(0, |last| last + 1);
-            for pack in state.packs.iter().skip(if unjournaled.contains(&file.ino) { 0 } else { sent }) {
-                for part in &pack.parts {
+            for batch in state.batches.iter().skip(if unjournaled.contains(&file.ino) { 0 } else { sent }) {
+                for part in &batch.parts {
                     add(
-                        pack.append,
+                        batch.append,
                         part.offset,
-                        pack.plain.slice(part.from as usize..(part.from + part.len) as usize),
+                        batch.plain.slice(part.from as usize..(part.from + part.len) as usize),
                     );
                 }
             }
-            self.budget.give_back(state.packs.drain(sent..).map(|pack| pack.room()).sum());
+            self.budget.release(state.batches.drain(sent..).map(|batch| batch.buffer_cost()).sum());
             let dirty = std::mem::take(&mut state.dirty);
             dirty
                 .parts(0, u64::MAX)
                 .for_each(|(offset, data)| add(dirty.is_appended(), offset, Bytes::copy_from_slice(data)));
-            self.budget.give_back(dirty.room());
+            self.budget.release(dirty.buffer_cost());
             state.uploads.clear();
             state.dirty_since = None;
             state.failures.add(lost(file.ino, &CallError::ShutOut.into()));
             let last = state.last_seq;
             drop(state);
-            file.progress.send_modify(|progress| (progress.sent, progress.answered) = (last, last));
+            file.progress.send_modify(|progress| (progress.sent, progress.acknowledged) = (last, last));
         }
         writes
     }

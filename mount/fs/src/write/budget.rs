@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
 /// What a range takes beside its content until it is answered for, about: in lists, sealed, in a request.
-const RANGE_BYTES: usize = 1024;
+const RANGE_OVERHEAD_BYTES: usize = 1024;
 
 /// What so many bytes in so many ranges take.
-pub fn room(bytes: usize, ranges: usize) -> usize {
-    bytes + ranges * RANGE_BYTES
+pub fn buffer_cost(bytes: usize, ranges: usize) -> usize {
+    bytes + ranges * RANGE_OVERHEAD_BYTES
 }
 
 pub struct Budget {
@@ -29,7 +29,7 @@ impl Budget {
         Budget {
             used: AtomicUsize::new(0),
             pool: Arc::default(),
-            limit: room(bytes, bytes / CHUNK_BYTES + 1),
+            limit: buffer_cost(bytes, bytes / CHUNK_BYTES + 1),
             freed: Notify::new(),
         }
     }
@@ -50,7 +50,7 @@ impl Budget {
         taken.map(|_| self.used.fetch_add(bytes, Ordering::AcqRel)).is_ok()
     }
 
-    pub fn give_back(&self, bytes: usize) {
+    pub fn release(&self, bytes: usize) {
         if bytes > 0 {
             self.used.fetch_sub(bytes, Ordering::AcqRel);
             self.pool.fetch_sub(bytes, Ordering::AcqRel);
@@ -66,7 +66,7 @@ impl Budget {
 
 impl Drop for Budget {
     fn drop(&mut self) {
-        self.give_back(self.used());
+        self.release(self.used());
     }
 }
 

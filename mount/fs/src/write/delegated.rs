@@ -11,13 +11,13 @@ use std::sync::Arc;
 
 impl Writer {
     /// When a file that is being written was written last. To be asked before the cache's lock is taken.
-    pub fn when_written(&self, ino: Ino) -> Option<Time> {
+    pub fn pending_mtime(&self, ino: Ino) -> Option<Time> {
         Some(self.files.get(ino)?.pending()?.mtime)
     }
 
     /// The same of what a name was last known to be of.
-    pub fn when_named_written(&self, dir: Ino, name: &Name) -> LastWrite {
-        LastWrite::new(self.meta.last_inode(dir, name).and_then(|ino| Some((ino, self.when_written(ino)?))))
+    pub fn pending_mtime_by_name(&self, dir: Ino, name: &Name) -> LastWrite {
+        LastWrite::new(self.meta.last_inode(dir, name).and_then(|ino| Some((ino, self.pending_mtime(ino)?))))
     }
 
     /// Completes a setattr locally if possible. Holds the file's mutex, so no write can come in between.

@@ -4,7 +4,7 @@
 //! multiple of [`CHUNK_BYTES`]: a full one is a whole chunk. Memory is what was
 //! written, however scattered it is. Pure: no clock, no lock, no waiting.
 
-use super::budget::room;
+use super::budget::buffer_cost;
 use super::prefault;
 use proto::chunk::CHUNK_BYTES;
 use proto::planted::{Bug, planted};
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 const CHUNK: u64 = CHUNK_BYTES as u64;
 
 /// Room in a chunk that is left for the rest of a write which the kernel has cut.
-const REST_BYTES: usize = 64 << 10;
+const SPLIT_WRITE_BYTES: usize = 64 << 10;
 
 /// The written ranges of one file.
 #[derive(Default)]
@@ -45,14 +45,14 @@ impl Dirty {
     }
 
     /// What that takes of the buffer.
-    pub fn room(&self) -> usize {
-        room(self.bytes, self.segments.len())
+    pub fn buffer_cost(&self) -> usize {
+        buffer_cost(self.bytes, self.segments.len())
     }
 
     /// The most that a write can add to it.
-    pub fn room_for(offset: u64, len: usize) -> usize {
+    pub fn max_buffer_cost(offset: u64, len: usize) -> usize {
         let chunks = (offset + len as u64).div_ceil(CHUNK) - offset / CHUNK;
-        room(len, chunks as usize)
+        buffer_cost(len, chunks as usize)
     }
 
     /// Ranges that stand apart.
@@ -86,8 +86,8 @@ impl Dirty {
         let mut at = offset;
         let mut rest = data;
         while !rest.is_empty() {
-            let room = (CHUNK - at % CHUNK) as usize;
-            let (part, after) = rest.split_at(room.min(rest.len()));
+            let space = (CHUNK - at % CHUNK) as usize;
+            let (part, after) = rest.split_at(space.min(rest.len()));
             self.write_within_chunk(at, part);
             at += part.len() as u64;
             rest = after;
@@ -123,11 +123,11 @@ impl Dirty {
             segment[from..from + overlap].copy_from_slice(&data[..overlap]);
         }
         prefault::extend(segment, &data[overlap..]);
-        if let Some((at, behind)) = tail
-            && at + behind.len() as u64 > start + segment.len() as u64
+        if let Some((at, following)) = tail
+            && at + following.len() as u64 > start + segment.len() as u64
         {
             let known = (start + segment.len() as u64 - at) as usize;
-            segment.extend_from_slice(&behind[known..]);
+            segment.extend_from_slice(&following[known..]);
         }
         self.bytes += segment.len();
         if segment.len() == CHUNK_BYTES && !was_full {
@@ -137,8 +137,8 @@ impl Dirty {
 
     /// Whether what was appended is to leave before so many bytes more are: others may append between two chunks, so no write is to
     /// be spread over two that would fit into one. `may_go_on`: the rest of the program's write may follow these.
-    pub fn leaves_before(&self, len: usize, may_go_on: bool) -> bool {
-        self.appended && self.bytes + len > if may_go_on { CHUNK_BYTES - REST_BYTES } else { CHUNK_BYTES }
+    pub fn must_flush_before(&self, len: usize, may_continue: bool) -> bool {
+        self.appended && self.bytes + len > if may_continue { CHUNK_BYTES - SPLIT_WRITE_BYTES } else { CHUNK_BYTES }
     }
 
     /// Takes the whole chunks out. What was appended leaves all at once, so that its order stays.
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_become_one_and_chunks_stay_apart() {
+    fn adjacent_ranges_merge_within_a_chunk() {
         let mut dirty = Dirty::default();
         dirty.write(0, &[1; 100], false);
         dirty.write(200, &[3; 100], false);
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_appended_leaves_in_order() {
+    fn appended_data_is_taken_in_order() {
         let mut dirty = Dirty::default();
         dirty.write(1000, &vec![1; CHUNK_BYTES], true);
         assert!(dirty.is_appended());

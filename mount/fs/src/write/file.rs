@@ -2,9 +2,9 @@
 //!
 //! A [`File`] lives while a handle is open or a write is unacknowledged.
 
+use super::batch::{BatchDraft, Stage, WriteBatch, WriteThroughSender};
 use super::dirty::Dirty;
-use super::pack::{Draft, Pack, Stage, Through};
-use super::writeback::Sent;
+use super::writeback::SentRequest;
 use crate::context::Failures;
 use crate::locktable::InodeLocks;
 use crate::meta::LeaseSpan;
@@ -29,20 +29,20 @@ pub struct File {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     pub(super) sent: u64,
-    pub(super) answered: u64,
+    pub(super) acknowledged: u64,
     /// The last one that has left and whose answer its writer has to wait for: under no delegation.
     pub(super) undelegated: u64,
 }
 
 impl Progress {
     /// All up to this one is answered for.
-    pub fn is_answered(&self, last: u64) -> bool {
-        self.answered >= last
+    pub fn is_acknowledged(&self, last: u64) -> bool {
+        self.acknowledged >= last
     }
 
     /// All up to this one is answered for, or in the stream under a delegation.
-    pub fn is_safe(&self, last: u64) -> bool {
-        self.sent >= last && self.answered >= last.min(self.undelegated)
+    pub fn is_visible(&self, last: u64) -> bool {
+        self.sent >= last && self.acknowledged >= last.min(self.undelegated)
     }
 }
 
@@ -69,20 +69,20 @@ pub struct State {
     pub(super) dirty_since: Option<Instant>,
     pub(super) written: Option<Instant>,
     /// The last write was appended and has ended where the kernel cuts writes: its rest may follow.
-    pub(super) may_go_on: bool,
+    pub(super) may_continue: bool,
     /// Everything taken and not answered for, in order.
-    pub(super) packs: VecDeque<Pack>,
+    pub(super) batches: VecDeque<WriteBatch>,
     pub(super) last_seq: u64,
     /// Packs up to this one leave as soon as they can.
     pub(super) commit_upto: u64,
     /// Packs that wait to be sealed and uploaded, in order.
     pub(super) uploads: VecDeque<(u64, Bytes)>,
-    pub(super) answers: VecDeque<Sent>,
+    pub(super) in_flight: VecDeque<SentRequest>,
     /// A task uploads, and one takes the answers.
     pub(super) uploading: bool,
     pub(super) is_reply_task_running: bool,
     /// It is among those that may have content left lying.
-    pub(super) is_lying: bool,
+    pub(super) is_in_dirty_list: bool,
     pub(super) failures: Failures,
     pub(super) mtime: Time,
 }
@@ -97,32 +97,49 @@ pub struct Pending {
 
 impl State {
     pub fn is_clean(&self) -> bool {
-        self.dirty.is_empty() && self.packs.is_empty()
+        self.dirty.is_empty() && self.batches.is_empty()
     }
 
     /// Puts a pack behind the others, as of what is known of the last writes, and gives its number.
-    pub fn push_pack(&mut self, draft: Draft, stage: Stage, append: bool, through: Option<Through>) -> u64 {
+    pub fn push_batch(
+        &mut self,
+        draft: BatchDraft,
+        stage: Stage,
+        append: bool,
+        through: Option<WriteThroughSender>,
+    ) -> u64 {
         self.last_seq += 1;
-        let (Draft { parts, plain, .. }, may_not_fit) = (draft, through.is_some());
+        let (BatchDraft { parts, plain, .. }, is_unreserved) = (draft, through.is_some());
         let State { last_seq: seq, only_in, known, end_span, .. } = *self;
-        self.packs.push_back(Pack { seq, parts, plain, stage, only_in, known, append, end_span, through, may_not_fit });
+        self.batches.push_back(WriteBatch {
+            seq,
+            parts,
+            plain,
+            stage,
+            only_in,
+            known,
+            append,
+            end_span,
+            through,
+            is_unreserved,
+        });
         seq
     }
 
     /// The packs that count as written: not those that may be refused.
-    fn written_packs(&self) -> impl Iterator<Item = &Pack> {
-        self.packs.iter().filter(|pack| !pack.may_not_fit)
+    fn accepted_batches(&self) -> impl Iterator<Item = &WriteBatch> {
+        self.batches.iter().filter(|batch| !batch.is_unreserved)
     }
 
     pub fn pending(&self) -> Option<Pending> {
         if self.is_clean() {
             return None;
         }
-        let packs_end = self.written_packs().flat_map(|p| &p.parts).map(|part| part.end()).max();
-        let packs_bytes: usize = self.packs.iter().map(|p| p.plain.len()).sum();
+        let batches_end = self.accepted_batches().flat_map(|p| &p.parts).map(|part| part.end()).max();
+        let batches_bytes: usize = self.batches.iter().map(|p| p.plain.len()).sum();
         Some(Pending {
-            end: packs_end.max(self.dirty.end()).unwrap_or(0),
-            bytes: (packs_bytes + self.dirty.bytes()) as u64,
+            end: batches_end.max(self.dirty.end()).unwrap_or(0),
+            bytes: (batches_bytes + self.dirty.bytes()) as u64,
             mtime: self.mtime,
         })
     }
@@ -133,12 +150,12 @@ impl State {
         };
         let end = offset.saturating_add(len);
         let mut out = Vec::new();
-        for pack in self.written_packs().filter(|p| !matches!(p.stage, Stage::Failed)) {
-            for part in &pack.parts {
+        for batch in self.accepted_batches().filter(|p| !matches!(p.stage, Stage::Failed)) {
+            for part in &batch.parts {
                 let (from, to) = (offset.max(part.offset), end.min(part.end()));
                 if from < to {
                     let start = part.from as usize + (from - part.offset) as usize;
-                    out.push((from, pack.plain.slice(start..start + (to - from) as usize)));
+                    out.push((from, batch.plain.slice(start..start + (to - from) as usize)));
                 }
             }
         }
@@ -148,35 +165,36 @@ impl State {
 
     /// What is in no request yet.
     pub fn unsent_bytes(&self) -> usize {
-        let packs = self.packs.iter().filter(|pack| !matches!(pack.stage, Stage::Sent { .. }));
-        self.dirty.bytes() + packs.map(|pack| pack.plain.len()).sum::<usize>()
+        let batches = self.batches.iter().filter(|batch| !matches!(batch.stage, Stage::Sent { .. }));
+        self.dirty.bytes() + batches.map(|batch| batch.plain.len()).sum::<usize>()
     }
 
     /// Whether something was appended that has not left, and others may have appended before it since its end was known.
     /// Most files have nothing appended, and then the promise's life need not be looked up.
-    pub fn may_stand_elsewhere(&self, span: impl FnOnce() -> Option<LeaseSpan>) -> bool {
-        let is_waiting = |pack: &Pack| pack.append && !matches!(pack.stage, Stage::Sent { .. } | Stage::Failed);
-        let lies = !self.dirty.is_empty() && self.dirty.is_appended();
-        if !lies && !self.packs.iter().any(is_waiting) {
+    pub fn is_append_offset_in_doubt(&self, span: impl FnOnce() -> Option<LeaseSpan>) -> bool {
+        let is_waiting =
+            |batch: &WriteBatch| batch.append && !matches!(batch.stage, Stage::Sent { .. } | Stage::Failed);
+        let has_dirty_append = !self.dirty.is_empty() && self.dirty.is_appended();
+        if !has_dirty_append && !self.batches.iter().any(is_waiting) {
             return false;
         }
         let span = span();
-        lies && (span.is_none() || self.end_span != span)
-            || self.packs.iter().any(|pack| is_waiting(pack) && !pack.is_in_place(span))
+        has_dirty_append && (span.is_none() || self.end_span != span)
+            || self.batches.iter().any(|batch| is_waiting(batch) && !batch.has_known_offset(span))
     }
 
     /// Whether others' changes may have moved something that was written here, or stand over it.
     pub fn is_in_doubt(&self, span: impl Fn() -> Option<LeaseSpan>) -> bool {
-        self.may_stand_elsewhere(&span) || !self.packs.is_empty() && self.overtaken(span()).is_some()
+        self.is_append_offset_in_doubt(&span) || !self.batches.is_empty() && self.last_in_doubt(span()).is_some()
     }
 
     /// The last pack that has left in no life of the content's promise, or in another one than this.
-    pub fn overtaken(&self, span: Option<LeaseSpan>) -> Option<u64> {
-        let is_overtaken = |pack: &&Pack| match pack.stage {
-            Stage::Sent { span: left_in } => left_in.is_none() || left_in != span,
+    pub fn last_in_doubt(&self, span: Option<LeaseSpan>) -> Option<u64> {
+        let is_in_doubt = |batch: &&WriteBatch| match batch.stage {
+            Stage::Sent { span: sent_in } => sent_in.is_none() || sent_in != span,
             _ => false,
         };
-        self.packs.iter().rev().find(is_overtaken).map(|pack| pack.seq)
+        self.batches.iter().rev().find(is_in_doubt).map(|batch| batch.seq)
     }
 }
 
@@ -197,15 +215,15 @@ impl File {
                 end_span: None,
                 dirty_since: None,
                 written: None,
-                may_go_on: false,
-                packs: VecDeque::new(),
+                may_continue: false,
+                batches: VecDeque::new(),
                 last_seq: 0,
                 commit_upto: 0,
                 uploads: VecDeque::new(),
-                answers: VecDeque::new(),
+                in_flight: VecDeque::new(),
                 uploading: false,
                 is_reply_task_running: false,
-                is_lying: false,
+                is_in_dirty_list: false,
                 failures: Failures::default(),
                 mtime: Time::default(),
             }),
@@ -279,10 +297,10 @@ impl File {
     }
 
     /// The numbers of the last pack sent and the last pack acknowledged.
-    pub fn as_of(&self) -> (u64, u64) {
+    pub fn batch_progress(&self) -> (u64, u64) {
         // By the packs themselves: one that is answered for goes a moment before its progress is told.
         let state = self.state();
-        (self.progress.borrow().sent, state.packs.front().map_or(state.last_seq, |pack| pack.seq - 1))
+        (self.progress.borrow().sent, state.batches.front().map_or(state.last_seq, |batch| batch.seq - 1))
     }
 }
 
@@ -290,15 +308,15 @@ impl File {
 mod tests {
     use super::*;
     use crate::locktable::LockTable;
-    use crate::write::pack::Part;
+    use crate::write::batch::Part;
 
     #[test]
-    fn a_write_that_a_quota_may_refuse_is_not_read_before_it_has_left() {
+    fn an_unreserved_write_is_not_readable_before_it_is_sent() {
         let file = File::new(Ino(2), LockTable::default().new_inode());
         let parts = vec![Part { offset: 10, from: 0, len: 3 }];
-        let draft = Draft { parts, plain: Bytes::from_static(b"new"), inline: true };
-        let (through, _answer) = tokio::sync::oneshot::channel();
-        file.state().push_pack(draft, Stage::Inline(Vec::new()), false, Some(through));
+        let draft = BatchDraft { parts, plain: Bytes::from_static(b"new"), inline: true };
+        let (through, _reply) = tokio::sync::oneshot::channel();
+        file.state().push_batch(draft, Stage::Inline(Vec::new()), false, Some(through));
         assert_eq!(file.overlay(0, 100, || None), Some((Vec::new(), 0)));
     }
 }

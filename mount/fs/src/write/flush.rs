@@ -11,7 +11,7 @@ use proto::{Ino, Name};
 use std::sync::Arc;
 
 /// So often a file that is written to all the time is found in doubt before all of its buffer is waited for.
-const DOUBTS: u32 = 3;
+const MAX_DOUBT_ROUNDS: u32 = 3;
 
 impl Writer {
     pub async fn write_back(
@@ -34,11 +34,11 @@ impl Writer {
             return Ok(());
         }
         let last = self.send_all(file);
-        self.reach(file, last, timeout, reached).await
+        self.wait_for_batches(file, last, timeout, reached).await
     }
 
     /// Waits until the file's packs up to `last` are as far as that.
-    async fn reach(
+    async fn wait_for_batches(
         &self,
         file: &File,
         last: u64,
@@ -49,12 +49,12 @@ impl Writer {
             self.context.client().somebody_waits();
         }
         // What its requests stand behind is known when they are entered.
-        self.progress(file, last, timeout, |p| p.sent >= last || reached(p, last)).await?;
-        self.progress(file, last, timeout, |p| reached(p, last)).await
+        self.wait_while_progressing(file, last, timeout, |p| p.sent >= last || reached(p, last)).await?;
+        self.wait_while_progressing(file, last, timeout, |p| reached(p, last)).await
     }
 
     /// Waits as long as packs up to `last` go on, and not because others are written behind them.
-    async fn progress(
+    async fn wait_while_progressing(
         &self,
         file: &File,
         last: u64,
@@ -63,10 +63,10 @@ impl Writer {
     ) -> Result<(), FsError> {
         let mut progress = file.progress.subscribe();
         let done = progress.wait_for(|p| reached(p));
-        let gone_up = self.context.client().gone_up();
+        let uploaded = self.context.client().gone_up();
         let moved = || {
             let progress = *file.progress.borrow();
-            gone_up() + progress.sent.min(last) + progress.answered.min(last)
+            uploaded() + progress.sent.min(last) + progress.acknowledged.min(last)
         };
         let waited = timeout.wait_for_content(done, moved).await?.map(drop);
         waited.map_err(|_| FsError::BadHandle(file.ino.0))
@@ -76,7 +76,7 @@ impl Writer {
     /// later time): what was written to it goes first. Only its place in the stream matters, so no answer is awaited.
     pub async fn before_publishing(self: &Arc<Self>, ino: Ino, timeout: &Patience) -> Result<(), FsError> {
         match self.files.get(ino) {
-            Some(file) => self.all_sent(&file, timeout).await,
+            Some(file) => self.wait_sent(&file, timeout).await,
             None => Ok(()),
         }
     }
@@ -98,7 +98,7 @@ impl Writer {
             None => self.files.all(),
         };
         for file in files {
-            self.wait_for(&file, timeout, Progress::is_safe).await?;
+            self.wait_for(&file, timeout, Progress::is_visible).await?;
         }
         Ok(())
     }
@@ -107,33 +107,33 @@ impl Writer {
     /// is to be cut off goes as well: nobody knows yet whether it will be.
     pub async fn before_truncate(self: &Arc<Self>, ino: Ino, timeout: &Patience) -> Result<(), FsError> {
         match self.files.get(ino) {
-            Some(file) => self.all_answered(&file, timeout).await,
+            Some(file) => self.wait_acknowledged(&file, timeout).await,
             None => Ok(()),
         }
     }
 
     /// Everything that was written is in requests.
-    pub async fn all_sent(self: &Arc<Self>, file: &Arc<File>, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn wait_sent(self: &Arc<Self>, file: &Arc<File>, timeout: &Patience) -> Result<(), FsError> {
         self.wait_for(file, timeout, |p, last| p.sent >= last).await
     }
 
     /// Waits for the answers that tell what became of what is in doubt, for the `round`th time from 1. `true` if that were all to
     /// what has been written, as in round [`DOUBTS`]: what is in doubt then is younger than the call.
-    pub async fn clear_doubt(
+    pub async fn resolve_doubt(
         self: &Arc<Self>,
         file: &Arc<File>,
         round: u32,
         timeout: &Patience,
     ) -> Result<bool, FsError> {
-        let (overtaken, is_all) = {
+        let (last_in_doubt, is_all) = {
             let (state, span) = (file.state(), self.meta.content_span(file.ino));
             // Where something appended stands is told by its own answer alone.
-            (state.overtaken(span), round >= DOUBTS || state.may_stand_elsewhere(|| span))
+            (state.last_in_doubt(span), round >= MAX_DOUBT_ROUNDS || state.is_append_offset_in_doubt(|| span))
         };
         if is_all {
-            self.all_answered(file, timeout).await?;
-        } else if let Some(last) = overtaken {
-            self.reach(file, last, timeout, Progress::is_answered).await?;
+            self.wait_acknowledged(file, timeout).await?;
+        } else if let Some(last) = last_in_doubt {
+            self.wait_for_batches(file, last, timeout, Progress::is_acknowledged).await?;
         }
         Ok(is_all)
     }
@@ -144,19 +144,19 @@ impl Writer {
     }
 
     /// Before content is changed or asked about in the file's map: all that was written is answered for.
-    pub async fn all_answered(self: &Arc<Self>, file: &Arc<File>, timeout: &Patience) -> Result<(), FsError> {
-        self.wait_for(file, timeout, Progress::is_answered).await?;
-        self.truncation_answered(file, timeout).await.map(drop)
+    pub async fn wait_acknowledged(self: &Arc<Self>, file: &Arc<File>, timeout: &Patience) -> Result<(), FsError> {
+        self.wait_for(file, timeout, Progress::is_acknowledged).await?;
+        self.wait_for_truncation(file, timeout).await.map(drop)
     }
 
     /// Waits until other mounts see all writes and truncations of the file.
-    pub async fn all_visible(self: &Arc<Self>, file: &Arc<File>, timeout: &Patience) -> Result<(), FsError> {
-        self.wait_for(file, timeout, Progress::is_safe).await?;
-        self.truncation_answered(file, timeout).await.map(drop)
+    pub async fn wait_visible(self: &Arc<Self>, file: &Arc<File>, timeout: &Patience) -> Result<(), FsError> {
+        self.wait_for(file, timeout, Progress::is_visible).await?;
+        self.wait_for_truncation(file, timeout).await.map(drop)
     }
 
     /// Waits for the reply to a truncation that was accepted without a delegation. Returns whether one was pending.
-    pub async fn truncation_answered(&self, file: &File, timeout: &Patience) -> Result<bool, FsError> {
+    pub async fn wait_for_truncation(&self, file: &File, timeout: &Patience) -> Result<bool, FsError> {
         let order = file.state().undelegated_truncation;
         match order.is_some() && order == self.meta.last_extent_change(file.ino) {
             true => self.meta.wait_for_extent_changes(file.ino, timeout).await,
@@ -165,9 +165,9 @@ impl Writer {
     }
 
     /// All that was written here is in requests.
-    pub async fn send_everything(self: &Arc<Self>, timeout: &Patience) -> Result<(), FsError> {
+    pub async fn wait_all_sent(self: &Arc<Self>, timeout: &Patience) -> Result<(), FsError> {
         for file in self.files.all() {
-            self.all_sent(&file, timeout).await?;
+            self.wait_sent(&file, timeout).await?;
         }
         Ok(())
     }
@@ -182,7 +182,7 @@ impl Writer {
         for file in files {
             // Each wait has all the time: of many that nobody answers one is enough.
             if waited.is_ok() {
-                waited = self.wait_for(&file, timeout, Progress::is_answered).await;
+                waited = self.wait_for(&file, timeout, Progress::is_acknowledged).await;
             }
             written = written.and(file.state().failures.unreported().cloned().map_or(Ok(()), Err));
         }

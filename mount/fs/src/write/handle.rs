@@ -118,7 +118,7 @@ impl Writer {
 
     /// Makes the first handle of a newly created file.
     pub fn create_handle(&self, attr: &Attr, append: bool, bypasses: bool) -> (FileHandle, Pages) {
-        let file = self.hold(attr.ino);
+        let file = self.acquire_file(attr.ino);
         file.state().bypassing += u32::from(bypasses);
         let pages = if bypasses { Pages::Bypass } else { Pages::Keep };
         if !bypasses {
@@ -141,6 +141,6 @@ impl Writer {
         if !is_clean {
             self.send_all(&handle.file);
         }
-        self.let_go(&handle.file);
+        self.release_file(&handle.file);
     }
 }

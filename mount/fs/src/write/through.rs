@@ -1,10 +1,10 @@
 //! Writes without a quota reservation. They join the ordinary queue, but the caller waits for the reply.
 
 use super::Writer;
-use super::budget::room;
+use super::batch::{BatchDraft, Part, WriteThroughSender};
+use super::budget::buffer_cost;
 use super::file::State;
 use super::handle::FileHandle;
-use super::pack::{Draft, Part, Through};
 use crate::error::FsError;
 use bytes::Bytes;
 use kfs_client::{CallError, Patience};
@@ -22,7 +22,7 @@ impl Writer {
         check_locks: impl FnOnce() -> Result<Option<SessionId>, FsError>,
         timeout: &Patience,
     ) -> Result<(), FsError> {
-        let taken = room(data.len(), 1);
+        let taken = buffer_cost(data.len(), 1);
         loop {
             let freed = self.budget.freed();
             tokio::pin!(freed);
@@ -32,26 +32,26 @@ impl Writer {
             }
             timeout.wait(freed).await?;
         }
-        let (through, answer) = oneshot::channel();
+        let (through, reply) = oneshot::channel();
         let file = &handle.file;
         // Checked only now, because a lock may be lost during the wait for buffer space.
-        let locked_in = check_locks().inspect_err(|_| self.budget.give_back(taken))?;
+        let locked_in = check_locks().inspect_err(|_| self.budget.release(taken))?;
         {
             let mut state = file.state();
             self.take_all(file, &mut state);
             state.only_in = locked_in;
-            self.put_through(&mut state, offset, Bytes::copy_from_slice(data), through);
+            self.queue_write_through(&mut state, offset, Bytes::copy_from_slice(data), through);
         }
-        self.pump(file, true);
-        timeout.wait(answer).await?.unwrap_or(Err(FsError::Call(CallError::Closed)))
+        self.send_ready(file, true);
+        timeout.wait(reply).await?.unwrap_or(Err(FsError::Call(CallError::Closed)))
     }
 
-    fn put_through(&self, state: &mut State, offset: u64, plain: Bytes, through: Through) {
+    fn queue_write_through(&self, state: &mut State, offset: u64, plain: Bytes, through: WriteThroughSender) {
         let part = Part { offset, from: 0, len: plain.len() as u32 };
-        let draft = Draft { parts: vec![part], plain, inline: true };
+        let draft = BatchDraft { parts: vec![part], plain, inline: true };
         let stage = self.seal_inline(state, &draft);
         state.known = self.context.client().known();
-        state.commit_upto = state.push_pack(draft, stage, false, Some(through));
+        state.commit_upto = state.push_batch(draft, stage, false, Some(through));
         state.mtime = self.context.client().now();
     }
 }

@@ -6,8 +6,8 @@
 //! file asks in the order of the packs.
 
 use super::Writer;
+use super::batch::{self, Sealed, Stage};
 use super::file::{File, State};
-use super::pack::{self, Sealed, Stage};
 use crate::context::lost;
 use crate::error::FsError;
 use kfs_client::{KeyError, Patience, UPLOADS_MOST};
@@ -17,25 +17,25 @@ use std::task::{Context, Waker};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Packs of one file that are being sealed at once.
-const SEALING: usize = 4;
+const MAX_CONCURRENT_SEALS: usize = 4;
 
 /// Packs that are being sealed and uploaded, over all files: as many as the way takes. Who waits for a slot gets it in
 /// turn, so that a file of one pack does not wait for all of a large one.
-pub struct Slots {
+pub struct UploadSlots {
     free: Arc<Semaphore>,
     /// Those in use included.
     total: Mutex<usize>,
 }
 
-impl Default for Slots {
-    fn default() -> Slots {
-        Slots { free: Arc::new(Semaphore::new(UPLOADS_MOST)), total: Mutex::new(UPLOADS_MOST) }
+impl Default for UploadSlots {
+    fn default() -> UploadSlots {
+        UploadSlots { free: Arc::new(Semaphore::new(UPLOADS_MOST)), total: Mutex::new(UPLOADS_MOST) }
     }
 }
 
-impl Slots {
+impl UploadSlots {
     /// Gives one back, so that there are so many from now on, or as soon as others come back.
-    fn give_back(&self, slot: OwnedSemaphorePermit, wanted: usize) {
+    fn release(&self, slot: OwnedSemaphorePermit, wanted: usize) {
         let mut total = self.total.lock().unwrap_or_else(PoisonError::into_inner);
         if *total > wanted {
             slot.forget();
@@ -49,8 +49,8 @@ impl Slots {
 
 impl Writer {
     /// Seals little content here and now.
-    pub(super) fn seal_inline(&self, state: &mut State, draft: &pack::Draft) -> Stage {
-        let seal = |part: &pack::Part| {
+    pub(super) fn seal_inline(&self, state: &mut State, draft: &batch::BatchDraft) -> Stage {
+        let seal = |part: &batch::Part| {
             let plain = &draft.plain[part.from as usize..(part.from + part.len) as usize];
             let sealed = self.context.keys().seal_content(plain)?;
             self.context.keep_for_offline(sealed.hash, &sealed.sealed);
@@ -70,7 +70,7 @@ impl Writer {
     pub(super) async fn upload_all(self: Arc<Self>, file: Arc<File>) {
         let mut sealing = VecDeque::new();
         loop {
-            while sealing.len() < SEALING {
+            while sealing.len() < MAX_CONCURRENT_SEALS {
                 let slots = self.uploads.free.clone();
                 let slot = match sealing.is_empty() {
                     true => slots.acquire_owned().await.expect("never closed"),
@@ -113,7 +113,7 @@ impl Writer {
                     },
                     Err(reason) => Err(FsError::Sealed { what: "written content", reason }),
                 };
-                writer.uploads.give_back(slot, writer.context.client().uploads_at_once());
+                writer.uploads.release(slot, writer.context.client().uploads_at_once());
                 writer.uploaded(&file, seq, stage);
             });
             // The first look puts it into the client's queue for room, behind the pack before it.
@@ -129,11 +129,11 @@ impl Writer {
             state.failures.add(self.context.losses().record(lost(file.ino, &error)));
             Stage::Failed
         });
-        if let Some(pack) = state.packs.iter_mut().find(|p| p.seq == seq) {
-            pack.stage = stage;
+        if let Some(batch) = state.batches.iter_mut().find(|p| p.seq == seq) {
+            batch.stage = stage;
         }
         drop(state);
-        self.pump(file, false);
+        self.send_ready(file, false);
     }
 }
 
@@ -142,17 +142,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_are_as_many_slots_as_the_way_takes() {
-        let slots = Slots::default();
+    fn the_slot_count_follows_the_upload_window() {
+        let slots = UploadSlots::default();
         let take = || slots.free.clone().try_acquire_owned().ok();
         let mut taken: Vec<_> = std::iter::from_fn(take).collect();
         assert_eq!(taken.len(), UPLOADS_MOST);
         for slot in taken.drain(..) {
-            slots.give_back(slot, 2);
+            slots.release(slot, 2);
         }
         let mut taken: Vec<_> = std::iter::from_fn(take).collect();
         assert_eq!(taken.len(), 2);
-        slots.give_back(taken.pop().expect("was taken"), 5);
+        slots.release(taken.pop().expect("was taken"), 5);
         let more: Vec<_> = std::iter::from_fn(take).collect();
         assert_eq!(more.len(), 4, "5 less the other one");
     }

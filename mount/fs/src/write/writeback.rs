@@ -9,10 +9,10 @@
 //! * A failure is kept, and told to whoever has the file open (`Failures`).
 
 use super::Writer;
+use super::batch::{self, Stage, WriteBatch, WriteThroughSender};
 use super::dirty::{Dirty, Segment};
 use super::file::{File, State};
 use super::handle::FileHandle;
-use super::pack::{self, Pack, Stage, Through};
 use crate::context::{Extent, lost};
 use crate::error::FsError;
 use crate::meta::LeaseSpan;
@@ -27,13 +27,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long a written range lies still before it is sent unasked, by the next look at all that lies.
-const LIE_STILL: Duration = Duration::from_millis(50);
-const LOOK: Duration = Duration::from_millis(25);
+const IDLE_DELAY: Duration = Duration::from_millis(50);
+const SCAN_INTERVAL: Duration = Duration::from_millis(25);
 /// How long one that is being added to may lie, and how long the rest of a write is waited for.
-const LIE_AT_MOST: Duration = Duration::from_millis(500);
+const MAX_DIRTY_AGE: Duration = Duration::from_millis(500);
 /// Requests of a file that may be unanswered before what is left lying waits for company: in an outage each line of a log
 /// would else be one of its own, and these are bounded.
-const UNANSWERED: usize = 64;
+const MAX_IN_FLIGHT: usize = 64;
 /// Content that one request quotes before more is waited for, in bytes.
 const COMMIT_BYTES: usize = 8 << 20;
 
@@ -41,7 +41,7 @@ const COMMIT_BYTES: usize = 8 << 20;
 const PAGE_BYTES: u64 = 4096;
 
 /// A request for some packs.
-pub struct Sent {
+pub struct SentRequest {
     /// The last of its packs.
     last: u64,
     at: WriteAt,
@@ -51,51 +51,51 @@ pub struct Sent {
     hashes: Vec<Option<[u8; 32]>>,
     /// Where its first piece was thought to stand.
     start: u64,
-    answer: Waiting,
-    through: Option<Through>,
+    reply: PendingReply,
+    through: Option<WriteThroughSender>,
 }
 
 impl State {
     /// Takes packs for sent up to `last`, in this life of the content's promise; gives where the first of them was
     /// thought to stand.
-    fn leave(&mut self, last: u64, span: Option<LeaseSpan>) -> u64 {
+    fn mark_sent(&mut self, last: u64, span: Option<LeaseSpan>) -> u64 {
         let mut start = u64::MAX;
-        for pack in self.packs.iter_mut().filter(|p| p.seq <= last && !matches!(p.stage, Stage::Sent { .. })) {
-            start = pack.parts.iter().map(|p| p.offset).min().unwrap_or(start).min(start);
-            pack.stage = Stage::Sent { span };
+        for batch in self.batches.iter_mut().filter(|p| p.seq <= last && !matches!(p.stage, Stage::Sent { .. })) {
+            start = batch.parts.iter().map(|p| p.offset).min().unwrap_or(start).min(start);
+            batch.stage = Stage::Sent { span };
         }
         start
     }
 
-    fn expect(&mut self, file: &File, sent: Sent) {
+    fn push_in_flight(&mut self, file: &File, sent: SentRequest) {
         let last = sent.last;
-        self.answers.push_back(sent);
+        self.in_flight.push_back(sent);
         file.progress.send_modify(|p| p.sent = p.sent.max(last));
     }
 }
 
 /// What came of a write that waits for nothing.
-pub enum Tried {
+pub enum WriteAttempt {
     Written(u32),
     /// The buffer is full.
     BufferFull,
     /// Under the quota nothing is reserved for it.
-    NoRoom,
+    NoReservation,
     /// It is to be appended, and nothing here says where the file ends.
     EndUnknown,
 }
 
 /// Files that may have content left lying. Locked behind a file's own state.
 #[derive(Default)]
-pub struct Lying {
+pub struct DirtyFiles {
     files: Vec<Arc<File>>,
-    is_looked_after: bool,
+    is_task_running: bool,
 }
 
-enum Waiting {
-    For(Submitted),
+enum PendingReply {
+    Submitted(Submitted),
     /// It could not be sent.
-    Nothing(FsError),
+    Failed(FsError),
 }
 
 impl Writer {
@@ -107,8 +107,8 @@ impl Writer {
         (offset, appends): (u64, bool),
         data: &[u8],
         known_end: Option<u64>,
-        room: &mut Option<Room>,
-    ) -> Result<Tried, FsError> {
+        reservation: &mut Option<Room>,
+    ) -> Result<WriteAttempt, FsError> {
         let file = &handle.file;
         if offset.saturating_add(data.len() as u64) > Upload::MAX_FILE_BYTES {
             return Err(FsError::FileTooLarge { max: Upload::MAX_FILE_BYTES });
@@ -119,22 +119,24 @@ impl Writer {
             true => self.end_to_append_at(file, &state, known_end),
             false => Some((offset, state.end_span)),
         };
-        let Some((at, end_span)) = at else { return Ok(Tried::EndUnknown) };
-        let taken = Dirty::room_for(at, data.len());
+        let Some((at, end_span)) = at else { return Ok(WriteAttempt::EndUnknown) };
+        let taken = Dirty::max_buffer_cost(at, data.len());
         if !self.budget.try_take(taken) {
-            return Ok(Tried::BufferFull);
+            return Ok(WriteAttempt::BufferFull);
         }
-        let Some(room) = room.take().or_else(|| self.context.client().take_room(Resource::Bytes, data.len())) else {
-            self.budget.give_back(taken);
-            return Ok(Tried::NoRoom);
+        let Some(reservation) =
+            reservation.take().or_else(|| self.context.client().take_room(Resource::Bytes, data.len()))
+        else {
+            self.budget.release(taken);
+            return Ok(WriteAttempt::NoReservation);
         };
-        let may_go_on =
+        let may_continue =
             appends && !offset.is_multiple_of(PAGE_BYTES) && (offset + data.len() as u64).is_multiple_of(PAGE_BYTES);
         let now = self.context.client().known();
         // What is appended stands where the file ends by then, and nothing else does: they go in requests of their own. So does
         // what is written after an outage: it is not to be judged by what was known before that.
-        let goes_apart = state.dirty.is_appended() != appends || state.known.session != now.session;
-        if !state.dirty.is_empty() && (goes_apart || state.dirty.leaves_before(data.len(), may_go_on)) {
+        let needs_new_request = state.dirty.is_appended() != appends || state.known.session != now.session;
+        if !state.dirty.is_empty() && (needs_new_request || state.dirty.must_flush_before(data.len(), may_continue)) {
             self.take_all(file, &mut state);
         }
         if locked_in.is_some() || state.dirty.is_empty() {
@@ -143,31 +145,31 @@ impl Writer {
         if state.dirty.is_empty() {
             state.known = now;
         }
-        let before = (state.dirty.room(), state.dirty.bytes());
+        let before = (state.dirty.buffer_cost(), state.dirty.bytes());
         state.end_span = end_span;
         state.dirty.write(at, data, appends);
-        room.keep();
+        reservation.keep();
         // What was overwritten takes no more room.
-        self.budget.give_back(before.0 + taken - state.dirty.room());
+        self.budget.release(before.0 + taken - state.dirty.buffer_cost());
         self.context.client().return_room(before.1 + data.len() - state.dirty.bytes());
         let written = Instant::now();
         state.dirty_since.get_or_insert(written);
         state.written = Some(written);
-        state.may_go_on = may_go_on;
+        state.may_continue = may_continue;
         state.mtime = self.context.client().now();
         let append = state.dirty.is_appended();
         let full = if state.dirty.has_full() { state.dirty.take_full() } else { Vec::new() };
         self.enqueue(file, &mut state, full, append);
-        if !std::mem::replace(&mut state.is_lying, true) {
-            self.lies(file.clone());
+        if !std::mem::replace(&mut state.is_in_dirty_list, true) {
+            self.mark_dirty(file.clone());
         }
-        let others_map = handle.bypasses && state.handles > 1;
+        let may_be_mapped = handle.bypasses && state.handles > 1;
         drop(state);
         // The kernel has put the data where it thought the end was, or nowhere.
-        if at != offset || others_map {
+        if at != offset || may_be_mapped {
             self.kernel.inval_pages(file.ino);
         }
-        Ok(Tried::Written(data.len() as u32))
+        Ok(WriteAttempt::Written(data.len() as u32))
     }
 
     /// Where what is appended stands, as far as is known here, and in which life of the content's promise that was known;
@@ -183,7 +185,7 @@ impl Writer {
             return Some((end, state.end_span));
         }
         let pending = state.pending().map(|pending| pending.end);
-        if state.dirty.is_empty() && state.packs.back().is_some_and(|pack| pack.append) {
+        if state.dirty.is_empty() && state.batches.back().is_some_and(|batch| batch.append) {
             return pending.map(|end| (end, state.end_span));
         }
         // A write elsewhere says nothing of the end, which may lie behind it.
@@ -198,10 +200,10 @@ impl Writer {
         if state.dirty.is_empty() {
             state.dirty_since = None;
         }
-        for draft in pack::drafts(segments, self.context.inline_bytes()) {
+        for draft in batch::drafts(segments, self.context.inline_bytes()) {
             let stage = if draft.inline { self.seal_inline(state, &draft) } else { Stage::Uploading };
             let upload = (!draft.inline).then(|| draft.plain.clone());
-            let seq = state.push_pack(draft, stage, append, None);
+            let seq = state.push_batch(draft, stage, append, None);
             state.uploads.extend(upload.map(|plain| (seq, plain)));
         }
         if !state.uploads.is_empty() && !state.uploading {
@@ -212,50 +214,54 @@ impl Writer {
 
     /// Sends what can leave, in order. Small batches wait for the packs behind
     /// them unless `force` or nothing is to come.
-    pub(super) fn pump(self: &Arc<Self>, file: &Arc<File>, force: bool) {
+    pub(super) fn send_ready(self: &Arc<Self>, file: &Arc<File>, force: bool) {
         // Well before uploads have to wait for these to be quoted.
         let enough = COMMIT_BYTES.min(self.context.client().window_bytes() as usize / 4);
         let mut state = file.state();
         loop {
             let failed = state
-                .packs
+                .batches
                 .iter()
                 .find(|p| !matches!(p.stage, Stage::Sent { .. }))
                 .filter(|p| matches!(p.stage, Stage::Failed));
             if let Some(seq) = failed.map(|p| p.seq) {
                 let error = state.failures.last().cloned().unwrap_or(FsError::WrongAnswer { op: "write" });
-                let (pieces, hashes, answer) = (Vec::new(), Vec::new(), Waiting::Nothing(error));
-                let pack = state.packs.iter_mut().find(|p| p.seq == seq);
-                let (bytes, through) = pack.map_or((0, None), |p| (p.plain.len(), p.through.take()));
+                let (pieces, hashes, reply) = (Vec::new(), Vec::new(), PendingReply::Failed(error));
+                let batch = state.batches.iter_mut().find(|p| p.seq == seq);
+                let (bytes, through) = batch.map_or((0, None), |p| (p.plain.len(), p.through.take()));
                 if through.is_none() {
                     self.context.client().return_room(bytes);
                 }
-                let start = state.leave(seq, None);
-                state.expect(file, Sent { last: seq, at: WriteAt::Offsets, pieces, hashes, start, answer, through });
+                let start = state.mark_sent(seq, None);
+                state.push_in_flight(
+                    file,
+                    SentRequest { last: seq, at: WriteAt::Offsets, pieces, hashes, start, reply, through },
+                );
                 continue;
             }
-            let Some(batch) = pack::next_batch(&state.packs) else { break };
-            let first = state.packs[batch.packs.start].seq;
-            let last = state.packs[batch.packs.end - 1].seq;
-            let asked = first <= state.commit_upto;
-            let complete = last >= state.commit_upto || !batch.more_to_come;
-            if !(force || batch.bytes >= enough || (asked && complete)) {
+            let Some(group) = batch::next_group(&state.batches) else { break };
+            let first = state.batches[group.batches.start].seq;
+            let last = state.batches[group.batches.end - 1].seq;
+            let is_requested = first <= state.commit_upto;
+            let complete = last >= state.commit_upto || !group.more_to_come;
+            if !(force || group.bytes >= enough || (is_requested && complete)) {
                 break;
             }
-            let (at, pieces, payload) = pack::write_request(state.packs.range(batch.packs.clone()));
-            let hashes = inline_hashes(&pieces, state.packs.range(batch.packs.clone()));
+            let (at, pieces, payload) = batch::write_request(state.batches.range(group.batches.clone()));
+            let hashes = inline_hashes(&pieces, state.batches.range(group.batches.clone()));
             // Before it leaves: what others write behind it ends this life. So has what they had appended since its end was known.
-            let is_in_place =
-                |span: &LeaseSpan| state.packs.range(batch.packs.clone()).all(|pack| pack.is_in_place(Some(*span)));
-            let span = self.meta.content_span(file.ino).filter(is_in_place);
-            let first = &mut state.packs[batch.packs.start];
+            let has_known_offset = |span: &LeaseSpan| {
+                state.batches.range(group.batches.clone()).all(|batch| batch.has_known_offset(Some(*span)))
+            };
+            let span = self.meta.content_span(file.ino).filter(has_known_offset);
+            let first = &mut state.batches[group.batches.start];
             let (only_in, known, through) = (first.only_in, first.known, first.through.take());
             let reserved = through.is_none();
             let write = Op::Upload(Upload::Write { ino: file.ino, at, pieces: pieces.clone(), reserved });
             // Of when it was written, or the file's times would move once more now that it is sent.
             // What has no room reserved may be refused, and what is written under a lock counts in one session only.
             let local = if reserved && only_in.is_none() { self.meta.write_delegation(file.ino) } else { None };
-            let is_first_remote = local.is_none() && state.answers.is_empty();
+            let is_first_remote = local.is_none() && state.in_flight.is_empty();
             let parent = is_first_remote.then(|| self.meta.outdated_parent(file.ino)).flatten();
             let (client, terms) =
                 (self.context.client(), Terms { time: state.mtime, only_in, local, known: Some(known) });
@@ -263,22 +269,22 @@ impl Writer {
             let submitted = match (reserved, parent) {
                 (true, Some(ino)) => {
                     let [write, getattr] =
-                        client.write_and_look(terms, write, payload, batch.bytes, View::Getattr { ino });
+                        client.write_and_look(terms, write, payload, group.bytes, View::Getattr { ino });
                     self.meta.prefetch_attr(getattr);
                     write
                 }
-                (true, None) => client.submit_reserved(terms, write, payload, (Resource::Bytes, batch.bytes)),
+                (true, None) => client.submit_reserved(terms, write, payload, (Resource::Bytes, group.bytes)),
                 (false, _) => client.submit_on(terms, write, payload),
             };
             if !submitted.may_answer() {
                 file.progress.send_modify(|p| p.undelegated = last);
             }
-            let answer = Waiting::For(submitted);
+            let reply = PendingReply::Submitted(submitted);
             // What may be refused is in doubt until it is answered: nobody is to read it before.
-            let start = state.leave(last, span.filter(|_| reserved));
-            state.expect(file, Sent { last, at, pieces, hashes, start, answer, through });
+            let start = state.mark_sent(last, span.filter(|_| reserved));
+            state.push_in_flight(file, SentRequest { last, at, pieces, hashes, start, reply, through });
         }
-        let begins = !state.answers.is_empty() && !std::mem::replace(&mut state.is_reply_task_running, true);
+        let begins = !state.in_flight.is_empty() && !std::mem::replace(&mut state.is_reply_task_running, true);
         drop(state);
         if begins {
             inline::start(self.context.runtime(), process_replies(Arc::downgrade(self), file.clone()));
@@ -286,7 +292,7 @@ impl Writer {
     }
 
     /// Brings the caches up to an answered write.
-    fn answered(
+    fn apply_reply(
         &self,
         file: &File,
         reply: &Reply,
@@ -333,10 +339,10 @@ impl Writer {
             })
             .collect();
         // Whole chunks are what is written in sequence.
-        let passes = self.chunks.is_streamed(attr.size);
+        let is_streamed = self.chunks.is_streamed(attr.size);
         let known = extents.iter().filter_map(|(offset, extent, _)| Some((*offset, extent.as_ref()?)));
-        let kept = known.filter(|(_, extent)| !(passes && extent.len as usize == CHUNK_BYTES));
-        self.keep_blocks(file, kept, start, base, at);
+        let kept = known.filter(|(_, extent)| !(is_streamed && extent.len as usize == CHUNK_BYTES));
+        self.cache_written_chunks(file, kept, start, base, at);
         self.meta.content_changed(reply, attr, |map| {
             for (offset, extent, end) in extents {
                 match extent {
@@ -353,7 +359,7 @@ impl Writer {
     }
 
     /// What was written stays in memory as plain content of its chunks.
-    fn keep_blocks<'a>(
+    fn cache_written_chunks<'a>(
         &self,
         file: &File,
         extents: impl Iterator<Item = (u64, &'a Extent)>,
@@ -365,75 +371,75 @@ impl Writer {
         for (offset, extent) in extents {
             // Where the pack believes it to be.
             let offset = if at == WriteAt::End { offset - base + start } else { offset };
-            let found = state.packs.iter().find_map(|pack| {
-                let part = pack.parts.iter().find(|part| part.offset == offset && part.len == extent.len)?;
-                (matches!(pack.stage, Stage::Sent { .. })).then_some((pack, part))
+            let found = state.batches.iter().find_map(|batch| {
+                let part = batch.parts.iter().find(|part| part.offset == offset && part.len == extent.len)?;
+                (matches!(batch.stage, Stage::Sent { .. })).then_some((batch, part))
             });
-            let Some((pack, part)) = found else { continue };
+            let Some((batch, part)) = found else { continue };
             let plain = match extent.chunk.topic {
                 // A part would hold all that it shares a pack with.
-                Topic::Requests if (part.len as usize) < pack.plain.len() => {
-                    Bytes::copy_from_slice(&pack.plain[part.from as usize..(part.from + part.len) as usize])
+                Topic::Requests if (part.len as usize) < batch.plain.len() => {
+                    Bytes::copy_from_slice(&batch.plain[part.from as usize..(part.from + part.len) as usize])
                 }
-                _ => pack.plain.clone(),
+                _ => batch.plain.clone(),
             };
             self.chunks.cache_chunk(extent.chunk, plain);
         }
     }
 
-    fn lying(&self) -> MutexGuard<'_, Lying> {
+    fn dirty_files(&self) -> MutexGuard<'_, DirtyFiles> {
         // The list is whole after each step.
-        self.lying.lock().unwrap_or_else(PoisonError::into_inner)
+        self.dirty_files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A file has content that may be left lying.
-    fn lies(self: &Arc<Self>, file: Arc<File>) {
-        let mut lying = self.lying();
-        lying.files.push(file);
-        if !std::mem::replace(&mut lying.is_looked_after, true) {
-            proto::task::spawn_on(self.context.runtime(), self.clone().look_after_lying());
+    fn mark_dirty(self: &Arc<Self>, file: Arc<File>) {
+        let mut dirty_files = self.dirty_files();
+        dirty_files.files.push(file);
+        if !std::mem::replace(&mut dirty_files.is_task_running, true) {
+            proto::task::spawn_on(self.context.runtime(), self.clone().run_writeback());
         }
     }
 
     /// Looks after what programs have written and left lying, as long as there is any. One task for all: most files are
     /// written and closed within a look.
-    async fn look_after_lying(self: Arc<Self>) {
+    async fn run_writeback(self: Arc<Self>) {
         let mut forced = Instant::now();
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(SCAN_INTERVAL).await;
             // Uploaded chunks wait for those behind them, or each look would cost a request. Not for long, since others are to see
             // them, and not while uploads wait for the room that they take.
-            let force = forced.elapsed() >= LIE_AT_MOST || self.context.client().uploads_wait();
+            let force = forced.elapsed() >= MAX_DIRTY_AGE || self.context.client().uploads_wait();
             if force {
                 forced = Instant::now();
             }
-            let mut files = std::mem::take(&mut self.lying().files);
+            let mut files = std::mem::take(&mut self.dirty_files().files);
             files.retain(|file| {
                 {
                     let mut state = file.state();
                     if state.is_clean() {
-                        state.is_lying = false;
+                        state.is_in_dirty_list = false;
                         return false;
                     }
-                    if state.answers.len() >= UNANSWERED {
+                    if state.in_flight.len() >= MAX_IN_FLIGHT {
                         return true;
                     }
                     // The pauses of a bandwidth limit would turn each write into an extent of its own.
-                    let expects_more = state.may_go_on || self.context.client().has_bwlimit();
-                    let lies_for = if expects_more { LIE_AT_MOST } else { LIE_STILL };
-                    let still = state.written.is_none_or(|at| at.elapsed() >= lies_for);
-                    let old = !state.may_go_on && state.dirty_since.is_some_and(|at| at.elapsed() >= LIE_AT_MOST);
-                    if still || old {
+                    let expects_more = state.may_continue || self.context.client().has_bwlimit();
+                    let idle_delay = if expects_more { MAX_DIRTY_AGE } else { IDLE_DELAY };
+                    let is_idle = state.written.is_none_or(|at| at.elapsed() >= idle_delay);
+                    let old = !state.may_continue && state.dirty_since.is_some_and(|at| at.elapsed() >= MAX_DIRTY_AGE);
+                    if is_idle || old {
                         self.take_all(file, &mut state);
                     }
                 }
-                self.pump(file, force);
+                self.send_ready(file, force);
                 true
             });
-            let mut lying = self.lying();
-            lying.files.append(&mut files);
-            if lying.files.is_empty() {
-                lying.is_looked_after = false;
+            let mut dirty_files = self.dirty_files();
+            dirty_files.files.append(&mut files);
+            if dirty_files.files.is_empty() {
+                dirty_files.is_task_running = false;
                 return;
             }
         }
@@ -450,7 +456,7 @@ impl Writer {
     /// Sets everything that was written on its way; gives the last pack's number.
     pub fn send_all(self: &Arc<Self>, file: &Arc<File>) -> u64 {
         let last = self.take_all(file, &mut file.state());
-        self.pump(file, false);
+        self.send_ready(file, false);
         last
     }
 
@@ -458,8 +464,8 @@ impl Writer {
     pub fn free_buffer(self: &Arc<Self>) {
         for file in self.files.all() {
             // Half a line stays, or others would append behind it.
-            if file.state().may_go_on {
-                self.pump(&file, true);
+            if file.state().may_continue {
+                self.send_ready(&file, true);
             } else {
                 self.send_all(&file);
             }
@@ -484,7 +490,7 @@ async fn process_replies(writer: Weak<Writer>, file: Arc<File>) {
     loop {
         let sent = {
             let mut state = file.state();
-            match state.answers.pop_front() {
+            match state.in_flight.pop_front() {
                 Some(sent) => sent,
                 None => {
                     state.is_reply_task_running = false;
@@ -492,19 +498,19 @@ async fn process_replies(writer: Weak<Writer>, file: Arc<File>) {
                 }
             }
         };
-        let (order, answer) = match sent.answer {
-            Waiting::For(submitted) => (submitted.order(), submitted.await.map_err(FsError::from)),
-            Waiting::Nothing(error) => (0, Err(error)),
+        let (order, reply) = match sent.reply {
+            PendingReply::Submitted(submitted) => (submitted.order(), submitted.await.map_err(FsError::from)),
+            PendingReply::Failed(error) => (0, Err(error)),
         };
         // The answer to what has cut the file before is here, and may still be being taken in on another thread.
         let extent_change = writer.upgrade().filter(|writer| writer.meta.last_extent_change(file.ino).is_some());
-        if let Some(settled) = extent_change.map(|writer| writer.meta.when_acknowledged(order)) {
-            settled.await;
+        if let Some(acknowledged) = extent_change.map(|writer| writer.meta.when_acknowledged(order)) {
+            acknowledged.await;
         }
         let Some(writer) = writer.upgrade() else { return };
         let (last, start) = (sent.last, sent.start);
-        let mut failure = match answer {
-            Ok(reply) => writer.answered(&file, &reply, sent.at, sent.pieces, sent.hashes, start).err(),
+        let mut failure = match reply {
+            Ok(reply) => writer.apply_reply(&file, &reply, sent.at, sent.pieces, sent.hashes, start).err(),
             Err(error) if sent.through.is_some() => Some(error),
             Err(error) => Some(lost(file.ino, &error)),
         };
@@ -521,24 +527,24 @@ async fn process_replies(writer: Weak<Writer>, file: Arc<File>) {
             state.failures.add(writer.context.losses().record(failure));
         }
         let mut freed = 0;
-        while state.packs.front().is_some_and(|p| p.seq <= last) {
-            freed += state.packs.pop_front().map_or(0, |pack| pack.room());
+        while state.batches.front().is_some_and(|p| p.seq <= last) {
+            freed += state.batches.pop_front().map_or(0, |batch| batch.buffer_cost());
         }
         drop(state);
-        writer.budget.give_back(freed);
-        file.progress.send_modify(|p| p.answered = p.answered.max(last));
+        writer.budget.release(freed);
+        file.progress.send_modify(|p| p.acknowledged = p.acknowledged.max(last));
     }
     if let Some(writer) = writer.upgrade() {
         writer.forget_if_done(&file);
     }
 }
 
-fn inline_hashes<'a>(pieces: &[Piece], packs: impl Iterator<Item = &'a Pack>) -> Vec<Option<[u8; 32]>> {
+fn inline_hashes<'a>(pieces: &[Piece], batches: impl Iterator<Item = &'a WriteBatch>) -> Vec<Option<[u8; 32]>> {
     // Inline content stands in the payload in the order of the packs.
     let mut by_place = std::collections::HashMap::new();
     let mut from = 0;
-    for pack in packs {
-        if let Stage::Inline(sealed) = &pack.stage {
+    for batch in batches {
+        if let Stage::Inline(sealed) = &batch.stage {
             for sealed in sealed {
                 by_place.insert(from, sealed.hash);
                 from += sealed.sealed.len() as u32;

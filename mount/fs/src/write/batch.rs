@@ -5,7 +5,7 @@
 //! in the order in which they were written and are quoted in that order, so a
 //! later one may lie over an earlier one; within one request none do.
 
-use super::budget::room;
+use super::budget::buffer_cost;
 use super::dirty::Segment;
 use crate::error::FsError;
 use crate::meta::LeaseSpan;
@@ -20,7 +20,7 @@ use std::collections::VecDeque;
 const MAX_PARTS: usize = 64;
 
 /// Content that is not answered for yet. Reads see it until it is.
-pub struct Pack {
+pub struct WriteBatch {
     /// Rises by one with each pack of the file, from 1.
     pub seq: u64,
     pub parts: Vec<Part>,
@@ -36,25 +36,25 @@ pub struct Pack {
     /// Of the content's promise, when that end was known.
     pub end_span: Option<LeaseSpan>,
     /// It has no room reserved: its request goes alone, and this one is told what came of it.
-    pub through: Option<Through>,
+    pub through: Option<WriteThroughSender>,
     /// It was such a one, whether or not it has left: it may be refused, so it does not make the file longer yet.
-    pub may_not_fit: bool,
+    pub is_unreserved: bool,
 }
 
-impl Pack {
+impl WriteBatch {
     /// Whether it is known to stand where its parts say, in this life of the content's promise.
-    pub fn is_in_place(&self, span: Option<LeaseSpan>) -> bool {
+    pub fn has_known_offset(&self, span: Option<LeaseSpan>) -> bool {
         !self.append || span.is_some() && self.end_span == span
     }
 
     /// What it takes of the buffer, as its ranges did before.
-    pub fn room(&self) -> usize {
-        room(self.plain.len(), self.parts.len())
+    pub fn buffer_cost(&self) -> usize {
+        buffer_cost(self.plain.len(), self.parts.len())
     }
 }
 
 /// Who waits for a request that may be refused.
-pub type Through = tokio::sync::oneshot::Sender<Result<(), FsError>>;
+pub type WriteThroughSender = tokio::sync::oneshot::Sender<Result<(), FsError>>;
 
 /// "File bytes from `offset` on are plain bytes `from..from+len`."
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ pub struct Sealed {
 
 /// Ranges that will be one pack.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Draft {
+pub struct BatchDraft {
     pub parts: Vec<Part>,
     pub plain: Bytes,
     /// Little enough to travel in the request.
@@ -103,10 +103,10 @@ pub struct Draft {
 
 /// Divides ranges, in order of offset, into packs: as few as the limits allow. Up to `inline_bytes` of content travel in
 /// the request.
-pub fn drafts(segments: Vec<Segment>, inline_bytes: usize) -> Vec<Draft> {
+pub fn drafts(segments: Vec<Segment>, inline_bytes: usize) -> Vec<BatchDraft> {
     let total: usize = segments.iter().map(|s| s.data.len()).sum();
     let inline = total <= inline_bytes && segments.len() <= MAX_PARTS;
-    let mut out: Vec<Draft> = Vec::new();
+    let mut out: Vec<BatchDraft> = Vec::new();
     let mut group: Vec<Segment> = Vec::new();
     let mut bytes = 0;
     for segment in segments {
@@ -123,7 +123,7 @@ pub fn drafts(segments: Vec<Segment>, inline_bytes: usize) -> Vec<Draft> {
     out
 }
 
-fn draft(mut segments: Vec<Segment>, inline: bool) -> Draft {
+fn draft(mut segments: Vec<Segment>, inline: bool) -> BatchDraft {
     let mut parts = Vec::with_capacity(segments.len());
     let mut from = 0;
     for s in &segments {
@@ -139,65 +139,65 @@ fn draft(mut segments: Vec<Segment>, inline: bool) -> Draft {
             plain.freeze()
         }
     };
-    Draft { parts, plain, inline }
+    BatchDraft { parts, plain, inline }
 }
 
 /// Packs that can leave with one request.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Batch {
+pub struct RequestGroup {
     /// Which, counted in the queue.
-    pub packs: std::ops::Range<usize>,
+    pub batches: std::ops::Range<usize>,
     pub bytes: usize,
     /// The first pack behind it is still being uploaded, so waiting may let more leave together.
     pub more_to_come: bool,
 }
 
 /// The packs at the front of the queue that can leave now, as one request.
-pub fn next_batch(packs: &VecDeque<Pack>) -> Option<Batch> {
-    let first = packs.iter().position(|p| !matches!(p.stage, Stage::Sent { .. }))?;
-    let mut batch = Batch { packs: first..first, bytes: 0, more_to_come: false };
+pub fn next_group(batches: &VecDeque<WriteBatch>) -> Option<RequestGroup> {
+    let first = batches.iter().position(|p| !matches!(p.stage, Stage::Sent { .. }))?;
+    let mut group = RequestGroup { batches: first..first, bytes: 0, more_to_come: false };
     let mut ranges: Vec<(u64, u64)> = Vec::new();
     let (mut parts, mut inline) = (0, 0);
-    for pack in packs.iter().skip(first) {
-        let inline_bytes = match &pack.stage {
+    for batch in batches.iter().skip(first) {
+        let inline_bytes = match &batch.stage {
             Stage::Uploading => {
-                batch.more_to_come = true;
+                group.more_to_come = true;
                 break;
             }
             Stage::Failed | Stage::Sent { .. } => break,
             Stage::Chunk(..) => 0,
             Stage::Inline(sealed) => sealed.iter().map(|s| s.sealed.len()).sum(),
         };
-        let fits = parts + pack.parts.len() <= Upload::MAX_PIECES
+        let fits = parts + batch.parts.len() <= Upload::MAX_PIECES
             && (inline == 0 || inline + inline_bytes <= INLINE_BYTES)
-            && pack.append == packs[first].append
-            && (batch.packs.is_empty() || (pack.through.is_none() && packs[first].through.is_none()))
-            && pack.only_in == packs[first].only_in
-            && pack.known.session == packs[first].known.session
-            && pack.parts.iter().all(|p| ranges.iter().all(|(from, to)| p.end() <= *from || p.offset >= *to));
+            && batch.append == batches[first].append
+            && (group.batches.is_empty() || (batch.through.is_none() && batches[first].through.is_none()))
+            && batch.only_in == batches[first].only_in
+            && batch.known.session == batches[first].known.session
+            && batch.parts.iter().all(|p| ranges.iter().all(|(from, to)| p.end() <= *from || p.offset >= *to));
         if !fits {
             break;
         }
-        ranges.extend(pack.parts.iter().map(|p| (p.offset, p.end())));
-        parts += pack.parts.len();
+        ranges.extend(batch.parts.iter().map(|p| (p.offset, p.end())));
+        parts += batch.parts.len();
         inline += inline_bytes;
-        batch.bytes += pack.plain.len();
-        batch.packs.end += 1;
+        group.bytes += batch.plain.len();
+        group.batches.end += 1;
     }
-    (!batch.packs.is_empty()).then_some(batch)
+    (!group.batches.is_empty()).then_some(group)
 }
 
 /// The pieces and the payload of the request for these packs, and what each piece is of.
-pub fn write_request<'a>(packs: impl Iterator<Item = &'a Pack>) -> (WriteAt, Vec<Piece>, Bytes) {
+pub fn write_request<'a>(batches: impl Iterator<Item = &'a WriteBatch>) -> (WriteAt, Vec<Piece>, Bytes) {
     let mut payload = BytesMut::new();
     let mut pieces: Vec<Piece> = Vec::new();
     let mut at = WriteAt::Offsets;
-    for pack in packs {
-        if pack.append {
+    for batch in batches {
+        if batch.append {
             at = WriteAt::End;
         }
-        match &pack.stage {
-            Stage::Chunk(name, key) => pieces.extend(pack.parts.iter().map(|part| Piece {
+        match &batch.stage {
+            Stage::Chunk(name, key) => pieces.extend(batch.parts.iter().map(|part| Piece {
                 offset: part.offset,
                 len: part.len,
                 source: Source::Chunk(*name),
@@ -205,7 +205,7 @@ pub fn write_request<'a>(packs: impl Iterator<Item = &'a Pack>) -> (WriteAt, Vec
                 key: key.clone(),
             })),
             Stage::Inline(sealed) => {
-                for (part, sealed) in pack.parts.iter().zip(sealed) {
+                for (part, sealed) in batch.parts.iter().zip(sealed) {
                     let source =
                         Source::Inline { payload_from: payload.len() as u32, payload_len: sealed.sealed.len() as u32 };
                     payload.extend_from_slice(&sealed.sealed);
@@ -238,7 +238,7 @@ mod tests {
         WrappedKey { key_epoch: 1, wrapped: [0; WrappedKey::BYTES] }
     }
 
-    fn chunk(seq: u64, offset: u64, len: usize) -> Pack {
+    fn chunk(seq: u64, offset: u64, len: usize) -> WriteBatch {
         let name = ChunkName {
             topic: Topic::Chunks,
             epoch: Epoch(1),
@@ -251,7 +251,7 @@ mod tests {
         let part = Part { offset, from: 0, len: len as u32 };
         let plain = Bytes::from(vec![0; len]);
         let stage = Stage::Chunk(name, key());
-        Pack {
+        WriteBatch {
             seq,
             parts: vec![part],
             plain,
@@ -261,12 +261,12 @@ mod tests {
             append: false,
             end_span: None,
             through: None,
-            may_not_fit: false,
+            is_unreserved: false,
         }
     }
 
     #[test]
-    fn little_travels_inline_and_scattered_ranges_share_chunks() {
+    fn small_writes_are_inline_and_scattered_ranges_share_chunks() {
         let small = drafts(vec![segment(0, 10), segment(100, 20)], INLINE_BYTES);
         assert_eq!(small.len(), 1);
         assert!(small[0].inline);
@@ -278,23 +278,23 @@ mod tests {
     }
 
     #[test]
-    fn what_overlaps_leaves_in_two_requests() {
-        let mut packs: VecDeque<Pack> = [chunk(1, 0, 100), chunk(2, 200, 100), chunk(3, 50, 100)].into();
-        assert_eq!(next_batch(&packs), Some(Batch { packs: 0..2, bytes: 200, more_to_come: false }));
-        packs[0].stage = Stage::Sent { span: None };
-        packs[1].stage = Stage::Uploading;
-        assert_eq!(next_batch(&packs), None, "a later pack never overtakes an earlier one");
-        packs[1].stage = Stage::Sent { span: None };
-        assert_eq!(next_batch(&packs), Some(Batch { packs: 2..3, bytes: 100, more_to_come: false }));
+    fn overlapping_batches_need_two_requests() {
+        let mut batches: VecDeque<WriteBatch> = [chunk(1, 0, 100), chunk(2, 200, 100), chunk(3, 50, 100)].into();
+        assert_eq!(next_group(&batches), Some(RequestGroup { batches: 0..2, bytes: 200, more_to_come: false }));
+        batches[0].stage = Stage::Sent { span: None };
+        batches[1].stage = Stage::Uploading;
+        assert_eq!(next_group(&batches), None, "a later pack never overtakes an earlier one");
+        batches[1].stage = Stage::Sent { span: None };
+        assert_eq!(next_group(&batches), Some(RequestGroup { batches: 2..3, bytes: 100, more_to_come: false }));
     }
 
     #[test]
     fn appended_content_counts_from_the_end() {
-        let mut pack = chunk(1, 1000, 100);
-        pack.append = true;
+        let mut batch = chunk(1, 1000, 100);
+        batch.append = true;
         let mut next = chunk(2, 1100, 50);
         next.append = true;
-        let (at, pieces, _) = write_request([&pack, &next].into_iter());
+        let (at, pieces, _) = write_request([&batch, &next].into_iter());
         assert_eq!(at, WriteAt::End);
         assert_eq!(pieces.iter().map(|p| (p.offset, p.len)).collect::<Vec<_>>(), [(0, 100), (100, 50)]);
     }
