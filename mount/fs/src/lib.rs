@@ -26,8 +26,8 @@ pub use context::{DirBounds, FsConfig, MergeFrom, Owners};
 pub use kernel::{Kernel, KernelInvalidation, Pages, ROOT};
 pub use locks::LockCall;
 pub use ops::{
-    COPIED_HERE_BYTES, CreateHow, DirEntry, NewNode, OpenHow, Opened, SetAttr, SetTime, Showing, Stat, Statfs, Unsent,
-    WriteHow, acl_kind,
+    COPIED_HERE_BYTES, CreateHow, DirEntry, KernelTtl, NewNode, OpenHow, Opened, SetAttr, SetTime, Stat, Statfs,
+    Unsent, WriteHow, acl_kind,
 };
 pub use ops::{PAST_TTL, Past, PastFile, unless_removed};
 pub use read::Seek;
@@ -36,13 +36,15 @@ pub use read::Seek;
 pub use disk_cache as tier;
 #[doc(hidden)]
 pub use kernel::KernelInvalidation as KernelForget;
+#[doc(hidden)]
+pub use ops::KernelTtl as Showing;
 
 use crate::disk_cache::DiskCache;
 use crate::error::FsError;
 use context::{Context, call};
 use kernel::KernelCache;
 use kfs_client::{Client, Patience, Reply};
-use ops::{Accessed, Handles, LastStatfs};
+use ops::{AccessTimes, Handles, LastStatfs};
 use proto::message::{Attr, FileKind, Outcome, View};
 use proto::{Ino, Name};
 use std::path::Path;
@@ -71,7 +73,7 @@ struct Inner {
     volume: Volume,
     kernel: Arc<KernelCache>,
     handles: Handles,
-    accessed: Accessed,
+    accessed: AccessTimes,
     statfs: LastStatfs,
 }
 
@@ -109,7 +111,7 @@ impl Fs {
                 volume: Volume::new(context, &kernel, beside.map(Fs::root_volume)),
                 kernel,
                 handles,
-                accessed: Accessed::default(),
+                accessed: AccessTimes::default(),
                 statfs: LastStatfs::default(),
             }),
         };

@@ -129,7 +129,7 @@ impl FileReader {
     }
 
     /// Finds the next data or hole. Fetches no more of the extent map than the range needs.
-    pub async fn seek_before(
+    pub async fn seek_in_range(
         &self,
         handle: &FileHandle,
         std::ops::Range { start: offset, end }: std::ops::Range<u64>,

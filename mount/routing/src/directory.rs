@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 /// Virtual inodes have numbers in namespace 0, which no user has.
-pub const TOP: u64 = 2;
+pub const SHARED_DIR: u64 = 2;
 /// A link's number encodes its target, because the kernel caches targets by inode.
 const FIRST_LINK: u64 = 4;
 const FIRST_OWNER: u64 = 4096;
@@ -21,8 +21,8 @@ pub fn is_virtual(ino: u64) -> bool {
 }
 
 /// The link to [`TOP`] from `depth` directories below the root, where [`TOP`] is called `top_name`.
-pub fn link(depth: u64, top_name: &str) -> u64 {
-    FIRST_LINK + 2 * depth + u64::from(top_name == ALIAS)
+pub fn link(depth: u64, shared_dir_name: &str) -> u64 {
+    FIRST_LINK + 2 * depth + u64::from(shared_dir_name == ALIAS)
 }
 
 pub fn target(ino: u64) -> Option<String> {
@@ -76,7 +76,7 @@ impl Directories {
             let unused = FIRST_OWNER + owner_dirs.len() as u64;
             let owner_dir = *owner_dirs.entry(share.owner.clone()).or_insert(unused);
             match dir {
-                TOP => Some((Name::new(share.owner.as_str().as_bytes()).ok()?, owner_dir)),
+                SHARED_DIR => Some((Name::new(share.owner.as_str().as_bytes()).ok()?, owner_dir)),
                 _ => (dir == owner_dir).then(|| (share.name.clone(), Ino::root(share.namespace).0)),
             }
         };
@@ -85,7 +85,8 @@ impl Directories {
 
     /// Opens no share: the kernel looks each entry up again before it uses the attributes.
     pub fn list(&self, dir: u64, after: u64, shares: &[ShareInfo]) -> Vec<DirEntry> {
-        let mut entries = vec![self.entry(b".", dir, 1), self.entry(b"..", if dir == TOP { ROOT } else { TOP }, 2)];
+        let mut entries =
+            vec![self.entry(b".", dir, 1), self.entry(b"..", if dir == SHARED_DIR { ROOT } else { SHARED_DIR }, 2)];
         let children = self.children(dir, shares);
         entries.extend(children.iter().map(|(name, ino)| self.entry(name.as_bytes(), *ino, Cursor::of(name).hash)));
         entries.retain(|entry| entry.offset > after);

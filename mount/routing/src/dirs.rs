@@ -9,7 +9,7 @@ mod links;
 mod redirects;
 mod search;
 
-pub use links::{Links, Reach};
+pub use links::{Links, SearchRange};
 pub use redirects::is_redirect;
 
 use super::directory::is_virtual;
@@ -102,7 +102,7 @@ impl ShareDirs {
     }
 
     /// The symlink that stands for `ino` in `/Shared/OWNER`, if that is a share with a directory elsewhere.
-    pub async fn redirect(&self, ino: u64, reach: Reach, timeout: &Patience) -> Result<Option<u64>, FsError> {
+    pub async fn redirect(&self, ino: u64, reach: SearchRange, timeout: &Patience) -> Result<Option<u64>, FsError> {
         let Some(share) = share_with_root(ino) else { return Ok(None) };
         let Some(link) = self.links.locate(share, reach, timeout).await? else { return Ok(None) };
         let target = redirects::target_for(self.volumes.root(), &link, timeout).await?;
@@ -119,7 +119,7 @@ impl ShareDirs {
     }
 
     pub async fn rmdir(&self, place: Place<'_>, timeout: &Patience) -> Result<(), FsError> {
-        let _turn = self.links.turn(timeout).await?;
+        let _guard = self.links.lock_changes(timeout).await?;
         self.remove_dir(place, timeout).await
     }
 
@@ -131,7 +131,7 @@ impl ShareDirs {
         rename: impl Future<Output = Result<(), FsError>>,
         timeout: &Patience,
     ) -> Result<(), FsError> {
-        let _turn = self.links.turn(timeout).await?;
+        let _guard = self.links.lock_changes(timeout).await?;
         let (source, target) = (self.link_at(from, timeout).await?, self.link_at(to, timeout).await?);
         // The server would not replace a directory with a link, or the reverse, nor check that a share is empty.
         if how == RenameHow::Replace && (source.is_some() || target.is_some()) {

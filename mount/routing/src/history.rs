@@ -88,7 +88,12 @@ impl HistoryDirs {
     }
 
     /// The `.kfs-history` of a live directory. The kernel does not cache it, so a real entry can take its place.
-    pub async fn entrance(&self, namespace: NamespaceId, live_dir: u64, timeout: &Patience) -> Result<Entry, FsError> {
+    pub async fn history_dir(
+        &self,
+        namespace: NamespaceId,
+        live_dir: u64,
+        timeout: &Patience,
+    ) -> Result<Entry, FsError> {
         let number = self.number(&View { namespace, live_dir, state: None, share: None }, Ino::default())?;
         Ok(Entry { stat: Some(self.getattr(number, timeout).await?.0), ..Entry::default() })
     }
@@ -251,17 +256,17 @@ impl HistoryDirs {
     }
 
     /// The top of the view that a name in `.kfs-history` selects.
-    async fn enter(&self, entrance: &Node<'_>, name: &str, tid: Option<u32>) -> Result<Option<Stat>, FsError> {
-        let View { namespace, live_dir, .. } = *entrance.view;
-        let sources = self.sources(entrance).await?;
+    async fn enter(&self, history_dir: &Node<'_>, name: &str, tid: Option<u32>) -> Result<Option<Stat>, FsError> {
+        let View { namespace, live_dir, .. } = *history_dir.view;
+        let sources = self.sources(history_dir).await?;
         // The second attempt replaces a held state that has expired.
         for _ in 0..2 {
             let attempt = async {
-                let state = self.names.resolve(&sources, live_dir, name, tid, entrance.timeout).await?;
+                let state = self.names.resolve(&sources, live_dir, name, tid, history_dir.timeout).await?;
                 let root = state.root;
                 self.getattr(
                     self.number(&View { namespace, live_dir, state: Some(state), share: None }, root)?,
-                    entrance.timeout,
+                    history_dir.timeout,
                 )
                 .await
             };
@@ -274,11 +279,11 @@ impl HistoryDirs {
         Ok(None)
     }
 
-    async fn sources<'a>(&self, entrance: &'a Node<'_>) -> Result<Sources<'a>, FsError> {
-        let namespace = entrance.view.namespace;
-        let original = Original::of(&self.volumes, namespace, entrance.timeout).await?;
+    async fn sources<'a>(&self, history_dir: &'a Node<'_>) -> Result<Sources<'a>, FsError> {
+        let namespace = history_dir.view.namespace;
+        let original = Original::of(&self.volumes, namespace, history_dir.timeout).await?;
         let has_share_dirs = !namespace.is_share() && self.links.as_ref().is_some_and(|links| links.has_shares());
-        Ok(Sources { live: &entrance.live, original, has_share_dirs })
+        Ok(Sources { live: &history_dir.live, original, has_share_dirs })
     }
 
     /// An entry of a past directory. A link to a share stays a symlink if the share has no such state.
@@ -295,7 +300,7 @@ impl HistoryDirs {
             let number = self.number(&View { share, ..View::clone(&dir.view) }, Ino::root(namespace))?;
             return Ok(self.getattr(number, timeout).await?.0);
         }
-        self.learn(dir, attr)
+        self.cache_attr(dir, attr)
     }
 
     /// `Some` if the view shows links to shares as directories.
@@ -334,11 +339,11 @@ impl HistoryDirs {
             return Ok(attr);
         }
         let attr = node.past()?.getattr(node.ino).await?;
-        self.learn(node, attr.clone()).map(|_| attr)
+        self.cache_attr(node, attr.clone()).map(|_| attr)
     }
 
     /// Numbers and caches an inode of the same view as `beside`.
-    fn learn(&self, beside: &Node<'_>, attr: Attr) -> Result<Stat, FsError> {
+    fn cache_attr(&self, beside: &Node<'_>, attr: Attr) -> Result<Stat, FsError> {
         let stat = self.stat(beside, self.number(&beside.view, attr.ino)?, &attr)?;
         // An ACL takes up to a page.
         let bytes = 2 * size_of::<Attr>() + attr.rights.as_ref().map_or(0, |_| 4096);

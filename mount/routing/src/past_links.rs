@@ -44,7 +44,7 @@ struct Nodes {
 
 impl PastLinks {
     /// The `.kfs-history` of a virtual directory.
-    pub fn entrance(&self, dir: u64) -> u64 {
+    pub fn history_dir(&self, dir: u64) -> u64 {
         lock(&self.0).number(Node::History { dir })
     }
 
@@ -56,7 +56,7 @@ impl PastLinks {
         shares: &[ShareInfo],
     ) -> Result<Option<u64>, FsError> {
         let node = match self.node(parent)? {
-            Node::History { dir } if is_when(name) => Node::Version { dir, when: name.clone() },
+            Node::History { dir } if is_version_name(name) => Node::Version { dir, when: name.clone() },
             Node::Version { dir, when } if live.children(dir, shares).contains_key(name) => Node::link(name, &when),
             _ => return Ok(None),
         };
@@ -131,6 +131,6 @@ impl Nodes {
     }
 }
 
-fn is_when(name: &Name) -> bool {
+fn is_version_name(name: &Name) -> bool {
     !Moment::from(String::from_utf8_lossy(name.as_bytes()).into_owned()).readings().is_empty()
 }

@@ -2,8 +2,8 @@
 //!
 //! Only lookups and attribute reads open a share. The kernel sends one of those before any other call on a path.
 
-use super::directory::{self, Directories, MAX_LINK_DEPTH, TOP, is_virtual};
-use super::dirs::{Links, Place, Reach, ShareDirs, is_redirect};
+use super::directory::{self, Directories, MAX_LINK_DEPTH, SHARED_DIR, is_virtual};
+use super::dirs::{Links, Place, SearchRange, ShareDirs, is_redirect};
 use super::history::{HISTORY_DIR, HistoryDirs, is_past};
 use super::past_links::{PastLinks, is_past_link};
 use super::volumes::Volumes;
@@ -24,7 +24,7 @@ use std::time::Duration;
 /// How long the kernel caches virtual entries. A revoked share refuses access regardless.
 const VIRTUAL_TTL: Duration = Duration::from_secs(1);
 /// The place of `/Shared` in the root's listing: after the dots, before all real names.
-const TOP_OFFSET: u64 = 3;
+const SHARED_DIR_OFFSET: u64 = 3;
 
 pub struct Router {
     volumes: Arc<Volumes>,
@@ -113,7 +113,7 @@ impl Router {
 
     /// After the last revocation, `mkdir -p` must not rebuild a share's path as a private directory.
     pub fn for_mkdir(&self, dir: u64, name: &[u8]) -> Result<Fs, RouteError> {
-        let is_reserved = self.is_entrance(dir, name) && !self.volumes.shares().is_empty();
+        let is_reserved = self.leads_to_shares(dir, name) && !self.volumes.shares().is_empty();
         if is_reserved { Err(RouteError::Denied) } else { self.writable(dir) }
     }
 
@@ -143,11 +143,11 @@ impl Router {
         if is_virtual(dir) {
             return Box::pin(self.lookup_virtual(dir, &Name::new(name)?, timeout)).await;
         }
-        if self.is_entrance(dir, name) && !Box::pin(self.is_real(dir, name, timeout)).await? {
-            return Box::pin(self.lookup_entrance(dir, name, timeout)).await;
+        if self.leads_to_shares(dir, name) && !Box::pin(self.is_real(dir, name, timeout)).await? {
+            return Box::pin(self.lookup_shared_dir(dir, name, timeout)).await;
         }
         let fs = self.volumes.open(self.namespace(dir), timeout).await?;
-        let showing = fs.showing();
+        let kernel_ttl = fs.showing();
         let stat = found(match self.dirs_at(&[(dir, name)]) {
             Some(dirs) => Box::pin(dirs.or_last_known((dir, name), real(fs))).await,
             None => real(fs).await,
@@ -159,11 +159,11 @@ impl Router {
             && let Some(root) = Box::pin(dirs.directory_for((dir, name), *ino, timeout)).await?
         {
             let (root, attr_ttl) = Box::pin(self.open_share_dir(root, timeout)).await?;
-            return Ok(Entry { stat: Some(root), attr_ttl, name_ttl: showing.name(dir, name) });
+            return Ok(Entry { stat: Some(root), attr_ttl, name_ttl: kernel_ttl.name(dir, name) });
         }
         let stat = stat.map(|stat| self.adjusted(stat));
-        let attr_ttl = stat.as_ref().map_or(Duration::ZERO, |stat| showing.attributes(stat));
-        Ok(Entry { stat, attr_ttl, name_ttl: showing.name(dir, name) })
+        let attr_ttl = stat.as_ref().map_or(Duration::ZERO, |stat| kernel_ttl.attributes(stat));
+        Ok(Entry { stat, attr_ttl, name_ttl: kernel_ttl.name(dir, name) })
     }
 
     /// The attributes of an inode outside `.kfs-history`, and how long the kernel may cache them.
@@ -175,12 +175,12 @@ impl Router {
             return Ok((stat, Duration::ZERO));
         }
         let fs = self.volumes.open(self.namespace(ino), timeout).await?;
-        let showing = fs.showing();
+        let kernel_ttl = fs.showing();
         let stat = match ino == ROOT || ino == fs.client().root().0 {
             true => fs.mountpoint(timeout).await?,
             false => fs.getattr_in_use(ino, timeout).await?,
         };
-        let ttl = showing.attributes(&stat);
+        let ttl = kernel_ttl.attributes(&stat);
         Ok((self.adjusted(stat), ttl))
     }
 
@@ -320,9 +320,10 @@ impl Router {
         if let Some(dirs) = &self.dirs {
             Box::pin(dirs.adjust_listing(dir, &mut entries, timeout)).await?;
         }
-        if dir == ROOT && offset < TOP_OFFSET && self.lists_shares && !self.shown().is_empty() {
-            let top = self.directories.entry(self.top_name(timeout).await?.as_bytes(), TOP, TOP_OFFSET);
-            entries.insert(entries.partition_point(|entry| entry.offset < TOP_OFFSET), top);
+        if dir == ROOT && offset < SHARED_DIR_OFFSET && self.lists_shares && !self.shown().is_empty() {
+            let top =
+                self.directories.entry(self.shared_dir_name(timeout).await?.as_bytes(), SHARED_DIR, SHARED_DIR_OFFSET);
+            entries.insert(entries.partition_point(|entry| entry.offset < SHARED_DIR_OFFSET), top);
         }
         Ok(entries)
     }
@@ -346,14 +347,14 @@ impl Router {
         let mut entries = self.directories.list(dir, offset, &self.shown());
         for entry in &mut entries {
             // A walk of the mount must not enter a share here that it will meet again.
-            if let Some(stat) = self.redirect(entry.ino, Reach::Far, timeout).await? {
+            if let Some(stat) = self.redirect(entry.ino, SearchRange::Far, timeout).await? {
                 (entry.ino, entry.kind, entry.stat) = (stat.ino, stat.kind, Some(stat));
             }
         }
         Ok(entries)
     }
 
-    async fn redirect(&self, ino: u64, reach: Reach, timeout: &Patience) -> Result<Option<Stat>, FsError> {
+    async fn redirect(&self, ino: u64, reach: SearchRange, timeout: &Patience) -> Result<Option<Stat>, FsError> {
         let Some(dirs) = &self.dirs else { return Ok(None) };
         dirs.redirect(ino, reach, timeout).await?.map(|ino| self.virtual_stat(ino)).transpose()
     }
@@ -376,7 +377,7 @@ impl Router {
     }
 
     /// Whether the name leads to the shares, unless it exists.
-    fn is_entrance(&self, dir: u64, name: &[u8]) -> bool {
+    fn leads_to_shares(&self, dir: u64, name: &[u8]) -> bool {
         match self.scope {
             Scope::None => false,
             Scope::All if dir == ROOT && name == SHARED.as_bytes() => true,
@@ -392,19 +393,19 @@ impl Router {
         Ok(found(root.lookup_on_the_way(dir, name, timeout).await)?.is_some())
     }
 
-    async fn top_name(&self, timeout: &Patience) -> Result<&'static str, FsError> {
+    async fn shared_dir_name(&self, timeout: &Patience) -> Result<&'static str, FsError> {
         let is_free = self.scope == Scope::All && !self.is_real(ROOT, SHARED.as_bytes(), timeout).await?;
         Ok(if is_free { SHARED } else { ALIAS })
     }
 
-    async fn lookup_entrance(&self, dir: u64, name: &[u8], timeout: &Patience) -> Result<Entry, FsError> {
-        if self.find(|shares| shares.first().map(|_| TOP)).await.is_none() {
+    async fn lookup_shared_dir(&self, dir: u64, name: &[u8], timeout: &Patience) -> Result<Entry, FsError> {
+        if self.find(|shares| shares.first().map(|_| SHARED_DIR)).await.is_none() {
             return Ok(Entry::default());
         }
-        let top_name = self.top_name(timeout).await?;
+        let shared_dir_name = self.shared_dir_name(timeout).await?;
         let ino = match self.volumes.root().depth(dir, MAX_LINK_DEPTH, timeout).await? {
-            0 if name == top_name.as_bytes() => TOP,
-            depth => directory::link(depth, top_name),
+            0 if name == shared_dir_name.as_bytes() => SHARED_DIR,
+            depth => directory::link(depth, shared_dir_name),
         };
         // Any other directory can be moved to another depth.
         let name_ttl = if dir == ROOT { VIRTUAL_TTL } else { Duration::ZERO };
@@ -416,7 +417,7 @@ impl Router {
         if self.volumes.root().client().pinned().is_some() || syscall::creates(tid, HISTORY_DIR).await {
             return Ok(Entry::default());
         }
-        self.history.entrance(self.namespace(dir), dir, timeout).await
+        self.history.history_dir(self.namespace(dir), dir, timeout).await
     }
 
     async fn lookup_virtual(&self, dir: u64, name: &Name, timeout: &Patience) -> Result<Entry, FsError> {
@@ -424,12 +425,12 @@ impl Router {
             return self.uncached(self.past_links.lookup(dir, name, &self.directories, &self.shown())?);
         }
         if name.as_bytes() == HISTORY_DIR && !self.directories.children(dir, &self.shown()).contains_key(name) {
-            return self.uncached(Some(self.past_links.entrance(dir)));
+            return self.uncached(Some(self.past_links.history_dir(dir)));
         }
         let Some(ino) = self.find(|shares| self.directories.children(dir, shares).remove(name)).await else {
             return Ok(Entry::default());
         };
-        if let Some(stat) = self.redirect(ino, Reach::Nearby, timeout).await? {
+        if let Some(stat) = self.redirect(ino, SearchRange::Nearby, timeout).await? {
             // Any rename on the way to the directory changes the target.
             return Ok(Entry { stat: Some(stat), attr_ttl: VIRTUAL_TTL, name_ttl: Duration::ZERO });
         }

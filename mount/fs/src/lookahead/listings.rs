@@ -183,7 +183,7 @@ impl Lookahead {
                 request_guard,
             )
         };
-        let is_chain = after == 0 && self.is_in_distant_chain(dir);
+        let is_chain = after == 0 && self.should_prefetch_chain(dir);
         let listing = match is_chain {
             true => View::Walk { dirs: vec![dir], limit: CHAIN_ENTRIES },
             false => page_view(dir, after, limit),
@@ -217,7 +217,7 @@ impl Lookahead {
 
     /// Whether a directory and its parent have one subdirectory each, as in `java/org/example`. A path probably goes on
     /// there. Near the server, that guess is not worth the leases.
-    fn is_in_distant_chain(&self, dir: Ino) -> bool {
+    fn should_prefetch_chain(&self, dir: Ino) -> bool {
         let has_one_subdir = |dir| self.meta.last_attr(dir).is_some_and(|attr| attr.nlink == 3);
         has_one_subdir(dir)
             && self.meta.parent(dir).is_some_and(|parent| parent != dir && has_one_subdir(parent))

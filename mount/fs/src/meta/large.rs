@@ -32,7 +32,7 @@ const MAX_EXPECTED: usize = 2048;
 /// A name follows the one before in the listing if about so many stand between them at most.
 const NEAR_ENTRIES: u64 = 64;
 /// What is counted for a large directory beside its fingerprints, in bytes: its series, and what is expected.
-const LARGE_BYTES: usize = 4096 + MAX_EXPECTED * size_of::<Ino>();
+const LARGE_DIR_OVERHEAD_BYTES: usize = 4096 + MAX_EXPECTED * size_of::<Ino>();
 
 /// How a program has come to know about a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,7 +102,7 @@ impl LargeDir {
     }
 
     pub fn bytes(&self) -> usize {
-        LARGE_BYTES + self.fingerprints.bytes()
+        LARGE_DIR_OVERHEAD_BYTES + self.fingerprints.bytes()
     }
 
     /// Whether a name with this hash is absent, of which the cache has nothing else.

@@ -374,7 +374,7 @@ impl Meta {
 
     /// Empties a file without a delegation and without waiting for the reply, as a write does. `change` has size 0.
     /// Returns the new attributes and the request's order.
-    pub async fn empty_undelegated(
+    pub async fn truncate_undelegated(
         self: &Arc<Self>,
         ino: Ino,
         change: AttrChange,

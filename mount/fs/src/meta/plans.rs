@@ -100,7 +100,7 @@ impl Meta {
     ) -> Option<Result<Attr, FsError>> {
         self.locally(|local, time| {
             local.dir(dir)?;
-            let (mut attr, mut inodes) = with_written(local, ino, written)?;
+            let (mut attr, mut inodes) = attr_with_pending_write(local, ino, written)?;
             match local.lookup(dir, name)? {
                 Found::Absent => {}
                 Found::Entry(_) | Found::Inode(_) => return Some(Err(Refusal::Exists)),
@@ -143,7 +143,7 @@ impl Meta {
                         return Some(Err(Refusal::NotEmpty));
                     }
                 }
-                (false, false) => inodes = with_written(local, attr.ino, written.of(attr.ino))?.1,
+                (false, false) => inodes = attr_with_pending_write(local, attr.ino, written.of(attr.ino))?.1,
             }
             inodes.extend([
                 (dir, Effect::Entry { time, links: -i32::from(is_dir) }),
@@ -175,9 +175,9 @@ impl Meta {
             // Whether a directory would come to stand below itself only the server knows.
             let stays = |attr: &Attr| attr.kind != FileKind::Dir || from_dir == to_dir;
             let (_, mut inodes) =
-                with_written(local, moved.ino, written[0].of(moved.ino)).filter(|(attr, _)| stays(attr))?;
+                attr_with_pending_write(local, moved.ino, written[0].of(moved.ino)).filter(|(attr, _)| stays(attr))?;
             let mut find_other = |local: &mut LocalChange<'_>, ino| {
-                let (attr, effects) = with_written(local, ino, written[1].of(ino))?;
+                let (attr, effects) = attr_with_pending_write(local, ino, written[1].of(ino))?;
                 inodes.extend(effects);
                 Some(attr)
             };
@@ -259,7 +259,7 @@ impl Meta {
         on_refused: impl FnOnce(&CallError) + Send + 'static,
     ) -> Option<Result<Attr, FsError>> {
         self.locally(|local, time| {
-            let (mut attr, mut inodes) = with_written(local, ino, written)?;
+            let (mut attr, mut inodes) = attr_with_pending_write(local, ino, written)?;
             let mut effects = Vec::new();
             if let Some(size) = change.size {
                 local.file(ino).filter(|_| written.is_none())?;
@@ -348,7 +348,7 @@ impl Meta {
         plan: impl FnOnce(&mut LocalChange<'_>, Attr, Time) -> Option<Result<(Upload, Effect, Option<Room>), Refusal>>,
     ) -> Option<Result<(), FsError>> {
         self.locally(|local, time| {
-            let (attr, mut inodes) = with_written(local, ino, written)?;
+            let (attr, mut inodes) = attr_with_pending_write(local, ino, written)?;
             let (upload, effect, reservation) = match plan(local, attr, time)? {
                 Ok(planned) => planned,
                 Err(refusal) => return Some(Err(refusal)),
@@ -375,7 +375,11 @@ fn data_bytes(parts: &[Part]) -> u64 {
 
 /// The attributes of an inode that may be answered for here. What is being written has moved the times, and stands in the
 /// log before what is done to it now, whose answer tells them: until then they go with that.
-fn with_written(local: &mut LocalChange<'_>, ino: Ino, written: Option<Time>) -> Option<(Attr, Vec<(Ino, Effect)>)> {
+fn attr_with_pending_write(
+    local: &mut LocalChange<'_>,
+    ino: Ino,
+    written: Option<Time>,
+) -> Option<(Attr, Vec<(Ino, Effect)>)> {
     let mut attr = local.inode(ino)?;
     let mut effects = Vec::new();
     if let Some(time) = written.filter(|time| *time >= attr.ctime)

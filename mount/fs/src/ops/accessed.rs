@@ -15,14 +15,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// How long a read is kept to oneself.
-const LAZY: Duration = Duration::from_secs(3);
+const REPORT_DELAY: Duration = Duration::from_secs(3);
 /// Inodes whose reading is not told yet; more are not noted.
 const MAX_WAITING: usize = 4096;
 /// An atime as old as this moves though nothing has been written since.
-const OLD_SECS: i64 = 24 * 60 * 60;
+const MAX_ATIME_AGE_SECS: i64 = 24 * 60 * 60;
 
 #[derive(Default)]
-pub struct Accessed {
+pub struct AccessTimes {
     state: Mutex<State>,
 }
 
@@ -35,7 +35,7 @@ struct State {
     sending: bool,
 }
 
-impl Accessed {
+impl AccessTimes {
     fn state(&self) -> MutexGuard<'_, State> {
         // Each step leaves it whole.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
@@ -58,7 +58,7 @@ impl Accessed {
 
 impl Fs {
     /// The inode is being read: its atime moves if it is due. Whether it did. Never waits.
-    pub(super) fn accessed(&self, ino: Ino) -> bool {
+    pub(super) fn record_access(&self, ino: Ino) -> bool {
         if !self.config().relatime {
             return false;
         }
@@ -80,10 +80,10 @@ impl Fs {
             let inner = std::sync::Arc::downgrade(&self.inner);
             proto::task::spawn_on(volume.context().runtime(), async move {
                 loop {
-                    tokio::time::sleep(LAZY).await;
+                    tokio::time::sleep(REPORT_DELAY).await;
                     // A filesystem that nobody uses any more has been told of at its end.
                     let Some(fs) = Fs::upgrade(&inner) else { return };
-                    let _ = fs.tell_accessed().await;
+                    let _ = fs.send_access_times().await;
                     let mut state = fs.inner.accessed.state();
                     if state.waiting.is_empty() {
                         state.sending = false;
@@ -100,14 +100,14 @@ impl Fs {
         if let Ok(handle) = self.inner.handles.file(handle) {
             let ino = handle.ino();
             // Of a read that comes here it knows itself.
-            if self.accessed(ino) {
+            if self.record_access(ino) {
                 self.inner.kernel.attributes_changed(ino);
             }
         }
     }
 
     /// Tells the server what waits.
-    pub(super) async fn tell_accessed(&self) -> Result<(), FsError> {
+    pub(super) async fn send_access_times(&self) -> Result<(), FsError> {
         loop {
             let batch: Vec<Access> = {
                 let mut state = self.inner.accessed.state();
@@ -122,8 +122,8 @@ impl Fs {
                 return Ok(());
             }
             let op = Op::Upload(Upload::Accessed { inodes: batch.clone() });
-            let told = self.client().submit(op, Bytes::new()).await;
-            if let Ok(reply) = &told
+            let result = self.client().submit(op, Bytes::new()).await;
+            if let Ok(reply) = &result
                 && let Outcome::Accessed(moved) = &reply.outcome
             {
                 self.root_volume().meta().set_atimes(reply.at, moved);
@@ -135,14 +135,16 @@ impl Fs {
                 }
             }
             drop(state);
-            told?;
+            result?;
         }
     }
 }
 
 /// Linux's rule.
 fn is_due(stat: &Stat, now: Time) -> bool {
-    stat.atime <= stat.mtime || stat.atime <= stat.ctime || now.secs.saturating_sub(stat.atime.secs) >= OLD_SECS
+    stat.atime <= stat.mtime
+        || stat.atime <= stat.ctime
+        || now.secs.saturating_sub(stat.atime.secs) >= MAX_ATIME_AGE_SECS
 }
 
 #[cfg(test)]

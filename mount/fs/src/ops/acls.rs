@@ -22,7 +22,7 @@ const GROUP: u16 = 0x08;
 const MASK: u16 = 0x10;
 const OTHER: u16 = 0x20;
 /// The number of an entry that names nobody.
-const NOBODY: u32 = u32::MAX;
+const UNDEFINED_ID: u32 = u32::MAX;
 
 /// Which list an extended attribute is, if it is one.
 pub fn acl_kind(name: &[u8]) -> Option<AclKind> {
@@ -54,7 +54,7 @@ impl Fs {
             // What is not shown of the mode is not shown here: the kernel goes by the list where there is one.
             acl.chmod(acl.shown(0) & !self.hidden_mode_bits(attr));
         }
-        Ok(Bytes::from(formatted(&acl)))
+        Ok(Bytes::from(encode_acl(&acl)))
     }
 
     /// Sets a list, or takes it away if the value has no entry. `keeps_setgid` tells of a group's number as it is
@@ -67,7 +67,7 @@ impl Fs {
         keeps_setgid: impl Fn(u32) -> bool,
         timeout: &Patience,
     ) -> Result<(), FsError> {
-        let acl = parsed(value)?;
+        let acl = parse_acl(value)?;
         let clear_setgid = match (which, &acl) {
             (AclKind::Access, Some(_)) => !keeps_setgid(self.getattr(ino, timeout).await?.gid),
             _ => false,
@@ -100,7 +100,7 @@ impl Fs {
     }
 }
 
-fn parsed(value: &[u8]) -> Result<Option<Acl>, FsError> {
+fn parse_acl(value: &[u8]) -> Result<Option<Acl>, FsError> {
     let (version, entries) = value.split_first_chunk().ok_or(FsError::BadAcl)?;
     if u32::from_le_bytes(*version) != VERSION {
         return Err(FsError::Unsupported("this ACL format version"));
@@ -119,7 +119,7 @@ fn parsed(value: &[u8]) -> Result<Option<Acl>, FsError> {
         let perm = u16::from_le_bytes([entry[2], entry[3]]);
         let id = u32::from_le_bytes([entry[4], entry[5], entry[6], entry[7]]);
         let is_named = matches!(tag, USER | GROUP);
-        if perm > 7 || tag < last || (tag == last && !is_named) || (is_named && id == NOBODY) {
+        if perm > 7 || tag < last || (tag == last && !is_named) || (is_named && id == UNDEFINED_ID) {
             return Err(FsError::BadAcl);
         }
         let perm = perm as u8;
@@ -145,19 +145,19 @@ fn parsed(value: &[u8]) -> Result<Option<Acl>, FsError> {
     Ok(Some(acl))
 }
 
-fn formatted(acl: &Acl) -> Vec<u8> {
+fn encode_acl(acl: &Acl) -> Vec<u8> {
     let mut out = VERSION.to_le_bytes().to_vec();
     let mut entry = |tag: u16, perm: u8, id: u32| {
         out.extend_from_slice(&tag.to_le_bytes());
         out.extend_from_slice(&u16::from(perm).to_le_bytes());
         out.extend_from_slice(&id.to_le_bytes());
     };
-    entry(USER_OBJ, acl.user, NOBODY);
+    entry(USER_OBJ, acl.user, UNDEFINED_ID);
     acl.users.iter().for_each(|(id, perm)| entry(USER, *perm, *id));
-    entry(GROUP_OBJ, acl.group, NOBODY);
+    entry(GROUP_OBJ, acl.group, UNDEFINED_ID);
     acl.groups.iter().for_each(|(id, perm)| entry(GROUP, *perm, *id));
-    acl.mask.iter().for_each(|perm| entry(MASK, *perm, NOBODY));
-    entry(OTHER, acl.other, NOBODY);
+    acl.mask.iter().for_each(|perm| entry(MASK, *perm, UNDEFINED_ID));
+    entry(OTHER, acl.other, UNDEFINED_ID);
     out
 }
 
@@ -170,19 +170,19 @@ mod tests {
     }
 
     #[test]
-    fn a_list_survives_the_way_there_and_back() {
+    fn an_acl_round_trips() {
         let plain = Acl { users: vec![], groups: vec![], mask: None, ..acl() };
         for acl in [acl(), plain, Acl { users: vec![(1, 7); Acl::MAX_NAMED], groups: vec![], ..acl() }] {
-            let value = formatted(&acl);
+            let value = encode_acl(&acl);
             assert!(value.len() <= 4096, "the kernel asks for no more");
-            assert_eq!(parsed(&value).expect("is a list"), Some(acl));
+            assert_eq!(parse_acl(&value).expect("is a list"), Some(acl));
         }
-        assert_eq!(parsed(&VERSION.to_le_bytes()).expect("is none"), None);
+        assert_eq!(parse_acl(&VERSION.to_le_bytes()).expect("is none"), None);
     }
 
     #[test]
-    fn what_is_no_list_is_refused() {
-        let good = formatted(&acl());
+    fn a_malformed_acl_is_refused() {
+        let good = encode_acl(&acl());
         let entry = |n: usize| 4 + n * ENTRY_BYTES..4 + (n + 1) * ENTRY_BYTES;
         let without = |n| [&good[..entry(n).start], &good[entry(n).end..]].concat();
         let twice = |n| [&good[..entry(n).end], &good[entry(n)], &good[entry(n).end..]].concat();
@@ -198,10 +198,10 @@ mod tests {
         nobody[entry(1).start + 4..entry(1).end].fill(0xff);
         wrong.push(nobody);
         for value in wrong {
-            assert!(parsed(&value).is_err(), "{value:?}");
+            assert!(parse_acl(&value).is_err(), "{value:?}");
         }
-        assert!(parsed(&without(1)).is_ok() && parsed(&twice(4)).is_ok());
+        assert!(parse_acl(&without(1)).is_ok() && parse_acl(&twice(4)).is_ok());
         let many = Acl { users: vec![(1, 7); Acl::MAX_NAMED + 1], ..acl() };
-        assert!(matches!(parsed(&formatted(&many)), Err(FsError::AttributeTooLarge)));
+        assert!(matches!(parse_acl(&encode_acl(&many)), Err(FsError::AttributeTooLarge)));
     }
 }

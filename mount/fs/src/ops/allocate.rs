@@ -85,7 +85,7 @@ impl Fs {
     pub async fn seek(&self, handle: u64, offset: u64, what: Seek, timeout: &Patience) -> Result<Option<u64>, FsError> {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());
-        let request = pin!(volume.reader().seek_before(&handle, offset..u64::MAX, what, timeout));
+        let request = pin!(volume.reader().seek_in_range(&handle, offset..u64::MAX, what, timeout));
         volume.context().or_stale(request, || self.stale_seek(handle.ino(), offset, what)).await
     }
 }

@@ -51,7 +51,7 @@ pub enum SetTime {
 impl Fs {
     pub async fn getattr(&self, ino: u64, timeout: &Patience) -> Result<Stat, FsError> {
         let ino = self.ino(ino);
-        let request = pin!(self.shown(|| self.volume(ino).meta().attr(ino, timeout), timeout));
+        let request = pin!(self.resolve_stat(|| self.volume(ino).meta().attr(ino, timeout), timeout));
         self.volume(ino).context().or_stale(request, || self.stale_stat(ino).map(Ok)).await
     }
 
@@ -94,7 +94,7 @@ impl Fs {
             if size > Upload::MAX_FILE_BYTES {
                 return Err(FsError::FileTooLarge { max: Upload::MAX_FILE_BYTES });
             }
-            if let Some(stat) = self.cut_at_end(ino, &set) {
+            if let Some(stat) = self.truncate_to_same_size(ino, &set) {
                 return Ok(stat);
             }
             volume.writer().before_truncate(ino, timeout).await?;
@@ -115,14 +115,17 @@ impl Fs {
 
     /// A file that is cut where it ends gets another time and no more, and what was written to it and is not sent yet takes that
     /// along: some archivers end each file like this. `None` where there is more to it.
-    fn cut_at_end(&self, ino: Ino, set: &SetAttr) -> Option<Stat> {
+    fn truncate_to_same_size(&self, ino: Ino, set: &SetAttr) -> Option<Stat> {
         let is_now = !matches!(set.mtime, Some(SetTime::At(_)));
-        let is_cut_alone = is_now && *set == SetAttr { size: set.size, mtime: set.mtime, ..SetAttr::default() };
+        let is_only_truncate = is_now && *set == SetAttr { size: set.size, mtime: set.mtime, ..SetAttr::default() };
         let volume = self.volume(ino);
         let file = volume.writer().file(ino)?;
         let attr = volume.meta().cached_attr(ino)?;
         // Cutting takes privileges away.
-        if !is_cut_alone || attr.mode & 0o6000 != 0 || attr.rights.is_some() || Some(self.stat(&attr).size) != set.size
+        if !is_only_truncate
+            || attr.mode & 0o6000 != 0
+            || attr.rights.is_some()
+            || Some(self.stat(&attr).size) != set.size
         {
             return None;
         }
@@ -147,20 +150,20 @@ impl Fs {
 
     /// [`Fs::stat`] of what `find` finds. Where what was written here is in doubt its answer is waited for, and the inode is
     /// found anew: anything may have happened meanwhile.
-    pub(super) async fn shown<F>(&self, find: impl Fn() -> F, timeout: &Patience) -> Result<Stat, FsError>
+    pub(super) async fn resolve_stat<F>(&self, find: impl Fn() -> F, timeout: &Patience) -> Result<Stat, FsError>
     where
         F: Future<Output = Result<Attr, FsError>>,
     {
         // The file of which all is answered that was written before this call; a name may lead to another one by now.
-        let (mut round, mut young) = (0, None);
+        let (mut round, mut flushed) = (0, None);
         loop {
             let found = find().await?;
             let Some(file) = self.volume(found.ino).writer().in_doubt(&found) else { return Ok(self.stat(&found)) };
-            if young == Some(found.ino) {
-                return Ok(Stat { covering: None, ..self.stat_below(&found, None) });
+            if flushed == Some(found.ino) {
+                return Ok(Stat { covering: None, ..self.stat_with_pending(&found, None) });
             }
             round += 1;
-            young = self.volume(found.ino).writer().resolve_doubt(&file, round, timeout).await?.then_some(found.ino);
+            flushed = self.volume(found.ino).writer().resolve_doubt(&file, round, timeout).await?.then_some(found.ino);
         }
     }
 
@@ -173,10 +176,10 @@ impl Fs {
             FileKind::File => self.volume(found.ino).writer().file(found.ino).and_then(|file| file.pending()),
             _ => None,
         };
-        self.stat_below(found, pending)
+        self.stat_with_pending(found, pending)
     }
 
-    fn stat_below(&self, found: &Attr, pending: Option<Pending>) -> Stat {
+    fn stat_with_pending(&self, found: &Attr, pending: Option<Pending>) -> Stat {
         let (attr, is_valid) = self.volume(found.ino).meta().newest_attr(found);
         let mut stat = Stat { covering: is_valid.then(|| covering_lease(&attr)), ..self.stored_stat(&attr) };
         if let Some(pending) = pending {

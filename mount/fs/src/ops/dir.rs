@@ -44,11 +44,11 @@ pub struct DirHandle {
     pub dir: Ino,
     /// Of changes that were answered here and refused.
     pub failure_cursor: FailureCursor,
-    place: Mutex<Place>,
+    state: Mutex<ListingState>,
 }
 
 #[derive(Default)]
-struct Place {
+struct ListingState {
     page: Option<Arc<Page>>,
     /// The source of the last call's entries: `page`, or a copy from the cache.
     served: Option<Arc<Page>>,
@@ -58,21 +58,21 @@ struct Place {
     /// When entries were last asked for.
     read: Option<Instant>,
     /// The page after that one.
-    ahead: Option<tokio::task::JoinHandle<Result<Page, FsError>>>,
+    next_page: Option<tokio::task::JoinHandle<Result<Page, FsError>>>,
 }
 
-impl Drop for Place {
+impl Drop for ListingState {
     fn drop(&mut self) {
-        if let Some(ahead) = self.ahead.take() {
-            ahead.abort();
+        if let Some(next_page) = self.next_page.take() {
+            next_page.abort();
         }
     }
 }
 
 impl DirHandle {
-    fn place(&self) -> std::sync::MutexGuard<'_, Place> {
+    fn state(&self) -> std::sync::MutexGuard<'_, ListingState> {
         // Pages are replaced whole.
-        self.place.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -80,7 +80,7 @@ impl Fs {
     pub fn opendir(&self, ino: u64) -> u64 {
         let dir = self.ino(ino);
         let failure_cursor = self.volume(dir).meta().refusals_seen(dir);
-        self.inner.handles.add_dir(DirHandle { dir, failure_cursor, place: Mutex::default() })
+        self.inner.handles.add_dir(DirHandle { dir, failure_cursor, state: Mutex::default() })
     }
 
     pub fn releasedir(&self, handle: u64) -> Result<(), FsError> {
@@ -90,7 +90,7 @@ impl Fs {
     /// Whether a directory is open, and entries of it were asked for within that time.
     pub(super) fn is_being_listed(&self, dir: Ino, within: Duration) -> bool {
         let handles = self.inner.handles.of_dir(dir);
-        handles.iter().any(|handle| handle.place().read.is_some_and(|read| read.elapsed() < within))
+        handles.iter().any(|handle| handle.state().read.is_some_and(|read| read.elapsed() < within))
     }
 
     /// Some entries behind `offset`; none at the end. With `stats` every entry
@@ -103,14 +103,14 @@ impl Fs {
         timeout: &Patience,
     ) -> Result<Vec<DirEntry>, FsError> {
         let handle = self.inner.handles.dir(handle)?;
-        self.accessed(handle.dir);
+        self.record_access(handle.dir);
         {
-            let mut place = handle.place();
-            place.read = Some(Instant::now());
+            let mut state = handle.state();
+            state.read = Some(Instant::now());
             if offset == 0 {
-                place.end = None;
+                state.end = None;
             }
-            if place.end.is_some_and(|end| offset >= end) {
+            if state.end.is_some_and(|end| offset >= end) {
                 return Ok(Vec::new());
             }
         }
@@ -118,7 +118,7 @@ impl Fs {
         if offset < 2 {
             self.dots(handle.dir, offset, &mut out);
         }
-        let request = pin!(self.entries_behind(&handle, offset, stats, timeout));
+        let request = pin!(self.entries_after(&handle, offset, stats, timeout));
         let stale = || self.stale_entries(handle.dir, offset, CACHED_ENTRIES, stats).map(Ok);
         let (entries, is_end) = self.volume(handle.dir).context().or_stale(request, stale).await?;
         // The kernel needs no lookup to use an entry that came with its attributes.
@@ -127,13 +127,13 @@ impl Fs {
         }
         out.extend(entries);
         if is_end {
-            handle.place().end = Some(out.last().map_or(offset, |entry| entry.offset));
+            handle.state().end = Some(out.last().map_or(offset, |entry| entry.offset));
         }
         Ok(out)
     }
 
     /// Some entries of the directory behind `offset`, without dots, and whether nothing follows them.
-    async fn entries_behind(
+    async fn entries_after(
         &self,
         handle: &DirHandle,
         offset: u64,
@@ -144,10 +144,10 @@ impl Fs {
         let mut offset = if offset < Cursor::FIRST { 0 } else { offset };
         let (mut was_known, mut request_guard) = (true, None);
         let volume = self.volume(handle.dir);
-        let served = handle.place().served.take();
+        let served = handle.state().served.take();
         if offset == 0 {
             // A fresh start sees the directory afresh.
-            handle.place().page = None;
+            handle.state().page = None;
         } else if let Some(page) = served.filter(|page| volume.meta().is_outdated(handle.dir, page))
             && let Some(entries) = self.page_entries(handle, &page, offset, stats)
         {
@@ -199,7 +199,7 @@ impl Fs {
     ) -> Option<(Vec<DirEntry>, bool)> {
         let entry = |listed| self.listed_entry(handle.dir, page, listed, stats);
         let shown: Vec<DirEntry> = page.entries_after(offset)?.iter().filter_map(entry).collect();
-        handle.place().served = Some(page.clone());
+        handle.state().served = Some(page.clone());
         // The kernel takes an empty reply for the end of the directory.
         (!shown.is_empty() || page.is_last()).then_some((shown, page.is_last()))
     }
@@ -269,20 +269,20 @@ impl Fs {
         };
         let is_end = entries.len() < CACHED_ENTRIES;
         let shown = entries.iter().map(shown).collect();
-        handle.place().served = meta.page_of(offset, entries, is_end, lease).map(Arc::new);
+        handle.state().served = meta.page_of(offset, entries, is_end, lease).map(Arc::new);
         Some((shown, is_end))
     }
 
     /// The page that has what is behind `offset`.
     async fn page(&self, handle: &DirHandle, offset: u64, timeout: &Patience) -> Result<Arc<Page>, FsError> {
-        let ahead = {
-            let mut place = handle.place();
-            match &place.page {
+        let next_page = {
+            let mut state = handle.state();
+            match &state.page {
                 Some(page) if page.entries_after(offset).is_some() => return Ok(page.clone()),
                 // The very end of this page is where the next one begins.
-                Some(page) if page.next() == Some(offset) => place.ahead.take(),
+                Some(page) if page.next() == Some(offset) => state.next_page.take(),
                 _ => {
-                    if let Some(other) = place.ahead.take() {
+                    if let Some(other) = state.next_page.take() {
                         other.abort();
                     }
                     None
@@ -290,22 +290,22 @@ impl Fs {
             }
         };
         let volume = self.volume(handle.dir);
-        let page = match ahead {
+        let page = match next_page {
             // One that was given up (the timeout of its own) is asked for again.
-            Some(ahead) => match volume.client().wait(ahead, timeout).await? {
+            Some(next_page) => match volume.client().wait(next_page, timeout).await? {
                 Ok(Ok(page)) => page,
                 _ => volume.meta().fetch_page(handle.dir, offset, PAGE_ENTRIES, timeout).await?,
             },
             None => volume.meta().fetch_page(handle.dir, offset, PAGE_ENTRIES, timeout).await?,
         };
         let page = Arc::new(page);
-        let mut place = handle.place();
-        place.page = Some(page.clone());
+        let mut state = handle.state();
+        state.page = Some(page.clone());
         if let Some(next) = page.next() {
             let (meta, dir) = (volume.meta().clone(), handle.dir);
             let timeout = Patience::within(self.config().close_timeout);
             let fetch = async move { meta.fetch_page(dir, next, PAGE_ENTRIES, &timeout).await };
-            place.ahead = Some(proto::task::spawn_on(volume.context().runtime(), fetch));
+            state.next_page = Some(proto::task::spawn_on(volume.context().runtime(), fetch));
         }
         Ok(page)
     }

@@ -61,9 +61,9 @@ impl Fs {
         handle: u64,
         owner: u64,
         timeout: &Patience,
-        parting: &Patience,
+        exit_timeout: &Patience,
     ) -> Result<(), FsError> {
-        let flushed = self.flush_unless_gone(handle, timeout, parting).await;
+        let flushed = self.flush_interruptibly(handle, timeout, exit_timeout).await;
         let file = self.inner.handles.file(handle)?.file().clone();
         self.volume(file.ino()).locks().unlock_process(&file, owner, timeout).await;
         flushed

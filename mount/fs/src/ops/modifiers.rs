@@ -76,7 +76,7 @@ impl Fs {
             Err(error) if error.is(Refusal::QuotaExceeded) => {}
             result => return result,
         }
-        drop(self.room_to_make(dir, timeout).await?);
+        drop(self.reserve_inode(dir, timeout).await?);
         self.volume(dir).client().free_unused();
         add().await
     }

@@ -30,7 +30,7 @@ impl Fs {
     pub async fn lookup(&self, dir: u64, name: &[u8], timeout: &Patience) -> Result<Stat, FsError> {
         let (dir, name) = (self.ino(dir), Name::new(name)?);
         let volume = self.volume(dir);
-        let request = pin!(self.shown(|| volume.lookahead().lookup_attr(dir, &name, timeout), timeout));
+        let request = pin!(self.resolve_stat(|| volume.lookahead().lookup_attr(dir, &name, timeout), timeout));
         let stat = volume.context().or_stale(request, || self.stale_lookup(dir, &name)).await?;
         volume.client().names().note(dir, name.as_bytes(), self.ino(stat.ino), stat.kind);
         Ok(stat)
@@ -81,7 +81,7 @@ impl Fs {
         timeout: &Patience,
     ) -> Result<Stat, FsError> {
         let _writing = self.root_volume().writer().path_write();
-        let attr = self.make(who, self.ino(dir), name, node, None, timeout).await?;
+        let attr = self.create_inode(who, self.ino(dir), name, node, None, timeout).await?;
         Ok(self.stat(&attr))
     }
 
@@ -94,7 +94,7 @@ impl Fs {
         timeout: &Patience,
     ) -> Result<Stat, FsError> {
         let node = NewNode { kind: FileKind::Dir, mode, rdev: 0 };
-        let attr = self.make(who, self.ino(dir), name, node, None, timeout).await?;
+        let attr = self.create_inode(who, self.ino(dir), name, node, None, timeout).await?;
         Ok(self.stat(&attr))
     }
 
@@ -110,12 +110,12 @@ impl Fs {
             return Err(FsError::TargetTooLong);
         }
         let node = NewNode { kind: FileKind::Symlink, mode: 0o777, rdev: 0 };
-        let attr = self.make(who, self.ino(dir), name, node, Some(target), timeout).await?;
+        let attr = self.create_inode(who, self.ino(dir), name, node, Some(target), timeout).await?;
         self.volume(attr.ino).meta().set_symlink_target(attr.ino, Bytes::copy_from_slice(target));
         Ok(self.stat(&attr))
     }
 
-    pub(super) async fn make(
+    pub(super) async fn create_inode(
         &self,
         who: Caller,
         dir: Ino,
@@ -141,17 +141,17 @@ impl Fs {
         volume.meta().before_create(dir, timeout).await?;
         volume.meta().wait_for_slot(timeout).await?;
         let note_name = |attr: &Attr| volume.client().names().note(dir, name.as_bytes(), attr.ino, attr.kind);
-        let (mut room, mut has_asked) = (InodeReservation::NotRequested, false);
-        if let Some(done) = volume.meta().create_locally(dir, &name, &new, &mut room) {
+        let (mut reservation, mut has_requested) = (InodeReservation::NotRequested, false);
+        if let Some(done) = volume.meta().create_locally(dir, &name, &new, &mut reservation) {
             return done.inspect(note_name);
         }
-        if matches!(room, InodeReservation::Missing) {
-            (room, has_asked) = (self.room_to_make(dir, timeout).await?, true);
-            if let Some(done) = volume.meta().create_locally(dir, &name, &new, &mut room) {
+        if matches!(reservation, InodeReservation::Missing) {
+            (reservation, has_requested) = (self.reserve_inode(dir, timeout).await?, true);
+            if let Some(done) = volume.meta().create_locally(dir, &name, &new, &mut reservation) {
                 return done.inspect(note_name);
             }
         }
-        self.make_there(dir, &name, new, (room, has_asked), timeout).await.inspect(note_name)
+        self.create_on_server(dir, &name, new, (reservation, has_requested), timeout).await.inspect(note_name)
     }
 
     /// The stored user and group of an inode that `who` creates.
@@ -163,22 +163,22 @@ impl Fs {
     }
 
     /// Lets the server make something, with room for it or without.
-    async fn make_there(
+    async fn create_on_server(
         &self,
         dir: Ino,
         name: &Name,
         new: NewInode,
-        (mut room, mut has_asked): (InodeReservation, bool),
+        (mut reservation, mut has_requested): (InodeReservation, bool),
         timeout: &Patience,
     ) -> Result<Attr, FsError> {
         let volume = self.volume(dir);
         loop {
-            let has_room = room.find(volume.client());
-            let new = NewInode { reserved: has_room, ..new.clone() };
-            match volume.meta().create_remotely(dir, name, new, room.take(), timeout).await {
+            let has_reservation = reservation.find(volume.client());
+            let new = NewInode { reserved: has_reservation, ..new.clone() };
+            match volume.meta().create_remotely(dir, name, new, reservation.take(), timeout).await {
                 // There may be some that others have reserved; where the name is taken none is needed.
-                Err(error) if error.is(Refusal::QuotaExceeded) && !has_room && !has_asked => {
-                    (room, has_asked) = (self.room_to_make(dir, timeout).await?, true);
+                Err(error) if error.is(Refusal::QuotaExceeded) && !has_reservation && !has_requested => {
+                    (reservation, has_requested) = (self.reserve_inode(dir, timeout).await?, true);
                 }
                 made => return made,
             }
@@ -186,7 +186,7 @@ impl Fs {
     }
 
     pub async fn readlink(&self, ino: u64, timeout: &Patience) -> Result<Bytes, FsError> {
-        self.accessed(self.ino(ino));
+        self.record_access(self.ino(ino));
         self.link_target(ino, timeout).await
     }
 
@@ -263,17 +263,17 @@ impl Fs {
         ];
         if let Some(done) = volume.meta().rename_locally((from_dir, &from), (to_dir, &to), how, written) {
             done?;
-            self.moved((from_dir, &from), (to_dir, &to), how);
+            self.after_rename((from_dir, &from), (to_dir, &to), how);
             return Ok(());
         }
         let _changing = volume.meta().rename_remotely((from_dir, &from), (to_dir, &to), how, timeout).await?;
-        self.moved((from_dir, &from), (to_dir, &to), how);
+        self.after_rename((from_dir, &from), (to_dir, &to), how);
         Ok(())
     }
 
     /// The kernel moves what it was told along with the names, and keeps it as long: what covers it is another directory's
     /// delegation now.
-    fn moved(&self, from: (Ino, &Name), to: (Ino, &Name), how: RenameHow) {
+    fn after_rename(&self, from: (Ino, &Name), to: (Ino, &Name), how: RenameHow) {
         let names = if how == RenameHow::Exchange { vec![to, from] } else { vec![to] };
         for (dir, name) in &names {
             let volume = self.volume(*dir);

@@ -11,12 +11,12 @@ use proto::message::{Attr, FileKind, Refusal, Rights};
 
 const SETUID: u32 = 0o4000;
 /// Together they are a setgid bit; without the second one the first means nothing to whoever runs the file.
-const SETGID_OF_PROGRAMS: u32 = 0o2010;
+const SETGID_EXECUTABLE: u32 = 0o2010;
 const SETGID: u32 = 0o2000;
 
 /// The mode without what makes its file more than what it holds.
-fn disarmed(mode: u32) -> u32 {
-    let setgid = if mode & SETGID_OF_PROGRAMS == SETGID_OF_PROGRAMS { SETGID } else { 0 };
+fn without_setid(mode: u32) -> u32 {
+    let setgid = if mode & SETGID_EXECUTABLE == SETGID_EXECUTABLE { SETGID } else { 0 };
     mode & !(SETUID | setgid)
 }
 
@@ -27,9 +27,9 @@ pub(super) fn has_capability(attr: &Attr) -> bool {
 impl SetAttr {
     /// Whether only an inode's owner may do this. Times of now may be set by whoever may write.
     pub fn is_owners(&self) -> bool {
-        let is_told = |time: Option<SetTime>| matches!(time, Some(SetTime::At(_)));
+        let is_explicit = |time: Option<SetTime>| matches!(time, Some(SetTime::At(_)));
         let is_owner = self.mode.is_some() || self.uid.is_some() || self.gid.is_some();
-        is_owner || is_told(self.atime) || is_told(self.mtime)
+        is_owner || is_explicit(self.atime) || is_explicit(self.mtime)
     }
 }
 
@@ -50,9 +50,9 @@ impl Fs {
         }
         let attr = self.volume(ino).meta().attr(ino, timeout).await?;
         // Kernels before Linux 5.11 take these bits away themselves, in the name of who writes.
-        let is_disarmed =
+        let clears_setid =
             set.mode.is_some_and(|mode| mode != attr.mode && mode | attr.mode & (SETUID | SETGID) == attr.mode);
-        if self.shown_uid(attr.uid) == uid || is_disarmed || acts_as_owner() {
+        if self.shown_uid(attr.uid) == uid || clears_setid || acts_as_owner() {
             return Ok(());
         }
         Err(FsError::refused(Refusal::NotPermitted))
@@ -88,7 +88,7 @@ impl Fs {
         if has_capability(&attr) {
             self.removexattr(ino, Rights::CAPABILITY, timeout).await?;
         }
-        let mode = self.disarmed_mode(&attr, is_in_group);
+        let mode = self.mode_without_setid(&attr, is_in_group);
         if mode == attr.mode || keeps_setid() {
             return Ok(());
         }
@@ -125,7 +125,7 @@ impl Fs {
             return Ok(set);
         }
         let attr = self.volume(ino).meta().last_or_fetch_attr(ino, timeout).await?;
-        let mode = self.disarmed_mode(&attr, is_in_group);
+        let mode = self.mode_without_setid(&attr, is_in_group);
         if attr.kind == FileKind::Dir || mode == attr.mode || (!changes_owner && keeps_setid()) {
             return Ok(set);
         }
@@ -133,19 +133,19 @@ impl Fs {
     }
 
     /// A caller outside the file's group clears setgid even if the group may not execute the file.
-    fn disarmed_mode(&self, attr: &Attr, is_in_group: impl FnOnce(u32) -> bool) -> u32 {
-        let mode = disarmed(attr.mode);
+    fn mode_without_setid(&self, attr: &Attr, is_in_group: impl FnOnce(u32) -> bool) -> u32 {
+        let mode = without_setid(attr.mode);
         if mode & SETGID == 0 || is_in_group(self.stat(attr).gid) { mode } else { mode & !SETGID }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::disarmed;
+    use super::without_setid;
 
     #[test]
-    fn a_setgid_bit_that_runs_nothing_stays() {
-        let disarmed = [0o4777, 0o2777, 0o6755, 0o2767, 0o4666, 0o1777, 0o644].map(disarmed);
-        assert_eq!(disarmed, [0o777, 0o777, 0o755, 0o2767, 0o666, 0o1777, 0o644]);
+    fn setgid_without_group_execute_stays() {
+        let without_setid = [0o4777, 0o2777, 0o6755, 0o2767, 0o4666, 0o1777, 0o644].map(without_setid);
+        assert_eq!(without_setid, [0o777, 0o777, 0o755, 0o2767, 0o666, 0o1777, 0o644]);
     }
 }

@@ -9,12 +9,13 @@ use std::pin::pin;
 use std::time::Duration;
 
 /// After these times a file is looked at anew whose content was not there.
-const LOOK_AGAIN: [Duration; 3] = [Duration::from_millis(20), Duration::from_millis(200), Duration::from_millis(1000)];
+const RETRY_DELAYS: [Duration; 3] =
+    [Duration::from_millis(20), Duration::from_millis(200), Duration::from_millis(1000)];
 
 impl Fs {
     /// Up to `len` bytes from `offset` on; fewer only at the file's end.
     pub async fn read(&self, handle: u64, offset: u64, len: u32, timeout: &Patience) -> Result<Bytes, FsError> {
-        for wait in LOOK_AGAIN {
+        for wait in RETRY_DELAYS {
             match self.read_once(handle, offset, len, timeout).await {
                 // Another mount has just replaced it, or it was merged with others, which nobody is told.
                 Err(FsError::Call(CallError::ChunkMissing { .. })) => {
@@ -22,16 +23,16 @@ impl Fs {
                     self.volume(ino).meta().forget_extents(ino);
                     timeout.wait(tokio::time::sleep(wait)).await?;
                 }
-                done => return self.still_locked(handle, done?, timeout).await,
+                done => return self.confirm_locks(handle, done?, timeout).await,
             }
         }
         let data = self.read_once(handle, offset, len, timeout).await?;
-        self.still_locked(handle, data, timeout).await
+        self.confirm_locks(handle, data, timeout).await
     }
 
     /// What was read under a lock is given to the program only while that is sure to be held: an answer that comes late
     /// may be older than the session's end, which the next one tells; or it may be of the next session.
-    async fn still_locked(&self, handle: u64, data: Bytes, timeout: &Patience) -> Result<Bytes, FsError> {
+    async fn confirm_locks(&self, handle: u64, data: Bytes, timeout: &Patience) -> Result<Bytes, FsError> {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());
         loop {
@@ -52,7 +53,7 @@ impl Fs {
         volume.locks().check_locks(&handle)?;
         let ino = handle.ino();
         if !handle.keeps_atime() {
-            self.accessed(ino);
+            self.record_access(ino);
         }
         volume.reader().read(handle.file(), (number, &pattern), offset, len, timeout).await
     }

@@ -68,7 +68,7 @@ impl Fs {
             return Ok(None);
         }
         let expected = client.expect_open_inode();
-        let stat = match self.shown(|| meta.open_name(dir, &name, timeout), timeout).await {
+        let stat = match self.resolve_stat(|| meta.open_name(dir, &name, timeout), timeout).await {
             Err(error) if error.is(Refusal::NotUnderstood) || error.is_silence() => return Ok(None),
             stat => stat?,
         };

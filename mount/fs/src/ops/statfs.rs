@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long one answer is repeated.
-const GOOD_FOR: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Who asks within this time after listing a directory that is still open goes through a tree.
 const LISTED_WITHIN: Duration = Duration::from_secs(5);
@@ -35,15 +35,15 @@ impl Statfs {
 }
 
 #[derive(Default)]
-pub struct LastStatfs(Mutex<Last>);
+pub struct LastStatfs(Mutex<CachedStatfs>);
 
 #[derive(Default)]
-struct Last {
-    told: Option<Statfs>,
+struct CachedStatfs {
+    value: Option<Statfs>,
     /// When somebody who had waited was told.
-    waited: Option<Instant>,
+    fetched_at: Option<Instant>,
     /// It is being asked for, and nobody waits.
-    is_asked: bool,
+    is_prefetching: bool,
 }
 
 impl Fs {
@@ -51,7 +51,7 @@ impl Fs {
     /// for whoever asks of every mount on the machine.
     pub async fn statfs(&self, timeout: &Patience) -> Result<Statfs, FsError> {
         self.client().free_unused();
-        let is_fresh = self.last_statfs().waited.is_some_and(|when| when.elapsed() < GOOD_FOR);
+        let is_fresh = self.last_statfs().fetched_at.is_some_and(|when| when.elapsed() < CACHE_TTL);
         if let Some(statfs) = self.known_statfs().filter(|_| is_fresh) {
             return Ok(statfs);
         }
@@ -60,12 +60,12 @@ impl Fs {
             let reply = volume.context().view(View::Statfs, timeout).await?;
             let statfs = Statfs::of(&reply).ok_or(FsError::WrongAnswer { op: "statfs" })?;
             let mut last = self.last_statfs();
-            (last.told, last.waited) = (Some(statfs), Some(Instant::now()));
+            (last.value, last.fetched_at) = (Some(statfs), Some(Instant::now()));
             Ok(statfs)
         };
-        let is_known = self.last_statfs().told.is_some();
+        let is_known = self.last_statfs().value.is_some();
         // df leaves out what has no size.
-        volume.context().or_fallback(request, is_known, || self.last_statfs().told.unwrap_or_default()).await
+        volume.context().or_fallback(request, is_known, || self.last_statfs().value.unwrap_or_default()).await
     }
 
     /// The same for who asks about an inode, which may be a directory that is being listed, or stand in one.
@@ -83,24 +83,24 @@ impl Fs {
 
     /// Finds out how full the namespace is for the next one who goes through a tree.
     pub fn ask_statfs_ahead(&self) {
-        if std::mem::replace(&mut self.last_statfs().is_asked, true) {
+        if std::mem::replace(&mut self.last_statfs().is_prefetching, true) {
             return;
         }
         let submitted = self.client().submit(Op::View(View::Statfs), Bytes::new());
         self.root_volume().context().on_background_reply(&self.inner, submitted, |inner, reply| {
             let fs = Fs { inner };
             let mut last = fs.last_statfs();
-            (last.told, last.is_asked) = (reply.as_ref().and_then(Statfs::of).or(last.told), false);
+            (last.value, last.is_prefetching) = (reply.as_ref().and_then(Statfs::of).or(last.value), false);
         });
     }
 
     /// What was told last, unless there is a limit: then programs go by the rest.
     fn known_statfs(&self) -> Option<Statfs> {
         let is_limited = Resource::ALL.into_iter().any(|of| self.client().is_limited(of));
-        self.last_statfs().told.filter(|_| !is_limited)
+        self.last_statfs().value.filter(|_| !is_limited)
     }
 
-    fn last_statfs(&self) -> MutexGuard<'_, Last> {
+    fn last_statfs(&self) -> MutexGuard<'_, CachedStatfs> {
         // Each step leaves it whole.
         self.inner.statfs.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

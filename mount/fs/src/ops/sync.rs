@@ -15,17 +15,17 @@ impl Fs {
     /// close(): waits until what was written is answered for, or under a delegation in the stream, bounded even where
     /// everything else waits for ever.
     pub async fn flush(&self, handle: u64, timeout: &Patience) -> Result<(), FsError> {
-        self.flush_unless_gone(handle, timeout, &Patience::for_ever()).await
+        self.flush_interruptibly(handle, timeout, &Patience::for_ever()).await
     }
 
     /// The same for a caller that may exit meanwhile: then it waits only until the requests are in the stream, and so
     /// in the journal, which large content is once it is uploaded. If `parting` is interrupted it waits no more; what
     /// is not there yet is sent all the same, but no journal has it.
-    pub(super) async fn flush_unless_gone(
+    pub(super) async fn flush_interruptibly(
         &self,
         handle: u64,
         timeout: &Patience,
-        parting: &Patience,
+        exit_timeout: &Patience,
     ) -> Result<(), FsError> {
         let handle = self.inner.handles.file(handle)?;
         let volume = self.volume(handle.ino());
@@ -36,7 +36,7 @@ impl Fs {
         let bounded = |timeout: &Patience| timeout.clone().bounded(self.config().close_timeout);
         match volume.writer().wait_visible(handle.file(), &bounded(timeout)).await {
             Err(FsError::Call(CallError::Interrupted)) => {
-                volume.writer().wait_sent(handle.file(), &bounded(parting)).await
+                volume.writer().wait_sent(handle.file(), &bounded(exit_timeout)).await
             }
             Ok(()) => {
                 volume.meta().after_close(handle.ino(), timeout).await;
@@ -120,7 +120,7 @@ impl Fs {
         let volume = self.root_volume();
         let failure = volume.writer().drain(&timeout).await?;
         volume.meta().wait_all_acknowledged(&timeout).await?;
-        timeout.wait(self.tell_accessed()).await??;
+        timeout.wait(self.send_access_times()).await??;
         failure.map_or(Ok(()), Err)
     }
 }

@@ -12,7 +12,7 @@ use proto::message::{Resource, Upload, View};
 use std::time::Duration;
 
 /// A reply this recent, usually to the same open, shows that the server is reachable.
-const JUST_HEARD: Duration = Duration::from_millis(250);
+const RECENT_REPLY: Duration = Duration::from_millis(250);
 /// The largest write that the kernel sends.
 const FIRST_WRITE_BYTES: usize = 1 << 20;
 
@@ -31,7 +31,7 @@ impl Fs {
             return Ok(self.stat(&done?));
         }
         let (locked_in, on_refused) = (writer.locked_in(ino), Box::new(writer.refusal_handler(ino)));
-        let (attr, order) = volume.meta().empty_undelegated(ino, change, locked_in, on_refused, timeout).await?;
+        let (attr, order) = volume.meta().truncate_undelegated(ino, change, locked_in, on_refused, timeout).await?;
         file.set_undelegated_truncation(order);
         Ok(self.stat(&attr))
     }
@@ -46,7 +46,7 @@ impl Fs {
     async fn probe_server(&self, ino: Ino, timeout: &Patience) -> Result<(), FsError> {
         let volume = self.volume(ino);
         let client = volume.client();
-        if client.since_heard() < JUST_HEARD {
+        if client.since_heard() < RECENT_REPLY {
             return Ok(());
         }
         if client.take_room(Resource::Bytes, FIRST_WRITE_BYTES).is_none() {

@@ -9,7 +9,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 /// Changes that are told one by one, at most; of the others only their number is.
-const TOLD_MAX: usize = 10;
+const MAX_LISTED: usize = 10;
 
 /// Something that the server has not answered for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -41,7 +41,7 @@ impl Fs {
         let files = volume.writer().all_files();
         let written: Vec<(Ino, usize)> =
             files.iter().map(|file| (file.ino(), file.unsent_bytes())).filter(|(_, bytes)| *bytes > 0).collect();
-        in_words(&changes, &written, path_of)
+        describe_unsent(&changes, &written, path_of)
     }
 
     /// Bytes written and not yet answered for.
@@ -51,9 +51,13 @@ impl Fs {
     }
 }
 
-fn in_words(changes: &[Unanswered], written: &[(Ino, usize)], path_of: impl Fn(Ino) -> Option<PathBuf>) -> Vec<Unsent> {
-    let (told, others) = changes.split_at(changes.len().min(TOLD_MAX));
-    let (files, other_files) = written.split_at(written.len().min(TOLD_MAX));
+fn describe_unsent(
+    changes: &[Unanswered],
+    written: &[(Ino, usize)],
+    path_of: impl Fn(Ino) -> Option<PathBuf>,
+) -> Vec<Unsent> {
+    let (listed, others) = changes.split_at(changes.len().min(MAX_LISTED));
+    let (files, other_files) = written.split_at(written.len().min(MAX_LISTED));
     let change = |change: &Unanswered| Unsent { what: describe(&change.op, &path_of), is_kept: change.is_kept };
     let written = |(ino, bytes): &(Ino, usize)| {
         let what = format!("{bytes} bytes written to {}", describe_inode(*ino, &path_of));
@@ -62,7 +66,7 @@ fn in_words(changes: &[Unanswered], written: &[(Ino, usize)], path_of: impl Fn(I
     let more =
         |count: usize, of: &str, is_kept| (count > 0).then(|| Unsent { what: format!("{count} more{of}"), is_kept });
     let kept = others.iter().filter(|change| change.is_kept).count();
-    let mut unsent: Vec<Unsent> = told.iter().map(change).collect();
+    let mut unsent: Vec<Unsent> = listed.iter().map(change).collect();
     unsent.extend(more(kept, "", true));
     unsent.extend(more(others.len() - kept, "", false));
     unsent.extend(files.iter().map(written));
@@ -84,10 +88,10 @@ mod tests {
     }
 
     #[test]
-    fn a_few_changes_are_told_with_their_paths_and_the_rest_is_counted() {
+    fn a_few_changes_are_listed_with_their_paths_and_the_rest_is_counted() {
         let path_of = |ino: Ino| (ino == Ino(1)).then(|| PathBuf::from("Büro"));
         let words = |changes: &[Unanswered], written: &[(Ino, usize)]| -> Vec<String> {
-            in_words(changes, written, path_of).iter().map(ToString::to_string).collect()
+            describe_unsent(changes, written, path_of).iter().map(ToString::to_string).collect()
         };
         let (kept, lost) =
             ("not sent, kept in the journal for the next mount: ", "not sent and not in the journal, so it is lost: ");
@@ -100,11 +104,11 @@ mod tests {
             ]
         );
 
-        let changes: Vec<Unanswered> = (0..TOLD_MAX + 5).map(|i| removal("x", i % 2 == 0)).collect();
-        let written: Vec<(Ino, usize)> = (0..TOLD_MAX as u64 + 1).map(|i| (Ino(i), 1)).collect();
+        let changes: Vec<Unanswered> = (0..MAX_LISTED + 5).map(|i| removal("x", i % 2 == 0)).collect();
+        let written: Vec<(Ino, usize)> = (0..MAX_LISTED as u64 + 1).map(|i| (Ino(i), 1)).collect();
         let words = words(&changes, &written);
-        assert_eq!(words.len(), 2 * TOLD_MAX + 3);
-        assert_eq!(words[TOLD_MAX..TOLD_MAX + 2], [format!("{kept}3 more"), format!("{lost}2 more")]);
+        assert_eq!(words.len(), 2 * MAX_LISTED + 3);
+        assert_eq!(words[MAX_LISTED..MAX_LISTED + 2], [format!("{kept}3 more"), format!("{lost}2 more")]);
         assert_eq!(words.last(), Some(&format!("{lost}1 more with written content")));
     }
 }

@@ -1,6 +1,6 @@
 //! The write calls, and the one loop that waits for whatever a write lacks.
 
-use super::room::RoomFor;
+use super::quota::QuotaOutcome;
 use crate::Fs;
 use crate::error::FsError;
 use crate::write::{FileHandle, WriteAttempt};
@@ -66,7 +66,7 @@ impl Fs {
         timeout: &Patience,
     ) -> Result<u32, FsError> {
         let started = Instant::now();
-        let (mut data, mut room, mut end) = (data, None, None);
+        let (mut data, mut reservation, mut end) = (data, None, None);
         let volume = self.volume(handle.ino());
         loop {
             let freed = volume.writer().buffer_freed();
@@ -74,7 +74,7 @@ impl Fs {
             // Registered before looking, so that no release in between is missed.
             freed.as_mut().enable();
             let locked_in = volume.locks().session_for_write(handle)?;
-            match volume.writer().try_write(handle, locked_in, (offset, appends), data, end, &mut room)? {
+            match volume.writer().try_write(handle, locked_in, (offset, appends), data, end, &mut reservation)? {
                 WriteAttempt::Written(written) => return Ok(written),
                 WriteAttempt::BufferFull => {}
                 WriteAttempt::EndUnknown => {
@@ -82,14 +82,16 @@ impl Fs {
                     end = Some(volume.meta().attr(handle.ino(), timeout).await?.size);
                     continue;
                 }
-                WriteAttempt::NoReservation => match self.room_for(handle, (offset, appends), data, timeout).await? {
-                    RoomFor::Reserved(reserved) => {
-                        data = &data[..reserved.amount()];
-                        (room, end) = (Some(reserved), None);
-                        continue;
+                WriteAttempt::NoReservation => {
+                    match self.reserve_or_overwrite(handle, (offset, appends), data, timeout).await? {
+                        QuotaOutcome::Reserved(reserved) => {
+                            data = &data[..reserved.amount()];
+                            (reservation, end) = (Some(reserved), None);
+                            continue;
+                        }
+                        QuotaOutcome::Written(written) => return Ok(written),
                     }
-                    RoomFor::Written(written) => return Ok(written),
-                },
+                }
             }
             volume.writer().free_buffer();
             // The file may have another end by then.

@@ -17,14 +17,14 @@ const NAMESPACES: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
 const TRUSTED: &[u8] = b"trusted.";
 
 /// A file's label. Where the kernel uses labels it answers for them itself, so who asks here has none to expect.
-const LABEL: &[u8] = b"security.selinux";
+const SELINUX_LABEL: &[u8] = b"security.selinux";
 
 impl Fs {
     pub async fn getxattr(&self, ino: u64, name: &[u8], timeout: &Patience) -> Result<Bytes, FsError> {
         if let Some(which) = acl_kind(name) {
             return self.acl(ino, which, timeout).await;
         }
-        may_be(name)?;
+        check_name(name)?;
         let ino = self.ino(ino);
         // The kernel asks this one before it takes it away, whatever became of the promise.
         if name == Rights::CAPABILITY
@@ -36,7 +36,7 @@ impl Fs {
         match xattrs.iter().find(|(n, _)| n == name) {
             Some((_, value)) => Ok(value.clone()),
             // Then `ls -l` asks of no other file.
-            None if name == LABEL => Err(FsError::Unsupported("reading an unset SELinux label")),
+            None if name == SELINUX_LABEL => Err(FsError::Unsupported("reading an unset SELinux label")),
             None => Err(FsError::NoAttribute),
         }
     }
@@ -68,7 +68,7 @@ impl Fs {
         how: XattrHow,
         timeout: &Patience,
     ) -> Result<(), FsError> {
-        may_be(name)?;
+        check_name(name)?;
         if name.len() > Upload::MAX_XATTR_NAME_BYTES || value.len() > Upload::MAX_XATTR_VALUE_BYTES {
             return Err(FsError::AttributeTooLarge);
         }
@@ -79,7 +79,7 @@ impl Fs {
         if let Some(which) = acl_kind(name) {
             return self.change_acl(ino, which, None, false, timeout).await;
         }
-        may_be(name)?;
+        check_name(name)?;
         self.change_xattr(self.ino(ino), name, None, timeout).await
     }
 
@@ -129,7 +129,7 @@ pub(super) fn is_listed(name: &[u8], trusted: bool) -> bool {
 }
 
 /// Whether an attribute may have this name at all.
-fn may_be(name: &[u8]) -> Result<(), FsError> {
+fn check_name(name: &[u8]) -> Result<(), FsError> {
     match NAMESPACES.into_iter().find_map(|namespace| name.strip_prefix(namespace)) {
         Some(b"") => Err(FsError::BadFlags),
         Some(_) => Ok(()),

@@ -58,7 +58,9 @@ impl Choices {
         match self.chosen.get(&link.share) {
             // A listing has the name from before a rename.
             Some(chosen) if chosen.stat.ino == link.stat.ino && link.stat.nlink == 1 => true,
-            Some(chosen) if chosen.stat.ino == link.stat.ino || link.has_twin() || chosen.rank() <= link.rank() => {
+            Some(chosen)
+                if chosen.stat.ino == link.stat.ino || link.has_hard_links() || chosen.rank() <= link.rank() =>
+            {
                 self.losers.put(link.stat.ino, ());
                 false
             }
@@ -109,7 +111,7 @@ impl Link {
     }
 
     /// After `cp -al`, nothing tells the original name from the copy.
-    pub fn has_twin(&self) -> bool {
+    pub fn has_hard_links(&self) -> bool {
         self.stat.nlink > 1
     }
 

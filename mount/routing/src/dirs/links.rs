@@ -23,16 +23,16 @@ pub struct Links {
     volumes: Arc<Volumes>,
     choices: Mutex<Choices>,
     /// Held while a choice changes.
-    turn: tokio::sync::Mutex<()>,
+    change_lock: tokio::sync::Mutex<()>,
     /// The shares for which a search has found no link.
-    missed: Mutex<BTreeMap<NamespaceId, Reach>>,
+    missed: Mutex<BTreeMap<NamespaceId, SearchRange>>,
     /// Links that have already caused a refresh of the list of shares.
     dangling: Mutex<LruCache<u64, ()>>,
 }
 
 /// How far a search goes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reach {
+pub enum SearchRange {
     Nearby,
     Far,
 }
@@ -42,7 +42,7 @@ impl Links {
         Links {
             volumes,
             choices: Mutex::default(),
-            turn: tokio::sync::Mutex::default(),
+            change_lock: tokio::sync::Mutex::default(),
             missed: Mutex::default(),
             dangling: Mutex::new(LruCache::new(MAX_DANGLING)),
         }
@@ -75,7 +75,7 @@ impl Links {
         let target = past.readlink(attr.ino).await?;
         let share = self.own_share(|share| link_target(share) == target && self.can_open(share));
         let Some(share) = share else { return Ok(None) };
-        let is_dir = match self.locate(share, Reach::Nearby, timeout).await? {
+        let is_dir = match self.locate(share, SearchRange::Nearby, timeout).await? {
             Some(live) if live.stat.ino == attr.ino.0 => attr.nlink == 1 || live.name == *name,
             _ if self.choices().has_lost(attr.ino.0) => false,
             Some(live) if live.rank() <= rank(&past.stat(attr)) => {
@@ -107,14 +107,14 @@ impl Links {
         if let Some(is_dir) = self.choices().verdict(&link) {
             return Ok(is_dir.then_some(link));
         }
-        let _turn = self.turn(timeout).await?;
+        let _guard = self.lock_changes(timeout).await?;
         // `rm -r` of a copy must not empty the share, so a link in doubt stays a symlink.
-        let is_in_doubt = || (!link.is_primary() || link.has_twin()) && self.choices().get(share).is_none();
+        let is_in_doubt = || (!link.is_primary() || link.has_hard_links()) && self.choices().get(share).is_none();
         // Cached listings must stay readable during an outage, when no search is possible.
         if !home.serves_stale() {
             self.follow(share, timeout).await?;
-            if is_in_doubt() && !self.was_missed(share, Reach::Far) {
-                self.search(dir, Reach::Far, timeout).await?;
+            if is_in_doubt() && !self.was_missed(share, SearchRange::Far) {
+                self.search(dir, SearchRange::Far, timeout).await?;
             }
         }
         if is_in_doubt() {
@@ -134,7 +134,7 @@ impl Links {
     pub(super) async fn locate(
         &self,
         share: NamespaceId,
-        reach: Reach,
+        reach: SearchRange,
         timeout: &Patience,
     ) -> Result<Option<Link>, FsError> {
         let home = self.volumes.root();
@@ -152,7 +152,7 @@ impl Links {
         if is_current {
             return Ok(last);
         }
-        let _turn = self.turn(timeout).await?;
+        let _guard = self.lock_changes(timeout).await?;
         if self.follow(share, timeout).await?.is_none() && !self.was_missed(share, reach) {
             self.search(ROOT, reach, timeout).await?;
         }
@@ -169,8 +169,8 @@ impl Links {
         lock(&self.choices)
     }
 
-    pub(super) async fn turn(&self, timeout: &Patience) -> Result<tokio::sync::MutexGuard<'_, ()>, FsError> {
-        Ok(timeout.wait(self.turn.lock()).await?)
+    pub(super) async fn lock_changes(&self, timeout: &Patience) -> Result<tokio::sync::MutexGuard<'_, ()>, FsError> {
+        Ok(timeout.wait(self.change_lock.lock()).await?)
     }
 
     async fn share_of(&self, link: u64, timeout: &Patience) -> Result<Option<NamespaceId>, FsError> {
@@ -201,14 +201,14 @@ impl Links {
     }
 
     /// One search serves all shares that have no chosen link.
-    async fn search(&self, near: u64, reach: Reach, timeout: &Patience) -> Result<(), FsError> {
+    async fn search(&self, near: u64, reach: SearchRange, timeout: &Patience) -> Result<(), FsError> {
         let is_unplaced = |share: &ShareInfo| self.is_own(share) && self.choices().get(share.namespace).is_none();
         let mut wanted = self.volumes.shares().to_vec();
         wanted.retain(|share| is_unplaced(share) && self.can_open(share));
         let mut search = Search::new(self.volumes.root(), &wanted, near);
         // A small home is cheap to search again, and another client may add a link.
-        let reached = if search.scan_nearby(timeout).await? { Reach::Nearby } else { reach };
-        if reached == Reach::Far {
+        let reached = if search.scan_nearby(timeout).await? { SearchRange::Nearby } else { reach };
+        if reached == SearchRange::Far {
             search.scan_further(timeout).await?;
         }
         for link in search.into_originals() {
@@ -220,7 +220,7 @@ impl Links {
         Ok(())
     }
 
-    fn was_missed(&self, share: NamespaceId, reach: Reach) -> bool {
+    fn was_missed(&self, share: NamespaceId, reach: SearchRange) -> bool {
         lock(&self.missed).get(&share).is_some_and(|reached| *reached >= reach)
     }
 

@@ -72,7 +72,7 @@ impl<'a> Search<'a> {
     pub fn into_originals(self) -> impl Iterator<Item = Link> {
         let is_complete = self.queue.is_empty() && !self.has_skipped;
         let links = self.best.into_values().map(|(link, _)| link);
-        links.filter(move |link| (is_complete || link.is_primary()) && !link.has_twin())
+        links.filter(move |link| (is_complete || link.is_primary()) && !link.has_hard_links())
     }
 
     fn is_done(&self) -> bool {

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 const MAX_DAYS: usize = 1000;
 const INTERNAL_PREFIX: &str = "kfs-restore-";
 /// `yesterday` moves with the clock, but `cp -r` must see one tree. So a time keeps its state until it is this idle.
-const HOLD: Duration = Duration::from_secs(10);
+const HOLD_TIME: Duration = Duration::from_secs(10);
 const HELD_BYTES: usize = 1 << 20;
 
 /// The times in use, by live directory and name.
@@ -55,7 +55,7 @@ impl Names {
         timeout: &Patience,
     ) -> Result<State, FsError> {
         let (fs, key) = (sources.live, (live_dir, name.to_owned()));
-        for (when, original) in sources.readings(name) {
+        for (when, original) in sources.interpretations(name) {
             let can_hold = matches!(when, When::Time(_));
             if can_hold && let Some(state) = self.held(&key, &when, tid) {
                 return Ok(state);
@@ -102,7 +102,7 @@ impl Names {
     fn held(&self, key: &(u64, String), when: &When, tid: Option<u32>) -> Option<State> {
         let mut names = lock(&self.0);
         let held = names.get(key)?;
-        (held.used.elapsed() < HOLD && (held.tid == tid || !is_recent(when))).then(|| held.state.clone())
+        (held.used.elapsed() < HOLD_TIME && (held.tid == tid || !is_recent(when))).then(|| held.state.clone())
     }
 }
 
@@ -119,7 +119,7 @@ impl Sources<'_> {
     }
 
     /// The versions that a name can select, in order of preference. Readings with an [`Original`] apply to the home.
-    fn readings(&self, name: &str) -> Vec<(When, Option<&Original>)> {
+    fn interpretations(&self, name: &str) -> Vec<(When, Option<&Original>)> {
         let moment = Moment::from(name.to_owned());
         let (earlier, own) = (moment.in_home(), moment.for_client(self.live.client()));
         let mut readings = Vec::from_iter(own.readings().iter().map(|when| (when.clone(), None)));

@@ -10,7 +10,7 @@ const RECENT_FILES: usize = 8;
 /// Extent maps are small, so they are fetched further ahead than content: this many per step of confidence.
 const MAPS_PER_STEP: usize = 8;
 /// Reading one file completely predicts the same for files of up to this multiple of its size.
-const SIZE_TRUST: u64 = 4;
+const SIZE_FACTOR: u64 = 4;
 /// A program that reads more of each file needs read-ahead within the file.
 const MAX_HEAD_BYTES: u64 = 1 << 20;
 /// New files and file types cause at most this many sorts per interval.
@@ -135,7 +135,7 @@ impl Sweep {
     /// The largest earlier file tells best whether the program reads files to their end.
     fn bytes_per_file(&self) -> u64 {
         match self.recent.iter().rev().skip(1).max_by_key(|visit| visit.size) {
-            Some(visit) if visit.read_bytes >= visit.size => visit.size.saturating_mul(SIZE_TRUST),
+            Some(visit) if visit.read_bytes >= visit.size => visit.size.saturating_mul(SIZE_FACTOR),
             Some(visit) => visit.read_bytes,
             None => 0,
         }

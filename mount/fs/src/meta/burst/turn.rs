@@ -23,7 +23,7 @@ const RESUME_TRIPS: u64 = 6;
 const OFFER_MS: u64 = 750;
 /// Each millisecond of a pause takes this many to earn, and at most [`SAVED_MS`] are earned in advance.
 const PAUSE_COST: u64 = 6;
-const SAVED_MS: u64 = 1_500;
+const MAX_CREDIT_MS: u64 = 1_500;
 const MAX_DIRS: usize = 16;
 
 #[derive(Default)]
@@ -91,7 +91,7 @@ impl ReaderTurn {
             let estimate_ms = PAUSE_MS + PAUSE_TRIPS * trip_ms + entries / ENTRIES_PER_MS;
             let length_ms = estimate_ms.max(self.min_pause_ms).min(MAX_PAUSE_MS);
             self.pause = Some(Pause { dir, length_ms, until_ms: now_ms + length_ms });
-            self.earned_at_ms = self.earned_at_ms.max(now_ms.saturating_sub(SAVED_MS)) + PAUSE_COST * length_ms;
+            self.earned_at_ms = self.earned_at_ms.max(now_ms.saturating_sub(MAX_CREDIT_MS)) + PAUSE_COST * length_ms;
             self.offered_until_ms = 0;
         }
         self.pause.filter(|pause| pause.dir == dir).map_or(0, |pause| pause.until_ms.saturating_sub(now_ms))

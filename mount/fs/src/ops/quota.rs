@@ -18,11 +18,11 @@ use proto::message::{Refusal, Resource};
 use std::time::Duration;
 
 /// Between askings while others may give room back: first, and at most; 1.3 s together.
-const ASK_AGAIN: Duration = Duration::from_millis(20);
-const ASK_AGAIN_MAX: Duration = Duration::from_millis(640);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(20);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(640);
 
 /// What was found for a write.
-pub(super) enum RoomFor {
+pub(super) enum QuotaOutcome {
     /// Room for as much as it says, at most all of it.
     Reserved(Room),
     /// So much has been written through.
@@ -30,29 +30,29 @@ pub(super) enum RoomFor {
 }
 
 impl Fs {
-    pub(super) async fn room_for(
+    pub(super) async fn reserve_or_overwrite(
         &self,
         handle: &FileHandle,
         (offset, appends): (u64, bool),
         data: &[u8],
         timeout: &Patience,
-    ) -> Result<RoomFor, FsError> {
-        if let Some(room) = self.all_room(handle.ino(), Resource::Bytes, data.len(), timeout).await? {
-            return Ok(RoomFor::Reserved(room));
+    ) -> Result<QuotaOutcome, FsError> {
+        if let Some(reservation) = self.reserve_exactly(handle.ino(), Resource::Bytes, data.len(), timeout).await? {
+            return Ok(QuotaOutcome::Reserved(reservation));
         }
-        if !appends && let written @ 1.. = self.write_over(handle, offset, data, timeout).await? {
-            return Ok(RoomFor::Written(written));
+        if !appends && let written @ 1.. = self.overwrite(handle, offset, data, timeout).await? {
+            return Ok(QuotaOutcome::Written(written));
         }
         match self.volume(handle.ino()).client().ask_for_room(Resource::Bytes, data.len(), true, timeout).await? {
-            (Some(room), _) => Ok(RoomFor::Reserved(room)),
+            (Some(reservation), _) => Ok(QuotaOutcome::Reserved(reservation)),
             (None, _) => Err(FsError::QuotaExceeded),
         }
     }
 
     /// Room for an inode, if there is any.
-    pub(super) async fn room_to_make(&self, dir: Ino, timeout: &Patience) -> Result<InodeReservation, FsError> {
-        match self.all_room(dir, Resource::Inodes, 1, timeout).await {
-            Ok(room) => Ok(room.map_or(InodeReservation::Missing, InodeReservation::Found)),
+    pub(super) async fn reserve_inode(&self, dir: Ino, timeout: &Patience) -> Result<InodeReservation, FsError> {
+        match self.reserve_exactly(dir, Resource::Inodes, 1, timeout).await {
+            Ok(reservation) => Ok(reservation.map_or(InodeReservation::Missing, InodeReservation::Found)),
             // Where the name is taken, that is what the program is to be told.
             Err(error) if error.is(Refusal::NoSpace) => Ok(InodeReservation::Missing),
             Err(error) => Err(error),
@@ -60,20 +60,20 @@ impl Fs {
     }
 
     /// As much room as is asked for, or none.
-    async fn all_room(
+    async fn reserve_exactly(
         &self,
         ino: Ino,
         of: Resource,
         amount: usize,
         timeout: &Patience,
     ) -> Result<Option<Room>, FsError> {
-        let mut wait = ASK_AGAIN;
+        let mut wait = INITIAL_RETRY_DELAY;
         let mut has_sent = of == Resource::Inodes;
         let volume = self.volume(ino);
         loop {
-            let (room, more) = volume.client().ask_for_room(of, amount, false, timeout).await?;
-            if let Some(room) = room.filter(|room| room.amount() == amount) {
-                return Ok(Some(room));
+            let (reservation, more) = volume.client().ask_for_room(of, amount, false, timeout).await?;
+            if let Some(reservation) = reservation.filter(|reservation| reservation.amount() == amount) {
+                return Ok(Some(reservation));
             }
             if !has_sent && volume.writer().has_buffered_data() {
                 has_sent = true;
@@ -86,7 +86,7 @@ impl Fs {
             {
                 continue;
             }
-            if !more || wait > ASK_AGAIN_MAX {
+            if !more || wait > MAX_RETRY_DELAY {
                 return Ok(None);
             }
             timeout.wait(tokio::time::sleep(wait)).await?;
@@ -95,7 +95,7 @@ impl Fs {
     }
 
     /// Writes over what a file has, as far as that adds nothing that does not fit: says how much that is.
-    async fn write_over(
+    async fn overwrite(
         &self,
         handle: &FileHandle,
         offset: u64,
@@ -136,7 +136,7 @@ impl Fs {
             done => return done.map(|()| data.len()),
         };
         let end = offset + data.len() as u64;
-        let hole = volume.reader().seek_before(handle, offset..end, Seek::Hole, timeout).await?;
+        let hole = volume.reader().seek_in_range(handle, offset..end, Seek::Hole, timeout).await?;
         let len = (hole.filter(|hole| offset < *hole && *hole < end).ok_or(refused)? - offset) as usize;
         volume.writer().write_through(handle, offset, &data[..len], check_locks, timeout).await.map(|()| len)
     }

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 /// Says how long the kernel may keep what an operation has found. It does only where the mount is told before anyone
 /// else changes it.
-pub struct Showing {
+pub struct KernelTtl {
     fs: Fs,
     since: Since,
     caches_names: bool,
 }
 
-impl Showing {
-    pub fn without_names_if(self, condition: bool) -> Showing {
-        Showing { caches_names: !condition, ..self }
+impl KernelTtl {
+    pub fn without_names_if(self, condition: bool) -> KernelTtl {
+        KernelTtl { caches_names: !condition, ..self }
     }
 
     /// An inode's attributes.
@@ -53,7 +53,7 @@ impl Showing {
 
 impl Fs {
     /// To be taken before an operation looks at anything: what it finds may then be kept by the kernel as long as that says.
-    pub fn showing(&self) -> Showing {
-        Showing { fs: self.clone(), since: self.client().shown().since(), caches_names: true }
+    pub fn showing(&self) -> KernelTtl {
+        KernelTtl { fs: self.clone(), since: self.client().shown().since(), caches_names: true }
     }
 }
