@@ -1,4 +1,4 @@
-//! What every component of a volume shares: the client, its keys, the settings and the runtime.
+//! The state that all components of a volume share: the client, its keys, the settings and the runtime.
 //!
 //! A `Context` keeps the session and its journal open, so a task that only waits for a reply must not hold one.
 
@@ -20,7 +20,7 @@ use proto::message::{Op, View};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-/// The most content that travels in its request where the broker keeps little of a partition, in bytes.
+/// The most content sent inline in a request when the broker retains little of each partition.
 const INLINE_VOLATILE_BYTES: usize = 64 << 10;
 
 /// The connection and settings of one volume.
@@ -78,10 +78,11 @@ impl Context {
         Ok(call(&self.client, view, timeout).await?)
     }
 
-    /// Hands `take` the answer to what nobody waits for, or none: what cannot be had ahead will be asked for, and then says why.
+    /// Calls `on_reply` with the reply to a background request, or with `None` after a failure. The foreground request
+    /// that needs the data then reports the error.
     ///
-    /// That happens where the answer is read, since behind the answer to a later change it would be too old to be kept. Until then
-    /// the filesystem is not kept, nor its journal.
+    /// The callback runs on the task that receives replies: after the reply to a later change, this reply would be too
+    /// old to cache. The wait keeps neither the filesystem nor its journal alive.
     pub fn on_background_reply<T: Send + Sync + 'static>(
         &self,
         owner: &Arc<T>,

@@ -1,5 +1,5 @@
-//! What can go wrong with a filesystem operation, and the only place where that
-//! becomes an errno. No `_` arm: a new refusal must not compile until it has one.
+//! The errors of filesystem operations, and their only mapping to errno values. The matches have no `_` arm, so a new
+//! refusal does not compile until it has an errno.
 
 use fuser018::Errno;
 use kfs_client::CallError;
@@ -7,17 +7,17 @@ use proto::NameError;
 use proto::message::Refusal;
 use std::time::Duration;
 
-/// Why a filesystem operation has no result.
+/// The reason that a filesystem operation failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum FsError {
     #[error(transparent)]
     Call(#[from] CallError),
     #[error(transparent)]
     Name(#[from] NameError),
-    /// Something written or changed earlier could not be kept by the server.
+    /// The server could not store an earlier write or change.
     #[error("an earlier change to inode {ino} could not be saved and is lost: {reason}")]
     Lost { ino: u64, reason: String, errno: i32 },
-    /// Its locks went with the session.
+    /// The handle's locks were lost when their session ended.
     #[error("a lock taken on this open file was lost; open the file again")]
     LockLost,
     #[error("{0} is not open")]
@@ -48,7 +48,7 @@ pub enum FsError {
     WrongAnswer { op: &'static str },
     #[error("not a directory")]
     NotDirectory,
-    /// The kernel is to keep what it knows of the name.
+    /// Fails a lookup without making the kernel drop its cached directory entry.
     #[error("cannot look up a name that may be a mountpoint")]
     NotLookedUp,
     #[error("unsupported flag")]
@@ -56,7 +56,7 @@ pub enum FsError {
 }
 
 impl FsError {
-    /// What is known without asking: the server would refuse it.
+    /// A refusal decided locally, because the cache shows that the server would refuse.
     pub fn refused(refusal: Refusal) -> FsError {
         FsError::Call(CallError::Refused { refusal, at: Default::default(), order: 0, granted: Vec::new() })
     }
@@ -88,7 +88,7 @@ impl FsError {
         }
     }
 
-    /// Whether nobody has said anything to it, and who asks has not given up.
+    /// Whether the call failed without a definite result: it was not refused or interrupted, and the name was valid.
     pub fn is_silence(&self) -> bool {
         !matches!(self, FsError::Call(CallError::Refused { .. } | CallError::Interrupted) | FsError::Name(_))
     }
@@ -123,7 +123,7 @@ fn refusal_errno(refusal: Refusal) -> Errno {
         Refusal::IsDirectory => Errno::EISDIR,
         Refusal::NotEmpty => Errno::ENOTEMPTY,
         Refusal::Stale => Errno::ESTALE,
-        // Not ESTALE: Linux would try that once more by itself, and undo what others have done.
+        // Not ESTALE: Linux would retry the call, and so undo other clients' changes.
         Refusal::Overtaken | Refusal::NotWithoutEarlier => Errno::EBUSY,
         Refusal::Invalid => Errno::EINVAL,
         Refusal::CrossNamespace => Errno::EXDEV,
@@ -137,7 +137,7 @@ fn refusal_errno(refusal: Refusal) -> Errno {
         Refusal::Deadlock => Errno::EDEADLK,
         Refusal::NoLocks => Errno::ENOLCK,
         Refusal::Cancelled => Errno::EINTR,
-        // These say that a program of ours is broken or out of date, not the caller's.
+        // These indicate a bug or version mismatch in kfs, not a mistake by the caller.
         Refusal::ForeignChunk
         | Refusal::NumberReused
         | Refusal::SessionEnded

@@ -5,25 +5,25 @@ use proto::chunk::INLINE_BYTES;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What a filesystem is made with.
+/// The settings of a filesystem.
 #[derive(Clone, Debug)]
 pub struct FsConfig {
     pub owners: Owners,
-    /// Plain content kept in memory, in bytes.
+    /// The size of the memory cache for decrypted content.
     pub cache_bytes: usize,
-    /// Written content that the server does not have yet, in bytes; a writer waits for room.
+    /// The size of the buffer for unacknowledged writes. A write waits while the buffer is full.
     pub dirty_bytes: usize,
-    /// The most content that travels in the request that writes it, in bytes; up to [`INLINE_BYTES`].
+    /// The most content sent inline in a write request instead of as a chunk; at most [`INLINE_BYTES`].
     pub inline_bytes: usize,
-    /// How long close() waits at most, also where everything else waits for ever.
+    /// The longest wait in close(), even on a mount whose other calls wait for ever.
     pub close_timeout: Duration,
-    /// Whether reading moves atime, as relatime has it.
+    /// Whether reads update atime by the `relatime` rule.
     pub relatime: bool,
-    /// Where downloaded content is kept on this machine's disk, if it is.
+    /// The disk cache for downloaded chunks, if any.
     pub tier: Option<Arc<DiskCache>>,
-    /// What counts as a large directory.
+    /// The prefetch thresholds for large directories.
     pub dirs: DirBounds,
-    /// Small extents are made one when they have been read; `None` where nothing may be written.
+    /// When to merge small extents after a read. `None` disables merging, as a read-only mount must.
     pub merge_from: Option<MergeFrom>,
 }
 
@@ -46,34 +46,35 @@ impl FsConfig {
     }
 }
 
-/// How a mount shows and keeps owners.
+/// How a mount shows and stores file owners.
 #[derive(Clone, Copy, Debug)]
 pub struct Owners {
-    /// A root mount keeps callers' numbers; a plain user's mount keeps
-    /// [`Owner::Namespace`] and lets nobody else own anything.
+    /// Set for a root mount, which stores callers' numeric ids. An unprivileged mount stores `Owner::Namespace` and
+    /// refuses other users as owners.
     pub keep_numbers: bool,
-    /// What [`Owner::Namespace`] is shown as.
+    /// The ids shown for `Owner::Namespace`.
     pub uid: u32,
     pub gid: u32,
-    /// Show `uid` or `gid` for every inode, as the options `uid=` and `gid=` of a plain mount ask.
+    /// Show `uid` or `gid` for every inode, for the options `uid=` and `gid=` of an unprivileged mount.
     pub every_uid: bool,
     pub every_gid: bool,
     /// Permission bits that are not shown.
     pub umask: u32,
 }
 
-/// From when on a directory is large, and what is asked for then. Simulations, whose directories are small, choose others.
+/// When a directory counts as large, and how much of it is prefetched. Simulations lower these thresholds because their
+/// directories are small.
 #[derive(Clone, Copy, Debug)]
 pub struct DirBounds {
-    /// Entries that the first name which is not known brings along; they tell about how many there are.
+    /// The entries prefetched on the first lookup miss. Their hashes give an estimate of the directory's size.
     pub first_entries: u32,
     /// A directory with more entries is large.
     pub large_above: u64,
-    /// Bytes of names that are kept of one directory. Beyond that only their fingerprints stay.
+    /// The most memory for one directory's cached names. Beyond that, only their fingerprints are kept.
     pub names_bytes: usize,
-    /// After so many steps in a row a program is thought to go on like that.
+    /// The consecutive lookups that must follow a pattern before the next names are prefetched.
     pub steps: u32,
-    /// So many names are asked for one by one before fingerprints are, and before each page of the whole listing.
+    /// The lookup misses before fingerprints are fetched, and before each page of the full listing.
     pub misses: u32,
     /// Fingerprints in a page.
     pub fingerprints: u32,
@@ -92,12 +93,13 @@ impl Default for DirBounds {
     }
 }
 
-/// From how many extents on they are merged.
+/// The extent counts from which small extents are merged.
 #[derive(Clone, Copy, Debug)]
 pub struct MergeFrom {
-    /// Small ones that follow each other; 2 at least.
+    /// The minimum number of adjacent small extents; at least 2.
     pub in_a_row: usize,
-    /// Of a file that one answer tells all of. Small content comes along with it, and would have to be downloaded once it is merged.
+    /// The minimum for a file whose whole extent map fits one reply. Small extents arrive inline with that reply,
+    /// whereas a merged extent needs a download.
     pub in_all: usize,
 }
 
@@ -107,5 +109,5 @@ impl Default for MergeFrom {
     }
 }
 
-/// Bytes of names, over all directories.
+/// The most memory for the cached names of all directories.
 pub const NAMES_BYTES: usize = 64 << 20;

@@ -1,15 +1,13 @@
-//! What is known of a file's content map: which bytes stand in which chunk,
-//! which are holes, and which have not been asked about yet. Pure.
+//! A partial extent map of a file: each byte is in a chunk, in a hole, or not fetched yet. No I/O.
 //!
-//! Extents do not overlap; every extent lies in the known part; what is known
-//! and has no extent is a hole. The owner (`cache`) says until when it
-//! may be believed.
+//! Extents do not overlap, and each lies in a known range. A known range without an extent is a hole. The metadata
+//! cache decides how long a map is valid.
 
 use proto::chunk::{ChunkName, WrappedKey};
 use proto::message::StoredExtent;
 use std::collections::BTreeMap;
 
-/// "So many file bytes from here are bytes `chunk_from..` of this chunk's content."
+/// Maps `len` bytes of a file to the decrypted content of `chunk`, starting at `chunk_from`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Extent {
     pub len: u32,
@@ -18,12 +16,12 @@ pub struct Extent {
     pub key: WrappedKey,
 }
 
-/// The known part of one file's content map.
+/// The known part of one file's extent map.
 #[derive(Clone, Debug, Default)]
 pub struct ExtentMap {
-    /// In boxes: a map begins with room for eleven, and most files have one.
+    /// Boxed, because a B-tree node allocates eleven slots and most files have one extent.
     extents: BTreeMap<u64, Box<Extent>>,
-    /// Known ranges, start to end; they do not touch.
+    /// The known ranges, as start and end offsets. Adjacent ranges are merged.
     known: BTreeMap<u64, u64>,
 }
 
@@ -40,17 +38,16 @@ impl ExtentMap {
         ExtentMap { extents: BTreeMap::new(), known: BTreeMap::from([(0, u64::MAX)]) }
     }
 
-    /// Rough memory, in bytes, with that of its place in a cache.
+    /// Approximate memory use, including the cache entry.
     pub fn bytes(&self) -> usize {
-        // A node has room for eleven, and is half full at least unless it is the only one.
+        // A B-tree node has eleven slots, and all nodes but the root are about half full or more.
         let nodes = |entries: usize| entries.div_ceil(6) * 208;
         let extents = self.extents.len() * (size_of::<Extent>() + 16);
         288 + nodes(self.extents.len()) + nodes(self.known.len()) + extents
     }
 
-    /// Takes in one answer: `extents` are all that overlap `from..to`; `to` is
-    /// the end of the last one, or `None` when no extent follows at all.
-    /// Returns where the answer ends.
+    /// Inserts the page of extents that the server returned for offset `from`. `end` says that no extent follows.
+    /// Returns the end of the range that the page covers.
     pub fn insert_page(&mut self, from: u64, extents: &[StoredExtent], end: bool) -> u64 {
         let last = extents.last().map_or(from, |e| e.offset + u64::from(e.len));
         let to = if end { u64::MAX } else { last.max(from) };
@@ -62,7 +59,7 @@ impl ExtentMap {
         to
     }
 
-    /// The file's bytes from `offset` on are this now.
+    /// Maps the bytes at `offset` to `extent`, replacing any overlap.
     pub fn put(&mut self, offset: u64, extent: Extent) {
         let end = offset + u64::from(extent.len);
         if extent.len == 0 {
@@ -73,7 +70,7 @@ impl ExtentMap {
         self.mark_known(offset, end);
     }
 
-    /// Forgets what stands in a range, so that it is asked about again.
+    /// Marks a range as unknown, so that the next read fetches it.
     pub fn forget(&mut self, from: u64, to: u64) {
         self.remove_range(from, to);
         let overlapping: Vec<(u64, u64)> = self
@@ -94,13 +91,13 @@ impl ExtentMap {
         }
     }
 
-    /// The file has been cut or extended to `size`: nothing stands behind it.
+    /// Applies a truncation or extension to `size`: no extent lies beyond it.
     pub fn truncate(&mut self, size: u64) {
         self.remove_range(size, u64::MAX);
         self.mark_known(size, u64::MAX);
     }
 
-    /// Nothing stands in a range any more.
+    /// Turns a range into a hole.
     pub fn clear(&mut self, from: u64, to: u64) {
         self.remove_range(from, to);
         self.mark_known(from, to);

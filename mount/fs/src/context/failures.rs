@@ -5,13 +5,13 @@ use proto::Ino;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// What has gone wrong behind programs' backs. Whoever has the file open is told of the last of it, as on Linux (`errseq_t`):
-/// once by a write or an fsync, and until then by each close, which may be another program's.
+/// Background errors, reported as Linux does with `errseq_t`. Each open handle gets the latest error once from a write
+/// or fsync. Until then every close reports it too, because the closing process may not be the writer.
 #[derive(Default)]
 pub struct Failures {
     count: u64,
     last: Option<FsError>,
-    /// Somebody has been told of the last one.
+    /// Whether any handle has reported `last`.
     is_reported: bool,
 }
 
@@ -24,22 +24,22 @@ impl Failures {
         self.last.as_ref()
     }
 
-    /// The last one, if nobody has been told of it.
+    /// The latest error, if no handle has reported it.
     pub fn unreported(&self) -> Option<&FsError> {
         self.last().filter(|_| !self.is_reported)
     }
 }
 
-/// How many of these the program knows of that has something open.
+/// The number of [`Failures`] that one open handle has already reported.
 pub struct FailureCursor(AtomicU64);
 
 impl FailureCursor {
-    /// Of what is opened now: what others have been told of is no matter.
+    /// The cursor for a new handle. It skips errors that other handles have reported.
     pub fn new(failures: &Failures) -> FailureCursor {
         FailureCursor(AtomicU64::new(failures.count - u64::from(failures.unreported().is_some())))
     }
 
-    /// Fails with what has gone wrong since the program was told last.
+    /// Fails if there is an error after the cursor. Does not advance the cursor.
     pub fn check(&self, failures: &mut Failures) -> Result<(), FsError> {
         match &failures.last {
             Some(last) if self.0.load(Ordering::Relaxed) < failures.count => {
@@ -50,7 +50,7 @@ impl FailureCursor {
         }
     }
 
-    /// The same, and the program is told by that.
+    /// Like [`Self::check`], but advances the cursor, so each error is reported once.
     pub fn report(&self, failures: &mut Failures) -> Result<(), FsError> {
         let unreported = self.check(failures);
         self.0.store(failures.count, Ordering::Relaxed);

@@ -36,7 +36,7 @@ impl Context {
         }
     }
 
-    /// Waits for `asked`, unless stale data may be served and `stale` finds some.
+    /// Waits for `request`, unless stale data may be served and `stale` finds some.
     pub async fn or_stale<T>(&self, request: Pin<&mut impl Future<Output = T>>, stale: impl Fn() -> Option<T>) -> T {
         if !self.has_offline_reads() {
             return request.await;
@@ -53,7 +53,8 @@ impl Context {
         }
     }
 
-    /// For the mountpoint itself: waits for `asked` while the server replies and accepts the login, then uses `known`.
+    /// For the mountpoint itself: waits for `request` while the server replies and accepts the login, then uses
+    /// `known`.
     pub async fn or_known<T>(
         &self,
         request: impl Future<Output = Result<T, FsError>>,

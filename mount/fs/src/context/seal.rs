@@ -1,4 +1,4 @@
-//! Sealing and opening with the namespace's keys, and its errors in one place.
+//! Encrypts and decrypts symlink targets and extended attributes with the namespace's keys.
 
 use super::Context;
 use crate::error::FsError;
