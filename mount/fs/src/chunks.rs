@@ -70,8 +70,8 @@ impl Chunks {
         }
     }
 
-    /// The plain content that an answer brought for an extent. One that does not
-    /// open is asked for by name, which then says why.
+    /// Decrypts an extent's inline data from a reply. Invalid data is skipped: a read then downloads the chunk and
+    /// reports the error.
     fn decrypt_inline(&self, extent: &StoredExtent, payload: &Bytes) -> Option<Bytes> {
         let (from, len) = extent.inline?;
         if self.blocks.contains(&extent.chunk) {

@@ -1,14 +1,14 @@
-//! The disk tier: downloaded content, kept in a directory of this machine, sealed as it came.
+//! The disk cache: downloaded chunks, stored encrypted in a local directory.
 //!
-//! * A piece is a file named by the hash of what is in it. So what is read is right or thrown away, and nothing here needs
-//!   a promise, a key or an fsync; and nobody learns more from it than from the broker's disk.
-//! * It outlives mounts. Those of one user may share a directory: pieces come (rename) and go (unlink) as a whole, and
-//!   only one mount at a time makes room.
-//! * Bounded in bytes, by [`MAX_PIECES`], and by a tenth of the disk, which stays free. Each mount counts what it adds,
-//!   and looks at the whole directory again after a sixteenth of the limit: so much more each of them can let it grow.
-//! * What was not used for longest goes first. A use is noted in the piece's mtime, once an hour.
-//! * Nobody waits for what is kept: a thread writes it, and what comes too fast or cannot be written is left out. Nor
-//!   does anybody wait for a disk that hangs: what it does not give within [`PATIENCE`] is asked of the server.
+//! * Each chunk is a file named by its hash, and a read deletes a file that does not match. So the cache needs no
+//!   lease, key or fsync, and reveals no more than the broker's disk.
+//! * The cache outlives mounts, and one user's mounts may share it. Files appear and disappear atomically, and only one
+//!   mount evicts at a time.
+//! * It is bounded in bytes and by [`MAX_CHUNKS`], and leaves a tenth of the disk free. Each mount rescans the
+//!   directory after adding a sixteenth of the limit, so each can exceed the limit by that much.
+//! * Eviction is least recently used first. A file's mtime records its last use, at most once an hour.
+//! * A background thread writes chunks, and drops those that arrive too fast or cannot be written. A read that takes
+//!   longer than [`READ_TIMEOUT`] falls back to the server.
 
 mod warm;
 
@@ -34,38 +34,38 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{Semaphore, oneshot};
 
-/// Files in one directory, at most: what makes room has all of their names in memory.
+/// The most files in the cache, because eviction holds all their names in memory.
 const MAX_CHUNKS: usize = 262_144;
 
-/// Content that waits to be written, in bytes, at most; what comes beyond that is not kept.
+/// The limit of the write queue. Further chunks are not cached.
 const MAX_QUEUED_BYTES: usize = 32 << 20;
 
-/// Of the disk, what stays free for others: one part of so many.
+/// The disk's size divided by this stays free for other programs.
 const FREE_SPACE_DIVISOR: u64 = 10;
 
-/// A use this soon after the last one is not noted.
+/// The least time between two updates of a file's mtime.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Between two times that room is made for others.
+/// The least time between two evictions caused by a full disk.
 const SHRINK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What a mount that was killed was just writing is taken away after this time.
+/// Temporary files that a killed mount left behind are deleted at this age.
 const MAX_TEMP_FILE_AGE: Duration = Duration::from_secs(3600);
 
-/// What a file takes of its disk is a multiple of this, in bytes.
+/// A file's disk usage is rounded up to a multiple of this.
 const BLOCK_BYTES: u64 = 4096;
 
-/// Pieces that are read at once, at most: a disk that hangs must not take all threads that may block.
+/// A hanging disk must not occupy all blocking threads.
 const MAX_CONCURRENT_READS: usize = 8;
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The directory within the given one, so that nothing else that stands there is ever looked at.
+/// The cache uses only this subdirectory, so it never touches other files in the configured directory.
 const SUBDIRECTORY: &str = "kfs-content";
 
-/// Begins the name of a piece that is not whole.
+/// The name prefix of a file that is still being written.
 const TEMP_PREFIX: &str = "new-";
 
-/// Where content is kept, and how much of it.
+/// The disk cache's directory and size limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskCacheConfig {
     pub dir: PathBuf,
@@ -83,17 +83,17 @@ pub enum DiskCacheError {
     Within { dir: PathBuf },
 }
 
-/// A disk tier at one moment.
+/// The disk cache's current usage and counters.
 #[derive(Clone, Debug, Serialize)]
 pub struct DiskCacheStatus {
     pub dir: PathBuf,
-    /// As of the last look at the whole directory, with what this mount has added since.
+    /// The size at the last directory scan, plus this mount's additions since.
     pub bytes: u64,
     pub max_bytes: u64,
-    /// Pieces that were asked for and found, or not.
+    /// The chunk reads that the cache served. `misses` counts the others.
     pub hits: u64,
     pub misses: u64,
-    /// Why the last piece was not kept, if so.
+    /// The error of the last write or scan, if it failed.
     pub broken: Option<String>,
 }
 
@@ -110,7 +110,7 @@ impl std::fmt::Debug for DiskCache {
     }
 }
 
-/// What readers and the writing thread share.
+/// The state shared by readers and the writer thread.
 struct CacheDir {
     dir: PathBuf,
     configured_dir: PathBuf,
@@ -124,7 +124,7 @@ struct CacheDir {
 }
 
 enum Task {
-    /// To know what is there from before.
+    /// Measures the files that earlier mounts left, and evicts any excess.
     Scan,
     Store(Chunk),
 }
@@ -136,7 +136,7 @@ struct Chunk {
     done: Option<oneshot::Sender<Result<(), String>>>,
 }
 
-/// Bounded by [`WAITING_BYTES`].
+/// Bounded by [`MAX_QUEUED_BYTES`].
 #[derive(Default)]
 struct WriteQueue {
     has_scanned: bool,
@@ -156,17 +156,17 @@ impl WriteQueue {
 }
 
 impl DiskCacheConfig {
-    /// Fails where the directory would be covered by a mount on `mountpoint`: each look at it would end there.
+    /// Fails if a mount on `mountpoint` would cover the cache directory, so that cache accesses would enter the mount.
     pub fn is_outside(&self, mountpoint: &Path) -> Result<(), DiskCacheError> {
         if covers(mountpoint, &self.dir) { Err(DiskCacheError::Within { dir: self.dir.clone() }) } else { Ok(()) }
     }
 
-    /// Makes the directory. Begins nothing, so this may come before a daemon is one.
+    /// Creates and checks the directory. Starts no thread, so it can run before the process daemonises.
     pub fn prepare(&self) -> Result<(), DiskCacheError> {
         let unusable = |reason| DiskCacheError::Unusable { dir: self.dir.clone(), reason };
         let inside = self.dir.join(SUBDIRECTORY);
         DirBuilder::new().recursive(true).mode(0o700).create(&inside).map_err(unusable)?;
-        // Whoever else may change what stands in either could lead this astray.
+        // Another user who owns either directory could redirect the cache's file accesses.
         for dir in [&self.dir, &inside] {
             let owner = fs::metadata(dir).map_err(unusable)?.uid();
             if owner != rustix::process::geteuid().as_raw() {
@@ -183,7 +183,7 @@ impl DiskCache {
         DiskCache::with_free_space_divisor(config, FREE_SPACE_DIVISOR)
     }
 
-    /// One that leaves a part of so many of the disk free.
+    /// Starts a cache that leaves `1 / free_space_divisor` of the disk free.
     fn with_free_space_divisor(config: &DiskCacheConfig, free_space_divisor: u64) -> Result<DiskCache, DiskCacheError> {
         config.prepare()?;
         let cache_dir = Arc::new(CacheDir {
@@ -203,7 +203,7 @@ impl DiskCache {
         Ok(DiskCache { cache_dir, reads: Arc::new(Semaphore::new(MAX_CONCURRENT_READS)), _worker: worker, tasks })
     }
 
-    /// Sealed content that is here, and is what its name says.
+    /// Returns an encrypted chunk, if it is cached and matches its hash.
     pub async fn get(&self, name: &ChunkName) -> Option<Bytes> {
         let (cache_dir, hash) = (self.cache_dir.clone(), name.hash);
         let found = self.on_disk_with_timeout(move || cache_dir.read(&hash)).await.flatten();
@@ -212,14 +212,14 @@ impl DiskCache {
         found
     }
 
-    /// Which of these seem to be here.
+    /// Whether each chunk has a file in the cache. The files are not verified.
     pub async fn seen(&self, names: &[ChunkName]) -> Vec<bool> {
         let (cache_dir, hashes) = (self.cache_dir.clone(), names.iter().map(|name| name.hash).collect::<Vec<_>>());
         let operation = move || hashes.iter().map(|hash| cache_dir.path(hash).exists()).collect();
         self.on_disk_with_timeout(operation).await.unwrap_or_else(|| vec![false; names.len()])
     }
 
-    /// What the disk says, if it says so in time.
+    /// Runs a disk operation. Returns `None` after [`READ_TIMEOUT`].
     async fn on_disk_with_timeout<T: Send + Unpin + 'static>(
         &self,
         operation: impl FnOnce() -> T + Send + 'static,
@@ -237,7 +237,7 @@ impl DiskCache {
         proto::task::offload(operation).await.ok()
     }
 
-    /// Keeps sealed content, if there is time for it.
+    /// Queues an encrypted chunk for writing, or drops it if the queue is full.
     pub fn put(&self, name: &ChunkName, sealed: &Bytes) {
         self.enqueue(Chunk { hash: name.hash, sealed: sealed.clone(), done: None });
     }
@@ -247,7 +247,7 @@ impl DiskCache {
         self.enqueue(Chunk { hash, sealed: Bytes::copy_from_slice(sealed), done: None });
     }
 
-    /// Returns whether the queue had room.
+    /// Returns whether the chunk fitted the queue.
     fn enqueue(&self, chunk: Chunk) -> bool {
         let mut has_space = false;
         self.tasks.add(|queue| {
@@ -296,34 +296,34 @@ impl CacheDir {
         }
         let now = SystemTime::now();
         if metadata.modified().is_ok_and(|then| now.duration_since(then).is_ok_and(|since| since > TOUCH_INTERVAL)) {
-            // Who may not note it has read it all the same.
+            // The read succeeds even if the mtime cannot be updated.
             let _ = file.set_modified(now);
         }
         Some(sealed.into())
     }
 
-    /// Whether others need what is left of the disk.
+    /// Whether free space is below the share left for other programs.
     fn is_disk_full(&self) -> io::Result<bool> {
         let disk = statvfs(&self.dir)?;
         Ok(disk.f_bavail < disk.f_blocks / self.free_space_divisor)
     }
 }
 
-/// What is locked by who makes room. For writing, or NFS refuses the lock; and made anew if somebody has tidied it away.
+/// Opens the eviction lock file, and creates it again if it was deleted. NFS locks only files that are open for
+/// writing.
 fn lock_file(dir: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).mode(0o600).open(dir.join("lock"))
 }
 
-/// What a file of this length takes.
 fn disk_usage(len: u64) -> u64 {
     len.div_ceil(BLOCK_BYTES) * BLOCK_BYTES
 }
 
-/// The thread's.
+/// The state of the writer thread.
 struct Writer {
     cache_dir: Arc<CacheDir>,
     chunks: usize,
-    /// Bytes since the last look at the whole directory.
+    /// The bytes added since the last directory scan.
     added_bytes: u64,
     last_shrink: Option<Instant>,
 }
@@ -341,7 +341,7 @@ impl Writer {
             let _ = done.send(why.clone().map_or(Ok(()), Err));
         }
         match &why {
-            // Once, and again after it has worked.
+            // Warn once per series of failures.
             Some(why) if !cache_dir.is_warned.swap(true, Ordering::Relaxed) => {
                 tracing::warn!(
                     "cannot write to the disk cache {}: {why}; reading from the server instead",
@@ -381,8 +381,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Makes room for others on a full disk, by an eighth of what is there; at most once a minute, since that may not be
-    /// what fills it. Whether there is room now.
+    /// Evicts at least an eighth of the cache, at most once a minute because other data may be filling the disk.
+    /// Returns whether enough is free now.
     fn shrink_for_full_disk(&mut self) -> io::Result<bool> {
         if self.last_shrink.is_some_and(|at| at.elapsed() < SHRINK_INTERVAL) {
             return Ok(false);
@@ -392,12 +392,12 @@ impl Writer {
         Ok(!self.cache_dir.is_disk_full()?)
     }
 
-    /// Looks at all that is there, and takes away what was not used for longest, if it is more than that.
+    /// Scans the cache. Above `max_bytes`, evicts the least recently used chunks down to seven eighths of that.
     fn evict_to(&mut self, max_bytes: u64) -> io::Result<()> {
         let lock = lock_file(&self.cache_dir.dir)?;
-        // On a disk without locks it goes on without: two that make room at once only take away too much.
+        // Continue if the filesystem has no locks: two concurrent evictions only delete too much.
         if flock(&lock, FlockOperation::NonBlockingLockExclusive) == Err(rustix::io::Errno::WOULDBLOCK) {
-            // Another mount is at it.
+            // Another mount is evicting.
             self.added_bytes = 0;
             return Ok(());
         }
@@ -407,7 +407,7 @@ impl Writer {
             chunks.sort_unstable_by_key(|(used, _, _)| std::cmp::Reverse(*used));
             while bytes > max_bytes / 8 * 7 || chunks.len() > MAX_CHUNKS / 8 * 7 {
                 let Some((_, disk_usage, path)) = chunks.pop() else { break };
-                // One that cannot be taken away, or that another mount has taken away, is passed over.
+                // Skip a file that cannot be deleted. A file that another mount has deleted counts as freed.
                 if fs::remove_file(&path).is_ok() || !path.exists() {
                     bytes -= disk_usage;
                 }
@@ -418,7 +418,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Every piece: when it was used, what it takes, where it is. What nobody finishes any more goes.
+    /// Returns each chunk's last use, disk usage and path. Deletes abandoned temporary files.
     fn scan(&self) -> io::Result<Vec<(SystemTime, u64, PathBuf)>> {
         let mut all = Vec::new();
         for entry in fs::read_dir(&self.cache_dir.dir)? {
@@ -429,7 +429,7 @@ impl Writer {
                     if !is_hex(&chunk.file_name(), 64) {
                         continue;
                     }
-                    // Another mount may have taken it away.
+                    // Another mount may have evicted the file.
                     let Ok(metadata) = chunk.metadata() else { continue };
                     all.push((metadata.modified()?, disk_usage(metadata.len()), chunk.path()));
                 }
@@ -444,7 +444,7 @@ impl Writer {
     }
 }
 
-/// Whether a name is so many hexadecimal digits, as ours are.
+/// Whether a name consists of `len` hexadecimal digits, like the names that the cache creates.
 fn is_hex(name: &OsStr, len: usize) -> bool {
     name.len() == len && name.as_encoded_bytes().iter().all(u8::is_ascii_hexdigit)
 }
@@ -452,7 +452,7 @@ fn is_hex(name: &OsStr, len: usize) -> bool {
 fn move_to(from: &Path, to: &Path) -> io::Result<()> {
     match fs::rename(from, to) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            let dir = to.parent().expect("a piece stands in a directory");
+            let dir = to.parent().expect("a chunk file has a parent");
             match DirBuilder::new().mode(0o700).create(dir) {
                 Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
                 _ => fs::rename(from, to),

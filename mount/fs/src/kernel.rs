@@ -21,24 +21,22 @@ use tokio::time::Instant;
 /// The inode number of a mount's root, whatever directory it shows.
 pub const ROOT: u64 = 1;
 
-/// What the filesystem tells the kernel unasked. Called from tasks, so it must
-/// only queue, never wait.
+/// Sends cache invalidations to the kernel. Async tasks call these methods, so they must never block.
 pub trait Kernel: Send + Sync {
-    /// The pages that the kernel keeps of this inode may be wrong. Whoever wants to know is told
-    /// when they are gone.
+    /// Queues the invalidation of an inode's cached pages. `done` is signalled once they are dropped.
     fn inval_inode(&self, ino: u64, done: Option<oneshot::Sender<()>>);
 
-    /// The kernel may keep these no longer. Says when it has forgotten them.
+    /// Queues the invalidation of cached attributes and names, and calls `done` afterwards.
     fn forget(&self, forget: KernelInvalidation, done: Box<dyn FnOnce() + Send>);
 
-    /// The kernel is to ask for these attributes when it needs them next. Done when this returns; never waits.
+    /// Invalidates an inode's cached attributes before it returns, without blocking.
     fn attributes_changed(&self, ino: u64);
 
-    /// Whether it can forget names.
+    /// Whether the kernel can invalidate directory entries.
     fn forgets_names(&self) -> bool;
 }
 
-/// What the kernel is to forget, by its own numbers: attributes, and names in directories.
+/// The attributes and directory entries to invalidate, by kernel inode number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KernelInvalidation {
     pub inodes: Vec<u64>,
@@ -87,7 +85,7 @@ impl KernelCache {
         self.create_rate.record(Instant::now())
     }
 
-    /// The kfs number behind a kernel's.
+    /// Converts a kernel inode number to the kfs inode number.
     pub fn ino(&self, ino: u64) -> Ino {
         if ino == ROOT { self.root } else { Ino(ino) }
     }
@@ -104,7 +102,7 @@ impl KernelCache {
         }
     }
 
-    /// The kernel must not keep these any longer. Only queues.
+    /// Queues the invalidation of attributes and names in the kernel.
     pub fn invalidate(&self, forget: Forget, done: Box<dyn FnOnce() + Send>) {
         let Some(kernel) = self.notifier.get() else { return };
         let inodes = forget.inodes.into_iter().map(|ino| self.kernel_ino(ino)).collect();

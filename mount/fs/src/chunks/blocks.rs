@@ -1,8 +1,8 @@
-//! Plain content of chunks, kept by name. A chunk never changes, so nothing here
-//! can be wrong; only the map that leads here needs a promise. Bounded in bytes.
+//! The memory cache of decrypted chunks, called blocks, bounded in bytes. Chunks are immutable, so only the extent map
+//! that refers to them needs a lease.
 //!
-//! A file of more than half of it only passes through when it is read in sequence, or written on beyond that size: it would drive
-//! everything else out, its own beginning too, and the kernel has its pages.
+//! A file larger than half the cache is streamed: its chunks are not kept after a sequential read or write. They would
+//! evict everything else, including the file's own start, and the kernel caches the pages anyway.
 
 use super::Chunks;
 use super::load::READ_AHEAD_BYTES;
@@ -16,10 +16,10 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::OnceCell;
 
-/// Below this, opening content costs less than handing it to another thread.
+/// Up to this size, decrypting costs less than handing the work to another thread.
 const OFFLOAD_THRESHOLD_BYTES: usize = 16 * 1024;
 
-/// What a cached block takes beside its content, in bytes.
+/// Memory per cached block, excluding its content.
 const ENTRY_OVERHEAD_BYTES: usize = 160;
 
 pub struct Blocks {
@@ -28,16 +28,16 @@ pub struct Blocks {
 
 struct Inner {
     ready: BytesLru<ChunkName, Bytes>,
-    /// Being fetched: whoever wants the same waits for the same.
+    /// Loads in flight. All readers of a chunk wait for the same load.
     loading: HashMap<ChunkName, Arc<OnceCell<Bytes>>>,
 }
 
-/// Of content that need not be asked for.
+/// The state of a chunk that needs no new download.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlockState {
     /// In memory.
     Ready,
-    /// Being fetched by somebody, perhaps by one who does not wait for it.
+    /// A read or a prefetch is loading the chunk.
     Loading,
 }
 
@@ -54,7 +54,7 @@ impl Blocks {
         self.lock().ready.contains(name)
     }
 
-    /// Whether it is in memory or being fetched, and which of these.
+    /// `None` if the chunk is neither in memory nor loading.
     pub fn state(&self, name: &ChunkName) -> Option<BlockState> {
         let inner = self.lock();
         let is_loading = inner.loading.contains_key(name).then_some(BlockState::Loading);
@@ -66,7 +66,8 @@ impl Blocks {
         self.lock().ready.insert(name, plain, bytes);
     }
 
-    /// Drops the block that this extent ends. One of scattered writes has parts from all over its file, in their order.
+    /// Evicts the extent's block if the extent reaches the block's end. A block of scattered writes holds ranges from
+    /// all over the file in offset order, so a sequential reader needs it until then.
     pub fn evict_if_consumed(&self, extent: &Extent) {
         let ready = &mut self.lock().ready;
         if ready
@@ -77,18 +78,18 @@ impl Blocks {
         }
     }
 
-    /// Whether a file of so many bytes only passes through.
+    /// Whether a file of this size is too large to keep after sequential access.
     pub fn is_streamed(&self, size: u64) -> bool {
         size > READ_AHEAD_BYTES.max(self.limit() as u64 / 2)
     }
 
-    /// How many bytes fit.
+    /// The capacity in bytes.
     pub fn limit(&self) -> usize {
         self.lock().ready.limit()
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Inner> {
-        // A panic cannot leave a block that is not its name's.
+        // Poisoning is harmless: a panic cannot leave a block under the wrong name.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -96,7 +97,7 @@ impl Blocks {
         self.lock().loading.entry(*name).or_default().clone()
     }
 
-    /// The last one who waited for the cell takes it away.
+    /// Caches the loaded block, if any. The `loading` entry is removed on success, or by the last waiter.
     fn finish_load(&self, name: &ChunkName, cell: Arc<OnceCell<Bytes>>) {
         let mut inner = self.lock();
         if let Some(bytes) = cell.get() {
@@ -109,7 +110,7 @@ impl Blocks {
     }
 }
 
-/// Gives the cell back even when its waiter is dropped.
+/// Calls `finish_load` even if the waiting future is dropped.
 struct LoadGuard<'a> {
     blocks: &'a Blocks,
     name: ChunkName,
@@ -125,7 +126,7 @@ impl Drop for LoadGuard<'_> {
 }
 
 impl Chunks {
-    /// The plain content of an extent's chunk, from memory, from this machine's disk or from the server.
+    /// Returns an extent's decrypted chunk from memory, the disk cache or the server.
     pub async fn block(&self, extent: &Extent, reader: Option<Reader>, timeout: &Patience) -> Result<Bytes, FsError> {
         self.block_from(extent, self.fetch_encrypted(&extent.chunk, reader, timeout), timeout).await
     }
@@ -144,7 +145,7 @@ impl Chunks {
         self.download_and_cache(name, self.context.client().download(name, reader, timeout)).await
     }
 
-    /// What is downloaded, which is then kept on this machine's disk.
+    /// Awaits a download and adds the result to the disk cache.
     pub(super) async fn download_and_cache(
         &self,
         name: &ChunkName,
@@ -157,7 +158,7 @@ impl Chunks {
         Ok(sealed)
     }
 
-    /// Likewise, from a download that may have begun.
+    /// Like [`Self::block`], but on a miss in memory takes the chunk from `download`, which may have started already.
     pub(super) async fn block_from(
         &self,
         extent: &Extent,
@@ -176,7 +177,7 @@ impl Chunks {
         Ok(timeout.wait_for_content(load, progress).await??.clone())
     }
 
-    /// Opens sealed content, on a worker thread unless it is small.
+    /// Decrypts a chunk, on a worker thread unless it is small.
     async fn decrypt_block(&self, name: &ChunkName, key: &WrappedKey, sealed: Bytes) -> Result<Bytes, FsError> {
         let fail = |reason: String| FsError::Sealed { what: "content", reason };
         let decrypted = match sealed.len() <= OFFLOAD_THRESHOLD_BYTES {

@@ -9,18 +9,17 @@ use proto::chunk::ChunkName;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// What is kept on its way before a sequential reader, in bytes; the client's
-/// window bounds it further.
+/// The largest read-ahead window of a sequential reader. The client's download window limits it further.
 pub const READ_AHEAD_BYTES: u64 = 20 << 20;
-/// Content on its way ahead, in pages, at most: 32 MiB.
+/// Limits the prefetched content in flight to 32 MiB.
 pub const MAX_PREFETCH_PAGES: usize = (32 << 20) / PAGE_BYTES;
 const PAGE_BYTES: usize = 4096;
-/// What a chunk counts for at least: little of it may be wanted, but all of it comes. So 512 are on their way at most.
+/// The minimum charge per chunk, because even a small extent downloads its whole chunk. At most 512 are in flight.
 const MIN_PAGES_PER_CHUNK: usize = 16;
 
 impl Chunks {
-    /// Sets every chunk of these parts on its way that is not in memory, all with one
-    /// record, as far as there is room for them: for who waits for them, or to have them ahead.
+    /// Starts loading the chunks of `parts` that are not in memory, in one batch and within the prefetch limit.
+    /// `reader` is the handle that waits for them, or `None` for read-ahead.
     pub fn load_all(self: &Arc<Self>, parts: &[Part], reader: Option<Reader>) {
         let (mut missing, mut loading): (Vec<&Extent>, Vec<ChunkName>) = (Vec::new(), Vec::new());
         for part in parts {
@@ -55,20 +54,20 @@ impl Chunks {
         });
     }
 
-    /// Room for so many bytes on their way ahead.
+    /// Takes `bytes` from the prefetch limit, if they are available.
     fn try_prefetch_permit(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let pages = bytes.div_ceil(PAGE_BYTES).max(MIN_PAGES_PER_CHUNK);
         self.prefetches.clone().try_acquire_many_owned(pages as u32).ok()
     }
 
-    /// Asks the server for all of these with as few records as they fit in.
+    /// Requests the chunks from the server in as few Kafka records as possible.
     fn download_all(self: &Arc<Self>, missing: Vec<(Extent, OwnedSemaphorePermit)>, reader: Option<Reader>) {
         let names: Vec<_> = missing.iter().map(|(extent, _)| extent.chunk).collect();
         let downloads = self.context.client().download_all(&names, reader);
         missing.into_iter().zip(downloads).for_each(|(ahead, download)| self.prefetch(ahead, Some(download), reader));
     }
 
-    /// Brings a chunk into memory, from a download that has begun, or as a reader would.
+    /// Loads a chunk into memory in the background, from `download` or else through [`Self::block`].
     fn prefetch(
         self: &Arc<Self>,
         (extent, slot): (Extent, OwnedSemaphorePermit),
@@ -78,7 +77,7 @@ impl Chunks {
         let (chunks, has_begun) = (self.clone(), download.is_some());
         let mut load = Box::pin(async move {
             let timeout = Patience::within(chunks.context.config().close_timeout);
-            // What cannot be fetched ahead will be asked for, and then says why.
+            // A failed prefetch is ignored: the read retries it and reports the error.
             let _ = match download {
                 Some(download) => {
                     let download = chunks

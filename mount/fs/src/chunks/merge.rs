@@ -1,9 +1,11 @@
-//! Rewrites what has too many extents. A log that was written line by line has one for each line, and costs whoever reads it a round
-//! trip for every 256 of them. The server cannot mend that, since it opens no content; a mount that has just read it can.
+//! Defragments files by merging small extents. A log written line by line has one extent per line, and costs a reader
+//! one round trip per 256 extents. The server cannot decrypt content, so a mount that has just read the file merges
+//! them.
 //!
-//! * Nothing is downloaded for it: only what is in memory is merged.
-//! * Nobody waits for it, it stands in no journal, and where the file has changed since it is refused ([`Upload::Merge`]).
-//! * One request is under way, for no more than a fifth of the time.
+//! * Only chunks in memory are merged; nothing is downloaded.
+//! * A merge runs in the background and is not journaled. The server refuses it if the extents have changed
+//!   ([`Upload::Merge`]).
+//! * At most one request is in flight, for at most a fifth of the time.
 
 use super::Chunks;
 use crate::context::MergeFrom;
@@ -16,25 +18,25 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// An extent of more bytes is left as it is, so nothing is rewritten again and again.
+/// Larger extents are never merged, so data is not rewritten repeatedly.
 const MAX_SMALL_EXTENT_BYTES: u32 = 16 << 10;
-/// Runs that wait, with 20 KiB each at most. Others are found again when the file is read again.
+/// The most queued runs; each takes up to 20 KiB. The next read of the file finds the dropped runs again.
 const MAX_RUNS: usize = 512;
-/// Whoever reads goes first.
+/// Delays merging so that the read that found the extents finishes first.
 const START_DELAY: Duration = Duration::from_secs(1);
-/// Between two requests passes so many times what one has taken.
+/// The pause after a merge request, as a multiple of that request's duration.
 const PAUSE_FACTOR: u32 = 4;
 
-/// Small extents without a gap, as [`Upload::digest`] takes them.
+/// Adjacent small extents, in the form that [`Upload::digest`] takes.
 type Run = Vec<(ChunkName, u32, u32)>;
 
-/// What is to be merged.
+/// The runs of extents that wait to be merged.
 #[derive(Default)]
 pub struct Merges(Mutex<MergeQueue>);
 
 #[derive(Default)]
 struct MergeQueue {
-    /// By file and offset.
+    /// Keyed by inode and file offset.
     runs: BTreeMap<(Ino, u64), Run>,
     is_task_running: bool,
 }
@@ -44,7 +46,7 @@ impl Merges {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whoever gets none sees to them no longer.
+    /// Takes the next run. After `None`, the merge task must exit.
     fn next(&self) -> Option<((Ino, u64), Run)> {
         let mut queue = self.queue();
         queue.is_task_running = !queue.runs.is_empty();
@@ -52,7 +54,7 @@ impl Merges {
     }
 }
 
-/// Divides extents where one is not small, where there is a hole, and where they would be more than `most` bytes.
+/// Splits extents into runs at each large extent, at each hole, and before a run would exceed `max_bytes`.
 fn runs(extents: &[StoredExtent], max_bytes: usize) -> impl Iterator<Item = &[StoredExtent]> {
     let mut bytes = 0;
     extents.chunk_by(move |one, next| {
@@ -68,7 +70,7 @@ fn runs(extents: &[StoredExtent], max_bytes: usize) -> impl Iterator<Item = &[St
 }
 
 impl Chunks {
-    /// These extents of a file have been asked for, to be read; `are_all` that it has.
+    /// Queues merges for extents that were just fetched for a read. `is_whole_file` says that the file has no others.
     pub fn merge_later(self: &Arc<Self>, ino: Ino, extents: &[StoredExtent], is_whole_file: bool) {
         let Some(MergeFrom { in_a_row, in_all }) = self.context.config().merge_from else { return };
         if extents.len() < if is_whole_file { in_all } else { in_a_row } {
@@ -85,7 +87,7 @@ impl Chunks {
         }
     }
 
-    /// `None` where some of it is not in memory.
+    /// Submits the merge of one run. Returns `None` if one of its chunks is not in memory.
     fn merge(&self, (ino, offset): (Ino, u64), run: Run) -> Option<Submitted> {
         let parts = run.iter().map(|(chunk, from, len)| part(&self.blocks.get(chunk)?, *from, *len));
         let plain = parts.collect::<Option<Vec<_>>>()?.concat();
@@ -97,7 +99,7 @@ impl Chunks {
     }
 }
 
-/// Ends with the filesystem, which it does not keep.
+/// The merge task. It holds only a weak reference, so it ends with the filesystem.
 async fn merge_all(chunks: Weak<Chunks>) {
     sleep(START_DELAY).await;
     let next = |chunks: Arc<Chunks>| chunks.merges.next().map(|(place, run)| chunks.merge(place, run));

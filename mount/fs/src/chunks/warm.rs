@@ -9,7 +9,7 @@ use futures_util::future::try_join_all;
 use kfs_client::Patience;
 use kfs_sys::warm::{Capacity, Reply};
 
-/// Per request. Only a fragmented file has that many chunks in a step.
+/// The limit per `kfs warm` request. Only a fragmented file has this many chunks in one request's range.
 const CONCURRENT_CHUNKS: usize = 8;
 
 impl Chunks {

@@ -1,4 +1,4 @@
-//! What is kept is found again, whole or not at all, and never grows too large.
+//! Tests of the disk cache's persistence, integrity and size limits.
 
 use super::*;
 use proto::log::Topic;
@@ -10,7 +10,7 @@ fn config(dir: &Path, max_bytes: u64) -> DiskCacheConfig {
     DiskCacheConfig { dir: dir.join("cache"), max_bytes }
 }
 
-/// On a disk of which others leave little free.
+/// A cache without a free-space limit, because the test machine's disk may be nearly full.
 fn disk_cache(dir: &Path, max_bytes: u64) -> DiskCache {
     DiskCache::with_free_space_divisor(&config(dir, max_bytes), u64::MAX).expect("starts")
 }
@@ -23,7 +23,7 @@ fn chunk(number: u32, len: usize) -> (ChunkName, Bytes) {
     (ChunkName { topic: Topic::Chunks, epoch, partition: 0, offset: 0, index: 0, session, hash }, content)
 }
 
-/// When all that was put has been written.
+/// Queues chunks and waits until they are written.
 async fn put(disk_cache: &DiskCache, chunks: &[(ChunkName, Bytes)]) {
     for (name, content) in chunks {
         disk_cache.put(name, content);
@@ -103,7 +103,7 @@ async fn eviction_keeps_the_limit_and_recently_used_chunks() {
             .unwrap();
         assert!(bytes_in(&caches[0].cache_dir.dir) <= MAX + 2 * (MAX / 16 + 32_768), "after {number}");
     }
-    assert_eq!(caches[1].get(&used.0).await, Some(used.1), "what others have been used after is older");
+    assert_eq!(caches[1].get(&used.0).await, Some(used.1), "the most recently used chunk stays");
     assert_eq!(caches[1].get(&chunk(0, 32_768).0).await, None);
     assert_eq!(caches[1].get(&chunk(199, 32_768).0).await, Some(chunk(199, 32_768).1));
     assert!(foreign.iter().all(|file| file.exists()));
@@ -129,7 +129,7 @@ async fn the_cache_shrinks_on_a_full_disk() {
     put(&plenty, &chunks).await;
     let count = || chunks.iter().filter(|(name, _)| plenty.cache_dir.path(&name.hash).exists()).count();
     assert_eq!(count(), 16);
-    // Never free enough.
+    // With a divisor of 1, the disk always counts as full.
     let why =
         expect_store_failure(&DiskCache::with_free_space_divisor(&config(dir.path(), 1 << 30), 1).unwrap(), || {})
             .await;
@@ -144,14 +144,14 @@ async fn a_directory_that_cannot_be_used_is_named_with_the_reason() {
     let error = DiskCache::start(&config(dir.path(), MAX_CHUNKS as u64)).expect_err("it is a file").to_string();
     assert!(error.contains("/cache: ") && error.contains("cache_dir="), "{error}");
     fs::remove_file(dir.path().join("cache")).unwrap();
-    // In one step: its thread may be making the lock file.
+    // Rename instead of deleting, because the writer thread may be creating the lock file.
     expect_store_failure(&disk_cache(dir.path(), 1 << 30), || {
         fs::rename(dir.path().join("cache"), dir.path().join("gone")).unwrap()
     })
     .await;
 }
 
-/// Keeps nothing, and says why.
+/// Asserts that storing a chunk fails, and returns the reported reason.
 async fn expect_store_failure(disk_cache: &DiskCache, before: impl FnOnce()) -> String {
     before();
     let (name, content) = chunk(1, 10);
@@ -164,7 +164,7 @@ async fn expect_store_failure(disk_cache: &DiskCache, before: impl FnOnce()) -> 
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    let why = tokio::time::timeout(WAIT, failed).await.expect("is told");
+    let why = tokio::time::timeout(WAIT, failed).await.expect("the failure is reported");
     assert_eq!(disk_cache.get(&name).await, None);
     why
 }

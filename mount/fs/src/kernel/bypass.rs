@@ -1,31 +1,30 @@
-//! Writing past the kernel's pages.
+//! Decides when writes bypass the kernel's page cache.
 //!
-//! A write to a page that is not there in full takes a message for each page's part that it touches, and a file that has
-//! just been made is filled with such writes by whoever does not write whole pages (tar). What is only written to need
-//! have no pages: then one write is one message.
+//! The kernel splits a write into separate FUSE requests at pages that are not fully cached. Programs such as tar fill
+//! new files with such unaligned writes. Without the page cache, each write is one request.
 //!
-//! * Only a file that is being made, by one that only writes to it: nobody has pages of it, and nobody can map it
-//!   through this handle.
-//! * Only where many files are made one after the other. They are small, then, and the pages of what is
-//!   large are worth having when it is read back.
-//! * All handles on an inode have pages or none has: whoever opens such a file while it is being written reads past the pages too.
-//!   What is mapped meanwhile is dropped behind each write.
+//! * Only a write-only handle that creates a file starts a bypass. The file has no cached pages yet, and the handle
+//!   cannot map it.
+//! * The bypass needs many creates in quick succession. Such files are small; the pages of a large file are worth
+//!   keeping for later reads.
+//! * Either all handles on an inode bypass the cache or none does, so a handle opened meanwhile bypasses it too. Pages
+//!   mapped meanwhile are invalidated after each write.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// So many files made within so long are many.
+/// This many creates within [`WINDOW`] enable the bypass.
 const MIN_CREATES: usize = 16;
 const WINDOW: Duration = Duration::from_secs(1);
 
-/// When the last files were made.
+/// The times of the latest creates.
 #[derive(Default)]
 pub struct CreateRate(Mutex<VecDeque<Instant>>);
 
 impl CreateRate {
-    /// A file is made. Whether many have been just now.
+    /// Records a create. Returns whether the rate is high enough for the bypass.
     pub fn record(&self, now: Instant) -> bool {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let first = if last.len() == MIN_CREATES { last.pop_front() } else { None };

@@ -12,29 +12,29 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Inodes whose kernel pages are known by version, in bytes of memory.
+/// The most memory for tracking the versions of the kernel's cached pages.
 pub const PAGES_BYTES: usize = 4 << 20;
 const PAGE_ENTRY_BYTES: usize = 144;
-/// How long the kernel keeps what was read or written without a promise. So whoever has mapped it gets on, and what
-/// another mount writes all the time is read anew no more often than that.
+/// How long the kernel keeps pages that were read or written without a lease. The delay lets a process that maps the
+/// file make progress, and limits how often a file that another mount keeps writing is read again.
 const UNLEASED_PAGES_TTL: Duration = Duration::from_millis(250);
 
-/// What the kernel is to do with the pages that it has of a file that has just been opened.
+/// How the kernel must treat its cached pages of a file that has just been opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pages {
-    /// They are still right.
+    /// The pages are current.
     Keep,
-    /// They may be wrong.
+    /// The pages may be stale.
     Drop,
-    /// Reads and writes go past them (`bypass.rs`).
+    /// Reads and writes bypass the page cache.
     Bypass,
 }
 
-/// The kernel's pages of an inode are of this version.
+/// The content version of an inode's pages in the kernel.
 pub struct KernelPages {
     version: Position,
-    /// All others are gone. The kernel drops them when the program that has opened the file runs again, and another one
-    /// may open it before.
+    /// Whether pages of older versions are gone. The kernel drops them only when the opening process resumes, and
+    /// another process may open the file before that.
     dropped: PagesDropped,
 }
 
@@ -59,13 +59,13 @@ impl KernelCache {
         pages.get(&ino).is_some_and(|known| known.version == version && known.dropped.is_confirmed())
     }
 
-    /// The kernel has no pages but of this version.
+    /// Records that all the kernel's pages of the inode have this version.
     pub fn set_pages_version(&self, ino: Ino, version: Position) {
         let dropped = PagesDropped(Arc::new(AtomicBool::new(true)));
         self.pages().insert(ino, KernelPages { version, dropped }, PAGE_ENTRY_BYTES);
     }
 
-    /// A file of this version is opened. What the kernel is to do with its pages, and what tells that it has.
+    /// Decides whether an open of this version keeps the kernel's pages. Also returns the flag that confirms a drop.
     pub fn open_pages(&self, ino: Ino, version: Position) -> (Pages, PagesDropped) {
         let mut pages = self.pages();
         if let Some(known) = pages.get(&ino).filter(|known| known.version == version) {
@@ -77,7 +77,7 @@ impl KernelCache {
         (Pages::Drop, dropped)
     }
 
-    /// A change of our own, which the kernel's pages know, has led from one version to the next.
+    /// Advances the pages' version after this mount's own change, which the pages already reflect.
     pub fn advance_pages_version(&self, ino: Ino, before: Option<Position>, now: Position) {
         let mut pages = self.pages();
         match (pages.get(&ino), before) {
@@ -86,7 +86,7 @@ impl KernelCache {
         }
     }
 
-    /// The kernel's pages may be wrong.
+    /// Makes the next open drop the inode's pages.
     fn forget_pages_version(&self, ino: Ino) {
         self.pages().remove(&ino);
     }
@@ -106,9 +106,10 @@ impl KernelCache {
         }
     }
 
-    /// The answer to a program's read or write. One that does not promise the content (that to a write which had to wait for
-    /// what others were delegated) leaves this mount untold of others' next change. So the kernel's pages go a little later,
-    /// once for all that came until then. Whoever reads on is promised the content by then, or this comes again.
+    /// Schedules a page invalidation if the reply to a read or write grants no content lease, as after a write that
+    /// waited for a recall. Without a lease, this mount is not notified of other clients' changes.
+    ///
+    /// One invalidation covers all replies during the delay. The next read gets a lease or schedules another.
     pub fn expire_pages_unless_leased(self: &Arc<Self>, ino: Ino, reply: &Reply) {
         if reply.granted.iter().any(|(lease, _)| *lease == Promise::Content(ino)) {
             return;
@@ -120,7 +121,7 @@ impl KernelCache {
         let kernel = Arc::downgrade(self);
         proto::task::spawn_on(&self.runtime, async move {
             tokio::time::sleep(UNLEASED_PAGES_TTL).await;
-            // First: what is read from now on may come behind it.
+            // Cleared first: a read from now on may fill pages after this invalidation, and needs its own.
             is_expiry_scheduled.store(false, Ordering::Release);
             if let Some(kernel) = kernel.upgrade() {
                 kernel.inval_pages(ino);
@@ -128,7 +129,7 @@ impl KernelCache {
         });
     }
 
-    /// Asks the kernel to drop its pages of an inode, some time soon.
+    /// Queues the invalidation of an inode's pages in the kernel.
     pub fn inval_pages(&self, ino: Ino) {
         self.forget_pages_version(ino);
         if let Some(kernel) = self.notifier.get() {
@@ -144,7 +145,7 @@ impl KernelCache {
         }
         let (sender, dropped) = oneshot::channel();
         kernel.inval_inode(self.kernel_ino(ino), Some(sender));
-        // One that is not told has lost the kernel.
+        // The sender is dropped only if the connection to the kernel has ended.
         if timeout.wait(dropped).await?.is_ok() {
             self.set_pages_version(ino, version);
         }
