@@ -28,14 +28,14 @@ use proto::{Ino, Position};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long an interrupted caller waits for the server's word on what became of its request.
+/// How long an interrupted caller waits for the result of its cancelled lock request.
 const CANCEL_WAIT: Duration = Duration::from_millis(100);
 
-/// What a program does with a lock, as far as the kernel tells.
+/// The arguments of a lock call, as the kernel passes them.
 #[derive(Clone, Copy, Debug)]
 pub struct LockCall {
     pub owner: u64,
-    /// `None` where that cannot be told.
+    /// `None` if the kind of lock cannot be determined.
     pub kind: Option<LockKind>,
     pub pid: u32,
     pub range: LockRange,
@@ -74,7 +74,7 @@ impl Locks {
     ) -> Result<(), FsError> {
         let (file, lock) = (handle.file(), call.lock(mode));
         if mode == LockMode::Shared {
-            // It may give up an exclusive one.
+            // This may downgrade an exclusive lock, so other holders must see the writes first.
             self.writer.wait_acknowledged(file, timeout).await?;
         }
         let mut abandoned_grants = file.locks().with_owners(|owners| owners.abandoned_grants());
@@ -93,7 +93,7 @@ impl Locks {
                             .wait_for_reply(self.context.client().submit(op, Bytes::new()), wait, timeout)
                             .await
                         {
-                            // Nothing is known to be had; if something else has been lost, the check says so.
+                            // No lock was granted, so retry. `check_locks` reports earlier locks that were lost.
                             Err(FsError::Call(CallError::SessionLost)) => continue,
                             reply => request.record_reply(reply)?.version,
                         }
@@ -105,18 +105,18 @@ impl Locks {
                     file.locks().with_owners(|owners| owners.abandoned_grants()),
                 );
                 if before == abandoned_grants {
-                    // Else it would read what is older.
+                    // Otherwise the new holder could read stale pages.
                     let unbounded = Patience::for_ever();
                     let fresh = self.kernel.drop_stale_pages(file.ino(), version, &unbounded);
                     // Pages stay locked while their read or write waits for the bandwidth limit.
                     return timeout.wait_while(fresh, || self.context.client().throttle_ticks()).await?;
                 }
-                // It may go with what another thread has not waited for.
+                // Releasing another thread's abandoned lock may release this lock too, so acquire it again.
                 file.locks().wait_idle(timeout).await?;
             }
         };
         let taken = taking.await;
-        // What the owner had before must not go with it.
+        // Undo the grant after a failure, unless that would release a lock that the owner held before.
         if taken.is_err() && was_granted && !held_before {
             self.release_in_background(file, vec![lock.owner], lock.range);
         }
@@ -169,12 +169,12 @@ impl Locks {
         let owners = file.locks().with_owners(|owners| owners.of(owner, &[LockKind::Process, LockKind::Unknown]));
         if !owners.is_empty() {
             let bounded = timeout.clone().bounded(self.context.config().close_timeout);
-            // It goes on by itself; what close() says is what became of the data.
+            // After a timeout the unlock continues in the background. close() reports only write errors.
             let _ = self.release(file, owners, LockRange::WHOLE, &bounded).await;
         }
     }
 
-    /// Answers for a lock, and gives the version of the content then. `None` says that the server is to be asked.
+    /// Completes a lock request locally and returns the content version. `None` means that the server must decide.
     fn try_lock_locally(
         self: &Arc<Self>,
         number: u64,
@@ -202,7 +202,7 @@ impl Locks {
         })
     }
 
-    /// The open file is gone, and with it what it had locked.
+    /// Releases the locks that belong to a closed handle.
     pub fn unlock_handle(self: &Arc<Self>, number: u64, handle: &FileHandle) {
         let file = handle.file();
         let owners = file.locks().with_owners(|owners| owners.of_handle(number));
@@ -239,7 +239,7 @@ impl Locks {
         let submitted = self.submit_unlocks(file, owners, range);
         for submitted in submitted {
             match self.context.client().wait(submitted, timeout).await? {
-                // It went with its session.
+                // A lost session has released its locks already.
                 Ok(_) | Err(CallError::SessionLost) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -247,13 +247,13 @@ impl Locks {
         Ok(())
     }
 
-    /// The same without anybody who waits. That all is in the stream is not enough: a write may have to wait in the
-    /// server until somebody gives back what it is delegated, and an unlock would overtake it.
+    /// Like [`Self::release`], without a waiting caller. The writes must be acknowledged first, not just sent: a write
+    /// may wait on the server for a recall, and the unlock would overtake it.
     fn release_in_background(self: &Arc<Self>, file: &Arc<File>, owners: Vec<LockOwner>, range: LockRange) {
         let (locks, file) = (self.clone(), file.clone());
         file.locks().begin_background();
         let work = async move {
-            // With nobody's patience it ends only with the client, and then the locks have gone too.
+            // Without a timeout this fails only when the client closes, which also releases the locks.
             let _ = locks.flush_before_unlock(&file, range, &Patience::for_ever()).await;
             for submitted in locks.submit_unlocks(&file, owners, range) {
                 let _ = submitted.await;
@@ -270,13 +270,14 @@ impl Locks {
         self.writer.wait_acknowledged(file, timeout).await
     }
 
-    /// Something that callers had left behind on this file has come to its end.
+    /// Records the end of a background lock request on the file.
     fn finish_background(&self, file: &Arc<File>) {
         file.locks().end_background();
         self.writer.forget_if_done(file);
     }
 
-    /// Gives those requests that have to be waited for: others may find the locks until they are answered.
+    /// Submits the unlocks, and returns those that did not complete locally. Other clients may see these locks until
+    /// the replies arrive.
     fn submit_unlocks(self: &Arc<Self>, file: &File, owners: Vec<LockOwner>, range: LockRange) -> Vec<Submitted> {
         file.locks().with_owners(|table| {
             let submit = |owner: LockOwner| {
@@ -289,7 +290,7 @@ impl Locks {
         })
     }
 
-    /// Whether a lock's end is answered for here.
+    /// Returns whether the unlock completed locally.
     fn try_unlock_locally(self: &Arc<Self>, ino: Ino, op: LockOp) -> bool {
         let decide = |_| Some(Ok((self.context.client().lock_session(ino)?, ())));
         let done = self.meta.lock_locally(ino, op, self.loss_handler(ino), decide);
@@ -308,13 +309,13 @@ struct LockRequest {
 }
 
 impl LockRequest {
-    /// Before it is submitted.
+    /// Must be called before the request is submitted.
     fn new(locks: &Arc<Locks>, number: u64, handle: &Arc<FileHandle>, lock: Lock) -> LockRequest {
         let _in_flight = handle.file().locks().with_owners(|owners| owners.begin_request());
         LockRequest { locks: locks.clone(), number, handle: handle.clone(), lock, _in_flight }
     }
 
-    /// Waits for the answer. With `wait` the server may take as long as it likes once it has said that the request waits.
+    /// Waits for the reply. With `wait`, no timeout applies once the server has queued the request.
     async fn wait_for_reply(&self, mut submitted: Submitted, wait: bool, timeout: &Patience) -> Result<Reply, FsError> {
         let (session, number) = match self.locks.context.client().wait(submitted.first(), timeout).await {
             Ok(First::Answer(reply)) => return Ok((*reply)?),
@@ -327,7 +328,7 @@ impl LockRequest {
         let queue_timeout = if wait { timeout.clone().without_timeout() } else { timeout.clone() };
         let gave_up = match queue_timeout.wait(&mut submitted).await {
             Ok(reply) => {
-                // For the kernel's pages to go, and for another session if this one is lost.
+                // Restart the timeout for the page invalidation, or for a retry in a new session.
                 timeout.renew();
                 return Ok(reply?);
             }
@@ -335,7 +336,7 @@ impl LockRequest {
         };
         self.locks.context.client().cancel(session, number);
         match tokio::time::timeout(CANCEL_WAIT, &mut submitted).await {
-            // The lock may have come first: then it is had.
+            // If the grant came before the cancellation, the caller holds the lock.
             Ok(reply) => Ok(reply?),
             Err(_) => {
                 self.finish_abandoned(submitted, true);
@@ -344,26 +345,26 @@ impl LockRequest {
         }
     }
 
-    /// Notes what the server has said.
+    /// Updates the lock table from the reply.
     fn record_reply(&self, reply: Result<Reply, FsError>) -> Result<Locked, FsError> {
         let (file, lock) = (self.handle.file(), self.lock);
         if let Err(FsError::Call(CallError::Refused { .. })) = &reply
             && lock.owner.kind == LockKind::Flock
         {
-            // Whoever converts one gives up what it had first.
+            // A flock conversion releases the old lock first, even if the new lock is refused.
             file.locks().with_owners(|owners| owners.remove(lock.owner, LockRange::WHOLE));
         }
         let Reply { outcome: Outcome::Locked(locked), session: Some(session), .. } = reply? else {
             return Err(FsError::WrongAnswer { op: "setlk" });
         };
-        // What another session had is not this one's.
+        // Locks of an earlier session must not be attributed to this session.
         self.locks.find_lost_locks(file);
         file.locks().with_owners(|owners| owners.add(lock, session, self.number, self.handle.lost_flag().clone()));
         Ok(locked)
     }
 
-    /// The caller has been told that it has no lock. If it gets one all the same, that is given up, unless
-    /// the owner had something there before, which must not go with it.
+    /// Cancels, in the background, a request whose caller has already got an error. A lock that is granted anyway is
+    /// released, unless that would also release a lock that the owner held in the range.
     fn finish_abandoned(&self, mut submitted: Submitted, mut cancelled: bool) {
         let request = self.clone();
         request.handle.file().locks().begin_background();

@@ -10,7 +10,7 @@ use proto::{Ino, SessionId};
 use std::sync::Arc;
 
 impl Locks {
-    /// What each use of an open file begins with. Fails if that had a lock that has been lost.
+    /// Fails if the handle has lost a lock. Operations on an open file call this first.
     pub fn check_locks(self: &Arc<Self>, handle: &FileHandle) -> Result<(), FsError> {
         handle.used();
         self.find_lost_locks(handle.file());
@@ -28,7 +28,7 @@ impl Locks {
         Ok(locked_in)
     }
 
-    /// Locks that were not reclaimed are lost. Everything written under them leaves, to be set aside.
+    /// Marks locks that were not reclaimed as lost. Data written under them is flushed, and so saved as a conflict.
     pub fn find_lost_locks(self: &Arc<Self>, file: &Arc<File>) {
         if file.locks().session().is_some() {
             self.lose_locks(file, self.context.client().lock_session(file.ino()));
@@ -45,11 +45,11 @@ impl Locks {
         }
     }
 
-    /// What was answered for here about a file's locks did not get to the server.
+    /// Handles the failure of a lock request that had completed locally.
     fn on_local_lock_failed(self: &Arc<Self>, ino: Ino, error: &CallError) {
         let Some(file) = self.writer.file(ino).filter(|_| !matches!(error, CallError::Closed)) else { return };
         let locks = self.clone();
-        // Whoever submits it may be the first to hear, and holds what is needed for this.
+        // A new task does the work, because this callback may run in the submitter, which holds the owners mutex.
         let is_session_lost = matches!(error, CallError::SessionLost);
         proto::task::spawn_on(self.context.runtime(), async move {
             let session = is_session_lost.then(|| locks.context.client().lock_session(file.ino())).flatten();
@@ -57,13 +57,13 @@ impl Locks {
         });
     }
 
-    /// All locks on a file are lost but those of this session.
+    /// Marks all locks on the file as lost, except those of `session`.
     fn lose_locks(self: &Arc<Self>, file: &Arc<File>, session: Option<SessionId>) {
         let lost = file.locks().with_owners(|owners| owners.take_lost(session));
         if lost.is_empty() {
             return;
         }
-        // Where the session goes on, the server has those of them that were not refused.
+        // If the session is still alive, the server holds the locks that it did not refuse. They must be released.
         let current_session = self.context.client().lock_session(file.ino());
         let held_before: Vec<LockOwner> =
             lost.iter().filter(|lost| Some(lost.session) == current_session).map(|lost| lost.owner).collect();
@@ -76,7 +76,7 @@ impl Locks {
         }
     }
 
-    /// For people: which process has lost its lock, and on what.
+    /// Logs the process and the path of a lost lock.
     fn log_lost_lock(&self, file: &File, pid: u32) {
         let (ino, runtime) = (self.kernel.kernel_ino(file.ino()), self.context.runtime());
         let last_path = self.context.client().names().path(file.ino());
@@ -93,7 +93,7 @@ impl Locks {
             );
         };
         proto::task::spawn_on(runtime, async move {
-            // A panic in it would only cost the message.
+            // A panic here loses only the log message.
             let _ = proto::task::offload(log).await;
         });
     }

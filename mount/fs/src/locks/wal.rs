@@ -1,8 +1,8 @@
 //! Keeps a SQLite database in WAL mode on one mount at a time.
 //!
 //! Its connections share an index by mapping `DATABASE-shm`. Two mounts cannot share memory, so their commits would
-//! overwrite each other. Each connection holds a shared lock on byte 128 of that file. This mount refuses the lock while
-//! another mount holds it, which needs nothing of that mount or of the server.
+//! overwrite each other. Each connection holds a shared lock on byte 128 of that file. This mount refuses the lock
+//! while another mount holds it, which needs nothing of that mount or of the server.
 
 use super::{LockCall, Locks};
 use crate::error::FsError;
@@ -60,7 +60,7 @@ impl Locks {
         let mut logged = timeout.wait(self.wal.0.lock()).await?;
         let (file, owner) = (handle.file(), call.lock(mode).owner);
         file.locks().wait_idle(timeout).await?;
-        // Now, because the names may be evicted by the time of the unlock.
+        // Find the WAL file now, because its name may be evicted by the time of the unlock.
         let wal = self.find_wal(file.ino());
         file.locks().with_owners(|owners| owners.wal = wal.or(owners.wal));
         let is_conversion = file.locks().with_owners(|owners| owners.has(owner, CONNECTION_BYTE));

@@ -1,4 +1,4 @@
-//! What has been locked on one file through this mount.
+//! The locks held on one file through this mount.
 
 use proto::locks::{FileLocks, Held, MAX_HELD_BY_SESSION, MAX_HELD_ON_FILE};
 use proto::message::{Lock, LockHolder, LockKind, LockOwner, LockRange};
@@ -7,21 +7,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// What owners have locked on one file through this mount. As long as nobody else has to do with the file and the server is
-/// not being asked for anything, it has the same locks there once it has all that was sent.
+/// The locks on one file, by owner. While no other client uses the file and no request awaits the server's decision,
+/// this table equals the server's once all sent requests are applied.
 pub struct Owners {
     owners: BTreeMap<LockOwner, Owner>,
     table: FileLocks,
     /// How many locks this mount has, on all files.
     total: Arc<AtomicUsize>,
     in_flight: RequestGuard,
-    /// How often a lock was to be given up because its caller had not waited for it.
+    /// Counts the locks that had to be released because they were granted after their caller gave up.
     abandoned_grants: u64,
     /// For the index of a SQLite database, the log that its locks protect.
     pub wal: Option<Ino>,
 }
 
-/// Kept while the server is asked for a lock, until what it says is noted.
+/// Marks a lock request as in flight until its reply is recorded.
 #[derive(Clone, Default)]
 pub struct RequestGuard(Arc<()>);
 
@@ -29,7 +29,7 @@ struct Owner {
     pid: u32,
     /// The session that has the locks.
     session: SessionId,
-    /// The open files that they were taken through, by handle.
+    /// The handles through which the locks were taken, by handle number.
     handles: BTreeMap<u64, LostFlag>,
 }
 
@@ -43,19 +43,19 @@ impl LostFlag {
     }
 }
 
-/// Locks that went with their session.
+/// An owner whose locks ended with their session.
 pub struct Lost {
     pub owner: LockOwner,
     pub session: SessionId,
     pub pid: u32,
 }
 
-/// What is known here of whether a lock can be had.
+/// Whether a lock is available, according to the local table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Availability {
     Free,
     Taken,
-    /// The server is to be asked.
+    /// Only the server can decide.
     Unknown,
 }
 
@@ -71,26 +71,25 @@ impl Owners {
         }
     }
 
-    /// The session that has locks here, if there are any.
+    /// The session that holds locks on the file, if any.
     pub fn session(&self) -> Option<SessionId> {
         self.owners.values().next().map(|owner| owner.session)
     }
 
-    /// The server is about to be asked for a lock.
+    /// Marks a lock request as in flight until the guard is dropped.
     pub fn begin_request(&self) -> RequestGuard {
         self.in_flight.clone()
     }
 
-    /// Whether the server has the same locks as this once it has all that was sent in this session.
+    /// Whether the server's table will equal this table once all requests of `session` are applied.
     fn matches_server(&self, session: SessionId) -> bool {
         let has_requests = Arc::strong_count(&self.in_flight.0) > 1;
         !has_requests && self.owners.values().all(|owner| owner.session == session)
     }
 
-    /// Whether a lock can be had that the server gives to whoever asks for it in time: there must be room for two more than
-    /// are needed, and half of what the session may have is left to those who ask the server.
+    /// Predicts whether the server would grant a lock. Near the limits on the number of locks, the server decides.
     pub fn find(&self, wanted: &Held) -> Availability {
-        // A flock that is converted is given up first, and may be lost by that.
+        // A flock conversion releases the old lock first, so a failed conversion loses it.
         let is_conversion = wanted.lock.owner.kind == LockKind::Flock && self.owners.contains_key(&wanted.lock.owner);
         if !self.matches_server(wanted.session) || !self.has_capacity() {
             return Availability::Unknown;
@@ -102,13 +101,14 @@ impl Owners {
         }
     }
 
-    /// Whether what is taken or given up here cannot lead to more locks than there may be.
+    /// Whether a local lock or unlock is sure to stay within the limits. Splitting a range adds up to two locks, and
+    /// half of the session's limit is left for requests that the server decides.
     pub fn has_capacity(&self) -> bool {
         self.table.held().len() + 2 <= MAX_HELD_ON_FILE
             && self.total.load(Ordering::Relaxed) + 2 <= MAX_HELD_BY_SESSION / 2
     }
 
-    /// Who stands in a lock's way, if that is known here.
+    /// The holder of a conflicting lock. The outer `None` means that only the server knows.
     pub fn holder(&self, wanted: &Held) -> Option<Option<LockHolder>> {
         self.matches_server(wanted.session).then(|| self.table.holder(wanted))
     }
@@ -132,19 +132,20 @@ impl Owners {
         self.table.held().iter().filter(|held| held.lock.range.overlaps(range)).count()
     }
 
-    /// Whether an owner has anything within a range.
+    /// Whether an owner holds a lock that overlaps the range.
     pub fn has(&self, of: LockOwner, range: LockRange) -> bool {
         self.table.held().iter().any(|held| held.lock.owner == of && held.lock.range.overlaps(range))
     }
 
-    /// Whether a lock is to be given up that has come when nobody waited for it any more: not if the owner had something there.
+    /// Returns whether a lock granted after its caller gave up must be released, and counts it if so. The lock stays if
+    /// its owner already held a lock in the range.
     pub fn count_if_unwanted(&mut self, lock: &Lock) -> bool {
         let is_unwanted = !self.has(lock.owner, lock.range);
         self.abandoned_grants += u64::from(is_unwanted);
         is_unwanted
     }
 
-    /// How many were. What another thread of such an owner was given meanwhile may go with one.
+    /// If this count changes during a lock call, the release of an abandoned lock may also release the new lock.
     pub fn abandoned_grants(&self) -> u64 {
         self.abandoned_grants
     }
@@ -155,7 +156,7 @@ impl Owners {
         all.filter(|owner| self.owners.contains_key(owner)).collect()
     }
 
-    /// The owners that end with an open file.
+    /// The owners whose locks end when this handle is closed.
     pub fn of_handle(&self, number: u64) -> Vec<LockOwner> {
         let ends = |(of, owner): (&LockOwner, &Owner)| {
             (of.kind != LockKind::Process && owner.handles.contains_key(&number)).then_some(*of)
@@ -163,7 +164,7 @@ impl Owners {
         self.owners.iter().filter_map(ends).collect()
     }
 
-    /// Takes out what belongs to another session than this one.
+    /// Removes and returns the owners whose locks belong to a session other than `session`.
     pub fn take_lost(&mut self, session: Option<SessionId>) -> Vec<Lost> {
         let is_lost = |owner: &Owner| Some(owner.session) != session;
         let lost: Vec<LockOwner> = self.owners.iter().filter(|(_, owner)| is_lost(owner)).map(|(of, _)| *of).collect();
